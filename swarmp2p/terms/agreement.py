@@ -15,7 +15,8 @@ from swarmp2p.core.types import Address
 from swarmp2p.files import read_json, write_text
 from swarmp2p.identity import Key, keccak256, recover
 from swarmp2p.terms.manifest import Manifest
-from swarmp2p.terms.paper import hexadecimal, number
+from swarmp2p.terms.manifest_form import address, hex_bytes
+from swarmp2p.terms.paper import number
 
 _AGAIN = "Ask that founder to sign again: `swarmp2p agree`."
 
@@ -128,8 +129,8 @@ def _digest(manifest: Manifest) -> bytes:
 
 
 _CONSENT_AGAIN = "Have it made on the node's machine: `swarmp2p key consent`."
-_CONSENT = {"chain_id": number(256)} | dict.fromkeys(("contract", "owner", "key"), hexadecimal(20))
-_CONSENT["signature"] = hexadecimal(65)
+_CONSENT = {"chain_id": number(256)} | dict.fromkeys(("contract", "owner", "key"), address)
+_CONSENT["signature"] = hex_bytes(65, "a signature")
 
 
 @dataclass(frozen=True, slots=True)
@@ -178,7 +179,7 @@ class Consent:
         """Read a file. Raises ConfigError if it is not one."""
         whole = read_json(path, "a node key's consent", ConfigError, _CONSENT_AGAIN)
         try:
-            return cls(**{name: read(whole[name]) for name, read in _CONSENT.items()})
+            return cls(**{name: form.read(whole[name]) for name, form in _CONSENT.items()})
         except KeyError as error:
             raise ConfigError(f"{path} is a damaged consent: it has no {error}.", _CONSENT_AGAIN) from None
         except ValueError as error:

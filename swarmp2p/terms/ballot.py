@@ -10,13 +10,10 @@ from swarmp2p.core.messages import Vote
 from swarmp2p.core.round_rules import best_model
 from swarmp2p.core.types import NO_ADDRESS, Address, Phase, Status, VoteKind, bitmap_of
 from swarmp2p.core.view import Member, View
-from swarmp2p.terms.paper import Paper, Read, hexadecimal, number
+from swarmp2p.terms.manifest_form import Form, address
+from swarmp2p.terms.paper import Paper, number
 
 _NEW = "Propose it again: `swarmp2p vote`."
-
-
-def _kind(value: object) -> VoteKind:
-    return VoteKind(number(8)(value))
 
 
 @dataclass(frozen=True, slots=True)
@@ -25,9 +22,9 @@ class Ballot(Paper[Vote]):
 
     NAME: ClassVar[str] = "a ballot"
     KIND: ClassVar[str] = "vote"
-    FIELDS: ClassVar[Mapping[str, Read]] = {
-        "kind": _kind,
-        "target": hexadecimal(20),
+    FIELDS: ClassVar[Mapping[str, Form]] = {
+        "kind": Form(lambda value: VoteKind(number(8).read(value))),
+        "target": address,
         "arg": number(32),
         "ballot": number(32),
         "deadline": number(40),

@@ -10,7 +10,8 @@ from swarmp2p.core.messages import Invite
 from swarmp2p.core.types import Address, Digest, Status
 from swarmp2p.core.view import Member, View
 from swarmp2p.terms.manifest import DAY, Manifest
-from swarmp2p.terms.paper import Paper, Read, hexadecimal, moment, number
+from swarmp2p.terms.manifest_form import Form, address, hex_bytes
+from swarmp2p.terms.paper import Paper, moment, number
 
 DEADLINE_DAYS = 30.0
 _ASK = "Ask whoever invited you for a new one."
@@ -22,9 +23,9 @@ class Invitation(Paper[Invite]):
 
     NAME: ClassVar[str] = "an invitation"
     KIND: ClassVar[str] = "invite"
-    FIELDS: ClassVar[Mapping[str, Read]] = {
-        "invitee": hexadecimal(20),
-        "purpose": hexadecimal(32),
+    FIELDS: ClassVar[Mapping[str, Form]] = {
+        "invitee": address,
+        "purpose": hex_bytes(32, "a digest"),
         "term": number(24),
         "max_weight": number(32),
         "expires": number(40),

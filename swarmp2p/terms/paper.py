@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import Any, ClassVar, Generic, Self, TypeAlias, TypeVar
+from typing import Any, ClassVar, Generic, Self, TypeVar
 
 from swarmp2p.core.errors import SwarmError
 from swarmp2p.core.file_kinds import other_kind
@@ -16,44 +16,23 @@ from swarmp2p.core.typed import signing_digest
 from swarmp2p.core.types import Address
 from swarmp2p.files import atomic_file, beginning, no_json
 from swarmp2p.identity import Key, keccak256, owner_of
+from swarmp2p.terms.manifest_form import Form, address, hex_bytes, integer
 
 MAX_FILE = 64 * 1024
 MAX_SIGNATURES = 256
 _YEAR_10000 = 253_402_300_800
 
 Body = TypeVar("Body", Invite, Vote)
-Read: TypeAlias = Callable[[Any], Any]
-"""A JSON value to ours. Raises ValueError saying what the value has to be."""
 
 
-def number(bits: int) -> Read:
+def number(bits: int) -> Form:
     """A whole number of at most so many bits."""
-
-    def read(value: Any) -> int:
-        if isinstance(value, bool) or not isinstance(value, int) or not 0 <= value < 1 << bits:
-            raise ValueError(f"has to be a whole number of at most {bits} bits")
-        return value
-
-    return read
+    return integer(0, 2**bits - 1)
 
 
-def hexadecimal(length: int) -> Read:
-    """A reader of this many bytes, written as 0x and hexadecimal digits."""
-
-    def read(value: Any) -> bytes:
-        if not isinstance(value, str) or len(value) != 2 + 2 * length or not value.startswith("0x"):
-            raise ValueError(f"has to be 0x and {2 * length} hexadecimal digits")
-        return bytes.fromhex(value[2:])
-
-    return read
-
-
-def _signature(value: Any) -> bytes:
+def _signature(value: Any) -> Any:
     """65 bytes of a key, or the longer ones of a contract (`identity.owner_of`)."""
-    digits = value.removeprefix("0x") if isinstance(value, str) else ""
-    if len(digits) <= 130 or len(digits) % 2:
-        return bytes(hexadecimal(65)(value))
-    return bytes(hexadecimal(len(digits) // 2)(value))
+    return hex_bytes(max(65, len(str(value)) // 2 - 1), "a signature").read(value)
 
 
 def moment(unix: int) -> str:
@@ -69,7 +48,7 @@ class Paper(Generic[Body]):
     """Its name in messages, with the article."""
     KIND: ClassVar[str]
     """Key of the body in the file."""
-    FIELDS: ClassVar[Mapping[str, Read]]
+    FIELDS: ClassVar[Mapping[str, Form]]
     """The body's fields."""
     MAKE: ClassVar[Callable[..., Any]]
     REFUSED: ClassVar[type[SwarmError]]
@@ -161,15 +140,15 @@ class Paper(Generic[Body]):
             raise ValueError("signatures has to be a list")
         return cls(
             chain_id=_field("chain_id", number(256), whole["chain_id"]),
-            contract=_field("contract", hexadecimal(20), whole["contract"]),
-            body=cls.MAKE(**{name: _field(name, read, body[name]) for name, read in cls.FIELDS.items()}),
-            signatures=tuple(_field("a signature", _signature, signature) for signature in signatures),
+            contract=_field("contract", address, whole["contract"]),
+            body=cls.MAKE(**{name: _field(name, form, body[name]) for name, form in cls.FIELDS.items()}),
+            signatures=tuple(_field("one of signatures", Form(_signature), each) for each in signatures),
         )
 
 
-def _field(name: str, read: Read, value: Any) -> Any:
+def _field(name: str, form: Form, value: Any) -> Any:
     try:
-        return read(value)
+        return form.read(value)
     except ValueError as error:
         raise ValueError(f"{name} {error}") from None
 

@@ -34,8 +34,8 @@ def test_a_consent_is_for_one_owner_and_swarm(tmp_path: Path) -> None:
     ("changes", "message"),
     [
         ({"version": 2}, "of no version that this release knows"),
-        ({"signature": "0x12"}, "has to be 0x and 130 hexadecimal digits"),
-        ({"key": 7}, "has to be 0x and 40 hexadecimal digits"),
+        ({"signature": "0x12"}, "has to be a signature: 0x and 130 hexadecimal digits"),
+        ({"key": 7}, "has to be an address: 0x and 40 hexadecimal digits"),
         ({"owner": None}, "it has no 'owner'"),
     ],
 )
