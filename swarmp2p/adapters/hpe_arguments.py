@@ -142,7 +142,7 @@ def takes_hpe_arguments(init: Init) -> Init:
     def translating(self: object, manifest: str | Path, *args: Any, **kwargs: Any) -> None:
         by_name = {name: kwargs.pop(name) for name in positional if name in kwargs}
         known = options_of(type(self), init)
-        terms = functools.partial(load_manifest, Path(manifest))
+        terms = functools.partial(load_manifest, manifest)
         options = by_name | from_hpe(kwargs, known, terms, not_given(kwargs, "weight"))
         init(self, manifest, *args, **options)
 

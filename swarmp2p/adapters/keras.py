@@ -122,7 +122,7 @@ class SwarmCallback(keras.callbacks.Callback):  # type: ignore[misc]  # Keras ha
         self._manifest, self._share, self._data, self._metric = manifest, share, validation_data, metric
         known = options_of(type(self), TrainingLoop)
         self._options = {"on_train_end": "snapshot"} | from_hpe(
-            options, known, lambda: load_manifest(Path(manifest)), not_given(options, "weight")
+            options, known, lambda: load_manifest(manifest), not_given(options, "weight")
         )
         if validation_data is not None:
             self._options.setdefault("evaluate", self._evaluate)
@@ -140,7 +140,7 @@ class SwarmCallback(keras.callbacks.Callback):  # type: ignore[misc]  # Keras ha
         if (left := getattr(_fits, "loop", None)) is not None:
             left.__exit__(None, SwarmError("interrupted"), None)
         if self._data is not None:
-            self._terms = load_manifest(Path(self._manifest)).metric
+            self._terms = load_manifest(self._manifest).metric
             warn_of_direction(self._metric or self._terms.name, self._terms)
         # JAX keeps the weights elsewhere during an epoch. `self.model` puts them back into the variables, which takes time.
         model = KerasModel(lambda: self.model, self._share)

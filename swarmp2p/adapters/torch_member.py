@@ -41,7 +41,7 @@ class TorchMember:
     """
 
     def __init__(self, manifest: str | Path, metric: str | None, share: Share, options: Mapping[str, Any]) -> None:
-        terms = load_manifest(Path(manifest))
+        terms = load_manifest(manifest)
         if terms.epsilon is not None or options.get("privacy") is not None:
             raise ConfigError(
                 "A trainer draws its batches itself, so it cannot train with a privacy budget.",

@@ -39,14 +39,14 @@ def load_draft(path: Path, instead: Mapping[str, Any] | None = None) -> Manifest
     return replace(manifest, purpose_file=from_here(manifest.purpose_file), data_file=from_here(manifest.data_file))
 
 
-def load_manifest(path: Path) -> Manifest:
+def load_manifest(path: str | Path) -> Manifest:
     """Read a founded swarm's manifest. The member's own nodes (own_nodes.py) go before those that it names.
 
     Raises:
         ConfigError: naming the key and the mend; also when the file is still a draft.
         AgreementMissing: not all founders signed it.
     """
-    manifest = _founded(_read(path, _FOUNDED_MEND), str(path))
+    manifest = _founded(_read(Path(path), _FOUNDED_MEND), str(path))
     require_agreement(manifest, str(path))
     return replace(manifest, rpc=own_nodes(manifest.rpc))
 

@@ -139,7 +139,7 @@ def test_every_key_that_founders_set_reaches_the_members(tmp_path: Path) -> None
     founded = with_agreements(founded, [agree(founded, each) for each in founders])
     path = tmp_path / "swarm.toml"
     path.write_text(render(founded))
-    assert load_manifest(path) == founded
+    assert load_manifest(path) == load_manifest(str(path)) == founded
     drafted, written = tomllib.loads(text), tomllib.loads(path.read_text())
     for section, keys in FORM.items():
         for name, key in keys.items():
@@ -148,6 +148,15 @@ def test_every_key_that_founders_set_reaches_the_members(tmp_path: Path) -> None
             assert any(name in table for table in tables), f"{place}: set it in EVERY_KEY"
             assert name in tables[1] or name in ("file", "purpose_file", "data"), f"{place} is not written"
             assert callable(key.default) or key.of(draft if name in tables[0] else founded) != key.default, place
+
+
+def test_no_signed_key_hides_another() -> None:
+    """All sections but [rewards] share one object in what is signed: of two equal names one could be changed unnoticed."""
+    rows = [(section, name, key) for section, keys in FORM.items() for name, key in keys.items() if key.signed]
+    for shared in ({"rewards"}, FORM.keys() - {"rewards"}):
+        names = [name if key.signed is True else key.signed for section, name, key in rows if section in shared]
+        twice = {name for name in names if [*names, "version", "rewards"].count(name) > 1}
+        assert not twice, 'give it another name in what is signed: signed="…"'
 
 
 def test_one_member_alone_is_a_swarm() -> None:
