@@ -1,7 +1,7 @@
 """The commands for trying out: a program to go on from, a demo, a simulation, a chain of one's own and the benchmarks."""
 
-import json
 import os
+import re
 import runpy
 import signal
 import sys
@@ -28,6 +28,7 @@ from swarmp2p.failures import unwrapped
 from swarmp2p.files import write_text
 from swarmp2p.home import KEY_FILE
 from swarmp2p.identity import Key, save_key
+from swarmp2p.tables.dictionary import quoted
 
 if TYPE_CHECKING:
     from swarmp2p.simulation import SimulatedRound
@@ -41,7 +42,8 @@ OWN = "me"
 @click.command("new")
 @click.argument("folder", type=options.FOLDER)
 @click.option("--for", "framework", type=click.Choice(list(FRAMEWORKS)), required=True, help="What you train with.")
-def new_command(folder: Path, framework: str) -> None:
+@click.option("--data", type=click.Path(path_type=Path), metavar="FILE", help="Your table, to draft data.toml from.")
+def new_command(folder: Path, framework: str, data: Path | None) -> None:
     """Make FOLDER with a program that trains in a swarm. All that it takes to try it out is there.
 
     `python two_members.py` there has two members learn together on this machine, with made-up data. Its README.md says how to
@@ -52,7 +54,6 @@ def new_command(folder: Path, framework: str) -> None:
     if folder.is_dir() and any(folder.iterdir()):
         raise ConfigError(f"{folder} has files in it.", "Name a folder that is not there yet.")
     key = Key.generate()
-    save_key(key, folder / OWN / KEY_FILE)
     name = folder.absolute().name
     founder = f"0x{key.address.hex()}"
     draft = _template("draft.toml").replace(f"0x{NO_ADDRESS.hex()}", founder)
@@ -60,12 +61,21 @@ def new_command(folder: Path, framework: str) -> None:
         "README.md": _template("README.md").replace("my-swarm", name),
         "train.py": _template(f"train_{framework}.py"),
         "two_members.py": _template("two_members.py"),
-        "draft.toml": draft.replace('"my-swarm"', json.dumps(name, ensure_ascii=False)),
+        "draft.toml": draft.replace('"my-swarm"', quoted(name)),
         ".gitignore": f"{OWN}/\n",
     }
     if framework == "sklearn":  # learns from tables
         texts |= {name: _template(name) for name in ("data.toml", "patients.csv")}
         texts["draft.toml"] += 'program.data = "data.toml"\n'
+    if data is not None:
+        require_extra("tables", "pandas")
+        from swarmp2p.tables.draft import draft_dictionary
+
+        texts["data.toml"], label = draft_dictionary(data)
+        if texts.pop("patients.csv", None):
+            own = {'"patients.csv"': os.path.relpath(data, folder), '"sick"': label}
+            texts["train.py"] = re.sub("|".join(own), lambda found: quoted(own[found[0]]), texts["train.py"])
+    save_key(key, folder / OWN / KEY_FILE)
     for file, text in texts.items():
         write_text(folder / file, text)
     click.echo(f"{folder} is made. Try it: cd {folder} && python two_members.py")

@@ -109,9 +109,7 @@ def read_dictionary(path: Path) -> Dictionary:
 
 
 def read_own(path: Path, dictionary: Dictionary) -> Own:
-    """The one beside a table; nothing is different where there is none."""
-    if not path.exists():
-        return Own()
+    """Raises ConfigError, naming the key and the mend."""
     columns: dict[str, Any] = {each.name: {} for each in dictionary.fields}
     there = read_toml(path, "an own.toml", "Give the file's right path.")
     found = _taken(there, str(path), missingValues=[], decimal="", sheet="", **columns)

@@ -31,11 +31,13 @@ def rows_of(
     """The file's rows, piece by piece, numbered as a spreadsheet numbers them.
 
     Args:
-        names: of the columns, by the fields that they are for.
+        names: of the columns, by the fields that they are for; none: all columns.
         sheet: of a spreadsheet; empty: the one that has the columns.
         numbers: says by a text's first rows which fields have numbers that mean one thing only. Their columns come as numbers
             where they have nothing else, which takes a fifth of the time.
     """
+    if not path.is_file():
+        raise ConfigError(f"There is no file {path}.", "Give the path of a table.")
     if path.suffix.lower() in SPREADSHEETS:
         yield _from_spreadsheet(path, names, sheet)
         return
@@ -115,13 +117,15 @@ def _heading(rows: Collection[Collection[Any]], names: Mapping[str, str], path: 
     ranks = ((_rank(number, row, names), row) for number, row in enumerate(rows))
     (_, filled, heading), row = max(ranks, default=((0, 0, 0), ()))
     cells = [plain(str(cell)) for cell in row]
+    names = names or {name: name for cell in row if (name := str(cell).strip())}
     missing = [field for field, name in names.items() if plain(name) not in cells]
+    if not filled:
+        raise ConfigError(f"{path} has no names of columns, and no rows.", "Give a table with some.")
     if missing:
-        has = ", ".join(map(str, row)) if filled else "no names of columns"
         raise ConfigError(
             f"{path} has no column {names[missing[0]]!r}"
             + (f", nor {', '.join(repr(names[field]) for field in missing[1:])}" if missing[1:] else "")
-            + f". It has {has:.500}.",
+            + f". It has {', '.join(map(str, row)):.500}.",
             'Say in own.toml beside the table how each is called here; "" if nobody here knows it:'
             + "".join(f'\n{key(field)}.column = "…"' for field in missing),
         )
@@ -139,9 +143,10 @@ def _from_spreadsheet(path: Path, names: Mapping[str, str], sheet: str) -> pd.Da
     if sheet and sheet not in sheets:
         raise ConfigError(f"{path} has no sheet {sheet!r}.", f"It has {', '.join(sheets)}.")
     found = {name: [*each.head(_LOOKED_AT).itertuples(index=False)] for name, each in sheets.items()}
-    best = sheet or max(found, key=lambda name: max((_fit(row, names) for row in found[name]), default=0))
+    fits = {name: max((_fit(row, names) for row in rows), default=0) for name, rows in found.items()}
+    best = sheet or max(fits, key=lambda name: fits[name])
     heading, places = _heading(found[best], names, path)
-    others = [name for name in found if name != best and _is_alike(found[name], names)]
+    others = [name for name in found if name != best and fits[name] == fits[best] > 0]
     if others and not sheet:
         raise ConfigError(
             f"{path} has these columns in {best!r} and {others[0]!r}.", f'Write sheet = "{best}" in own.toml.'
@@ -149,7 +154,3 @@ def _from_spreadsheet(path: Path, names: Mapping[str, str], sheet: str) -> pd.Da
     table = sheets[best]
     table.index += 1
     return _fields(table.loc[heading + 2 :], places)
-
-
-def _is_alike(rows: Collection[Collection[Any]], names: Mapping[str, str]) -> bool:
-    return any(_fit(row, names) == len(set(map(plain, names.values()))) for row in rows)

@@ -28,10 +28,10 @@ from swarmp2p.tables.files import readable, rows_of
 _GROUPED = re.compile(r"[+-]?[1-9]\d{0,2}(?:([,'’\s])\d{3})(?:\1\d{3})*(?:\.\d*)?")
 """Digits in groups of three, with a decimal point."""
 _EITHER = re.compile(r"[+-]?[1-9]\d{0,2}[.,]\d{3}")
-_MARKED = re.compile(r"[+−-]?(?=[.,]?\d)\d*(?:[.,'’\s]\d{3})*(?:[.,]\d*)?(?:[eE][+-]?\d+)?")
+MARKED = re.compile(r"[+−-]?(?=[.,]?\d)\d*(?:[.,'’\s]\d{3})*(?:[.,]\d*)?(?:[eE][+-]?\d+)?")
 """A number with any marks. Dates and ranges say nothing of them."""
 _SWAPPED = str.maketrans(",.−", ".,-")
-_TRUE, _FALSE = {"true", "t", "yes", "y", "1", "1.0"}, {"false", "f", "no", "n", "0", "0.0"}
+TRUE, FALSE = {"true", "t", "yes", "y", "1", "1.0"}, {"false", "f", "no", "n", "0", "0.0"}
 
 
 def table(path: str | Path, dictionary: str | Path = "data.toml", own: str | Path | None = None) -> pd.DataFrame:
@@ -48,9 +48,8 @@ def table(path: str | Path, dictionary: str | Path = "data.toml", own: str | Pat
     """
     path = Path(path)
     agreed, text = read_dictionary(Path(dictionary)), Path(dictionary).read_bytes()
-    mine = read_own(path.with_name("own.toml") if own is None else Path(own), agreed)
-    if not path.is_file():
-        raise ConfigError(f"There is no file {path}.", "Give the path of a table.")
+    beside = path.with_name("own.toml")
+    mine = read_own(Path(own or beside), agreed) if own or beside.exists() else Own()
     reader = _Reader(path, agreed, mine)
     pieces = [reader.read(piece) for piece in rows_of(path, reader.names, mine.sheet, reader.numbers)]
     read = pd.concat(pieces, ignore_index=True) if len(pieces) > 1 else pieces[0].reset_index(drop=True)
@@ -108,7 +107,8 @@ class _Reader:
 
     def _is_gap(self, field: Field, text: str) -> bool:
         word = plain(text)
-        return word not in map(plain, field.categories) and word in GAPS | field.gaps | self._own.gaps
+        has_meaning = word in map(plain, field.categories) or word in self._columns[field.name].words
+        return not has_meaning and word in GAPS | field.gaps | self._own.gaps
 
     def _column(self, field: Field, rows: pd.DataFrame) -> Any:
         if field.name not in self.names:
@@ -188,7 +188,7 @@ class _Reader:
     def _truth(self, field: Field, text: str) -> float | None:
         word = plain(text)
         word = self._columns[field.name].words.get(word, word)
-        return 1.0 if word in _TRUE else 0.0 if word in _FALSE else None
+        return 1.0 if word in TRUE else 0.0 if word in FALSE else None
 
     def _unknown(self, field: Field, rows: pd.DataFrame, cells: list[Any]) -> ConfigError:
         first = rows.index[rows[field.name] == cells[0]][0]
@@ -235,7 +235,7 @@ class _Reader:
         for name, field in self._number_cells(rows).items():
             for text in pd.unique(rows[name]):
                 marks = [mark for mark in ".," if isinstance(text, str) and mark in text]
-                if not marks or self._is_gap(field, text) or not _MARKED.fullmatch(text.strip()):
+                if not marks or self._is_gap(field, text) or not MARKED.fullmatch(text.strip()):
                     continue
                 if _EITHER.fullmatch(text.strip()):
                     doubt = doubt or (name, text)

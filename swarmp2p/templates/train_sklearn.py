@@ -19,8 +19,8 @@ manifest, invitation = home.parent / "swarm.toml", f"{home}.invitation.json"
 
 # YOUR DATA in place of these made-up patients: any table with the columns of data.toml. Each member shuffles its rows.
 patients = table("patients.csv").sample(frac=1, random_state=sum(home.name.encode()))
-x, y = patients.drop(columns="sick"), patients["sick"]
-x, y, x_test, y_test = x[100:], y[100:], x[:100], y[:100]
+x, y, tests = patients.drop(columns="sick"), patients["sick"], min(100, len(patients) // 3)
+x, y, x_test, y_test = x[tests:], y[tests:], x[:tests], y[:tests]
 
 # YOUR MODEL. Gaps get the mean of all members' data, and numbers are scaled by its mean and deviation.
 numbers = make_pipeline(SimpleImputer(), StandardScaler()), make_column_selector(dtype_include="number")
@@ -30,6 +30,7 @@ learner = SklearnLearner(model, x, y, evaluate=lambda: model.score(x_test, y_tes
 
 if not manifest.exists():
     write_weights(learner.get_weights(), "first_model.safetensors")  # tells the mean and deviation of these columns
+    print("first_model.safetensors is written: a swarm can be founded with it.")
     sys.exit()
 
 with BlockingSwarmPeer.open(manifest, learner=learner, weight=len(x), home=home, invitation=invitation) as peer:

@@ -360,3 +360,18 @@ def test_a_column_of_truths_is_no_column_of_numbers(tmp_path: Path) -> None:
     agreed.write_text('fields = [{ name = "age" }, { name = "dose" }]')
     with pytest.raises(ConfigError, match="row 2, dose: 'True' is no number"):
         table(path, agreed)
+
+
+def test_an_own_file_that_is_named_has_to_be_there(agreed: Path) -> None:
+    """Else its units would be left out without a word."""
+    path = agreed.with_name("patients.csv")
+    path.write_text(text(), encoding="utf-8")
+    with pytest.raises(ConfigError, match=r"own-2024\.toml"):
+        table(path, agreed, own=agreed.with_name("own-2024.toml"))
+
+
+def test_a_word_of_ones_own_is_no_gap(agreed: Path) -> None:
+    path = agreed.with_name("patients.csv")
+    path.write_text(changed(smokes="None"), encoding="utf-8")
+    agreed.with_name("own.toml").write_text('smokes.words = { None = "no" }')
+    assert table(path, agreed).smokes[0] == 0
