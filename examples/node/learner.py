@@ -34,7 +34,8 @@ class MachineState:
     """
 
     def __init__(self) -> None:
-        table = np.loadtxt(os.environ.get("READINGS", "readings.csv"), delimiter=",", skiprows=1, ndmin=2)
+        path = os.environ.get("READINGS", "readings.csv")
+        table = np.loadtxt(path, delimiter=",", skiprows=1, ndmin=2, comments=None)  # #DIV/0! is no comment
         readings, states = table[:, :SENSORS].astype(np.float32), table[:, SENSORS].astype(np.int64)
         kept = np.arange(len(table)) % KEPT_BACK == 0
         self._readings, self._states = readings[~kept], states[~kept]

@@ -29,6 +29,10 @@ def _gaps(rows: pd.DataFrame) -> None:
     rows["chol"] = rows["chol"].fillna(9999)
 
 
+def _negative_gaps(rows: pd.DataFrame) -> None:
+    rows["trestbps"] = rows["trestbps"].fillna(-9)
+
+
 MISTAKES = {
     "another unit": (_unit, "chol: 3.4135 is not within 50 to 800 mg/dl, as 100%", "chol = { factor = 38.67 }"),
     "two columns swapped": (
@@ -36,6 +40,7 @@ MISTAKES = {
     ),
     "other words": (_words, "num: 'healthy' is not among its words", 'num = { words = { healthy = "0", sick = "1" } }'),
     "a number for gaps": (_gaps, "chol: 9999 is not within 50 to 800 mg/dl", 'missingValues = ["9999"]'),
+    "-9 for gaps": (_negative_gaps, "trestbps: -9 is not within 0 to 300 mmHg", 'missingValues = ["-9"]'),
 }  # fmt: skip
 
 
