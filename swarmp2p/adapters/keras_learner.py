@@ -10,6 +10,7 @@ from numpy.typing import NDArray
 from swarmp2p.adapters.keras import KerasModel
 from swarmp2p.adapters.share import Share
 from swarmp2p.core.errors import ConfigError
+from swarmp2p.merge.tensors import Described
 
 
 class KerasLearner(KerasModel):
@@ -21,6 +22,7 @@ class KerasLearner(KerasModel):
         batch_size: samples in a batch.
         validation_data: x and y; the model's metrics on them are reported. None: no reports.
         share: what of the model travels, if not all does.
+        names: `columns`, `classes` and `vocabulary`, as callbacks take them.
 
     Raises:
         ConfigError: the model has no weights yet, or there are no samples.
@@ -35,15 +37,19 @@ class KerasLearner(KerasModel):
         batch_size: int = 32,
         validation_data: tuple[Any, Any] | None = None,
         share: Share = None,
+        **names: Any,
     ) -> None:
         super().__init__(lambda: model, share)
-        self.model = model
+        self.model, self._described = model, Described({}, **names)
         self.weight = len(y)
         if not self.weight:
             raise ConfigError("There are no samples.", "Give this member one at least.")
         self._x, self._y = x, y
         self._batches = _batches(len(y), batch_size)
         self._data = validation_data
+
+    def get_weights(self) -> dict[str, Any]:
+        return self._described.of(super().get_weights())
 
     def train(self, interval: int) -> None:
         for _ in range(interval):

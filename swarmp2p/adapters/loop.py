@@ -56,7 +56,7 @@ class Meeting:
     """With which the loop trains. Only there where the framework is one that can."""
 
     def __init__(self, model: LoopModel, evaluate: Evaluate | None, names: Mapping[str, Any]) -> None:
-        self._model, self._names = model, Described({}, **names).metadata
+        self._model, self._names = model, Described({}, **names)
         self._evaluate = evaluate
         self._requests: queue.SimpleQueue[tuple[Callable[[], Any], Future[Any]] | None] = queue.SimpleQueue()
         self._trained: Future[Trained | None] | None = None
@@ -198,9 +198,7 @@ class Meeting:
         last = self._last
         if self._at_end != "snapshot":
             self._last = None
-        given = Described(self._model.get_weights() if last is None else last)
-        given.metadata |= self._names  # made once: a vocabulary may have a hundred thousand words
-        return given
+        return self._names.of(self._model.get_weights() if last is None else last)
 
     def set_weights(self, weights: Mapping[str, Any]) -> None:
         self._ask(lambda: self._model.set_weights(weights))
@@ -213,6 +211,9 @@ class Meeting:
 
 
 _log = logging.getLogger(__name__)
+_UNTRAINED = (
+    "this member has trained on no batch, and %s: has it fewer samples than a batch, which drop_last=True leaves out?"
+)
 _here = threading.local()
 """`open`: the loop that was begun in this thread by `on_train_begin`, and has not ended."""
 _over: set[tuple[Path, str]] = set()
@@ -272,6 +273,8 @@ class TrainingLoop:
             raise ConfigError(
                 f"on_train_end is {on_train_end!r}.", f"It is one of {', '.join(get_args(AtEnd))}, or None."
             )
+        if after_end not in ("load", None):
+            raise ConfigError(f"after_end is {after_end!r}.", 'It is "load", or None.')
         self._model = model
         self._timeout = timeout
         self._at_end = on_train_end
@@ -300,12 +303,16 @@ class TrainingLoop:
         self._watcher: threading.Thread | None = None
         self._is_block = True
         self.history: list[Round] = []
-        """The rounds that were merged while this loop took part."""
+        """The merged rounds that this loop took over, first that of the model with which it began."""
         self.result: Result | None = None
         """How the swarm ended; None: it has not."""
 
     @plain_errors()
     def __enter__(self) -> Self:
+        # What `on_train_begin` opened, and a notebook's stop button broke off. With another home, it trains another model.
+        left: TrainingLoop | None = getattr(_here, "open", None)
+        if left is not None and left._part[1] == self._part[1]:
+            left._close(SwarmError("The training was broken off."))
         self._peer.__enter__()
         self._watcher = threading.Thread(target=self._watch, name="swarmp2p-loop", daemon=True)
         self._watcher.start()
@@ -320,12 +327,7 @@ class TrainingLoop:
                     "Compare folds by `simulate`, or found a swarm for each: docs/frameworks.md. "
                     'To have the model all the same, give after_end="load".',
                 )
-            if self.stopped:
-                _log.warning(
-                    "the swarm has stopped after %s merged rounds: the model takes over its weights, and is not trained",
-                    status.merged_rounds,
-                )
-            elif self._on_round is None:  # a level below, programs that set up no logging would show nothing
+            if self._on_round is None and not self.stopped:  # a level below, programs without logging show nothing
                 _log.warning(
                     "this member takes part in the swarm: on_round=print tells of each merge, and `swarmp2p dashboard %s` "
                     "shows them",
@@ -341,8 +343,10 @@ class TrainingLoop:
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
         try:
-            if error is None and (self._at_end is not None or self._strayed):
+            if error is None and (self._at_end is not None or (self.stopped and self.result is not None)):
                 self.on_train_end()
+            elif error is None and not (self._has_trained or self._meeting.finished or self.stopped):
+                _log.warning(_UNTRAINED, "leaves the others waiting")
         except BaseException as own:
             self._close(own)
             raise
@@ -360,12 +364,7 @@ class TrainingLoop:
 
     @plain_errors()
     def on_train_begin(self) -> None:
-        """What the beginning of the block does, where there is none: the model takes over the swarm's head. A training that
-        was broken off in this thread, as by a notebook's stop button, gives its home back. With another home it goes on: a
-        loop may train several models."""
-        left: TrainingLoop | None = getattr(_here, "open", None)
-        if left is not None and left._part[1] == self._part[1]:
-            left._close(SwarmError("The training was broken off."))
+        """What the beginning of the block does, where there is none: the model takes over the swarm's head."""
         self.__enter__()
         self._is_block, _here.open = False, self
         atexit.register(self._warn_of_exit)
@@ -458,17 +457,13 @@ class TrainingLoop:
             self._take_part(self._at_end or "snapshot")
         # Something else may have acted at the end, such as a callback that restores an epoch's weights.
         self._load("best" if self._restore_best else "head")
-        self._strayed = 0
 
     def _take_part(self, at_end: AtEnd) -> None:
         """Train no more, whatever the program's loop does, and take part in the others' rounds until the swarm has stopped.
         Raises SwarmWaiting as `on_train_end`."""
         meeting = self._meeting
         if not (self._has_trained or self._may_end_early or meeting.finished):
-            _log.warning(
-                "this member has trained on no batch, and counts next to nothing: has it fewer samples than a batch, which "
-                "drop_last=True leaves out?"
-            )
+            _log.warning(_UNTRAINED, "counts next to nothing")
             at_end = "inactive"
         if not (self._may_end_early and meeting.finished):
             meeting.finish(at_end, self._batches)
@@ -522,7 +517,7 @@ class TrainingLoop:
     def _watch(self) -> None:
         try:
             self.result = self._peer.run(self.history.append)
-            if self.history:
+            if self._has_trained:
                 _over.add(self._part)
             self._meeting.end(None)
         except BaseException as error:

@@ -12,6 +12,7 @@ from numpy.typing import NDArray
 from swarmp2p.adapters.loop import LoopModel, TrainingLoop
 from swarmp2p.adapters.share import require_fitting, require_function
 from swarmp2p.core.errors import ConfigError, SchemaMismatch
+from swarmp2p.merge.tensors import Described
 
 _log = logging.getLogger(__name__)
 
@@ -96,6 +97,7 @@ class NumpyLearner(ArrayModel):
             likes. A number that it returns, such as its loss, is ignored.
         evaluate: the metric that the manifest names, on local validation data; None: no reports.
         weight: how much this member counts in a merge, usually its number of samples.
+        names: `columns`, `classes` and `vocabulary`, as callbacks take them.
     """
 
     def __init__(
@@ -105,11 +107,15 @@ class NumpyLearner(ArrayModel):
         *,
         evaluate: Callable[[MutableMapping[str, Any]], Any] | None = None,
         weight: int = 1,
+        **names: Any,
     ) -> None:
         super().__init__(weights)
-        self._step = step
+        self._step, self._described = step, Described({}, **names)
         self._evaluate = require_function("evaluate", evaluate)
         self.weight = weight
+
+    def get_weights(self) -> dict[str, NDArray[Any]]:
+        return self._described.of(super().get_weights())
 
     def train(self, interval: int) -> None:
         for _ in range(interval):

@@ -10,6 +10,7 @@ from sklearn.naive_bayes import GaussianNB
 from swarmp2p.adapters.scaler import require_complete
 from swarmp2p.adapters.share import require_function
 from swarmp2p.adapters.sklearn import known_classes, require_columns
+from swarmp2p.adapters.sklearn_pipeline import words_of
 from swarmp2p.merge.tensors import Described
 
 
@@ -39,7 +40,8 @@ class GaussianNBLearner:
         classes: Iterable[Any] | None = None,
         evaluate: Callable[[], Any] | None = None,
     ) -> None:
-        known = known_classes(estimator, y := np.asarray(y), classes)
+        known = known_classes(estimator, np.asarray(y), words_of(y) if classes is None else classes)
+        y = np.asarray(y)
         require_complete(x)
         require_columns(estimator, x)
         self.estimator = estimator.partial_fit(x, y, classes=known)

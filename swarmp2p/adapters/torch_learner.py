@@ -7,9 +7,10 @@ from typing import TYPE_CHECKING, Any
 import torch
 
 from swarmp2p.adapters.share import Share, require_function
-from swarmp2p.adapters.torch_weights import TorchModel
+from swarmp2p.adapters.torch_weights import TorchModel, labels_of
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.extras import require_extra
+from swarmp2p.merge.tensors import Described
 from swarmp2p.peer.learner import Trained
 from swarmp2p.privacy.budget import Budget, require_kind
 
@@ -30,6 +31,7 @@ class TorchLearner(TorchModel):
         privacy: how much the training may tell of any example; with `epsilon`, and with `noise` or `steps`, which are
             rounds times batches. Then `batches` is a DataLoader. Once the budget is spent the learner has finished.
         optimizer: with which `step` trains; needed for `privacy`.
+        names: `columns`, `classes` and `vocabulary`, as callbacks take them.
 
     Raises:
         ConfigError: `model` is no module; or the weight is not known; or what `privacy` needs is not given.
@@ -46,10 +48,11 @@ class TorchLearner(TorchModel):
         share: Share = None,
         privacy: Budget | None = None,
         optimizer: torch.optim.Optimizer | None = None,
+        **names: Any,
     ) -> None:
         require_kind(privacy)
         super().__init__(model, share, keeps_buffers=privacy is not None)
-        self.model = model
+        self.model, self._described = model, Described({}, **{"classes": labels_of(model)} | names)
         self.weight = _samples(batches) if weight is None else weight
         self._left = 0
         """Batches of this interval."""
@@ -93,6 +96,9 @@ class TorchLearner(TorchModel):
         """The ledger has an entry for each update."""
         if self._private is not None:
             self._private.account.note_update(round_)
+
+    def get_weights(self) -> dict[str, torch.Tensor]:
+        return self._described.of(super().get_weights())
 
     def train(self, interval: int) -> Trained | None:
         """So many batches, or as many as the privacy budget has room for."""

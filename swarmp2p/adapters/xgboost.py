@@ -14,10 +14,10 @@ from typing import Any
 import numpy as np
 import xgboost
 
+from swarmp2p.adapters.loop import LoopModel, TrainingLoop
 from swarmp2p.adapters.share import require_fitting, require_function
 from swarmp2p.core.errors import ConfigError, SchemaMismatch
 from swarmp2p.merge.tensors import Described
-from swarmp2p.peer import BlockingSwarmPeer
 
 MOST = 16
 """Updates in a round."""
@@ -45,15 +45,17 @@ def swarm_train(
     Args:
         manifest: the swarm's manifest file.
         num_boost_round: `trees` of a `TreeLearner`, where the others are explained.
-        options: as `SwarmPeer.open` takes them (home, invitation, …).
+        options: as `TrainingLoop` and `SwarmPeer.open` take them (on_round, home, invitation, …).
     """
     learner = TreeLearner(params, data, place=place, members=members, trees=num_boost_round, evaluate=evaluate)
-    with BlockingSwarmPeer.open(manifest, learner=learner, weight=learner.weight, **options) as peer:
-        peer.run()
+    with TrainingLoop(manifest, learner, weight=learner.weight, evaluate=learner.evaluate, **options) as loop:
+        while not loop.stopped:
+            learner.train(1)
+            loop.on_batch_end()
     return learner.booster
 
 
-class TreeLearner:
+class TreeLearner(LoopModel):
     """A learner whose `train` adds a tree for each batch of the interval to those that were merged.
 
     A new tree counts as much as its member among those of its round: its leaves are divided by the number of updates. All

@@ -17,7 +17,7 @@ import numpy as np
 from numpy.typing import NDArray
 from safetensors import safe_open
 
-from swarmp2p.core.errors import MalformedModel, SchemaMismatch, SwarmError
+from swarmp2p.core.errors import ConfigError, MalformedModel, SchemaMismatch, SwarmError
 from swarmp2p.core.schema import (
     ITEM_SIZE,
     LENGTH_SIZE,
@@ -34,6 +34,7 @@ from swarmp2p.files import atomic_file, require_place, room
 from swarmp2p.merge.kernels import KERNELS
 from swarmp2p.merge.layout import MEND_DTYPE
 from swarmp2p.merge.untrained import UNTRAINED, names_in, naming
+from swarmp2p.tables.dictionary import plain
 
 COLUMNS, CLASSES, VOCABULARY = "swarmp2p.columns", "swarmp2p.classes", "swarmp2p.vocabulary"
 BASE = "swarmp2p.base"
@@ -48,7 +49,7 @@ class Described(dict[str, Any]):
 
     Args:
         weights: by name; what is known of them already stays known.
-        columns, classes: in the model's order; None: not known. Numbers alone are no names.
+        columns, classes: in the model's order, or a dict of names and numbers; None: not known. 0, 1, 2, … are no names.
         vocabulary: a tokenizer, its words in order, or anything else that says which words the numbers stand for.
         base: a digest of what neither travels nor is trained, and has to be the same at all members.
     """
@@ -65,20 +66,37 @@ class Described(dict[str, Any]):
         super().__init__(weights)
         words = None if vocabulary is None else [_digest(vocabulary)]
         known = dict(zip(NAMES, (columns, classes, words, None if base is None else [base]), strict=True))
-        texts = {key: [*map(str, names)] for key, names in known.items() if names is not None and _has_names(names)}
+        texts = {key: [name for _, name in _numbered(names)] for key, names in known.items() if _has_names(names)}
         before = weights.metadata if isinstance(weights, Described) else {}
         self.metadata: dict[str, str] = before | {key: json.dumps(text) for key, text in texts.items()}
         """As a model's head has it."""
 
+    def of(self, weights: Mapping[str, Any]) -> "Described":
+        """The same said of other weights, without another look at a vocabulary of a hundred thousand words."""
+        described = Described(weights)
+        described.metadata |= self.metadata
+        return described
+
 
 def _digest(vocabulary: Any) -> str:
     words = vocabulary.get_vocab() if hasattr(vocabulary, "get_vocab") else vocabulary
-    words = sorted(words.items()) if isinstance(words, Mapping) else words if isinstance(words, str) else list(words)
+    words = words if isinstance(words, str) else sorted((word, number) for number, word in _numbered(words))
     return hashlib.sha256(json.dumps(words).encode()).hexdigest()
 
 
-def _has_names(names: Collection[Any]) -> bool:
-    return any(isinstance(name, str) for name in names)
+def _has_names(names: Any) -> bool:
+    return names is not None and (isinstance(names, Mapping) or any(name != at for at, name in enumerate(names)))
+
+
+def _numbered(names: Any) -> list[tuple[int, str]]:
+    """By their places, or as a dict has it: either way round. 1.0 and True are 1."""
+    pairs = [*enumerate(names)]
+    if isinstance(names, Mapping):
+        pairs = [(key, value) if isinstance(value, str) else (value, key) for key, value in names.items()]
+    if isinstance(names, set | frozenset) or not all(str(number).isdecimal() for number, _ in pairs):
+        raise ConfigError(f"{names!r:.200} has no order.", "Give a list of the names, in the model's order.")
+    numbers = float | bool | np.floating | np.bool_
+    return sorted((int(at), f"{float(name):.15g}" if isinstance(name, numbers) else str(name)) for at, name in pairs)
 
 
 def compare(own: Mapping[str, str], swarm: Mapping[str, str]) -> None:
@@ -89,13 +107,12 @@ def compare(own: Mapping[str, str], swarm: Mapping[str, str]) -> None:
         here, there = names_in(own.get(key, "")), names_in(swarm.get(key, ""))
         kind = key.rpartition(".")[2]
         if here is None or there is None:
-            if here is not None and key in (COLUMNS, CLASSES):
-                _log.warning(
-                    "The swarm's first model does not name its %s: see to it that all members have them as here: %.1000s.",
-                    kind, ", ".join(here),
-                )  # fmt: skip
+            if (named := here or there) and key != BASE:
+                who = "The swarm's first model" if here else "This member"
+                how = "the same words" if key == VOCABULARY else f"this order: {', '.join(named)}"
+                _log.warning("%s does not name its %s: see to it that all members have %.1000s.", who, kind, how)
             continue
-        ours, theirs = (["".join(name.casefold().split()) for name in names] for names in (here, there))
+        ours, theirs = [*map(plain, here)], [*map(plain, there)]
         if ours == theirs:
             continue
         if key == BASE:
@@ -110,11 +127,9 @@ def compare(own: Mapping[str, str], swarm: Mapping[str, str]) -> None:
             )
         differ = ", ".join(f"{a!r} for {b!r}" for a, b, x, y in zip(here, there, ours, theirs, strict=False) if x != y)
         if set(ours) & {y for x, y in zip(ours, theirs, strict=False) if x != y} or len(ours) != len(theirs):
-            missing = [name for name, plain in zip(there, theirs, strict=True) if plain not in ours]
-            more = [name for name, plain in zip(here, ours, strict=True) if plain not in theirs]
-            what = [f"{', '.join(missing)} missing here"] * bool(missing) + [f"{', '.join(more)} only here"] * bool(
-                more
-            )
+            missing = ", ".join(name for name in there if plain(name) not in ours)
+            more = ", ".join(name for name in here if plain(name) not in theirs)
+            what = [f"{names} {how} here" for names, how in ((missing, "missing"), (more, "only")) if names]
             raise SchemaMismatch(
                 f"The {kind} are not the swarm's: {'; '.join(what) or differ:.1000}.",
                 f"Give them in this order: {', '.join(there):.1000}.",

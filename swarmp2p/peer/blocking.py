@@ -1,6 +1,7 @@
 """The same peer for programs without trio: trio runs in a thread of its own, so training never stalls the network."""
 
 import contextlib
+import logging
 import math
 import threading
 import time
@@ -22,6 +23,8 @@ from swarmp2p.terms.ballot import Ballot
 from swarmp2p.terms.invitation import Invitation
 
 T = TypeVar("T")
+_log = logging.getLogger(__name__)
+_STOPPED = "the swarm has stopped after %s merged rounds: the model takes over its weights, and is not trained"
 
 SIGNAL_INTERVAL = 0.2
 """Seconds between two looks of a waiting thread for signals."""
@@ -61,6 +64,8 @@ class BlockingSwarmPeer:
         self._thread.start()
         try:
             self._wait(self._opened, self._timeout)
+            if self._options.get("learner") is not None and (status := self.status()).phase == "stopped":
+                _log.warning(_STOPPED, status.merged_rounds)  # a loop over folds would test what has seen its tests
         except BaseException:
             self._close()
             raise

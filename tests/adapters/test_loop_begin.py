@@ -22,9 +22,10 @@ def test_a_training_that_was_broken_off_gives_its_home_back_and_others_go_on(mon
     closed: list[Any] = []
     monkeypatch.setattr(loop, "_here", threading.local())
     monkeypatch.setattr(loop, "atexit", Mock())
-    monkeypatch.setattr(TrainingLoop, "__enter__", lambda self: self)
     monkeypatch.setattr(TrainingLoop, "_close", lambda self, error: closed.append(self))
     one, other, again = (TrainingLoop("swarm.toml", Mock(), weight=1, home=home) for home in ("one", "other", "other"))
+    for each in (one, other, again):
+        each._peer, each._meeting = MagicMock(), Mock(ended=False)
     one.on_train_begin()
     other.on_train_begin()
     assert not closed

@@ -12,8 +12,9 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
-from swarmp2p import ConfigError, SwarmCallback
+from swarmp2p import BlockingSwarmPeer, ConfigError, SwarmCallback
 from swarmp2p.adapters.loop import TrainingLoop
+from swarmp2p.adapters.numpy import NumpyLearner
 from swarmp2p.peer import Round
 from swarmp2p.testing.local_swarm import LocalSwarm, local_swarm
 
@@ -162,6 +163,52 @@ def test_an_interrupted_cell_runs_again_and_ends_with_the_swarms_model(tmp_path:
             loop_of(swarm, Fixed()).__enter__()
         with loop_of(swarm, Fixed(), after_end="load") as again:
             assert again.stopped
+
+
+def test_a_block_follows_an_interrupted_cell_and_ends_with_the_swarms_model(tmp_path: Path, chain_url: str) -> None:
+    """Also where the script loads its own best epoch in the block."""
+    with local_swarm(Fixed().weights, ["alice"], rounds=3, sync_interval=2, folder=tmp_path, rpc=chain_url) as swarm:
+        model = Fixed()
+        loop_of(swarm, model).on_train_begin()
+        with loop_of(swarm, model) as loop:
+            model.fit(loop)
+            merged = model.get_weights()["w"]
+            model.weights["w"] -= 7
+        np.testing.assert_array_equal(model.weights["w"], merged)
+
+
+def test_a_swarm_that_others_ended_is_loaded_any_number_of_times(
+    tmp_path: Path, chain_url: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with local_swarm(Fixed().weights, ["alice"], rounds=1, sync_interval=2, folder=tmp_path, rpc=chain_url) as swarm:
+        with loop_of(swarm, model := Fixed()) as loop:
+            model.fit(loop)
+        monkeypatch.setattr("swarmp2p.adapters.loop._over", set())  # as in another program
+        for _ in range(2):
+            with loop_of(swarm, Fixed()) as again:
+                assert again.stopped
+        with pytest.raises(ConfigError, match=r"after_end is 'lod'"):
+            loop_of(swarm, Fixed(), after_end="lod")
+
+
+def test_a_learner_that_comes_after_the_end_is_told(
+    tmp_path: Path, chain_url: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    with local_swarm(Fixed().weights, ["alice"], rounds=1, folder=tmp_path, rpc=chain_url) as swarm:
+        for told in (False, True):
+            learner = NumpyLearner(Fixed().weights, lambda _: None)
+            with BlockingSwarmPeer.open(swarm.manifest, learner=learner, weight=1, **swarm.options("alice")) as peer:
+                peer.run()
+            assert ("the swarm has stopped after 1 merged rounds" in caplog.text) is told
+
+
+def test_who_leaves_a_block_untrained_is_told(tmp_path: Path, chain_url: str, caplog: pytest.LogCaptureFixture) -> None:
+    with (
+        local_swarm(Fixed().weights, ["alice"], rounds=2, folder=tmp_path, rpc=chain_url) as swarm,
+        loop_of(swarm, Fixed()),
+    ):
+        pass
+    assert "has trained on no batch, and leaves the others waiting" in caplog.text
 
 
 def test_who_has_trained_on_nothing_is_told(tmp_path: Path, chain_url: str, caplog: pytest.LogCaptureFixture) -> None:

@@ -1,9 +1,9 @@
 """Trees that members collect: what is merged is what they have trained, to the last bit."""
 
 import json
+from functools import partial
 from pathlib import Path
 from typing import Any
-from unittest.mock import Mock
 
 import numpy as np
 import pandas
@@ -13,6 +13,7 @@ import xgboost
 from swarmp2p.adapters.xgboost import TreeLearner, swarm_train
 from swarmp2p.core.errors import ConfigError, SchemaMismatch
 from swarmp2p.merge.tensors import COLUMNS, compare
+from swarmp2p.testing.local_swarm import local_swarm
 from swarmp2p.testing.memory_swarm import open_memory_swarm, run_all
 
 MEMBERS = 3
@@ -177,25 +178,17 @@ def test_parameters_of_a_classifier() -> None:
     np.testing.assert_array_equal(classifier.predict(X), margin(of_classifier.booster) > 0)
 
 
-def test_the_place_of_xgboosts_own_train_is_taken(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A peer stands in that has one round of two trees."""
-
-    class Peer:
-        def __init__(self, learner: TreeLearner) -> None:
-            self.run = lambda: learner.train(2)
-
-        def __enter__(self) -> "Peer":
-            return self
-
-        def __exit__(self, *error: object) -> None:
-            pass
-
-    opened = Mock(side_effect=lambda manifest, learner, **options: Peer(learner))
-    monkeypatch.setattr("swarmp2p.adapters.xgboost.BlockingSwarmPeer.open", opened)
+def test_the_place_of_xgboosts_own_train_is_taken(tmp_path: Path, chain_url: str) -> None:
+    """A second training, as of another fold, would get the first one's trees."""
     data = xgboost.DMatrix(X, Y)
-    model = swarm_train("swarm.toml", PARAMS, data, num_boost_round=4, place=0, members=1, home="alice")
-    assert opened.call_args.args == ("swarm.toml",)
-    assert (opened.call_args.kwargs["weight"], opened.call_args.kwargs["home"]) == (1, "alice")
+    first = TreeLearner(PARAMS, data, place=0, members=1, trees=4).get_weights()
+    with local_swarm(first, ["alice"], rounds=2, sync_interval=1, folder=tmp_path, rpc=chain_url) as swarm:
+        train = partial(swarm_train, swarm.manifest, PARAMS, data, 4, place=0, members=1, **swarm.options("alice"))
+        with pytest.raises(ConfigError, match=r"no argument evals\. Did you mean evaluate"):
+            train(evals=[(data, "train")])
+        model = train()
+        with pytest.raises(ConfigError, match="to its end already"):
+            train()
     np.testing.assert_array_equal(margin(model), margin(xgboost.train(PARAMS | {"base_score": 0.5}, data, 2)))
 
 
