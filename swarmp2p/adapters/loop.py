@@ -327,7 +327,7 @@ class TrainingLoop:
                     "Compare folds by `simulate`, or found a swarm for each: docs/frameworks.md. "
                     'To have the model all the same, give after_end="load".',
                 )
-            if self._on_round is None and not self.stopped:  # a level below, programs without logging show nothing
+            if self._on_round is None and not self.stopped:  # a warning: few programs show less than that
                 _log.warning(
                     "this member takes part in the swarm: on_round=print tells of each merge, and `swarmp2p dashboard %s` "
                     "shows them",
