@@ -17,7 +17,7 @@ from swarmp2p.core.config import Knobs
 from swarmp2p.terms.manifest_form import FORM
 from tests.long_runs import long_cases
 from tests.reader.blocks import ROOT, Block, blocks_of
-from tests.reader.following import reader_in
+from tests.reader.following import read_toml, reader_in
 
 REFERENCE = ROOT / "docs" / "reference"
 """What `make docs` writes."""
@@ -62,6 +62,14 @@ def test_somebody_runs_every_block(page: Path) -> None:
     for block in blocks_of(page):
         assert block.problem is None, f"{block} {block.problem}"
         assert "untried" not in block.marks or block.page in UNTRIED, f"{block} is untried, and nobody says why"
+
+
+@pytest.mark.parametrize("page", PAGES, ids=lambda page: page.name)
+def test_parts_of_drafts_can_be_read(page: Path) -> None:
+    """Also on the pages that are not followed on each change."""
+    for block in blocks_of(page):
+        if block.language == "toml" and block.file is None and "untried" not in block.marks:
+            read_toml(block)
 
 
 @pytest.mark.parametrize("page", long_cases(FOLLOWED))

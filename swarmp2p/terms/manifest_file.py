@@ -99,12 +99,12 @@ def _values(document: Mapping[str, Any], name: str) -> dict[str, Any]:
 
 
 def _no_unknown(table: Mapping[str, Any], known: list[str], name: str, section: str) -> None:
-    for word in table:
-        if word not in known:
-            close = difflib.get_close_matches(word, known, n=1)
-            takes = [key.takes for key in FORM[section].values() if key.takes]
-            mend = f"Did you mean {close[0]}?" if close else "; ".join([f"Known are: {', '.join(known)}", *takes]) + "."
-            raise ConfigError(f"{name}: there is no key {_place(section, word)}.", mend)
+    for word in (word for word in table if word not in known):
+        elsewhere = [f"{word} under [{other}]" for other, keys in FORM.items() if other and word in keys]
+        close = difflib.get_close_matches(word, known, n=1) or elsewhere
+        takes = [key.takes for key in FORM[section].values() if key.takes]
+        mend = f"Did you mean {close[0]}?" if close else "; ".join([f"Known are: {', '.join(known)}", *takes]) + "."
+        raise ConfigError(f"{name}: there is no key {_place(section, word)}.", mend)
 
 
 def _value(table: Mapping[str, Any], place: str, word: str, key: Key, name: str) -> Any:

@@ -166,6 +166,7 @@ def read_toml(block: Block) -> None:
     for line in block.body.splitlines():
         if header := re.fullmatch(r"\[(\w+)\]", line):
             section = header[1]
+            draft = draft.replace(f"# {line}\n", f"{line}\n")
         elif key := re.match(r"(\w+) *=", line):
             head, found, rest = draft.partition(f"[{section}]\n")
             assert found, f"{block}: a draft has no section [{section}]"

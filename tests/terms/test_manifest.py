@@ -150,6 +150,12 @@ def test_every_key_that_founders_set_reaches_the_members(tmp_path: Path) -> None
             assert callable(key.default) or key.of(draft if name in tables[0] else founded) != key.default, place
 
 
+def test_a_key_whose_section_is_still_a_comment_is_told_where_it_belongs() -> None:
+    text = template_text(b"\1" * 20).replace("# data =", "data =")
+    with pytest.raises(ConfigError, match=r"no key \[model\] data\. Did you mean data under \[program\]\?"):
+        parse_manifest(text)
+
+
 def test_no_signed_key_hides_another() -> None:
     """All sections but [rewards] share one object in what is signed: of two equal names one could be changed unnoticed."""
     rows = [(section, name, key) for section, keys in FORM.items() for name, key in keys.items() if key.signed]
