@@ -211,9 +211,7 @@ class Meeting:
 
 
 _log = logging.getLogger(__name__)
-_UNTRAINED = (
-    "this member has trained on no batch, and %s: has it fewer samples than a batch, which drop_last=True leaves out?"
-)
+_UNTRAINED = "this member has trained on no batch, and %s: has it fewer samples than a batch, with drop_last=True?"
 _here = threading.local()
 """`open`: the loop that was begun in this thread by `on_train_begin`, and has not ended."""
 _over: set[tuple[Path, str]] = set()

@@ -8,7 +8,7 @@ from typing import TypeAlias
 
 import trio
 
-from swarmp2p.content.interface import Target
+from swarmp2p.content.interface import CompletePart, Target
 from swarmp2p.content.unixfs import chunk_count
 from swarmp2p.core.errors import MessageRefused, SwarmError
 from swarmp2p.core.messages import Hint
@@ -50,6 +50,7 @@ class Following:
     def __init__(self, context: Context) -> None:
         self._ctx = context
         self._follows: dict[Key, _Follow] = {}
+        self._asking, self._last = trio.Lock(), dict[str, CompletePart]()
 
     async def run(self) -> None:
         """Follow the leaders of each sealed round until cancelled."""
@@ -83,7 +84,7 @@ class Following:
             return {}
         excluded, mine = excluded_mask(view, current, config), self._duties(current)
         found = {}
-        for slice_, index in enumerate(leaders(permutation(view.roster, view.seed, keccak256), view.k)):
+        for slice_, index in enumerate(leaders(self._ctx.order(), view.k)):
             leader = view.member_at(index)
             if leader is not None and slice_ not in mine and leader is not me:
                 found[view.inputs, excluded, slice_] = leader.address
@@ -95,10 +96,12 @@ class Following:
             chunks = chunk_range(slice_, current.k, ctx.config.chunks)
             with follow.scope, unwrapped():
                 name = assembly_name(current, excluded)
-                part = await trio.to_thread.run_sync(ctx.content.assemble, name, ctx.config.size)
+                async with self._asking:  # all slices are followed from the same moment on: the store is asked once
+                    if name not in self._last:
+                        self._last = {name: await trio.to_thread.run_sync(ctx.content.assemble, name, ctx.config.size)}
+                    part = self._last[name]
                 missing = part.missing(chunks.start, chunks.stop)
                 already = missing[0] - chunks.start if missing else len(chunks)
-
                 live = live_name(*key)
 
                 def take(first: int, data: memoryview) -> None:
@@ -136,8 +139,7 @@ class Following:
                 return
 
     def _duties(self, current: RoundStore) -> list[int]:
-        view = self._ctx.view
-        return self._ctx.duties(current.round, permutation(view.roster, view.seed, keccak256), current.k)
+        return self._ctx.duties(current.round, self._ctx.order(), current.k)
 
     async def settled(self, key: Key) -> None:
         """Return when nothing more comes of this slice for now."""

@@ -128,7 +128,7 @@ class Delivery:
         # Who is still being told since it was sent before was seen to then.
         others -= spread.under_way
         if directly:
-            for members in (others & letter.first, others):
+            for members in (others & letter.first, others) if letter.first else (others,):
                 over, members = trio.Event(), members - spread.reached - spread.under_way
                 spread.under_way |= members
                 nursery.start_soon(self._tell_each, members, letter, over)

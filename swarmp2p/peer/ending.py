@@ -72,6 +72,8 @@ class Ending:
 
     async def _watch(self) -> None:
         ctx = self._ctx
+        while not (self._finished or self._has_finished() or ctx.view.phase is Phase.STOPPED):
+            await ctx.changed()  # as in most rounds: without a timer for each change
         while True:
             changed, pause = ctx.change(), REPEAT
             if self._has_finished():
@@ -112,13 +114,13 @@ class Ending:
 
     def _is_over(self) -> bool:
         """Whether nobody trains any more; or where updates are masked, so few do that a merge would tell of one of them."""
-        training, masked = self._training().bit_count(), self._ctx.config.mask_group != 0
+        masked = self._ctx.config.mask_group != 0
         if self._has_finished():
-            return training < (fewest(self._ctx.config) if masked else 1)
+            return self._training().bit_count() < (fewest(self._ctx.config) if masked else 1)
         view, others = self._ctx.view, self._finished.items()
         told = any(round_ == view.round and address != self._ctx.store.me for address, round_ in others)
         running = view.phase is not Phase.STOPPED and view.merged_rounds > 0
-        return masked and told and running and training < fewest(self._ctx.config)
+        return masked and told and running and self._training().bit_count() < fewest(self._ctx.config)
 
     def _say(self, round_: int) -> None:
         now = trio.current_time()

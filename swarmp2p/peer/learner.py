@@ -165,14 +165,12 @@ class LearnerThread:
         abandoned."""
         return await self.call(lambda _: self._batches if self.unpublished == base else 0)
 
-    async def finished(self) -> bool:
-        """Whether it trains no more. Raises as `call`."""
-        return await self.call(has_finished)
-
     async def train(self, base: Digest, batches: int) -> int:
-        """Train so many more from this model; how many it were. Raises as `call`."""
+        """Train so many more from this model; how many it were: none if it has finished. Raises as `call`."""
 
         def train(learner: Learner) -> int:
+            if has_finished(learner):
+                return 0
             began = time.monotonic()
             self._training = batches, began
             try:
@@ -193,7 +191,7 @@ class LearnerThread:
         """Train from this model until it has finished or nothing is left; all batches that are in no update yet. `part`
         says how many to train next, after so many. Raises as `call`."""
         trained = await self.trained_from(base)
-        while not await self.finished() and (count := part(trained)):
+        while count := part(trained):
             now = await self.train(base, count)
             trained += now
             if now < count:  # there will be no more

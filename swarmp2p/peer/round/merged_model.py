@@ -54,8 +54,8 @@ class MergedModel:
             ctx.take(outcomes.slice_list_held, current, action.digest, leaf_list)
         await self._settled((current.inputs, action.excluded, action.slice))
         chunks = self._assemblies.slice(action.slice, current.k)
-        part = await ctx.in_thread(partial(self._assemblies.part, current, action.excluded))
-        target = await ctx.in_thread(partial(part.target, chunks.start, leaf_list, action.digest))
+        part = partial(self._assemblies.part, current, action.excluded)
+        target = await ctx.in_thread(lambda: part().target(chunks.start, leaf_list, action.digest))
         self._assemblies.take_claimed(action.excluded, chunks)
         await ctx.fetcher.fetch_chunks(target, prefer=claimants, earlier=ctx.earlier(current.head, chunks.start))
         ctx.take(outcomes.slice_held, current, action.excluded, action.slice, action.digest)
@@ -68,7 +68,7 @@ class MergedModel:
         ctx, current = self._ctx, self._ctx.store.sealed(action.round)
         firsts = [self._assemblies.slice(slice_, current.k).start for slice_ in range(len(action.slices))]
         lists = [current.slice_lists[digest] for digest in action.slices]
-        digest = (await ctx.in_thread(lambda: root(b"".join(lists), ctx.config.size))).digest
+        digest = root(b"".join(lists), ctx.config.size).digest
         slices = tuple(zip(firsts, lists, action.slices, strict=True))
         name = assembly_name(current, action.excluded)
         self._built[digest] = _Built(name, current.head, current.inputs, action.excluded, slices)

@@ -114,7 +114,7 @@ class TakingOver:
         if store.loaded != action.digest:
             ctx.step("apply", action.round)
             validate = action.round > 0 and action.digest != store.applied
-            ctx.take(outcomes.loading, ctx.store)
+            outcomes.loading(ctx.store)  # nothing is to be decided anew by that
             self._metric = await self._load(action.digest, validate=validate) if ctx.trains else None
         if action.digest == ctx.view.head and action.digest != store.applied:
             reports = action.round > 0 and (store.report is None or store.report.head != action.digest)
