@@ -17,6 +17,9 @@ GAPS = frozenset({"", "na", "n/a", "#n/a", "nan", "null", "none", "<na>"})
 """What programs write where there is no value, as `plain` gives it."""
 read_by: dict[bytes, Path] = {}
 """What those say by which this process has read a table, without a fault, and where they were."""
+LEDGER = "privacyLedger"
+"""The key in `own.toml` for what this member calls its data, where their privacy budget is counted."""
+_OWN_KEYS: dict[str, Any] = {"missingValues": [], "decimal": "", "sheet": "", LEDGER: ""}
 _KINDS: dict[Any, str] = {list: "a list", dict: "a table, { … }", str: 'a text, in "…"', float: "a number"}
 
 
@@ -112,20 +115,23 @@ def read_own(path: Path, dictionary: Dictionary) -> Own:
     """Raises ConfigError, naming the key and the mend."""
     columns: dict[str, Any] = {each.name: {} for each in dictionary.fields}
     there = read_toml(path, "an own.toml", "Give the file's right path.")
-    found = _taken(there, str(path), missingValues=[], decimal="", sheet="", **columns)
+    # A column may be called as one of the file's own keys: what is said of a column is a table.
+    of_columns = columns | {name: there[name] for name in columns if isinstance(there.get(name), dict)}
+    others = {name: value for name, value in there.items() if value is not of_columns.get(name)}
+    found = _taken(others, str(path), **(columns | _OWN_KEYS))
     if found["decimal"] not in ("", ".", ","):
         raise ConfigError(f"{path}: decimal is {found['decimal']!r}.", 'Write "." or ",".')
     own: dict[str, OwnColumn] = {}
     for each in dictionary.fields:
         where = f"{path}, {each.name}"
-        said = _taken(found[each.name], where, column="", factor=1.0, offset=0.0, words={})
+        said = _taken(of_columns[each.name], where, column="", factor=1.0, offset=0.0, words={})
         for word, means in said["words"].items():
             if means not in each.meanings:
                 raise ConfigError(
                     f"{where}: {word!r} is to mean {means!r}.", f"Choose from {', '.join(each.meanings) or 'none'}."
                 )
         own[each.name] = OwnColumn(
-            said["column"] if "column" in found[each.name] else None, said["factor"], said["offset"],
+            said["column"] if "column" in of_columns[each.name] else None, said["factor"], said["offset"],
             {plain(word): means for word, means in said["words"].items()},
         )  # fmt: skip
     return Own(own, _gaps(found["missingValues"]), found["decimal"], found["sheet"])
@@ -152,7 +158,7 @@ def _gaps(texts: list[Any]) -> frozenset[str]:
     return frozenset(plain(str(text)) for text in texts)
 
 
-def _taken(found: Mapping[str, Any], where: str, **usual: Any) -> dict[str, Any]:
+def _taken(found: Mapping[str, Any], where: str, /, **usual: Any) -> dict[str, Any]:
     """The values of these keys, and the usual ones of those that are not there, whose kind the others have to have."""
     for key, value in found.items():
         if key not in usual:

@@ -22,16 +22,27 @@ def draft_dictionary(path: Path) -> tuple[str, str]:
     columns: dict[str, Counter[str]] = defaultdict(Counter)
     for rows in rows_of(path, {}, "", lambda _: ()):
         for name, cells in rows.fillna("").items():
-            columns[str(name)].update(word for cell in cells if plain(word := readable(str(cell)).strip()) not in GAPS)
+            words = columns[str(name)]
+            for cell, count in Counter(cells).items():
+                if plain(word := readable(str(cell)).strip()) not in GAPS:
+                    words[word] += count
     if not any(columns.values()):
         raise ConfigError(f"{path} has no rows.", "Give a table with some.")
+    for name, words in columns.items():
+        if MARKED.fullmatch(name) or name in words:  # others would read a patient's row in the draft
+            raise ConfigError(
+                f"{path} seems to begin with a patient, and not with the columns' names: one is called {name!r}.",
+                "Put a row above it that has a name for each column, and no numbers.",
+            )
     *_, label = columns
     fields = "".join(f"  {_field(name, words, name == label)}\n" for name, words in columns.items())
     return f"{_HEAD}label = {quoted(label)}  # what is to be learnt\nfields = [\n{fields}]\n", label
 
 
 def _field(name: str, words: Counter[str], is_label: bool) -> str:
-    named, counts = f"name = {quoted(name)}", Counter(map(plain, words.elements()))
+    named, counts = f"name = {quoted(name)}", Counter[str]()
+    for word, count in words.items():
+        counts[plain(word)] += count
     common = sorted({plain(word): word for word in words if counts[plain(word)] >= RARE}.values())
     if words and counts.keys() <= TRUE | FALSE and not is_label:
         return f'{{ {named}, type = "boolean" }},'

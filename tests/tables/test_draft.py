@@ -49,7 +49,14 @@ def test_a_new_folder_reads_the_table_by_it(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("saved", "says"), [(None, "There is no file"), ("", "no text|no rows"), ("a,b\n", "has no rows")]
+    ("saved", "says"),
+    [
+        (None, "There is no file"),
+        ("", "no text|no rows"),
+        ("a,b\n", "has no rows"),
+        ("Meier,58,yes\nKurz,61,no\n", "seems to begin with a patient.*'58'"),
+        ("Meier,yes\nKurz,no\nLang,yes\n", "seems to begin with a patient.*'yes'"),
+    ],
 )
 def test_no_folder_is_made_without_a_table(tmp_path: Path, saved: str | None, says: str) -> None:
     folder, path = tmp_path / "new", tmp_path / "mine.csv"

@@ -375,3 +375,12 @@ def test_a_word_of_ones_own_is_no_gap(agreed: Path) -> None:
     path.write_text(changed(smokes="None"), encoding="utf-8")
     agreed.with_name("own.toml").write_text('smokes.words = { None = "no" }')
     assert table(path, agreed).smokes[0] == 0
+
+
+@pytest.mark.parametrize("name", ["sheet", "decimal", "where", "found"])
+def test_a_column_may_be_called_as_a_key_of_own_toml(tmp_path: Path, name: str) -> None:
+    (tmp_path / "data.toml").write_text(f'fields = [{{ name = "{name}" }}]')
+    (tmp_path / "mine.csv").write_text(f"{name}\n2\n")
+    for own, meant in (("missingValues = []", 2.0), (f"{name}.factor = 10", 20.0)):
+        (tmp_path / "own.toml").write_text(own)
+        assert table(tmp_path / "mine.csv", tmp_path / "data.toml")[name].tolist() == [meant]
