@@ -32,7 +32,7 @@ TRACKING := .tools/tracking/installed
 
 .DEFAULT_GOAL := help
 .PHONY: help .venv demo test quick lint unit frameworks contracts kubo interop docs bench bench-compare bench-chain bench-simulate accuracy accept-loop accept-merge \
-	accept-tests accept-manual accept-control accept-content accept-chaos accept-slow accept-consortium accept-frameworks accept-tracking clean
+	accept-tests accept-manual accept-control accept-content accept-chaos accept-slow accept-afternoon accept-confined accept-consortium accept-frameworks accept-tracking clean
 
 help: ## this list
 	@awk -F ':.*## ' '/^[a-z.-]+:.*## /{printf "  %-12s %s\n", $$1, $$2}' $(firstword $(MAKEFILE_LIST))
@@ -107,6 +107,7 @@ contracts: $(NODE) ## the contracts' tests, their format, and whether the shippe
 kubo: $(KUBO) ## the IPFS node for `make interop`: in seconds by micromamba, else it is built, in minutes
 
 interop: $(VENV) $(NODE) $(KUBO) $(HELIA) ## against other programs: anvil, Kubo, Helia, Chromium
+	@tools/system-packages bubblewrap
 	@tools/system-packages nginx
 	@tools/system-packages chromium
 	$(BIN)/python -m pytest interop -n $(WAITING) --dist loadfile $(ARGS)
@@ -162,7 +163,17 @@ accept-chaos: $(VENV) ## a hundred swarms whose hosts are killed, put to sleep, 
 accept-slow: $(VENV) ## members on a slow link and with a slow learner take part; half an hour, on little computing
 	$(BIN)/python -m interop.accept_slow $(ARGS)
 
+accept-afternoon: $(VENV) ## the five commands on two hosts with the wheel, killed at each step; all templates in four ways; the page
+	@tools/system-packages bubblewrap
+	@tools/system-packages chromium
+	$(BIN)/python -m pytest interop/test_afternoon.py interop/test_new_folder.py -m "long or not long" -n $(CORES) $(ARGS)
+
+accept-confined: $(VENV) ## programs that dial, seek the key, hang and worse are stopped and named; three starts spend one budget
+	@tools/system-packages bubblewrap
+	$(BIN)/python -m pytest interop/test_confined.py -m "long or not long" $(ARGS)
+
 accept-consortium: $(VENV) ## thirty swarms of eight hospitals that accept no connection; an hour
+	@tools/system-packages bubblewrap
 	$(BIN)/python -m interop.accept_consortium $(ARGS)
 
 accept-frameworks: $(VENV) $(FRAMEWORKS) ## members on PyTorch, TensorFlow and JAX in one swarm; interop/frameworks/accept_*.py

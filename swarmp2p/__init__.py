@@ -2,7 +2,7 @@
 
 `SwarmPeer` is for trio programs, `BlockingSwarmPeer` for all others; `SwarmCallback` (with torch) for PyTorch loops,
 `SwarmTrainerCallback` for the Hugging Face Trainer, `SwarmLightningCallback` for Lightning;
-`simulate` tries a swarm out in one process.
+`simulate` tries a swarm out in one process. The program of a swarm's folder has `table`, `part` and `take_part`.
 Errors derive from `SwarmError`. Everything named here is imported when it is first used.
 """
 
@@ -37,8 +37,9 @@ if TYPE_CHECKING:
     )
     from swarmp2p.peer import BlockingSwarmPeer, Event, Learner, Result, Round, Status, SwarmPeer
     from swarmp2p.privacy.budget import Budget
+    from swarmp2p.program.member import take_part
+    from swarmp2p.program.own_data import part, table
     from swarmp2p.simulation import simulate
-    from swarmp2p.tables.reading import table
 
 __all__ = [
     "BlockingSwarmPeer",
@@ -65,10 +66,12 @@ __all__ = [
     "SwarmTrainerCallback",
     "SwarmWaiting",
     "WrongChain",
+    "part",
     "save_first_model",
     "simulate",
     "swarm_scaler",
     "table",
+    "take_part",
 ]
 
 _PLACES = (
@@ -79,8 +82,9 @@ _PLACES = (
         "SwarmTrainerCallback": "swarmp2p.adapters.transformers",
         "simulate": "swarmp2p.simulation",
         "swarm_scaler": "swarmp2p.adapters.swarm_scaler",
-        "table": "swarmp2p.tables.reading",
+        "take_part": "swarmp2p.program.member",
     }
+    | dict.fromkeys(("part", "table"), "swarmp2p.program.own_data")
     | dict.fromkeys(("SwarmCallback", "save_first_model"), "swarmp2p.adapters.torch")
     | dict.fromkeys(
         ("BlockingSwarmPeer", "Event", "Learner", "Result", "Round", "Status", "SwarmPeer"), "swarmp2p.peer"
@@ -90,7 +94,6 @@ _PLACES = (
 _EXTRAS = {
     "SwarmLightningCallback": ("Lightning", "lightning"),
     "SwarmTrainerCallback": ("Hugging Face Transformers", "transformers"),
-    "table": ("pandas", "tables"),
 }
 """What these need, and the extra that brings it. Others need PyTorch, if anything."""
 
@@ -103,7 +106,7 @@ def __getattr__(name: str) -> Any:
     try:
         return getattr(importlib.import_module(_PLACES.get(name, "swarmp2p.core.errors")), name)
     except ModuleNotFoundError as error:
-        if error.name not in ("torch", "lightning", "transformers", "pandas"):
+        if error.name not in ("torch", "lightning", "transformers"):
             raise
         needed, extra = _EXTRAS.get(name, ("PyTorch", "torch"))
         message = f"{name} needs {needed}: pip install 'swarmp2p[{extra}]'."

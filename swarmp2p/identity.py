@@ -84,9 +84,7 @@ class Key:
     @property
     def peer_id(self) -> str:
         """The PeerID, as libp2p writes it."""
-        from multiformats import multibase  # 0.2 s to import, and libp2p's own PeerID 2 s
-
-        return multibase.encode(PEER_ID_PREFIX + self.public, "base58btc")[1:]
+        return peer_id_with(self.public)
 
     def exchange(self, public: bytes) -> bytes:
         """A secret that only this key and the one with that compressed public key can compute (ECDH): 32 bytes."""
@@ -99,6 +97,13 @@ class Key:
 
     def __repr__(self) -> str:
         return f"Key(0x{self.address.hex()})"
+
+
+def peer_id_with(public: bytes) -> str:
+    """The PeerID of a compressed public key, as libp2p writes it."""
+    from multiformats import multibase  # 0.2 s to import, and libp2p's own PeerID 2 s
+
+    return multibase.encode(PEER_ID_PREFIX + public, "base58btc")[1:]
 
 
 def public_key_in(peer_id: bytes) -> PublicKey | None:

@@ -5,6 +5,7 @@ before the host. Whoever reads a message or a file that is passed on must not ge
 of a URL as a multiaddr, has none.
 """
 
+import ipaddress
 import re
 from urllib.parse import unquote, urlsplit
 
@@ -37,6 +38,18 @@ def has_secret(url: str) -> bool:
     if _MEMBERS_PORT.fullmatch(url):
         return False
     return bool(_secrets(url)) or _HIDDEN in shown(url) or "@" in url
+
+
+def is_own_machine(url: str) -> bool:
+    """Whether it leads to the machine of whoever uses it."""
+    port = _MEMBERS_PORT.fullmatch(url)
+    host = (port[1] if port else urlsplit(url).hostname or "").lower()
+    try:
+        address = ipaddress.ip_address(host)
+    except ValueError:
+        # %2f: the path of a Unix socket
+        return host == "localhost" or host.endswith(".localhost") or host.startswith("%2f")
+    return address.is_loopback or address.is_unspecified
 
 
 def without_secrets(text: str, url: str) -> str:

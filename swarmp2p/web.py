@@ -5,18 +5,16 @@ and SSL_CERT_DIR name who may sign certificates; without them it is who the syst
 """
 
 import functools
-import ipaddress
 import os
 import re
 import ssl
 from typing import TYPE_CHECKING, Any
-from urllib.parse import urlsplit
 from urllib.request import getproxies
 
 import httpx
 
 from swarmp2p.core.errors import ConfigError
-from swarmp2p.urls import shown
+from swarmp2p.urls import is_own_machine, shown
 
 if TYPE_CHECKING:
     import requests
@@ -30,21 +28,12 @@ _CONNECTIONS = 10
 
 def proxy_for(url: str) -> str | None:
     """The proxy through which a server is reached; None: directly."""
-    if _is_own_machine((urlsplit(url).hostname or "").lower()) or not getproxies():
+    if is_own_machine(url) or not getproxies():
         return None
     from requests.utils import get_environ_proxies, select_proxy  # takes long to import
 
     proxy = select_proxy(url, get_environ_proxies(url))
     return f"http://{proxy}" if proxy and "://" not in proxy else proxy or None
-
-
-def _is_own_machine(host: str) -> bool:
-    try:
-        address = ipaddress.ip_address(host)
-    except ValueError:
-        # %2f: the path of a Unix socket
-        return host == "localhost" or host.endswith(".localhost") or host.startswith("%2f")
-    return address.is_loopback or address.is_unspecified
 
 
 def tls_context() -> ssl.SSLContext:

@@ -19,7 +19,7 @@ from swarmp2p import simulate
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.simulation import Partition
 from swarmp2p.simulation.data import take
-from swarmp2p.simulation.members import deal
+from swarmp2p.simulation.partitions import deal
 
 Rows = NDArray[np.int64]
 

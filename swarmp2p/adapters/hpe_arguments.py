@@ -9,9 +9,9 @@ from typing import Any, TypeVar, cast
 
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.merge.rule import parse_rule_id
-from swarmp2p.peer.swarm_peer import SwarmPeer
+from swarmp2p.peer.options import PeerOptions
+from swarmp2p.program.member import surroundings, terms_of
 from swarmp2p.terms.manifest import Manifest
-from swarmp2p.terms.manifest_file import load_manifest
 
 Init = TypeVar("Init", bound=Callable[..., None])
 
@@ -86,7 +86,7 @@ def from_hpe(
 
 def options_of(*callbacks: Callable[..., Any]) -> tuple[str, ...]:
     """What can be given by name to a callback, to those that it hands the rest to, and to `SwarmPeer.open`."""
-    parameters = [each for one in (*callbacks, SwarmPeer.open) for each in inspect.signature(one).parameters.values()]
+    parameters = [each for one in (*callbacks, PeerOptions) for each in inspect.signature(one).parameters.values()]
     names = dict.fromkeys(each.name for each in parameters if each.kind is each.KEYWORD_ONLY)
     return tuple(name for name in names if name != "learner")  # which the callback is itself
 
@@ -117,12 +117,12 @@ def not_given(arguments: Collection[str], *needed: str) -> list[str]:
 
 def needs(*needed: str) -> Callable[[Init], Init]:
     """A callback's constructor that cannot do without these, of `NEEDED`. Who gives no manifest, as HPE's scripts do, is told
-    at once what else is to be changed."""
+    at once what else is to be changed. A folder's program needs none."""
 
     def decorate(init: Init) -> Init:
         @functools.wraps(init)
         def checking(self: object, *args: Any, **kwargs: Any) -> None:
-            if not args and "manifest" not in kwargs:
+            if not args and "manifest" not in kwargs and surroundings() is None:
                 known = kwargs.keys() - {*SAME, *TERMS, *ELSEWHERE}
                 from_hpe(kwargs, known, None, not_given(kwargs, *needed))
             init(self, *args, **kwargs)
@@ -139,10 +139,10 @@ def takes_hpe_arguments(init: Init) -> Init:
     positional = [each.name for each in parameters if each.kind is each.POSITIONAL_OR_KEYWORD]
 
     @functools.wraps(init)
-    def translating(self: object, manifest: str | Path, *args: Any, **kwargs: Any) -> None:
+    def translating(self: object, manifest: str | Path | None, *args: Any, **kwargs: Any) -> None:
         by_name = {name: kwargs.pop(name) for name in positional if name in kwargs}
         known = options_of(type(self), init)
-        terms = functools.partial(load_manifest, manifest)
+        terms = functools.partial(terms_of, manifest)
         options = by_name | from_hpe(kwargs, known, terms, not_given(kwargs, "weight"))
         init(self, manifest, *args, **options)
 

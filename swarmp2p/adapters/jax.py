@@ -57,12 +57,14 @@ class SwarmCallback:
     """Merges the weights that a program's steps return: each method takes them, and returns those to go on with.
 
     Args:
-        manifest: the swarm's manifest file.
+        manifest: the swarm's manifest file; none in the program of a swarm's folder.
         evaluate: is given merged weights, and returns the metric that the manifest names, or several by name.
         options: as `TrainingLoop` takes them, where they are explained, such as `weight`; and as `SwarmPeer.open` does.
     """
 
-    def __init__(self, manifest: str | Path, *, evaluate: Callable[[Any], Any] | None = None, **options: Any) -> None:
+    def __init__(
+        self, manifest: str | Path | None = None, *, evaluate: Callable[[Any], Any] | None = None, **options: Any
+    ) -> None:
         self._model = JaxModel()
         require_function("evaluate", evaluate)
         if evaluate is not None:

@@ -16,7 +16,7 @@ from swarmp2p.adapters.share import Share, require_fitting, travelling
 from swarmp2p.core.errors import ConfigError, SwarmError, SwarmWaiting
 from swarmp2p.failures import plain_errors
 from swarmp2p.merge.tensors import Described, write_weights
-from swarmp2p.terms.manifest_file import load_manifest
+from swarmp2p.program.member import terms_of
 
 _log = logging.getLogger(__name__)
 _fits = threading.local()
@@ -96,7 +96,7 @@ class SwarmCallback(keras.callbacks.Callback):  # type: ignore[misc]  # Keras ha
     """Merges a model with the swarm while `model.fit` trains it, and ends `fit` when the swarm has stopped.
 
     Args:
-        manifest: the swarm's manifest file.
+        manifest: the swarm's manifest file; none in the program of a swarm's folder.
         validation_data: as `fit` takes it. Each merged model is evaluated on it.
         metric: which number of that evaluation is the swarm's metric, such as "loss"; None: the one that has its name.
         share: what travels, if not all does, as for `save_first_model`.
@@ -111,7 +111,7 @@ class SwarmCallback(keras.callbacks.Callback):  # type: ignore[misc]  # Keras ha
     @needs("manifest", "weight")
     def __init__(
         self,
-        manifest: str | Path,
+        manifest: str | Path | None = None,
         *,
         validation_data: Any = None,
         metric: str | None = None,
@@ -122,7 +122,7 @@ class SwarmCallback(keras.callbacks.Callback):  # type: ignore[misc]  # Keras ha
         self._manifest, self._share, self._data, self._metric = manifest, share, validation_data, metric
         known = options_of(type(self), TrainingLoop)
         self._options = {"on_train_end": "snapshot"} | from_hpe(
-            options, known, lambda: load_manifest(manifest), not_given(options, "weight")
+            options, known, lambda: terms_of(manifest), not_given(options, "weight")
         )
         if validation_data is not None:
             self._options.setdefault("evaluate", self._evaluate)
@@ -140,7 +140,7 @@ class SwarmCallback(keras.callbacks.Callback):  # type: ignore[misc]  # Keras ha
         if (left := getattr(_fits, "loop", None)) is not None:
             left.__exit__(None, SwarmError("interrupted"), None)
         if self._data is not None:
-            self._terms = load_manifest(self._manifest).metric
+            self._terms = terms_of(self._manifest).metric
             warn_of_direction(self._metric or self._terms.name, self._terms)
         # JAX keeps the weights elsewhere during an epoch. `self.model` puts them back into the variables, which takes time.
         model = KerasModel(lambda: self.model, self._share)

@@ -26,7 +26,7 @@ class SwarmLightningCallback(TorchMember, Callback):
     `loop` tells how it goes, also afterwards: it is a `TrainingLoop`, with `history`, `result`, `save`.
 
     Args:
-        manifest: the swarm's manifest file.
+        manifest: the swarm's manifest file; none in the program of a swarm's folder.
         metric: which number that the validation logs is the swarm's metric, such as "val_loss". None: no reports, unless
             `evaluate` is given.
         share: what travels, as `SwarmCallback` takes it.
@@ -37,7 +37,9 @@ class SwarmLightningCallback(TorchMember, Callback):
 
     @plain_errors()
     @needs("manifest")
-    def __init__(self, manifest: str | Path, *, metric: str | None = None, share: Share = None, **options: Any) -> None:
+    def __init__(
+        self, manifest: str | Path | None = None, *, metric: str | None = None, share: Share = None, **options: Any
+    ) -> None:
         super().__init__(manifest, metric, share, options)
         self._steps: int | None = None
         """Of the optimizer, until now; None: this training is none of a member."""

@@ -12,18 +12,22 @@ from concurrent.futures import Future
 from contextlib import AbstractContextManager, nullcontext
 from pathlib import Path
 from types import TracebackType
-from typing import Any, Literal, Protocol, Self, TypeAlias, TypeVar, get_args
+from typing import TYPE_CHECKING, Any, Literal, Protocol, Self, TypeAlias, TypeVar, get_args
 
 from swarmp2p.adapters.hpe_arguments import takes_hpe_arguments
 from swarmp2p.adapters.share import require_function
 from swarmp2p.core.errors import ConfigError, LearnerFailed, SwarmError, SwarmWaiting
 from swarmp2p.failures import plain_errors
 from swarmp2p.merge.tensors import Described, read_weights
-from swarmp2p.peer import BlockingSwarmPeer, Result, Round
+from swarmp2p.peer.events import Result, Round
 from swarmp2p.peer.learner import Trained
 from swarmp2p.peer.options import counted
 from swarmp2p.privacy.budget import Budget
+from swarmp2p.program.member import ProgramsPeer
 from swarmp2p.terms.manifest import Metric, less_is_better
+
+if TYPE_CHECKING:
+    from swarmp2p.peer import BlockingSwarmPeer
 
 T = TypeVar("T")
 
@@ -200,6 +204,11 @@ class Meeting:
             self._last = None
         return self._names.of(self._model.get_weights() if last is None else last)
 
+    def untrained(self) -> Collection[str] | None:
+        """What a first model has to say of the model's tensors."""
+        named = getattr(self._model, "untrained", None)
+        return None if named is None else named()
+
     def set_weights(self, weights: Mapping[str, Any]) -> None:
         self._ask(lambda: self._model.set_weights(weights))
         self._loaded = True
@@ -226,7 +235,7 @@ class TrainingLoop:
     lock is needed. An optimizer's state is kept.
 
     Args:
-        manifest: the swarm's manifest file.
+        manifest: the swarm's manifest file; None: this is the program of its folder (docs/program.md).
         model: the framework's model, as the swarm needs it.
         weight: this member's weight in the merge, usually its number of samples; a function is asked for each update.
         evaluate: returns the metric that the manifest names, on local validation data, or several by name; None: no reports.
@@ -251,7 +260,7 @@ class TrainingLoop:
     @takes_hpe_arguments
     def __init__(
         self,
-        manifest: str | Path,
+        manifest: str | Path | None,
         model: LoopModel,
         *,
         weight: int | Callable[[], int],
@@ -275,7 +284,7 @@ class TrainingLoop:
             raise ConfigError(f"after_end is {after_end!r}.", 'It is "load", or None.')
         self._model = model
         self._timeout = timeout
-        self._at_end = on_train_end
+        self._at_end = on_train_end or (None if manifest else "snapshot")  # a program that ends would be started again
         self._restore_best = restore_best_weights
         self._on_round = require_function("on_round", on_round)
         self._batches = 0
@@ -289,15 +298,9 @@ class TrainingLoop:
         """Rounds of `history` that were given to `on_round`."""
         names = {"columns": columns, "classes": classes, "vocabulary": vocabulary}
         self._meeting = Meeting(model, require_function("evaluate", evaluate), names)
-        self._peer = BlockingSwarmPeer.open(
-            manifest,
-            learner=self._meeting,
-            weight=LoopWeight(weight, lambda: self._meeting.has_nothing_own(self._may_end_early)),
-            sync_interval=sync_interval,
-            timeout=timeout,
-            **options,
-        )
-        self._part, self._after_end = (Path(manifest).resolve(), str(options.get("home"))), after_end
+        counts = LoopWeight(weight, lambda: self._meeting.has_nothing_own(self._may_end_early))
+        self._peer = _peer_of(manifest, self._meeting, counts, timeout, sync_interval=sync_interval, **options)
+        self._part, self._after_end = (Path(manifest or "").resolve(), str(options.get("home"))), after_end
         self._watcher: threading.Thread | None = None
         self._is_block = True
         self.history: list[Round] = []
@@ -325,7 +328,8 @@ class TrainingLoop:
                     "Compare folds by `simulate`, or found a swarm for each: docs/frameworks.md. "
                     'To have the model all the same, give after_end="load".',
                 )
-            if self._on_round is None and not self.stopped:  # a warning: few programs show less than that
+            is_unseen = self._on_round is None and not isinstance(self._peer, ProgramsPeer)
+            if is_unseen and not self.stopped:  # a warning: few programs show less than that
                 _log.warning(
                     "this member takes part in the swarm: on_round=print tells of each merge, and `swarmp2p dashboard %s` "
                     "shows them",
@@ -387,7 +391,7 @@ class TrainingLoop:
         self._meeting.told_to_end = told_to_end
 
     @property
-    def peer(self) -> BlockingSwarmPeer:
+    def peer(self) -> "BlockingSwarmPeer | ProgramsPeer":
         """The peer behind this loop: `head`, `best`, `status()`."""
         return self._peer
 
@@ -496,6 +500,8 @@ class TrainingLoop:
 
     def _after_merge(self) -> None:
         self._tell_rounds()
+        if isinstance(self._peer, ProgramsPeer):  # which may hear of a round only with the next one
+            self._merged = self._peer.status().merged_rounds, self._peer.status().max_rounds
         if self._meeting.ended and self._restore_best and self._peer.best != self._peer.head:
             self._load("best")
 
@@ -520,6 +526,22 @@ class TrainingLoop:
             self._meeting.end(None)
         except BaseException as error:
             self._meeting.end(error)
+
+
+def _peer_of(
+    manifest: str | Path | None, meeting: Meeting, weight: "LoopWeight", timeout: float | None, **options: Any
+) -> "BlockingSwarmPeer | ProgramsPeer":
+    if manifest is not None:
+        from swarmp2p.peer import BlockingSwarmPeer  # imports libp2p, which a confined program cannot
+
+        return BlockingSwarmPeer.open(manifest, learner=meeting, weight=weight, timeout=timeout, **options)
+    peer = ProgramsPeer(meeting, weight)
+    if given := [name for name, value in options.items() if value is not None]:
+        raise ConfigError(
+            f"A folder's program takes no {given[0]}: that is each member's own.",
+            "Leave it out, and give it to `swarmp2p run`.",
+        )
+    return peer
 
 
 class LoopWeight:

@@ -10,7 +10,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from swarmp2p.adapters.loop import LoopModel, TrainingLoop
-from swarmp2p.adapters.share import require_fitting, require_function
+from swarmp2p.adapters.share import given, require_fitting, require_function
 from swarmp2p.core.errors import ConfigError, SchemaMismatch
 from swarmp2p.merge.tensors import Described
 
@@ -72,15 +72,17 @@ class SwarmCallback(TrainingLoop):
     """Merges a dict of arrays with the swarm every `sync_interval` batches of a program's own loop.
 
     Args:
-        manifest: the swarm's manifest file.
+        manifest: the swarm's manifest file; none in the program of a swarm's folder.
         weights: the model's arrays by name, as the program has them. Merged ones are written into them, so variables that
             name one of them have the new values, too; what cannot be written to, such as a number, is replaced in the dict.
         options: as `TrainingLoop` takes them, where they are explained, such as `weight` and `evaluate`; and as
             `SwarmPeer.open` does.
     """
 
-    def __init__(self, manifest: str | Path, weights: MutableMapping[str, Any], **options: Any) -> None:
-        self._arrays = ArrayModel(weights)
+    def __init__(
+        self, manifest: str | Path | None = None, weights: MutableMapping[str, Any] | None = None, **options: Any
+    ) -> None:
+        self._arrays = ArrayModel(given(weights, "weights"))
         super().__init__(manifest, self._arrays, **options)
 
     def on_batch_end(self, timeout: float | None = None) -> bool:

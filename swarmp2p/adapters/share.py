@@ -64,6 +64,13 @@ def require_fitting(own: Mapping[str, Any], weights: Mapping[str, Any]) -> None:
             )
 
 
+def given(value: F | None, name: str) -> F:
+    """An argument that has a default only since the manifest before it has one. Raises ConfigError: it is missing."""
+    if value is None:
+        raise ConfigError(f"The callback has no {name}.", f"Give it: {name}=….")
+    return value
+
+
 def require_function(name: str, value: F) -> F:
     """Returns the value. Called where the training begins, not at its first merge: people write `evaluate=accuracy()`,
     which is a number. Raises ConfigError: it is neither a function nor None."""

@@ -13,7 +13,7 @@ from sklearn.pipeline import Pipeline
 from sklearn.utils import check_random_state, gen_batches, indexable, shuffle
 
 from swarmp2p.adapters.loop import LoopModel, TrainingLoop
-from swarmp2p.adapters.share import require_fitting, require_function
+from swarmp2p.adapters.share import given, require_fitting, require_function
 from swarmp2p.adapters.sklearn_pipeline import SharedSteps, words_of
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.merge.tensors import Described
@@ -97,7 +97,7 @@ class SwarmCallback(TrainingLoop):
     """Merges an estimator with the swarm every `sync_interval` batches of a program's own loop over `partial_fit`.
 
     Args:
-        manifest: the swarm's manifest file.
+        manifest: the swarm's manifest file; none in the program of a swarm's folder.
         estimator: as `SklearnLearner` takes them, but no pipeline. It has seen a batch, by which it knows its columns.
         options: as `TrainingLoop` takes them, where they are explained, such as `weight` and `evaluate`; and as
             `SwarmPeer.open` does.
@@ -106,8 +106,8 @@ class SwarmCallback(TrainingLoop):
         ConfigError: an estimator that cannot be merged, with the reason, or that has seen no batch.
     """
 
-    def __init__(self, manifest: str | Path, estimator: Any, **options: Any) -> None:
-        require_mergeable(estimator)
+    def __init__(self, manifest: str | Path | None = None, estimator: Any = None, **options: Any) -> None:
+        require_mergeable(given(estimator, "estimator"))
         if not hasattr(estimator, "n_features_in_"):
             raise ConfigError(
                 f"This {type(estimator).__name__} has no weights yet.",

@@ -14,15 +14,15 @@ from torch.utils.data import DataLoader
 
 from swarmp2p.adapters.hpe_arguments import needs
 from swarmp2p.adapters.loop import AtEnd, TrainingLoop
-from swarmp2p.adapters.share import Share
+from swarmp2p.adapters.share import Share, given
 from swarmp2p.adapters.torch_weights import TorchModel, save_first_model
 from swarmp2p.core.errors import ConfigError, SwarmError
 from swarmp2p.extras import require_extra
 from swarmp2p.failures import plain_errors
-from swarmp2p.files import expanded, require_place
+from swarmp2p.files import require_place
 from swarmp2p.merge.tensors import PICKLED, read_weights
 from swarmp2p.privacy.budget import Budget, agreed_budget, require_kind
-from swarmp2p.terms.manifest_file import load_manifest
+from swarmp2p.program.member import terms_of
 
 if TYPE_CHECKING:
     from swarmp2p.adapters.torch_private import PrivateTraining
@@ -36,7 +36,7 @@ class SwarmCallback(TrainingLoop):
     """Merges a `torch.nn.Module` with the swarm every `sync_interval` batches.
 
     Args:
-        manifest: the swarm's manifest file.
+        manifest: the swarm's manifest file; none in the program of a swarm's folder.
         model: the model; what travels of it must have the names, shapes and dtypes of the swarm's first model
             (`save_first_model`). It may be wrapped by torch.compile or DataParallel.
         share: what travels, if not all does: "trainable" for a model with frozen parts or LoRA adapters, patterns such as
@@ -50,23 +50,23 @@ class SwarmCallback(TrainingLoop):
     @needs("manifest", "weight")
     def __init__(
         self,
-        manifest: str | Path,
-        model: torch.nn.Module,
+        manifest: str | Path | None = None,
+        model: torch.nn.Module | None = None,
         *,
         share: Share = None,
         privacy: Budget | None = None,
         **options: Any,
     ) -> None:
         require_kind(privacy)
-        self._manifest, self._module = expanded(manifest), model
         self._has_budget, self._budget = privacy is not None, privacy
         if privacy is not None and privacy.epsilon is None:
-            self._budget = privacy = agreed_budget(privacy, load_manifest(self._manifest).epsilon)
+            self._budget = privacy = agreed_budget(privacy, terms_of(manifest).epsilon)
         self._private: PrivateTraining | None = None
         self._given = "", "", 0
         """Addresses of the swarm's contract and of this member, and how many updates the chain had of it."""
         self._may_end_early = privacy is not None
-        self._own = TorchModel(model, share, keeps_buffers=privacy is not None)
+        self._module = given(model, "model")
+        self._own = TorchModel(self._module, share, keeps_buffers=privacy is not None)
         super().__init__(manifest, self._own, **options)
         self._meeting.privacy_budget = privacy
         if privacy is not None:
@@ -202,6 +202,9 @@ class Replicas:
         self._model.set_weights(weights)
         self._say("load")
         self._spread(self._model.get_weights())
+
+    def untrained(self) -> set[str]:
+        return self._model.untrained()
 
     def evaluating(self) -> AbstractContextManager[None]:
         return self._model.evaluating()

@@ -15,7 +15,7 @@ from swarmp2p.adapters.share import Share
 from swarmp2p.adapters.torch import Replicas
 from swarmp2p.adapters.torch_weights import TorchModel
 from swarmp2p.core.errors import ConfigError, SwarmError, SwarmWaiting
-from swarmp2p.terms.manifest_file import load_manifest
+from swarmp2p.program.member import terms_of
 
 _log = logging.getLogger(__name__)
 _here = threading.local()
@@ -34,14 +34,16 @@ class TorchMember:
     """The base of such a callback.
 
     Args:
-        manifest: the swarm's manifest file.
+        manifest: the swarm's manifest file; none in the program of a swarm's folder.
         metric: the name that the trainer gives to the swarm's metric; None: it does not evaluate merged models.
         share: what travels, as `SwarmCallback` takes it.
         options: as `TrainingLoop` and `SwarmPeer.open` take them. What is wrong with them is said at once.
     """
 
-    def __init__(self, manifest: str | Path, metric: str | None, share: Share, options: Mapping[str, Any]) -> None:
-        terms = load_manifest(manifest)
+    def __init__(
+        self, manifest: str | Path | None, metric: str | None, share: Share, options: Mapping[str, Any]
+    ) -> None:
+        terms = terms_of(manifest)
         if terms.epsilon is not None or options.get("privacy") is not None:
             raise ConfigError(
                 "A trainer draws its batches itself, so it cannot train with a privacy budget.",

@@ -26,7 +26,7 @@ class SwarmTrainerCallback(TorchMember, TrainerCallback):
     `close()` stops the peer of a training that was interrupted; the next one does it by itself.
 
     Args:
-        manifest: the swarm's manifest file.
+        manifest: the swarm's manifest file; none in the program of a swarm's folder.
         trainer: the Trainer whose model takes part.
         metric: which number of `trainer.evaluate()` is the swarm's metric, such as "eval_loss". None: no reports, unless
             `evaluate` is given.
@@ -39,7 +39,13 @@ class SwarmTrainerCallback(TorchMember, TrainerCallback):
     @plain_errors()
     @needs("manifest")
     def __init__(
-        self, manifest: str | Path, trainer: Trainer, *, metric: str | None = None, share: Share = None, **options: Any
+        self,
+        manifest: str | Path | None = None,
+        trainer: Trainer | None = None,
+        *,
+        metric: str | None = None,
+        share: Share = None,
+        **options: Any,
     ) -> None:
         if not isinstance(trainer, Trainer):
             raise ConfigError(f"The trainer is a {type(trainer).__name__}.", "Give the transformers.Trainer itself.")

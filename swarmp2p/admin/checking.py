@@ -3,10 +3,11 @@
 import shutil
 import socket
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
+from typing import Any
 
 import trio
 from multiaddr import Multiaddr
@@ -28,6 +29,7 @@ from swarmp2p.peer.unreached import why_nobody, why_not
 from swarmp2p.reach.detours import connect_through, named, proxy_to
 from swarmp2p.terms.manifest import Manifest
 from swarmp2p.terms.paper import moment
+from swarmp2p.urls import shown
 
 ANSWER = 5.0
 """Seconds that each port has to answer."""
@@ -44,10 +46,14 @@ class Finding:
     mends: tuple[str, ...] = ()
     """What to do; empty: nothing."""
 
+    def __str__(self) -> str:
+        mends = "".join(f"\n  {mend}" for mend in self.mends)
+        return f"{'MEND' if mends else 'ok':<5}{self.what:<9}{self.said}{mends}"
+
 
 async def check(manifest: Manifest, home: Path, tell: Callable[[Finding], None]) -> None:
     """Tell of one thing after the other, as it is found."""
-    tell(_disk(manifest, home))
+    tell(disk(manifest, home))
     try:
         me = key_of(home).address
     except ConfigError as error:
@@ -65,6 +71,8 @@ async def check(manifest: Manifest, home: Path, tell: Callable[[Finding], None])
                 tell(await _membership(contract, me))
                 tell(await _gas(contract, me))
             here = await newest_status(home, manifest.contract) or {}
+            if here.get("running"):
+                tell(_port(here))
             if here.get("running") and (here["connected"] or here["unreached"]):
                 said = here["unreached"] or [f"the peer that runs here is connected with {len(here['connected'])}"]
                 tell(Finding("members", said[0], tuple(said[1:])))
@@ -74,12 +82,21 @@ async def check(manifest: Manifest, home: Path, tell: Callable[[Finding], None])
         tell(Finding("chain", error.args[0], (error.mend,)))
 
 
-def _disk(manifest: Manifest, home: Path) -> Finding:
+def disk(manifest: Manifest, home: Path) -> Finding:
     path = expanded(home).absolute()
     free = shutil.disk_usage(next(each for each in (path, *path.parents) if each.exists())).free
     needed = (manifest.initial_members + 3) * max(manifest.size, manifest.update_size)
     said = f"{free // 10**6:,} MB free, and about {needed // 10**6 + 1:,} needed"
     return Finding("disk", said, () if free > needed else ("Make room, or name a home on another disk.",))
+
+
+def _port(here: Mapping[str, Any]) -> Finding:
+    """Only others can find out whether a port is open to them. None has to be, as long as members are reached."""
+    where, callers = ", ".join(map(shown, here.get("listens", ()))), len(here.get("dialled_by", ()))
+    said = (
+        f"{callers} member{'s have' if callers > 1 else ' has'} dialled it" if callers else "no member has dialled it"
+    )
+    return Finding("port", f"{where}: {said}{', and none has to' * (not callers and bool(here['connected']))}")
 
 
 async def _membership(contract: SwarmContract, me: Address) -> Finding:

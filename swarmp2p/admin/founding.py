@@ -42,7 +42,7 @@ from swarmp2p.terms.invitation import DEADLINE_DAYS, Invitation, enough_inviters
 from swarmp2p.terms.manifest import Manifest
 from swarmp2p.terms.manifest_file import load_draft
 from swarmp2p.terms.paper_box import PaperBox, paper_id
-from swarmp2p.terms.program import program_of
+from swarmp2p.terms.program import Program, program_of
 from swarmp2p.terms.review import warn_of_doubts
 
 LOOK_INTERVAL = 0.2
@@ -102,6 +102,8 @@ def complete(manifest: Manifest, model: Path) -> Manifest:
         data = Path(manifest.data_file)
         read_dictionary(data)  # whether it is one
         manifest = replace(manifest, data_file=None, program=program_of(data.read_bytes()))
+    if manifest.program_folder is not None:
+        manifest = replace(manifest, program_folder=None, program=Program.read(Path(manifest.program_folder)).cid)
     with genesis_file(rule, model) as genesis:
         schema = mergeable_schema(genesis, rule, manifest.max_abs)
         hashed = hash_file(genesis)

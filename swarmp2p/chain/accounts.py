@@ -21,7 +21,7 @@ from swarmp2p.chain.interface import Control, PendingTransaction
 from swarmp2p.chain.json_rpc import NodeError, from_hex, is_data, to_hex
 from swarmp2p.chain.rpc import RpcClient
 from swarmp2p.core.errors import ConfigError, NotAMember, SignerFailed
-from swarmp2p.core.messages import Invite, NodeKey, Vote
+from swarmp2p.core.messages import Invite, NodeKey, ProgramChange, Vote
 from swarmp2p.core.typed import Domain, domain_separator, signing_digest, typed_data
 from swarmp2p.core.types import Address, Digest
 from swarmp2p.identity import Key, keccak256, recover
@@ -244,7 +244,7 @@ class SignerProgram:
         answer = _ask(self.command, "eth_sign", to_checksum_address(self.address), to_hex(text.encode()))
         return _signature_in(answer)
 
-    async def sign_message(self, body: Invite | Vote | NodeKey, domain: Domain) -> bytes:
+    async def sign_message(self, body: Invite | Vote | NodeKey | ProgramChange, domain: Domain) -> bytes:
         """65 bytes (r, s, v). Raises SignerFailed."""
         answer = await self._request("eth_signTypedData", to_hex(self.address), typed_data(body, domain))
         digest = signing_digest(body, domain_separator(domain, keccak256), keccak256)

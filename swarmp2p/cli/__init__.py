@@ -21,15 +21,17 @@ class _Lazy(click.Group):
         "looking": "abi audit check cid dashboard rounds status",
         "membership": "agree end found invite join key leave terms",
         "money": "balance claim fund meter prove refund rewards stake token transfer withdraw",
+        "partners": "accept open",
         "run": "relay run",
         "trying": "bench chain demo new simulate",
         "vote": "vote",
     }
     """Its commands, by module. The command `fund` is `fund_command` there."""
     GROUPS: Mapping[str, str] = {
-        "Begin": "new simulate demo chain",
-        "Found and join": "key found terms agree invite join",
-        "Take part": "check run status dashboard rounds vote leave end relay",
+        "Begin": "new simulate open accept run",
+        "Take part": "check status dashboard rounds invite vote leave end relay",
+        "Try out": "demo chain",
+        "Found and join by hand": "key found terms agree join",
         "Money": "balance stake claim withdraw refund fund rewards token transfer",
         "Check the others": "audit meter prove",
         "For developers": "abi cid bench",
@@ -70,21 +72,13 @@ def cli(verbose: int) -> None:
     """Swarm learning, peer to peer: train one model together; the data stays where it is.
 
     \b
-    A folder with a program that trains in a swarm, to go on from:
-      swarmp2p new heart --for torch                         or numpy, sklearn, transformers, keras, ...
+    founder   swarmp2p new heart --for sklearn    a folder: data and model go into program/train.py
+              swarmp2p simulate                   that program as ten members, on this machine
+              swarmp2p open sued nord             a ticket for each partner; then it is your node
+    partner   swarmp2p accept TICKET              see, check, agree
+              swarmp2p run
 
-    \b
-    A swarm on one machine, step by step:
-      swarmp2p chain --home chain &                          an embedded chain, with play money
-      swarmp2p key new --home alice                          a key for each member
-      swarmp2p found draft.toml --template --home alice      a draft to fill in
-      swarmp2p found draft.toml --home alice                 deploys the contract, writes swarm.toml
-      swarmp2p invite swarm.toml 0xBOB --max-weight 100 --home alice --out bob.json
-      swarmp2p join swarm.toml --home bob --invitation bob.json
-      swarmp2p run swarm.toml my_module:MyLearner --home bob
-
-    `swarmp2p demo` does all of it, with four peers that each know only some digits. Where a command takes a MANIFEST, that is
-    the swarm.toml of this folder if you name none.
+    Where a command takes a MANIFEST, that is the swarm.toml of this folder if you name none.
     """
     level = {0: logging.WARNING, 1: logging.INFO}.get(verbose, logging.DEBUG)
     logging.basicConfig(level=level, format="%(levelname)s %(name)s: %(message)s", stream=sys.stderr)

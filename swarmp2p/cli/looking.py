@@ -20,6 +20,8 @@ from swarmp2p.cli.acting import ipfs_auth, read_only, tell, tell_table
 from swarmp2p.content.unixfs import cid, hash_file
 from swarmp2p.core.errors import ChainUnreachable, ConfigError, SwarmError, SwarmWaiting
 from swarmp2p.extras import require_extra
+from swarmp2p.folder import HOME, NOTICES_FILE, Folder, read_notices
+from swarmp2p.home import DEFAULT_HOME, using
 
 if TYPE_CHECKING:
     from swarmp2p.chain.contract import SwarmContract
@@ -82,24 +84,35 @@ def status_command(manifest: "Manifest", home: Path, as_json: bool, **wanted: An
 
 
 @click.command("check")
-@options.swarm
+@options.any_manifest
 @options.home
+@options.confinement
 @options.as_json
-def check_command(manifest: "Manifest", home: Path, as_json: bool) -> int:
+def check_command(manifest: Path, home: Path, unconfined: bool, patience: float, as_json: bool) -> int:
     """See whether this machine has what a member needs. That is disk, clock, chain, key, money for gas, and ways to others.
+
+    In a swarm's folder also whether the program is the agreed one, can be confined, reads the data and trains on a batch.
 
     What is wrong has its mend below it, and makes the exit code 1. Nothing is changed; a peer may be running with HOME.
     """
     from swarmp2p.admin.checking import Finding, check
+    from swarmp2p.terms.manifest_file import load_manifest
 
     wrong = list[Finding]()
 
     def say(found: Finding) -> None:
         wrong.extend([found] if found.mends else [])
-        mends = [f"  {mend}" for mend in found.mends]
-        tell(as_json, asdict(found), f"{'MEND' if mends else 'ok':<5}{found.what:<8}{found.said}", *mends)
+        tell(as_json, asdict(found), str(found))
 
-    trio.run(check, manifest, home, say)
+    folder = Folder.at(manifest.parent)
+    if folder is None or manifest.exists():
+        trio.run(check, load_manifest(options.require_manifest(manifest)), home, say)
+    if folder is not None:
+        from swarmp2p.consortium.checking import findings
+        from swarmp2p.program.trying import Running, terms_in
+
+        for found in findings(Running(folder, home.resolve(), not unconfined, patience), terms_in(folder)):
+            say(found)
     return int(bool(wrong))
 
 
@@ -231,7 +244,7 @@ def _board(manifest: Path, given: tuple[tuple[str, str], ...], names: Path | Non
 
 
 @click.command("dashboard")
-@options.manifest
+@options.any_manifest
 @options.home
 @click.option(
     "--listen",
@@ -260,30 +273,45 @@ def dashboard_command(
     It is for this machine alone, unless --listen names another address: then everybody who reaches that can look.
     /metrics has the figures for Prometheus.
     """
-    from swarmp2p.dashboard.board import follow_own, open_source
+    from swarmp2p.dashboard.board import OWN_INTERVAL, early_board, follow_own, open_source
+    from swarmp2p.dashboard.names import names_file
     from swarmp2p.dashboard.server import serving
     from swarmp2p.failures import unwrapped
 
-    board, own = _board(manifest, **seen), read_only(home)
+    if not manifest.exists() and home == DEFAULT_HOME and (manifest.parent / HOME / NOTICES_FILE).exists():
+        home = manifest.parent / HOME  # `accept` has reached nobody yet
+    own = read_only(home)
+    is_early = not manifest.exists() and bool(read_notices(own))
+    board = early_board(own) if is_early else _board(options.require_manifest(manifest), **seen)
+
+    async def follow() -> None:
+        while not manifest.exists():
+            await trio.sleep(OWN_INTERVAL)
+        if is_early:
+            founded = _board(manifest, **seen)
+            with board.writing():
+                board.manifest, board.names, board.alone = founded.manifest, founded.names, founded.alone
+        async with open_source(board) as source:
+            await source.follow()
 
     async def show() -> None:
-        async with open_source(board) as source:
-            try:
-                await source.check()
-            except ChainUnreachable as error:  # The page says so too, until the chain answers.
-                click.echo(f"Warning: {error}", err=True)
-            place = listen or DEFAULT_LISTEN
-            with serving(board, *place, allowed_hosts=allowed_hosts, or_free=listen is None) as url:
-                tell(as_json, {"kind": "dashboard", "url": url}, f"dashboard of {board.manifest.name!r}: {url}")
-                sys.stdout.flush()
-                async with trio.open_nursery() as nursery:
-                    nursery.start_soon(follow_own, board, own)
-                    nursery.start_soon(source.follow)
-                    if with_parent:
-                        await _until_alone()
-                        nursery.cancel_scope.cancel()
+        if not is_early:
+            async with open_source(board) as source:
+                try:
+                    await source.check()
+                except ChainUnreachable as error:  # The page says so too, until the chain answers.
+                    click.echo(f"Warning: {error}", err=True)
+        with serving(board, *(listen or DEFAULT_LISTEN), allowed_hosts=allowed_hosts, or_free=listen is None) as url:
+            tell(as_json, {"kind": "dashboard", "url": url}, f"dashboard of {board.manifest.name!r}: {url}")
+            sys.stdout.flush()
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(follow_own, board, own, seen["names"] or names_file(manifest))
+                nursery.start_soon(follow)
+                if with_parent:
+                    await _until_alone()
+                    nursery.cancel_scope.cancel()
 
-    with unwrapped():
+    with unwrapped(), using(home):
         trio.run(show)
 
 

@@ -1,9 +1,8 @@
 """The commands on who belongs to a swarm: keys, founding, agreeing, inviting, joining, leaving, and the end."""
 
 import os
-import re
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import click
 import trio
@@ -15,6 +14,7 @@ from swarmp2p.core.types import Address, Phase
 from swarmp2p.files import expanded, require_place, write_text
 from swarmp2p.home import KEY_FILE, PAPERS_FOLDER, Home, key_of
 from swarmp2p.identity import Key, save_key
+from swarmp2p.urls import is_own_machine
 
 if TYPE_CHECKING:
     from swarmp2p.terms.manifest import Manifest
@@ -217,8 +217,7 @@ def _tell_founded(manifest: "Manifest", target: Path, as_json: bool, one_founder
         review.who_reads_updates(manifest),
         *filter(None, [doubt(manifest) for doubt in doubts]),
     )
-    here = re.compile(r"https?://(127\.|localhost\b|\[::1])")
-    if manifest.initial_members > 1 and all(map(here.match, manifest.rpc)):
+    if manifest.initial_members > 1 and all(map(is_own_machine, manifest.rpc)):
         click.echo(f"Other machines do not reach {manifest.rpc[0]}: name this one's address in {target}.", err=True)
 
 
@@ -369,6 +368,10 @@ MOST_DAYS = 10_000_000
     help="Largest weight (samples) it may declare; 0: it only observes, and nobody waits for it.",
 )
 @click.option("--days", type=options.Number(0.0, MOST_DAYS, min_open=True), default=365.0, help="How long.")
+@click.option(
+    "--ticket", metavar="NAME", help="In a swarm's folder: print a ticket for this partner, instead of a file."
+)
+@click.option("--name", help="What to call ADDRESS on this machine.")
 @click.option("--sign", type=options.FILE, help="Add a signature to this invitation, instead of a new one.")
 @click.option(
     "--wait",
@@ -385,11 +388,14 @@ def invite_command(
     signature: bytes | None,
     max_weight: int | None,
     days: float,
-    sign: Path | None,
-    wait: float | None,
-    out: Path | None,
+    ticket: str | None,
+    name: str | None,
+    **paper: Any,
 ) -> None:
     """Invite ADDRESS to the swarm, as a founder or a member.
+
+    With --ticket nobody has to know an address: the partner calls `swarmp2p accept` with the line that is printed, at the
+    port of the node that runs here, and is proposed to those who have to sign.
 
     The invitation is a file to hand over. It names the swarm's purpose, the longest time and the largest weight. Where
     the swarm asks for several founders, the next one adds its signature with --sign. More than half of the members will
@@ -399,6 +405,24 @@ def invite_command(
     sign`, or founders' peers do so by themselves (sign_invitations under [local] in their swarm.toml). With --wait the file
     has them all.
     """
+    from swarmp2p.dashboard.names import names_file, with_names
+
+    if ticket is not None:
+        from swarmp2p.cli.partners import give_ticket
+
+        if address is not None or any(paper.values()):
+            raise click.UsageError("--ticket goes without an ADDRESS, --sign, --wait and --out.")
+        give_ticket(manifest, home, ticket, days, max_weight)
+        return
+    if name is not None and address is not None:
+        with_names(names_file(click.get_current_context().params["manifest"]), {f"0x{address.hex()}": name})
+    _invite(manifest, address, home, signature, max_weight, days, **paper)
+
+
+def _invite(
+    manifest: "Manifest", address: Address | None, home: Path, signature: bytes | None, max_weight: int | None, days: float,
+    *, sign: Path | None, wait: float | None, out: Path | None,
+) -> None:  # fmt: skip
     from swarmp2p.admin.founding import invitation_to, when_signed
     from swarmp2p.chain.accounts import ByHand
     from swarmp2p.terms.invitation import Invitation

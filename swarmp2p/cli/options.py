@@ -14,6 +14,7 @@ from click.core import ParameterSource
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.core.types import Address
 from swarmp2p.files import expanded, require_place
+from swarmp2p.folder import ACCEPTED, HOME, MANIFEST, Folder
 from swarmp2p.home import DEFAULT_HOME, HOME_VARIABLE, using
 from swarmp2p.identity import address_from
 from swarmp2p.terms.own_nodes import VARIABLE, several
@@ -173,6 +174,15 @@ def _keep(ctx: click.Context, parameter: click.Parameter, value: Any) -> None:
     ctx.meta[f"swarmp2p.{parameter.name}"] = value
 
 
+def _of_the_folder(home: Path) -> Path:
+    """A swarm's folder has the member's home in it, unless somebody names another."""
+    ctx = click.get_current_context()
+    folder = Folder.at(Path(ctx.params.get("manifest") or MANIFEST).parent)
+    if folder is None or ctx.get_parameter_source("home") is not ParameterSource.DEFAULT:
+        return home
+    return Path(os.path.relpath(folder / HOME))
+
+
 def _home(told: str, *, passed: bool = True) -> Option:
     """`--home`, whose key says who the command is. `passed`: the command gets the folder too."""
     option = click.option(
@@ -182,6 +192,7 @@ def _home(told: str, *, passed: bool = True) -> Option:
     def decorate(command: F, /) -> F:
         @wraps(command)
         def within(*args: Any, home: Path, **said: Any) -> Any:
+            home = _of_the_folder(home)
             with using(home):
                 return command(*args, **said, **({"home": home} if passed else {}))
 
@@ -190,7 +201,7 @@ def _home(told: str, *, passed: bool = True) -> Option:
     return decorate
 
 
-home = _home("The peer's folder: its key, journal and content.")
+home = _home("The peer's folder: its key, journal and content. In a swarm's folder it is me/.")
 asking = _home(
     "The peer's folder: its key says who looks, where the chain is reached by a member's port.", passed=False
 )
@@ -237,8 +248,16 @@ def _is_there(ctx: click.Context, parameter: click.Parameter, manifest: Path) ->
         raise click.MissingParameter(
             ctx=ctx, param_type="argument", param_hint="'MANIFEST'"
         )  # whoever has left needs a new invitation
+    return require_manifest(manifest)
+
+
+def require_manifest(manifest: Path) -> Path:
+    """Raises ConfigError, naming the folder: it is not there."""
     if not manifest.exists():
         place = manifest.absolute()
+        if Folder.at(place.parent) is not None and place.name == MANIFEST:
+            again = "accept" if (place.parent / HOME / ACCEPTED).exists() else "open"
+            raise ConfigError("This folder's swarm is not founded yet.", f"`swarmp2p {again}` goes on with that.")
         raise ConfigError(
             f"There is no file {place.name} in {place.parent}.",
             "Go to the folder of your swarm, or name the swarm.toml that `swarmp2p found` wrote.",
@@ -246,7 +265,19 @@ def _is_there(ctx: click.Context, parameter: click.Parameter, manifest: Path) ->
     return manifest
 
 
-manifest = click.argument("manifest", cls=_Manifest, type=FILE, default="swarm.toml", callback=_is_there)
+manifest = click.argument("manifest", cls=_Manifest, type=FILE, default=MANIFEST, callback=_is_there)
+any_manifest = click.argument("manifest", cls=_Manifest, type=FILE, default=MANIFEST)
+"""For commands that also work in a folder whose swarm is not founded yet; else they call `require_manifest`."""
+confinement = together(
+    click.option(
+        "--unconfined",
+        is_flag=True,
+        help="Run the folder's program without bubblewrap: it can read your key and files.",
+    ),
+    click.option(
+        "--patience", type=Number(0.1), default=3600.0, metavar="SECONDS", help="After which a silent program hangs."
+    ),
+)
 signature = click.option(
     "--signature",
     type=Word("signature", _signature),

@@ -20,12 +20,15 @@ from swarmp2p.cli.garbage import collect_as_usual
 from swarmp2p.cli.named_learner import load_learner, weight_of
 from swarmp2p.cli.run_output import Plain, output_for
 from swarmp2p.core.config import Knobs
-from swarmp2p.core.errors import ChainUnreachable, ContentUnavailable, PortInUse, QuotaExceeded, SwarmError
+from swarmp2p.core.errors import ChainUnreachable, ConfigError, ContentUnavailable, PortInUse, QuotaExceeded, SwarmError
 from swarmp2p.failures import unwrapped
+from swarmp2p.folder import ACCEPTED, HOME, PROGRAM, Folder, read_note
 from swarmp2p.home import key_of
 
 if TYPE_CHECKING:
+    from swarmp2p.consortium.node import Node
     from swarmp2p.peer import BestModel, SwarmPeer
+    from swarmp2p.program.trying import Running
 
 _log = logging.getLogger(__name__)
 
@@ -37,7 +40,7 @@ PASSING = (ChainUnreachable, ContentUnavailable, PortInUse, QuotaExceeded)
 
 
 @contextmanager
-def _restartable() -> Iterator[None]:
+def restartable() -> Iterator[None]:
     """Tell a service manager by exit code 75 that it may start the command again: 1 needs a person."""
     try:
         yield
@@ -51,10 +54,35 @@ def _restartable() -> Iterator[None]:
     sys.exit(os.EX_TEMPFAIL)
 
 
+def running_in(folder: Folder, home: Path, unconfined: bool, patience: float, *, is_member: bool = False) -> "Running":
+    """`is_member`: the command needs one. Raises ConfigError: `accept` has not come to its end there."""
+    from swarmp2p.program.trying import Running
+
+    note = read_note(folder / HOME / ACCEPTED)
+    if is_member and note and not note.get("joined"):
+        raise ConfigError("This member has not joined yet.", "`swarmp2p accept` goes on with that.")
+    if unconfined and note and not note.get("shown"):
+        raise ConfigError(
+            "Nobody here has agreed to this program yet, so it does not run unconfined.", "`swarmp2p accept` asks."
+        )
+    return Running(folder, home.expanduser().resolve(), not unconfined, patience)
+
+
+def _run_alone(running: "Running") -> None:
+    from swarmp2p.program.trying import alone, terms_in, to_stderr
+    from swarmp2p.terms.program import Program
+
+    terms = terms_in(running.folder)
+    with running.trial(Program.read(running.folder / PROGRAM), terms) as make:
+        alone(make(say=to_stderr), running.folder, terms, running.home)
+
+
 @click.command("run")
-@options.manifest
-@click.argument("learner", metavar="MODULE:LEARNER")
+@options.any_manifest
+@click.argument("learner", metavar="[MODULE:LEARNER]", required=False)
 @options.home
+@click.option("--alone", is_flag=True, help="Train the folder's program without the others: a model to compare with.")
+@options.confinement
 @click.option(
     "--listen", multiple=True, metavar="ADDRESS", help="Where to listen, such as 0.0.0.0:4001.  [default: a free port]"
 )
@@ -88,40 +116,60 @@ def _restartable() -> Iterator[None]:
     help="A terminal that is kept up to date, lines, or all that happens as JSON.  [default: live on a terminal]",
 )
 @options.as_json
-@_restartable()
+@restartable()
 def run_command(
-    manifest: Path,
-    learner: str,
-    home: Path,
-    weight: int | None,
-    ipfs: str | None,
-    export: Path | None,
-    keep_best: Path | None,
-    dashboard: bool,
-    max_gas_price: float | None,
-    log: str | None,
-    as_json: bool,
-    **given: Any,
+    manifest: Path, learner: str | None, home: Path, alone: bool, unconfined: bool, patience: float, **said: Any
 ) -> None:
-    """Train in the swarm of MANIFEST with a learner of your own.
+    """Take part in a swarm: train, merge, and keep the best model.
 
-    LEARNER is an object with the methods train(interval), evaluate(), get_weights() and set_weights(weights), or a class or
-    function that makes one without arguments. MODULE is looked for in the current folder first. The run ends when the swarm
-    has stopped; Ctrl-C ends it earlier, and the same command carries on.
+    In a swarm's folder it runs the members' program, confined, and writes best_model.safetensors in the end.
+
+    Elsewhere LEARNER is an object with the methods train(interval), evaluate(), get_weights() and set_weights(weights), or
+    a class or function that makes one without arguments. MODULE is looked for in the current folder first. The run ends
+    when the swarm has stopped; Ctrl-C ends it earlier, and the same command carries on.
 
     An ADDRESS is a host with a port, or a multiaddr: 192.0.2.7:4001 is /ip4/192.0.2.7/tcp/4001. Several options give several.
 
     Where the API of --ipfs asks for a user and a password, put USER:PASSWORD into the environment as SWARMP2P_IPFS_AUTH.
     """
+    folder = Folder.at(manifest.parent)
+    if learner is not None or folder is None:
+        options.require_manifest(manifest)
+        if alone or learner is None:
+            Folder.required(manifest.parent, "" if alone else "name your learner: MODULE:LEARNER")
+        run_member(manifest, home, learner, **said)
+        return
+    running = running_in(folder, home, unconfined, patience, is_member=not alone)
+    if alone:
+        _run_alone(running)
+    else:
+        run_member(options.require_manifest(manifest), home, running, **said)
+
+
+def run_member(
+    manifest: Path, home: Path, trains: "str | Running | None", *, weight: int | None = None, ipfs: str | None = None,
+    export: Path | None = None, keep_best: Path | None = None, dashboard: bool = False, max_gas_price: float | None = None,
+    log: str | None = None, as_json: bool = False, **given: Any,
+) -> None:  # fmt: skip
+    """`trains`: MODULE:LEARNER, or how the folder's program is run. All else is as the command line has it."""
     key_of(home)  # a new key could not be a member's
 
     from swarmp2p.terms.manifest_file import load_manifest
 
     with output_for(log, as_json=as_json, manifest=manifest) as output, unwrapped(), ExitStack() as beside:
         agreed = load_manifest(manifest)  # what is wrong there is said before a learner loads its data, for minutes
-        made = load_learner(learner)
-        taken = {name: value for name, value in given.items() if value not in (None, ())}
-        taken |= {"home": home, "learner": made, "weight": weight_of(learner, made) if weight is None else weight}
+        taken, node = (
+            {name: value for name, value in (given | {"weight": weight}).items() if value not in (None, ())},
+            None,
+        )
+        if isinstance(trains, str):
+            made = load_learner(trains)
+            taken |= {"home": home, "learner": made, "weight": weight_of(trains, made) if weight is None else weight}
+        elif trains is not None:
+            from swarmp2p.consortium.node import Node
+
+            node = beside.enter_context(Node(trains, agreed, output.tell, output.printed))
+            taken = node.options(taken)
         if max_gas_price is not None:
             taken["knobs"] = limited(agreed, max_gas_price).knobs
         if ipfs is not None:
@@ -136,31 +184,50 @@ def run_command(
         from swarmp2p.peer.relaying import allow_many_files
 
         allow_many_files()
-        trio.run(take_part, output, manifest, taken, export, keep_best)
+        trio.run(take_part, output, manifest, taken, export, keep_best, node)
 
 
 async def take_part(
-    output: Plain, manifest: Path, taken: Mapping[str, Any], export: Path | None, keep_best: Path | None
+    output: Plain,
+    manifest: Path,
+    taken: Mapping[str, Any],
+    export: Path | None,
+    keep_best: Path | None,
+    node: "Node | None" = None,
 ) -> None:
     """Until the swarm has stopped. `taken`: arguments of `SwarmPeer.open`."""
     from swarmp2p.peer import SwarmPeer
 
     collect_as_usual()
     async with SwarmPeer.open(manifest, **taken) as peer, trio.open_nursery() as nursery:
+        if node is not None:
+            node.attach(peer, nursery)
         output.open(peer)
         nursery.start_soon(output.show)
         say_started(output.say, peer, taken.get("visitors"))
-        async with trio.open_nursery() as until_stopped:
-            if keep_best is not None:
-                until_stopped.start_soon(keep, output, peer.watch_best(keep_best))
-            async for round_ in peer.rounds():
-                output.merged(round_)
-        result = peer.result
-        output.say("stopped", reason=result.reason, head=str(result.head), best=str(result.best))
-        if export is not None:
-            await peer.export(export)
-            output.say("exported", path=str(export))
+        while True:
+            await _rounds(output, peer, keep_best, node)
+            if node is not None and peer.status().phase != "stopped":  # reopened, and no round is merged yet
+                await peer.context.changed()
+                continue
+            result = peer.result
+            output.say("stopped", reason=result.reason, head=str(result.head), best=str(result.best))
+            if export is not None:
+                await peer.export(export)
+                output.say("exported", path=str(export))
+            if node is None or not await node.end(peer):
+                break
         nursery.cancel_scope.cancel()
+
+
+async def _rounds(output: Plain, peer: "SwarmPeer", keep_best: Path | None, node: "Node | None") -> None:
+    async with trio.open_nursery() as until_stopped:
+        if keep_best is not None:
+            until_stopped.start_soon(keep, output, peer.watch_best(keep_best))
+        async for round_ in peer.rounds():
+            output.merged(round_)
+            if node is not None:
+                node.merged(round_)
 
 
 async def keep(output: Plain, models: AsyncIterator["BestModel"]) -> None:
@@ -202,7 +269,7 @@ INTERVAL = 60.0
 )
 @click.option("--rate", type=options.Number(0.1), default=Knobs().relay_rate, help="Mbit/s for each member, at most.")
 @options.as_json
-@_restartable()
+@restartable()
 def relay_command(
     manifest: Path, home: Path, listen: tuple[str, ...], announce: tuple[str, ...], rate: float, as_json: bool
 ) -> None:

@@ -317,6 +317,14 @@ class Plain:
         """Something that programs hear of."""
         print(kind, *(f"{name} {value}" for name, value in data.items() if value is not None), flush=True)
 
+    def tell(self, text: str) -> None:
+        """Something for people."""
+        print(text, flush=True)
+
+    def printed(self, line: str) -> None:
+        """By the member's program."""
+        print(line, file=sys.stderr, flush=True)
+
     def merged(self, round_: "Round", **more: Any) -> None:
         """The peer has taken over a merged model."""
         model, included = str(round_.merged), round_.included
@@ -333,7 +341,10 @@ class Json(Plain):
     """The same as JSON."""
 
     def say(self, kind: str, **data: Any) -> None:
-        print(json.dumps({"kind": kind, **data}), flush=True)
+        print(json.dumps({"kind": kind, **data}) + "\n", end="", flush=True)  # in one piece: several threads say things
+
+    def tell(self, text: str) -> None:
+        self.say("told", text=text)
 
 
 class JsonLog(Json):
@@ -350,6 +361,9 @@ class JsonLog(Json):
 
     def say(self, kind: str, **data: Any) -> None:
         super().say(kind, **{"time": time.time(), **data})
+
+    def printed(self, line: str) -> None:
+        self.say("printed", line=line)
 
     def merged(self, round_: "Round", **more: Any) -> None:
         metrics = dict(round_.metrics)
@@ -422,6 +436,9 @@ class Live(Plain):
                 text = f"written to {data['path']}"
             case _:
                 text = " ".join([kind, *(f"{name} {value}" for name, value in data.items())])
+        self._print(text)
+
+    def tell(self, text: str) -> None:
         self._print(text)
 
     def _print(self, text: str) -> None:

@@ -3,6 +3,7 @@
 import os
 import re
 import runpy
+import shutil
 import signal
 import sys
 from collections.abc import Callable, Iterator
@@ -14,6 +15,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 import trio
+from click.core import ParameterSource
 
 from swarmp2p.cli import options
 from swarmp2p.cli.acting import for_others, tell, write_table
@@ -21,22 +23,21 @@ from swarmp2p.cli.garbage import collect_as_usual
 from swarmp2p.cli.named_learner import load_named, of_the_user
 from swarmp2p.cli.run_output import LiveLine
 from swarmp2p.core.errors import ConfigError
-from swarmp2p.core.types import NO_ADDRESS, Address
+from swarmp2p.core.types import Address
 from swarmp2p.demo.options import KILL_ROUND, LEADER_STEPS, Options
 from swarmp2p.extras import require_extra
 from swarmp2p.failures import unwrapped
 from swarmp2p.files import write_text
+from swarmp2p.folder import ACCEPTED, DATA, DICTIONARY, DRAFT, HOME, PROGRAM, RESULTS, SCRIPT, Folder
 from swarmp2p.home import KEY_FILE
 from swarmp2p.identity import Key, save_key
 from swarmp2p.tables.dictionary import quoted
 
 if TYPE_CHECKING:
-    from swarmp2p.simulation import SimulatedRound
+    from swarmp2p.simulation import History, SimulatedRound
 
 FRAMEWORKS = {name: name for name in ("numpy", "sklearn", "torch", "transformers", "lightning", "keras")}
 """By name: the module that has to be there; templates/train_NAME.py is its program."""
-OWN = "me"
-"""Home of who makes the folder."""
 
 
 @click.command("new")
@@ -44,42 +45,59 @@ OWN = "me"
 @click.option("--for", "framework", type=click.Choice(list(FRAMEWORKS)), required=True, help="What you train with.")
 @click.option("--data", type=click.Path(path_type=Path), metavar="FILE", help="Your table, to draft data.toml from.")
 def new_command(folder: Path, framework: str, data: Path | None) -> None:
-    """Make FOLDER with a program that trains in a swarm. All that it takes to try it out is there.
+    """Make FOLDER with a program that trains in a swarm. It runs as it is, on made-up data.
 
-    `python two_members.py` there has two members learn together on this machine, with made-up data. Its README.md says how to
-    go on: with your data, and with others on their machines.
+    Your data and your model go into program/train.py there, and the terms into draft.toml. Its README.md says how to go on.
     """
-    require_extra("chain", "eth", "eth_bloom")
+    from swarmp2p.terms.review import PLACEHOLDER, TRIAL
+
     require_extra(framework, FRAMEWORKS[framework])
     if folder.is_dir() and any(folder.iterdir()):
         raise ConfigError(f"{folder} has files in it.", "Name a folder that is not there yet.")
-    key = Key.generate()
-    name = folder.absolute().name
-    founder = f"0x{key.address.hex()}"
-    draft = _template("draft.toml").replace(f"0x{NO_ADDRESS.hex()}", founder)
-    texts = {
-        "README.md": _template("README.md").replace("my-swarm", name),
-        "train.py": _template(f"train_{framework}.py"),
-        "two_members.py": _template("two_members.py"),
-        "draft.toml": draft.replace('"my-swarm"', quoted(name)),
-        ".gitignore": f"{OWN}/\n",
-    }
-    if framework == "sklearn":  # learns from tables
-        texts |= {name: _template(name) for name in ("data.toml", "patients.csv")}
-        texts["draft.toml"] += 'program.data = "data.toml"\n'
+    name, script = folder.absolute().name, _template(f"train_{framework}.py")
+    draft = _template(DRAFT).replace('"my-swarm"', quoted(name))
+    program = {"requirements.txt": _template("requirements.txt")}
     if data is not None:
         require_extra("tables", "pandas")
         from swarmp2p.tables.draft import draft_dictionary
 
-        texts["data.toml"], label = draft_dictionary(data)
-        if texts.pop("patients.csv", None):
-            own = {'"patients.csv"': os.path.relpath(data, folder), '"sick"': label}
-            texts["train.py"] = re.sub("|".join(own), lambda found: quoted(own[found[0]]), texts["train.py"])
-    save_key(key, folder / OWN / KEY_FILE)
+        program[DICTIONARY], label = draft_dictionary(data)
+        script = _reading_a_table(script, label)
+        draft = draft.replace(TRIAL, f"{PLACEHOLDER}, on what data, and what for.")
+    elif framework == "sklearn":  # learns from tables
+        program |= {name: _template(name) for name in (DICTIONARY, "made_up.csv")}
+    texts = {f"{PROGRAM}/{file}": text for file, text in (program | {SCRIPT: script}).items()}
+    texts |= {"README.md": _template("README.md").replace("my-swarm", name), DRAFT: draft}
+    _make(folder, texts | {".gitignore": f"{HOME}/\n{DATA}/\n{RESULTS}/\n"}, data)
+    if data is not None:
+        click.echo(f"{DATA}/{data.name} is a link to your table. Look through {PROGRAM}/{DICTIONARY}: partners get it.")
+    click.echo(f"{folder} is made. Try it: cd {folder} && swarmp2p simulate")
+
+
+def _make(folder: Path, texts: dict[str, str], data: Path | None) -> None:
+    """Whole or not at all, unless the folder is there already."""
+    begun = folder if folder.exists() else folder.with_name(f".{folder.name}.part")
+    if begun != folder:
+        shutil.rmtree(begun, ignore_errors=True)
+    save_key(Key.generate(), begun / HOME / KEY_FILE)
+    for within in (PROGRAM, DATA):
+        (begun / within).mkdir()
     for file, text in texts.items():
-        write_text(folder / file, text)
-    click.echo(f"{folder} is made. Try it: cd {folder} && python two_members.py")
-    click.echo("Before you found a swarm with others, say in draft.toml what it is for.")
+        write_text(begun / file, text)
+    if data is not None:
+        (begun / DATA / data.name).symlink_to(data.resolve())
+    if begun != folder:
+        begun.rename(folder)
+
+
+def _reading_a_table(script: str, label: str) -> str:
+    """A template that reads the member's own table."""
+    made_up = re.compile(r"^# YOUR DATA.*\n(patients = table.*\n)?", re.MULTILINE)
+    if '"sick"' in script:
+        own = "# YOUR DATA: the table in data/, as data.toml means it.\npatients = table()\n"
+        return made_up.sub(own, script.replace('"sick"', quoted(label)).replace("from pathlib import Path\n\n", ""))
+    own = "# YOUR DATA: make them of this table in data/, in place of the made-up ones below.\npatients = table()\n"
+    return re.sub(r"(from swarmp2p import .*)", r"\1, table", made_up.sub(own, script))
 
 
 def _template(name: str) -> str:
@@ -168,7 +186,7 @@ def check(chosen: Options) -> None:
 
 
 @click.command("simulate")
-@click.argument("learner", metavar="MODULE:LEARNER")
+@click.argument("learner", metavar="[MODULE:LEARNER]", required=False)
 @click.option("--data", metavar="MODULE:DATA", help="What the members share out, or a function that returns it.")
 @click.option("--members", type=options.Whole(1), help="How many.  [default: 10, or as many as the partition has]")
 @click.option("--rounds", type=options.Whole(1), default=50, help="Merges.")
@@ -178,35 +196,38 @@ def check(chosen: Options) -> None:
 @click.option("--apply", default="replace", help="The apply rule, as in swarm.toml.")
 @click.option("--overlap", is_flag=True, help="Members train on while a round merges, as on slow links.")
 @click.option("--compare", is_flag=True, help="Also train each member alone, and one model on all data.")
-@click.option("--processes", type=options.Whole(1), default=1, help="That share the members out.")
+@click.option(
+    "--processes",
+    type=options.Whole(1),
+    default=1,
+    help="That train at once; for a folder's program, as many as cores.",
+)
 @click.option("--seed", type=options.Whole(0), default=0, help="Of all that is drawn.")
 @click.option("--plot", "figure", type=options.OUT_FILE, metavar="FILE", help="Draw the curves: .pdf, .svg or .png.")
 @click.option("--export", type=options.OUT_FILE, metavar="FILE", help="Write the last merged model.")
+@options.confinement
 @options.csv_file
 @options.as_json
 def simulate_command(
-    learner: str, data: str | None, figure: Path | None, export: Path | None, csv_file: Path | None, as_json: bool,
-    **settings: Any,
+    learner: str | None, data: str | None, figure: Path | None, export: Path | None, csv_file: Path | None, as_json: bool,
+    unconfined: bool, patience: float, **settings: Any,
 ) -> None:  # fmt: skip
     """Train a swarm on this machine, without a chain and a network. See what it makes of a model.
 
-    LEARNER is a class or a function. Called for each member, with the member's part of DATA, it returns an object with the
-    methods train(interval), evaluate(), get_weights() and set_weights(weights). MODULE is looked for in the current folder
-    first. Merged models are those of a real swarm to the bit.
+    In a swarm's folder each member is a process of its program, with a part of the data. Rounds, interval and rules are those
+    of its terms, unless you name others.
+
+    Elsewhere LEARNER is a class or a function. Called for each member, with the member's part of DATA, it returns an object
+    with the methods train(interval), evaluate(), get_weights() and set_weights(weights). MODULE is looked for in the
+    current folder first. Merged models are those of a real swarm to the bit.
 
     Ctrl-C ends it early, and shows what there is so far.
     """
     if figure is not None:
         require_extra("plot", "matplotlib")
-    make = load_named(learner)
-    if not callable(make):
-        raise ConfigError(f"{learner} is one object.", "Name its class, or a function that makes one for each member.")
-    if data is not None:
-        found = load_named(data, "data")
-        settings["data"] = of_the_user(found) if callable(found) else found
-
-    from swarmp2p.simulation import simulate
-
+    if learner is None and data is not None:
+        raise click.UsageError("--data goes with MODULE:LEARNER: a folder's program reads its data itself.")
+    simulate = _of_program(settings, unconfined, patience) if learner is None else _of_learner(learner, data, settings)
     collect_as_usual()
     quiet, last = as_json or str(csv_file) == "-", settings["rounds"]
     with _line() as show:
@@ -220,7 +241,7 @@ def simulate_command(
         def tell_turn(number: int, member: str) -> None:
             show(f"round {number} of {last}: member {member} trains")
 
-        history = of_the_user(partial(simulate, make, **settings, on_round=tell, on_turn=tell_turn))
+        history = of_the_user(partial(simulate, **settings, on_round=tell, on_turn=tell_turn))
     if as_json:
         click.echo(history.to_json(), nl=False)
     elif not quiet and history.comparison():
@@ -231,6 +252,39 @@ def simulate_command(
         history.plot(figure)
     if export is not None:
         history.save(export)
+    if learner is None and not quiet and not (Path(HOME) / ACCEPTED).exists() and not Path("swarm.toml").exists():
+        click.echo("\nWith partners on other machines: swarmp2p open NAME …")
+
+
+def _of_learner(learner: str, data: str | None, settings: dict[str, Any]) -> "Callable[..., History]":
+    make = load_named(learner)
+    if not callable(make):
+        raise ConfigError(f"{learner} is one object.", "Name its class, or a function that makes one for each member.")
+    if data is not None:
+        found = load_named(data, "data")
+        settings["data"] = of_the_user(found) if callable(found) else found
+
+    from swarmp2p.simulation import simulate
+
+    return partial(simulate, make)
+
+
+def _of_program(settings: dict[str, Any], unconfined: bool, patience: float) -> "Callable[..., History]":
+    """What the command line does not say of `settings` is as the folder's terms have it."""
+    folder = Folder.required(Path(), "name your learner: MODULE:LEARNER")
+
+    from swarmp2p.cli.run import running_in
+    from swarmp2p.program.confinement import why_not
+    from swarmp2p.program.trying import simulate_program, terms_in
+    from swarmp2p.simulation.partitions import MEMBERS
+
+    terms, source = terms_in(folder), click.get_current_context().get_parameter_source
+    usual = {"rounds": terms.max_rounds, "sync_interval": terms.sync_interval, "rule": terms.rule, "apply": terms.apply}
+    usual |= {"members": MEMBERS, "processes": len(os.sched_getaffinity(0))}
+    settings |= {name: value for name, value in usual.items() if source(name) is ParameterSource.DEFAULT}
+    is_own = not (folder / HOME / ACCEPTED).exists()  # its author may run it anyway
+    running = running_in(folder, folder / HOME, unconfined or (is_own and why_not() is not None), patience)
+    return partial(simulate_program, running, terms)
 
 
 @contextmanager

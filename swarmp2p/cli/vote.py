@@ -112,6 +112,20 @@ def reopen(max_rounds: tuple[int, bool]) -> _Proposed:
     return _Proposed(VoteKind.REOPEN, arg=number, from_now=from_now)
 
 
+@vote_command.command("program")
+@options.together(options.manifest, options.home, options.owner, options.confinement)
+@click.option("--days", type=options.Number(0.0, MOST_DAYS, min_open=True), default=DAYS, help="How long it holds.")
+def program(manifest: Path, home: Path, unconfined: bool, patience: float, days: float) -> None:
+    """Propose what is in program/ now as the program of all members.
+
+    It has to train on a batch here first, and its model has to be the swarm's. The others see what differs with `swarmp2p
+    accept`, which signs. Each trains by the program that it has until enough have signed, itself among them.
+    """
+    from swarmp2p.cli.partners import changing
+
+    changing(manifest, home, unconfined, patience, yes=True).propose(days)
+
+
 @vote_command.command("list")
 @options.manifest
 @options.home

@@ -73,6 +73,17 @@ class Vote:
 
 
 @dataclass(frozen=True, slots=True)
+class ProgramChange:
+    """Another program for all members, if as many sign it as a vote needs. No contract reads it."""
+
+    files: Digest
+    """Of the list of its files."""
+    number: int
+    """Of the changes that enough have signed, the one with the highest is in force."""
+    deadline: int
+
+
+@dataclass(frozen=True, slots=True)
 class NodeKey:
     """ "I sign rounds and connections for this owner." By the key; the owner's transaction brings it to the contract."""
 

@@ -7,7 +7,7 @@ from dataclasses import dataclass, fields
 from functools import cache
 from typing import Any, TypeAlias
 
-from swarmp2p.core.messages import Attestation, Claim, Invite, NodeKey, Objection, Receipt, Vote
+from swarmp2p.core.messages import Attestation, Claim, Invite, NodeKey, Objection, ProgramChange, Receipt, Vote
 from swarmp2p.core.types import Address, Digest, Keccak, word
 
 NAME = "swarmp2p"
@@ -23,11 +23,12 @@ INVITE_TYPE = (
     b"Invite(address invitee,uint24 term,uint32 maxWeight,uint40 expires,uint128 stake,bytes32 purpose,uint40 deadline)"
 )
 VOTE_TYPE = b"Vote(uint8 kind,address target,uint32 arg,uint32 ballot,uint40 deadline)"
+PROGRAM_TYPE = b"Program(bytes32 files,uint32 number,uint40 deadline)"
 NODE_KEY_TYPE = b"NodeKey(address owner)"
 RECEIPT_TYPE = b"Receipt(uint32 round,address server,uint64 bytes)"
 
 
-Typed: TypeAlias = Attestation | Claim | Objection | Invite | Vote | Receipt | NodeKey
+Typed: TypeAlias = Attestation | Claim | Objection | Invite | Vote | Receipt | NodeKey | ProgramChange
 _TYPES: dict[type[Typed], bytes] = {
     Attestation: ATTESTATION_TYPE,
     Claim: CLAIM_TYPE,
@@ -35,6 +36,7 @@ _TYPES: dict[type[Typed], bytes] = {
     Invite: INVITE_TYPE,
     Vote: VOTE_TYPE,
     NodeKey: NODE_KEY_TYPE,
+    ProgramChange: PROGRAM_TYPE,
     Receipt: RECEIPT_TYPE,
 }
 """The fields of each class are in the order of its type's members."""
@@ -105,7 +107,7 @@ _SAFE = 2**53
 """JavaScript holds whole numbers below it exactly."""
 
 
-def typed_data(body: Invite | Vote | NodeKey, domain: Domain) -> dict[str, Any]:
+def typed_data(body: Invite | Vote | NodeKey | ProgramChange, domain: Domain) -> dict[str, Any]:
     """Types, domain and message; its hash is `typed.signing_digest`."""
     encoded = _TYPES[type(body)]
     return {

@@ -2,9 +2,9 @@
 
 import logging
 import threading
-from collections.abc import AsyncIterator, Iterator, Mapping
+from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
 from contextlib import asynccontextmanager, contextmanager, suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
@@ -14,13 +14,16 @@ from swarmp2p.chain.contract import SwarmContract
 from swarmp2p.chain.history import Following
 from swarmp2p.chain.rpc import RpcClient
 from swarmp2p.core.errors import SwarmError
-from swarmp2p.core.types import Address
+from swarmp2p.core.types import NO_ADDRESS, Address
 from swarmp2p.core.view import View
+from swarmp2p.dashboard.names import read_names
 from swarmp2p.dashboard.past import Past
+from swarmp2p.folder import ALONE_FILE, Notice, read_note, read_notices
 from swarmp2p.identity import Key
 from swarmp2p.peer.status import read_status
 from swarmp2p.rewards.statement import PayStatement
 from swarmp2p.terms.manifest import Manifest
+from swarmp2p.terms.manifest_file import parse_manifest, template_text
 
 
 @dataclass
@@ -37,6 +40,8 @@ class Board:
     money: PayStatement | None = None
     own: Mapping[str, Any] | None = None
     """What a peer of this machine says of itself (see `peer/status.py`)."""
+    notices: Sequence[Notice] = ()
+    """What the command that runs with its home waits for."""
     balance: int | None = None
     """Wei that the own account has."""
     trouble: str = ""
@@ -172,11 +177,32 @@ async def open_source(board: Board) -> AsyncIterator[Source]:
         yield Source(board, rpc)
 
 
-async def follow_own(board: Board, home: Path) -> None:
-    """Keep what the peer of a home says of itself on the board, until cancelled."""
+def early_board(home: Path) -> Board:
+    """Of a swarm that is not founded yet: nothing is known of it but what `open` or `accept` tell."""
+    told = read_notices(home)
+    return Board(replace(parse_manifest(template_text(NO_ADDRESS)), name=told["name"], purpose=told["purpose"]))
+
+
+async def follow_own(board: Board, home: Path, names: Path | None = None) -> None:
+    """Keep what the peer of a home says of itself on the board, until cancelled; and the names in this file, to which
+    partners are added as they come."""
+
+    def look() -> dict[str, Any]:
+        manifest, told = board.manifest, read_notices(home)
+        found: dict[str, Any] = {"own": read_status(home, manifest.contract), "notices": told.get("notices", [])}
+        if told and not manifest.founded:
+            found["manifest"] = replace(manifest, name=told["name"], purpose=told["purpose"])
+        with suppress(SwarmError, OSError):
+            found["names"] = board.names if names is None else {**board.names, **read_names(names)}
+            if board.alone is None:
+                found["alone"] = read_note(home / ALONE_FILE).get("metrics", {}).get(manifest.metric.name)
+        return found
+
     while True:
-        own = await trio.to_thread.run_sync(read_status, home, board.manifest.contract)
-        if own != board.own:
+        found = await trio.to_thread.run_sync(look)
+        if board.manifest.founded:  # meanwhile
+            found.pop("manifest", None)
+        if any(getattr(board, name) != value for name, value in found.items()):
             with board.writing():
-                board.own = own
+                vars(board).update(found)
         await trio.sleep(OWN_INTERVAL)

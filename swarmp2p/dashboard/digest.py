@@ -24,6 +24,8 @@ from swarmp2p.terms.review import trusts_one_founder
 
 Json = dict[str, Any]
 
+PLAY_CHAINS = (1337, 31337, 31415)
+"""The usual ids of chains for trying out: of `geth --dev`, of anvil, of the embedded one."""
 FEW = 12
 """Members that are all in sight."""
 RECENT = 50
@@ -46,9 +48,11 @@ def summary(board: Board) -> Json:
         "update_size": manifest.update_size or manifest.size,
         "rule": manifest.rule,
         "colluders": manifest.f,
+        "play_money": manifest.chain_id in PLAY_CHAINS,
         "doubt": trusts_one_founder(manifest),
     }  # fmt: skip
     found: Json = {"now": time.time(), "swarm": swarm, "trouble": board.trouble, "own": _own(board)}
+    found |= {"notices": board.notices, "founded": manifest.founded}
     if view is None:
         return found | {"round": None}
     best = best_round(board, view)
@@ -94,6 +98,7 @@ def _round(board: Board, view: View) -> Json:
         "last_update_at": max(now.submitted.values(), default=0) if now is not None else 0,
         "waits_for": [to_hex(member.owner) for member in view.members if waited >> member.index & 1],
         "not_joined": max(0, absent) if view.phase is Phase.COLLECTING else 0,
+        "founders_to_join": [board.shown(each) for each in board.manifest.founders if each not in board.past.people],
         "slices": _slices(board, view) if view.phase is Phase.MERGING else [],
     }
 

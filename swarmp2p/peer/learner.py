@@ -121,6 +121,11 @@ def has_finished(learner: Learner) -> bool:
     return bool(said() if callable(said) else said)
 
 
+def is_elsewhere(learner: object) -> bool:
+    """Whether it stands for the members' common program, which runs in a process of its own (program/)."""
+    return getattr(learner, "is_elsewhere", None) is True
+
+
 class LearnerThread:
     """Calls a learner, one call at a time, in a worker thread.
 

@@ -46,7 +46,7 @@ from swarmp2p.network.interface import Host
 from swarmp2p.peer.content_links import HostCarrier, TlsExchange, open_tls
 from swarmp2p.peer.context import Clock, Context
 from swarmp2p.peer.ipfs import are_public, open_ipfs, publishing
-from swarmp2p.peer.learner import LearnerThread, require_budget
+from swarmp2p.peer.learner import LearnerThread, is_elsewhere, require_budget
 from swarmp2p.peer.options import OwnInterval, OwnWeight, PeerOptions
 from swarmp2p.peer.relaying import answer_for_chain, limits_for
 from swarmp2p.peer.round.own_update import RESIDUAL_FILE
@@ -162,7 +162,7 @@ async def _open_on(layers: Layers, options: PeerOptions) -> AsyncIterator[Contex
     clock, rule, knobs = Clock(layers.now), rule_from_id(manifest.rule), options.knobs or manifest.knobs
     refuse_to_train_ahead(apply_from_text(manifest.apply), speculative=knobs.speculative, overlap=knobs.overlap)
     require_budget(options.learner, manifest.epsilon)
-    if options.learner is not None:
+    if options.learner is not None and not is_elsewhere(options.learner):
         await trio.to_thread.run_sync(require_data, manifest)
     public = are_public(manifest, options.visitors)
     await when_reachable(contract.resend_pending)

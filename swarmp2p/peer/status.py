@@ -113,7 +113,15 @@ async def keep_status(context: Context, status: Callable[[], Status]) -> None:
     home, contract, me = context.home.path, context.contract.address, context.store.me
 
     def look(privacy: Mapping[str, Any] | None) -> dict[str, Any]:
-        own = {"metrics": dict(context.learner.metrics), "privacy": privacy}
+        own: dict[str, Any] = {
+            "metrics": dict(context.learner.metrics),
+            "privacy": privacy,
+            "listens": context.host.multiaddrs(),
+        }
+        if context.tls is not None:
+            own["dialled_by"] = [
+                f"0x{each.hex()}" for each in filter(context.tls.host.reaches_us, context.host.connected())
+            ]
         return told(status(), contract, me, context.store.round) | own
 
     said, due = "", -math.inf

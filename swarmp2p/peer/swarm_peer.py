@@ -301,6 +301,11 @@ class SwarmPeer:
         return self._ctx.broadcast.subscribe()
 
     @property
+    def context(self) -> Context:
+        """For the library's own parts that run beside a peer."""
+        return self._ctx
+
+    @property
     def head(self) -> CID:
         """The last merged model, or the genesis."""
         return head_of(self._ctx)

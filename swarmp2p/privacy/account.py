@@ -85,6 +85,10 @@ class Ledger:
             self._handle = None
             os.close(handle)
 
+    @property
+    def is_open(self) -> bool:
+        return self._handle is not None
+
     def write(self, entry: Entry) -> None:
         """Add an entry to the open file. It is on the disk when this returns. Raises QuotaExceeded, OSError."""
         assert self._handle is not None
@@ -137,8 +141,10 @@ class Ledger:
         self._read += len(whole)
 
 
-_log = logging.getLogger(__name__)
+ledger_of: type[Ledger] = Ledger
+"""A program in a process of its own puts here what asks its peer."""
 
+_log = logging.getLogger(__name__)
 
 NOTHING = 0.99
 """Of a budget: who has spent so much can train with nothing but noise."""
@@ -184,7 +190,7 @@ class Account:
                 " Budget(…), or give much less than %.2g",
                 self._delta, self._name, examples, 1 / examples,
             )  # fmt: skip
-        self._ledger = None if budget.data is None else Ledger(budget.data, budget.folder)
+        self._ledger = None if budget.data is None else ledger_of(budget.data, budget.folder)
         if self._ledger is not None and hashes and (others := self._ledger.note_examples(hashes)):
             _log.warning(
                 "the privacy ledgers %s and %s are of the same examples, at least of some: what all spend adds up, and no"

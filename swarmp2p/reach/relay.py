@@ -5,6 +5,7 @@ What is said to it is HTTP/1.1 within TLS. Each side shows a certificate that it
     CONNECT 0x<member>      of who calls a member: 200 once that has come
     CONNECT <token>         of a member that was told of a call (`CALL_PROTOCOL`): 200 once both are here
     POST /                  JSON-RPC (chain_requests.py)
+    POST /ticket/…          of a partner who shows its ticket (consortium/desk.py)
 
 After a 200 to CONNECT both sides end TLS with the relay, and what follows goes to the other member, byte by byte. It begins
 TLS with that member, of which the relay understands nothing.
@@ -59,6 +60,8 @@ class Relay:
         """Answers requests to the chain; None: they are not answered here."""
         self.invited: Invited | None = None
         """Lets others in to the chain."""
+        self.desk: Callable[[Address, bytes, bytes], Awaitable[Answer]] | None = None
+        """Answers who shows a ticket, by the request's target and body."""
         self._limits = limits or RelayLimits()
         self.splicer = Splicer(self._limits, is_member)
         self._calls: dict[bytes, tuple[Address, trio.MemorySendChannel[SecureStream]]] = {}
@@ -113,7 +116,10 @@ class Relay:
                 if request.method == b"CONNECT":
                     ends = await self._connect(conversation, who, request.target)
                     break
-                await conversation.answer(*await self._ask_chain(conversation, who, request, body))
+                if request.target.startswith(b"/ticket/") and self.desk is not None:
+                    await conversation.answer(*await self.desk(who, request.target, body or b""))
+                else:
+                    await conversation.answer(*await self._ask_chain(conversation, who, request, body))
         except Exception as error:  # whatever one of them does, or its link, ends this connection alone
             _log.debug("a connection with the relay broke: %r", error)
         finally:

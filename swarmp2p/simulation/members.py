@@ -1,80 +1,24 @@
-"""The members of a simulated swarm: which part of the data each has, its own chance, and its turn in every round."""
+"""The members of a simulated swarm: which part of the data each has, and its turn in every round."""
 
 import inspect
-import operator
-import random
-import sys
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 from typing import Any, TypeAlias
 
-import numpy as np
-
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.files import take_place
 from swarmp2p.merge.apply import OnTop, keeps_own
-from swarmp2p.merge.kernels import MAX_INPUTS
 from swarmp2p.merge.tensors import Kind, as_given, kind_of, refuse_other_model, write_weights
 from swarmp2p.merge.validate import check_file
-from swarmp2p.peer.learner import Learner, has_finished, require_learner
+from swarmp2p.peer.learner import Learner, has_finished, is_elsewhere, require_learner
 from swarmp2p.peer.options import counted
 from swarmp2p.peer.round.own_update import write_checked
+from swarmp2p.simulation.chance import OwnChance
 from swarmp2p.simulation.data import Metrics, Terms, Update, metrics_of, sample_count, take
-from swarmp2p.simulation.partitions import PARTITIONS, Partition, Rows, equal, partition_from_text
-
-
-class OwnChance:
-    """The random numbers of Python, NumPy and torch that come next for one member.
-
-    So what a member draws depends neither on how many others there are nor on what they draw, and the program that simulates
-    draws what it would have drawn anyway.
-
-    Args:
-        seed: the member draws what a process draws that begins with it: random.seed, numpy.random.seed, torch.manual_seed.
-    """
-
-    def __init__(self, seed: int) -> None:
-        self._seed = seed
-        self._states: Mapping[str, Any] = {}
-
-    @contextmanager
-    def drawing(self) -> Iterator[None]:
-        """What is drawn in the block is the member's."""
-        before = _states()
-        for name, (_, put, begin) in _sources().items():
-            if name in self._states:
-                put(self._states[name])
-            else:
-                begin(self._seed)
-        try:
-            yield
-        finally:
-            self._states = _states()
-            for name, (_, put, _) in _sources().items():
-                if name in before:
-                    put(before[name])
-
-
-def _states() -> dict[str, Any]:
-    return {name: get() for name, (get, _, _) in _sources().items()}
-
-
-def _sources() -> dict[str, tuple[Callable[[], Any], Callable[[Any], object], Callable[[int], object]]]:
-    """What can be drawn from in this process: how its state is read and put back, and how it begins."""
-    sources: dict[str, tuple[Callable[[], Any], Callable[[Any], object], Callable[[int], object]]] = {
-        "random": (random.getstate, random.setstate, random.seed),
-        "numpy": (np.random.get_state, np.random.set_state, lambda seed: np.random.seed(seed % 2**32)),
-    }
-    torch = sys.modules.get("torch")
-    if torch is not None:
-        sources["torch"] = torch.get_rng_state, torch.set_rng_state, torch.default_generator.manual_seed
-        if torch.cuda.is_initialized():
-            sources["cuda"] = torch.cuda.get_rng_state_all, torch.cuda.set_rng_state_all, torch.cuda.manual_seed_all
-    return sources
-
+from swarmp2p.simulation.partitions import Rows
 
 Judge: TypeAlias = Callable[[Any], Any]
 """Returns what a learner's evaluate returns, for the model that this learner holds."""
@@ -120,8 +64,8 @@ class Member:
 
     @contextmanager
     def learner(self) -> Iterator[Learner]:
-        """Its learner, which draws its own random numbers in the block."""
-        with self._chance.drawing():
+        """Its learner, which draws its own random numbers in the block, unless it has a process for that."""
+        with nullcontext() if is_elsewhere(self._learner) else self._chance.drawing():
             if self._learner is None:
                 self._learner = self._make()
                 require_learner(self._learner, "What make_learner returned")
@@ -198,10 +142,6 @@ class Member:
         return Update(path, self.weight(learner), trains)
 
 
-MEMBERS = 10
-"""If nobody says how many."""
-
-
 @dataclass(frozen=True, slots=True)
 class Cast:
     """Makes members."""
@@ -256,81 +196,3 @@ class Cast:
                 "It gets a member's part of `data`, of a tuple with an argument for each array.",
             ) from None
         return self.make_learner(*arguments, **named)
-
-
-def deal(
-    data: Any, members: int | Sequence[str] | None, partition: Partition | str | None, seed: int
-) -> Mapping[str, Rows | None]:
-    """The rows of each member, by name; None where there is no data to share out. Raises ConfigError: a number of
-    members that cannot be, or a partition that leaves somebody without data."""
-    names = _names(members)
-    if data is None:
-        if partition is not None:
-            raise ConfigError("There is a partition, and no data.", "Give data=…, which it shares out.")
-        return dict.fromkeys(names)
-    chosen = partition_from_text(partition) if isinstance(partition, str) else partition or equal()
-    made: Any = PARTITIONS.values()
-    if chosen in made:
-        raise ConfigError(f"partition is {chosen.__name__} itself.", f"Call it: {chosen.__name__}(…).")
-    parts = chosen(data, len(names), _chance(seed))
-    if not isinstance(parts, Iterable):
-        raise ConfigError(
-            f"The partition returned {parts!r:.60}.",
-            "Return a list with the rows of each member, or a dict by their names.",
-        )
-    if members is not None and len(parts) != len(names):
-        raise ConfigError(
-            f"The partition has {len(parts)} parts, and there are {len(names)} members.", "Leave `members` out."
-        )
-    if not isinstance(parts, Mapping):
-        parts = dict(zip(names, parts, strict=True))
-    elif isinstance(members, Sequence):
-        if {*names} != {*parts}:
-            raise ConfigError(
-                f"The partition has parts for {', '.join(parts)}.", "Give the members these names, or none."
-            )
-        parts = {name: parts[name] for name in names}
-    count = sample_count(data)
-    dealt = {name: _numbered(name, rows, count) for name, rows in parts.items()}
-    for name, rows in dealt.items():
-        if not len(rows):
-            hint = " Arrays that belong together are a tuple: data=(x, y)." if isinstance(data, list) else ""
-            raise ConfigError(f"Member {name} gets no data.", f"Take fewer members, or another partition.{hint}")
-        if rows.min() < 0 or rows.max() >= count:
-            raise ConfigError(
-                f"Member {name} gets rows that there are not.", f"They are numbered from 0 to {count - 1}."
-            )
-    return dealt
-
-
-def _chance(seed: Any) -> np.random.Generator:
-    try:
-        return np.random.default_rng(operator.index(seed))
-    except (TypeError, ValueError):
-        raise ConfigError(f"seed is {seed!r:.60}.", "Give a whole number, 0 or more.") from None
-
-
-def _numbered(name: str, rows: Any, count: int) -> Rows:
-    """A member's rows by their numbers, also where a partition marks them among all."""
-    found = np.asarray(rows)
-    if found.dtype != bool:
-        return found.astype(np.int64)
-    if found.shape != (count,):
-        raise ConfigError(
-            f"Member {name}'s rows are marked among {found.size}, and the data has {count}.",
-            "Return a mark for each row, or the rows' numbers.",
-        )
-    return np.flatnonzero(found)
-
-
-def _names(members: int | Sequence[str] | None) -> list[str]:
-    """Those given, or numbers."""
-    if isinstance(members, Sequence) and not isinstance(members, str):
-        names = [str(name) for name in members]
-    else:
-        names = [str(number) for number in range(MEMBERS if members is None else counted("members", members))]
-    if not 1 <= len(names) <= MAX_INPUTS:
-        raise ConfigError(f"There are {len(names)} members.", f"A round merges 1 to {MAX_INPUTS} updates.")
-    if len({*names}) < len(names):
-        raise ConfigError("Two members have one name.", "Give each its own.")
-    return names

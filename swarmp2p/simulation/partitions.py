@@ -6,7 +6,8 @@ The same seed gives the same parts.
 
 import inspect
 import logging
-from collections.abc import Callable, Mapping, Sequence
+import operator
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from itertools import pairwise
 from typing import Any, TypeAlias
 
@@ -14,6 +15,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from swarmp2p.core.errors import ConfigError
+from swarmp2p.merge.kernels import MAX_INPUTS
+from swarmp2p.peer.options import counted
 from swarmp2p.simulation.data import column_of, labels_of, sample_count
 from swarmp2p.tables.dictionary import plain
 
@@ -168,3 +171,85 @@ def _unlucky(alpha: float, members: int, least: int) -> ConfigError:
         f"In {TRIES} draws with alpha={alpha:g} not one gave each of {members} members {least} samples.",
         "Take a larger alpha, fewer members, or a smaller `least`.",
     )
+
+
+MEMBERS = 10
+"""If nobody says how many."""
+
+
+def deal(
+    data: Any, members: int | Sequence[str] | None, partition: Partition | str | None, seed: int
+) -> Mapping[str, Rows | None]:
+    """The rows of each member, by name; None where there is no data to share out. Raises ConfigError: a number of
+    members that cannot be, or a partition that leaves somebody without data."""
+    names = _names(members)
+    if data is None:
+        if partition is not None:
+            raise ConfigError("There is a partition, and no data.", "Give data=…, which it shares out.")
+        return dict.fromkeys(names)
+    chosen = partition_from_text(partition) if isinstance(partition, str) else partition or equal()
+    made: Any = PARTITIONS.values()
+    if chosen in made:
+        raise ConfigError(f"partition is {chosen.__name__} itself.", f"Call it: {chosen.__name__}(…).")
+    parts = chosen(data, len(names), _chance(seed))
+    if not isinstance(parts, Iterable):
+        raise ConfigError(
+            f"The partition returned {parts!r:.60}.",
+            "Return a list with the rows of each member, or a dict by their names.",
+        )
+    if members is not None and len(parts) != len(names):
+        raise ConfigError(
+            f"The partition has {len(parts)} parts, and there are {len(names)} members.", "Leave `members` out."
+        )
+    if not isinstance(parts, Mapping):
+        parts = dict(zip(names, parts, strict=True))
+    elif isinstance(members, Sequence):
+        if {*names} != {*parts}:
+            raise ConfigError(
+                f"The partition has parts for {', '.join(parts)}.", "Give the members these names, or none."
+            )
+        parts = {name: parts[name] for name in names}
+    count = sample_count(data)
+    dealt = {name: _numbered(name, rows, count) for name, rows in parts.items()}
+    for name, rows in dealt.items():
+        if not len(rows):
+            hint = " Arrays that belong together are a tuple: data=(x, y)." if isinstance(data, list) else ""
+            raise ConfigError(f"Member {name} gets no data.", f"Take fewer members, or another partition.{hint}")
+        if rows.min() < 0 or rows.max() >= count:
+            raise ConfigError(
+                f"Member {name} gets rows that there are not.", f"They are numbered from 0 to {count - 1}."
+            )
+    return dealt
+
+
+def _chance(seed: Any) -> np.random.Generator:
+    try:
+        return np.random.default_rng(operator.index(seed))
+    except (TypeError, ValueError):
+        raise ConfigError(f"seed is {seed!r:.60}.", "Give a whole number, 0 or more.") from None
+
+
+def _numbered(name: str, rows: Any, count: int) -> Rows:
+    """A member's rows by their numbers, also where a partition marks them among all."""
+    found = np.asarray(rows)
+    if found.dtype != bool:
+        return found.astype(np.int64)
+    if found.shape != (count,):
+        raise ConfigError(
+            f"Member {name}'s rows are marked among {found.size}, and the data has {count}.",
+            "Return a mark for each row, or the rows' numbers.",
+        )
+    return np.flatnonzero(found)
+
+
+def _names(members: int | Sequence[str] | None) -> list[str]:
+    """Those given, or numbers."""
+    if isinstance(members, Sequence) and not isinstance(members, str):
+        names = [str(name) for name in members]
+    else:
+        names = [str(number) for number in range(MEMBERS if members is None else counted("members", members))]
+    if not 1 <= len(names) <= MAX_INPUTS:
+        raise ConfigError(f"There are {len(names)} members.", f"A round merges 1 to {MAX_INPUTS} updates.")
+    if len({*names}) < len(names):
+        raise ConfigError("Two members have one name.", "Give each its own.")
+    return names

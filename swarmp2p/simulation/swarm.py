@@ -8,7 +8,7 @@ import threading
 import time
 import warnings
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from concurrent.futures import ProcessPoolExecutor
+from concurrent.futures import Executor, ProcessPoolExecutor, ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager, nullcontext
 from dataclasses import dataclass
 from functools import partial
@@ -23,12 +23,14 @@ from swarmp2p.merge.first_model import genesis_file, mergeable_schema
 from swarmp2p.merge.registry import rule_from_draft
 from swarmp2p.merge.tensors import Kind, kind_of, read_weights, write_weights
 from swarmp2p.merge.validate import DEFAULT_MAX_ABS
+from swarmp2p.peer.learner import is_elsewhere
 from swarmp2p.peer.options import counted
 from swarmp2p.peer.round.taking_over import MOST
+from swarmp2p.simulation.chance import OwnChance
 from swarmp2p.simulation.data import Metrics, Models, Terms, Update, mean, metrics_of
 from swarmp2p.simulation.history import History, SimulatedRound
-from swarmp2p.simulation.members import Cast, Judge, Look, Member, OwnChance, deal
-from swarmp2p.simulation.partitions import Partition
+from swarmp2p.simulation.members import Cast, Judge, Look, Member
+from swarmp2p.simulation.partitions import Partition, deal
 from swarmp2p.terms.manifest import colluders_by_default
 
 T = TypeVar("T")
@@ -49,6 +51,8 @@ class Swarm:
     genesis: Path
     judge: Judge | None
     """Judges merged models, once for all; None: the members do."""
+    elsewhere: bool = False
+    """The learners compute in processes of their own."""
 
     def judged(self, looks: Sequence[Look]) -> Metrics:
         """What is thought of a model that all have looked at."""
@@ -59,9 +63,9 @@ class Swarm:
 
 class Crew:
     """Has all members do something: one after the other, each when its result is asked for. Or in processes, where a member
-    is always in the same one, with its learner."""
+    is always in the same one, with its learner; in threads where the learners have their own."""
 
-    def __init__(self, swarm: Swarm, pools: Sequence[ProcessPoolExecutor] = ()) -> None:
+    def __init__(self, swarm: Swarm, pools: Sequence[Executor] = ()) -> None:
         self.swarm = swarm
         self._pools = pools
 
@@ -71,7 +75,8 @@ class Crew:
         places, pools = range(len(self.swarm.members)), self._pools
         if not pools:
             return (work(self.swarm, place) for place in places)
-        answers = [pools[place % len(pools)].submit(_work, work, place) for place in places]
+        there = partial(work, self.swarm) if self.swarm.elsewhere else partial(_work, work)
+        answers = [pools[place % len(pools)].submit(there, place) for place in places]
         return (answer.result() for answer in answers)
 
 
@@ -158,6 +163,13 @@ def open_crew(swarm: Swarm, processes: int) -> Iterator[Crew]:
     made like these cannot use."""
     if processes == 1:
         yield Crew(swarm)
+        return
+    if swarm.elsewhere:
+        threads = ThreadPoolExecutor(processes)
+        try:
+            yield Crew(swarm, [threads])
+        finally:
+            threads.shutdown(wait=False, cancel_futures=True)  # who has started the learners ends them
         return
     torch = sys.modules.get("torch")
     if torch is not None and torch.cuda.is_initialized():
@@ -306,7 +318,7 @@ def simulate(
     """
     rounds, sync_interval = counted("rounds", rounds), counted("sync_interval", sync_interval)
     with ExitStack() as stack:
-        folder = Path(stack.enter_context(TemporaryDirectory(prefix="swarmp2p-")))
+        folder = Path(stack.enter_context(TemporaryDirectory(prefix="swarmp2p-", ignore_cleanup_errors=True)))
         cast = Cast(make_learner, data, deal(data, members, partition, seed), seed, folder, keep_learners)
         swarm, kind = _found(cast, rule, apply, overlap, first_model, evaluate, stack)
         history, crew = History(parts=cast.rows), stack.enter_context(open_crew(swarm, counted("processes", processes)))
@@ -353,6 +365,7 @@ def _found(
         )
     with members[0].learner() as learner:
         own, named = learner.get_weights(), getattr(learner, "untrained", None)  # as TorchLearner names its buffers
+        elsewhere = is_elsewhere(learner)
     if isinstance(first_model, str | Path):
         model = Path(first_model)
     else:
@@ -364,7 +377,7 @@ def _found(
     schema = mergeable_schema(genesis, rule, DEFAULT_MAX_ABS)
     terms = Terms(rule, apply_rule, DEFAULT_MAX_ABS, schema)
     judge = None if evaluate is None else _apart(evaluate, cast.seed)
-    return Swarm(members, cast.twin, terms, genesis, judge), kind_of(own)
+    return Swarm(members, cast.twin, terms, genesis, judge, elsewhere), kind_of(own)
 
 
 def _apart(evaluate: Judge, seed: int) -> Judge:

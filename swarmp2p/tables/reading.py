@@ -35,17 +35,7 @@ TRUE, FALSE = {"true", "t", "yes", "y", "1", "1.0"}, {"false", "f", "no", "n", "
 
 
 def table(path: str | Path, dictionary: str | Path = "data.toml", own: str | Path | None = None) -> pd.DataFrame:
-    """Read a table as the members' data dictionary means it: its columns in its order, numbers in its units, and all of its
-    categories, also those that no row here has. What is missing is NaN.
-
-    Args:
-        path: a CSV file of any kind, or a spreadsheet.
-        dictionary: the file that all members have.
-        own: how this table has it; None: `own.toml` beside the table, if there is one.
-
-    Raises:
-        ConfigError: naming row, column, value and mend.
-    """
+    """All of a file, as `swarmp2p.table` explains. Raises ConfigError, naming row, column, value and mend."""
     path = Path(path)
     agreed, text = read_dictionary(Path(dictionary)), Path(dictionary).read_bytes()
     beside = path.with_name("own.toml")

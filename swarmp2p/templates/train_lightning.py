@@ -1,29 +1,22 @@
-"""A member of the swarm: `python train.py NAME`, with the key in the folder NAME. Before there is a swarm.toml, it writes the
-first model."""
-
-import sys
-from functools import partial
-from pathlib import Path
+"""What every member of the swarm runs. It reads program/ and data/, writes to results/, and has no network."""
 
 import lightning
 import numpy as np
 import torch
+from torch.utils.data import DataLoader, TensorDataset
 
-from swarmp2p import SwarmLightningCallback, save_first_model
+from swarmp2p import SwarmLightningCallback, part
 
-home = Path(sys.argv[1] if sys.argv[1:] else "me")
-manifest, invitation = home.parent / "swarm.toml", f"{home}.invitation.json"
+# YOUR DATA, from data/, in place of these made-up ones: samples x, one a row, and their classes y.
+chance = np.random.default_rng(0)
+y = torch.tensor(chance.integers(3, size=2000))
+x = torch.eye(3, 8)[y] + torch.tensor(chance.normal(scale=0.4, size=(2000, 8)), dtype=torch.float32)
 
-# YOUR DATA in place of these made-up ones: samples x, one a row, and their classes y.
-chance = np.random.default_rng(list(home.name.encode()))
-y = torch.tensor(chance.integers(3, size=600))
-x = torch.eye(3, 8)[y] + torch.tensor(chance.normal(scale=0.4, size=(600, 8)), dtype=torch.float32)
-data = torch.utils.data.TensorDataset(x[100:], y[100:])
-tests = torch.utils.data.TensorDataset(x[:100], y[:100])
+tests, rows = np.array_split(part(y), [40])  # all of them; in a simulation, this member's
 
 
 class Model(lightning.LightningModule):
-    """YOUR MODEL, the same at each member."""
+    """YOUR MODEL."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -40,16 +33,14 @@ class Model(lightning.LightningModule):
 
 
 model = Model()
-if not manifest.exists():
-    save_first_model(model, "first_model.safetensors")
-    print("first_model.safetensors is written: a swarm can be founded with it.")
-    sys.exit()
-
-callback = SwarmLightningCallback(
-    manifest, metric="accuracy", on_round=partial(print, home.name), home=home, invitation=invitation
-)
 trainer = lightning.Trainer(
-    max_epochs=50, callbacks=[callback], logger=False, enable_checkpointing=False, enable_progress_bar=False
+    max_epochs=-1,  # the swarm says when it ends
+    callbacks=[SwarmLightningCallback(metric="accuracy")],
+    default_root_dir="results",
+    logger=False,
+    enable_checkpointing=False,
+    enable_progress_bar=False,
 )
-trainer.fit(model, torch.utils.data.DataLoader(data, 25, shuffle=True), torch.utils.data.DataLoader(tests, 100))
-print("The best model is in", callback.loop.save("best_model.safetensors"))
+loader = DataLoader(TensorDataset(x[rows], y[rows]), 25, shuffle=True)
+trainer.fit(model, loader, DataLoader(TensorDataset(x[tests], y[tests]), 100))
+# From here on `model` has what all have learnt.

@@ -1,55 +1,31 @@
-"""A member of the swarm: `python train.py NAME`, with the key in the folder NAME. Before there is a swarm.toml, it writes the
-first model."""
-
-import sys
-from functools import partial
-from pathlib import Path
+"""What every member of the swarm runs. It reads program/ and data/, writes to results/, and has no network."""
 
 import numpy as np
 
+from swarmp2p import part
 from swarmp2p.adapters.numpy import SwarmCallback
-from swarmp2p.merge.tensors import write_weights
 
-home = Path(sys.argv[1] if sys.argv[1:] else "me")
-manifest, invitation = home.parent / "swarm.toml", f"{home}.invitation.json"
+# YOUR DATA, from data/, in place of these made-up ones: samples x, one a row, and their classes y.
+chance = np.random.default_rng(0)
+y = chance.integers(3, size=2000)
+x = np.eye(3, 8)[y] + chance.normal(scale=0.4, size=(2000, 8))
 
-# YOUR DATA in place of these made-up ones: samples x, one a row, and their classes y.
-chance = np.random.default_rng(list(home.name.encode()))
-y = chance.integers(3, size=600)
-x = np.eye(3, 8)[y] + chance.normal(scale=0.4, size=(600, 8))
-x, y, x_test, y_test = x[100:], y[100:], x[:100], y[:100]
+tests, rows = np.array_split(part(y), [40])  # all of them; in a simulation, this member's
 
-# YOUR MODEL: its arrays by name, the same at each member.
+# YOUR MODEL: its arrays by name.
 weights = {"weight": np.zeros((8, 3)), "bias": np.zeros(3)}
 
 
 def accuracy() -> float:
-    return float(((x_test @ weights["weight"] + weights["bias"]).argmax(axis=1) == y_test).mean())
+    return float(((x[tests] @ weights["weight"] + weights["bias"]).argmax(axis=1) == y[tests]).mean())
 
 
-if not manifest.exists():
-    write_weights(weights, "first_model.safetensors")
-    print("first_model.safetensors is written: a swarm can be founded with it.")
-    sys.exit()
-
-callback = SwarmCallback(
-    manifest,
-    weights,
-    weight=len(x),
-    evaluate=accuracy,
-    on_round=partial(print, home.name),
-    home=home,
-    invitation=invitation,
-)
-callback.on_train_begin()
-for _ in range(50):
-    for batch in np.split(chance.permutation(len(x)), 20):
+with SwarmCallback(weights=weights, weight=len(rows), evaluate=accuracy) as callback:
+    while not callback.stopped:
+        batch = np.random.choice(rows, 25)
         powers = np.exp(x[batch] @ weights["weight"] + weights["bias"])
         error = powers / powers.sum(axis=1, keepdims=True) - np.eye(3)[y[batch]]
         weights["weight"] -= 0.5 * x[batch].T @ error / len(batch)
         weights["bias"] -= 0.5 * error.mean(axis=0)
         callback.on_batch_end()
-    if callback.stopped:
-        break
-callback.on_train_end()
-print("The best model is in", callback.save("best_model.safetensors"))
+# From here on `weights` are what all have learnt.

@@ -1,25 +1,18 @@
-"""A member of the swarm: `python train.py NAME`, with the key in the folder NAME. Before there is a swarm.toml, it writes the
-first model."""
-
-import sys
-from functools import partial
-from pathlib import Path
+"""What every member of the swarm runs. It reads program/ and data/, writes to results/, and has no network."""
 
 import numpy as np
 import torch
 from transformers import BertConfig, BertForSequenceClassification, EvalPrediction, Trainer, TrainingArguments
 
-from swarmp2p import SwarmTrainerCallback, save_first_model
+from swarmp2p import SwarmTrainerCallback, part
 
-home = Path(sys.argv[1] if sys.argv[1:] else "me")
-manifest, invitation = home.parent / "swarm.toml", f"{home}.invitation.json"
+# YOUR DATA, from data/, in place of these made-up ones: texts as token numbers, and their labels.
+texts = torch.tensor(np.random.default_rng(0).integers(100, size=(2000, 8)))
+labels = (texts[:, 0] > 49).long()
 
-# YOUR DATA in place of these made-up ones: texts as token numbers, and their labels.
-chance = np.random.default_rng(list(home.name.encode()))
-texts = torch.tensor(chance.integers(100, size=(600, 8)))
-data = [{"input_ids": text, "labels": int(text[0] > 49)} for text in texts]
+data = [{"input_ids": texts[row], "labels": labels[row]} for row in part(labels)]  # in a simulation, this member's
 
-# YOUR MODEL, the same at each member: BertForSequenceClassification.from_pretrained(…), for one.
+# YOUR MODEL. Nothing can be downloaded: from_pretrained(…) takes a folder in program/ or data/.
 small = BertConfig(vocab_size=100, hidden_size=32, num_hidden_layers=2, num_attention_heads=2, intermediate_size=64)
 model = BertForSequenceClassification(small)
 
@@ -28,23 +21,16 @@ def accuracy(found: EvalPrediction) -> dict[str, float]:
     return {"accuracy": float(np.mean(np.argmax(found.predictions, axis=1) == found.label_ids))}
 
 
-if not manifest.exists():
-    save_first_model(model, "first_model.safetensors")
-    print("first_model.safetensors is written: a swarm can be founded with it.")
-    sys.exit()
-
 arguments = TrainingArguments(
-    f"{home}/trainer",
-    max_steps=1000,
+    "results",
+    max_steps=10**9,  # the swarm says when it ends
     learning_rate=5e-3,
+    lr_scheduler_type="constant",
     save_strategy="no",
     dataloader_pin_memory=False,
     disable_tqdm=True,
 )
-trainer = Trainer(model, arguments, train_dataset=data[100:], eval_dataset=data[:100], compute_metrics=accuracy)
-callback = SwarmTrainerCallback(
-    manifest, trainer, metric="eval_accuracy", on_round=partial(print, home.name), home=home, invitation=invitation
-)
-trainer.add_callback(callback)
+trainer = Trainer(model, arguments, train_dataset=data[40:], eval_dataset=data[:40], compute_metrics=accuracy)
+trainer.add_callback(SwarmTrainerCallback(trainer=trainer, metric="accuracy"))
 trainer.train()
-print("The best model is in", callback.loop.save("best_model.safetensors"))
+# From here on `model` has what all have learnt.

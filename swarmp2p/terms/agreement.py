@@ -89,7 +89,7 @@ def with_agreements(manifest: Manifest, agreements: Iterable[Agreement]) -> Mani
 
 _FOLLOW = {"size", "schema", "update_size", "update_schema"}
 """From the first model and the rule."""
-_CALLED = {"program": "the data dictionary, data.toml"}
+_CALLED = {"program": "the program or the data dictionary, data.toml"}
 
 
 def _differences(agreement: Agreement, manifest: Manifest) -> str:

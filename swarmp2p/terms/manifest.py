@@ -144,6 +144,8 @@ class Manifest:
     """The most that a member's training may tell of any one of its examples; None: each decides for itself."""
     data_file: str | None = None
     """In a draft: the data dictionary that all members read their tables by."""
+    program_folder: str | None = None
+    """In a draft: the folder with the program that all members run."""
     program: CID | None = None
     """Of the list of the files that all members' programs share (program.py); None: there is none."""
 

@@ -36,7 +36,9 @@ def load_draft(path: Path, instead: Mapping[str, Any] | None = None) -> Manifest
     def from_here(file: str | None) -> str | None:
         return None if file is None else str(path.parent / file)
 
-    return replace(manifest, purpose_file=from_here(manifest.purpose_file), data_file=from_here(manifest.data_file))
+    named = ("purpose_file", "data_file", "program_folder")
+    paths: dict[str, Any] = {name: from_here(getattr(manifest, name)) for name in named}
+    return replace(manifest, **paths)
 
 
 def load_manifest(path: str | Path) -> Manifest:
@@ -141,6 +143,8 @@ def _draft(values: dict[str, Any], name: str) -> Manifest:
             f"{name}: give either the key purpose or the key purpose_file.",
             "Say the purpose and terms in words, or name the document that has them.",
         )
+    if values["data_file"] is not None and values["program_folder"] is not None:
+        raise ConfigError(f"{name}: [program] has both data and folder.", "Put data.toml into the program's folder.")
     manifest = _manifest(values, name)
     validate(manifest, name)
     return manifest
@@ -153,7 +157,7 @@ def _founded(values: dict[str, Any], name: str) -> Manifest:
     for section, word in needed:
         if not values[FORM[section][word].field]:
             raise ConfigError(f"{name}: the key {_place(section, word)} is missing.", _FOUNDED_MEND)
-    for section, word in (("", "purpose_file"), ("model", "file"), ("program", "data")):
+    for section, word in (("", "purpose_file"), ("model", "file"), ("program", "data"), ("program", "folder")):
         if values[FORM[section][word].field] is not None:
             raise ConfigError(f"{name}: {_place(section, word)} belongs into a draft only.", "Remove it.")
     genesis = values["genesis_cid"]

@@ -326,8 +326,11 @@ this; there belong URLs with a password or a key in them. A member's or a relay'
         "data": Key(text(4096), "data_file", None, """\
 What the columns of all members' tables mean, relative to this file; docs/data-dictionary.md.""",
             left_out=True, example='"data.toml"'),
-        "files": Key(cid, "program", None, """\
-What all members' programs share: the CID of the list. A peer trains only after it has read its table by it.""",
+        "folder": Key(text(4096), "program_folder", None,
+            "Or the whole program that all members run, with its data.toml; docs/program.md.",
+            left_out=True, example='"program"'),
+        "files": Key(cid, "program", None,
+            "What all members train by, a whole program or a data dictionary: the CID of the list of its files.",
             signed="program", left_out=True, founded=True),
     },
     "members": {

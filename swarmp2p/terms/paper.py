@@ -11,7 +11,7 @@ from typing import Any, ClassVar, Generic, Self, TypeVar
 
 from swarmp2p.core.errors import SwarmError
 from swarmp2p.core.file_kinds import other_kind
-from swarmp2p.core.messages import Invite, Vote
+from swarmp2p.core.messages import Invite, ProgramChange, Vote
 from swarmp2p.core.typed import signing_digest
 from swarmp2p.core.types import Address
 from swarmp2p.files import atomic_file, beginning, no_json
@@ -22,7 +22,7 @@ MAX_FILE = 64 * 1024
 MAX_SIGNATURES = 256
 _YEAR_10000 = 253_402_300_800
 
-Body = TypeVar("Body", Invite, Vote)
+Body = TypeVar("Body", Invite, Vote, ProgramChange)
 
 
 def number(bits: int) -> Form:

@@ -11,7 +11,7 @@ import os
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import TypeAlias
+from typing import Any, TypeAlias
 
 from swarmp2p.core.errors import BallotRefused, ConfigError, InvitationRefused
 from swarmp2p.core.file_kinds import kind_of
@@ -20,7 +20,7 @@ from swarmp2p.files import beginning
 from swarmp2p.identity import HOME_MEND
 from swarmp2p.terms.ballot import Ballot, described
 from swarmp2p.terms.invitation import Invitation, described_invite
-from swarmp2p.terms.paper import moment
+from swarmp2p.terms.paper import Paper, moment
 
 AnyPaper: TypeAlias = Ballot | Invitation
 
@@ -28,7 +28,7 @@ _KINDS: dict[str, type[Ballot] | type[Invitation]] = {Ballot.KIND: Ballot, Invit
 _log = logging.getLogger(__name__)
 
 
-def paper_id(paper: AnyPaper) -> str:
+def paper_id(paper: Paper[Any]) -> str:
     """A short name for what is signed, whoever has signed: of body, chain and contract."""
     text = repr((paper.chain_id, paper.contract, paper.body))
     return f"{paper.KIND}-{hashlib.sha256(text.encode()).hexdigest()[:32]}"

@@ -2,10 +2,11 @@
 
 import logging
 import math
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping, Sequence
 
 from swarmp2p.core.pace import COMING
-from swarmp2p.terms.manifest import Manifest, Rewards, less_is_better, mask_group
+from swarmp2p.core.types import Address
+from swarmp2p.terms.manifest import DAY, Manifest, Rewards, less_is_better, mask_group
 
 _WHO_MAY_HAVE = {
     True: "for everybody: members may give merged models to anybody",
@@ -15,21 +16,22 @@ _WHO_MAY_HAVE = {
 """By `Manifest.public`."""
 
 
-def review(manifest: Manifest) -> Iterator[str]:
-    """Describe a swarm, in lines of text. `manifest` must have its genesis."""
+def review(manifest: Manifest, names: Mapping[Address, str] | None = None) -> Iterator[str]:
+    """Describe a swarm, in lines of text. `manifest` must have its genesis. With `names` the founders go by these, and may
+    be stand-ins."""
     m = manifest
-    yield f"The swarm {m.name!r}, manifest {m.cid}"
+    yield f"The swarm {m.name!r}" + f", manifest {m.cid}" * (names is None or m.founded)
     yield f"  purpose     {m.purpose}"
     yield f"  model       {m.genesis_cid}, {m.size:,} bytes, merged by {m.rule}"
     yield from _below(_WHO_MAY_HAVE[m.public], is_misled_by_sparse(m))
-    if m.program is not None:
-        yield f"  data        read by the data dictionary of {m.program}"
     if m.update_schema:
         yield f"  updates     {m.update_size:,} bytes each"
     yield from _below(who_reads_updates(m), what_examples_tell(m))
+    if m.program is not None:
+        yield f"  program     {m.program}, the list of the files that all train by"
     if m.apply != "replace/1":
         yield f"  applied     by {m.apply}"
-    yield f"  founders    {', '.join('0x' + founder.hex() for founder in m.founders)}"
+    yield f"  founders    {', '.join((names or {}).get(founder, '0x' + founder.hex()) for founder in m.founders)}"
     yield f"  membership  by invitation of {m.k_invite} of {len(m.founders)} founders, or more than half of the members"
     yield from _below(lets_in_anybody(m))
     yield f"  start       when {m.initial_members} members have enrolled and trained"
@@ -44,8 +46,8 @@ def review(manifest: Manifest) -> Iterator[str]:
         f" {m.fraction:.0%} of the members on, {m.k_max} leader{'s' * (m.k_max > 1)} at most"
     )
     yield (
-        f"  timing      {m.collect_timeout} s to collect, {m.grace} s of grace, {m.merge_timeout} s to merge;"
-        f" abandoned after {m.abandon_after:,} s"
+        f"  timing      {_time(m.collect_timeout)} to collect, {_time(m.grace)} of grace, {_time(m.merge_timeout)} to merge;"
+        f" abandoned after {_time(m.abandon_after)}"
     )
     yield f"  metric      {m.metric.name}: {'higher' if m.metric.maximize else 'lower'} is better"
     yield from _below(
@@ -155,8 +157,8 @@ def comes_back_too_soon(m: Manifest) -> str:
     if m.rewards is None or not m.rewards.min_stake or m.rewards.unstake_delay >= m.rewards.notice:
         return ""
     return (
-        f"Who cheats and leaves has its stake back after {m.rewards.unstake_delay:,} s, before the others can vote on it: the"
-        f" draft needs unstake_delay = {m.rewards.notice}, its notice, or more."
+        f"Who cheats and leaves has its stake back after {_time(m.rewards.unstake_delay)}, before the others can vote on it:"
+        f" the draft needs unstake_delay = {m.rewards.notice}, its notice, or more."
     )
 
 
@@ -166,8 +168,21 @@ def colluders(m: Manifest) -> str:
     return _number(m.f, "colluder") + others
 
 
+def listed(names: Sequence[str]) -> str:
+    """As in a sentence: a, b and c."""
+    return " and ".join(filter(None, [", ".join(names[:-1]), *names[-1:]]))
+
+
 def _number(count: int, of: str) -> str:
     return f"{count} {of}{'s' * (count != 1)}"
+
+
+def _time(seconds: int) -> str:
+    """In the largest unit in which it is whole."""
+    for unit, length in (("day", DAY), ("hour", 3600), ("minute", 60)):
+        if seconds and not seconds % length:
+            return _number(seconds // length, unit)
+    return f"{seconds:,} s"
 
 
 def _end(m: Manifest) -> str:
@@ -188,8 +203,8 @@ def _money(rewards: Rewards | None) -> Iterator[str]:
         f" shared by the policy {rewards.policy!r}; {rewards.attester_share:.2%} of it to those that attested the merge"
     )
     yield (
-        f"  stake       {rewards.min_stake:,} units, paid back {rewards.unstake_delay:,} s after asking for it;"
-        f" a vote can take it, with {rewards.notice:,} s of notice"
+        f"  stake       {rewards.min_stake:,} units, paid back {_time(rewards.unstake_delay)} after asking for it;"
+        f" a vote can take it, with {_time(rewards.notice)} of notice"
     )
 
 
@@ -201,6 +216,8 @@ EVERYBODY = 10e6
 """Bits a second that each member's link is taken to carry."""
 PLACEHOLDER = "Say here what the members train together"
 """How the purpose begins in drafts that nobody has filled in."""
+TRIAL = "Trying out swarmp2p, on made-up data."
+"""The purpose in a new folder, as long as it is true."""
 
 
 def warn_of_doubts(manifest: Manifest) -> None:

@@ -11,6 +11,12 @@ const ENDS = {
   abandoned: "Nothing was merged for so long that the swarm was ended.",
 };
 
+/** Who waits for what, then what helps. */
+function notice([said, ...mends]) {
+  const marked = (text) => text.split("`").map((part, i) => (i % 2 ? el("code", {}, part) : part));
+  return [el("strong", {}, said), mends.length ? el("ul", {}, mends.map((text) => el("li", {}, marked(text)))) : null];
+}
+
 export function drawHead(summary) {
   const { swarm, round } = summary;
   byId("name").textContent = swarm.name;
@@ -19,14 +25,16 @@ export function drawHead(summary) {
   const phase = byId("phase");
   phase.hidden = !round;
   byId("all").hidden = !round;
-  byId("reading").hidden = Boolean(round || summary.trouble);
+  byId("reading").hidden = Boolean(round || summary.trouble || !summary.founded);
+  if (!summary.founded) { phase.hidden = false; phase.textContent = "Being founded"; phase.className = "pill"; }
+  fill(byId("notices"), summary.notices, () => summary.notices.map((each) => el("div", { class: "notice" }, notice(each))));
   if (round) { phase.textContent = PHASES[round.phase]; phase.className = `pill ${round.phase}`; }
   const trouble = byId("trouble");
   trouble.hidden = !summary.trouble;
   trouble.textContent = summary.trouble ? `${round ? "The chain cannot be read, so this is how it was." : "The chain cannot be read yet."} ${summary.trouble}` : "";
   byId("doubt").hidden = !swarm.doubt;
   byId("doubt").textContent = swarm.doubt;
-  byId("contract").textContent = `Contract ${swarm.contract} on chain ${swarm.chain}. A model has ${bytes(swarm.size)}; merged by ${swarm.rule}; ${several(swarm.colluders, "colluder")} withstood.`;
+  byId("contract").textContent = !summary.founded ? "" : `Contract ${swarm.contract} on chain ${swarm.chain}. A model has ${bytes(swarm.size)}; merged by ${swarm.rule}; ${several(swarm.colluders, "colluder")} withstood.`;
 }
 
 export function drawEnd(summary) {
@@ -37,6 +45,9 @@ export function drawEnd(summary) {
   fill(byId("ended-text"), [summary.ended, summary.best, summary.merged_rounds], () => [
     `${several(summary.merged_rounds, "round")} merged. The best model is `, summary.best.round ? `that of round ${summary.best.round}: ` : "the first one: ", el("code", {}, summary.best.cid), ". It stopped ", since(summary.ended.at), "."]);
 }
+
+/** An accuracy is a share of the cases. */
+const inWords = (metric, value) => (metric.name === "accuracy" && value >= 0 && value <= 1 && value !== null ? `${figure(100 * value)} %` : figure(value));
 
 function tile(title, big, small, ...more) {
   return el("div", {}, el("dt", {}, title), el("dd", { class: "big" }, big), ...more, el("dd", { class: "quiet" }, small));
@@ -57,10 +68,11 @@ export function drawFigures(summary, curves) {
   const { metric } = summary.swarm, active = summary.members.filter((each) => each.status === "active").length;
   const seconds = summary.seconds, both = (seconds.collecting ?? 0) + (seconds.merging ?? 0);
   const last = curves?.swarm.at(-1), own = summary.members.find((each) => each.link === "self")?.metric?.value;
-  const change = compared(metric, curves, own);
-  fill(byId("figures"), [summary.ended, summary.merged_rounds, summary.max_rounds, active, summary.members.length, seconds, last, own, metric, curves?.rounds.at(-1)], () => [
-    tile(`${capital(metric.name)} of the swarm`, figure(last), change),
-    tile("Rounds merged", [whole(summary.merged_rounds), el("small", {}, ` of ${whole(summary.max_rounds)}`)], summary.ended ? "finished" : `${several(Math.max(0, summary.max_rounds - summary.merged_rounds), "round")} to go`, el("dd", {}, el("progress", { max: summary.max_rounds, value: summary.merged_rounds, "aria-label": "Rounds merged" }))),
+  const change = compared(metric, curves, own), here = summary.own?.metrics[metric.name];
+  fill(byId("figures"), [summary.ended, summary.merged_rounds, summary.max_rounds, active, summary.members.length, seconds, last, own, here, metric, curves?.rounds.at(-1)], () => [
+    metric.only_votes && here !== undefined ? tile(`${capital(metric.name)} on your data`, inWords(metric, here), metric.alone === null ? "of the last merged model" : `alone it was ${inWords(metric, metric.alone)}`)
+      : tile(`${capital(metric.name)} of the swarm`, inWords(metric, last), change),
+    tile("Rounds merged", [whole(summary.merged_rounds), el("small", {}, ` of ${whole(summary.max_rounds)}`)], summary.ended ? "finished" : `${several(Math.max(0, summary.max_rounds - summary.merged_rounds), "round")} to go${both >= 1 ? `, about ${duration(both * (summary.max_rounds - summary.merged_rounds))}` : ""}`, el("dd", {}, el("progress", { max: summary.max_rounds, value: summary.merged_rounds, "aria-label": "Rounds merged" }))),
     tile("Active members", [whole(active), el("small", {}, ` of ${whole(summary.members.length)}`)], summary.ended ? "at the end" : "rounds wait for these"),
     tile("A round takes", both ? duration(both) : seconds.collecting === null ? "–" : "under 1 s", seconds.collecting === null ? "no round is merged yet" : `${duration(seconds.collecting)} training, ${duration(seconds.merging)} merging`),
   ]);
@@ -71,11 +83,28 @@ const isLate = ({ round, seconds }) => round.phase === "collecting" && seconds.c
 
 const STEPS = [["collecting", "Everybody trains"], ["merging", "Updates are merged"], ["next", "All train on from the result"]];
 
+/** Seconds after which a round that is late is worth a notice. */
+const LONG = 10;
+
+/** At the top: for whom the swarm waits, unless that is in the course of things. */
+function drawWaiting(summary, named) {
+  const { round, members } = summary, waited = round.phase === "collecting" && now() - round.opened_at > LONG;
+  const away = members.filter((each) => each.doing === "waited" && each.link !== "self" && (each.link === "missing" || isLate(summary))).map((each) => each.id);
+  const absent = round.founders_to_join.length === round.not_joined ? listed(round.founders_to_join) : several(round.not_joined, "more member");
+  const said = round.not_joined ? [`The first round waits for ${absent} to join.`, "With a ticket, a partner calls `swarmp2p accept` and then `swarmp2p run`; with an invitation, `swarmp2p join`."]
+    : waited && away.length ? [`Round ${round.number} waits for ${named(away)}.`, "There, `swarmp2p run` has to be running; `swarmp2p check` says what is missing.",
+      round.number > 1 && round.submitted >= round.threshold ? "Enough updates are in for the round to go on without." : "Until then nothing is merged, and nothing is lost."] : null;
+  byId("waiting").hidden = !said;
+  fill(byId("waiting"), said, () => (said ? notice(said) : []));
+  if (round.phase === "collecting") byId("phase").textContent = said || summary.own?.unreached.length ? "Waiting" : PHASES.collecting;
+}
+
 export function drawRound(summary) {
   const { round } = summary, people = new Map(summary.members.map((each) => [each.id, each]));
   const named = (ids) => { const names = ids.slice(0, 5).map((id) => (people.has(id) ? nameOf(people.get(id)) : `${id.slice(0, 6)}…${id.slice(-4)}`)); return listed(ids.length > 5 ? [...names, `${ids.length - 5} more`] : names); };
   byId("round").hidden = Boolean(summary.ended);
   byId("round-title").textContent = `Round ${round.number}`;
+  drawWaiting(summary, named);
   const at = round.phase === "merging" ? 1 : 0;
   fill(byId("steps"), [round.phase], () => STEPS.map(([, text], i) => el("li", { class: i < at ? "done" : null, "aria-current": i === at ? "step" : null }, text)));
   fill(byId("round-text"), [isLate(summary), round.phase, round.submitted, round.waits_for, round.not_joined, round.opened_at, round.sealed_at, round.last_update_at, summary.members.map(nameOf)], () => {
@@ -107,11 +136,10 @@ export function drawMembers(summary, first, count) {
 /** Why the peer on this machine reaches nobody: what was tried, then what can be done. */
 function drawUnreached([tried, ...mends]) {
   byId("unreached").hidden = !tried;
-  const marked = (text) => text.split("`").map((part, i) => (i % 2 ? el("code", {}, part) : part));
-  fill(byId("unreached"), [tried, mends], () => [el("strong", {}, tried), el("ul", {}, mends.map((text) => el("li", {}, marked(text))))]);
+  fill(byId("unreached"), [tried, mends], () => notice([tried, ...mends]));
 }
 
-export function drawOwn({ own, members }) {
+export function drawOwn({ own, members, swarm }) {
   byId("own").hidden = !own;
   const named = (text) => text?.replace(/\b0x[0-9a-f]{40}\b/g, (id) => nameOf(members.find((each) => each.id === id || each.key === id) ?? { id }));
   drawUnreached(own?.running ? own.unreached.map(named) : []);
@@ -127,7 +155,7 @@ export function drawOwn({ own, members }) {
     ["Passed on for others", bytes(own.relayed)],
     ...(own.running ? own.trying.map((each) => ["Not reached", named(each)]) : []),
     own.trouble ? ["Trouble", named(own.trouble)] : null,
-    own.balance !== null ? ["For gas", `${figure(Number(own.balance) / 1e18)} ETH`] : null,
+    own.balance !== null ? ["For gas", `${figure(Number(own.balance) / 1e18)} ETH${swarm.play_money ? ", play money" : ""}`] : null,
   ].filter(Boolean);
   fill(byId("own-facts"), facts, () => facts.map(([name, value]) => [el("dt", {}, name), el("dd", {}, value)]));
 }

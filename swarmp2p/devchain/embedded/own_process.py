@@ -29,11 +29,12 @@ def command_beside(*arguments: str, failed: SwarmError, **options: Any) -> Itera
 
 
 @contextmanager
-def chain_process(folder: Path) -> Iterator[str]:
-    """Run it while the block lasts, on a free port; gives its URL. It is kept in the folder. It also ends if this process
-    is killed. Raises ConfigError: a package is missing. ChainUnreachable: it did not start."""
+def chain_process(folder: Path, port: int = 0) -> Iterator[str]:
+    """Run it while the block lasts, on this port or a free one; gives its URL. It is kept in the folder. It also ends if
+    this process is killed. Raises ConfigError: a package is missing. ChainUnreachable: it did not start."""
     require_extra("chain", "eth", "eth_bloom", "eth_keys")
     failed = ChainUnreachable("The embedded chain did not start.", "Its own message is above.")
-    arguments = "chain", "--port", "0", "--home", str(folder), "--watch-stdin"
-    with command_beside(*arguments, failed=failed, stdin=subprocess.PIPE) as url:
+    arguments = "chain", "--port", str(port), "--home", str(folder), "--watch-stdin"
+    # With a port that others know, it ends after the peer, and not by the same Ctrl-C.
+    with command_beside(*arguments, failed=failed, stdin=subprocess.PIPE, start_new_session=bool(port)) as url:
         yield url

@@ -1,0 +1,200 @@
+"""`swarmp2p open` and `swarmp2p accept`: a swarm's folder comes to its partners, by a line of text for each."""
+
+import os
+from contextlib import ExitStack
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import click
+import trio
+
+from swarmp2p.cli import options
+from swarmp2p.cli.acting import acting_for, signed
+from swarmp2p.cli.run import restartable, run_member, running_in
+from swarmp2p.core.errors import ConfigError, NotAMember
+from swarmp2p.failures import unwrapped
+from swarmp2p.folder import ACCEPTED, DATA, FIRST_MODEL, HOME, MANIFEST, Folder, Notices
+from swarmp2p.home import key_of
+from swarmp2p.identity import Key
+
+if TYPE_CHECKING:
+    from swarmp2p.consortium.accepting import Person
+    from swarmp2p.consortium.changing import Changing
+    from swarmp2p.terms.manifest import Manifest
+
+_dashboard = click.option(
+    "--dashboard", is_flag=True, help="Serve a page that shows who waits, and how the swarm learns."
+)
+
+
+def _page(stack: ExitStack, folder: Folder, home: Path, command: str) -> None:
+    from swarmp2p.dashboard.server import dashboard_beside
+
+    if not (folder / MANIFEST).exists():
+        Notices(home, command, folder.path.name).end(("This member checks its program and its data.",))
+    click.echo(f"dashboard: {stack.enter_context(dashboard_beside(folder / MANIFEST, home))}")
+
+
+@click.command("open")
+@click.argument("partners", nargs=-1, metavar="PARTNER...")
+@options.home
+@click.option("--name", help="What the others call you.  [default: founder]")
+@click.option(
+    "--listen", multiple=True, metavar="ADDRESS", help="The one port that partners need.  [default: 0.0.0.0:4001]"
+)
+@click.option(
+    "--announce", multiple=True, metavar="ADDRESS", help="Where they reach it, if it is elsewhere or has a name."
+)
+@options.rpc(help="A node of the chain; may be repeated.  [default: the draft's, or an embedded chain here]")
+@click.option(
+    "--days", type=options.Number(0.0, 36_500, min_open=True), help="How long all are members.  [default: 365]"
+)
+@click.option(
+    "--max-weight", type=options.Whole(1, 2**32 - 1), help="Samples that each may count with.  [default: 1000000]"
+)
+@click.option("--renew", multiple=True, metavar="PARTNER", help="Take a ticket back, and give another one.")
+@options.confinement
+@_dashboard
+@click.option("--log", type=click.Choice(["live", "plain", "json"]), help="As for `run`, once the swarm is founded.")
+@restartable()
+def open_command(
+    home: Path, unconfined: bool, patience: float, dashboard: bool, log: str | None, **wishes: Any
+) -> None:
+    """Found this folder's swarm with partners, and take part.
+
+    It prints a ticket for each PARTNER, a line to send. All of them are founders: when each has accepted the terms and the
+    program, the swarm is founded, and this command goes on as `swarmp2p run` does. It may be stopped at any time; called
+    again, also without names, it goes on.
+
+    Partners need to reach one port of this machine. None of theirs has to be open.
+    """
+    folder = Folder.required(Path())
+    if (folder / HOME / ACCEPTED).exists():
+        raise ConfigError("This folder is of a swarm that somebody else has opened.", "`swarmp2p accept` joins it.")
+    from swarmp2p.consortium.opening import Wishes, open_swarm
+
+    running = running_in(folder, home, unconfined, patience)
+    with ExitStack() as stack, unwrapped():
+        if dashboard:
+            _page(stack, folder, running.home, "open")
+        open_swarm(running, Wishes(**wishes), click.echo)
+        run_member(Path(MANIFEST), home, running, log=log)
+
+
+def _person(yes: bool, folder: Folder) -> "Person":
+    from swarmp2p.consortium.accepting import Person
+
+    def ask(question: str) -> None:
+        try:
+            if yes or click.confirm(question):
+                return
+        except click.Abort:
+            click.echo()
+        raise ConfigError(
+            f"Nothing was signed, and all is there to be read in {os.path.relpath(folder.path)}/.",
+            "Call the same command again to agree: answer y, or give --yes where nobody can answer.",
+        )
+
+    return Person(click.echo, ask)
+
+
+@click.command("accept")
+@click.argument("ticket", nargs=-1, metavar="[TICKET]")
+@click.option("--folder", type=options.FOLDER, help="Where the swarm goes.  [default: as the ticket calls it]")
+@options.rpc(help="A node of the swarm's chain that is your own; may be repeated.")
+@click.option("--yes", is_flag=True, help="Agree without asking.")
+@options.owner
+@options.confinement
+@_dashboard
+@restartable()
+def accept_command(
+    ticket: tuple[str, ...], folder: Path | None, rpc: tuple[str, ...], yes: bool, unconfined: bool, patience: float,
+    dashboard: bool,
+) -> None:  # fmt: skip
+    """See what you are invited to, check it, agree, and join.
+
+    It makes a folder with your key, the swarm's terms, its program, and REVIEW.md for your data protection officer. Your data
+    go into data/ there; the program is tried on a batch of them, confined. Then it asks. Call it again as often as you like:
+    after a no, after a mend, or when it was stopped.
+
+    In the folder of a member, without a TICKET, it shows how others want to change the program, and asks.
+    """
+    from swarmp2p.consortium import accepting
+    from swarmp2p.consortium.ticket import Ticket, digits
+    from swarmp2p.program.trying import Running
+
+    here = folder or Path()
+    shown = (
+        Ticket.read("".join(ticket)) if ticket else None if accepting.has_joined(here) else accepting.ticket_in(here)
+    )
+    if shown is None:
+        Folder.required(here, "give your ticket: `swarmp2p accept TICKET`")
+        with unwrapped():
+            changing(options.require_manifest(here / MANIFEST), here / HOME, unconfined, patience, yes=yes).accept()
+        return
+    own = accepting.folder_for(shown, folder)
+    go = "" if own.path == Path.cwd() else f"cd {os.path.relpath(own.path)} && "
+    if accepting.has_joined(own.path):
+        click.echo(f"This member has joined already. Take part: {go}swarmp2p run")
+        return
+    click.echo(f"The swarm's folder is {own.path}; your own data go into {DATA}/ there.")
+    with ExitStack() as stack, unwrapped():
+        if dashboard:
+            _page(stack, own, own / HOME, "accept")
+        terms = accepting.accept(Running(own, own / HOME, not unconfined, patience), shown, rpc, _person(yes, own))
+    click.echo(f"You are a member of {terms.name!r}. All its founders are shown {digits(*terms.founders)}")
+    click.echo(f"Take part: {go}swarmp2p run{' --unconfined' * unconfined}")
+
+
+def changing(manifest: Path, home: Path, unconfined: bool, patience: float, *, yes: bool) -> "Changing":
+    """For a command that proposes a change of the program, or accepts one."""
+    from swarmp2p.chain.accounts import ByHand
+    from swarmp2p.consortium.changing import Changing
+    from swarmp2p.home import using
+    from swarmp2p.terms.manifest_file import load_manifest
+
+    folder, agreed, account = Folder.required(manifest.parent), load_manifest(manifest), acting_for(home)
+    if isinstance(account, ByHand):
+        raise ConfigError(
+            "A change of the program takes the signature of a key.", "Sign with that in HOME, or --signer."
+        )
+    click.get_current_context().with_resource(using(home))
+    running = running_in(folder, home, unconfined, patience, is_member=True)
+    return Changing(running, agreed, _person(yes, folder), partial(signed, account=account, agreed=agreed))
+
+
+def give_ticket(manifest: "Manifest", home: Path, name: str, days: float, max_weight: int | None) -> None:
+    """`swarmp2p invite --ticket`."""
+    from multiaddr import Multiaddr
+
+    from swarmp2p.admin.once import open_contract
+    from swarmp2p.consortium.desk import Issued, Tickets, require_name
+    from swarmp2p.consortium.node import Own
+    from swarmp2p.network.addresses import place
+
+    folder = Folder.required(click.get_current_context().params["manifest"].parent, "invite an ADDRESS")
+    if not (folder / FIRST_MODEL).exists():
+        raise ConfigError(
+            f"There is no {FIRST_MODEL} here, which a partner gets.", "Put the swarm's first model there."
+        )
+    key, tickets = key_of(home), Tickets(home)
+
+    async def addresses() -> tuple[str, ...]:
+        async with open_contract(manifest, Key.generate()) as (contract, _):
+            if (await contract.state()).owned_by(key.address) is None:
+                raise NotAMember(f"0x{key.address.hex()} is no member that signs for itself.", "Invite an ADDRESS.")
+            return (await contract.addresses()).get(key.address, ())
+
+    places = [place(Multiaddr(each)) for each in trio.run(addresses)]
+    if not places:
+        raise ConfigError("Nobody knows yet where this member's node is.", "Start it first: `swarmp2p run`.")
+    before = tickets.all().get(require_name(name))
+    if before is not None and before.used:
+        raise ConfigError(f"{name} has joined by a ticket already.", "Give another name.")
+    issued = tickets.put(Issued(name, days, Own().max_weight if max_weight is None else max_weight))
+    ticket = issued.ticket(manifest.name, key, places)
+    click.echo(f"Send {name} this line, by a way that you trust{'; the ticket before is void' * (before is not None)}:")
+    click.echo(f"\n  swarmp2p accept {ticket}\n")
+    click.echo(f"It has to reach your running node at {ticket.where}. When it has agreed, other members sign its")
+    click.echo("invitation: `swarmp2p vote list`, `swarmp2p vote sign`.")

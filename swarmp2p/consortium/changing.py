@@ -1,0 +1,144 @@
+"""`swarmp2p vote program` and `swarmp2p accept` without a ticket: a member proposes another program, or says yes to one."""
+
+import os
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import partial
+
+import trio
+
+from swarmp2p.admin.once import open_contract
+from swarmp2p.consortium.accepting import Person
+from swarmp2p.consortium.changes import Programs, Tally, order
+from swarmp2p.consortium.checking import require_fit
+from swarmp2p.consortium.node import LOOK, Node, notice_of
+from swarmp2p.consortium.review import write_change
+from swarmp2p.core.errors import ConfigError, HomeLocked
+from swarmp2p.core.messages import ProgramChange
+from swarmp2p.dashboard.names import names_file, read_names
+from swarmp2p.folder import FIRST_MODEL, MANIFEST, PROGRAM, as_lines
+from swarmp2p.home import Home
+from swarmp2p.identity import Key
+from swarmp2p.peer import SwarmPeer
+from swarmp2p.program.trying import Running
+from swarmp2p.terms.manifest import DAY, Manifest
+from swarmp2p.terms.paper_box import paper_id
+from swarmp2p.terms.program import Change, Program
+
+HEARING = 20.0
+"""Seconds for which a member whose node does not run asks the others whether there is a change."""
+
+
+@dataclass(frozen=True, slots=True)
+class Changing:
+    """One call of a command. `sign`: gives a change back with the member's signature."""
+
+    running: Running
+    manifest: Manifest
+    person: Person
+    sign: Callable[[Change], Awaitable[Change]]
+
+    @property
+    def _programs(self) -> Programs:
+        return Programs(self.running.home)
+
+    def propose(self, days: float) -> None:
+        """What the folder's program/ has. Raises SwarmError."""
+        self._with_a_peer(partial(self._propose, days))
+
+    def accept(self) -> None:
+        """The change that waits longest for this member. Raises SwarmError."""
+        self._with_a_peer(self._accept)
+
+    def _with_a_peer(self, work: Callable[[bool], Awaitable[Change | None]]) -> None:
+        """A running one passes changes on. Else one that does not train is opened until the change is in force: the program
+        that is to be mended may be why there is none."""
+        with suppress(HomeLocked):
+            Home.open(self.running.home, create=False).close()
+            with Node(self.running, self.manifest, self.person.say, None) as node:
+                trio.run(self._beside, node, work)
+            return
+        trio.run(work, True)
+
+    async def _beside(self, node: Node, work: Callable[[bool], Awaitable[Change | None]]) -> None:
+        opened = SwarmPeer.open(self.running.folder / MANIFEST, **node.options({}))
+        async with opened as peer, trio.open_nursery() as nursery:
+            node.attach(peer, nursery)
+            change = await work(False)
+            if change is not None:
+                self.person.say(
+                    "No node runs here, so this command stays until enough have signed. Then: `swarmp2p run`."
+                )
+                while paper_id(change) in (known := self._programs.known()).papers and known.running != paper_id(
+                    change
+                ):
+                    await trio.sleep(LOOK / 4)
+                await trio.sleep(LOOK * len(peer.context.host.connected()) + LOOK)  # in which each asks here once
+            nursery.cancel_scope.cancel()
+
+    async def _tally(self) -> Tally:
+        async with open_contract(self.manifest, Key.generate()) as (contract, _):
+            config, domain = await contract.config(), await contract.domain()
+            return Tally(self.manifest, config, domain, await contract.state(), contract.now())
+
+    def _in_force(self) -> Program:
+        digest = self._programs.digest_in_force(self.manifest)
+        return self._programs.get(digest) or self._programs.in_force(self.running.folder, self.manifest)
+
+    async def _propose(self, days: float, has_node: bool) -> Change | None:
+        new, old = Program.read(self.running.folder / PROGRAM), self._in_force()
+        if new.digest == old.digest:
+            raise ConfigError(f"{PROGRAM}/ is the program that is in force.", "Edit it first.")
+        self.person.say(f"{', '.join(new.differences(old))}.")
+        await self._check(new)
+        tally, known = await self._tally(), self._programs.known()
+        open_ = tally.open(known)
+        same = next((each for each in open_ if each.body.files == new.digest), None)
+        # What one member alone has signed may have any number.
+        counted = [each for each in open_ if paper_id(each) in known.accepted or tally.is_agreed(each)]
+        number = max(order(each)[0] for each in (known.in_force, *counted)) + 1
+        body = ProgramChange(new.digest, number, int(tally.now + days * DAY))
+        return await self._sign(same or Change(self.manifest.chain_id, self.manifest.contract, body), new, tally)
+
+    async def _accept(self, has_node: bool) -> Change | None:
+        hearing = trio.current_time() + (0 if has_node else HEARING)
+        while True:
+            tally, known = await self._tally(), self._programs.known()
+            open_ = [(each, self._programs.get(each.body.files)) for each in tally.open(known)]
+            waiting = [(each, new) for each, new in open_ if new is not None and paper_id(each) not in known.accepted]
+            if waiting:
+                break
+            if trio.current_time() >= hearing:
+                self.person.say("No change of the program waits for this member.")
+                return next((each for each, _ in open_ if paper_id(each) in known.accepted), None)
+            await trio.sleep(LOOK / 2)
+        (change, new), old = waiting[0], self._in_force()
+        title, names = f"change {change.body.number}", read_names(names_file(self.running.folder / MANIFEST))
+        review = os.path.relpath(self.running.folder / write_change(self.running, title, new, old))
+        self.person.say(
+            f"{new.diff(old):.20000}\n\n{notice_of(change, tally, False, names)[0]} All of it is in {review}."
+        )
+        if self.running.confined:
+            await self._check(new)
+        await trio.to_thread.run_sync(self.person.ask, f"Train by {title} of the program?", abandon_on_cancel=True)
+        if not self.running.confined:
+            await self._check(new)
+        return await self._sign(change, new, tally)
+
+    async def _check(self, program: Program) -> None:
+        model = self.running.folder / FIRST_MODEL
+        check = partial(
+            require_fit, self.running, program, self.manifest, model if model.exists() else None, self.person.say
+        )
+        await trio.to_thread.run_sync(check, abandon_on_cancel=True)
+
+    async def _sign(self, change: Change, program: Program, tally: Tally) -> Change:
+        signed = await self.sign(change)
+        self._programs.keep(program)
+        with self._programs.changing() as known:
+            signed = known.add(signed)
+            known.accepted.add(paper_id(signed))
+        names = read_names(names_file(self.running.folder / MANIFEST))
+        self.person.say(as_lines(notice_of(signed, tally, True, names)))
+        return signed

@@ -1,0 +1,77 @@
+"""What a folder's program needs of this machine, looked at one by one, as `admin.checking` does for a node."""
+
+from collections.abc import Callable, Iterator
+from pathlib import Path
+
+from swarmp2p.admin.checking import Finding, disk
+from swarmp2p.consortium.changes import Programs
+from swarmp2p.core.errors import ConfigError, SwarmError
+from swarmp2p.folder import DATA, FIRST_MODEL, PROGRAM
+from swarmp2p.program import confinement
+from swarmp2p.program.trying import Running, one_batch
+from swarmp2p.terms.manifest import Manifest
+from swarmp2p.terms.program import Program
+
+UNCONFINED = "no: the program can read this member's key and files, and reach the network"
+
+
+def findings(running: Running, terms: Manifest) -> Iterator[Finding]:
+    """Of the program that this member would train by."""
+    folder = running.folder
+    try:
+        founded = terms.founded
+        program = Programs(running.home).in_force(folder, terms) if founded else Program.read(folder / PROGRAM)
+    except ConfigError as error:
+        yield _of("program", error)
+        return
+    yield Finding("program", f"{', '.join(program.files):.200}{': as the members have agreed' * founded}")
+    model = folder / FIRST_MODEL
+    yield from _of_running(running, program, terms, model if founded and model.exists() else None)
+
+
+def confined(running: Running) -> Finding:
+    if not running.confined:
+        return Finding("confined", UNCONFINED)
+    why = confinement.why_not()
+    if why is None:
+        return Finding("confined", "the program has no network and no key, and writes to results/ alone")
+    return Finding("confined", why[0], (why[1], confinement.UNCONFINED))
+
+
+def _of_running(
+    running: Running, program: Program, terms: Manifest, model: Path | None, first: Path | None = None
+) -> Iterator[Finding]:
+    yield (shut := confined(running))
+    if shut.mends:
+        return
+    names = ", ".join(path.name for path in running.folder.own_data)
+    yield Finding("data", f"{DATA}/ has {names:.200}" if names else f"{DATA}/ is empty")
+    try:
+        yield Finding("batch", one_batch(running, program, terms, model, first))
+    except SwarmError as error:
+        yield _of("batch", error)
+
+
+def _of(what: str, error: SwarmError) -> Finding:
+    """An error of several lines, as tables have, has a mend in each."""
+    first, *others = str(error.args[0]).split("\n")
+    return Finding(what, first, (*others, *filter(None, [error.mend])) or ("Mend that.",))
+
+
+def require_fit(
+    running: Running,
+    program: Program,
+    terms: Manifest,
+    model: Path | None,
+    say: Callable[[str], None],
+    first: Path | None = None,
+) -> None:
+    """Say each finding. The other arguments are as for `one_batch`. Raises ConfigError after one that needs a mend."""
+    for each in ([disk(terms, running.home)] if terms.size else [], _of_running(running, program, terms, model, first)):
+        for finding in each:
+            say(str(finding))
+            if finding.mends:
+                raise ConfigError(
+                    f"This member cannot take part yet, in {running.folder.path}: see MEND above.",
+                    "Mend it, and call the same command again; nothing was signed, and nothing has left this machine.",
+                )

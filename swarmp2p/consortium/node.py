@@ -1,0 +1,284 @@
+"""What runs beside the peer of a member with a folder: its program, the changes of that, the desk for its tickets, what the
+page is told, and the chain where this member has it."""
+
+import itertools
+import logging
+import os
+import time
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import asdict, dataclass, field
+from pathlib import Path
+from typing import Any
+
+import trio
+
+from swarmp2p.admin.checking import disk
+from swarmp2p.consortium.changes import Passing, Programs, Tally
+from swarmp2p.consortium.desk import Desk
+from swarmp2p.core.errors import PortInUse, SwarmError
+from swarmp2p.core.types import Address, Phase
+from swarmp2p.dashboard.names import names_file, read_names
+from swarmp2p.devchain.embedded.own_process import chain_process
+from swarmp2p.files import read_toml
+from swarmp2p.folder import (
+    ALONE_FILE,
+    BEST_MODEL,
+    DATA,
+    MANIFEST,
+    Notice,
+    Notices,
+    as_lines,
+    read_note,
+    stopped,
+    write_note,
+)
+from swarmp2p.home import Home
+from swarmp2p.peer import Round, SwarmPeer
+from swarmp2p.peer.context import Context
+from swarmp2p.ports import require_free
+from swarmp2p.program.learner import ProgramLearner, Standing, Start
+from swarmp2p.program.trying import SCRATCH, Running
+from swarmp2p.tables.dictionary import LEDGER
+from swarmp2p.terms.manifest import Manifest
+from swarmp2p.terms.paper_box import paper_id
+from swarmp2p.terms.program import Change, Program
+from swarmp2p.terms.review import listed
+
+_log = logging.getLogger(__name__)
+
+OWN, INVITATION, CHAIN = "node.json", "invitation.json", "chain"
+"""In a home."""
+LOOK = 2.0
+"""Seconds between two looks for changes, each at another member."""
+PORT_PATIENCE = 5.0
+"""Seconds in which the chain of a node that was killed ends."""
+_UNCONFINED = (
+    "The program runs unconfined here: it can read this member's key and files, and reach the network.",
+    "Install bubblewrap, and call `swarmp2p run` without `--unconfined`.",
+)
+
+
+@dataclass(frozen=True, slots=True)
+class Own:
+    """What `swarmp2p open` was told, which holds for the calls after it and for `run`."""
+
+    name: str = "founder"
+    partners: list[str] = field(default_factory=list)
+    listen: list[str] = field(default_factory=list)
+    announce: list[str] = field(default_factory=list)
+    rpc: list[str] = field(default_factory=list)
+    days: float = 365.0
+    max_weight: int = 1_000_000
+    chain_port: int = 0
+    """Of the embedded chain in this home; 0: there is none."""
+    first_model_of: str = ""
+    """The digest of the program that has made the folder's."""
+
+    @classmethod
+    def of(cls, home: Path) -> "Own":
+        return cls(**read_note(home / OWN))
+
+    def save(self, home: Path) -> None:
+        write_note(home / OWN, asdict(self))
+
+
+@contextmanager
+def own_chain(home: Path) -> Iterator[bool]:
+    """Run a home's embedded chain for the time of a block; whether it has one. Raises PortInUse."""
+    port, patience = Own.of(home).chain_port, time.monotonic() + PORT_PATIENCE
+    if not port:
+        yield False
+        return
+    while True:
+        try:
+            require_free([port], "127.0.0.1")
+            break
+        except PortInUse:
+            if time.monotonic() > patience:
+                raise PortInUse(
+                    f"Port {port} is in use, which is that of this swarm's chain.", "Stop what has it."
+                ) from None
+            time.sleep(0.1)
+    with chain_process(home / CHAIN, port):
+        yield True
+
+
+def two_digits(number: int) -> int:
+    """The chain keeps each weight for ever, and need not know of single cases."""
+    return round(number, min(0, 2 - len(str(number))))
+
+
+class Node:
+    """Use as a context manager, around its peer. `printed`: gets what the program prints; None: this member only hears of
+    changes, and runs no program."""
+
+    def __init__(
+        self, running: Running, manifest: Manifest, say: Callable[[str], None], printed: Callable[[str], None] | None
+    ) -> None:
+        self._running, self._folder, self._home, self._manifest = running, running.folder, running.home, manifest
+        self._say, self._printed = say, printed
+        self._programs = Programs(running.home)
+        self._notices = Notices(running.home, "run", manifest.name, manifest.purpose)
+        self._stack = ExitStack()
+        self._learner: ProgramLearner | None = None
+        self._last: Round | None = None
+        self._going_over = ""
+        self._told: set[Notice] = set()
+        self._ended: list[Notice] = []
+        self._keeps_chain = False
+
+    def __enter__(self) -> "Node":
+        with ExitStack() as stack:
+            if self._printed is not None:
+                self._begin()
+                stack.callback(lambda: self._notices.end(*(self._ended or [stopped("run")])))
+                program, own = self._programs.in_force(self._folder, self._manifest), self._folder / DATA / "own.toml"
+                ledger = read_toml(own, "an own.toml", "").get(LEDGER, "") if own.exists() else ""
+                start, patience = self._starter(program), self._running.patience
+                self._learner = ProgramLearner(
+                    start, self._home / SCRATCH, self._manifest, ledger=ledger, patience=patience
+                )
+                stack.callback(self._learner.close)
+            self._keeps_chain = stack.enter_context(own_chain(self._home))
+            self._stack = stack.pop_all()
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._stack.close()
+
+    def _begin(self) -> None:
+        """What `swarmp2p check` would say, as far as the start itself does not show it."""
+        Home.open(self._home, create=False).close()  # before another node's program is started
+        if (room := disk(self._manifest, self._home)).mends:
+            _log.warning("the disk has %s. %s", room.said, *room.mends)
+        if not self._running.confined:
+            _log.warning("%s", " ".join(_UNCONFINED))
+
+    def _starter(self, program: Program) -> Start:
+        return self._running.starter(program, self._programs.path(program.digest), self._manifest, say=self._printed)
+
+    def options(self, given: Mapping[str, Any]) -> dict[str, Any]:
+        """For `SwarmPeer.open`, with those that the command line has given."""
+        own, learner, invitation = Own.of(self._home), self._learner, self._home / INVITATION
+        found = {"listen": own.listen, "announce": own.announce, "invitation": invitation.exists() and invitation}
+        weight = learner and (lambda: two_digits(learner.weight()))
+        taken = {name: value for name, value in (found | {"weight": weight}).items() if value}
+        return {**taken, **given, "home": self._home, "learner": learner}
+
+    def attach(self, peer: SwarmPeer, nursery: trio.Nursery) -> None:
+        """At once when the peer is open."""
+        ctx, learner = peer.context, self._learner
+        if learner is not None:
+            learner.standing = lambda: Standing(
+                ctx.view.round, ctx.view.merged_rounds, ctx.view.max_rounds, ctx.interval
+            )
+            learner.export = lambda which, path: peer.export_held(path, which)
+        desk = Desk(self._folder, self._home, ctx.key, self._manifest, self._say)
+        desk.founded(self._manifest, ctx.contract, ctx.clock)
+        if ctx.tls is not None:
+            desk.serve_at(ctx.tls.relay)
+        nursery.start_soon(self._hear, ctx, Passing(ctx.host, self._programs))
+        nursery.start_soon(self._watch, ctx, desk)
+
+    def merged(self, round_: Round) -> None:
+        """The peer has taken a merged model over."""
+        self._last, self._ended = round_, []
+        if self._learner is not None:
+            self._learner.tell(round_)
+
+    async def end(self, peer: SwarmPeer) -> bool:
+        """The swarm has stopped: write its best model, say so, and let the program end. Returns whether there are more rounds
+        to take part in: who has the chain stays until members reopen the swarm."""
+        await peer.export(self._folder / BEST_MODEL)
+        where, name = os.path.relpath(self._folder / BEST_MODEL), self._manifest.metric.name
+        last = None if self._last is None else self._last.metric
+        alone = read_note(self._home / ALONE_FILE).get("metrics", {}).get(name)
+        found = "" if last is None else f" On this member's tests, the last one's {name} is {last:.3g}"
+        found += f"; trained alone, it was {alone:.3g}." if found and alone is not None else "." * bool(found)
+        self._ended = [(f"The best model is in {self._folder / BEST_MODEL}.",)]
+        if self._learner is not None:
+            await trio.to_thread.run_sync(self._learner.end, peer.result, abandon_on_cancel=True)
+            await trio.to_thread.run_sync(self._learner.rest)
+        self._say(f"The best model is in {where}.{found}")
+        if not self._keeps_chain:
+            return False
+        self._say("This machine has the swarm's chain, and keeps it there for the others until Ctrl-C.")
+        ctx = peer.context
+        while ctx.view.phase is Phase.STOPPED:
+            await ctx.viewed()
+        return True
+
+    # ---- changes
+
+    async def _hear(self, ctx: Context, passing: Passing) -> None:
+        for turn in itertools.count():
+            if members := sorted(ctx.host.connected()):
+                await passing.hear(members[turn % len(members)], tally_of(ctx))
+            await trio.sleep(LOOK)
+
+    async def _watch(self, ctx: Context, desk: Desk) -> None:
+        trouble = ""
+        while True:
+            try:
+                await trio.to_thread.run_sync(self._look, tally_of(ctx), ctx.key.address, desk, abandon_on_cancel=True)
+            except (SwarmError, OSError) as error:
+                if str(error) != trouble:
+                    _log.warning("changes of the program get no further: %s", error)
+                trouble = str(error)
+            await trio.sleep(LOOK)
+
+    def _look(self, tally: Tally, me: Address, desk: Desk) -> None:
+        desk.note_members(member.owner for member in tally.view.members)
+        open_, accepted = self._programs.take(tally, []), self._programs.known().accepted
+        names = {}
+        with suppress(SwarmError):
+            names = read_names(names_file(self._folder / MANIFEST))
+        notices = [notice_of(each, tally, paper_id(each) in accepted, names) for each in open_]
+        for notice in {*notices} - self._told if self._printed is not None else ():
+            self._say(as_lines(notice))
+        self._told = {*notices}
+        if self._printed is not None:
+            self._notices.show(*self._ended, *notices, *([] if self._running.confined else [_UNCONFINED]))
+        if open_ and tally.is_agreed(open_[0]) and paper_id(open_[0]) != self._going_over:
+            if self._learner is not None:
+                self._learner.change(None)  # to one that this has overtaken
+            if paper_id(open_[0]) in accepted:
+                self._go_over(open_[0])
+
+    def _go_over(self, change: Change) -> None:
+        program = self._programs.get(change.body.files)
+        if program is None:
+            return
+
+        def changed() -> None:
+            self._programs.go_over(self._folder, self._manifest, change)
+            self._say(f"This member trains by change {change.body.number} of the program from now on.")
+
+        if self._learner is None:
+            changed()
+        else:
+            self._learner.change((self._starter(program), changed))
+        self._going_over = paper_id(change)
+
+
+def tally_of(ctx: Context) -> Tally:
+    return Tally(ctx.manifest, ctx.config, ctx.domain, ctx.view, ctx.clock())
+
+
+def notice_of(change: Change, tally: Tally, accepted: bool, names: Mapping[Address, str]) -> Notice:
+    """Where a change stands, for a member that has said yes to it or not."""
+
+    def called(members: Iterable[Address]) -> str:
+        return listed(sorted(names.get(each, f"0x{each.hex()}") for each in members))
+
+    title, signers = f"Change {change.body.number} of the program", tally.signatures(change).keys()
+    shows = "`swarmp2p accept` in the swarm's folder shows what differs, and asks."
+    if tally.is_agreed(change):
+        if accepted:
+            return (f"{title} is agreed, and this member goes over to it with the next merged model.",)
+        return f"{title} is agreed, and this member still trains by the program before it.", shows
+    count = f"signed by {called(signers)}; {tally.needed} signatures are needed"
+    if accepted:
+        return f"{title} waits for {called(tally.voters() - signers)}: {count}.", f"There, {shows}"
+    return f"{title} waits for this member: {count}.", shows

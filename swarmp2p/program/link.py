@@ -1,0 +1,207 @@
+"""The peer's end of the way to one start of a program: two sockets and two folders. Nothing that comes by it is trusted."""
+
+import errno
+import fcntl
+import os
+import shutil
+import socket
+import stat
+import tempfile
+import threading
+from collections.abc import Callable
+from contextlib import ExitStack, suppress
+from dataclasses import asdict, dataclass
+from pathlib import Path
+
+from swarmp2p.core.errors import ConfigError, LearnerFailed, SwarmError
+from swarmp2p.files import atomic_file
+from swarmp2p.privacy.account import Entry, Ledger
+from swarmp2p.privacy.budget import Budget
+from swarmp2p.program.lines import GIVEN, TERMS, WANTED, GoneError, Lines, Message
+
+PIECE = 1 << 20
+READ_IT = "It was stopped. No program made with swarmp2p does that: read it, and tell the other members."
+
+
+def shown(text: object, most: int = 2000) -> str:
+    """What a program has said, without what a terminal takes for orders."""
+    return "".join(each if each.isprintable() or each in "\n\t" else "?" for each in str(text)[:most])
+
+
+@dataclass(frozen=True, slots=True)
+class Failure:
+    """Why a program has ended. `again`: another start may go better."""
+
+    problem: str
+    mend: str
+    again: bool = True
+
+
+class Scratch:
+    """A new folder within another one. Those that killed processes have left there are removed."""
+
+    def __init__(self, within: Path) -> None:
+        within.mkdir(parents=True, exist_ok=True, mode=0o700)
+        with ExitStack() as stack:
+            stack.callback(os.close, _locked(within, fcntl.LOCK_EX))
+            for left in within.iterdir():
+                with suppress(OSError):
+                    stack.callback(os.close, _locked(left, fcntl.LOCK_EX | fcntl.LOCK_NB))
+                    shutil.rmtree(left)
+            self.path = Path(tempfile.mkdtemp(dir=within))
+            self._lock: int | None = _locked(self.path, fcntl.LOCK_EX)
+
+    def close(self) -> None:
+        if self._lock is not None:
+            shutil.rmtree(self.path, ignore_errors=True)
+            os.close(self._lock)
+            self._lock = None
+
+
+def _locked(folder: Path, how: int) -> int:
+    handle = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+    try:
+        fcntl.flock(handle, how)
+    except OSError:
+        os.close(handle)
+        raise
+    return handle
+
+
+class Ledgers:
+    """Keeps a program's privacy ledger, which it could neither keep nor be trusted to name.
+
+    Args:
+        name: what the member calls its data; empty: as the program does.
+        trial: a folder for the ledger of a training of which nothing leaves this machine; None: it counts.
+    """
+
+    def __init__(self, name: str = "", trial: Path | None = None) -> None:
+        self._name, self._trial = name, trial
+        self._ledger: Ledger | None = None
+        self._open = ExitStack()
+
+    def answer(self, asked: Message) -> Message:
+        """As `member.PeersLedger` asks. Raises SwarmError; and KeyError, TypeError or ValueError for nonsense."""
+        if self._ledger is None:
+            self._name = self._name or asked["data"]
+            self._ledger = Ledger(str(Budget(self._name).data), self._trial)
+        ledger = self._ledger
+        match asked["ledger"]:
+            case "open":
+                self._open.close()
+                self._open.enter_context(ledger.open())
+                return {"entries": [asdict(each) for each in ledger.entries[asked["known"] :]]}
+            case "write" if ledger.is_open:
+                ledger.write(Entry(**asked["entry"]))
+            case "close":
+                self._open.close()
+            case "examples":
+                return {"others": ledger.note_examples(frozenset(str(each)[:64] for each in asked["hashes"][:1000]))}
+            case "updates" if self._trial is None or not asked["swarm"]:
+                return {"updates": ledger.updates(asked["swarm"], asked["member"])}
+            case "updates":
+                raise ConfigError("This training is a trial, whose budget nobody counts.", "Call `swarmp2p run`.")
+            case _:
+                raise ValueError("no request")
+        return {}
+
+    def close(self) -> None:
+        self._open.close()
+
+
+Export = Callable[[str, Path], object]
+"""Writes the "best" model or the "head" to a file."""
+
+
+class Link:
+    """Made before the program starts, whose ends of the sockets are `theirs`.
+
+    Args:
+        folder: not there yet; it is removed in the end.
+        terms: the swarm's, as swarm.toml has them.
+    """
+
+    def __init__(self, folder: Path, terms: str, ledgers: Ledgers, export: Export) -> None:
+        self.folder, self.read, self.written = folder, folder / "read", folder / "written"
+        self.read.mkdir(parents=True)
+        self.written.mkdir()
+        (self.read / TERMS).write_text(terms, encoding="utf-8")
+        (asking, asked), (answering, answered) = socket.socketpair(), socket.socketpair()
+        self.theirs = asked, answered
+        self.lines, self._answering = Lines(asking), Lines(answering)
+        self._ledgers, self._export = ledgers, export
+        self.failure: Failure | None = None
+        """The program's last words."""
+        self._answerer = threading.Thread(target=self._answer_all, name="swarmp2p-program", daemon=True)
+        self._answerer.start()
+
+    def _answer_all(self) -> None:
+        try:
+            while True:
+                asked = self._answering.receive()
+                try:
+                    answer = self._answer(asked)
+                except SwarmError as error:
+                    answer = {"refused": error.args[0], "mend": error.mend}
+                self._answering.send(answer)
+        except (GoneError, TimeoutError):
+            pass
+        except Exception as error:
+            self.failure = Failure(f"The program asked its node for nonsense ({shown(error, 100)}).", READ_IT, False)
+            self.lines.hang_up()
+        finally:
+            self._answering.hang_up()
+            self._ledgers.close()
+
+    def _answer(self, asked: Message) -> Message:
+        if "ledger" in asked:
+            return self._ledgers.answer(asked)
+        if "failed" in asked:
+            self.failure = Failure(shown(asked["failed"]), shown(asked["mend"]), bool(asked["again"]))
+        else:
+            self._export({"best": "best", "head": "head"}[asked["model"]], self.read / WANTED)
+        return {}
+
+    def give(self, model: Path, name: str) -> None:
+        """A copy for the program. One that it has read before stays as it is, since its arrays may be pages of that."""
+        with model.open("rb") as source, atomic_file(self.read / name, flush=False) as copy:
+            shutil.copyfileobj(source, copy, PIECE)
+
+    def take(self, copy: Path, most: int) -> None:
+        """Copy the model that the program has written, before anybody reads it. Raises LearnerFailed: it is no plain
+        file, or has more bytes."""
+        try:
+            handle = os.open(self.written / GIVEN, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC)
+        except OSError as error:
+            what = "a link" if error.errno == errno.ELOOP else "no file that can be read"
+            raise LearnerFailed(f"The program answered with {what} in the place of its model.", READ_IT) from None
+        try:
+            found = os.fstat(handle)
+            if not stat.S_ISREG(found.st_mode) or found.st_nlink != 1:
+                what = "a pipe" if stat.S_ISFIFO(found.st_mode) else "no plain file of its own"
+                raise LearnerFailed(f"The program answered with {what} in the place of its model.", READ_IT)
+            if found.st_size > most:
+                raise LearnerFailed(
+                    f"The program's model has {found.st_size:,} bytes, and may have {most:,}.",
+                    "A swarm keeps the form of its first model: found another one for a larger model.",
+                )
+            with atomic_file(copy, flush=False) as file:
+                for at in range(0, found.st_size, PIECE):
+                    file.write(os.pread(handle, min(PIECE, found.st_size - at), at))
+        finally:
+            os.close(handle)
+
+    def wait(self, seconds: float) -> bool:
+        """Until the program has ended, for so long at most; whether it has."""
+        return True
+
+    def why_gone(self) -> Failure:
+        """Of a program that answers no more."""
+        return self.failure or Failure("The program has ended before the swarm did.", "", False)
+
+    def close(self) -> None:
+        """End the program, and all that it has started. Idempotent, from any thread."""
+        self.lines.close()
+        self._answering.close()
+        shutil.rmtree(self.folder, ignore_errors=True)

@@ -1,0 +1,83 @@
+"""How a folder's program comes by its data: all of a member's, and in a simulation a part."""
+
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from swarmp2p.core.errors import ConfigError
+from swarmp2p.extras import require_extra
+from swarmp2p.folder import DATA, DICTIONARY, PROGRAM
+from swarmp2p.program.member import surroundings
+from swarmp2p.simulation.chance import seed_all
+from swarmp2p.simulation.partitions import deal
+from swarmp2p.tables.dictionary import read_dictionary
+
+if TYPE_CHECKING:
+    from pandas import DataFrame
+
+
+def table(
+    path: str | Path | None = None, dictionary: str | Path | None = None, own: str | Path | None = None
+) -> "DataFrame":
+    """Read a table as the members' data dictionary means it: its columns in its order, numbers in its units, and all of its
+    categories, also those that no row here has. What is missing is NaN. Under `swarmp2p simulate` it has one member's rows.
+
+    Args:
+        path: a CSV file of any kind, or a spreadsheet; None: the one in the data/ of the folder whose program this is.
+        dictionary: the file that all members have; None: `data.toml`, of the program or in the current folder.
+        own: how this table has it; None: `own.toml` beside the table, if there is one.
+
+    Raises:
+        ConfigError: naming row, column, value and mend.
+    """
+    require_extra("tables", "pandas")
+    from swarmp2p.tables import reading
+
+    around = surroundings()
+    agreed = Path(dictionary or (DICTIONARY if around is None else around.folder / PROGRAM / DICTIONARY))
+    read = reading.table(_only_table() if path is None else path, agreed, own)
+    if around is None or not around.told.get("part"):
+        return read
+    label = read_dictionary(agreed).label
+    return read.iloc[_rows((read, read[label]) if label else read)].reset_index(drop=True)
+
+
+def _only_table() -> Path:
+    around = surroundings()
+    if around is None:
+        raise ConfigError("table() names no file, and this is no folder's program.", 'Name it: table("patients.csv").')
+    found = around.folder.own_data
+    if len(found) != 1:
+        has = f"{len(found)} files, {', '.join(path.name for path in found):.200}," if found else "no table"
+        raise ConfigError(f"There is {has} in {DATA}/.", "Put your table there, as one CSV file or spreadsheet.")
+    return Path(DATA, found[0].name) if around.folder.path == Path.cwd() else found[0]
+
+
+def part(labels: Any) -> NDArray[np.int64]:
+    """In a folder's program: the numbers of the samples that this member has. These are all, but under `swarmp2p simulate`.
+
+    Args:
+        labels: one for each sample, by which `--partition` may deal them out; or anything else of that length.
+    """
+    around = surroundings()
+    if around is None or not around.told.get("part"):
+        return np.arange(len(labels))
+    return _rows((np.arange(len(labels)), labels))
+
+
+def _rows(data: Any) -> NDArray[np.int64]:
+    """From here on the process draws the random numbers that this member's learner would."""
+    around = surroundings()
+    assert around is not None
+    member, members, partition, seed = (
+        around.told["part"][name] for name in ("member", "members", "partition", "seed")
+    )
+    seed_all(seed + (members if member is None else member))
+    if member is None:  # has all data, for comparison
+        return np.arange(len(data[0] if isinstance(data, tuple) else data))
+    parts = deal(data, None if (partition or "").startswith("by_column") else members, partition, seed)
+    if len(parts) != members:
+        raise ConfigError(f"The partition has {len(parts)} parts.", f"Give --members {len(parts)}.")
+    return np.asarray([*parts.values()][member])

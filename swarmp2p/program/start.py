@@ -1,0 +1,102 @@
+"""Runs `program/train.py` for a peer, and tells that why it failed: `python -m swarmp2p.program.start`."""
+
+import atexit
+import errno
+import logging
+import os
+import runpy
+import signal
+import socket
+import sys
+import threading
+import time
+import traceback
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
+
+from swarmp2p.core.errors import LearnerFailed, SwarmError
+from swarmp2p.failures import own_lines
+from swarmp2p.folder import DATA, PROGRAM, RESULTS, SCRIPT
+from swarmp2p.program.link import Failure
+from swarmp2p.program.member import surroundings
+
+NETWORK = (errno.ENETUNREACH, errno.ECONNREFUSED, errno.EHOSTUNREACH, errno.EADDRNOTAVAIL)
+
+
+def main() -> None:
+    around = surroundings()
+    assert around is not None, "`swarmp2p run` starts this"
+    confined, ends = around.told["confined"], around.ends
+    if confined:
+        atexit.register(_tell_of_workers)
+    else:
+        threading.Thread(target=_end_with, args=(os.getppid(),), daemon=True).start()
+    logging.basicConfig(format="%(levelname)s: %(message)s")
+    script = around.folder / PROGRAM / SCRIPT
+    sys.argv = [str(script)]
+    sys.path.insert(0, str(script.parent))
+    try:
+        runpy.run_path(str(script), run_name="__main__")
+    except Exception as error:
+        failure = explained(error, confined=confined)
+        if not isinstance(error, SwarmError) or failure.again:
+            traceback.print_exception(error.with_traceback(own_lines(error.__traceback__, ("runpy",))))
+        with suppress(SwarmError):
+            ends.ask(failed=failure.problem, mend=failure.mend, again=failure.again)
+        os._exit(1)  # whatever threads and workers it has
+
+
+def explained(error: Exception, *, confined: bool) -> Failure:
+    """What an error that has ended a program means to who runs it."""
+    if isinstance(error, SwarmError) and not isinstance(error, LearnerFailed):
+        return Failure(error.args[0], error.mend, False)
+    if isinstance(error, ModuleNotFoundError):
+        mend = "Install it beside swarmp2p, or have it named in the program's requirements.txt."
+        return Failure(f"The program lacks a package: {str(error).rstrip('.')}.", mend, False)
+    for cause in _causes(error) if confined else ():
+        if not isinstance(cause, OSError):
+            continue
+        if isinstance(cause, socket.gaierror) or cause.errno in NETWORK:
+            mend = "A confined program has none: what it would download belongs into program/, or is the first model."
+            return Failure("The program tried to reach the network.", mend, False)
+        if cause.errno == errno.EROFS:
+            mend = f"A confined program writes to {RESULTS}/ alone."
+            return Failure(f"The program tried to write {cause.filename or 'a file'}.", mend, False)
+        if cause.errno == errno.ENOENT and cause.filename is not None:
+            mend = (
+                f"A confined program sees {PROGRAM}/, {DATA}/ and {RESULTS}/, and no key or other file of this machine."
+            )
+            return Failure(f"The program tried to read {cause.filename}, which is not there for it.", mend, False)
+    said = str(error).strip().partition("\n")[0].rstrip(".")
+    raised = f"The program raised {type(error).__name__}{said and f': {said}'}."
+    return Failure(raised, "Its traceback is above; the swarm is unharmed.")
+
+
+def _causes(error: BaseException | None) -> Iterator[BaseException]:
+    for _ in range(10):
+        if error is not None:
+            yield error
+            error = error.__cause__ or error.__context__
+
+
+def _tell_of_workers() -> None:
+    """Confined, all other processes are its own, and end with it."""
+    left = 0
+    for entry in Path("/proc").glob("[0-9]*"):
+        with suppress(OSError):
+            command = (entry / "cmdline").read_bytes()
+            left += int(entry.name) not in (1, os.getpid()) and bool(command) and b"resource_tracker" not in command
+    if left:
+        print(f"The program leaves {left} process{'es' * (left > 1)} behind: stopped.", file=sys.stderr)
+
+
+def _end_with(parent: int) -> None:
+    """A peer that is killed ends nobody."""
+    while os.getppid() == parent:
+        time.sleep(1)
+    os.killpg(0, signal.SIGKILL)
+
+
+if __name__ == "__main__":
+    main()

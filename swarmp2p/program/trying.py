@@ -1,0 +1,272 @@
+"""A folder's program without a swarm: one batch, alone, and as many members of a simulation."""
+
+import atexit
+import os
+import sys
+import tempfile
+import threading
+from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import Future
+from contextlib import closing, contextmanager
+from dataclasses import dataclass, replace
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+from multiformats import CID
+
+from swarmp2p.core.errors import ConfigError
+from swarmp2p.core.types import Address, Phase
+from swarmp2p.files import read_toml
+from swarmp2p.folder import (
+    ALONE_FILE,
+    ALONE_MODEL,
+    DRAFT,
+    FIRST_MODEL,
+    HOME,
+    MANIFEST,
+    PROGRAM,
+    RESULTS,
+    Folder,
+    write_note,
+)
+from swarmp2p.merge.tensors import read_schema, refuse_other_model, write_weights
+from swarmp2p.merge.validate import check_file
+from swarmp2p.peer.events import Result, Round
+from swarmp2p.peer.learner import require_budget
+from swarmp2p.program import confinement
+from swarmp2p.program.learner import PATIENCE, ProgramLearner, Start
+from swarmp2p.program.link import Export, Ledgers, Link, Scratch
+from swarmp2p.program.packages import installed
+from swarmp2p.program.process import Process, Setting
+from swarmp2p.simulation.history import History, SimulatedRound
+from swarmp2p.terms.manifest import Manifest
+from swarmp2p.terms.manifest_file import load_draft, load_manifest, render
+from swarmp2p.terms.program import Program
+
+SCRATCH, PACKAGES = "scratch", "packages"
+"""Folders in a home."""
+FOR_EVER = 1e9
+"""Seconds, for a program that its author may have stopped in a debugger."""
+
+
+def stand_in(number: int) -> Address:
+    """For a founder whose address is not known yet."""
+    return number.to_bytes(20)
+
+
+def draft_in(folder: Folder, founders: Sequence[Address]) -> Manifest:
+    """A folder's draft, with its program, its first model and these founders. Raises ConfigError."""
+    said = read_toml(folder / DRAFT, "a swarm.toml", "`swarmp2p new` writes one.")
+
+    def section(name: str, **ours: Any) -> Any:
+        there = said.get(name, {})
+        return there | ours if isinstance(there, dict) else there
+
+    instead = {
+        "members": section("members", founders=[f"0x{founder.hex()}" for founder in founders]),
+        "model": section("model", file=FIRST_MODEL),
+        "program": section("program", folder=PROGRAM),
+    }
+    return load_draft(folder / DRAFT, instead)
+
+
+def terms_in(folder: Folder) -> Manifest:
+    """A folder's terms, as far as they concern a program: its swarm's, or the draft's with any founders."""
+    if (folder / MANIFEST).exists():
+        return load_manifest(folder / MANIFEST)
+    return draft_in(folder, [stand_in(number) for number in range(1, 11)])
+
+
+def as_draft(terms: Manifest) -> Manifest:
+    """Completed terms as a draft of a folder, from whose files they follow again."""
+    unknown: dict[str, Any] = {"genesis": b"", "size": 0, "schema": b"", "update_size": 0, "update_schema": b""}
+    return replace(terms, **unknown, program=None, data_file=None, program_folder=PROGRAM, genesis_file=FIRST_MODEL)
+
+
+def text_for_program(terms: Manifest) -> str:
+    """Without where the chain and the others are."""
+    return render(replace(terms if terms.founded else as_draft(terms), rpc=(), bootstrap=()))
+
+
+def to_stderr(line: str) -> None:
+    print(line, file=sys.stderr, flush=True)
+
+
+@dataclass(frozen=True, slots=True)
+class Running:
+    """How a member runs programs. `home`: where packages are kept, and files that are under way."""
+
+    folder: Folder
+    home: Path
+    confined: bool = True
+    patience: float = PATIENCE
+
+    def starter(self, program: Program, files: Path, terms: Manifest, **more: Any) -> Start:
+        """Installs its packages. `files`: a folder that has this program. `more`: of a `Setting`. Raises ConfigError."""
+        if self.confined:
+            confinement.require()
+        packages = installed(program, self.home / PACKAGES, to_stderr)
+        setting = Setting(self.folder, files, packages, self.confined, self.home, **more)
+        return lambda folder, ledgers, export: Process(setting, folder, text_for_program(terms), ledgers, export)
+
+    @contextmanager
+    def trial(self, program: Program, terms: Manifest) -> Iterator[Callable[..., ProgramLearner]]:
+        """Makes learners of a copy of the program, with arguments for their `Setting`. They end with the block."""
+        made = list[ProgramLearner]()
+        with closing(Scratch(self.home / SCRATCH)) as scratch:
+            program.write(scratch.path / PROGRAM)
+            self.starter(program, scratch.path / PROGRAM, terms)  # once for all
+
+            def learner(**more: Any) -> ProgramLearner:
+                start = self.starter(program, scratch.path / PROGRAM, terms, **more)
+                one = ProgramLearner(start, scratch.path / "links", terms, patience=self.patience, starts=1)
+                made.append(one)
+                return one
+
+            try:
+                yield learner
+            finally:
+                for one in made:
+                    one.close()
+
+
+def one_batch(
+    running: Running, program: Program, terms: Manifest, model: Path | None, first: Path | None = None
+) -> str:
+    """Have the program read the member's data, and train on a batch of them. Nothing leaves the machine. Returns what came
+    of it, in words.
+
+    Args:
+        model: the swarm's, which it has to fit and begins with; None: there is none yet.
+        first: where to write the model that it begins with by itself.
+
+    Raises:
+        SwarmError: what is wrong with the data, the program or its model, and the mend.
+    """
+    with running.trial(program, terms) as make, tempfile.TemporaryDirectory(dir=running.home) as results:
+        learner = make(results=Path(results), say=_warnings)
+        require_budget(learner, terms.epsilon)
+        own = learner.get_weights()
+        if model is not None:
+            refuse_other_model(read_schema(model), own)
+        if first is not None:
+            write_weights(own, first)
+        learner.set_weights(model or own)
+        if not learner.train(1).batches:
+            raise ConfigError("The program has ended without training on a batch.", "Has it fewer samples than one?")
+        samples, trained = learner.weight(), learner.get_weights()
+        check_file(trained, read_schema(trained), terms.max_abs)
+        learner.set_weights(trained)
+        found = learner.evaluate() or {}
+    name = terms.metric.name
+    return f"{samples:,} samples; after one batch {f'{name} is {found[name]:.3g}' if found else 'it reports no metric'}"
+
+
+def _warnings(line: str) -> None:
+    if line.startswith("WARNING: "):
+        to_stderr(line)
+
+
+def _as_round(each: SimulatedRound, rounds: int) -> Round:
+    return Round(
+        each.number, Phase.COLLECTING, (), CID.decode(each.merged), each.included, each.metric, each.metrics,
+        merged_rounds=each.number, max_rounds=rounds,
+    )  # fmt: skip
+
+
+def _result(history: History) -> Result:
+    last = CID.decode(history.rounds[-1].merged)
+    return Result("max_rounds", last, last, len(history.rounds))
+
+
+def alone(learner: ProgramLearner, folder: Folder, terms: Manifest, home: Path) -> None:
+    """Train on as many batches as a member of the swarm does, and keep what comes of it to compare the swarm's model with."""
+    from swarmp2p.simulation.swarm import simulate
+
+    def tell(each: SimulatedRound) -> None:
+        learner.tell(_as_round(each, terms.max_rounds))
+        print(each.line(head=each.number == 1), flush=True)
+
+    history = simulate(
+        lambda: learner, members=1, rounds=terms.max_rounds, sync_interval=terms.sync_interval, on_round=tell
+    )
+    history.save(folder / ALONE_MODEL)
+    metrics = dict(history.rounds[-1].metrics)
+    write_note(home / ALONE_FILE, {"metrics": metrics})
+    found = "".join(f" Its {name} is {value:.3g}." for name, value in [*metrics.items()][:1])
+    print(f"Trained alone, on this member's data: the model is in {os.path.relpath(folder / ALONE_MODEL)}.{found}")
+    learner.end(_result(history))
+
+
+class AloneWithin:
+    """For a program that is run by hand: a thread in its own process, which has it train alone."""
+
+    def __init__(self, folder: Folder, terms: Manifest) -> None:
+        self._folder, self._terms = folder, terms
+        self._made: Future[Link] = Future()
+        self._error: Exception | None = None
+        self._thread = threading.Thread(target=self._ask, name="swarmp2p-alone", daemon=True)
+        self._thread.start()
+        self.link = self._made.result()
+
+    def _start(self, place: Path, ledgers: Ledgers, export: Export) -> Link:
+        self._made.set_result(Link(place, text_for_program(self._terms), ledgers, export))
+        return self._made.result()
+
+    def _ask(self) -> None:
+        home = self._folder / HOME
+        try:
+            learner = ProgramLearner(self._start, home / SCRATCH, self._terms, patience=FOR_EVER, starts=1)
+            atexit.register(learner.close)  # until then the program may ask for the model
+            alone(learner, self._folder, self._terms, home)
+        except Exception as error:
+            self._error = error
+            if self._made.done():
+                self._made.result().lines.hang_up()
+            else:
+                self._made.set_exception(error)
+
+    def join(self) -> Exception | None:
+        """Wait for its end; what it has ended with."""
+        self._thread.join()
+        return self._error
+
+
+def simulate_program(
+    running: Running, terms: Manifest, *, members: int, partition: str | None, seed: int, **settings: Any
+) -> History:
+    """`simulate`, with a process of the folder's program for each member. `settings`: its other arguments."""
+    from swarmp2p.simulation.swarm import simulate
+
+    terms = replace(terms, max_rounds=settings["rounds"], sync_interval=settings["sync_interval"])
+    results, learners = running.folder / RESULTS / "simulated", dict[int, ProgramLearner]()
+    on_round, compared = settings.pop("on_round"), threading.local()
+
+    def tell(each: SimulatedRound) -> None:
+        for learner in [*learners.values()]:
+            learner.tell(_as_round(each, terms.max_rounds))
+        on_round(each)
+
+    with running.trial(Program.read(running.folder / PROGRAM), terms) as make:
+
+        def member_of(_: Any, member: int | None) -> ProgramLearner:
+            part = {"member": member, "members": members, "partition": partition, "seed": seed}
+            started = partial(make, part=part, variables={"OMP_NUM_THREADS": "1"})
+            if member is not None and member not in learners:
+                learners[member] = started(results=results / str(member), say=None if member else _warnings)
+                return learners[member]
+            if hasattr(compared, "learner"):  # those that train for comparison come one after the other in a thread
+                compared.learner.close()
+            learner = compared.learner = started(results=results / "compared")
+            return learner
+
+        # Each program takes its own part of its data: here these are the members' numbers.
+        numbers = np.arange(members)
+        history = simulate(
+            member_of, numbers, members=members, partition=lambda *_: [*numbers[:, None]], on_round=tell, **settings
+        )
+        for learner in () if history.interrupted else learners.values():
+            learner.end(_result(history))
+    return history
