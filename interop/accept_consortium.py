@@ -2,7 +2,8 @@
 
 None of them can be dialled, one is behind an HTTP proxy that lets only TLS to port 443 pass, and the chain, too, is reached
 by a relay's port alone. One trains 20 times longer. Every 10 s a random link is gone for 3 to 6 s. One program crashes at
-its first start, and is started again, as systemd does. A minute of theirs takes half a second.
+its first start, and is started again, as systemd does. A minute of theirs takes half a second. In the scenario `program` all
+run one program, confined: one table has another unit, and in mid-run the members change the program.
 
 All is well where no round is aborted, every member is in a third of the merges, and all end with the last model. The folder
 of a run that went wrong is kept: what each process said is in it.
@@ -24,22 +25,22 @@ from random import Random
 
 from benchmarks.links import enter_network, run
 from interop.accept_consortium_hosts import HOSPITALS, NAMES, Cast, ConsortiumHosts
+from interop.accept_consortium_program import PROGRAM, WithProgram
 from interop.accept_consortium_swarm import Consortium, Wrong, found
 from interop.chaos.preloaded import Preloaded
 from swarmp2p.home import KEY_FILE
 from swarmp2p.identity import load_key
 
 SCENARIOS = {
-    "closed": "nobody can be dialled; a relay, which is no member, is there",
+    "program": "as closed, but with a common program, which is changed; one table has another unit, and is mended",
     "one-open": "one member can be dialled, and there is no other relay",
     "two-relays": "as closed, but with two relays, of which the one in use is killed in mid-round",
+    "closed": "nobody can be dialled; a relay, which is no member, is there",
     "all-open": "everybody can be dialled, and reaches the chain: if this fails, it is for want of something else",
 }
 NEEDED = tuple(SCENARIOS)[:3]
 EVERY, SHORTEST, LONGEST = 10.0, 3.0, 6.0
 """Seconds between two links that go, and for which they do."""
-RESTART = 1.0
-"""Seconds after which a program that crashed is started again."""
 A_ROUND = 3.0
 """Seconds that one takes, roughly."""
 SHARE = 1 / 3
@@ -77,16 +78,6 @@ def noted(wrong: list[str]) -> Iterator[None]:
         yield
     except Wrong as error:
         wrong.append(str(error))
-
-
-def take_part(swarm: Consortium) -> None:
-    """Start all members, and the one that crashes again."""
-    crashing = swarm.cast.crashing
-    for name in HOSPITALS:
-        swarm.start(name, CRASHES="1" if name == crashing else "")
-    swarm.until(lambda: swarm.code(crashing) is not None)
-    time.sleep(RESTART)
-    swarm.start(crashing)
 
 
 def kill_relay_in_use(swarm: Consortium, after: int, chance: Random) -> str:
@@ -130,16 +121,19 @@ def attempt(scenario: str, seed: int, rounds: int, folder: Path, preloaded: Prel
     """Run one seed, and print a line on it; whether all was well."""
     begun, cast, chance = time.monotonic(), Cast(scenario, seed), Random(seed)
     shutil.rmtree(folder, ignore_errors=True)
-    found(folder, rounds)
+    has_program = scenario == "program"
+    found(folder, rounds, program=PROGRAM.cid if has_program else None)
     wrong: list[str] = []
     told, killed = "nothing is known of its rounds", ""
     with ExitStack() as stack:
         hosts = stack.enter_context(closing(ConsortiumHosts(cast, folder / "proxy.log")))
-        swarm = stack.enter_context(closing(Consortium(folder, cast, hosts, preloaded)))
+        swarm = stack.enter_context(
+            closing((WithProgram if has_program else Consortium)(folder, cast, hosts, preloaded))
+        )
         with noted(wrong):
             swarm.open()
             with links_lost(hosts, (*HOSPITALS, *cast.relays), Random(seed)):
-                take_part(swarm)
+                swarm.take_part()
                 if len(cast.relays) > 1:
                     after = chance.randint(rounds // 4, rounds // 2)
                     killed = f"; {kill_relay_in_use(swarm, after, chance)} killed after round {after + 1}"
@@ -167,7 +161,7 @@ def main() -> int:
     """Run seeds; the exit code is 1 if one of them went wrong."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     told = "; ".join(f"{name}: {what}" for name, what in SCENARIOS.items())
-    parser.add_argument("--scenario", choices=SCENARIOS, help=f"{told}  [default: all but the last]")
+    parser.add_argument("--scenario", choices=SCENARIOS, help=f"{told}  [default: the first three]")
     parser.add_argument("--seeds", type=int, default=10, help="how many  [default: 10]")
     parser.add_argument("--first", type=int, default=0, help="the first of them  [default: 0]")
     parser.add_argument("--rounds", type=int, default=20)

@@ -22,13 +22,15 @@ class Cast:
 
     Attributes:
         relays: hosts that relay, and are no members.
+        other_unit: the member whose table has one, where all run a common program.
         open: members that can be dialled.
         ways: the hosts by whose port 443 the others reach each other and the chain. Without any they do so directly.
     """
 
     def __init__(self, scenario: str, seed: int) -> None:
         self.slow, self.crashing, self.proxied, one = Random(f"{scenario} {seed}").sample(HOSPITALS, 4)
-        self.relays = {"closed": RELAYS[:1], "two-relays": RELAYS}.get(scenario, ())
+        self.other_unit = one if scenario == "program" else ""
+        self.relays = {"closed": RELAYS[:1], "program": RELAYS[:1], "two-relays": RELAYS}.get(scenario, ())
         self.open: tuple[str, ...] = (one,) if scenario == "one-open" else ()
         self.ways = self.relays or self.open
         if not self.ways:
@@ -36,7 +38,7 @@ class Cast:
 
     def describe(self, name: str) -> str:
         """A member, and what is special about it."""
-        roles = {self.slow: "slow", self.crashing: "crashed", self.proxied: "proxied"}
+        roles = {self.slow: "slow", self.crashing: "crashed", self.proxied: "proxied", self.other_unit: "other unit"}
         role = roles.get(name, "open" if [name] == [*self.open] else "")
         return f"{name} ({role})" if role else name
 

@@ -31,6 +31,8 @@ INTERVAL, GRACE, SLOWER = 0.5, 2, 20
 """Seconds of training, for which one member takes 20 times as long, and seconds for which a round waits for it."""
 LIMIT = 300.0
 """Seconds that a run may take."""
+RESTART = 1.0
+"""Seconds after which a program that crashed is started again."""
 TICK = 0.2
 
 
@@ -38,9 +40,9 @@ class Wrong(Exception):
     """What must not happen has happened."""
 
 
-def found(folder: Path, rounds: int) -> None:
+def found(folder: Path, rounds: int, **terms: Any) -> None:
     """Found a swarm in a new folder, and invite everybody. Its chain is kept there, to go on on a host of its own."""
-    timing: dict[str, Any] = {"interval_seconds": INTERVAL, "grace": GRACE, "knobs": Knobs()}
+    timing: dict[str, Any] = terms | {"interval_seconds": INTERVAL, "grace": GRACE, "knobs": Knobs()}
     timing |= {"collect_timeout": 600, "merge_timeout": 600}
     with local_swarm(genesis(), HOSPITALS, rounds=rounds, sync_interval=BATCHES, folder=folder, **timing):
         pass
@@ -90,23 +92,38 @@ class Consortium:
     def _said(self, name: str) -> str:
         return self._log(name).read_text() if self._log(name).exists() else ""
 
-    def _run(self, name: str, *arguments: str, **variables: Any) -> None:
-        self._processes[name] = self._preloaded.run(
-            "-v", *arguments,
-            folder=self.folder, log=self._log(name), network=self.hosts.network(NAMES.index(name)), **variables,
-        )  # fmt: skip
+    def _run(self, name: str, *arguments: str, **more: Any) -> None:
+        self._processes[name] = self._command(name, "-v", *arguments, **{"log": self._log(name)} | more)
+
+    def _command(self, name: str, *arguments: str, **more: Any) -> Process:
+        """On this host. `more`: its log, perhaps its folder, and variables."""
+        if name == self.cast.proxied:
+            more["HTTPS_PROXY"] = f"http://{LOGIN_IN_URL}@{self.hosts.address_of(PROXY)}:{PROXY_PORT}"
+        return self._preloaded.run(
+            *arguments, network=self.hosts.network(NAMES.index(name)), **{"folder": self.folder} | more
+        )
+
+    def nap(self, name: str) -> float:
+        """Seconds that a batch takes this member."""
+        return INTERVAL / BATCHES * (SLOWER if name == self.cast.slow else 1)
 
     def start(self, name: str, **variables: str) -> None:
         """Run a member."""
-        nap = INTERVAL / BATCHES * (SLOWER if name == self.cast.slow else 1)
-        variables |= {"WAY": str(HOSPITALS.index(name)), "NAP": str(nap)}
-        if name == self.cast.proxied:
-            variables["HTTPS_PROXY"] = f"http://{LOGIN_IN_URL}@{self.hosts.address_of(PROXY)}:{PROXY_PORT}"
+        variables |= {"WAY": str(HOSPITALS.index(name)), "NAP": str(self.nap(name))}
         listen = ["--listen", f"0.0.0.0:{PORT}"] if name in self.cast.open else []
         self._run(
             name, "run", f"{name}.toml", "interop.accept_consortium_learner:Hospital", "--home", name,
             "--invitation", f"{name}.invitation.json", "--log", "json", *listen, **variables,
         )  # fmt: skip
+
+    def take_part(self) -> None:
+        """Start all members, and the one that crashes again."""
+        crashing = self.cast.crashing
+        for name in HOSPITALS:
+            self.start(name, CRASHES="1" if name == crashing else "")
+        self.until(lambda: self.code(crashing) is not None)
+        time.sleep(RESTART)
+        self.start(crashing)
 
     def kill(self, name: str) -> None:
         self._processes.pop(name).kill()

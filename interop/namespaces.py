@@ -51,8 +51,13 @@ class Namespace:
         self._processes.append(process)
         return process
 
+    @property
+    def within(self) -> list[str]:
+        """What is before a command that runs here."""
+        return ["nsenter", f"--net=/proc/{self._holder.pid}/ns/net"]
+
     def _within(self, command: str) -> list[str]:
-        return ["nsenter", f"--net=/proc/{self._holder.pid}/ns/net", *shlex.split(command)]
+        return [*self.within, *shlex.split(command)]
 
     def cable(self, name: str, other: "Namespace", others_name: str) -> None:
         """Connect an interface of this host to one of another; both are made."""

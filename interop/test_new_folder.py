@@ -1,113 +1,134 @@
-"""`swarmp2p new`: the folder that it makes runs as it is, and its README leads on."""
+"""`swarmp2p new`: the program of the folder that it makes runs as it is, in all four ways."""
 
+import json
 import re
-import subprocess
-import sys
+from collections.abc import Iterator
+from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
-from click.testing import CliRunner
 
+from interop.typed_commands import Site, edit, tickets_of
 from swarmp2p import ConfigError
 from swarmp2p.cli.trying import FRAMEWORKS, new_command
-from swarmp2p.home import KEY_FILE
-from swarmp2p.identity import load_key
 from swarmp2p.merge.tensors import read_weights
-from swarmp2p.terms.manifest_file import load_draft
-from tests.cli.in_process import swarmp2p
+from swarmp2p.ports import free_ports
 from tests.long_runs import long_cases
 
 
-def made(folder: Path, framework: str) -> Path:
-    done = CliRunner().invoke(new_command, [str(folder), "--for", framework], catch_exceptions=False)
-    assert "python two_members.py" in done.output
+@pytest.fixture
+def stack() -> Iterator[ExitStack]:
+    with ExitStack() as opened:
+        yield opened
+
+
+def made(folder: Path, framework: str, *more: object) -> Path:
+    new_command.main([str(folder), "--for", framework, *map(str, more)], standalone_mode=False)
     return folder
 
 
-def shown(folder: Path, *program: str) -> str:
-    done = subprocess.run([sys.executable, *program], cwd=folder, capture_output=True, text=True, check=False)
-    assert done.returncode == 0, done.stderr
-    return done.stdout
-
-
 @pytest.mark.parametrize("framework", ["numpy", *long_cases(name for name in FRAMEWORKS if name != "numpy")])
-def test_two_members_learn_in_a_new_folder(framework: str, tmp_path: Path) -> None:
-    folder = made(tmp_path / "heart", framework)
-    text = shown(folder, "two_members.py")  # by two processes: a line may come between another one and its end
-    for name in ("alice", "bob"):
-        right = re.findall(rf"{name} merged model (\d) of 5, from . updates, accuracy (\S+\d)", text)
-        assert [number for number, _ in right] == ["1", "2", "3", "4", "5"], text
-        assert float(right[-1][1]) > 0.8
-    assert "The best model is in best_model.safetensors" in text
-    assert (
-        read_weights(folder / "best_model.safetensors").keys()
-        == read_weights(folder / "first_model.safetensors").keys()
+def test_it_runs_in_four_ways(framework: str, stack: ExitStack, tmp_path: Path) -> None:
+    founder, partner = Site(stack, made(tmp_path / 'a "Herz"', framework)), Site(stack, tmp_path / "partner")
+    edit(founder.folder / "draft.toml", "max_rounds = 20", "max_rounds = 4")
+    ways = re.findall(r"^(\w.*?) +#", (founder.folder / "README.md").read_text(), re.MULTILINE)
+    assert ways == ["python program/train.py", "swarmp2p run --alone", "swarmp2p simulate", "swarmp2p open sued nord"]
+
+    for said in (founder("python", "program/train.py"), founder("run", "--alone")):
+        assert float(re.findall(r"Trained alone.* accuracy is ([\d.]*\d)", said)[0]) > 0.8, said
+    simulated = json.loads(founder("simulate", "--members", "2", "--json"))["rounds"]
+    assert [each["included"] for each in simulated] == [2, 2, 2, 2]
+    assert simulated[-1]["metrics"]["accuracy"] > 0.8
+
+    opened = founder.start("open", "sued", "--listen", f"127.0.0.1:{free_ports(1)[0]}")
+    partner("accept", *tickets_of(opened, "sued"), "--yes")
+    partner.cd("a-herz")
+    said = partner("run")
+    assert said.count("included 2") == 4
+    assert float(re.findall(r"accuracy is ([\d.]*\d)", said)[0]) > 0.8, said
+    opened.until(r"The best model is in best_model\.safetensors.*trained alone, it was")
+    best = [site.folder / "best_model.safetensors" for site in (founder, partner)]
+    assert best[0].read_bytes() == best[1].read_bytes()
+    assert read_weights(best[0]).keys() == read_weights(founder.folder / "first_model.safetensors").keys()
+    assert "Traceback" not in said + opened.interrupt()
+
+
+AS_LEARNER = {
+    "numpy": """
+from swarmp2p.adapters.numpy import NumpyLearner
+DATA = x, y
+def make(x, y):
+    def step(weights):
+        batch = np.random.choice(np.arange(40, len(y)), 25)
+        powers = np.exp(x[batch] @ weights["weight"] + weights["bias"])
+        error = powers / powers.sum(axis=1, keepdims=True) - np.eye(3)[y[batch]]
+        weights["weight"] -= 0.5 * x[batch].T @ error / len(batch)
+        weights["bias"] -= 0.5 * error.mean(axis=0)
+    return NumpyLearner({"weight": np.zeros((8, 3)), "bias": np.zeros(3)}, step, weight=len(y) - 40)
+""",
+    "torch": """
+from swarmp2p.adapters.torch_learner import TorchLearner
+DATA = x, y
+def make(x, y):
+    loader = DataLoader(TensorDataset(x[40:], y[40:]), batch_size=25, shuffle=True)
+    model = torch.nn.Sequential(torch.nn.Linear(8, 16), torch.nn.ReLU(), torch.nn.Linear(16, 3))
+    optimizer = torch.optim.Adam(model.parameters(), lr=0.01)
+    def step(inputs, targets):
+        optimizer.zero_grad()
+        torch.nn.functional.cross_entropy(model(inputs), targets).backward()
+        optimizer.step()
+    return TorchLearner(model, loader, step)
+""",
+    "sklearn": """
+patients = table("program/made_up.csv", "program/data.toml")
+DATA = patients.drop(columns="sick"), patients["sick"]
+def make(x, y):
+    x, _, y, _ = train_test_split(x, y, random_state=0)
+    numbers = make_pipeline(SimpleImputer(), StandardScaler()), make_column_selector(dtype_include="number")
+    words = OneHotEncoder(handle_unknown="ignore"), make_column_selector(dtype_include="category")
+    model = make_pipeline(make_column_transformer(numbers, words), SGDClassifier(loss="log_loss", alpha=0.01))
+    return SklearnLearner(model, x, y)
+""",
+}
+"""What follows a template's imports and data in a module for `simulate MODULE:LEARNER`."""
+
+
+@pytest.mark.parametrize("framework", ["numpy", *long_cases(["torch", "sklearn"])])
+def test_a_simulation_merges_the_same_bits_as_with_learners(framework: str, stack: ExitStack, tmp_path: Path) -> None:
+    site = Site(stack, made(tmp_path / "heart", framework))
+    beginning = re.split(
+        r"^(?:tests, rows|patients) =", (site.folder / "program/train.py").read_text(), flags=re.MULTILINE
+    )[0]
+    (site.folder / "learners.py").write_text(beginning + AS_LEARNER[framework])
+    same = "--members", "3", "--rounds", "3", "--partition", "by_label;alpha=2", "--seed", "5", "--json"
+    both = site("simulate", *same), site("simulate", "learners:make", "--data", "learners:DATA", *same)
+    programs, learners = ([each["merged"] for each in json.loads(said[said.index("{") :])["rounds"]] for said in both)
+    assert programs == learners
+    assert len({*programs}) == 3
+
+
+def test_with_a_table_of_ones_own(stack: ExitStack, tmp_path: Path) -> None:
+    """The purpose has to be said then; and a partner's table in another unit is refused before anything is signed."""
+    rows = [f"{150 + 5 * (at % 30)},{'yes' if at % 30 > 14 else 'no'}" for at in range(120)]
+    (tmp_path / "mine.csv").write_text("\n".join(["chol,ill", *rows]))
+    founder = Site(stack, made(tmp_path / "heart", "sklearn", "--data", tmp_path / "mine.csv"))
+    assert "does not say what the swarm is for" in founder("open", "sued", code=1)
+    edit(founder.folder / "draft.toml", "Say here what the members train together", "Who is ill")
+    edit(founder.folder / "program/data.toml", 'unit = ""', 'unit = "mg/dl", constraints = { minimum = 50 }')
+    opened, partner = (
+        founder.start("open", "sued", "--listen", f"127.0.0.1:{free_ports(1)[0]}"),
+        Site(stack, tmp_path / "p"),
     )
-
-
-FAILS = """
-import os, sys, time
-if not os.path.exists(os.path.join(os.path.dirname(sys.argv[1]), "swarm.toml")):
-    import numpy, safetensors.numpy
-    safetensors.numpy.save_file({"mean": numpy.zeros(3)}, "first_model.safetensors")
-else:
-    assert not sys.argv[1].endswith("bob"), "no data"
-    time.sleep(600)
-"""
-
-
-def test_a_member_that_fails_ends_the_trial(tmp_path: Path) -> None:
-    """The other one would wait for it."""
-    folder = made(tmp_path / "heart", "numpy")
-    (folder / "train.py").write_text(FAILS)
-    done = subprocess.run(
-        [sys.executable, "two_members.py"], cwd=folder, capture_output=True, text=True, check=False, timeout=600
+    assert "There is no table in data/" in partner("accept", *tickets_of(opened, "sued"), "--yes", code=1)
+    assert "150" not in "".join(path.read_text() for path in (partner.cd("heart") / "program").iterdir())
+    in_mmol = [f"{int(row.partition(',')[0]) / 38.67:.2f},{row.partition(',')[2]}" for row in rows]
+    (partner.folder / "data/ours.csv").write_text("\n".join(["chol,ill", *in_mmol]))
+    assert re.search(
+        r"data/ours.csv, row 2, chol: 3.88 is not within.*\n.*chol.factor", partner("accept", "--yes", code=1)
     )
-    assert done.returncode == 1
-    assert "AssertionError: no data" in done.stderr
-    assert "two_members.py" not in done.stderr
-
-
-def test_its_readme_leads_to_a_swarm_of_three_machines(tmp_path: Path, chain_url: str) -> None:
-    folder = made(tmp_path / 'a "heart"', "numpy")
-    draft = folder / "draft.toml"
-    text = draft.read_text()
-    addresses = {}
-    for name in ("bob", "carol"):
-        assert swarmp2p(folder, "key", "new", "--home", name) == 0
-        addresses[name.upper()] = f"0x{load_key(folder / name / KEY_FILE).address.hex()}"
-    for there, here in (
-        ("http://127.0.0.1:8545", chain_url), ("max_rounds = 50", "max_rounds = 2"), ("interval = 10", "interval = 1"),
-        ("Say here what the members", "What we"), *addresses.items(),
-    ):  # fmt: skip
-        assert there in text
-        text = text.replace(there, here)
-    draft.write_text(text)
-    manifest = load_draft(draft)
-    assert (manifest.name, len(manifest.founders), manifest.k_invite) == ('a "heart"', 3, 2)
-    readme = (folder / "README.md").read_text()
-    assert readme.startswith('# a "heart"\n')
-    trial, chain, model, agreeing, founding, signing, me = re.findall(r"```bash\n(.*?)```", readme, re.DOTALL)
-    assert (trial, chain) == ("python two_members.py\n", "swarmp2p chain --host 0.0.0.0\n")
-    path = f"PATH={Path(sys.executable).parent}:$PATH\n"
-
-    def run(commands: str) -> "subprocess.Popen[str]":
-        return subprocess.Popen(["bash", "-ec", path + commands], cwd=folder, stdout=subprocess.PIPE, text=True)
-
-    for name, address in addresses.items():
-        founding = founding.replace(name, address)
-    # Bob says yes when he is asked, and Carol does as he does.
-    agreeing = agreeing.replace("\n", " --yes\n")
-    for commands in (model, agreeing, agreeing.replace("bob", "carol"), founding, signing):
-        done = run(commands)
-        done.communicate()
-        assert done.returncode == 0
-    members = [run(me), run("python train.py bob"), run("python train.py carol")]
-    for member in members:
-        lines = member.communicate()[0].splitlines()
-        assert member.returncode == 0
-        assert len(lines) == 3, "two merges, and where the best model is"
-    assert len(list(folder.glob("*.json"))) == 5, "two agreements, three invitations"
+    assert "has agreed" not in opened.said
+    (partner.folder / "data/own.toml").write_text("chol.factor = 38.67")
+    assert "You are a member" in partner("accept", "--yes")
 
 
 def test_nothing_is_written_over(tmp_path: Path) -> None:

@@ -85,7 +85,7 @@ def test_demo(installed: Path, tmp_path: Path) -> None:
 
 
 def test_readme(installed: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A chain, a founded swarm, and two nodes, of which one is a program that embeds a peer."""
+    """The five commands."""
     monkeypatch.setattr(sys, "executable", str(installed / "python"))
     monkeypatch.setattr(following, "ROOT", tmp_path)  # what the reader has on its PYTHONPATH
     with following.reader_in(tmp_path) as reader:

@@ -177,7 +177,13 @@ def _live_by(clock: Path) -> None:
 def main() -> None:
     """Fork a process for each line, until there are none."""
     os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")  # a process with threads cannot be forked safely
-    for package in ("swarmp2p.cli", "swarmp2p.devchain.embedded", "swarmp2p.peer", "swarmp2p.audit"):
+    for package in (
+        "swarmp2p.cli",
+        "swarmp2p.devchain.embedded",
+        "swarmp2p.peer",
+        "swarmp2p.audit",
+        "swarmp2p.consortium",
+    ):
         for module in pkgutil.iter_modules(importlib.import_module(package).__path__, package + "."):
             with contextlib.suppress(ImportError):  # of an extra that is not installed
                 importlib.import_module(module.name)

@@ -257,6 +257,9 @@ class Passing:
     def __init__(self, host: Host, programs: Programs) -> None:
         self._host, self._programs = host, programs
         self._sending = trio.CapacityLimiter(2)
+        self._asked: set[Address] = set()
+        self._coming: dict[Digest, float] = {}
+        """Programs that are being fetched, and when another member is asked too."""
         host.handle(PROTOCOL, self._serve)
 
     async def _serve(self, stream: Stream, member: Address) -> None:
@@ -277,19 +280,31 @@ class Passing:
         finally:
             await stream.aclose()
 
+    async def _fetch(self, member: Address, digest: Digest) -> None:
+        if self._programs.path(digest).exists() or trio.current_time() < self._coming.get(digest, 0):
+            return
+        self._coming[digest] = trio.current_time() + SILENCE
+        try:
+            if packed := await self._ask(member, digest, MOST_PACKED):
+                await trio.to_thread.run_sync(self._programs.keep, Program.unpacked(packed, digest))
+        finally:
+            self._coming.pop(digest, None)
+
     async def hear(self, member: Address, tally: Tally) -> None:
-        """Take what this member knows. One that does not answer, or talks nonsense, is passed over."""
+        """Take what this member knows, unless it is being asked. One that does not answer, or talks nonsense, is passed
+        over."""
+        if member in self._asked:
+            return
+        self._asked.add(member)
         try:
             texts = json.loads(await self._ask(member, b"", MOST_TOLD))
             heard = [Change.from_json(text) for text in texts[: len(tally.view.members) + 2]]
             for change in await trio.to_thread.run_sync(self._programs.take, tally, heard) if heard else ():
-                digest = change.body.files
-                if not self._programs.path(digest).exists() and (
-                    packed := await self._ask(member, digest, MOST_PACKED)
-                ):
-                    await trio.to_thread.run_sync(self._programs.keep, Program.unpacked(packed, digest))
+                await self._fetch(member, change.body.files)
         except (SwarmError, OSError, ValueError, TypeError, KeyError, RecursionError, *_BROKEN) as error:
             _log.info("no changes of the program from 0x%s: %r", member.hex(), error)
+        finally:
+            self._asked.remove(member)
 
 
 _BROKEN = (trio.BrokenResourceError, trio.ClosedResourceError, trio.TooSlowError)

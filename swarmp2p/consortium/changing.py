@@ -14,7 +14,7 @@ from swarmp2p.consortium.changes import Programs, Tally, order
 from swarmp2p.consortium.checking import require_fit
 from swarmp2p.consortium.node import LOOK, Node, notice_of
 from swarmp2p.consortium.review import write_change
-from swarmp2p.core.errors import ConfigError, HomeLocked
+from swarmp2p.core.errors import ConfigError, ContentUnavailable, HomeLocked
 from swarmp2p.core.messages import ProgramChange
 from swarmp2p.dashboard.names import names_file, read_names
 from swarmp2p.folder import FIRST_MODEL, MANIFEST, PROGRAM, as_lines
@@ -27,7 +27,7 @@ from swarmp2p.terms.paper_box import paper_id
 from swarmp2p.terms.program import Change, Program
 
 HEARING = 20.0
-"""Seconds for which a member whose node does not run asks the others whether there is a change."""
+"""Seconds in which a change that others know of comes here; half as many where the node is connected already."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -102,7 +102,7 @@ class Changing:
         return await self._sign(same or Change(self.manifest.chain_id, self.manifest.contract, body), new, tally)
 
     async def _accept(self, has_node: bool) -> Change | None:
-        hearing = trio.current_time() + (0 if has_node else HEARING)
+        hearing = trio.current_time() + (HEARING / 2 if has_node else HEARING)
         while True:
             tally, known = await self._tally(), self._programs.known()
             open_ = [(each, self._programs.get(each.body.files)) for each in tally.open(known)]
@@ -110,6 +110,10 @@ class Changing:
             if waiting:
                 break
             if trio.current_time() >= hearing:
+                if any(new is None for _, new in open_):
+                    raise ContentUnavailable(
+                        "A change waits, and its files have not come yet.", "Call again in a minute."
+                    )
                 self.person.say("No change of the program waits for this member.")
                 return next((each for each, _ in open_ if paper_id(each) in known.accepted), None)
             await trio.sleep(LOOK / 2)

@@ -53,9 +53,10 @@ def _of_running(
 
 
 def _of(what: str, error: SwarmError) -> Finding:
-    """An error of several lines, as tables have, has a mend in each."""
+    """The error of a table has a line for each column, with its mend."""
     first, *others = str(error.args[0]).split("\n")
-    return Finding(what, first, (*others, *filter(None, [error.mend])) or ("Mend that.",))
+    problem, stop, mend = (first, "", "") if error.mend else first.partition(". ")
+    return Finding(what, problem + stop.strip(), (*filter(None, [mend, *others, error.mend]),) or ("Mend that.",))
 
 
 def require_fit(

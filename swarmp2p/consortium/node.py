@@ -178,7 +178,7 @@ class Node:
         desk.founded(self._manifest, ctx.contract, ctx.clock)
         if ctx.tls is not None:
             desk.serve_at(ctx.tls.relay)
-        nursery.start_soon(self._hear, ctx, Passing(ctx.host, self._programs))
+        nursery.start_soon(self._hear, ctx, Passing(ctx.host, self._programs), nursery)
         nursery.start_soon(self._watch, ctx, desk)
 
     def merged(self, round_: Round) -> None:
@@ -211,10 +211,10 @@ class Node:
 
     # ---- changes
 
-    async def _hear(self, ctx: Context, passing: Passing) -> None:
-        for turn in itertools.count():
+    async def _hear(self, ctx: Context, passing: Passing, nursery: trio.Nursery) -> None:
+        for turn in itertools.count(ctx.key.address[0]):  # not all begin with the same one
             if members := sorted(ctx.host.connected()):
-                await passing.hear(members[turn % len(members)], tally_of(ctx))
+                nursery.start_soon(passing.hear, members[turn % len(members)], tally_of(ctx))
             await trio.sleep(LOOK)
 
     async def _watch(self, ctx: Context, desk: Desk) -> None:
@@ -231,10 +231,10 @@ class Node:
     def _look(self, tally: Tally, me: Address, desk: Desk) -> None:
         desk.note_members(member.owner for member in tally.view.members)
         open_, accepted = self._programs.take(tally, []), self._programs.known().accepted
-        names = {}
+        here, names = [each for each in open_ if self._programs.path(each.body.files).exists()], {}
         with suppress(SwarmError):
             names = read_names(names_file(self._folder / MANIFEST))
-        notices = [notice_of(each, tally, paper_id(each) in accepted, names) for each in open_]
+        notices = [notice_of(each, tally, paper_id(each) in accepted, names) for each in here]
         for notice in {*notices} - self._told if self._printed is not None else ():
             self._say(as_lines(notice))
         self._told = {*notices}
@@ -270,7 +270,7 @@ def notice_of(change: Change, tally: Tally, accepted: bool, names: Mapping[Addre
     """Where a change stands, for a member that has said yes to it or not."""
 
     def called(members: Iterable[Address]) -> str:
-        return listed(sorted(names.get(each, f"0x{each.hex()}") for each in members))
+        return listed(sorted(names.get(each, f"0x{each.hex()[:4]}…{each.hex()[-4:]}") for each in members))
 
     title, signers = f"Change {change.body.number} of the program", tally.signatures(change).keys()
     shows = "`swarmp2p accept` in the swarm's folder shows what differs, and asks."

@@ -33,12 +33,16 @@ class Setting:
     folder: Folder
     files: Path
     """What it finds as program/: a copy that nobody edits."""
+    bytecode: Path
+    """Where it keeps what it compiles, if it is confined. No other program reads that."""
     packages: Path | None = None
     confined: bool = True
     home: Path | None = None
     """The peer's, if it is not the folder's own."""
     say: Callable[[str], None] | None = None
     """Gets each line that it prints; None: they are shown only if it fails."""
+    warns: bool = False
+    """Then its warnings are shown all the same."""
     part: Mapping[str, Any] | None = None
     """In a simulation: which part of the data it has."""
     results: Path | None = None
@@ -86,12 +90,12 @@ class Process(Link):
     def _start(self) -> "subprocess.Popen[bytes]":
         setting, numbers = self._setting, [end.fileno() for end in self.theirs]
         folder, results = setting.folder, setting.results or setting.folder / RESULTS
-        for path in (folder / DATA, results):
+        for path in (folder / DATA, folder / RESULTS, results, setting.bytecode):
             path.mkdir(parents=True, exist_ok=True)
         told = {"sockets": numbers, "read": str(self.read), "written": str(self.written), "part": setting.part}
         paths = [setting.packages, *(Path(each) for each in sys.path if Path(each) in confinement.python_paths())]
         variables = {**setting.variables, **confinement.environment()} | {
-            VARIABLE: json.dumps(told | {"confined": setting.confined}),
+            VARIABLE: json.dumps(told | {"confined": setting.confined, "bytecode": str(setting.bytecode)}),
             "PYTHONPATH": os.pathsep.join(map(str, [*filter(None, paths), Path(swarmp2p.__file__).parents[1]])),
             "HOME": "/tmp" if setting.confined else str(self.written),
         }
@@ -114,7 +118,7 @@ class Process(Link):
         linked = [path.resolve() for path in (folder / DATA).iterdir() if path.is_symlink() and path.exists()]
         read = {path: path for path in (*linked, self.read, *filter(None, [setting.packages]))}
         read |= {folder / PROGRAM: setting.files, folder / DATA: folder / DATA}
-        written = {folder / RESULTS: results, self.written: self.written}
+        written = {folder / RESULTS: results, self.written: self.written, setting.bytecode: setting.bytecode}
         homes = {(folder / HOME).resolve(), (setting.home or folder / HOME).resolve()}
         return confinement.confined(command, folder.path, read, written, homes)
 
@@ -124,9 +128,11 @@ class Process(Link):
                 # Of a progress bar, what a terminal would show in the end.
                 line = shown(data.decode(errors="replace").rstrip("\r\n").rpartition("\r")[2], 1 << 14)
                 self._printed.append(line)
-                if self._setting.say is not None:
-                    with suppress(OSError, ValueError):  # nobody reads it any more
+                with suppress(OSError, ValueError):  # nobody reads it any more
+                    if self._setting.say is not None:
                         self._setting.say(line)
+                    elif self._setting.warns and line.startswith("WARNING: "):
+                        print(line, file=sys.stderr, flush=True)
 
     def wait(self, seconds: float) -> bool:
         return self._ended.wait(seconds)

@@ -13,6 +13,7 @@ import time
 import traceback
 from collections.abc import Iterator
 from contextlib import suppress
+from importlib.machinery import SourceFileLoader
 from pathlib import Path
 
 from swarmp2p.core.errors import LearnerFailed, SwarmError
@@ -30,6 +31,7 @@ def main() -> None:
     confined, ends = around.told["confined"], around.ends
     if confined:
         atexit.register(_tell_of_workers)
+        _keep_bytecode(Path(around.told["bytecode"]))
     else:
         threading.Thread(target=_end_with, args=(os.getppid(),), daemon=True).start()
     logging.basicConfig(format="%(levelname)s: %(message)s")
@@ -78,6 +80,20 @@ def _causes(error: BaseException | None) -> Iterator[BaseException]:
         if error is not None:
             yield error
             error = error.__cause__ or error.__context__
+
+
+def _keep_bytecode(folder: Path) -> None:
+    """Where packages came without any, as by uv, a confined program cannot write it beside them, and each start would compile
+    them anew: for ten seconds with scikit-learn."""
+    read, write = SourceFileLoader.get_data, SourceFileLoader.set_data
+
+    def get_data(self: SourceFileLoader, path: str) -> bytes:
+        return read(self, f"{folder}{path}" if path.endswith(".pyc") and not os.path.exists(path) else path)
+
+    def set_data(self: SourceFileLoader, path: str, data: bytes, **mode: int) -> None:
+        write(self, f"{folder}{path}", data, **mode)
+
+    SourceFileLoader.get_data, SourceFileLoader.set_data = get_data, set_data  # type: ignore[method-assign, assignment]
 
 
 def _tell_of_workers() -> None:

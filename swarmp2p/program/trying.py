@@ -2,6 +2,7 @@
 
 import atexit
 import os
+import shutil
 import sys
 import tempfile
 import threading
@@ -45,7 +46,7 @@ from swarmp2p.terms.manifest import Manifest
 from swarmp2p.terms.manifest_file import load_draft, load_manifest, render
 from swarmp2p.terms.program import Program
 
-SCRATCH, PACKAGES = "scratch", "packages"
+SCRATCH, PACKAGES, BYTECODE = "scratch", "packages", "bytecode"
 """Folders in a home."""
 FOR_EVER = 1e9
 """Seconds, for a program that its author may have stopped in a debugger."""
@@ -108,7 +109,10 @@ class Running:
         if self.confined:
             confinement.require()
         packages = installed(program, self.home / PACKAGES, to_stderr)
-        setting = Setting(self.folder, files, packages, self.confined, self.home, **more)
+        bytecode = self.home / BYTECODE / program.digest.hex()[:16]
+        for old in sorted(bytecode.parent.glob("*"), key=os.path.getmtime)[:-3] if not bytecode.exists() else ():
+            shutil.rmtree(old, ignore_errors=True)  # of what its author has tried before
+        setting = Setting(self.folder, files, bytecode, packages, self.confined, self.home, **more)
         return lambda folder, ledgers, export: Process(setting, folder, text_for_program(terms), ledgers, export)
 
     @contextmanager
@@ -146,7 +150,7 @@ def one_batch(
         SwarmError: what is wrong with the data, the program or its model, and the mend.
     """
     with running.trial(program, terms) as make, tempfile.TemporaryDirectory(dir=running.home) as results:
-        learner = make(results=Path(results), say=_warnings)
+        learner = make(results=Path(results), warns=True)
         require_budget(learner, terms.epsilon)
         own = learner.get_weights()
         if model is not None:
@@ -162,11 +166,6 @@ def one_batch(
         found = learner.evaluate() or {}
     name = terms.metric.name
     return f"{samples:,} samples; after one batch {f'{name} is {found[name]:.3g}' if found else 'it reports no metric'}"
-
-
-def _warnings(line: str) -> None:
-    if line.startswith("WARNING: "):
-        to_stderr(line)
 
 
 def _as_round(each: SimulatedRound, rounds: int) -> Round:
@@ -255,7 +254,7 @@ def simulate_program(
             part = {"member": member, "members": members, "partition": partition, "seed": seed}
             started = partial(make, part=part, variables={"OMP_NUM_THREADS": "1"})
             if member is not None and member not in learners:
-                learners[member] = started(results=results / str(member), say=None if member else _warnings)
+                learners[member] = started(results=results / str(member), warns=member == 0)
                 return learners[member]
             if hasattr(compared, "learner"):  # those that train for comparison come one after the other in a thread
                 compared.learner.close()

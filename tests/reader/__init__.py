@@ -10,6 +10,7 @@ What a block is for stands behind the language of its fence, where a rendered pa
     runs                in a further terminal, where it goes on
     after               only once what runs there has ended
     fails               the command ends with an error
+    yes                 who is asked says yes; and TICKET is the last one that was printed
     later               this is shown by the time that the page ends
     checkout            in the checkout's folder
     picture             a drawing, or a formula; text before the first command is one anyway

@@ -55,7 +55,8 @@ class Reader:
             look()
 
     def _do(self, block: Block) -> None:
-        body = re.sub("|".join(PORTS), lambda port: self._ports[port[0]], block.body)
+        body = re.sub(r"^swarmp2p open\b", "swarmp2p open --listen 127.0.0.1:4001", block.body, flags=re.MULTILINE)
+        body = re.sub("|".join(PORTS), lambda port: self._ports[port[0]], body)
         for name in block.folders:
             (self.folder / name).mkdir(exist_ok=True)
         if block.file is not None:
@@ -87,6 +88,8 @@ class Reader:
             for name in block.folders:
                 (self.folder / name / program).write_text(body, encoding="utf-8")
             body = f"python -W error::ResourceWarning {program}\n"
+        if "yes" in block.marks:
+            body = f"exec < <(yes)\n{body.replace('TICKET', self._ticket()) if 'TICKET' in body else body}"
         if "checkout" in block.marks:
             body = f"cd '{ROOT}'\n{body}"
         if "after" in block.marks:
@@ -100,6 +103,15 @@ class Reader:
             fails = "fails" in block.marks
             shown = list(pool.map(lambda name: self._terminal(name).type(body, fails=fails), block.folders))
         self._before = lambda: shown[0]
+
+    def _ticket(self) -> str:
+        opened = next(iter(self.running.values()))[-1]
+
+        def printed() -> list[str]:
+            return [line.split()[-1] for line in opened.said if line.startswith("  swarmp2p accept ")]
+
+        opened.wait_until(lambda: bool(printed()))
+        return printed()[-1]
 
     def _terminal(self, name: str) -> Terminal:
         if name not in self._open:

@@ -1,0 +1,115 @@
+"""`swarmp2p` as people type it: in a folder, on a host, with all that it has said to be read while it runs."""
+
+import os
+import re
+import signal
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Sequence
+from contextlib import ExitStack
+from pathlib import Path
+
+LIMIT = 600.0
+"""Seconds after which something is taken never to come."""
+
+
+class Command:
+    """One that runs, or has ended."""
+
+    def __init__(self, words: Sequence[str], folder: Path, given: str, variables: dict[str, str]) -> None:
+        self._output = tempfile.TemporaryFile()  # noqa: SIM115 - `kill` closes it
+        self._said = ""
+        self.process = subprocess.Popen(
+            words,
+            cwd=folder,
+            env=variables,
+            stdin=subprocess.PIPE,
+            stdout=self._output,
+            stderr=subprocess.STDOUT,
+            text=True,
+        )
+        assert self.process.stdin is not None
+        with self.process.stdin as keys:
+            keys.write(given)
+
+    @property
+    def said(self) -> str:
+        if not self._output.closed:
+            self._said = os.pread(self._output.fileno(), 1 << 24, 0).decode(errors="replace")
+        return self._said
+
+    def says(self, pattern: str) -> re.Match[str] | None:
+        """Once it has said that; None if it ends without."""
+        deadline = time.monotonic() + LIMIT
+        while True:
+            ended = self.process.poll() is not None
+            found = re.search(pattern, self.said)
+            if found or ended:
+                return found
+            assert time.monotonic() < deadline, f"{pattern!r} does not come:\n{self.said}"
+            time.sleep(0.05)
+
+    def until(self, pattern: str) -> re.Match[str]:
+        found = self.says(pattern)
+        assert found is not None, f"it has ended without {pattern!r}:\n{self.said}"
+        return found
+
+    def ends(self, code: int = 0) -> str:
+        """All that it has said, once it has ended with this exit code."""
+        assert self.process.wait(LIMIT) == code, self.said
+        return self.said
+
+    def interrupt(self) -> str:
+        self.process.send_signal(signal.SIGINT)
+        return self.ends(130)
+
+    def kill(self) -> None:
+        self.process.kill()
+        self.process.wait()
+        _ = self.said
+        self._output.close()
+
+
+class Site:
+    """Somebody's terminal. All that was started there ends with the stack.
+
+    Args:
+        python: of the environment in which swarmp2p is installed.
+        within: what is before a command that runs on its host.
+    """
+
+    def __init__(
+        self, stack: ExitStack, folder: Path, python: Path | str = sys.executable, within: Sequence[str] = ()
+    ) -> None:
+        folder.mkdir(parents=True, exist_ok=True)
+        self.folder, self.python, self._stack, self._within = folder, str(python), stack, within
+        self.variables = {name: value for name, value in os.environ.items() if not name.lower().endswith("_proxy")}
+        self.variables |= {"HOME": str(folder), "XDG_DATA_HOME": str(folder / ".data")}
+
+    def start(self, *words: object, given: str = "") -> Command:
+        """A command of swarmp2p; or, if the first word is "python", that."""
+        program = [self.python, *words[1:]] if words[0] == "python" else [self.python, "-m", "swarmp2p", *words]
+        command = Command([*self._within, *map(str, program)], self.folder, given, self.variables)
+        self._stack.callback(command.kill)
+        return command
+
+    def __call__(self, *words: object, given: str = "", code: int = 0) -> str:
+        """The same to its end; what it has said."""
+        return self.start(*words, given=given).ends(code)
+
+    def cd(self, name: str) -> Path:
+        self.folder /= name
+        return self.folder
+
+
+def edit(path: Path, old: str, new: str) -> None:
+    text = path.read_text()
+    assert old in text, f"{path} has no {old!r}"
+    path.write_text(text.replace(old, new))
+
+
+def tickets_of(command: Command, *names: str) -> list[str]:
+    """Those that `swarmp2p open` prints."""
+    return [command.until(rf"{name}:\n  swarmp2p accept (\S+)\n")[1] for name in names]
