@@ -194,17 +194,15 @@ def test_a_later_partner_and_another_program(stack: ExitStack, tmp_path: Path) -
 @pytest.mark.long
 def test_a_program_that_keeps_all_nodes_from_running_is_mended(stack: ExitStack, tmp_path: Path) -> None:
     founder, listen = new_folder(stack, tmp_path)
-    fault = '        assert not callback.history, "a fault in the second round"\n'
+    fault = '        assert callback.progress * 100000 < 1, "a fault in the second round"\n'
     edit(founder.folder / "program" / "train.py", NAP, fault + NAP)
     sued, opened = Site(stack, tmp_path / "sued"), founder.start("open", "sued", *listen)
     sued("accept", *tickets_of(opened, "sued"), "--yes")
     sued.cd("heart")
     edit(founder.folder / "program" / "train.py", fault, "")
     running = sued.start("run")
-    opened.until("a fault in the second round")
-    for node in (opened, running):
-        node.process.terminate()
-        node.process.wait()
+    assert "a fault in the second round. So it went 3 times in a row" in opened.ends(1)
+    running.kill()  # it may be waiting for the founder's chain
     proposing = founder.start("vote", "program")
     proposing.until("stays until enough have signed")
     assert "trains by change 1" in sued("accept", "--yes")

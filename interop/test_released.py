@@ -4,8 +4,10 @@ released/README.md says what the archives hold. Each is unpacked, and taken over
 """
 
 import contextlib
+import io
 import json
 import shutil
+import subprocess
 import tarfile
 import time
 from collections.abc import Callable, Iterator
@@ -21,6 +23,7 @@ from safetensors.numpy import save_file
 
 from interop.earlier_chain import chain_before
 from interop.organisations import Organisation
+from interop.typed_commands import Site
 from swarmp2p.admin.founding import join
 from swarmp2p.chain.contract import SwarmContract
 from swarmp2p.chain.history import read_history
@@ -275,3 +278,44 @@ async def test_a_transaction_that_did_not_arrive(disks: Path) -> None:
             await SwarmContract(rpc, manifest.contract, home.key.secret, home.journal).resend_pending()
             assert (await rpc.call("eth_getTransactionReceipt", "0x" + hash_.hex()))["status"] == "0x1"
             assert home.journal.pending() == []
+
+
+MIXED = "bb232a8"
+"""A release whose code the checkout's history has."""
+
+
+def test_members_of_two_releases_train_in_one_swarm(tmp_path: Path) -> None:
+    """The earlier one founds it, on its contracts and its chain."""
+    root, code = Path(__file__).parents[1], tmp_path / MIXED
+    packed = subprocess.run(["git", "archive", MIXED, "swarmp2p"], cwd=root, capture_output=True, check=False)
+    if packed.returncode:
+        pytest.skip("this copy has not the project's history")
+    with tarfile.open(fileobj=io.BytesIO(packed.stdout)) as archive:
+        archive.extraction_filter = getattr(tarfile, "data_filter", None)
+        archive.extractall(code)
+    with contextlib.ExitStack() as stack:
+        earlier, today = Site(stack, tmp_path / "swarm"), Site(stack, tmp_path / "swarm")
+        earlier.variables["PYTHONPATH"] = str(code)
+        assert str(code) in earlier("python", "-c", "import swarmp2p; print(swarmp2p.__file__)")
+        shutil.copy(root / "interop" / "mean_learner.py", earlier.folder)
+        earlier.start("python", "-c", FOUNDS).until("founded")
+        assert load_manifest(earlier.folder / "swarm.toml").contracts == 2
+        nodes = [
+            site.start(
+                "run", "swarm.toml", "mean_learner:MeanLearner", "--home", name, "--invitation", f"{name}.invitation.json",
+                "--listen", "127.0.0.1:0", "--export", f"{name}.safetensors",
+            )
+            for name, site in (("a", earlier), ("b", today))
+        ]  # fmt: skip
+        assert [node.ends().count("included 2") for node in nodes] == [4, 4]
+    assert (tmp_path / "swarm/a.safetensors").read_bytes() == (tmp_path / "swarm/b.safetensors").read_bytes()
+
+
+FOUNDS = """
+import signal
+from mean_learner import genesis
+from swarmp2p.testing.local_swarm import local_swarm
+with local_swarm(genesis(), ["a", "b"], rounds=4, folder="."):
+    print("founded", flush=True)
+    signal.pause()
+"""

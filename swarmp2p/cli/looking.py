@@ -20,8 +20,7 @@ from swarmp2p.cli.acting import ipfs_auth, read_only, tell, tell_table
 from swarmp2p.content.unixfs import cid, hash_file
 from swarmp2p.core.errors import ChainUnreachable, ConfigError, SwarmError, SwarmWaiting
 from swarmp2p.extras import require_extra
-from swarmp2p.folder import HOME, NOTICES_FILE, Folder, read_notices
-from swarmp2p.home import DEFAULT_HOME, using
+from swarmp2p.folder import Folder, read_notices
 
 if TYPE_CHECKING:
     from swarmp2p.chain.contract import SwarmContract
@@ -278,8 +277,6 @@ def dashboard_command(
     from swarmp2p.dashboard.server import serving
     from swarmp2p.failures import unwrapped
 
-    if not manifest.exists() and home == DEFAULT_HOME and (manifest.parent / HOME / NOTICES_FILE).exists():
-        home = manifest.parent / HOME  # `accept` has reached nobody yet
     own = read_only(home)
     is_early = not manifest.exists() and bool(read_notices(own))
     board = early_board(own) if is_early else _board(options.require_manifest(manifest), **seen)
@@ -311,7 +308,7 @@ def dashboard_command(
                     await _until_alone()
                     nursery.cancel_scope.cancel()
 
-    with unwrapped(), using(home):
+    with unwrapped():
         trio.run(show)
 
 

@@ -14,7 +14,7 @@ from swarmp2p.core.types import Address, Phase
 from swarmp2p.files import expanded, require_place, write_text
 from swarmp2p.home import KEY_FILE, PAPERS_FOLDER, Home, key_of
 from swarmp2p.identity import Key, save_key
-from swarmp2p.urls import is_own_machine
+from swarmp2p.urls import has_secret, is_own_machine, shown
 
 if TYPE_CHECKING:
     from swarmp2p.terms.manifest import Manifest
@@ -218,13 +218,14 @@ def _tell_founded(manifest: "Manifest", target: Path, as_json: bool, one_founder
         *filter(None, [doubt(manifest) for doubt in doubts]),
     )
     if manifest.initial_members > 1 and all(map(is_own_machine, manifest.rpc)):
-        click.echo(f"Other machines do not reach {manifest.rpc[0]}: name this one's address in {target}.", err=True)
+        click.echo(
+            f"Other machines do not reach {shown(manifest.rpc[0])}: name this one's address in {target}.", err=True
+        )
 
 
 def _tell_left_out(urls: tuple[str, ...], target: Path) -> None:
     """Which nodes the manifest in `target` does not name, because others will read it."""
     from swarmp2p.terms.own_nodes import VARIABLE
-    from swarmp2p.urls import has_secret, shown
 
     for url in filter(has_secret, urls):
         click.echo(

@@ -177,10 +177,11 @@ def _keep(ctx: click.Context, parameter: click.Parameter, value: Any) -> None:
 def _of_the_folder(home: Path) -> Path:
     """A swarm's folder has the member's home in it, unless somebody names another."""
     ctx = click.get_current_context()
-    folder = Folder.at(Path(ctx.params.get("manifest") or MANIFEST).parent)
-    if folder is None or ctx.get_parameter_source("home") is not ParameterSource.DEFAULT:
-        return home
-    return Path(os.path.relpath(folder / HOME))
+    place = Path(ctx.params.get("manifest") or MANIFEST).parent
+    is_folder = (
+        Folder.at(place) is not None or (place / HOME / ACCEPTED).exists()
+    )  # `accept` may have reached nobody yet
+    return place / HOME if is_folder and ctx.get_parameter_source("home") is ParameterSource.DEFAULT else home
 
 
 def _home(told: str, *, passed: bool = True) -> Option:

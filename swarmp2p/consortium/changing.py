@@ -2,7 +2,6 @@
 
 import os
 from collections.abc import Awaitable, Callable
-from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 
@@ -20,7 +19,9 @@ from swarmp2p.dashboard.names import names_file, read_names
 from swarmp2p.folder import FIRST_MODEL, MANIFEST, PROGRAM, as_lines
 from swarmp2p.home import Home
 from swarmp2p.identity import Key
-from swarmp2p.peer import SwarmPeer
+from swarmp2p.peer.opening import open_context
+from swarmp2p.peer.options import PeerOptions
+from swarmp2p.peer.watching import Watching
 from swarmp2p.program.trying import Running
 from swarmp2p.terms.manifest import DAY, Manifest
 from swarmp2p.terms.paper_box import paper_id
@@ -52,19 +53,21 @@ class Changing:
         self._with_a_peer(self._accept)
 
     def _with_a_peer(self, work: Callable[[bool], Awaitable[Change | None]]) -> None:
-        """A running one passes changes on. Else one that does not train is opened until the change is in force: the program
-        that is to be mended may be why there is none."""
-        with suppress(HomeLocked):
+        """A running one passes changes on. Else this command does, until the change is in force: the program that is to be
+        mended may be why there is none. It takes no part in rounds, where it would count as one that has finished."""
+        try:
             Home.open(self.running.home, create=False).close()
-            with Node(self.running, self.manifest, self.person.say, None) as node:
-                trio.run(self._beside, node, work)
+        except HomeLocked:
+            trio.run(work, True)
             return
-        trio.run(work, True)
+        with Node(self.running, self.manifest, self.person.say, None) as node:
+            trio.run(self._beside, node, work)
 
     async def _beside(self, node: Node, work: Callable[[bool], Awaitable[Change | None]]) -> None:
-        opened = SwarmPeer.open(self.running.folder / MANIFEST, **node.options({}))
-        async with opened as peer, trio.open_nursery() as nursery:
-            node.attach(peer, nursery)
+        opened = open_context(self.running.folder / MANIFEST, PeerOptions(**node.options({})))
+        async with opened as ctx, trio.open_nursery() as nursery:
+            nursery.start_soon(Watching(ctx).run)
+            node.pass_on(ctx, nursery)
             change = await work(False)
             if change is not None:
                 self.person.say(
@@ -74,7 +77,7 @@ class Changing:
                     change
                 ):
                     await trio.sleep(LOOK / 4)
-                await trio.sleep(LOOK * len(peer.context.host.connected()) + LOOK)  # in which each asks here once
+                await trio.sleep(LOOK * len(ctx.host.connected()) + LOOK)  # in which each asks here once
             nursery.cancel_scope.cancel()
 
     async def _tally(self) -> Tally:

@@ -174,6 +174,10 @@ class Node:
                 ctx.view.round, ctx.view.merged_rounds, ctx.view.max_rounds, ctx.interval
             )
             learner.export = lambda which, path: peer.export_held(path, which)
+        self.pass_on(ctx, nursery)
+
+    def pass_on(self, ctx: Context, nursery: trio.Nursery) -> None:
+        """Answer tickets, and hear and tell of changes."""
         desk = Desk(self._folder, self._home, ctx.key, self._manifest, self._say)
         desk.founded(self._manifest, ctx.contract, ctx.clock)
         if ctx.tls is not None:

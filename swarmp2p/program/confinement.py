@@ -10,9 +10,9 @@ from functools import cache
 from glob import glob
 from pathlib import Path
 
-import swarmp2p
 from swarmp2p.core.errors import ConfigError
 
+PACKAGE = Path(__file__).parents[1]
 SYSTEM = (
     "/usr", "/bin", "/sbin", "/lib", "/lib32", "/lib64", "/etc/alternatives", "/etc/ld.so.cache", "/etc/localtime",
     "/sys/devices/system/cpu",
@@ -61,9 +61,9 @@ def require() -> None:
 def python_paths() -> list[Path]:
     """Where this interpreter and its packages are: often in somebody's home. Not the current folder, nor the checkout
     around this package."""
-    around = {Path.cwd(), Path(swarmp2p.__file__).parents[1]}
+    around = {Path.cwd(), PACKAGE.parent}
     installed = [Path(each) for each in sys.path if each and (Path(each) not in around or each.endswith("-packages"))]
-    found = [Path(sys.base_prefix), Path(sys.prefix), *installed, Path(swarmp2p.__file__).parent]
+    found = [Path(sys.base_prefix), Path(sys.prefix), *installed, PACKAGE]
     program = Path(sys.executable)
     while program.is_symlink():  # each link on the way to it has to be there
         program = Path(os.path.normpath(program.parent / program.readlink()))

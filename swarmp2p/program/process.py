@@ -14,7 +14,6 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import IO, Any
 
-import swarmp2p
 from swarmp2p.folder import DATA, HOME, PROGRAM, RESULTS, Folder
 from swarmp2p.program import confinement
 from swarmp2p.program.lines import VARIABLE
@@ -96,7 +95,7 @@ class Process(Link):
         paths = [setting.packages, *(Path(each) for each in sys.path if Path(each) in confinement.python_paths())]
         variables = {**setting.variables, **confinement.environment()} | {
             VARIABLE: json.dumps(told | {"confined": setting.confined, "bytecode": str(setting.bytecode)}),
-            "PYTHONPATH": os.pathsep.join(map(str, [*filter(None, paths), Path(swarmp2p.__file__).parents[1]])),
+            "PYTHONPATH": os.pathsep.join(map(str, [*filter(None, paths), confinement.PACKAGE.parent])),
             "HOME": "/tmp" if setting.confined else str(self.written),
         }
         command = [sys.executable, "-P", "-m", "swarmp2p.program.start"]

@@ -42,6 +42,7 @@ def test_each_thing_is_named_with_its_mend(tmp_path: Path, chain_url: str, capsy
             with follower(swarm, "alice"):
                 while found(swarm, "alice")["members"].said != "the peer that runs here is connected with 1":
                     pass  # it says so within seconds, once it is asked
+                assert "127.0.0.1:" in found(swarm, "alice")["port"].said
             there = found(swarm, "alice")
             assert wrong(there) == []
             assert there["members"].said == "1 of 1 answer"
@@ -51,7 +52,7 @@ def test_each_thing_is_named_with_its_mend(tmp_path: Path, chain_url: str, capsy
         assert "Connection refused" in alone.said
         assert any("opened" in mend for mend in alone.mends)
         assert swarmp2p(tmp_path, "check", "--home", "alice") == 1
-        assert "MEND members 0 of 1 answer" in capsys.readouterr().out
+        assert "MEND members  0 of 1 answer" in capsys.readouterr().out
 
         with socket.create_server(("127.0.0.1", 0)) as relay:
             where = f"/ip4/127.0.0.1/tcp/{relay.getsockname()[1]}/p2p/{Key.generate().peer_id}"

@@ -41,11 +41,12 @@ def test_it_has_no_limits_and_no_rare_words(tmp_path: Path) -> None:
 def test_a_new_folder_reads_the_table_by_it(tmp_path: Path) -> None:
     folder, path = tmp_path / "new", patients(tmp_path)
     CliRunner().invoke(new_command, [str(folder), "--for", "sklearn", "--data", str(path)], catch_exceptions=False)
-    assert table(path, folder / "data.toml").chol[1] == 1.5
-    program = (folder / "train.py").read_text()
-    assert 'table("../mine.csv")' in program
+    assert table(path, folder / "program/data.toml").chol[1] == 1.5
+    program = (folder / "program/train.py").read_text()
+    assert "patients = table()" in program
+    assert (folder / "data/mine.csv").resolve() == path
     assert 'patients.drop(columns="ill"), patients["ill"]' in program
-    assert not (folder / "patients.csv").exists()
+    assert not (folder / "program/made_up.csv").exists()
 
 
 @pytest.mark.parametrize(

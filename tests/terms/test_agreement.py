@@ -36,7 +36,7 @@ def test_an_agreement_holds_for_its_manifest_alone() -> None:
     with pytest.raises(AgreementMissing, match=r"agreed to the manifest .* differ in grace \(3, here 2\): have"):
         with_agreements(DRAFT, [agree(other, KEYS[0])])
     with pytest.raises(
-        AgreementMissing, match=r"differ in the data dictionary, data.toml \(None, here 'bafk.*'\): have"
+        AgreementMissing, match=r"differ in the program or the data dictionary, data.toml \(None, here 'bafk.*'\): have"
     ):
         with_agreements(replace(DRAFT, program=DRAFT.cid), [agree(DRAFT, KEYS[0])])
     with pytest.raises(AgreementMissing, match="Compare the drafts"):  # of an earlier release

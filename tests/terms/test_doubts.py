@@ -8,7 +8,7 @@ from importlib import resources
 import pytest
 
 from swarmp2p.terms.manifest_file import template_text
-from swarmp2p.terms.review import doubts, warn_of_doubts
+from swarmp2p.terms.review import TRIAL, doubts, warn_of_doubts
 from swarmp2p.testing.local_swarm import local_draft
 
 DRAFT = replace(
@@ -39,7 +39,6 @@ def test_a_large_model_needs_time_to_be_sent() -> None:
 
 
 def test_a_template_s_purpose_is_none() -> None:
-    folder = resources.files("swarmp2p.templates").joinpath("draft.toml").read_text()
-    for text in (template_text(bytes(19) + b"\1"), folder):
-        (said,) = doubts(replace(DRAFT, purpose=tomllib.loads(text)["purpose"]))
-        assert "does not say what the swarm is for" in said
+    (said,) = doubts(replace(DRAFT, purpose=tomllib.loads(template_text(bytes(19) + b"\1"))["purpose"]))
+    assert "does not say what the swarm is for" in said
+    assert tomllib.loads(resources.files("swarmp2p.templates").joinpath("draft.toml").read_text())["purpose"] == TRIAL

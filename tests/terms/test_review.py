@@ -67,7 +67,7 @@ def test_the_stake_and_its_notice() -> None:
         b"\1" * 32, 8, b"\2" * 32
     )
     assert "50 units" in "\n".join(review(swarm))
-    assert "with 259,200 s of notice" in "\n".join(review(swarm))
+    assert "with 3 days of notice" in "\n".join(review(swarm))
 
 
 @pytest.mark.parametrize(
