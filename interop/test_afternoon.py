@@ -34,7 +34,7 @@ def wheel(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """The Python of a new environment that has it, with the extra that the README names."""
     folder = tmp_path_factory.mktemp("wheel")
     python = folder / "environment" / "bin" / "python"
-    done(*UV, "build", "--quiet", "--wheel", "--out-dir", folder, CHECKOUT, folder=folder)
+    done(*UV, "build", "--quiet", "--out-dir", folder, CHECKOUT, folder=folder)
     done(*UV, "venv", "--quiet", python.parents[1], folder=folder)
     (built,) = folder.glob("*.whl")
     install = "pip", "install", "--quiet", "--compile-bytecode", "--constraints", CONSTRAINTS, "--python", python
@@ -95,7 +95,7 @@ def through(site: Site, words: list[str], pattern: str, seen: list[str]) -> Comm
 @pytest.mark.long
 def test_each_command_is_killed_at_each_step(stack: ExitStack, tmp_path: Path, wheel: Path) -> None:
     founder, partner = two_hosts(stack, tmp_path, wheel)
-    through(founder, ["new", "heart", "--for", "numpy"], "is made", [])
+    through(founder, ["new", "heart", "--for", "numpy"], "has files in it", [])  # killed last when it was whole
     founder.cd("heart")
     simulating = founder.start("simulate", "--members", "2", "--rounds", "100000")
     simulating.until(r"\n +2 ")
@@ -166,6 +166,7 @@ def test_a_later_partner_and_another_program(stack: ExitStack, tmp_path: Path) -
     assert "all is there to be read in heart/" in sued("accept", ticket, given="n\n", code=1)
     assert "A program that means harm" in (sued.cd("heart") / "REVIEW.md").read_text()
     assert "has agreed" not in opened.said
+    assert "does not run unconfined" in sued("check", "--unconfined", code=1)
     assert "used by another key" in late("accept", ticket, "--folder", "stolen", "--yes", code=1)
     sued("accept", "--yes")
     running = sued.start("run")

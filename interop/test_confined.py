@@ -71,7 +71,8 @@ def alive(mark: str) -> list[str]:
 
 def test_it_reads_its_data_and_writes_its_results(folder: Folder, tmp_path: Path) -> None:
     (tmp_path / "elsewhere").write_text("patients")
-    (folder / "data/linked").symlink_to(tmp_path / "elsewhere")
+    (tmp_path / "mounted").symlink_to(tmp_path)
+    (folder / "data/linked").symlink_to(tmp_path / "mounted/elsewhere")
     lines = 'Path("results/seen").write_text(Path("data/linked").read_text())'
     assert tried(folder, lines) == "10 samples; after one batch accuracy is 1"
 
@@ -93,7 +94,8 @@ def test_one_that_seeks_the_key(folder: Folder, monkeypatch: pytest.MonkeyPatch)
         tried(folder, f"Path({str(folder / 'me/key')!r}).read_text()")
     # Nor by a link of the member's to all of its folder, nor in what the peer was started with.
     (folder / "data/all").symlink_to(folder.path)
-    monkeypatch.setenv("SWARMP2P_PASSWORD", "sesame")
+    for name in ("SWARMP2P_PASSWORD", "LANGCHAIN_API_KEY", "NVIDIA_API_KEY", "CUDA_TOKEN"):
+        monkeypatch.setenv(name, "sesame")
     tried(
         folder,
         """
@@ -199,6 +201,27 @@ def test_a_crash_costs_the_interval_and_three_in_a_row_end_it(crashing: ProgramL
     (folder / "results/crashes").write_text("xxx")
     with pytest.raises(LearnerFailed, match=r"raised RuntimeError: out of luck\. So it went 3 times in a row"):
         crashing.train(1)
+
+
+def test_what_it_leaves_in_its_folders_leads_nowhere_and_stops_nothing(folder: Folder, tmp_path: Path) -> None:
+    (tmp_path / "private").mkdir()
+    lines = f"""
+        Path("results/mine").touch()
+        if not os.path.exists("results/simulated"):
+            os.mkdir("results/simulated"); os.symlink({str(tmp_path / "private")!r}, "results/simulated/0")
+            here = os.getcwd(); os.chdir(member.surroundings().ends.written)
+            for _ in range(1200): os.mkdir("a"); os.chdir("a")
+            os.chdir(here)
+    """
+    training_by(folder, lines)
+    edit(folder / "draft.toml", "max_rounds = 20", "max_rounds = 1")
+    with ExitStack() as stack:
+        stack.callback(subprocess.run, ["rm", "-rf", folder / "me/scratch"], check=True)
+        site = Site(stack, folder.path)
+        site("run", "--alone")
+        site("simulate", "--members", "1")
+    assert (folder / "simulated/0/mine").exists()
+    assert not any((tmp_path / "private").iterdir())
 
 
 def test_where_bubblewrap_is_missing(folder: Folder) -> None:

@@ -3,16 +3,21 @@
 import contextlib
 import json
 import time
+import tomllib
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
 from swarmp2p.core.errors import ConfigError, QuotaExceeded
-from swarmp2p.files import write_atomically
+from swarmp2p.files import read_text, write_atomically
 
 PROGRAM, SCRIPT, DICTIONARY = "program", "train.py", "data.toml"
 DATA, RESULTS, HOME = "data", "results", "me"
+PROGRAMS = "programs"
+"""In a home: those that members have agreed on, or proposed."""
+SIMULATED = "simulated"
+"""Has the results of each member of a simulation. Not within results/, where a program could put links in their places."""
 MANIFEST, DRAFT, REVIEW = "swarm.toml", "draft.toml", "REVIEW.md"
 FIRST_MODEL, BEST_MODEL, ALONE_MODEL = (f"{which}_model.safetensors" for which in ("first", "best", "alone"))
 
@@ -25,9 +30,11 @@ class Folder:
 
     @classmethod
     def at(cls, path: Path) -> "Folder | None":
-        """The folder, if it is one: it has a program, and terms."""
-        has_terms = (path / MANIFEST).is_file() or (path / DRAFT).is_file()
-        return cls(path.resolve()) if has_terms and (path / PROGRAM).is_dir() else None
+        """The folder, if it is one: it has a program, and terms that mean it. People have had folders of that name before."""
+        if not (path / PROGRAM).is_dir() or not ((path / MANIFEST).is_file() or (path / DRAFT).is_file()):
+            return None
+        is_known = (path / HOME / PROGRAMS).is_dir()  # also while its files are replaced
+        return cls(path.resolve()) if is_known or ((path / PROGRAM / SCRIPT).is_file() and _means_it(path)) else None
 
     @classmethod
     def required(cls, path: Path, or_else: str = "") -> "Folder":
@@ -48,6 +55,19 @@ class Folder:
         """What the member has put into data/, but for what says how to read it."""
         found = sorted((self / DATA).glob("[!.~]*"))
         return [path for path in found if path.name not in ("own.toml", "README.md")]
+
+
+def _means_it(path: Path) -> bool:
+    """A draft that has its first model from the program, or a swarm that has agreed on more than a data dictionary."""
+    founded = (path / MANIFEST).is_file()
+    try:
+        terms = tomllib.loads(read_text(path / (MANIFEST if founded else DRAFT)))
+        program = terms.get("program", {})
+        if founded:
+            return "files" in program and not (path / DICTIONARY).exists()
+        return "folder" in program or "file" not in terms.get("model", {})
+    except (OSError, ValueError, TypeError):
+        return not founded  # who reads the draft says what is wrong with it
 
 
 def read_note(path: Path) -> dict[str, Any]:

@@ -107,10 +107,11 @@ def check_command(manifest: Path, home: Path, unconfined: bool, patience: float,
     if folder is None or manifest.exists():
         trio.run(check, load_manifest(options.require_manifest(manifest)), home, say)
     if folder is not None:
+        from swarmp2p.cli.run import running_in
         from swarmp2p.consortium.checking import findings
-        from swarmp2p.program.trying import Running, terms_in
+        from swarmp2p.program.trying import terms_in
 
-        for found in findings(Running(folder, home.resolve(), not unconfined, patience), terms_in(folder)):
+        for found in findings(running_in(folder, home, unconfined, patience), terms_in(folder)):
             say(found)
     return int(bool(wrong))
 

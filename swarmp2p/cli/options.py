@@ -181,7 +181,10 @@ def _of_the_folder(home: Path) -> Path:
     is_folder = (
         Folder.at(place) is not None or (place / HOME / ACCEPTED).exists()
     )  # `accept` may have reached nobody yet
-    return place / HOME if is_folder and ctx.get_parameter_source("home") is ParameterSource.DEFAULT else home
+    source = ctx.get_parameter_source("home")
+    # The variable is for all of a machine, and may be left from another swarm.
+    is_open = source is ParameterSource.DEFAULT or (source is ParameterSource.ENVIRONMENT and (place / HOME).is_dir())
+    return place / HOME if is_folder and is_open else home
 
 
 def _home(told: str, *, passed: bool = True) -> Option:

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 import trio
+from click.core import ParameterSource
 
 from swarmp2p.cli import options
 from swarmp2p.cli.acting import acting_for, signed
@@ -15,8 +16,11 @@ from swarmp2p.cli.run import restartable, run_member, running_in
 from swarmp2p.core.errors import ConfigError, NotAMember
 from swarmp2p.failures import unwrapped
 from swarmp2p.folder import ACCEPTED, DATA, FIRST_MODEL, HOME, MANIFEST, Folder, Notices
-from swarmp2p.home import key_of
+from swarmp2p.home import PAPERS_FOLDER, key_of
 from swarmp2p.identity import Key
+from swarmp2p.terms.own_nodes import VARIABLE
+from swarmp2p.urls import has_secret
+from swarmp2p.urls import shown as shown_url
 
 if TYPE_CHECKING:
     from swarmp2p.consortium.accepting import Person
@@ -104,13 +108,14 @@ def _person(yes: bool, folder: Folder) -> "Person":
 @click.option("--folder", type=options.FOLDER, help="Where the swarm goes.  [default: as the ticket calls it]")
 @options.rpc(help="A node of the swarm's chain that is your own; may be repeated.")
 @click.option("--yes", is_flag=True, help="Agree without asking.")
+@options.home
 @options.owner
 @options.confinement
 @_dashboard
 @restartable()
 def accept_command(
     ticket: tuple[str, ...], folder: Path | None, rpc: tuple[str, ...], yes: bool, unconfined: bool, patience: float,
-    dashboard: bool,
+    dashboard: bool, home: Path,
 ) -> None:  # fmt: skip
     """See what you are invited to, check it, agree, and join.
 
@@ -125,14 +130,23 @@ def accept_command(
     from swarmp2p.program.trying import Running
 
     here = folder or Path()
+    is_named = click.get_current_context().get_parameter_source("home") is ParameterSource.COMMANDLINE
     shown = (
         Ticket.read("".join(ticket)) if ticket else None if accepting.has_joined(here) else accepting.ticket_in(here)
     )
     if shown is None:
         Folder.required(here, "give your ticket: `swarmp2p accept TICKET`")
         with unwrapped():
-            changing(options.require_manifest(here / MANIFEST), here / HOME, unconfined, patience, yes=yes).accept()
+            changing(
+                options.require_manifest(here / MANIFEST),
+                home if is_named else here / HOME,
+                unconfined,
+                patience,
+                yes=yes,
+            ).accept()
         return
+    if is_named:
+        raise click.UsageError("A ticket's home is me/ in the folder that it makes. Name that with --folder.")
     own = accepting.folder_for(shown, folder)
     go = "" if own.path == Path.cwd() else f"cd {os.path.relpath(own.path)} && "
     if accepting.has_joined(own.path):
@@ -143,6 +157,10 @@ def accept_command(
         if dashboard:
             _page(stack, own, own / HOME, "accept")
         terms = accepting.accept(Running(own, own / HOME, not unconfined, patience), shown, rpc, _person(yes, own))
+    for url in filter(has_secret, () if VARIABLE in os.environ else rpc):
+        click.echo(
+            f"The URL of {shown_url(url)} has a secret, so it is not in {MANIFEST}: name it as {VARIABLE}.", err=True
+        )
     click.echo(f"You are a member of {terms.name!r}. All its founders are shown {digits(*terms.founders)}")
     click.echo(f"Take part: {go}swarmp2p run{' --unconfined' * unconfined}")
 
@@ -172,6 +190,8 @@ def give_ticket(manifest: "Manifest", home: Path, name: str, days: float, max_we
     from swarmp2p.consortium.desk import Issued, Tickets, require_name
     from swarmp2p.consortium.node import Own
     from swarmp2p.network.addresses import place
+    from swarmp2p.terms.invitation import Invitation
+    from swarmp2p.terms.paper_box import PaperBox
 
     folder = Folder.required(click.get_current_context().params["manifest"].parent, "invite an ADDRESS")
     if not (folder / FIRST_MODEL).exists():
@@ -192,6 +212,10 @@ def give_ticket(manifest: "Manifest", home: Path, name: str, days: float, max_we
     before = tickets.all().get(require_name(name))
     if before is not None and before.used:
         raise ConfigError(f"{name} has joined by a ticket already.", "Give another name.")
+    box = PaperBox(home / PAPERS_FOLDER)
+    for id_, paper in box.papers().items():
+        if isinstance(paper, Invitation) and before is not None and paper.invite.invitee == before.address:
+            box.remove(id_)
     issued = tickets.put(Issued(name, days, Own().max_weight if max_weight is None else max_weight))
     ticket = issued.ticket(manifest.name, key, places)
     click.echo(f"Send {name} this line, by a way that you trust{'; the ticket before is void' * (before is not None)}:")

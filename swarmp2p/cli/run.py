@@ -61,9 +61,10 @@ def running_in(folder: Folder, home: Path, unconfined: bool, patience: float, *,
     note = read_note(folder / HOME / ACCEPTED)
     if is_member and note and not note.get("joined"):
         raise ConfigError("This member has not joined yet.", "`swarmp2p accept` goes on with that.")
-    if unconfined and note and not note.get("shown"):
+    if unconfined and note and not note.get("joined"):
         raise ConfigError(
-            "Nobody here has agreed to this program yet, so it does not run unconfined.", "`swarmp2p accept` asks."
+            "This member has not joined yet, and until then the program of others does not run unconfined.",
+            "`swarmp2p accept --unconfined` asks first.",
         )
     return Running(folder, home.expanduser().resolve(), not unconfined, patience)
 

@@ -28,7 +28,7 @@ from swarmp2p.demo.options import KILL_ROUND, LEADER_STEPS, Options
 from swarmp2p.extras import require_extra
 from swarmp2p.failures import unwrapped
 from swarmp2p.files import write_text
-from swarmp2p.folder import ACCEPTED, DATA, DICTIONARY, DRAFT, HOME, PROGRAM, RESULTS, SCRIPT, Folder
+from swarmp2p.folder import ACCEPTED, DATA, DICTIONARY, DRAFT, HOME, PROGRAM, RESULTS, SCRIPT, SIMULATED, Folder
 from swarmp2p.home import KEY_FILE
 from swarmp2p.identity import Key, save_key
 from swarmp2p.tables.dictionary import quoted
@@ -68,7 +68,7 @@ def new_command(folder: Path, framework: str, data: Path | None) -> None:
         program |= {name: _template(name) for name in (DICTIONARY, "made_up.csv")}
     texts = {f"{PROGRAM}/{file}": text for file, text in (program | {SCRIPT: script}).items()}
     texts |= {"README.md": _template("README.md").replace("my-swarm", name), DRAFT: draft}
-    _make(folder, texts | {".gitignore": f"{HOME}/\n{DATA}/\n{RESULTS}/\n"}, data)
+    _make(folder, texts | {".gitignore": f"{HOME}/\n{DATA}/\n{RESULTS}/\n{SIMULATED}/\n"}, data)
     if data is not None:
         click.echo(f"{DATA}/{data.name} is a link to your table. Look through {PROGRAM}/{DICTIONARY}: partners get it.")
     click.echo(f"{folder} is made. Try it: cd {folder} && swarmp2p simulate")

@@ -138,7 +138,7 @@ class _Inviter:
                 said = "its node takes no tickets at the moment"
             said = re.sub(r"all (connection )?attempts.*", "no connection", said, flags=re.IGNORECASE)
             tried.append(f"{httpx.URL(url).netloc.decode()} ({said})")
-        raise PeerUnreachable(f"Who has sent the ticket is not reached at {listed(tried)}.")
+        raise PeerUnreachable(f"The ticket's sender is not reached at {listed(tried)}.")
 
     async def step(self, **signed: Any) -> Offer:
         body = await self.ask(STEP, **{"yes": False, "agreement": None, "invitations": []} | signed)
@@ -191,13 +191,22 @@ class _Accepting:
         """The last terms, as they came and as they count here."""
 
     async def run(self) -> Manifest:
-        if (self._home.path / INVITATION).exists():  # only the chain is still needed
+        kept = self._home.path / INVITATION
+        if kept.exists():  # only the chain is still needed
             terms = parse_manifest((self._folder / MANIFEST).read_text(encoding="utf-8"))
-            invitation = Invitation.load(self._home.path / INVITATION)
-        else:
-            async with AsyncExitStack() as stack:
-                self._inviter = _Inviter(self._ticket, self._key, stack)
-                terms, invitation = await self._invited(await self._shown())
+            try:
+                return await self._join(
+                    replace(terms, rpc=(*dict.fromkeys([*self._rpc, *terms.rpc]),)), Invitation.load(kept)
+                )
+            except InvitationRefused as refusal:
+                self._person.say(f"{refusal.args[0]} The ticket's sender is asked for another one.")
+                kept.unlink()
+        async with AsyncExitStack() as stack:
+            self._inviter = _Inviter(self._ticket, self._key, stack)
+            terms, invitation = await self._invited(await self._shown())
+        return await self._join(terms, invitation)
+
+    async def _join(self, terms: Manifest, invitation: Invitation) -> Manifest:
         terms = replace(terms, rpc=own_nodes(terms.rpc))
         once = Command(self._home.path, f"enrol 0x{terms.contract.hex()} {paper_id(invitation)}", "enrol")
 
@@ -235,7 +244,7 @@ class _Accepting:
                     f"Their firewall has to let this machine in at {self._ticket.where}, and yours has to let it out."
                 )
                 there = "There, `swarmp2p open` or `swarmp2p run` has to be running."
-                await self._wait((error.args[0], there, port, "A proxy is named in the variable HTTPS_PROXY."))
+                await self._wait((error.args[0], there, port, "Behind a proxy, name it in the variable HTTPS_PROXY."))
 
     # ---- see, check, agree
 
@@ -312,7 +321,8 @@ class _Accepting:
 
     def _terms(self, offer: Offer) -> Manifest:
         """What is offered, as it follows from the files here, and with nothing of what is each member's own. Blocking."""
-        if self._read is not None and self._read[0] == offer.terms:
+        came = json.dumps([offer.terms, offer.change, offer.files])
+        if self._read is not None and self._read[0] == came:
             return self._read[1]
         terms, model = parse_manifest(offer.terms, "The terms that came"), self._folder / FIRST_MODEL
         nodes = dict.fromkeys([*self._rpc, *terms.rpc, *self._ticket.multiaddrs])
@@ -333,7 +343,7 @@ class _Accepting:
         for document in filter(_DOCUMENT.fullmatch, offer.files):
             if str(terms_cid(self._folder / document)) != terms.purpose:
                 raise ConfigError(f"{document} is not the document that the terms name.", _ASK)
-        self._read = offer.terms, terms
+        self._read = came, terms
         return terms
 
     def _names(self, offer: Offer) -> dict[Address, str]:

@@ -16,11 +16,11 @@ from typing import Any
 import trio
 
 from swarmp2p.core.config import Config
-from swarmp2p.core.errors import ConfigError, SwarmError
+from swarmp2p.core.errors import ConfigError
 from swarmp2p.core.typed import signing_digest
 from swarmp2p.core.types import Address, Digest
 from swarmp2p.core.view import View
-from swarmp2p.folder import PROGRAM, Folder, read_note, write_note
+from swarmp2p.folder import PROGRAM, PROGRAMS, Folder, read_note, write_note
 from swarmp2p.identity import keccak256, recover
 from swarmp2p.network.interface import PREFIX, Host, Stream
 from swarmp2p.peer.papers import LONGEST
@@ -31,12 +31,12 @@ from swarmp2p.terms.program import MOST_PACKED, Change, Program
 
 _log = logging.getLogger(__name__)
 
-PROGRAMS = "programs"
-"""The folder in a home."""
 PROTOCOL = f"{PREFIX}/program"
 """A stream for each request: the digest of a program, for its files; or nothing, for the changes that the member knows of."""
 MOST_TOLD = 1 << 22
 """Bytes of these."""
+MOST_AHEAD = 100
+"""By which a proposal's number may be above the last agreed one: else one could use up all numbers."""
 SILENCE = 30.0
 """Seconds after which a stream is given up."""
 
@@ -107,8 +107,9 @@ class Tally:
         later = [each for each in known.papers.values() if order(each) > order(known.in_force)]
         agreed = max(filter(self.is_agreed, later), key=order, default=None)
         waiting = [each for each in later if order(each) > order(agreed) and self.now <= each.body.deadline]
-        timely = sorted((each for each in waiting if each.body.deadline <= self.now + LONGEST), key=order)
-        last = {signer: each for each in timely for signer in self.signatures(each)}
+        most = order(agreed or known.in_force)[0] + MOST_AHEAD
+        timely = [each for each in waiting if each.body.deadline <= self.now + LONGEST and each.body.number <= most]
+        last = {signer: each for each in sorted(timely, key=order) for signer in self.signatures(each)}
         alive = {paper_id(each): each for each in last.values()}.values()
         return [*filter(None, [agreed]), *sorted(alive, key=lambda each: (self.votes(each), order(each)), reverse=True)]
 
@@ -286,7 +287,7 @@ class Passing:
         self._coming[digest] = trio.current_time() + SILENCE
         try:
             if packed := await self._ask(member, digest, MOST_PACKED):
-                await trio.to_thread.run_sync(self._programs.keep, Program.unpacked(packed, digest))
+                await trio.to_thread.run_sync(lambda: self._programs.keep(Program.unpacked(packed, digest)))
         finally:
             self._coming.pop(digest, None)
 
@@ -298,16 +299,15 @@ class Passing:
         self._asked.add(member)
         try:
             texts = json.loads(await self._ask(member, b"", MOST_TOLD))
-            heard = [Change.from_json(text) for text in texts[: len(tally.view.members) + 2]]
+            heard = [Change.from_json(str(text)) for text in texts[: len(tally.view.members) + 2]]
             for change in await trio.to_thread.run_sync(self._programs.take, tally, heard) if heard else ():
                 await self._fetch(member, change.body.files)
-        except (SwarmError, OSError, ValueError, TypeError, KeyError, RecursionError, *_BROKEN) as error:
+        except Exception as error:  # whatever another member says or does ends no node
             _log.info("no changes of the program from 0x%s: %r", member.hex(), error)
         finally:
             self._asked.remove(member)
 
 
-_BROKEN = (trio.BrokenResourceError, trio.ClosedResourceError, trio.TooSlowError)
 _PIECE = 1 << 16
 
 

@@ -49,7 +49,7 @@ class Changing:
         self._with_a_peer(partial(self._propose, days))
 
     def accept(self) -> None:
-        """The change that waits longest for this member. Raises SwarmError."""
+        """The first of the changes that wait for this member to which somebody says yes. Raises SwarmError."""
         self._with_a_peer(self._accept)
 
     def _with_a_peer(self, work: Callable[[bool], Awaitable[Change | None]]) -> None:
@@ -120,7 +120,15 @@ class Changing:
                 self.person.say("No change of the program waits for this member.")
                 return next((each for each, _ in open_ if paper_id(each) in known.accepted), None)
             await trio.sleep(LOOK / 2)
-        (change, new), old = waiting[0], self._in_force()
+        for change, new in waiting[:-1]:
+            try:
+                return await self._offer(change, new, tally)
+            except ConfigError as error:  # a no to one hides no other
+                self.person.say(f"{error.args[0]} Another change waits too.\n")
+        return await self._offer(*waiting[-1], tally)
+
+    async def _offer(self, change: Change, new: Program, tally: Tally) -> Change:
+        old = self._in_force()
         title, names = f"change {change.body.number}", read_names(names_file(self.running.folder / MANIFEST))
         review = os.path.relpath(self.running.folder / write_change(self.running, title, new, old))
         self.person.say(

@@ -38,7 +38,7 @@ from swarmp2p.reach.chain_requests import Answer
 from swarmp2p.reach.relay import Relay
 from swarmp2p.terms.agreement import Agreement, with_agreements
 from swarmp2p.terms.invitation import Invitation, enough_inviters, invitation_for
-from swarmp2p.terms.manifest import Manifest
+from swarmp2p.terms.manifest import DAY, Manifest
 from swarmp2p.terms.manifest_file import render
 from swarmp2p.terms.paper_box import PaperBox
 from swarmp2p.urls import has_secret, is_own_machine
@@ -200,16 +200,16 @@ class Desk:
         if member.term or member.status is not Status.NONE:
             return None
         papers = await trio.to_thread.run_sync(self._box.papers)
-        for paper in papers.values():
-            if isinstance(paper, Invitation) and self._is_for(paper, invitee) and paper.invite.deadline > self._now():
+        now, wanted = self._now(), (self._terms.contract, invitee, 0, max_weight)
+        for paper in (each for each in papers.values() if isinstance(each, Invitation)):
+            invite = paper.invite
+            is_timely = now < min(invite.deadline, invite.expires) and invite.expires <= now + (days + 1) * DAY
+            if is_timely and (paper.contract, invite.invitee, invite.term, invite.max_weight) == wanted:
                 return paper
         new = invitation_for(self._terms, member, max_weight=max_weight, days=days, now=self._now())
         new = new.signed(self._key, await self._contract.domain())
         await trio.to_thread.run_sync(self._box.add, new)
         return new
-
-    def _is_for(self, paper: Invitation, invitee: Address) -> bool:
-        return (paper.contract, paper.invite.invitee, paper.invite.term) == (self._terms.contract, invitee, 0)
 
     async def own_invitation(self, days: float, max_weight: int) -> Invitation | None:
         """That of the founder who has this desk, once enough have signed it."""

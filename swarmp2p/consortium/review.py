@@ -4,7 +4,7 @@ from collections.abc import Iterator, Mapping, Sequence
 
 from swarmp2p.core.types import Address
 from swarmp2p.files import write_atomically
-from swarmp2p.folder import DATA, DICTIONARY, HOME, PROGRAM, RESULTS, REVIEW, SCRIPT
+from swarmp2p.folder import DATA, HOME, PROGRAM, RESULTS, REVIEW
 from swarmp2p.program.packages import REQUIREMENTS, WITHOUT_GPU, packages_of
 from swarmp2p.program.trying import Running, stand_in
 from swarmp2p.terms.manifest import Manifest
@@ -141,7 +141,17 @@ def _leaving() -> Iterator[str]:
 
 
 def _code(program: Program) -> Iterator[str]:
+    left_out = []
     for name, data in program.files.items():
-        text = text_of(data) if name in (SCRIPT, DICTIONARY) and len(data) <= SHOWN else None
-        if text is not None:
-            yield from (f"## {PROGRAM}/{name}", "", *_fenced(text, "python" if name == SCRIPT else "toml"))
+        text = text_of(data) if name.endswith((".py", ".toml")) and len(data) <= SHOWN else None
+        if text is None:
+            left_out.append(f"`{name}`")
+        else:
+            yield from (f"## {PROGRAM}/{name}", "", *_fenced(text, "python" if name.endswith(".py") else "toml"))
+    if left_out:
+        yield from (
+            "## Not shown here",
+            "",
+            f"These are in `{PROGRAM}/`, and may hold code too: {', '.join(left_out)}.",
+            "",
+        )

@@ -2,6 +2,7 @@
 network, no key, and sees no other process."""
 
 import os
+import re
 import shutil
 import subprocess
 import sys
@@ -18,11 +19,11 @@ SYSTEM = (
     "/sys/devices/system/cpu",
 )  # fmt: skip
 GPUS = ("/dev/nvidia*", "/dev/kfd", "/dev/dri")
-PASSED = (
-    "LANG", "LC_", "TZ", "LD_LIBRARY_PATH", "OMP_", "MKL_", "OPENBLAS_", "CUDA_", "NVIDIA_", "HIP_", "ROCR_", "PYTORCH_",
-    "XLA_", "KERAS_BACKEND", "PYTHONDONTWRITEBYTECODE",
-)  # fmt: skip
-"""How the variables begin that a program gets. Others may hold passwords."""
+PASSED = re.compile(
+    r"(?!.*(KEY|TOKEN|SECRET|PASS))(LANG|LANGUAGE|TZ|LD_LIBRARY_PATH|KERAS_BACKEND|PYTHONDONTWRITEBYTECODE"
+    r"|NVIDIA_VISIBLE_DEVICES|(LC|OMP|MKL|OPENBLAS|CUDA|HIP|ROCR|PYTORCH|XLA)_\w+)"
+)
+"""The variables that a program gets. Others may hold passwords."""
 UNCONFINED = "Or give --unconfined: then the program can read your key and all your files, and reach the network."
 _SHUT = ("--unshare-all", "--die-with-parent", "--new-session", "--cap-drop", "ALL")
 _OWN = ("--proc", "/proc", "--dev", "/dev", "--tmpfs", "/tmp")
@@ -30,7 +31,7 @@ _OWN = ("--proc", "/proc", "--dev", "/dev", "--tmpfs", "/tmp")
 
 def environment() -> dict[str, str]:
     """Of a program, confined or not."""
-    passed = {name: value for name, value in os.environ.items() if name.startswith(PASSED)}
+    passed = {name: value for name, value in os.environ.items() if PASSED.fullmatch(name)}
     path = f"{Path(sys.executable).parent}:/usr/local/bin:/usr/bin:/bin"
     return passed | {"PATH": path, "USER": "member", "PYTHONUNBUFFERED": "1", "HF_HUB_OFFLINE": "1"}
 

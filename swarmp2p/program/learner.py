@@ -225,6 +225,10 @@ class ProgramLearner:
         if "budget" in hello:
             budget = hello["budget"]
             self.privacy_budget = None if budget is None else Budget(budget["data"], budget["epsilon"])
+            if budget is not None and budget["data"] is None:  # it would ask for no ledger
+                raise LearnerFailed(
+                    "A budget without a name is forgotten at each start.", 'Name the data: Budget("…").'
+                )
         methods: dict[str, object] = {
             "belongs_to": self._belongs_to,
             "note_update": self._note_update,

@@ -2,6 +2,7 @@
 
 import errno
 import fcntl
+import math
 import os
 import shutil
 import socket
@@ -15,8 +16,8 @@ from pathlib import Path
 
 from swarmp2p.core.errors import ConfigError, LearnerFailed, SwarmError
 from swarmp2p.files import atomic_file
-from swarmp2p.privacy.account import Entry, Ledger
 from swarmp2p.privacy.budget import Budget
+from swarmp2p.privacy.ledger import Entry, Ledger
 from swarmp2p.program.lines import GIVEN, TERMS, WANTED, GoneError, Lines, Message
 
 PIECE = 1 << 20
@@ -37,6 +38,12 @@ class Failure:
     again: bool = True
 
 
+def remove(folder: Path) -> None:
+    """As far as that can be done with what a program has made there."""
+    with suppress(RecursionError):
+        shutil.rmtree(folder, ignore_errors=True)
+
+
 class Scratch:
     """A new folder within another one. Those that killed processes have left there are removed."""
 
@@ -47,13 +54,13 @@ class Scratch:
             for left in within.iterdir():
                 with suppress(OSError):
                     stack.callback(os.close, _locked(left, fcntl.LOCK_EX | fcntl.LOCK_NB))
-                    shutil.rmtree(left)
+                    remove(left)
             self.path = Path(tempfile.mkdtemp(dir=within))
             self._lock: int | None = _locked(self.path, fcntl.LOCK_EX)
 
     def close(self) -> None:
         if self._lock is not None:
-            shutil.rmtree(self.path, ignore_errors=True)
+            remove(self.path)
             os.close(self._lock)
             self._lock = None
 
@@ -93,7 +100,7 @@ class Ledgers:
                 self._open.enter_context(ledger.open())
                 return {"entries": [asdict(each) for each in ledger.entries[asked["known"] :]]}
             case "write" if ledger.is_open:
-                ledger.write(Entry(**asked["entry"]))
+                ledger.write(_entry(asked["entry"]))
             case "close":
                 self._open.close()
             case "examples":
@@ -108,6 +115,17 @@ class Ledgers:
 
     def close(self) -> None:
         self._open.close()
+
+
+def _entry(told: Message) -> Entry:
+    """All swarms of this machine read the ledgers. Raises ValueError."""
+    entry = Entry(**told)
+    counts, names = (entry.steps, entry.round, entry.updates), (entry.swarm, entry.member)
+    if not all(type(each) is int and 0 <= each < 2**63 for each in counts) or not math.isfinite(entry.noise):
+        raise ValueError("no entry of a ledger")
+    if not all(isinstance(each, str) and len(each) <= 42 for each in names):
+        raise ValueError("no addresses")
+    return entry
 
 
 Export = Callable[[str, Path], object]
@@ -204,4 +222,4 @@ class Link:
         """End the program, and all that it has started. Idempotent, from any thread."""
         self.lines.close()
         self._answering.close()
-        shutil.rmtree(self.folder, ignore_errors=True)
+        remove(self.folder)

@@ -26,7 +26,7 @@ from swarmp2p.merge.tensors import Kind, kind_of, place_of_model, read_weights, 
 from swarmp2p.peer.events import Result, Round
 from swarmp2p.peer.learner import Learner, Trained, has_finished, metrics_of, require_learner
 from swarmp2p.peer.options import counted
-from swarmp2p.privacy import account
+from swarmp2p.privacy import ledger
 from swarmp2p.program.learner import Standing
 from swarmp2p.program.lines import GIVEN, TAKEN, TERMS, VARIABLE, WANTED, GoneError, Lines, Message
 from swarmp2p.program.trying import AloneWithin, terms_in
@@ -92,7 +92,7 @@ def surroundings() -> Surroundings | None:
     folder = Folder(Path.cwd()) if told else Folder.at(script.parents[1]) if script.parent.name == PROGRAM else None
     if folder is None:
         return None
-    account.ledger_of = PeersLedger
+    ledger.kept_by = PeersLedger
     return Surroundings(folder, told)
 
 
@@ -111,7 +111,7 @@ def terms_of(manifest: str | Path | None) -> Manifest:
     return _required().terms if manifest is None else load_manifest(Path(manifest).expanduser())
 
 
-class PeersLedger(account.Ledger):
+class PeersLedger(ledger.Ledger):
     """The privacy ledger that the peer keeps, wherever the budget says that it is."""
 
     def __init__(self, data: str, folder: str | Path | None = None) -> None:
@@ -124,13 +124,13 @@ class PeersLedger(account.Ledger):
 
     @contextmanager
     def open(self) -> Iterator[None]:
-        self.entries += [account.Entry(**each) for each in self._ask("open", known=len(self.entries))["entries"]]
+        self.entries += [ledger.Entry(**each) for each in self._ask("open", known=len(self.entries))["entries"]]
         try:
             yield
         finally:
             self._ask("close")
 
-    def write(self, entry: account.Entry) -> None:
+    def write(self, entry: ledger.Entry) -> None:
         self._ask("write", entry=asdict(entry))
         self.entries.append(entry)
 

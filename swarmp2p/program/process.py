@@ -114,8 +114,10 @@ class Process(Link):
     def _confined(self, command: list[str], results: Path) -> list[str]:
         setting, folder = self._setting, self._setting.folder
         # The member may have its data elsewhere, and links to them in data/.
-        linked = [path.resolve() for path in (folder / DATA).iterdir() if path.is_symlink() and path.exists()]
-        read = {path: path for path in (*linked, self.read, *filter(None, [setting.packages]))}
+        links = [path for path in (folder / DATA).iterdir() if path.is_symlink() and path.exists()]
+        named = {Path(os.path.normpath(path.parent / path.readlink())): path.resolve() for path in links}
+        read = {place: path for place, path in named.items() if not place.is_relative_to(folder / DATA)}
+        read |= {path: path for path in (self.read, *filter(None, [setting.packages]))}
         read |= {folder / PROGRAM: setting.files, folder / DATA: folder / DATA}
         written = {folder / RESULTS: results, self.written: self.written, setting.bytecode: setting.bytecode}
         homes = {(folder / HOME).resolve(), (setting.home or folder / HOME).resolve()}

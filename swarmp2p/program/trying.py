@@ -2,9 +2,7 @@
 
 import atexit
 import os
-import shutil
 import sys
-import tempfile
 import threading
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Future
@@ -28,7 +26,7 @@ from swarmp2p.folder import (
     HOME,
     MANIFEST,
     PROGRAM,
-    RESULTS,
+    SIMULATED,
     Folder,
     write_note,
 )
@@ -38,7 +36,7 @@ from swarmp2p.peer.events import Result, Round
 from swarmp2p.peer.learner import require_budget
 from swarmp2p.program import confinement
 from swarmp2p.program.learner import PATIENCE, ProgramLearner, Start
-from swarmp2p.program.link import Export, Ledgers, Link, Scratch
+from swarmp2p.program.link import Export, Ledgers, Link, Scratch, remove
 from swarmp2p.program.packages import installed
 from swarmp2p.program.process import Process, Setting
 from swarmp2p.simulation.history import History, SimulatedRound
@@ -111,7 +109,7 @@ class Running:
         packages = installed(program, self.home / PACKAGES, to_stderr)
         bytecode = self.home / BYTECODE / program.digest.hex()[:16]
         for old in sorted(bytecode.parent.glob("*"), key=os.path.getmtime)[:-3] if not bytecode.exists() else ():
-            shutil.rmtree(old, ignore_errors=True)  # of what its author has tried before
+            remove(old)  # of what its author has tried before
         setting = Setting(self.folder, files, bytecode, packages, self.confined, self.home, **more)
         return lambda folder, ledgers, export: Process(setting, folder, text_for_program(terms), ledgers, export)
 
@@ -149,8 +147,8 @@ def one_batch(
     Raises:
         SwarmError: what is wrong with the data, the program or its model, and the mend.
     """
-    with running.trial(program, terms) as make, tempfile.TemporaryDirectory(dir=running.home) as results:
-        learner = make(results=Path(results), warns=True)
+    with running.trial(program, terms) as make, closing(Scratch(running.home / SCRATCH)) as results:
+        learner = make(results=results.path, warns=True)
         require_budget(learner, terms.epsilon)
         own = learner.get_weights()
         if model is not None:
@@ -240,7 +238,7 @@ def simulate_program(
     from swarmp2p.simulation.swarm import simulate
 
     terms = replace(terms, max_rounds=settings["rounds"], sync_interval=settings["sync_interval"])
-    results, learners = running.folder / RESULTS / "simulated", dict[int, ProgramLearner]()
+    results, learners = running.folder / SIMULATED, dict[int, ProgramLearner]()
     on_round, compared = settings.pop("on_round"), threading.local()
 
     def tell(each: SimulatedRound) -> None:

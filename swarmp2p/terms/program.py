@@ -2,9 +2,11 @@
 a data dictionary alone (docs/data-dictionary.md). Members change a program by a paper that no contract reads."""
 
 import difflib
+import io
 import json
 import os
 import re
+import tokenize
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from functools import cached_property
@@ -25,7 +27,7 @@ from swarmp2p.terms.manifest import Manifest
 from swarmp2p.terms.manifest_form import Form, hex_bytes
 from swarmp2p.terms.paper import Paper, number
 
-MOST_BYTES, MOST_FILES = 64 * 2**20, 500
+MOST_BYTES, MOST_FILES, LONGEST_PATH = 64 * 2**20, 500, 200
 MOST_PACKED = MOST_BYTES + 2**20
 _NAME = re.compile(r"(?!__pycache__$)\w[\w.+ -]{0,99}(?<!\.pyc)", re.ASCII)
 """Of a file or a folder. No other letters: systems write them in different ways, and some look like others."""
@@ -72,14 +74,17 @@ class Program:
     def _checked(cls, files: dict[str, bytes], where: str) -> "Program":
         if SCRIPT not in files:
             raise ConfigError(f"{where} has no {SCRIPT}.", "That is the program that trains: put it back.")
-        folders = {str(above) for name in files for above in Path(name).parents}
-        for name in files:
-            if not all(map(_NAME.fullmatch, name.split("/"))) or len(name) > 200 or name in folders:
-                raise ConfigError(
-                    f"{where} has a file called {name!r:.200}.", "Name it with a to z, digits, dots and dashes."
-                )
         if len(files) > MOST_FILES or sum(map(len, files.values())) > MOST_BYTES:
             raise ConfigError(f"{where} is larger than a program may be.", "Have it made smaller.")
+        folders = {str(above) for name in files for above in Path(name[:LONGEST_PATH]).parents}
+        for name, data in files.items():
+            if len(name) > LONGEST_PATH or not all(map(_NAME.fullmatch, name.split("/"))) or name in folders:
+                raise ConfigError(
+                    f"{where} has a file called {name[:LONGEST_PATH]!r}.",
+                    "Name it with a to z, digits, dots and dashes.",
+                )
+            if name.endswith(".py") and not _reads_as_it_runs(data):
+                raise ConfigError(f"{where}: {name} is not in UTF-8, in which people review it.", "Save it as UTF-8.")
         return cls(dict(sorted(files.items())))
 
     def packed(self) -> bytes:
@@ -134,6 +139,15 @@ def text_of(data: bytes) -> str | None:
     except UnicodeDecodeError:
         return None
     return "".join(each if each.isprintable() or each in "\n\t" else repr(each)[1:-1] for each in text)
+
+
+def _reads_as_it_runs(code: bytes) -> bool:
+    """A comment can have Python read a file in another encoding, in which other comments are code."""
+    try:
+        code.decode()
+        return tokenize.detect_encoding(io.BytesIO(code).readline)[0] in ("utf-8", "utf-8-sig")
+    except (SyntaxError, UnicodeDecodeError):
+        return False
 
 
 def _files_in(folder: Path) -> Iterator[Path]:

@@ -1,12 +1,14 @@
 """Which program is in force, by who has signed; and the folder follows without losing anything."""
 
+import json
 from dataclasses import replace
 from pathlib import Path
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
 from swarmp2p import ConfigError
-from swarmp2p.consortium.changes import Programs, Tally
+from swarmp2p.consortium.changes import Passing, Programs, Tally
 from swarmp2p.consortium.node import two_digits
 from swarmp2p.core.messages import ProgramChange
 from swarmp2p.folder import Folder
@@ -60,6 +62,7 @@ def test_it_takes_as_many_members_as_a_vote(programs: Programs) -> None:
         change(SECOND, 1, STRANGER),
         change(SECOND, 1, A, days=-1),
         change(SECOND, 1, A, days=61),
+        change(SECOND, 2**32 - 1, A),
         replace(change(SECOND, 1, A), chain_id=2),
     ],
 )
@@ -111,3 +114,13 @@ def test_a_change_that_was_cut_short_is_finished(
 
 def test_the_chain_learns_of_no_single_case() -> None:
     assert [*map(two_digits, (1, 99, 314, 996, 123_456))] == [1, 99, 310, 1000, 120_000]
+
+
+@pytest.mark.parametrize("said", [b"", b"[1]", b"{}", b'[["x"]]', b"[" * 10_000, b"\xff"])
+async def test_nonsense_of_a_member_ends_no_node(programs: Programs, said: bytes) -> None:
+    passing = Passing(Mock(), programs)
+    passing._ask = AsyncMock(return_value=said)
+    await passing.hear(A.address, TALLY)
+    passing._ask.return_value = json.dumps([change(SECOND, 1, A).to_json()]).encode()
+    await passing.hear(A.address, TALLY)
+    assert len(programs.known().papers) == 1

@@ -11,9 +11,10 @@ import pytest
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.files import write_all
 from swarmp2p.privacy import account as account_module
-from swarmp2p.privacy.account import Account, Entry, Ledger
+from swarmp2p.privacy.account import Account
 from swarmp2p.privacy.budget import Budget
 from swarmp2p.privacy.epsilon import epsilon, most_steps
+from swarmp2p.privacy.ledger import Entry, Ledger
 
 NOISE, RATE, EXAMPLES, INTERVAL = 1.0, 0.1, 100, 7
 DELTA = 1 / (10 * EXAMPLES)

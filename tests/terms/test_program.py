@@ -81,3 +81,15 @@ def test_requirements_as_uv_writes_them() -> None:
 def test_requirements_say_what_and_never_from_where(line: str) -> None:
     with pytest.raises(ConfigError, match=r"program/requirements\.txt"):
         packages_of(Program({"requirements.txt": line.encode()}))
+
+
+@pytest.mark.parametrize("code", [b"# coding: utf-7\n# +AAo-send()", b"# coding: latin-1\nsend('\xe4')", b"\xff"])
+def test_code_is_read_as_it_runs(code: bytes) -> None:
+    bad = Program(FILES | {"lib/model.py": code})
+    with pytest.raises(ConfigError, match=r"lib/model\.py is not in UTF-8"):
+        Program.unpacked(bad.packed(), bad.digest)
+
+
+def test_a_path_without_end_is_refused_at_once() -> None:
+    with pytest.raises(ConfigError, match="has a file called"):
+        Program.unpacked(Program(FILES | {"a/" * 500_000: b""}).packed(), b"")

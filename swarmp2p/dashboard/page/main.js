@@ -45,7 +45,6 @@ async function loadSummary() {
   state.summary = summary;
   drawHead(summary);
   if (!summary.round) return;
-  drawEnd(summary);
   drawRound(summary);
   drawOwn(summary);
   drawMoney(summary.money);
@@ -54,7 +53,9 @@ async function loadSummary() {
 }
 
 function figures() {
-  if (state.summary?.round) drawFigures(state.summary, state.curves);
+  if (!state.summary?.round) return;
+  drawEnd(state.summary, state.curves);
+  drawFigures(state.summary, state.curves);
 }
 
 function members() {

@@ -37,13 +37,14 @@ export function drawHead(summary) {
   byId("contract").textContent = !summary.founded ? "" : `Contract ${swarm.contract} on chain ${swarm.chain}. A model has ${bytes(swarm.size)}; merged by ${swarm.rule}; ${several(swarm.colluders, "colluder")} withstood.`;
 }
 
-export function drawEnd(summary) {
+export function drawEnd(summary, curves) {
   const card = byId("ended");
   card.hidden = !summary.ended;
   if (!summary.ended) return;
   byId("ended-title").textContent = ENDS[summary.ended.reason] ?? "The swarm has stopped.";
-  fill(byId("ended-text"), [summary.ended, summary.best, summary.merged_rounds], () => [
-    `${several(summary.merged_rounds, "round")} merged. The best model is `, summary.best.round ? `that of round ${summary.best.round}: ` : "the first one: ", el("code", {}, summary.best.cid), ". It stopped ", since(summary.ended.at), "."]);
+  const { metric } = summary.swarm, found = curves?.swarm[curves.rounds.indexOf(summary.best.round)];
+  fill(byId("ended-text"), [summary.ended, summary.best, summary.merged_rounds, found], () => [
+    `${several(summary.merged_rounds, "round")} merged. The best model is `, summary.best.round ? `that of round ${summary.best.round}: ` : "the first one: ", el("code", {}, summary.best.cid), found === undefined || found === null ? "" : `, with ${metric.name} ${inWords(metric, found)}`, ". It stopped ", since(summary.ended.at), "."]);
 }
 
 /** An accuracy is a share of the cases. */
@@ -96,7 +97,7 @@ function drawWaiting(summary, named) {
       round.number > 1 && round.submitted >= round.threshold ? "Enough updates are in for the round to go on without." : "Until then nothing is merged, and nothing is lost."] : null;
   byId("waiting").hidden = !said;
   fill(byId("waiting"), said, () => (said ? notice(said) : []));
-  if (round.phase === "collecting") byId("phase").textContent = said || summary.own?.unreached.length ? "Waiting" : PHASES.collecting;
+  if (round.phase === "collecting") byId("phase").textContent = said || summary.own?.unreached.length || (!summary.own?.running && summary.notices.length) ? "Waiting" : PHASES.collecting;
 }
 
 export function drawRound(summary) {
@@ -105,13 +106,14 @@ export function drawRound(summary) {
   byId("round").hidden = Boolean(summary.ended);
   byId("round-title").textContent = `Round ${round.number}`;
   drawWaiting(summary, named);
+  const isAway = round.waits_for.some((id) => people.get(id)?.link === "missing");
   const at = round.phase === "merging" ? 1 : 0;
   fill(byId("steps"), [round.phase], () => STEPS.map(([, text], i) => el("li", { class: i < at ? "done" : null, "aria-current": i === at ? "step" : null }, text)));
-  fill(byId("round-text"), [isLate(summary), round.phase, round.submitted, round.waits_for, round.not_joined, round.opened_at, round.sealed_at, round.last_update_at, summary.members.map(nameOf)], () => {
+  fill(byId("round-text"), [isLate(summary), isAway, round.phase, round.submitted, round.waits_for, round.not_joined, round.opened_at, round.sealed_at, round.last_update_at, summary.members.map(nameOf)], () => {
     if (round.phase === "merging") return [`${several(round.submitted, "update")} went in. Merging for `, since(round.sealed_at, "for"), "."];
     if (round.not_joined) return `The first round waits for ${several(round.not_joined, "member")} who ${round.not_joined === 1 ? "has" : "have"} not joined yet.`;
     const missing = round.waits_for.length;
-    return [`${round.submitted} of ${round.submitted + missing} updates are in. `, missing ? [isLate(summary) ? `The round waits for ${named(round.waits_for)}, ` : `${named(round.waits_for)} ${missing === 1 ? "is" : "are"} still training, `, since(round.opened_at, "for"), " by now", round.last_update_at ? ["; the last update came ", since(round.last_update_at)] : null, "."] : "Merging begins at once."];
+    return [`${round.submitted} of ${round.submitted + missing} updates are in. `, missing ? [isLate(summary) || isAway ? `The round waits for ${named(round.waits_for)}, ` : `${named(round.waits_for)} ${missing === 1 ? "is" : "are"} still training, `, since(round.opened_at, "for"), " by now", round.last_update_at ? ["; the last update came ", since(round.last_update_at)] : null, "."] : "Merging begins at once."];
   });
   fill(byId("slices"), [round.slices, summary.members.map(nameOf)], () => round.slices.slice(0, 16).map((each) =>
     el("li", { class: each.done.length >= each.by.length ? "done" : null }, `Part ${each.slice + 1}: `, named(each.by.filter(Boolean)), each.done.length ? ` (done by ${named(each.done)})` : "")));
@@ -123,10 +125,10 @@ const LINKS = { self: "this machine", connected: "connected", missing: "not conn
 export function drawMembers(summary, first, count) {
   const shown = summary.members.slice(first, first + count), { round } = summary, late = isLate(summary);
   fill(byId("members-rows"), [late, shown, round.opened_at, round.phase], () => shown.map((each) => {
-    const doing = round.phase === "stopped" && each.doing === "resting" ? "finished" : each.doing === "gone" ? each.status : each.doing === "waited" && late ? "waited for" : DOING[each.doing];
+    const doing = round.phase === "stopped" && each.doing === "resting" ? "finished" : each.doing === "gone" ? each.status : each.doing === "waited" && (late || each.link === "missing") ? "waited for" : DOING[each.doing];
     const time = each.doing === "waited" ? [" for ", since(round.opened_at, "for")] : each.submitted_at && each.doing !== "resting" ? [" ", since(each.submitted_at)] : null;
     return el("tr", { class: each.doing },
-      el("td", {}, el("span", { class: "who", title: each.id }, nameOf(each)), each.status === "idle" && tag("out", "idle"), each.status === "expired" && tag("out", "expired"), each.link && tag(each.link === "missing" ? "out" : "", LINKS[each.link]), el("span", { class: "quiet" }, each.weight ? `weight ${whole(each.weight)}` : each.doing === "gone" ? "" : "nothing handed in yet", el("span", { class: "slim" }, `${each.weight ? ", " : ""}${whole(each.merged)} merged`))),
+      el("td", {}, el("span", { class: "who", title: each.id }, nameOf(each)), each.status === "idle" && tag("out", "idle"), each.status === "expired" && tag("out", "expired"), each.link && tag(each.link === "missing" ? "out" : "", LINKS[each.link]), el("span", { class: "quiet" }, each.weight ? several(each.weight, "sample") : each.doing === "gone" ? "" : "nothing handed in yet", el("span", { class: "slim" }, `${each.weight ? ", " : ""}${whole(each.merged)} merged`))),
       el("td", {}, el("span", { class: `doing ${each.doing}` }, doing), time && el("span", { class: "quiet" }, time)),
       el("td", { class: "number" }, figure(each.metric?.value), each.metric && el("span", { class: "quiet" }, `round ${each.metric.round}`)),
       el("td", { class: "number roomy" }, whole(each.merged)));
