@@ -75,7 +75,7 @@ def test_five_commands_on_two_hosts(stack: ExitStack, tmp_path: Path, wheel: Pat
     opened.until(BEST)
     assert ran.count("included 2 metric 0.") == 20
     assert have_one_model(founder, partner)
-    for numbers in (r"Compare by telephone: ([\d ]{24})", r"founders are shown ([\d ]{24})"):
+    for numbers in (r"Compare by telephone: ([\d ]{24})", r"sees these digits: ([\d ]{24})"):
         assert opened.until(numbers)[1] in accepted
     assert "Traceback" not in opened.interrupt() + accepted + ran
 
@@ -163,7 +163,7 @@ def test_a_later_partner_and_another_program(stack: ExitStack, tmp_path: Path) -
     sued, late = Site(stack, tmp_path / "sued"), Site(stack, tmp_path / "late")
     opened = founder.start("open", "sued", *listen)
     (ticket,) = tickets_of(opened, "sued")
-    assert "all is there to be read in heart/" in sued("accept", ticket, given="n\n", code=1)
+    assert "All is there to be read in" in sued("accept", ticket, given="n\n", code=1)
     assert "A program that means harm" in (sued.cd("heart") / "REVIEW.md").read_text()
     assert "has agreed" not in opened.said
     assert "does not run unconfined" in sued("check", "--unconfined", code=1)

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from swarmp2p.core.errors import ConfigError, QuotaExceeded
-from swarmp2p.files import read_text, write_atomically
+from swarmp2p.files import atomic_file, read_text, write_atomically
 
 PROGRAM, SCRIPT, DICTIONARY = "program", "train.py", "data.toml"
 DATA, RESULTS, HOME = "data", "results", "me"
@@ -68,6 +68,12 @@ def _means_it(path: Path) -> bool:
         return "folder" in program or "file" not in terms.get("model", {})
     except (OSError, ValueError, TypeError):
         return not founded  # who reads the draft says what is wrong with it
+
+
+def write_for_all(path: Path, text: str) -> None:
+    """Whole or not at all; and for others to read, as far as the user lets them read new files."""
+    with atomic_file(path, mode=0o666, temporary=path.with_name(f".{path.name}.part")) as file:
+        file.write(text.encode())
 
 
 def read_note(path: Path) -> dict[str, Any]:

@@ -162,9 +162,10 @@ def unreachable(problems: dict[str, NoAnswerError]) -> ChainUnreachable | WrongC
         return WrongChain(
             f"No RPC node is of the swarm's chain ({listed}).", f"Give the URL of a node of that chain: {_WHERE}."
         )
-    mend = next(
-        (mend for said, mend in _MENDS.items() if said in listed), f"Check that the node runs, and its URL: {_WHERE}."
-    )
+    usual = f"Check that the node runs, and its URL: {_WHERE}."
+    if all(url.startswith("https://") and url.endswith("/") for url in problems):  # as those of ports are
+        usual = f"If that is a member's port, `swarmp2p run` has to be running there. {usual}"
+    mend = next((mend for said, mend in _MENDS.items() if said in listed), usual)
     return ChainUnreachable(f"No RPC node answers ({listed}).", mend)
 
 

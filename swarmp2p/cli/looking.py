@@ -20,7 +20,7 @@ from swarmp2p.cli.acting import ipfs_auth, read_only, tell, tell_table
 from swarmp2p.content.unixfs import cid, hash_file
 from swarmp2p.core.errors import ChainUnreachable, ConfigError, SwarmError, SwarmWaiting
 from swarmp2p.extras import require_extra
-from swarmp2p.folder import Folder, read_notices
+from swarmp2p.folder import ACCEPTED, HOME, Folder, read_notices
 
 if TYPE_CHECKING:
     from swarmp2p.chain.contract import SwarmContract
@@ -51,6 +51,7 @@ def status_command(manifest: "Manifest", home: Path, as_json: bool, **wanted: An
     With --wait-... it waits first until it is so, which scripts need; the exit code is 1 if it does not come to that.
     Anyone with the manifest can ask; no key is needed.
     """
+    from swarmp2p.dashboard.names import names_file, read_names
     from swarmp2p.peer.status import newest_status
     from swarmp2p.terms.paper import moment
     from swarmp2p.terms.review import what_examples_tell, who_reads_updates
@@ -79,6 +80,9 @@ def status_command(manifest: "Manifest", home: Path, as_json: bool, **wanted: An
     if privacy is not None:
         on = "" if privacy["data"] is None else f" on {privacy['data']}"
         lines.append(f"privacy: epsilon {privacy['epsilon']:.2f} of {privacy['budget']:g} spent{on}")
+    names = read_names(names_file(click.get_current_context().params["manifest"]))
+    for address, name in names.items():
+        lines = [line.replace(f"0x{address.hex()}", f"0x{address.hex()} ({name})") for line in lines]
     tell(as_json, status, *lines)
 
 
@@ -111,6 +115,9 @@ def check_command(manifest: Path, home: Path, unconfined: bool, patience: float,
         from swarmp2p.consortium.checking import findings
         from swarmp2p.program.trying import terms_in
 
+        if not manifest.exists():
+            again = "accept" if (folder / HOME / ACCEPTED).exists() else "open"
+            say(Finding("swarm", f"is not founded yet: `swarmp2p {again}` goes on with that"))
         for found in findings(running_in(folder, home, unconfined, patience), terms_in(folder)):
             say(found)
     return int(bool(wrong))

@@ -14,7 +14,7 @@ from click.core import ParameterSource
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.core.types import Address
 from swarmp2p.files import expanded, require_place
-from swarmp2p.folder import ACCEPTED, HOME, MANIFEST, Folder
+from swarmp2p.folder import ACCEPTED, HOME, MANIFEST, PROGRAM, SCRIPT, Folder
 from swarmp2p.home import DEFAULT_HOME, HOME_VARIABLE, using
 from swarmp2p.identity import address_from
 from swarmp2p.terms.own_nodes import VARIABLE, several
@@ -262,9 +262,10 @@ def require_manifest(manifest: Path) -> Path:
         if Folder.at(place.parent) is not None and place.name == MANIFEST:
             again = "accept" if (place.parent / HOME / ACCEPTED).exists() else "open"
             raise ConfigError("This folder's swarm is not founded yet.", f"`swarmp2p {again}` goes on with that.")
+        below = [found.parents[1].name for found in sorted(place.parent.glob(f"*/{PROGRAM}/{SCRIPT}"))[:1]]
         raise ConfigError(
             f"There is no file {place.name} in {place.parent}.",
-            "Go to the folder of your swarm, or name the swarm.toml that `swarmp2p found` wrote.",
+            f"Go to the folder of your swarm{''.join(f' (cd {name})' for name in below)}, or name its swarm.toml.",
         )
     return manifest
 

@@ -96,7 +96,7 @@ def _person(yes: bool, folder: Folder) -> "Person":
         except click.Abort:
             click.echo()
         raise ConfigError(
-            f"Nothing was signed, and all is there to be read in {os.path.relpath(folder.path)}/.",
+            f"Nothing was signed, and nobody was told. All is there to be read in {folder.path}.",
             "Call the same command again to agree: answer y, or give --yes where nobody can answer.",
         )
 
@@ -161,7 +161,7 @@ def accept_command(
         click.echo(
             f"The URL of {shown_url(url)} has a secret, so it is not in {MANIFEST}: name it as {VARIABLE}.", err=True
         )
-    click.echo(f"You are a member of {terms.name!r}. All its founders are shown {digits(*terms.founders)}")
+    click.echo(f"You are a member of {terms.name!r}. Each of its founders sees these digits: {digits(*terms.founders)}")
     click.echo(f"Take part: {go}swarmp2p run{' --unconfined' * unconfined}")
 
 

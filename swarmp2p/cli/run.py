@@ -228,7 +228,7 @@ async def _rounds(output: Plain, peer: "SwarmPeer", keep_best: Path | None, node
         async for round_ in peer.rounds():
             output.merged(round_)
             if node is not None:
-                node.merged(round_)
+                node.merged(round_, peer.best)
 
 
 async def keep(output: Plain, models: AsyncIterator["BestModel"]) -> None:

@@ -25,13 +25,13 @@ from swarmp2p.consortium.changes import Programs, Tally, set_aside
 from swarmp2p.consortium.checking import require_fit
 from swarmp2p.consortium.desk import FILE, NAME, PURPOSE, STEP, Offer, file_digest, purpose_in
 from swarmp2p.consortium.node import INVITATION
-from swarmp2p.consortium.review import write_review
+from swarmp2p.consortium.review import who_has_the_chain, write_review
 from swarmp2p.consortium.ticket import Ticket, digits, proof, today
 from swarmp2p.core.config import Knobs
 from swarmp2p.core.errors import ChainUnreachable, ConfigError, InvitationRefused, PeerUnreachable
 from swarmp2p.core.types import Address
 from swarmp2p.dashboard.names import names_file, with_names
-from swarmp2p.files import atomic_file, write_atomically
+from swarmp2p.files import atomic_file
 from swarmp2p.folder import (
     ACCEPTED,
     DATA,
@@ -47,6 +47,7 @@ from swarmp2p.folder import (
     as_lines,
     read_note,
     stopped,
+    write_for_all,
     write_note,
 )
 from swarmp2p.home import KEY_FILE, Home
@@ -251,15 +252,16 @@ class _Accepting:
     async def _shown(self) -> str:
         """The digest of what somebody here has said yes to."""
         person, note = self._person, self._home.path / ACCEPTED
+        person.say(f"Asking the ticket's sender, at {self._ticket.where} …")
         offer = await self._patiently(self._inviter.step)
         program = await self._fetched(offer)
         terms = await trio.to_thread.run_sync(self._terms, offer)
         shown, names = self._digest(offer, terms), self._names(offer)
         self._notices.about |= {"name": terms.name, "purpose": terms.purpose}
         if not terms.founded:
-            write_atomically(self._folder / DRAFT, render(as_draft(terms)).encode())
+            write_for_all(self._folder / DRAFT, render(as_draft(terms)))
         else:
-            write_atomically(self._folder / MANIFEST, render(terms).encode())
+            write_for_all(self._folder / MANIFEST, render(terms))
         if read_note(note).get("shown") == shown:
             return shown
         more: dict[str, Any] = {
@@ -270,11 +272,11 @@ class _Accepting:
         }
         write_review(self._running, terms, program, names, **more)
         inviter, path = self._ticket.address, os.path.relpath(self._folder / REVIEW)
-        person.say("\n".join(_plain(line) for line in review(terms, names)))
+        person.say("\n".join([*map(_plain, review(terms, names)), *filter(None, [who_has_the_chain(terms.rpc)])]))
+        person.say(f"\nCompare by telephone with the ticket's sender: {digits(inviter, self._key.address)}")
         person.say(
-            f"\nCompare by telephone with {names.get(inviter, 'who sent it')}: {digits(inviter, self._key.address)}"
+            f"{path} says what leaves your organisation, and has the program's files: somebody has to read them.\n"
         )
-        person.say(f"{path} says what leaves your house, and has the program's files: somebody has to read them.\n")
 
         def check() -> None:
             require_fit(self._running, program, terms, self._folder / FIRST_MODEL, person.say)
@@ -429,7 +431,7 @@ class _Accepting:
                 known.running = paper_id(known.add(change.signed(self._key, tally.domain)))
         with_document = replace(terms, purpose_file=purpose_in(self._home.path))
         keep_content(self._home, with_document, terms.digest, self._folder / FIRST_MODEL)
-        write_atomically(self._folder / MANIFEST, render(terms).encode())
+        write_for_all(self._folder / MANIFEST, render(terms))
         (self._folder / DRAFT).unlink(missing_ok=True)
         with_names(names_file(self._folder / MANIFEST), {f"0x{k.hex()}": v for k, v in self._names(offer).items()})
         own.save(self._home.path / INVITATION)

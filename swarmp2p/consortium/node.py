@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any
 
 import trio
+from multiformats import CID
 
 from swarmp2p.admin.checking import disk
 from swarmp2p.consortium.changes import Passing, Programs, Tally
@@ -122,7 +123,8 @@ class Node:
         self._notices = Notices(running.home, "run", manifest.name, manifest.purpose)
         self._stack = ExitStack()
         self._learner: ProgramLearner | None = None
-        self._last: Round | None = None
+        self._metrics: dict[CID, float] = {}
+        """What this member has found of the best model so far, and of the last ones."""
         self._going_over = ""
         self._told: set[Notice] = set()
         self._ended: list[Notice] = []
@@ -185,9 +187,12 @@ class Node:
         nursery.start_soon(self._hear, ctx, Passing(ctx.host, self._programs), nursery)
         nursery.start_soon(self._watch, ctx, desk)
 
-    def merged(self, round_: Round) -> None:
+    def merged(self, round_: Round, best: CID) -> None:
         """The peer has taken a merged model over."""
-        self._last, self._ended = round_, []
+        self._ended, kept = [], {best, *[*self._metrics][-3:]}
+        self._metrics = {model: metric for model, metric in self._metrics.items() if model in kept}
+        if round_.metric is not None:
+            self._metrics[round_.merged] = round_.metric
         if self._learner is not None:
             self._learner.tell(round_)
 
@@ -196,9 +201,10 @@ class Node:
         to take part in: who has the chain stays until members reopen the swarm."""
         await peer.export(self._folder / BEST_MODEL)
         where, name = os.path.relpath(self._folder / BEST_MODEL), self._manifest.metric.name
-        last = None if self._last is None else self._last.metric
+        which = "its" if peer.best in self._metrics else "the last model's"
+        metric = self._metrics.get(peer.best, self._metrics.get(peer.head))
         alone = read_note(self._home / ALONE_FILE).get("metrics", {}).get(name)
-        found = "" if last is None else f" On this member's tests, the last one's {name} is {last:.3g}"
+        found = "" if metric is None else f" On this member's tests, {which} {name} is {metric:.3g}"
         found += f"; trained alone, it was {alone:.3g}." if found and alone is not None else "." * bool(found)
         self._ended = [(f"The best model is in {self._folder / BEST_MODEL}.",)]
         if self._learner is not None:

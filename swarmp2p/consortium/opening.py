@@ -17,12 +17,23 @@ from swarmp2p.consortium.changes import Programs
 from swarmp2p.consortium.checking import require_fit
 from swarmp2p.consortium.desk import PURPOSE, Desk, Issued, Tickets, purpose_in, require_name
 from swarmp2p.consortium.node import INVITATION, Own, own_chain
-from swarmp2p.consortium.review import write_review
+from swarmp2p.consortium.review import has_statistics, write_review
 from swarmp2p.consortium.ticket import DAYS, digits, today
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.dashboard.names import names_file, with_names
-from swarmp2p.files import write_atomically
-from swarmp2p.folder import DRAFT, FIRST_MODEL, HEARTBEAT, MANIFEST, PROGRAM, REVIEW, Notice, Notices, as_lines, stopped
+from swarmp2p.folder import (
+    DRAFT,
+    FIRST_MODEL,
+    HEARTBEAT,
+    MANIFEST,
+    PROGRAM,
+    REVIEW,
+    Notice,
+    Notices,
+    as_lines,
+    stopped,
+    write_for_all,
+)
 from swarmp2p.home import Home
 from swarmp2p.network.addresses import place, shown
 from swarmp2p.network.host import open_host
@@ -131,6 +142,8 @@ def _prepared(running: Running, home: Home, own: Own, say: Callable[[str], None]
     terms = replace(complete(draft, model), program=program.cid)
     if draft.purpose_file is not None:
         shutil.copyfile(draft.purpose_file, home.path / f"{PURPOSE}{Path(draft.purpose_file).suffix}")
+    if has_statistics(running):
+        say("The first model has the means and deviations of your columns, and whoever holds a ticket gets it.")
     names = dict(zip(terms.founders, (own.name, *own.partners), strict=True))
     write_review(running, terms, program, names, you=own.name, days=own.days, max_weight=own.max_weight, ways=())
     return terms, replace(own, first_model_of=program.digest.hex())
@@ -199,12 +212,14 @@ class _Opening:
         draft = replace(self._desk.draft(), purpose_file=purpose_in(self._home.path))
 
         def write(founded: Founded) -> None:
-            write_atomically(self._folder / MANIFEST, render(founded.manifest).encode())
+            write_for_all(self._folder / MANIFEST, render(founded.manifest))
 
         model = self._folder / FIRST_MODEL
         founded = await when_reachable(lambda: deploy_swarm(draft, self._home, model, agreements, write=write))
         self._terms = founded.manifest
-        self._say(f"{self._terms.name} is founded. All its founders are shown {digits(*self._terms.founders)}")
+        self._say(
+            f"{self._terms.name} is founded. Each of its founders sees these digits: {digits(*self._terms.founders)}"
+        )
 
     def _not_come(self, names: Sequence[str]) -> Notice:
         where = " or ".join(shown(*each) for each in self._places)

@@ -1,10 +1,11 @@
 """`REVIEW.md`: what a data protection officer has to know of a swarm before a member agrees."""
 
 from collections.abc import Iterator, Mapping, Sequence
+from datetime import date
 
 from swarmp2p.core.types import Address
-from swarmp2p.files import write_atomically
-from swarmp2p.folder import DATA, HOME, PROGRAM, RESULTS, REVIEW
+from swarmp2p.folder import DATA, FIRST_MODEL, HOME, PROGRAM, RESULTS, REVIEW, write_for_all
+from swarmp2p.merge.tensors import read_schema
 from swarmp2p.program.packages import REQUIREMENTS, WITHOUT_GPU, packages_of
 from swarmp2p.program.trying import Running, stand_in
 from swarmp2p.terms.manifest import Manifest
@@ -14,6 +15,14 @@ from swarmp2p.urls import shown
 
 SHOWN = 50_000
 """Bytes of a program's code up to which it stands in the review itself."""
+_WORDS = (
+    "In a swarm, members train one model, each on its own data in `data/`, and merge the numbers that it consists of, its"
+    " *weights*. A member's *node* is the process that does so. The *chain* is a common record, from which nothing is ever"
+    " taken; a *CID* is a file's fingerprint."
+)
+_WHO = (
+    "The ticket's sender has chosen these names. Whose keys they are, only a telephone call shows: compare the digits."
+)
 
 
 def write_review(
@@ -31,12 +40,28 @@ def write_review(
     founders = [_founder(each, place, names) for place, each in enumerate(terms.founders)]
     lines = [
         f"# Review of the swarm {_text(terms.name)}", "",
-        f"For {you}, who would be a member for {days:g} days, and count with at most {max_weight:,} samples.", "",
-        "## Purpose", "", *_purpose(terms), "", "## Founders", "", *founders, "",
-        *_what_leaves(terms), *_reach(running, ways), *_files(program), *_leaving(),
+        f"Written on {date.today()} for {you}, who would be a member for {days:g} days, and count with at most"
+        f" {max_weight:,} samples. {_WORDS}", "",
+        "## Purpose", "", *_purpose(terms), "", "## Founders", "", *founders, "", _WHO, "",
+        *_what_leaves(terms, has_statistics(running)), *_reach(running, ways), *_files(program), *_leaving(),
         "## All terms", "", *_fenced("\n".join(review(terms, names)), "text"), *_code(program),
     ]  # fmt: skip
-    write_atomically(running.folder / REVIEW, "\n".join(lines).encode())
+    write_for_all(running.folder / REVIEW, "\n".join(lines))
+
+
+def has_statistics(running: Running) -> bool:
+    """Whether the swarm's model has those of a table's columns, as a shared scaler puts them there."""
+    return any("scaler." in tensor.name for tensor in read_schema(running.folder / FIRST_MODEL).tensors)
+
+
+def who_has_the_chain(ways: Sequence[str]) -> str:
+    """A warning if this member knows of no node of the chain, but only of others' ports; else nothing."""
+    if not ways or not all(way.startswith("/") for way in ways):
+        return ""
+    return (
+        "This member sees the chain only as the ticket's sender shows it. It may be one process on that machine, whose owner"
+        " can stop it and rewrite everything: then all that is said here of colluders rests on trust in that one."
+    )
 
 
 def write_change(running: Running, title: str, new: Program, old: Program) -> str:
@@ -46,7 +71,7 @@ def write_change(running: Running, title: str, new: Program, old: Program) -> st
         f"# Review of {title}", "", f"All in {REVIEW} holds on, but for the program: {', '.join(new.differences(old))}.", "",
         *_files(new), "## What differs", "", *_fenced(new.diff(old), "diff"),
     ]  # fmt: skip
-    write_atomically(running.folder / name, "\n".join(lines).encode())
+    write_for_all(running.folder / name, "\n".join(lines))
     return name
 
 
@@ -74,25 +99,26 @@ def _purpose(terms: Manifest) -> list[str]:
     return [f"It is the document {terms.purpose}, which lies in this folder as `purpose`, if the inviter had it."]
 
 
-def _what_leaves(m: Manifest) -> Iterator[str]:
+def _what_leaves(m: Manifest, statistics: bool) -> Iterator[str]:
     often = f"after each {m.sync_interval:,} batches, {m.max_rounds:,} times unless the members vote for more"
     readers = "members, as a sum only" if m.masked else "all members"
     public = {True: "anybody", False: "members", None: "members, and whom one of them gives it to"}[m.public]
     metric = (
         "whether the merged model has become better" if m.only_votes else f"the merged model's {_text(m.metric.name)}"
     )
-    chain = "who reads the chain | on the chain, for ever"
+    chain = "members, and all others who can reach the chain | on the chain, for ever"
     yield from (
-        "## What leaves the house", "", "The data do not. These do:", "",
+        "## What leaves your organisation", "", "The data do not. These do:", "",
         "| what | how often | who can read it | where it stays |", "|---|---|---|---|",
         f"| the model's weights after training here, {m.update_size or m.size:,} bytes | {often} | {readers} | at members, as"
         " long as they like |",
+        *[f"| each numeric column's mean, mean square and share of gaps | as often | {readers} | there too |"] * statistics,
         f"| the merged model, which has learnt from these data | as often | {public} | wherever it was given |",
-        f"| the number of samples, to two digits, and a digest of the weights | as often | {chain} |",
+        f"| the number of samples, rounded to two significant digits, and a digest of the weights | as often | {chain} |",
         f"| {metric} on this member's tests | as often | {chain} |",
-        f"| this member's address, and where its node listens | once, and when it moves | {chain} |", "",
+        f"| this member's public key, and its node's IP address and port | once, and when it moves | {chain} |", "",
         " ".join(filter(None, [who_reads_updates(m), what_examples_tell(m) or "There is no privacy budget."])), "",
-        "**A program that means harm can put patients into its weights**, and neither masks nor a budget of its own prevent"
+        "**A program that means harm can hide records in its weights**, and nothing here can prevent"
         " that. So somebody has to read it. What it prints stays on this machine.", "",
     )  # fmt: skip
 
@@ -108,7 +134,8 @@ def _reach(running: Running, ways: Sequence[str]) -> Iterator[str]:
     else:
         yield "**It is not confined** (`--unconfined`): it can read the key and all files of its user, and reach the network."
     dialled = f" It dials {', '.join(f'`{shown(way)}`' for way in ways)} and the other members." if ways else ""
-    yield from ("", f"The node beside it is this machine's own swarmp2p, and has the key.{dialled}", "")
+    node = f"The node beside it is this machine's own swarmp2p, and has the key.{dialled} {who_has_the_chain(ways)}"
+    yield from ("", node.strip(), "")
 
 
 def _files(program: Program) -> Iterator[str]:
@@ -133,7 +160,7 @@ def _files(program: Program) -> Iterator[str]:
 def _leaving() -> Iterator[str]:
     yield from (
         "## What leaving takes back", "",
-        "`swarmp2p leave swarm.toml` ends the membership at once, and nothing more leaves the house. What was sent stays with"
+        "`swarmp2p leave swarm.toml` ends the membership at once, and nothing more is sent. What was sent stays with"
         " those who have it, merged models keep what they have learnt, and nothing is taken off the chain.", "",
         "Members may change the program by a vote. This member trains by another one only after `swarmp2p accept` has"
         " shown it here, and somebody has said yes.", "",

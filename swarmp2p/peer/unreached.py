@@ -83,6 +83,9 @@ _TAKE_RELAY = (
     "Where no port can be opened, take a relay: `swarmp2p relay`, and its address as `bootstrap` under `[network]` in"
     " swarm.toml."
 )
+_NEVER_RAN = (
+    "No other member's node has run yet: there, `swarmp2p run` has to be called, and says so if it reaches nobody."
+)
 _BEFORE = "Some were connected before: if all are silent now, see whether this machine's own network is up."
 
 
@@ -128,6 +131,8 @@ def why_nobody(
     tried, *mends = _why(network, away | {other: _name(other) for other in others})
     if earlier:
         mends.append(_BEFORE)
+    elif not network.targets and not any(member.last_round for member in view.members if member.address != me):
+        mends.append(_NEVER_RAN)  # a node records its address when it first starts
     elif not relays:  # who has one needs no open port
         mends += [*_own_side(network), _TAKE_RELAY]
     return (f"Nobody is reached{' any more' * earlier}: {tried}", *mends)

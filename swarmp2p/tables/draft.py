@@ -1,6 +1,7 @@
 """A first data dictionary, from one member's table. All members get to see it, so it has no limits and no rare words:
 the least value of a column is somebody's."""
 
+import re
 from collections import Counter, defaultdict
 from pathlib import Path
 
@@ -11,6 +12,7 @@ from swarmp2p.tables.reading import FALSE, MARKED, TRUE
 
 RARE = 10
 """A word of fewer rows may tell who is in the table."""
+_NUMBERS_ROWS = re.compile(r"(^|[_\W])(id|nr|no|number)\W*$", re.IGNORECASE)
 _HEAD = """\
 # A draft. Take out what is not to be learnt from, such as the patients' numbers, and give each number its unit, and limits by
 # what is possible: constraints = { minimum = 0, maximum = 120 }. The manual's page data-dictionary.md has all keys.
@@ -46,6 +48,8 @@ def _field(name: str, words: Counter[str], is_label: bool) -> str:
     common = sorted({plain(word): word for word in words if counts[plain(word)] >= RARE}.values())
     if words and counts.keys() <= TRUE | FALSE and not is_label:
         return f'{{ {named}, type = "boolean" }},'
+    if _NUMBERS_ROWS.search(name) and len(words) >= RARE and max(words.values()) == 1 and not is_label:
+        return f"# {named}: seems to number the rows"
     if all(map(MARKED.fullmatch, words)) and not (is_label and len(counts) <= RARE):
         return f'{{ {named}, unit = "" }},'
     field = f'{{ {named}, type = "string", categories = [{", ".join(map(quoted, common))}] }},'

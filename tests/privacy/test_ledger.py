@@ -10,7 +10,7 @@ import pytest
 
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.files import write_all
-from swarmp2p.privacy import account as account_module
+from swarmp2p.privacy import ledger as ledger_module
 from swarmp2p.privacy.account import Account
 from swarmp2p.privacy.budget import Budget
 from swarmp2p.privacy.epsilon import epsilon, most_steps
@@ -44,8 +44,8 @@ def killed_after(written: int | None) -> Iterator[None]:
         raise Killed
 
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(account_module, "write_all", write)
-        patch.setattr(account_module.os, "fsync", flush)
+        patch.setattr(ledger_module, "write_all", write)
+        patch.setattr(ledger_module.os, "fsync", flush)
         yield
 
 

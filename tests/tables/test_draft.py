@@ -66,3 +66,9 @@ def test_no_folder_is_made_without_a_table(tmp_path: Path, saved: str | None, sa
     with pytest.raises(ConfigError, match=says):
         CliRunner().invoke(new_command, [str(folder), "--for", "numpy", "--data", str(path)], catch_exceptions=False)
     assert not folder.exists()
+
+
+def test_the_patients_numbers_are_not_learnt_from(tmp_path: Path) -> None:
+    (tmp_path / "mine.csv").write_text("\n".join(["patient_id,acid,ill", *(f"{at},{at},{at % 2}" for at in range(30))]))
+    fields = tomllib.loads(draft_dictionary(tmp_path / "mine.csv")[0])["fields"]
+    assert [each["name"] for each in fields] == ["acid", "ill"]
