@@ -131,6 +131,11 @@ def test_with_a_table_of_ones_own(stack: ExitStack, tmp_path: Path) -> None:
     assert "You are a member" in partner("accept", "--yes")
 
 
+def test_the_trial_that_earlier_releases_named_runs(stack: ExitStack, tmp_path: Path) -> None:
+    said = Site(stack, made(tmp_path / "heart", "numpy"))("python", "two_members.py")
+    assert re.search(r"^ *5 .*\d\.\d", said, re.MULTILINE), said
+
+
 def test_nothing_is_written_over(tmp_path: Path) -> None:
     folder = made(tmp_path / "heart", "sklearn")
     before = {path: path.read_bytes() for path in folder.rglob("*") if path.is_file()}

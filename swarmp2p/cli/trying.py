@@ -68,6 +68,7 @@ def new_command(folder: Path, framework: str, data: Path | None) -> None:
         program |= {name: _template(name) for name in (DICTIONARY, "made_up.csv")}
     texts = {f"{PROGRAM}/{file}": text for file, text in (program | {SCRIPT: script}).items()}
     texts |= {"README.md": _template("README.md").replace("my-swarm", name), DRAFT: draft}
+    texts["two_members.py"] = _template("two_members.py")  # scripts written for earlier releases call it
     _make(folder, texts | {".gitignore": f"{HOME}/\n{DATA}/\n{RESULTS}/\n{SIMULATED}/\n"}, data)
     if data is not None:
         click.echo(f"{DATA}/{data.name} is a link to your table. Look through {PROGRAM}/{DICTIONARY}: partners get it.")
