@@ -200,10 +200,10 @@ def test_a_program_that_keeps_all_nodes_from_running_is_mended(stack: ExitStack,
     sued, opened = Site(stack, tmp_path / "sued"), founder.start("open", "sued", *listen)
     sued("accept", *tickets_of(opened, "sued"), "--yes")
     sued.cd("heart")
-    edit(founder.folder / "program" / "train.py", fault, "")
     running = sued.start("run")
     assert "a fault in the second round. So it went 3 times in a row" in opened.ends(1)
     running.kill()  # it may be waiting for the founder's chain
+    edit(founder.folder / "program" / "train.py", fault, "")
     proposing = founder.start("vote", "program")
     proposing.until("stays until enough have signed")
     assert "trains by change 1" in sued("accept", "--yes")
