@@ -29,8 +29,8 @@ BATCHES = 20
 """In an interval."""
 INTERVAL, GRACE, SLOWER = 0.5, 2, 20
 """Seconds of training, for which one member takes 20 times as long, and seconds for which a round waits for it."""
-LIMIT = 300.0
-"""Seconds that a run may take."""
+LIMIT = 900.0
+"""Seconds after which a run is taken never to end. With a program, and less than a core, it takes six minutes."""
 RESTART = 1.0
 """Seconds after which a program that crashed is started again."""
 TICK = 0.2
