@@ -146,7 +146,7 @@ def test_the_blocking_form_has_all_that_the_other_one_has(tmp_path: Path, chain_
     def names(form: type) -> set[str]:
         return {name for name in vars(form) if not name.startswith("_")}
 
-    assert names(SwarmPeer) - names(BlockingSwarmPeer) == {"running", "export_held"}
+    assert names(SwarmPeer) - names(BlockingSwarmPeer) == {"running", "export_held", "context"}
     with (
         local_swarm(START, ["alice", "bob"], rounds=3, folder=tmp_path, rpc=chain_url) as swarm,
         BlockingSwarmPeer.open(swarm.manifest, learner=Average(1.0), weight=1, **swarm.options("alice")) as peer,
