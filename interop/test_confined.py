@@ -236,14 +236,16 @@ def test_where_bubblewrap_is_missing(folder: Folder) -> None:
 def test_packages_are_installed_for_the_program_alone(
     folder: Folder, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    wheel, info = tmp_path / "own_thing-1.0-py3-none-any.whl", "own_thing-1.0.dist-info"
+    index = tmp_path / ("long" * 60) / ("path" * 60)  # pip tells it after the cause, which has to be shown all the same
+    index.mkdir(parents=True)
+    wheel, info = index / "own_thing-1.0-py3-none-any.whl", "own_thing-1.0.dist-info"
     with zipfile.ZipFile(wheel, "w") as packed:
         packed.writestr("own_thing.py", "NUMBER = 7")
         packed.writestr(f"{info}/METADATA", "Metadata-Version: 2.1\nName: own-thing\nVersion: 1.0\n")
         packed.writestr(f"{info}/WHEEL", "Wheel-Version: 1.0\nRoot-Is-Purelib: true\nTag: py3-none-any\n")
         packed.writestr(f"{info}/RECORD", "")
     monkeypatch.setenv("PIP_NO_INDEX", "1")
-    monkeypatch.setenv("PIP_FIND_LINKS", str(tmp_path))
+    monkeypatch.setenv("PIP_FIND_LINKS", str(index))
     lines, named = "import own_thing; self.count = self.count + own_thing.NUMBER", folder / "program/requirements.txt"
     with pytest.raises(LearnerFailed, match="lacks a package: No module named 'own_thing'"):
         tried(folder, lines)

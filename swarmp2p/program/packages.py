@@ -67,8 +67,11 @@ def installed(program: Program, within: Path, say: Callable[[str], None]) -> Pat
     except FileNotFoundError:
         raise ConfigError("There is no pip to install the program's packages.", "Install pip, or uv.") from None
     if done.returncode:
+        said = " ".join(done.stderr.split())
+        if len(said) > 1200:  # pip has the cause first or last
+            said = f"{said[:600]} … {said[-600:]}"
         raise ConfigError(
-            f"What program/{name} names cannot be installed: {' '.join(done.stderr.split())[-600:]}",
+            f"What program/{name} names cannot be installed: {said}",
             "See to it that pip reaches your organisation's index, and that there are wheels for this machine.",
         )
     begun.rename(folder)
