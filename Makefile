@@ -14,6 +14,8 @@ BIN := .venv/bin
 # Tests wait for other programs half of the time: with one process more than there are cores, none is idle.
 CORES := $(shell nproc)
 WAITING := $(shell expr $$(nproc) + 1)
+# Its eight members need a core: beside other tests, the slow one misses rounds that it is counted in.
+BY_ITSELF := interop/test_consortium.py
 # PyTorch and scikit-learn take seconds to import: no other tests do at their top.
 FRAMEWORK_TESTS := tests/adapters tests/benchmarks/test_accuracy.py tests/benchmarks/test_privacy.py \
 	$(addprefix tests/merge/test_,denormals.py described.py tensors.py wire.py)
@@ -110,7 +112,8 @@ interop: $(VENV) $(NODE) $(KUBO) $(HELIA) ## against other programs: anvil, Kubo
 	@tools/system-packages bubblewrap
 	@tools/system-packages nginx
 	@tools/system-packages chromium
-	$(BIN)/python -m pytest interop -n $(WAITING) --dist loadfile $(ARGS)
+	$(if $(ARGS),,$(BIN)/python -m pytest $(BY_ITSELF))
+	$(BIN)/python -m pytest interop -n $(WAITING) --dist loadfile $(or $(ARGS),--ignore $(BY_ITSELF))
 
 docs: $(VENV) ## a reference with all signatures, from the docstrings, in docs/reference
 	$(BIN)/python tools/api_reference.py
