@@ -98,6 +98,8 @@ class _Merging:
         self.excluded = current.with_groups(self.failed)
         self.position = order.index(self.me.index) if self.me.index in order else len(order)
         self.mine = current.signed.get(self.store.me, {})
+        self.listed = bitmap_of(current.leaf_lists)
+        """Members whose leaf lists are here."""
         self.claimed = [claimed(current, self.excluded, slice_, self.config.q) for slice_ in range(view.k)]
         """For each slice, what at least q members claim equally."""
 
@@ -126,7 +128,8 @@ class _Merging:
     def look_at_updates(self) -> list[Action]:
         """Every roster member tries every update, on duty or not, and checks what others call INVALID."""
         wanted: list[Action] = []
-        for index in bits(self.view.roster & ~self.failed):
+        open_ = ~self.listed | self.current.objected(Reason.INVALID)
+        for index in bits(self.view.roster & ~self.failed & open_):
             member = self.view.member_at(index)
             if member is None:
                 continue
@@ -173,7 +176,7 @@ class _Merging:
 
     def work(self, included: Bitmap) -> list[Action]:
         wanted: list[Action] = []
-        ready = all(index in self.current.leaf_lists for index in bits(included))
+        ready = not included & ~self.listed
         stuck = any(included >> index & 1 for index in self.current.failing)
         covered = self.coverage()
         for slice_ in range(self.view.k):

@@ -36,11 +36,13 @@ def observe(view: View, store: Store, config: Config, now: float) -> None:
         )
         if config.mask_group:
             current.groups = deal(view.wait_for, view.seed, config.mask_group)
-    members = [member for member in view.members if member.authorised(now + store.to_unix) and not member.observes]
-    current.uncounted = current.signed.keys() - {member.address for member in members}
+    signers = [member for member in view.members if member.address in current.signed]
+    counted = {member.address for member in signers if member.authorised(now + store.to_unix) and not member.observes}
+    current.uncounted = current.signed.keys() - counted
     excluded = excluded_mask(view, current, config)
-    if view.k and all(claimed(current, excluded, slice_, config.q) for slice_ in range(view.k)):
-        current.claimed_at.setdefault(excluded, now)
+    claims = (claimed(current, excluded, slice_, config.q) for slice_ in range(view.k))
+    if view.k and excluded not in current.claimed_at and all(claims):
+        current.claimed_at[excluded] = now
     _take_covers(view, current, config, now)
 
 
@@ -70,14 +72,8 @@ def _take_covers(view: View, current: RoundStore, config: Config, now: float) ->
     Views of what is excluded may differ for a while; the first finalize wins (section 6). But nobody helps an update
     that it found wrong itself.
     """
-    masks = {
-        message.body.excluded
-        for by_key in current.signed.values()
-        for message in by_key.values()
-        if isinstance(message.body, Attestation)
-    }
     needed = (bitmap_of(current.invalid) | current.spoilt) & view.roster
-    for excluded in sorted(masks):
+    for excluded in sorted(current.attested()):
         cover = current.covers.get(excluded)
         if cover is not None and current.uncounted.isdisjoint(message.signer for message in cover.signatures):
             continue
@@ -120,7 +116,7 @@ def excluded_mask(view: View, current: RoundStore, config: Config) -> Bitmap:
 def failed_mask(view: View, current: RoundStore, config: Config) -> Bitmap:
     """Updates that cannot be merged themselves: those of others may be left out with them."""
     failed = view.banned & view.submitted | (bitmap_of(current.invalid) | current.spoilt) & view.roster
-    for index in bits(view.roster):
+    for index in bits(view.roster & current.objected(Reason.UNAVAILABLE)):
         if len(current.objectors(index, Reason.UNAVAILABLE)) >= config.q:
             failed |= 1 << index
     return failed

@@ -13,7 +13,7 @@ from swarmp2p.core.errors import SwarmError
 from swarmp2p.core.groups import Group, whole_groups
 from swarmp2p.core.messages import Attestation, Claim, Objection, RoundMessage, Signed
 from swarmp2p.core.types import NO_DIGEST, Address, Bitmap, Digest, Phase, Reason, ReportFlag, bitmap_of
-from swarmp2p.core.view import Member, View
+from swarmp2p.core.view import Member, View, at_index
 
 MOST_OF_ONE = 512
 """Messages of one signer about one round: claims for 16 slices under some thirty different exclusions."""
@@ -102,6 +102,8 @@ class RoundStore:
     """(objector, member, chunk) of INVALID objections that this peer checked and found untrue."""
     signed: dict[Address, dict[tuple[Any, ...], Signed]] = field(default_factory=dict)
     """Every verified message, by signer and by what it is about; own ones included. See `add`."""
+    signers: dict[tuple[Any, ...], dict[Address, Signed]] = field(default_factory=dict)
+    """The same the other way round, so that to find what is said of one thing takes no look at every member."""
     uncounted: set[Address] = field(default_factory=set)
     """Signers that are no members any more: the contract does not count them (section 4, finalize), so others have to take
     their place. One is a node key that its owner has replaced: one owner could else name so many keys that it counts as q
@@ -128,10 +130,10 @@ class RoundStore:
 
     def member(self, index: int) -> Member:
         """Raises SwarmError: there is none with this index."""
-        for member in self.members:
-            if member.index == index:
-                return member
-        raise SwarmError(f"Round {self.round} has no member {index} any more.")
+        member = at_index(self.members, index)
+        if member is None:
+            raise SwarmError(f"Round {self.round} has no member {index} any more.")
+        return member
 
     def has_slice(self, excluded: Bitmap, slice_: int, digest: Digest) -> bool:
         """Whether all chunks of a merged slice are here, flushed or not."""
@@ -142,7 +144,7 @@ class RoundStore:
         if (body.round, body.inputs) != (self.round, self.inputs):
             return False
         if isinstance(body, Objection):
-            return any(member.index == body.member for member in self.members)
+            return at_index(self.members, body.member) is not None
         if body.excluded & ~self.submitted:
             return False
         if isinstance(body, Claim):
@@ -174,7 +176,7 @@ class RoundStore:
                 return False
         elif len(mine) >= MOST_OF_ONE and not own:
             return False
-        mine[key] = message
+        mine[key] = self.signers.setdefault(key, {})[message.signer] = message
         return True
 
     def said(self, signer: Address, excluded: Bitmap) -> list[Signed]:
@@ -190,27 +192,30 @@ class RoundStore:
     def claims(self, excluded: Bitmap, slice_: int) -> dict[Digest, set[Address]]:
         """The members that claim each digest for a slice, under these exclusions."""
         found: dict[Digest, set[Address]] = {}
-        key = "claim", excluded, slice_
-        for signer, by_key in self.signed.items():
-            message = by_key.get(key)
-            if message is not None and isinstance(message.body, Claim) and signer not in self.uncounted:
+        for signer, message in self.signers.get(("claim", excluded, slice_), {}).items():
+            if isinstance(message.body, Claim) and signer not in self.uncounted:
                 found.setdefault(message.body.digest, set()).add(signer)
         return found
 
     def attestations(self, excluded: Bitmap) -> dict[tuple[Digest, tuple[Digest, ...]], dict[Address, Signed]]:
         """Attestations under these exclusions, by (merged, slices), ascending."""
         found: dict[tuple[Digest, tuple[Digest, ...]], dict[Address, Signed]] = {}
-        for signer, by_key in self.signed.items():
-            for message in by_key.values():
-                body = message.body
-                if isinstance(body, Attestation) and body.excluded == excluded and signer not in self.uncounted:
-                    found.setdefault((body.merged, body.slices), {})[signer] = message
+        for key, by_signer in self.signers.items():
+            if key[:2] == ("attestation", excluded) and not by_signer.keys() <= self.uncounted:
+                found[key[2], key[3]] = {who: each for who, each in by_signer.items() if who not in self.uncounted}
         return dict(sorted(found.items()))
+
+    def attested(self) -> set[Bitmap]:
+        """The exclusions under which anybody has attested."""
+        return {key[1] for key in self.signers if key[0] == "attestation"}
+
+    def objected(self, reason: Reason) -> Bitmap:
+        """The members to whose updates anybody has objected for this reason."""
+        return bitmap_of(key[1] for key in self.signers if key[0] == "objection" and key[2] == reason)
 
     def objectors(self, member: int, reason: Reason) -> set[Address]:
         """The members that object to a member's update for this reason."""
-        key = "objection", member, reason
-        return {signer for signer, by_key in self.signed.items() if key in by_key} - self.uncounted
+        return self.signers.get(("objection", member, reason), {}).keys() - self.uncounted
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,6 +1,9 @@
 """The contract's state as one call of `state()` returns it: all that `decide` knows of the chain."""
 
+from bisect import bisect_left
+from collections.abc import Sequence
 from dataclasses import dataclass
+from operator import attrgetter
 
 from swarmp2p.core.types import NO_DIGEST, Address, Bitmap, Digest, Phase, Status, StopReason
 
@@ -41,6 +44,12 @@ class Member:
     def observes(self) -> bool:
         """Whether it was invited only to follow the swarm: nobody waits for it, and nothing that it signs counts."""
         return self.status.enrolled and self.max_weight == 0
+
+
+def at_index(members: Sequence[Member], index: int) -> Member | None:
+    """Of members that are ascending by their indexes, the one with this one."""
+    place = bisect_left(members, index, key=attrgetter("index"))
+    return members[place] if place < len(members) and members[place].index == index else None
 
 
 @dataclass(frozen=True, slots=True)
@@ -121,7 +130,7 @@ class View:
     """Members that spoilt a closed round: nobody waits for them, and they may join only after collect_timeout."""
 
     def member_at(self, index: int) -> Member | None:
-        return next((member for member in self.members if member.index == index), None)
+        return at_index(self.members, index)
 
     def member(self, address: Address) -> Member | None:
         return next((member for member in self.members if member.address == address), None)

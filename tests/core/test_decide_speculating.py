@@ -148,7 +148,8 @@ def test_nothing_is_expected_of_what_is_not_whole_or_not_agreed() -> None:
         store = a_store(update=own_update(), held={HEAD, MERGED})
         current = assembled(view, store)
         if spoil == "claims":
-            del current.signed[member_of(2)]
+            for key in current.signed.pop(member_of(2)):
+                del current.signers[key][member_of(2)]
         elif spoil == "chunks":
             current.slices_held.discard((0, 1, slice_of(1)))
         else:
