@@ -17,6 +17,7 @@ import click
 import trio
 from click.core import ParameterSource
 
+from swarmp2p import timeouts
 from swarmp2p.cli import options
 from swarmp2p.cli.acting import for_others, tell, write_table
 from swarmp2p.cli.garbage import collect_as_usual
@@ -326,6 +327,13 @@ each request that is read or answered while the chain computes."""
     multiple=True,
     help="With --validators: an account to give money for gas. May be repeated.",
 )
+@click.option(
+    "--round-trip",
+    type=options.Number(0.0, 86_400),
+    default=0.0,
+    show_default=False,
+    help="Of the embedded chain: seconds to its farthest client and back, as in swarm.toml.",
+)
 @click.option("--watch-stdin", is_flag=True, hidden=True, help="End when the standard input does.")
 @options.as_json
 def chain_command(
@@ -334,6 +342,7 @@ def chain_command(
     rpc_nodes: int,
     accounts: tuple[Address, ...],
     allowed_hosts: tuple[str, ...],
+    round_trip: float,
     watch_stdin: bool,
     as_json: bool,
     **place: Any,
@@ -347,6 +356,8 @@ def chain_command(
     long as more than half of them run. The nodes listen on PORT and those after it, the --rpc-nodes first. There is no
     faucet: say with --fund who needs money. It needs geth 1.13, which tools/geth builds in a checkout.
     """
+    if validators is not None and round_trip:
+        raise click.UsageError("--round-trip goes without --validators: those have timeouts of their own.")
     if validators is not None:
         if allowed_hosts:
             raise click.UsageError("--allow-host goes without --validators: ask for geth nodes by an IP address.")
@@ -356,7 +367,8 @@ def chain_command(
     elif rpc_nodes or accounts:
         raise click.UsageError("--rpc-nodes and --fund go with --validators.")
     else:
-        _serve_embedded(home, watch_stdin, as_json, allowed_hosts=allowed_hosts, **place)
+        with timeouts.across(round_trip):
+            _serve_embedded(home, watch_stdin, as_json, allowed_hosts=allowed_hosts, **place)
 
 
 def _serve_embedded(home: Path, watch_stdin: bool, as_json: bool, *, chain_id: int | None, **place: Any) -> None:

@@ -14,6 +14,7 @@ import trio
 from trio import TaskStatus  # type: ignore[attr-defined,unused-ignore]
 from trio.abc import HalfCloseableStream
 
+from swarmp2p import timeouts
 from swarmp2p.core.errors import PortInUse, SwarmError
 from swarmp2p.devchain.embedded.endpoint import ChainEndpoint, is_served
 from swarmp2p.devchain.embedded.evm import DEFAULT_CHAIN_ID as DEFAULT_CHAIN_ID
@@ -156,7 +157,7 @@ class _Server:
                 request = await self._head(requests)
                 if request is None:
                     return
-                with trio.move_on_after(REQUEST_TIMEOUT) as scope:
+                with trio.move_on_after(timeouts.stretched(REQUEST_TIMEOUT)) as scope:
                     self._check(request)
                     body = await requests.body(MAX_BODY)
                 if scope.cancelled_caught:
@@ -170,14 +171,14 @@ class _Server:
             except _BadRequestError as error:
                 await _refuse(stream, requests, error.status, str(error))
                 return
-            with trio.move_on_after(REQUEST_TIMEOUT) as scope:
+            with trio.move_on_after(timeouts.stretched(REQUEST_TIMEOUT)) as scope:
                 await requests.answer(200 if answer else 204, _headers(answer), answer)
             if scope.cancelled_caught:
                 raise trio.BrokenResourceError("the client does not take the response")
 
     async def _head(self, requests: HttpRequests) -> h11.Request | None:
         """The next request's head, or None when the client is done or silent, or had to make room."""
-        with trio.move_on_after(IDLE_TIMEOUT) as scope:
+        with trio.move_on_after(timeouts.stretched(IDLE_TIMEOUT)) as scope:
             self._idle[scope] = None
             try:
                 return await requests.head()
