@@ -161,7 +161,7 @@ def open_contracts(manifest: str | Path, *, key: Key | None = None, timeout: flo
         WrongChain: the nodes are of another chain, or what is there is not what the manifest describes.
     """
     agreed = load_manifest(manifest)
-    patience = timeouts.NODE_ANSWER if timeout is None else timeout
+    patience = timeouts.stretched(timeouts.NODE_ANSWER, agreed.knobs.round_trip) if timeout is None else timeout
     with ThreadPoolExecutor(1) as thread:  # whoever calls may be within an event loop
         thread.submit(trio.run, _check, agreed, patience, key).result()
     errors = [artefact(name, NEWEST) for name in ("Swarm", "SwarmTreasury", "SwarmToken")]

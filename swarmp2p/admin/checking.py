@@ -12,6 +12,7 @@ from typing import Any
 import trio
 from multiaddr import Multiaddr
 
+from swarmp2p import timeouts
 from swarmp2p.admin.once import open_contract
 from swarmp2p.chain.contract import SwarmContract
 from swarmp2p.chain.fees import FeeOracle
@@ -159,7 +160,7 @@ async def _dialled(address: Address, multiaddrs: Sequence[str]) -> Target:
         if proxy is not None:
             connect = partial(connect_through, proxy, host, port)
         try:
-            (await trio.to_thread.run_sync(partial(connect, timeout=ANSWER))).close()
+            (await trio.to_thread.run_sync(partial(connect, timeout=timeouts.stretched(ANSWER)))).close()
         except OSError as error:
             tried.append((named(host, port), error.strerror or str(error)))
         else:

@@ -168,7 +168,7 @@ async def deploy_swarm(
     warn_of_doubts(manifest)
     manifest = with_agreements(manifest, [agree(manifest, home.key), *agreements])
     require_agreement(manifest, manifest.name)
-    async with RpcClient(manifest.rpc) as rpc:
+    async with RpcClient(manifest.rpc, round_trip=manifest.knobs.round_trip) as rpc:
         rpc.max_gas_price = from_gwei(manifest.knobs.max_gas_price if max_gas_price is None else max_gas_price)
         chain_id = int(await rpc.call("eth_chainId"), 16)
         funded = await fund(rpc, home.key.address)

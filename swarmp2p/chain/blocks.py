@@ -6,6 +6,7 @@ from typing import Any
 
 import trio
 
+from swarmp2p import timeouts
 from swarmp2p.chain.json_rpc import NodeError, is_quantity, to_hex
 from swarmp2p.chain.rpc import RpcClient
 from swarmp2p.core.errors import TransactionFailed
@@ -32,7 +33,7 @@ class Heights:
         if number < self._highest:
             if self._lower_since is None:
                 self._lower_since = now
-            if now - self._lower_since < PATIENCE:
+            if now - self._lower_since < timeouts.stretched(PATIENCE):
                 return False
         self._highest, self._lower_since = number, None
         return True

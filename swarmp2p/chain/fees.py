@@ -9,6 +9,7 @@ from typing import TypeVar
 
 import trio
 
+from swarmp2p import timeouts
 from swarmp2p.chain.json_rpc import Json, NodeError, is_quantity
 from swarmp2p.chain.rpc import RpcClient
 from swarmp2p.core.errors import TransactionFailed
@@ -97,7 +98,7 @@ class FeeOracle:
         """The offer for a transaction now. Raises TransactionFailed when gas costs more than the limit."""
         if self._known is None or trio.current_time() >= self._until:
             self._known = await self._ask()
-            self._until = trio.current_time() + _FRESH
+            self._until = trio.current_time() + timeouts.stretched(_FRESH)
         return self._known
 
     async def _ask(self) -> Fees:

@@ -11,6 +11,7 @@ import trio
 from eth_abi.abi import decode
 from eth_abi.exceptions import DecodingError
 
+from swarmp2p import timeouts
 from swarmp2p.chain.abi_codec import Artefact, Function, artefact, own_name
 from swarmp2p.chain.accounts import signer_of
 from swarmp2p.chain.blocks import deployed_in
@@ -104,7 +105,7 @@ async def read_logs(
 async def _lagged(rpc: RpcClient, last: int) -> bool:
     """Whether the node did not have this block yet, of which another one had told, and has it now."""
     number = await rpc.block_number()
-    with trio.move_on_after(_PATIENCE):
+    with trio.move_on_after(timeouts.stretched(_PATIENCE)):
         while number < last:
             await trio.sleep(_PAUSE)
             if await rpc.block_number() >= last:

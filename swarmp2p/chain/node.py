@@ -16,6 +16,7 @@ from functools import cached_property
 import httpx
 import trio
 
+from swarmp2p import timeouts
 from swarmp2p.chain.json_rpc import BusyError, Json, NoAnswerError, OtherChainError, is_quantity, read_answer
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.home import usual_key
@@ -60,9 +61,10 @@ class NodeClock:
         except ValueError:
             return
         ahead = time.time() - there
-        if abs(ahead - self._ahead) < WRONG:
+        wrong = WRONG + timeouts.longest_trip()  # what comes from far away is old
+        if abs(ahead - self._ahead) < wrong:
             return
-        self._ahead = ahead if abs(ahead) >= WRONG else 0.0
+        self._ahead = ahead if abs(ahead) >= wrong else 0.0
         if self._ahead:
             here, node = (time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(each)) for each in (time.time(), there))
             _log.warning("this machine's clock says %s, and that of the chain's node %s: set the wrong one", here, node)

@@ -79,7 +79,7 @@ class Failover:
             wake = max(node.rests_until, not_before[at])
             if wake > now:
                 waits_since = min(waits_since, now)
-                if wake > waits_since + timeouts.BUSY_NODE:
+                if wake > waits_since + timeouts.stretched(timeouts.BUSY_NODE):
                     break
                 self._tell(node, problems.get(node.url), wake - waits_since)
                 await trio.sleep_until(wake)
@@ -98,7 +98,7 @@ class Failover:
                 # Another task may have moved on from the same node already.
                 if self._current == at:
                     self.pass_over()
-                    self._look_back_at = trio.current_time() + LOOK_BACK
+                    self._look_back_at = trio.current_time() + timeouts.stretched(LOOK_BACK)
         raise unreachable(problems)
 
     def _choose(self, failures: Sequence[int], not_before: Sequence[float]) -> int | None:
@@ -136,7 +136,7 @@ class Failover:
         now = trio.current_time()
         if self._current == 0 or now < self._look_back_at:
             return
-        self._look_back_at = now + LOOK_BACK
+        self._look_back_at = now + timeouts.stretched(LOOK_BACK)
         numbers = await self._numbers()
         caught_up = [at for at, number in numbers.items() if number >= numbers.get(self._current, number)]
         self._current = min([self._current, *caught_up])
@@ -147,9 +147,9 @@ class Failover:
 
         async def ask(at: int, node: Node) -> None:
             with contextlib.suppress(NoAnswerError):
-                numbers[at] = await node.block_number(_PROBE)
+                numbers[at] = await node.block_number(timeouts.stretched(_PROBE))
 
-        with trio.move_on_after(_PROBE):
+        with trio.move_on_after(timeouts.stretched(_PROBE)):
             async with trio.open_nursery() as nursery:
                 for at, node in enumerate(self._nodes):
                     nursery.start_soon(ask, at, node)
@@ -225,7 +225,7 @@ class _Question:
                 waiting, left, more = waiting | set(left[:more]), left[more:], 1
                 patience = trio.CancelScope()
                 if waiting and (self.answers or not _is(self.asked, _WAIT)):
-                    patience.deadline = trio.current_time() + _SLOW
+                    patience.deadline = trio.current_time() + timeouts.stretched(_SLOW)
                 if waiting:
                     with patience:
                         node, answer = await receive.receive()
@@ -264,7 +264,7 @@ class Comparing:
 
     async def ask(self, body: Json, timeout: float | None = None, usable: Callable[[Json], bool] | None = None) -> Json:
         """The answer to a request, or to a batch, on which enough agree. Raises as `Failover.ask` does."""
-        deadline = trio.current_time() + timeouts.NODE_ANSWER + (timeout or 0.0)
+        deadline = trio.current_time() + timeouts.stretched(timeouts.NODE_ANSWER) + (timeout or 0.0)
         failures, pause = 0, _FIRST_PAUSE
         while True:
             question = _Question(body, timeout, usable)
@@ -277,7 +277,7 @@ class Comparing:
             if len(self._nodes) - len(problems) + len(later) < self._enough:
                 failures += 1
             now = trio.current_time()
-            if failures == _PASSES or now > deadline + timeouts.BUSY_NODE * bool(later):
+            if failures == _PASSES or now > deadline + timeouts.stretched(timeouts.BUSY_NODE) * bool(later):
                 raise unreachable(problems) if problems else self._at_odds()
             await trio.sleep(max([pause, *(node.rests_until - now for node in later)]))
             if later and isinstance(body, list):
@@ -353,8 +353,8 @@ class Comparing:
             self._nodes.remove(node)
             self._nodes.append(node)
             try:
-                lags = await node.block_number(_PROBE) < self._height
-                again = await node.ask(question.asked, _PROBE)
+                lags = await node.block_number(timeouts.stretched(_PROBE)) < self._height
+                again = await node.ask(question.asked, timeouts.stretched(_PROBE))
             except NoAnswerError:
                 continue
             knows = isinstance(again, list) or again.get("result") is not None
@@ -439,6 +439,7 @@ class RpcClient:
         invitation: shown there by who may be no member yet.
         agree: ports that have to say the same where they are compared: one more than may collude. They are where the URLs are
             ports alone, and as many as it takes for enough honest ones to be left.
+        round_trip: seconds to the nodes and back. Within the client's block the process's timeouts are stretched for it.
 
     Every method raises ChainUnreachable when no node answers, WrongChain when all serve another chain, and NodeError
     when one answers with an error. All requests may safely be sent twice (a signed transaction has only one effect).
@@ -455,6 +456,7 @@ class RpcClient:
         key: Key | None = None,
         invitation: Invitation | None = None,
         agree: int = 2,
+        round_trip: float = 0.0,
     ) -> None:
         if not urls:
             raise ConfigError(
@@ -469,7 +471,8 @@ class RpcClient:
         """Blocks of which a node gives the logs at once; less as soon as one has refused them."""
         self.max_gas_price: int | None = None
         """Wei a gas that transactions sent through it may cost; None: fees.MAX_FEE."""
-        self._timeout = timeouts.NODE_ANSWER if timeout is None else timeout
+        self._timeout = timeouts.stretched(timeouts.NODE_ANSWER, round_trip) if timeout is None else timeout
+        self._round_trip, self._across = round_trip, contextlib.ExitStack()
         self._poll_interval = poll_interval
         caller, web = Caller(key, invitation), transport or Web()
         ports = [MemberPort(url, caller) if url.startswith("/") else None for url in urls]
@@ -494,6 +497,7 @@ class RpcClient:
     @classmethod
     def of(cls, manifest: Manifest, **options: Any) -> "RpcClient":
         """For the chain of a founded swarm, by the nodes that its manifest names. `options` are other arguments."""
+        options.setdefault("round_trip", manifest.knobs.round_trip)
         return cls(manifest.rpc, chain_id=manifest.chain_id, agree=manifest.q, **options)
 
     def now(self) -> float:
@@ -501,6 +505,7 @@ class RpcClient:
         return self._clock()
 
     async def __aenter__(self) -> "RpcClient":
+        self._across.enter_context(timeouts.across(self._round_trip))
         return self
 
     async def __aexit__(self, *_: object) -> None:
@@ -508,6 +513,7 @@ class RpcClient:
 
     async def aclose(self) -> None:
         """Close the connections."""
+        self._across.close()
         for transport in self._transports:
             await transport.aclose()
 
@@ -644,9 +650,9 @@ def passing_on(rpc: RpcClient) -> Forward | None:
 
     async def forward(body: bytes) -> tuple[int, bytes]:
         asked = json.loads(body)
-        timeout = timeouts.NODE_ANSWER + _waits(asked)
+        timeout = timeouts.stretched(timeouts.NODE_ANSWER) + _waits(asked)
         status, why = 503, "the nodes behind this port have no time"
-        with trio.move_on_after(timeout - _SOONER):
+        with trio.move_on_after(timeout - timeouts.stretched(_SOONER)):
             try:
                 await nodes.look_back()
                 return 200, json.dumps(await nodes.ask(asked, timeout), separators=(",", ":")).encode()

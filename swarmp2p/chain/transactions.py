@@ -84,7 +84,7 @@ class Nonces:
 
     def given(self, nonce: int) -> None:
         """A node has taken a transaction with it."""
-        self._taken[nonce] = max(self._taken.get(nonce, 0.0), trio.current_time() + LATE)
+        self._taken[nonce] = max(self._taken.get(nonce, 0.0), trio.current_time() + timeouts.stretched(LATE))
 
     @contextmanager
     def waiting_for(self, nonce: int) -> Iterator[None]:
@@ -94,7 +94,7 @@ class Nonces:
             yield
         except BaseException:
             # Given up or cancelled: soon the node knows better than we whether it is on its way.
-            self._taken[nonce] = trio.current_time() + LATE
+            self._taken[nonce] = trio.current_time() + timeouts.stretched(LATE)
             raise
         del self._taken[nonce]
 
@@ -232,7 +232,7 @@ class Sender:
         """After a restart: send the journal's transactions again, in order, and wait a little for them."""
         async with self._lock:
             resent = [await self._resend(entries) for entries in await self._journaled()]
-        with trio.move_on_after(_RESEND_WAIT):
+        with trio.move_on_after(timeouts.stretched(_RESEND_WAIT)):
             for sent in resent:
                 try:
                     if sent is not None:
@@ -420,8 +420,9 @@ class Sender:
 
     async def _wait(self, sent: Sent) -> dict[str, Any]:
         """The receipt. A node that cannot tell for a while is no reason to think that it failed."""
-        begun = trio.current_time()
-        look_at, replace_at, pause = begun + LOOK_AFTER, begun + timeouts.RAISE_FEES, _FIRST_PAUSE
+        begun, patience = trio.current_time(), timeouts.stretched(timeouts.TRANSACTION)
+        look_after, raise_fees = timeouts.stretched(LOOK_AFTER), timeouts.stretched(timeouts.RAISE_FEES)
+        look_at, replace_at, pause = begun + look_after, begun + raise_fees, _FIRST_PAUSE
         trouble: ChainUnreachable | None = None
         while True:
             now = trio.current_time()
@@ -429,20 +430,20 @@ class Sender:
                 if (receipt := await self._receipt(sent)) is not None:
                     return receipt
                 if now >= look_at:
-                    look_at = now + LOOK_AFTER
+                    look_at = now + look_after
                     await self._look_after(sent, more=now >= replace_at)
-                    replace_at = now + timeouts.RAISE_FEES if now >= replace_at else replace_at
+                    replace_at = now + raise_fees if now >= replace_at else replace_at
                 trouble = None
             except ChainUnreachable as error:
                 if trouble is None:
                     _log.warning("waiting for the transaction %s (%s): %s", sent.hash, sent.intent, error)
                 trouble = error
-            if trio.current_time() >= begun + timeouts.TRANSACTION:
+            if trio.current_time() >= begun + patience:
                 if trouble is not None:
                     trouble.mend += f" The transaction {sent.hash} was sent: look what became of it."
                     raise trouble
                 raise TransactionFailed(
-                    f"The transaction {sent.hash} ({sent.intent}) is in no block after {timeouts.TRANSACTION:.0f} s.",
+                    f"The transaction {sent.hash} ({sent.intent}) is in no block after {patience:.0f} s.",
                     "It may still get in. Check that the chain makes blocks, and that the account has money for gas.",
                     error=NOT_MINED,
                 )

@@ -15,6 +15,7 @@ from typing import Any
 
 import trio
 
+from swarmp2p import timeouts
 from swarmp2p.core.config import Config
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.core.typed import signing_digest
@@ -284,7 +285,7 @@ class Passing:
     async def _fetch(self, member: Address, digest: Digest) -> None:
         if self._programs.path(digest).exists() or trio.current_time() < self._coming.get(digest, 0):
             return
-        self._coming[digest] = trio.current_time() + SILENCE
+        self._coming[digest] = trio.current_time() + timeouts.stretched(SILENCE)
         try:
             if packed := await self._ask(member, digest, MOST_PACKED):
                 await trio.to_thread.run_sync(lambda: self._programs.keep(Program.unpacked(packed, digest)))
@@ -313,7 +314,7 @@ _PIECE = 1 << 16
 
 async def _send(stream: Stream, data: bytes) -> None:
     for at in range(0, len(data), _PIECE):
-        with trio.fail_after(SILENCE):
+        with trio.fail_after(timeouts.stretched(SILENCE)):
             await stream.send_all(data[at : at + _PIECE])
     await stream.send_eof()
 
@@ -322,7 +323,7 @@ async def _all_of(stream: Stream, most: int) -> bytes:
     """Raises ValueError: it is more. trio.TooSlowError: less than a piece comes in the time of a silence."""
     data, began = bytearray(), trio.current_time()
     while len(data) <= most:
-        with trio.fail_at(began + SILENCE * (1 + len(data) // _PIECE)):
+        with trio.fail_at(began + timeouts.stretched(SILENCE) * (1 + len(data) // _PIECE)):
             more = await stream.receive_some()
         if not more:
             return bytes(data)

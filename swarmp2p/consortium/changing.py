@@ -7,6 +7,7 @@ from functools import partial
 
 import trio
 
+from swarmp2p import timeouts
 from swarmp2p.admin.once import open_contract
 from swarmp2p.consortium.accepting import Person
 from swarmp2p.consortium.changes import Programs, Tally, order
@@ -105,7 +106,7 @@ class Changing:
         return await self._sign(same or Change(self.manifest.chain_id, self.manifest.contract, body), new, tally)
 
     async def _accept(self, has_node: bool) -> Change | None:
-        hearing = trio.current_time() + (HEARING / 2 if has_node else HEARING)
+        hearing = trio.current_time() + timeouts.stretched(HEARING / 2 if has_node else HEARING)
         while True:
             tally, known = await self._tally(), self._programs.known()
             open_ = [(each, self._programs.get(each.body.files)) for each in tally.open(known)]

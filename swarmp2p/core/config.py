@@ -1,6 +1,7 @@
 """The immutable configuration of a swarm (docs/protocol.md, section 2), and the knobs that each peer sets."""
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
+from typing import Any
 
 from swarmp2p.core.types import CHUNK_SIZE, Address, Digest
 
@@ -101,3 +102,17 @@ class Knobs:
     """Mbit/s that this peer passes on for each member that cannot be dialled by others; 0: nothing."""
     sign_invitations: int = field(default=0, kw_only=True)
     """Of a founder's peer: it signs by itself what another founder invites to, up to this largest weight; 0: nothing."""
+    round_trip: float = field(default=0.0, kw_only=True)
+    """To the farthest member or node of the chain, and back. All waits for others are made long enough for it
+    (docs/far-away.md)."""
+
+    def in_force(self) -> "Knobs":
+        """The same, with no time shorter than `TRIPS` has it."""
+        least: dict[str, Any] = {name: max(getattr(self, name), n * self.round_trip) for name, n in TRIPS.items()}
+        return replace(self, **least)
+
+
+TRIPS = {"leader_timeout": 16, "fetch_timeout": 12, "slack": 1, "stagger": 2, "announce_interval": 2, "linger": 60}
+"""Round trips that each of a peer's own times lasts at least."""
+TIMING_TRIPS = {"grace": 24, "collect_timeout": 144, "merge_timeout": 72, "abandon_after": 1440}
+"""The same of the times that members agree on. These are signed, so nobody can stretch them later."""

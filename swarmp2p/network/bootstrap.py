@@ -134,7 +134,7 @@ class Bootstrap:
             if self._connected(target.peer_id):
                 return True
             try:
-                with trio.fail_after(timeouts.DIAL):
+                with trio.fail_after(timeouts.stretched(timeouts.DIAL)):
                     await self._network.dial_addr(way, target.peer_id)
             except (BaseLibp2pError, OSError, trio.TooSlowError, RuntimeError, ValueError) as error:
                 answers[way] = _reason(error)
@@ -175,7 +175,7 @@ class _Dialling:
 def _reason(error: BaseException) -> str:
     """The innermost cause that says something: "connection refused", not "dialling failed"."""
     if isinstance(error, trio.TooSlowError):
-        return f"no answer within {timeouts.DIAL:.0f} seconds"
+        return f"no answer within {timeouts.stretched(timeouts.DIAL):.0f} seconds"
     text = str(error)
     while (cause := error.exceptions[0] if isinstance(error, BaseExceptionGroup) else error.__cause__) is not None:
         error = cause

@@ -11,6 +11,7 @@ from libp2p.peer.id import ID
 from libp2p.pubsub.gossipsub import PROTOCOL_ID, PROTOCOL_ID_V11, PROTOCOL_ID_V12, GossipSub
 from libp2p.pubsub.pb import rpc_pb2
 
+from swarmp2p import timeouts
 from swarmp2p.core.types import Address
 from swarmp2p.network.hardening import SafePubsub
 from swarmp2p.network.interface import MAX_MESSAGE, Messages, Validator
@@ -25,6 +26,8 @@ BACK_OFF = 5
 """Seconds before a link that was refused or given up is asked for again; py-libp2p's default is 60."""
 HEARTBEAT = 1
 """Seconds; py-libp2p's default of 120 repairs a mesh only after minutes."""
+SEEN = 120
+"""Seconds for which a message that comes again, by a longer way, is known and not passed on."""
 MAX_FRAME = 256 * 1024
 """Bytes of one RPC that is taken in; several messages may share one."""
 RATE, BURST = 50.0, 200.0
@@ -74,7 +77,14 @@ class Gossip:
             spam_protection_enabled=False,  # its 10 messages a second would hang rounds; the limit here is per author
             eclipse_protection_enabled=False,  # members behind one address are normal, and are members by their key
         )
-        self.pubsub = SafePubsub(host, router, strict_signing=True, max_inbound_rpc_size=MAX_FRAME, is_member=is_member)
+        self.pubsub = SafePubsub(
+            host,
+            router,
+            strict_signing=True,
+            max_inbound_rpc_size=MAX_FRAME,
+            seen_ttl=int(timeouts.stretched(SEEN)),
+            is_member=is_member,
+        )
         self.router = router
         self.dropped = 0
         self._me = host.get_id()

@@ -7,6 +7,8 @@ import logging
 import weakref
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
+from functools import partial
+from itertools import product
 from typing import Any
 
 import trio
@@ -16,10 +18,12 @@ from libp2p.peer.id import ID
 from libp2p.pubsub.pb import rpc_pb2
 from libp2p.pubsub.pubsub import Pubsub
 from libp2p.stream_muxer.exceptions import MuxedStreamError
+from libp2p.stream_muxer.yamux import yamux
 from libp2p.stream_muxer.yamux.yamux import Yamux, YamuxStream
 from libp2p.tools.anyio_service import Service, TrioManager
 from libp2p.transport.exceptions import SecurityUpgradeFailure
 
+from swarmp2p import timeouts
 from swarmp2p.core.types import Address
 from swarmp2p.network.peer_ids import address_of_peer
 from swarmp2p.network.tcp import end_when_silent
@@ -43,6 +47,8 @@ ENTERING = 10.0
 
 MOST_ANSWERS = 16 * 1024
 """Bytes of answers that may wait for their turn on a connection, before nothing more is read from it."""
+
+_REST_OF_FRAME = yamux._yamux_data_read_timeout
 
 WINDOW_PIECE = 64 * 1024
 """Bytes read before the sender is granted them again: a quarter of Yamux's first window."""
@@ -82,7 +88,7 @@ class Gate:
         }
         if peer_id not in self._visitors and len(self._visitors) >= self.most_visitors:
             return False
-        self._visitors[peer_id] = now + ENTERING
+        self._visitors[peer_id] = now + timeouts.stretched(ENTERING)
         return True
 
     def entered(self, peer_id: ID) -> None:
@@ -182,11 +188,11 @@ def keep_frames_whole() -> None:
             answers.clear()
             if not frames:
                 return
-            with trio.move_on_after(STALL, shield=True) as scope:
+            with trio.move_on_after(timeouts.stretched(STALL), shield=True) as scope:
                 await self.secured_conn.write(frames)
             if scope.cancelled_caught:
                 await self.secured_conn.close()  # half a frame is out: nothing that follows could be understood
-                raise MuxedStreamError(f"the connection took no data for {STALL:.0f} seconds")
+                raise MuxedStreamError(f"the connection took no data for {timeouts.stretched(STALL):.0f} seconds")
 
     async def write_answers(self: Any) -> None:
         """Unless another frame takes them along."""
@@ -236,6 +242,19 @@ def release_incoming(network: Any) -> None:
             nursery.cancel_scope.cancel()
 
     network._handle_inbound_connection = handle_and_end
+
+
+def wait_as_far(host: Any) -> None:
+    """Stretch py-libp2p's own timeouts as ours are. That for the rest of a Yamux frame applies to the process."""
+    network = host.get_network()
+    limits, upgrader = network.connection_config, network.upgrader
+    for way, step in product(("inbound", "outbound"), ("upgrade", "stream_protocol_negotiation")):
+        setattr(limits, f"{way}_{step}_timeout", timeouts.stretched(getattr(limits, f"{way}_{step}_timeout")))
+    negotiation = timeouts.stretched(host.negotiate_timeout)
+    host.negotiate_timeout = upgrader.muxer_multistream.negotiate_timeout = negotiation
+    security = upgrader.security_multistream._selector
+    security.select = partial(security.select, negotiate_timeout=negotiation)
+    yamux._yamux_data_read_timeout = lambda: timeouts.stretched(_REST_OF_FRAME())
 
 
 def stay_with_known(network: Any) -> None:

@@ -43,6 +43,7 @@ from swarmp2p.network.hardening import (
     keep_frames_whole,
     release_incoming,
     stay_with_known,
+    wait_as_far,
 )
 from swarmp2p.network.interface import Messages, NetworkStatus, Stream, StreamHandler, Validator
 from swarmp2p.network.peer_ids import address_of_peer, info_in, key_pair_of, peer_id_of
@@ -145,7 +146,7 @@ class Neighbours:
         if self._network.get_connections(peer_id):
             return str(peer_id)
         try:
-            with trio.fail_after(timeouts.DIAL_IPFS):
+            with trio.fail_after(timeouts.stretched(timeouts.DIAL_IPFS)):
                 await self._network.dial_addr(address, peer_id)
         except (BaseLibp2pError, OSError, trio.TooSlowError, RuntimeError, ValueError) as error:
             raise PeerUnreachable(f"{multiaddr} cannot be reached: {error!r}.", "Check the address.") from error
@@ -163,7 +164,7 @@ class Neighbours:
 
 async def _open_stream(host: IHost, peer_id: ID, protocol: str, shown: str) -> Stream:
     try:
-        with trio.fail_after(timeouts.STREAM):
+        with trio.fail_after(timeouts.stretched(timeouts.STREAM)):
             return Libp2pStream(await host.new_stream(peer_id, [TProtocol(protocol)]))  # type: ignore[arg-type]
     except (BaseLibp2pError, OSError, trio.TooSlowError, EOFError, RuntimeError) as error:
         raise PeerUnreachable(f"No {protocol} stream to {shown}: {error!r}.") from error
@@ -428,6 +429,7 @@ async def open_host(
     contain_handlers(host)
     release_incoming(network)
     stay_with_known(network)
+    wait_as_far(host)
     failure: Exception | None = None
     async with _listening(host, addresses), trio.open_nursery() as nursery:
         running = Libp2pHost(host, nursery, gate, transport)
@@ -487,7 +489,7 @@ async def twin_at(public_key: bytes, multiaddrs: Iterable[str]) -> str | None:
                 return text
         return None
 
-    with trio.move_on_after(timeouts.CONNECT):
+    with trio.move_on_after(timeouts.stretched(timeouts.CONNECT)):
         return await first_of([partial(ask, text) for text in multiaddrs], lambda _: None, head_start=0)
     return None
 
@@ -500,5 +502,5 @@ async def _proves(peer_id: ID, address: Multiaddr) -> bool:
         secured = await SecurityMultistream({TProtocol(NOISE): noise}).secure_outbound(connection, peer_id)
         return secured.get_remote_peer() == peer_id
     finally:
-        with trio.CancelScope(shield=True), trio.move_on_after(timeouts.CONNECT):
+        with trio.CancelScope(shield=True), trio.move_on_after(CLOSE_TIMEOUT):
             await connection.close()

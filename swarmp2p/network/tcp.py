@@ -14,6 +14,7 @@ from libp2p.transport.exceptions import OpenConnectionError, SecurityUpgradeFail
 from libp2p.transport.tcp.tcp import TCP
 from multiaddr import Multiaddr
 
+from swarmp2p import timeouts
 from swarmp2p.core.errors import PeerUnreachable
 from swarmp2p.network.addresses import NAMES, is_direct, place
 
@@ -22,6 +23,8 @@ TLS = b"\x16"
 
 SILENCE = {"TCP_KEEPIDLE": 10, "TCP_KEEPINTVL": 5, "TCP_KEEPCNT": 3, "TCP_USER_TIMEOUT": 25_000}
 """Seconds (the last: milliseconds) after which a machine that says nothing at all counts as gone: tcp(7)."""
+MOST = {"TCP_KEEPIDLE": 32_767, "TCP_KEEPINTVL": 32_767, "TCP_KEEPCNT": 3, "TCP_USER_TIMEOUT": 2**31 - 1}
+"""How far each can be stretched."""
 
 Take = Callable[[socket.socket], None]
 """Takes over a connection. Must not block."""
@@ -81,4 +84,4 @@ def end_when_silent(sock: Any) -> None:
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
     for name, value in SILENCE.items():
         if hasattr(socket, name):  # each system has its own choice of them
-            sock.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)
+            sock.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), int(min(timeouts.stretched(value), MOST[name])))

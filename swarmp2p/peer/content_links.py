@@ -116,7 +116,7 @@ class TlsExchange:
 
     async def _greet(self, peer: Address) -> Endpoint | None:
         try:
-            with trio.fail_after(timeouts.HANDSHAKE):
+            with trio.fail_after(timeouts.stretched(timeouts.HANDSHAKE)):
                 protocol = NAMES_PROTOCOL
                 try:
                     stream = await self.host.open_stream(peer, protocol)
@@ -134,7 +134,7 @@ class TlsExchange:
         return Endpoint(certificate, addresses)
 
     async def _greeted(self, protocol: str, stream: Stream, peer: Address) -> None:
-        with trio.fail_after(timeouts.HANDSHAKE):
+        with trio.fail_after(timeouts.stretched(timeouts.HANDSHAKE)):
             try:
                 certificate, addresses = await receive_greeting(stream, peer)
             except MessageRefused as refusal:

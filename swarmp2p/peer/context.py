@@ -11,6 +11,7 @@ from typing import Any, ParamSpec, Protocol, TypeVar
 
 import trio
 
+from swarmp2p import timeouts
 from swarmp2p.chain.interface import Control
 from swarmp2p.content.exchange import Fetcher
 from swarmp2p.content.exchange.differences import Earlier, Place
@@ -87,7 +88,8 @@ class Clock:
     def compare(self, view: View) -> None:
         """Learn from a state of the chain what the time is there, and say so if the machine's clock is wrong.
 
-        A block that was not there when the last one was seen was made since then: it is at most that old.
+        A block that was not there when the last one was seen was made since then: it is at most that old, and as much older
+        as it was on its way.
         """
         if view.block_number <= self._block:
             return
@@ -95,7 +97,7 @@ class Clock:
         age = max(machine - self._seen_at[0], steady - self._seen_at[1])
         self._block, self._seen_at = view.block_number, (machine, steady)
         most = machine - view.block_timestamp
-        least = most - age
+        least = most - age - timeouts.longest_trip()
         if least - WRONG <= self._error <= most + WRONG:
             return
         self._error = least if self._error < least else most
@@ -244,7 +246,7 @@ class Context:
     async def view_from(self, block: int) -> None:
         """Wait until the view is of this chain block or a later one, so that its transactions show in it. Not for ever: the
         block may be reorganised away, and a chain that makes no empty blocks never come to its number again."""
-        await self.shows(lambda: self.view.block_number >= block, VIEW_PATIENCE)
+        await self.shows(lambda: self.view.block_number >= block, timeouts.stretched(VIEW_PATIENCE))
 
     def earlier(self, head: Digest, first: int) -> Earlier | None:
         """The model that a round was trained from, where what it merged, from chunk `first` on, may come as steps from it."""

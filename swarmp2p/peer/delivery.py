@@ -132,7 +132,7 @@ class Delivery:
                 over, members = trio.Event(), members - spread.reached - spread.under_way
                 spread.under_way |= members
                 nursery.start_soon(self._tell_each, members, letter, over)
-                with trio.move_on_after(timeouts.MESSAGE):
+                with trio.move_on_after(timeouts.stretched(timeouts.MESSAGE)):
                     await over.wait()
                 if letter.first and letter.first <= spread.reached:
                     return
@@ -153,7 +153,7 @@ class Delivery:
         if tls is None:
             return
         try:
-            taken = await tls.links.tell(member, letter.topic, letter.data, PATIENCE)
+            taken = await tls.links.tell(member, letter.topic, letter.data, timeouts.stretched(PATIENCE))
         finally:
             spread.under_way.discard(member)
         # Who refuses it now may be behind, and take it later.

@@ -11,6 +11,7 @@ import math
 
 import trio
 
+from swarmp2p import timeouts
 from swarmp2p.core.errors import MessageRefused, SwarmError
 from swarmp2p.core.messages import Hint
 from swarmp2p.core.pace import have_trained, in_training
@@ -95,7 +96,7 @@ class Ending:
         if ctx.store.applied == view.head and not reports:
             self._say(view.round + 1)
             self._holds_since = min(self._holds_since, now)
-        leave_from = self._holds_since + HEARD
+        leave_from = self._holds_since + timeouts.stretched(HEARD)
         others = {address for address, round_ in self._finished.items() if round_ == view.round + 1}
         hold = others if now >= leave_from else others - {ctx.store.me}
         told = view.head, bitmap_of(member.index for member in view.members if member.address in hold)
@@ -124,7 +125,7 @@ class Ending:
 
     def _say(self, round_: int) -> None:
         now = trio.current_time()
-        if self._finished.get(self._ctx.store.me) != round_ or now >= self._said_at + REPEAT:
+        if self._finished.get(self._ctx.store.me) != round_ or now >= self._said_at + timeouts.stretched(REPEAT):
             self._finished[self._ctx.store.me], self._said_at = round_, now
             self._delivery.send(TOPIC, encode_hint(Hint(round_)))
 
@@ -168,7 +169,7 @@ class Ending:
     def _waits(self, waited: float) -> bool:
         ctx, training = self._ctx, self._training()
         if not training:
-            return waited < VOTING and self._can_vote()
+            return waited < timeouts.stretched(VOTING) and self._can_vote()
         since_opened = ctx.clock() - ctx.view.opened_at
         if since_opened >= ctx.manifest.interval_seconds:
             connected = ctx.host.connected()

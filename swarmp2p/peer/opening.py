@@ -11,6 +11,7 @@ from typing import Any
 
 import trio
 
+from swarmp2p import timeouts
 from swarmp2p.chain.accounts import why_no_member
 from swarmp2p.chain.contract import SwarmContract
 from swarmp2p.chain.fees import from_gwei, when_affordable
@@ -56,6 +57,7 @@ from swarmp2p.terms.invitation import Invitation
 from swarmp2p.terms.manifest import Manifest
 from swarmp2p.terms.manifest_file import load_manifest
 from swarmp2p.terms.program import require_data
+from swarmp2p.terms.review import too_short
 
 _log = logging.getLogger(__name__)
 
@@ -67,9 +69,9 @@ async def open_context(manifest: str | Path, options: PeerOptions) -> AsyncItera
     await trio.to_thread.run_sync(self_test)
     invitation = await trio.to_thread.run_sync(options.read_invitation)
     with Home.open(options.home, create=invitation is None) as home:  # nobody has invited a new key
-        key = home.key
-        rpc = RpcClient.of(agreed, key=key, invitation=invitation)
-        rpc.max_gas_price = from_gwei((options.knobs or agreed.knobs).max_gas_price)
+        key, knobs = home.key, options.knobs or agreed.knobs
+        rpc = RpcClient.of(agreed, key=key, invitation=invitation, round_trip=knobs.round_trip)
+        rpc.max_gas_price = from_gwei(knobs.max_gas_price)
         async with rpc:
             contract = SwarmContract(rpc, agreed.contract, key.secret, home.journal)
             config = await when_reachable(lambda: check_founded(rpc, agreed, contract))
@@ -82,7 +84,7 @@ async def open_context(manifest: str | Path, options: PeerOptions) -> AsyncItera
                     await fund(rpc, key.address)
                     await put_stake(rpc, agreed, key, invitation.invite.stake, home.journal)
 
-            async with _open_network(key, options, told, options.knobs or agreed.knobs) as (host, tls):
+            async with _open_network(key, options, told, knobs) as (host, tls):
                 if tls is not None:
                     answer_for_chain(tls.relay, rpc, contract, agreed, config)
                 layers = Layers(agreed, config, home, contract, host, tls, rpc.now, prepare_to_enrol)
@@ -151,16 +153,20 @@ async def open_on(
 ) -> AsyncIterator[Context]:
     """A peer's shared state on a chain and a network that are open, whichever these are. The options are the fields of
     `PeerOptions`; those that concern the network, and the home, do not count."""
-    async with _open_on(Layers(manifest, config, home, contract, host, tls), PeerOptions(**options)) as context:
-        yield context
+    given = PeerOptions(**options)
+    with timeouts.across((given.knobs or manifest.knobs).round_trip):
+        async with _open_on(Layers(manifest, config, home, contract, host, tls), given) as context:
+            yield context
 
 
 @asynccontextmanager
 async def _open_on(layers: Layers, options: PeerOptions) -> AsyncIterator[Context]:
     manifest, config, home = layers.manifest, layers.config, layers.home
     contract, host, tls = layers.contract, layers.host, layers.tls
-    clock, rule, knobs = Clock(layers.now), rule_from_id(manifest.rule), options.knobs or manifest.knobs
+    clock, rule, knobs = Clock(layers.now), rule_from_id(manifest.rule), (options.knobs or manifest.knobs).in_force()
     refuse_to_train_ahead(apply_from_text(manifest.apply), speculative=knobs.speculative, overlap=knobs.overlap)
+    if short := too_short(manifest, knobs.round_trip):
+        _log.warning("%s: in this swarm far members may miss rounds", short)
     require_budget(options.learner, manifest.epsilon)
     if options.learner is not None and not is_elsewhere(options.learner):
         await trio.to_thread.run_sync(require_data, manifest)

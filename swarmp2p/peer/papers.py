@@ -3,6 +3,7 @@ is carried out.
 """
 
 import logging
+import math
 import sqlite3
 from collections.abc import Mapping
 from dataclasses import dataclass, field
@@ -10,6 +11,7 @@ from functools import lru_cache
 
 import trio
 
+from swarmp2p import timeouts
 from swarmp2p.core.config import Config
 from swarmp2p.core.errors import BallotRefused, MessageRefused, SwarmError
 from swarmp2p.core.messages import Invite, Vote
@@ -334,7 +336,7 @@ class Votes:
         """Own signatures only: gossip carries what its author signed. Those of contracts go around in files."""
         paper = known.paper
         for signature, signer in zip(paper.signatures, self._papers.signers(paper), strict=True):
-            due = known.sent.get(signature, -REPEAT) + REPEAT
+            due = known.sent.get(signature, -math.inf) + timeouts.stretched(REPEAT)
             if signer == self._papers.me and len(signature) == KEY_SIGNATURE and trio.current_time() >= due:
                 known.sent[signature] = trio.current_time()
                 await self._ctx.host.publish(self._topic, encode_decision(paper.body, signature))

@@ -7,6 +7,7 @@ from typing import Any
 
 import trio
 
+from swarmp2p import timeouts
 from swarmp2p.core.errors import SwarmError
 from swarmp2p.core.history import Reported
 from swarmp2p.core.types import Digest, Phase, ReportFlag
@@ -58,7 +59,7 @@ class Reports:
     async def last_ones(self) -> None:
         """Those that came at the end."""
         if self._looked[0]:
-            with trio.move_on_after(LAST_LOOK):
+            with trio.move_on_after(timeouts.stretched(LAST_LOOK)):
                 await self._read()
 
     async def _read(self) -> None:

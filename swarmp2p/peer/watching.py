@@ -9,6 +9,7 @@ from typing import Any, TypeVar
 
 import trio
 
+from swarmp2p import timeouts
 from swarmp2p.audit.inviters import proven, require_invited
 from swarmp2p.chain.accounts import why_no_member
 from swarmp2p.chain.interface import Control
@@ -83,7 +84,7 @@ class Watching:
             self._missing_since = math.inf
         else:
             self._missing_since = min(self._missing_since, trio.current_time())
-        if trio.current_time() >= self._missing_since + MISSING_PATIENCE:
+        if trio.current_time() >= self._missing_since + timeouts.stretched(MISSING_PATIENCE):
             raise NotAMember(
                 f"0x{ctx.store.me.hex()} is no longer a member of this swarm.", "Ask its members for an invitation."
             )

@@ -151,7 +151,7 @@ class Detours:
             try:
                 raw = await self.call(relay, f"0x{member.hex()}")
             except _AwayError as error:
-                self._away[relay, member] = trio.current_time() + _AWAY, str(error)
+                self._away[relay, member] = trio.current_time() + timeouts.stretched(_AWAY), str(error)
                 raise
         else:
             raw = await self._through_proxy(*place(way))
@@ -183,7 +183,7 @@ class Detours:
             raise ConnectionError(str(error)) from error
         if peer not in self._host.relays() and trio.current_time() >= self._by_detour.get(peer, 0.0):
             # Else its port can be dialled, and was slow for once.
-            self._by_detour[peer] = trio.current_time() + REMEMBERED
+            self._by_detour[peer] = trio.current_time() + timeouts.stretched(REMEMBERED)
         return sock
 
     # ---- relays
@@ -215,13 +215,13 @@ class Detours:
         try:
             secure = await self._secure(raw, HTTP, addresses[0][0])
         except _OtherProtocolError:
-            self._no_relays[relay] = trio.current_time() + REMEMBERED
+            self._no_relays[relay] = trio.current_time() + timeouts.stretched(REMEMBERED)
             raise
         async with SecureStream(secure) as stream:
             if await trio.to_thread.run_sync(certified_member, secure.certificate or b"") != relay:
                 raise ConnectionError("another one answers at the relay's address")
             try:
-                with trio.fail_after(_ANSWER):
+                with trio.fail_after(timeouts.stretched(_ANSWER)):
                     await ask_to_connect(stream, target)
                     return await stream.end_tls()
             except trio.TooSlowError:
@@ -233,7 +233,7 @@ class Detours:
         """A relay tells that somebody wants to connect to here."""
         relay = address_of_peer(ID.from_base58(caller))
         token = bytearray()
-        with trio.fail_after(timeouts.STREAM):
+        with trio.fail_after(timeouts.stretched(timeouts.STREAM)):
             while len(token) < TOKEN and (more := await stream.receive_some(TOKEN - len(token))):
                 token += more
         if relay is None or not self._host.bootstrap.addresses(relay) or not token.isalnum():
@@ -251,14 +251,25 @@ class Detours:
         if proxy is None:
             raise ConnectionError("there is no proxy for it")
         return await trio.to_thread.run_sync(
-            connect_through, proxy, host, port, timeouts.DIAL, limiter=self._threads, abandon_on_cancel=True
+            connect_through,
+            proxy,
+            host,
+            port,
+            timeouts.stretched(timeouts.DIAL),
+            limiter=self._threads,
+            abandon_on_cancel=True,
         )
 
     async def _secure(self, raw: socket.socket, protocol: bytes, host: str) -> SecureSocket:
         """TLS in which this is spoken; who the other side is, that has to show."""
         named = "" if _is_number(host) else host
         secure = partial(
-            self._pins.secure, raw, server=False, timeout=timeouts.HANDSHAKE, protocol=protocol, name=named
+            self._pins.secure,
+            raw,
+            server=False,
+            timeout=timeouts.stretched(timeouts.HANDSHAKE),
+            protocol=protocol,
+            name=named,
         )
         made = await trio.to_thread.run_sync(secure, limiter=self._threads, abandon_on_cancel=True)
         if made.protocol != protocol:

@@ -22,6 +22,7 @@ from functools import partial
 import h11
 import trio
 
+from swarmp2p import timeouts
 from swarmp2p.content.exchange.tls import SecureSocket, SecureStream
 from swarmp2p.core.errors import PeerUnreachable
 from swarmp2p.core.types import Address
@@ -91,7 +92,7 @@ class Relay:
         """A connection that this member makes to here, as if it had been dialled. Raises PeerUnreachable."""
         stream = await self._come(member)
         try:
-            with trio.fail_after(self._limits.patience):
+            with trio.fail_after(timeouts.stretched(self._limits.patience)):
                 await _let_go(stream)
                 return await stream.end_tls()
         except (trio.BrokenResourceError, trio.TooSlowError) as error:
@@ -108,7 +109,7 @@ class Relay:
         self._served[member] += 1
         try:
             while who is not None and self._served[member] <= (_STRANGERS if member is None else _EACH):
-                with trio.fail_after(_BRIEF if member is None else _IDLE):
+                with trio.fail_after(timeouts.stretched(_BRIEF if member is None else _IDLE)):
                     request = await conversation.head()
                     if request is None:
                         break
@@ -184,7 +185,7 @@ class Relay:
                 await _let_go(stream)
                 ends.append(await stream.end_tls())
 
-        with trio.move_on_after(self._limits.patience):
+        with trio.move_on_after(timeouts.stretched(self._limits.patience)):
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(let_go, conversation.stream)
                 nursery.start_soon(let_go, other)
@@ -201,7 +202,7 @@ class Relay:
         coming, came = trio.open_memory_channel[SecureStream](1)
         self._calls[token] = member, coming
         try:
-            with trio.move_on_after(self._limits.patience):
+            with trio.move_on_after(timeouts.stretched(self._limits.patience)):
                 await self._ring(member, token)
                 return await came.receive()
         finally:

@@ -15,6 +15,7 @@ from dataclasses import dataclass, field
 
 import trio
 
+from swarmp2p import timeouts
 from swarmp2p.core.types import Address
 from swarmp2p.network.tcp import end_when_silent
 
@@ -135,7 +136,7 @@ class Splicer:
 
     async def copy(self, member: Address, one: socket.socket, other: socket.socket) -> None:
         """Copy between these two, on this member's account, until both have ended; they are closed then."""
-        scope = trio.CancelScope(deadline=trio.current_time() + self._limits.idle)
+        scope = trio.CancelScope(deadline=trio.current_time() + timeouts.stretched(self._limits.idle))
         pair = _Pair(member, self.accounts[member], scope)
         self._pairs.add(pair)
         pair.account.pairs += 1
@@ -181,7 +182,7 @@ class Splicer:
         now = trio.current_time()
         account.free_at = max(account.free_at, now - _BURST) + count / self._limits.pace
         account.copied += count
-        pair.scope.deadline = now + self._limits.idle
+        pair.scope.deadline = now + timeouts.stretched(self._limits.idle)
         return count
 
 

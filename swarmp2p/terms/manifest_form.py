@@ -448,6 +448,8 @@ A founder's peer signs by itself what another founder invites to, if the invitee
 Then that founder lets in whom it likes, with this one's signature. 0: a person signs each.""", newer=True),
         "overlap": _own(truth, "overlap",
             "Train on while the others train and a round merges, which pays on slow links.", newer=True),
+        "round_trip": _own(number(0, DAY), "round_trip",
+            "Seconds to the farthest member or node and back, if that is more than 0.25; docs/far-away.md.", newer=True),
     },
 }
 # fmt: on

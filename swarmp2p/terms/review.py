@@ -4,6 +4,7 @@ import logging
 import math
 from collections.abc import Iterator, Mapping, Sequence
 
+from swarmp2p.core.config import TIMING_TRIPS
 from swarmp2p.core.pace import COMING
 from swarmp2p.core.types import Address
 from swarmp2p.terms.manifest import DAY, Manifest, Rewards, less_is_better, mask_group
@@ -245,4 +246,13 @@ def doubts(manifest: Manifest) -> list[str]:
             f"within [timing] merge_timeout = {manifest.merge_timeout} s only members that send {rate:.0f} Mbit/s get their"
             f" updates to the others. Set it to {needed} if some have less."
         )
+    if short := too_short(manifest, manifest.knobs.round_trip):
+        found.append(f"{short}, or far members miss rounds.")
     return found
+
+
+def too_short(manifest: Manifest, round_trip: float) -> str:
+    """Which of the agreed times a member needs longer that is so many seconds away, there and back; empty: none."""
+    least = {name: math.ceil(trips * round_trip) for name, trips in TIMING_TRIPS.items()}
+    short = [f"{name} = {seconds}" for name, seconds in least.items() if getattr(manifest, name) < seconds]
+    return f"round trips of {round_trip:g} s need at least {', '.join(short)} under [timing]" if short else ""

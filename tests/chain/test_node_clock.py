@@ -5,6 +5,7 @@ from email.utils import formatdate
 
 import pytest
 
+from swarmp2p import timeouts
 from swarmp2p.chain.node import MiddleClock, NodeClock
 
 NOW = 1_800_000_000.0
@@ -50,3 +51,11 @@ def test_of_several_none_is_trusted_alone(ahead: int, nodes: tuple[int, ...], mo
     for clock, wrong in zip(clocks, nodes, strict=False):
         clock.heard(formatdate(NOW + wrong, usegmt=True))
     assert MiddleClock(clocks)() == NOW
+
+
+def test_a_date_from_far_away_makes_no_clock_wrong(caplog: pytest.LogCaptureFixture) -> None:
+    found = NodeClock()
+    with timeouts.across(4800):
+        found.heard(formatdate(time.time() - 2400, usegmt=True))
+    assert not caplog.records
+    assert abs(found() - time.time()) < 60

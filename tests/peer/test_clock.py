@@ -7,6 +7,7 @@ import pytest
 import trio
 from trio.testing import MockClock
 
+from swarmp2p import timeouts
 from swarmp2p.core.view import View
 from swarmp2p.peer.context import Clock
 from tests.core.builders import T0, collecting
@@ -73,6 +74,17 @@ async def test_an_old_block_makes_no_clock_wrong(autojump_clock: MockClock, capl
     clock.compare(block(3, age=DAY, slept=DAY))
     assert not caplog.records
     assert clock() == T0 + 10 * HOUR + DAY
+
+
+async def test_blocks_from_far_away_make_no_clock_wrong(
+    autojump_clock: MockClock, caplog: pytest.LogCaptureFixture
+) -> None:
+    clock = Machine().clock()
+    with timeouts.across(4800):
+        for number in range(3):
+            clock.compare(block(number, age=2400))
+    assert not caplog.records
+    assert clock() == T0
 
 
 async def test_a_clock_that_is_set_right_counts_again(autojump_clock: MockClock) -> None:

@@ -7,6 +7,7 @@ from importlib import resources
 
 import pytest
 
+from swarmp2p.core.config import Knobs
 from swarmp2p.terms.manifest_file import template_text
 from swarmp2p.terms.review import TRIAL, doubts, warn_of_doubts
 from swarmp2p.testing.local_swarm import local_draft
@@ -36,6 +37,12 @@ def test_a_large_model_needs_time_to_be_sent() -> None:
     assert "Set it to 3200" in said
     assert doubts(replace(DRAFT, size=1_000_000_000, merge_timeout=3200)) == []
     assert doubts(replace(DRAFT, size=1_000_000_000, update_size=100_000_000)) == []
+
+
+def test_far_members_need_longer_times() -> None:
+    assert doubts(replace(DRAFT, knobs=Knobs(round_trip=0.6))) == []
+    (said,) = doubts(replace(DRAFT, knobs=Knobs(round_trip=10), merge_timeout=720))
+    assert "round trips of 10 s need at least grace = 240, collect_timeout = 1440 under [timing]" in said
 
 
 def test_a_template_s_purpose_is_none() -> None:

@@ -94,6 +94,7 @@ overlap = true
 max_gas_price = 9
 relay_rate = 10
 sign_invitations = 11
+round_trip = 12
 """
 
 MASKED = '[merge]\nrule = "weighted_mean;top=10;wire=masked"\n'
@@ -382,6 +383,7 @@ def drafts(draw: st.DrawFn) -> Manifest:
                     confirmations=draw(st.integers(0, 1000)), speculative=draw(st.booleans()), overlap=draw(st.booleans()),
                     max_gas_price=draw(st.just(1000.0) | st.floats(0, 1e9)),
                     relay_rate=draw(st.just(1000.0) | st.floats(0, 1e6)),
+                    round_trip=draw(st.just(0.0) | st.floats(0, 86_400)),
                     sign_invitations=draw(st.integers(0, 2**32 - 1))),
         genesis_file=draw(_texts),
     )  # fmt: skip

@@ -7,10 +7,11 @@ import time
 from bisect import bisect_left, insort
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import cached_property, partial
 from typing import TypeAlias, TypeVar
 
+from swarmp2p import timeouts
 from swarmp2p.content.exchange.conversation import (
     AsyncPipe,
     BadMessage,
@@ -25,6 +26,7 @@ from swarmp2p.content.exchange.requests import (
     MAX_CHUNKS,
     MAX_HEAD,
     MAX_RUN,
+    MAX_WAIT,
     Answer,
     Outgoing,
     What,
@@ -45,9 +47,9 @@ PATIENCE = 20
 class Limits:
     """Times in seconds, the rest in chunks."""
 
-    stall: float = 5.0
+    stall: float = field(default_factory=lambda: timeouts.stretched(5.0))
     """A source that sends next to nothing (no head, less than 16 KiB) for this long is given up."""
-    hedge: float = 1.0
+    hedge: float = field(default_factory=lambda: timeouts.stretched(1.0))
     """After this time an idle source is asked for what another one was asked for before."""
     window: int = 32
     """Chunks asked for and not yet on disk, per source."""
@@ -55,7 +57,7 @@ class Limits:
     """Chunks in one request."""
     sources: int = 4
     """Sources used at the same time."""
-    spread: float = 0.2
+    spread: float = field(default_factory=lambda: timeouts.stretched(0.2))
     """How often it is looked whether one source is enough (fetcher.py): most that is fetched is small."""
     penalty: float = 600.0
     """How long a source that lied is not asked again."""
@@ -236,10 +238,10 @@ async def follow(
         except ValueError as error:
             raise BadMessage(str(error)) from error
 
-    bodies = _Bodies(pipe, stall + 1, earlier)
+    bodies, wait = _Bodies(pipe, stall + 1, earlier), max(1, int(min(stall, MAX_WAIT)))
     while runs or asked:
         while runs and len(asked) < _AHEAD:
-            asked.append(Outgoing(name, What.CHUNKS, runs.popleft(), wait=max(1, int(stall)), earlier=place))
+            asked.append(Outgoing(name, What.CHUNKS, runs.popleft(), wait=wait, earlier=place))
             await pipe.send(asked[-1].head, stall)
         run = asked.popleft().run
         answer = await _answer(pipe, 2 * stall + 1)

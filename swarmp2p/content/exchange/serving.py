@@ -7,11 +7,12 @@ import time
 from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from functools import partial
 
 import trio
 
+from swarmp2p import timeouts
 from swarmp2p.content.exchange.conversation import (
     BROKEN,
     AsyncPipe,
@@ -291,9 +292,9 @@ GIVES_WAY = 1.0
 class ServerLimits:
     """Limits for each peer."""
 
-    idle: float = 120.0
+    idle: float = field(default_factory=lambda: timeouts.stretched(120.0))
     """Seconds that a connection may be silent between two requests."""
-    send: float = 60.0
+    send: float = field(default_factory=lambda: timeouts.stretched(60.0))
     """Seconds that the other side may take to accept a chunk."""
     connections_per_peer: int = 32
     """More than this from one peer at once are closed at once."""

@@ -22,6 +22,7 @@ from cryptography.hazmat.bindings.openssl.binding import Binding
 from cryptography.hazmat.primitives.serialization import Encoding, load_pem_private_key
 from OpenSSL import SSL, crypto
 
+from swarmp2p import timeouts
 from swarmp2p.core.types import CHUNK_SIZE, Address
 
 try:
@@ -372,11 +373,13 @@ _MIN_RTT = 148
 
 def tune(sock: socket.socket) -> None:
     """Set a socket's options for requests of a megabyte: send at once, with a congestion control that fills short
-    links."""
+    links; or long ones, where Cubic takes each lost packet for a full queue, and needs many round trips to recover."""
     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     with contextlib.suppress(AttributeError, OSError):  # Linux, and only if the kernel has it
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, 0)  # trio's streams hold back all but 16 KiB
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_CONGESTION, b"cubic")
+        if timeouts.longest_trip() > timeouts.NEAR:
+            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_CONGESTION, b"bbr")
 
 
 def keep_queues_short(sockets: Collection[socket.socket], *, short: bool) -> None:

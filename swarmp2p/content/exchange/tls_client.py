@@ -40,7 +40,7 @@ def directly(_: Address, addresses: Sequence[tuple[str, int]]) -> Sequence[Way]:
 
 async def dial(host: str, port: int) -> socket.socket:
     """A TCP connection. Raises OSError."""
-    with trio.move_on_after(timeouts.CONNECT):
+    with trio.move_on_after(timeouts.stretched(timeouts.CONNECT)):
         places = await trio.socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)
         if len(places) == 1:  # as most have; trio's streams take three times as long
             family, kind, protocol, _, address = places[0]
@@ -52,7 +52,7 @@ async def dial(host: str, port: int) -> socket.socket:
                 return socket.socket(fileno=connected.detach())
         stream = await trio.open_tcp_stream(host, port)
         return socket.socket(fileno=stream.socket.detach())
-    raise TimeoutError(f"no answer from {host} port {port} within {timeouts.CONNECT:g} seconds")
+    raise TimeoutError(f"no answer from {host} port {port} within {timeouts.stretched(timeouts.CONNECT):g} seconds")
 
 
 async def secured(ways: Sequence[Way], peer: Address, pins: Pins, threads: trio.CapacityLimiter) -> SecureSocket | None:
@@ -60,7 +60,7 @@ async def secured(ways: Sequence[Way], peer: Address, pins: Pins, threads: trio.
     handshakes: list[trio.Event] = []
 
     async def follow(way: Way) -> SecureSocket | None:
-        with trio.move_on_after(SHAKING):
+        with trio.move_on_after(timeouts.stretched(SHAKING)):
             for earlier in list(handshakes):
                 await earlier.wait()
         over = trio.Event()
@@ -91,7 +91,7 @@ async def _secure(raw: socket.socket, peer: Address, pins: Pins, threads: trio.C
             raise ConnectionError("nobody waits for it any more")
         try:
             tune(raw)
-            secure = pins.secure(raw, server=False, timeout=timeouts.HANDSHAKE)
+            secure = pins.secure(raw, server=False, timeout=timeouts.stretched(timeouts.HANDSHAKE))
             if pins.member_of(secure.certificate) != peer:
                 raise ConnectionError("another member answers there")
             return secure
@@ -255,7 +255,7 @@ class TlsLinks:
                 if self._closed or self._rests(peer):
                     return None
                 if for_message and self._telling[peer]:  # a message is told sooner than a member is dialled
-                    patience = patience or trio.current_time() + HEAD_START
+                    patience = patience or trio.current_time() + timeouts.stretched(HEAD_START)
                     if trio.current_time() < patience:
                         with trio.move_on_at(patience):
                             await self._changed[peer].park()
@@ -302,10 +302,10 @@ class TlsLinks:
         self._attempts[peer].remove(attempt)
         if sock is not None:
             link = SocketLink(peer, sock, self)
-            link.fresh_until = self._clock() + FRESH
+            link.fresh_until = self._clock() + timeouts.stretched(FRESH)
             self._keep_idle(link)
         elif not attempt.scope.cancel_called:
-            self._give_up(peer, took_long=self._clock() - since > LONG)
+            self._give_up(peer, took_long=self._clock() - since > timeouts.stretched(LONG))
         self._changed[peer].unpark_all()
 
     async def _reach(self, peer: Address) -> SecureSocket | None:

@@ -125,7 +125,7 @@ class TlsServer:
         given_away = False
         try:
             tune(raw)
-            secure = self._pins.secure(raw, server=True, timeout=timeouts.HANDSHAKE)
+            secure = self._pins.secure(raw, server=True, timeout=timeouts.stretched(timeouts.HANDSHAKE))
             if secure.protocol and self.others is not None:
                 given_away = True
                 self.others(secure, relayed)

@@ -197,7 +197,7 @@ class Messages:
         """Take in what others say, and answer those who ask, until cancelled."""
 
         async def answer(stream: Stream, _: Address) -> None:
-            with trio.move_on_after(timeouts.SYNC):
+            with trio.move_on_after(timeouts.stretched(timeouts.SYNC)):
                 held = self.inbox.held(await receive_sync_request(stream))
                 await send_sync_response(stream, [SignedBody(each.body, each.signature) for each in held])
             await stream.aclose()
@@ -238,7 +238,7 @@ class Messages:
 
     async def _ask(self, address: Address, round_: int) -> None:
         try:
-            with trio.move_on_after(timeouts.SYNC):
+            with trio.move_on_after(timeouts.stretched(timeouts.SYNC)):
                 stream = await self._ctx.host.open_stream(address, SYNC_PROTOCOL)
                 try:
                     await send_sync_request(stream, round_)

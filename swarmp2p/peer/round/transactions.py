@@ -2,6 +2,7 @@
 
 from collections.abc import Awaitable, Callable
 
+from swarmp2p import timeouts
 from swarmp2p.chain.interface import Receipt
 from swarmp2p.core.actions import SendAdvance, SendFinalize, SendReady, SendReport, SendStop, SendUpdate
 from swarmp2p.core.errors import TransactionFailed
@@ -72,7 +73,7 @@ class Transactions:
             receipt = await sending
         except TransactionFailed:
             ctx.contract.look()
-            if await ctx.shows(lambda: self._state() != before, VIEW_WAIT):
+            if await ctx.shows(lambda: self._state() != before, timeouts.stretched(VIEW_WAIT)):
                 return
             raise
         ctx.emit("sent", before[0], gas=receipt.gas_used)

@@ -1,0 +1,113 @@
+"""Waits for other machines follow from `round_trip`."""
+
+import ast
+import math
+import socket
+from pathlib import Path
+
+import httpx
+import pytest
+import trio
+from trio.testing import MockClock
+
+from swarmp2p import timeouts
+from swarmp2p.chain.rpc import RpcClient
+from swarmp2p.content.exchange.asking import Limits
+from swarmp2p.core.config import Knobs
+from swarmp2p.network.host import open_host
+from swarmp2p.network.interface import Stream
+from swarmp2p.network.tcp import end_when_silent
+from tests.network.test_host import key
+
+MARS = 4800.0
+NOT_FAR = {"NEAR", "IPFS_CONNECT", "IPFS_ANSWER", "SIGNER"}
+"""No waits, or for what is on the member's own machine."""
+
+
+def test_the_longest_round_trip_counts_for_as_long_as_its_block_lasts() -> None:
+    with timeouts.across(timeouts.NEAR):
+        assert timeouts.stretched(5.0) == 5.0
+        with timeouts.across(MARS), timeouts.across(1.0):
+            assert timeouts.stretched(5.0) == Limits().stall == 20 * MARS
+        assert Limits().stall == 5.0
+    assert timeouts.longest_trip() == 0
+
+
+def test_no_timeout_is_used_as_it_is() -> None:
+    for path in Path(timeouts.__file__).parent.rglob("*.py"):
+        source = path.read_text(encoding="utf-8")
+        nodes = list(ast.walk(ast.parse(source))) if "timeouts." in source else []
+        calls = [
+            node for node in nodes if isinstance(node, ast.Call) and ast.unparse(node.func) == "timeouts.stretched"
+        ]
+        within = {each for call in calls for each in ast.walk(call)}
+        for node in nodes:
+            if isinstance(node, ast.Attribute) and ast.unparse(node.value) == "timeouts" and node.attr.isupper():
+                assert node in within or node.attr in NOT_FAR, f"{path}:{node.lineno} lacks timeouts.stretched"
+
+
+def test_own_times_are_only_ever_made_longer() -> None:
+    assert Knobs(linger=0.0).in_force() == Knobs(linger=0.0)
+    far = Knobs(round_trip=1.0, linger=1000.0).in_force()
+    assert (far.leader_timeout, far.slack, far.linger) == (16.0, 2.0, 1000.0)
+
+
+async def test_a_client_of_the_chain_waits_for_a_far_node() -> None:
+    waits = []
+
+    def answer(request: httpx.Request) -> httpx.Response:
+        waits.append((request.extensions["timeout"]["read"], timeouts.longest_trip()))
+        return httpx.Response(200, json={"jsonrpc": "2.0", "id": 1, "result": "0x7"})
+
+    async with RpcClient(["http://a"], transport=httpx.MockTransport(answer), round_trip=MARS) as rpc:
+        assert await rpc.block_number() == 7
+    assert waits == [(40 * MARS, MARS)]
+    assert timeouts.longest_trip() == 0
+
+
+@pytest.mark.parametrize("round_trip", [MARS, 86_400.0])
+def test_the_system_gives_up_no_far_connection(round_trip: float) -> None:
+    with timeouts.across(round_trip), socket.socket() as sock:
+        end_when_silent(sock)
+        assert sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT) > 10 * round_trip * 1000
+
+
+async def carry(source: trio.SocketStream, target: trio.SocketStream, delay: float) -> None:
+    """What comes is passed on so much later."""
+    send, receive = trio.open_memory_channel[tuple[float, bytes]](math.inf)
+
+    async def take() -> None:
+        async for data in source:
+            send.send_nowait((trio.current_time() + delay, data))
+
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(take)
+        async for at, data in receive:
+            await trio.sleep_until(at)
+            await target.send_all(data)
+
+
+async def test_hosts_meet_and_talk_across_more_than_any_timeout_of_libp2p(autojump_clock: MockClock) -> None:
+    delay, heard = 31.0, trio.Event()
+
+    async def serve(stream: Stream, _: bytes) -> None:
+        assert await stream.receive_some() == b"hello"
+        heard.set()
+
+    async def cable(near: trio.SocketStream) -> None:
+        async with await trio.open_tcp_stream("127.0.0.1", port) as far, trio.open_nursery() as both:
+            both.start_soon(carry, near, far, delay)
+            both.start_soon(carry, far, near, delay)
+
+    with timeouts.across(2 * delay), trio.fail_after(30 * delay):
+        async with open_host(key("a").secret) as a, open_host(key("b").secret) as b, trio.open_nursery() as nursery:
+            port = int(a.multiaddrs()[0].split("/")[4])
+            (listener,) = await trio.open_tcp_listeners(0, host="127.0.0.1")
+            nursery.start_soon(trio.serve_listeners, cable, [listener])
+            a.handle("/far", serve)
+            b.know([f"/ip4/127.0.0.1/tcp/{listener.socket.getsockname()[1]}/p2p/{a.peer_id}"])
+            while a.address not in b.connected():
+                await trio.sleep(delay)
+            await (await b.open_stream(a.address, "/far")).send_all(b"hello")
+            await heard.wait()
+            nursery.cancel_scope.cancel()
