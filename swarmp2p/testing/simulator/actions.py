@@ -34,8 +34,12 @@ from swarmp2p.testing.simulator.peer import Handler, SimPeer
 from swarmp2p.testing.simulator.plan import BATCHES, digest_of
 
 SYNC_PARTNERS = 2
+IN_TURN = 16
+"""Members whose pieces come one after the other. Those of more are asked for beside them, and all take no longer."""
 PIECE = 2.0
 """Seconds that a piece of a merged model takes over a slow link."""
+TRIPS_TO_SEND = 5
+"""Round trips to the chain before a transaction goes out: for its gas, its nonce, and three for its fees."""
 NEVER = Pause(float("inf"))
 
 
@@ -119,12 +123,16 @@ async def send(peer: SimPeer, action: ContractCall) -> None:
     """A transaction is journaled, sent, perhaps lost, and sent again."""
     while isinstance(action, act.SendUpdate) and not peer.honest and liars.withholds(peer):
         await Pause(1.0)
+    if peer.way:
+        await Pause(2 * TRIPS_TO_SEND * peer.way)
     transaction = Transaction(peer.address, action)
     peer.pending[transaction] = None
     await Pause(0.0)  # journaled, not yet sent
     while transaction in peer.pending:
         peer.send(transaction)
-        await Pause(3 * peer.world.plan.block_time + peer.random.uniform(1.0, 2.0))
+        await Pause(2 * peer.way + 3 * peer.world.plan.block_time + peer.random.uniform(1.0, 2.0))
+        if transaction in peer.pending and peer.knobs.round_trip:
+            await Pause(peer.knobs.round_trip)  # as all its timeouts are stretched
     peer.poll()
     if error := peer.mined.pop(transaction, ""):
         raise TransactionFailed(error)
@@ -154,7 +162,8 @@ async def _fetch(peer: SimPeer, current: RoundStore, member: Member, piece: Piec
     """Have a piece of a member's update here."""
     if peer.holds(piece):
         return
-    await Pause(peer.random.uniform(0.03, 0.2))
+    await Pause(peer.random.uniform(0.03, 0.2) * min(1.0, IN_TURN / len(current.members)))
+    await peer.reach_for(piece)
     if not peer.get(piece):
         peer.take(outcomes.unavailable, current, member.index, peer.own_time(), alone=not peer.online)
         raise ContentUnavailable("Nobody has it.")
@@ -171,6 +180,7 @@ async def merge(peer: SimPeer, action: act.Merge) -> None:
     members = [member for member in current.members if not action.excluded >> member.index & 1]
     try:
         await Pause(peer.random.uniform(0.05, 0.3))
+        await peer.reach_for(*(part(member.digest, action.slice, current.k) for member in members))
         for member in sorted(members, key=lambda member: member.address):
             await _fetch(peer, current, member, part(member.digest, action.slice, current.k))
     except BaseException:
@@ -224,6 +234,7 @@ async def fetch_slice(peer: SimPeer, action: act.FetchSlice) -> None:
 
 async def _fetch_merged(peer: SimPeer, piece: Piece) -> None:
     await Pause(peer.random.uniform(0.03, 0.3))
+    await peer.reach_for(piece)
     if not peer.get(piece):
         raise ContentUnavailable("Nobody has it.")
 
@@ -245,6 +256,8 @@ async def fetch_file(peer: SimPeer, action: act.FetchFile) -> None:
             raise ContentUnavailable("Nobody has it.")
         await Pause(PIECE)
         peer.fetched[digest] += 1
+    if peer.world.plan.distance and not peer.get_model(digest):
+        await peer.reach_for(whole(digest), *map(merged_part, peer.world.library.slices.get(digest, ())))
     if not peer.get_model(digest):
         raise ContentUnavailable("Nobody has it.")
     peer.take(outcomes.file_held, peer.store, digest)
@@ -306,8 +319,11 @@ async def sync(peer: SimPeer, action: act.Sync) -> None:
     others = [other for other in peer.world.peers if other is not peer]
     for other in peer.random.sample(others, min(SYNC_PARTNERS, len(others))):
         if other.live and peer.online and peer.random.random() >= peer.world.plan.loss:
-            for message in other.inbox.held(action.round):
-                peer.inbox.take(message)
+            if way := peer.way_to(other):  # a stream is opened, and then it is asked
+                await Pause(3 * way)
+                peer.world.loop.after(way, peer.receive, tuple(other.inbox.held(action.round)))
+            else:
+                peer.receive(tuple(other.inbox.held(action.round)))
 
 
 # ---- files, and the end

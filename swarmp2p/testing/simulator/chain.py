@@ -12,6 +12,7 @@ from swarmp2p.core.actions import SendAdvance, SendFinalize, SendReady, SendRepo
 from swarmp2p.core.contract import ContractModel, Reverted
 from swarmp2p.core.messages import Attestation, Invite, Signed
 from swarmp2p.core.types import Address
+from swarmp2p.core.view import View
 
 Callback: TypeAlias = Callable[..., None]
 
@@ -92,6 +93,13 @@ class Chain:
         self._mined, self._changed = mined, changed
         self._pool: list[Transaction] = []
         self._scheduled = False
+        self._state: View | None = None
+
+    def state(self) -> View:
+        """At the latest block."""
+        if self._state is None:
+            self._state = self.model.state()
+        return self._state
 
     def submit(self, transaction: Transaction) -> None:
         """A transaction that reached a node."""
@@ -114,6 +122,7 @@ class Chain:
                 self._mined(transaction, error.name)
             else:
                 self._mined(transaction, "")
+        self._state = None
         self._changed()
 
 

@@ -13,11 +13,11 @@ from swarmp2p.core.types import NO_DIGEST, Address, Bitmap, Digest, Phase, Repor
 from swarmp2p.testing.simulator.chain import Transaction
 from swarmp2p.testing.simulator.content import honest_slice, metric_of, root_of, whole
 from swarmp2p.testing.simulator.peer import SimPeer, Surroundings
-from swarmp2p.testing.simulator.plan import Outcome
+from swarmp2p.testing.simulator.plan import COLLECT_TIMEOUT, Outcome
 
 STRANGER: Address = b"\xff" * 20
-LONG = 400.0
-"""Seconds after which a swarm with enough live members must have got on: two collect timeouts, a merge, and some."""
+SOME = 160.0
+"""Seconds beside two collect timeouts and a merge, after which a swarm with enough live members must have got on."""
 
 
 @dataclass(slots=True)
@@ -169,6 +169,7 @@ class Checker:
             if self._is_blameless(peer, account):
                 world.violation("2: an honest reachable member was excluded", peer.id)
         self.outcome.finalized += 1
+        self.outcome.merges.append((world.loop.now - world.start, included.bit_count()))
         self._note_end_of_merge(finalized=True)
 
     def _is_blameless(self, peer: SimPeer, account: RoundAccount) -> bool:
@@ -315,7 +316,8 @@ class Checker:
         """3, 4: with enough live members the swarm must have got on within a long time."""
         account = self._now
         since = max(account.opened, account.sealed or 0.0)
-        long = LONG + max(peer.plan.link for peer in self._world.peers)
+        long = 2 * max(COLLECT_TIMEOUT, self._config.collect_timeout) + self._config.merge_timeout + SOME
+        long += max(peer.plan.link for peer in self._world.peers)
         if self._world.loop.now - since >= long and self._could_go_on(model, long):
             self._world.violation(f"4: stuck in {model.phase.name} of round {model.round} for {long:.0f} s")
 

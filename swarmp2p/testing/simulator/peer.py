@@ -7,6 +7,7 @@ from collections import Counter
 from collections.abc import Callable, Coroutine, Hashable, Mapping
 from dataclasses import dataclass, replace
 from functools import partial
+from itertools import chain
 from pathlib import Path
 from random import Random
 from typing import Any, ParamSpec, TypeAlias
@@ -25,6 +26,7 @@ from swarmp2p.testing.simulator.chain import Chain, Loop, Pause, Transaction
 from swarmp2p.testing.simulator.content import Library, Piece, leaf_list, merged_part, whole
 from swarmp2p.testing.simulator.masked_files import FalseRosters, Trained
 from swarmp2p.testing.simulator.plan import BATCHES, START, Outage, PeerPlan, Plan
+from swarmp2p.timeouts import stretched
 
 P = ParamSpec("P")
 Handler: TypeAlias = Callable[["SimPeer", Any], Coroutine[Pause, None, None]]
@@ -124,6 +126,8 @@ def fast_keccak(data: bytes) -> bytes:
 
 LOOK, VIEW_WAIT = 0.2, 5.0
 """Seconds between two looks at the view, and for it to show a transaction."""
+FETCH_TRIPS = 2
+"""Round trips for a piece that is far away, as on a connection that exists: for its leaf list, and for its chunks."""
 IDEMPOTENCE_SAMPLE = 16
 """One in so many decisions is made twice, to see that nothing changes."""
 
@@ -160,10 +164,11 @@ class Surroundings:
             if random.random() < plan.loss:
                 self.faults["message lost"] += 1
                 continue
-            self.loop.after(random.expovariate(1.0 / plan.delay), peer.receive, messages)
+            way = sender.way_to(peer)
+            self.loop.after(way + random.expovariate(1.0 / plan.delay), peer.receive, messages)
             if random.random() < plan.duplicates:
                 self.faults["message doubled"] += 1
-                self.loop.after(random.expovariate(0.2 / plan.delay), peer.receive, messages)
+                self.loop.after(way + random.expovariate(0.2 / plan.delay), peer.receive, messages)
 
     def signing(self, peer: "SimPeer", body: RoundMessage) -> None:
         """An honest peer is about to sign this."""
@@ -204,6 +209,8 @@ class SimPeer:
         self.config = world.plan.config
         self.address = plan.address
         self.knobs = replace(world.plan.knobs, speculative=plan.speculative)
+        self.way = world.plan.distance * plan.away
+        """Seconds to the chain, one way."""
         self.disk: set[Piece] = {whole(world.plan.config.genesis)}
         self.fetched: Counter[Digest] = Counter()
         """Pieces of merged models that came over a slow link."""
@@ -226,7 +233,7 @@ class SimPeer:
 
     def _reset(self) -> None:
         self.store = Store(self.address, weight=self.id + 1, to_unix=self._clock_ahead)
-        self.view: View = self.world.chain.model.state()
+        self.view: View = self.world.chain.state()
         self._seen = False
         """It has read the chain."""
         self.interval = Interval(self, BATCHES, self.world.plan.interval)
@@ -240,6 +247,10 @@ class SimPeer:
         self.decisions = 0
         self._thinking = self._polling = False
         self._wake_at = float("inf")
+        self._asks_at = self.world.loop.now + self.way
+        """When its next request for the chain's state is there, if that is far away."""
+        self._told = -1
+        """The block of which the last answer told."""
 
     @property
     def honest(self) -> bool:
@@ -249,6 +260,10 @@ class SimPeer:
     def live(self) -> bool:
         """Up and online."""
         return self.up and self.online
+
+    def way_to(self, other: "SimPeer") -> float:
+        """Seconds, one way."""
+        return abs(self.way - other.way)
 
     # Life
 
@@ -331,15 +346,26 @@ class SimPeer:
         if self.live and not self._polling:
             self._polling = True
             # A run of the process is known by its store: what was scheduled by an earlier run is ignored.
-            self.world.loop.after(self.random.uniform(0.02, 0.2), self._read_chain, self.store)
+            asked = max(self.world.loop.now, self._asks_at)
+            self.world.loop.at(asked + self.random.uniform(0.02, 0.2), self._read_chain, self.store)
 
     def _read_chain(self, run: Store) -> None:
         if run is not self.store:
             return
         self._polling = False
-        if self.live:
-            self.view = self.world.false_rosters.show(self.world.chain.model.state(), self.address)
-            self._seen = True
+        if not self.live:
+            return
+        view = self.world.false_rosters.show(self.world.chain.state(), self.address)
+        if not self.way:
+            self._see(run, view)
+        elif view.block_number != self._told:
+            # A long poll: the chain answers when it has news, and is asked again when the answer is here.
+            self._told, self._asks_at = view.block_number, self.world.loop.now + 2 * self.way
+            self.world.loop.after(self.way, self._see, run, view)
+
+    def _see(self, run: Store, view: View) -> None:
+        if run is self.store:
+            self.view, self._seen = view, True
             self.wake()
 
     def receive(self, messages: tuple[Signed, ...]) -> None:
@@ -364,18 +390,39 @@ class SimPeer:
             return False
         return self.world.random.random() >= plan.fetch_loss
 
+    async def reach_for(self, *pieces: Piece) -> None:
+        """The time in which these come, all at once, if one of them is to be had only from far away. What is not there when
+        the request is, is not given."""
+        world = self.world
+        if not world.plan.distance:
+            return
+        wanted = [piece for piece in pieces if not self.holds(piece)]
+        near = [peer for peer in world.peers if self.online and peer.live and not self.way_to(peer)]
+        far = [piece for piece in wanted if not any(p.holds(piece) and p.serves(self, piece) for p in near)]
+        if far:
+            await Pause((2 * FETCH_TRIPS - 1) * world.plan.distance)
+            given = [piece for piece in far if self._finds(piece, near=False)]
+            await Pause(world.plan.distance)
+            if self.online:
+                self.disk.update(given)
+
     def get(self, piece: Piece) -> bool:
-        """One attempt to get a piece, first from its origin and then from anybody. Whether it is here now."""
+        """One attempt to get a piece, from those that are near. Whether it is here now."""
         if self.holds(piece):
             return True
-        if not self.online:
-            return False
-        origin = self.world.library.origin.get(piece[1])
-        others = [peer for peer in self.world.peers if peer is not self and peer.holds(piece)]
-        if not any(self._reaches(peer, piece) for peer in sorted(others, key=lambda peer: peer.id != origin)):
+        if not self._finds(piece, near=True):
             return False
         self.disk.add(piece)
         return True
+
+    def _finds(self, piece: Piece, *, near: bool) -> bool:
+        """Whether somebody gives it: its origin, or then anybody."""
+        peers, origin = self.world.peers, self.world.library.origin.get(piece[1])
+        asked = chain(() if origin is None else [peers[origin]], (peer for peer in peers if peer.id != origin))
+        return self.online and any(
+            peer is not self and near != bool(self.way_to(peer)) and peer.holds(piece) and self._reaches(peer, piece)
+            for peer in asked
+        )
 
     def get_model(self, digest: Digest) -> bool:
         """One attempt to get a merged model, whole or slice by slice."""
@@ -460,16 +507,16 @@ class SimPeer:
 
     async def view_from(self, block: int) -> None:
         """Wait until the view shows this chain block's transactions, but not for ever."""
-        until = self.own_time() + VIEW_WAIT
+        until = self.own_time() + stretched(VIEW_WAIT, 2 * self.way)
         while self.view.block_number < block and self.own_time() < until:
-            await Pause(LOOK)
+            await Pause(stretched(LOOK, self.way))
 
     def send(self, transaction: Transaction) -> None:
         """Hand a journaled transaction to the chain; it may get lost on the way."""
         if not self.online or self.random.random() < self.world.plan.transaction_loss:
             self.world.faults["transaction lost"] += 1
             return
-        self.world.loop.after(self.random.uniform(0.005, 0.05), self.world.chain.submit, transaction)
+        self.world.loop.after(self.way + self.random.uniform(0.005, 0.05), self.world.chain.submit, transaction)
 
     def tell(self, message: Signed) -> None:
         """Gossip; what is told at one time goes together."""

@@ -1,19 +1,24 @@
 """What a seed means: the swarm's configuration, who its peers are and what goes wrong for each; and what came of it."""
 
 import hashlib
+import math
 from collections import Counter
 from dataclasses import dataclass, field, replace
 from enum import Enum
 from random import Random
 
-from swarmp2p.core.config import Config, Knobs
+from swarmp2p.core.config import TIMING_TRIPS, Config, Knobs
 from swarmp2p.core.decide import SLOWEST
 from swarmp2p.core.types import CHUNK_SIZE, NO_ADDRESS, Address, Digest
+from swarmp2p.terms.manifest_form import FORM, colluders_by_default, updates_by_default
 
 BATCHES = 20
 """In an interval."""
 START = 1_800_000_000
 """Unix time at which every simulation begins."""
+
+INTERVAL = 5.0
+"""Seconds, in a plan that is `given`."""
 
 FAR = 2**40 - 1
 COLLECT_TIMEOUT, GRACE, MERGE_TIMEOUT = 60, 8, 120
@@ -84,6 +89,8 @@ class PeerPlan:
     lies: frozenset[Lie] = frozenset()
     speculative: bool = False
     """Trains from merged models before they are final."""
+    away: bool = False
+    """It is at the plan's `distance` from the chain and from all who are not."""
 
 
 @dataclass(slots=True)
@@ -113,6 +120,8 @@ class Plan:
     """Share of members in closed rounds that are shown a roster which is not the chain's."""
     limit: float
     """Seconds after which the simulation ends whatever happens."""
+    distance: float = 0.0
+    """Seconds, one way, to those who are away."""
 
 
 def digest_of(*parts: object) -> Digest:
@@ -185,6 +194,56 @@ def draw(seed: int, *, masked: bool = False) -> Plan:
         improves=random.choice((1.0, 0.8, 0.5)),
         false_rosters=Random(f"rosters {seed}").choice((0.0, 0.0, 0.02, 0.05)) if masked else 0.0,
         limit=rounds * ((COLLECT_TIMEOUT * 2 + MERGE_TIMEOUT) * (3 if masked else 1) + slowest) + 200.0 + slowest,
+    )
+
+
+def given(seed: int, members: int, rounds: int, *, away: int = 0, distance: float = 0.0, faults: bool = False) -> Plan:
+    """The plan of a swarm of this size, with the default terms and knobs, or those that the manual has for the distance.
+
+    Args:
+        away: members that are `distance` seconds from the others and the chain, one way.
+        faults: with liars, crashes and cut links, of up to 150 seconds or round trips. Else only gossip is lost.
+    """
+    random, f, trip = Random(seed), colluders_by_default(members), 2 * distance
+    addresses = [digest_of("peer", seed, i)[:20] for i in range(members)]
+    defaults = {name: key.default for section in ("rounds", "timing") for name, key in FORM[section].items()}
+    timing = {name: max(defaults[name], math.ceil(trips * trip)) for name, trips in TIMING_TRIPS.items()}
+    config = replace(
+        _config(random, members, f, defaults["leaders"], rounds, addresses),
+        k_max=defaults["leaders"],
+        min_updates=updates_by_default(members, f, ""),
+        frac_bps=round(10_000 * defaults["fraction"]),
+        max_missed=defaults["max_missed"],
+        patience=defaults["patience"],
+        **timing,
+    )
+    peers = [
+        PeerPlan(address, INTERVAL * random.uniform(0.8, 1.0), starts_at=random.uniform(0.0, 3.0), away=index < away)
+        for index, address in enumerate(addresses)
+    ]
+    if faults:
+        _add_liars(random, peers, f, [lie for lie in Lie if lie not in SPOILING])
+        _add_outages(random, peers, config)
+        longer = max(1.0, trip)
+        for peer in peers:
+            peer.outages = [replace(o, duration=longer * o.duration, at_time=longer * o.at_time) for o in peer.outages]
+    return Plan(
+        seed=seed,
+        config=config,
+        knobs=Knobs(round_trip=trip).in_force(),
+        peers=peers,
+        interval=INTERVAL,
+        loss=0.02,
+        delay=0.05,
+        duplicates=0.0,
+        fetch_loss=0.0,
+        block_time=1.0,
+        transaction_loss=0.0,
+        undialable=frozenset(),
+        improves=1.0,
+        false_rosters=0.0,
+        limit=(rounds + 1) * (2 * config.collect_timeout + config.merge_timeout),
+        distance=distance,
     )
 
 
@@ -302,3 +361,5 @@ class Outcome:
     trace: str = ""
     """Hash over everything that happened."""
     head: Digest = b""
+    merges: list[tuple[float, int]] = field(default_factory=list)
+    """Of each: seconds from the start, and the updates in it."""

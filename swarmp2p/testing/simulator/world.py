@@ -9,6 +9,7 @@ from contextlib import nullcontext
 from dataclasses import dataclass, field
 from functools import partial
 from random import Random
+from typing import TypeAlias
 
 from swarmp2p.core.contract import Block, ContractModel
 from swarmp2p.core.messages import Invite, RoundMessage
@@ -57,8 +58,8 @@ class World(Surroundings):
         plan = peer.plan
         invite = Invite(peer.address, 0, 1 << 31, FAR, 0, self.plan.config.purpose, FAR)
         joins = self.start + plan.joins_at
-        self.loop.at(joins, self.chain.submit, Transaction(peer.address, invite))
-        self.loop.at(joins + plan.starts_at, peer.start)
+        self.loop.at(joins + peer.way, self.chain.submit, Transaction(peer.address, invite))
+        self.loop.at(joins + 2 * peer.way + plan.starts_at, peer.start)
         for jump in plan.jumps:
             self.loop.at(self.start + jump.at_time, peer.set_clock, jump.ahead)
             self.loop.at(self.start + jump.at_time + jump.lasts, peer.set_clock, 0.0)
@@ -128,21 +129,29 @@ class Totals:
         return not self.failed and self.share >= SHARE_NEEDED
 
 
+Plans: TypeAlias = Callable[[int], Plan]
+
+
 def run_seed(
-    seed: int, plant: str | None = None, show: Callable[[str], None] | None = None, *, masked: bool = False
+    seed: int,
+    plant: str | None = None,
+    show: Callable[[str], None] | None = None,
+    *,
+    masked: bool = False,
+    plans: Plans | None = None,
 ) -> Outcome:
     """Simulate the swarm of a seed, with a fault planted if one is named: of `plants`, or where updates are masked of
-    `masked_plants`."""
+    `masked_plants`. `plans` makes the plan of it, if that is not to be drawn."""
     faults = MASKED_PLANTS if masked else PLANTS
     with planted(faults[plant]) if plant else nullcontext():
-        return World(draw(seed, masked=masked), show).run()
+        return World(draw(seed, masked=masked) if plans is None else plans(seed), show).run()
 
 
 def run_many(
-    seeds: Iterable[int], jobs: int = 1, plant: str | None = None, *, masked: bool = False
+    seeds: Iterable[int], jobs: int = 1, plant: str | None = None, *, masked: bool = False, plans: Plans | None = None
 ) -> Iterable[Outcome]:
     """Simulate the swarms of these seeds; outcomes come in the order of the seeds."""
-    run = partial(run_seed, plant=plant, masked=masked)
+    run = partial(run_seed, plant=plant, masked=masked, plans=plans)
     if jobs == 1:
         yield from map(run, seeds)
         return
