@@ -1,4 +1,4 @@
-"""Hosts of their own for the peers of a benchmark, on links of a given rate: network namespaces on one bridge.
+"""Hosts for the peers of a benchmark, on links of a given rate, delay and loss: network namespaces on one bridge.
 
 The benchmark itself begins anew in a namespace, where it makes the bridge, and the hosts are namespaces that processes of
 its own hold. No namespace has a name, and none outlives its processes: all is gone when the benchmark ends, and two at a
@@ -11,8 +11,12 @@ import json
 import os
 import subprocess
 import sys
+from collections.abc import Collection
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
+
+from benchmarks.delay_line import DelayLine, Way, open_tap
 
 INSIDE = "SWARMP2P_BENCH_NETWORK"
 """Environment variable that is set where the benchmark has begun anew."""
@@ -34,9 +38,29 @@ def enter_network() -> None:
         sys.exit(done.returncode)
     own = ["unshare", "--net"] if os.geteuid() == 0 else ["unshare", "--user", "--map-root-user", "--net"]
     if subprocess.run([*own, "true"], check=False).returncode:
-        sys.exit("error: --rate makes network namespaces, which this user may not. Run it as root.")
+        sys.exit("error: links are made in network namespaces, which this user may not make. Run it as root.")
     os.environ[INSIDE] = "1"
     os.execvp(own[0], [*own, sys.executable, *sys.orig_argv[1:]])
+
+
+@dataclass(frozen=True)
+class Distance:
+    """What lies between any two hosts, and between a host and the bridge's address."""
+
+    delay: float
+    """Seconds, one way."""
+    loss: float = 0.0
+    """Share of the packets, each way."""
+    away: Collection[int] | None = None
+    """Or only between these hosts, which are near each other, and all the rest."""
+
+    def __post_init__(self) -> None:
+        if not (0 <= self.delay < float("inf") and 0 <= self.loss < 1):
+            raise SystemExit("error: a delay is 0 or more, and a loss from 0 to below 100 %.")
+
+    def parts(self, one: int | None, other: int | None) -> bool:
+        """Whether it lies between these two; None is the bridge's address."""
+        return one != other if self.away is None else (one in self.away) != (other in self.away)
 
 
 class Links:
@@ -44,25 +68,38 @@ class Links:
 
     Args:
         mbit: megabits a second, of each link, each way.
+        distance: None: packets take no time, and none is lost.
     """
 
-    def __init__(self, hosts: int, mbit: float) -> None:
+    def __init__(self, hosts: int, mbit: float, distance: Distance | None = None) -> None:
         if hosts > HOSTS_MAX:
             raise ValueError(f"{HOSTS_MAX} hosts at most")
         self._holders: list[subprocess.Popen[bytes]] = []
+        self._line: DelayLine | None = None
+        self.delayed = self.lost = 0
+        """Packets, by the distance; known once the links are closed."""
         run("ip", "link", "set", "lo", "up")
         run("ip", "link", "add", BRIDGE, "type", "bridge")
         run("ip", "address", "add", f"{BRIDGE_ADDRESS}/24", "dev", BRIDGE)
         run("ip", "link", "set", BRIDGE, "up")
         try:
+            ways: list[Way] = []
             for index in range(hosts):
-                self._add_host(index)
+                holder = self._add_host()
+                if distance is None:
+                    run("ip", "link", "add", f"veth{index}", "type", "veth", "peer", "name", "eth0", "netns", holder)
+                else:
+                    ways += self._long_cable(index, holder, hosts, distance)
+                self._connect(index)
                 self.rate(index, mbit)
+            if distance is not None:
+                self._line = DelayLine(ways, distance.delay, distance.loss)
         except BaseException:
             self.close()
             raise
 
-    def _add_host(self, index: int) -> None:
+    def _add_host(self) -> str:
+        """Returns the process that holds it."""
         # It says that it is there, then waits until the benchmark has ended: its input is a pipe of ours.
         command = ["unshare", "--net", "sh", "-c", "echo; exec cat >/dev/null"]
         holder = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
@@ -70,8 +107,21 @@ class Links:
         assert holder.stdout is not None
         if not holder.stdout.readline():
             raise SystemExit("error: cannot make a network namespace.")
+        return str(holder.pid)
+
+    def _long_cable(self, index: int, holder: str, hosts: int, distance: Distance) -> list[Way]:
+        """A packet from host to host passes two cables, and is delayed in the second."""
+        here, there, own = open_tap(f"veth{index}"), open_tap("eth0"), self.address(index)
+        run("ip", "link", "set", "eth0", "netns", holder)
+        hosts_far = [self.address(other) for other in range(hosts) if distance.parts(index, other)]
+        bridge_far = [BRIDGE_ADDRESS] if distance.parts(index, None) else []
+        return [
+            Way(here, there, [(source, own) for source in hosts_far + bridge_far]),
+            Way(there, here, [(own, target) for target in bridge_far]),
+        ]
+
+    def _connect(self, index: int) -> None:
         here, there = f"veth{index}", self.within(index)
-        run("ip", "link", "add", here, "type", "veth", "peer", "name", "eth0", "netns", str(holder.pid))
         run("ip", "link", "set", here, "master", BRIDGE, "up")
         run(*there, "ip", "link", "set", "lo", "up")
         run(*there, "ip", "address", "add", f"{self.address(index)}/24", "dev", "eth0")
@@ -109,6 +159,9 @@ class Links:
         return next(int(each["stats64"]["tx"]["bytes"]) for each in _links() if each["ifname"] == BRIDGE)
 
     def close(self) -> None:
+        if self._line is not None:
+            self.delayed, self.lost = self._line.close()
+            self._line = None
         for holder in self._holders:
             holder.kill()
             holder.communicate()

@@ -2,6 +2,7 @@
 
 import contextlib
 import json
+import math
 import queue
 import signal
 import sys
@@ -20,7 +21,7 @@ import trio
 from benchmarks.links import Links
 from benchmarks.processes import Processes
 from benchmarks.round_peer import tensors
-from swarmp2p.core.config import Knobs
+from swarmp2p.core.config import TIMING_TRIPS, Knobs
 from swarmp2p.core.schema import canonical_schema
 from swarmp2p.devchain.anvil import run_anvil
 from swarmp2p.merge.registry import rule_from_draft, rule_from_id
@@ -52,6 +53,8 @@ class Setting:
     """Peers take a merged model over when q members claim each slice of it, before it is final."""
     wire: str = "plain"
     """How updates travel; with int4 merged models travel in steps, too."""
+    round_trip: float = 0.0
+    """Seconds, of the links."""
 
     @property
     def rule(self) -> str:
@@ -165,7 +168,8 @@ def running_peers(setting: Setting, rounds: int, rpc: str, links: Links | None =
         local_swarm(
             zeros, names, rounds=rounds + 1, folder=Path(folder), rpc=rpc, f=setting.f, k_max=setting.leaders,
             rule=setting.rule, min_updates=setting.peers, collect_timeout=600, merge_timeout=600,
-            knobs=replace(KNOBS, speculative=setting.speculative),
+            grace=max(2, math.ceil(TIMING_TRIPS["grace"] * setting.round_trip)),
+            knobs=replace(KNOBS, speculative=setting.speculative, round_trip=setting.round_trip),
         ) as swarm,
         contextlib.closing(Peers(swarm, names, setting, links)) as peers,
     ):  # fmt: skip

@@ -13,7 +13,7 @@ from dataclasses import asdict
 from functools import partial
 
 from benchmarks import primitives
-from benchmarks.links import BRIDGE_ADDRESS, Links, enter_network
+from benchmarks.links import BRIDGE_ADDRESS, Distance, Links, enter_network
 from benchmarks.peers import BLOCK_TIME, WARM_UP, Setting, Timed, on_anvil, running_peers
 from benchmarks.processes import Bystanders
 
@@ -75,12 +75,19 @@ def main() -> None:
         "--block-time", type=float, default=BLOCK_TIME, help="of anvil, which mines each transaction at once besides"
     )
     parser.add_argument("--rate", type=float, metavar="MBIT", help="each peer on a link of so many Mbit/s both ways")
+    parser.add_argument("--delay", type=float, default=0, metavar="MS", help="with --rate: one way, also to the chain")
+    parser.add_argument(
+        "--loss", type=float, default=0, metavar="PERCENT", help="with --rate: of the packets, each way"
+    )
     parser.add_argument("--json", action="store_true")
     args = parser.parse_args()
+    distance = Distance(args.delay / 1000, args.loss / 100) if args.delay or args.loss else None
     if args.rate:
         enter_network()
-    setting = Setting(args.peers, args.mib, args.leaders, args.f, args.speculative, args.wire)
-    with contextlib.closing(Links(args.peers, args.rate)) if args.rate else contextlib.nullcontext() as links:
+    elif distance is not None:
+        parser.error("--delay and --loss are those of links: give their --rate too")
+    setting = Setting(args.peers, args.mib, args.leaders, args.f, args.speculative, args.wire, 2 * args.delay / 1000)
+    with contextlib.closing(Links(args.peers, args.rate, distance)) if args.rate else contextlib.nullcontext() as links:
         host = BRIDGE_ADDRESS if links else "127.0.0.1"
         timed, others = on_anvil(args.block_time, partial(measure, setting, args.rounds, links), host)
     speed = primitives.measure()
