@@ -1,0 +1,62 @@
+"""Simulated swarms of a given size, and with members 40 minutes away, in true times."""
+
+from dataclasses import replace
+from functools import partial
+
+import pytest
+
+from interop.accept_far import MARS, lines_for
+from swarmp2p.core.config import TIMING_TRIPS, Knobs
+from swarmp2p.testing.simulator import Totals, World, given, run_many
+from swarmp2p.testing.simulator.__main__ import main
+from tests.long_runs import long_cases
+
+
+def test_the_manual_has_the_terms_that_are_simulated() -> None:
+    plan, lines = given(0, 4, 1, away=1, distance=MARS), lines_for(MARS)
+    assert lines["timing"] == {name: getattr(plan.config, name) for name in TIMING_TRIPS}
+    assert Knobs(**lines["local"]).in_force() == plan.knobs
+
+
+@pytest.mark.parametrize(("members", "away"), [(4, 1), (4, 2), (7, 3), (3, 3)])
+def test_members_on_mars_are_in_every_merge(members: int, away: int) -> None:
+    outcome = World(given(0, members, 3, away=away, distance=MARS)).run()
+    assert (outcome.violations, outcome.end, outcome.aborted) == ([], "MAX_ROUNDS", 0)
+    assert [updates for _, updates in outcome.merges] == 3 * [members]
+    assert outcome.merges[-1][0] > 3 * 4 * MARS, "each update has to go there, and each model back"
+
+
+def test_with_the_default_terms_they_are_in_none() -> None:
+    far, near = given(0, 4, 3, away=1, distance=MARS), given(0, 4, 3)
+    outcome = World(replace(far, config=near.config)).run()
+    assert [updates for _, updates in outcome.merges] == [3, 3, 3]
+
+
+@pytest.mark.parametrize("swarms", [6, *long_cases([300])])
+def test_far_swarms_with_faults_keep_the_invariants(swarms: int) -> None:
+    totals = Totals()
+    for outcome in run_many(
+        range(swarms), plans=partial(given, members=5, rounds=3, away=2, distance=MARS, faults=True)
+    ):
+        totals.add(outcome)
+    assert totals.good, (totals.failed, totals.stalled)
+    assert totals.faults["crash"] > 0 < totals.faults["liar"]
+    assert totals.finalized > 2 * swarms
+
+
+@pytest.mark.parametrize("members", [24, *long_cases([256])])
+def test_many_members_end_with_one_model(members: int, capsys: pytest.CaptureFixture[str]) -> None:
+    assert main(["--members", str(members), "--rounds", "2"]) == 0
+    said = capsys.readouterr().out
+    assert f"merge 2: {members} updates" in said
+    assert "ends: MAX_ROUNDS 1" in said
+
+
+@pytest.mark.parametrize(
+    "wrong",
+    ["--members 257", "--away 1", "--members 4 --delay 9", "--members 4 --away 5 --delay 9", "--members 4 --masked"],
+)
+def test_what_is_no_swarm_is_refused(wrong: str, capsys: pytest.CaptureFixture[str]) -> None:
+    with pytest.raises(SystemExit):
+        main(wrong.split())
+    assert "error: --" in capsys.readouterr().err
