@@ -1,7 +1,7 @@
 """The swarm's contract as a peer uses it, on any EVM chain."""
 
 from collections.abc import Collection, Sequence
-from dataclasses import astuple, replace
+from dataclasses import astuple, dataclass, replace
 from typing import Any
 
 import trio
@@ -14,18 +14,35 @@ from swarmp2p.chain.creation import Deployed, check_creation, create, creation_c
 from swarmp2p.chain.fees import with_margin
 from swarmp2p.chain.history import read_history, read_logs, records_of, topics
 from swarmp2p.chain.interface import Receipt, RoundResult, TransactionJournal
-from swarmp2p.chain.json_rpc import NodeError, from_hex, is_data, to_hex
+from swarmp2p.chain.json_rpc import Json, NodeError, from_hex, is_data, to_hex
 from swarmp2p.chain.rpc import RpcClient
-from swarmp2p.core.config import Config
+from swarmp2p.core.config import FEW, Config
 from swarmp2p.core.errors import ConfigError, SwarmError, TransactionFailed, WrongChain
 from swarmp2p.core.history import Joined, Record, Reported, Updated
 from swarmp2p.core.messages import Attestation, Invite, Signed, Vote
+from swarmp2p.core.pace import SPARE
 from swarmp2p.core.types import Address, Bitmap, Digest, ReportFlag, Status
 from swarmp2p.core.view import Member, View
 from swarmp2p.identity import keccak256
 
 MAX_ADDRESSES = 256
 """Bytes of a member's multiaddrs, joined by newlines."""
+NEWS = ("Opened", "Sealed", "Joined", "Extended", "Stopped", "RolledBack", "Left", "Expelled", "KeyNamed")
+"""Events after which the state of a large swarm is read at once. Most others come once a member, such as an update."""
+LAG = 0.1
+"""Seconds for each of its members by which other changes may be known late. The state grows with the members, and what is
+read in a second does not."""
+
+
+@dataclass(frozen=True)
+class _News:
+    """What is worth reading the state for: logs of these topics at once, any block after so many seconds."""
+
+    topics: Sequence[bytes]
+    lag: float
+
+    def for_embedded(self, account: Address) -> Json:
+        return {"seconds": self.lag, "topics": [*map(to_hex, self.topics)], "from": to_hex(account)}
 
 
 class SwarmContract(ContractClient):
@@ -44,6 +61,9 @@ class SwarmContract(ContractClient):
         self._domain: bytes | None = None
         self._took: dict[str, int] = {}
         """Gas of functions that are called in every round."""
+        self._grace: int | None = None
+        self._looks = False
+        """Somebody thinks that there is news."""
 
     # ---- reading
 
@@ -111,7 +131,7 @@ class SwarmContract(ContractClient):
         return self._last[1]
 
     async def wait_for_change(self, seen: View | None, timeout: float) -> View:
-        """A new block alone is no change."""
+        """A new block alone is no change. Of a large swarm, some changes are told a little later (`NEWS`)."""
         deadline = trio.current_time() + timeout
         if seen is not None and seen is self._newest:  # read just now: the next block is what is waited for
             view = await self._next_state(seen, timeout)
@@ -123,18 +143,50 @@ class SwarmContract(ContractClient):
 
     async def _next_state(self, last: View, timeout: float) -> View:
         """The state when there is another block, or the time is over."""
+        news = await self._news(last)
         if self.numbers.foreign is False:
-            call = await self._call("state")
-            output = await self.rpc.call_at_next_block(last.block_number, timeout, "eth_call", call, "latest")
+            call, only = await self._call("state"), news and news.for_embedded(self.account)
+            output = await self.rpc.call_at_next_block(
+                last.block_number, timeout, "eth_call", call, "latest", only=only
+            )
             if is_data(output) and len(output) > 2:
                 view = await self._decoded(from_hex(output))
                 if self._heights.believes(view.block_number, trio.current_time()):
                     self._newest = view
                     return view
-        await self.rpc.wait_for_block(last.block_number, timeout, is_latest=True)
+        if news is None:
+            await self.rpc.wait_for_block(last.block_number, timeout, is_latest=True)
+        else:
+            await self._wait_for(news, last.block_number, timeout)
         return await self.state()
 
+    async def _news(self, last: View) -> _News | None:
+        """None: the members are few, and each block is."""
+        if len(last.members) <= FEW + 1:
+            return None
+        if self._grace is None:
+            self._grace = (await self.config()).grace
+        events = (await self._artefact()).events
+        # Who trains has to learn in time when the others will go on without it.
+        lag = min(len(last.members) * LAG, self._grace * SPARE)
+        return _News([events[name].topic for name in NEWS if name in events], lag)
+
+    async def _wait_for(self, news: _News, seen: int, timeout: float) -> None:
+        """Return when the state is worth reading again, or the time is over."""
+        begun = trio.current_time()
+        deadline = begun + timeout
+        while not self._looks and (left := deadline - trio.current_time()) > 0:
+            number = await self.rpc.wait_for_block(seen, left, is_latest=True)
+            try:
+                if number <= seen or await read_logs(self.rpc, self.address, news.topics, seen + 1, number):
+                    break
+            except NodeError:  # not all nodes give logs
+                break
+            seen, deadline = number, min(deadline, begun + news.lag)
+        self._looks = False
+
     def look(self) -> None:
+        self._looks = True
         self.rpc.look()
 
     async def result(self, round_: int) -> RoundResult:

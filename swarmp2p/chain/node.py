@@ -177,7 +177,7 @@ class Node:
 
     def _http_request(self, body: Json, timeout: float) -> httpx.Request:
         data = json.dumps(body, separators=(",", ":")).encode()
-        headers = {"content-type": "application/json", **self._authorization}
+        headers = {"content-type": "application/json", "accept-encoding": "gzip", **self._authorization}
         limits = {"timeout": httpx.Timeout(timeout).as_dict()}
         made = httpx.Request("POST", self._parsed, headers=headers, content=data, extensions=limits)
         made.stream = _Body(data)

@@ -621,14 +621,17 @@ class RpcClient:
         self._long_poll = True
         return number
 
-    async def call_at_next_block(self, above: int, timeout: float, method: str, *params: Json) -> Json:
+    async def call_at_next_block(
+        self, above: int, timeout: float, method: str, *params: Json, only: Json = None
+    ) -> Json:
         """The result of a request that is answered as soon as there is a block above `above`, and after `timeout` seconds in
-        any case: one round trip for `wait_for_block` and `call`. None: only the embedded chain can do this, or it did not."""
+        any case: one round trip for `wait_for_block` and `call`. None: only the embedded chain can do this, or it did not.
+        `only` says which blocks count (docs/chains.md); chains of earlier releases take all."""
         if not self.is_embedded or self._compares:
             return None
         await self.nodes.look_back()
         seconds = min(timeout, LONG_POLL)
-        bodies = [request("swarm_waitForBlock", (above, seconds)), request(method, params)]
+        bodies = [request(_WAIT, (above, seconds, only) if only else (above, seconds)), request(method, params)]
         try:
             answers = await self.nodes.ask(bodies, seconds + self._timeout)
         except LaterError:

@@ -8,6 +8,16 @@ from swarmp2p.core.types import CHUNK_SIZE, Address, Digest
 NEWEST = 3
 """Version of the contracts that new swarms are founded with (docs/protocol.md, section 12)."""
 
+FEW = 16
+"""Other members up to which everybody speaks with everybody. In a larger swarm that would grow with the square of their
+number, so a member speaks with those who merge (docs/many-members.md)."""
+
+
+def crowding(others: int) -> float:
+    """How many times longer than among few a member waits, before it asks or tells somebody else as well: where computing
+    is short, whatever is done twice makes it shorter still."""
+    return max(1.0, others / FEW)
+
 
 @dataclass(frozen=True, slots=True)
 class Config:

@@ -13,7 +13,8 @@ import trio
 
 from swarmp2p.chain.rpc import RpcClient
 from swarmp2p.core.errors import TransactionFailed
-from swarmp2p.core.types import NO_DIGEST, ReportFlag
+from swarmp2p.core.types import NO_DIGEST, Phase, ReportFlag
+from swarmp2p.core.view import View
 from tests.chain.fake_node import node
 from tests.chain.swarm_on_chain import Swarm, swarm
 
@@ -37,15 +38,58 @@ class Noting(httpx.AsyncBaseTransport):
 
 
 @asynccontextmanager
-async def noted(folder: Path) -> AsyncIterator[tuple[Swarm, Noting]]:
-    """A swarm of two members, and what is asked of its chain."""
+async def noted(folder: Path, members: int = 2) -> AsyncIterator[tuple[Swarm, Noting]]:
+    """A swarm of so many members, and what is asked of its chain."""
     transport = Noting()
     with trio.fail_after(60):
-        async with swarm(folder) as made, RpcClient(made.rpc.urls, transport=transport) as rpc:
+        async with swarm(folder, members) as made, RpcClient(made.rpc.urls, transport=transport) as rpc:
             there = replace(made, rpc=rpc)
-            for member in range(2):
+            for member in range(members):
                 await there.enrol(member, there.contract(member))
             yield there, transport
+
+
+@pytest.mark.parametrize("embedded", [True, False], ids=["by the long poll", "by logs"])
+async def test_of_many_members_the_state_is_read_when_there_is_news(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, embedded: bool
+) -> None:
+    monkeypatch.setattr("swarmp2p.chain.contract.FEW", 2)
+    async with noted(tmp_path, 4) as (s, transport):
+        contract = s.contract(0)
+        await contract.wait_for_change(await contract.state(), 0.01)
+        s.rpc._long_poll, s.rpc._poll_interval, contract._grace = embedded, 0.01, 10_000
+        waits = ["swarm_waitForBlock", "eth_call"] if embedded else ["eth_blockNumber"]
+
+        async def next_view(*submitting: int, lag: float) -> View:
+            monkeypatch.setattr("swarmp2p.chain.contract.LAG", lag)
+            views = [await contract.state()]
+
+            async def wait() -> None:
+                views.append(await contract.wait_for_change(views[0], 1000))
+
+            transport.asked.clear()
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(wait)
+                while waits not in transport.asked:
+                    await trio.sleep(0.01)
+                for member in submitting:
+                    await s.contract(member).submit_update(1, MODEL, 1, 0, ReportFlag(0))
+            return views[1]
+
+        assert (await next_view(1, lag=0.01)).count == 1, "a little later"
+        assert (await next_view(2, 3, 0, lag=1000)).phase is Phase.MERGING, "not after each update"
+        assert (["eth_getLogs"] in transport.asked) != embedded
+
+
+async def test_long_answers_are_compressed_for_who_accepts_it(tmp_path: Path) -> None:
+    async with swarm(tmp_path) as s, httpx.AsyncClient(trust_env=False) as client:
+        asked = {"id": 1, "method": "eth_getCode", "params": ["0x" + s.address.hex(), "latest"]}
+        plain, packed = [
+            await client.post(s.rpc.urls[0], json=asked, headers={"accept-encoding": accepted})
+            for accepted in ("identity", "br, gzip")
+        ]
+        assert packed.json() == plain.json()
+        assert 2 * packed.num_bytes_downloaded < plain.num_bytes_downloaded
 
 
 async def test_the_next_state_comes_with_its_block(tmp_path: Path) -> None:

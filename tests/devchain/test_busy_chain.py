@@ -75,6 +75,36 @@ async def test_equal_calls_are_run_once_between_blocks(chain: Counting) -> None:
         await methods.answer({"id": 1, "method": "swarm_faucet", "params": ["0x" + "11" * 19 + f"{runs:02x}"]})
 
 
+async def test_who_waits_for_some_blocks_only_is_told_of_others_later(chain: Counting) -> None:
+    methods, (own, other) = ChainMethods(chain), funded(chain, 2)
+    await together(methods, [deployment(other)])
+    seen, told = chain.blocks.head.block_number, {}
+
+    async def wait(seconds: float) -> None:
+        only = {"seconds": seconds, "topics": ["0x" + "77" * 32], "from": own.address}
+        (answer,) = await together(methods, [("swarm_waitForBlock", [seen, 30, only])])
+        told[seconds] = int(answer["result"], 16)
+
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(wait, 30)
+        await together(methods, [deployment(other, 1)])
+        await wait(0.01)
+        await together(methods, [deployment(own)])
+    assert told == {0.01: seen + 1, 30: seen + 2}
+    for wrong in ([], {}, {"seconds": -1}, {"seconds": 1, "topics": ["0x12"]}):
+        (answer,) = await together(methods, [("swarm_waitForBlock", [seen, 1, wrong])])
+        assert answer["error"]["code"] == methods_module.INVALID_PARAMS
+
+
+async def test_a_block_is_decoded_once_for_all_who_search_it(chain: Counting, monkeypatch: pytest.MonkeyPatch) -> None:
+    methods, (account,) = ChainMethods(chain), funded(chain, 1)
+    await together(methods, [deployment(account)])
+    decoded, block = [], chain.blocks.block
+    monkeypatch.setattr(chain.blocks, "block", lambda number: decoded.append(number) or block(number))
+    await together(methods, [("eth_getLogs", [{"fromBlock": hex(first)}]) for first in range(3)])
+    assert sorted(decoded) == [0, 1, 2]
+
+
 async def test_transactions_share_a_block_and_each_has_its_own_answer(chain: Counting) -> None:
     methods, accounts = ChainMethods(chain), funded(chain, 3)
     before = chain.blocks.head.block_number

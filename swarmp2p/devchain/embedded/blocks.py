@@ -201,6 +201,8 @@ _FOUND = b"#"
 """Where what has a hash is packed, by the first bytes of the hash."""
 _SHORT = 8
 _FIRST, _NEXT = "first_packed", "next_to_pack"
+READ_AGAIN = 300
+"""Blocks that are kept decoded: as many as the enrolments of the largest swarm take."""
 
 
 class RefusedError(Exception):
@@ -234,6 +236,11 @@ class Blocks:
         if _FIRST not in meta:
             store.commit({_FIRST: first})
         self._unpacked = lru_cache(maxsize=2)(self._unpack)
+        # Every member asks for the same: all enrolments at its start, and all reports in each round.
+        self.mined_at = lru_cache(maxsize=READ_AGAIN)(lambda number: tuple(self.mined_in(self.block(number))))
+        """The transactions of the block with this number."""
+        self.bloom_at = lru_cache(maxsize=8 * READ_AGAIN)(lambda number: int(self.header(number).bloom))
+        """Its filter of addresses and topics."""
 
     # ---- reading
 
@@ -274,7 +281,7 @@ class Blocks:
             number = self._packed_at(hash_)
         if number is None:
             return None
-        return next((entry for entry in self.mined_in(self.block(number)) if entry.transaction.hash == hash_), None)
+        return next((entry for entry in self.mined_at(number) if entry.transaction.hash == hash_), None)
 
     def mined_in(self, block: Block, receipts: Sequence[Receipt] | None = None) -> Iterator[Mined]:
         """The transactions of a block. `receipts`: if they are known."""

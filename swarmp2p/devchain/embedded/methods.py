@@ -288,10 +288,10 @@ def _alternatives(value: Json, parse: Callable[[Json], bytes]) -> list[bytes]:
 
 def _logs_of(blocks: Blocks, number: int, wanted: list[list[bytes]]) -> Iterator[dict[str, Json]]:
     """The logs of a block with one of these addresses, and in each place one of these topics."""
-    bloom = BloomFilter(blocks.header(number).bloom)
+    bloom = BloomFilter(blocks.bloom_at(number))
     if not all(any(value in bloom for value in values) for values in wanted if values):
         return
-    for mined in blocks.mined_in(blocks.block(number)):
+    for mined in blocks.mined_at(number):
         for log in logs_out(mined):
             has = [log["address"], *log["topics"]]
             pairs = zip(wanted, has, strict=False)
@@ -356,6 +356,7 @@ MAX_WAIT = 30.0
 """Seconds that swarm_waitForBlock waits at most."""
 _REMEMBERED = 300
 """Answers, transactions and accounts that are known without the EVM, of each as many."""
+_MARKS = 4096
 
 _log = logging.getLogger(__name__)
 T = TypeVar("T")
@@ -389,6 +390,10 @@ class ChainMethods:
         """The latest transactions, by hash."""
         self._nonces: dict[bytes, int] = {}
         """The next ones of those who sent them."""
+        self._marks: dict[bytes, int] = {}
+        """The last block with a transaction of each sender, and with a log of each first topic."""
+        self._marked_from = self._head
+        """The block after which they are known."""
         self._fixed: dict[str, Json] = {
             "web3_clientVersion": f"swarmp2p/{_version()}/embedded",
             "net_version": str(chain.chain_id),
@@ -407,7 +412,6 @@ class ChainMethods:
             "eth_getTransactionReceipt": self._receipt,
             "eth_getLogs": self._logs,
             "swarm_faucet": self._faucet,
-            "swarm_waitForBlock": self._wait_for_block,
         }
 
     async def answer(self, request: Json) -> Json:
@@ -441,6 +445,8 @@ class ChainMethods:
         if method in self._fixed:
             return self._fixed[method]
         given = [*params, None, None, None]
+        if method == "swarm_waitForBlock":
+            return await self._wait_for_block(*given[:3])
         if method in self._methods:
             return await self._methods[method](*given[:2])
         if method not in READ:
@@ -466,17 +472,29 @@ class ChainMethods:
     async def _block_number(self, *_: Json) -> Json:
         return hex(self._head)
 
-    async def _wait_for_block(self, number: Json, seconds: Json) -> Json:
-        """The number of the latest block, as soon as it is above `number` or the time is over."""
+    async def _wait_for_block(self, number: Json, seconds: Json, only: Json) -> Json:
+        """The number of the latest block, as soon as it is above `number` or the time is over. `only`: for its first
+        "seconds", a block counts only with a log of one of its "topics", or a transaction "from" its account."""
         seen = quantity_in(number) if isinstance(number, str) else number
         if isinstance(seen, bool) or not isinstance(seen, int):
             raise RpcError(INVALID_PARAMS, "the first parameter is a block number")
         if isinstance(seconds, bool) or not isinstance(seconds, int | float) or not 0 <= seconds <= MAX_WAIT:
             raise RpcError(INVALID_PARAMS, f"the second parameter is a time of 0 to {MAX_WAIT:.0f} seconds")
         with trio.move_on_after(seconds):
+            if only is not None:
+                await self._wait_for_marks(seen, only)
             while self._head <= seen:
                 await self._new_block.wait()
         return hex(self._head)
+
+    async def _wait_for_marks(self, seen: int, only: Json) -> None:
+        seconds = only.get("seconds") if isinstance(only, dict) else None
+        if not isinstance(seconds, int | float) or not seconds >= 0:
+            raise RpcError(INVALID_PARAMS, 'the third parameter has "seconds", "topics" and "from"')
+        marks = [*_alternatives(only.get("topics"), hash_in), *_alternatives(only.get("from"), address_in)]
+        with trio.move_on_after(min(seconds, MAX_WAIT)):
+            while max([self._marked_from, *(self._marks.get(mark, 0) for mark in marks)]) <= seen:
+                await self._new_block.wait()
 
     async def _transaction_count(self, account: Json, block: Json) -> Json:
         address, number = address_in(account), block_in(block)
@@ -546,6 +564,11 @@ class ChainMethods:
             lambda: (function(), self._chain.fresh(), int(self._chain.blocks.head.block_number))
         )
         if head > self._head:
+            if len(self._marks) >= _MARKS:
+                self._marks, self._marked_from = {}, self._head
+            for mined in fresh:
+                topics = [log.topics[0].to_bytes(32, "big") for log in mined.receipt.logs if log.topics]
+                self._marks |= dict.fromkeys([bytes(mined.transaction.sender), *topics], head)
             self._head = head
             self._answers.clear()
             for known in (self._mined, self._nonces):

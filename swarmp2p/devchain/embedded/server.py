@@ -1,5 +1,6 @@
 """A small strict HTTP/1.1 server for JSON-RPC: trio and h11, keep-alive, limits on everything that comes in."""
 
+import gzip
 import json
 import logging
 import os
@@ -34,6 +35,8 @@ REQUEST_TIMEOUT = 20.0
 IDLE_TIMEOUT = 120.0
 MAX_BRACKETS = 2_000
 """In a request; so they nest less than the parser bears, whose limit py-evm raises above what the C stack has room for."""
+PACKED_FROM = 8 * 1024
+"""Bytes of an answer from which on it is compressed, for who accepts that."""
 _LINGER = 2.0
 _RECEIVE = 64 * 1024
 
@@ -172,7 +175,7 @@ class _Server:
                 await _refuse(stream, requests, error.status, str(error))
                 return
             with trio.move_on_after(timeouts.stretched(REQUEST_TIMEOUT)) as scope:
-                await requests.answer(200 if answer else 204, _headers(answer), answer)
+                await requests.answer(200 if answer else 204, *_packed(request, answer))
             if scope.cancelled_caught:
                 raise trio.BrokenResourceError("the client does not take the response")
 
@@ -216,6 +219,14 @@ class _Server:
 
 def _headers(body: bytes) -> dict[str, str]:
     return {"date": formatdate(usegmt=True)} | ({"content-type": "application/json"} if body else {})
+
+
+def _packed(request: h11.Request, body: bytes) -> tuple[dict[str, str], bytes]:
+    """Headers and body of an answer. States and logs are mostly zeros, and come to a tenth."""
+    accepted = [each.strip() for each in dict(request.headers).get(b"accept-encoding", b"").split(b",")]
+    if len(body) < PACKED_FROM or b"gzip" not in accepted:
+        return _headers(body), body
+    return _headers(body) | {"content-encoding": "gzip"}, gzip.compress(body, 1)
 
 
 async def _refuse(stream: HalfCloseableStream, requests: HttpRequests, status: int, reason: str) -> None:
