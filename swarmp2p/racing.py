@@ -10,6 +10,17 @@ T = TypeVar("T")
 
 HEAD_START = 0.25
 """Seconds that a way has for itself before the next one is tried beside it."""
+STEPS = 25
+"""Turns of trio's loop in which a connection on a free line is made."""
+
+
+async def wait_awake(event: trio.Event, seconds: float) -> None:
+    """Wait for an event, for so many seconds at most; but longer where this process hardly gets to run, and so what is waited
+    for does not either."""
+    for _ in range(STEPS if seconds else 1):
+        with trio.move_on_after(seconds / STEPS):
+            await event.wait()
+            return
 
 
 async def first_of(
@@ -31,8 +42,7 @@ async def first_of(
             for way in ways:
                 over = trio.Event()
                 nursery.start_soon(follow, way, over)
-                with trio.move_on_after(head_start):
-                    await over.wait()
+                await wait_awake(over, head_start)
     except BaseException:
         for each in found:
             drop(each)

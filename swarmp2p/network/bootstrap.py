@@ -1,9 +1,14 @@
-"""Dials known nodes until they are connected, and again after every loss."""
+"""Dials known nodes until they are connected, and again after every loss.
+
+Handshakes take computing, at both ends. If many members began all of theirs at once, none would be done in time, and all be
+begun again. So each has few under way, and one that has begun may take long.
+"""
 
 import logging
 import os
 import random
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import AsyncIterator, Callable, Iterable, Sequence
+from contextlib import asynccontextmanager
 from functools import partial
 from typing import Any, Protocol
 
@@ -14,12 +19,14 @@ from libp2p.peer.id import ID
 from multiaddr import Multiaddr
 
 from swarmp2p import timeouts
+from swarmp2p.core.config import crowding
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.core.types import Address
 from swarmp2p.network.addresses import is_direct, is_relayed, place, shown
 from swarmp2p.network.interface import Target
 from swarmp2p.network.peer_ids import address_of_peer, info_in
-from swarmp2p.racing import first_of
+from swarmp2p.network.tcp import ANSWERED
+from swarmp2p.racing import first_of, wait_awake
 
 _log = logging.getLogger(__name__)
 
@@ -27,6 +34,13 @@ FIRST_PAUSE, LONGEST_PAUSE = 0.2, 5.0
 """Seconds between two attempts, doubled after each failure."""
 MAX_ADDRESSES = 8
 """Addresses kept of one member, the newest."""
+AT_ONCE = 2
+"""Nodes that are dialled, not counting those that have not answered after `SILENT` seconds."""
+SILENT = 0.5
+SHAKING, LONGEST_SHAKING = 2.0, 30.0
+"""Seconds for which handshakes count among those, of few members and of many: a process that stands still answers, too."""
+PATIENT = 5
+"""Times as long they may take."""
 
 
 class Detours(Protocol):
@@ -54,6 +68,7 @@ class Bootstrap:
         self._targets: dict[Address, _Dialling] = {}
         self._nursery: trio.Nursery | None = None
         self.changed = trio.Event()
+        self._turns = _Turns(address_of_peer(host.get_id()) or b"")
 
     async def run(self, *, task_status: Any = trio.TASK_STATUS_IGNORED) -> None:
         """Dial until cancelled."""
@@ -118,12 +133,19 @@ class Bootstrap:
                 with trio.move_on_after(LONGEST_PAUSE):
                     await target.wake.wait()
                 continue
-            await self._dial(target)
+            shaking = timeouts.stretched(min(LONGEST_SHAKING, SHAKING * crowding(len(self._targets)) ** 2))
+            async with self._turns.turn(target, shaking):
+                failed = self._admits(target.peer_id) and not await self._dial(target, shaking)
+            if failed:
+                pause = min(LONGEST_PAUSE, FIRST_PAUSE * 2 ** min(target.attempts - 1, 10))
+                with trio.move_on_after(pause * random.uniform(0.5, 1.0)):
+                    await target.wake.wait()
 
     def _described(self, way: Multiaddr) -> str:
         return shown(*place(way)) if self.detours is None or is_direct(way) else self.detours.described(way)
 
-    async def _dial(self, target: "_Dialling") -> None:
+    async def _dial(self, target: "_Dialling", shaking: float) -> bool:
+        """One attempt; whether it is connected."""
         # Each address by itself: py-libp2p's own dialling tries only one TCP address of a peer, for ever the same, none
         # on the loopback interface if there is another, and none at all for 60 seconds after a failure.
         direct = target.multiaddrs[::-1]
@@ -131,14 +153,24 @@ class Bootstrap:
         answers: dict[Multiaddr, str] = {}
 
         async def follow(way: Multiaddr) -> bool | None:
+            await target.shaken(shaking)  # further ways would take the computing that these lack
             if self._connected(target.peer_id):
                 return True
+            over = trio.Event()
+
+            def answered() -> None:
+                target.handshakes.append(over)
+                patience.deadline = max(patience.deadline, trio.current_time() + PATIENT * shaking)
+
+            ANSWERED.set(answered)
             try:
-                with trio.fail_after(timeouts.stretched(timeouts.DIAL)):
+                with trio.fail_after(timeouts.stretched(timeouts.DIAL)) as patience:
                     await self._network.dial_addr(way, target.peer_id)
             except (BaseLibp2pError, OSError, trio.TooSlowError, RuntimeError, ValueError) as error:
                 answers[way] = _reason(error)
                 return None
+            finally:
+                over.set()
             target.way = way
             return True
 
@@ -148,16 +180,53 @@ class Bootstrap:
                 target.multiaddrs.remove(target.way)
                 target.multiaddrs.append(target.way)  # the first to be tried the next time
             self.connection_changed()  # a relay for others, perhaps
-            return
+            return True
         target.problem = next((answers[way] for way in reversed(direct) if way in answers), "")
         target.tried = tuple((self._described(way), answers[way]) for way in [*direct, *detours] if way in answers)
         target.attempts += 1
         if target.attempts & (target.attempts - 1) == 0:  # 1, 2, 4, 8, ...: say it, but ever less often
             addresses = ", ".join(map(str, target.multiaddrs))
             _log.info("still trying 0x%s at %s: %s", target.address.hex(), addresses, target.problem)
-        pause = min(LONGEST_PAUSE, FIRST_PAUSE * 2 ** min(target.attempts - 1, 10))
-        with trio.move_on_after(pause * random.uniform(0.5, 1.0)):
-            await target.wake.wait()
+        return False
+
+
+class _Turns:
+    """Who is dialled next. Each member begins with those whose addresses follow its own, around the circle: it is dialled
+    by the other half before it comes to them."""
+
+    def __init__(self, own: Address) -> None:
+        self._own = own
+        self._free = AT_ONCE
+        self._waiting: dict[_Dialling, trio.Event] = {}
+
+    @asynccontextmanager
+    async def turn(self, target: "_Dialling", shaking: float) -> AsyncIterator[None]:
+        """For the time of the block, or until the node is taken to be silent, or its handshakes take so many seconds."""
+        given = self._waiting[target] = trio.Event()
+        target.handshakes.clear()
+
+        async def hold() -> None:
+            try:
+                await wait_awake(trio.Event(), timeouts.stretched(SILENT))
+                await target.shaken(shaking)
+            finally:
+                self._free += 1
+                self._give()
+
+        # Only all of them are cancelled, together: nobody has to be taken out of the line.
+        await trio.lowlevel.checkpoint()
+        self._give()
+        await given.wait()
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(hold)
+            yield
+            nursery.cancel_scope.cancel()
+
+    def _give(self) -> None:
+        while self._free and self._waiting:
+            first = min(self._waiting, key=lambda each: (each.attempts, each.address < self._own, each.address))
+            self._free -= 1
+            self._waiting.pop(first).set()
 
 
 class _Dialling:
@@ -169,7 +238,15 @@ class _Dialling:
         self.tried: tuple[tuple[str, str], ...] = ()
         self.way: Multiaddr | None = None
         """That led there last."""
+        self.handshakes: list[trio.Event] = []
+        """Of the last attempt, one for each way that was answered: set when they are over."""
         self.wake = trio.Event()
+
+    async def shaken(self, seconds: float) -> None:
+        """Wait for the handshakes that are under way, so long at most."""
+        with trio.move_on_after(seconds):
+            for handshake in list(self.handshakes):
+                await handshake.wait()
 
 
 def _reason(error: BaseException) -> str:

@@ -3,7 +3,7 @@
 import logging
 import math
 from collections import defaultdict
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 
 import trio
 from libp2p.abc import IHost
@@ -52,6 +52,9 @@ class _Router(GossipSub):
                 {peer: peers_to_prune[peer]} if peer in peers_to_prune else {},
                 {peer: peers_to_gossip[peer]} if peer in peers_to_gossip else {},
             )
+
+    async def _emit_idontwant_for_message(self, msg_id: bytes, topic_ids: Iterable[str]) -> None:
+        """Not done: to say that a small message is not wanted again costs as much as to get it again."""
 
     def _perform_opportunistic_grafting(self, topic: str, peers_to_graft: dict[ID, list[str]]) -> int:
         """None: scores are all zero without weights, so that it linked everybody to everybody."""

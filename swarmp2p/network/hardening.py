@@ -15,6 +15,8 @@ import trio
 from libp2p.abc import IHost, INetStream, ISecureConn
 from libp2p.exceptions import BaseLibp2pError
 from libp2p.peer.id import ID
+from libp2p.peer.peerstore import env_to_send_in_RPC
+from libp2p.pubsub import gossipsub
 from libp2p.pubsub.pb import rpc_pb2
 from libp2p.pubsub.pubsub import Pubsub
 from libp2p.stream_muxer.exceptions import MuxedStreamError
@@ -309,6 +311,18 @@ async def contained_service(service: Service) -> AsyncIterator[None]:
                 await manager.stop()
 
 
+_WITHOUT_RECORDS: weakref.WeakSet[IHost] = weakref.WeakSet()
+
+
+def _spare_records(host: IHost) -> None:
+    """py-libp2p puts the host's signed addresses into each frame of gossip, and each receiver checks them twice: a third of
+    what gossip computes. Members have each other's addresses from the contract."""
+    _WITHOUT_RECORDS.add(host)
+    gossipsub.env_to_send_in_RPC = (  # type: ignore[attr-defined]
+        lambda host: (b"", False) if host in _WITHOUT_RECORDS else env_to_send_in_RPC(host)
+    )
+
+
 class SafePubsub(Pubsub):
     """Pubsub whose frames do not mix and whose faults stay with the message that caused them."""
 
@@ -317,6 +331,7 @@ class SafePubsub(Pubsub):
         self._in_flight: set[bytes] = set()
         self._write_locks: weakref.WeakKeyDictionary[INetStream, trio.Lock] = weakref.WeakKeyDictionary()
         super().__init__(*args, **kwargs)
+        _spare_records(self.host)
 
     async def _handle_new_peer(self, peer_id: ID) -> None:
         """Open a stream to a new peer, if it is a member: others are told nothing."""
@@ -352,6 +367,7 @@ class SafePubsub(Pubsub):
 
     async def write_msg(self, stream: INetStream, rpc_msg: rpc_pb2.RPC) -> bool:
         """Write one frame, alone: py-libp2p's writes are not atomic above 64 KiB."""
+        rpc_msg.ClearField("senderRecord")
         lock = self._write_locks.setdefault(stream, trio.Lock())
         async with lock:
             return bool(await super().write_msg(stream, rpc_msg))

@@ -15,7 +15,7 @@ from libp2p.crypto.x25519 import create_new_key_pair
 from libp2p.custom_types import TProtocol
 from libp2p.exceptions import BaseLibp2pError
 from libp2p.io.trio import TrioTCPStream
-from libp2p.network.config import RetryConfig
+from libp2p.network.config import ConnectionConfig, RetryConfig
 from libp2p.network.connection import swarm_connection
 from libp2p.network.stream.exceptions import StreamClosed, StreamEOF
 from libp2p.network.stream.net_stream import NetStream
@@ -33,7 +33,7 @@ from swarmp2p import timeouts
 from swarmp2p.core.errors import ConfigError, PeerUnreachable
 from swarmp2p.core.types import Address
 from swarmp2p.network.addresses import announce_address, announced, listen_address, on_free_port, on_port, place, probe
-from swarmp2p.network.bootstrap import Bootstrap, Detours
+from swarmp2p.network.bootstrap import LONGEST_SHAKING, Bootstrap, Detours
 from swarmp2p.network.gossip import Gossip
 from swarmp2p.network.hardening import (
     Gate,
@@ -201,6 +201,8 @@ def quiet() -> None:
     swarm_connection.logging = logger  # type: ignore[assignment, attr-defined]
 
 
+CONNECTIONS = 900
+"""At most: two with each of 256 members, and as many that come for TLS at once. py-libp2p's own limit is 250 that come in."""
 CLOSE_TIMEOUT = 2.0
 """Seconds that the listeners and connections of a host may take to close."""
 
@@ -421,6 +423,12 @@ async def open_host(
         transports=[transport],
         addrs_factory=lambda listening: told or announced(listening),
         disable_identify_address_discovery=True,
+        connection_config=ConnectionConfig(
+            max_connections=CONNECTIONS,
+            high_watermark=CONNECTIONS,
+            inbound_upgrade_timeout=LONGEST_SHAKING,
+            outbound_upgrade_timeout=LONGEST_SHAKING,
+        ),
     )
     gate = Gate()
     network: Any = host.get_network()

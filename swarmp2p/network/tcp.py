@@ -3,6 +3,7 @@
 import contextlib
 import socket
 from collections.abc import Awaitable, Callable, Iterable
+from contextvars import ContextVar
 from typing import Any
 
 import trio
@@ -29,6 +30,9 @@ MOST = {"TCP_KEEPIDLE": 32_767, "TCP_KEEPINTVL": 32_767, "TCP_KEEPCNT": 3, "TCP_
 Take = Callable[[socket.socket], None]
 """Takes over a connection. Must not block."""
 
+ANSWERED: ContextVar[Callable[[], None]] = ContextVar("answered", default=lambda: None)
+"""Set by who has py-libp2p dial: called when the connection is there, and its handshakes begin."""
+
 
 class Transport(TCP):
     """Dials names of /etc/hosts and of search domains, too: py-libp2p asks name servers itself, for the full name alone."""
@@ -40,6 +44,11 @@ class Transport(TCP):
 
     async def dial(self, maddr: Multiaddr) -> IRawConnection:
         """A connection to this address. Raises OpenConnectionError."""
+        connection = await self._connect(maddr)
+        ANSWERED.get()()
+        return connection
+
+    async def _connect(self, maddr: Multiaddr) -> IRawConnection:
         detour = None if is_direct(maddr) else self.dial_detour
         if detour is None and maddr.protocols()[0].name not in NAMES:
             return await super().dial(maddr)

@@ -16,14 +16,17 @@ from libp2p.pubsub.pb import rpc_pb2
 from libp2p.tools.anyio_service import Service
 from trio.abc import Clock
 
+from swarmp2p import timeouts
+from swarmp2p.core.config import FEW
 from swarmp2p.core.types import Address
 from swarmp2p.identity import Key
+from swarmp2p.network.bootstrap import AT_ONCE, SHAKING, SILENT
 from swarmp2p.network.gossip import HEARTBEAT
 from swarmp2p.network.hardening import AFTERGLOW, Gate, contained_service
 from swarmp2p.network.host import Libp2pHost, open_host
 from swarmp2p.network.interface import Stream
-from swarmp2p.network.peer_ids import peer_id_of
-from swarmp2p.network.tcp import SILENCE
+from swarmp2p.network.peer_ids import address_of_peer, peer_id_of
+from swarmp2p.network.tcp import ANSWERED, SILENCE
 from tests.network.test_host import SEED, TOPIC, converse, echo, hosts, key
 
 
@@ -63,6 +66,59 @@ async def test_the_address_that_a_member_names_first_is_tried_first(autojump_clo
             while len(dialled) < 2:
                 await trio.sleep(0.01)
     assert dialled[:2] == addresses
+
+
+def strangers(count: int) -> list[str]:
+    """Addresses at which nobody is dialled in earnest."""
+    return [f"/ip4/127.0.0.1/tcp/1/p2p/{peer_id_of(key(f'member {number}').public)}" for number in range(count)]
+
+
+async def test_handshakes_that_take_long_are_few_at_once_and_not_given_up(autojump_clock: Clock) -> None:
+    begun: list[Address | None] = []
+    ended, most = [], 0
+
+    async def shake_hands(_: object, peer_id: ID) -> None:
+        nonlocal most
+        ANSWERED.get()()
+        begun.append(address_of_peer(peer_id))
+        most = max(most, len(begun) - len(ended))
+        await trio.sleep(timeouts.DIAL + 1)
+        ended.append(peer_id)
+        raise OSError("and yet in vain")
+
+    async with open_host(key("b").secret) as b:
+        b._network.dial_addr = shake_hands
+        b.know(strangers(4 * FEW))
+        while len(ended) < 4 * FEW:
+            await trio.sleep(timeouts.DIAL)
+        around = sorted((each.address for each in b.status().targets), key=lambda each: (each < b.address, each))
+    assert most == AT_ONCE
+    assert set(begun[: 2 * FEW]) == set(around[: 2 * FEW]), "the other half dials this one"
+    assert set(begun[: 4 * FEW]) == set(around), "nobody twice before everybody once"
+
+
+@pytest.mark.parametrize(("answers", "holds"), [(False, SILENT), (True, SILENT + SHAKING)])
+async def test_who_is_silent_or_stands_still_keeps_nobody_from_being_dialled(
+    autojump_clock: Clock, answers: bool, holds: float
+) -> None:
+    begun: list[float] = []
+
+    async def hang(*_: object) -> None:
+        begun.append(trio.current_time())
+        if answers:
+            ANSWERED.get()()
+        await trio.sleep_forever()
+
+    async with open_host(key("b").secret) as b:
+        b._network.dial_addr = hang
+        b.know(strangers(2 * AT_ONCE))
+        await trio.sleep(timeouts.DIAL - 1)
+    assert [at - begun[0] for at in begun] == pytest.approx([0] * AT_ONCE + [holds] * AT_ONCE)
+
+
+async def test_there_is_room_for_all_of_the_largest_swarm_to_dial_at_once() -> None:
+    async with open_host(key("a").secret) as a:
+        assert a._network._inbound_limiter.total_tokens >= 3 * 255
 
 
 async def test_why_a_dial_fails_is_said(autojump_clock: Clock) -> None:
