@@ -24,7 +24,7 @@ from dataclasses import dataclass
 
 from swarmp2p.core import actions as act
 from swarmp2p.core.actions import Action
-from swarmp2p.core.config import Config, Knobs
+from swarmp2p.core.config import FEW, Config, Knobs, crowding
 from swarmp2p.core.messages import Attestation, Claim, Objection
 from swarmp2p.core.observe import claimed, excluded_mask, failed_mask, masks_of
 from swarmp2p.core.pace import stands_back
@@ -97,6 +97,9 @@ class _Merging:
         self.failed = failed_mask(view, current, self.config)
         self.excluded = current.with_groups(self.failed)
         self.position = order.index(self.me.index) if self.me.index in order else len(order)
+        longer = min(self.knobs.leader_timeout * crowding(len(order) - 1) ** 2, self.config.merge_timeout / 8)
+        self.leader_timeout = max(self.knobs.leader_timeout, longer)
+        """Many members' updates take longer to come, and longer still if more and more members fetch them."""
         self.mine = current.signed.get(self.store.me, {})
         self.listed = bitmap_of(current.leaf_lists)
         """Members whose leaf lists are here."""
@@ -119,21 +122,24 @@ class _Merging:
         attempt, again = ticks(self.current.seal_seen, self.knobs.announce_interval, self.now)
         # Who was here when the round was sealed hears everything, and asks only when it takes long.
         late = self.current.seal_seen - self.store.started_at < min(self.knobs.leader_timeout, SETTLING)
-        asking = attempt // SYNC_EVERY
+        # Of many, all but those who work would only keep these from it.
+        asking = int(attempt / (SYNC_EVERY * (1 if self.mine else crowding(len(self.order) - 1))))
         wanted: list[Action] = [act.Sync(self.view.round, asking)] if asking or late else []
         if attempt and self.mine:
             wanted.append(act.Announce(self.view.round, attempt))
         return [*wanted, act.Wake(again)]
 
     def look_at_updates(self) -> list[Action]:
-        """Every roster member tries every update, on duty or not, and checks what others call INVALID."""
+        """Every roster member tries every update, on duty or not, and checks what others call INVALID. Of many, only those
+        on duty try them: q of them are enough to object, and more come on duty while the round does not get on."""
         wanted: list[Action] = []
-        open_ = ~self.listed | self.current.objected(Reason.INVALID)
-        for index in bits(self.view.roster & ~self.failed & open_):
+        tries = len(self.order) <= FEW + 1 or any(self.duty(*each)[0] for each in enumerate(self.coverage()))
+        unlisted = ~self.listed if tries else ~self.listed & bitmap_of(self.current.failing)
+        for index in bits(self.view.roster & ~self.failed & (unlisted | self.current.objected(Reason.INVALID))):
             member = self.view.member_at(index)
             if member is None:
                 continue
-            if index not in self.current.leaf_lists:
+            if unlisted >> index & 1:
                 wanted.append(act.FetchLeafList(self.view.round, index, member.digest))
             for objector in sorted(self.current.objectors(index, Reason.INVALID)):
                 body = self.current.signed[objector][("objection", index, Reason.INVALID)].body
@@ -224,7 +230,7 @@ class _Merging:
             return False, None
         if since is None:
             return False, None
-        doublings, widens_at = ticks(since, self.knobs.leader_timeout, self.now)
+        doublings, widens_at = ticks(since, self.leader_timeout, self.now)
         # Who is not done when enough others are leaves it at that, unless they vanish.
         if rank < duty_width(q, doublings, len(self.order)) and (doublings or self.claimed[slice_] is None):
             return True, None

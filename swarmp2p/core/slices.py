@@ -67,6 +67,11 @@ def leaders(order: Sequence[int], k: int) -> tuple[int, ...]:
     return tuple(worker(order, slice_, 0, k) for slice_ in range(k))
 
 
+def workers(order: Sequence[int], k: int, q: int) -> list[int]:
+    """The members that are on duty for some slice from the start, each once."""
+    return [*dict.fromkeys(worker(order, slice_, rank, k) for rank in range(q) for slice_ in range(k))]
+
+
 def rank_of(position: int, slice_: int, k: int, members: int) -> int:
     """Rank for a slice of the member at this position of the permutation: 0 <= rank < members."""
     return (position - start_of(slice_, k, members)) % members

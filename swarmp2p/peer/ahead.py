@@ -211,6 +211,8 @@ class Prefetch:
         # The last round's updates have to be gone: those of two rounds would be more than a disk is asked to hold.
         if collecting is None or self._nursery is None or ctx.joining or ctx.collected_at != ctx.view.head:
             return
+        if ctx.many and ctx.store.me not in ctx.workers(self._roster()):
+            return
         for address, digest in self._updates():
             if digest not in self._had and address != ctx.store.me:
                 self._had.add(digest)
@@ -227,11 +229,12 @@ class Prefetch:
         ]
 
     def announce(self, hint: Hint) -> None:
-        """Tell the others of an update that this peer is about to submit, once."""
+        """Tell the others of an update that this peer is about to submit, once; of many, those who will probably merge it."""
         if hint == self._said:
             return
         self._said = hint
-        self._delivery.tell_directly(TOPIC, encode_hint(hint))
+        only = self._ctx.workers(self._roster()) if self._ctx.many else None
+        self._delivery.tell_directly(TOPIC, encode_hint(hint), only)
 
     def _hear(self, author: Address, data: bytes) -> bool:
         try:

@@ -18,10 +18,10 @@ from swarmp2p.content.exchange.differences import Earlier, Place
 from swarmp2p.content.exchange.serving import Live
 from swarmp2p.content.interface import CompleteStore
 from swarmp2p.content.unixfs import cid_text
-from swarmp2p.core.config import Config, Knobs
+from swarmp2p.core.config import FEW, Config, Knobs
 from swarmp2p.core.messages import Hint
 from swarmp2p.core.pace import stands_back
-from swarmp2p.core.slices import chunk_range, duties, leaders, leaders_in_force, permutation
+from swarmp2p.core.slices import chunk_range, duties, leaders, leaders_in_force, permutation, workers
 from swarmp2p.core.store import Store
 from swarmp2p.core.types import Address, Bitmap, Digest, Phase
 from swarmp2p.core.view import View
@@ -115,6 +115,8 @@ P = ParamSpec("P")
 
 TURN_PATIENCE, SLOW_PATIENCE = 0.5, 5.0
 """Seconds without a chunk after which the next turn is come: on fast links, and on slow ones, where each may take some."""
+SMALL, SMALL_AT_ONCE = 2, 8
+"""Chunks of a transfer that takes as long as its round trips. Of many members' such transfers, so many run at once."""
 VIEW_PATIENCE = 5.0
 """Seconds for the view to show a transaction of which there is a receipt."""
 
@@ -179,6 +181,7 @@ class Context:
     """The last head that was here when the store was rid of what is not needed: what it was merged from is gone."""
     models: Models = field(init=False)
     _threads: trio.CapacityLimiter = field(default_factory=lambda: trio.CapacityLimiter(4))
+    _small: trio.CapacityLimiter = field(default_factory=lambda: trio.CapacityLimiter(SMALL_AT_ONCE))
     _changed: trio.Event = field(default_factory=trio.Event)
     _viewed: trio.Event = field(default_factory=trio.Event)
 
@@ -191,6 +194,11 @@ class Context:
     def joining(self) -> bool:
         """Whether this round is one in which members only say that they will mask updates for each other."""
         return self.config.mask_group != 0 and not self.view.closed
+
+    @property
+    def many(self) -> bool:
+        """Whether the members are too many for everybody to speak with everybody."""
+        return len(self.view.members) > FEW + 1
 
     @property
     def key(self) -> Key:
@@ -267,6 +275,12 @@ class Context:
         """Workers of rank 0 of the sealed round, slice by slice."""
         return self.addresses(leaders(self.order(), self.view.k))
 
+    def workers(self, roster: Bitmap) -> tuple[Address, ...]:
+        """Who is on duty from the start, if this is the roster of the round."""
+        order = permutation(roster, self.view.seed, keccak256)
+        k = leaders_in_force(self.config.k_max, len(order), self.config.chunks)
+        return self.addresses(workers(order, k, self.config.q))
+
     def addresses(self, indexes: Iterable[int]) -> tuple[Address, ...]:
         """Of the members with these indexes, without those that are gone."""
         members = [self.view.member_at(index) for index in indexes]
@@ -282,6 +296,8 @@ class Context:
     ) -> AbstractAsyncContextManager[None]:
         """For the time in which so many chunks come from a member (content_links.py). What others wait for goes before
         what is `last`. The roster is that of the sealed round, if no other is given."""
+        if self.many and chunks <= SMALL and not last:
+            return self._small
         view, me = self.view, self.view.member(self.store.me)
         order = permutation(view.roster if roster is None else roster, view.seed, keccak256)
         own, other = (order.index(i) if i in order else None for i in (None if me is None else me.index, index))

@@ -14,11 +14,13 @@ from swarmp2p.audit.inviters import proven, require_invited
 from swarmp2p.chain.accounts import why_no_member
 from swarmp2p.chain.interface import Control
 from swarmp2p.chain.joining import recorded
+from swarmp2p.core.config import FEW
 from swarmp2p.core.errors import ChainUnreachable, ConfigError, NotAMember, SwarmError
 from swarmp2p.core.types import Address, Phase
 from swarmp2p.core.view import View
 from swarmp2p.network.interface import Host
 from swarmp2p.peer.context import Context
+from swarmp2p.peer.relaying import allow_many_files
 
 T = TypeVar("T")
 _log = logging.getLogger(__name__)
@@ -31,6 +33,8 @@ MISSING_PATIENCE = 60.0
 """Seconds for which a view without this member is borne: the block with its enrolment may have been reorganised away, and
 the transaction come into another one."""
 EXPIRY_MARGIN = 0.01
+MANY_FILES = 100
+"""Members from which on the thousand files that a process may have by default are too few: each can take five."""
 BOOTSTRAP_INTERVAL = 10.0
 """Seconds between two looks at the contract's addresses while members are missing."""
 
@@ -95,6 +99,8 @@ class Watching:
         if (before.round, before.phase) != (view.round, view.phase):
             data: dict[str, Any] = {"phase": view.phase.name.lower(), "head": ctx.cid(view.head)}
             if view.phase is Phase.MERGING:
+                if ctx.many and ctx.tls is not None and ctx.store.me not in ctx.workers(view.roster):
+                    ctx.tls.links.close_idle(FEW // 2)  # who merges has one to everybody, until the next seal
                 ctx.leaders_of = dict([*ctx.leaders_of.items(), (view.round, ctx.leaders())][-2:])
                 data |= {"k": view.k, "leaders": [f"0x{a.hex()}" for a in ctx.leaders_of[view.round]]}
             ctx.emit("phase", view.round, **data)
@@ -145,6 +151,8 @@ def admit_members(context: Context) -> None:
     """Let the network admit exactly the members of the current view whose authorised time has not passed."""
     now = context.clock()
     members = frozenset(m.address for m in context.view.members if m.authorised(now))
+    if len(members) > MANY_FILES:
+        allow_many_files()
     context.host.set_members(members)
     if context.tls is not None:
         context.tls.set_members(members)

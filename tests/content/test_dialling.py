@@ -66,6 +66,28 @@ async def test_one_connection_does_for_all_messages_that_wait_for_it(join: Join,
     slow.links.close()
 
 
+async def test_idle_connections_are_closed_but_for_those_used_last(join: Join) -> None:
+    mine, others = join("mine"), {(each := join(name)).address: each for name in "abc"}
+    dialled: list[Address] = []
+
+    async def greet(peer: Address) -> Endpoint:
+        others[peer].pins.pin(mine.address, mine.certificate)
+        return others[peer].endpoint
+
+    def ways(peer: Address, addresses: Sequence[tuple[str, int]]) -> Sequence[Way]:
+        dialled.append(peer)
+        return directly(peer, addresses)
+
+    links, (a, b, c) = TlsLinks(mine.pins, greet, ways=ways), others
+    for peer in (a, b, c, a):
+        assert await links.tell(peer, "round", b"before", 30)
+    links.close_idle(2)
+    for peer in (a, b, c):
+        assert await links.tell(peer, "round", b"after", 30)
+    assert dialled == [a, b, c, b]
+    links.close()
+
+
 async def test_nobody_waits_for_whom_it_took_long_to_dial_in_vain(join: Join) -> None:
     slow = Slow(join)
 

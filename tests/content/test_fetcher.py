@@ -1,14 +1,18 @@
+import contextlib
 import logging
 from collections.abc import Callable
 from pathlib import Path
 
 import pytest
 import trio
+from trio.testing import MockClock
 
 from swarmp2p.content.embedded import EmbeddedStore
 from swarmp2p.content.exchange import Fetcher, Limits, Server
+from swarmp2p.content.exchange.conversation import inline
 from swarmp2p.content.interface import ContentStore, Stream
 from swarmp2p.content.unixfs import HASH_SIZE, Hashed, hash_bytes
+from swarmp2p.core.config import FEW
 from swarmp2p.core.errors import ContentUnavailable, QuotaExceeded
 from swarmp2p.core.types import CHUNK_SIZE, Address, Digest
 from tests.content.wire import ORIGIN, OTHER, THIRD, Memory, Serve, pattern, silent, tampered
@@ -48,6 +52,39 @@ def sent_chunk(data: bytes) -> bool:
 
 def sent_leaf_list(data: bytes) -> bool:
     return len(data) == HASH_SIZE * 10
+
+
+MANY = [bytes([100 + number]) * 20 for number in range(4 * FEW)]
+
+
+async def test_of_many_a_few_are_asked_each_time_and_in_the_end_who_has_it(make: Make, nursery: trio.Nursery) -> None:
+    serve, file = holder(make("origin"), b"small")
+    carrier = Memory(nursery, dict.fromkeys(MANY, Server(make("empty")).serve))
+    fetcher = Fetcher(make("mine"), carrier)
+    with pytest.raises(ContentUnavailable):
+        await fetcher.fetch_file(file.digest, file.size)
+    assert len(carrier.opened) == FEW
+    carrier.peers[next(each for each in MANY if each not in carrier.opened)] = serve
+    for _ in range(200):  # one time in four it is among them
+        with contextlib.suppress(ContentUnavailable):
+            await fetcher.fetch_file(file.digest, file.size)
+            return
+    pytest.fail("it is never asked")
+
+
+async def test_of_many_nobody_is_asked_beside_a_maker_that_is_a_little_slow(
+    make: Make, nursery: trio.Nursery, autojump_clock: MockClock
+) -> None:
+    serve, file = holder(make("origin"))
+
+    async def slowly(stream: Stream, peer: Address) -> None:
+        await trio.sleep(2 * Limits().hedge)
+        await serve(stream, peer)
+
+    carrier = Memory(nursery, {**dict.fromkeys(MANY, silent), ORIGIN: slowly})
+    autojump_clock.autojump_threshold = 0.1  # the server reads in threads
+    await Fetcher(make("mine"), carrier, offload=inline).fetch_file(file.digest, file.size, prefer=[ORIGIN])
+    assert set(carrier.opened) == {ORIGIN}
 
 
 async def test_a_file_comes_whole_and_is_asked_for_once(make: Make, nursery: trio.Nursery) -> None:

@@ -12,6 +12,7 @@ from swarmp2p.core.actions import (
     Verify,
     Wake,
 )
+from swarmp2p.core.config import FEW
 from swarmp2p.core.decide import SYNC_EVERY
 from swarmp2p.core.messages import Attestation, Claim, Objection
 from swarmp2p.core.observe import claimed, excluded_mask, observe
@@ -58,6 +59,29 @@ def test_every_roster_member_tries_every_update_on_duty_or_not() -> None:
         actions = wanted(merging(), a_store(me))
         assert of(FetchLeafList, actions) == [FetchLeafList(3, i, update_of(i)) for i in range(4)]
         assert not of(Merge, actions), "not before all leaf lists are held"
+
+
+def test_of_many_only_those_on_duty_try_the_updates_and_they_become_more() -> None:
+    view = merging(FEW + 2, k=1)
+
+    def trying(seconds: float) -> list[int]:
+        stores = [a_store(at_position(view, position)) for position in range(FEW + 2)]
+        for store in stores:
+            in_round(view, store, lists=False)
+        return [
+            position for position, store in enumerate(stores) if of(FetchLeafList, wanted(view, store, T0 + seconds))
+        ]
+
+    assert trying(0) == [*range(CONFIG.q)]
+    assert trying(TIMEOUT) == trying(0), "they have more to fetch"
+    assert trying(2 * TIMEOUT) == [*range(2 * CONFIG.q)]
+
+
+def test_one_of_many_whose_duty_is_over_goes_on_trying_what_it_would_else_object_to() -> None:
+    view = merging(FEW + 2, k=1)
+    store = a_store(at_position(view, FEW))
+    in_round(view, store, lists=False).failing[5] = T0
+    assert of(FetchLeafList, wanted(view, store)) == [FetchLeafList(3, 5, update_of(5))]
 
 
 def test_who_is_not_on_the_roster_only_listens() -> None:

@@ -75,14 +75,15 @@ async def test_gossip_for_whom_it_does_not_reach_and_again_until_it_does(
     nursery.start_soon(others.delivery.run)
     others.delivery.send("round", b"claim")
     await settled()
-    assert others.gossip == [(topic_name(1, bytes(20), "round"), b"claim")]
+    gossip = [(topic_name(1, bytes(20), "round"), b"claim")] * (answer is not False)  # it would be refused alike
+    assert others.gossip == gossip
     await trio.sleep(PATIENCE)
     others.told.clear()
     others.answers[others.keys[2].address] = True
     others.delivery.send("round", b"claim")
     await settled()
     assert others.told == [(others.keys[2].address, "round", b"claim")]
-    assert len(others.gossip) == 1
+    assert others.gossip == gossip
 
 
 @pytest.mark.parametrize("answer", [True, False, None, HANGS])
@@ -96,7 +97,7 @@ async def test_who_is_in_no_hurry_is_told_the_next_time_or_at_once_if_others_can
     await settled()
     await settled()
     assert (late in {member for member, _, _ in others.told}) == (answer is not True)
-    assert bool(others.gossip) == (answer is not True)
+    assert bool(others.gossip) == (answer in (None, HANGS))
     await trio.sleep(PATIENCE)
     others.told.clear()
     others.delivery.send("round", b"attestation")
@@ -144,14 +145,27 @@ async def test_a_nudge_is_told_each_time_and_a_refusal_is_an_answer(
     assert others.gossip == [(topic_name(1, bytes(20), "round"), b"hint")]
 
 
-async def test_a_large_swarm_gossips(nursery: trio.Nursery, autojump_clock: MockClock) -> None:
+async def test_what_each_of_many_says_is_gossiped_or_told_to_those_whom_it_is_for(
+    nursery: trio.Nursery, autojump_clock: MockClock
+) -> None:
     others = Others(*[True] * (FEW + 1))
     nursery.start_soon(others.delivery.run)
-    others.delivery.send("round", b"claim")
-    others.delivery.tell_directly("updates", b"soon")
+    others.delivery.send("finished", b"hint")
+    others.delivery.tell_directly("updates", b"soon", [key.address for key in others.keys[:2]])
     await settled()
-    assert others.told == []
-    assert others.gossip == [(topic_name(1, bytes(20), "round"), b"claim")]
+    assert others.told == [(others.keys[1].address, "updates", b"soon")]
+    assert others.gossip == [(topic_name(1, bytes(20), "finished"), b"hint")]
+
+
+@pytest.mark.parametrize(("answer", "count", "gossips"), [(HANGS, 2 * FEW, 0), (None, FEW, 0), (None, FEW + 1, 1)])
+async def test_what_few_of_many_say_is_told_and_gossiped_only_if_most_cannot_be_reached(
+    nursery: trio.Nursery, autojump_clock: MockClock, answer: Answer, count: int, gossips: int
+) -> None:
+    others = Others(*[answer] * count, *[True] * (2 * FEW - count))
+    nursery.start_soon(others.delivery.run)
+    others.delivery.send("round", b"claim", by_few=True)
+    await trio.sleep(3 * PATIENCE)
+    assert (len(others.told), len(others.gossip)) == (2 * FEW, gossips)
 
 
 async def test_who_has_a_message_is_remembered_without_it(nursery: trio.Nursery, autojump_clock: MockClock) -> None:

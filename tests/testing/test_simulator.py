@@ -54,6 +54,16 @@ def test_swarms_keep_the_invariants() -> None:
     assert totals.faults["model taken over early"] > 10 * totals.faults["model given up"] > 0
 
 
+def test_swarms_keep_the_invariants_where_only_those_on_duty_try_the_updates(monkeypatch: pytest.MonkeyPatch) -> None:
+    """As among many members."""
+    monkeypatch.setattr("swarmp2p.core.decide.FEW", 0)
+    totals = Totals()
+    for seed in range(10):
+        totals.add(run_seed(seed))
+    assert totals.failed == []
+    assert totals.share == 1, totals.stalled
+
+
 @pytest.mark.parametrize("plant", PLANTS)
 def test_a_planted_fault_is_found(plant: str) -> None:
     first = FOUND_BEFORE.get(plant, 0)

@@ -1,6 +1,7 @@
 """Fetches files, ranges and slices from members that have them, and verifies each chunk."""
 
 import logging
+import random
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import contextmanager
@@ -17,6 +18,7 @@ from swarmp2p.content.exchange.serving import Arrivals
 from swarmp2p.content.exchange.tls_client import SocketLink, TlsLinks
 from swarmp2p.content.interface import Carrier, ContentStore, Target
 from swarmp2p.content.unixfs import chunk_count, root, slice_digest
+from swarmp2p.core.config import FEW, crowding
 from swarmp2p.core.errors import ContentCorrupt, ContentUnavailable, NobodyAnswers, PeerUnreachable, SwarmError
 from swarmp2p.core.types import CHUNK_SIZE, Address, Digest
 from swarmp2p.failures import unwrapped
@@ -63,6 +65,8 @@ FAREWELL = 0.02
 """Seconds for connections to come to rest when all is here, before those that still owe something are cut."""
 _ANSWERS = _NOTHING, _A_PART, _WRONG = "does not have it", "had a part", "sent wrong content"
 """What comes of a source that has answered."""
+BESIDES = 2
+"""Of many members, those that are asked after the preferred ones: hardly any has what these do not give."""
 LONG = 5
 """Further sources are asked when what is left would take so many times `Limits.spread`."""
 
@@ -72,9 +76,8 @@ class Fetcher:
 
     Every `fetch_…` is cancellable at any point and loses nothing by it: chunks that came are in the store. One call makes
     one pass over those who may have the content: `prefer`, who should have all of it, in its order, then the carrier's
-    reachable peers. If they do
-    not have it between them it raises ContentUnavailable, naming who was asked and what came of it; trying again is the
-    caller's business. All of them may also raise QuotaExceeded.
+    reachable peers, of many a few by chance. If they do not have it between them it raises ContentUnavailable, naming who was
+    asked and what came of it; trying again is the caller's business. All of them may also raise QuotaExceeded.
 
     Args:
         store: called in worker threads, where it may have to wait.
@@ -233,9 +236,17 @@ class Fetcher:
 
     def _sources(self, prefer: Sequence[Address]) -> list[Address]:
         """Whom to ask, in order: the preferred and the reachable ones, slow ones after the others, liars not at all."""
-        bad = self.distrusted()
-        order = [peer for peer in dict.fromkeys((*prefer, *self._carrier.reachable())) if peer not in bad]
+        bad, others = self.distrusted(), self._carrier.reachable()
+        if len(others) > FEW:
+            others = random.sample(others, BESIDES if prefer else FEW)
+        order = [peer for peer in dict.fromkeys((*prefer, *others)) if peer not in bad]
         return sorted(order, key=self._slow.__contains__)
+
+    def _patience(self, among_few: float) -> float:
+        """Seconds for a source, before others are asked beside it. Of many members, most do not have what one has, and are
+        not even connected for content."""
+        others = len(self._carrier.reachable())
+        return among_few if others <= FEW else self._limits.stall * crowding(others)
 
     async def _open(self, peer: Address, *, direct: bool) -> Link:
         """A link to a member, the best kind that it can be reached by; with `direct`, no stream of the network. Raises
@@ -297,7 +308,7 @@ class Fetcher:
             for peer in self._sources(prefer):
                 over = trio.Event()
                 nursery.start_soon(ask, peer, over, nursery.cancel_scope)
-                with trio.move_on_after(self._limits.hedge):
+                with trio.move_on_after(self._patience(self._limits.hedge)):
                     await over.wait()
         if not found:
             raise self._unavailable(f"the leaf list of {name.hex()}", asked)
@@ -341,7 +352,7 @@ class Fetcher:
         """Return when the first source was asked in vain, or would need long for what is left."""
         while not one_was_asked.is_set():
             before = pull.left
-            with trio.move_on_after(self._limits.spread):
+            with trio.move_on_after(self._patience(self._limits.spread)):
                 await one_was_asked.wait()
             if pull.left > LONG * (before - pull.left):
                 return

@@ -18,6 +18,7 @@ from swarmp2p import timeouts
 from swarmp2p.content.exchange.asking import told
 from swarmp2p.content.exchange.conversation import BROKEN, AsyncPipe, BadMessage, BlockingPipe, Conversation, inline
 from swarmp2p.content.exchange.tls import Endpoint, Pins, SecureSocket, SecureStream, TlsError, hang_up, tune
+from swarmp2p.core.config import crowding
 from swarmp2p.core.types import Address
 from swarmp2p.racing import HEAD_START, first_of
 
@@ -55,12 +56,14 @@ async def dial(host: str, port: int) -> socket.socket:
     raise TimeoutError(f"no answer from {host} port {port} within {timeouts.stretched(timeouts.CONNECT):g} seconds")
 
 
-async def secured(ways: Sequence[Way], peer: Address, pins: Pins, threads: trio.CapacityLimiter) -> SecureSocket | None:
-    """A TLS connection with a member, by the first way that leads to it; None: none does."""
+async def secured(
+    ways: Sequence[Way], peer: Address, pins: Pins, threads: trio.CapacityLimiter, others: int = 0
+) -> SecureSocket | None:
+    """A TLS connection with a member, by the first way that leads to it; None: none does. There are so many `others`."""
     handshakes: list[trio.Event] = []
 
     async def follow(way: Way) -> SecureSocket | None:
-        with trio.move_on_after(timeouts.stretched(SHAKING)):
+        with trio.move_on_after(timeouts.stretched(SHAKING) * crowding(others) ** 2):
             for earlier in list(handshakes):
                 await earlier.wait()
         over = trio.Event()
@@ -243,6 +246,8 @@ class TlsLinks:
         """Connections that messages use."""
         self._changed: defaultdict[Address, trio.lowlevel.ParkingLot] = defaultdict(trio.lowlevel.ParkingLot)
         """Where those wait who want a connection, until one is idle or an attempt is over."""
+        self._others = 0
+        """How many members there are beside this one."""
         self._closed = False
 
     async def connect(self, peer: Address, *, for_message: bool = False) -> SocketLink | None:
@@ -321,7 +326,7 @@ class TlsLinks:
         return sock
 
     async def _dial(self, peer: Address, endpoint: Endpoint) -> SecureSocket | None:
-        sock = await secured(self._ways(peer, endpoint.addresses), peer, self._pins, self.threads)
+        sock = await secured(self._ways(peer, endpoint.addresses), peer, self._pins, self.threads, self._others)
         if sock is None and self._endpoints.get(peer) == endpoint:  # else it has come meanwhile and named another
             del self._endpoints[peer]
         return sock
@@ -378,15 +383,22 @@ class TlsLinks:
         self._keep_idle(link)
 
     def _keep_idle(self, link: SocketLink) -> None:
-        idle = self._idle[link.peer]
+        idle = self._idle[link.peer] = self._idle.pop(link.peer, [])  # the last in the order of their use
         if self._closed or len(idle) >= KEPT or self._pins.member_of(link.sock.certificate) is None:
             link.sock.close()
         else:
             idle.append(link)
             self._changed[link.peer].unpark_all()
 
+    def close_idle(self, kept: int) -> None:
+        """Close the idle connections, but for one to each of so many members, who were spoken with last."""
+        for number, idle in enumerate(reversed([*filter(None, self._idle.values())])):
+            while len(idle) > (number < kept):
+                idle.pop(0).sock.close()
+
     def keep(self, members: frozenset[Address]) -> None:
         """Close the connections to all others, those too that are being made, and forget them."""
+        self._others = len(members) - 1
         for peer in (self._idle.keys() | self._endpoints.keys() | self._attempts.keys()) - members:
             for attempt in self._attempts.get(peer, []):
                 attempt.scope.cancel()

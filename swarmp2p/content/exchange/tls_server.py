@@ -19,7 +19,7 @@ _log = logging.getLogger(__name__)
 IN_ONE_PIECE = 2
 """Chunks that are read and sent at once where links are fast. For more, the system has to find new memory each time."""
 HANDSHAKES = 32
-"""Strangers that may be at it at once."""
+"""Strangers that may be at it at once, and one more for each member: all of them come to who merges at the same moment."""
 
 Hear = Callable[[Address, str, bytes], bool]
 """Blocking: takes author, topic and message of a member, and says whether it was worth anything."""
@@ -42,6 +42,7 @@ class TlsServer:
         """Takes over connections on which something else is spoken (`Endpoint` in tls.py); None: nobody does."""
         self._threads: set[threading.Thread] = set()
         self._sockets: dict[socket.socket, Address | None] = {}
+        self._members = 0
         self._slow = False
         """The links are."""
 
@@ -64,7 +65,7 @@ class TlsServer:
             return False
         with self._lock:
             strangers = sum(member is None for member in self._sockets.values())
-            if strangers >= HANDSHAKES or len(self._sockets) >= self._limits.connections:
+            if strangers >= HANDSHAKES + self._members or len(self._sockets) >= self._limits.connections:
                 return False
             self._sockets[sock] = None
             return True
@@ -72,6 +73,7 @@ class TlsServer:
     def keep(self, members: frozenset[Address]) -> None:
         """Hang up on all others."""
         with self._lock:
+            self._members = len(members)
             gone = [sock for sock, member in self._sockets.items() if member is not None and member not in members]
         for sock in gone:
             hang_up(sock)

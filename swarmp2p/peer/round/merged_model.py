@@ -1,6 +1,7 @@
 """The merged model, put together: slices that others merged, the root over all of them, and whatever is still missing of a
 head (docs/protocol.md, sections 5 to 8)."""
 
+import random
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
@@ -12,7 +13,7 @@ from swarmp2p.core import outcomes
 from swarmp2p.core.actions import BuildRoot, FetchFile, FetchSlice
 from swarmp2p.core.errors import ContentUnavailable
 from swarmp2p.core.store import RoundStore
-from swarmp2p.core.types import Bitmap, Digest, Phase
+from swarmp2p.core.types import Address, Bitmap, Digest, Phase
 from swarmp2p.peer.ahead import Key
 from swarmp2p.peer.context import Context
 from swarmp2p.peer.models import Assemblies, assembly_name, may_be_finished
@@ -42,6 +43,7 @@ class MergedModel:
         self._assemblies = assemblies
         self._settled = settled
         self._built: dict[Digest, _Built] = {}
+        self._sought: Digest | None = None
 
     async def fetch_slice(self, action: FetchSlice) -> None:
         """A slice that enough members claim: the leaf list first, so that the root can be built while chunks come."""
@@ -99,11 +101,24 @@ class MergedModel:
 
     async def _fetch_whole(self, digest: Digest) -> None:
         try:
-            await self._ctx.fetcher.fetch_file(digest, self._ctx.config.size)
+            await self._ctx.fetcher.fetch_file(digest, self._ctx.config.size, prefer=self._likeliest(digest))
         except ContentUnavailable as error:
             raise ContentUnavailable(
                 f"Nobody who is connected has the model {self._ctx.cid(digest)}.", self._whence(digest)
             ) from error
+
+    def _likeliest(self, digest: Digest) -> list[Address]:
+        """Of many members not all are asked for a model, and the first time one who has had it before the others."""
+        ctx, current = self._ctx, self._ctx.store.round
+        if not ctx.many or (digest == self._sought and ctx.view.sealed_rounds):
+            return []
+        self._sought = digest
+        if digest == ctx.config.genesis and not ctx.view.sealed_rounds:
+            have_it = {member.address for member in ctx.view.members if member.owner in ctx.config.founders}
+        else:
+            have_it = set(() if current is None else current.signed)
+        connected = sorted(have_it & ctx.host.connected())
+        return [random.choice(connected)] if connected else []
 
     def _whence(self, digest: Digest) -> str:
         """How a model may come that nobody has who is connected."""
@@ -133,12 +148,13 @@ class MergedModel:
         async def complete(slice_: int, first: int, leaf_list: bytes, name: Digest) -> None:
             await self._settled((built.inputs, built.excluded, slice_))
             target = await ctx.in_thread(partial(part.target, first, leaf_list, name))
+            prefer = self._claimants(built, slice_, name) if ctx.many else []
             try:
-                await ctx.fetcher.fetch_chunks(target, earlier=ctx.earlier(built.head, first))
+                await ctx.fetcher.fetch_chunks(target, prefer=prefer, earlier=ctx.earlier(built.head, first))
             except ContentUnavailable:
                 # Who had the slice may know it as a part of the whole model only by now.
                 target = await ctx.in_thread(partial(part.target, 0, whole, digest))
-                await ctx.fetcher.fetch_chunks(target, first, first + len(leaf_list) // HASH_SIZE)
+                await ctx.fetcher.fetch_chunks(target, first, first + len(leaf_list) // HASH_SIZE, prefer=prefer)
 
         whole = b"".join(leaf_list for _, leaf_list, _ in built.slices)
         async with trio.open_nursery() as nursery:
@@ -147,6 +163,12 @@ class MergedModel:
         # Nobody waits for the disk: what this peer merged of it is there already, all else can be fetched again, and mostly
         # the next model comes before the system has written this one.
         await ctx.in_thread(partial(part.finish_unflushed, digest))
+
+    def _claimants(self, built: _Built, slice_: int, name: Digest) -> list[Address]:
+        current = self._ctx.store.round
+        if current is None or current.inputs != built.inputs:
+            return []
+        return sorted(current.claims(built.excluded, slice_).get(name, ()))
 
     def forget_dropped(self) -> None:
         """What is known of the slices of a merged model in the making goes when the store has dropped it."""

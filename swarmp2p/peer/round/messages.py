@@ -1,6 +1,7 @@
 """Claims, attestations and objections: signed, sent, asked for and taken in (docs/protocol.md, section 7)."""
 
 import logging
+import random
 from collections import OrderedDict
 from collections.abc import Callable, Collection, Sequence
 
@@ -9,6 +10,7 @@ import trio
 from swarmp2p import timeouts
 from swarmp2p.content.unixfs import HASH_SIZE, slice_digest
 from swarmp2p.core.actions import Announce, Sign, Sync
+from swarmp2p.core.config import FEW
 from swarmp2p.core.errors import MessageRefused, PeerUnreachable
 from swarmp2p.core.messages import Attestation, Claim, Hint, RoundMessage, Signed
 from swarmp2p.core.slices import chunk_range
@@ -43,6 +45,8 @@ LEAF_LISTS = 64
 TOPIC = "round"
 FINALIZERS = 2
 """Members, the first of the round's order, that an attestation is brought to before it is announced to all."""
+ASKED = 2
+"""Of many members, those that are asked each time what they have heard: nearly all have heard everything."""
 STEPS = {"Claim": "claim", "Attestation": "attest", "Objection": "object"}
 """How signing each kind of message is called among the steps of a round."""
 
@@ -179,7 +183,7 @@ class Messages:
         current, leaf_list = self._ctx.store.round, b""
         if isinstance(message.body, Claim) and current is not None:
             leaf_list = current.slice_lists.get(message.body.digest, b"")
-        self._delivery.send(TOPIC, encode_signed(message.body, message.signature, leaf_list), first)
+        self._delivery.send(TOPIC, encode_signed(message.body, message.signature, leaf_list), first, by_few=True)
 
     def _finalizers(self) -> set[Address]:
         """Who will finalize, and who will if that one does not; all others are in no hurry to hear of attestations."""
@@ -231,9 +235,10 @@ class Messages:
         return recover(signing_digest(body, self._ctx.domain, keccak256), signature)
 
     async def sync(self, action: Sync) -> None:
-        """Ask the connected members for what they hold of this round."""
+        """Ask the connected members for what they hold of this round; of many, a few by chance."""
+        connected = sorted(self._ctx.host.connected())
         async with trio.open_nursery() as nursery:
-            for address in self._ctx.host.connected():
+            for address in connected if len(connected) <= FEW else random.sample(connected, ASKED):
                 nursery.start_soon(self._ask, address, action.round)
 
     async def _ask(self, address: Address, round_: int) -> None:

@@ -1,4 +1,5 @@
 """Receipts among peers: each signs, at the end of a round, how many bytes it got from whom, and keeps what others signed.
+Of many members, each is told only those about itself.
 
 Nothing depends on them: a lost receipt is a number that is too small in `swarmp2p meter`. See rewards/receipts.py.
 """
@@ -136,6 +137,10 @@ class Receipts:
                 new.append(sign_receipt(Receipt(self._round, server, size), ctx.key, ctx.domain))
         if new:
             await self._write(store, new)
+        if ctx.many:
+            for each in new:
+                self._delivery.tell_directly(TOPIC, encode_receipts([(each.body, each.signature)]), [each.body.server])
+            return
         for at in range(0, len(new), MAX_RECEIPTS):
             part = [(each.body, each.signature) for each in new[at : at + MAX_RECEIPTS]]
             self._delivery.send(TOPIC, encode_receipts(part))

@@ -5,6 +5,7 @@ from collections.abc import Awaitable, Callable
 from swarmp2p import timeouts
 from swarmp2p.chain.interface import Receipt
 from swarmp2p.core.actions import SendAdvance, SendFinalize, SendReady, SendReport, SendStop, SendUpdate
+from swarmp2p.core.config import crowding
 from swarmp2p.core.errors import TransactionFailed
 from swarmp2p.core.types import Digest
 from swarmp2p.peer.context import Context
@@ -49,6 +50,8 @@ class Transactions:
         ctx.emit("submitted", action.round, gas=receipt.gas_used)
         if receipt.sealed:
             self._changed(action.round)
+        elif ctx.many:
+            ctx.contract.look()  # one more update is no news, unless it is the own
         await ctx.view_from(receipt.block_number)
 
     async def advance(self, action: SendAdvance) -> None:
@@ -73,7 +76,8 @@ class Transactions:
             receipt = await sending
         except TransactionFailed:
             ctx.contract.look()
-            if await ctx.shows(lambda: self._state() != before, timeouts.stretched(VIEW_WAIT)):
+            patience = timeouts.stretched(VIEW_WAIT) * crowding(len(ctx.view.members) - 1)
+            if await ctx.shows(lambda: self._state() != before, patience):
                 return
             raise
         ctx.emit("sent", before[0], gas=receipt.gas_used)

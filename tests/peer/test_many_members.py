@@ -1,0 +1,45 @@
+"""Whole peers over libp2p and TLS that speak with each other as many do, though they are six."""
+
+from pathlib import Path
+
+import pytest
+import trio
+
+from swarmp2p.core.config import Knobs
+from swarmp2p.core.slices import workers
+from swarmp2p.testing.memory_swarm import open_memory_swarm, run_all
+from tests.peer.round.test_receipts import receipts_of
+from tests.peer.test_memory_swarm import FOUR_CHUNKS, SEED, check_agreed, learners, start
+
+NAMES = [f"member {number}" for number in range(6)]
+ROUNDS = 3
+PATIENT = Knobs(leader_timeout=60.0, fetch_timeout=60.0, linger=20.0)
+
+
+@pytest.fixture(autouse=True)
+def three_are_many(monkeypatch: pytest.MonkeyPatch) -> None:
+    for module in ("content.exchange.fetcher", "core.decide", "peer.context", "peer.delivery", "peer.round.messages"):
+        monkeypatch.setattr(f"swarmp2p.{module}.FEW", 2)
+
+
+def test_those_on_duty_are_named_once() -> None:
+    assert workers([5, 4, 3, 2, 1, 0], 2, 2) == [5, 2, 4, 1]
+    assert workers([1, 0], 2, 2) == [1, 0]
+
+
+async def test_all_updates_are_merged_and_receipts_go_to_whom_they_are_about(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("swarmp2p.peer.round.receipts.REST", 0.0)
+    terms = {"k_max": 2, "f": 1, "grace": 600, "merge_timeout": 600, "collect_timeout": 600}
+    async with open_memory_swarm(
+        start(FOUR_CHUNKS), NAMES, rounds=ROUNDS, folder=tmp_path, seed=SEED, knobs=PATIENT, real_layers=True, **terms
+    ) as swarm:
+        with trio.fail_after(300):
+            heads = await run_all(swarm, learners(FOUR_CHUNKS, NAMES))
+        check_agreed(swarm, heads, len(NAMES))
+        assert [swarm.chain.model.results[number + 1].included.bit_count() for number in range(ROUNDS)] == [6] * ROUNDS
+        for name, key in swarm.keys.items():
+            held = receipts_of(swarm, tmp_path, name)
+            assert all(key.address in (each.client, each.body.server) for each in held)
+            assert any(each.body.server == key.address for each in held)
