@@ -34,7 +34,7 @@ TRACKING := .tools/tracking/installed
 
 .DEFAULT_GOAL := help
 .PHONY: help .venv demo test quick lint unit frameworks contracts kubo interop docs bench bench-compare bench-chain bench-simulate accuracy accept-loop accept-merge \
-	accept-tests accept-manual accept-control accept-content accept-chaos accept-slow accept-far accept-afternoon accept-confined accept-consortium accept-frameworks accept-tracking clean
+	accept-tests accept-manual accept-control accept-content accept-chaos accept-slow accept-far accept-many accept-afternoon accept-confined accept-consortium accept-frameworks accept-tracking clean
 
 help: ## this list
 	@awk -F ':.*## ' '/^[a-z.-]+:.*## /{printf "  %-12s %s\n", $$1, $$2}' $(firstword $(MAKEFILE_LIST))
@@ -168,6 +168,9 @@ accept-slow: $(VENV) ## members on a slow link and with a slow learner take part
 
 accept-far: $(VENV) ## members 300 ms away with loss, and 40 minutes away in scaled time; ten minutes, on little computing
 	$(BIN)/python -m interop.accept_far $(ARGS)
+
+accept-many: $(VENV) ## 12 to 64 members, also beside a program that takes all cores; fails above a bound; a quarter of an hour
+	$(BIN)/python -m benchmarks.many_members $(ARGS)
 
 accept-afternoon: $(VENV) ## the five commands on two hosts with the wheel, killed at each step; all templates in four ways; the page
 	@tools/system-packages bubblewrap

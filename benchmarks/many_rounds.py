@@ -12,14 +12,20 @@ import statistics
 import sys
 import tempfile
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import asdict, dataclass
 from pathlib import Path
+from typing import Any
 
 import numpy as np
+import trio
 
 from benchmarks.processes import Bystanders, Processes, cpu_seconds
+from swarmp2p.chain.contract import SwarmContract
+from swarmp2p.chain.rpc import RpcClient
 from swarmp2p.core.config import Knobs
+from swarmp2p.identity import Key
+from swarmp2p.terms.manifest_file import load_manifest
 from swarmp2p.testing.local_swarm import LocalSwarm, local_swarm
 
 CHAIN = "chain"
@@ -29,6 +35,8 @@ SPARE = 10
 """Rounds after them, so that no peer ends before it was looked at."""
 KNOBS = Knobs(linger=1.0)
 """As a node has them, but for the end."""
+TIMING: dict[str, Any] = {"grace": 60, "collect_timeout": 600, "merge_timeout": 600}
+"""As a draft has it that says nothing."""
 
 
 class Tiny:
@@ -97,7 +105,7 @@ class Swarm:
 
     def __init__(self, folder: Path, processes: Processes, peers: list[str]) -> None:
         self._folder, self._processes, self._peers = folder, processes, peers
-        self._pids = dict(zip([CHAIN, *peers], processes.pids, strict=True))
+        self.pids = dict(zip([CHAIN, *peers], processes.pids, strict=True))
 
     def wait(self, number: int) -> None:
         """Until every peer has taken over the merge of this round or of a later one."""
@@ -106,9 +114,20 @@ class Swarm:
     def _round(self, name: str) -> int:
         return int(self._processes.last(name).get("number", 0))
 
+    def merged(self, rounds: Sequence[int]) -> list[int]:
+        """How many updates each of these rounds has merged."""
+
+        async def read() -> list[int]:
+            manifest = load_manifest(self._folder / "swarm.toml")
+            async with RpcClient.of(manifest) as rpc:
+                results = await SwarmContract(rpc, manifest.contract, Key.generate().secret).results(rounds)
+            return [result.included.bit_count() for result in results.values()]
+
+        return trio.run(read)
+
     def held(self, number: int) -> list[Held]:
         """What each process holds."""
-        return [held(number, name, pid, self._folder / name) for name, pid in self._pids.items()]
+        return [held(number, name, pid, self._folder / name) for name, pid in self.pids.items()]
 
 
 @contextlib.contextmanager
@@ -123,7 +142,7 @@ def running(peers: int, rounds: int) -> Iterator[Swarm]:
         processes.wait("the chain", lambda: processes.told_any(CHAIN))
         rpc = processes.last(CHAIN)["url"]
         swarm: LocalSwarm = stack.enter_context(
-            local_swarm(Tiny().get_weights(), names, rounds=rounds, folder=folder, rpc=rpc, knobs=KNOBS, grace=10)
+            local_swarm(Tiny().get_weights(), names, rounds=rounds, folder=folder, rpc=rpc, knobs=KNOBS, **TIMING)
         )
         for name in names:
             options = ["--home", str(swarm.home(name)), "--invitation", str(swarm.invitation(name)), "--json"]
