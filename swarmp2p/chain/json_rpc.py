@@ -23,6 +23,8 @@ _NOT_READY = re.compile("indexing is in progress|not yet in sync|initial sync is
 """So geth says of every transaction that it does not know, or not yet; and Besu of every one that it is to take."""
 _BEHIND = re.compile("header not found|missing trie node|syncing", re.IGNORECASE)
 """Of the latest block only: an old one may really not be there."""
+_NO_RECEIPT = re.compile(r"\b(tx|transaction) not found|invalid ethereum tx")
+"""Nodes on CometBFT have an error where others have null: the second for what a block has, but did not execute."""
 
 
 def is_busy(asked: Any, error: Any) -> bool:
@@ -41,6 +43,11 @@ def is_behind(asked: Any, error: Any) -> bool:
     _, message = _said(error)
     latest = isinstance(asked, dict) and "latest" in asked["params"]
     return bool(_NOT_READY.search(message) or (latest and _BEHIND.search(message)))
+
+
+def _is_no_receipt(asked: Any, error: Any) -> bool:
+    about_one = isinstance(asked, dict) and asked["method"] == "eth_getTransactionReceipt"
+    return about_one and bool(_NO_RECEIPT.search(_said(error)[1]))
 
 
 def _said(error: Any) -> tuple[Any, str]:
@@ -125,6 +132,8 @@ def read_answer(asked: Json, status: int, headers: Mapping[str, str], content: b
             return _answers(asked, headers, answer)
         if error is not None or 400 <= status < 500:
             return []
+    elif _is_no_receipt(asked, error):
+        return {"jsonrpc": "2.0", "id": answer.get("id"), "result": None}
     elif isinstance(answer, dict) and ("result" in answer or "error" in answer):
         return answer
     elif 400 <= status < 500 and not standard:

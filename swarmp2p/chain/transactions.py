@@ -2,6 +2,7 @@
 
 import logging
 import math
+import re
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
@@ -108,7 +109,10 @@ def _says(*words: str) -> Callable[[NodeError], bool]:
     return lambda error: any(each in error.message.lower() for each in words)
 
 
-already_there = _says("already known", "known transaction", "already imported", "transaction already")
+already_there = _says(
+    "already known", "known transaction", "already imported", "transaction already", "already in mempool",
+    "already exists in cache",
+)  # fmt: skip
 """The node has this very transaction."""
 nonce_is_used = _says("nonce")
 """The account's nonce is another one; perhaps because this very transaction is in a block."""
@@ -126,6 +130,16 @@ _is_refused = _says(
 )  # fmt: skip
 
 
+_one_at_a_time = _says("in-flight transaction limit", "gapped-nonce")
+_NONCES = re.compile(r"invalid nonce; got (\d+), expected (\d+)")
+
+
+def comes_too_soon(error: NodeError) -> bool:
+    """Whether the node wants the account's earlier transactions first. Some let one wait at a time, or none behind a gap."""
+    nonces = _NONCES.search(error.message)
+    return _one_at_a_time(error) or (nonces is not None and int(nonces[1]) > int(nonces[2]))
+
+
 def is_final(error: NodeError) -> bool:
     """Whether it is refused whatever its nonce and fees are."""
     return bool(error.data) or _is_refused(error)
@@ -133,7 +147,7 @@ def is_final(error: NodeError) -> bool:
 
 def is_clear(error: NodeError) -> bool:
     """Whether the node has surely not taken it. Other words, such as "internal error", may come from one that has."""
-    return worth_another(error) or is_final(error)
+    return worth_another(error) or comes_too_soon(error) or is_final(error)
 
 
 _MENDS = {
@@ -150,6 +164,8 @@ NOT_MINED = "NotMined"
 """Name of the error when a transaction is in no block in time. It may get in later."""
 UNCLEAR = "Unclear"
 """Name of the error when no node can tell whether a transaction is in a block."""
+TOO_SOON = "TooSoon"
+"""Name of the error when the node wants an earlier transaction first, and has not taken this one."""
 
 
 def receipt_of(answer: dict[str, Any]) -> Receipt:
@@ -212,14 +228,7 @@ class Sender:
                 await self.estimate(to, data)
             self._account.calls.append(Call(to, data))
             return Receipt(hash=b"", block_number=0, gas_used=0)
-        async with self._lock:
-            journaled = await self._journaled()
-            same = next((entries for entries in journaled if entries[0].intent == intent), None)
-            sent = None if same is None else await self._resend(same)
-            if sent is None:
-                await self._tidy(journaled)
-                limit = gas if gas is not None else await self.estimate(to, data)
-                sent = await self._send_new(intent, to, data, limit)
+        sent = await self._in_turn(intent, to, data, gas)
         try:
             return await self._finish(sent)
         except TransactionFailed:
@@ -274,6 +283,18 @@ class Sender:
                 "Have those who run its nodes allow the account.",
                 error="NotAuthorized",
             )
+        if comes_too_soon(error):
+            return TransactionFailed(
+                f"The node wants an earlier transaction of 0x{self.address.hex()} first: {error.message}.",
+                "Check that the chain makes blocks, and try again.",
+                error=TOO_SOON,
+            )
+        if error.message.lower() == "execution reverted" and not error.data:
+            return TransactionFailed(
+                "The contract refused it, and the node does not say why.",
+                "`swarmp2p status` shows the swarm's state and who is a member. Some nodes never tell, as evmd 0.3.",
+                error=error.message,
+            )
         return TransactionFailed(f"The node refused the transaction: {error.message}.", error=error.message)
 
     # ---- resuming
@@ -324,6 +345,24 @@ class Sender:
         except NodeError as error:
             raise self.refusal(error) from None
 
+    async def _in_turn(self, intent: str, to: Address | None, data: bytes, gas: int | None) -> Sent:
+        """Have a node take it. It waits for its turn without the lock: what is before it may have to be sent again."""
+        deadline = trio.current_time() + timeouts.TRANSACTION
+        while True:
+            try:
+                async with self._lock:
+                    journaled = await self._journaled()
+                    same = next((entries for entries in journaled if entries[0].intent == intent), None)
+                    if same is not None and (sent := await self._resend(same)) is not None:
+                        return sent
+                    await self._tidy(journaled)
+                    limit = gas if gas is not None else await self.estimate(to, data)
+                    return await self._send_new(intent, to, data, limit)
+            except TransactionFailed as error:
+                if error.error != TOO_SOON or trio.current_time() >= deadline:
+                    raise
+            await trio.sleep(_LONGEST_PAUSE)
+
     async def _send_new(self, intent: str, to: Address | None, data: bytes, gas: int) -> Sent:
         """A command may use the account beside a peer that sends in every round, and either may be overtaken again and
         again between asking for a nonce and sending."""
@@ -334,7 +373,7 @@ class Sender:
                 await self._publish(sent)
             except NodeError as error:
                 self._fees.forget()
-                if not left or not worth_another(error):
+                if not left or comes_too_soon(error) or not worth_another(error):
                     raise await self._refused(sent, error) from None
                 continue
             return sent
