@@ -26,6 +26,7 @@ PACKAGE := pyproject.toml constraints.txt swarmp2p/content/_leaves.c swarmp2p/co
 NODE := contracts/node_modules/installed
 GETH := .tools/bin/geth
 GETH_DEV := .tools/bin/geth-dev
+EVMD := .tools/bin/evmd
 KUBO := .tools/bin/ipfs
 HELIA := interop/helia/node_modules/.installed
 HIVEMIND := .tools/hivemind/installed
@@ -60,6 +61,10 @@ $(GETH): tools/geth
 
 $(GETH_DEV): tools/geth
 	@tools/geth dev
+	@touch $@
+
+$(EVMD): tools/evmd interop/evmd/go.mod interop/evmd/go.sum
+	@tools/evmd
 	@touch $@
 
 $(KUBO): tools/kubo interop/kubo/go.mod interop/kubo/go.sum
@@ -138,7 +143,7 @@ accuracy: $(VENV) ## how good swarms become beside central training; fails below
 	@tools/system-packages fashion-mnist
 	$(BIN)/python -m benchmarks.accuracy $(ARGS)
 
-accept-tests: $(VENV) $(NODE) $(GETH) $(GETH_DEV) ## the tests that `make unit` and `make interop` leave out since they take long; networks of geth
+accept-tests: $(VENV) $(NODE) $(GETH) $(GETH_DEV) $(EVMD) ## the tests that `make unit` and `make interop` leave out since they take long; networks of geth and evmd
 	$(BIN)/python -m pytest tests interop -n auto --dist loadfile -m long $(ARGS)
 
 accept-manual: $(VENV) $(NODE) ## the whole manual, as it is written: every code block on every page; half an hour

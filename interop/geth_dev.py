@@ -11,7 +11,7 @@ import trio
 
 from swarmp2p.chain.rpc import RpcClient
 from swarmp2p.core.errors import ChainUnreachable
-from swarmp2p.devchain.geth import last_words, stop
+from swarmp2p.devchain.processes import last_words, stop
 from swarmp2p.ports import free_ports
 
 BINARY = Path(__file__).parent.parent / ".tools/bin/geth-dev"

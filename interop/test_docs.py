@@ -68,6 +68,7 @@ def test_duties_and_leaving(tmp_path: Path) -> None:
 
 @pytest.mark.long
 @pytest.mark.skipif(missing_geth(), reason="geth is not built: run tools/geth")
+@pytest.mark.usefixtures("needs_evmd")
 def test_chains(tmp_path: Path) -> None:
     with reader_in(tmp_path) as reader:
         follow(reader, "chains")

@@ -31,7 +31,7 @@ ELSEWHERE = {
     f"docs/{name}.md"
     for name in ("found-a-swarm", "rewards", "a-year-with-a-swarm", "duties", "leave-a-contract", "chains")
 }
-"""Pages that need minutes, or geth: interop/test_docs.py follows them."""
+"""Pages that need minutes, geth or evmd: interop/test_docs.py follows them."""
 ON_EACH_CHANGE = ["README.md", "docs/embed.md", "docs/operation.md"]
 """interop/test_pages.py follows these, and `make accept-manual` the others."""
 UNTRIED = {

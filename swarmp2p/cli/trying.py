@@ -312,13 +312,16 @@ each request that is read or answered while the chain computes."""
     "--home", type=options.FOLDER, default=Path("chain"), help="Folder in which the chain is kept over restarts."
 )
 @click.option("--chain-id", type=options.Whole(1), default=None, help="Id of a new chain.")
-@click.option("--validators", type=options.Whole(1), default=None, help="Run so many geth nodes instead (4, say).")
+@click.option(
+    "--cometbft", type=options.Whole(1), default=None, help="Run so many CometBFT validators instead (4, say)."
+)
+@click.option("--validators", type=options.Whole(1), default=None, help="Run so many geth nodes instead (Clique).")
 @click.option(
     "--rpc-nodes",
     type=options.Whole(0),
     default=0,
     show_default=False,
-    help="Beside validators: geth nodes that make no blocks.",
+    help="Beside validators: nodes that make no blocks.",
 )
 @click.option(
     "--fund",
@@ -338,6 +341,7 @@ each request that is read or answered while the chain computes."""
 @options.as_json
 def chain_command(
     home: Path,
+    cometbft: int | None,
     validators: int | None,
     rpc_nodes: int,
     accounts: tuple[Address, ...],
@@ -349,26 +353,36 @@ def chain_command(
 ) -> None:
     """Run an Ethereum chain, for trying out and for tests. It speaks JSON-RPC and keeps its state in HOME.
 
-    Without --validators it is one process that mines each transaction at once, and gives play money to whoever asks. It
-    is a single point of failure: a swarm that matters runs on a chain of several validators.
+    By default it is one process that mines each transaction at once, and gives play money to whoever asks. It is a single
+    point of failure: a swarm that matters runs on a chain of several validators.
 
-    With --validators it is a network of geth nodes on this machine, which make a block each second in turn (Clique) as
-    long as more than half of them run. The nodes listen on PORT and those after it, the --rpc-nodes first. There is no
-    faucet: say with --fund who needs money. It needs geth 1.13, which tools/geth builds in a checkout.
+    With --cometbft it is a network of validators on this machine, which make a block about each second as long as more
+    than two thirds of them run. Blocks are final at once, and gas is free. The nodes listen on PORT and those after it,
+    the --rpc-nodes first. It needs evmd 0.3, which tools/evmd builds in a checkout.
+
+    With --validators they are geth nodes, which make a block each second in turn (Clique) as long as more than half of
+    them run. There is no faucet: say with --fund who needs money. It needs geth 1.13, which tools/geth builds.
     """
-    if validators is not None and round_trip:
-        raise click.UsageError("--round-trip goes without --validators: those have timeouts of their own.")
-    if validators is not None:
-        if allowed_hosts:
-            raise click.UsageError("--allow-host goes without --validators: ask for geth nodes by an IP address.")
-        from swarmp2p.cli.geth_network import serve_geth
-
-        serve_geth(home, accounts, as_json, validators=validators, rpc_nodes=rpc_nodes, **place)
-    elif rpc_nodes or accounts:
-        raise click.UsageError("--rpc-nodes and --fund go with --validators.")
-    else:
+    if cometbft is None and validators is None:
+        if rpc_nodes or accounts:
+            raise click.UsageError("--rpc-nodes and --fund go with --validators, the first also with --cometbft.")
         with timeouts.across(round_trip):
             _serve_embedded(home, watch_stdin, as_json, allowed_hosts=allowed_hosts, **place)
+        return
+    if round_trip:
+        raise click.UsageError("--round-trip goes without --validators and --cometbft: those have their own timeouts.")
+    if allowed_hosts:
+        raise click.UsageError("--allow-host goes without --validators and --cometbft: ask for nodes by an IP address.")
+    from swarmp2p.cli.validators import serve_cometbft, serve_geth
+
+    if cometbft is None:
+        serve_geth(home, accounts, as_json, validators=validators, rpc_nodes=rpc_nodes, **place)
+    elif validators is not None:
+        raise click.UsageError("--cometbft and --validators are two kinds of chain: give one, as in --cometbft 4.")
+    elif accounts:
+        raise click.UsageError("--fund goes without --cometbft: gas is free there.")
+    else:
+        serve_cometbft(home, as_json, validators=cometbft, rpc_nodes=rpc_nodes, **place)
 
 
 def _serve_embedded(home: Path, watch_stdin: bool, as_json: bool, *, chain_id: int | None, **place: Any) -> None:

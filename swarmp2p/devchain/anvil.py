@@ -11,7 +11,7 @@ from trio import TaskStatus  # type: ignore[attr-defined,unused-ignore]
 
 from swarmp2p.core.errors import ChainUnreachable, ConfigError
 from swarmp2p.devchain.embedded.endpoint import ChainEndpoint
-from swarmp2p.devchain.geth import answers, last_words, stop
+from swarmp2p.devchain.processes import answers, last_words, stop
 from swarmp2p.ports import free_ports, require_free
 
 ANVIL_CHAIN_ID = 31337

@@ -7,10 +7,9 @@ import json
 import logging
 import os
 import re
-import shutil
 import subprocess
 import tempfile
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
@@ -27,13 +26,13 @@ from swarmp2p.chain.rpc import RpcClient
 from swarmp2p.core.errors import ChainUnreachable, ConfigError
 from swarmp2p.core.types import Address
 from swarmp2p.devchain.faucet import fund
+from swarmp2p.devchain.folders import CLIQUE, require_kind
+from swarmp2p.devchain.processes import MOST_VALIDATORS, NodeProcess, each, find_program, next_block, ports_of
 from swarmp2p.failures import unwrapped
 from swarmp2p.files import write_atomically
 from swarmp2p.identity import Key, load_key, save_key
-from swarmp2p.ports import free_ports, require_free
 
 GETH_CHAIN_ID = 31416
-MOST_VALIDATORS = 16
 PURSE = 10**9 * 10**18
 """Wei that the genesis gives to the network's purse; play money."""
 _GAS_LIMIT = 30_000_000
@@ -116,6 +115,7 @@ def open_network_folder(
             "between blocks, at least 1.",
             "Change these numbers.",
         )
+    require_kind(path, CLIQUE)
     try:
         path.mkdir(parents=True, exist_ok=True, mode=0o700)
         kept = _kept(path)
@@ -185,33 +185,6 @@ def _write_genesis(network: NetworkFolder) -> None:
     _write(network.path / "genesis.json", json.dumps(genesis, indent=2))
 
 
-_STOP_TIMEOUT = 5.0
-
-
-async def stop(process: trio.Process) -> None:
-    """Terminate a process, and kill it after 5 s. Call it shielded from cancellation."""
-    if process.returncode is None:
-        process.terminate()
-        with trio.move_on_after(_STOP_TIMEOUT):
-            await process.wait()
-    if process.returncode is None:
-        process.kill()
-        await process.wait()
-    if process.stdout is not None:
-        with suppress(trio.ClosedResourceError):
-            await process.stdout.aclose()
-
-
-def last_words(log: Path, most: int = 1000) -> str:
-    """The end of a log, at most `most` bytes; 'no output' if there is none."""
-    with suppress(OSError), log.open("rb") as file:
-        file.seek(max(0, log.stat().st_size - most))
-        if said := file.read().decode("utf-8", "replace").strip():
-            return said
-    return "no output"
-
-
-_START_TIMEOUT = 60.0
 _IPC_TIMEOUT = 10.0
 _POLL = 0.1
 _CACHE = "64"
@@ -219,51 +192,25 @@ _CACHE = "64"
 _HASHED = "--state.scheme=hash"
 
 
-async def answers(process: trio.Process, url: str, chain_id: int) -> bool:
-    """Whether a node answers requests; False once it has ended, or after a minute."""
-    async with RpcClient([url], chain_id=chain_id, timeout=2.0) as rpc:
-        with trio.move_on_after(_START_TIMEOUT):
-            while process.poll() is None:
-                try:
-                    await rpc.block_number()
-                    return True
-                except ChainUnreachable:
-                    await trio.sleep(_POLL)
-    return False
-
-
-class GethNode:
-    """A node that can be killed and started again, on its old data and ports: one for users, at `host`, and one for other
-    nodes. It listens for us on a socket file."""
+class GethNode(NodeProcess):
+    """A node with two ports: one for users, at `host`, and one for other nodes. It listens for us on a socket file."""
 
     def __init__(
         self, binary: Path, network: NetworkFolder, folder: NodeFolder, host: str, ports: tuple[int, int], socket: Path
     ) -> None:
-        self._binary = binary
+        http_port, peer_port = ports
+        super().__init__(binary, folder.path, f"http://{host}:{http_port}", network.chain_id)
         self._network = network
         self._folder = folder
-        self._data, self._log = folder.path / "data", folder.path / "log"
-        http_port, peer_port = ports
+        self._data = folder.path / "data"
         self._listens = [
             "--http", "--http.addr", host, "--http.port", str(http_port), "--port", str(peer_port), "--ipcpath", str(socket),
         ]  # fmt: skip
         self._socket = str(socket)
-        self._process: trio.Process | None = None
-        self._ended = trio.Event()
-        self._killed = False
-        self.name = folder.path.name
-        """Of its folder, e.g. validator-1."""
         self.signer: Address | None = folder.signer
         """The account that signs its blocks; None: it makes none."""
-        self.url = f"http://{host}:{http_port}"
-        """Its JSON-RPC endpoint, the same over restarts."""
         self.enode = folder.enode(peer_port)
         """Its address for other nodes."""
-
-    @property
-    def pid(self) -> int | None:
-        """Its process; None while there is none."""
-        return None if self._process is None else self._process.pid
 
     async def init(self) -> None:
         """Give it the genesis; changes nothing when it has it already. Raises ChainUnreachable: geth does not take it."""
@@ -272,38 +219,9 @@ class GethNode:
         done = await trio.run_process(command, capture_stdout=True, capture_stderr=True, check=False)
         if done.returncode != 0:
             said = (done.stdout + done.stderr)[-1000:].decode("utf-8", "replace").strip()
-            raise ChainUnreachable(f"{self.name} does not take the genesis: {said or 'no output'}", _LOOK_FOR_ANOTHER)
-
-    async def run(self, *, task_status: TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Run it until it is killed, or cancelled; started once it answers. Raises ChainUnreachable: it does not start, or
-        ends by itself."""
-        self._ended, self._killed = trio.Event(), False
-        with self._log.open("ab") as log:
-            # A session of its own: Ctrl-C is for us, who then end the nodes.
-            process = await trio.lowlevel.open_process(
-                self._command(), stdin=subprocess.DEVNULL, stdout=log, stderr=subprocess.STDOUT, start_new_session=True
+            raise ChainUnreachable(
+                f"{self.name} does not take the genesis: {said or 'no output'}", self._look_for_another
             )
-        self._process = process
-        try:
-            if not await answers(process, self.url, self._network.chain_id):
-                raise ChainUnreachable(f"{self.name} does not start: {last_words(self._log)}", _LOOK_FOR_ANOTHER)
-            task_status.started()
-            await process.wait()
-            if not self._killed:
-                said = last_words(self._log)
-                raise ChainUnreachable(f"{self.name} has ended by itself: {said}", "Start the network again.")
-        finally:
-            with trio.CancelScope(shield=True):
-                await stop(process)
-            self._process = None
-            self._ended.set()
-
-    async def kill(self) -> None:
-        """SIGKILL; returns when it is gone."""
-        if self._process is not None:
-            self._killed = True
-            self._process.kill()
-            await self._ended.wait()
 
     async def ask(self, method: str, *params: Json) -> Json:
         """A request over its socket file, where it also offers what must not be had over HTTP: peers, mining. Raises
@@ -345,8 +263,6 @@ class GethNode:
             ]  # fmt: skip
         return command
 
-
-_LOOK_FOR_ANOTHER = "Look whether another geth runs in the same folder; else see its log there."
 
 _BRANCH_TIMEOUT = 3.0
 _SYNC_TIMEOUT = 20.0
@@ -453,7 +369,6 @@ _MEND = "Run tools/geth in a checkout, which builds geth 1.13.15, or put one of 
 _VERSION = re.compile(r"^Version: (\d+)\.(\d+)\.", re.MULTILINE)
 _TOO_NEW = (1, 14)
 _PEER_TIMEOUT = 30.0
-_FIRST_BLOCK_TIMEOUT = 60.0
 _STANDSTILL = 4
 """Periods without a block in any node after which it is looked whether they are on different branches."""
 
@@ -461,22 +376,7 @@ _STANDSTILL = 4
 def find_geth(binary: str | os.PathLike[str] | None = None) -> Path:
     """The geth to run: the one given, one on the PATH, or the one that `tools/geth` built in this checkout. Raises
     ConfigError: there is none, or none that makes blocks by Clique."""
-    names: Sequence[str | os.PathLike[str]] = ["geth", Path(__file__).parent.parent.parent / _OWN]
-    reasons = []
-    for name in names if binary is None else [binary]:
-        found = shutil.which(name)
-        if found is None:
-            continue
-        candidate = Path(found).absolute()
-        reason = _unfit(candidate)
-        if reason is None:
-            return candidate
-        reasons.append(reason)
-    if reasons:
-        raise ConfigError(" ".join(reasons), _MEND)
-    if binary is not None:
-        raise ConfigError(f"{os.fspath(binary)} cannot be run.", "Give the path of a geth binary.")
-    raise ConfigError("There is no geth.", _MEND)
+    return find_program("geth", binary, _OWN, _unfit, _MEND)
 
 
 def _unfit(binary: Path) -> str | None:
@@ -545,20 +445,17 @@ class GethNetwork:
 
     async def bring_up(self) -> None:
         """Start all nodes, which have their genesis, and wait for the first block in each."""
-        await _each(self.nodes, lambda node: self._nursery.start(node.run))
+        await each(self.nodes, lambda node: self._nursery.start(node.run))
         # One of each two asks the other. If both did, both connections could be taken for the second one and dropped.
         for number, node in enumerate(self.nodes):
             for other in self.nodes[:number]:
                 await node.ask("admin_addPeer", other.enode)
         with trio.move_on_after(_PEER_TIMEOUT) as waiting:
-            await _each(self.nodes, lambda node: peered(node, len(self.nodes) - 1))
+            await each(self.nodes, lambda node: peered(node, len(self.nodes) - 1))
         if waiting.cancelled_caught:
             raise ChainUnreachable(f"geth nodes do not find each other in {_PEER_TIMEOUT:.0f} s.", "Try again.")
-        await _each(self.validators, mine)
-        with trio.move_on_after(_FIRST_BLOCK_TIMEOUT) as waiting:
-            await _each(self.nodes, _next_block)
-        if waiting.cancelled_caught:
-            raise ChainUnreachable(f"No block in {_FIRST_BLOCK_TIMEOUT:.0f} s.", "See the logs of the validators.")
+        await each(self.validators, mine)
+        await next_block(self.nodes)
         self._nursery.start_soon(keep_together, self.nodes, _STANDSTILL * self._period)
 
 
@@ -596,35 +493,16 @@ async def run_geth(
         )
     )
     count = validators + rpc_nodes
-    if port + count > 65536:
-        raise ConfigError(f"There are not {count} ports from {port} on.", "Give a lower port, or 0 for free ones.")
-    ports = free_ports(2 * count)
-    if port:
-        ports[:count] = range(port, port + count)
-    require_free(ports[:count], host)
+    ports = ports_of(count, 2, host, port)
     # The path of a socket is limited to some hundred bytes, and the folder's may be longer.
     with tempfile.TemporaryDirectory(prefix="geth-") as sockets:
         nodes = [
-            GethNode(geth, place, each, host, (ports[number], ports[count + number]), Path(sockets, str(number)))
-            for number, each in enumerate(place.rpc_nodes + place.validators)
+            GethNode(geth, place, kept, host, (ports[number][0], ports[number][1]), Path(sockets, str(number)))
+            for number, kept in enumerate(place.rpc_nodes + place.validators)
         ]
         with unwrapped():
-            await _each(nodes, GethNode.init)
+            await each(nodes, GethNode.init)
             async with trio.open_nursery() as nursery:
                 network = GethNetwork(place, nodes[rpc_nodes:], nodes[:rpc_nodes], nursery)
                 await network.bring_up()
                 task_status.started(network)
-
-
-async def _each(nodes: Sequence[GethNode], action: Callable[[GethNode], Awaitable[object]]) -> None:
-    """Do it with all of them at once."""
-    async with trio.open_nursery() as nursery:
-        for node in nodes:
-            nursery.start_soon(action, node)
-
-
-async def _next_block(node: GethNode) -> None:
-    async with RpcClient([node.url]) as rpc:
-        above = await rpc.block_number()
-        while await rpc.wait_for_block(above, _FIRST_BLOCK_TIMEOUT) <= above:
-            pass

@@ -1,4 +1,4 @@
-"""`swarmp2p chain` on a machine without geth."""
+"""`swarmp2p chain` on a machine without geth and evmd."""
 
 from pathlib import Path
 
@@ -9,22 +9,38 @@ from click.testing import CliRunner
 from swarmp2p.cli import cli
 from swarmp2p.cli.acting import for_others
 from swarmp2p.core.errors import ChainUnreachable, ConfigError
-from swarmp2p.devchain import geth
+from swarmp2p.devchain import cometbft, geth
 from swarmp2p.devchain.embedded.own_process import command_beside
 from swarmp2p.network import addresses
 
 
 @pytest.fixture(autouse=True)
-def _no_geth(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def _no_programs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("PATH", str(tmp_path))
     monkeypatch.setattr(geth, "_OWN", str(tmp_path / "geth"))
+    monkeypatch.setattr(cometbft, "_OWN", str(tmp_path / "evmd"))
 
 
-def test_without_geth_it_says_how_to_get_it(tmp_path: Path) -> None:
-    result = CliRunner().invoke(cli, ["chain", "--validators", "4", "--home", str(tmp_path / "chain")])
+@pytest.mark.parametrize(("flag", "program"), [("--validators", "geth"), ("--cometbft", "evmd")])
+def test_without_the_program_it_says_how_to_get_it(flag: str, program: str, tmp_path: Path) -> None:
+    result = CliRunner().invoke(cli, ["chain", flag, "4", "--home", str(tmp_path / "chain")])
     assert isinstance(result.exception, ConfigError)
-    assert str(result.exception).startswith("There is no geth. Run tools/geth in a checkout")
+    assert str(result.exception).startswith(f"There is no {program}. Run tools/{program} in a checkout")
     assert not (tmp_path / "chain").exists()
+
+
+@pytest.mark.parametrize(
+    ("option", "said"),
+    [
+        (("--validators", "4"), "two kinds of chain"),
+        (("--fund", "0x" + "11" * 20), "gas is free"),
+        (("--allow-host", "chain"), "by an IP address"),
+    ],
+)
+def test_what_does_not_go_with_cometbft(option: tuple[str, str], said: str, tmp_path: Path) -> None:
+    result = CliRunner().invoke(cli, ["chain", "--cometbft", "4", "--home", str(tmp_path / "chain"), *option])
+    assert result.exit_code == 2
+    assert said in result.output
 
 
 @pytest.mark.parametrize("option", [("--fund", "0x" + "11" * 20), ("--rpc-nodes", "1")])

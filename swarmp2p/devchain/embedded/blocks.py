@@ -1,8 +1,6 @@
 """The embedded chain's past and where it is kept: blocks, transactions with their receipts, and states until they are old."""
 
-import fcntl
 import lzma
-import os
 import sqlite3
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
@@ -19,27 +17,12 @@ from eth.exceptions import HeaderNotFound, TransactionNotFound
 from eth.vm.header import HeaderSedes
 from eth_utils.exceptions import ValidationError
 
-from swarmp2p.core.errors import HomeLocked
 from swarmp2p.devchain.embedded.computation import Header
 from swarmp2p.files import SqliteFile
 from swarmp2p.identity import keccak256
 
 _CACHED = 3_000
 """Trie nodes and headers held in memory, a MB. Emptied when full, since the hot ones come back soon."""
-
-
-def lock_folder(folder: Path) -> int:
-    """Keep a second process out of a folder, until this descriptor is closed; the kernel does so when a process dies."""
-    folder.mkdir(mode=0o700, parents=True, exist_ok=True)
-    descriptor = os.open(folder / "lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
-    try:
-        fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
-    except OSError:
-        os.close(descriptor)
-        raise HomeLocked(
-            f"Another process runs the chain in {folder}.", "Stop it, or give this one a folder of its own."
-        ) from None
-    return descriptor
 
 
 _SCHEMA = """

@@ -30,9 +30,9 @@ from swarmp2p.devchain.embedded.blocks import (
     OldStates,
     RefusedError,
     Transaction,
-    lock_folder,
 )
 from swarmp2p.devchain.embedded.computation import Header, chain_class_for
+from swarmp2p.devchain.folders import EMBEDDED, lock_folder, require_kind
 
 DEFAULT_CHAIN_ID = 31415
 GAS_LIMIT = 30_000_000
@@ -98,6 +98,7 @@ class EmbeddedChain:
         self._clock = clock
         self._chain: Any = None  # py-evm's types are too narrow to help
         self._fresh: list[Mined] = []
+        require_kind(folder, EMBEDDED)
         self._lock = lock_folder(folder)
         try:
             self._store = BlockStore(folder / "chain.sqlite")
