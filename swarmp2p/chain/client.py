@@ -48,6 +48,11 @@ class ContractClient:
         self._sender = secret if isinstance(secret, Sender) else Sender(rpc, secret, artefact(self._name), journal)
         self.account: Address = self._sender.address
 
+    @property
+    def sender(self) -> Sender:
+        """For clients of other contracts that send with the same key."""
+        return self._sender
+
     async def version(self) -> int:
         """The version of the contract. Raises WrongChain if nothing is there, or a newer one than this release knows."""
         if self._version is None:

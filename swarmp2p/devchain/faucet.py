@@ -13,7 +13,7 @@ from swarmp2p.identity import Key
 
 ENOUGH = 10 * 10**18
 """Wei that an account is filled up to; play money."""
-_TRANSFER_GAS = 21_000
+TRANSFER_GAS = 21_000
 _TRANSFER_TIMEOUT = 60.0
 _NOWHERE_REAL = 2**200
 """Wei that no account of a chain has that anybody uses."""
@@ -73,7 +73,7 @@ async def transfer(rpc: RpcClient, payer: Key, to: Address, wei: int) -> None:
     fees = await FeeOracle(rpc, payer.address).fees()
     nonce = int(await rpc.call("eth_getTransactionCount", "0x" + payer.address.hex(), "pending"), 16)
     chain_id = rpc.chain_id or int(await rpc.call("eth_chainId"), 16)
-    signed = Transaction(nonce, to, b"", _TRANSFER_GAS, fees, wei).sign(payer.secret, chain_id)
+    signed = Transaction(nonce, to, b"", TRANSFER_GAS, fees, wei).sign(payer.secret, chain_id)
     try:
         hash_ = await rpc.call("eth_sendRawTransaction", to_hex(signed))
     except NodeError as error:

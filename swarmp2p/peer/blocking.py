@@ -8,7 +8,7 @@ import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from concurrent.futures import CancelledError, Future, wait
 from pathlib import Path
-from typing import Any, Self, TypeVar
+from typing import Any, ClassVar, Self, TypeVar
 
 import trio
 from multiformats import CID
@@ -36,6 +36,8 @@ class BlockingSwarmPeer:
     The learner's methods are called in a thread of their own. Leaving the block, also by Ctrl-C, stops the peer without
     leaving the swarm: the next run with the same home carries on.
     """
+
+    _PEER: ClassVar[type[SwarmPeer]] = SwarmPeer
 
     def __init__(self, manifest: str | Path, *, timeout: float | None = None, **options: Any) -> None:
         self._manifest = manifest
@@ -109,7 +111,7 @@ class BlockingSwarmPeer:
         with self._scope:
             async with trio.open_nursery() as self._nursery:
                 try:
-                    async with SwarmPeer.open(self._manifest, **self._options) as peer:
+                    async with self._PEER.open(self._manifest, **self._options) as peer:
                         self._opened.set_result(peer)
                         await trio.sleep_forever()
                 finally:

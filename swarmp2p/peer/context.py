@@ -3,7 +3,7 @@
 import logging
 import math
 import time
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass, field
 from functools import partial
@@ -18,6 +18,7 @@ from swarmp2p.content.exchange.differences import Earlier, Place
 from swarmp2p.content.exchange.serving import Live
 from swarmp2p.content.interface import CompleteStore
 from swarmp2p.content.unixfs import cid_text
+from swarmp2p.core.actions import Action
 from swarmp2p.core.config import FEW, Config, Knobs
 from swarmp2p.core.messages import Hint
 from swarmp2p.core.pace import stands_back
@@ -179,6 +180,10 @@ class Context:
     """Accounts of which signatures show that somebody let them in, and their owners, as far as they were looked at."""
     collected_at: Digest | None = None
     """The last head that was here when the store was rid of what is not needed: what it was merged from is gone."""
+    around: Callable[[Action, Callable[[], Awaitable[None]]], Awaitable[None]] | None = None
+    """Gets each action with what carries it out, and calls that when it is time: in a swarm of swarms (nested/)."""
+    kept: frozenset[Digest] = frozenset()
+    """Files that stay in the store though no round needs them."""
     models: Models = field(init=False)
     _threads: trio.CapacityLimiter = field(default_factory=lambda: trio.CapacityLimiter(4))
     _small: trio.CapacityLimiter = field(default_factory=lambda: trio.CapacityLimiter(SMALL_AT_ONCE))

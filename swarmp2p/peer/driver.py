@@ -3,6 +3,7 @@ is cancelled.
 """
 
 from collections.abc import Awaitable, Callable
+from functools import partial
 from typing import Any
 
 import trio
@@ -124,6 +125,11 @@ class Driver:
         self.finished = trio.Event()
         self.reconciler: Tasks | None = None
 
+    @property
+    def delivery(self) -> Delivery:
+        """For what runs beside the rounds, with topics of its own."""
+        return self._delivery
+
     def _announce_submission(self, round_: int, digest: Digest) -> None:
         if self._ctx.joining:
             return
@@ -174,9 +180,10 @@ class Driver:
             await changed.wait()
 
     async def _carry_out(self, action: act.Action) -> None:
+        carry_out, around = partial(self._handlers[type(action)], action), self._ctx.around
         try:
             with unwrapped():
-                await self._handlers[type(action)](action)
+                await (carry_out() if around is None else around(action, carry_out))
         except SwarmError as error:
             self._ctx.emit("trouble", self._ctx.view.round, action=type(action).__name__, error=str(error))
             raise

@@ -17,6 +17,7 @@ from swarmp2p.core.types import NO_ADDRESS, Address, Digest, Phase, VoteKind
 from swarmp2p.failures import plain_errors
 from swarmp2p.files import require_place
 from swarmp2p.identity import address_from
+from swarmp2p.merge.rule import Rule
 from swarmp2p.merge.tensors import copy_tensors, place_of_model, read_schema
 from swarmp2p.network.interface import OpenHost
 from swarmp2p.peer.context import Context
@@ -94,11 +95,12 @@ async def write_model(ctx: Context, digest: Digest, destination: Path) -> None:
     await trio.to_thread.run_sync(write_held, ctx, digest, destination)
 
 
-def write_held(ctx: Context, digest: Digest, destination: Path) -> None:
-    """The same for a model that is here. Blocking; works when the peer is closed, too."""
+def write_held(ctx: Context, digest: Digest, destination: Path, rule: Rule | None = None) -> None:
+    """The same for a model that is here, also one of another swarm with this rule. Blocking; works when the peer is closed,
+    too."""
     path = ctx.content.path(digest)
     schema = read_schema(path)
-    weights = ctx.rule.weights_schema(schema)
+    weights = (rule or ctx.rule).weights_schema(schema)
     if weights.head == schema.head:
         ctx.content.export(digest, destination)
     else:
@@ -143,6 +145,14 @@ class BestModels(AsyncIterator[BestModel]):
 
     async def aclose(self) -> None:
         """For those who close iterators: there is nothing to close."""
+
+
+def require_trio(name: str) -> None:
+    """Raise ConfigError if the class of this name is opened outside of trio."""
+    if not trio.lowlevel.in_trio_run():
+        raise ConfigError(
+            f"{name} runs in trio, and this program does not.", f"Take Blocking{name}, or begin with trio.run."
+        )
 
 
 class SwarmPeer:
@@ -208,10 +218,7 @@ class SwarmPeer:
             ConfigError, HomeLocked, PortInUse, WrongChain, NotAMember, InvitationRefused, SchemaMismatch: each names the
                 thing and the mend. A chain that does not answer is waited for, with a warning.
         """
-        if not trio.lowlevel.in_trio_run():
-            raise ConfigError(
-                "SwarmPeer runs in trio, and this program does not.", "Take BlockingSwarmPeer, or begin with trio.run."
-            )
+        require_trio("SwarmPeer")
         options = PeerOptions(
             learner=learner, weight=weight, home=home, listen=listen, invitation=invitation, sync_interval=sync_interval,
             knobs=knobs, on_step=on_step, content=content, network=network, visitors=visitors, announce=announce,

@@ -80,6 +80,7 @@ class DiskRoom:
         """What this peer needs besides what `decide` knows of."""
         ctx = self._ctx
         own = {ctx.config.purpose}  # the terms, where they are a document that this home has
+        own |= ctx.kept
         own |= {hint.digest for hint in ctx.announced.values() if hint.round == ctx.view.round}  # on their way
         # While a round merges the learner may have the model already that will come of it.
         expected = ctx.store.loaded if ctx.view.phase is Phase.MERGING else ctx.view.head
