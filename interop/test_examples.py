@@ -12,15 +12,15 @@ import examples
 pytestmark = pytest.mark.long
 
 
-def run(name: str, folder: Path) -> str:
-    """What an example prints; it draws a figure, too."""
+def run(name: str, folder: Path, *, draws: bool = True) -> str:
+    """What an example prints; most draw a figure, too."""
     environment = {"PYTHONPATH": str(Path(examples.__file__).parents[1]), "PATH": str(Path(sys.executable).parent)}
     command = [sys.executable, "-m", f"examples.{name}"]
     done = subprocess.run(
         command, cwd=folder, env=environment, capture_output=True, text=True, timeout=600, check=False
     )
     assert done.returncode == 0, done.stdout + done.stderr
-    assert (folder / f"{name}.png").stat().st_size > 0
+    assert not draws or (folder / f"{name}.png").stat().st_size > 0
     return done.stdout
 
 
@@ -33,3 +33,11 @@ def test_adapters_learn_what_no_office_knows_alone(tmp_path: Path) -> None:
     found = dict(re.findall(r"^ *(alone|swarm|central) +(0\.\d+)", run("lora", tmp_path), re.MULTILINE))
     assert float(found["swarm"]) > float(found["alone"]) + 0.3
     assert float(found["swarm"]) > float(found["central"]) - 0.1
+
+
+def test_regions_go_on_without_their_speaker(tmp_path: Path) -> None:
+    said = run("regions", tmp_path, draws=False)
+    ends = re.findall(r"ends with (\w+): accuracy (0\.\d+)", said)
+    assert (len(ends), len({*ends})) == (8, 1)
+    assert float(ends[0][1]) > float(re.findall(r"alone: accuracy (0\.\d+)", said)[0]) + 0.3
+    assert len({*re.findall(r"(\S+) speaks for the north", said)}) > 1

@@ -2,6 +2,7 @@
 
 `SwarmPeer` is for trio programs, `BlockingSwarmPeer` for all others; `SwarmCallback` (with torch) for PyTorch loops,
 `SwarmTrainerCallback` for the Hugging Face Trainer, `SwarmLightningCallback` for Lightning;
+`NestedPeer` for a member whose swarm is a member of another one;
 `simulate` tries a swarm out in one process. The program of a swarm's folder has `table`, `part` and `take_part`.
 Errors derive from `SwarmError`. Everything named here is imported when it is first used.
 """
@@ -35,6 +36,7 @@ if TYPE_CHECKING:
         SwarmWaiting,
         WrongChain,
     )
+    from swarmp2p.nested import BlockingNestedPeer, NestedPeer, Outer
     from swarmp2p.peer import BlockingSwarmPeer, Event, Learner, Result, Round, Status, SwarmPeer
     from swarmp2p.privacy.budget import Budget
     from swarmp2p.program.member import take_part
@@ -42,6 +44,7 @@ if TYPE_CHECKING:
     from swarmp2p.simulation import simulate
 
 __all__ = [
+    "BlockingNestedPeer",
     "BlockingSwarmPeer",
     "Budget",
     "ChainUnreachable",
@@ -52,7 +55,9 @@ __all__ = [
     "Knobs",
     "Learner",
     "LearnerFailed",
+    "NestedPeer",
     "NotAMember",
+    "Outer",
     "PortInUse",
     "QuotaExceeded",
     "Result",
@@ -84,6 +89,7 @@ _PLACES = (
         "swarm_scaler": "swarmp2p.adapters.swarm_scaler",
         "take_part": "swarmp2p.program.member",
     }
+    | dict.fromkeys(("BlockingNestedPeer", "NestedPeer", "Outer"), "swarmp2p.nested")
     | dict.fromkeys(("part", "table"), "swarmp2p.program.own_data")
     | dict.fromkeys(("SwarmCallback", "save_first_model"), "swarmp2p.adapters.torch")
     | dict.fromkeys(

@@ -119,6 +119,7 @@ OUT_FILE = Word("file", lambda text: require_place(Path(text)))
 FOLDER = Word("folder", _folder)
 """It need not be there. Where `~` is nothing it stays, since not every command needs the folder."""
 ADDRESS = Word("address", _address)
+SIGNATURE = Word("signature", _signature)
 AMOUNT = Word("amount", _amount)
 """Of money. Decimals are refused: a dot in the wrong place costs too much."""
 
@@ -285,7 +286,7 @@ confinement = together(
 )
 signature = click.option(
     "--signature",
-    type=Word("signature", _signature),
+    type=SIGNATURE,
     help="What --owner has signed on its own page, instead of signing here.",
 )
 gas = click.option(

@@ -27,6 +27,7 @@ from swarmp2p.home import key_of
 
 if TYPE_CHECKING:
     from swarmp2p.consortium.node import Node
+    from swarmp2p.nested import Outer
     from swarmp2p.peer import BestModel, SwarmPeer
     from swarmp2p.program.trying import Running
 
@@ -103,6 +104,13 @@ def _run_alone(running: "Running") -> None:
     ),
     help='Local batches between two merges, or "adaptive": by what a merge brings.  [default: as MANIFEST says]',
 )
+@click.option("--outer", type=options.FILE, help="The swarm.toml of a swarm of which this one is a member.")
+@click.option("--outer-invitation", type=options.FILE, help="By which that has invited this swarm's delegate.")
+@click.option("--outer-listen", multiple=True, metavar="ADDRESS", help="As --listen, while this member is the speaker.")
+@click.option("--outer-announce", multiple=True, metavar="ADDRESS", help="As --announce, while it is.")
+@click.option(
+    "--outer-patience", type=options.Number(0.1), metavar="SECONDS", help="For a silent speaker.  [default: 30]"
+)
 @options.ipfs
 @click.option("--visitors", type=options.Whole(0), help="IPFS nodes, no members, that may fetch merged models.")
 @click.option("--export", type=options.OUT_FILE, help="At the end, write the best model.")
@@ -134,6 +142,7 @@ def run_command(
     Where the API of --ipfs asks for a user and a password, put USER:PASSWORD into the environment as SWARMP2P_IPFS_AUTH.
     """
     folder = Folder.at(manifest.parent)
+    said["outer"] = _outer(said, has_learner=learner is not None)
     if learner is not None or folder is None:
         options.require_manifest(manifest)
         if alone or learner is None:
@@ -145,6 +154,23 @@ def run_command(
         _run_alone(running)
     else:
         run_member(options.require_manifest(manifest), home, running, **said)
+
+
+def _outer(said: dict[str, Any], *, has_learner: bool) -> "Outer | None":
+    """What the options for an outer swarm say; they are taken out."""
+    manifest = said.pop("outer")
+    given = {name: said.pop(f"outer_{name}") for name in ("invitation", "listen", "announce", "patience")}
+    given = {name: value for name, value in given.items() if value not in (None, ())}
+    if manifest is None and not given:
+        return None
+    if manifest is None or "invitation" not in given:
+        raise click.UsageError("A member of a swarm of swarms needs both --outer and --outer-invitation.")
+    if not has_learner:
+        raise click.UsageError("--outer goes with MODULE:LEARNER: a folder's program takes part in one swarm.")
+
+    from swarmp2p.nested import Outer
+
+    return Outer(options.require_manifest(manifest), **given)
 
 
 def run_member(
@@ -196,11 +222,13 @@ async def take_part(
     keep_best: Path | None,
     node: "Node | None" = None,
 ) -> None:
-    """Until the swarm has stopped. `taken`: arguments of `SwarmPeer.open`."""
+    """Until the swarm has stopped. `taken`: arguments of `SwarmPeer.open`, or with `outer` of `NestedPeer.open`."""
+    from swarmp2p.nested import NestedPeer
     from swarmp2p.peer import SwarmPeer
 
     collect_as_usual()
-    async with SwarmPeer.open(manifest, **taken) as peer, trio.open_nursery() as nursery:
+    kind = NestedPeer if "outer" in taken else SwarmPeer
+    async with kind.open(manifest, **taken) as peer, trio.open_nursery() as nursery:
         if node is not None:
             node.attach(peer, nursery)
         output.open(peer)

@@ -1,0 +1,1 @@
+"""Three regions of three offices each: a swarm of swarms."""
