@@ -197,6 +197,9 @@ def check(chosen: Options) -> None:
 @click.option("--rule", default="weighted_mean", help="The merge rule, as in swarm.toml.")
 @click.option("--apply", default="replace", help="The apply rule, as in swarm.toml.")
 @click.option("--overlap", is_flag=True, help="Members train on while a round merges, as on slow links.")
+@click.option("--swarm-size", type=options.Whole(1), help="So many members are an inner swarm, and these are merged.")
+@click.option("--inner-rounds", type=options.Whole(1), default=1, help="Merges of an inner swarm for each update.")
+@click.option("--inner-rule", default="weighted_mean", help="The merge rule of inner swarms.")
 @click.option("--compare", is_flag=True, help="Also train each member alone, and one model on all data.")
 @click.option(
     "--processes",

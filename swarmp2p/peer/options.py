@@ -34,6 +34,8 @@ _COUNTS = {
     "sync_interval": "the number of batches between two merges",
     "rounds": "the number of merges",
     "members": "the number of members",
+    "swarm_size": "the number of members of an inner swarm",
+    "inner_rounds": "the number of inner merges for each outer one",
     "processes": "the number of processes that train",
 }
 """What these options count."""

@@ -25,7 +25,7 @@ class SimulatedRound:
     merged: str
     """The model's CID: what peers with these learners would end the round with."""
     included: int
-    """How many updates went into it."""
+    """How many updates went into it: of inner swarms, where there are some."""
     metrics: Metrics
     """Of the merged model: by `evaluate`, or the mean over the members by their weights."""
     members: Mapping[str, Metrics]

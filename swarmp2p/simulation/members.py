@@ -156,14 +156,14 @@ class Cast:
     keep: bool
 
     def members(self) -> list[Member]:
-        return [self._member(number, str(number), keep=self.keep) for number in range(len(self.rows))]
+        return [self._member(number, name, str(number), keep=self.keep) for number, name in enumerate(self.rows)]
 
     def twin(self, number: int) -> Member:
         """A member again, that has not trained yet."""
-        return self._member(number, f"{number}-alone", keep=True)
+        return self._member(number, [*self.rows][number], f"{number}-alone", keep=True)
 
-    def _member(self, number: int, folder: str, *, keep: bool) -> Member:
-        name, rows = list(self.rows.items())[number]
+    def _member(self, number: int, name: str, folder: str, *, keep: bool) -> Member:
+        rows = self.rows[name]
         make, samples = partial(self._learner, number, rows), None if rows is None else len(rows)
         return Member(name, make, samples, self.seed + number, keep=keep, folder=self.folder / folder)
 

@@ -178,11 +178,11 @@ MEMBERS = 10
 
 
 def deal(
-    data: Any, members: int | Sequence[str] | None, partition: Partition | str | None, seed: int
+    data: Any, members: int | Sequence[str] | None, partition: Partition | str | None, seed: int, most: int = MAX_INPUTS
 ) -> Mapping[str, Rows | None]:
     """The rows of each member, by name; None where there is no data to share out. Raises ConfigError: a number of
     members that cannot be, or a partition that leaves somebody without data."""
-    names = _names(members)
+    names = _names(members, most)
     if data is None:
         if partition is not None:
             raise ConfigError("There is a partition, and no data.", "Give data=…, which it shares out.")
@@ -209,6 +209,7 @@ def deal(
                 f"The partition has parts for {', '.join(parts)}.", "Give the members these names, or none."
             )
         parts = {name: parts[name] for name in names}
+    _require_count(len(parts), most)
     count = sample_count(data)
     dealt = {name: _numbered(name, rows, count) for name, rows in parts.items()}
     for name, rows in dealt.items():
@@ -242,14 +243,19 @@ def _numbered(name: str, rows: Any, count: int) -> Rows:
     return np.flatnonzero(found)
 
 
-def _names(members: int | Sequence[str] | None) -> list[str]:
+def _require_count(members: int, most: int) -> None:
+    if not 1 <= members <= most:
+        more = f": {members} members need a swarm_size of {-(-members // MAX_INPUTS)} or more" if members else ""
+        raise ConfigError(f"There are {members} members.", f"A round merges 1 to {MAX_INPUTS} updates{more}.")
+
+
+def _names(members: int | Sequence[str] | None, most: int) -> list[str]:
     """Those given, or numbers."""
     if isinstance(members, Sequence) and not isinstance(members, str):
         names = [str(name) for name in members]
     else:
         names = [str(number) for number in range(MEMBERS if members is None else counted("members", members))]
-    if not 1 <= len(names) <= MAX_INPUTS:
-        raise ConfigError(f"There are {len(names)} members.", f"A round merges 1 to {MAX_INPUTS} updates.")
+    _require_count(len(names), most)
     if len({*names}) < len(names):
         raise ConfigError("Two members have one name.", "Give each its own.")
     return names

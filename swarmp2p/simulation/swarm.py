@@ -10,25 +10,28 @@ import warnings
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import Executor, ProcessPoolExecutor, ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager, nullcontext
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from multiprocessing import get_context
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any, TypeVar
 
+from swarmp2p.core.config import Knobs
 from swarmp2p.core.errors import ConfigError, InvalidUpdate
 from swarmp2p.merge.apply import apply_from_text, refuse_to_train_ahead
 from swarmp2p.merge.first_model import genesis_file, mergeable_schema
 from swarmp2p.merge.registry import rule_from_draft
 from swarmp2p.merge.tensors import Kind, kind_of, read_weights, write_weights
 from swarmp2p.merge.validate import DEFAULT_MAX_ABS
+from swarmp2p.nested.outer import require_knobs
 from swarmp2p.peer.learner import is_elsewhere
 from swarmp2p.peer.options import counted
 from swarmp2p.peer.round.taking_over import MOST
 from swarmp2p.simulation.chance import OwnChance
 from swarmp2p.simulation.data import Metrics, Models, Terms, Update, mean, metrics_of
 from swarmp2p.simulation.history import History, SimulatedRound
+from swarmp2p.simulation.inner_swarms import InnerSwarms, Nesting, most_members, nest
 from swarmp2p.simulation.members import Cast, Judge, Look, Member
 from swarmp2p.simulation.partitions import Partition, deal
 from swarmp2p.terms.manifest import colluders_by_default
@@ -53,6 +56,8 @@ class Swarm:
     """Judges merged models, once for all; None: the members do."""
     elsewhere: bool = False
     """The learners compute in processes of their own."""
+    nesting: Nesting | None = None
+    """The members are those of inner swarms, which merge on the terms above."""
 
     def judged(self, looks: Sequence[Look]) -> Metrics:
         """What is thought of a model that all have looked at."""
@@ -81,14 +86,16 @@ class Crew:
 
 
 def take_turn(
-    swarm: Swarm, place: int, *, head: Path, start: Path | None, validate: bool, batches: int, ahead: int
-) -> tuple[Look, Update | None]:
+    swarm: Swarm, place: int, *, head: Path, start: Path | None, validate: bool, batches: int, ahead: int,
+    inner: Sequence[Path] = (),
+) -> tuple[Look, Update | None]:  # fmt: skip
     """A member's turn, all in one: it takes the last merged model over, looks at it, and trains. So one model in memory will
     do for all members, if their learners share it.
 
     Args:
         start: what it trains on from, if that is not the head, nor of its own making.
         ahead: batches of the next interval that are trained right after the update.
+        inner: the heads of inner swarms, for one of which the update is.
 
     Returns:
         What it thinks of the model; and its update, unless `batches` is 0 or peers would refuse it: the round of a real swarm
@@ -99,11 +106,22 @@ def take_turn(
         look = member.take_over(learner, head, start, swarm.terms, judge, validate=validate)
         if not batches:
             return look, None
+        nesting = swarm.nesting
+        head, terms = (head, swarm.terms) if nesting is None else (inner[place // nesting.size], nesting.terms)
         try:
-            return look, member.train(learner, head, swarm.terms, batches, ahead)
+            return look, member.train(learner, head, terms, batches, ahead)
         except InvalidUpdate as error:
             _log.warning("%s has trained weights that cannot be merged, and begins again: %s", member.name, error)
             return look, None
+
+
+def _inner_turn(
+    swarm: Swarm, place: int, *, starts: Sequence[Path], inner: Sequence[Path], batches: int
+) -> Update | None:
+    """A member's turn between two outer models, from its own swarm's start."""
+    assert swarm.nesting is not None
+    start = starts[place // swarm.nesting.size]
+    return take_turn(swarm, place, head=start, start=None, validate=False, batches=batches, ahead=0, inner=inner)[1]
 
 
 def run_rounds(
@@ -114,24 +132,33 @@ def run_rounds(
     on_turn: Callable[[int, str], object] | None = None,
     *,
     overlap: bool = False,
+    inner: InnerSwarms | None = None,
 ) -> Iterator[SimulatedRound]:
     """Each merged round, when all members have looked at its model. The genesis is the head of `models`; `batches` are
     trained between two merges, and the rest is as `simulate` has it."""
     began, included, merged_at, swarm = time.monotonic(), 0, 0.0, crew.swarm
     received = _received(swarm.terms, len(swarm.members))
+    if (nesting := swarm.nesting) is not None:  # of who is no speaker
+        received = (
+            nesting.rounds * _received(nesting.terms, min(nesting.size, len(swarm.members))) + swarm.terms.schema.size
+        )
+
+    def again(starts: Sequence[Path]) -> Iterator[Update | None]:
+        return crew.each(partial(_inner_turn, starts=starts, inner=inner.heads if inner else (), batches=batches))
+
     for number in range(rounds + 1):
         trained = batches if number < rounds else 0
         ahead = int(batches * MOST) if overlap and number + 1 < rounds else 0
         turn = partial(take_turn, head=models.head, start=models.start if trained else None, validate=number > 0)
-        turns = crew.each(partial(turn, batches=trained, ahead=ahead))
+        turns = crew.each(partial(turn, batches=trained, ahead=ahead, inner=inner.heads if inner else ()))
         looks: list[Look] = []
-        updates: list[Update] = []
+        made: list[Update | None] = []
         for member in swarm.members:
             if on_turn is not None and trained:
                 on_turn(number + 1, member.name)
             look, update = next(turns)
             looks.append(look)
-            updates += [] if update is None else [update]
+            made.append(update)
         if number:
             said = {member.name: look.metrics for member, look in zip(swarm.members, looks, strict=True)}
             judged = swarm.judged(looks)
@@ -139,6 +166,7 @@ def run_rounds(
                 _log.warning("No metric says how good the models are: give the learners, or `simulate`, evaluate=…")
             yield SimulatedRound(number, models.cid, included, judged, said, merged_at, received)
         if trained:
+            updates = inner.updates(models.head, made, again) if inner else [each for each in made if each is not None]
             if not updates:
                 raise InvalidUpdate(f"Round {number + 1}: no member has an update that can be merged.", MEND)
             if number and not any(update.trained for update in updates):  # members vote to stop then
@@ -291,6 +319,9 @@ def simulate(
     seed: int = 0,
     on_round: Callable[[SimulatedRound], object] | None = None,
     on_turn: Callable[[int, str], object] | None = None,
+    swarm_size: int | None = None,
+    inner_rounds: int = 1,
+    inner_rule: str = "weighted_mean",
 ) -> History:
     """Train a swarm in this process. Merged models have the CIDs that they have among peers. Ctrl-C ends it early.
 
@@ -312,6 +343,10 @@ def simulate(
         seed: member n draws random numbers as a process does that begins with `torch.manual_seed(seed + n)`.
         on_round: called after each round, when all members have looked at the merged model; `print` is one.
         on_turn: called before a member trains, with the number of the round and its name.
+        swarm_size: so many members, in their order, are an inner swarm, and these swarms the members of the one that `rounds`
+            and `rule` are about (docs/swarms-of-swarms.md); None: there is one swarm.
+        inner_rounds, inner_rule: merges of an inner swarm for each of its updates, after `sync_interval` batches each; and by
+            which rule.
 
     Raises:
         ConfigError, SchemaMismatch: what peers would refuse too. Errors of the learners pass as they are.
@@ -319,18 +354,24 @@ def simulate(
     rounds, sync_interval = counted("rounds", rounds), counted("sync_interval", sync_interval)
     with ExitStack() as stack:
         folder = Path(stack.enter_context(TemporaryDirectory(prefix="swarmp2p-", ignore_cleanup_errors=True)))
-        cast = Cast(make_learner, data, deal(data, members, partition, seed), seed, folder, keep_learners)
+        rows = deal(data, members, partition, seed, most_members(swarm_size, inner_rounds, inner_rule))
+        cast, inner, batches = Cast(make_learner, data, rows, seed, folder, keep_learners), None, sync_interval
         swarm, kind = _found(cast, rule, apply, overlap, first_model, evaluate, stack)
+        if swarm_size is not None:
+            require_knobs(Knobs(overlap=overlap))
+            nesting = nest(swarm.terms, swarm.genesis, folder, len(rows), swarm_size, inner_rounds, inner_rule)
+            swarm, inner = replace(swarm, nesting=nesting), InnerSwarms(nesting, len(rows), swarm.terms, folder)
+            batches *= nesting.rounds
         history, crew = History(parts=cast.rows), stack.enter_context(open_crew(swarm, counted("processes", processes)))
         with _ending_early(history, rounds):
             models = Models(swarm.terms, swarm.genesis, folder)
-            for each in run_rounds(crew, models, rounds, sync_interval, on_turn, overlap=overlap):
+            for each in run_rounds(crew, models, rounds, sync_interval, on_turn, overlap=overlap, inner=inner):
                 history.rounds.append(each)
                 history.final = read_weights(models.head, kind, swarm.terms.weights_schema.by_name())
                 if on_round is not None:
                     on_round(each)
             if compare:
-                add_comparison(history, crew, cast.central(), rounds, sync_interval)
+                add_comparison(history, crew, cast.central(), rounds, batches)
     return history
 
 

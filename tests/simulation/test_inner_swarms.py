@@ -1,0 +1,85 @@
+"""`simulate` with members in swarms of swarms. That peers come to the same bits is in tests/nested."""
+
+from typing import Any
+
+import numpy as np
+import pytest
+
+from swarmp2p import ConfigError, simulate
+from swarmp2p.simulation import by_column
+from tests.nested.swarms import Towards
+
+
+def expected(members: int, size: int, rounds: int, inner_rounds: int, inner: Any = np.average) -> float:
+    """What comes of `Towards`, with one batch a round."""
+    numbers, weights, model = np.arange(1.0, members + 1), 10.0 + 3 * np.arange(members), 0.0
+    swarms = [slice(first, first + size) for first in range(0, members, size)]
+    for _ in range(rounds):
+        heads = [model] * len(swarms)
+        for _ in range(inner_rounds):
+            heads = [inner(h + (numbers[s] - h) / 4, weights=weights[s]) for h, s in zip(heads, swarms, strict=True)]
+        model = float(np.average(heads, weights=[weights[each].sum() for each in swarms]))
+    return model
+
+
+@pytest.mark.parametrize(
+    ("members", "size", "rounds"), [(10, 4, 3), (258, 129, 1), pytest.param(4096, 64, 2, marks=pytest.mark.long)]
+)
+def test_swarms_count_by_the_sum_of_their_weights(members: int, size: int, rounds: int) -> None:
+    history = simulate(Towards, members=members, swarm_size=size, rounds=rounds, inner_rounds=2, sync_interval=1)
+    assert [each.included for each in history.rounds] == [-(-members // size)] * rounds
+    assert history.final["batches"] == 2 * rounds
+    assert history.final["mean"][0] == pytest.approx(expected(members, size, rounds, 2), rel=1e-5)
+    assert len(history.rounds[-1].members) == members
+    assert {each["metric"] for each in history.rounds[-1].members.values()} == {history.final["mean"][0]}
+
+
+def test_each_level_has_its_rule() -> None:
+    settings: dict[str, Any] = {"members": 9, "swarm_size": 3, "rounds": 2, "inner_rounds": 2, "sync_interval": 1}
+    median = simulate(Towards, inner_rule="coordinate_median", **settings)
+    assert median.metric == pytest.approx(expected(9, 3, 2, 2, lambda values, weights: np.median(values)), rel=1e-5)
+    packed = simulate(Towards, inner_rule="weighted_mean;wire=masked", rule="weighted_mean;wire=int8", **settings)
+    assert packed.metric == pytest.approx(expected(9, 3, 2, 2), rel=1e-2)
+    assert simulate(Towards, rule="fedadam", **settings).final.keys() == {"mean", "batches"}
+
+
+def test_processes_change_nothing_and_comparisons_train_as_long() -> None:
+    settings: dict[str, Any] = {"members": 4, "swarm_size": 2, "rounds": 2, "inner_rounds": 3, "sync_interval": 1}
+    one, two = simulate(Towards, compare=True, **settings), simulate(Towards, processes=2, **settings)
+    assert [each.merged for each in one.rounds] == [each.merged for each in two.rounds]
+    assert one.at_home["0"]["metric"] == pytest.approx(1 - 0.75**6)
+
+
+def test_a_swarm_without_an_update_is_left_out() -> None:
+    def make(member: int) -> Towards:
+        learner = Towards(member)
+        learner.number = np.float32("nan") if member >= 4 else learner.number
+        return learner
+
+    history = simulate(make, members=6, swarm_size=2, rounds=2, inner_rounds=2, sync_interval=1)
+    assert [each.included for each in history.rounds] == [2, 2]
+    assert history.metric == pytest.approx(expected(4, 2, 2, 2), rel=1e-5)
+
+
+@pytest.mark.parametrize(
+    ("settings", "said"),
+    [
+        ({"members": 4096}, "4096 members need a swarm_size of 16 or more"),
+        ({"members": 4096, "swarm_size": 8}, "need a swarm_size of 16 or more"),
+        ({"data": np.arange(300), "partition": by_column(np.arange(300))}, "300 members need a swarm_size of 2"),
+        ({"swarm_size": 0}, "swarm_size is 0"),
+        ({"swarm_size": 300}, "swarm_size is 300"),
+        ({"swarm_size": 5, "inner_rounds": 0}, "inner_rounds is 0"),
+        ({"inner_rounds": 2}, "Give swarm_size"),
+        ({"inner_rule": "coordinate_median"}, "Give swarm_size"),
+        ({"swarm_size": 5, "rule": "weighted_mean;wire=masked"}, "Mask in the inner swarms"),
+        ({"swarm_size": 5, "inner_rule": "fedavgm"}, "Give that rule to the outer swarm"),
+        ({"swarm_size": 5, "apply": "nesterov"}, "Leave `apply` out"),
+        ({"swarm_size": 5, "overlap": True}, "With `overlap`"),
+        ({"swarm_size": 9, "inner_rule": "krum"}, "there are 1 members in the last inner swarm"),
+        ({"swarm_size": 5, "rule": "krum"}, "there are 2 inner swarms"),
+    ],
+)
+def test_what_peers_would_refuse(settings: dict[str, Any], said: str) -> None:
+    with pytest.raises(ConfigError, match=said):
+        simulate(Towards, rounds=1, **settings)
