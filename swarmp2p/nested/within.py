@@ -35,6 +35,9 @@ SEAT, LAST = "seat", "last"
 """Topics: "The seat is so: look, if you know another", which of the speaker is its sign of life; "I have the last model"."""
 BEATS = 6
 """Signs of life within one patience."""
+DOUBLINGS = 4
+"""Of the patience, one for each speaker that brought no new model: on machines that are too busy, each would else be given up
+before it has begun."""
 SHORTEST = 0.05
 """Seconds between two readings of the seat at least, whatever others say."""
 AGAIN = 0.25
@@ -81,6 +84,8 @@ class Within:
         """Who said that it has which last model."""
         self._heard_at = trio.current_time()
         self._doubted = -1
+        self._in_vain = 0
+        """Speakers that were replaced since the last outer model came."""
         self._delivery: Delivery | None = None
         self._loading, self._reading = trio.Lock(), trio.Lock()
         self._changed, self._look = trio.Event(), trio.Event()
@@ -167,9 +172,11 @@ class Within:
             if end is not None and end.phase is not Phase.STOPPED:  # reopened in between, or a node is behind
                 return
             if (seat.term, seat.speaker) != (self.seat.term, self.seat.speaker):
-                self._heard_at = trio.current_time()
+                self._heard_at, self._in_vain = trio.current_time(), self._in_vain + 1
                 _log.info("0x%s speaks for this swarm now", seat.speaker.hex())
                 self.ctx.emit("speaker", self.ctx.view.round, address=f"0x{seat.speaker.hex()}", term=seat.term)
+            if seat.model != self.seat.model:
+                self._in_vain = 0
             self.seat, self.end = seat, end
         self._keep()
         self.wake()
@@ -255,7 +262,7 @@ class Within:
                     "this swarm has waited for round %d of %r for %s; 0x%s speaks for it",
                     seat.round, self.outer.name, duration(took), seat.speaker.hex(),
                 )  # fmt: skip
-            if now - self._heard_at >= self.patience and not self.speaks:
+            if now - self._heard_at >= self.patience * 2 ** min(self._in_vain, DOUBLINGS) and not self.speaks:
                 await self._doubt(seat, f"has been silent for {duration(now - self._heard_at)}")
             elif debt and now - since >= max(self.patience, self.outer.merge_timeout):  # models take time to travel
                 await self._doubt(seat, debt)
