@@ -17,8 +17,9 @@ STEPS = 25
 async def wait_awake(event: trio.Event, seconds: float) -> None:
     """Wait for an event, for so many seconds at most; but longer where this process hardly gets to run, and so what is waited
     for does not either."""
-    for _ in range(STEPS if seconds else 1):
-        with trio.move_on_after(seconds / STEPS):
+    end = trio.current_time() + seconds
+    for left in reversed(range(STEPS if seconds else 1)):
+        with trio.move_on_at(end - seconds * left / STEPS):
             await event.wait()
             return
 

@@ -347,7 +347,7 @@ class Sender:
 
     async def _in_turn(self, intent: str, to: Address | None, data: bytes, gas: int | None) -> Sent:
         """Have a node take it. It waits for its turn without the lock: what is before it may have to be sent again."""
-        deadline = trio.current_time() + timeouts.TRANSACTION
+        deadline = trio.current_time() + timeouts.stretched(timeouts.TRANSACTION)
         while True:
             try:
                 async with self._lock:
