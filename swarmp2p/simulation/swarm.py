@@ -305,24 +305,16 @@ def simulate(
     data: Any = None,
     *,
     members: int | Sequence[str] | None = None,
-    rounds: int = 50,
-    sync_interval: int = 20,
+    rounds: int = 50, sync_interval: int = 20,
     partition: Partition | str | None = None,
-    rule: str = "weighted_mean",
-    apply: str = "replace",
-    overlap: bool = False,
+    rule: str = "weighted_mean", apply: str = "replace", overlap: bool = False,
     first_model: Mapping[str, Any] | str | Path | None = None,
     evaluate: Judge | None = None,
     compare: bool = False,
-    keep_learners: bool = True,
-    processes: int = 1,
-    seed: int = 0,
-    on_round: Callable[[SimulatedRound], object] | None = None,
-    on_turn: Callable[[int, str], object] | None = None,
-    swarm_size: int | None = None,
-    inner_rounds: int = 1,
-    inner_rule: str = "weighted_mean",
-) -> History:
+    keep_learners: bool = True, processes: int = 1, seed: int = 0,
+    on_round: Callable[[SimulatedRound], object] | None = None, on_turn: Callable[[int, str], object] | None = None,
+    swarm_size: int | None = None, inner_rounds: int = 1, inner_rule: str = "weighted_mean",
+) -> History:  # fmt: skip
     """Train a swarm in this process. Merged models have the CIDs that they have among peers. Ctrl-C ends it early.
 
     Args:
@@ -343,10 +335,8 @@ def simulate(
         seed: member n draws random numbers as a process does that begins with `torch.manual_seed(seed + n)`.
         on_round: called after each round, when all members have looked at the merged model; `print` is one.
         on_turn: called before a member trains, with the number of the round and its name.
-        swarm_size: so many members, in their order, are an inner swarm, and these swarms the members of the one that `rounds`
-            and `rule` are about (docs/swarms-of-swarms.md); None: there is one swarm.
-        inner_rounds, inner_rule: merges of an inner swarm for each of its updates, after `sync_interval` batches each; and by
-            which rule.
+        swarm_size, inner_rounds, inner_rule: so many members, in their order, are an inner swarm, which merges so often and
+            by this rule for each of its updates to an outer one (docs/swarms-of-swarms.md); None: there is one swarm.
 
     Raises:
         ConfigError, SchemaMismatch: what peers would refuse too. Errors of the learners pass as they are.
@@ -355,13 +345,9 @@ def simulate(
     with ExitStack() as stack:
         folder = Path(stack.enter_context(TemporaryDirectory(prefix="swarmp2p-", ignore_cleanup_errors=True)))
         rows = deal(data, members, partition, seed, most_members(swarm_size, inner_rounds, inner_rule))
-        cast, inner, batches = Cast(make_learner, data, rows, seed, folder, keep_learners), None, sync_interval
+        cast = Cast(make_learner, data, rows, seed, folder, keep_learners)
         swarm, kind = _found(cast, rule, apply, overlap, first_model, evaluate, stack)
-        if swarm_size is not None:
-            require_knobs(Knobs(overlap=overlap))
-            nesting = nest(swarm.terms, swarm.genesis, folder, len(rows), swarm_size, inner_rounds, inner_rule)
-            swarm, inner = replace(swarm, nesting=nesting), InnerSwarms(nesting, len(rows), swarm.terms, folder)
-            batches *= nesting.rounds
+        swarm, inner = _nested(swarm, folder, len(rows), overlap, swarm_size, inner_rounds, inner_rule)
         history, crew = History(parts=cast.rows), stack.enter_context(open_crew(swarm, counted("processes", processes)))
         with _ending_early(history, rounds):
             models = Models(swarm.terms, swarm.genesis, folder)
@@ -371,8 +357,19 @@ def simulate(
                 if on_round is not None:
                     on_round(each)
             if compare:
-                add_comparison(history, crew, cast.central(), rounds, batches)
+                add_comparison(history, crew, cast.central(), rounds, sync_interval * inner_rounds)
     return history
+
+
+def _nested(
+    swarm: Swarm, folder: Path, members: int, overlap: bool, size: int | None, rounds: int, rule: str
+) -> tuple[Swarm, InnerSwarms | None]:
+    """The same as an outer swarm, and its inner ones; without a size, as it is."""
+    if size is None:
+        return swarm, None
+    require_knobs(Knobs(overlap=overlap))
+    nesting = nest(swarm.terms, swarm.genesis, folder, members, size, rounds, rule)
+    return replace(swarm, nesting=nesting), InnerSwarms(nesting, members, swarm.terms, folder)
 
 
 @contextmanager

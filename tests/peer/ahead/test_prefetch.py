@@ -51,6 +51,7 @@ class Peer:
             broadcast=Broadcast(), collected_at=None, change=lambda: self.changed, wake=self.wake,
             in_thread=trio.to_thread.run_sync, manifest=SimpleNamespace(apply="replace/1"), joining=False,
             home=SimpleNamespace(journal=Journal(":memory:")), take=lambda outcome, *facts: outcome(*facts),
+            kept=frozenset(), many=False,
         )  # fmt: skip
         self.context = context
         delivery: Any = SimpleNamespace(listen=lambda *_: None)

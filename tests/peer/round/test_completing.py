@@ -37,6 +37,7 @@ async def test_who_knows_only_the_whole_model_completes_a_slice(nursery: trio.Nu
         config=SimpleNamespace(size=head.size),
         emit=lambda *_, **__: None,
         store=store,
+        many=False,
         take=lambda outcome, *facts: outcome(*facts),
         in_thread=trio.to_thread.run_sync,
         cid=lambda digest: digest.hex(),
