@@ -2,6 +2,7 @@
 program. `SWARMP2P_PICTURES=FOLDER` keeps what the page looks like meanwhile."""
 
 import os
+import re
 import signal
 import socket
 from collections.abc import Iterator
@@ -189,7 +190,7 @@ def test_a_later_partner_and_another_program(stack: ExitStack, tmp_path: Path) -
     joining.ends()
     late.cd("heart")
     late.start("run").until(r"(?s)the second program.*included 3")
-    assert "2 members have dialled it" in founder("check")
+    assert re.search(r"ok +port .*dialled it", founder("check"))  # how many have is chance: either side may be first
 
 
 @pytest.mark.long
