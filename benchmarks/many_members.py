@@ -8,6 +8,7 @@ import argparse
 import contextlib
 import json
 import os
+import signal
 import statistics
 import subprocess
 import sys
@@ -75,16 +76,17 @@ def connections(pids: list[int]) -> int:
 
 @contextlib.contextmanager
 def cores_taken(count: int) -> Iterator[list[int]]:
-    """By as many processes, whose PIDs it gives. Where Linux shares out by sessions, they get more than the swarm."""
-    takers = [
-        subprocess.Popen([sys.executable, "-c", "while True: pass"], start_new_session=True) for _ in range(count)
-    ]
-    try:
-        yield [taker.pid for taker in takers]
-    finally:
-        for taker in takers:
-            taker.kill()
-            taker.wait()
+    """By one other program with as many processes, whose PID it gives. It has a session of its own, so Linux gives it half of
+    each core, however many members there are."""
+    if not count:
+        yield []
+        return
+    program = f"import os\nany(os.fork() == 0 for _ in range({count - 1}))\nwhile True: pass"
+    with subprocess.Popen([sys.executable, "-c", program], start_new_session=True) as taker:
+        try:
+            yield [taker.pid]
+        finally:
+            os.killpg(taker.pid, signal.SIGKILL)
 
 
 def measure(members: int, rounds: int) -> Iterator[Measured]:
