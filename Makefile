@@ -174,7 +174,7 @@ accept-slow: $(VENV) ## members on a slow link and with a slow learner take part
 accept-far: $(VENV) ## members 300 ms away with loss, and 40 minutes away in scaled time; ten minutes, on little computing
 	$(BIN)/python -m interop.accept_far $(ARGS)
 
-accept-many: $(VENV) ## 12 to 64 members, also beside a program that takes all cores; fails above a bound; a quarter of an hour
+accept-many: $(VENV) ## 12 to 64 members, also beside a program that takes all cores; fails above a bound; twenty minutes
 	$(BIN)/python -m benchmarks.many_members $(ARGS)
 
 accept-afternoon: $(VENV) ## the five commands on two hosts with the wheel, killed at each step; all templates in four ways; the page

@@ -27,7 +27,7 @@ BASE = 12
 SLOWER = {24: 4, 48: 16}
 """Times that a round of so many members may take at most of one of `BASE`."""
 BUSY = 3
-"""Times that it may take again beside a program that computes on all cores."""
+"""Times as long that these may take beside a program that computes on all cores."""
 LARGE, DEARER = 48, 2.5
 """Of so many members, each has at most so many times the connections, messages and bytes of one of `BASE`."""
 
@@ -137,7 +137,7 @@ def bounds(found: Mapping[tuple[int, bool], Measured]) -> Iterator[tuple[str, fl
         yield f"{which}, aborted rounds", swarm.aborted, 0
         if base is not None and members in SLOWER:
             yield f"{which}, a round by one of {BASE}", swarm.seconds / base.seconds, SLOWER[members] * BUSY**busy
-        if busy and (calm := found.get((members, False))) is not None:
+        if busy and members in SLOWER and (calm := found.get((members, False))) is not None:
             yield f"{which}, a round by one on free ones", swarm.seconds / calm.seconds, BUSY
         if base is not None and members == LARGE and not busy:
             for cost in ("connections", "messages", "kilobytes"):

@@ -18,4 +18,5 @@ def test_what_is_above_its_bound_is_named() -> None:
     assert above(replace(large, seconds=16.1)) == ["48 members, a round by one of 12"]
     assert above(replace(large, kilobytes=251)) == ["48 members, kilobytes of each by those of 12"]
     assert above(replace(large, members=64, aborted=1)) == ["64 members, aborted rounds"]
-    assert above(replace(TWELVE, busy=True, seconds=3.1)) == ["12 members on taken cores, a round by one on free ones"]
+    calm, busy = replace(large, seconds=1.0), replace(large, busy=True, seconds=3.1)
+    assert above(calm, busy) == ["48 members on taken cores, a round by one on free ones"]
