@@ -3,7 +3,7 @@ members need of a slow one.
 """
 
 import logging
-from collections import Counter
+from collections import Counter, deque
 from collections.abc import AsyncIterator, Callable, Collection, Sequence
 from contextlib import asynccontextmanager
 from functools import partial
@@ -163,13 +163,13 @@ async def open_tls(host: Libp2pHost, secret: bytes, limits: RelayLimits | None =
 
 FAST = 30e6
 """Bytes a second from which on links are fast."""
-TELLING_SLOW, TELLING_FAST = 4, 16
+CRAWLING, CRAWLS = 20e6, 6
+"""And below which whatever comes is worth compressing, if so many updates in a row do."""
+TELLING_SLOW, TELLING_FAST = 2, 16
 """Chunks that come during a transfer from which on it tells that links are slow, or that they are fast: buffers on the way
 can give out a megabyte at once."""
-STEP, LONGEST = 0.03, 0.3
-"""Seconds that a transfer waits at most for each one that is due before it, and in all: else all might meet at one link."""
-SPEED = 400e6
-"""Bytes a second of a transfer that is alone, by which a short one is not waited for longer than it lasts."""
+TOGETHER = 3
+"""Transfers at a time where links are fast: one alone leaves a link idle whenever its source serves somebody else."""
 LOOK = 0.05
 """Seconds between two looks whether a transfer moves."""
 LAST = 1 << 16
@@ -185,15 +185,20 @@ class Turns:
         self._count = 0
         self.fast = True
         """Links are, as far as is known."""
+        self._crawled: deque[bool] = deque(maxlen=CRAWLS)
         self.learned: Callable[[bool], None] = lambda fast: None
         """Called with `fast` when it changes."""
+
+    @property
+    def crawling(self) -> bool:
+        """Whether all of the last updates came very slowly, so that it is not up to a single source."""
+        return bool(self._crawled) and all(self._crawled)
 
     @asynccontextmanager
     async def turn(
         self,
         place: int,
-        chunks: int,
-        moved: Callable[[], int],
+        moved: Callable[[], float],
         patience: float,
         *,
         last: bool = False,
@@ -203,14 +208,11 @@ class Turns:
 
         Args:
             place: of two that wait, the one with the lower goes first; 1 is due first of all.
-            chunks: to be transferred; those that are due before have about as many.
-            moved: chunks that came, of any transfer.
+            moved: what came, of any transfer, in whole chunks' bytes.
             patience: seconds without a chunk after which the turn is another's.
             last: all that are not go first.
             tells: how fast chunks come is how fast the link is.
         """
-        if self.fast and not self._taken.total() and place > 1:
-            await trio.sleep(min(LONGEST, (place - 1) * min(STEP, chunks * CHUNK_SIZE / SPEED)))
         await self._acquire(place, last)
         first, since, held = moved(), trio.current_time(), True
 
@@ -230,8 +232,10 @@ class Turns:
                 yield
                 nursery.cancel_scope.cancel()
         finally:
-            came = moved() - first
-            fast = came * CHUNK_SIZE >= FAST * (trio.current_time() - since)
+            came, took = moved() - first, trio.current_time() - since
+            fast = came * CHUNK_SIZE >= FAST * took
+            if tells and not last and came >= TELLING_SLOW:
+                self._crawled.append(came * CHUNK_SIZE < CRAWLING * took)
             if tells and fast != self.fast and came >= (TELLING_FAST if fast else TELLING_SLOW):
                 self.fast = fast
                 self.learned(fast)
@@ -256,7 +260,7 @@ class Turns:
             raise
 
     def _free(self, place: int) -> bool:
-        return place == LAST or not (self._taken.total() if self.fast else self._taken[place])
+        return place == LAST or not (self._taken[place] or (self.fast and self._taken.total() >= TOGETHER))
 
     def _release(self, place: int) -> None:
         self._taken[place] -= 1

@@ -24,7 +24,7 @@ from swarmp2p.core.messages import Hint
 from swarmp2p.core.pace import stands_back
 from swarmp2p.core.slices import chunk_range, duties, leaders, leaders_in_force, permutation, workers
 from swarmp2p.core.store import Store
-from swarmp2p.core.types import Address, Bitmap, Digest, Phase
+from swarmp2p.core.types import CHUNK_SIZE, Address, Bitmap, Digest, Phase
 from swarmp2p.core.view import View
 from swarmp2p.home import Home
 from swarmp2p.identity import Key, keccak256
@@ -194,6 +194,7 @@ class Context:
         self.clock.compare(self.view)
         self.models = Models(self.config, self.rule, self.contract, self.content, lambda: self.view)
         self.live.codec = lambda: self.models.steps
+        self.fetcher.packs = lambda: self.slow_links
 
     @property
     def joining(self) -> bool:
@@ -204,6 +205,11 @@ class Context:
     def many(self) -> bool:
         """Whether the members are too many for everybody to speak with everybody."""
         return len(self.view.members) > FEW + 1
+
+    @property
+    def slow_links(self) -> bool:
+        """Whether what comes from others waits for the links. Among members on one machine it waits for the cores."""
+        return self.turns.crawling and self.tls is not None and self.tls.server.serves_elsewhere
 
     @property
     def key(self) -> Key:
@@ -307,9 +313,9 @@ class Context:
         order = permutation(view.roster if roster is None else roster, view.seed, keccak256)
         own, other = (order.index(i) if i in order else None for i in (None if me is None else me.index, index))
         place = place_after(own, other, len(order))
-        # Steps are a fraction of the chunks that they make, and say nothing of the link.
-        tells, moved = not last or self.models.steps is None, lambda: self.fetcher.arrived.count
-        return self.turns.turn(place, chunks, moved, self.patience, last=last, tells=tells)
+        # Steps come no faster than they are made, and say nothing of the link.
+        tells, moved = not last or self.models.steps is None, lambda: self.fetcher.arrived.carried / CHUNK_SIZE
+        return self.turns.turn(place, moved, self.patience, last=last, tells=tells)
 
     def duties(self, round_: int, order: Sequence[int], k: int) -> list[int]:
         """The slices that this member will merge in a round with this order of its workers."""

@@ -12,6 +12,7 @@ from functools import cached_property, partial
 from typing import TypeAlias, TypeVar
 
 from swarmp2p import timeouts
+from swarmp2p.content.exchange import packing
 from swarmp2p.content.exchange.conversation import (
     AsyncPipe,
     BadMessage,
@@ -71,11 +72,19 @@ class Pull:
         indexes: the wanted ones, from the object's first chunk.
         clock: seconds, from any start.
         earlier: a file from which differences will do.
+        packed: chunks may come compressed.
     """
 
     def __init__(
-        self, target: Target, indexes: list[int], clock: Callable[[], float], earlier: Earlier | None = None
+        self,
+        target: Target,
+        indexes: list[int],
+        clock: Callable[[], float],
+        earlier: Earlier | None = None,
+        *,
+        packed: bool = False,
     ) -> None:
+        self.packed = packed
         self.target = target
         self.earlier = earlier
         self.total = len(target.leaf_list) // HASH_SIZE
@@ -218,6 +227,9 @@ async def follow(
     wanted: range,
     stall: float,
     earlier: Earlier | None = None,
+    *,
+    packed: bool = False,
+    carried: Callable[[int], None] = lambda size: None,
 ) -> int:
     """`Fetcher.follow` (fetcher.py) over a pipe.
 
@@ -238,10 +250,10 @@ async def follow(
         except ValueError as error:
             raise BadMessage(str(error)) from error
 
-    bodies, wait = _Bodies(pipe, stall + 1, earlier), max(1, int(min(stall, MAX_WAIT)))
+    bodies, wait = _Bodies(pipe, stall + 1, earlier, carried), max(1, int(min(stall, MAX_WAIT)))
     while runs or asked:
         while runs and len(asked) < _AHEAD:
-            asked.append(Outgoing(name, What.CHUNKS, runs.popleft(), wait=wait, earlier=place))
+            asked.append(Outgoing(name, What.CHUNKS, runs.popleft(), wait=wait, earlier=place, packed=packed))
             await pipe.send(asked[-1].head, stall)
         run = asked.popleft().run
         answer = await _answer(pipe, 2 * stall + 1)
@@ -258,14 +270,20 @@ async def follow(
 
 class _Bodies:
     """Reads answers with chunks, and puts several away at a time. A step may take `stall` seconds; should one not come,
-    what came before it is kept."""
+    what came before it is kept. `carried` is told in how many bytes chunks have come."""
 
     def __init__(
-        self, pipe: Pipe, stall: float, earlier: Earlier | None, clock: Callable[[], float] = time.monotonic
+        self,
+        pipe: Pipe,
+        stall: float,
+        earlier: Earlier | None,
+        carried: Callable[[int], None],
+        clock: Callable[[], float] = time.monotonic,
     ) -> None:
         self._pipe = pipe
         self._stall = stall
         self._earlier = earlier
+        self._carried = carried
         self._clock = clock
         self._step = _STEP
         """Bytes of a chunk to wait for at a time: few as long as the source may be a slow one, which else would look like a
@@ -278,14 +296,16 @@ class _Bodies:
 
     async def read(self, answer: Answer, run: range, put: Put) -> None:
         """The body of an answer with these chunks. Raises BadMessage if it has another length."""
-        if answer.differences:
-            earlier = self._earlier
-            if earlier is None or answer.length != earlier.length(run):
-                raise BadMessage(f"{answer.length} bytes are not the differences of {len(run)} chunks")
+        earlier = self._earlier if answer.differences else None
+        if answer.differences and (earlier is None or not (answer.packed or answer.length == earlier.length(run))):
+            raise BadMessage(f"{answer.length} bytes are not the differences of {len(run)} chunks")
+        if answer.differences or answer.packed:
             for few in few_at_once(run):
-                await self._restored(few, self._buffer[: earlier.size(few)], put, earlier)
+                await self._restored(few, put, earlier, answer)
+            if answer.packed and await _body(self._pipe, len(packing.END), CHUNK_SIZE, self._stall) != packing.END:
+                raise BadMessage(f"more than {len(run)} chunks")
             return
-        if not CHUNK_SIZE * (len(run) - 1) <= answer.length <= CHUNK_SIZE * len(run):
+        if not CHUNK_SIZE * (len(run) - 1) + (len(run) > 1) <= answer.length <= CHUNK_SIZE * len(run):
             raise BadMessage(f"{answer.length} bytes are not {len(run)} chunks")
         for few in few_at_once(run, AT_ONCE):
             left = answer.length - CHUNK_SIZE * (few.start - run.start)
@@ -314,24 +334,49 @@ class _Bodies:
                 raise
             whole = came if came == len(data) else came - came % CHUNK_SIZE
             if came == len(data) or whole - kept >= TOGETHER * CHUNK_SIZE:
+                self._carried(whole - kept)
                 await put(first + kept // CHUNK_SIZE, data[kept:whole])
                 kept = whole
 
-    async def _restored(self, run: range, data: memoryview, put: Put, earlier: Earlier) -> None:
-        """The same, from differences."""
-        came = 0
+    async def _restored(self, run: range, put: Put, earlier: Earlier | None, answer: Answer) -> None:
+        """The same, from differences if there is an earlier file, and from what is compressed."""
+        came, packed = 0, answer.packed
         try:
             for index in run:
-                difference, at = memoryview(bytearray(earlier.length(range(index, index + 1)))), 0
-                while at < len(difference):
-                    at += await self._some(difference[at:], len(difference) - at)
-                await self._pipe.work(earlier.restore, index, difference, data[came : came + CHUNK_SIZE])
-                came = min(came + CHUNK_SIZE, len(data))
+                data = await self._piece(None if packed or earlier is None else earlier.length(range(index, index + 1)))
+                size = await self._pipe.work(_restore, index, data, packed, earlier, self._buffer[came:])
+                if size < (CHUNK_SIZE if index + 1 < answer.total else min(index, 1)):
+                    raise BadMessage(f"{size} bytes are not chunk {index} of {answer.total}")
+                came += size
         except Exception:
             if came:
-                await put(run.start, data[:came])
+                await put(run.start, self._buffer[:came])
             raise
-        await put(run.start, data)
+        await put(run.start, self._buffer[:came])
+
+    async def _piece(self, length: int | None) -> memoryview:
+        """So many bytes; None: a compressed chunk, which says how many."""
+        if length is None:
+            length = packing.rest_of_piece(await _body(self._pipe, packing.BEFORE, packing.BEFORE, self._stall))
+        piece, at = memoryview(bytearray(length)), 0
+        while at < length:
+            at += await self._some(piece[at:], length - at)
+        self._carried(length)
+        return piece
+
+
+def _restore(index: int, data: memoryview, packed: bool, earlier: Earlier | None, out: memoryview) -> int:
+    """Write the chunk that has come so; its size. Blocking."""
+    if packed:
+        data = memoryview(packing.unpacked(data))
+    if earlier is None:
+        out[: len(data)] = data
+        return len(data)
+    chunk = range(index, index + 1)
+    if len(data) != earlier.length(chunk):
+        raise BadMessage(f"{len(data)} bytes are not the difference of chunk {index}")
+    earlier.restore(index, data, out[: earlier.size(chunk)])
+    return earlier.size(chunk)
 
 
 async def told(pipe: Pipe, topic: str, message: bytes, stall: float) -> bool:
@@ -371,7 +416,7 @@ class Lane:
         """Fetch until this source has nothing more that is wanted. Returns False if it had nothing."""
         if not self._knows:
             await self._ask_what_is_there(pipe)
-        bodies = _Bodies(pipe, self._limits.stall, self._pull.earlier, self._pull.clock)
+        bodies = _Bodies(pipe, self._limits.stall, self._pull.earlier, self._arrived.carry, self._pull.clock)
         try:
             while self._pull.wants_any_of(self._available):
                 await self._request(pipe)
@@ -402,7 +447,9 @@ class Lane:
             if not run:
                 return
             self._owed.update(run)
-            self._asked.append(Outgoing(self._pull.target.object, What.CHUNKS, run, earlier=place))
+            self._asked.append(
+                Outgoing(self._pull.target.object, What.CHUNKS, run, earlier=place, packed=self._pull.packed)
+            )
             await pipe.send(self._asked[-1].head, self._limits.stall)
 
     async def _take(self, pipe: Pipe, bodies: _Bodies, request: Outgoing) -> None:

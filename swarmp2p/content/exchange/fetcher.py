@@ -111,6 +111,8 @@ class Fetcher:
         """Told, also from worker threads, when a chunk has come."""
         self.received: defaultdict[Address, int] = defaultdict(int)
         """Bytes of chunks that came from each source and proved right."""
+        self.packs: Callable[[], bool] = lambda: False
+        """Whether links are so slow that all chunks are worth compressing."""
 
     def distrusted(self) -> set[Address]:
         """Peers that sent wrong bytes lately and are not asked now."""
@@ -157,6 +159,7 @@ class Fetcher:
         prefer: Sequence[Address] = (),
         share: Share | None = None,
         earlier: Earlier | None = None,
+        padded: bool = False,
     ) -> None:
         """Chunks [first, end) of the target's object, counted from the object's first chunk, into the target.
 
@@ -164,6 +167,7 @@ class Fetcher:
             share: others fetch the same from the first of `prefer` now. Where its link is much slower than theirs, each takes
                 a part of it, which this tells, and the rest from the others.
             earlier: a file from which differences will do.
+            padded: much of it is zeros, which are worth leaving out on any link.
         """
         await trio.lowlevel.checkpoint()
         while missing := target.missing(first, end):
@@ -175,7 +179,8 @@ class Fetcher:
                 continue
             indexes = [index for _, index in mine]
             with self._fetching(mine):
-                pull = Pull(target, indexes, trio.lowlevel.current_clock().current_time, earlier)
+                clock = trio.lowlevel.current_clock().current_time
+                pull = Pull(target, indexes, clock, earlier, packed=padded or self.packs())
                 if share is not None and self._speeds.is_slow(prefer[0], len(indexes) * CHUNK_SIZE):
                     await self._pull_together(pull, prefer[0], await share())
                 if not pull.finished:
@@ -226,7 +231,8 @@ class Fetcher:
             here = first + chunk_count(len(data))
 
         async def use(link: Link) -> tuple[int, bool]:
-            got = await link.run(lambda pipe: follow(pipe, name, total, count, wanted, self._limits.stall, earlier))
+            how = partial(follow, earlier=earlier, packed=self.packs(), carried=self.arrived.carry)
+            got = await link.run(lambda pipe: how(pipe, name, total, count, wanted, self._limits.stall))
             return got, got == wanted.stop
 
         await self._attempt(peer, use, direct=True)

@@ -2,7 +2,7 @@
 
 import re
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from enum import Enum
 from urllib.parse import parse_qsl
 
@@ -10,6 +10,7 @@ import h11
 
 from swarmp2p.content.exchange.conversation import BadMessage
 from swarmp2p.content.exchange.differences import Place
+from swarmp2p.content.exchange.packing import ENCODING, END
 from swarmp2p.content.gateway import Asked, understood
 from swarmp2p.core.types import Digest
 
@@ -66,6 +67,8 @@ class Request:
     """What came before was wrong: compare the chunks with their hashes before they are sent again."""
     earlier: Place | None = None
     """A file from which differences will do."""
+    packed: bool = False
+    """Chunks may come compressed (packing.py)."""
     topic: str = ""
     """Of a MESSAGE."""
     body: int = 0
@@ -86,6 +89,8 @@ class Answer:
     """Chunks in the object; 0 where that is not said."""
     differences: bool = False
     """The body has these, and not the chunks themselves."""
+    packed: bool = False
+    """They come compressed, and the length is not said."""
 
 
 def of_object(
@@ -97,6 +102,7 @@ def of_object(
     *,
     recheck: bool = False,
     head_only: bool = False,
+    packed: bool = False,
 ) -> Request | None:
     """A request for what an object is made of, from the values of its fields Range, Prefer and Swarmp2p-Earlier; None: it
     asks for nothing."""
@@ -111,7 +117,7 @@ def of_object(
     if not first <= last < min(MAX_CHUNKS, first + MAX_RUN):
         return None
     place = Place.parse(earlier)
-    return Request(what, name, first=first, last=last, head_only=head_only, wait=wait, recheck=recheck, earlier=place)
+    return Request(what, name, None, first, last, head_only, wait, recheck, place, packed)
 
 
 def of_message(topic: str, length: str) -> Request | None:
@@ -142,13 +148,18 @@ _TO_PROTOCOLS = "/.well-known/libp2p/protocols"
 
 _OBJECT_REQUEST = re.compile(
     rf"GET {_OBJECT} HTTP/1\.1\r\nHost: swarmp2p\r\n(?:Range: (chunks=[0-9-]+)\r\n)?(?:Prefer: (wait=[0-9]+)\r\n)?"
-    rf"(?:{EARLIER_HEADER}: ([0-9a-f/]+)\r\n)?(Cache-Control: no-cache\r\n)?\r\n"
+    rf"(?:{EARLIER_HEADER}: ([0-9a-f/]+)\r\n)?(Accept-Encoding: {ENCODING}\r\n)?(Cache-Control: no-cache\r\n)?\r\n"
 )
 _MESSAGE_REQUEST = re.compile(rf"POST {_MESSAGES} HTTP/1\.1\r\nHost: swarmp2p\r\nContent-Length: ([0-9]+)\r\n\r\n")
 _ANSWER = re.compile(
     r"HTTP/1\.1 ([0-9]{3}) \r\nContent-Length: ([0-9]+)\r\n(?:Content-Type: application/octet-stream\r\n)?"
     rf"(?:Content-Range: (chunks [0-9/-]+)\r\n)?(?:{CHUNKS_HEADER}: ([0-9]+)\r\n)?(?:{EARLIER_HEADER}: ([0-9a-f/]+)\r\n)?\r\n"
 )
+_PACKED_ANSWER = re.compile(
+    r"HTTP/1\.1 206 \r\nContent-Type: application/octet-stream\r\nContent-Range: (chunks [0-9/-]+)\r\n"
+    rf"(?:{EARLIER_HEADER}: ([0-9a-f/]+)\r\n)?Content-Encoding: {ENCODING}\r\nTransfer-Encoding: chunked\r\n\r\n"
+)
+PACKED_FIELDS = ("Content-Encoding", ENCODING), ("Transfer-Encoding", "chunked")
 
 
 def _written(first_line: str, fields: Sequence[tuple[str, str]]) -> bytes:
@@ -160,6 +171,8 @@ def parse_answer(head: bytes) -> Answer:
     if familiar := _ANSWER.fullmatch(head.decode("latin-1")):
         status, *said = familiar.groups("")
         return answer_of(int(status), *said)
+    if familiar := _PACKED_ANSWER.fullmatch(head.decode("latin-1")):
+        return replace(answer_of(206, "0", familiar[1], "", familiar[2] or ""), packed=True)
     connection = h11.Connection(h11.CLIENT, max_incomplete_event_size=MAX_HEAD)
     try:
         connection.receive_data(head)
@@ -185,6 +198,7 @@ class Outgoing:
         wait: int = 0,
         earlier: Place | None = None,
         recheck: bool = False,
+        packed: bool = False,
     ) -> None:
         fields = [("Host", "swarmp2p")]
         if what is What.CHUNKS:
@@ -193,6 +207,8 @@ class Outgoing:
             fields.append(("Prefer", f"wait={wait}"))
         if earlier is not None:
             fields.append((EARLIER_HEADER, str(earlier)))
+        if packed:
+            fields.append(("Accept-Encoding", ENCODING))
         if recheck:
             fields.append(("Cache-Control", "no-cache"))
         self.head = _written(f"GET /swarmp2p/1/{name.hex()}/{what.value} HTTP/1.1", fields)
@@ -253,20 +269,22 @@ class Incoming:
         return self._connection.send(h11.Response(status_code=status, headers=fields)) or b""
 
     def piece(self, data: bytes) -> bytes:
-        """A piece of a body whose length was not said."""
-        return self._connection.send(h11.Data(data=data)) or b""
+        """A piece of a body whose length was not said; those of compressed chunks are pieces already."""
+        return self._connection.send(h11.Data(data=data)) or b"" if self._parsed else data
 
     def end(self) -> bytes:
         """The end of such a body."""
-        return self._connection.send(h11.EndOfMessage()) or b""
+        return self._connection.send(h11.EndOfMessage()) or b"" if self._parsed else END
 
 
 def _familiar(head: bytes) -> Request | None:
     """The request, if it is one of those that `Outgoing` and `posting` write."""
     text = head.decode("latin-1")
     if match := _OBJECT_REQUEST.fullmatch(text):
-        name, what, wanted, prefer, earlier, recheck = match.groups("")
-        return of_object(bytes.fromhex(name), What(what), wanted, prefer, earlier, recheck=bool(recheck))
+        name, what, wanted, prefer, earlier, packed, recheck = match.groups("")
+        return of_object(
+            bytes.fromhex(name), What(what), wanted, prefer, earlier, recheck=bool(recheck), packed=bool(packed)
+        )
     if match := _MESSAGE_REQUEST.fullmatch(text):
         return of_message(match[1], match[2])
     return None

@@ -25,7 +25,16 @@ from swarmp2p.content.exchange.conversation import (
     threads,
 )
 from swarmp2p.content.exchange.differences import Codec, Earlier
-from swarmp2p.content.exchange.requests import CHUNKS_HEADER, EARLIER_HEADER, MAX_HEAD, Incoming, Request, What
+from swarmp2p.content.exchange.packing import packed
+from swarmp2p.content.exchange.requests import (
+    CHUNKS_HEADER,
+    EARLIER_HEADER,
+    MAX_HEAD,
+    PACKED_FIELDS,
+    Incoming,
+    Request,
+    What,
+)
 from swarmp2p.content.gateway import Gateway, Piece, Reply
 from swarmp2p.content.interface import ContentStore, Stream, complete
 from swarmp2p.content.unixfs import HASH_SIZE, chunk_count, chunk_length
@@ -152,6 +161,8 @@ class Answers:
         self.at_once = at_once
         self._live = live
         self._gateway = Gateway(store)
+        self._recent: dict[object, bytes] = {}
+        self._making = threading.Lock()
         self.precedence = Precedence()
         self.count = live.count
         """Told of the bytes of content that were sent."""
@@ -167,10 +178,10 @@ class Answers:
                 return _described(self._store, request.name, request.what)
             case What.CHUNKS:
                 making = self._live.get(request.name, request.wait)
-                earlier = self._earlier(request)
+                form = _Form(request.name, self._earlier(request), request.packed, self._recent, self._making)
                 if making is not None:
-                    return _live_chunks(making, request, self.at_once, earlier)
-                return _chunks(self._store, request, partial(self._give, request.recheck), earlier)
+                    return _live_chunks(making, request, self.at_once, form)
+                return _chunks(self._store, request, partial(self._give, request.recheck), form)
         return NOT_UNDERSTOOD
 
     def _earlier(self, request: Request) -> Earlier | None:
@@ -196,9 +207,7 @@ def _described(store: ContentStore, name: Digest, what: What) -> Reply:
     return Reply(200, (_BYTES, (CHUNKS_HEADER, str(len(leaf_list) // HASH_SIZE))), len(said), (said,))
 
 
-def _chunks(
-    store: ContentStore, request: Request, read: Callable[[Digest, range], bytes], earlier: Earlier | None
-) -> Reply:
+def _chunks(store: ContentStore, request: Request, read: Callable[[Digest, range], bytes], form: "_Form") -> Reply:
     """As many of the chunks as are here, from the first one on. The first is read at once: that it is rotten is a 404, and
     no broken connection."""
     held, leaf_list = store.held(request.name), store.leaf_list(request.name)
@@ -211,10 +220,10 @@ def _chunks(
         return NOT_FOUND
     try:
         run = range(request.first, stop)
-        first = read(request.name, run if earlier is None else run[:1])
+        first = read(request.name, run if form.whole else run[:1])
         all_read = len(run) == chunk_count(len(first))
         # Only the last chunk of an object can be shorter than the others.
-        ends = earlier is None and stop == total and not all_read
+        ends = form.whole and stop == total and not all_read
         last = len(read(request.name, run[-1:])) if ends else CHUNK_SIZE
     except (ContentUnavailable, ContentCorrupt):
         return NOT_FOUND
@@ -222,23 +231,59 @@ def _chunks(
         _log.error("cannot read chunk %d of %s: %s", request.first, request.name.hex(), error)
         return NOT_FOUND
     length = len(first) if all_read else CHUNK_SIZE * (len(run) - 1) + last
-    return _with_chunks(run, total, length, first, partial(read, request.name), earlier)
+    return _with_chunks(run, total, length, first, partial(read, request.name), form)
 
 
 def _with_chunks(
-    run: range, total: int, length: int, first: bytes, read: Callable[[range], bytes], earlier: Earlier | None
+    run: range, total: int, length: int, first: bytes, read: Callable[[range], bytes], form: "_Form"
 ) -> Reply:
-    """An answer with these chunks of an object that has `total`; in fewer bytes than `length`, theirs, if there is an
-    earlier file. The `first` few are read already; `read` gives the first few of those that it is given, blocking."""
-    said = "Content-Range", f"chunks {run.start}-{run.stop - 1}/{total}"
-    if earlier is None:
-        return Reply(206, (_BYTES, said), length, _several(first, run, read))
+    """An answer with these chunks of an object that has `total`; in fewer bytes than `length`, theirs, unless they go
+    whole. The `first` few are read already; `read` gives the first few of those that it is given, blocking."""
+    fields = _BYTES, ("Content-Range", f"chunks {run.start}-{run.stop - 1}/{total}")
+    if form.whole:
+        return Reply(206, fields, length, _several(first, run, read))
 
-    def difference(index: int) -> bytes:
-        return earlier.difference(index, first if index == run.start else read(range(index, index + 1)))
+    def chunk(index: int) -> bytes:
+        return first if index == run.start else read(range(index, index + 1))
 
-    body = tuple(partial(difference, index) for index in run)
-    return Reply(206, (_BYTES, said, (EARLIER_HEADER, str(earlier.place))), earlier.length(run), body)
+    earlier, body = form.earlier, tuple(partial(form.piece, index, chunk) for index in run)
+    since = () if earlier is None else ((EARLIER_HEADER, str(earlier.place)),)
+    if earlier is None or form.packs:
+        return Reply(206, (*fields, *since, *PACKED_FIELDS), None, body)
+    return Reply(206, (*fields, *since), earlier.length(run), body)
+
+
+RECENT = 32
+"""Differences and compressed chunks that are kept: members ask for the same ones, at about the same time."""
+
+
+@dataclass(frozen=True, slots=True)
+class _Form:
+    """How the chunks of one answer are written. `recent` is shared by all answers, and changed under `making`."""
+
+    name: Digest
+    earlier: Earlier | None
+    packs: bool
+    recent: dict[object, bytes]
+    making: threading.Lock
+
+    @property
+    def whole(self) -> bool:
+        return self.earlier is None and not self.packs
+
+    def piece(self, index: int, chunk: Callable[[int], bytes]) -> bytes:
+        """What is sent for a chunk that does not go whole. Blocking."""
+        key = self.name, index, self.earlier and self.earlier.place, self.packs
+        if made := self.recent.get(key):
+            return made
+        data = chunk(index)  # it may be waited for
+        with self.making:
+            if key not in self.recent:
+                data = data if self.earlier is None else self.earlier.difference(index, data)
+                self.recent[key] = packed(data) if self.packs else data
+                if len(self.recent) > RECENT:
+                    del self.recent[next(iter(self.recent))]
+            return self.recent[key]
 
 
 def _several(first: bytes, run: range, read: Callable[[range], bytes]) -> Iterator[Piece]:
@@ -257,11 +302,11 @@ def _several(first: bytes, run: range, read: Callable[[range], bytes]) -> Iterat
         yield more
 
 
-def _live_chunks(making: LiveObject, request: Request, at_once: int, earlier: Earlier | None) -> Reply:
+def _live_chunks(making: LiveObject, request: Request, at_once: int, form: _Form) -> Reply:
     """All that were asked for, each sent when it is ready: a request a chunk would cost as much as the chunk. Should one
     not come in time, the connection ends within the answer."""
     run = range(request.first, min(request.last + 1, making.total))
-    most = at_once if earlier is None else 1
+    most = at_once if form.whole else 1
     first = _made(making, run[:most], request.wait) if run else None
     if first is None:
         return NOT_FOUND
@@ -272,7 +317,7 @@ def _live_chunks(making: LiveObject, request: Request, at_once: int, earlier: Ea
             raise ContentUnavailable(f"Chunk {left.start} of {request.name.hex()} is not made yet.", "Ask again later.")
         return data
 
-    reply = _with_chunks(run, making.total, sum(map(making.length, run)), first, more, earlier)
+    reply = _with_chunks(run, making.total, sum(map(making.length, run)), first, more, form)
     return replace(reply, gives_way=True)
 
 
@@ -344,7 +389,7 @@ async def _body(pipe: Pipe, incoming: Incoming, answer: Reply, answers: Answers,
         if answer.gives_way:
             await pipe.work(answers.precedence.give_way, GIVES_WAY)
         if answer.length is None:
-            await pipe.send(incoming.piece(data), timeout, more=True)
+            await pipe.send(incoming.piece(data), timeout, more=not answer.gives_way)
         else:
             sent += len(data)
             await pipe.send(data, timeout, more=not answer.gives_way and sent < answer.length)
@@ -412,6 +457,13 @@ class Arrivals:
         self._awaited: dict[tuple[Digest, int], set[threading.Event]] = {}
         self.count = 0
         """How many have come."""
+        self.carried = 0
+        """In how many bytes, as differences or compressed."""
+
+    def carry(self, size: int) -> None:
+        """Some chunks have come in so many bytes."""
+        with self._lock:
+            self.carried += size
 
     def came(self, name: Digest, chunks: range) -> None:
         """These chunks of an object are here."""

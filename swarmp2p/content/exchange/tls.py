@@ -382,6 +382,11 @@ def tune(sock: socket.socket) -> None:
             sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_CONGESTION, b"bbr")
 
 
+def is_from_elsewhere(sock: socket.socket) -> bool:
+    """Whether the other end has another address than this one. Raises OSError: it has ended."""
+    return bool(sock.getpeername()[:1] != sock.getsockname()[:1])
+
+
 def keep_queues_short(sockets: Collection[socket.socket], *, short: bool) -> None:
     """Whether these connections, all with one member, give the system little at a time, or as much as it thinks best.
 

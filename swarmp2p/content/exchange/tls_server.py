@@ -9,7 +9,7 @@ from functools import partial
 from swarmp2p import timeouts
 from swarmp2p.content.exchange.conversation import BadMessage, BlockingPipe, name_of
 from swarmp2p.content.exchange.serving import Answers, Live, ServerLimits, serve
-from swarmp2p.content.exchange.tls import Pins, SecureSocket, hang_up, keep_queues_short, tune
+from swarmp2p.content.exchange.tls import Pins, SecureSocket, hang_up, is_from_elsewhere, keep_queues_short, tune
 from swarmp2p.content.interface import ContentStore
 from swarmp2p.core.errors import ContentCorrupt, ContentUnavailable
 from swarmp2p.core.types import Address
@@ -45,6 +45,8 @@ class TlsServer:
         self._members = 0
         self._slow = False
         """The links are."""
+        self.serves_elsewhere = False
+        """A member has come from another machine."""
 
     def start(self, store: ContentStore, live: Live | None = None, hear: Hear | None = None) -> None:
         """Serve this store, and what is in the making, from now on; `hear` is called with messages of members."""
@@ -151,6 +153,7 @@ class TlsServer:
             if member is None or self._closing or len(self._with(member)) >= self._limits.connections_per_peer:
                 return None
             self._sockets[raw] = member
+            self.serves_elsewhere |= is_from_elsewhere(raw)
             if self._slow:
                 keep_queues_short(self._with(member), short=True)
             return member

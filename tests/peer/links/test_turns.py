@@ -8,7 +8,17 @@ import trio.testing
 from trio.testing import MockClock
 
 from swarmp2p.core.types import CHUNK_SIZE
-from swarmp2p.peer.content_links import FAST, LAST, TELLING_FAST, TELLING_SLOW, Turns, place_after
+from swarmp2p.peer.content_links import (
+    CRAWLING,
+    CRAWLS,
+    FAST,
+    LAST,
+    TELLING_FAST,
+    TELLING_SLOW,
+    TOGETHER,
+    Turns,
+    place_after,
+)
 
 PATIENCE = 0.5
 
@@ -24,7 +34,7 @@ class Line:
     async def transfer(
         self, name: str, place: int, chunks: int = 8, rate: float = 2 * FAST, last: bool = False
     ) -> None:
-        async with self.turns.turn(place, chunks, lambda: self.came, PATIENCE, last=last):
+        async with self.turns.turn(place, lambda: self.came, PATIENCE, last=last):
             self.log.append(f"{name} begins")
             for _ in range(chunks):
                 await trio.sleep(CHUNK_SIZE / rate)
@@ -37,13 +47,30 @@ def line() -> Line:
     return Line()
 
 
-async def test_one_after_the_other_from_the_next_place_on(line: Line, autojump_clock: MockClock) -> None:
+async def test_a_few_at_a_time_and_of_those_that_wait_the_next_place_first(
+    line: Line, autojump_clock: MockClock
+) -> None:
     async with trio.open_nursery() as nursery:
-        for name, place in (("three", 3), ("one", 1), ("two", 2)):
-            nursery.start_soon(line.transfer, name, place)
+        for place in (*range(1, TOGETHER + 1), 9, 8):
+            nursery.start_soon(line.transfer, str(place), place, 8 * place)
             await trio.testing.wait_all_tasks_blocked()
-    assert line.log == [f"{name} {what}" for name in ("one", "two", "three") for what in ("begins", "ends")]
+    assert line.log[: TOGETHER + 4] == [
+        *(f"{place} begins" for place in range(1, TOGETHER + 1)), "1 ends", "8 begins", "2 ends", "9 begins",
+    ]  # fmt: skip
     assert line.turns.fast
+
+
+async def test_only_what_crawls_is_worth_compressing(line: Line, autojump_clock: MockClock) -> None:
+    found = []
+    for rate, chunks in ((CRAWLING / 2, 1), (CRAWLING / 2, 4), (2 * FAST, 1), (1.1 * CRAWLING, 4)):
+        await line.transfer("all", 1, chunks, rate)
+        found.append(line.turns.crawling)
+    assert found == [False, True, True, False]
+    for _ in range(CRAWLS):
+        assert not line.turns.crawling
+        await line.transfer("a slice, which waits for its leader", 1, rate=CRAWLING / 2, last=True)
+        await line.transfer("an update", 1, rate=CRAWLING / 2)
+    assert line.turns.crawling
 
 
 @pytest.mark.parametrize("place", [1, 2])
@@ -58,25 +85,14 @@ async def test_who_is_cancelled_on_the_way_to_a_turn_does_not_keep_it(
     assert line.log == ["next begins", "next ends"]
 
 
-async def test_who_is_due_first_is_not_waited_for_long(line: Line, autojump_clock: MockClock) -> None:
-    begun = trio.current_time()
-    async with trio.open_nursery() as nursery:
-        nursery.start_soon(line.transfer, "two", 2)
-        await trio.sleep(1)
-        nursery.start_soon(line.transfer, "one", 1)
-    assert line.log[0] == "two begins"
-    assert trio.current_time() < begun + 2
-
-
 async def test_on_slow_links_all_members_go_on_at_once(line: Line, autojump_clock: MockClock) -> None:
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(partial(line.transfer, "first", 1, rate=FAST / 2))
-        await trio.testing.wait_all_tasks_blocked()
-        for place in (2, 3, 4):
+        await line.transfer("first", 1, rate=FAST / 2)
+        for place in range(2, TOGETHER + 3):
             nursery.start_soon(partial(line.transfer, f"at {place}", place, rate=FAST / 8))
     assert not line.turns.fast
     assert line.log[:2] == ["first begins", "first ends"]
-    assert sorted(line.log[2:5]) == ["at 2 begins", "at 3 begins", "at 4 begins"]
+    assert all(each.endswith("begins") for each in line.log[2 : TOGETHER + 3])
 
 
 async def test_whoever_wants_to_know_learns_how_fast_links_are(line: Line, autojump_clock: MockClock) -> None:
@@ -116,7 +132,7 @@ async def test_a_transfer_that_does_not_move_loses_its_turn_but_goes_on(line: Li
     async with trio.open_nursery() as nursery:
         nursery.start_soon(partial(line.transfer, "stuck", 1, chunks=1, rate=CHUNK_SIZE / 10))
         await trio.testing.wait_all_tasks_blocked()
-        nursery.start_soon(line.transfer, "next", 2)
+        nursery.start_soon(line.transfer, "next", 1)
     assert line.log == ["stuck begins", "next begins", "next ends", "stuck ends"]
 
 
@@ -130,10 +146,10 @@ async def test_who_is_cancelled_leaves_the_others_their_turns(line: Line, autoju
         nursery.start_soon(line.transfer, "one", 1)
         await trio.testing.wait_all_tasks_blocked()
         async with trio.open_nursery() as doomed:
-            doomed.start_soon(line.transfer, "two", 2)
+            doomed.start_soon(line.transfer, "two", 1)
             await trio.testing.wait_all_tasks_blocked()
             doomed.cancel_scope.cancel()
-        nursery.start_soon(line.transfer, "three", 3)
+        nursery.start_soon(line.transfer, "three", 1)
     assert line.log == ["one begins", "one ends", "three begins", "three ends"]
     await line.transfer("four", 1)
     assert line.log[-1] == "four ends"
