@@ -4,12 +4,14 @@ SQLite files whose writes outlive this process.
 
 import codecs
 import contextlib
+import ctypes
 import errno
 import json
 import mmap
 import os
 import shutil
 import sqlite3
+import sys
 import threading
 import tomllib
 import uuid
@@ -28,6 +30,8 @@ _SMALL = 1 << 16
 """Bytes that files of these kinds have at most."""
 _ONE_NAME = {errno.EPERM, errno.ENOTSUP, errno.EMLINK, errno.ENOSYS}
 """What file systems without hard links say, or with too many."""
+_LIBC = ctypes.CDLL(None, use_errno=True)
+_MS_SYNC = 4 if sys.platform == "linux" else 16
 
 
 def expanded(path: str | Path) -> Path:
@@ -230,7 +234,10 @@ def sync_stretch(handle: int, start: int, length: int) -> None:
     to be open for reading and writing, and `start` a multiple of `mmap.ALLOCATIONGRANULARITY`."""
     if length:
         with mmap.mmap(handle, length, offset=start) as stretch:
-            stretch.flush()
+            # Its own method would hold the interpreter's lock, and so all threads would wait for the disk.
+            place = ctypes.c_void_p(ctypes.addressof(ctypes.c_char.from_buffer(stretch)))
+            if _LIBC.msync(place, ctypes.c_size_t(length), _MS_SYNC):
+                raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
 
 
 def sync_file(path: Path) -> None:

@@ -14,7 +14,7 @@ from swarmp2p.core.schema import Schema, require_aligned
 from swarmp2p.core.slices import chunk_range
 from swarmp2p.core.store import RoundStore, Store
 from swarmp2p.core.types import NO_DIGEST, Bitmap, Digest
-from swarmp2p.core.view import View
+from swarmp2p.core.view import RoundResult, View
 from swarmp2p.merge.rule import Rule
 from swarmp2p.merge.steps import ModelSteps
 from swarmp2p.merge.tensors import read_schema
@@ -29,6 +29,7 @@ class Models:
         self._config, self._rule, self._contract, self._content = config, rule, contract, content
         self._view = view
         self._schema: Schema | None = None
+        self._results: dict[tuple[Digest, int, int], RoundResult] = {}
         self.steps: ModelSteps | None = None
         """How merged models are written as steps from the head, if they are: known as soon as the schema is."""
 
@@ -63,9 +64,22 @@ class Models:
         """Models before the one that a round merged (0: the genesis), latest first. Before the genesis comes the genesis."""
         models = []
         for _ in range(count):
-            round_ = (await self._contract.result(round_)).parent_round if round_ else 0
-            models.append((await self._contract.result(round_)).merged if round_ else self._config.genesis)
+            round_ = (await self._result(round_)).parent_round if round_ else 0
+            models.append((await self._result(round_)).merged if round_ else self._config.genesis)
         return models
+
+    async def _result(self, round_: int) -> RoundResult:
+        """What a round merged is asked once for each head: another chain's rounds would have led to another one."""
+        view = self._view()
+        key = view.head, view.head_round, round_
+        if key in self._results:
+            return self._results[key]
+        result = await self._contract.result(round_)
+        if result.merged != NO_DIGEST and round_ <= view.head_round:
+            self._results = {each: known for each, known in self._results.items() if each[:2] == key[:2]} | {
+                key: result
+            }
+        return result
 
     async def missing_for(self, round_: int) -> str:
         """Which model this peer lacks to train on from that of a round (0: the genesis), in words; "": none. The next merge
@@ -155,7 +169,8 @@ class Scratch:
     def __init__(self, new_path: Callable[[], Path]) -> None:
         self._new_path = new_path
         self._paths: list[Path] = []
-        self._over = False
+        self.over = False
+        """The block has ended."""
 
     def path(self) -> Path:
         """A new one."""
@@ -168,7 +183,7 @@ class Scratch:
 
     def sweep(self) -> None:
         """Remove what was written after the end; from any thread."""
-        if self._over:
+        if self.over:
             self._remove()
 
     def _remove(self) -> None:
@@ -179,5 +194,5 @@ class Scratch:
         return self
 
     def __exit__(self, *_: object) -> None:
-        self._over = True
+        self.over = True
         self._remove()
