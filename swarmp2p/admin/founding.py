@@ -35,7 +35,7 @@ from swarmp2p.home import Home
 from swarmp2p.identity import Key, address_from
 from swarmp2p.merge.apply import apply_from_text
 from swarmp2p.merge.first_model import genesis_file, mergeable_schema
-from swarmp2p.merge.registry import rule_from_draft
+from swarmp2p.merge.registry import earlier_readings, rule_from_draft
 from swarmp2p.tables.dictionary import read_dictionary
 from swarmp2p.terms.agreement import Agreement, agree, require_agreement, with_agreements
 from swarmp2p.terms.invitation import DEADLINE_DAYS, Invitation, enough_inviters, invitation_for
@@ -186,7 +186,7 @@ async def deploy_swarm(
 
 
 def _as_signed(draft: Manifest, model: Path, agreements: Sequence[Agreement]) -> Manifest:
-    """The completed draft; with the first version of the merge rule, or an earlier one of the contracts, if the other
+    """The completed draft; with an earlier version of the merge rule, its wire or the contracts, if the other
     founders signed it when there was no newer one."""
     newest = complete(draft, model)
     document = draft.purpose_file
@@ -194,8 +194,7 @@ def _as_signed(draft: Manifest, model: Path, agreements: Sequence[Agreement]) ->
     if document is not None and any(has_other_lines(Path(document), each) for each in others):
         raise AgreementMissing(f"Another founder has not signed this {document}.", OTHER_LINES)
     signed = {each.manifest for each in agreements} - {str(newest.cid)}
-    name, mark, tail = draft.rule.partition(";")
-    for rule in (newest.rule, draft.rule if "/" in name else f"{name}/1{mark}{tail}") if signed else ():
+    for rule in (newest.rule, *earlier_readings(draft.rule)) if signed else ():
         manifest = newest if rule == newest.rule else complete(replace(draft, rule=rule), model)
         rewards = None if manifest.rewards is None else replace(manifest.rewards, notice=0)
         first = replace(manifest, contracts=1, rewards=rewards)

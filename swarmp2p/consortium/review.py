@@ -110,8 +110,8 @@ def _what_leaves(m: Manifest, statistics: bool) -> Iterator[str]:
     yield from (
         "## What leaves your organisation", "", "The data do not. These do:", "",
         "| what | how often | who can read it | where it stays |", "|---|---|---|---|",
-        f"| the model's weights after training here, {m.update_size or m.size:,} bytes | {often} | {readers} | at members, as"
-        " long as they like |",
+        f"| the model's weights after training here, {m.update_size or m.size:,} bytes at most | {often} | {readers} |"
+        " at members, as long as they like |",
         *[f"| each numeric column's mean, mean square and share of gaps | as often | {readers} | there too |"] * statistics,
         f"| the merged model, which has learnt from these data | as often | {public} | wherever it was given |",
         f"| the number of samples, rounded to two significant digits, and a digest of the weights | as often | {chain} |",

@@ -103,9 +103,9 @@ class Knobs:
     speculative: bool = field(default=False, kw_only=True)
     """Train from the merged model before the contract has it, and go back if another one becomes the head
     (docs/protocol.md, section 5)."""
-    overlap: bool = field(default=False, kw_only=True)
+    overlap: bool | None = field(default=None, kw_only=True)
     """Train on from the own update while the others train and the round merges; it goes on top of the merged model
-    (docs/protocol.md, section 5)."""
+    (docs/protocol.md, section 5). None: where links are slow, and the swarm allows for it."""
     max_gas_price: float = field(default=1000.0, kw_only=True)
     """Gwei a gas that transactions may cost (base fee and tip). While it costs more, the peer waits."""
     relay_rate: float = field(default=1000.0, kw_only=True)

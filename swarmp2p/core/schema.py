@@ -13,7 +13,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from functools import lru_cache
 from hashlib import sha256
-from typing import NoReturn
+from typing import NoReturn, TypeAlias
 
 from swarmp2p.core.errors import MalformedModel, SchemaMismatch
 from swarmp2p.core.file_kinds import kind_of_no_model
@@ -149,23 +149,36 @@ def parse_schema(data: bytes | bytearray | memoryview, file_size: int | None = N
     return Schema(head, tuple(tensors), end, metadata)
 
 
-def canonical_schema(
-    tensors: Iterable[tuple[str, str, tuple[int, ...]]], metadata: Mapping[str, str] | None = None
-) -> Schema:
+Entry: TypeAlias = tuple[str, str, tuple[int, ...]]
+"""Name, dtype and shape of a tensor."""
+
+
+def canonical_schema(tensors: Iterable[Entry], metadata: Mapping[str, str] | None = None) -> Schema:
     """The one layout for these (name, dtype, shape): sorted by falling element size, dtype and name, behind the
     metadata, if there is any. Raises SchemaMismatch for a name that cannot be one, or an unknown dtype.
 
     The same tensors give the same head whatever their order, every offset is aligned, and it is the layout that the
     safetensors library itself writes."""
+    return schema_in_order(canonical_order(tensors), metadata)
+
+
+def canonical_order(tensors: Iterable[Entry]) -> list[Entry]:
+    """As `canonical_schema` has them. Raises SchemaMismatch for an unknown dtype."""
     listed = list(tensors)
     for name, dtype, _ in listed:
         if dtype not in ITEM_SIZE:
             raise SchemaMismatch(
                 f"Tensor {name!r} has dtype {dtype}, which no model's file here can hold.", _MEND_DTYPE
             )
+    return sorted(listed, key=lambda tensor: (_RANK[tensor[1]], tensor[0]))
+
+
+def schema_in_order(tensors: Iterable[Entry], metadata: Mapping[str, str] | None = None, *, least: int = 0) -> Schema:
+    """These, one after the other, behind a head that spaces bring to `least` bytes. Raises SchemaMismatch for a name that
+    cannot be one."""
     entries: dict[str, object] = {METADATA: dict(sorted(metadata.items()))} if metadata else {}
     offset = 0
-    for name, dtype, shape in sorted(listed, key=lambda tensor: (_RANK[tensor[1]], tensor[0])):
+    for name, dtype, shape in tensors:
         if name in entries or name == METADATA:
             raise SchemaMismatch(f"{name!r} cannot name a tensor here: it is taken.", "Give every tensor its own name.")
         size = ITEM_SIZE[dtype]
@@ -174,6 +187,7 @@ def canonical_schema(
         entries[name] = {"dtype": dtype, "shape": list(shape), "data_offsets": [offset, offset + size]}
         offset += size
     text = json.dumps(entries, ensure_ascii=False, separators=(",", ":")).encode("utf-8", "surrogatepass")
+    text = text.ljust(least - LENGTH_SIZE)
     text += b" " * (-len(text) % LENGTH_SIZE)
     return parse_schema(len(text).to_bytes(LENGTH_SIZE, "little") + text)
 

@@ -1,7 +1,9 @@
-/* Differences from an earlier model as whole steps of a scale, 4 or 8 bits each; 256 elements share a scale.
+/* What merges spend their time on, for float32: differences from an earlier model as whole steps of a scale, 4 or 8 bits
+ * each, of which 256 share a scale; their weighted mean; and the step of FedAdam and FedYogi.
  *
  * Each of NumPy's operations goes once through memory and the interpreter; here a block is done with while it is in the
- * processor's registers. steps.py has the same in NumPy, with the same bits, for where this was not compiled.
+ * processor's first cache. steps.py and mean_rules.py have the same in NumPy, with the same bits, for where this was not
+ * compiled.
  *
  * Compile without fused multiply-adds (-ffp-contract=off): they would round once instead of twice.
  */
@@ -21,139 +23,259 @@
 #error "steps are packed for little-endian processors"
 #endif
 
+/* Compiled for each width of vectors; the loader chooses. Every element gets the same operations at each. */
+#if defined(__x86_64__) && defined(__GLIBC__) && __GNUC__ >= 12
+#define KERNEL static __attribute__((target_clones("arch=x86-64-v4", "avx2", "default")))
+#else
+#define KERNEL static
+#endif
+#define INLINE static inline __attribute__((always_inline))
+
 #define BLOCK 256
+#define MEMBERS 256
 
 /* Numbers in files stand at any address. */
 typedef float Float __attribute__((aligned(1), may_alias));
 typedef int32_t Bits __attribute__((aligned(1), may_alias));
 typedef uint16_t Pair __attribute__((aligned(1), may_alias));
 
-static inline size_t
+INLINE size_t
 smaller(size_t one, size_t other)
 {
     return one < other ? one : other;
 }
 
-/* Without their signs, floats are in the order of their bits; NaN is the largest. */
-static void
-largest(const char *difference, size_t count, char *out)
+INLINE float
+limited(float value, float most)
 {
-    const Bits *bits = (const Bits *)difference;
-    Bits *most = (Bits *)out;
-    for (size_t done = 0; done < count; done += BLOCK, most++) {
-        const size_t here = smaller(BLOCK, count - done);
-        int32_t found = 0;
-        for (size_t i = 0; i < here; i++) {
-            const int32_t size = bits[done + i] & 0x7fffffff;
-            found = size > found ? size : found;
-        }
-        *most = found;
+    value = value > most ? most : value;
+    return value < -most ? -most : value;
+}
+
+/* Where a step leads to; -0 is stored as +0. */
+INLINE float
+reached(float before, int8_t step, float scale, float most)
+{
+    const float moved = (float)step * scale;
+    return limited(before + moved, most) + 0.0f;
+}
+
+/* The scale by which the largest difference is the largest step; `coarse`: with no more significant bits than a step has.
+ * Without their signs, floats are in the order of their bits; NaN is the largest. */
+INLINE float
+scale_of(const float *difference, size_t count, int bits, int coarse)
+{
+    int32_t found = 0;
+    for (size_t i = 0; i < count; i++) {
+        const int32_t size = ((const Bits *)difference)[i] & 0x7fffffff;
+        found = size > found ? size : found;
     }
+    union {
+        uint32_t bits;
+        float value;
+    } scale = {(uint32_t)found};
+    scale.value /= bits == 8 ? 127.0f : 7.0f;
+    if (coarse)
+        scale.bits = (scale.bits + (1u << (23 - bits))) >> (24 - bits) << (24 - bits);
+    return scale.value;
 }
 
 /* 1.5 * 2^23: added and taken away again, it leaves the nearest whole number, ties to even. What is too large for that is
  * beyond the largest step anyway. */
 #define WHOLE 12582912.0f
 
-static void
-nearest(const Float *difference, size_t count, const Float *scales, int bits, uint8_t *out)
+INLINE void
+round_to(int8_t *restrict steps, const float *difference, size_t count, float scale, int bits)
 {
-    const float most = bits == 8 ? 127.0f : 7.0f;
-    for (size_t done = 0; done < count; done += BLOCK, scales++) {
-        const size_t here = smaller(BLOCK, count - done);
-        const float scale = *scales > 0 ? *scales : 1.0f;
-        int8_t steps[BLOCK + 1];
-        for (size_t i = 0; i < here; i++) {
-            float step = (difference[done + i] / scale + WHOLE) - WHOLE;
-            step = step > most ? most : step;
-            step = step > -most ? step : -most;
-            steps[i] = (int8_t)(int32_t)step;
-        }
-        if (bits == 8) {
-            memcpy(out + done, steps, here);
-            continue;
-        }
-        steps[here] = 0;
-        const Pair *pairs = (const Pair *)steps;
-        for (size_t i = 0; i < (here + 1) / 2; i++)
-            out[done / 2 + i] = (uint8_t)((pairs[i] & 0x0f) | (pairs[i] >> 4 & 0xf0));
+    const float most = bits == 8 ? 127.0f : 7.0f, unit = scale > 0 ? scale : 1.0f;
+    for (size_t i = 0; i < count; i++) {
+        float step = (difference[i] / unit + WHOLE) - WHOLE;
+        step = step > most ? most : step;
+        step = step > -most ? step : -most;
+        steps[i] = (int8_t)(int32_t)step;
     }
 }
 
-/* `first`: place of the first value in its tensor, where `steps` and `scales` begin with those that it needs. */
-static void
-add(Float *values, size_t count, const uint8_t *steps, const Float *scales, size_t first, int bits, float most)
+/* `steps` has room for one more. */
+INLINE void
+pack(uint8_t *restrict out, int8_t *steps, size_t count, int bits)
+{
+    if (bits == 8) {
+        memcpy(out, steps, count);
+        return;
+    }
+    steps[count] = 0;
+    const Pair *pairs = (const Pair *)steps;
+    for (size_t i = 0; i < (count + 1) / 2; i++)
+        out[i] = (uint8_t)((pairs[i] & 0x0f) | (pairs[i] >> 4 & 0xf0));
+}
+
+/* So many steps from the place `at` on, a byte each: where they are stored, or in `room` for BLOCK + 2. */
+INLINE const int8_t *
+unpacked(const uint8_t *stored, size_t at, size_t count, int bits, int8_t *restrict room)
+{
+    if (bits == 8)
+        return (const int8_t *)stored + at;
+    stored += at / 2;
+    for (size_t i = 0; i < (at % 2 + count + 1) / 2; i++) {
+        const uint16_t halves = (uint16_t)((stored[i] & 0x0f) | (stored[i] & 0xf0) << 4);
+        ((Pair *)room)[i] = (uint16_t)(halves | (halves & 0x0808) * 30); /* the sign goes to all bits above it */
+    }
+    return room + at % 2;
+}
+
+/* The steps nearest to the way from `head` to `target` plus `earlier`, and in `left` what they leave out. All of these but
+ * `target` may be NULL. */
+KERNEL void
+nearest(const Float *target, const Float *earlier, const Float *head, size_t count, int bits, int coarse, float most,
+        uint8_t *stored, Float *scales, Float *left)
+{
+    static const float zeros[BLOCK];
+    for (size_t done = 0; done < count; done += BLOCK) {
+        const size_t here = smaller(BLOCK, count - done);
+        const Float *wanted = target + done, *from = head ? head + done : zeros;
+        float sum[BLOCK], difference[BLOCK];
+        int8_t steps[BLOCK + 1];
+        if (earlier) {
+            for (size_t i = 0; i < here; i++)
+                sum[i] = wanted[i] + earlier[done + i];
+            wanted = sum;
+        }
+        for (size_t i = 0; i < here; i++)
+            difference[i] = wanted[i] - from[i];
+        const float scale = *scales++ = scale_of(difference, here, bits, coarse);
+        round_to(steps, difference, here, scale, bits);
+        pack(stored + done * (size_t)bits / 8, steps, here, bits);
+        if (left)
+            for (size_t i = 0; i < here; i++)
+                left[done + i] = wanted[i] - reached(from[i], steps[i], scale, most);
+    }
+}
+
+/* Of several members' steps from `head`, the sum of where they lead to times each one's share. `first`: place of the first
+ * value in its tensor, where steps and scales begin with those that it needs. `out` may be `head`. */
+KERNEL void
+mean(const Float *head, size_t count, size_t members, const Py_buffer *stored, const Py_buffer *scales, const Float *shares,
+     size_t first, int bits, float most, Float *out)
 {
     const size_t odd = bits == 4 ? first % 2 : 0;
     size_t here;
-    for (size_t done = 0; done < count; done += here, scales++) {
+    for (size_t done = 0, block = 0; done < count; done += here, block++) {
         here = smaller(BLOCK - (first + done) % BLOCK, count - done);
-        const float scale = *scales;
-        int8_t halves[BLOCK + 2];
-        const int8_t *step = (const int8_t *)steps + done;
-        if (bits == 4) {
-            const size_t from = (odd + done) / 2, skipped = (odd + done) % 2;
-            Pair *pairs = (Pair *)halves;
-            for (size_t i = 0; i < (skipped + here + 1) / 2; i++)
-                pairs[i] = (Pair)((steps[from + i] & 0x0f) | (steps[from + i] & 0xf0) << 4);
-            for (size_t i = 0; i < BLOCK + 2; i++)
-                halves[i] = (int8_t)((halves[i] ^ 8) - 8);
-            step = halves + skipped;
+        float sum[BLOCK] __attribute__((aligned(64))) = {0};
+        for (size_t member = 0; member < members; member++) {
+            int8_t room[BLOCK + 2] __attribute__((aligned(64)));
+            const int8_t *steps = unpacked(stored[member].buf, odd + done, here, bits, room);
+            const float scale = ((const Float *)scales[member].buf)[block], share = shares[member];
+            for (size_t i = 0; i < here; i++)
+                sum[i] += reached(head[done + i], steps[i], scale, most) * share;
         }
-        for (size_t i = 0; i < here; i++) {
-            const float moved = (float)step[i] * scale;
-            float value = values[done + i] + moved;
-            value = value > most ? most : value;
-            values[done + i] = value < -most ? -most : value;
-        }
+        memcpy(out + done, sum, 4 * here); /* a sum that begins with +0 is never -0 */
     }
 }
 
-/* All three, one block after the other: `reached` is what `steps` and `scales` lead to from `head`. */
-static void
-step_towards(const Float *target, const Float *head, size_t count, int bits, float most, uint8_t *steps, Float *scales,
-             Float *reached)
+typedef struct {
+    float beta1, rest1, beta2, rest2, rate, tau, most, most_second; /* rest: 1 - beta */
+} Rates;
+
+enum { WEIGHTS, FIRST, SECOND };
+
+/* One of the three that `Adaptive` in mean_rules.py makes. */
+KERNEL void
+adaptive(const Float *head, size_t count, size_t members, const Py_buffer *updates, const Float *shares, const Float *first,
+         const Float *second, Rates r, int yogi, int role, Float *restrict out)
 {
-    const size_t size = BLOCK * (size_t)bits / 8;
-    for (size_t done = 0; done < count; done += BLOCK, scales++, steps += size) {
+    for (size_t done = 0; done < count; done += BLOCK) {
         const size_t here = smaller(BLOCK, count - done);
-        float difference[BLOCK];
+        float delta[BLOCK] = {0}, m[BLOCK], v[BLOCK];
+        for (size_t member = 0; member < members; member++) {
+            const Float *values = (const Float *)updates[member].buf + done;
+            for (size_t i = 0; i < BLOCK; i += 16) /* too many files at a time for the processor to think of it */
+                __builtin_prefetch((const void *)((uintptr_t)values + 4 * (BLOCK + i)));
+            for (size_t i = 0; i < here; i++)
+                delta[i] += values[i] * shares[member];
+        }
         for (size_t i = 0; i < here; i++)
-            difference[i] = target[done + i] - head[done + i];
-        largest((const char *)difference, here, (char *)scales);
-        *scales /= bits == 8 ? 127.0f : 7.0f;
-        nearest(difference, here, scales, bits, steps);
-        memcpy(reached + done, head + done, 4 * here);
-        add(reached + done, here, steps, scales, 0, bits, most);
+            delta[i] -= head[done + i];
+        for (size_t i = 0; role != SECOND && i < here; i++)
+            m[i] = limited(first[done + i] * r.beta1 + delta[i] * r.rest1, r.most);
+        for (size_t i = 0; role != FIRST && i < here; i++) {
+            const float old = second[done + i], square = delta[i] * delta[i], part = square * r.rest2;
+            const float sum = yogi ? old + (old < square ? part : old == square ? 0.0f : -part) : old * r.beta2 + part;
+            v[i] = sum > r.most_second ? r.most_second : sum;
+        }
+        for (size_t i = 0; role == WEIGHTS && i < here; i++)
+            m[i] = limited(head[done + i] + m[i] * r.rate / (__builtin_sqrtf(v[i]) + r.tau), r.most);
+        const float *made = role == SECOND ? v : m;
         for (size_t i = 0; i < here; i++)
-            reached[done + i] += 0.0f; /* -0 is stored as +0 */
+            out[done + i] = made[i] + 0.0f;
     }
 }
 
-/* The buffers of a call; from `written` on they are written to. */
+/* The buffers of a call. After a failure, which has set an error, no more are taken. */
+typedef struct {
+    Py_buffer *buffers;
+    size_t count;
+    int failed;
+} Held;
 
-static int
-buffers(PyObject **objects, int count, int written, Py_buffer *out)
+static Held
+room_for(size_t buffers)
 {
-    for (int i = 0; i < count; i++)
-        if (PyObject_GetBuffer(objects[i], out + i, i >= written ? PyBUF_WRITABLE : PyBUF_SIMPLE) < 0) {
-            while (i--)
-                PyBuffer_Release(out + i);
-            return -1;
-        }
-    return 0;
+    Held held = {PyMem_Calloc(buffers, sizeof(Py_buffer)), 0, 0};
+    if ((held.failed = !held.buffers))
+        PyErr_NoMemory();
+    return held;
+}
+
+static void
+require(Held *held, int fits)
+{
+    if (!fits && !held->failed) {
+        PyErr_SetString(PyExc_ValueError, "the sizes do not fit each other");
+        held->failed = 1;
+    }
+}
+
+/* The memory of an object, which has to have so many bytes at least; NULL for None, if it `may_lack`. */
+static void *
+take(Held *held, PyObject *object, size_t bytes, int flags, int may_lack)
+{
+    if (held->failed || (may_lack && object == Py_None))
+        return NULL;
+    Py_buffer *buffer = held->buffers + held->count;
+    if ((held->failed = PyObject_GetBuffer(object, buffer, flags) < 0))
+        return NULL;
+    held->count++;
+    require(held, (size_t)buffer->len >= bytes);
+    return buffer->buf;
+}
+
+/* One for each member, from a tuple. */
+static const Py_buffer *
+take_each(Held *held, PyObject *objects, size_t members, size_t bytes)
+{
+    require(held, (size_t)PyTuple_Size(objects) == members && members >= 1 && members <= MEMBERS);
+    const size_t first = held->count;
+    for (size_t i = 0; i < members && !held->failed; i++)
+        take(held, PyTuple_GetItem(objects, (Py_ssize_t)i), bytes, PyBUF_SIMPLE, 0);
+    return held->failed ? NULL : held->buffers + first;
+}
+
+/* Floats in the buffer that was taken first. */
+static size_t
+floats(const Held *held)
+{
+    return held->failed ? 0 : (size_t)held->buffers[0].len / 4;
 }
 
 static PyObject *
-done(Py_buffer *held, int count, int fits)
+release(Held *held)
 {
-    while (count--)
-        PyBuffer_Release(held + count);
-    if (!fits) {
-        PyErr_SetString(PyExc_ValueError, "the sizes do not fit each other");
-        return NULL;
-    }
-    Py_RETURN_NONE;
+    while (held->count)
+        PyBuffer_Release(held->buffers + --held->count);
+    PyMem_Free(held->buffers);
+    return held->failed ? NULL : Py_NewRef(Py_None);
 }
 
 static size_t
@@ -163,103 +285,95 @@ blocks(size_t elements)
 }
 
 static PyObject *
-py_largest(PyObject *module, PyObject *arguments)
-{
-    PyObject *objects[2];
-    Py_buffer held[2];
-    (void)module;
-    if (!PyArg_ParseTuple(arguments, "OO:largest", objects, objects + 1) || buffers(objects, 2, 1, held) < 0)
-        return NULL;
-    const size_t count = (size_t)held[0].len / 4;
-    const int fits = (size_t)held[1].len == 4 * blocks(count);
-    if (fits) {
-        Py_BEGIN_ALLOW_THREADS
-        largest(held[0].buf, count, held[1].buf);
-        Py_END_ALLOW_THREADS
-    }
-    return done(held, 2, fits);
-}
-
-static PyObject *
 py_nearest(PyObject *module, PyObject *arguments)
 {
-    PyObject *objects[3];
-    Py_buffer held[3];
-    int bits;
+    PyObject *o[6];
+    int bits, coarse;
+    float most;
     (void)module;
-    if (!PyArg_ParseTuple(arguments, "OOiO:nearest", objects, objects + 1, &bits, objects + 2) ||
-        buffers(objects, 3, 2, held) < 0)
+    if (!PyArg_ParseTuple(arguments, "OOOipfOOO:nearest", o, o + 1, o + 2, &bits, &coarse, &most, o + 3, o + 4, o + 5))
         return NULL;
-    const size_t count = (size_t)held[0].len / 4;
-    const int fits = (bits == 4 || bits == 8) && (size_t)held[1].len == 4 * blocks(count) &&
-                     (size_t)held[2].len == (count * (size_t)bits + 7) / 8;
-    if (fits) {
+    Held held = room_for(6);
+    require(&held, bits == 4 || bits == 8);
+    const Float *target = take(&held, o[0], 0, PyBUF_SIMPLE, 0);
+    const size_t count = floats(&held);
+    const Float *earlier = take(&held, o[1], 4 * count, PyBUF_SIMPLE, 1), *head = take(&held, o[2], 4 * count, PyBUF_SIMPLE, 1);
+    uint8_t *steps = take(&held, o[3], (count * (size_t)bits + 7) / 8, PyBUF_WRITABLE, 0);
+    Float *scales = take(&held, o[4], 4 * blocks(count), PyBUF_WRITABLE, 0);
+    Float *left = take(&held, o[5], 4 * count, PyBUF_WRITABLE, 1);
+    if (!held.failed) {
         Py_BEGIN_ALLOW_THREADS
-        nearest(held[0].buf, count, held[1].buf, bits, held[2].buf);
+        nearest(target, earlier, head, count, bits, coarse, most, steps, scales, left);
         Py_END_ALLOW_THREADS
     }
-    return done(held, 3, fits);
+    return release(&held);
 }
 
 static PyObject *
-py_add(PyObject *module, PyObject *arguments)
+py_mean(PyObject *module, PyObject *arguments)
 {
-    PyObject *objects[3];
-    Py_buffer held[3];
+    PyObject *o[5];
     Py_ssize_t first;
     int bits;
     float most;
     (void)module;
-    if (!PyArg_ParseTuple(arguments, "OOOnif:add", objects + 2, objects, objects + 1, &first, &bits, &most) ||
-        buffers(objects, 3, 2, held) < 0)
+    if (!PyArg_ParseTuple(arguments, "OO!O!OnifO:mean", o, &PyTuple_Type, o + 1, &PyTuple_Type, o + 2, o + 3, &first, &bits,
+                          &most, o + 4))
         return NULL;
-    const size_t count = (size_t)held[2].len / 4;
-    int fits = first >= 0 && (bits == 4 || bits == 8);
-    if (fits) {
-        const size_t odd = bits == 4 ? (size_t)first % 2 : 0;
-        fits = (size_t)held[0].len >= ((odd + count) * (size_t)bits + 7) / 8 &&
-               (size_t)held[1].len >= 4 * blocks((size_t)first % BLOCK + count);
-    }
-    if (fits) {
+    const size_t members = (size_t)PyTuple_Size(o[1]), odd = bits == 4 ? (size_t)first % 2 : 0;
+    Held held = room_for(3 + 2 * members);
+    require(&held, first >= 0 && (bits == 4 || bits == 8));
+    const Float *head = take(&held, o[0], 0, PyBUF_SIMPLE, 0);
+    const size_t count = floats(&held);
+    const Py_buffer *steps = take_each(&held, o[1], members, ((odd + count) * (size_t)bits + 7) / 8);
+    const Py_buffer *scales = take_each(&held, o[2], members, 4 * blocks((size_t)first % BLOCK + count));
+    const Float *shares = take(&held, o[3], 4 * members, PyBUF_SIMPLE, 0);
+    Float *out = take(&held, o[4], 4 * count, PyBUF_WRITABLE, 0);
+    if (!held.failed) {
         Py_BEGIN_ALLOW_THREADS
-        add(held[2].buf, count, held[0].buf, held[1].buf, (size_t)first, bits, most);
+        mean(head, count, members, steps, scales, shares, (size_t)first, bits, most, out);
         Py_END_ALLOW_THREADS
     }
-    return done(held, 3, fits);
+    return release(&held);
 }
 
 static PyObject *
-py_step_towards(PyObject *module, PyObject *arguments)
+py_adaptive(PyObject *module, PyObject *arguments)
 {
-    PyObject *objects[5];
-    Py_buffer held[5];
-    int bits;
-    float most;
+    PyObject *o[6];
+    Rates r;
+    int yogi, role;
     (void)module;
-    if (!PyArg_ParseTuple(arguments, "OOifOOO:step_towards", objects, objects + 1, &bits, &most, objects + 2, objects + 3,
-                          objects + 4) ||
-        buffers(objects, 5, 2, held) < 0)
+    if (!PyArg_ParseTuple(arguments, "OO!OOO(ffffffff)piO:adaptive", o, &PyTuple_Type, o + 1, o + 2, o + 3, o + 4, &r.beta1,
+                          &r.rest1, &r.beta2, &r.rest2, &r.rate, &r.tau, &r.most, &r.most_second, &yogi, &role, o + 5))
         return NULL;
-    const size_t count = (size_t)held[0].len / 4;
-    const int fits = (bits == 4 || bits == 8) && held[1].len == held[0].len && held[4].len == held[0].len &&
-                     (size_t)held[2].len == (count * (size_t)bits + 7) / 8 && (size_t)held[3].len == 4 * blocks(count);
-    if (fits) {
+    const size_t members = (size_t)PyTuple_Size(o[1]);
+    Held held = room_for(5 + members);
+    require(&held, role >= WEIGHTS && role <= SECOND);
+    const Float *head = take(&held, o[0], 0, PyBUF_SIMPLE, 0);
+    const size_t count = floats(&held);
+    const Py_buffer *updates = take_each(&held, o[1], members, 4 * count);
+    const Float *shares = take(&held, o[2], 4 * members, PyBUF_SIMPLE, 0);
+    const Float *first = take(&held, o[3], 4 * count, PyBUF_SIMPLE, 0), *second = take(&held, o[4], 4 * count, PyBUF_SIMPLE, 0);
+    Float *out = take(&held, o[5], 4 * count, PyBUF_WRITABLE, 0);
+    if (!held.failed) {
         Py_BEGIN_ALLOW_THREADS
-        step_towards(held[0].buf, held[1].buf, count, bits, most, held[2].buf, held[3].buf, held[4].buf);
+        adaptive(head, count, members, updates, shares, first, second, r, yogi, role, out);
         Py_END_ALLOW_THREADS
     }
-    return done(held, 5, fits);
+    return release(&held);
 }
 
 static PyMethodDef functions[] = {
-    {"largest", py_largest, METH_VARARGS, "largest(difference, out): the largest size in each block, in float32."},
-    {"nearest", py_nearest, METH_VARARGS, "nearest(difference, scales, bits, out): the steps nearest to a difference."},
-    {"add", py_add, METH_VARARGS,
-     "add(values, steps, scales, first, bits, most): adds steps times scales, and brings sums into +-most.\n\n"
-     "`first` is the place of the first value in its tensor."},
-    {"step_towards", py_step_towards, METH_VARARGS,
-     "step_towards(target, head, bits, most, steps, scales, reached): writes the last three.\n\n"
-     "The steps nearest to the way from `head` to `target`, and where they lead to."},
+    {"nearest", py_nearest, METH_VARARGS,
+     "nearest(target, earlier, head, bits, coarse, most, steps, scales, left): writes the last three.\n\n"
+     "The steps nearest to the way from `head` to `target` plus `earlier`, and what they leave out. `earlier`, `head` and\n"
+     "`left` may be None."},
+    {"mean", py_mean, METH_VARARGS,
+     "mean(head, steps, scales, shares, first, bits, most, out): the weighted mean of where members' steps lead to.\n\n"
+     "`first` is the place of the first value in its tensor; what steps lead to is brought into +-most."},
+    {"adaptive", py_adaptive, METH_VARARGS,
+     "adaptive(head, updates, shares, first, second, rates, yogi, role, out): weights (role 0) or a moment (1, 2)."},
     {NULL, NULL, 0, NULL}};
 
 static struct PyModuleDef definition = {PyModuleDef_HEAD_INIT, "_steps", NULL, -1, functions, NULL, NULL, NULL, NULL};

@@ -1,19 +1,41 @@
-from typing import Any
+from typing import Any, TypeAlias
 
 from numpy.typing import NDArray
 
-def largest(difference: NDArray[Any], out: NDArray[Any], /) -> None: ...
-def nearest(difference: NDArray[Any], scales: NDArray[Any], bits: int, out: NDArray[Any], /) -> None: ...
-def add(
-    values: NDArray[Any], steps: NDArray[Any], scales: NDArray[Any], first: int, bits: int, most: float, /
+_Memory: TypeAlias = NDArray[Any] | bytes | bytearray | memoryview
+
+def nearest(
+    target: _Memory,
+    earlier: _Memory | None,
+    head: _Memory | None,
+    bits: int,
+    coarse: bool,
+    most: float,
+    steps: _Memory,
+    scales: _Memory,
+    left: _Memory | None,
+    /,
 ) -> None: ...
-def step_towards(
-    target: NDArray[Any],
-    head: NDArray[Any],
+def mean(
+    head: _Memory,
+    steps: tuple[_Memory, ...],
+    scales: tuple[_Memory, ...],
+    shares: _Memory,
+    first: int,
     bits: int,
     most: float,
-    steps: NDArray[Any],
-    scales: NDArray[Any],
-    reached: NDArray[Any],
+    out: _Memory,
+    /,
+) -> None: ...
+def adaptive(
+    head: _Memory,
+    updates: tuple[_Memory, ...],
+    shares: _Memory,
+    first: _Memory,
+    second: _Memory,
+    rates: tuple[float, ...],
+    yogi: bool,
+    role: int,
+    out: _Memory,
     /,
 ) -> None: ...

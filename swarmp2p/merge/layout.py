@@ -6,7 +6,7 @@ from collections import OrderedDict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import lru_cache
-from typing import IO, TypeAlias
+from typing import IO, Protocol, TypeAlias
 
 import numpy as np
 
@@ -147,9 +147,16 @@ class FileReader:
         Tensors are found by their names: the parts may be of another schema that has them too.
         """
         stored = KERNELS[places(self.schema)[parts[0].tensor.name].dtype][0]
-        pieces = [np.frombuffer(piece, np.uint8) for piece in self._pieces(spans(self.schema, parts))]
-        data = pieces[0] if len(pieces) == 1 else np.concatenate(pieces)
-        return data.view(stored)
+        return np.frombuffer(self.at(spans(self.schema, parts)), stored)
+
+    def at(self, ranges: Sequence[tuple[int, int]]) -> bytes | memoryview:
+        """These bytes of the file, one after the other."""
+        if len(ranges) == 1:
+            ((start, stop),) = ranges
+            index, within = divmod(start, CHUNK_SIZE)
+            if within + stop - start <= CHUNK_SIZE:
+                return self.chunk(index)[within : within + stop - start]
+        return b"".join(self._pieces(ranges))
 
     def _pieces(self, ranges: Iterable[tuple[int, int]]) -> Iterator[memoryview]:
         for start, stop in ranges:
@@ -158,16 +165,26 @@ class FileReader:
                 yield self.chunk(index)[max(start - first, 0) : stop - first]
 
 
+class Readable(Protocol):
+    """A model's elements by tensor."""
+
+    @property
+    def schema(self) -> Schema: ...
+
+    def read(self, part: Part) -> Elements:
+        """In their stored dtype, only to be read."""
+
+
 class MappedFile:
     """Elements of an open file by tensor, as pages of the file: only to be read."""
 
     def __init__(self, schema: Schema, file: IO[bytes]) -> None:
-        self._schema = schema
+        self.schema = schema
         self._data = mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ)
 
     def read(self, part: Part) -> Elements:
         """In the dtype in which the file stores them. The part may be of another schema with a tensor of that name."""
-        tensor = places(self._schema)[part.tensor.name]
+        tensor = places(self.schema)[part.tensor.name]
         stored = KERNELS[tensor.dtype][0]
         return np.frombuffer(self._data, stored, part.count, tensor.start + part.first * stored.itemsize)
 
@@ -196,6 +213,6 @@ def batches(schema: Schema) -> Iterator[Part]:
             yield Part(tensor, first, min(BATCH, count - first))
 
 
-def wide(part: Part, file: MappedFile) -> Elements:
+def wide(part: Part, file: Readable) -> Elements:
     """In the dtype computed in, only to be read."""
     return widened(part.tensor.dtype, file.read(part))

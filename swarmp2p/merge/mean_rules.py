@@ -4,21 +4,24 @@ with server momentum.
 
 import math
 from abc import abstractmethod
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from functools import lru_cache
+from itertools import pairwise
 from typing import IO
 
 import numpy as np
 
 from swarmp2p.core.errors import SchemaMismatch
 from swarmp2p.core.schema import ITEM_SIZE, Schema, Tensor, canonical_schema
+from swarmp2p.core.types import CHUNK_SIZE
 from swarmp2p.merge.distances import squared_distances
-from swarmp2p.merge.floats import FLOATS, Elements, limit, narrow, sum_of_products
+from swarmp2p.merge.floats import FLOATS, LIMITS, Elements, limit, narrow, sum_of_products
 from swarmp2p.merge.kernels import KERNELS, pieces, shares
 from swarmp2p.merge.layout import Part, Run, places
 from swarmp2p.merge.parameters import Parameter
 from swarmp2p.merge.rule import Block, RoundMerge, Rule
+from swarmp2p.merge.steps import adaptive_step, in_one_pass
 from swarmp2p.merge.untrained import untrained
 
 
@@ -38,8 +41,7 @@ class WeightedMean(Rule):
 
     def run(self, merge: RoundMerge, run: Run, out: Elements) -> None:
         """See `Rule.run`. Its kernels widen and sum in one go."""
-        assert run.dtype is not None
-        KERNELS[run.dtype][1](merge.updates(run.parts), merge.inputs.weights, out)
+        merge.mean(run.parts, out)
 
 
 class NormClipping(Rule):
@@ -192,9 +194,21 @@ class Adaptive(Rule):
             super().run(merge, run, out)
             return
         position = 0
-        for part in run.parts:
+        for part in (piece for whole in run.parts for piece in self._within_chunks(merge.inputs.schema, whole)):
             self._part(merge, part, out[position : position + part.count])
             position += part.count
+
+    def _within_chunks(self, model: Schema, part: Part) -> Iterator[Part]:
+        """Split where what is read for it goes on in another chunk: else all of that would be copied."""
+        name, update = _role(part.tensor.name)[0], places(self.update_schema(model))
+        read = [places(model)[name + suffix] for suffix in ("", FIRST, SECOND)] + (
+            [update[name]] if self.wire.plain else []
+        )
+        ends = {
+            -(each.start // ITEM_SIZE[each.dtype] + part.first) % (CHUNK_SIZE // ITEM_SIZE[each.dtype]) for each in read
+        }
+        for start, stop in pairwise(sorted({0, part.count, *(end for end in ends if end < part.count)})):
+            yield Part(part.tensor, part.first + start, stop - start)
 
     def _part(self, merge: RoundMerge, part: Part, out: Elements) -> None:
         tensors, (name, role) = places(merge.inputs.schema), _role(part.tensor.name)
@@ -203,7 +217,14 @@ class Adaptive(Rule):
             merge.heads([Part(tensors[weights.name + suffix], part.first, part.count)])[0] for suffix in (FIRST, SECOND)
         )
         own = Part(weights, part.first, part.count)
-        for block, piece in merge.blocks(weights.dtype, merge.updates([own]), merge.heads([own])):
+        updates, heads = merge.updates([own]), merge.heads([own])
+        if in_one_pass(weights.dtype) and type(self).second in (FedAdam.second, FedYogi.second):
+            beta1, beta2, rate, tau = map(self.number, ("beta1", "beta2", "rate", "tau"))
+            rates = beta1, 1.0 - beta1, beta2, 1.0 - beta2, rate, tau, LIMITS["F32"], MOST
+            which, yogi = ("", FIRST, SECOND).index(role), isinstance(self, FedYogi)
+            adaptive_step(updates, shares(merge.inputs.weights), [*heads, first, second], rates, which, out, yogi=yogi)
+            return
+        for block, piece in merge.blocks(weights.dtype, updates, heads):
             result = self._step(block, first[piece], second[piece], role)
             narrow(part.tensor.dtype, result, out[piece])
 

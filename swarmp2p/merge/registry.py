@@ -58,22 +58,34 @@ def rule_from_id(rule_id: str) -> Rule:
 
 def rule_from_draft(text: str) -> Rule:
     """The rule of a draft, where version and parameters may be left out or stand in any order, with spaces between
-    them. Without a version it is the newest, of the wire too; and with `wire=int4` or `wire=sparse` merged models
-    travel in steps of 4 bits. Raises ConfigError."""
+    them. Without a version it is the newest, of the wire too; and a wire that saves bytes brings its way
+    down. Raises ConfigError."""
     name, *parameters = without_spaces(text).split(";")
     name, _, version = name.partition("/")
     package = next((each.removeprefix("package=") for each in parameters if each.startswith("package=")), None)
     newest = _rule(name, package=package)
     _refuse_twice(text, parameters)
     if not version:
-        wires = {f"wire={wire}": f"wire={newest_wire(wire)}" for wire in WIRES}
-        parameters = [wires.get(each, each) for each in parameters]
-        if {"wire=int4", "wire=sparse"} & {*parameters} and not any(each.startswith("down=") for each in parameters):
-            parameters.append("down=int4")
+        for wire in (wire for wire in WIRES if "." not in wire and f"wire={wire}" in parameters):
+            parameters = [f"wire={newest_wire(wire)}" if each == f"wire={wire}" else each for each in parameters]
+            if not any(each.startswith("down=") for each in parameters):
+                parameters.append(f"down={WIRES[wire].down}")
     written = ";".join([f"{name}/{version or newest.VERSION}", *sorted(parameters)])
     _, number, values = parse_rule_id(written)
     values.pop("package", None)
     return _rule(name, number, package).from_parameters(number, values)
+
+
+def earlier_readings(text: str) -> list[str]:
+    """What earlier releases made of a draft's rule, the latest first, with versions so that it means the same here. Raises
+    ConfigError."""
+    name, *parameters = without_spaces(text).split(";")
+    if "/" in name:
+        return []
+    unpadded = ["wire=int8.2" if each == "wire=int8" else each for each in parameters]
+    if {"wire=int4", "wire=sparse"} & {*parameters} and not any(each.startswith("down=") for each in parameters):
+        unpadded.append("down=int4")
+    return [";".join([f"{name}/{rule_from_draft(text).VERSION}", *unpadded]), ";".join([f"{name}/1", *parameters])]
 
 
 def _refuse_twice(text: str, parameters: Sequence[str]) -> None:

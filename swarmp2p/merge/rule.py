@@ -252,12 +252,19 @@ class Rule(ABC):
             return set(range(update.chunks))
         if update == model:
             return set(chunks)
-        found: set[int] = set()
+        found, known = set[int](), self._needed
         for chunk_index in chunks:
-            for run in chunk_runs(model, chunk_index):
-                for part in self.weight_parts(run.parts):
-                    found |= chunks_of(spans(update, self.wire.sources(update, part)))
+            if (model, chunk_index) not in known:
+                parts = (part for run in chunk_runs(model, chunk_index) for part in self.weight_parts(run.parts))
+                sources = (source for part in parts for source in self.wire.sources(update, part))
+                known[model, chunk_index] = chunks_of(spans(update, sources))
+            found |= known[model, chunk_index]
         return found
+
+    @cached_property
+    def _needed(self) -> dict[tuple[Schema, int], set[int]]:
+        """`update_chunks` is asked for each member's update, in each round."""
+        return {}
 
     def begin(self, inputs: RoundInputs) -> "RoundMerge":
         """Begin a merge. Rules that need whole updates read them now, chunk by chunk. Raises as `Merge.chunk`, and
@@ -307,7 +314,7 @@ class RoundMerge:
         self.first_pass: Any = None
         self._steps = rule.steps(inputs.schema)
         self._updates = [FileReader(update, source, rule.wire.keep) for source in inputs.updates]
-        self._heads = [FileReader(inputs.schema, source, 2) for source in inputs.heads]
+        self._heads = [FileReader(inputs.schema, source, 3) for source in inputs.heads]  # weights and moments
         self._weights, self._groups = inputs.weights, inputs.groups or [range(len(inputs.updates))]
         self.inputs = replace(inputs, weights=rule.wire.merged_weights(inputs.weights, self._groups))
         require_sound_arithmetic()
@@ -337,10 +344,9 @@ class RoundMerge:
                     first = chunk_index * CHUNK_SIZE
                     merged[run.start : run.stop] = schema.head[first + run.start : first + run.stop]
                     continue
-                stored, mean = KERNELS[run.dtype]
-                made = np.frombuffer(merged[run.start : run.stop], stored)
+                made = np.frombuffer(merged[run.start : run.stop], KERNELS[run.dtype][0])
                 if run.parts[0].tensor.name in averaged:
-                    mean(self.updates(run.parts), self.inputs.weights, made)
+                    self.mean(run.parts, made)
                 else:
                     self.rule.run(self, run, made)
         if self._steps is not None:
@@ -351,6 +357,11 @@ class RoundMerge:
         """Decoded elements of every update, in their stored dtype; only to be read."""
         head = self._heads[0] if self._heads else None
         return self.rule.wire.read_all(self._updates, parts, head, self._weights, self._groups)
+
+    def mean(self, parts: Sequence[Part], out: Elements) -> None:
+        """Write the weighted mean of `updates`, in their stored dtype."""
+        if not (self._heads and self.rule.wire.mean(self._updates, parts, self._heads[0], self._weights, out)):
+            KERNELS[parts[0].tensor.dtype][1](self.updates(parts), self.inputs.weights, out)
 
     def heads(self, parts: Sequence[Part]) -> list[Elements]:
         """The same elements of the rule's earlier models."""

@@ -73,6 +73,9 @@ MIXED_DIGESTS: dict[str, str] = {
     "weighted_mean/1;down=int4;wire=int4": "6f28d6208e9cb0cc1629c7396a379eb8",
     "fedavgm/2;down=int8;momentum=0.9;rate=1.0;wire=int4": "99f077cc96ac58f29f0bbf6367a0f512",
     "weighted_mean/1;down=int4;wire=sparse": "5dea76f3f4b11d7feb2be13a25a5aa34",
+    "weighted_mean/1;down=int4;wire=int4.2": "6f28d6208e9cb0cc1629c7396a379eb8",
+    "weighted_mean/1;down=int8;wire=int8.3": "b2dd47b95ff83ad2e50f09cced322e78",
+    "weighted_mean/1;wire=sparse.2": "70c41b6596901287cd40ae7b351cc225",
 }
 """The same for those that tell tensors that are trained from others: float32 and bfloat16 are, in their models."""
 _EXPONENT = {"F64": (52, 0x7FF), "F32": (23, 0xFF), "F16": (10, 0x1F), "BF16": (7, 0xFF)}

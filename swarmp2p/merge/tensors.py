@@ -31,9 +31,11 @@ from swarmp2p.core.schema import (
 )
 from swarmp2p.core.types import CHUNK_SIZE
 from swarmp2p.files import atomic_file, require_place, room
+from swarmp2p.merge.floats import Elements
 from swarmp2p.merge.kernels import KERNELS
-from swarmp2p.merge.layout import MEND_DTYPE
+from swarmp2p.merge.layout import MEND_DTYPE, Part
 from swarmp2p.merge.untrained import UNTRAINED, names_in, naming
+from swarmp2p.merge.validate import check_elements
 from swarmp2p.tables.dictionary import plain
 
 COLUMNS, CLASSES, VOCABULARY = "swarmp2p.columns", "swarmp2p.classes", "swarmp2p.vocabulary"
@@ -240,6 +242,24 @@ def write_watched(weights: Mapping[str, Array], path: Path, schema: Schema, look
     except BaseException:
         path.unlink(missing_ok=True)
         raise
+
+
+class GivenWeights:
+    """A learner's tensors as if they were a file of this schema, with one of them at a time in memory of ours. Raises
+    SchemaMismatch: they do not fit. `read` raises InvalidUpdate for what others would refuse."""
+
+    def __init__(self, weights: Mapping[str, Array], schema: Schema, max_abs: float) -> None:
+        self.schema = _fitting(weights, schema)
+        self._weights, self._max_abs = weights, max_abs
+        self._last: dict[str, memoryview] = {}
+
+    def read(self, part: Part) -> Elements:
+        tensor, stored = part.tensor, KERNELS[part.tensor.dtype][0]
+        if tensor.name not in self._last:
+            self._last = {tensor.name: _data(self._weights[tensor.name])}
+        elements = np.frombuffer(self._last[tensor.name], stored, part.count, part.first * stored.itemsize)
+        check_elements(tensor, part.first, elements, self._max_abs)
+        return elements
 
 
 def _fitting(weights: Weights, schema: Schema | None) -> Schema:

@@ -12,9 +12,9 @@ from typing import NoReturn
 import numpy as np
 
 from swarmp2p.core.errors import ConfigError, InvalidUpdate, SwarmError
-from swarmp2p.core.schema import Schema, Segment, Tensor, difference, head_length, parse_schema, segments
+from swarmp2p.core.schema import ITEM_SIZE, Schema, Tensor, difference, head_length, parse_schema, segments
 from swarmp2p.core.types import CHUNK_SIZE
-from swarmp2p.merge.floats import widened
+from swarmp2p.merge.floats import Elements, widened
 from swarmp2p.merge.kernels import KERNELS
 from swarmp2p.merge.layout import Buffer
 
@@ -44,10 +44,11 @@ def check_chunk(schema: Schema, chunk_index: int, buffer: Buffer, max_abs: float
             first = chunk_index * CHUNK_SIZE
             if memoryview(buffer).cast("B")[: part.stop] != schema.head[first : first + part.stop]:
                 _refuse(_head_problem(schema, buffer), chunk_index, "Write updates with the schema of the genesis.")
-        elif tensor.dtype in _FLOATS:
-            _check_floats(tensor, part, buffer, max_abs, chunk_index)
-        elif tensor.dtype == "BOOL" and np.frombuffer(buffer, "u1", part.stop - part.start, part.start).max() > 1:
-            _refuse(f"Tensor {tensor} has a bool that is neither 0 nor 1.", chunk_index)
+        elif tensor.dtype in _FLOATS or tensor.dtype == "BOOL":
+            item = ITEM_SIZE[tensor.dtype]
+            first = (chunk_index * CHUNK_SIZE + part.start - tensor.start) // item
+            elements = np.frombuffer(buffer, KERNELS[tensor.dtype][0], (part.stop - part.start) // item, part.start)
+            check_elements(tensor, first, elements, max_abs)
 
 
 def check_file(path: Path, schema: Schema, max_abs: float = DEFAULT_MAX_ABS) -> None:
@@ -60,21 +61,26 @@ def check_file(path: Path, schema: Schema, max_abs: float = DEFAULT_MAX_ABS) -> 
             check_chunk(schema, index, file.read(CHUNK_SIZE), max_abs)
 
 
-def _check_floats(tensor: Tensor, part: Segment, buffer: Buffer, max_abs: float, chunk_index: int) -> None:
+def check_elements(tensor: Tensor, first: int, elements: Elements, max_abs: float) -> None:
+    """Check a tensor's elements from the place `first` on, in their stored dtype. Raises as `check_chunk` does."""
+    if tensor.dtype == "BOOL" and elements.max() > 1:
+        chunk_index = (tensor.start + first + int(np.argmax(elements > 1))) // CHUNK_SIZE
+        _refuse(f"Tensor {tensor} has a bool that is neither 0 nor 1.", chunk_index)
+    if tensor.dtype not in _FLOATS:
+        return
     signed, unsigned = _FLOATS[tensor.dtype]
-    count = (part.stop - part.start) // signed.itemsize
     bound = _bound(tensor.dtype, max_abs)
     sign = 1 << (8 * signed.itemsize - 1)
     # As signed integers the positive numbers are the largest, as unsigned ones the negative numbers are.
-    highest = int(np.maximum.reduce(np.frombuffer(buffer, signed, count, part.start)))
-    lowest = int(np.maximum.reduce(np.frombuffer(buffer, unsigned, count, part.start)))
+    highest = int(np.maximum.reduce(elements.view(signed)))
+    lowest = int(np.maximum.reduce(elements.view(unsigned)))
     if highest > bound or lowest > sign | bound:
-        bits = np.frombuffer(buffer, unsigned, count, part.start) & unsigned.type(sign - 1)
+        bits = elements.view(unsigned) & unsigned.type(sign - 1)
         position = int(np.argmax(bits > bound))
-        index = (chunk_index * CHUNK_SIZE + part.start - tensor.start) // signed.itemsize + position
-        value = float(widened(tensor.dtype, bits[position : position + 1].view(KERNELS[tensor.dtype][0]))[0])
+        value = float(widened(tensor.dtype, bits[position : position + 1].view(elements.dtype))[0])
         what = "NaN" if math.isnan(value) else "an infinity" if math.isinf(value) else f"a value beyond {max_abs:g}"
-        _refuse(f"Tensor {tensor} has {what} at element {index}.", chunk_index)
+        chunk_index = (tensor.start + (first + position) * signed.itemsize) // CHUNK_SIZE
+        _refuse(f"Tensor {tensor} has {what} at element {first + position}.", chunk_index)
 
 
 @lru_cache(maxsize=64)

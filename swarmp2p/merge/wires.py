@@ -1,23 +1,38 @@
 """Wires: how updates are written, as an option of the swarm (docs/protocol.md, section 8)."""
 
 from abc import ABC, abstractmethod
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from functools import lru_cache
-from itertools import groupby
+from math import prod
 from pathlib import Path
-from typing import IO
+from typing import IO, TypeAlias
 
 import numpy as np
 
 from swarmp2p.core.errors import InvalidUpdate, MalformedModel, SchemaMismatch
-from swarmp2p.core.schema import ITEM_SIZE, Schema, Tensor, canonical_schema
-from swarmp2p.files import atomic_file
-from swarmp2p.merge.floats import FLOATS, Elements, narrow, widen, widened
-from swarmp2p.merge.kernels import KERNELS
-from swarmp2p.merge.layout import FileReader, MappedFile, Part, batches, places, wide
-from swarmp2p.merge.steps import MOST, QUANTUM, add_multiples, add_steps, largest, nearest_steps, rows_of, step_towards
+from swarmp2p.core.schema import ITEM_SIZE, Entry, Schema, Tensor, canonical_schema
+from swarmp2p.files import atomic_file, write_all
+from swarmp2p.merge.floats import FLOATS, Elements, narrow, widened
+from swarmp2p.merge.kernels import KERNELS, shares
+from swarmp2p.merge.layout import FileReader, MappedFile, Part, Readable, places, spans, wide
+from swarmp2p.merge.sections import in_sections, padding, pieces_of
+from swarmp2p.merge.steps import (
+    QUANTUM,
+    add_multiples,
+    add_steps,
+    in_one_pass,
+    mean_of_steps,
+    nearest_steps,
+    rows_of,
+    steps_and_rest,
+)
 from swarmp2p.merge.tensors import read_schema
 from swarmp2p.merge.untrained import untrained
+
+AT_ONCE = 2**18
+"""Elements that are encoded at a time: a multiple of the wires' blocks."""
+Written: TypeAlias = list[tuple[Part, Elements]]
+"""Parts of an update's tensors by name, with their elements in the stored dtype."""
 
 
 class Wire(ABC):
@@ -36,6 +51,10 @@ class Wire(ABC):
     """So many members' updates at least the rule sees as one."""
     waits = False
     """An update may say nothing of an element, however far it has moved."""
+    padded = False
+    """Updates are laid out in sections (sections.py)."""
+    down = "plain"
+    """How merged models travel in new swarms with this wire, unless their drafts say otherwise."""
 
     @abstractmethod
     def schema(self, weights: Schema) -> Schema:
@@ -65,14 +84,39 @@ class Wire(ABC):
         """The weights of what `read_all` gives."""
         return weights
 
-    def encode_part(self, part: Part, target: Elements, head: Elements) -> tuple[list[tuple[Part, Elements]], Elements]:
-        """Encode some elements in the dtype computed in, of a tensor that the update has in another one; `first` of their
-        part is a multiple of 65,536. Gives parts of the update's tensors by name with their elements in the stored
-        dtype, and what these are decoded to."""
+    def mean(
+        self,
+        updates: Sequence[FileReader],
+        parts: Sequence[Part],
+        head: FileReader,
+        weights: Sequence[int],
+        out: Elements,
+    ) -> bool:
+        """Write the weighted mean of what `read_all` gives, if that is done faster without it; whether it was."""
+        return False
+
+    def pieces(self, update: Schema, part: Part) -> Iterable[Part]:
+        """A part of the weights by the names that an update has for it."""
+        return (part,)
+
+    def sent(self, update: Schema) -> int:
+        """Bytes of an update that tell something."""
+        return update.size - (padding(update) if self.padded else 0)
+
+    def encode_part(self, part: Part, target: Elements, head: Elements) -> tuple[Written, Elements]:
+        """Encode some elements in the dtype computed in, of a piece that the update has in another one; `first` of their
+        part is a multiple of AT_ONCE. Gives what is to be written, and what that is decoded to."""
         raise NotImplementedError(f"the wire {self.name} encodes nothing")
 
     def encode(
-        self, weights: Path, head: Path, residual: Path | None, update: Path, left: Path, *, again: bool = False
+        self,
+        weights: Path | Readable,
+        head: Path,
+        residual: Path | None,
+        update: Path,
+        left: Path,
+        *,
+        again: bool = False,
     ) -> None:
         """Write an update and what it leaves out. New files are atomic; memory stays at a batch of elements. Not for a
         plain wire, nor for a masked one (masking.py).
@@ -90,51 +134,63 @@ class Wire(ABC):
             InvalidUpdate: a weight that the wire cannot hold. MalformedModel: `residual` is of another model or broken.
             QuotaExceeded: no room.
         """
-        schema, model = read_schema(weights), read_schema(head)
-        target, rest = self.schema(schema), residual_schema(schema)
-        if residual is not None and read_schema(residual).head != rest.head:
+        own = _mapped(weights) if isinstance(weights, Path) else weights
+        heads, feedback = _mapped(head), None if residual is None else _mapped(residual)
+        target, rest = self.schema(own.schema), residual_schema(own.schema)
+        if residual is not None and feedback is not None and feedback.schema != rest:
             raise MalformedModel(
                 f"{residual.name} is of another model.", "Delete it: the next update begins without it."
             )
         with (
-            weights.open("rb") as own,
-            head.open("rb") as before,
-            (residual or weights).open("rb") as kept,
             atomic_file(update, flush=False) as out,  # nobody waits for the disk
             # Each part of the old one is read before the new one takes its place.
             left.open("r+b") if left == residual else atomic_file(left, flush=False) as remains,
         ):
-            out.write(target.head)
-            remains.write(rest.head)
-            reader, heads = MappedFile(schema, own), MappedFile(model, before)
-            feedback = None if residual is None else MappedFile(rest, kept)
-            for part in batches(schema):
-                if places(target)[part.tensor.name].dtype == part.tensor.dtype:
-                    _write(out, target, part, reader.read(part))
+            for file, schema in ((out, target), (remains, rest)):
+                write_all(file.fileno(), schema.head, 0)
+                file.truncate(schema.size)
+            for part, piece in self._batches(own.schema, target):
+                if places(target)[piece.tensor.name].dtype == part.tensor.dtype:
+                    _write(out, target, piece, own.read(part))
                     continue
                 earlier = None if feedback is None else feedback.read(part)
-                pieces, remainder = self._encode(part, wide(part, reader), wide(part, heads), earlier, again=again)
-                for place, elements in pieces:
+                written, remainder = self._encode(piece, wide(part, own), wide(part, heads), earlier, again=again)
+                for place, elements in written:
                     _write(out, target, place, elements)
                 _write(remains, rest, part, remainder)
-            out.truncate(target.size)
-            remains.truncate(rest.size)
+
+    def _batches(self, weights: Schema, update: Schema) -> Iterator[tuple[Part, Part]]:
+        """All elements, some at a time: as a part of the weights, and of a piece."""
+        for tensor in weights.tensors:
+            at, count = 0, (tensor.stop - tensor.start) // ITEM_SIZE[tensor.dtype]
+            for piece in self.pieces(update, Part(tensor, 0, count)) if count else ():
+                for first in range(0, piece.count, AT_ONCE):
+                    some = min(AT_ONCE, piece.count - first)
+                    yield Part(tensor, at + first, some), Part(piece.tensor, first, some)
+                at += piece.count
 
     def _encode(
         self, part: Part, weights: Elements, head: Elements, earlier: Elements | None, *, again: bool
-    ) -> tuple[list[tuple[Part, Elements]], Elements]:
-        """What to send of weights and an earlier remainder, as `encode_part` has it, and what remains."""
+    ) -> tuple[Written, Elements]:
+        """What to send of weights and an earlier remainder, and what remains."""
         wanted = weights if earlier is None else weights + earlier
-        pieces, decoded = self.encode_part(part, wanted, head)
+        written, decoded = self.encode_part(part, wanted, head)
         remainder = wanted - decoded
         if again and self.waits:
             # Weights that come again say all but the earlier remainder by themselves; added up, it would lead further.
             if earlier is None:
-                return pieces, np.zeros_like(remainder)
+                return written, np.zeros_like(remainder)
             np.clip(remainder, np.minimum(earlier, 0), np.maximum(earlier, 0), out=remainder)
-        return pieces, remainder
+        return written, remainder
 
 
+def _mapped(path: Path) -> MappedFile:
+    schema = read_schema(path)
+    with path.open("rb") as file:
+        return MappedFile(schema, file)
+
+
+@lru_cache(maxsize=8)
 def residual_schema(weights: Schema) -> Schema:
     """The schema of the residual: what updates have left out of each float tensor."""
     return canonical_schema(
@@ -146,8 +202,8 @@ def residual_schema(weights: Schema) -> Schema:
 
 def _write(file: IO[bytes], schema: Schema, part: Part, elements: Elements) -> None:
     tensor: Tensor = places(schema)[part.tensor.name]
-    file.seek(tensor.start + part.first * ITEM_SIZE[tensor.dtype])
-    file.write(np.ascontiguousarray(elements).data)
+    data = np.ascontiguousarray(elements).data.cast("B")
+    write_all(file.fileno(), data, tensor.start + part.first * ITEM_SIZE[tensor.dtype])
 
 
 class PlainWire(Wire):
@@ -170,6 +226,7 @@ class HalfWire(Wire):
     """
 
     keep = 2
+    down = "int8"
 
     def __init__(self, name: str, dtype: str) -> None:
         self.name = name
@@ -185,7 +242,7 @@ class HalfWire(Wire):
             return values
         return widened(self._dtype, values).astype(FLOATS[dtype], copy=False)
 
-    def encode_part(self, part: Part, target: Elements, head: Elements) -> tuple[list[tuple[Part, Elements]], Elements]:
+    def encode_part(self, part: Part, target: Elements, head: Elements) -> tuple[Written, Elements]:
         """See `Wire.encode_part`. float64 is rounded to float32 first."""
         sent = np.empty(target.size, KERNELS[self._dtype][0])
         with np.errstate(over="ignore", under="ignore"):
@@ -217,7 +274,7 @@ class DifferenceWire(Wire):
 
     A tensor NAME becomes NAME, in bytes that the wire gives a meaning, and NAME:scale in float32. Decoded: multiple times
     scale in float32, the sum with the head in the dtype computed in, brought into the dtype's LIMITS, rounded to the model's
-    dtype.
+    dtype. Where the wire is `padded`, the same holds of each piece of a tensor.
     """
 
     heads = 1
@@ -238,61 +295,76 @@ class DifferenceWire(Wire):
         """The first byte that has something of these elements of a tensor, and the end of them."""
 
     @abstractmethod
-    def nearest(self, difference: Elements) -> tuple[Elements, Elements]:
-        """The bytes and the scales to send of a difference, in the dtype computed in, that begins with a block. A scale
-        that is not finite says that the difference was not, or is too large."""
+    def nearest(self, target: Elements, head: Elements) -> tuple[Elements, Elements]:
+        """The bytes and the scales that bring a receiver from `head` as near to `target` as it can come; both are in the
+        dtype computed in, and begin with a block. A scale that is not finite says that the difference was not, or is too
+        large."""
 
     @abstractmethod
-    def add(self, dtype: str, values: Elements, stored: Elements, scales: Elements, first: int) -> None:
-        """Add multiples times scales, in place: the product in float32, the sum brought into the dtype's LIMITS. The
-        values are those of a tensor from its element `first` on, in the dtype computed in; the scales are of their
-        blocks."""
-
-    def towards(self, dtype: str, target: Elements, head: Elements) -> tuple[Elements, Elements, Elements]:
-        """What to send so that a receiver comes from `head` as near to `target` as it can, as `nearest` has it; and where
-        that is. The first element is the first one of a block."""
-        written, scales = self.nearest(target - head)
-        stored, reached = np.empty(target.size, KERNELS[dtype][0]), head.copy()
-        self.add(dtype, reached, written, scales, 0)
-        narrow(dtype, reached, stored)
-        widen(dtype, stored, reached)
-        return written, scales, reached
+    def add(self, dtype: str, head: Elements, stored: Elements, scales: Elements, first: int, out: Elements) -> None:
+        """Write the head plus multiples times scales, as `add_steps` does."""
 
     def schema(self, weights: Schema) -> Schema:
         return _schema(self, weights)
 
+    def pieces(self, update: Schema, part: Part) -> Iterable[Part]:
+        return pieces_of(update, part) if self.padded else (part,)
+
     def sources(self, update: Schema, part: Part) -> list[Part]:
-        return [self._bytes(update, part), self._scales(update, part)] if _differs(update, part) else [part]
+        return [
+            source
+            for piece in self.pieces(update, part)
+            for source in (
+                [self._bytes(update, piece), self._scales(update, piece)] if _differs(update, piece) else [piece]
+            )
+        ]
 
     def read(self, update: FileReader, parts: Sequence[Part], head: FileReader | None) -> Elements:
-        kinds = [(differ, tuple(some)) for differ, some in groupby(parts, lambda part: _differs(update.schema, part))]
-        read = [self._read(update, some, head) if differ else update.read(some) for differ, some in kinds]
-        return read[0] if len(read) == 1 else np.concatenate(read)
-
-    def _read(self, update: FileReader, parts: Sequence[Part], head: FileReader | None) -> Elements:
         assert head is not None
-        dtype, count = parts[0].tensor.dtype, sum(part.count for part in parts)
-        values, decoded = np.empty(count, FLOATS[dtype]), np.empty(count, KERNELS[dtype][0])
-        widen(dtype, head.read(parts), values)
-        position = 0
-        for part in parts:
-            here = values[position : position + part.count]
-            stored = update.read([self._bytes(update.schema, part)])
-            self.add(dtype, here, stored, update.read([self._scales(update.schema, part)]), part.first)
-            position += part.count
-        narrow(dtype, values, decoded)
+        dtype, schema = parts[0].tensor.dtype, update.schema
+        if not any(_differs(schema, piece) for part in parts for piece in self.pieces(schema, part)):
+            return update.read([piece for part in parts for piece in self.pieces(schema, part)])
+        before = widened(dtype, head.read(parts))
+        decoded = np.empty(before.size, KERNELS[dtype][0])
+        for piece, here in self._placed(schema, parts):
+            if not _differs(schema, piece):
+                decoded[here] = update.read([piece])
+                continue
+            stored, scales = update.read([self._bytes(schema, piece)]), update.read([self._scales(schema, piece)])
+            self._decode(piece, before[here], stored, scales, decoded[here])
         return decoded
 
-    def encode_part(self, part: Part, target: Elements, head: Elements) -> tuple[list[tuple[Part, Elements]], Elements]:
+    def _placed(self, update: Schema, parts: Sequence[Part]) -> Iterator[tuple[Part, slice]]:
+        """The pieces of these parts, each with its place among their elements."""
+        at = 0
+        for part in parts:
+            for piece in self.pieces(update, part):
+                yield piece, slice(at, at + piece.count)
+                at += piece.count
+
+    def _decode(self, piece: Part, head: Elements, stored: Elements, scales: Elements, out: Elements) -> None:
+        """Into the model's dtype."""
+        dtype = piece.tensor.dtype
+        reached = out if out.dtype == head.dtype else np.empty(head.size, head.dtype)
+        self.add(dtype, head, stored, scales, piece.first, reached)
+        if reached is not out:
+            narrow(dtype, reached, out)
+
+    def encode_part(self, part: Part, target: Elements, head: Elements) -> tuple[Written, Elements]:
+        decoded = np.empty(target.size, KERNELS[part.tensor.dtype][0])
         with np.errstate(all="ignore"):
-            written, scales, decoded = self.towards(part.tensor.dtype, target, head)
+            stored, scales = self.nearest(target, head)
+            self._decode(part, head, stored, scales, decoded)
+        return self._written(part, stored, scales), widened(part.tensor.dtype, decoded)
+
+    def _written(self, part: Part, stored: Elements, scales: Elements) -> Written:
         if not np.isfinite(scales).all():
             raise InvalidUpdate(
                 f"Tensor {part.tensor} is too far from the head for the wire {self.name}.", "Lower the learning rate."
             )
-        place = Part(part.tensor, self.stored(part.first, part.first)[0], written.size)
+        place = Part(part.tensor, self.stored(part.first, part.first)[0], stored.size)
         name = Tensor(part.tensor.name + SCALE, "F32", (scales.size,), 0, 0)
-        return [(place, written), (Part(name, part.first // self.block, scales.size), scales)], decoded
+        return [(place, stored), (Part(name, part.first // self.block, scales.size), scales)]
 
     def _bytes(self, update: Schema, part: Part) -> Part:
         first, end = self.stored(part.first, part.first + part.count)
@@ -312,20 +384,21 @@ def _differs(update: Schema, part: Part) -> bool:
 @lru_cache(maxsize=8)
 def _schema(wire: DifferenceWire, weights: Schema) -> Schema:
     whole = untrained(weights) if wire.trained_only else frozenset()
-    entries: list[tuple[str, str, tuple[int, ...]]] = []
-    for tensor in weights.tensors:
+
+    def written(tensor: Tensor, name: str, shape: tuple[int, ...]) -> list[Entry]:
         if tensor.dtype not in FLOATS or tensor.name in whole:
-            entries.append((tensor.name, tensor.dtype, tensor.shape))
-            continue
-        if tensor.name + SCALE in places(weights):
+            return [(name, tensor.dtype, shape)]
+        if name + SCALE in places(weights) and not wire.padded:
             raise SchemaMismatch(
-                f"The wire {wire.name} needs the name {tensor.name + SCALE!r} for scales, and a tensor has it.",
+                f"The wire {wire.name} needs the name {name + SCALE!r} for scales, and a tensor has it.",
                 "Rename that tensor, or use another wire.",
             )
-        count = (tensor.stop - tensor.start) // KERNELS[tensor.dtype][0].itemsize
-        entries.append((tensor.name, wire.dtype, wire.shape(tensor.shape, count)))
-        entries.append((tensor.name + SCALE, "F32", (-(-count // wire.block),)))
-    return canonical_schema(entries)
+        count = prod(shape)
+        return [(name, wire.dtype, wire.shape(shape, count)), (name + SCALE, "F32", (-(-count // wire.block),))]
+
+    if wire.padded:
+        return in_sections(weights, written)
+    return canonical_schema(entry for tensor in weights.tensors for entry in written(tensor, tensor.name, tensor.shape))
 
 
 SIDE = 32
@@ -343,16 +416,19 @@ class SparseWire(DifferenceWire):
     7 is set if it is negative. The scale is the largest difference in the block.
     """
 
-    name = "sparse"
     block = SIDE * SIDE
     dtype = "U8"
     waits = True
+    down = "int4"
+
+    def __init__(self, name: str, *, padded: bool = False) -> None:
+        self.name, self.padded = name, padded
 
     def stored(self, first: int, end: int) -> tuple[int, int]:
         return first // self.block * SIDE, -(-end // self.block) * SIDE
 
-    def nearest(self, difference: Elements) -> tuple[Elements, Elements]:
-        blocks = rows_of(difference, self.block).reshape(-1, SIDE, SIDE)
+    def nearest(self, target: Elements, head: Elements) -> tuple[Elements, Elements]:
+        blocks = rows_of(target - head, self.block).reshape(-1, SIDE, SIDE)
         rows = np.abs(blocks).argmax(axis=1)[:, None]
         largest = np.take_along_axis(blocks, rows, axis=1)
         sizes = np.abs(largest)
@@ -362,16 +438,16 @@ class SparseWire(DifferenceWire):
         written = (rows + SIDE * smaller + 4 * SIDE * (largest < 0)).astype(np.uint8).reshape(-1)
         return written, scales.reshape(-1)
 
-    def add(self, dtype: str, values: Elements, stored: Elements, scales: Elements, first: int) -> None:
+    def add(self, dtype: str, head: Elements, stored: Elements, scales: Elements, first: int, out: Elements) -> None:
         blocks = np.zeros((stored.size // SIDE, SIDE, SIDE), np.float32)
         columns = stored.reshape(-1, 1, SIDE)
         np.put_along_axis(blocks, (columns % SIDE).astype(np.intp), _MULTIPLES[columns], axis=1)
-        here = slice(first % self.block, first % self.block + values.size)
-        add_multiples(dtype, values, blocks.reshape(-1)[here], np.repeat(scales, self.block)[here])
+        here = slice(first % self.block, first % self.block + out.size)
+        add_multiples(dtype, head, blocks.reshape(-1)[here], np.repeat(scales, self.block)[here], out)
 
 
 class StepWire(DifferenceWire):
-    """`int8.2` and `int4`: steps of 8 or 4 bits of a scale for each 256 elements. `int8`, the first version, has steps of all
+    """`int8` and `int4`: steps of 8 or 4 bits of a scale for each 256 elements. The first version of `int8` has steps of all
     float tensors.
 
     x = h + q s with s = max|x - h| / most over the block and q = round((x - h) / s), |q| <= most, which is 127 or 7, ties to
@@ -380,8 +456,8 @@ class StepWire(DifferenceWire):
 
     block = QUANTUM
 
-    def __init__(self, name: str, *, bits: int, trained_only: bool) -> None:
-        self.name = name
+    def __init__(self, name: str, *, bits: int, trained_only: bool = True, padded: bool = False) -> None:
+        self.name, self.padded, self.down = name, padded, f"int{bits}"
         self._bits = bits
         self.trained_only = trained_only
         self.dtype = "I8" if bits == 8 else "U8"
@@ -392,18 +468,39 @@ class StepWire(DifferenceWire):
     def stored(self, first: int, end: int) -> tuple[int, int]:
         return first * self._bits // 8, -(-end * self._bits // 8)
 
-    def nearest(self, difference: Elements) -> tuple[Elements, Elements]:
-        scales = largest(difference) / np.float32(MOST[self._bits])
-        return nearest_steps(difference, scales, self._bits).view(KERNELS[self.dtype][0]), scales
+    def nearest(self, target: Elements, head: Elements) -> tuple[Elements, Elements]:
+        return nearest_steps(target, head, self._bits)
 
-    def towards(self, dtype: str, target: Elements, head: Elements) -> tuple[Elements, Elements, Elements]:
-        found = step_towards(target, head, self._bits) if dtype == "F32" else None
-        if found is None:
-            return super().towards(dtype, target, head)
-        return found[0].view(KERNELS[self.dtype][0]), *found[1:]
+    def add(self, dtype: str, head: Elements, stored: Elements, scales: Elements, first: int, out: Elements) -> None:
+        add_steps(dtype, head, stored, scales, self._bits, first, out)
 
-    def add(self, dtype: str, values: Elements, stored: Elements, scales: Elements, first: int) -> None:
-        add_steps(dtype, values, stored, scales, self._bits, first)
+    def _encode(
+        self, part: Part, weights: Elements, head: Elements, earlier: Elements | None, *, again: bool
+    ) -> tuple[Written, Elements]:
+        if not in_one_pass(part.tensor.dtype):
+            return super()._encode(part, weights, head, earlier, again=again)
+        stored, scales, remainder = steps_and_rest(weights, earlier, head, self._bits)
+        return self._written(part, stored, scales), remainder
+
+    def mean(
+        self,
+        updates: Sequence[FileReader],
+        parts: Sequence[Part],
+        head: FileReader,
+        weights: Sequence[int],
+        out: Elements,
+    ) -> bool:
+        if not in_one_pass(parts[0].tensor.dtype):
+            return False
+        schema, before = updates[0].schema, head.read(parts)
+        for piece, here in self._placed(schema, parts):
+            if not _differs(schema, piece):
+                KERNELS["F32"][1]([update.read([piece]) for update in updates], weights, out[here])
+                continue
+            where = spans(schema, [self._bytes(schema, piece)]), spans(schema, [self._scales(schema, piece)])
+            stored, scales = ([update.at(ranges) for update in updates] for ranges in where)
+            mean_of_steps(before[here], stored, scales, shares(weights), self._bits, piece.first, out[here])
+        return True
 
 
 WIRES: Mapping[str, Wire] = {
@@ -413,9 +510,12 @@ WIRES: Mapping[str, Wire] = {
         HalfWire("bf16", "BF16"),
         HalfWire("f16", "F16"),
         StepWire("int8", bits=8, trained_only=False),
-        StepWire("int8.2", bits=8, trained_only=True),
-        StepWire("int4", bits=4, trained_only=True),
-        SparseWire(),
+        StepWire("int8.2", bits=8),
+        StepWire("int4", bits=4),
+        SparseWire("sparse"),
+        StepWire("int8.3", bits=8, padded=True),
+        StepWire("int4.2", bits=4, padded=True),
+        SparseWire("sparse.2", padded=True),
     )
 }
 """All wires by which each update can be read by itself, by the value of a rule's parameter `wire`. Versions from the second

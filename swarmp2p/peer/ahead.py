@@ -273,7 +273,9 @@ class Prefetch:
                 share = None if index is None else partial(ctx.share_with_others, index, roster)
                 async with ctx.turn_of(index, len(chunks), roster):
                     for first, end in stretches(chunks):
-                        await ctx.fetcher.fetch_chunks(target, first, end, prefer=[member], share=share)
+                        await ctx.fetcher.fetch_chunks(
+                            target, first, end, prefer=[member], share=share, padded=ctx.rule.wire.padded
+                        )
         except SwarmError as error:
             _log.info("could not prefetch: %s", error)
 
@@ -283,10 +285,11 @@ class Prefetch:
 
     def most(self) -> int:
         """Chunks that may be here before the seal: beside the head, the best model and the own update, a disk is asked for no
-        more than one model besides the round's inputs. (What a rule reads of earlier models comes on top.)"""
+        more than one model besides the round's inputs. (What a rule reads of earlier models comes on top.) Where updates are
+        smaller than models, it is one of theirs that is done without."""
         view, config = self._ctx.view, self._ctx.config
         others = self._roster().bit_count() - 1
-        return (others * config.update_size + (1 - len({view.head, view.best})) * config.size) // CHUNK_SIZE
+        return (others + 1 - len({view.head, view.best})) * config.update_size // CHUNK_SIZE
 
     def _guess(self) -> list[int]:
         """Chunks of the merged model in the slices that this member will probably be on duty for."""

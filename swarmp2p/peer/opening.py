@@ -164,7 +164,7 @@ async def _open_on(layers: Layers, options: PeerOptions) -> AsyncIterator[Contex
     manifest, config, home = layers.manifest, layers.config, layers.home
     contract, host, tls = layers.contract, layers.host, layers.tls
     clock, rule, knobs = Clock(layers.now), rule_from_id(manifest.rule), (options.knobs or manifest.knobs).in_force()
-    refuse_to_train_ahead(apply_from_text(manifest.apply), speculative=knobs.speculative, overlap=knobs.overlap)
+    refuse_to_train_ahead(apply_from_text(manifest.apply), speculative=knobs.speculative, overlap=bool(knobs.overlap))
     if short := too_short(manifest, knobs.round_trip):
         _log.warning("%s: in this swarm far members may miss rounds", short)
     require_budget(options.learner, manifest.epsilon)

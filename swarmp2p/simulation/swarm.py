@@ -180,7 +180,7 @@ def _received(terms: Terms, members: int) -> int:
     """Bytes that a member of a real swarm needs in a round, on average: of the others' updates for the slices that it merges,
     and of the merged model for all others."""
     merging = min(colluders_by_default(members) + 1, members)
-    update, steps = terms.update_schema.size, terms.rule.steps(terms.schema)
+    update, steps = terms.rule.wire.sent(terms.update_schema), terms.rule.steps(terms.schema)
     model = terms.schema.size if steps is None else sum(map(steps.length, range(steps.chunks)))
     return round((merging * (members - 1) * update + (members - merging) * model) / members)
 

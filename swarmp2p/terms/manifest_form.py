@@ -447,7 +447,8 @@ speculative: train from a merged model before the chain has it, and go back if i
 A founder's peer signs by itself what another founder invites to, if the invitee may declare at most this weight.
 Then that founder lets in whom it likes, with this one's signature. 0: a person signs each.""", newer=True),
         "overlap": _own(truth, "overlap",
-            "Train on while the others train and a round merges, which pays on slow links.", newer=True),
+            "Train on while the others train and a round merges; if it is not said, where links are slow.", newer=True,
+            example="false"),
         "round_trip": _own(number(0, DAY), "round_trip",
             "Seconds to the farthest member or node and back, if that is more than 0.25; docs/far-away.md.", newer=True),
     },

@@ -26,7 +26,7 @@ def review(manifest: Manifest, names: Mapping[Address, str] | None = None) -> It
     yield f"  model       {m.genesis_cid}, {m.size:,} bytes, merged by {m.rule}"
     yield from _below(_WHO_MAY_HAVE[m.public], is_misled_by_sparse(m))
     if m.update_schema:
-        yield f"  updates     {m.update_size:,} bytes each"
+        yield f"  updates     {m.update_size:,} bytes each at most"
     yield from _below(who_reads_updates(m), what_examples_tell(m))
     if m.program is not None:
         yield f"  program     {m.program}, the list of the files that all train by"
@@ -120,7 +120,9 @@ def may_be_stopped(m: Manifest) -> str:
 
 def is_misled_by_sparse(m: Manifest) -> str:
     """A warning if the merge rule takes what sparse updates leave out for something that they say; else nothing."""
-    if "wire=sparse" in m.rule.split(";") and not m.rule.startswith("weighted_mean/"):
+    if "wire=sparse" in (each.partition(".")[0] for each in m.rule.split(";")) and not m.rule.startswith(
+        "weighted_mean/"
+    ):
         return 'It may learn badly: wire=sparse needs the rule weighted_mean, and takes its momentum from apply = "nesterov".'
     return ""
 

@@ -36,7 +36,7 @@ def check_merge_rule(rule: Rule) -> None:
     whole = _merged(rule, model, files, heads)
     check_portions(rule, model, files, heads, whole)
     check_needed_chunks(rule, model, files, heads, whole)
-    if rule.steps(model) is None:  # else neighbours share a scale
+    if rule.steps(model) is None and not rule.wire.padded:  # else neighbours share a scale, or noise begins anew
         check_places(rule, model, whole)
     check_inputs_untouched(rule, model, files, heads)
     check_settings(rule, model, files, heads, whole)

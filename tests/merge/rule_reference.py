@@ -12,7 +12,7 @@ from typing import Any
 from swarmp2p.core.schema import Schema
 from swarmp2p.merge.rule import Rule
 from tests.merge.reference import FORMATS, decode, encode, nearest, weighted_mean
-from tests.merge.steps_reference import BLOCK, as_steps, multiples_in
+from tests.merge.steps_reference import BLOCK, IN_SECTIONS, as_steps, multiples_in
 
 LIMITS = {"F64": 1e36, "F32": 1e36, "F16": 65504.0, "BF16": 1e36}
 Column = Sequence[Fraction]
@@ -320,9 +320,10 @@ def _expected_tensor(
     update, wire = rule.update_schema(model), rule.wire.name
     dtype = model.by_name()[name].dtype
     trained = len(model.by_name()[name].shape) > 1 or all(len(tensor.shape) < 2 for tensor in model.tensors)
-    data = [tensor_bytes(update, file, name) for file in files]
+    sent = f"{name}@0" if wire in IN_SECTIONS else name  # these models have one section
+    data = [tensor_bytes(update, file, sent) for file in files]
     if dtype in FORMATS and (wire == "int8" or (wire in BLOCK and trained)):
-        scales = [tensor_bytes(update, file, f"{name}:scale") for file in files]
+        scales = [tensor_bytes(update, file, f"{sent}:scale") for file in files]
         base = tensor_bytes(model, heads[0], name)
         data = [step_values(dtype, wire, steps, scale, base) for steps, scale in zip(data, scales, strict=True)]
     elif dtype in ("F32", "F64") and wire in ("bf16", "f16"):

@@ -103,6 +103,15 @@ def vectors() -> dict[str, Any]:
     for name in RULES:
         if name not in FIRST:
             cases += _plain(name, 100 * len(cases))
+    for text in (
+        "weighted_mean/1;down=int4;wire=int4.2",
+        "fedadam/2;down=int8;wire=int8.3",
+        "trimmed_mean/1;wire=sparse.2",
+    ):
+        for dtype in [*FORMATS, "I32"]:
+            shapes, seed = {"b": [3], "w": [2, 150], "x": [1, 5]}, 100 * len(cases)
+            seeds = [seed, seed + 10, seed + 20]
+            cases.append(_case(rule_from_draft(text), "one section", dtype, [1, 2, 3], seeds, shapes=shapes))
     return {
         "about": "Merge rules of docs/protocol.md, section 8. Models have one tensor w of `count` elements, or those of "
         "`shapes` (fedadam and fedyogi: and moments), in the canonical layout; bytes are those of the tensors, without the "

@@ -9,15 +9,16 @@ from swarmp2p.core.schema import Schema
 from swarmp2p.merge.rule import Rule
 from tests.merge.reference import decode, encode, nearest
 
-BITS = {"int8": 8, "int8.2": 8, "int4": 4}
-BLOCK = {"int8": 256, "int8.2": 256, "int4": 256, "sparse": 1024}
+BITS = {"int8": 8, "int8.2": 8, "int8.3": 8, "int4": 4, "int4.2": 4}
+BLOCK = dict.fromkeys(BITS, 256) | {"sparse": 1024, "sparse.2": 1024}
 """Elements that share a scale, by wire."""
+IN_SECTIONS = ("int8.3", "int4.2", "sparse.2")
 LIMIT = 10**36
 
 
 def multiples_in(wire: str, stored: bytes, count: int) -> Sequence[Fraction | int]:
     """What an update says of each element, in scales."""
-    return sparse_in(stored, count) if wire == "sparse" else steps_in(stored, BITS[wire], count)
+    return steps_in(stored, BITS[wire], count) if wire in BITS else sparse_in(stored, count)
 
 
 def sparse_in(stored: bytes, count: int) -> list[Fraction]:

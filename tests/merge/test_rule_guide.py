@@ -85,7 +85,8 @@ def test_the_table_of_wires_is_complete_and_right() -> None:
     model = canonical_schema([("w", "F32", (1_000_000,))])
     for names, percent in re.findall(r"^\| ((?:`\w+`(?:, )?)+) \| [^|]* \| ([\d.]+) % \|$", GUIDE, re.MULTILINE):
         for name in re.findall(r"`(\w+)`", names):
-            size = rule_from_draft(f"weighted_mean;wire={name}").update_schema(model).size
+            rule = rule_from_draft(f"weighted_mean;wire={name}")
+            size = rule.wire.sent(rule.update_schema(model))
             assert abs(100 * size / model.size - float(percent)) < 1
             seen.add(name)
     assert seen == {name.partition(".")[0] for name in WIRES}

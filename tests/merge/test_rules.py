@@ -17,7 +17,7 @@ from swarmp2p.core.schema import ITEM_SIZE, Schema, canonical_schema
 from swarmp2p.core.types import CHUNK_SIZE
 from swarmp2p.merge.floats import FLOATS
 from swarmp2p.merge.kernels import KERNELS
-from swarmp2p.merge.registry import EARLIER, RULES, rule_from_draft, rule_from_id
+from swarmp2p.merge.registry import EARLIER, RULES, earlier_readings, rule_from_draft, rule_from_id
 from swarmp2p.merge.rule import ANY_LEADERS, RoundInputs, Rule
 from swarmp2p.merge.validate import check_chunk
 from swarmp2p.merge.wires import WIRES
@@ -71,7 +71,8 @@ def tensors(draw: st.DrawFn, dtype: str, count: int, *, positive: bool = False) 
 @st.composite
 def rounds(draw: st.DrawFn, name: str) -> tuple[Rule, Schema, list[bytes], list[int], list[bytes]]:
     wire, down = draw(st.sampled_from(sorted(WIRES))), draw(st.sampled_from(["plain", "int8", "int4"]))
-    rule = rule_from_draft(f"{name};wire={wire};down={down}")
+    versioned = name if "/" in name else f"{name}/{RULES[name].VERSION}"  # else the wire would be its newest
+    rule = rule_from_draft(f"{versioned};wire={wire};down={down}")
     dtype = draw(st.sampled_from(sorted(KERNELS)))
     count, members = draw(st.integers(1, 4)), draw(st.integers(1, 7))
     shapes: dict[str, tuple[int, ...]] = {"w": (count,)}
@@ -313,11 +314,15 @@ def test_drafts_get_the_newest_version_unless_they_name_one() -> None:
     for text, rule_id in {
         "fedavgm": "fedavgm/2;momentum=0.9;rate=1.0",
         "fedavgm/1;rate=0.5": "fedavgm/1;momentum=0.9;rate=0.5",
-        "weighted_mean;wire=int8": "weighted_mean/1;wire=int8.2",
+        "weighted_mean;wire=int8": "weighted_mean/1;down=int8;wire=int8.3",
+        "weighted_mean;wire=int8.2": "weighted_mean/1;wire=int8.2",
+        "weighted_mean;wire=bf16": "weighted_mean/1;down=int8;wire=bf16",
+        "weighted_mean;wire=f16;down=plain": "weighted_mean/1;wire=f16",
+        "weighted_mean/1;down=int4;wire=int4": "weighted_mean/1;down=int4;wire=int4",
         "weighted_mean/1;wire=int8": "weighted_mean/1;wire=int8",
-        "weighted_mean;wire=int4": "weighted_mean/1;down=int4;wire=int4",
-        "weighted_mean;wire=int4;down=plain": "weighted_mean/1;wire=int4",
-        "weighted_mean;wire=sparse": "weighted_mean/1;down=int4;wire=sparse",
+        "weighted_mean;wire=int4": "weighted_mean/1;down=int4;wire=int4.2",
+        "weighted_mean;wire=int4;down=plain": "weighted_mean/1;wire=int4.2",
+        "weighted_mean;wire=sparse": "weighted_mean/1;down=int4;wire=sparse.2",
         "krum; f = 1; down = int8;": "krum/1;down=int8;f=1",
         "fedavgm/2;wire=int8": "fedavgm/2;momentum=0.9;rate=1.0;wire=int8",
     }.items():
@@ -327,8 +332,23 @@ def test_drafts_get_the_newest_version_unless_they_name_one() -> None:
         assert type(rule_from_id(kind().id)) is kind
 
 
+@pytest.mark.parametrize(
+    ("text", "rule_id"),
+    [
+        ("fedavgm; wire = int8;", "fedavgm/2;momentum=0.9;rate=1.0;wire=int8.2"),
+        ("fedavgm;wire=int8", "fedavgm/1;momentum=0.9;rate=1.0;wire=int8"),
+        ("weighted_mean;wire=int4", "weighted_mean/1;down=int4;wire=int4"),
+        ("weighted_mean;wire=sparse;down=int8", "weighted_mean/1;down=int8;wire=sparse"),
+        ("fedadam;wire=bf16", "fedadam/2;beta1=0.9;beta2=0.99;rate=0.01;tau=0.001;wire=bf16"),
+    ],
+)
+def test_what_founders_signed_with_earlier_releases_is_found_again(text: str, rule_id: str) -> None:
+    assert rule_id in [rule_from_draft(each).id for each in earlier_readings(text)]
+    assert earlier_readings(rule_id) == []
+
+
 def test_names_that_a_rule_or_wire_needs() -> None:
-    for text, taken in (("fedadam", "w:m"), ("weighted_mean;wire=int8", "w:scale")):
+    for text, taken in (("fedadam", "w:m"), ("weighted_mean/1;wire=int8.2", "w:scale")):
         rule, schema = rule_from_draft(text), canonical_schema([("w", "F32", (3,)), (taken, "F32", (3,))])
         derive = rule.update_schema if "wire" in text else rule.model_schema
         with pytest.raises(SchemaMismatch, match=taken) as caught:
@@ -346,8 +366,8 @@ def test_memory_does_not_grow_with_the_model(text: str) -> None:
     rule = rule_from_draft(text)
     unit = np.random.default_rng(1).normal(size=CHUNK_SIZE // 4).astype(np.float32).tobytes()
 
-    def made(schema: Schema) -> Callable[[int], bytes]:
-        return lambda index: unit[: schema.chunk_size(index)]
+    def made(schema: Schema) -> Callable[[int], memoryview]:
+        return lambda index: memoryview(unit)[: schema.chunk_size(index)]
 
     def peak(chunks: int) -> int:
         model = rule.model_schema(canonical_schema([("w", "F32", (chunks * CHUNK_SIZE // 4,))]))

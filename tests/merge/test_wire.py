@@ -58,7 +58,7 @@ def test_an_update_says_nearly_the_weights_and_the_residual_the_rest(wire: str, 
     rule = rule_from_draft(f"weighted_mean;wire={wire};down=plain")
     rule.wire.encode(own, head, None, update, left)
     check_file(update, rule.update_schema(read_schema(head)))
-    assert update.stat().st_size < {"int4": 0.15, "int8": 0.27}.get(wire, 0.51) * own.stat().st_size
+    assert rule.wire.sent(read_schema(update)) < {"int4": 0.15, "int8": 0.27}.get(wire, 0.51) * own.stat().st_size
     said = decoded(wire, update, head)
     largest = np.abs(weights).max()
     step = {"bf16": largest / 256, "f16": largest / 2048, "int8": 0.06 / 127, "int4": 0.06 / 7}[wire]
@@ -200,7 +200,7 @@ def test_a_block_that_has_not_moved_has_scale_zero(tmp_path: Path) -> None:
         model(tmp_path, "own", values), head, None, tmp_path / "update", tmp_path / "left"
     )
     update = read_weights(tmp_path / "update")
-    assert list(update["w:scale"] > 0) == [True, False, False]
+    assert list(update["w@0:scale"] > 0) == [True, False, False]
     np.testing.assert_array_equal(decoded("int8", tmp_path / "update", head)[256:], values[256:])
 
 

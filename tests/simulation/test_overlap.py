@@ -6,7 +6,7 @@ from swarmp2p import ConfigError, simulate
 from tests.peer.round.test_training_on import INTERVAL, ROUNDS, Steady
 
 
-@pytest.mark.parametrize("rule", ["weighted_mean", "weighted_mean;wire=int8"])
+@pytest.mark.parametrize("rule", ["weighted_mean", "weighted_mean;wire=int8;down=plain"])
 def test_it_ends_as_among_peers(rule: str) -> None:
     learners = [Steady(3 * number) for number in range(1, 4)]
     for learner in learners:

@@ -149,6 +149,7 @@ def test_whether_liars_may_stop_a_masked_swarm(wire: str, f: int, members: int, 
         ("weighted_mean/1;down=int4;wire=sparse", False),
         ("fedavgm/2;momentum=0.9;rate=1.0;wire=sparse", True),
         ("coordinate_median/1;wire=sparse", True),
+        ("coordinate_median/1;wire=sparse.2", True),
         ("fedavgm/2;momentum=0.9;rate=1.0;wire=int4", False),
     ],
 )

@@ -211,7 +211,9 @@ class Merging:
         ctx = self._ctx
         model, update = await ctx.models.schema(), await ctx.models.update_schema()
         wanted = await ctx.in_thread(partial(ctx.rule.update_chunks, model, made.todo))
-        heads = [partial(ctx.content.read_chunk, digest) for digest in await self._heads(action.round)]
+        # Where no other member makes the same slice, nobody would notice a head that has rotted on this disk.
+        read = ctx.content.serve_chunk if ctx.config.f else ctx.content.read_chunk
+        heads = [partial(read, digest) for digest in await self._heads(action.round)]
         reader = Inputs(ctx.content, update, ctx.manifest.max_abs, ctx.fetcher.arrived)
         weights = [member.weight for member in members]
         sources = [reader.of(member) for member in members]

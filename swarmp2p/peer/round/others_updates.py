@@ -84,7 +84,9 @@ class Updates:
         left, share = len(target.missing(first, end)), partial(self._ctx.share_with_others, member.index)
         try:
             with self._asking(current, member), self._in_time(current):
-                await self._ctx.fetcher.fetch_chunks(target, first, end, prefer=[member.address], share=share)
+                await self._ctx.fetcher.fetch_chunks(
+                    target, first, end, prefer=[member.address], share=share, padded=self._ctx.rule.wire.padded
+                )
         except ContentUnavailable:
             if len(target.missing(first, end)) < left:
                 self._ctx.take(outcomes.available, current, member.index)  # something came, so it can be had

@@ -3,15 +3,16 @@ left out of it kept for the next.
 """
 
 import contextlib
+import uuid
 from collections.abc import Callable, Collection, Iterator, Mapping
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 from typing import Any
 
 import trio
 
-from swarmp2p.content.unixfs import HASH_SIZE, TOGETHER, Hashed, each_chunk, hash_file, leaf_hashes, root
+from swarmp2p.content.unixfs import TOGETHER, Hashed, each_chunk, leaf_hashes, root
 from swarmp2p.core import outcomes
 from swarmp2p.core.actions import Train
 from swarmp2p.core.errors import InvalidUpdate, MalformedModel
@@ -19,11 +20,11 @@ from swarmp2p.core.messages import Hint
 from swarmp2p.core.pace import due, portion, share
 from swarmp2p.core.schema import Schema
 from swarmp2p.core.store import Update
-from swarmp2p.core.types import Digest
+from swarmp2p.core.types import CHUNK_SIZE, Digest
 from swarmp2p.files import take_place
 from swarmp2p.merge.apply import apply_from_text, keeps_own
-from swarmp2p.merge.tensors import write_watched, write_weights
-from swarmp2p.merge.validate import check_chunk, check_file
+from swarmp2p.merge.tensors import GivenWeights, Weights, write_watched, write_weights
+from swarmp2p.merge.validate import check_chunk
 from swarmp2p.peer.context import Context, Standing
 from swarmp2p.peer.learner import Learner
 from swarmp2p.peer.models import Scratch
@@ -69,6 +70,12 @@ class Residual:
         self._file, self._before = home / RESIDUAL_FILE, home / BEFORE
         self._ahead: Digest | None = None
         """The model of which it is not known yet whether it becomes the head."""
+        for left in home.glob(f"{self._file.stem}*.new"):  # by a process that was killed
+            left.unlink(missing_ok=True)
+
+    def new_path(self) -> Path:
+        """For the next one, on the same disk."""
+        return self._file.with_suffix(f".{uuid.uuid4().hex}.new")
 
     @property
     def path(self) -> Path:
@@ -113,24 +120,49 @@ def write_checked(
 ) -> Hashed | None:
     """Write weights, checked on the way, and hashed if others get this file. Raises InvalidUpdate: they would refuse
     it."""
-    leaves = bytearray(HASH_SIZE * schema.chunks)
+    looked = _Looked(schema, max_abs, hashed=hashed)
     if isinstance(given, Path):
         write_weights(given, weights, schema)
-        check_file(weights, schema, max_abs)
-        return hash_file(weights) if hashed else None
+        looked.at_file(weights)
+    else:
+        write_watched(given, weights, schema, looked.at, at_once=TOGETHER)
+    return looked.hashed() if hashed else None
 
-    def look(first: int, data: memoryview) -> None:
-        chunks = dict(each_chunk(first, data))
-        for index, chunk in chunks.items():
-            check_chunk(schema, index, chunk, max_abs)
-        if hashed:
-            leaves[HASH_SIZE * first : HASH_SIZE * (first + len(chunks))] = leaf_hashes(data)
 
-    write_watched(given, weights, schema, look, at_once=TOGETHER)
-    if not hashed:
-        return None
-    leaf_list = bytes(leaves)
-    return Hashed(root(leaf_list, schema.size).digest, schema.size, leaf_list)
+class _Looked:
+    """Checks a file's chunks in their order, and hashes them if it is asked to. Raises InvalidUpdate."""
+
+    def __init__(self, schema: Schema, max_abs: float, *, hashed: bool = True) -> None:
+        self._schema, self._max_abs, self._hashes = schema, max_abs, hashed
+        self._leaves = bytearray()
+
+    def at(self, first: int, data: memoryview) -> None:
+        for index, chunk in each_chunk(first, data):
+            check_chunk(self._schema, index, chunk, self._max_abs)
+        if self._hashes:
+            self._leaves += leaf_hashes(data)
+
+    def at_file(self, path: Path) -> None:
+        few = memoryview(bytearray(TOGETHER * CHUNK_SIZE))
+        with path.open("rb") as file:
+            for first in range(0, self._schema.chunks, TOGETHER):
+                self.at(first, few[: file.readinto(few)])
+
+    def hashed(self) -> Hashed:
+        leaf_list = bytes(self._leaves)
+        return Hashed(root(leaf_list, self._schema.size).digest, self._schema.size, leaf_list)
+
+
+@dataclass(frozen=True, slots=True)
+class _Written:
+    """The file of an update, or of weights that are still to be masked."""
+
+    path: Path
+    hashed: Hashed | None
+    left: Path | None = None
+    """What it leaves for the next one: a file that takes the residual's place when the update is written down."""
+    ahead: Digest | None = None
+    """What it was trained from, if that is not the head."""
 
 
 class Training:
@@ -153,28 +185,26 @@ class Training:
         round_ = ctx.view.round + (action.base != ctx.view.head)
         ctx.step("train", round_)
         trained = await self._batches(action.base, round_)
-        schema = await ctx.models.weights_schema()
+        write = await self._writer(action.base, trained=trained > 0)
         with Scratch(ctx.content.scratch) as scratch:
-            weights, most, max_abs = scratch.path(), self._most(), ctx.manifest.max_abs
+            most = self._most()
 
-            def write_in_thread(learner: Learner) -> tuple[Hashed | None, int]:
+            def write_in_thread(learner: Learner) -> tuple[_Written, int]:
                 if note := ctx.learner.optional("note_update"):
                     note(round_)
                 weight = ctx.weight.ask(most)
                 ctx.learner.like = learner.get_weights()
                 try:
-                    hashed = write_checked(ctx.learner.like, weights, schema, max_abs, hashed=ctx.rule.wire.plain)
-                    self._on.note(weights)
-                    return hashed, weight
+                    return write(ctx.learner.like, scratch), weight
                 finally:
                     scratch.sweep()
 
             with self._refusing():
-                hashed, ctx.store.weight = await ctx.learner.call(write_in_thread)
+                written, ctx.store.weight = await ctx.learner.call(write_in_thread)
             ctx.learner.trained = trained > 0
             ctx.step("publish", round_)
             weight = share(ctx.store.weight, trained or ctx.interval, ctx.interval)
-            await self._publish(weights, hashed, Update(action.base, b"", weight, trained > 0), scratch)
+            await self._publish(written, Update(action.base, b"", weight, trained > 0))
 
     def _most(self) -> int:
         """The largest weight that this member may give an update."""
@@ -203,31 +233,61 @@ class Training:
                 chunk=error.chunk,
             ) from error
 
-    async def _publish(self, weights: Path, hashed: Hashed | None, update: Update, scratch: Scratch) -> None:
-        """Make these weights the own update, which has no digest yet: others can fetch it, and a restart finds it. They
-        are hashed if others get the file as it is."""
+    async def _writer(self, base: Digest, *, trained: bool) -> Callable[[Weights, Scratch], _Written]:
+        """What makes a file of weights that were trained from this model, in the learner's thread. Where the wire encodes
+        them, they go into no file of their own, unless that is needed. Should this fail, or the peer die, the residual is
+        lost, and nothing else."""
+        ctx, wire, max_abs = self._ctx, self._ctx.rule.wire, self._ctx.manifest.max_abs
+        schema, update_schema = await ctx.models.weights_schema(), await ctx.models.update_schema()
+        heads = [ctx.view.head, *(await ctx.models.lineage(ctx.view.head_round, 2) if self._residual.unsettled else ())]
+        ahead, goes_on = None if base == ctx.view.head else base, self._on.choose()
+
+        def as_they_are(given: Weights, scratch: Scratch) -> _Written:
+            weights = scratch.path()
+            hashed = write_checked(given, weights, schema, max_abs, hashed=wire.plain)
+            self._on.note(weights if goes_on else None)
+            return _Written(weights, hashed)
+
+        def encoded(given: Weights, scratch: Scratch) -> _Written:
+            weights: Path | GivenWeights
+            if isinstance(given, Path) or goes_on:
+                weights = as_they_are(given, scratch).path
+            else:
+                weights = GivenWeights(given, schema, max_abs)
+                self._on.note(None)
+            if scratch.over:  # nobody waits for it any more, so the residual stays as it is
+                return _Written(scratch.path(), None)
+            update, left = scratch.path(), scratch.also(self._residual.new_path())
+            self._residual.settle(heads)
+            before = self._residual.take(left, ahead)
+            encode = partial(wire.encode, weights, ctx.content.path(base), again=self._keeps_own or not trained)
+            try:
+                encode(before, update, left)
+            except MalformedModel:
+                if before is not None:
+                    before.unlink()
+                encode(None, update, left)
+            if isinstance(weights, Path):
+                weights.unlink()
+            looked = _Looked(update_schema, max_abs)
+            looked.at_file(update)
+            return _Written(update, looked.hashed(), left, ahead)
+
+        return as_they_are if wire.plain or wire.masked else encoded
+
+    async def _publish(self, written: _Written, update: Update) -> None:
+        """Make this file the own update, which has no digest yet: others can fetch it, and a restart finds it."""
         ctx = self._ctx
-        left: Path | None = None
-        ahead = None if update.base == ctx.view.head else update.base
         if ctx.rule.wire.masked:
-            await self._masking.keep(weights, update)
+            await self._masking.keep(written.path, update)
             ctx.learner.unpublished = None
             return
-        if not ctx.rule.wire.plain:
-            update_schema = await ctx.models.update_schema()
-            if self._residual.unsettled:
-                heads = [ctx.view.head, *await ctx.models.lineage(ctx.view.head_round, 2)]
-                await trio.to_thread.run_sync(self._residual.settle, heads)
-            with self._refusing():
-                weights, left = await trio.to_thread.run_sync(
-                    self._encoded, weights, update, ahead, scratch, update_schema
-                )
 
         def keep() -> Hashed:
-            stored = ctx.content.put_unflushed(weights, hashed)  # nobody waits for the disk
+            stored = ctx.content.put_unflushed(written.path, written.hashed)  # nobody waits for the disk
             ctx.home.journal.set_update(replace(update, digest=stored.digest))
-            if left is not None:
-                self._residual.keep(left, ahead)
+            if written.left is not None:
+                self._residual.keep(written.left, written.ahead)
             return stored
 
         async with ctx.own_update:
@@ -236,24 +296,3 @@ class Training:
                 self._announce(Hint(ctx.view.round, stored.digest, stored.leaf_list))
             ctx.take(outcomes.published, ctx.store, replace(update, digest=stored.digest))
             ctx.learner.unpublished = None
-
-    def _encoded(
-        self, weights: Path, own: Update, ahead: Digest | None, scratch: Scratch, update_schema: Schema
-    ) -> tuple[Path, Path]:
-        """The update as the swarm's wire has it, and what it leaves for the next one: a file that takes the residual's
-        place when the update is written down. Should this fail, or the peer die, the residual is lost, and nothing
-        else."""
-        ctx = self._ctx
-        update, head = scratch.path(), ctx.content.path(own.base)
-        left = scratch.also(self._residual.path.with_suffix(".new"))
-        before = self._residual.take(left, ahead)
-        encode = partial(ctx.rule.wire.encode, again=self._keeps_own or not own.trained)
-        try:
-            encode(weights, head, before, update, left)
-        except MalformedModel:
-            if before is not None:
-                before.unlink()
-            encode(weights, head, None, update, left)
-        weights.unlink()
-        check_file(update, update_schema, ctx.manifest.max_abs)
-        return update, left

@@ -6,6 +6,7 @@ import logging
 import os
 import shutil
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import TypeAlias
 
@@ -38,6 +39,14 @@ class TrainingOn:
         self._ctx = context
         self._given: Path | None = None
         """The weights of the last update, as the learner gave them."""
+        self._chooses = context.knobs.overlap is None and not keeps_own(apply_from_text(context.manifest.apply))
+
+    def choose(self) -> bool:
+        """Before an update is made: whether this peer trains on from it. Who was told neither does so on slow links."""
+        ctx = self._ctx
+        if self._chooses and ctx.around is None:
+            ctx.knobs = replace(ctx.knobs, overlap=ctx.slow_links)
+        return bool(ctx.knobs.overlap) and not ctx.rule.wire.masked and ctx.interval * MOST >= 1
 
     async def train(self, action: TrainOn) -> None:
         """Until cancelled: the merged model is here, or the swarm is over."""
@@ -50,10 +59,10 @@ class TrainingOn:
         await learner.train_in_parts(action.update, part)
         await trio.sleep_forever()
 
-    def note(self, weights: Path) -> None:
-        """Keep the weights of which an update is made. Blocking."""
+    def note(self, weights: Path | None) -> None:
+        """Keep the weights of which an update is made, if it is trained on from. Blocking."""
         self.close()
-        if self._ctx.knobs.overlap and not self._ctx.rule.wire.masked:
+        if weights is not None:
             given = self._ctx.content.scratch()
             try:
                 os.link(weights, given)

@@ -106,10 +106,13 @@ async def test_a_swarm_on_each_rule(tmp_path: Path, name: str) -> None:
 async def test_compressed_updates(tmp_path: Path, wire: str, plain: Plain) -> None:
     swarm, _ = await run(tmp_path, f"weighted_mean;wire={wire}")
     config = swarm.manifest.config()
-    assert config.update_size < 0.53 * config.size
+    rule = rule_from_id(swarm.manifest.rule)
+    update = rule.update_schema(read_schema(tmp_path / "head.safetensors"))
+    assert config.update_size == update.size
+    assert rule.wire.sent(update) < 0.53 * config.size
     mean = load_file(tmp_path / "head.safetensors")["mean"]
     whole, _, expected = plain
-    assert 0 < np.abs(mean - expected).max() < {"int4": 0.1, "sparse": 4}.get(wire, 0.02)
+    assert 0 < np.abs(mean - expected).max() < {"int4": 0.1, "sparse": 4}.get(wire.partition(".")[0], 0.02)
     assert (whole.manifest.update_size, whole.manifest.update_schema) == (0, b"")
 
 

@@ -14,6 +14,7 @@ from swarmp2p.content.interface import Target
 from swarmp2p.content.unixfs import hash_bytes
 from swarmp2p.core.errors import ContentUnavailable, NobodyAnswers
 from swarmp2p.core.types import CHUNK_SIZE
+from swarmp2p.merge.mean_rules import WeightedMean
 from swarmp2p.peer.round.others_updates import Updates
 from swarmp2p.testing.memory_content import MemoryStore
 from tests.content.wire import pattern
@@ -64,6 +65,7 @@ async def fetch(content: MemoryStore, source: Source, times: int, members: int =
         store=store,
         content=content,
         fetcher=source,
+        rule=WeightedMean(),
         turn_of=at_once,
         in_thread=trio.to_thread.run_sync,
         share_with_others=lambda _: None,

@@ -13,6 +13,8 @@ from safetensors.numpy import load_file
 
 from swarmp2p.chain.interface import Receipt
 from swarmp2p.core.errors import ConfigError
+from swarmp2p.peer.context import Context
+from swarmp2p.peer.round.taking_over import TrainingOn
 from swarmp2p.testing.memory_control import MemoryControl
 from swarmp2p.testing.memory_swarm import MEMORY_KNOBS, open_memory_swarm, run_all
 
@@ -54,7 +56,7 @@ def start() -> Mapping[str, Any]:
     return {"matrix": np.zeros((4, 3), np.float32), "steps": np.zeros(2, np.int64)}
 
 
-@pytest.mark.parametrize("rule", ["weighted_mean", "weighted_mean;wire=int8"])
+@pytest.mark.parametrize("rule", ["weighted_mean", "weighted_mean;wire=int8;down=plain"])
 async def test_no_batch_is_lost_or_counts_twice(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, rule: str) -> None:
     """No round but the last is over before all have trained half of the next interval."""
     learners = {name: Steady(3 * number) for number, name in enumerate(NAMES, 1)}
@@ -80,6 +82,30 @@ async def test_no_batch_is_lost_or_counts_twice(tmp_path: Path, monkeypatch: pyt
         assert learner.trained == ROUNDS * INTERVAL
         for name, value in learner.weights.items():
             np.testing.assert_array_equal(value, head[name])
+
+
+@pytest.mark.parametrize(
+    ("overlap", "apply", "slow", "trains_on"),
+    [
+        (None, "replace", True, True), (None, "replace", False, False), (None, "elastic", True, False),
+        (False, "replace", True, False), (True, "replace", False, True),
+    ],
+)  # fmt: skip
+async def test_who_was_told_neither_trains_on_where_links_are_slow(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, overlap: bool | None, apply: str, slow: bool, trains_on: bool
+) -> None:
+    chosen, choose = list[bool](), TrainingOn.choose
+    monkeypatch.setattr(Context, "slow_links", slow)
+    monkeypatch.setattr(TrainingOn, "choose", lambda on: chosen.append(choose(on)) or chosen[-1])
+    learners = {name: Steady(3) for name in NAMES[:2]}
+    async with open_memory_swarm(
+        start(), NAMES[:2], rounds=ROUNDS, folder=tmp_path, seed=SEED, knobs=replace(MEMORY_KNOBS, overlap=overlap),
+        sync_interval=INTERVAL, apply=apply, grace=60, min_updates=2,
+    ) as swarm:  # fmt: skip
+        with trio.fail_after(120):
+            await run_all(swarm, learners)
+    assert set(chosen) == {trains_on}
+    assert [learner.trained for learner in learners.values()] == [ROUNDS * INTERVAL] * 2
 
 
 async def test_it_is_refused_where_members_keep_a_part_of_their_own(tmp_path: Path) -> None:
