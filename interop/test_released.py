@@ -135,7 +135,7 @@ async def submitted(member: Organisation, number: int) -> dict[str, str]:
     async with RpcClient(manifest.rpc, chain_id=manifest.chain_id) as rpc:
         records = await read_history(rpc, manifest.contract, await rpc.block_number())
     updates = [record for record in records if isinstance(record, Updated) and record.round == number]
-    return {f"0x{update.address.hex()}": str(cid(update.digest, manifest.size)) for update in updates}
+    return {f"0x{update.address.hex()}": str(cid(update.digest, manifest.config().update_size)) for update in updates}
 
 
 async def forget_addresses(members: list[Organisation]) -> None:
