@@ -5,13 +5,14 @@ its own hold. No namespace has a name, and none outlives its processes: all is g
 time do not meet. Needs Linux with `tc tbf`, and root or user namespaces.
 """
 
+import argparse
 import contextlib
 import ctypes
 import json
 import os
 import subprocess
 import sys
-from collections.abc import Collection
+from collections.abc import Collection, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -169,6 +170,36 @@ class Links:
         for link in (*(f"veth{index}" for index in range(len(self._holders))), BRIDGE):
             with contextlib.suppress(SystemExit):
                 run("ip", "link", "delete", link)
+
+
+def on_host(links: Links | None, index: int) -> tuple[list[str], str]:
+    """What to put before a command to run it on a host, and its address; without links it is this one."""
+    return ([], "127.0.0.1") if links is None else (links.within(index), links.address(index))
+
+
+def add_options(parser: argparse.ArgumentParser) -> None:
+    """Those that `links_for` reads."""
+    parser.add_argument("--rate", type=float, metavar="MBIT", help="each peer on a link of so many Mbit/s both ways")
+    parser.add_argument("--delay", type=float, default=0, metavar="MS", help="with --rate: one way, also to the chain")
+    parser.add_argument(
+        "--loss", type=float, default=0, metavar="PERCENT", help="with --rate: of the packets, each way"
+    )
+
+
+@contextlib.contextmanager
+def links_for(options: argparse.Namespace, hosts: int) -> Iterator[Links | None]:
+    """So many hosts, as the options of a command say; None: all run on this one. The program begins anew for them."""
+    distance = Distance(options.delay / 1000, options.loss / 100) if options.delay or options.loss else None
+    if options.rate is None:
+        if distance is not None:
+            sys.exit("error: --delay and --loss are those of links: give their --rate too.")
+        yield None
+        return
+    if not 0 < options.rate < float("inf"):
+        sys.exit(f"error: --rate is {options.rate:g}. Give the Mbit/s of a link, above 0.")
+    enter_network()
+    with contextlib.closing(Links(hosts, options.rate, distance)) as links:
+        yield links
 
 
 def _links() -> list[dict[str, Any]]:

@@ -40,8 +40,8 @@ class Timed:
 
     @property
     def speed(self) -> float:
-        """MB/s of input."""
-        return sum(map(len, self.updates)) / statistics.median(self.seconds) / 1e6
+        """MB/s of updates, counted as the float32 that they stand for."""
+        return len(self.updates) * self.rule.weights_schema(self.model).size / statistics.median(self.seconds) / 1e6
 
     def merge(self) -> None:
         """All chunks of the merged model, one after the other."""
@@ -104,9 +104,7 @@ def main() -> None:
         told = {each.text: {"MB/s": each.speed, "ratio": each.speed / plain, "seconds": each.seconds} for each in rules}
         print(json.dumps({**vars(args), "rules": told}))
         return
-    print(
-        f"{args.members} updates of {args.mib:g} MiB of float32 weights, median of {args.turns}; MB/s are of updates as sent:"
-    )
+    print(f"{args.members} updates of {args.mib:g} MiB of float32 weights, median of {args.turns}; MB/s are of these:")
     for each in rules:
         milliseconds = statistics.median(each.seconds) * 1e3
         print(

@@ -12,13 +12,14 @@ from collections import defaultdict
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field, replace
 from functools import partial
+from itertools import pairwise
 from pathlib import Path
 from typing import Any, TypeVar
 
 import numpy as np
 import trio
 
-from benchmarks.links import Links
+from benchmarks.links import BRIDGE_ADDRESS, Links, on_host
 from benchmarks.processes import Processes
 from benchmarks.round_peer import tensors
 from swarmp2p.core.config import TIMING_TRIPS, Knobs
@@ -29,8 +30,10 @@ from swarmp2p.testing.local_swarm import LocalSwarm, local_swarm
 
 WARM_UP = 2
 """Rounds before those that count: connections are made in them."""
-TOLERANCE = {"plain": 1e-4, "f16": 0.01, "bf16": 0.05, "int8": 0.1, "int4": 1.0, "sparse": 10.0, "masked": 1e-4}
+TOLERANCE = {"plain": 1e-4, "f16": 0.03, "bf16": 0.05, "int8": 0.1, "int4": 1.0, "sparse": 10.0, "masked": 1e-4}
 """How far a value may be from the mean that was computed otherwise: the values are normally distributed, and rounded."""
+BATCHES = 20
+"""Of an interval, where learners sleep."""
 BLOCK_TIME = 1.0
 """Seconds between anvil's blocks; it mines each transaction at once besides."""
 KNOBS = Knobs(leader_timeout=20.0, fetch_timeout=10.0, slack=2.0, stagger=0.5, announce_interval=1.0, linger=1.0)
@@ -52,9 +55,13 @@ class Setting:
     speculative: bool = False
     """Peers take a merged model over when q members claim each slice of it, before it is final."""
     wire: str = "plain"
-    """How updates travel; with int4 merged models travel in steps, too."""
+    """How updates travel; where that saves bytes, merged models travel in steps."""
     round_trip: float = 0.0
     """Seconds, of the links."""
+    train: float | None = None
+    """Seconds of an interval, for which learners sleep: then one round follows the other by itself."""
+    overlap: bool = False
+    """Peers train on while a round merges."""
 
     @property
     def rule(self) -> str:
@@ -71,7 +78,7 @@ class Setting:
         """
         q, n = self.f + 1, self.peers
         rule, model = rule_from_id(self.rule), canonical_schema([("w", "F32", (2**21,))])
-        up, steps = rule.update_schema(model).size / model.size, rule.steps(model)
+        up, steps = rule.wire.sent(rule.update_schema(model)) / model.size, rule.steps(model)
         down = 1.0 if steps is None else steps.length(1) / steps.size(1)
         return q * (n - 1) / n * up + (n - q) / n * down
 
@@ -106,6 +113,7 @@ class Peers(Processes):
         self._links = links
         self._tolerance = TOLERANCE[setting.wire]
         for index, name in enumerate(names):
+            within, address = on_host(links, index)
             options = {
                 "manifest": str(swarm.manifest),
                 "home": str(swarm.home(name)),
@@ -113,9 +121,9 @@ class Peers(Processes):
                 "mib": setting.mib,
                 "seed": index + 1,
                 "peers": len(names),
-                "address": links.address(index) if links else "127.0.0.1",
+                "batch": None if setting.train is None else setting.train / BATCHES,
+                "address": address,
             }
-            within = links.within(index) if links else []
             self.start(name, [*within, sys.executable, "-m", "benchmarks.round_peer", json.dumps(options)])
 
     def round(self, number: int) -> Timed:
@@ -138,6 +146,13 @@ class Peers(Processes):
         cpu = sum(end["cpu"] - before[name] for name, end in ends.items())
         seconds = max(end["at"] for end in ends.values()) - start
         return Timed(seconds, cpu, dict(steps), dict(cpu_steps), moved[:-1], sum(moved[-1:]))
+
+    def periods(self, rounds: int) -> list[float]:
+        """Seconds from each merge to the next, where learners sleep, as the first peer has taken them over."""
+        name = next(iter(self.told()))
+        self.wait_for(f"round {rounds}", [name], event="applied", round=rounds)
+        merged = [each["at"] for each in self.told()[name] if each.get("event") == "applied" and each["round"]]
+        return [later - earlier for earlier, later in pairwise(merged[:rounds])]
 
     def check(self, number: int) -> None:
         """One more round, after which each compares the merged model with the mean; ends the benchmark if it is not."""
@@ -167,13 +182,18 @@ def running_peers(setting: Setting, rounds: int, rpc: str, links: Links | None =
         tempfile.TemporaryDirectory(prefix="swarmp2p-bench-") as folder,
         local_swarm(
             zeros, names, rounds=rounds + 1, folder=Path(folder), rpc=rpc, f=setting.f, k_max=setting.leaders,
-            rule=setting.rule, min_updates=setting.peers, collect_timeout=600, merge_timeout=600,
-            grace=max(2, math.ceil(TIMING_TRIPS["grace"] * setting.round_trip)),
-            knobs=replace(KNOBS, speculative=setting.speculative, round_trip=setting.round_trip),
+            sync_interval=1 if setting.train is None else BATCHES, rule=setting.rule, min_updates=setting.peers,
+            collect_timeout=600, merge_timeout=600, grace=max(2, math.ceil(TIMING_TRIPS["grace"] * setting.round_trip)),
+            knobs=replace(KNOBS, speculative=setting.speculative, overlap=setting.overlap, round_trip=setting.round_trip),
         ) as swarm,
         contextlib.closing(Peers(swarm, names, setting, links)) as peers,
     ):  # fmt: skip
         yield peers
+
+
+def chain_host(links: Links | None) -> str:
+    """Where peers on these links reach a chain."""
+    return "127.0.0.1" if links is None else BRIDGE_ADDRESS
 
 
 def on_anvil(block_time: float | None, work: Callable[[str], T], host: str = "127.0.0.1") -> T:

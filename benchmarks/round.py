@@ -5,17 +5,22 @@ rounds are not counted: connections are made in them.
 """
 
 import argparse
-import contextlib
 import json
 import os
 import statistics
-from dataclasses import asdict
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import asdict, replace
 from functools import partial
 
+import httpx
+
 from benchmarks import primitives
-from benchmarks.links import BRIDGE_ADDRESS, Distance, Links, enter_network
-from benchmarks.peers import BLOCK_TIME, WARM_UP, Setting, Timed, on_anvil, running_peers
+from benchmarks.links import Links, add_options, links_for
+from benchmarks.peers import BLOCK_TIME, WARM_UP, Peers, Setting, Timed, chain_host, on_anvil, running_peers
 from benchmarks.processes import Bystanders
+
+HIDING = ("neither", "speculative", "overlap", "speculative and overlap")
 
 
 def measure(setting: Setting, rounds: int, links: Links | None, rpc: str) -> tuple[list[Timed], float]:
@@ -25,6 +30,39 @@ def measure(setting: Setting, rounds: int, links: Links | None, rpc: str) -> tup
         bystanders = Bystanders()
         timed = [peers.round(number + 1) for number in range(total)]
         return timed[WARM_UP:], bystanders.share()
+
+
+def waiting(setting: Setting, rounds: int, blocks: bool, links: Links | None, rpc: str) -> dict[str, list[float]]:
+    """Seconds from merge to merge where learners take their time, by what the peers do to hide the waiting."""
+    found = {}
+    for way in HIDING:
+        hiding = replace(setting, speculative="speculative" in way, overlap="overlap" in way)
+        with running_peers(hiding, rounds + WARM_UP + 3, rpc, links) as peers, _blocks(rpc, peers, blocks):
+            found[way] = peers.periods(rounds + WARM_UP + 1)[WARM_UP:]
+    return found
+
+
+@contextmanager
+def _blocks(rpc: str, peers: Peers, waited_for: bool) -> Iterator[None]:
+    """From when all have joined, transactions wait for anvil's next block, if that is asked for."""
+
+    def at_once(mined: bool) -> None:
+        call = ("evm_setAutomine", [True]) if mined else ("evm_setIntervalMining", [round(BLOCK_TIME)])
+        httpx.post(rpc, json={"jsonrpc": "2.0", "id": 1, "method": call[0], "params": call[1]}, trust_env=False)
+
+    if waited_for:
+        peers.wait_for("the start", peers.told(), ready=0)
+        at_once(False)
+    yield
+    if waited_for:
+        at_once(True)
+
+
+def show_waiting(found: dict[str, list[float]], train: float) -> None:
+    print(f"from one merge to the next, where an interval takes {train:g} s:")
+    for way, periods in found.items():
+        seconds = statistics.median(periods)
+        print(f"  {way:25s} {seconds:.2f} s, {seconds / statistics.median(found[HIDING[0]]):.2f} of the first")
 
 
 def show(setting: Setting, timed: list[Timed]) -> None:
@@ -74,22 +112,26 @@ def main() -> None:
     parser.add_argument(
         "--block-time", type=float, default=BLOCK_TIME, help="of anvil, which mines each transaction at once besides"
     )
-    parser.add_argument("--rate", type=float, metavar="MBIT", help="each peer on a link of so many Mbit/s both ways")
-    parser.add_argument("--delay", type=float, default=0, metavar="MS", help="with --rate: one way, also to the chain")
+    add_options(parser)
     parser.add_argument(
-        "--loss", type=float, default=0, metavar="PERCENT", help="with --rate: of the packets, each way"
+        "--train",
+        type=float,
+        metavar="SECONDS",
+        help="instead: what `speculative` and `overlap` hide, where an interval takes so long",
+    )
+    parser.add_argument(
+        "--blocks", action="store_true", help="with --train: transactions wait for a block, each second"
     )
     parser.add_argument("--json", action="store_true")
     args = parser.parse_args()
-    distance = Distance(args.delay / 1000, args.loss / 100) if args.delay or args.loss else None
-    if args.rate:
-        enter_network()
-    elif distance is not None:
-        parser.error("--delay and --loss are those of links: give their --rate too")
     setting = Setting(args.peers, args.mib, args.leaders, args.f, args.speculative, args.wire, 2 * args.delay / 1000)
-    with contextlib.closing(Links(args.peers, args.rate, distance)) if args.rate else contextlib.nullcontext() as links:
-        host = BRIDGE_ADDRESS if links else "127.0.0.1"
-        timed, others = on_anvil(args.block_time, partial(measure, setting, args.rounds, links), host)
+    with links_for(args, args.peers) as links:
+        if args.train is not None:
+            work = partial(waiting, replace(setting, train=args.train), args.rounds, args.blocks, links)
+            found = on_anvil(args.block_time, work, chain_host(links))
+            print(json.dumps({**vars(args), "periods": found})) if args.json else show_waiting(found, args.train)
+            return
+        timed, others = on_anvil(args.block_time, partial(measure, setting, args.rounds, links), chain_host(links))
     speed = primitives.measure()
     if args.json:
         told = {"primitives": asdict(speed), "bound": primitives.bound(setting, speed, len(os.sched_getaffinity(0)))}

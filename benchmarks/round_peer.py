@@ -43,10 +43,10 @@ def tensors(mib: float, seed: int) -> dict[str, np.ndarray]:
 
 
 class HeldTensors:
-    """Trains nothing: what is timed is the swarm."""
+    """Trains nothing: what is timed is the swarm. With `batch` it sleeps so many seconds for each, and waits for nobody."""
 
-    def __init__(self, mib: float, seed: int, peers: int) -> None:
-        self._mib, self._peers = mib, peers
+    def __init__(self, mib: float, seed: int, peers: int, batch: float | None = None) -> None:
+        self._mib, self._peers, self._batch = mib, peers, batch
         self._weights = tensors(mib, seed)
         self._model = {name: np.zeros_like(value) for name, value in self._weights.items()}
         """Where the merged model goes, as with torch's load_state_dict."""
@@ -54,15 +54,25 @@ class HeldTensors:
         self._check = False
 
     def train(self, interval: int) -> None:
-        self._rounds += 1
-        self._weights["layer000"] += np.float32(1)  # else the merge would be the model that it began from
+        if self._batch is not None:
+            say(ready=0)
+            time.sleep(interval * self._batch)
+            return
+        self._move()
         say(ready=self._rounds, cpu=time.process_time())
         self._check = sys.stdin.readline().strip() == "check"
+
+    def _move(self) -> None:
+        self._rounds += 1
+        # Else the merge would be the model that it began from. It differs by noise, which is as hard to compress as any.
+        self._weights["layer000"] = np.roll(self._weights["layer000"], 1)
 
     def evaluate(self) -> float | None:
         return None
 
     def get_weights(self) -> Mapping[str, Any]:
+        if self._batch is not None:
+            self._move()
         return self._weights
 
     def set_weights(self, weights: Mapping[str, Any]) -> None:
@@ -77,13 +87,13 @@ class HeldTensors:
         for seed in range(1, self._peers + 1):
             for name, value in tensors(self._mib, seed).items():
                 mean[name] += value / np.float32(self._peers)
-        mean["layer000"] += np.float32(self._rounds)
+        mean["layer000"] = np.roll(mean["layer000"], self._rounds)
         return max(float(np.abs(mean[name] - np.asarray(value)).max()) for name, value in merged.items())
 
 
 async def main() -> None:
     options = json.loads(sys.argv[1])
-    learner = HeldTensors(options["mib"], options["seed"], options["peers"])
+    learner = HeldTensors(options["mib"], options["seed"], options["peers"], options["batch"])
     async with SwarmPeer.open(
         options["manifest"],
         learner=learner,

@@ -1,9 +1,9 @@
 """Our round beside hivemind's all-reduce: both in one run, in turns, on models of equal size.
 
-Both are timed from "all tensors ready" to "all hold the result", on warm connections, both encrypted. Values travel as
-float32 unless --wire says otherwise. Ours includes publishing under a CID, the chain, and with f > 0 that every slice is
-computed by f others too; hivemind's includes finding the group, which is shown by itself as well. While one runs, the other's
-processes wait.
+Both are timed from "all tensors ready" to "all hold the result", on warm connections, both encrypted. With --rate each
+peer is on a host of its own, one of ours and one of hivemind's on each. Ours includes publishing under a CID, the chain,
+and with f > 0 that every slice is computed by f others too; hivemind's includes finding the group, which is shown by itself
+as well. While one runs, the other's processes wait.
 """
 
 import argparse
@@ -17,11 +17,14 @@ from functools import partial
 from typing import Any
 
 from benchmarks.compare.averagers import COMPRESSION, MATCHMAKING, PYTHON, THREADS, Hivemind, Reduced, running_hivemind
-from benchmarks.peers import BLOCK_TIME, WARM_UP, Peers, Setting, Timed, on_anvil, running_peers
+from benchmarks.links import Links, add_options, links_for
+from benchmarks.peers import BLOCK_TIME, WARM_UP, Peers, Setting, Timed, chain_host, on_anvil, running_peers
 from benchmarks.primitives import Primitives, measure, show_bound
 from benchmarks.processes import Bystanders, cpu_seconds, wait_until_quiet
+from benchmarks.round import show_links
 
 CASES = (Setting(mib=100, f=0), Setting(mib=100, f=1), Setting(mib=10, f=0))
+LINKED_CASES = (*(Setting(mib=25, wire=wire) for wire in ("plain", "int8", "int4")), Setting(mib=25, f=1, wire="int4"))
 IDLE = 4.0
 """Seconds for which all wait, at the end, to see what waiting costs."""
 
@@ -51,10 +54,10 @@ def _median(rounds: list[Any]) -> float:
     return statistics.median(each.seconds for each in rounds) if rounds else float("nan")
 
 
-def compare(setting: Setting, turns: int, early: bool, rpc: str) -> Compared:
+def compare(setting: Setting, turns: int, early: bool, links: Links | None, rpc: str) -> Compared:
     """Warm both up, then let them take turns; who begins changes each time."""
     total = turns + WARM_UP
-    with running_hivemind(setting, early) as theirs, running_peers(setting, total + 1, rpc) as ours:
+    with running_hivemind(setting, early, links) as theirs, running_peers(setting, total + 1, rpc, links) as ours:
         bystanders = Bystanders()
         pairs = [_turn(ours, theirs, number + 1) for number in range(total)][WARM_UP:]
         ours.wait_until_ready(total + 1)
@@ -88,7 +91,7 @@ def _idle(ours: Peers, theirs: Hivemind) -> dict[str, float]:
     return {name: (cpu_seconds(pids) - before[name]) / IDLE for name, pids in groups.items()}
 
 
-def show(case: Compared) -> None:
+def show(case: Compared, mbit: float | None) -> None:
     setting = case.setting
     print(f"{setting.peers} peers, {setting.mib:g} MiB, {setting.wire}, f = {setting.f}")
     for name, rounds in (("ours", case.ours), ("hivemind", case.theirs)):
@@ -105,7 +108,10 @@ def show(case: Compared) -> None:
             f"  ours / hivemind {case.ratio:.2f}; hivemind's all-reduce without finding the group {alone:.2f} s", end=""
         )
         print(f", ours / that {_median(case.ours) / alone:.2f}")
-    show_bound(setting, _median(case.ours), case.speed)
+    if mbit is None:
+        show_bound(setting, _median(case.ours), case.speed)
+    else:
+        show_links(setting, mbit, case.ours)
     for fault in case.faults:
         print(f"  hivemind's result was wrong, and is not counted: {fault}")
     idle = ", ".join(f"{name} {share:.0%}" for name, share in case.idle.items())
@@ -115,29 +121,72 @@ def show(case: Compared) -> None:
     )
 
 
+def _settings(args: argparse.Namespace) -> list[Setting]:
+    """Those that are named; of what is not, the usual ones, which are others on links."""
+    usual = CASES if args.rate is None else LINKED_CASES
+    if args.rate is None and args.mib is not None:
+        usual = (Setting(),)
+    named = {key: getattr(args, key) for key in ("peers", "mib", "f", "wire") if getattr(args, key) is not None}
+    return [
+        *dict.fromkeys(
+            replace(case, **named, speculative=args.speculative, round_trip=2 * args.delay / 1000) for case in usual
+        )
+    ]
+
+
+def _learning(args: argparse.Namespace) -> None:
+    from benchmarks.compare import learning  # PyTorch takes seconds to import
+
+    if unknown := set(args.learning) - learning.WAYS.keys():
+        sys.exit(f"error: there is no way {min(unknown)!r}. There are: {', '.join(learning.WAYS)}.")
+    found = {}
+    with links_for(args, learning.MEMBERS) as links:
+        for name in args.learning or learning.USUAL:
+            found[name] = learning.measure(name, links, args.seed, args.patience)
+            if not args.json:
+                print(learning.shown(name, found[name], args.patience), flush=True)
+    if args.json:
+        print(json.dumps({**vars(args), "ways": {name: asdict(learnt) for name, learnt in found.items()}}))
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(prog="swarmp2p bench compare", description=__doc__)
     parser.add_argument("--peers", type=int, default=4)
-    parser.add_argument("--mib", type=float, help="size of the float32 model; default: 100 with f = 0 and 1, and 10")
-    parser.add_argument("--f", type=int, default=0, help="colluders that ours withstands, with --mib")
+    parser.add_argument(
+        "--mib", type=float, help="size of the float32 model; default: 100 with f = 0 and 1, and 10; with --rate 25"
+    )
+    parser.add_argument("--f", type=int, help="colluders that ours withstands")
     parser.add_argument("--speculative", action="store_true", help="ours take merged models over before they are final")
     parser.add_argument(
-        "--wire", default="plain", choices=COMPRESSION, help="of ours; hivemind compresses to as few bits as it can, 8"
+        "--wire",
+        choices=COMPRESSION,
+        help="of ours; default: plain, and with --rate also int8 and int4. hivemind compresses to as few bits as it can, 8",
     )
     parser.add_argument("--turns", type=int, default=7, help=f"that count, after {WARM_UP} to warm up")
     parser.add_argument("--early", action="store_true", help="let hivemind find its groups before the time begins")
+    add_options(parser)
+    parser.add_argument(
+        "--learning", nargs="*", metavar="WAY", help="instead: seconds until ten members have a good model of clothes, by"
+        " these ways: advised, plain, hivemind (the default), checked, overlap",
+    )  # fmt: skip
+    parser.add_argument(
+        "--seed", type=int, default=0, help="with --learning: of the members' parts and the first model"
+    )
+    parser.add_argument("--patience", type=float, default=600, help="with --learning: seconds for each way at most")
     parser.add_argument("--json", action="store_true")
     args = parser.parse_args()
     if not PYTHON.exists():
         sys.exit("error: hivemind is not here. Install it with: tools/hivemind python3")
-    chosen = CASES if args.mib is None else [Setting(args.peers, args.mib, f=args.f)]
-    cases = [replace(case, speculative=args.speculative, wire=args.wire) for case in chosen]
+    if args.learning is not None:
+        _learning(args)
+        return
     found = []
-    for setting in cases:
-        case: Compared = on_anvil(BLOCK_TIME, partial(compare, setting, args.turns, args.early))
-        found.append(case)
-        if not args.json:
-            show(case)
+    with links_for(args, args.peers) as links:
+        for setting in _settings(args):
+            work = partial(compare, setting, args.turns, args.early, links)
+            found.append(on_anvil(BLOCK_TIME, work, chain_host(links)))
+            if not args.json:
+                show(found[-1], args.rate)
     if args.json:
         told = [{**asdict(case), "ratio": case.ratio} for case in found]
         print(json.dumps({**vars(args), "matchmaking": MATCHMAKING, "threads": THREADS, "cases": told}))

@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
+from benchmarks.links import Links, on_host
 from benchmarks.peers import Setting
 from benchmarks.processes import Processes, cpu_seconds
 
@@ -16,6 +17,8 @@ PROGRAM = Path(__file__).with_name("hivemind_peer.py")
 MATCHMAKING = 1.0
 """Seconds of min_matchmaking_time; half of it is request_timeout. A full group starts at once, so this bounds only how long
 a peer waits in vain: with less, two that ask each other at once give up and begin anew more often than they gain."""
+TRIPS = 8
+"""Round trips that come on top of it."""
 PART_SIZE = 2**19
 """Bytes of a part of a tensor: hivemind's default."""
 COMPRESSION = {
@@ -46,8 +49,9 @@ class Reduced:
 class Hivemind(Processes):
     """The processes of hivemind's peers."""
 
-    def __init__(self, setting: Setting, early: bool) -> None:
+    def __init__(self, setting: Setting, early: bool, links: Links | None) -> None:
         super().__init__()
+        self._links = links
         self._group = setting.peers
         self._tolerance = 1e-4 if setting.wire == "plain" else 3.0  # 8 bits end at three standard deviations
         self._options = {
@@ -55,7 +59,7 @@ class Hivemind(Processes):
             "mib": setting.mib,
             "early": early,
             "threads": THREADS,
-            "matchmaking": MATCHMAKING,
+            "matchmaking": MATCHMAKING + TRIPS * setting.round_trip,
             "part": PART_SIZE,
             "compression": COMPRESSION[setting.wire],
         }
@@ -64,8 +68,9 @@ class Hivemind(Processes):
         """Start the peers one by one; each is told where the first of them is."""
         initial: list[str] = []
         for seed in range(1, self._group + 1):
-            name, own = f"hivemind{seed}", {**self._options, "seed": seed, "initial": initial}
-            self.start(name, [str(PYTHON), "-W", "ignore", str(PROGRAM), json.dumps(own)])
+            within, address = on_host(self._links, seed - 1)
+            name, own = f"hivemind{seed}", {**self._options, "seed": seed, "initial": initial, "address": address}
+            self.start(name, [*within, str(PYTHON), "-W", "ignore", str(PROGRAM), json.dumps(own)])
             self.wait("start of hivemind", partial(self.told_any, name))
             initial = initial or self.told()[name][0]["address"]
 
@@ -107,8 +112,8 @@ class Hivemind(Processes):
 
 
 @contextlib.contextmanager
-def running_hivemind(setting: Setting, early: bool) -> Iterator[Hivemind]:
+def running_hivemind(setting: Setting, early: bool, links: Links | None = None) -> Iterator[Hivemind]:
     """Start peers that know each other."""
-    with contextlib.closing(Hivemind(setting, early)) as peers:
+    with contextlib.closing(Hivemind(setting, early, links)) as peers:
         peers.start_all()
         yield peers

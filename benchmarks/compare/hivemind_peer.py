@@ -86,13 +86,20 @@ def serve(averager: DecentralizedAverager, options: dict[str, Any]) -> None:
         say(event="checked", error=error, at=time.monotonic())
 
 
+def joined(options: dict[str, Any]) -> Any:
+    """A node of the DHT, which has told where it is."""
+    dht = hivemind.DHT(
+        initial_peers=options["initial"], host_maddrs=[f"/ip4/{options['address']}/tcp/0"], start=True, auto_nat=False,
+        nat_port_map=False, use_relay=False,
+    )  # fmt: skip
+    say(address=[str(each) for each in dht.get_visible_maddrs()])
+    return dht
+
+
 def main() -> None:
     options = json.loads(sys.argv[1])
     torch.set_num_threads(options["threads"])
-    dht = hivemind.DHT(
-        initial_peers=options["initial"], start=True, auto_nat=False, nat_port_map=False, use_relay=False
-    )
-    say(address=[str(each) for each in dht.get_visible_maddrs()])
+    dht = joined(options)
     averager = DecentralizedAverager(
         tensors(options["mib"], options["seed"]),
         dht,
