@@ -359,8 +359,9 @@ class SecureStream(trio.abc.Stream):
                 raise trio.BrokenResourceError(str(error)) from error
 
 
-LITTLE = 96 * 1024
-"""Bytes, of which Linux takes up to twice as many: three such connections fit a queue of half a megabyte."""
+LITTLE, SHARING = 120 * 1024, 3
+"""Bytes, of which Linux takes up to twice as many, for the connections with up to so many members together: they fit a queue
+of a quarter of a megabyte."""
 NEAR = 0.005
 """Seconds there and back up to which so little keeps a slow link busy."""
 
@@ -387,8 +388,9 @@ def is_from_elsewhere(sock: socket.socket) -> bool:
     return bool(sock.getpeername()[:1] != sock.getsockname()[:1])
 
 
-def keep_queues_short(sockets: Collection[socket.socket], *, short: bool) -> None:
-    """Whether these connections, all with one member, give the system little at a time, or as much as it thinks best.
+def keep_queues_short(sockets: Collection[socket.socket], *, short: bool, others: int = 1) -> None:
+    """Whether these connections, all with one member, give the system little at a time, or as much as it thinks best. There
+    are so many `others` to send to.
 
     Nothing changes where it is far to the other side, or where the system could not choose again later.
     """
@@ -400,7 +402,7 @@ def keep_queues_short(sockets: Collection[socket.socket], *, short: bool) -> Non
         with contextlib.suppress(OSError):
             sock.setsockopt(socket.SOL_SOCKET, _SO_BUF_LOCK, 0)
             if near:
-                sock.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, LITTLE)
+                sock.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, LITTLE // max(1, min(others, SHARING)))
 
 
 def _there_and_back(sock: socket.socket) -> float:

@@ -88,7 +88,7 @@ class TlsServer:
                 # On slow links what is more urgent would wait for all that is in one piece.
                 self._answers.at_once = IN_ONE_PIECE if fast else 1
             for member in set(self._sockets.values()) - {None}:
-                keep_queues_short(self._with(member), short=not fast)
+                keep_queues_short(self._with(member), short=not fast, others=self._members - 1)
 
     def _with(self, member: Address | None) -> list[socket.socket]:
         return [sock for sock, other in self._sockets.items() if other == member]
@@ -155,7 +155,7 @@ class TlsServer:
             self._sockets[raw] = member
             self.serves_elsewhere |= is_from_elsewhere(raw)
             if self._slow:
-                keep_queues_short(self._with(member), short=True)
+                keep_queues_short(self._with(member), short=True, others=self._members - 1)
             return member
 
     def _serve(self, member: Address, secure: SecureSocket, answers: Answers) -> None:
