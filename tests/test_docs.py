@@ -179,8 +179,8 @@ def test_the_protocol_has_the_defaults_that_are_in_force() -> None:
     for row in rows("protocol.md", "## 2. Configuration"):
         (key, default) = row[1:3] if len(row) == 4 else row[:2]
         key, value = key.strip("`"), default.split(" ")[0].strip("`;")
-        if defaults.get(key) is not None:
-            assert value == str(defaults[key]).lower(), key
+        if defaults.get(key) is not None or (key in defaults and not value):
+            assert value == ("" if defaults[key] is None else str(defaults[key]).lower()), key
             checked.add(key)
     assert checked > {field.name for field in fields(Knobs)}
     assert {"rule", "leaders", "max_rounds", "abandon_after"} <= checked

@@ -315,7 +315,7 @@ def test_a_merge_rule_is_written_in_full_and_agreed_on(founders: Founders, tmp_p
     ).output
     run("found", str(tmp_path / "draft.toml"), "--home", founders.home("alice"), "--agreement", agreement)
     manifest = load_manifest(tmp_path / "swarm.toml")
-    rule = "fedadam/2;beta1=0.9;beta2=0.99;rate=0.1;tau=0.001;wire=int8.2"
+    rule = "fedadam/2;beta1=0.9;beta2=0.99;down=int8;rate=0.1;tau=0.001;wire=int8.3"
     assert (manifest.rule, manifest.apply) == (rule, "elastic/1;alpha=0.25")
     assert f"merged by {rule}\n" in shown
     assert f"updates     {manifest.update_size:,} bytes each" in shown
