@@ -100,6 +100,6 @@ async def test_who_sends_other_chunks_is_a_liar(
     join: Join, chunks: list[bytes], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     sent = iter(chunks * 100)
-    monkeypatch.setattr("swarmp2p.content.exchange.serving.packed", lambda _: packing.packed(next(sent)))
+    monkeypatch.setattr("swarmp2p.content.exchange.serving.packed", lambda *_: packing.packed(next(sent)))
     with pytest.raises(Exception, match="wrong content"):
         await carried(join("origin"), join("mine"), padded=True)

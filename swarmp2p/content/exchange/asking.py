@@ -72,7 +72,7 @@ class Pull:
         indexes: the wanted ones, from the object's first chunk.
         clock: seconds, from any start.
         earlier: a file from which differences will do.
-        packed: chunks may come compressed.
+        packed: how chunks may come compressed (packing.py).
     """
 
     def __init__(
@@ -82,7 +82,7 @@ class Pull:
         clock: Callable[[], float],
         earlier: Earlier | None = None,
         *,
-        packed: bool = False,
+        packed: str = "",
     ) -> None:
         self.packed = packed
         self.target = target
@@ -228,7 +228,7 @@ async def follow(
     stall: float,
     earlier: Earlier | None = None,
     *,
-    packed: bool = False,
+    packed: str = "",
     carried: Callable[[int], None] = lambda size: None,
 ) -> int:
     """`Fetcher.follow` (fetcher.py) over a pipe.
@@ -300,7 +300,7 @@ class _Bodies:
         if answer.differences and (earlier is None or not (answer.packed or answer.length == earlier.length(run))):
             raise BadMessage(f"{answer.length} bytes are not the differences of {len(run)} chunks")
         if answer.differences or answer.packed:
-            for few in few_at_once(run):
+            for few in few_at_once(run, AT_ONCE if answer.differences else TOGETHER):  # about as many bytes come
                 await self._restored(few, put, earlier, answer)
             if answer.packed and await _body(self._pipe, len(packing.END), CHUNK_SIZE, self._stall) != packing.END:
                 raise BadMessage(f"more than {len(run)} chunks")

@@ -14,6 +14,7 @@ import trio
 from swarmp2p.content.exchange.asking import Lane, Limits, Pull, StreamLink, follow, leaf_list_of
 from swarmp2p.content.exchange.conversation import BROKEN, BadMessage, Offload, name_of, threads
 from swarmp2p.content.exchange.differences import Earlier
+from swarmp2p.content.exchange.packing import ENCODING, LIGHTLY
 from swarmp2p.content.exchange.serving import Arrivals
 from swarmp2p.content.exchange.tls_client import SocketLink, TlsLinks
 from swarmp2p.content.interface import Carrier, ContentStore, Target
@@ -180,7 +181,7 @@ class Fetcher:
             indexes = [index for _, index in mine]
             with self._fetching(mine):
                 clock = trio.lowlevel.current_clock().current_time
-                pull = Pull(target, indexes, clock, earlier, packed=padded or self.packs())
+                pull = Pull(target, indexes, clock, earlier, packed=ENCODING if self.packs() else LIGHTLY * padded)
                 if share is not None and self._speeds.is_slow(prefer[0], len(indexes) * CHUNK_SIZE):
                     await self._pull_together(pull, prefer[0], await share())
                 if not pull.finished:
@@ -231,7 +232,7 @@ class Fetcher:
             here = first + chunk_count(len(data))
 
         async def use(link: Link) -> tuple[int, bool]:
-            how = partial(follow, earlier=earlier, packed=self.packs(), carried=self.arrived.carry)
+            how = partial(follow, earlier=earlier, packed=ENCODING * self.packs(), carried=self.arrived.carry)
             got = await link.run(lambda pipe: how(pipe, name, total, count, wanted, self._limits.stall))
             return got, got == wanted.stop
 

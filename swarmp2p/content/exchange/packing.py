@@ -11,6 +11,8 @@ from swarmp2p.content.exchange.conversation import BadMessage
 from swarmp2p.core.types import CHUNK_SIZE
 
 ENCODING = "zstd"
+LIGHTLY = f"{ENCODING};q=0.5"
+"""What a request says where only zeros are worth leaving out: that takes a fraction of the time."""
 BEFORE, BEHIND = 8, 2
 """Bytes around a frame: its length in six hexadecimal digits, and ends of lines."""
 END = b"000000\r\n\r\n"
@@ -20,9 +22,9 @@ _LONGEST = CHUNK_SIZE + 4096
 """Of a frame: what cannot be compressed grows a little."""
 
 
-def packed(data: bytes | memoryview) -> bytes:
+def packed(data: bytes | memoryview, asked: str = ENCODING) -> bytes:
     """The piece for a chunk."""
-    frame = zstd.compress(data, level=1)
+    frame = zstd.compress(data, level=-20 if asked == LIGHTLY else 1)
     return b"%06x\r\n%b\r\n" % (len(frame), frame)
 
 

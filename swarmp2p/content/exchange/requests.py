@@ -10,7 +10,7 @@ import h11
 
 from swarmp2p.content.exchange.conversation import BadMessage
 from swarmp2p.content.exchange.differences import Place
-from swarmp2p.content.exchange.packing import ENCODING, END
+from swarmp2p.content.exchange.packing import ENCODING, END, LIGHTLY
 from swarmp2p.content.gateway import Asked, understood
 from swarmp2p.core.types import Digest
 
@@ -67,8 +67,8 @@ class Request:
     """What came before was wrong: compare the chunks with their hashes before they are sent again."""
     earlier: Place | None = None
     """A file from which differences will do."""
-    packed: bool = False
-    """Chunks may come compressed (packing.py)."""
+    packed: str = ""
+    """How chunks may come compressed (packing.py); "": not."""
     topic: str = ""
     """Of a MESSAGE."""
     body: int = 0
@@ -102,7 +102,7 @@ def of_object(
     *,
     recheck: bool = False,
     head_only: bool = False,
-    packed: bool = False,
+    packed: str = "",
 ) -> Request | None:
     """A request for what an object is made of, from the values of its fields Range, Prefer and Swarmp2p-Earlier; None: it
     asks for nothing."""
@@ -148,7 +148,8 @@ _TO_PROTOCOLS = "/.well-known/libp2p/protocols"
 
 _OBJECT_REQUEST = re.compile(
     rf"GET {_OBJECT} HTTP/1\.1\r\nHost: swarmp2p\r\n(?:Range: (chunks=[0-9-]+)\r\n)?(?:Prefer: (wait=[0-9]+)\r\n)?"
-    rf"(?:{EARLIER_HEADER}: ([0-9a-f/]+)\r\n)?(Accept-Encoding: {ENCODING}\r\n)?(Cache-Control: no-cache\r\n)?\r\n"
+    rf"(?:{EARLIER_HEADER}: ([0-9a-f/]+)\r\n)?(?:Accept-Encoding: ({ENCODING}|{re.escape(LIGHTLY)})\r\n)?"
+    r"(Cache-Control: no-cache\r\n)?\r\n"
 )
 _MESSAGE_REQUEST = re.compile(rf"POST {_MESSAGES} HTTP/1\.1\r\nHost: swarmp2p\r\nContent-Length: ([0-9]+)\r\n\r\n")
 _ANSWER = re.compile(
@@ -198,7 +199,7 @@ class Outgoing:
         wait: int = 0,
         earlier: Place | None = None,
         recheck: bool = False,
-        packed: bool = False,
+        packed: str = "",
     ) -> None:
         fields = [("Host", "swarmp2p")]
         if what is What.CHUNKS:
@@ -208,7 +209,7 @@ class Outgoing:
         if earlier is not None:
             fields.append((EARLIER_HEADER, str(earlier)))
         if packed:
-            fields.append(("Accept-Encoding", ENCODING))
+            fields.append(("Accept-Encoding", packed))
         if recheck:
             fields.append(("Cache-Control", "no-cache"))
         self.head = _written(f"GET /swarmp2p/1/{name.hex()}/{what.value} HTTP/1.1", fields)
@@ -282,9 +283,7 @@ def _familiar(head: bytes) -> Request | None:
     text = head.decode("latin-1")
     if match := _OBJECT_REQUEST.fullmatch(text):
         name, what, wanted, prefer, earlier, packed, recheck = match.groups("")
-        return of_object(
-            bytes.fromhex(name), What(what), wanted, prefer, earlier, recheck=bool(recheck), packed=bool(packed)
-        )
+        return of_object(bytes.fromhex(name), What(what), wanted, prefer, earlier, recheck=bool(recheck), packed=packed)
     if match := _MESSAGE_REQUEST.fullmatch(text):
         return of_message(match[1], match[2])
     return None

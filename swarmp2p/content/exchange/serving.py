@@ -263,7 +263,7 @@ class _Form:
 
     name: Digest
     earlier: Earlier | None
-    packs: bool
+    packs: str
     recent: dict[object, bytes]
     making: threading.Lock
 
@@ -280,7 +280,7 @@ class _Form:
         with self.making:
             if key not in self.recent:
                 data = data if self.earlier is None else self.earlier.difference(index, data)
-                self.recent[key] = packed(data) if self.packs else data
+                self.recent[key] = packed(data, self.packs) if self.packs else data
                 if len(self.recent) > RECENT:
                     del self.recent[next(iter(self.recent))]
             return self.recent[key]
