@@ -129,7 +129,8 @@ bench: $(VENV) $(NODE) ## how long a round, transfers and merges take, e.g. make
 	$(BIN)/python -m benchmarks.merge
 	$(BIN)/python -m benchmarks.round $(ARGS)
 
-bench-compare: $(VENV) $(NODE) $(HIVEMIND) ## a round beside hivemind's all-reduce, in turns, e.g. make bench-compare ARGS="--mib 10"
+bench-compare: $(VENV) $(NODE) $(HIVEMIND) ## a round beside hivemind's all-reduce, in turns, e.g. make bench-compare ARGS="--rate 100"
+	$(if $(findstring --learning,$(ARGS)),@tools/system-packages fashion-mnist)
 	$(BIN)/python -m benchmarks.compare $(ARGS)
 
 bench-chain: $(VENV) ## many members on the embedded chain, or many rounds, e.g. make bench-chain ARGS="--peers 3 --rounds 1000"

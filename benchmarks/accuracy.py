@@ -112,9 +112,7 @@ def main() -> int:
     parser.add_argument("--rule", help="merge by this one, and not by each task's own")
     parser.add_argument("--apply", help="how members go on from merged models, if not by each task's own way")
     parser.add_argument("--swarm", action="store_true", help="only the swarm: a third of the time")
-    parser.add_argument(
-        "--wire", default="plain", help="how updates travel; with int4 merged models travel in steps, too"
-    )
+    parser.add_argument("--wire", default="plain", help="how updates travel; merged models then travel in steps")
     parser.add_argument("--tuning", action="store_true", help="judge by a part of the training data")
     parser.add_argument("--json", action="store_true")
     options = parser.parse_args()
