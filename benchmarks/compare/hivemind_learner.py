@@ -28,7 +28,8 @@ def optimizer_of(model: torch.nn.Module, dht: Any, options: dict[str, Any]) -> A
         optimizer=lambda params: torch.optim.Adam(params, lr=RATE),
         batch_size_per_step=BATCH, target_batch_size=members * BATCH * BATCHES, offload_optimizer=False,
         matchmaking_time=MATCHMAKING, averaging_timeout=30, grad_compression=eight_bits,
-        average_state_every=10**6,  # all begin with one model, and take the same steps
+        # Each peer has its own rounding of the mean gradient: unless weights are averaged too, they drift apart.
+        state_averaging_compression=hivemind.compression.Float16Compression(),
         averager_opts={"target_group_size": members, "min_group_size": members, "request_timeout": MATCHMAKING / 2},
         tracker_opts={"min_refresh_period": REFRESH, "default_refresh_period": REFRESH, "max_refresh_period": 4 * REFRESH},
     )  # fmt: skip
