@@ -5,7 +5,6 @@ agreed on all the same: members that mix their own weights in differently train 
 """
 
 from collections.abc import Callable, Collection, Mapping
-from contextlib import ExitStack
 from pathlib import Path
 from typing import ClassVar
 
@@ -15,10 +14,10 @@ from swarmp2p.core.errors import ConfigError
 from swarmp2p.files import atomic_file
 from swarmp2p.merge.floats import FLOATS, Elements, limit, narrow
 from swarmp2p.merge.kernels import KERNELS
-from swarmp2p.merge.layout import MappedFile, batches, wide
+from swarmp2p.merge.layout import batches, wide
 from swarmp2p.merge.parameters import Parameter, Value, parse_all, show
 from swarmp2p.merge.rule import format_rule_id, parse_rule_id, without_spaces
-from swarmp2p.merge.tensors import read_schema
+from swarmp2p.merge.tensors import mapped, read_schema
 from swarmp2p.merge.untrained import untrained
 
 
@@ -103,10 +102,9 @@ def _write_mixed(
 ) -> None:
     """Write a model like `own`. Atomic; memory stays at a batch of elements. The formula makes its floats of those of
     all the files, in the dtype computed in; integers, bools and the tensors that are `kept` are those of `merged`."""
-    schema = read_schema(own)
-    with ExitStack() as stack:
-        files = [MappedFile(read_schema(path), stack.enter_context(path.open("rb"))) for path in (own, merged, *others)]
-        file = stack.enter_context(atomic_file(out))
+    files = [mapped(path) for path in (own, merged, *others)]
+    schema = files[0].schema
+    with atomic_file(out) as file:
         file.write(schema.head)
         for part in batches(schema):
             dtype, stored = part.tensor.dtype, files[1].read(part)

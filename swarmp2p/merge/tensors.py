@@ -33,7 +33,7 @@ from swarmp2p.core.types import CHUNK_SIZE
 from swarmp2p.files import atomic_file, require_place, room
 from swarmp2p.merge.floats import Elements
 from swarmp2p.merge.kernels import KERNELS
-from swarmp2p.merge.layout import MEND_DTYPE, Part
+from swarmp2p.merge.layout import MEND_DTYPE, MappedFile, Part
 from swarmp2p.merge.untrained import UNTRAINED, names_in, naming
 from swarmp2p.merge.validate import check_elements
 from swarmp2p.tables.dictionary import plain
@@ -179,6 +179,13 @@ def read_schema(path: Path) -> Schema:
             return parse_schema(prefix + file.read(head_length(prefix, size) - LENGTH_SIZE), size)
         except SwarmError as error:
             raise MalformedModel(f"{path.name}: {error.args[0]}", error.mend) from None
+
+
+def mapped(path: Path) -> MappedFile:
+    """A safetensors file's elements by tensor. Raises as `read_schema`."""
+    schema = read_schema(path)
+    with path.open("rb") as file:
+        return MappedFile(schema, file)
 
 
 def schema_of(weights: Weights) -> Schema:
@@ -340,10 +347,10 @@ def _read_torch(path: Path, wanted: Sequence[Tensor]) -> dict[str, Array]:
 def _read_numpy(path: Path, size: int, wanted: Sequence[Tensor]) -> dict[str, Array]:
     """safetensors' own reader for NumPy copies the whole file into memory."""
     with path.open("rb") as file:
-        mapped = mmap.mmap(file.fileno(), size, access=mmap.ACCESS_COPY)
+        pages = mmap.mmap(file.fileno(), size, access=mmap.ACCESS_COPY)
     weights: dict[str, Array] = {}
     for tensor in wanted:
-        data = np.frombuffer(mapped, np.uint8, tensor.stop - tensor.start, tensor.start)
+        data = np.frombuffer(pages, np.uint8, tensor.stop - tensor.start, tensor.start)
         data = data.copy() if _is_askew(tensor) else data
         weights[tensor.name] = data.view(_numpy_type(tensor.dtype)).reshape(tensor.shape)
     return weights

@@ -14,7 +14,7 @@ from swarmp2p.core.schema import ITEM_SIZE, Entry, Schema, Tensor, canonical_sch
 from swarmp2p.files import atomic_file, write_all
 from swarmp2p.merge.floats import FLOATS, Elements, narrow, widened
 from swarmp2p.merge.kernels import KERNELS, shares
-from swarmp2p.merge.layout import FileReader, MappedFile, Part, Readable, places, spans, wide
+from swarmp2p.merge.layout import FileReader, Part, Readable, places, spans, wide
 from swarmp2p.merge.sections import in_sections, padding, pieces_of
 from swarmp2p.merge.steps import (
     QUANTUM,
@@ -26,7 +26,7 @@ from swarmp2p.merge.steps import (
     rows_of,
     steps_and_rest,
 )
-from swarmp2p.merge.tensors import read_schema
+from swarmp2p.merge.tensors import mapped
 from swarmp2p.merge.untrained import untrained
 
 AT_ONCE = 2**18
@@ -134,8 +134,8 @@ class Wire(ABC):
             InvalidUpdate: a weight that the wire cannot hold. MalformedModel: `residual` is of another model or broken.
             QuotaExceeded: no room.
         """
-        own = _mapped(weights) if isinstance(weights, Path) else weights
-        heads, feedback = _mapped(head), None if residual is None else _mapped(residual)
+        own = mapped(weights) if isinstance(weights, Path) else weights
+        heads, feedback = mapped(head), None if residual is None else mapped(residual)
         target, rest = self.schema(own.schema), residual_schema(own.schema)
         if residual is not None and feedback is not None and feedback.schema != rest:
             raise MalformedModel(
@@ -182,12 +182,6 @@ class Wire(ABC):
                 return written, np.zeros_like(remainder)
             np.clip(remainder, np.minimum(earlier, 0), np.maximum(earlier, 0), out=remainder)
         return written, remainder
-
-
-def _mapped(path: Path) -> MappedFile:
-    schema = read_schema(path)
-    with path.open("rb") as file:
-        return MappedFile(schema, file)
 
 
 @lru_cache(maxsize=8)
