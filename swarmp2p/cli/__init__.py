@@ -10,6 +10,7 @@ from typing import Any, NoReturn
 import click
 
 from swarmp2p.cli.garbage import collect_seldom
+from swarmp2p.cli.unused_imports import put_off_imports
 from swarmp2p.core.errors import LearnerFailed, SwarmError
 from swarmp2p.failures import own_lines, unwrapped
 
@@ -88,6 +89,7 @@ def cli(verbose: int) -> None:
 def main() -> None:
     """Entry point: users' mistakes end in one line, and in a traceback only where it is of their own code."""
     collect_seldom()
+    put_off_imports()
     try:
         with unwrapped():
             code = cli.main(prog_name="swarmp2p", standalone_mode=False)
