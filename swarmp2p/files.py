@@ -23,6 +23,7 @@ from typing import IO, Any
 
 from swarmp2p.core.errors import ConfigError, QuotaExceeded, SwarmError
 from swarmp2p.core.file_kinds import kind_of, other_kind
+from swarmp2p.core.others_json import read_others_json
 
 _NO_ROOM = {errno.ENOSPC, errno.EDQUOT, errno.EFBIG}
 _IRREPLACEABLE = {"a secret key", "a keystore", "a swarm.toml"}
@@ -323,7 +324,7 @@ def read_json(path: Path, what: str, refused: type[SwarmError], mend: str) -> di
     if kind := other_kind(data, what):
         raise refused(f"{path} is {kind}, not {what}.", "Give the right file.")
     try:
-        whole = json.loads(data)
+        whole = read_others_json(data)
     except (ValueError, RecursionError) as error:
         raise refused(f"{path} is not {what}: {no_json(error)}.", mend) from None
     if not isinstance(whole, dict) or whole.get("version") != 1:

@@ -1,6 +1,5 @@
 """JSON-RPC as Ethereum nodes speak it: bytes as hex, what is an answer, and what a node says that is busy or behind."""
 
-import json
 import math
 import re
 import time
@@ -9,6 +8,7 @@ from email.utils import parsedate_to_datetime
 from typing import Any, TypeAlias
 
 from swarmp2p.core.errors import SwarmError
+from swarmp2p.core.others_json import read_others_json
 from swarmp2p.urls import without_secrets
 
 BUSY_STATUS = (429, 503)
@@ -149,7 +149,7 @@ def read_answer(asked: Json, status: int, headers: Mapping[str, str], content: b
 def _parsed(content: bytes, url: str) -> Json:
     """None: no JSON."""
     try:
-        answer = json.loads(content)
+        answer = read_others_json(content)
     except (ValueError, RecursionError):
         return None
     if isinstance(answer, dict) and "message" in answer and "jsonrpc" not in answer:

@@ -29,6 +29,7 @@ from swarmp2p.consortium.review import who_has_the_chain, write_review
 from swarmp2p.consortium.ticket import Ticket, digits, proof, today
 from swarmp2p.core.config import Knobs
 from swarmp2p.core.errors import ChainUnreachable, ConfigError, InvitationRefused, PeerUnreachable
+from swarmp2p.core.others_json import read_others_json
 from swarmp2p.core.types import Address
 from swarmp2p.dashboard.names import names_file, with_names
 from swarmp2p.files import atomic_file
@@ -133,7 +134,7 @@ class _Inviter:
                     self._ports.sort(key=lambda each: each is not port)
                     return body
                 with suppress(ValueError):
-                    if answer.status_code in (400, 403) and isinstance(refusal := json.loads(body), list):
+                    if answer.status_code in (400, 403) and isinstance(refusal := read_others_json(body), list):
                         problem, mend = map(_plain, refusal)
                         raise ConfigError(problem, mend)
                 said = "its node takes no tickets at the moment"
@@ -144,7 +145,7 @@ class _Inviter:
     async def step(self, **signed: Any) -> Offer:
         body = await self.ask(STEP, **{"yes": False, "agreement": None, "invitations": []} | signed)
         try:
-            offer = Offer(**json.loads(body))
+            offer = Offer(**read_others_json(body))
             sizes = {name: int(size) for name, (size, _) in offer.files.items()}
             names = offer.you, *offer.waits_for
             if all(map(NAME.fullmatch, names)) and {"model", PROGRAM} <= sizes.keys() and sizes[PROGRAM] <= MOST_PACKED:

@@ -18,12 +18,14 @@ import trio
 from swarmp2p import timeouts
 from swarmp2p.core.config import Config
 from swarmp2p.core.errors import ConfigError
+from swarmp2p.core.others_json import read_others_json
 from swarmp2p.core.typed import signing_digest
 from swarmp2p.core.types import Address, Digest
 from swarmp2p.core.view import View
 from swarmp2p.folder import PROGRAM, PROGRAMS, Folder, read_note, write_note
 from swarmp2p.identity import keccak256, recover
 from swarmp2p.network.interface import PREFIX, Host, Stream
+from swarmp2p.network.wire import SILENCE, ask_whole, receive_whole, send_whole
 from swarmp2p.peer.papers import LONGEST
 from swarmp2p.terms.ballot import votes_needed
 from swarmp2p.terms.manifest import Manifest
@@ -38,8 +40,6 @@ MOST_TOLD = 1 << 22
 """Bytes of these."""
 MOST_AHEAD = 100
 """By which a proposal's number may be above the last agreed one: else one could use up all numbers."""
-SILENCE = 30.0
-"""Seconds after which a stream is given up."""
 
 
 def order(change: Change | None) -> tuple[int, bytes]:
@@ -265,29 +265,21 @@ class Passing:
         host.handle(PROTOCOL, self._serve)
 
     async def _serve(self, stream: Stream, member: Address) -> None:
-        digest = await _all_of(stream, 32)
+        digest = await receive_whole(stream, 32)
         if not digest:
             papers = (await trio.to_thread.run_sync(self._programs.known)).papers.values()
-            await _send(stream, json.dumps([each.to_json() for each in papers]).encode())
+            await send_whole(stream, json.dumps([each.to_json() for each in papers]).encode())
             return
         async with self._sending:
             program = await trio.to_thread.run_sync(self._programs.get, digest)
-            await _send(stream, b"" if program is None else program.packed())
-
-    async def _ask(self, member: Address, digest: bytes, most: int) -> bytes:
-        stream = await self._host.open_stream(member, PROTOCOL)
-        try:
-            await _send(stream, digest)
-            return await _all_of(stream, most)
-        finally:
-            await stream.aclose()
+            await send_whole(stream, b"" if program is None else program.packed())
 
     async def _fetch(self, member: Address, digest: Digest) -> None:
         if self._programs.path(digest).exists() or trio.current_time() < self._coming.get(digest, 0):
             return
         self._coming[digest] = trio.current_time() + timeouts.stretched(SILENCE)
         try:
-            if packed := await self._ask(member, digest, MOST_PACKED):
+            if packed := await ask_whole(self._host, member, PROTOCOL, digest, MOST_PACKED):
                 await trio.to_thread.run_sync(lambda: self._programs.keep(Program.unpacked(packed, digest)))
         finally:
             self._coming.pop(digest, None)
@@ -299,7 +291,7 @@ class Passing:
             return
         self._asked.add(member)
         try:
-            texts = json.loads(await self._ask(member, b"", MOST_TOLD))
+            texts = read_others_json(await ask_whole(self._host, member, PROTOCOL, b"", MOST_TOLD))
             heard = [Change.from_json(str(text)) for text in texts[: len(tally.view.members) + 2]]
             for change in await trio.to_thread.run_sync(self._programs.take, tally, heard) if heard else ():
                 await self._fetch(member, change.body.files)
@@ -307,25 +299,3 @@ class Passing:
             _log.info("no changes of the program from 0x%s: %r", member.hex(), error)
         finally:
             self._asked.remove(member)
-
-
-_PIECE = 1 << 16
-
-
-async def _send(stream: Stream, data: bytes) -> None:
-    for at in range(0, len(data), _PIECE):
-        with trio.fail_after(timeouts.stretched(SILENCE)):
-            await stream.send_all(data[at : at + _PIECE])
-    await stream.send_eof()
-
-
-async def _all_of(stream: Stream, most: int) -> bytes:
-    """Raises ValueError: it is more. trio.TooSlowError: less than a piece comes in the time of a silence."""
-    data, began = bytearray(), trio.current_time()
-    while len(data) <= most:
-        with trio.fail_at(began + timeouts.stretched(SILENCE) * (1 + len(data) // _PIECE)):
-            more = await stream.receive_some()
-        if not more:
-            return bytes(data)
-        data += more
-    raise ValueError("it is too long")

@@ -28,6 +28,7 @@ from swarmp2p.consortium.changes import Programs
 from swarmp2p.consortium.ticket import DAYS, SECRET, Ticket, digits, folder_name, proof, today
 from swarmp2p.core.config import Knobs
 from swarmp2p.core.errors import ConfigError, InvitationRefused, SwarmError
+from swarmp2p.core.others_json import read_others_json
 from swarmp2p.core.types import Address, Digest, Status
 from swarmp2p.dashboard.names import names_file, read_names, with_names
 from swarmp2p.folder import FIRST_MODEL, MANIFEST, PROGRAM, Folder, read_note, write_note
@@ -241,7 +242,7 @@ class Desk:
     async def answer(self, who: Address, target: bytes, body: bytes) -> Answer:
         """To a request at the port."""
         try:
-            asked = json.loads(body)
+            asked = read_others_json(body)
             async with self._one:
                 issued = self._held_by(who, str(asked["proof"]))
                 self.heard[who] = trio.current_time()

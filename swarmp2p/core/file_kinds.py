@@ -1,7 +1,8 @@
 """Tells what a file is that somebody gave in the place of another one."""
 
-import json
 import re
+
+from swarmp2p.core.others_json import read_others_json
 
 _BEGINNINGS = {
     b"%PDF": "a PDF",
@@ -45,7 +46,7 @@ def kind_of(data: bytes) -> str | None:
     if _MANIFEST.search(data):
         return "a swarm.toml"
     try:
-        whole = json.loads(data)
+        whole = read_others_json(data)
     except (ValueError, RecursionError):
         return None
     return next((kind for key, kind in _KEYS.items() if key in whole), None) if isinstance(whole, dict) else None

@@ -7,7 +7,6 @@ in this module are absolute: byte 0 is the first byte of the file.
 """
 
 import json
-import re
 from bisect import bisect_right
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
@@ -17,6 +16,7 @@ from typing import NoReturn, TypeAlias
 
 from swarmp2p.core.errors import MalformedModel, SchemaMismatch
 from swarmp2p.core.file_kinds import kind_of_no_model
+from swarmp2p.core.others_json import depth
 from swarmp2p.core.types import CHUNK_SIZE, Digest
 
 ITEM_SIZE: Mapping[str, int] = {
@@ -34,8 +34,6 @@ MAX_HEAD = 16 * 2**20
 """Largest head in bytes. The format allows 100 MB; a quarter of a million tensors fit into this."""
 MAX_DEPTH = 4
 """Deepest nesting of brackets in a head: a tensor's shape stands three deep."""
-_STRING = re.compile(rb'"(?:[^"\\]|\\.)*"')
-_NO_BRACKETS = bytes(byte for byte in range(256) if byte not in b"[]{}")
 MAX_RANK = 32
 """Most dimensions of a tensor: what NumPy 1 can hold."""
 MAX_ELEMENTS = 2**63 - 1
@@ -245,16 +243,6 @@ def segments(schema: Schema, chunk_index: int) -> tuple[Segment, ...]:
             parts.append(Segment(tensor, start - first, stop - first))
         position += 1
     return tuple(parts)
-
-
-def depth(text: bytes) -> int:
-    """How deeply brackets are nested in JSON. The parser recurses, and where some library has raised the interpreter's limit
-    (py-evm does), thousands of brackets would end the process instead of raising RecursionError."""
-    deepest = level = 0
-    for bracket in _STRING.sub(b"", text).translate(None, _NO_BRACKETS):
-        level += 1 if bracket in b"[{" else -1
-        deepest = max(deepest, level)
-    return deepest
 
 
 def _parse_json(text: bytes) -> tuple[dict[str, object], dict[str, str]]:

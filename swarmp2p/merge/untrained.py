@@ -11,7 +11,8 @@ from difflib import get_close_matches
 from functools import lru_cache
 
 from swarmp2p.core.errors import SchemaMismatch
-from swarmp2p.core.schema import Schema, canonical_schema, depth
+from swarmp2p.core.others_json import depth
+from swarmp2p.core.schema import Schema, canonical_schema
 from swarmp2p.merge.floats import FLOATS
 
 UNTRAINED = "swarmp2p.untrained"

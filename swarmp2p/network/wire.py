@@ -1,19 +1,21 @@
-"""What members say to each other as bytes, strict in what is taken (docs/protocol.md, section 7): gossip, the sync exchange
-and the greeting, by which they know where the other serves TLS.
+"""What members say to each other as bytes, strict in what is taken (docs/protocol.md, section 7): gossip, the sync exchange,
+the greeting, by which they know where the other serves TLS, and streams with one request and one answer.
 """
 
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
 import cbor2
+import trio
 from multiaddr import Multiaddr
 from multiaddr.exceptions import Error as MultiaddrError
 
+from swarmp2p import timeouts
 from swarmp2p.core.errors import MessageRefused
 from swarmp2p.core.messages import Attestation, Claim, Hint, Invite, Objection, Receipt, RoundMessage, Vote
 from swarmp2p.core.types import NO_DIGEST, Address, Digest, Reason, VoteKind
 from swarmp2p.network.addresses import IP, NAMES, place, tcp
-from swarmp2p.network.interface import MAX_MESSAGE, PREFIX, Stream
+from swarmp2p.network.interface import MAX_MESSAGE, PREFIX, Host, Stream
 from swarmp2p.network.peer_ids import certified_member
 
 SYNC_PROTOCOL = f"{PREFIX}/sync"
@@ -24,6 +26,8 @@ MAX_RECEIPTS = 200
 """In one message, which is then of 24 KiB at most."""
 MAX_LEAVES = 31 * 1024
 """Bytes of a leaf list in a message: that of an update, or of a slice, of up to 248 MiB."""
+LONGEST_STATEMENT = 1 << 25
+"""Bytes of what a member states of its tests (sites/)."""
 MAX_SIZE = 2**64 - 1
 _MAX_DEPTH = 3
 """A list of fields, of which some are lists."""
@@ -317,3 +321,39 @@ async def receive_greeting(stream: Stream, sender: Address) -> Greeting:
     if size > MAX_GREETING:
         raise MessageRefused("a greeting that is too long")
     return decode_greeting(await _receive_exactly(stream, size, "half a greeting"), sender)
+
+
+SILENCE = 30.0
+"""Seconds after which a stream with one request is given up."""
+_PIECE = 1 << 16
+
+
+async def send_whole(stream: Stream, data: bytes) -> None:
+    """All that this side has to say. Raises trio.TooSlowError: the other side takes nothing."""
+    for at in range(0, len(data), _PIECE):
+        with trio.fail_after(timeouts.stretched(SILENCE)):
+            await stream.send_all(data[at : at + _PIECE])
+    await stream.send_eof()
+
+
+async def receive_whole(stream: Stream, most: int) -> bytes:
+    """Raises ValueError: it is more. trio.TooSlowError: less than a piece comes in the time of a silence."""
+    data, began = bytearray(), trio.current_time()
+    while len(data) <= most:
+        with trio.fail_at(began + timeouts.stretched(SILENCE) * (1 + len(data) // _PIECE)):
+            more = await stream.receive_some()
+        if not more:
+            return bytes(data)
+        data += more
+    raise ValueError("it is too long")
+
+
+async def ask_whole(host: Host, member: Address, protocol: str, request: bytes, most: int) -> bytes:
+    """A member's answer of so many bytes at most, on a stream of its own. Raises as those above, and as streams do."""
+    with trio.fail_after(timeouts.stretched(SILENCE)):
+        stream = await host.open_stream(member, protocol)
+    try:
+        await send_whole(stream, request)
+        return await receive_whole(stream, most)
+    finally:
+        await stream.aclose()

@@ -10,6 +10,7 @@ from typing import Any, TypeAlias
 
 import trio
 
+from swarmp2p.core.others_json import read_others_json
 from swarmp2p.core.types import Address
 
 INVITATION = "Swarmp2p-Invitation"
@@ -126,7 +127,7 @@ class ChainRequests:
         if not passed:
             return 200, _written(errors)
         status, answer = await self._forward(_written(passed))
-        answers = json.loads(answer) if status == 200 else None
+        answers = read_others_json(answer) if status == 200 else None
         return (200, _written(answers + errors)) if isinstance(answers, list) else (status, answer)
 
     async def _fund(self, use: _Use, asked: Any, body: bytes) -> tuple[int, bytes]:
@@ -138,7 +139,7 @@ class ChainRequests:
         given = False
         try:
             status, answer = await self._forward(body)
-            given = status == 200 and json.loads(answer).get("result") is not None
+            given = status == 200 and read_others_json(answer).get("result") is not None
         finally:
             if not given:
                 use.funded.discard(account)

@@ -12,6 +12,7 @@ from typing import Any, ClassVar, Generic, Self, TypeVar
 from swarmp2p.core.errors import SwarmError
 from swarmp2p.core.file_kinds import other_kind
 from swarmp2p.core.messages import Invite, ProgramChange, Vote
+from swarmp2p.core.others_json import read_others_json
 from swarmp2p.core.typed import signing_digest
 from swarmp2p.core.types import Address
 from swarmp2p.files import atomic_file, beginning, no_json
@@ -120,7 +121,7 @@ class Paper(Generic[Body]):
         try:
             if len(data) > MAX_FILE:
                 raise ValueError("it is too long")
-            return cls._parse(json.loads(data))
+            return cls._parse(read_others_json(data))
         except (ValueError, TypeError, RecursionError) as error:
             if kind := other_kind(data if isinstance(data, bytes) else data.encode(), cls.NAME):
                 raise cls.REFUSED(f"{name or 'This'} is {kind}, not {cls.NAME}.", "Give the right file.") from None

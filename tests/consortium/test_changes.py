@@ -116,11 +116,13 @@ def test_the_chain_learns_of_no_single_case() -> None:
     assert [*map(two_digits, (1, 99, 314, 996, 123_456))] == [1, 99, 310, 1000, 120_000]
 
 
-@pytest.mark.parametrize("said", [b"", b"[1]", b"{}", b'[["x"]]', b"[" * 10_000, b"\xff"])
-async def test_nonsense_of_a_member_ends_no_node(programs: Programs, said: bytes) -> None:
+@pytest.mark.parametrize("said", [b"", b"[1]", b"{}", b'[["x"]]', pytest.param(b"[" * 1_000_000, id="deep"), b"\xff"])
+async def test_nonsense_of_a_member_ends_no_node(
+    programs: Programs, said: bytes, monkeypatch: pytest.MonkeyPatch
+) -> None:
     passing = Passing(Mock(), programs)
-    passing._ask = AsyncMock(return_value=said)
+    monkeypatch.setattr("swarmp2p.consortium.changes.ask_whole", ask := AsyncMock(return_value=said))
     await passing.hear(A.address, TALLY)
-    passing._ask.return_value = json.dumps([change(SECOND, 1, A).to_json()]).encode()
+    ask.return_value = json.dumps([change(SECOND, 1, A).to_json()]).encode()
     await passing.hear(A.address, TALLY)
     assert len(programs.known().papers) == 1
