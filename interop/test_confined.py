@@ -310,3 +310,16 @@ def test_three_starts_spend_one_budget(folder: Folder, tmp_path: Path) -> None:
     spent, with_one_more = (epsilon(frozenset({((2.0, 0.1), each)}), 1 / 2000) for each in (steps, steps + 1))
     assert steps > 20, "more than two starts have trained"
     assert spent <= 1 < with_one_more
+
+
+def test_its_cases_come_to_the_node(folder: Folder) -> None:
+    cases = 'Cases(["ill", "well"], [0.9, 0.2], classes=["well", "ill"], rows=[7, 3], metrics={"F1": 0.5})'
+    text = (
+        PROGRAM.format("").replace("float(self.count[0])", cases).replace("import take_part", "import Cases, take_part")
+    )
+    (folder / "program/train.py").write_text(text)
+    with Running(folder, folder / "me").trial(Program.read(folder / "program"), terms_in(folder)) as make:
+        learner = make()
+        found = learner.evaluate()
+        assert (found["F1"], found["accuracy"], found.rows.tolist(), found.scores.cases) == (0.5, 1, [7, 3], (1, 1))
+        assert {"Python", "numpy", "swarmp2p"} == learner.packages_in_use().keys()

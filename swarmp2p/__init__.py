@@ -42,11 +42,13 @@ if TYPE_CHECKING:
     from swarmp2p.program.member import take_part
     from swarmp2p.program.own_data import part, table
     from swarmp2p.simulation import simulate
+    from swarmp2p.sites.cases import Cases
 
 __all__ = [
     "BlockingNestedPeer",
     "BlockingSwarmPeer",
     "Budget",
+    "Cases",
     "ChainUnreachable",
     "ConfigError",
     "Event",
@@ -82,6 +84,7 @@ __all__ = [
 _PLACES = (
     {
         "Budget": "swarmp2p.privacy.budget",
+        "Cases": "swarmp2p.sites.cases",
         "Knobs": "swarmp2p.core.config",
         "SwarmLightningCallback": "swarmp2p.adapters.lightning",
         "SwarmTrainerCallback": "swarmp2p.adapters.transformers",

@@ -1,7 +1,7 @@
 """A peer's home folder, which one process uses at a time. docs/operation.md says what is in it.
 
-home/  key  lock  journal.sqlite  sent.sqlite  content/  papers/  evidence/  receipts.sqlite  residual.safetensors
-      status.json  status.asked
+home/  key  lock  journal.sqlite  sent.sqlite  content/  papers/  evidence/  sites/  receipts.sqlite
+      residual.safetensors  status.json  status.asked
 """
 
 import fcntl
@@ -27,6 +27,8 @@ PAPERS_FOLDER = "papers"
 """Holds invitations and ballots; other processes may put some in while a peer runs."""
 RECEIPTS_FILE = "receipts.sqlite"
 """Holds other members' receipts for served content."""
+OWN_MODEL = "own.safetensors"
+"""In `sites_folder`: the weights that this member trained last, if it tells of its tests."""
 DEFAULT_HOME = Path("~/.swarmp2p")
 HOME_VARIABLE = "SWARMP2P_HOME"
 
@@ -41,6 +43,11 @@ def using(home: Path) -> Iterator[None]:
         yield
     finally:
         _in_use.reset(token)
+
+
+def sites_folder(home: Path, contract: bytes) -> Path:
+    """Holds what members state of their tests in one swarm; other processes may put some in while a peer runs."""
+    return home / "sites" / f"0x{contract.hex()}"
 
 
 def key_of(home: Path) -> Key:

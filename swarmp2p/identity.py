@@ -129,19 +129,24 @@ def public_key_at(multiaddr: str) -> PublicKey | None:
 def recover(digest: bytes, signature: bytes) -> Address | None:
     """Recover who signed a 32-byte digest; None if the signature is malformed or malleable (high s), as OpenZeppelin's
     ECDSA does."""
+    public = public_key_of(digest, signature)
+    return None if public is None else address_of(public)
+
+
+def public_key_of(digest: bytes, signature: bytes) -> PublicKey | None:
+    """As `recover`, the key itself."""
     if len(signature) != 65 or signature[64] not in (27, 28):
         return None
     if not 0 < int.from_bytes(signature[32:64], "big") <= _ORDER // 2:
         return None
     try:
-        public = PublicKey.from_signature_and_message(signature[:64] + bytes([signature[64] - 27]), digest, hasher=None)
+        return PublicKey.from_signature_and_message(signature[:64] + bytes([signature[64] - 27]), digest, hasher=None)
     except ValueError:
         return None
     except Exception as error:  # coincurve raises a bare Exception when libsecp256k1 cannot recover
         if type(error) is not Exception:
             raise
         return None
-    return address_of(public)
 
 
 def owner_of(digest: bytes, signature: bytes) -> Address | None:

@@ -17,6 +17,7 @@ EXTRAS = {
     "chain": "swarmp2p/devchain/embedded/",
     "demo": "swarmp2p/demo/",
     "plot": "swarmp2p/(dashboard/plot|figure).py",
+    "report": "swarmp2p/dashboard/publication.py",
     "tables": "swarmp2p/tables/",
 }
 """The part of the package that each extra is for. No other part may import what comes with it."""

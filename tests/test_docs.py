@@ -38,6 +38,7 @@ UNTRIED = {
     "README.md": "make and pip are run by `.ci/run` and interop/test_packages.py",
     "docs/operation.md": "no suite adds users and services to its machine: tests/mistakes/test_chain.py has the exit codes",
     "docs/dashboard.md": "its commands go on for ever on a swarm that is there: tests/cli/test_dashboard_command.py has one",
+    "docs/report.md": "it needs a swarm that has ended: interop/test_by_site.py has one, and prints its report",
     "docs/jax.md": "JAX is too large for everybody's environment: `make accept-frameworks` follows the page",
     "docs/tracking.md": "`make accept-tracking` installs MLflow and Weights & Biases, and runs them",
     "docs/from-hpe.md": "HPE's script is not ours to carry: tests/adapters/test_hpe_arguments.py has the call",

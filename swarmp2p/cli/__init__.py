@@ -24,6 +24,7 @@ class _Lazy(click.Group):
         "money": "balance claim fund meter prove refund rewards stake token transfer withdraw",
         "nesting": "delegate",
         "partners": "accept open",
+        "results": "cases observe report sites",
         "run": "relay run",
         "trying": "bench chain demo new simulate",
         "vote": "vote",
@@ -32,6 +33,7 @@ class _Lazy(click.Group):
     GROUPS: Mapping[str, str] = {
         "Begin": "new simulate open accept run",
         "Take part": "check status dashboard rounds invite vote leave end relay",
+        "Results": "sites report cases observe",
         "Try out": "demo chain",
         "Found and join by hand": "key found terms agree join delegate",
         "Money": "balance stake claim withdraw refund fund rewards token transfer",

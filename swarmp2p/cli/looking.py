@@ -221,7 +221,7 @@ def _metric(text: str) -> float:
     return number
 
 
-view_options = options.together(
+name_options = options.together(
     click.option(
         "--name",
         "given",
@@ -233,6 +233,9 @@ view_options = options.together(
     click.option(
         "--names", type=options.FILE, help="File with the members' names.  [default: beside MANIFEST, swarm.names.toml]"
     ),
+)
+view_options = options.together(
+    name_options,
     click.option(
         "--alone",
         type=options.Word("number", _metric),
@@ -242,12 +245,32 @@ view_options = options.together(
 """What `_board` takes."""
 
 
-def _board(manifest: Path, given: tuple[tuple[str, str], ...], names: Path | None, alone: float | None) -> "Board":
+def _board(
+    manifest: Path, given: tuple[tuple[str, str], ...] = (), names: Path | None = None, alone: float | None = None
+) -> "Board":
     from swarmp2p.dashboard.board import Board
     from swarmp2p.dashboard.names import names_file, with_names
     from swarmp2p.terms.manifest_file import load_manifest
 
     return Board(load_manifest(manifest), with_names(names or names_file(manifest), dict(given)), alone=alone)
+
+
+def read_board(manifest: Path, home: Path, **seen: Any) -> "Board":
+    """As the chain and this home have it now. `seen`: as `view_options` say."""
+    from swarmp2p.dashboard.board import open_source
+    from swarmp2p.peer.status import read_status
+    from swarmp2p.sites.statements import Box
+
+    board = _board(manifest, **seen)
+    board.own, board.statements = read_status(home, board.manifest.contract), Box(home, board.manifest).statements()
+
+    async def read() -> None:
+        async with open_source(board) as source:
+            await source.check()
+            await source.look()
+
+    trio.run(read)
+    return board
 
 
 @click.command("dashboard")
@@ -328,39 +351,39 @@ async def _until_alone() -> None:
 
 @click.command("rounds")
 @options.manifest
-@options.asking
+@options.home
 @view_options
 @options.as_json
 @options.csv_file
 @click.option(
     "--plot", "figure", type=options.OUT_FILE, metavar="FILE", help="Draw the curves instead: .pdf, .svg or .png."
 )
-def rounds_command(manifest: Path, as_json: bool, csv_file: Path | None, figure: Path | None, **seen: Any) -> None:
+def rounds_command(
+    manifest: Path, home: Path, as_json: bool, csv_file: Path | None, figure: Path | None, **seen: Any
+) -> None:
     """Show what came of each round. That is how good its model is, whose updates are in it, and how long it took.
 
     How good a model is, each member finds on data of its own and reports with its next update: the mean by weight stands
-    first, then the lowest and the highest. --json and --csv have each member's.
+    first, then the lowest and the highest. --json and --csv have each member's; --json also what HOME has of the
+    table by site.
 
     Anyone with the manifest can ask; no key is needed.
     """
     from swarmp2p.dashboard import table
-    from swarmp2p.dashboard.board import open_source
+    from swarmp2p.dashboard.by_site import by_site
 
     if figure is not None:
         require_extra("plot", "matplotlib")
-    board = _board(manifest, **seen)
+    board = read_board(manifest, home, **seen)
 
-    async def read() -> None:
-        async with open_source(board) as source:
-            await source.check()
-            await source.look()
+    def body(board: "Board") -> dict[str, Any]:
+        return table.rounds_json(board) | {"by_site": by_site(board)}
 
-    trio.run(read)
     if figure is not None:
         table.plot(board, figure)
         click.echo(f"Written: {figure}.")
     else:
-        tell_table(board, csv_file, as_json, csv=table.as_csv, body=table.rounds_json, lines=table.lines)
+        tell_table(board, csv_file, as_json, csv=table.as_csv, body=body, lines=table.lines)
 
 
 DOES_NOT_FIT = 3

@@ -116,6 +116,8 @@ FILE = Word("file", _file)
 """To read: who does that says if it is not there. Shells leave the `~` of `--file=~/x` as it is."""
 OUT_FILE = Word("file", lambda text: require_place(Path(text)))
 """To write at a command's end: a place where that cannot work is refused before the command does anything."""
+TABLE_FILE = Word("file", lambda text: Path(text) if text == "-" else require_place(Path(text)))
+"""The same, or - for the standard output."""
 FOLDER = Word("folder", _folder)
 """It need not be there. Where `~` is nothing it stays, since not every command needs the folder."""
 ADDRESS = Word("address", _address)
@@ -223,7 +225,7 @@ allow_host = click.option(
 csv_file = click.option(
     "--csv",
     "csv_file",
-    type=Word("file", lambda text: Path(text) if text == "-" else require_place(Path(text))),
+    type=TABLE_FILE,
     metavar="FILE",
     help="Write a table to FILE instead; - is the standard output.",
 )
@@ -283,6 +285,28 @@ confinement = together(
     click.option(
         "--patience", type=Number(0.1), default=3600.0, metavar="SECONDS", help="After which a silent program hangs."
     ),
+)
+ports = together(
+    click.option(
+        "--listen",
+        multiple=True,
+        metavar="ADDRESS",
+        help="Where to listen, such as 0.0.0.0:4001.  [default: a free port]",
+    ),
+    click.option(
+        "--announce",
+        multiple=True,
+        metavar="ADDRESS",
+        help="Where others reach this peer, if it is elsewhere or has a name.",
+    ),
+)
+telling = together(
+    click.option(
+        "--tell",
+        type=click.Choice(["votes", "numbers", "table"]),
+        help="What the others learn of this member's tests.  [default: what the chain gets]",
+    ),
+    click.option("--lend", is_flag=True, help="In the end, those who tell get this member's own model, and test it."),
 )
 signature = click.option(
     "--signature",

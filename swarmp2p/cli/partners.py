@@ -59,11 +59,19 @@ def _page(stack: ExitStack, folder: Folder, home: Path, command: str) -> None:
 )
 @click.option("--renew", multiple=True, metavar="PARTNER", help="Take a ticket back, and give another one.")
 @options.confinement
+@options.telling
 @_dashboard
 @click.option("--log", type=click.Choice(["live", "plain", "json"]), help="As for `run`, once the swarm is founded.")
 @restartable()
 def open_command(
-    home: Path, unconfined: bool, patience: float, dashboard: bool, log: str | None, **wishes: Any
+    home: Path,
+    unconfined: bool,
+    patience: float,
+    dashboard: bool,
+    log: str | None,
+    tell: str | None,
+    lend: bool,
+    **wishes: Any,
 ) -> None:
     """Found this folder's swarm with partners, and take part.
 
@@ -83,7 +91,7 @@ def open_command(
         if dashboard:
             _page(stack, folder, running.home, "open")
         open_swarm(running, Wishes(**wishes), click.echo)
-        run_member(Path(MANIFEST), home, running, log=log)
+        run_member(Path(MANIFEST), home, running, log=log, tell=tell, lend=lend)
 
 
 def _person(yes: bool, folder: Folder) -> "Person":

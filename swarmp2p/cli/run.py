@@ -85,15 +85,7 @@ def _run_alone(running: "Running") -> None:
 @options.home
 @click.option("--alone", is_flag=True, help="Train the folder's program without the others: a model to compare with.")
 @options.confinement
-@click.option(
-    "--listen", multiple=True, metavar="ADDRESS", help="Where to listen, such as 0.0.0.0:4001.  [default: a free port]"
-)
-@click.option(
-    "--announce",
-    multiple=True,
-    metavar="ADDRESS",
-    help="Where others reach this peer, if it is elsewhere or has a name.",
-)
+@options.ports
 @click.option("--invitation", type=options.FILE, help="Enrol with it, if need be.")
 @click.option("--weight", type=options.Whole(1), help="Weight in the merge.  [default: LEARNER.weight]")
 @click.option(
@@ -103,6 +95,12 @@ def _run_alone(running: "Running") -> None:
         value if value in (None, "adaptive") else options.Whole(1).convert(value, param, ctx)
     ),
     help='Local batches between two merges, or "adaptive": by what a merge brings.  [default: as MANIFEST says]',
+)
+@options.telling
+@click.option(
+    "--own-model",
+    type=options.FILE,
+    help="Trained alone, to compare with.  [default: that of --alone, or the last update]",
 )
 @click.option("--outer", type=options.FILE, help="The swarm.toml of a swarm of which this one is a member.")
 @click.option("--outer-invitation", type=options.FILE, help="By which that has invited this swarm's delegate.")

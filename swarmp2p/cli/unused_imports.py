@@ -1,6 +1,6 @@
 """Modules that libraries import for features which no command uses: a tenth of a peer's memory, on devices that have little.
 
-Each is imported when one of its names is called. Only the command's own process does this, never a program that embeds a peer.
+Each is imported when one of its names is called. Only the command does this, never a program that embeds a peer.
 """
 
 import sys

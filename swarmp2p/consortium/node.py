@@ -24,6 +24,7 @@ from swarmp2p.devchain.embedded.own_process import chain_process
 from swarmp2p.files import read_toml
 from swarmp2p.folder import (
     ALONE_FILE,
+    ALONE_MODEL,
     BEST_MODEL,
     DATA,
     MANIFEST,
@@ -105,6 +106,13 @@ def own_chain(home: Path) -> Iterator[bool]:
         yield True
 
 
+def own_options(home: Path) -> dict[str, Any]:
+    """What `open` or `accept` have left in a home for `SwarmPeer.open`."""
+    own, invitation = Own.of(home), home / INVITATION
+    found = {"listen": own.listen, "announce": own.announce, "invitation": invitation.exists() and invitation}
+    return {name: value for name, value in found.items() if value}
+
+
 def two_digits(number: int) -> int:
     """The chain keeps each weight for ever, and need not know of single cases."""
     return round(number, min(0, 2 - len(str(number))))
@@ -162,11 +170,14 @@ class Node:
 
     def options(self, given: Mapping[str, Any]) -> dict[str, Any]:
         """For `SwarmPeer.open`, with those that the command line has given."""
-        own, learner, invitation = Own.of(self._home), self._learner, self._home / INVITATION
-        found = {"listen": own.listen, "announce": own.announce, "invitation": invitation.exists() and invitation}
+        learner, alone = self._learner, self._folder / ALONE_MODEL
         weight = learner and (lambda: two_digits(learner.weight()))
-        taken = {name: value for name, value in (found | {"weight": weight}).items() if value}
-        return {**taken, **given, "home": self._home, "learner": learner}
+        taken = {
+            name: value
+            for name, value in {"weight": weight, "own_model": learner and alone.is_file() and alone}.items()
+            if value
+        }
+        return {**own_options(self._home), **taken, **given, "home": self._home, "learner": learner}
 
     def attach(self, peer: SwarmPeer, nursery: trio.Nursery) -> None:
         """At once when the peer is open."""

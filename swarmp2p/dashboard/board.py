@@ -22,6 +22,7 @@ from swarmp2p.folder import ALONE_FILE, Notice, read_note, read_notices
 from swarmp2p.identity import Key
 from swarmp2p.peer.status import read_status
 from swarmp2p.rewards.statement import PayStatement
+from swarmp2p.sites.statements import Box, Statement
 from swarmp2p.terms.manifest import Manifest
 from swarmp2p.terms.manifest_file import parse_manifest, template_text
 
@@ -40,6 +41,8 @@ class Board:
     money: PayStatement | None = None
     own: Mapping[str, Any] | None = None
     """What a peer of this machine says of itself (see `peer/status.py`)."""
+    statements: Sequence[Statement[Any]] = ()
+    """What members have stated of their tests, as far as the home of that peer has it."""
     notices: Sequence[Notice] = ()
     """What the command that runs with its home waits for."""
     balance: int | None = None
@@ -187,9 +190,13 @@ async def follow_own(board: Board, home: Path, names: Path | None = None) -> Non
     """Keep what the peer of a home says of itself on the board, until cancelled; and the names in this file, to which
     partners are added as they come."""
 
+    boxes: dict[Address, Box] = {}
+
     def look() -> dict[str, Any]:
         manifest, told = board.manifest, read_notices(home)
         found: dict[str, Any] = {"own": read_status(home, manifest.contract), "notices": told.get("notices", [])}
+        if manifest.founded:
+            found["statements"] = boxes.setdefault(manifest.contract, Box(home, manifest)).statements()
         if told and not manifest.founded:
             found["manifest"] = replace(manifest, name=told["name"], purpose=told["purpose"])
         with suppress(SwarmError, OSError):

@@ -11,6 +11,7 @@ import threading
 import time
 from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager
+from dataclasses import asdict
 from http import HTTPStatus
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from importlib.resources import files
@@ -21,7 +22,9 @@ from urllib.parse import parse_qs, urlsplit
 
 from swarmp2p.core.errors import ConfigError, PortInUse, SwarmError
 from swarmp2p.dashboard.board import Board
+from swarmp2p.dashboard.by_site import by_site
 from swarmp2p.dashboard.digest import curves, happenings, models, summary
+from swarmp2p.dashboard.grids import grids
 from swarmp2p.dashboard.metrics import CONTENT_TYPE, exposition
 from swarmp2p.devchain.embedded.endpoint import is_served
 from swarmp2p.devchain.embedded.own_process import command_beside
@@ -186,6 +189,7 @@ def _page(query: str) -> tuple[int | None, int]:
 _SHOWN: dict[str, Callable[[Board, int | None, int], Any]] = {
     "/summary.json": lambda board, *_: summary(board),
     "/curves.json": lambda board, *_: curves(board),
+    "/sites.json": lambda board, *_: [*map(asdict, grids(by_site(board), board.manifest.metric.name))],
     "/models.json": models,
     "/happenings.json": happenings,
     "/metrics": lambda board, *_: exposition(board),

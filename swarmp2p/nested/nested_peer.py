@@ -63,6 +63,8 @@ class NestedPeer(SwarmPeer):
         if not isinstance(outer, Outer):
             raise ConfigError(f"outer is {outer!r:.60}.", 'Give Outer("outer/swarm.toml", "invitation.json").')
         own = PeerOptions(**options)
+        if own.tell in ("numbers", "table") or own.lend or own.own_model:
+            raise ConfigError("A swarm of swarms has no table by site.", "Leave out tell, lend and own_model.")
         with plain_errors():
             inner, around = load_manifest(expanded(manifest)), load_manifest(expanded(outer.manifest))
             require_fit(inner, around, 1)  # before this member joins anything

@@ -35,7 +35,7 @@ from swarmp2p.peer.events import Broadcast, Event, StepHook
 from swarmp2p.peer.ipfs import FetchFromIpfs
 from swarmp2p.peer.learner import LearnerThread
 from swarmp2p.peer.models import Models
-from swarmp2p.peer.options import OwnInterval, OwnWeight
+from swarmp2p.peer.options import OwnInterval, OwnWeight, Telling
 from swarmp2p.peer.waiting import STEPS, duration
 from swarmp2p.terms.manifest import Manifest
 
@@ -184,6 +184,8 @@ class Context:
     """Gets each action with what carries it out, and calls that when it is time: in a swarm of swarms (nested/)."""
     kept: frozenset[Digest] = frozenset()
     """Files that stay in the store though no round needs them."""
+    telling: Telling = field(default_factory=Telling)
+    """What this member tells of its tests."""
     models: Models = field(init=False)
     _threads: trio.CapacityLimiter = field(default_factory=lambda: trio.CapacityLimiter(4))
     _small: trio.CapacityLimiter = field(default_factory=lambda: trio.CapacityLimiter(SMALL_AT_ONCE))

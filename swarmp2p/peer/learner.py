@@ -3,12 +3,16 @@
 import inspect
 import logging
 import math
+import platform
+import sys
 import threading
 import time
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from dataclasses import dataclass
+from importlib import metadata
 from pathlib import Path
-from typing import Any, Protocol, TypeVar, runtime_checkable
+from typing import TYPE_CHECKING, Any, Protocol, TypeVar, runtime_checkable
 
 import trio
 
@@ -16,6 +20,9 @@ from swarmp2p.core.errors import ConfigError, LearnerFailed, SwarmError
 from swarmp2p.core.types import Digest
 from swarmp2p.failures import own_lines
 from swarmp2p.privacy.budget import Budget, agreed_budget
+
+if TYPE_CHECKING:
+    from swarmp2p.sites.cases import Cases
 
 _log = logging.getLogger(__name__)
 
@@ -54,7 +61,7 @@ class Learner(Protocol):
 
     def evaluate(self) -> float | Mapping[str, float] | None:
         """The metric that the manifest names, on local validation data; None: no report. Or several metrics by name, that one
-        among them: it is reported to the members, and all are in `Round.metrics`."""
+        among them: it is reported to the members, and all are in `Round.metrics`. `Cases` is such a mapping."""
 
     def get_weights(self) -> Mapping[str, Any] | Path:
         """The weights as they are now."""
@@ -152,6 +159,8 @@ class LearnerThread:
         """For which it has trained."""
         self.metrics: Mapping[str, float] = {}
         """What it found of the model that it was last given."""
+        self.cases: Cases | None = None
+        """The same case by case, if it tells that."""
         self._training: tuple[int, float] | None = None
         """Batches of the call of `train` that is under way, and when it began."""
 
@@ -247,6 +256,32 @@ def metrics_of(returned: Any, reported: str) -> dict[str, float]:
             "evaluate() returned %s: this member reports nothing on this model, and trains on", found[reported]
         )
     return {name: value for name, value in found.items() if math.isfinite(value)}
+
+
+def cases_in(returned: Any) -> "Cases | None":
+    """What `evaluate` returned, if that is the cases of a model which has not diverged."""
+    if "swarmp2p.sites.cases" not in sys.modules:  # who has made some has imported it
+        return None
+    from swarmp2p.sites.cases import Cases
+
+    return returned if isinstance(returned, Cases) and returned.scores is not None else None
+
+
+PACKAGES = (
+    "swarmp2p", "numpy", "pandas", "sklearn", "xgboost", "torch", "opacus", "transformers", "peft", "timm", "lightning",
+    "keras", "tensorflow", "jax", "flax",
+)  # fmt: skip
+"""That people train with, by their modules."""
+
+
+def packages_in_use() -> dict[str, str]:
+    """The versions of those that this process has imported, and Python's."""
+    found = {"Python": platform.python_version()}
+    for module in filter(sys.modules.__contains__, PACKAGES):
+        package = "scikit-learn" if module == "sklearn" else module
+        with suppress(metadata.PackageNotFoundError):
+            found[package] = str(getattr(sys.modules[module], "__version__", None) or metadata.version(package))
+    return found
 
 
 def _number(value: Any, name: object, reported: str) -> float:

@@ -168,6 +168,7 @@ async def _open_on(layers: Layers, options: PeerOptions) -> AsyncIterator[Contex
     if short := too_short(manifest, knobs.round_trip):
         _log.warning("%s: in this swarm far members may miss rounds", short)
     require_budget(options.learner, manifest.epsilon)
+    telling = options.telling(manifest)
     if options.learner is not None and not is_elsewhere(options.learner):
         await trio.to_thread.run_sync(require_data, manifest)
     public = are_public(manifest, options.visitors)
@@ -199,6 +200,7 @@ async def _open_on(layers: Layers, options: PeerOptions) -> AsyncIterator[Contex
             clock=clock,
             on_step=options.on_step,
             tls=tls,
+            telling=telling,
         )
         await restore(context)
         await tell_ledger(context)

@@ -1,4 +1,4 @@
-"""What whoever opens a peer decides for it: where it listens, how long its intervals are and how much its updates count."""
+"""What whoever opens a peer decides for it: where it listens, its intervals, how much its updates count, what it tells."""
 
 import logging
 import operator
@@ -16,10 +16,12 @@ from swarmp2p.core.errors import ConfigError, LearnerFailed
 from swarmp2p.core.round_rules import next_step, stretched
 from swarmp2p.core.store import Report
 from swarmp2p.core.types import Digest, ReportFlag
+from swarmp2p.files import expanded
 from swarmp2p.network.interface import OpenHost
 from swarmp2p.peer.events import StepHook
 from swarmp2p.peer.learner import Learner, learner_failed, require_learner
 from swarmp2p.terms.invitation import Invitation
+from swarmp2p.terms.manifest import Manifest
 
 _log = logging.getLogger(__name__)
 
@@ -56,6 +58,23 @@ def counted(name: str, value: Any) -> int:
     return number
 
 
+@dataclass(frozen=True, slots=True)
+class Telling:
+    """What a member tells of its tests, beside what the chain gets (docs/by-site.md)."""
+
+    tells: Literal["numbers", "table", "sums"] | None = None
+    lends: bool = False
+    own_model: Path | None = None
+    """That it has trained without the swarm."""
+    sums_only: bool = False
+    """Updates are masked, or it trains with a privacy budget."""
+
+    @property
+    def tests_last_update(self) -> bool:
+        """Whether its own model is what it has trained last."""
+        return self.tells in ("numbers", "table") and self.own_model is None
+
+
 @dataclass(frozen=True, kw_only=True, slots=True)
 class PeerOptions:
     """The keyword arguments of `SwarmPeer.open`, where they are explained. Numbers may be of any kind: of NumPy, of
@@ -73,6 +92,9 @@ class PeerOptions:
     content: ContentStore | OpenStore | None = None
     network: OpenHost | None = None
     visitors: int = 0
+    tell: Literal["votes", "numbers", "table"] | None = None
+    lend: bool = False
+    own_model: str | Path | None = None
 
     def __post_init__(self) -> None:
         if self.learner is not None:
@@ -96,6 +118,32 @@ class PeerOptions:
             if not all(isinstance(each, str) for each in addresses):
                 raise ConfigError(f"{name} is {given!r:.60}.", 'Give addresses, such as ["0.0.0.0:4001"].')
             object.__setattr__(self, name, addresses)
+
+    def telling(self, manifest: Manifest) -> Telling:
+        """What `tell`, `lend` and `own_model` come to in a swarm. Raises ConfigError: they do not go with it."""
+        if self.tell not in (None, "votes", "numbers", "table"):
+            raise ConfigError(f"tell is {self.tell!r:.60}.", 'It is "votes", "numbers" or "table".')
+        if self.tell == "votes" and not manifest.only_votes:
+            raise ConfigError(
+                "By this swarm's terms, a member's metric goes to the chain with its votes.",
+                'Found one with report = "votes" under [metric]; or report nothing, by an evaluate() that returns None.',
+            )
+        tells = None if self.tell == "votes" or self.learner is None else self.tell
+        budget = manifest.epsilon is not None or getattr(self.learner, "privacy_budget", None) is not None
+        sums_only = manifest.masked or budget
+        if self.lend is not False and (self.lend is not True or tells is None):
+            raise ConfigError(
+                "Who lends its model tells of its tests, too.", 'Give lend=True with tell="table" (--tell table).'
+            )
+        if self.lend and sums_only:
+            raise ConfigError(
+                f"A model that is lent would show what {'masks hide' if manifest.masked else 'the privacy budget protects'}.",
+                "Leave lend out.",
+            )
+        own = None if self.own_model is None else expanded(self.own_model).absolute()
+        if own is not None and not own.is_file():
+            raise ConfigError(f"There is no model {self.own_model}.", "Name a safetensors file as the own model.")
+        return Telling("sums" if tells and sums_only else tells, self.lend, own, sums_only)
 
     def read_invitation(self) -> Invitation | None:
         """The invitation itself. Blocking. Raises InvitationRefused: its file holds none."""

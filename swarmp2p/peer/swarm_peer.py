@@ -28,6 +28,7 @@ from swarmp2p.peer.opening import open_context
 from swarmp2p.peer.options import DEFAULT_HOME, DEFAULT_LISTEN, PeerOptions
 from swarmp2p.peer.papers import LONGEST
 from swarmp2p.peer.reports import Reports
+from swarmp2p.peer.sites.part import Sites
 from swarmp2p.peer.status import best_of, head_of, keep_status, status_of
 from swarmp2p.peer.unreached import Alone
 from swarmp2p.peer.waiting import tell_waiting, waiting
@@ -164,6 +165,7 @@ class SwarmPeer:
         self._rounds = AppliedRounds()
         self._reports = Reports(context)
         self._alone = Alone(context)
+        self._sites = Sites(context)
         self._applied_at, self._trained_before = trio.current_time(), 0.0
         self._last_round = 0
 
@@ -185,6 +187,9 @@ class SwarmPeer:
         network: OpenHost | None = None,
         visitors: int = 0,
         announce: Sequence[str] = (),
+        tell: Literal["votes", "numbers", "table"] | None = None,
+        lend: bool = False,
+        own_model: str | Path | None = None,
     ) -> AsyncIterator["SwarmPeer"]:
         """Take part in a swarm for the time of an `async with` block.
 
@@ -192,7 +197,7 @@ class SwarmPeer:
         the next `open` with the same home carries on. At most the batches since the last update are lost.
 
         Args:
-            manifest: path of the founded swarm.toml.
+            manifest: path of the founded swarm.toml, which names the chain: any Ethereum node will do (docs/layers.md).
             learner: the model; see `Learner`. None: this member does not train, and only follows the swarm.
             weight: this member's weight in the merge, usually its number of samples; at most what the invitation says. Or a
                 function without arguments that returns it: it is asked for each update, after the training and in the
@@ -209,10 +214,9 @@ class SwarmPeer:
             network: opens another host than libp2p's; `listen` and `announce` do not count then.
             visitors: how many IPFS nodes that are no members may be connected at once, to fetch merged models by their
                 CIDs (docs/ipfs.md); 0: members only.
-            announce: where others reach this peer, if that is not where it listens: behind a router that forwards a port,
-                or by a name, such as "node.hospital.example:4001".
-
-        Which chain it is, the manifest says: any Ethereum node's URL will do. See docs/layers.md.
+            announce: where others reach this peer, if not where it listens: behind a router, or by a name ("a.example:4001").
+            tell: what the others learn of this member's tests (docs/by-site.md); None: what the chain gets.
+            lend, own_model: in the end those who tell test its own model; the file of that, if not its last update.
 
         Raises:
             ConfigError, HomeLocked, PortInUse, WrongChain, NotAMember, InvitationRefused, SchemaMismatch: each names the
@@ -222,6 +226,7 @@ class SwarmPeer:
         options = PeerOptions(
             learner=learner, weight=weight, home=home, listen=listen, invitation=invitation, sync_interval=sync_interval,
             knobs=knobs, on_step=on_step, content=content, network=network, visitors=visitors, announce=announce,
+            tell=tell, lend=lend, own_model=own_model,
         )  # fmt: skip
         with plain_errors():
             async with open_context(manifest, options) as context, cls.running(context) as peer:
@@ -247,13 +252,21 @@ class SwarmPeer:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._driver.run)
             nursery.start_soon(self._reports.run)
+            nursery.start_soon(self._sites.run)
             while True:
                 await self._driver.finished.wait()
                 await self._reports.last_ones()
+                await self._sites.finish()
+                if not self._driver.finished.is_set():  # reopened meanwhile
+                    continue
                 self._rounds.end()
                 self._ctx.wake()
                 while self._driver.finished.is_set():
                     await self._ctx.changed()
+
+    def _is_over(self) -> bool:
+        """The swarm has stopped, and nobody needs this peer any more."""
+        return self._driver.finished.is_set() and not self._sites.is_busy()
 
     def _members(self) -> list[Address]:
         return [member.address for member in self._ctx.view.members]
@@ -263,6 +276,7 @@ class SwarmPeer:
         return ctx.view.round, waiting(ctx.view, ctx.config, ctx.store.me, frozenset(ctx.host.status().connected))
 
     def _on_applied(self, number: int, merged: Digest, metric: float | None) -> None:
+        self._sites.applied(number, merged)
         if number <= self._last_round:
             return
         if self._driver.finished.is_set():  # the members have reopened the swarm
@@ -300,7 +314,7 @@ class SwarmPeer:
 
     async def wait_for_round(self, after: int) -> None:
         """Return when a round later than `after` is applied, or the swarm has stopped."""
-        while self._last_round <= after and not self._driver.finished.is_set():
+        while self._last_round <= after and not self._is_over():
             await self._ctx.changed()
 
     def events(self) -> trio.MemoryReceiveChannel[Event]:
@@ -478,4 +492,4 @@ class SwarmPeer:
         Args:
             path: safetensors file that holds it when it is told, as `export` writes it.
         """
-        return BestModels(self._ctx, place_of_model(path), self._driver.finished.is_set)
+        return BestModels(self._ctx, place_of_model(path), self._is_over)

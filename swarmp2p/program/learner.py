@@ -2,6 +2,7 @@
 
 import logging
 import math
+import re
 import shutil
 import threading
 from collections import deque
@@ -12,12 +13,13 @@ from typing import Any, TypeVar
 
 from swarmp2p.core.errors import LearnerFailed, SwarmError
 from swarmp2p.files import atomic_file
-from swarmp2p.merge.tensors import read_schema, refuse_other_model
+from swarmp2p.merge.tensors import read_schema, read_weights, refuse_other_model
 from swarmp2p.peer.events import Result, Round
 from swarmp2p.peer.learner import Trained
 from swarmp2p.privacy.budget import Budget
 from swarmp2p.program.lines import TAKEN, GoneError, Message
 from swarmp2p.program.link import READ_IT, Export, Failure, Ledgers, Link, Scratch, shown
+from swarmp2p.sites.cases import Cases
 from swarmp2p.terms.manifest import Manifest
 
 T = TypeVar("T")
@@ -29,6 +31,8 @@ PATIENCE = 3600.0
 """Seconds that a program may take to start, or for one thing that it is asked."""
 HEAD = 1 << 20
 """Bytes by which a program's file may be larger than the swarm's: it may say more of its tensors."""
+MOST_OF_CASES = 1 << 30
+"""Bytes of the file with its test cases."""
 
 Start = Callable[[Path, Ledgers, Export], Link]
 """Starts a program, with a folder for its link."""
@@ -86,6 +90,7 @@ class ProgramLearner:
         self._next: tuple[Start, Callable[[], None]] | None = None
         self._belongs: list[Any] | None = None
         self._spent: Mapping[str, Any] | None = None
+        self._packages: Mapping[str, str] = {}
         self._rounds: deque[Message] = deque(maxlen=1000)
         self._closing = threading.Lock()
         self._closed = self.finished = False
@@ -109,11 +114,27 @@ class ProgramLearner:
         return self._surely(lambda link: _whole(self._ask(link, "weigh")["weight"], 1, 2**63))
 
     def evaluate(self) -> Mapping[str, float] | None:
-        def judge(link: Link) -> dict[str, float]:
-            found = [*dict(self._ask(link, "judge")["metrics"]).items()][:100]
-            return {shown(name, 64): float(value) for name, value in found}
+        def judge(link: Link) -> Mapping[str, float]:
+            told = self._ask(link, "judge")
+            found = {shown(name, 64): float(value) for name, value in [*dict(told["metrics"]).items()][:100]}
+            return self._cases(link, told["classes"], found) if "classes" in told else found
 
         return self._surely(judge) or None
+
+    def _cases(self, link: Link, classes: list[str], metrics: Mapping[str, float]) -> Cases:
+        file = self._scratch.path / "cases.safetensors"
+        link.take(file, MOST_OF_CASES)
+        try:
+            arrays = read_weights(file)
+            return Cases(
+                arrays["truth"], arrays["probabilities"], classes=classes, rows=arrays["rows"], metrics=metrics
+            )
+        except SwarmError as error:
+            raise ValueError(error.args[0]) from None
+
+    def packages_in_use(self) -> Mapping[str, str]:
+        """As the program has told them."""
+        return self._packages
 
     def get_weights(self) -> Path:
         self._surely(self._give)
@@ -222,6 +243,8 @@ class ProgramLearner:
 
     def _greeted(self, hello: Message) -> None:
         """Have what the program's learner has of privacy, so that the peer holds it against the swarm's terms."""
+        told = [(str(name), str(version)) for name, version in [*dict(hello.get("packages", {})).items()][:50]]
+        self._packages = dict(each for each in told if all(re.fullmatch(r"[\w.+!-]{1,80}", word) for word in each))
         if "budget" in hello:
             budget = hello["budget"]
             self.privacy_budget = None if budget is None else Budget(budget["data"], budget["epsilon"])

@@ -2,12 +2,12 @@
 
 On one the peer asks, and the program answers; models are files in two folders, of which the program can only read one:
 
-    (at first)                          {"has": ["belongs_to", …], "budget": …}
+    (at first)                          {"has": ["belongs_to", …], "budget": …, "packages": {"torch": "2.9.0", …}}
     {"do": "train", "batches": 20}      {"batches": 20, "finished": false}
     {"do": "weigh"}                     {"weight": 310}
     {"do": "give"}                      {"privacy": …}, and the file GIVEN
     {"do": "take"}                      {}, once it has loaded the file TAKEN
-    {"do": "judge"}                     {"metrics": {"accuracy": 0.91}}
+    {"do": "judge"}                     {"metrics": {"accuracy": 0.91}}; with "classes", the cases are in the file GIVEN
     {"do": "belongs_to" or "note_update", "with": […]}      {}
     {"do": "end", "result": …}          none
 
@@ -23,6 +23,8 @@ import json
 import socket
 import time
 from typing import Any, TypeAlias
+
+from swarmp2p.core.others_json import read_others_json
 
 VARIABLE = "SWARMP2P_PEER"
 """In the program's environment: JSON with the numbers of its sockets, its two folders, and its part in a simulation."""
@@ -66,7 +68,7 @@ class Lines:
             self._left += self._more(deadline)
         line, self._left = self._left[:end], self._left[end + 1 :]
         try:
-            message = json.loads(line)
+            message = read_others_json(line)
         except RecursionError:
             message = None
         if not isinstance(message, dict):

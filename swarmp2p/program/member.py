@@ -3,6 +3,7 @@ thread of its own asks in the peer's place."""
 
 import atexit
 import json
+import math
 import os
 import shutil
 import socket
@@ -24,7 +25,7 @@ from swarmp2p.files import atomic_file
 from swarmp2p.folder import DICTIONARY, PROGRAM, Folder
 from swarmp2p.merge.tensors import Kind, kind_of, place_of_model, read_weights, write_weights
 from swarmp2p.peer.events import Result, Round
-from swarmp2p.peer.learner import Learner, Trained, has_finished, metrics_of, require_learner
+from swarmp2p.peer.learner import Learner, Trained, cases_in, has_finished, metrics_of, packages_in_use, require_learner
 from swarmp2p.peer.options import counted
 from swarmp2p.privacy import ledger
 from swarmp2p.program.learner import Standing
@@ -158,6 +159,7 @@ class ProgramsPeer:
                 "Read the data with swarmp2p.table(), or take that file out.",
             )
         hello: Message = {"has": [name for name in OF_PRIVACY if callable(getattr(self._learner, name, None))]}
+        hello["packages"] = packages_in_use()
         if hasattr(self._learner, "privacy_budget"):
             budget = self._learner.privacy_budget
             hello["budget"] = None if budget is None else {"data": budget.data, "epsilon": budget.epsilon}
@@ -211,12 +213,19 @@ class ProgramsPeer:
                 model = ends.read / TAKEN
                 learner.set_weights(model if isinstance(self._like, Path) else read_weights(model, self._like))
             case "judge":
-                name = self._around.terms.metric.name
-                found = metrics_of(learner.evaluate(), name)
-                return {"metrics": {name: found[name]} | found if name in found else {}}
+                return self._judged()
             case name if callable(method := getattr(learner, name, None)):
                 method(*asked["arguments"])
         return {}
+
+    def _judged(self) -> Message:
+        name, returned = self._around.terms.metric.name, self._learner.evaluate()
+        found, cases = metrics_of(returned, name), cases_in(returned)
+        if cases is None:
+            return {"metrics": {name: found[name]} | found if name in found else {}}
+        arrays = {"truth": cases.truth, "probabilities": cases.probabilities, "rows": cases.rows}
+        write_weights(arrays, self._around.ends.written / GIVEN)
+        return {"metrics": {name: found.get(name, math.nan)} | found, "classes": cases.classes}
 
     def status(self) -> Standing:
         return self._standing

@@ -75,6 +75,7 @@ def local_swarm(
     folder: str | Path | None = None,
     rpc: str | None = None,
     draft: str | Path | None = None,
+    observers: Sequence[str] = (),
     **settings: Any,
 ) -> Iterator[LocalSwarm]:
     """Found a swarm for these members, the first of whom is its founder; ends the chain when the block ends. Members that are
@@ -89,6 +90,7 @@ def local_swarm(
         rpc: URL of a test chain to found it on; None: an embedded one of its own.
         draft: of a swarm to try out: the terms are its own, but for founders, times and money. `rounds`, `sync_interval`,
             `metric` and `settings` do not count then.
+        observers: names of further members, who only follow.
         settings: further fields of the Manifest, e.g. k_max.
     """
     with contextlib.ExitStack() as stack:
@@ -98,7 +100,7 @@ def local_swarm(
         with plain_errors():
             write_weights(_first_model(weights), model)
         url = rpc or stack.enter_context(chain_process(place / "chain"))
-        for name in members:
+        for name in (*members, *observers):
             if not (place / name / KEY_FILE).exists():
                 save_key(Key.generate(), place / name / KEY_FILE)
         founder = load_key(place / members[0] / KEY_FILE)
@@ -110,7 +112,7 @@ def local_swarm(
         if draft is not None:
             with plain_errors():
                 terms = _tried(Path(draft), terms)
-        swarm = trio.run(found_here, place, terms, model, members)
+        swarm = trio.run(found_here, place, terms, model, members, observers)
         stack.enter_context(_cores_shared(len(members)))
         yield swarm
 
@@ -172,7 +174,9 @@ def _tried(draft: Path, here: Manifest) -> Manifest:
     return replace(load_draft(draft, instead), rpc=here.rpc, knobs=here.knobs)
 
 
-async def found_here(place: Path, draft: Manifest, model: Path, members: Sequence[str]) -> LocalSwarm:
+async def found_here(
+    place: Path, draft: Manifest, model: Path, members: Sequence[str], observers: Sequence[str] = ()
+) -> LocalSwarm:
     """Found a swarm on a chain that runs, and invite these members, whose homes with their keys are there. The first one is
     its founder."""
     with Home.open(place / members[0]) as home:
@@ -181,9 +185,9 @@ async def found_here(place: Path, draft: Manifest, model: Path, members: Sequenc
     swarm.manifest.write_text(render(manifest), encoding="utf-8")
     founder = load_key(swarm.home(members[0]) / KEY_FILE)
     async with RpcClient(manifest.rpc) as rpc:
-        for name in members:
-            address = load_key(swarm.home(name) / KEY_FILE).address
+        for name in (*members, *observers):
+            address, most = load_key(swarm.home(name) / KEY_FILE).address, 2**32 - 1 if name in members else 0
             await fund(rpc, address)
-            invitation = await invite(manifest, founder, address, max_weight=2**32 - 1, days=365.0)
+            invitation = await invite(manifest, founder, address, max_weight=most, days=365.0)
             invitation.save(swarm.invitation(name))
     return swarm

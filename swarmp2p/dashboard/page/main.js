@@ -3,7 +3,7 @@
 import { drawCurves, drawTimes, redraw } from "./chart.js";
 import { byId, capital, duration, el, fill, setNow, tick, whole } from "./dom.js";
 import { drawModels } from "./lineage.js";
-import { drawEnd, drawFigures, drawHappenings, drawHead, drawMembers, drawMoney, drawOwn, drawRound } from "./sections.js";
+import { drawEnd, drawFigures, drawHappenings, drawHead, drawMembers, drawMoney, drawOwn, drawRound, drawSites } from "./sections.js";
 
 const MEMBERS = 12, MODELS = 10, HAPPENINGS = 10;
 const state = { summary: null, curves: null, firstMember: 0 };
@@ -95,6 +95,7 @@ function paced(load, pause) {
 const parts = [
   paced(loadSummary, 300),
   paced(loadCurves, 1000),
+  paced(async () => drawSites(await read("sites.json")), 2000),
   paced(list("models.json", MODELS, "models-pages", drawModels), 1000),
   paced(list("happenings.json", HAPPENINGS, "happenings-pages", drawHappenings), 1000),
 ];

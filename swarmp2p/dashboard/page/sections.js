@@ -177,6 +177,18 @@ export function drawMoney(money) {
     el("tr", {}, el("td", {}, el("span", { class: "who", title: each.id }, nameOf(each)), each.slashed && tag("out", `lost ${each.slashed}`)), el("td", { class: "number" }, amount(each.earned)), el("td", { class: "number" }, amount(each.owed)), el("td", { class: "number roomy" }, amount(each.stake)))));
 }
 
+export function drawSites(grids) {
+  byId("sites").hidden = !grids.length;
+  fill(byId("sites-grids"), grids, () => grids.map((grid) => [
+    el("h3", {}, grid.title),
+    el("div", { class: "scroll", tabindex: 0, role: "region", "aria-label": grid.title, "data-key": grid.title }, el("table", { class: "by-site" },
+      el("thead", {}, el("tr", {}, grid.head.map((name) => el("th", { scope: "col" }, name)))),
+      el("tbody", {}, grid.rows.map(([[name], ...cells]) => el("tr", {}, el("td", { class: "who" }, name),
+        cells.map(([text, small]) => el("td", {}, text, small ? [" ", el("span", { class: "quiet" }, small)] : null))))))),
+    el("p", { class: "quiet" }, grid.note),
+  ]));
+}
+
 const SAID = {
   joined: (who) => [who, " joined"],
   renewed: (who) => [who, " renewed its membership"],

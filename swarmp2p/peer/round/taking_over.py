@@ -14,14 +14,16 @@ import trio
 
 from swarmp2p.core import outcomes
 from swarmp2p.core.actions import Apply, TrainOn
+from swarmp2p.core.errors import QuotaExceeded
 from swarmp2p.core.schema import Schema
 from swarmp2p.core.store import Report
 from swarmp2p.core.types import Digest, Phase, ReportFlag
 from swarmp2p.files import room
+from swarmp2p.home import OWN_MODEL, sites_folder
 from swarmp2p.merge.apply import OnTop, apply_from_text, keeps_own
 from swarmp2p.merge.tensors import as_given, refuse_other_model, write_weights
 from swarmp2p.peer.context import Context
-from swarmp2p.peer.learner import Learner, has_finished, metrics_of
+from swarmp2p.peer.learner import Learner, cases_in, has_finished, metrics_of
 from swarmp2p.peer.models import Scratch
 from swarmp2p.terms.manifest import MICRO, Metric
 
@@ -139,6 +141,7 @@ class TakingOver:
         schema, before = await ctx.models.weights_schema(), await self._before(digest)
         mixes_own = ctx.learner.trained and keeps_own(self._apply)
         self._merges += ctx.learner.trained and validate
+        keeps_for_tests = ctx.learner.trained and ctx.telling.tests_last_update
         compare = ctx.learner.trained and validate and self._merges == COMPARED
         ctx.learner.trained = False
         with Scratch(ctx.content.scratch) as scratch:
@@ -151,6 +154,8 @@ class TakingOver:
                 elif mixes_own:
                     mixes.append((self._apply.mix, None))
                 try:
+                    if keeps_for_tests:
+                        self._keep_for_tests(learner, schema)
                     judged = ctx.manifest.metric
                     own = metrics_of(learner.evaluate(), judged.name).get(judged.name) if compare else None
                     metric = self._take_over(learner, head, schema, scratch, mixes, validate=validate)
@@ -162,6 +167,15 @@ class TakingOver:
                     scratch.sweep()
 
             return await ctx.learner.call(load_in_thread)
+
+    def _keep_for_tests(self, learner: Learner, schema: Schema) -> None:
+        """Nobody knows before which round is the last one."""
+        folder = sites_folder(self._ctx.home.path, self._ctx.manifest.contract)
+        try:
+            folder.mkdir(parents=True, exist_ok=True, mode=0o700)
+            write_weights(learner.get_weights(), folder / OWN_MODEL, schema)
+        except (QuotaExceeded, OSError) as error:
+            _log.warning("this member's own model is not kept for the tests at the end: %s", error)
 
     async def _before(self, digest: Digest) -> Path | None:
         """The file of the head before this one, if the apply rule wants it, the swarm trains on, and it is here: a member
@@ -195,7 +209,8 @@ class TakingOver:
         # What is reported is of the head itself, whatever training goes on from.
         learner.set_weights(as_given(has.like, head, schema, scratch.path))
         reported = self._ctx.manifest.metric.name
-        has.metrics = metrics_of(learner.evaluate(), reported) if validate else {}
+        returned = learner.evaluate() if validate else None
+        has.metrics, has.cases = metrics_of(returned, reported), cases_in(returned)
         for mix, other in mixes:
             mix(other or own, head, mixed := scratch.path())
             head = mixed

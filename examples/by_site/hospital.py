@@ -1,0 +1,38 @@
+"""What a hospital gives `swarmp2p run`: logistic regression on its own heart patients. The variable HOSPITAL says whose."""
+
+import os
+from pathlib import Path
+
+import numpy as np
+from sklearn.compose import make_column_transformer
+from sklearn.impute import SimpleImputer
+from sklearn.linear_model import SGDClassifier
+from sklearn.pipeline import make_pipeline
+from sklearn.preprocessing import OneHotEncoder, StandardScaler
+
+from examples.held_out import held_out
+from swarmp2p import Cases, table
+from swarmp2p.adapters.sklearn import SklearnLearner
+
+HEART = Path(__file__).parents[1] / "heart"
+NUMBERS = ["age", "trestbps", "chol", "thalch", "oldpeak", "fbs", "exang"]
+WORDS = ["sex", "cp", "restecg"]
+CLASSES = ["healthy", "ill"]
+
+
+def learner(hospital: str | None = None) -> SklearnLearner:
+    """It tests on a third of the hospital's patients, and trains on the others."""
+    everybody = table(HEART / "heart.csv", HEART / "data.toml")
+    patients = everybody[everybody.hospital == (hospital or os.environ["HOSPITAL"])]
+    x, y = patients[NUMBERS + WORDS], np.where(patients.num == "0", *CLASSES)
+    train, test = held_out(y, seed=0)
+    numbers, words = make_pipeline(SimpleImputer(), StandardScaler()), OneHotEncoder(handle_unknown="ignore")
+    model = make_pipeline(
+        make_column_transformer((numbers, NUMBERS), (words, WORDS)),
+        SGDClassifier(loss="log_loss", alpha=0.01, learning_rate="constant", eta0=0.01, random_state=0),
+    )
+
+    def evaluate() -> Cases:
+        return Cases(y[test], model.predict_proba(x.iloc[test]), classes=CLASSES, rows=test)
+
+    return SklearnLearner(model, x.iloc[train], y[train], classes=CLASSES, batch_size=8, evaluate=evaluate)
