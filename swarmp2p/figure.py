@@ -1,11 +1,13 @@
-"""Curves over the rounds of a swarm, for papers and slides. It needs matplotlib: the extra `plot`."""
+"""Curves over the rounds of a swarm, and of survival, for papers and slides. It needs matplotlib: the extra `plot`."""
 
 import io
 from collections.abc import Mapping, Sequence
+from itertools import cycle
 from pathlib import Path
 from typing import Any, TypeAlias
 
 import matplotlib
+import numpy as np
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 from matplotlib.ticker import MaxNLocator
@@ -60,6 +62,33 @@ def curves_figure(
         axes.xaxis.set_major_locator(MaxNLocator(integer=True))
         axes.spines[["top", "right"]].set_visible(False)
         axes.legend(frameon=False, fontsize=8)
+    return figure
+
+
+def survival_figure(times: Any, groups: Mapping[str, tuple[Any, Any, Any, Any]], unit: str) -> Figure:
+    """Kaplan-Meier curves with their intervals, and below them the numbers at risk. `groups`: arrays with a value for each
+    of the times: survival, its lower and upper bound, and the number at risk."""
+    with matplotlib.rc_context({"font.size": 9}):
+        height = 0.2 * len(groups)
+        figure = ShownFigure(figsize=(_WIDTH, _HEIGHT + height), layout="constrained")
+        axes, below = figure.subplots(2, sharex=True, height_ratios=[_HEIGHT - 1, height])
+        ticks = [tick for tick in MaxNLocator(6).tick_values(0, times[-1]) if 0 <= tick <= times[-1]]
+        for row, (name, style, colour) in enumerate(zip(groups, cycle(_STYLES), cycle(_COLOURS))):
+            *curves, at_risk = groups[name]
+            steps = np.r_[0, times[at_risk > 0]]
+            survival, lower, upper = (np.r_[1, np.nan_to_num(curve[at_risk > 0])] for curve in curves)
+            axes.step(steps, survival, where="post", label=_plain(name), linestyle=style, color=colour, linewidth=1.4)
+            axes.fill_between(steps, lower, upper, step="post", color=colour, alpha=0.15, linewidth=0)
+            for tick, count in zip(ticks, at_risk[np.searchsorted(times, ticks)], strict=True):
+                below.text(tick, row, str(count), ha="center", va="center", color=colour)
+        axes.set(xlabel=_plain(unit), ylabel="survival", xticks=ticks, ylim=(0, 1.02))
+        axes.tick_params(labelbottom=True)
+        axes.spines[["top", "right"]].set_visible(False)
+        axes.legend(frameon=False, fontsize=8)
+        below.set(yticks=range(len(groups)), yticklabels=[*map(_plain, groups)], ylim=(len(groups) - 0.5, -0.5))
+        below.set_title("at risk", loc="left", fontsize=9)
+        below.tick_params(length=0, labelbottom=False, pad=8)
+        below.spines[:].set_visible(False)
     return figure
 
 

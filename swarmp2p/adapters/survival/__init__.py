@@ -1,0 +1,15 @@
+"""Kaplan-Meier curves and Cox models of all sites' cases, equal to those of all data in one place (docs/survival.md)."""
+
+from swarmp2p.adapters.survival.cox import CoxLearner, StratifiedCoxLearner, read_cox
+from swarmp2p.adapters.survival.cox_model import CoxModel
+from swarmp2p.adapters.survival.kaplan_meier import KaplanMeier, KaplanMeierLearner, read_kaplan_meier
+
+__all__ = [
+    "CoxLearner",
+    "CoxModel",
+    "KaplanMeier",
+    "KaplanMeierLearner",
+    "StratifiedCoxLearner",
+    "read_cox",
+    "read_kaplan_meier",
+]

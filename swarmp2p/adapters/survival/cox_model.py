@@ -1,0 +1,94 @@
+"""A fitted Cox model: what a paper tells of it, and the curves that it predicts."""
+
+import math
+from dataclasses import dataclass
+from typing import Any
+
+import numpy as np
+
+from swarmp2p.adapters.scaler import require_complete, table_of
+from swarmp2p.adapters.survival.cases import Counted, deviations
+from swarmp2p.adapters.survival.exact_sums import Numbers
+from swarmp2p.core.errors import ConfigError
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class CoxModel(Counted):
+    """Of all sites' cases. Printed, it is a table. Arrays have a value for each column, unless they are by time."""
+
+    columns: tuple[str, ...]
+    coefficients: Numbers
+    covariance: Numbers
+    log_likelihood: float
+    """The partial one."""
+    ties: str
+    stratified: bool
+    means: Numbers
+    """Of all cases: the baseline is that of a case with these values."""
+    times: Numbers
+    """Of the baseline: the grid. Of a stratified model the site's own times, and none where it was read without a site."""
+    baseline_hazard: Numbers
+    """Cumulative, by time: Breslow's estimate."""
+
+    @property
+    def standard_errors(self) -> Numbers:
+        return np.sqrt(np.diag(self.covariance))
+
+    @property
+    def hazard_ratios(self) -> Numbers:
+        """For one unit more."""
+        with np.errstate(over="ignore"):  # of a column whose values are tiny
+            return np.exp(self.coefficients)
+
+    def interval(self, level: float = 0.95) -> tuple[Numbers, Numbers]:
+        """Lower and upper bounds of the hazard ratios, by Wald."""
+        reach = deviations(level) * self.standard_errors
+        with np.errstate(over="ignore"):
+            return np.exp(self.coefficients - reach), np.exp(self.coefficients + reach)
+
+    @property
+    def p_values(self) -> Numbers:
+        """Of Wald's test that a coefficient is 0, two-sided."""
+        return np.array([math.erfc(abs(z) / math.sqrt(2)) for z in self.coefficients / self.standard_errors])
+
+    @property
+    def baseline_survival(self) -> Numbers:
+        """By time. Raises as `survival`."""
+        curve: Numbers = self.survival(self.means[None])[0]
+        return curve
+
+    def survival(self, x: Any) -> Numbers:
+        """For each row of a table with the model's columns, its chance to have had no event, by time. Raises ConfigError:
+        other columns, or there is no baseline."""
+        if not self.times.size:
+            raise ConfigError(
+                "A stratified model has a baseline for each site, which stays there.",
+                "Take the result() of that site's learner.",
+            )
+        require_complete(x)
+        rows, names = table_of(x), names_of(x)
+        if len(names) != len(self.columns) or (hasattr(x, "columns") and names != self.columns):
+            raise ConfigError(f"The table has the columns {', '.join(names)}.", f"Give {', '.join(self.columns)}.")
+        risks = np.exp((rows - self.means) @ self.coefficients)
+        curves: Numbers = np.exp(-np.outer(risks, self.baseline_hazard))
+        return curves
+
+    def __str__(self) -> str:
+        width = max(map(len, ["column", *self.columns]))
+        what = f"Cox model{', stratified by site' * self.stratified}, {self.ties.capitalize()}'s ties"
+        lines = [
+            self.heading(what),
+            f"{'column':<{width}}  coefficient      error  hazard ratio      95% interval        p",
+        ]
+        numbers = self.coefficients, self.standard_errors, self.hazard_ratios, *self.interval(), self.p_values
+        for name, value, error, ratio, lower, upper, p in zip(self.columns, *numbers, strict=True):
+            interval = f"{lower:#.4g} to {upper:#.4g}"
+            lines.append(f"{name:<{width}}  {value:>#11.4g} {error:>#10.4g}  {ratio:>#12.4g}  {interval:>16} {p:>8.2g}")
+        return "\n".join(lines)
+
+
+def names_of(x: Any) -> tuple[str, ...]:
+    """Of a table's columns; those of an array are x0, x1, …."""
+    if hasattr(x, "columns"):
+        return (*map(str, x.columns),)
+    return tuple(f"x{place}" for place in range(np.shape(x)[1]))

@@ -1,0 +1,227 @@
+"""Kaplan-Meier curves and the log-rank test, from how many cases of each group leave at each time."""
+
+import math
+from collections.abc import Iterable, Mapping
+from dataclasses import asdict, dataclass
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from swarmp2p.adapters.survival.cases import Cases, Counted, deviations, from_the_end, grid_of, require_one_each
+from swarmp2p.adapters.survival.exact_sums import COUNTS, Numbers
+from swarmp2p.adapters.survival.learner import Analysis, Form, Model, Named, Plan, Reading, SumsLearner, weights_of
+from swarmp2p.core.errors import ConfigError, SchemaMismatch
+from swarmp2p.extras import require_extra
+from swarmp2p.files import require_place
+
+if TYPE_CHECKING:
+    from matplotlib.figure import Figure
+
+NAME = "Kaplan-Meier"
+ALL = "all"
+"""The group of cases that have none."""
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class Curve:
+    """Of one group. Each array has a value for each of the times."""
+
+    times: Numbers
+    at_risk: NDArray[np.int64]
+    events: NDArray[np.int64]
+    censored: NDArray[np.int64]
+
+    @property
+    def survival(self) -> Numbers:
+        """The part that has had no event up to and at each time; NaN where nobody was followed so long."""
+        survival = np.cumprod(1 - self.events / np.maximum(self.at_risk, 1))
+        return np.where((self.at_risk > 0) | (survival == 0), survival, np.nan)
+
+    @property
+    def standard_error(self) -> Numbers:
+        """Of `survival`, by Greenwood's formula; NaN where that is 0."""
+        at_risk = self.at_risk.astype(np.float64)
+        with np.errstate(divide="ignore", invalid="ignore"):
+            error: Numbers = self.survival * np.sqrt(np.cumsum(self.events / (at_risk * (at_risk - self.events))))
+        return error
+
+    def interval(self, level: float = 0.95) -> tuple[Numbers, Numbers]:
+        """Lower and upper bounds of `survival` at each time: Greenwood's, of log(-log(survival)), so within 0 and 1."""
+        survival = self.survival
+        with np.errstate(divide="ignore", invalid="ignore"):
+            power = np.exp(deviations(level) * self.standard_error / (survival * -np.log(survival)))
+            return survival**power, survival ** (1 / power)
+
+    @property
+    def median(self) -> float:
+        """The first time at which `survival` is a half or less; infinity if there is none."""
+        return self._halved(self.survival)
+
+    def median_interval(self, level: float = 0.95) -> tuple[float, float]:
+        """The same of the bounds of `interval` (Brookmeyer and Crowley)."""
+        lower, upper = self.interval(level)
+        return min(self._halved(lower), self.median), self._halved(upper)
+
+    def _halved(self, curve: Numbers) -> float:
+        return float(self.times[curve <= 0.5 + 1e-12].min(initial=math.inf))
+
+
+@dataclass(frozen=True, slots=True)
+class LogRank:
+    """The test of whether all groups have the same curve. Groups that nobody can be compared with do not count."""
+
+    statistic: float
+    degrees_of_freedom: int
+    p_value: float
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class KaplanMeier(Counted):
+    """The curves of all sites' cases. Printed, it is a table."""
+
+    curves: Mapping[str, Curve]
+    """By the groups' names, as texts; without groups, "all"."""
+
+    @property
+    def log_rank(self) -> LogRank | None:
+        """None where there is nothing to compare."""
+        at_risk = np.array([curve.at_risk for curve in self.curves.values()], np.float64)
+        events = np.array([curve.events for curve in self.curves.values()], np.float64)
+        everybody, all_events = at_risk.sum(axis=0), events.sum(axis=0)
+        shares = at_risk / np.maximum(everybody, 1)
+        spread = shares * all_events * (everybody - all_events) / np.maximum(everybody - 1, 1)
+        # All groups are at risk from the start, so those that meet any other one all meet. One follows from the rest.
+        compared = np.flatnonzero((spread * (1 - shares)).any(axis=1))[1:]
+        if not compared.size:
+            return None
+        excess = (events - shares * all_events).sum(axis=1)[compared]
+        covariance = (np.diag(spread.sum(axis=1)) - spread @ shares.T)[np.ix_(compared, compared)]
+        statistic = float(excess @ np.linalg.solve(covariance, excess))
+        return LogRank(statistic, len(compared), _chi_square_tail(statistic, len(compared)))
+
+    def plot(self, path: str | Path | None = None, *, unit: str = "time") -> "Figure":
+        """The curves with their 95% intervals, and the numbers at risk below them.
+
+        Args:
+            path: a file to write, whose ending says in which format: .pdf, .svg or .png. None: only the figure is made.
+            unit: of the times, such as "months".
+
+        Raises:
+            ConfigError: matplotlib is missing (the extra `plot`).
+        """
+        require_extra("plot", "matplotlib")
+        from swarmp2p.figure import save_figure, survival_figure
+
+        drawn = {name: (each.survival, *each.interval(), each.at_risk) for name, each in self.curves.items()}
+        figure = survival_figure(next(iter(self.curves.values())).times, drawn, unit)
+        if path is not None:
+            save_figure(figure, require_place(Path(path)))
+        return figure
+
+    def __str__(self) -> str:
+        width = max(map(len, ["group", *self.curves]))
+        lines = [self.heading(NAME), f"{'group':<{width}}    cases   events   median  95% interval"]
+        for name, curve in self.curves.items():
+            times = (curve.median, *curve.median_interval())
+            median, lower, upper = (f"{time:g}" if math.isfinite(time) else "-" for time in times)
+            lines.append(
+                f"{name:<{width}} {curve.at_risk[0]:>8} {curve.events.sum():>8} {median:>8}  {lower} to {upper}"
+            )
+        if test := self.log_rank:
+            lines.append(f"log-rank: chi2({test.degrees_of_freedom}) = {test.statistic:.2f}, p = {test.p_value:.2g}")
+        return "\n".join(lines)
+
+
+def _chi_square_tail(value: float, degrees: int) -> float:
+    """For whole degrees of freedom it is a finite sum."""
+    if value <= 0:
+        return 1.0
+    half, odd = value / 2, degrees % 2
+    powers = (step + odd / 2 for step in range(degrees // 2))
+    terms = (math.exp(power * math.log(half) - half - math.lgamma(power + 1)) for power in powers)
+    return min(1.0, odd * math.erfc(math.sqrt(half)) + math.fsum(terms))
+
+
+class Counting(Analysis[KaplanMeier]):
+    """One round."""
+
+    def told(self) -> Form:
+        return dict.fromkeys(("events", "censored"), ((len(self.plan.names), len(self.plan.times)), COUNTS))
+
+    def advance(self, state: Named, sums: Named, counted: Counted, cohort: int) -> Reading[KaplanMeier]:
+        events, censored, times = sums["events"], sums["censored"], np.array(self.plan.times)
+        counts = np.stack([from_the_end(events + censored), events, censored], axis=1).astype(np.int64)
+        curves = {name: Curve(times, *own) for name, own in zip(self.plan.names, counts, strict=True)}
+        return Reading(KaplanMeier(**asdict(counted), curves=curves))
+
+
+class KaplanMeierLearner(SumsLearner[KaplanMeier]):
+    """A learner whose `result()` are the Kaplan-Meier curves of all sites' cases, after one round that has them all.
+
+    It tells how many of this site's cases, in each group, had the event or were censored at each of the times.
+
+    Args:
+        time: for how long each of this site's cases was followed.
+        event: 1 or True where that ended in the event, 0 where the case is censored.
+        group: of each case; None: one curve of all.
+        sites: how many members have cases.
+        times: the grid that all agreed on. A time counts as the next one of these; beyond the last, as censored there.
+        groups: all that any site may have, in the same order everywhere. None: the categories of `group`.
+
+    Raises:
+        ConfigError: values that are missing or impossible.
+    """
+
+    def __init__(
+        self, time: Any, event: Any, group: Any = None, *, sites: int, times: Any, groups: Iterable[Any] | None = None
+    ) -> None:
+        cases = Cases(time, event, grid_of(times))
+        names, number = _numbered(group, groups, len(cases))
+        analysis = Counting(Plan(NAME, sites, names, (*cases.times.tolist(),)))
+        self._own = {"counts": cases.counts} | {
+            name: np.array([cases.by_time(which & (number == each)) for each in range(len(names))])
+            for name, which in (("events", cases.event), ("censored", ~cases.event))
+        }
+        super().__init__(analysis, np.column_stack([cases.given, number]), classes=names)
+
+    def _sums(self, state: Named) -> Named:
+        return self._own
+
+
+def _numbered(group: Any, groups: Iterable[Any] | None, cases: int) -> tuple[tuple[str, ...], NDArray[np.int64]]:
+    """The groups' names, and each case's place among them."""
+    if group is None:
+        if groups is not None:
+            raise ConfigError("There are groups, and no case is in one.", "Give group, too: that of each case.")
+        return (ALL,), np.zeros(cases, np.int64)
+    if groups is None:
+        groups = getattr(getattr(group, "dtype", None), "categories", None)
+    if not isinstance(groups, Iterable) or isinstance(groups, str | set | frozenset):
+        raise ConfigError(
+            f"groups is {groups!r:.60}.", "Give a list of all that any site may have, the same everywhere."
+        )
+    known, values = [*groups], np.asarray(group, object)
+    places = {name: place for place, name in enumerate(known)}
+    if len({*map(str, places)}) < len(known):
+        raise ConfigError(f"groups has one twice: {known!r:.200}.", "Name each once.")
+    if values.ndim != 1:
+        raise ConfigError(f"group has the shape {values.shape}.", "Give one for each case.")
+    require_one_each("group", len(values), cases)
+    try:
+        return (*map(str, known),), np.array([places[value] for value in values])
+    except KeyError as error:
+        raise ConfigError(
+            f"A case is in the group {error.args[0]!r}, and groups are {', '.join(map(str, known)):.200}.",
+            "Add it at all sites, or leave such cases out.",
+        ) from None
+
+
+def read_kaplan_meier(model: Model) -> KaplanMeier:
+    """The curves in a swarm's last model: its weights, or its file. Raises SwarmError, which says why there are none."""
+    weights = weights_of(model)
+    plan = Plan.of(weights)
+    if plan.analysis != NAME:
+        raise SchemaMismatch(f"This model is of the analysis {plan.analysis!r}.", "Read it with read_cox.")
+    return Counting(plan).read(weights).result()
