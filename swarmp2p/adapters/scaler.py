@@ -8,8 +8,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from swarmp2p.core.errors import ConfigError, SchemaMismatch
+from swarmp2p.tables.scaling import Numbers, deviation_of, mean_of, ratio, scale_of
 
-Numbers = NDArray[np.float64]
 _log = logging.getLogger(__name__)
 
 PREFIX = "scaler."
@@ -20,8 +20,6 @@ FAR = 5.0
 """Deviations of its own that a member's mean may be from the swarm's: hospitals' patients are at most 2 apart, units 80."""
 GAPS = 0.4
 """Part of the rows by which what is missing here may differ from what the swarm misses."""
-NOISE = 1e-12
-"""A variance below this part of the mean square is what rounding left of a constant."""
 
 
 class SwarmScaler:
@@ -71,7 +69,7 @@ class SwarmScaler:
                 )
         nobody_trained = bool(numbers["first"].all())
         self._numbers = {**numbers, "first": np.zeros(1, np.bool_)}
-        self._fill(np.full(self._mean.size, nobody_trained) | (_deviation(numbers) == 0))
+        self._fill(np.full(self._mean.size, nobody_trained) | (deviation_of(numbers) == 0))
         if not (nobody_trained or self._told):
             self._told = True
             self._look_whether_alike()
@@ -106,15 +104,12 @@ class SwarmScaler:
     @property
     def mean_(self) -> Numbers:
         """Of each column: what `transform` subtracts."""
-        numbers = self._numbers
-        mean: Numbers = np.ldexp(numbers["origin"] + _ratio(numbers["mean"], numbers["present"]), numbers["exponent"])
-        return mean
+        return mean_of(self._numbers)
 
     @property
     def scale_(self) -> Numbers:
         """The deviation of each column, by which `transform` divides; 1 for a constant one."""
-        deviation = np.ldexp(_deviation(self._numbers), self._numbers["exponent"])
-        return np.where(deviation > 0, deviation, 1.0)
+        return scale_of(self._numbers)
 
     def transform(self, x: Any) -> NDArray[Any]:
         """Rows scaled by the numbers of now: transform anew after each `set_weights`. Raises ConfigError: `x` is no
@@ -196,15 +191,15 @@ def _moments(table: NDArray[Any], names: Sequence[str]) -> tuple[Numbers, Number
             raise ConfigError(f"Column {names[column]} has an infinite value.", "Write NaN for what is missing.")
         count += (~np.isnan(values)).sum(axis=0)
         total += np.nansum(values, axis=0)
-    mean = _ratio(total, count)
+    mean = ratio(total, count)
     error = np.zeros(columns)
     for block in blocks:
         apart = table[block].astype(np.float64) - mean
         error += np.nansum(apart, axis=0)
         squares += np.nansum(apart * apart, axis=0)
     # What rounding took from the mean is put back: with large offsets that is much of a variance.
-    error = _ratio(error, count)
-    return count / max(1, len(table)), mean + error, np.maximum(_ratio(squares, count) - error * error, 0.0)
+    error = ratio(error, count)
+    return count / max(1, len(table)), mean + error, np.maximum(ratio(squares, count) - error * error, 0.0)
 
 
 def _unit(mean: Numbers, variance: Numbers) -> tuple[NDArray[np.int64], NDArray[np.int64]]:
@@ -215,15 +210,3 @@ def _unit(mean: Numbers, variance: Numbers) -> tuple[NDArray[np.int64], NDArray[
     near = np.maximum(near, size * 2.0**-52)
     exponent = np.rint(np.log2(near)).astype(np.int64)
     return exponent, np.rint(np.ldexp(mean, -exponent)).astype(np.int64)
-
-
-def _deviation(numbers: Mapping[str, NDArray[Any]]) -> Numbers:
-    """In units; 0 for a constant."""
-    mean, square = (_ratio(numbers[name], numbers["present"]) for name in ("mean", "square"))
-    variance = square - mean * mean
-    return np.sqrt(np.where(variance > NOISE * square, variance, 0.0))
-
-
-def _ratio(total: Numbers, count: Numbers) -> Numbers:
-    """0 where there is nothing."""
-    return np.divide(total, count, out=np.zeros_like(total, np.float64), where=count > 0)
