@@ -1,7 +1,7 @@
 """A peer's home folder, which one process uses at a time. docs/operation.md says what is in it.
 
 home/  key  lock  journal.sqlite  sent.sqlite  content/  papers/  evidence/  sites/  receipts.sqlite
-      residual.safetensors  status.json  status.asked
+      residual.safetensors  status.json  status.asked  answered.sqlite
 """
 
 import fcntl

@@ -119,3 +119,7 @@ class PeerUnreachable(SwarmError):
 
 class MessageRefused(SwarmError):
     """Bytes from another peer that are not a well-formed message."""
+
+
+class NoAnswer(SwarmError):
+    """A private prediction did not come about: members are away, refuse the asker, or have different models."""

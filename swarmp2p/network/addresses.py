@@ -71,6 +71,15 @@ def listen_address(text: str) -> Multiaddr:
     return address
 
 
+def dial_address(text: str) -> Multiaddr:
+    """Where somebody else listens. Raises ConfigError."""
+    problem, mend = f"{text!r} cannot be dialled", "Write it like node.hospital.example:4001."
+    address = _parsed(text, problem, mend)
+    if not place(address)[1]:
+        raise ConfigError(f"{problem}: its port is 0.", mend)
+    return address
+
+
 def announce_address(text: str, peer_id: str) -> Multiaddr:
     """What others are told of a host with this PeerID, which the text may end in. Raises ConfigError."""
     problem = f"{text!r} cannot be announced"

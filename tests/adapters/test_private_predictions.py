@@ -1,0 +1,102 @@
+"""Models as the adapters write them answer in private what they answer themselves."""
+
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pandas as pd
+import pytest
+import torch
+from sklearn.compose import ColumnTransformer
+from sklearn.impute import SimpleImputer
+from sklearn.linear_model import SGDClassifier, SGDRegressor
+from sklearn.neural_network import MLPClassifier, MLPRegressor
+from sklearn.pipeline import make_pipeline
+from sklearn.preprocessing import OneHotEncoder, StandardScaler
+
+from swarmp2p import save_first_model, swarm_scaler
+from swarmp2p.adapters.sklearn import SklearnLearner
+from swarmp2p.core.errors import ConfigError
+from swarmp2p.inference.model_file import private_model
+from tests.inference.party import model_of, open_party
+
+_CHANCE = np.random.default_rng(0)
+_NORMAL = _CHANCE.normal(size=(90, 3))
+X = pd.DataFrame(_NORMAL * [1e-6, 1, 1e4] + [0, -50, 1e9], columns=["tiny", "usual", "huge"])
+"""Made up, in units that are far apart."""
+Y = _NORMAL @ [1.0, -2.0, 0.5]
+GRADES = np.array(["low", "middle", "high"])[np.digitize(Y, [-1, 1])]
+GAPS = X.mask(np.eye(90, 3, dtype=bool))
+LONG = pytest.mark.long
+
+
+def trained(model: Any, x: Any, y: Any) -> Any:
+    learner = SklearnLearner(model, x, y, classes=np.unique(y) if y.dtype.kind != "f" else None)
+    learner.train(10)
+    return learner.get_weights()
+
+
+@pytest.mark.parametrize(
+    ("estimator", "y"),
+    [
+        (SGDRegressor(random_state=0), Y),
+        (SGDClassifier(loss="log_loss", alpha=0.1, random_state=0), GRADES),
+        pytest.param(SGDClassifier(loss="log_loss", alpha=0.1, random_state=0), Y > 0, marks=LONG),
+        (MLPClassifier((5, 4), random_state=0), GRADES),
+        pytest.param(MLPClassifier((5,), random_state=0), Y > 0, marks=LONG),
+        pytest.param(MLPRegressor(hidden_layer_sizes=(5,), random_state=0), Y, marks=LONG),
+    ],
+)
+async def test_scikit_learn(tmp_path: Path, estimator: Any, y: Any) -> None:
+    pipeline, is_regression = make_pipeline(SimpleImputer(), StandardScaler(), estimator), y is Y
+    output = "values" if is_regression else "probabilities"
+    model = model_of(tmp_path, trained(pipeline, GAPS, y), output, activation="relu", fill_missing=True)
+    async with open_party(tmp_path, model) as party:
+        answer = await party.ask(GAPS[:6][["huge", "tiny", "usual"]])
+    if is_regression:
+        np.testing.assert_allclose(answer.values, pipeline.predict(GAPS[:6])[:, None], atol=1e-6)
+    else:
+        np.testing.assert_allclose(answer.probabilities, pipeline.predict_proba(GAPS[:6]), atol=1e-6)
+        assert y is not GRADES or answer.classes == ("high", "low", "middle")
+
+
+@LONG
+async def test_a_table_of_which_some_columns_are_scaled(tmp_path: Path) -> None:
+    table = X.assign(grade=pd.Categorical(GRADES))
+    parts = ColumnTransformer([("words", OneHotEncoder(), ["grade"]), ("numbers", StandardScaler(), ["huge", "usual"])])
+    pipeline = make_pipeline(parts, SGDRegressor(random_state=0))
+    weights = trained(pipeline, table, Y)
+    with pytest.raises(ConfigError, match=r"has 2 of the model's 5 columns.*there are words__, numbers__"):
+        model_of(tmp_path, weights, "values")
+    records = pd.get_dummies(table[:4], prefix="words__grade").rename(columns={n: f"numbers__{n}" for n in X})
+    async with open_party(tmp_path, model_of(tmp_path, weights, "values", scaled=["numbers__"])) as party:
+        answer = await party.ask(records)
+    np.testing.assert_allclose(answer.values, pipeline.predict(table[:4])[:, None], atol=1e-6)
+
+
+async def test_pytorch(tmp_path: Path) -> None:
+    """With more than ten modules, which the file has in the order of the alphabet."""
+    torch.manual_seed(0)
+    x, nn = torch.tensor(X.to_numpy()), torch.nn
+    hidden = [part for _ in range(4) for part in (nn.Linear(3, 3), nn.ReLU(), nn.Dropout())]
+    model = nn.Sequential(swarm_scaler(x), *hidden, nn.Linear(3, 4, bias=False)).double().eval()
+    for layer in model[1:-1:3]:
+        nn.init.normal_(layer.weight, 0.3)
+    save_first_model(model, tmp_path / "best.safetensors")
+    async with open_party(
+        tmp_path, private_model(tmp_path / "best.safetensors", "probabilities", activation="relu")
+    ) as party:
+        answer = await party.ask(x[:5])
+    expected = model(x[:5]).softmax(1).detach().numpy()
+    assert np.ptp(expected, axis=0).max() > 0.01
+    np.testing.assert_allclose(answer.probabilities, expected, atol=1e-6)
+
+
+def test_other_layers_of_pytorch_are_refused(tmp_path: Path) -> None:
+    nn, file = torch.nn, tmp_path / "best.safetensors"
+    for between in (nn.BatchNorm1d(3), nn.LayerNorm(3), nn.PReLU(), swarm_scaler(torch.rand(9, 3))):
+        save_first_model(nn.Sequential(nn.Linear(3, 3), between, nn.ReLU(), nn.Linear(3, 1)), file)
+        with pytest.raises(ConfigError, match=r"is of no linear layer|is not the model's first layer"):
+            private_model(file, "values", activation="relu")
+    save_first_model(nn.Linear(3, 1).bfloat16(), file)
+    assert private_model(file, "values").offer.inputs == 3
