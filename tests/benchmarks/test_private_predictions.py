@@ -1,0 +1,17 @@
+"""The benchmark of private predictions, with members as processes, finds each kind of model right to three digits."""
+
+import json
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+
+@pytest.mark.long
+def test_all_kinds_agree_with_their_models() -> None:
+    command = [sys.executable, "-m", "benchmarks.private_predictions", "--repeats", "1", "--json"]
+    ran = subprocess.run(command, cwd=Path(__file__).parents[2], stdout=subprocess.PIPE, text=True, check=True)
+    errors = {found["kind"]: found["error"] for found in map(json.loads, ran.stdout.splitlines())}
+    assert list(errors) == ["linear", "logistic", "network", "markov"]
+    assert max(errors.values()) < 1e-4
