@@ -11,6 +11,7 @@ EXTRAS = {
     "lightning": "swarmp2p/adapters/lightning.py",
     "onnx": "swarmp2p/adapters/onnx.py",
     "keras": "swarmp2p/adapters/keras",
+    "inference": "swarmp2p/inference/(arithmetic|worker).py",
     "jax": "swarmp2p/adapters/jax.py",
     "sklearn": "swarmp2p/adapters/sklearn",
     "xgboost": "swarmp2p/adapters/xgboost.py",

@@ -180,10 +180,9 @@ class Answerer:
                     nursery.start_soon(self._link, member, question, stack)
                 await question.linked.wait()
             await self._count(question)
+            job = {"plan": self._plan, "shape": question.shape, "shares": shares}
             with trio.move_on_after(self._patience):
-                await compute(
-                    {"plan": self._plan, "shape": question.shape, "shares": shares}, own, question.links, asker
-                )
+                await compute(job, own, question.links, asker)
             raise NoAnswer(f"It computes for {self._patience:g} seconds at most.", "Ask for fewer records at once.")
 
     async def _link(self, member: Address, question: _Question, stack: AsyncExitStack) -> None:

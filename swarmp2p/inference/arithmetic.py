@@ -1,4 +1,4 @@
-"""Arrays of whole numbers in shares, by MPyC: what is opened while members compute is opened here, and nowhere else.
+"""Arrays of whole numbers in shares, by MPyC: only `truncated` and `negative` open anything, and that under masks.
 
 For the worker's process alone: MPyC reads from its command line who this member is, and among how many.
 """

@@ -19,6 +19,7 @@ from swarmp2p import timeouts
 from swarmp2p.content.exchange.tls import SecureSocket, SecureStream
 from swarmp2p.content.exchange.tls_client import dial
 from swarmp2p.core.errors import MessageRefused, NoAnswer, PeerUnreachable
+from swarmp2p.core.others_json import read_others_json
 from swarmp2p.core.types import Address
 from swarmp2p.identity import Key
 from swarmp2p.network.addresses import shown
@@ -47,7 +48,7 @@ class Channel(trio.abc.AsyncResource):
         """Raises MessageRefused: it is longer, or no message; NoAnswer: the other side refuses."""
         size = int.from_bytes(await self._exactly(4), "big")
         try:
-            message = json.loads(await self._exactly(size)) if size <= most else None
+            message = read_others_json(await self._exactly(size)) if size <= most else None
         except (ValueError, RecursionError):
             message = None
         if not isinstance(message, dict):

@@ -5,7 +5,8 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import TypeAlias
 
-from swarmp2p.admin.once import open_contract
+from swarmp2p.chain.contract import SwarmContract
+from swarmp2p.chain.rpc import RpcClient
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.core.types import Address, Phase
 from swarmp2p.files import expanded, read_toml
@@ -41,7 +42,9 @@ def colluders(manifest: Manifest) -> int:
 async def enrolled(manifest: Manifest, key: Key) -> set[Address]:
     """The node keys of all members but observers, by the chain; each has another owner. Nobody renews a membership in a swarm
     that has stopped, so there none expires. Raises ChainUnreachable, WrongChain."""
-    async with open_contract(manifest, key) as (contract, _):
+    async with RpcClient.of(manifest, key=key) as rpc:
+        contract = SwarmContract(rpc, manifest.contract, key)
+        await contract.check(manifest.digest)
         view = await contract.state()
     now = 0 if view.phase is Phase.STOPPED else time.time()
     return {member.address for member in view.members if member.authorised(now) and not member.observes}

@@ -60,13 +60,17 @@ async def all_answer(swarm: LocalSwarm, **options: Any) -> AsyncIterator[list[An
 async def test_an_outsider_asks_with_a_table(swarm: LocalSwarm, capsys: pytest.CaptureFixture[str]) -> None:
     (swarm.folder / "records.csv").write_text("patient,dose,Age\nMeyer,2,2\nRossi,0,4\n")
     told: list[Any] = []
-    command = ["ask", "records.csv", "--manifest", "swarm.toml", "--home", "asker", "--json"]
+    command = ["ask", "records.csv", "--manifest", "swarm.toml", "--home", "asker"]
     async with all_answer(swarm, told=lambda *said: told.append(said)):
-        assert await trio.to_thread.run_sync(swarmp2p, swarm.folder, *command) == 0
-    answer = json.loads(capsys.readouterr().out)
+        assert await trio.to_thread.run_sync(swarmp2p, swarm.folder, *command, "--json") == 0
+        assert await trio.to_thread.run_sync(swarmp2p, swarm.folder, *command, "--csv", "-") == 0
+    line, names, *rows = capsys.readouterr().out.splitlines()
+    answer = json.loads(line)
     yes = 1 / (1 + np.exp([-0.0, -3.0]))
     np.testing.assert_allclose(answer["probabilities"], np.column_stack([1 - yes, yes]), atol=1e-6)
-    assert (answer["classes"], answer["values"], told) == (["no", "yes"], None, [(ASKER.address, 2, 3)] * 3)
+    np.testing.assert_allclose(np.loadtxt(rows, delimiter=","), answer["probabilities"], atol=1e-6)
+    assert (answer["classes"], answer["values"], names) == (["no", "yes"], None, "p(no),p(yes)")
+    assert told == [(ASKER.address, 2, 3)] * 3 + [(ASKER.address, 2, 1)] * 3
 
 
 async def test_the_asker_goes_by_the_chain(swarm: LocalSwarm) -> None:
