@@ -29,6 +29,8 @@ RECEIPTS_FILE = "receipts.sqlite"
 """Holds other members' receipts for served content."""
 OWN_MODEL = "own.safetensors"
 """In `sites_folder`: the weights that this member trained last, if it tells of its tests."""
+LENT = "lent"
+"""There too: the digest of the model that this member has put into its store for others to test."""
 DEFAULT_HOME = Path("~/.swarmp2p")
 HOME_VARIABLE = "SWARMP2P_HOME"
 

@@ -2,8 +2,10 @@
 
 import time
 from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, suppress
+from functools import wraps
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 
 import click
 import trio
@@ -11,12 +13,13 @@ import trio
 from swarmp2p.cli import options
 from swarmp2p.cli.acting import read_only, tell, utc, write_table
 from swarmp2p.cli.looking import name_options, read_board
+from swarmp2p.cli.options import F
 from swarmp2p.cli.run import restartable
-from swarmp2p.core.errors import ConfigError, HomeLocked, MessageRefused, NotAMember
+from swarmp2p.core.errors import ConfigError, HomeLocked, MessageRefused, NotAMember, PortInUse
 from swarmp2p.core.types import Address
 from swarmp2p.extras import require_extra
 from swarmp2p.failures import unwrapped
-from swarmp2p.folder import write_for_all
+from swarmp2p.folder import CHAIN, write_for_all
 from swarmp2p.home import key_of
 
 if TYPE_CHECKING:
@@ -28,11 +31,28 @@ SHORT = 8
 """Last letters of a request's CID, by which people name it."""
 
 
+def _with_own_chain(command: F) -> F:
+    """Who has opened a swarm may have its chain, which runs for the time of the command if no node has started it."""
+
+    @wraps(command)
+    def within(*args: Any, home: Path, **said: Any) -> Any:
+        with ExitStack() as stack:
+            if (home / CHAIN).is_dir():
+                from swarmp2p.consortium.node import own_chain
+
+                with suppress(PortInUse):
+                    stack.enter_context(own_chain(home, patience=0.0))
+            return command(*args, home=home, **said)
+
+    return cast("F", within)
+
+
 @click.command("sites")
 @options.manifest
 @options.home
 @name_options
 @options.as_json
+@_with_own_chain
 def sites_command(manifest: Path, home: Path, as_json: bool, **seen: Any) -> None:
     """Show what the swarm's model is worth at each site.
 
@@ -55,6 +75,7 @@ def sites_command(manifest: Path, home: Path, as_json: bool, **seen: Any) -> Non
 @options.home
 @name_options
 @click.option("--out", type=options.FOLDER, default="report", help="The folder to write.")
+@_with_own_chain
 def report_command(manifest: Path, home: Path, out: Path, **seen: Any) -> int:
     """Write a page about a swarm, for a paper or a board.
 
@@ -142,7 +163,7 @@ def _member(board: "Board", home: Path) -> "Key":
 
 
 def _require_allowed(board: "Board") -> None:
-    if board.manifest.masked or board.manifest.epsilon is not None:
+    if board.manifest.sums_only:
         raise ConfigError(
             "In a swarm with masked updates or a privacy budget, members tell sums only, and no predictions by case.",
             "`swarmp2p sites` shows the sums.",
@@ -163,7 +184,7 @@ def _request(board: "Board", name: str | None) -> "Statement[Request]":
     if len(found) != 1:
         raise ConfigError(
             f"There is {'more than one' if found else 'no'} request{f' {name!r:.70}' if name else ''} in this home.",
-            "`swarmp2p cases list` shows their names, and with --json their whole CIDs.",
+            "`swarmp2p cases list` shows their names. They come while a peer runs, such as `swarmp2p observe`.",
         )
     return found[0]
 
@@ -192,6 +213,7 @@ def _described(board: "Board", request: "Statement[Request]") -> Iterator[str]:
 @click.option(
     "--reader", "readers", type=options.ADDRESS, multiple=True, help="A member to read them.  [default: this one]"
 )
+@_with_own_chain
 def ask_command(manifest: Path, home: Path, why: str, readers: tuple[Address, ...]) -> None:
     """Ask all members for their predictions."""
     from swarmp2p.sites.statements import Box, Request
@@ -228,6 +250,7 @@ async def _public_keys(board: "Board", readers: Sequence[Address]) -> list[bytes
 @options.manifest
 @options.home
 @options.as_json
+@_with_own_chain
 def list_command(manifest: Path, home: Path, as_json: bool) -> None:
     """Show the requests, and the answers that are here."""
     from swarmp2p.sites.statements import Request, account, of_kind
@@ -255,6 +278,7 @@ def list_command(manifest: Path, home: Path, as_json: bool) -> None:
 @click.argument("request", required=False)
 @options.home
 @click.option("--yes", is_flag=True, help="Do not ask.")
+@_with_own_chain
 def give_command(manifest: Path, request: str | None, home: Path, yes: bool) -> None:
     """Answer one request, after seeing what would go to whom.
 
@@ -329,6 +353,7 @@ def _is_member(board: "Board", account: Address) -> bool:
 @click.option(
     "--csv", "file", type=options.TABLE_FILE, default="-", metavar="FILE", help="Where to; - is the standard output."
 )
+@_with_own_chain
 def read_command(manifest: Path, request: str | None, home: Path, file: Path) -> None:
     """Write the answers to a request as one table."""
     from swarmp2p.dashboard.by_site import called

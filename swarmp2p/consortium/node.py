@@ -26,6 +26,7 @@ from swarmp2p.folder import (
     ALONE_FILE,
     ALONE_MODEL,
     BEST_MODEL,
+    CHAIN,
     DATA,
     MANIFEST,
     Notice,
@@ -49,7 +50,7 @@ from swarmp2p.terms.review import listed
 
 _log = logging.getLogger(__name__)
 
-OWN, INVITATION, CHAIN = "node.json", "invitation.json", "chain"
+OWN, INVITATION = "node.json", "invitation.json"
 """In a home."""
 LOOK = 2.0
 """Seconds between two looks for changes, each at another member."""
@@ -86,9 +87,9 @@ class Own:
 
 
 @contextmanager
-def own_chain(home: Path) -> Iterator[bool]:
+def own_chain(home: Path, patience: float = PORT_PATIENCE) -> Iterator[bool]:
     """Run a home's embedded chain for the time of a block; whether it has one. Raises PortInUse."""
-    port, patience = Own.of(home).chain_port, time.monotonic() + PORT_PATIENCE
+    port, deadline = Own.of(home).chain_port, time.monotonic() + patience
     if not port:
         yield False
         return
@@ -97,7 +98,7 @@ def own_chain(home: Path) -> Iterator[bool]:
             require_free([port], "127.0.0.1")
             break
         except PortInUse:
-            if time.monotonic() > patience:
+            if time.monotonic() >= deadline:
                 raise PortInUse(
                     f"Port {port} is in use, which is that of this swarm's chain.", "Stop what has it."
                 ) from None

@@ -116,7 +116,12 @@ def _what_leaves(m: Manifest, statistics: bool) -> Iterator[str]:
         f"| the merged model, which has learnt from these data | as often | {public} | wherever it was given |",
         f"| the number of samples, rounded to two significant digits, and a digest of the weights | as often | {chain} |",
         f"| {metric} on this member's tests | as often | {chain} |",
-        f"| this member's public key, and its node's IP address and port | once, and when it moves | {chain} |", "",
+        f"| this member's public key, and its node's IP address and port | once, and when it moves | {chain} |",
+        "| metrics with exact counts of cases, and versions of packages | only with `--tell` | members and observers |"
+        " at members |",
+        "| a model that was trained here alone | only with `--lend` | members and observers | at members |",
+        "| each test case's row number, truth and prediction | only by `swarmp2p cases give` | the readers that it shows |"
+        " at these |", "",
         " ".join(filter(None, [who_reads_updates(m), what_examples_tell(m) or "There is no privacy budget."])), "",
         "**A program that means harm can hide records in its weights**, and nothing here can prevent"
         " that. So somebody has to read it. What it prints stays on this machine.", "",

@@ -1,22 +1,24 @@
 """JSON that somebody else has written, which may be made to end the process that reads it."""
 
 import json
-import re
 from typing import Any
 
 DEEPEST = 500
 """Brackets within each other that a parser has the stack for."""
-_STRING = re.compile(rb'"(?:[^"\\]|\\.)*"?')
-_NO_BRACKETS = bytes(byte for byte in range(256) if byte not in b"[]{}")
+_OTHER = bytes(byte for byte in range(256) if byte not in b'[]{}"')
 
 
 def depth(text: bytes) -> int:
     """How deeply brackets are nested in JSON. The parser recurses, and where some library has raised the interpreter's limit
     (py-evm does), thousands of brackets would end the process instead of raising RecursionError."""
-    deepest = level = 0
-    for bracket in _STRING.sub(b"", text).translate(None, _NO_BRACKETS):
-        level += 1 if bracket in b"[{" else -1
-        deepest = max(deepest, level)
+    marks = text.replace(b"\\\\", b"").replace(b'\\"', b"").translate(None, _OTHER).replace(b'""', b"")
+    deepest, level, in_text = 0, 0, False
+    for mark in marks:
+        if mark in b'"':
+            in_text = not in_text
+        elif not in_text:
+            level += 1 if mark in b"[{" else -1
+            deepest = max(deepest, level)
     return deepest
 
 

@@ -39,6 +39,11 @@ def missed(view: View, member: Member) -> int:
     return max(0, view.sealed_rounds - member.seq)
 
 
+def best_round(view: View, contracts: int) -> int:
+    """The round that merged `best_model`; 0: it is the genesis."""
+    return view.head_round if best_model(view, contracts) == view.head else view.best_round
+
+
 def best_model(view: View, contracts: int) -> Digest:
     """The best model; the last one, as long as there were never enough reports to judge any. (The first version of the
     contracts names the genesis then.)"""

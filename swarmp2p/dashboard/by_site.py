@@ -1,6 +1,7 @@
 """The table by site: the members' statements, put together and held against the chain. For members it has all that was told;
 for the public, nothing from which a small count follows."""
 
+from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
@@ -41,6 +42,17 @@ def has_small_class(scores: Scores) -> bool:
     return min(scores.cases) < FEW
 
 
+def with_small_class(board: Board) -> set[Address]:
+    """The sites of which that is known: by any of their results, or by a sum that they are in."""
+    tables, found = tables_of(board), set[Address]()
+    for who, table in tables.items():
+        found |= {who for each in table.says.results if each.scores is not None and has_small_class(each.scores)}
+    for model in {table.says.share.model for table in tables.values() if table.says.share is not None}:
+        if (total := summed([*tables.values()], model)) is not None and has_small_class(total[0]):
+            found |= {board.past.person(each.member) for each in total[1]}
+    return found
+
+
 @dataclass(frozen=True, slots=True)
 class _Shown:
     """How much of some scores."""
@@ -75,6 +87,9 @@ def by_site(board: Board, *, public: bool = False) -> Json:
 class _Joined:
     def __init__(self, board: Board, public: bool) -> None:
         self._board, self._public, self._tables = board, public, tables_of(board)
+        self._small = with_small_class(board) if public else set()
+        members = () if board.view is None else board.view.members
+        self._observers = {each.owner for each in members if each.observes}
         self._best = None if board.view is None else best_round(board, board.view)
 
     def as_json(self) -> Json:
@@ -133,7 +148,11 @@ class _Joined:
         row: Json = {"member": to_hex(who), "name": self._board.shown(who), "statements": [self._tables[who].cid]}
         scores, metric = result.scores, self._board.manifest.metric.name
         # Any other number may be a count.
-        numbers = {name: each for name, each in result.numbers.items() if not self._public or name == metric}
+        numbers = {
+            name: each
+            for name, each in result.numbers.items()
+            if not self._public or (name == metric and who not in self._small)
+        }
         plain = {name: {"value": self._rounded(value), "low": None, "high": None} for name, value in numbers.items()}
         if scores is None:
             return row | {"cases": None, "classes": None, "metrics": plain, "recalls": {}, "gain": {}}
@@ -148,15 +167,15 @@ class _Joined:
     def _together(self, tested: Tested, results: Mapping[Address, Result]) -> Iterator[Json]:
         """Nothing in these rows says more than the sites' own."""
         told = {who: result.scores for who, result in results.items() if result.scores is not None}
-        if len({scores.classes for scores in told.values()}) != 1:
-            return
+        usual = [classes for classes, _ in Counter(scores.classes for scores in told.values()).most_common(1)]
+        told = {who: scores for who, scores in told.items() if scores.classes in usual and who not in self._observers}
         shown = {who: self._shown(scores, tested).metrics for who, scores in told.items()}
         counted, whole = [who for who in told if shown[who] != ()], [who for who in told if shown[who] is None]
         for sites in (counted, whole) if counted != whole else (whole,):
             if len(sites) > 1:
                 some = [told[who] for who in sites]
                 classes = {name: sum(each.cases[kind] for each in some) for kind, name in enumerate(some[0].classes)}
-                total, left_out = sum(classes.values()), [self._board.shown(who) for who in told if who not in sites]
+                total, left_out = sum(classes.values()), [self._board.shown(who) for who in results if who not in sites]
                 row = self._of_several(
                     f"together, without {', '.join(left_out)}" if left_out else "together",
                     [self._tables[who] for who in sites],

@@ -11,6 +11,7 @@ from typing import Any
 
 from swarmp2p.chain.json_rpc import from_hex, to_hex
 from swarmp2p.content.unixfs import cid_text
+from swarmp2p.core import round_rules
 from swarmp2p.core.round_rules import best_model
 from swarmp2p.core.slices import duty_width, permutation, worker
 from swarmp2p.core.types import Address, Digest, Phase, Status, StopReason
@@ -71,7 +72,7 @@ def summary(board: Board) -> Json:
 
 def best_round(board: Board, view: View) -> int:
     """The round that merged the best model."""
-    return view.head_round if best_model(view, board.manifest.contracts) == view.head else view.best_round
+    return round_rules.best_round(view, board.manifest.contracts)
 
 
 def _model(board: Board, digest: Digest, round_: int) -> Json:

@@ -50,7 +50,9 @@ def grids(by_site: Json, metric: str, decimals: int = 3) -> list[Grid]:
     if len(merged) > 1:
         last = sorted(merged, key=lambda each: each["round"])
         found.append(
-            laid.matrix(f"The last rounds: {metric}", "The best model stands beside them.", last, sites, metric)
+            laid.matrix(
+                f"The last rounds: {metric}", "As each site found them when they were merged.", last, sites, metric
+            )
         )
     return [grid for grid in found if any(cell != NOTHING for row in grid.rows for cell in row[1:])]
 
@@ -121,7 +123,7 @@ class _Cells:
     def matrix(self, title: str, note: str, models: Sequence[Json], sites: Mapping[str, str], metric: str) -> Grid:
         rows = [
             [
-                (model["name"], ""),
+                (model["name"], "best" * model["best"]),
                 *(self.figure((_at(model, site) or {}).get("metrics", {}).get(metric)) for site in sites),
             ]
             for model in models

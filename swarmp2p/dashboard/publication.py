@@ -22,7 +22,7 @@ from swarmp2p.audit.report import Report, as_json
 from swarmp2p.chain.json_rpc import from_hex, to_hex
 from swarmp2p.core.types import Address, Phase
 from swarmp2p.dashboard.board import Board
-from swarmp2p.dashboard.by_site import BELOW, DECIMALS, Json, by_site, has_small_class, tables_of
+from swarmp2p.dashboard.by_site import BELOW, DECIMALS, Json, by_site, with_small_class
 from swarmp2p.dashboard.digest import PLAY_CHAINS, best_round, thinned
 from swarmp2p.dashboard.grids import grids
 from swarmp2p.dashboard.table import rounds_json
@@ -125,18 +125,16 @@ def _members(board: Board) -> list[Json]:
 
 def _rounds(board: Board) -> tuple[list[Json], list[Address]]:
     """The merged ones, and the members whose metric they have: its steps would tell of a small class."""
-    small = {who for who, weight in _weights(board).items() if weight < FEW}
-    for who, table in tables_of(board).items():
-        small |= {who for each in table.says.results if each.scores is not None and has_small_class(each.scores)}
+    small = {who for who, weight in _weights(board).items() if weight < FEW} | with_small_class(board)
     reported = {
         who for reports in board.past.reports.values() for who, each in reports.items() if each.metric is not None
     }
     drawn = sorted(reported - small, key=board.shown)
-    # With the others' curves, the mean would be that of a single site that is left out.
-    in_mean = {*drawn} if len(reported & small) == 1 else reported
 
     def mean(round_: int) -> float | None:
-        reports = [each for who, each in board.past.reports.get(round_, {}).items() if who in in_mean]
+        """With the others' curves, it would tell of a single site that is left out."""
+        told = {who: each for who, each in board.past.reports.get(round_, {}).items() if each.metric is not None}
+        reports = [each for who, each in told.items() if who not in small or len(small & told.keys()) > 1]
         total = sum(each.weight for each in reports)
         return sum((each.metric or 0) * each.weight for each in reports) / total if total else None
 
@@ -238,7 +236,8 @@ def _privacy(board: Board, sites: Json) -> Iterator[str]:
         else f"the {manifest.metric.name} that it found of each model"
     )
     yield f"The chain keeps each member's address and weight, and {told}."
-    if lenders := [each["name"] for each in sites["statements"] if each["lends"]]:
+    lent = [each for each in sites["models"] if {row["member"] for row in each["sites"]} - {each["trained_by"]}]
+    if lenders := [board.shown(from_hex(each["trained_by"])) for each in lent if each["trained_by"]]:
         yield f"{review.listed(lenders)} lent the others a model of their own, to be tested."
     yield (
         f"In this report and its files, counts of cases and samples below {FEW} stand as “{BELOW}”. Beside a small class the"

@@ -36,7 +36,7 @@ from swarmp2p.core.store import Store
 from swarmp2p.core.types import Digest
 from swarmp2p.core.view import View
 from swarmp2p.devchain.faucet import fund
-from swarmp2p.home import Home
+from swarmp2p.home import LENT, Home, sites_folder
 from swarmp2p.identity import Key, address_of, public_key_at
 from swarmp2p.merge.apply import apply_from_text, refuse_to_train_ahead
 from swarmp2p.merge.registry import rule_from_id
@@ -300,6 +300,10 @@ async def restore(context: Context) -> None:
                 store.held.add(digest)
         journal.keep(store.held)
         journal.keep((), context.manifest.digest)
+        lent = sites_folder(context.home.path, context.manifest.contract) / LENT
+        if lent.exists():  # a loan ends with the run that made it
+            content.collect(content.digests() - {lent.read_bytes()} | store.held, content.assemblies())
+            lent.unlink()
 
     await trio.to_thread.run_sync(read)
 

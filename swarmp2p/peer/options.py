@@ -129,8 +129,7 @@ class PeerOptions:
                 'Found one with report = "votes" under [metric]; or report nothing, by an evaluate() that returns None.',
             )
         tells = None if self.tell == "votes" or self.learner is None else self.tell
-        budget = manifest.epsilon is not None or getattr(self.learner, "privacy_budget", None) is not None
-        sums_only = manifest.masked or budget
+        sums_only = manifest.sums_only or getattr(self.learner, "privacy_budget", None) is not None
         if self.lend is not False and (self.lend is not True or tells is None):
             raise ConfigError(
                 "Who lends its model tells of its tests, too.", 'Give lend=True with tell="table" (--tell table).'

@@ -12,7 +12,7 @@ from swarmp2p.content.interface import ContentStore, OpenStore
 from swarmp2p.content.unixfs import cid
 from swarmp2p.core.config import Knobs
 from swarmp2p.core.errors import BallotRefused, ConfigError, ContentUnavailable, SwarmError
-from swarmp2p.core.round_rules import best_model
+from swarmp2p.core.round_rules import best_model, best_round
 from swarmp2p.core.types import NO_ADDRESS, Address, Digest, Phase, VoteKind
 from swarmp2p.failures import plain_errors
 from swarmp2p.files import require_place
@@ -132,7 +132,7 @@ class BestModels(AsyncIterator[BestModel]):
     async def _newer(self) -> BestModel | None:
         ctx, view = self._ctx, self._ctx.view
         best = best_model(view, ctx.config.contracts)
-        round_ = view.head_round if best == view.head else view.best_round
+        round_ = best_round(view, ctx.config.contracts)
         if best == self._told or not round_:
             return None
         try:

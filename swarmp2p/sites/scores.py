@@ -9,6 +9,8 @@ from dataclasses import dataclass
 from functools import lru_cache
 from typing import NamedTuple
 
+import numpy as np
+
 Z = 1.959963984540054
 """Standard deviations to either side that hold 95 % of a normal distribution."""
 FEW = 10
@@ -97,16 +99,12 @@ def together(sites: Sequence[Scores]) -> dict[str, Estimate]:
     classes, total = sites[0].classes, sum(each.total for each in sites)
     recalls: dict[int, Estimate] = {}
     aucs: list[Estimate] = []
+    by_site = [(areas(each), each.cases, each.total) for each in sites]
     for kind in range(len(classes)):
         if cases := sum(each.cases[kind] for each in sites):
             recalls[kind] = share(sum(each.right[kind] for each in sites) / cases, cases)
-        sides = [
-            (auc, each.cases[kind], each.total - each.cases[kind])
-            for each in sites
-            if (auc := each.auc[kind]) is not None
-        ]
-        if sides:
-            aucs.append(_mean([area(*side) for side in sides], [inside * outside for _, inside, outside in sides]))
+        if sides := [(of[kind], own[kind] * (all_ - own[kind])) for of, own, all_ in by_site if kind in of]:
+            aucs.append(_mean(*zip(*sides, strict=True)))
     found = {
         "accuracy": share(sum(sum(each.right) for each in sites) / total, total),
         # The classes' AUCs are of the same cases, so their errors do not cancel.
@@ -128,23 +126,19 @@ def share(value: float, cases: int) -> Estimate:
     return Estimate(value, max(0.0, min(value, low)), min(1.0, max(value, high)))
 
 
-@lru_cache(maxsize=4096)
-def area(value: float, inside: int, outside: int) -> Estimate:
-    """An AUC of so many cases on either side, with Newcombe's score interval (2006, method 5)."""
-    mean = (inside + outside) / 2 - 1
-
-    def is_near(auc: float) -> bool:
-        variance = auc * (1 - auc) * (1 + mean * ((1 - auc) / (2 - auc) + auc / (1 + auc))) / (inside * outside)
-        return (auc - value) ** 2 <= Z * Z * variance
-
-    def bound(far: float) -> float:
-        near = value
-        for _ in range(40):
-            middle = (near + far) / 2
-            near, far = (middle, far) if is_near(middle) else (near, middle)
-        return near
-
-    return Estimate(value, bound(0.0), bound(1.0))
+@lru_cache(maxsize=1024)
+def areas(scores: Scores) -> dict[int, Estimate]:
+    """The AUC of each class that has one, with Newcombe's score interval (2006, method 5)."""
+    kinds = [kind for kind, auc in enumerate(scores.auc) if auc is not None]
+    value, inside = (np.array([each[kind] for kind in kinds], float) for each in (scores.auc, scores.cases))
+    pairs, mean = inside * (scores.total - inside), scores.total / 2 - 1
+    near, far = np.array([value, value]), np.array([[0.0], [1.0]])
+    for _ in range(40):  # both bounds of all classes, by halves
+        auc = (near + far) / 2
+        variance = auc * (1 - auc) * (1 + mean * ((1 - auc) / (2 - auc) + auc / (1 + auc))) / pairs
+        is_near = (auc - value) ** 2 <= Z * Z * variance
+        near, far = np.where(is_near, auc, near), np.where(is_near, far, auc)
+    return dict(zip(kinds, map(Estimate, value.tolist(), *near.tolist()), strict=True))
 
 
 def _mean(parts: Sequence[Estimate], weights: Sequence[int]) -> Estimate:
@@ -158,16 +152,20 @@ def _mean(parts: Sequence[Estimate], weights: Sequence[int]) -> Estimate:
 
 def gains(one: Scores, other: Scores, correlations: Mapping[str, float]) -> dict[str, Estimate]:
     """By how much one model's accuracy and AUC are higher than another's on the same cases (MOVER for pairs); nothing where
-    the cases differ. With a small class the correlation of the AUCs is not known well enough to count."""
+    the cases differ."""
     if (one.classes, one.cases) != (other.classes, other.cases):
         return {}
     first, second, found = one.estimates(), other.estimates(), {}
-    for name, cases in (("accuracy", one.total), ("AUC", min(filter(None, one.cases)))):
-        if name in first:
-            a, b, alike = first[name], second[name], correlations.get(name, 0.0) * (cases >= FEW)
-            below, above = (
-                math.sqrt(max(0.0, x * x + y * y - 2 * alike * x * y))
-                for x, y in ((a.value - a.low, b.high - b.value), (a.high - a.value, b.value - b.low))
-            )
-            found[name] = Estimate(a.value - b.value, a.value - b.value - below, a.value - b.value + above)
+    for name in (each for each in ("accuracy", "AUC") if each in first):
+        a, b, alike = first[name], second[name], correlations.get(name, 0.0)
+        # Models that agree on all of a few cases need not agree on others: Newcombe's correction (1998, method 10), and for
+        # the AUC one of the same size by the smallest class.
+        spread = math.sqrt(a.value * (1 - a.value) * b.value * (1 - b.value))
+        known = 2 * one.total * spread if name == "accuracy" else min(filter(None, one.cases)) / 2
+        alike = min(alike, max(0.0, alike - 1 / known) if known else 0.0)
+        below, above = (
+            math.sqrt(max(0.0, x * x + y * y - 2 * alike * x * y))
+            for x, y in ((a.value - a.low, b.high - b.value), (a.high - a.value, b.value - b.low))
+        )
+        found[name] = Estimate(a.value - b.value, a.value - b.value - below, a.value - b.value + above)
     return found

@@ -165,6 +165,11 @@ class Manifest:
         return bool(self.contract)
 
     @property
+    def sums_only(self) -> bool:
+        """Whether members tell of their tests only what all sites' add up to: updates are masked, or there is a budget."""
+        return self.masked or self.epsilon is not None
+
+    @property
     def may_die(self) -> int:
         """How many of the initial members may die for good before the swarm waits for one to come back."""
         return self.initial_members - max(self.q, self.min_updates)

@@ -9,4 +9,4 @@ from swarmp2p.core.others_json import read_others_json
 def test_brackets_count_outside_of_texts(encoding: str) -> None:
     assert read_others_json(('["\\"' + "[" * 9999 + '"' + ",[]" * 9999 + "]").encode(encoding))[-1] == []
     with pytest.raises(ValueError, match="Too deep"):
-        read_others_json(('["\\"",' + "[" * 600 + "]" * 601).encode(encoding))
+        read_others_json(('["\\"","\\\\",' + "[" * 600 + "]" * 601).encode(encoding))

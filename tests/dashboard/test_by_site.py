@@ -100,6 +100,14 @@ def test_the_accuracy_of_a_model_that_names_one_class_is_not_public() -> None:
     assert [(row["metrics"], row["gain"]) for row in public_rows(own)] == [({}, {})]
 
 
+def test_numbers_without_counts_are_not_public_beside_a_small_class() -> None:
+    board = board_with(cases(3, 38))
+    (table,) = board.statements
+    earlier = Result(model=cid_text(SWARM.model(3), SWARM.manifest.size), round=3, numbers={"accuracy": 38 / 41})
+    board.statements = [replace(table, says=Table(tells="table", results=(*table.says.results, earlier)))]
+    assert [each["sites"][0]["metrics"] for each in by_site(board, public=True)["models"] if each["round"] == 3] == [{}]
+
+
 def test_many_classes_have_a_grid_of_their_own() -> None:
     found = grids(by_site(board_with(cases(20, 2, 0, 30), cases(5, 5, 5, 5))), "accuracy")
     assert [row[1][0] for row in found[1].rows] == ["20", "2", "0", "30"]

@@ -103,6 +103,20 @@ async def test_each_tells_what_it_chose_to(tmp_path: Path, rule: str) -> None:
         assert [each.round for each in predictions.kept(Box(tmp_path / "dave", swarm.manifest))] == [state.best_round]
 
 
+async def test_a_loan_ends_with_the_run(tmp_path: Path) -> None:
+    write_weights({"mean": np.full(3, 0.25, np.float32)}, own := tmp_path / "own.safetensors")
+    async with open_memory_swarm(FIRST, NAMES[:2], rounds=1, folder=tmp_path, f=0, knobs=QUICK) as swarm:
+        await run(swarm, {"alice": Site(1), "bob": Site(2)}, alice=TABLE | {"lend": True, "own_model": own})
+        loan = parse_cid(tables(swarm, "bob")["alice"].loan.model)
+        assert swarm.stores["alice"].has(loan)
+        # Its table is as that of a run which was broken off, and it stays connected.
+        Box(tmp_path / "alice", swarm.manifest).state(Table(tells="table", lends=True), swarm.keys["alice"])
+        async with swarm.peer("alice", None):
+            assert not swarm.stores["alice"].has(loan)
+            await run(swarm, {"bob": Site(2)}, bob=TABLE)
+        assert {*results_in(swarm, tables(swarm, "alice")["bob"])} == {1}
+
+
 async def test_nothing_is_written_where_nobody_tells(tmp_path: Path) -> None:
     async with open_memory_swarm(FIRST, NAMES[:3], rounds=2, folder=tmp_path) as swarm:
         await run(swarm, {name: Average(1.0) for name in NAMES[:3]})

@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 
 from swarmp2p import Cases, ConfigError
-from swarmp2p.sites.scores import Scores, area, gains, share, together
+from swarmp2p.sites.scores import Scores, gains, share, together
 from tests.sites.made_up import cases, pooled
 
 
@@ -87,7 +87,7 @@ def test_two_cases_that_are_right_prove_little() -> None:
     assert found["specificity"].low < 0.35
     assert found["AUC"].low < 0.7
     assert found["balanced accuracy"].low < 0.7
-    assert area(1.0, 200, 200).low > 0.99
+    assert cases(200, 200, skill=20).scores.estimates()["AUC"].low > 0.99
 
 
 @pytest.mark.parametrize("counts", [(3, 38), (40, 60)])
@@ -103,6 +103,19 @@ def test_intervals_hold_the_truth(counts: tuple[int, int]) -> None:
         auc, gain = one.scores.estimates()["AUC"], gains(one.scores, other.scores, one.correlations(other))["AUC"]
         hits.append([auc.low <= real[0] <= auc.high, gain.low <= real[0] - real[1] <= gain.high])
     assert np.mean(hits, axis=0).min() > 0.92
+
+
+def test_newcombes_interval_for_pairs_as_published() -> None:
+    """Newcombe (1998, paired data), table III, method 10: both right, the first alone, the second alone, neither."""
+
+    def gain(*counts: int) -> tuple[float, ...]:
+        one, other = (Cases([1] * sum(counts), np.repeat(right, counts)) for right in ([1, 1, 0, 0], [1, 0, 1, 0]))
+        return gains(one.scores, other.scores, one.correlations(other))["accuracy"][1:]
+
+    assert gain(36, 12, 2, 0) == pytest.approx((0.0569, 0.3404), abs=1e-4)
+    assert gain(20, 12, 2, 16) == pytest.approx((0.0562, 0.3292), abs=1e-4)
+    low, high = gain(10, 0, 0, 10)
+    assert low < -0.08 < 0.08 < high
 
 
 def test_pairs_make_a_gain_more_certain() -> None:

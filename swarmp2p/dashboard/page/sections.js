@@ -183,7 +183,7 @@ export function drawSites(grids) {
     el("h3", {}, grid.title),
     el("div", { class: "scroll", tabindex: 0, role: "region", "aria-label": grid.title, "data-key": grid.title }, el("table", { class: "by-site" },
       el("thead", {}, el("tr", {}, grid.head.map((name) => el("th", { scope: "col" }, name)))),
-      el("tbody", {}, grid.rows.map(([[name], ...cells]) => el("tr", {}, el("td", { class: "who" }, name),
+      el("tbody", {}, grid.rows.map(([[name, mark], ...cells]) => el("tr", {}, el("td", { class: "who" }, name, mark ? tag("best", mark) : null),
         cells.map(([text, small]) => el("td", {}, text, small ? [" ", el("span", { class: "quiet" }, small)] : null))))))),
     el("p", { class: "quiet" }, grid.note),
   ]));

@@ -35,7 +35,7 @@ class OwnTable:
         self.loan: Tested | None = None
         self.share: Share | None = None
         self._stated: Table | None = None
-        self.due = -math.inf
+        self._again_at = self.due = -math.inf
         """When the next table may be stated while the swarm trains."""
 
     async def restore(self) -> None:
@@ -76,12 +76,13 @@ class OwnTable:
                 tells=tells, results=tuple(results), lends=self.lends, loan=self.loan, share=self.share,
                 final=ctx.cid(ctx.view.head) if final else None, packages=self._packages(),
             )  # fmt: skip
-            if table != self._stated:
-                self._stated = table
+            if table != self._stated and trio.current_time() >= self._again_at:
                 self.due = trio.current_time() + timeouts.stretched(PAUSE) * crowding(len(ctx.view.members)) ** 2
                 await trio.to_thread.run_sync(self._passing.box.state, table, ctx.key)
+                self._stated = table
                 await self._passing.look()
         except (SwarmError, OSError) as error:
+            self._again_at = trio.current_time() + PAUSE
             _log.warning("this member's table cannot be stated: %s", error)
 
     def _packages(self) -> dict[str, str]:

@@ -82,6 +82,6 @@ class Sites:
         if self._testing is not None and not self._testing.is_done():
             return True
         ctx, statements = self._ctx, self.passing.statements
-        head, connected = ctx.cid(ctx.view.head), ctx.host.connected()
-        tests = any(each.member in connected and getattr(each.says, "final", head) != head for each in statements)
+        head, tellers = ctx.cid(ctx.view.head), self.passing.tellers()
+        tests = any(each.member in tellers and getattr(each.says, "final", head) != head for each in statements)
         return (tests or not self.passing.is_through() or not self.passing.is_informed()) and self._is_patient()

@@ -117,6 +117,10 @@ class Passing:
         failed = {member for member, other in self._known.items() if other.pause}
         return not any(map(self._is_due, self._ctx.host.connected() - failed))
 
+    def tellers(self) -> set[Address]:
+        """Who is connected, and has not said that it tells nothing: its table may be of an earlier start."""
+        return {each for each in self._ctx.host.connected() if (self._known.get(each) or _Other()).tells is not False}
+
     def who_has(self, cid: str) -> set[Address]:
         """Of those who are connected, who has had a statement from this peer, or did not want it."""
         return {member for member, other in self._known.items() if cid in other.has}
@@ -181,7 +185,6 @@ class Passing:
         except MessageRefused as refusal:  # perhaps of a later release: the others are wanted all the same
             _log.info("refused a statement: %s", refusal)
             return GIVE
-        is_new = found.cid not in self._seen
         if found.is_for(ctx.store.me) and await self._was_let_in(found.member):
             try:
                 await trio.to_thread.run_sync(self.box.add, data)
@@ -189,7 +192,7 @@ class Passing:
                 _log.warning("a statement of 0x%s cannot be kept: %s", found.member.hex(), error)
                 return b""
             await self.look()
-            if is_new:
+            if found.cid not in self._seen:
                 self._tell_of(found)
         self._seen[found.cid] = None
         if len(self._seen) > REMEMBERED:

@@ -14,10 +14,11 @@ import trio
 from swarmp2p import timeouts
 from swarmp2p.content.unixfs import cid_text, hash_file, parse_cid
 from swarmp2p.core.errors import ContentUnavailable, SwarmError
-from swarmp2p.core.round_rules import best_model
+from swarmp2p.core.round_rules import best_model, best_round
 from swarmp2p.core.types import Address, Digest, Phase, Status
 from swarmp2p.failures import unwrapped
-from swarmp2p.home import OWN_MODEL
+from swarmp2p.files import write_atomically
+from swarmp2p.home import LENT, OWN_MODEL
 from swarmp2p.merge.apply import apply_from_text, keeps_own
 from swarmp2p.merge.tensors import as_given, read_schema, refuse_other_model, write_weights
 from swarmp2p.peer.context import Context
@@ -68,7 +69,7 @@ class Testing:
                 self._end = _End(ctx, self._passing, table, self._is_patient)
                 await self._end.run()
                 table.results = {key: each for key, each in table.results.items() if each.trained_by is None}
-                table.lends, table.loan = ctx.telling.lends, None
+                table.lends, table.loan, ctx.kept = ctx.telling.lends, None, frozenset()
             elif trio.current_time() >= table.due:
                 await table.state()
             await trio.sleep(LOOK)
@@ -80,8 +81,10 @@ class _End:
     def __init__(self, context: Context, passing: Passing, table: OwnTable, is_patient: Callable[[], bool]) -> None:
         self._ctx, self._passing, self._table, self._is_patient = context, passing, table, is_patient
         self._view, self._tells = context.view, context.telling.tells
-        self._best = best_model(self._view, context.config.contracts)
-        round_ = self._view.head_round if self._best == self._view.head else self._view.best_round
+        self._best, round_ = (
+            best_model(self._view, context.config.contracts),
+            best_round(self._view, context.config.contracts),
+        )
         self._best_is = Tested(model=context.cid(self._best), round=round_)
         self._cases: Cases | None = None
         """What the best model says."""
@@ -128,6 +131,10 @@ class _End:
 
             if self._tells != "sums" and own.exists():
                 await _bearing(f"{own} is not tested", take_own)
+            elif table.lends:
+                _log.warning(
+                    "this member has no model to lend: train one alone (`swarmp2p run --alone`, or own_model=)"
+                )
             table.lends = table.lends and bool(named)
             table.loan = named[0] if table.lends else None
             await _bearing("the best model is not tested", self._test_best)
@@ -140,6 +147,7 @@ class _End:
         ctx, schema = self._ctx, await self._ctx.models.weights_schema()
 
         def write() -> Digest:
+            self._passing.box.folder.mkdir(parents=True, exist_ok=True, mode=0o700)
             if read_schema(own).metadata:  # a simulation writes no names of columns and classes
                 refuse_other_model(schema, own)
             write_weights(own, copy, schema)
@@ -148,6 +156,7 @@ class _End:
         digest = await trio.to_thread.run_sync(write)
         if self._table.lends:
             ctx.kept |= {digest}
+            await trio.to_thread.run_sync(write_atomically, self._passing.box.folder / LENT, digest)
             await trio.to_thread.run_sync(ctx.content.put, copy)
         model, alone = cid_text(digest, schema.size), ctx.telling.own_model is not None
         return Tested(model=model, round=self._view.round, trained_by=account(ctx.store.me), alone=alone)
@@ -203,18 +212,24 @@ class _End:
         """Begin with each that is lent by now, one of each member; whether some are under way or to come."""
         if self._tells not in ("numbers", "table"):
             return False
-        coming, connected = False, self._ctx.host.connected()
+        coming, tellers = False, self._passing.tellers()
         for each in self._others():
-            loan, known = each.says.loan, self._table.results.get(account(each.member))
-            if not each.says.lends or each.member in self._asked or each.member not in connected:
+            loan = each.says.loan
+            if not each.says.lends or each.member in self._asked or each.member not in tellers:
                 continue
             if loan is None or loan.round != self._view.round:
                 coming = True
-            elif loan.trained_by == account(each.member) and (known is None or known.model != loan.model):
+            elif loan.trained_by == account(each.member) and not self._has_tested(loan):
                 self._asked.add(each.member)
                 self._borrowing += 1
                 nursery.start_soon(self._borrow, loan, each.member, tested)
         return bool(self._borrowing) or (coming and self._is_patient())
+
+    def _has_tested(self, loan: Tested) -> bool:
+        """In an earlier run, and with all that is told now."""
+        known = self._table.results.get(loan.trained_by or "")
+        wants_scores = self._tells == "table" and self._cases is not None
+        return known is not None and known.model == loan.model and (known.scores is not None or not wants_scores)
 
     async def _borrow(self, loan: Tested, lender: Address, tested: trio.Event) -> None:
         """It is gone from the store afterwards."""
@@ -267,7 +282,10 @@ class _End:
     def _roster(self, own: Share) -> tuple[list[Statement[Table]], bool]:
         """The others with whom to mask, and whether no more are to come. Who has masked already has decided with whom."""
         ctx, me = self._ctx, account(self._ctx.store.me)
-        active = {member.address for member in ctx.view.members if member.status is Status.ACTIVE}
+        # Who has never trained may have no cases, and hides nobody's.
+        sites = {each.address: each for each in ctx.view.members if each.status.enrolled and each.last_round}
+        silent = ctx.host.connected() - self._passing.tellers()
+        active = {address for address, each in sites.items() if each.status is Status.ACTIVE} - silent
         ready, late, decided = [], False, None
         for each in self._others():
             share = each.says.share
@@ -275,7 +293,7 @@ class _End:
                 late |= (
                     each.says.tells == "sums" and each.member in active and each.says.final != ctx.cid(ctx.view.head)
                 )
-            elif share.classes == own.classes and (not share.roster or me in share.roster):
+            elif each.member in sites and share.classes == own.classes and (not share.roster or me in share.roster):
                 ready.append(each)
                 decided = decided or share.roster
         if not decided:
