@@ -155,7 +155,7 @@ def gains(one: Scores, other: Scores, correlations: Mapping[str, float]) -> dict
     the cases differ."""
     if (one.classes, one.cases) != (other.classes, other.cases):
         return {}
-    first, second, found = one.estimates(), other.estimates(), {}
+    first, second, found = one.estimates(), other.estimates(), dict[str, Estimate]()
     for name in (each for each in ("accuracy", "AUC") if each in first):
         a, b, alike = first[name], second[name], correlations.get(name, 0.0)
         # Models that agree on all of a few cases need not agree on others: Newcombe's correction (1998, method 10), and for
