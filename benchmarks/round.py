@@ -48,7 +48,9 @@ def _blocks(rpc: str, peers: Peers, waited_for: bool) -> Iterator[None]:
 
     def at_once(mined: bool) -> None:
         call = ("evm_setAutomine", [True]) if mined else ("evm_setIntervalMining", [round(BLOCK_TIME)])
-        httpx.post(rpc, json={"jsonrpc": "2.0", "id": 1, "method": call[0], "params": call[1]}, trust_env=False)
+        asked = {"jsonrpc": "2.0", "id": 1, "method": call[0], "params": call[1]}
+        if "error" in (answer := httpx.post(rpc, json=asked, trust_env=False).json()):
+            raise SystemExit(f"error: anvil has refused {call[0]}: {answer['error']}")
 
     if waited_for:
         peers.wait_for("the start", peers.told(), ready=0)
