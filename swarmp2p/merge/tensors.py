@@ -10,6 +10,7 @@ import mmap
 import os
 import sys
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import IO, Any, Literal, TypeAlias
 
@@ -39,9 +40,25 @@ from swarmp2p.merge.validate import check_elements
 from swarmp2p.tables.dictionary import plain
 
 COLUMNS, CLASSES, VOCABULARY = "swarmp2p.columns", "swarmp2p.classes", "swarmp2p.vocabulary"
-BASE = "swarmp2p.base"
-"""Keys in a head's metadata: lists of names, as JSON; of a vocabulary and of a base model their digests."""
-NAMES = (COLUMNS, CLASSES, VOCABULARY, BASE)
+BASE, TOKENIZER, CHAT_TEMPLATE = "swarmp2p.base", "swarmp2p.tokenizer", "swarmp2p.chat_template"
+"""Keys in a head's metadata, each with a list as JSON: the names of columns and of classes, and one digest of all else."""
+NAMES = (COLUMNS, CLASSES, VOCABULARY, BASE, TOKENIZER, CHAT_TEMPLATE)
+
+_REFUSED = {
+    VOCABULARY: ("The vocabulary is not the swarm's.", "Have all members take the same words, in the same order."),
+    CHAT_TEMPLATE: (
+        "The chat template is not the swarm's.",
+        "Set the tokenizer's chat_template to the one with which the first model was written.",
+    ),
+}
+_WARNED = {
+    BASE: "What does not travel of this model is not what it was in the first model. Have all members load the same "
+    "checkpoint, and train or share what it lacks: layers with random weights are others at each member.",
+    TOKENIZER: "This tokenizer has the swarm's words, but makes other tokens of a text than the first model's. Have all "
+    "members load it with the same settings, such as do_lower_case and add_bos_token.",
+}
+_SAMPLE = "The patient's café, 2nd floor:  1234.5 mg\nTHE END"
+"""Shows how a tokenizer treats case, accents, digits and spaces. First models hold what came of it, so it stays as it is."""
 
 _log = logging.getLogger(__name__)
 
@@ -52,7 +69,8 @@ class Described(dict[str, Any]):
     Args:
         weights: by name; what is known of them already stays known.
         columns, classes: in the model's order, or a dict of names and numbers; None: not known. 0, 1, 2, … are no names.
-        vocabulary: a tokenizer, its words in order, or anything else that says which words the numbers stand for.
+        vocabulary: a tokenizer, its words in order, or anything else that says which words the numbers stand for. A tokenizer
+            of Transformers also says how it splits a text, and its chat template.
         base: a digest of what neither travels nor is trained, and has to be the same at all members.
     """
 
@@ -66,8 +84,8 @@ class Described(dict[str, Any]):
         base: str | None = None,
     ) -> None:
         super().__init__(weights)
-        words = None if vocabulary is None else [_digest(vocabulary)]
-        known = dict(zip(NAMES, (columns, classes, words, None if base is None else [base]), strict=True))
+        digests = _digests(vocabulary) | ({} if base is None else {BASE: base})
+        known = {COLUMNS: columns, CLASSES: classes} | {key: [digest] for key, digest in digests.items()}
         texts = {key: [name for _, name in _numbered(names)] for key, names in known.items() if _has_names(names)}
         before = weights.metadata if isinstance(weights, Described) else {}
         self.metadata: dict[str, str] = before | {key: json.dumps(text) for key, text in texts.items()}
@@ -80,10 +98,20 @@ class Described(dict[str, Any]):
         return described
 
 
-def _digest(vocabulary: Any) -> str:
+def _digests(vocabulary: Any) -> dict[str, str]:
+    """Of what a vocabulary or a tokenizer says, by its key in the metadata."""
+    if vocabulary is None:
+        return {}
     words = vocabulary.get_vocab() if hasattr(vocabulary, "get_vocab") else vocabulary
     words = words if isinstance(words, str) else sorted((word, number) for number, word in _numbered(words))
-    return hashlib.sha256(json.dumps(words).encode()).hexdigest()
+    said = {VOCABULARY: words}
+    if hasattr(vocabulary, "chat_template"):  # all tokenizers of Transformers: a text, several by name, or None
+        if vocabulary.chat_template:
+            said[CHAT_TEMPLATE] = vocabulary.chat_template
+        # Some take no plain text, or none with unknown words, for which `tokenizers` raises a bare Exception.
+        with suppress(Exception):
+            said[TOKENIZER] = vocabulary.encode(_SAMPLE, verbose=False)
+    return {key: hashlib.sha256(json.dumps(each, sort_keys=True).encode()).hexdigest() for key, each in said.items()}
 
 
 def _has_names(names: Any) -> bool:
@@ -104,29 +132,25 @@ def _numbered(names: Any) -> list[tuple[int, str]]:
 def compare(own: Mapping[str, str], swarm: Mapping[str, str]) -> None:
     """Compare what a learner knows with what the swarm's model says, both as metadata, without case and spaces. Members may
     have names of their own for the same things, which is worth a warning. Raises SchemaMismatch if there are more or fewer,
-    or the same in another order, or if the vocabulary is another one."""
+    or the same in another order, or if the vocabulary or the chat template is another one."""
     for key in NAMES:
         here, there = names_in(own.get(key, "")), names_in(swarm.get(key, ""))
-        kind = key.rpartition(".")[2]
+        kind = key.rpartition(".")[2].replace("_", " ")
         if here is None or there is None:
-            if (named := here or there) and key != BASE:
+            if (named := here or there) and key not in _WARNED:
                 who = "The swarm's first model" if here else "This member"
-                how = "the same words" if key == VOCABULARY else f"this order: {', '.join(named)}"
+                same = {VOCABULARY: "the same words", CHAT_TEMPLATE: "the same one"}
+                how = same.get(key, f"this order: {', '.join(named)}")
                 _log.warning("%s does not name its %s: see to it that all members have %.1000s.", who, kind, how)
             continue
         ours, theirs = [*map(plain, here)], [*map(plain, there)]
         if ours == theirs:
             continue
-        if key == BASE:
-            _log.warning(
-                "What does not travel of this model is not what it was in the first model. Have all members load the same "
-                "checkpoint, and train or share what it lacks: layers with random weights are others at each member."
-            )
+        if key in _WARNED:
+            _log.warning(_WARNED[key])
             continue
-        if key == VOCABULARY:
-            raise SchemaMismatch(
-                "The vocabulary is not the swarm's.", "Have all members take the same words, in the same order."
-            )
+        if key in _REFUSED:
+            raise SchemaMismatch(*_REFUSED[key])
         differ = ", ".join(f"{a!r} for {b!r}" for a, b, x, y in zip(here, there, ours, theirs, strict=False) if x != y)
         if set(ours) & {y for x, y in zip(ours, theirs, strict=False) if x != y} or len(ours) != len(theirs):
             missing = ", ".join(name for name in there if plain(name) not in ours)

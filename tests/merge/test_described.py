@@ -1,10 +1,13 @@
 """Members whose columns or classes are in another order are told so before they train."""
 
+import hashlib
+import json
 import logging
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import Mock
 
 import numpy as np
 import pandas as pd
@@ -22,7 +25,7 @@ from swarmp2p.adapters.torch_learner import TorchLearner
 from swarmp2p.adapters.torch_weights import labels_of
 from swarmp2p.adapters.xgboost import TreeLearner
 from swarmp2p.core.errors import ConfigError, SchemaMismatch
-from swarmp2p.merge.tensors import COLUMNS, Described, compare
+from swarmp2p.merge.tensors import COLUMNS, VOCABULARY, Described, compare
 from swarmp2p.testing.local_swarm import local_swarm
 
 NAMES = ["age", "pressure"]
@@ -156,6 +159,16 @@ def test_another_vocabulary_is_refused() -> None:
     for other in (["cat", "the"], {"the": 1, "cat": 2}):
         with pytest.raises(SchemaMismatch, match="vocabulary is not the swarm's"):
             compare(Described({}, vocabulary=other).metadata, swarm)
+
+
+def test_a_first_model_that_names_only_its_words_takes_a_tokenizer_with_them(caplog: pytest.LogCaptureFixture) -> None:
+    """As earlier releases wrote it. This tokenizer takes no plain text, as those for scanned pages."""
+    tokenizer = Mock(get_vocab=lambda: {"the": 0}, chat_template={"default": "…"}, encode=Mock(side_effect=ValueError))
+    swarm = {VOCABULARY: json.dumps([hashlib.sha256(b'[["the", 0]]').hexdigest()])}
+    compare(Described({}, vocabulary=tokenizer).metadata, swarm)
+    assert caplog.messages == [
+        "The swarm's first model does not name its chat template: see to it that all members have the same one."
+    ]
 
 
 def test_loops_say_what_their_classes_mean(tmp_path: Path) -> None:
