@@ -1,10 +1,13 @@
 """Swarm learning in the Hugging Face Trainer, for whole models and for PEFT adapters: one callback."""
 
+import json
+import logging
 from pathlib import Path
 from typing import Any
 
 from transformers import Trainer, TrainerCallback, TrainerControl, TrainerState, TrainingArguments
-from transformers.trainer_utils import IntervalStrategy, SaveStrategy
+from transformers.trainer import TRAINER_STATE_NAME
+from transformers.trainer_utils import PREFIX_CHECKPOINT_DIR, IntervalStrategy, SaveStrategy
 
 from swarmp2p.adapters.hpe_arguments import needs
 from swarmp2p.adapters.share import Share
@@ -12,6 +15,8 @@ from swarmp2p.adapters.torch_member import TorchMember, sharded
 from swarmp2p.adapters.torch_weights import labels_of
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.failures import plain_errors
+
+_log = logging.getLogger(__name__)
 
 SPEED = ("_runtime", "_per_second", "_time")
 """How names end that `Trainer.evaluate` gives to something else than a metric."""
@@ -53,6 +58,20 @@ class SwarmTrainerCallback(TorchMember, TrainerCallback):
             metric = f"eval_{metric}"
         super().__init__(manifest, metric, share, options)
         self._trainer = trainer
+
+    def last_checkpoint(self) -> str | None:
+        """The Trainer's last whole checkpoint, or None: for `trainer.train(resume_from_checkpoint=…)`. With `True` there, the
+        Trainer fails if it has none yet, or was killed while it wrote one."""
+        found = Path(self._trainer.args.output_dir or "").glob(f"{PREFIX_CHECKPOINT_DIR}-*")
+        by_step = {int(step): each for each in found if (step := each.name.partition("-")[2]).isdecimal()}
+        for _, checkpoint in sorted(by_step.items(), reverse=True):
+            try:
+                json.loads((checkpoint / TRAINER_STATE_NAME).read_bytes())  # which is written last
+            except (FileNotFoundError, NotADirectoryError, ValueError):
+                _log.warning("%s was not written to its end, and is passed over", checkpoint)
+            else:
+                return str(checkpoint)
+        return None
 
     @plain_errors()
     def on_train_begin(

@@ -73,6 +73,30 @@ def test_a_training_that_was_broken_off_goes_on_from_its_checkpoint(tmp_path: Pa
             np.testing.assert_array_equal(value, done["head"][name])
 
 
+def test_checkpoints_that_were_not_written_to_their_end_are_passed_over(tmp_path: Path, chain_url: str) -> None:
+    """The swarm has merged 2 of its 4 rounds, of 2 steps each, and the last whole checkpoint is of step 2."""
+    first = in_processes(PROGRAMS, "adapters", ())[0]
+    with local_swarm(first, ["alice"], rounds=4, sync_interval=2, folder=tmp_path, rpc=chain_url) as swarm:
+        done = in_processes(PROGRAMS, "go_on_after_half_a_checkpoint", (swarm, "alice"))[0]
+    assert done["began"] == [None, str(tmp_path / "trainer" / "checkpoint-2")]
+    assert (done["steps"], done["updates"]) == (6, {6})
+    assert done["last"] == str(tmp_path / "trainer" / "checkpoint-6")
+    for name in first:
+        np.testing.assert_array_equal(done["model"][name], done["head"][name])
+
+
+def test_tokenizers_are_compared_with_the_first_models(tmp_path: Path, chain_url: str) -> None:
+    first = tmp_path / "first.safetensors"
+    in_processes(PROGRAMS, "write_first_model_with_tokenizer", (first,))
+    with local_swarm(first, ["alice"], folder=tmp_path, rpc=chain_url) as swarm:
+        said = in_processes(PROGRAMS, "what_is_said_of_tokenizers", (swarm, "alice"))[0]
+    assert said["same"] == ""
+    assert said["words"].startswith("SchemaMismatch: The vocabulary is not the swarm's.")
+    assert said["template"].startswith("SchemaMismatch: The chat template is not the swarm's.")
+    assert said["no template"].startswith("This member does not name its chat template")
+    assert said["case"].startswith("This tokenizer has the swarm's words, but makes other tokens")
+
+
 def test_two_processes_are_one_member(tmp_path: Path, chain_url: str) -> None:
     """Each has half of a batch, and both end with the swarm's model."""
     first, expected = in_processes(PROGRAMS, "reference", (3, 4, {0: 64}))[0]

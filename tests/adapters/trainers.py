@@ -1,8 +1,10 @@
 """Programs around a Hugging Face Trainer, as members have them. `test_transformers.py` runs them."""
 
+import logging
 import os
 from collections.abc import Iterator
 from contextlib import suppress
+from logging.handlers import BufferingHandler
 from pathlib import Path
 from typing import Any
 
@@ -13,13 +15,14 @@ from safetensors.numpy import load_file
 from transformers import (
     BertConfig,
     BertForSequenceClassification,
+    BertTokenizer,
     Trainer,
     TrainerCallback,
     TrainerState,
     TrainingArguments,
 )
 
-from swarmp2p.adapters.torch_weights import TorchModel
+from swarmp2p.adapters.torch_weights import TorchModel, save_first_model
 from swarmp2p.adapters.transformers import SwarmTrainerCallback
 from swarmp2p.core.errors import SwarmError
 from swarmp2p.testing.local_swarm import LocalSwarm
@@ -250,3 +253,71 @@ def break_off_and_go_on(swarm: LocalSwarm, name: str) -> dict[str, Any]:
         "models": [numbers(second.model), numbers(late.model)],
         "head": load_file(after.loop.save(swarm.folder / "head.safetensors", "head")),
     }
+
+
+def go_on_after_half_a_checkpoint(swarm: LocalSwarm, name: str) -> dict[str, Any]:
+    """One program with adapters, started twice. The first time it ends as if it was killed while it wrote checkpoints."""
+    folder, began = swarm.folder / "trainer", []
+
+    def program(*callbacks: TrainerCallback) -> tuple[Trainer, SwarmTrainerCallback]:
+        own = trainer(
+            folder, new_adapters(), sentences(0, 64), max_steps=100, optim="adamw_torch", learning_rate=0.01,
+            save_strategy="steps", save_steps=1,
+        )  # fmt: skip
+        member = SwarmTrainerCallback(swarm.manifest, own, timeout=600, **swarm.options(name))
+        for callback in (member, *callbacks):
+            own.add_callback(callback)
+        began.append(member.last_checkpoint())
+        own.train(resume_from_checkpoint=began[-1])
+        return own, member
+
+    with suppress(KeyboardInterrupt):
+        program(BreaksOff())
+    (folder / "checkpoint-4" / "trainer_state.json").unlink()
+    os.truncate(folder / "checkpoint-3" / "trainer_state.json", 20)
+    own, member = program()
+    return {
+        "began": began,
+        "steps": own.state.global_step,
+        "updates": {int(each["step"]) for each in own.optimizer.state_dict()["state"].values()},
+        "last": member.last_checkpoint(),
+        "model": numbers(own.model),
+        "head": load_file(member.loop.save(swarm.folder / "head.safetensors", "head")),
+    }
+
+
+TEMPLATE = "{% for message in messages %}{{ message.content }} [SEP] {% endfor %}"
+
+
+def new_tokenizer(last_word: str = "patient", **settings: Any) -> BertTokenizer:
+    words = ["[PAD]", "[UNK]", "[CLS]", "[SEP]", "[MASK]", "the", last_word]
+    return BertTokenizer({word: at for at, word in enumerate(words)}, **{"chat_template": TEMPLATE} | settings)
+
+
+def write_first_model_with_tokenizer(path: Path) -> None:
+    save_first_model(new_model(), path, vocabulary=new_tokenizer())
+
+
+def what_is_said_of_tokenizers(swarm: LocalSwarm, name: str) -> dict[str, str]:
+    """Errors and warnings, when a training begins with each."""
+    new_tokenizer().save_pretrained(swarm.folder / "tokenizer")
+    said = {}
+    for what, tokenizer in {
+        "same": BertTokenizer.from_pretrained(swarm.folder / "tokenizer"),
+        "words": new_tokenizer("guest"),
+        "template": new_tokenizer(chat_template=TEMPLATE.replace("[SEP]", "[CLS]")),
+        "no template": new_tokenizer(chat_template=None),
+        "case": new_tokenizer(do_lower_case=False),
+    }.items():
+        own, log = trainer(swarm.folder / "trainer", new_model(), sentences(0, 64)), BufferingHandler(100)
+        own.processing_class = tokenizer
+        member = SwarmTrainerCallback(swarm.manifest, own, timeout=600, **swarm.options(name))
+        logging.getLogger("swarmp2p.merge").addHandler(log)
+        try:
+            member.on_train_begin(own.args, own.state, own.control, model=own.model)
+            said[what] = " ".join(record.getMessage() for record in log.buffer)
+        except SwarmError as error:
+            said[what] = f"{type(error).__name__}: {error}"
+        finally:
+            member.close()
+    return said
