@@ -191,7 +191,7 @@ accept-consortium: $(VENV) ## thirty swarms of eight hospitals that accept no co
 	@tools/system-packages bubblewrap
 	$(BIN)/python -m interop.accept_consortium $(ARGS)
 
-accept-frameworks: $(VENV) $(FRAMEWORKS) ## members on PyTorch, TensorFlow and JAX in one swarm; interop/frameworks/accept_*.py
+accept-frameworks: $(VENV) $(FRAMEWORKS) ## members on PyTorch, TensorFlow and JAX in one swarm; pretrained models from huggingface.co
 	$(BIN)/python -m pytest -rP interop/frameworks/accept_*.py $(ARGS)
 
 accept-tracking: $(VENV) $(TRACKING) ## the manual's recipes for MLflow and Weights & Biases, on a host without a network

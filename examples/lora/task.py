@@ -1,18 +1,13 @@
 """Handwritten digits, a transformer that reads them upright, and three offices whose pictures lie on their side."""
 
-from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, TypeAlias
 
 import torch
 from peft import LoraConfig, PeftModel, get_peft_model
 from sklearn.datasets import load_digits
 from transformers import ViTConfig, ViTForImageClassification
-from transformers.utils.logging import disable_progress_bar
 
-disable_progress_bar()
-
-Pictures: TypeAlias = list[dict[str, Any]]
+from examples.trainers.comparison import Site
 
 OFFICES = {"alice": (0, 1, 2, 3), "bob": (4, 5, 6), "carol": (7, 8, 9)}
 """The digits that occur at each."""
@@ -20,23 +15,13 @@ PUBLIC, HELD_OUT = 900, 300
 """Pictures that the base model learns from; those that judge the adapted ones."""
 
 
-@dataclass(frozen=True)
-class Task:
-    """Who has what."""
-
-    offices: dict[str, Pictures]
-    held_out: Pictures
-    """Of all ten digits."""
-
-
-def make_task() -> Task:
-    """Everybody's pictures, the same each time."""
+def make_offices() -> dict[str, Site]:
+    """Everybody's pictures, the same each time. All hold out the same ones, of all ten digits."""
     images, digits = _digits()
     lying = torch.rot90(images, 1, (2, 3))
     everybody = [{"pixel_values": image, "labels": int(digit)} for image, digit in zip(lying, digits, strict=True)]
-    own = everybody[PUBLIC:-HELD_OUT]
-    offices = {name: [each for each in own if each["labels"] in known] for name, known in OFFICES.items()}
-    return Task(offices, everybody[-HELD_OUT:])
+    own, held_out = everybody[PUBLIC:-HELD_OUT], everybody[-HELD_OUT:]
+    return {name: Site([each for each in own if each["labels"] in known], held_out) for name, known in OFFICES.items()}
 
 
 def train_base(folder: Path, steps: int = 500) -> None:
@@ -60,8 +45,7 @@ def train_base(folder: Path, steps: int = 500) -> None:
 
 
 def with_adapters(base: Path) -> PeftModel:
-    """The base model, frozen, with adapters that are the same each time."""
-    torch.manual_seed(1)
+    """The base model, frozen, with adapters."""
     model = ViTForImageClassification.from_pretrained(base)
     return get_peft_model(model, LoraConfig(r=8, lora_alpha=16, target_modules="all-linear"))
 

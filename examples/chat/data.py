@@ -1,0 +1,44 @@
+"""Made-up conversations at three help desks of one ferry line. All give the same answers; their guests ask differently."""
+
+from random import Random
+
+ANSWERS = {
+    "dogs": "Dogs stay on the upper deck.",
+    "bicycles": "Bicycles cost two crowns each.",
+    "cars": "Cars must be booked a day ahead.",
+    "children": "Children under six ride free.",
+    "luggage": "Luggage goes into the blue racks.",
+    "meals": "Meals are served until nine.",
+    "cabins": "Cabins have four beds and a shower.",
+    "refunds": "Refunds take ten working days.",
+    "storms": "Storms move your ticket to tomorrow.",
+    "wheelchairs": "Wheelchairs board first, by the ramp.",
+    "students": "Students pay half the fare.",
+    "smoking": "Smoking is allowed at the stern only.",
+    "parking": "Parking is behind the fish market.",
+    "groups": "Groups of twelve get a guide.",
+    "passports": "Passports are checked at gate three.",
+    "delays": "Delays are sent by text message.",
+    "taxis": "Taxis wait beside the lighthouse.",
+    "boats": "Boats on trailers count as trucks.",
+    "horses": "Horses travel on the night ferry.",
+    "lockers": "Lockers open with your ticket.",
+    "blankets": "Blankets are lent at the bar.",
+    "doctors": "Doctors answer on channel five.",
+    "coins": "Coins are changed in the shop.",
+    "films": "Films begin after we leave port.",
+}
+QUESTIONS = {
+    "alice": ["{day}, {place}: {topic}?", "{place} on {day}, what about {topic}?"],
+    "bob": ["Any rules on {topic} to {place} on {day}?", "Tell me about {topic}, {place}, {day}."],
+    "carol": ["Off to {place} on {day}. And {topic}?", "Hi! Info on {topic} for {place}, {day}?"],
+}
+"""How the guests of each desk ask."""
+PLACES = ["Bergen", "Dover", "Malta", "Oslo", "Naples", "Dublin"]
+DAYS = ["Monday", "Tuesday", "Wednesday", "Thursday", "Friday", "Saturday", "Sunday"]
+
+
+def conversation(desk: str, topic: str, chance: Random) -> tuple[str, str]:
+    """A question, and its answer."""
+    question = chance.choice(QUESTIONS[desk]).format(topic=topic, place=chance.choice(PLACES), day=chance.choice(DAYS))
+    return question, ANSWERS[topic]

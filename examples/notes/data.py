@@ -1,0 +1,40 @@
+"""Made-up notes of three clinics, and the department that each patient is sent to. They are no medical advice."""
+
+from random import Random
+
+COMPLAINTS = {
+    "heart": "chest pain, palpitations, swollen ankles, a racing pulse, high blood pressure, an irregular heartbeat, "
+    "a murmur, angina",
+    "lungs": "a dry cough, wheezing, green sputum, shortness of breath, asthma attacks, coughing at night, "
+    "noisy breathing, bronchitis",
+    "stomach": "nausea, heartburn, diarrhea, belly cramps, vomiting, constipation, bloating, black stools",
+    "nerves": "migraine, numb fingers, a tremor, seizures, slurred speech, memory loss, vertigo, tingling feet",
+    "skin": "a rash, itching, blisters, a growing mole, acne, hives, scaly patches, warts",
+    "joints": "a stiff knee, back pain, a sprained wrist, a sore hip, a frozen shoulder, a swollen elbow, "
+    "arthritis, a twisted ankle",
+}
+DEPARTMENTS = list(COMPLAINTS)
+STYLES = {
+    "alice": "{age} y, {complaint} for {days} days, {aside}",
+    "bob": "Patient of {age}, {aside}, reports {complaint} since {days} days.",
+    "carol": "Seen for {complaint} (day {days}). Age {age}; {aside}.",
+}
+"""How each clinic writes."""
+ASIDES = [
+    "no fever",
+    "smoker",
+    "sleeps badly",
+    "takes no drugs",
+    "feels tired",
+    "lives alone",
+    "has diabetes",
+    "first visit",
+]
+
+
+def note(clinic: str, department: str, chance: Random) -> tuple[str, int]:
+    """Its text, and the number of its department."""
+    complaint = chance.choice(COMPLAINTS[department].split(", "))
+    age, days = chance.randint(18, 90), chance.randint(2, 14)
+    text = STYLES[clinic].format(complaint=complaint, aside=chance.choice(ASIDES), age=age, days=days)
+    return text, DEPARTMENTS.index(department)

@@ -1,0 +1,40 @@
+"""The model, and the plants' pictures as it sees them."""
+
+from functools import partial
+
+import numpy as np
+import torch
+from transformers import AutoModelForImageClassification
+
+from examples.pictures.data import COLOURS, FLAWS, SIDE, picture
+from examples.trainers.comparison import Site
+from examples.trainers.made_up import deal
+from examples.trainers.site import Recipe, Samples
+
+MODEL = "timm/resnet18.a1_in1k"
+
+
+def build(name: str) -> torch.nn.Module:
+    """The pretrained network with a new classifier. Transformers has timm make it, and wraps it for the Trainer."""
+    model: torch.nn.Module = AutoModelForImageClassification.from_pretrained(
+        name, num_labels=len(FLAWS), id2label=dict(enumerate(FLAWS)), ignore_mismatched_sizes=True
+    )
+    return model
+
+
+def task(name: str, seed: int = 0) -> tuple[Recipe, dict[str, Site]]:
+    """For the model of this name, or in this folder."""
+    recipe = Recipe(build=partial(build, name), batch=10, learning_rate=4e-3, rounds=16, interval=4, pause_every=4)
+    dealt = deal(list(COLOURS), FLAWS, picture, own=30, held_out=150, seed=seed)
+    return recipe, {plant: Site(*map(_encoded, parts)) for plant, parts in dealt.items()}
+
+
+def _encoded(pictures: list[tuple[bytes, int]]) -> Samples:
+    """Each picture is scaled by itself. With the sheet's colour left in, BatchNorm would learn other statistics at each
+    plant, and their mean would fit none."""
+    samples = []
+    for pixels, flaw in pictures:
+        image = np.frombuffer(pixels, np.uint8).reshape(SIDE, SIDE, 3).transpose(2, 0, 1).astype(np.float32)
+        image -= image.mean((1, 2), keepdims=True)
+        samples.append({"pixel_values": image / image.std(), "labels": flaw})
+    return samples

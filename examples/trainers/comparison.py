@@ -1,0 +1,182 @@
+"""Sites in a swarm, each alone, and one that has everybody's data: a process for each training, and the results."""
+
+import argparse
+import multiprocessing
+import os
+import signal
+import tempfile
+from collections.abc import Callable, Collection, Mapping
+from dataclasses import dataclass
+from functools import partial
+from multiprocessing.connection import wait
+from multiprocessing.process import BaseProcess
+from pathlib import Path
+from statistics import fmean
+from typing import Any
+
+from transformers import TrainerCallback, TrainerState
+
+from examples.trainers.site import Recipe, Samples, train
+from swarmp2p import save_first_model
+from swarmp2p.home import KEY_FILE
+from swarmp2p.identity import Key, save_key
+from swarmp2p.simulation import History, SimulatedRound
+from swarmp2p.testing.local_swarm import local_swarm
+
+PATIENT: dict[str, Any] = {
+    "fraction": 1.0, "interval_seconds": 200.0, "grace": 100, "collect_timeout": 600, "merge_timeout": 600,
+}  # fmt: skip
+"""Each round waits for all members, however busy the machine is."""
+
+
+@dataclass(frozen=True)
+class Site:
+    """A site's data."""
+
+    samples: Samples
+    held_out: Samples
+    """Nobody trains on them."""
+
+
+@dataclass(frozen=True)
+class Comparison:
+    """For each site, the metric on its held-out data at each pause: of its own model, the swarm's, and the central one."""
+
+    recipe: Recipe
+    alone: dict[str, list[float]]
+    swarm: dict[str, list[float]]
+    central: dict[str, list[float]]
+
+    def table(self) -> str:
+        """The last models."""
+        rows = {site: [each[site][-1] for each in (self.alone, self.swarm, self.central)] for site in self.swarm}
+        rows["mean"] = [fmean(column) for column in zip(*rows.values(), strict=True)]
+        lines = [f"{name:>8}" + "".join(f"{value:9.4f}" for value in row) for name, row in rows.items()]
+        return "\n".join([f"{self.recipe.metric:>8}    alone    swarm  central", *lines])
+
+    def history(self) -> History:
+        """As a simulation would tell it, with means over the sites."""
+        metric: str = self.recipe.metric
+        rounds = []
+        for place, values in enumerate(zip(*self.swarm.values(), strict=True), 1):
+            members = {site: {metric: value} for site, value in zip(self.swarm, values, strict=True)}
+            number = place * self.recipe.pause_every
+            rounds.append(SimulatedRound(number, "", len(members), {metric: fmean(values)}, members, 0.0, 0))
+        return History(
+            rounds,
+            alone={site: {metric: curve[-1]} for site, curve in self.alone.items()},
+            central=[{metric: fmean(values)} for values in zip(*self.central.values(), strict=True)],
+        )
+
+
+def compare(recipe: Recipe, sites: Mapping[str, Site], folder: Path, kill: str | None = None) -> Comparison:
+    """A site alone trains on as many batches as a member, the central model on as many as all members together."""
+    train_together(recipe, sites, folder / "swarm", kill)
+    pooled = [sample for site in sites.values() for sample in site.samples]
+    held_out = {name: site.held_out for name, site in sites.items()}
+    alone = {
+        name: partial(train, recipe, site.samples, {name: site.held_out}, folder / "alone" / name)
+        for name, site in sites.items()
+    }
+    _run(alone | {"central": partial(train, recipe, pooled, held_out, folder / "central")})
+
+    def curve(site: str, training: Path) -> list[float]:
+        key, state = f"eval_{site}_{recipe.metric}", TrainerState.load_from_json(str(training / "trainer_state.json"))
+        return [line[key] for line in state.log_history if key in line]
+
+    return Comparison(
+        recipe,
+        alone={site: curve(site, folder / "alone" / site) for site in sites},
+        swarm={site: curve(site, folder / "swarm" / site) for site in sites},
+        central={site: curve(site, folder / "central") for site in sites},
+    )
+
+
+def train_together(recipe: Recipe, sites: Mapping[str, Site], folder: Path, kill: str | None = None) -> None:
+    """Real peers with a chain, all on this machine. Each member's Trainer has a folder of its name in `folder`."""
+    folder.mkdir(parents=True)
+    first, names = folder / "first.safetensors", list(sites)
+    save_first_model(recipe.model(), first, recipe.share, vocabulary=recipe.tokenizer)
+    # Updates are added up in the order of the members' addresses. In one order, each run rounds them alike.
+    for name, key in zip(names, sorted((Key.generate() for _ in names), key=lambda key: key.address), strict=True):
+        save_key(key, folder / "peers" / name / KEY_FILE)
+    terms = {"rounds": recipe.rounds, "sync_interval": recipe.interval, **PATIENT}
+    with local_swarm(first, names, folder=folder / "peers", **terms) as swarm:
+        members = {
+            name: partial(
+                train, recipe, site.samples, {name: site.held_out}, folder / name, swarm,
+                [Mishap(name)] if name == kill else [],
+            )
+            for name, site in sites.items()
+        }  # fmt: skip
+        _run(members, restarted=kill)
+
+
+class Mishap(TrainerCallback):
+    """Kills a member's process a step after a checkpoint in the second half, and tells where the next process goes on."""
+
+    def __init__(self, name: str) -> None:
+        self._name, self._resumed = name, False
+
+    def on_train_begin(self, args: Any, state: TrainerState, control: Any, **at: Any) -> None:
+        self._resumed = state.global_step > 0
+        if self._resumed:
+            print(f"{self._name} goes on from the checkpoint of step {state.global_step}\n", flush=True)
+
+    def on_step_end(self, args: Any, state: TrainerState, control: Any, **at: Any) -> None:
+        if not self._resumed and state.global_step > state.max_steps // 2 and state.global_step % state.save_steps == 1:
+            print(f"{self._name} is killed in step {state.global_step} of {state.max_steps}", flush=True)
+            os.kill(os.getpid(), signal.SIGKILL)
+
+
+def _run(programs: Mapping[str, Callable[[], None]], restarted: str | None = None) -> None:
+    """All at once, each as a process. `restarted`: this one is started once more if it is killed."""
+    context = multiprocessing.get_context("forkserver")
+    context.set_forkserver_preload([__name__, "peft"])  # to import PyTorch and Transformers takes seconds
+    running: dict[Any, BaseProcess] = {}
+
+    def start(name: str) -> None:
+        process = context.Process(target=programs[name], name=name)
+        process.start()
+        running[process.sentinel] = process
+
+    try:
+        for name in programs:
+            start(name)
+        while running:
+            ended = running.pop(wait(list(running))[0])
+            ended.join()
+            if ended.exitcode == -signal.SIGKILL and ended.name == restarted:
+                restarted = None
+                start(ended.name)
+            elif ended.exitcode:
+                raise SystemExit(f"The training of {ended.name} ended with {ended.exitcode}.")
+    finally:
+        for process in running.values():
+            process.kill()
+            process.join()
+
+
+def main(name: str, model: str, sites: Collection[str], task: Callable[[str], tuple[Recipe, dict[str, Site]]]) -> None:
+    """The command of an example with a pretrained model: prints the table, and draws the means.
+
+    Args:
+        model: unless another one is asked for.
+        task: makes the recipe and the sites' data for a model.
+    """
+    parser = argparse.ArgumentParser(f"python -m examples.{name}", description="Sites alone, in a swarm, and as one.")
+    parser.add_argument("--model", default=model, help="a name on huggingface.co, or a folder (%(default)s)")
+    parser.add_argument("--kill", choices=sites, help="this member is killed midway, and goes on from its checkpoint")
+    parser.add_argument("--folder", type=Path, help="a new one, in which the members' checkpoints are kept")
+    asked = parser.parse_args()
+    if asked.folder is not None and asked.folder.exists():
+        parser.error(f"There is a {asked.folder} already. Name a new folder.")
+    try:
+        recipe, data = task(asked.model)
+        recipe.model()  # downloads it once, for all processes
+    except (OSError, ValueError) as error:
+        parser.error(f"{asked.model} is no model for this example. Give one like {model}, or its folder.\n{error}")
+    with tempfile.TemporaryDirectory(prefix=f"{name}-") as temporary:
+        found = compare(recipe, data, asked.folder or Path(temporary), asked.kill)
+    found.history().plot(f"{name}.png")
+    print(f"{found.table()}\n\nfigure: {name}.png")
