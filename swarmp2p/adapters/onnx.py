@@ -12,6 +12,7 @@ from typing import Any
 
 import torch
 
+from swarmp2p.adapters.torch_methods import VARIATE
 from swarmp2p.adapters.torch_weights import TorchModel, unwrapped
 from swarmp2p.core.errors import ConfigError, SchemaMismatch
 from swarmp2p.files import require_place
@@ -68,7 +69,8 @@ def _with_weights(module: torch.nn.Module, weights: str | Path | None) -> torch.
     for tensor in (*model.parameters(), *model.buffers()):
         tensor.data = _on_cpu(tensor.data)
     if weights is not None:
-        given = read_weights(Path(weights).expanduser(), "torch")
+        read = read_weights(Path(weights).expanduser(), "torch")
+        given = {name: tensor for name, tensor in read.items() if not name.endswith(VARIATE)}
         try:
             TorchModel(model, share=given.__contains__).set_weights(given)
         except (RuntimeError, ConfigError) as error:

@@ -6,7 +6,7 @@ from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager
 from datetime import timedelta
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Self
 
 import torch
 from torch import distributed
@@ -42,6 +42,8 @@ class SwarmCallback(TrainingLoop):
         share: what travels, if not all does: "trainable" for a model with frozen parts or LoRA adapters, patterns such as
             ["!*bn*"] or "head.*", or a function of a tensor's name.
         privacy: how much the training may tell of any example: then it goes through `make_private`.
+        method: how it trains between merges: "fedprox;mu=0.1", "scaffold" or "fedbn" (docs/methods.md).
+        optimizer: of the loop, for the first two: they add to the gradients before each of its steps.
         options: as `TrainingLoop` takes them, where they are explained: `weight`, `evaluate`, `sync_interval`, `timeout`,
             `on_train_end`, `restore_best_weights`, `on_round`; and as `SwarmPeer.open` does.
     """
@@ -55,6 +57,8 @@ class SwarmCallback(TrainingLoop):
         *,
         share: Share = None,
         privacy: Budget | None = None,
+        method: str = "fedavg",
+        optimizer: torch.optim.Optimizer | None = None,
         **options: Any,
     ) -> None:
         require_kind(privacy)
@@ -66,12 +70,31 @@ class SwarmCallback(TrainingLoop):
         """Addresses of the swarm's contract and of this member, and how many updates the chain had of it."""
         self._may_end_early = privacy is not None
         self._module = given(model, "model")
-        self._own = TorchModel(self._module, share, keeps_buffers=privacy is not None)
+        self._own = TorchModel(self._module, share, keeps_buffers=privacy is not None, method=method)
+        if self._own.method.name == "ditto":
+            raise ConfigError(
+                "ditto trains a second model on each batch, which a callback cannot have your loop do.",
+                "Make a TorchLearner of the loop's step: docs/methods.md.",
+            )
+        self._optimizer = optimizer
+        if privacy is None:  # says at once what is wrong with it
+            self._own.by_method.attach(optimizer)
+            self._own.by_method.detach()
         super().__init__(manifest, self._own, **options)
         self._meeting.privacy_budget = privacy
         if privacy is not None:
             self._meeting.privacy_spent, self._meeting.before_update = self.privacy_spent, self._before_update
             self._meeting.belongs_to = self._belongs_to
+
+    @plain_errors()
+    def __enter__(self) -> Self:
+        if self._budget is None:  # else by `make_private`, so that the method sees no gradient without noise
+            self._own.by_method.attach(self._optimizer)
+        try:
+            return super().__enter__()
+        except BaseException:
+            self._own.by_method.detach()
+            raise
 
     @plain_errors()
     def make_private(self, optimizer: torch.optim.Optimizer, data: DataLoader[Any]) -> DataLoader[Any]:
@@ -99,6 +122,7 @@ class SwarmCallback(TrainingLoop):
         require_extra("privacy", "opacus", "dp_accounting")
         from swarmp2p.adapters.torch_private import PrivateTraining
 
+        self._own.by_method.detach()
         if self._private is None or self._private.is_passed_by():
             self._load("head")  # without what may have been trained before this
         if self._private is not None:
@@ -116,6 +140,7 @@ class SwarmCallback(TrainingLoop):
         )
         try:
             private.account.belongs_to(*self._given)
+            self._own.by_method.attach(optimizer)
         except BaseException:
             private.close()
             raise
@@ -164,6 +189,7 @@ class SwarmCallback(TrainingLoop):
 
     def _close(self, error: BaseException | None) -> None:
         super()._close(error)
+        self._own.by_method.detach()
         if self._private is not None:
             self._private.close()
 

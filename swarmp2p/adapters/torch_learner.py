@@ -1,15 +1,18 @@
 """A PyTorch module, its batches and the step that trains it, as a learner."""
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import torch
 
 from swarmp2p.adapters.share import Share, require_function
+from swarmp2p.adapters.torch_methods import Ditto
 from swarmp2p.adapters.torch_weights import TorchModel, labels_of
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.extras import require_extra
+from swarmp2p.merge.methods import PERSONAL, method_from_text
 from swarmp2p.merge.tensors import Described
 from swarmp2p.peer.learner import Trained
 from swarmp2p.privacy.budget import Budget, require_kind
@@ -30,11 +33,12 @@ class TorchLearner(TorchModel):
         share: what of the model travels, if not all does.
         privacy: how much the training may tell of any example; with `epsilon`, and with `noise` or `steps`, which are
             rounds times batches. Then `batches` is a DataLoader. Once the budget is spent the learner has finished.
-        optimizer: with which `step` trains; needed for `privacy`.
+        optimizer: with which `step` trains; needed for `privacy`, and for methods that change gradients.
+        method: how it trains between merges: "fedprox;mu=0.1", "scaffold", "ditto;lambda=0.1" or "fedbn" (docs/methods.md).
         names: `columns`, `classes` and `vocabulary`, as callbacks take them.
 
     Raises:
-        ConfigError: `model` is no module; or the weight is not known; or what `privacy` needs is not given.
+        ConfigError: `model` is no module; or the weight is not known; or what `privacy` or `method` needs is not given.
     """
 
     def __init__(
@@ -48,6 +52,7 @@ class TorchLearner(TorchModel):
         share: Share = None,
         privacy: Budget | None = None,
         optimizer: torch.optim.Optimizer | None = None,
+        method: str = "fedavg",
         **names: Any,
     ) -> None:
         require_kind(privacy)
@@ -63,6 +68,26 @@ class TorchLearner(TorchModel):
         self._batches = _without_end(batches)
         self._step = step
         self._evaluate = require_function("evaluate", evaluate)
+        self._given_optimizer = optimizer
+        if not method_from_text(method).is_plain:
+            self.use_method(method)
+
+    def use_method(self, method: str) -> None:
+        """Train by this method instead, before anything is trained; `simulate` calls it. Raises ConfigError: there is no such
+        method, or not for this learner."""
+        if method_from_text(method).name == "ditto" and self._private is not None:
+            raise ConfigError(
+                "ditto trains on each batch twice, and a privacy budget allows one step for each.",
+                "Take another method, or train a copy of the swarm's last model on with this member's data.",
+            )
+        self.by_method.detach()
+        self._take_method(method)
+        self.by_method.attach(self._given_optimizer)  # after the budget's noise: it sees nothing else of the examples
+
+    def personal(self) -> AbstractContextManager[None]:
+        """In the block `model` is this member's personal one, to predict with, to save or to load. With other methods than
+        Ditto there is only one. Not while a peer has the learner in another thread."""
+        return self.by_method.personal()
 
     def _make_private(self, budget: Budget, optimizer: torch.optim.Optimizer | None, batches: Any) -> Iterable[Any]:
         if optimizer is None:
@@ -105,7 +130,7 @@ class TorchLearner(TorchModel):
         self.model.train()
         for self._left in range(interval, 0, -1):
             batch = next(self._batches)
-            self._step(*(batch if isinstance(batch, tuple | list) else (batch,)))
+            self.by_method.train(partial(self._step, *(batch if isinstance(batch, tuple | list) else (batch,))))
             if self._private is not None:
                 self._private.require_private()
             if self.finished:  # and so this batch has changed nothing
@@ -114,10 +139,16 @@ class TorchLearner(TorchModel):
         return None
 
     def evaluate(self) -> Any:
+        """Of the swarm's model. With Ditto, metrics that have names are also there of the personal one."""
         if self._evaluate is None:
             return None
         with self.evaluating():
-            return self._evaluate()
+            found = self._evaluate()
+            if not (isinstance(self.by_method, Ditto) and isinstance(found, Mapping)):
+                return found
+            found = dict(found)
+            with self.personal():
+                return found | {f"{PERSONAL}{name}": value for name, value in self._evaluate().items()}
 
     @contextmanager
     def evaluating(self) -> Iterator[None]:

@@ -10,7 +10,9 @@ from typing import Any
 import torch
 
 from swarmp2p.adapters.share import Share, travelling
+from swarmp2p.adapters.torch_methods import KINDS, FedAvg, staying
 from swarmp2p.core.errors import ConfigError, SchemaMismatch
+from swarmp2p.merge.methods import method_from_text
 from swarmp2p.merge.tensors import Described, write_weights
 
 _log = logging.getLogger(__name__)
@@ -27,22 +29,39 @@ class TorchModel:
         share: what travels, see `Share`. All else stays as it is here: it is neither read nor written.
         keeps_buffers: as for a model that is trained with a privacy budget. They are given away as they came, since what a
             program makes of its examples there is not private; and evaluations go without gradients.
+        method: by which it is trained: it may keep tensors here, and send some of its own.
 
     Raises:
-        ConfigError: it is no module, or nothing of it would travel.
+        ConfigError: it is no module, or nothing of it would travel, or the method is none for it.
     """
 
-    def __init__(self, module: torch.nn.Module, share: Share = None, *, keeps_buffers: bool = False) -> None:
+    def __init__(
+        self, module: torch.nn.Module, share: Share = None, *, keeps_buffers: bool = False, method: str = "fedavg"
+    ) -> None:
         if not isinstance(module, torch.nn.Module):
             raise ConfigError(f"The model is a {type(module).__name__}.", "Give the torch.nn.Module itself.")
         self._module = bare = unwrapped(module)
+        self._keeps_buffers = keeps_buffers
         # What else is in a state_dict, by a module's own get_extra_state, is no tensor.
         tensors = {_plain(name): name for name, value in bare.state_dict().items() if isinstance(value, torch.Tensor)}
         parameters = bare.named_parameters(remove_duplicate=False)
         trainable = {_plain(name) for name, parameter in parameters if parameter.requires_grad}
-        self._names = {name: tensors[name] for name in travelling(tensors, trainable, share)}
-        self._kept = self.untrained() if keeps_buffers else set()
-        self._evaluates_plainly = keeps_buffers
+        self._chosen = {name: tensors[name] for name in travelling(tensors, trainable, share)}
+        """By `share`: each tensor's name in the module, by that among the weights."""
+        self._take_method(method)
+
+    def _take_method(self, text: str) -> None:
+        method = method_from_text(text)
+        here = tuple(map(_plain, staying(method, self._module)))
+        names = {plain: name for plain, name in self._chosen.items() if not plain.startswith(here)}
+        if not names:
+            raise ConfigError(f"Nothing of the model travels with {method}.", "Share more than its BatchNorm layers.")
+        parameters = {_plain(name): each for name, each in self._module.named_parameters() if each.requires_grad}
+        shared = {plain: each for plain, each in parameters.items() if plain in names}
+        self.method, self._names = method, names
+        self.by_method: FedAvg = KINDS[method.name](method, self._module, shared)
+        """What carries the method out."""
+        self._kept = self._travelling_buffers() if self._keeps_buffers else set()
         self._buffers: dict[str, torch.Tensor] = {}
         """Of these, as they came."""
         self._base = self._digest_of_base()
@@ -64,14 +83,17 @@ class TorchModel:
         """Copies, on the CPU."""
         state = self._module.state_dict()
         own = {plain: state[name].detach().cpu().clone() for plain, name in self._names.items()}
-        return Described(own | self._buffers, base=self._base)
+        return Described(own | self._buffers | self.by_method.give(), base=self._base)
 
     def set_weights(self, weights: Mapping[str, Any]) -> None:
         """Load merged weights. Raises SchemaMismatch: they are another model's."""
-        if weights.keys() != self._names.keys():
-            differ = sorted(weights.keys() ^ self._names.keys())[0]
-            raise SchemaMismatch(f"{differ} is in the swarm's model or in this one, not in both.", "Have one `share`.")
-        self._module.load_state_dict({self._names[plain]: value for plain, value in weights.items()}, strict=False)
+        if differ := sorted(weights.keys() ^ (self._names.keys() | self.by_method.travelling)):
+            raise SchemaMismatch(
+                f"{differ[0]} is in the swarm's model or in this one, not in both.",
+                "Have one `share` and one `method`.",
+            )
+        self._module.load_state_dict({name: weights[plain] for plain, name in self._names.items()}, strict=False)
+        self.by_method.take(weights)
         self._buffers = {name: torch.as_tensor(weights[name]).clone() for name in self._kept}
 
     @contextmanager
@@ -80,23 +102,29 @@ class TorchModel:
         modes = [(module, module.training) for module in self._module.modules()]
         try:
             # With a budget, gradients of an evaluation would be taken for the next step's.
-            with torch.set_grad_enabled(torch.is_grad_enabled() and not self._evaluates_plainly):
+            with torch.set_grad_enabled(torch.is_grad_enabled() and not self._keeps_buffers):
                 yield
         finally:
             for module, training in modes:
                 module.training = training
 
     def untrained(self) -> set[str]:
-        """Buffers that travel, such as running statistics."""
+        """Buffers that travel, such as running statistics, and what the method sends."""
+        return self._travelling_buffers() | self.by_method.travelling
+
+    def _travelling_buffers(self) -> set[str]:
         buffers = {_plain(name) for name, _ in self._module.named_buffers(remove_duplicate=False)}
         return buffers & self._names.keys()
 
     def whole(self, weights: Mapping[str, Any]) -> dict[str, Any]:
         """A state_dict with these weights, and with this module's own where they have none."""
-        return {_plain(name): value for name, value in self._module.state_dict().items()} | dict(weights)
+        given = {name: value for name, value in weights.items() if name not in self.by_method.travelling}
+        return {_plain(name): value for name, value in self._module.state_dict().items()} | given
 
 
-def save_first_model(model: torch.nn.Module, path: str | Path, share: Share = None, **names: Any) -> None:
+def save_first_model(
+    model: torch.nn.Module, path: str | Path, share: Share = None, *, method: str = "fedavg", **names: Any
+) -> None:
     """Write the first model of a swarm, as a safetensors file for `swarmp2p found`.
 
     It has the model's `state_dict`, and names the buffers: running statistics of a BatchNorm are not trained, so merge rules
@@ -104,6 +132,7 @@ def save_first_model(model: torch.nn.Module, path: str | Path, share: Share = No
 
     Args:
         share: what travels, if not all does; every member gives the same to its callback.
+        method: by which members train; with "scaffold" and "fedbn" other tensors travel.
         names: `columns`, `classes` and `vocabulary` (a tokenizer, or words in order): what these mean at all members.
     """
     if any(each.__module__.partition(".")[0] == "keras" for each in type(model).__mro__):
@@ -112,7 +141,7 @@ def save_first_model(model: torch.nn.Module, path: str | Path, share: Share = No
             "which names its tensors as they do"
         )
     names = {"classes": labels_of(model)} | names
-    first = TorchModel(model, share)
+    first = TorchModel(model, share, method=method)
     write_weights(Described(first.get_weights(), **names), path, untrained=first.untrained())
 
 

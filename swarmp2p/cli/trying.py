@@ -196,6 +196,7 @@ def check(chosen: Options) -> None:
 @click.option("--partition", metavar="TEXT", help='Who has which data, such as "by_label;alpha=0.1".  [default: equal]')
 @click.option("--rule", default="weighted_mean", help="The merge rule, as in swarm.toml.")
 @click.option("--apply", default="replace", help="The apply rule, as in swarm.toml.")
+@click.option("--method", metavar="TEXT", help="How members train: fedavg, fedprox, scaffold, ditto or fedbn.")
 @click.option("--overlap", is_flag=True, help="Members train on while a round merges, as on slow links.")
 @click.option("--swarm-size", type=options.Whole(1), help="So many members are an inner swarm, and these are merged.")
 @click.option("--inner-rounds", type=options.Whole(1), default=1, help="Merges of an inner swarm for each update.")

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.files import require_place
+from swarmp2p.merge.methods import PERSONAL
 from swarmp2p.merge.tensors import write_weights
 from swarmp2p.simulation.data import Metrics
 
@@ -122,7 +123,10 @@ class History:
         lines.append(("swarm", self.rounds[-1].metric, ""))
         if self.central:
             lines.append(("central", self.central[-1].get(name), ""))
-        return "\n".join(f"{who:>7}  {_shown(value):>{_width(name)}}{spread}" for who, value, spread in lines)
+        if found := [each[PERSONAL + name] for each in self.rounds[-1].members.values() if PERSONAL + name in each]:
+            lines.append(("personal", sum(found) / len(found), f"  {_shown(min(found))} to {_shown(max(found))}"))
+        left = max(7, *(len(who) for who, _, _ in lines))
+        return "\n".join(f"{who:>{left}}  {_shown(value):>{_width(name)}}{spread}" for who, value, spread in lines)
 
     def plot(self, path: str | Path | None = None) -> "Figure":
         """The metric of merged models round by round, with what members find, and `compare`'s results.

@@ -11,6 +11,7 @@ from typing import Any, TypeAlias
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.files import take_place
 from swarmp2p.merge.apply import OnTop, keeps_own
+from swarmp2p.merge.methods import Method
 from swarmp2p.merge.tensors import Kind, as_given, kind_of, refuse_other_model, write_weights
 from swarmp2p.merge.validate import check_file
 from swarmp2p.peer.learner import Learner, has_finished, is_elsewhere, require_learner
@@ -94,7 +95,7 @@ class Member:
             self.load(learner, self._update, terms)
         elif start is not None or look is None:
             self.load(learner, start or head, terms)
-        elif self._trained and not terms.apply.replaces:
+        elif self._trained and keeps_own(terms.apply):
             mixed = self._update  # it was merged, and is of no more use
             terms.apply.mix(self._weights, head, mixed)
             self.load(learner, mixed, terms)
@@ -142,6 +143,12 @@ class Member:
         return Update(path, self.weight(learner), trains)
 
 
+def method_of(learner: object) -> Method:
+    """By which a learner trains."""
+    said = getattr(learner, "method", None)
+    return said if isinstance(said, Method) else Method()
+
+
 @dataclass(frozen=True, slots=True)
 class Cast:
     """Makes members."""
@@ -154,6 +161,8 @@ class Cast:
     seed: int
     folder: Path
     keep: bool
+    method: Method | None = None
+    """By which all learners train; None: as they were made."""
 
     def members(self) -> list[Member]:
         return [self._member(number, name, str(number), keep=self.keep) for number, name in enumerate(self.rows)]
@@ -175,6 +184,24 @@ class Cast:
         return Member("central", make, count, self.seed + len(self.rows), keep=True, folder=self.folder / "central")
 
     def _learner(self, number: int | None, rows: Rows | None) -> Any:
+        learner = self._made(number, rows)
+        if self.method is None or self.method == method_of(learner):
+            return learner
+        require_learner(learner, "What make_learner returned")
+        if is_elsewhere(learner):
+            raise ConfigError(
+                "A folder's program says itself by which method it trains.",
+                f'Give method="{self.method}" to its SwarmCallback or TorchLearner: docs/methods.md.',
+            )
+        if not callable(use := getattr(learner, "use_method", None)):
+            raise ConfigError(
+                f"A {type(learner).__name__} cannot train by {self.method.name}, which needs gradients or layers.",
+                'Take a TorchLearner, or apply="nesterov", which goes with all learners: docs/methods.md.',
+            )
+        use(str(self.method))
+        return learner
+
+    def _made(self, number: int | None, rows: Rows | None) -> Any:
         part = self.data if rows is None else take(self.data, rows)
         arguments = () if part is None else part if isinstance(part, tuple) else (part,)
         try:

@@ -10,7 +10,7 @@ import warnings
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import Executor, ProcessPoolExecutor, ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager, nullcontext
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from functools import partial
 from multiprocessing import get_context
 from pathlib import Path
@@ -18,11 +18,12 @@ from tempfile import TemporaryDirectory
 from typing import Any, TypeVar
 
 from swarmp2p.core.config import Knobs
-from swarmp2p.core.errors import ConfigError, InvalidUpdate
-from swarmp2p.merge.apply import apply_from_text, refuse_to_train_ahead
+from swarmp2p.core.errors import ConfigError, InvalidUpdate, SchemaMismatch
+from swarmp2p.merge.apply import ApplyRule, apply_from_text, refuse_to_train_ahead
 from swarmp2p.merge.first_model import genesis_file, mergeable_schema
-from swarmp2p.merge.registry import rule_from_draft
-from swarmp2p.merge.tensors import Kind, kind_of, read_weights, write_weights
+from swarmp2p.merge.methods import PERSONAL, Method, method_from_text
+from swarmp2p.merge.registry import DEFAULT_RULE_ID, rule_from_draft
+from swarmp2p.merge.tensors import Described, Kind, kind_of, read_weights, schema_of, write_weights
 from swarmp2p.merge.validate import DEFAULT_MAX_ABS
 from swarmp2p.nested.outer import require_knobs
 from swarmp2p.peer.learner import is_elsewhere
@@ -32,7 +33,7 @@ from swarmp2p.simulation.chance import OwnChance
 from swarmp2p.simulation.data import Metrics, Models, Terms, Update, mean, metrics_of
 from swarmp2p.simulation.history import History, SimulatedRound
 from swarmp2p.simulation.inner_swarms import InnerSwarms, Nesting, most_members, nest
-from swarmp2p.simulation.members import Cast, Judge, Look, Member
+from swarmp2p.simulation.members import Cast, Judge, Look, Member, method_of
 from swarmp2p.simulation.partitions import Partition, deal
 from swarmp2p.terms.manifest import colluders_by_default
 
@@ -58,12 +59,17 @@ class Swarm:
     """The learners compute in processes of their own."""
     nesting: Nesting | None = None
     """The members are those of inner swarms, which merge on the terms above."""
+    method: Method = field(default_factory=Method)
+    """By which the learners train."""
+
+    def judge_at(self, place: int) -> Judge | None:
+        """The first member shows the judge a merged model; all do where each has layers of its own in it."""
+        return self.judge if place == 0 or self.method.name == "fedbn" else None
 
     def judged(self, looks: Sequence[Look]) -> Metrics:
         """What is thought of a model that all have looked at."""
-        if self.judge is not None:
-            return looks[0].judged
-        return mean([look.metrics for look in looks], [look.weight for look in looks])
+        found = [look.metrics if self.judge is None else look.judged for look in looks]
+        return mean(found, [look.weight for look in looks])
 
 
 class Crew:
@@ -101,7 +107,7 @@ def take_turn(
         What it thinks of the model; and its update, unless `batches` is 0 or peers would refuse it: the round of a real swarm
         goes on without that.
     """
-    member, judge = swarm.members[place], swarm.judge if place == 0 else None
+    member, judge = swarm.members[place], swarm.judge_at(place)
     with member.learner() as learner:
         look = member.take_over(learner, head, start, swarm.terms, judge, validate=validate)
         if not batches:
@@ -162,8 +168,8 @@ def run_rounds(
         if number:
             said = {member.name: look.metrics for member, look in zip(swarm.members, looks, strict=True)}
             judged = swarm.judged(looks)
-            if number == 1 and not judged:
-                _log.warning("No metric says how good the models are: give the learners, or `simulate`, evaluate=…")
+            if number == 1:
+                _warn_if_unjudged(swarm.method, judged, looks)
             yield SimulatedRound(number, models.cid, included, judged, said, merged_at, received)
         if trained:
             updates = inner.updates(models.head, made, again) if inner else [each for each in made if each is not None]
@@ -174,6 +180,13 @@ def run_rounds(
             included = len(updates)
             models.merge(updates)
             merged_at = time.monotonic() - began
+
+
+def _warn_if_unjudged(method: Method, judged: Metrics, looks: Sequence[Look]) -> None:
+    if not judged:
+        _log.warning("No metric says how good the models are: give the learners, or `simulate`, evaluate=…")
+    elif method.name == "ditto" and not any(name.startswith(PERSONAL) for look in looks for name in look.metrics):
+        _log.warning('No metric says how good the personal models are: have the learners\' evaluate return {"NAME": …}')
 
 
 def _received(terms: Terms, members: int) -> int:
@@ -274,6 +287,24 @@ def add_comparison(history: History, crew: Crew, central: Member | None, rounds:
         history.central.append(_all_look(crew, model) if judged is None else judged)
 
 
+def _without_method(cast: Cast, crew: Crew, processes: int, stack: ExitStack) -> tuple[Cast, Crew]:
+    """The same members and first model, for a comparison: a method would tie the model of a member alone to the first one,
+    or have others judge it with their layers in it."""
+    swarm = crew.swarm
+    if swarm.method.is_plain:
+        return cast, crew
+    cast = replace(cast, method=Method(), folder=cast.folder / "plain")
+    cast.folder.mkdir()
+    members, first = cast.members(), cast.folder / "first.safetensors"
+    with members[0].learner() as learner:
+        own: Any = learner.get_weights()
+    given, weights = read_weights(swarm.genesis, kind_of(own), swarm.terms.weights_schema.by_name()), Described(own)
+    weights |= {name: given[name] for name in given.keys() & weights.keys()}
+    schema = write_weights(weights, first)
+    terms = Terms(rule_from_draft(DEFAULT_RULE_ID), ApplyRule(), swarm.terms.max_abs, schema)
+    return cast, stack.enter_context(open_crew(Swarm(members, cast.twin, terms, first, swarm.judge), processes))
+
+
 def _train_twin(swarm: Swarm, place: int, *, batches: int) -> tuple[Path, Metrics | None, Metrics]:
     """As `_train`, and what the member itself says of its model."""
     twin = swarm.twin(place)
@@ -307,10 +338,9 @@ def simulate(
     members: int | Sequence[str] | None = None,
     rounds: int = 50, sync_interval: int = 20,
     partition: Partition | str | None = None,
-    rule: str = "weighted_mean", apply: str = "replace", overlap: bool = False,
+    rule: str = "weighted_mean", apply: str = "replace", overlap: bool = False, method: str | None = None,
     first_model: Mapping[str, Any] | str | Path | None = None,
-    evaluate: Judge | None = None,
-    compare: bool = False,
+    evaluate: Judge | None = None, compare: bool = False,
     keep_learners: bool = True, processes: int = 1, seed: int = 0,
     on_round: Callable[[SimulatedRound], object] | None = None, on_turn: Callable[[int, str], object] | None = None,
     swarm_size: int | None = None, inner_rounds: int = 1, inner_rule: str = "weighted_mean",
@@ -325,6 +355,7 @@ def simulate(
         rounds, sync_interval: merges, and the batches that each member trains before one.
         partition: who has which part, such as by_label(alpha=0.1) or "by_label;alpha=0.1"; None: equal parts.
         rule, apply, overlap: as swarm.toml has them, under [merge] and [local].
+        method: how all members train, such as "scaffold" (docs/methods.md); None: as the learners say, by default "fedavg".
         first_model: weights by name, or a safetensors file; None: those of the first learner.
         evaluate: judges a merged model once for all, on data that nobody trains on. It is called with a learner that holds
             the model, and returns what a learner's evaluate does. None: the members' own metrics count, by their weights.
@@ -345,7 +376,7 @@ def simulate(
     with ExitStack() as stack:
         folder = Path(stack.enter_context(TemporaryDirectory(prefix="swarmp2p-", ignore_cleanup_errors=True)))
         rows = deal(data, members, partition, seed, most_members(swarm_size, inner_rounds, inner_rule))
-        cast = Cast(make_learner, data, rows, seed, folder, keep_learners)
+        cast = Cast(make_learner, data, rows, seed, folder, keep_learners, _named(method))
         swarm, kind = _found(cast, rule, apply, overlap, first_model, evaluate, stack)
         swarm, inner = _nested(swarm, folder, len(rows), overlap, swarm_size, inner_rounds, inner_rule)
         history, crew = History(parts=cast.rows), stack.enter_context(open_crew(swarm, counted("processes", processes)))
@@ -357,8 +388,13 @@ def simulate(
                 if on_round is not None:
                     on_round(each)
             if compare:
+                cast, crew = _without_method(cast, crew, processes, stack)
                 add_comparison(history, crew, cast.central(), rounds, sync_interval * inner_rounds)
     return history
+
+
+def _named(method: str | None) -> Method | None:
+    return None if method is None else method_from_text(method)
 
 
 def _nested(
@@ -403,7 +439,14 @@ def _found(
         )
     with members[0].learner() as learner:
         own, named = learner.get_weights(), getattr(learner, "untrained", None)  # as TorchLearner names its buffers
-        elsewhere = is_elsewhere(learner)
+        elsewhere, method = is_elsewhere(learner), method_of(learner)
+    if method.remembers and not cast.keep:
+        raise ConfigError(
+            f"With {method.name} each member has something of its own that lasts from round to round.",
+            "Leave keep_learners=False out.",
+        )
+    if first_model is not None and not method.is_plain:
+        _require_tensors(first_model, own, method)
     if isinstance(first_model, str | Path):
         model = Path(first_model)
     else:
@@ -415,7 +458,17 @@ def _found(
     schema = mergeable_schema(genesis, rule, DEFAULT_MAX_ABS)
     terms = Terms(rule, apply_rule, DEFAULT_MAX_ABS, schema)
     judge = None if evaluate is None else _apart(evaluate, cast.seed)
-    return Swarm(members, cast.twin, terms, genesis, judge, elsewhere), kind_of(own)
+    return Swarm(members, cast.twin, terms, genesis, judge, elsewhere, method=method), kind_of(own)
+
+
+def _require_tensors(first: Mapping[str, Any] | str | Path, own: Mapping[str, Any] | Path, method: Method) -> None:
+    """A method may send tensors that a model has not, and keep some that it has."""
+    given = schema_of(Path(first) if isinstance(first, str) else first)
+    if differ := sorted(given.by_name().keys() ^ schema_of(own).by_name().keys()):
+        raise SchemaMismatch(
+            f"{differ[0]} is in the first model or among what travels with {method.name}, not in both.",
+            f'Write the first model by save_first_model(model, path, method="{method.name}").',
+        )
 
 
 def _apart(evaluate: Judge, seed: int) -> Judge:

@@ -93,6 +93,8 @@ def test_mistakes_end_in_a_line(tmp_path: Path, capsys: pytest.CaptureFixture[st
         (("averages:Average",), "make_learner cannot be called with no data"),
         (("averages:Average", "--data", "averages:date"), "has no date. Did you mean data?"),
         (("averages:Average", "--data", "averages:data", "--rule", "krum", "--members", "4"), "krum/1;f=1 needs 5"),
+        (("averages:Average", "--data", "averages:data", "--method", "fedprox;mu=1"), "cannot train by fedprox"),
+        (("averages:Average", "--data", "averages:data", "--method", "fedproxy"), "There is no method 'fedproxy'"),
     ):
         assert swarmp2p(tmp_path, "simulate", *arguments) == 1
         told = capsys.readouterr().err
