@@ -31,6 +31,17 @@ from swarmp2p.demo.data import FOUR
 from swarmp2p.simulation import History, by_column
 
 
+def digit_images() -> tuple[torch.Tensor, torch.Tensor, Any]:
+    """Images, their digits, and the member that has each."""
+    images, labels = load_digits(return_X_y=True)
+    owner = np.array([next(member for member, known in enumerate(FOUR) if label in known) for label in labels])
+    return torch.tensor(images / 16, dtype=torch.float32), torch.from_numpy(labels), owner
+
+
+def digit_learner(x: torch.Tensor, y: torch.Tensor) -> Network:
+    return Network(Sequential(Linear(64, 64), ReLU(), Linear(64, 10)), x, y, rate=0.1, batch_size=16)
+
+
 def digits(
     seed: int,
     *,
@@ -40,19 +51,14 @@ def digits(
     compare: bool = True,
 ) -> History:
     """Four members, each of which knows only two or three of the ten digits, as in `make demo`."""
-    images, labels = load_digits(return_X_y=True)
-    train, test = held_out(labels, seed, tuning=tuning)
-    owner = np.array([next(member for member, known in enumerate(FOUR) if label in known) for label in labels])
-    x, y = torch.tensor(images / 16, dtype=torch.float32), torch.from_numpy(labels)
-
-    def make_learner(x: torch.Tensor, y: torch.Tensor) -> Network:
-        return Network(Sequential(Linear(64, 64), ReLU(), Linear(64, 10)), x, y, rate=0.1, batch_size=16)
+    x, y, owner = digit_images()
+    train, test = held_out(y.numpy(), seed, tuning=tuning)
 
     def judge(learner: Network) -> dict[str, float]:
         return {"accuracy": float((learner.predict(x[test]).argmax(1) == y[test]).float().mean())}
 
     return simulate(
-        make_learner, (x[train], y[train]), partition=by_column(owner[train]),
+        digit_learner, (x[train], y[train]), partition=by_column(owner[train]),
         rule=rule, apply=apply, rounds=200, sync_interval=5, evaluate=judge, compare=compare, seed=seed,
     )  # fmt: skip
 

@@ -18,9 +18,12 @@ class Shuffled:
     x: torch.Tensor
     y: torch.Tensor
     size: int
+    whole: bool = False
+    """What is left over after the last whole batch is left out, if there is one."""
 
     def __iter__(self) -> Iterator[tuple[torch.Tensor, torch.Tensor]]:
-        for rows in torch.randperm(len(self.y)).split(self.size):
+        order, whole = torch.randperm(len(self.y)), len(self.y) // self.size * self.size
+        for rows in (order[:whole] if self.whole and whole else order).split(self.size):
             yield self.x[rows], self.y[rows]
 
 
@@ -30,11 +33,20 @@ class Network(TorchLearner):
     Args:
         x, y: this member's samples, and the numbers of their classes.
         rate: the learning rate.
+        drop_last: leave out a last, smaller batch, as a BatchNorm needs it.
     """
 
     def __init__(
-        self, model: torch.nn.Module, x: torch.Tensor, y: torch.Tensor, *, rate: float, batch_size: int
+        self,
+        model: torch.nn.Module,
+        x: torch.Tensor,
+        y: torch.Tensor,
+        *,
+        rate: float,
+        batch_size: int,
+        drop_last: bool = False,
     ) -> None:
+        self.rate, self.batch_size = rate, batch_size
         optimizer = torch.optim.SGD(model.parameters(), lr=rate)
 
         def step(x: torch.Tensor, y: torch.Tensor) -> None:
@@ -42,7 +54,7 @@ class Network(TorchLearner):
             cross_entropy(model(x), y).backward()
             optimizer.step()
 
-        super().__init__(model, Shuffled(x, y, batch_size), step, weight=len(y))
+        super().__init__(model, Shuffled(x, y, batch_size, drop_last), step, weight=len(y), optimizer=optimizer)
 
     def predict(self, x: torch.Tensor) -> torch.Tensor:
         """The probability of each class."""

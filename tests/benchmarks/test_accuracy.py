@@ -1,12 +1,17 @@
-"""`make accuracy` ends with an error if a swarm misses its bound."""
+"""`make accuracy` ends with an error if a swarm misses its bound; methods are compared on its tasks."""
 
 import json
+import re
+from dataclasses import replace
+from pathlib import Path
 
 import pytest
+import torch
 
-from benchmarks import accuracy
+import examples.heart.__main__ as heart
+from benchmarks import accuracy, methods
 from benchmarks.accuracy import Task
-from swarmp2p.simulation import History, SimulatedRound
+from swarmp2p.simulation import History, SimulatedRound, equal
 
 CENTRAL = 0.9
 
@@ -49,3 +54,26 @@ def test_the_swarm_alone_has_no_bound_beside_others(
 def test_one_can_compare_without_a_bound() -> None:
     assert Task(accuracy.digits).bound(CENTRAL) is None
     assert Task(accuracy.digits, least=0.95).bound(CENTRAL) == 0.95
+
+
+def test_methods_are_compared_on_the_same_task() -> None:
+    found = methods.measure(methods.TASKS["heart"], methods.Way("fedavg"), seed=0)
+    assert found["all"] == pytest.approx(heart.train(0, compare=False).metric)
+
+
+def test_held_out_samples_count_as_a_member_has_their_labels() -> None:
+    held = torch.tensor([0, 0, 0, 1, 2])
+    split = methods.Split((held, held), (held, held), equal())
+    assert split.shares("0", torch.tensor([0, 0, 0, 1, 1, 1])).tolist() == [1, 1, 1, 3, 0]
+
+
+def test_tables_of_methods_are_made_once(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setattr(methods, "TASKS", {"short": replace(methods.TASKS["breast cancer"], rounds=5, interval=1)})
+    monkeypatch.setattr("sys.argv", ["methods", "--seeds", "1", "--keep", str(tmp_path / "runs.json")])
+    methods.main()
+    first = capsys.readouterr()
+    assert len(re.findall(r"^\| .* \| [01]?\.\d{3}", first.out, re.MULTILINE)) == 20
+    methods.main()
+    assert tuple(capsys.readouterr()) == (first.out, "")
