@@ -14,7 +14,7 @@ from swarmp2p.core.errors import ConfigError
 from swarmp2p.extras import require_extra
 from swarmp2p.merge.methods import PERSONAL, method_from_text
 from swarmp2p.merge.tensors import Described
-from swarmp2p.peer.learner import Trained
+from swarmp2p.peer.learner import Trained, cases_in
 from swarmp2p.privacy.budget import Budget, require_kind
 
 if TYPE_CHECKING:
@@ -146,9 +146,10 @@ class TorchLearner(TorchModel):
             found = self._evaluate()
             if not (isinstance(self.by_method, Ditto) and isinstance(found, Mapping)):
                 return found
-            found = dict(found)
+            cases, found = cases_in(found), dict(found)
             with self.personal():
-                return found | {f"{PERSONAL}{name}": value for name, value in self._evaluate().items()}
+                found |= {f"{PERSONAL}{name}": value for name, value in self._evaluate().items()}
+            return found if cases is None else cases.with_metrics(found)
 
     @contextmanager
     def evaluating(self) -> Iterator[None]:

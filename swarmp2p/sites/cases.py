@@ -2,6 +2,7 @@
 
 import math
 from collections.abc import Iterable, Iterator, Mapping
+from copy import copy
 from typing import Any
 
 import numpy as np
@@ -66,6 +67,12 @@ class Cases(Mapping[str, float]):
 
     def __repr__(self) -> str:
         return f"Cases({len(self.truth)} of them: {self._metrics})"
+
+    def with_metrics(self, metrics: Mapping[str, float]) -> "Cases":
+        """The same cases, with further numbers."""
+        made = copy(self)
+        made._metrics = self._metrics | dict(metrics)
+        return made
 
     def _right(self) -> NDArray[np.bool_]:
         right: NDArray[np.bool_] = self.probabilities.argmax(1) == self.truth

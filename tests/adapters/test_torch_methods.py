@@ -18,7 +18,7 @@ from torch.nn.functional import mse_loss
 from torch.testing import assert_close
 from torch.utils.data import DataLoader, TensorDataset
 
-from swarmp2p import Budget, SwarmCallback, save_first_model, simulate, swarm_scaler
+from swarmp2p import Budget, Cases, SwarmCallback, save_first_model, simulate, swarm_scaler
 from swarmp2p.adapters.numpy import NumpyLearner
 from swarmp2p.adapters.torch_learner import TorchLearner
 from swarmp2p.core.errors import ConfigError, SchemaMismatch
@@ -426,3 +426,15 @@ def test_what_cannot_work_is_refused(method: str, make: Any, settings: dict[str,
 def test_a_callback_refuses_at_once(method: str, said: str) -> None:
     with pytest.raises(ConfigError, match=said):
         SwarmCallback("swarm.toml", line(), weight=1, method=method)
+
+
+def test_ditto_keeps_the_cases_of_the_merged_model() -> None:
+    model, x = Linear(2, 2), torch.eye(2)
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+    learner = TorchLearner(
+        model, [x], lambda _: None, evaluate=lambda: Cases(torch.arange(2), model(x).softmax(1)), weight=2,
+        optimizer=optimizer, method="ditto",
+    )  # fmt: skip
+    found = learner.evaluate()
+    assert found.scores.cases == (1, 1)
+    assert found["personal AUC"] == found["AUC"]
