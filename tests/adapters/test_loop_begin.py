@@ -46,7 +46,7 @@ def test_a_member_is_told_once_that_it_takes_part(on_round: Any, caplog: pytest.
 
 
 def test_a_vocabulary_is_looked_through_once() -> None:
-    words = Mock(get_vocab=Mock(return_value={"ill": 0}))
+    words = Mock(spec=["get_vocab"], get_vocab=Mock(return_value={"ill": 0}))
     meeting = Meeting(Mock(get_weights=dict), None, {"vocabulary": words})
     first, second = meeting._own_weights(), meeting._own_weights()
     assert schema_of(first).metadata == schema_of(second).metadata == Described({}, vocabulary=words).metadata
