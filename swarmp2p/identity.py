@@ -5,6 +5,7 @@ import hashlib
 import json
 import os
 import secrets
+from collections.abc import Iterable, Mapping
 from pathlib import Path
 from string import hexdigits
 
@@ -124,6 +125,12 @@ def public_key_at(multiaddr: str) -> PublicKey | None:
         return public_key_in(multibase.decode("z" + multiaddr.rpartition("/p2p/")[2]))
     except (ValueError, KeyError):
         return None
+
+
+def public_keys_in(addresses: Mapping[Address, Iterable[str]]) -> dict[Address, bytes]:
+    """The compressed public keys that members' recorded multiaddrs name, each under the address that follows from it."""
+    keys = (public_key_at(text) for multiaddrs in addresses.values() for text in multiaddrs)
+    return {address_of(key): key.format() for key in keys if key is not None}
 
 
 def recover(digest: bytes, signature: bytes) -> Address | None:

@@ -233,11 +233,10 @@ def ask_command(manifest: Path, home: Path, why: str, readers: tuple[Address, ..
 async def _public_keys(board: "Board", readers: Sequence[Address]) -> list[bytes]:
     """Of members' node keys, as their recorded addresses name them."""
     from swarmp2p.admin.once import open_contract
-    from swarmp2p.identity import Key, address_of, public_key_at
+    from swarmp2p.identity import Key, public_keys_in
 
     async with open_contract(board.manifest, Key.generate()) as (contract, _):
-        texts = [text for each in (await contract.addresses()).values() for text in each]
-    known = {address_of(key): key.format() for text in texts if (key := public_key_at(text)) is not None}
+        known = public_keys_in(await contract.addresses())
     keys = [board.past.people[each].key if each in board.past.people else each for each in readers]
     if missing := [each for each in keys if each not in known]:
         raise ConfigError(

@@ -4,18 +4,15 @@ for the public, nothing from which a small count follows."""
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any
 
 from swarmp2p.chain.json_rpc import from_hex, to_hex
 from swarmp2p.content.unixfs import cid_text
 from swarmp2p.core.types import Address
 from swarmp2p.dashboard.board import Board
-from swarmp2p.dashboard.digest import best_round
+from swarmp2p.dashboard.digest import Json, best_round
 from swarmp2p.sites.scores import FEW, OF_ALL_CASES, Estimate, Scores, gains, together
-from swarmp2p.sites.statements import Result, Statement, Table, Tested, account, of_kind
+from swarmp2p.sites.statements import LAST_ROUNDS, Result, Statement, Table, Tested, account, of_kind
 from swarmp2p.sites.sums import summed
-
-Json = dict[str, Any]
 
 BELOW, ENOUGH, WITHHELD = f"<{FEW}", f"≥{FEW}", "withheld"
 DECIMALS = 2
@@ -114,7 +111,7 @@ class _Joined:
         """The best model, the last ones, the members' own: those that the chain has, or their members."""
         told = {each.round for table in self._tables.values() for each in table.says.results if each.trained_by is None}
         told |= {table.says.share.round for table in self._tables.values() if table.says.share is not None}
-        last = sorted(self._board.past.lineage())[:-4:-1]
+        last = sorted(self._board.past.lineage(), reverse=True)[:LAST_ROUNDS]
         for round_ in dict.fromkeys([self._best, *last]):
             if round_ in told and (model := self._merged(round_)) is not None:
                 yield Tested(model=model, round=round_)

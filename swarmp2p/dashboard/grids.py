@@ -33,6 +33,12 @@ class Grid:
         yield self.note
 
 
+def lent_models(by_site: Json) -> list[Json]:
+    """Members' own models that another site has tested."""
+    own = (each for each in by_site["models"] if each["trained_by"] is not None)
+    return [each for each in own if any(row["member"] != each["trained_by"] for row in each["sites"])]
+
+
 def grids(by_site: Json, metric: str, decimals: int = 3) -> list[Grid]:
     """Those that have something in them. `metric`: the swarm's."""
     models = [each for each in by_site["models"] if each["sites"] or each["together"]]
@@ -43,7 +49,7 @@ def grids(by_site: Json, metric: str, decimals: int = 3) -> list[Grid]:
     sites = {row["member"]: row["name"] for each in models for row in each["sites"]}
     compared = [*dict.fromkeys([metric, "accuracy"])]
     found = [] if best is None else [laid.by_site(best), *laid.by_class(best), laid.against_own(best, own, compared)]
-    if lent := [each for each in own if any(row["member"] != each["trained_by"] for row in each["sites"])]:
+    if lent := lent_models(by_site):
         note = "A row for each model, a column for each site whose cases it was tested on."
         rows = [*filter(None, [best]), *lent]
         found += [laid.matrix(f"Trained here, tested everywhere: {name}", note, rows, sites, name) for name in compared]

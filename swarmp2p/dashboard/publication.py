@@ -22,9 +22,9 @@ from swarmp2p.audit.report import Report, as_json
 from swarmp2p.chain.json_rpc import from_hex, to_hex
 from swarmp2p.core.types import Address, Phase
 from swarmp2p.dashboard.board import Board
-from swarmp2p.dashboard.by_site import BELOW, DECIMALS, Json, by_site, with_small_class
-from swarmp2p.dashboard.digest import PLAY_CHAINS, best_round, thinned
-from swarmp2p.dashboard.grids import grids
+from swarmp2p.dashboard.by_site import BELOW, DECIMALS, by_site, with_small_class
+from swarmp2p.dashboard.digest import PLAY_CHAINS, Json, best_round, thinned
+from swarmp2p.dashboard.grids import grids, lent_models
 from swarmp2p.dashboard.table import rounds_json
 from swarmp2p.figure import curves_figure
 from swarmp2p.sites.predictions import as_cell
@@ -61,7 +61,7 @@ def publication(board: Board, audit: Report) -> dict[str, str]:
         autoescape=True, undefined=jinja2.StrictUndefined, trim_blocks=True, lstrip_blocks=True
     )
     page = template.from_string((files(__package__) / "report" / PAGE).read_text(encoding="utf-8")).render(
-        _about(board),
+        _about(board, rounds),
         members=members,
         curves=_curves(board, rounds, drawn),
         grids=grids(sites, board.manifest.metric.name, DECIMALS),
@@ -75,7 +75,7 @@ def publication(board: Board, audit: Report) -> dict[str, str]:
     return found | {PAGE: page}
 
 
-def _about(board: Board) -> Json:
+def _about(board: Board, rounds: Sequence[Json]) -> Json:
     manifest, view, past = board.manifest, board.view, board.past
     assert view is not None
     best = best_round(board, view)
@@ -85,7 +85,7 @@ def _about(board: Board) -> Json:
         "contract": to_hex(manifest.contract),
         "merged": view.merged_rounds,
         "best_round": best,
-        "best": next((each["model"] for each in rounds_json(board)["rounds"] if each["best"]), manifest.genesis_cid),
+        "best": next((each["model"] for each in rounds if each["best"]), manifest.genesis_cid),
         "end": ENDS.get(view.stop_reason.name.lower()) if view.phase is Phase.STOPPED else None,
         "days": " to ".join(dict.fromkeys(map(_day, times[:1] + times[-1:]))),
         "block": view.block_number,
@@ -236,8 +236,7 @@ def _privacy(board: Board, sites: Json) -> Iterator[str]:
         else f"the {manifest.metric.name} that it found of each model"
     )
     yield f"The chain keeps each member's address and weight, and {told}."
-    lent = [each for each in sites["models"] if {row["member"] for row in each["sites"]} - {each["trained_by"]}]
-    if lenders := [board.shown(from_hex(each["trained_by"])) for each in lent if each["trained_by"]]:
+    if lenders := [board.shown(from_hex(each["trained_by"])) for each in lent_models(sites)]:
         yield f"{review.listed(lenders)} lent the others a model of their own, to be tested."
     yield (
         f"In this report and its files, counts of cases and samples below {FEW} stand as “{BELOW}”. Beside a small class the"

@@ -30,6 +30,8 @@ LONGEST_FOR_ALL = 1 << 24
 """Bytes of a statement that goes to all members."""
 KEPT = {"table": 1, "request": 16, "answer": 32}
 """Of each member and kind, so many of the newest statements stay."""
+LAST_ROUNDS = 3
+"""Whose models are in a table, beside the best one."""
 MOST_RESULTS, MOST_NUMBERS = 300, 100
 
 

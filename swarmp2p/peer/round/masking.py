@@ -18,7 +18,7 @@ from swarmp2p.core.messages import Hint
 from swarmp2p.core.store import Draft, Update
 from swarmp2p.core.types import Address, Digest
 from swarmp2p.core.view import View
-from swarmp2p.identity import address_of, public_key_at
+from swarmp2p.identity import public_keys_in
 from swarmp2p.merge.masking import MOST, Mask, MaskedWire, Share, pair_seed, write_masked
 from swarmp2p.peer.context import Context
 from swarmp2p.peer.models import Scratch
@@ -118,8 +118,7 @@ class Masking:
     async def _keys(self, roster: Mapping[Address, Digest]) -> Mapping[Address, bytes]:
         """Public keys of the members, which their recorded addresses name. Raises SwarmError: one is missing."""
         if not roster.keys() <= self._public.keys():
-            texts = [text for multiaddrs in (await self._ctx.contract.addresses()).values() for text in multiaddrs]
-            self._public = {address_of(key): key.format() for text in texts if (key := public_key_at(text)) is not None}
+            self._public = public_keys_in(await self._ctx.contract.addresses())
         missing = [address for address in roster if address not in self._public]
         if missing:
             raise SwarmError(f"The contract has no address of 0x{missing[0].hex()}, which would name its public key.")

@@ -14,12 +14,10 @@ from swarmp2p.peer.learner import packages_in_use
 from swarmp2p.peer.sites.passing import Passing
 from swarmp2p.sites.cases import Cases
 from swarmp2p.sites.scores import LONGEST_NAME
-from swarmp2p.sites.statements import MOST_NUMBERS, Result, Share, Table, Tested, of_kind
+from swarmp2p.sites.statements import LAST_ROUNDS, MOST_NUMBERS, Result, Share, Table, Tested, of_kind
 
 _log = logging.getLogger(__name__)
 
-LAST_ROUNDS = 3
-"""Whose models are in the table, beside the best one."""
 PAUSE = 10.0
 """Seconds between two tables while a swarm of few trains."""
 
