@@ -20,6 +20,13 @@ SERIALIZED_CLASSES = {
         "Offer.terms Own.partners Grid.title Estimate.low SimulatedRound.number Plan.analysis Offer.one_vs_rest "
         "Layer.bias Network.layers Markov.emission"
     ),
+    "714c5f95": (
+        "RoundContribution.bytes_served Status.doing LedgerEntry.noise AuditDiscrepancy.expected CheckResult.mends "
+        "RelayStats.copied IssuedInvitationTicket.secret MembershipOffer.terms NodeSettings.partners DisplayTable.title "
+        "EstimateWithConfidenceInterval.low SimulatedRound.number SharedAnalysisSettings.analysis ModelInfo.one_vs_rest "
+        "FixedPointLayer.bias FixedPointNetwork.layers FixedPointHmm.emission "
+        "LocalApproval.dataset StudyRunSettings.params RunRow.by_site SettingRow.sd Comparison.maximize _Plan.steps_left"
+    ),
 }
 """The dataclasses and named tuples that each release writes by field name, as they were called in that release.
 
