@@ -19,6 +19,8 @@ from swarmp2p.apps.consortium.markdown import code_block, code_span, escape_plai
 from swarmp2p.apps.consortium.party_contacts import MEMBER_CONTACTS_FILE, MemberContactDetails, read_member_contacts
 from swarmp2p.apps.consortium.review_approval import APPROVAL_CODE_HEX_DIGITS, ReviewDocument, ReviewDocumentHistory
 from swarmp2p.apps.consortium.security_review_network import (
+    LOOPBACK_ONLY,
+    NODE_PORT_PURPOSE,
     NetworkSettings,
     blockchain_section,
     encryption_section,
@@ -196,8 +198,10 @@ def warn_of_unapproved_ports_and_paths(
     membership, change = (history.approved_text() for history in histories)
     if membership is None:
         return
+    # Every review lists a port for the node. Moving it to the loopback interface, as `serve` does, allows nothing new.
+    ports = [row for row in listening_port_rows(network) if row[1:] != (LOOPBACK_ONLY, NODE_PORT_PURPOSE)]
     current = [
-        *format_table(["", "", ""], listening_port_rows(network)),
+        *format_table(["", "", ""], ports),
         *sandbox_section(runner, program),
         *data_symlink_section(runner),
     ]

@@ -13,6 +13,8 @@ from swarmp2p.common.http_client import find_proxy_for_url
 from swarmp2p.common.urls import extract_host_port_string, is_loopback_url, redact_url
 from swarmp2p.control.terms.manifest import Manifest
 
+LOOPBACK_ONLY = "This machine only"
+NODE_PORT_PURPOSE = "The node's port, for members and for invited partners"
 _TRANSPORT_ENCRYPTION_LABEL = "Noise (libp2p) or TLS 1.3"
 _CONNECTIONS_TO_MEMBERS_LABEL = "The other members, at the addresses that they publish on the blockchain"
 
@@ -42,11 +44,11 @@ def listening_port_rows(network: NetworkSettings) -> list[tuple[str, str, str]]:
         if address.startswith(("0.0.0.0:", "[::]:")):
             reach = "All network interfaces"
         else:
-            reach = "This machine only" if is_loopback_url(f"http://{address}") else "This interface only"
-        rows.append((code_span(address), reach, "The node's port, for members and for invited partners"))
+            reach = LOOPBACK_ONLY if is_loopback_url(f"http://{address}") else "This interface only"
+        rows.append((code_span(address), reach, NODE_PORT_PURPOSE))
     if settings.chain_port:
         rows.append(
-            (code_span(f"127.0.0.1:{settings.chain_port}"), "This machine only", "The blockchain's JSON-RPC API (HTTP)")
+            (code_span(f"127.0.0.1:{settings.chain_port}"), LOOPBACK_ONLY, "The blockchain's JSON-RPC API (HTTP)")
         )
     return rows
 

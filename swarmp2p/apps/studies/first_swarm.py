@@ -9,7 +9,7 @@ from contextlib import suppress
 import trio
 
 from swarmp2p.apps.studies.context import ServiceContext
-from swarmp2p.apps.studies.processes import last_error_line, run_command, wait_until_unlocked
+from swarmp2p.apps.studies.processes import SHUTDOWN_TIMEOUT, last_error_line, run_command, wait_until_unlocked
 from swarmp2p.apps.studies.run_folder import NODE_LOG_FILE
 from swarmp2p.apps.studies.tunnels import LOOPBACK
 from swarmp2p.common.ports import free_ports
@@ -32,7 +32,7 @@ async def run_first_swarm(ctx: ServiceContext, announce: Sequence[str], *, sandb
         return None
     log_path, name = site.home / NODE_LOG_FILE, site.first_swarm.name
     while True:
-        await wait_until_unlocked(site.home)
+        await _wait_for_home(ctx)
         (port,) = free_ports(1)
         arguments = ["--listen", f"{LOOPBACK}:{port}", "--log", "plain", *([] if sandboxed else ["--no-sandbox"])]
         arguments += [word for address in announce or [f"{LOOPBACK}:{port}"] for word in ("--announce", address)]
@@ -49,6 +49,20 @@ async def run_first_swarm(ctx: ServiceContext, announce: Sequence[str], *, sandb
             problem = last_error_line(log_path)
             return ctx.set_notice("first swarm", f"The node of the first swarm, {name}, has exited: {problem}")
         await trio.sleep(RESTART_DELAY)
+
+
+async def _wait_for_home(ctx: ServiceContext) -> None:
+    """Wait until no other node runs in the site's folder, and tell the operator if that takes longer than a shutdown."""
+    with trio.move_on_after(SHUTDOWN_TIMEOUT):
+        await wait_until_unlocked(ctx.site.home)
+        return
+    ctx.set_notice(
+        "first swarm",
+        "Another process, such as `swarmp2p run`, is running this site's node in the first swarm. Stop that process to "
+        "let the service run the node.",
+    )
+    await wait_until_unlocked(ctx.site.home)
+    ctx.set_notice("first swarm", None)
 
 
 async def _wait_for_exit_or_stop(ctx: ServiceContext, node: trio.Process, linger: float) -> int:

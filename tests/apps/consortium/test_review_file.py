@@ -104,6 +104,9 @@ def test_settings_that_change_after_the_approval_are_pointed_out(inviter, tmp_pa
         NodeSettings.load(site / "me"),
     )
     warn_of_unapproved_ports_and_paths(running, program, NetworkSettings(own, ""))
+    warn_of_unapproved_ports_and_paths(
+        running, program, NetworkSettings(own.with_addresses(["127.0.0.1:4002"], []), "")
+    )
     assert "does not list" not in caplog.text
     (site / "data/more").symlink_to(inviter.folder / "program")
     warn_of_unapproved_ports_and_paths(running, program, NetworkSettings(own.with_addresses(["0.0.0.0:4002"], []), ""))
