@@ -155,7 +155,7 @@ def pooled_site_metrics(sites: Sequence[ClassifierTestResults]) -> dict[str, Est
     }
 
 
-def wilson_interval(value: float, cases: int) -> EstimateWithConfidenceInterval:
+def wilson_interval(value: float, cases: float) -> EstimateWithConfidenceInterval:
     """Return the proportion `value` of `cases` cases with its Wilson score interval."""
     z2_per_case = Z_SCORE_95_PERCENT_CONFIDENCE * Z_SCORE_95_PERCENT_CONFIDENCE / cases
     center, half_width = (

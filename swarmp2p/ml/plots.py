@@ -1,7 +1,8 @@
-"""Publication-quality plots of training curves and survival curves. They need matplotlib, from the `plot` extra."""
+"""Publication-quality plots of training, survival, ROC and calibration curves. They need matplotlib, from the `plot` extra."""
 
 import io
-from collections.abc import Mapping, Sequence
+import re
+from collections.abc import Iterator, Mapping, Sequence
 from itertools import cycle
 from pathlib import Path
 from typing import Any, TypeAlias
@@ -109,6 +110,48 @@ def plot_survival_curves(times: Any, groups: Mapping[str, tuple[Any, Any, Any, A
     return figure
 
 
+def plot_roc_curves(curves: Mapping[str, tuple[Any, Any]]) -> Figure:
+    """Plot ROC curves.
+
+    Args:
+        curves: For each curve's name, its false positive rates and its true positive rates. The first is emphasized.
+    """
+    with matplotlib.rc_context({"font.size": 9}):
+        figure, axes = _create_unit_square("1 − specificity", "sensitivity")
+        for (name, rates), style in zip(curves.items(), _emphasize_first_line(), strict=False):
+            axes.plot(*rates, label=_escape_mathtext(name), clip_on=False, **style)
+        figure.legend(frameon=False, fontsize=8, loc="outside right upper")
+    return figure
+
+
+def plot_calibration_curves(curves: Mapping[str, tuple[Any, Any, Any, Any]]) -> Figure:
+    """Plot observed against predicted risks. The first curve is emphasized and shown with its intervals.
+
+    Args:
+        curves: For each curve's name, four arrays with one value per bin: the mean predicted risk, the observed
+            proportion of events, and the lower and upper bounds of that proportion.
+    """
+    with matplotlib.rc_context({"font.size": 9}):
+        figure, axes = _create_unit_square("predicted risk", "observed proportion")
+        for index, (name, style) in enumerate(zip(curves, _emphasize_first_line(), strict=False)):
+            predicted, observed, lower, upper = curves[name]
+            axes.plot(
+                predicted, observed, marker="o", markersize=3, label=_escape_mathtext(name), clip_on=False, **style
+            )
+            if not index:
+                axes.vlines(predicted, lower, upper, color=style["color"], linewidth=0.9)
+        figure.legend(frameon=False, fontsize=8, loc="outside right upper")
+    return figure
+
+
+def render_inline_svg(figure: Figure) -> str:
+    """Return a figure as an `<svg>` element for an HTML page. Its text is escaped, and the output is reproducible."""
+    buffer = io.StringIO()
+    with matplotlib.rc_context({"svg.fonttype": "none", "svg.hashsalt": "report"}):
+        figure.savefig(buffer, format="svg", metadata=dict.fromkeys(("Creator", "Date", "Format", "Type")))
+    return re.sub(r"^.*?(?=<svg)", "", buffer.getvalue(), flags=re.DOTALL)
+
+
 def save_figure(figure: Figure, path: Path) -> None:
     """Save a figure in the format of the file extension: pdf, svg, png, or any other that matplotlib supports.
 
@@ -123,6 +166,23 @@ def save_figure(figure: Figure, path: Path) -> None:
             raise ConfigError(
                 f"Could not save the plot to {path}: {error}.", "Use a file name that ends in .pdf, .svg or .png."
             ) from None
+
+
+def _create_unit_square(xlabel: str, ylabel: str) -> tuple[Figure, Axes]:
+    """Create a figure whose axes both run from 0 to 1, with a diagonal for reference."""
+    figure = NotebookFigure(figsize=(_FIGURE_WIDTH, _FIGURE_HEIGHT), layout="compressed")
+    axes = figure.add_subplot()
+    axes.plot([0, 1], [0, 1], color="0.7", linewidth=0.8)
+    axes.set(xlabel=xlabel, ylabel=ylabel, xlim=(0, 1), ylim=(0, 1), aspect="equal")
+    axes.spines[["top", "right"]].set_visible(False)
+    return figure, axes
+
+
+def _emphasize_first_line() -> Iterator[dict[str, Any]]:
+    """Yield a bold line style, and then thin ones without end."""
+    yield {"color": "black", "linewidth": 2.0, "zorder": 3}
+    for style, color in cycle(zip(_LINE_STYLES, _LINE_COLORS, strict=True)):
+        yield {"color": color, "linestyle": style, "linewidth": 1.1}
 
 
 def _draw_curve(axes: Axes, rounds: Sequence[int], curve: MetricCurve, *, label: str, **style: Any) -> None:
