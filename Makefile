@@ -36,7 +36,7 @@ SITE_TOOLS := .tools/docs/installed
 
 .DEFAULT_GOAL := help
 .PHONY: help .venv demo test quick lint unit frameworks contracts kubo interop docs bench bench-compare bench-chain bench-simulate bench-studies bench-tables accuracy accept-loop accept-merge \
-	accept-tests accept-manual accept-control accept-content accept-chaos accept-slow accept-far accept-many accept-afternoon accept-confined accept-consortium accept-studies accept-frameworks accept-tracking clean
+	accept-tests accept-manual accept-control accept-content accept-chaos accept-slow accept-far accept-many accept-afternoon accept-confined accept-consortium accept-studies accept-statistics accept-frameworks accept-tracking clean
 
 help: ## this list
 	@awk -F ':.*## ' '/^[a-z.-]+:.*## /{printf "  %-12s %s\n", $$1, $$2}' $(firstword $(MAKEFILE_LIST))
@@ -208,6 +208,11 @@ accept-consortium: $(VENV) ## thirty swarms of eight hospitals that accept no co
 accept-studies: $(VENV) $(EVMD) ## a standing consortium in network namespaces: sweeps, lost machines, validators; half an hour
 	@tools/system-packages bubblewrap
 	$(BIN)/python -m pytest -rP -o faulthandler_timeout=3600 $(or $(ARGS),interop/acceptance/studies/accept_*.py)
+
+accept-statistics: $(VENV) ## the statistics beside statsmodels and pandas, the coverage of intervals, and four hospitals as processes
+	@tools/system-packages bubblewrap
+	@tools/system-packages chromium
+	$(BIN)/python -m pytest -rP -n $(CORES) -o faulthandler_timeout=3600 $(or $(ARGS),interop/acceptance/statistics/accept_*.py)
 
 accept-frameworks: $(VENV) $(FRAMEWORKS) ## members on PyTorch, TensorFlow and JAX in one swarm; pretrained models from huggingface.co
 	$(BIN)/python -m pytest -rP interop/acceptance/frameworks/accept_*.py $(ARGS)

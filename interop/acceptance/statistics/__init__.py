@@ -1,0 +1,1 @@
+"""Acceptance runs for the statistics, which compare them with other software: `make accept-statistics`."""
