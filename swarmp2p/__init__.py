@@ -48,6 +48,7 @@ if TYPE_CHECKING:
         SwarmWaiting,
         WrongChain,
     )
+    from swarmp2p.ml.case_scores import CaseScores
     from swarmp2p.ml.cases import Cases
     from swarmp2p.ml.privacy.budget import Budget
     from swarmp2p.peer import BlockingSwarmPeer, Event, Learner, Result, Round, Status, SwarmPeer
@@ -58,6 +59,7 @@ __all__ = [
     "BlockingNestedPeer",
     "BlockingSwarmPeer",
     "Budget",
+    "CaseScores",
     "Cases",
     "ChainUnreachable",
     "ConfigError",
@@ -96,6 +98,7 @@ __all__ = [
 _MODULE_BY_EXPORTED_NAME = (
     {
         "Budget": "swarmp2p.ml.privacy.budget",
+        "CaseScores": "swarmp2p.ml.case_scores",
         "Cases": "swarmp2p.ml.cases",
         "Knobs": "swarmp2p.core.config",
         "SwarmLightningCallback": "swarmp2p.adapters.lightning",

@@ -16,7 +16,7 @@ from pathlib import Path
 import pytest
 
 from interop.support.cli_runner import Site, edit, tickets_of
-from swarmp2p import ConfigError, LearnerFailed
+from swarmp2p import Cases, CaseScores, ConfigError, LearnerFailed
 from swarmp2p.adapters.sandbox.dry_run import (
     TrainingScriptRunner,
     dry_run_script_on_one_batch,
@@ -332,6 +332,23 @@ def test_three_starts_spend_one_budget(folder: ProjectDir, tmp_path: Path) -> No
     spent, with_one_more = (compute_epsilon(frozenset({((2.0, 0.1), each)}), 1 / 2000) for each in (steps, steps + 1))
     assert steps > 20, "more than two starts have trained"
     assert spent <= 1 < with_one_more
+
+
+@pytest.mark.parametrize(
+    "returned",
+    [
+        'Cases([1, 0, 1], [0.9, 0.3, 0.1], threshold=0.2, groups={"sex": ["f", None, "f"], "ward": [1, 2, 3]})',
+        'CaseScores({"accuracy": [1, 0, 1], "Dice": [0.5, 0.75]}, metrics={"F1": 0.5})',
+    ],
+)
+def test_detailed_results_come_to_the_node(folder: ProjectDir, returned: str) -> None:
+    text = PROGRAM.format("").replace("float(self.count[0])", returned)
+    (folder / "program/train.py").write_text(text.replace("import take_part", "import Cases, CaseScores, take_part"))
+    with TrainingScriptRunner(folder, folder / "me").trial(
+        TrainingScriptBundle.read(folder / "program"), load_project_swarm_settings(folder)
+    ) as make:
+        found, expected = make().evaluate(), eval(returned, {"Cases": Cases, "CaseScores": CaseScores})
+    assert (dict(found), found.details) == (dict(expected), expected.details)
 
 
 def test_its_cases_come_to_the_node(folder: ProjectDir) -> None:

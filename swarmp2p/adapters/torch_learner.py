@@ -16,7 +16,7 @@ from swarmp2p.core.errors import ConfigError
 from swarmp2p.ml.merge.tensors import WeightsWithMetadata
 from swarmp2p.ml.merge.training_methods import PERSONALIZED_MODEL_METRIC_PREFIX, parse_training_method
 from swarmp2p.ml.privacy.budget import Budget, require_budget_or_none
-from swarmp2p.peer.learner import PartialTrainingResult, extract_test_predictions
+from swarmp2p.peer.learner import PartialTrainingResult, extract_per_case_results
 
 if TYPE_CHECKING:
     from swarmp2p.adapters.torch_dp import DifferentialPrivacyHooks
@@ -207,7 +207,7 @@ class TorchLearner(TorchModel):
             metrics = self._evaluate()
             if not (isinstance(self.by_method, Ditto) and isinstance(metrics, Mapping)):
                 return metrics
-            cases, metrics = extract_test_predictions(metrics), dict(metrics)
+            cases, metrics = extract_per_case_results(metrics), dict(metrics)
             with self.personal():
                 metrics |= {
                     f"{PERSONALIZED_MODEL_METRIC_PREFIX}{name}": value for name, value in self._evaluate().items()

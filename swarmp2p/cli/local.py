@@ -377,6 +377,11 @@ def validate_demo_options(demo_options: DemoOptions) -> None:
     help="Also train two baselines: each member on its own data, and one model on the pooled data.",
 )
 @click.option(
+    "--leave-one-out",
+    is_flag=True,
+    help="Also train without each member in turn, and test that model on the test data of the member that was left out.",
+)
+@click.option(
     "--processes",
     type=options.IntegerRange(1),
     default=1,
@@ -435,6 +440,8 @@ def simulate_command(
                 print(round_.line(head=round_.number == 1), flush=True)
             if round_.number == last_round and settings["compare"]:
                 show_status("training the local-only and pooled-data baselines")
+            elif round_.number == last_round and settings["leave_one_out"]:
+                show_status("training without each member in turn")
 
         def report_turn(number: int, member: str) -> None:
             show_status(f"round {number} of {last_round}: training member {member}")
@@ -442,8 +449,11 @@ def simulate_command(
         history = call_user_code(partial(simulate, **settings, on_round=report_round, on_turn=report_turn))
     if as_json:
         echo(history.to_json(), nl=False)
-    elif not quiet and history.comparison():
-        echo(f"\n{history.comparison()}")
+    elif not quiet:
+        from swarmp2p.cli.simulation_output import format_simulation_results
+
+        for text in format_simulation_results(history, is_script=learner is None):
+            echo(f"\n{text}")
     if csv_file is not None:
         write_csv(history.to_csv(), csv_file)
     if figure is not None:

@@ -70,8 +70,9 @@ def sites_command(manifest: Path, home: Path, as_json: bool, **display_args: Any
     """Show how the swarm's model performs at each site.
 
     Members choose which results to share with `swarmp2p run --tell`. The output can include case counts by class,
-    metrics with confidence intervals, and a comparison of each site's local model with the swarm's model. Local models
-    shared with `swarmp2p run --lend` are also evaluated at the other sites.
+    metrics with confidence intervals, calibration, results at a decision threshold and by subgroup, and a comparison of
+    each site's local model with the swarm's model. Local models shared with `swarmp2p run --lend` are also
+    evaluated at the other sites.
 
     The results are read from your home directory and verified against the blockchain. If the blockchain does not
     answer, your peer's saved copy of the swarm's history is used instead. The command is safe to run while your peer is
@@ -107,8 +108,9 @@ def sites_command(manifest: Path, home: Path, as_json: bool, **display_args: Any
 def report_command(manifest: Path, home: Path, out: Path, offline: bool, **display_args: Any) -> int:
     """Write an HTML report on a swarm, or compare the runs of a study.
 
-    The report covers the swarm's purpose, members, learning curves, per-site results, model identifiers (CIDs) with the
-    audit result, privacy settings, package versions and limitations. The underlying data files are written next to it.
+    The report covers the swarm's purpose, members, predictors, learning curves, per-site results with ROC and
+    calibration plots, model identifiers (CIDs) with the audit result, privacy settings, package versions, limitations and
+    a TRIPOD+AI checklist. Every table is written next to it as a CSV file.
     Counts below ten are suppressed in all files. To get a PDF, print the report from a browser.
 
     The data comes from the blockchain and from your home directory. If the blockchain does not answer, your peer's
@@ -123,7 +125,9 @@ def report_command(manifest: Path, home: Path, out: Path, offline: bool, **displ
 
     from swarmp2p.apps.consortium.script_change_log import TrainingScriptChangeLog
     from swarmp2p.apps.dashboard.html_report import REPORT_PAGE_FILE, render_report
+    from swarmp2p.apps.dashboard.model_description import ModelDescription
     from swarmp2p.apps.dashboard.model_provenance import sites_not_in_best_model_warning
+    from swarmp2p.apps.dashboard.report_evaluation import OPTIONAL_FILE_PATTERNS
     from swarmp2p.apps.studies.run_results import describe_run_deviations
 
     if out.is_dir() and any(out.iterdir()) and not (out / REPORT_PAGE_FILE).exists():
@@ -138,8 +142,11 @@ def report_command(manifest: Path, home: Path, out: Path, offline: bool, **displ
         return EXIT_AUDIT_MISMATCH
     state.set_history(history, record)
     deviations = describe_run_deviations(manifest.parent)
-    files = render_report(state, audit, TrainingScriptChangeLog(home).changes(state.domain), deviations)
+    model = ModelDescription.read(state.manifest, home, manifest.parent, [history.view.head, state.manifest.genesis])
+    files = render_report(state, audit, TrainingScriptChangeLog(home).changes(state.domain), deviations, model)
     out.mkdir(parents=True, exist_ok=True)
+    for earlier in [path for pattern in OPTIONAL_FILE_PATTERNS for path in out.glob(pattern) if path.name not in files]:
+        earlier.unlink()  # An earlier report's table may have figures that this one withholds.
     for name in sorted(files, key=lambda name: name != REPORT_PAGE_FILE):
         write_file_readable_by_others(out / name, files[name])
     echo(f"Wrote the report to {out / REPORT_PAGE_FILE}, with its data files in the same directory.")

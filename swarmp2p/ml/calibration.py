@@ -119,8 +119,10 @@ class CalibrationTotals:
         The result is None if all bins together have fewer.
         """
         cuts = find_cuts_between_large_bins(self.events, np.subtract(self.cases, self.events).tolist(), min_count)
-        if not cuts:
-            return None
+        return self.merge_bins(cuts) if cuts else None
+
+    def merge_bins(self, cuts: Sequence[int]) -> "CalibrationTotals":
+        """Merge bins so that only the edges with the indices `cuts` remain, which must include both outer edges."""
         return CalibrationTotals(
             tuple(sum(self.cases[start:end]) for start, end in pairwise(cuts)),
             tuple(sum(self.events[start:end]) for start, end in pairwise(cuts)),
@@ -142,7 +144,8 @@ class CalibrationTotals:
         ):
             ratio = self.observed_over_expected()
             figure = "" if ratio is None else f" (observed/expected {ratio.value:.2f})"
-            return f"The model is badly calibrated: its predicted risks are too {'low' if observed > expected else 'high'}{figure}."
+            direction = "low" if observed > expected else "high"
+            return f"The model is badly calibrated: its predicted risks are too {direction}{figure}."
         deviating = [
             point
             for point in self.curve()

@@ -4,6 +4,8 @@ import math
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from copy import copy
+from dataclasses import replace
+from functools import cached_property
 from numbers import Real
 from typing import Any
 
@@ -11,9 +13,20 @@ import numpy as np
 from numpy.typing import NDArray
 
 from swarmp2p.core.errors import ConfigError
+from swarmp2p.ml.calibration import CalibrationTotals
+from swarmp2p.ml.detailed_results import (
+    MAX_GROUPS_PER_VARIABLE,
+    MAX_SUBGROUP_VARIABLES,
+    ROC_BIN_EDGES,
+    DetailedResults,
+    RiskDistribution,
+    SubgroupResults,
+    ThresholdCounts,
+)
 from swarmp2p.ml.metrics import (
     MAX_CLASS_OR_METRIC_NAME_LENGTH,
     MAX_CLASSES,
+    MIN_CLASS_SIZE_TO_DISCLOSE,
     ClassifierTestResults,
     is_valid_class_or_metric_name,
     list_classification_metric_names,
@@ -23,6 +36,7 @@ LOG_LOSS_MIN_PROBABILITY = 1e-15
 """The lower bound to which probabilities are clipped when the log loss is computed."""
 PROBABILITY_SUM_TOLERANCE = 0.02
 """The amount by which a case's probabilities may differ from a sum of 1, as those in bfloat16 do."""
+MISSING_GROUP_NAME = "missing"
 
 
 class Cases(Mapping[str, float]):
@@ -44,6 +58,11 @@ class Cases(Mapping[str, float]):
         metrics: Additional metrics by name, such as the swarm's metric if it is not one of the built-in ones.
         positions: Whether `truth` holds positions in `classes`, counted from 0. Pass it if names such as "1" and "2"
             could be mistaken for positions.
+        threshold: A decision threshold for two classes. Site evaluation then also shows the sensitivity, specificity and
+            predictive values of calling a case positive if its risk is at least this value. The metrics in the mapping
+            still use the most probable class.
+        groups: The subgroup of each test case, or several such columns by name, as in `{"sex": sex, "age": age_band}`.
+            Site evaluation then also shows the metrics of each subgroup.
 
     Raises:
         ConfigError: If the arguments are inconsistent, or `probabilities` are not probabilities. NaN is not an error,
@@ -65,6 +84,8 @@ class Cases(Mapping[str, float]):
         rows: Any = None,
         metrics: Mapping[str, float] | None = None,
         positions: bool = False,
+        threshold: float | None = None,
+        groups: Any = None,
     ) -> None:
         self.probabilities = _parse_probabilities(probabilities)
         """The predicted probabilities in float64, with shape (cases, classes)."""
@@ -80,6 +101,10 @@ class Cases(Mapping[str, float]):
             np.arange(count) if rows is None else _parse_per_sample_values(rows, "rows", count)
         )
         """The unique integer that identifies each case to this member."""
+        self.threshold = _parse_threshold(threshold, class_count)
+        """The decision threshold, or None if none was chosen."""
+        self.groups = _parse_groups(groups, count)
+        """For each subgroup variable, the names of its groups and each case's index into them."""
         self.scores = self._compute_scores() if np.isfinite(self.probabilities).all() else None
         """The counts and scores of these cases, or None if the model has diverged."""
         self._metrics = dict.fromkeys([*list_classification_metric_names(class_count), "loss"], math.nan)
@@ -114,6 +139,53 @@ class Cases(Mapping[str, float]):
         extended = copy(self)
         extended._metrics = self._metrics | dict(metrics)
         return extended
+
+    @cached_property
+    def details(self) -> DetailedResults | None:
+        """The calibration, decision counts and subgroup results, or None if the model has diverged."""
+        if self.scores is None:
+            return None
+        subgroups = tuple(
+            self._summarize_subgroup(variable, name, indices == index)
+            for variable, (names, indices) in self.groups.items()
+            for index, name in enumerate(names)
+        )
+        return DetailedResults(
+            self._count_risks() if len(self.classes) == 2 else None, self._count_decisions(), subgroups
+        )
+
+    def _count_risks(self) -> RiskDistribution:
+        risks = self.probabilities[:, 1]
+        totals, bins = (
+            CalibrationTotals.from_predictions(self.truth, risks),
+            np.searchsorted(ROC_BIN_EDGES, risks, "right"),
+        )
+        non_events, events = (
+            tuple(np.bincount(bins[self.truth == outcome], minlength=len(ROC_BIN_EDGES) + 1).tolist())
+            for outcome in (0, 1)
+        )
+        totals = replace(totals, risks=tuple(map(_round_if_few_cases, totals.risks, totals.cases)))
+        return RiskDistribution(totals, events, non_events)
+
+    def _count_decisions(self) -> ThresholdCounts | None:
+        if self.threshold is None:
+            return None
+        cells = 2 * (self.probabilities[:, 1] < self.threshold) + (self.truth == 0)
+        return ThresholdCounts(self.threshold, *np.bincount(cells, minlength=4).tolist())
+
+    def _summarize_subgroup(self, variable: str, name: str, selected: NDArray[np.bool_]) -> SubgroupResults:
+        part = Cases(
+            self.truth[selected],
+            self.probabilities[selected],
+            classes=self.classes,
+            positions=True,
+            threshold=self.threshold,
+        )
+        assert part.scores is not None
+        count, is_binary = len(part.truth), len(self.classes) == 2
+        scores = replace(part.scores, brier=_round_if_few_cases(part.scores.brier, count))
+        expected = _round_if_few_cases(float(part.probabilities[:, 1].sum()), count) if is_binary else None
+        return SubgroupResults(variable, name, scores, expected, part._count_decisions())
 
     def _is_correct(self) -> NDArray[np.bool_]:
         correct: NDArray[np.bool_] = self.probabilities.argmax(1) == self.truth
@@ -189,6 +261,11 @@ class Cases(Mapping[str, float]):
         }
 
 
+def _round_if_few_cases(value: float, cases: int) -> float:
+    """Round a summary of few cases, because the exact risk of a case could reveal its predictors to a holder of the model."""
+    return round(value, 2) if cases < MIN_CLASS_SIZE_TO_DISCLOSE else value
+
+
 def _compute_percentile_rank_fractions(values: NDArray[np.float64], others: NDArray[np.float64]) -> NDArray[np.float64]:
     """Return, for each value, the fraction of `others` that are smaller. Ties count as one half."""
     ordered = np.sort(others)
@@ -218,6 +295,52 @@ def _parse_probabilities(value: Any) -> NDArray[np.float64]:
     ):
         raise ConfigError("The values in `probabilities` must be between 0 and 1, and each row must sum to 1.", hint)
     return matrix
+
+
+def _parse_threshold(threshold: Any, class_count: int) -> float | None:
+    if threshold is None:
+        return None
+    if class_count != 2:
+        raise ConfigError(f"`threshold` needs two classes, but there are {class_count}.", "Omit `threshold`.")
+    if not isinstance(threshold, Real) or not 0 < float(threshold) < 1:
+        raise ConfigError(
+            f"`threshold` must be a number between 0 and 1, but is {threshold!r:.40}.",
+            "Pass the risk from which a case counts as positive, such as 0.2.",
+        )
+    return float(threshold)
+
+
+def _parse_groups(groups: Any, count: int) -> dict[str, tuple[tuple[str, ...], NDArray[np.int64]]]:
+    if groups is None:
+        return {}
+    if isinstance(groups, Mapping) or hasattr(groups, "columns"):
+        columns = {name: groups[name] for name in getattr(groups, "columns", groups)}
+    else:
+        columns = {getattr(groups, "name", None) or "group": groups}
+    if len(columns) > MAX_SUBGROUP_VARIABLES:
+        raise ConfigError(f"`groups` has {len(columns)} columns.", f"Pass at most {MAX_SUBGROUP_VARIABLES} columns.")
+    parsed = {}
+    for variable, column in columns.items():
+        labels = [*map(_to_group_name, _parse_per_sample_values(column, f"groups[{variable!r:.40}]", count).tolist())]
+        index_by_name = {name: index for index, name in enumerate(sorted({*labels}))}
+        if len(index_by_name) > MAX_GROUPS_PER_VARIABLE:
+            raise ConfigError(
+                f"The column {variable!r:.40} of `groups` has {len(index_by_name)} different values.",
+                f"Combine them into at most {MAX_GROUPS_PER_VARIABLE} groups, such as age bands.",
+            )
+        if invalid := [name for name in (str(variable), *index_by_name) if not is_valid_class_or_metric_name(name)]:
+            raise ConfigError(
+                f"The column {variable!r:.40} of `groups` has the invalid name or value {invalid[0]!r:.40}.",
+                f"Use 1 to {MAX_CLASS_OR_METRIC_NAME_LENGTH} characters on a single line.",
+            )
+        parsed[str(variable)] = tuple(index_by_name), np.array([index_by_name[label] for label in labels], np.int64)
+    return parsed
+
+
+def _to_group_name(value: Any) -> str:
+    """Name a subgroup so that sites agree, even if a missing value has turned one site's integers into floats."""
+    text = str(int(value) if isinstance(value, float) and value.is_integer() else value)
+    return MISSING_GROUP_NAME if value is None or text in ("", "nan", "<NA>", "NaT") else text
 
 
 def _parse_class_names(labels: list[Any], class_count: int) -> tuple[str, ...]:

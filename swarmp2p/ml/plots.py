@@ -1,4 +1,4 @@
-"""Publication-quality plots of training, survival, ROC and calibration curves. They need matplotlib, from the `plot` extra."""
+"""Publication-quality plots of training, survival, ROC and calibration curves. They need the `plot` extra."""
 
 import io
 import re

@@ -23,6 +23,7 @@ from swarmp2p.core.types import Digest
 from swarmp2p.ml.privacy.budget import Budget, resolve_privacy_budget
 
 if TYPE_CHECKING:
+    from swarmp2p.ml.case_scores import CaseScores
     from swarmp2p.ml.cases import Cases
 
 _log = logging.getLogger(__name__)
@@ -404,6 +405,16 @@ def extract_test_predictions(returned: Any) -> "Cases | None":
     from swarmp2p.ml.cases import Cases
 
     return returned if isinstance(returned, Cases) and returned.scores is not None else None
+
+
+def extract_per_case_results(returned: Any) -> "Cases | CaseScores | None":
+    """Return the result of a learner's `evaluate` if it is `CaseScores` or usable `Cases`, or else None."""
+    if "swarmp2p.ml.case_scores" in sys.modules:
+        from swarmp2p.ml.case_scores import CaseScores
+
+        if isinstance(returned, CaseScores):
+            return returned
+    return extract_test_predictions(returned)
 
 
 COMMON_ML_PACKAGE_NAMES = (

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 from swarmp2p.common.csv_output import format_csv
 from swarmp2p.common.files import require_safe_output_path
 from swarmp2p.core.errors import ConfigError
+from swarmp2p.ml.detail_summary import describe_bad_calibration
 from swarmp2p.ml.merge.tensors import write_weights_with_framework_metadata
 from swarmp2p.ml.merge.training_methods import PERSONALIZED_MODEL_METRIC_PREFIX
 from swarmp2p.simulation.data import Metrics
@@ -94,6 +95,9 @@ class History:
         parts: The row indices of each member's data.
         final: The weights of the last merged model.
         interrupted: Whether Ctrl-C ended the simulation early.
+        details: The last merged model's calibration, threshold, subgroup and per-case results.
+        held_out: Each member's metrics for the model that the other members trained without it.
+        held_out_details: The detailed results of those models.
     """
 
     rounds: list[SimulatedRound] = field(default_factory=list)
@@ -111,6 +115,14 @@ class History:
     """The weights of the last merged model by name, as the same kind of arrays or tensors that the learners use."""
     interrupted: bool = False
     """Whether Ctrl-C ended the simulation early."""
+    details: Mapping[str, Any] = field(default_factory=dict)
+    """If `evaluate` returns `Cases` or `CaseScores`, the last merged model's detailed results by member and together, in the
+    form of the key `details` of `swarmp2p sites --json`.
+    """
+    held_out: dict[str, Metrics] = field(default_factory=dict)
+    """With `leave_one_out`, each member's own metrics for the last model of a swarm that trained without that member."""
+    held_out_details: Mapping[str, Any] = field(default_factory=dict)
+    """With `leave_one_out`, the detailed results at the held-out members, in the same form as `details`."""
 
     def __post_init__(self) -> None:
         # This supports older callers that pass `final` and `interrupted` positionally, without `parts`.
@@ -145,14 +157,17 @@ class History:
         Raises:
             ConfigError: If `path` is not writable, or it holds a key or a manifest.
         """
-        compared = {"alone": self.alone, "at_home": self.at_home, "central": self.central}
+        compared: dict[str, object] = {"alone": self.alone, "at_home": self.at_home, "central": self.central}
+        optional = {"details": self.details, "held_out": self.held_out, "held_out_details": self.held_out_details}
+        compared |= {name: value for name, value in optional.items() if value}
         text = json.dumps({"rounds": [asdict(round_) for round_ in self.rounds], **compared}, indent=1)
         return _write_text_if_path_given(text + "\n", path)
 
     def to_csv(self, path: str | Path | None = None) -> str:
         """Serialize the rounds as CSV, with one row per round, member and metric.
 
-        The member column is empty for the merged model's overall metrics.
+        The member column is empty for the merged model's overall metrics. The results of leave-one-site-out validation
+        come last, with "held out" in the round column.
 
         Args:
             path: An optional file to which the text is also written.
@@ -167,15 +182,38 @@ class History:
         for round_ in self.rounds:
             for member, metrics in {"": round_.metrics, **round_.members}.items():
                 rows.extend([round_.number, member, name, value] for name, value in metrics.items())
+        for member, metrics in self.held_out.items():
+            rows.extend(["held out", member, name, value] for name, value in metrics.items())
         return _write_text_if_path_given(format_csv(rows), path)
 
     def table(self) -> str:
-        """Return a text table of each round's metrics, followed by the `comparison` if there is one.
+        """Return a text table of each round's metrics, followed by the `comparison` and the `held_out_table`, if any.
 
         Each row also shows the lowest and highest value of the primary metric among the members.
         """
-        compared = f"\n\n{text}" if (text := self.comparison()) else ""
+        compared = "".join(f"\n\n{text}" for text in (self.comparison(), self.held_out_table()) if text)
         return "\n".join([*(round_.line(head=not position) for position, round_ in enumerate(self.rounds))]) + compared
+
+    def held_out_table(self) -> str:
+        """Return a text table of each member's metrics for the model that was trained without it.
+
+        Returns:
+            The table, or an empty string if the simulation ran without `leave_one_out`.
+        """
+        if not self.held_out:
+            return ""
+        names = [*dict.fromkeys(name for metrics in self.held_out.values() for name in metrics)]
+        rows = [["held out", *names]]
+        rows += [
+            [member, *(_format_metric(metrics.get(name)) for name in names)]
+            for member, metrics in self.held_out.items()
+        ]
+        widths = [max(map(_metric_column_width, column)) for column in zip(*rows, strict=True)]
+        return "\n".join("  ".join(map(str.rjust, row, widths)) for row in rows)
+
+    def calibration_warnings(self) -> list[str]:
+        """Return a sentence for each way in which the last merged model is badly calibrated on the members' test data."""
+        return describe_bad_calibration(self.details) if self.details else []
 
     def comparison(self) -> str:
         """Return a text table that compares the last merged model with the local-only and centralized baselines.

@@ -10,6 +10,7 @@ from typing import Any, TypeAlias
 
 from swarmp2p.common.files import replace_nonatomic
 from swarmp2p.core.errors import ConfigError
+from swarmp2p.ml.detailed_results import SiteResults
 from swarmp2p.ml.merge.apply_rules import LocalTrainingDeltaRebaser, mixes_local_weights_into_merged
 from swarmp2p.ml.merge.tensors import (
     ArrayFramework,
@@ -22,6 +23,7 @@ from swarmp2p.ml.merge.training_methods import TrainingMethod
 from swarmp2p.ml.merge.validate import validate_model_update_file
 from swarmp2p.peer.learner import (
     Learner,
+    extract_per_case_results,
     has_finished_training,
     is_subprocess_learner,
     make_deduplicating_warner,
@@ -53,6 +55,17 @@ class MemberModelEvaluation:
     global_metrics: Metrics
     """The metrics from the simulation's global evaluator, if it was run with this member's learner."""
     weight: int
+    results: SiteResults | None = None
+    """The detailed results, if the member's `evaluate` returned `Cases` or `CaseScores`."""
+    global_results: SiteResults | None = None
+    """The detailed results from the simulation's global evaluator."""
+
+
+def _extract_site_results(name: str, returned: Any) -> SiteResults | None:
+    results = extract_per_case_results(returned)
+    if results is None or results.details is None:
+        return None
+    return SiteResults(name, getattr(results, "scores", None), results.details)
 
 
 class SimulatedMember:
@@ -153,9 +166,14 @@ class SimulatedMember:
     ) -> MemberModelEvaluation:
         """Load any model into the learner and evaluate it, also with `evaluator` if one is given."""
         self.load(learner, model, terms)
-        local_metrics = parse_metrics(learner.evaluate(), self.warn)
+        local_metrics = parse_metrics(local := learner.evaluate(), self.warn)
+        global_metrics = parse_metrics(overall := evaluator and evaluator(learner), self.warn)
         return MemberModelEvaluation(
-            local_metrics, parse_metrics(evaluator and evaluator(learner), self.warn), self.weight(learner)
+            local_metrics,
+            global_metrics,
+            self.weight(learner),
+            _extract_site_results(self.name, local),
+            _extract_site_results("the test set of `evaluate`", overall),
         )
 
     def load(self, learner: Learner, model: Path, terms: ModelMergeSettings) -> None:

@@ -7,6 +7,7 @@ import sys
 import threading
 import time
 import warnings
+from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import Executor, ProcessPoolExecutor, ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager, nullcontext
@@ -20,6 +21,7 @@ from typing import Any, TypeVar
 from swarmp2p.control.terms.manifest import colluders_by_default
 from swarmp2p.core.config import Knobs
 from swarmp2p.core.errors import ConfigError, InvalidUpdate, SchemaMismatch
+from swarmp2p.ml.detail_summary import summarize_details
 from swarmp2p.ml.merge.apply_rules import (
     MergedModelAdoptionRule,
     check_training_during_merge_allowed,
@@ -197,11 +199,12 @@ def run_rounds(
     *,
     overlap: bool = False,
     inner: InnerSwarms | None = None,
+    on_evaluated: Callable[[Sequence[MemberModelEvaluation]], object] | None = None,
 ) -> Iterator[SimulatedRound]:
     """Run the swarm's rounds, and yield each one after all members have evaluated its merged model.
 
     Training starts from the latest model in `models`, with `batches` batches between merges. `rounds`, `on_turn` and
-    `overlap` are as in `simulate`.
+    `overlap` are as in `simulate`. `on_evaluated` receives the members' evaluations of each merged model.
     """
     started_at, included, merged_at, swarm = time.monotonic(), 0, 0.0, pool.swarm
     received = _bytes_received_per_round(swarm.terms, len(swarm.members))
@@ -238,6 +241,8 @@ def run_rounds(
             overall_metrics = swarm.aggregate_metrics(evaluations)
             if number == 1:
                 _warn_if_no_metrics(swarm.method, overall_metrics, evaluations)
+            if on_evaluated is not None:
+                on_evaluated(evaluations)
             yield SimulatedRound(number, models.cid, included, overall_metrics, member_metrics, merged_at, received)
         if trained:
             updates = (
@@ -478,6 +483,77 @@ def _evaluate_model_on_member(swarm: SimulatedSwarm, index: int, *, model: Path)
         return member.evaluate_model(learner, model, swarm.terms, None)
 
 
+def _require_members_can_be_held_out(swarm: SimulatedSwarm) -> None:
+    needed = max(2, swarm.terms.rule.min_updates + 1)
+    if len(swarm.members) < needed:
+        raise ConfigError(
+            f"Leave-one-site-out validation needs at least {needed} members with the aggregation rule {swarm.terms.rule.id}.",
+            "Use more members.",
+        )
+    if swarm.nesting is not None:
+        raise ConfigError("Leave-one-site-out validation does not support nested swarms.", "Omit `swarm_size`.")
+    if swarm.method.name == "fedbn":
+        raise ConfigError(
+            "Leave-one-site-out validation does not support fedbn, because a held-out member has not trained its own layers.",
+            "Choose another training method.",
+        )
+
+
+def _add_held_out_results_to_history(
+    history: History,
+    swarm: SimulatedSwarm,
+    factory: MemberFactory,
+    processes: int,
+    rounds: int,
+    batches: int,
+    overlap: bool,
+) -> None:
+    """Train a swarm without each member in turn, and let that member evaluate the swarm's last model.
+
+    Each swarm has new learners and starts from the initial model, so nothing that the member has trained reaches it.
+    """
+    first, *later = history.rounds[-1].members.values()
+    hint = "Make each learner's `evaluate` test the model on that member's own data."
+    if not any((first, *later)):
+        raise ConfigError(
+            "Leave-one-site-out validation needs the members' own metrics, but no learner reported any.", hint
+        )
+    if all(metrics == first for metrics in later):
+        _log.warning(
+            "All members report the same metrics. If they share a test set, no site's data is held out. %s", hint
+        )
+    results = []
+    for index in range(len(swarm.members)):
+        with TemporaryDirectory(dir=factory.folder, ignore_cleanup_errors=True) as folder:
+            others = replace(factory, folder=Path(folder)).members()
+            held_out, models = others.pop(index), MergedModelSequence(swarm.terms, swarm.genesis, Path(folder))
+            with open_simulation_worker_pool(replace(swarm, members=others, evaluator=None), processes) as pool:
+                for _ in run_rounds(pool, models, rounds, batches, overlap=overlap):
+                    pass
+            with held_out.learner() as learner:
+                evaluation = held_out.evaluate_model(learner, models.head, swarm.terms, None)
+        history.held_out[held_out.name] = {
+            name: value
+            for name, value in evaluation.metrics.items()
+            if not name.startswith(PERSONALIZED_MODEL_METRIC_PREFIX)
+        }
+        results.append(evaluation)
+    history.held_out_details = _summarize_evaluations(results)
+
+
+def _summarize_evaluations(evaluations: Sequence[MemberModelEvaluation]) -> Mapping[str, Any]:
+    """Return the detailed results of the global evaluator if it gives any, or else those of the members.
+
+    Members with identical results have evaluated on the same test set, which must not count more than once.
+    """
+    sites = [item.global_results for item in evaluations if item.global_results is not None]
+    if len(sites) != 1:  # With FedBN, the global evaluator tests a different model at each member.
+        sites = [item.results for item in evaluations if item.results is not None]
+    if len(sites) > 1 and len({(site.scores, site.details) for site in sites}) == 1:
+        sites = [sites[0]._replace(name="all members")]
+    return summarize_details(sites) if sites else {}
+
+
 def simulate(
     make_learner: Callable[..., Any],
     data: Any = None,
@@ -491,6 +567,7 @@ def simulate(
     keep_learners: bool = True, processes: int = 1, seed: int = 0,
     on_round: Callable[[SimulatedRound], object] | None = None, on_turn: Callable[[int, str], object] | None = None,
     swarm_size: int | None = None, inner_rounds: int = 1, inner_rule: str = "weighted_mean",
+    leave_one_out: bool = False,
 ) -> History:  # fmt: skip
     """Simulate a swarm's training in this process, without a chain or a network.
 
@@ -534,6 +611,8 @@ def simulate(
             (docs/guides/advanced/nested-swarms.md), or None for a single swarm.
         inner_rounds: The number of merges that an inner swarm performs for each of its updates to the outer swarm.
         inner_rule: The merge rule of the inner swarms.
+        leave_one_out: Whether to also run leave-one-site-out validation. For each member, the others then train a model
+            without it, which the member tests with its own `evaluate`. The results are in `History.held_out`.
 
     Returns:
         The metrics of every round, the final weights and any baselines.
@@ -563,20 +642,39 @@ def simulate(
         swarm, inner = _split_into_nested_swarms(
             swarm, folder, len(rows), overlap, swarm_size, inner_rounds, inner_rule
         )
+        if leave_one_out:
+            _require_members_can_be_held_out(swarm)
+        evaluations = deque[Sequence[MemberModelEvaluation]](maxlen=1)
         history, pool = (
             History(parts=factory.rows),
             stack.enter_context(open_simulation_worker_pool(swarm, parse_integer_option("processes", processes))),
         )
         with _stop_on_interrupt(history, rounds):
             models = MergedModelSequence(swarm.terms, swarm.genesis, folder)
-            for round_ in run_rounds(pool, models, rounds, sync_interval, on_turn, overlap=overlap, inner=inner):
+            for round_ in run_rounds(
+                pool,
+                models,
+                rounds,
+                sync_interval,
+                on_turn,
+                overlap=overlap,
+                inner=inner,
+                on_evaluated=evaluations.append,
+            ):
                 history.rounds.append(round_)
                 history.final = read_weights(models.head, kind, swarm.terms.weights_schema.by_name())
                 if on_round is not None:
                     on_round(round_)
             if compare:
-                factory, pool = _prepare_plain_training_for_baselines(factory, pool, processes, stack)
-                add_baselines_to_history(history, pool, factory, rounds, sync_interval * inner_rounds)
+                plain_factory, pool = _prepare_plain_training_for_baselines(factory, pool, processes, stack)
+                add_baselines_to_history(history, pool, plain_factory, rounds, sync_interval * inner_rounds)
+            if leave_one_out:
+                _add_held_out_results_to_history(history, swarm, factory, processes, rounds, sync_interval, overlap)
+    history.details = _summarize_evaluations(evaluations[0])
+    if bad_calibration := history.calibration_warnings():
+        # The last warning is about all members together, if there is one about them.
+        others = " Other members' test data also shows bad calibration." * (len(bad_calibration) > 1)
+        _log.warning("%s%s", bad_calibration[-1], others)
     return history
 
 

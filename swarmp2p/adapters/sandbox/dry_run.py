@@ -1,6 +1,7 @@
 """Runs of a project's training script without a swarm: on one batch, alone, or as the members of a simulation."""
 
 import atexit
+import itertools
 import logging
 import os
 import sys
@@ -492,6 +493,7 @@ def simulate_swarm_with_script(
     terms = replace(terms, max_rounds=settings["rounds"], sync_interval=settings["sync_interval"])
     results, learners = runner.clear_trial_output(alone=False), dict[int, TrainingScriptProxyLearner]()
     on_round, baselines = settings.pop("on_round"), threading.local()
+    repeats, repeat_numbers = dict[int, TrainingScriptProxyLearner](), itertools.count()
 
     def report_round(simulated: SimulatedRound) -> None:
         for learner in [*learners.values()]:
@@ -511,6 +513,12 @@ def simulate_swarm_with_script(
             if member is not None and member not in learners:
                 learners[member] = start_learner(results=results / str(member), warns=member == 0)
                 return learners[member]
+            if settings.get("leave_one_out") and member is not None:
+                # A whole swarm runs at once. Each start has its own results, so that it finds no earlier checkpoint.
+                if member in repeats:
+                    repeats[member].close()
+                repeats[member] = start_learner(results=results / "compared" / f"{member}-{next(repeat_numbers)}")
+                return repeats[member]
             if hasattr(baselines, "learner"):  # Baseline learners run one after another in each thread.
                 baselines.learner.close()
             name = "all" if member is None else str(member)

@@ -27,6 +27,7 @@ from swarmp2p.adapters.sandbox.ipc import (
     ChannelClosedError,
     JsonIpcMessage,
 )
+from swarmp2p.adapters.sandbox.per_case_results import decode_per_case_results, has_per_case_results
 from swarmp2p.adapters.sandbox.untrusted_output import (
     SCRIPT_OUTPUT_PREFIX,
     append_script_error_report,
@@ -36,7 +37,6 @@ from swarmp2p.adapters.sandbox.untrusted_output import (
 from swarmp2p.common.files import open_atomic_write
 from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.core.errors import LearnerFailed, SwarmError
-from swarmp2p.ml.cases import Cases
 from swarmp2p.ml.merge.mean_kernels import MAX_MERGE_INPUTS
 from swarmp2p.ml.merge.tensors import read_schema, read_weights, require_weights_match_schema
 from swarmp2p.ml.privacy.budget import Budget
@@ -164,25 +164,20 @@ class TrainingScriptProxyLearner:
             if metrics:  # Displays treat the first metric as the swarm's main metric.
                 main_metric = self._terms.metric.name
                 metrics = {main_metric: float(answer["metrics"][main_metric])} | metrics
-            return self._read_cases(channel, answer["classes"], metrics) if "classes" in answer else metrics
+            return self._read_per_case_results(channel, answer, metrics) if has_per_case_results(answer) else metrics
 
         return self._call_with_restarts(request_metrics) or None
 
-    def _read_cases(self, channel: TrainingScriptIpcChannel, classes: list[str], metrics: Mapping[str, float]) -> Cases:
+    def _read_per_case_results(
+        self, channel: TrainingScriptIpcChannel, answer: JsonIpcMessage, metrics: Mapping[str, float]
+    ) -> Mapping[str, float]:
         file = self._scratch.path / "cases.safetensors"
         channel.copy_output(file, MAX_PREDICTIONS_BYTES)
         try:
             arrays = read_weights(file)
-            return Cases(
-                arrays["truth"],
-                arrays["probabilities"],
-                classes=classes,
-                rows=arrays["rows"],
-                metrics=metrics,
-                positions=True,
-            )
         except SwarmError as error:
             raise ValueError(error.args[0]) from None
+        return decode_per_case_results(answer, arrays, metrics)
 
     def predict(self, rows: Path, read: Callable[[JsonIpcMessage, Path], ResultT]) -> ResultT | None:
         """Ask the script to apply its current model to new rows.

@@ -56,7 +56,7 @@ from swarmp2p.peer.events import Result, Round
 from swarmp2p.peer.learner import (
     Learner,
     PartialTrainingResult,
-    extract_test_predictions,
+    extract_per_case_results,
     has_finished_training,
     imported_package_versions,
     make_deduplicating_warner,
@@ -343,15 +343,17 @@ class ScriptSidePeerProxy:
 
     def _evaluate(self) -> JsonIpcMessage:
         name, returned = self._context.terms.metric.name, self._learner.evaluate()
-        cases = extract_test_predictions(returned)
+        cases = extract_per_case_results(returned)
         metrics = parse_metrics(
             returned, name, self._warn if cases is None else lambda _: None
         )  # For test cases, the peer logs the warnings itself.
         if cases is None:
             return {"metrics": {name: metrics[name]} | metrics if name in metrics else {}}
-        arrays = {"truth": cases.truth, "probabilities": cases.probabilities, "rows": cases.rows}
+        from swarmp2p.adapters.sandbox.per_case_results import encode_per_case_results
+
+        description, arrays = encode_per_case_results(cases)
         write_weights(arrays, self._context.connection.output_dir / SCRIPT_OUTPUT_TENSORS_FILE)
-        return {"metrics": {name: metrics.get(name, math.nan)} | metrics, "classes": cases.classes}
+        return {"metrics": {name: metrics.get(name, math.nan)} | metrics, **description}
 
     def status(self) -> SwarmProgress:
         """Return the swarm's progress as of the peer's last request."""

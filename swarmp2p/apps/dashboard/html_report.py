@@ -5,9 +5,7 @@ All of it may be published. No file contains a count of cases or samples below t
 This module needs the `report` extra.
 """
 
-import io
 import json
-import re
 import time
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import asdict
@@ -16,9 +14,10 @@ from importlib.resources import files
 from typing import Any
 
 import jinja2
-import matplotlib
 from markupsafe import Markup
 
+from swarmp2p.apps.dashboard import report_evaluation
+from swarmp2p.apps.dashboard.model_description import ModelDescription
 from swarmp2p.apps.dashboard.model_provenance import (
     TrainingScriptChange,
     count_updates_in_best_model,
@@ -28,13 +27,13 @@ from swarmp2p.apps.dashboard.model_provenance import (
 )
 from swarmp2p.apps.dashboard.rounds_table import rounds_json
 from swarmp2p.apps.dashboard.site_results import (
-    PUBLISHED_METRIC_DECIMALS,
     REDACTED_SMALL_COUNT_LABEL,
     results_by_site,
     sites_with_rare_test_class,
 )
 from swarmp2p.apps.dashboard.site_tables import build_site_tables, find_models_tested_at_other_sites
 from swarmp2p.apps.dashboard.state import DashboardState
+from swarmp2p.apps.dashboard.tripod import TRIPOD_CREDIT
 from swarmp2p.apps.dashboard.view_model import (
     DEV_CHAIN_IDS,
     SWARM_STOP_REASON_TEXTS,
@@ -47,8 +46,9 @@ from swarmp2p.control.audit.report import AuditReport, report_to_json
 from swarmp2p.control.chain.json_rpc import from_hex, to_hex
 from swarmp2p.control.terms import summary
 from swarmp2p.core.types import Address, Phase
+from swarmp2p.ml.detail_summary import PUBLISHED_METRIC_DECIMALS, describe_bad_calibration
 from swarmp2p.ml.metrics import MIN_CLASS_SIZE_TO_DISCLOSE
-from swarmp2p.ml.plots import plot_training_curves
+from swarmp2p.ml.plots import plot_training_curves, render_inline_svg
 from swarmp2p.peer.evaluation.signed_results import EncryptedPredictionsResponse, PredictionRequest, statements_of_kind
 
 REPORT_PAGE_FILE = "report.html"
@@ -61,6 +61,7 @@ def render_report(
     audit: AuditReport,
     changes: Sequence[TrainingScriptChange] | None = None,
     deviations: Sequence[str] = (),
+    model: ModelDescription | None = None,
 ) -> dict[str, str]:
     """Render the report's HTML page and its data files.
 
@@ -69,6 +70,7 @@ def render_report(
         audit: The result of auditing the chain.
         changes: The changes of the training script that this home has recorded, or None if it keeps no such record.
         deviations: Sentences about how a study's run deviated from its plan, which come first among the limitations.
+        model: The description of the model and its predictors, if the member's files provide one.
 
     Returns:
         The text of each file, keyed by file name.
@@ -76,17 +78,38 @@ def render_report(
     sites, members = results_by_site(state, public=True), _member_rows(state)
     rounds, plotted_members = _training_round_rows(state)
     requests = _prediction_request_rows(state)
-    data_files = {
-        "terms.json": state.manifest.canonical().decode(),
-        "members.csv": _to_csv(members),
-        "rounds.csv": _to_csv(rounds),
-        "sites.csv": _to_csv(_site_metric_csv_rows(sites)),
-        "statements.json": _to_json(
-            {"tables": sites["statements"], "requests": requests, "own_budget": _privacy_budget_json(state)}
-        ),
-        "script_changes.json": _to_json(changes and [_script_change_json(state, change) for change in changes]),
-        "audit.json": _to_json(_redact_small_sample_counts(report_to_json(audit))),
-    }
+    model, details = model or ModelDescription(), report_evaluation.best_model_details(sites)
+    grids, predictors = (
+        build_site_tables(sites, state.manifest.metric.name, PUBLISHED_METRIC_DECIMALS),
+        model.predictor_table(),
+    )
+    table_files = dict(report_evaluation.export_tables([*grids, *filter(None, [predictors])]))
+    plots, plot_files = report_evaluation.render_curves(details)
+    checklist = report_evaluation.build_report_checklist(
+        sites, predictors, bool(model.dictionary and model.dictionary.label)
+    )
+    packages = [
+        [table["name"], name, version, table["cid"]]
+        for table in sites["statements"]
+        for name, version in table["packages"].items()
+    ]
+    data_files = (
+        table_files
+        | plot_files
+        | {
+            "tripod.csv": format_csv([("item", "topic", "section"), *checklist]),
+            "software.csv": format_csv([("site", "package", "version", "statement"), *packages]),
+            "terms.json": state.manifest.canonical().decode(),
+            "members.csv": _to_csv(members),
+            "rounds.csv": _to_csv(rounds),
+            "sites.csv": _to_csv(_site_metric_csv_rows(sites)),
+            "statements.json": _to_json(
+                {"tables": sites["statements"], "requests": requests, "own_budget": _privacy_budget_json(state)}
+            ),
+            "script_changes.json": _to_json(changes and [_script_change_json(state, change) for change in changes]),
+            "audit.json": _to_json(_redact_small_sample_counts(report_to_json(audit))),
+        }
+    )
     template = jinja2.Environment(
         autoescape=True, undefined=jinja2.StrictUndefined, trim_blocks=True, lstrip_blocks=True
     )
@@ -94,14 +117,23 @@ def render_report(
         _overview_template_variables(state, rounds),
         members=members,
         curves=_render_curves_svg(state, rounds, plotted_members),
-        grids=build_site_tables(sites, state.manifest.metric.name, PUBLISHED_METRIC_DECIMALS),
+        grids=[*zip(grids, table_files, strict=False)],
+        model=[*model.sentences()],
+        predictors=predictors and (predictors, [*table_files][-1]),
+        plots=plots,
+        checklist=checklist,
+        checklist_credit=TRIPOD_CREDIT,
         statements=sites["statements"],
         lineage=_model_lineage_rows(rounds),
         provenance=[*describe_provenance(state, changes)],
         audit=audit,
         requests=requests,
         privacy=[*_privacy_section_sentences(state, sites)],
-        limits=[*deviations, *_limitations_section_sentences(state, sites, plotted_members)],
+        limits=[
+            *deviations,
+            *describe_bad_calibration(details),
+            *_limitations_section_sentences(state, sites, plotted_members),
+        ],
     )
     return data_files | {REPORT_PAGE_FILE: page}
 
@@ -252,12 +284,8 @@ def _render_curves_svg(
         for owner in plotted_members
     ]
     numbers, swarm = ([row[name] for row in rows] for name in ("round", "swarm"))
-    buffer = io.StringIO()
-    with matplotlib.rc_context({"svg.fonttype": "none", "svg.hashsalt": "report"}):
-        figure = plot_training_curves(numbers, state.manifest.metric.name, swarm, members)
-        figure.savefig(buffer, format="svg", metadata=dict.fromkeys(("Creator", "Date", "Format", "Type")))
     # Matplotlib has already escaped the names.
-    return Markup(re.sub(r"^.*?(?=<svg)", "", buffer.getvalue(), flags=re.DOTALL))
+    return Markup(render_inline_svg(plot_training_curves(numbers, state.manifest.metric.name, swarm, members)))
 
 
 def _model_lineage_rows(rounds: Sequence[JsonObject]) -> list[JsonObject | None]:
@@ -285,6 +313,9 @@ def _site_metric_csv_rows(sites: JsonObject) -> Iterator[JsonObject]:
             for name, figure in figures.items():
                 labels = {"model": model["name"], "cid": model["model"], "site": row["name"], "figure": name}
                 yield labels | figure | {"statements": " ".join(row["statements"])}
+        for row, name, figure in report_evaluation.list_detail_figures(model["details"]):
+            labels = {"model": model["name"], "cid": model["model"], "site": row["name"], "figure": name}
+            yield labels | dict(figure) | {"statements": " ".join(row["statements"])}
 
 
 def _prediction_request_rows(state: DashboardState) -> list[JsonObject]:
@@ -338,7 +369,8 @@ def _privacy_section_sentences(state: DashboardState, sites: JsonObject) -> Iter
     yield (
         f"In this report and its data files, case and sample counts below {MIN_CLASS_SIZE_TO_DISCLOSE} are "
         f"shown as “{REDACTED_SMALL_COUNT_LABEL}”. If a site has such a small class, its other class counts, "
-        f"its learning curve and most of its metrics are also omitted, because they would reveal the small count."
+        f"its learning curve and most of its metrics are also omitted, because they would reveal the small count. "
+        f"For the same reason, bins of the curves are merged, and subgroups and results at a threshold may be omitted."
     )
 
 
@@ -371,7 +403,7 @@ def _limitations_section_sentences(
     )
     yield (
         "Confidence intervals assume independent cases and are not corrected for multiple comparisons. "
-        "Accuracy, sensitivity and specificity use the most probable class as the prediction."
+        "Accuracy, sensitivity and specificity use the most probable class as the prediction, unless a threshold is named."
     )
     reported = {owner for reports in state.past.reports.values() for owner in reports}
     if not manifest.only_votes and (hidden := sorted(map(state.display_name, reported - {*plotted_members}))):

@@ -13,6 +13,8 @@ from swarmp2p.apps.dashboard.view_model import JsonObject, best_round
 from swarmp2p.control.chain.json_rpc import from_hex, to_hex
 from swarmp2p.core.types import Address
 from swarmp2p.dataplane.content.unixfs import cid_text
+from swarmp2p.ml.detail_summary import PUBLISHED_METRIC_DECIMALS, summarize_details
+from swarmp2p.ml.detailed_results import DetailedResults, SiteResults
 from swarmp2p.ml.metrics import (
     METRICS_NOT_REVEALING_CLASS_SIZES,
     MIN_CLASS_SIZE_TO_DISCLOSE,
@@ -21,7 +23,8 @@ from swarmp2p.ml.metrics import (
     paired_differences_from_baseline,
     pooled_site_metrics,
 )
-from swarmp2p.peer.evaluation.masked_sums import aggregate_masked_site_scores
+from swarmp2p.ml.small_counts import is_publishable_score
+from swarmp2p.peer.evaluation.masked_sums import aggregate_masked_site_scores, estimate_summed_risk_distribution
 from swarmp2p.peer.evaluation.signed_results import (
     RECENT_ROUNDS_IN_RESULTS_TABLE,
     EvaluatedModel,
@@ -37,8 +40,6 @@ REDACTED_SMALL_COUNT_LABEL, REDACTED_LARGE_COUNT_LABEL, WITHHELD_VALUE_LABEL = (
     f"≥{MIN_CLASS_SIZE_TO_DISCLOSE}",
     "withheld",
 )
-PUBLISHED_METRIC_DECIMALS = 2
-"""The number of decimal places to which published figures are rounded."""
 
 
 def latest_site_result_tables(state: DashboardState) -> dict[Address, Statement[ResultsTable]]:
@@ -70,7 +71,7 @@ def has_class_too_small_to_publish(scores: ClassifierTestResults) -> bool:
 
 def sites_with_rare_test_class(state: DashboardState) -> set[Address]:
     """Return the sites known to have a class with few test samples, from their own results or from results summed over
-    several sites.
+    several sites. A site also counts if the swarm's metric is a per-case score that would reveal a small count.
     """
     tables, sites = latest_site_result_tables(state), set[Address]()
     for owner, table in tables.items():
@@ -79,6 +80,9 @@ def sites_with_rare_test_class(state: DashboardState) -> set[Address]:
             for item in table.says.results
             if item.scores is not None and has_class_too_small_to_publish(item.scores)
         }
+        scores = (score for item in table.says.results if item.details for score in item.details.case_scores)
+        if any(score.name == state.manifest.metric.name and not is_publishable_score(score) for score in scores):
+            sites.add(owner)
     for model in {table.says.share.model for table in tables.values() if table.says.share is not None}:
         if (
             total := aggregate_masked_site_scores([*tables.values()], model)
@@ -207,7 +211,28 @@ class _SiteResultsBuilder:
             "alone": tested.alone,
             "sites": [self._site_row(owner, result, best.get(owner)) for owner, result in results.items()],
             "together": [*self._pooled_rows(tested, results), *self._masked_sum_rows(tested)],
+            "details": self._details_json(tested, results),
         }
+
+    def _details_json(self, tested: EvaluatedModel, results: Mapping[Address, EvaluationResult]) -> JsonObject:
+        """Return the calibration, threshold, subgroup and per-case rows. They are empty except for the best model."""
+        sites, absent = list[SiteResults](), list[str]()
+        if tested.trained_by is not None or tested.round != self._best_round:
+            return summarize_details(sites)
+        for owner, result in results.items():
+            name, cid = self._state.display_name(owner), self._tables[owner].cid
+            if result.details is None or owner in self._small_class_sites:
+                absent.append(name)
+            else:
+                sites.append(SiteResults(name, result.scores, result.details, (cid,), owner not in self._observers))
+        if (masked_sum := aggregate_masked_site_scores([*self._tables.values()], tested.model)) is not None:
+            scores, tables = masked_sum
+            details, cids = (
+                DetailedResults(estimate_summed_risk_distribution(tables)),
+                tuple(table.cid for table in tables),
+            )
+            sites.append(SiteResults(f"sum of {len(tables)} sites", scores, details, cids, is_pooled=False))
+        return summarize_details(sites, public=self._public, absent=absent)
 
     def _site_row(self, owner: Address, result: EvaluationResult, best: EvaluationResult | None) -> JsonObject:
         row: JsonObject = {

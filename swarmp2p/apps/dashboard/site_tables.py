@@ -4,6 +4,8 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, TypeAlias
 
+from swarmp2p.ml.detail_summary import OBSERVED_OVER_EXPECTED, describe_bad_calibration
+
 JsonObject: TypeAlias = Mapping[str, Any]
 TableCell: TypeAlias = tuple[str, str]
 """A table cell, given as its main text and a secondary text in smaller type."""
@@ -65,6 +67,7 @@ def build_site_tables(by_site: JsonObject, metric: str, decimals: int = 3) -> li
         else [
             formatter.site_table(best),
             *formatter.class_tables(best),
+            *(build_detail_tables(best["details"], decimals) if "details" in best else ()),
             formatter.comparison_table(best, local_models, compared),
         ]
     )
@@ -86,6 +89,12 @@ def build_site_tables(by_site: JsonObject, metric: str, decimals: int = 3) -> li
             )
         )
     return [table for table in tables if any(cell != EMPTY_CELL for row in table.rows for cell in row[1:])]
+
+
+def build_detail_tables(details: JsonObject, decimals: int = 3) -> list[DisplayTable]:
+    """Lay out the output of `summarize_details` as display tables, and leave out the empty ones."""
+    formatter = _TableFormatter(decimals)
+    return [table for table in formatter.detail_tables(details) if table.rows]
 
 
 @dataclass(frozen=True, slots=True)
@@ -160,6 +169,58 @@ class _TableFormatter:
             rows,
         )
 
+    def detail_tables(self, details: JsonObject) -> Iterator[DisplayTable]:
+        """Yield the tables of calibration, of the decision threshold, of each subgroup variable and of per-case scores."""
+
+        def build(
+            title: str, note: str, rows: Sequence[JsonObject], labels: Mapping[str, str], metrics: Sequence[str]
+        ) -> DisplayTable:
+            cells = [
+                [
+                    *(_label_cell(row, key) for key in labels.values()),
+                    *(self.format_estimate(row["metrics"].get(name)) for name in metrics),
+                ]
+                for row in rows
+            ]
+            return DisplayTable(title, note, [*labels, *metrics], cells)
+
+        site = {"site": "name", "cases": "cases"}
+        note = "A ratio above 1 means that there were more events (cases of the second class) than the model predicted."
+        yield build(
+            "Calibration",
+            " ".join([note, *describe_bad_calibration(details)]),
+            details["calibration"],
+            site | {"observed events": "events", "expected events": "expected"},
+            [OBSERVED_OVER_EXPECTED],
+        )
+        yield build(
+            "Decision threshold",
+            "A case counts as positive if its predicted risk is at least the threshold. PPV and NPV are the positive and "
+            "negative predictive values.",
+            details["threshold"],
+            site | {"threshold": "threshold"},
+            ["sensitivity", "specificity", "PPV", "NPV"],
+        )
+        for variable in dict.fromkeys(row["variable"] for row in details["subgroups"]):
+            rows = [row for row in details["subgroups"] if row["variable"] == variable]
+            names = dict.fromkeys(name for row in rows for name in row["metrics"])
+            at_threshold = [name for name in names if " at " in name]
+            basic = ["AUC", OBSERVED_OVER_EXPECTED, *(at_threshold or ["accuracy", "sensitivity", "specificity"])]
+            yield build(
+                f"Subgroups: {variable}",
+                "Each value is shown with its 95% confidence interval. The AUC only compares cases from the same site.",
+                rows,
+                {"site": "name", "group": "group", "cases": "cases"},
+                [name for name in basic if name in names],
+            )
+        yield build(
+            "Per-case scores",
+            "Each mean is shown with its 95% confidence interval.",
+            details["case_scores"],
+            {"site": "name", "score": "score", "cases": "cases"},
+            ["mean"],
+        )
+
     def comparison_table(
         self, best: JsonObject, local_models: Iterable[JsonObject], metrics: Sequence[str]
     ) -> DisplayTable:
@@ -200,6 +261,12 @@ class _TableFormatter:
 
 def _find_site_row(model: JsonObject, site: str) -> JsonObject | None:
     return next((row for row in model["sites"] if row["member"] == site), None)
+
+
+def _label_cell(row: JsonObject, key: str) -> TableCell:
+    if key == "cases" and "classes" in row:
+        return _test_sample_count_cell(row)
+    return f"{row[key]:.2f}" if key == "expected" else str(row[key]), ""
 
 
 def _test_sample_count_cell(row: JsonObject) -> TableCell:

@@ -22,6 +22,7 @@ from swarmp2p.core.types import Address, Digest, Phase, Status
 from swarmp2p.dataplane.content.interface import remove_file_from_store
 from swarmp2p.dataplane.content.unixfs import Hashed, cid_text, hash_file, parse_cid
 from swarmp2p.ml.cases import Cases
+from swarmp2p.ml.detailed_results import DetailedResults
 from swarmp2p.ml.merge.apply_rules import mixes_local_weights_into_merged, parse_model_adoption_rule
 from swarmp2p.ml.merge.tensors import (
     FRAMEWORK_METADATA_KEY,
@@ -43,7 +44,7 @@ from swarmp2p.peer.evaluation.signed_results import (
     statements_of_kind,
 )
 from swarmp2p.peer.evaluation.statement_sync import EVALUATION_SYNC_POLL_INTERVAL, EvaluationResultsExchange
-from swarmp2p.peer.learner import Learner, extract_test_predictions, parse_metrics
+from swarmp2p.peer.learner import Learner, extract_per_case_results, extract_test_predictions, parse_metrics
 from swarmp2p.peer.model_files import ScratchFiles
 
 _log = logging.getLogger(__name__)
@@ -256,7 +257,10 @@ class _FinalEvaluation:
         self._best = EvaluatedModel(model=ctx.cid(digest), round=self._best_round())
         await self._fetch(digest, ctx.config.size)
         self._best_cases = await self._evaluate(self._best, ctx.content.path(digest))
-        if self._best_cases is None and self._disclosure_level in ("table", "sums"):
+        has_details = getattr(self._table.results.get(self._best.round), "details", None) is not None
+        if self._best_cases is None and (
+            self._disclosure_level == "sums" or (self._disclosure_level == "table" and not has_details)
+        ):
             _log.warning(
                 "evaluate() did not return a `Cases` object with per-sample predictions, so this member shares "
                 "%s. See docs/guides/results/site-evaluation.md",
@@ -269,9 +273,9 @@ class _FinalEvaluation:
         """Evaluate a model file, record the result, and restore the learner's previous weights."""
         ctx, schema = self._ctx, await self._ctx.models.weights_schema()
 
-        def evaluate_in_thread(learner: Learner) -> tuple[Mapping[str, float], Cases | None]:
+        def evaluate_in_thread(learner: Learner) -> tuple[Mapping[str, float], Cases | None, DetailedResults | None]:
             if not self.is_current():
-                return {}, None
+                return {}, None, None
             with ScratchFiles(ctx.content.scratch) as scratch:
                 template, previous_weights = ctx.learner.weights_template, ctx.content.path(self._view.head)
                 assert template is not None
@@ -284,13 +288,16 @@ class _FinalEvaluation:
                     learner.set_weights(
                         load_model_as_arrays_or_file(template, previous_weights, schema, scratch.new_path)
                     )
-            return parse_metrics(returned, ctx.manifest.metric.name, ctx.learner.warn), extract_test_predictions(
-                returned
+            per_case = extract_per_case_results(returned) if tested.trained_by is None else None
+            return (
+                parse_metrics(returned, ctx.manifest.metric.name, ctx.learner.warn),
+                extract_test_predictions(returned),
+                None if per_case is None else per_case.details,
             )
 
-        numbers, cases = await ctx.learner.call(evaluate_in_thread)
+        numbers, cases, details = await ctx.learner.call(evaluate_in_thread)
         if numbers:
-            self._table.record(tested, numbers, cases, self._best_cases if tested.trained_by else None)
+            self._table.record(tested, numbers, cases, self._best_cases if tested.trained_by else None, details)
         if cases is not None and not ctx.disclosure.sums_only:
             await trio.to_thread.run_sync(
                 predictions.save_predictions, self._statement_sync.statement_store, tested, cases

@@ -10,6 +10,7 @@ from swarmp2p import timeouts
 from swarmp2p.core.config import large_swarm_extra_peer_delay_factor
 from swarmp2p.core.errors import SwarmError
 from swarmp2p.ml.cases import Cases
+from swarmp2p.ml.detailed_results import DetailedResults
 from swarmp2p.ml.metrics import is_valid_class_or_metric_name
 from swarmp2p.peer.context import Context
 from swarmp2p.peer.evaluation.signed_results import (
@@ -62,7 +63,12 @@ class LocalEvaluationResults:
                 } | self.results
 
     def record(
-        self, tested: EvaluatedModel, numbers: Mapping[str, float], cases: Cases | None, best: Cases | None = None
+        self,
+        tested: EvaluatedModel,
+        numbers: Mapping[str, float],
+        cases: Cases | None,
+        best: Cases | None = None,
+        details: DetailedResults | None = None,
     ) -> None:
         """Record the result of evaluating a model.
 
@@ -71,13 +77,18 @@ class LocalEvaluationResults:
             numbers: Its metrics by name.
             cases: Its predictions for each case, if they are available.
             best: The best merged model's predictions for the same cases, from which correlations are computed.
+            details: Its detailed results. If they are omitted, those that were recorded for the same model are kept.
         """
+        earlier = self.results.get(tested.trained_by or tested.round)
+        if details is None and earlier is not None and earlier.model == tested.model:
+            details = earlier.details
         valid_numbers = [(name, value) for name, value in numbers.items() if is_valid_class_or_metric_name(name)]
         self.results[tested.trained_by or tested.round] = EvaluationResult(
             **tested.model_dump(),
             numbers=dict(valid_numbers[:MAX_METRICS_PER_RESULT]),
             scores=None if cases is None else cases.scores,
             correlations={} if cases is None or best is None else best.correlations(cases),
+            details=details,
         )
         for round_ in sorted(key for key in self.results if isinstance(key, int))[:-RECENT_ROUNDS_IN_RESULTS_TABLE]:
             if round_ != self._ctx.view.best_round:
@@ -98,7 +109,9 @@ class LocalEvaluationResults:
             return
         results = [] if level == "sums" else [*self.results.values()]
         if level == "numbers":
-            results = [result.model_copy(update={"scores": None, "correlations": {}}) for result in results]
+            results = [
+                result.model_copy(update={"scores": None, "correlations": {}, "details": None}) for result in results
+            ]
         try:
             table = ResultsTable(
                 tells=level, results=tuple(results), lends=self.shares_model, loan=self.shared_model, share=self.share,

@@ -13,7 +13,9 @@ import numpy as np
 from numpy.typing import NDArray
 
 from swarmp2p.common.identity import Key
+from swarmp2p.ml.calibration import RISK_BIN_EDGES, CalibrationTotals
 from swarmp2p.ml.cases import Cases
+from swarmp2p.ml.detailed_results import RiskDistribution
 from swarmp2p.ml.metrics import ClassifierTestResults
 from swarmp2p.peer.evaluation.signed_results import (
     ResultsTable,
@@ -25,6 +27,8 @@ from swarmp2p.peer.evaluation.signed_results import (
 AUC_HISTOGRAM_BIN_EDGES = 1 / (1 + np.exp(-np.linspace(-10, 10, 127)))
 """The edges of the probability histogram that is used for the AUC. Bins are finer near 0 and 1."""
 AUC_HISTOGRAM_BIN_COUNT = len(AUC_HISTOGRAM_BIN_EDGES) + 1
+_HISTOGRAM_BIN_CENTERS = 1 / (1 + np.exp(-(np.arange(AUC_HISTOGRAM_BIN_COUNT) - 63.5) * 20 / 126))
+"""The probability that stands for the cases of each bin, which is the middle of the bin on the logit scale."""
 METRIC_COUNTERS_PER_CLASS = 1 + 2 * AUC_HISTOGRAM_BIN_COUNT
 """The number of counts per class: its correct cases, a histogram of its cases, and a histogram of all other cases."""
 BRIER_FIXED_POINT_SCALE = 2**20
@@ -128,11 +132,40 @@ def aggregate_masked_site_scores(
     return None
 
 
+def estimate_summed_risk_distribution(tables: Sequence[Statement[ResultsTable]]) -> RiskDistribution | None:
+    """Return the distribution of predicted risks in a secure sum, or None unless there are two classes.
+
+    `tables` are those that `aggregate_masked_site_scores` returned. The expected events are approximate, because each case
+    counts with the risk at the center of its bin.
+    """
+    shares = [table.says.share for table in tables if table.says.share is not None]
+    if len(shares[0].classes) != 2:
+        return None
+    positive_class = _unmask(shares)[METRIC_COUNTERS_PER_CLASS:-1]
+    events, non_events = positive_class[1:].reshape(2, AUC_HISTOGRAM_BIN_COUNT)
+    cases, bins = (
+        (events + non_events).astype(np.float64),
+        np.searchsorted(RISK_BIN_EDGES[1:-1], _HISTOGRAM_BIN_CENTERS),
+    )
+    columns = (cases, events.astype(np.float64), cases * _HISTOGRAM_BIN_CENTERS)
+    try:
+        totals = CalibrationTotals.from_vector([np.bincount(bins, column) for column in columns])
+        return RiskDistribution(totals, tuple(events.tolist()), tuple(non_events.tolist()))
+    except ValueError:  # A member has contributed impossible counts.
+        return None
+
+
+def _unmask(shares: Sequence[SecureSumContribution]) -> NDArray[np.uint64]:
+    total: NDArray[np.uint64] = np.stack(
+        [np.frombuffer(base64.b64decode(share.masked), "<u8") for share in shares]
+    ).sum(0)
+    return total
+
+
 def _add_masked_counts(shares: Sequence[SecureSumContribution]) -> ClassifierTestResults | None:
     classes = shares[0].classes
     try:
-        total = np.stack([np.frombuffer(base64.b64decode(share.masked), "<u8") for share in shares]).sum(0)
-        return _count_vector_to_metrics(total, classes)
+        return _count_vector_to_metrics(_unmask(shares), classes)
     except (ValueError, IndexError):
         return None
 

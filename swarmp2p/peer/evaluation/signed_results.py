@@ -25,6 +25,7 @@ from swarmp2p.core.types import Address
 from swarmp2p.core.untrusted_json import parse_untrusted_json
 from swarmp2p.dataplane.content.unixfs import cid_text, hash_bytes
 from swarmp2p.dataplane.network.messages import MAX_SIGNED_EVALUATION_REPORT_BYTES
+from swarmp2p.ml.detailed_results import DetailedResults
 from swarmp2p.ml.metrics import MAX_CLASS_OR_METRIC_NAME_LENGTH, ClassifierTestResults, is_valid_class_or_metric_name
 
 _log = logging.getLogger(__name__)
@@ -94,6 +95,8 @@ class EvaluationResult(EvaluatedModel):
         default={}, max_length=MAX_METRICS_PER_RESULT
     )
     """The correlation of this model's errors with those of the best merged model, by metric."""
+    details: DetailedResults | None = None
+    """Calibration, subgroups and per-case scores, for the best merged model only. Earlier releases ignore this key."""
 
 
 class SecureSumContribution(EvaluationStatementBaseModel):

@@ -238,7 +238,7 @@ def test_a_usage_error_of_accept_has_no_traceback(inviter, tmp_path):
 
 def test_disclosure_choices_are_reviewed_and_remembered(inviter, review, tmp_path):
     site = tmp_path / "sued"
-    assert "exact sample counts by class, and its package versions | When training ends." in review()
+    assert "range of predicted risk and subgroup, and its package versions | When training ends." in review()
     for choice, stored in [
         ({"lend": True}, ("table", True)),
         ({}, ("table", True)),

@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 import trio
 
-from swarmp2p import Cases, ConfigError
+from swarmp2p import Cases, CaseScores, ConfigError
 from swarmp2p.common.identity import Key
 from swarmp2p.control.terms.manifest import Metric
 from swarmp2p.core.types import VoteKind
@@ -101,7 +101,8 @@ async def test_each_tells_what_it_chose_to(tmp_path: Path, rule: str) -> None:
             assert results[name]["alice"].scores == learners[name].cases(0.25).scores
             assert results[name][6].scores == learners[name].cases(last).scores
         assert results["carol"]["alice"].numbers == dict(learners["carol"].cases(0.25))
-        assert not any(each.scores or each.correlations for each in results["carol"].values())
+        assert not any(each.scores or each.correlations or each.details for each in results["carol"].values())
+        assert [key for key, each in results["bob"].items() if each.details] == [state.best_round]
         assert (results["bob"]["alice"].alone, results["bob"]["carol"].alone) == (True, False)
         assert results["bob"]["carol"].scores != results["bob"][6].scores
         assert {float(each.mean[0]) for each in learners.values()} == {last}, "learners have the last model again"
@@ -113,6 +114,19 @@ async def test_each_tells_what_it_chose_to(tmp_path: Path, rule: str) -> None:
             each.round
             for each in predictions.load_predictions(EvaluationStatementStore(tmp_path / "dave", swarm.manifest))
         ] == [state.best_round]
+
+
+async def test_per_case_scores_reach_the_other_members(tmp_path, caplog):
+    class Regressor(Average):
+        def evaluate(self):
+            return CaseScores({"error": np.arange(10 + self.number)}, metrics={swarm.manifest.metric.name: 0.5})
+
+    async with open_memory_swarm(FIRST, NAMES[:2], rounds=2, folder=tmp_path) as swarm:
+        learners = {"alice": Regressor(1.0), "bob": Regressor(2.0)}
+        await run(swarm, learners, alice=TABLE, bob=TABLE)
+        details = [result.details for result in tables(swarm, "alice")["bob"].results if result.details]
+        assert details == [learners["bob"].evaluate().details]
+    assert "did not return a `Cases` object" not in caplog.text
 
 
 @pytest.mark.parametrize("reports_are_late", [False, True])

@@ -1,0 +1,183 @@
+"""Site evaluation agrees with scikit-learn and SciPy on pooled data, and its intervals cover the truth."""
+
+import io
+import os
+import subprocess
+import sys
+import tarfile
+from pathlib import Path
+
+import numpy as np
+import pytest
+from scipy import special, stats
+from sklearn import datasets, metrics
+from sklearn.calibration import calibration_curve
+from sklearn.linear_model import LinearRegression, LogisticRegression
+
+from swarmp2p import Cases, CaseScores
+from swarmp2p.ml.detail_summary import summarize_details
+from swarmp2p.ml.detailed_results import ROC_BIN_EDGES, ScoreMoments, SiteResults, student_quantile
+from swarmp2p.ml.metrics import ClassifierTestResults, paired_differences_from_baseline, pooled_site_metrics
+from swarmp2p.peer.evaluation.signed_results import EvaluationResult, ResultsTable
+from tests.peer.evaluation.made_up import CID, KEYS, MANIFEST, stated
+
+RELEASE_WITHOUT_DETAILS = "714c5f95"
+DESIGNS = pytest.mark.parametrize(("sites", "size"), [(4, 400), (20, 30)])
+REPETITIONS, POPULATION = 2500, 600_000
+CONSERVATIVE = ("Brier", "subgroup observed/expected", "gain", "3 classes: AUC")
+"""Parts of the names of the intervals that the guide documents as conservative."""
+
+
+def together(results):
+    sites = [SiteResults(str(index), getattr(item, "scores", None), item.details) for index, item in enumerate(results)]
+    return {kind: [row for row in rows if row["name"] == "together"] for kind, rows in summarize_details(sites).items()}
+
+
+def test_classifier_results_equal_those_of_scikit_learn_on_the_pooled_cases():
+    x, y = datasets.load_breast_cancer(return_X_y=True)
+    risks = LogisticRegression().fit(x[:, [1, 4]], y).predict_proba(x[:, [1, 4]])[:, 1]
+    large, parts = x[:, 0] > 13, np.array_split(np.arange(len(y)), 4)
+    found = together([Cases(y[rows], risks[rows], threshold=0.6, groups=large[rows]) for rows in parts])
+
+    (row,) = found["calibration"]
+    observed, predicted = calibration_curve(y, risks, n_bins=10)
+    assert [point["observed"]["value"] for point in row["curve"]] == pytest.approx(observed)
+    # A site rounds the summed risks of a bin with few cases to two decimals.
+    assert [point["predicted"] for point in row["curve"]] == pytest.approx(predicted, abs=0.005)
+    assert row["metrics"]["observed/expected"]["value"] == pytest.approx(y.sum() / risks.sum(), rel=1e-3)
+    false, true, _ = metrics.roc_curve(y, np.digitize(risks, ROC_BIN_EDGES), drop_intermediate=False)
+    points = np.array([(1 - point["specificity"], point["sensitivity"]) for point in reversed(row["roc"])])
+    assert points == pytest.approx(np.c_[false, true])
+    assert metrics.auc(*points.T) == pytest.approx(metrics.roc_auc_score(y, risks), abs=0.005)
+
+    for row, rows, suffix in [
+        (found["threshold"][0], slice(None), ""),
+        *((row, large == (row["group"] == "True"), " at 0.6") for row in found["subgroups"]),
+    ]:
+        tn, fp, fn, tp = metrics.confusion_matrix(y[rows], risks[rows] >= 0.6).ravel().tolist()
+        for name, (right, wrong) in {
+            "sensitivity": (tp, fn),
+            "specificity": (tn, fp),
+            "PPV": (tp, fp),
+            "NPV": (tn, fn),
+        }.items():
+            test = stats.binomtest(right, right + wrong)
+            assert [*row["metrics"][name + suffix].values()] == pytest.approx(
+                [test.statistic, *test.proportion_ci(method="wilson")]
+            )
+    assert len(found["subgroups"]) == 2
+
+
+def test_case_scores_equal_those_of_scikit_learn_and_scipy_on_the_pooled_cases():
+    x, y = datasets.load_diabetes(return_X_y=True)
+    predicted = LinearRegression().fit(x, y).predict(x)
+    errors = abs(predicted - y)
+    (row,) = together([CaseScores({"error": part}) for part in np.array_split(errors, 4)])["case_scores"]
+    student, mean = stats.ttest_1samp(errors, 0).confidence_interval(), row["metrics"]["mean"]
+    assert (row["cases"], mean["value"], mean["low"]) == pytest.approx(
+        (len(y), metrics.mean_absolute_error(y, predicted), student.low)
+    )
+    bootstrap = stats.bootstrap([errors], np.mean, rng=np.random.default_rng(0)).confidence_interval
+    assert student.high < mean["high"] == pytest.approx(bootstrap.high, rel=0.005)
+    assert [*map(student_quantile, range(1, 200))] == pytest.approx(stats.t.ppf(0.975, range(1, 200)), rel=2e-4)
+
+
+def test_the_release_without_details_accepts_a_table_with_them(tmp_path):
+    cases = Cases([0, 1, 1], [0.1, 0.4, 0.9], threshold=0.2, groups=[*"aab"])
+    table = ResultsTable(
+        tells="table", results=(EvaluationResult(model=CID, scores=cases.scores, details=cases.details),)
+    )
+    assert stated(tmp_path, KEYS[0], table).says == table
+    archive = subprocess.check_output(
+        ["git", "archive", RELEASE_WITHOUT_DETAILS, "swarmp2p"], cwd=Path(__file__).parents[3]
+    )
+    with tarfile.open(fileobj=io.BytesIO(archive)) as files:
+        files.extractall(tmp_path, filter="data")
+    script = f"""
+import pathlib, types
+from swarmp2p.peer.evaluation.signed_results import parse_and_verify_signed_statement as parse
+swarm = types.SimpleNamespace(chain_id={MANIFEST.chain_id}, contract={bytes(MANIFEST.contract)!r})
+(result,) = parse(next(pathlib.Path().glob("sites/*/*.json")).read_bytes(), swarm).says.results
+print(result.scores.cases, hasattr(result, "details"))
+"""
+    output = subprocess.check_output(
+        [sys.executable, "-c", script], cwd=tmp_path, env=os.environ | {"PYTHONPATH": str(tmp_path)}
+    )
+    assert output.strip() == b"(1, 2) False"
+
+
+def score_each_site(truth, probabilities):
+    """Compute all sites' basic results at once, from arrays with the axes site, case and class."""
+    is_class = truth[..., None] == np.arange(probabilities.shape[-1])
+    cases, right = is_class.sum(1), (is_class & (probabilities.argmax(-1) == truth)[..., None]).sum(1)
+    pairs = cases * (truth.shape[1] - cases)
+    ranks = probabilities.argsort(1).argsort(1) + 1
+    aucs = ((ranks * is_class).sum(1) - cases * (cases + 1) / 2) / np.maximum(pairs, 1)
+    aucs, briers = np.where(pairs > 0, aucs, None), ((probabilities - is_class) ** 2).sum(-1).mean(1) / 2
+    names = tuple(map(str, range(probabilities.shape[-1])))
+    columns = (array.tolist() for array in (cases, right, aucs, briers))
+    return [ClassifierTestResults(names, *map(tuple, counts), brier) for *counts, brier in zip(*columns, strict=True)]
+
+
+def binary_intervals(rng, sites, size):
+    """Test two imperfect models at sites whose event rates differ."""
+    logits = rng.normal(np.linspace(-1.2, -0.4, sites)[:, None], 1.5, (sites, size))
+    truth = (rng.random(logits.shape) < special.expit(logits)).astype(int)
+    risks, worse = (special.expit(0.9 * logits + 0.1 + rng.normal(0, noise, logits.shape)) for noise in (0.3, 1.0))
+    by_site = score_each_site(truth, np.stack([1 - risks, risks], -1))
+    found = dict(pooled_site_metrics(by_site))
+    # The sites' detailed results add up to those of the pooled cases.
+    pooled = Cases(truth.ravel(), risks.ravel(), threshold=0.2, groups=rng.random(truth.size) < 0.3)
+    found["AUC of a secure sum"] = pooled.scores.estimates()["AUC"]
+    found["observed/expected"] = pooled.details.risks.calibration.observed_over_expected()
+    found |= {
+        f"bin from {point.risk_from}": point.observed for point in pooled.details.risks.calibration.curve()[1:8:3]
+    }
+    found |= {f"{name} at 0.2": item for name, item in pooled.details.decision.estimates().items()}
+    subgroup = summarize_details([SiteResults("all", pooled.scores, pooled.details)])["subgroups"][1]["metrics"]
+    found |= {f"subgroup {name}": tuple(subgroup[name].values()) for name in ("AUC", "observed/expected", "PPV at 0.2")}
+    site, other = Cases(truth[-1], risks[-1], threshold=0.2), Cases(truth[-1], worse[-1])
+    at_site = site.scores.estimates() | {"observed/expected": site.details.risks.calibration.observed_over_expected()}
+    at_site |= {f"{name} at 0.2": item for name, item in site.details.decision.estimates().items()}
+    gains = paired_differences_from_baseline(site.scores, other.scores, site.correlations(other))
+    at_site |= {f"gain in {name}": item for name, item in gains.items()}
+    return found | {f"one site: {name}": item for name, item in at_site.items()}
+
+
+def three_class_intervals(rng, sites, size):
+    truth = rng.choice(3, (sites, size), p=[0.5, 0.3, 0.2])
+    by_site = score_each_site(truth, special.softmax(rng.normal(size=(sites, size, 3)) + 1.5 * np.eye(3)[truth], -1))
+    return {f"3 classes: {name}": item for name, item in pooled_site_metrics(by_site).items()}
+
+
+def score_intervals(rng, sites, size):
+    shape, level = (sites, size), np.linspace(0.9, 1.1, sites)[:, None]
+    scores = {
+        "Dice": rng.beta(8 * level, 2, shape),
+        "absolute error": abs(rng.normal(0, level, shape)),
+        "perplexity": rng.lognormal(3 * level, 0.6, shape),
+        "exact match": (rng.random(shape) < 0.6 * level).astype(float),
+    }
+    return {
+        label + name: ScoreMoments.from_values(name, cases).estimate()
+        for name, values in scores.items()
+        for label, cases in (("", values.ravel()), ("one site: ", values[-1]))
+    }
+
+
+@DESIGNS
+@pytest.mark.parametrize("compute_intervals", [binary_intervals, three_class_intervals, score_intervals])
+def test_intervals_cover_the_truth(compute_intervals, sites, size):
+    rng = np.random.default_rng(0)
+    truth = {name: item[0] for name, item in compute_intervals(rng, sites, POPULATION // sites).items()}
+    runs = [compute_intervals(rng, sites, size) for _ in range(REPETITIONS)]
+    coverage = {
+        name: np.mean([run[name][1] <= value <= run[name][2] for run in runs if name in run])
+        for name, value in truth.items()
+    }
+    print("; ".join(f"{name} {share:.1%}" for name, share in coverage.items()))
+    assert not {
+        name: share
+        for name, share in coverage.items()
+        if share < 0.93 or (share > 0.97 and not any(part in name for part in CONSERVATIVE))
+    }

@@ -1,0 +1,43 @@
+"""The tables that `swarmp2p simulate` prints after the last round."""
+
+from collections.abc import Iterator, Mapping
+from dataclasses import replace
+from typing import Any
+
+from swarmp2p.adapters.sandbox.untrusted_output import SCRIPT_OUTPUT_PREFIX, prefix_script_metric_names
+from swarmp2p.apps.dashboard.site_tables import build_detail_tables
+from swarmp2p.simulation import History
+
+
+def format_simulation_results(history: History, *, is_script: bool) -> Iterator[str]:
+    """Yield the comparison with the baselines, the detailed results, and the results at held-out members, where they exist.
+
+    The calibration table alone is not printed for the last merged model, because `simulate` warns if it is bad.
+
+    Args:
+        history: The result of the simulation.
+        is_script: Whether the results come from a training script, whose choice of names is marked as untrusted.
+    """
+    if comparison := history.comparison():
+        yield comparison
+    if any(rows for kind, rows in history.details.items() if kind != "calibration"):
+        yield from _format_details(history.details, is_script, "")
+    if history.held_out:
+        if is_script:
+            main = history.rounds[-1].metric_name
+            marked = {member: prefix_script_metric_names(metrics, main) for member, metrics in history.held_out.items()}
+            history = replace(history, held_out=marked)
+        yield history.held_out_table()
+    if history.held_out_details:
+        yield from _format_details(history.held_out_details, is_script, " (held out)")
+
+
+def _format_details(details: Mapping[str, Any], is_script: bool, title_suffix: str) -> Iterator[str]:
+    if is_script:
+        details = {kind: [*map(_mark_script_names, rows)] for kind, rows in details.items()}
+    for table in build_detail_tables(details):
+        yield "\n".join(replace(table, title=table.title + title_suffix).lines())
+
+
+def _mark_script_names(row: Mapping[str, Any]) -> dict[str, Any]:
+    return {**row, **{key: SCRIPT_OUTPUT_PREFIX + row[key] for key in ("variable", "group", "score") if key in row}}
