@@ -45,7 +45,7 @@ class SurvivalResult:
         groups: The name of the column by which the curves are compared, if any.
         excluded_rows: The number of rows that are in no curve, because they lack the time, the event or the group.
         stratified_log_rank: The log-rank test stratified by site, or None if no site has groups to compare.
-        cox: The Cox model, or None if the settings name no predictors.
+        cox: The Cox model, or None if the settings name no predictors or a warning says why it cannot be fitted.
         warnings: The warnings that a reader of the analysis needs.
     """
 

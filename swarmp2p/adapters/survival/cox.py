@@ -1,7 +1,6 @@
 """Learners for Cox proportional hazards models, which compute a site's sums for each round."""
 
 import math
-from abc import abstractmethod
 from dataclasses import replace
 from typing import Any
 
@@ -23,12 +22,7 @@ from swarmp2p.adapters.survival.learner import (
     load_weights,
 )
 from swarmp2p.adapters.survival.newton import PooledCoxAnalysis, StratifiedCoxAnalysis
-from swarmp2p.adapters.survival.partial_likelihood import (
-    cumulative_hazard,
-    single_site_cox_likelihood,
-    sum_risk_weighted_covariates,
-    sum_risk_weighted_outer_products,
-)
+from swarmp2p.adapters.survival.partial_likelihood import cumulative_hazard
 from swarmp2p.core.errors import ConfigError, SchemaMismatch
 
 TIED_EVENT_TIME_METHODS = ("efron", "breslow")
@@ -64,28 +58,14 @@ class _CoxLearner(SummaryStatisticsLearner[CoxModel]):
                 f"Column {name} has values that are too large to be summed exactly across sites.",
                 "At every site, convert the column to a larger unit, such as kilograms instead of grams.",
             )
-        self._survival_cases, self._efron, self._constant_sums = (
-            cases,
-            ties == "efron",
-            {"counts": cases.counts, "moments": moments},
-        )
+        self._survival_cases, self._constant_sums = cases, {"counts": cases.counts, "moments": moments}
         analysis_type, times = (StratifiedCoxAnalysis, ()) if grid is None else (PooledCoxAnalysis, (*grid.tolist(),))
         analysis = analysis_type(SharedAnalysisSettings(analysis_type.NAME, sites, names, times, ties, float(penalty)))
+        self._step_sums = analysis.step_sums
         super().__init__(analysis, np.column_stack([cases.raw, self._x]), columns=names)
 
-    @abstractmethod
-    def _newton_step_sums(self, z: FloatArray, coefficients: FloatArray) -> NamedArrays:
-        """Compute this site's aggregate statistics for one Newton-Raphson step of the Cox regression, from the
-        standardized covariates `z`.
-        """
-
     def _compute_sums(self, state: NamedArrays) -> NamedArrays:
-        if state["step"] == 1:
-            return self._constant_sums
-        with np.errstate(all="ignore"):
-            sums = self._newton_step_sums((self._x - state["centre"]) / state["scale"], state["coefficients"])
-        in_range = all(self._analysis.layout[name][1].can_represent(values) for name, values in sums.items())
-        return {**self._constant_sums, **(sums if in_range else {"overflows": np.ones(())})}
+        return {**self._constant_sums, **self._step_sums(self._survival_cases, self._x, state)}
 
 
 class CoxLearner(_CoxLearner):
@@ -123,18 +103,6 @@ class CoxLearner(_CoxLearner):
         grid = parse_time_grid(times)
         super().__init__(x, SiteTimeToEventData(time, event, grid), grid, sites, ties, penalty)
 
-    def _newton_step_sums(self, z: FloatArray, coefficients: FloatArray) -> NamedArrays:
-        cases, risk = self._survival_cases, np.exp(z @ coefficients)
-        sums = {"events": cases.sum_by_time(cases.event), "of_events": z[cases.event].sum(axis=0)}
-        for name, risk_weights in ({"leaving": risk} | ({"tied": risk * cases.event} if self._efron else {})).items():
-            sums[name] = np.vstack(
-                [
-                    sum_risk_weighted_covariates(cases, z, risk_weights),
-                    sum_risk_weighted_outer_products(cases, z, risk_weights),
-                ]
-            )
-        return sums
-
 
 class StratifiedCoxLearner(_CoxLearner):
     """A learner that fits a Cox proportional hazards model to all sites' subjects (cases), with a separate baseline
@@ -157,10 +125,6 @@ class StratifiedCoxLearner(_CoxLearner):
 
     def __init__(self, x: Any, time: Any, event: Any, *, sites: int, ties: str = "efron", penalty: float = 0) -> None:
         super().__init__(x, SiteTimeToEventData(time, event, None), None, sites, ties, penalty)
-
-    def _newton_step_sums(self, z: FloatArray, coefficients: FloatArray) -> NamedArrays:
-        likelihood = single_site_cox_likelihood(self._survival_cases, z, coefficients, efron=self._efron)
-        return {"log": np.array(likelihood.log), "gradient": likelihood.gradient, "information": likelihood.information}
 
     def result(self) -> CoxModel:
         """Return the fitted Cox model with this site's baseline hazard.

@@ -28,6 +28,8 @@ from swarmp2p.adapters.survival.learner import (
     WeightsOrPath,
     load_weights,
 )
+from swarmp2p.adapters.survival.log_rank import LogRankTestResult as LogRankTestResult
+from swarmp2p.adapters.survival.log_rank import log_rank_sums, log_rank_test
 from swarmp2p.common.extras import require_package_extra_installed
 from swarmp2p.common.files import require_safe_output_path
 from swarmp2p.core.errors import ConfigError, SchemaMismatch
@@ -87,18 +89,6 @@ class SurvivalCurve:
         return float(self.times[curve <= 0.5 + 1e-12].min(initial=math.inf))
 
 
-@dataclass(frozen=True, slots=True)
-class LogRankTestResult:
-    """The result of the log-rank test that all groups have the same survival curve.
-
-    Groups that cannot be compared with any other group are left out.
-    """
-
-    statistic: float
-    degrees_of_freedom: int
-    p_value: float
-
-
 @dataclass(frozen=True, slots=True, eq=False)
 class KaplanMeier(SurvivalAnalysisSampleSizes):
     """The Kaplan-Meier survival curves of all sites' subjects combined. Printing it shows a summary table."""
@@ -111,18 +101,7 @@ class KaplanMeier(SurvivalAnalysisSampleSizes):
         """The log-rank test across the groups, or `None` if there is nothing to compare."""
         at_risk = np.array([curve.at_risk for curve in self.curves.values()], np.float64)
         events = np.array([curve.events for curve in self.curves.values()], np.float64)
-        total_at_risk, total_events = at_risk.sum(axis=0), events.sum(axis=0)
-        shares = at_risk / np.maximum(total_at_risk, 1)
-        variance_terms = shares * total_events * (total_at_risk - total_events) / np.maximum(total_at_risk - 1, 1)
-        # All groups are at risk from the start, so the groups that overlap with any other all overlap with each other.
-        # One group is dropped, because it is determined by the rest.
-        compared = np.flatnonzero((variance_terms * (1 - shares)).any(axis=1))[1:]
-        if not compared.size:
-            return None
-        excess = (events - shares * total_events).sum(axis=1)[compared]
-        covariance = (np.diag(variance_terms.sum(axis=1)) - variance_terms @ shares.T)[np.ix_(compared, compared)]
-        statistic = float(excess @ np.linalg.solve(covariance, excess))
-        return LogRankTestResult(statistic, len(compared), _chi_square_tail(statistic, len(compared)))
+        return log_rank_test(log_rank_sums(at_risk, events))
 
     def plot(self, path: str | Path | None = None, *, unit: str = "time") -> "Figure":
         """Plot the curves with their 95% confidence intervals, and the numbers at risk below them.
@@ -164,16 +143,6 @@ class KaplanMeier(SurvivalAnalysisSampleSizes):
         return "\n".join(lines)
 
 
-def _chi_square_tail(value: float, degrees: int) -> float:
-    """Return the chi-squared upper tail probability, which is a finite sum for integer degrees of freedom."""
-    if value <= 0:
-        return 1.0
-    half, odd = value / 2, degrees % 2
-    powers = (step + odd / 2 for step in range(degrees // 2))
-    terms = (math.exp(power * math.log(half) - half - math.lgamma(power + 1)) for power in powers)
-    return min(1.0, odd * math.erfc(math.sqrt(half)) + math.fsum(terms))
-
-
 class KaplanMeierAnalysis(FederatedStatisticalAnalysis[KaplanMeier]):
     """An analysis that builds Kaplan-Meier curves from the event and censoring counts of a single round."""
 
@@ -192,6 +161,14 @@ class KaplanMeierAnalysis(FederatedStatisticalAnalysis[KaplanMeier]):
             for name, group_counts in zip(self.plan.names, counts, strict=True)
         }
         return AnalysisProgress(KaplanMeier(**asdict(counted), curves=curves))
+
+
+def count_by_group_and_time(cases: SiteTimeToEventData, group_index: NDArray[Any], groups: int) -> NamedArrays:
+    """Return the numbers of `events` and of `censored` subjects, with one row per group and one column per time."""
+    return {
+        name: np.array([cases.sum_by_time(selected & (group_index == index)) for index in range(groups)])
+        for name, selected in (("events", cases.event), ("censored", ~cases.event))
+    }
 
 
 class KaplanMeierLearner(SummaryStatisticsLearner[KaplanMeier]):
@@ -229,10 +206,7 @@ class KaplanMeierLearner(SummaryStatisticsLearner[KaplanMeier]):
         analysis = KaplanMeierAnalysis(
             SharedAnalysisSettings(KAPLAN_MEIER_ANALYSIS_NAME, sites, names, (*cases.times.tolist(),))
         )
-        self._local_sums = {"counts": cases.counts} | {
-            name: np.array([cases.sum_by_time(selected & (group_index == index)) for index in range(len(names))])
-            for name, selected in (("events", cases.event), ("censored", ~cases.event))
-        }
+        self._local_sums = {"counts": cases.counts, **count_by_group_and_time(cases, group_index, len(names))}
         super().__init__(analysis, np.column_stack([cases.raw, group_index]), classes=names)
 
     def _compute_sums(self, state: NamedArrays) -> NamedArrays:

@@ -19,28 +19,33 @@ from swarmp2p.adapters.survival.fixed_point_sums import (
     FixedPointFormat,
     FloatArray,
 )
-from swarmp2p.adapters.survival.follow_up_data import SurvivalAnalysisSampleSizes
+from swarmp2p.adapters.survival.follow_up_data import SiteTimeToEventData, SurvivalAnalysisSampleSizes
 from swarmp2p.adapters.survival.learner import (
     AnalysisProgress,
     FederatedStatisticalAnalysis,
     NamedArrays,
     TensorShapesAndFormats,
 )
-from swarmp2p.adapters.survival.partial_likelihood import (
+from swarmp2p.adapters.survival.newton_step import (
+    CONVERGENCE_TOLERANCE,
+    SINGULARITY_TOLERANCE,
     LogLikelihoodWithDerivatives,
+    find_column_scales,
+    find_independent_columns,
+    shorten_step,
+)
+from swarmp2p.adapters.survival.partial_likelihood import (
     RiskSets,
     cumulative_hazard,
+    single_site_cox_likelihood,
+    sum_risk_weighted_covariates,
+    sum_risk_weighted_outer_products,
     symmetric_from_triangle,
 )
 from swarmp2p.core.errors import ConfigError, SwarmError
-from swarmp2p.ml.tabular.scaling import ZERO_VARIANCE_TOLERANCE
 
 MAX_FIT_ROUNDS = 40
 """The number of rounds with all sites after which a fit is abandoned."""
-CONVERGENCE_TOLERANCE = 1e-6
-"""The largest coefficient step at which the fit counts as converged. That last step is still applied."""
-SINGULARITY_TOLERANCE = 1e-9
-"""The relative amount of Fisher information below which a column counts as having none."""
 RISK_SET_SUM_FIXED_POINT_FORMAT = FixedPointFormat(7, 7)
 """The fixed-point format of the risk sums per time, which ranges from 1e-21 to 6e20."""
 MIN_RISK_SET_HAZARD_SUM = 2.0**-40
@@ -76,6 +81,22 @@ class NewtonCoxAnalysis(FederatedStatisticalAnalysis[CoxModel]):
         vectors = dict.fromkeys(("centre", "scale", "coefficients", "best"), (len(self.plan.names),))
         return {"cohort": (), "log": (), **vectors}
 
+    def step_sums(self, cases: SiteTimeToEventData, x: FloatArray, state: NamedArrays) -> NamedArrays:
+        """Compute one site's sums for the Newton step at `state`, from its design matrix `x`.
+
+        The sums do not include `counts` and `moments`, which are all that the first round needs.
+        """
+        if state["step"] == 1:
+            return {}
+        with np.errstate(all="ignore"):
+            sums = self._sum_derivatives(cases, (x - state["centre"]) / state["scale"], state["coefficients"])
+        in_range = all(self.layout[name][1].can_represent(values) for name, values in sums.items())
+        return sums if in_range else {"overflows": np.ones(())}
+
+    @abstractmethod
+    def _sum_derivatives(self, cases: SiteTimeToEventData, z: FloatArray, coefficients: FloatArray) -> NamedArrays:
+        """Compute one site's share of the likelihood and its derivatives, from the standardized covariates `z`."""
+
     @abstractmethod
     def _likelihood(self, state: NamedArrays, sums: NamedArrays) -> LogLikelihoodWithDerivatives | None:
         """Compute the Cox partial likelihood from all sites' summed statistics, or return `None` if the relative risks
@@ -104,12 +125,12 @@ class NewtonCoxAnalysis(FederatedStatisticalAnalysis[CoxModel]):
         # As in R, the penalty applies to columns that are scaled by their sample deviation.
         ridge = self.plan.penalty * counted.cases / max(1, counted.cases - 1)
         if likelihood is not None and ridge:
-            likelihood = _apply_ridge_penalty(likelihood, current, ridge)
-        if likelihood is None or not (is_first or likelihood.log >= state["log"] - 1e-10 * abs(state["log"])):
-            reduced_step = (current - best) / (8 if likelihood is None else 2)  # The last step overshot.
+            likelihood = likelihood.with_ridge_penalty(current, ridge)
+        if likelihood is None or (not is_first and likelihood.is_worse_than(state["log"])):
+            reduced_step = shorten_step(current - best, overflowed=likelihood is None)
             return self._request_next_round({**state, "coefficients": best + reduced_step}, reduced_step)
         # An aliased column's coefficient never leaves 0. A column that becomes dependent later has a diverging one.
-        kept = _independent_columns(likelihood.information, counted.events) | (current != 0)
+        kept = find_independent_columns(likelihood.information, counted.events) | (current != 0)
         if not kept.any():
             return AnalysisProgress(_collinearity_error([*self.plan.names]))
         block, names = np.ix_(kept, kept), np.array(self.plan.names)
@@ -162,12 +183,11 @@ class NewtonCoxAnalysis(FederatedStatisticalAnalysis[CoxModel]):
         Any scale close to the standard deviation is good enough.
         """
         mean, square = moments
-        scale = np.sqrt(np.maximum(square - mean**2, ZERO_VARIANCE_TOLERANCE * square))
         return {
             **self.initial_state,
             "cohort": np.array(cohort),
             "centre": mean,
-            "scale": np.where(scale > 0, scale, 1.0),
+            "scale": find_column_scales(mean, square),
         }
 
     def _request_next_round(self, state: NamedArrays, step: FloatArray | None) -> AnalysisProgress[CoxModel]:
@@ -179,26 +199,6 @@ class NewtonCoxAnalysis(FederatedStatisticalAnalysis[CoxModel]):
             return AnalysisProgress(ConfigError(f"{problem}.", PERFECT_SEPARATION_HINT))
         hint = f"Increase `max_rounds`. Most fits need fewer than 10 rounds, and the limit is {MAX_FIT_ROUNDS}."
         return AnalysisProgress(SwarmError(f"{problem}.", hint), {**state, "step": np.array(rounds + 1)})
-
-
-def _apply_ridge_penalty(
-    likelihood: LogLikelihoodWithDerivatives, coefficients: FloatArray, ridge: float
-) -> LogLikelihoodWithDerivatives:
-    return LogLikelihoodWithDerivatives(
-        likelihood.log - ridge * float(coefficients @ coefficients) / 2,
-        likelihood.gradient - ridge * coefficients,
-        likelihood.information + ridge * np.eye(len(coefficients)),
-    )
-
-
-def _independent_columns(information: FloatArray, events: int) -> NDArray[np.bool_]:
-    """Return which columns add information to those before them, by a Cholesky elimination in column order, as in R."""
-    residual, kept = information.copy(), np.zeros(len(information), bool)
-    for index, diagonal in enumerate(np.diag(information)):
-        if diagonal > SINGULARITY_TOLERANCE * events and residual[index, index] > SINGULARITY_TOLERANCE * diagonal:
-            kept[index] = True
-            residual -= np.outer(residual[index], residual[index] / residual[index, index])
-    return kept
 
 
 def _unidentifiable_columns(information: FloatArray, events: int) -> NDArray[np.bool_]:
@@ -245,6 +245,19 @@ class PooledCoxAnalysis(NewtonCoxAnalysis):
             **sums,
         }
 
+    def _sum_derivatives(self, cases: SiteTimeToEventData, z: FloatArray, coefficients: FloatArray) -> NamedArrays:
+        risk = np.exp(z @ coefficients)
+        sums = {"events": cases.sum_by_time(cases.event), "of_events": z[cases.event].sum(axis=0)}
+        tied = {"tied": risk * cases.event} if self.plan.ties == "efron" else {}
+        for name, risk_weights in ({"leaving": risk} | tied).items():
+            sums[name] = np.vstack(
+                [
+                    sum_risk_weighted_covariates(cases, z, risk_weights),
+                    sum_risk_weighted_outer_products(cases, z, risk_weights),
+                ]
+            )
+        return sums
+
     def _likelihood(self, state: NamedArrays, sums: NamedArrays) -> LogLikelihoodWithDerivatives | None:
         columns, leaving, tied = len(self.plan.names), sums["leaving"], sums.get("tied")
         first_order, second_order = slice(columns + 1), slice(columns + 1, None)
@@ -276,6 +289,10 @@ class StratifiedCoxAnalysis(NewtonCoxAnalysis):
             **super().sum_layout(),
             **{name: (shape, WIDE_RANGE_FIXED_POINT_FORMAT) for name, shape in shapes.items()},
         }
+
+    def _sum_derivatives(self, cases: SiteTimeToEventData, z: FloatArray, coefficients: FloatArray) -> NamedArrays:
+        likelihood = single_site_cox_likelihood(cases, z, coefficients, efron=self.plan.ties == "efron")
+        return {"log": np.array(likelihood.log), "gradient": likelihood.gradient, "information": likelihood.information}
 
     def _likelihood(self, state: NamedArrays, sums: NamedArrays) -> LogLikelihoodWithDerivatives:
         return LogLikelihoodWithDerivatives(float(sums["log"]), sums["gradient"], sums["information"])

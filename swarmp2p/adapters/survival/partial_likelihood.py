@@ -5,21 +5,11 @@ across sites (C.-L. Lu et al., "WebDISCO: a web service for distributed Cox mode
 sharing", 2015).
 """
 
-from dataclasses import dataclass
-
 import numpy as np
 
 from swarmp2p.adapters.survival.fixed_point_sums import FloatArray
 from swarmp2p.adapters.survival.follow_up_data import SiteTimeToEventData, sum_over_risk_sets
-
-
-@dataclass(frozen=True, slots=True, eq=False)
-class LogLikelihoodWithDerivatives:
-    """The partial log-likelihood, its gradient and the information matrix at one set of coefficients."""
-
-    log: float
-    gradient: FloatArray
-    information: FloatArray
+from swarmp2p.adapters.survival.newton_step import LogLikelihoodWithDerivatives
 
 
 class RiskSets:
