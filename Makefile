@@ -35,7 +35,7 @@ TRACKING := .tools/tracking/installed
 SITE_TOOLS := .tools/docs/installed
 
 .DEFAULT_GOAL := help
-.PHONY: help .venv demo test quick lint unit frameworks contracts kubo interop docs bench bench-compare bench-chain bench-simulate bench-studies bench-tables accuracy accept-loop accept-merge \
+.PHONY: help .venv demo test quick lint unit frameworks contracts kubo interop docs bench bench-compare bench-chain bench-simulate bench-statistics bench-studies bench-tables accuracy accept-loop accept-merge \
 	accept-tests accept-manual accept-control accept-content accept-chaos accept-slow accept-far accept-many accept-afternoon accept-confined accept-consortium accept-studies accept-statistics accept-frameworks accept-tracking clean
 
 help: ## this list
@@ -151,6 +151,9 @@ bench-studies: $(VENV) ## the gap between runs, and a service's idle cost before
 	@tools/system-packages bubblewrap
 	$(BIN)/python -m interop.acceptance.studies.benchmark $(ARGS)
 
+bench-statistics: $(VENV) ## regressions on a million rows at four sites beside statsmodels; fails above 3 times its time
+	$(BIN)/python -m benchmarks.speed.statistics $(ARGS)
+
 bench-tables: $(VENV) ## reading CSV files beside pandas.read_csv; fails above 3 times its time or 1.5 times its memory
 	$(BIN)/python -m benchmarks.speed.tables $(ARGS)
 
@@ -212,6 +215,7 @@ accept-studies: $(VENV) $(EVMD) ## a standing consortium in network namespaces: 
 accept-statistics: $(VENV) ## the statistics beside statsmodels and pandas, the coverage of intervals, and four hospitals as processes
 	@tools/system-packages bubblewrap
 	@tools/system-packages chromium
+	@tools/r
 	$(BIN)/python -m pytest -rP -n $(CORES) -o faulthandler_timeout=3600 $(or $(ARGS),interop/acceptance/statistics/accept_*.py)
 
 accept-frameworks: $(VENV) $(FRAMEWORKS) ## members on PyTorch, TensorFlow and JAX in one swarm; pretrained models from huggingface.co
