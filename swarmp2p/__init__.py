@@ -29,6 +29,7 @@ if TYPE_CHECKING:
     from swarmp2p.adapters.lightning import SwarmLightningCallback
     from swarmp2p.adapters.sandbox.script_api import take_part
     from swarmp2p.adapters.sandbox.script_data import params, part, table
+    from swarmp2p.adapters.statistics.program import run_statistics
     from swarmp2p.adapters.swarm_scaler import swarm_scaler
     from swarmp2p.adapters.torch import SwarmCallback, save_first_model
     from swarmp2p.adapters.transformers import SwarmTrainerCallback
@@ -88,6 +89,7 @@ __all__ = [
     "load_model",
     "params",
     "part",
+    "run_statistics",
     "save_first_model",
     "simulate",
     "swarm_scaler",
@@ -104,6 +106,7 @@ _MODULE_BY_EXPORTED_NAME = (
         "SwarmLightningCallback": "swarmp2p.adapters.lightning",
         "SwarmTrainerCallback": "swarmp2p.adapters.transformers",
         "load_model": "swarmp2p.apps.consortium.trained_model",
+        "run_statistics": "swarmp2p.adapters.statistics.program",
         "simulate": "swarmp2p.simulation",
         "swarm_scaler": "swarmp2p.adapters.swarm_scaler",
         "take_part": "swarmp2p.adapters.sandbox.script_api",

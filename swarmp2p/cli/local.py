@@ -26,6 +26,7 @@ from swarmp2p.cli.gc_tuning import restore_gc_frequency
 from swarmp2p.cli.learner_loader import call_user_code, import_object
 from swarmp2p.cli.run_output import StatusLine
 from swarmp2p.cli.signing import print_result, to_externally_reachable_url, write_csv
+from swarmp2p.cli.statistics import build_statistics_project_files, has_builtin_statistics, simulate_statistics
 from swarmp2p.common.extras import require_package_extra_installed
 from swarmp2p.common.files import write_text
 from swarmp2p.common.home import KEY_FILE
@@ -63,16 +64,17 @@ TABULAR_DATA_FRAMEWORKS = ("sklearn", "numpy", "torch")
 @click.option(
     "--for",
     "framework",
-    type=click.Choice(list(REQUIRED_MODULE_BY_FRAMEWORK)),
+    type=click.Choice([*REQUIRED_MODULE_BY_FRAMEWORK, "statistics"]),
     required=True,
-    help="Machine learning framework to generate the training script for.",
+    help="Machine learning framework to generate the training script for, or statistics for built-in analyses of the "
+    "--data table, which need no script.",
 )
 @click.option(
     "--data",
     type=click.Path(path_type=Path),
     metavar="FILE",
     help=f"Tabular data file to train on. The command writes a description of its columns to data.toml. Supported "
-    f"frameworks: {', '.join(TABULAR_DATA_FRAMEWORKS)}.",
+    f"frameworks: {', '.join(TABULAR_DATA_FRAMEWORKS)}, statistics.",
 )
 @click.option("--label", metavar="COLUMN", help="Column of the --data table to predict.  [default: the last column]")
 def new_command(folder: Path, framework: str, data: Path | None, label: str | None = None) -> None:
@@ -84,14 +86,18 @@ def new_command(folder: Path, framework: str, data: Path | None, label: str | No
     """
     if data is None and label is not None:
         raise click.UsageError("--label requires --data. Pass the table that contains the label column with --data.")
+    if folder.is_dir() and any(folder.iterdir()):
+        raise ConfigError(f"The directory {folder} is not empty.", "Choose a new or empty directory for the project.")
+    if framework == "statistics":
+        texts, notes = build_statistics_project_files(folder.absolute().name, data, label)
+        _create_project(folder, texts, data, notes)
+        return
     if data is not None and framework not in TABULAR_DATA_FRAMEWORKS:
         raise ConfigError(
             f"The {framework} template does not support --data.",
             f"Use --data with --for {' or '.join(TABULAR_DATA_FRAMEWORKS)}, or omit it and load your data in train.py.",
         )
     require_package_extra_installed(framework, REQUIRED_MODULE_BY_FRAMEWORK[framework])
-    if folder.is_dir() and any(folder.iterdir()):
-        raise ConfigError(f"The directory {folder} is not empty.", "Choose a new or empty directory for the project.")
     texts, notes = (
         (_build_synthetic_data_project_files(framework), ())
         if data is None
@@ -107,14 +113,7 @@ def new_command(folder: Path, framework: str, data: Path | None, label: str | No
     texts["two_members.py"] = _read_project_template_file(
         "two_members.py"
     )  # Scripts written for earlier releases call this file.
-    _create_project(
-        folder,
-        texts | {".gitignore": f"{PEER_HOME_DIR}/\n{DATA_DIR}/\n{RESULTS_DIR}/\n{SIMULATED_RESULTS_DIR}/\n"},
-        data,
-    )
-    for note in notes:
-        echo(note)
-    echo(f"Created the project {folder}. To try it, run: cd {folder} && swarmp2p simulate")
+    _create_project(folder, texts, data, notes)
 
 
 def _build_synthetic_data_project_files(framework: str) -> dict[str, str]:
@@ -173,8 +172,12 @@ def _build_tabular_data_project_files(
     )
 
 
-def _create_project(folder: Path, texts: dict[str, str], data: Path | None) -> None:
-    """Create a project directory with a new key and the given files. This is atomic unless the directory already exists."""
+def _create_project(folder: Path, texts: dict[str, str], data: Path | None, notes: tuple[str, ...]) -> None:
+    """Create a project directory with a new key and the given files, and print `notes` and the next step.
+
+    This is atomic unless the directory already exists.
+    """
+    texts = texts | {".gitignore": f"{PEER_HOME_DIR}/\n{DATA_DIR}/\n{RESULTS_DIR}/\n{SIMULATED_RESULTS_DIR}/\n"}
     staging = folder if folder.exists() else folder.with_name(f".{folder.name}.part")
     if staging != folder:
         shutil.rmtree(staging, ignore_errors=True)
@@ -187,6 +190,9 @@ def _create_project(folder: Path, texts: dict[str, str], data: Path | None) -> N
         (staging / DATA_DIR / data.name).symlink_to(data.resolve())
     if staging != folder:
         staging.rename(folder)
+    for note in notes:
+        echo(note)
+    echo(f"Created the project {folder}. To try it, run: cd {folder} && swarmp2p simulate")
 
 
 def _read_project_template_file(name: str) -> str:
@@ -413,6 +419,9 @@ def simulate_command(
     number of rounds, the sync interval and the aggregation settings come from the project's configuration, unless you
     override them.
 
+    In a project with built-in analyses (analysis.toml), the command splits your table among three simulated sites,
+    prints the results, and writes the report to simulated/report/.
+
     Outside a project folder, pass MODULE:LEARNER, a class or function that is called once per member with that member's
     partition of --data. LEARNER must return an object with the methods train(interval), evaluate(), get_weights() and
     set_weights(weights). MODULE is searched for in the current directory first.
@@ -426,6 +435,9 @@ def simulate_command(
             "--data requires MODULE:LEARNER. A project's training script loads its own data, so omit --data to "
             "simulate that script."
         )
+    if learner is None and has_builtin_statistics(Path()):
+        simulate_statistics(export, **{name: settings[name] for name in ("members", "partition", "seed", "rounds")})
+        return
     simulate = (
         _prepare_script_simulation(settings, unconfined, patience)
         if learner is None

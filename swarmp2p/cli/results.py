@@ -17,10 +17,12 @@ from swarmp2p.cli.inspection import load_dashboard_state, load_local_dashboard_s
 from swarmp2p.cli.options import CommandT
 from swarmp2p.cli.run import exit_for_restart_on_error
 from swarmp2p.cli.signing import check_optional_home_directory, format_utc, print_result, write_csv
+from swarmp2p.cli.statistics import report_statistics
 from swarmp2p.cli.study_results import compare_runs_if_study
 from swarmp2p.common.extras import require_package_extra_installed
 from swarmp2p.common.home import key_of
 from swarmp2p.common.project_dir import BUILTIN_BLOCKCHAIN_DIR, write_file_readable_by_others
+from swarmp2p.common.statistics_program import is_statistics_project
 from swarmp2p.common.tracebacks import unwrapped
 from swarmp2p.core.errors import ConfigError, HomeLocked, MessageRefused, NotAMember, PortInUse
 from swarmp2p.core.types import Address
@@ -119,6 +121,8 @@ def report_command(manifest: Path, home: Path, out: Path, offline: bool, **displ
     In a study's directory, or with a study's name as MANIFEST, the command instead prints a comparison of the study's
     runs from their local records. It writes the comparison as CSV and HTML only if you pass --out.
 
+    For built-in analyses (analysis.toml), the command prints their results, and writes their report with CSV files.
+
     If the audit finds an inconsistency, the report says so and the exit code is 3.
     """
     require_package_extra_installed("report", "matplotlib", "jinja2")
@@ -140,6 +144,11 @@ def report_command(manifest: Path, home: Path, out: Path, offline: bool, **displ
     if history is None or history.config.manifest != state.manifest.digest:
         echo(f"Audit failed: {audit.finding}. No report was written.", err=True)
         return EXIT_AUDIT_MISMATCH
+    if is_statistics_project(manifest.parent):
+        if not audit.passed:
+            echo(f"Audit failed: {audit.finding}. No report was written.", err=True)
+            return EXIT_AUDIT_MISMATCH
+        return report_statistics(manifest.parent, state.manifest, history.view, out)
     state.set_history(history, record)
     deviations = describe_run_deviations(manifest.parent)
     model = ModelDescription.read(state.manifest, home, manifest.parent, [history.view.head, state.manifest.genesis])

@@ -31,6 +31,7 @@ from swarmp2p.common.project_dir import (
     ProjectDir,
     read_saved_command_state,
 )
+from swarmp2p.common.statistics_program import is_statistics_project
 from swarmp2p.common.tracebacks import unwrapped
 from swarmp2p.core.config import Knobs
 from swarmp2p.core.errors import ChainUnreachable, ConfigError, ContentUnavailable, PortInUse, QuotaExceeded, SwarmError
@@ -107,6 +108,11 @@ def _train_local_baseline(runner: "TrainingScriptRunner") -> None:
     )
     from swarmp2p.control.terms.program_bundle import TrainingScriptBundle
 
+    if is_statistics_project(runner.folder.path):
+        raise ConfigError(
+            "Built-in analyses do not support --alone.",
+            "To analyze only this site's table, run `swarmp2p simulate --members 1`.",
+        )
     terms = load_project_swarm_settings(runner.folder)
     if not runner.has_approved:
         print_to_stderr(

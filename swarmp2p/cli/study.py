@@ -16,6 +16,7 @@ from swarmp2p.cli.study_validators import list_validators, validators_command
 from swarmp2p.core.errors import SwarmError
 
 if TYPE_CHECKING:
+    from swarmp2p.adapters.statistics.drafts import StatisticsScope
     from swarmp2p.apps.studies.state import StudyState
 
 _no_sandbox_option = click.option(
@@ -105,18 +106,32 @@ def _format_overview(overview: dict[str, Any]) -> list[str]:
     help="Existing study to copy the training script and settings from.  [default: copy them from the "
     "consortium's first swarm]",
 )
-def new_command(name: str, dataset: str | None, sites: str | None, source: str | None) -> None:
+@click.option(
+    "--statistics", is_flag=True, help="Draft built-in analyses, which need no script, in program/analysis.toml."
+)
+@click.option("--cohort", is_flag=True, help="Draft only the built-in cohort table, which sites can pre-approve.")
+def new_command(
+    name: str,
+    dataset: str | None,
+    sites: str | None,
+    source: str | None,
+    statistics: bool = False,
+    cohort: bool = False,
+) -> None:
     """Create the directory for a new study.
 
     The training script and settings are copied from the consortium's first swarm, or from the study named by --from.
+    With --statistics or --cohort, only the data dictionary is copied. If there is none, or if you pass --dataset
+    without --from, a data dictionary is drafted from the dataset's table.
     """
     from swarmp2p.apps.studies.commands import create_study
+    from swarmp2p.common.statistics_program import ANALYSIS_FILE, is_statistics_project
 
     names = sites if sites in (None, "all") else [word.strip() for word in str(sites).split(",") if word.strip()]
-    folder = os.path.relpath(create_study(open_store(), name, sites=names, dataset=dataset, source=source))
-    echo(
-        f"Created {folder}. Edit program/train.py, draft.toml and study.toml there, and test with `swarmp2p simulate`."
-    )
+    scope: StatisticsScope | None = "cohort" if cohort else "all" if statistics else None
+    path = create_study(open_store(), name, sites=names, dataset=dataset, source=source, statistics=scope, report=echo)
+    folder, file = os.path.relpath(path), ANALYSIS_FILE if is_statistics_project(path) else "train.py"
+    echo(f"Created {folder}. Edit program/{file}, draft.toml and study.toml there, and test with `swarmp2p simulate`.")
     echo(f"Then send the study to the other sites with `swarmp2p study propose {name}`.")
 
 
@@ -211,6 +226,22 @@ def wait_command(name: str) -> None:
     echo(f"{name}: {summarize_study(study, None)}")
     if not all(run.finished for run in study.runs):
         click.get_current_context().exit(1)
+
+
+@study_command.command("policy")
+@click.argument("name", required=False)
+def policy_command(name: str | None) -> None:
+    """Print a policy that pre-approves cohort tables like the study NAME.
+
+    The policy has the sites, the dataset and the data dictionary of a study that this site has approved. Without NAME,
+    it has those of the consortium's first swarm. Review the policy, append it to site.toml, and restart `swarmp2p
+    serve`. The service then approves matching studies without asking you.
+    """
+    from swarmp2p.apps.studies.commands import find_study
+    from swarmp2p.apps.studies.statistics_policy import draft_policy_text
+
+    store = open_store()
+    echo(draft_policy_text(store, None if name is None else find_study(store, name)), nl=False)
 
 
 @study_command.command("resume")

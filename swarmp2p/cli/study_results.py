@@ -13,7 +13,9 @@ from swarmp2p.cli.console import echo
 from swarmp2p.cli.history_source import EXIT_AUDIT_MISMATCH
 from swarmp2p.cli.options import CommandT, require_manifest
 from swarmp2p.cli.signing import print_result
+from swarmp2p.cli.statistics import find_statistics_run
 from swarmp2p.common.project_dir import MANIFEST_FILE, PEER_HOME_DIR, write_file_readable_by_others
+from swarmp2p.common.statistics_program import is_statistics_project
 from swarmp2p.common.study_run import STUDIES_DIR, find_study_site
 from swarmp2p.core.errors import ConfigError, SwarmError
 
@@ -23,10 +25,16 @@ def compare_runs_if_study(command: CommandT) -> CommandT:
 
     @wraps(command)
     def wrapper(*, manifest: Path, as_json: bool, **arguments: Any) -> Any:
-        if (directory := _find_study_directory(manifest)) is not None:
+        directory = _find_study_directory(manifest)
+        if directory is not None and is_statistics_project(directory):
+            run = find_statistics_run(directory)
+            manifest, arguments["home"] = run / MANIFEST_FILE, run / PEER_HOME_DIR
+        elif directory is not None:
             is_default = click.get_current_context().get_parameter_source("out") is ParameterSource.DEFAULT
             return _report_on_study(directory, None if is_default else arguments["out"], as_json)
         require_manifest(manifest)
+        if as_json and is_statistics_project(manifest.parent):
+            raise click.UsageError("--json does not apply to built-in analyses. Their report includes CSV files.")
         if as_json:
             raise click.UsageError("--json applies only to a study. For one swarm, use `swarmp2p rounds --json`.")
         return command(manifest=manifest, **arguments)

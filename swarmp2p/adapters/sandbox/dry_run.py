@@ -49,6 +49,7 @@ from swarmp2p.common.project_dir import (
     read_saved_command_state,
     save_command_state,
 )
+from swarmp2p.common.statistics_program import is_statistics_project, runs_statistics, statistics_merge_rule
 from swarmp2p.common.study_parameters import load_script_parameters
 from swarmp2p.common.study_run import StudyRunSettings
 from swarmp2p.control.terms.manifest import Manifest
@@ -101,6 +102,12 @@ def load_project_draft_manifest(folder: ProjectDir, founders: Sequence[Address])
         "model": section("model", file=INITIAL_MODEL_FILE),
         "program": section("program", folder=TRAINING_SCRIPT_DIR),
     }
+    if is_statistics_project(
+        folder.path
+    ):  # These defaults depend on the number of sites, which a draft does not state.
+        defaults = {"merge": {"rule": statistics_merge_rule(len(founders))}, "rounds": {"min_updates": len(founders)}}
+        for name, values in defaults.items():
+            overrides[name] = values | stated if isinstance(stated := document.get(name, {}), dict) else stated
     return load_draft(folder / DRAFT_MANIFEST_FILE, overrides)
 
 
@@ -338,6 +345,8 @@ def dry_run_script_on_one_batch(
             validate_model_update_file(trained, read_schema(trained), terms.max_abs)
         learner.set_weights(trained)
         metrics = learner.evaluate() or {}
+    if runs_statistics(program.files):
+        return "computed the first round's sums from this site's table, and sent nothing"
     name = terms.metric.name
     return (
         f"trained on one batch ({samples:,} local samples); "

@@ -61,6 +61,8 @@ class ScriptRunConfig:
     """In a simulation, the partition of the data that this script gets."""
     params: Mapping[str, Any] = field(default_factory=dict)
     """The values that `swarmp2p.params()` returns in the script."""
+    site: Mapping[str, Any] | None = None
+    """For built-in analyses in a real swarm, this site's `index` among the founders, its `name` and a `secret`."""
     new_rows: Path | None = None
     """The real path of the table to predict for, if the script is started for a prediction."""
     results: Path | None = None
@@ -148,7 +150,7 @@ class ScriptProcess(TrainingScriptIpcChannel):
         for path in (folder / DATA_DIR, folder / RESULTS_DIR, results):
             path.mkdir(parents=True, exist_ok=True)
         script_settings: dict[str, Any] = {"sockets": socket_fds, "part": config.part, "confined": config.sandboxed}
-        script_settings["params"] = config.params
+        script_settings |= {"params": config.params, "site": config.site}
         if config.new_rows is not None:  # The script is not told where other files of this machine are.
             script_settings["new_rows"] = [path.name for path in folder.own_data if path.resolve() == config.new_rows]
         variables = {

@@ -2,6 +2,7 @@
 
 import copy
 import re
+from collections.abc import Collection
 from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -11,7 +12,7 @@ from numpy.typing import NDArray
 
 from swarmp2p.adapters.sandbox.script_api import get_script_context
 from swarmp2p.common.extras import require_package_extra_installed
-from swarmp2p.common.project_dir import DATA_DICTIONARY_FILE, DATA_DIR, TRAINING_SCRIPT_DIR
+from swarmp2p.common.project_dir import DATA_DICTIONARY_FILE, DATA_DIR, TRAINING_SCRIPT_DIR, ProjectDir
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.ml.tabular.data_dictionary import (
     ColumnDefinition,
@@ -72,13 +73,13 @@ def table(
     if not labeled or context is None or not context.peer_settings.get("part"):
         return frame
     label = read_data_dictionary(dictionary_path).label
-    split = _add_column_for_member_partitioning(
+    split = add_column_for_member_partitioning(
         frame, context.peer_settings["part"]["partition"], path, dictionary_path, own
     )
     return frame.iloc[_simulated_member_row_indices((split, frame[label]) if label else split)].reset_index(drop=True)
 
 
-def _add_column_for_member_partitioning(
+def add_column_for_member_partitioning(
     frame: "DataFrame", partition: str | None, path: Path, dictionary: Path, own: str | Path | None
 ) -> "DataFrame":
     """Add to `frame` the column by which a `by_column` partition splits rows among simulated members.
@@ -107,15 +108,23 @@ def _find_sole_data_table_file() -> Path:
             "table() needs a file path when it is called outside a project's training script.",
             'Pass the path, for example: table("patients.csv").',
         )
-    tables = context.folder.own_data
-    tables = [path for path in tables if path.name not in context.peer_settings.get("new_rows", ())] or tables
+    return find_project_table(context.folder, context.peer_settings.get("new_rows", ()))
+
+
+def find_project_table(folder: ProjectDir, ignored: Collection[str] = ()) -> Path:
+    """Return the only file in a project's `data/` directory, apart from any with the `ignored` names.
+
+    Raises:
+        ConfigError: If there is not exactly one such file.
+    """
+    tables = [path for path in folder.own_data if path.name not in ignored] or folder.own_data
     if len(tables) != 1:
         description = f"{len(tables)} files: {', '.join(path.name for path in tables):.200}" if tables else "none"
         raise ConfigError(
             f"Expected one data table in {DATA_DIR}/, but found {description}.",
             "Keep exactly one CSV file or spreadsheet in that directory, or pass a file path to table().",
         )
-    return Path(DATA_DIR, tables[0].name) if context.folder.path == Path.cwd() else tables[0]
+    return Path(DATA_DIR, tables[0].name) if folder.path == Path.cwd() else tables[0]
 
 
 def params() -> dict[str, Any]:

@@ -30,6 +30,7 @@ from swarmp2p.apps.consortium.review_file import warn_of_unapproved_ports_and_pa
 from swarmp2p.apps.consortium.script_change_log import TrainingScriptChangeLog
 from swarmp2p.apps.consortium.security_review_network import NetworkSettings
 from swarmp2p.apps.consortium.security_review_privacy import describe_test_result_sharing
+from swarmp2p.apps.consortium.statistics_site import identify_site
 from swarmp2p.apps.consortium.ticket_server import TicketServer
 from swarmp2p.apps.dashboard.member_names import names_file, read_names
 from swarmp2p.apps.health_checks import check_disk_space
@@ -49,6 +50,7 @@ from swarmp2p.common.project_dir import (
     read_saved_command_state,
     save_command_state,
 )
+from swarmp2p.common.statistics_program import is_statistics_project, runs_statistics
 from swarmp2p.common.study_run import StudyRunSettings
 from swarmp2p.control.devchain.embedded.process import chain_process
 from swarmp2p.control.terms.document_store import BallotAndInvitationStore, ballot_or_invitation_id
@@ -197,8 +199,9 @@ class MemberNodeServices:
             _log.warning("%s", " ".join(_UNSANDBOXED_SCRIPT_WARNING))
 
     def _make_starter(self, program: TrainingScriptBundle) -> ScriptStarter:
+        site = identify_site(self._runner, self._manifest) if runs_statistics(program.files) else None
         return self._runner.starter(
-            program, self._programs.path(program.digest), self._manifest, say=self._on_script_output
+            program, self._programs.path(program.digest), self._manifest, say=self._on_script_output, site=site
         )
 
     def peer_options(self, overrides: Mapping[str, Any]) -> dict[str, Any]:
@@ -244,7 +247,7 @@ class MemberNodeServices:
         sharing = settings.sharing(self._manifest)
         if settings != previous:
             settings.save(self._home)
-        if sharing.level:
+        if sharing.level and not is_statistics_project(self._folder.path):  # Analyses have no test results.
             self._report(describe_test_result_sharing(sharing))
         return settings
 
@@ -310,6 +313,8 @@ class MemberNodeServices:
         if self._learner is not None:
             await trio.to_thread.run_sync(self._learner.notify_swarm_stopped, peer.result, abandon_on_cancel=True)
             await trio.to_thread.run_sync(self._learner.stop_script)
+        if is_statistics_project(self._folder.path):
+            metric_summary = " It holds exact counts, so do not publish it. Run `swarmp2p report` for the results."
         self._report(f"Saved the best model to {model_path}.{metric_summary}")
         if not self._hosts_chain:
             return False

@@ -35,8 +35,10 @@ from swarmp2p.apps.consortium.security_review_script import (
     script_requires_packages,
     source_code_section,
 )
+from swarmp2p.apps.consortium.statistics_review import adapt_review_to_statistics
 from swarmp2p.common.home import KEY_FILE
 from swarmp2p.common.project_dir import COMPLIANCE_REVIEW_FILE
+from swarmp2p.common.statistics_program import is_builtin_statistics
 from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.control.terms.manifest_file import render
 from swarmp2p.control.terms.program_bundle import TrainingScriptBundle, TrainingScriptChangeProposal
@@ -127,9 +129,10 @@ def build_membership_review(
         "Appendix B: the source code": source_code_appendix(program),
     }
     documents = {path.name: path.read_bytes() for path in filter(None, [membership.purpose_file])}
-    body = render_document(
-        f"Review of the swarm “{escape_plain_text(terms.name)}”", _summary_section(membership), sections
-    )
+    summary = _summary_section(membership)
+    if is_builtin_statistics(program.files):
+        summary, sections = adapt_review_to_statistics(summary, sections, runner.folder, program, terms)
+    body = render_document(f"Review of the swarm “{escape_plain_text(terms.name)}”", summary, sections)
     return ReviewDocument(body, script_files_by_review_path(program) | documents, data_links)
 
 

@@ -4,6 +4,7 @@ from contextlib import suppress
 
 import trio
 
+from swarmp2p.apps.consortium.statistics_site import read_site_warnings
 from swarmp2p.apps.studies.context import ServiceContext
 from swarmp2p.apps.studies.documents import Closure, Completion, Evaluation, SiteId
 from swarmp2p.apps.studies.file_transfer import MAX_RECORD_BYTES
@@ -35,6 +36,8 @@ async def settle_run(ctx: ServiceContext, run: RunState) -> None:
         if ctx.me in finished.start.sites:
             ctx.publish(Completion(**finished.reference))
         ctx.report(f"{run.title}: Finished after {finished.start.rounds_done + len(record.lineage) - 1} rounds.")
+        for warning in read_site_warnings(run.directory):
+            ctx.report(f"{run.title}: {warning}")
     staged_first_model(run).unlink(missing_ok=True)
     for attempt in run.attempts:
         await trio.to_thread.run_sync(RunFolder(attempt).settle)

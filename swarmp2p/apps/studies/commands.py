@@ -10,6 +10,7 @@ from pathlib import Path
 from swarmp2p.adapters.sandbox.dry_run import PACKAGE_CACHE_DIR, TrainingScriptRunner, load_project_swarm_settings
 from swarmp2p.adapters.sandbox.file_trees import remove_tree
 from swarmp2p.adapters.sandbox.requirements import ensure_script_packages_installed
+from swarmp2p.adapters.statistics.drafts import StatisticsScope, statistics_draft_text
 from swarmp2p.apps.consortium.program_checks import require_runnable_script
 from swarmp2p.apps.consortium.review_approval import ApprovalPrompter, ReviewDocument, ReviewDocumentHistory
 from swarmp2p.apps.studies.documents import (
@@ -26,6 +27,11 @@ from swarmp2p.apps.studies.review import build_study_review
 from swarmp2p.apps.studies.run_folder import is_settled
 from swarmp2p.apps.studies.site import DEFAULT_DATASET, LocalApproval, Site
 from swarmp2p.apps.studies.state import StudyState, list_studies
+from swarmp2p.apps.studies.statistics_study import (
+    draft_study_program,
+    require_suitable_study,
+    statistics_study_file_text,
+)
 from swarmp2p.apps.studies.status import read_service_status
 from swarmp2p.apps.studies.store import DocumentStore
 from swarmp2p.apps.studies.study_file import (
@@ -52,6 +58,7 @@ from swarmp2p.common.project_dir import (
     save_command_state,
     write_file_readable_by_others,
 )
+from swarmp2p.common.statistics_program import is_builtin_statistics
 from swarmp2p.common.study_run import DATASETS_DIR, STUDIES_DIR, STUDY_FILE
 from swarmp2p.control.terms.program_bundle import TrainingScriptBundle
 from swarmp2p.control.terms.script_source_display import reject_deceptive_source_files
@@ -129,7 +136,14 @@ def _link_dataset(site: Site, folder: Path, name: str) -> None:
 
 
 def create_study(
-    store: DocumentStore, name: str, *, sites: Sequence[str] | str | None, dataset: str | None, source: str | None
+    store: DocumentStore,
+    name: str,
+    *,
+    sites: Sequence[str] | str | None,
+    dataset: str | None,
+    source: str | None,
+    statistics: StatisticsScope | None = None,
+    report: Callable[[str], None] = lambda note: None,
 ) -> Path:
     """Create the working directory of a new study, and return it.
 
@@ -139,6 +153,8 @@ def create_study(
         sites: The names of its sites, or "all". The default is the source's sites, or all.
         dataset: The name of its dataset. The default is the source's, or the first swarm's `data/`.
         source: The study whose script and settings are copied. The default is the first swarm.
+        statistics: The built-in analyses to draft instead of copying the script. Only its data dictionary is then kept.
+        report: Prints a note about a data dictionary that was drafted from the dataset.
     """
     site, folder = store.site, store.site.path / STUDIES_DIR / name
     _require_valid_name("study", name)
@@ -163,7 +179,10 @@ def create_study(
         settings, _ = read_study_file(origin)
         sites, dataset = sites or settings.sites, dataset or settings.dataset
         plan_text = partial(copied_study_file_text, read_text(origin / STUDY_FILE))
-    if program is None:
+    if statistics is not None:
+        # The first swarm's data dictionary need not suit another dataset.
+        program = None if source is None and dataset not in (None, DEFAULT_DATASET) else program
+    elif program is None:
         raise ConfigError(
             "A new study copies the training script of the consortium's first swarm by default, but this site "
             "does not have that script.",
@@ -176,9 +195,17 @@ def create_study(
     unfinished.mkdir(parents=True)
     try:
         _link_dataset(site, unfinished, dataset)
+        draft, plan = short_draft_text(terms, name), plan_text(sites, dataset)
+        if statistics is not None:
+            program = draft_study_program(ProjectDir(unfinished), program, statistics, report)
+            draft, plan = statistics_draft_text(name), statistics_study_file_text(sites, dataset)
+        elif program is not None and is_builtin_statistics(program.files):
+            draft = statistics_draft_text(name, terms.purpose, terms.max_rounds)
+            plan = plan if source else statistics_study_file_text(sites, dataset)
+        assert program is not None
         program.write(unfinished / TRAINING_SCRIPT_DIR)
-        write_file_readable_by_others(unfinished / DRAFT_MANIFEST_FILE, short_draft_text(terms, name))
-        write_file_readable_by_others(unfinished / STUDY_FILE, plan_text(sites, dataset))
+        write_file_readable_by_others(unfinished / DRAFT_MANIFEST_FILE, draft)
+        write_file_readable_by_others(unfinished / STUDY_FILE, plan)
         unfinished.rename(folder)
     finally:
         remove_tree(unfinished)
@@ -207,6 +234,7 @@ def propose_study(store: DocumentStore, path: Path, report: Callable[[str], None
     reject_deceptive_source_files(program.files)
     draft = build_study(store, folder, program, model_size=0)  # Report invalid settings before the slow trial.
     require_validators_for(store, draft)
+    require_suitable_study(draft, program)
     _link_dataset(site, folder.path, draft.dataset)
     runner = TrainingScriptRunner(folder, folder / PEER_HOME_DIR, sandboxed)
     plan = build_study(store, folder, program, _try_study(site, draft, runner, program, report))

@@ -6,6 +6,7 @@ from typing import Any
 from swarmp2p.apps.studies.documents import SiteAddress
 from swarmp2p.apps.studies.roster import describe_roster_changes
 from swarmp2p.apps.studies.state import StudyState, list_studies
+from swarmp2p.apps.studies.statistics_study import read_policy_decision
 from swarmp2p.apps.studies.status import ServiceStatus, read_service_status
 from swarmp2p.apps.studies.store import DocumentStore
 from swarmp2p.apps.studies.validators import describe_validators
@@ -70,7 +71,8 @@ def summarize_study(study: StudyState, status: ServiceStatus | None) -> str:
             reason = refusal.reason and f": {escape_to_single_line(refusal.reason)}"
             return f"{study.status} by {names[site]}{reason}"
         case _ if study.needs_review:
-            return "needs your review"
+            reason = read_policy_decision(study).get("reason")
+            return "needs your review" + (f" (not pre-approved, because {reason})" if reason else "")
         case "proposed":
             if refusals := {} if status is None else status.refusals.get(study.id):
                 return "; ".join(f"refused by the service of {names[site]}: {why}" for site, why in refusals.items())

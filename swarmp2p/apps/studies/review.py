@@ -18,8 +18,10 @@ from swarmp2p.apps.consortium.security_review_script import (
 )
 from swarmp2p.apps.studies.documents import Approval, Study
 from swarmp2p.apps.studies.state import StudyState, list_studies
+from swarmp2p.apps.studies.statistics_study import adapt_study_review, require_suitable_study
 from swarmp2p.apps.studies.terms import planned_terms
 from swarmp2p.common.project_dir import DATA_DIR
+from swarmp2p.common.statistics_program import is_builtin_statistics
 from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.control.terms.program_bundle import TrainingScriptBundle
 from swarmp2p.control.terms.script_source_display import reject_deceptive_source_files, render_source_lines_for_review
@@ -79,6 +81,9 @@ def build_study_review(
         f"The study's ID is `{study.id}`. It is a hash of the whole proposal, so any change makes a new study. This "
         f"site's swarmp2p installation generated this document. Names, quotations and code come from the proposer.",
     )
+    require_suitable_study(plan, program)
+    if is_builtin_statistics(program.files):
+        summary, sections = adapt_study_review(study, summary, sections, runner, program)
     body = render_document(f"Review of the study “{escape_plain_text(plan.name)}”", summary, sections)
     return ReviewDocument(body, script_files_by_review_path(program), data_links)
 

@@ -20,6 +20,7 @@ from swarmp2p.apps.studies.roster_service import start_roster_tasks
 from swarmp2p.apps.studies.scheduler import Scheduler
 from swarmp2p.apps.studies.service_description import write_service_description
 from swarmp2p.apps.studies.site import Site, parse_metrics_address
+from swarmp2p.apps.studies.statistics_policy import approve_by_policy
 from swarmp2p.apps.studies.status import SERVICE_LOCK_FILE, ServiceStatus, remove_service_status
 from swarmp2p.apps.studies.store import DocumentStore
 from swarmp2p.apps.studies.validator_node import run_validator
@@ -109,6 +110,8 @@ async def serve(
             announce = [format_host_port(*endpoint) for endpoint in ports.announce]
             nursery.start_soon(ctx.links.run)
             nursery.start_soon(run_validator, ctx)
+            if settings.statistics is not None:
+                nursery.start_soon(approve_by_policy, ctx, settings.statistics, sandboxed)
             if settings.first_swarm:
                 linger = settings.first_swarm_linger
                 nursery.start_soon(partial(run_first_swarm, ctx, announce, sandboxed=sandboxed, linger=linger))

@@ -6,6 +6,7 @@ from pathlib import Path
 from urllib.parse import urlsplit
 
 from swarmp2p.apps.studies.documents import SiteAddress
+from swarmp2p.apps.studies.statistics_policy import describe_policy
 from swarmp2p.apps.studies.store import DocumentStore
 from swarmp2p.common.project_dir import write_file_readable_by_others
 from swarmp2p.common.terminal import escape_to_single_line
@@ -65,6 +66,7 @@ def write_service_description(
         destinations="\n".join(destinations),
         relaying=relaying,
         slots=site.settings().slots,
+        policy=describe_policy(site.settings().statistics, names),
         folder=_code(str(site.path)),
         ledgers=_code(str(ledgers)),
     )
@@ -83,7 +85,11 @@ _TEMPLATE = """\
 # The swarmp2p service at this site
 
 This machine is the site {site} of the consortium {consortium}. It trains models together with the other sites, in
-studies that a person at this site has approved. `swarmp2p serve` rewrites this page whenever it starts.
+studies that this site has approved. `swarmp2p serve` rewrites this page whenever it starts.
+
+## Approvals without a person
+
+{policy}
 
 ## Listening ports
 

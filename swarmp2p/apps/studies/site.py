@@ -22,6 +22,7 @@ from swarmp2p.common.project_dir import (
     read_saved_command_state,
     save_command_state,
 )
+from swarmp2p.common.statistics_program import MIN_SITES_FOR_SECURE_AGGREGATION
 from swarmp2p.common.study_run import DATASETS_DIR, STUDIES_DIR
 from swarmp2p.control.terms.founder_agreement import require_all_founders_signed
 from swarmp2p.control.terms.manifest import Manifest
@@ -44,6 +45,20 @@ def parse_metrics_address(address: str | int) -> tuple[str, int]:
     return match[1] or match[2] or "127.0.0.1", int(match[3])
 
 
+class StatisticsPolicy(StrictModel):
+    """The `[statistics]` table of `site.toml`, which lets the service approve cohort tables without a person."""
+
+    datasets: tuple[str, ...] = Field(min_length=1)
+    proposers: tuple[str, ...] = Field(min_length=1)
+    """The names or key addresses of the sites whose proposals the policy covers."""
+    sites: tuple[str, ...] = Field(min_length=MIN_SITES_FOR_SECURE_AGGREGATION)
+    """The names or key addresses of the only set of sites over which totals are computed, including this site."""
+    dictionary: str = Field(pattern=r"^[0-9a-f]{64}$")
+    """The SHA-256 digest of the approved `data.toml`."""
+    monthly_limit: int = Field(ge=1)
+    """The number of studies that the service approves in any 30 days."""
+
+
 class SiteSettings(StrictModel):
     """The contents of `site.toml`. The addresses default to those that `swarmp2p open` or `swarmp2p accept` stored."""
 
@@ -61,6 +76,7 @@ class SiteSettings(StrictModel):
     """Seconds for which that node keeps running, to host the chain or to wait for it, once the swarm has stopped."""
     metrics: str | None = None
     """The port or `HOST:PORT` on which the service serves Prometheus metrics."""
+    statistics: StatisticsPolicy | None = None
 
     @field_validator("metrics", mode="before")
     @classmethod

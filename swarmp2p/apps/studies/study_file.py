@@ -34,6 +34,7 @@ from swarmp2p.apps.studies.site import DEFAULT_DATASET
 from swarmp2p.apps.studies.store import DocumentStore
 from swarmp2p.common.files import read_toml
 from swarmp2p.common.project_dir import DRAFT_MANIFEST_FILE, ProjectDir
+from swarmp2p.common.statistics_program import runs_statistics
 from swarmp2p.common.study_parameters import expand_parameters
 from swarmp2p.common.study_run import STUDY_FILE
 from swarmp2p.control.terms.manifest import SECONDS_PER_DAY, Manifest
@@ -133,7 +134,7 @@ def build_study(store: DocumentStore, folder: ProjectDir, program: TrainingScrip
     if training_count < 2:
         raise ConfigError("`leave_one_out` needs at least three sites.", f"Add a site to `sites` in {STUDY_FILE}.")
     majority = max(2, training_count // 2 + 1)
-    min_sites = settings.min_sites or majority
+    min_sites = settings.min_sites or (training_count if runs_statistics(program.files) else majority)
     if not majority <= min_sites <= training_count:
         raise ConfigError(
             f"`min_sites` in {STUDY_FILE} must be a majority of the {training_count} sites that train in a run.",
@@ -192,6 +193,11 @@ def _load_terms(folder: ProjectDir, site_count: int) -> Manifest:
             f"Raise `min_updates` under [rounds] in {DRAFT_MANIFEST_FILE}, or choose another rule.",
         )
     return replace(draft, rule=rule.id, apply=parse_model_adoption_rule(draft.apply, complete=False).id)
+
+
+def proposed_terms_text(folder: ProjectDir, site_count: int) -> str:
+    """Return the swarm settings that a proposal from the directory `folder` would have for `site_count` sites."""
+    return _terms_text(_load_terms(folder, site_count))
 
 
 def _terms_text(terms: Manifest) -> str:

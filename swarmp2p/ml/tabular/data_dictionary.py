@@ -13,6 +13,7 @@ from unicodedata import normalize
 
 from swarmp2p.common.files import read_toml
 from swarmp2p.core.errors import ConfigError
+from swarmp2p.ml.metrics import MIN_CLASS_SIZE_TO_DISCLOSE
 
 SUPPORTED_COLUMN_TYPES = ("number", "integer", "boolean", "string")
 DEFAULT_MISSING_VALUES = frozenset({"", "na", "n/a", "#n/a", "nan", "null", "none", "<na>"})
@@ -39,6 +40,10 @@ _SITE_SETTING_DEFAULTS |= {
 CSV_SEPARATORS = (",", ";", "\t", "|")
 UNLISTED_VALUES_AS_MISSING = "missing"
 """The value of `otherValues` that turns unlisted values into missing ones."""
+MIN_COUNT_SETTING_KEY, SHARE_SITE_STATISTICS_SETTING_KEY = "minCount", "shareSiteStatistics"
+"""The keys in `own.toml` with which a site limits what built-in analyses disclose."""
+LOWEST_MIN_COUNT = 3
+_SITE_SETTING_DEFAULTS |= {MIN_COUNT_SETTING_KEY: MIN_CLASS_SIZE_TO_DISCLOSE, SHARE_SITE_STATISTICS_SETTING_KEY: False}
 _SITE_SETTING_DEFAULTS |= {"encoding": "", "separator": "", "quoting": "", "summaryRows": ""}
 _ALLOWED_VALUES_BY_SETTING = {
     "decimal": (".", ","),
@@ -53,6 +58,8 @@ _TOML_TYPE_DESCRIPTIONS: dict[Any, str] = {
     dict: "a TOML table in braces, { … }",
     str: 'text in quotation marks, "…"',
     float: "a number",
+    int: "an integer",
+    bool: "true or false",
 }
 
 
@@ -148,6 +155,10 @@ class SiteSettings:
     separator: str = ""
     quoting: str = ""
     summary_rows: str = ""
+    min_count: int = MIN_CLASS_SIZE_TO_DISCLOSE
+    """The number of usable rows below which the site does not contribute to built-in analyses."""
+    shares_site_statistics: bool = False
+    """Whether a cohort table may describe this site's rows on their own."""
 
 
 def read_data_dictionary(path: Path) -> DataDictionary:
@@ -217,10 +228,16 @@ def read_site_settings(path: Path, dictionary: DataDictionary | None) -> SiteSet
     except (LookupError, ValueError):
         hint = 'Set `encoding` to the name of a text encoding, such as "cp1250".'
         raise ConfigError(f"{path}: unknown encoding {values['encoding']!r}.", hint) from None
+    if values[MIN_COUNT_SETTING_KEY] < LOWEST_MIN_COUNT:
+        raise ConfigError(
+            f"{path}: invalid value for `{MIN_COUNT_SETTING_KEY}`: {values[MIN_COUNT_SETTING_KEY]}.",
+            f"Use an integer of at least {LOWEST_MIN_COUNT}.",
+        )
     return SiteSettings(
         {name: _parse_column_settings(table, fields[name], f"{path}, {name}") for name, table in column_tables.items()},
         _normalize_missing_values(values["missingValues"]),
         *(values[name] for name in ("decimal", "sheet", "encoding", "separator", "quoting", "summaryRows")),
+        *(values[name] for name in (MIN_COUNT_SETTING_KEY, SHARE_SITE_STATISTICS_SETTING_KEY)),
     )
 
 
@@ -306,7 +323,7 @@ def _validate_and_fill_toml_table(table: Mapping[str, Any], where: str, /, **def
             hint = f"Did you mean {suggestions[0]!r}?" if suggestions else f"Valid keys: {', '.join(defaults)}."
             raise ConfigError(f"{where} has the unknown key {name!r}.", hint)
         expected_types = (int, float) if isinstance(defaults[name], float) else type(defaults[name])
-        if not isinstance(value, expected_types) or isinstance(value, bool):
+        if not isinstance(value, expected_types) or isinstance(value, bool) != isinstance(defaults[name], bool):
             raise ConfigError(
                 f"{where}: invalid value for `{name}`: {value!r}.",
                 f"The value must be {_TOML_TYPE_DESCRIPTIONS[type(defaults[name])]}.",

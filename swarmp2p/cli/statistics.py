@@ -1,0 +1,160 @@
+"""The parts of `swarmp2p new`, `simulate` and `report` that apply to built-in analyses."""
+
+import os
+from dataclasses import replace
+from importlib import resources
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import click
+from click.core import ParameterSource
+
+from swarmp2p.cli.console import echo
+from swarmp2p.cli.history_source import EXIT_AUDIT_MISMATCH
+from swarmp2p.common.project_dir import (
+    BEST_MODEL_FILE,
+    DATA_DICTIONARY_FILE,
+    DATA_DIR,
+    DRAFT_MANIFEST_FILE,
+    SIMULATED_RESULTS_DIR,
+    TRAINING_SCRIPT_DIR,
+    ProjectDir,
+)
+from swarmp2p.common.statistics_program import ANALYSIS_FILE, is_builtin_statistics, is_statistics_project
+from swarmp2p.common.study_run import StudyRunSettings
+from swarmp2p.core.errors import ConfigError
+
+if TYPE_CHECKING:
+    from swarmp2p.adapters.statistics.results import StatisticsResults
+    from swarmp2p.control.terms.manifest import Manifest
+    from swarmp2p.core.chain_view import View
+
+_SIMULATION_OPTIONS = ("members", "partition", "seed", "rounds", "export", "unconfined")
+"""The parameters of `swarmp2p simulate` that are accepted for built-in analyses."""
+
+
+def build_statistics_project_files(
+    name: str, data: Path | None, label: str | None
+) -> tuple[dict[str, str], tuple[str, ...]]:
+    """Return the files of a project that analyzes the table `data`, keyed by path, and notes to show to the user."""
+    if data is None:
+        raise click.UsageError("--for statistics requires --data. Pass your table, such as --data patients.csv.")
+    from swarmp2p.adapters.statistics.program import require_statistics_installed
+
+    require_statistics_installed()
+    from swarmp2p.adapters.statistics.drafts import draft_statistics_program, statistics_draft_text
+    from swarmp2p.ml.tabular.draft_dictionary import draft_data_dictionary_from_table
+
+    drafted = draft_data_dictionary_from_table(data, label)
+    program = draft_statistics_program(drafted.text, "all")
+    readme = resources.files("swarmp2p.apps.templates").joinpath("README_statistics.md").read_text(encoding="utf-8")
+    texts = {f"{TRAINING_SCRIPT_DIR}/{file}": text for file, text in program.items()}
+    return texts | {DRAFT_MANIFEST_FILE: statistics_draft_text(name), "README.md": readme.replace("my-swarm", name)}, (
+        *drafted.notes,
+        f"The outcome is the column {drafted.label!r}. Choose the analyses in {TRAINING_SCRIPT_DIR}/{ANALYSIS_FILE}.",
+        f"{DATA_DIR}/{data.name} is a link to your table. Review the column definitions in "
+        f"{TRAINING_SCRIPT_DIR}/{DATA_DICTIONARY_FILE}, because your partners will receive that file.",
+    )
+
+
+def has_builtin_statistics(folder: Path) -> bool:
+    """Return whether the program in a project directory consists of built-in analyses, without any code of its own."""
+    if not is_statistics_project(folder):
+        return False
+    from swarmp2p.control.terms.program_bundle import TrainingScriptBundle
+
+    return is_builtin_statistics(TrainingScriptBundle.read(folder / TRAINING_SCRIPT_DIR).files)
+
+
+def simulate_statistics(
+    export: Path | None, *, members: int | None, partition: str | None, seed: int, rounds: int
+) -> None:
+    """Run the current project's analyses on parts of its table, print the results and write their report."""
+    context = click.get_current_context()
+    given = [
+        item
+        for item in context.command.params
+        if context.get_parameter_source(item.name or "") is ParameterSource.COMMANDLINE
+    ]
+    if unsupported := [item.opts[0] for item in given if item.name not in _SIMULATION_OPTIONS]:
+        raise click.UsageError(
+            f"{unsupported[0]} does not apply to built-in analyses. Choose them in {TRAINING_SCRIPT_DIR}/{ANALYSIS_FILE}."
+        )
+    from swarmp2p.adapters.statistics.program import describe_site_differences, require_statistics_installed
+
+    require_statistics_installed()
+    from swarmp2p.adapters.sandbox.dry_run import load_project_swarm_settings
+    from swarmp2p.adapters.sandbox.file_trees import remove_tree
+    from swarmp2p.adapters.statistics.learner import read_statistics
+    from swarmp2p.adapters.statistics.simulation import create_simulated_sites, simulate_sites
+
+    folder = ProjectDir.require(Path())
+    terms, learners = load_project_swarm_settings(folder), create_simulated_sites(folder, members, partition, seed)
+    history = simulate_sites(learners, rounds if any(item.name == "rounds" for item in given) else terms.max_rounds)
+    echo(f"Simulated {len(learners)} site{'s' * (len(learners) > 1)} for {len(history.rounds)} rounds.\n")
+    remove_tree(out := folder / SIMULATED_RESULTS_DIR / "report")
+    results = replace(read_statistics(history.final), title=f"{terms.name} (simulated)", purpose=terms.purpose)
+    _show_results(results, out)
+    for name, learner in learners.items():
+        for warning in describe_site_differences(learner):
+            echo(f"Warning for {name}: {warning}", err=True)
+    if export is not None:
+        history.save(export)
+    context.exit(1 if results.errors else 0)
+
+
+def find_statistics_run(directory: Path) -> Path:
+    """Return the folder of a study's latest run with results. Raise `ConfigError` if there is none."""
+    from swarmp2p.apps.studies.commands import find_study
+    from swarmp2p.apps.studies.overview import summarize_study
+    from swarmp2p.apps.studies.run_folder import RunFolder
+    from swarmp2p.apps.studies.site import Site
+    from swarmp2p.apps.studies.store import DocumentStore
+
+    study = find_study(DocumentStore(Site.open(directory)), directory.name)
+    folders = [RunFolder(run.finished) for run in study.runs if run.finished is not None]
+    if not (settled := [folder.path for folder in folders if folder.is_settled]):
+        raise ConfigError(
+            f"The study {directory.name} has no results at this site: {summarize_study(study, None)}.",
+            f"If the study has not ended, wait for it with `swarmp2p study wait {directory.name}`.",
+        )
+    return settled[-1]
+
+
+def report_statistics(folder: Path, manifest: "Manifest", view: "View", out: Path) -> int:
+    """Print the results of a swarm's analyses and write their report, and return the command's exit code.
+
+    Args:
+        folder: The project directory or the folder of a study's run.
+        manifest: The swarm's manifest.
+        view: The audited state of the swarm, against which the stored model is verified.
+        out: The directory for the report.
+    """
+    from swarmp2p.adapters.statistics.program import require_statistics_installed
+
+    require_statistics_installed()
+    from swarmp2p.adapters.statistics.learner import read_statistics
+    from swarmp2p.apps.consortium.statistics_site import read_site_warnings
+    from swarmp2p.apps.studies.run_folder import has_digest
+
+    if not (model := folder / BEST_MODEL_FILE).exists():
+        raise ConfigError("The analyses have not ended at this site.", "Keep its node running until the swarm stops.")
+    if not has_digest(model, view.best):
+        echo(f"Audit failed: {model} is not the model that the swarm has recorded. No report was written.", err=True)
+        return EXIT_AUDIT_MISMATCH
+    title = manifest.name if StudyRunSettings.load(folder) is None else folder.resolve().parents[1].name
+    results = replace(read_statistics(model), title=title, purpose=manifest.purpose)
+    _show_results(results, out)
+    if warnings := read_site_warnings(folder):
+        echo("\n".join(["Warnings about this site's own data:", *warnings]), err=True)
+    return 1 if results.errors else 0
+
+
+def _show_results(results: "StatisticsResults", out: Path) -> None:
+    from swarmp2p.apps.statistics.report import write_report
+    from swarmp2p.apps.statistics.text import format_results
+
+    echo(format_results(results))
+    out.mkdir(parents=True, exist_ok=True)
+    page = write_report(results, out)
+    echo(f"\nWrote the report to {os.path.relpath(page)}, with its CSV files in the same directory.")
