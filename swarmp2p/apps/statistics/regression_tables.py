@@ -1,0 +1,266 @@
+"""The publishable tables and curves of a regression."""
+
+import math
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
+
+import numpy as np
+
+from swarmp2p.adapters.statistics.outcome import category_names, find_column
+from swarmp2p.adapters.statistics.regression_result import GroupSize, Performance, RegressionResult, Term
+from swarmp2p.adapters.statistics.results import StatisticsResults
+from swarmp2p.apps.statistics.coefficient_tables import describe_coefficients, describe_predictors, describe_warnings
+from swarmp2p.apps.statistics.content import (
+    SUPPRESSED,
+    UNDEFINED,
+    Block,
+    Notice,
+    Plot,
+    Table,
+    format_count,
+    format_estimate,
+)
+from swarmp2p.apps.statistics.published_counts import ALL_ROWS, MISSING, OTHER_SITES, SITE, Cell, PublishedCounts, cell
+from swarmp2p.apps.statistics.suppression import has_small, round_coarsely, select_cuts
+from swarmp2p.ml.small_counts import list_cuts, select_publishable_parts
+
+THRESHOLD_METRICS = ("sensitivity", "specificity", "PPV", "NPV")
+_METRIC_STYLES = {"Brier": ".3f", "RMSE": "#.3g", "MAE": "#.3g"}
+
+
+@dataclass(slots=True)
+class RegressionTables:
+    """The sections about a regression. Call `describe_model` first, because it decides which counts are shown."""
+
+    results: StatisticsResults
+    model: RegressionResult
+    published: PublishedCounts
+    shows_counts: bool = False
+    hides_decisions: bool = False
+    """Whether the model's decisions and curves are sums of the cells of a table that has a suppressed cell."""
+    hides_performance: bool = True
+
+    @property
+    def _predictors(self) -> tuple[str, ...]:
+        return tuple(dict.fromkeys(each.term.column for each in self.model.coefficients if each.term.column))
+
+    def describe_model(self) -> Iterator[Block]:
+        """Yield the model's size, warnings, predictors and coefficients."""
+        model, published, min_count = self.model, self.published, self.results.min_count
+        event = f" The event is {model.outcome} = {' or '.join(model.positive)}." if model.positive else ""
+        yield (
+            f"A {model.family.replace('poisson', 'Poisson')} regression of {model.outcome} was fitted to the rows that "
+            f"have the outcome and all predictors.{event}"
+        )
+        yield from describe_warnings(self.results, model.warnings)
+        if not self._is_large(model.size) or published.has_rare_value(model.outcome):
+            yield Notice(f"The model is suppressed, because fewer than {min_count} rows have some outcome.")
+            return
+        self.shows_counts = not has_small(model.excluded_rows, min_count) and self._admit({ALL_ROWS: model.size})
+        counts = {"analyzed rows": model.size.rows, "excluded rows": model.excluded_rows}
+        counts |= {"events": model.size.events or 0} if model.family == "logistic" else {}
+        row = [format_count(count if self.shows_counts else None) for count in counts.values()]
+        note = "" if self.shows_counts else "The counts are suppressed, because they would reveal a small count."
+        yield Table("regression_counts", "Analyzed rows", [*counts], [row], note, 0)
+        yield describe_predictors(self.results, "regression", self._predictors)
+        yield from describe_coefficients(
+            self.results, "regression", model.coefficients, model.ratio_name, self._choose_withheld_terms()
+        )
+
+    def _choose_withheld_terms(self) -> set[Term]:
+        model, published = self.model, self.published
+        rare = {
+            (column, category)
+            for column, sizes in model.category_sizes.items()
+            for category, size in sizes.items()
+            if not self._is_large(size)
+        }
+        columns = {column for column in self._predictors if published.has_rare_value(column)}
+        rare_sites = {site for site, size in enumerate(model.site_sizes) if not self._is_large(size)}
+        has_site_effects = any(each.term.site is not None for each in model.coefficients)
+        # Without a continuous predictor, the coefficients and their standard errors are functions of a table's cells.
+        if all(column in model.category_sizes or column in published.few_valued for column in self._predictors):
+            columns |= {column for column, _ in rare} | {*filter(published.hides_part_of, self._predictors)}
+            if has_site_effects and (rare_sites or published.hides_part_of(model.outcome, by_site=True)):
+                rare_sites.add(0)
+            self.hides_decisions = bool(columns) or (has_site_effects and 0 in rare_sites) or not self.shows_counts
+        self.hides_performance = self.hides_decisions and len(self._predictors) == 1
+        terms = [each.term for each in model.coefficients]
+        without_reference = {
+            term
+            for term in terms
+            if term.column in columns or (term.column, term.reference) in rare or (term.site and 0 in rare_sites)
+        }
+        withheld = {term for term in terms if (term.column, term.category) in rare or term.site in rare_sites}
+        if self.hides_performance:
+            return {*terms}
+        return withheld | without_reference | {term for term in terms if term.is_intercept and without_reference}
+
+    def describe_performance(self) -> Iterator[Block]:
+        """Yield the apparent performance, its curves, and the performance in subgroups."""
+        if self.hides_performance:
+            return
+        model, min_count = self.model, self.results.min_count
+        overall = model.performance
+        yield "The performance in this section is apparent: it was measured on the rows to which the model was fitted."
+        confusion = None if self.hides_decisions or has_small(overall.confusion or 0, min_count) else overall.confusion
+        texts = self._format_metrics(overall, [*overall.metrics], exact=self.shows_counts, decisions=bool(confusion))
+        rows = [[name, text] for name, text in zip(overall.metrics, texts, strict=True)]
+        if overall.confusion:
+            rows += [
+                [name.replace("_", " "), format_count(count if confusion and self.shows_counts else None)]
+                for name, count in overall.confusion._asdict().items()
+            ]
+        yield Table("performance", "All rows", ["metric", "value (95% CI)"], rows, self._note(exact=self.shows_counts))
+        if overall.calibration and (warning := overall.calibration.warning()):
+            yield Notice(warning)
+        if not self.hides_decisions:
+            yield from self._describe_curves(
+                [(confusion.false_negatives, confusion.true_negatives)] if confusion else []
+            )
+        for number, (column, parts) in enumerate(model.subgroups.items(), 1):
+            yield self._describe_subgroups(f"subgroups_{number}", column, parts, decisions=bool(confusion))
+
+    def _describe_curves(self, threshold_cuts: list[tuple[int, int]]) -> Iterator[Block]:
+        overall, min_count = self.model.performance, self.results.min_count
+        if overall.calibration is None or overall.risks is None:
+            return
+        totals = overall.calibration
+        cuts = list_cuts(totals.events, np.subtract(totals.cases, totals.events).tolist())
+        kept: list[tuple[int, ...]] = [cuts[0], cuts[-1], *threshold_cuts]
+        # A calibration bin may end at the threshold, whose cut is already kept.
+        inner = {*select_cuts(cuts, kept, min_count)} | {cuts.index(cut) for cut in threshold_cuts if cut in cuts}
+        points = totals.merge_bins(sorted({0, *inner, len(cuts) - 1})).curve()
+        select_cuts(list_cuts(*overall.risks), kept, min_count)
+
+        def round_rate(count: int, total: int) -> float:
+            return round(count / total, 3) if self.shows_counts else round_coarsely(count / total, total)
+
+        events, non_events = cuts[-1]
+        roc = [
+            (round_rate(non_events - rejected, non_events), round_rate(events - missed, events))
+            for missed, rejected in sorted({*kept}, reverse=True)
+        ]
+        caption = f"The ROC curve. Its points are at least {min_count} cases apart, so it is coarser than the AUC."
+        yield Plot("roc", caption, {"all rows": roc}, source="roc")
+        yield Table("roc", "ROC", ["1 - specificity", "sensitivity"], [[*map(str, x)] for x in roc], is_plot_data=True)
+        curve, rows = [], []
+        for point in points:
+            observed, sizes = (round_rate(point.events, point.cases), math.nan, math.nan), [SUPPRESSED] * 2
+            if self.shows_counts:
+                observed = (observed[0], round(point.observed[1], 3), round(point.observed[2], 3))
+                sizes = [str(point.cases), str(point.events)]
+            curve.append((round(point.predicted, 2), *observed))
+            rows.append(
+                [
+                    f"{point.risk_from:g} to {point.risk_to:g}",
+                    *sizes,
+                    *(str(x).replace("nan", SUPPRESSED) for x in curve[-1]),
+                ]
+            )
+        caption = (
+            "The calibration curve: the observed proportion of events in bins of predicted risk. Small bins are merged."
+        )
+        yield Plot("calibration", caption, {"all rows": curve}, source="calibration")
+        head = ["risk", "rows", "events", "predicted", "observed", "low", "high"]
+        yield Table("calibration", "Calibration", head, rows, is_plot_data=True)
+
+    def _describe_subgroups(
+        self, name: str, column: str, parts: Mapping[str, Performance], *, decisions: bool
+    ) -> Table:
+        overall, min_count = self.model.performance, self.results.min_count
+        names = category_names(find_column(self.results.plan, column, "subgroups"))
+        sizes = {cell(column, names.index(category)): part.size for category, part in parts.items()}
+        # The rows whose subgroup is missing follow by subtraction.
+        sizes[cell(column, MISSING)] = GroupSize(
+            overall.size.rows - sum(size.rows for size in sizes.values()),
+            (overall.size.events or 0) - sum(size.events or 0 for size in sizes.values()),
+        )
+        exact = self.shows_counts and self._admit(sizes)
+        with_decisions: list[str | None] = []
+        if decisions and overall.confusion:
+            cells: dict[str | None, np.ndarray] = {
+                category: np.array(part.confusion) for category, part in parts.items()
+            }
+            cells[None] = np.array(overall.confusion) - sum(cells.values())
+            with_decisions = select_publishable_parts(
+                [category for category in cells if cells[category].any()],
+                lambda chosen: bool(np.sum([cells[category] for category in chosen], 0).min() >= min_count),
+                lambda category: int(cells[category].sum()),
+            )
+        rows = [
+            self._format_part(category, parts.get(category), exact=exact, decisions=category in with_decisions)
+            for category in names
+        ]
+        return Table(name, f"By {column}", [column, *self._part_headings()], rows, self._note(exact=exact))
+
+    def describe_held_out_sites(self) -> Iterator[Block]:
+        """Yield the performance at each site of the model that was fitted to all other sites."""
+        model, min_count = self.model, self.results.min_count
+        if self.hides_performance or not model.held_out:
+            return
+        yield "Each row shows the performance at one site of a model that was fitted to all other sites."
+        sizes = {cell(SITE, site): size for site, size in enumerate(model.site_sizes)}
+        if others := [size for rows, size in sizes.items() if rows not in self.published.shown]:
+            sizes[cell(SITE, OTHER_SITES)] = GroupSize(*np.sum([(x.rows, x.events or 0) for x in others], 0).tolist())
+        exact = self.shows_counts and self._admit(sizes)
+        rows = []
+        for name, part, size in zip(self.results.site_names, model.held_out, model.site_sizes, strict=True):
+            decisions = not self.hides_decisions and part is not None and min(part.confusion or [0]) >= min_count
+            rows.append(self._format_part(name, part, exact=exact, decisions=decisions))
+            if part is None and self._is_large(size):
+                rows[-1][1:] = [UNDEFINED] * (len(rows[-1]) - 1)
+            if part and part.calibration and self._is_large(part.size) and (warning := part.calibration.warning()):
+                yield Notice(f"At {name}: {warning}")
+        yield Table(
+            "leave_one_site_out", "By held-out site", ["site", *self._part_headings()], rows, self._note(exact=exact)
+        )
+
+    def _part_metrics(self) -> list[str]:
+        return [name for name in self.model.performance.metrics if name not in ("PPV", "NPV")]
+
+    def _part_headings(self) -> list[str]:
+        return ["rows", *["events"] * (self.model.family == "logistic"), *self._part_metrics()]
+
+    def _format_part(self, label: str, part: Performance | None, *, exact: bool, decisions: bool) -> list[str]:
+        if part is None or not self._is_large(part.size):
+            return [label, *[SUPPRESSED] * len(self._part_headings())]
+        counts = part.size if self.model.family == "logistic" else [part.size.rows]
+        metrics = self._format_metrics(part, self._part_metrics(), exact=exact, decisions=decisions)
+        return [label, *(format_count(count if exact else None) for count in counts), *metrics]
+
+    def _format_metrics(self, part: Performance, names: Sequence[str], *, exact: bool, decisions: bool) -> list[str]:
+        texts = []
+        for name in names:
+            estimate = part.metrics.get(name)
+            if name in THRESHOLD_METRICS and not (decisions and (exact or name in THRESHOLD_METRICS[:2])):
+                texts.append(SUPPRESSED)
+            elif name in THRESHOLD_METRICS and not exact and estimate:
+                events = part.size.events or 0
+                texts.append(
+                    f"≈{round_coarsely(estimate.value, events if name == 'sensitivity' else part.size.rows - events):.2f}"
+                )
+            else:
+                texts.append(format_estimate(estimate, _METRIC_STYLES.get(name, ".2f")))
+        return texts
+
+    def _note(self, *, exact: bool) -> str:
+        note = f"{SUPPRESSED} marks a value that is suppressed to protect a count below {self.results.min_count}."
+        if self.model.family != "logistic":
+            return note
+        note = f"A predicted risk of {self.model.threshold:g} or more counts as positive. {note}"
+        return note if exact else f"{note} ≈ marks a rate that is rounded coarsely, because its counts are suppressed."
+
+    def _is_large(self, size: GroupSize) -> bool:
+        counts = [size.rows] if size.events is None else [size.rows, size.events]
+        if self.model.family == "logistic":
+            counts.append(size.rows - (size.events or 0))
+        return min(counts) >= self.results.min_count
+
+    def _admit(self, sizes: Mapping[Cell, GroupSize]) -> bool:
+        counts = {rows: size.rows for rows, size in sizes.items()}
+        if self.model.family == "logistic":
+            for rows, size in sizes.items():
+                counts[rows | cell(self.model.outcome, 1)] = size.events or 0
+                counts[rows | cell(self.model.outcome, 0)] = size.rows - (size.events or 0)
+        return self.published.admit(counts, (self.model.outcome, *self._predictors))
