@@ -179,7 +179,7 @@ def test_the_report(swarm: LocalSwarm, by_site: dict[str, Any], tmp_path: Path) 
             assert browser.run("return document.documentElement.scrollWidth") == width
             browser.picture(tmp_path / f"{width}.png")
         (tmp_path / "report.pdf").write_bytes(pdf := base64.b64decode(browser.devtools("Page.printToPDF")["data"]))
-        assert 2 <= len(re.findall(rb"/Type /Page\b", pdf)) <= 7
+        assert 2 <= len(re.findall(rb"/Type /Page\b", pdf)) <= 10
         assert browser.complaints() == []
 
 

@@ -24,7 +24,7 @@ from tests.peer.evaluation.made_up import CID, KEYS, MANIFEST, stated
 RELEASE_WITHOUT_DETAILS = "714c5f95"
 DESIGNS = pytest.mark.parametrize(("sites", "size"), [(4, 400), (20, 30)])
 REPETITIONS, POPULATION = 2500, 600_000
-CONSERVATIVE = ("Brier", "subgroup observed/expected", "gain", "3 classes: AUC")
+CONSERVATIVE = ("Brier", "subgroup observed/expected", "gain in AUC", "3 classes: AUC")
 """Parts of the names of the intervals that the guide documents as conservative."""
 
 

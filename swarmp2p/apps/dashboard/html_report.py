@@ -121,6 +121,7 @@ def render_report(
         model=[*model.sentences()],
         predictors=predictors and (predictors, [*table_files][-1]),
         plots=plots,
+        calibration_warnings=describe_bad_calibration(details),
         checklist=checklist,
         checklist_credit=TRIPOD_CREDIT,
         statements=sites["statements"],
@@ -129,11 +130,7 @@ def render_report(
         audit=audit,
         requests=requests,
         privacy=[*_privacy_section_sentences(state, sites)],
-        limits=[
-            *deviations,
-            *describe_bad_calibration(details),
-            *_limitations_section_sentences(state, sites, plotted_members),
-        ],
+        limits=[*deviations, *_limitations_section_sentences(state, sites, plotted_members)],
     )
     return data_files | {REPORT_PAGE_FILE: page}
 

@@ -64,7 +64,7 @@ def test_the_report_has_plots_a_checklist_and_a_file_for_each_table():
     page = files.pop("report.html")
     assert {*re.findall('href="([^#"]+)"', page)} == files.keys()
     assert {"roc.csv", "calibration.csv", "table-calibration.csv", "table-subgroups-origin.csv"} <= files.keys()
-    assert "badly calibrated" in page.partition("<h2>Limitations")[2]
+    assert '<p class="wrong">The model is badly calibrated' in page
     sections = {row["item"]: row["section"] for row in csv.DictReader(files["tripod.csv"].splitlines())}
     assert (len(sections), sections["15"], sections["9b"]) == (52, "Performance by site", "left to the authors")
 
