@@ -11,7 +11,7 @@ What a block is for stands behind the language of its fence, where a rendered pa
     after               only once what runs there has ended
     stop                first ends what runs there, as the page's reader would with Ctrl-C
     fails               the command ends with an error
-    yes                 who is asked says yes; and TICKET is the last one that was printed
+    yes                 who is asked says yes; and TICKET is the one printed for the folder's name, or else the last
     later               this is shown by the time that the page ends
     checkout            in the checkout's folder
     picture             a drawing, or a formula; text before the first command is one anyway

@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from functools import partial
+from itertools import pairwise
 from pathlib import Path
 from typing import Any, TypeAlias
 
@@ -89,7 +90,7 @@ class Reader:
                 (self.folder / name / program).write_text(body, encoding="utf-8")
             body = f"python -W error::ResourceWarning {program}\n"
         if "yes" in block.marks:
-            body = f"exec < <(yes)\n{body.replace('TICKET', self._ticket()) if 'TICKET' in body else body}"
+            body = f"exec < <(yes)\n{body}"
         if "checkout" in block.marks:
             body = f"cd '{ROOT}'\n{body}"
         if "after" in block.marks:
@@ -98,23 +99,26 @@ class Reader:
         if "stop" in block.marks:
             for name in block.folders:
                 self.running[name][-1].close()
+        has_ticket = "yes" in block.marks and "TICKET" in body
+        bodies = {name: body.replace("TICKET", self._ticket(name)) if has_ticket else body for name in block.folders}
         with ThreadPoolExecutor(len(block.folders)) as pool:
             if "runs" in block.marks:
-                terminals = list(pool.map(lambda name: self._start(name, body), block.folders))
+                terminals = list(pool.map(lambda name: self._start(name, bodies[name]), block.folders))
                 self._before = lambda: terminals[0].said
                 return
             fails = "fails" in block.marks
-            shown = list(pool.map(lambda name: self._terminal(name).type(body, fails=fails), block.folders))
+            shown = list(pool.map(lambda name: self._terminal(name).type(bodies[name], fails=fails), block.folders))
         self._before = lambda: shown[0]
 
-    def _ticket(self) -> str:
+    def _ticket(self, folder: str) -> str:
         opened = next(iter(self.running.values()))[-1]
 
         def printed() -> list[str]:
             return [line.split()[-1] for line in opened.said if line.startswith("  swarmp2p accept ")]
 
         opened.wait_until(lambda: bool(printed()))
-        return printed()[-1]
+        by_heading = {heading.strip(): line for heading, line in pairwise(opened.said) if " swarmp2p accept " in line}
+        return by_heading.get(f"{folder}:", printed()[-1]).split()[-1]
 
     def _terminal(self, name: str) -> Terminal:
         if name not in self._open:

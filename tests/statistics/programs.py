@@ -1,0 +1,33 @@
+"""A built-in program for the simulated patients, and learners that run it."""
+
+from swarmp2p.adapters.statistics.analysis import SiteData
+from swarmp2p.adapters.statistics.learner import StatisticsLearner
+from swarmp2p.adapters.statistics.plan_file import AnalysisFiles
+
+DICTIONARY = """\
+label = "ill"
+fields = [
+  { name = "age" },
+  { name = "stage", type = "string", categories = ["I", "II", "III"] },
+  { name = "smoker", type = "boolean" },
+  { name = "time" },
+  { name = "event", type = "boolean" },
+  { name = "ill", type = "boolean" },
+]
+"""
+COLUMNS = ["age", "stage", "smoker", "time", "event", "ill"]
+COHORT = '[cohort]\ncolumns = ["age", "stage"]\n'
+REGRESSION = '[regression]\nfamily = "logistic"\npredictors = ["age", "smoker"]\n'
+SURVIVAL = '[survival]\ntime = "time"\nevent = "event"\ninterval = 5\nhorizon = 40\npredictors = ["age"]\n'
+
+
+def make_learner(table, index, analysis, min_count=10, dictionary=DICTIONARY):
+    """Return the learner of the rows whose column `site` is `index`."""
+    site = SiteData(table.loc[table.site == index, COLUMNS], index, min_count, False)
+    return StatisticsLearner(
+        AnalysisFiles.parse(analysis, dictionary), site, sites=table.site.nunique(), name=f"Zürich {index}"
+    )
+
+
+def make_learners(table, analysis, **options):
+    return {f"Zürich {index}": make_learner(table, index, analysis, **options) for index in range(table.site.nunique())}

@@ -1,0 +1,211 @@
+"""Projects and studies with built-in analyses: their drafts, their reviews, and what a site refuses or pre-approves."""
+
+import hashlib
+import re
+import time
+from dataclasses import replace
+
+import pytest
+from click.testing import CliRunner
+
+from interop.support.cli_runner import edit
+from swarmp2p.adapters.sandbox.dry_run import TrainingScriptRunner
+from swarmp2p.adapters.statistics import read_statistics
+from swarmp2p.apps.dashboard.member_names import names_file, with_names
+from swarmp2p.apps.studies.commands import create_study
+from swarmp2p.apps.studies.documents import site_id
+from swarmp2p.apps.studies.overview import summarize_study
+from swarmp2p.apps.studies.review import build_study_review
+from swarmp2p.apps.studies.site import Site, StatisticsPolicy
+from swarmp2p.apps.studies.state import list_studies
+from swarmp2p.apps.studies.statistics_policy import apply_policy
+from swarmp2p.apps.studies.statistics_study import require_suitable_study, save_policy_decision
+from swarmp2p.apps.studies.store import DocumentStore
+from swarmp2p.apps.studies.study_file import build_study
+from swarmp2p.apps.studies.terms import planned_terms
+from swarmp2p.cli import cli
+from swarmp2p.common.identity import Key, save_key
+from swarmp2p.common.project_dir import ProjectDir
+from swarmp2p.common.statistics_program import BUILTIN_SCRIPT
+from swarmp2p.control.terms.founder_agreement import agree, manifest_with_founder_signatures
+from swarmp2p.control.terms.manifest_file import render
+from swarmp2p.control.terms.program_bundle import TrainingScriptBundle
+from swarmp2p.core.errors import ConfigError
+from swarmp2p.testing.local_swarm import local_draft
+from tests.statistics.model_sites import simulate_patients
+from tests.statistics.programs import COLUMNS, DICTIONARY, REGRESSION
+
+KEYS = {name: Key.from_seed(f"site {name}") for name in ("north", "south", "west", "east")}
+PATIENTS = simulate_patients(rows=300)
+POLICY = StatisticsPolicy(
+    datasets=("default",),
+    proposers=("north",),
+    sites=tuple(KEYS),
+    dictionary=hashlib.sha256(DICTIONARY.encode()).hexdigest(),
+    monthly_limit=1,
+)
+
+
+def run(*arguments):
+    return CliRunner().invoke(cli, [*map(str, arguments)], catch_exceptions=False)
+
+
+def test_the_built_in_script_is_the_released_one():
+    assert (
+        hashlib.sha256(BUILTIN_SCRIPT.encode()).hexdigest()
+        == "7855fa70f26f29add8fa0eaebbc66504476cc287b89d669daae761104c9bb2f1"
+    )
+
+
+def test_a_new_project_is_simulated_without_any_edit(tmp_path, monkeypatch):
+    table = PATIENTS.assign(hospital=PATIENTS.site.map(dict(enumerate(["Bern", "Basel", "Chur"]))))
+    table.loc[table.hospital == "Chur", "age"] *= 12
+    table[["hospital", "age", "stage", "smoker", "ill"]].to_csv(tmp_path / "patients.csv", index=False)
+    assert run("new", tmp_path / "study", "--for", "statistics", "--data", tmp_path / "patients.csv").exit_code == 0
+    monkeypatch.chdir(tmp_path / "study")
+    result = run("simulate", "--partition", "by_column;column=hospital", "--export", "model.safetensors")
+    assert result.exit_code == 0, result.output
+    assert re.findall(r"Warning for (\w+): Check the column '(\w+)'", result.stderr) == [("Chur", "age")]
+    results = read_statistics("model.safetensors")
+    assert results.site_names == ("Basel", "Bern", "Chur")
+    assert results.regression.size == (len(table), table.ill.sum())
+    assert [*(tmp_path / "study/simulated/report").glob("*.csv")]
+
+    assert "--compare does not apply" in run("simulate", "--compare").output
+    for setting, message in {
+        "minCount = 101": r"'site 1' refuses.*100 rows",
+        "minCount = 2": "at least 3",
+        'shareSiteStatistics = "yes"': "true or false",
+    }.items():
+        (tmp_path / "study/data/own.toml").write_text(setting)
+        with pytest.raises(ConfigError, match=message):
+            run("simulate")
+
+
+@pytest.fixture
+def store(tmp_path):
+    """The documents of the site north, which has a table."""
+    addresses = tuple(key.address for key in KEYS.values())
+    manifest = replace(local_draft(addresses, 4, 5, ()), k_invite=2).with_genesis(b"m" * 32, 1000, b"s" * 32)
+    manifest = manifest_with_founder_signatures(manifest, [agree(manifest, key) for key in KEYS.values()])
+    save_key(KEYS["north"], tmp_path / "me" / "key")
+    (tmp_path / "swarm.toml").write_text(render(manifest.with_contract(1, b"c" * 20)))
+    with_names(names_file(tmp_path / "swarm.toml"), {site_id(key.address): name for name, key in KEYS.items()})
+    (tmp_path / "data").mkdir()
+    PATIENTS[COLUMNS].to_csv(tmp_path / "data" / "patients.csv", index=False)
+    return DocumentStore(Site.open(tmp_path))
+
+
+def draft(store, additions=(), sites=None, name="cohort"):
+    """Return the proposal and the program of a cohort study, after appending text to some of its files."""
+    folder = create_study(store, name, sites=sites, dataset=None, source=None, statistics="cohort")
+    (folder / "program" / "data.toml").write_text(DICTIONARY)
+    (folder / "program" / "analysis.toml").write_text("[cohort]\n")
+    edit(folder / "draft.toml", "Say here what the members train together", "Count")
+    for file, text in dict(additions).items():
+        if isinstance(text, tuple):
+            edit(folder / file, *text)
+        else:
+            with (folder / file).open("a") as opened:
+                opened.write(text)
+    program = TrainingScriptBundle.read(folder / "program")
+    return build_study(store, ProjectDir(folder), program, 1000), program
+
+
+def receive(store, plan, program):
+    """Store a proposal that this site has not approved, and return it."""
+    study_id = store.publish(plan).id
+    store.site.save_program(study_id, program)
+    store.site.set_study_dir(study_id, plan.name)
+    return next(study for study in list_studies(store) if study.id == study_id)
+
+
+def review(store, *arguments, **options):
+    plan, program = draft(store, *arguments, **options)
+    study = receive(store, plan, program)
+    runner = TrainingScriptRunner(ProjectDir(study.directory), study.directory / "me", False)
+    return build_study_review(study, runner, program, "").text
+
+
+def test_a_study_needs_all_sites_and_masks_their_sums(store):
+    plan, program = draft(store)
+    require_suitable_study(plan, program)
+    assert [*plan.terms] == ["4"]
+    assert (planned_terms(plan, 4).masked, planned_terms(plan, 4).min_updates) == (True, 4)
+
+
+@pytest.mark.parametrize(
+    ("additions", "message"),
+    [
+        ({"draft.toml": 'merge.rule = "weighted_mean"'}, "hides each site's sums.*`merge.rule`"),
+        ({"draft.toml": ("max_rounds", "min_updates = 3, max_rounds")}, "all 4 sites in every round"),
+        ({"draft.toml": "privacy.epsilon = 8"}, "`privacy.epsilon`"),
+        ({"draft.toml": ("Count", "Say here what the members train together")}, "placeholder"),
+        ({"study.toml": "min_sites = 3"}, "`min_sites`"),
+        ({"study.toml": "[grid]\nfold = [0, 1]"}, "no parameters"),
+        ({"program/analysis.toml": "bins = 3"}, "unknown key `bins`"),
+    ],
+)
+def test_a_site_refuses_to_review_an_unsafe_study(store, additions, message):
+    with pytest.raises(ConfigError, match=message):
+        review(store, additions)
+
+
+def test_the_review_says_what_is_computed_and_disclosed(store):
+    (store.site.path / "data" / "own.toml").write_text("minCount = 20")
+    text = review(store, {"program/analysis.toml": REGRESSION + "leave_one_site_out = true"})
+    for phrase in (
+        "No code of the proposer runs",
+        "**A logistic regression** of `ill` on `age` and `smoker`",
+        "fewer than 20 usable rows",
+        "exact totals, before small counts are suppressed",
+        "Leave-one-site-out validation reveals this site's own sums",
+    ):
+        assert phrase in text
+    assert not re.search("batches|train one model|With two sites", text)
+    assert "With two sites, each site learns the other's exact sums" in review(store, sites=["south"], name="pair")
+    edited = review(store, {"program/train.py": "print()"}, name="edited")
+    assert "No code of the proposer" not in edited
+    assert "A malicious training script can leak records" in edited
+
+
+@pytest.mark.parametrize(
+    ("additions", "policy", "reason"),
+    [
+        ({"program/train.py": "\n"}, {}, "not exactly the built-in one"),
+        ({"program/numpy.py": "\n"}, {}, "not exactly the built-in one"),
+        ({"program/data.toml": "\n"}, {}, "not the approved data dictionary"),
+        ({"program/analysis.toml": REGRESSION}, {}, "more than the standard cohort table"),
+        ({"program/analysis.toml": ("[cohort]", 'outcome = "stage"\n[cohort]')}, {}, "not the label"),
+        ({"study.toml": '[schedule]\nevery = "1d"\ntimes = 2'}, {}, "not a single, immediate run"),
+        ({"study.toml": ('"all"', '["south", "west"]')}, {}, "another set of sites"),
+        ({"draft.toml": ("200", "5000")}, {}, "differs from the standard settings"),
+        ({"draft.toml": 'merge.rule = "weighted_mean"'}, {}, "hides each site's sums"),
+        ({}, {"proposers": ("south",)}, "does not list its proposer"),
+        ({}, {"datasets": ("cardio",)}, "does not list its dataset"),
+        ({}, {"sites": (*KEYS, "misspelled")}, "another set of sites"),
+    ],
+)
+def test_the_policy_leaves_anything_else_to_a_person(store, additions, policy, reason):
+    study = receive(store, *draft(store, additions))
+    assert reason in apply_policy(store.site, study.id, POLICY.model_copy(update=policy), False)
+    store.refresh()
+    assert study.needs_review
+    assert reason in summarize_study(study, None)
+
+
+def test_the_policy_approves_within_its_monthly_limit(store):
+    old, first, second = (receive(store, *draft(store, name=name)) for name in ("old", "first", "second"))
+    save_policy_decision(old, approved=time.time() - 31 * 86400)
+    assert apply_policy(store.site, first.id, POLICY, False) == ""
+    assert "limit of 1 in 30 days" in apply_policy(store.site, second.id, POLICY, False)
+    store.refresh()
+    assert (first.needs_review, second.needs_review) == (False, True)
+
+
+def test_a_site_below_its_minimum_does_not_approve(store):
+    (store.site.path / "data" / "own.toml").write_text("minCount = 301")
+    study = receive(store, *draft(store))
+    assert "300 rows, and does not contribute with fewer than 301" in apply_policy(store.site, study.id, POLICY, False)
+    store.refresh()
+    assert study.needs_review

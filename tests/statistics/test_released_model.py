@@ -1,0 +1,45 @@
+"""The models that earlier releases stored still give their results, and their sites can work with today's."""
+
+import lzma
+
+import numpy as np
+import pandas as pd
+import pytest
+from statsmodels.discrete.discrete_model import Logit
+from statsmodels.duration.hazard_regression import PHReg
+
+from interop.released.make_statistics import ARCHIVES
+from swarmp2p.adapters.statistics import read_statistics
+from swarmp2p.adapters.statistics.model_format import FORMAT_VERSION
+from swarmp2p.adapters.statistics.simulation import simulate_sites
+from swarmp2p.ml.merge.tensors import read_weights
+from tests.statistics.programs import make_learners
+
+
+def unpack(version, tmp_path):
+    folder, model = ARCHIVES / str(version), tmp_path / "model.safetensors"
+    model.write_bytes(lzma.decompress((folder / "model.safetensors.xz").read_bytes()))
+    return folder, model, pd.read_csv(folder / "patients.csv", dtype={"stage": "category"})
+
+
+@pytest.mark.parametrize("version", range(1, FORMAT_VERSION + 1))
+def test_an_archived_model_gives_the_pooled_results(version, tmp_path):
+    _, model, table = unpack(version, tmp_path)
+    results = read_statistics(model)
+    assert (results.errors, results.site_names) == ({}, ("Zürich 0", "Zürich 1", "Zürich 2"))
+    assert results.cohort.overall.columns["age"].sd == pytest.approx(table.age.std())
+    assert results.cohort.overall.columns["stage"].counts == tuple(table.stage.value_counts(sort=False))
+    logistic = Logit(table.ill * 1.0, np.c_[np.ones(len(table)), table.age, table.smoker]).fit(disp=0)
+    assert [item.estimate.value for item in results.regression.coefficients] == pytest.approx([*logistic.params])
+    assert [site.size.rows for site in results.regression.held_out] == [80] * 3
+    cox = PHReg(table.time, table[["age"]], table.event, strata=table.site, ties="efron").fit()
+    assert results.survival.cox.coefficients[0].estimate.value == pytest.approx(cox.params[0])
+
+
+def test_the_current_format_has_the_archived_tensors_and_counts(tmp_path):
+    folder, model, table = unpack(FORMAT_VERSION, tmp_path)
+    analysis, dictionary = ((folder / name).read_text() for name in ("analysis.toml", "data.toml"))
+    now, then = simulate_sites(make_learners(table, analysis, dictionary=dictionary), 50).final, read_weights(model)
+    assert {key: now[key].shape for key in now} == {key: then[key].shape for key in then}
+    for key in (key for key in then if key.endswith("counts")):
+        assert np.abs(now[key] - then[key]).max() <= 2, key  # Masking leaves a residue of one unit in 1,024.
