@@ -24,15 +24,15 @@ def prepare(table, **settings):
     return AnalysisPlan(AnalysisSettings(**settings), dictionary, len(sites)), sites
 
 
-def regress(table, family, outcome, predictors, *, run=run_in_process, positive=(), **options):
+def regress(table, family, outcome, predictors, **options):
     regression = {"family": family, "predictors": predictors, **options}
-    plan, sites = prepare(table, outcome=outcome, positive=positive, regression=regression)
-    return run(RegressionAnalysis(plan), sites)
+    plan, sites = prepare(table, outcome=outcome, regression=regression)
+    return run_in_process(RegressionAnalysis(plan), sites)
 
 
-def analyze_survival(table, *, run=run_in_process, **options):
+def analyze_survival(table, **options):
     plan, sites = prepare(table, survival={"time": "time", "event": "event", **options})
-    return run(SurvivalAnalysis(plan), sites)
+    return run_in_process(SurvivalAnalysis(plan), sites)
 
 
 def simulate_patients(rows=600, sites=3, seed=0):

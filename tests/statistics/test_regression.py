@@ -5,10 +5,8 @@ import statsmodels.api as sm
 from sklearn.linear_model import LogisticRegression
 from sklearn.metrics import roc_auc_score
 
-from swarmp2p.adapters.statistics.analysis import run_in_process
-from swarmp2p.adapters.statistics.regression import RegressionAnalysis
 from swarmp2p.core.errors import ConfigError
-from tests.statistics.model_sites import errors, estimates, prepare, regress, simulate_patients
+from tests.statistics.model_sites import errors, estimates, regress, simulate_patients
 
 PREDICTORS = ["age", "stage", "smoker"]
 FAMILIES = {"logistic": ("ill", sm.Logit), "linear": ("pressure", sm.OLS), "poisson": ("visits", sm.Poisson)}
@@ -191,21 +189,6 @@ def test_a_fit_that_needs_the_held_out_site_fails_alone(table):
     assert [item is None for item in result.held_out] == [True, False, False]
     assert any(warning.site == 0 and "no validation" in warning.text for warning in result.warnings)
     assert any(warning.site == 2 and warning.column == "stage" for warning in result.warnings)
-    np.testing.assert_allclose(estimates(result.coefficients), fit_pooled(table, "logistic").params, rtol=1e-7)
-
-
-def test_the_fit_starts_over_when_the_rows_change(table):
-    settings = {"outcome": "ill", "regression": {"family": "logistic", "predictors": PREDICTORS}}
-    (plan, before), (_, after) = prepare(table[:300], **settings), prepare(table, **settings)
-
-    class Growing(RegressionAnalysis):
-        calls = 0
-
-        def local_sums(self, site, state):
-            self.calls += 1
-            return super().local_sums(site if self.calls <= 9 else after[site.index], state)
-
-    result = run_in_process(Growing(plan), before)
     np.testing.assert_allclose(estimates(result.coefficients), fit_pooled(table, "logistic").params, rtol=1e-7)
 
 

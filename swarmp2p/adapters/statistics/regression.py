@@ -29,6 +29,7 @@ from swarmp2p.adapters.survival.newton_step import (
     find_independent_columns,
 )
 from swarmp2p.adapters.survival.partial_likelihood import symmetric_from_triangle
+from swarmp2p.common.statistics_program import MIN_SITES_FOR_SECURE_AGGREGATION
 from swarmp2p.core.errors import ConfigError, SwarmError
 from swarmp2p.ml.tabular.data_dictionary import ColumnDefinition
 
@@ -117,7 +118,7 @@ class RegressionAnalysis(Analysis[RegressionResult]):
         if site in self._rows:
             return self._rows[site]
         complete = design.find_complete_rows(site, [self._outcome, *self._design.columns], "regression")
-        if self._settings.leave_one_site_out or self.plan.sites < 3:
+        if self._settings.leave_one_site_out or self.plan.sites < MIN_SITES_FOR_SECURE_AGGREGATION:
             whose = "at each site if the others can see its sums (with `leave_one_site_out`, or below three sites)"
             design.require_enough_rows(complete.sum(), 1 + len(self._design.terms), whose)
         y = self._read_outcome(site, complete)
@@ -186,13 +187,9 @@ class RegressionAnalysis(Analysis[RegressionResult]):
 
     def advance(self, state: NamedArrays, totals: NamedArrays) -> AnalysisProgress[RegressionResult]:
         """Return the result, a permanent error, or the next state, given the totals of the sites' sums for `state`."""
-        means, rounds = totals["moments"] / totals["counts"][0], round(float(state["round"]))
-        tolerance = 1e-9 * np.array([np.sqrt(means[1]), means[1]]) + 1e-44  # The state's resolution is 1e-45.
+        rounds = round(float(state["round"]))
         try:
-            # If a site's rows have changed, the likelihoods of earlier rounds no longer apply, and the fit starts over.
-            if not rounds or (np.abs(means - state["means"]) > tolerance).any():
-                return _continue_with(self._start(totals, means))
-            return self._step(state, totals, rounds)
+            return self._step(state, totals, rounds) if rounds else _continue_with(self._start(totals))
         except ConfigError as error:
             return AnalysisProgress(error)
 
@@ -207,10 +204,11 @@ class RegressionAnalysis(Analysis[RegressionResult]):
     def _site_sizes(self, totals: NamedArrays) -> tuple[GroupSize, ...]:
         return design.read_sizes(totals["sites"], has_events=self._family != "linear") if self._sums_by_site else ()
 
-    def _start(self, totals: NamedArrays, means: FloatArray) -> NamedArrays:
+    def _start(self, totals: NamedArrays) -> NamedArrays:
         """Check what the first round's counts can show, and return the state of a model with only an intercept."""
         size, sizes, is_binary = self._size(totals), self._category_sizes(totals), self._family == "logistic"
         design.require_enough_rows(size.rows, len(self._terms), "at all sites together")
+        means = totals["moments"] / size.rows
         mean, square = means[:, -1]
         is_constant = self._family == "linear" and square - mean**2 <= 1e-14 * square
         if is_constant or design.has_one_outcome(size, is_binary=is_binary):

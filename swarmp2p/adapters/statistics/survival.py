@@ -37,6 +37,7 @@ from swarmp2p.adapters.survival.learner import (
 )
 from swarmp2p.adapters.survival.log_rank import log_rank_sums, log_rank_test
 from swarmp2p.adapters.survival.newton import PooledCoxAnalysis, StratifiedCoxAnalysis
+from swarmp2p.common.statistics_program import MIN_SITES_FOR_SECURE_AGGREGATION
 from swarmp2p.core.errors import ConfigError, SwarmError
 from swarmp2p.ml.metrics import Z_SCORE_95_PERCENT_CONFIDENCE
 from swarmp2p.ml.tabular.data_dictionary import ColumnDefinition
@@ -139,8 +140,10 @@ class SurvivalAnalysis(Analysis[SurvivalResult]):
 
     def _sum_cox(self, site: SiteData, state: NamedArrays) -> NamedArrays:
         complete, on_grid, exact = self._read_follow_up(site, self._design.columns)
-        if self.plan.sites < 3:
-            design.require_enough_rows(len(exact), len(self._design.terms), "at each site if there are only two sites")
+        if self.plan.sites < MIN_SITES_FOR_SECURE_AGGREGATION:
+            design.require_enough_rows(
+                len(exact), len(self._design.terms), "at each site if there are fewer than three sites"
+            )
         x, cox_state = self._design.matrix(site.table, complete), _read_cox_state(state)
         cox = {"counts": on_grid.counts, "moments": design.sum_moments(x, [term.column for term in self._design.terms])}
         sums = {**self._design.count_categories(site.table, complete, exact.event.astype(np.float64))}
@@ -161,10 +164,7 @@ class SurvivalAnalysis(Analysis[SurvivalResult]):
             self._require_estimable(counted, sizes)
         except ConfigError as error:
             return self._finish_without_cox(totals, str(error))
-        # The fit starts over if the numbers of rows or events change.
-        cohort = counted.cases * (counted.cases + 1) // 2 + counted.events
-        cox_state["cohort"] = np.array(cohort if math.isclose(cox_state["cohort"], cohort, rel_tol=1e-14) else -1)
-        progress = self._cox.advance(cox_state, sums, counted, cohort)
+        progress = self._cox.advance(cox_state, sums, counted, 0)
         used = self._design.resolve_empty_categories(sizes)[1].astype(np.float64)
         if isinstance(model := progress.outcome, CoxModel):
             if state["converged"] > 0.5:
@@ -195,7 +195,9 @@ class SurvivalAnalysis(Analysis[SurvivalResult]):
             design.require_no_separating_category(sizes, "survival", is_binary=False)
 
     def _finish_without_cox(self, totals: NamedArrays, reason: str) -> AnalysisProgress[SurvivalResult]:
-        return AnalysisProgress(self._read_result(totals, None, [ModelWarning(f"There is no Cox model. {reason}")]))
+        has_few_events = totals[_COX_PREFIX + "counts"][1] < self.plan.settings.min_count
+        warning = ModelWarning(f"There is no Cox model. {reason}", reveals_small_count=bool(has_few_events))
+        return AnalysisProgress(self._read_result(totals, None, [warning]))
 
     def _read_cox(self, model: CoxModel, totals: NamedArrays) -> tuple[CoxResult, list[ModelWarning]]:
         sizes = self._design.category_sizes(totals)
@@ -217,7 +219,7 @@ class SurvivalAnalysis(Analysis[SurvivalResult]):
             ties=model.ties,
             ridge=model.penalty,
             log_likelihood=model.log_likelihood,
-            concordance=_estimate_concordance(totals["concordance"]),
+            concordance=estimate_concordance(totals["concordance"]),
         )
         return result, warnings
 
@@ -225,22 +227,24 @@ class SurvivalAnalysis(Analysis[SurvivalResult]):
         counted = SurvivalAnalysisSampleSizes(self.plan.sites, *map(round, totals["counts"].tolist()))
         estimate, groups = self._curves.advance({}, totals, counted, 0).result(), self._settings.groups
         curves = {name: curve for name, curve in estimate.curves.items() if curve.at_risk[0]}
-        texts = {
-            f"No complete row has the category {name!r} of the column {groups!r}, so that category has no curve.": groups
+        gaps = [
+            (f"No complete row has the category {name!r} of the column {groups!r}, so it has no curve.", groups)
             for name in estimate.curves
             if name not in curves
-        }
+        ]
         if totals["rows"][1]:
-            texts["At least one site has no events up to the horizon. Check that all sites code the event alike."] = (
-                self._event.name
-            )
+            text = "At least one site has no events up to the horizon. Check that all sites code the event alike."
+            gaps.append((text, self._event.name))
         return SurvivalResult(
             kaplan_meier=replace(estimate, curves=curves),
             groups=groups,
             excluded_rows=round(totals["rows"][0]) - counted.cases,
             stratified_log_rank=log_rank_test(totals["log_rank"]) if groups else None,
             cox=cox,
-            warnings=(*(ModelWarning(text, None, column, True) for text, column in texts.items()), *warnings),
+            warnings=(
+                *(ModelWarning(text, column=column, reveals_small_count=True) for text, column in gaps),
+                *warnings,
+            ),
         )
 
 
@@ -270,8 +274,8 @@ def _find_event_categories(plan: AnalysisPlan, column: ColumnDefinition) -> tupl
     )
 
 
-def _estimate_concordance(sums: FloatArray) -> Estimate | None:
-    """Return the C-index with a Wald interval on the logit scale."""
+def estimate_concordance(sums: FloatArray) -> Estimate | None:
+    """Return the C-index with a Wald interval on the logit scale, given the total of the sites' `concordance_sums`."""
     if (found := concordance_index(sums)) is None:
         return None
     index, error = found
