@@ -22,8 +22,8 @@ MIN_SEPARATION_OF_UNITS, MIN_SEPARATION_OF_ORIGINS = 2.5, 6.0
 MIN_DISTANCE_OF_ZERO = 3.0
 """The number of standard deviations by which zero must lie below the other values to be implausible."""
 MIN_SHARE_OF_ZEROS, MIN_SHARE_OF_SHIFTED_CODE = 0.02, 0.15
-MIN_SWAPPED_DIFFERENCE, MAX_DIFFERENCE_AFTER_SWAP = 0.5, 0.15
-"""Total variation distances between the site's shares of the categories and those of the other sites."""
+MIN_SWAPPED_DIFFERENCE = 0.5
+"""The total variation distance from the other sites' shares at which a swap of two codes is suspected, if it halves it."""
 
 
 class Sign(IntEnum):
@@ -120,6 +120,6 @@ def compare_counts(own: FloatArray, pooled: FloatArray) -> Sign:
         for first, second in combinations(np.argsort(differences)[-3:], 2):
             swapped = here.copy()
             swapped[[first, second]] = here[[second, first]]
-            if np.abs(swapped - elsewhere).sum() / 2 <= MAX_DIFFERENCE_AFTER_SWAP:
+            if np.abs(swapped - elsewhere).sum() <= differences.sum() / 2:
                 return Sign.SWAPPED
     return Sign.NONE

@@ -3,7 +3,7 @@
 import math
 from collections.abc import Collection, Iterable, Iterator, Sequence
 
-from swarmp2p.adapters.statistics.outcome import category_names, find_column
+from swarmp2p.adapters.statistics.outcome import category_names, find_column, outcome_column
 from swarmp2p.adapters.statistics.regression_result import Coefficient, ModelWarning, Term
 from swarmp2p.adapters.statistics.results import StatisticsResults
 from swarmp2p.apps.statistics.content import (
@@ -20,16 +20,15 @@ from swarmp2p.apps.statistics.content import (
 
 def describe_warnings(results: StatisticsResults, warnings: Iterable[ModelWarning]) -> list[Notice]:
     """Return a model's warnings. One that would reveal an empty or small cell is replaced by a general one."""
-    texts = []
+    texts, outcome, survival = [], outcome_column(results.plan), results.plan.settings.survival
     for warning in warnings:
         text = warning.text
         if warning.reveals_small_count:
-            subject = f"the column {warning.column}" if warning.column else "the model"
-            text = (
-                f"Some estimates for {subject if warning.site is None else 'this site'} are unreliable or missing, "
-                "because few or no rows have some combination of values and outcome. The details are suppressed."
-            )
-            text += " Merge rare categories, or leave the column out." if warning.column else ""
+            text = "Some estimates are unreliable or missing, because they rest on few or no rows or events."
+            if warning.column and warning.column in (outcome and outcome.name, survival and survival.event):
+                text = f"At least one site has few or no events. Check that all sites code the column {warning.column} alike."
+            elif warning.column:
+                text += f" The cause is an empty or rare value of the column {warning.column}."
         texts.append(text if warning.site is None else f"{results.site_names[warning.site]}: {text}")
     return [Notice(text) for text in dict.fromkeys(texts)]
 

@@ -56,8 +56,9 @@ def _list_method_sentences(results: StatisticsResults) -> Iterator[str]:
             yield "Groups were compared by the log-rank test, with and without stratification by site."
         if cox := results.survival.cox:
             yield (
-                f"A Cox proportional hazards model{', stratified by site,' * cox.stratified} was fitted to the complete cases, "
-                f"with {cox.ties.title()}'s method for ties{f' and a ridge penalty of {cox.ridge:g}' * bool(cox.ridge)}. "
+                f"A Cox proportional hazards model{', stratified by site,' * cox.stratified} was fitted to the "
+                f"complete cases, with {cox.ties.title()}'s method for ties"
+                f"{f' and a ridge penalty of {cox.ridge:g}' * bool(cox.ridge)}. "
                 "Its discrimination was measured by Harrell's C-index within sites."
             )
     yield f"Counts from 1 to {results.min_count - 1}, and values from which they would follow, were suppressed or merged."

@@ -45,10 +45,10 @@ class PublishedCounts:
         return any(column in names and (by_site or SITE not in names) for names in map(dict, self.hidden))
 
     def has_rare_value(self, column: str) -> bool:
-        """Return whether a numeric column has few values, and the count of one is hidden overall or by outcome."""
+        """Return whether a numeric column has few values, and the count of one is small overall or by outcome."""
+        small = (dict(rows) for rows, count in self.hidden.items() if has_small(count or 0, self.min_count))
         return column in self.few_valued and any(
-            conditions.get(column, MISSING) != MISSING and SITE not in conditions and count < self.min_count
-            for conditions, count in ((dict(rows), count or self.min_count) for rows, count in self.hidden.items())
+            SITE not in rows and rows.get(column, MISSING) != MISSING for rows in small
         )
 
     def admit(self, counts: Mapping[Cell, int], required_columns: Collection[str]) -> bool:

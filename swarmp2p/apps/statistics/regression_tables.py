@@ -47,7 +47,7 @@ class RegressionTables:
     def describe_model(self) -> Iterator[Block]:
         """Yield the model's size, warnings, predictors and coefficients."""
         model, published, min_count = self.model, self.published, self.results.min_count
-        event = f" The event is {model.outcome} = {' or '.join(model.positive)}." if model.positive else ""
+        event = f" The event is {model.outcome} = {', '.join(model.positive)}." if model.positive else ""
         yield (
             f"A {model.family.replace('poisson', 'Poisson')} regression of {model.outcome} was fitted to the rows that "
             f"have the outcome and all predictors.{event}"
@@ -112,8 +112,6 @@ class RegressionTables:
                 for name, count in overall.confusion._asdict().items()
             ]
         yield Table("performance", "All rows", ["metric", "value (95% CI)"], rows, self._note(exact=self.shows_counts))
-        if overall.calibration and (warning := overall.calibration.warning()):
-            yield Notice(warning)
         if not self.hides_decisions:
             yield from self._describe_curves(
                 [(confusion.false_negatives, confusion.true_negatives)] if confusion else []
@@ -210,8 +208,6 @@ class RegressionTables:
             rows.append(self._format_part(name, part, exact=exact, decisions=decisions))
             if part is None and self._is_large(size):
                 rows[-1][1:] = [UNDEFINED] * (len(rows[-1]) - 1)
-            if part and part.calibration and self._is_large(part.size) and (warning := part.calibration.warning()):
-                yield Notice(f"At {name}: {warning}")
         yield Table(
             "leave_one_site_out", "By held-out site", ["site", *self._part_headings()], rows, self._note(exact=exact)
         )
