@@ -144,12 +144,17 @@ def test_the_observer_has_the_predictions_of_the_two_that_agreed(swarm: LocalSwa
 def test_the_report(swarm: LocalSwarm, by_site: dict[str, Any], tmp_path: Path) -> None:
     names = tmp_path / "names.toml"
     names.write_text(swarm.manifest.with_suffix(".names.toml").read_text().replace("Hungary", MARKUP))
+    (tmp_path / "report").mkdir()
+    (tmp_path / "report/report.html").write_text('<a href="table-outdated.csv">')
+    (tmp_path / "report/table-outdated.csv").touch()
     call(swarm, "statistician", "report", "--out", tmp_path / "report", "--names", names)
     files = {path.name: path.read_text() for path in (tmp_path / "report").iterdir()}
     swiss = [row for row in csv.DictReader(files["sites.csv"].splitlines()) if row["site"] == "Switzerland"]
     assert {row["value"] for row in swiss if row["figure"].startswith("cases")} == {"41", "<10", "≥10"}
     assert {row["figure"] for row in swiss if not row["figure"].startswith("cases")} <= {"accuracy", "Brier"}
     assert "Switzerland" not in files["rounds.csv"]
+    assert "Cleveland" in files["table-calibration.csv"]
+    assert {"roc.csv", "calibration.csv", "table-predictors.csv"} <= files.keys()
     said = [
         row["probability ill"][:8]
         for row in csv.DictReader((swarm.folder / "predictions.csv").read_text().splitlines())

@@ -131,7 +131,7 @@ def report_command(manifest: Path, home: Path, out: Path, offline: bool, **displ
     from swarmp2p.apps.dashboard.html_report import REPORT_PAGE_FILE, render_report
     from swarmp2p.apps.dashboard.model_description import ModelDescription
     from swarmp2p.apps.dashboard.model_provenance import sites_not_in_best_model_warning
-    from swarmp2p.apps.dashboard.report_evaluation import OPTIONAL_FILE_PATTERNS
+    from swarmp2p.apps.dashboard.report_evaluation import list_linked_csv_files
     from swarmp2p.apps.studies.run_results import describe_run_deviations
 
     if out.is_dir() and any(out.iterdir()) and not (out / REPORT_PAGE_FILE).exists():
@@ -154,8 +154,10 @@ def report_command(manifest: Path, home: Path, out: Path, offline: bool, **displ
     model = ModelDescription.read(state.manifest, home, manifest.parent, [history.view.head, state.manifest.genesis])
     files = render_report(state, audit, TrainingScriptChangeLog(home).changes(state.domain), deviations, model)
     out.mkdir(parents=True, exist_ok=True)
-    for earlier in [path for pattern in OPTIONAL_FILE_PATTERNS for path in out.glob(pattern) if path.name not in files]:
-        earlier.unlink()  # An earlier report's table may have figures that this one withholds.
+    if (page := out / REPORT_PAGE_FILE).exists():
+        # An earlier report's table may have figures that this one withholds.
+        for name in list_linked_csv_files(page.read_text(encoding="utf-8", errors="replace")) - files.keys():
+            (out / name).unlink(missing_ok=True)
     for name in sorted(files, key=lambda name: name != REPORT_PAGE_FILE):
         write_file_readable_by_others(out / name, files[name])
     echo(f"Wrote the report to {out / REPORT_PAGE_FILE}, with its data files in the same directory.")

@@ -27,6 +27,8 @@ ROC_BIN_EDGES = tuple(
 MAX_SUBGROUP_VARIABLES, MAX_GROUPS_PER_VARIABLE, MAX_CASE_SCORES = 8, 50, 32
 MAX_SCORE_MAGNITUDE = 1e50
 """The largest per-case score whose moments can be combined without overflow."""
+MAX_CASES_PER_SITE = 2**28
+"""The largest test set whose counts can be added to those of all other sites without exceeding the limit for counts."""
 
 
 def _require_counts(*counts: int) -> None:
@@ -126,7 +128,7 @@ class ScoreMoments:
     def __post_init__(self) -> None:
         _require_names(self.name)
         _require_counts(self.cases - 1)
-        limit = 2 * MAX_SCORE_MAGNITUDE
+        limit = 4 * MAX_SCORE_MAGNITUDE  # This leaves room for the spread between sites.
         if (
             abs(self.mean) > limit
             or not 0 <= self.squares <= self.cases * limit**2
@@ -149,6 +151,14 @@ class ScoreMoments:
         squares = sum(part.squares + part.cases * shift**2 for part, shift in shifts)
         cubes = sum(part.cubes + 3 * shift * part.squares + part.cases * shift**3 for part, shift in shifts)
         return cls(parts[0].name, cases, mean, squares, cubes)
+
+    @property
+    def is_within_site_limits(self) -> bool:
+        """Whether one site's cases and scores, within their limits, could have these moments."""
+        moments = (abs(self.mean), self.squares / self.cases, abs(self.cubes) / self.cases)
+        return self.cases <= MAX_CASES_PER_SITE and all(
+            moment <= MAX_SCORE_MAGNITUDE**power for power, moment in enumerate(moments, 1)
+        )
 
     @property
     def is_proportion(self) -> bool:
@@ -211,16 +221,24 @@ class DetailedResults:
             raise ValueError("the detailed results have too many subgroups or scores, or list one twice")
 
     def agrees_with(self, scores: ClassifierTestResults | None) -> bool:
-        """Return whether these details describe the same numbers of cases as the basic results `scores`."""
+        """Return whether these details describe the same numbers of cases as the basic results `scores`, and are small
+        enough to be combined with those of other sites.
+        """
         cases = None if scores is None else scores.cases
+        if sum(cases or ()) > MAX_CASES_PER_SITE or not all(score.is_within_site_limits for score in self.case_scores):
+            return False
+        for variable in {item.variable for item in self.subgroups}:
+            counts = (item.scores.cases for item in self.subgroups if item.variable == variable)
+            if tuple(map(sum, zip(*counts, strict=False))) != cases:
+                return False
         if self.risks is not None:
             events, total = sum(self.risks.calibration.events), sum(self.risks.calibration.cases)
             if not cases == (total - events, events) == (sum(self.risks.non_events), sum(self.risks.events)):
                 return False
         decisions = [(self.decision, cases), *((item.decision, item.scores.cases) for item in self.subgroups)]
         return all(scores is not None and item.scores.classes == scores.classes for item in self.subgroups) and all(
-            counts == (item.true_negatives + item.false_positives, item.true_positives + item.false_negatives)
-            for item, counts in decisions
+            by_class == (item.true_negatives + item.false_positives, item.true_positives + item.false_negatives)
+            for item, by_class in decisions
             if item is not None
         )
 

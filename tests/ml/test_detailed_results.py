@@ -117,3 +117,11 @@ def test_only_consistent_results_with_the_same_threshold_are_combined():
         ("together, without c, d", 200),
         ("c", 100),
     ]
+
+
+def test_scores_that_would_overflow_a_sum_are_left_out():
+    honest = SiteResults("a", None, CaseScores({"Dice": [0.5, 0.7]}).details)
+    huge = SiteResults(
+        "b", None, replace(honest.details, case_scores=(ScoreMoments("Dice", 2**40 - 1, 0.5, 1.0, 0.0),))
+    )
+    assert [row["name"] for row in summarize_details([honest, huge])["case_scores"]] == ["a"]

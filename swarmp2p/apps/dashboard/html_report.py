@@ -120,7 +120,7 @@ def render_report(
         grids=[*zip(grids, table_files, strict=False)],
         model=[*model.sentences()],
         predictors=predictors and (predictors, [*table_files][-1]),
-        plots=plots,
+        plots={name: Markup(svg) for name, svg in plots.items()},  # Matplotlib has already escaped the names.
         calibration_warnings=describe_bad_calibration(details),
         checklist=checklist,
         checklist_credit=TRIPOD_CREDIT,

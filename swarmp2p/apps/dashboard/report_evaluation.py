@@ -3,8 +3,6 @@
 import re
 from collections.abc import Iterable, Iterator, Sequence
 
-from markupsafe import Markup
-
 from swarmp2p.apps.dashboard.site_tables import DisplayTable, JsonObject
 from swarmp2p.apps.dashboard.tripod import ChecklistRow, build_tripod_checklist
 from swarmp2p.common.csv_output import format_csv
@@ -12,8 +10,6 @@ from swarmp2p.ml.detail_summary import summarize_details
 from swarmp2p.ml.plots import plot_calibration_curves, plot_roc_curves, render_inline_svg
 
 TABLE_FILE_PREFIX = "table-"
-OPTIONAL_FILE_PATTERNS = (f"{TABLE_FILE_PREFIX}*.csv", "roc.csv", "calibration.csv")
-"""The data files that one report of a swarm may have and another may lack."""
 MIN_PLOTTED_POINTS = 2
 """The number of bins below which a curve says no more than the tables do."""
 
@@ -42,10 +38,15 @@ def export_tables(tables: Iterable[DisplayTable]) -> Iterator[tuple[str, str]]:
         yield f"{stem}.csv", format_csv([head, *rows])
 
 
-def render_curves(details: JsonObject) -> tuple[dict[str, Markup], dict[str, str]]:
+def list_linked_csv_files(page: str) -> set[str]:
+    """Return the names of the CSV files that belong to a report, given its HTML page."""
+    return {*re.findall(r'href="([a-z0-9-]+\.csv)"', page)}
+
+
+def render_curves(details: JsonObject) -> tuple[dict[str, str], dict[str, str]]:
     """Return the plots "roc" and "calibration" as SVG, and their points as CSV by file name. Either may be absent."""
     rows = sorted(details["calibration"], key=lambda row: -row["cases"])
-    plots, files = dict[str, Markup](), dict[str, str]()
+    plots, files = dict[str, str](), dict[str, str]()
     if roc := [row for row in rows if len(row["roc"]) > MIN_PLOTTED_POINTS]:
         rates = {
             row["name"]: (
@@ -54,7 +55,7 @@ def render_curves(details: JsonObject) -> tuple[dict[str, Markup], dict[str, str
             )
             for row in roc
         }
-        plots["roc"] = Markup(render_inline_svg(plot_roc_curves(rates)))  # Matplotlib has escaped the names.
+        plots["roc"] = render_inline_svg(plot_roc_curves(rates))
         points = [[row["name"], point["sensitivity"], point["specificity"]] for row in roc for point in row["roc"]]
         files["roc.csv"] = format_csv([["site", "sensitivity", "specificity"], *points])
     if calibration := [row for row in rows if len(row["curve"]) >= MIN_PLOTTED_POINTS]:
@@ -67,7 +68,7 @@ def render_curves(details: JsonObject) -> tuple[dict[str, Markup], dict[str, str
         for curve in bins:
             names, *_, predicted, observed, low, high = zip(*curve, strict=True)
             curves[names[0]] = predicted, observed, low, high
-        plots["calibration"] = Markup(render_inline_svg(plot_calibration_curves(curves)))
+        plots["calibration"] = render_inline_svg(plot_calibration_curves(curves))
         head = ["site", *keys, "observed", "low", "high"]
         files["calibration.csv"] = format_csv([head, *(point for curve in bins for point in curve)])
     return plots, files
