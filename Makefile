@@ -152,7 +152,7 @@ bench-studies: $(VENV) ## the gap between runs, and a service's idle cost before
 	$(BIN)/python -m interop.acceptance.studies.benchmark $(ARGS)
 
 bench-statistics: $(VENV) ## regressions on a million rows at four sites beside statsmodels; fails above 3 times its time
-	$(BIN)/python -m benchmarks.speed.statistics $(ARGS)
+	OMP_NUM_THREADS=1 $(BIN)/python -m benchmarks.speed.statistics $(ARGS)
 
 bench-tables: $(VENV) ## reading CSV files beside pandas.read_csv; fails above 3 times its time or 1.5 times its memory
 	$(BIN)/python -m benchmarks.speed.tables $(ARGS)

@@ -3,6 +3,8 @@
 The CPU time of the built-in regression includes all sites' work from their data frames on: checks, design matrices, the
 sums of every round with their fixed-point encoding, and the validation. statsmodels gets a ready design matrix. The results
 are compared with each other, so that neither side can win by computing less.
+
+Run it with `OMP_NUM_THREADS=1`, because idle threads of the linear algebra library count as CPU time.
 """
 
 import argparse
@@ -15,7 +17,6 @@ import numpy as np
 import pandas as pd
 import statsmodels.api as sm
 from scipy.special import expit
-from threadpoolctl import threadpool_limits
 
 from swarmp2p.adapters.statistics.analysis import AnalysisPlan, SiteData, run_in_process
 from swarmp2p.adapters.statistics.regression import RegressionAnalysis
@@ -69,8 +70,7 @@ def main() -> int:
     parser.add_argument("--json", type=Path, metavar="FILE", help="write the figures")
     options, results = parser.parse_args(), {}
     for family in FAMILIES:
-        with threadpool_limits(1):  # Idle threads of the linear algebra library would count as CPU time.
-            results[family] = result = compare(family, options.rows, options.columns)
+        results[family] = result = compare(family, options.rows, options.columns)
         print(
             f"{family}: {result['seconds']:.2f} s against {result['statsmodels_seconds']:.2f} s "
             f"({result['ratio']:.2f} times){' ABOVE THE BOUND' * (result['ratio'] > MAX_TIME_RATIO)}",

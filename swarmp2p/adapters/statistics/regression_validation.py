@@ -121,7 +121,7 @@ class RegressionValidation:
                 continue
             performance = self._read(totals, self._first_site_row + site, scale)
             results.append(performance)
-            for index in np.flatnonzero(fits[0].kept & ~fit.kept):
+            for index in np.flatnonzero(fits[0].kept & ~fit.kept).tolist():
                 text = (
                     f"The term {str(terms[index])!r} cannot be estimated without this site, so the model that is "
                     f"validated on this site omits it."

@@ -82,7 +82,7 @@ def read_risk_performance(totals: FloatArray, bins: FloatArray | None, *, is_all
     estimates = ClassifierTestResults(
         ("no", "yes"), (rows - events, events), (counts.true_negatives, true), (auc, auc), brier
     ).estimates()
-    metrics = {name: Estimate(*estimates[name]) for name in ("AUC", "Brier") if name in estimates}
+    metrics: dict[str, Estimate] = {name: Estimate(*estimates[name]) for name in ("AUC", "Brier") if name in estimates}
     if ratio := calibration.observed_over_expected():
         metrics["observed/expected"] = Estimate(ratio.value) if is_all_rows else Estimate(*ratio)
     proportions = {

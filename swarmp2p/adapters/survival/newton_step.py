@@ -25,7 +25,7 @@ class LogLikelihoodWithDerivatives:
     def with_ridge_penalty(self, coefficients: FloatArray, ridge: float | FloatArray) -> "LogLikelihoodWithDerivatives":
         """Subtract half the sum of the squared coefficients, each weighted by `ridge` or by its own value in `ridge`."""
         return LogLikelihoodWithDerivatives(
-            self.log - float(ridge * coefficients @ coefficients) / 2,
+            self.log - float(np.dot(ridge * coefficients, coefficients)) / 2,
             self.gradient - ridge * coefficients,
             self.information + ridge * np.eye(len(coefficients)),
         )
