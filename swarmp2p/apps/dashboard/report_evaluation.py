@@ -97,7 +97,7 @@ def build_report_checklist(
     by_site: JsonObject, predictors: DisplayTable | None, has_outcome: bool
 ) -> Sequence[ChecklistRow]:
     """Return the TRIPOD+AI checklist, which names a section for an item only if this report has material for it."""
-    best = next((model for model in by_site["models"] if model["best"]), {"sites": [], "together": []})
+    best: JsonObject = next((model for model in by_site["models"] if model["best"]), {"sites": [], "together": []})
     rows, details = [*best["sites"], *best["together"]], best_model_details(by_site)
     has_intervals = bool(details["case_scores"]) or any(
         figure["low"] is not None for row in rows for figure in row["metrics"].values()
