@@ -36,6 +36,6 @@ def learner(hospital: str | None = None) -> SklearnLearner:
     )
 
     def evaluate() -> Cases:
-        return Cases(y[test], model.predict_proba(x.iloc[test]), classes=CLASSES, rows=test)
+        return Cases(y[test], model.predict_proba(x.iloc[test]), classes=CLASSES, rows=test, calibration=True)
 
     return SklearnLearner(model, x.iloc[train], y[train], classes=CLASSES, batch_size=8, evaluate=evaluate)

@@ -338,6 +338,7 @@ def test_three_starts_spend_one_budget(folder: ProjectDir, tmp_path: Path) -> No
     "returned",
     [
         'Cases([1, 0, 1], [0.9, 0.3, 0.1], threshold=0.2, groups={"sex": ["f", None, "f"], "ward": [1, 2, 3]})',
+        "Cases([1, 0, 1], [0.9, 0.3, 0.1], calibration=True)",
         'CaseScores({"accuracy": [1, 0, 1], "Dice": [0.5, 0.75]}, metrics={"F1": 0.5})',
     ],
 )
@@ -348,7 +349,7 @@ def test_detailed_results_come_to_the_node(folder: ProjectDir, returned: str) ->
         TrainingScriptBundle.read(folder / "program"), load_project_swarm_settings(folder)
     ) as make:
         found, expected = make().evaluate(), eval(returned, {"Cases": Cases, "CaseScores": CaseScores})
-    assert (dict(found), found.details) == (dict(expected), expected.details)
+    assert (dict(found), found.details, found.shares_details) == (dict(expected), expected.details, True)
 
 
 def test_its_cases_come_to_the_node(folder: ProjectDir) -> None:

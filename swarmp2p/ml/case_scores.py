@@ -48,6 +48,7 @@ class CaseScores(Mapping[str, float]):
             for name, values in self.per_case.items()
             if (abs(values) <= MAX_SCORE_MAGNITUDE).all()
         }
+        self.shares_details = True
         self.details = DetailedResults(case_scores=tuple(moments.values()))
         """The summaries of the scores, which a peer can share."""
         self._metrics = {name: moments[name].mean if name in moments else math.nan for name in self.per_case}

@@ -58,6 +58,8 @@ class Cases(Mapping[str, float]):
         metrics: Additional metrics by name, such as the swarm's metric if it is not one of the built-in ones.
         positions: Whether `truth` holds positions in `classes`, counted from 0. Pass it if names such as "1" and "2"
             could be mistaken for positions.
+        calibration: Whether site evaluation also shows calibration and an ROC curve, for two classes. A site that shares
+            its results then also shares its counts by range of predicted risk. `threshold` and `groups` imply this.
         threshold: A decision threshold for two classes. Site evaluation then also shows the sensitivity, specificity and
             predictive values of calling a case positive if its risk is at least this value. The metrics in the mapping
             still use the most probable class.
@@ -84,6 +86,7 @@ class Cases(Mapping[str, float]):
         rows: Any = None,
         metrics: Mapping[str, float] | None = None,
         positions: bool = False,
+        calibration: bool = False,
         threshold: float | None = None,
         groups: Any = None,
     ) -> None:
@@ -105,6 +108,8 @@ class Cases(Mapping[str, float]):
         """The decision threshold, or None if none was chosen."""
         self.groups = _parse_groups(groups, count)
         """For each subgroup variable, the names of its groups and each case's index into them."""
+        self.shares_details = bool(calibration or self.threshold is not None or self.groups)
+        """Whether `details` may be shared. Scripts must ask for this, so that an upgrade never discloses more data."""
         self.scores = self._compute_scores() if np.isfinite(self.probabilities).all() else None
         """The counts and scores of these cases, or None if the model has diverged."""
         self._metrics = dict.fromkeys([*list_classification_metric_names(class_count), "loss"], math.nan)

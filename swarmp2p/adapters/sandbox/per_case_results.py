@@ -19,7 +19,8 @@ def encode_per_case_results(results: Cases | CaseScores) -> tuple[JsonIpcMessage
     arrays = {"truth": results.truth, "probabilities": results.probabilities, "rows": results.rows}
     arrays |= {f"group.{index}": indices for index, (_, indices) in enumerate(results.groups.values())}
     groups = [[variable, names] for variable, (names, _) in results.groups.items()]
-    return {"classes": results.classes, "threshold": results.threshold, "groups": groups}, arrays
+    options = {"calibration": results.shares_details, "threshold": results.threshold, "groups": groups}
+    return {"classes": results.classes, **options}, arrays
 
 
 def has_per_case_results(answer: JsonIpcMessage) -> bool:
@@ -50,6 +51,7 @@ def decode_per_case_results(
             rows=arrays["rows"],
             metrics=metrics,
             positions=True,
+            calibration=answer.get("calibration") is True,
             threshold=answer.get("threshold"),
             groups=groups,
         )

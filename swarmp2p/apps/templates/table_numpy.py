@@ -64,7 +64,7 @@ class Model:
     def evaluate(self) -> Mapping[str, float]:
         predicted = self.predict(patients.iloc[test_rows])
         if classes:
-            return Cases(label.iloc[test_rows], predicted, classes=classes, rows=test_rows)
+            return Cases(label.iloc[test_rows], predicted, classes=classes, rows=test_rows, calibration=True)
         error = predicted - y[test_rows, 0]
         return {"RMSE": np.sqrt(np.mean(error**2)), "MAE": np.mean(np.abs(error))}
 

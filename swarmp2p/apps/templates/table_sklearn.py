@@ -37,7 +37,7 @@ else:
 
 def evaluate() -> Mapping[str, float]:
     if is_classification:
-        return Cases(y_test, model.predict_proba(x_test), classes=model.classes_, rows=x_test.index)
+        return Cases(y_test, model.predict_proba(x_test), classes=model.classes_, rows=x_test.index, calibration=True)
     predicted = model.predict(x_test)
     return {"RMSE": root_mean_squared_error(y_test, predicted), "MAE": mean_absolute_error(y_test, predicted)}
 

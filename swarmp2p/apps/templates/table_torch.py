@@ -50,7 +50,7 @@ def predict(frame: pd.DataFrame) -> Any:
 def evaluate() -> Mapping[str, float]:
     predicted = predict(patients.iloc[test_rows])
     if classes:
-        return Cases(label.iloc[test_rows], predicted, classes=classes, rows=test_rows)
+        return Cases(label.iloc[test_rows], predicted, classes=classes, rows=test_rows, calibration=True)
     error = predicted - y[test_rows, 0].numpy()
     return {"RMSE": np.sqrt(np.mean(error**2)), "MAE": np.mean(np.abs(error))}
 

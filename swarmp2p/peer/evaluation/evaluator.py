@@ -292,7 +292,7 @@ class _FinalEvaluation:
             return (
                 parse_metrics(returned, ctx.manifest.metric.name, ctx.learner.warn),
                 extract_test_predictions(returned),
-                None if per_case is None else per_case.details,
+                per_case.details if per_case is not None and per_case.shares_details else None,
             )
 
         numbers, cases, details = await ctx.learner.call(evaluate_in_thread)

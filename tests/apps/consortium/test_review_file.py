@@ -238,7 +238,8 @@ def test_a_usage_error_of_accept_has_no_traceback(inviter, tmp_path):
 
 def test_disclosure_choices_are_reviewed_and_remembered(inviter, review, tmp_path):
     site = tmp_path / "sued"
-    assert "range of predicted risk and subgroup, and its package versions | When training ends." in review()
+    assert "by class (also by predicted risk and subgroup, if the script asks for that), and its package" in review()
+    assert "and its package versions | When training ends." in review()
     for choice, stored in [
         ({"lend": True}, ("table", True)),
         ({}, ("table", True)),

@@ -40,7 +40,8 @@ class Site(Average):
 
     def cases(self, threshold: float) -> Cases:
         values = np.linspace(-2, 5, 20 + int(self.number))
-        return Cases(values + np.sin(7 * values) > self.number / 2, 1 / (1 + np.exp(threshold - values)))
+        truth = values + np.sin(7 * values) > self.number / 2
+        return Cases(truth, 1 / (1 + np.exp(threshold - values)), calibration=self.number > 1)
 
     def evaluate(self) -> Any:
         return self.cases(float(self.mean[0]))
@@ -103,6 +104,7 @@ async def test_each_tells_what_it_chose_to(tmp_path: Path, rule: str) -> None:
         assert results["carol"]["alice"].numbers == dict(learners["carol"].cases(0.25))
         assert not any(each.scores or each.correlations or each.details for each in results["carol"].values())
         assert [key for key, each in results["bob"].items() if each.details] == [state.best_round]
+        assert not any(each.details for each in results["alice"].values()), "her script does not ask for calibration"
         assert (results["bob"]["alice"].alone, results["bob"]["carol"].alone) == (True, False)
         assert results["bob"]["carol"].scores != results["bob"][6].scores
         assert {float(each.mean[0]) for each in learners.values()} == {last}, "learners have the last model again"
