@@ -228,6 +228,9 @@ class Reconstruction:
                     name, label, text = row[0], row[1], row[index]
                     if label.startswith(("mean", "median")):
                         assert not self.columns[name].has_few_values
+                        if text != "*" and label.startswith("mean"):
+                            observed = self.cells(group | {name: range(self.levels[name] - 1)})
+                            self.require([(1, observed)], *((0, 0) if text == "–" else (self.min_count, np.inf)))
                     elif name == "rows":
                         self.count(group, text)
                     elif not (name == "ill" and "ill" in group):

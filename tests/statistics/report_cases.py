@@ -76,7 +76,7 @@ def analyze(table, declining=(), **settings):
     )
 
 
-def analyze_rare_categories(table, predictors=("age", "stage", "smoker"), groups="smoker", **settings):
+def analyze_rare_categories(table, predictors=("age", "stage", "smoker"), groups="smoker", ridge=0.0):
     model = {
         "family": "logistic",
         "predictors": predictors,
@@ -91,4 +91,4 @@ def analyze_rare_categories(table, predictors=("age", "stage", "smoker"), groups
         "groups": groups,
         "predictors": ("age",),
     }
-    return analyze(table, outcome="ill", regression=model, survival=survival, **settings)
+    return analyze(table, outcome="ill", regression=model | {"ridge": ridge}, survival=survival)

@@ -1,8 +1,11 @@
 """No small count follows from a report and its exports."""
 
+from dataclasses import replace
+
 import numpy as np
 import pytest
 
+from swarmp2p.adapters.statistics import cohort
 from swarmp2p.apps.statistics import suppression
 from swarmp2p.apps.statistics.report import render_report
 from swarmp2p.apps.statistics.text import format_results
@@ -11,6 +14,7 @@ from tests.statistics.report_cases import (
     HEART_MODEL,
     analyze,
     analyze_rare_categories,
+    describe,
     read_heart,
     simulate_rare_categories,
 )
@@ -44,8 +48,13 @@ def test_counts_are_recovered_without_complementary_suppression(rare, monkeypatc
         return np.isnan(cells) | ((cells > 0) & (cells < min_count))
 
     monkeypatch.setattr(suppression, "choose_hidden_cells", hide_small_cells_only)
-    recovered = Reconstruction(*rare, render_report(rare[1])).find_recovered()
-    assert any("ill" in where and "used" not in where for where, _ in recovered)
+    monkeypatch.setattr(
+        cohort, "_encode_large_counts", lambda counts, limit: (counts + 1) * ((counts == 0) | (counts >= limit))
+    )
+    table, results = rare
+    results = replace(results, cohort=describe(table, outcome="ill"))
+    recovered = Reconstruction(table, results, render_report(results)).find_recovered()
+    assert any("site" in where and "used" not in where for where, _ in recovered)
 
 
 def test_every_hidden_cell_of_a_random_table_could_be_large():

@@ -22,7 +22,9 @@ def test_text_from_other_sites_is_escaped_and_stale_tables_are_removed(tmp_path)
     table["stage"] = table["stage"].cat.rename_categories({"II": name})
     results = analyze(table, outcome="ill", regression={"family": "logistic", "predictors": ["stage"]})
     results = replace(results, site_names=(name, "b", "c"), title=name, purpose=name, errors={"survival": name})
-    assert "<script" not in write_report(results, tmp_path).read_text()
+    page = write_report(results, tmp_path).read_text()
+    assert "<script" not in page
+    assert "@media print" in page
     assert "'=<script>" in (tmp_path / "cohort_by_site.csv").read_text()
     assert "\x1b" not in format_results(results)
 
@@ -72,3 +74,11 @@ def test_a_few_missing_outcomes_join_another_group():
     merged = table[table["ill"].isna() | (table["ill"] == smaller)]
     assert f"ill: {smaller} or missing" in text
     assert find_row(text, "time mean").endswith(f"{merged.time.mean():.1f} ({merged.time.std():.1f})")
+
+
+def test_an_undefined_mean_does_not_reveal_a_hidden_number_of_missing_values():
+    table = simulate_patients()[["site", "age"]]
+    table.loc[(table.site == 1) | (table.index == 0), "age"] = np.nan
+    text = format_results(analyze(table)).partition("by site")[2]
+    assert find_row(text, "age missing") == "age missing * * 0 (0%)"
+    assert "–" not in text

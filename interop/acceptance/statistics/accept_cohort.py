@@ -24,4 +24,6 @@ def test_the_cohort_table_equals_pandas(name):
     table[outcome] = table[outcome].astype(str).astype("category")
     if "site" not in table:
         table["site"] = np.random.default_rng(0).choice(4, len(table), p=[0.4, 0.3, 0.15, 0.15])
-    assert assert_all_groups_equal_pandas(table, outcome).warnings == ()
+    warned = {warning.column for warning in assert_all_groups_equal_pandas(table, outcome).warnings}
+    # Two logarithms of payments are coded as 0 where there is no payment, which looks like a code for a missing value.
+    assert warned == ({"lpi", "fmde"} if name == "health insurance" else set())

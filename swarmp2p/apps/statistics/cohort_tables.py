@@ -163,8 +163,8 @@ def _format_groups(cohort: CohortResult, groups: list[_Group], published: Publis
         hidden = suppression.choose_hidden_cells(merged, totals, sizes, published.min_count)
         _record_counts(column, overall, rows, groups, counts, hidden, published)
         if not column.is_counted:
-            lines += _format_distributions(cohort, column, groups, published.min_count)
             hidden |= len(rows) == 1
+            lines += _format_distributions(cohort, column, groups, hidden[-1], published.min_count)
         lines += [
             [
                 SUPPRESSED if is_hidden else f"{count:.0f} ({100 * count / size:.0f}%)"
@@ -203,9 +203,12 @@ def _record_counts(
 
 
 def _format_distributions(
-    cohort: CohortResult, column: CohortColumn, groups: Sequence[_Group], min_count: int
+    cohort: CohortResult, column: CohortColumn, groups: Sequence[_Group], hidden: NDArray[np.bool_], min_count: int
 ) -> list[list[str]]:
-    """Return the rows with the means and the quartiles of a numeric column."""
+    """Return the rows with the means and the quartiles of a numeric column.
+
+    `hidden` marks the groups whose number of missing values is suppressed. An undefined mean would reveal that number.
+    """
     name, needed = column.definition.name, max(min_count, MIN_VALUES_FOR_QUARTILES)
     overall = cohort.overall.columns[name]
     summaries = [_pool([member.columns[name] for member in group.members.values()]) for group in groups]
@@ -233,7 +236,7 @@ def _format_distributions(
     means, quartiles = [], []
     for index, summary in enumerate(summaries):
         if index not in shown or summary.mean is None:
-            means.append(UNDEFINED if summary.observed == 0 else SUPPRESSED)
+            means.append(UNDEFINED if summary.observed == 0 and not hidden[index] else SUPPRESSED)
             quartiles.append(means[-1])
             continue
         means.append(f"{summary.mean:z.{decimals}f} ({summary.sd:.{decimals}f})")

@@ -3,18 +3,19 @@
 import textwrap
 from collections.abc import Sequence
 from itertools import cycle
+from typing import Any
 
 import matplotlib.style
 import numpy as np
 from matplotlib.figure import Figure
-from matplotlib.ticker import FormatStrFormatter, LogLocator, NullFormatter
+from matplotlib.ticker import FormatStrFormatter, LogLocator, MaxNLocator, NullFormatter
 
 from swarmp2p.apps.statistics.content import Plot
 from swarmp2p.common.terminal import escape_to_single_line
 from swarmp2p.ml.plots import plot_calibration_curves, plot_roc_curves, render_inline_svg
 
 _WIDTH, _COLOR = 6.3, "#0072b2"
-_STYLE = [
+_STYLE: list[str | dict[str, Any]] = [
     "tableau-colorblind10",
     {"font.size": 9, "text.parse_math": False, "axes.spines.top": False, "axes.spines.right": False},
 ]
@@ -64,7 +65,7 @@ def _plot_forest(plot: Plot) -> Figure:
         axes.set_xscale("log")
         decades = np.ptp(np.log10(axes.get_xlim()))
         axes.xaxis.set_major_locator(
-            LogLocator(subs=(1,) if decades > 3 else (1, 2, 5) if decades > 1 else range(1, 10))
+            LogLocator(subs=(1,) if decades > 3 else (1, 2, 5)) if decades > 1 else MaxNLocator(6)
         )
         axes.xaxis.set_major_formatter(FormatStrFormatter("%g"))
         axes.xaxis.set_minor_formatter(NullFormatter())

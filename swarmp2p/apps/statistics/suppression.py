@@ -66,7 +66,7 @@ def choose_hidden_cells(
     """
     known = np.nan_to_num(cells)
     sensitive = np.isnan(cells) | ((known > 0) & (known < min_count))
-    rows, columns = sensitive.any(1), sensitive.any(0)
+    rows, columns = np.asarray(sensitive.any(1)), np.asarray(sensitive.any(0))
     while rows.any() and (
         _add_column(known, rows, columns, row_totals, column_totals, min_count)
         or _add_column(known.T, columns, rows, column_totals, row_totals, min_count)
