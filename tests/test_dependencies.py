@@ -20,6 +20,7 @@ EXTRAS = {
     "plot": "swarmp2p/ml/plots.py",
     "report": "swarmp2p/apps/dashboard/html_report.py",
     "tables": "swarmp2p/ml/tabular/",
+    "statistics": "swarmp2p/(adapters|apps)/statistics/",
 }
 """The part of the package that each extra is for. No other part may import what comes with it."""
 

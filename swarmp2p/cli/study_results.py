@@ -26,11 +26,12 @@ def compare_runs_if_study(command: CommandT) -> CommandT:
     @wraps(command)
     def wrapper(*, manifest: Path, as_json: bool, **arguments: Any) -> Any:
         directory = _find_study_directory(manifest)
+        is_default = click.get_current_context().get_parameter_source("out") is ParameterSource.DEFAULT
         if directory is not None and is_statistics_project(directory):
+            arguments["out"] = directory / arguments["out"] if is_default else arguments["out"]
             run = find_statistics_run(directory)
             manifest, arguments["home"] = run / MANIFEST_FILE, run / PEER_HOME_DIR
         elif directory is not None:
-            is_default = click.get_current_context().get_parameter_source("out") is ParameterSource.DEFAULT
             return _report_on_study(directory, None if is_default else arguments["out"], as_json)
         require_manifest(manifest)
         if as_json and is_statistics_project(manifest.parent):

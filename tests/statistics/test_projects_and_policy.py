@@ -203,6 +203,7 @@ def test_the_policy_approves_within_its_monthly_limit(store):
     assert (first.needs_review, second.needs_review) == (False, True)
 
 
+@pytest.mark.long
 def test_a_site_below_its_minimum_does_not_approve(store):
     (store.site.path / "data" / "own.toml").write_text("minCount = 301")
     study = receive(store, *draft(store))

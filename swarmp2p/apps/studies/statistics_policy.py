@@ -11,6 +11,7 @@ from tempfile import TemporaryDirectory
 
 import trio
 
+from swarmp2p.adapters.sandbox.untrusted_output import SCRIPT_OUTPUT_PREFIX
 from swarmp2p.adapters.statistics.drafts import statistics_draft_text
 from swarmp2p.adapters.statistics.plan_file import AnalysisFiles
 from swarmp2p.adapters.statistics.settings import CohortSettings
@@ -90,8 +91,14 @@ def apply_policy(site: Site, study_id: str, policy: StatisticsPolicy, sandboxed:
             approve_study(study, prompter, dataset=study.plan.dataset, sandboxed=sandboxed)
             return ""
     except SwarmError as error:
-        failed_checks = [line.removeprefix("FAIL") for line in messages if line.startswith("FAIL")]
-        problem = " ".join((failed_checks or [error.args[0]])[0].split())
+        # The program is the built-in one by the time it runs, so its output is this library's own message.
+        failures = "\n".join(message for message in messages if message.startswith("FAIL")).splitlines()
+        quoted = [
+            line.partition(SCRIPT_OUTPUT_PREFIX)[2]
+            for line in failures
+            if line.strip().startswith(SCRIPT_OUTPUT_PREFIX)
+        ]
+        problem = " ".join([*quoted, *failures, error.args[0]][0].removeprefix("FAIL").split())
         reason = f"a check failed: {escape_to_single_line(problem).rstrip('.')}"
     save_policy_decision(study, reason=reason)
     return reason
@@ -133,7 +140,10 @@ def _find_objections(study: StudyState, policy: StatisticsPolicy) -> Iterator[st
 def _find_sites(store: DocumentStore, entries: Collection[str]) -> set[str]:
     """Convert names to site IDs. Any other entry is kept, so that a mistake never makes the policy cover more."""
     names = store.names()
-    by_name = {names[site].casefold(): site for site in store.roster.sites}
+    # A site must not be able to take another's place by using that site's key address as its name.
+    by_name = {
+        names[site].casefold(): site for site in store.roster.sites if not names[site].casefold().startswith("0x")
+    }
     return {by_name.get(entry.casefold(), entry.casefold()) for entry in entries}
 
 
