@@ -126,7 +126,7 @@ class NewtonCoxAnalysis(FederatedStatisticalAnalysis[CoxModel]):
         ridge = self.plan.penalty * counted.cases / max(1, counted.cases - 1)
         if likelihood is not None and ridge:
             likelihood = likelihood.with_ridge_penalty(current, ridge)
-        if likelihood is None or (not is_first and likelihood.is_worse_than(state["log"])):
+        if likelihood is None or (not is_first and likelihood.is_worse_than(float(state["log"]))):
             reduced_step = shorten_step(current - best, overflowed=likelihood is None)
             return self._request_next_round({**state, "coefficients": best + reduced_step}, reduced_step)
         # An aliased column's coefficient never leaves 0. A column that becomes dependent later has a diverging one.

@@ -30,7 +30,7 @@ class LogLikelihoodWithDerivatives:
             self.information + ridge * np.eye(len(coefficients)),
         )
 
-    def is_worse_than(self, log: float | FloatArray) -> bool:
+    def is_worse_than(self, log: float) -> bool:
         """Return whether this log-likelihood is undefined, or lower than `log` by more than a rounding error."""
         return not self.log >= log - 1e-10 * abs(log)
 
