@@ -10,7 +10,8 @@ _ENFORCED_GUARANTEE_LABEL, _UNENFORCED_GUARANTEE_LABEL = "Enforced", "**Agreed, 
 _ON_CHAIN_DATA_VISIBILITY_TEXTS = "Anyone with access to the blockchain", "The blockchain, permanently"
 _RESULT_SHARING_DESCRIPTIONS = {
     "numbers": "this site's test metrics, without sample counts",
-    "table": "this site's test metrics with exact sample counts by class (also by predicted risk and subgroup, if the script asks for that)",
+    "table": "this site's test metrics with exact sample counts by class "
+    "(also by predicted risk and subgroup, if the script asks for that)",
     "sums": "this site's test counts, but only as part of a sum over at least three sites",
 }
 _RECIPIENT_DATA_RETENTION_TEXT = "Each recipient, for as long as it chooses"
