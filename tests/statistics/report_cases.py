@@ -1,5 +1,6 @@
 """Data sets and complete sets of results for the tests of the cohort table and the report."""
 
+from functools import cache
 from pathlib import Path
 
 import numpy as np
@@ -26,6 +27,11 @@ HEART_MODEL = {
 
 
 def read_heart():
+    return _read_heart_once().copy()
+
+
+@cache
+def _read_heart_once():
     table = swarmp2p.table(HEART / "heart.csv", HEART / "data.toml")
     table["site"] = pd.factorize(table.pop("hospital"))[0]
     table["ill"] = pd.Categorical.from_codes((table.pop("num") != "0").astype(int), ["no", "yes"])

@@ -85,7 +85,7 @@ def test_no_site_is_described_if_subtraction_would_reveal_a_declining_one(declin
     ],
 )
 def test_only_the_site_with_another_unit_or_coding_is_pointed_out(column, change, phrase):
-    table = read_heart().assign(code=np.arange(920) % 2.0)
+    table = read_heart().assign(code=np.arange(920) % 2.0)[["site", column]]
     table.loc[table.site == 3, column] = np.asarray(change(table.loc[table.site == 3, column]))
     (warning,) = describe(table).warnings
     assert (warning.site, warning.column) == (3, column)
