@@ -128,7 +128,7 @@ def test_a_regression_equals_statsmodels_although_a_service_is_killed(consortium
     consortium.approve("risk", [hungary, zurich, long_beach])
     run = zurich.study_dir("risk") / "runs" / "main"
     log = run / "me" / "node.log"
-    consortium.wait(lambda: log.exists() and re.search(r"(?i)round +2\b", log.read_text()))
+    consortium.wait(lambda: log.exists() and re.search(r"round number \d+ merged", log.read_text()))
     zurich.kill_service()
     assert not (run / "best_model.safetensors").exists(), "The service was killed too late."
     zurich.serve()

@@ -56,4 +56,6 @@ def simulate_sites(learners: dict[str, StatisticsLearner], max_rounds: int) -> H
         rounds=max_rounds,
         sync_interval=1,
         rule=statistics_merge_rule(len(learners)),
+        # Without any metric, the simulation would warn that the learners have no evaluation.
+        evaluate=lambda learner: {"finished": float(learner.finished)},
     )
