@@ -18,7 +18,8 @@ class CaseScores(Mapping[str, float]):
     """A model's scores for each test case, which a learner's `evaluate` may return instead of plain numbers.
 
     The object maps each score's name to its mean. Site evaluation shows each mean with its number of cases and its 95%
-    confidence interval. The values of single cases never leave the site.
+    confidence interval. A site shares only each score's count and moments, but those determine the values of up to
+    three cases.
 
     Args:
         scores: One value per test case for each score's name, as an array, a tensor or a list. Leave out the cases for

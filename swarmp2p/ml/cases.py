@@ -333,9 +333,9 @@ def _parse_groups(groups: Any, count: int) -> dict[str, tuple[tuple[str, ...], N
                 f"The column {variable!r:.40} of `groups` has {len(index_by_name)} different values.",
                 f"Combine them into at most {MAX_GROUPS_PER_VARIABLE} groups, such as age bands.",
             )
-        if invalid := [name for name in (str(variable), *index_by_name) if not is_valid_class_or_metric_name(name)]:
-            raise ConfigError(
-                f"The column {variable!r:.40} of `groups` has the invalid name or value {invalid[0]!r:.40}.",
+        if not all(map(is_valid_class_or_metric_name, (str(variable), *index_by_name))):
+            raise ConfigError(  # The value is not quoted, because it could be a patient's free text.
+                f"The column {variable!r:.40} of `groups` has an invalid name or value.",
                 f"Use 1 to {MAX_CLASS_OR_METRIC_NAME_LENGTH} characters on a single line.",
             )
         parsed[str(variable)] = tuple(index_by_name), np.array([index_by_name[label] for label in labels], np.int64)

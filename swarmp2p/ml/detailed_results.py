@@ -68,17 +68,24 @@ class ThresholdCounts:
 
     def estimates(self) -> dict[str, EstimateWithConfidenceInterval]:
         """Return the sensitivity, specificity and predictive values that are defined, with Wilson intervals."""
-        counts = {
-            "sensitivity": (self.true_positives, self.false_negatives),
-            "specificity": (self.true_negatives, self.false_positives),
-            "PPV": (self.true_positives, self.false_positives),
-            "NPV": (self.true_negatives, self.false_negatives),
-        }
-        return {
-            name: wilson_interval(right / (right + wrong), right + wrong)
-            for name, (right, wrong) in counts.items()
-            if right + wrong
-        }
+        return estimate_decision_metrics(*self.cells)
+
+
+def estimate_decision_metrics(
+    true_positives: int, false_positives: int, false_negatives: int, true_negatives: int
+) -> dict[str, EstimateWithConfidenceInterval]:
+    """Return the metrics of a confusion matrix whose denominators are not 0, with Wilson intervals."""
+    counts = {
+        "sensitivity": (true_positives, false_negatives),
+        "specificity": (true_negatives, false_positives),
+        "PPV": (true_positives, false_positives),
+        "NPV": (true_negatives, false_negatives),
+    }
+    return {
+        name: wilson_interval(right / (right + wrong), right + wrong)
+        for name, (right, wrong) in counts.items()
+        if right + wrong
+    }
 
 
 @dataclass(frozen=True, slots=True)

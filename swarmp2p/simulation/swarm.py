@@ -672,7 +672,6 @@ def simulate(
                 _add_held_out_results_to_history(history, swarm, factory, processes, rounds, sync_interval, overlap)
     history.details = _summarize_evaluations(evaluations[0])
     if bad_calibration := history.calibration_warnings():
-        # The last warning is about all members together, if there is one about them.
         others = " Other members' test data also shows bad calibration." * (len(bad_calibration) > 1)
         _log.warning("%s%s", bad_calibration[-1], others)
     return history

@@ -125,3 +125,9 @@ def test_scores_that_would_overflow_a_sum_are_left_out():
         "b", None, replace(honest.details, case_scores=(ScoreMoments("Dice", 2**40 - 1, 0.5, 1.0, 0.0),))
     )
     assert [row["name"] for row in summarize_details([honest, huge])["case_scores"]] == ["a"]
+
+
+def test_the_error_for_an_invalid_group_does_not_quote_the_value():
+    with pytest.raises(ConfigError, match="'note' of `groups` has an invalid") as raised:
+        Cases([0, 1], [0.2, 0.7], groups={"note": ["Jane Doe\nroom 4", "none"]})
+    assert "Jane" not in str(raised.value)

@@ -113,6 +113,15 @@ def test_the_pooled_auc_resolves_rare_risks():
     assert auc.value == pytest.approx(roc_auc_score(table.ill, table.age), abs=5e-4)
 
 
+@pytest.mark.parametrize("direction", [1, -1])
+def test_the_pooled_auc_resolves_the_risks_of_a_skewed_predictor(table, direction):
+    rng = np.random.default_rng(1)
+    table["marker"] = rng.lognormal(0, 4, len(table))
+    table["ill"] = rng.logistic(size=len(table)) < direction * (table.marker - 2)
+    auc = regress(table, "logistic", "ill", ["marker"]).performance.metrics["AUC"]
+    assert auc.value == pytest.approx(roc_auc_score(table.ill, direction * table.marker), abs=0.003)
+
+
 @pytest.mark.parametrize("family", FAMILIES)
 def test_a_site_with_another_outcome_level_gets_a_calibration_warning(family):
     table = simulate_patients(1500)
@@ -158,6 +167,12 @@ def test_a_redundant_column_is_dropped_with_a_warning(table, kind):
     np.testing.assert_allclose(errors(others), fit_pooled(table, "logistic", site_effects=True).bse, rtol=1e-7)
 
 
+def test_ridge_gives_no_coefficient_to_a_predictor_that_the_site_effects_determine(table):
+    result = regress(table.assign(beds=table.site**2), "logistic", "ill", ["age", "beds"], site_effects=True, ridge=1)
+    assert [str(item.term) for item in result.coefficients if item.estimate is None] == ["beds"]
+    assert [warning.column for warning in result.warnings] == ["beds"]
+
+
 @pytest.mark.parametrize("ridge", [0, 2])
 @pytest.mark.parametrize("categories", [["0", "I", "II", "III"], ["I", "0", "II", "III"]])
 def test_an_empty_category_has_no_coefficient_and_is_never_the_reference(table, categories, ridge):
@@ -174,7 +189,7 @@ def test_an_empty_category_has_no_coefficient_and_is_never_the_reference(table, 
 
 def test_a_site_without_events_is_pointed_out(table):
     table.loc[table.site == 1, "ill"] = False
-    with pytest.raises(ConfigError, match="effect of site 1"):
+    with pytest.raises(ConfigError, match="'ill' does not vary at one or more sites"):
         regress(table, "logistic", "ill", PREDICTORS, site_effects=True)
     result = regress(table, "logistic", "ill", PREDICTORS, leave_one_site_out=True)
     assert "AUC" not in result.held_out[1].metrics

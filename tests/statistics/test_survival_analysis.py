@@ -4,10 +4,12 @@ import pytest
 from statsmodels.duration.hazard_regression import PHReg
 from statsmodels.duration.survfunc import SurvfuncRight, survdiff
 
+from swarmp2p.adapters.statistics.analysis import run_in_process
+from swarmp2p.adapters.statistics.survival import SurvivalAnalysis
 from swarmp2p.adapters.survival.concordance import concordance_index, concordance_sums
 from swarmp2p.adapters.survival.follow_up_data import SiteTimeToEventData
 from swarmp2p.core.errors import ConfigError
-from tests.statistics.model_sites import analyze_survival, errors, estimates, simulate_patients
+from tests.statistics.model_sites import analyze_survival, errors, estimates, prepare, simulate_patients
 
 GRID = {"interval": 1, "horizon": 40}
 
@@ -100,3 +102,25 @@ def test_a_site_without_events_and_a_collinear_column_get_warnings(table):
 def test_unsuitable_data_and_settings_are_refused(table, changes, options, message):
     with pytest.raises(ConfigError, match=message):
         analyze_survival(table.assign(**changes), **GRID | options)
+
+
+@pytest.mark.parametrize(("event", "no_event"), [("dead", "alive"), ("yes", "no")])
+def test_the_order_of_the_outcome_categories_does_not_decide_what_the_event_is(table, event, no_event):
+    coded = table.assign(event=pd.Categorical(np.where(table.event, event, no_event), [event, no_event]))
+    settings = {"outcome": "event", "survival": {"time": "time", "event": "event", **GRID}}
+    with pytest.raises(ConfigError, match="unclear which values of the column 'event'"):
+        SurvivalAnalysis(prepare(coded, **settings)[0])
+    plan, sites = prepare(coded, positive=[event], **settings)
+    assert run_in_process(SurvivalAnalysis(plan), sites).kaplan_meier.events == table.event.sum()
+
+
+def test_ridge_gives_no_hazard_ratio_to_a_predictor_that_is_constant_within_sites(table):
+    table = table.assign(months=12 * table.age, beds=table.site**2)
+    result = analyze_survival(table, predictors=["age", "months", "beds"], ridge=1, **GRID)
+    assert [item.estimate is None for item in result.cox.coefficients] == [False, False, True]
+    assert [warning.column for warning in result.warnings] == ["beds"]
+
+
+def test_the_reason_for_a_missing_cox_model_is_marked_if_it_reveals_an_empty_category(table):
+    result = analyze_survival(table.assign(smoker=True), predictors=["smoker"], **GRID)
+    assert (result.cox, [warning.reveals_small_count for warning in result.warnings]) == (None, [True])

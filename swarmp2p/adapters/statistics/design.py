@@ -171,8 +171,8 @@ def find_complete_rows(site: SiteData, columns: Sequence[ColumnDefinition], sect
     sparsest = min(present, key=lambda name: int(present[name].sum()))
     raise ConfigError(
         f"{problem} The column {sparsest!r} has {'the most missing' if present[sparsest].any() else 'no'} values here.",
-        f"Remove the column from [{section}] in analysis.toml, or run the analysis without this site. If the site's "
-        f"table has the column under another name, map it in own.toml.",
+        "If the site's table has the column under another name, map it in own.toml. Otherwise, run the analysis "
+        "without this site or without that column.",
     )
 
 

@@ -14,7 +14,7 @@ from scipy import special
 from swarmp2p.adapters.statistics import design
 from swarmp2p.adapters.statistics.analysis import Analysis, AnalysisPlan, SiteData
 from swarmp2p.adapters.statistics.outcome import category_names, outcome_column, positive_categories
-from swarmp2p.adapters.statistics.regression_fit import Fit, Standardization, sum_likelihood
+from swarmp2p.adapters.statistics.regression_fit import Fit, Standardization, find_varying_columns, sum_likelihood
 from swarmp2p.adapters.statistics.regression_result import Coefficient, GroupSize, ModelWarning, Term
 from swarmp2p.adapters.statistics.regression_result import RegressionResult as RegressionResult
 from swarmp2p.adapters.statistics.regression_validation import RegressionValidation
@@ -23,7 +23,6 @@ from swarmp2p.adapters.survival.learner import AnalysisProgress, NamedArrays, Te
 from swarmp2p.adapters.survival.newton import MAX_FIT_ROUNDS
 from swarmp2p.adapters.survival.newton_step import (
     CONVERGENCE_TOLERANCE,
-    SINGULARITY_TOLERANCE,
     LogLikelihoodWithDerivatives,
     find_column_scales,
     find_independent_columns,
@@ -181,8 +180,8 @@ class RegressionAnalysis(Analysis[RegressionResult]):
                 objective[index, 2] = 1
         sums = {**rows.constant_sums, "objective": objective, "derivatives": derivatives}
         if state["validate"] > 0.5 and not objective[:, 2].any():
-            spread = float(state["spread"])
-            sums |= self._validation.local_sums(site, rows.complete, rows.x, y, standardization, fits, spread)
+            spread, mean = float(state["spread"]), float(state["means"][0, -1])
+            sums |= self._validation.local_sums(site, rows.complete, rows.x, y, standardization, fits, spread, mean)
         return sums
 
     def advance(self, state: NamedArrays, totals: NamedArrays) -> AnalysisProgress[RegressionResult]:
@@ -216,13 +215,13 @@ class RegressionAnalysis(Analysis[RegressionResult]):
                 f"The outcome {self._outcome.name!r} has the same value in all complete rows.",
                 "Check the settings `outcome` and `positive` in analysis.toml, and the sites' coding of the column.",
             )
-        for site, site_size in enumerate(self._site_sizes(totals) if self._settings.site_effects else ()):
-            if design.has_one_outcome(site_size, is_binary=is_binary):
-                raise ConfigError(
-                    f"The effect of site {site} (counted from 0) has no finite estimate, because the outcome "
-                    f"{self._outcome.name!r} does not vary there.",
-                    "Remove `site_effects` from analysis.toml, or run the analysis without that site.",
-                )
+        site_sizes = self._site_sizes(totals) if self._settings.site_effects else ()
+        if any(design.has_one_outcome(site_size, is_binary=is_binary) for site_size in site_sizes):
+            raise ConfigError(  # Errors are published, and naming the site would reveal the outcome of all its rows.
+                f"The site effects have no finite estimates, because the outcome {self._outcome.name!r} does not vary "
+                f"at one or more sites.",
+                "Remove `site_effects` from analysis.toml, or ask each site to check its values of that column.",
+            )
         if not self._settings.ridge:
             design.require_no_separating_category(sizes, "regression", is_binary=is_binary)
         kept = np.r_[np.ones(len(self._leading_terms), bool), self._design.resolve_empty_categories(sizes)[1]]
@@ -244,18 +243,17 @@ class RegressionAnalysis(Analysis[RegressionResult]):
         unit = standardization.outcome_scale if self._family == "poisson" else 1.0
         events = _count_effective_events(size, is_binary=self._family == "logistic") / unit
         # As in a Cox model, the penalty applies to columns that are scaled by their sample standard deviation.
-        ridge = np.array([bool(term.column) for term in self._terms]) * self._settings.ridge / unit
-        ridge *= size.rows / (size.rows - 1)
+        ridge, leading = self._settings.ridge / unit * size.rows / (size.rows - 1), len(self._leading_terms)
         fits, distance, is_linear = [*map(Fit.from_vector, state["fits"])], 0.0, self._family == "linear"
         for index, fit in enumerate(fits):
             if fit.failed:
                 continue
             likelihood = self._likelihood(totals, index)
             if likelihood is not None:
-                varies = np.diag(likelihood.information) > SINGULARITY_TOLERANCE * events
-                likelihood = likelihood.with_ridge_penalty(fit.coefficients, ridge)
+                unpenalized, likelihood = likelihood, likelihood.with_ridge_penalty(fit.coefficients, ridge, leading)
                 if rounds == 1:
-                    information = likelihood.information * np.outer(fit.kept & varies, fit.kept & varies)
+                    usable = fit.kept & find_varying_columns(unpenalized.information, leading, events)
+                    information = likelihood.information * np.outer(usable, usable)
                     fit = replace(fit, kept=find_independent_columns(information, events))
             fits[index], remaining = fit.advance(likelihood, events, can_overshoot=rounds > 1 and not is_linear)
             if rounds >= MAX_FIT_ROUNDS and remaining > CONVERGENCE_TOLERANCE:

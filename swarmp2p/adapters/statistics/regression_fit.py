@@ -11,6 +11,7 @@ from swarmp2p.adapters.statistics.design import BoolArray
 from swarmp2p.adapters.survival.fixed_point_sums import FloatArray
 from swarmp2p.adapters.survival.newton_step import (
     CONVERGENCE_TOLERANCE,
+    SINGULARITY_TOLERANCE,
     LogLikelihoodWithDerivatives,
     shorten_step,
 )
@@ -74,6 +75,16 @@ def sum_likelihood(
             z *= np.sqrt(weight)[:, None]
             information += z.T @ z
     return LogLikelihoodWithDerivatives(log, gradient, information), squares
+
+
+def find_varying_columns(information: FloatArray, leading: int, events: float) -> BoolArray:
+    """Return which columns are among the `leading` ones (the intercept and any site effects), or vary beyond those.
+
+    A ridge penalty would give any other column the coefficient 0, which would look like evidence of no effect.
+    """
+    cross = information[:leading]
+    remaining = np.diag(information) - (cross * np.linalg.solve(cross[:, :leading], cross)).sum(axis=0)
+    return np.r_[np.ones(leading, bool), remaining[leading:] > SINGULARITY_TOLERANCE * events].astype(bool)
 
 
 @dataclass(frozen=True, slots=True, eq=False)

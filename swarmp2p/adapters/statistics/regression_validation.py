@@ -57,6 +57,7 @@ class RegressionValidation:
         standardization: Standardization,
         fits: Sequence[Fit],
         spread: float,
+        mean_outcome: float,
     ) -> NamedArrays:
         """Return one site's sums.
 
@@ -68,6 +69,7 @@ class RegressionValidation:
             standardization: The centers and scales for `x`.
             fits: The fit to all sites, followed by any fits without one site.
             spread: The standard deviation of the first fit's linear predictor over all sites.
+            mean_outcome: The mean of the outcome over all sites.
         """
         sums = {name: np.zeros(shape) for name, (shape, _) in self.sum_layout().items()}
         predictor, selections = standardization.predict(x, fits[0].coefficients), [np.ones(len(y), bool)]
@@ -76,8 +78,8 @@ class RegressionValidation:
         for row, selected in enumerate(selections):
             sums["performance"][row] = self._sum_performance(y[selected], predictor[selected], with_auc=False)
             if self._family == "logistic":
-                centered = predictor[selected] - fits[0].coefficients[0]
-                sums["roc_bins"][row] = validation.count_roc_bins(y[selected], centered, spread)
+                center = validation.find_roc_bin_center(float(fits[0].coefficients[0]), mean_outcome)
+                sums["roc_bins"][row] = validation.count_roc_bins(y[selected], predictor[selected] - center, spread)
         if self._family == "poisson":
             rate = np.exp(predictor.clip(-MAX_LOG_RATE, MAX_LOG_RATE))
             sums["pearson_and_deviance"][:] = ((y - rate) ** 2 / rate).sum(), 2 * special.kl_div(y, rate).sum()

@@ -37,6 +37,7 @@ from swarmp2p.adapters.survival.learner import (
 )
 from swarmp2p.adapters.survival.log_rank import log_rank_sums, log_rank_test
 from swarmp2p.adapters.survival.newton import PooledCoxAnalysis, StratifiedCoxAnalysis
+from swarmp2p.adapters.survival.newton_step import SINGULARITY_TOLERANCE
 from swarmp2p.common.statistics_program import MIN_SITES_FOR_SECURE_AGGREGATION
 from swarmp2p.core.errors import ConfigError, SwarmError
 from swarmp2p.ml.metrics import Z_SCORE_95_PERCENT_CONFIDENCE
@@ -168,7 +169,7 @@ class SurvivalAnalysis(Analysis[SurvivalResult]):
         used = self._design.resolve_empty_categories(sizes)[1].astype(np.float64)
         if isinstance(model := progress.outcome, CoxModel):
             if state["converged"] > 0.5:
-                return AnalysisProgress(self._read_result(totals, *self._read_cox(model, totals)))
+                return AnalysisProgress(self._read_result(totals, *self._read_cox(model, cox_state["scale"], totals)))
             next_state: NamedArrays = cox_state | {
                 "coefficients": np.nan_to_num(model.coefficients) * cox_state["scale"]
             }
@@ -196,13 +197,21 @@ class SurvivalAnalysis(Analysis[SurvivalResult]):
 
     def _finish_without_cox(self, totals: NamedArrays, reason: str) -> AnalysisProgress[SurvivalResult]:
         has_few_events = totals[_COX_PREFIX + "counts"][1] < self.plan.settings.min_count
-        warning = ModelWarning(f"There is no Cox model. {reason}", reveals_small_count=bool(has_few_events))
+        # If each predictor has only one category with rows, the reason reveals that the others are empty.
+        has_no_terms = not self._design.resolve_empty_categories(self._design.category_sizes(totals))[1].any()
+        reveals = bool(has_few_events or has_no_terms)
+        warning = ModelWarning(f"There is no Cox model. {reason}", reveals_small_count=reveals)
         return AnalysisProgress(self._read_result(totals, None, [warning]))
 
-    def _read_cox(self, model: CoxModel, totals: NamedArrays) -> tuple[CoxResult, list[ModelWarning]]:
+    def _read_cox(
+        self, model: CoxModel, scale: FloatArray, totals: NamedArrays
+    ) -> tuple[CoxResult, list[ModelWarning]]:
         sizes = self._design.category_sizes(totals)
         terms, used, warnings = self._design.resolve_empty_categories(sizes)
-        values = np.where(used, model.coefficients, np.nan)
+        # A ridge penalty gives a constant term the coefficient 0, which would look like evidence of no effect.
+        information = (model.standard_errors * scale) ** -2 - model.penalty * model.cases / (model.cases - 1)
+        is_constant = (information <= SINGULARITY_TOLERANCE * model.events) & bool(model.penalty)
+        values = np.where(used & ~is_constant, model.coefficients, np.nan)
         warnings += [design.warn_of_collinear_term(terms[index]) for index in np.flatnonzero(used & np.isnan(values))]
         warnings += design.warn_of_few_events(
             model.events, int(np.isfinite(values).sum()), self.plan.settings.min_count
@@ -264,9 +273,11 @@ def _find_event_categories(plan: AnalysisPlan, column: ColumnDefinition) -> tupl
     categories = category_names(column)
     if column.is_numeric and not categories:
         return ()
-    if column == outcome_column(plan) and (positive := positive_categories(plan)):
+    positive = positive_categories(plan) if column == outcome_column(plan) else ()
+    if positive and plan.settings.positive:
         return positive
-    if sorted(categories) in (["no", "yes"], ["0", "1"]):
+    # The default of `positive` is the second category, which may well be "alive" or "no".
+    if sorted(categories) in (["no", "yes"], ["0", "1"]) and positive in ((), (max(categories),)):
         return (max(categories),)
     raise ConfigError(
         f"It is unclear which values of the column {column.name!r} mean that the event occurred.",

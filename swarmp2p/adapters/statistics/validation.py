@@ -20,7 +20,8 @@ from swarmp2p.ml.calibration import (
     RISK_BIN_EDGES,
     CalibrationTotals,
 )
-from swarmp2p.ml.metrics import Z_SCORE_95_PERCENT_CONFIDENCE, ClassifierTestResults, wilson_interval
+from swarmp2p.ml.detailed_results import estimate_decision_metrics
+from swarmp2p.ml.metrics import Z_SCORE_95_PERCENT_CONFIDENCE, ClassifierTestResults
 
 ROC_BINS = 511
 """The number of bins for a pooled AUC. It is odd, so that the mean linear predictor does not lie on an edge."""
@@ -33,12 +34,18 @@ MAX_ACCEPTABLE_MEAN_ERROR = 0.25
 """The largest mean residual of a linear model, as a fraction of its RMSE, that does not count as bad calibration."""
 
 
+def find_roc_bin_center(mean_logit: float, event_rate: float) -> float:
+    """Return the mean linear predictor, unless extreme values have pulled it far from the logit of the event rate."""
+    typical = float(special.logit(event_rate))
+    return min(max(mean_logit, typical - MAX_ROC_BIN_SPREAD), typical + MAX_ROC_BIN_SPREAD)
+
+
 def count_roc_bins(y: FloatArray, centered_logits: FloatArray, spread: float) -> FloatArray:
-    """Count the events and the non-events in bins that are narrowest at the mean logit, however rare the event is.
+    """Count the events and the non-events in bins that are narrowest at their center, however rare the event is.
 
     Args:
         y: The outcomes, 0 or 1.
-        centered_logits: The linear predictors minus their mean over all sites.
+        centered_logits: The linear predictors minus the result of `find_roc_bin_center`.
         spread: The standard deviation of the linear predictors over all sites.
     """
     position = special.expit(centered_logits / min(max(spread, 1e-6), MAX_ROC_BIN_SPREAD))
@@ -85,13 +92,7 @@ def read_risk_performance(totals: FloatArray, bins: FloatArray | None, *, is_all
     metrics: dict[str, Estimate] = {name: Estimate(*estimates[name]) for name in ("AUC", "Brier") if name in estimates}
     if ratio := calibration.observed_over_expected():
         metrics["observed/expected"] = Estimate(ratio.value) if is_all_rows else Estimate(*ratio)
-    proportions = {
-        "sensitivity": (true, events),
-        "specificity": (counts.true_negatives, rows - events),
-        "PPV": (true, true + false),
-        "NPV": (counts.true_negatives, rows - true - false),
-    }
-    metrics |= {name: Estimate(*wilson_interval(hits / of, of)) for name, (hits, of) in proportions.items() if of}
+    metrics |= {name: Estimate(*estimate) for name, estimate in estimate_decision_metrics(*counts).items()}
     risks = RiskHistogram(*map(tuple, bins.astype(int).tolist())) if is_all_rows and bins is not None else None
     return Performance(GroupSize(rows, events), metrics, counts, calibration, risks)
 

@@ -22,12 +22,16 @@ class LogLikelihoodWithDerivatives:
     gradient: FloatArray
     information: FloatArray
 
-    def with_ridge_penalty(self, coefficients: FloatArray, ridge: float | FloatArray) -> "LogLikelihoodWithDerivatives":
-        """Subtract half the sum of the squared coefficients, each weighted by `ridge` or by its own value in `ridge`."""
+    def with_ridge_penalty(
+        self, coefficients: FloatArray, ridge: float, unpenalized: int = 0
+    ) -> "LogLikelihoodWithDerivatives":
+        """Subtract `ridge` times half the sum of the squared coefficients, except for the first `unpenalized` ones."""
+        is_penalized = np.arange(len(coefficients)) >= unpenalized
+        penalized = coefficients * is_penalized
         return LogLikelihoodWithDerivatives(
-            self.log - float(np.dot(ridge * coefficients, coefficients)) / 2,
-            self.gradient - ridge * coefficients,
-            self.information + ridge * np.eye(len(coefficients)),
+            self.log - ridge * float(penalized @ penalized) / 2,
+            self.gradient - ridge * penalized,
+            self.information + ridge * np.diag(is_penalized),
         )
 
     def is_worse_than(self, log: float) -> bool:
