@@ -31,6 +31,8 @@ def compare_runs_if_study(command: CommandT) -> CommandT:
             arguments["out"] = directory / arguments["out"] if is_default else arguments["out"]
             run = find_statistics_run(directory)
             manifest, arguments["home"] = run / MANIFEST_FILE, run / PEER_HOME_DIR
+            # Otherwise the home directory of the current folder would replace that of the run.
+            click.get_current_context().set_parameter_source("home", ParameterSource.COMMANDLINE)
         elif directory is not None:
             return _report_on_study(directory, None if is_default else arguments["out"], as_json)
         require_manifest(manifest)
