@@ -84,7 +84,7 @@ def find_varying_columns(information: FloatArray, leading: int, events: float) -
     """
     cross = information[:leading]
     remaining = np.diag(information) - (cross * np.linalg.solve(cross[:, :leading], cross)).sum(axis=0)
-    return np.r_[np.ones(leading, bool), remaining[leading:] > SINGULARITY_TOLERANCE * events].astype(bool)
+    return np.asarray((np.arange(len(remaining)) < leading) | (remaining > SINGULARITY_TOLERANCE * events), np.bool_)
 
 
 @dataclass(frozen=True, slots=True, eq=False)
