@@ -4,6 +4,7 @@ import tomllib
 from pathlib import Path
 from typing import Literal, TypeAlias
 
+from swarmp2p.adapters.statistics.settings import obvious_event
 from swarmp2p.common.project_dir import DATA_DICTIONARY_FILE, TRAINING_SCRIPT_FILE
 from swarmp2p.common.statistics_program import ANALYSIS_FILE, BUILTIN_SCRIPT
 from swarmp2p.control.terms.summary import SWARM_PURPOSE_PLACEHOLDER_PREFIX
@@ -78,8 +79,9 @@ def _draft_analysis(dictionary: DataDictionary, scope: StatisticsScope) -> str:
     outcome = f"outcome = {toml_string(label.name)}" if label else '# outcome = "COLUMN"'
     if len(categories) > 1:
         # Only a person can tell which of several categories are events.
-        events = ["yes"] if label and label.type == "boolean" else [*categories[1:]]
-        outcome += f"\n# The categories that count as the event.\n{'# ' * (len(events) > 1)}positive = {_list(events)}"
+        event = obvious_event(categories)
+        setting = f"positive = {_list([event])}" if event else f"# positive = {_list([*categories[1:]])}"
+        outcome += f"\n# The categories that count as the event.\n{setting}"
     text = _COHORT.format(outcome=outcome, columns=_list(usable))
     if scope == "cohort":
         return text

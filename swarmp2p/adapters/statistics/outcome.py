@@ -6,6 +6,7 @@ import numpy as np
 import pandas as pd
 
 from swarmp2p.adapters.statistics.analysis import AnalysisPlan
+from swarmp2p.adapters.statistics.settings import obvious_event
 from swarmp2p.adapters.survival.fixed_point_sums import FloatArray
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.ml.tabular.data_dictionary import ColumnDefinition
@@ -40,7 +41,7 @@ def positive_categories(plan: AnalysisPlan) -> tuple[str, ...]:
         )
     if chosen or column is None or len(allowed) != 2:
         return chosen
-    return ("yes",) if column.type == "boolean" else allowed[1:]
+    return (obvious_event(allowed) or allowed[1],)
 
 
 def category_codes(table: pd.DataFrame, column: ColumnDefinition) -> FloatArray:

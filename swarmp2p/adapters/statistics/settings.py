@@ -1,5 +1,6 @@
 """The settings of the built-in analyses, as written in `analysis.toml`."""
 
+from collections.abc import Sequence
 from typing import Annotated, Literal
 
 from pydantic import BaseModel, ConfigDict, Field
@@ -57,9 +58,14 @@ class AnalysisSettings(_Section):
     outcome: str | None = None
     """The outcome column. The default is the data dictionary's label."""
     positive: tuple[str, ...] = ()
-    """The categories of the outcome that count as the event. The default is the second of two categories."""
+    """The categories of the outcome that count as the event. The default is "yes", "1" or the second of two."""
     min_count: Annotated[int, Field(ge=3)] = MIN_CLASS_SIZE_TO_DISCLOSE
     """The smallest count that any output shows."""
     cohort: CohortSettings | None = None
     regression: RegressionSettings | None = None
     survival: SurvivalSettings | None = None
+
+
+def obvious_event(categories: Sequence[str]) -> str | None:
+    """Return "yes" or "1" if the two categories are that one and its opposite, in any order."""
+    return max(categories) if sorted(categories) in (["no", "yes"], ["0", "1"]) else None

@@ -12,6 +12,7 @@ from swarmp2p.adapters.statistics import design
 from swarmp2p.adapters.statistics.analysis import Analysis, AnalysisPlan, SiteData
 from swarmp2p.adapters.statistics.outcome import category_names, find_column, outcome_column, positive_categories
 from swarmp2p.adapters.statistics.regression_result import Estimate, GroupSize, ModelWarning
+from swarmp2p.adapters.statistics.settings import obvious_event
 from swarmp2p.adapters.statistics.survival_result import CoxResult
 from swarmp2p.adapters.statistics.survival_result import SurvivalResult as SurvivalResult
 from swarmp2p.adapters.survival.concordance import CONCORDANCE_SUMS_SHAPE, concordance_index, concordance_sums
@@ -277,8 +278,8 @@ def _find_event_categories(plan: AnalysisPlan, column: ColumnDefinition) -> tupl
     if positive and plan.settings.positive:
         return positive
     # The default of `positive` is the second category, which may well be "alive" or "no".
-    if sorted(categories) in (["no", "yes"], ["0", "1"]) and positive in ((), (max(categories),)):
-        return (max(categories),)
+    if event := obvious_event(categories):
+        return (event,)
     raise ConfigError(
         f"It is unclear which values of the column {column.name!r} mean that the event occurred.",
         "Define the column as a Boolean in data.toml, or make it the `outcome` in analysis.toml and set `positive`.",
