@@ -105,7 +105,10 @@ def load_project_draft_manifest(folder: ProjectDir, founders: Sequence[Address])
     if is_statistics_project(
         folder.path
     ):  # These defaults depend on the number of sites, which a draft does not state.
-        defaults = {"merge": {"rule": statistics_merge_rule(len(founders))}, "rounds": {"min_updates": len(founders)}}
+        defaults: dict[str, dict[str, Any]] = {
+            "merge": {"rule": statistics_merge_rule(len(founders))},
+            "rounds": {"min_updates": len(founders)},
+        }
         for name, values in defaults.items():
             overrides[name] = values | stated if isinstance(stated := document.get(name, {}), dict) else stated
     return load_draft(folder / DRAFT_MANIFEST_FILE, overrides)

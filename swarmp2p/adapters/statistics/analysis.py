@@ -88,7 +88,7 @@ def run_in_process(analysis: Analysis[ResultT], sites: Sequence[SiteData]) -> Re
     while True:
         sums = [analysis.local_sums(site, state) for site in sites]
         totals = {
-            name: digits.decode_sum(sum(digits.encode(own.get(name, np.zeros(shape))) for own in sums), 1)
+            name: digits.decode_sum(np.sum([digits.encode(own.get(name, np.zeros(shape))) for own in sums], axis=0), 1)
             for name, (shape, digits) in analysis.sum_layout().items()
         }
         progress = analysis.advance(state, totals)

@@ -165,4 +165,4 @@ def _fingerprint(site: SiteData, secret: bytes) -> int:
     """Hash a site's rows, in any order, and its disclosure settings."""
     rows = np.sort(pd.util.hash_pandas_object(site.table, index=False).to_numpy())
     settings = f"{site.min_count} {site.shares_by_site} ".encode()
-    return int.from_bytes(hashlib.sha256(secret + settings + rows.tobytes()).digest()) % 2**FINGERPRINT_BITS
+    return int.from_bytes(hashlib.sha256(secret + settings + rows.tobytes()).digest()) % (1 << FINGERPRINT_BITS)

@@ -193,7 +193,9 @@ class StatisticsModelFormat:
                 )
             require_valid_sum_checksum((weights[key] for key in self._layout), weights["check"], sites)
         except UnrecoverableSumsError as problem:
-            repeated = {name: AnalysisProgress(problem, self._state(weights, name, 1)) for name in self.analyses}
+            repeated: dict[str, AnalysisProgress[Any]] = {
+                name: AnalysisProgress(problem, self._state(weights, name, 1)) for name in self.analyses
+            }
             return MergedRound(repeated, float(self._total(weights, "fingerprint", 1)), problem=problem)
         fingerprint = 1 + facts[:, 2].sum()
         if self._total(weights, "fingerprint") not in (0, sites * fingerprint):
@@ -207,7 +209,7 @@ class StatisticsModelFormat:
         )
 
     def _start(self, reason: SwarmError, *, is_problem: bool = False) -> MergedRound:
-        progress = {
+        progress: dict[str, AnalysisProgress[Any]] = {
             section: AnalysisProgress(reason, {key: np.zeros(shape) for key, shape in item.state_shapes().items()})
             for section, item in self.analyses.items()
         }

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 from swarmp2p.adapters.statistics.analysis import AnalysisPlan
 
 if TYPE_CHECKING:
-    from swarmp2p.adapters.statistics.cohort import CohortResult
+    from swarmp2p.adapters.statistics.cohort_result import CohortResult
     from swarmp2p.adapters.statistics.regression import RegressionResult
     from swarmp2p.adapters.statistics.survival import SurvivalResult
 

@@ -71,7 +71,7 @@ def summarize_study(study: StudyState, status: ServiceStatus | None) -> str:
             reason = refusal.reason and f": {escape_to_single_line(refusal.reason)}"
             return f"{study.status} by {names[site]}{reason}"
         case _ if study.needs_review:
-            reason = read_policy_decision(study).get("reason")
+            reason = read_policy_decision(study).get("reason", "")
             return "needs your review" + (f" (not pre-approved, because {reason})" if reason else "")
         case "proposed":
             if refusals := {} if status is None else status.refusals.get(study.id):
