@@ -352,3 +352,36 @@ class Reconstruction:
 def _half_step(denominator):
     """Return the rounding error of a rate marked with ≈. The check generously assumes that a reader knows the step."""
     return next((step for step in (0.01, 0.02, 0.05, 0.1, 0.2, 0.5) if step * denominator >= 3), 1) / 2
+
+
+def solve_for_group_counts(files, family):
+    """Return the events, and any non-events, of both values of a model's only predictor, or None if they are suppressed."""
+    rows = [row[-3:-1] for row in read_tables(files)["regression_coefficients"][1:]]
+    if "*" in rows[1]:
+        return None
+    (intercept, first), (slope, second) = np.array(rows, float)
+    variances, odds = np.array([first**2, second**2 - first**2]), np.exp([intercept, intercept + slope])
+    counts = [1 / variances] if family == "poisson" else [(1 + odds) / variances, (1 + 1 / odds) / variances]
+    return np.rint(counts).T.tolist()
+
+
+def solve_for_shared_rows(files, rows, first, second):
+    """Return the possible numbers of rows in which both binary predictors of a linear model are 1, given their totals."""
+    errors, possible = [row[-2] for row in read_tables(files)["regression_coefficients"][1:]], []
+    for both in range(1, min(first, second)):
+        if "*" not in errors:
+            products = [[rows, first, second], [first, first, both], [second, both, second]]
+            values, units = np.array(errors, float), np.sqrt(np.diag(np.linalg.inv(products)))
+            rounding = 0.005 * 10 ** np.floor(np.log10(values))
+            # No residual standard deviation gives all three standard errors.
+            if ((values - rounding) / units).max() > ((values + rounding) / units).min():
+                continue
+        possible.append(both)
+    return possible
+
+
+def list_numbers_in_prose(files):
+    """Return the numbers in the page's paragraphs, warnings and captions, apart from the version and the checklist."""
+    page = files["report.html"].partition("<h2>TRIPOD")[0]
+    prose = " ".join(text for _, text in re.findall(r"<(p|figcaption)(?: [^>]*)?>(.*?)</\1>", page, re.DOTALL))
+    return {*re.findall(r"(?<![\w.])\d+(?:\.\d+)?", re.sub(r"<.*?>|&#\d+;|swarmp2p \S+|site \d", "", prose))}

@@ -3,13 +3,22 @@
 from dataclasses import replace
 
 import numpy as np
+import pandas as pd
 import pytest
 
 from swarmp2p.adapters.statistics import cohort
 from swarmp2p.apps.statistics import suppression
 from swarmp2p.apps.statistics.report import render_report
 from swarmp2p.apps.statistics.text import format_results
-from tests.statistics.reconstruction import Reconstruction, assert_page_and_text_add_nothing
+from tests.statistics.model_sites import simulate_patients
+from tests.statistics.reconstruction import (
+    Reconstruction,
+    assert_page_and_text_add_nothing,
+    list_numbers_in_prose,
+    read_tables,
+    solve_for_group_counts,
+    solve_for_shared_rows,
+)
 from tests.statistics.report_cases import (
     HEART_MODEL,
     analyze,
@@ -23,6 +32,9 @@ from tests.statistics.report_cases import (
 def recover(table, results):
     files = render_report(results)
     assert_page_and_text_add_nothing(files, format_results(results))
+    # The prose may only state the settings, the confidence level and the fixed limits of warnings.
+    settings = {len(results.site_names), results.min_count - 1, results.min_count, 0.5, 12}
+    assert list_numbers_in_prose(files) <= {*map(str, {1, 10, 95, *settings})}
     reconstruction = Reconstruction(table, results, files)
     assert len(reconstruction.targets) > 10
     return [*reconstruction.find_recovered()]
@@ -70,3 +82,90 @@ def test_every_hidden_cell_of_a_random_table_could_be_large():
         assert ((upper >= 10) & (lower < upper))[hidden].all()
         checked += hidden.any()
     assert checked > 100
+
+
+def expand(counts, columns):
+    """Return a table of three sites that has each combination of values as often as `counts` says."""
+    table = pd.DataFrame([values for values, count in counts.items() for _ in range(count)], columns=columns)
+    return table.assign(site=np.arange(len(table)) % 3)
+
+
+def fit_alone(table, family, outcome, predictors, **options):
+    model = {"family": family, "predictors": predictors, **options}
+    return analyze(table, outcome=outcome, cohort=None, regression=model)
+
+
+def forget(results, **bounds):
+    return replace(results, regression=replace(results.regression, **bounds))
+
+
+@pytest.mark.parametrize("family", ["logistic", "poisson"])
+@pytest.mark.parametrize("low", [0.0, 1.0])
+def test_the_coefficients_of_a_numeric_indicator_do_not_give_its_small_count(family, low):
+    table = expand({(low, 1.0): 40, (low, 0.0): 70, (low + 1, 1.0): 4, (low + 1, 0.0): 25}, ["implant", "ill"])
+    results = fit_alone(table, family, "ill", ["implant"])
+    assert results.regression.two_valued == {"implant": 4, "ill": 44}
+    assert solve_for_group_counts(render_report(results), family) is None
+    if not low:
+        assert solve_for_group_counts(render_report(forget(results, two_valued={})), family)[1][0] == 4
+
+
+def test_a_table_of_large_counts_keeps_its_odds_ratio():
+    table = expand({(0.0, 1.0): 30, (0.0, 0.0): 40, (1.0, 1.0): 10, (1.0, 0.0): 12}, ["implant", "ill"])
+    files = render_report(fit_alone(table, "logistic", "ill", ["implant"]))
+    assert solve_for_group_counts(files, "logistic") == [[30, 40], [10, 12]]
+
+
+@pytest.mark.parametrize("ridge", [0.0, 5.0])
+@pytest.mark.parametrize(("family", "outcome"), [("logistic", "ill"), ("linear", "pressure"), ("poisson", "visits")])
+def test_only_the_rare_numeric_indicator_is_suppressed_without_a_cohort_table(family, outcome, ridge):
+    table = simulate_patients().astype({"smoker": float}).assign(implant=(np.arange(600) % 70 == 1) * 1.0)
+    shared = {"predictors": ["age", "smoker", "implant"], "ridge": ridge}
+    survival = {"time": "time", "event": "event", "interval": 1, "horizon": 12, **shared}
+    results = analyze(table, outcome=outcome, cohort=None, regression={"family": family, **shared}, survival=survival)
+    events = (table.event & (table.time <= 12)).groupby(table.smoker).sum()
+    assert 10 <= results.survival.cox.two_valued["smoker"] <= events.min()
+    assert results.regression.two_valued["smoker"] <= (
+        pd.crosstab(table.smoker, table.ill if family == "logistic" else 0).min(axis=None)
+    )
+    lines = [line.split() for line in format_results(results).splitlines() if ", per unit" in line]
+    assert [line[0] for line in lines if "*" in line] == ["implant,"] * 2
+
+
+def test_the_standard_errors_of_two_predictors_do_not_give_a_small_cell_of_their_table():
+    table = expand({(False, False): 40, (True, False): 30, (False, True): 25, (True, True): 3}, ["a", "b"])
+    table["pressure"] = np.random.default_rng(0).normal(120, 10, len(table))
+    results = fit_alone(table, "linear", "pressure", ["a", "b"])
+    unprotected = solve_for_shared_rows(render_report(forget(results, smallest_cells={})), 98, 33, 28)
+    assert 3 in unprotected
+    assert max(unprotected) < 10
+    assert len(solve_for_shared_rows(render_report(results), 98, 33, 28)) == 27
+
+
+@pytest.mark.parametrize(("family", "outcome"), [("logistic", "ill"), ("linear", "pressure"), ("poisson", "visits")])
+def test_the_smallest_cell_of_two_predictors_follows_from_the_totals(family, outcome):
+    table = simulate_patients()
+    results = fit_alone(table, family, outcome, ["stage", "smoker"], subgroups=["stage"])
+    assert results.regression.smallest_cells == {
+        ("stage", "smoker"): pd.crosstab(table.stage, table.smoker).min(axis=None)
+    }
+    tables = read_tables(render_report(results))
+    assert not any("*" in row for row in tables["regression_coefficients"])
+    # A subgroup's AUC and Brier score would give its events by smoking.
+    assert ("subgroups_1" in tables) == (family != "logistic")
+
+
+@pytest.mark.parametrize(("family", "outcome"), [("linear", "pressure"), ("poisson", "visits")])
+def test_the_rows_of_a_rare_subgroup_do_not_follow_from_other_families(family, outcome):
+    table = simulate_patients()
+    table["stage"] = table["stage"].cat.add_categories("IV").mask(table.index < 4, "IV")
+    results = fit_alone(table, family, outcome, ["age", "stage"], subgroups=["stage"])
+    files = render_report(results)
+    assert_page_and_text_add_nothing(files, format_results(results))
+    assert [row[1] for row in read_tables(files)["subgroups_1"][1:]] == ["*"] * 4
+    assert list_numbers_in_prose(files) <= {"1", "3", "9", "10", "95", f"{results.regression.dispersion:.1f}"}
+
+
+def test_a_linear_model_does_not_give_the_count_of_a_rare_binary_outcome():
+    table = simulate_patients().assign(ill=(np.arange(600) < 5) * 1.0)
+    assert "regression_coefficients.csv" not in render_report(fit_alone(table, "linear", "ill", ["age"]))

@@ -11,7 +11,7 @@ from dataclasses import dataclass, replace
 import numpy as np
 from scipy import special
 
-from swarmp2p.adapters.statistics import design
+from swarmp2p.adapters.statistics import count_bounds, design
 from swarmp2p.adapters.statistics.analysis import Analysis, AnalysisPlan, SiteData
 from swarmp2p.adapters.statistics.outcome import category_names, outcome_column, positive_categories
 from swarmp2p.adapters.statistics.regression_fit import Fit, Standardization, find_varying_columns, sum_likelihood
@@ -317,6 +317,11 @@ class RegressionAnalysis(Analysis[RegressionResult]):
         coefficients = self._read_coefficients(totals, scales, fit, terms, degrees)
         performance, subgroups, apparent_warnings = self._validation.read_apparent(totals, unit)
         held_out, held_out_warnings = self._validation.read_held_out(totals, unit, fits, terms)
+        likelihood = self._likelihood(totals, 0)
+        assert likelihood is not None
+        two_valued, smallest_cells = count_bounds.bound_regression_counts(
+            self._family, self._outcome.name, self._terms, totals["moments"], scales, fit.best, likelihood
+        )
         return RegressionResult(
             family=self._family,
             outcome=self._outcome.name,
@@ -334,6 +339,8 @@ class RegressionAnalysis(Analysis[RegressionResult]):
             subgroups=subgroups,
             held_out=held_out,
             warnings=(*warnings, *apparent_warnings, *held_out_warnings),
+            two_valued=two_valued,
+            smallest_cells=smallest_cells,
         )
 
     def _read_coefficients(

@@ -166,6 +166,10 @@ class RegressionResult:
         held_out: For each site, the performance on its rows of a model that was fitted to all other sites, or None if
             that model could not be fitted. It is empty without `leave_one_site_out`.
         warnings: The warnings that a reader of the model needs.
+        two_valued: The numeric columns that hold two consecutive integers, such as 0 and 1. A predictor has a lower
+            bound on the rows, events and non-events of either value. The outcome has the count of its rarer value.
+        smallest_cells: For each pair of predictors, a lower bound on the rows in the smallest occupied cell of their
+            table. The site effects have the name "". It is empty if a predictor is continuous.
     """
 
     family: Literal["logistic", "linear", "poisson"]
@@ -184,6 +188,8 @@ class RegressionResult:
     subgroups: Mapping[str, Mapping[str, Performance]]
     held_out: tuple[Performance | None, ...]
     warnings: tuple[ModelWarning, ...]
+    two_valued: Mapping[str, int]
+    smallest_cells: Mapping[tuple[str, str], int]
 
     @property
     def ratio_name(self) -> str | None:

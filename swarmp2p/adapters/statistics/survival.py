@@ -8,7 +8,7 @@ from typing import TypeVar
 import numpy as np
 from scipy import special
 
-from swarmp2p.adapters.statistics import design
+from swarmp2p.adapters.statistics import count_bounds, design
 from swarmp2p.adapters.statistics.analysis import Analysis, AnalysisPlan, SiteData
 from swarmp2p.adapters.statistics.outcome import category_names, find_column, outcome_column, positive_categories
 from swarmp2p.adapters.statistics.regression_result import Estimate, GroupSize, ModelWarning
@@ -217,6 +217,7 @@ class SurvivalAnalysis(Analysis[SurvivalResult]):
         warnings += design.warn_of_few_events(
             model.events, int(np.isfinite(values).sum()), self.plan.settings.min_count
         )
+        scores = model.penalty * model.cases / (model.cases - 1) * model.coefficients * scale**2
         result = CoxResult(
             size=GroupSize(model.cases, model.events),
             excluded_rows=round(totals["rows"][0]) - model.cases,
@@ -230,6 +231,9 @@ class SurvivalAnalysis(Analysis[SurvivalResult]):
             ridge=model.penalty,
             log_likelihood=model.log_likelihood,
             concordance=estimate_concordance(totals["concordance"]),
+            two_valued=count_bounds.bound_cox_counts(
+                terms, model.cases, totals[_COX_PREFIX + "moments"], information * scale**2, scores
+            ),
         )
         return result, warnings
 

@@ -21,6 +21,8 @@ class CoxResult:
         ridge: The strength of the ridge penalty.
         log_likelihood: The partial log-likelihood, without the penalty.
         concordance: Harrell's C-index over the pairs of rows within each site, or None if no pair is comparable.
+        two_valued: A lower bound on the events of either value, for each numeric predictor that holds two consecutive
+            integers, such as 0 and 1.
     """
 
     size: GroupSize
@@ -32,6 +34,7 @@ class CoxResult:
     ridge: float
     log_likelihood: float
     concordance: Estimate | None
+    two_valued: Mapping[str, int]
 
 
 @dataclass(frozen=True, slots=True, eq=False)

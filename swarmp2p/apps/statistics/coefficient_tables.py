@@ -81,7 +81,7 @@ def describe_coefficients(
         point = tuple(math.nan if number is None else float(format(number, style)) for number in effect)
         if not each.term.is_intercept and not any(math.isinf(x) or (ratio_name and x <= 0) for x in point):
             series[label] = [point]
-    note = f"{SUPPRESSED} marks a coefficient that would describe or reveal a count below {results.min_count}."
+    note = f"{SUPPRESSED} marks a coefficient that could describe or reveal a count below {results.min_count}."
     head = ["term", *head, "standard error", "p"]
     yield Table(f"{name}_coefficients", "Coefficients", head, rows, note if withheld else "")
     if series:

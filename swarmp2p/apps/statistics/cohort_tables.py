@@ -13,7 +13,16 @@ from swarmp2p.adapters.statistics.cohort_result import CohortColumn, CohortResul
 from swarmp2p.adapters.statistics.results import StatisticsResults
 from swarmp2p.adapters.survival.fixed_point_sums import FloatArray
 from swarmp2p.apps.statistics import suppression
-from swarmp2p.apps.statistics.content import SUPPRESSED, UNDEFINED, Block, Notice, Plot, Table, label_with_unit
+from swarmp2p.apps.statistics.content import (
+    SUPPRESSED,
+    UNDEFINED,
+    Block,
+    Notice,
+    Plot,
+    Table,
+    explain_marks,
+    label_with_unit,
+)
 from swarmp2p.apps.statistics.published_counts import ALL_ROWS, MISSING, OTHER_SITES, SITE, Cell, PublishedCounts, cell
 from swarmp2p.ml.small_counts import select_publishable_parts
 
@@ -45,10 +54,6 @@ def describe_cohort(results: StatisticsResults, cohort: CohortResult, published:
         yield Notice(f"{results.site_names[warning.site]}, column {warning.column}: {warning.message}")
     published.shown[ALL_ROWS].append(cohort.overall.rows)
     published.few_valued |= {column.definition.name for column in cohort.columns if column.has_few_values}
-    note = (
-        "Counts are followed by their percentage of the table column's rows. Rare categories are merged, and "
-        f"{SUPPRESSED} marks a value that is suppressed to protect a count below {results.min_count}."
-    )
     everyone = _Group("all", cohort.overall.rows, {ALL_ROWS: cohort.overall})
     by_outcome = _group_by_outcome(cohort, published)
     columns = [_format_groups(cohort, groups, published) for groups in ([everyone], by_outcome) if groups]
@@ -58,9 +63,11 @@ def describe_cohort(results: StatisticsResults, cohort: CohortResult, published:
         rows = [
             [*label, *(text for part in texts for text in part)] for label, *texts in zip(labels, *parts, strict=True)
         ]
-        return Table(
-            name, title, ["column", "value", *(group.label for group in groups if group.members)], rows, note, 2
-        )
+        note = "Percentages refer to n, which includes missing values. Rare categories are merged with others. "
+        if any(row[1].startswith(OBSERVED_LABEL) for row in rows):
+            note += f'A row "{OBSERVED_LABEL}" merges all values of a column. '
+        head = ["column", "value", *(group.label for group in groups if group.members)]
+        return Table(name, title, head, rows, (note + explain_marks(rows, results.min_count)).strip(), 2)
 
     title = "Characteristics overall and by outcome" if by_outcome else "Characteristics"
     yield build_table("cohort", title, [everyone, *by_outcome], columns)

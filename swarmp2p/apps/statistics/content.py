@@ -63,6 +63,16 @@ class Publication:
     """The sections that only the report has."""
 
 
+def explain_marks(rows: Sequence[Sequence[str]], min_count: int) -> str:
+    """Return the sentences that explain the marks of suppression in a table. They are empty if it has none."""
+    texts, sentences = [text for row in rows for text in row], []
+    if SUPPRESSED in texts:
+        sentences.append(f"{SUPPRESSED} marks a value that is suppressed to protect a count below {min_count}.")
+    if any(text.startswith("≈") for text in texts):
+        sentences.append("≈ marks a rate that is rounded coarsely, because its counts are suppressed.")
+    return " ".join(sentences)
+
+
 def format_count(count: float | None) -> str:
     """Format a count, or the mark of a suppressed one for None."""
     return SUPPRESSED if count is None else str(round(count))

@@ -42,6 +42,9 @@ def _list_method_sentences(results: StatisticsResults) -> Iterator[str]:
             " and a fixed effect for each site" if settings.regression and settings.regression.site_effects else ""
         )
         yield f"A {family} regression of {model.outcome} was fitted to the complete cases, {fit}{effects}."
+        if not model.ridge:
+            tests = "t" if model.family == "linear" else "Wald"
+            yield f"Its coefficients have 95% {tests} intervals and two-sided p-values, from model-based standard errors."
         yield f"Its apparent performance was measured by {', '.join(model.performance.metrics)}."
         if model.family == "logistic":
             yield f"A predicted risk of at least {model.threshold:g} counted as positive."
@@ -87,10 +90,20 @@ def list_disclosures(results: StatisticsResults) -> Iterator[str]:
                 "The described sites sent their own figures, without their small counts. Participants can compute such "
                 "a count from the exact totals if no other site has withheld the same cell."
             )
+    if results.regression and results.regression.held_out:
+        yield (
+            "The leave-one-site-out validation revealed all of each site's regression sums to the participants, as the "
+            "difference between the totals with and without that site."
+        )
     if results.regression and results.regression.site_sizes:
         yield "Participants learned each site's exact numbers of analyzed rows and events, and any results for that site."
     if results.survival:
         yield "Participants learned the exact numbers of events and censored rows at every point of the time grid."
+        if results.survival.cox and not results.survival.cox.stratified:
+            yield (
+                "The Cox model is not stratified by site, so participants could compute the predictors of any row that "
+                "was the only one to leave the risk set at its time."
+            )
     yield (
         f"This report protects counts from 1 to {results.min_count - 1} against readers who see only this report and its "
         "files. Zeros are shown unless they would reveal such a count. The report is not differentially private, and a "

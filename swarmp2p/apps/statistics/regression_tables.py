@@ -17,6 +17,7 @@ from swarmp2p.apps.statistics.content import (
     Notice,
     Plot,
     Table,
+    explain_marks,
     format_count,
     format_estimate,
 )
@@ -25,6 +26,8 @@ from swarmp2p.apps.statistics.suppression import has_small, round_coarsely, sele
 from swarmp2p.ml.small_counts import list_cuts, select_publishable_parts
 
 THRESHOLD_METRICS = ("sensitivity", "specificity", "PPV", "NPV")
+MAX_SOLVABLE_PREDICTORS = 3
+"""The most categorical predictors for which a model has as many standard errors as their tables have unknown cells."""
 _METRIC_STYLES = {"Brier": ".3f", "RMSE": "#.3g", "MAE": "#.3g"}
 
 
@@ -38,6 +41,8 @@ class RegressionTables:
     shows_counts: bool = False
     hides_decisions: bool = False
     """Whether the model's decisions and curves are sums of the cells of a table that has a suppressed cell."""
+    hides_parts: bool = False
+    """Whether the performance in a subgroup or at a site could be solved for that part's table of the outcome."""
     hides_performance: bool = True
 
     @property
@@ -47,14 +52,17 @@ class RegressionTables:
     def describe_model(self) -> Iterator[Block]:
         """Yield the model's size, warnings, predictors and coefficients."""
         model, published, min_count = self.model, self.published, self.results.min_count
+        penalty = " Its ridge penalty shrinks the coefficients, so they have no intervals." * bool(model.ridge)
+        offset = " It has no offset, so it ignores differences in follow-up time." * (model.family == "poisson")
         event = f" The event is {model.outcome} = {', '.join(model.positive)}." if model.positive else ""
         yield (
             f"A {model.family.replace('poisson', 'Poisson')} regression of {model.outcome} was fitted to the rows that "
-            f"have the outcome and all predictors.{event}"
+            f"have the outcome and all predictors.{event}{offset}{penalty}"
         )
         yield from describe_warnings(self.results, model.warnings)
-        if not self._is_large(model.size) or published.has_rare_value(model.outcome):
-            yield Notice(f"The model is suppressed, because fewer than {min_count} rows have some outcome.")
+        is_rare = model.two_valued.get(model.outcome, min_count) < min_count or published.has_rare_value(model.outcome)
+        if is_rare or not self._is_large(model.size):
+            yield Notice(f"The model is suppressed, because a value of its outcome has fewer than {min_count} rows.")
             return
         self.shows_counts = not has_small(model.excluded_rows, min_count) and self._admit({ALL_ROWS: model.size})
         counts = {"analyzed rows": model.size.rows, "excluded rows": model.excluded_rows}
@@ -66,25 +74,41 @@ class RegressionTables:
         yield from describe_coefficients(
             self.results, "regression", model.coefficients, model.ratio_name, self._choose_withheld_terms()
         )
+        if self.hides_performance:
+            yield (
+                "The coefficients and the performance are suppressed. Without a continuous predictor, a reader could "
+                "solve them for the table of the predictors and the outcome, which may have a small count."
+            )
 
     def _choose_withheld_terms(self) -> set[Term]:
-        model, published = self.model, self.published
+        model, published, min_count = self.model, self.published, self.results.min_count
         rare = {
             (column, category)
             for column, sizes in model.category_sizes.items()
             for category, size in sizes.items()
             if not self._is_large(size)
         }
-        columns = {column for column in self._predictors if published.has_rare_value(column)}
+        columns = {
+            column
+            for column in self._predictors
+            if published.has_rare_value(column) or model.two_valued.get(column, min_count) < min_count
+        }
         rare_sites = {site for site, size in enumerate(model.site_sizes) if not self._is_large(size)}
         has_site_effects = any(each.term.site is not None for each in model.coefficients)
         # Without a continuous predictor, the coefficients and their standard errors are functions of a table's cells.
-        if all(column in model.category_sizes or column in published.few_valued for column in self._predictors):
+        if {*self._predictors} <= {*model.category_sizes, *model.two_valued, *published.few_valued}:
             columns |= {column for column, _ in rare} | {*filter(published.hides_part_of, self._predictors)}
             if has_site_effects and (rare_sites or published.hides_part_of(model.outcome, by_site=True)):
                 rare_sites.add(0)
+            factors = len(self._predictors) + has_site_effects
+            if factors <= MAX_SOLVABLE_PREDICTORS:
+                columns |= self._find_revealing_predictors(columns)
+                rare_sites |= {0} if SITE in columns else set()
+                self.hides_parts = model.outcome in model.two_valued
             self.hides_decisions = bool(columns) or (has_site_effects and 0 in rare_sites) or not self.shows_counts
-        self.hides_performance = self.hides_decisions and len(self._predictors) == 1
+            # The sums for these models do not show whether each cell has enough events.
+            self.hides_decisions |= self.hides_parts and factors > 1
+        self.hides_performance = {*self._predictors} <= columns and self.hides_decisions
         terms = [each.term for each in model.coefficients]
         without_reference = {
             term
@@ -96,13 +120,39 @@ class RegressionTables:
             return {*terms}
         return withheld | without_reference | {term for term in terms if term.is_intercept and without_reference}
 
+    def _find_revealing_predictors(self, withheld: set[str]) -> set[str]:
+        """Return the predictors whose coefficients reveal a small count, in a model that can be solved for its table."""
+        model, min_count = self.model, self.results.min_count
+        # The model gives its number of rows, which a reader could subtract from that of another analysis.
+        reveals_rows = not self.shows_counts and (self.results.cohort or self.results.survival)
+        # These models do not count the events or non-events behind some coefficients.
+        lacks_counts = model.outcome in model.two_valued and (
+            model.family == "linear" or (model.family == "poisson" and {*self._predictors} & {*model.two_valued})
+        )
+        if reveals_rows or lacks_counts:
+            return {*self._predictors}
+        columns = {
+            column
+            for column, sizes in model.category_sizes.items()
+            if column not in withheld
+            and not self._admit({cell(column, position): size for position, size in enumerate(sizes.values())})
+        }
+        for pair, rows in model.smallest_cells.items():
+            if rows < min_count and withheld.isdisjoint(pair):
+                columns.update(pair)
+        return columns
+
     def describe_performance(self) -> Iterator[Block]:
         """Yield the apparent performance, its curves, and the performance in subgroups."""
         if self.hides_performance:
             return
         model, min_count = self.model, self.results.min_count
         overall = model.performance
-        yield "The performance in this section is apparent: it was measured on the rows to which the model was fitted."
+        yield (
+            "The performance in this section is apparent: it was measured on the rows to which the model was fitted."
+            + " The fit forces observed/expected to be 1 over all rows, so that is no evidence of good calibration."
+            * (model.family != "linear")
+        )
         confusion = None if self.hides_decisions or has_small(overall.confusion or 0, min_count) else overall.confusion
         texts = self._format_metrics(overall, [*overall.metrics], exact=self.shows_counts, decisions=bool(confusion))
         rows = [[name, text] for name, text in zip(overall.metrics, texts, strict=True)]
@@ -111,11 +161,17 @@ class RegressionTables:
                 [name.replace("_", " "), format_count(count if confusion and self.shows_counts else None)]
                 for name, count in overall.confusion._asdict().items()
             ]
-        yield Table("performance", "All rows", ["metric", "value (95% CI)"], rows, self._note(exact=self.shows_counts))
+        yield Table("performance", "All rows", ["metric", "value (95% CI)"], rows, self._note(rows))
         if not self.hides_decisions:
             yield from self._describe_curves(
                 [(confusion.false_negatives, confusion.true_negatives)] if confusion else []
             )
+        if self.hides_parts and (model.subgroups or model.held_out):
+            yield (
+                "The performance by subgroup and by site is suppressed. The model makes so few distinct predictions "
+                "that a reader could solve it for small counts."
+            )
+            return
         for number, (column, parts) in enumerate(model.subgroups.items(), 1):
             yield self._describe_subgroups(f"subgroups_{number}", column, parts, decisions=bool(confusion))
 
@@ -190,12 +246,12 @@ class RegressionTables:
             self._format_part(category, parts.get(category), exact=exact, decisions=category in with_decisions)
             for category in names
         ]
-        return Table(name, f"By {column}", [column, *self._part_headings()], rows, self._note(exact=exact))
+        return Table(name, f"By {column}", [column, *self._part_headings()], rows, self._note(rows))
 
     def describe_held_out_sites(self) -> Iterator[Block]:
         """Yield the performance at each site of the model that was fitted to all other sites."""
         model, min_count = self.model, self.results.min_count
-        if self.hides_performance or not model.held_out:
+        if self.hides_performance or self.hides_parts or not model.held_out:
             return
         yield "Each row shows the performance at one site of a model that was fitted to all other sites."
         sizes = {cell(SITE, site): size for site, size in enumerate(model.site_sizes)}
@@ -208,9 +264,7 @@ class RegressionTables:
             rows.append(self._format_part(name, part, exact=exact, decisions=decisions))
             if part is None and self._is_large(size):
                 rows[-1][1:] = [UNDEFINED] * (len(rows[-1]) - 1)
-        yield Table(
-            "leave_one_site_out", "By held-out site", ["site", *self._part_headings()], rows, self._note(exact=exact)
-        )
+        yield Table("leave_one_site_out", "By held-out site", ["site", *self._part_headings()], rows, self._note(rows))
 
     def _part_metrics(self) -> list[str]:
         return [name for name in self.model.performance.metrics if name not in ("PPV", "NPV")]
@@ -240,16 +294,13 @@ class RegressionTables:
                 texts.append(format_estimate(estimate, _METRIC_STYLES.get(name, ".2f")))
         return texts
 
-    def _note(self, *, exact: bool) -> str:
-        note = f"{SUPPRESSED} marks a value that is suppressed to protect a count below {self.results.min_count}."
-        if self.model.family != "logistic":
-            return note
-        note = f"A predicted risk of {self.model.threshold:g} or more counts as positive. {note}"
-        return note if exact else f"{note} ≈ marks a rate that is rounded coarsely, because its counts are suppressed."
+    def _note(self, rows: Sequence[Sequence[str]]) -> str:
+        threshold = f"A predicted risk of {self.model.threshold:g} or more counts as positive. "
+        return (threshold * (self.model.family == "logistic") + explain_marks(rows, self.results.min_count)).strip()
 
     def _is_large(self, size: GroupSize) -> bool:
         counts = [size.rows] if size.events is None else [size.rows, size.events]
-        if self.model.family == "logistic":
+        if size.events is not None and size.events <= size.rows and self.model.outcome in self.model.two_valued:
             counts.append(size.rows - (size.events or 0))
         return min(counts) >= self.results.min_count
 

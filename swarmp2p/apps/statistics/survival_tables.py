@@ -18,6 +18,7 @@ from swarmp2p.apps.statistics.content import (
     Notice,
     Plot,
     Table,
+    explain_marks,
     format_count,
     format_estimate,
     format_p_value,
@@ -35,6 +36,10 @@ def describe_survival(
     results: StatisticsResults, survival: SurvivalResult, settings: SurvivalSettings, published: PublishedCounts
 ) -> Iterator[Block]:
     """Yield the Kaplan-Meier curves, their tables and the log-rank tests."""
+    yield (
+        f"The event is recorded in the column {settings.event}. Follow-up is censored at {settings.time} = "
+        f"{settings.horizon:g}, so later events are not counted."
+    )
     yield from describe_warnings(results, survival.warnings)
     curves, min_count = survival.kaplan_meier.curves, results.min_count
     events = {name: int(curve.events.sum()) for name, curve in curves.items()}
@@ -70,15 +75,20 @@ def describe_survival(
         if len(points) > 1:
             series[name] = points
     group = survival.groups or "group"
-    note = f"{SUPPRESSED} marks a value that is suppressed to protect a count below {min_count}."
-    yield Table("survival_groups", "Follow-up", [group, "rows", "events", f"median {time}"], summary, note)
+    head = [group, "rows", "events", f"median survival in {time}" + " (95% CI)" * exact]
+    yield Table("survival_groups", "Median survival", head, summary, explain_marks(summary, min_count))
     if series:
-        caption = "The Kaplan-Meier estimates at the ends of the table's intervals, joined by straight lines."
+        by_group = f" by {group}" * bool(survival.groups)
+        caption = (
+            f"The Kaplan-Meier estimates{by_group} at the ends of the table's intervals, joined by straight lines."
+        )
         yield Plot("survival", caption + " The bands are 95% confidence intervals." * exact, series, time)
         head = [group, time, "at risk", "events", "censored", "survival at the end" + " (95% CI)" * exact]
         note = f"Intervals are merged until none has 1 to {min_count - 1} events or censored rows."
         if not exact:
             note = "The counts are suppressed and the estimates are rounded coarsely, to protect a small count."
+        if any(points[-1][0] != settings.horizon for points in series.values()):
+            note += " A curve ends early if few or no rows remain at risk."
         yield Table("survival", "Kaplan-Meier estimates", head, rows, note, 2)
     tests = {"log-rank": survival.kaplan_meier.log_rank, "log-rank, stratified by site": survival.stratified_log_rank}
     rows = [
@@ -119,7 +129,9 @@ def describe_cox_model(
     withheld = {
         term
         for term in (each.term for each in cox.coefficients)
-        if {(term.column, term.category), (term.column, term.reference)} & rare or published.has_rare_value(term.column)
+        if {(term.column, term.category), (term.column, term.reference)} & rare
+        or published.has_rare_value(term.column)
+        or cox.two_valued.get(term.column, min_count) < min_count
     }
     yield from describe_coefficients(results, "cox", cox.coefficients, "hazard ratio", withheld)
 
