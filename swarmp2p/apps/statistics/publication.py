@@ -7,6 +7,7 @@ from swarmp2p.apps.statistics.content import Block, Notice, Publication
 from swarmp2p.apps.statistics.published_counts import PublishedCounts
 from swarmp2p.apps.statistics.regression_tables import RegressionTables
 from swarmp2p.apps.statistics.survival_tables import describe_cox_model, describe_survival
+from swarmp2p.control.terms.summary import SWARM_PURPOSE_PLACEHOLDER_PREFIX
 
 _TITLES_BY_SETTINGS_SECTION = {
     "cohort": narrative.COHORT,
@@ -42,4 +43,5 @@ def prepare_publication(results: StatisticsResults) -> Publication:
     for section, error in results.errors.items():
         sections[_TITLES_BY_SETTINGS_SECTION[section]] = [Notice(f"This analysis has no result. {error}")]
     summary = f"These results cover the rows of all participating sites: {', '.join(results.site_names)}."
-    return Publication(results.title or "Federated statistics", results.purpose, summary, sections, appendix)
+    purpose = "" if results.purpose.startswith(SWARM_PURPOSE_PLACEHOLDER_PREFIX) else results.purpose
+    return Publication(results.title or "Federated statistics", purpose, summary, sections, appendix)
