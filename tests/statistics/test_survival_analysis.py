@@ -108,9 +108,11 @@ def test_unsuitable_data_and_settings_are_refused(table, changes, options, messa
 def test_the_order_of_the_outcome_categories_does_not_decide_what_the_event_is(table, event, no_event):
     coded = table.assign(event=pd.Categorical(np.where(table.event, event, no_event), [event, no_event]))
     settings = {"outcome": "event", "survival": {"time": "time", "event": "event", **GRID}}
-    with pytest.raises(ConfigError, match="unclear which values of the column 'event'"):
-        SurvivalAnalysis(prepare(coded, **settings)[0])
-    plan, sites = prepare(coded, positive=[event], **settings)
+    if event != "yes":
+        with pytest.raises(ConfigError, match="unclear which values of the column 'event'"):
+            SurvivalAnalysis(prepare(coded, **settings)[0])
+        settings["positive"] = [event]
+    plan, sites = prepare(coded, **settings)
     assert run_in_process(SurvivalAnalysis(plan), sites).kaplan_meier.events == table.event.sum()
 
 
