@@ -25,8 +25,8 @@ def format_simulation_results(history: History, *, is_script: bool) -> Iterator[
     if history.held_out:
         if is_script:
             main = history.rounds[-1].metric_name
-            marked = {member: prefix_script_metric_names(metrics, main) for member, metrics in history.held_out.items()}
-            history = replace(history, held_out=marked)
+            marked = ((name, prefix_script_metric_names(metrics, main)) for name, metrics in history.held_out.items())
+            history = replace(history, held_out=dict(marked))
         yield history.held_out_table()
     if history.held_out_details:
         yield from _format_details(history.held_out_details, is_script, " (held out)")

@@ -157,7 +157,7 @@ def _admit_counts(
 
 
 def _split_by_event(settings: SurvivalSettings, sizes: Mapping[Cell, tuple[int, int]]) -> dict[Cell, int]:
-    counts = {}
+    counts: dict[Cell, int] = {}
     for key, (rows, events) in sizes.items():
         counts |= {key: rows, key | cell(settings.event, 1): events, key | cell(settings.event, 0): rows - events}
     return counts
