@@ -47,13 +47,17 @@ NODE_LOG_FILE = "node.log"
 
 def create_project(run: RunState, path: Path) -> TrainingScriptRunner:
     """Create a project directory with a run's approved script, dataset and parameters, and return its script runner."""
+    _write_project_files(run, path)
+    return configure_project(run, path)
+
+
+def _write_project_files(run: RunState, path: Path) -> None:
     site, study = run.study.store.site, run.study
     remove_tree(path)
     (path / PEER_HOME_DIR).mkdir(parents=True, mode=0o700)
     site.load_program(study.id, study.plan.program).write(path / TRAINING_SCRIPT_DIR)
     terms = planned_terms(study.plan, len(study.plan.training_sites(run.index)))
     write_file_readable_by_others(path / DRAFT_MANIFEST_FILE, render_manifest_toml_for_script(terms))
-    return configure_project(run, path)
 
 
 def configure_project(run: RunState, path: Path) -> TrainingScriptRunner:
@@ -105,7 +109,12 @@ class RunFolder:
         source = self.path
         if not self.exists:
             source = latest.with_name(f".{latest.name}.part")
-            create_project(run, source)
+            site = run.study.store.site
+            if run.finished and site.approval(run.study.id) is None:  # The folder gets results, but no dataset.
+                _write_project_files(run, source)
+                StudyRunSettings(str(site.path), dict(run.plan.params), "", 1).save(source)
+            else:
+                create_project(run, source)
             generate_and_save_member_key(source / PEER_HOME_DIR)
             name, plan = run.study.store.names()[run.study.store.site.id], run.study.plan
             NodeSettings(name=name, tell=plan.tell, lend=plan.lend).save(source / PEER_HOME_DIR)

@@ -116,11 +116,17 @@ class Scheduler:
     def _open_runs(self, study: StudyState) -> Iterator[RunState]:
         """Yield the runs of an approved study that have not ended, and see to the others and to the study's script."""
         ctx, status = self._ctx, study.status
-        if status not in ("declined", "expired") and not ctx.site.program_file(study.id).exists():
+        needs_script = status not in ("declined", "expired") or any(run.finished for run in study.runs)
+        if needs_script and not ctx.site.program_file(study.id).exists():
             self._want(study.id, "script", partial(self._fetch_script, study))
             return
-        if ctx.me not in ctx.store.by_author(Approval, study.id) or ctx.site.approval(study.id) is None:
+        if ctx.me not in ctx.store.by_author(Approval, study.id):
             self._settled.update([study.id] if status in ("declined", "expired") else [])
+            return
+        if ctx.site.approval(study.id) is None:  # The site was restored from an older backup, so it only gets results.
+            for run in study.runs:
+                if run.finished and (run.id in self._tasks or not is_settled(run)):
+                    self._want(run.id, "settle", partial(self._settle, run))
             return
         if status == "paused":
             self._waiting[study.id] = (
@@ -152,7 +158,8 @@ class Scheduler:
             else:
                 ctx.site.save_program(study.id, program)
                 name, proposer = study.directory.name, ctx.store.names()[study.proposer]
-                ctx.report(f"{proposer} proposes the study {name}. Review it with `swarmp2p study approve {name}`.")
+                if study.needs_review:
+                    ctx.report(f"{proposer} proposes the study {name}. Review it with `swarmp2p study approve {name}`.")
                 return
             finally:
                 download.unlink(missing_ok=True)
