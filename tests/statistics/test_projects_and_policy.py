@@ -178,6 +178,7 @@ def test_the_review_says_what_is_computed_and_disclosed(store):
         ({"program/analysis.toml": REGRESSION}, {}, "more than the standard cohort table"),
         ({"program/analysis.toml": ("[cohort]", 'outcome = "stage"\n[cohort]')}, {}, "not the label"),
         ({"study.toml": '[schedule]\nevery = "1d"\ntimes = 2'}, {}, "not a single, immediate run"),
+        ({"study.toml": "expires = 2999-01-01"}, {}, "does not expire within 90 days"),
         ({"study.toml": ('"all"', '["south", "west"]')}, {}, "another set of sites"),
         ({"draft.toml": ("200", "5000")}, {}, "differs from the standard settings"),
         ({"draft.toml": 'merge.rule = "weighted_mean"'}, {}, "hides each site's sums"),

@@ -5,6 +5,7 @@ import json
 import logging
 import textwrap
 import time
+from collections import Counter
 from collections.abc import Collection, Iterator, Mapping
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -24,7 +25,7 @@ from swarmp2p.apps.studies.site import DEFAULT_DATASET, SITE_SETTINGS_FILE, Site
 from swarmp2p.apps.studies.state import StudyState, list_studies
 from swarmp2p.apps.studies.statistics_study import read_policy_decision, require_suitable_study, save_policy_decision
 from swarmp2p.apps.studies.store import DocumentStore
-from swarmp2p.apps.studies.study_file import proposed_terms_text
+from swarmp2p.apps.studies.study_file import DEFAULT_DAYS_AFTER_LAST_START, proposed_terms_text
 from swarmp2p.apps.studies.terms import planned_terms
 from swarmp2p.common.project_dir import (
     DATA_DICTIONARY_FILE,
@@ -126,6 +127,9 @@ def _find_objections(study: StudyState, policy: StatisticsPolicy) -> Iterator[st
         yield "its outcome is not the label of the data dictionary"
     if len(plan.runs) > 1 or plan.runs[0].not_before:
         yield "it is not a single, immediate run"
+    # Otherwise a proposer could collect approvals for years and use them all at once. One day allows for clock errors.
+    if plan.expires > time.time() + (DEFAULT_DAYS_AFTER_LAST_START + 1) * SECONDS_PER_DAY:
+        yield f"it does not expire within {DEFAULT_DAYS_AFTER_LAST_START} days"
     require_suitable_study(plan, program)
     terms = planned_terms(plan, len(plan.sites))
     is_standard = plan.chain == "embedded" and plan.tell is None and plan.max_model_size <= MAX_MODEL_SIZE
@@ -139,11 +143,10 @@ def _find_objections(study: StudyState, policy: StatisticsPolicy) -> Iterator[st
 
 def _find_sites(store: DocumentStore, entries: Collection[str]) -> set[str]:
     """Convert names to site IDs. Any other entry is kept, so that a mistake never makes the policy cover more."""
-    names = store.names()
-    # A site must not be able to take another's place by using that site's key address as its name.
-    by_name = {
-        names[site].casefold(): site for site in store.roster.sites if not names[site].casefold().startswith("0x")
-    }
+    names = {site: name.casefold() for site, name in store.names().items() if site in store.roster.sites}
+    uses = Counter(names.values())
+    # A site must not be able to take another's place by using that site's name or key address as its own name.
+    by_name = {name: site for site, name in names.items() if uses[name] == 1 and not name.startswith("0x")}
     return {by_name.get(entry.casefold(), entry.casefold()) for entry in entries}
 
 
