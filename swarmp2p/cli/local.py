@@ -177,7 +177,8 @@ def _create_project(folder: Path, texts: dict[str, str], data: Path | None, note
 
     This is atomic unless the directory already exists.
     """
-    texts = texts | {".gitignore": f"{PEER_HOME_DIR}/\n{DATA_DIR}/\n{RESULTS_DIR}/\n{SIMULATED_RESULTS_DIR}/\n"}
+    ignored = f"{PEER_HOME_DIR}/\n{DATA_DIR}/\n{RESULTS_DIR}/\n{SIMULATED_RESULTS_DIR}/\n"
+    texts = texts | {".gitignore": ignored + texts.get(".gitignore", "")}
     staging = folder if folder.exists() else folder.with_name(f".{folder.name}.part")
     if staging != folder:
         shutil.rmtree(staging, ignore_errors=True)

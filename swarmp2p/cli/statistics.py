@@ -49,6 +49,7 @@ def build_statistics_project_files(
     program = draft_statistics_program(drafted.text, "all")
     readme = resources.files("swarmp2p.apps.templates").joinpath("README_statistics.md").read_text(encoding="utf-8")
     texts = {f"{TRAINING_SCRIPT_DIR}/{file}": text for file, text in program.items()}
+    texts[".gitignore"] = "*.safetensors\n"  # The models hold exact counts.
     return texts | {DRAFT_MANIFEST_FILE: statistics_draft_text(name), "README.md": readme.replace("my-swarm", name)}, (
         *drafted.notes,
         f"The outcome is the column {drafted.label!r}. Choose the analyses in {TRAINING_SCRIPT_DIR}/{ANALYSIS_FILE}.",
