@@ -31,7 +31,7 @@ def is_builtin_statistics(files: Mapping[str, bytes]) -> bool:
 
 def runs_statistics(files: Mapping[str, bytes]) -> bool:
     """Return whether a program starts the built-in analyses. It may also contain code of its own."""
-    return ANALYSIS_FILE in files and b"swarmp2p.run_statistics(" in files.get(TRAINING_SCRIPT_FILE, b"")
+    return ANALYSIS_FILE in files and b"run_statistics(" in files.get(TRAINING_SCRIPT_FILE, b"")
 
 
 def is_statistics_project(folder: Path) -> bool:

@@ -37,6 +37,7 @@ from tests.statistics.programs import COLUMNS, DICTIONARY, REGRESSION
 
 KEYS = {name: Key.from_seed(f"site {name}") for name in ("north", "south", "west", "east")}
 PATIENTS = simulate_patients(rows=300)
+BY_STAGE = ('label = "ill"', 'label = "stage"')
 POLICY = StatisticsPolicy(
     datasets=("default",),
     proposers=("north",),
@@ -177,6 +178,11 @@ def test_the_review_says_what_is_computed_and_disclosed(store):
         ({"program/data.toml": "\n"}, {}, "not the approved data dictionary"),
         ({"program/analysis.toml": REGRESSION}, {}, "more than the standard cohort table"),
         ({"program/analysis.toml": ("[cohort]", 'outcome = "stage"\n[cohort]')}, {}, "not the label"),
+        (
+            {"program/data.toml": BY_STAGE, "program/analysis.toml": ("[cohort]", 'positive = ["III"]\n[cohort]')},
+            {"dictionary": hashlib.sha256(DICTIONARY.replace(*BY_STAGE).encode()).hexdigest()},
+            "single out categories",
+        ),
         ({"study.toml": '[schedule]\nevery = "1d"\ntimes = 2'}, {}, "not a single, immediate run"),
         ({"study.toml": "expires = 2999-01-01"}, {}, "does not expire within 90 days"),
         ({"study.toml": ('"all"', '["south", "west"]')}, {}, "another set of sites"),

@@ -125,6 +125,9 @@ def _find_objections(study: StudyState, policy: StatisticsPolicy) -> Iterator[st
         yield "it asks for more than the standard cohort table"
     if files.settings.outcome not in (None, files.dictionary.label):
         yield "its outcome is not the label of the data dictionary"
+    label = next((column for column in files.dictionary.fields if column.name == files.dictionary.label), None)
+    if files.settings.positive and (label is None or len(label.allowed_values) > 2):
+        yield "it uses `positive` to single out categories of the outcome"
     if len(plan.runs) > 1 or plan.runs[0].not_before:
         yield "it is not a single, immediate run"
     # Otherwise a proposer could collect approvals for years and use them all at once. One day allows for clock errors.
@@ -221,6 +224,7 @@ def describe_policy(policy: StatisticsPolicy | None, names: Mapping[SiteId, str]
         f"is `{policy.dictionary}`. No code of the proposer runs. Every other study waits for a person.",
         "**All of these sites get the exact totals, before small counts are suppressed.** The totals include fine "
         "histograms of each numeric column by outcome. If few rows change between two cohort tables, the difference "
-        "between their totals reveals those rows. Each study's `REVIEW.md` lists what it disclosed.",
+        "between their totals reveals those rows. If a dataset's `own.toml` sets `shareSiteStatistics`, these tables "
+        "also describe this site on its own. Each study's `REVIEW.md` lists what it disclosed.",
     ]
     return "\n\n".join(textwrap.fill(text, 120, break_long_words=False, break_on_hyphens=False) for text in paragraphs)
