@@ -29,7 +29,11 @@ time.time = lambda: real_time() + {offset}
 """A `sitecustomize` module that shifts the clock of every command, including the chain's process."""
 
 
-@pytest.mark.parametrize("path", ARCHIVES, ids=lambda path: path.name.partition(".")[0])
+@pytest.mark.parametrize(
+    "path",
+    [ARCHIVES[0], *(pytest.param(path, marks=pytest.mark.long) for path in ARCHIVES[1:])],
+    ids=lambda path: path.name.partition(".")[0],
+)
 def test_folders_resume_admit_the_holder_of_a_ticket_and_finish(tmp_path, path):
     require_tools()
     with tarfile.open(path) as archive:

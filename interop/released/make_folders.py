@@ -23,17 +23,9 @@ CACHES = ("bytecode", "packages", "scratch")
 
 
 def write_script(folder: Path) -> None:
-    """Make the template report cases, and train slowly enough to be stopped in a round."""
+    """Make the template train slowly enough to be stopped in a round."""
     script = folder / "program" / "train.py"
     edit(script, "import numpy as np\n", "import time\n\nimport numpy as np\n")
-    edit(script, "import part", "import Cases, part")
-    edit(script, "def accuracy() -> float:", "def accuracy() -> Cases:")
-    edit(
-        script,
-        'return float(((x[tests] @ weights["weight"] + weights["bias"]).argmax(axis=1) == y[tests]).mean())',
-        'powers = np.exp(x[tests] @ weights["weight"] + weights["bias"])\n'
-        '    return Cases(y[tests], powers / powers.sum(axis=1, keepdims=True), classes=["a", "b", "c"], rows=tests)',
-    )
     edit(script, "        callback.on_batch_end()", "        time.sleep(0.03)\n        callback.on_batch_end()")
     edit(folder / "draft.toml", "max_rounds = 20", f"max_rounds = {FIRST_ROUNDS}")
 
@@ -69,7 +61,7 @@ def remove_paths(disks: Path, paths: dict[str, str]) -> None:
     for folder in disks.glob("*/heart"):
         for name in CACHES:
             shutil.rmtree(folder / "me" / name, ignore_errors=True)
-        for file in (folder / "REVIEW.md", folder / "me" / "notices.json"):
+        for file in (*folder.glob("**/REVIEW.md"), *folder.glob("me/notices.json"), *folder.glob("me/reviews.json")):
             text = file.read_text()
             for path, neutral in paths.items():
                 text = text.replace(path, neutral)

@@ -1,16 +1,37 @@
 """Archives the final model of built-in analyses in the current format. See README.md in this directory."""
 
 import lzma
+from dataclasses import replace
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
+from swarmp2p import Cases, CaseScores
 from swarmp2p.adapters.statistics.model_format import FORMAT_VERSION
 from swarmp2p.adapters.statistics.simulation import simulate_sites
+from swarmp2p.apps.studies.statistics_study import POLICY_DECISION_FILE
+from swarmp2p.common.project_dir import save_command_state
+from swarmp2p.dataplane.content.unixfs import cid_text
+from swarmp2p.ml.detailed_results import DetailedResults
+from swarmp2p.peer.evaluation.signed_results import EvaluationResult
 from tests.statistics.model_sites import simulate_patients
 from tests.statistics.programs import COHORT, COLUMNS, DICTIONARY, REGRESSION, SURVIVAL, make_learners
 
 ARCHIVES = Path(__file__).parent / "statistics"
 ANALYSIS = f'{COHORT}\n{REGRESSION}subgroups = ["stage"]\nleave_one_site_out = true\n\n{SURVIVAL}groups = "stage"\n'
+
+
+def example_details() -> DetailedResults:
+    """Return detailed evaluation results in which every part is filled."""
+    cases = Cases([1, 0, 1, 0], [0.9, 0.3, 0.1, 0.6], threshold=0.2, groups={"sex": ["f", "m", "f", "m"]})
+    assert cases.details is not None
+    return replace(cases.details, case_scores=CaseScores({"Dice": [0.5, 0.75, 1.0, 1.0]}).details.case_scores)
+
+
+def write_small_formats(folder: Path) -> None:
+    """Write one result of a signed statement with its `details`, and a decision of a site's statistics policy."""
+    result = EvaluationResult(model=cid_text(bytes(32), 100), round=1, numbers={"AUC": 0.5}, details=example_details())
+    (folder / "evaluation_result.json").write_text(result.model_dump_json() + "\n")
+    save_command_state(folder / POLICY_DECISION_FILE, {"approved": 1_800_000_000.0})
 
 
 def main() -> None:
@@ -22,6 +43,7 @@ def main() -> None:
     with TemporaryDirectory() as directory:
         simulate_sites(make_learners(table, ANALYSIS), 50).save(model := Path(directory, "model.safetensors"))
         (folder / "model.safetensors.xz").write_bytes(lzma.compress(model.read_bytes()))
+    write_small_formats(folder)
 
 
 if __name__ == "__main__":

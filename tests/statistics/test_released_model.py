@@ -8,11 +8,14 @@ import pytest
 from statsmodels.discrete.discrete_model import Logit
 from statsmodels.duration.hazard_regression import PHReg
 
-from interop.released.make_statistics import ARCHIVES
+from interop.released.make_statistics import ARCHIVES, example_details
 from swarmp2p.adapters.statistics import read_statistics
 from swarmp2p.adapters.statistics.model_format import FORMAT_VERSION
 from swarmp2p.adapters.statistics.simulation import simulate_sites
+from swarmp2p.apps.studies.statistics_study import POLICY_DECISION_FILE
+from swarmp2p.common.project_dir import read_saved_command_state
 from swarmp2p.ml.merge.tensors import read_weights
+from swarmp2p.peer.evaluation.signed_results import EvaluationResult
 from tests.statistics.programs import make_learners
 
 
@@ -43,3 +46,9 @@ def test_the_current_format_has_the_archived_tensors_and_counts(tmp_path):
     assert {key: now[key].shape for key in now} == {key: then[key].shape for key in then}
     for key in (key for key in then if key.endswith("counts")):
         assert np.abs(now[key] - then[key]).max() <= 2, key  # Masking leaves a residue of one unit in 1,024.
+
+
+def test_archived_evaluation_details_and_policy_decisions_open():
+    result = EvaluationResult.model_validate_json((ARCHIVES / "1" / "evaluation_result.json").read_text())
+    assert result.details == example_details()
+    assert read_saved_command_state(ARCHIVES / "1" / POLICY_DECISION_FILE) == {"approved": 1_800_000_000.0}
