@@ -1,76 +1,31 @@
 """Checks whether the small counts of a report follow from its files, by integer programming.
 
 The unknowns are the cells of several cross-tabulations of the rows, which must agree on their shared margins. Each
-published count, percentage and rate constrains them. A small count is recovered if it has the same value in every solution.
-This module shares no code with the suppression. It expects a binary outcome `ill` and a logistic model.
+published count, percentage, rate and confidence interval of a model's performance constrains them. A small count is
+recovered if it has the same value in every solution. This module shares no code with the suppression. It expects a binary
+column `ill`, and a model whose outcome has no missing values. Any binary outcome must be that column.
 """
 
-import csv
-import html
-import io
 import itertools
 import re
 from collections import Counter
+from dataclasses import replace
 
 import numpy as np
 import pandas as pd
 from scipy.optimize import Bounds, LinearConstraint, milp
 from scipy.sparse import coo_array
 
-YES_NO, DECISIONS = (
-    ("no", "yes"),
-    {"true positives": (1, 1), "false positives": (0, 1), "false negatives": (1, 0), "true negatives": (0, 0)},
+from tests.statistics.interval_inversion import (
+    list_linear_rows,
+    list_linear_sizes,
+    list_logistic_sizes,
+    list_poisson_events,
+    list_runs,
 )
+from tests.statistics.report_outputs import read_tables
 
-
-def read_tables(files):
-    return {name[:-4]: [*csv.reader(io.StringIO(text))] for name, text in files.items() if name.endswith(".csv")}
-
-
-def assert_page_and_text_add_nothing(files, text):
-    """Check that the page's tables, the terminal's tables and the plotted coordinates only repeat the CSV files."""
-    tables, page = read_tables(files), files["report.html"]
-    displayed = re.findall(r'<table class="results" id="(\w+)">(.*?)</table>', page, re.DOTALL)
-    assert len(displayed) == page.count("<table")
-    for name, body in displayed:
-        rows = [
-            re.findall(r"<t[hd](?: [^>]*)?>(.*?)</t[hd]>", row) for row in re.findall(r"<tr.*?</tr>", body, re.DOTALL)
-        ]
-        assert [[html.unescape(re.sub("<.*?>", "", cell)) for cell in row] for row in rows] == tables[name]
-    exported = [row for table in tables.values() for row in table]
-    assert all(re.split(r"  +", line.strip()) in exported for line in text.splitlines() if line.startswith("  "))
-    for caption, body in re.findall(r'<figure role="img" aria-label="(.*?)">(.*?)</figure>', page, re.DOTALL):
-        paths = [np.array(re.findall(r"[ML] (\S+) (\S+)", d), float) for d in re.findall(r'<path d="([^"C]*)"', body)]
-        if "ROC" in caption:
-            _assert_drawn(paths, [np.array(tables["roc"][1:], float)])
-        elif "calibration" in caption:
-            _assert_drawn(paths, [np.array([row[3:5] for row in tables["calibration"][1:]], float)])
-        elif "Kaplan" in caption:
-            groups = itertools.groupby(tables["survival"][1:], lambda row: row[0])
-            points = [
-                [(0, 1), *((row[1].split()[-1], row[5].strip("≈").split()[0]) for row in rows)] for _, rows in groups
-            ]
-            _assert_drawn(paths, [np.array(curve, float) for curve in points])
-        elif "distributions" in caption:
-            columns = itertools.groupby(tables["histograms"][1:], lambda row: row[0])
-            for svg, (_, rows) in zip(body.split("<svg")[1:], columns, strict=True):
-                bars = re.findall(r'<path d="M (\S+) \S+\s+L (\S+) [^"]*"[^>]*#0072b2', svg)
-                scale = np.diff(np.array(bars, float)).ravel() / [int(row[2]) for row in rows]
-                assert np.allclose(scale, scale[0], rtol=1e-4)
-
-
-def _assert_drawn(paths, curves):
-    def fits(path, curve):
-        designs = [np.c_[np.ones(len(curve)), curve[:, axis]] for axis in (0, 1)]
-        return all(
-            np.allclose(x @ np.linalg.lstsq(x, y, rcond=None)[0], y, atol=1e-3)
-            for x, y in zip(designs, path.T, strict=True)
-        )
-
-    for curve in curves:
-        assert any(len(path) == len(curve) and fits(path, curve) for path in paths)
-    # Frames and legends have up to five vertices. A longer line must be a published curve.
-    assert {len(path) for path in paths if len(path) > 5} <= {len(curve) for curve in curves}
+DECISIONS = {"true positives": (1, 1), "false positives": (0, 1), "false negatives": (1, 0), "true negatives": (0, 0)}
 
 
 class Reconstruction:
@@ -82,8 +37,10 @@ class Reconstruction:
             results.regression,
             results.plan.settings.survival,
         )
-        self.sites, self.targets = results.site_names, []
+        self.sites, self.targets, self.possible_counts = results.site_names, [], np.arange(1, len(table) + 1)
         self.columns = {column.definition.name: column for column in results.cohort.columns}
+        if self.columns["ill"].edges:
+            self.columns["ill"] = replace(self.columns["ill"], edges=(1.0,))
         self.levels = {"site": len(self.sites), "used": 2, "positive": 2, "held out positive": 2, "risk": 10}
         codes = pd.DataFrame({"site": table["site"]})
         for name, column in self.columns.items():
@@ -92,6 +49,7 @@ class Reconstruction:
             codes[name] = values.astype(int) if column.categories else np.searchsorted(column.edges, values, "right")
             codes.loc[table[name].isna(), name] = self.levels[name] - 1
         self.levels["ill"] = 2
+        self.is_complete = table[[*results.plan.settings.regression.predictors]].notna().all(axis=1)
         self._declare_unknowns(results)
         self._list_targets(codes, results)
         self._read_cohort()
@@ -130,6 +88,20 @@ class Reconstruction:
             value = float(text.strip("≈").split()[0])
             self.require([(1, part), (-(value - tolerance) + 1e-9, whole)], 0, np.inf)
             self.require([(1, part), (-(value + tolerance) - 1e-9, whole)], -np.inf, 0)
+
+    def choose(self, options, *quantities):
+        """Require that the quantities lie in the ranges of one option. An option has a (low, high) for each quantity."""
+        assert len(options), "No count gives the published intervals."
+        chosen = self.size + np.arange(len(options))
+        self.size += len(options)
+        self.require([(1, chosen)], 1, 1)
+        for cells, ranges in zip(quantities, zip(*options, strict=True), strict=True):
+            for side, limits in enumerate(((0, np.inf), (-np.inf, 0))):
+                bounds = [(-bound[side], [index]) for bound, index in zip(ranges, chosen, strict=True)]
+                self.require([(1, cells), *bounds], *limits)
+
+    def choose_count(self, counts, where):
+        self.choose([[run] for run in list_runs(counts)], self.cells(where))
 
     def _declare_unknowns(self, results):
         self.add_table("site", "ill", "used")
@@ -181,13 +153,18 @@ class Reconstruction:
             ]
         for where, decision, part in parts:
             used = where | {"used": 1}
-            found += [(used | {"ill": 1}, part.size.events), (used | {"ill": 0}, part.size.rows - part.size.events)]
+            found.append((used, part.size.rows))
+            if self.model.outcome == "ill" and part.size.events is None:
+                rows = codes[(codes[[*where]] == [*where.values()]).all(axis=1) & self.is_complete]
+                found += [(used | {"ill": ill}, count) for ill, count in Counter(rows["ill"]).items()]
+            elif self.model.outcome == "ill":
+                found += [(used | {"ill": 1}, part.size.events), (used | {"ill": 0}, part.size.rows - part.size.events)]
             found += [
                 (used | {"ill": i, decision: d}, n)
-                for (i, d), n in zip(DECISIONS.values(), part.confusion, strict=True)
+                for (i, d), n in zip(DECISIONS.values(), part.confusion or [0] * 4, strict=True)
             ]
         bins = self.model.performance.calibration
-        for risk, (cases, events) in enumerate(zip(bins.cases, bins.events, strict=True)):
+        for risk, (cases, events) in enumerate(zip(bins.cases, bins.events, strict=True) if bins else ()):
             found += [({"used": 1, "risk": risk, "ill": ill}, n) for ill, n in enumerate((cases - events, events))]
         for name, curve in results.survival.kaplan_meier.curves.items() if self.survival else ():
             group = {self.survival.groups: self.columns[self.survival.groups].categories.index(name)}
@@ -207,9 +184,7 @@ class Reconstruction:
             elif column.categories:
                 indices.append(column.categories.index(part))
             else:
-                low, high = re.fullmatch(
-                    r"(?:any value)?≥?(-?[\d.]+)?(?: to )?(?:<(-?[\d.]+))?", part.strip("'")
-                ).groups()
+                low, high = re.fullmatch(r"(?:any value)?≥?(-?[\d.]+)?(?: to )?(?:<(-?[\d.]+))?", part).groups()
                 first = column.edges.index(float(low)) + 1 if low else 0
                 indices += range(first, column.edges.index(float(high)) + 1 if high else len(column.edges) + 1)
         return indices
@@ -222,7 +197,7 @@ class Reconstruction:
                     if title == "all"
                     else {"site": self.sites.index(title)}
                     if title in self.sites
-                    else {"ill": YES_NO.index(title[5:])}
+                    else {"ill": self._parse_label("ill", title[5:])}
                 )
                 for row in rows:
                     name, label, text = row[0], row[1], row[index]
@@ -245,6 +220,7 @@ class Reconstruction:
         where = where | {"used": 1}
         self.count(where, values.get("rows", "*"))
         self.count(where | {"ill": 1}, values.get("events", "*"))
+        self._read_intervals(where, values)
         for name, (ill, positive) in DECISIONS.items():
             self.count(where | {"ill": ill, decision: positive}, values.get(name, "*"))
         given = {"sensitivity": ("ill", 1), "specificity": ("ill", 0), "PPV": (decision, 1), "NPV": (decision, 0)}
@@ -255,11 +231,24 @@ class Reconstruction:
                 self.cells(where | {"ill": value, decision: value}), self.cells(where | {key: value}), text, tolerance
             )
 
+    def _read_intervals(self, where, values):
+        candidates = np.array([int(values["rows"])]) if values["rows"].isdigit() else self.possible_counts
+        is_linear = self.model.family == "linear" and self.model.outcome == "ill"
+        if (sizes := (list_linear_sizes if is_linear else list_logistic_sizes)(values, candidates)) is not None:
+            options = [[(rows, rows), events] for rows, *events in sizes]
+            self.choose(options, self.cells(where), self.cells(where | {"ill": 1}))
+        elif self.model.outcome == "ill" and "(" in (ratio := values.get("observed/expected", "")):
+            self.choose_count(list_poisson_events(ratio, self.possible_counts), where | {"ill": 1})
+
     def _read_regression(self):
         published, size = self.published, self.model.size
         if "regression_counts" not in published:
             return
-        rows, excluded, events = published["regression_counts"][1]
+        rows, excluded, events = [*published["regression_counts"][1], "*"][:3]
+        if self.model.family == "linear":
+            self.choose_count(
+                list_linear_rows(published["regression_coefficients"][1:], self.possible_counts), {"used": 1}
+            )
         self.count({"used": 0}, excluded)
         self._read_metrics(
             {}, "positive", dict(published.get("performance", [])) | {"rows": rows, "events": events}, size
@@ -378,10 +367,3 @@ def solve_for_shared_rows(files, rows, first, second):
                 continue
         possible.append(both)
     return possible
-
-
-def list_numbers_in_prose(files):
-    """Return the numbers in the page's paragraphs, warnings and captions, apart from the version and the checklist."""
-    page = files["report.html"].partition("<h2>TRIPOD")[0]
-    prose = " ".join(text for _, text in re.findall(r"<(p|figcaption)(?: [^>]*)?>(.*?)</\1>", page, re.DOTALL))
-    return {*re.findall(r"(?<![\w.])\d+(?:\.\d+)?", re.sub(r"<.*?>|&#\d+;|swarmp2p \S+|site \d", "", prose))}

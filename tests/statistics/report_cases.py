@@ -15,7 +15,7 @@ from swarmp2p.adapters.statistics.results import StatisticsResults
 from swarmp2p.adapters.statistics.settings import AnalysisSettings
 from swarmp2p.adapters.statistics.survival import SurvivalAnalysis
 from swarmp2p.ml.tabular.data_dictionary import DataDictionary
-from tests.statistics.model_sites import define
+from tests.statistics.model_sites import define, simulate_patients
 
 HEART = Path(__file__).parents[2] / "examples" / "heart"
 HEART_MODEL = {
@@ -59,6 +59,19 @@ def simulate_rare_categories(seed, rows=400, missing=3):
             "event": dies <= lost,
         }
     )
+
+
+def simulate_small_study(family, rows=120, missing=0, rare_stage=0, rare_site=False, outcome="ill"):
+    """Return a table and its results for a study whose groups are so small that an interval depends visibly on one row."""
+    table = simulate_patients(rows).drop(columns=["smoker", "time", "event"])
+    table["ill"] = (np.random.default_rng(1).random(rows) < expit(0.05 * (table["age"] - 60))) * 1.0
+    table["stage"] = table["stage"].cat.add_categories("IV").mask(table.index >= rows - rare_stage, "IV")
+    table.loc[table.index < missing, "age"] = np.nan
+    if rare_site:
+        table.loc[table.site == 2, "ill"] = (table.index[table.site == 2] < 12) * 1.0
+    model = {"family": family, "predictors": ("age",), "subgroups": ("stage",), "leave_one_site_out": True}
+    table = table[["site", "age", "stage", *dict.fromkeys(["ill", outcome])]]
+    return table, analyze(table, (0, 1, 2), outcome=outcome, regression=model)
 
 
 def prepare_sites(table, declining=(), **settings):

@@ -11,14 +11,7 @@ from swarmp2p.apps.statistics import suppression
 from swarmp2p.apps.statistics.report import render_report
 from swarmp2p.apps.statistics.text import format_results
 from tests.statistics.model_sites import simulate_patients
-from tests.statistics.reconstruction import (
-    Reconstruction,
-    assert_page_and_text_add_nothing,
-    list_numbers_in_prose,
-    read_tables,
-    solve_for_group_counts,
-    solve_for_shared_rows,
-)
+from tests.statistics.reconstruction import Reconstruction, solve_for_group_counts, solve_for_shared_rows
 from tests.statistics.report_cases import (
     HEART_MODEL,
     analyze,
@@ -26,17 +19,26 @@ from tests.statistics.report_cases import (
     describe,
     read_heart,
     simulate_rare_categories,
+    simulate_small_study,
+)
+from tests.statistics.report_outputs import (
+    assert_figures_follow_from_exports,
+    assert_page_and_text_add_nothing,
+    list_numbers_in_prose,
+    read_tables,
 )
 
 
-def recover(table, results):
-    files = render_report(results)
-    assert_page_and_text_add_nothing(files, format_results(results))
+def recover(table, results, *, min_targets=11, redraw=False):
+    files, text = render_report(results), format_results(results)
+    assert_page_and_text_add_nothing(files, text)
+    if redraw:
+        assert_figures_follow_from_exports(files)
     # The prose may only state the settings, the confidence level and the fixed limits of warnings.
     settings = {len(results.site_names), results.min_count - 1, results.min_count, 0.5, 12}
-    assert list_numbers_in_prose(files) <= {*map(str, {1, 10, 95, *settings})}
+    assert list_numbers_in_prose(files, text) <= {*map(str, {1, 10, 95, *settings})}
     reconstruction = Reconstruction(table, results, files)
-    assert len(reconstruction.targets) > 10
+    assert len(reconstruction.targets) >= min_targets
     return [*reconstruction.find_recovered()]
 
 
@@ -52,7 +54,23 @@ def test_no_small_count_of_the_heart_data_can_be_recovered():
 
 
 def test_no_small_count_of_rare_categories_can_be_recovered(rare):
-    assert recover(*rare) == []
+    assert recover(*rare, redraw=True) == []
+
+
+SMALL_STUDIES = {
+    "logistic subgroup": ("logistic", {"rare_stage": 4}, ({"stage": 3}, 4)),
+    "logistic missing values": ("logistic", {"rows": 54, "missing": 3}, ({"used": 0}, 3)),
+    "poisson site": ("poisson", {"rows": 90, "rare_site": True}, ({"site": 2, "used": 1, "ill": 1}, 4)),
+    "linear missing values": ("linear", {"rows": 34, "missing": 2, "outcome": "pressure"}, ({"used": 0}, 2)),
+    "linear site": ("linear", {"rows": 90, "rare_site": True}, ({"site": 2, "used": 1, "ill": 1}, 4)),
+}
+"""The family, the options of the simulation, and a small count that unprotected intervals reveal."""
+
+
+@pytest.mark.parametrize("name", SMALL_STUDIES)
+def test_no_small_count_follows_from_the_intervals_of_a_small_study(name):
+    family, options, _ = SMALL_STUDIES[name]
+    assert recover(*simulate_small_study(family, **options), min_targets=1, redraw=family == "linear") == []
 
 
 def test_counts_are_recovered_without_complementary_suppression(rare, monkeypatch):
@@ -163,7 +181,14 @@ def test_the_rows_of_a_rare_subgroup_do_not_follow_from_other_families(family, o
     files = render_report(results)
     assert_page_and_text_add_nothing(files, format_results(results))
     assert [row[1] for row in read_tables(files)["subgroups_1"][1:]] == ["*"] * 4
-    assert list_numbers_in_prose(files) <= {"1", "3", "9", "10", "95", f"{results.regression.dispersion:.1f}"}
+    assert list_numbers_in_prose(files, format_results(results)) <= {
+        "1",
+        "3",
+        "9",
+        "10",
+        "95",
+        f"{results.regression.dispersion:.1f}",
+    }
 
 
 def test_a_linear_model_does_not_give_the_count_of_a_rare_binary_outcome():

@@ -52,6 +52,8 @@ def describe_coefficients(
     coefficients: Sequence[Coefficient],
     ratio_name: str | None,
     withheld: Collection[Term],
+    *,
+    shows_errors: bool = True,
 ) -> Iterator[Block]:
     """Yield a model's coefficient table and its forest plot.
 
@@ -61,6 +63,7 @@ def describe_coefficients(
         coefficients: The model's coefficients.
         ratio_name: The name of an exponentiated coefficient, or None for a linear model.
         withheld: The terms whose coefficients are suppressed.
+        shows_errors: Whether the standard errors may be published.
     """
     head = [f"{ratio_name} (95% CI)", "coefficient"] if ratio_name else ["coefficient (95% CI)"]
     rows, series = [], {}
@@ -77,13 +80,13 @@ def describe_coefficients(
         texts = [UNDEFINED if ratio_name and each.term.is_intercept else format_estimate(effect, style)]
         texts += [f"{each.estimate.value:z.4g}"] if ratio_name else []
         error = UNDEFINED if each.standard_error is None else f"{each.standard_error:.3g}"
-        rows.append([label, *texts, error, format_p_value(each.p_value)])
+        rows.append([label, *texts, error if shows_errors else SUPPRESSED, format_p_value(each.p_value)])
         point = tuple(math.nan if number is None else float(format(number, style)) for number in effect)
         if not each.term.is_intercept and not any(math.isinf(x) or (ratio_name and x <= 0) for x in point):
             series[label] = [point]
-    note = f"{SUPPRESSED} marks a coefficient that could describe or reveal a count below {results.min_count}."
+    note = f"{SUPPRESSED} marks a value that could describe or reveal a count below {results.min_count}."
     head = ["term", *head, "standard error", "p"]
-    yield Table(f"{name}_coefficients", "Coefficients", head, rows, note if withheld else "")
+    yield Table(f"{name}_coefficients", "Coefficients", head, rows, note if withheld or not shows_errors else "")
     if series:
         caption = f"The {ratio_name or 'coefficient'} of each term, with its 95% confidence interval if it has one."
         yield Plot("ratios" if ratio_name else "differences", caption, series, ratio_name or "coefficient")

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 import numpy as np
 
 from swarmp2p.adapters.statistics.outcome import category_names, find_column
-from swarmp2p.adapters.statistics.regression_result import GroupSize, Performance, RegressionResult, Term
+from swarmp2p.adapters.statistics.regression_result import Estimate, GroupSize, Performance, RegressionResult, Term
 from swarmp2p.adapters.statistics.results import StatisticsResults
 from swarmp2p.apps.statistics.coefficient_tables import describe_coefficients, describe_predictors, describe_warnings
 from swarmp2p.apps.statistics.content import (
@@ -71,8 +71,10 @@ class RegressionTables:
         note = "" if self.shows_counts else "The counts are suppressed, because they would reveal a small count."
         yield Table("regression_counts", "Analyzed rows", [*counts], [row], note, 0)
         yield describe_predictors(self.results, "regression", self._predictors)
+        # A t interval divided by its standard error gives the degrees of freedom, and so the number of rows.
+        shows_errors, withheld = self.shows_counts or model.family != "linear", self._choose_withheld_terms()
         yield from describe_coefficients(
-            self.results, "regression", model.coefficients, model.ratio_name, self._choose_withheld_terms()
+            self.results, "regression", model.coefficients, model.ratio_name, withheld, shows_errors=shows_errors
         )
         if self.hides_performance:
             yield (
@@ -108,6 +110,8 @@ class RegressionTables:
             self.hides_decisions = bool(columns) or (has_site_effects and 0 in rare_sites) or not self.shows_counts
             # The sums for these models do not show whether each cell has enough events.
             self.hides_decisions |= self.hides_parts and factors > 1
+        # A linear model does not count events, but the RMSE and R² of a part give the variance of its outcome.
+        self.hides_parts |= model.family == "linear" and model.outcome in model.two_valued
         self.hides_performance = {*self._predictors} <= columns and self.hides_decisions
         terms = [each.term for each in model.coefficients]
         without_reference = {
@@ -161,15 +165,17 @@ class RegressionTables:
                 [name.replace("_", " "), format_count(count if confusion and self.shows_counts else None)]
                 for name, count in overall.confusion._asdict().items()
             ]
-        yield Table("performance", "All rows", ["metric", "value (95% CI)"], rows, self._note(rows))
+        yield Table(
+            "performance", "All rows", ["metric", "value (95% CI)"], rows, self._note(rows, exact=self.shows_counts)
+        )
         if not self.hides_decisions:
             yield from self._describe_curves(
                 [(confusion.false_negatives, confusion.true_negatives)] if confusion else []
             )
         if self.hides_parts and (model.subgroups or model.held_out):
             yield (
-                "The performance by subgroup and by site is suppressed. The model makes so few distinct predictions "
-                "that a reader could solve it for small counts."
+                "The performance by subgroup and by site is suppressed, because a reader could solve it for small counts "
+                "of this model's binary outcome."
             )
             return
         for number, (column, parts) in enumerate(model.subgroups.items(), 1):
@@ -246,7 +252,7 @@ class RegressionTables:
             self._format_part(category, parts.get(category), exact=exact, decisions=category in with_decisions)
             for category in names
         ]
-        return Table(name, f"By {column}", [column, *self._part_headings()], rows, self._note(rows))
+        return Table(name, f"By {column}", [column, *self._part_headings()], rows, self._note(rows, exact=exact))
 
     def describe_held_out_sites(self) -> Iterator[Block]:
         """Yield the performance at each site of the model that was fitted to all other sites."""
@@ -264,7 +270,13 @@ class RegressionTables:
             rows.append(self._format_part(name, part, exact=exact, decisions=decisions))
             if part is None and self._is_large(size):
                 rows[-1][1:] = [UNDEFINED] * (len(rows[-1]) - 1)
-        yield Table("leave_one_site_out", "By held-out site", ["site", *self._part_headings()], rows, self._note(rows))
+        yield Table(
+            "leave_one_site_out",
+            "By held-out site",
+            ["site", *self._part_headings()],
+            rows,
+            self._note(rows, exact=exact),
+        )
 
     def _part_metrics(self) -> list[str]:
         return [name for name in self.model.performance.metrics if name not in ("PPV", "NPV")]
@@ -291,22 +303,33 @@ class RegressionTables:
                     f"≈{round_coarsely(estimate.value, events if name == 'sensitivity' else part.size.rows - events):.2f}"
                 )
             else:
-                texts.append(format_estimate(estimate, _METRIC_STYLES.get(name, ".2f")))
+                # The width of an interval gives the numbers of rows and events behind it.
+                shown = estimate if exact or estimate is None else Estimate(estimate.value)
+                texts.append(format_estimate(shown, _METRIC_STYLES.get(name, ".2f")))
         return texts
 
-    def _note(self, rows: Sequence[Sequence[str]]) -> str:
+    def _note(self, rows: Sequence[Sequence[str]], *, exact: bool) -> str:
         threshold = f"A predicted risk of {self.model.threshold:g} or more counts as positive. "
-        return (threshold * (self.model.family == "logistic") + explain_marks(rows, self.results.min_count)).strip()
+        intervals = "Confidence intervals are omitted, because they would reveal suppressed counts. "
+        family, marks = self.model.family, explain_marks(rows, self.results.min_count)
+        return (threshold * (family == "logistic") + intervals * (not exact and family != "linear") + marks).strip()
+
+    def _has_binary_outcome(self, size: GroupSize) -> bool:
+        is_binary = self.model.family == "logistic" or self.model.outcome in self.model.two_valued
+        return is_binary and size.events is not None and size.events <= size.rows
 
     def _is_large(self, size: GroupSize) -> bool:
         counts = [size.rows] if size.events is None else [size.rows, size.events]
-        if size.events is not None and size.events <= size.rows and self.model.outcome in self.model.two_valued:
+        if self._has_binary_outcome(size):
             counts.append(size.rows - (size.events or 0))
         return min(counts) >= self.results.min_count
 
     def _admit(self, sizes: Mapping[Cell, GroupSize]) -> bool:
         counts = {rows: size.rows for rows, size in sizes.items()}
-        if self.model.family == "logistic":
+        # A Poisson model prints no events, but the interval of observed/expected gives them.
+        if has_small([size.events or 0 for size in sizes.values()], self.results.min_count):
+            return False
+        if self._has_binary_outcome(self.model.size):
             for rows, size in sizes.items():
                 counts[rows | cell(self.model.outcome, 1)] = size.events or 0
                 counts[rows | cell(self.model.outcome, 0)] = size.rows - (size.events or 0)
