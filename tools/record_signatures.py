@@ -34,7 +34,7 @@ def documented_names(tree: Path, commit: str) -> Iterator[str]:
         for module, entries in re.findall(r"^## Names in (\S+)\n\n((?:\* .*\n)+)", text, re.MULTILINE):  # docs/api/
             yield from (f"{module}:{name}" for name in re.findall(r"^\* `(\w+)", entries, re.MULTILINE))
         # docs/guides/advanced/custom-backends.md
-        for name, module in re.findall(r"implement `(\w+)` \(`(swarmp2p[\w.]+)`\)", text):
+        for name, module in re.findall(r"implement `(\w+)` (?:\(|from )`(swarmp2p[\w.]+)`", text):
             yield f"{module}:{name}"
     # The reference documents these two modules as a whole.
     for module, pattern in (("timeouts", r"^([A-Z_]+) = "), ("core/errors", r"^class (\w+)")):
