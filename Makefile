@@ -32,11 +32,12 @@ HELIA := interop/helia/node_modules/.installed
 HIVEMIND := .tools/hivemind/installed
 FRAMEWORKS := .tools/frameworks/installed
 TRACKING := .tools/tracking/installed
+DEBIAN_ROOT := .tools/debian-root/etc/debian_version
 SITE_TOOLS := .tools/docs/installed
 
 .DEFAULT_GOAL := help
 .PHONY: help .venv demo test quick lint unit frameworks contracts kubo interop docs bench bench-compare bench-chain bench-simulate bench-statistics bench-studies bench-tables accuracy accept-loop accept-merge \
-	accept-tests accept-manual accept-control accept-content accept-chaos accept-slow accept-far accept-many accept-afternoon accept-confined accept-consortium accept-studies accept-statistics accept-frameworks accept-tracking clean
+	accept-tests accept-manual accept-control accept-content accept-chaos accept-slow accept-far accept-many accept-afternoon accept-confined accept-consortium accept-studies accept-statistics accept-deploy accept-frameworks accept-tracking clean
 
 help: ## this list
 	@awk -F ':.*## ' '/^[a-z.-]+:.*## /{printf "  %-12s %s\n", $$1, $$2}' $(firstword $(MAKEFILE_LIST))
@@ -81,6 +82,9 @@ $(HIVEMIND): tools/hivemind benchmarks/speed/compare/requirements.txt $(VENV)
 
 $(FRAMEWORKS): tools/frameworks interop/acceptance/frameworks/requirements.txt constraints.txt $(VENV)
 	@tools/frameworks $(BIN)/python
+
+$(DEBIAN_ROOT):
+	@tools/debian-root
 
 $(TRACKING): $(VENV)
 	$(BIN)/python tools/uv pip install --quiet --target .tools/tracking mlflow==3.18.2 wandb==0.31.0
@@ -217,6 +221,12 @@ accept-statistics: $(VENV) ## the statistics beside statsmodels and pandas, the 
 	@tools/system-packages chromium
 	@tools/r
 	$(BIN)/python -m pytest -rP -n $(CORES) -o faulthandler_timeout=3600 $(or $(ARGS),interop/acceptance/statistics/accept_*.py)
+
+accept-deploy: $(VENV) $(DEBIAN_ROOT) ## installation without a compiler, Podman, Slurm, Apptainer, ranks, Ray and pretrained models; as root
+	@tools/system-packages bubblewrap
+	@tools/system-packages network
+	@tools/system-packages podman
+	$(BIN)/python -m pytest -rP -n $(CORES) --dist loadfile -o faulthandler_timeout=3600 $(or $(ARGS),interop/acceptance/deploy/accept_*.py)
 
 accept-frameworks: $(VENV) $(FRAMEWORKS) ## members on PyTorch, TensorFlow and JAX in one swarm; pretrained models from huggingface.co
 	$(BIN)/python -m pytest -rP interop/acceptance/frameworks/accept_*.py $(ARGS)

@@ -1,0 +1,1 @@
+"""Acceptance tests of installation, containers and clusters. Run them with `make accept-deploy`."""
