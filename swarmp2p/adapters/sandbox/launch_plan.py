@@ -26,6 +26,7 @@ from swarmp2p.ml.tabular.data_dictionary import SANDBOX_DEVICES_SETTING_KEY, SAN
 
 SCRIPT_INPUT_EXCHANGE_DIR, SCRIPT_OUTPUT_EXCHANGE_DIR = "/run/swarmp2p/from-node", "/run/swarmp2p/to-node"
 SANDBOX_PYTHON_PACKAGES_DIR, BYTECODE_DIR = "/run/swarmp2p/packages", "/run/swarmp2p/bytecode"
+SANDBOX_PRETRAINED_MODELS_DIR = "/run/swarmp2p/models"
 SANDBOX_HOSTNAME, SANDBOX_USERNAME = "sandbox", "member"
 ETC_USER_AND_HOST_FILES = ("/etc/group", "/etc/hosts", "/etc/nsswitch.conf", "/etc/passwd")
 COMPUTE_GPU_DEVICES = ("/dev/nvidia*", "/dev/kfd", "/dev/dxg")
@@ -119,9 +120,9 @@ class SandboxPlan:
         return scan_data_directories(self.folder, self.homes, mounted, self.shared, self.study)
 
 
-def plan_sandbox(folder: ProjectDir, home: Path) -> SandboxPlan:
+def plan_sandbox(folder: ProjectDir, home: Path, *, has_models: bool = False) -> SandboxPlan:
     """Work out which paths and devices a member's sandboxed training script can reach, without running or creating
-    anything.
+    anything. With `has_models`, the script also sees the pretrained models that it lists.
 
     Raises:
         ConfigError: The sandbox settings in `data/own.toml` are invalid.
@@ -151,6 +152,8 @@ def plan_sandbox(folder: ProjectDir, home: Path) -> SandboxPlan:
                 reasons[real] = reason
                 shared += [real] * is_searched
     mounts = [Mount(path, MountSource.HOST, reason) for path, reason in reasons.items()]
+    if has_models:
+        mounts.append(Mount(SANDBOX_PRETRAINED_MODELS_DIR, MountSource.PRIVATE, "The listed pretrained models"))
     by_path = {mount.path: mount for mount in (*mounts, *_device_mounts(site), *_standard_mounts(folder))}
     added = {str(path.resolve()) for path in site.paths}
     shared += sorted(added)

@@ -75,6 +75,8 @@ class ScriptRunConfig:
     """If false, the script starts with an empty results/, which is discarded at the end."""
     warn: Callable[[str], None] = lambda warning: None
     """A function that receives warnings about data that the sandbox hides, or exposes without a link in `data/`."""
+    models: Path | None = None
+    """A Hugging Face cache that holds only the pretrained models that the script lists, if it lists any."""
 
 
 class ScriptProcess(TrainingScriptIpcChannel):
@@ -157,10 +159,15 @@ class ScriptProcess(TrainingScriptIpcChannel):
             **config.variables,
             **bubblewrap.script_environment_variables(read_local_sandbox_settings(folder).variables),
         }
+        if config.models is not None:
+            models = launch_plan.SANDBOX_PRETRAINED_MODELS_DIR if config.sandboxed else config.models
+            variables["HF_HUB_CACHE"] = str(models)
         command = [sys.executable, "-P", "-m", "swarmp2p.adapters.sandbox.runner"]
         with ExitStack() as stack:
             if config.sandboxed:
-                sandbox_plan = launch_plan.plan_sandbox(folder, config.home or folder / PEER_HOME_DIR)
+                sandbox_plan = launch_plan.plan_sandbox(
+                    folder, config.home or folder / PEER_HOME_DIR, has_models=config.models is not None
+                )
                 sandbox = self._sandbox = self._prepare_sandbox(sandbox_plan, results)
                 command, descriptors = sandbox.build_command(command, stack)
                 working_dir, packages, imports = (
@@ -208,6 +215,7 @@ class ScriptProcess(TrainingScriptIpcChannel):
             launch_plan.SCRIPT_OUTPUT_EXCHANGE_DIR: self.output_dir,
         }
         private |= {launch_plan.SANDBOX_PYTHON_PACKAGES_DIR: config.packages} if config.packages else {}
+        private |= {launch_plan.SANDBOX_PRETRAINED_MODELS_DIR: config.models} if config.models else {}
         output = SyncedResultsDirectoryCopy.create(self._output_root, results) if config.keeps_output else None
         return Sandbox(sandbox_plan, view, sandbox_plan.limits(trial=not config.approved), private, self.folder, output)
 
