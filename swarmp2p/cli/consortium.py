@@ -95,6 +95,7 @@ def _start_dashboard(stack: ExitStack, folder: ProjectDir, home: Path, command: 
     "--renew", multiple=True, metavar="PARTNER", help="Revoke this partner's invitation ticket and issue a new one."
 )
 @options.sandbox_options
+@options.ranks_option
 @options.result_sharing_options
 @_dashboard_option
 @click.option(
@@ -107,6 +108,7 @@ def open_command(
     home: Path,
     unconfined: bool,
     patience: float,
+    ranks: int | None,
     dashboard: bool,
     log: str | None,
     tell: str | None,
@@ -131,7 +133,7 @@ def open_command(
         )
     from swarmp2p.apps.consortium.open import SwarmFoundingCommandOptions, found_swarm_and_invite_partners
 
-    runner = make_script_runner(folder, home, unconfined, patience)
+    runner = make_script_runner(folder, home, unconfined, patience, ranks=ranks)
     with ExitStack() as stack, unwrapped():
         if dashboard:
             _start_dashboard(stack, folder, runner.home, "open")

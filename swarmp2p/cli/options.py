@@ -393,6 +393,13 @@ sandbox_options = combine_options(
         help="Timeout in seconds for an unresponsive training script.",
     ),
 )
+ranks_option = click.option(
+    "--ranks",
+    type=IntegerRange(1, 1024),
+    metavar="N",
+    help="Number of processes that run the training script together, usually one per GPU.  [default: `ranks` in "
+    "data/own.toml, otherwise 1]",
+)
 network_options = combine_options(
     click.option(
         "--listen",

@@ -71,7 +71,13 @@ def exit_for_restart_on_error() -> Iterator[None]:
 
 
 def make_script_runner(
-    folder: ProjectDir, home: Path, unconfined: bool, patience: float, *, require_member: bool = False
+    folder: ProjectDir,
+    home: Path,
+    unconfined: bool,
+    patience: float,
+    *,
+    require_member: bool = False,
+    ranks: int | None = None,
 ) -> "TrainingScriptRunner":
     """Build the settings with which a project's training script is run.
 
@@ -81,6 +87,7 @@ def make_script_runner(
         unconfined: Whether to run the script without the sandbox.
         patience: Seconds after which a silent script counts as hung.
         require_member: Whether the command only works for a member that has joined.
+        ranks: The number of processes that run the script, if the command line overrides the site's setting.
 
     Raises:
         ConfigError: If `swarmp2p accept` has not finished in this project, and `require_member` or `unconfined` is set.
@@ -96,7 +103,7 @@ def make_script_runner(
             "joined the swarm.",
             "Run `swarmp2p accept --no-sandbox`, which asks for your approval first.",
         )
-    return TrainingScriptRunner(folder, home.expanduser().resolve(), not unconfined, patience)
+    return TrainingScriptRunner(folder, home.expanduser().resolve(), not unconfined, patience, ranks)
 
 
 def _train_local_baseline(runner: "TrainingScriptRunner") -> None:
@@ -138,6 +145,7 @@ def _train_local_baseline(runner: "TrainingScriptRunner") -> None:
     "project folder.",
 )
 @options.sandbox_options
+@options.ranks_option
 @options.network_options
 @click.option(
     "--invitation",
@@ -252,13 +260,16 @@ def _run_learner_or_script(
 ) -> None:
     folder = ProjectDir.detect(manifest.parent)
     kwargs["outer"] = _pop_parent_swarm_options(kwargs, has_learner=learner is not None)
+    ranks = kwargs.pop("ranks")
+    if learner is not None and ranks is not None:
+        raise click.UsageError("--ranks works only with a project folder's training script, not with MODULE:LEARNER.")
     if learner is not None or folder is None:
         options.require_manifest(manifest)
         if alone or learner is None:
             ProjectDir.require(manifest.parent, "" if alone else "pass your learner as MODULE:LEARNER")
         execute_run_command(manifest, home, learner, **kwargs)
         return
-    runner = make_script_runner(folder, home, unconfined, patience, require_member=not alone)
+    runner = make_script_runner(folder, home, unconfined, patience, require_member=not alone, ranks=ranks)
     if alone:
         _train_local_baseline(runner)
     else:

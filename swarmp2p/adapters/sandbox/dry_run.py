@@ -30,6 +30,7 @@ from swarmp2p.adapters.sandbox.output_directory import recover_script_output_aft
 from swarmp2p.adapters.sandbox.process import SANDBOX_RESULTS_COPIES_DIR, ScriptProcess, ScriptRunConfig
 from swarmp2p.adapters.sandbox.proxy_learner import SCRIPT_RESPONSE_TIMEOUT, ScriptStarter, TrainingScriptProxyLearner
 from swarmp2p.adapters.sandbox.requirements import ensure_script_packages_installed
+from swarmp2p.adapters.sandbox.site_settings import read_local_sandbox_settings
 from swarmp2p.adapters.sandbox.study_isolation import StudyIsolation
 from swarmp2p.adapters.sandbox.untrusted_output import mark_model_error_text_as_untrusted, prefix_script_metric_names
 from swarmp2p.common.files import read_toml
@@ -161,12 +162,21 @@ class TrainingScriptRunner:
         home: The directory that holds temporary files, and installed packages unless the site keeps them for a study.
         sandboxed: Whether scripts run in a sandbox.
         timeout: Seconds that a script may take to start or to answer one request.
+        ranks: The number of processes that run a script together. With `None`, `data/own.toml` decides.
     """
 
     folder: ProjectDir
     home: Path
     sandboxed: bool = True
     timeout: float = SCRIPT_RESPONSE_TIMEOUT
+    ranks: int | None = None
+
+    @property
+    def rank_count(self) -> int:
+        """The number of processes that run a training script together. Built-in analyses always use one."""
+        if is_statistics_project(self.folder.path):
+            return 1
+        return self.ranks or read_local_sandbox_settings(self.folder).ranks
 
     def starter(
         self, program: TrainingScriptBundle, files: Path, terms: Manifest, temporary: Path | None = None, **options: Any
@@ -199,6 +209,7 @@ class TrainingScriptRunner:
         options.setdefault(
             "warn", cache(partial(_log.warning, "%s"))
         )  # Each warning appears once, also after restarts.
+        options.setdefault("ranks", self.rank_count)
         config = ScriptRunConfig(
             self.folder, files, bytecode, packages, self.sandboxed, self.home, approved=temporary is None, **options
         )

@@ -77,6 +77,8 @@ class ScriptRunConfig:
     """A function that receives warnings about data that the sandbox hides, or exposes without a link in `data/`."""
     models: Path | None = None
     """A Hugging Face cache that holds only the pretrained models that the script lists, if it lists any."""
+    ranks: int = 1
+    """The number of processes that run the script together, in one sandbox."""
 
 
 class ScriptProcess(TrainingScriptIpcChannel):
@@ -129,9 +131,10 @@ class ScriptProcess(TrainingScriptIpcChannel):
                 target=self._read_output, args=(process.stdout,), name="swarmp2p-printed", daemon=True
             )
             output_reader.start()
-            os.waitid(
-                os.P_PID, process.pid, os.WEXITED | os.WNOWAIT
-            )  # WNOWAIT keeps the process ID reserved until the script's workers are killed.
+            if hasattr(os, "waitid"):  # WNOWAIT keeps the process ID reserved until the script's workers are killed.
+                os.waitid(os.P_PID, process.pid, os.WEXITED | os.WNOWAIT)
+            else:  # macOS lacks `waitid` before Python 3.13.
+                process.wait()
             self._kill()
             with self._kill_lock:
                 self._process_group = None
@@ -152,7 +155,7 @@ class ScriptProcess(TrainingScriptIpcChannel):
         for path in (folder / DATA_DIR, folder / RESULTS_DIR, results):
             path.mkdir(parents=True, exist_ok=True)
         script_settings: dict[str, Any] = {"sockets": socket_fds, "part": config.part, "confined": config.sandboxed}
-        script_settings |= {"params": config.params, "site": config.site}
+        script_settings |= {"params": config.params, "site": config.site, "ranks": config.ranks}
         if config.new_rows is not None:  # The script is not told where other files of this machine are.
             script_settings["new_rows"] = [path.name for path in folder.own_data if path.resolve() == config.new_rows]
         variables = {

@@ -18,6 +18,7 @@ from swarmp2p.common.project_dir import (
 )
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.ml.tabular.data_dictionary import (
+    RANKS_SETTING_KEY,
     SANDBOX_DEVICES_SETTING_KEY,
     SANDBOX_ENV_VARS_SETTING_KEY,
     SANDBOX_LIMITS_SETTING_KEY,
@@ -30,6 +31,9 @@ _SANDBOX_SETTING_NAMES = (
     SANDBOX_ENV_VARS_SETTING_KEY,
     SANDBOX_LIMITS_SETTING_KEY,
 )
+_SCALAR_SETTING_NAMES = (RANKS_SETTING_KEY,)
+"""Settings that are never TOML tables. A table under one of these names describes a column of the site's data."""
+MAX_RANKS = 1024
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,6 +46,8 @@ class LocalSandboxSettings:
     devices: tuple[Path, ...] = ()
     variables: tuple[str, ...] = ()
     limits: Mapping[str, str | int] = field(default_factory=dict)
+    ranks: int = 1
+    """The number of processes that run the script together."""
 
 
 def read_local_sandbox_settings(folder: ProjectDir) -> LocalSandboxSettings:
@@ -56,6 +62,7 @@ def read_local_sandbox_settings(folder: ProjectDir) -> LocalSandboxSettings:
         return LocalSandboxSettings()
     table = read_toml(file, "an own.toml", "Make the file readable.")
     settings = {key: table[key] for key in _SANDBOX_SETTING_NAMES if key in table}
+    settings |= {key: table[key] for key in _SCALAR_SETTING_NAMES if not isinstance(table.get(key, {}), dict)}
     for name in (TRAINING_SCRIPT_DIR, RESULTS_DIR, SIMULATED_RESULTS_DIR, PEER_HOME_DIR) if settings else ():
         if file.resolve().is_relative_to((folder / name).resolve()):
             raise ConfigError(
@@ -78,11 +85,18 @@ def read_local_sandbox_settings(folder: ProjectDir) -> LocalSandboxSettings:
                 f"{file}: {SANDBOX_DEVICES_SETTING_KEY} lists {device}, which is not a device path.",
                 "List only paths under /dev.",
             )
+    ranks = settings.get(RANKS_SETTING_KEY, 1)
+    if type(ranks) is not int or not 1 <= ranks <= MAX_RANKS:
+        raise ConfigError(
+            f"{file}: Invalid value for {RANKS_SETTING_KEY}: {ranks!r}.",
+            f"Set it to an integer from 1 to {MAX_RANKS}, usually the number of GPUs.",
+        )
     return LocalSandboxSettings(
         _parse_path_list_setting(settings, SANDBOX_PATHS_SETTING_KEY, file),
         devices,
         variables,
         _parse_resource_limit_settings(settings, file),
+        ranks,
     )
 
 

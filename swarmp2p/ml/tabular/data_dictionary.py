@@ -25,6 +25,8 @@ PRIVACY_LEDGER_SETTING_KEY = "privacyLedger"
 SANDBOX_PATHS_SETTING_KEY, SANDBOX_DEVICES_SETTING_KEY = "sandboxPaths", "sandboxDevices"
 SANDBOX_ENV_VARS_SETTING_KEY, SANDBOX_LIMITS_SETTING_KEY = "sandboxVariables", "sandboxLimits"
 """The keys in `own.toml` with which a site adjusts the sandbox of the training script."""
+RANKS_SETTING_KEY = "ranks"
+"""The key in `own.toml` for the number of processes that run the training script together."""
 _SITE_SETTING_DEFAULTS: dict[str, Any] = {
     "missingValues": [],
     "decimal": "",
@@ -36,6 +38,7 @@ _SITE_SETTING_DEFAULTS |= {
     SANDBOX_DEVICES_SETTING_KEY: [],
     SANDBOX_ENV_VARS_SETTING_KEY: [],
     SANDBOX_LIMITS_SETTING_KEY: {},
+    RANKS_SETTING_KEY: 1,
 }
 CSV_SEPARATORS = (",", ";", "\t", "|")
 UNLISTED_VALUES_AS_MISSING = "missing"

@@ -1,0 +1,31 @@
+import pytest
+
+from swarmp2p.adapters.sandbox.dry_run import TrainingScriptRunner
+from swarmp2p.common.project_dir import ProjectDir
+from swarmp2p.core.errors import ConfigError
+from swarmp2p.ml.tabular.data_dictionary import read_site_settings
+
+
+def make_runner(folder, settings, **options):
+    (folder / "data").mkdir()
+    (folder / "data/own.toml").write_text(settings)
+    return TrainingScriptRunner(ProjectDir(folder), folder / "me", **options)
+
+
+@pytest.mark.parametrize(
+    ("settings", "option", "expected"),
+    [("", None, 1), ("ranks = 4", None, 4), ("ranks = 4", 1, 1), ('ranks.column = "Ranks"', None, 1)],
+)
+def test_ranks_come_from_the_option_and_then_from_the_site_settings(tmp_path, settings, option, expected):
+    assert make_runner(tmp_path, settings, ranks=option).rank_count == expected
+
+
+def test_the_table_reader_accepts_the_ranks_setting(tmp_path):
+    make_runner(tmp_path, "ranks = 2")
+    assert not read_site_settings(tmp_path / "data/own.toml", None).columns
+
+
+@pytest.mark.parametrize("value", ["0", "true", '"2"', "1.5"])
+def test_an_invalid_number_of_ranks_is_refused(tmp_path, value):
+    with pytest.raises(ConfigError, match="Invalid value for ranks"):
+        _ = make_runner(tmp_path, f"ranks = {value}").rank_count
