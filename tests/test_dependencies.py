@@ -7,6 +7,8 @@ from pathlib import Path
 EXTRAS = {
     "torch": "swarmp2p/adapters/torch",
     "privacy": "swarmp2p/(adapters/torch_dp|ml/privacy/epsilon).py",
+    "pretrained": "swarmp2p/adapters/sandbox/pretrained_download.py",
+    "monai": "swarmp2p/apps/templates/(train|predict)_monai.py",
     "transformers": "swarmp2p/adapters/transformers.py",
     "lightning": "swarmp2p/adapters/lightning.py",
     "onnx": "swarmp2p/adapters/onnx.py",
@@ -33,7 +35,8 @@ def deptry(*options: str) -> None:
 
 def test_what_is_imported_is_declared_and_the_other_way_round() -> None:
     imported_by_others = "DEP002=onnx|onnxscript|onnxruntime|accelerate|peft"  # PyTorch
-    deptry("--optional-dependencies-dev-groups", "dev", "--per-rule-ignores", imported_by_others)
+    in_a_project = "DEP001=train"  # The MONAI template's predict.py imports the train.py beside it.
+    deptry("--optional-dependencies-dev-groups", "dev", "--per-rule-ignores", f"{imported_by_others},{in_a_project}")
 
 
 def test_extras_are_for_their_own_parts() -> None:

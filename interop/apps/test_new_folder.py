@@ -6,6 +6,8 @@ from collections.abc import Iterator
 from contextlib import ExitStack
 from pathlib import Path
 
+import nibabel
+import numpy as np
 import pytest
 
 from interop.support.cli_runner import Site, edit, tickets_of
@@ -28,7 +30,7 @@ def made(folder: Path, framework: str, *more: object) -> Path:
 
 
 @pytest.mark.parametrize(
-    "framework", ["numpy", *long_cases(name for name in REQUIRED_MODULE_BY_FRAMEWORK if name != "numpy")]
+    "framework", ["numpy", *long_cases(name for name in REQUIRED_MODULE_BY_FRAMEWORK if name not in ("numpy", "monai"))]
 )
 def test_it_runs_in_four_ways(framework: str, stack: ExitStack, tmp_path: Path) -> None:
     founder, partner = Site(stack, made(tmp_path / 'a "Herz"', framework)), Site(stack, tmp_path / "partner")
@@ -60,6 +62,22 @@ def test_it_runs_in_four_ways(framework: str, stack: ExitStack, tmp_path: Path) 
         predicted = re.findall(r"^(\d) \[", founder("python", "predict.py"), re.MULTILINE)
         assert predicted == ["0", "1", "2"][: 2 if framework == "transformers" else 3]
         assert "predict.py" in founder("predict", "README.md", "--out", "-", code=1)
+
+
+@pytest.mark.long
+def test_the_monai_template_runs_unchanged_and_checks_real_data(stack: ExitStack, tmp_path: Path) -> None:
+    """interop/acceptance/deploy/accept_models.py trains it with partners, and segments a new volume."""
+    site = Site(stack, made(tmp_path / "lesions", "monai"))
+    edit(site.folder / "draft.toml", "max_rounds = 20", "max_rounds = 2")
+    for said in (site("python", "program/train.py"), site("run", "--alone")):
+        assert float(re.findall(r"Trained a baseline model.* Dice is ([\d.]*\d)", said)[0]) > 0.8, said
+
+    for name, value in (("imagesTr/a", 0), ("imagesTr/b", 0), ("labelsTr/a", 1), ("labelsTr/b", 255)):
+        (path := site.folder / f"data/{name}.nii.gz").parent.mkdir(exist_ok=True)
+        nibabel.save(nibabel.Nifti1Image(np.full((4, 4, 4), value, np.uint8), np.eye(4)), path)
+    assert "Set SYNTHETIC = False" in site("run", "--alone", code=1)
+    edit(site.folder / "program/train.py", "SYNTHETIC = True", "SYNTHETIC = False")
+    assert "data/labelsTr/b.nii.gz has values other than 0 to 1" in site("run", "--alone", code=1)
 
 
 AS_LEARNER = {

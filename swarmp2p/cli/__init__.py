@@ -30,6 +30,7 @@ class _LazyCommandGroup(click.Group):
         "consortium": "accept open",
         "results": "cases observe report sites",
         "predict": "predict",
+        "pretrained": "pretrained",
         "inference": "answer ask",
         "run": "relay run",
         "local": "bench chain demo new simulate",
@@ -39,7 +40,7 @@ class _LazyCommandGroup(click.Group):
     }
     """The space-separated command names that each module defines. The command `fund` is the attribute `fund_command`."""
     HELP_SECTIONS: Mapping[str, str] = {
-        "Getting started": "new simulate open accept run",
+        "Getting started": "new simulate open accept run pretrained",
         "Operating a swarm": "check status dashboard rounds invite vote leave end relay",
         "Many studies": "serve study",
         "Results": "predict sites report cases observe",

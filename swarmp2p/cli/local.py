@@ -52,7 +52,7 @@ if TYPE_CHECKING:
     from swarmp2p.simulation import History, SimulatedRound
 
 REQUIRED_MODULE_BY_FRAMEWORK = {
-    name: name for name in ("numpy", "sklearn", "torch", "transformers", "lightning", "keras")
+    name: name for name in ("numpy", "sklearn", "torch", "transformers", "lightning", "keras", "monai")
 }
 """The module that must be installed for each framework name. Its training script template is `templates/train_NAME.py`."""
 TABULAR_DATA_FRAMEWORKS = ("sklearn", "numpy", "torch")
@@ -97,7 +97,8 @@ def new_command(folder: Path, framework: str, data: Path | None, label: str | No
             f"The {framework} template does not support --data.",
             f"Use --data with --for {' or '.join(TABULAR_DATA_FRAMEWORKS)}, or omit it and load your data in train.py.",
         )
-    require_package_extra_installed(framework, REQUIRED_MODULE_BY_FRAMEWORK[framework])
+    modules = REQUIRED_MODULE_BY_FRAMEWORK[framework], *["nibabel"] * (framework == "monai")
+    require_package_extra_installed(framework, *modules)
     texts, notes = (
         (_build_synthetic_data_project_files(framework), ())
         if data is None
@@ -106,7 +107,12 @@ def new_command(folder: Path, framework: str, data: Path | None, label: str | No
     name = folder.absolute().name
     texts[DRAFT_MANIFEST_FILE] = texts[DRAFT_MANIFEST_FILE].replace('"my-swarm"', toml_string(name))
     texts["README.md"] = texts["README.md"].replace("my-swarm", name)
-    if "predict.py" not in texts:
+    if framework == "monai":
+        texts[DRAFT_MANIFEST_FILE] = texts[DRAFT_MANIFEST_FILE].replace('"accuracy"', '"Dice"')
+        command = "`python program/predict.py IMAGE.nii.gz LABELS.nii.gz` segments a new volume."
+        texts["README.md"] = re.sub(r"`python predict\.py`.*", command, texts["README.md"])
+        texts["README.md"] += "\n" + _read_project_template_file("README_monai.md")
+    elif "predict.py" not in texts:
         command = "`swarmp2p predict NEW.csv --out predictions.csv` applies the trained model to new rows."
         texts["README.md"] = re.sub(r"`python predict\.py`.*", command, texts["README.md"])
     texts[f"{TRAINING_SCRIPT_DIR}/requirements.txt"] = _read_project_template_file("requirements.txt")
@@ -125,6 +131,8 @@ def _build_synthetic_data_project_files(framework: str) -> dict[str, str]:
     }
     if framework == "sklearn":  # This template trains on tables.
         sources |= {f"{TRAINING_SCRIPT_DIR}/{name}": name for name in (DATA_DICTIONARY_FILE, "made_up.csv")}
+    elif framework == "monai":  # Partners need the same preprocessing to segment their volumes.
+        sources[f"{TRAINING_SCRIPT_DIR}/predict.py"] = "predict_monai.py"
     else:
         sources["predict.py"] = f"predict_{framework}.py"
     return {path: _read_project_template_file(source) for path, source in sources.items()}

@@ -27,6 +27,7 @@ from swarmp2p.adapters.sandbox.host_channel import (
     TrainingScriptIpcChannel,
 )
 from swarmp2p.adapters.sandbox.output_directory import recover_script_output_after_crash
+from swarmp2p.adapters.sandbox.pretrained_models import find_model_cache
 from swarmp2p.adapters.sandbox.process import SANDBOX_RESULTS_COPIES_DIR, ScriptProcess, ScriptRunConfig
 from swarmp2p.adapters.sandbox.proxy_learner import SCRIPT_RESPONSE_TIMEOUT, ScriptStarter, TrainingScriptProxyLearner
 from swarmp2p.adapters.sandbox.requirements import ensure_script_packages_installed
@@ -192,10 +193,12 @@ class TrainingScriptRunner:
             **options: Further fields of the script's `ScriptRunConfig`.
 
         Raises:
-            ConfigError: If this machine cannot run a sandbox, or the packages cannot be installed.
+            ConfigError: If this machine cannot run a sandbox, the packages cannot be installed, or the script's
+                pretrained models have not been fetched.
         """
         if self.sandboxed:
             bubblewrap.require_sandbox()
+        options["models"] = find_model_cache(program.files, self.folder, self.home)
         study = StudyIsolation.find(self.folder)
         caches = self.home if study is None else study.site / PEER_HOME_DIR
         packages = ensure_script_packages_installed(

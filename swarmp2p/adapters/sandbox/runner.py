@@ -22,6 +22,7 @@ from importlib.machinery import SourceFileLoader
 from pathlib import Path
 
 from swarmp2p.adapters.sandbox.host_channel import ScriptFailure
+from swarmp2p.adapters.sandbox.pretrained_errors import explain_unlisted_model, refuse_unlisted_models
 from swarmp2p.adapters.sandbox.script_api import get_script_context
 from swarmp2p.common.project_dir import DATA_DIR, RESULTS_DIR, TRAINING_SCRIPT_DIR, TRAINING_SCRIPT_FILE
 from swarmp2p.common.tracebacks import strip_library_frames
@@ -47,6 +48,7 @@ def main() -> None:
     sys.argv = [str(script)]
     sys.path.insert(0, str(script.parent))
     try:
+        refuse_unlisted_models(script.parent)
         runpy.run_path(str(script), run_name="__main__")
     except Exception as error:
         failure = _explain_resource_limit_error(
@@ -74,13 +76,15 @@ def explain_training_script_error(error: Exception, *, sandboxed: bool) -> Scrip
         return ScriptFailure(
             f"The training script imports a package that is not installed: {str(error).rstrip('.')}.", hint, False
         )
+    if (unlisted := explain_unlisted_model(_exception_chain(error))) is not None:
+        return ScriptFailure(*unlisted, False)
     for cause in _exception_chain(error) if sandboxed else ():
         if not isinstance(cause, OSError):
             continue
         if isinstance(cause, socket.gaierror) or cause.errno in NETWORK_ERRNOS:
             hint = (
-                "The sandbox has no network access. Put the files that the script downloads in program/, or use "
-                "pretrained weights as the swarm's initial model."
+                "The sandbox has no network access. Put the files that the script downloads in program/, or list "
+                "a pretrained model with `swarmp2p pretrained add NAME`."
             )
             return ScriptFailure("The training script tried to access the network.", hint, False)
         if cause.errno == errno.EROFS:

@@ -19,7 +19,7 @@ from swarmp2p.apps.consortium.invitation_ticket import InvitationTicket, address
 from swarmp2p.apps.consortium.invitation_ticket_client import TicketClient
 from swarmp2p.apps.consortium.node_settings import DEFAULT_TEST_RESULT_SHARING_LEVEL, INVITATION_FILE, NodeSettings
 from swarmp2p.apps.consortium.party_contacts import MEMBER_CONTACTS_FILE
-from swarmp2p.apps.consortium.program_checks import require_runnable_script
+from swarmp2p.apps.consortium.program_checks import can_check_before_approval, require_runnable_script
 from swarmp2p.apps.consortium.program_versions import ScriptChangeSignatureTally, TrainingScriptStore
 from swarmp2p.apps.consortium.proposal_download import (
     CONTACT_INVITER_HINT,
@@ -374,8 +374,7 @@ class _SwarmJoinSession:
                 "Answer the prompt of `swarmp2p accept` in the terminal.",
             )
         )
-        # Without a sandbox, nothing runs before the approval.
-        for step in (check, ask) if self._runner.sandboxed else (ask, check):
+        for step in (check, ask) if can_check_before_approval(self._runner, proposal.program) else (ask, check):
             step()  # Blocking is fine: nothing else runs meanwhile, and Ctrl-C interrupts it.
         history.approve(review, COMPLIANCE_REVIEW_FILE)
         save_command_state(

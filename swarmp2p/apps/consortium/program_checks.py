@@ -6,6 +6,8 @@ from typing import Any
 
 from swarmp2p.adapters.sandbox import bubblewrap
 from swarmp2p.adapters.sandbox.dry_run import TrainingScriptRunner, dry_run_script_on_one_batch
+from swarmp2p.adapters.sandbox.pretrained_download import fetch_models
+from swarmp2p.adapters.sandbox.pretrained_models import read_model_list
 from swarmp2p.adapters.sandbox.site_settings import read_local_sandbox_settings
 from swarmp2p.adapters.sandbox.untrusted_output import SCRIPT_OUTPUT_PREFIX
 from swarmp2p.apps.consortium.program_versions import TrainingScriptStore
@@ -112,6 +114,14 @@ def _check_gpus_and_devices_in_sandbox(runner: TrainingScriptRunner) -> CheckRes
     )
 
 
+def can_check_before_approval(runner: TrainingScriptRunner, program: TrainingScriptBundle) -> bool:
+    """Return whether `require_runnable_script` may be called before the operator has approved another party's script.
+
+    Nothing runs without a sandbox before the approval, and no pretrained model is downloaded.
+    """
+    return runner.sandboxed and not read_model_list(program.files)
+
+
 def require_runnable_script(
     runner: TrainingScriptRunner,
     program: TrainingScriptBundle,
@@ -121,7 +131,8 @@ def require_runnable_script(
     first: Path | None = None,
     **trial_options: Any,
 ) -> None:
-    """Check that this machine can run the training script `program`, and report the result of each check.
+    """Fetch the pretrained models of the training script `program`, check that this machine can run the script, and
+    report the result of each check.
 
     Args:
         runner: The project directory and the settings for running the script.
@@ -133,8 +144,9 @@ def require_runnable_script(
         **trial_options: Further arguments of `dry_run_script_on_one_batch`.
 
     Raises:
-        ConfigError: After the first check that fails.
+        ConfigError: If a model cannot be fetched, and after the first check that fails.
     """
+    fetch_models(read_model_list(program.files), runner.folder, runner.home, report)
     for group in (
         [check_disk_space(terms, runner.home)] if terms.size else [],
         _check_script_execution(runner, program, terms, model, first, **trial_options),

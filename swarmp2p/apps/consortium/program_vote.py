@@ -18,7 +18,7 @@ from swarmp2p.apps.consortium.member_background_tasks import (
     MemberNodeServices,
     describe_script_change_status,
 )
-from swarmp2p.apps.consortium.program_checks import require_runnable_script
+from swarmp2p.apps.consortium.program_checks import can_check_before_approval, require_runnable_script
 from swarmp2p.apps.consortium.program_versions import (
     ScriptChangeSignatureTally,
     TrainingScriptStore,
@@ -231,11 +231,11 @@ class ScriptChangeVoteCommand:
             f"proposer):\n{new.diff(self._active_program()):.20000}\n\n{notice} The full review is in "
             f"{path}.\nReview code: {review.code}"
         )
-        if self.runner.sandboxed:
+        if checks_first := can_check_before_approval(self.runner, new):
             await self._check_program(new)
         question = f"Approve review {review.code} and accept training script change {change.body.number}?"
         await trio.to_thread.run_sync(self.reviewer.ask, question, abandon_on_cancel=True)
-        if not self.runner.sandboxed:
+        if not checks_first:
             await self._check_program(new)
         signed = await self._sign(change, new, tally)
         history.approve(review, name, final=True)

@@ -30,6 +30,8 @@ from swarmp2p.apps.consortium.security_review_network import (
 from swarmp2p.apps.consortium.security_review_privacy import data_disclosure_section, privacy_guarantees_section
 from swarmp2p.apps.consortium.security_review_sandbox import data_symlink_section, sandbox_section
 from swarmp2p.apps.consortium.security_review_script import (
+    contacted_model_hub,
+    model_download_notice,
     script_file_list_section,
     script_files_by_review_path,
     script_requires_packages,
@@ -116,7 +118,9 @@ def build_membership_review(
         "Enforced and unenforced guarantees": privacy_guarantees_section(
             terms, sandboxed=runner.sandboxed, max_weight=membership.max_weight
         ),
-        "Network access": network_section(terms, network, installs_packages=script_requires_packages(program)),
+        "Network access": network_section(
+            terms, network, installs_packages=script_requires_packages(program), model_hub=contacted_model_hub(program)
+        ),
         "Encryption": encryption_section(key_is_encrypted=is_encrypted),
         "The blockchain": blockchain_section(terms, network),
         "What the training script can access": [
@@ -167,6 +171,7 @@ def build_script_change_review(
         f"approved the new one and enough members have signed it.",
         "Installing the new script's packages contacts the package index that pip or uv uses on this machine."
         * script_requires_packages(new),
+        model_download_notice(new),
     )
     sections = {
         "Differences": [

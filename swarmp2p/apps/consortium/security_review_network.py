@@ -53,8 +53,10 @@ def listening_port_rows(network: NetworkSettings) -> list[tuple[str, str, str]]:
     return rows
 
 
-def network_section(terms: Manifest, network: NetworkSettings, *, installs_packages: bool) -> list[str]:
-    """Describe every port that the node opens and every host that it contacts."""
+def network_section(
+    terms: Manifest, network: NetworkSettings, *, installs_packages: bool, model_hub: str = ""
+) -> list[str]:
+    """Describe every port that the node opens and every host that it contacts, including any `model_hub`."""
     relay_rate = terms.knobs.relay_rate
     announced = ", ".join(map(code_span, network.settings.announce))
     return [
@@ -79,7 +81,8 @@ def network_section(terms: Manifest, network: NetworkSettings, *, installs_packa
         "### Outgoing connections (TCP)",
         "",
         *format_table(
-            ["Destination", "Purpose", "Encryption"], _outgoing_connection_rows(terms, network, installs_packages)
+            ["Destination", "Purpose", "Encryption"],
+            _outgoing_connection_rows(terms, network, installs_packages, model_hub),
         ),
         *join_paragraphs(
             "Host names are resolved with this machine's DNS resolver. The node sends no telemetry and uses no public"
@@ -93,7 +96,7 @@ def network_section(terms: Manifest, network: NetworkSettings, *, installs_packa
 
 
 def _outgoing_connection_rows(
-    terms: Manifest, network: NetworkSettings, installs_packages: bool
+    terms: Manifest, network: NetworkSettings, installs_packages: bool, model_hub: str
 ) -> Iterator[tuple[str, str, str]]:
     endpoints = [*dict.fromkeys([*network.inviter, *terms.rpc, *terms.bootstrap])]
     for endpoint in endpoints:
@@ -121,6 +124,12 @@ def _outgoing_connection_rows(
             "The package index that pip or uv uses on this machine",
             "Installing the training script's packages",
             "As configured in pip or uv",
+        )
+    if model_hub:
+        yield (
+            f"{model_hub} and the storage servers to which it redirects",
+            "Downloading the pretrained models once, after approval",
+            "TLS" if "https://" in model_hub else "**None**",
         )
 
 

@@ -8,6 +8,7 @@ from swarmp2p.adapters.sandbox import launch_plan, seccomp
 from swarmp2p.adapters.sandbox.data_symlinks import is_within_directories
 from swarmp2p.adapters.sandbox.dry_run import TrainingScriptRunner
 from swarmp2p.adapters.sandbox.limits import RESOURCE_LIMIT_DEFINITIONS
+from swarmp2p.adapters.sandbox.pretrained_models import read_model_list
 from swarmp2p.adapters.sandbox.requirements import CPU_REQUIREMENTS_FILE, REQUIREMENTS_FILE, read_pinned_requirements
 from swarmp2p.apps.consortium.markdown import code_span
 from swarmp2p.common.project_dir import DATA_DIR, PEER_HOME_DIR, RESULTS_DIR
@@ -33,7 +34,8 @@ def sandbox_section(runner: TrainingScriptRunner, program: TrainingScriptBundle)
             f" user can, including the key in `{PEER_HOME_DIR}/`. It can reach the network, and no resource limit applies.",
             "",
         ]
-    sandbox = launch_plan.plan_sandbox(runner.folder, runner.home)
+    has_models = bool(read_model_list(program.files))
+    sandbox = launch_plan.plan_sandbox(runner.folder, runner.home, has_models=has_models)
     has_packages = any(read_pinned_requirements(program, name) for name in (REQUIREMENTS_FILE, CPU_REQUIREMENTS_FILE))
     return [
         "The training script runs in a bubblewrap sandbox without privileges. It has a private loopback interface and no"
@@ -50,11 +52,11 @@ def sandbox_section(runner: TrainingScriptRunner, program: TrainingScriptBundle)
         " files, sockets and pipes, which are hidden too. A Unix socket that is created there later is blocked only if the"
         " kernel supports Landlock version 9.",
         "",
-        f"Output files are copied to `{RESULTS_DIR}/` without links, devices or execute permissions. Before "
-        f"approval, the training script gets a test run on one batch in this sandbox, and everything that it "
-        f"writes{' or installs' * has_packages} is then deleted.",
+        f"Output files are copied to `{RESULTS_DIR}/` without links, devices or execute permissions. "
+        f"{'After' if has_models else 'Before'} approval, the training script gets a test run on one batch in this "
+        f"sandbox, and everything that it writes{' or installs' * has_packages} is then deleted.",
         "",
-        *_describe_environment_variables(sandbox),
+        *_describe_environment_variables(sandbox, has_models),
         *_describe_syscall_restrictions(sandbox),
         *_describe_resource_limits(sandbox),
     ]
@@ -117,9 +119,10 @@ def _path_access_table_row(path: str, reason: str, *, writable: bool = False) ->
     return f"| {code_span(path)} | {'read-write' if writable else 'read-only'} | {reason} |"
 
 
-def _describe_environment_variables(sandbox: launch_plan.SandboxPlan) -> Iterator[str]:
+def _describe_environment_variables(sandbox: launch_plan.SandboxPlan, has_models: bool) -> Iterator[str]:
     node_variables = sorted(
         [*launch_plan.FIXED_ENV_VARS, *launch_plan.SANDBOX_ONLY_ENV_VARS, *launch_plan.ENV_VAR_NAMES_SET_AT_LAUNCH]
+        + ["HF_HUB_CACHE"] * has_models
     )
     yield (
         f"**Environment variables.** The node sets {_join_as_inline_code(node_variables)}. It passes on "

@@ -12,6 +12,7 @@ from swarmp2p.apps.consortium.review_file import approval_section, join_lines, r
 from swarmp2p.apps.consortium.security_review_privacy import data_disclosure_section, privacy_guarantees_section
 from swarmp2p.apps.consortium.security_review_sandbox import data_symlink_section, sandbox_section
 from swarmp2p.apps.consortium.security_review_script import (
+    model_download_notice,
     script_file_list_section,
     script_files_by_review_path,
     script_requires_packages,
@@ -64,7 +65,7 @@ def build_study_review(
         "Enforced and unenforced guarantees": privacy_guarantees_section(
             terms, sandboxed=runner.sandboxed, max_weight=NodeSettings().max_weight, in_study=True
         ),
-        "Network access": _network_section(plan, installs_packages=script_requires_packages(program)),
+        "Network access": _network_section(plan, program),
         "What the training script can access": [
             *join_paragraphs("Each run has these paths in its own directory under `runs/`."),
             join_lines(sandbox_section(runner, program)) + data_links.removesuffix("\n"),
@@ -157,7 +158,7 @@ def _consequences_section(study: StudyState) -> list[str]:
     ]
 
 
-def _network_section(plan: Study, *, installs_packages: bool) -> list[str]:
+def _network_section(plan: Study, program: TrainingScriptBundle) -> list[str]:
     chain = (
         "Each run is recorded on its own embedded blockchain, which only the run's sites can read. The proposer hosts "
         "it, or another of the run's sites if the proposer is absent or held out. The host can delay or omit transactions."
@@ -171,7 +172,8 @@ def _network_section(plan: Study, *, installs_packages: bool) -> list[str]:
         "bytes two sites exchange, but no names or content.",
         chain,
         "On approval, the script's packages are installed from the package index that pip or uv uses on this machine."
-        * installs_packages,
+        * script_requires_packages(program),
+        model_download_notice(program),
     )
 
 

@@ -1,0 +1,1 @@
+"""Two sites fine-tune a pretrained ResNet in the sandbox."""

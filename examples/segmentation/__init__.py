@@ -1,0 +1,1 @@
+"""Two hospitals with different scanners segment lesions in 3D volumes with MONAI."""
