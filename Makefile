@@ -226,6 +226,8 @@ accept-deploy: $(VENV) $(DEBIAN_ROOT) ## installation without a compiler, Podman
 	@tools/system-packages bubblewrap
 	@tools/system-packages network
 	@tools/system-packages podman
+	@tools/system-packages slurm
+	@tools/apptainer
 	$(BIN)/python -m pytest -rP -n $(CORES) --dist loadfile -o faulthandler_timeout=3600 $(or $(ARGS),interop/acceptance/deploy/accept_*.py)
 
 accept-frameworks: $(VENV) $(FRAMEWORKS) ## members on PyTorch, TensorFlow and JAX in one swarm; pretrained models from huggingface.co

@@ -6,7 +6,8 @@ member whose swarm is itself a member of another swarm.
 
 `simulate` runs a whole swarm in one process. The training script in a project directory reads its data with `table`,
 selects its samples in a simulation with `part`, and trains with `take_part`. In a study, `params` returns the
-parameters of the run. `load_model` applies the trained model to new rows.
+parameters of the run. `load_model` applies the trained model to new rows, and `keep_state` preserves a script's optimizer
+across restarts.
 
 All errors derive from `SwarmError`. Each of these names is imported on first use.
 """
@@ -27,7 +28,7 @@ from swarmp2p import old_paths
 
 if TYPE_CHECKING:
     from swarmp2p.adapters.lightning import SwarmLightningCallback
-    from swarmp2p.adapters.sandbox.script_api import take_part
+    from swarmp2p.adapters.sandbox.script_api import keep_state, take_part
     from swarmp2p.adapters.sandbox.script_data import params, part, table
     from swarmp2p.adapters.statistics.program import run_statistics
     from swarmp2p.adapters.swarm_scaler import swarm_scaler
@@ -86,6 +87,7 @@ __all__ = [
     "SwarmTrainerCallback",
     "SwarmWaiting",
     "WrongChain",
+    "keep_state",
     "load_model",
     "params",
     "part",
@@ -105,6 +107,7 @@ _MODULE_BY_EXPORTED_NAME = (
         "Knobs": "swarmp2p.core.config",
         "SwarmLightningCallback": "swarmp2p.adapters.lightning",
         "SwarmTrainerCallback": "swarmp2p.adapters.transformers",
+        "keep_state": "swarmp2p.adapters.sandbox.script_api",
         "load_model": "swarmp2p.apps.consortium.trained_model",
         "run_statistics": "swarmp2p.adapters.statistics.program",
         "simulate": "swarmp2p.simulation",

@@ -50,6 +50,7 @@ UNTRIED = {
     "tests/cli/test_dashboard_command.py has one",
     "docs/guides/results/site-evaluation.md": "it needs a swarm that has ended: interop/apps/test_by_site.py "
     "has one, and prints its report",
+    "docs/guides/operations/clusters.md": "it needs Slurm: interop/acceptance/deploy/accept_slurm.py has a cluster",
     "docs/guides/training/jax.md": "JAX is too large for everybody's environment: `make accept-frameworks` follows the page",
     "docs/guides/results/experiment-tracking.md": "`make accept-tracking` installs MLflow and Weights & Biases, "
     "and runs them",

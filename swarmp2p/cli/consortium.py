@@ -96,6 +96,7 @@ def _start_dashboard(stack: ExitStack, folder: ProjectDir, home: Path, command: 
 )
 @options.sandbox_options
 @options.ranks_option
+@options.launcher_option
 @options.result_sharing_options
 @_dashboard_option
 @click.option(
@@ -109,6 +110,7 @@ def open_command(
     unconfined: bool,
     patience: float,
     ranks: int | None,
+    launcher: str | None,
     dashboard: bool,
     log: str | None,
     tell: str | None,
@@ -133,7 +135,7 @@ def open_command(
         )
     from swarmp2p.apps.consortium.open import SwarmFoundingCommandOptions, found_swarm_and_invite_partners
 
-    runner = make_script_runner(folder, home, unconfined, patience, ranks=ranks)
+    runner = make_script_runner(folder, home, unconfined, patience, ranks=ranks, launcher=launcher)
     with ExitStack() as stack, unwrapped():
         if dashboard:
             _start_dashboard(stack, folder, runner.home, "open")

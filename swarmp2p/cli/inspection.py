@@ -22,6 +22,7 @@ from swarmp2p.cli.history_source import EXIT_AUDIT_MISMATCH, HistorySource, offl
 from swarmp2p.cli.signing import check_optional_home_directory, print_result, print_table, read_ipfs_auth
 from swarmp2p.cli.study_results import find_site_page
 from swarmp2p.common.extras import require_package_extra_installed
+from swarmp2p.common.job_status import read_job_status
 from swarmp2p.common.project_dir import (
     ACCEPTED_MEMBERSHIP_OFFER_FILE,
     PEER_HOME_DIR,
@@ -66,7 +67,8 @@ def status_command(manifest: "Manifest", home: Path, as_json: bool, **wait_optio
 
     The status is read from the swarm's smart contract, so you need only the manifest and no key. If a peer is running
     with your home directory and cannot reach any other member, the output begins with the reason and a hint. If that
-    peer trains with differential privacy, the output also shows how much of its privacy budget is spent.
+    peer trains with differential privacy, the output also shows how much of its privacy budget is spent. If its
+    training script runs as a cluster job, the output says whether that job is queued or running.
 
     The --wait-* options, which are meant for scripts, first wait for a condition. The exit code is 1 if it is not met.
     """
@@ -77,12 +79,19 @@ def status_command(manifest: "Manifest", home: Path, as_json: bool, **wait_optio
 
     if click.get_current_context().get_parameter_source("home") is ParameterSource.COMMANDLINE:
         check_optional_home_directory(home)
-    status = trio.run(partial(_read_contract_status, manifest, **wait_options))
+    try:
+        status = trio.run(partial(_read_contract_status, manifest, **wait_options))
+    except ChainUnreachable:  # A node starts its embedded chain only after its first job has left the queue.
+        if job := read_job_status(home):
+            echo(job, err=True)
+        raise
+    status["job"] = job = read_job_status(home)
     peer_status = trio.run(read_fresh_status, home, manifest.contract) or {}
     status["privacy"] = privacy = peer_status.get("privacy")
     status["unreached"] = unreached = peer_status.get("unreached", []) if peer_status.get("running") else []
     lines = [
         *unreached,
+        *filter(None, [job]),
         f"{status['name']}: round {status['round']}, {status['phase']}; {status['merged_rounds']} rounds merged",
         f"latest model {status['head']}",
         f"best model   {status['best']}",

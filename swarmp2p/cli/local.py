@@ -519,8 +519,8 @@ def _prepare_script_simulation(settings: dict[str, Any], unconfined: bool, patie
     """
     folder = ProjectDir.require(Path(), "pass your learner as MODULE:LEARNER")
 
-    from swarmp2p.adapters.sandbox.bubblewrap import sandbox_unavailable_reason
     from swarmp2p.adapters.sandbox.dry_run import load_project_swarm_settings, simulate_swarm_with_script
+    from swarmp2p.adapters.sandbox.process import check_sandbox_engine
     from swarmp2p.cli.run import make_script_runner
     from swarmp2p.simulation.partitions import DEFAULT_MEMBER_COUNT
 
@@ -541,7 +541,7 @@ def _prepare_script_simulation(settings: dict[str, Any], unconfined: bool, patie
         is_author
         and not unconfined
         and not terms.founded
-        and (sandbox_problem := sandbox_unavailable_reason()) is not None
+        and (sandbox_problem := check_sandbox_engine(folder)) is not None
     ):
         warning = "The script can read your key and files, and access the network."
         echo(

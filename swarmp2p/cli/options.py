@@ -400,6 +400,12 @@ ranks_option = click.option(
     help="Number of processes that run the training script together, usually one per GPU.  [default: `ranks` in "
     "data/own.toml, otherwise 1]",
 )
+launcher_option = click.option(
+    "--launcher",
+    metavar="COMMAND",
+    help='Run the training script as a cluster job with this command, such as "srun --gres=gpu:1 --time=4:00:00". '
+    "An empty COMMAND runs it on this machine.  [default: `launcher` in data/own.toml, otherwise none]",
+)
 network_options = combine_options(
     click.option(
         "--listen",

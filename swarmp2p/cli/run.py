@@ -78,6 +78,7 @@ def make_script_runner(
     *,
     require_member: bool = False,
     ranks: int | None = None,
+    launcher: str | None = None,
 ) -> "TrainingScriptRunner":
     """Build the settings with which a project's training script is run.
 
@@ -88,11 +89,13 @@ def make_script_runner(
         patience: Seconds after which a silent script counts as hung.
         require_member: Whether the command only works for a member that has joined.
         ranks: The number of processes that run the script, if the command line overrides the site's setting.
+        launcher: The command that runs the script as a cluster job, if the command line overrides the site's setting.
 
     Raises:
         ConfigError: If `swarmp2p accept` has not finished in this project, and `require_member` or `unconfined` is set.
     """
     from swarmp2p.adapters.sandbox.dry_run import TrainingScriptRunner
+    from swarmp2p.adapters.sandbox.site_settings import parse_launcher
 
     accept_state = read_saved_command_state(folder / PEER_HOME_DIR / ACCEPTED_MEMBERSHIP_OFFER_FILE)
     if require_member and accept_state and not accept_state.get("joined"):
@@ -103,7 +106,8 @@ def make_script_runner(
             "joined the swarm.",
             "Run `swarmp2p accept --no-sandbox`, which asks for your approval first.",
         )
-    return TrainingScriptRunner(folder, home.expanduser().resolve(), not unconfined, patience, ranks)
+    words = None if launcher is None else parse_launcher(launcher, "--launcher")
+    return TrainingScriptRunner(folder, home.expanduser().resolve(), not unconfined, patience, ranks, words)
 
 
 def _train_local_baseline(runner: "TrainingScriptRunner") -> None:
@@ -146,6 +150,7 @@ def _train_local_baseline(runner: "TrainingScriptRunner") -> None:
 )
 @options.sandbox_options
 @options.ranks_option
+@options.launcher_option
 @options.network_options
 @click.option(
     "--invitation",
@@ -260,16 +265,18 @@ def _run_learner_or_script(
 ) -> None:
     folder = ProjectDir.detect(manifest.parent)
     kwargs["outer"] = _pop_parent_swarm_options(kwargs, has_learner=learner is not None)
-    ranks = kwargs.pop("ranks")
-    if learner is not None and ranks is not None:
-        raise click.UsageError("--ranks works only with a project folder's training script, not with MODULE:LEARNER.")
+    overrides = {name: value for name in ("ranks", "launcher") if (value := kwargs.pop(name)) is not None}
+    if learner is not None and overrides:
+        raise click.UsageError(
+            f"--{min(overrides)} works only with a project folder's training script, not with MODULE:LEARNER."
+        )
     if learner is not None or folder is None:
         options.require_manifest(manifest)
         if alone or learner is None:
             ProjectDir.require(manifest.parent, "" if alone else "pass your learner as MODULE:LEARNER")
         execute_run_command(manifest, home, learner, **kwargs)
         return
-    runner = make_script_runner(folder, home, unconfined, patience, require_member=not alone, ranks=ranks)
+    runner = make_script_runner(folder, home, unconfined, patience, require_member=not alone, **overrides)
     if alone:
         _train_local_baseline(runner)
     else:

@@ -85,9 +85,9 @@ def sandbox_unavailable_reason() -> tuple[str, str] | None:
     return f"bubblewrap cannot run on this machine ({error_line})", hint
 
 
-def require_sandbox() -> None:
-    """Raise `ConfigError` if this machine cannot run a training script in a sandbox."""
-    if (reason := sandbox_unavailable_reason()) is not None:
+def require_sandbox(reason: tuple[str, str] | None) -> None:
+    """Raise `ConfigError` if there is a `reason`, with a hint, why this machine cannot run a sandbox."""
+    if reason is not None:
         raise ConfigError(
             f"Cannot run the training script in a sandbox: {reason[0]}.", f"{reason[1]} {NO_SANDBOX_FLAG_HINT}"
         )
@@ -138,6 +138,21 @@ def bubblewrap_command(
         private: For each mount that the node prepares anew at every start, the host file or directory to show at its
             path.
     """
+    steps, read_only = mount_steps(plan, view, limits, private)
+    arguments = [shutil.which("bwrap") or "bwrap", *_BWRAP_ISOLATION_FLAGS, "--hostname", SANDBOX_HOSTNAME]
+    for path in sorted(steps):  # Outer paths come first, or they would cover the inner ones.
+        has_size = steps[path][:1] == ["--size"]
+        arguments += steps[path][2:] if has_size and not _supports_tmpfs_size() else steps[path]
+    arguments += [argument for path in read_only for argument in ("--remount-ro", path)]
+    return [*arguments, "--chdir", str(plan.folder.path)]
+
+
+def mount_steps(
+    plan: SandboxPlan, view: DataDirectoryScanResult, limits: EffectiveResourceLimits, private: Mapping[str, Path]
+) -> tuple[dict[str, list[str]], list[str]]:
+    """Return the bubblewrap options that create each path of the sandbox, and the paths that end up read-only although
+    they are created writable. The arguments are those of `bubblewrap_command`.
+    """
     links = plan.route.links | view.route.links
     host = {mount.path for mount in plan.mounts if mount.source is MountSource.HOST} - links.keys() | view.targets
     if plan.study is not None and plan.study.dataset in view.link_counts:
@@ -159,11 +174,7 @@ def bubblewrap_command(
     for path in sorted(hidden):
         steps[path] = ["--tmpfs", path] if os.path.isdir(path) else ["--ro-bind", os.devnull, path]
         read_only += [path] * os.path.isdir(path)
-    arguments = [shutil.which("bwrap") or "bwrap", *_BWRAP_ISOLATION_FLAGS, "--hostname", SANDBOX_HOSTNAME]
-    for path in sorted(steps):  # Outer paths come first, or they would cover the inner ones.
-        arguments += steps[path]
-    arguments += [argument for path in read_only for argument in ("--remount-ro", path)]
-    return [*arguments, "--chdir", str(plan.folder.path)]
+    return steps, read_only
 
 
 def _paths_to_cover(plan: SandboxPlan, view: DataDirectoryScanResult, host: Collection[str]) -> set[str]:
@@ -192,7 +203,7 @@ def _mount_options(
         case MountSource.PRIVATE:
             yield from ("--bind" if mount.writable else "--ro-bind", str(private[mount.path]), path)
         case MountSource.MEMORY:
-            if mount.limit is not None and _supports_tmpfs_size():
+            if mount.limit is not None:
                 yield from ("--size", str(limits[mount.limit]))
             yield from ("--tmpfs", path)
         case MountSource.GPU:

@@ -26,9 +26,15 @@ from swarmp2p.adapters.sandbox.host_channel import (
     ScratchDirectory,
     TrainingScriptIpcChannel,
 )
+from swarmp2p.adapters.sandbox.job import JobLauncher, ScriptJob
 from swarmp2p.adapters.sandbox.output_directory import recover_script_output_after_crash
 from swarmp2p.adapters.sandbox.pretrained_models import find_model_cache
-from swarmp2p.adapters.sandbox.process import SANDBOX_RESULTS_COPIES_DIR, ScriptProcess, ScriptRunConfig
+from swarmp2p.adapters.sandbox.process import (
+    SANDBOX_RESULTS_COPIES_DIR,
+    ScriptProcess,
+    ScriptRunConfig,
+    check_sandbox_engine,
+)
 from swarmp2p.adapters.sandbox.proxy_learner import SCRIPT_RESPONSE_TIMEOUT, ScriptStarter, TrainingScriptProxyLearner
 from swarmp2p.adapters.sandbox.requirements import ensure_script_packages_installed
 from swarmp2p.adapters.sandbox.site_settings import read_local_sandbox_settings
@@ -164,6 +170,8 @@ class TrainingScriptRunner:
         sandboxed: Whether scripts run in a sandbox.
         timeout: Seconds that a script may take to start or to answer one request.
         ranks: The number of processes that run a script together. With `None`, `data/own.toml` decides.
+        launcher: The command that runs a script as a cluster job, or no words to run it on this machine. With `None`,
+            `data/own.toml` decides.
     """
 
     folder: ProjectDir
@@ -171,6 +179,16 @@ class TrainingScriptRunner:
     sandboxed: bool = True
     timeout: float = SCRIPT_RESPONSE_TIMEOUT
     ranks: int | None = None
+    launcher: tuple[str, ...] | None = None
+
+    @property
+    def launcher_command(self) -> tuple[str, ...]:
+        """The command that runs a script as a cluster job, or no words if scripts run on this machine."""
+        return read_local_sandbox_settings(self.folder).launcher if self.launcher is None else self.launcher
+
+    def sandbox_unavailable_reason(self) -> tuple[str, str] | None:
+        """Return why the site's sandbox cannot run, with a hint, or None if it can. A job checks its own machine."""
+        return None if self.launcher_command else check_sandbox_engine(self.folder)
 
     @property
     def rank_count(self) -> int:
@@ -180,7 +198,15 @@ class TrainingScriptRunner:
         return self.ranks or read_local_sandbox_settings(self.folder).ranks
 
     def starter(
-        self, program: TrainingScriptBundle, files: Path, terms: Manifest, temporary: Path | None = None, **options: Any
+        self,
+        program: TrainingScriptBundle,
+        files: Path,
+        terms: Manifest,
+        temporary: Path | None = None,
+        *,
+        report: Callable[[str], None] = print_to_stderr,
+        is_member: bool = False,
+        **options: Any,
     ) -> ScriptStarter:
         """Install a training script's Python packages, and return a function that starts the script.
 
@@ -190,6 +216,8 @@ class TrainingScriptRunner:
             terms: The swarm's agreed settings.
             temporary: The directory for new packages and bytecode, if the operator has not approved the script and it
                 must leave nothing behind.
+            report: A function that receives the messages about the script's cluster jobs.
+            is_member: Whether the script trains in the swarm, so that `swarmp2p status` shows its cluster job.
             **options: Further fields of the script's `ScriptRunConfig`.
 
         Raises:
@@ -197,12 +225,16 @@ class TrainingScriptRunner:
                 pretrained models have not been fetched.
         """
         if self.sandboxed:
-            bubblewrap.require_sandbox()
+            bubblewrap.require_sandbox(self.sandbox_unavailable_reason())
         options["models"] = find_model_cache(program.files, self.folder, self.home)
         study = StudyIsolation.find(self.folder)
         caches = self.home if study is None else study.site / PEER_HOME_DIR
         packages = ensure_script_packages_installed(
-            program, caches / PACKAGE_CACHE_DIR, print_to_stderr, temporary and temporary / PACKAGE_CACHE_DIR
+            program,
+            caches / PACKAGE_CACHE_DIR,
+            print_to_stderr,
+            temporary and temporary / PACKAGE_CACHE_DIR,
+            for_jobs=bool(self.launcher_command),
         )
         bytecode = caches / BYTECODE_CACHE_DIR / bytecode_cache_name(program.digest, self.folder, study)
         if not bytecode.exists() and temporary is not None:
@@ -216,7 +248,10 @@ class TrainingScriptRunner:
         config = ScriptRunConfig(
             self.folder, files, bytecode, packages, self.sandboxed, self.home, approved=temporary is None, **options
         )
-        return lambda folder, ledgers, export: ScriptProcess(
+        start: Callable[..., TrainingScriptIpcChannel] = ScriptProcess
+        if self.launcher_command:
+            start = partial(ScriptJob, JobLauncher(self.launcher_command, report, self.home if is_member else None))
+        return lambda folder, ledgers, export: start(
             config, folder, render_manifest_toml_for_script(terms), ledgers, export
         )
 
@@ -516,6 +551,9 @@ def simulate_swarm_with_script(
     """
     from swarmp2p.simulation.swarm import simulate
 
+    runner = replace(
+        runner, launcher=()
+    )  # The members wait for each other, so they cannot be separate jobs in a queue.
     terms = replace(terms, max_rounds=settings["rounds"], sync_interval=settings["sync_interval"])
     results, learners = runner.clear_trial_output(alone=False), dict[int, TrainingScriptProxyLearner]()
     on_round, baselines = settings.pop("on_round"), threading.local()

@@ -50,6 +50,8 @@ class ScriptFailure:
     retryable: bool = True
     report: str = ""
     """The script's own error text, which is shown only with a marker. `problem` and `hint` always come from the node."""
+    interrupted: bool = False
+    """Whether the script's cluster job was ended from outside, as at its time limit. This is not a crash."""
 
 
 class ScratchDirectory:
@@ -173,6 +175,11 @@ ModelExporter = Callable[[str, Path], object]
 """A function that writes the `"best"` or the `"head"` model to a file."""
 
 
+def exchange_directories(folder: Path) -> tuple[Path, Path]:
+    """Return the directory that a script reads and the one that it writes, given the directory of its channel."""
+    return folder / "read", folder / "written"
+
+
 class TrainingScriptIpcChannel:
     """The peer's end of the sockets and directories that connect it to one run of a training script.
 
@@ -186,7 +193,7 @@ class TrainingScriptIpcChannel:
     """
 
     def __init__(self, folder: Path, terms: str, ledgers: PrivacyLedgerService, export: ModelExporter) -> None:
-        self.folder, self.input_dir, self.output_dir = folder, folder / "read", folder / "written"
+        self.folder, (self.input_dir, self.output_dir) = folder, exchange_directories(folder)
         self.input_dir.mkdir(parents=True)
         self.output_dir.mkdir()
         (self.input_dir / SWARM_SETTINGS_FILE).write_text(terms, encoding="utf-8")
@@ -283,6 +290,9 @@ class TrainingScriptIpcChannel:
                     file.write(os.pread(handle, min(COPY_CHUNK_BYTES, status.st_size - offset), offset))
         finally:
             os.close(handle)
+
+    def wait_until_launched(self) -> None:
+        """Wait without a timeout until the script's process is about to start, or never will."""
 
     def before_request(self) -> None:
         """Prepare for the peer's next request to the training script. The user's changes to `results/` are copied into

@@ -9,14 +9,17 @@ import ctypes
 import json
 import os
 import resource
+import select
 import struct
 import sys
+import threading
 
 _SYS_LANDLOCK_CREATE_RULESET, _SYS_LANDLOCK_ADD_RULE, _SYS_LANDLOCK_RESTRICT_SELF = 444, 445, 446
 """Landlock's system calls, which have the same numbers on all supported architectures."""
 _LANDLOCK_ACCESS_WRITE_FILE, _LANDLOCK_ACCESS_REFER, _LANDLOCK_ACCESS_RESOLVE_UNIX = 1 << 1, 1 << 13, 1 << 16
 _MIN_LANDLOCK_ABI_FOR_REFER, _MIN_LANDLOCK_ABI_FOR_UNIX_SOCKETS = 2, 9
 _LANDLOCK_RULE_PATH_BENEATH = 1
+_PR_SET_DUMPABLE, _PR_SET_SECCOMP, _PR_SET_NO_NEW_PRIVS, _SECCOMP_MODE_FILTER, _BPF_INSTRUCTION_BYTES = 4, 22, 38, 2, 8
 
 
 def _syscall(number: int, *arguments: int | bytes | None) -> int:
@@ -64,9 +67,49 @@ def _apply_landlock(writable: list[str]) -> None:
     _syscall(_SYS_LANDLOCK_RESTRICT_SELF, ruleset, 0)
 
 
+def _prctl(*arguments: int) -> None:
+    if ctypes.CDLL(None, use_errno=True).prctl(*map(ctypes.c_ulong, (*arguments, 0, 0, 0, 0)[:5])):
+        raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
+
+
+def _complete_container(descriptor: int, started: int) -> None:
+    """Do in Apptainer what bubblewrap does by itself: set the environment, filter system calls, and be an init process.
+
+    The function returns in a child process. The parent ends the container when that child exits, or when the process
+    that started the container dies and thereby closes the other end of the pipe `started`.
+    """
+    with open(descriptor, "rb") as file:
+        container = json.load(file)
+    os.environ.clear()
+    os.environ.update(container["variables"])
+    _prctl(_PR_SET_NO_NEW_PRIVS, 1)
+    if rules := bytes.fromhex(container["seccomp"]):
+        instructions = ctypes.create_string_buffer(rules)
+        header = struct.pack("HP", len(rules) // _BPF_INSTRUCTION_BYTES, ctypes.addressof(instructions))
+        program = ctypes.create_string_buffer(header)
+        _prctl(_PR_SET_SECCOMP, _SECCOMP_MODE_FILTER, ctypes.addressof(program))
+    if not (child := os.fork()):
+        return
+    _prctl(_PR_SET_DUMPABLE, 0)  # The script cannot reach this process through /proc.
+
+    def exit_with_supervisor() -> None:
+        poll = select.poll()
+        poll.register(started, 0)
+        poll.poll()
+        os._exit(1)
+
+    threading.Thread(target=exit_with_supervisor, daemon=True).start()
+    while (ended := os.wait())[0] != child:
+        pass
+    code = os.waitstatus_to_exitcode(ended[1])
+    os._exit(code if code >= 0 else 128 - code)
+
+
 def main() -> None:
     """Apply the resource limits and Landlock rules, signal a successful start, and execute the script's command."""
     settings, command = json.loads(sys.argv[1]), sys.argv[2:]
+    if "container" in settings:
+        _complete_container(settings["container"], settings["started"])
     for name, requested in settings["rlimits"].items():
         soft, _ = resource.getrlimit(getattr(resource, name))
         limit = requested if soft == resource.RLIM_INFINITY else min(requested, soft)

@@ -3,30 +3,32 @@
 import json
 import os
 import signal
+import socket
 import subprocess
 import sys
 import threading
 import time
 from collections import deque
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import IO, Any
 
-from swarmp2p.adapters.sandbox import bubblewrap, host_paths, launch_plan
+from swarmp2p.adapters.sandbox import apptainer, bubblewrap, host_paths, launch_plan
 from swarmp2p.adapters.sandbox.bytecode_cache import use_bytecode_cache
 from swarmp2p.adapters.sandbox.host_channel import (
     ModelExporter,
     PrivacyLedgerService,
     ScriptFailure,
     TrainingScriptIpcChannel,
+    exchange_directories,
 )
 from swarmp2p.adapters.sandbox.ipc import PEER_CONNECTION_ENV_VAR, ChannelClosedError
 from swarmp2p.adapters.sandbox.output_directory import SyncedResultsDirectoryCopy, recover_script_output_after_crash
-from swarmp2p.adapters.sandbox.site_settings import read_local_sandbox_settings
-from swarmp2p.adapters.sandbox.supervisor import Sandbox
+from swarmp2p.adapters.sandbox.site_settings import APPTAINER, read_local_sandbox_settings
+from swarmp2p.adapters.sandbox.supervisor import LimitViolation, Sandbox
 from swarmp2p.adapters.sandbox.untrusted_output import SCRIPT_OUTPUT_PREFIX, prefixed_script_output_lines, sanitize_line
 from swarmp2p.common.project_dir import DATA_DIR, PEER_HOME_DIR, RESULTS_DIR, TRAINING_SCRIPT_DIR, ProjectDir
 
@@ -80,32 +82,73 @@ class ScriptRunConfig:
     ranks: int = 1
     """The number of processes that run the script together, in one sandbox."""
 
+    @property
+    def output_root(self) -> Path:
+        """The directory that holds the private copies of `results/`."""
+        return (self.home or self.folder / PEER_HOME_DIR) / SANDBOX_RESULTS_COPIES_DIR
 
-class ScriptProcess(TrainingScriptIpcChannel):
-    """A `TrainingScriptIpcChannel` that starts the training script as a child process and supervises it.
 
-    The arguments after `config` are those of `TrainingScriptIpcChannel`.
+@dataclass(frozen=True, slots=True)
+class ScriptExit:
+    """The way in which a script's process has ended."""
+
+    code: int | None
+    """The exit code, or `None` if the process is still running."""
+    has_started: bool = True
+    """Whether the sandbox got as far as starting the script's interpreter."""
+
+
+def check_sandbox_engine(folder: ProjectDir) -> tuple[str, str] | None:
+    """Return the reason why this machine cannot run the sandbox that a site has chosen, with a hint, or None if it can."""
+    if read_local_sandbox_settings(folder).engine == APPTAINER:
+        return apptainer.unavailable_reason()
+    return bubblewrap.sandbox_unavailable_reason()
+
+
+class SupervisedScript:
+    """A training script that runs as a child process on this machine, in its sandbox if it has one.
+
+    Args:
+        config: The script's configuration.
+        folder: The directory of the script's channel.
+        sockets: The script's ends of the channel's sockets, which are closed once the script has them.
+        on_output: A function that receives each line that the script prints.
+        on_exit: A function that is called when the script has ended and its output is saved.
+        results_copy: The sandbox's copy of `results/`, if another process keeps it synchronized.
     """
 
     def __init__(
-        self, config: ScriptRunConfig, folder: Path, terms: str, ledgers: PrivacyLedgerService, export: ModelExporter
+        self,
+        config: ScriptRunConfig,
+        folder: Path,
+        sockets: Sequence[socket.socket],
+        on_output: Callable[[str], None],
+        on_exit: Callable[[], None],
+        results_copy: Path | None = None,
     ) -> None:
-        super().__init__(folder, terms, ledgers, export)
-        self._config = config
-        self._recent_output: deque[str] = deque(maxlen=MAX_RECENT_OUTPUT_LINES)
-        self._ended = threading.Event()
+        self._config, self.folder, self.script_sockets, self._results_copy = config, folder, sockets, results_copy
+        self.input_dir, self.output_dir = exchange_directories(folder)
+        self._on_output, self._on_exit = on_output, on_exit
+        self.ended = threading.Event()
         self._sandbox: Sandbox | None = None
-        self._has_started = True
         self._kill_lock = threading.Lock()
         self._process_group: int | None = None
         started: Future[subprocess.Popen[bytes]] = Future()
         # Bubblewrap exits with the thread that started it, so start it from a thread that outlives it.
         threading.Thread(target=self._run_process, args=(started,), name="swarmp2p-keeper", daemon=True).start()
-        try:
-            self._process = started.result()
-        except BaseException:
-            super().close()
-            raise
+        self._process = started.result()
+
+    @property
+    def violation(self) -> LimitViolation | None:
+        """The problem and the hint for the limit that made the sandbox stop the script, if any."""
+        return None if self._sandbox is None else self._sandbox.violation
+
+    def wait_for_exit(self) -> ScriptExit:
+        """Wait briefly for a script that has disconnected to end, and return how it has ended."""
+        if not self.ended.wait(SCRIPT_EXIT_TIMEOUT) and self._process_group is None:
+            self.ended.wait()  # The script has ended, and its last results are being copied.
+        has_started = self._sandbox is None or self._sandbox.has_started or not self.ended.is_set()
+        return ScriptExit(self._process.returncode, has_started)
 
     def _run_process(self, started: "Future[subprocess.Popen[bytes]]") -> None:
         """Start the script, wait for it to exit, and then clean up its workers and its sandbox."""
@@ -126,7 +169,7 @@ class ScriptProcess(TrainingScriptIpcChannel):
         started.set_result(process)
         try:
             if self._sandbox is not None:
-                self._sandbox.supervise(process.pid, self._kill)
+                self._sandbox.supervise(process.pid, self.kill)
             output_reader = threading.Thread(
                 target=self._read_output, args=(process.stdout,), name="swarmp2p-printed", daemon=True
             )
@@ -135,19 +178,17 @@ class ScriptProcess(TrainingScriptIpcChannel):
                 os.waitid(os.P_PID, process.pid, os.WEXITED | os.WNOWAIT)
             else:  # macOS lacks `waitid` before Python 3.13.
                 process.wait()
-            self._kill()
+            self.kill()
             with self._kill_lock:
                 self._process_group = None
             process.wait()
             output_reader.join(1.0)
             if self._sandbox is not None:
-                self._has_started = self._sandbox.close()
-                if self._sandbox.violation is not None:
-                    self.failure = ScriptFailure(*self._sandbox.violation, retryable=False)
+                self._sandbox.close()
         finally:
             cache_lock.close()
-            self.connection.hang_up()
-            self._ended.set()
+            self._on_exit()
+            self.ended.set()
 
     def _spawn(self) -> "subprocess.Popen[bytes]":
         config, socket_fds = self._config, [end.fileno() for end in self.script_sockets]
@@ -166,47 +207,40 @@ class ScriptProcess(TrainingScriptIpcChannel):
             models = launch_plan.SANDBOX_PRETRAINED_MODELS_DIR if config.sandboxed else config.models
             variables["HF_HUB_CACHE"] = str(models)
         command = [sys.executable, "-P", "-m", "swarmp2p.adapters.sandbox.runner"]
-        with ExitStack() as stack:
-            if config.sandboxed:
-                sandbox_plan = launch_plan.plan_sandbox(
-                    folder, config.home or folder / PEER_HOME_DIR, has_models=config.models is not None
-                )
-                sandbox = self._sandbox = self._prepare_sandbox(sandbox_plan, results)
-                command, descriptors = sandbox.build_command(command, stack)
-                working_dir, packages, imports = (
-                    folder.path,
-                    config.packages and launch_plan.SANDBOX_PYTHON_PACKAGES_DIR,
-                    [*sandbox_plan.import_path],
-                )
-                limit_messages = {
-                    key: sandbox.limits.exceeded_message(key)
-                    for key in ("fileSize", "tmp", "sharedMemory", "processes")
-                }
-                script_settings |= {
-                    "read": launch_plan.SCRIPT_INPUT_EXCHANGE_DIR,
-                    "written": launch_plan.SCRIPT_OUTPUT_EXCHANGE_DIR,
-                    "bytecode": launch_plan.BYTECODE_DIR,
-                    "limits": limit_messages,
-                }
-                variables |= launch_plan.SANDBOX_ONLY_ENV_VARS
-            else:
-                working_dir, packages, descriptors = (
-                    self._make_unsandboxed_workdir(results),
-                    config.packages and str(config.packages),
-                    [],
-                )
-                imports = [*filter(os.path.isabs, os.environ.get("PYTHONPATH", "").split(os.pathsep))]
-                imports += map(
-                    str, [*host_paths.site_packages_directories(), host_paths.SWARMP2P_PACKAGE_DIRECTORY.parent]
-                )
-                script_settings |= {"read": str(self.input_dir), "written": str(self.output_dir)}
-                variables["HOME"] = str(self.output_dir)
-            variables[PEER_CONNECTION_ENV_VAR] = json.dumps(script_settings | {"packages": packages})
-            variables["PYTHONPATH"] = os.pathsep.join([str(packages), *imports] if packages else imports)
-            return subprocess.Popen(
-                command, cwd=working_dir, env=variables, pass_fds=[*socket_fds, *descriptors], start_new_session=True,
-                stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT,
-            )  # fmt: skip
+        if config.sandboxed:
+            sandbox_plan = launch_plan.plan_sandbox(
+                folder, config.home or folder / PEER_HOME_DIR, has_models=config.models is not None
+            )
+            sandbox = self._sandbox = self._prepare_sandbox(sandbox_plan, results)
+            working_dir, packages, imports = (
+                folder.path,
+                config.packages and launch_plan.SANDBOX_PYTHON_PACKAGES_DIR,
+                [*sandbox_plan.import_path],
+            )
+            limit_messages = {
+                key: sandbox.limits.exceeded_message(key) for key in ("fileSize", "tmp", "sharedMemory", "processes")
+            }
+            script_settings |= {
+                "read": launch_plan.SCRIPT_INPUT_EXCHANGE_DIR,
+                "written": launch_plan.SCRIPT_OUTPUT_EXCHANGE_DIR,
+                "bytecode": launch_plan.BYTECODE_DIR,
+                "limits": limit_messages,
+            }
+            variables |= launch_plan.SANDBOX_ONLY_ENV_VARS
+        else:
+            working_dir = self._make_unsandboxed_workdir(results)
+            packages = config.packages and str(config.packages)
+            imports = [*filter(os.path.isabs, os.environ.get("PYTHONPATH", "").split(os.pathsep))]
+            imports += map(str, [*host_paths.site_packages_directories(), host_paths.SWARMP2P_PACKAGE_DIRECTORY.parent])
+            script_settings |= {"read": str(self.input_dir), "written": str(self.output_dir)}
+            variables["HOME"] = str(self.output_dir)
+        variables[PEER_CONNECTION_ENV_VAR] = json.dumps(script_settings | {"packages": packages})
+        variables["PYTHONPATH"] = os.pathsep.join([str(packages), *imports] if packages else imports)
+        options: dict[str, Any] = {"cwd": working_dir, "start_new_session": True}
+        options |= {"stdin": subprocess.DEVNULL, "stdout": subprocess.PIPE, "stderr": subprocess.STDOUT}
+        if self._sandbox is not None:
+            return self._sandbox.start(command, variables, socket_fds, **options)
+        return subprocess.Popen(command, env=variables, pass_fds=socket_fds, **options)
 
     def _prepare_sandbox(self, sandbox_plan: launch_plan.SandboxPlan, results: Path) -> Sandbox:
         config, view = self._config, sandbox_plan.scan()
@@ -219,7 +253,11 @@ class ScriptProcess(TrainingScriptIpcChannel):
         }
         private |= {launch_plan.SANDBOX_PYTHON_PACKAGES_DIR: config.packages} if config.packages else {}
         private |= {launch_plan.SANDBOX_PRETRAINED_MODELS_DIR: config.models} if config.models else {}
-        output = SyncedResultsDirectoryCopy.create(self._output_root, results) if config.keeps_output else None
+        output = None
+        if self._results_copy is not None:
+            private[str(config.folder / RESULTS_DIR)] = self._results_copy
+        elif config.keeps_output:
+            output = SyncedResultsDirectoryCopy.create(config.output_root, results)
         return Sandbox(sandbox_plan, view, sandbox_plan.limits(trial=not config.approved), private, self.folder, output)
 
     def _make_unsandboxed_workdir(self, results: Path) -> Path:
@@ -227,7 +265,7 @@ class ScriptProcess(TrainingScriptIpcChannel):
         config, working_dir = self._config, self.folder / "folder"
         working_dir.mkdir()
         if config.keeps_output:
-            recover_script_output_after_crash(self._output_root)
+            recover_script_output_after_crash(config.output_root)
         else:
             (results := self.folder / RESULTS_DIR).mkdir()
         for name, path in {
@@ -237,10 +275,6 @@ class ScriptProcess(TrainingScriptIpcChannel):
         }.items():
             (working_dir / name).symlink_to(path)
         return working_dir
-
-    @property
-    def _output_root(self) -> Path:
-        return (self._config.home or self._config.folder / PEER_HOME_DIR) / SANDBOX_RESULTS_COPIES_DIR
 
     def _read_output(self, output: IO[bytes]) -> None:
         printed, period_end = 0, time.monotonic() + PRINT_RATE_LIMIT_WINDOW
@@ -253,39 +287,51 @@ class ScriptProcess(TrainingScriptIpcChannel):
                     self._sandbox.violation = self._sandbox.violation or self._sandbox.limits.exceeded_message(
                         "printed"
                     )
-                    self._kill()
+                    self.kill()
                     return
                 # For a progress bar, keep only what a terminal would finally show.
-                text = data.decode(errors="replace").rstrip("\r\n").rpartition("\r")[2]
-                self._recent_output.append(text)
-                with suppress(OSError, ValueError):  # The output stream may have been closed.
-                    if self._config.say is not None:
-                        for line in prefixed_script_output_lines(text):
-                            self._config.say(line)
-                    elif self._config.warns and text.startswith("WARNING: "):
-                        print(*prefixed_script_output_lines(text), sep="\n", file=sys.stderr, flush=True)
+                self._on_output(data.decode(errors="replace").rstrip("\r\n").rpartition("\r")[2])
 
-    def _kill(self) -> None:
-        """Kill the script's process group. In a sandbox, killing bubblewrap ends all processes inside it."""
+    def kill(self) -> None:
+        """Kill the script's process group. In a sandbox, killing its first process ends all processes inside it."""
         with self._kill_lock, suppress(ProcessLookupError, PermissionError):
             if self._process_group is not None:
                 os.killpg(self._process_group, signal.SIGKILL)
 
     def before_request(self) -> None:
+        """Synchronize `results/`, and raise `ChannelClosedError` if the script has exceeded a limit."""
         if self._sandbox is not None:
             self._sandbox.before_request()
             if self._sandbox.violation is not None:
-                self._kill()
+                self.kill()
                 raise ChannelClosedError
 
-    def wait(self, seconds: float) -> bool:
-        return self._ended.wait(seconds)
 
-    def diagnose_failure(self) -> ScriptFailure:
-        if not self.wait(SCRIPT_EXIT_TIMEOUT) and self._process_group is None:
-            self._ended.wait()  # The script has ended, and its last results are being copied.
-        code, failure = self._process.returncode, self.failure
-        if not self._has_started:  # No code of the script has run, so these lines are from bubblewrap or Python.
+class ReportingScriptChannel(TrainingScriptIpcChannel):
+    """A `TrainingScriptIpcChannel` that shows its script's output and explains why the script has ended.
+
+    The arguments after `config` are those of `TrainingScriptIpcChannel`.
+    """
+
+    def __init__(
+        self, config: ScriptRunConfig, folder: Path, terms: str, ledgers: PrivacyLedgerService, export: ModelExporter
+    ) -> None:
+        super().__init__(folder, terms, ledgers, export)
+        self._config = config
+        self._recent_output: deque[str] = deque(maxlen=MAX_RECENT_OUTPUT_LINES)
+
+    def _show_output(self, text: str) -> None:
+        self._recent_output.append(text)
+        with suppress(OSError, ValueError):  # The output stream may have been closed.
+            if self._config.say is not None:
+                for line in prefixed_script_output_lines(text):
+                    self._config.say(line)
+            elif self._config.warns and text.startswith("WARNING: "):
+                print(*prefixed_script_output_lines(text), sep="\n", file=sys.stderr, flush=True)
+
+    def _explain_exit(self, ending: ScriptExit) -> ScriptFailure:
+        code, failure = ending.code, self.failure
+        if not ending.has_started:  # No code of the script has run, so these lines are from the sandbox or Python.
             cause = sanitize_line(" ".join([*self._recent_output][-3:]), 500).rstrip(".") or f"exit code {code}"
             hint = (
                 "The training script is not at fault. "
@@ -317,7 +363,40 @@ class ScriptProcess(TrainingScriptIpcChannel):
             )
         return ScriptFailure(f"The training script exited with code {code}.", "See the script's output above.")
 
+
+class ScriptProcess(ReportingScriptChannel):
+    """A channel that starts its training script as a child process and supervises it."""
+
+    def __init__(
+        self, config: ScriptRunConfig, folder: Path, terms: str, ledgers: PrivacyLedgerService, export: ModelExporter
+    ) -> None:
+        super().__init__(config, folder, terms, ledgers, export)
+        try:
+            self._script = SupervisedScript(
+                config, folder, self.script_sockets, self._show_output, self.connection.hang_up
+            )
+        except BaseException:
+            super().close()
+            raise
+
+    def _record_violation(self) -> None:
+        if self._script.violation is not None:
+            self.failure = ScriptFailure(*self._script.violation, retryable=False)
+
+    def before_request(self) -> None:
+        self._script.before_request()
+
+    def wait(self, seconds: float) -> bool:
+        has_ended = self._script.ended.wait(seconds)
+        self._record_violation()
+        return has_ended
+
+    def diagnose_failure(self) -> ScriptFailure:
+        ending = self._script.wait_for_exit()
+        self._record_violation()
+        return self._explain_exit(ending)
+
     def close(self) -> None:
-        self._kill()
-        self._ended.wait()
+        self._script.kill()
+        self._script.ended.wait()
         super().close()

@@ -49,6 +49,8 @@ _log = logging.getLogger(__name__)
 
 MAX_SCRIPT_START_ATTEMPTS = 3
 """The number of consecutive attempts after which a crashing script is abandoned."""
+MAX_JOBS_WITHOUT_PROGRESS = 3
+"""The number of new cluster jobs that may be interrupted before they have completed one call of the learner."""
 SCRIPT_RESPONSE_TIMEOUT = 3600.0
 """Seconds that a training script may take to start or to answer one request."""
 WEIGHTS_FILE_EXTRA_METADATA_BYTES = 1 << 20
@@ -266,26 +268,27 @@ class TrainingScriptProxyLearner:
 
         A failure at this point is only logged, because the swarm's work is already done.
         """
-        channel, summary = self._channel, {"reason": result.reason, "head": str(result.head), "best": str(result.best)}
-        if channel is None:
-            return
+        summary = {"reason": result.reason, "head": str(result.head), "best": str(result.best), "rounds": result.rounds}
+
+        def let_script_finish(channel: TrainingScriptIpcChannel) -> None:
+            with suppress(ChannelClosedError, TimeoutError):
+                channel.connection.send(self._build_request("end", result=summary), self._timeout)
+            if not channel.wait(self._timeout):
+                _log.warning(
+                    "Terminating the training script, because it is still running %g s after the swarm finished.",
+                    self._timeout,
+                )
+            elif channel.failure is not None and channel.failure.interrupted:
+                raise _ScriptCrashError(channel.failure)
+            elif channel.failure is not None:
+                problem = append_script_error_report(channel.failure.problem, channel.failure.report)
+                raise LearnerFailed(problem, channel.failure.hint)
+
         try:
-            channel.connection.send(
-                self._build_request("end", result=summary | {"rounds": result.rounds}), self._timeout
-            )
-        except (ChannelClosedError, TimeoutError):
-            return
-        if not channel.wait(self._timeout):
-            _log.warning(
-                "Terminating the training script, because it is still running %g s after the swarm finished.",
-                self._timeout,
-            )
-        elif channel.failure is not None:
-            problem = append_script_error_report(channel.failure.problem, channel.failure.report)
-            _log.warning(
-                "Error in the training script after the swarm finished: %s",
-                LearnerFailed(problem, channel.failure.hint),
-            )
+            if self._channel is not None:
+                self._call_with_restarts(let_script_finish)
+        except LearnerFailed as error:
+            _log.warning("Error in the training script after the swarm finished: %s", error)
 
     def stop_script(self) -> None:
         """Stop the script. It is restarted when it is next needed."""
@@ -310,8 +313,11 @@ class TrainingScriptProxyLearner:
     # Requests to the script
 
     def _call_with_restarts(self, operation: Callable[[TrainingScriptIpcChannel], ResultT]) -> ResultT:
-        """Run `operation` against the script, starting the script if needed and restarting it after a crash."""
-        for attempts_left in reversed(range(self._max_starts)):
+        """Run `operation` against the script, starting the script if needed and restarting it after a crash or
+        after the end of its cluster job.
+        """
+        attempts_left, jobs_left = self._max_starts, MAX_JOBS_WITHOUT_PROGRESS + (self._channel is not None)
+        while True:
             try:
                 return operation(self._channel or self._start_and_restore())
             except _ScriptCrashError as crash:
@@ -327,6 +333,15 @@ class TrainingScriptProxyLearner:
                 self.stop_script()
                 raise
             self.stop_script()
+            if failure.interrupted and not self._closed:
+                if not (jobs_left := jobs_left - 1):
+                    raise LearnerFailed(
+                        f"{failure.problem} The last {MAX_JOBS_WITHOUT_PROGRESS} jobs all ended before the training "
+                        f"script made any progress.",
+                        failure.hint,
+                    )
+                continue
+            attempts_left -= 1
             if not (attempts_left and failure.retryable) or self._closed:
                 break
             restart = f"{failure.problem} Restarting the script from the latest aggregated model."
@@ -351,6 +366,7 @@ class TrainingScriptProxyLearner:
                 PrivacyLedgerService(self._ledger_name or "", dry_run_ledgers, self._share),
             )
             channel = self._channel = self._start_script(folder, ledgers, lambda which, path: self.export(which, path))
+        channel.wait_until_launched()
         self._apply_hello(self._exchange(channel, "start"))
         if self._ledger_owner is not None:
             self._send_request(channel, "belongs_to", arguments=self._ledger_owner)

@@ -65,7 +65,12 @@ def list_pinned_packages(program: TrainingScriptBundle, name: str = REQUIREMENTS
 
 
 def ensure_script_packages_installed(
-    program: TrainingScriptBundle, cache_dir: Path, log: Callable[[str], None], temporary: Path | None = None
+    program: TrainingScriptBundle,
+    cache_dir: Path,
+    log: Callable[[str], None],
+    temporary: Path | None = None,
+    *,
+    for_jobs: bool = False,
 ) -> Path | None:
     """Install a script's requirements if needed, and return their directory, or `None` if it has no requirements.
 
@@ -74,11 +79,12 @@ def ensure_script_packages_installed(
         cache_dir: The directory that keeps the packages of approved scripts.
         log: A function that is called with a message when an installation starts.
         temporary: The directory for a new installation that must not be kept in `cache_dir`.
+        for_jobs: Whether the script runs on other machines, which may have GPUs even if this one has none.
 
     Raises:
         ConfigError: If the requirements are invalid or cannot be installed.
     """
-    has_gpu = NVIDIA_DRIVER_PROC_PATH.exists() or any(map(glob, COMPUTE_GPU_DEVICES))
+    has_gpu = for_jobs or NVIDIA_DRIVER_PROC_PATH.exists() or any(map(glob, COMPUTE_GPU_DEVICES))
     name = CPU_REQUIREMENTS_FILE if CPU_REQUIREMENTS_FILE in program.files and not has_gpu else REQUIREMENTS_FILE
     lines = "".join(f"{line}\n" for line in read_pinned_requirements(program, name))
     if not lines:

@@ -34,8 +34,9 @@ from swarmp2p.adapters.sandbox.ipc import (
 )
 from swarmp2p.adapters.sandbox.prediction import PredictFunction, handle_prediction_request
 from swarmp2p.adapters.sandbox.proxy_learner import SwarmProgress
+from swarmp2p.adapters.sandbox.training_state import TRAINING_STATE_DIR, TrainingStateKeeper, require_restorable
 from swarmp2p.common.files import open_atomic_write
-from swarmp2p.common.project_dir import DATA_DICTIONARY_FILE, TRAINING_SCRIPT_DIR, ProjectDir
+from swarmp2p.common.project_dir import DATA_DICTIONARY_FILE, RESULTS_DIR, TRAINING_SCRIPT_DIR, ProjectDir
 from swarmp2p.common.study_parameters import load_script_parameters
 from swarmp2p.common.tracebacks import simplify_user_facing_errors
 from swarmp2p.control.terms.manifest import Manifest
@@ -128,6 +129,13 @@ class TrainingScriptContext:
     def params(self) -> dict[str, Any]:
         """The parameters of a study's run, as sent by the local peer or else as read from the project directory."""
         return dict(self.peer_settings["params"]) if self.peer_settings else load_script_parameters(self.folder.path)
+
+    @cached_property
+    def state_keeper(self) -> TrainingStateKeeper:
+        """The checkpoints of the objects that the script has passed to `keep_state`."""
+        rank, ranks = self.peer_settings.get("rank", 0), self.peer_settings.get("ranks", 1)
+        swarm = self.terms.contract.hex()
+        return TrainingStateKeeper(self.folder / RESULTS_DIR / TRAINING_STATE_DIR, swarm, rank, ranks)
 
     @cached_property
     def connection(self) -> ScriptToPeerConnection:
@@ -301,6 +309,7 @@ class ScriptSidePeerProxy:
         learner, connection = self._learner, self._context.connection
         match request["do"]:
             case "train":
+                self._context.state_keeper.before_training()
                 trained = learner.train(request["batches"])
                 return {
                     "batches": int(trained.batches)
@@ -312,6 +321,7 @@ class ScriptSidePeerProxy:
                     "weight": parse_integer_option("weight", self._weight() if callable(self._weight) else self._weight)
                 }
             case "give":
+                self._context.state_keeper.save()
                 weights, list_untrained = learner.get_weights(), getattr(learner, "untrained", None)
                 self._weights_kind = weights if isinstance(weights, Path) else detect_array_framework(weights)
                 write_weights_with_framework_metadata(
@@ -323,6 +333,7 @@ class ScriptSidePeerProxy:
                 return {"privacy": spent() if callable(spent) else None}
             case "take":
                 model = connection.input_dir / MERGED_MODEL_FILE
+                self._context.state_keeper.before_loading_model(model)
                 learner.set_weights(
                     model if isinstance(self._weights_kind, Path) else read_weights(model, self._weights_kind)
                 )
@@ -381,6 +392,36 @@ class ScriptSidePeerProxy:
         with (connection.input_dir / EXPORTED_MODEL_FILE).open("rb") as source, open_atomic_write(destination) as copy:
             shutil.copyfileobj(source, copy)
         return destination
+
+
+@simplify_user_facing_errors()
+def keep_state(**objects: Any) -> None:
+    """Save objects such as an optimizer after each training interval, and restore them when the script is restarted.
+
+    Call this before `with SwarmCallback(…)` or `take_part`, on every rank. The objects are restored in place when the
+    script receives its first model. A script that is run by hand, simulated or used for predictions keeps no state.
+
+    Args:
+        **objects: Dictionaries, or objects with the methods `state_dict` and `load_state_dict`, under names of your
+            choice. Their state must be picklable.
+
+    Raises:
+        ConfigError: If an object cannot be restored, training has started, or the caller is not a project's script.
+
+    Example:
+        ```python
+        swarmp2p.keep_state(optimizer=optimizer, scheduler=scheduler)
+        ```
+    """
+    require_restorable(objects)
+    if (context := get_script_context()) is None:
+        raise ConfigError(
+            "keep_state() works only in a project's training script.",
+            "In your own program, save a checkpoint whenever `on_batch_end()` returns true.",
+        )
+    settings = context.peer_settings
+    if settings and settings["part"] is None and "new_rows" not in settings:
+        context.state_keeper.register(objects)
 
 
 @simplify_user_facing_errors()

@@ -1,6 +1,7 @@
 """The sandbox settings that a site writes in `data/own.toml`. No file from the founder is read here."""
 
 import re
+import shlex
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -18,8 +19,10 @@ from swarmp2p.common.project_dir import (
 )
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.ml.tabular.data_dictionary import (
+    LAUNCHER_SETTING_KEY,
     RANKS_SETTING_KEY,
     SANDBOX_DEVICES_SETTING_KEY,
+    SANDBOX_ENGINE_SETTING_KEY,
     SANDBOX_ENV_VARS_SETTING_KEY,
     SANDBOX_LIMITS_SETTING_KEY,
     SANDBOX_PATHS_SETTING_KEY,
@@ -31,9 +34,10 @@ _SANDBOX_SETTING_NAMES = (
     SANDBOX_ENV_VARS_SETTING_KEY,
     SANDBOX_LIMITS_SETTING_KEY,
 )
-_SCALAR_SETTING_NAMES = (RANKS_SETTING_KEY,)
+_SCALAR_SETTING_NAMES = (RANKS_SETTING_KEY, LAUNCHER_SETTING_KEY, SANDBOX_ENGINE_SETTING_KEY)
 """Settings that are never TOML tables. A table under one of these names describes a column of the site's data."""
 MAX_RANKS = 1024
+BUBBLEWRAP, APPTAINER = "bubblewrap", "apptainer"
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,6 +52,10 @@ class LocalSandboxSettings:
     limits: Mapping[str, str | int] = field(default_factory=dict)
     ranks: int = 1
     """The number of processes that run the script together."""
+    launcher: tuple[str, ...] = ()
+    """The command that runs the script as a job on another machine, if any."""
+    engine: str = BUBBLEWRAP
+    """The program that builds the sandbox."""
 
 
 def read_local_sandbox_settings(folder: ProjectDir) -> LocalSandboxSettings:
@@ -91,13 +99,42 @@ def read_local_sandbox_settings(folder: ProjectDir) -> LocalSandboxSettings:
             f"{file}: Invalid value for {RANKS_SETTING_KEY}: {ranks!r}.",
             f"Set it to an integer from 1 to {MAX_RANKS}, usually the number of GPUs.",
         )
+    engine = settings.get(SANDBOX_ENGINE_SETTING_KEY, BUBBLEWRAP)
+    if engine not in (BUBBLEWRAP, APPTAINER):
+        raise ConfigError(
+            f"{file}: Invalid value for {SANDBOX_ENGINE_SETTING_KEY}: {engine!r}.",
+            f'Set it to "{BUBBLEWRAP}" or "{APPTAINER}".',
+        )
     return LocalSandboxSettings(
         _parse_path_list_setting(settings, SANDBOX_PATHS_SETTING_KEY, file),
         devices,
         variables,
         _parse_resource_limit_settings(settings, file),
         ranks,
+        parse_launcher(settings.get(LAUNCHER_SETTING_KEY, ""), f"{file}: {LAUNCHER_SETTING_KEY}"),
+        engine,
     )
+
+
+def parse_launcher(text: object, source: str) -> tuple[str, ...]:
+    """Split a launcher command into words as a shell would, without expanding anything.
+
+    Raises:
+        ConfigError: If `text` is not such a command. The message begins with `source`.
+    """
+    hint = 'Write one command, such as "srun --partition=gpu --gres=gpu:1 --time=4:00:00".'
+    if not isinstance(text, str) or "\0" in text:
+        raise ConfigError(f"{source} is not a string.", hint)
+    try:
+        words = tuple(shlex.split(text))
+    except ValueError as error:
+        raise ConfigError(f"{source} cannot be split into words ({str(error).lower()}).", hint) from None
+    if words and Path(words[0]).name in ("sbatch", "salloc"):
+        raise ConfigError(
+            f"{source} uses {words[0]}, which does not connect the node to a program on a compute node.",
+            "Use srun with the same options. It submits a job of its own.",
+        )
+    return words
 
 
 def _parse_string_list_setting(settings: Mapping[str, Any], key: str, file: Path) -> tuple[str, ...]:

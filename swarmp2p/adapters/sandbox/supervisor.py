@@ -4,18 +4,21 @@ import json
 import os
 import platform
 import re
+import subprocess
 import sys
 import threading
 import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
 from pathlib import Path
+from typing import Any
 
-from swarmp2p.adapters.sandbox import bubblewrap, launcher, seccomp
+from swarmp2p.adapters.sandbox import apptainer, bubblewrap, launcher, seccomp
 from swarmp2p.adapters.sandbox.data_symlinks import DataDirectoryScanResult
 from swarmp2p.adapters.sandbox.launch_plan import SANDBOX_PYTHON_PACKAGES_DIR, MountSource, SandboxPlan
 from swarmp2p.adapters.sandbox.limits import EffectiveResourceLimits
 from swarmp2p.adapters.sandbox.output_directory import SyncedResultsDirectoryCopy
+from swarmp2p.adapters.sandbox.site_settings import APPTAINER
 from swarmp2p.adapters.sandbox.watchdog import ResourceLimitWatchdog
 from swarmp2p.common.project_dir import RESULTS_DIR
 
@@ -30,76 +33,33 @@ LimitViolation = tuple[str, str]
 """The problem and the hint for a limit that was exceeded."""
 
 
-class Sandbox:
-    """The sandbox for one run of a training script, which prepares its files, builds its command and enforces its
-    resource limits.
+class OutputSupervisor:
+    """The supervision of the files that one run of a script writes, which enforces their limits and synchronizes
+    `results/`. It also works for a script on another machine that shares the directories.
 
     Call `close` after the script has ended.
 
     Args:
-        plan: The paths and devices that the script can reach.
-        view: The result of `plan.scan()`, with the symbolic link targets to mount and the paths to hide.
-        limits: The resource limits in force.
-        private: The host paths behind the mounts that are prepared for this run, except for `results/` and the
-            generated files.
-        scratch: A directory for generated files, which the caller removes.
-        output: The script's own copy of `results/`, which this object closes. With `None`, all output is discarded.
+        watchdog: The monitor of the script's directories.
+        output: The script's own copy of `results/`, which this object closes. With `None`, nothing is copied.
     """
 
-    def __init__(
-        self,
-        plan: SandboxPlan,
-        view: DataDirectoryScanResult,
-        limits: EffectiveResourceLimits,
-        private: Mapping[str, Path],
-        scratch: Path,
-        output: SyncedResultsDirectoryCopy | None,
-    ) -> None:
-        self.limits, self._plan, self._view, self._output = limits, plan, view, output
+    def __init__(self, watchdog: ResourceLimitWatchdog, output: SyncedResultsDirectoryCopy | None) -> None:
+        self._watchdog, self._output = watchdog, output
         self.violation: LimitViolation | None = None
         """The problem and the hint for the limit that made the sandbox stop the script, if any."""
-        results = str(plan.folder / RESULTS_DIR)
-        self._private = {
-            SANDBOX_PYTHON_PACKAGES_DIR: scratch / "no-packages",
-            results: output.path if output else scratch / RESULTS_DIR,
-        }
-        for path in self._private.values():
-            path.mkdir(exist_ok=True)
-        self._private |= private
-        for name, text in bubblewrap.etc_identity_file_contents().items():
-            self._private[name] = scratch / os.path.basename(name)
-            self._private[name].write_text(text)
-        writable = [mount.path for mount in plan.mounts if mount.writable and mount.source is MountSource.PRIVATE]
-        self._watchdog = ResourceLimitWatchdog(
-            limits, self._private[results], [self._private[path] for path in writable]
-        )
-        self._started_fd, self._stopping = -1, threading.Event()
+        self._stopping = threading.Event()
         self._threads: list[threading.Thread] = []
 
-    def build_command(self, inner: Sequence[str], stack: ExitStack) -> tuple[list[str], list[int]]:
-        """Return the command that runs `inner` in the sandbox, and the descriptors to pass to it, which `stack` closes."""
-        plan, (self._started_fd, started) = self._plan, os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
-        stack.callback(os.close, started)
-        descriptors = [started]
-        arguments = bubblewrap.bubblewrap_command(plan, self._view, self.limits, self._private)
-        if plan.architecture is not None:
-            descriptors.append(rules := os.memfd_create("seccomp"))
-            stack.callback(os.close, rules)
-            os.pwrite(rules, seccomp.build_filter(plan.architecture), 0)
-            arguments += ["--seccomp", str(rules)]
-        rlimits = {"RLIMIT_FSIZE": self.limits["fileSize"], "RLIMIT_CORE": 0}
-        # Older kernels count all of the user's processes. The margin lets the watchdog name the limit first.
-        if [*map(int, re.findall(r"\d+", platform.release())[:2])] >= [5, 14]:
-            rlimits["RLIMIT_NPROC"] = 2 * self.limits["processes"]
-        directories = [mount for mount in plan.mounts if mount.writable and not mount.path.startswith("/dev/")]
-        writable = ["/dev", "/proc", *(mount.path for mount in directories)]
-        settings = json.dumps({"rlimits": rlimits, "writable": writable, "started": started})
-        return [*arguments, "--", sys.executable, "-I", "-S", launcher.__file__, settings, *inner], descriptors
+    def supervise_output(self, stop: Callable[[], None]) -> None:
+        """Enforce the limits on output by calling `stop`, and keep `results/` up to date."""
+        self._repeat(self._watchdog.check_output, OUTPUT_SIZE_POLL_INTERVAL, stop)
+        self._repeat(self._sync_results, 4 * OUTPUT_SIZE_POLL_INTERVAL, stop)
 
-    def supervise(self, pid: int, stop: Callable[[], None]) -> None:
-        """Enforce the limits on the bubblewrap process `pid` by calling `stop`, and keep `results/` up to date."""
+    def _repeat(self, check: Callable[[], LimitViolation | None], interval: float, stop: Callable[[], None]) -> None:
+        """Repeat a check in a thread of its own, so that a long copy never delays a measurement."""
 
-        def repeat(check: Callable[[], LimitViolation | None], interval: float) -> None:
+        def repeat() -> None:
             pause = interval
             while not self._stopping.wait(pause):
                 start = time.thread_time()
@@ -109,14 +69,8 @@ class Sandbox:
                     return
                 pause = max(interval, MIN_SLEEP_PER_POLLING_CPU_SECOND * (time.thread_time() - start))
 
-        checks: list[tuple[Callable[[], LimitViolation | None], float]] = [
-            (lambda: self._watchdog.check_processes(pid), PROCESS_USAGE_POLL_INTERVAL),
-            (self._watchdog.check_output, OUTPUT_SIZE_POLL_INTERVAL),
-            (self._sync_results, 4 * OUTPUT_SIZE_POLL_INTERVAL),
-        ]
-        for check in checks:  # Each has its own thread, so that a long copy never delays a measurement.
-            self._threads.append(threading.Thread(target=repeat, args=check, name="swarmp2p-watchdog", daemon=True))
-            self._threads[-1].start()
+        self._threads.append(threading.Thread(target=repeat, name="swarmp2p-watchdog", daemon=True))
+        self._threads[-1].start()
 
     def before_request(self) -> None:
         """Synchronize `results/` before the peer's next request to the training script, and set `violation` if the
@@ -137,10 +91,8 @@ class Sandbox:
             self._output.sync(is_within_limits)
         return self.violation
 
-    def close(self) -> bool:
-        """Stop enforcing the resource limits, copy the script's last output to `results/`, and return whether the
-        sandbox got as far as starting the script's interpreter.
-        """
+    def close(self) -> None:
+        """Stop enforcing the resource limits, and copy the script's last output to `results/`."""
         self._stopping.set()
         for thread in self._threads:
             thread.join()
@@ -148,7 +100,103 @@ class Sandbox:
         self.violation = self.violation or exceeded
         if self._output is not None:
             self._output.close(export=exceeded is None)
-        if self._started_fd < 0:
-            return False
-        with open(self._started_fd, "rb", buffering=0) as pipe:
-            return bool(pipe.read(1))
+
+
+class Sandbox(OutputSupervisor):
+    """The sandbox for one run of a training script, which prepares its files, builds its command and enforces its
+    resource limits.
+
+    Call `close` after the script has ended.
+
+    Args:
+        plan: The paths and devices that the script can reach.
+        view: The result of `plan.scan()`, with the symbolic link targets to mount and the paths to hide.
+        limits: The resource limits in force.
+        private: The host paths behind the mounts that are prepared for this run, except for the generated files. It
+            lists `results/` only if another process synchronizes that directory.
+        scratch: A directory for generated files, which the caller removes.
+        output: The script's own copy of `results/`, which this object closes. With `None`, all output is discarded.
+    """
+
+    def __init__(
+        self,
+        plan: SandboxPlan,
+        view: DataDirectoryScanResult,
+        limits: EffectiveResourceLimits,
+        private: Mapping[str, Path],
+        scratch: Path,
+        output: SyncedResultsDirectoryCopy | None,
+    ) -> None:
+        self.limits, self._plan, self._view, self._scratch = limits, plan, view, scratch
+        self.has_started = False
+        """Whether the sandbox got as far as starting the script's interpreter. It is set by `close`."""
+        results = str(plan.folder / RESULTS_DIR)
+        self._private = {
+            SANDBOX_PYTHON_PACKAGES_DIR: scratch / "no-packages",
+            results: output.path if output else scratch / RESULTS_DIR,
+        }
+        for path in self._private.values():
+            path.mkdir(exist_ok=True)
+        self._private |= private
+        for name, text in bubblewrap.etc_identity_file_contents().items():
+            self._private[name] = scratch / os.path.basename(name)
+            self._private[name].write_text(text)
+        writable = [mount.path for mount in plan.mounts if mount.writable and mount.source is MountSource.PRIVATE]
+        directories, self._uses_apptainer = [self._private[path] for path in writable], plan.site.engine == APPTAINER
+        if self._uses_apptainer:
+            directories.append(apptainer.make_tmp_directory(scratch))
+        watchdog = ResourceLimitWatchdog(limits, self._private[results], directories, not self._uses_apptainer)
+        super().__init__(watchdog, output)
+        self._started_fd = -1
+
+    def start(
+        self, inner: Sequence[str], variables: Mapping[str, str], descriptors: Sequence[int], **options: Any
+    ) -> "subprocess.Popen[bytes]":
+        """Start the command `inner` in the sandbox.
+
+        Args:
+            inner: The command.
+            variables: The command's complete environment.
+            descriptors: The file descriptors that the command inherits.
+            **options: Further arguments of `subprocess.Popen`.
+        """
+        plan, passed = self._plan, [*descriptors]
+        rules = None if plan.architecture is None else seccomp.build_filter(plan.architecture)
+        rlimits = {"RLIMIT_FSIZE": self.limits["fileSize"], "RLIMIT_CORE": 0}
+        # Older kernels count all of the user's processes. The margin lets the watchdog name the limit first.
+        if [*map(int, re.findall(r"\d+", platform.release())[:2])] >= [5, 14]:
+            rlimits["RLIMIT_NPROC"] = 2 * self.limits["processes"]
+        directories = [mount for mount in plan.mounts if mount.writable and not mount.path.startswith("/dev/")]
+        writable = ["/dev", "/proc", *(mount.path for mount in directories)]
+        with ExitStack() as stack:
+
+            def pass_data(data: bytes) -> int:
+                passed.append(descriptor := os.memfd_create("sandbox"))
+                stack.callback(os.close, descriptor)
+                os.pwrite(descriptor, data, 0)
+                return descriptor
+
+            self._started_fd, started = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
+            stack.callback(os.close, started)
+            settings: dict[str, Any] = {"rlimits": rlimits, "writable": writable, "started": started}
+            if self._uses_apptainer:
+                arguments = apptainer.apptainer_command(plan, self._view, self.limits, self._private, self._scratch)
+                container = {"variables": {**variables, "PWD": str(plan.folder.path)}, "seccomp": (rules or b"").hex()}
+                settings["container"], variables = pass_data(json.dumps(container).encode()), apptainer.own_variables()
+            else:
+                arguments = bubblewrap.bubblewrap_command(plan, self._view, self.limits, self._private)
+                arguments += ["--"] if rules is None else ["--seccomp", str(pass_data(rules)), "--"]
+            command = [*arguments, sys.executable, "-I", "-S", launcher.__file__, json.dumps(settings), *inner]
+            return subprocess.Popen(command, env=variables, pass_fds=[*passed, started], **options)
+
+    def supervise(self, pid: int, stop: Callable[[], None]) -> None:
+        """Enforce the limits on the sandbox's process `pid` by calling `stop`, and keep `results/` up to date."""
+        self._repeat(lambda: self._watchdog.check_processes(pid), PROCESS_USAGE_POLL_INTERVAL, stop)
+        self.supervise_output(stop)
+
+    def close(self) -> None:
+        """Stop enforcing the resource limits, copy the script's last output to `results/`, and set `has_started`."""
+        super().close()
+        if self._started_fd >= 0:
+            with open(self._started_fd, "rb", buffering=0) as pipe:
+                self.has_started = bool(pipe.read(1))

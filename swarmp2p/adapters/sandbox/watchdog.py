@@ -38,9 +38,13 @@ class ResourceLimitWatchdog:
         limits: The limits to enforce.
         results: The directory that the script sees as `results/`.
         others: The other directories on disk that the script can write to.
+        has_tmp_in_memory: Whether the script's `/tmp` is a file system of its own, and not one of `others`.
     """
 
-    def __init__(self, limits: EffectiveResourceLimits, results: Path, others: Collection[Path]) -> None:
+    def __init__(
+        self, limits: EffectiveResourceLimits, results: Path, others: Collection[Path], has_tmp_in_memory: bool = True
+    ) -> None:
+        self._in_memory_paths = ({"tmp": "/tmp"} if has_tmp_in_memory else {}) | {"sharedMemory": "/dev/shm"}
         directories = {results, *others}
         self._limits, self._results, self._directories = limits, results, directories
         self._devices = {path.stat().st_dev for path in directories}
@@ -61,7 +65,7 @@ class ResourceLimitWatchdog:
             max(in_memory, sum(map(_proportional_memory_bytes, processes))) > limits["memory"]
         ):
             return limits.exceeded_message("memory")
-        for key, path in {"tmp": "/tmp", "sharedMemory": "/dev/shm"}.items() if len(processes) > 1 else ():
+        for key, path in self._in_memory_paths.items() if len(processes) > 1 else ():
             with suppress(OSError):
                 inside = f"/proc/{processes[1].pid}/root{path}"
                 if os.stat(inside).st_dev != os.stat(path).st_dev and shutil.disk_usage(inside).used > limits[key]:

@@ -201,7 +201,13 @@ class MemberNodeServices:
     def _make_starter(self, program: TrainingScriptBundle) -> ScriptStarter:
         site = identify_site(self._runner, self._manifest) if runs_statistics(program.files) else None
         return self._runner.starter(
-            program, self._programs.path(program.digest), self._manifest, say=self._on_script_output, site=site
+            program,
+            self._programs.path(program.digest),
+            self._manifest,
+            report=self._report,
+            is_member=True,
+            say=self._on_script_output,
+            site=site,
         )
 
     def peer_options(self, overrides: Mapping[str, Any]) -> dict[str, Any]:

@@ -44,7 +44,10 @@ def check_sandbox(runner: TrainingScriptRunner) -> CheckResult:
     """Report whether the training script runs in a sandbox, with hints if the sandbox is wanted but unavailable."""
     if not runner.sandboxed:
         return CheckResult("confined", NO_SANDBOX_MESSAGE)
-    problem = bubblewrap.sandbox_unavailable_reason()
+    try:
+        problem = runner.sandbox_unavailable_reason()
+    except ConfigError as error:
+        return _error_to_check_result("sandbox", error)
     if problem is None:
         return CheckResult(
             "confined",

@@ -10,6 +10,7 @@ from swarmp2p.adapters.sandbox.dry_run import TrainingScriptRunner
 from swarmp2p.adapters.sandbox.limits import RESOURCE_LIMIT_DEFINITIONS
 from swarmp2p.adapters.sandbox.pretrained_models import read_model_list
 from swarmp2p.adapters.sandbox.requirements import CPU_REQUIREMENTS_FILE, REQUIREMENTS_FILE, read_pinned_requirements
+from swarmp2p.adapters.sandbox.site_settings import APPTAINER
 from swarmp2p.apps.consortium.markdown import code_span
 from swarmp2p.common.project_dir import DATA_DIR, PEER_HOME_DIR, RESULTS_DIR
 from swarmp2p.control.terms.program_bundle import TrainingScriptBundle
@@ -33,12 +34,15 @@ def sandbox_section(runner: TrainingScriptRunner, program: TrainingScriptBundle)
             "**The training script runs without a sandbox** (`--no-sandbox`). It can read and change every file that this"
             f" user can, including the key in `{PEER_HOME_DIR}/`. It can reach the network, and no resource limit applies.",
             "",
+            *_describe_launcher(runner),
         ]
     has_models = bool(read_model_list(program.files))
     sandbox = launch_plan.plan_sandbox(runner.folder, runner.home, has_models=has_models)
     has_packages = any(read_pinned_requirements(program, name) for name in (REQUIREMENTS_FILE, CPU_REQUIREMENTS_FILE))
     return [
-        "The training script runs in a bubblewrap sandbox without privileges. It has a private loopback interface and no"
+        *_describe_launcher(runner),
+        f"The training script runs in {'an Apptainer' if sandbox.site.engine == APPTAINER else 'a bubblewrap'} sandbox"
+        " without privileges. It has a private loopback interface and no"
         " other network interface, and it sees no other process of this machine. It can read and write only these paths,"
         f" and can read the targets of links that this site puts in `{DATA_DIR}/`:",
         "",
@@ -59,7 +63,39 @@ def sandbox_section(runner: TrainingScriptRunner, program: TrainingScriptBundle)
         *_describe_environment_variables(sandbox, has_models),
         *_describe_syscall_restrictions(sandbox),
         *_describe_resource_limits(sandbox),
+        *_describe_apptainer(sandbox),
     ]
+
+
+def _describe_launcher(runner: TrainingScriptRunner) -> Iterator[str]:
+    if not runner.launcher_command:
+        return
+    yield (
+        f"**The training script runs as a cluster job**, which this site submits with"
+        f" {code_span(runner.launcher_command[0])}. The node and its network connections stay on this machine. The script's"
+        " output and messages pass through the launcher, and models pass through the shared file system. The job runs as"
+        " this user, and the scheduler receives the node's environment variables, except for `SWARMP2P_*`."
+    )
+    yield ""
+    if runner.sandboxed:
+        yield (
+            "The sandbox is built on the compute node, so “this machine” means the compute node in the rest of this"
+            " section. The table was generated on the node's machine, and the compute node's system and library"
+            " directories may differ. The script also gets the compute node's GPU devices"
+            f" ({_join_as_inline_code(launch_plan.GPU_DEVICE_PATTERNS)}) and, if there are any, can read `/sys`."
+        )
+        yield ""
+
+
+def _describe_apptainer(sandbox: launch_plan.SandboxPlan) -> Iterator[str]:
+    if sandbox.site.engine == APPTAINER:
+        yield (
+            "**Apptainer.** The container has no image with software of its own. Besides the paths above, Apptainer"
+            " provides `/etc/hostname`, a private `/dev/mqueue` and a copy of `/etc/resolv.conf`, and its administrator's"
+            " configuration can add more. `/tmp` is a private directory on the disk that holds"
+            f" `{PEER_HOME_DIR}/`. It counts as output, and the limit on the size of /tmp does not apply."
+        )
+        yield ""
 
 
 def data_symlink_section(runner: TrainingScriptRunner) -> list[str]:

@@ -319,7 +319,9 @@ def _try_study(
     site: Site, plan: Study, runner: TrainingScriptRunner, program: TrainingScriptBundle, report: Callable[[str], None]
 ) -> int:
     """Install the script's packages, train on one batch with the first run's parameters, and return the model's size."""
-    ensure_script_packages_installed(program, site.home / PACKAGE_CACHE_DIR, report, None)
+    ensure_script_packages_installed(
+        program, site.home / PACKAGE_CACHE_DIR, report, for_jobs=bool(runner.launcher_command)
+    )
     runner.home.mkdir(exist_ok=True, mode=0o700)
     terms, model = planned_terms(plan, len(plan.training_sites(0))), runner.home / "trial.safetensors"
     if terms.epsilon is not None and not _ledger_name(site, runner):

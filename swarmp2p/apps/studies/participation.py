@@ -23,6 +23,7 @@ from swarmp2p.apps.studies.run_folder import NODE_LOG_FILE, RunFolder, configure
 from swarmp2p.apps.studies.state import Attempt, RunState
 from swarmp2p.apps.studies.tunnels import LOOPBACK, peer_address, serve_on_loopback
 from swarmp2p.apps.studies.validator_node import wait_for_validator
+from swarmp2p.common.job_status import read_job_status
 from swarmp2p.common.ports import free_ports
 from swarmp2p.common.project_dir import BUILTIN_BLOCKCHAIN_DIR
 from swarmp2p.common.tracebacks import unwrapped
@@ -137,7 +138,12 @@ async def _train(ctx: ServiceContext, attempt: Attempt, log: IO[bytes]) -> None:
                     "run", *arguments, cwd=folder.path, env=environment, stdout=log, stderr=subprocess.STDOUT
                 ) as node,
             ):
-                code = await node.wait()
+                while (code := node.poll()) is None:
+                    job = read_job_status(folder.home)
+                    ctx.set_notice(attempt.id, job and f"{attempt.run.title}: {job}")
+                    with trio.move_on_after(RETRY_DELAY):
+                        await node.wait()
+                ctx.set_notice(attempt.id, None)
             if code == 0:
                 return
             failures += code > 0 and code != os.EX_TEMPFAIL

@@ -27,6 +27,8 @@ SANDBOX_ENV_VARS_SETTING_KEY, SANDBOX_LIMITS_SETTING_KEY = "sandboxVariables", "
 """The keys in `own.toml` with which a site adjusts the sandbox of the training script."""
 RANKS_SETTING_KEY = "ranks"
 """The key in `own.toml` for the number of processes that run the training script together."""
+LAUNCHER_SETTING_KEY, SANDBOX_ENGINE_SETTING_KEY = "launcher", "sandboxEngine"
+"""The keys in `own.toml` for the command that runs the script as a cluster job, and the program that sandboxes it."""
 _SITE_SETTING_DEFAULTS: dict[str, Any] = {
     "missingValues": [],
     "decimal": "",
@@ -39,6 +41,8 @@ _SITE_SETTING_DEFAULTS |= {
     SANDBOX_ENV_VARS_SETTING_KEY: [],
     SANDBOX_LIMITS_SETTING_KEY: {},
     RANKS_SETTING_KEY: 1,
+    LAUNCHER_SETTING_KEY: "",
+    SANDBOX_ENGINE_SETTING_KEY: "",
 }
 CSV_SEPARATORS = (",", ";", "\t", "|")
 UNLISTED_VALUES_AS_MISSING = "missing"

@@ -29,3 +29,30 @@ def test_the_table_reader_accepts_the_ranks_setting(tmp_path):
 def test_an_invalid_number_of_ranks_is_refused(tmp_path, value):
     with pytest.raises(ConfigError, match="Invalid value for ranks"):
         _ = make_runner(tmp_path, f"ranks = {value}").rank_count
+
+
+@pytest.mark.parametrize(("option", "expected"), [(None, ("srun", "-J", "my job")), ((), ()), (("env",), ("env",))])
+def test_the_launcher_comes_from_the_option_and_then_from_the_site_settings(tmp_path, option, expected):
+    assert make_runner(tmp_path, "launcher = \"srun -J 'my job'\"", launcher=option).launcher_command == expected
+
+
+@pytest.mark.parametrize(
+    ("settings", "error"),
+    [
+        ('launcher = ["srun"]', "launcher is not a string"),
+        ('launcher = "srun \'"', "no closing quotation"),
+        ('launcher = "sbatch --wait"', "Use srun"),
+        ('sandboxEngine = "docker"', "Invalid value for sandboxEngine"),
+    ],
+)
+def test_invalid_cluster_settings_are_refused(tmp_path, settings, error):
+    with pytest.raises(ConfigError, match=error):
+        _ = make_runner(tmp_path, settings).launcher_command
+
+
+def test_the_founders_files_cannot_choose_the_launcher(tmp_path):
+    runner = make_runner(tmp_path, 'launcher = "env"')
+    (tmp_path / "program").mkdir()
+    (tmp_path / "data/own.toml").symlink_to((tmp_path / "data/own.toml").rename(tmp_path / "program/settings.toml"))
+    with pytest.raises(ConfigError, match="symbolic link into program/"):
+        _ = runner.launcher_command
