@@ -2,26 +2,25 @@
 
 import logging
 import tempfile
-from collections.abc import Callable, Mapping
-from contextlib import AbstractContextManager
-from datetime import timedelta
+from collections.abc import Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Self
 
 import torch
-from torch import distributed
 from torch.utils.data import DataLoader
 
 from swarmp2p.adapters.hpe_swarm_learning_arguments import explain_missing_callback_arguments
 from swarmp2p.adapters.sandbox.script_api import load_swarm_manifest_for_script
 from swarmp2p.adapters.tensor_selection import SharedTensorSelector, require_callback_argument
-from swarmp2p.adapters.torch_distributed import require_single_process
+from swarmp2p.adapters.torch_distributed import MULTI_GPU_GUIDE, wait_for_all_ranks, world_size
+from swarmp2p.adapters.torch_rank_loop import MultiRankTrainingLoop
+from swarmp2p.adapters.torch_replicas import RANK_ZERO_WAIT_TIMEOUT, DataParallelReplicaGroup  # noqa: F401 - released here
 from swarmp2p.adapters.torch_weights import TorchModel, save_first_model
-from swarmp2p.adapters.training_loop import PostTrainingParticipationMode, TrainingLoop
+from swarmp2p.adapters.training_loop import PostTrainingParticipationMode
 from swarmp2p.common.extras import require_package_extra_installed
 from swarmp2p.common.files import require_safe_output_path
 from swarmp2p.common.tracebacks import simplify_user_facing_errors
-from swarmp2p.core.errors import ConfigError, SwarmError
+from swarmp2p.core.errors import ConfigError
 from swarmp2p.ml.merge.tensors import TORCH_PICKLE_SUFFIXES, read_weights
 from swarmp2p.ml.privacy.budget import Budget, require_budget_or_none, resolve_privacy_budget
 
@@ -33,13 +32,16 @@ __all__ = ["Budget", "SwarmCallback", "save_first_model"]
 _log = logging.getLogger(__name__)
 
 
-class SwarmCallback(TrainingLoop):
+class SwarmCallback(MultiRankTrainingLoop):
     """A callback that merges a `torch.nn.Module` with the swarm every `sync_interval` batches.
+
+    Under DDP, FSDP2 or Accelerate, create and call it in the same way on every rank. The ranks then form one member
+    (see docs/guides/training/multi-gpu.md).
 
     Args:
         manifest: The swarm's manifest file. Omit it in a project's training script.
-        model: The module, optionally wrapped by `torch.compile` or `DataParallel`. Its shared tensors must have the
-            names, shapes and dtypes of the swarm's initial model (see `save_first_model`).
+        model: The module, optionally compiled, wrapped for data parallelism or sharded with `fully_shard`. Its shared
+            tensors must have the names, shapes and dtypes of the swarm's initial model (see `save_first_model`).
         share: The tensors to share, by default all. Pass `"trainable"` for a model with frozen parts or LoRA adapters,
             patterns such as `["!*bn*"]` or `"head.*"`, or a function of a tensor's name.
         privacy: A differential privacy budget. With a budget, you must call `make_private` before training.
@@ -50,7 +52,7 @@ class SwarmCallback(TrainingLoop):
             `restore_best_weights`, `on_round`) and of `SwarmPeer.open`.
 
     Raises:
-        ConfigError: If an argument is missing or invalid, or the training job has several processes.
+        ConfigError: If an argument is missing or invalid, or not all ranks of a distributed job create the callback.
 
     Example:
         ```python
@@ -79,7 +81,6 @@ class SwarmCallback(TrainingLoop):
         optimizer: torch.optim.Optimizer | None = None,
         **options: Any,
     ) -> None:
-        require_single_process()
         require_budget_or_none(privacy)
         self._has_budget, self._budget = privacy is not None, privacy
         if privacy is not None and privacy.epsilon is None:
@@ -89,12 +90,24 @@ class SwarmCallback(TrainingLoop):
         """The address of the swarm's contract, this member's address, and the number of its updates on the chain."""
         self._may_end_early = privacy is not None
         self._module = require_callback_argument(model, "model")
-        self._torch_model = TorchModel(self._module, share, keeps_buffers=privacy is not None, method=method)
+        if (ranks := world_size()) > 1:
+            if privacy is not None:
+                raise ConfigError(
+                    f"Differential privacy is not supported in distributed training with {ranks} processes, because "
+                    f"the privacy accounting assumes that one process samples all batches.",
+                    "Train in a single process.",
+                )
+            wait_for_all_ranks("create the SwarmCallback", options.get("timeout"))
+        self._torch_model = TorchModel(
+            self._module, share, keeps_buffers=privacy is not None, method=method, allow_sharded=True
+        )
         if self._torch_model.method.name == "ditto":
             raise ConfigError(
                 'SwarmCallback does not support method="ditto", because Ditto trains a second model on each batch.',
                 "Wrap your training step in a TorchLearner instead. See docs/guides/training/non-iid-data.md.",
             )
+        if type(optimizer).__name__ == "AcceleratedOptimizer":  # Accelerate's wrapper runs no step hooks of its own.
+            optimizer = optimizer.optimizer  # type: ignore[union-attr]
         self._optimizer = optimizer
         if privacy is None:  # Attach once now, so that an unsuitable optimizer is reported immediately.
             self._torch_model.by_method.attach(optimizer)
@@ -228,7 +241,6 @@ class SwarmCallback(TrainingLoop):
             SwarmWaiting: If the merge does not arrive in time.
             ConfigError: If there is a privacy budget but the step did not go through `make_private`.
         """
-        require_single_process()  # The process group may have been started after the callback was made.
         if self._budget is None:
             return super().on_batch_end(timeout)
         if self._require_private().account.is_spent and not self.stopped:
@@ -246,6 +258,8 @@ class SwarmCallback(TrainingLoop):
     def save(self, path: str | Path, which: str = "best") -> Path:
         """Write a merged model to a file. This also works after the `with` block has ended.
 
+        In a distributed job, rank 0 writes the file. On the other ranks, the call does nothing and returns immediately.
+
         Args:
             path: The file to write, by default in safetensors format. A `.pt`, `.pth`, `.bin` or `.ckpt` file gets a
                 complete state dict for `torch.load`, with this member's own values for the tensors that are not shared.
@@ -255,99 +269,23 @@ class SwarmCallback(TrainingLoop):
             The path of the written file.
 
         Raises:
-            ConfigError: If `which` is invalid, or `path` cannot be written.
+            ConfigError: If `which` is invalid, `path` cannot be written, or a complete state dict needs sharded
+                tensors that are not shared.
             ContentUnavailable: If the model is not stored locally and cannot be fetched.
         """
         path = Path(path)
         if path.suffix not in TORCH_PICKLE_SUFFIXES:
             return super().save(path, which)
+        if self._torch_model.has_unshared_shards():
+            raise ConfigError(
+                f"Cannot save a complete state dict to {path.name}, because the model has sharded tensors that the "
+                f"swarm does not share.",
+                f"Save the shared tensors to a .safetensors file instead. See {MULTI_GPU_GUIDE}.",
+            )
+        if self._mirrored is not None:
+            return path
         path = require_safe_output_path(path)
         with tempfile.TemporaryDirectory(prefix="swarmp2p-") as temp_dir:
             merged = read_weights(super().save(Path(temp_dir) / "model.safetensors", which), "torch")
             torch.save(self._torch_model.whole(merged), path)
         return path
-
-
-RANK_ZERO_WAIT_TIMEOUT = timedelta(days=365)
-"""The time for which the other ranks wait for rank 0 while it waits for the swarm."""
-
-
-class DataParallelReplicaGroup:
-    """A model adapter for `TrainingLoop` that keeps all replicas of a data-parallel job in sync with rank 0, the only
-    process that talks to the swarm.
-
-    All ranks must construct it at the same time. If there is an `evaluate` function, they also call it at the same
-    time.
-    """
-
-    def __init__(self, model: TorchModel, evaluate: Callable[[], Any] | None) -> None:
-        self._model, self._evaluate = model, evaluate
-        self._group: Any = distributed.new_group(backend="gloo", timeout=RANK_ZERO_WAIT_TIMEOUT)
-        self.is_rank_zero = distributed.get_rank() == 0
-        """Whether this process is rank 0."""
-
-    def get_weights(self) -> Mapping[str, Any]:
-        """Return the local replica's weights, which are the same on all ranks."""
-        return self._model.get_weights()
-
-    def set_weights(self, weights: Mapping[str, Any]) -> None:
-        """Load merged weights on rank 0, and broadcast them to the other ranks."""
-        self._model.set_weights(weights)
-        self._broadcast_command("load")
-        self._broadcast_weights(self._model.get_weights())
-
-    def untrained(self) -> set[str]:
-        """Return the names of the shared tensors that are not trained, such as running statistics."""
-        return self._model.untrained()
-
-    def evaluating(self) -> AbstractContextManager[None]:
-        """Return a context manager that restores the local replica's training mode after an evaluation."""
-        return self._model.evaluating()
-
-    def evaluate(self) -> Any:
-        """Run the evaluation function on all ranks, and return the result of rank 0."""
-        assert self._evaluate is not None
-        self._broadcast_command("evaluate")
-        return self._evaluate()
-
-    def lead(self, operation: Callable[[], bool]) -> bool:
-        """Run a swarm operation on rank 0 while the other ranks `follow`, and send them its result or error."""
-        try:
-            result = operation()
-        except BaseException as error:
-            self._broadcast_command("fail", str(error))
-            raise
-        self._broadcast_command("return", result)
-        return result
-
-    def follow(self) -> bool:
-        """On a rank other than 0, execute the commands that rank 0 broadcasts until its swarm operation (its `lead`
-        call) ends, and return that operation's result.
-        """
-        while True:
-            message: list[Any] = [None, None]
-            distributed.broadcast_object_list(message, 0, self._group)
-            command, result = message
-            if command == "return":
-                return bool(result)
-            if command == "fail":
-                raise SwarmError(f"The rank 0 process of this distributed training job failed: {result}")
-            if command == "load":
-                weights = self._model.get_weights()
-                self._broadcast_weights(weights)
-                self._model.set_weights(weights)
-            else:
-                assert self._evaluate is not None
-                with self._model.evaluating():
-                    self._evaluate()
-
-    def _broadcast_command(self, command: str, result: Any = None) -> None:
-        """Broadcast a command and its result from rank 0 to the other ranks."""
-        distributed.broadcast_object_list([command, result], 0, self._group)
-
-    def _broadcast_weights(self, weights: Mapping[str, torch.Tensor]) -> None:
-        """Copy the tensors of rank 0 into those of the other ranks, as bytes because some dtypes cannot be sent."""
-        for value in weights.values():
-            raw_bytes = value.contiguous().reshape(-1).view(torch.uint8)
-            distributed.broadcast(raw_bytes, 0, self._group)
-            value.copy_(raw_bytes.view(value.dtype).reshape(value.shape))

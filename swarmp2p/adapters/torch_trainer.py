@@ -15,8 +15,8 @@ from swarmp2p.adapters.hpe_swarm_learning_arguments import (
 )
 from swarmp2p.adapters.sandbox.script_api import load_swarm_manifest_for_script
 from swarmp2p.adapters.tensor_selection import SharedTensorSelector
-from swarmp2p.adapters.torch import DataParallelReplicaGroup
-from swarmp2p.adapters.torch_distributed import world_size
+from swarmp2p.adapters.torch_distributed import wait_for_all_ranks, world_size
+from swarmp2p.adapters.torch_replicas import DataParallelReplicaGroup
 from swarmp2p.adapters.torch_weights import TorchModel
 from swarmp2p.adapters.training_loop import (
     LoopModel,
@@ -34,9 +34,10 @@ _active_callback_thread_local = threading.local()
 def sharded_training_unsupported_error() -> ConfigError:
     """Create the error that rejects sharded training, as with FSDP or DeepSpeed."""
     return ConfigError(
-        "Sharded training (such as FSDP or DeepSpeed) is not supported, because it splits the model or the "
-        "optimizer state across processes.",
-        "Use DistributedDataParallel. If the model is too large for that, train only adapters such as LoRA.",
+        "Sharded training (such as FSDP or DeepSpeed) is not supported with a Trainer, because it splits the model or "
+        "the optimizer state across processes.",
+        "Use DistributedDataParallel. If the model is too large for that, train only adapters such as LoRA, or use "
+        "FSDP2 in your own training loop. See docs/guides/training/multi-gpu.md.",
     )
 
 
@@ -123,9 +124,12 @@ class BaseTrainerSwarmCallback:
         loop_model: LoopModel = replica
         self._replicas = None
         if world_size() > 1:
+            wait_for_all_ranks("train with the swarm's callback", options.get("timeout"))
             evaluate = options.get("evaluate")
             loop_model = self._replicas = DataParallelReplicaGroup(replica, evaluate)
             options["evaluate"] = None if evaluate is None else loop_model.evaluate
+            if (predict := options.get("predict")) is not None:
+                options["predict"] = loop_model.predict_on_all_ranks(predict)
 
         def enter() -> bool:
             self._loop = TrainingLoop(self._manifest, loop_model, **options)
@@ -154,9 +158,7 @@ class BaseTrainerSwarmCallback:
         """Run a swarm operation on rank 0 while any other data-parallel ranks execute the commands that it broadcasts,
         and return its result on all ranks.
         """
-        if self._replicas is None:
-            return operation()
-        return self._replicas.lead(operation) if self._replicas.is_rank_zero else self._replicas.follow()
+        return operation() if self._replicas is None else self._replicas.run(operation)
 
     def _finish_training(self) -> None:
         """End local training and close the underlying `TrainingLoop`. Further calls do nothing."""

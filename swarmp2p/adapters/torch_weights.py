@@ -2,7 +2,7 @@
 
 import hashlib
 import logging
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
@@ -14,7 +14,15 @@ from swarmp2p.adapters.tensor_selection import (
     SharedTensorSelector,
     select_shared_tensor_names,
 )
-from swarmp2p.adapters.torch_distributed import require_unsharded
+from swarmp2p.adapters.torch_distributed import (
+    MULTI_GPU_GUIDE,
+    gather_tensor,
+    is_sharded,
+    is_sharded_tensor,
+    require_supported_parallelism,
+    shard_like,
+    wait_for_all_ranks,
+)
 from swarmp2p.adapters.torch_non_iid_methods import TRAINING_METHOD_CLASSES, FedAvg, unshared_tensor_name_prefixes
 from swarmp2p.core.errors import ConfigError, SchemaMismatch
 from swarmp2p.ml.merge.tensors import WeightsWithMetadata, write_weights_with_framework_metadata
@@ -24,6 +32,9 @@ _log = logging.getLogger(__name__)
 
 TORCH_COMPILE_NAME_PREFIX = "_orig_mod."
 """The prefix that `torch.compile` adds to the names of a module's tensors."""
+CHECKPOINT_WRAPPER_NAME_PREFIX = "_checkpoint_wrapped_module."
+"""The prefix that activation checkpointing adds to the names of parameters, but not to the keys of the state dict."""
+SAMPLED_VALUES_PER_PARAMETER = 256
 
 
 class TorchModel:
@@ -39,10 +50,12 @@ class TorchModel:
         keeps_buffers: Whether to submit buffers exactly as they were received, and to evaluate without gradients.
             Differential privacy needs this, because buffers that are updated from examples are not private.
         method: The local training method, which may keep some tensors local and share additional ones.
+        allow_sharded: Whether the module may be sharded with FSDP2. All ranks must then construct the adapter, read
+            weights and load weights at the same time.
 
     Raises:
-        ConfigError: If `module` is not a module or is sharded, no tensor would be shared, or the method does not suit
-            the module.
+        ConfigError: If `module` is not a module or is sharded in an unsupported way, no tensor would be shared, or the
+            method does not suit the module.
     """
 
     def __init__(
@@ -52,13 +65,20 @@ class TorchModel:
         *,
         keeps_buffers: bool = False,
         method: str = "fedavg",
+        allow_sharded: bool = False,
     ) -> None:
         if not isinstance(module, torch.nn.Module):
             raise ConfigError(
                 f"Expected `model` to be a torch.nn.Module, but got {type(module).__name__}.",
                 "Pass the torch.nn.Module instance itself.",
             )
-        require_unsharded(module)
+        require_supported_parallelism(module, allow_sharded=allow_sharded)
+        if is_sharded(module) and (keeps_buffers or parse_training_method(method).name == "scaffold"):
+            raise ConfigError(
+                f"{'Differential privacy' if keeps_buffers else 'The training method scaffold'} is not supported "
+                f"for a model that is sharded with FSDP, because it needs the whole gradient of each parameter.",
+                f"Train without fully_shard. See {MULTI_GPU_GUIDE}.",
+            )
         self._module = inner = unwrap_module(module)
         self._keeps_buffers = keeps_buffers
         # A module's get_extra_state can add values to the state dict that are not tensors.
@@ -97,6 +117,7 @@ class TorchModel:
         }
         shared = {shared_name: parameter for shared_name, parameter in parameters.items() if shared_name in names}
         self.method, self._shared_names = method, names
+        self._trained_names = [names[shared_name] for shared_name in shared]
         self.by_method: FedAvg = TRAINING_METHOD_CLASSES[method.name](method, self._module, shared)
         """The object that implements the training method."""
         self._frozen_buffer_names = self._shared_buffer_names() if self._keeps_buffers else set()
@@ -120,20 +141,55 @@ class TorchModel:
             ):
                 if parameter.is_meta or not parameter.is_floating_point():
                     return None
-                digest.update(parameter.detach().reshape(-1)[:256].float().signbit().cpu().numpy().tobytes())
+                digest.update(gather_tensor(parameter).reshape(-1)[:256].float().signbit().cpu().numpy().tobytes())
                 has_frozen = True
         return digest.hexdigest() if has_frozen else None
 
     def get_weights(self) -> dict[str, torch.Tensor]:
         """Return CPU copies of the shared tensors, by name."""
+        return self.describe_weights({name: tensor.to("cpu", copy=True) for name, tensor in self.gather_tensors()})
+
+    def gather_tensors(self) -> Iterator[tuple[str, torch.Tensor]]:
+        """Yield each shared tensor with its name, on its device. Sharded tensors are gathered one at a time."""
         state = self._module.state_dict()
-        tensors = {shared_name: state[name].detach().cpu().clone() for shared_name, name in self._shared_names.items()}
+        for shared_name, name in self._shared_names.items():
+            yield shared_name, gather_tensor(state[name])
+
+    def describe_weights(self, tensors: dict[str, torch.Tensor]) -> dict[str, torch.Tensor]:
+        """Return copies of the shared `tensors` as an update, with metadata and the training method's own tensors."""
         optional = self._statistics.names.intersection(tensors)
         return WeightsWithMetadata(
             tensors | self._received_buffers | self.by_method.get_extra_tensors(),
             base=self._base_digest,
             optional=optional,
         )
+
+    def shard_tensors(self, tensors: Iterable[tuple[str, Any]]) -> dict[str, Any]:
+        """Return whole `tensors` by name, with only this rank's part of those that are sharded in the module."""
+        state = self._module.state_dict() if is_sharded(self._module) else {}
+        return {name: shard_like(value, state.get(self._shared_names.get(name, ""))) for name, value in tensors}
+
+    def has_unshared_shards(self) -> bool:
+        """Return whether the module has sharded tensors that are not shared with the swarm."""
+        state, shared = self._module.state_dict(), {*self._shared_names.values()}
+        return any(is_sharded_tensor(value) and name not in shared for name, value in state.items())
+
+    def layout(self) -> list[str]:
+        """Return the training method, and the name, shape and dtype of each shared tensor, to compare between ranks."""
+        state = self._module.state_dict()
+        tensors = (
+            f"{shared} {[*state[name].shape]} {state[name].dtype}" for shared, name in self._shared_names.items()
+        )
+        return [str(self.method), *tensors]
+
+    def sample_parameters(self) -> torch.Tensor:
+        """Return evenly spaced values of the trained and shared parameters of which every rank has a whole copy."""
+        state, samples = self._module.state_dict(), [torch.zeros(0, device="cpu")]
+        for name in self._trained_names:
+            if not is_sharded_tensor(state[name]):
+                values = state[name].detach().reshape(-1)
+                samples.append(values[:: max(1, len(values) // SAMPLED_VALUES_PER_PARAMETER)].float().cpu())
+        return torch.cat(samples)
 
     def set_weights(self, weights: Mapping[str, Any]) -> None:
         """Load merged weights into the module.
@@ -154,7 +210,8 @@ class TorchModel:
                 "Use the same model, `share` and `method` at every site.",
             )
         self._statistics.warn_if_missing(self._shared_names.keys() - names.keys())
-        self._module.load_state_dict({name: weights[shared_name] for shared_name, name in names.items()}, strict=False)
+        loaded = self.shard_tensors((shared_name, weights[shared_name]) for shared_name in names)
+        self._module.load_state_dict({names[shared_name]: value for shared_name, value in loaded.items()}, strict=False)
         self.by_method.on_weights_loaded(weights)
         self._received_buffers = {
             name: torch.as_tensor(weights[name]).clone() for name in self._frozen_buffer_names & names.keys()
@@ -211,6 +268,8 @@ def save_first_model(
     of batch normalization. Buffers are not trained, so merge rules with momentum only average them, and compression
     leaves them unchanged.
 
+    If the model is sharded with FSDP2, every rank must call this function, and rank 0 writes the file.
+
     Args:
         model: The module.
         path: The file to write.
@@ -220,7 +279,7 @@ def save_first_model(
             in common.
 
     Raises:
-        ConfigError: If `model` is not a module or is sharded, or no tensor would be shared.
+        ConfigError: If `model` is not a module or is sharded in an unsupported way, or no tensor would be shared.
     """
     if any(base.__module__.partition(".")[0] == "keras" for base in type(model).__mro__):
         _log.warning(
@@ -228,10 +287,18 @@ def save_first_model(
             "swarmp2p.adapters.keras.save_first_model() instead, so that the tensor names match."
         )
     names = {"classes": get_class_labels(model)} | names
-    adapter = TorchModel(model, share, method=method)
-    write_weights_with_framework_metadata(
-        WeightsWithMetadata(adapter.get_weights(), **names), path, untrained=adapter.untrained()
-    )
+    if needs_all_ranks := isinstance(model, torch.nn.Module) and is_sharded(model):
+        wait_for_all_ranks("call save_first_model() for a sharded model")
+    adapter = TorchModel(model, share, method=method, allow_sharded=True)
+    if needs_all_ranks and torch.distributed.get_rank() != 0:
+        for _ in adapter.gather_tensors():
+            pass
+    else:
+        write_weights_with_framework_metadata(
+            WeightsWithMetadata(adapter.get_weights(), **names), path, untrained=adapter.untrained()
+        )
+    if needs_all_ranks:
+        torch.distributed.barrier()
 
 
 def get_class_labels(module: torch.nn.Module) -> list[str] | None:
@@ -262,5 +329,7 @@ def _normalization_buffer_names(module: torch.nn.Module) -> set[str]:
 
 
 def _strip_torch_compile_prefix(name: str) -> str:
-    """Remove the prefix of `torch.compile` from anywhere in a name, since submodules may be compiled too."""
-    return name.replace(TORCH_COMPILE_NAME_PREFIX, "")
+    """Remove the prefixes of `torch.compile` and activation checkpointing from anywhere in a name, since submodules may
+    be wrapped too.
+    """
+    return name.replace(TORCH_COMPILE_NAME_PREFIX, "").replace(CHECKPOINT_WRAPPER_NAME_PREFIX, "")

@@ -413,7 +413,7 @@ class TrainingLoop:
         names = {"columns": columns, "classes": classes, "vocabulary": vocabulary}
         self._learner = TrainingThreadProxyLearner(model, require_callable("evaluate", evaluate), names)
         loop_weight = AggregationWeightProvider(weight, lambda: self._learner.has_no_contribution(self._may_end_early))
-        self._peer = _create_peer(
+        self._peer = self._create_peer(
             manifest, self._learner, loop_weight, timeout, predict, sync_interval=sync_interval, **options
         )
         self._run_key, self._after_end = (Path(manifest or "").resolve(), str(options.get("home"))), after_end
@@ -424,13 +424,21 @@ class TrainingLoop:
         self.result: Result | None = None
         """The swarm's final result, or `None` while the swarm is running."""
 
-    @simplify_user_facing_errors()
-    def __enter__(self) -> Self:
-        # Close a loop that `on_train_begin` opened and a notebook's stop button interrupted. A loop with a different
-        # home trains a different model, so it stays open.
+    def _create_peer(self, *arguments: Any, **options: Any) -> "BlockingSwarmPeer | ScriptSidePeerProxy":
+        return _create_peer(*arguments, **options)
+
+    def _close_interrupted_loop(self) -> None:
+        """Close a loop that `on_train_begin` opened and a notebook's stop button interrupted.
+
+        A loop with a different home trains a different model, so it stays open.
+        """
         previous_loop: TrainingLoop | None = getattr(_active_training_loop_thread_local, "open", None)
         if previous_loop is not None and previous_loop._run_key[1] == self._run_key[1]:
             previous_loop._close(SwarmError("Training was interrupted."))
+
+    @simplify_user_facing_errors()
+    def __enter__(self) -> Self:
+        self._close_interrupted_loop()
         self._peer.__enter__()
         self._peer_thread = threading.Thread(target=self._run_peer, name="swarmp2p-loop", daemon=True)
         self._peer_thread.start()
@@ -477,6 +485,9 @@ class TrainingLoop:
         atexit.unregister(self._warn_on_early_exit)
         if getattr(_active_training_loop_thread_local, "open", None) is self:
             _active_training_loop_thread_local.open = None
+        self._close_peer(error)
+
+    def _close_peer(self, error: BaseException | None) -> None:
         # Close the peer first, because a running peer would warn about a learner that rejects its calls.
         self._peer.__exit__(None, error or SwarmError("closing"), None)
         self._learner.close()
@@ -650,8 +661,12 @@ class TrainingLoop:
                 _EARLY_FINISH_WARNING_BY_MODE[end_mode],
             )
 
+    @property
+    def _is_open(self) -> bool:
+        return self._peer_thread is not None
+
     def _require_open(self) -> None:
-        if self._peer_thread is None:
+        if not self._is_open:
             raise SwarmError(
                 "The swarm callback has not been started.",
                 "Train inside `with SwarmCallback(…) as callback:`, or call callback.on_train_begin() first.",

@@ -118,13 +118,17 @@ def status_command(manifest: "Manifest", home: Path, as_json: bool, **wait_optio
 @options.possibly_missing_manifest_argument
 @options.peer_home_option
 @options.sandbox_options
+@options.ranks_option
 @options.json_output_option
-def check_command(manifest: Path, home: Path, unconfined: bool, patience: float, as_json: bool) -> int:
+def check_command(
+    manifest: Path, home: Path, unconfined: bool, patience: float, ranks: int | None, as_json: bool
+) -> int:
     """Check that this machine is ready to run as a member.
 
     The command checks disk space, the clock, the blockchain connection, your key, your balance for gas, and
     connectivity to other members. In a project folder, it also checks that the training script is the approved version,
-    runs in the sandbox, reads your data and trains on one batch.
+    runs in the sandbox, reads your data and trains on one batch. It reports the GPUs that the script sees, and warns if
+    this machine has others.
 
     Each failed check is followed by a hint. The exit code is 1 if any check fails. The command changes nothing, and is
     safe to run while your peer is running.
@@ -139,6 +143,8 @@ def check_command(manifest: Path, home: Path, unconfined: bool, patience: float,
         print_result(as_json, asdict(finding), str(finding))
 
     folder = ProjectDir.detect(manifest.parent)
+    if folder is None and ranks is not None:
+        raise click.UsageError("--ranks works only in a project folder, which has a training script.")
     if folder is None or manifest.exists():
         trio.run(run_health_checks, load_manifest(options.require_manifest(manifest)), home, report)
     if folder is not None:
@@ -152,7 +158,7 @@ def check_command(manifest: Path, home: Path, unconfined: bool, patience: float,
                 CheckResult("swarm", f"has not been created yet: run `swarmp2p {next_command}` to continue the setup")
             )
         for finding in check_project_training_script(
-            make_script_runner(folder, home, unconfined, patience), load_project_swarm_settings(folder)
+            make_script_runner(folder, home, unconfined, patience, ranks=ranks), load_project_swarm_settings(folder)
         ):
             report(finding)
     return int(bool(problems))

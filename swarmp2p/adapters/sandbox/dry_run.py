@@ -19,6 +19,7 @@ from multiformats import CID
 
 from swarmp2p.adapters.sandbox import bubblewrap
 from swarmp2p.adapters.sandbox.bytecode_cache import bytecode_cache_name
+from swarmp2p.adapters.sandbox.devices import ScriptDevices
 from swarmp2p.adapters.sandbox.file_trees import remove_tree
 from swarmp2p.adapters.sandbox.host_channel import (
     ModelExporter,
@@ -351,6 +352,7 @@ def dry_run_script_on_one_batch(
     *,
     planned_runs: int = 0,
     ledger: str = "",
+    on_devices: Callable[[ScriptDevices], object] | None = None,
     **options: Any,
 ) -> str:
     """Check a training script by letting it read the member's data and train on one batch.
@@ -365,6 +367,7 @@ def dry_run_script_on_one_batch(
         initial_model_path: A file to which the script's own initial model is written.
         planned_runs: The number of runs that must fit into the remaining privacy budget, if the script trains with one.
         ledger: The name of the privacy ledger that those runs charge. Defaults to the one that `swarmp2p run` would use.
+        on_devices: A function that receives the devices that the script sees once it has built its model.
         **options: Further fields of the script's `ScriptRunConfig`.
 
     Returns:
@@ -377,6 +380,8 @@ def dry_run_script_on_one_batch(
         learner = make_learner(keeps_output=False, warns=True, **options)
         if hasattr(learner, "privacy_budget"):
             enforce_privacy_budget(learner, terms.epsilon)
+        if on_devices is not None:
+            on_devices(learner.visible_devices())
         initial_weights = learner.get_weights()
         with mark_model_error_text_as_untrusted():
             if model is not None:

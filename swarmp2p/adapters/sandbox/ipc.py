@@ -11,6 +11,7 @@ of which is read-only for the script.
     {"do": "take"}                    {}, after loading MERGED_MODEL_FILE
     {"do": "judge"}                   {"metrics": {"accuracy": 0.91}}; with "classes", the cases are in OUTPUT_FILE
     {"do": "predict"}                 {"classes": […] or null}, with predictions for ROWS_FILE in OUTPUT_FILE; or {}
+    {"do": "devices"}                 {"files": ["/dev/nvidia0"], "frameworks": {"PyTorch": [[GPU names], has GPU support]}}
     {"do": "belongs_to" or "note_update", "arguments": […]}    {}
     {"do": "end", "result": …}        no answer
     ```

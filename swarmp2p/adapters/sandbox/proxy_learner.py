@@ -12,6 +12,7 @@ from dataclasses import asdict, dataclass, fields
 from pathlib import Path
 from typing import Any, TypeVar
 
+from swarmp2p.adapters.sandbox.devices import ScriptDevices, parse_device_report
 from swarmp2p.adapters.sandbox.host_channel import (
     SUSPICIOUS_SCRIPT_STOPPED_HINT,
     ModelExporter,
@@ -202,6 +203,10 @@ class TrainingScriptProxyLearner:
             return read(answer, file)
 
         return self._call_with_restarts(request_predictions)
+
+    def visible_devices(self) -> ScriptDevices:
+        """Ask the script which GPUs it sees."""
+        return self._call_with_restarts(lambda channel: parse_device_report(self._send_request(channel, "devices")))
 
     def packages_in_use(self) -> Mapping[str, str]:
         """Return the package versions that the script reported when it started."""
@@ -482,6 +487,7 @@ _SCRIPT_COMMAND_DESCRIPTIONS = {
     "judge": "evaluate the model",
     "belongs_to": "check its privacy ledger",
     "note_update": "record an update in its privacy ledger",
+    "devices": "list its GPUs",
     "weigh": "report its aggregation weight",
 }
 

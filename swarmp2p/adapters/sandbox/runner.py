@@ -20,45 +20,85 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from importlib.machinery import SourceFileLoader
 from pathlib import Path
+from typing import NoReturn
 
 from swarmp2p.adapters.sandbox.host_channel import ScriptFailure
 from swarmp2p.adapters.sandbox.pretrained_errors import explain_unlisted_model, refuse_unlisted_models
-from swarmp2p.adapters.sandbox.script_api import get_script_context
+from swarmp2p.adapters.sandbox.rank_processes import (
+    OtherRankFailed,
+    report_failure_to_supervisor,
+    restart_as_only_rank_if_needed,
+    run_ranks,
+)
+from swarmp2p.adapters.sandbox.script_api import TrainingScriptContext, get_script_context
 from swarmp2p.common.project_dir import DATA_DIR, RESULTS_DIR, TRAINING_SCRIPT_DIR, TRAINING_SCRIPT_FILE
 from swarmp2p.common.tracebacks import strip_library_frames
-from swarmp2p.core.errors import LearnerFailed, SwarmError
+from swarmp2p.core.errors import ConfigError, LearnerFailed, SwarmError
 
 NETWORK_ERRNOS = (errno.ENETUNREACH, errno.ECONNREFUSED, errno.EHOSTUNREACH, errno.EADDRNOTAVAIL)
 
 
 def main() -> None:
-    """Run the project's training script, and report any exception to the peer before exiting."""
+    """Run the project's training script in one or several processes, and report any failure to the peer before exiting."""
     context = get_script_context()
     assert context is not None, "This module must be started by `swarmp2p run`"
-    sandboxed, connection = context.peer_settings["confined"], context.connection
-    if sandboxed:
+    settings = context.peer_settings
+    if "rank" in settings:
+        _run_script(context)
+        return
+    _ = context.connection  # Take over the sockets before the script can close them.
+    if settings["confined"]:
         atexit.register(_report_leftover_processes)
-        _redirect_bytecode_cache(Path(context.peer_settings["bytecode"]), context.folder / TRAINING_SCRIPT_DIR)
     else:
         threading.Thread(target=_exit_with_parent, args=(os.getppid(),), daemon=True).start()
-    if context.peer_settings["packages"]:
-        _process_pth_files(context.peer_settings["packages"])
+    if settings.get("ranks", 1) == 1:
+        _run_script(context)
+    elif (failure := run_ranks(settings)) is not None:
+        _exit_with_failure(context, failure)
+
+
+def _run_script(context: TrainingScriptContext) -> None:
+    settings, script = context.peer_settings, context.folder / TRAINING_SCRIPT_DIR / TRAINING_SCRIPT_FILE
+    if settings["confined"]:
+        _redirect_bytecode_cache(Path(settings["bytecode"]), script.parent)
+    if settings["packages"]:
+        _process_pth_files(settings["packages"])
     logging.basicConfig(format="%(levelname)s: %(message)s")
-    script = context.folder / TRAINING_SCRIPT_DIR / TRAINING_SCRIPT_FILE
     sys.argv = [str(script)]
     sys.path.insert(0, str(script.parent))
     try:
         refuse_unlisted_models(script.parent)
-        runpy.run_path(str(script), run_name="__main__")
+        try:
+            runpy.run_path(str(script), run_name="__main__")
+        except SystemExit as request:
+            if request.code:
+                raise
+        context.require_connected_ranks()
+        if "rank" in settings and not context.has_swarm_stopped:  # The other ranks may be waiting for this one.
+            raise ConfigError(
+                "The training script exited before the swarm finished training.",
+                "Keep the training loop running on every rank until the callback's `stopped` attribute is True.",
+            )
     except Exception as error:
-        failure = _explain_resource_limit_error(
-            error, context.peer_settings.get("limits", {})
-        ) or explain_training_script_error(error, sandboxed=sandboxed)
-        if not isinstance(error, SwarmError) or failure.retryable:
+        if not context.has_joined:
+            restart_as_only_rank_if_needed(error, context.folder.path)
+        failure = _explain_resource_limit_error(error, settings.get("limits", {})) or explain_training_script_error(
+            error, sandboxed=settings["confined"]
+        )
+        if not isinstance(error, OtherRankFailed) and (not isinstance(error, SwarmError) or failure.retryable):
             traceback.print_exception(error.with_traceback(strip_library_frames(error.__traceback__, ("runpy",))))
-        with suppress(SwarmError):
-            connection.request(failed=failure.problem, mend=failure.hint, again=failure.retryable)
-        os._exit(1)  # Exit immediately, even if the script still has threads or workers.
+        _exit_with_failure(context, failure, error)
+
+
+def _exit_with_failure(
+    context: TrainingScriptContext, failure: ScriptFailure, error: Exception | None = None
+) -> NoReturn:
+    if "rank" in context.peer_settings:
+        report_failure_to_supervisor(context.peer_settings["supervisor"], failure, error)
+    else:
+        with suppress(SwarmError, ValueError):  # A killed rank 0 may have left half an answer in the socket.
+            context.connection.request(failed=failure.problem, mend=failure.hint, again=failure.retryable)
+    os._exit(1)  # Exit immediately, even if the script still has threads or workers.
 
 
 def explain_training_script_error(error: Exception, *, sandboxed: bool) -> ScriptFailure:

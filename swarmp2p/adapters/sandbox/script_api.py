@@ -11,8 +11,8 @@ import shutil
 import socket
 import sys
 import threading
-from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
 from dataclasses import asdict
 from functools import cache, cached_property
 from pathlib import Path
@@ -20,6 +20,7 @@ from typing import Any, Self
 
 from multiformats import CID
 
+from swarmp2p.adapters.sandbox.devices import find_visible_devices
 from swarmp2p.adapters.sandbox.dry_run import StandaloneTrainingThread, load_project_swarm_settings
 from swarmp2p.adapters.sandbox.ipc import (
     EXPORTED_MODEL_FILE,
@@ -115,6 +116,23 @@ class TrainingScriptContext:
         """In a simulation, the number of parts into which the data was split."""
         self.tables: list[Any] = []
         """In a prediction, copies of the tables that the script has read."""
+        self.connected_ranks = 1
+        """The number of ranks that have created the swarm's callback together."""
+        self.has_joined = False
+        """Whether this process has told the peer that it is ready to train."""
+        self.has_swarm_stopped = False
+        """Whether the peer has announced the end of the swarm, to this process or to rank 0."""
+
+    def require_connected_ranks(self) -> None:
+        """Raise ConfigError if the peer has started several ranks, but they do not train one model together."""
+        ranks = self.peer_settings.get("ranks", 1)
+        if ranks not in (1, self.connected_ranks):
+            raise ConfigError(
+                f"The training script was started as {ranks} ranks, but they do not train one model together.",
+                "Run it without --ranks and without `ranks` in data/own.toml. Alternatively, make it call "
+                "torch.distributed.init_process_group() and then create a PyTorch callback on every rank. See "
+                "docs/guides/training/multi-gpu.md.",
+            )
 
     @cached_property
     def terms(self) -> Manifest:
@@ -143,9 +161,7 @@ class TrainingScriptContext:
         started directly with Python.
         """
         if self.peer_settings:
-            server_socket, client_socket = (
-                socket.socket(fileno=descriptor) for descriptor in self.peer_settings["sockets"]
-            )
+            server_socket, client_socket = _open_inherited_sockets(self.peer_settings["sockets"])
             return ScriptToPeerConnection(
                 server_socket, client_socket, Path(self.peer_settings["read"]), Path(self.peer_settings["written"])
             )
@@ -154,6 +170,18 @@ class TrainingScriptContext:
         for end in channel.script_sockets:
             atexit.register(end.close)
         return ScriptToPeerConnection(*channel.script_sockets, channel.input_dir, channel.output_dir)
+
+
+def _open_inherited_sockets(descriptors: Sequence[int]) -> list[socket.socket]:
+    """Return the sockets that connect this process to the peer, or raise ConfigError if it has not inherited them."""
+    with suppress(OSError):
+        sockets = [socket.socket(fileno=descriptor) for descriptor in descriptors]
+        if sockets and all(end.family == socket.AF_UNIX for end in sockets):
+            return sockets
+    raise ConfigError(
+        "This process of the training script is not connected to swarmp2p, because swarmp2p did not start it as rank 0.",
+        "Do not start the ranks in the script. Use `swarmp2p run --ranks N`. See docs/guides/training/multi-gpu.md.",
+    )
 
 
 @cache
@@ -244,6 +272,7 @@ class ScriptSidePeerProxy:
         self, learner: Learner, weight: int | Callable[[], int], predict: PredictFunction | None = None
     ) -> None:
         self._context, self._learner, self._weight = _require_script_context(), learner, weight
+        self._context.require_connected_ranks()
         self._predict = predict
         terms = self._context.terms
         self._progress = SwarmProgress(1, 0, terms.max_rounds, terms.sync_interval)
@@ -269,6 +298,7 @@ class ScriptSidePeerProxy:
         if hasattr(self._learner, "privacy_budget"):
             budget = self._learner.privacy_budget
             hello["budget"] = None if budget is None else {"data": budget.data, "epsilon": budget.epsilon}
+        self._context.has_joined = True
         try:
             self._context.connection.incoming.send(hello)
         except ChannelClosedError:
@@ -295,7 +325,7 @@ class ScriptSidePeerProxy:
                     decoded = {"phase": Phase(values["phase"]), "leaders": (*values["leaders"],)}
                     on_round(Round(**values | decoded | {"merged": CID.decode(values["merged"])}))  # type: ignore[misc]
                 if request["do"] == "end":
-                    values = request["result"]
+                    values, self._context.has_swarm_stopped = request["result"], True
                     self.result = Result(**values | {which: CID.decode(values[which]) for which in ("head", "best")})
                     return self.result
                 incoming.send(self._handle_request(request) | {"finished": has_finished_training(self._learner)})
@@ -339,6 +369,8 @@ class ScriptSidePeerProxy:
                 )
             case "judge":
                 return self._evaluate()
+            case "devices":
+                return find_visible_devices()
             case "predict":
                 tables = self._context.tables
                 return handle_prediction_request(

@@ -5,11 +5,13 @@ from pathlib import Path
 from typing import Any
 
 from swarmp2p.adapters.sandbox import bubblewrap
+from swarmp2p.adapters.sandbox.devices import ScriptDevices
 from swarmp2p.adapters.sandbox.dry_run import TrainingScriptRunner, dry_run_script_on_one_batch
 from swarmp2p.adapters.sandbox.pretrained_download import fetch_models
 from swarmp2p.adapters.sandbox.pretrained_models import read_model_list
 from swarmp2p.adapters.sandbox.site_settings import read_local_sandbox_settings
 from swarmp2p.adapters.sandbox.untrusted_output import SCRIPT_OUTPUT_PREFIX
+from swarmp2p.apps.consortium.device_check import check_script_devices
 from swarmp2p.apps.consortium.program_versions import TrainingScriptStore
 from swarmp2p.apps.health_checks import CheckResult, check_disk_space
 from swarmp2p.common.project_dir import DATA_DIR, INITIAL_MODEL_FILE, TRAINING_SCRIPT_DIR
@@ -73,21 +75,31 @@ def _check_script_execution(
     names = ", ".join(path.name for path in runner.folder.own_data)
     yield CheckResult("data", f"{DATA_DIR}/ contains {names:.200}" if names else f"{DATA_DIR}/ is empty")
     try:
-        if runner.sandboxed:
-            yield _check_gpus_and_devices_in_sandbox(runner)
+        site_devices = [*map(str, read_local_sandbox_settings(runner.folder).devices)] if runner.sandboxed else []
     except ConfigError as error:
         yield _error_to_check_result("sandbox", error)
         return
-    warnings: list[str] = []
+    warnings, seen = list[str](), list[ScriptDevices]()
     try:
         batch = CheckResult(
             "batch",
             dry_run_script_on_one_batch(
-                runner, program, terms, model, first_model_out, warn=warnings.append, **trial_options
+                runner,
+                program,
+                terms,
+                model,
+                first_model_out,
+                warn=warnings.append,
+                on_devices=seen.append,
+                **trial_options,
             ),
         )
     except SwarmError as error:
         batch = _error_to_check_result("batch", error)
+    if seen:
+        yield check_script_devices(seen[0], site_devices)
+    elif runner.sandboxed:
+        yield _describe_devices_in_sandbox(site_devices)
     yield from (CheckResult("links", f"Warning: {warning}") for warning in warnings)
     yield batch
 
@@ -107,8 +119,9 @@ def _error_to_check_result(check_name: str, error: SwarmError) -> CheckResult:
     )
 
 
-def _check_gpus_and_devices_in_sandbox(runner: TrainingScriptRunner) -> CheckResult:
-    devices = [*bubblewrap.gpu_devices(), *map(str, read_local_sandbox_settings(runner.folder).devices)]
+def _describe_devices_in_sandbox(site_devices: list[str]) -> CheckResult:
+    """List the devices that the sandbox offers, for a script that has failed before it could report what it sees."""
+    devices = [*bubblewrap.gpu_devices(), *site_devices]
     return CheckResult(
         "devices",
         f"the training script can access {', '.join(devices)}"
