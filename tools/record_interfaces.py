@@ -33,6 +33,7 @@ SERIALIZED_CLASSES = {
 A syntax tree does not show the type of the argument of `asdict`, so these are listed by hand. Each entry is the name of a
 class and one of its fields, because class names are not unique.
 """
+SERIALIZED_CLASSES["d017e45a"] = SERIALIZED_CLASSES["714c5f95"] + " CalibrationPoint.risk_from"
 
 
 def record(commit: str) -> Path:
