@@ -137,8 +137,13 @@ def __getattr__(name: str) -> Any:
     try:
         return getattr(importlib.import_module(_MODULE_BY_EXPORTED_NAME.get(name, "swarmp2p.core.errors")), name)
     except ModuleNotFoundError as error:
+        from swarmp2p.common.extras import install_command
+        from swarmp2p.common.platform_support import WINDOWS_ERROR
+
+        if sys.platform == "win32":
+            raise ImportError(WINDOWS_ERROR) from error
         if error.name not in ("torch", "lightning", "transformers"):
             raise
         needed, extra = _REQUIRED_EXTRA_BY_EXPORTED_NAME.get(name, ("PyTorch", "torch"))
-        message = f"{name} requires {needed}. Install it with: pip install 'swarmp2p[{extra}]'."
+        message = f"{name} requires {needed}. Install it with: {install_command(extra)}"
         raise ModuleNotFoundError(message, name=error.name) from None

@@ -113,3 +113,9 @@ def edit(path: Path, old: str, new: str) -> None:
 def tickets_of(command: Command, *names: str) -> list[str]:
     """Those that `swarmp2p open` prints."""
     return [command.until(rf"{name}:\n  swarmp2p accept (\S+)\n")[1] for name in names]
+
+
+def complete_draft(folder: Path, rounds: int) -> None:
+    """Give a new project's draft a purpose, without which `open` refuses it, and a number of rounds."""
+    text = re.sub(r"(?m)^purpose = .*$", 'purpose = "A test."', (folder / "draft.toml").read_text())
+    (folder / "draft.toml").write_text(re.sub(r"max_rounds = \d+", f"max_rounds = {rounds}", text))

@@ -14,6 +14,7 @@ import torch
 
 from swarmp2p.adapters.torch_non_iid_methods import CONTROL_VARIATE_SUFFIX
 from swarmp2p.adapters.torch_weights import TorchModel, unwrap_module
+from swarmp2p.common.extras import install_command
 from swarmp2p.common.files import require_safe_output_path
 from swarmp2p.core.errors import ConfigError, SchemaMismatch
 from swarmp2p.ml.merge.tensors import read_weights
@@ -55,7 +56,7 @@ def export_onnx(
     if missing := [name for name in REQUIRED_PACKAGES if find_spec(name) is None]:
         raise ConfigError(
             f"ONNX export requires packages that are not installed: {', '.join(missing)}.",
-            "Run `pip install 'swarmp2p[onnx]'`.",
+            f"Install with: {install_command('onnx')}",
         )
     destination = require_safe_output_path(Path(path))
     model = _copy_for_inference(module, weights)

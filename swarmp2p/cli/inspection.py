@@ -23,6 +23,7 @@ from swarmp2p.cli.signing import check_optional_home_directory, print_result, pr
 from swarmp2p.cli.study_results import find_site_page
 from swarmp2p.common.extras import require_package_extra_installed
 from swarmp2p.common.job_status import read_job_status
+from swarmp2p.common.platform_support import describe_missing_c_extensions
 from swarmp2p.common.project_dir import (
     ACCEPTED_MEMBERSHIP_OFFER_FILE,
     PEER_HOME_DIR,
@@ -142,6 +143,8 @@ def check_command(
         problems.extend([finding] if finding.mends else [])
         print_result(as_json, asdict(finding), str(finding))
 
+    if note := describe_missing_c_extensions():
+        report(CheckResult("install", note))
     folder = ProjectDir.detect(manifest.parent)
     if folder is None and ranks is not None:
         raise click.UsageError("--ranks works only in a project folder, which has a training script.")

@@ -31,6 +31,9 @@ INVITATION_CHECK_RATE, INVITATION_CHECK_BURST = 1.0, 10
 _FDS_PER_RELAYED_CONNECTION = 6
 """The file descriptors that one relayed connection needs: two sockets, and a pipe for each direction."""
 
+MACOS_OPEN_FILE_LIMIT = 10_240
+"""The number of open files that macOS grants. It reports an unlimited maximum, and defaults to 256."""
+
 
 def compute_relay_limits_for_bandwidth(mbit: float) -> RelayLimits:
     """Return the limits of a relay that forwards `mbit` Mbit/s per member. A rate of 0 disables relaying."""
@@ -46,9 +49,11 @@ def raise_open_file_limit() -> None:
 
     A shell's default of about a thousand files is too low for a relay or for a member of a large swarm.
     """
-    _, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
-    with suppress(ValueError, OSError):  # macOS reports an unlimited maximum but still enforces a limit.
-        resource.setrlimit(resource.RLIMIT_NOFILE, (hard_limit, hard_limit))
+    soft_limit, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
+    for limit in (hard_limit, max(soft_limit, MACOS_OPEN_FILE_LIMIT)):
+        with suppress(ValueError, OSError):
+            resource.setrlimit(resource.RLIMIT_NOFILE, (limit, hard_limit))
+            return
 
 
 def enable_rpc_proxy(

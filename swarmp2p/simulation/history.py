@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from swarmp2p.common.csv_output import format_csv
+from swarmp2p.common.extras import install_command
 from swarmp2p.common.files import require_safe_output_path
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.ml.detail_summary import describe_bad_calibration
@@ -271,7 +272,7 @@ class History:
             if error.name != "matplotlib":
                 raise
             raise ConfigError(
-                "Plotting requires matplotlib, which is not installed.", "Run `pip install 'swarmp2p[plot]'`."
+                "Plotting requires matplotlib, which is not installed.", f"Install with: {install_command('plot')}"
             ) from None
         if not any(round_.metrics for round_ in self.rounds):
             raise ConfigError(

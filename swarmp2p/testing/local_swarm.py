@@ -12,6 +12,7 @@ import trio
 
 from swarmp2p.common.home import KEY_FILE, Home
 from swarmp2p.common.identity import Key, load_key, save_key
+from swarmp2p.common.platform_support import usable_cpu_count
 from swarmp2p.common.tracebacks import simplify_user_facing_errors
 from swarmp2p.control.admin.founding import deploy_swarm, invite
 from swarmp2p.control.chain.faucet import fund
@@ -86,7 +87,7 @@ def _share_cpu_cores(members: int) -> Iterator[None]:
     if "OMP_NUM_THREADS" in os.environ:
         yield
         return
-    os.environ["OMP_NUM_THREADS"] = str(max(1, len(os.sched_getaffinity(0)) // members))
+    os.environ["OMP_NUM_THREADS"] = str(max(1, usable_cpu_count() // members))
     try:
         yield
     finally:

@@ -122,6 +122,6 @@ def test_what_cannot_be_exported_is_refused(tmp_path: Path, monkeypatch: pytest.
     with pytest.raises(SchemaMismatch, match="do not match this Linear module: size mismatch for weight"):
         export_onnx(torch.nn.Linear(2, 2), tmp_path / "other.safetensors", path, example)
     monkeypatch.setattr(onnx, "find_spec", lambda name: None if name == "onnxscript" else name)
-    with pytest.raises(ConfigError, match=r"not installed: onnxscript. Run `pip install 'swarmp2p\[onnx\]'`"):
+    with pytest.raises(ConfigError, match=r"not installed: onnxscript. Install with: .* 'swarmp2p\[onnx\]'$"):
         export_onnx(torch.nn.Linear(2, 2), None, path, example)
     assert not path.exists()

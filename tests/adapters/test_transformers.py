@@ -7,6 +7,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
+from swarmp2p.common.extras import install_command
 from swarmp2p.common.ports import free_ports
 from swarmp2p.control.terms.manifest import Metric
 from swarmp2p.testing.local_swarm import local_swarm
@@ -132,6 +133,6 @@ def test_who_has_no_transformers_is_told_what_to_install() -> None:
     program = "import sys; sys.modules['transformers'] = None; from swarmp2p import SwarmTrainerCallback"
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=False)
     assert done.stderr.splitlines()[-1] == (
-        "ModuleNotFoundError: SwarmTrainerCallback requires Hugging Face Transformers. Install it with: pip "
-        "install 'swarmp2p[transformers]'."
+        "ModuleNotFoundError: SwarmTrainerCallback requires Hugging Face Transformers. Install it with: "
+        + install_command("transformers")
     )

@@ -50,6 +50,7 @@ def test_says_how_to_install_what_is_missing(
     options: list[str], absent: str, named: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(extras, "find_spec", lambda module: None if module == absent else find_spec(module))
+    monkeypatch.setattr(extras.metadata, "version", lambda name: "2.3.2")  # As pip installs fastecdsa.
     result = CliRunner().invoke(cli, ["demo", *options])
     assert isinstance(result.exception, ConfigError)
     pip = f"{sys.executable} -m pip install"

@@ -10,6 +10,10 @@ from pathlib import Path
 
 def _open_subdirectory(parent: int, name: str, *, unlock: bool = False) -> int:
     """Open a subdirectory. With `unlock`, first restore the owner's permissions, which a script may have removed."""
+    if not hasattr(os, "O_PATH"):  # macOS lacks it, but can change the permissions of a link instead of its target.
+        if unlock and os.lstat(name, dir_fd=parent).st_mode & stat.S_IRWXU != stat.S_IRWXU:
+            os.chmod(name, stat.S_IRWXU, dir_fd=parent, follow_symlinks=False)
+        return os.open(name, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW, dir_fd=parent)
     handle = os.open(name, os.O_PATH | os.O_DIRECTORY | os.O_NOFOLLOW, dir_fd=parent)
     try:
         if unlock and os.fstat(handle).st_mode & stat.S_IRWXU != stat.S_IRWXU:

@@ -20,6 +20,7 @@ import numpy as np
 from numpy.typing import NDArray
 from safetensors import safe_open
 
+from swarmp2p.common.extras import install_command
 from swarmp2p.common.files import open_atomic_write, require_safe_output_path, translate_disk_full_errors
 from swarmp2p.core.errors import ConfigError, MalformedModel, SchemaMismatch, SwarmError
 from swarmp2p.core.tensor_schema import (
@@ -606,7 +607,7 @@ def _read_torch_tensors(path: Path, tensors: Sequence[TensorHeaderEntry]) -> dic
     except ImportError:
         raise SchemaMismatch(
             "Cannot load the weights as PyTorch tensors, because PyTorch is not installed.",
-            "Run `pip install 'swarmp2p[torch]'`.",
+            f"Install with: {install_command('torch')}",
         ) from None
     return loaded | {
         tensor.name: loaded[tensor.name].clone() for tensor in tensors if _is_tensor_offset_misaligned(tensor)

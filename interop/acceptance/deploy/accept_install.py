@@ -1,0 +1,70 @@
+"""The README's installation and its five commands, as an ordinary user of a minimal Debian that has no compiler."""
+
+import re
+import subprocess
+import sys
+from contextlib import ExitStack
+
+import pytest
+
+from interop.acceptance.deploy.podman import BASE_IMAGE, ROOT, open_podman
+from interop.support.cli_runner import tickets_of
+from tests.reader.blocks import blocks_of
+
+INSTALLATION, SIMULATE, OPEN, JOIN = [b.body for b in blocks_of(ROOT / "README.md") if b.language == "bash"][:4]
+SYSTEM_PACKAGES, _, USER_STEPS = INSTALLATION.partition("\n")
+ACTIVATE = ". ~/swarm/bin/activate\n"
+
+
+@pytest.fixture(scope="module")
+def podman(tmp_path_factory):
+    with ExitStack() as stack, open_podman(stack, tmp_path_factory.mktemp("podman")) as opened:
+        yield opened
+
+
+@pytest.fixture(scope="module")
+def shell(podman, tmp_path_factory):
+    """A function that starts a script of a user, on a machine that has the README's system packages."""
+    sources = tmp_path_factory.mktemp("sources")
+    sources.chmod(0o755)
+    subprocess.run(["git", "clone", "--quiet", "--bare", "--no-local", ROOT, sources / "swarmp2p.git"], check=True)
+    subprocess.run(
+        [sys.executable, ROOT / "tools/uv", "build", "--quiet", "--out-dir", sources, ROOT], cwd=sources, check=True
+    )
+    options = "--network=host", "--security-opt=unmask=/proc/*", "--volume", f"{sources}:/sources"
+    podman("run", "--detach", "--name", "machine", *options, BASE_IMAGE, "sleep", "infinity")
+    setup = f"apt-get update && yes | {SYSTEM_PACKAGES.removeprefix('sudo ')}"
+    podman("exec", "--env", "DEBIAN_FRONTEND=noninteractive", "machine", "bash", "-c", setup)
+    podman("exec", "machine", "bash", "-c", "useradd -m wheel && useradd -m git && chown -R git /sources/*.git")
+    assert podman("exec", "machine", "bash", "-c", "command -v gcc cc clang || echo none").strip() == "none"
+
+    def start(user, script, given=""):
+        words = "--interactive", "--user", user, "--workdir", f"/home/{user}", "machine", "bash", "-ec", script
+        return podman.start(["podman", "exec", *words], given=given)
+
+    start.wheel = next(sources.glob("*.whl")).name
+    return start
+
+
+@pytest.mark.parametrize("source", ["wheel", "git"])
+def test_installation_and_the_five_commands(source, shell):
+    location = {"wheel": f"/sources/{shell.wheel}", "git": "git+file:///sources/swarmp2p.git"}[source]
+    shell(source, USER_STEPS.replace("SOURCE", location)).ends()
+    version = shell(source, ACTIVATE + "swarmp2p --version").ends()
+    assert ("optional C extensions" in version) == (source == "git"), version
+
+    shell(source, ACTIVATE + SIMULATE).ends()
+    listen = "swarmp2p open --listen 127.0.0.1:0"
+    opened = shell(source, f"{ACTIVATE}cd heart\n{OPEN.replace('swarmp2p open', listen)}")
+    (ticket,) = tickets_of(opened, "south")
+    joined = shell(source, f"{ACTIVATE}mkdir partner; cd partner\n{JOIN.replace('TICKET', ticket)}", "y\n").ends()
+    accuracy = re.search(r"Saved the best model to best_model.safetensors.* accuracy is ([\d.]+\d)", joined)
+    assert float(accuracy[1]) > 0.8
+    opened.until("Saved the best model")
+    shell(source, "cmp heart/best_model.safetensors partner/heart/best_model.safetensors").ends()
+    print(source, accuracy[0])
+
+    # The hint for a missing extra must not need a compiler either.
+    code = "from swarmp2p.common.extras import install_command; print(install_command('gpus'))"
+    hint = shell(source, f'{ACTIVATE}python -c "{code}"').ends().strip()
+    shell(source, f"{hint}\n{ACTIVATE}python -c 'import loky, swarmp2p.simulation.gpu_workers'").ends()
