@@ -33,6 +33,7 @@ HIVEMIND := .tools/hivemind/installed
 FRAMEWORKS := .tools/frameworks/installed
 TRACKING := .tools/tracking/installed
 DEBIAN_ROOT := .tools/debian-root/etc/debian_version
+RAY := .tools/ray/installed
 SITE_TOOLS := .tools/docs/installed
 
 .DEFAULT_GOAL := help
@@ -82,6 +83,10 @@ $(HIVEMIND): tools/hivemind benchmarks/speed/compare/requirements.txt $(VENV)
 
 $(FRAMEWORKS): tools/frameworks interop/acceptance/frameworks/requirements.txt constraints.txt $(VENV)
 	@tools/frameworks $(BIN)/python
+
+$(RAY): constraints.txt | $(VENV)
+	$(BIN)/python tools/uv pip install --quiet --target $(@D) -c constraints.txt ray==2.61.0
+	@touch $@
 
 $(DEBIAN_ROOT):
 	@tools/debian-root
@@ -222,7 +227,7 @@ accept-statistics: $(VENV) ## the statistics beside statsmodels and pandas, the 
 	@tools/r
 	$(BIN)/python -m pytest -rP -n $(CORES) -o faulthandler_timeout=3600 $(or $(ARGS),interop/acceptance/statistics/accept_*.py)
 
-accept-deploy: $(VENV) $(DEBIAN_ROOT) ## installation without a compiler, Podman, Slurm, Apptainer, ranks, Ray and pretrained models; as root
+accept-deploy: $(VENV) $(RAY) $(DEBIAN_ROOT) ## installation without a compiler, Podman, Slurm, Apptainer, ranks, Ray and pretrained models; as root
 	@tools/system-packages bubblewrap
 	@tools/system-packages network
 	@tools/system-packages podman

@@ -17,6 +17,8 @@ EXTRAS = {
     "jax": "swarmp2p/adapters/jax.py",
     "sklearn": "swarmp2p/adapters/sklearn",
     "xgboost": "swarmp2p/adapters/xgboost.py",
+    "gpus": "swarmp2p/simulation/(gpu_workers|remote_members|worker).py",
+    "ray": "swarmp2p/simulation/ray_workers.py",
     "chain": "swarmp2p/control/devchain/embedded/",
     "demo": "swarmp2p/apps/demo/",
     "plot": "swarmp2p/ml/plots.py",

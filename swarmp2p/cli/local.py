@@ -31,6 +31,7 @@ from swarmp2p.common.extras import require_package_extra_installed
 from swarmp2p.common.files import write_text
 from swarmp2p.common.home import KEY_FILE
 from swarmp2p.common.identity import Key, save_key
+from swarmp2p.common.platform_support import usable_cpu_count
 from swarmp2p.common.project_dir import (
     ACCEPTED_MEMBERSHIP_OFFER_FILE,
     DATA_DICTIONARY_FILE,
@@ -402,6 +403,14 @@ def validate_demo_options(demo_options: DemoOptions) -> None:
     default=1,
     help="Number of processes that train in parallel. In a project folder, the default is the number of CPU cores.",
 )
+@click.option(
+    "--gpus",
+    metavar="all|N,N,…",
+    help="GPUs over which to spread the members. In a project folder, the default is all GPUs.",
+)
+@click.option(
+    "--ray", metavar="ADDRESS", help="Run the learners on the Ray cluster at ADDRESS. Requires MODULE:LEARNER."
+)
 @click.option("--seed", type=options.IntegerRange(0), default=0, help="Random seed for the simulation.")
 @click.option(
     "--plot",
@@ -443,6 +452,11 @@ def simulate_command(
         raise click.UsageError(
             "--data requires MODULE:LEARNER. A project's training script loads its own data, so omit --data to "
             "simulate that script."
+        )
+    if learner is None and settings["ray"] is not None:
+        raise click.UsageError(
+            "--ray requires MODULE:LEARNER, because a project's data and sandbox exist only on this machine. See "
+            "docs/guides/advanced/simulate-at-scale.md."
         )
     if learner is None and has_builtin_statistics(Path()):
         simulate_statistics(export, **{name: settings[name] for name in ("members", "partition", "seed", "rounds")})
@@ -532,7 +546,7 @@ def _prepare_script_simulation(settings: dict[str, Any], unconfined: bool, patie
         "apply": terms.apply,
     }
     is_by_column = (settings["partition"] or "").startswith("by_column")
-    defaults |= {"members": None if is_by_column else DEFAULT_MEMBER_COUNT, "processes": len(os.sched_getaffinity(0))}
+    defaults |= {"members": None if is_by_column else DEFAULT_MEMBER_COUNT, "processes": usable_cpu_count()}
     settings |= {name: value for name, value in defaults.items() if source(name) is ParameterSource.DEFAULT}
     is_author = not (
         folder / PEER_HOME_DIR / ACCEPTED_MEMBERSHIP_OFFER_FILE

@@ -6,7 +6,7 @@ from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
-from typing import Any, TypeAlias
+from typing import Any, ClassVar, TypeAlias
 
 from swarmp2p.common.files import replace_nonatomic
 from swarmp2p.core.errors import ConfigError
@@ -125,14 +125,13 @@ class SimulatedMember:
     def weight(self, learner: Learner) -> int:
         """Return the weight of the member's update: the learner's `weight` if it has one, or else the sample count."""
         declared = getattr(learner, "weight", None)
+        declared = declared() if callable(declared) else declared
         if declared is None and self._samples is None:
             raise ConfigError(
                 "Cannot weight the members' updates: the learner has no `weight` attribute, and no `data` was passed.",
                 "Set the learner's `weight` attribute to its number of local samples.",
             )
-        return parse_integer_option(
-            "weight", self._samples if declared is None else declared() if callable(declared) else declared
-        )
+        return parse_integer_option("weight", self._samples if declared is None else declared)
 
     def apply_model(
         self,
@@ -254,6 +253,8 @@ class MemberFactory:
     """The training method to impose on all learners, or None to leave them as they were created."""
     warn: Callable[[str], object] = field(default_factory=make_deduplicating_warner)
     """A function that logs each warning once for all members."""
+    is_remote: ClassVar[bool] = False
+    """Whether the learners live in worker processes."""
 
     def members(self) -> list[SimulatedMember]:
         """Create all members of the swarm."""
@@ -265,15 +266,14 @@ class MemberFactory:
 
     def with_all_rows(self, number: int) -> SimulatedMember:
         """Create a copy of the member with index `number` whose learner receives the whole dataset."""
-        make, folder = partial(self._create_learner, number, None), self.folder / f"{number}-all-rows"
-        return SimulatedMember(
-            [*self.rows][number],
-            make,
-            sample_count(self.data),
-            self.seed + number,
+        return self.create_member(
+            number,
+            None,
+            name=[*self.rows][number],
+            samples=sample_count(self.data),
+            seed=self.seed + number,
             keep=True,
-            folder=folder,
-            warn=self.warn,
+            folder=self.folder / f"{number}-all-rows",
         )
 
     @property
@@ -286,10 +286,14 @@ class MemberFactory:
 
     def _create_member(self, number: int, name: str, folder: str, *, keep: bool) -> SimulatedMember:
         rows = self.rows[name]
-        make, samples = partial(self._create_learner, number, rows), None if rows is None else len(rows)
-        return SimulatedMember(
-            name, make, samples, self.seed + number, keep=keep, folder=self.folder / folder, warn=self.warn
+        samples, seed = None if rows is None else len(rows), self.seed + number
+        return self.create_member(
+            number, rows, name=name, samples=samples, seed=seed, keep=keep, folder=self.folder / folder
         )
+
+    def create_member(self, number: int | None, rows: RowIndices | None, **options: Any) -> SimulatedMember:
+        """Create a member whose learner is made by `create_learner`. `options` are arguments of `SimulatedMember`."""
+        return SimulatedMember(make=partial(self.create_learner, number, rows), warn=self.warn, **options)
 
     def central(self) -> SimulatedMember | None:
         """Create the member with all of the data for the centralized baseline, or return None if there is no shared
@@ -297,18 +301,13 @@ class MemberFactory:
         """
         if self.data is None:
             return None
-        count, make = sample_count(self.data), partial(self._create_learner, None, None)
-        return SimulatedMember(
-            "central",
-            make,
-            count,
-            self.seed + len(self.rows),
-            keep=True,
-            folder=self.folder / "central",
-            warn=self.warn,
+        samples, seed = sample_count(self.data), self.seed + len(self.rows)
+        return self.create_member(
+            None, None, name="central", samples=samples, seed=seed, keep=True, folder=self.folder / "central"
         )
 
-    def _create_learner(self, number: int | None, rows: RowIndices | None) -> Any:
+    def create_learner(self, number: int | None, rows: RowIndices | None) -> Any:
+        """Create the learner of member `number` with some `rows` of the data, or with all of them for None."""
         learner = self._call_make_learner(number, rows)
         if self.method is None or self.method == training_method_of(learner):
             return learner

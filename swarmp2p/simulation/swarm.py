@@ -2,22 +2,21 @@
 
 import logging
 import os
-import signal
 import sys
-import threading
 import time
 import warnings
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import Executor, ProcessPoolExecutor, ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager, nullcontext
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field, fields, replace
 from functools import partial
 from multiprocessing import get_context
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any, TypeVar
 
+from swarmp2p.common.extras import require_package_extra_installed
 from swarmp2p.control.terms.manifest import colluders_by_default
 from swarmp2p.core.config import Knobs
 from swarmp2p.core.errors import ConfigError, InvalidUpdate, SchemaMismatch
@@ -53,6 +52,7 @@ from swarmp2p.simulation.data import (
     parse_metrics,
     weighted_mean_metrics,
 )
+from swarmp2p.simulation.gpus import select_gpus
 from swarmp2p.simulation.history import History, SimulatedRound
 from swarmp2p.simulation.inner_swarms import (
     InnerSwarms,
@@ -67,6 +67,7 @@ from swarmp2p.simulation.members import (
     SimulatedMember,
     training_method_of,
 )
+from swarmp2p.simulation.parent_process import follow_parent
 from swarmp2p.simulation.partitions import Partition, partition_data
 from swarmp2p.simulation.rng import IsolatedRng
 
@@ -89,7 +90,7 @@ class SimulatedSwarm:
     evaluator: ModelEvaluator | None
     """The global evaluator of merged models, or None to use the members' own metrics."""
     out_of_process: bool = False
-    """Whether the learners run in processes of their own."""
+    """Whether the learners run in other processes, as training scripts or in workers."""
     nesting: NestedSwarmLayout | None = None
     """The layout of the inner swarms, if there are any. `terms` then applies to the outer swarm."""
     method: TrainingMethod = field(default_factory=TrainingMethod)
@@ -314,7 +315,7 @@ def open_simulation_worker_pool(swarm: SimulatedSwarm, processes: int) -> Iterat
     if torch is not None and torch.cuda.is_initialized():
         raise ConfigError(
             "Cannot use `processes`, because the learners run on a GPU.",
-            "Omit `processes`. It is supported only for CPU training.",
+            'Pass gpus="all" as well, which starts new processes instead of forking this one.',
         )
     # Fork, so that learners and data need not be picklable and the data is in memory only once.
     context, pools = get_context("fork"), []
@@ -345,10 +346,9 @@ _worker_process_swarm: SimulatedSwarm
 def _init_worker(swarm: SimulatedSwarm, parent: int) -> None:
     global _worker_process_swarm
     _worker_process_swarm = swarm
-    signal.signal(signal.SIGINT, signal.SIG_IGN)  # The parent process handles Ctrl-C.
+    follow_parent(parent)
     if "torch" in sys.modules:
         sys.modules["torch"].set_num_threads(1)  # PyTorch's existing threads stay in the parent process.
-    threading.Thread(target=_exit_with_parent, args=(parent,), daemon=True).start()
 
 
 def _can_run_torch_backward() -> bool:
@@ -363,13 +363,6 @@ def _can_run_torch_backward() -> bool:
     except RuntimeError:
         return False
     return True
-
-
-def _exit_with_parent(parent: int) -> None:
-    """Exit this worker when its parent is gone, because a killed parent cannot stop its workers."""
-    while os.getppid() == parent:
-        time.sleep(1)
-    os._exit(1)
 
 
 def _run_in_worker(work: Callable[[SimulatedSwarm, int], MemberResultT], index: int) -> MemberResultT:
@@ -410,7 +403,7 @@ def _members_have_separate_test_data(
     """Return whether each member selects its test data by its member index, not from the rows that it is given, so that
     giving it the whole dataset changes none of its metrics.
     """
-    if swarm.out_of_process or len(trained) < 2 or not factory.passes_member_number:
+    if (swarm.out_of_process and not factory.is_remote) or len(trained) < 2 or not factory.passes_member_number:
         return False
     for number, (model, _, at_home) in enumerate(trained):
         member = factory.with_all_rows(number)
@@ -567,7 +560,7 @@ def simulate(
     keep_learners: bool = True, processes: int = 1, seed: int = 0,
     on_round: Callable[[SimulatedRound], object] | None = None, on_turn: Callable[[int, str], object] | None = None,
     swarm_size: int | None = None, inner_rounds: int = 1, inner_rule: str = "weighted_mean",
-    leave_one_out: bool = False,
+    leave_one_out: bool = False, gpus: str | Sequence[int] | None = None, ray: str | None = None,
 ) -> History:  # fmt: skip
     """Simulate a swarm's training in this process, without a chain or a network.
 
@@ -601,7 +594,8 @@ def simulate(
         keep_learners: If False, a learner is created each time that a member trains or evaluates, so that only one is
             in memory at a time. Only the weights then persist, and optimizers restart after each merge.
         processes: The number of processes among which the members are divided, each with one PyTorch thread. This suits
-            NumPy, scikit-learn, and PyTorch without a GPU.
+            NumPy, scikit-learn, and PyTorch without a GPU. With `gpus` or `ray`, it is the number of workers, and 1 means
+            one worker for each GPU or each free CPU of the cluster.
         seed: The random seed. Member n draws the same random numbers as a process that starts with
             `torch.manual_seed(seed + n)`.
         on_round: A function, such as `print`, that is called with each round after all members have evaluated its
@@ -613,6 +607,10 @@ def simulate(
         inner_rule: The merge rule of the inner swarms.
         leave_one_out: Whether to also run leave-one-site-out validation. For each member, the others then train a model
             without it, which the member tests with its own `evaluate`. The results are in `History.held_out`.
+        gpus: The GPUs over which to spread the members, as "all" or as a list of numbers. Each learner then lives in a
+            worker process that sees one GPU as "cuda" (docs/guides/advanced/simulate-at-scale.md).
+        ray: The address of a running Ray cluster on which the learners run, or "auto". With `gpus="all"`, each worker
+            reserves one of the cluster's GPUs.
 
     Returns:
         The metrics of every round, the final weights and any baselines.
@@ -638,17 +636,18 @@ def simulate(
         factory = MemberFactory(
             make_learner, data, rows, seed, folder, keep_learners, _parse_optional_training_method(method)
         )
-        swarm, kind = _create_swarm(factory, rule, apply, overlap, first_model, evaluate, stack)
+        processes = parse_integer_option("processes", processes)
+        evaluator = None if evaluate is None else _isolate_evaluator_side_effects(evaluate, seed)
+        if gpus is not None or ray is not None:
+            factory, evaluator, processes = _move_learners_to_workers(factory, evaluator, processes, gpus, ray, stack)
+        swarm, kind = _create_swarm(factory, rule, apply, overlap, first_model, evaluator, stack)
         swarm, inner = _split_into_nested_swarms(
             swarm, folder, len(rows), overlap, swarm_size, inner_rounds, inner_rule
         )
         if leave_one_out:
             _require_members_can_be_held_out(swarm)
         evaluations = deque[Sequence[MemberModelEvaluation]](maxlen=1)
-        history, pool = (
-            History(parts=factory.rows),
-            stack.enter_context(open_simulation_worker_pool(swarm, parse_integer_option("processes", processes))),
-        )
+        history, pool = History(parts=factory.rows), stack.enter_context(open_simulation_worker_pool(swarm, processes))
         with _stop_on_interrupt(history, rounds):
             models = MergedModelSequence(swarm.terms, swarm.genesis, folder)
             for round_ in run_rounds(
@@ -675,6 +674,39 @@ def simulate(
         others = " Other members' test data also shows bad calibration." * (len(bad_calibration) > 1)
         _log.warning("%s%s", bad_calibration[-1], others)
     return history
+
+
+def _move_learners_to_workers(
+    factory: MemberFactory,
+    evaluator: ModelEvaluator | None,
+    processes: int,
+    gpus: str | Sequence[int] | None,
+    ray: str | None,
+    stack: ExitStack,
+) -> tuple[MemberFactory, ModelEvaluator | None, int]:
+    """Start workers on the local GPUs or on a Ray cluster. Return a factory and an evaluator for learners that live in
+    them, and the number of workers.
+    """
+    count, members = processes if processes > 1 else None, len(factory.rows)
+    if ray is not None:
+        if gpus not in (None, "all"):
+            raise ConfigError("A Ray cluster assigns its GPUs itself.", 'Pass gpus="all" instead of a list of GPUs.')
+        require_package_extra_installed("ray", "ray", "cloudpickle")
+        from swarmp2p.simulation.ray_workers import open_ray_workers
+
+        workers = stack.enter_context(open_ray_workers(ray, count, members, gpus=gpus is not None))
+    else:
+        selected = select_gpus("all" if gpus is None else gpus)
+        require_package_extra_installed("gpus", "loky", "cloudpickle")
+        from swarmp2p.simulation.gpu_workers import open_gpu_workers
+
+        workers = stack.enter_context(open_gpu_workers(selected, min(count or len(selected), members)))
+    from swarmp2p.simulation.remote_members import RemoteMemberFactory
+
+    remote = RemoteMemberFactory(
+        **{each.name: getattr(factory, each.name) for each in fields(factory)}, workers=workers
+    )
+    return remote, remote.send_functions(evaluator), len(workers)
 
 
 def _parse_optional_training_method(method: str | None) -> TrainingMethod | None:
@@ -716,7 +748,7 @@ def _create_swarm(
     apply: str,
     overlap: bool,
     first_model: Mapping[str, Any] | str | Path | None,
-    evaluate: ModelEvaluator | None,
+    evaluator: ModelEvaluator | None,
     stack: ExitStack,
 ) -> tuple[SimulatedSwarm, ArrayFramework]:
     """Set up a simulated swarm as the `swarmp2p found` command would set up a real one, and return it with the kind of
@@ -737,7 +769,7 @@ def _create_swarm(
     with members[0].learner() as learner:
         # TorchLearner lists its buffers in this way.
         learner_weights, get_untrained = learner.get_weights(), getattr(learner, "untrained", None)
-        out_of_process, method = is_subprocess_learner(learner), training_method_of(learner)
+        out_of_process, method = factory.is_remote or is_subprocess_learner(learner), training_method_of(learner)
     if method.is_stateful and not factory.keep:
         raise ConfigError(
             f"The training method {method.name} keeps per-member state between rounds, so it cannot be used "
@@ -760,7 +792,6 @@ def _create_swarm(
     genesis = stack.enter_context(initial_model_file(rule, model))
     schema = validated_initial_model_schema(genesis, rule, DEFAULT_MAX_WEIGHT_MAGNITUDE)
     terms = ModelMergeSettings(rule, apply_rule, DEFAULT_MAX_WEIGHT_MAGNITUDE, schema)
-    evaluator = None if evaluate is None else _isolate_evaluator_side_effects(evaluate, factory.seed)
     return SimulatedSwarm(
         members, factory.fresh_member, terms, genesis, evaluator, out_of_process, method=method
     ), detect_array_framework(learner_weights)

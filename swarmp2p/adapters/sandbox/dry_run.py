@@ -72,6 +72,7 @@ from swarmp2p.ml.privacy.run_share import RunShare, SharedBudget
 from swarmp2p.ml.tabular.data_dictionary import PRIVACY_LEDGER_SETTING_KEY
 from swarmp2p.peer.events import Result, Round
 from swarmp2p.peer.learner import enforce_privacy_budget
+from swarmp2p.simulation.gpus import gpu_variables, select_gpus, visible_gpus
 from swarmp2p.simulation.history import History, SimulatedRound
 
 _log = logging.getLogger(__name__)
@@ -539,6 +540,7 @@ def simulate_swarm_with_script(
     members: int | None,
     partition: str | None,
     seed: int,
+    gpus: str | Sequence[int] | None = None,
     **settings: Any,
 ) -> History:
     """Simulate a swarm with one process of the project's training script for each member.
@@ -549,6 +551,7 @@ def simulate_swarm_with_script(
         members: The number of members, or `None` for as many as the partition has parts in the script's data.
         partition: The specification of how the data is split among the members.
         seed: The seed of the partition and of the scripts' random generators.
+        gpus: The GPUs that the scripts take in turn, as in `simulate`. By default, all GPUs of this machine.
         **settings: Further arguments of `simulate`, which must include `rounds`, `sync_interval` and `on_round`.
 
     Returns:
@@ -561,6 +564,7 @@ def simulate_swarm_with_script(
     )  # The members wait for each other, so they cannot be separate jobs in a queue.
     terms = replace(terms, max_rounds=settings["rounds"], sync_interval=settings["sync_interval"])
     results, learners = runner.clear_trial_output(alone=False), dict[int, TrainingScriptProxyLearner]()
+    devices = visible_gpus() if gpus is None else select_gpus(gpus)
     on_round, baselines = settings.pop("on_round"), threading.local()
     repeats, repeat_numbers = dict[int, TrainingScriptProxyLearner](), itertools.count()
 
@@ -577,7 +581,11 @@ def simulate_swarm_with_script(
         def learner_for_member(_: Any, member: int | None) -> TrainingScriptProxyLearner:
             part = {"member": member, "members": members, "partition": partition, "seed": seed}
             start_learner = partial(
-                make_learner, part=part, keeps_output=runner.has_approved, variables={"OMP_NUM_THREADS": "1"}
+                make_learner,
+                part=part,
+                keeps_output=runner.has_approved,
+                variables={"OMP_NUM_THREADS": "1"},
+                gpu_variables=gpu_variables(devices, member or 0, runner.rank_count),
             )
             if member is not None and member not in learners:
                 learners[member] = start_learner(results=results / str(member), warns=member == 0)

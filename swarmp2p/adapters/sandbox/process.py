@@ -79,6 +79,8 @@ class ScriptRunConfig:
     """A function that receives warnings about data that the sandbox hides, or exposes without a link in `data/`."""
     models: Path | None = None
     """A Hugging Face cache that holds only the pretrained models that the script lists, if it lists any."""
+    gpu_variables: Mapping[str, str] = field(default_factory=dict)
+    """In a simulation, the environment variables that select this script's GPUs. They replace the peer's own values."""
     ranks: int = 1
     """The number of processes that run the script together, in one sandbox."""
 
@@ -202,6 +204,7 @@ class SupervisedScript:
         variables = {
             **config.variables,
             **bubblewrap.script_environment_variables(read_local_sandbox_settings(folder).variables),
+            **config.gpu_variables,
         }
         if config.models is not None:
             models = launch_plan.SANDBOX_PRETRAINED_MODELS_DIR if config.sandboxed else config.models
