@@ -43,7 +43,9 @@ ON_EACH_CHANGE = ["docs/guides/training/embedding.md", "docs/guides/operations/r
 interop/manual/test_packages.py also follows the README on each change, with the package installed from a wheel.
 """
 UNTRIED = {
-    "README.md": "make and pip are run by `.ci/run` and interop/manual/test_packages.py",
+    "README.md": "`.ci/run` runs make, and `make accept-deploy` runs the installation in a minimal Debian",
+    "docs/guides/operations/containers.md": "`make accept-deploy` installs Podman and runs the page's commands",
+    "docs/guides/advanced/simulate-at-scale.md": "`make accept-deploy` runs the commands in network namespaces",
     "docs/guides/operations/run-a-node.md": "no suite adds users and services to its machine: "
     "tests/mistakes/test_chain.py has the exit codes",
     "docs/guides/results/dashboard.md": "its commands go on for ever on a swarm that is there: "

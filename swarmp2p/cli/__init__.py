@@ -12,6 +12,7 @@ import click
 from swarmp2p.cli.console import configure_logging, echo
 from swarmp2p.cli.gc_tuning import reduce_gc_frequency
 from swarmp2p.cli.lazy_imports import install_lazy_modules
+from swarmp2p.common.platform_support import WINDOWS_ERROR, describe_missing_c_extensions
 from swarmp2p.common.tracebacks import strip_library_frames, unwrapped
 from swarmp2p.core.errors import LearnerFailed, SwarmError
 
@@ -26,6 +27,7 @@ class _LazyCommandGroup(click.Group):
         "inspection": "abi audit check cid dashboard rounds status",
         "membership": "agree end found invite join key leave terms",
         "money": "balance claim fund meter prove refund rewards stake token transfer withdraw",
+        "health": "health",
         "delegate": "delegate",
         "consortium": "accept open",
         "results": "cases observe report sites",
@@ -41,7 +43,7 @@ class _LazyCommandGroup(click.Group):
     """The space-separated command names that each module defines. The command `fund` is the attribute `fund_command`."""
     HELP_SECTIONS: Mapping[str, str] = {
         "Getting started": "new simulate open accept run pretrained",
-        "Operating a swarm": "check status dashboard rounds invite vote leave end relay",
+        "Operating a swarm": "check status health dashboard rounds invite vote leave end relay",
         "Many studies": "serve study",
         "Results": "predict sites report cases observe",
         "Private inference": "answer ask",
@@ -82,8 +84,25 @@ class _LazyCommandGroup(click.Group):
 _CLICK_CONTEXT_SETTINGS = {"help_option_names": ["-h", "--help"], "max_content_width": 100, "show_default": True}
 
 
+def _show_version(context: click.Context, _: click.Parameter, is_given: bool) -> None:
+    if is_given:
+        from importlib.metadata import version
+
+        echo(f"{context.find_root().info_name}, version {version('swarmp2p')}")
+        if note := describe_missing_c_extensions():
+            echo(note, err=True)
+        context.exit()
+
+
 @click.group(cls=_LazyCommandGroup, context_settings=_CLICK_CONTEXT_SETTINGS)
-@click.version_option(package_name="swarmp2p")
+@click.option(
+    "--version",
+    is_flag=True,
+    is_eager=True,
+    expose_value=False,
+    callback=_show_version,
+    help="Show the version and exit.",
+)
 @click.option(
     "-v",
     "--verbose",
@@ -124,6 +143,8 @@ def main() -> None:
         SystemExit: When the command ends. The code is 0 on success, 1 for most errors, 2 for a usage error and 130
             after an interrupt or a declined confirmation. Some commands define further codes.
     """
+    if sys.platform == "win32":
+        _exit_with_error(WINDOWS_ERROR)
     reduce_gc_frequency()
     install_lazy_modules()
     try:

@@ -1,6 +1,7 @@
 """Translation of a sandbox plan into a bubblewrap command, and a check that this machine can run it."""
 
 import os
+import platform
 import shutil
 import subprocess
 import sys
@@ -66,23 +67,37 @@ def script_environment_variables(added: Collection[str] = ()) -> dict[str, str]:
 @cache
 def sandbox_unavailable_reason() -> tuple[str, str] | None:
     """Return the reason why this machine cannot run a sandbox, with a hint, or None if it can."""
-    bwrap = shutil.which("bwrap")
-    if bwrap is None:
+    if platform.system() == "Darwin":
+        return "macOS has no sandbox that swarmp2p supports", "Run the node on Linux, or in a Linux container."
+    if shutil.which("bwrap") is None:
         return "bubblewrap is not installed", "Install bubblewrap: sudo apt-get install bubblewrap."
-    command = [bwrap, *_BWRAP_ISOLATION_FLAGS, "--proc", "/proc", "--dev", "/dev"]
-    command += [argument for path in host_paths.SYSTEM_DIRECTORIES for argument in ("--ro-bind-try", path, path)]
-    probe = subprocess.run(
-        [*command, "true"], capture_output=True, text=True, env=script_environment_variables(), check=False
-    )
+    probe = _run_empty_sandbox()
     if probe.returncode == 0:
         return None
     error_line = probe.stderr.strip().removeprefix("bwrap: ").partition("\n")[0].rstrip(".")
-    hint = "Enable unprivileged user namespaces, which the sandbox needs. Most containers disable them."
+    hint = (
+        "Enable unprivileged user namespaces, which the sandbox needs. In a container, use the settings in "
+        "docs/guides/operations/containers.md."
+    )
     with suppress(OSError):
         hint = (
             f"{APPARMOR_USERNS_RESTRICTION_HINT}." if APPARMOR_USERNS_SYSCTL_PATH.read_text().strip() == "1" else hint
         )
     return f"bubblewrap cannot run on this machine ({error_line})", hint
+
+
+def _run_empty_sandbox(*options: str) -> "subprocess.CompletedProcess[str]":
+    command = [shutil.which("bwrap") or "bwrap", *_BWRAP_ISOLATION_FLAGS, *options, "--proc", "/proc", "--dev", "/dev"]
+    command += [argument for path in host_paths.SYSTEM_DIRECTORIES for argument in ("--ro-bind-try", path, path)]
+    return subprocess.run(
+        [*command, "true"], capture_output=True, text=True, env=script_environment_variables(), check=False
+    )
+
+
+@cache
+def _keeps_hostname() -> bool:
+    """Return whether the sandbox must keep this machine's host name, because a container forbids setting another."""
+    return shutil.which("bwrap") is not None and "set hostname" in _run_empty_sandbox("--hostname", "probe").stderr
 
 
 def require_sandbox(reason: tuple[str, str] | None) -> None:
@@ -117,9 +132,10 @@ def gpu_devices() -> list[str]:
 
 def etc_identity_file_contents() -> dict[str, str]:
     """Return the contents of the `/etc` files that list only the sandbox's own user and host."""
+    names = f"{SANDBOX_HOSTNAME} {platform.node()}" if _keeps_hostname() else SANDBOX_HOSTNAME
     return {
         "/etc/group": f"{SANDBOX_USERNAME}:x:{os.getgid()}:\n",
-        "/etc/hosts": f"127.0.0.1 localhost {SANDBOX_HOSTNAME}\n::1 ip6-localhost\n",
+        "/etc/hosts": f"127.0.0.1 localhost {names}\n::1 ip6-localhost\n",
         "/etc/nsswitch.conf": "passwd: files\ngroup: files\nhosts: files\n",
         "/etc/passwd": f"{SANDBOX_USERNAME}:x:{os.getuid()}:{os.getgid()}::/tmp:/bin/sh\n",
     }
@@ -139,7 +155,8 @@ def bubblewrap_command(
             path.
     """
     steps, read_only = mount_steps(plan, view, limits, private)
-    arguments = [shutil.which("bwrap") or "bwrap", *_BWRAP_ISOLATION_FLAGS, "--hostname", SANDBOX_HOSTNAME]
+    arguments = [shutil.which("bwrap") or "bwrap", *_BWRAP_ISOLATION_FLAGS]
+    arguments += [] if _keeps_hostname() else ["--hostname", SANDBOX_HOSTNAME]
     for path in sorted(steps):  # Outer paths come first, or they would cover the inner ones.
         has_size = steps[path][:1] == ["--size"]
         arguments += steps[path][2:] if has_size and not _supports_tmpfs_size() else steps[path]

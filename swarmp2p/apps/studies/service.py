@@ -21,7 +21,7 @@ from swarmp2p.apps.studies.scheduler import Scheduler
 from swarmp2p.apps.studies.service_description import write_service_description
 from swarmp2p.apps.studies.site import Site, parse_metrics_address
 from swarmp2p.apps.studies.statistics_policy import approve_by_policy
-from swarmp2p.apps.studies.status import SERVICE_LOCK_FILE, ServiceStatus, remove_service_status
+from swarmp2p.apps.studies.status import RUNNING_LOCK_FILE, SERVICE_LOCK_FILE, ServiceStatus, remove_service_status
 from swarmp2p.apps.studies.store import DocumentStore
 from swarmp2p.apps.studies.validator_node import run_validator
 from swarmp2p.common.locks import open_locked
@@ -154,11 +154,12 @@ def _lock_service(site: Site) -> Iterator[None]:
         raise HomeLocked(
             f"`swarmp2p serve` is already running in {site.path}.", "Stop the other process first."
         ) from None
-    try:
+    with ExitStack() as stack:
+        stack.callback(os.close, lock)
+        remove_service_status(site)  # A killed service leaves its status behind.
+        stack.callback(os.close, open_locked(site.state_dir / RUNNING_LOCK_FILE))
+        stack.callback(remove_service_status, site)
         yield
-    finally:
-        remove_service_status(site)
-        os.close(lock)
 
 
 async def _listen(ctx: ServiceContext, nursery: trio.Nursery, endpoint: Endpoint) -> None:

@@ -9,9 +9,12 @@ from pydantic import BaseModel
 from swarmp2p.apps.studies.documents import SiteId
 from swarmp2p.apps.studies.site import Site
 from swarmp2p.common.files import write_atomically
+from swarmp2p.common.locks import open_locked
 from swarmp2p.core.errors import QuotaExceeded
 
 STATUS_FILE, SERVICE_LOCK_FILE = "status.json", "service.lock"
+RUNNING_LOCK_FILE = "running.lock"
+"""The lock that readers probe. A probe of the service lock could make a starting service fail."""
 
 
 class ServiceStatus(BaseModel):
@@ -49,10 +52,25 @@ def read_service_status(site: Site) -> ServiceStatus | None:
     """Return the status of the site's service, or None if it is not running."""
     try:
         status = ServiceStatus.model_validate_json(_status_path(site).read_bytes())
-        os.kill(status.pid, 0)
+        if not (site.state_dir / RUNNING_LOCK_FILE).exists():  # The service of an older release has no such lock.
+            os.kill(status.pid, 0)
+            return status
     except (OSError, ValueError):
         return None
-    return status
+    return status if is_service_running(site.state_dir) else None
+
+
+def is_service_running(state_dir: Path) -> bool:
+    """Return whether a service is running with the private directory `state_dir`.
+
+    A process ID cannot answer this, because containers reuse their IDs and do not see each other's processes.
+    """
+    try:
+        if (state_dir / RUNNING_LOCK_FILE).exists():
+            os.close(open_locked(state_dir / RUNNING_LOCK_FILE, wait=False, shared=True))
+    except BlockingIOError:
+        return True
+    return False
 
 
 def remove_service_status(site: Site) -> None:

@@ -1,0 +1,36 @@
+# A swarmp2p node that runs as an unprivileged user. See docs/guides/operations/containers.md.
+#
+#   podman build --format docker --tag swarmp2p --build-arg EXTRAS=demo,torch .
+
+# Any image of Debian 12 or later.
+ARG BASE=debian:bookworm-slim
+
+FROM $BASE AS runtime
+RUN apt-get update \
+    && apt-get install --yes --no-install-recommends bubblewrap ca-certificates python3 tini \
+    && rm -rf /var/lib/apt/lists/*
+
+# The compiler builds swarmp2p's optional C extensions, and does not reach the final image.
+FROM runtime AS build
+RUN apt-get update && apt-get install --yes --no-install-recommends gcc libc6-dev python3-dev python3-venv
+RUN python3 -m venv /opt/swarmp2p && /opt/swarmp2p/bin/pip install --no-cache-dir uv
+WORKDIR /source
+COPY pyproject.toml constraints.txt README.md LICENSE ./
+COPY swarmp2p swarmp2p
+ARG EXTRAS=demo
+RUN /opt/swarmp2p/bin/uv pip install --python /opt/swarmp2p --no-cache --compile-bytecode \
+    --constraints constraints.txt ".[$EXTRAS]"
+
+FROM runtime
+COPY --from=build /opt/swarmp2p /opt/swarmp2p
+# The home directory is the volume, because the privacy ledgers are stored there, outside the project folder.
+RUN useradd --uid 1000 --home-dir /site --no-create-home swarm \
+    && install --directory --owner swarm --group swarm /site /site/project
+ENV PATH=/opt/swarmp2p/bin:$PATH HOME=/site PYTHONUNBUFFERED=1
+USER 1000:1000
+VOLUME /site
+WORKDIR /site/project
+EXPOSE 4001
+HEALTHCHECK --interval=60s --timeout=30s --start-period=5m CMD ["swarmp2p", "health"]
+ENTRYPOINT ["tini", "--", "swarmp2p"]
+CMD ["run"]
