@@ -22,6 +22,7 @@ from typing import Any
 
 from swarmp2p.adapters.sandbox.host_channel import MAX_SCRIPT_ERROR_LENGTH, ScriptFailure
 from swarmp2p.adapters.sandbox.ipc import PEER_CONNECTION_ENV_VAR
+from swarmp2p.common.platform_support import usable_cpu_count
 from swarmp2p.core.errors import LearnerFailed
 
 ROOT_CAUSE_TIMEOUT = 3.0
@@ -132,9 +133,8 @@ def _start_rank(number: int, port: int, settings: Mapping[str, Any]) -> _Rank:
     failure_pipe, rank_end = os.pipe()
     os.set_blocking(failure_pipe, False)  # The rank's data loader workers may hold the other end open.
     sockets = settings["sockets"] if number == 0 else []
-    cores = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
     variables = {
-        "OMP_NUM_THREADS": str(max(1, cores // settings["ranks"])),
+        "OMP_NUM_THREADS": str(max(1, usable_cpu_count() // settings["ranks"])),
         **os.environ,
         **torchrun_variables(number, settings["ranks"], port),
         PEER_CONNECTION_ENV_VAR: json.dumps({**settings, "sockets": sockets, "rank": number, "supervisor": rank_end}),
