@@ -56,6 +56,7 @@ class DataParallelReplicaGroup:
             "gather": self._gather_weights,
             "load": self._load_weights,
             "evaluate": self._evaluate_on_this_rank,
+            "state": self._transfer_state_on_this_rank,
         }
         self._operation: str | None = None
         """The name of the operation that rank 0 is executing."""
@@ -97,6 +98,10 @@ class DataParallelReplicaGroup:
     def evaluate(self) -> Any:
         """Run the evaluation function on all ranks, and return the result of rank 0."""
         return self._run_step("evaluate")
+
+    def transfer_state(self, saves: bool, number: int) -> None:
+        """Make every rank save or load its file of a `keep_state` checkpoint, and wait until all of them are done."""
+        self._run_step("state", saves, number)
 
     # Operations and steps
 
@@ -218,6 +223,13 @@ class DataParallelReplicaGroup:
         self._model.set_weights(self._model.shard_tensors(receive()))
         if self._checks_replicas and self.is_rank_zero:
             self._loaded_sample = self._model.sample_parameters()
+
+    def _transfer_state_on_this_rank(self, saves: bool, number: int) -> None:
+        assert self._script is not None
+        self._script.state_keeper.transfer(saves, number)
+        names = self.gather_objects(self._script.state_keeper.names)
+        if any(other != names[0] for other in names):
+            raise ConfigError("The ranks passed different objects to keep_state().", "Make the same call on all ranks.")
 
     def _evaluate_on_this_rank(self) -> Any:
         assert self._evaluate is not None

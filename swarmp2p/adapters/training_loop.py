@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, Literal, Protocol, Self, TypeAlias, TypeV
 
 from swarmp2p.adapters.hpe_swarm_learning_arguments import accepts_hpe_arguments
 from swarmp2p.adapters.sandbox.prediction import PredictFunction
-from swarmp2p.adapters.sandbox.script_api import ScriptSidePeerProxy
+from swarmp2p.adapters.sandbox.script_api import ScriptSidePeerProxy, TrainingScriptContext, get_script_context
 from swarmp2p.adapters.tensor_selection import require_callable
 from swarmp2p.common.tracebacks import simplify_user_facing_errors
 from swarmp2p.control.terms.manifest import Metric, is_lower_better_for_metric
@@ -262,6 +262,13 @@ class TrainingThreadProxyLearner:
                 return predict(rows)
 
         return lambda rows: self._call_in_training_thread(lambda: apply(rows))
+
+    def connect_state_keeper(self, context: TrainingScriptContext) -> None:
+        """Let a model that spans several ranks save and restore the objects of `keep_state` on all of them."""
+        if (transfer := getattr(self._model, "transfer_state", None)) is not None:
+            context.state_keeper.transfer_on_all_ranks = lambda saves, number: self._call_in_training_thread(
+                lambda: transfer(saves, number)
+            )
 
     def get_weights(self) -> Mapping[str, Any]:
         """Return the weights to submit, which are the saved final weights if there are any, or else the model's."""
@@ -742,6 +749,8 @@ def _create_peer(
             f"`{given_options[0]}` is a per-member setting, so it cannot be set in the project's shared training script.",
             "Remove the argument, and pass the setting to `swarmp2p run` instead.",
         )
+    if (context := get_script_context()) is not None:
+        loop_learner.connect_state_keeper(context)
     return peer
 
 

@@ -6,6 +6,7 @@ import time
 from contextlib import ExitStack
 from pathlib import Path
 
+import pandas as pd
 import psutil
 import pytest
 import torch
@@ -14,6 +15,7 @@ from safetensors.torch import load_file
 from interop.acceptance.deploy import ranks_member
 from interop.acceptance.deploy.ranks_member import CASES, COLLECTIVE_TIMEOUT, Case, train
 from interop.support.cli_runner import Site, edit, tickets_of
+from swarmp2p import load_model
 from swarmp2p.adapters.torch import save_first_model
 from swarmp2p.common.ports import free_ports
 from swarmp2p.testing.local_swarm import local_swarm
@@ -88,7 +90,7 @@ def test_ddp_fsdp_accelerate_and_one_rank_share_a_swarm_and_survive_a_killed_ran
     for name, site in sites.items():
         count, results = 1 if name == "single" else 2, site.folder / "results"
         summaries = [json.loads((results / f"rank{rank}.json").read_text()) for rank in range(count)]
-        assert summaries[0]["ranks"] == count
+        assert (summaries[0]["ranks"], summaries[0]["steps"]) == (count, ROUNDS * 20)
         assert summaries[0]["seen"][-1][1:] == [True, 1.0]
         assert summaries == summaries[:1] * count
         for rank in range(count):
@@ -181,3 +183,24 @@ def test_check_warns_about_a_gpu_that_pytorch_does_not_see(stack, tmp_path):
     assert result["host_gpu_files"] == result["script_gpu_files"] == ["/dev/nvidia0"]
     assert result["frameworks"] == [{"name": "PyTorch", "gpus": [], "supports_gpus": torch.backends.cuda.is_built()}]
     assert len(result["warnings"]) == 1
+
+
+def test_a_sharded_model_predicts_what_one_rank_predicts(stack, tmp_path):
+    table = pd.DataFrame({"age": [40 + row * 7 % 41 for row in range(200)]})
+    table.to_csv(tmp_path / "new.csv", index=False)
+    table["outcome"] = (table["age"] > 60).map({True: "yes", False: "no"})
+    table.to_csv(tmp_path / "patients.csv", index=False)
+    site = make_site(stack, tmp_path)
+    site("new", "project", "--for", "torch", "--data", "patients.csv")
+    site.cd("project")
+    edit(site.folder / "draft.toml", "max_rounds = 20", "max_rounds = 2")
+    sharding = "from torch.distributed.fsdp import fully_shard\n\ntorch.distributed.init_process_group('gloo')\n"
+    edit(site.folder / "program/train.py", "optimizer = ", f"{sharding}fully_shard(network)\noptimizer = ")
+    site("run", "--alone", "--ranks", "2")
+    (model,) = site.folder.glob("*.safetensors")
+    model.rename(site.folder / "best_model.safetensors")
+    one_rank = load_model(site.folder).predict(tmp_path / "new.csv")
+    own = site.folder / "data/own.toml"
+    own.write_text("ranks = 2\n" + (own.read_text() if own.exists() else ""))
+    pd.testing.assert_frame_equal(load_model(site.folder).predict(tmp_path / "new.csv"), one_rank)
+    assert (one_rank["prediction"] == table["outcome"]).mean() > 0.75

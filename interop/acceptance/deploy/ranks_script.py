@@ -10,7 +10,7 @@ from safetensors.torch import save_file
 from torch import distributed
 from torch.utils.data import DataLoader, DistributedSampler, TensorDataset
 
-from swarmp2p import SwarmCallback, params, part
+from swarmp2p import SwarmCallback, keep_state, params, part
 
 mode = Path("data/mode.txt").read_text() if Path("data/mode.txt").exists() else "ddp"
 if mode == "accelerate":
@@ -35,7 +35,7 @@ if mode == "fsdp":
     fully_shard(model)
 elif mode == "ddp":
     model = torch.nn.parallel.DistributedDataParallel(module)
-optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+optimizer = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.5)
 if mode == "accelerate":
     model, optimizer, loader = accelerator.prepare(model, optimizer, DataLoader(dataset, 16))
 else:
@@ -55,7 +55,8 @@ def wait_to_be_killed_once():
         threading.Event().wait()
 
 
-seen = []
+seen, counts = [], {"steps": 0}
+keep_state(optimizer=optimizer, counts=counts)
 options = {"method": "fedprox;mu=0.1", "optimizer": optimizer, "restore_best_weights": True}
 with SwarmCallback(model=model, weight=len(dataset), evaluate=evaluate, **options) as callback:
     while not callback.stopped:
@@ -63,6 +64,7 @@ with SwarmCallback(model=model, weight=len(dataset), evaluate=evaluate, **option
             optimizer.zero_grad()
             torch.nn.functional.cross_entropy(model(inputs), targets).backward()
             optimizer.step()
+            counts["steps"] += 1
             seen.append([callback.on_batch_end(), callback.stopped, callback.progress])
             wait_to_be_killed_once()
             if callback.stopped:
@@ -71,6 +73,6 @@ with SwarmCallback(model=model, weight=len(dataset), evaluate=evaluate, **option
 state = {name: getattr(value, "full_tensor", value.clone)() for name, value in module.state_dict().items()}
 save_file(state, f"results/rank{rank}.safetensors")
 summary = {"ranks": ranks, "seen": seen, "rounds": [*map(str, callback.history)], "best": str(callback.result.best)}
-Path(f"results/rank{rank}.json").write_text(json.dumps(summary))
+Path(f"results/rank{rank}.json").write_text(json.dumps(summary | counts))
 assert os.environ["WORLD_SIZE"] == str(ranks)
 distributed.destroy_process_group()

@@ -48,6 +48,11 @@ class TrainingStateKeeper:
         self.transfer_on_all_ranks: Callable[[bool, int], object] = self.transfer
         """A function that calls `transfer` on every rank, and returns when all of them are done."""
 
+    @property
+    def names(self) -> set[str]:
+        """The names of the registered objects."""
+        return {*self._objects}
+
     def register(self, objects: Mapping[str, Any]) -> None:
         """Add objects to the state, or raise `ConfigError` if it is too late to restore them."""
         if self._has_model:
