@@ -2,6 +2,7 @@
 
 import argparse
 from pathlib import Path
+from typing import Any
 
 import nibabel
 import numpy as np
@@ -9,7 +10,7 @@ from numpy.typing import NDArray
 
 FIELD_OF_VIEW = 48
 """The edge of a volume in millimeters."""
-SCANNERS = {
+SCANNERS: dict[str, dict[str, Any]] = {
     "north": {"cases": 32, "spacing": (1.5, 1.5, 1.5), "tissue": 100, "lesion": 160, "noise": 25},
     "south": {"cases": 24, "spacing": (-1.2, 1.2, 2.0), "tissue": 700, "lesion": 950, "noise": 130},
 }
