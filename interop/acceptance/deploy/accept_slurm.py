@@ -34,10 +34,10 @@ def cluster(stack):
     return SlurmCluster(stack)
 
 
-def make_sites(stack, cluster, folder):
-    """Return a founder and a partner, which listen only on the gateway's loopback interface."""
+def make_sites(stack, cluster, folder, names=("founder", "partner")):
+    """Return a founder and its partners, which listen only on the gateway's loopback interface."""
     consortium = Consortium(stack, folder, [], namespaces=False)
-    for name in ("founder", "partner"):
+    for name in names:
         site = Hospital(stack, folder, name, f"127.0.0.1:{free_ports(1)[0]}", cluster.gateway)
         site.variables |= cluster.variables | {"OMP_NUM_THREADS": "1", "PYTHONDONTWRITEBYTECODE": ""}
         consortium.sites.append(site)
@@ -177,6 +177,23 @@ def test_no_job_outlives_its_node(cluster, waiting_swarm, state, number):
 def test_an_unusable_launcher_is_explained(cluster, waiting_swarm, launcher, error):
     assert re.search(error, waiting_swarm("run", "--launcher", launcher, code=1))
     wait_until(lambda: not cluster("squeue --noheader"), "the queue is empty")
+
+
+def test_the_swarm_continues_while_a_preempted_member_is_queued(stack, cluster, tmp_path):
+    consortium = make_sites(stack, cluster, tmp_path, ("founder", "partner", "third"))
+    founder, partner, third = consortium.sites
+    others = [consortium.found(rounds=10_000), third.start("run")]
+    run = partner.start("run", "--launcher", "srun --job-name=preempted --partition=spare")
+    run.until(r"(?i)round \d+")
+    cluster("scontrol update PartitionName=spare State=DOWN")
+    cluster("scancel --name=preempted")
+    wait_until(lambda: cluster.jobs("preempted", "PENDING"), "the job is resubmitted")
+    founder("status", "--wait-merged", "+5")
+    assert "job has been queued since" in partner("status")
+    cluster("scontrol update PartitionName=spare State=UP")
+    run.until(r"(?s)has started.*has started.*(?i:round) \d+")
+    for command in (run, *reversed(others)):
+        command.interrupt()
 
 
 def test_a_study_runs_as_a_job_under_serve(stack, cluster, tmp_path):

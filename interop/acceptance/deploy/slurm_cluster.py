@@ -33,6 +33,7 @@ SlurmdParameters=config_overrides
 GresTypes=gpu
 NodeName=node1 NodeAddr={node} CPUs=8 Gres=gpu:2
 PartitionName=main Nodes=node1 Default=YES
+PartitionName=spare Nodes=node1
 PartitionName=closed Nodes=node1 State=DOWN
 """
 # Slurm hands out any device as a GPU, and sets CUDA_VISIBLE_DEVICES for it.
