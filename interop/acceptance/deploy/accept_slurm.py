@@ -154,7 +154,7 @@ def test_time_in_the_queue_is_not_a_timeout(cluster, waiting_swarm):
 def test_no_job_outlives_its_node(cluster, waiting_swarm, state, number):
     name, partition = f"{state}-{number.name}", "closed" if state == "PENDING" else "main"
     run = waiting_swarm.start("run", "--launcher", f"srun --job-name={name} --partition={partition}")
-    run.until("job is queued" if state == "PENDING" else r"(?i)round \d+")
+    run.until("job is queued" if state == "PENDING" else "round number")
     wait_until(lambda: cluster.jobs(name, state), f"the job is {state}")
     run.process.send_signal(number)
     run.ends(130 if number == signal.SIGINT else -number)
@@ -184,14 +184,14 @@ def test_the_swarm_continues_while_a_preempted_member_is_queued(stack, cluster, 
     founder, partner, third = consortium.sites
     others = [consortium.found(rounds=10_000), third.start("run")]
     run = partner.start("run", "--launcher", "srun --job-name=preempted --partition=spare")
-    run.until(r"(?i)round \d+")
+    run.until("round number")
     cluster("scontrol update PartitionName=spare State=DOWN")
     cluster("scancel --name=preempted")
     wait_until(lambda: cluster.jobs("preempted", "PENDING"), "the job is resubmitted")
     founder("status", "--wait-merged", "+5")
     assert "job has been queued since" in partner("status")
     cluster("scontrol update PartitionName=spare State=UP")
-    run.until(r"(?s)has started.*has started.*(?i:round) \d+")
+    run.until(r"(?s)has started.*has started.*round number")
     for command in (run, *reversed(others)):
         command.interrupt()
 

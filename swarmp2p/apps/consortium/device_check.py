@@ -28,14 +28,17 @@ class DeviceCheckResult(CheckResult):
         return "\n  ".join([f"{'warn' if self.warnings else 'ok':<5}{self.what:<9}{self.said}", *lines])
 
 
-def check_script_devices(seen: ScriptDevices, site_devices: Sequence[str] = ()) -> DeviceCheckResult:
+def check_script_devices(
+    seen: ScriptDevices, site_devices: Sequence[str] = (), *, is_job: bool = False
+) -> DeviceCheckResult:
     """Describe the devices that a training script has reported, with a warning for each GPU problem.
 
     Args:
         seen: The script's report.
         site_devices: The further devices that this site has added to the sandbox.
+        is_job: Whether the script ran as a cluster job, so that this machine's GPUs do not matter.
     """
-    host_files, accessible = find_gpu_device_files(), [*seen.files, *site_devices]
+    host_files, accessible = [] if is_job else find_gpu_device_files(), [*seen.files, *site_devices]
     finds_gpus = any(framework.gpus for framework in seen.frameworks)
     parts = [f"the training script can access {', '.join(accessible)}"] if accessible else []
     if not (accessible or finds_gpus):

@@ -97,8 +97,8 @@ def _check_script_execution(
     except SwarmError as error:
         batch = _error_to_check_result("batch", error)
     if seen:
-        yield check_script_devices(seen[0], site_devices)
-    elif runner.sandboxed:
+        yield check_script_devices(seen[0], site_devices, is_job=bool(runner.launcher_command))
+    elif runner.sandboxed and not runner.launcher_command:
         yield _describe_devices_in_sandbox(site_devices)
     yield from (CheckResult("links", f"Warning: {warning}") for warning in warnings)
     yield batch

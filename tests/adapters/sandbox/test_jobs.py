@@ -5,6 +5,7 @@ import json
 import os
 import shutil
 import signal
+import threading
 from contextlib import ExitStack
 from dataclasses import replace
 
@@ -43,6 +44,7 @@ class Member:
     def __init__(self, stack, folder):
         (folder / "data").mkdir()
         self._stack, self._pid_file, self.messages, self.printed = stack, folder / "pid", [], []
+        self._job_ended = threading.Event()
         launcher = "sh", "-c", f'echo Welcome; echo $$ > {self._pid_file}; exec "$@"', "sh"
         self.runner = replace(make_project(folder / "project", folder / "data", SCRIPT), launcher=launcher)
         self.runner.home.mkdir()
@@ -50,7 +52,7 @@ class Member:
     def start(self, launcher=None, report=None):
         runner = replace(self.runner, launcher=launcher or self.runner.launcher)
         program, terms = program_and_terms(runner)
-        options = {"report": report or self.messages.append, "say": self.printed.append, "is_member": True}
+        options = {"report": report or self._record, "say": self.printed.append, "is_member": True}
         start = runner.starter(program, runner.folder / "program", terms, **options)
         learner = TrainingScriptProxyLearner(start, runner.home / "scratch", terms, max_starts=1)
         self._stack.callback(learner.close)
@@ -58,6 +60,15 @@ class Member:
 
     def end_job(self, number):
         os.kill(int(self._pid_file.read_text()), number)
+
+    def end_job_and_wait(self, number):
+        self.end_job(number)
+        assert self._job_ended.wait(120)
+
+    def _record(self, message):
+        self.messages.append(message)
+        if "was ended from outside" in message:
+            self._job_ended.set()
 
 
 @pytest.fixture
@@ -72,7 +83,7 @@ def test_an_interrupted_job_is_resubmitted_and_trains_each_step_once(member):
     learner.set_weights(learner.get_weights())
     learner.train(2)
     update = learner.get_weights()
-    member.end_job(signal.SIGKILL)  # The job ends while the member waits for the merge.
+    member.end_job_and_wait(signal.SIGKILL)  # The job ends while the member waits for the merge.
     learner.set_weights(update)
     learner.train(2)
     assert load_file(learner.get_weights())["steps"].tolist() == [1, 1, 1, 1, 0, 0, 0, 0]
@@ -88,7 +99,7 @@ def test_an_interrupted_job_is_resubmitted_and_trains_each_step_once(member):
 def test_the_code_after_training_runs_although_the_last_job_has_ended(member):
     learner = member.start()
     learner.set_weights(learner.get_weights())
-    member.end_job(signal.SIGTERM)
+    member.end_job_and_wait(signal.SIGTERM)
     cid = program_and_terms(member.runner)[0].cid
     learner.notify_swarm_stopped(Result("max_rounds", cid, cid, 1))
     assert (member.runner.folder / "results/finished").exists()
@@ -156,3 +167,41 @@ def test_long_messages_survive_a_launcher_that_labels_lines():
     assert max(map(len, lines)) < 1024
     FramedStreams(sink, ()).receive([*lines, b"0: bye\n"], received.append, received.append)
     assert received == [{"output": "é\n" * 5000}, "0: bye"]
+
+
+RANKS_SCRIPT = """
+import os
+import torch
+from torch.distributed.fsdp import fully_shard
+from swarmp2p import SwarmCallback, keep_state
+
+torch.distributed.init_process_group("gloo")
+torch.manual_seed(0)
+model = WRAP(torch.nn.Linear(4, 2))
+optimizer = torch.optim.Adam(model.parameters(), lr=0.1)
+scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.9)
+keep_state(optimizer=optimizer, scheduler=scheduler)
+with SwarmCallback(model=model, weight=1) as callback:
+    while not callback.stopped:
+        torch.manual_seed(2 * scheduler.last_epoch + int(os.environ["RANK"]))
+        optimizer.zero_grad()
+        model(torch.randn(8, 4)).square().mean().backward()
+        optimizer.step()
+        scheduler.step()
+        callback.on_batch_end()
+"""
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("wrap", ["torch.nn.parallel.DistributedDataParallel", "fully_shard"])
+def test_all_ranks_of_a_resubmitted_job_repeat_an_interval_exactly(member, wrap):
+    (member.runner.folder / "program/train.py").write_text(RANKS_SCRIPT.replace("WRAP", wrap))
+    member.runner = replace(member.runner, ranks=2)
+    learner = member.start()
+    for _ in range(2):
+        learner.set_weights(learner.get_weights())
+        learner.train(3)
+    uninterrupted = learner.get_weights().read_bytes()
+    member.end_job_and_wait(signal.SIGTERM)
+    assert learner.get_weights().read_bytes() == uninterrupted
+    assert sum("has started" in message for message in member.messages) == 2
