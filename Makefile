@@ -16,6 +16,8 @@ CORES := $(shell nproc)
 WAITING := $(shell expr $$(nproc) + 1)
 # These tests start eight and ten members at once. Beside other tests, the members miss rounds or start too slowly.
 BY_ITSELF := interop/apps/test_consortium.py interop/manual/test_packages.py
+# Ray gives its own processes a fixed time to start, which they miss beside other tests.
+RAY_TEST := interop/acceptance/deploy/accept_ray.py
 # PyTorch and scikit-learn take seconds to import: no other tests do at their top.
 FRAMEWORK_TESTS := tests/adapters tests/benchmarks/test_accuracy.py tests/benchmarks/test_privacy.py \
 	$(addprefix tests/ml/merge/test_,denormals.py described.py tensors.py codecs.py)
@@ -85,7 +87,7 @@ $(FRAMEWORKS): tools/frameworks interop/acceptance/frameworks/requirements.txt c
 	@tools/frameworks $(BIN)/python
 
 $(RAY): constraints.txt | $(VENV)
-	$(BIN)/python tools/uv pip install --quiet --target $(@D) -c constraints.txt ray==2.61.0
+	$(BIN)/python tools/uv pip install --quiet --compile-bytecode --target $(@D) -c constraints.txt ray==2.61.0
 	@touch $@
 
 $(DEBIAN_ROOT):
@@ -233,7 +235,9 @@ accept-deploy: $(VENV) $(RAY) $(DEBIAN_ROOT) ## installation without a compiler,
 	@tools/system-packages podman
 	@tools/system-packages slurm
 	@tools/apptainer
-	$(BIN)/python -m pytest -rP -n $(CORES) --dist loadfile -o faulthandler_timeout=3600 $(or $(ARGS),interop/acceptance/deploy/accept_*.py)
+	$(if $(ARGS),,$(BIN)/python -m pytest -rP $(RAY_TEST))
+	$(BIN)/python -m pytest -rP -n $(CORES) --dist loadfile -o faulthandler_timeout=3600 \
+		$(or $(ARGS),$(filter-out $(RAY_TEST),$(wildcard interop/acceptance/deploy/accept_*.py)))
 
 accept-frameworks: $(VENV) $(FRAMEWORKS) ## members on PyTorch, TensorFlow and JAX in one swarm; pretrained models from huggingface.co
 	$(BIN)/python -m pytest -rP interop/acceptance/frameworks/accept_*.py $(ARGS)

@@ -1,4 +1,7 @@
-"""`simulate` on a real Ray cluster of two hosts, which are network namespaces without a way out."""
+"""`simulate` on a real Ray cluster of two hosts, which are network namespaces without a way out.
+
+Run this file by itself. Ray gives its own processes a fixed 15 seconds to start, which a busy machine exceeds.
+"""
 
 import json
 import re
@@ -16,12 +19,6 @@ RAY = ROOT / ".tools/ray"
 GUIDE = ROOT / "docs/guides/advanced/simulate-at-scale.md"
 OWN_PROCESSES_AND_MOUNTS = ("unshare", "--pid", "--fork", "--kill-child", "--mount-proc")
 HEAD, OTHER = "10.77.0.1", "10.77.0.2"
-STARTUP_TIMEOUTS = {
-    "RAY_raylet_start_wait_time_s": "300",
-    "RAY_agent_register_timeout_ms": "300000",
-    "RAY_worker_register_timeout_seconds": "300",
-}
-"""Ray's defaults are too short for two hosts that share two cores with other tests."""
 COUNT_PACKETS_TO_OUTSIDE = """
 table ip watch {
     chain output {
@@ -80,7 +77,7 @@ class Cluster:
             host(f"ip route add default via {gateway}")  # Without a route, an attempt would send no packet to count.
         ray_files = stack.enter_context(tempfile.TemporaryDirectory())  # Socket paths must be short.
         self.user = Site(stack, folder / "user", within=head.within)
-        variables = {"PYTHONPATH": str(RAY), "RAY_TMPDIR": ray_files} | STARTUP_TIMEOUTS
+        variables = {"PYTHONPATH": str(RAY), "RAY_TMPDIR": ray_files}
         self.user.variables |= variables | {"HOST": "0", "TMPDIR": str(self.user.folder)}
         (self.user.folder / "learners.py").write_text(LEARNERS)
         (self.user.folder / "network.py").write_text(NETWORK)
