@@ -201,7 +201,7 @@ def test_a_study_runs_as_a_job_under_serve(stack, cluster, tmp_path):
     founder, partner = consortium.sites
     consortium.found_and_serve()
     write_settings(partner, launcher="srun --job-name=study", sandboxEngine="apptainer")
-    consortium.propose(founder, "cluster", "--for", "numpy")
+    consortium.propose(founder, "cluster")
     consortium.approve("cluster", [partner])
     (run,) = consortium.wait_for_results("cluster", consortium.sites).runs
     assert run.finished
