@@ -182,7 +182,12 @@ def test_an_unusable_launcher_is_explained(cluster, waiting_swarm, launcher, err
 def test_the_swarm_continues_while_a_preempted_member_is_queued(stack, cluster, tmp_path):
     consortium = make_sites(stack, cluster, tmp_path, ("founder", "partner", "third"))
     founder, partner, third = consortium.sites
-    others = [consortium.found(rounds=10_000), third.start("run")]
+
+    def shorten_grace_period(site):
+        if site is founder:
+            edit(site.folder / "draft.toml", "timing.interval = 10", "timing.interval = 10\ntiming.grace = 15")
+
+    others = [consortium.found(rounds=10_000, prepare=shorten_grace_period), third.start("run")]
     run = partner.start("run", "--launcher", "srun --job-name=preempted --partition=spare")
     run.until("round number")
     cluster("scontrol update PartitionName=spare State=DOWN")
