@@ -22,7 +22,8 @@ class DeviceCheckResult(CheckResult):
     frameworks: tuple[FrameworkDevices, ...] = ()
 
     def __str__(self) -> str:
-        names = Counter(max((framework.gpus for framework in self.frameworks), key=len, default=()))
+        gpus: tuple[str, ...] = max((framework.gpus for framework in self.frameworks), key=len, default=())
+        names = Counter(gpus)
         lines = [line for name, count in names.items() for line in prefixed_script_output_lines(f"{count} x {name}")]
         lines += [f"Warning: {warning}" for warning in self.warnings]
         return "\n  ".join([f"{'warn' if self.warnings else 'ok':<5}{self.what:<9}{self.said}", *lines])
