@@ -33,6 +33,7 @@ KUBO := .tools/bin/ipfs
 HELIA := interop/helia/node_modules/.installed
 HIVEMIND := .tools/hivemind/installed
 FRAMEWORKS := .tools/frameworks/installed
+MIGRATION := .tools/migration/installed
 TRACKING := .tools/tracking/installed
 DEBIAN_ROOT := .tools/debian-root/etc/debian_version
 RAY := .tools/ray/installed
@@ -40,7 +41,7 @@ SITE_TOOLS := .tools/docs/installed
 
 .DEFAULT_GOAL := help
 .PHONY: help .venv demo test quick lint unit frameworks contracts kubo interop docs bench bench-compare bench-chain bench-simulate bench-statistics bench-studies bench-tables accuracy accept-loop accept-merge \
-	accept-tests accept-manual accept-control accept-content accept-chaos accept-slow accept-far accept-many accept-afternoon accept-confined accept-consortium accept-studies accept-statistics accept-deploy accept-frameworks accept-tracking clean
+	accept-tests accept-manual accept-control accept-content accept-chaos accept-slow accept-far accept-many accept-afternoon accept-confined accept-consortium accept-studies accept-statistics accept-deploy accept-frameworks accept-migration accept-tracking clean
 
 help: ## this list
 	@awk -F ':.*## ' '/^[a-z.-]+:.*## /{printf "  %-12s %s\n", $$1, $$2}' $(firstword $(MAKEFILE_LIST))
@@ -92,6 +93,9 @@ $(RAY): constraints.txt | $(VENV)
 
 $(DEBIAN_ROOT):
 	@tools/debian-root
+
+$(MIGRATION): tools/migration interop/acceptance/migration/requirements.txt constraints.txt $(VENV)
+	@tools/migration $(BIN)/python
 
 $(TRACKING): $(VENV)
 	$(BIN)/python tools/uv pip install --quiet --target .tools/tracking mlflow==3.18.2 wandb==0.31.0
@@ -241,6 +245,10 @@ accept-deploy: $(VENV) $(RAY) $(DEBIAN_ROOT) ## installation without a compiler,
 
 accept-frameworks: $(VENV) $(FRAMEWORKS) ## members on PyTorch, TensorFlow and JAX in one swarm; pretrained models from huggingface.co
 	$(BIN)/python -m pytest -rP interop/acceptance/frameworks/accept_*.py $(ARGS)
+
+accept-migration: $(VENV) $(MIGRATION) ## Flower apps and NVIDIA FLARE jobs beside their own simulators, also with a killed member
+	@tools/system-packages bubblewrap
+	$(BIN)/python -m pytest -rP $(or $(ARGS),interop/acceptance/migration/accept_*.py)
 
 accept-tracking: $(VENV) $(TRACKING) ## the manual's recipes for MLflow and Weights & Biases, on a host without a network
 	$(BIN)/python -m pytest interop/acceptance/tracking.py $(ARGS)

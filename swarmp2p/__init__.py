@@ -7,7 +7,7 @@ member whose swarm is itself a member of another swarm.
 `simulate` runs a whole swarm in one process. The training script in a project directory reads its data with `table`,
 selects its samples in a simulation with `part`, and trains with `take_part`. In a study, `params` returns the
 parameters of the run. `load_model` applies the trained model to new rows, and `keep_state` preserves a script's optimizer
-across restarts.
+across restarts. `swarm_info` returns the current round.
 
 All errors derive from `SwarmError`. Each of these names is imported on first use.
 """
@@ -30,6 +30,7 @@ if TYPE_CHECKING:
     from swarmp2p.adapters.lightning import SwarmLightningCallback
     from swarmp2p.adapters.sandbox.script_api import keep_state, take_part
     from swarmp2p.adapters.sandbox.script_data import params, part, table
+    from swarmp2p.adapters.sandbox.script_info import SwarmInfo, swarm_info
     from swarmp2p.adapters.statistics.program import run_statistics
     from swarmp2p.adapters.swarm_scaler import swarm_scaler
     from swarmp2p.adapters.torch import SwarmCallback, save_first_model
@@ -82,6 +83,7 @@ __all__ = [
     "Status",
     "SwarmCallback",
     "SwarmError",
+    "SwarmInfo",
     "SwarmLightningCallback",
     "SwarmPeer",
     "SwarmTrainerCallback",
@@ -94,6 +96,7 @@ __all__ = [
     "run_statistics",
     "save_first_model",
     "simulate",
+    "swarm_info",
     "swarm_scaler",
     "table",
     "take_part",
@@ -115,6 +118,7 @@ _MODULE_BY_EXPORTED_NAME = (
         "take_part": "swarmp2p.adapters.sandbox.script_api",
     }
     | dict.fromkeys(("BlockingNestedPeer", "NestedPeer", "Outer"), "swarmp2p.peer.nested")
+    | dict.fromkeys(("SwarmInfo", "swarm_info"), "swarmp2p.adapters.sandbox.script_info")
     | dict.fromkeys(("params", "part", "table"), "swarmp2p.adapters.sandbox.script_data")
     | dict.fromkeys(("SwarmCallback", "save_first_model"), "swarmp2p.adapters.torch")
     | dict.fromkeys(

@@ -15,6 +15,8 @@ EXTRAS = {
     "keras": "swarmp2p/adapters/keras",
     "inference": "swarmp2p/apps/private_inference/(mpc_arithmetic|worker).py",
     "jax": "swarmp2p/adapters/jax.py",
+    "flower": "swarmp2p/adapters/flower/",
+    "nvflare": "swarmp2p/adapters/nvflare/",
     "sklearn": "swarmp2p/adapters/sklearn",
     "xgboost": "swarmp2p/adapters/xgboost.py",
     "gpus": "swarmp2p/simulation/(gpu_workers|remote_members|worker).py",

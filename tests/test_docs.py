@@ -54,6 +54,8 @@ UNTRIED = {
     "has one, and prints its report",
     "docs/guides/operations/clusters.md": "it needs Slurm: interop/acceptance/deploy/accept_slurm.py has a cluster",
     "docs/guides/training/jax.md": "JAX is too large for everybody's environment: `make accept-frameworks` follows the page",
+    "docs/guides/training/migrate-from-flower.md": "`make accept-migration` installs Flower and follows the page",
+    "docs/guides/training/migrate-from-nvflare.md": "`make accept-migration` installs NVFlare and follows the page",
     "docs/guides/results/experiment-tracking.md": "`make accept-tracking` installs MLflow and Weights & Biases, "
     "and runs them",
     "docs/guides/training/migrate-from-hpe.md": "HPE's script is not ours to carry: "

@@ -7,7 +7,7 @@ import shutil
 import signal
 import sys
 import tomllib
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from functools import partial
 from importlib import resources
@@ -24,6 +24,7 @@ from swarmp2p.cli import options
 from swarmp2p.cli.console import echo
 from swarmp2p.cli.gc_tuning import restore_gc_frequency
 from swarmp2p.cli.learner_loader import call_user_code, import_object
+from swarmp2p.cli.migration import build_migrated_project, migration_options
 from swarmp2p.cli.run_output import StatusLine
 from swarmp2p.cli.signing import print_result, to_externally_reachable_url, write_csv
 from swarmp2p.cli.statistics import build_statistics_project_files, has_builtin_statistics, simulate_statistics
@@ -66,7 +67,6 @@ TABULAR_DATA_FRAMEWORKS = ("sklearn", "numpy", "torch")
     "--for",
     "framework",
     type=click.Choice([*REQUIRED_MODULE_BY_FRAMEWORK, "statistics"]),
-    required=True,
     help="Machine learning framework to generate the training script for, or statistics for built-in analyses of the "
     "--data table, which need no script.",
 )
@@ -78,17 +78,24 @@ TABULAR_DATA_FRAMEWORKS = ("sklearn", "numpy", "torch")
     f"frameworks: {', '.join(TABULAR_DATA_FRAMEWORKS)}, statistics.",
 )
 @click.option("--label", metavar="COLUMN", help="Column of the --data table to predict.  [default: the last column]")
-def new_command(folder: Path, framework: str, data: Path | None, label: str | None = None) -> None:
+@migration_options
+def new_command(
+    folder: Path, framework: str | None, data: Path | None, label: str | None = None, **migration: Any
+) -> None:
     """Create a project folder with a ready-to-run training script.
 
     The script trains on your table (--data) or on synthetic data. Add your own data loading and model to
     program/train.py in FOLDER, and set the swarm's configuration in draft.toml. The generated README.md describes the
-    next steps.
+    next steps. With --from-flower or --from-nvflare, the project runs your existing app instead.
     """
     if data is None and label is not None:
         raise click.UsageError("--label requires --data. Pass the table that contains the label column with --data.")
     if folder.is_dir() and any(folder.iterdir()):
         raise ConfigError(f"The directory {folder} is not empty.", "Choose a new or empty directory for the project.")
+    if (migrated := build_migrated_project(folder, framework, data, **migration)) is not None:
+        _create_project(folder, migrated.files, None, migrated.notes)
+        return
+    assert framework is not None
     if framework == "statistics":
         texts, notes = build_statistics_project_files(folder.absolute().name, data, label)
         _create_project(folder, texts, data, notes)
@@ -181,13 +188,13 @@ def _build_tabular_data_project_files(
     )
 
 
-def _create_project(folder: Path, texts: dict[str, str], data: Path | None, notes: tuple[str, ...]) -> None:
+def _create_project(folder: Path, texts: Mapping[str, str | bytes], data: Path | None, notes: tuple[str, ...]) -> None:
     """Create a project directory with a new key and the given files, and print `notes` and the next step.
 
     This is atomic unless the directory already exists.
     """
     ignored = f"{PEER_HOME_DIR}/\n{DATA_DIR}/\n{RESULTS_DIR}/\n{SIMULATED_RESULTS_DIR}/\n"
-    texts = texts | {".gitignore": ignored + texts.get(".gitignore", "")}
+    texts = {**texts, ".gitignore": ignored + str(texts.get(".gitignore", ""))}
     staging = folder if folder.exists() else folder.with_name(f".{folder.name}.part")
     if staging != folder:
         shutil.rmtree(staging, ignore_errors=True)
@@ -195,7 +202,11 @@ def _create_project(folder: Path, texts: dict[str, str], data: Path | None, note
     for subdirectory in (TRAINING_SCRIPT_DIR, DATA_DIR):
         (staging / subdirectory).mkdir()
     for file, text in texts.items():
-        write_text(staging / file, text)
+        if isinstance(text, bytes):
+            (staging / file).parent.mkdir(parents=True, exist_ok=True)
+            (staging / file).write_bytes(text)
+        else:
+            write_text(staging / file, text)
     if data is not None:
         (staging / DATA_DIR / data.name).symlink_to(data.resolve())
     if staging != folder:

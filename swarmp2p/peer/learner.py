@@ -226,6 +226,8 @@ class LearnerThread:
         self._limiter = trio.CapacityLimiter(2)
         self.weights_template: Mapping[str, Any] | Path | None = None
         """The latest result of `get_weights`. `set_weights` receives weights in the same form."""
+        self.loaded_model: tuple[Digest, int] | None = None
+        """The digest of the model that was last loaded into the learner, and the number of merges that produced it."""
         self.has_trained_weights = False
         """Whether the learner has trained since a model was last loaded into it."""
         self.unpublished_base: Digest | None = None

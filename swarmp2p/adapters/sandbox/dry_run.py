@@ -580,6 +580,7 @@ def simulate_swarm_with_script(
 
         def learner_for_member(_: Any, member: int | None) -> TrainingScriptProxyLearner:
             part = {"member": member, "members": members, "partition": partition, "seed": seed}
+            part |= {name: settings[name] for name in ("rule", "apply") if name in settings}
             start_learner = partial(
                 make_learner,
                 part=part,

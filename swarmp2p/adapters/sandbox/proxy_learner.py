@@ -73,6 +73,12 @@ class SwarmProgress:
     merged_rounds: int
     max_rounds: int
     interval: int
+    model_round: int | None = None
+    """The number of merges that produced the model in the learner, if it can differ from `merged_rounds`."""
+    member: int = 0
+    members: int = 1
+    swarm: str | None = None
+    """The address of the swarm's contract, or `None` if the script runs without a swarm."""
 
 
 class _ScriptCrashError(Exception):

@@ -112,6 +112,8 @@ class TrainingScriptContext:
         self.folder, self.peer_settings = folder, settings
         """The settings that the peer passed in the environment, or an empty mapping if the script is run by hand."""
         self.standalone_run: StandaloneTrainingThread | None = None
+        self.progress: SwarmProgress | None = None
+        """The swarm's progress as of the peer's last request."""
         self.parts: int | None = None
         """In a simulation, the number of parts into which the data was split."""
         self.tables: list[Any] = []
@@ -320,7 +322,7 @@ class ScriptSidePeerProxy:
         try:
             while True:
                 request = incoming.receive()
-                self._progress = SwarmProgress(**request["standing"])
+                self._progress = self._context.progress = SwarmProgress(**request["standing"])
                 for values in request["rounds"] if on_round is not None else ():
                     decoded = {"phase": Phase(values["phase"]), "leaders": (*values["leaders"],)}
                     on_round(Round(**values | decoded | {"merged": CID.decode(values["merged"])}))  # type: ignore[misc]

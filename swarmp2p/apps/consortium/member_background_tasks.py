@@ -18,7 +18,8 @@ import trio
 from multiformats import CID
 
 from swarmp2p.adapters.sandbox.dry_run import SCRATCH_DIR, TrainingScriptRunner
-from swarmp2p.adapters.sandbox.proxy_learner import ScriptStarter, SwarmProgress, TrainingScriptProxyLearner
+from swarmp2p.adapters.sandbox.proxy_learner import ScriptStarter, TrainingScriptProxyLearner
+from swarmp2p.adapters.sandbox.script_info import read_swarm_progress
 from swarmp2p.apps.consortium.member_name_sync import MemberNameExchangeService
 from swarmp2p.apps.consortium.node_settings import NodeSettings, load_peer_network_options
 from swarmp2p.apps.consortium.program_versions import (
@@ -262,9 +263,7 @@ class MemberNodeServices:
         ctx, learner = peer.context, self._learner
         ctx.models.first_model_file = self._folder / INITIAL_MODEL_FILE
         if learner is not None:
-            learner.get_progress = lambda: SwarmProgress(
-                ctx.view.round, ctx.view.merged_rounds, ctx.view.max_rounds, ctx.interval
-            )
+            learner.get_progress = lambda: read_swarm_progress(ctx)
             learner.export = lambda which, path: peer.export_held(path, which)
         if self.study_run is None:
             self.start_services(ctx, nursery)

@@ -175,6 +175,9 @@ class ModelLoader:
         ctx, store = self._ctx, self._ctx.store
         if store.loaded != action.digest:
             ctx.report_step("apply", action.round)
+            # A model can be loaded before the contract accepts it, or be outdated by the time that it is loaded.
+            ahead = (action.round > ctx.view.head_round) - (action.round < ctx.view.head_round)
+            ctx.learner.loaded_model = action.digest, ctx.view.merged_rounds + ahead * (action.digest != ctx.view.head)
             validate = action.round > 0 and action.digest != store.applied
             peer_action_outcomes.record_model_loading_started(ctx.store)  # This change does not require a new decision.
             self._metric = await self._load(action.digest, validate=validate) if ctx.trains else None
