@@ -30,7 +30,7 @@ GETH := .tools/bin/geth
 GETH_DEV := .tools/bin/geth-dev
 EVMD := .tools/bin/evmd
 KUBO := .tools/bin/ipfs
-HELIA := interop/helia/node_modules/.installed
+JAVASCRIPT := interop/node_modules/.installed
 HIVEMIND := .tools/hivemind/installed
 FRAMEWORKS := .tools/frameworks/installed
 MIGRATION := .tools/migration/installed
@@ -40,7 +40,7 @@ RAY := .tools/ray/installed
 SITE_TOOLS := .tools/docs/installed
 
 .DEFAULT_GOAL := help
-.PHONY: help .venv demo test quick lint unit frameworks contracts kubo interop docs bench bench-compare bench-chain bench-simulate bench-statistics bench-studies bench-tables accuracy accept-loop accept-merge \
+.PHONY: help .venv demo test quick lint unit frameworks contracts kubo interop interop-programs docs bench bench-compare bench-chain bench-simulate bench-statistics bench-studies bench-tables accuracy accept-loop accept-merge \
 	accept-tests accept-manual accept-control accept-content accept-chaos accept-slow accept-far accept-many accept-afternoon accept-confined accept-consortium accept-studies accept-statistics accept-deploy accept-frameworks accept-migration accept-tracking clean
 
 help: ## this list
@@ -77,8 +77,8 @@ $(KUBO): tools/kubo interop/kubo/go.mod interop/kubo/go.sum
 	@tools/kubo
 	@touch $@
 
-$(HELIA): tools/helia interop/helia/package.json interop/helia/package-lock.json $(VENV)
-	@tools/helia $(BIN)/python
+$(JAVASCRIPT): tools/javascript interop/package.json interop/package-lock.json $(VENV)
+	@tools/javascript $(BIN)/python
 	@touch $@
 
 $(HIVEMIND): tools/hivemind benchmarks/speed/compare/requirements.txt $(VENV)
@@ -134,12 +134,23 @@ contracts: $(NODE) ## the contracts' tests, their format, and whether the shippe
 
 kubo: $(KUBO) ## the IPFS node for `make interop`: in seconds by micromamba, else it is built, in minutes
 
-interop: $(VENV) $(NODE) $(KUBO) $(HELIA) ## against other programs: anvil, Kubo, Helia, Chromium
-	@tools/system-packages bubblewrap
+# The options in ARGS decide what `make interop` installs and runs. See interop/README.md.
+OWN_SERVICES := $(filter --kubo-api% --chain-rpc% --relay%,$(ARGS))
+SELECTION := $(filter-out --skip-missing --kubo-binary=%,$(ARGS))
+
+interop-programs: $(NODE) $(if $(filter --kubo-binary%,$(ARGS)),,$(KUBO)) $(JAVASCRIPT)
 	@tools/system-packages nginx
 	@tools/system-packages chromium
-	$(if $(ARGS),,$(BIN)/python -m pytest $(BY_ITSELF))
-	$(BIN)/python -m pytest interop -n $(WAITING) --dist loadfile $(or $(ARGS),$(BY_ITSELF:%=--ignore %))
+	@tools/system-packages network
+
+interop: $(VENV) $(if $(OWN_SERVICES)$(filter --skip-missing,$(ARGS)),,interop-programs) ## against other programs: anvil, Kubo, Helia, js-libp2p, Chromium, or your own services
+ifdef OWN_SERVICES
+	$(BIN)/python -m pytest interop/external -v $(ARGS)
+else
+	@tools/system-packages bubblewrap
+	$(if $(SELECTION),,$(BIN)/python -m pytest $(BY_ITSELF) $(ARGS))
+	$(BIN)/python -m pytest interop -n $(WAITING) --dist loadfile $(if $(SELECTION),,$(BY_ITSELF:%=--ignore %)) $(ARGS)
+endif
 
 docs: $(DEMO) $(SITE_TOOLS) ## the documentation site, in site/; fails on any warning, such as a broken link
 	$(BIN)/python tools/docs/configuration.py --check
@@ -176,7 +187,8 @@ accuracy: $(VENV) ## how good swarms become beside central training; fails below
 	@tools/system-packages fashion-mnist
 	$(BIN)/python -m benchmarks.learning.accuracy $(ARGS)
 
-accept-tests: $(VENV) $(NODE) $(GETH) $(GETH_DEV) $(EVMD) ## the tests that `make unit` and `make interop` leave out since they take long; networks of geth and evmd
+accept-tests: $(VENV) interop-programs $(GETH) $(GETH_DEV) $(EVMD) ## the tests that `make unit` and `make interop` leave out since they take long; networks of geth and evmd
+	@tools/system-packages bubblewrap
 	$(BIN)/python -m pytest tests interop -n auto --dist loadfile -m long $(ARGS)
 
 accept-manual: $(VENV) $(NODE) $(GETH) $(EVMD) ## the whole manual, as it is written: every code block on every page; half an hour
@@ -194,7 +206,7 @@ accept-control: $(NODE) ## the contracts at length: half a million invariant cal
 	cd contracts && npm run --silent coverage
 	cd contracts && npm run --silent slither
 
-accept-content: accept-merge $(VENV) $(NODE) $(KUBO) $(HELIA) ## content at length: a gigabyte over Bitswap and in a round, Kubo killed in every phase
+accept-content: accept-merge $(VENV) $(NODE) $(KUBO) $(JAVASCRIPT) ## content at length: a gigabyte over Bitswap and in a round, Kubo killed in every phase
 	$(BIN)/python -m pytest interop/acceptance/large_content.py -rP $(ARGS)
 	$(BIN)/python -m interop.acceptance.resource_bounds
 
@@ -254,4 +266,4 @@ accept-tracking: $(VENV) $(TRACKING) ## the manual's recipes for MLflow and Weig
 	$(BIN)/python -m pytest interop/acceptance/tracking.py $(ARGS)
 
 clean: ## remove what the targets made
-	rm -rf .venv contracts/node_modules contracts/out contracts/cache contracts/.slither-venv site .cache .demo .tools interop/helia/node_modules
+	rm -rf .venv contracts/node_modules contracts/out contracts/cache contracts/.slither-venv site .cache .demo .tools interop/node_modules

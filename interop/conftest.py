@@ -1,18 +1,75 @@
-"""Fixtures that the unit tests have too, and those that several files here need."""
+"""The options of the interoperability tests, and their check for missing programs. See README.md."""
+
+import os
+import shutil
+from pathlib import Path
 
 import pytest
 
-from swarmp2p.control.devchain.cometbft import find_evmd
-from swarmp2p.core.errors import ConfigError
+from interop.support.programs import KUBO_BINARY_VARIABLE, describe_missing
+from swarmp2p.control.terms.rpc_override import RPC_ENV_VAR
 from tests.conftest import chain_url
 
 __all__ = ["chain_url"]
 
+DEPENDENT_OPTIONS = {
+    "--kubo-api": ("--kubo-address",),
+    "--chain-rpc": ("--chain-key",),
+    "--relay": ("--relay-swarm", "--relay-key"),
+}
+"""The options that name a tester's own service, each with the options that have no effect without it."""
 
-@pytest.fixture(scope="session")
-def needs_evmd() -> None:
-    """Skips a test where there is none. It is asked only when one runs: it takes a second to tell its version."""
-    try:
-        find_evmd()
-    except ConfigError as error:
-        pytest.skip(str(error))
+
+def pytest_addoption(parser):
+    add = parser.getgroup("interop", "swarmp2p interoperability tests (see interop/README.md)").addoption
+    add("--skip-missing", action="store_true", help="Skip the tests whose programs are not installed.")
+    add("--kubo-binary", metavar="PATH", help="Start the tests' Kubo nodes with this binary.")
+    add("--kubo-api", metavar="MULTIADDR", help="Test the running Kubo node with this RPC API.")
+    add("--kubo-address", metavar="MULTIADDR", help="Also fetch over Bitswap from that node, at this libp2p address.")
+    add("--chain-rpc", metavar="URL", help="Test the blockchain with this JSON-RPC endpoint.")
+    add("--chain-key", metavar="FILE", type=Path, help="Pay for gas on that blockchain with this key.")
+    add("--relay", metavar="MULTIADDR", help="Test the running relay at this address.")
+    add("--relay-swarm", metavar="FILE", type=Path, help="The swarm.toml of the swarm that the relay serves.")
+    add("--relay-key", metavar="FILE", type=Path, action="append", help="A member's key. Pass this option twice.")
+
+
+def pytest_configure(config):
+    # This variable would send the tests' peers to the tester's own blockchain.
+    os.environ.pop(RPC_ENV_VAR, None)
+    if (binary := config.getoption("--kubo-binary")) is not None:
+        if (path := shutil.which(os.path.expanduser(binary))) is None:
+            raise pytest.UsageError(f"--kubo-binary={binary} is not an executable file.")
+        os.environ[KUBO_BINARY_VARIABLE] = os.path.abspath(path)
+    for service, dependents in DEPENDENT_OPTIONS.items():
+        for option in dependents:
+            if config.getoption(option) is not None and config.getoption(service) is None:
+                raise pytest.UsageError(f"{option} has no effect without {service}.")
+    if config.getoption("--relay") is not None and (
+        config.getoption("--relay-swarm") is None or len(set(config.getoption("--relay-key") or ())) != 2
+    ):
+        raise pytest.UsageError("--relay needs --relay-swarm, and a --relay-key for each of two members.")
+
+
+def _required_options(item):
+    return {option for marker in item.iter_markers("external") for option in marker.args}
+
+
+@pytest.hookimpl(trylast=True)
+def pytest_collection_modifyitems(config, items):
+    """Select the tests of a tester's own service only if its options are given."""
+    unselected = [item for item in items if any(config.getoption(name) is None for name in _required_options(item))]
+    if unselected:
+        config.hook.pytest_deselected(items=unselected)
+        items[:] = [item for item in items if item not in unselected]
+    for service in DEPENDENT_OPTIONS:
+        if config.getoption(service) is not None and not any(service in _required_options(item) for item in items):
+            raise pytest.UsageError(f"No selected test uses {service}. Select the tests in interop/external.")
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_runtest_setup(item):
+    for marker in item.iter_markers("needs"):
+        for problem in filter(None, map(describe_missing, marker.args)):
+            if item.config.getoption("--skip-missing"):
+                pytest.skip(problem)
+            pytest.fail(f"{problem}\nTo skip such tests instead, pass --skip-missing.", pytrace=False)

@@ -1,4 +1,4 @@
-"""The demo on anvil, with its merged model in an IPFS node where there is one; with a peer that is killed; and masked."""
+"""The demo on anvil, with its merged model in an IPFS node; with a peer that is killed; and masked."""
 
 import os
 import re
@@ -12,8 +12,11 @@ from multiformats import CID
 from safetensors.numpy import load_file
 
 from interop.support.demo_run import MISSED, DemoRun, run_demo
-from interop.support.kubo_node import IPFS, needs_kubo
+from interop.support.kubo_node import needs_kubo
+from interop.support.programs import find_kubo
 from swarmp2p.apps.demo.options import AGGREGATOR_CRASH_POINTS
+
+pytestmark = pytest.mark.needs("anvil")
 
 ROUNDS = 6
 IPFS_ADD = ("add", "--cid-version=1", "--raw-leaves", "--chunker=size-262144", "--quieter")
@@ -52,8 +55,10 @@ def test_merged_model_opens_with_plain_safetensors(model: Path) -> None:
 @needs_kubo
 def test_ipfs_gives_the_merged_model_the_same_cid(demo: DemoRun, model: Path, tmp_path: Path) -> None:
     environment = os.environ | {"IPFS_PATH": str(tmp_path / "ipfs")}
-    subprocess.run([IPFS, "init"], env=environment, check=True, capture_output=True)
-    added = subprocess.run([IPFS, *IPFS_ADD, str(model)], env=environment, check=True, capture_output=True, text=True)
+    subprocess.run([find_kubo(), "init"], env=environment, check=True, capture_output=True)
+    added = subprocess.run(
+        [find_kubo(), *IPFS_ADD, str(model)], env=environment, check=True, capture_output=True, text=True
+    )
     assert added.stdout.strip() == demo.result["contract_head"]
 
 

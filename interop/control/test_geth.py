@@ -24,8 +24,8 @@ from swarmp2p.control.chain.contract import SwarmContract, deploy_swarm_contract
 from swarmp2p.control.chain.faucet import TOP_UP_TARGET_BALANCE_WEI
 from swarmp2p.control.chain.json_rpc import JsonRpcResponseError
 from swarmp2p.control.chain.rpc import RpcClient
-from swarmp2p.control.devchain.geth import GethNetwork, GethNode, find_geth, run_geth
-from swarmp2p.core.errors import ChainUnreachable, ConfigError
+from swarmp2p.control.devchain.geth import GethNetwork, GethNode, run_geth
+from swarmp2p.core.errors import ChainUnreachable
 from swarmp2p.core.types import Phase, ValidationReportFlag
 from swarmp2p.testing.chain_checks import check_chain
 from tests.control.chain.swarm_on_chain import Swarm, Wall, config
@@ -36,15 +36,7 @@ PATIENCE = 30.0
 """Seconds within which what is awaited has to come, on a machine with other work."""
 
 
-def missing_geth() -> bool:
-    try:
-        find_geth()
-    except ConfigError:
-        return True
-    return False
-
-
-needs_geth = [pytest.mark.long, pytest.mark.skipif(missing_geth(), reason="geth is not built: run tools/geth")]
+needs_geth = [pytest.mark.long, pytest.mark.needs("geth")]
 pytestmark = needs_geth
 
 

@@ -12,7 +12,6 @@ from web3 import Web3
 from web3.contract import Contract
 from web3.exceptions import ContractCustomError, ExtraDataLengthError
 
-from interop.control.test_geth import missing_geth
 from interop.support.client_calls import record_calls, solidity_value
 from interop.support.contract_lifecycle import STAKE, open_paid_swarm, whole_life
 from interop.support.swarm_on_anvil import needs_anvil
@@ -336,7 +335,7 @@ async def test_members_with_web3_alone(tmp_path: Path, chain: str) -> None:
 
 
 @pytest.mark.long
-@pytest.mark.skipif(missing_geth(), reason="geth is not built: run tools/geth")
+@pytest.mark.needs("geth")
 async def test_a_chain_whose_validators_sign_blocks(tmp_path: Path) -> None:
     """web3.py refuses such blocks, unless it is told."""
     with trio.fail_after(120):

@@ -1,7 +1,6 @@
 """A real Kubo behind nginx with its defaults, which asks for a password."""
 
 import math
-import shutil
 import subprocess
 import threading
 from collections.abc import Iterator
@@ -11,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from interop.support.kubo_node import KuboNode, kubo_node, needs_kubo
+from interop.support.programs import find_nginx
 from swarmp2p.common.ports import free_ports
 from swarmp2p.core.errors import StoreUnreachable
 from swarmp2p.core.types import CHUNK_SIZE
@@ -19,11 +19,9 @@ from swarmp2p.dataplane.content.kubo import KuboStore
 from swarmp2p.dataplane.content.unixfs import cid_text
 from tests.dataplane.content.wire import pattern
 
-NGINX = shutil.which("nginx") or shutil.which("nginx", path="/usr/sbin")
-
 pytestmark = [
     needs_kubo,
-    pytest.mark.skipif(NGINX is None, reason="nginx is not installed: run tools/system-packages nginx"),
+    pytest.mark.needs("nginx"),
 ]
 
 CONFIG = """
@@ -50,12 +48,11 @@ def node(tmp_path: Path) -> Iterator[KuboNode]:
 @pytest.fixture
 def front(node: KuboNode, tmp_path: Path) -> Iterator[str]:
     """The node's API as nginx has it."""
-    assert NGINX is not None
     (port,) = free_ports(1)
     (tmp_path / "users").write_text("alice:{PLAIN}secret\n")
     config = tmp_path / "nginx.conf"
     config.write_text(CONFIG.format(port=port, users=tmp_path / "users", node=node.api.rpartition("/")[2]))
-    command = [NGINX, "-p", str(tmp_path), "-e", "stderr", "-c", str(config)]
+    command = [find_nginx(), "-p", str(tmp_path), "-e", "stderr", "-c", str(config)]
     with subprocess.Popen(command, stderr=subprocess.PIPE, text=True) as server:
         assert server.stderr is not None
         said = []

@@ -4,7 +4,6 @@ from pathlib import Path
 
 import pytest
 
-from interop.control.test_geth import missing_geth
 from tests.reader.blocks import ROOT, Block, blocks_of
 from tests.reader.following import Reader, reader_in
 
@@ -67,8 +66,8 @@ def test_duties_and_leaving(tmp_path: Path) -> None:
 
 
 @pytest.mark.long
-@pytest.mark.skipif(missing_geth(), reason="geth is not built: run tools/geth")
-@pytest.mark.usefixtures("needs_evmd")
+@pytest.mark.needs("geth")
+@pytest.mark.needs("evmd")
 def test_chains(tmp_path: Path) -> None:
     with reader_in(tmp_path) as reader:
         follow(reader, "guides/operations/chains")

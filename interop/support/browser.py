@@ -1,7 +1,6 @@
 """A headless Chromium, by the W3C's WebDriver protocol: Debian's packages chromium and chromium-driver."""
 
 import base64
-import shutil
 import subprocess
 import time
 from collections.abc import Callable, Iterator
@@ -12,8 +11,9 @@ from typing import Any
 import httpx
 import pytest
 
-DRIVER = shutil.which("chromedriver")
-needs_chromium = pytest.mark.skipif(DRIVER is None, reason="needs chromedriver: tools/system-packages chromium")
+from interop.support.programs import find_chromedriver
+
+needs_chromium = pytest.mark.needs("chromium")
 
 _OPTIONS = ["--headless=new", "--no-sandbox", "--disable-gpu", "--disable-dev-shm-usage", "--hide-scrollbars"]
 
@@ -98,8 +98,7 @@ _CODES: dict[str, dict[str, Any]] = {
 @contextmanager
 def open_browser() -> Iterator[Browser]:
     """A browser for the time of a block."""
-    assert DRIVER is not None
-    with subprocess.Popen([DRIVER, "--port=0"], stdout=subprocess.PIPE, text=True) as process:
+    with subprocess.Popen([find_chromedriver(), "--port=0"], stdout=subprocess.PIPE, text=True) as process:
         try:
             assert process.stdout is not None
             said = next(line for line in process.stdout if "started successfully on port" in line)

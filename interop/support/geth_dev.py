@@ -1,6 +1,5 @@
 """Today's geth as a chain of one node: `geth --dev`, with the rules of the newest fork that it has."""
 
-import os
 import subprocess
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
@@ -9,18 +8,18 @@ from pathlib import Path
 import pytest
 import trio
 
+from interop.support.programs import GETH_DEV
 from swarmp2p.common.ports import free_ports
 from swarmp2p.control.chain.rpc import RpcClient
 from swarmp2p.control.devchain.processes import read_log_tail, stop_process
 from swarmp2p.core.errors import ChainUnreachable
 
-BINARY = Path(__file__).parents[2] / ".tools/bin/geth-dev"
 CHAIN_ID = 1337
 GAS_LIMIT = 30_000_000
 """For a block. geth's own, 11.5 million, is too low to deploy a swarm's contract."""
 _START_TIMEOUT = 60.0
 
-needs_geth_dev = pytest.mark.skipif(not os.access(BINARY, os.X_OK), reason="it is not built: run `tools/geth dev`")
+needs_geth_dev = pytest.mark.needs("geth-dev")
 
 
 @asynccontextmanager
@@ -33,7 +32,7 @@ async def geth_dev(folder: Path, period: int = 0) -> AsyncIterator[str]:
     port, peers, engine = free_ports(3)
     log = folder / "geth-dev.log"
     command = [
-        str(BINARY), "--dev", "--dev.period", str(period), "--dev.gaslimit", str(GAS_LIMIT), "--ipcdisable", "--nodiscover",
+        str(GETH_DEV), "--dev", "--dev.period", str(period), "--dev.gaslimit", str(GAS_LIMIT), "--ipcdisable", "--nodiscover",
         "--datadir", str(folder / "geth-dev"), "--http", "--http.port", str(port), "--port", str(peers),
         "--authrpc.port", str(engine),
     ]  # fmt: skip

@@ -10,9 +10,9 @@ from pathlib import Path
 
 import pytest
 
-IPFS = Path(__file__).resolve().parents[2] / ".tools" / "bin" / "ipfs"
+from interop.support.programs import find_kubo
 
-needs_kubo = pytest.mark.skipif(not IPFS.exists(), reason="Kubo is not there: run tools/kubo")
+needs_kubo = pytest.mark.needs("kubo")
 
 READY = "Daemon is ready"
 SETTINGS = {
@@ -49,7 +49,7 @@ class KuboNode:
     def raw(self, *arguments: str | Path, data: bytes = b"", limit: float = 120.0) -> bytes:
         """The same, as bytes."""
         done = subprocess.run(
-            [IPFS, *map(str, arguments)],
+            [find_kubo(), *map(str, arguments)],
             input=data,
             capture_output=True,
             env=self._environment,
@@ -86,7 +86,7 @@ class KuboNode:
     def start(self) -> None:
         """Run the daemon; it is ready on return."""
         self._daemon = subprocess.Popen(
-            [IPFS, "daemon"],
+            [find_kubo(), "daemon"],
             env=self._environment,
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,

@@ -9,20 +9,10 @@ from typing import Any
 import pytest
 import trio
 
-from swarmp2p.control.devchain.anvil import DEFAULT_BLOCK_TIME, find_anvil, run_anvil
-from swarmp2p.core.errors import ConfigError
+from swarmp2p.control.devchain.anvil import DEFAULT_BLOCK_TIME, run_anvil
 from tests.peer.on_chain import Peers, peers_on
 
-
-def _missing() -> bool:
-    try:
-        find_anvil()
-    except ConfigError:
-        return True
-    return False
-
-
-needs_anvil = pytest.mark.skipif(_missing(), reason="anvil is not installed: run `npm ci` in contracts/")
+needs_anvil = pytest.mark.needs("anvil")
 
 
 @asynccontextmanager

@@ -9,8 +9,6 @@ import pytest
 from interop.support.study_sites import Consortium
 from swarmp2p.apps.studies.run_folder import RunFolder
 from swarmp2p.apps.studies.validators import established_validators
-from swarmp2p.control.devchain.cometbft import find_evmd
-from swarmp2p.core.errors import ConfigError
 
 ROUNDS = 14
 RUNNING = "This site's validator is running"
@@ -35,11 +33,8 @@ def rounds_done(site):
     return len(record.lineage) - 1 if record else 0
 
 
+@pytest.mark.needs("evmd")
 def test_rounds_continue_without_a_closed_site_and_without_the_host(stack, tmp_path):
-    try:
-        find_evmd()
-    except ConfigError as error:
-        pytest.skip(str(error))
     consortium = Consortium(stack, tmp_path, ["north", "south", "east", "west"], ["south"], namespaces=True)
     north, south, east, west = sites = consortium.sites
     consortium.found_and_serve()

@@ -194,10 +194,7 @@ def test_a_child_runs_only_once_and_ends_with_its_killed_parent(tmp_path):
 
 @pytest.mark.long
 def test_four_services_start_one_chain_through_two_ports(tmp_path):
-    try:
-        find_evmd()
-    except ConfigError as error:
-        pytest.skip(str(error))
+    find_evmd()
     stores, contexts, scopes = make_stores(tmp_path), {}, {}
     endpoints = [(("127.0.0.1", port),) for port in free_ports(2)] + [(), ()]
     for store, own in zip(stores, endpoints, strict=True):

@@ -1,0 +1,2 @@
+/** An error that means that a model or its attestations failed verification. */
+export class Rejection extends Error {}
