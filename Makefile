@@ -262,6 +262,10 @@ accept-migration: $(VENV) $(MIGRATION) ## Flower apps and NVIDIA FLARE jobs besi
 	@tools/system-packages bubblewrap
 	$(BIN)/python -m pytest -rP $(or $(ARGS),interop/acceptance/migration/accept_*.py)
 
+.PHONY: accept-embedding
+accept-embedding: $(VENV) ## the FastAPI example in uvicorn; fleets of example nodes, and their memory beside the released node's
+	$(BIN)/python -m pytest -rP $(or $(ARGS),interop/acceptance/embedding/accept_*.py)
+
 accept-tracking: $(VENV) $(TRACKING) ## the manual's recipes for MLflow and Weights & Biases, on a host without a network
 	$(BIN)/python -m pytest interop/acceptance/tracking.py $(ARGS)
 

@@ -1,6 +1,6 @@
 """Peer-to-peer swarm learning: train one model together, without a server and without data leaving its owner.
 
-Use `SwarmPeer` in trio programs and `BlockingSwarmPeer` in all others. `SwarmCallback` integrates with PyTorch loops,
+Use `SwarmPeer` under asyncio or trio, and `BlockingSwarmPeer` elsewhere. `SwarmCallback` integrates with PyTorch loops,
 `SwarmTrainerCallback` with the Hugging Face Trainer, and `SwarmLightningCallback` with Lightning. `NestedPeer` is for a
 member whose swarm is itself a member of another swarm.
 

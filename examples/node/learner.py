@@ -1,6 +1,6 @@
 """A NumPy learner that classifies a machine as normal, worn or broken from its sensor readings.
 
-Run as a script, it writes the initial model that the founder passes to `swarmp2p found --genesis`:
+Run as a script, it writes the initial model that the founder's `draft.toml` names:
 
     python learner.py genesis.safetensors
 """
@@ -27,6 +27,13 @@ def first_model() -> dict[str, FloatArray]:
     return {"bias": np.zeros(NUM_STATES, np.float32), "weight": np.zeros((NUM_SENSORS, NUM_STATES), np.float32)}
 
 
+def predict_probabilities(model: Mapping[str, FloatArray], readings: FloatArray) -> FloatArray:
+    """Return the probability of each state, with one row per reading."""
+    scores = readings @ model["weight"] + model["bias"]
+    exponentials = np.exp(scores - scores.max(axis=1, keepdims=True))
+    return np.asarray(exponentials / exponentials.sum(axis=1, keepdims=True), np.float32)
+
+
 class MachineState:
     """A softmax regression on the readings in `readings.csv`, or in the file that the variable `READINGS` names.
 
@@ -49,18 +56,12 @@ class MachineState:
         """This device's weight in the merge, which is its number of training readings."""
         return len(self._states)
 
-    def _predict_probabilities(self, readings: FloatArray) -> FloatArray:
-        """Return the probability of each state, with one row per reading."""
-        scores = readings @ self._model["weight"] + self._model["bias"]
-        exponentials = np.exp(scores - scores.max(axis=1, keepdims=True))
-        return np.asarray(exponentials / exponentials.sum(axis=1, keepdims=True), np.float32)
-
     def train(self, interval: int) -> None:
         """Train on `interval` batches, continuing where the last call ended."""
         for _ in range(interval):
             rows = np.arange(self._position, self._position + BATCH_SIZE) % len(self._states)
             self._position = (self._position + BATCH_SIZE) % len(self._states)
-            error = self._predict_probabilities(self._readings[rows])
+            error = predict_probabilities(self._model, self._readings[rows])
             error[np.arange(len(rows)), self._states[rows]] -= 1
             step = LEARNING_RATE / np.float32(len(rows))
             self._model["weight"] = self._model["weight"] - step * (self._readings[rows].T @ error)
@@ -69,7 +70,7 @@ class MachineState:
     def evaluate(self) -> float:
         """Return the accuracy on the validation readings."""
         readings, states = self._validation
-        return float((self._predict_probabilities(readings).argmax(axis=1) == states).mean())
+        return float((predict_probabilities(self._model, readings).argmax(axis=1) == states).mean())
 
     def get_weights(self) -> Mapping[str, FloatArray]:
         """Return the model's arrays by name."""

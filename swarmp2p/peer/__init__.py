@@ -1,4 +1,4 @@
-"""The peer, which opens the layers and drives the rounds: `SwarmPeer` (trio) and `BlockingSwarmPeer`.
+"""The peer, which opens the layers and drives the rounds: `SwarmPeer` (async) and `BlockingSwarmPeer`.
 
 All exported names are imported lazily, because founding, inviting and paying do not need libp2p, which is slow to
 import.

@@ -1,4 +1,4 @@
-"""A synchronous wrapper around `SwarmPeer` for programs that do not use trio.
+"""A synchronous wrapper around `SwarmPeer` for programs without an event loop.
 
 The trio event loop runs in its own thread, so training never stalls the network.
 """
@@ -6,14 +6,12 @@ The trio event loop runs in its own thread, so training never stalls the network
 import contextlib
 import logging
 import math
-import threading
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
-from concurrent.futures import CancelledError, Future, wait
+from concurrent.futures import Future, wait
 from pathlib import Path
 from typing import Any, ClassVar, Self, TypeVar
 
-import trio
 from multiformats import CID
 
 from swarmp2p.common.tracebacks import simplify_user_facing_errors
@@ -22,7 +20,9 @@ from swarmp2p.control.terms.invitation import Invitation
 from swarmp2p.core.errors import NotAMember, SwarmError, SwarmWaiting
 from swarmp2p.core.types import Address, VoteKind
 from swarmp2p.peer.events import BestModel, Event, Result, Round, Status
+from swarmp2p.peer.executor_cancellation import raise_if_awaiting_task_cancelled
 from swarmp2p.peer.learner import Learner
+from swarmp2p.peer.peer_thread import CallAbandonedError, PeerThread, future_result
 from swarmp2p.peer.swarm_peer import SwarmPeer
 
 ResultT = TypeVar("ResultT")
@@ -44,6 +44,9 @@ class BlockingSwarmPeer:
     Entering the block raises the same errors as `SwarmPeer.open`. If an error stops the peer later, the blocking
     methods raise it.
 
+    In a function that `asyncio.to_thread` runs, the calls that wait for the swarm raise `asyncio.CancelledError` once
+    the awaiting task is cancelled. These calls are entering the block, `run`, `wait_for_round` and the iterators.
+
     Args:
         manifest: The path of the swarm's `swarm.toml`.
         timeout: Seconds to wait for the peer to open when the block is entered. None waits indefinitely.
@@ -60,18 +63,10 @@ class BlockingSwarmPeer:
     _PEER_CLASS: ClassVar[type[SwarmPeer]] = SwarmPeer
 
     def __init__(self, manifest: str | Path, *, timeout: float | None = None, **options: Any) -> None:
-        self._manifest = manifest
         self._timeout = timeout
         self._options = options
-        self._opened: Future[SwarmPeer] = Future()
-        self._thread = threading.Thread(target=self._main, name="swarmp2p", daemon=True)
-        self._token: trio.lowlevel.TrioToken | None = None
-        self._scope = trio.CancelScope()
-        self._nursery: trio.Nursery | None = None
-        """The nursery that runs calls from other threads, or None when it is not open."""
-        self._ended: Future[None] = Future()
+        self._thread = PeerThread(lambda: self._PEER_CLASS.open(manifest, **options))
         self._left_swarm = False
-        self._close_requested = False
 
     @classmethod
     def open(cls, manifest: str | Path, *, learner: Learner | None, **options: Any) -> Self:
@@ -92,14 +87,14 @@ class BlockingSwarmPeer:
 
     @simplify_user_facing_errors()
     def __enter__(self) -> Self:
-        if self._thread.ident is not None:
+        if self._thread.has_started:
             raise SwarmError(
                 "This peer object has already been opened and cannot be reused.",
                 "Create a new peer with the same home directory to resume from the saved state.",
             )
         self._thread.start()
         try:
-            self._wait_for_future(self._opened, self._timeout)
+            _wait_for_future(self._thread.opened, self._timeout, cancellable=True)
             if self._options.get("learner") is not None and (status := self.status()).phase == "stopped":
                 # Without a warning, a cross-validation loop would test a model that has seen its test data.
                 _log.warning(_SWARM_STOPPED_WARNING, status.merged_rounds)
@@ -110,106 +105,40 @@ class BlockingSwarmPeer:
 
     @property
     def _peer(self) -> SwarmPeer:
-        if not self._opened.done():
+        if not self._thread.opened.done():
             raise SwarmError(
                 "This peer is not open yet.", "Open it in a `with` block: `with BlockingSwarmPeer.open(…) as peer:`."
             )
-        return _future_result(self._opened)
+        return future_result(self._thread.opened)
 
     def __exit__(self, exc_type: type[BaseException] | None, *_: object) -> None:
+        ended = self._thread.ended
         try:
-            if exc_type is None and not self._ended.done():
-                # This returns at once unless the swarm has stopped. An error that ended the peer is raised below.
-                with contextlib.suppress(Exception):
-                    self._run_in_trio(self._peer._driver.recorder.complete)
+            if exc_type is None and not ended.done():
+                with contextlib.suppress(Exception):  # An error that ended the peer is raised below.
+                    self._run_in_trio(self._peer._complete_record)
         finally:
             self._close()
-        if exc_type is None and not (self._left_swarm and isinstance(self._ended.exception(), NotAMember)):
-            _future_result(self._ended)
+        if exc_type is None and not (self._left_swarm and isinstance(ended.exception(), NotAMember)):
+            future_result(ended)
 
     def _close(self) -> None:
-        self._close_requested = True
-        if self._token is not None:
-            with contextlib.suppress(trio.RunFinishedError):
-                self._token.run_sync_soon(self._scope.cancel)
+        self._thread.request_close()
         self._thread.join()
 
-    def _main(self) -> None:
+    def _run_in_trio(self, function: Callable[[], Awaitable[ResultT]], *, cancellable: bool = False) -> ResultT:
+        """Run an async function in the trio thread, and block until it returns. See `_wait_for_future`."""
+        _ = self._peer  # This raises an error if the peer is not open yet.
+        future, cancel = self._thread.submit(function)
         try:
-            with simplify_user_facing_errors():
-                trio.run(self._serve)
-        except BaseException as error:
-            if not self._opened.done():
-                self._opened.set_exception(error)
-            self._ended.set_exception(error)
-        else:
-            self._ended.set_result(None)
-
-    async def _serve(self) -> None:
-        self._token = trio.lowlevel.current_trio_token()
-        # Another thread asked to close before the token existed, for example after an immediate Ctrl-C.
-        if self._close_requested:
-            return
-        with self._scope:
-            async with trio.open_nursery() as self._nursery:
-                try:
-                    async with self._PEER_CLASS.open(self._manifest, **self._options) as peer:
-                        self._opened.set_result(peer)
-                        await trio.sleep_forever()
-                finally:
-                    self._nursery = None  # The nursery is closing and accepts no more calls.
-
-    def _run_in_trio(self, function: Callable[[], Awaitable[ResultT]]) -> ResultT:
-        """Run an async function in the trio thread, and block until it returns."""
-        future: Future[ResultT] = Future()
-
-        async def call() -> None:
-            try:
-                result = await function()
-            except Exception as error:
-                future.set_exception(error)
-            except BaseException:
-                future.cancel()
-                raise
-            else:
-                future.set_result(result)
-
-        def schedule() -> None:
-            if self._nursery is None:
-                future.cancel()
-            else:
-                self._nursery.start_soon(call)
-
-        try:
-            if self._token is not None:
-                self._token.run_sync_soon(schedule)
-            return self._wait_for_future(future)
-        except (trio.RunFinishedError, CancelledError):
-            self._thread.join()
-            _future_result(self._ended)
-            raise SwarmError(
-                "This peer is closed.",
-                "Open a new peer with the same home directory to resume from the saved state.",
-            ) from None
-
-    def _wait_for_future(self, future: Future[ResultT], timeout: float | None = None) -> ResultT:
-        """Block until `future` completes, and return its result.
-
-        A signal that arrives just as a thread starts waiting is noticed only when the thread wakes up. The thread
-        therefore wakes up periodically, so that a Ctrl-C cannot be lost.
-        """
-        deadline = math.inf if timeout is None else time.monotonic() + timeout
-        while True:
-            finished, _ = wait([future], max(0.0, min(OS_SIGNAL_POLL_INTERVAL, deadline - time.monotonic())))
-            if finished:
-                return _future_result(future)
-            if self._ended.done():
-                raise CancelledError
-            if time.monotonic() >= deadline:
-                raise SwarmWaiting(
-                    f"The peer did not start within the timeout of {timeout} s.",
-                    "See the earlier warnings in the log for the cause of the delay.",
-                )
+            return _wait_for_future(future, cancellable=cancellable)
+        except CallAbandonedError:
+            pass
+        finally:
+            if not future.done():  # The wait was interrupted.
+                cancel()
+        self._thread.join()
+        raise self._thread.closed_error()
 
     def rounds(self) -> Iterator[Round]:
         """Iterate over the merged rounds until the swarm stops. See `SwarmPeer.rounds`.
@@ -233,7 +162,7 @@ class BlockingSwarmPeer:
     def _iterate_blocking(self, iterator: AsyncIterator[ResultT]) -> Iterator[ResultT]:
         while True:
             try:
-                yield self._run_in_trio(iterator.__anext__)
+                yield self._run_in_trio(iterator.__anext__, cancellable=True)
             except StopAsyncIteration:
                 return
 
@@ -260,7 +189,7 @@ class BlockingSwarmPeer:
                 if on_round is not None:
                     on_round(round_)
 
-        self._run_in_trio(consume_rounds)
+        self._run_in_trio(consume_rounds, cancellable=True)
         return peer.result
 
     def wait_for_round(self, after: int) -> None:
@@ -270,7 +199,7 @@ class BlockingSwarmPeer:
         Args:
             after: The round number that the loaded model's round must exceed.
         """
-        self._run_in_trio(lambda: self._peer.wait_for_round(after))
+        self._run_in_trio(lambda: self._peer.wait_for_round(after), cancellable=True)
 
     @property
     def head(self) -> CID:
@@ -431,17 +360,26 @@ class BlockingSwarmPeer:
             ConfigError: If `which` is invalid.
             ContentUnavailable: If the model is not stored locally and cannot be fetched.
         """
-        if self._ended.done():
+        if self._thread.ended.done():
             return self._peer.export_held(path, which)
         return self._run_in_trio(lambda: self._peer.export(path, which))
 
 
-def _future_result(future: Future[ResultT]) -> ResultT:
-    """Return a future's result or raise its exception.
+def _wait_for_future(future: Future[ResultT], timeout: float | None = None, *, cancellable: bool) -> ResultT:
+    """Block until `future` completes, and return its result.
 
-    A `SwarmError` loses its traceback, because the other thread's frames are of no use to the caller.
+    A signal that arrives just as a thread starts waiting is noticed only when the thread wakes up. The thread therefore
+    wakes up periodically, so that a Ctrl-C cannot be lost. A `cancellable` wait also ends when the asyncio task that
+    awaits this thread is cancelled.
     """
-    error = future.exception()
-    if isinstance(error, SwarmError):
-        raise error.with_traceback(None)
-    return future.result()
+    deadline = math.inf if timeout is None else time.monotonic() + timeout
+    while True:
+        if cancellable:
+            raise_if_awaiting_task_cancelled()
+        if wait([future], max(0.0, min(OS_SIGNAL_POLL_INTERVAL, deadline - time.monotonic()))).done:
+            return future_result(future)
+        if time.monotonic() >= deadline:
+            raise SwarmWaiting(
+                f"The peer did not start within the timeout of {timeout} s.",
+                "See the earlier warnings in the log for the cause of the delay.",
+            )

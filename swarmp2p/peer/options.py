@@ -1,5 +1,6 @@
 """The options for opening a peer, such as its addresses, training interval, update weight and disclosed results."""
 
+import inspect
 import logging
 import operator
 from collections.abc import Callable, Iterable, Sequence
@@ -178,6 +179,10 @@ class PeerOptions:
             raise ConfigError(
                 f"Invalid value for `on_step`: {self.on_step!r:.60}.",
                 "Pass a function to call before each step of a round.",
+            )
+        if inspect.iscoroutinefunction(self.on_step):  # Nothing would await it.
+            raise ConfigError(
+                "`on_step` must not be an async function.", "Define it with `def` instead of `async def`."
             )
         if not isinstance(self.visitors, Real) or self.visitors < 0:
             raise ConfigError(

@@ -1,9 +1,11 @@
 """`SwarmPeer`, the class that an application embeds to take part in a swarm."""
 
-from collections.abc import AsyncIterator, Callable, Sequence
+import asyncio
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager
+from dataclasses import replace
 from pathlib import Path
-from typing import Literal
+from typing import Literal, cast
 
 import trio
 from multiformats import CID
@@ -28,6 +30,13 @@ from swarmp2p.dataplane.content.unixfs import cid
 from swarmp2p.dataplane.network.interface import OpenHost
 from swarmp2p.ml.merge.rule import Rule
 from swarmp2p.ml.merge.tensors import copy_tensors, read_schema, validate_model_output_path
+from swarmp2p.peer.asyncio_bridge import (
+    AsyncioBridge,
+    BridgedIterator,
+    bridge_for_caller,
+    bridge_for_running_loop,
+    runs_in_peer_thread,
+)
 from swarmp2p.peer.chain_watcher import publish_own_multiaddr_changes
 from swarmp2p.peer.connectivity import IsolationMonitor
 from swarmp2p.peer.context import Context
@@ -76,15 +85,18 @@ class CompletedRoundStream:
 
 
 class CompletedRoundIterator(AsyncIterator[Round]):
-    """An async iterator over the rounds whose merged model this peer has loaded. It can be abandoned at any time."""
+    """An async iterator over the rounds whose merged model this peer has loaded. It can be abandoned at any time.
 
-    def __init__(self, rounds: CompletedRoundStream) -> None:
-        self._rounds = rounds
+    `wait_for_event` waits in the caller's event loop. A round is consumed only afterward, so a cancellation loses none.
+    """
+
+    def __init__(self, rounds: CompletedRoundStream, wait_for_event: Callable[[trio.Event], Awaitable[None]]) -> None:
+        self._rounds, self._wait_for_event = rounds, wait_for_event
         self._node = rounds.first_unread
 
     async def __anext__(self) -> Round:
         node = self._node
-        await node.filled.wait()
+        await self._wait_for_event(node.filled)
         if node.round is None or node.next is None:
             raise StopAsyncIteration
         self._node = node.next
@@ -166,20 +178,11 @@ class BestModelIterator(AsyncIterator[BestModel]):
         """Do nothing. This exists for callers that close their iterators."""
 
 
-def require_trio(name: str) -> None:
-    """Raise `ConfigError` if no trio event loop is running. `name` is the class that is being opened."""
-    if not trio.lowlevel.in_trio_run():
-        raise ConfigError(
-            f"{name} requires a running trio event loop.",
-            f"Use Blocking{name} in synchronous code, or start the event loop with trio.run().",
-        )
-
-
 class SwarmPeer:
     """A running member of a swarm, which trains a learner and merges its weights with the other members'.
 
-    Create one with `open`, and call its methods from the trio thread. Programs that do not use trio can use
-    `BlockingSwarmPeer` instead.
+    Create one with `open` under asyncio or trio, and call its methods from that event loop. Programs without an event
+    loop can use `BlockingSwarmPeer` instead.
 
     Args:
         context: The peer's opened resources and shared state, which `open` creates.
@@ -192,7 +195,7 @@ class SwarmPeer:
                     print(round_)
                 await peer.export("best.safetensors")
 
-        trio.run(main)
+        asyncio.run(main())  # or trio.run(main)
         ```
     """
 
@@ -205,6 +208,8 @@ class SwarmPeer:
         self._evaluation = EvaluationService(context)
         self._applied_at, self._trained_before = trio.current_time(), 0.0
         self._last_round = 0
+        self._bridge: AsyncioBridge | None = None
+        """The link to the asyncio event loop that opened this peer, or None under trio."""
 
     @classmethod
     @asynccontextmanager
@@ -234,6 +239,9 @@ class SwarmPeer:
         The next `open` with the same `home` directory resumes, and loses at most the batches since the last update. If
         the chain does not respond, the peer logs a warning and waits.
 
+        An error that ends the peer cancels the block and is then raised from it. Under asyncio, the peer works in its
+        own thread, so it does not block the event loop.
+
         Args:
             manifest: The path of the swarm's configuration file, `swarm.toml`, after the swarm has been founded on the
                 chain. It names the chain, which can be any Ethereum node (docs/guides/advanced/custom-backends.md).
@@ -251,7 +259,7 @@ class SwarmPeer:
                 the merged models (docs/guides/training/embedding.md).
             knobs: This peer's local settings. Defaults to the `[local]` section of the manifest.
             on_step: A callback that is called just before each protocol step of a round (not each training batch), for
-                fault injection and displays.
+                fault injection and displays. It runs in the caller's event loop, and the peer waits for it.
             content: A content store that the caller opens and closes, or a function that opens one in a directory of
                 the home, such as `partial(KuboStore, api="/ip4/127.0.0.1/tcp/5001")`. Defaults to the embedded store.
             network: A function that opens a custom host instead of libp2p. `listen` and `announce` are then ignored.
@@ -272,7 +280,7 @@ class SwarmPeer:
             The running peer.
 
         Raises:
-            ConfigError: If an argument or the manifest is invalid, or trio is not running.
+            ConfigError: If an argument or the manifest is invalid, or neither asyncio nor trio is running.
             HomeLocked: If another process is using the home or its key.
             PortInUse: If a listening port is already in use.
             WrongChain: If the chain does not match the manifest.
@@ -280,21 +288,30 @@ class SwarmPeer:
             InvitationRefused: If the invitation is not valid.
             SchemaMismatch: If the learner's tensors do not match the swarm's model.
         """
-        require_trio("SwarmPeer")
+        bridge = bridge_for_running_loop("SwarmPeer")
         options = PeerOptions(
             learner=learner, weight=weight, home=home, listen=listen, invitation=invitation, sync_interval=sync_interval,
             knobs=knobs, on_step=on_step, content=content, network=network, visitors=visitors, announce=announce,
             tell=tell, lend=lend, own_model=own_model,
         )  # fmt: skip
+        if bridge is not None:
+            options = replace(options, on_step=bridge.wrap_step_hook(on_step))
+        opening = cls._open_in_trio(manifest, options)
         with simplify_user_facing_errors():
-            async with open_peer_context(manifest, options) as context, cls.running(context) as peer:
+            async with opening if bridge is None else bridge.run(opening) as peer:
                 yield peer
+
+    @classmethod
+    @asynccontextmanager
+    async def _open_in_trio(cls, manifest: str | Path, options: PeerOptions) -> AsyncIterator["SwarmPeer"]:
+        async with open_peer_context(manifest, options) as context, cls.running(context) as peer:
+            yield peer
 
     @classmethod
     @asynccontextmanager
     async def running(cls, context: Context) -> AsyncIterator["SwarmPeer"]:
         """Run a peer on an already opened chain connection, network and content store for the duration of an `async
-        with` block.
+        with` block. This requires trio, in which those layers run.
 
         Args:
             context: The peer's shared state. `open` creates it from a manifest, and `open_on` from a custom chain and
@@ -311,10 +328,17 @@ class SwarmPeer:
             nursery.start_soon(maintain_status_file, context, peer.status)
             try:
                 yield peer
-                await peer._driver.recorder.complete()  # The caller may not have waited for the end of the rounds.
+                await peer._complete_record()
             finally:
                 nursery.cancel_scope.cancel()
                 context.broadcast.close()
+
+    async def _complete_record(self) -> None:
+        """Record the end of a stopped swarm, for a caller that closes the peer without waiting for the last round.
+
+        This returns at once if the swarm has not stopped.
+        """
+        await self._driver.recorder.complete()
 
     async def _drive(self) -> None:
         async with trio.open_nursery() as nursery:
@@ -386,8 +410,15 @@ class SwarmPeer:
         Returns:
             An async iterator that yields each round once.
         """
-        return CompletedRoundIterator(self._rounds)
+        return CompletedRoundIterator(self._rounds, self._wait_for_event)
 
+    async def _wait_for_event(self, event: trio.Event) -> None:
+        if (bridge := bridge_for_caller(self)) is None:
+            await event.wait()
+        elif not (bridge.is_closed and event.is_set()):  # The rounds of a closed peer can still be read.
+            await bridge.call(event.wait)
+
+    @runs_in_peer_thread
     async def wait_for_round(self, after: int) -> None:
         """Wait until this peer has loaded the merged model of a later round, or the swarm has stopped.
 
@@ -401,13 +432,16 @@ class SwarmPeer:
         """Subscribe to the peer's events, for example to feed a dashboard.
 
         Returns:
-            A channel that receives all events from now on. A reader that falls behind loses the oldest ones.
+            A channel that receives all events from now on. A reader that falls behind loses the oldest ones. Under
+            asyncio, it is an object with the same methods, whose coroutines wait in asyncio.
         """
+        if bridge := bridge_for_caller(self):
+            return cast("trio.MemoryReceiveChannel[Event]", bridge.events.subscribe())
         return self._ctx.broadcast.subscribe()
 
     @property
     def context(self) -> Context:
-        """The peer's shared state, for library components that run alongside a peer."""
+        """The peer's shared state, for library components that run alongside a peer in its trio event loop."""
         return self._ctx
 
     @property
@@ -433,6 +467,8 @@ class SwarmPeer:
     @property
     def multiaddrs(self) -> tuple[str, ...]:
         """The multiaddresses at which other nodes can reach this peer, each ending in `/p2p/<PeerID>`."""
+        if bridge := bridge_for_caller(self):
+            return bridge.snapshot.multiaddrs
         return tuple(self._ctx.host.multiaddrs())
 
     @property
@@ -455,6 +491,8 @@ class SwarmPeer:
         Returns:
             A snapshot of the peer's current state.
         """
+        if bridge := bridge_for_caller(self):
+            return bridge.snapshot.status
         return build_status(self._ctx, self._driver.reconciler, self._connectivity.reasons)
 
     def papers(self) -> dict[str, Ballot | Invitation]:
@@ -464,8 +502,11 @@ class SwarmPeer:
         Returns:
             The proposals by ID.
         """
+        if bridge := bridge_for_caller(self):
+            return dict(bridge.snapshot.papers)
         return self._driver.proposals.pending
 
+    @runs_in_peer_thread
     async def propose(
         self, kind: VoteKind, *, target: Address | str = NO_ADDRESS, arg: int = 0, days: float = 7.0
     ) -> Ballot:
@@ -519,6 +560,7 @@ class SwarmPeer:
             await self._driver.proposals.add(ballot)
         return signed[0]
 
+    @runs_in_peer_thread
     async def invite(self, invitee: Address | str, *, max_weight: int, days: float = 365.0) -> Invitation:
         """Sign an invitation and send it to the other members for their signatures.
 
@@ -545,6 +587,7 @@ class SwarmPeer:
         await self._driver.proposals.add(invitation)
         return invitation
 
+    @runs_in_peer_thread
     async def sign(self, id_: str) -> Ballot | Invitation:
         """Add this member's signature to a pending proposal: an invitation or a ballot (a proposed governance
         decision).
@@ -568,6 +611,7 @@ class SwarmPeer:
         self._require_owner("sign")
         return await self._driver.proposals.add(proposal.signed(self._ctx.key, self._ctx.domain))
 
+    @runs_in_peer_thread
     async def leave(self) -> None:
         """End this peer's membership in the swarm.
 
@@ -590,6 +634,7 @@ class SwarmPeer:
                 f"Run `swarmp2p {command}` with the owner's key.",
             )
 
+    @runs_in_peer_thread
     async def fetch(self, wanted: str | CID, multiaddr: str, path: str | Path) -> Path:
         """Download a file from an IPFS node over Bitswap.
 
@@ -637,6 +682,12 @@ class SwarmPeer:
             ConfigError: If `which` is invalid, or `path` is not writable or holds a key or a manifest.
             ContentUnavailable: If the model is not stored locally and cannot be fetched.
         """
+        if self._bridge is not None and self._bridge.is_closed:
+            return await asyncio.to_thread(self.export_held, path, which)
+        return await self._fetch_and_export(path, which)
+
+    @runs_in_peer_thread
+    async def _fetch_and_export(self, path: str | Path, which: str) -> Path:
         digest, destination = self._resolve_export(path, which)
         await fetch_and_export_model(self._ctx, digest, destination)
         return destination
@@ -685,4 +736,9 @@ class SwarmPeer:
             ConfigError: If `path` is not writable, or it holds a key or a manifest.
             ContentUnavailable: During iteration, if the best model cannot be fetched.
         """
-        return BestModelIterator(self._ctx, validate_model_output_path(path), self._is_over)
+        return self._adapt_iterator(BestModelIterator(self._ctx, validate_model_output_path(path), self._is_over))
+
+    def _adapt_iterator(self, models: AsyncIterator[BestModel]) -> AsyncIterator[BestModel]:
+        """Make an iterator that waits in trio usable from the caller's event loop."""
+        bridge = bridge_for_caller(self)
+        return models if bridge is None else BridgedIterator(bridge, models)

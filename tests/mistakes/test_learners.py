@@ -120,10 +120,18 @@ def not_open(place: Place) -> None:
 
 def in_asyncio(place: Place) -> None:
     async def main() -> None:
-        async with SwarmPeer.open("solo.toml", learner=learners.Right(), weight=3, home="alice"):
-            pass
+        listen = [place.words["listen"].split()[1]]
+        async with SwarmPeer.open(
+            "solo.toml", learner=learners.Clumsy(), weight=3, home="alice", listen=listen
+        ) as peer:
+            async for _ in peer.rounds():
+                pass
 
     asyncio.run(main())
+
+
+def without_event_loop(place: Place) -> None:
+    SwarmPeer.open("solo.toml", learner=learners.Right(), weight=3, home="alice").__aenter__().send(None)
 
 
 def in_trio(place: Place) -> None:
@@ -197,7 +205,9 @@ def callback_not_open(place: Place) -> None:
             SwarmError,
             "This peer is not open yet. Open it in a `with` block: `with BlockingSwarmPeer.open(…) as peer:`.",
         ),
-        (in_asyncio, ConfigError, "SwarmPeer requires a running trio event loop. Use BlockingSwarmPeer"),
+        (without_event_loop, ConfigError, "requires a running asyncio or trio event loop. Use BlockingSwarmPeer"),
+        (partial(blocking, on_step=asyncio.sleep), ConfigError, "`on_step` must not be an async function. Define it"),
+        (in_asyncio, LearnerFailed, "The learner raised ZeroDivisionError: a batch of 0. See the traceback above"),
         (in_trio, LearnerFailed, "The learner raised ZeroDivisionError: a batch of 0. See the traceback above"),
         (callback, SchemaMismatch, "Tensor 'mean' F32 [3] is missing from the model. Build the"),
         (

@@ -1,5 +1,6 @@
 """`BlockingSwarmPeer`: a thread that opens a peer, and may change its mind at any moment."""
 
+import asyncio
 import contextlib
 import threading
 from collections.abc import AsyncIterator
@@ -9,7 +10,12 @@ import pytest
 import trio
 
 from swarmp2p import BlockingSwarmPeer, SwarmWaiting
+from swarmp2p.common.home import Home
 from swarmp2p.peer import blocking
+from swarmp2p.peer.peer_thread import PeerThread
+from swarmp2p.testing.local_swarm import local_swarm
+from tests.peer.test_listeners import START
+from tests.peer.test_swarm import Average
 
 
 class Endless:
@@ -22,24 +28,50 @@ class Endless:
         yield
 
 
-class Overtaken(BlockingSwarmPeer):
-    """Its own thread comes to run only when the peer is closed again."""
+class Overtaken(PeerThread):
+    """A thread that comes to run only when the peer is closed again."""
 
-    def __init__(self) -> None:
-        super().__init__("swarm.toml", learner=None, timeout=0.0)
+    def __init__(self, open_peer) -> None:
+        super().__init__(open_peer)
         self.closing = threading.Event()
 
     def _main(self) -> None:
         self.closing.wait()
         super()._main()
 
-    def _close(self) -> None:
+    def request_close(self) -> None:
+        super().request_close()
         self.closing.set()
-        super()._close()
 
 
 def test_a_peer_that_is_closed_before_its_thread_runs_ends(monkeypatch: pytest.MonkeyPatch) -> None:
     """Else a Ctrl-C right after the start, or a short timeout, waits for a peer that nobody ends."""
-    monkeypatch.setattr(blocking, "SwarmPeer", Endless)
-    with pytest.raises(SwarmWaiting, match="did not start within the timeout of 0"), Overtaken():
+    monkeypatch.setattr(BlockingSwarmPeer, "_PEER_CLASS", Endless)
+    monkeypatch.setattr(blocking, "PeerThread", Overtaken)
+    peer = BlockingSwarmPeer("swarm.toml", learner=None, timeout=0.0)
+    with pytest.raises(SwarmWaiting, match="did not start within the timeout of 0"), peer:
         pass
+
+
+@pytest.mark.filterwarnings("ignore::ResourceWarning", "ignore::pytest.PytestUnraisableExceptionWarning")
+def test_a_peer_in_asyncio_to_thread_closes_when_its_task_is_cancelled(tmp_path, chain_url):
+    """`asyncio.run` waits for the thread, and the swarm never stops, because bob does not come."""
+    is_open, outcomes = threading.Event(), []
+
+    def take_part(swarm):
+        try:
+            with BlockingSwarmPeer.open(swarm.manifest, learner=Average(1), weight=1, **swarm.options("alice")) as peer:
+                is_open.set()
+                outcomes.extend(peer.watch_best(tmp_path / "best.safetensors"))
+        except asyncio.CancelledError:
+            outcomes.append("cancelled")
+
+    async def main(swarm):
+        task = asyncio.create_task(asyncio.to_thread(take_part, swarm))
+        assert await asyncio.to_thread(is_open.wait, 120)
+        task.cancel()
+
+    with local_swarm(START, ["alice", "bob"], folder=tmp_path, rpc=chain_url) as swarm:
+        asyncio.run(main(swarm))
+        Home.open(swarm.home("alice")).close()
+    assert outcomes == ["cancelled"]

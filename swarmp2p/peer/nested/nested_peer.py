@@ -2,6 +2,7 @@
 
 from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager
+from dataclasses import replace
 from pathlib import Path
 from typing import Any, cast
 
@@ -19,6 +20,7 @@ from swarmp2p.core.errors import ConfigError, InvitationRefused, SwarmError
 from swarmp2p.core.types import Digest, Phase
 from swarmp2p.dataplane.content.unixfs import cid
 from swarmp2p.ml.merge.tensors import validate_model_output_path
+from swarmp2p.peer.asyncio_bridge import bridge_for_running_loop, runs_in_peer_thread
 from swarmp2p.peer.blocking import BlockingSwarmPeer
 from swarmp2p.peer.chain_watcher import retry_until_chain_reachable
 from swarmp2p.peer.context import Context
@@ -30,13 +32,7 @@ from swarmp2p.peer.nested.outer_swarm import Outer, reject_speculative_training_
 from swarmp2p.peer.nested.speaker_state import OuterSwarmModelInfo
 from swarmp2p.peer.options import PeerOptions
 from swarmp2p.peer.startup import open_peer_context
-from swarmp2p.peer.swarm_peer import (
-    CompletedRoundIterator,
-    CompletedRoundStream,
-    SwarmPeer,
-    export_stored_model,
-    require_trio,
-)
+from swarmp2p.peer.swarm_peer import CompletedRoundIterator, CompletedRoundStream, SwarmPeer, export_stored_model
 
 
 class NestedPeer(SwarmPeer):
@@ -88,7 +84,7 @@ class NestedPeer(SwarmPeer):
             WrongChain: If the outer invitation is not for this swarm's delegate.
             InvitationRefused: If the outer invitation is invalid, for another swarm, or only for an observer.
         """
-        require_trio("NestedPeer")
+        bridge = bridge_for_running_loop("NestedPeer")
         if not isinstance(outer, Outer):
             raise ConfigError(
                 f"Invalid value for `outer`: {outer!r:.60}.",
@@ -100,25 +96,37 @@ class NestedPeer(SwarmPeer):
                 "Nested swarms do not support per-site evaluation results.",
                 "Omit the options `tell`, `lend` and `own_model`.",
             )
+        if bridge is not None:
+            peer_options = replace(peer_options, on_step=bridge.wrap_step_hook(peer_options.on_step))
+            outer = replace(outer, on_step=bridge.wrap_step_hook(outer.on_step))
+        opening = cls._open_nested_in_trio(manifest, outer, peer_options)
         with simplify_user_facing_errors():
-            inner, outer_manifest = load_manifest(expand_user(manifest)), load_manifest(expand_user(outer.manifest))
-            require_nestable_swarms(inner, outer_manifest, 1)  # Check compatibility before this member joins anything.
-            reject_speculative_training_options(peer_options.knobs or inner.knobs)
-            invitation = _load_outer_invitation(outer_manifest, expand_user(outer.invitation))
-            async with open_peer_context(manifest, peer_options) as context:
-                inner_member = await retry_until_chain_reachable(
-                    lambda: _create_nested_swarm_coordinator(context, outer_manifest, invitation, outer.patience)
-                )
-                async with cls.running(context) as running, trio.open_nursery() as nursery:
-                    peer = cast("NestedPeer", running)
-                    peer._inner_member = inner_member
-                    nursery.start_soon(inner_member.run, peer._driver.delivery, peer._on_outer_model_applied)
-                    nursery.start_soon(OuterSwarmRepresentative(inner_member, outer).run)
-                    nursery.start_soon(peer._end_rounds)
-                    try:
-                        yield peer
-                    finally:
-                        nursery.cancel_scope.cancel()
+            async with opening if bridge is None else bridge.run(opening) as peer:
+                yield peer
+
+    @classmethod
+    @asynccontextmanager
+    async def _open_nested_in_trio(
+        cls, manifest: str | Path, outer: Outer, options: PeerOptions
+    ) -> AsyncIterator["NestedPeer"]:
+        inner, outer_manifest = load_manifest(expand_user(manifest)), load_manifest(expand_user(outer.manifest))
+        require_nestable_swarms(inner, outer_manifest, 1)  # Check compatibility before this member joins anything.
+        reject_speculative_training_options(options.knobs or inner.knobs)
+        invitation = _load_outer_invitation(outer_manifest, expand_user(outer.invitation))
+        async with open_peer_context(manifest, options) as context:
+            inner_member = await retry_until_chain_reachable(
+                lambda: _create_nested_swarm_coordinator(context, outer_manifest, invitation, outer.patience)
+            )
+            async with cls.running(context) as running, trio.open_nursery() as nursery:
+                peer = cast("NestedPeer", running)
+                peer._inner_member = inner_member
+                nursery.start_soon(inner_member.run, peer._driver.delivery, peer._on_outer_model_applied)
+                nursery.start_soon(OuterSwarmRepresentative(inner_member, outer).run)
+                nursery.start_soon(peer._end_rounds)
+                try:
+                    yield peer
+                finally:
+                    nursery.cancel_scope.cancel()
 
     def _on_outer_model_applied(self, model: OuterSwarmModelInfo, metrics: Mapping[str, float]) -> None:
         if model.round <= self._last_outer_round:
@@ -171,7 +179,7 @@ class NestedPeer(SwarmPeer):
             An async iterator that yields each round once. `included` counts outer members, and `leaders` and `reports`
             are empty.
         """
-        return CompletedRoundIterator(self._outer_rounds)
+        return CompletedRoundIterator(self._outer_rounds, self._wait_for_event)
 
     def inner_rounds(self) -> AsyncIterator[Round]:
         """Iterate over the inner swarm's merged rounds until either swarm has stopped.
@@ -181,6 +189,7 @@ class NestedPeer(SwarmPeer):
         """
         return super().rounds()
 
+    @runs_in_peer_thread
     async def wait_for_round(self, after: int) -> None:
         """Wait until this member has loaded the merged model of a later round of the higher-level (outer) swarm, or
         that swarm has stopped.
@@ -238,6 +247,10 @@ class NestedPeer(SwarmPeer):
             ConfigError: If `which` is invalid.
             ContentUnavailable: If no member of the inner swarm can provide the model.
         """
+        return await super().export(path, which)
+
+    @runs_in_peer_thread
+    async def _fetch_and_export(self, path: str | Path, which: str) -> Path:
         _, destination = self._resolve_export(path, which)
         await self._write_outer_model(self._outer_model(which), destination)
         return destination
@@ -273,7 +286,7 @@ class NestedPeer(SwarmPeer):
         Returns:
             An async iterator that yields a description of each model that was written.
         """
-        return _BestOuterModelIterator(self, validate_model_output_path(path))
+        return self._adapt_iterator(_BestOuterModelIterator(self, validate_model_output_path(path)))
 
 
 class _BestOuterModelIterator(AsyncIterator[BestModel]):

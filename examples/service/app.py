@@ -1,0 +1,93 @@
+"""A FastAPI service that predicts a machine's state while it trains the model in a swarm.
+
+Start it with `uvicorn examples.service.app:app`. README.md lists the environment variables that configure it.
+"""
+
+import asyncio
+import logging
+import os
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Annotated, Any
+
+import numpy as np
+from fastapi import FastAPI, HTTPException
+from pydantic import BaseModel, Field, FiniteFloat
+from safetensors.numpy import load_file
+
+from examples.node.learner import NUM_SENSORS, FloatArray, MachineState, first_model, predict_probabilities
+from swarmp2p import SwarmPeer
+
+STATES = ("normal", "worn", "broken")
+_log = logging.getLogger(__name__)
+
+
+@dataclass
+class Service:
+    """The state that the training task and the request handlers share. They all run in one event loop."""
+
+    weights: dict[str, FloatArray] = field(default_factory=first_model)
+    """The model that answers requests. The learner has its own weights, which change during training."""
+    round: int = 0
+    """The round that merged the served model, or 0 for the untrained model."""
+    peer: SwarmPeer | None = None
+    error: str | None = None
+
+    async def train(self) -> None:
+        """Take part in the swarm, and serve each new best model. After an error, the last model stays in service."""
+        try:
+            learner, home = await asyncio.to_thread(MachineState), Path(os.environ.get("SWARMP2P_HOME", "home"))
+            async with SwarmPeer.open(
+                os.environ.get("MANIFEST", "swarm.toml"),
+                learner=learner,
+                weight=learner.weight,
+                home=home,
+                invitation=os.environ.get("INVITATION"),
+                listen=[os.environ.get("LISTEN", "0.0.0.0:4801")],
+            ) as self.peer:
+                async for best in self.peer.watch_best(home / "served.safetensors"):
+                    self.weights, self.round = await asyncio.to_thread(load_file, best.path), best.round
+        except Exception as error:
+            _log.exception("Training has failed")
+            self.error = str(error)
+
+
+service = Service()
+
+
+@asynccontextmanager
+async def lifespan(_: FastAPI) -> AsyncIterator[None]:
+    """Train in a background task, so that the service also starts while the swarm cannot be reached."""
+    async with asyncio.TaskGroup() as tasks:
+        training = tasks.create_task(service.train())
+        yield
+        training.cancel()
+
+
+app = FastAPI(lifespan=lifespan)
+
+
+class Reading(BaseModel):
+    """One value from each of a machine's sensors."""
+
+    sensors: Annotated[list[FiniteFloat], Field(min_length=NUM_SENSORS, max_length=NUM_SENSORS)]
+
+
+@app.post("/predict")
+async def predict(reading: Reading) -> dict[str, Any]:
+    """Return the probability of each state, and the round of the model that computed it."""
+    (probabilities,) = predict_probabilities(service.weights, np.array([reading.sensors], np.float32))
+    return {"probabilities": dict(zip(STATES, probabilities.tolist(), strict=True)), "round": service.round}
+
+
+@app.get("/training")
+async def training_status() -> dict[str, Any]:
+    """Return the swarm's progress, or status 503 if training has failed."""
+    if service.error is not None:
+        raise HTTPException(503, service.error)
+    if service.peer is None:
+        return {"phase": "starting", "merged_rounds": 0}
+    status = service.peer.status()
+    return {"phase": status.phase, "merged_rounds": status.merged_rounds}
