@@ -279,6 +279,11 @@ def accept_command(
             )
             make_script_change_vote_command(manifest, home, unconfined, patience, yes=yes, code=code).accept()
         return
+    if parsed_ticket.for_device:
+        raise ConfigError(
+            "This ticket is for a device of a fleet, which runs its own learner.",
+            "Save the ticket in a file, and run `swarmp2p run MODULE:LEARNER --ticket FILE`.",
+        )
     if is_home_explicit:
         raise click.UsageError(
             "--home cannot be used with an invitation ticket, because the home directory is always me/ in the "

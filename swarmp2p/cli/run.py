@@ -38,6 +38,7 @@ from swarmp2p.core.errors import ChainUnreachable, ConfigError, ContentUnavailab
 
 if TYPE_CHECKING:
     from swarmp2p.adapters.sandbox.dry_run import TrainingScriptRunner
+    from swarmp2p.apps.consortium.fleet import FleetNodeServices
     from swarmp2p.apps.consortium.member_background_tasks import MemberNodeServices
     from swarmp2p.peer import BestModel, SwarmPeer
     from swarmp2p.peer.nested import Outer
@@ -158,6 +159,12 @@ def _train_local_baseline(runner: "TrainingScriptRunner") -> None:
     help="Invitation file with which to join the swarm, if you are not a member yet.",
 )
 @click.option(
+    "--ticket",
+    type=options.INPUT_FILE_TYPE,
+    help="File with a device's ticket from `swarmp2p fleet`. The first run creates a key, downloads MANIFEST, and "
+    "joins the swarm without a review. Later runs resume.",
+)
+@click.option(
     "--weight",
     type=options.IntegerRange(1),
     help="Aggregation weight of this member, usually its number of training samples.  [default: LEARNER.weight]",
@@ -270,6 +277,12 @@ def _run_learner_or_script(
         raise click.UsageError(
             f"--{min(overrides)} works only with a project folder's training script, not with MODULE:LEARNER."
         )
+    if (ticket := kwargs.pop("ticket")) is not None:
+        from swarmp2p.apps.consortium.device import redeem_device_ticket
+
+        if learner is None or alone or kwargs["invitation"] is not None:
+            raise click.UsageError("--ticket requires MODULE:LEARNER, and cannot be used with --invitation or --alone.")
+        kwargs["invitation"] = redeem_device_ticket(ticket, manifest, home.expanduser(), partial(echo, err=True))
     if learner is not None or folder is None:
         options.require_manifest(manifest)
         if alone or learner is None:
@@ -376,7 +389,7 @@ async def open_peer_and_train_until_stopped(
     open_kwargs: Mapping[str, Any],
     export: Path | None,
     keep_best: Path | None,
-    node: "MemberNodeServices | None" = None,
+    node: "MemberNodeServices | FleetNodeServices | None" = None,
 ) -> None:
     """Open a peer, train until the swarm has stopped, and report the progress to `output`.
 
@@ -386,7 +399,7 @@ async def open_peer_and_train_until_stopped(
         open_kwargs: The arguments of `SwarmPeer.open`, or of `NestedPeer.open` if they include `outer`.
         export: The file to which the best model is written at the end, if any.
         keep_best: The file that is kept up to date with the best model so far, if any.
-        node: The node that runs the project's training script, if there is one.
+        node: The services of a member with a project folder or of a fleet's founder, if there are any.
     """
     from swarmp2p.peer import SwarmPeer
     from swarmp2p.peer.nested import NestedPeer
@@ -420,7 +433,10 @@ async def open_peer_and_train_until_stopped(
 
 
 async def _follow_training_rounds(
-    output: PlainTextRunOutput, peer: "SwarmPeer", keep_best: Path | None, node: "MemberNodeServices | None"
+    output: PlainTextRunOutput,
+    peer: "SwarmPeer",
+    keep_best: Path | None,
+    node: "MemberNodeServices | FleetNodeServices | None",
 ) -> None:
     async with trio.open_nursery() as nursery:
         if keep_best is not None:

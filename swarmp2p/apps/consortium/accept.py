@@ -18,14 +18,11 @@ from swarmp2p.adapters.sandbox.dry_run import TrainingScriptRunner
 from swarmp2p.apps.consortium.invitation_ticket import InvitationTicket, address_set_fingerprint, current_unix_day
 from swarmp2p.apps.consortium.invitation_ticket_client import TicketClient
 from swarmp2p.apps.consortium.node_settings import DEFAULT_TEST_RESULT_SHARING_LEVEL, INVITATION_FILE, NodeSettings
+from swarmp2p.apps.consortium.offered_terms import CONTACT_INVITER_HINT
 from swarmp2p.apps.consortium.party_contacts import MEMBER_CONTACTS_FILE
 from swarmp2p.apps.consortium.program_checks import can_check_before_approval, require_runnable_script
 from swarmp2p.apps.consortium.program_versions import ScriptChangeSignatureTally, TrainingScriptStore
-from swarmp2p.apps.consortium.proposal_download import (
-    CONTACT_INVITER_HINT,
-    MembershipProposalDownloader,
-    VerifiedMembershipProposal,
-)
+from swarmp2p.apps.consortium.proposal_download import MembershipProposalDownloader, VerifiedMembershipProposal
 from swarmp2p.apps.consortium.review_approval import (
     ApprovalPrompter,
     ReviewDocument,
@@ -35,12 +32,8 @@ from swarmp2p.apps.consortium.review_approval import (
 from swarmp2p.apps.consortium.review_file import MEMBERSHIP_REVIEW_KIND, build_membership_review
 from swarmp2p.apps.consortium.security_review_network import NetworkSettings, proxied_chain_access_warning
 from swarmp2p.apps.consortium.security_review_privacy import describe_test_result_sharing
-from swarmp2p.apps.consortium.ticket_server import (
-    FILE_DOWNLOAD_ROUTE,
-    SWARM_PURPOSE_FILE_STEM,
-    MembershipOffer,
-    find_swarm_purpose_file,
-)
+from swarmp2p.apps.consortium.ticket_messages import FILE_DOWNLOAD_ROUTE, MembershipOffer
+from swarmp2p.apps.consortium.ticket_server import SWARM_PURPOSE_FILE_STEM, find_swarm_purpose_file
 from swarmp2p.apps.dashboard.member_names import names_file, with_names
 from swarmp2p.common.home import KEY_FILE, Home, generate_and_save_member_key
 from swarmp2p.common.project_dir import (

@@ -23,6 +23,8 @@ from swarmp2p.dataplane.network.addresses import format_host_port, tcp_multiaddr
 TICKET_FORMAT_VERSION = 1
 CONSORTIUM_TICKET_FORMAT_VERSION = 129
 """The version of a consortium ticket, in which the consortium's ID comes before the endpoints."""
+DEVICE_TICKET_FORMAT_VERSION = 130
+"""The version of a device ticket. It has the layout of version 1, but no release uses it up with `swarmp2p accept`."""
 _CONSORTIUM_ID_BYTES = 32
 TICKET_SECRET_LENGTH_BYTES = 16
 """The length of a ticket's secret in bytes."""
@@ -68,9 +70,12 @@ class InvitationTicket:
     """The hosts and ports at which the inviter is reached."""
     consortium: bytes | None = None
     """The ID of the consortium to whose roster the ticket invites, or None if it invites to a swarm."""
+    for_device: bool = False
+    """Whether the ticket is for a device of a fleet, which runs its own learner and reviews nothing."""
 
     def __str__(self) -> str:
-        version = TICKET_FORMAT_VERSION if self.consortium is None else CONSORTIUM_TICKET_FORMAT_VERSION
+        swarm_version = DEVICE_TICKET_FORMAT_VERSION if self.for_device else TICKET_FORMAT_VERSION
+        version = swarm_version if self.consortium is None else CONSORTIUM_TICKET_FORMAT_VERSION
         body = _HEADER_STRUCT.pack(version, self.secret, self.inviter, self.last_day) + (self.consortium or b"")
         for host, port in self.endpoints:
             body += bytes([len(host.encode())]) + host.encode() + port.to_bytes(2)
@@ -100,7 +105,7 @@ class InvitationTicket:
                 _DAMAGED_TICKET_HINT,
             )
         version, secret, inviter, last_day = _HEADER_STRUCT.unpack_from(body)
-        if version not in (TICKET_FORMAT_VERSION, CONSORTIUM_TICKET_FORMAT_VERSION):
+        if version not in (TICKET_FORMAT_VERSION, CONSORTIUM_TICKET_FORMAT_VERSION, DEVICE_TICKET_FORMAT_VERSION):
             raise ConfigError(
                 "This invitation ticket was created by a newer version of swarmp2p.",
                 "Upgrade swarmp2p on this machine.",
@@ -120,7 +125,9 @@ class InvitationTicket:
                     "Invalid invitation ticket: the inviter's host or port is malformed.", _DAMAGED_TICKET_HINT
                 )
             endpoints.append((host.decode(), int.from_bytes(port)))
-        return cls(folder, secret, inviter, last_day, (*endpoints,), consortium)
+        return cls(
+            folder, secret, inviter, last_day, (*endpoints,), consortium, version == DEVICE_TICKET_FORMAT_VERSION
+        )
 
     @property
     def address(self) -> Address:

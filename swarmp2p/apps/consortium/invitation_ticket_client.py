@@ -8,7 +8,7 @@ from typing import Any
 import httpx
 
 from swarmp2p.apps.consortium.invitation_ticket import InvitationTicket, ticket_possession_hmac
-from swarmp2p.apps.consortium.ticket_server import (
+from swarmp2p.apps.consortium.ticket_messages import (
     FILE_DOWNLOAD_CHUNK_BYTES,
     MEMBER_NAME_PATTERN,
     MEMBERSHIP_OFFER_ROUTE,
@@ -38,6 +38,7 @@ class TicketClient:
 
     def __init__(self, ticket: InvitationTicket, key: Key, stack: AsyncExitStack) -> None:
         self._proof = ticket_possession_hmac(ticket.secret, key.address)
+        self._required_files = set() if ticket.for_device else {"model", TRAINING_SCRIPT_DIR}
         self._ports = [
             MemberRpcProxyTransport(multiaddr, RpcProxyClientCredentials(key)) for multiaddr in ticket.multiaddrs
         ]
@@ -100,7 +101,7 @@ class TicketClient:
             offer = MembershipOffer(**parse_untrusted_json(body))
             sizes = {name: int(size) for name, (size, _) in offer.files.items()}
             names = offer.you, *offer.waits_for
-            if all(map(MEMBER_NAME_PATTERN.fullmatch, names)) and {"model", TRAINING_SCRIPT_DIR} <= sizes.keys():
+            if all(map(MEMBER_NAME_PATTERN.fullmatch, names)) and self._required_files <= sizes.keys():
                 return replace(offer, days=float(offer.days), max_weight=int(offer.max_weight), terms=str(offer.terms))
         raise ConfigError(
             "Could not parse the membership offer from the inviter's node.",

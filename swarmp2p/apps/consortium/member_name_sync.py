@@ -7,7 +7,8 @@ from pathlib import Path
 
 import trio
 
-from swarmp2p.apps.consortium.ticket_server import MEMBER_NAME_PATTERN, TicketStore
+from swarmp2p.apps.consortium.ticket_messages import MEMBER_NAME_PATTERN
+from swarmp2p.apps.consortium.ticket_server import TicketStore
 from swarmp2p.apps.dashboard.member_names import read_names, with_names
 from swarmp2p.core.types import Address
 from swarmp2p.core.untrusted_json import parse_untrusted_json

@@ -1,7 +1,6 @@
 """Downloading and verifying what a ticket's sender proposes. Nothing reaches the member's folder before it is verified."""
 
 import hashlib
-import logging
 import math
 import re
 import shutil
@@ -13,15 +12,12 @@ import trio
 
 from swarmp2p.adapters.sandbox.dry_run import placeholder_founder_address, strip_derived_manifest_fields
 from swarmp2p.apps.consortium.invitation_ticket import InvitationTicket
+from swarmp2p.apps.consortium.offered_terms import CONTACT_INVITER_HINT, OFFERED_TERMS_NAME, OfferedTermsParser
 from swarmp2p.apps.consortium.party_contacts import MAX_MEMBER_CONTACTS_FILE_BYTES, MEMBER_CONTACTS_FILE
 from swarmp2p.apps.consortium.program_versions import TrainingScriptStore, back_up_edited_training_script
 from swarmp2p.apps.consortium.review_file import MembershipConditions
-from swarmp2p.apps.consortium.ticket_server import (
-    MAX_SWARM_PURPOSE_FILE_BYTES,
-    SWARM_PURPOSE_FILE_STEM,
-    MembershipOffer,
-    file_digest,
-)
+from swarmp2p.apps.consortium.ticket_messages import MembershipOffer
+from swarmp2p.apps.consortium.ticket_server import MAX_SWARM_PURPOSE_FILE_BYTES, SWARM_PURPOSE_FILE_STEM, file_digest
 from swarmp2p.apps.dashboard.member_names import MAX_NAME_LENGTH
 from swarmp2p.common.files import open_atomic_write
 from swarmp2p.common.identity import parse_address
@@ -34,8 +30,7 @@ from swarmp2p.common.project_dir import (
     ProjectDir,
     write_file_readable_by_others,
 )
-from swarmp2p.common.terminal import escape_to_single_line
-from swarmp2p.common.urls import is_localhost_link_local_or_multicast, redact_url, url_contains_secret
+from swarmp2p.common.urls import url_contains_secret
 from swarmp2p.control.admin.founding import (
     check_genesis_model_file,
     complete_draft_manifest,
@@ -49,16 +44,12 @@ from swarmp2p.control.terms.program_bundle import (
     TrainingScriptBundle,
     TrainingScriptChangeProposal,
 )
-from swarmp2p.core.config import Knobs
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.core.types import Address
-
-_log = logging.getLogger(__name__)
 
 INITIAL_MODEL_FILE_KEY = "model"
 """The name of the first model in `MembershipOffer.files`."""
 MAX_MEMBERSHIP_DAYS, MAX_MEMBER_AGGREGATION_WEIGHT, MAX_NAMED_MEMBERS_PER_OFFER = 36_500, 2**32 - 1, 1024
-CONTACT_INVITER_HINT = "Nothing was signed. Report this to the person who sent you the invitation ticket."
 _SWARM_PURPOSE_FILE_NAME_PATTERN = re.compile(rf"{SWARM_PURPOSE_FILE_STEM}(\.\w{{1,8}})?")
 _DOWNLOAD_STAGING_DIR = Path(COMPLIANCE_REVIEW_ARCHIVE_DIR, ".download")
 
@@ -235,8 +226,7 @@ class MembershipProposalDownloader:
             ticket,
             own_address,
         )
-        self._rpc, self._read_piece = rpc, read_piece
-        self._ignored: set[str] = set()
+        self._terms_parser, self._read_piece = OfferedTermsParser(ticket, rpc), read_piece
 
     async def read(
         self, offer: MembershipOffer, previous: VerifiedMembershipProposal | None = None
@@ -299,14 +289,9 @@ class MembershipProposalDownloader:
     def _verified_terms(
         self, offer: MembershipOffer, program: TrainingScriptBundle, files: Mapping[str, Path]
     ) -> Manifest:
-        terms = parse_manifest(offer.terms, "The inviter's swarm manifest")
-        nodes = dict.fromkeys([*self._rpc, *filter(self._may_contact, terms.rpc), *self._ticket.multiaddrs])
-        terms = replace(
-            terms, rpc=(*nodes,)[:16], bootstrap=(*filter(self._may_contact, terms.bootstrap),), knobs=Knobs(),
-            purpose_file=None, data_file=None, program_folder=None,
-        )  # fmt: skip
+        terms = self._terms_parser.parse(offer.terms)
         if terms.founded:
-            require_all_founders_signed(terms, "The inviter's swarm manifest")
+            require_all_founders_signed(terms, OFFERED_TERMS_NAME)
             check_genesis_model_file(terms, files[INITIAL_MODEL_FILE])
             change = offer.change and TrainingScriptChangeProposal.from_json(offer.change)
             if (change.body.files if change else terms.program and terms.program.raw_digest) != program.digest:
@@ -335,30 +320,6 @@ class MembershipProposalDownloader:
                 CONTACT_INVITER_HINT,
             )
         return terms
-
-    def _may_contact(self, address: str) -> bool:
-        """Return whether the node may connect to a network address in the inviter's swarm configuration, and log a
-        warning once if not.
-
-        The inviter must not be able to point the node at this machine, or to hide a host from the document that the
-        user approves. Where the invitation ticket itself leads to this machine, as in a trial, other members' ports on
-        it are allowed.
-        """
-        is_trial = address.startswith("/") and all(map(is_localhost_link_local_or_multicast, self._ticket.multiaddrs))
-        is_hidden = not (address.isascii() and address.isprintable()) or (
-            "://" in address and url_contains_secret(address)
-        )
-        if address in self._rpc or (not is_hidden and (is_trial or not is_localhost_link_local_or_multicast(address))):
-            return True
-        if address not in self._ignored:
-            self._ignored.add(address)
-            _log.warning(
-                "Ignoring the address %s in the inviter's swarm manifest, because the address points to this "
-                "machine or may contain credentials or misleading characters. To use a blockchain node at that "
-                "address, pass the address with --rpc.",
-                escape_to_single_line(redact_url(address)[:200]),
-            )
-        return False
 
 
 def _validated_offer_file_names(offer: MembershipOffer) -> dict[str, str]:

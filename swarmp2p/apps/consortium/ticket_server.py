@@ -10,6 +10,8 @@ take part.
 `/ticket/file` takes `{"file": "program", "at": 0}` and returns the next bytes of the packed training script, the first
 model, the purpose document or the list of parties.
 
+The holder of a device ticket sends one step with `"yes": true`, and is offered no files.
+
 The order of requests does not matter, and all progress is stored in the home directory, so either side may be killed at
 any time.
 """
@@ -18,7 +20,6 @@ import hashlib
 import hmac
 import json
 import logging
-import re
 import secrets
 from collections.abc import Callable, Iterable
 from contextlib import suppress
@@ -41,6 +42,13 @@ from swarmp2p.apps.consortium.invitation_ticket import (
 )
 from swarmp2p.apps.consortium.party_contacts import MEMBER_CONTACTS_FILE
 from swarmp2p.apps.consortium.program_versions import TrainingScriptStore
+from swarmp2p.apps.consortium.ticket_messages import (
+    FILE_DOWNLOAD_CHUNK_BYTES,
+    FILE_DOWNLOAD_ROUTE,
+    MEMBER_NAME_PATTERN,
+    MEMBERSHIP_OFFER_ROUTE,
+    MembershipOffer,
+)
 from swarmp2p.apps.dashboard.member_names import names_file, read_names, with_names
 from swarmp2p.common.home import INVITATIONS_AND_BALLOTS_FOLDER
 from swarmp2p.common.identity import Key
@@ -68,15 +76,10 @@ from swarmp2p.dataplane.relay.server import ConnectionAndRpcRelay
 
 _log = logging.getLogger(__name__)
 
-MEMBERSHIP_OFFER_ROUTE, FILE_DOWNLOAD_ROUTE = b"/ticket/step", b"/ticket/file"
-FILE_DOWNLOAD_CHUNK_BYTES = 4 * 2**20
-"""The largest number of bytes of a file that one response contains."""
 TICKETS_DIR, SWARM_PURPOSE_FILE_STEM = "tickets", "purpose"
 """Names in a home directory: the directory of issued tickets, and the stem of the swarm's optional purpose document."""
 MAX_SWARM_PURPOSE_FILE_BYTES = 32 * 2**20
 """The size limit for the document that states a swarm's purpose."""
-MEMBER_NAME_PATTERN = re.compile(r"\w[\w.-]{0,39}")
-"""The pattern of a valid member name, which has at most 40 characters."""
 
 
 def require_valid_member_name(name: str) -> str:
@@ -150,32 +153,6 @@ class TicketStore:
         (self._folder / f"{name}.json").unlink(missing_ok=True)
 
 
-@dataclass(frozen=True, slots=True)
-class MembershipOffer:
-    """The inviter's response to a prospective member: the swarm's configuration, member names, files to download and
-    invitations.
-    """
-
-    terms: str
-    """The text of `swarm.toml`. Before the founding, it is a draft with placeholders for founders who have not
-    presented a ticket.
-    """
-    you: str
-    """The name on the partner's ticket."""
-    names: dict[str, str]
-    """The members' names, keyed by their addresses in `terms`."""
-    days: float
-    max_weight: int
-    files: dict[str, tuple[int, str]]
-    """The size and digest of "program" and "model", and optionally of "parties.toml" and a document such as "purpose.pdf"."""
-    change: str | None = None
-    """The signed change, as JSON, that made the offered training script current. It is None for the original script."""
-    waits_for: list[str] = field(default_factory=list)
-    """The names of the founders who have not signed the terms yet."""
-    invitations: list[str] = field(default_factory=list)
-    """The partner's own invitation as JSON. A founder receives the invitations of all founders."""
-
-
 class _RequestRefused(Exception):
     """An error that refuses a partner's request. Its two arguments, the problem and a hint, are sent to the partner."""
 
@@ -192,6 +169,7 @@ class TicketServer:
             `founders`.
         report: Prints a progress message.
         founders: The names of the other founders, if the swarm is not founded yet.
+        for_devices: Whether the tickets are for the devices of a fleet, which download no files.
     """
 
     def __init__(
@@ -202,9 +180,11 @@ class TicketServer:
         terms: Manifest,
         report: Callable[[str], None],
         founders: Iterable[str] = (),
+        *,
+        for_devices: bool = False,
     ) -> None:
         self._folder, self._home, self._key, self._terms, self._report = folder, home, key, terms, report
-        self._founders = [*founders]
+        self._founders, self._for_devices = [*founders], for_devices
         self._tickets, self._documents, self._programs = (
             TicketStore(home),
             BallotAndInvitationStore(home / INVITATIONS_AND_BALLOTS_FOLDER),
@@ -350,6 +330,8 @@ class TicketServer:
                 self.last_request_times[caller] = trio.current_time()
                 if target == FILE_DOWNLOAD_ROUTE:
                     return 200, {}, await trio.to_thread.run_sync(self._read_piece, request["file"], int(request["at"]))
+                if target != MEMBERSHIP_OFFER_ROUTE:
+                    raise KeyError(target)
                 return 200, {}, json.dumps(asdict(await self._handle_step(issued, caller, request))).encode()
         except _RequestRefused as refusal:
             return 403, {}, json.dumps(refusal.args).encode()
@@ -390,7 +372,9 @@ class TicketServer:
             )
             raise _RequestRefused(
                 "This invitation ticket has already been used with a different key.",
-                "Run the command in the folder where you first used the ticket. If nobody at your site has used "
+                "Each device needs its own ticket. If none of your devices has used this one, notify the founder."
+                if self._for_devices
+                else "Run the command in the folder where you first used the ticket. If nobody at your site has used "
                 "it, notify the inviter.",
             )
         if not _is_ticket_unused_and_unexpired(issued):
@@ -407,7 +391,9 @@ class TicketServer:
             with_names(names_file(self._folder / MANIFEST_FILE), {f"0x{caller.hex()}": issued.name})
             issued = self._tickets.put(replace(issued, holder=caller.hex()))
             self._report(
-                f"{issued.name} has connected with their invitation ticket. Verify this key fingerprint with "
+                f"{issued.name} has presented its ticket with the key 0x{caller.hex()}."
+                if self._for_devices
+                else f"{issued.name} has connected with their invitation ticket. Verify this key fingerprint with "
                 f"them by phone: {address_set_fingerprint(self._key.address, caller)}"
             )
             self.changed.set()
@@ -462,6 +448,8 @@ class TicketServer:
         )
 
     def _list_files(self) -> dict[str, tuple[int, str]]:
+        if self._for_devices:
+            return {}
         digest = self._programs.active_digest(self._terms)
         if self._packed_program[0] != digest:
             program = self._programs.get(digest)

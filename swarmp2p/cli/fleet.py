@@ -1,0 +1,106 @@
+"""The `swarmp2p fleet` command, which founds a swarm for edge devices and issues their tickets."""
+
+from contextlib import ExitStack
+from pathlib import Path
+from typing import Any
+
+import click
+import trio
+from click.core import ParameterSource
+
+from swarmp2p.cli import options
+from swarmp2p.cli.run import exit_for_restart_on_error, open_peer_and_train_until_stopped
+from swarmp2p.cli.run_output import create_run_output
+from swarmp2p.common.project_dir import MANIFEST_FILE
+from swarmp2p.common.tracebacks import unwrapped
+from swarmp2p.core.errors import ConfigError, HomeLocked
+
+
+@click.command("fleet")
+@click.argument("names", nargs=-1, metavar="[DEVICE...]")
+@click.option(
+    "--devices",
+    type=options.IntegerRange(1, 255),
+    help="Number of devices, which are named device-1, device-2 and so on. Raise the number to add devices.",
+)
+@options.peer_home_option
+@click.option(
+    "--listen",
+    multiple=True,
+    metavar="ADDRESS",
+    help="Host and port to listen on. The devices must be able to reach this port.  [default: 0.0.0.0:4001]",
+)
+@click.option(
+    "--announce",
+    multiple=True,
+    metavar="ADDRESS",
+    help="Public host and port that devices connect to, if different from --listen. Prefer a DNS name, because the "
+    "devices store this address.",
+)
+@options.make_rpc_url_option(
+    help="RPC URL of a blockchain node. May be repeated.  [default: the URL in draft.toml, or an embedded "
+    "blockchain on this machine]"
+)
+@click.option(
+    "--days",
+    type=options.NumberRange(0.0, 36_500, min_open=True),
+    help="For new tickets: number of days until the device's membership expires.  [default: 365]",
+)
+@click.option(
+    "--max-weight",
+    type=options.IntegerRange(1, 2**32 - 1),
+    help="For new tickets: maximum aggregation weight (number of samples) of the device.  [default: 1000000]",
+)
+@click.option(
+    "--ticket-days",
+    type=options.IntegerRange(1, 3650),
+    help="For new tickets: number of days within which the device must join.  [default: 30]",
+)
+@click.option(
+    "--renew", multiple=True, metavar="DEVICE", help="Revoke this device's unused ticket and issue a new one."
+)
+@exit_for_restart_on_error()
+def fleet_command(
+    names: tuple[str, ...], devices: int | None, home: Path, listen: tuple[str, ...], announce: tuple[str, ...],
+    rpc: tuple[str, ...], **ticket_options: Any,
+) -> None:  # fmt: skip
+    """Create a swarm for edge devices, and issue their tickets.
+
+    Run this command in a directory with draft.toml and the initial model. It writes one ticket file for each DEVICE, or
+    for a number of --devices, to tickets/. A device joins with `swarmp2p run MODULE:LEARNER --ticket FILE`. It runs its
+    own learner, and accepts the swarm's settings without a review.
+
+    The command keeps running as the founder's node, which admits the devices and connects them, but does not train. You
+    can stop it at any time, and run it again to resume. To add devices, run it with more names or a higher number, also
+    while the node is running.
+    """
+    from swarmp2p.apps.consortium.fleet import FleetNodeOptions, add_tickets_to_running_fleet, open_fleet
+    from swarmp2p.apps.consortium.fleet_tickets import TicketRequest
+    from swarmp2p.apps.consortium.node_settings import load_peer_network_options
+    from swarmp2p.peer.relay_access import raise_open_file_limit
+
+    folder, manifest, home = Path(), Path(MANIFEST_FILE), home.expanduser()
+    request = TicketRequest([*names, *(f"device-{number + 1}" for number in range(devices or 0))], **ticket_options)
+    with create_run_output("plain", as_json=False, manifest=manifest) as output, unwrapped(), ExitStack() as stack:
+        try:
+            node = stack.enter_context(
+                open_fleet(folder, home, request, FleetNodeOptions(listen, announce, rpc), output.print_message)
+            )
+        except HomeLocked:
+            if not (request.names or request.renew):
+                raise
+            _refuse_node_options()
+            add_tickets_to_running_fleet(folder, home, request, output.print_message)
+            return
+        raise_open_file_limit()
+        peer_options = load_peer_network_options(home) | {"home": home, "learner": None}
+        trio.run(open_peer_and_train_until_stopped, output, manifest, peer_options, None, None, node)
+
+
+def _refuse_node_options() -> None:
+    for name in ("listen", "announce", "rpc"):
+        if click.get_current_context().get_parameter_source(name) is ParameterSource.COMMANDLINE:
+            raise ConfigError(
+                f"--{name} cannot be applied, because the fleet's node is already running.",
+                f"Omit --{name} to issue tickets, or stop the node first.",
+            )
