@@ -86,7 +86,7 @@ def _late_update_warning(count: int, store: LocalState, seconds_per_batch: float
         return f"{summary}, but {local_speed}. Use smaller batches, or a longer timing.grace in the next swarm"
     return (
         f"{summary}, but this member downloads models slowly. Use a faster network connection, or a longer "
-        f"timing.grace in the next swarm"
+        f"timing.grace in the next swarm. With a launcher, the cause can also be a job that waits in the queue"
     )
 
 
