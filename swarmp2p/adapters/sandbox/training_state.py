@@ -18,6 +18,8 @@ from collections.abc import Callable, Mapping, MutableMapping
 from pathlib import Path
 from typing import Any
 
+import numpy as np
+
 from swarmp2p.common.files import open_atomic_write, write_atomically
 from swarmp2p.common.project_dir import RESULTS_DIR
 from swarmp2p.core.errors import ConfigError
@@ -137,13 +139,38 @@ class TrainingStateKeeper:
                 states = pickle.load(saved)  # Only the script itself has written this file.
             for name, item in self._objects.items():
                 if isinstance(item, MutableMapping):
-                    item.update(states[name])
+                    _restore_in_place(item, states[name])
                 else:
                     item.load_state_dict(states[name])
         except Exception as error:
             raise ConfigError(
                 f"The saved training state does not fit the training script: {error!r}.", _DELETE_HINT
             ) from error
+
+
+def _restore_in_place(current: Any, saved: Any) -> Any:
+    """Return an object with the value of `saved`. It is `current` itself if that can be changed, because the script may
+    hold other references to the arrays, lists and dictionaries in its state.
+    """
+    if isinstance(current, MutableMapping) and isinstance(saved, Mapping):
+        restored = {key: _restore_in_place(current.get(key), value) for key, value in saved.items()}
+        current.clear()
+        current.update(restored)
+    elif isinstance(current, list) and isinstance(saved, list):
+        current[:] = map(_restore_in_place, [*current, *[None] * len(saved)], saved)
+    elif type(current) is not type(saved) or not _has_same_layout(current, saved):
+        return saved
+    elif isinstance(current, np.ndarray):
+        np.copyto(current, saved)
+    elif hasattr(current, "copy_"):  # A PyTorch tensor.
+        current.detach().copy_(saved)
+    else:
+        return saved
+    return current
+
+
+def _has_same_layout(first: Any, second: Any) -> bool:
+    return all(getattr(first, name, None) == getattr(second, name, None) for name in ("shape", "dtype"))
 
 
 def require_restorable(objects: Mapping[str, Any]) -> None:

@@ -2,6 +2,7 @@ import shutil
 import threading
 from pathlib import Path
 
+import numpy as np
 import pytest
 
 from swarmp2p import keep_state
@@ -37,6 +38,17 @@ def test_a_restart_resumes_before_an_interval_only_if_it_repeats_it(tmp_path, mo
     Script(tmp_path).train("a", "b", "c")
     assert Script(tmp_path).load(model) == step
     assert len([*(tmp_path / "state").glob("*.pickle")]) == 2
+
+
+def test_arrays_and_lists_are_restored_in_place_and_removed_keys_stay_removed(tmp_path):
+    first = Script(tmp_path)
+    first.state |= {"velocity": np.full(2, 5.0), "losses": [np.ones(1), 2]}
+    first.train("a")
+    second, velocity, losses = Script(tmp_path), np.zeros(2), [loss := np.zeros(1)]
+    second.state |= {"velocity": velocity, "losses": losses, "warmup": True}
+    second.load("b")
+    assert (velocity.tolist(), loss.tolist(), losses[1:]) == ([5, 5], [1], [2])
+    assert [*second.state] == ["step", "velocity", "losses"]
 
 
 def test_an_interval_that_was_already_submitted_is_not_repeated(tmp_path):
