@@ -5,6 +5,7 @@ simulation, which may run on another host.
 """
 
 import pickle
+import sys
 import tempfile
 import traceback
 from collections.abc import Callable, Mapping
@@ -27,6 +28,7 @@ from swarmp2p.simulation.rng import IsolatedRng
 @dataclass(slots=True)
 class _Member:
     make: Callable[[], Learner]
+    seed: int
     rng: IsolatedRng
     learner: Any = None
 
@@ -62,7 +64,7 @@ class Worker:
     def add_member(self, key: int, number: int | None, data: Any, seed: int, method: TrainingMethod | None) -> None:
         """Register a member with its part of the data. Its learner is created by `open_learner`."""
         factory = MemberFactory(self._make_learner, data, {}, seed, Path(self._files.name), True, method)
-        self._members[key] = _Member(lambda: factory.create_learner(number, None), IsolatedRng(seed))
+        self._members[key] = _Member(lambda: factory.create_learner(number, None), seed, IsolatedRng(seed))
 
     def remove_members(self, keys: list[int]) -> None:
         """Free the learners and the data of members that the simulation no longer uses."""
@@ -72,6 +74,8 @@ class Worker:
     def open_learner(self, key: int) -> TrainingMethod:
         """Create a member's learner, and return its training method."""
         member = self._members[key]
+        if (torch := sys.modules.get("torch")) is not None and not torch.cuda.is_initialized():
+            torch.cuda.manual_seed_all(member.seed)  # This takes effect if the learner initializes CUDA.
         with member.rng.activate():
             member.learner = member.make()
         validate_learner(member.learner, "The value returned by `make_learner`")
