@@ -120,9 +120,16 @@ def status_command(manifest: "Manifest", home: Path, as_json: bool, **wait_optio
 @options.peer_home_option
 @options.sandbox_options
 @options.ranks_option
+@options.launcher_option
 @options.json_output_option
 def check_command(
-    manifest: Path, home: Path, unconfined: bool, patience: float, ranks: int | None, as_json: bool
+    manifest: Path,
+    home: Path,
+    unconfined: bool,
+    patience: float,
+    ranks: int | None,
+    launcher: str | None,
+    as_json: bool,
 ) -> int:
     """Check that this machine is ready to run as a member.
 
@@ -146,8 +153,8 @@ def check_command(
     if note := describe_missing_c_extensions():
         report(CheckResult("install", note))
     folder = ProjectDir.detect(manifest.parent)
-    if folder is None and ranks is not None:
-        raise click.UsageError("--ranks works only in a project folder, which has a training script.")
+    if folder is None and (ranks, launcher) != (None, None):
+        raise click.UsageError("--ranks and --launcher work only in a project folder, which has a training script.")
     if folder is None or manifest.exists():
         trio.run(run_health_checks, load_manifest(options.require_manifest(manifest)), home, report)
     if folder is not None:
@@ -161,7 +168,8 @@ def check_command(
                 CheckResult("swarm", f"has not been created yet: run `swarmp2p {next_command}` to continue the setup")
             )
         for finding in check_project_training_script(
-            make_script_runner(folder, home, unconfined, patience, ranks=ranks), load_project_swarm_settings(folder)
+            make_script_runner(folder, home, unconfined, patience, ranks=ranks, launcher=launcher),
+            load_project_swarm_settings(folder),
         ):
             report(finding)
     return int(bool(problems))

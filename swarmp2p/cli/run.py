@@ -22,8 +22,10 @@ from swarmp2p.cli.pending_votes import announce_pending_votes
 from swarmp2p.cli.run_output import PlainTextRunOutput, create_run_output
 from swarmp2p.cli.signing import print_result, read_ipfs_auth, with_max_gas_price
 from swarmp2p.cli.stdin_watcher import stop_when_stdin_closes
+from swarmp2p.common.files import expand_user
 from swarmp2p.common.home import key_of
 from swarmp2p.common.invalid_hostnames import InvalidHostnameResolver
+from swarmp2p.common.liveness import mark_running
 from swarmp2p.common.project_dir import (
     ACCEPTED_MEMBERSHIP_OFFER_FILE,
     PEER_HOME_DIR,
@@ -257,7 +259,7 @@ def run_command(
     several addresses. If the --ipfs API requires authentication, set the environment variable SWARMP2P_IPFS_AUTH to
     USER:PASSWORD.
     """
-    with stop_when_stdin_closes() if kwargs.pop("watch_stdin") else nullcontext():
+    with stop_when_stdin_closes() if kwargs.pop("watch_stdin") else nullcontext(), mark_running(expand_user(home)):
         _run_learner_or_script(manifest, learner, home, alone, unconfined, patience, kwargs)
 
 

@@ -4,6 +4,7 @@ import json
 import os
 import shlex
 import shutil
+import signal
 import subprocess
 import sys
 import time
@@ -86,12 +87,19 @@ def test_two_members_train(podman, tmp_path):
     south.start("ln -s /data/patients.csv site/project/data/").ends()
     south.start(accept, "y\n").until("To start training")
 
+    # While the founder is suspended, the swarm cannot finish, and its blockchain does not answer.
+    founder = podman("ps", "--quiet", "--filter", "name=north_node_tmp").strip()
+    suspended = [int(pid) for pid in podman("top", founder, "hpid").split()[1:]]
+    for pid in suspended:
+        os.kill(pid, signal.SIGSTOP)
     south.start(JOIN[1]).ends()
     south.wait_for_health()
     (container,) = json.loads(podman("container", "inspect", south.container))
     assert not container["EffectiveCaps"]
     assert container["HostConfig"]["ReadonlyRootfs"]
-    os.kill(container["State"]["Pid"], 9)  # Podman restarts the node, which resumes.
+    os.kill(container["State"]["Pid"], signal.SIGKILL)  # Podman restarts the node.
+    for pid in suspended:
+        os.kill(pid, signal.SIGCONT)
 
     opened.until("Saved the best model")
     logs = podman.start(

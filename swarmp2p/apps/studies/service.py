@@ -21,9 +21,10 @@ from swarmp2p.apps.studies.scheduler import Scheduler
 from swarmp2p.apps.studies.service_description import write_service_description
 from swarmp2p.apps.studies.site import Site, parse_metrics_address
 from swarmp2p.apps.studies.statistics_policy import approve_by_policy
-from swarmp2p.apps.studies.status import RUNNING_LOCK_FILE, SERVICE_LOCK_FILE, ServiceStatus, remove_service_status
+from swarmp2p.apps.studies.status import SERVICE_LOCK_FILE, ServiceStatus, remove_service_status
 from swarmp2p.apps.studies.store import DocumentStore
 from swarmp2p.apps.studies.validator_node import run_validator
+from swarmp2p.common.liveness import mark_running
 from swarmp2p.common.locks import open_locked
 from swarmp2p.common.project_dir import MANIFEST_FILE
 from swarmp2p.common.tracebacks import unwrapped
@@ -157,7 +158,7 @@ def _lock_service(site: Site) -> Iterator[None]:
     with ExitStack() as stack:
         stack.callback(os.close, lock)
         remove_service_status(site)  # A killed service leaves its status behind.
-        stack.callback(os.close, open_locked(site.state_dir / RUNNING_LOCK_FILE))
+        stack.enter_context(mark_running(site.state_dir))
         stack.callback(remove_service_status, site)
         yield
 

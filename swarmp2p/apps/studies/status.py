@@ -9,12 +9,10 @@ from pydantic import BaseModel
 from swarmp2p.apps.studies.documents import SiteId
 from swarmp2p.apps.studies.site import Site
 from swarmp2p.common.files import write_atomically
-from swarmp2p.common.locks import open_locked
+from swarmp2p.common.liveness import RUNNING_LOCK_FILE, running_since
 from swarmp2p.core.errors import QuotaExceeded
 
 STATUS_FILE, SERVICE_LOCK_FILE = "status.json", "service.lock"
-RUNNING_LOCK_FILE = "running.lock"
-"""The lock that readers probe. A probe of the service lock could make a starting service fail."""
 
 
 class ServiceStatus(BaseModel):
@@ -57,20 +55,7 @@ def read_service_status(site: Site) -> ServiceStatus | None:
             return status
     except (OSError, ValueError):
         return None
-    return status if is_service_running(site.state_dir) else None
-
-
-def is_service_running(state_dir: Path) -> bool:
-    """Return whether a service is running with the private directory `state_dir`.
-
-    A process ID cannot answer this, because containers reuse their IDs and do not see each other's processes.
-    """
-    try:
-        if (state_dir / RUNNING_LOCK_FILE).exists():
-            os.close(open_locked(state_dir / RUNNING_LOCK_FILE, wait=False, shared=True))
-    except BlockingIOError:
-        return True
-    return False
+    return None if running_since(site.state_dir) is None else status
 
 
 def remove_service_status(site: Site) -> None:
