@@ -104,7 +104,7 @@ def require_tested_version(package: str, extra: str, lowest: tuple[int, int], hi
     Raises:
         ConfigError: If the package is missing or has another version.
     """
-    hint = f"Install a supported version with: pip install 'swarmp2p[{extra}]'"
+    hint = f"Repeat the command with which you installed swarmp2p, and add the extra {extra}, as in swarmp2p[chain,{extra}]."
     try:
         version = metadata.version(package)
     except metadata.PackageNotFoundError:

@@ -1,9 +1,12 @@
 """The sandbox settings that a site writes in `data/own.toml`. No file from the founder is read here."""
 
+import difflib
+import logging
 import re
 import shlex
 from collections.abc import Mapping
 from dataclasses import dataclass, field
+from functools import cache
 from pathlib import Path
 from typing import Any
 
@@ -27,6 +30,8 @@ from swarmp2p.ml.tabular.data_dictionary import (
     SANDBOX_LIMITS_SETTING_KEY,
     SANDBOX_PATHS_SETTING_KEY,
 )
+
+_log = logging.getLogger(__name__)
 
 _SANDBOX_SETTING_NAMES = (
     SANDBOX_PATHS_SETTING_KEY,
@@ -69,6 +74,9 @@ def read_local_sandbox_settings(folder: ProjectDir) -> LocalSandboxSettings:
     if not file.exists():
         return LocalSandboxSettings()
     table = read_toml(file, "an own.toml", "Make the file readable.")
+    for key, value in table.items():
+        if not isinstance(value, dict) or key.lower().startswith("sandbox"):  # Other tables describe columns.
+            _warn_once_if_misspelled(key, file)
     settings = {key: table[key] for key in _SANDBOX_SETTING_NAMES if key in table}
     settings |= {key: table[key] for key in _SCALAR_SETTING_NAMES if not isinstance(table.get(key, {}), dict)}
     for name in (TRAINING_SCRIPT_DIR, RESULTS_DIR, SIMULATED_RESULTS_DIR, PEER_HOME_DIR) if settings else ():
@@ -114,6 +122,15 @@ def read_local_sandbox_settings(folder: ProjectDir) -> LocalSandboxSettings:
         parse_launcher(settings.get(LAUNCHER_SETTING_KEY, ""), f"{file}: {LAUNCHER_SETTING_KEY}"),
         engine,
     )
+
+
+@cache
+def _warn_once_if_misspelled(key: str, file: Path) -> None:
+    """Warn about a key that resembles a sandbox setting. Other keys belong to the table reader, which checks them."""
+    names = {name.lower(): name for name in (*_SANDBOX_SETTING_NAMES, *_SCALAR_SETTING_NAMES)}
+    matches = difflib.get_close_matches(key.lower(), names, n=1, cutoff=0.8)
+    if matches and key not in names.values():
+        _log.warning("%s has the unknown key %r, which has no effect. Did you mean %r?", file, key, names[matches[0]])
 
 
 def parse_launcher(text: object, source: str) -> tuple[str, ...]:

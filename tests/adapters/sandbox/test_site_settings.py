@@ -50,6 +50,22 @@ def test_invalid_cluster_settings_are_refused(tmp_path, settings, error):
         _ = make_runner(tmp_path, settings).launcher_command
 
 
+@pytest.mark.parametrize(
+    ("settings", "suggestion"),
+    [
+        ('launchr = "srun"', "launcher"),
+        ('sandbox_engine = "apptainer"', "sandboxEngine"),
+        ("rank = 4", "ranks"),
+        ('sandboxlimits.memory = "1 GiB"', "sandboxLimits"),
+        ('rank.column = "Rank"\ndecimal = ","\nranks = 1', None),
+    ],
+)
+def test_a_misspelled_setting_is_reported_once(tmp_path, caplog, settings, suggestion):
+    runner = make_runner(tmp_path, settings)
+    assert (runner.rank_count, runner.launcher_command) == (1, ())
+    assert [message.split("Did you mean ")[1] for message in caplog.messages] == [f"{suggestion!r}?"] * bool(suggestion)
+
+
 def test_the_founders_files_cannot_choose_the_launcher(tmp_path):
     runner = make_runner(tmp_path, 'launcher = "env"')
     (tmp_path / "program").mkdir()
