@@ -178,16 +178,14 @@ def _reuse_earlier_download(model: PretrainedModel, file: PretrainedFile, cache:
 
 def _obtain_verified_file(model: PretrainedModel, file: PretrainedFile, staging: Path) -> Path:
     with _hub_requests(model.name):
-        from huggingface_hub import hf_hub_download, try_to_load_from_cache
+        from huggingface_hub import get_hf_file_metadata, hf_hub_url, try_to_load_from_cache
 
         own_copy = try_to_load_from_cache(model.name, file.path, revision=model.revision)
         # The copy is what gets verified, because other programs can change the user's cache at any time.
         if isinstance(own_copy, str) and _matches(copy := Path(shutil.copyfile(own_copy, staging / "copy")), file):
             return copy
-        offered = hf_hub_download(
-            model.name, file.path, revision=model.revision, endpoint=hub_url(), cache_dir=staging, dry_run=True
-        )
-        if offered.file_size == file.size:  # The site has approved only the listed size.
+        url = hf_hub_url(model.name, file.path, revision=model.revision, endpoint=hub_url())
+        if get_hf_file_metadata(url, endpoint=hub_url()).size == file.size:  # The site has approved only the listed size.
             path = _download(model.name, model.revision, file.path, staging)
             if _matches(path, file):
                 return path
@@ -247,12 +245,13 @@ def _hub_requests(name: str) -> Iterator[None]:
             f"{host} has no public model named {name}.",
             f"Check the name. The names of timm's models start with timm/. For a private model, {login_hint}",
         ) from None
-    except (errors.RevisionNotFoundError, errors.RemoteEntryNotFoundError):
-        raise ConfigError(
-            f"{host} does not have the requested revision of {name}, or lacks one of its files.",
-            "Check the revision. If you use a mirror, check that it has this revision.",
-        ) from None
     except Exception as error:  # The errors of the HTTP client and of the native download client share no base class.
+        is_missing = isinstance(error, errors.RevisionNotFoundError | errors.EntryNotFoundError)
+        if is_missing and not isinstance(error, errors.LocalEntryNotFoundError):
+            raise ConfigError(
+                f"{host} does not have the requested revision of {name}, or lacks one of its files.",
+                "Check the revision. If you use a mirror, check that it has this revision.",
+            ) from None
         if os.strerror(errno.ENOSPC) in str(error) or getattr(error, "errno", None) == errno.EDQUOT:
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC), getattr(error, "filename", None)) from error
         cause = error.__cause__ if isinstance(error, errors.LocalEntryNotFoundError) and error.__cause__ else error
