@@ -162,7 +162,7 @@ bench: $(VENV) $(NODE) ## how long a round, transfers and merges take, e.g. make
 	$(BIN)/python -m benchmarks.speed.merge
 	$(BIN)/python -m benchmarks.speed.round $(ARGS)
 
-bench-compare: $(VENV) $(NODE) $(HIVEMIND) ## a round beside hivemind's all-reduce, in turns, e.g. make bench-compare ARGS="--rate 100"
+bench-compare: $(VENV) $(if $(findstring --against,$(ARGS)),$(MIGRATION),$(NODE) $(HIVEMIND)) ## a round beside hivemind's all-reduce, or beside other systems with ARGS="--against flower nvflare"
 	$(if $(findstring --learning,$(ARGS)),@tools/system-packages fashion-mnist)
 	$(BIN)/python -m benchmarks.speed.compare $(ARGS)
 

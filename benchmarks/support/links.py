@@ -147,6 +147,17 @@ class Links:
             if ctypes.CDLL(None, use_errno=True).setns(network.fileno(), 0):
                 raise OSError(ctypes.get_errno(), "cannot enter a network namespace")
 
+    def processes(self, *hosts: int) -> list[int]:
+        """Return the IDs of the processes that run on `hosts`, including those whose parents have exited."""
+        holders = {self._holders[index].pid for index in hosts}
+        networks = {os.readlink(f"/proc/{pid}/ns/net") for pid in holders}
+        found = []
+        for pid in {int(name) for name in os.listdir("/proc") if name.isdigit()} - holders:
+            with contextlib.suppress(OSError):  # The process has exited, or belongs to another user.
+                if os.readlink(f"/proc/{pid}/ns/net") in networks:
+                    found.append(pid)
+        return found
+
     def bytes_in(self) -> list[int]:
         """What each host has received so far, of all layers above Ethernet's frame check.
 

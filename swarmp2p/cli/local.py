@@ -747,9 +747,9 @@ SUBPACKAGE_BY_BENCHMARK = {
 def bench_command(kind: str, arguments: tuple[str, ...]) -> None:
     """Run benchmarks of rounds, transfers and aggregation rules.
 
-    `round` times a training round among real peers, and `compare` compares it with hivemind. `transfer` compares file
-    transfers with plain TLS, and `merge` times the aggregation rules. `privacy` measures what updates reveal about
-    members' data.
+    `round` times a training round among real peers, and `compare` compares it with hivemind, Flower or NVIDIA FLARE.
+    `transfer` compares file transfers with plain TLS, and `merge` times the aggregation rules. `privacy` measures what
+    updates reveal about members' data.
 
     Each benchmark has its own options. For example, see `swarmp2p bench round --help`.
 

@@ -4,6 +4,9 @@ Both are timed from "all tensors ready" to "all hold the result", on warm connec
 peer is on a host of its own, one of ours and one of hivemind's on each. Ours includes publishing under a CID, the chain,
 and with f > 0 that every slice is computed by f others too; hivemind's includes finding the group, which is shown by itself
 as well. While one runs, the other's processes wait.
+
+With --against, the benchmark instead compares whole deployments of swarmp2p, Flower and NVIDIA FLARE on limited links. It
+measures their round time, their memory, and their recovery when the coordinating host is killed.
 """
 
 import argparse
@@ -25,6 +28,7 @@ from benchmarks.speed.compare.averagers import (
     Reduced,
     running_hivemind,
 )
+from benchmarks.speed.compare.deployments import report
 from benchmarks.speed.primitives import Primitives, measure, show_bound
 from benchmarks.speed.round import show_links
 from benchmarks.support.links import Links, add_options, links_for
@@ -33,6 +37,7 @@ from benchmarks.support.processes import Bystanders, cpu_seconds, wait_until_qui
 
 CASES = (Setting(mib=100, f=0), Setting(mib=100, f=1), Setting(mib=10, f=0))
 LINKED_CASES = (*(Setting(mib=25, wire=wire) for wire in ("plain", "int8", "int4")), Setting(mib=25, f=1, wire="int4"))
+TURNS = 7
 IDLE = 4.0
 """Seconds for which all wait, at the end, to see what waiting costs."""
 
@@ -170,7 +175,11 @@ def main() -> None:
         choices=COMPRESSION,
         help="of ours; default: plain, and with --rate also int8 and int4. hivemind compresses to as few bits as it can, 8",
     )
-    parser.add_argument("--turns", type=int, default=7, help=f"that count, after {WARM_UP} to warm up")
+    parser.add_argument(
+        "--turns",
+        type=int,
+        help=f"timed rounds; default: {TURNS} after {WARM_UP} to warm up, or {report.DEFAULT_ROUNDS} with --against",
+    )
     parser.add_argument("--early", action="store_true", help="let hivemind find its groups before the time begins")
     add_options(parser)
     parser.add_argument(
@@ -180,9 +189,29 @@ def main() -> None:
     parser.add_argument(
         "--seed", type=int, default=0, help="with --learning: of the members' parts and the first model"
     )
-    parser.add_argument("--patience", type=float, default=600, help="with --learning: seconds for each way at most")
+    parser.add_argument(
+        "--patience",
+        type=float,
+        default=600,
+        help="time limit in seconds for each way of --learning, or each step of --against",
+    )
+    parser.add_argument(
+        "--against", nargs="+", choices=report.BASELINES,
+        help=f"systems to run instead of hivemind; default: {report.DEFAULT_MIB} MiB at {report.DEFAULT_MBIT} Mbit/s",
+    )  # fmt: skip
+    parser.add_argument("--only", choices=["rounds", "restart"], help="with --against: run only this test")
+    parser.add_argument(
+        "--server-rate", type=float, metavar="MBIT",
+        help="with --against: give the coordinator its own host with this rate, instead of the first member's host",
+    )  # fmt: skip
     parser.add_argument("--json", action="store_true")
     args = parser.parse_args()
+    if args.against:
+        report.run(args)
+        return
+    if args.only or args.server_rate is not None:
+        parser.error("--only and --server-rate need --against.")
+    args.turns = TURNS if args.turns is None else args.turns
     if not PYTHON.exists():
         sys.exit("error: hivemind is not here. Install it with: tools/hivemind python3")
     if args.learning is not None:
