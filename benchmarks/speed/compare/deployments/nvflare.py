@@ -3,6 +3,7 @@
 import json
 import os
 import shutil
+from typing import Any
 
 from benchmarks.speed.compare.deployments.deployment import APPS, PROGRAMS, Deployment
 
@@ -37,7 +38,7 @@ class NVFlare(Deployment):
             "MALLOC_ARENA_MAX": "4",
             "PATH": f"{PROGRAMS}{os.pathsep}{os.environ['PATH']}",
         }
-        participants = [
+        participants: list[dict[str, Any]] = [
             {"name": "server", "type": "server", "default_host": self.address, "fed_learn_port": PORT},
             {"name": ADMINISTRATOR, "type": "admin", "role": "project_admin"},
             *({"name": f"site-{member}", "type": "client"} for member in range(self.workload.members)),

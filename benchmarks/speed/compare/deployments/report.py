@@ -32,7 +32,7 @@ def run(args: argparse.Namespace) -> None:
     """Run the comparison. Exit with an error if a system fails, or if a ratio misses a bound that applies."""
     scenario = _read_scenario(args)
     versions = _installed_versions()
-    systems = [Swarm, *(BASELINES[name] for name in dict.fromkeys(args.against))]
+    systems: list[type[Deployment]] = [Swarm, *(BASELINES[name] for name in dict.fromkeys(args.against))]
     log = partial(print, file=sys.stderr if args.json else sys.stdout, flush=True)
     rounds: list[Rounds] = []
     restarts: list[Restart] = []
