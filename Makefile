@@ -166,6 +166,11 @@ bench-compare: $(VENV) $(if $(findstring --against,$(ARGS)),$(MIGRATION),$(NODE)
 	$(if $(findstring --learning,$(ARGS)),@tools/system-packages fashion-mnist)
 	$(BIN)/python -m benchmarks.speed.compare $(ARGS)
 
+.PHONY: bench-folder
+bench-folder: $(VENV) $(NODE) ## a project folder's round, disk and memory beside the bare engine's; fails above a bound; ARGS="--mib 2048"
+	@tools/system-packages bubblewrap
+	$(BIN)/python -m benchmarks.speed.folder $(ARGS)
+
 bench-chain: $(VENV) ## many members on the embedded chain, or many rounds, e.g. make bench-chain ARGS="--peers 3 --rounds 1000"
 	$(BIN)/python -m benchmarks.speed.many_rounds $(ARGS)
 
