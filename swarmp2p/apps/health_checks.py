@@ -31,6 +31,8 @@ from swarmp2p.dataplane.network.addresses import host_and_port
 from swarmp2p.dataplane.network.interface import NetworkStatus, Target
 from swarmp2p.dataplane.network.peer_ids import create_member_tls_certificate
 from swarmp2p.dataplane.relay.routes import format_host_port_and_proxy, proxy_url_for, start_tls
+from swarmp2p.ml.merge.apply_rules import mixes_local_weights_into_merged, parse_model_adoption_rule
+from swarmp2p.ml.merge.registry import rule_from_id
 from swarmp2p.peer.connectivity import explain_unreachable_members, explain_why_no_member_is_connected
 from swarmp2p.peer.round_log import describe_membership_expiry
 from swarmp2p.peer.status import read_fresh_status
@@ -39,6 +41,8 @@ CONNECT_TIMEOUT = 5.0
 """Seconds to wait for each port to accept a connection."""
 APPROX_GAS_PER_ROUND = 100_000
 """The approximate amount of gas that a member pays for in one round."""
+OTHER_FILES_BYTES = 50 * 10**6
+"""The disk space to allow for a node's journal, its record of the chain and the bytecode of its training script."""
 _CHECK_DISPLAY_NAMES = {"confined": "sandbox", "program": "script"}
 """The terminal labels of the checks whose names in the JSON output are frozen."""
 
@@ -97,13 +101,33 @@ async def run_health_checks(manifest: Manifest, home: Path, on_result: Callable[
         on_result(CheckResult("chain", error.args[0], (error.hint,)))
 
 
+def estimate_peak_disk_bytes(manifest: Manifest) -> int:
+    """Return the disk space that a member of the swarm may need, without its data, packages and results."""
+    try:
+        rule = rule_from_id(manifest.rule)
+        heads, is_plain = rule.heads, rule.wire.plain
+    except ConfigError:  # A rule from another package may not be installed yet.
+        heads, is_plain = 1, False
+    apply_rule = parse_model_adoption_rule(manifest.apply)
+    models = 3  # The latest model, the best model and the model that is being merged.
+    models += max(0, 2 * max(heads, apply_rule.heads) - 1)  # The predecessors of the latest and the best model.
+    models += 1  # A new file that arrives before the one that it replaces is deleted.
+    if not is_plain:
+        models += 3  # The weights before they are encoded or masked, and two compression residuals.
+    if apply_rule.heads or mixes_local_weights_into_merged(apply_rule):
+        models += 2  # The local weights, and the result of mixing them with the merged model.
+    if manifest.program is not None:
+        models += 2  # The initial model, and the copy of a model that a cluster job receives.
+    return models * manifest.size + manifest.initial_members * manifest.update_size + OTHER_FILES_BYTES
+
+
 def check_disk_space(manifest: Manifest, home: Path) -> CheckResult:
     """Check that the disk that holds the peer's directory `home` has enough free space for the swarm's models and
     updates.
     """
     path = expand_user(home).absolute()
     free = shutil.disk_usage(next(ancestor for ancestor in (path, *path.parents) if ancestor.exists())).free
-    needed = (manifest.initial_members + 3) * max(manifest.size, manifest.update_size)
+    needed = estimate_peak_disk_bytes(manifest)
     message = f"{free // 10**6:,} MB free, about {needed // 10**6 + 1:,} MB needed"
     hint = "Free up disk space, or use a home directory on another disk."
     return CheckResult("disk", message, () if free > needed else (hint,))

@@ -9,9 +9,10 @@ import pytest
 import trio
 
 from swarmp2p import BlockingSwarmPeer
-from swarmp2p.apps.health_checks import CheckResult, run_health_checks
+from swarmp2p.apps.health_checks import CheckResult, estimate_peak_disk_bytes, run_health_checks
 from swarmp2p.common.identity import Key
 from swarmp2p.control.terms.manifest_file import load_manifest
+from swarmp2p.ml.merge.registry import rule_from_draft
 from swarmp2p.testing.local_swarm import LocalSwarm, local_swarm
 from tests.cli.in_process import swarmp2p
 
@@ -74,3 +75,17 @@ def test_a_chain_that_does_not_answer_is_the_last_that_is_said(tmp_path: Path, c
     assert list(silent) == ["disk", "chain"]
     assert "Cannot reach any blockchain node" in silent["chain"].said
     assert silent["chain"].mends
+
+
+def test_the_disk_estimate_covers_a_project_folder_and_grows_with_the_rule(tmp_path: Path, chain_url: str) -> None:
+    with local_swarm({"w": np.zeros(3, np.float32)}, ["alice", "bob"], folder=tmp_path, rpc=chain_url) as swarm:
+        terms = replace(load_manifest(swarm.manifest), size=10**12, update_size=10**12, initial_members=2)
+
+    def models(**changes: object) -> int:
+        return estimate_peak_disk_bytes(replace(terms, **changes)) // 10**12
+
+    assert models() == 6
+    assert models(program="a script") == 8  # `make bench-folder` measures 6, and a cluster job needs one more.
+    assert models(initial_members=5) == 9
+    assert models(rule=rule_from_draft("weighted_mean;wire=int8").id, update_size=10**12 // 4) > models()
+    assert models(rule="not_installed/1") > models()
