@@ -135,7 +135,7 @@ def test_one_that_writes_where_it_must_not(folder: ProjectDir, place: str) -> No
 )
 def test_one_that_answers_with_something_else_than_a_model(folder: ProjectDir, made: str, says: str) -> None:
     (folder / "data/own.toml").write_text('sandboxLimits.fileSize = "8 TiB"')
-    lines = f"script_api.write_weights_with_framework_metadata = lambda weights, path, **_: [os.unlink(path), {made}]"
+    lines = f"script_api.write_weights_with_framework_metadata = lambda weights, path, **_: {made}"
     with pytest.raises(LearnerFailed, match=says):
         tried(folder, lines.replace("KEY", repr(str(folder / "me/key"))))
 

@@ -44,7 +44,7 @@ async def test_no_weight_file_of_the_script_remains_while_a_member_waits_to_mask
 
     with closing(TrainingScriptProxyLearner(start, scratch, terms)) as script:
         first = {name: np.array(value) for name, value in read_weights(script.get_weights()).items()}
-        assert len([*scratch.rglob("given*")]) == 2
+        assert len([*scratch.rglob("given*")]) == 1
         rule = "weighted_mean;range=8.0;top=10;wire=masked"
         async with open_memory_swarm(first, ["a", "b", "c"], rounds=2, folder=tmp_path / "homes", rule=rule) as swarm:
             with trio.fail_after(120):

@@ -40,8 +40,12 @@ class ArrayDictModel(LoopModel):
 
     def get_weights(self) -> dict[str, NDArray[Any]]:
         """Return copies of the arrays, by name."""
+        return {name: array.copy("K") for name, array in self.view_weights().items()}
+
+    def view_weights(self) -> dict[str, NDArray[Any]]:
+        """Return the arrays by name, without copying them."""
         self._warn_if_unchanged()
-        return {name: np.array(value) for name, value in self.weights.items()}
+        return {name: np.asarray(value) for name, value in self.weights.items()}
 
     def _warn_if_unchanged(self) -> None:
         """Warn if training did not change an array, which suggests that the script trains a copy outside the dict.

@@ -149,6 +149,10 @@ class TorchModel:
         """Return CPU copies of the shared tensors, by name."""
         return self.describe_weights({name: tensor.to("cpu", copy=True) for name, tensor in self.gather_tensors()})
 
+    def view_weights(self) -> dict[str, torch.Tensor]:
+        """Return the shared tensors by name, on their device and without copying them."""
+        return self.describe_weights(dict(self.gather_tensors()))
+
     def gather_tensors(self) -> Iterator[tuple[str, torch.Tensor]]:
         """Yield each shared tensor with its name, on its device. Sharded tensors are gathered one at a time."""
         state = self._module.state_dict()

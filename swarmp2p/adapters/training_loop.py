@@ -43,7 +43,8 @@ PostTrainingParticipationMode: TypeAlias = Literal["active", "snapshot", "inacti
 class LoopModel(Protocol):
     """The interface through which `TrainingLoop` accesses a framework's model.
 
-    All methods are called in the training thread.
+    All methods are called in the training thread. A class may also define `view_weights`, which returns the same tensors
+    as `get_weights` without copying them. A project's training script then needs no second copy of its model.
     """
 
     def get_weights(self) -> Mapping[str, Any]:
@@ -274,12 +275,22 @@ class TrainingThreadProxyLearner:
         """Return the weights to submit, which are the saved final weights if there are any, or else the model's."""
         return self._call_in_training_thread(self._read_update_weights)
 
-    def _read_update_weights(self) -> Mapping[str, Any]:
+    def read_weights_in_place(self, read: Callable[[Mapping[str, Any]], None]) -> None:
+        """Call `read` with the weights that `get_weights` would return, but without copying them if the model allows it.
+
+        The call runs in the training thread, so the weights cannot change in the meantime.
+        """
+        # An inherited `view_weights` is not used, because a subclass may have changed what `get_weights` returns.
+        view = getattr(self._model, "view_weights", None) if "view_weights" in vars(type(self._model)) else None
+        self._call_in_training_thread(lambda: read(self._read_update_weights(view)))
+
+    def _read_update_weights(self, read: Callable[[], Mapping[str, Any]] | None = None) -> Mapping[str, Any]:
         self.before_update()
         final_weights = self._final_weights
         if self._end_mode != "snapshot":
             self._final_weights = None
-        return self._description.with_weights(self._model.get_weights() if final_weights is None else final_weights)
+        weights = (read or self._model.get_weights)() if final_weights is None else final_weights
+        return self._description.with_weights(weights)
 
     def untrained(self) -> Collection[str] | None:
         """Return the names of the tensors that no optimizer trains, such as running statistics, or `None` if the model

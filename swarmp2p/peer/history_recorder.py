@@ -19,6 +19,7 @@ from swarmp2p.core.errors import ChainUnreachable, SwarmError
 from swarmp2p.core.types import Phase
 from swarmp2p.dataplane.relay.rpc_proxy import MEMBER_REQUEST_BURST_SIZE, MEMBER_REQUESTS_PER_SECOND
 from swarmp2p.peer.context import Context
+from swarmp2p.peer.round.retention import LARGE_MODEL_BYTES
 
 RECORD_INTERVAL = 2.0
 """The shortest time in seconds between two reads of the chain while the swarm is running."""
@@ -92,8 +93,12 @@ class HistoryRecorder:
                 await trio.sleep(delay)
             else:
                 delay = RECORD_INTERVAL
+                ctx.notify_change()  # The previous model is no longer pinned, so it may be deleted.
                 # The stop and the final reports are recorded at once, because the chain's host may exit soon after.
-                await ctx.wait_for_view(self._is_stopped, delay)
+                await ctx.wait_for_view(lambda: self._is_stopped() or self._pins_large_outdated_model(), delay)
+
+    def _pins_large_outdated_model(self) -> bool:
+        return self._ctx.config.size >= LARGE_MODEL_BYTES and self._ctx.view.head not in self._ctx.recorded_heads
 
     async def complete(self) -> None:
         """Record the stop and the final reports that have arrived, waiting at most `COMPLETION_TIMEOUT`."""

@@ -13,12 +13,13 @@ from dataclasses import dataclass
 from functools import cache, partial
 from importlib import metadata
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Protocol, TypeVar, runtime_checkable
+from typing import IO, TYPE_CHECKING, Any, Protocol, TypeVar, runtime_checkable
 
 import trio
 
 from swarmp2p.common.tracebacks import strip_library_frames
 from swarmp2p.core.errors import ConfigError, LearnerFailed, SwarmError
+from swarmp2p.core.tensor_schema import ModelFileSchema
 from swarmp2p.core.types import Digest
 from swarmp2p.ml.privacy.budget import Budget, resolve_privacy_budget
 
@@ -127,6 +128,26 @@ class Learner(Protocol):
         """
 
 
+@runtime_checkable
+class StreamingLearner(Protocol):
+    """The additional methods of a learner in another process, which spare the peer the file of `get_weights`.
+
+    Such a learner receives merged models as files.
+    """
+
+    def require_matching_model(self, schema: ModelFileSchema) -> None:
+        """Raise `SchemaMismatch` if the learner's tensors, columns, classes or vocabulary differ from those of `schema`."""
+
+    def write_weights_into(
+        self, file: IO[bytes], schema: ModelFileSchema, on_chunks: Callable[[int, memoryview], object]
+    ) -> None:
+        """Write the current weights to `file`, with the header and the layout of `schema`.
+
+        `on_chunks` receives the index of a chunk and the bytes of consecutive chunks before they are written. If the
+        learner's process is restarted, the calls begin again with chunk 0.
+        """
+
+
 def validate_learner(learner: object, name: str) -> None:
     """Check that `learner` implements the `Learner` protocol. `name` identifies it in error messages.
 
@@ -230,6 +251,8 @@ class LearnerThread:
         """The digest of the model that was last loaded into the learner, and the number of merges that produced it."""
         self.has_trained_weights = False
         """Whether the learner has trained since a model was last loaded into it."""
+        self.has_linked_local_model = False
+        """Whether the file of the last update's weights is already kept as the local model for the final evaluation."""
         self.unpublished_base: Digest | None = None
         """The model from which the learner has trained batches that are not yet part of an update."""
         self._unpublished_batches = 0

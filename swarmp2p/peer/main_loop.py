@@ -205,6 +205,8 @@ class PeerMainLoop:
         wanted = update_state_and_decide_actions(ctx, self._messages.inbox)
         if not ctx.trains:
             wanted = tuple(action for action in wanted if not isinstance(action, act.TRAINING_ACTIONS))
+        if self._retention.has_large_unpinned_model():
+            tasks.allow_repeat(act.Keep)
         with trio.move_on_after(max(0.0, tasks.reconcile(wanted) - ctx.monotonic_time())):
             await changed.wait()
 

@@ -8,6 +8,7 @@ from typing import IO
 
 import trio
 
+from swarmp2p.common.files import open_atomic_write
 from swarmp2p.control.chain.interface import Control
 from swarmp2p.core.chain_view import RoundResult, View
 from swarmp2p.core.config import Config
@@ -20,7 +21,8 @@ from swarmp2p.dataplane.content.interface import ContentStore, PartialFileWithOp
 from swarmp2p.ml.merge.genesis import initial_model_file
 from swarmp2p.ml.merge.quantization import ModelDeltaCodec
 from swarmp2p.ml.merge.rule import Rule
-from swarmp2p.ml.merge.tensors import read_schema
+from swarmp2p.ml.merge.tensors import read_schema, write_weights
+from swarmp2p.peer.learner import Learner, StreamingLearner
 
 
 class ModelCatalog:
@@ -157,6 +159,18 @@ class ModelCatalog:
                 raise SwarmError(f"Round {round_} did not produce an aggregated model.")
             return await self.ancestors(round_, count)
         return [view.head, *await self.ancestors(view.head_round, count - 1)]
+
+
+def save_learner_weights(learner: Learner, path: Path, schema: ModelFileSchema, *, flush: bool = False) -> None:
+    """Write a learner's current weights to a file atomically. Call this in the learner's thread.
+
+    Without `flush`, the file may not be on disk yet when the call returns.
+    """
+    if isinstance(learner, StreamingLearner):
+        with open_atomic_write(path, flush=flush) as file:
+            learner.write_weights_into(file, schema, lambda first, chunks: None)
+    else:
+        write_weights(learner.get_weights(), path, schema)
 
 
 def incomplete_merged_model_name(current: RoundMergeState, excluded: Bitmap) -> str:

@@ -111,6 +111,10 @@ class ActionTaskReconciler(ABC):
                 self._running[action] = self.start_action(action)
         return next_decision_at
 
+    def allow_repeat(self, kind: type[Action]) -> None:
+        """Let a completed action of a type in `RUN_ONCE_ACTIONS` run again if it is still requested."""
+        self._done = {action for action in self._done if not isinstance(action, kind)}
+
     def _prune_state(self, wanted: dict[Action, None], now: float) -> None:
         self._done = {action for action in self._done if action in wanted}
         # A failed action may be requested again shortly. After training yields NaN, for example, the head is loaded

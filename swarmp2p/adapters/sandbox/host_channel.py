@@ -11,8 +11,8 @@ import socket
 import stat
 import tempfile
 import threading
-from collections.abc import Callable
-from contextlib import ExitStack, suppress
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import asdict, dataclass
 from pathlib import Path
 
@@ -34,6 +34,8 @@ from swarmp2p.ml.privacy.ledger import Ledger, LedgerEntry
 from swarmp2p.ml.privacy.run_share import PrivacyDemand, PrivacyShareError, RunShare
 
 COPY_CHUNK_BYTES = 1 << 20
+SOCKET_BUFFER_BYTES = 1 << 21
+"""The send buffer to request for the script's socket, so that the script and the node rarely wait for each other."""
 MAX_SCRIPT_ERROR_LENGTH = 2000
 SUSPICIOUS_SCRIPT_STOPPED_HINT = (
     "The script was stopped, because scripts that use swarmp2p normally never do this. Review its code, and "
@@ -175,6 +177,20 @@ ModelExporter = Callable[[str, Path], object]
 """A function that writes the `"best"` or the `"head"` model to a file."""
 
 
+def replace_with_link_or_copy(source: Path, path: Path, *, may_link: bool) -> None:
+    """Give `path` the content of `source`, as a hard link if `may_link` is true and the file system allows it.
+
+    An earlier file at `path` is never overwritten, because a script's arrays may be memory-mapped from it.
+    """
+    path.unlink(missing_ok=True)  # Renaming onto an existing file would make ext4 wait for the disk.
+    if may_link:
+        with suppress(OSError):
+            os.link(source, path)
+            return
+    with source.open("rb") as original, open_atomic_write(path, flush=False) as copy:
+        shutil.copyfileobj(original, copy, COPY_CHUNK_BYTES)
+
+
 def exchange_directories(folder: Path) -> tuple[Path, Path]:
     """Return the directory that a script reads and the one that it writes, given the directory of its channel."""
     return folder / "read", folder / "written"
@@ -192,12 +208,17 @@ class TrainingScriptIpcChannel:
         export: The function that writes a merged model when the script requests one.
     """
 
+    is_local = True
+    """Whether the script runs on this machine, so that its socket is fast and it sees files that are not flushed yet."""
+
     def __init__(self, folder: Path, terms: str, ledgers: PrivacyLedgerService, export: ModelExporter) -> None:
         self.folder, (self.input_dir, self.output_dir) = folder, exchange_directories(folder)
         self.input_dir.mkdir(parents=True)
         self.output_dir.mkdir()
         (self.input_dir / SWARM_SETTINGS_FILE).write_text(terms, encoding="utf-8")
         (peer_client, script_server), (peer_server, script_client) = socket.socketpair(), socket.socketpair()
+        with suppress(OSError):  # macOS refuses a size above its limit, where Linux reduces it.
+            script_server.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, SOCKET_BUFFER_BYTES)
         self.script_sockets = script_server, script_client
         self.connection, self._server_connection = JsonLinesSocket(peer_client), JsonLinesSocket(peer_server)
         self.ledgers, self._export = ledgers, export
@@ -245,17 +266,30 @@ class TrainingScriptIpcChannel:
             self._export({"best": "best", "head": "head"}[request["model"]], self.input_dir / EXPORTED_MODEL_FILE)
         return {}
 
-    def send_file(self, path: Path, name: str) -> None:
-        """Copy a file into the script's input directory under `name`.
+    def send_file(self, path: Path, name: str, *, is_immutable: bool = False) -> None:
+        """Put a file into the script's input directory under `name`.
 
-        An earlier file of that name is replaced and not overwritten, because the script's arrays may be memory-mapped
-        from it.
+        A file that `is_immutable` is hard-linked instead of copied. The sandbox mounts the directory read-only, so the
+        script can neither write to the file, nor change its permissions, nor link it into a writable directory.
         """
-        with path.open("rb") as source, open_atomic_write(self.input_dir / name, flush=False) as copy:
-            shutil.copyfileobj(source, copy, COPY_CHUNK_BYTES)
+        replace_with_link_or_copy(path, self.input_dir / name, may_link=is_immutable and self.is_local)
 
     def copy_output(self, destination: Path, max_bytes: int) -> None:
         """Copy the script's output file to `destination`, so that nothing reads a file that the script controls.
+
+        The errors are those of `open_output`.
+        """
+        with self.open_output(max_bytes) as (handle, size):
+            destination.unlink(missing_ok=True)
+            with open_atomic_write(destination, flush=False) as file:
+                for offset in range(0, size, COPY_CHUNK_BYTES):
+                    file.write(os.pread(handle, min(COPY_CHUNK_BYTES, size - offset), offset))
+
+    @contextmanager
+    def open_output(self, max_bytes: int) -> Iterator[tuple[int, int]]:
+        """Yield the descriptor and the size of the script's output file, and delete the file afterward.
+
+        The script can still change the file, so each byte must be read only once.
 
         Raises:
             LearnerFailed: If the output is not a regular file with a single link, or is larger than `max_bytes`.
@@ -285,11 +319,11 @@ class TrainingScriptIpcChannel:
                     "A swarm's model architecture is fixed by its initial model. To train a larger model, "
                     "create a new swarm.",
                 )
-            with open_atomic_write(destination, flush=False) as file:
-                for offset in range(0, status.st_size, COPY_CHUNK_BYTES):
-                    file.write(os.pread(handle, min(COPY_CHUNK_BYTES, status.st_size - offset), offset))
+            yield handle, status.st_size
         finally:
             os.close(handle)
+            with suppress(OSError):
+                (self.output_dir / SCRIPT_OUTPUT_TENSORS_FILE).unlink()
 
     def wait_until_launched(self) -> None:
         """Wait without a timeout until the script's process is about to start, or never will."""

@@ -1,13 +1,14 @@
 """The protocol between a peer and its training script: one JSON object per line, over two socket pairs.
 
 On the first pair, the peer sends requests and the script answers. Models are exchanged as files in two directories, one
-of which is read-only for the script.
+of which is read-only for the script. Only updates go through the socket itself (see `weights_transfer`).
 
     ```text
     (at startup)                      {"has": ["belongs_to", …], "budget": …, "packages": {"torch": "2.9.0", …}}
     {"do": "train", "batches": 20}    {"batches": 20, "finished": false}
     {"do": "weigh"}                   {"weight": 310}
     {"do": "give"}                    {"privacy": …}, with the weights in OUTPUT_FILE
+    {"do": "stream", "tensors": […]}  the bytes of the weights' header and of these tensors, and then {"privacy": …}
     {"do": "take"}                    {}, after loading MERGED_MODEL_FILE
     {"do": "judge"}                   {"metrics": {"accuracy": 0.91}}; with "classes", the cases are in OUTPUT_FILE
     {"do": "predict"}                 {"classes": […] or null}, with predictions for ROWS_FILE in OUTPUT_FILE; or {}
@@ -71,9 +72,13 @@ class JsonLinesSocket:
             ChannelClosedError: If the connection is closed.
             TimeoutError: If sending takes more than `timeout` seconds.
         """
+        self.send_bytes(json.dumps(message).encode() + b"\n", timeout)
+
+    def send_bytes(self, data: bytes | memoryview, timeout: float | None = None) -> None:
+        """Send raw bytes, for which the other end calls `receive_into`. The errors are those of `send`."""
         try:
             self._sock.settimeout(timeout)
-            self._sock.sendall(json.dumps(message).encode() + b"\n")
+            self._sock.sendall(data)
         except TimeoutError:
             raise
         except OSError:
@@ -91,7 +96,8 @@ class JsonLinesSocket:
         while (end := self._buffer.find(b"\n")) < 0:
             if len(self._buffer) > MAX_JSON_LINE_BYTES:
                 raise ValueError("the JSON message exceeds the maximum line length")
-            self._buffer += self._receive_chunk(deadline)
+            chunk = memoryview(bytearray(1 << 16))
+            self._buffer += chunk[: self._receive_some(chunk, deadline)]
         line, self._buffer = self._buffer[:end], self._buffer[end + 1 :]
         try:
             message = parse_untrusted_json(line)
@@ -101,19 +107,32 @@ class JsonLinesSocket:
             raise ValueError("the message is not a JSON object")
         return message
 
-    def _receive_chunk(self, deadline: float | None) -> bytes:
+    def receive_into(self, target: memoryview, deadline: float) -> None:
+        """Fill `target` with the next raw bytes.
+
+        Raises:
+            ChannelClosedError: If the connection is closed.
+            TimeoutError: If the bytes have not arrived when `time.monotonic()` reaches `deadline`.
+        """
+        filled = min(len(target), len(self._buffer))
+        target[:filled] = self._buffer[:filled]
+        del self._buffer[:filled]
+        while filled < len(target):
+            filled += self._receive_some(target[filled:], deadline)
+
+    def _receive_some(self, target: memoryview, deadline: float | None) -> int:
         try:
             self._sock.settimeout(None if deadline is None else max(1e-3, deadline - time.monotonic()))
-            chunk = self._sock.recv(1 << 16)
+            count = self._sock.recv_into(target)
         except TimeoutError:
             raise
         except OSError:
-            chunk = b""
-        if not chunk:
+            count = 0
+        if not count:
             raise ChannelClosedError
         if deadline is not None and time.monotonic() > deadline + 1:  # A trickle of bytes must not extend the deadline.
             raise TimeoutError
-        return chunk
+        return count
 
     def hang_up(self) -> None:
         """Shut down the connection, so that both ends get `ChannelClosedError` even if forked processes share the

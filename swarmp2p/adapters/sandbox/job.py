@@ -71,6 +71,8 @@ class ScriptJob(ReportingScriptChannel):
         ConfigError: If the launcher cannot be started, or another node already has a job for this home directory.
     """
 
+    is_local = False
+
     def __init__(
         self,
         launcher: JobLauncher,

@@ -5,12 +5,13 @@ import math
 import re
 import shutil
 import threading
+import time
 from collections import deque
-from collections.abc import Callable, Mapping
-from contextlib import suppress
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
 from dataclasses import asdict, dataclass, fields
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import IO, Any, TypeVar
 
 from swarmp2p.adapters.sandbox.devices import ScriptDevices, parse_device_report
 from swarmp2p.adapters.sandbox.host_channel import (
@@ -20,11 +21,11 @@ from swarmp2p.adapters.sandbox.host_channel import (
     ScratchDirectory,
     ScriptFailure,
     TrainingScriptIpcChannel,
+    replace_with_link_or_copy,
 )
 from swarmp2p.adapters.sandbox.ipc import (
     MERGED_MODEL_FILE,
     PREDICTION_INPUT_FILE,
-    SCRIPT_OUTPUT_TENSORS_FILE,
     ChannelClosedError,
     JsonIpcMessage,
 )
@@ -35,11 +36,19 @@ from swarmp2p.adapters.sandbox.untrusted_output import (
     mark_model_error_text_as_untrusted,
     sanitize_line,
 )
-from swarmp2p.common.files import open_atomic_write
+from swarmp2p.adapters.sandbox.weights_transfer import (
+    ByteReader,
+    file_reader,
+    receive_header,
+    receive_tensors,
+    require_same_tensors,
+)
+from swarmp2p.common.files import replace_nonatomic
 from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.core.errors import LearnerFailed, SwarmError
+from swarmp2p.core.tensor_schema import ModelFileSchema
 from swarmp2p.ml.merge.mean_kernels import MAX_MERGE_INPUTS
-from swarmp2p.ml.merge.tensors import read_schema, read_weights, require_weights_match_schema
+from swarmp2p.ml.merge.tensors import BeforeChunkWriteCallback, compare_model_metadata, read_schema, read_weights
 from swarmp2p.ml.privacy.budget import Budget
 from swarmp2p.ml.privacy.run_share import PrivacyDemand, RunShare
 from swarmp2p.peer.events import Result, Round
@@ -99,6 +108,7 @@ class TrainingScriptProxyLearner:
         share: The part of the privacy budget that the script may spend, if it runs for a study.
         timeout: Seconds that the script may take to start or to answer one request.
         max_starts: The number of consecutive attempts after which a crashing script is abandoned.
+        store: The directory of the peer's content store. Its files never change, so models in it are not copied.
 
     Raises:
         LearnerFailed: If the script fails. Every method that calls the script can raise this too.
@@ -119,7 +129,9 @@ class TrainingScriptProxyLearner:
         share: RunShare | None = None,
         timeout: float = SCRIPT_RESPONSE_TIMEOUT,
         max_starts: int = MAX_SCRIPT_START_ATTEMPTS,
+        store: Path | None = None,
     ) -> None:
+        self._store = store and store.resolve()
         self._start_script, self._terms, self._ledger_name = start, terms, ledger
         self._timeout, self._max_starts, self._share = timeout, max_starts, share
         self._scratch = ScratchDirectory(scratch)
@@ -223,17 +235,35 @@ class TrainingScriptProxyLearner:
         self._call_with_restarts(self._fetch_weights)
         return self._weights_file
 
+    def require_matching_model(self, schema: ModelFileSchema) -> None:
+        """Raise `SchemaMismatch` if the script's tensors, columns, classes or vocabulary differ from those of `schema`."""
+        self._call_with_restarts(lambda channel: self._check_header(channel, schema))
+
+    def write_weights_into(self, file: IO[bytes], schema: ModelFileSchema, on_chunks: BeforeChunkWriteCallback) -> None:
+        """Write the script's weights straight into `file`, as `StreamingLearner` describes."""
+
+        def transfer(channel: TrainingScriptIpcChannel) -> Exception | None:
+            names = [tensor.name for tensor in schema.tensors]
+            with self._stream_weights(channel, names) if channel.is_local else self._open_weights_file(channel) as read:
+                sent = receive_header(read)
+                with mark_model_error_text_as_untrusted():
+                    require_same_tensors(sent, schema)
+                return receive_tensors(read, sent, schema, file, on_chunks)
+
+        # Diverged weights or a full disk must not stop the script, because a new one would repeat the interval.
+        if (error := self._call_with_restarts(transfer)) is not None:
+            raise error
+
     def delete_weight_files(self) -> None:
-        """Delete the files that `get_weights` produced. The peer calls this if the swarm uses secure aggregation."""
+        """Delete the file that `get_weights` produced."""
         self._weights_file.unlink(missing_ok=True)
-        if self._channel is not None:
-            with suppress(OSError):
-                (self._channel.output_dir / SCRIPT_OUTPUT_TENSORS_FILE).unlink()
 
     def set_weights(self, weights: Path) -> None:
         """Pass a merged model to the script, after switching to a new script if one is scheduled."""
-        with weights.open("rb") as source, open_atomic_write(self._merged_file, flush=False) as copy:
-            shutil.copyfileobj(source, copy)
+        source, incoming = weights.resolve(), self._merged_file.with_suffix(".new")
+        is_immutable = self._store is not None and source.is_relative_to(self._store)
+        replace_with_link_or_copy(source, incoming, may_link=is_immutable)
+        replace_nonatomic(incoming, self._merged_file)
         self._updates, self._batches = self._updates + bool(self._batches), 0
         change, self._pending_change = self._pending_change, None
         if change is None:
@@ -318,8 +348,7 @@ class TrainingScriptProxyLearner:
         return SwarmProgress(self._updates + 1, self._updates, self._terms.max_rounds, self._terms.sync_interval)
 
     def _export_last(self, which: str, path: Path) -> None:
-        with self._merged_file.open("rb") as source, open_atomic_write(path, flush=False) as copy:
-            shutil.copyfileobj(source, copy)
+        replace_with_link_or_copy(self._merged_file, path, may_link=False)
 
     # Requests to the script
 
@@ -382,9 +411,7 @@ class TrainingScriptProxyLearner:
         if self._ledger_owner is not None:
             self._send_request(channel, "belongs_to", arguments=self._ledger_owner)
         if self._merged_file.exists():
-            self._fetch_weights(channel)
-            with mark_model_error_text_as_untrusted():
-                require_weights_match_schema(read_schema(self._merged_file), self._weights_file)
+            self._check_header(channel, read_schema(self._merged_file))
             self._send_merged_model(channel)
         if self._batches:
             self._request_training(channel, self._batches)
@@ -432,13 +459,39 @@ class TrainingScriptProxyLearner:
         return _require_int_in_range(self._send_request(channel, "train", batches=batches)["batches"], 0, batches)
 
     def _fetch_weights(self, channel: TrainingScriptIpcChannel) -> None:
-        spent = self._send_request(channel, "give")["privacy"]
-        channel.copy_output(
-            self._weights_file,
-            self._terms.size + WEIGHTS_FILE_EXTRA_METADATA_BYTES
-            if self._terms.size
-            else shutil.disk_usage(channel.folder).free,
-        )
+        self._record_privacy_spent(self._send_request(channel, "give")["privacy"])
+        channel.copy_output(self._weights_file, self._max_weights_bytes(channel))
+
+    def _max_weights_bytes(self, channel: TrainingScriptIpcChannel) -> int:
+        size = self._terms.size
+        return size + WEIGHTS_FILE_EXTRA_METADATA_BYTES if size else shutil.disk_usage(channel.folder).free
+
+    def _check_header(self, channel: TrainingScriptIpcChannel, schema: ModelFileSchema) -> None:
+        with self._stream_weights(channel, ()) as read:
+            sent = receive_header(read)
+        with mark_model_error_text_as_untrusted():
+            compare_model_metadata(sent.metadata, schema.metadata)  # Names explain a mismatch better than shapes do.
+            require_same_tensors(sent, schema)
+
+    @contextmanager
+    def _stream_weights(self, channel: TrainingScriptIpcChannel, names: Sequence[str]) -> Iterator[ByteReader]:
+        """Ask the script for its header and the tensors `names`, all of which the block must read from the socket."""
+        with self._translate_channel_errors(channel, "give"):
+            channel.before_request()
+            channel.connection.send(self._build_request("stream", tensors=names), self._timeout)
+            deadline = time.monotonic() + self._timeout
+            yield lambda buffer, _: channel.connection.receive_into(buffer, deadline)
+            answer = channel.connection.receive(self._timeout)
+        self.finished = bool(answer["finished"])
+        self._record_privacy_spent(answer["privacy"])
+
+    @contextmanager
+    def _open_weights_file(self, channel: TrainingScriptIpcChannel) -> Iterator[ByteReader]:
+        self._record_privacy_spent(self._send_request(channel, "give")["privacy"])
+        with channel.open_output(self._max_weights_bytes(channel)) as (handle, _):
+            yield file_reader(handle)
+
+    def _record_privacy_spent(self, spent: Any) -> None:
         if spent is not None:
             numbers = {name: float(spent[name]) for name in ("epsilon", "budget", "delta")}
             if all(map(math.isfinite, numbers.values())):
@@ -450,7 +503,7 @@ class TrainingScriptProxyLearner:
                 }
 
     def _send_merged_model(self, channel: TrainingScriptIpcChannel) -> None:
-        channel.send_file(self._merged_file, MERGED_MODEL_FILE)
+        channel.send_file(self._merged_file, MERGED_MODEL_FILE, is_immutable=True)
         self._send_request(channel, "take")
 
     def _build_request(self, command: str, **arguments: Any) -> JsonIpcMessage:
@@ -465,12 +518,18 @@ class TrainingScriptProxyLearner:
     def _exchange(
         self, channel: TrainingScriptIpcChannel, command: str, request: JsonIpcMessage | None = None
     ) -> JsonIpcMessage:
-        """Send `request`, if given, and return the script's next message. A disconnect or a timeout counts as a crash."""
-        try:
+        """Send `request`, if given, and return the script's next message."""
+        with self._translate_channel_errors(channel, command):
             if request is not None:
                 channel.before_request()
                 channel.connection.send(request, self._timeout)
             return channel.connection.receive(self._timeout)
+
+    @contextmanager
+    def _translate_channel_errors(self, channel: TrainingScriptIpcChannel, command: str) -> Iterator[None]:
+        """Treat a disconnect or a timeout during the request `command` as a crash of the script."""
+        try:
+            yield
         except ChannelClosedError:
             raise _ScriptCrashError(
                 ScriptFailure("The training script was stopped because its learner was closed.", "", False)

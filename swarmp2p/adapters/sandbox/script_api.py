@@ -36,6 +36,7 @@ from swarmp2p.adapters.sandbox.ipc import (
 from swarmp2p.adapters.sandbox.prediction import PredictFunction, handle_prediction_request
 from swarmp2p.adapters.sandbox.proxy_learner import SwarmProgress
 from swarmp2p.adapters.sandbox.training_state import TRAINING_STATE_DIR, TrainingStateKeeper, require_restorable
+from swarmp2p.adapters.sandbox.weights_transfer import send_weights
 from swarmp2p.common.files import open_atomic_write
 from swarmp2p.common.project_dir import DATA_DICTIONARY_FILE, RESULTS_DIR, TRAINING_SCRIPT_DIR, ProjectDir
 from swarmp2p.common.study_parameters import load_script_parameters
@@ -46,6 +47,7 @@ from swarmp2p.core.errors import ConfigError, SwarmError
 from swarmp2p.core.types import Phase
 from swarmp2p.ml.merge.tensors import (
     ArrayFramework,
+    Weights,
     detect_array_framework,
     read_weights,
     validate_model_output_path,
@@ -352,15 +354,12 @@ class ScriptSidePeerProxy:
                 return {
                     "weight": parse_integer_option("weight", self._weight() if callable(self._weight) else self._weight)
                 }
-            case "give":
+            case "give" | "stream":
                 self._context.state_keeper.save()
-                weights, list_untrained = learner.get_weights(), getattr(learner, "untrained", None)
-                self._weights_kind = weights if isinstance(weights, Path) else detect_array_framework(weights)
-                write_weights_with_framework_metadata(
-                    weights,
-                    connection.output_dir / SCRIPT_OUTPUT_TENSORS_FILE,
-                    untrained=list_untrained() if callable(list_untrained) else None,
-                )
+                if callable(read_in_place := getattr(learner, "read_weights_in_place", None)):
+                    read_in_place(lambda weights: self._hand_over(weights, request))
+                else:
+                    self._hand_over(learner.get_weights(), request)
                 spent = getattr(learner, "privacy_spent", None)
                 return {"privacy": spent() if callable(spent) else None}
             case "take":
@@ -385,6 +384,18 @@ class ScriptSidePeerProxy:
             case name if callable(method := getattr(learner, name, None)):
                 method(*request["arguments"])
         return {}
+
+    def _hand_over(self, weights: Weights, request: JsonIpcMessage) -> None:
+        connection, list_untrained = self._context.connection, getattr(self._learner, "untrained", None)
+        self._weights_kind = weights if isinstance(weights, Path) else detect_array_framework(weights)
+        if request["do"] == "stream":
+            send_weights(weights, request["tensors"], connection.incoming.send_bytes)
+        else:
+            write_weights_with_framework_metadata(
+                weights,
+                connection.output_dir / SCRIPT_OUTPUT_TENSORS_FILE,
+                untrained=list_untrained() if callable(list_untrained) else None,
+            )
 
     def _evaluate(self) -> JsonIpcMessage:
         name, returned = self._context.terms.metric.name, self._learner.evaluate()

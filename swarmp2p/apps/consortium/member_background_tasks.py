@@ -35,7 +35,7 @@ from swarmp2p.apps.consortium.statistics_site import identify_site
 from swarmp2p.apps.consortium.ticket_server import TicketServer
 from swarmp2p.apps.dashboard.member_names import names_file, read_names
 from swarmp2p.apps.health_checks import check_disk_space
-from swarmp2p.common.home import INVITATIONS_AND_BALLOTS_FOLDER, Home
+from swarmp2p.common.home import CONTENT_STORE_FOLDER, INVITATIONS_AND_BALLOTS_FOLDER, Home
 from swarmp2p.common.ports import require_free_ports
 from swarmp2p.common.project_dir import (
     BASELINE_METRICS_FILE,
@@ -175,6 +175,7 @@ class MemberNodeServices:
                     ledger=ledger,
                     share=self._runner.privacy_share(self._manifest),
                     timeout=timeout,
+                    store=self._home / CONTENT_STORE_FOLDER,
                 )
                 stack.callback(self._learner.close)
             self._hosts_chain = stack.enter_context(run_embedded_chain(self._home))

@@ -45,7 +45,7 @@ from swarmp2p.peer.evaluation.signed_results import (
 )
 from swarmp2p.peer.evaluation.statement_sync import EVALUATION_SYNC_POLL_INTERVAL, EvaluationResultsExchange
 from swarmp2p.peer.learner import Learner, extract_per_case_results, extract_test_predictions, parse_metrics
-from swarmp2p.peer.model_files import ScratchFiles
+from swarmp2p.peer.model_files import ScratchFiles, save_learner_weights
 
 _log = logging.getLogger(__name__)
 
@@ -280,7 +280,7 @@ class _FinalEvaluation:
                 template, previous_weights = ctx.learner.weights_template, ctx.content.path(self._view.head)
                 assert template is not None
                 if mixes_local_weights_into_merged(parse_model_adoption_rule(ctx.manifest.apply)):
-                    write_weights(learner.get_weights(), previous_weights := scratch.new_path(), schema)
+                    save_learner_weights(learner, previous_weights := scratch.new_path(), schema)
                 try:
                     learner.set_weights(load_model_as_arrays_or_file(template, model, schema, scratch.new_path))
                     returned = learner.evaluate()

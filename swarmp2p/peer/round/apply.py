@@ -27,10 +27,16 @@ from swarmp2p.ml.merge.apply_rules import (
     mixes_local_weights_into_merged,
     parse_model_adoption_rule,
 )
-from swarmp2p.ml.merge.tensors import load_model_as_arrays_or_file, require_weights_match_schema, write_weights
+from swarmp2p.ml.merge.tensors import load_model_as_arrays_or_file, require_weights_match_schema
 from swarmp2p.peer.context import Context
-from swarmp2p.peer.learner import Learner, extract_test_predictions, has_finished_training, parse_metrics
-from swarmp2p.peer.model_files import ScratchFiles
+from swarmp2p.peer.learner import (
+    Learner,
+    StreamingLearner,
+    extract_test_predictions,
+    has_finished_training,
+    parse_metrics,
+)
+from swarmp2p.peer.model_files import ScratchFiles, save_learner_weights
 
 MAX_TRAINING_PROGRESS_DURING_MERGE = 0.5
 """The fraction of an interval that may be trained before the merged model is known.
@@ -196,6 +202,7 @@ class ModelLoader:
         mixes_own = ctx.learner.has_trained_weights and mixes_local_weights_into_merged(self._apply_rule)
         self._merge_count += ctx.learner.has_trained_weights and validate
         saves_local_model = ctx.learner.has_trained_weights and ctx.disclosure.evaluates_last_update
+        saves_local_model &= not ctx.learner.has_linked_local_model
         compare = (
             ctx.learner.has_trained_weights and validate and self._merge_count == MERGES_BEFORE_LOCAL_MODEL_EVALUATION
         )
@@ -234,7 +241,7 @@ class ModelLoader:
         folder = shared_evaluations_folder(self._ctx.home.path, self._ctx.manifest.contract)
         try:
             folder.mkdir(parents=True, exist_ok=True, mode=0o700)
-            write_weights(learner.get_weights(), folder / LOCAL_MODEL_FILE, schema)
+            save_learner_weights(learner, folder / LOCAL_MODEL_FILE, schema, flush=True)
         except (QuotaExceeded, OSError) as error:
             _log.warning("Could not save this member's local model for the final evaluation: %s", error)
 
@@ -275,12 +282,15 @@ class ModelLoader:
         """
         state = self._ctx.learner
         state.unpublished_base = None
-        if state.weights_template is None:
+        if state.weights_template is None and isinstance(learner, StreamingLearner):
+            learner.require_matching_model(schema)
+            state.weights_template = Path()
+        elif state.weights_template is None:
             state.weights_template = learner.get_weights()
             require_weights_match_schema(schema, state.weights_template)
         local_weights = scratch.new_path()
         if any(other is None for _, other in mixes):
-            write_weights(learner.get_weights(), local_weights, schema)
+            save_learner_weights(learner, local_weights, schema)
         # The reported metric is that of the head itself, regardless of the weights from which training continues.
         learner.set_weights(load_model_as_arrays_or_file(state.weights_template, head, schema, scratch.new_path))
         reported = self._ctx.manifest.metric.name

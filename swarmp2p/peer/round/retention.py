@@ -17,6 +17,8 @@ SIGNATURE_RETENTION_ROUNDS = 100
 A chain without finality can bring a round back, and signing something different then would cost the stake. Each round
 takes at least two blocks, and no chain reorganizes 200 blocks.
 """
+LARGE_MODEL_BYTES = 16 << 20
+"""The size from which the local record advances with each new model, and the model that it had pinned is deleted at once."""
 
 
 class ContentGarbageCollector:
@@ -46,11 +48,16 @@ class ContentGarbageCollector:
         ctx = self._ctx
         head = ctx.view.head if ctx.view.head in ctx.store.held else None
         previously_needed = self._needed
-        if previously_needed is not None and action.digests >= previously_needed and head in (None, ctx.last_gc_head):
+        has_only_grown = previously_needed is not None and action.digests >= previously_needed
+        if has_only_grown and head in (None, ctx.last_gc_head) and not self.has_large_unpinned_model():
             self._needed = action.digests
             self._wanted |= action.digests  # The set of files to keep only grew, so there is nothing to delete.
             return
         await self._collect(action)
+
+    def has_large_unpinned_model(self) -> bool:
+        """Return whether the last collection kept a large model only for the local record, which has advanced since."""
+        return self._ctx.config.size >= LARGE_MODEL_BYTES and bool(self._kept_for_record - self._ctx.recorded_heads)
 
     async def collect_unpinned_models(self) -> None:
         """Delete the models that the last collection kept only because the local record had not advanced yet."""
@@ -110,8 +117,9 @@ class ContentGarbageCollector:
         ctx = self._ctx
         digests = {ctx.config.purpose}  # The swarm's terms, if they are a document that this home has.
         digests |= ctx.pinned_digests
-        # Updates that were announced but not yet submitted.
-        digests |= {hint.digest for hint in ctx.announcements.values() if hint.round == ctx.view.round}
+        if ctx.view.phase is not Phase.STOPPED or ctx.view.head not in ctx.store.held:
+            # Updates that were announced but not yet submitted.
+            digests |= {hint.digest for hint in ctx.announcements.values() if hint.round == ctx.view.round}
         # While a round is merging, the learner may already have the model that will result from it.
         expected = ctx.store.loaded if ctx.view.phase is Phase.MERGING else ctx.view.head
         if ctx.store.update and ctx.store.update.base in (ctx.view.head, expected):

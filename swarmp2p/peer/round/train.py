@@ -5,16 +5,19 @@ The part of an update that compression drops is kept as a residual for the next 
 
 import contextlib
 import logging
+import os
+import tempfile
 import uuid
-from collections.abc import Callable, Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
-from typing import IO, Any
+from typing import IO
 
 import trio
 
-from swarmp2p.common.files import replace_nonatomic
+from swarmp2p.common.files import replace_nonatomic, translate_disk_full_errors
+from swarmp2p.common.home import LOCAL_MODEL_FILE, shared_evaluations_folder
 from swarmp2p.core import peer_action_outcomes
 from swarmp2p.core.actions import Train
 from swarmp2p.core.errors import InvalidUpdate, MalformedModel
@@ -27,7 +30,7 @@ from swarmp2p.core.pacing import (
 )
 from swarmp2p.core.tensor_schema import ModelFileSchema
 from swarmp2p.core.types import CHUNK_SIZE, Digest
-from swarmp2p.dataplane.content.unixfs import CHUNKS_PER_HASH_BATCH, Hashed, each_chunk, leaf_hashes, root
+from swarmp2p.dataplane.content.unixfs import CHUNKS_PER_HASH_BATCH, HASH_SIZE, Hashed, each_chunk, leaf_hashes, root
 from swarmp2p.ml.merge.apply_rules import mixes_local_weights_into_merged, parse_model_adoption_rule
 from swarmp2p.ml.merge.tensors import (
     InMemoryWeightsReader,
@@ -38,7 +41,7 @@ from swarmp2p.ml.merge.tensors import (
 )
 from swarmp2p.ml.merge.validate import validate_model_update_chunk
 from swarmp2p.peer.context import Context, PeerState
-from swarmp2p.peer.learner import Learner
+from swarmp2p.peer.learner import Learner, StreamingLearner
 from swarmp2p.peer.model_files import ScratchFiles
 from swarmp2p.peer.round.apply import DuringMergeTrainer
 from swarmp2p.peer.round.masking import SecureAggregationMasker
@@ -163,12 +166,12 @@ class CompressionResidualStore:
 
 
 def write_validated_weights(
-    source: Mapping[str, Any] | Path, destination: Path, schema: ModelFileSchema, max_abs: float, *, hashed: bool
+    source: Weights | StreamingLearner, destination: Path, schema: ModelFileSchema, max_abs: float, *, hashed: bool
 ) -> Hashed | None:
     """Write weights to a file, and validate each chunk along the way.
 
     Args:
-        source: The learner's weights, as a mapping or a file.
+        source: The learner's weights, as a mapping or a file, or a learner that writes them itself.
         destination: The file to write.
         schema: The expected tensor names, shapes and dtypes.
         max_abs: The largest allowed absolute value.
@@ -184,11 +187,33 @@ def write_validated_weights(
     if isinstance(source, Path):
         write_weights(source, destination, schema)
         validator.check_file(destination)
+    elif isinstance(source, StreamingLearner):
+        with translate_disk_full_errors(destination.parent), open(destination, "wb", opener=_open_private) as file:
+            source.write_weights_into(file, schema, validator.check_chunks)
     else:
         write_weights_with_chunk_callback(
             source, destination, schema, validator.check_chunks, chunks_per_call=CHUNKS_PER_HASH_BATCH
         )
     return validator.hashed() if hashed else None
+
+
+def _open_private(path: str, flags: int) -> int:
+    return os.open(path, flags, 0o600)
+
+
+def _write_validated_anonymous_file(
+    source: Weights | StreamingLearner, folder: Path, schema: ModelFileSchema, max_abs: float
+) -> IO[bytes]:
+    """Write and validate weights like `write_validated_weights`, but return them as an open file that has no name."""
+    check = _ChunkValidator(schema, max_abs, hashed=False).check_chunks
+    if not isinstance(source, StreamingLearner):
+        return write_to_anonymous_file(source, folder, schema, check, CHUNKS_PER_HASH_BATCH)
+    with translate_disk_full_errors(folder), contextlib.ExitStack() as on_failure:
+        file = on_failure.enter_context(tempfile.TemporaryFile(dir=folder))
+        source.write_weights_into(file, schema, check)
+        file.seek(0)
+        on_failure.pop_all()
+    return file
 
 
 class _ChunkValidator:
@@ -202,7 +227,7 @@ class _ChunkValidator:
         for index, chunk in each_chunk(first, data):
             validate_model_update_chunk(self._schema, index, chunk, self._max_abs)
         if self._should_hash:
-            self._leaves += leaf_hashes(data)
+            self._leaves[first * HASH_SIZE :] = leaf_hashes(data)  # A restarted learner begins again at chunk 0.
 
     def check_file(self, path: Path) -> None:
         buffer = memoryview(bytearray(CHUNKS_PER_HASH_BATCH * CHUNK_SIZE))
@@ -268,9 +293,13 @@ class LocalUpdateTrainer:
                 if note_update := ctx.learner.optional_method("note_update"):
                     note_update(round_)
                 weight = ctx.weight.next_weight(max_weight)
-                ctx.learner.weights_template = learner.get_weights()
+                source: Weights | StreamingLearner
+                if isinstance(learner, StreamingLearner):
+                    source = learner
+                else:
+                    source = ctx.learner.weights_template = learner.get_weights()
                 try:
-                    return write(ctx.learner.weights_template, scratch), weight
+                    return write(source, scratch), weight
                 finally:
                     scratch.remove_if_closed()
 
@@ -336,7 +365,7 @@ class LocalUpdateTrainer:
 
     async def _make_update_writer(
         self, base: Digest, *, trained: bool
-    ) -> Callable[[Weights, ScratchFiles], _UnpublishedUpdateFile | IO[bytes]]:
+    ) -> Callable[[Weights | StreamingLearner, ScratchFiles], _UnpublishedUpdateFile | IO[bytes]]:
         """Return a function that writes weights trained from `base` to an update file, in the learner's thread.
 
         If the codec encodes the weights, they get no file of their own unless one is needed. If writing fails or the
@@ -350,28 +379,26 @@ class LocalUpdateTrainer:
         ]
         speculative_base, overlaps = None if base == ctx.view.head else base, self._overlap_trainer.decide_overlap()
 
-        def write_plain(learner_weights: Weights, scratch: ScratchFiles) -> _UnpublishedUpdateFile:
+        def write_plain(learner_weights: Weights | StreamingLearner, scratch: ScratchFiles) -> _UnpublishedUpdateFile:
             weights = scratch.new_path()
             hashed = write_validated_weights(learner_weights, weights, schema, max_abs, hashed=codec.plain)
             self._overlap_trainer.set_update_weights(weights if overlaps else None)
+            is_local_model = trained and speculative_base is None and isinstance(learner_weights, StreamingLearner)
+            ctx.learner.has_linked_local_model = is_local_model and self._link_local_model(weights)
             return _UnpublishedUpdateFile(weights, hashed)
 
-        def write_for_masking(learner_weights: Weights, scratch: ScratchFiles) -> IO[bytes]:
+        def write_for_masking(learner_weights: Weights | StreamingLearner, scratch: ScratchFiles) -> IO[bytes]:
             """Unmasked weights get no file name, so that a killed process leaves none of them on the disk."""
             try:
-                check = _ChunkValidator(schema, max_abs, hashed=False).check_chunks
-                return scratch.close_later(
-                    write_to_anonymous_file(
-                        learner_weights, ctx.content.scratch().parent, schema, check, CHUNKS_PER_HASH_BATCH
-                    )
-                )
+                folder = ctx.content.scratch().parent
+                return scratch.close_later(_write_validated_anonymous_file(learner_weights, folder, schema, max_abs))
             finally:
                 if delete := ctx.learner.optional_method("delete_weight_files"):
                     delete()
 
-        def write_encoded(learner_weights: Weights, scratch: ScratchFiles) -> _UnpublishedUpdateFile:
+        def write_encoded(learner_weights: Weights | StreamingLearner, scratch: ScratchFiles) -> _UnpublishedUpdateFile:
             weights: Path | InMemoryWeightsReader
-            if isinstance(learner_weights, Path) or overlaps:
+            if isinstance(learner_weights, Path | StreamingLearner) or overlaps:
                 weights = write_plain(learner_weights, scratch).path
             else:
                 weights = InMemoryWeightsReader(learner_weights, schema, max_abs)
@@ -395,6 +422,27 @@ class LocalUpdateTrainer:
             return _UnpublishedUpdateFile(update, validator.hashed(), next_residual, speculative_base)
 
         return write_for_masking if codec.masked else write_plain if codec.plain else write_encoded
+
+    def _link_local_model(self, weights: Path) -> bool:
+        """Keep an update's `weights` as the local model for the final evaluation, if there is one, without copying them.
+
+        Returns:
+            Whether the file was linked. If not, the learner's weights are saved before the next merged model is loaded.
+        """
+        if not self._ctx.disclosure.evaluates_last_update:
+            return False
+        folder, link = (
+            shared_evaluations_folder(self._ctx.home.path, self._ctx.manifest.contract),
+            self._ctx.content.scratch(),
+        )
+        try:
+            folder.mkdir(parents=True, exist_ok=True, mode=0o700)
+            os.link(weights, link)
+            replace_nonatomic(link, folder / LOCAL_MODEL_FILE)
+        except OSError:
+            link.unlink(missing_ok=True)
+            return False
+        return True
 
     async def _publish(self, written: _UnpublishedUpdateFile | IO[bytes], update: PublishedModelUpdate) -> None:
         """Store a file as this member's update, so that others can fetch it and a restart finds it.
