@@ -1,8 +1,9 @@
 """Access to the tensors of a `torch.nn.Module` that are shared with the swarm, under names that all members use."""
 
 import hashlib
+import json
 import logging
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
@@ -25,8 +26,9 @@ from swarmp2p.adapters.torch_distributed import (
 )
 from swarmp2p.adapters.torch_non_iid_methods import TRAINING_METHOD_CLASSES, FedAvg, unshared_tensor_name_prefixes
 from swarmp2p.core.errors import ConfigError, SchemaMismatch
-from swarmp2p.ml.merge.tensors import WeightsWithMetadata, write_weights_with_framework_metadata
+from swarmp2p.ml.merge.tensors import WeightsWithMetadata
 from swarmp2p.ml.merge.training_methods import parse_training_method
+from swarmp2p.ml.tied_tensors import TIED_TENSORS_METADATA_KEY, write_initial_model
 
 _log = logging.getLogger(__name__)
 
@@ -94,6 +96,7 @@ class TorchModel:
         selected |= self._statistics.names
         self._selected_names = {shared_name: name for shared_name, name in tensors.items() if shared_name in selected}
         """The module's name for each tensor that `share` selects, keyed by its name among the weights."""
+        self._omits_aliases = share is None or share == "trainable"  # Patterns and functions are taken literally.
         self._set_method(method)
 
     def _set_method(self, text: str) -> None:
@@ -117,6 +120,8 @@ class TorchModel:
         }
         shared = {shared_name: parameter for shared_name, parameter in parameters.items() if shared_name in names}
         self.method, self._shared_names = method, names
+        self._aliases = _find_tied_parameters(self._module, names)
+        """The first shared name of each tied parameter, by its further names. A swarm's model may omit those."""
         self._trained_names = [names[shared_name] for shared_name in shared]
         self.by_method: FedAvg = TRAINING_METHOD_CLASSES[method.name](method, self._module, shared)
         """The object that implements the training method."""
@@ -161,12 +166,15 @@ class TorchModel:
 
     def describe_weights(self, tensors: dict[str, torch.Tensor]) -> dict[str, torch.Tensor]:
         """Return copies of the shared `tensors` as an update, with metadata and the training method's own tensors."""
-        optional = self._statistics.names.intersection(tensors)
-        return WeightsWithMetadata(
+        optional = {*self._statistics.names, *self._aliases}.intersection(tensors)
+        weights = WeightsWithMetadata(
             tensors | self._received_buffers | self.by_method.get_extra_tensors(),
             base=self._base_digest,
             optional=optional,
         )
+        if self._aliases and self._omits_aliases:
+            weights.metadata[TIED_TENSORS_METADATA_KEY] = json.dumps(self._aliases, sort_keys=True)
+        return weights
 
     def shard_tensors(self, tensors: Iterable[tuple[str, Any]]) -> dict[str, Any]:
         """Return whole `tensors` by name, with only this rank's part of those that are sharded in the module."""
@@ -205,7 +213,7 @@ class TorchModel:
             SchemaMismatch: If their names differ from those of the shared tensors.
         """
         names = {shared_name: name for shared_name, name in self._shared_names.items() if shared_name in weights}
-        required = self._shared_names.keys() - self._statistics.names
+        required = self._shared_names.keys() - self._statistics.names - self._aliases.keys()
         if mismatched := sorted(weights.keys() ^ (names.keys() | required | self.by_method.extra_names)):
             raise SchemaMismatch(
                 f"The swarm's model contains the tensor {mismatched[0]}, which is not among the local model's shared tensors."
@@ -213,7 +221,7 @@ class TorchModel:
                 else f"The local model shares the tensor {mismatched[0]}, but the swarm's model does not contain it.",
                 "Use the same model, `share` and `method` at every site.",
             )
-        self._statistics.warn_if_missing(self._shared_names.keys() - names.keys())
+        self._statistics.warn_if_missing(self._shared_names.keys() - names.keys() - self._aliases.keys())
         loaded = self.shard_tensors((shared_name, weights[shared_name]) for shared_name in names)
         self._module.load_state_dict({names[shared_name]: value for shared_name, value in loaded.items()}, strict=False)
         self.by_method.on_weights_loaded(weights)
@@ -253,6 +261,9 @@ class TorchModel:
             A state dict with `weights`, and with the module's own values for all other entries.
         """
         model_weights = {name: value for name, value in weights.items() if name not in self.by_method.extra_names}
+        model_weights = {
+            alias: weights[name] for alias, name in self._aliases.items() if name in weights
+        } | model_weights
         return {
             _strip_torch_compile_prefix(name): value for name, value in self._module.state_dict().items()
         } | model_weights
@@ -270,7 +281,8 @@ def save_first_model(
 
     The file holds the shared tensors of the model's `state_dict` and lists its buffers, such as the running statistics
     of batch normalization. Buffers are not trained, so merge rules with momentum only average them, and compression
-    leaves them unchanged.
+    leaves them unchanged. A parameter with several names (tied weights) is stored once, unless `share` is a pattern or a
+    function.
 
     If the model is sharded with FSDP2, every rank must call this function, and rank 0 writes the file.
 
@@ -298,9 +310,7 @@ def save_first_model(
         for _ in adapter.gather_tensors():
             pass
     else:
-        write_weights_with_framework_metadata(
-            WeightsWithMetadata(adapter.get_weights(), **names), path, untrained=adapter.untrained()
-        )
+        write_initial_model(WeightsWithMetadata(adapter.get_weights(), **names), path, untrained=adapter.untrained())
     if needs_all_ranks:
         torch.distributed.barrier()
 
@@ -320,6 +330,17 @@ def unwrap_module(module: torch.nn.Module) -> torch.nn.Module:
         if not isinstance(inner, torch.nn.Module):
             return module
         module = inner
+
+
+def _find_tied_parameters(module: torch.nn.Module, shared_names: Collection[str]) -> dict[str, str]:
+    """Return each shared name of a parameter that already has an earlier shared name, together with that earlier name."""
+    first_names: dict[int, str] = {}
+    names = {
+        shared_name: first_names.setdefault(id(parameter), shared_name)
+        for name, parameter in module.named_parameters(remove_duplicate=False)
+        if (shared_name := _strip_torch_compile_prefix(name)) in shared_names
+    }
+    return {alias: name for alias, name in names.items() if alias != name}
 
 
 def _normalization_buffer_names(module: torch.nn.Module) -> set[str]:

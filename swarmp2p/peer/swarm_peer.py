@@ -29,7 +29,8 @@ from swarmp2p.dataplane.content.interface import ContentStore, OpenStore
 from swarmp2p.dataplane.content.unixfs import cid
 from swarmp2p.dataplane.network.interface import OpenHost
 from swarmp2p.ml.merge.rule import Rule
-from swarmp2p.ml.merge.tensors import copy_tensors, read_schema, validate_model_output_path
+from swarmp2p.ml.merge.tensors import read_schema, validate_model_output_path
+from swarmp2p.ml.tied_tensors import copy_with_aliases, omitted_aliases
 from swarmp2p.peer.asyncio_bridge import (
     AsyncioBridge,
     BridgedIterator,
@@ -121,7 +122,7 @@ async def fetch_and_export_model(ctx: Context, digest: Digest, destination: Path
 
 def export_stored_model(ctx: Context, digest: Digest, destination: Path, rule: Rule | None = None) -> None:
     """Write a locally stored model to a file without the aggregation algorithm's state tensors (such as server
-    momentum).
+    momentum), and with tied tensors under all their names.
 
     This call blocks, and also works after the peer is closed. Pass the merge rule as `rule` for a model of another
     swarm.
@@ -129,10 +130,10 @@ def export_stored_model(ctx: Context, digest: Digest, destination: Path, rule: R
     path = ctx.content.path(digest)
     schema = read_schema(path)
     weights = (rule or ctx.rule).weights_schema(schema)
-    if weights.head == schema.head:
+    if weights.head == schema.head and not omitted_aliases(schema):
         ctx.content.export(digest, destination)
     else:
-        copy_tensors(path, destination, weights)
+        copy_with_aliases(path, destination, weights)
 
 
 class BestModelIterator(AsyncIterator[BestModel]):
@@ -669,7 +670,8 @@ class SwarmPeer:
         """Write a merged model to a safetensors file, fetching it first if necessary.
 
         The file has the model's CID, unless the swarm's merge rule stores its own state, such as server momentum, as
-        tensors in models. Those tensors are left out.
+        tensors in models. Those tensors are left out. The CID also differs if the model has tied tensors, which the
+        swarm stores once and the file has under all their names.
 
         Args:
             path: The destination file, which is replaced atomically.

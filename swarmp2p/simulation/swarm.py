@@ -40,6 +40,7 @@ from swarmp2p.ml.merge.tensors import (
 )
 from swarmp2p.ml.merge.training_methods import PERSONALIZED_MODEL_METRIC_PREFIX, TrainingMethod, parse_training_method
 from swarmp2p.ml.merge.validate import DEFAULT_MAX_WEIGHT_MAGNITUDE
+from swarmp2p.ml.tied_tensors import with_aliases
 from swarmp2p.peer.learner import is_subprocess_learner
 from swarmp2p.peer.nested.outer_swarm import reject_speculative_training_options
 from swarmp2p.peer.options import parse_integer_option
@@ -662,6 +663,7 @@ def simulate(
             ):
                 history.rounds.append(round_)
                 history.final = read_weights(models.head, kind, swarm.terms.weights_schema.by_name())
+                history.final = with_aliases(history.final, swarm.terms.weights_schema)
                 if on_round is not None:
                     on_round(round_)
             if compare:

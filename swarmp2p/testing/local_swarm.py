@@ -30,7 +30,7 @@ from swarmp2p.core.config import Knobs
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.core.types import Address
 from swarmp2p.ml.merge.registry import DEFAULT_RULE_ID
-from swarmp2p.ml.merge.tensors import write_weights_with_framework_metadata
+from swarmp2p.ml.tied_tensors import write_initial_model
 
 LOCAL_KNOBS = Knobs(leader_timeout=2.0, fetch_timeout=1.0, slack=0.5, stagger=0.2, announce_interval=0.5, linger=1.0)
 """Local settings with short timeouts, for peers that run on one machine."""
@@ -146,7 +146,7 @@ def local_swarm(
         directory.mkdir(parents=True, exist_ok=True)
         model = directory / "genesis.safetensors"
         with simplify_user_facing_errors():
-            write_weights_with_framework_metadata(_resolve_initial_model_path(weights), model)
+            write_initial_model(_resolve_initial_model_path(weights), model)
         url = rpc or stack.enter_context(chain_process(directory / "chain"))
         for name in (*members, *observers):
             if not (directory / name / KEY_FILE).exists():

@@ -24,7 +24,7 @@ from swarmp2p.core.messages import Invite
 from swarmp2p.dataplane.content.interface import ContentStore
 from swarmp2p.dataplane.network.host import open_host
 from swarmp2p.dataplane.network.interface import Host
-from swarmp2p.ml.merge.tensors import write_weights_with_framework_metadata
+from swarmp2p.ml.tied_tensors import write_initial_model
 from swarmp2p.peer.events import StepHook
 from swarmp2p.peer.learner import Learner
 from swarmp2p.peer.startup import open_on
@@ -202,7 +202,7 @@ async def open_memory_swarm(
         if not (folder / name / KEY_FILE).exists():
             save_key(key, folder / name / KEY_FILE)
     model = folder / "genesis.safetensors"
-    write_weights_with_framework_metadata(weights, model)
+    write_initial_model(weights, model)
     draft = local_draft(
         tuple(keys[name].address for name in members[:founders]), len(members), rounds, ("memory:",), **settings
     )

@@ -66,10 +66,11 @@ from swarmp2p.control.terms.manifest_file import load_draft, load_manifest, rend
 from swarmp2p.control.terms.program_bundle import TrainingScriptBundle
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.core.types import Address, Phase
-from swarmp2p.ml.merge.tensors import read_schema, require_weights_match_schema, write_weights_with_framework_metadata
+from swarmp2p.ml.merge.tensors import read_schema, require_weights_match_schema
 from swarmp2p.ml.merge.validate import validate_model_update_file
 from swarmp2p.ml.privacy.run_share import RunShare, SharedBudget
 from swarmp2p.ml.tabular.data_dictionary import PRIVACY_LEDGER_SETTING_KEY
+from swarmp2p.ml.tied_tensors import write_initial_model
 from swarmp2p.peer.events import Result, Round
 from swarmp2p.peer.learner import enforce_privacy_budget
 from swarmp2p.simulation.gpus import gpu_variables, select_gpus, visible_gpus
@@ -388,7 +389,7 @@ def dry_run_script_on_one_batch(
             if model is not None:
                 require_weights_match_schema(read_schema(model), initial_weights)
             if initial_model_path is not None:
-                write_weights_with_framework_metadata(initial_weights, initial_model_path)
+                write_initial_model(initial_weights, initial_model_path)
         learner.set_weights(model or initial_weights)
         if not learner.train(1).batches:
             raise ConfigError(

@@ -36,7 +36,8 @@ from swarmp2p.core.errors import ConfigError, SwarmError
 from swarmp2p.core.types import Digest
 from swarmp2p.dataplane.content.unixfs import hash_file
 from swarmp2p.ml.merge.registry import rule_from_id
-from swarmp2p.ml.merge.tensors import copy_tensors, read_schema
+from swarmp2p.ml.merge.tensors import read_schema
+from swarmp2p.ml.tied_tensors import copy_with_aliases, omitted_aliases
 
 ATTEMPT_FILE = "attempt.json"
 """The file in a run's home that names the attempt, and says whether the folder has been `settled` after the run."""
@@ -181,11 +182,11 @@ class RunFolder:
         """Save the best model for good, given the file in which the swarm stored it."""
         schema = read_schema(stored)
         weights = rule_from_id(manifest.rule).weights_schema(schema)
-        if weights.head == schema.head:
+        if weights.head == schema.head and not omitted_aliases(schema):
             link_or_copy(stored, self.path / BEST_MODEL_FILE)
         else:
             link_or_copy(stored, self.home / STATEFUL_BEST_MODEL_FILE)
-            copy_tensors(stored, self.path / BEST_MODEL_FILE, weights)
+            copy_with_aliases(stored, self.path / BEST_MODEL_FILE, weights)
 
     def settle(self) -> None:
         """Delete everything except the best model, the results, the record, the signed tables and the log."""

@@ -11,7 +11,8 @@ from swarmp2p.apps.studies.run_folder import create_project
 from swarmp2p.apps.studies.state import RunState
 from swarmp2p.apps.studies.terms import planned_terms
 from swarmp2p.common.files import fsync_file
-from swarmp2p.ml.merge.tensors import read_schema, require_weights_match_schema, write_weights_with_framework_metadata
+from swarmp2p.ml.merge.tensors import read_schema, require_weights_match_schema
+from swarmp2p.ml.tied_tensors import write_initial_model
 from swarmp2p.peer.learner import parse_metrics
 
 
@@ -24,7 +25,7 @@ def create_first_model(run: RunState) -> None:
     """Start the script with a run's parameters, and stage its initial weights. This call blocks."""
     model = staged_first_model(run)
     with _start_script(run, "first") as learner, mark_model_error_text_as_untrusted():
-        write_weights_with_framework_metadata(learner.get_weights(), partial := model.with_suffix(".part"))
+        write_initial_model(learner.get_weights(), partial := model.with_suffix(".part"))
     fsync_file(partial)
     partial.replace(model)
 

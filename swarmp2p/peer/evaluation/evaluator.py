@@ -29,8 +29,8 @@ from swarmp2p.ml.merge.tensors import (
     load_model_as_arrays_or_file,
     read_schema,
     require_weights_match_schema,
-    write_weights,
 )
+from swarmp2p.ml.tied_tensors import copy_without_aliases
 from swarmp2p.peer.chain_watcher import verified_member_owners
 from swarmp2p.peer.context import Context
 from swarmp2p.peer.evaluation import masked_sums, predictions
@@ -218,7 +218,7 @@ class _FinalEvaluation:
             # A simulation does not write the names of columns and classes.
             if read_schema(local_model).metadata.keys() - {FRAMEWORK_METADATA_KEY}:
                 require_weights_match_schema(schema, local_model)
-            write_weights(local_model, copy, schema)
+            copy_without_aliases(local_model, copy, schema)
             return hash_file(copy)
 
         def add_to_store() -> Path:

@@ -1,0 +1,104 @@
+"""Tied tensors, such as GPT-2's input and output embeddings, which have several names but are stored and sent only once.
+
+A learner returns a tied tensor under all its names, and marks the further names (the aliases) as optional. A new swarm's
+initial model omits the aliases and lists them in its metadata, so that an exported model can have all names again.
+"""
+
+from collections.abc import Iterable, Mapping
+from pathlib import Path
+from typing import IO
+
+from swarmp2p.common.files import pread_all
+from swarmp2p.core.tensor_schema import (
+    SAFETENSORS_METADATA_KEY,
+    ModelFileSchema,
+    TensorHeaderEntry,
+    canonical_model_file_schema,
+)
+from swarmp2p.core.untrusted_json import parse_untrusted_json
+from swarmp2p.ml.merge.tensors import (
+    COPY_BUFFER_BYTES,
+    FRAMEWORK_METADATA_KEY,
+    Array,
+    Weights,
+    WeightsWithMetadata,
+    copy_tensors,
+    detect_array_framework,
+    infer_weights_schema,
+    read_schema,
+    read_weights,
+    write_weights,
+    write_weights_with_framework_metadata,
+)
+
+TIED_TENSORS_METADATA_KEY = "swarmp2p.tied"
+"""The metadata key of a JSON object that maps each alias to the name under which the tensor is stored."""
+
+
+def _parse_aliases(schema: ModelFileSchema) -> dict[str, str]:
+    """Return the aliases that a header lists for its own tensors. Malformed entries are ignored."""
+    try:
+        listed = parse_untrusted_json(schema.metadata.get(TIED_TENSORS_METADATA_KEY, "{}"))
+    except ValueError:
+        return {}
+    if not isinstance(listed, dict):
+        return {}
+    stored = schema.by_name().keys() - listed.keys()
+    return {
+        alias: name
+        for alias, name in listed.items()
+        if isinstance(name, str) and name in stored and alias != SAFETENSORS_METADATA_KEY
+    }
+
+
+def omitted_aliases(schema: ModelFileSchema) -> dict[str, str]:
+    """Return the aliases that a model lists but does not store, each with the name of its stored tensor."""
+    stored = schema.by_name()
+    return {alias: name for alias, name in _parse_aliases(schema).items() if alias not in stored}
+
+
+def with_aliases(weights: Mapping[str, Array], schema: ModelFileSchema) -> dict[str, Array]:
+    """Return the `weights` of a model with the header `schema`, with each tied tensor under all its names."""
+    return {**weights, **{alias: weights[name] for alias, name in omitted_aliases(schema).items()}}
+
+
+def write_initial_model(weights: Weights, path: str | Path, untrained: Iterable[str] | None = None) -> None:
+    """Write a swarm's initial model like `write_weights_with_framework_metadata`, but store each tied tensor only once."""
+    schema = infer_weights_schema(weights)
+    original = read_schema(weights) if isinstance(weights, Path) else schema
+    if not (aliases := _parse_aliases(original)):
+        write_weights_with_framework_metadata(weights, path, untrained)
+        return
+    metadata = {**schema.metadata, TIED_TENSORS_METADATA_KEY: original.metadata[TIED_TENSORS_METADATA_KEY]}
+    if original.metadata.get(FRAMEWORK_METADATA_KEY) == "pt" or detect_array_framework(weights) == "torch":
+        metadata[FRAMEWORK_METADATA_KEY] = "pt"
+    entries = ((tensor.name, tensor.dtype, tensor.shape) for tensor in schema.tensors if tensor.name not in aliases)
+    write_weights(weights, path, canonical_model_file_schema(entries, metadata), untrained)
+
+
+def copy_without_aliases(source: Path, path: Path, schema: ModelFileSchema) -> None:
+    """Copy a model file to the swarm's `schema` like `write_weights`, and drop any aliases that the swarm omits."""
+    aliases = omitted_aliases(schema)
+    write_weights(WeightsWithMetadata(read_weights(source), optional=aliases) if aliases else source, path, schema)
+
+
+def copy_with_aliases(source: Path, path: Path, schema: ModelFileSchema) -> None:
+    """Copy the tensors of `schema` out of a swarm's model file, and store each tied tensor under all its names.
+
+    The result can be passed to `load_state_dict`.
+    """
+    aliases, stored = omitted_aliases(schema), read_schema(source).by_name()
+    if aliases:
+        names: Mapping[str, str] = {name: name for name in schema.by_name()} | aliases
+        entries = ((alias, stored[name].dtype, stored[name].shape) for alias, name in names.items())
+        schema = canonical_model_file_schema(entries, schema.metadata)
+    with source.open("rb") as reader:
+
+        def write_alias(file: IO[bytes], tensor: TensorHeaderEntry) -> bool:
+            if tensor.name in aliases:
+                original = stored[aliases[tensor.name]]
+                for offset in range(original.start, original.stop, COPY_BUFFER_BYTES):
+                    file.write(pread_all(reader.fileno(), min(COPY_BUFFER_BYTES, original.stop - offset), offset))
+            return tensor.name in aliases
+
+        copy_tensors(source, path, schema, write_alias)
