@@ -47,4 +47,5 @@ def test_names_of_classes_and_members_are_escaped_in_cells_and_headers():
 def test_the_package_has_one_csv_writer():
     sources = Path(swarmp2p.__file__).parent.rglob("*.py")
     writers = [path.name for path in sources if re.search(r"csv\.(Dict)?[wW]riter", path.read_text(encoding="utf-8"))]
-    assert writers == ["csv_output.py"]
+    # Apptainer's option --mount has the syntax of CSV. No spreadsheet reads it, and escaping would change its paths.
+    assert sorted(writers) == ["apptainer.py", "csv_output.py"]
