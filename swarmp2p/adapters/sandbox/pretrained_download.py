@@ -185,7 +185,9 @@ def _obtain_verified_file(model: PretrainedModel, file: PretrainedFile, staging:
         if isinstance(own_copy, str) and _matches(copy := Path(shutil.copyfile(own_copy, staging / "copy")), file):
             return copy
         url = hf_hub_url(model.name, file.path, revision=model.revision, endpoint=hub_url())
-        if get_hf_file_metadata(url, endpoint=hub_url()).size == file.size:  # The site has approved only the listed size.
+        if (
+            get_hf_file_metadata(url, endpoint=hub_url()).size == file.size
+        ):  # The site has approved only the listed size.
             path = _download(model.name, model.revision, file.path, staging)
             if _matches(path, file):
                 return path

@@ -14,7 +14,7 @@ from benchmarks.support.links import Links
 from benchmarks.support.processes import Bystanders
 
 SETUP_MBIT = 10_000
-"""The rate of the links while a system starts and distributes the initial model, which is not timed."""
+"""The rate of the links until the timing begins."""
 TOLERANCES = {"float32": 1e-5, "float16": 0.01}
 QUANTIZED_TOLERANCE = 0.4
 """The error that a round may add, in units of a member's step. See `Workload.verify`."""
@@ -57,6 +57,7 @@ class Restart:
 def measure_rounds(system: type[Deployment], codec: str, scenario: Scenario, links: Links) -> Rounds:
     """Time consecutive rounds. A round ends when the last member's training code has the round's model."""
     with _running(system, codec, scenario, links, scenario.rounds, durable=False) as deployment:
+        _limit_links(scenario, links)
         bystanders, before, times = Bystanders(), links.bytes_in(), [time.monotonic()]
         deployment.workload.resume(0)
         times += [_wait_for_round(deployment, number + 1) for number in range(scenario.rounds)]
@@ -77,6 +78,7 @@ def measure_restart(system: type[Deployment], scenario: Scenario, links: Links) 
         deployment.workload.pause(1)
         deployment.workload.resume(0)
         _wait_for_round(deployment, 1)
+        _limit_links(scenario, links)
         bystanders, killed_at = Bystanders(), time.monotonic()
         deployment.kill_host(scenario.coordinator)
         deployment.workload.resume(1)
@@ -109,7 +111,7 @@ def _wait_for_outcome(deployment: Deployment) -> tuple[str | None, float]:
 def _running(
     system: type[Deployment], codec: str, scenario: Scenario, links: Links, rounds: int, durable: bool
 ) -> Iterator[Deployment]:
-    """Yield a deployment whose members all wait with the initial model."""
+    """Yield a deployment whose members all wait with the initial model, on links that are still fast."""
     with tempfile.TemporaryDirectory(prefix="swarmp2p-bench-") as directory:
         workload = Workload(directory, scenario.members, scenario.mib, rounds)
         workload.prepare()
@@ -119,9 +121,12 @@ def _running(
                 links.rate(host, max(mbit, SETUP_MBIT))
             deployment.start()
             _wait_for_round(deployment, 0)
-            for host, mbit in enumerate(scenario.rates):
-                links.rate(host, mbit)
             yield deployment
+
+
+def _limit_links(scenario: Scenario, links: Links) -> None:
+    for host, mbit in enumerate(scenario.rates):
+        links.rate(host, mbit)
 
 
 def _wait_for_round(deployment: Deployment, number: int) -> float:

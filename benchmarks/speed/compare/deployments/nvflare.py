@@ -25,6 +25,7 @@ class NVFlare(Deployment):
         " submissions, no model selection, no second encryption (private_p2p), and polling every 0.05 to 0.1 s instead of"
         " 1 s. The server relays all traffic between clients, so the first member always aggregates. ModelQuantizer filters"
         " both directions. Its blockwise8, float4 and normfloat4 modes need a GPU, and are not measured."
+        " streaming_retry_wait is 300 s instead of 5 s, so that no data is sent twice."
     )
 
     def configure(self) -> None:
@@ -36,6 +37,9 @@ class NVFlare(Deployment):
         self.variables |= {
             "PYTHONPATH": str(app),
             "MALLOC_ARENA_MAX": "4",
+            # By default, a chunk is sent again after 5 seconds, which multiplies the traffic on a congested link.
+            "NVFLARE_STREAMING_RETRY_WAIT": "300",
+            "NVFLARE_STREAMING_RETRY_TIMEOUT": "600",
             "PATH": f"{PROGRAMS}{os.pathsep}{os.environ['PATH']}",
         }
         participants: list[dict[str, Any]] = [
