@@ -40,7 +40,7 @@ RAY := .tools/ray/installed
 SITE_TOOLS := .tools/docs/installed
 
 .DEFAULT_GOAL := help
-.PHONY: help .venv demo test quick lint unit frameworks contracts kubo interop interop-programs docs bench bench-compare bench-chain bench-simulate bench-statistics bench-studies bench-tables accuracy accept-loop accept-merge \
+.PHONY: help .venv demo test quick lint unit frameworks contracts kubo interop interop-programs docs bench bench-compare bench-chain bench-simulate bench-statistics bench-studies bench-tables bench-language-model accuracy accept-loop accept-merge \
 	accept-tests accept-manual accept-control accept-content accept-chaos accept-slow accept-far accept-many accept-afternoon accept-confined accept-consortium accept-studies accept-statistics accept-deploy accept-frameworks accept-migration accept-tracking clean
 
 help: ## this list
@@ -188,7 +188,10 @@ bench-statistics: $(VENV) ## regressions on a million rows at four sites beside 
 bench-tables: $(VENV) ## reading CSV files beside pandas.read_csv; fails above 3 times its time or 1.5 times its memory
 	$(BIN)/python -m benchmarks.speed.tables $(ARGS)
 
-accuracy: $(VENV) ## how good swarms become beside central training; fails below a bound; 45 minutes of computing
+bench-language-model: $(VENV) ## a small transformer trained with wire=topk beside float32; fails above 1.02 times its loss
+	$(BIN)/python -m benchmarks.learning.language_model $(ARGS)
+
+accuracy: $(VENV) ## how good swarms become beside central training; fails below a bound; an hour of computing
 	@tools/system-packages fashion-mnist
 	$(BIN)/python -m benchmarks.learning.accuracy $(ARGS)
 

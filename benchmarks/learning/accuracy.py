@@ -3,6 +3,9 @@
 The tasks are those of examples/, on data that nobody trains on, merged as peers merge. The means over the seeds have to keep
 the bounds; if one does not, the program ends with an error. Settings are tried with --tuning, which judges by a part of the
 training data, so that the held-out data stay unseen.
+
+Each swarm is trained a second time with the codec that --beside names, and may then lose at most `MAX_CODEC_LOSS`.
+To compare only float32 and `topk`, without the baselines, pass --swarm.
 """
 
 import argparse
@@ -29,6 +32,9 @@ from examples.network import ClassifierLearner
 from swarmp2p import simulate
 from swarmp2p.apps.demo.data import DIGIT_CLASSES_FOR_FOUR_PEERS
 from swarmp2p.simulation import History, by_column
+
+MAX_CODEC_LOSS = 0.005
+"""The amount by which a swarm's metric may drop with the codec that --beside names."""
 
 
 def digit_images() -> tuple[torch.Tensor, torch.Tensor, Any]:
@@ -108,6 +114,13 @@ def measure(task: Task, seeds: range, *, wire: str, **how: Any) -> dict[str, Any
     return {"metric": metric, **found, "bound": bound, "kept": bound is None or found["swarm"] >= bound, "runs": runs}
 
 
+def measure_codec(task: Task, seeds: range, reference: float, **how: Any) -> dict[str, Any]:
+    """Train only the swarm, with the codec `how["wire"]`, and compare its mean metric with `reference`."""
+    found = measure(task, seeds, **how | {"compare": False})
+    bound = reference - MAX_CODEC_LOSS
+    return found | {"bound": bound, "kept": found["swarm"] >= bound}
+
+
 def shown(found: dict[str, Any]) -> str:
     """A row of the table, without its name."""
     columns = ("alone", "best alone", "swarm", "central")
@@ -124,6 +137,9 @@ def main() -> int:
     parser.add_argument("--apply", help="how members go on from merged models, if not by each task's own way")
     parser.add_argument("--swarm", action="store_true", help="only the swarm: a third of the time")
     parser.add_argument("--wire", default="plain", help="how updates travel; merged models then travel in steps")
+    parser.add_argument(
+        "--beside", metavar="WIRE", help="a codec to compare, or none; default: topk, unless --wire or --rule is given"
+    )
     parser.add_argument("--tuning", action="store_true", help="judge by a part of the training data")
     parser.add_argument("--json", action="store_true")
     options = parser.parse_args()
@@ -132,13 +148,19 @@ def main() -> int:
         print("task                      metric    alone  best   swarm  central  bound", flush=True)
     how = {"wire": options.wire, "tuning": options.tuning, "compare": not options.swarm}
     how |= {name: value for name in ("rule", "apply") if (value := getattr(options, name))}
+    beside = options.beside or ("topk" if options.wire == "plain" and not options.rule else "none")
+    seeds = range(first, first + options.seeds)
     for name in options.task or TASKS:
-        each = found[name] = measure(TASKS[name], range(first, first + options.seeds), **how)
+        each = found[name] = measure(TASKS[name], seeds, **how)
         if not options.json:
             print(f"{name:24}  {each['metric']:8}  {shown(each)}".rstrip(), flush=True)
+        if beside != "none":
+            each["beside"] = measure_codec(TASKS[name], seeds, each["swarm"], **how | {"wire": beside})
+            if not options.json:
+                print(f"{'  with wire=' + beside:24}  {each['metric']:8}  {shown(each['beside'])}", flush=True)
     if options.json:
         print(json.dumps(found))
-    return int(not all(each["kept"] for each in found.values()))
+    return int(not all(each["kept"] and each.get("beside", each)["kept"] for each in found.values()))
 
 
 if __name__ == "__main__":

@@ -166,7 +166,7 @@ def run_here() -> dict[str, Any]:
         spec.loader.exec_module(quantization._steps)
     verify_merge_kernels()
     digests, wrong = vectors()
-    digests |= dict(models()) | dict(masked())
+    digests |= dict(models()) | dict(masked()) | dict(sparse_encodings())
     try:
         from numpy._core import _multiarray_umath as core
     except ImportError:
@@ -222,6 +222,8 @@ def models() -> Iterator[tuple[str, str]]:
     ways = [
         *((wire, "plain") for wire in UPDATE_CODECS_BY_NAME),
         *(("int4", down) for down in MERGED_MODEL_BITS_BY_CODEC),
+        ("topk", "sparse"),
+        ("plain", "sparse"),
     ]
     for kind in (*SUPERSEDED_MERGE_RULE_VERSIONS, *BUILTIN_RULES.values()):
         for wire, down in ways:
@@ -232,6 +234,32 @@ def models() -> Iterator[tuple[str, str]]:
             heads = [file_with(model, 9_000 + 100 * number) for number in range(rule.heads)]
             merged = merge_file(rule, model, files, [3_000_000_019, 7, 1_000_003, 12, 5], heads)
             yield f"{rule.id}, all dtypes", hashlib.sha256(merged).hexdigest()
+
+
+def sparse_encodings() -> Iterator[tuple[str, str]]:
+    """Yield the digests of a `topk` update with many equal magnitudes, and of the transmitted form of its merge."""
+    from swarmp2p.core.tensor_schema import canonical_model_file_schema
+    from swarmp2p.ml.merge.chunk_layout import make_bytes_chunk_reader
+    from swarmp2p.ml.merge.registry import rule_from_draft
+    from tests.ml.merge.files import merge_file
+    from tests.ml.merge.noise_files import file_with
+
+    rule = rule_from_draft("weighted_mean;wire=topk")
+    model = canonical_model_file_schema((dtype, dtype, (3, ELEMENTS // 3)) for dtype in ("F64", "F32", "F16", "BF16"))
+    before, updates = file_with(model, 9_000), []
+    with tempfile.TemporaryDirectory() as folder:
+        head, trained, update, residual = (Path(folder, name) for name in ("head", "trained", "update", "residual"))
+        head.write_bytes(before)
+        for number in range(3):
+            trained.write_bytes(file_with(model, 100 * number))
+            rule.wire.encode(trained, head, residual if number else None, update, residual)
+            updates.append(update.read_bytes())
+    yield f"{rule.id}, encoded updates", hashlib.sha256(b"".join(updates)).hexdigest()
+    steps = rule.steps(model)
+    assert steps is not None
+    new, old = map(make_bytes_chunk_reader, (merge_file(rule, model, updates, [1, 2, 3], [before]), before))
+    deltas = b"".join(steps.encode(index, new(index), old(index)) for index in range(model.chunks))
+    yield f"{rule.id}, transmitted model", hashlib.sha256(deltas).hexdigest()
 
 
 def masked() -> Iterator[tuple[str, str]]:

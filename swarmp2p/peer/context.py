@@ -340,7 +340,7 @@ class Context:
         codec = self.models.delta_codec
         if codec is None or not self.content.has(head):
             return None
-        return DeltaEncodingBaseFile(DeltaBaseRef(head, first_chunk), codec, self.content.serve_chunk)
+        return DeltaEncodingBaseFile(DeltaBaseRef(head, first_chunk), codec, self.content.serve_chunk, codec.padded)
 
     def cid(self, digest: Digest) -> str:
         """Return the CID string of the model with the given digest."""

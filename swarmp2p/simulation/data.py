@@ -17,6 +17,7 @@ from swarmp2p.core.errors import ConfigError
 from swarmp2p.core.mask_groups import partition_into_masking_groups
 from swarmp2p.core.tensor_schema import ModelFileSchema
 from swarmp2p.core.types import abi_word
+from swarmp2p.dataplane.content.exchange.compression import ZSTD_ZEROS_ONLY_ENCODING, compress_chunk
 from swarmp2p.dataplane.content.unixfs import cid_text, hash_file
 from swarmp2p.ml.merge.apply_rules import MergedModelAdoptionRule
 from swarmp2p.ml.merge.chunk_layout import make_file_chunk_reader
@@ -191,6 +192,8 @@ class MergedModelSequence:
         """The CID of the head, which is the latest model."""
         self.start: Path | None = None
         """The model from which members continue training, if the apply rule derives it from the last two heads."""
+        self.sparse_delta_bytes: int | None = None
+        """The number of bytes in which a peer would transmit the head, if the swarm sends sparse differences."""
 
     @property
     def head(self) -> Path:
@@ -216,8 +219,13 @@ class MergedModelSequence:
                 schema, [*map(make_file_chunk_reader, files)], weights, [*map(make_file_chunk_reader, heads)], groups
             )
             merge = rule.begin(inputs)
-            for chunk in range(schema.chunks):
-                out.write(merge.chunk(chunk))
+            steps, delta_bytes = rule.steps(schema), 0
+            for index in range(schema.chunks):
+                out.write(chunk := merge.chunk(index))
+                if steps is not None and steps.padded:
+                    delta = steps.encode(index, chunk, inputs.heads[0](index))
+                    delta_bytes += len(compress_chunk(delta, ZSTD_ZEROS_ONLY_ENCODING))
+        self.sparse_delta_bytes = delta_bytes or None
         self._heads = [merged, *self._heads]
         oldest = self._heads.pop()
         if oldest not in (*self._heads, self._genesis):

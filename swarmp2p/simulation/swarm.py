@@ -27,7 +27,7 @@ from swarmp2p.ml.merge.apply_rules import (
     parse_model_adoption_rule,
 )
 from swarmp2p.ml.merge.genesis import initial_model_file, validated_initial_model_schema
-from swarmp2p.ml.merge.registry import DEFAULT_RULE_ID, rule_from_draft
+from swarmp2p.ml.merge.registry import DEFAULT_RULE_ID, require_rule_suits_update_codec, rule_from_draft
 from swarmp2p.ml.merge.tensors import (
     ArrayFramework,
     WeightsWithMetadata,
@@ -265,6 +265,8 @@ def run_rounds(
             included = len(updates)
             models.merge(updates)
             merged_at = time.monotonic() - started_at
+            if models.sparse_delta_bytes is not None and nesting is None:
+                received = _bytes_received_per_round(swarm.terms, len(swarm.members), models.sparse_delta_bytes)
 
 
 def _warn_if_no_metrics(
@@ -281,15 +283,15 @@ def _warn_if_no_metrics(
         )
 
 
-def _bytes_received_per_round(terms: ModelMergeSettings, members: int) -> int:
+def _bytes_received_per_round(terms: ModelMergeSettings, members: int, model_bytes: int | None = None) -> int:
     """Return the average number of bytes that a member of a real swarm receives in a round.
 
     It receives the others' updates for the parts of the model (slices) that it merges, and the merged model for all
-    other parts.
+    other parts. `model_bytes` is the transmitted size of the merged model, if that depends on the round.
     """
     mergers = min(colluders_by_default(members) + 1, members)
     update, steps = terms.rule.wire.sent(terms.update_schema), terms.rule.steps(terms.schema)
-    model = terms.schema.size if steps is None else sum(map(steps.length, range(steps.chunks)))
+    model = model_bytes or (terms.schema.size if steps is None else sum(map(steps.length, range(steps.chunks))))
     return round((mergers * (members - 1) * update + (members - mergers) * model) / members)
 
 
@@ -761,6 +763,7 @@ def _create_swarm(
         parse_model_adoption_rule(apply, complete=False),
         factory.members(),
     )
+    require_rule_suits_update_codec(rule)
     check_training_during_merge_allowed(apply_rule, overlap=overlap)
     if rule.min_updates > len(members):
         raise ConfigError(

@@ -16,11 +16,12 @@ from swarmp2p.simulation import History, SimulatedRound, equal
 CENTRAL = 0.9
 
 
-def learnt(swarm: float) -> Task:
+def learnt(swarm: float, loss_with_top_k: float = 0.0) -> Task:
     """A task whose swarm is that good in the mean of the seeds 0 and 1."""
 
     def train(seed: int, *, rule: str = "weighted_mean", tuning: bool, compare: bool) -> History:
-        merged = SimulatedRound(1, "cid", 2, {"AUC": swarm + (0.02 if seed else -0.02)}, {}, 0.0, 0)
+        auc = swarm - loss_with_top_k * rule.endswith("wire=topk")
+        merged = SimulatedRound(1, "cid", 2, {"AUC": auc + (0.02 if seed else -0.02)}, {}, 0.0, 0)
         if not compare:
             return History([merged])
         return History([merged], alone={"a": {"AUC": 0.5}, "b": {"AUC": 0.7}}, central=[{"AUC": CENTRAL}])
@@ -46,9 +47,25 @@ def test_the_swarm_alone_has_no_bound_beside_others(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr(accuracy, "TASKS", {"far": learnt(0.889)})
-    monkeypatch.setattr("sys.argv", ["accuracy", "--seeds", "2", "--swarm"])
+    monkeypatch.setattr("sys.argv", ["accuracy", "--seeds", "2", "--swarm", "--beside", "none"])
     assert accuracy.main() == 0
     assert capsys.readouterr().out.splitlines()[-1].split() == ["far", "AUC", "0.889"]
+
+
+@pytest.mark.parametrize(("loss", "code"), [(0.004, 0), (0.006, 1)])
+def test_sparse_updates_are_compared_with_float32(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], loss: float, code: int
+) -> None:
+    monkeypatch.setattr(accuracy, "TASKS", {"task": learnt(0.9, loss)})
+    monkeypatch.setattr("sys.argv", ["accuracy", "--seeds", "2", "--swarm"])
+    assert accuracy.main() == code
+    assert capsys.readouterr().out.splitlines()[-1].split()[:5] == [
+        "with",
+        "wire=topk",
+        "AUC",
+        f"{0.9 - loss:.3f}",
+        "0.895",
+    ]
 
 
 def test_one_can_compare_without_a_bound() -> None:

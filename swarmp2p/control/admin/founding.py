@@ -60,7 +60,7 @@ from swarmp2p.dataplane.content.interface import ContentStore
 from swarmp2p.dataplane.content.unixfs import cid, hash_bytes, hash_file
 from swarmp2p.ml.merge.apply_rules import parse_model_adoption_rule
 from swarmp2p.ml.merge.genesis import initial_model_file, validated_initial_model_schema
-from swarmp2p.ml.merge.registry import legacy_rules_for_unversioned_id, rule_from_draft
+from swarmp2p.ml.merge.registry import legacy_rules_for_unversioned_id, require_rule_suits_update_codec, rule_from_draft
 from swarmp2p.ml.tabular.data_dictionary import read_data_dictionary
 
 INVITATION_SIGNATURE_POLL_SECONDS = 0.2
@@ -136,6 +136,7 @@ def complete_draft_manifest(manifest: Manifest, model: Path) -> Manifest:
         SchemaMismatch: If the model cannot be used as the first model.
     """
     rule = rule_from_draft(manifest.rule)
+    require_rule_suits_update_codec(rule)
     if manifest.min_updates < rule.min_updates:
         raise ConfigError(
             f"The aggregation rule {rule.id} needs at least {rule.min_updates} updates per round for its "

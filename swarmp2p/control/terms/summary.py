@@ -175,11 +175,10 @@ def sparse_update_aggregation_warning(manifest: Manifest) -> str:
     """Return a warning if the merge rule would treat the elements that sparse updates omit as data, or else an empty
     string.
     """
-    if "wire=sparse" in (
-        parameter.partition(".")[0] for parameter in manifest.rule.split(";")
-    ) and not manifest.rule.startswith("weighted_mean/"):
+    codecs = {"wire=sparse", "wire=topk"} & {parameter.partition(".")[0] for parameter in manifest.rule.split(";")}
+    if codecs and not manifest.rule.startswith("weighted_mean/"):
         return (
-            "The model may train poorly, because sparse updates (wire=sparse) work well only with the aggregation rule"
+            f"The model may train poorly, because sparse updates ({min(codecs)}) work well only with the aggregation rule"
             ' weighted_mean. For momentum, set apply = "nesterov" under [merge].'
         )
     return ""

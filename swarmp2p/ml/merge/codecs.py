@@ -39,6 +39,7 @@ from swarmp2p.ml.merge.floats import FLOATS, TensorElementArray, as_compute_dtyp
 from swarmp2p.ml.merge.mean_kernels import MEAN_KERNELS_BY_DTYPE, shares
 from swarmp2p.ml.merge.quantization import (
     ELEMENTS_PER_SCALE_FACTOR,
+    add_delta_within_limits,
     add_quantized_delta,
     add_scaled_delta,
     c_kernels_support_dtype,
@@ -48,6 +49,7 @@ from swarmp2p.ml.merge.quantization import (
     weighted_mean_of_quantized_updates,
 )
 from swarmp2p.ml.merge.tensors import memory_map_model_file
+from swarmp2p.ml.merge.top_k import TOP_K_BLOCK_BYTES, TOP_K_BLOCK_ELEMENTS, decode_top_k, encode_top_k
 
 ENCODE_BATCH_ELEMENTS = 2**18
 """The number of elements that are encoded at a time. It is a multiple of every codec's block size."""
@@ -677,6 +679,55 @@ class SparseCodec(DeltaCodec):
         add_scaled_delta(dtype, head, blocks.reshape(-1)[span], np.repeat(scales, self.block_size)[span], out)
 
 
+class TopKCodec(DeltaCodec):
+    """The update codec `topk`, which keeps the 128 largest changes among each 4,096 elements, with 3-bit values.
+
+    An update has 1% of the size of float32 weights (see `swarmp2p.ml.merge.top_k`). Selection within blocks and a
+    decaying residual follow SparseLoCo (arXiv:2508.15706).
+    """
+
+    name = "topk"
+    block_size = TOP_K_BLOCK_ELEMENTS
+    dtype = "U8"
+    waits = True
+    padded = True
+    down = "sparse"
+    residual_decay = 0.95
+    """The factor by which a postponed change shrinks in each round, so that outdated changes do not overshoot."""
+
+    def byte_range(self, first: int, end: int) -> tuple[int, int]:
+        return first // self.block_size * TOP_K_BLOCK_BYTES, -(-end // self.block_size) * TOP_K_BLOCK_BYTES
+
+    def quantize(
+        self, target: TensorElementArray, head: TensorElementArray
+    ) -> tuple[TensorElementArray, TensorElementArray]:
+        return encode_top_k(target - head)
+
+    def add_delta(
+        self,
+        dtype: str,
+        head: TensorElementArray,
+        stored: TensorElementArray,
+        scales: TensorElementArray,
+        first: int,
+        out: TensorElementArray,
+    ) -> None:
+        add_delta_within_limits(dtype, head, decode_top_k(stored, scales)[first % self.block_size :][: out.size], out)
+
+    def _encode_with_feedback(
+        self,
+        part: TensorElementRange,
+        weights: TensorElementArray,
+        head: TensorElementArray,
+        previous_residual: TensorElementArray | None,
+        *,
+        again: bool,
+    ) -> tuple[TensorRangesWithEncodedElements, TensorElementArray]:
+        if previous_residual is not None:
+            previous_residual = previous_residual * previous_residual.dtype.type(self.residual_decay)
+        return super()._encode_with_feedback(part, weights, head, previous_residual, again=again)
+
+
 class QuantizedCodec(DeltaCodec):
     """The update codecs `int8` and `int4`, which quantize differences from the latest merged model h with one scale per
     256 elements.
@@ -771,6 +822,7 @@ UPDATE_CODECS_BY_NAME: Mapping[str, Wire] = {
         QuantizedCodec("int8.3", bits=8, padded=True),
         QuantizedCodec("int4.2", bits=4, padded=True),
         SparseCodec("sparse.2", padded=True),
+        TopKCodec(),
     )
 }
 """The codecs whose updates can be decoded individually, by the value of the rule parameter `wire`.

@@ -6,6 +6,7 @@ transmitted in this form.
 
 from collections.abc import Sequence
 from dataclasses import dataclass
+from typing import ClassVar
 
 import numpy as np
 
@@ -196,7 +197,14 @@ def add_scaled_delta(
     `multiples` is a float32 array and is overwritten. `scales` has one entry per element.
     """
     np.multiply(multiples, scales, out=multiples)
-    np.add(base, multiples, out=out)
+    add_delta_within_limits(dtype, base, multiples, out)
+
+
+def add_delta_within_limits(
+    dtype: str, base: TensorElementArray, difference: TensorElementArray, out: TensorElementArray
+) -> None:
+    """Write `base + difference` to `out`, clipped to the dtype's `LIMITS` and without -0."""
+    np.add(base, difference, out=out)
     limit(dtype, out)
     np.add(out, out.dtype.type(0.0), out=out)
 
@@ -223,6 +231,8 @@ class ModelDeltaCodec:
     schema: ModelFileSchema
     bits: int
     unquantized: frozenset[str]
+    padded: ClassVar[bool] = False
+    """Whether encodings are largely zeros, which are worth compressing on any link."""
 
     @property
     def chunks(self) -> int:

@@ -11,7 +11,7 @@ from importlib.metadata import EntryPoint, entry_points
 
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.ml.merge.apply_rules import MODEL_ADOPTION_RULES_BY_NAME as APPLY_RULES
-from swarmp2p.ml.merge.codecs import UPDATE_CODECS_BY_NAME, latest_codec_version
+from swarmp2p.ml.merge.codecs import UPDATE_CODECS_BY_NAME, TopKCodec, latest_codec_version
 from swarmp2p.ml.merge.mean_rules import (
     FedAdam,
     FedAdamV1,
@@ -106,6 +106,20 @@ def rule_from_draft(text: str) -> Rule:
     _, version_number, values = parse_rule_id(rule_id)
     values.pop("package", None)
     return _find_rule_class(name, version_number, package).from_parameters(version_number, values)
+
+
+def require_rule_suits_update_codec(rule: Rule) -> None:
+    """Check, before a swarm is created, that its merge rule can learn from the updates that its codec produces.
+
+    Raises:
+        ConfigError: The rule ranks the values of each element, and the codec is `topk`.
+    """
+    if isinstance(rule.wire, TopKCodec) and isinstance(rule, CoordinateMedian | TrimmedMean):
+        raise ConfigError(
+            f"The merge rule {rule.NAME} cannot be used with wire=topk. Most changes appear in only one sparse update, "
+            f"so the rule would discard them as outliers.",
+            f"Use wire=int4 with {rule.NAME}, or use weighted_mean with wire=topk.",
+        )
 
 
 def legacy_rules_for_unversioned_id(text: str) -> list[str]:

@@ -53,6 +53,7 @@ from swarmp2p.ml.merge.rule_parameters import (
     parse_merge_rule_parameters,
 )
 from swarmp2p.ml.merge.secure_aggregation import MAX_MEMBERS_PER_MASKED_SUM, MaskedCodec
+from swarmp2p.ml.merge.sparse_delta import SPARSE_DELTA_NAME, SPARSE_DELTA_VALUE_BITS, SparseModelDeltaCodec
 
 MAX_RULE_ID_LENGTH = 200
 """The maximum length of a rule ID, in characters."""
@@ -138,7 +139,7 @@ def strip_rule_whitespace_and_semicolon(text: object) -> str:
 
 PARAMETERS_SHARED_BY_ALL_RULES = (
     Parameter("wire", "plain", words=(*UPDATE_CODECS_BY_NAME, MaskedCodec.name)),
-    Parameter("down", "plain", words=("plain", *MERGED_MODEL_BITS_BY_CODEC)),
+    Parameter("down", "plain", words=("plain", *MERGED_MODEL_BITS_BY_CODEC, SPARSE_DELTA_NAME)),
     Parameter("range", 8.0, 0, 1e6, above=True),
     Parameter("top", 5000, 1, 2**23),
     Parameter("group", 1, 1, MAX_MEMBERS_PER_MASKED_SUM // 2),
@@ -333,7 +334,7 @@ class Rule(ABC):
         """The number of earlier global models that a merge reads: 0, 1 (the latest) or 2 (the latest and the one before
         it).
         """
-        return max(self.HEADS, self.wire.heads, self.parameters["down"] in MERGED_MODEL_BITS_BY_CODEC)
+        return max(self.HEADS, self.wire.heads, self.parameters["down"] != "plain")
 
     def check_schema(self, schema: ModelFileSchema) -> None:
         """Check that this rule can merge a model.
@@ -409,11 +410,14 @@ class Rule(ABC):
         Returns:
             The codec, or None if merged models are not quantized.
         """
-        bits = MERGED_MODEL_BITS_BY_CODEC.get(str(self.parameters["down"]))
-        if bits is None:
+        down = str(self.parameters["down"])
+        if down == "plain":
             return None
         trained = self.weights_schema(model).by_name().keys() - non_trainable_tensor_names(model)
-        return ModelDeltaCodec(model, bits, frozenset(model.by_name().keys() - trained))
+        unquantized = frozenset(model.by_name().keys() - trained)
+        if down == SPARSE_DELTA_NAME:
+            return SparseModelDeltaCodec(model, SPARSE_DELTA_VALUE_BITS, unquantized)
+        return ModelDeltaCodec(model, MERGED_MODEL_BITS_BY_CODEC[down], unquantized)
 
     def update_chunks(self, model: ModelFileSchema, chunks: Iterable[int]) -> set[int]:
         """Determine which chunks of each update are needed to compute some chunks of the merged model.

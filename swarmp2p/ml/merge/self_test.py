@@ -83,6 +83,7 @@ EXPECTED_DIGESTS_WITH_NON_TRAINABLES: dict[str, str] = {
     "weighted_mean/1;down=int4;wire=int4.2": "6f28d6208e9cb0cc1629c7396a379eb8",
     "weighted_mean/1;down=int8;wire=int8.3": "b2dd47b95ff83ad2e50f09cced322e78",
     "weighted_mean/1;wire=sparse.2": "70c41b6596901287cd40ae7b351cc225",
+    "weighted_mean/1;down=sparse;wire=topk": "d0a0cff9aafe45dd0072930971684420",
 }
 """The expected digests, as in `EXPECTED_DIGEST_BY_RULE`, for rules and codecs that treat trainable tensors specially.
 

@@ -10,7 +10,6 @@ from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.core.config import Knobs
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.ml.merge.apply_rules import MergedModelAdoptionRule, parse_model_adoption_rule
-from swarmp2p.ml.merge.codecs import SparseCodec
 from swarmp2p.ml.merge.registry import rule_from_id
 from swarmp2p.ml.merge.rule import Rule
 from swarmp2p.peer.events import StepHook
@@ -89,11 +88,12 @@ def require_nestable_merge_rules(inner: Rule, outer: Rule, *apply_rules: MergedM
             f"training progress.",
             "Use weighted_mean, a median or Krum in the inner swarm. The outer swarm may use this rule.",
         )
-    if isinstance(inner.wire, SparseCodec):
+    if inner.wire.waits:
+        codec = inner.wire.name.partition(".")[0]
         raise ConfigError(
-            "The inner swarm of a nested setup cannot use sparse updates (wire=sparse), because sparsification "
+            f"The inner swarm of a nested setup cannot use sparse updates (wire={codec}), because sparsification "
             "would drop most of the changes received from the outer swarm.",
-            "Choose another update codec for the inner swarm. The outer swarm may use wire=sparse.",
+            f"Choose another update codec for the inner swarm. The outer swarm may use wire={codec}.",
         )
     for rule in apply_rules:
         if not rule.replaces_weights:

@@ -1,5 +1,6 @@
 """Slow multiples of scales from exact fractions, as `rule_reference.py` has rules."""
 
+import math
 import struct
 from collections.abc import Mapping, Sequence
 from fractions import Fraction
@@ -10,14 +11,16 @@ from swarmp2p.ml.merge.rule import Rule
 from tests.ml.merge.reference import decode, encode, nearest
 
 BITS = {"int8": 8, "int8.2": 8, "int8.3": 8, "int4": 4, "int4.2": 4}
-BLOCK = dict.fromkeys(BITS, 256) | {"sparse": 1024, "sparse.2": 1024}
+BLOCK = dict.fromkeys(BITS, 256) | {"sparse": 1024, "sparse.2": 1024, "topk": 4096}
 """Elements that share a scale, by wire."""
-IN_SECTIONS = ("int8.3", "int4.2", "sparse.2")
+IN_SECTIONS = ("int8.3", "int4.2", "sparse.2", "topk")
 LIMIT = 10**36
 
 
 def multiples_in(wire: str, stored: bytes, count: int) -> Sequence[Fraction | int]:
     """What an update says of each element, in scales."""
+    if wire == "topk":
+        return top_k_in(stored, count)
     return steps_in(stored, BITS[wire], count) if wire in BITS else sparse_in(stored, count)
 
 
@@ -28,6 +31,20 @@ def sparse_in(stored: bytes, count: int) -> list[Fraction]:
         block, column = divmod(place, 32)
         size = (Fraction(1), Fraction(1, 2), Fraction(1, 4), Fraction(0))[byte // 32 % 4]
         multiples[1024 * block + 32 * (byte % 32) + column] = -size if byte > 127 else size
+    return multiples[:count]
+
+
+def top_k_in(stored: bytes, count: int) -> list[Fraction]:
+    """Decode the multiples of a `topk` update, entry by entry, as docs/reference/protocol/files.md describes."""
+    multiples = [Fraction(0)] * (len(stored) // 160 * 4096)
+    for block in range(len(stored) // 160):
+        data, last = stored[160 * block :][:160], -1
+        bitmap = int.from_bytes(data[128:], "little")
+        for entry, bit in enumerate([bit for bit in range(256) if bitmap >> bit & 1][:128]):
+            position = 32 * (bit - entry) + data[entry] % 32
+            if last < position < 4096:
+                size = (Fraction(1), Fraction(5, 8), Fraction(3, 8), Fraction(3, 16))[data[entry] // 32 % 4]
+                multiples[4096 * block + position], last = -size if data[entry] > 127 else size, position
     return multiples[:count]
 
 
@@ -43,7 +60,7 @@ def as_steps(
     rule: Rule, model: ModelFileSchema, merged: Mapping[str, bytes], head: Mapping[str, bytes]
 ) -> dict[str, bytes]:
     """What a rule with `down` makes of a merged model of one chunk: neighbouring tensors share scales."""
-    bits = BITS[str(rule.id.partition("down=")[2].partition(";")[0])]
+    down = rule.id.partition("down=")[2].partition(";")[0]
     flat = all(len(tensor.shape) < 2 for tensor in model.tensors)
 
     def kind(name: str) -> str:
@@ -59,12 +76,35 @@ def as_steps(
         new = [value for name in some for value in decode(dtype, merged[name])]
         old = [value for name in some for value in decode(dtype, head[name])]
         stepped: list[Fraction] = []
+        if down == "sparse" and len(new) < 4:
+            continue
         for at in range(0, len(new), 256):
-            stepped += _block(dtype, new[at : at + 256], old[at : at + 256], bits)
+            block = new[at : at + 256], old[at : at + 256]
+            stepped += _sparse_block(dtype, *block) if down == "sparse" else _block(dtype, *block, BITS[down])
         for name in some:
             count = len(merged[name]) // (8 if dtype == "F64" else 4)
             made[name], stepped = encode(dtype, stepped[:count]), stepped[count:]
     return made
+
+
+def _sparse_block(dtype: str, new: Sequence[Fraction], old: Sequence[Fraction]) -> list[Fraction]:
+    """Round a block as docs/reference/protocol.md describes for `down=sparse`."""
+    changes = []
+    for x, h in zip(new, old, strict=True):
+        difference = nearest(nearest(x - h, dtype), "F32")
+        unit = max(_power_of_two_at_most(abs(difference)), Fraction(1, 2**126)) / 2
+        size = math.floor(abs(difference) / unit + Fraction(1, 2)) * unit
+        kept = size >= max(Fraction(1, 2**126), nearest(abs(h) / 2**19, dtype))
+        changes.append((size if difference > 0 else -size) if kept else Fraction(0))
+    smallest = _power_of_two_at_most(max(map(abs, changes))) / 128
+    return [
+        max(Fraction(-LIMIT), min(Fraction(LIMIT), nearest(h + change * (abs(change) >= smallest), dtype)))
+        for h, change in zip(old, changes, strict=True)
+    ]
+
+
+def _power_of_two_at_most(value: Fraction) -> Fraction:
+    return Fraction(2) ** (math.frexp(value)[1] - 1) if value else Fraction(0)
 
 
 def _block(dtype: str, new: Sequence[Fraction], old: Sequence[Fraction], bits: int) -> list[Fraction]:

@@ -107,6 +107,8 @@ def vectors() -> dict[str, Any]:
         "weighted_mean/1;down=int4;wire=int4.2",
         "fedadam/2;down=int8;wire=int8.3",
         "trimmed_mean/1;wire=sparse.2",
+        "weighted_mean/1;down=sparse;wire=topk",
+        "fedavgm/2;down=sparse",
     ):
         for dtype in [*FORMATS, "I32"]:
             shapes, seed = {"b": [3], "w": [2, 150], "x": [1, 5]}, 100 * len(cases)

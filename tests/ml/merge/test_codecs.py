@@ -21,7 +21,7 @@ from tests.ml.merge.noise_files import file_with
 from tests.ml.merge.test_rules import MIXED
 
 DENSE = ["bf16", "f16", "int8", "int4"]
-LOSSY = [*DENSE, "sparse"]
+LOSSY = [*DENSE, "sparse", "topk"]
 SIZE = 200_001
 """Elements: more than two batches, and no multiple of a scale's block."""
 
@@ -244,5 +244,5 @@ def test_which_chunks_of_updates_a_chunk_of_the_model_needs(wire: str) -> None:
     update = rule.update_schema(schema)
     wanted = [rule.update_chunks(schema, [chunk]) for chunk in range(schema.chunks)]
     assert set.union(*wanted) == set(range(update.chunks)) == rule.update_chunks(schema, range(schema.chunks))
-    most = {"plain": 1, "bf16": 2, "f16": 2, "int8": 3, "int4": 3, "sparse": 3}[wire]
+    most = {"plain": 1, "bf16": 2, "f16": 2, "int8": 3, "int4": 3, "sparse": 3, "topk": 3}[wire]
     assert max(map(len, wanted)) <= most

@@ -40,7 +40,7 @@ EARLIER_IDS = [f"{rule.NAME}/{rule.VERSION};wire=int8" for rule in SUPERSEDED_ME
 IDS = [
     f"{name};wire={wire}"
     for name in sorted(BUILTIN_RULES)
-    for wire in ("plain", "bf16", "f16", "int8", "int4", "sparse")
+    for wire in ("plain", "bf16", "f16", "int8", "int4", "sparse", "topk")
 ] + EARLIER_IDS
 
 
@@ -78,7 +78,8 @@ def tensors(draw: st.DrawFn, dtype: str, count: int, *, positive: bool = False) 
 
 @st.composite
 def rounds(draw: st.DrawFn, name: str) -> tuple[Rule, ModelFileSchema, list[bytes], list[int], list[bytes]]:
-    wire, down = draw(st.sampled_from(sorted(UPDATE_CODECS_BY_NAME))), draw(st.sampled_from(["plain", "int8", "int4"]))
+    wire = draw(st.sampled_from(sorted(UPDATE_CODECS_BY_NAME)))
+    down = draw(st.sampled_from(["plain", "int8", "int4", "sparse"]))
     versioned = name if "/" in name else f"{name}/{BUILTIN_RULES[name].VERSION}"  # else the wire would be its newest
     rule = rule_from_draft(f"{versioned};wire={wire};down={down}")
     dtype = draw(st.sampled_from(sorted(MEAN_KERNELS_BY_DTYPE)))
@@ -340,6 +341,7 @@ def test_drafts_get_the_newest_version_unless_they_name_one() -> None:
         "weighted_mean;wire=int4": "weighted_mean/1;down=int4;wire=int4.2",
         "weighted_mean;wire=int4;down=plain": "weighted_mean/1;wire=int4.2",
         "weighted_mean;wire=sparse": "weighted_mean/1;down=int4;wire=sparse.2",
+        "weighted_mean;wire=topk": "weighted_mean/1;down=sparse;wire=topk",
         "krum; f = 1; down = int8;": "krum/1;down=int8;f=1",
         "fedavgm/2;wire=int8": "fedavgm/2;momentum=0.9;rate=1.0;wire=int8",
     }.items():

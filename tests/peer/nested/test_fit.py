@@ -52,6 +52,7 @@ def test_these_fit(inner: dict[str, Any], outer: dict[str, Any]) -> None:
         ({}, {"rule": "weighted_mean;wire=masked"}, "Use secure aggregation in the inner swarms"),
         ({"rule": "fedavgm"}, {}, "The outer swarm may use this rule"),
         ({"rule": "weighted_mean;wire=sparse"}, {}, "cannot use sparse updates"),
+        ({"rule": "weighted_mean;wire=topk"}, {}, "cannot use sparse updates"),
         ({"apply": parse_model_adoption_rule("nesterov", complete=False).id}, {}, "Remove `apply` from the manifests"),
         ({}, {"apply": parse_model_adoption_rule("elastic", complete=False).id}, "Remove `apply` from the manifests"),
         ({}, {"rewards": Rewards(bytes(20), "equal", 1)}, "stakes or rewards"),

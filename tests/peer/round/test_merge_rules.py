@@ -114,7 +114,7 @@ async def test_compressed_updates(tmp_path: Path, wire: str, plain: Plain) -> No
     assert rule.wire.sent(update) < 0.53 * config.size
     mean = load_file(tmp_path / "head.safetensors")["mean"]
     whole, _, expected = plain
-    assert 0 < np.abs(mean - expected).max() < {"int4": 0.1, "sparse": 4}.get(wire.partition(".")[0], 0.02)
+    assert 0 < np.abs(mean - expected).max() < {"int4": 0.1, "sparse": 4, "topk": 4}.get(wire.partition(".")[0], 0.02)
     assert (whole.manifest.update_size, whole.manifest.update_schema) == (0, b"")
 
 

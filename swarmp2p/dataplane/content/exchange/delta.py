@@ -68,6 +68,8 @@ class DeltaEncodingBaseFile:
     codec: DeltaCodec
     read: Callable[[Digest, int], bytes]
     """A blocking function that reads a chunk, given a file's digest and the chunk's index."""
+    padded: bool = False
+    """Whether the deltas are largely zeros, which are worth compressing on any link."""
 
     def decoded_size(self, chunks: range) -> int:
         """Return the total size of `chunks` in bytes."""

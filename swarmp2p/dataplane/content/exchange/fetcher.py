@@ -224,7 +224,7 @@ class Fetcher:
                     indexes,
                     clock,
                     delta_base,
-                    accept_encoding=ZSTD_ENCODING if self.should_compress() else ZSTD_ZEROS_ONLY_ENCODING * padded,
+                    accept_encoding=self._accept_encoding(delta_base, padded=padded),
                 )
                 if get_share is not None and self._speeds.is_slow(prefer[0], len(indexes) * CHUNK_SIZE):
                     await self._download_cooperatively(scheduler, prefer[0], await get_share())
@@ -244,6 +244,12 @@ class Fetcher:
             for chunk in chunks:
                 del self._in_flight[chunk]
             event.set()
+
+    def _accept_encoding(self, delta_base: DeltaEncodingBaseFile | None, *, padded: bool = False) -> str:
+        """Return the compression to request: full on slow links, and otherwise only that of padding."""
+        if self.should_compress():
+            return ZSTD_ENCODING
+        return ZSTD_ZEROS_ONLY_ENCODING if padded or (delta_base is not None and delta_base.padded) else ""
 
     async def stream_live(
         self,
@@ -283,7 +289,7 @@ class Fetcher:
             stream = partial(
                 receive_chunks_as_produced,
                 delta_base=delta_base,
-                accept_encoding=ZSTD_ENCODING * self.should_compress(),
+                accept_encoding=self._accept_encoding(delta_base),
                 count_bytes=self.arrivals.count_bytes,
             )
             reached = await connection.run(
