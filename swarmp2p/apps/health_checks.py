@@ -118,7 +118,8 @@ def estimate_peak_disk_bytes(manifest: Manifest) -> int:
         models += 2  # The local weights, and the result of mixing them with the merged model.
     if manifest.program is not None:
         models += 2  # The initial model, and the copy of a model that a cluster job receives.
-    return models * manifest.size + manifest.initial_members * manifest.update_size + OTHER_FILES_BYTES
+    update_size = manifest.update_size or manifest.size  # The manifest omits it if updates have the model's format.
+    return models * manifest.size + manifest.initial_members * update_size + OTHER_FILES_BYTES
 
 
 def check_disk_space(manifest: Manifest, home: Path) -> CheckResult:

@@ -79,7 +79,7 @@ def test_a_chain_that_does_not_answer_is_the_last_that_is_said(tmp_path: Path, c
 
 def test_the_disk_estimate_covers_a_project_folder_and_grows_with_the_rule(tmp_path: Path, chain_url: str) -> None:
     with local_swarm({"w": np.zeros(3, np.float32)}, ["alice", "bob"], folder=tmp_path, rpc=chain_url) as swarm:
-        terms = replace(load_manifest(swarm.manifest), size=10**12, update_size=10**12, initial_members=2)
+        terms = replace(load_manifest(swarm.manifest), size=10**12, initial_members=2)
 
     def models(**changes: object) -> int:
         return estimate_peak_disk_bytes(replace(terms, **changes)) // 10**12
