@@ -329,6 +329,9 @@ class TicketServer:
                 issued = self._authenticate(caller, str(request["proof"]))
                 self.last_request_times[caller] = trio.current_time()
                 if target == FILE_DOWNLOAD_ROUTE:
+                    # Listing the files leaves reference cycles, which would keep the result of the same thread call alive.
+                    if request["file"] not in await trio.to_thread.run_sync(self._list_files):
+                        raise KeyError(request["file"])
                     return 200, {}, await trio.to_thread.run_sync(self._read_piece, request["file"], int(request["at"]))
                 if target != MEMBERSHIP_OFFER_ROUTE:
                     raise KeyError(target)
@@ -476,7 +479,8 @@ class TicketServer:
         return {name: (path.stat().st_size, file_digest(path)) for name, path in paths.items()}
 
     def _read_piece(self, name: str, offset: int) -> bytes:
-        if name not in self._list_files() or offset < 0:
+        """Read a piece of a file. The caller must have checked that `_list_files` includes `name`."""
+        if offset < 0:
             raise KeyError(name)
         if name == TRAINING_SCRIPT_DIR:
             return self._packed_program[1][offset : offset + FILE_DOWNLOAD_CHUNK_BYTES]
