@@ -98,7 +98,7 @@ class Node:
     def __init__(self, folder: Path, words: list[str], model_bytes: float) -> None:
         self.folder, self._model_bytes = folder, model_bytes
         self.peak_memory = self.peak_model_files = self.peak_other_files = 0
-        """The largest anonymous memory, and the disk space of the files of at least half a model and of all others."""
+        """The largest anonymous memory, and the disk space of models and updates and of all other files."""
         self.files_at_peak: list[str] = []
         self._output, self._has_ended, self._changed = "", False, threading.Condition()
         self._process = subprocess.Popen(
@@ -124,7 +124,7 @@ class Node:
         while not self._closed.wait(SAMPLE_INTERVAL):
             self.peak_memory = max(self.peak_memory, _read_proc_number(self._process.pid, "status", "RssAnon") << 10)
             files = list_files(self.folder)
-            models = {path: status.st_blocks * 512 for path, status in files if status.st_size >= self._model_bytes / 2}
+            models = {path: status.st_blocks * 512 for path, status in files if self._is_model(path, status)}
             others = sum(status.st_blocks * 512 for path, status in files if path not in models)
             self.peak_other_files = max(self.peak_other_files, others)
             if sum(models.values()) > self.peak_model_files:
@@ -132,6 +132,11 @@ class Node:
                 self.files_at_peak = sorted(
                     f"{path.relative_to(self.folder)}: {size:,} bytes" for path, size in models.items()
                 )
+
+    def _is_model(self, path: Path, status: os.stat_result) -> bool:
+        """Return whether a file is a model or an update, even if only its beginning has been written."""
+        is_growing = path.is_relative_to(self.folder / "me/content") or path.suffix in (".safetensors", ".part")
+        return status.st_size >= (2**20 if is_growing else self._model_bytes / 2)
 
     def wait_for(self, pattern: str) -> str:
         """Wait until the command has printed `pattern`, and return the pattern's last group or else the whole match."""
