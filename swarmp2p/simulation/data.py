@@ -17,7 +17,6 @@ from swarmp2p.core.errors import ConfigError
 from swarmp2p.core.mask_groups import partition_into_masking_groups
 from swarmp2p.core.tensor_schema import ModelFileSchema
 from swarmp2p.core.types import abi_word
-from swarmp2p.dataplane.content.exchange.compression import ZSTD_ZEROS_ONLY_ENCODING, compress_chunk
 from swarmp2p.dataplane.content.unixfs import cid_text, hash_file
 from swarmp2p.ml.merge.apply_rules import MergedModelAdoptionRule
 from swarmp2p.ml.merge.chunk_layout import make_file_chunk_reader
@@ -223,6 +222,9 @@ class MergedModelSequence:
             for index in range(schema.chunks):
                 out.write(chunk := merge.chunk(index))
                 if steps is not None and steps.padded:
+                    # This imports libp2p, which a sandboxed script cannot do.
+                    from swarmp2p.dataplane.content.exchange.compression import ZSTD_ZEROS_ONLY_ENCODING, compress_chunk
+
                     delta = steps.encode(index, chunk, inputs.heads[0](index))
                     delta_bytes += len(compress_chunk(delta, ZSTD_ZEROS_ONLY_ENCODING))
         self.sparse_delta_bytes = delta_bytes or None
