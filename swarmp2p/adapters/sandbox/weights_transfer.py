@@ -30,9 +30,9 @@ from swarmp2p.ml.merge.tensors import (
     OPTIONAL_TENSORS_METADATA_KEY,
     BeforeChunkWriteCallback,
     Weights,
-    _tensor_to_little_endian_bytes,
     infer_weights_schema,
     read_schema,
+    tensor_to_little_endian_bytes,
 )
 
 ByteReader: TypeAlias = Callable[[memoryview, int], None]
@@ -49,7 +49,7 @@ def send_weights(weights: Weights, names: Sequence[str], send: Callable[[bytes |
     send(schema.head)
     if not isinstance(weights, Path):
         for name in filter(weights.__contains__, names):
-            send(_tensor_to_little_endian_bytes(weights[name]))
+            send(tensor_to_little_endian_bytes(weights[name]))
         return
     tensors = read_schema(weights).by_name()
     with weights.open("rb") as file:

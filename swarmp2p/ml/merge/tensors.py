@@ -489,7 +489,7 @@ class InMemoryWeightsReader:
         """
         tensor, stored = part.tensor, MEAN_KERNELS_BY_DTYPE[part.tensor.dtype][0]
         if tensor.name not in self._cached_tensor:
-            self._cached_tensor = {tensor.name: _tensor_to_little_endian_bytes(self._weights[tensor.name])}
+            self._cached_tensor = {tensor.name: tensor_to_little_endian_bytes(self._weights[tensor.name])}
         elements = np.frombuffer(self._cached_tensor[tensor.name], stored, part.count, part.first * stored.itemsize)
         require_finite_in_range_tensor_values(tensor, part.first, elements, self._max_abs)
         return elements
@@ -525,7 +525,7 @@ def _serialize_tensors(weights: Mapping[str, Array], target: ModelFileSchema) ->
     """Yield the header and then the bytes of each tensor of a safetensors file."""
     yield target.head
     for tensor in target.tensors:
-        yield _tensor_to_little_endian_bytes(weights[tensor.name])
+        yield tensor_to_little_endian_bytes(weights[tensor.name])
 
 
 def _stream_model_file_in_target_layout(source: Path, target: ModelFileSchema) -> Iterator[bytes]:
@@ -682,7 +682,7 @@ def _as_numpy(name: str, value: Array) -> NDArray[Any]:
     return np.asarray(value)
 
 
-def _tensor_to_little_endian_bytes(value: Array) -> memoryview:
+def tensor_to_little_endian_bytes(value: Array) -> memoryview:
     """Return a tensor's elements as little-endian bytes in C order."""
     if _is_torch_tensor(value):
         torch = sys.modules["torch"]
