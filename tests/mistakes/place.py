@@ -47,7 +47,7 @@ BEGINNING = (
 )
 SENTENCE_ENDS = re.compile(r"[.?!)](?= +[A-Z(`'\"]|$)")
 OWN_BOOKS = re.compile(
-    r"\.sqlite(-wal|-shm)?$|/lock$|/status\.json$|/content(/[a-z]+)?$|/record(/\w+\.jsonl)?$|__pycache__"
+    r"\.sqlite(-wal|-shm)?$|/(running\.)?lock$|/status\.json$|/content(/[a-z]+)?$|/record(/\w+\.jsonl)?$|__pycache__"
 )
 """Of a home that was opened; they hold nothing of what was refused."""
 
