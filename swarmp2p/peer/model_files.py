@@ -56,18 +56,19 @@ class ModelCatalog:
 
         return await trio.to_thread.run_sync(check)
 
-    async def schema(self) -> ModelFileSchema:
+    async def schema(self, stored_model: Digest | None = None) -> ModelFileSchema:
         """Return the tensor names, shapes and dtypes of the swarm's model.
 
-        All models have the same file header, so the schema is read from the latest merged model (the head).
+        All models have the same file header, so the schema is read once, from `stored_model` or else from the latest
+        merged model (the head).
 
         Raises:
-            ContentUnavailable: If the head is not stored locally yet.
+            ContentUnavailable: If that model is not stored locally yet.
             SchemaMismatch: If the contract was created with a different schema.
         """
         if self._schema is None:
-            head = self._view().head
-            schema = await trio.to_thread.run_sync(lambda: read_schema(self._content.path(head)))
+            model = stored_model or self._view().head
+            schema = await trio.to_thread.run_sync(lambda: read_schema(self._content.path(model)))
             if schema.digest != self._config.schema:
                 raise SchemaMismatch(
                     "The tensor names, shapes or dtypes of the latest global model differ from those recorded "

@@ -13,9 +13,10 @@ import trio
 
 from swarmp2p.core import peer_action_outcomes
 from swarmp2p.core.actions import BuildRoot, FetchFile, FetchSlice
-from swarmp2p.core.errors import ContentUnavailable
+from swarmp2p.core.errors import ContentUnavailable, SwarmError
 from swarmp2p.core.local_state import RoundMergeState
 from swarmp2p.core.types import Address, Bitmap, Digest, Phase
+from swarmp2p.dataplane.content.exchange.delta import DeltaEncodingBaseFile
 from swarmp2p.dataplane.content.unixfs import HASH_SIZE, root
 from swarmp2p.peer.connectivity import explain_unreachable_members
 from swarmp2p.peer.context import Context
@@ -126,17 +127,36 @@ class ModelAssembler:
         ctx, digest = self._ctx, action.digest
         layout = self._layouts.get(digest)
         if not ctx.content.has(digest) and not (action.round == 0 and await ctx.models.has_model(digest)):
-            await (self._fetch_whole(digest) if layout is None else self._fetch_missing_slices(digest, layout))
+            await (
+                self._fetch_whole(digest, action.round)
+                if layout is None
+                else self._fetch_missing_slices(digest, layout)
+            )
         ctx.record_outcome(peer_action_outcomes.record_file_stored, ctx.store, digest)
         ctx.emit("held", action.round, cid=ctx.cid(digest))
 
-    async def _fetch_whole(self, digest: Digest) -> None:
+    async def _fetch_whole(self, digest: Digest, round_: int) -> None:
+        ctx, delta_base = self._ctx, await self._delta_base_of_round(round_)
         try:
-            await self._ctx.fetcher.fetch_file(digest, self._ctx.config.size, prefer=self._preferred_sources(digest))
+            await ctx.fetcher.fetch_file(
+                digest, ctx.config.size, prefer=self._preferred_sources(digest), delta_base=delta_base
+            )
         except ContentUnavailable as error:
             raise ContentUnavailable(
                 f"No connected member has the model {self._ctx.cid(digest)}.", self._unavailable_hint(digest)
             ) from error
+
+    async def _delta_base_of_round(self, round_: int) -> DeltaEncodingBaseFile | None:
+        """Return the model from which a round was trained, if the round's result can be received as a difference from it."""
+        ctx = self._ctx
+        if not round_ or not ctx.rule.heads:
+            return None
+        try:
+            parent = ctx.view.head if round_ > ctx.view.head_round else (await ctx.models.ancestors(round_, 1))[0]
+            await ctx.models.schema(parent)  # After a restart, no model has been read yet.
+        except (SwarmError, OSError):  # The whole model can be fetched without the chain and without its parent.
+            return None
+        return ctx.delta_base(parent, 0)
 
     def _preferred_sources(self, digest: Digest) -> list[Address]:
         """Pick a member that probably received a model early, for the first request for it in a large swarm.
@@ -195,7 +215,8 @@ class ModelAssembler:
             except ContentUnavailable:
                 # By now, the members that had the slice may know it only as part of the whole model.
                 target = await ctx.run_in_thread(partial(part.target, 0, full_leaf_list, digest))
-                await ctx.fetcher.fetch_chunks(target, first, first + len(leaf_list) // HASH_SIZE, prefer=prefer)
+                end, delta_base = first + len(leaf_list) // HASH_SIZE, ctx.delta_base(layout.head, 0)
+                await ctx.fetcher.fetch_chunks(target, first, end, prefer=prefer, delta_base=delta_base)
 
         full_leaf_list = b"".join(leaf_list for _, leaf_list, _ in layout.slices)
         async with trio.open_nursery() as nursery:

@@ -86,6 +86,23 @@ async def test_no_member_receives_more_than_four_percent_of_the_model(tmp_path: 
     )
 
 
+@pytest.mark.parametrize(("wire", "max_share"), [("topk", 0.04), ("int4", 0.14)])
+async def test_a_member_that_missed_the_merge_receives_only_the_difference(tmp_path, wire, max_share):
+    options = {"real_layers": True, "rule": f"weighted_mean;wire={wire}", "min_updates": 2, "collect_timeout": 2}
+    async with open_memory_swarm(INITIAL, NAMES[:3], rounds=1, folder=tmp_path, **options) as swarm:
+        with trio.fail_after(120):
+            async with swarm.peer("alice", RandomWalk(0)) as alice:
+                async with swarm.peer("carol", None) as carol:
+                    while carol._ctx.view.member(carol._ctx.store.me) is None or not carol._ctx.store.held:
+                        await carol._ctx.wait_for_change()
+                async with swarm.peer("bob", RandomWalk(1)):
+                    await alice.wait_for_round(0)
+                    async with swarm.peer("carol", None) as carol:
+                        await carol.wait_for_round(0)
+                        assert carol.head == alice.head
+                        assert 0 < carol._ctx.fetcher.arrivals.bytes_transferred <= max_share * INITIAL["w"].nbytes
+
+
 @pytest.mark.parametrize("rule", ["coordinate_median", "trimmed_mean"])
 def test_rules_that_would_discard_sparse_updates_are_refused(tmp_path: Path, rule: str) -> None:
     write_weights({"w": np.zeros(4, np.float32)}, tmp_path / "model")

@@ -174,14 +174,24 @@ class Fetcher:
                     await self._offload(self._store.begin, name, size, leaf_list)
             return leaf_list
 
-    async def fetch_file(self, digest: Digest, size: int, *, prefer: Sequence[Address] = ()) -> None:
-        """Fetch a complete file of `size` bytes and flush it to disk, resuming any earlier attempt."""
+    async def fetch_file(
+        self,
+        digest: Digest,
+        size: int,
+        *,
+        prefer: Sequence[Address] = (),
+        delta_base: DeltaEncodingBaseFile | None = None,
+    ) -> None:
+        """Fetch a complete file of `size` bytes and flush it to disk, resuming any earlier attempt.
+
+        `prefer` and `delta_base` are passed to `fetch_chunks`.
+        """
         if await self._offload(self._store.has, digest):
             return
         leaf_list = await self.fetch_leaf_list(digest, size, prefer=prefer)
         part = await self._offload(self._store.begin, digest, size, leaf_list)
         target = await self._offload(part.target, 0, leaf_list, digest)
-        await self.fetch_chunks(target, prefer=prefer)
+        await self.fetch_chunks(target, prefer=prefer, delta_base=delta_base)
         await self._offload(part.finish, digest)
 
     async def fetch_chunks(
