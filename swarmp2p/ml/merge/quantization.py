@@ -258,10 +258,7 @@ class ModelDeltaCodec:
                 pieces.append(memoryview(chunk).cast("B")[run.start : run.stop])
                 continue
             with np.errstate(all="ignore"):
-                steps, scales = quantize_delta(
-                    _view_chunk_elements(run, chunk), _view_chunk_elements(run, before), self.bits, coarse=True
-                )
-            pieces += [scales.view("<u2")[1::2].tobytes(), steps.data]
+                pieces += self._encode_run(run, _view_chunk_elements(run, chunk), _view_chunk_elements(run, before))
         return b"".join(pieces)
 
     def decode(self, index: int, steps: FileChunkBytes, before: FileChunkBytes, out: memoryview) -> None:
@@ -273,19 +270,24 @@ class ModelDeltaCodec:
             if not self._is_quantized(run):
                 out[run.start : run.stop] = data
                 continue
-            scale_bits = np.frombuffer(data[: 2 * self._block_count(run)], "<u2")
-            scales = (scale_bits.astype(np.uint32) << np.uint32(16)).view(np.float32)
-            packed = np.frombuffer(data[scale_bits.nbytes :], np.uint8)
             with np.errstate(all="ignore"):
-                add_quantized_delta(
-                    str(run.dtype),
-                    _view_chunk_elements(run, before),
-                    packed,
-                    scales,
-                    self.bits,
-                    0,
-                    _view_chunk_elements(run, out),
-                )
+                self._decode_run(run, data, _view_chunk_elements(run, before), _view_chunk_elements(run, out))
+
+    def _encode_run(
+        self, run: SameDtypeElementRun, new: TensorElementArray, old: TensorElementArray
+    ) -> list[bytes | memoryview]:
+        """Encode the difference between a quantized run's `new` and `old` elements in `_encoded_run_size(run)` bytes."""
+        steps, scales = quantize_delta(new, old, self.bits, coarse=True)
+        return [scales.view("<u2")[1::2].tobytes(), steps.data]
+
+    def _decode_run(
+        self, run: SameDtypeElementRun, data: memoryview, old: TensorElementArray, out: TensorElementArray
+    ) -> None:
+        """Write a quantized run's `old` elements plus the difference that `data` encodes to `out`."""
+        scale_bits = np.frombuffer(data[: 2 * self._block_count(run)], "<u2")
+        scales = (scale_bits.astype(np.uint32) << np.uint32(16)).view(np.float32)
+        packed = np.frombuffer(data[scale_bits.nbytes :], np.uint8)
+        add_quantized_delta(str(run.dtype), old, packed, scales, self.bits, 0, out)
 
     def round(self, index: int, merged: memoryview, before: FileChunkBytes) -> None:
         """Round the chunk `merged` in place to the nearest values that can be encoded as differences from `before`."""

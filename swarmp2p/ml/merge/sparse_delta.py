@@ -114,28 +114,15 @@ class SparseModelDeltaCodec(ModelDeltaCodec):
 
     padded: ClassVar[bool] = True
 
-    def encode(self, index: int, chunk: FileChunkBytes, before: FileChunkBytes) -> bytes:
-        pieces: list[bytes | memoryview] = []
-        for run in self._runs(index):
-            if not self._is_quantized(run):
-                pieces.append(memoryview(chunk).cast("B")[run.start : run.stop])
-                continue
-            with np.errstate(all="ignore"):
-                changes = _round_changes(_view_chunk_elements(run, chunk), _view_chunk_elements(run, before))
-            pieces.append(_pack_changes(changes).ljust(self._encoded_run_size(run), b"\0"))
-        return b"".join(pieces)
+    def _encode_run(
+        self, run: SameDtypeElementRun, new: TensorElementArray, old: TensorElementArray
+    ) -> list[bytes | memoryview]:
+        return [_pack_changes(_round_changes(new, old)).ljust(self._encoded_run_size(run), b"\0")]
 
-    def decode(self, index: int, steps: FileChunkBytes, before: FileChunkBytes, out: memoryview) -> None:
-        encoded, offset = memoryview(steps).cast("B"), 0
-        for run in self._runs(index):
-            data = encoded[offset : offset + self._encoded_run_size(run)]
-            offset += len(data)
-            if not self._is_quantized(run):
-                out[run.start : run.stop] = data
-                continue
-            old = _view_chunk_elements(run, before)
-            with np.errstate(all="ignore"):
-                _unpack_changes(data, old.size).apply(str(run.dtype), old, _view_chunk_elements(run, out))
+    def _decode_run(
+        self, run: SameDtypeElementRun, data: memoryview, old: TensorElementArray, out: TensorElementArray
+    ) -> None:
+        _unpack_changes(data, old.size).apply(str(run.dtype), old, out)
 
     def round(self, index: int, merged: memoryview, before: FileChunkBytes) -> None:
         for run in filter(self._is_quantized, self._runs(index)):
