@@ -284,9 +284,10 @@ async def test_a_transaction_that_did_not_arrive(disks: Path) -> None:
     ("release", "contracts"),
     [
         pytest.param("bb232a8", 2, marks=pytest.mark.long),
-        ("232e26ef", 3),
+        pytest.param("232e26ef", 3, marks=pytest.mark.long),
         pytest.param("714c5f95", 3, marks=pytest.mark.long),
         pytest.param("d017e45a", 3, marks=pytest.mark.long),
+        ("0d4a8b6c", 3),
     ],
 )
 def test_members_of_two_releases_train_in_one_swarm(release: str, contracts: int, tmp_path: Path) -> None:
