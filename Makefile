@@ -1,27 +1,30 @@
-# Everything that a developer runs. Each target sets up what it needs: the environment is .venv, the contracts' tools
-# are contracts/node_modules. `make help` lists the targets.
+# The developer commands, which `make help` lists. Each target installs what it needs: Python packages in .venv, the
+# contract tools in contracts/node_modules, and other programs in .tools.
 
 PYTHON ?= python3
 ARGS ?=
+# LONG=1 selects the long form of the acceptance targets that have one.
+LONG ?=
 
-# Python packages come by tools/uv, from where pip would take them. An index with other builds of torch (CPU only, for one) is
-# asked besides: make test TORCH_INDEX_URL=https://…
+# tools/uv installs Python packages from the index that pip is configured to use. To add an index with other builds of
+# PyTorch, such as CPU-only ones, run: make test TORCH_INDEX_URL=https://…
 export TORCH_INDEX_URL
-# Each module is compiled when it is first imported, and once.
+# Cache bytecode, so that the tests' many processes do not compile each module again.
 export PYTHONDONTWRITEBYTECODE :=
 
 BIN := .venv/bin
-# Tests wait for other programs half of the time: with one process more than there are cores, none is idle.
 CORES := $(shell nproc)
-WAITING := $(shell expr $$(nproc) + 1)
-# These tests start eight and ten members at once. Beside other tests, the members miss rounds or start too slowly.
-BY_ITSELF := interop/apps/test_consortium.py interop/manual/test_packages.py
-# Ray gives its own processes a fixed time to start, which they miss beside other tests.
+# The interoperability tests often wait for other programs, so one extra worker keeps all cores busy.
+INTEROP_WORKERS := $(shell expr $$(nproc) + 1)
+# These tests start eight and ten members at once. In parallel with other tests, the members miss rounds or start too slowly.
+SERIAL_TESTS := interop/apps/test_consortium.py interop/manual/test_packages.py
+# Ray gives its own processes a fixed time to start, which they miss in parallel with other tests.
 RAY_TEST := interop/acceptance/deploy/accept_ray.py
-# PyTorch and scikit-learn take seconds to import: no other tests do at their top.
+# PyTorch and scikit-learn take seconds to import. Only these tests import them at module level.
 FRAMEWORK_TESTS := tests/adapters tests/benchmarks/test_accuracy.py tests/benchmarks/test_privacy.py \
 	$(addprefix tests/ml/merge/test_,denormals.py described.py tensors.py codecs.py)
-RULES := tests/control/audit tests/core tests/ml/merge tests/dataplane/network tests/money tests/control/terms
+QUICK_TESTS := tests/control/audit tests/core tests/ml/merge tests/dataplane/network tests/money tests/control/terms
+MANUAL_TESTS := tests/test_docs.py interop/manual/test_docs.py interop/manual/test_pages.py
 VENV := .venv/installed
 DEMO := .venv/installed-demo
 PACKAGE := pyproject.toml constraints.txt swarmp2p/dataplane/content/_leaves.c swarmp2p/dataplane/content/_receiving.c swarmp2p/ml/merge/_steps.c
@@ -40,13 +43,13 @@ RAY := .tools/ray/installed
 SITE_TOOLS := .tools/docs/installed
 
 .DEFAULT_GOAL := help
-.PHONY: help .venv demo test quick lint unit frameworks contracts kubo interop interop-programs docs bench bench-compare bench-chain bench-simulate bench-statistics bench-studies bench-tables bench-language-model accuracy accept-loop accept-merge \
-	accept-tests accept-manual accept-control accept-content accept-chaos accept-slow accept-far accept-many accept-afternoon accept-confined accept-consortium accept-studies accept-statistics accept-deploy accept-frameworks accept-migration accept-tracking clean
+# Every target that has a help text is phony.
+.PHONY: interop-programs $(shell awk -F : '/^[a-z.-]+:.* \043\043 /{print $$1}' $(firstword $(MAKEFILE_LIST)))
 
-help: ## this list
-	@awk -F ':.*## ' '/^[a-z.-]+:.*## /{printf "  %-12s %s\n", $$1, $$2}' $(firstword $(MAKEFILE_LIST))
+help: ## List the targets
+	@awk -F ':.*## ' '/^[a-z.-]+:.*## /{printf "  %-21s %s\n", $$1, $$2}' $(firstword $(MAKEFILE_LIST))
 
-.venv: $(VENV) ## the environment, from pyproject.toml and constraints.txt
+.venv: $(VENV) ## Install the development environment from pyproject.toml and constraints.txt
 
 $(VENV): $(PACKAGE)
 	@tools/environment "$(PYTHON)" dev
@@ -106,33 +109,33 @@ $(SITE_TOOLS): tools/docs/requirements.txt constraints.txt | $(DEMO)
 	$(BIN)/python tools/uv pip install --quiet --target $(@D) -c constraints.txt -r $<
 	@touch $@
 
-demo: $(DEMO) ## a whole swarm on this machine, e.g. make demo ARGS="--rounds 10 --kill leader --at claim"
+demo: $(DEMO) ## Run a swarm on this machine, e.g. ARGS="--rounds 10 --kill leader --at claim"
 	@$(BIN)/swarmp2p demo $(ARGS)
 
-test: lint ## most of what is checked on every change; contracts beside Python, which waits half of the time
+test: lint ## Run lint, and then unit and contracts in parallel
 	@$(MAKE) --no-print-directory --jobs=2 unit contracts
 
-quick: $(VENV) ## nearly every rule, in a minute
-	$(BIN)/python -m pytest -n $(CORES) --dist worksteal $(RULES) $(ARGS)
+quick: $(VENV) ## Test the protocol's rules in about a minute
+	$(BIN)/python -m pytest -n $(CORES) --dist worksteal $(QUICK_TESTS) $(ARGS)
 
-lint: $(VENV) ## style, types, and the direction of imports
+lint: $(VENV) ## Check style, types and the direction of imports
 	$(BIN)/ruff check .
 	$(BIN)/ruff format --check .
 	$(BIN)/mypy
 	$(BIN)/lint-imports
 
-unit: $(VENV) ## the Python tests but for `make frameworks`, e.g. make unit ARGS="tests/core -k slices"
+unit: $(VENV) ## Run the Python tests that need no ML framework, e.g. ARGS="tests/core -k slices"
 	$(BIN)/python -m pytest -n $(CORES) --dist loadfile $(FRAMEWORK_TESTS:%=--ignore %) $(ARGS)
 
-frameworks: $(VENV) ## the tests of what people train with. No other process imports all of it
+frameworks: $(VENV) ## Run the tests that import ML frameworks
 	$(BIN)/python -m pytest $(FRAMEWORK_TESTS)
 
-contracts: $(NODE) ## the contracts' tests, their format, and whether the shipped artefacts are current
+contracts: $(NODE) ## Test the contracts, and check their formatting and their compiled copies in the package
 	cd contracts && npm run --silent fmt
 	cd contracts && nice npm run --silent check
 	cd contracts && nice npm run --silent test
 
-kubo: $(KUBO) ## the IPFS node for `make interop`: in seconds by micromamba, else it is built, in minutes
+kubo: $(KUBO) ## Install the Kubo IPFS node with micromamba, or else build it
 
 # The options in ARGS decide what `make interop` installs and runs. See interop/README.md.
 OWN_SERVICES := $(filter --kubo-api% --chain-rpc% --relay%,$(ARGS))
@@ -143,117 +146,125 @@ interop-programs: $(NODE) $(if $(filter --kubo-binary%,$(ARGS)),,$(KUBO)) $(JAVA
 	@tools/system-packages chromium
 	@tools/system-packages network
 
-interop: $(VENV) $(if $(OWN_SERVICES)$(filter --skip-missing,$(ARGS)),,interop-programs) ## against other programs: anvil, Kubo, Helia, js-libp2p, Chromium, or your own services
+interop: $(VENV) $(if $(OWN_SERVICES)$(filter --skip-missing,$(ARGS)),,interop-programs) ## Test against anvil, Kubo, Helia, js-libp2p and Chromium, or against your own services
 ifdef OWN_SERVICES
 	$(BIN)/python -m pytest interop/external -v $(ARGS)
 else
 	@tools/system-packages bubblewrap
-	$(if $(SELECTION),,$(BIN)/python -m pytest $(BY_ITSELF) $(ARGS))
-	$(BIN)/python -m pytest interop -n $(WAITING) --dist loadfile $(if $(SELECTION),,$(BY_ITSELF:%=--ignore %)) $(ARGS)
+	$(if $(SELECTION),,$(BIN)/python -m pytest $(SERIAL_TESTS) $(ARGS))
+	$(BIN)/python -m pytest interop -n $(INTEROP_WORKERS) --dist loadfile $(if $(SELECTION),,$(SERIAL_TESTS:%=--ignore %)) $(ARGS)
 endif
 
-docs: $(DEMO) $(SITE_TOOLS) ## the documentation site, in site/; fails on any warning, such as a broken link
+docs: $(DEMO) $(SITE_TOOLS) ## Build the documentation in site/, and fail on any warning
 	$(BIN)/python tools/docs/configuration.py --check
 	PYTHONPATH=.tools/docs $(BIN)/python tools/docs/build.py
 
-bench: $(VENV) $(NODE) ## how long a round, transfers and merges take, e.g. make bench ARGS="--mib 10"
+bench: $(VENV) $(NODE) ## Time transfers, merges and rounds, e.g. ARGS="--mib 10"
 	$(BIN)/python -m benchmarks.speed.transfer
 	$(BIN)/python -m benchmarks.speed.relay
 	$(BIN)/python -m benchmarks.speed.merge
 	$(BIN)/python -m benchmarks.speed.round $(ARGS)
 
-bench-compare: $(VENV) $(if $(findstring --against,$(ARGS)),$(MIGRATION),$(NODE) $(HIVEMIND)) ## a round beside hivemind's all-reduce, or beside other systems with ARGS="--against flower nvflare"
+bench-compare: $(VENV) $(if $(findstring --against,$(ARGS)),$(MIGRATION),$(NODE) $(HIVEMIND)) ## Compare round times with hivemind, or with ARGS="--against flower nvflare"
 	$(if $(findstring --learning,$(ARGS)),@tools/system-packages fashion-mnist)
 	$(BIN)/python -m benchmarks.speed.compare $(ARGS)
 
-.PHONY: bench-folder
-bench-folder: $(VENV) $(NODE) ## a project folder's round, disk and memory beside the bare engine's; fails above a bound; ARGS="--mib 2048"
+bench-folder: $(VENV) $(NODE) ## Compare a project folder's time, disk and memory with the bare engine's, e.g. ARGS="--mib 2048" (has bounds)
 	@tools/system-packages bubblewrap
 	$(BIN)/python -m benchmarks.speed.folder $(ARGS)
 
-bench-chain: $(VENV) ## many members on the embedded chain, or many rounds, e.g. make bench-chain ARGS="--peers 3 --rounds 1000"
+bench-chain: $(VENV) ## Measure many members or rounds on the embedded chain, e.g. ARGS="--peers 3 --rounds 1000"
 	$(BIN)/python -m benchmarks.speed.many_rounds $(ARGS)
 
-bench-simulate: $(VENV) ## what a simulation costs beside the training, e.g. make bench-simulate ARGS="--members 100"
+bench-simulate: $(VENV) ## Measure the overhead of a simulation, e.g. ARGS="--members 100"
 	@tools/system-packages fashion-mnist
 	$(BIN)/python -m benchmarks.speed.simulation $(ARGS)
 
-bench-studies: $(VENV) ## the gap between runs, and a service's idle cost before and after 50 runs; fails above a bound
+bench-studies: $(VENV) ## Measure the gap between a study's runs, and the cost of an idle service (has bounds)
 	@tools/system-packages bubblewrap
 	$(BIN)/python -m interop.acceptance.studies.benchmark $(ARGS)
 
-bench-statistics: $(VENV) ## regressions on a million rows at four sites beside statsmodels; fails above 3 times its time
+bench-statistics: $(VENV) ## Compare the time of regressions on a million rows with statsmodels (has bounds)
 	OMP_NUM_THREADS=1 $(BIN)/python -m benchmarks.speed.statistics $(ARGS)
 
-bench-tables: $(VENV) ## reading CSV files beside pandas.read_csv; fails above 3 times its time or 1.5 times its memory
+bench-tables: $(VENV) ## Compare the time and memory of reading CSV files with pandas (has bounds)
 	$(BIN)/python -m benchmarks.speed.tables $(ARGS)
 
-bench-language-model: $(VENV) ## a small transformer trained with wire=topk beside float32; fails above 1.02 times its loss
+bench-language-model: $(VENV) ## Compare a small transformer's loss with wire=topk and with float32 (has bounds)
 	$(BIN)/python -m benchmarks.learning.language_model $(ARGS)
 
-accuracy: $(VENV) ## how good swarms become beside central training; fails below a bound; an hour of computing
+accuracy: $(VENV) ## Compare the accuracy of swarms with central training, in about an hour (has bounds)
 	@tools/system-packages fashion-mnist
 	$(BIN)/python -m benchmarks.learning.accuracy $(ARGS)
 
-accept-tests: $(VENV) interop-programs $(GETH) $(GETH_DEV) $(EVMD) ## the tests that `make unit` and `make interop` leave out since they take long; networks of geth and evmd
+# interop/acceptance/targets.toml lists the targets that this one runs.
+accept: $(VENV) ## Run or resume all acceptance targets and benchmarks with bounds, and record the results; see ARGS=--help
+	@exec $(BIN)/python -m interop.acceptance.runner $(if $(LONG),--long) $(ARGS)
+
+accept-tests: $(VENV) interop-programs $(GETH) $(GETH_DEV) $(EVMD) ## Run the tests marked `long` that no other acceptance target runs, including those on geth and evmd
 	@tools/system-packages bubblewrap
-	$(BIN)/python -m pytest tests interop -n auto --dist loadfile -m long $(ARGS)
+	$(BIN)/python -m pytest tests interop -n auto --dist loadfile -m long $(or $(ARGS),$(addprefix --ignore=,$(MANUAL_TESTS)))
 
-accept-manual: $(VENV) $(NODE) $(GETH) $(EVMD) ## the whole manual, as it is written: every code block on every page; half an hour
-	$(BIN)/python -m pytest tests/test_docs.py interop/manual/test_docs.py interop/manual/test_pages.py -n $(CORES) -m "long or not long" $(ARGS)
+accept-manual: $(VENV) $(NODE) $(GETH) $(EVMD) ## Run the code blocks of the manual, in about half an hour
+	$(BIN)/python -m pytest $(MANUAL_TESTS) -n $(CORES) -m "long or not long" $(ARGS)
 
-accept-loop: $(VENV) $(NODE) ## the long acceptance runs; takes hours on two cores
-	$(BIN)/python -m interop.acceptance.endurance $(ARGS)
+accept-loop: $(VENV) $(NODE) ## Test the demo's accuracy and crash recovery, and simulate the protocol; LONG=1 takes hours
+	$(BIN)/python -m interop.acceptance.endurance $(or $(ARGS),$(if $(LONG),,--short))
 
-accept-merge: $(VENV) ## every merge rule on more NumPys, without vector units, and on aarch64 under an emulator: equal bytes
+accept-merge: $(VENV) ## Check that merges are bit-identical across NumPy versions, without SIMD and on emulated aarch64
 	$(BIN)/python -m interop.acceptance.merge_bytes --need $(ARGS)
 
-accept-control: $(NODE) ## the contracts at length: half a million invariant calls, planted faults, coverage, slither
+accept-control: $(NODE) ## Check the contracts with long invariant runs, mutation tests, coverage and Slither
 	cd contracts && npm run --silent accept
 	cd contracts && npm run --silent mutants
 	cd contracts && npm run --silent coverage
 	cd contracts && npm run --silent slither
 
-accept-content: accept-merge $(VENV) $(NODE) $(KUBO) $(JAVASCRIPT) ## content at length: a gigabyte over Bitswap and in a round, Kubo killed in every phase
+accept-content: $(VENV) $(NODE) $(KUBO) $(JAVASCRIPT) ## Transfer and merge a gigabyte, and kill Kubo in every phase
 	$(BIN)/python -m pytest interop/acceptance/large_content.py -rP $(ARGS)
 	$(BIN)/python -m interop.acceptance.resource_bounds
 
-accept-chaos: $(VENV) ## a hundred swarms whose hosts are killed, put to sleep, cut off, moved and restored; half an hour
+accept-chaos: $(VENV) ## Kill, suspend, disconnect, move and restore the hosts of 100 swarms, in about half an hour
 	$(BIN)/python -m interop.acceptance.chaos $(ARGS)
 
-accept-slow: $(VENV) ## members on a slow link and with a slow learner take part; half an hour, on little computing
+accept-slow: $(VENV) ## Train with a slow link and a slow learner, in about half an hour
 	$(BIN)/python -m interop.acceptance.slow_members $(ARGS)
 
-accept-far: $(VENV) ## members 300 ms away with loss, and 40 minutes away in scaled time; ten minutes, on little computing
+accept-far: $(VENV) ## Train with latencies of 300 ms and, in scaled time, 40 minutes; takes about ten minutes
 	$(BIN)/python -m interop.acceptance.high_latency $(ARGS)
 
-accept-many: $(VENV) ## 12 to 64 members, also beside a program that takes all cores; fails above a bound; twenty minutes
+accept-many: $(VENV) ## Measure swarms of 12 to 64 members, also on busy cores, in about 20 minutes
 	$(BIN)/python -m benchmarks.speed.many_members $(ARGS)
 
-accept-afternoon: $(VENV) ## the five commands on two hosts with the wheel, killed at each step; all templates in four ways; the page
+accept-compare: $(VENV) $(MIGRATION) ## Check the bound on round times relative to Flower and NVIDIA FLARE
+	@tools/system-packages bubblewrap
+	@tools/system-packages network
+	$(BIN)/python -m benchmarks.speed.compare --against flower nvflare $(ARGS)
+
+accept-afternoon: $(VENV) ## Subset of interop and accept-tests: the README's commands on two hosts, the templates and prediction
 	@tools/system-packages bubblewrap
 	@tools/system-packages chromium
 	$(BIN)/python -m pytest interop/apps/test_afternoon.py interop/apps/test_new_folder.py interop/apps/test_predict.py interop/apps/test_csv_to_predictions.py -m "long or not long" -n $(CORES) $(ARGS)
 
-accept-confined: $(VENV) ## programs that dial, seek the key, hang and worse are stopped and named; three starts spend one budget
+accept-confined: $(VENV) ## Subset of interop and accept-tests: the sandbox stops misbehaving training scripts
 	@tools/system-packages bubblewrap
 	$(BIN)/python -m pytest interop/adapters/test_confined.py interop/adapters/test_sandbox.py -m "long or not long" $(ARGS)
 
-accept-consortium: $(VENV) ## thirty swarms of eight hospitals that accept no connection; an hour
+accept-consortium: $(VENV) ## Run six swarms of eight hospitals behind firewalls; LONG=1 runs 30, in about an hour
 	@tools/system-packages bubblewrap
-	$(BIN)/python -m interop.acceptance.consortium $(ARGS)
+	$(BIN)/python -m interop.acceptance.consortium $(or $(ARGS),$(if $(LONG),,--seeds 2))
 
-accept-studies: $(VENV) $(EVMD) ## a standing consortium in network namespaces: sweeps, lost machines, validators; half an hour
+accept-studies: $(VENV) $(EVMD) ## Run studies with sweeps, lost machines and validators, in about half an hour
 	@tools/system-packages bubblewrap
 	$(BIN)/python -m pytest -rP -o faulthandler_timeout=3600 $(or $(ARGS),interop/acceptance/studies/accept_*.py)
 
-accept-statistics: $(VENV) ## the statistics beside statsmodels and pandas, the coverage of intervals, and four hospitals as processes
+accept-statistics: $(VENV) ## Compare the built-in statistics with statsmodels, pandas and R, and run them at four sites
 	@tools/system-packages bubblewrap
 	@tools/system-packages chromium
 	@tools/r
 	$(BIN)/python -m pytest -rP -n $(CORES) -o faulthandler_timeout=3600 $(or $(ARGS),interop/acceptance/statistics/accept_*.py)
 
-accept-deploy: $(VENV) $(RAY) $(DEBIAN_ROOT) ## installation without a compiler, Podman, Slurm, Apptainer, ranks, Ray and pretrained models; as root
+accept-deploy: $(VENV) $(RAY) $(DEBIAN_ROOT) ## Test installation without a compiler, Podman, Slurm, Apptainer, ranks, Ray and pretrained models; needs root
 	@tools/system-packages bubblewrap
 	@tools/system-packages network
 	@tools/system-packages podman
@@ -263,19 +274,18 @@ accept-deploy: $(VENV) $(RAY) $(DEBIAN_ROOT) ## installation without a compiler,
 	$(BIN)/python -m pytest -rP -n $(CORES) --dist loadfile -o faulthandler_timeout=3600 \
 		$(or $(ARGS),$(filter-out $(RAY_TEST),$(wildcard interop/acceptance/deploy/accept_*.py)))
 
-accept-frameworks: $(VENV) $(FRAMEWORKS) ## members on PyTorch, TensorFlow and JAX in one swarm; pretrained models from huggingface.co
+accept-frameworks: $(VENV) $(FRAMEWORKS) ## Train with PyTorch, TensorFlow and JAX in one swarm, and with pretrained Hugging Face models
 	$(BIN)/python -m pytest -rP interop/acceptance/frameworks/accept_*.py $(ARGS)
 
-accept-migration: $(VENV) $(MIGRATION) ## Flower apps and NVIDIA FLARE jobs beside their own simulators, also with a killed member
+accept-migration: $(VENV) $(MIGRATION) ## Compare Flower apps and NVIDIA FLARE jobs with the results of their own simulators
 	@tools/system-packages bubblewrap
 	$(BIN)/python -m pytest -rP $(or $(ARGS),interop/acceptance/migration/accept_*.py)
 
-.PHONY: accept-embedding
-accept-embedding: $(VENV) ## the FastAPI example in uvicorn; fleets of example nodes, and their memory beside the released node's
+accept-embedding: $(VENV) ## Test the FastAPI example, and fleets of example nodes
 	$(BIN)/python -m pytest -rP $(or $(ARGS),interop/acceptance/embedding/accept_*.py)
 
-accept-tracking: $(VENV) $(TRACKING) ## the manual's recipes for MLflow and Weights & Biases, on a host without a network
+accept-tracking: $(VENV) $(TRACKING) ## Run the manual's recipes for MLflow and Weights & Biases without a network
 	$(BIN)/python -m pytest interop/acceptance/tracking.py $(ARGS)
 
-clean: ## remove what the targets made
+clean: ## Remove the environments, tools and build output, but keep the acceptance record
 	rm -rf .venv contracts/node_modules contracts/out contracts/cache contracts/.slither-venv site .cache .demo .tools interop/node_modules

@@ -1,8 +1,10 @@
-"""The long acceptance runs: `make accept-loop`, or with ARGS="kills memory" some of them. Hours on two cores.
+"""Repeated runs of the demo and the protocol simulator: `make accept-loop`. Select checks with ARGS="kills memory".
 
-Each line printed is a run; the last one counts those that passed and failed.
+All checks together take hours on two cores. `--short` applies the same bounds to one seed instead of five, and to 1,000
+simulated swarms instead of 10,000. The output has one line per run, and ends with the numbers of passes and failures.
 """
 
+import argparse
 import math
 import os
 import subprocess
@@ -10,12 +12,12 @@ import sys
 import tempfile
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from statistics import median
 
 from interop.support.demo_run import MISSED, DemoRun, run_demo
 
-SEEDS = range(5)
 LEADER_STEPS = ("fetch", "claim", "attest", "finalize")
 WIDE = ("--hidden", "65536", "--rounds", "10")
 KILLED = ("--hidden", "65536", "--rounds", "14", "--leaders", "4", "--swarm-only")
@@ -42,9 +44,11 @@ def judge(run: DemoRun, name: str, found: str, **conditions: bool) -> Outcome:
     return Outcome(name, found, ", ".join(failed))
 
 
-def accuracy(chain: str = "embedded", most_seconds: float = 60.0, most_latency: float = 0.5) -> Iterator[Outcome]:
-    """The default demo on five seeds: accuracies, time, latency."""
-    for seed in SEEDS:
+def accuracy(
+    seeds: int, chain: str = "embedded", most_seconds: float = 60.0, most_latency: float = 0.5
+) -> Iterator[Outcome]:
+    """The default demo on each seed: accuracies, time, latency."""
+    for seed in range(seeds):
         run = run_demo("--seed", str(seed), "--chain", chain)
         reached = run.result.get("accuracy", {"alone": [1.0], "swarm": 0.0, "central": 0.0})
         p50, p90 = run.latency or (float("inf"), float("inf"))
@@ -61,9 +65,9 @@ def accuracy(chain: str = "embedded", most_seconds: float = 60.0, most_latency: 
         )
 
 
-def anvil() -> Iterator[Outcome]:
+def anvil(seeds: int) -> Iterator[Outcome]:
     """The same on anvil, whose blocks take their time."""
-    yield from accuracy("anvil", most_seconds=300.0, most_latency=5.0)
+    yield from accuracy(seeds, "anvil", most_seconds=300.0, most_latency=5.0)
 
 
 def leaders() -> Iterator[Outcome]:
@@ -75,14 +79,14 @@ def leaders() -> Iterator[Outcome]:
     yield judge(one, "one leader", f"{one.seconds:.0f} s", k=one.result.get("k") == 1, same_as_four=same)
 
 
-def kills() -> Iterator[Outcome]:
-    """A leader killed at each step and a peer while it trains, each on five seeds."""
+def kills(seeds: int) -> Iterator[Outcome]:
+    """A leader killed at each step and a peer while it trains, each on `seeds` seeds."""
     rows = []
     for victim, step in [*(("leader", step) for step in LEADER_STEPS), ("peer", "train")]:
         recovered: list[float] = []
         hits = 0
-        for seed in range(len(SEEDS) + SPARE_SEEDS):
-            if hits == len(SEEDS):
+        for seed in range(seeds + SPARE_SEEDS):
+            if hits == seeds:
                 break
             run = run_demo(*KILLED, "--kill", victim, "--at", step, "--seed", str(seed), limit=1800)
             name = f"kill {victim} at {step}, seed {seed}"
@@ -103,7 +107,7 @@ def kills() -> Iterator[Outcome]:
                 back=back is not None,
             )
         rows.append((victim, step, hits, recovered))
-        if hits < len(SEEDS):
+        if hits < seeds:
             yield Outcome(f"kill {victim} at {step}", f"{hits} runs", "too many kills missed their step")
     print_recovery(rows)
 
@@ -116,15 +120,15 @@ def print_recovery(rows: list[tuple[str, str, int, list[float]]]) -> None:
             print(f"| {victim} | {step} | {runs} | {median(recovered):.1f} s | {max(recovered):.1f} s |", flush=True)
 
 
-def simulator() -> Iterator[Outcome]:
-    """10,000 swarms; the simulator itself judges violations and the share of rounds that finalize."""
+def simulator(swarms: int) -> Iterator[Outcome]:
+    """Simulate swarms. The simulator itself judges violations and the share of rounds that finalize."""
     jobs = str(os.cpu_count() or 1)
     command = [
         sys.executable,
         "-m",
         "swarmp2p.testing.protocol_sim",
         "--swarms",
-        "10000",
+        str(swarms),
         "--seed",
         "0",
         "--jobs",
@@ -132,7 +136,7 @@ def simulator() -> Iterator[Outcome]:
     ]
     done = subprocess.run(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, check=False)
     print(done.stdout, flush=True)
-    yield Outcome("10,000 simulated swarms", "", "" if done.returncode == 0 else f"exit {done.returncode}")
+    yield Outcome(f"{swarms:,} simulated swarms", "", "" if done.returncode == 0 else f"exit {done.returncode}")
 
 
 def memory() -> Iterator[Outcome]:
@@ -158,20 +162,26 @@ def peak_memory(folder: Path, size: int) -> int:
     return used.ru_maxrss * 1024
 
 
-CHECKS: dict[str, Callable[[], Iterator[Outcome]]] = {
-    check.__name__: check for check in (memory, accuracy, anvil, leaders, simulator, kills)
-}
-
-
-def main(names: list[str]) -> int:
-    """Run the checks of these names, or all."""
-    unknown = [name for name in names if name not in CHECKS]
-    if unknown:
-        print(f"no check {', '.join(unknown)}; there are: {', '.join(CHECKS)}", file=sys.stderr)
-        return 2
+def main(arguments: list[str]) -> int:
+    """Run the checks that the command line names, or all of them."""
+    parser = argparse.ArgumentParser(prog="python -m interop.acceptance.endurance", description=__doc__)
+    parser.add_argument("checks", nargs="*", help="default: all")
+    parser.add_argument("--short", action="store_true", help="use fewer seeds")
+    options = parser.parse_args(arguments)
+    seeds, swarms = (1, 1_000) if options.short else (5, 10_000)
+    checks: dict[str, Callable[[], Iterator[Outcome]]] = {
+        "memory": memory,
+        "accuracy": partial(accuracy, seeds),
+        "anvil": partial(anvil, seeds),
+        "leaders": leaders,
+        "simulator": partial(simulator, swarms),
+        "kills": partial(kills, seeds),
+    }
+    if unknown := [name for name in options.checks if name not in checks]:
+        parser.error(f"Unknown check {unknown[0]}. Choose from: {', '.join(checks)}")
     passed = failed = 0
-    for name in names or CHECKS:
-        for outcome in CHECKS[name]():
+    for name in options.checks or checks:
+        for outcome in checks[name]():
             passed, failed = passed + (not outcome.fault), failed + bool(outcome.fault)
             verdict = "FAILED" if outcome.fault else "passed"
             print(f"{verdict}  {outcome.name}: {outcome.found}", flush=True)

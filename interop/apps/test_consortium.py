@@ -1,4 +1,4 @@
-"""A short consortium behind firewalls, a proxy and a relay; `make accept-consortium` runs thirty longer ones."""
+"""A short consortium behind firewalls, a proxy and a relay; `make accept-consortium` runs longer ones."""
 
 import json
 import os

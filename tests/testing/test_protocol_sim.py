@@ -26,7 +26,7 @@ FOUND_BEFORE = {
 }
 """Seeds that showed a fault when this was written (0 for the others): where to begin to look, to save time."""
 SEEDS = sorted({*range(25), *FOUND_BEFORE.values(), GIVEN_UP})
-"""Enough for every fault that can be planted to show; `make accept-loop` runs 10,000."""
+"""Enough for every fault that can be planted to show; `make accept-loop LONG=1` runs 10,000."""
 
 good = cache(run_simulation_for_seed)
 """A swarm without a planted fault, simulated once for all tests."""

@@ -12,7 +12,6 @@ from pathlib import Path
 
 from examples.node.simulate_readings import CSV_HEADER, readings
 from interop.support.cli_runner import LIMIT, Command, Site, edit
-from tests.test_docs import follow
 from tools.revisions import ROOT, checkout
 
 RELEASE_WITHOUT_TICKETS = "d017e45a"
@@ -43,10 +42,6 @@ def start_device(stack, folder, tree=ROOT):
     device = Command([str(folder / "run")], folder, "", variables)
     stack.callback(device.kill)
     return device
-
-
-def test_the_readme_works_as_written(tmp_path):
-    follow("examples/node/README.md", tmp_path / "folder")
 
 
 def test_eight_nodes_join_with_one_command_at_the_founder_and_one_each(tmp_path):
