@@ -119,7 +119,7 @@ def receive_tensors(
         The error that `on_chunks` or the file raised, if any. The remaining tensors are still read, so that the script can
         answer the next request.
     """
-    buffer, starts = memoryview(bytearray(CHUNKS_PER_HASH_BATCH * CHUNK_SIZE)), sent.by_name()
+    buffer, starts = memoryview(bytearray(min(CHUNKS_PER_HASH_BATCH * CHUNK_SIZE, swarm.size))), sent.by_name()
     error: Exception | None = None
 
     def read_header(target: memoryview, offset: int) -> None:

@@ -466,7 +466,7 @@ def _write_bytes_with_chunk_callback(
     chunks_per_call: int,
 ) -> None:
     file.truncate(size)
-    for number, chunks in enumerate(_rechunk(pieces, chunks_per_call * CHUNK_SIZE)):
+    for number, chunks in enumerate(_rechunk(pieces, min(chunks_per_call * CHUNK_SIZE, size))):
         on_chunks(number * chunks_per_call, chunks)
         file.write(chunks)
 

@@ -117,7 +117,7 @@ def merge_chunks(
         SwarmError: If a result differs from a stored chunk that enough members have confirmed.
     """
     merge = rule.begin(inputs)
-    buffer = memoryview(bytearray(CHUNKS_PER_HASH_BATCH * CHUNK_SIZE))
+    buffer = memoryview(bytearray(min(CHUNKS_PER_HASH_BATCH * CHUNK_SIZE, inputs.schema.size)))
     for batch in (
         batch for first, end in contiguous_ranges(chunks) for batch in split_chunk_range_into_batches(range(first, end))
     ):

@@ -230,7 +230,7 @@ class _ChunkValidator:
             self._leaves[first * HASH_SIZE :] = leaf_hashes(data)  # A restarted learner begins again at chunk 0.
 
     def check_file(self, path: Path) -> None:
-        buffer = memoryview(bytearray(CHUNKS_PER_HASH_BATCH * CHUNK_SIZE))
+        buffer = memoryview(bytearray(min(CHUNKS_PER_HASH_BATCH * CHUNK_SIZE, self._schema.size)))
         with path.open("rb") as file:
             for first in range(0, self._schema.chunks, CHUNKS_PER_HASH_BATCH):
                 self.check_chunks(first, buffer[: file.readinto(buffer)])

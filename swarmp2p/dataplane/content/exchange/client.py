@@ -9,7 +9,7 @@ from bisect import bisect_left, insort
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import dataclass, field
-from functools import cached_property, partial
+from functools import partial
 from typing import TypeAlias, TypeVar
 
 from swarmp2p import timeouts
@@ -348,11 +348,12 @@ class _ChunkReader:
         It is small while the source may be slow, so that it is not mistaken for a dead one. For a fast source it is a
         whole chunk, which saves calls.
         """
+        self._buffer = memoryview(bytearray())
 
-    @cached_property
-    def _buffer(self) -> memoryview:
-        """The receive buffer. It is allocated on first use, because many sources have no chunks to send."""
-        return memoryview(bytearray(CHUNKS_PER_IO_BATCH * CHUNK_SIZE))
+    def _grow_buffer(self, body_bytes: int) -> None:
+        """Make room for one batch of a body, and no more, because each source has a buffer and many send little."""
+        if len(self._buffer) < (size := min(body_bytes, CHUNKS_PER_IO_BATCH * CHUNK_SIZE)):
+            self._buffer = memoryview(bytearray(size))
 
     async def read(self, response: ResponseHead, run: range, write: ChunkWriter) -> None:
         """Read a body with the chunks in `run` and pass them to `write`. Raise `BadMessage` if its length is wrong."""
@@ -364,6 +365,7 @@ class _ChunkReader:
                 f"received an unexpected delta-encoded response of {response.length} bytes for {len(run)} chunks"
             )
         if response.is_delta or response.is_compressed:
+            self._grow_buffer(len(run) * CHUNK_SIZE)
             # Either batch size transfers about the same number of bytes.
             for batch in split_chunk_range_into_batches(
                 run, CHUNKS_PER_IO_BATCH if response.is_delta else CHUNKS_PER_HASH_BATCH
@@ -378,6 +380,7 @@ class _ChunkReader:
             return
         if not CHUNK_SIZE * (len(run) - 1) + (len(run) > 1) <= response.length <= CHUNK_SIZE * len(run):
             raise BadMessage(f"the response has {response.length} bytes, which is the wrong size for {len(run)} chunks")
+        self._grow_buffer(response.length)
         for batch in split_chunk_range_into_batches(run, CHUNKS_PER_IO_BATCH):
             remaining = response.length - CHUNK_SIZE * (batch.start - run.start)
             await self._read_plain(batch.start, self._buffer[: min(remaining, CHUNK_SIZE * len(batch))], write)
