@@ -1,6 +1,7 @@
 """Rounds of a tiny model on the embedded chain: how long one takes, what the chain computes, and whether anything grows.
 
-Each peer is `swarmp2p run` with a learner that needs no time, so the swarm itself is all that a round waits for.
+Each peer is `swarmp2p run` with a learner that needs no time, so the swarm itself is all that a round waits for. With
+`--rounds 1000` or more, the command fails if any peer's memory grows by more than 10% from round 300 to round 1,000.
 """
 
 import argparse
@@ -33,6 +34,9 @@ WARM_UP = 3
 """Rounds before those that count: peers enrol and connect in them."""
 SPARE = 10
 """Rounds after them, so that no peer ends before it was looked at."""
+MEMORY_ROUNDS = (WARM_UP + 300, WARM_UP + 1000)
+"""The rounds between which a peer's memory may grow by at most `MAX_MEMORY_GROWTH`."""
+MAX_MEMORY_GROWTH = 0.1
 KNOBS = Knobs(linger=1.0)
 """As a node has them, but for the end."""
 TIMING: dict[str, Any] = {"grace": 60, "collect_timeout": 600, "merge_timeout": 600}
@@ -161,7 +165,7 @@ def measure(peers: int, rounds: int, every: int) -> tuple[list[float], list[Held
             swarm.wait(number)
             seconds.append(time.monotonic() - before)
             before = time.monotonic()
-            if (number - WARM_UP) % every == 0 or number == WARM_UP + rounds:
+            if (number - WARM_UP) % every == 0 or number in (*MEMORY_ROUNDS, WARM_UP + rounds):
                 rows += swarm.held(number)
         return seconds, rows, bystanders.share()
 
@@ -184,6 +188,24 @@ def show(peers: int, seconds: list[float], rows: list[Held], others: float) -> N
             print(f"{number:5} {who:5} {'  '.join(values)}")
 
 
+def check_memory_growth(rows: Sequence[Held]) -> bool:
+    """Return whether each peer's memory is within the bound, and print the largest growth. A shorter run passes."""
+    before, after = (
+        {row.name: row.memory for row in rows if row.round == number and row.name != CHAIN} for number in MEMORY_ROUNDS
+    )
+    if not after:
+        return True
+    ratio, name = max((memory / before[name], name) for name, memory in after.items())
+    is_within = ratio <= 1 + MAX_MEMORY_GROWTH
+    print(
+        f"{'ok  ' if is_within else 'FAIL'} largest growth of memory from round {MEMORY_ROUNDS[0]} to "
+        f"{MEMORY_ROUNDS[1]}: {ratio - 1:.1%} (at most {MAX_MEMORY_GROWTH:.0%}), "
+        f"{name} from {before[name]:.1f} to {after[name]:.1f} MB",
+        file=sys.stderr,  # Standard output may be JSON.
+    )
+    return is_within
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m benchmarks.speed.many_rounds", description=__doc__)
     parser.add_argument("--peers", type=int, default=12)
@@ -196,6 +218,8 @@ def main() -> None:
         print(json.dumps({**vars(args), "seconds": seconds, "held": [asdict(row) for row in rows], "others": others}))
     else:
         show(args.peers, seconds, rows, others)
+    if not check_memory_growth(rows):
+        raise SystemExit(1)
 
 
 if __name__ == "__main__":

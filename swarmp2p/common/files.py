@@ -460,6 +460,8 @@ def read_json(path: Path, expected_kind: str, error_class: type[SwarmError], hin
 _SQLITE_DISK_FULL_CODES = {sqlite3.SQLITE_FULL, sqlite3.SQLITE_IOERR_SHMSIZE}
 """SQLite's error codes for a full disk. The second occurs when the index of the write-ahead log cannot grow."""
 
+_PAGE_CACHE_KIB = 256
+"""The size of SQLite's page cache. The default of 2 MB would slowly fill with rows that are not read again."""
 _WAL_CHECKPOINT_PAGES = 250
 """The number of 4 kB pages after which SQLite checkpoints its write-ahead log.
 
@@ -492,6 +494,7 @@ class SqliteStoreBase:
             self._db = sqlite3.connect(path, check_same_thread=False, isolation_level=None)
             self._db.execute("PRAGMA journal_mode = WAL")
             self._db.execute(f"PRAGMA wal_autocheckpoint = {_WAL_CHECKPOINT_PAGES}")
+            self._db.execute(f"PRAGMA cache_size = -{_PAGE_CACHE_KIB}")
             self._db.executescript(schema)
         except (sqlite3.DatabaseError, OSError) as error:
             if quota_error := sqlite_disk_full_to_quota_error(path, error):

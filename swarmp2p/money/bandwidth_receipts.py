@@ -6,8 +6,9 @@ each other. No payment is therefore based on receipts.
 
 import json
 import zlib
+from array import array
 from collections import Counter
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -26,6 +27,8 @@ CREATE TABLE IF NOT EXISTS receipts (
 );
 CREATE TABLE IF NOT EXISTS sums (domain BLOB, served BLOB);
 """
+
+_SELECT_RECEIPTS_SQL = "SELECT rowid, round, server, size, signature FROM receipts"
 
 _UPSERT_RECEIPT_SQL = """
 INSERT INTO receipts VALUES (?, ?, ?, ?, ?)
@@ -78,6 +81,15 @@ def verify_transfer_receipt(
     return SignedTransferReceipt(body, client, signature)
 
 
+def _verify_rows(
+    rows: Iterable[tuple[int, int, Address, str, bytes]], domain: Digest, members: Collection[Address]
+) -> Iterator[tuple[int, SignedTransferReceipt]]:
+    """Yield the row ID and the receipt of each row of `_SELECT_RECEIPTS_SQL` that is valid for a swarm."""
+    for row_id, round_, server, size, signature in rows:
+        with suppress(MessageRefused):
+            yield row_id, verify_transfer_receipt(Receipt(round_, server, int(size)), signature, domain, members)
+
+
 class TransferReceiptStore(SqliteStoreBase):
     """An SQLite file of signed receipts for the bytes that one member (the server) sent to another (the client). It
     keeps the receipt with the most bytes for each round, server and client.
@@ -109,29 +121,32 @@ class TransferReceiptStore(SqliteStoreBase):
         They are verified again, because the peer's data directory may have been used for other swarms before.
         """
         with self._mutex:
-            rows = self._db.execute(
-                "SELECT round, server, size, signature FROM receipts ORDER BY round, server, client"
-            ).fetchall()
-        receipts: list[SignedTransferReceipt] = []
-        for round_, server, size, signature in rows:
-            with suppress(MessageRefused):
-                receipts.append(verify_transfer_receipt(Receipt(round_, server, int(size)), signature, domain, members))
-        return receipts
+            rows = self._db.execute(f"{_SELECT_RECEIPTS_SQL} ORDER BY round, server, client").fetchall()
+        return [receipt for _, receipt in _verify_rows(rows, domain, members)]
 
     def compact(self, domain: Digest, members: Collection[Address], before: int) -> None:
         """Replace a swarm's receipts for the rounds before `before` with totals per round and server.
 
-        With many members, the individual receipts take a hundred times as much space.
+        With many members, the individual receipts take a hundred times as much space. They are therefore read one round
+        at a time.
         """
-        receipts = [receipt for receipt in self.load_verified(domain, members) if receipt.body.round < before]
-        if not receipts:
+        with self._mutex:
+            rounds = self._db.execute("SELECT DISTINCT round FROM receipts WHERE round < ?", (before,)).fetchall()
+        totals: BytesServedByRoundAndMember = Counter()
+        row_ids = array("q")
+        for (round_,) in rounds:
+            with self._mutex:
+                rows = self._db.execute(f"{_SELECT_RECEIPTS_SQL} WHERE round = ?", (round_,)).fetchall()
+            receipts = dict(_verify_rows(rows, domain, members))
+            totals.update(sum_bytes_served(receipts.values()))
+            row_ids.extend(receipts)
+        if not row_ids:
             return
-        sums = [[round_, server.hex(), size] for (round_, server), size in sorted(sum_bytes_served(receipts).items())]
-        keys = [(receipt.body.round, receipt.body.server, receipt.client) for receipt in receipts]
+        sums = [[round_, server.hex(), size] for (round_, server), size in sorted(totals.items())]
         with self._transaction() as db:
             served = zlib.compress(json.dumps(sums, separators=(",", ":")).encode())
             db.execute("INSERT INTO sums VALUES (?, ?)", (domain, served))
-            db.executemany("DELETE FROM receipts WHERE round = ? AND server = ? AND client = ?", keys)
+            db.executemany("DELETE FROM receipts WHERE rowid = ?", ((row_id,) for row_id in row_ids))
 
     def compacted_totals(self, domain: Digest) -> BytesServedByRoundAndMember:
         """Return the bytes served per round and serving member, for the old rounds whose individual receipts `compact`

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks.speed.many_rounds import Held, held, show
+from benchmarks.speed.many_rounds import MEMORY_ROUNDS, Held, check_memory_growth, held, show
 
 
 def test_what_a_process_holds(tmp_path: Path) -> None:
@@ -31,3 +31,11 @@ def test_the_table_has_the_chain_and_the_most_of_the_peers(capsys: pytest.Captur
         ["13", "chain", "50", "9"],
         ["13", "peer", "99", "9"],
     ]
+
+
+@pytest.mark.parametrize(("final", "is_within"), [(110, True), (110.1, False)])
+def test_the_memory_bound_applies_to_each_peer(final: float, is_within: bool) -> None:
+    memory = {"chain": (50, 90), "peer0": (150, 150), "peer1": (100, final)}
+    rows = [Held(MEMORY_ROUNDS[at], name, 0, memory[name][at], 0, 0, 0, 0) for at in (0, 1) for name in memory]
+    assert check_memory_growth(rows) == is_within
+    assert check_memory_growth(rows[:3])

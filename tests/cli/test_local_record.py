@@ -326,6 +326,32 @@ def test_empty_blocks_are_scanned_again_only_after_a_reorganization(site):
     assert end in starts
 
 
+@pytest.mark.parametrize("replaced", [1, 2, 3])
+def test_a_reorganization_may_be_deeper_than_the_entries_in_memory(site, monkeypatch, replaced):
+    monkeypatch.setattr("swarmp2p.control.audit.record_writer.MAX_ENTRIES_IN_MEMORY", 2)
+    monkeypatch.setattr("swarmp2p.control.audit.record_writer.LOGS_PER_ENTRY", 1)
+    view = site.load().history.view
+    site.path.unlink()
+
+    async def write_and_reorganize():
+        async with RpcClient.of(site.manifest) as rpc:
+            writer = RecordWriter(site.path, site.manifest, view.salt, rpc)
+            writer.open()
+            await write_up_to(writer, view.block_number)
+        assert len(writer._ends) == 2
+        kept = read_record_file(site.path, site.manifest).entries[:-replaced]
+        hashes = {hex(entry.block): entry.logs[-1]["blockHash"] for entry in kept}
+
+        async def call(method, number, *_):
+            return {"hash": hashes.get(number, "replaced")}
+
+        writer._rpc = SimpleNamespace(call=call)
+        assert await writer.read_new_logs(kept[-1].block) == []
+        assert read_record_file(site.path, site.manifest).entries == kept
+
+    trio.run(write_and_reorganize)
+
+
 def test_a_record_may_be_replaced_while_it_is_written(site):
     whole, history = site.path.read_bytes(), site.load().history
     site.path.unlink()

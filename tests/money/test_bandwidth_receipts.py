@@ -1,6 +1,7 @@
 """Receipts: who may sign what, and what is kept."""
 
 import sqlite3
+import tracemalloc
 from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
@@ -95,6 +96,20 @@ def test_sums_take_the_place_of_old_receipts_of_one_swarm(store: TransferReceipt
         assert {each.body.round for each in store.load_verified(DOMAIN, members)} == set(range(before, 6))
         assert read_bytes_served(tmp_path / "receipts.sqlite", DOMAIN, members) == served
     assert read_bytes_served(tmp_path / "receipts.sqlite", ELSEWHERE, members) == {(1, ANN.address): 7}
+
+
+def test_compaction_does_not_hold_all_receipts_in_memory(store: TransferReceiptStore) -> None:
+    clients = [Key.from_seed(f"client {index}") for index in range(40)]
+    for round_ in range(1, 41):
+        store.add_all(sign_transfer_receipt(Receipt(round_, BOB.address, 1000), key, DOMAIN) for key in clients)
+    tracemalloc.start()
+    try:
+        store.compact(DOMAIN, {BOB.address, *(key.address for key in clients)}, 41)
+        peak = tracemalloc.get_traced_memory()[1]
+    finally:
+        tracemalloc.stop()
+    assert store.compacted_totals(DOMAIN).total() == 40 * 40 * 1000
+    assert peak < 500_000  # zlib alone needs 300 kB, and all receipts would take twice as much.
 
 
 def test_a_file_of_something_else(tmp_path: Path) -> None:

@@ -45,6 +45,8 @@ FIRST_WINDOW_BLOCKS, REQUESTS_PER_WINDOW = 1_000, 10
 """The number of blocks in the first window of a long scan, and the number of log requests to which windows grow."""
 RESCANNED_BLOCKS = 64
 """The number of latest blocks that never count as scanned, because a lagging node may have omitted their logs."""
+MAX_ENTRIES_IN_MEMORY = 64
+"""The number of latest entries whose ends stay in memory after a write. A deeper reorganization reads the file again."""
 _LOG_FIELDS = ("blockNumber", "blockHash", "transactionHash", "topics", "data")
 
 _log = logging.getLogger(__name__)
@@ -80,6 +82,8 @@ class RecordWriter:
     def __init__(self, path: Path, manifest: Manifest, salt: Digest, rpc: RpcClient) -> None:
         self._path, self._manifest, self._salt, self._rpc = path, manifest, salt, rpc
         self._ends: list[_EntryEnd] = []
+        self._earlier_entries = 0
+        """The number of entries in the record that precede those in `_ends`."""
         self._size = 0
         self._file_version: tuple[int, int, int] | None = None
         self._cursor: _ScanCursor | None = None
@@ -108,7 +112,7 @@ class RecordWriter:
             RecordTooNew: If a later release wrote the file.
         """
         version = self._read_file_version()
-        self._ends, self._size = [], 0
+        self._ends, self._earlier_entries, self._size = [], 0, 0
         try:
             file = read_record_file(self._path, self._manifest)
             if file.salt != self._salt:
@@ -211,6 +215,10 @@ class RecordWriter:
                 break
             if block is not None:
                 kept = index
+        else:
+            if self._earlier_entries:
+                await trio.to_thread.run_sync(self.open)
+                return await self._withdraw_replaced_entries()
         if kept == len(self._ends):
             return False
         _log.warning(
@@ -218,7 +226,7 @@ class RecordWriter:
             "reorganizations are normal on this blockchain, increase `confirmations` under [local] in swarm.toml",
             self._ends[kept].block,
         )
-        await trio.to_thread.run_sync(self._write, encode_rewind(kept), self._ends[:kept])
+        await trio.to_thread.run_sync(self._write, encode_rewind(self._earlier_entries + kept), self._ends[:kept])
         return True
 
     async def append(self, logs: Logs, *, confirmed: bool = True) -> int:
@@ -276,7 +284,8 @@ class RecordWriter:
             os.close(handle)
         if not self._size:
             fsync_directory(self._path.parent)
-        self._ends, self._size = ends, self._size + len(line)
+        self._ends, self._size = ends[-MAX_ENTRIES_IN_MEMORY:], self._size + len(line)
+        self._earlier_entries += len(ends) - len(self._ends)
         self._file_version = self._read_file_version()
 
 

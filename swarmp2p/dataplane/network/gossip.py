@@ -55,6 +55,13 @@ class _GossipRouter(GossipSub):
                 {peer: peers_to_gossip[peer]} if peer in peers_to_gossip else {},
             )
 
+    def _periodic_security_cleanup(self) -> None:
+        """Also drop the timestamps that only adaptive gossip reads and prunes. This runs with each heartbeat."""
+        super()._periodic_security_cleanup()
+        self.recent_message_deliveries.clear()
+        self.recent_peer_connections.clear()
+        self.recent_peer_disconnections.clear()
+
     async def _emit_idontwant_for_message(self, msg_id: bytes, topic_ids: Iterable[str]) -> None:
         """Do nothing. For a small message, sending IDONTWANT costs as much as receiving a duplicate."""
 

@@ -17,6 +17,7 @@ from trio.abc import Clock
 from swarmp2p.common.identity import Key
 from swarmp2p.core.errors import ConfigError, PeerUnreachable, PortInUse
 from swarmp2p.core.types import Address
+from swarmp2p.dataplane.network.gossip import HEARTBEAT_INTERVAL
 from swarmp2p.dataplane.network.host import Libp2pHost, open_host
 from swarmp2p.dataplane.network.interface import Stream
 from swarmp2p.dataplane.network.peer_ids import account_address_from_peer_id, peer_id_of
@@ -255,3 +256,11 @@ def test_a_peer_id_names_its_address() -> None:
     secret = key("a")
     assert account_address_from_peer_id(peer_id_of(secret.public)) == secret.address
     assert secret.peer_id == str(peer_id_of(secret.public))
+
+
+async def test_gossip_keeps_no_timestamp_per_message(autojump_clock: Clock) -> None:
+    async with hosts(1) as (host,):
+        await host._gossip.pubsub.publish(TOPIC, b"message")
+        assert host._gossip.router.recent_message_deliveries
+        await trio.sleep(2 * HEARTBEAT_INTERVAL)
+        assert not host._gossip.router.recent_message_deliveries
