@@ -135,6 +135,8 @@ class RoundMergeState:
     """The merged slices whose chunks are all stored and verified. Those that this peer merged are also flushed."""
     roots: dict[tuple[Bitmap, tuple[Digest, ...]], Digest] = field(default_factory=dict)
     """The merged model digests that this peer built from leaf lists, by (exclusion mask, slice digests)."""
+    download_progress_at: float | None = None
+    """The time at which data last arrived while this peer was downloading the updates for its own slices."""
 
     def matches_view(self, view: View) -> bool:
         """Return whether the snapshot `view` of the contract's state shows this round in its merging phase."""

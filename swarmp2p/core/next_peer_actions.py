@@ -44,7 +44,7 @@ from swarmp2p.core.model_slices import (
     member_rank_among_slice_aggregators,
     shuffle_members,
 )
-from swarmp2p.core.pacing import slow_member_aggregation_delay
+from swarmp2p.core.pacing import failover_timer_start, slow_member_aggregation_delay
 from swarmp2p.core.round_rules import count_consecutive_missed_rounds, min_updates_in_merge, next_round_transition_time
 from swarmp2p.core.types import (
     NO_DIGEST,
@@ -302,7 +302,7 @@ class _AggregationActionPlanner:
         """
         rank, q = self.rank(slice_), self.config.q
         if self.quorum_digests[slice_] is None:
-            since: float | None = self.current.seal_seen_at
+            since: float | None = failover_timer_start(self.current, self.config, self.leader_timeout)
             backoff_until = self.current.seal_seen_at + slow_member_aggregation_delay(
                 self.store, self.view.round, len(self.order), q
             )

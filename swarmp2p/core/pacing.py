@@ -9,7 +9,7 @@ from collections.abc import Mapping
 
 from swarmp2p.core.chain_view import View
 from swarmp2p.core.config import Config
-from swarmp2p.core.local_state import LocalState, SlowAggregationRecord, SubmissionQuorumReachedTime
+from swarmp2p.core.local_state import LocalState, RoundMergeState, SlowAggregationRecord, SubmissionQuorumReachedTime
 from swarmp2p.core.round_rules import count_consecutive_missed_rounds, min_updates_to_start_straggler_wait
 from swarmp2p.core.types import Address, Bitmap, Phase, bitmap_of
 
@@ -105,6 +105,25 @@ def prorated_update_weight(weight: int, trained: int, interval: int) -> int:
 
 def _round_start_on_local_clock(view: View, store: LocalState) -> float:
     return view.opened_at - store.unix_offset
+
+
+FAILOVER_MARGIN = 1.5
+"""The factor by which other members may take longer for their slices than this member, before it helps them."""
+
+
+def failover_timer_start(current: RoundMergeState, config: Config, leader_timeout: float) -> float:
+    """Return the time from which `leader_timeout` counts for a slice that lacks a quorum of claims.
+
+    This is the seal, unless this member's own slices show that the updates take longer than `leader_timeout` to arrive.
+    Merging more slices would then add downloads to links that are already full. The delay is limited, so that a member
+    that sends its update slowly cannot prevent a failover.
+    """
+    sealed_at = current.seal_seen_at
+    if current.download_progress_at is None:
+        return sealed_at
+    longest_wait = MERGE_TIMEOUT_SHARE_FOR_TRANSFERS * config.merge_timeout / 2
+    wait = min(FAILOVER_MARGIN * (current.download_progress_at - sealed_at), longest_wait)
+    return sealed_at + max(0.0, wait - leader_timeout)
 
 
 MAX_MERGE_BACKOFF_ROUNDS = 16

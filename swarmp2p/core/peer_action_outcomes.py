@@ -127,6 +127,12 @@ def record_invalid_secure_aggregation_sum(current: RoundMergeState, included: Bi
     )
 
 
+def record_download_progress(current: RoundMergeState, action: Merge, at: float) -> None:
+    """Record that the downloads for a merge were still receiving data at the time `at` on the monotonic clock."""
+    if action.own:
+        current.download_progress_at = at
+
+
 def record_model_slice_merged(
     store: LocalState, current: RoundMergeState, action: Merge, digest: Digest, leaf_list: bytes
 ) -> None:

@@ -38,6 +38,7 @@ from swarmp2p.peer.model_files import MergedChunkSourceTracker, in_progress_merg
 
 CANCEL_POLL_INTERVAL = 0.1
 """Seconds between cancellation checks in a thread that is waiting for a chunk."""
+PROGRESS_CHECKS_PER_LEADER_TIMEOUT = 10
 
 
 class InvalidUpdateChunk(Exception):
@@ -316,12 +317,24 @@ class ModelSliceMerger:
         async with trio.open_nursery() as nursery:
             ctx.emit("merge", action.round, slice=action.slice)
             nursery.start_soon(merge, nursery.cancel_scope)
-            async with trio.open_nursery() as fetching:
-                for member in members:
-                    fetching.start_soon(self._fetch_chunks, current, member, wanted)
+            async with trio.open_nursery() as tracking:
+                tracking.start_soon(self._track_download_progress, current, action)
+                async with trio.open_nursery() as fetching:
+                    for member in members:
+                        fetching.start_soon(self._fetch_chunks, current, member, wanted)
+                tracking.cancel_scope.cancel()
             reader.downloads_done.set()
         if errors:
             raise errors[0]
+
+    async def _track_download_progress(self, current: RoundMergeState, action: Merge) -> None:
+        """Record that chunks keep arriving, which postpones the failover of other slices, until canceled."""
+        ctx, arrivals = self._ctx, self._ctx.fetcher.arrivals
+        while True:
+            chunks_before = arrivals.chunks_received
+            await trio.sleep(max(CANCEL_POLL_INTERVAL, ctx.knobs.leader_timeout / PROGRESS_CHECKS_PER_LEADER_TIMEOUT))
+            if arrivals.chunks_received != chunks_before:
+                ctx.record_outcome(peer_action_outcomes.record_download_progress, current, action, ctx.monotonic_time())
 
     async def _fetch_earlier_heads(self, round_: int) -> list[Digest]:
         ctx = self._ctx
