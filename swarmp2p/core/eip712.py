@@ -5,7 +5,7 @@ See docs/reference/protocol.md, section 7.
 
 from collections.abc import Iterable
 from dataclasses import dataclass, fields
-from functools import cache
+from functools import cache, lru_cache
 from typing import Any, TypeAlias
 
 from swarmp2p.core.messages import Attestation, Claim, Invite, NodeKey, Objection, ProgramChange, Receipt, Vote
@@ -94,7 +94,7 @@ def domain_separator(domain: Domain, keccak: Keccak) -> Digest:
 def struct_hash(body: TypedMessage, keccak: Keccak) -> Digest:
     """Return the EIP-712 struct hash of a message, which does not include the domain."""
     encoded = _TYPE_STRINGS[type(body)]
-    words = [keccak(encoded)]
+    words = [_type_hash(encoded, keccak)]
     for (_, kind), value in zip(_parse_type_string_members(encoded), _field_values(body), strict=True):
         if isinstance(value, tuple):
             words.append(hash_model_slice_digests(value, keccak))
@@ -148,6 +148,11 @@ def _field_values(body: TypedMessage) -> list[Any]:
 
 def _struct_name_of_type_string(encoded: bytes) -> str:
     return encoded.decode().partition("(")[0]
+
+
+@lru_cache(maxsize=32)
+def _type_hash(encoded: bytes, keccak: Keccak) -> Digest:
+    return keccak(encoded)
 
 
 @cache  # Every incoming message is hashed.

@@ -355,6 +355,10 @@ class _AggregationActionPlanner:
             if self.current.computed.get((self.excluded, slice_)) == digest
             and (self.excluded, slice_, digest) in self.current.slices_held
         )
+        if any(
+            (self.excluded, slice_) in self.current.computed and not mask >> slice_ & 1 for slice_ in range(self.view.k)
+        ):
+            return []  # A slice is being flushed, after which an attestation without it would have to be replaced.
         mask |= previous_mask
         if mask == previous_mask:
             return []

@@ -227,7 +227,9 @@ class Context:
 
     def __post_init__(self) -> None:
         self.clock.sync_with_chain(self.view)
-        self.models = ModelCatalog(self.config, self.rule, self.contract, self.content, lambda: self.view)
+        self.models = ModelCatalog(
+            self.config, self.rule, self.contract, self.content, lambda: self.view, lambda: self.store.round
+        )
         self.live.codec = lambda: self.models.delta_codec
         self.fetcher.should_compress = lambda: self.slow_links
 

@@ -31,10 +31,16 @@ class ModelCatalog:
     """
 
     def __init__(
-        self, config: Config, rule: Rule, contract: Control, content: ContentStore, view: Callable[[], View]
+        self,
+        config: Config,
+        rule: Rule,
+        contract: Control,
+        content: ContentStore,
+        view: Callable[[], View],
+        merge_state: Callable[[], RoundMergeState | None] = lambda: None,
     ) -> None:
         self._config, self._rule, self._contract, self._content = config, rule, contract, content
-        self._view = view
+        self._view, self._merge_state = view, merge_state
         self._schema: ModelFileSchema | None = None
         self._results: dict[tuple[Digest, int, int], RoundResult] = {}
         self.delta_codec: ModelDeltaCodec | None = None
@@ -112,6 +118,9 @@ class ModelCatalog:
 
         Round 0 stands for the initial model, which counts as its own predecessor.
         """
+        view, merge = self._view(), self._merge_state()
+        if count == 1 and merge and merge.round == round_ == view.head_round and view.head in merge.roots.values():
+            return [merge.head]  # This peer assembled the model, so it needs no requests to the chain.
         models = []
         for _ in range(count):
             round_ = (await self._round_result(round_)).parent_round if round_ else 0

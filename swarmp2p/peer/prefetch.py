@@ -44,9 +44,16 @@ MergedModelSliceKey: TypeAlias = tuple[Digest, Bitmap, int]
 class _ModelSliceDownload:
     """The progress of downloading one slice of the merged model from the member that is computing it (its leader)."""
 
+    leader: Address
     scope: trio.CancelScope = field(default_factory=trio.CancelScope)
     ended: trio.Event = field(default_factory=trio.Event)
     chunks_received: int = 0
+
+
+def _was_overtaken(leader: Address, current: RoundMergeState, key: MergedModelSliceKey, q: int) -> bool:
+    """Return whether `q` members have claimed a slice without its leader, who then stops merging and streaming it."""
+    _, excluded, slice_ = key
+    return any(len(signers) >= q and leader not in signers for signers in current.claims(excluded, slice_).values())
 
 
 class ModelSliceStreamer:
@@ -72,10 +79,12 @@ class ModelSliceStreamer:
                     if not self._is_still_needed(key[0]):
                         download.scope.cancel()
                         del self._downloads[key]
+                    elif current is not None and _was_overtaken(download.leader, current, key, self._ctx.config.q):
+                        download.scope.cancel()
                 for key, leader in self._slices_to_stream().items():
                     if key not in self._downloads and current is not None:
-                        self._downloads[key] = _ModelSliceDownload()
-                        nursery.start_soon(self._stream_slice, key, current, leader, self._downloads[key])
+                        self._downloads[key] = _ModelSliceDownload(leader)
+                        nursery.start_soon(self._stream_slice, key, current, self._downloads[key])
                 await changed.wait()
 
     def _is_still_needed(self, inputs: Digest) -> bool:
@@ -106,12 +115,12 @@ class ModelSliceStreamer:
         return leader_by_slice
 
     async def _stream_slice(
-        self, key: MergedModelSliceKey, current: RoundMergeState, leader: Address, download: _ModelSliceDownload
+        self, key: MergedModelSliceKey, current: RoundMergeState, download: _ModelSliceDownload
     ) -> None:
-        """Download the missing chunks of one slice of the merged model from `leader`, the member that computes it, as
+        """Download the missing chunks of one slice of the merged model from its leader, the member that computes it, as
         they become ready.
         """
-        ctx, (_, excluded, slice_) = self._ctx, key
+        ctx, leader, (_, excluded, slice_) = self._ctx, download.leader, key
         try:
             chunks = chunk_range_of_slice(slice_, current.k, ctx.config.chunks)
             with download.scope, unwrapped():

@@ -217,7 +217,7 @@ MAX_CONCURRENT_TRANSFERS = 3
 A single transfer would leave the link idle whenever its source is serving another member.
 """
 PROGRESS_POLL_INTERVAL = 0.05
-"""Seconds between checks of whether a transfer is making progress."""
+"""The shortest time in seconds between checks of whether a transfer is making progress."""
 UNKNOWN_TRANSFER_QUEUE_POSITION = 1 << 16
 """The queue position of a transfer whose source or receiver is not in the round's order. It never waits."""
 
@@ -274,7 +274,7 @@ class TransferScheduler:
             nonlocal held
             seen, progressed_at = initial_progress, started_at
             while trio.current_time() < progressed_at + stall_timeout:
-                await trio.sleep(PROGRESS_POLL_INTERVAL)
+                await trio.sleep(max(PROGRESS_POLL_INTERVAL, stall_timeout / 10))
                 if progress() != seen:
                     seen, progressed_at = progress(), trio.current_time()
             held = False
