@@ -2,7 +2,7 @@
 6).
 """
 
-from collections.abc import Collection, Iterator
+from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager
 from functools import partial
 
@@ -70,8 +70,17 @@ class ModelUpdateFetcher:
             peer_action_outcomes.record_update_chunk_validity, current, action.index, action.chunk, invalid=invalid
         )
 
-    async def fetch_chunks(self, current: RoundMergeState, member: Member, chunks: Collection[int]) -> None:
-        """Fetch those of the given chunks of a member's update that are not stored locally yet."""
+    async def fetch_chunks(
+        self,
+        current: RoundMergeState,
+        member: Member,
+        chunks: Collection[int],
+        on_start: Callable[[], object] = lambda: None,
+    ) -> None:
+        """Fetch those of the given chunks of a member's update that are not stored locally yet.
+
+        `on_start` is called when the download leaves the queue of transfers.
+        """
         ctx = self._ctx
         leaf_list = await self._get_leaf_list(current, member)
         held = ctx.content.held(member.digest)
@@ -85,6 +94,7 @@ class ModelUpdateFetcher:
         target = await ctx.run_in_thread(begin)
         missing = [run for run in contiguous_ranges(chunks) if target.missing(*run)]
         async with ctx.transfer_turn(member.index, sum(end - first for first, end in missing)):
+            on_start()
             for first, end in missing:
                 await self._fetch_range(current, member, target, first, end)
 

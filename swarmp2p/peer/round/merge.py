@@ -149,7 +149,9 @@ def _write_chunks_or_verify_stored_ones(part: Part, first: int, merged: memoryvi
             )
 
 
-UpdateChunkFetcher: TypeAlias = Callable[[RoundMergeState, Member, Collection[int]], Awaitable[None]]
+UpdateChunkFetcher: TypeAlias = Callable[
+    [RoundMergeState, Member, Collection[int], Callable[[], object]], Awaitable[None]
+]
 """The signature of `ModelUpdateFetcher.fetch_chunks`."""
 
 
@@ -306,6 +308,12 @@ class ModelSliceMerger:
         def is_claimed(chunk: int) -> bool:
             return chunk not in job.merged_chunks and self._assemblies.is_claimed(action.excluded, chunk)
 
+        queued = {member.index: trio.CancelScope() for member in members}
+
+        async def fetch(member: Member) -> None:
+            with queued[member.index]:
+                await self._fetch_chunks(current, member, wanted, partial(queued.pop, member.index))
+
         async def merge(scope: trio.CancelScope) -> None:
             work = partial(merge_chunks, ctx.rule, inputs, job.part, job.pending, is_claimed, job.mark_merged)
             try:
@@ -313,6 +321,9 @@ class ModelSliceMerger:
             except (InvalidUpdateChunk, CorruptedMaskedSumError) as error:
                 errors.append(error)
                 scope.cancel()
+            # The prefetcher has delivered this slice, and may hold up the queue for a long time with the next one.
+            for download in queued.values():
+                download.cancel()
 
         async with trio.open_nursery() as nursery:
             ctx.emit("merge", action.round, slice=action.slice)
@@ -321,7 +332,7 @@ class ModelSliceMerger:
                 tracking.start_soon(self._track_download_progress, current, action)
                 async with trio.open_nursery() as fetching:
                     for member in members:
-                        fetching.start_soon(self._fetch_chunks, current, member, wanted)
+                        fetching.start_soon(fetch, member)
                 tracking.cancel_scope.cancel()
             reader.downloads_done.set()
         if errors:
