@@ -17,7 +17,17 @@ import httpx
 
 from benchmarks.speed import primitives
 from benchmarks.support.links import Links, add_options, links_for
-from benchmarks.support.peers import BLOCK_TIME, WARM_UP, Peers, Setting, Timed, chain_host, on_anvil, running_peers
+from benchmarks.support.peers import (
+    BLOCK_TIME,
+    TOLERANCE,
+    WARM_UP,
+    Peers,
+    Setting,
+    Timed,
+    chain_host,
+    on_anvil,
+    running_peers,
+)
 from benchmarks.support.processes import Bystanders
 
 HIDING = ("neither", "speculative", "overlap", "speculative and overlap")
@@ -109,7 +119,7 @@ def main() -> None:
     parser.add_argument(
         "--speculative", action="store_true", help="peers take merged models over before they are final"
     )
-    parser.add_argument("--wire", default="plain", choices=["plain", "bf16", "f16", "int8", "int4", "sparse", "masked"])
+    parser.add_argument("--wire", default="plain", choices=TOLERANCE)
     parser.add_argument("--rounds", type=int, default=5, help=f"that count, after {WARM_UP} to warm up")
     parser.add_argument(
         "--block-time", type=float, default=BLOCK_TIME, help="of anvil, which mines each transaction at once besides"

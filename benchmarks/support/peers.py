@@ -30,7 +30,16 @@ from swarmp2p.testing.local_swarm import LocalSwarm, local_swarm
 
 WARM_UP = 2
 """Rounds before those that count: connections are made in them."""
-TOLERANCE = {"plain": 1e-4, "f16": 0.03, "bf16": 0.05, "int8": 0.1, "int4": 1.0, "sparse": 10.0, "masked": 1e-4}
+TOLERANCE = {
+    "plain": 1e-4,
+    "f16": 0.03,
+    "bf16": 0.05,
+    "int8": 0.1,
+    "int4": 1.0,
+    "sparse": 10.0,
+    "topk": 10.0,
+    "masked": 1e-4,
+}
 """How far a value may be from the mean that was computed otherwise: the values are normally distributed, and rounded."""
 BATCHES = 20
 """Of an interval, where learners sleep."""

@@ -355,17 +355,23 @@ class _AggregationActionPlanner:
             if self.current.computed.get((self.excluded, slice_)) == digest
             and (self.excluded, slice_, digest) in self.current.slices_held
         )
-        if any(
-            (self.excluded, slice_) in self.current.computed and not mask >> slice_ & 1 for slice_ in range(self.view.k)
-        ):
-            return []  # A slice is being flushed, after which an attestation without it would have to be replaced.
         mask |= previous_mask
         if mask == previous_mask:
             return []
         for slice_, digest in enumerate(slices):
-            if not mask >> slice_ & 1 and self.quorum_digests[slice_] != digest:
+            if not mask >> slice_ & 1 and (self.quorum_digests[slice_] != digest or self.awaits_flush(slice_)):
                 return []
         return [act.Sign(Attestation(self.view.round, self.view.inputs, self.excluded, merged, slices, mask))]
+
+    def awaits_flush(self, slice_: int) -> bool:
+        """Return whether the round needs this peer's attestation of a slice that is merged but not yet on disk.
+
+        An attestation without that slice would only have to be replaced a moment later.
+        """
+        digest = self.current.computed.get((self.excluded, slice_))
+        if digest is None or (self.excluded, slice_, digest) in self.current.slices_held:
+            return False
+        return len({*self.current.claims(self.excluded, slice_).get(digest, ())} - {self.store.me}) < self.config.q
 
     def finalize_round(self) -> list[Action]:
         """Return the action that ends the round on the chain once enough members have signed the same merge result.

@@ -79,6 +79,20 @@ def test_a_slice_that_is_not_attested_needs_q_equal_claims() -> None:
     assert [body.mask for body in bodies(wanted(view, store), Attestation)] == [0b01]
 
 
+def test_an_attestation_waits_for_the_flush_of_a_slice_that_needs_it():
+    view, store = merging(), a_store()
+    current = in_round(view, store)
+    for slice_ in range(2):
+        compute(current, slice_)
+    current.slices_held.discard((0, 1, slice_of(1)))
+    current.roots[0, BOTH] = MERGED
+    for by in (0, 1):
+        current.add(claim(by, 1))
+    assert not bodies(wanted(view, store), Attestation)
+    compute(current, 1)
+    assert [body.mask for body in bodies(wanted(view, store), Attestation)] == [0b11]
+
+
 def test_an_attestation_is_widened_never_narrowed_never_repeated() -> None:
     view, store = merging(), a_store()
     current = in_round(view, store)

@@ -2,6 +2,8 @@
 
 from dataclasses import replace
 
+import pytest
+
 from swarmp2p.common.identity import keccak256
 from swarmp2p.core.actions import (
     Announce,
@@ -27,6 +29,7 @@ from swarmp2p.core.pacing import (
     record_others_aggregated_first,
     slow_member_aggregation_delay,
 )
+from swarmp2p.core.peer_action_outcomes import record_download_progress
 from swarmp2p.core.types import Status, UpdateObjectionReason
 from tests.core.builders import (
     CONFIG,
@@ -386,3 +389,17 @@ def test_keys_that_were_replaced_do_not_add_up() -> None:
     update_state_from_contract(view, store, CONFIG, T0)
     assert model_slice_digest_with_quorum(current, 0, 0, CONFIG.q) == b"x" * 32
     assert excluded_updates_bitmap(view, current, CONFIG) == 1 << 5
+
+
+@pytest.mark.parametrize(
+    ("own", "last_arrival", "failover"),
+    [(True, 1, TIMEOUT), (True, 20, 30), (True, 140, CONFIG.merge_timeout / 4), (False, 9, TIMEOUT)],
+)
+def test_failover_waits_while_the_updates_for_own_slices_arrive(own, last_arrival, failover):
+    view = merging()
+    store = a_store(at_position(view, 0))
+    record_download_progress(in_round(view, store), Merge(3, INPUTS, 0, 0, own), T0 + last_arrival)
+    before = wanted(view, store, T0 + failover - 0.5)
+    assert [merge.slice for merge in of(Merge, before)] == [0]
+    assert Wake(T0 + failover) in before
+    assert [merge.slice for merge in of(Merge, wanted(view, store, T0 + failover))] == [0, 1]
