@@ -3,6 +3,7 @@
 import os
 import signal
 
+import pytest
 from hypothesis import settings
 
 # How long an example takes depends on what else the machine does; slow code is for the benchmarks to show.
@@ -14,3 +15,18 @@ signal.signal(signal.SIGINT, signal.default_int_handler)
 
 # Tests run beside each other. Threads of torch that wait for each other's turn take ten times as long as a single one.
 os.environ.setdefault("OMP_NUM_THREADS", "1")
+
+
+def pytest_addoption(parser):
+    parser.addoption("--skip-missing", action="store_true", help="Skip the tests whose programs are not available.")
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_runtest_setup(item):
+    for marker in item.iter_markers("needs"):
+        from interop.support.programs import describe_missing  # Most test runs do not need this slow import.
+
+        for problem in filter(None, map(describe_missing, marker.args)):
+            if item.config.getoption("--skip-missing"):
+                pytest.skip(problem)
+            pytest.fail(f"{problem}\nTo skip such tests instead, pass --skip-missing.", pytrace=False)

@@ -1,4 +1,4 @@
-"""The options of the interoperability tests, and their check for missing programs. See README.md."""
+"""The options of the interoperability tests. See README.md."""
 
 import os
 import shutil
@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from interop.support.programs import KUBO_BINARY_VARIABLE, describe_missing
+from interop.support.programs import KUBO_BINARY_VARIABLE
 from swarmp2p.control.terms.rpc_override import RPC_ENV_VAR
 from tests.conftest import chain_url
 
@@ -22,7 +22,6 @@ DEPENDENT_OPTIONS = {
 
 def pytest_addoption(parser):
     add = parser.getgroup("interop", "swarmp2p interoperability tests (see interop/README.md)").addoption
-    add("--skip-missing", action="store_true", help="Skip the tests whose programs are not installed.")
     add("--kubo-binary", metavar="PATH", help="Start the tests' Kubo nodes with this binary.")
     add("--kubo-api", metavar="MULTIADDR", help="Test the running Kubo node with this RPC API.")
     add("--kubo-address", metavar="MULTIADDR", help="Also fetch over Bitswap from that node, at this libp2p address.")
@@ -64,12 +63,3 @@ def pytest_collection_modifyitems(config, items):
     for service in DEPENDENT_OPTIONS:
         if config.getoption(service) is not None and not any(service in _required_options(item) for item in items):
             raise pytest.UsageError(f"No selected test uses {service}. Select the tests in interop/external.")
-
-
-@pytest.hookimpl(tryfirst=True)
-def pytest_runtest_setup(item):
-    for marker in item.iter_markers("needs"):
-        for problem in filter(None, map(describe_missing, marker.args)):
-            if item.config.getoption("--skip-missing"):
-                pytest.skip(problem)
-            pytest.fail(f"{problem}\nTo skip such tests instead, pass --skip-missing.", pytrace=False)

@@ -121,10 +121,8 @@ async def test_small_files_too(node: KuboNode, tmp_path: Path, size: int) -> Non
     sink.close()
 
 
-@pytest.mark.needs("ip")
+@pytest.mark.needs("ip", "namespaces")
 def test_kubo_asks_a_peer_far_away_once_it_is_added_to_its_peering(tmp_path: Path) -> None:
-    if subprocess.run(f"{IN_A_NETWORK} 'ip link set lo up'", shell=True, capture_output=True, check=False).returncode:
-        pytest.skip("no network namespaces here")
     program = f"{sys.executable} -m interop.support.remote_kubo {FAR} {tmp_path}"
     command = f"{IN_A_NETWORK} 'ip link set lo up && ip address add {FAR}/32 dev lo && exec {program}'"
     done = subprocess.run(command, shell=True, capture_output=True, text=True, timeout=LIMIT, check=False)

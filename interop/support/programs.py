@@ -1,14 +1,16 @@
 """The external programs that tests need, and how to install them.
 
-Mark a test with `pytest.mark.needs("kubo")`. interop/conftest.py then checks for the program before the test runs.
+Mark a test with `pytest.mark.needs("kubo")`. The top-level conftest.py then checks for the program before the test runs.
 """
 
 import os
 import shutil
+import subprocess
 from collections.abc import Callable
 from functools import cache
 from pathlib import Path
 
+from swarmp2p.adapters.sandbox.bubblewrap import sandbox_unavailable_reason
 from swarmp2p.control.devchain.anvil import find_anvil
 from swarmp2p.control.devchain.cometbft import find_evmd
 from swarmp2p.control.devchain.geth import find_geth
@@ -50,9 +52,29 @@ PROGRAMS: dict[str, tuple[Callable[[], object], str]] = {
 """For each program, a function that finds it and the command that installs it."""
 
 
+def namespaces_unavailable_reason():
+    """Return the problem and a hint if this user cannot create a network namespace, or else None."""
+    probe = subprocess.run(
+        "unshare --map-root-user --net true", shell=True, capture_output=True, text=True, check=False
+    )
+    if probe.returncode:
+        return (
+            f"This test needs network namespaces: {probe.stderr.strip()}.",
+            "Allow user namespaces, or run it as root.",
+        )
+    return None
+
+
+SYSTEM_FEATURES = {"namespaces": namespaces_unavailable_reason, "sandbox": sandbox_unavailable_reason}
+"""For each feature that a system may forbid, a function that returns the problem and a hint, or None if it works."""
+
+
 @cache
 def describe_missing(name):
-    """Return a message that says how to install a missing program, or None if the program is installed."""
+    """Return a message that says how to get a missing program or system feature, or None if it is available."""
+    if name in SYSTEM_FEATURES:
+        reason = SYSTEM_FEATURES[name]()
+        return reason and " ".join(reason)
     find, command = PROGRAMS[name]
     try:
         if find():

@@ -7,7 +7,7 @@ import sys
 import pytest
 
 from swarmp2p import ConfigError
-from swarmp2p.adapters.sandbox import bubblewrap, launch_plan
+from swarmp2p.adapters.sandbox import launch_plan
 from swarmp2p.adapters.sandbox.bytecode_cache import bytecode_cache_name, use_bytecode_cache
 from swarmp2p.adapters.sandbox.study_isolation import StudyIsolation
 from tests.adapters.sandbox.study_site import make_project, make_run, make_site, program_and_terms, write
@@ -32,7 +32,7 @@ swarmp2p.take_part(Idle())
 """
 
 
-@pytest.mark.skipif(bubblewrap.sandbox_unavailable_reason() is not None, reason="The sandbox cannot run here.")
+@pytest.mark.needs("sandbox")
 @pytest.mark.parametrize(
     ("is_run", "exposure"), [(True, "none"), (True, "mount"), (False, "link"), (True, "external dataset")]
 )

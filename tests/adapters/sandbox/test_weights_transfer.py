@@ -101,9 +101,8 @@ def assert_update(path, hashed, value):
     assert {name: {*np.unique(values)} for name, values in load_file(path).items()} == {"w": {value}, "b": {value}}
 
 
+@pytest.mark.needs("sandbox")
 def test_a_round_leaves_no_copy_and_the_script_cannot_change_the_stored_model(start_site):
-    if (reason := bubblewrap.sandbox_unavailable_reason()) is not None:
-        pytest.skip(reason[0])
     site = start_site()
     site.train(
         """

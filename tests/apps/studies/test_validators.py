@@ -210,9 +210,9 @@ def test_four_services_start_one_chain_through_two_ports(tmp_path):
 
     async def wait_for_blocks(ctx):
         async with RpcClient([await ctx.wait_for(lambda: ctx.validator_url)]) as rpc:
-            target = await rpc.block_number() + 3
-            while await rpc.block_number() < target:
-                await trio.sleep(0.2)
+            first = latest = await rpc.block_number()
+            while latest < first + 3:
+                latest = await rpc.wait_for_block(latest, timeout=60)
 
     async def main():
         with trio.fail_after(240):
