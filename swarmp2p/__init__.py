@@ -25,6 +25,7 @@ if sys.version_info < (3, 11):  # noqa: UP036  # A source checkout can be run wi
     )
 
 from swarmp2p import old_paths
+from swarmp2p.core.version import VERSION as _VERSION
 
 if TYPE_CHECKING:
     from swarmp2p.adapters.lightning import SwarmLightningCallback
@@ -57,6 +58,8 @@ if TYPE_CHECKING:
     from swarmp2p.peer import BlockingSwarmPeer, Event, Learner, Result, Round, Status, SwarmPeer
     from swarmp2p.peer.nested import BlockingNestedPeer, NestedPeer, Outer
     from swarmp2p.simulation import simulate
+
+__version__ = _VERSION
 
 __all__ = [
     "BlockingNestedPeer",

@@ -24,6 +24,7 @@ from safetensors.numpy import save_file
 from interop.support.chain_rewind import chain_before
 from interop.support.cli_runner import Site
 from interop.support.organisations import Organisation
+from swarmp2p import __version__
 from swarmp2p.cli import cli
 from swarmp2p.common.home import INVITATIONS_AND_BALLOTS_FOLDER, KEY_FILE, Home
 from swarmp2p.common.identity import keccak256, load_key
@@ -40,6 +41,7 @@ from swarmp2p.core.config import LATEST_CONTRACT_VERSION
 from swarmp2p.core.contract_events import Updated
 from swarmp2p.core.errors import BallotRefused
 from swarmp2p.dataplane.content.unixfs import cid
+from swarmp2p.peer.status import read_status
 
 ARCHIVES = sorted((Path(__file__).parents[1] / "released").glob("*.tar.xz"))
 assert ARCHIVES
@@ -306,6 +308,8 @@ def test_members_of_two_releases_train_in_one_swarm(release: str, contracts: int
         shutil.copy(root / "interop" / "support" / "mean_learner.py", earlier.folder)
         earlier.start("python", "-c", FOUNDS).until("founded")
         assert load_manifest(earlier.folder / "swarm.toml").contracts == contracts
+        for site in (earlier, today):
+            site.variables |= {"WAIT_IN": "2", "WAIT_FOR": str(tmp_path / "continue")}
         nodes = [
             site.start(
                 "run", "swarm.toml", "mean_learner:MeanLearner", "--home", name, "--invitation", f"{name}.invitation.json",
@@ -313,6 +317,14 @@ def test_members_of_two_releases_train_in_one_swarm(release: str, contracts: int
             )
             for name, site in (("a", earlier), ("b", today))
         ]  # fmt: skip
+        nodes[1].until("included 2")
+        contract, deadline = load_manifest(today.folder / "swarm.toml").contract, time.monotonic() + 60
+        while len(read_status(today.folder / "b", contract)["versions"]) < 2:  # A file has no event to wait for.
+            assert time.monotonic() < deadline, "The node did not learn the other member's version."
+            time.sleep(0.1)
+        for command in ("check", "status"):
+            assert f"{__version__} at this node; 0.1.0 at 0x" in today(command, "swarm.toml", "--home", "b")
+        (tmp_path / "continue").touch()
         assert [node.ends().count("included 2") for node in nodes] == [4, 4]
     assert (tmp_path / "swarm/a.safetensors").read_bytes() == (tmp_path / "swarm/b.safetensors").read_bytes()
 

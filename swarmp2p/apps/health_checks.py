@@ -34,6 +34,7 @@ from swarmp2p.dataplane.relay.routes import format_host_port_and_proxy, proxy_ur
 from swarmp2p.ml.merge.apply_rules import mixes_local_weights_into_merged, parse_model_adoption_rule
 from swarmp2p.ml.merge.registry import rule_from_id
 from swarmp2p.peer.connectivity import explain_unreachable_members, explain_why_no_member_is_connected
+from swarmp2p.peer.member_versions import describe_version_differences
 from swarmp2p.peer.round_log import describe_membership_expiry
 from swarmp2p.peer.status import read_fresh_status
 
@@ -90,6 +91,8 @@ async def run_health_checks(manifest: Manifest, home: Path, on_result: Callable[
             peer_status = await read_fresh_status(home, manifest.contract) or {}
             if peer_status.get("running"):
                 on_result(_check_own_port_reachable(peer_status))
+                if note := describe_version_differences(peer_status.get("versions", {}), peer_status.get("address")):
+                    on_result(CheckResult("versions", note))
             if peer_status.get("running") and (peer_status["connected"] or peer_status["unreached"]):
                 messages = peer_status["unreached"] or [
                     f"the running node is connected to {len(peer_status['connected'])} other member(s)"

@@ -15,6 +15,7 @@ from swarmp2p.cli.lazy_imports import install_lazy_modules
 from swarmp2p.common.platform_support import WINDOWS_ERROR, describe_missing_c_extensions
 from swarmp2p.common.tracebacks import strip_library_frames, unwrapped
 from swarmp2p.core.errors import LearnerFailed, SwarmError
+from swarmp2p.core.version import VERSION
 
 
 class _LazyCommandGroup(click.Group):
@@ -88,9 +89,7 @@ _CLICK_CONTEXT_SETTINGS = {"help_option_names": ["-h", "--help"], "max_content_w
 
 def _show_version(context: click.Context, _: click.Parameter, is_given: bool) -> None:
     if is_given:
-        from importlib.metadata import version
-
-        echo(f"{context.find_root().info_name}, version {version('swarmp2p')}")
+        echo(f"{context.find_root().info_name}, version {VERSION}")
         if note := describe_missing_c_extensions():
             echo(note, err=True)
         context.exit()

@@ -69,13 +69,15 @@ def status_command(manifest: "Manifest", home: Path, as_json: bool, **wait_optio
     The status is read from the swarm's smart contract, so you need only the manifest and no key. If a peer is running
     with your home directory and cannot reach any other member, the output begins with the reason and a hint. If that
     peer trains with differential privacy, the output also shows how much of its privacy budget is spent. If its
-    training script runs as a cluster job, the output says whether that job is queued or running.
+    training script runs as a cluster job, the output says whether that job is queued or running. If it is
+    connected to members that run another version of swarmp2p, the output names them.
 
     The --wait-* options, which are meant for scripts, first wait for a condition. The exit code is 1 if it is not met.
     """
     from swarmp2p.apps.dashboard.member_names import names_file, read_names
     from swarmp2p.control.terms.signed_document import format_timestamp
     from swarmp2p.control.terms.summary import describe_privacy_budget, describe_update_visibility
+    from swarmp2p.peer.member_versions import describe_version_differences
     from swarmp2p.peer.status import read_fresh_status
 
     if click.get_current_context().get_parameter_source("home") is ParameterSource.COMMANDLINE:
@@ -90,6 +92,7 @@ def status_command(manifest: "Manifest", home: Path, as_json: bool, **wait_optio
     peer_status = trio.run(read_fresh_status, home, manifest.contract) or {}
     status["privacy"] = privacy = peer_status.get("privacy")
     status["unreached"] = unreached = peer_status.get("unreached", []) if peer_status.get("running") else []
+    status["versions"] = versions = peer_status.get("versions", {}) if peer_status.get("running") else {}
     lines = [
         *unreached,
         *filter(None, [job]),
@@ -106,6 +109,8 @@ def status_command(manifest: "Manifest", home: Path, as_json: bool, **wait_optio
         lines.append(
             f"  {member['index']:3} {member['address']} {member['status']:7} weight {member['weight']:8} {mark}{owner}"
         )
+    if note := describe_version_differences(versions, peer_status.get("address")):
+        lines.append(note)
     if privacy is not None:
         data_suffix = "" if privacy["data"] is None else f" on {privacy['data']}"
         lines.append(f"privacy: epsilon {privacy['epsilon']:.2f} of {privacy['budget']:g} spent{data_suffix}")

@@ -24,6 +24,7 @@ from swarmp2p.core.types import Address, Phase, iter_bits
 from swarmp2p.dataplane.content.unixfs import cid
 from swarmp2p.peer.context import Context
 from swarmp2p.peer.events import Status
+from swarmp2p.peer.member_versions import MemberVersions
 from swarmp2p.peer.round_log import membership_expiry_message
 from swarmp2p.peer.task_reconciler import ActionTaskReconciler
 
@@ -126,12 +127,14 @@ async def maintain_status_file(context: Context, status: Callable[[], Status]) -
     Nothing depends on the file, so a full disk is tolerated.
     """
     home, contract, me = context.home.path, context.contract.address, context.store.me
+    versions = MemberVersions(context.host)
 
     def snapshot(privacy: Mapping[str, Any] | None) -> dict[str, Any]:
         extra: dict[str, Any] = {
             "metrics": dict(context.learner.metrics),
             "privacy": privacy,
             "listens": context.host.multiaddrs(),
+            "versions": versions.to_json(),
         }
         if context.tls is not None:
             extra["dialled_by"] = [
@@ -141,15 +144,19 @@ async def maintain_status_file(context: Context, status: Callable[[], Status]) -
 
     last_text, heartbeat_at = "", -math.inf
     try:
-        while True:
-            # The file is always written once at startup, so that readers know that there is a peer to wait for.
-            if not last_text or _is_status_requested(home):
-                document = snapshot(await trio.to_thread.run_sync(context.learner.privacy_spent))
-                text = json.dumps(document)
-                if text != last_text or trio.current_time() >= heartbeat_at:
-                    await trio.to_thread.run_sync(_write_status_file, home, document, True)
-                    last_text, heartbeat_at = text, trio.current_time() + STATUS_FILE_HEARTBEAT_INTERVAL
-            await trio.sleep(STATUS_POLL_INTERVAL)
+        async with trio.open_nursery() as nursery:
+            while True:
+                versions.forget_disconnected()
+                # The file is always written once at startup, so that readers know that there is a peer to wait for.
+                if not last_text or _is_status_requested(home):
+                    if last_text:
+                        await versions.refresh(nursery)
+                    document = snapshot(await trio.to_thread.run_sync(context.learner.privacy_spent))
+                    text = json.dumps(document)
+                    if text != last_text or trio.current_time() >= heartbeat_at:
+                        await trio.to_thread.run_sync(_write_status_file, home, document, True)
+                        last_text, heartbeat_at = text, trio.current_time() + STATUS_FILE_HEARTBEAT_INTERVAL
+                await trio.sleep(STATUS_POLL_INTERVAL)
     finally:
         _write_status_file(home, snapshot(context.learner.privacy_spent()), False)
 

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 
-from swarmp2p import ConfigError
+from swarmp2p import ConfigError, __version__
 from swarmp2p.adapters.sandbox import bubblewrap
 from swarmp2p.cli import cli
 from swarmp2p.common import extras, platform_support
@@ -55,7 +55,7 @@ def test_the_version_option_says_if_c_extensions_are_missing(monkeypatch):
     assert CliRunner().invoke(cli, ["--version"]).stderr == ""
     monkeypatch.setattr(platform_support, "EXTENSION_SUFFIXES", [".absent"])
     result = CliRunner().invoke(cli, ["--version"], prog_name="swarmp2p")
-    assert result.stdout == f"swarmp2p, version {PYPROJECT['project']['version']}\n"
+    assert result.stdout == f"swarmp2p, version {__version__}\n"
     assert result.stderr.startswith("The optional C extensions of swarmp2p are not installed.")
 
 

@@ -9,7 +9,6 @@ import json
 import time
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import asdict
-from importlib import metadata
 from importlib.resources import files
 from typing import Any
 
@@ -46,6 +45,7 @@ from swarmp2p.control.audit.report import AuditReport, report_to_json
 from swarmp2p.control.chain.json_rpc import from_hex, to_hex
 from swarmp2p.control.terms import summary
 from swarmp2p.core.types import Address, Phase
+from swarmp2p.core.version import VERSION
 from swarmp2p.ml.detail_summary import PUBLISHED_METRIC_DECIMALS, describe_bad_calibration
 from swarmp2p.ml.metrics import MIN_CLASS_SIZE_TO_DISCLOSE
 from swarmp2p.ml.plots import plot_training_curves, render_inline_svg
@@ -153,7 +153,7 @@ def _overview_template_variables(state: DashboardState, rounds: Sequence[JsonObj
         "block": view.block_number,
         "record": state.record,
         "today": _format_date(time.time()),
-        "version": metadata.version("swarmp2p"),
+        "version": VERSION,
     }
 
 

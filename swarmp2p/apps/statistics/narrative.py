@@ -1,11 +1,11 @@
 """The prose of a report: the methods, what participants could learn, and the reporting checklist."""
 
 from collections.abc import Collection, Iterator
-from importlib import metadata
 
 from swarmp2p.adapters.statistics.results import StatisticsResults
 from swarmp2p.apps.dashboard.tripod import TRIPOD_CREDIT, build_tripod_checklist
 from swarmp2p.apps.statistics.content import Table
+from swarmp2p.core.version import VERSION
 
 COHORT, REGRESSION, PERFORMANCE = "Participants", "Regression model", "Performance"
 VALIDATION, SURVIVAL, COX, METHODS = "Leave-one-site-out validation", "Survival", "Cox model", "Methods"
@@ -26,7 +26,7 @@ def write_methods(results: StatisticsResults) -> str:
 def _list_method_sentences(results: StatisticsResults) -> Iterator[str]:
     settings = results.plan.settings
     yield (
-        f"The data of {results.plan.sites} sites were analyzed with swarmp2p {metadata.version('swarmp2p')}, without "
+        f"The data of {results.plan.sites} sites were analyzed with swarmp2p {VERSION}, without "
         "pooling individual records. Each site computed sums over its own rows, and these sums were added "
         f"{'with' if results.masked else 'without'} secure aggregation."
     )

@@ -1,7 +1,6 @@
 """The report of the built-in analyses: one HTML page, and each table as a CSV file. It needs the `statistics` extra."""
 
 import re
-from importlib import metadata
 from importlib.resources import files
 from pathlib import Path
 
@@ -15,6 +14,7 @@ from swarmp2p.apps.statistics.figures import render_plot
 from swarmp2p.apps.statistics.publication import prepare_publication
 from swarmp2p.common.csv_output import format_csv
 from swarmp2p.common.project_dir import write_file_readable_by_others
+from swarmp2p.core.version import VERSION
 
 
 def render_report(results: StatisticsResults) -> dict[str, str]:
@@ -34,7 +34,7 @@ def render_report(results: StatisticsResults) -> dict[str, str]:
         sections=sections,
         shared_style=_read_shared_style(),
         render_plot=lambda plot: [*map(Markup, render_plot(plot))],
-        version=metadata.version("swarmp2p"),
+        version=VERSION,
     )
     tables = [block for blocks in sections.values() for block in blocks if isinstance(block, Table)]
     return {REPORT_PAGE_FILE: page} | {f"{table.name}.csv": format_csv([table.head, *table.rows]) for table in tables}

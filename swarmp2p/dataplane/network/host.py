@@ -44,6 +44,7 @@ from swarmp2p.dataplane.network.addresses import (
     parse_announce_address,
     parse_listen_address,
 )
+from swarmp2p.dataplane.network.agent_version import announce_own_version
 from swarmp2p.dataplane.network.bootstrap import MAX_DIAL_SLOT_HANDSHAKE_SECONDS, Bootstrap, IndirectRouteProvider
 from swarmp2p.dataplane.network.gossip import GossipTopicService
 from swarmp2p.dataplane.network.interface import Messages, NetworkStatus, Stream, StreamHandler, Validator
@@ -463,6 +464,7 @@ async def open_host(
     patch_yamux_to_batch_window_updates()
     make_yamux_cancel_and_deadlock_safe()
     limit_protocol_negotiation_size()
+    announce_own_version()
     addresses = [parse_listen_address(text) for text in listen]
     keys = libp2p_key_pair_from_secret(secret)
     public_addresses = [parse_announce_address(text, str(ID.from_pubkey(keys.public_key))) for text in announce]

@@ -6,7 +6,6 @@ import re
 from collections.abc import Awaitable, Callable, Hashable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import partial
-from importlib.metadata import PackageNotFoundError, version
 from typing import Any, TypeVar, cast
 
 import trio
@@ -16,6 +15,7 @@ from swarmp2p.control.chain.json_rpc import Json, from_hex, is_hex_quantity, to_
 from swarmp2p.control.devchain.embedded import evm
 from swarmp2p.control.devchain.embedded.blocks import Block, BlockHistory, ChainRequestRefusedError, MinedTransaction
 from swarmp2p.control.devchain.embedded.evm import CallRevertedError, EmbeddedChain, EthCallParameters
+from swarmp2p.core.version import VERSION
 
 PARSE_ERROR, INVALID_REQUEST, METHOD_NOT_FOUND, INVALID_PARAMS, INTERNAL_ERROR = -32700, -32600, -32601, -32602, -32603
 SERVER_ERROR = -32000
@@ -420,7 +420,7 @@ class RpcDispatcher:
         self._activity_since = self._head
         """The block after which `_last_activity` is complete."""
         self._constant_results: dict[str, Json] = {
-            "web3_clientVersion": f"swarmp2p/{_package_version()}/embedded",
+            "web3_clientVersion": f"swarmp2p/{VERSION}/embedded",
             "net_version": str(chain.chain_id),
             "net_listening": True,
             "eth_chainId": hex(chain.chain_id),
@@ -644,10 +644,3 @@ async def _run_in_thread(function: Callable[[], ResultT]) -> ResultT:
 
 def _error_response(id_: Json, error: RpcError) -> Json:
     return {"jsonrpc": "2.0", "id": id_, "error": error.to_json()}
-
-
-def _package_version() -> str:
-    try:
-        return version("swarmp2p")
-    except PackageNotFoundError:
-        return "source"
