@@ -25,6 +25,7 @@ FRAMEWORK_TESTS := tests/adapters tests/benchmarks/test_accuracy.py tests/benchm
 	$(addprefix tests/ml/merge/test_,denormals.py described.py tensors.py codecs.py)
 QUICK_TESTS := tests/control/audit tests/core tests/ml/merge tests/dataplane/network tests/money tests/control/terms
 MANUAL_TESTS := tests/test_docs.py interop/manual/test_docs.py interop/manual/test_pages.py
+PACKAGING_TESTS := interop/manual/test_packages.py
 VENV := .venv/installed
 DEMO := .venv/installed-demo
 PACKAGE := pyproject.toml constraints.txt swarmp2p/dataplane/content/_leaves.c swarmp2p/dataplane/content/_receiving.c swarmp2p/ml/merge/_steps.c
@@ -128,7 +129,8 @@ unit: $(VENV) ## Run the Python tests that need no ML framework, e.g. ARGS="test
 	$(BIN)/python -m pytest -n $(CORES) --dist loadfile $(FRAMEWORK_TESTS:%=--ignore %) $(ARGS)
 
 frameworks: $(VENV) ## Run the tests that import ML frameworks
-	$(BIN)/python -m pytest $(FRAMEWORK_TESTS)
+	$(if $(filter --skip-missing,$(ARGS)),,@tools/system-packages bubblewrap)
+	$(BIN)/python -m pytest $(FRAMEWORK_TESTS) $(ARGS)
 
 contracts: $(NODE) ## Test the contracts, and check their formatting and their compiled copies in the package
 	cd contracts && npm run --silent fmt
@@ -203,7 +205,7 @@ accept: $(VENV) ## Run or resume all acceptance targets and benchmarks with boun
 
 accept-tests: $(VENV) interop-programs $(GETH) $(GETH_DEV) $(EVMD) ## Run the tests marked `long` that no other acceptance target runs, including those on geth and evmd
 	@tools/system-packages bubblewrap
-	$(BIN)/python -m pytest tests interop -n auto --dist loadfile -m long $(or $(ARGS),$(addprefix --ignore=,$(MANUAL_TESTS)))
+	$(BIN)/python -m pytest tests interop -n auto --dist loadfile -m long $(or $(ARGS),$(addprefix --ignore=,$(MANUAL_TESTS) $(PACKAGING_TESTS)))
 
 accept-manual: $(VENV) $(NODE) $(GETH) $(EVMD) ## Run the code blocks of the manual, in about half an hour
 	$(BIN)/python -m pytest $(MANUAL_TESTS) -n $(CORES) -m "long or not long" $(ARGS)
@@ -273,6 +275,14 @@ accept-deploy: $(VENV) $(RAY) $(DEBIAN_ROOT) ## Test installation without a comp
 	$(if $(ARGS),,$(BIN)/python -m pytest -rP $(RAY_TEST))
 	$(BIN)/python -m pytest -rP -n $(CORES) --dist loadfile -o faulthandler_timeout=3600 \
 		$(or $(ARGS),$(filter-out $(RAY_TEST),$(wildcard interop/acceptance/deploy/accept_*.py)))
+
+accept-packaging: $(VENV) ## Install the wheel, the sdist and a Git URL on Python 3.11 and 3.13, and test the dependencies' lower bounds
+	@tools/system-packages bubblewrap
+	$(BIN)/python -m pytest -rP -m "long or not long" $(PACKAGING_TESTS) interop/acceptance/packaging/accept_*.py $(ARGS)
+
+accept-debian: $(VENV) $(DEBIAN_ROOT) ## Run demo and test in a Debian that has only git, make and Python; needs root
+	@tools/system-packages podman
+	$(BIN)/python -m pytest -rP -o faulthandler_timeout=3600 interop/acceptance/minimal_debian.py $(ARGS)
 
 accept-frameworks: $(VENV) $(FRAMEWORKS) ## Train with PyTorch, TensorFlow and JAX in one swarm, and with pretrained Hugging Face models
 	$(BIN)/python -m pytest -rP interop/acceptance/frameworks/accept_*.py $(ARGS)

@@ -1,4 +1,4 @@
-"""swarmp2p as people install it, from a wheel and from a git URL, runs in a folder that is no checkout."""
+"""The wheel, the source distribution and a Git URL each install and run outside the checkout."""
 
 import json
 import os
@@ -6,10 +6,13 @@ import re
 import subprocess
 import sys
 import tarfile
+import zipfile
 from pathlib import Path
 
 import pytest
 
+from interop.support.pythons import find_python
+from swarmp2p import __version__
 from tests.long_runs import long_cases
 from tests.reader import following
 from tests.reader.blocks import blocks_of
@@ -22,6 +25,8 @@ OURS = ("PYTHONPATH", "VIRTUAL_ENV", "PYTHONDONTWRITEBYTECODE")
 ENVIRONMENT = {name: value for name, value in os.environ.items() if name not in OURS} | {
     "PIP_CONSTRAINT": str(CONSTRAINTS)
 }
+OWN_CASE = f"wheel-{sys.version_info.major}.{sys.version_info.minor}"
+CASES = {f"{kind}-{python}" for kind in ("wheel", "sdist", "git") for python in ("3.11", "3.13")}
 
 
 def run(*command: str | Path, folder: Path) -> subprocess.CompletedProcess[str]:
@@ -42,24 +47,32 @@ def done(*command: str | Path, folder: Path) -> str:
 def built(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """A folder with the source distribution and the wheel."""
     folder = tmp_path_factory.mktemp("built")
-    done(*UV, "build", "--quiet", "--out-dir", folder, CHECKOUT, folder=folder)
+    build = run(*UV, "build", "--out-dir", folder, CHECKOUT, folder=folder)
+    assert build.returncode == 0, build.stderr
+    assert not re.findall(r"(?im)^.*warning:.*$", build.stdout + build.stderr)
     return folder
 
 
-@pytest.fixture(scope="module", params=["wheel", *long_cases(["git"])])
+@pytest.fixture(scope="module", params=[OWN_CASE, *long_cases(sorted(CASES - {OWN_CASE}))])
 def installed(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Path:
     """The folder of the programs of a new environment, with the package and its extra `demo`."""
-    folder = tmp_path_factory.mktemp(request.param)
+    kind, python = request.param.split("-")
+    folder = tmp_path_factory.mktemp(kind)
     programs = folder / "environment" / "bin"
-    done(*UV, "venv", "--quiet", "--seed", "--python", sys.executable, programs.parent, folder=folder)
-    if request.param == "git":
+    done(*UV, "venv", "--quiet", "--seed", "--python", find_python(python), programs.parent, folder=folder)
+    if kind == "git":
         source = f"swarmp2p[demo] @ git+file://{CHECKOUT}"
+    elif kind == "sdist":
+        (archive,) = request.getfixturevalue("built").glob("*.tar.gz")
+        source = f"swarmp2p[demo] @ {archive}"
     else:
         (wheel,) = request.getfixturevalue("built").glob("*.whl")
         source = str(wheel)
     install = ("pip", "install", "--quiet", "--constraints", CONSTRAINTS, "--python", programs / "python")
-    done(*UV, *install, source, folder=folder)
-    if request.param == "wheel":  # without the extra: the command says how to get it
+    # The README passes the override. Without it, the hint for a missing extra uses pip, which one case has to test.
+    overrides = () if request.param == OWN_CASE else ("--overrides", CHECKOUT / "swarmp2p" / "overrides.txt")
+    done(*UV, *install, *overrides, source, "uv", folder=folder)
+    if kind == "wheel":  # without the extra: the command says how to get it
         refused = run(programs / "swarmp2p", "demo", folder=folder)
         assert refused.returncode == 1
         advice = re.search("Install with: (.*)", refused.stderr)
@@ -72,8 +85,16 @@ def test_source_distribution_has_no_tests(built: Path) -> None:
     (source,) = built.glob("*.tar.gz")
     with tarfile.open(source) as archive:
         top = {name.split("/")[1] for name in archive.getnames() if "/" in name}
-    assert "swarmp2p" in top
+    assert {"swarmp2p", "LICENSE", "README.md", "CHANGELOG.md", "constraints.txt"} <= top
     assert not top & {"tests", "interop", "conftest.py"}
+
+
+def test_wheel_has_every_file_of_the_package_and_the_c_extensions(built: Path) -> None:
+    (wheel,) = built.glob(f"swarmp2p-{__version__}-cp311-abi3-*.whl")
+    sources = done("git", "ls-files", "--cached", "--others", "--exclude-standard", "swarmp2p", folder=CHECKOUT).split()
+    extensions = [name.removesuffix(".c") + ".abi3.so" for name in sources if name.endswith(".c")]
+    with zipfile.ZipFile(wheel) as archive:
+        assert {name for name in archive.namelist() if ".dist-info/" not in name} == {*sources, *extensions}
 
 
 @pytest.mark.long
@@ -84,9 +105,14 @@ def test_demo(installed: Path, tmp_path: Path) -> None:
     assert {*result["head"].values()} == {result["contract_head"]}
 
 
-def test_readme(installed: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The five commands."""
-    monkeypatch.setattr(sys, "executable", str(installed / "python"))
-    monkeypatch.setattr(following, "ROOT", tmp_path)  # what the reader has on its PYTHONPATH
-    with following.reader_in(tmp_path) as reader:
-        reader.follow(list(blocks_of(CHECKOUT / "README.md")))
+def test_readme(installed: Path, tmp_path: Path) -> None:
+    follow_readme(installed, tmp_path)
+
+
+def follow_readme(programs: Path, folder: Path) -> None:
+    """Run the README's commands in `folder`, with the environment whose programs are in `programs`."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(sys, "executable", str(programs / "python"))
+        patch.setattr(following, "ROOT", folder)  # This keeps the checkout off the commands' PYTHONPATH.
+        with following.reader_in(folder) as reader:
+            reader.follow(list(blocks_of(CHECKOUT / "README.md")))

@@ -1,0 +1,1 @@
+"""Acceptance tests of the distributions and their declared dependencies. Run them with `make accept-packaging`."""
