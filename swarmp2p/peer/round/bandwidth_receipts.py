@@ -144,9 +144,7 @@ class TransferReceiptExchange:
         while True:
             view, received = ctx.view, dict(ctx.fetcher.received)
             if view.round != self._round and view.phase is not Phase.STOPPED:
-                with trio.move_on_after(POST_ROUND_RECEIPT_SIGNING_DELAY):  # The other members are busy right now, too.
-                    while ctx.view.phase is not Phase.STOPPED:
-                        await ctx.wait_for_new_view()
+                await self._wait_for_training_phase()
             if view.round != self._round or view.phase is Phase.STOPPED:
                 await self._sign(store, received)
             if view.round != self._round:
@@ -155,6 +153,19 @@ class TransferReceiptExchange:
                 await self._compact(store)
             while view is ctx.view:
                 await ctx.wait_for_new_view()
+
+    async def _wait_for_training_phase(self) -> None:
+        """Wait briefly for a moment at which the members are neither merging nor loading a model."""
+        ctx = self._ctx
+        with trio.move_on_after(POST_ROUND_RECEIPT_SIGNING_DELAY):
+            while ctx.view.phase is not Phase.STOPPED:
+                await ctx.wait_for_new_view()
+        if ctx.view.phase is Phase.MERGING:
+            with trio.move_on_after(POST_ROUND_RECEIPT_SIGNING_DELAY):
+                while ctx.view.phase is not Phase.STOPPED:
+                    await ctx.wait_for_change()
+                    if ctx.view.phase is Phase.COLLECTING and ctx.store.applied == ctx.view.head:
+                        return
 
     async def _compact(self, store: TransferReceiptStore) -> None:
         if self._round < self._last_compaction_round + RECEIPT_COMPACTION_INTERVAL_ROUNDS:
