@@ -107,12 +107,9 @@ def run(mib: float, count: int, rpc: str) -> bool:
     ratio = statistics.median(folder.seconds) / statistics.median(engine.seconds)
     results = [check_bound("round time of the folder over that of the engine", ratio, MAX_TIME_RATIO)]
     for node in nodes:
-        name, total = node.folder.name, node.peak_model_files + node.peak_other_files
-        models = node.peak_model_files / model_bytes
-        results.append(check_bound(f"{name}: peak of model files, in models", models, MAX_MODELS_ON_DISK))
-        if not results[-1]:
-            print(*(f"       {file}" for file in node.files_at_peak), sep="\n")
-        print(f"     {name}: peak of all other files, in MB: {node.peak_other_files / 1e6:.2f}")
+        name, total = node.folder.name, node.peak_disk
+        results.append(check_bound(f"{name}: peak of all files, in models", total / model_bytes, MAX_MODELS_ON_DISK))
+        print(*(f"       {file}" for file in node.files_at_peak), sep="\n")
         results.append(
             check_bound(f"{name}: all files in MB, against what `accept` asks for", total / 1e6, needed / 1e6)
         )

@@ -97,8 +97,8 @@ class Node:
 
     def __init__(self, folder: Path, words: list[str], model_bytes: float) -> None:
         self.folder, self._model_bytes = folder, model_bytes
-        self.peak_memory = self.peak_model_files = self.peak_other_files = 0
-        """The largest anonymous memory, and the disk space of models and updates and of all other files."""
+        self.peak_memory = self.peak_disk = 0
+        """The largest anonymous memory, and the largest disk space of all files together, in bytes."""
         self.files_at_peak: list[str] = []
         self._output, self._has_ended, self._changed = "", False, threading.Condition()
         self._process = subprocess.Popen(
@@ -124,14 +124,13 @@ class Node:
         while not self._closed.wait(SAMPLE_INTERVAL):
             self.peak_memory = max(self.peak_memory, _read_proc_number(self._process.pid, "status", "RssAnon") << 10)
             files = list_files(self.folder)
-            models = {path: status.st_blocks * 512 for path, status in files if self._is_model(path, status)}
-            others = sum(status.st_blocks * 512 for path, status in files if path not in models)
-            self.peak_other_files = max(self.peak_other_files, others)
-            if sum(models.values()) > self.peak_model_files:
-                self.peak_model_files = sum(models.values())
-                self.files_at_peak = sorted(
-                    f"{path.relative_to(self.folder)}: {size:,} bytes" for path, size in models.items()
-                )
+            if (total := sum(status.st_blocks * 512 for _, status in files)) > self.peak_disk:
+                models = {path: status.st_blocks * 512 for path, status in files if self._is_model(path, status)}
+                self.peak_disk = total
+                self.files_at_peak = [
+                    *sorted(f"{path.relative_to(self.folder)}: {size:,} bytes" for path, size in models.items()),
+                    f"all other files: {total - sum(models.values()):,} bytes",
+                ]
 
     def _is_model(self, path: Path, status: os.stat_result) -> bool:
         """Return whether a file is a model or an update, even if only its beginning has been written."""

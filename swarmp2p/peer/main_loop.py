@@ -207,7 +207,8 @@ class PeerMainLoop:
             wanted = tuple(action for action in wanted if not isinstance(action, act.TRAINING_ACTIONS))
         if self._retention.has_large_unpinned_model():
             tasks.allow_repeat(act.Keep)
-        with trio.move_on_after(max(0.0, tasks.reconcile(wanted) - ctx.monotonic_time())):
+        next_decision_at = tasks.reconcile(wanted, after_keep=self._retention.actions_awaiting_space())
+        with trio.move_on_after(max(0.0, next_decision_at - ctx.monotonic_time())):
             await changed.wait()
 
     async def _execute(self, action: act.Action) -> None:

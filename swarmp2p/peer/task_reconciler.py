@@ -71,7 +71,7 @@ class ActionTaskReconciler(ABC):
         self._backoff: dict[Action, tuple[int, float]] = {}
         """The number of consecutive failures and the earliest restart time of each action."""
         self._deferred_types: set[type] = set()
-        """The types in `RUN_ONCE_ACTIONS` for which one action is requested while another is still running."""
+        """The types in `RUN_ONCE_ACTIONS` whose running action delays a requested one."""
         self._warned: set[str] = set()
         """The warnings that have been logged since the last time that no action was failing."""
         self.last_error: SwarmError | None = None
@@ -85,9 +85,11 @@ class ActionTaskReconciler(ABC):
         """The actions that are currently running."""
         return list(self._running)
 
-    def reconcile(self, actions: Iterable[Action]) -> float:
+    def reconcile(self, actions: Iterable[Action], after_keep: tuple[type[Action], ...] = ()) -> float:
         """Start and cancel tasks so that they match the requested `actions`, and return the time at which the actions
         should be recomputed.
+
+        Actions of the types in `after_keep` do not start while a `Keep` action is deleting files.
         """
         wanted, now = dict.fromkeys(actions), self._now()
         self._deferred_types.clear()
@@ -105,6 +107,8 @@ class ActionTaskReconciler(ABC):
                 type(running) is type(action) for running in self._running
             ):
                 self._deferred_types.add(type(action))
+            elif isinstance(action, after_keep) and any(isinstance(running, Keep) for running in self._running):
+                self._deferred_types.add(Keep)
             elif (not_before := self._backoff.get(action, (0, 0.0))[1]) > now:
                 next_decision_at = min(next_decision_at, not_before)
             else:

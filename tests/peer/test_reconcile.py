@@ -6,9 +6,9 @@ from typing import get_args
 
 import pytest
 import trio
-from trio.testing import MockClock
+from trio.testing import MockClock, wait_all_tasks_blocked
 
-from swarmp2p.core.actions import Action, FetchFile, Merge
+from swarmp2p.core.actions import Action, FetchFile, Keep, Merge, Train
 from swarmp2p.core.errors import ContentUnavailable, QuotaExceeded, StoreUnreachable, SwarmError
 from swarmp2p.core.types import Digest
 from swarmp2p.peer.main_loop import TrioActionTaskManager
@@ -121,3 +121,25 @@ async def test_what_fails_after_another_step_each_time_is_tried_ever_less_often(
 
 def test_every_action_has_a_name_for_people() -> None:
     assert {action.__name__ for action in get_args(Action)} == set(ACTION_DESCRIPTIONS)
+
+
+@pytest.mark.parametrize("fails", [False, True])
+async def test_training_starts_when_the_deletion_of_files_has_ended(
+    mock_clock: MockClock, nursery: trio.Nursery, fails: bool
+) -> None:
+    keep, train, deleted = Keep(frozenset()), Train(Digest(bytes(32))), trio.Event()
+
+    async def execute(action: Action) -> None:
+        await (deleted if action == keep else trio.Event()).wait()
+        if fails:
+            raise QuotaExceeded("The disk is full.")
+
+    def reconcile() -> None:
+        reconciler.reconcile([keep, FETCH, train], after_keep=(Train,))
+
+    reconciler = TrioActionTaskManager(nursery, execute, reconcile)
+    reconcile()
+    assert reconciler.running == [keep, FETCH]
+    deleted.set()
+    await wait_all_tasks_blocked()
+    assert reconciler.running == [FETCH, train]

@@ -4,7 +4,7 @@ from collections.abc import Callable
 from functools import partial
 
 from swarmp2p.core import peer_action_outcomes
-from swarmp2p.core.actions import Keep
+from swarmp2p.core.actions import Action, Apply, Keep, Train
 from swarmp2p.core.errors import SwarmError
 from swarmp2p.core.types import Digest, Phase
 from swarmp2p.ml.merge.apply_rules import parse_model_adoption_rule
@@ -58,6 +58,15 @@ class ContentGarbageCollector:
     def has_large_unpinned_model(self) -> bool:
         """Return whether the last collection kept a large model only for the local record, which has advanced since."""
         return self._ctx.config.size >= LARGE_MODEL_BYTES and bool(self._kept_for_record - self._ctx.recorded_heads)
+
+    def actions_awaiting_space(self) -> tuple[type[Action], ...]:
+        """Return the types of actions that lead to a new large file, and so wait until superseded files are deleted.
+
+        Training writes an update. Loading the final model starts the final evaluation, which copies the local model.
+        """
+        if self._ctx.config.size < LARGE_MODEL_BYTES:
+            return ()
+        return (Apply,) if self._ctx.view.phase is Phase.STOPPED else (Train,)
 
     async def collect_unpinned_models(self) -> None:
         """Delete the models that the last collection kept only because the local record had not advanced yet."""
