@@ -186,7 +186,7 @@ class Peers(Processes):
 def running_peers(setting: Setting, rounds: int, rpc: str, links: Links | None = None) -> Iterator[Peers]:
     """Found a swarm on this chain, and run its peers; it stops after so many rounds."""
     names = [f"peer{index}" for index in range(setting.peers)]
-    zeros = {name: np.zeros_like(value) for name, value in tensors(setting.mib, 0).items()}
+    zeros = {name: np.zeros(value.shape, value.dtype) for name, value in tensors(setting.mib, 0).items()}
     with (
         tempfile.TemporaryDirectory(prefix="swarmp2p-bench-") as folder,
         local_swarm(
