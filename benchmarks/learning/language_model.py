@@ -155,7 +155,7 @@ def main() -> int:
         loss = losses[wire] = rounds[-1].metrics["loss"]
         received = sum(each.bytes for each in rounds) / len(rounds) / (4 * weights)
         print(f"{wire:13}  loss {loss:.4f}, {loss / losses['plain']:.4f} times float32", end="; ")
-        print(f"a member receives {received:.1%} of a model per round", flush=True)
+        print(f"a member receives {received:.2%} of a model per round", flush=True)
     return int(
         not (losses["plain"] < baseline and all(loss <= MAX_LOSS_RATIO * losses["plain"] for loss in losses.values()))
     )

@@ -251,6 +251,8 @@ class LearnerThread:
         """The digest of the model that was last loaded into the learner, and the number of merges that produced it."""
         self.has_trained_weights = False
         """Whether the learner has trained since a model was last loaded into it."""
+        self.has_stepped_ahead = False
+        """Whether the learner's weights contain a share of the stored residual (see `swarmp2p.ml.merge.step_ahead`)."""
         self.has_linked_local_model = False
         """Whether the file of the last update's weights is already kept as the local model for the final evaluation."""
         self.unpublished_base: Digest | None = None

@@ -136,7 +136,7 @@ class PeerMainLoop:
             act.SendFinalize: transactions.finalize,
             act.SendAdvance: transactions.advance,
             act.SendStop: transactions.stop,
-            act.Apply: ModelLoader(ctx, self._overlap_trainer, applied).apply,
+            act.Apply: ModelLoader(ctx, self._overlap_trainer, applied, self._training.step_ahead_residual).apply,
             act.SendReport: transactions.report,
             act.Keep: self._retention.collect_garbage,
             act.Finish: self._finish,

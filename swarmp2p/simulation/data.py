@@ -176,6 +176,14 @@ class SimulatedModelUpdate:
     """False if the learner had already finished training."""
 
 
+def _transmitted_size(padded_chunk: bytes | bytearray | memoryview) -> int:
+    """Return the number of bytes in which a peer sends a padded chunk on a fast link. On slow links, it needs fewer."""
+    # This imports libp2p, which a sandboxed script cannot do.
+    from swarmp2p.dataplane.content.exchange.compression import ZSTD_ZEROS_ONLY_ENCODING, compress_chunk
+
+    return len(compress_chunk(memoryview(padded_chunk), ZSTD_ZEROS_ONLY_ENCODING))
+
+
 class MergedModelSequence:
     """A simulated swarm's sequence of merged model files. Only those that are still needed for aggregation, or for
     deriving the weights from which members resume training, are kept.
@@ -193,6 +201,8 @@ class MergedModelSequence:
         """The model from which members continue training, if the apply rule derives it from the last two heads."""
         self.sparse_delta_bytes: int | None = None
         """The number of bytes in which a peer would transmit the head, if the swarm sends sparse differences."""
+        self.sparse_update_bytes: int | None = None
+        """The mean number of bytes in which peers of such a swarm would transmit the updates that led to the head."""
 
     @property
     def head(self) -> Path:
@@ -222,11 +232,11 @@ class MergedModelSequence:
             for index in range(schema.chunks):
                 out.write(chunk := merge.chunk(index))
                 if steps is not None and steps.padded:
-                    # This imports libp2p, which a sandboxed script cannot do.
-                    from swarmp2p.dataplane.content.exchange.compression import ZSTD_ZEROS_ONLY_ENCODING, compress_chunk
-
-                    delta = steps.encode(index, chunk, inputs.heads[0](index))
-                    delta_bytes += len(compress_chunk(delta, ZSTD_ZEROS_ONLY_ENCODING))
+                    delta_bytes += _transmitted_size(steps.encode(index, chunk, inputs.heads[0](index)))
+            if delta_bytes and rule.wire.padded:
+                chunks = range(self._terms.update_schema.chunks)
+                sizes = (_transmitted_size(read(index)) for read in inputs.updates for index in chunks)
+                self.sparse_update_bytes = sum(sizes) // len(updates)
         self.sparse_delta_bytes = delta_bytes or None
         self._heads = [merged, *self._heads]
         oldest = self._heads.pop()

@@ -12,6 +12,7 @@ from swarmp2p.common.files import replace_nonatomic
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.ml.detailed_results import SiteResults
 from swarmp2p.ml.merge.apply_rules import LocalTrainingDeltaRebaser, mixes_local_weights_into_merged
+from swarmp2p.ml.merge.step_ahead import STEP_AHEAD_ENCODER, add_residual_share, uses_step_ahead
 from swarmp2p.ml.merge.tensors import (
     ArrayFramework,
     detect_array_framework,
@@ -105,6 +106,8 @@ class SimulatedMember:
         folder.mkdir()
         self._trained = False
         """Whether the member trained in its last turn, and so has weights of its own."""
+        self._has_stepped_ahead = False
+        """Whether the learner's weights contain a share of the residual."""
         self._overlap_weights = folder / "later.safetensors"
         self._overlap_batches = 0
         """The number of batches trained since the last update, which produced `_overlap_weights`."""
@@ -142,13 +145,23 @@ class SimulatedMember:
         evaluator: ModelEvaluator | None,
         *,
         validate: bool,
+        may_step_ahead: bool = False,
     ) -> MemberModelEvaluation:
         """Load a merged model into the learner as a real peer does, and evaluate it if `validate` is set.
 
         `start` is the model from which to continue training, if the swarm's rule for applying merged models makes that
-        differ from the merged model `head`.
+        differ from the merged model `head`. `may_step_ahead` says that the member will next train an update under the
+        same `terms`, and so may start from a share of its residual (see `swarmp2p.ml.merge.step_ahead`).
         """
         evaluation = self.evaluate_model(learner, head, terms, evaluator) if validate else None
+        self._has_stepped_ahead = (
+            may_step_ahead
+            and uses_step_ahead(terms.rule, terms.apply)
+            and self._residual.exists()
+            and not has_finished_training(learner)
+        )
+        if self._has_stepped_ahead:
+            add_residual_share(self._residual, head, start := self._update)
         if self._overlap_batches:
             LocalTrainingDeltaRebaser(self._weights).mix(self._overlap_weights, start or head, self._update)
             self.load(learner, self._update, terms)
@@ -220,7 +233,8 @@ class SimulatedMember:
             path, new_residual = self._update, self._spare
             residual = self._residual if self._residual.exists() else None
             resends = not trains or mixes_local_weights_into_merged(terms.apply)
-            terms.rule.wire.encode(self._weights, head, residual, path, new_residual, again=resends)
+            encoder = STEP_AHEAD_ENCODER if self._has_stepped_ahead else terms.rule.wire
+            encoder.encode(self._weights, head, residual, path, new_residual, again=resends)
             validate_model_update_file(path, terms.update_schema, terms.max_abs)
             replace_nonatomic(new_residual, self._residual)
         self._trained = trains

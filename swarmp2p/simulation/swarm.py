@@ -162,7 +162,15 @@ def run_member_round(
     """
     member, evaluator = swarm.members[index], swarm.evaluator_for(index)
     with member.learner() as learner:
-        evaluation = member.apply_model(learner, head, start, swarm.terms, evaluator, validate=validate)
+        evaluation = member.apply_model(
+            learner,
+            head,
+            start,
+            swarm.terms,
+            evaluator,
+            validate=validate,
+            may_step_ahead=batches > 0 and swarm.nesting is None,
+        )
         if not batches:
             return evaluation, None
         nesting = swarm.nesting
@@ -266,7 +274,9 @@ def run_rounds(
             models.merge(updates)
             merged_at = time.monotonic() - started_at
             if models.sparse_delta_bytes is not None and nesting is None:
-                received = _bytes_received_per_round(swarm.terms, len(swarm.members), models.sparse_delta_bytes)
+                received = _bytes_received_per_round(
+                    swarm.terms, len(swarm.members), models.sparse_delta_bytes, models.sparse_update_bytes
+                )
 
 
 def _warn_if_no_metrics(
@@ -283,14 +293,16 @@ def _warn_if_no_metrics(
         )
 
 
-def _bytes_received_per_round(terms: ModelMergeSettings, members: int, model_bytes: int | None = None) -> int:
+def _bytes_received_per_round(
+    terms: ModelMergeSettings, members: int, model_bytes: int | None = None, update_bytes: int | None = None
+) -> int:
     """Return the average number of bytes that a member of a real swarm receives in a round.
 
     It receives the others' updates for the parts of the model (slices) that it merges, and the merged model for all
-    other parts. `model_bytes` is the transmitted size of the merged model, if that depends on the round.
+    other parts. `model_bytes` and `update_bytes` are their transmitted sizes, if those depend on the round.
     """
     mergers = min(colluders_by_default(members) + 1, members)
-    update, steps = terms.rule.wire.sent(terms.update_schema), terms.rule.steps(terms.schema)
+    update, steps = update_bytes or terms.rule.wire.sent(terms.update_schema), terms.rule.steps(terms.schema)
     model = model_bytes or (terms.schema.size if steps is None else sum(map(steps.length, range(steps.chunks))))
     return round((mergers * (members - 1) * update + (members - mergers) * model) / members)
 

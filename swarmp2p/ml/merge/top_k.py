@@ -25,8 +25,10 @@ _MAGNITUDE_MIDPOINTS = (_MAGNITUDES[:-1] + _MAGNITUDES[1:]) / np.float32(2)
 _REVERSED_POSITIONS = np.arange(TOP_K_BLOCK_ELEMENTS, dtype=np.int64)[::-1].copy()
 
 
-def encode_top_k(difference: TensorElementArray) -> tuple[TensorElementArray, TensorElementArray]:
-    """Encode the largest elements in each block of `difference`, and return the bytes and the scale of each block.
+def encode_top_k(
+    difference: TensorElementArray, count: int = TOP_K_ENTRIES_PER_BLOCK
+) -> tuple[TensorElementArray, TensorElementArray]:
+    """Encode the `count` largest elements in each block of `difference`, and return the bytes and each block's scale.
 
     A block's scale is its largest magnitude, which is not finite if an element is not. Among equal magnitudes, the
     lower position is kept. An element that is nearer to zero than to the smallest multiple of the scale is omitted.
@@ -34,8 +36,8 @@ def encode_top_k(difference: TensorElementArray) -> tuple[TensorElementArray, Te
     blocks = reshape_to_padded_blocks(difference, TOP_K_BLOCK_ELEMENTS)
     # The keys of a block are distinct, so the selection does not depend on NumPy's partitioning algorithm.
     keys = np.abs(blocks).view(np.int32).astype(np.int64) * TOP_K_BLOCK_ELEMENTS + _REVERSED_POSITIONS
-    keys.partition(-TOP_K_ENTRIES_PER_BLOCK, axis=1)
-    positions = np.sort(_REVERSED_POSITIONS[keys[:, -TOP_K_ENTRIES_PER_BLOCK:] % TOP_K_BLOCK_ELEMENTS], axis=1)
+    keys.partition(-count, axis=1)
+    positions = np.sort(_REVERSED_POSITIONS[keys[:, -count:] % TOP_K_BLOCK_ELEMENTS], axis=1)
     values = np.take_along_axis(blocks, positions, axis=1)
     scales = np.abs(values).max(axis=1)
     ratios = np.abs(values) / np.where(scales > 0, scales, np.float32(1))[:, None]

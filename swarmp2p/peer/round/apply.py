@@ -6,7 +6,7 @@ This module also lets the learner keep training while a round merges (docs/refer
 import logging
 import os
 import shutil
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import TypeAlias
@@ -27,6 +27,7 @@ from swarmp2p.ml.merge.apply_rules import (
     mixes_local_weights_into_merged,
     parse_model_adoption_rule,
 )
+from swarmp2p.ml.merge.step_ahead import add_residual_share, is_usable_residual
 from swarmp2p.ml.merge.tensors import load_model_as_arrays_or_file, require_weights_match_schema
 from swarmp2p.peer.context import Context
 from swarmp2p.peer.learner import (
@@ -157,15 +158,21 @@ class ModelLoader:
     """A handler that loads models into the learner, and records a validation report for each new global model (the
     head).
 
-    `applied` is called for each global model that has been loaded.
+    `applied` is called for each global model that has been loaded. `step_ahead_residual` returns the compression
+    residual of which a share is added to the model before training continues, if any.
     """
 
     def __init__(
-        self, context: Context, overlap_trainer: DuringMergeTrainer, applied: GlobalModelLoadedCallback
+        self,
+        context: Context,
+        overlap_trainer: DuringMergeTrainer,
+        applied: GlobalModelLoadedCallback,
+        step_ahead_residual: Callable[[], Awaitable[Path | None]] | None = None,
     ) -> None:
         self._ctx = context
         self._overlap_trainer = overlap_trainer
         self._applied = applied
+        self._step_ahead_residual = step_ahead_residual
         self._apply_rule = parse_model_adoption_rule(context.manifest.apply)
         self._metric: float | None = None
         """This member's validation metric for the loaded model."""
@@ -199,6 +206,7 @@ class ModelLoader:
         """Load a stored model into the learner, and return its metric if there is one."""
         ctx = self._ctx
         schema, previous_head = await ctx.models.weights_schema(), await self._previous_head_path(digest)
+        residual = await self._step_ahead_residual() if self._step_ahead_residual and not self._is_over() else None
         mixes_own = ctx.learner.has_trained_weights and mixes_local_weights_into_merged(self._apply_rule)
         self._merge_count += ctx.learner.has_trained_weights and validate
         saves_local_model = ctx.learner.has_trained_weights and ctx.disclosure.evaluates_last_update
@@ -216,6 +224,11 @@ class ModelLoader:
                     mixes.append((rebase.mix, None))
                 elif mixes_own:
                     mixes.append((self._apply_rule.mix, None))
+                ctx.learner.has_stepped_ahead = (
+                    residual is not None and is_usable_residual(residual, schema) and not has_finished_training(learner)
+                )
+                if ctx.learner.has_stepped_ahead:
+                    mixes.append((add_residual_share, residual))
                 try:
                     if saves_local_model:
                         self._save_local_model(learner, schema)
@@ -245,6 +258,11 @@ class ModelLoader:
         except (QuotaExceeded, OSError) as error:
             _log.warning("Could not save this member's local model for the final evaluation: %s", error)
 
+    def _is_over(self) -> bool:
+        """Return whether no more training follows, so that the learner must keep the exact global model."""
+        view = self._ctx.view
+        return view.phase is Phase.STOPPED or view.merged_rounds >= view.max_rounds
+
     async def _previous_head_path(self, digest: Digest) -> Path | None:
         """Return the file of the previous global model, if it is stored, training continues, and the rule for combining
         merged and local weights (the apply rule) needs it.
@@ -252,8 +270,7 @@ class ModelLoader:
         A member that has just joined does without it.
         """
         ctx, view = self._ctx, self._ctx.view
-        is_over = view.phase is Phase.STOPPED or view.merged_rounds >= view.max_rounds
-        if is_over or not self._apply_rule.heads:
+        if self._is_over() or not self._apply_rule.heads:
             return None
         previous = view.head  # This is the predecessor of a model that is loaded before it is final.
         if digest == view.head:

@@ -32,6 +32,7 @@ from swarmp2p.core.tensor_schema import ModelFileSchema
 from swarmp2p.core.types import CHUNK_SIZE, Digest
 from swarmp2p.dataplane.content.unixfs import CHUNKS_PER_HASH_BATCH, HASH_SIZE, Hashed, each_chunk, leaf_hashes, root
 from swarmp2p.ml.merge.apply_rules import mixes_local_weights_into_merged, parse_model_adoption_rule
+from swarmp2p.ml.merge.step_ahead import STEP_AHEAD_ENCODER, uses_step_ahead
 from swarmp2p.ml.merge.tensors import (
     InMemoryWeightsReader,
     Weights,
@@ -127,11 +128,15 @@ class CompressionResidualStore:
         """
         return self._speculative_base is not None
 
+    def resolved_path(self, heads: Collection[Digest]) -> Path:
+        """Return the path of the residual that `resolve_speculation` would keep, which may not exist."""
+        return self._backup if self.is_speculative and self._speculative_base not in heads else self._file
+
     def resolve_speculation(self, heads: Collection[Digest]) -> None:
         """Restore the previous compression error (residual) from its backup, if the last update was trained from a
         model that is not among the accepted global models (`heads`). Call this before the next compression.
         """
-        if self.is_speculative and self._speculative_base not in heads:
+        if self.resolved_path(heads) == self._backup:
             self._file.unlink(missing_ok=True)
             if self._backup.exists():
                 self._backup.replace(self._file)
@@ -271,7 +276,8 @@ class LocalUpdateTrainer:
         self._announce = announce
         self._interval = TrainingIntervalPlanner(context, context.interval, context.manifest.interval_seconds)
         self._residual = CompressionResidualStore(context.home.path)
-        self._keeps_own = mixes_local_weights_into_merged(parse_model_adoption_rule(context.manifest.apply))
+        self._apply_rule = parse_model_adoption_rule(context.manifest.apply)
+        self._keeps_own = mixes_local_weights_into_merged(self._apply_rule)
         self._cut_count = 0
 
     async def train(self, action: Train) -> None:
@@ -309,6 +315,21 @@ class LocalUpdateTrainer:
             ctx.report_step("publish", round_)
             weight = prorated_update_weight(ctx.store.weight, trained or ctx.interval, ctx.interval)
             await self._publish(written, PublishedModelUpdate(action.base, b"", weight, trained > 0))
+
+    async def step_ahead_residual(self) -> Path | None:
+        """Return the path of the next update's residual if training should start from a share of it, or else None."""
+        ctx = self._ctx
+        # The members of a nested swarm load the outer model themselves, without their speaker's residual.
+        if ctx.action_wrapper is not None or not uses_step_ahead(ctx.rule, self._apply_rule):
+            return None
+        async with ctx.own_update_lock:  # An update that is being published is about to replace the residual.
+            pass
+        return self._residual.resolved_path(await self._recent_heads())
+
+    async def _recent_heads(self) -> list[Digest]:
+        """Return the accepted global models from which a speculative update may have been trained."""
+        view, models = self._ctx.view, self._ctx.models
+        return [view.head, *(await models.ancestors(view.head_round, 2) if self._residual.is_speculative else ())]
 
     def _max_weight(self) -> int:
         """Return the largest aggregation weight that this member may declare for its model update."""
@@ -373,10 +394,7 @@ class LocalUpdateTrainer:
         """
         ctx, codec, max_abs = self._ctx, self._ctx.rule.wire, self._ctx.manifest.max_abs
         schema, update_schema = await ctx.models.weights_schema(), await ctx.models.update_schema()
-        heads = [
-            ctx.view.head,
-            *(await ctx.models.ancestors(ctx.view.head_round, 2) if self._residual.is_speculative else ()),
-        ]
+        heads = await self._recent_heads()
         speculative_base, overlaps = None if base == ctx.view.head else base, self._overlap_trainer.decide_overlap()
 
         def write_plain(learner_weights: Weights | StreamingLearner, scratch: ScratchFiles) -> _UnpublishedUpdateFile:
@@ -408,7 +426,8 @@ class LocalUpdateTrainer:
             update, next_residual = scratch.new_path(), scratch.remove_later(self._residual.new_path())
             self._residual.resolve_speculation(heads)
             residual = self._residual.check_out(next_residual, speculative_base)
-            encode = partial(codec.encode, weights, ctx.content.path(base), again=self._keeps_own or not trained)
+            encoder = STEP_AHEAD_ENCODER if ctx.learner.has_stepped_ahead else codec
+            encode = partial(encoder.encode, weights, ctx.content.path(base), again=self._keeps_own or not trained)
             try:
                 encode(residual, update, next_residual)
             except MalformedModel:
@@ -460,6 +479,7 @@ class LocalUpdateTrainer:
             ctx.home.journal.set_update(replace(update, digest=stored.digest))
             if written.next_residual is not None:
                 self._residual.commit(written.next_residual, written.speculative_base)
+                ctx.learner.has_stepped_ahead = False
             return stored
 
         async with ctx.own_update_lock:
