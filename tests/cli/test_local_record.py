@@ -352,6 +352,24 @@ def test_a_reorganization_may_be_deeper_than_the_entries_in_memory(site, monkeyp
     trio.run(write_and_reorganize)
 
 
+def test_windows_do_not_grow_while_they_are_full_of_logs(site, monkeypatch):
+    for name in ("FIRST_WINDOW_BLOCKS", "RESCANNED_BLOCKS", "LOGS_PER_WINDOW"):
+        monkeypatch.setattr(f"swarmp2p.control.audit.record_writer.{name}", 1)
+    history = site.load().history
+    site.path.unlink()
+
+    async def write():
+        async with RpcClient.of(site.manifest) as rpc:
+            writer = RecordWriter(site.path, site.manifest, history.view.salt, rpc)
+            writer.open()
+            await write_up_to(writer, history.view.block_number)
+
+    trio.run(write)
+    entries = read_record_file(site.path, site.manifest).entries
+    assert max(len({log["blockNumber"] for log in entry.logs}) for entry in entries) <= 2
+    assert site.load().history.records == history.records
+
+
 def test_a_record_may_be_replaced_while_it_is_written(site):
     whole, history = site.path.read_bytes(), site.load().history
     site.path.unlink()

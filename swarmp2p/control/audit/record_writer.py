@@ -43,6 +43,8 @@ LOGS_PER_ENTRY = 100
 """The number of logs after which a new entry begins with the next block. It limits each burst of requests."""
 FIRST_WINDOW_BLOCKS, REQUESTS_PER_WINDOW = 1_000, 10
 """The number of blocks in the first window of a long scan, and the number of log requests to which windows grow."""
+LOGS_PER_WINDOW = 1_000
+"""The number of logs to which windows adapt, so that a record that has fallen behind needs little memory."""
 RESCANNED_BLOCKS = 64
 """The number of latest blocks that never count as scanned, because a lagging node may have omitted their logs."""
 MAX_ENTRIES_IN_MEMORY = 64
@@ -190,8 +192,9 @@ class RecordWriter:
             raise ChainUnreachable(f"The blockchain node did not return the events of block {end_block}.")
         if next_hash is not None:
             self._cursor = _ScanCursor(next_block, next_hash, logs[-1]["blockHash"] if logs else end_hash)
-        if last < last_block:
-            self.has_more_blocks, self._window = True, 2 * window
+        self.has_more_blocks = last < last_block
+        if self.has_more_blocks or len(logs) > LOGS_PER_WINDOW:
+            self._window = max(1, min(2 * window, (last - first) * LOGS_PER_WINDOW // max(1, len(logs))))
         return [log for log in logs if int(log["blockNumber"], 16) > end_block]
 
     async def _read_block_hash(self, number: int) -> str | None:

@@ -160,7 +160,8 @@ class TransferReceiptExchange:
         with trio.move_on_after(POST_ROUND_RECEIPT_SIGNING_DELAY):
             while ctx.view.phase is not Phase.STOPPED:
                 await ctx.wait_for_new_view()
-        if ctx.view.phase is Phase.MERGING:
+        is_merging = ctx.view.phase is Phase.MERGING
+        if is_merging:
             with trio.move_on_after(POST_ROUND_RECEIPT_SIGNING_DELAY):
                 while ctx.view.phase is not Phase.STOPPED:
                     await ctx.wait_for_change()

@@ -247,3 +247,20 @@ async def test_others_are_answered_while_many_blocks_are_searched(
         others_wait.set()
     assert looked_before == [1, 2]
     assert looked == list(range(1, chain.blocks.head.block_number + 1))
+
+
+async def test_a_batch_of_transaction_lookups_queues_for_the_chain_once(chain, monkeypatch):
+    accounts = funded(chain, 3)
+    methods, turns = RpcDispatcher(chain), []
+    hashes = [answer["result"] for answer in await together(methods, [deployment(account) for account in accounts])]
+    batch = [
+        {"id": id_, "method": "eth_getTransactionByHash", "params": [hash_]}
+        for id_, hash_ in enumerate([*hashes, "0x" + "00" * 32, "invalid"])
+    ]
+    expected = [await methods.dispatch(request) for request in batch]
+    assert [answer["result"]["hash"] for answer in expected[:3]] == hashes
+    assert await methods.dispatch(batch) == expected
+    run_locked = methods._run_locked
+    monkeypatch.setattr(methods, "_run_locked", lambda function: turns.append(function) or run_locked(function))
+    assert await methods.dispatch(batch[:-1]) == expected[:-1]
+    assert len(turns) == 1

@@ -344,6 +344,21 @@ def _get_transaction(chain: EmbeddedChain, hash_: bytes) -> Json:
     return None if mined is None else format_transaction(mined.block, mined.transaction, mined.index)
 
 
+def _parse_transaction_lookups(batch: list[Json]) -> list[bytes] | None:
+    """Return the hashes in a batch that consists only of valid `eth_getTransactionByHash` requests, or else `None`."""
+    hashes = []
+    for request in batch:
+        match request:
+            case {"method": "eth_getTransactionByHash", "id": id_, "params": [hash_]} if type(id_) in (int, str):
+                try:
+                    hashes.append(parse_hash(hash_))
+                except RpcError:
+                    return None
+            case _:
+                return None
+    return hashes
+
+
 def _parse_int_or_hex_quantity(value: Json) -> int:
     return value if type(value) is int else parse_hex_quantity(value)
 
@@ -446,6 +461,14 @@ class RpcDispatcher:
                 return _error_response(
                     None, RpcError(INVALID_REQUEST, f"a batch must contain 1 to {MAX_BATCH_SIZE} requests")
                 )
+            if hashes := _parse_transaction_lookups(request):
+                # Each member's local record needs every member's transaction. If each lookup queued for the lock by
+                # itself, the records of a swarm with short rounds would fall further and further behind.
+                found = await self._run_locked(lambda: [_get_transaction(self._chain, hash_) for hash_ in hashes])
+                return [
+                    {"jsonrpc": "2.0", "id": entry["id"], "result": transaction}
+                    for entry, transaction in zip(request, found, strict=True)
+                ]
             responses = [await self._dispatch_one(entry) for entry in request]
             return [response for response in responses if response is not None] or None
         return await self._dispatch_one(request)
