@@ -79,6 +79,7 @@ class EvaluationService:
         have been silent for a long time. The user's model (the learner) is not called afterward.
         """
         self._waiting_since = trio.current_time()
+        self.statement_sync.retry_failed_offers()  # A member that was starting or restarting may be ready by now.
         while self.is_busy():
             await trio.sleep(EVALUATION_SYNC_POLL_INTERVAL)
         self._finished_round = self._ctx.view.round

@@ -123,6 +123,12 @@ class EvaluationResultsExchange:
         """Check for new signed evaluation files (statements) and new connections now instead of at the next poll."""
         self._wakeup.set()
 
+    def retry_failed_offers(self) -> None:
+        """Repeat each failed offer now, and count its member as unresponsive only if it fails again."""
+        for state in self._member_states.values():
+            state.retry_delay, state.retry_at = 0.0, -math.inf
+        self.wake()
+
     def _offer_all(self, nursery: trio.Nursery) -> None:
         connected, now = self._ctx.host.connected(), trio.current_time()
         self._member_states = {member: self._member_states.get(member) or _MemberSyncState() for member in connected}

@@ -12,11 +12,12 @@ import trio
 from swarmp2p import Cases, CaseScores, ConfigError
 from swarmp2p.common.identity import Key
 from swarmp2p.control.terms.manifest import Metric
+from swarmp2p.core.errors import PeerUnreachable
 from swarmp2p.core.types import VoteKind
 from swarmp2p.dataplane.content.unixfs import parse_cid
 from swarmp2p.dataplane.network.messages import send_request_and_read_response
 from swarmp2p.ml.merge.tensors import write_weights
-from swarmp2p.peer.evaluation import evaluator, masked_sums, predictions
+from swarmp2p.peer.evaluation import evaluator, masked_sums, predictions, statement_sync
 from swarmp2p.peer.evaluation.signed_results import (
     EvaluationStatementStore,
     ResultsTable,
@@ -183,6 +184,23 @@ async def test_a_loan_ends_with_the_run(tmp_path: Path) -> None:
             assert not swarm.stores["alice"].has(loan)
             await run(swarm, {"bob": Site(2)}, bob=TABLE)
         assert {*results_in(swarm, tables(swarm, "alice")["bob"])} == {1}
+
+
+async def test_an_offer_that_failed_during_training_is_repeated_before_the_exit(tmp_path, monkeypatch):
+    """A member refuses offers while it starts, and a short run can end before the next attempt is due."""
+    send, hosts = statement_sync.send_request_and_read_response, set()
+
+    async def fail_once(host, *arguments):
+        if host.address == swarm.keys["alice"].address and not hosts:
+            hosts.add(host)
+            raise PeerUnreachable("The member is still starting.")
+        return await send(host, *arguments)
+
+    monkeypatch.setattr(statement_sync, "send_request_and_read_response", fail_once)
+    monkeypatch.setattr(statement_sync, "INITIAL_RETRY_DELAY", statement_sync.MAX_RETRY_DELAY)
+    async with open_memory_swarm(FIRST, NAMES[:2], rounds=3, folder=tmp_path, f=0, knobs=QUICK) as swarm:
+        await run(swarm, {"alice": Site(1), "bob": Site(2)}, alice=TABLE)
+        assert tables(swarm, "bob")["alice"].final
 
 
 async def test_nothing_is_written_where_nobody_tells(tmp_path: Path) -> None:
