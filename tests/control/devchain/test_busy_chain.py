@@ -264,3 +264,15 @@ async def test_a_batch_of_transaction_lookups_queues_for_the_chain_once(chain, m
     monkeypatch.setattr(methods, "_run_locked", lambda function: turns.append(function) or run_locked(function))
     assert await methods.dispatch(batch[:-1]) == expected[:-1]
     assert len(turns) == 1
+
+
+async def test_a_failed_lookup_in_a_batch_affects_only_its_own_response(chain, monkeypatch):
+    def find_transaction(hash_):
+        if any(hash_):
+            raise OSError("The database is damaged.")
+
+    monkeypatch.setattr(chain.blocks, "find_transaction", find_transaction)
+    batch = [{"id": id_, "method": "eth_getTransactionByHash", "params": [f"0x{id_:064x}"]} for id_ in range(2)]
+    unknown, failed = await RpcDispatcher(chain).dispatch(batch)
+    assert unknown == {"jsonrpc": "2.0", "id": 0, "result": None}
+    assert (failed["id"], failed["error"]["code"]) == (1, -32603)

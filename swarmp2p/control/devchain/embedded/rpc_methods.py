@@ -5,6 +5,7 @@ import logging
 import re
 from collections.abc import Awaitable, Callable, Hashable, Iterator, Sequence
 from dataclasses import dataclass
+from contextlib import suppress
 from functools import partial
 from typing import Any, TypeVar, cast
 
@@ -464,11 +465,12 @@ class RpcDispatcher:
             if hashes := _parse_transaction_lookups(request):
                 # Each member's local record needs every member's transaction. If each lookup queued for the lock by
                 # itself, the records of a swarm with short rounds would fall further and further behind.
-                found = await self._run_locked(lambda: [_get_transaction(self._chain, hash_) for hash_ in hashes])
-                return [
-                    {"jsonrpc": "2.0", "id": entry["id"], "result": transaction}
-                    for entry, transaction in zip(request, found, strict=True)
-                ]
+                with suppress(Exception):  # The separate lookups below log an error and attribute it to its request.
+                    found = await self._run_locked(lambda: [_get_transaction(self._chain, hash_) for hash_ in hashes])
+                    return [
+                        {"jsonrpc": "2.0", "id": entry["id"], "result": transaction}
+                        for entry, transaction in zip(request, found, strict=True)
+                    ]
             responses = [await self._dispatch_one(entry) for entry in request]
             return [response for response in responses if response is not None] or None
         return await self._dispatch_one(request)
