@@ -157,9 +157,7 @@ class TransferReceiptExchange:
     async def _wait_for_training_phase(self) -> None:
         """Wait briefly for a moment at which the members are neither merging nor loading a model."""
         ctx = self._ctx
-        with trio.move_on_after(POST_ROUND_RECEIPT_SIGNING_DELAY):
-            while ctx.view.phase is not Phase.STOPPED:
-                await ctx.wait_for_new_view()
+        await ctx.wait_for_view(lambda: ctx.view.phase is Phase.STOPPED, POST_ROUND_RECEIPT_SIGNING_DELAY)
         is_merging = ctx.view.phase is Phase.MERGING
         if is_merging:
             with trio.move_on_after(POST_ROUND_RECEIPT_SIGNING_DELAY):

@@ -4,6 +4,7 @@ Each chunk is merged as soon as it has arrived from all members.
 """
 
 import contextlib
+import inspect
 import threading
 from collections.abc import Awaitable, Callable, Collection, Sequence
 from dataclasses import dataclass
@@ -149,10 +150,11 @@ def _write_chunks_or_verify_stored_ones(part: Part, first: int, merged: memoryvi
             )
 
 
-UpdateChunkFetcher: TypeAlias = Callable[
-    [RoundMergeState, Member, Collection[int], Callable[[], object]], Awaitable[None]
-]
-"""The signature of `ModelUpdateFetcher.fetch_chunks`."""
+UpdateChunkFetcher: TypeAlias = Callable[[RoundMergeState, Member, Collection[int]], Awaitable[None]]
+"""A function that fetches chunks of a member's update, such as `ModelUpdateFetcher.fetch_chunks`.
+
+If it also has that method's parameter `on_start`, a download that has not started is canceled once the merge is done.
+"""
 
 
 class ModelSliceMerger:
@@ -165,7 +167,8 @@ class ModelSliceMerger:
     ) -> None:
         self._ctx = context
         self._assemblies = assemblies
-        self._fetch_chunks = fetch_chunks
+        self._fetch_chunks: Callable[..., Awaitable[None]] = fetch_chunks
+        self._fetcher_reports_start = "on_start" in inspect.signature(fetch_chunks).parameters
         self._thread_limiter = trio.CapacityLimiter(16)
         """The limiter for merge threads, which can wait a long time for chunks to arrive."""
         self._published: set[Digest] = set()
@@ -311,8 +314,11 @@ class ModelSliceMerger:
         queued = {member.index: trio.CancelScope() for member in members}
 
         async def fetch(member: Member) -> None:
-            with queued[member.index]:
-                await self._fetch_chunks(current, member, wanted, partial(queued.pop, member.index))
+            if self._fetcher_reports_start:
+                with queued[member.index]:
+                    await self._fetch_chunks(current, member, wanted, on_start=partial(queued.pop, member.index))
+            else:
+                await self._fetch_chunks(current, member, wanted)
 
         async def merge(scope: trio.CancelScope) -> None:
             work = partial(merge_chunks, ctx.rule, inputs, job.part, job.pending, is_claimed, job.mark_merged)
