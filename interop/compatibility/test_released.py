@@ -4,10 +4,8 @@ released/README.md says what the archives hold. Each is unpacked, and taken over
 """
 
 import contextlib
-import io
 import json
 import shutil
-import subprocess
 import tarfile
 import time
 from collections.abc import Callable, Iterator
@@ -22,9 +20,7 @@ from click.testing import CliRunner
 from safetensors.numpy import save_file
 
 from interop.support.chain_rewind import chain_before
-from interop.support.cli_runner import Site
 from interop.support.organisations import Organisation
-from swarmp2p import __version__
 from swarmp2p.cli import cli
 from swarmp2p.common.home import INVITATIONS_AND_BALLOTS_FOLDER, KEY_FILE, Home
 from swarmp2p.common.identity import keccak256, load_key
@@ -41,7 +37,6 @@ from swarmp2p.core.config import LATEST_CONTRACT_VERSION
 from swarmp2p.core.contract_events import Updated
 from swarmp2p.core.errors import BallotRefused
 from swarmp2p.dataplane.content.unixfs import cid
-from swarmp2p.peer.status import read_status
 
 ARCHIVES = sorted((Path(__file__).parents[1] / "released").glob("*.tar.xz"))
 assert ARCHIVES
@@ -280,60 +275,3 @@ async def test_a_transaction_that_did_not_arrive(disks: Path) -> None:
             await SwarmContract(rpc, manifest.contract, home.key.secret, home.journal).resend_pending()
             assert (await rpc.call("eth_getTransactionReceipt", "0x" + hash_.hex()))["status"] == "0x1"
             assert home.journal.pending() == []
-
-
-@pytest.mark.parametrize(
-    ("release", "contracts"),
-    [
-        pytest.param("bb232a8", 2, marks=pytest.mark.long),
-        pytest.param("232e26ef", 3, marks=pytest.mark.long),
-        pytest.param("714c5f95", 3, marks=pytest.mark.long),
-        pytest.param("d017e45a", 3, marks=pytest.mark.long),
-        ("0d4a8b6c", 3),
-    ],
-)
-def test_members_of_two_releases_train_in_one_swarm(release: str, contracts: int, tmp_path: Path) -> None:
-    """The earlier one founds it, on its contracts and its chain."""
-    root, code = Path(__file__).parents[2], tmp_path / release
-    packed = subprocess.run(["git", "archive", release, "swarmp2p"], cwd=root, capture_output=True, check=False)
-    if packed.returncode:
-        pytest.skip("this copy has not the project's history")
-    with tarfile.open(fileobj=io.BytesIO(packed.stdout)) as archive:
-        archive.extraction_filter = getattr(tarfile, "data_filter", None)
-        archive.extractall(code)
-    with contextlib.ExitStack() as stack:
-        earlier, today = Site(stack, tmp_path / "swarm"), Site(stack, tmp_path / "swarm")
-        earlier.variables["PYTHONPATH"] = str(code)
-        assert str(code) in earlier("python", "-c", "import swarmp2p; print(swarmp2p.__file__)")
-        shutil.copy(root / "interop" / "support" / "mean_learner.py", earlier.folder)
-        earlier.start("python", "-c", FOUNDS).until("founded")
-        assert load_manifest(earlier.folder / "swarm.toml").contracts == contracts
-        for site in (earlier, today):
-            site.variables |= {"WAIT_IN": "2", "WAIT_FOR": str(tmp_path / "continue")}
-        nodes = [
-            site.start(
-                "run", "swarm.toml", "mean_learner:MeanLearner", "--home", name, "--invitation", f"{name}.invitation.json",
-                "--listen", "127.0.0.1:0", "--export", f"{name}.safetensors",
-            )
-            for name, site in (("a", earlier), ("b", today))
-        ]  # fmt: skip
-        nodes[1].until("included 2")
-        contract, deadline = load_manifest(today.folder / "swarm.toml").contract, time.monotonic() + 60
-        while len(read_status(today.folder / "b", contract)["versions"]) < 2:  # A file has no event to wait for.
-            assert time.monotonic() < deadline, "The node did not learn the other member's version."
-            time.sleep(0.1)
-        for command in ("check", "status"):
-            assert f"{__version__} at this node; 0.1.0 at 0x" in today(command, "swarm.toml", "--home", "b")
-        (tmp_path / "continue").touch()
-        assert [node.ends().count("included 2") for node in nodes] == [4, 4]
-    assert (tmp_path / "swarm/a.safetensors").read_bytes() == (tmp_path / "swarm/b.safetensors").read_bytes()
-
-
-FOUNDS = """
-import signal
-from mean_learner import genesis
-from swarmp2p.testing.local_swarm import local_swarm
-with local_swarm(genesis(), ["a", "b"], rounds=4, folder="."):
-    print("founded", flush=True)
-    signal.pause()
-"""

@@ -1,0 +1,153 @@
+"""Members that run different releases train together, as docs/reference/compatibility.md describes.
+
+The code of each earlier release comes from the Git history.
+"""
+
+import io
+import json
+import shutil
+import subprocess
+import tarfile
+import time
+from contextlib import ExitStack
+from pathlib import Path
+
+import numpy as np
+import pytest
+from safetensors.numpy import load_file
+
+from interop.support.cli_runner import LIMIT, Site
+from swarmp2p import __version__
+from swarmp2p.control.terms.manifest_file import load_manifest
+from swarmp2p.peer.status import read_status
+
+ROOT = Path(__file__).parents[2]
+CURRENT = "current"
+THREE_RELEASES = ("bb232a8", "232e26ef", CURRENT)
+ROUNDS = 4
+LOWEST_TARGET = 10
+"""The members' targets are close together, so every round improves the metric and `--export` writes the last model."""
+FOUNDING_SCRIPT = """
+import signal
+from mean_learner import genesis
+from swarmp2p.testing.local_swarm import local_swarm
+with local_swarm(genesis(), {names!r}, folder=".", **{settings!r}):
+    print("founded", flush=True)
+    signal.pause()
+"""
+
+
+@pytest.fixture(scope="module")
+def find_code(tmp_path_factory):
+    """A function that returns the directory with a release's package."""
+    directories = {CURRENT: ROOT}
+
+    def find(release):
+        if release not in directories:
+            packed = subprocess.run(["git", "archive", release, "swarmp2p"], cwd=ROOT, capture_output=True, check=False)
+            if packed.returncode:
+                pytest.skip("This checkout lacks the project's history.")
+            code = directories[release] = tmp_path_factory.mktemp(release)
+            with tarfile.open(fileobj=io.BytesIO(packed.stdout)) as archive:
+                archive.extraction_filter = getattr(tarfile, "data_filter", None)
+                archive.extractall(code)
+        return directories[release]
+
+    return find
+
+
+class MixedSwarm:
+    """A swarm in which every round needs every member. Member `index` trains toward `LOWEST_TARGET + index`."""
+
+    def __init__(self, stack, folder, find_code):
+        self.folder, self._stack, self._find_code = folder, stack, find_code
+        shutil.copy(ROOT / "interop" / "support" / "mean_learner.py", folder)
+
+    def site(self, release):
+        site, code = Site(self._stack, self.folder), self._find_code(release)
+        site.variables["PYTHONPATH"] = str(code)
+        assert str(code) in site("python", "-c", "import swarmp2p; print(swarmp2p.__file__)")
+        return site
+
+    def found(self, release, members, **settings):
+        """Start the chain and deploy the contracts with `release`, and return the manifest."""
+        settings |= {"rounds": ROUNDS, "min_updates": members, "collect_timeout": int(LIMIT)}
+        script = FOUNDING_SCRIPT.format(names=[f"member{index}" for index in range(members)], settings=settings)
+        self.site(release).start("python", "-c", script).until("founded")
+        return load_manifest(self.folder / "swarm.toml")
+
+    def start(self, index, release, pause_in_round=0):
+        site, name = self.site(release), f"member{index}"
+        site.variables |= {"DATUM": str(LOWEST_TARGET + index), "WAIT_IN": str(pause_in_round), "WAIT_FOR": "continue"}
+        return site.start(
+            "run", "swarm.toml", "mean_learner:MeanLearner", "--home", name, "--invitation", f"{name}.invitation.json",
+            "--listen", "127.0.0.1:0", "--export", f"{name}.safetensors",
+        )  # fmt: skip
+
+    def check_result(self, nodes, tolerance=1e-6):
+        """Check that all members were in every merge, and that they end with the same, correct model."""
+        for node in nodes:
+            node.ends()
+        files = [self.folder / f"member{index}.safetensors" for index in range(len(nodes))]
+        assert len({file.read_bytes() for file in files}) == 1
+        expected = (LOWEST_TARGET + (len(nodes) - 1) / 2) * (1 - 0.5**ROUNDS)
+        np.testing.assert_allclose(load_file(files[0])["mean"], expected, rtol=tolerance)
+        rounds = json.loads(self.site(CURRENT)("audit", "swarm.toml", "--json"))["rounds"]
+        assert [sum(update["included"] for update in round_["inputs"]) for round_ in rounds] == [len(nodes)] * ROUNDS
+
+
+@pytest.fixture
+def swarm(tmp_path, find_code):
+    with ExitStack() as stack:
+        yield MixedSwarm(stack, tmp_path, find_code)
+
+
+def test_status_and_check_show_the_other_members_version(swarm):
+    contract = swarm.found("0d4a8b6c", 2).contract
+    nodes = [swarm.start(index, release, pause_in_round=2) for index, release in enumerate(["0d4a8b6c", CURRENT])]
+    nodes[1].until("included 2")
+    deadline = time.monotonic() + 60
+    while len(read_status(swarm.folder / "member1", contract)["versions"]) < 2:  # A file has no event to wait for.
+        assert time.monotonic() < deadline, "The node did not learn the other member's version."
+        time.sleep(0.1)
+    site = swarm.site(CURRENT)
+    for command in ("check", "status"):
+        assert f"{__version__} at this node; 0.1.0 at 0x" in site(command, "swarm.toml", "--home", "member1")
+    (swarm.folder / "continue").touch()
+    swarm.check_result(nodes)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("releases", "contracts", "rule"),
+    [
+        (THREE_RELEASES, 2, "weighted_mean/1"),
+        (THREE_RELEASES, 2, "weighted_mean/1;down=int4;wire=int4"),
+        (THREE_RELEASES, 2, "weighted_mean;wire=masked"),
+        (("232e26ef", CURRENT), 3, "weighted_mean/1"),
+        ((CURRENT, "232e26ef"), 3, "weighted_mean;wire=int4"),
+        ((CURRENT, "232e26ef", "714c5f95", "d017e45a", "0d4a8b6c"), 3, "weighted_mean/1"),
+    ],
+    ids=lambda value: "+".join(value) if isinstance(value, tuple) else None,
+)
+def test_releases_train_in_a_swarm_that_the_first_one_founded(swarm, releases, contracts, rule):
+    assert swarm.found(releases[0], len(releases), rule=rule).contracts == contracts
+    nodes = [swarm.start(index, release) for index, release in enumerate(releases)]
+    swarm.check_result(nodes, tolerance=0.01 if "wire=" in rule else 1e-6)
+
+
+@pytest.mark.long
+def test_members_upgrade_one_at_a_time(swarm):
+    swarm.found("bb232a8", 2)
+    nodes = [swarm.start(0, "bb232a8", pause_in_round=2), swarm.start(1, "232e26ef", pause_in_round=3)]
+    for index, node in enumerate(nodes):
+        node.until(rf"(?s)(included 2.*){{{index + 1}}}")
+        node.kill()
+        nodes[index] = swarm.start(index, CURRENT)
+    swarm.check_result(nodes)
+
+
+@pytest.mark.long
+def test_bb232a8_refuses_a_swarm_with_newer_contracts(swarm):
+    swarm.found(CURRENT, 2)
+    assert "contracts" in swarm.start(1, "bb232a8").ends(1)
