@@ -1,11 +1,35 @@
 """Fixtures for all of the tests."""
 
+import gc
 from collections.abc import Iterator
 
 import pytest
 
+from swarmp2p.cli.gc_tuning import reduce_gc_frequency
 from swarmp2p.control.devchain.embedded.process import chain_process
 from tests.limits.cap import capped  # noqa: F401 (a fixture)
+
+
+def pytest_configure() -> None:
+    reduce_gc_frequency()
+
+
+def pytest_collection_finish() -> None:
+    """Exempt the imported modules and the collected tests, which live until the end, from garbage collection."""
+    gc.collect(1)
+    gc.freeze()
+
+
+@pytest.fixture(autouse=True)
+def collect_garbage_after_test() -> Iterator[None]:
+    """Collect new garbage after each test, and rarely during it.
+
+    The warning about an unclosed resource then usually appears in the test that leaked it. Commands that run in this
+    process change the collection frequency, so it is set again for each test.
+    """
+    reduce_gc_frequency()
+    yield
+    gc.collect(1)
 
 
 @pytest.fixture(scope="session")

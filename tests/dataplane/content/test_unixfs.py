@@ -32,7 +32,10 @@ HELLO = cid(hashlib.sha256(b"hello").digest(), 5)
 
 
 def sample(size: int) -> bytes:
-    return ((np.arange(size, dtype=np.uint64) * np.uint64(2654435761)) >> np.uint64(13)).astype(np.uint8).tobytes()
+    period = 2**21  # Each byte consists of bits 13 to 20 of a product, so the higher bits of its index have no effect.
+    products = np.arange(min(size, period), dtype=np.uint64) * np.uint64(2654435761)
+    pattern = (products >> np.uint64(13)).astype(np.uint8).tobytes()
+    return b"".join(pattern[: size - start] for start in range(0, size, period))
 
 
 @pytest.mark.parametrize("vector", VECTORS, ids=[str(v["size"]) for v in VECTORS])
@@ -120,10 +123,11 @@ def test_no_text_makes_it_raise_anything_else(text: str) -> None:
 
 
 PEAK = """
-import resource, sys
+import sys
 from swarmp2p.dataplane.content.unixfs import hash_file
 hash_file(sys.argv[1])
-print(resource.getrusage(resource.RUSAGE_SELF).ru_maxrss)
+# Unlike ru_maxrss, this peak does not include the memory of the process that started this one.
+print(next(line.split()[1] for line in open("/proc/self/status") if line.startswith("VmHWM:")))
 """
 
 

@@ -5,6 +5,7 @@ import math
 import random
 import tracemalloc
 from collections.abc import Callable, Sequence
+from functools import cache
 from typing import Any
 
 import numpy as np
@@ -60,8 +61,8 @@ def test_the_vectors_are_the_references() -> None:
     assert json.loads(rule_vectors.VECTORS.read_text()) == rule_vectors.vectors()
 
 
-@st.composite
-def tensors(draw: st.DrawFn, dtype: str, count: int, *, positive: bool = False) -> bytes:
+@cache  # Hypothesis validates each new strategy, which takes longer than drawing from it.
+def tensors(dtype: str, count: int, *, positive: bool = False) -> st.SearchStrategy[bytes]:
     """Elements of any bits that an update may have: zeros of both signs, denormals, large ones."""
     item = ITEM_SIZE_BY_DTYPE[dtype]
     edge = st.sampled_from([0, 1, 2, 3, 2 ** (8 * item - 1), 2 ** (8 * item - 1) + 1, 2 ** (8 * item - 1) - 1])
@@ -72,8 +73,8 @@ def tensors(draw: st.DrawFn, dtype: str, count: int, *, positive: bool = False) 
         bits = bits.map(lambda each: each & ~top if each >> place & (1 << width) - 1 > most else each)
     if positive:
         bits = bits.map(lambda each: each & ~(1 << (8 * item - 1)))
-    elements = draw(st.lists(bits, min_size=count, max_size=count))
-    return b"".join(each.to_bytes(item, "little") for each in elements)
+    lists = st.lists(bits, min_size=count, max_size=count)
+    return lists.map(lambda elements: b"".join(each.to_bytes(item, "little") for each in elements))
 
 
 @st.composite
