@@ -41,11 +41,10 @@ def check_agreed(swarm: MemorySwarm, heads: dict[str, str], members: int = len(N
     assert {bytes(CID.decode(text).raw_digest) for text in heads.values()} == {head}
 
 
-@pytest.mark.parametrize(("size", "k"), [(SMALL, 1), (FOUR_CHUNKS, 1), (FOUR_CHUNKS, 4)])
-async def test_peers_merge_until_the_swarm_stops(tmp_path: Path, size: int, k: int) -> None:
-    async with open_memory_swarm(start(size), NAMES, rounds=4, folder=tmp_path, seed=SEED, k_max=k) as swarm:
+async def test_peers_merge_until_the_swarm_stops(tmp_path: Path) -> None:
+    async with open_memory_swarm(start(SMALL), NAMES, rounds=4, folder=tmp_path, seed=SEED, k_max=1) as swarm:
         with trio.fail_after(60):
-            heads = await run_all(swarm, learners(size))
+            heads = await run_all(swarm, learners())
         check_agreed(swarm, heads)
 
 
@@ -63,10 +62,12 @@ async def test_one_leader_and_four_make_the_same_models(tmp_path: Path) -> None:
     for k in (1, 4):
         folder = tmp_path / str(k)
         async with open_memory_swarm(
-            start(FOUR_CHUNKS), NAMES, rounds=3, folder=folder, seed=SEED, k_max=k, grace=60
+            start(FOUR_CHUNKS), NAMES, rounds=4, folder=folder, seed=SEED, k_max=k, grace=60
         ) as swarm:
             with trio.fail_after(60):
-                heads |= set((await run_all(swarm, learners(FOUR_CHUNKS))).values())
+                heads_by_member = await run_all(swarm, learners(FOUR_CHUNKS))
+            check_agreed(swarm, heads_by_member)
+            heads.update(heads_by_member.values())
     assert len(heads) == 1
 
 

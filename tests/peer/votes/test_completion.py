@@ -56,15 +56,12 @@ def learners(size: int = 3, *, snapshot: bool = False) -> dict[str, Finite]:
 MASKED = {"rule": "weighted_mean;top=10;wire=masked", "min_updates": 3}
 
 
-@pytest.mark.parametrize(
-    ("size", "snapshot", "settings"),
-    [(3, False, {}), (3, True, {}), (FOUR_CHUNKS, False, {}), (FOUR_CHUNKS, True, {})],
-)
-async def test_a_swarm_stops_when_all_have_finished(
-    tmp_path: Path, size: int, snapshot: bool, settings: dict[str, Any]
-) -> None:
+@pytest.mark.parametrize("snapshot", [False, True])
+@pytest.mark.parametrize("size", [3, FOUR_CHUNKS])
+async def test_a_swarm_stops_when_all_have_finished(tmp_path: Path, size: int, snapshot: bool) -> None:
     members = learners(size, snapshot=snapshot)
-    async with open_memory_swarm(start(size), [*LASTS], rounds=ROUNDS, folder=tmp_path, **settings) as swarm:
+    # With a short grace period, a member could miss rounds on a busy machine, and the swarm would need more of them.
+    async with open_memory_swarm(start(size), [*LASTS], rounds=ROUNDS, folder=tmp_path, grace=60) as swarm:
         with trio.fail_after(60):
             heads = await run_all(swarm, members)
         check_agreed(swarm, heads, len(LASTS))
