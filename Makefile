@@ -14,6 +14,8 @@ export PYTHONDONTWRITEBYTECODE :=
 
 BIN := .venv/bin
 CORES := $(shell nproc)
+# Unit tests of whole swarms wait for protocol timeouts and the disk, so one extra worker keeps all cores busy.
+UNIT_WORKERS := $(shell expr $$(nproc) + 1)
 # The interoperability tests often wait for other programs, so one extra worker keeps all cores busy.
 INTEROP_WORKERS := $(shell expr $$(nproc) + 1)
 # These tests start eight and ten members at once. In parallel with other tests, the members miss rounds or start too slowly.
@@ -113,8 +115,8 @@ $(SITE_TOOLS): tools/docs/requirements.txt constraints.txt | $(DEMO)
 demo: $(DEMO) ## Run a swarm on this machine, e.g. ARGS="--rounds 10 --kill leader --at claim"
 	@$(BIN)/swarmp2p demo $(ARGS)
 
-test: lint ## Run lint, and then unit and contracts in parallel
-	@$(MAKE) --no-print-directory --jobs=2 unit contracts
+test: $(VENV) ## Run lint, contracts and unit, two at a time
+	@$(MAKE) --no-print-directory --jobs=2 lint contracts unit
 
 quick: $(VENV) ## Test the protocol's rules in about a minute
 	$(BIN)/python -m pytest -n $(CORES) --dist worksteal $(QUICK_TESTS) $(ARGS)
@@ -126,7 +128,7 @@ lint: $(VENV) ## Check style, types and the direction of imports
 	$(BIN)/lint-imports
 
 unit: $(VENV) ## Run the Python tests that need no ML framework, e.g. ARGS="tests/core -k slices"
-	$(BIN)/python -m pytest -n $(CORES) --dist loadfile $(FRAMEWORK_TESTS:%=--ignore %) $(ARGS)
+	$(BIN)/python -m pytest -n $(UNIT_WORKERS) --dist loadfile $(FRAMEWORK_TESTS:%=--ignore %) $(ARGS)
 
 frameworks: $(VENV) ## Run the tests that import ML frameworks
 	$(if $(filter --skip-missing,$(ARGS)),,@tools/system-packages bubblewrap)
