@@ -10,6 +10,7 @@ field carries the size.
 """
 
 import json
+import logging
 import math
 from collections.abc import Callable, Mapping, Sequence
 from itertools import pairwise
@@ -42,6 +43,8 @@ TREE_MERGE_REQUIREMENTS_HINT = (
 ROLL_BACK_TO_PREVIOUS_ROUND_HINT = (
     f"Roll back to the previous round with `swarmp2p vote rollback`. {TREE_MERGE_REQUIREMENTS_HINT}"
 )
+
+_log = logging.getLogger(__name__)
 
 
 def swarm_train(
@@ -137,6 +140,13 @@ class TreeLearner(LoopModel):
             raise ConfigError(
                 f"Invalid value for `place`: {place!r}.",
                 f"Pass this member's index among the swarm's members, a unique integer from 0 to {members - 1}.",
+            )
+        if members > MAX_MEMBER_UPDATES_PER_ROUND:
+            _log.warning(
+                "This XGBoost model has %d members, but a round with more than %d updates can produce an unusable "
+                "model. Reduce `members`, or limit the number of members that train at the same time.",
+                members,
+                MAX_MEMBER_UPDATES_PER_ROUND,
             )
         user_params = params.get_xgb_params() if hasattr(params, "get_xgb_params") else dict(params)
         # By default, XGBoost would start from the mean of each member's own labels.
@@ -300,8 +310,8 @@ class TreeLearner(LoopModel):
         nodes = self._nodes.copy()
         nodes[..., 2].view(np.float32)[(nodes[..., 0] == 0) & self._unmerged[..., None]] *= self._scale
         weights = {
-            "nodes": nodes * np.int64(SCALE_FACTOR_FOR_EXACT_INTEGER_MEAN),
-            "taken": self._occupied * np.int64(SCALE_FACTOR_FOR_EXACT_INTEGER_MEAN),
+            "nodes": nodes.astype(np.int64) * SCALE_FACTOR_FOR_EXACT_INTEGER_MEAN,
+            "taken": self._occupied.astype(np.int64) * SCALE_FACTOR_FOR_EXACT_INTEGER_MEAN,
         }
         return WeightsWithMetadata(weights, columns=self._columns)
 

@@ -309,3 +309,9 @@ def test_a_step_without_the_tree_of_a_class_is_refused() -> None:
     member.set_weights(merged)
     with pytest.raises(SchemaMismatch, match="is missing the tree for one of the classes"):
         member.train(1)
+
+
+@pytest.mark.parametrize(("members", "warns"), [(16, False), (17, True)])
+def test_too_many_members_cause_a_warning_before_training(members, warns, caplog):
+    TreeLearner(PARAMS, xgboost.DMatrix(X, Y), place=0, members=members, trees=1)
+    assert ("more than 16 updates" in caplog.text) == warns
