@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 import trio
 
+import swarmp2p
 from swarmp2p import (
     BlockingSwarmPeer,
     ConfigError,
@@ -105,7 +106,7 @@ def test_learners(place: Place, learner: str, said: str) -> None:
 def test_a_learners_own_lines_are_shown_and_no_others(place: Place, learner: str, line: str, said: str) -> None:
     shown = place.refuses(f"run solo.toml {learner} --home alice {{listen}}", said)
     assert line in shown
-    assert "swarmp2p/" not in shown
+    assert str(Path(swarmp2p.__file__).parent) not in shown
 
 
 def blocking(place: Place, **options: Any) -> None:
@@ -227,4 +228,4 @@ def test_programs(place: Place, program: Callable[[Place], None], kind: type[Swa
     assert place.state() == before
     shown = traceback.format_exception(caught.value)
     assert "ExceptionGroup" not in "".join(shown)
-    assert sum(str(Path("swarmp2p", "")) in line for line in shown) <= 6
+    assert sum(str(Path(swarmp2p.__file__).parent) in line for line in shown) <= 6

@@ -1,6 +1,8 @@
 """With secure aggregation, no file in a member's home ever holds its unmasked weights."""
 
+import os
 from contextlib import suppress
+from pathlib import Path
 
 import numpy as np
 import pytest
@@ -45,8 +47,9 @@ async def test_a_kill_at_any_step_would_leave_no_unmasked_weights(tmp_path, as_f
 
     def inspect(step, *_):
         steps.add(step)
-        for path in (homes / "carol").rglob("*"):
-            with suppress(FileNotFoundError, IsADirectoryError):
+        # Unlike Path.rglob, os.walk skips a directory that the running peer has just removed.
+        for path in (Path(parent, name) for parent, _, names in os.walk(homes / "carol") for name in names):
+            with suppress(FileNotFoundError):
                 if secret in path.read_bytes():
                     found.append((step, path))
 
