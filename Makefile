@@ -13,11 +13,10 @@ export TORCH_INDEX_URL
 export PYTHONDONTWRITEBYTECODE :=
 
 BIN := .venv/bin
-CORES := $(shell nproc)
-# Unit tests of whole swarms wait for protocol timeouts and the disk, so one extra worker keeps all cores busy.
-UNIT_WORKERS := $(shell expr $$(nproc) + 1)
-# The interoperability tests often wait for other programs, so one extra worker keeps all cores busy.
-INTEROP_WORKERS := $(shell expr $$(nproc) + 1)
+CORES := $(shell env -u OMP_NUM_THREADS nproc)
+# Many tests wait for protocol timeouts, the disk or other programs, so one extra worker keeps all cores busy.
+WORKERS := $(shell expr $(CORES) + 1)
+INTEROP_WORKERS := $(WORKERS)
 # These tests start eight and ten members at once. In parallel with other tests, the members miss rounds or start too slowly.
 SERIAL_TESTS := interop/apps/test_consortium.py interop/manual/test_packages.py
 # Ray gives its own processes a fixed time to start, which they miss in parallel with other tests.
@@ -128,7 +127,7 @@ lint: $(VENV) ## Check style, types and the direction of imports
 	$(BIN)/lint-imports
 
 unit: $(VENV) ## Run the Python tests that need no ML framework, e.g. ARGS="tests/core -k slices"
-	$(BIN)/python -m pytest -n $(UNIT_WORKERS) --dist loadfile $(FRAMEWORK_TESTS:%=--ignore %) $(ARGS)
+	$(BIN)/python -m pytest -n $(WORKERS) --dist loadfile $(FRAMEWORK_TESTS:%=--ignore %) $(ARGS)
 
 frameworks: $(VENV) ## Run the tests that import ML frameworks
 	$(if $(filter --skip-missing,$(ARGS)),,@tools/system-packages bubblewrap)
