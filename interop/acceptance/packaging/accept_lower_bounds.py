@@ -1,6 +1,7 @@
 """swarmp2p works with the oldest versions of its direct dependencies that pyproject.toml allows.
 
-Each framework gets its own environment, because one extra can raise the lowest version that another one installs.
+Each framework gets its own environment, because one extra can raise the lowest version that another one installs. The
+extras `ray`, `flower` and `nvflare` are absent, because their own acceptance targets install their lowest versions.
 """
 
 import shutil
@@ -9,9 +10,17 @@ import pytest
 
 from interop.manual.test_packages import CHECKOUT, UV, done, follow_readme
 from interop.support.pythons import find_python
+from swarmp2p.adapters.sandbox.pretrained_models import MODEL_LIST_FILE
 
 TEST_TOOLS = ("pytest", "pytest-trio", "hypothesis", "openpyxl", "psutil", "statsmodels")
-TESTS = ("tests/ml/tabular", "tests/dataplane/network/test_host.py", "tests/statistics/test_released_model.py")
+TESTS = (
+    "tests/ml/tabular",
+    "tests/dataplane/network/test_host.py",
+    "tests/statistics",
+    "tests/ml/test_metrics.py",
+    "tests/ml/test_detailed_results.py",
+    *(f"tests/adapters/test_{name}.py" for name in ("cox", "kaplan_meier", "sklearn")),
+)
 
 
 @pytest.fixture
@@ -31,13 +40,17 @@ def install_lowest(tmp_path):
     shutil.rmtree(programs.parent, ignore_errors=True)  # An environment with PyTorch takes gigabytes.
 
 
+def run_tests(programs, *paths):
+    # Old packages use deprecated names of the newer packages that they depend on.
+    print(done(programs / "python", "-m", "pytest", "-q", "-Wignore::DeprecationWarning", *paths, folder=CHECKOUT))
+
+
 def test_the_readme_and_the_unit_tests(install_lowest, tmp_path):
     programs = install_lowest("demo", "statistics")
     (tmp_path / "reader").mkdir()
     follow_readme(programs, tmp_path / "reader")
     done(programs / "swarmp2p", "report", "--offline", folder=tmp_path / "reader" / "heart")
-    # Old packages use deprecated names of the newer packages that they depend on.
-    done(programs / "python", "-m", "pytest", "-q", "-Wignore::DeprecationWarning", *TESTS, folder=CHECKOUT)
+    run_tests(programs, *TESTS)
 
 
 @pytest.mark.parametrize("framework", ["torch", "lightning", "transformers", "keras", "monai"])
@@ -45,3 +58,24 @@ def test_a_template_trains(framework, install_lowest, tmp_path):
     command = install_lowest("demo", "torch", framework) / "swarmp2p"
     done(command, "new", "project", "--for", framework, folder=tmp_path)
     done(command, "simulate", "--members", "2", "--rounds", "2", folder=tmp_path / "project")
+
+
+@pytest.mark.parametrize(
+    ("extras", "path"),
+    [
+        ("privacy,lightning", "tests/adapters/test_torch_dp.py"),
+        ("onnx", "tests/adapters/test_onnx.py"),
+        ("xgboost", "tests/adapters/test_xgboost.py"),
+        ("jax", "tests/adapters/test_jax.py"),
+        ("gpus,torch", "tests/simulation/test_workers.py"),
+    ],
+)
+def test_an_extra_passes_its_tests(extras, path, install_lowest):
+    run_tests(install_lowest("demo", *extras.split(",")), path)
+
+
+def test_a_pretrained_model_is_listed(install_lowest, tmp_path):
+    command = install_lowest("demo", "pretrained") / "swarmp2p"
+    done(command, "new", "project", "--for", "numpy", folder=tmp_path)
+    done(command, "pretrained", "add", "timm/resnet18.a1_in1k", folder=tmp_path / "project")
+    assert "model.safetensors" in (tmp_path / "project" / "program" / MODEL_LIST_FILE).read_text()
