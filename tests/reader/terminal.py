@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import IO
 
 LIMIT = 120.0
-"""Seconds that one block may take."""
+"""Seconds after which a command is considered stuck. For a typed block, each line of output restarts the wait."""
 PATIENCE = 20.0
 """Seconds for what was told to end."""
 
@@ -62,7 +62,9 @@ class Terminal:
         command = f"source '{script}' < /dev/null"
         self._send(f"! ( {command} )\necho '{done}'\n" if fails else f"{command}\necho '{done}'\n")
         with self._new:
-            self._new.wait_for(lambda: self._ended or done in self.said[start:], LIMIT)
+            while not self._ended and done not in self.said[start:]:
+                has_progressed = self._new.wait(LIMIT)
+                assert has_progressed, "\n".join([f"No output for {LIMIT:.0f} s:", text, *self.said[start:]])
             shown = self.said[start:]
         assert done in shown, "\n".join(["it should have failed:" if fails else "it failed:", text, *shown])
         return shown[: shown.index(done)]
