@@ -317,7 +317,8 @@ class Reconstruction:
             for cell in cells
         ]
         rows, columns, weights = zip(*entries, strict=True)
-        matrix = coo_array((np.array(weights, float), (rows, columns)), (len(constraints), self.size))
+        indices = np.array([rows, columns], np.int32)  # The solver of SciPy 1.13 accepts no wider type.
+        matrix = coo_array((np.array(weights, float), tuple(indices)), (len(constraints), self.size))
         limits = LinearConstraint(matrix, [low for _, low, _ in constraints], [high for *_, high in constraints])
         solution = milp(objective, constraints=limits, integrality=np.ones(self.size), bounds=Bounds(0, 1e6))
         assert solution.status in (0, 2), solution.message

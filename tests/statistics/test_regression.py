@@ -54,7 +54,9 @@ def test_a_regression_equals_that_of_the_pooled_complete_rows(table, family, sit
 
 def test_the_result_has_the_sizes_of_categories_and_sites(table):
     result = regress(table, "logistic", "ill", PREDICTORS, site_effects=True)
-    assert result.category_sizes["stage"] == {key: (len(rows), rows.ill.sum()) for key, rows in table.groupby("stage")}
+    assert result.category_sizes["stage"] == {
+        key: (len(rows), rows.ill.sum()) for key, rows in table.groupby("stage", observed=True)
+    }
     assert [*result.site_sizes] == [(len(rows), rows.ill.sum()) for _, rows in table.groupby("site")]
 
 
