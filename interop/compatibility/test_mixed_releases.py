@@ -16,7 +16,7 @@ import numpy as np
 import pytest
 from safetensors.numpy import load_file
 
-from interop.support.cli_runner import LIMIT, Site
+from interop.support.cli_runner import LIMIT, Site, edit
 from swarmp2p import __version__
 from swarmp2p.control.terms.manifest_file import load_manifest
 from swarmp2p.peer.status import read_status
@@ -74,6 +74,7 @@ class MixedSwarm:
         settings |= {"rounds": ROUNDS, "min_updates": members, "collect_timeout": int(LIMIT)}
         script = FOUNDING_SCRIPT.format(names=[f"member{index}" for index in range(members)], settings=settings)
         self.site(release).start("python", "-c", script).until("founded")
+        edit(self.folder / "swarm.toml", "linger = 1.0", "linger = 60.0")  # The last reports decide the best model.
         return load_manifest(self.folder / "swarm.toml")
 
     def start(self, index, release, pause_in_round=0):
