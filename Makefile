@@ -16,7 +16,6 @@ BIN := .venv/bin
 CORES := $(shell env -u OMP_NUM_THREADS nproc)
 # Many tests wait for protocol timeouts, the disk or other programs, so one extra worker keeps all cores busy.
 WORKERS := $(shell expr $(CORES) + 1)
-INTEROP_WORKERS := $(WORKERS)
 # These tests start eight and ten members at once. In parallel with other tests, the members miss rounds or start too slowly.
 SERIAL_TESTS := interop/apps/test_consortium.py interop/manual/test_packages.py
 # Ray gives its own processes a fixed time to start, which they miss in parallel with other tests.
@@ -155,7 +154,7 @@ ifdef OWN_SERVICES
 else
 	@tools/system-packages bubblewrap
 	$(if $(SELECTION),,$(BIN)/python -m pytest $(SERIAL_TESTS) $(ARGS))
-	$(BIN)/python -m pytest interop -n $(INTEROP_WORKERS) --dist loadfile $(if $(SELECTION),,$(SERIAL_TESTS:%=--ignore %)) $(ARGS)
+	$(BIN)/python -m pytest interop -n $(WORKERS) --dist loadfile $(if $(SELECTION),,$(SERIAL_TESTS:%=--ignore %)) $(ARGS)
 endif
 
 docs: $(DEMO) $(SITE_TOOLS) ## Build the documentation in site/, and fail on any warning
@@ -217,11 +216,11 @@ accept-loop: $(VENV) $(NODE) ## Test the demo's accuracy and crash recovery, and
 accept-merge: $(VENV) ## Check that merges are bit-identical across NumPy versions, without SIMD and on emulated aarch64
 	$(BIN)/python -m interop.acceptance.merge_bytes --need $(ARGS)
 
-accept-control: $(NODE) ## Check the contracts with long invariant runs, mutation tests, coverage and Slither
-	cd contracts && npm run --silent accept
-	cd contracts && npm run --silent mutants
-	cd contracts && npm run --silent coverage
+accept-control: $(NODE) ## Check the contracts with Slither, invariant tests and sampled mutants; LONG=1 takes hours
 	cd contracts && npm run --silent slither
+	cd contracts && npm run --silent $(if $(LONG),accept,accept-short)
+	cd contracts && npm run --silent mutants $(if $(LONG),,-- --sample)
+	$(if $(LONG),cd contracts && npm run --silent coverage)
 
 accept-content: $(VENV) $(NODE) $(KUBO) $(JAVASCRIPT) ## Transfer and merge a gigabyte, and kill Kubo in every phase
 	$(BIN)/python -m pytest interop/acceptance/large_content.py -rP $(ARGS)
