@@ -32,8 +32,11 @@ from swarmp2p.core.types import Address
 from swarmp2p.ml.merge.registry import DEFAULT_RULE_ID
 from swarmp2p.ml.tied_tensors import write_initial_model
 
-LOCAL_KNOBS = Knobs(leader_timeout=2.0, fetch_timeout=1.0, slack=0.5, stagger=0.2, announce_interval=0.5, linger=1.0)
-"""Local settings with short timeouts, for peers that run on one machine."""
+LOCAL_KNOBS = Knobs(leader_timeout=2.0, fetch_timeout=1.0, slack=0.5, stagger=0.2, announce_interval=0.5, linger=10.0)
+"""Local settings with short timeouts, for peers that run on one machine.
+
+`linger` must cover the slowest member's last validation, which can change the best model.
+"""
 
 
 @dataclass(frozen=True, slots=True)

@@ -11,13 +11,12 @@ import subprocess
 import sys
 import termios
 from collections.abc import Sequence
-from dataclasses import replace
 from pathlib import Path
 
 import numpy as np
 import pytest
 
-from swarmp2p.testing.local_swarm import LOCAL_KNOBS, local_swarm
+from swarmp2p.testing.local_swarm import local_swarm
 from tests.cli.in_process import swarmp2p
 from tests.cli.screen import Screen
 
@@ -100,8 +99,7 @@ def on_a_terminal(command: Sequence[object], folder: Path, **environment: str) -
 def test_a_terminal_shows_what_happens_and_others_get_lines(tmp_path: Path, chain_url: str) -> None:
     (tmp_path / "learner.py").write_text(LEARNER)
     first = {"mean": np.zeros(3, np.float32)}
-    knobs = replace(LOCAL_KNOBS, linger=60.0)  # The best model is final only when both members have reported.
-    with local_swarm(first, ["alice", "bob"], rounds=2, folder=tmp_path, rpc=chain_url, knobs=knobs) as swarm:
+    with local_swarm(first, ["alice", "bob"], rounds=2, folder=tmp_path, rpc=chain_url) as swarm:
 
         def run(name: str) -> list[object]:
             home = ("--home", swarm.home(name), "--invitation", swarm.invitation(name), "--listen", "127.0.0.1:0")
