@@ -4,7 +4,6 @@ import json
 import logging
 import re
 from collections.abc import Awaitable, Callable, Hashable, Iterator, Sequence
-from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from typing import Any, TypeVar, cast
@@ -465,8 +464,11 @@ class RpcDispatcher:
             if hashes := _parse_transaction_lookups(request):
                 # Each member's local record needs every member's transaction. If each lookup queued for the lock by
                 # itself, the records of a swarm with short rounds would fall further and further behind.
-                with suppress(Exception):  # The separate lookups below log an error and attribute it to its request.
+                try:
                     found = await self._run_locked(lambda: [_get_transaction(self._chain, hash_) for hash_ in hashes])
+                except Exception:  # The separate lookups below attribute the error to its request.
+                    _log.exception("A batch of transaction lookups failed")
+                else:
                     return [
                         {"jsonrpc": "2.0", "id": entry["id"], "result": transaction}
                         for entry, transaction in zip(request, found, strict=True)
