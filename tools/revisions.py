@@ -12,6 +12,13 @@ ROOT = Path(__file__).resolve().parent.parent
 RELEASED = ROOT / "tests" / "released"
 
 
+def has_revision(revision: str) -> bool:
+    """Return whether the history contains `revision`, which a shallow clone may lack."""
+    return not subprocess.run(
+        ["git", "cat-file", "-e", revision], cwd=ROOT, capture_output=True, check=False
+    ).returncode
+
+
 @contextmanager
 def checkout(revision: str, repository: Path = ROOT) -> Iterator[Path]:
     """Yield a temporary directory that holds the files of `revision`."""

@@ -3,25 +3,22 @@
 The code of each earlier release comes from the Git history.
 """
 
-import io
 import json
 import shutil
-import subprocess
-import tarfile
 import time
 from contextlib import ExitStack
-from pathlib import Path
+from functools import cache
 
 import numpy as np
 import pytest
 from safetensors.numpy import load_file
 
-from interop.support.cli_runner import LIMIT, Site, edit
+from interop.support.cli_runner import LIMIT, Site
 from swarmp2p import __version__
 from swarmp2p.control.terms.manifest_file import load_manifest
 from swarmp2p.peer.status import read_status
+from tools.revisions import ROOT, checkout, has_revision
 
-ROOT = Path(__file__).parents[2]
 CURRENT = "current"
 THREE_RELEASES = ("bb232a8", "232e26ef", CURRENT)
 ROUNDS = 4
@@ -29,31 +26,23 @@ LOWEST_TARGET = 10
 """The members' targets are close together, so every round improves the metric and `--export` writes the last model."""
 FOUNDING_SCRIPT = """
 import signal
+from dataclasses import replace
 from mean_learner import genesis
-from swarmp2p.testing.local_swarm import local_swarm
-with local_swarm(genesis(), {names!r}, folder=".", **{settings!r}):
+from swarmp2p.testing.local_swarm import LOCAL_KNOBS, local_swarm
+knobs = replace(LOCAL_KNOBS, linger=60.0)  # Earlier releases wait only one second for the last validation reports.
+with local_swarm(genesis(), {names!r}, folder=".", knobs=knobs, **{settings!r}):
     print("founded", flush=True)
     signal.pause()
 """
 
 
 @pytest.fixture(scope="module")
-def find_code(tmp_path_factory):
+def find_code():
     """A function that returns the directory with a release's package."""
-    directories = {CURRENT: ROOT}
-
-    def find(release):
-        if release not in directories:
-            packed = subprocess.run(["git", "archive", release, "swarmp2p"], cwd=ROOT, capture_output=True, check=False)
-            if packed.returncode:
-                pytest.skip("This checkout lacks the project's history.")
-            code = directories[release] = tmp_path_factory.mktemp(release)
-            with tarfile.open(fileobj=io.BytesIO(packed.stdout)) as archive:
-                archive.extraction_filter = getattr(tarfile, "data_filter", None)
-                archive.extractall(code)
-        return directories[release]
-
-    return find
+    if not has_revision(THREE_RELEASES[0]):
+        pytest.skip("This checkout lacks the project's history.")
+    with ExitStack() as stack:
+        yield cache(lambda release: ROOT if release == CURRENT else stack.enter_context(checkout(release)))
 
 
 class MixedSwarm:
@@ -74,7 +63,6 @@ class MixedSwarm:
         settings |= {"rounds": ROUNDS, "min_updates": members, "collect_timeout": int(LIMIT)}
         script = FOUNDING_SCRIPT.format(names=[f"member{index}" for index in range(members)], settings=settings)
         self.site(release).start("python", "-c", script).until("founded")
-        edit(self.folder / "swarm.toml", "linger = 1.0", "linger = 60.0")  # The last reports decide the best model.
         return load_manifest(self.folder / "swarm.toml")
 
     def start(self, index, release, pause_in_round=0):

@@ -5,7 +5,6 @@ The archive holds the folders of a founder and a partner that were stopped durin
 
 import json
 import shutil
-import subprocess
 import sys
 import tarfile
 import tempfile
@@ -15,6 +14,7 @@ from pathlib import Path
 
 from interop.support.cli_runner import Site, edit, tickets_of
 from interop.support.namespaces import ROOT, Namespace, require_tools
+from tools.revisions import checkout
 
 TELL = ("--tell", "table", "--lend")
 FIRST_ROUNDS, MORE_ROUNDS = 2, 8
@@ -79,12 +79,9 @@ def without_owner(entry: tarfile.TarInfo) -> tarfile.TarInfo:
 
 def main(commit: str) -> None:
     require_tools()
-    with tempfile.TemporaryDirectory() as temporary:
-        code, disks = Path(temporary, "code"), Path(temporary, "disks")
-        for folder in (code, disks / "mail"):
-            folder.mkdir(parents=True)
-        sources = subprocess.run(["git", "archive", commit, "swarmp2p"], cwd=ROOT, stdout=subprocess.PIPE, check=True)
-        subprocess.run(["tar", "-x", "-C", code], input=sources.stdout, check=True)
+    with tempfile.TemporaryDirectory() as temporary, checkout(commit) as code:
+        disks = Path(temporary, "disks")
+        (disks / "mail").mkdir(parents=True)
         with Namespace() as host, ExitStack() as stack:
             founder, partner = (Site(stack, disks / name, within=host.within) for name in ("founder", "partner"))
             for site in (founder, partner):

@@ -1,11 +1,8 @@
 """Site evaluation agrees with scikit-learn and SciPy on pooled data, and its intervals cover the truth."""
 
-import io
 import os
 import subprocess
 import sys
-import tarfile
-from pathlib import Path
 
 import numpy as np
 import pytest
@@ -20,6 +17,7 @@ from swarmp2p.ml.detailed_results import ROC_BIN_EDGES, ScoreMoments, SiteResult
 from swarmp2p.ml.metrics import ClassifierTestResults, paired_differences_from_baseline, pooled_site_metrics
 from swarmp2p.peer.evaluation.signed_results import EvaluationResult, ResultsTable
 from tests.peer.evaluation.made_up import CID, KEYS, MANIFEST, stated
+from tools.revisions import checkout
 
 RELEASE_WITHOUT_DETAILS = "714c5f95"
 DESIGNS = pytest.mark.parametrize(("sites", "size"), [(4, 400), (20, 30)])
@@ -88,11 +86,6 @@ def test_the_release_without_details_accepts_a_table_with_them(tmp_path):
         tells="table", results=(EvaluationResult(model=CID, scores=cases.scores, details=cases.details),)
     )
     assert stated(tmp_path, KEYS[0], table).says == table
-    archive = subprocess.check_output(
-        ["git", "archive", RELEASE_WITHOUT_DETAILS, "swarmp2p"], cwd=Path(__file__).parents[3]
-    )
-    with tarfile.open(fileobj=io.BytesIO(archive)) as files:
-        files.extractall(tmp_path, filter="data")
     script = f"""
 import pathlib, types
 from swarmp2p.peer.evaluation.signed_results import parse_and_verify_signed_statement as parse
@@ -100,9 +93,10 @@ swarm = types.SimpleNamespace(chain_id={MANIFEST.chain_id}, contract={bytes(MANI
 (result,) = parse(next(pathlib.Path().glob("sites/*/*.json")).read_bytes(), swarm).says.results
 print(result.scores.cases, hasattr(result, "details"))
 """
-    output = subprocess.check_output(
-        [sys.executable, "-c", script], cwd=tmp_path, env=os.environ | {"PYTHONPATH": str(tmp_path)}
-    )
+    with checkout(RELEASE_WITHOUT_DETAILS) as code:
+        output = subprocess.check_output(
+            [sys.executable, "-c", script], cwd=tmp_path, env=os.environ | {"PYTHONPATH": str(code)}
+        )
     assert output.strip() == b"(1, 2) False"
 
 
