@@ -20,6 +20,11 @@ def pytest_collection_finish() -> None:
     gc.freeze()
 
 
+def pytest_unconfigure() -> None:
+    """Let the interpreter free everything at exit. Otherwise, extension modules report leaks."""
+    gc.unfreeze()
+
+
 @pytest.fixture(autouse=True)
 def collect_garbage_after_test() -> Iterator[None]:
     """Collect new garbage after each test, and rarely during it.

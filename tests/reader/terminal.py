@@ -4,12 +4,15 @@ import os
 import signal
 import subprocess
 import threading
+import time
 from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import IO
 
 LIMIT = 120.0
 """Seconds after which a command is considered stuck. For a typed block, each line of output restarts the wait."""
+BLOCK_TIMEOUT = 600.0
+"""Seconds after which a typed block is considered stuck even though it still prints output."""
 PATIENCE = 20.0
 """Seconds for what was told to end."""
 
@@ -61,8 +64,10 @@ class Terminal:
         script.write_text(text, encoding="utf-8")
         command = f"source '{script}' < /dev/null"
         self._send(f"! ( {command} )\necho '{done}'\n" if fails else f"{command}\necho '{done}'\n")
+        deadline = time.monotonic() + BLOCK_TIMEOUT
         with self._new:
             while not self._ended and done not in self.said[start:]:
+                assert time.monotonic() < deadline, "\n".join(["The block does not finish:", text, *self.said[start:]])
                 has_progressed = self._new.wait(LIMIT)
                 assert has_progressed, "\n".join([f"No output for {LIMIT:.0f} s:", text, *self.said[start:]])
             shown = self.said[start:]
