@@ -13,10 +13,12 @@ import numpy as np
 import pytest
 from safetensors.numpy import load_file
 
-from interop.support.cli_runner import LIMIT, Site
+from interop.support.cli_runner import LIMIT, Site, complete_draft, tickets_of
 from swarmp2p import __version__
+from swarmp2p.common.ports import free_ports
 from swarmp2p.control.terms.manifest_file import load_manifest
 from swarmp2p.peer.status import read_status
+from swarmp2p.testing.local_swarm import local_swarm
 from tools.revisions import ROOT, checkout, has_revision
 
 CURRENT = "current"
@@ -33,6 +35,20 @@ knobs = replace(LOCAL_KNOBS, linger=60.0)  # Earlier releases wait only one seco
 with local_swarm(genesis(), {names!r}, folder=".", knobs=knobs, **{settings!r}):
     print("founded", flush=True)
     signal.pause()
+"""
+TIED_MODEL = """
+import torch
+from swarmp2p import SwarmCallback, save_first_model
+model = torch.nn.Sequential(torch.nn.Linear(1, 1, bias=False), torch.nn.Linear(1, 1, bias=False))
+model[1].weight = torch.nn.init.zeros_(model[0].weight)
+"""
+TIED_TRAINING = """
+options = dict(home="{step}", invitation="{step}.invitation.json", listen=["/ip4/127.0.0.1/tcp/0"])
+with SwarmCallback("swarm.toml", model, weight=1, share={share!r}, **options) as swarm:
+    while not swarm.stopped:
+        model[0].weight.data += {step}
+        swarm.on_batch_end()
+print("final weights:", [layer.weight.item() for layer in model])
 """
 
 
@@ -140,3 +156,34 @@ def test_members_upgrade_one_at_a_time(swarm):
 def test_bb232a8_refuses_a_swarm_with_newer_contracts(swarm):
     swarm.found(CURRENT, 2)
     assert "contracts" in swarm.start(1, "bb232a8").ends(1)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(("founder_share", "member_share"), [("*", None), (None, "!1.weight")])
+def test_232e26ef_joins_a_swarm_with_tied_weights(swarm, founder_share, member_share):
+    first = swarm.folder / "first.safetensors"
+    swarm.site(CURRENT)("python", "-c", f"{TIED_MODEL}\nsave_first_model(model, {first.name!r}, {founder_share!r})")
+    with local_swarm(first, ["1", "3"], rounds=ROUNDS, min_updates=2, collect_timeout=int(LIMIT), folder=swarm.folder):
+        nodes = [
+            swarm.site(release).start("python", "-c", TIED_MODEL + TIED_TRAINING.format(step=step, share=share))
+            for release, step, share in [(CURRENT, 1, None), ("232e26ef", 3, member_share)]
+        ]
+        for node in nodes:
+            assert f"final weights: {[2.0 * ROUNDS] * 2}" in node.ends()
+
+
+@pytest.mark.long
+@pytest.mark.needs("sandbox")
+@pytest.mark.parametrize("releases", [("232e26ef", CURRENT), (CURRENT, "232e26ef")], ids="+".join)
+def test_releases_train_in_project_folders(swarm, releases):
+    founder, partner = map(swarm.site, releases)
+    founder("new", "north", "--for", "numpy")
+    complete_draft(founder.cd("north"), ROUNDS)
+    node = founder.start("open", "south", "--listen", f"127.0.0.1:{free_ports(1)[0]}")
+    partner("accept", *tickets_of(node, "south"), "--yes", "--folder", "south")
+    partner.cd("south")
+    partner("run", "--listen", "127.0.0.1:0")
+    node.until("The best model is in|Saved the best model to")
+    assert len({(site.folder / "best_model.safetensors").read_bytes() for site in (founder, partner)}) == 1
+    rounds = json.loads(founder("audit", "--json"))["rounds"]
+    assert [sum(update["included"] for update in round_["inputs"]) for round_ in rounds] == [2] * ROUNDS
