@@ -61,17 +61,27 @@ MAX_MEMBERS_LISTED_IN_MESSAGE = 5
 
 
 def describe_awaited_members(view: View, config: Config, me: Address, connected: frozenset[Address]) -> str:
-    """Describe the members for which the round is waiting, or return "" if it is not or if `me` has yet to submit."""
+    """Describe the members for which the round is waiting, or return "" if it is not or if `me` can still submit."""
     own_member = view.member(me)
-    if view.phase is not Phase.COLLECTING or own_member is None or not view.submitted >> own_member.index & 1:
+    if view.phase is not Phase.COLLECTING or own_member is None:
+        return ""
+    if not (view.submitted | view.out) >> own_member.index & 1:
         return ""
     missing = view.wait_for & ~view.submitted
     if missing:
         count, total = missing.bit_count(), view.wait_for.bit_count()
-        return f"{count} of {total} members: {format_members(view, missing, connected)}"
+        return f"{count} of {total} members: {format_members(view, missing, connected | {me})}"
     absent = config.initial_members - view.active.bit_count()
     if view.round == 1 and absent > 0:
         return f"{absent} of {config.initial_members} members to join"
+    shortfall = view.threshold - view.count
+    if shortfall > 0 and (suspended := view.out & ~view.submitted):
+        return (
+            f"{format_members(view, suspended, connected | {me})}, suspended after a failed secure aggregation and "
+            f"allowed to join {format_duration(config.collect_timeout)} after the round began"
+        )
+    if shortfall > 0:
+        return f"{shortfall} more update{'s' * (shortfall > 1)}, because too few members are active"
     return ""
 
 

@@ -22,7 +22,19 @@ def test_who_has_not_joined_yet() -> None:
     view = collecting(1, 1, round=1)
     config = replace(CONFIG, initial_members=3)
     assert describe_awaited_members(view, config, address(0), frozenset()) == "2 of 3 members to join"
-    assert describe_awaited_members(replace(view, round=2), config, address(0), frozenset()) == ""
+    assert describe_awaited_members(replace(view, round=2), config, address(0), frozenset()) == (
+        "1 more update, because too few members are active"
+    )
+
+
+@pytest.mark.parametrize("member", [0, 3])
+def test_all_members_explain_the_wait_for_a_suspended_one(member):
+    view = collecting(4, 0b0111, wait_for=0b0111, out=0b1000, threshold=4)
+    others = frozenset(address(index) for index in range(4) if index != member)
+    assert describe_awaited_members(view, CONFIG, address(member), others) == (
+        f"0x{address(3).hex()}, suspended after a failed secure aggregation and allowed to join 10 min after the round began"
+    )
+    assert describe_awaited_members(replace(view, threshold=3), CONFIG, address(member), others) == ""
 
 
 def test_nobody_is_waited_for() -> None:

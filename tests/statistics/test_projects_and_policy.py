@@ -97,9 +97,9 @@ def store(tmp_path):
     return DocumentStore(Site.open(tmp_path))
 
 
-def draft(store, additions=(), sites=None, name="cohort"):
+def draft(store, additions=(), sites=None, name="cohort", statistics="cohort"):
     """Return the proposal and the program of a cohort study, after appending text to some of its files."""
-    folder = create_study(store, name, sites=sites, dataset=None, source=None, statistics="cohort")
+    folder = create_study(store, name, sites=sites, dataset=None, source=None, statistics=statistics)
     (folder / "program" / "data.toml").write_text(DICTIONARY)
     (folder / "program" / "analysis.toml").write_text("[cohort]\n")
     edit(folder / "draft.toml", "Say here what the members train together", "Count")
@@ -199,6 +199,17 @@ def test_the_policy_leaves_anything_else_to_a_person(store, additions, policy, r
     store.refresh()
     assert study.needs_review
     assert reason in summarize_study(study, None)
+
+
+def test_a_cohort_table_keeps_the_timeout_that_earlier_releases_pre_approve(store):
+    plan, _ = draft(store)
+    assert planned_terms(plan, 4).collect_timeout == 600
+
+
+def test_other_drafts_readmit_a_crashed_site_quickly_and_can_be_pre_approved(store):
+    plan, program = draft(store, statistics="all")
+    assert planned_terms(plan, 4).collect_timeout == 30
+    assert apply_policy(store.site, receive(store, plan, program).id, POLICY, False) == ""
 
 
 def test_the_policy_approves_within_its_monthly_limit(store):

@@ -11,6 +11,7 @@ from swarmp2p.adapters.sandbox.dry_run import PACKAGE_CACHE_DIR, TrainingScriptR
 from swarmp2p.adapters.sandbox.file_trees import remove_tree
 from swarmp2p.adapters.sandbox.requirements import ensure_script_packages_installed
 from swarmp2p.adapters.statistics.drafts import StatisticsScope, statistics_draft_text
+from swarmp2p.adapters.statistics.plan_file import AnalysisFiles
 from swarmp2p.apps.consortium.program_checks import require_runnable_script
 from swarmp2p.apps.consortium.review_approval import ApprovalPrompter, ReviewDocument, ReviewDocumentHistory
 from swarmp2p.apps.studies.documents import (
@@ -116,6 +117,14 @@ def _require_valid_name(kind: str, name: str) -> None:
         )
 
 
+def _is_cohort_table(program: TrainingScriptBundle) -> bool:
+    """Return whether a built-in program computes only a cohort table, which sites may pre-approve."""
+    try:
+        return AnalysisFiles.from_program(program.files).sections == ["cohort"]
+    except ConfigError:  # The proposer can still correct the files of a draft.
+        return False
+
+
 def _link_dataset(site: Site, folder: Path, name: str) -> None:
     """Make the local dataset `name` the `data/` directory of a study."""
     _require_valid_name("dataset", name)
@@ -198,9 +207,12 @@ def create_study(
         draft, plan = short_draft_text(terms, name), plan_text(sites, dataset)
         if statistics is not None:
             program = draft_study_program(ProjectDir(unfinished), program, statistics, report)
-            draft, plan = statistics_draft_text(name), statistics_study_file_text(sites, dataset)
+            draft = statistics_draft_text(name, quick_rejoin=not _is_cohort_table(program))
+            plan = statistics_study_file_text(sites, dataset)
         elif program is not None and is_builtin_statistics(program.files):
-            draft = statistics_draft_text(name, terms.purpose, terms.max_rounds)
+            draft = statistics_draft_text(
+                name, terms.purpose, terms.max_rounds, quick_rejoin=not _is_cohort_table(program)
+            )
             plan = plan if source else statistics_study_file_text(sites, dataset)
         assert program is not None
         program.write(unfinished / TRAINING_SCRIPT_DIR)

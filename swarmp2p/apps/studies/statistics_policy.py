@@ -136,7 +136,7 @@ def _find_objections(study: StudyState, policy: StatisticsPolicy) -> Iterator[st
     require_suitable_study(plan, program)
     terms = planned_terms(plan, len(plan.sites))
     is_standard = plan.chain == "embedded" and plan.tell is None and plan.max_model_size <= MAX_MODEL_SIZE
-    if not is_standard or terms != _standard_terms(program, terms):
+    if not is_standard or terms not in _standard_terms(program, terms):
         yield "its draft.toml or study.toml differs from the standard settings"
     since = time.time() - DAYS_PER_MONTH * SECONDS_PER_DAY
     others = (other for other in list_studies(store) if other.id != study.id)
@@ -157,14 +157,17 @@ def _dictionary_digest(program: TrainingScriptBundle) -> str:
     return hashlib.sha256(program.files[DATA_DICTIONARY_FILE]).hexdigest()
 
 
-def _standard_terms(program: TrainingScriptBundle, proposed: Manifest) -> Manifest:
-    """Return the swarm settings that this release would propose with the name, purpose and sites of `proposed`."""
+def _standard_terms(program: TrainingScriptBundle, proposed: Manifest) -> list[Manifest]:
+    """Return the swarm settings that this release could propose with the name, purpose and sites of `proposed`."""
     with TemporaryDirectory() as directory:
         folder = ProjectDir(Path(directory))
         program.write(folder / TRAINING_SCRIPT_DIR)
-        draft = statistics_draft_text(proposed.name, proposed.purpose)
-        (folder / DRAFT_MANIFEST_FILE).write_text(draft, encoding="utf-8")
-        return parse_manifest(proposed_terms_text(folder, len(proposed.founders)))
+        variants = []
+        for quick_rejoin in (False, True):
+            draft = statistics_draft_text(proposed.name, proposed.purpose, quick_rejoin=quick_rejoin)
+            (folder / DRAFT_MANIFEST_FILE).write_text(draft, encoding="utf-8")
+            variants.append(parse_manifest(proposed_terms_text(folder, len(proposed.founders))))
+        return variants
 
 
 def draft_policy_text(store: DocumentStore, study: StudyState | None) -> str:
