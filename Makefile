@@ -208,7 +208,7 @@ accept-tests: $(VENV) interop-programs $(GETH) $(GETH_DEV) $(EVMD) ## Run the te
 	$(BIN)/python -m pytest tests interop -n auto --dist loadfile -m long $(or $(ARGS),$(addprefix --ignore=,$(MANUAL_TESTS) $(PACKAGING_TESTS)))
 
 accept-manual: $(VENV) $(NODE) $(GETH) $(EVMD) ## Run the code blocks of the manual, in about half an hour
-	$(BIN)/python -m pytest $(MANUAL_TESTS) -n $(CORES) -m "long or not long" $(ARGS)
+	$(BIN)/python -m pytest -rP $(MANUAL_TESTS) -n $(CORES) -m "long or not long" $(ARGS)
 
 accept-loop: $(VENV) $(NODE) ## Test the demo's accuracy and crash recovery, and simulate the protocol; LONG=1 takes hours
 	$(BIN)/python -m interop.acceptance.endurance $(or $(ARGS),$(if $(LONG),,--short))

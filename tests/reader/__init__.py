@@ -13,6 +13,7 @@ What a block is for stands behind the language of its fence, where a rendered pa
     fails               the command ends with an error
     yes                 who is asked says yes; and TICKET is the one printed for the folder's name, or else the last
     later               this is shown by the time that the page ends
+    close               the percentages in this output must be within 15 points of the real ones
     checkout            in the checkout's folder
     picture             a drawing, or a formula; text before the first command is one anyway
     untried             nobody runs it: `tests/test_docs.py` says why

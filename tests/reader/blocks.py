@@ -10,7 +10,7 @@ ROOT = Path(__file__).parents[2]
 """The checkout."""
 LANGUAGES = {"bash", "python", "toml", "text"}
 """Those that are run, read or compared; a block of another one is a file to write."""
-MARKS = {"runs", "after", "stop", "fails", "later", "checkout", "picture", "untried", "yes"}
+MARKS = {"runs", "after", "stop", "fails", "later", "checkout", "picture", "untried", "yes", "close"}
 
 
 @dataclass(frozen=True)

@@ -21,6 +21,10 @@ from tests.reader.terminal import Terminal
 
 PORTS = ("8545", "4001")
 """What pages listen on. Other programs may have these ports, so free ones stand in for them."""
+FIGURE = re.compile(r"\d+\.\d+|\d+%")
+PERCENTAGE = re.compile(r"([\d.]+)%")
+MAX_PERCENTAGE_DIFFERENCE = 15
+"""The tolerance of `close` blocks, which allows for examples with a random initial model."""
 
 Shown: TypeAlias = Callable[[], list[str]]
 """The lines that a block has shown until now."""
@@ -157,20 +161,29 @@ def reader_in(folder: Path) -> Iterator[Reader]:
         reader.close()
 
 
-def missing_line(block: Block, shown: Sequence[str]) -> str | None:
-    """The first line of the page that was not shown, in the page's order."""
+def match_lines(block: Block, shown: Sequence[str]) -> Iterator[tuple[str, str | None]]:
+    """Pair each documented line with the next matching line of the real output, or with `None`."""
     rest = iter(shown)
-    for each in block.body.splitlines():
-        pattern = re.compile(".*".join(map(re.escape, plain(each).split("…"))))
-        if not any(pattern.fullmatch(plain(found)) for found in rest):
-            return each
-    return None
+    for line in block.body.splitlines():
+        pattern = re.compile(".*".join(map(re.escape, plain(line).split("…"))))
+        yield line, next((found for found in rest if pattern.fullmatch(plain(found))), None)
+
+
+def missing_line(block: Block, shown: Sequence[str]) -> str | None:
+    """Return the first documented line that the real output lacks."""
+    return next((line for line, found in match_lines(block, shown) if found is None), None)
 
 
 def compare(block: Block, shown: Sequence[str]) -> None:
-    """Each line that the page shows was shown, in the page's order."""
-    missing = missing_line(block, shown)
-    assert missing is None, f"{block}: {missing!r} was not shown, but:\n" + "\n".join(shown)
+    """Require the documented lines in their order, and print those whose figures differ so that they can be reviewed."""
+    for line, found in match_lines(block, shown):
+        assert found is not None, f"{block}: {line!r} was not shown, but:\n" + "\n".join(shown)
+        difference = f"{block}: documented {line!r}, got {found!r}"
+        if not {*FIGURE.findall(line)} <= {*FIGURE.findall(found)}:
+            print(difference)
+        if "close" in block.marks:
+            for documented, real in zip(PERCENTAGE.findall(line), PERCENTAGE.findall(found), strict=True):
+                assert abs(float(documented) - float(real)) <= MAX_PERCENTAGE_DIFFERENCE, difference
 
 
 def plain(line: str) -> str:
