@@ -128,7 +128,17 @@ def test_a_regression_equals_statsmodels_although_a_service_is_killed(consortium
     consortium.approve("risk", [hungary, zurich, long_beach])
     run = zurich.study_dir("risk") / "runs" / "main"
     log = run / "me" / "node.log"
-    consortium.wait(lambda: log.exists() and re.search(r"round number \d+ merged", log.read_text()))
+
+    # Zurich first crashes between joining a round and masking its update, for which the contract suspends it.
+    consortium.wait((long_beach.folder / log.relative_to(zurich.folder)).exists)
+    long_beach.kill_service()
+    consortium.wait(lambda: log.exists() and "Round 1 is still waiting" in log.read_text())
+    zurich.kill_service()
+    zurich.serve()
+    long_beach.serve()
+    consortium.wait(lambda: re.search(r"round number \d+ merged", log.read_text()))
+    assert "suspended after a failed secure aggregation" in log.read_text()
+
     zurich.kill_service()
     assert not (run / "best_model.safetensors").exists(), "The service was killed too late."
     zurich.serve()
