@@ -130,7 +130,7 @@ def test_a_regression_equals_statsmodels_although_a_service_is_killed(consortium
     log = run / "me" / "node.log"
 
     # Zurich first crashes between joining a round and masking its update, for which the contract suspends it.
-    consortium.wait((long_beach.folder / log.relative_to(zurich.folder)).exists)
+    long_beach.service.until("risk/main: Training")
     long_beach.kill_service()
     consortium.wait(lambda: log.exists() and "Round 1 is still waiting" in log.read_text())
     zurich.kill_service()
