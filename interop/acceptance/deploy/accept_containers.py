@@ -53,10 +53,20 @@ class ComposeSite:
         line = line.replace("podman-compose run", "podman-compose run -T")  # The tests have no terminal.
         return self.podman.start(["bash", "-c", line], self.folder, given, SWARMP2P_PORT=str(self.port))
 
+    def run_to_end(self, line, given):
+        """Wait until a command's container is gone, as a person does before typing the next command."""
+        command = self.start(line, given)
+        command.process.wait(LIMIT)
+        return command
+
+    def describe(self):
+        state = self.podman("container", "inspect", "--format", "{{.RestartCount}} {{json .State}}", self.container)
+        return f"Restarts and state of {self.container}: {state}{self.podman('logs', self.container)}"
+
     def wait_for_health(self):
         deadline = time.monotonic() + LIMIT
         while self.start(f"podman healthcheck run {self.container}").process.wait():
-            assert time.monotonic() < deadline, self.podman("logs", self.container)
+            assert time.monotonic() < deadline, self.describe()
 
 
 def test_the_image_has_no_compiler_and_no_root_user(podman):
@@ -83,9 +93,9 @@ def test_two_members_train(podman, tmp_path):
     opened = north.start(FOUND[1].replace("HOST:4001", address))
     (ticket,) = tickets_of(opened, "south")
     accept = JOIN[0].replace("TICKET", ticket)
-    assert "data/" in south.start(accept, "y\n").until(r"(?s)FAIL.*")[0]
+    assert "data/" in south.run_to_end(accept, "y\n").until(r"(?s)FAIL.*")[0]
     south.start("ln -s /data/patients.csv site/project/data/").ends()
-    south.start(accept, "y\n").until("To start training")
+    south.run_to_end(accept, "y\n").until("To start training")
 
     # While the founder is suspended, the swarm cannot finish, and its blockchain does not answer.
     founder = podman("ps", "--quiet", "--filter", "name=north_node_tmp").strip()
@@ -101,7 +111,10 @@ def test_two_members_train(podman, tmp_path):
     for pid in suspended:
         os.kill(pid, signal.SIGCONT)
 
-    opened.until("Saved the best model")
+    try:
+        opened.until("Saved the best model")
+    finally:
+        print(south.describe())
     logs = podman.start(
         ["bash", "-c", f"until podman logs {south.container} 2>&1 | grep 'Saved the best'; do sleep 1; done"]
     )
