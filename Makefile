@@ -218,7 +218,7 @@ accept-merge: $(VENV) ## Check that merges are bit-identical across NumPy versio
 
 accept-control: $(NODE) ## Check the contracts with Slither, invariant tests and sampled mutants; LONG=1 takes hours
 	cd contracts && npm run --silent slither
-	cd contracts && npm run --silent $(if $(LONG),accept,accept-short)
+	cd contracts && INVARIANT_PROFILE=$(if $(LONG),accept,short) npm run --silent accept
 	cd contracts && npm run --silent mutants $(if $(LONG),,-- --sample)
 	$(if $(LONG),cd contracts && npm run --silent coverage)
 
