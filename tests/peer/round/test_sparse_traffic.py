@@ -1,5 +1,7 @@
 """Tests of whole swarms with `wire=topk`, which sends updates and merged models sparsely."""
 
+import math
+from collections import defaultdict
 from pathlib import Path
 from typing import Any
 
@@ -12,7 +14,11 @@ from swarmp2p.common.home import Home
 from swarmp2p.control.admin.founding import complete_draft_manifest, store_initial_model_and_terms_file
 from swarmp2p.core.config import Knobs
 from swarmp2p.core.errors import ConfigError
+from swarmp2p.dataplane.content.exchange.client import ChunkDownloadScheduler
 from swarmp2p.ml.merge.tensors import write_weights
+from swarmp2p.peer import prefetch
+from swarmp2p.peer.round.assemble import ModelAssembler
+from swarmp2p.peer.round.transactions import TransactionSender
 from swarmp2p.testing.local_swarm import local_draft
 from swarmp2p.testing.memory_swarm import open_memory_swarm
 
@@ -45,6 +51,34 @@ class RandomWalk:
         self.weights = {"w": np.array(weights["w"])}
 
 
+@pytest.fixture
+def uninterrupted_downloads(monkeypatch):
+    """Make the traffic independent of scheduling.
+
+    A member requests chunks again if they are overdue, or if the round ends while they are in flight. The test's model
+    fits into one request, so either event would count it twice.
+    """
+    finish_if_complete, finalize = ModelAssembler._finish_if_complete, TransactionSender.finalize
+    holders, held_by_all = defaultdict(set), defaultdict(trio.Event)
+
+    async def record_holder(self, current, excluded, slices, digest):
+        await finish_if_complete(self, current, excluded, slices, digest)
+        if self._ctx.content.has(digest):
+            holders[current.round].add(self._ctx.store.me)
+        if len(holders[current.round]) == len(NAMES):
+            held_by_all[current.round].set()
+
+    async def finalize_after_downloads(self, action):
+        await held_by_all[action.round].wait()
+        await finalize(self, action)
+
+    monkeypatch.setattr(ModelAssembler, "_finish_if_complete", record_holder)
+    monkeypatch.setattr(TransactionSender, "finalize", finalize_after_downloads)
+    monkeypatch.setattr(ChunkDownloadScheduler, "_pick_overdue", lambda *_: [])
+    monkeypatch.setattr(prefetch, "DOWNLOAD_STALL_TIMEOUT", math.inf)
+
+
+@pytest.mark.usefixtures("uninterrupted_downloads")
 @pytest.mark.parametrize("leaders", [1, 16])
 async def test_no_member_receives_more_than_four_percent_of_the_model(tmp_path: Path, leaders: int) -> None:
     learners, received = {name: RandomWalk(member) for member, name in enumerate(NAMES)}, dict[str, int]()
