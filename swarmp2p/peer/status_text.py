@@ -70,7 +70,7 @@ def describe_awaited_members(view: View, config: Config, me: Address, connected:
     missing = view.wait_for & ~view.submitted
     if missing:
         count, total = missing.bit_count(), view.wait_for.bit_count()
-        return f"{count} of {total} members: {format_members(view, missing, connected | {me})}"
+        return f"{count} of {total} members: {format_members(view, missing, connected)}"
     absent = config.initial_members - view.active.bit_count()
     if view.round == 1 and absent > 0:
         return f"{absent} of {config.initial_members} members to join"
