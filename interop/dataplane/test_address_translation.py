@@ -17,7 +17,6 @@ from pathlib import Path
 
 import pytest
 
-from interop.support.mean_learner import SIZE
 from interop.support.namespaces import Namespace, require_tools
 
 PORT, ROUNDS = 4001, 6
@@ -29,9 +28,25 @@ ADDRESSES = {
     "carol": f"--listen {OUTSIDE}:{PORT}",
 }
 
+SIZE = 196_000
+"""The number of float32 weights. With three chunks, every member merges an equal slice, whoever is elected first."""
+
+LEARNER = f"""
+import numpy as np
+from interop.support.mean_learner import MeanLearner
+
+def genesis():  # Random weights keep compression from hiding the traffic.
+    return dict(mean=np.random.default_rng(0).standard_normal({SIZE}, np.float32))
+
+class Learner(MeanLearner):
+    def __init__(self):
+        super().__init__()
+        self.weights = genesis()
+"""
+
 FOUND = f"""
 from pathlib import Path
-from interop.support.mean_learner import genesis
+from learner import genesis
 from swarmp2p.testing.local_swarm import local_swarm
 options = dict(folder=Path("."), rpc="http://{OUTSIDE}:8545", grace=30)
 with local_swarm(genesis(), {list(ADDRESSES)}, rounds={ROUNDS}, **options):
@@ -97,13 +112,14 @@ def test_both_take_part_and_serve_content_over_tls(hosts: dict[str, Namespace], 
     while not (tmp_path / "chain.log").read_text().endswith("\n"):
         assert chain.poll() is None
         time.sleep(0.05)
+    (tmp_path / "learner.py").write_text(LEARNER)
     (tmp_path / "found.py").write_text(FOUND)
     founding = hosts["carol"].start(f"{sys.executable} found.py", tmp_path, "founding.log")
     assert founding.wait(60) == 0, (tmp_path / "founding.log").read_text()
 
     members = {}
     for number, (name, where) in enumerate(ADDRESSES.items()):
-        run = f"{sys.executable} -m swarmp2p run swarm.toml interop.support.mean_learner:MeanLearner {where}"
+        run = f"{sys.executable} -m swarmp2p run swarm.toml learner:Learner {where}"
         run += f" --home {name} --invitation {name}.invitation.json"
         named = f"unshare --mount sh -c 'mount --bind hosts /etc/hosts && exec {run}'"
         members[name] = hosts[name].start(named, tmp_path, f"{name}.log", DATUM=str(number))

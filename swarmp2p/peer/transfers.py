@@ -85,7 +85,12 @@ class TlsConnectionManager:
         self.server.connection_rate = self.relay.connection_rate = host.connection_rate
         router = ProxyAndRelayRouter(host, pins, self.relay, partial(self.server.handle_connection, relayed=True))
         host.set_fallback_router(router)
-        self.links = TlsConnectionPool(pins, self._exchange_greetings, find_routes=router.content_routes)
+        self.links = TlsConnectionPool(
+            pins,
+            self._exchange_greetings,
+            find_routes=router.content_routes,
+            can_greet=lambda peer: peer in host.connected(),
+        )
         self.on_message: MemberMessageHandler | None = None
         """The handler for direct messages from members, or None if none is registered yet."""
         for protocol in (TLS_ENDPOINT_PROTOCOL_ID, TLS_HOSTNAMES_PROTOCOL_ID):

@@ -54,8 +54,8 @@ class Node:
 
 
 @asynccontextmanager
-async def pair(folder: Path, *announce: str) -> AsyncIterator[tuple[Node, Node]]:
-    """Two connected members; the first announces these addresses."""
+async def pair(folder: Path, *announce: str, connected: bool = True) -> AsyncIterator[tuple[Node, Node]]:
+    """Run two members, of which the first announces the given addresses."""
     with trio.fail_after(30):
         async with AsyncExitStack() as stack:
             nodes = []
@@ -70,10 +70,23 @@ async def pair(folder: Path, *announce: str) -> AsyncIterator[tuple[Node, Node]]
             members = frozenset([a.host.address, b.host.address])
             a.tls.set_members(members)
             b.tls.set_members(members)
-            a.host.know(b.host.multiaddrs())
-            await a.host.wait_connected([b.host.address])
-            await b.host.wait_connected([a.host.address])
+            if connected:
+                await connect(a, b)
             yield a, b
+
+
+async def connect(a, b):
+    a.host.know(b.host.multiaddrs())
+    await a.host.wait_connected([b.host.address])
+    await b.host.wait_connected([a.host.address])
+
+
+async def test_tls_is_used_as_soon_as_a_missing_member_connects(tmp_path):
+    async with pair(tmp_path, connected=False) as (a, b):
+        a.tls.links._clock = lambda: 0.0  # A backoff would never expire.
+        assert not await a.fetches_from(b)
+        await connect(a, b)
+        assert await a.fetches_from(b)
 
 
 async def test_both_share_a_port(tmp_path: Path) -> None:

@@ -146,8 +146,7 @@ MIN_REDIAL_DELAY, MAX_REDIAL_DELAY = 1.0, 8.0
 
 In the meantime, the member is reached over libp2p streams. At startup it may just not know yet that this peer is a
 member, and later its link may have been down briefly. Longer delays would save little: an attempt costs one exchange of
-endpoints over libp2p, or nothing while libp2p has no connection either, and callers do not wait for an attempt that is
-likely to fail.
+endpoints over libp2p, and callers do not wait for an attempt that is likely to fail.
 """
 SLOW_DIAL_FAILURE_SECONDS = 1.0
 """Seconds that a failed dial must take for callers not to wait for the next one.
@@ -259,6 +258,7 @@ class TlsConnectionPool:
         threads: The maximum number of request-response exchanges that run at the same time.
         clock: A monotonic clock in seconds.
         find_routes: Lists the routes to a member's addresses. Several are tried in parallel if the first is slow.
+        can_greet: Returns whether a member is connected, so that it can be asked for its endpoint.
     """
 
     def __init__(
@@ -269,10 +269,12 @@ class TlsConnectionPool:
         threads: int = 64,
         clock: Callable[[], float] = time.monotonic,
         find_routes: SocketDialerFinder = direct_tcp_dialers,
+        can_greet: Callable[[Address], bool] = lambda peer: True,
     ) -> None:
         self._clock = clock
         self._pins = pins
         self._greet = greet
+        self._can_greet = can_greet
         self._find_routes = find_routes
         self.threads = trio.CapacityLimiter(threads)
         self._endpoints: dict[Address, Endpoint] = {}
@@ -297,6 +299,9 @@ class TlsConnectionPool:
         while (connection := self._pop_idle(peer)) is None:
             if attempt is None or attempt.succeeded:  # If the attempt succeeded, another task has taken its connection.
                 if self._closed or self._is_backing_off(peer):
+                    return None
+                # An attempt would fail, and its backoff would delay TLS after the member has connected.
+                if peer not in self._endpoints and not self._can_greet(peer):
                     return None
                 if (
                     for_message and self._messages_in_flight[peer]
