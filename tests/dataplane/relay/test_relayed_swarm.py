@@ -89,6 +89,7 @@ async def test_members_that_nobody_can_dial_train_together_and_the_relay_reads_n
             async with SwarmPeer.open(manifest, learner=learner, weight=10, **options) as peer:
                 async for round_ in peer.rounds():
                     merged[name].append((str(round_.merged), round_.included))
+            weights.add(learner.mean[:16].tobytes())
 
         with trio.fail_after(120):
             async with trio.open_nursery() as nursery:
