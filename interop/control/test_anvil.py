@@ -72,7 +72,7 @@ async def test_a_swarm_with_and_without_fees(tmp_path: Path, monkeypatch: pytest
 async def test_deadlines_pass_without_blocks(tmp_path: Path, block_time: float | None) -> None:
     """One member sends nothing, and for a while nobody does: the time of the latest block stands still, and the others
     have to extend the round by their own clocks. So, too, with an interval."""
-    settings = {"collect_timeout": 3, "grace": 1}
+    settings = {"collect_timeout": 3, "grace": 1, "min_updates": 3}
     async with open_anvil_swarm(tmp_path, rounds=4, block_time=block_time, **settings) as swarm:
         missing = swarm.learners["dave"]
         missing.hold_at = 2

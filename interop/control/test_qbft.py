@@ -62,7 +62,7 @@ async def test_deadlines_pass_between_empty_blocks(tmp_path: Path) -> None:
     """One member sends nothing, so there is no block for a minute, and the others go on long before."""
     async with (
         qbft_chain() as node,
-        peers_on(node.url, tmp_path, rounds=3, collect_timeout=6, grace=2) as swarm,
+        peers_on(node.url, tmp_path, rounds=3, collect_timeout=6, grace=2, min_updates=3) as swarm,
     ):
         missing = swarm.learners[NAMES[-1]]
         missing.hold_at = 2

@@ -58,7 +58,7 @@ async def reorganise(swarm: Peers, first: int, *, shorter: bool = False) -> None
 async def test_submissions_are_reorganised_away(tmp_path: Path, shorter: bool) -> None:
     """Shorter: the blocks are gone without others in their place, on a chain that makes none without transactions."""
     block_time = None if shorter else DEFAULT_BLOCK_TIME
-    async with open_anvil_swarm(tmp_path, rounds=ROUNDS, block_time=block_time) as swarm:
+    async with open_anvil_swarm(tmp_path, rounds=ROUNDS, block_time=block_time, min_updates=4) as swarm:
         slow = swarm.learners["dave"]
         slow.hold_at = HIT
         with trio.fail_after(90):

@@ -45,10 +45,12 @@ class Learner(MeanLearner):
 """
 
 FOUND = f"""
+from dataclasses import replace
 from pathlib import Path
 from learner import genesis
-from swarmp2p.testing.local_swarm import local_swarm
-options = dict(folder=Path("."), rpc="http://{OUTSIDE}:8545", grace=30)
+from swarmp2p.testing.local_swarm import LOCAL_KNOBS, local_swarm
+knobs = replace(LOCAL_KNOBS, fetch_timeout=60.0, leader_timeout=60.0)  # Wait until all members are connected.
+options = dict(folder=Path("."), rpc="http://{OUTSIDE}:8545", grace=30, knobs=knobs)
 with local_swarm(genesis(), {list(ADDRESSES)}, rounds={ROUNDS}, **options):
     pass
 """

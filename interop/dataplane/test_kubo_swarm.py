@@ -9,6 +9,7 @@ from pathlib import Path
 
 import trio
 
+from interop.support.held_round import HELD_ROUND, hold_file
 from interop.support.kubo_node import KuboNode, kubo_node, needs_kubo
 from interop.support.mean_learner import genesis
 from interop.support.organisations import Organisation, swarmp2p
@@ -24,12 +25,12 @@ pytestmark = needs_kubo
 
 WITH_KUBO, WITHOUT = ("alice", "bob"), ("carol", "dave")
 NAMES = (*WITH_KUBO, *WITHOUT)
-ROUNDS, KILLED_IN = 6, 3
+ROUNDS = 6
 LIMIT = 180.0
 
 
 @contextlib.contextmanager
-def peers(swarm: LocalSwarm, nodes: dict[str, KuboNode]) -> Iterator[dict[str, Organisation]]:
+def peers(swarm: LocalSwarm, nodes: dict[str, KuboNode], held_phase: Phase) -> Iterator[dict[str, Organisation]]:
     """All members, running; those with a node have it hold their models."""
     found: dict[str, Organisation] = {}
     try:
@@ -38,10 +39,11 @@ def peers(swarm: LocalSwarm, nodes: dict[str, KuboNode]) -> Iterator[dict[str, O
             one.folder.mkdir()
             (one.folder / "home").symlink_to(swarm.home(name))
             one.manifest.write_text(swarm.manifest.read_text())
+            hold_file(one.manifest, held_phase).touch()
             options = ["--invitation", swarm.invitation(name), "--export", one.folder / "best.safetensors"]
             if name in nodes:
                 options += ["--ipfs", nodes[name].api]
-            one.start("interop.support.mean_learner:MeanLearner", float(number), *options)
+            one.start("interop.support.held_round:HeldLearner", float(number), *options)
         yield found
     finally:
         for one in found.values():
@@ -70,13 +72,23 @@ def check_swarm_with_dying_nodes(folder: Path, phase: Phase, how: signal.Signals
         nodes = {name: stack.enter_context(kubo_node(folder / f"kubo-{name}")) for name in WITH_KUBO}
         knobs = replace(LOCAL_KNOBS, keep_rounds=ROUNDS)
         swarm = stack.enter_context(
-            local_swarm(genesis(), NAMES, rounds=ROUNDS, folder=folder / "swarm", knobs=knobs, public=True)
+            local_swarm(
+                genesis(),
+                NAMES,
+                rounds=ROUNDS,
+                folder=folder / "swarm",
+                knobs=knobs,
+                public=True,
+                min_updates=len(NAMES),
+            )
         )
-        running = stack.enter_context(peers(swarm, nodes))
-        seen = wait_for(swarm, phase, KILLED_IN)
-        assert (seen.round, seen.phase) == (KILLED_IN, phase)
+        running = stack.enter_context(peers(swarm, nodes, phase))
+        seen = wait_for(swarm, phase, HELD_ROUND)
+        assert (seen.round, seen.phase) == (HELD_ROUND, phase)
         for node in nodes.values():
             node.stop(how)
+        for member in running.values():
+            hold_file(member.manifest, phase).unlink()
         for node in nodes.values():
             node.start()
         check_ended(swarm, running, nodes)

@@ -5,6 +5,7 @@ The archive holds the folders of a founder and a partner that were stopped durin
 
 import json
 import shutil
+import signal
 import sys
 import tarfile
 import tempfile
@@ -79,6 +80,7 @@ def without_owner(entry: tarfile.TarInfo) -> tarfile.TarInfo:
 
 def main(commit: str) -> None:
     require_tools()
+    signal.signal(signal.SIGINT, signal.default_int_handler)  # The nodes of a background job would ignore Ctrl-C.
     with tempfile.TemporaryDirectory() as temporary, checkout(commit) as code:
         disks = Path(temporary, "disks")
         (disks / "mail").mkdir(parents=True)

@@ -131,7 +131,9 @@ def test_a_swarm_learns_what_one_of_numpy_learns(tmp_path: Path, chain_url: str)
     for train in (with_torch, with_numpy):
         first, end = {"weight": np.zeros((1, 3)), "bias": np.zeros(1)}, {}
         folder = tmp_path / train.__name__
-        with local_swarm(first, NAMES, rounds=4, sync_interval=5, folder=folder, rpc=chain_url) as swarm:
+        with local_swarm(
+            first, NAMES, rounds=4, sync_interval=5, folder=folder, rpc=chain_url, min_updates=len(NAMES)
+        ) as swarm:
 
             def run(name: str, train: Any = train, end: Any = end, swarm: LocalSwarm = swarm) -> None:
                 end[name] = train(swarm, name, NAMES.index(name))

@@ -78,7 +78,9 @@ def test_members_that_miss_rounds_have_one_model() -> None:
 
 async def test_a_swarm_collects_trees(tmp_path: Path) -> None:
     learners = {name: learner(place) for place, name in enumerate(("alice", "bob", "carol"))}
-    async with open_memory_swarm(learner(0).get_weights(), list(learners), rounds=4, folder=tmp_path) as swarm:
+    async with open_memory_swarm(
+        learner(0).get_weights(), list(learners), rounds=4, folder=tmp_path, min_updates=MEMBERS
+    ) as swarm:
         await run_all(swarm, learners)
     said = [margin(each.booster) for each in learners.values()]
     np.testing.assert_array_equal(said[0], said[1])

@@ -196,7 +196,7 @@ async def test_the_only_node_dies_and_returns(tmp_path: Path) -> None:
     """In the middle of a round, while all peers notice; nobody needs to tell them."""
     async with trio.open_nursery() as nursery:
         chain = Restartable(nursery, tmp_path / "chain")
-        async with peers_on(await chain.start(), tmp_path, rounds=ROUNDS) as swarm:
+        async with peers_on(await chain.start(), tmp_path, rounds=ROUNDS, min_updates=3) as swarm:
             slow = swarm.learners["dave"]
             slow.hold_at = 2
             with trio.fail_after(60):

@@ -20,7 +20,7 @@ from swarmp2p.dataplane.content.exchange.tls import SecureStream
 from swarmp2p.dataplane.relay import server as relay
 from swarmp2p.dataplane.relay import stream_splicing
 from swarmp2p.peer.relay_node import open_relay
-from swarmp2p.testing.local_swarm import LocalSwarm, local_swarm
+from swarmp2p.testing.local_swarm import LOCAL_KNOBS, LocalSwarm, local_swarm
 from tests.peer.test_swarm import Average
 
 NAMES = ("alice", "bob", "carol")
@@ -39,7 +39,8 @@ def closed_ports() -> Iterator[list[int]]:
 
 @pytest.fixture
 def swarm() -> Iterator[LocalSwarm]:
-    with local_swarm({"mean": np.zeros(SIZE, np.float32)}, NAMES, rounds=ROUNDS) as swarm:
+    wait_for_all = {"min_updates": len(NAMES), "knobs": replace(LOCAL_KNOBS, fetch_timeout=60.0)}
+    with local_swarm({"mean": np.zeros(SIZE, np.float32)}, NAMES, rounds=ROUNDS, **wait_for_all) as swarm:
         yield swarm
 
 

@@ -52,7 +52,12 @@ class RandomWalk:
 
 
 @pytest.fixture
-def uninterrupted_downloads(monkeypatch):
+def no_hedged_requests(monkeypatch):
+    monkeypatch.setattr(ChunkDownloadScheduler, "_pick_overdue", lambda *_: [])
+
+
+@pytest.fixture
+def uninterrupted_downloads(monkeypatch, no_hedged_requests):
     """Make the traffic independent of scheduling.
 
     A member requests chunks again if they are overdue, or if the round ends while they are in flight. The test's model
@@ -74,7 +79,6 @@ def uninterrupted_downloads(monkeypatch):
 
     monkeypatch.setattr(ModelAssembler, "_finish_if_complete", record_holder)
     monkeypatch.setattr(TransactionSender, "finalize", finalize_after_downloads)
-    monkeypatch.setattr(ChunkDownloadScheduler, "_pick_overdue", lambda *_: [])
     monkeypatch.setattr(prefetch, "DOWNLOAD_STALL_TIMEOUT", math.inf)
 
 
@@ -120,6 +124,7 @@ async def test_no_member_receives_more_than_four_percent_of_the_model(tmp_path: 
     )
 
 
+@pytest.mark.usefixtures("no_hedged_requests")
 @pytest.mark.parametrize(("wire", "max_share"), [("topk", 0.04), ("int4", 0.14)])
 async def test_a_member_that_missed_the_merge_receives_only_the_difference(tmp_path, wire, max_share):
     options = {"real_layers": True, "rule": f"weighted_mean;wire={wire}", "min_updates": 2, "collect_timeout": 2}
