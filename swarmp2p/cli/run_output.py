@@ -17,7 +17,7 @@ import trio
 
 from swarmp2p.adapters.sandbox.untrusted_output import prefix_script_metric_names
 from swarmp2p.apps.dashboard.member_names import names_file, read_names
-from swarmp2p.common.terminal import escape_control_characters
+from swarmp2p.common.terminal import escape_control_characters, print_lines
 from swarmp2p.core.errors import ConfigError, SwarmError
 from swarmp2p.peer import Status
 from swarmp2p.peer.status_text import ACTION_DESCRIPTIONS, format_duration
@@ -368,15 +368,15 @@ class PlainTextRunOutput:
     def emit(self, kind: str, **data: Any) -> None:
         """Output a machine-readable event of the given kind with its fields."""
         fields = (f"{name} {value}" for name, value in data.items() if value is not None)
-        print(escape_control_characters(" ".join([kind, *fields])), flush=True)
+        print_lines(escape_control_characters(" ".join([kind, *fields])))
 
     def print_message(self, text: str) -> None:
         """Output a message that is meant for people."""
-        print(escape_control_characters(text), flush=True)
+        print_lines(escape_control_characters(text))
 
     def on_script_output(self, line: str) -> None:
         """Output a line that the member's training script has printed."""
-        print(line, file=sys.stderr, flush=True)
+        print_lines(line, file=sys.stderr)
 
     def on_merged(self, round_: "Round", **extra_fields: Any) -> None:
         """Report that the peer has loaded the merged model of a round."""
@@ -394,8 +394,7 @@ class JsonRunOutput(PlainTextRunOutput):
     """The `--json` output format, which prints one JSON object per event."""
 
     def emit(self, kind: str, **data: Any) -> None:
-        # Write the line in one piece, because several threads emit events.
-        print(json.dumps({"kind": kind, **data}) + "\n", end="", flush=True)
+        print_lines(json.dumps({"kind": kind, **data}))
 
     def print_message(self, text: str) -> None:
         self.emit("told", text=text)
@@ -509,7 +508,7 @@ class LiveTerminalOutput(PlainTextRunOutput):
 
     def _print(self, text: str) -> None:
         for line in text.splitlines():
-            print(self._style.with_timestamp(time.time(), line))
+            print_lines(self._style.with_timestamp(time.time(), line), flush=False)
 
     def on_merged(self, round_: "Round", **extra_fields: Any) -> None:
         metric_spec = self._terms.metric

@@ -1,6 +1,7 @@
-"""Escaping for text that other parties wrote, so that it cannot control the terminal on which it is printed."""
+"""Safe terminal output: other parties' text cannot control the terminal, and concurrent lines do not run together."""
 
 import re
+from typing import TextIO
 
 _CONTROL_CHARACTERS = re.compile("[\x00-\x08\x0b-\x1f\x7f-\x9f\u061c\u200e\u200f\u2028-\u202e\u2066-\u2069]")
 """C0 and C1 controls except tab and line feed, line separators, and the marks that change the direction of text."""
@@ -16,3 +17,11 @@ def escape_to_single_line(text: str) -> str:
     output.
     """
     return escape_control_characters(text).replace("\n", "\\n")
+
+
+def print_lines(*lines: str, file: TextIO | None = None, flush: bool = True) -> None:
+    """Print `lines` with a single write.
+
+    `print` writes the line break separately, so another thread's output can end up on the same line.
+    """
+    print("".join(f"{line}\n" for line in lines), end="", file=file, flush=flush)

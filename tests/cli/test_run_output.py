@@ -155,3 +155,17 @@ def test_which_it_is(
             create_run_output(log, as_json=as_json, manifest=manifest)
     else:
         assert type(create_run_output(log, as_json=as_json, manifest=manifest)) is chosen
+
+
+@pytest.mark.parametrize("output_class", [PlainTextRunOutput, JsonRunOutput])
+def test_each_line_is_one_write_so_that_threads_cannot_join_lines(monkeypatch, output_class):
+    writes = []
+    stream = SimpleNamespace(write=writes.append, flush=lambda: None)
+    with monkeypatch.context() as patch:
+        patch.setattr(sys, "stdout", stream)
+        patch.setattr(sys, "stderr", stream)
+        output = output_class()
+        output.emit("round", number=1)
+        output.print_message("Saved the model.")
+        output.on_script_output("[script] loss 0.1")
+    assert [text[-1] for text in writes if text] == ["\n"] * 3

@@ -61,6 +61,7 @@ from swarmp2p.common.project_dir import (
 from swarmp2p.common.statistics_program import is_statistics_project, runs_statistics, statistics_merge_rule
 from swarmp2p.common.study_parameters import load_script_parameters
 from swarmp2p.common.study_run import StudyRunSettings
+from swarmp2p.common.terminal import print_lines
 from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.control.terms.manifest_file import load_draft, load_manifest, render
 from swarmp2p.control.terms.program_bundle import TrainingScriptBundle
@@ -160,7 +161,7 @@ def render_manifest_toml_for_script(terms: Manifest) -> str:
 
 def print_to_stderr(line: str) -> None:
     """Print a line to standard error and flush it."""
-    print(line, file=sys.stderr, flush=True)
+    print_lines(line, file=sys.stderr)
 
 
 @dataclass(frozen=True, slots=True)
@@ -456,7 +457,7 @@ def train_local_only_baseline(
 
     def report_round(simulated: SimulatedRound) -> None:
         learner.queue_round(_summarize_simulated_round(simulated, terms))
-        print(_with_metrics_formatted_for_display(simulated, terms).line(head=simulated.number == 1), flush=True)
+        print_lines(_with_metrics_formatted_for_display(simulated, terms).line(head=simulated.number == 1))
 
     history = simulate(
         lambda: learner, members=1, rounds=terms.max_rounds, sync_interval=terms.sync_interval, on_round=report_round
@@ -466,7 +467,7 @@ def train_local_only_baseline(
     save_command_state(home / BASELINE_METRICS_FILE, {"metrics": metrics})
     name = terms.metric.name
     metric_note = f" The model's {name} is {metrics[name]:.3g}." if name in metrics else ""
-    print(
+    print_lines(
         f"Trained a baseline model on local data only, and saved it to "
         f"{os.path.relpath(folder / BASELINE_MODEL_FILE)}.{metric_note}"
     )

@@ -31,6 +31,7 @@ from swarmp2p.adapters.sandbox.site_settings import APPTAINER, read_local_sandbo
 from swarmp2p.adapters.sandbox.supervisor import LimitViolation, Sandbox
 from swarmp2p.adapters.sandbox.untrusted_output import SCRIPT_OUTPUT_PREFIX, prefixed_script_output_lines, sanitize_line
 from swarmp2p.common.project_dir import DATA_DIR, PEER_HOME_DIR, RESULTS_DIR, TRAINING_SCRIPT_DIR, ProjectDir
+from swarmp2p.common.terminal import print_lines
 
 SANDBOX_RESULTS_COPIES_DIR = "output"
 """The directory in a home that holds the private copies of results/."""
@@ -330,7 +331,7 @@ class ReportingScriptChannel(TrainingScriptIpcChannel):
                 for line in prefixed_script_output_lines(text):
                     self._config.say(line)
             elif self._config.warns and text.startswith("WARNING: "):
-                print(*prefixed_script_output_lines(text), sep="\n", file=sys.stderr, flush=True)
+                print_lines(*prefixed_script_output_lines(text), file=sys.stderr)
 
     def _explain_exit(self, ending: ScriptExit) -> ScriptFailure:
         code, failure = ending.code, self.failure
@@ -344,9 +345,7 @@ class ReportingScriptChannel(TrainingScriptIpcChannel):
         if failure is not None and not failure.retryable:
             return failure
         if self._config.say is None and self._recent_output:
-            print(
-                *prefixed_script_output_lines("\n".join([*self._recent_output])), sep="\n", file=sys.stderr, flush=True
-            )
+            print_lines(*prefixed_script_output_lines("\n".join([*self._recent_output])), file=sys.stderr)
         if failure is not None:
             return failure
         if not code:

@@ -15,6 +15,7 @@ import trio
 
 from swarmp2p import SwarmError, SwarmPeer
 from swarmp2p.apps.demo.data import DigitImageDataset, held_out_dataset_path, training_data_path
+from swarmp2p.common.terminal import print_lines
 
 
 async def run_peer(config: dict[str, Any]) -> None:
@@ -45,12 +46,12 @@ async def run_peer(config: dict[str, Any]) -> None:
 async def print_peer_events(peer: SwarmPeer) -> None:
     """Print each of the peer's events as a JSON line."""
     async for event in peer.events():
-        print(json.dumps({"kind": event.kind, "time": event.time, "round": event.round, **event.data}), flush=True)
+        print_lines(json.dumps({"kind": event.kind, "time": event.time, "round": event.round, **event.data}))
 
 
 def print_event(kind: str, **data: Any) -> None:
     """Print one of the demo's own events as a JSON line."""
-    print(json.dumps({"kind": kind, "time": time.time(), **data}), flush=True)
+    print_lines(json.dumps({"kind": kind, "time": time.time(), **data}))
 
 
 def make_self_kill_hook(instruction: dict[str, Any] | None) -> Callable[[str, int, int | None], None]:
