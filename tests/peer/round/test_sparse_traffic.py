@@ -17,7 +17,6 @@ from swarmp2p.core.errors import ConfigError
 from swarmp2p.dataplane.content.exchange.client import ChunkDownloadScheduler
 from swarmp2p.ml.merge.tensors import write_weights
 from swarmp2p.peer import prefetch
-from swarmp2p.peer.round.assemble import ModelAssembler
 from swarmp2p.peer.round.transactions import TransactionSender
 from swarmp2p.testing.local_swarm import local_draft
 from swarmp2p.testing.memory_swarm import open_memory_swarm
@@ -63,21 +62,19 @@ def uninterrupted_downloads(monkeypatch, no_hedged_requests):
     A member requests chunks again if they are overdue, or if the round ends while they are in flight. The test's model
     fits into one request, so either event would count it twice.
     """
-    finish_if_complete, finalize = ModelAssembler._finish_if_complete, TransactionSender.finalize
+    finalize = TransactionSender.finalize
     holders, held_by_all = defaultdict(set), defaultdict(trio.Event)
 
-    async def record_holder(self, current, excluded, slices, digest):
-        await finish_if_complete(self, current, excluded, slices, digest)
-        if self._ctx.content.has(digest):
-            holders[current.round].add(self._ctx.store.me)
-        if len(holders[current.round]) == len(NAMES):
-            held_by_all[current.round].set()
-
     async def finalize_after_downloads(self, action):
+        current = self._ctx.store.sealed_round(action.round)
+        while not all(current.has_slice(action.excluded, *each) for each in enumerate(action.slices)):
+            await self._ctx.wait_for_change()
+        holders[action.round].add(self._ctx.store.me)
+        if len(holders[action.round]) == len(NAMES):
+            held_by_all[action.round].set()
         await held_by_all[action.round].wait()
         await finalize(self, action)
 
-    monkeypatch.setattr(ModelAssembler, "_finish_if_complete", record_holder)
     monkeypatch.setattr(TransactionSender, "finalize", finalize_after_downloads)
     monkeypatch.setattr(prefetch, "DOWNLOAD_STALL_TIMEOUT", math.inf)
 
