@@ -1,5 +1,6 @@
 """The server side of an HTTP/1.1 connection for trio, which handles requests one after another."""
 
+import contextlib
 from collections.abc import Mapping
 from typing import Any
 
@@ -43,6 +44,16 @@ class HttpServerConnection:
             if len(data) > max_bytes:
                 return None
         return bytes(data)
+
+    async def wait_for_disconnect(self) -> None:
+        """Wait until the client closes the connection after a complete request.
+
+        If the client pipelines another request instead, that request is kept and this method never returns.
+        """
+        with contextlib.suppress(trio.BrokenResourceError):
+            if data := await self.stream.receive_some():
+                self.http.receive_data(bytes(data))
+                await trio.sleep_forever()
 
     async def send_response(self, status: int, headers: Mapping[str, str], body: bytes) -> None:
         """Send a complete response to the current request."""

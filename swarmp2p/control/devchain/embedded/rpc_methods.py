@@ -4,6 +4,7 @@ import json
 import logging
 import re
 from collections.abc import Awaitable, Callable, Hashable, Iterator, Sequence
+from contextlib import nullcontext
 from dataclasses import dataclass
 from functools import partial
 from typing import Any, TypeVar, cast
@@ -15,6 +16,7 @@ from swarmp2p.control.chain.json_rpc import Json, from_hex, is_hex_quantity, to_
 from swarmp2p.control.devchain.embedded import evm
 from swarmp2p.control.devchain.embedded.blocks import Block, BlockHistory, ChainRequestRefusedError, MinedTransaction
 from swarmp2p.control.devchain.embedded.evm import CallRevertedError, EmbeddedChain, EthCallParameters
+from swarmp2p.control.devchain.embedded.lifo_lock import LifoLock
 from swarmp2p.core.version import VERSION
 
 PARSE_ERROR, INVALID_REQUEST, METHOD_NOT_FOUND, INVALID_PARAMS, INTERNAL_ERROR = -32700, -32600, -32601, -32602, -32603
@@ -414,12 +416,20 @@ class RpcDispatcher:
     Transactions have priority: a read of the latest state first mines all transactions that have arrived. Swarm members
     that submit model updates at the same time therefore do not wait for each other's reads, and there are fewer
     distinct states to read.
+
+    A request may be canceled at any time, but a transaction that has been queued is still mined.
     """
 
     def __init__(self, chain: EmbeddedChain) -> None:
         self._chain = chain
         self._chain_lock = trio.Lock()
         """The lock that must be held while using the chain."""
+        self._estimate_lock = LifoLock()
+        """The lock that admits one gas estimate at a time to the queue for `_chain_lock`.
+
+        When a round is slow to end, every member estimates the expensive call that ends it. The member whose estimate
+        is done must not wait for all the others before it can send the transaction.
+        """
         self._head = int(chain.blocks.head.block_number)
         self._new_block = trio.Event()
         self._result_cache: dict[Hashable, Json] = {}
@@ -507,7 +517,8 @@ class RpcDispatcher:
             raise RpcError(METHOD_NOT_FOUND, f"the method {method[:80]} does not exist/is not available")
         parsers, handler = READ_ONLY_RPC_METHOD_HANDLERS[method]
         parsed_params = [parse(value) for parse, value in zip(parsers, padded_params, strict=False)]
-        return await self._run_locked(partial(handler, self._chain, *parsed_params))
+        async with self._estimate_lock.hold() if method == "eth_estimateGas" else nullcontext():
+            return await self._run_locked(partial(handler, self._chain, *parsed_params))
 
     async def _run_locked(self, function: Callable[[], ResultT], cache_key: Hashable = None) -> ResultT:
         """Run a function on the chain in a worker thread, holding the lock.
@@ -608,8 +619,9 @@ class RpcDispatcher:
         raw = parse_hex_data(transaction, "transaction")
         queued = _QueuedTransaction(raw, self._chain.recover_sender(raw))
         self._queued.append(queued)
-        async with self._chain_lock:
-            await self._mine_queued()
+        with trio.CancelScope(shield=True):
+            async with self._chain_lock:
+                await self._mine_queued()
         if isinstance(queued.outcome, bytes):
             return to_hex(queued.outcome)
         raise RpcError(SERVER_ERROR, str(queued.outcome or "the transaction could not be mined; see the chain's log"))
@@ -626,7 +638,8 @@ class RpcDispatcher:
         if not (batch := list(self._queued)):
             return
         try:
-            outcomes = await self._mine(lambda: self._chain.send([queued.raw for queued in batch]))
+            with trio.CancelScope(shield=True):  # The batch includes other clients' transactions.
+                outcomes = await self._mine(lambda: self._chain.send([queued.raw for queued in batch]))
             for queued, outcome in zip(batch, outcomes, strict=True):
                 queued.outcome = outcome
         except Exception:

@@ -37,6 +37,11 @@ MAX_CONCURRENT_OVERLOAD_RESPONSES = 64
 REQUEST_TIMEOUT = 20.0
 """Seconds allowed for receiving a request's body, and again for the client to receive the response."""
 IDLE_CONNECTION_TIMEOUT = 120.0
+ABANDONED_REQUEST_GRACE = 2.0
+"""Seconds after which a request is canceled if its client has closed the connection.
+
+Until then, a client that has only closed its sending side still receives the response.
+"""
 MAX_JSON_BRACKETS_PER_REQUEST = 2_000
 """The maximum number of opening brackets in a request, which bounds its nesting depth.
 
@@ -206,7 +211,7 @@ class _JsonRpcHttpServer:
                     raise _BadRequestError(408, f"the request took too long: the limit is {REQUEST_TIMEOUT:g} seconds")
                 if body is None:
                     raise _BadRequestError(413, f"the request body is larger than the limit of {MAX_BODY_BYTES} bytes")
-                response = await self._handle_body(body)
+                response = await self._handle_body(body, requests)
             except h11.RemoteProtocolError as error:
                 await _send_error_and_drain(stream, requests, error.error_status_hint or 400, str(error))
                 return
@@ -247,7 +252,7 @@ class _JsonRpcHttpServer:
         if length is not None and int(length) > MAX_BODY_BYTES:
             raise _BadRequestError(413, f"the request body is larger than the limit of {MAX_BODY_BYTES} bytes")
 
-    async def _handle_body(self, body: bytes) -> bytes:
+    async def _handle_body(self, body: bytes, requests: HttpServerConnection) -> bytes:
         try:
             request = json.loads(body) if body.count(b"[") + body.count(b"{") <= MAX_JSON_BRACKETS_PER_REQUEST else None
         except ValueError:
@@ -255,8 +260,19 @@ class _JsonRpcHttpServer:
         if request is None:
             error = RpcError(PARSE_ERROR, "parse error")
             raise _BadRequestError(400, json.dumps({"jsonrpc": "2.0", "id": None, "error": error.to_json()}))
-        response = await self._methods.dispatch(request)
-        return b"" if response is None else json.dumps(response, separators=(",", ":")).encode()
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(_cancel_when_abandoned, requests, nursery.cancel_scope)
+            response = await self._methods.dispatch(request)
+            nursery.cancel_scope.cancel()
+            return b"" if response is None else json.dumps(response, separators=(",", ":")).encode()
+        raise trio.BrokenResourceError("the client closed the connection before the response was ready")
+
+
+async def _cancel_when_abandoned(requests: HttpServerConnection, scope: trio.CancelScope) -> None:
+    """Cancel a request whose client has given up, so that retries cannot pile up behind work that nobody waits for."""
+    await trio.sleep(ABANDONED_REQUEST_GRACE)
+    await requests.wait_for_disconnect()
+    scope.cancel()
 
 
 def _response_headers(body: bytes) -> dict[str, str]:
