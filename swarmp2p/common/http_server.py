@@ -1,11 +1,13 @@
 """The server side of an HTTP/1.1 connection for trio, which handles requests one after another."""
 
-import contextlib
-from collections.abc import Mapping
-from typing import Any
+from collections.abc import Awaitable, Callable, Mapping
+from contextlib import suppress
+from typing import Any, TypeVar
 
 import h11
 import trio
+
+ResultT = TypeVar("ResultT")
 
 
 class HttpServerConnection:
@@ -45,15 +47,32 @@ class HttpServerConnection:
                 return None
         return bytes(data)
 
-    async def wait_for_disconnect(self) -> None:
-        """Wait until the client closes the connection after a complete request.
+    async def run_while_connected(self, work: Callable[[], Awaitable[ResultT]], *, grace: float = 0) -> ResultT:
+        """Run `work` for a complete request, and cancel it if the client disconnects.
 
-        If the client pipelines another request instead, that request is kept and this method never returns.
+        Args:
+            work: The function whose result is returned.
+            grace: Seconds for which `work` runs in any case. A client that has only closed its sending side looks
+                disconnected, but may be waiting for the response.
+
+        Raises:
+            trio.BrokenResourceError: If `work` was canceled.
         """
-        with contextlib.suppress(trio.BrokenResourceError):
-            if data := await self.stream.receive_some():
-                self.http.receive_data(bytes(data))
-                await trio.sleep_forever()
+
+        async def watch() -> None:
+            await trio.sleep(grace)
+            with suppress(trio.BrokenResourceError):
+                if pipelined := await self.stream.receive_some():
+                    self.http.receive_data(bytes(pipelined))
+                    return
+            nursery.cancel_scope.cancel()
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(watch)
+            result = await work()
+            nursery.cancel_scope.cancel()
+            return result
+        raise trio.BrokenResourceError("the client disconnected before the response was ready")
 
     async def send_response(self, status: int, headers: Mapping[str, str], body: bytes) -> None:
         """Send a complete response to the current request."""

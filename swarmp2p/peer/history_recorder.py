@@ -15,6 +15,7 @@ from swarmp2p.control.audit.record_file import MALFORMED_DATA_ERRORS
 from swarmp2p.control.audit.record_writer import RecordWriter
 from swarmp2p.control.chain.contract import SwarmContract
 from swarmp2p.core.chain_view import View
+from swarmp2p.core.config import large_swarm_extra_peer_delay_factor
 from swarmp2p.core.errors import ChainUnreachable, SwarmError
 from swarmp2p.core.types import Phase
 from swarmp2p.dataplane.relay.rpc_proxy import MEMBER_REQUEST_BURST_SIZE, MEMBER_REQUESTS_PER_SECOND
@@ -94,8 +95,10 @@ class HistoryRecorder:
             else:
                 delay = RECORD_INTERVAL
                 ctx.notify_change()  # The previous model is no longer pinned, so it may be deleted.
+                # All members may share one chain node, so those of a large swarm read less often.
+                interval = delay * large_swarm_extra_peer_delay_factor(len(ctx.view.members) - 1)
                 # The stop and the final reports are recorded at once, because the chain's host may exit soon after.
-                await ctx.wait_for_view(lambda: self._is_stopped() or self._pins_large_outdated_model(), delay)
+                await ctx.wait_for_view(lambda: self._is_stopped() or self._pins_large_outdated_model(), interval)
 
     def _pins_large_outdated_model(self) -> bool:
         return self._ctx.config.size >= LARGE_MODEL_BYTES and self._ctx.view.head not in self._ctx.recorded_heads

@@ -382,20 +382,3 @@ class _ClientSession(HttpServerConnection):
         with trio.move_on_after(timeouts.scale_for_latency(_REFUSED_CLIENT_LINGER_SECONDS)):
             while discarded < MAX_REQUEST_BYTES and (data := await self.stream.receive_some()):
                 discarded += len(data)
-
-    async def run_while_connected(self, work: Callable[[], Awaitable[HttpResponse]]) -> HttpResponse:
-        """Run `work` and return its response. If the client disconnects first, raise `trio.BrokenResourceError`."""
-        results: list[HttpResponse] = []
-
-        async def watch() -> None:
-            if not (data := await self.stream.receive_some()):
-                nursery.cancel_scope.cancel()
-            self.http.receive_data(data)
-
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(watch)
-            results.append(await work())
-            nursery.cancel_scope.cancel()
-        if not results:
-            raise trio.BrokenResourceError("the client disconnected before the response was ready")
-        return results[0]

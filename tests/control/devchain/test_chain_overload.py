@@ -8,10 +8,10 @@ import pytest
 import trio
 from trio.testing import memory_stream_pair, wait_all_tasks_blocked
 
-from swarmp2p.control.devchain.embedded import server
+from swarmp2p.control.devchain.embedded import rpc_methods, server
 from swarmp2p.control.devchain.embedded.evm import EmbeddedChain
 from swarmp2p.control.devchain.embedded.rpc_methods import RpcDispatcher
-from tests.control.devchain.test_busy_chain import ECHO, deployment, funded
+from tests.control.devchain.test_busy_chain import ECHO, deployment, funded, together
 
 
 class BlockedChain(EmbeddedChain):
@@ -30,7 +30,7 @@ class BlockedChain(EmbeddedChain):
 
 @pytest.fixture
 def chain(tmp_path, monkeypatch):
-    monkeypatch.setattr(server, "ABANDONED_REQUEST_GRACE", 0)
+    monkeypatch.setattr(server, "ABANDONED_REQUEST_GRACE_SECONDS", 0)
     with closing(BlockedChain(tmp_path)) as chain:
         yield chain
 
@@ -44,11 +44,12 @@ async def overloaded(chain):
     """Yield a function that sends a request to a busy chain. On exit, the chain works through its queue."""
     http = server._JsonRpcHttpServer(RpcDispatcher(chain), {"localhost"})
 
-    async def send(method, params, *, client=None, connection="close"):
+    async def send(method, *params, client=None, connection="close"):
         if client is None:
             client, server_end = memory_stream_pair()
             nursery.start_soon(http.serve, server_end)
-        body = json.dumps({"id": 1, "method": method, "params": params})
+        batch = [{"id": id_, "method": method, "params": each} for id_, each in enumerate(params)]
+        body = json.dumps(batch if len(batch) > 1 else batch[0])
         await client.send_all(
             f"POST / HTTP/1.1\r\nHost: localhost\r\nContent-Type: application/json\r\nConnection: {connection}\r\n"
             f"Content-Length: {len(body)}\r\n\r\n{body}".encode()
@@ -118,3 +119,52 @@ async def test_a_request_that_is_pipelined_behind_a_slow_one_is_answered(chain):
         await send("eth_call", labeled("second"), client=client)
     assert chain.executed == ["running", "first", "second"]
     assert (await client.receive_some()).count(b'"result"') == 2
+
+
+async def test_the_calls_of_a_batch_queue_together_up_to_a_limit(chain):
+    labels = [str(number) for number in range(20)]
+    async with overloaded(chain) as send:
+        client = await send("eth_call", *map(labeled, labels))
+        await send("eth_call", labeled("other client"))
+    assert chain.executed.index("other client") == 1 + 16
+    responses = json.loads((await client.receive_some()).partition(b"\r\n\r\n")[2])
+    assert [bytes.fromhex(response["result"][2:]).decode() for response in responses] == labels
+
+
+def emit_log(account, nonce):
+    """Return a transaction that emits one log, whose topic is the nonce."""
+    fields = {
+        "nonce": nonce,
+        "gas": 100_000,
+        "gasPrice": 10**10,
+        "chainId": 31415,
+        "data": f"0x60{nonce:02x}60006000a1",
+    }
+    return "eth_sendRawTransaction", ["0x" + bytes(account.sign_transaction(fields).raw_transaction).hex()]
+
+
+async def test_recent_blocks_are_read_without_the_lock_and_equal_the_stored_ones(chain, monkeypatch):
+    monkeypatch.setattr(rpc_methods, "_MAX_RECENT_BLOCKS", 2)
+    accounts, dispatcher = funded(chain, 2), RpcDispatcher(chain)
+    for nonce in range(3):
+        await together(dispatcher, [emit_log(account, nonce) for account in accounts])
+    assert list(dispatcher._recent_blocks) == [4, 5]
+    recent = [
+        ("eth_getLogs", [{"fromBlock": "0x4"}]),
+        ("eth_getLogs", [{"fromBlock": "0x4", "toBlock": "0x9", "topics": [f"0x{1:064x}"]}]),
+        ("eth_getLogs", [{"address": accounts[0].address}]),
+        ("eth_getBlockByNumber", ["0x4", False]),
+        ("eth_getBlockByNumber", ["latest", False]),
+        ("eth_gasPrice", []),
+    ]
+    others = [
+        ("eth_getLogs", [{"fromBlock": "0x3"}]),
+        ("eth_getLogs", [{"blockHash": "0x" + bytes(chain.blocks.header(4).hash).hex()}]),
+        ("eth_getLogs", [None]),
+        *(("eth_getBlockByNumber", params) for params in (["earliest", False], ["0x6", False], ["latest", True])),
+    ]
+    stored = await together(RpcDispatcher(chain), recent + others)
+    assert [len(response["result"]) for response in stored[:3]] == [4, 2, 0]
+    assert await together(dispatcher, recent + others) == stored
+    monkeypatch.delattr(dispatcher, "_chain_lock")
+    assert await together(dispatcher, recent) == stored[: len(recent)]

@@ -232,13 +232,8 @@ BLOCKS_PER_LOG_SCAN_BATCH = 100
 _MAX_LOG_FILTER_VALUES = 64
 
 
-def iter_logs_in_block_batches(chain: EmbeddedChain, filter_: Json) -> Iterator[list[dict[str, Json]]]:
-    """Yield the logs that match an `eth_getLogs` filter in order, a few blocks at a time so that other requests can
-    run.
-
-    Raises:
-        RpcError: If the filter is invalid or matches too many logs.
-    """
+def _parse_log_criteria(filter_: Json) -> list[list[bytes]]:
+    """Return the addresses that an `eth_getLogs` filter accepts, followed by the accepted values of each topic."""
     if not isinstance(filter_, dict):
         raise RpcError(INVALID_PARAMS, "the log filter must be a JSON object")
     topics = filter_.get("topics") or []
@@ -248,6 +243,24 @@ def iter_logs_in_block_batches(chain: EmbeddedChain, filter_: Json) -> Iterator[
     criteria += [
         _parse_log_filter_values(entry, lambda value: parse_fixed_bytes(value, 32, "topic")) for entry in topics
     ]
+    return criteria
+
+
+def _log_matches(log: dict[str, Json], criteria: list[list[bytes]]) -> bool:
+    fields = [log["address"], *log["topics"]]
+    return len(criteria) <= len(fields) and all(
+        not values or from_hex(field) in values for values, field in zip(criteria, fields, strict=False)
+    )
+
+
+def iter_logs_in_block_batches(chain: EmbeddedChain, filter_: Json) -> Iterator[list[dict[str, Json]]]:
+    """Yield the logs that match an `eth_getLogs` filter in order, a few blocks at a time so that other requests can
+    run.
+
+    Raises:
+        RpcError: If the filter is invalid or matches too many logs.
+    """
+    criteria = _parse_log_criteria(filter_)
     remaining, log_count = _log_filter_block_range(chain, filter_), 0
     while remaining:
         logs = [
@@ -279,7 +292,10 @@ def _log_filter_block_range(chain: EmbeddedChain, filter_: dict[str, Json]) -> r
     if filter_.get("blockHash") is not None:
         number = chain.blocks.block_by_hash(parse_hash(filter_["blockHash"])).number
         return range(number, number + 1)
-    head = int(chain.blocks.head.block_number)
+    return _numbered_block_range(filter_, int(chain.blocks.head.block_number))
+
+
+def _numbered_block_range(filter_: dict[str, Json], head: int) -> range:
     first, last = parse_block_number(filter_.get("fromBlock")), parse_block_number(filter_.get("toBlock"))
     first = head if first is None else first
     last = head if last is None else min(last, head)
@@ -308,13 +324,7 @@ def _iter_block_logs_matching_filter(
     if not all(any(value in bloom for value in values) for values in criteria if values):
         return
     for mined in blocks.transactions_at(number):
-        for log in format_logs(mined):
-            log_fields = [log["address"], *log["topics"]]
-            pairs = zip(criteria, log_fields, strict=False)
-            if len(criteria) <= len(log_fields) and all(
-                not values or from_hex(field) in values for values, field in pairs
-            ):
-                yield log
+        yield from (log for log in format_logs(mined) if _log_matches(log, criteria))
 
 
 _MAX_FEE_HISTORY_BLOCKS = 128
@@ -361,6 +371,10 @@ def _parse_transaction_lookups(batch: list[Json]) -> list[bytes] | None:
     return hashes
 
 
+def _format_gas_price(base_fee: int) -> str:
+    return hex(base_fee + evm.SUGGESTED_PRIORITY_FEE_WEI)
+
+
 def _parse_int_or_hex_quantity(value: Json) -> int:
     return value if type(value) is int else parse_hex_quantity(value)
 
@@ -370,7 +384,7 @@ def _is_json_true(value: Json) -> bool:
 
 
 READ_ONLY_RPC_METHOD_HANDLERS: dict[str, tuple[Sequence[Callable[[Json], Any]], Callable[..., Json]]] = {
-    "eth_gasPrice": ([], lambda chain: hex(chain.blocks.head.base_fee_per_gas + evm.SUGGESTED_PRIORITY_FEE_WEI)),
+    "eth_gasPrice": ([], lambda chain: _format_gas_price(chain.blocks.head.base_fee_per_gas)),
     "eth_feeHistory": (
         [_parse_int_or_hex_quantity, parse_block_number, lambda percentiles: percentiles or []],
         _fee_history,
@@ -397,6 +411,9 @@ MAX_LONG_POLL_SECONDS = 30.0
 _MAX_CACHE_ENTRIES = 300
 """The size limit of each cache of results, transactions and nonces, which serve requests without the EVM."""
 _MAX_TOPIC_AND_SENDER_ACTIVITY_ENTRIES = 4096
+_MAX_RECENT_BLOCKS = 100
+_MAX_CONCURRENT_CALLS_PER_BATCH = 16
+"""The number of a batch's calls that queue for the chain together. It bounds how long one batch delays other clients."""
 
 _log = logging.getLogger(__name__)
 ResultT = TypeVar("ResultT")
@@ -409,11 +426,20 @@ class _QueuedTransaction:
     outcome: bytes | ChainRequestRefusedError | None = None
 
 
+@dataclass(frozen=True, slots=True)
+class _RecentBlock:
+    """The JSON-RPC results about a block that every member of a swarm requests."""
+
+    summary: dict[str, Json]
+    gas_price: str
+    logs: list[dict[str, Json]]
+
+
 class RpcDispatcher:
     """The JSON-RPC request handler of the built-in development chain. The EVM runs in a worker thread, and cached
     results bypass it.
 
-    Transactions have priority: a read of the latest state first mines all transactions that have arrived. Swarm members
+    Transactions have priority: an uncached read first mines all transactions that have arrived. Swarm members
     that submit model updates at the same time therefore do not wait for each other's reads, and there are fewer
     distinct states to read.
 
@@ -427,7 +453,7 @@ class RpcDispatcher:
         self._estimate_lock = LifoLock()
         """The lock that admits one gas estimate at a time to the queue for `_chain_lock`.
 
-        When a round is slow to end, every member estimates the expensive call that ends it. The member whose estimate
+        When a round is slow to end, many members estimate the expensive call that ends it. The member whose estimate
         is done must not wait for all the others before it can send the transaction.
         """
         self._head = int(chain.blocks.head.block_number)
@@ -438,6 +464,8 @@ class RpcDispatcher:
         """The transactions that are waiting to be mined."""
         self._recent_transactions: dict[bytes, MinedTransaction] = {}
         """The most recently mined transactions, by hash."""
+        self._recent_blocks: dict[int, _RecentBlock] = {}
+        """The most recently mined blocks, by number. They never change, so reading them needs no lock."""
         self._nonces: dict[bytes, int] = {}
         """The next nonce of each recent sender."""
         self._last_activity: dict[bytes, int] = {}
@@ -483,9 +511,26 @@ class RpcDispatcher:
                         {"jsonrpc": "2.0", "id": entry["id"], "result": transaction}
                         for entry, transaction in zip(request, found, strict=True)
                     ]
-            responses = [await self._dispatch_one(entry) for entry in request]
+            if all(isinstance(entry, dict) and entry.get("method") == "eth_call" for entry in request):
+                responses = await self._dispatch_concurrently(request)
+            else:
+                responses = [await self._dispatch_one(entry) for entry in request]
             return [response for response in responses if response is not None] or None
         return await self._dispatch_one(request)
+
+    async def _dispatch_concurrently(self, calls: list[Json]) -> list[Json]:
+        """Queue a batch's calls together. On a busy chain, the batch would time out if each one waited separately."""
+        responses: list[Json] = [None] * len(calls)
+        remaining = enumerate(calls)
+
+        async def dispatch_remaining() -> None:
+            for index, call in remaining:
+                responses[index] = await self._dispatch_one(call)
+
+        async with trio.open_nursery() as nursery:
+            for _ in range(min(len(calls), _MAX_CONCURRENT_CALLS_PER_BATCH)):
+                nursery.start_soon(dispatch_remaining)
+        return responses
 
     async def _dispatch_one(self, request: Json) -> Json:
         if not isinstance(request, dict) or not isinstance(request.get("method"), str):
@@ -511,6 +556,8 @@ class RpcDispatcher:
         padded_params = [*params, None, None, None]
         if method == "swarm_waitForBlock":
             return await self._wait_for_block(*padded_params[:3])
+        if (result := self._read_recent_blocks(method, padded_params)) is not None:
+            return result
         if method in self._methods:
             return await self._methods[method](*padded_params[:2])
         if method not in READ_ONLY_RPC_METHOD_HANDLERS:
@@ -519,6 +566,34 @@ class RpcDispatcher:
         parsed_params = [parse(value) for parse, value in zip(parsers, padded_params, strict=False)]
         async with self._estimate_lock.hold() if method == "eth_estimateGas" else nullcontext():
             return await self._run_locked(partial(handler, self._chain, *parsed_params))
+
+    def _read_recent_blocks(self, method: str, params: list[Json]) -> Json:
+        """Return a request's result if `_recent_blocks` is enough to answer it, or else `None`."""
+        recent = self._recent_blocks
+        if method == "eth_gasPrice" and self._head in recent:
+            return recent[self._head].gas_price
+        if method == "eth_getBlockByNumber" and not _is_json_true(params[1]):
+            number = parse_block_number(params[0])
+            block = recent.get(self._head if number is None else number)
+            return None if block is None else block.summary
+        if method == "eth_getLogs":
+            criteria = _parse_log_criteria(params[0])
+            if params[0].get("blockHash") is not None or _log_scan_needs_several_batches(params[0], self._head):
+                return None
+            numbers = _numbered_block_range(params[0], self._head)
+            if all(number in recent for number in numbers):
+                logs = [log for number in numbers for log in recent[number].logs]
+                if len(logs) <= MAX_LOG_RESULTS:
+                    return [log for log in logs if _log_matches(log, criteria)]
+        return None
+
+    def _add_to_recent_blocks(self, mined: MinedTransaction) -> None:
+        block = mined.block
+        if block.number not in self._recent_blocks:
+            gas_price = _format_gas_price(block.header.base_fee_per_gas)
+            self._recent_blocks[block.number] = _RecentBlock(format_block(block, full=False), gas_price, [])
+            self._recent_blocks.pop(block.number - _MAX_RECENT_BLOCKS, None)
+        self._recent_blocks[block.number].logs.extend(format_logs(mined))
 
     async def _run_locked(self, function: Callable[[], ResultT], cache_key: Hashable = None) -> ResultT:
         """Run a function on the chain in a worker thread, holding the lock.
@@ -658,6 +733,7 @@ class RpcDispatcher:
             if len(self._last_activity) >= _MAX_TOPIC_AND_SENDER_ACTIVITY_ENTRIES:
                 self._last_activity, self._activity_since = {}, self._head
             for mined in newly_mined:
+                self._add_to_recent_blocks(mined)
                 topics = [log.topics[0].to_bytes(32, "big") for log in mined.receipt.logs if log.topics]
                 self._last_activity |= dict.fromkeys([bytes(mined.transaction.sender), *topics], head)
             self._head = head

@@ -37,11 +37,8 @@ MAX_CONCURRENT_OVERLOAD_RESPONSES = 64
 REQUEST_TIMEOUT = 20.0
 """Seconds allowed for receiving a request's body, and again for the client to receive the response."""
 IDLE_CONNECTION_TIMEOUT = 120.0
-ABANDONED_REQUEST_GRACE = 2.0
-"""Seconds after which a request is canceled if its client has closed the connection.
-
-Until then, a client that has only closed its sending side still receives the response.
-"""
+ABANDONED_REQUEST_GRACE_SECONDS = 2.0
+"""The age from which a request is canceled if its client has disconnected, so that retries do not pile up behind it."""
 MAX_JSON_BRACKETS_PER_REQUEST = 2_000
 """The maximum number of opening brackets in a request, which bounds its nesting depth.
 
@@ -260,19 +257,10 @@ class _JsonRpcHttpServer:
         if request is None:
             error = RpcError(PARSE_ERROR, "parse error")
             raise _BadRequestError(400, json.dumps({"jsonrpc": "2.0", "id": None, "error": error.to_json()}))
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(_cancel_when_abandoned, requests, nursery.cancel_scope)
-            response = await self._methods.dispatch(request)
-            nursery.cancel_scope.cancel()
-            return b"" if response is None else json.dumps(response, separators=(",", ":")).encode()
-        raise trio.BrokenResourceError("the client closed the connection before the response was ready")
-
-
-async def _cancel_when_abandoned(requests: HttpServerConnection, scope: trio.CancelScope) -> None:
-    """Cancel a request whose client has given up, so that retries cannot pile up behind work that nobody waits for."""
-    await trio.sleep(ABANDONED_REQUEST_GRACE)
-    await requests.wait_for_disconnect()
-    scope.cancel()
+        response = await requests.run_while_connected(
+            lambda: self._methods.dispatch(request), grace=ABANDONED_REQUEST_GRACE_SECONDS
+        )
+        return b"" if response is None else json.dumps(response, separators=(",", ":")).encode()
 
 
 def _response_headers(body: bytes) -> dict[str, str]:
