@@ -24,7 +24,8 @@ from swarmp2p.common.locks import exclude_descriptor_from_forks
 from swarmp2p.control.devchain.embedded.endpoint import ChainEndpoint, is_allowed_http_host_header
 from swarmp2p.control.devchain.embedded.evm import DEFAULT_CHAIN_ID as DEFAULT_CHAIN_ID
 from swarmp2p.control.devchain.embedded.evm import EmbeddedChain
-from swarmp2p.control.devchain.embedded.rpc_methods import PARSE_ERROR, RpcDispatcher, RpcError
+from swarmp2p.control.devchain.embedded.rpc_encoding import PARSE_ERROR, RpcError
+from swarmp2p.control.devchain.embedded.rpc_methods import RpcDispatcher
 from swarmp2p.core.errors import PortInUse, SwarmError
 
 MAX_HEADER_BYTES = 16 * 1024
