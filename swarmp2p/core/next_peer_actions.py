@@ -162,23 +162,19 @@ class _AggregationActionPlanner:
 
     def exchange_messages(self) -> list[Action]:
         """Return the actions that recover lost messages: repeat this peer's own, and occasionally ask for the others'."""
-        attempt, next_announcement = count_elapsed_intervals(
-            self.current.seal_seen_at, self.knobs.announce_interval, self.now
-        )
+        size_factor = large_swarm_extra_peer_delay_factor(len(self.order) - 1)
+        # In a large swarm, members that are not merging act less often, so that they do not slow down those that are.
+        interval = self.knobs.announce_interval * (1 if self.own_messages else size_factor)
+        attempt, next_announcement = count_elapsed_intervals(self.current.seal_seen_at, interval, self.now)
         # A peer that was running when the round was sealed receives all messages, so it asks only if the round takes
         # long.
         started_late = self.current.seal_seen_at - self.store.started_at < min(
             self.knobs.leader_timeout, STARTUP_GOSSIP_WARMUP_SECONDS
         )
-        # In a large swarm, members that are not merging ask less often, so that they do not slow down those that are.
-        sync_attempt = int(
-            attempt
-            / (
-                REBROADCASTS_BETWEEN_MESSAGE_SYNCS
-                * (1 if self.own_messages else large_swarm_extra_peer_delay_factor(len(self.order) - 1))
-            )
-        )
-        wanted: list[Action] = [act.Sync(self.view.round, sync_attempt)] if sync_attempt or started_late else []
+        sync_attempt = attempt // REBROADCASTS_BETWEEN_MESSAGE_SYNCS
+        # Once a large swarm's round can be finalized, further requests would only add load.
+        is_sync_due = (sync_attempt or started_late) and not (size_factor > 1 and self.current.covers)
+        wanted: list[Action] = [act.Sync(self.view.round, sync_attempt)] if is_sync_due else []
         if attempt and self.own_messages:
             wanted.append(act.Announce(self.view.round, attempt))
         return [*wanted, act.Wake(next_announcement)]
@@ -380,11 +376,26 @@ class _AggregationActionPlanner:
         """
         wanted: list[Action] = []
         for excluded, cover in sorted(self.current.covers.items(), key=lambda item: item[0]):
-            start = self.current.covered_at[excluded] + self.position * self.knobs.stagger
+            start = self.current.covered_at[excluded] + _finalization_delay(self.position, self.view, self.knobs)
             if self.now >= start:
                 return [act.SendFinalize(self.view.round, excluded, cover.merged, cover.slices, cover.signatures)]
             wanted.append(act.Wake(start))
         return wanted
+
+
+_MAX_FINALIZATION_STAGGER_FACTOR = 16
+
+
+def _finalization_delay(position: int, view: View, knobs: Knobs) -> float:
+    """Return the seconds for which the member at `position` in the worker order lets earlier members finalize a round.
+
+    A large swarm's finalization is expensive, and every further attempt delays it. Its members therefore wait longer
+    before the number of attempts doubles, which is at positions 1, 2, 4, 8 and so on.
+    """
+    factor = min(
+        large_swarm_extra_peer_delay_factor(view.roster.bit_count() - 1) ** 2, _MAX_FINALIZATION_STAGGER_FACTOR
+    )
+    return (position + position.bit_length() * (factor - 1)) * knobs.stagger
 
 
 def select_model_to_train_from(
@@ -694,7 +705,7 @@ def _decide_round_advance(
     current = store.round
     if view.phase is Phase.MERGING and current is not None and current.inputs == view.inputs and current.covers:
         # A round that can be finalized is not aborted until every member has had a turn to finalize it.
-        turns = (view.roster.bit_count() + 1) * knobs.stagger
+        turns = _finalization_delay(view.roster.bit_count() + 1, view, knobs)
         due = max(due, min(current.covered_at.values()) + turns + knobs.leader_timeout)
     start = due + _transaction_stagger_delay(view, knobs, me, keccak)
     if now < start:

@@ -2,12 +2,15 @@
 
 from dataclasses import replace
 
+import pytest
+
 from swarmp2p.core.actions import (
     BuildRoot,
     FetchSlice,
     Merge,
     SendAdvance,
     SendFinalize,
+    Sync,
     Wake,
 )
 from swarmp2p.core.chain_view import View
@@ -274,3 +277,47 @@ def test_but_not_while_the_round_can_be_finalized() -> None:
     actions = wanted(view, store, late + 100)
     assert of(SendFinalize, actions)
     assert of(SendAdvance, actions), "if it does not get through, the round must end some time"
+
+
+# Large swarms
+
+
+def ready_to_finalize(size, position):
+    view = merging(size)
+    store = a_store(at_position(view, position))
+    current = in_round(view, store)
+    for signer in (0, size - 2):
+        current.add(attestation(at_position(view, signer), 0b11))
+    return view, store
+
+
+@pytest.mark.parametrize(
+    ("size", "position", "delay"),
+    [(17, 4, 4), (33, 1, 4), (33, 2, 8), (33, 3, 9), (33, 4, 13), (65, 1, 16), (200, 1, 16)],
+)
+def test_backups_wait_longer_to_finalize_in_larger_swarms(size, position, delay):
+    view, store = ready_to_finalize(size, position)
+    assert Wake(T0 + delay) in wanted(view, store)
+    assert not of(SendFinalize, wanted(view, store, T0 + delay - 0.1))
+    assert of(SendFinalize, wanted(view, store, T0 + delay))
+
+
+def test_a_large_swarm_does_not_abort_a_round_before_its_last_member_can_finalize():
+    first, last = ready_to_finalize(65, 0), ready_to_finalize(65, 64)
+    deadline = T0 + CONFIG.merge_timeout
+    assert of(SendFinalize, wanted(*first, deadline))
+    assert not of(SendFinalize, wanted(*last, deadline))
+    last_turn = deadline + 64 + 7 * 15
+    assert of(SendFinalize, wanted(*last, last_turn))
+    assert not of(SendAdvance, wanted(*first, last_turn))
+    assert of(SendAdvance, wanted(*first, last_turn + 60))
+
+
+def test_a_large_swarm_requests_messages_only_until_the_round_can_be_finalized():
+    view, store = merging(33), a_store()
+    current = in_round(view, store)
+    assert not of(Sync, wanted(view, store, T0 + 7.9))
+    assert of(Sync, wanted(view, store, T0 + 8))
+    for signer in (1, 2):
+        current.add(attestation(signer, 0b11))
+    assert not of(Sync, wanted(view, store, T0 + 16))
