@@ -168,3 +168,22 @@ async def test_recent_blocks_are_read_without_the_lock_and_equal_the_stored_ones
     assert await together(dispatcher, recent + others) == stored
     monkeypatch.delattr(dispatcher, "_chain_lock")
     assert await together(dispatcher, recent) == stored[: len(recent)]
+
+
+async def test_waiting_readers_share_a_result_although_a_transaction_is_mined_next(chain):
+    (account,) = funded(chain, 1)
+    dispatcher, read = RpcDispatcher(chain), ("eth_call", labeled("state"))
+    responses = []
+
+    async def request(*requests):
+        responses.extend(await together(dispatcher, list(requests)))
+
+    async with trio.open_nursery() as nursery:
+        for requests in ([read], [deployment(account)], [read, read]):
+            nursery.start_soon(request, *requests)
+            await wait_all_tasks_blocked()
+        chain.released.set()
+    assert chain.executed == ["state"]
+    assert [response["result"] for response in responses].count("0x" + b"state".hex()) == 3
+    await request(read)
+    assert chain.executed == ["state", "state"], "A read that arrives after the block must see the new state."

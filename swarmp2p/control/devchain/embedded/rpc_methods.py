@@ -240,6 +240,14 @@ class _QueuedTransaction:
     outcome: bytes | ChainRequestRefusedError | None = None
 
 
+@dataclass(eq=False, slots=True)
+class _PendingRead:
+    cache_key: Hashable
+    scope: trio.CancelScope
+    """The scope in which the read waits for the chain. It is canceled only after `result` has been set."""
+    result: Json = None
+
+
 @dataclass(frozen=True, slots=True)
 class _RecentBlock:
     """The JSON-RPC results about a block that every member of a swarm requests."""
@@ -274,6 +282,7 @@ class RpcDispatcher:
         self._new_block = trio.Event()
         self._result_cache: dict[Hashable, Json] = {}
         """The results that remain valid until the next block."""
+        self._pending_reads: set[_PendingRead] = set()
         self._queued: list[_QueuedTransaction] = []
         """The transactions that are waiting to be mined."""
         self._recent_transactions: dict[bytes, MinedTransaction] = {}
@@ -413,18 +422,32 @@ class RpcDispatcher:
         """Run a function on the chain in a worker thread, holding the lock.
 
         With a `cache_key`, the result is cached until the next block. All peers send the same request after each block,
-        mostly while its result is still being computed.
+        mostly while its result is still being computed. Those that are waiting receive the result at once, because the
+        next block would often invalidate it before their turn.
         """
         if cache_key in self._result_cache:
             return cast(ResultT, self._result_cache[cache_key])
-        async with self._chain_lock:
-            await self._mine_queued()
-            if cache_key in self._result_cache:
-                return cast(ResultT, self._result_cache[cache_key])
-            result = await _run_in_thread(function)
-            if cache_key is not None and len(self._result_cache) < _MAX_CACHE_ENTRIES:
-                self._result_cache[cache_key] = result
-            return result
+        read = _PendingRead(cache_key, trio.CancelScope())
+        self._pending_reads.add(read)
+        try:
+            with read.scope:
+                async with self._chain_lock:
+                    await self._mine_queued()
+                    read.result = await _run_in_thread(function)
+                    if cache_key is not None:
+                        self._share_result(cache_key, read.result)
+        finally:
+            self._pending_reads.remove(read)
+        return cast(ResultT, read.result)
+
+    def _share_result(self, cache_key: Hashable, result: Json) -> None:
+        """Cache a result, and hand it to all equal reads that are waiting for the lock."""
+        if len(self._result_cache) < _MAX_CACHE_ENTRIES:
+            self._result_cache[cache_key] = result
+        for read in self._pending_reads:
+            if read.cache_key == cache_key:
+                read.result = result
+                read.scope.cancel()
 
     async def _block_number(self, *_: Json) -> Json:
         return hex(self._head)
