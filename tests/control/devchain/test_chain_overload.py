@@ -76,12 +76,15 @@ async def test_requests_of_clients_that_gave_up_are_not_executed(chain, method):
     assert b'"result"' in await retry.receive_some()
 
 
-async def test_reads_overtake_estimates_and_the_newest_estimate_runs_first(chain):
+async def test_reads_alternate_with_estimates_and_the_newest_estimate_runs_first(chain):
     async with overloaded(chain) as send:
         await send("eth_estimateGas", labeled("older"))
         await send("eth_estimateGas", labeled("newer"))
-        await send("eth_call", labeled("read"))
-    assert chain.executed == ["running", "read", "newer", "older"]
+        await send("eth_call", labeled("first read"))
+        await send("eth_call", labeled("second read"))
+        await send("eth_call", labeled("third read"))
+    assert [label for label in chain.executed if "read" not in label] == ["running", "newer", "older"]
+    assert chain.executed.index("first read") < chain.executed.index("newer") < chain.executed.index("third read")
 
 
 async def test_a_transaction_is_mined_although_its_client_gave_up(chain):

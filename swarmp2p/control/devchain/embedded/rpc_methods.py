@@ -3,7 +3,6 @@
 import json
 import logging
 from collections.abc import Awaitable, Callable, Hashable, Iterator, Sequence
-from contextlib import nullcontext
 from dataclasses import dataclass
 from functools import partial
 from typing import Any, TypeVar, cast
@@ -272,6 +271,8 @@ class RpcDispatcher:
         self._chain = chain
         self._chain_lock = trio.Lock()
         """The lock that must be held while using the chain."""
+        self._read_lock = trio.Lock()
+        """The lock that admits one read at a time to the queue for `_chain_lock`, so that senders need not wait for all."""
         self._estimate_lock = LifoLock()
         """The lock that admits one gas estimate at a time to the queue for `_chain_lock`.
 
@@ -387,8 +388,12 @@ class RpcDispatcher:
             raise RpcError(METHOD_NOT_FOUND, f"the method {method[:80]} does not exist/is not available")
         parsers, handler = READ_ONLY_RPC_METHOD_HANDLERS[method]
         parsed_params = [parse(value) for parse, value in zip(parsers, padded_params, strict=False)]
-        async with self._estimate_lock.hold() if method == "eth_estimateGas" else nullcontext():
-            return await self._run_locked(partial(handler, self._chain, *parsed_params))
+        function = partial(handler, self._chain, *parsed_params)
+        if method != "eth_estimateGas":
+            return await self._run_locked(function)
+        async with self._estimate_lock.hold(), self._chain_lock:
+            await self._mine_queued()
+            return await _run_in_thread(function)
 
     def _read_recent_blocks(self, method: str, params: list[Json]) -> Json:
         """Return a request's result if `_recent_blocks` is enough to answer it, or else `None`."""
@@ -431,7 +436,7 @@ class RpcDispatcher:
         self._pending_reads.add(read)
         try:
             with read.scope:
-                async with self._chain_lock:
+                async with self._read_lock, self._chain_lock:
                     await self._mine_queued()
                     read.result = await _run_in_thread(function)
                     if cache_key is not None:
