@@ -9,6 +9,10 @@ import trio
 
 ResultT = TypeVar("ResultT")
 
+_RESPONSE_PREFIX = b"HTTP/1.1 "
+"""The bytes with which every response starts."""
+_FIRST_PROBE_INTERVAL = 0.02
+
 
 class HttpServerConnection:
     """The server side of one HTTP/1.1 connection. Input that is not HTTP raises `h11.RemoteProtocolError`.
@@ -21,6 +25,7 @@ class HttpServerConnection:
     def __init__(self, stream: trio.abc.Stream, max_head_bytes: int) -> None:
         self.stream = stream
         self.http = h11.Connection(h11.SERVER, max_head_bytes)
+        self._prefix_bytes_sent = 0
 
     async def _next_event(self) -> Any:
         while (event := self.http.next_event()) is h11.NEED_DATA:
@@ -47,13 +52,15 @@ class HttpServerConnection:
                 return None
         return bytes(data)
 
-    async def run_while_connected(self, work: Callable[[], Awaitable[ResultT]], *, grace: float = 0) -> ResultT:
+    async def run_while_connected(
+        self, work: Callable[[], Awaitable[ResultT]], *, grace: float = 0, allow_half_close: bool = False
+    ) -> ResultT:
         """Run `work` for a complete request, and cancel it if the client disconnects.
 
         Args:
             work: The function whose result is returned.
-            grace: Seconds for which `work` runs in any case. A client that has only closed its sending side looks
-                disconnected, but may be waiting for the response.
+            grace: Seconds for which `work` runs in any case.
+            allow_half_close: Whether a client that has only closed its sending side still counts as connected.
 
         Raises:
             trio.BrokenResourceError: If `work` was canceled.
@@ -65,6 +72,9 @@ class HttpServerConnection:
                 if pipelined := await self.stream.receive_some():
                     self.http.receive_data(bytes(pipelined))
                     return
+                if allow_half_close:
+                    await self._probe_client()
+                    return
             nursery.cancel_scope.cancel()
 
         async with trio.open_nursery() as nursery:
@@ -74,8 +84,21 @@ class HttpServerConnection:
             return result
         raise trio.BrokenResourceError("the client disconnected before the response was ready")
 
+    async def _probe_client(self) -> None:
+        """Raise `trio.BrokenResourceError` if a client that has stopped sending has also stopped receiving.
+
+        TCP reveals this only to a sender: data for a closed socket causes a reset, which fails a later write. The probes
+        are the first bytes of the response, so a client that is still waiting receives the same data as without them.
+        """
+        for index, byte in enumerate(_RESPONSE_PREFIX):
+            await self.stream.send_all(bytes([byte]))
+            self._prefix_bytes_sent += 1
+            await trio.sleep(_FIRST_PROBE_INTERVAL * 2**index)
+
     async def send_response(self, status: int, headers: Mapping[str, str], body: bytes) -> None:
         """Send a complete response to the current request."""
         fields = [*headers.items(), ("content-length", str(len(body)))]
         events = (h11.Response(status_code=status, headers=fields, reason=b""), h11.Data(data=body), h11.EndOfMessage())
-        await self.stream.send_all(b"".join(self.http.send(event) or b"" for event in events))
+        response = b"".join(self.http.send(event) or b"" for event in events)
+        already_sent, self._prefix_bytes_sent = self._prefix_bytes_sent, 0
+        await self.stream.send_all(response[already_sent:])

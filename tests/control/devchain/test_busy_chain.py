@@ -60,13 +60,15 @@ def funded(chain: EmbeddedChain, count: int) -> list[LocalAccount]:
     return accounts
 
 
-def deployment(account: LocalAccount, nonce: int = 0, gas: int = 200_000) -> tuple[str, list[Any]]:
+def deployment(
+    account: LocalAccount, nonce: int = 0, gas: int = 200_000, code: str = COUNTER_CREATION_CODE
+) -> tuple[str, list[Any]]:
     fields = {
         "nonce": nonce,
         "gas": gas,
         "gasPrice": 10**10,
         "value": 0,
-        "data": COUNTER_CREATION_CODE,
+        "data": code,
         "chainId": 31415,
     }
     return "eth_sendRawTransaction", ["0x" + bytes(account.sign_transaction(fields).raw_transaction).hex()]

@@ -76,6 +76,14 @@ async def test_requests_of_clients_that_gave_up_are_not_executed(chain, method):
     assert b'"result"' in await retry.receive_some()
 
 
+async def test_a_client_that_only_stopped_sending_receives_its_response(chain):
+    async with overloaded(chain) as send:
+        client = await send("eth_call", labeled("waiting"))
+        await client.send_eof()
+    assert chain.executed == ["running", "waiting"]
+    assert (await client.receive_some()).startswith(b"HTTP/1.1 200 ")
+
+
 async def test_reads_alternate_with_estimates_and_the_newest_estimate_runs_first(chain):
     async with overloaded(chain) as send:
         await send("eth_estimateGas", labeled("older"))
@@ -136,14 +144,7 @@ async def test_the_calls_of_a_batch_queue_together_up_to_a_limit(chain):
 
 def emit_log(account, nonce):
     """Return a transaction that emits one log, whose topic is the nonce."""
-    fields = {
-        "nonce": nonce,
-        "gas": 100_000,
-        "gasPrice": 10**10,
-        "chainId": 31415,
-        "data": f"0x60{nonce:02x}60006000a1",
-    }
-    return "eth_sendRawTransaction", ["0x" + bytes(account.sign_transaction(fields).raw_transaction).hex()]
+    return deployment(account, nonce, code=f"0x60{nonce:02x}60006000a1")
 
 
 async def test_recent_blocks_are_read_without_the_lock_and_equal_the_stored_ones(chain, monkeypatch):

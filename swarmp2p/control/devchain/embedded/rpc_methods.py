@@ -2,7 +2,8 @@
 
 import json
 import logging
-from collections.abc import Awaitable, Callable, Hashable, Iterator, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Hashable, Iterator, Sequence
+from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from functools import partial
 from typing import Any, TypeVar, cast
@@ -252,7 +253,6 @@ class _RecentBlock:
     """The JSON-RPC results about a block that every member of a swarm requests."""
 
     summary: dict[str, Json]
-    gas_price: str
     logs: list[dict[str, Json]]
 
 
@@ -391,15 +391,21 @@ class RpcDispatcher:
         function = partial(handler, self._chain, *parsed_params)
         if method != "eth_estimateGas":
             return await self._run_locked(function)
-        async with self._estimate_lock.hold(), self._chain_lock:
-            await self._mine_queued()
+        async with self._estimate_lock.hold(), self._lock_latest_state():
             return await _run_in_thread(function)
+
+    @asynccontextmanager
+    async def _lock_latest_state(self) -> AsyncIterator[None]:
+        """Hold the chain's lock, and mine the queued transactions first."""
+        async with self._chain_lock:
+            await self._mine_queued()
+            yield
 
     def _read_recent_blocks(self, method: str, params: list[Json]) -> Json:
         """Return a request's result if `_recent_blocks` is enough to answer it, or else `None`."""
         recent = self._recent_blocks
         if method == "eth_gasPrice" and self._head in recent:
-            return recent[self._head].gas_price
+            return _format_gas_price(parse_hex_quantity(recent[self._head].summary["baseFeePerGas"]))
         if method == "eth_getBlockByNumber" and not _is_json_true(params[1]):
             number = parse_block_number(params[0])
             block = recent.get(self._head if number is None else number)
@@ -418,8 +424,7 @@ class RpcDispatcher:
     def _add_to_recent_blocks(self, mined: MinedTransaction) -> None:
         block = mined.block
         if block.number not in self._recent_blocks:
-            gas_price = _format_gas_price(block.header.base_fee_per_gas)
-            self._recent_blocks[block.number] = _RecentBlock(format_block(block, full=False), gas_price, [])
+            self._recent_blocks[block.number] = _RecentBlock(format_block(block, full=False), [])
             self._recent_blocks.pop(block.number - _MAX_RECENT_BLOCKS, None)
         self._recent_blocks[block.number].logs.extend(format_logs(mined))
 
@@ -436,8 +441,7 @@ class RpcDispatcher:
         self._pending_reads.add(read)
         try:
             with read.scope:
-                async with self._read_lock, self._chain_lock:
-                    await self._mine_queued()
+                async with self._read_lock, self._lock_latest_state():
                     read.result = await _run_in_thread(function)
                     if cache_key is not None:
                         self._share_result(cache_key, read.result)

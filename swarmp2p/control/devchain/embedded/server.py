@@ -259,7 +259,7 @@ class _JsonRpcHttpServer:
             error = RpcError(PARSE_ERROR, "parse error")
             raise _BadRequestError(400, json.dumps({"jsonrpc": "2.0", "id": None, "error": error.to_json()}))
         response = await requests.run_while_connected(
-            lambda: self._methods.dispatch(request), grace=ABANDONED_REQUEST_GRACE_SECONDS
+            lambda: self._methods.dispatch(request), grace=ABANDONED_REQUEST_GRACE_SECONDS, allow_half_close=True
         )
         return b"" if response is None else json.dumps(response, separators=(",", ":")).encode()
 
