@@ -46,7 +46,8 @@ class MissedRoundTracker:
             hindered: Whether a separately reported problem, such as a full disk, kept this member from submitting.
         """
         me = view.member(store.me)
-        if me is None or me.is_observer or not me.is_authorized(now):  # `ExpiryReminder` reports an expired membership.
+        # `MembershipExpiryReminder` reports an expired membership.
+        if me is None or me.is_observer or not me.is_authorized(now):
             return ""
         if view.phase is Phase.MERGING and view.round != self._last_sealed_round:
             self._last_sealed_round = view.round
@@ -187,8 +188,8 @@ def _explain_update_exclusion(
 ) -> str:
     """Explain why a member's update was not merged.
 
-    `sealable` in `core.contract_model` decides who is too late, and `failed_mask` in `core.local_state_updates` who is
-    left out.
+    `sealable` in `core.contract_model` decides who is too late, and `unusable_model_updates_bitmap` in
+    `core.local_state_updates` decides who is left out.
     """
     if current is None or current.round != view.head_round:
         return "this peer was not present during the round"
@@ -204,7 +205,10 @@ def _explain_update_exclusion(
         return f"{format_members(view, objectors)} could not download the update in time"
     if _members_objecting_to_update(view, current, index, UpdateObjectionReason.INVALID):
         return "other members found invalid values in the update, such as NaN"
-    return "the update was excluded together with another member's, or by a vote"
+    return (
+        "the update was excluded together with another member's, or by a vote, "
+        "or because of objections that did not reach this peer"
+    )
 
 
 def _explain_skipped_submission(view: View, store: LocalState) -> str:

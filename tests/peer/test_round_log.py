@@ -66,6 +66,12 @@ def test_whose_update_others_left_out(reason: UpdateObjectionReason, why: str) -
     assert (f"0x{address(1).hex()}" in said) == (reason is UpdateObjectionReason.UNAVAILABLE)
 
 
+def test_an_exclusion_without_known_objections_is_not_attributed_only_to_a_group_or_a_vote():
+    store = a_store()
+    in_round(merging(), store)
+    assert "objections that did not reach this peer" in ended(store, included=0b1110)
+
+
 def test_who_was_too_late_and_what_kept_it() -> None:
     store = a_store(others_ready=SubmissionQuorumReachedTime(merging().round, T0, 12.0))
     in_round(replace(merging(), submitted=0b1110), store)

@@ -111,7 +111,7 @@ def require_sandbox(reason: tuple[str, str] | None) -> None:
 @cache
 def _supports_tmpfs_size() -> bool:
     """Return whether bubblewrap has the `--size` option for tmpfs mounts. Ubuntu 22.04's lacks it, so there only the
-    resource monitor (`Watchdog`) limits their size.
+    resource monitor (`ResourceLimitWatchdog`) limits their size.
     """
     return "--size " in subprocess.run(["bwrap", "--help"], capture_output=True, text=True, check=False).stdout
 

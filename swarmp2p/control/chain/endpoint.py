@@ -305,7 +305,7 @@ class RpcProxyClientCredentials:
         _, certificate = create_member_tls_certificate((self._key or load_default_key()).secret)
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         context.minimum_version = ssl.TLSVersion.TLSv1_3
-        # `MemberProxyTransport` verifies the server's identity.
+        # `MemberRpcProxyTransport` verifies the server's identity.
         context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
         with tempfile.NamedTemporaryFile() as file:  # A certificate can only be passed to OpenSSL as a file.
             file.write(certificate)

@@ -473,7 +473,7 @@ class QuorumNodeGroup:
             "Add a blockchain node or more proxies to `rpc` under [chain] in swarm.toml or to SWARMP2P_RPC.",
         )
 
-    # The methods of `Failover` that switch between individually trusted nodes
+    # The methods of `FailoverNodeGroup` that switch between individually trusted nodes
 
     def pass_over(self) -> None:
         """Do nothing. There is no need to switch to another RPC node, because several nodes confirm every response."""
