@@ -24,12 +24,7 @@ from swarmp2p.cli.study_results import find_site_page
 from swarmp2p.common.extras import require_package_extra_installed
 from swarmp2p.common.job_status import read_job_status
 from swarmp2p.common.platform_support import describe_missing_c_extensions
-from swarmp2p.common.project_dir import (
-    ACCEPTED_MEMBERSHIP_OFFER_FILE,
-    PEER_HOME_DIR,
-    ProjectDir,
-    read_dashboard_status_messages,
-)
+from swarmp2p.common.project_dir import ProjectDir, read_dashboard_status_messages
 from swarmp2p.core.errors import ChainUnreachable, ConfigError, SwarmError, SwarmWaiting
 from swarmp2p.dataplane.content.unixfs import cid, hash_file
 
@@ -168,10 +163,7 @@ def check_command(
         from swarmp2p.cli.run import make_script_runner
 
         if not manifest.exists():
-            next_command = "accept" if (folder / PEER_HOME_DIR / ACCEPTED_MEMBERSHIP_OFFER_FILE).exists() else "open"
-            report(
-                CheckResult("swarm", f"has not been created yet: run `swarmp2p {next_command}` to continue the setup")
-            )
+            report(CheckResult("swarm", f"has not been created yet. {options.describe_next_setup_step(folder.path)}"))
         for finding in check_project_training_script(
             make_script_runner(folder, home, unconfined, patience, ranks=ranks, launcher=launcher),
             load_project_swarm_settings(folder),

@@ -338,6 +338,14 @@ def _check_manifest_argument(ctx: click.Context, parameter: click.Parameter, man
     return require_manifest(manifest)
 
 
+def describe_next_setup_step(project: Path) -> str:
+    """Return instructions for a project folder whose swarm has not been created yet."""
+    command = "accept" if (project / PEER_HOME_DIR / ACCEPTED_MEMBERSHIP_OFFER_FILE).exists() else "open"
+    return (
+        f"Run `swarmp2p {command}` to continue the setup. If it is already running, its output shows what it waits for."
+    )
+
+
 def require_manifest(manifest: Path) -> Path:
     """Return the manifest's path after checking that the file exists.
 
@@ -347,13 +355,7 @@ def require_manifest(manifest: Path) -> Path:
     if not manifest.exists():
         path = manifest.absolute()
         if ProjectDir.detect(path.parent) is not None and path.name == MANIFEST_FILE:
-            next_command = (
-                "accept" if (path.parent / PEER_HOME_DIR / ACCEPTED_MEMBERSHIP_OFFER_FILE).exists() else "open"
-            )
-            raise ConfigError(
-                "This project's swarm has not been created yet.",
-                f"Run `swarmp2p {next_command}` to continue the setup.",
-            )
+            raise ConfigError("This project's swarm has not been created yet.", describe_next_setup_step(path.parent))
         subprojects = [
             script.parents[1].name
             for script in sorted(path.parent.glob(f"*/{TRAINING_SCRIPT_DIR}/{TRAINING_SCRIPT_FILE}"))[:1]

@@ -17,6 +17,7 @@ from swarmp2p.apps.health_checks import CheckResult, check_disk_space
 from swarmp2p.common.project_dir import DATA_DIR, INITIAL_MODEL_FILE, TRAINING_SCRIPT_DIR
 from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.control.terms.program_bundle import TrainingScriptBundle
+from swarmp2p.control.terms.summary import DEMO_SWARM_PURPOSE_TEXT
 from swarmp2p.core.errors import ConfigError, SwarmError
 
 NO_SANDBOX_MESSAGE = "disabled: the training script can read your private key and files and access the network"
@@ -73,7 +74,10 @@ def _check_script_execution(
     if sandbox_finding.mends:
         return
     names = ", ".join(path.name for path in runner.folder.own_data)
-    yield CheckResult("data", f"{DATA_DIR}/ contains {names:.200}" if names else f"{DATA_DIR}/ is empty")
+    contents = f"{DATA_DIR}/ contains {names:.200}" if names else f"{DATA_DIR}/ is empty"
+    if names and terms.purpose == DEMO_SWARM_PURPOSE_TEXT:
+        contents += ", but the project's purpose is a trial on synthetic data. Check whether train.py reads your data"
+    yield CheckResult("data", contents)
     try:
         site_devices = [*map(str, read_local_sandbox_settings(runner.folder).devices)] if runner.sandboxed else []
     except ConfigError as error:
