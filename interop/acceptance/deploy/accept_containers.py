@@ -8,7 +8,7 @@ import signal
 import subprocess
 import sys
 import time
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 
 import pytest
 
@@ -69,6 +69,14 @@ class ComposeSite:
             assert time.monotonic() < deadline, self.describe()
 
 
+def signal_processes(pids, number):
+    """Signal a node's processes. Its short-lived children may have exited since they were listed."""
+    assert pids
+    for pid in pids:
+        with suppress(ProcessLookupError):
+            os.kill(pid, number)
+
+
 def test_the_image_has_no_compiler_and_no_root_user(podman):
     (image,) = json.loads(podman("image", "inspect", "swarmp2p"))
     assert image["Config"]["User"] == "1000:1000"
@@ -99,17 +107,15 @@ def test_two_members_train(podman, tmp_path):
 
     # While the founder is suspended, the swarm cannot finish, and its blockchain does not answer.
     founder = podman("ps", "--quiet", "--filter", "name=north_node_tmp").strip()
-    suspended = [int(pid) for pid in podman("top", founder, "hpid").split()[1:]]
-    for pid in suspended:
-        os.kill(pid, signal.SIGSTOP)
+    suspended = [int(pid) for pid in podman("top", founder, "hpid").split() if pid.isdigit()]
+    signal_processes(suspended, signal.SIGSTOP)
     south.start(JOIN[1]).ends()
     south.wait_for_health()
     (container,) = json.loads(podman("container", "inspect", south.container))
     assert not container["EffectiveCaps"]
     assert container["HostConfig"]["ReadonlyRootfs"]
     os.kill(container["State"]["Pid"], signal.SIGKILL)  # Podman restarts the node.
-    for pid in suspended:
-        os.kill(pid, signal.SIGCONT)
+    signal_processes(suspended, signal.SIGCONT)
 
     try:
         opened.until("Saved the best model")
