@@ -7,7 +7,6 @@ import re
 import subprocess
 import sys
 import tempfile
-import tomllib
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from importlib import resources
@@ -20,6 +19,7 @@ from swarmp2p.common.project_dir import DATA_DIR, DRAFT_MANIFEST_FILE, TRAINING_
 from swarmp2p.control.terms.manifest import is_lower_better_for_metric
 from swarmp2p.control.terms.summary import SWARM_PURPOSE_PLACEHOLDER_PREFIX
 from swarmp2p.core.errors import ConfigError
+from swarmp2p.core.untrusted_toml import parse_untrusted_toml
 from swarmp2p.ml.merge.registry import rule_from_draft
 from swarmp2p.ml.tabular.data_dictionary import toml_string
 
@@ -93,7 +93,9 @@ def parse_run_config(text: str) -> dict[str, Any]:
     pair = r"""[^\s=]+=(?:"[^"]*"|'[^']*'|\S+)"""
     try:
         if not re.sub(pair, "", text).strip():
-            return dict(json.loads(json.dumps(tomllib.loads("\n".join(re.findall(pair, text))), allow_nan=False)))
+            return dict(
+                json.loads(json.dumps(parse_untrusted_toml("\n".join(re.findall(pair, text))), allow_nan=False))
+            )
     except (TypeError, ValueError):
         pass
     raise ConfigError(

@@ -6,7 +6,6 @@ import runpy
 import shutil
 import signal
 import sys
-import tomllib
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from functools import partial
@@ -48,6 +47,7 @@ from swarmp2p.common.project_dir import (
 from swarmp2p.common.tracebacks import unwrapped
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.core.types import Address
+from swarmp2p.core.untrusted_toml import parse_untrusted_toml
 from swarmp2p.ml.tabular.data_dictionary import parse_data_dictionary, toml_string
 
 if TYPE_CHECKING:
@@ -157,7 +157,7 @@ def _build_tabular_data_project_files(
     drafted = draft_data_dictionary_from_table(data, label)
     fields = {
         column.name: column
-        for column in parse_data_dictionary(tomllib.loads(drafted.text), Path(DATA_DICTIONARY_FILE)).fields
+        for column in parse_data_dictionary(parse_untrusted_toml(drafted.text), Path(DATA_DICTIONARY_FILE)).fields
     }
     classes = fields[drafted.label].categories
     if len(classes) == 1:

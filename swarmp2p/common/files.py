@@ -15,7 +15,6 @@ import shutil
 import sqlite3
 import sys
 import threading
-import tomllib
 import unicodedata
 import uuid
 from collections.abc import Iterator
@@ -27,6 +26,7 @@ from typing import IO, Any
 from swarmp2p.core.errors import ConfigError, QuotaExceeded, SwarmError
 from swarmp2p.core.file_detection import detect_file_kind, detect_unexpected_file_type
 from swarmp2p.core.untrusted_json import parse_untrusted_json
+from swarmp2p.core.untrusted_toml import MAX_TOML_LENGTH, TomlLimitError, parse_untrusted_toml
 
 _DISK_FULL_ERRNOS = {errno.ENOSPC, errno.EDQUOT, errno.EFBIG}
 _OVERWRITE_PROTECTED_FILE_KINDS = {"a secret key", "a keystore", "a swarm.toml"}
@@ -345,11 +345,15 @@ def write_text(
         raise
 
 
-def parse_toml(text: str, name: str, default_hint: str = "Fix the syntax error in that line.") -> dict[str, Any]:
-    """Parse TOML text. On a syntax error, raise `ConfigError` with the file `name` and the offending line."""
+def parse_toml(
+    text: str, name: str, default_hint: str = "Fix the syntax error in that line.", *, max_length: int = MAX_TOML_LENGTH
+) -> dict[str, Any]:
+    """Parse TOML with `parse_untrusted_toml`, but raise a `ConfigError` with the file `name` and the offending line."""
     try:
-        return tomllib.loads(text)
-    except (ValueError, RecursionError) as error:  # An overlong integer is not a TOMLDecodeError.
+        return parse_untrusted_toml(text, max_length)
+    except TomlLimitError as error:
+        raise ConfigError(f"{name} is not valid TOML: {error}.", "Correct or shorten the file.") from None
+    except ValueError as error:
         cause, hint = _explain_toml_error(text, str(error)) or ("", default_hint)
         raise ConfigError(f"{name} is not valid TOML: {error}.{cause}", hint) from None
 

@@ -6,7 +6,6 @@ import contextlib
 import json
 import re
 import time
-import tomllib
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -14,6 +13,7 @@ from typing import Any
 
 from swarmp2p.common.files import open_atomic_write, read_text, write_atomically
 from swarmp2p.core.errors import ConfigError, QuotaExceeded
+from swarmp2p.core.untrusted_toml import parse_untrusted_toml
 
 TRAINING_SCRIPT_DIR, TRAINING_SCRIPT_FILE, DATA_DICTIONARY_FILE = "program", "train.py", "data.toml"
 DATA_DIR, RESULTS_DIR, PEER_HOME_DIR = "data", "results", "me"
@@ -112,7 +112,7 @@ def _manifest_uses_training_script(path: Path) -> bool:
     """
     founded = (path / MANIFEST_FILE).is_file()
     try:
-        terms = tomllib.loads(read_text(path / (MANIFEST_FILE if founded else DRAFT_MANIFEST_FILE)))
+        terms = parse_untrusted_toml(read_text(path / (MANIFEST_FILE if founded else DRAFT_MANIFEST_FILE)))
         program = terms.get("program", {})
         if founded:
             return "files" in program and not (path / DATA_DICTIONARY_FILE).exists()

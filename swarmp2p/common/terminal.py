@@ -3,8 +3,10 @@
 import re
 from typing import TextIO
 
-_CONTROL_CHARACTERS = re.compile("[\x00-\x08\x0b-\x1f\x7f-\x9f\u061c\u200e\u200f\u2028-\u202e\u2066-\u2069]")
-"""C0 and C1 controls except tab and line feed, line separators, and the marks that change the direction of text."""
+_CONTROL_CHARACTERS = re.compile(
+    "[\x00-\x08\x0b-\x1f\x7f-\x9f\u061c\u200e\u200f\u2028-\u202e\u2066-\u2069\ud800-\udfff]"
+)
+"""C0 and C1 controls except tab and line feed, line separators, direction marks, and surrogates, which UTF-8 lacks."""
 
 
 def escape_control_characters(text: str) -> str:

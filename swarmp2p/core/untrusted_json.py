@@ -5,6 +5,8 @@ from typing import Any
 
 MAX_JSON_DEPTH = 500
 """The deepest nesting of brackets for which the JSON parser has enough stack."""
+MAX_NUMBER_LENGTH = 200
+"""The most characters in a number. Even in hexadecimal, such an integer can be printed and converted to a float."""
 _NON_STRUCTURAL_BYTES = bytes(byte for byte in range(256) if byte not in b'[]{}"')
 
 
@@ -25,11 +27,20 @@ def nesting_depth(text: bytes) -> int:
     return max_depth
 
 
+def _parse_integer(digits: str) -> int:
+    if len(digits) > MAX_NUMBER_LENGTH:
+        raise json.JSONDecodeError("JSON number is too long", digits, 0)
+    return int(digits)
+
+
+_DECODER = json.JSONDecoder(parse_int=_parse_integer)
+
+
 def parse_untrusted_json(data: bytes | bytearray | str) -> Any:
-    """Parse JSON from an untrusted source, like `json.loads` but with a limit on nesting.
+    """Parse JSON from an untrusted source, like `json.loads` but with limits on nesting and on the length of integers.
 
     Raises:
-        ValueError: If the data is not valid JSON, or is nested deeper than `MAX_JSON_DEPTH`.
+        ValueError: If the data is not valid JSON, or exceeds `MAX_JSON_DEPTH` or `MAX_NUMBER_LENGTH`.
     """
     text = data if isinstance(data, str) else data.decode(json.detect_encoding(data))
     if (
@@ -37,4 +48,4 @@ def parse_untrusted_json(data: bytes | bytearray | str) -> Any:
         and nesting_depth(text.encode(errors="replace")) > MAX_JSON_DEPTH
     ):
         raise json.JSONDecodeError("JSON is nested too deeply", text, 0)
-    return json.loads(text)
+    return _DECODER.decode(text)

@@ -10,3 +10,9 @@ def test_brackets_count_outside_of_texts(encoding: str) -> None:
     assert parse_untrusted_json(('["\\"' + "[" * 9999 + '"' + ",[]" * 9999 + "]").encode(encoding))[-1] == []
     with pytest.raises(ValueError, match="JSON is nested too deeply"):
         parse_untrusted_json(('["\\"","\\\\",' + "[" * 600 + "]" * 601).encode(encoding))
+
+
+def test_integer_too_long_for_a_float_is_refused() -> None:
+    assert parse_untrusted_json(f'[{2**256}, "{"9" * 400}"]')[0] == 2**256
+    with pytest.raises(ValueError, match="number is too long"):
+        parse_untrusted_json("9" * 400)

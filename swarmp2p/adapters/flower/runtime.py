@@ -2,7 +2,6 @@
 
 import importlib
 import time
-import tomllib
 from collections.abc import Callable, Mapping
 from functools import reduce
 from pathlib import Path
@@ -19,6 +18,7 @@ from swarmp2p import ConfigError
 from swarmp2p.adapters.flower.client import RUN_ID, SERVER_NODE_ID, LocalClient, SwarmGrid, refuse_own_workflow
 from swarmp2p.adapters.flower.rounds import MessageApiRounds, NumPyClientRounds, StrategyRounds
 from swarmp2p.adapters.flower.strategies import count_nodes_needed
+from swarmp2p.core.untrusted_toml import parse_untrusted_toml
 
 
 class FlowerRuntime:
@@ -35,7 +35,9 @@ class FlowerRuntime:
 
     def __init__(self, directory: Path, overrides: Mapping[str, Any], node_config: Mapping[str, Any]) -> None:
         try:
-            app = tomllib.loads((directory / "pyproject.toml").read_text(encoding="utf-8"))["tool"]["flwr"]["app"]
+            app = parse_untrusted_toml((directory / "pyproject.toml").read_text(encoding="utf-8"))["tool"]["flwr"][
+                "app"
+            ]
             references = [app["components"][name] for name in ("serverapp", "clientapp")]
         except (OSError, ValueError, KeyError):
             raise ConfigError(

@@ -2,13 +2,13 @@
 
 import os
 import sys
-import tomllib
 from collections.abc import Iterator
 from contextlib import chdir, contextmanager
 from pathlib import Path
 from typing import Any
 
 from swarmp2p import ConfigError
+from swarmp2p.core.untrusted_toml import parse_untrusted_toml
 
 HOME_DIR, NODE_CONFIG_FILE = "home", "node_config.toml"
 """The names in `data/` of the app's home directory and of the site's configuration."""
@@ -76,7 +76,7 @@ def read_node_config(project: Path) -> dict[str, Any]:
     """
     name, hint = f"data/{NODE_CONFIG_FILE}", "Write one setting on each line, for example: partition-id = 0"
     try:
-        config = tomllib.loads((project / name).read_text(encoding="utf-8"))
+        config = parse_untrusted_toml((project / name).read_text(encoding="utf-8"))
     except FileNotFoundError:
         return {}
     except ValueError as error:

@@ -6,7 +6,6 @@ script sees that directory, and never the user's own cache or token. `pretrained
 
 import hashlib
 import re
-import tomllib
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path, PurePosixPath
@@ -15,6 +14,7 @@ from typing import Any, NoReturn
 from swarmp2p.common.project_dir import PEER_HOME_DIR, TRAINING_SCRIPT_DIR, ProjectDir
 from swarmp2p.common.study_run import find_study_site
 from swarmp2p.core.errors import ConfigError
+from swarmp2p.core.untrusted_toml import parse_untrusted_toml
 
 MODEL_LIST_FILE, MODEL_LIST_VERSION = "pretrained-models.toml", 1
 MODEL_LIST_PATH = f"{TRAINING_SCRIPT_DIR}/{MODEL_LIST_FILE}"
@@ -98,7 +98,7 @@ def read_model_list(program_files: Mapping[str, bytes]) -> list[PretrainedModel]
     if MODEL_LIST_FILE not in program_files:
         return []
     try:
-        document = tomllib.loads(program_files[MODEL_LIST_FILE].decode("utf-8-sig"))
+        document = parse_untrusted_toml(program_files[MODEL_LIST_FILE].decode("utf-8-sig"))
     except (ValueError, RecursionError) as error:
         _refuse(f"it is not valid TOML ({str(error)!r:.120})")
     if type(version := document.get("version")) is int and version > MODEL_LIST_VERSION:

@@ -21,7 +21,7 @@ def code_span(text: str) -> str:
 
 def code_block(lines: Iterable[str], language: str = "text") -> list[str]:
     """Format `lines` as a Markdown code block, whose fence is longer than any run of backticks in them."""
-    lines = [*lines]
+    lines = [line.encode(errors="backslashreplace").decode() for line in lines]
     longest = max((len(run) for line in lines for run in re.findall("`+", line)), default=0)
     fence = "`" * max(3, longest + 1)
     return [fence + language, *lines, fence, ""]

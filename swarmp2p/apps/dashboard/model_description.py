@@ -1,7 +1,6 @@
 """The report's description of a model and its predictors, from the model's header and the agreed data dictionary."""
 
 import math
-import tomllib
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass
@@ -16,6 +15,7 @@ from swarmp2p.control.terms.summary import join_with_and
 from swarmp2p.core.errors import SwarmError
 from swarmp2p.core.tensor_schema import ModelFileSchema, parse_header_length, parse_schema
 from swarmp2p.core.types import CHUNK_SIZE, Digest
+from swarmp2p.core.untrusted_toml import parse_untrusted_toml
 from swarmp2p.dataplane.content.read_only_store import StoreDirectoryReader
 from swarmp2p.ml.merge.buffers import parse_json_string_list
 from swarmp2p.ml.merge.tensors import CLASS_NAMES_METADATA_KEY, COLUMN_NAMES_METADATA_KEY
@@ -109,6 +109,8 @@ def _read_agreed_dictionary(manifest: Manifest, home: Path, project: Path) -> Da
             text = alone
     with suppress(SwarmError, ValueError):
         return (
-            parse_data_dictionary(tomllib.loads(text.decode("utf-8-sig")), Path(DATA_DICTIONARY_FILE)) if text else None
+            parse_data_dictionary(parse_untrusted_toml(text.decode("utf-8-sig")), Path(DATA_DICTIONARY_FILE))
+            if text
+            else None
         )
     return None

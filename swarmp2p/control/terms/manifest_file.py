@@ -25,6 +25,9 @@ from swarmp2p.control.terms.rpc_override import resolve_rpc_endpoints
 from swarmp2p.core.config import Knobs
 from swarmp2p.core.errors import ConfigError
 
+MAX_MANIFEST_LENGTH = 128 << 10
+"""The most characters in a manifest from another site. One with 64 founders and full lists has about half as many."""
+
 _MISSING_DRAFT_MANIFEST_HINT = "Create a draft configuration with `swarmp2p found DRAFT --template`, and fill it in."
 _USE_DEPLOYED_MANIFEST_HINT = "Use the swarm.toml that `swarmp2p found` wrote."
 
@@ -94,7 +97,7 @@ def parse_manifest(text: str, name: str = "swarm.toml") -> Manifest:
     Raises:
         ConfigError: The text is not a valid manifest.
     """
-    values = _parse_manifest_field_values(parse_toml(text, name), name)
+    values = _parse_manifest_field_values(parse_toml(text, name, max_length=MAX_MANIFEST_LENGTH), name)
     return _build_deployed_swarm_manifest(values, name) if values["contract"] else _build_draft_manifest(values, name)
 
 
@@ -183,7 +186,7 @@ def _parse_toml_key_value(table: Mapping[str, Any], section: str, key_name: str,
         return key.form.read(table[key_name])
     except ValueError as error:
         location = _format_toml_key_location(section, key_name)
-        subject = location if key.secret else f"{location} = {table[key_name]!r}"
+        subject = location if key.secret else f"{location} = {table[key_name]!r:.300}"
         raise ConfigError(f"{name}: {subject} {error}.", "Correct the value.") from None
 
 

@@ -163,7 +163,7 @@ def _parse_bool(value: Any) -> bool:
 
 def _parse_rpc_endpoint(value: Any) -> str:
     if not isinstance(value, str) or not re.fullmatch(
-        r"https?://\S+|/(ip[46]|dns[46]?)/[^/\s]+/tcp/\d+/p2p/\w+", value
+        r"https?://\S+|/(ip[46]|dns[46]?)/[^/\s]+/tcp/\d+/p2p/\w{1,200}", value
     ):
         raise ValueError(
             "must be an http:// or https:// URL, or the multiaddr of a member or a relay, such as "
@@ -186,16 +186,18 @@ def _parse_cid(value: Any) -> Any:
     from multiformats import CID  # The import is slow, and commands that read no manifest also import this module.
 
     try:
-        cid = CID.decode(value) if isinstance(value, str) else None
+        cid = CID.decode(value) if isinstance(value, str) and len(value) <= 300 else None  # Decoding is quadratic.
     except Exception:  # multiformats raises many kinds of errors.
         cid = None
     if cid is None or cid.version != 1 or cid.hashfun.name != "sha2-256" or cid.codec.name not in ("raw", "dag-pb"):
         raise ValueError("must be a version 1 CID with a sha2-256 hash and the raw or dag-pb codec")
+    if len(cid.raw_digest) != 32:
+        raise ValueError("must be a CID with a complete sha2-256 hash")
     return cid
 
 
 def _parse_token_amount(value: Any) -> int:
-    if isinstance(value, str) and value.isascii() and value.isdigit():
+    if isinstance(value, str) and value.isascii() and value.isdigit() and len(value) <= 100:
         value = int(value)
     if isinstance(value, bool) or not isinstance(value, int) or not 0 <= value < 2**128:
         raise ValueError('must be an integer amount in the token\'s smallest unit, such as 1000 or "1000"')

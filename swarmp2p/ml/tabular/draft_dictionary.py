@@ -6,7 +6,6 @@ column's minimum is one person's value. Every decision is explained in notes, wh
 
 import logging
 import re
-import tomllib
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
@@ -18,6 +17,7 @@ import numpy as np
 import pandas as pd
 
 from swarmp2p.core.errors import ConfigError
+from swarmp2p.core.untrusted_toml import parse_untrusted_toml
 from swarmp2p.ml.tabular import identifier_detection
 from swarmp2p.ml.tabular.columns import ColumnReadState, FloatArray, read_column_cells
 from swarmp2p.ml.tabular.data_dictionary import (
@@ -153,7 +153,7 @@ def draft_data_dictionary_from_table(path: Path, label: str | None = None) -> Da
                 f"`unlabeledRows` in data.toml)"
             )
         text += "fields = [\n" + "".join(f"  {{ {line} }},\n" for line in lines) + "]\n"
-        dictionary = parse_data_dictionary(tomllib.loads(text), Path("data.toml"))
+        dictionary = parse_data_dictionary(parse_untrusted_toml(text), Path("data.toml"))
         read_table(path, dictionary, read_site_settings(settings, dictionary) if settings else SiteSettings())
     return DataDictionaryDraft(text, target.name, (*notes, *_format_drafting_notes(profiles)))
 

@@ -1,8 +1,13 @@
 """swarm.toml: what is written reads back the same, and every mistake is named."""
 
 import hashlib
+import itertools
+import json
+import random
 import re
 import tomllib
+import tracemalloc
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
@@ -18,6 +23,8 @@ from swarmp2p.control.terms.manifest_file import load_draft, load_manifest, pars
 from swarmp2p.control.terms.manifest_schema import MANIFEST_SCHEMA
 from swarmp2p.core.config import Knobs
 from swarmp2p.core.errors import AgreementMissing, ConfigError
+from swarmp2p.ml.merge.apply_rules import parse_model_adoption_rule
+from swarmp2p.ml.merge.registry import BUILTIN_RULES, rule_from_draft, rule_from_id
 
 FOUNDER = "0x" + "ab" * 20
 
@@ -569,3 +576,64 @@ def test_a_template_for_several_founders_waits_for_their_addresses() -> None:
     draft = parse_manifest(text.replace("BOB", "0x" + "02" * 20).replace("CAROL", "0x" + "03" * 20))
     assert draft.founders == (b"\x01" * 20, b"\x02" * 20, b"\x03" * 20)
     assert (draft.k_invite, draft.initial_members) == (2, 3)
+
+
+HOSTILE_NUMBERS = ["nan", "inf", "-inf", "-1", "0", "1", "1e999", "1e308", "1e-320", "9" * 199, "0x" + "f" * 198]
+HOSTILE_VALUES = [
+    *HOSTILE_NUMBERS,
+    *("true", "1979-05-27", "[]", "{}", "[[1], {}]", '""', '"z"', '"\ud800"', '"\\u0000"', "0x" + "f" * 4000),
+    *("[" * 4000, "{" + "a." * 4000 + "a = 1}", f'"{"9" * 5000}"', f'"z{"2" * 9000}"', f'"{FOUNDER}"'),
+    *(f'["/ip4/192.0.2.1/tcp/1/p2p/{peer}"]' for peer in ("1", "é", "2" * 9000)),
+    *(f'"weighted_mean/1;group={group};wire=masked"' for group in ("", "²", "٣", "9" * 199)),
+    f'"{CID("base32", 1, "raw", multihash.digest(b"", "sha2-256", size=4))}"',
+]
+
+
+def test_any_text_gives_a_usable_manifest_or_a_short_config_error() -> None:
+    rng = random.Random(0)
+    draft = replace(parse_manifest(MINIMAL), rewards=PAYS)
+    keys = [f"{section}.{key}".lstrip(".") for section, table in MANIFEST_SCHEMA.items() for key in table]
+    originals = []
+    for manifest in (draft, _founded(draft).with_treasury(b"\x04" * 20)):
+        document = tomllib.loads(render(manifest))
+        values = {key: document.pop(key) for key in ("name", "purpose")}
+        values |= {f"{section}.{key}": value for section, table in document.items() for key, value in table.items()}
+        originals.append({key: json.dumps(value) for key, value in values.items()})
+    for key, value in itertools.product(keys, HOSTILE_VALUES):
+        text = "\n".join(map(" = ".join, (rng.choice(originals) | {key: value}).items()))
+        if rng.random() < 0.2:
+            at = rng.randrange(len(text))
+            text = text[:at] + rng.choice("\"'[]{}.#=\\\r\n") + text[at + rng.randrange(9) :]
+        try:
+            manifest = parse_manifest(text)
+        except ConfigError as error:
+            assert len(str(error).encode()) < 1000  # noqa: PT017
+        else:
+            assert parse_manifest(render(manifest)) == manifest
+            assert not manifest.founded or manifest.config()
+
+
+@pytest.mark.parametrize("line", ["a.", "[", "9", "[t{}" + ".a" * 15 + "]\n", "k{} = []\n"])
+@pytest.mark.parametrize("count", [250, 4000, 60_000])
+def test_hostile_manifest_is_refused_in_bounded_memory(line: str, count: int) -> None:
+    text = "".join(map(line.format, range(count))) + "a = 1"
+    tracemalloc.start()
+    try:
+        with pytest.raises(ConfigError):
+            parse_manifest(text)
+        assert tracemalloc.get_traced_memory()[1] < 10 << 20
+    finally:
+        tracemalloc.stop()
+
+
+def test_any_rule_text_gives_a_rule_or_a_config_error() -> None:
+    rng = random.Random(0)
+    rules = [rule_from_draft(name).id for name in BUILTIN_RULES if name != "norm_clipping"]
+    rules += [rule_from_draft(f"weighted_mean;wire={wire}").id for wire in ("topk", "int4", "masked;top=9;group=4")]
+    rules += ["norm_clipping/1;bound=1", "nesterov/1;momentum=0.9", "elastic/1;alpha=0.5"]
+    for _ in range(600):
+        parts = re.split("([/;=])", rng.choice(rules))
+        parts[rng.randrange(2, len(parts), 2)] = rng.choice([*HOSTILE_NUMBERS, "", "²", "1/0", "1e999999999"])
+        for parse in (rule_from_draft, rule_from_id, parse_model_adoption_rule):
+            with suppress(ConfigError):
+                parse("".join(parts))
