@@ -34,7 +34,7 @@ A syntax tree does not show the type of the argument of `asdict`, so these are l
 class and one of its fields, because class names are not unique.
 """
 SERIALIZED_CLASSES["d017e45a"] = SERIALIZED_CLASSES["714c5f95"] + " CalibrationPoint.risk_from"
-SERIALIZED_CLASSES["0d4a8b6c"] = SERIALIZED_CLASSES["d017e45a"]
+SERIALIZED_CLASSES["0f84657a"] = SERIALIZED_CLASSES["0d4a8b6c"] = SERIALIZED_CLASSES["d017e45a"]
 
 
 def record(commit: str) -> Path:
