@@ -47,10 +47,12 @@ _SITE_SETTING_DEFAULTS |= {
 CSV_SEPARATORS = (",", ";", "\t", "|")
 UNLISTED_VALUES_AS_MISSING = "missing"
 """The value of `otherValues` that turns unlisted values into missing ones."""
+ALLOW_TWO_SITES_SETTING_KEY, ALLOW_UNSTRATIFIED_COX_SETTING_KEY = "allowTwoSites", "allowUnstratifiedCox"
 MIN_COUNT_SETTING_KEY, SHARE_SITE_STATISTICS_SETTING_KEY = "minCount", "shareSiteStatistics"
 """The keys in `own.toml` with which a site limits what built-in analyses disclose."""
 LOWEST_MIN_COUNT = 3
 _SITE_SETTING_DEFAULTS |= {MIN_COUNT_SETTING_KEY: MIN_CLASS_SIZE_TO_DISCLOSE, SHARE_SITE_STATISTICS_SETTING_KEY: False}
+_SITE_SETTING_DEFAULTS |= {ALLOW_TWO_SITES_SETTING_KEY: True, ALLOW_UNSTRATIFIED_COX_SETTING_KEY: True}
 _SITE_SETTING_DEFAULTS |= {"encoding": "", "separator": "", "quoting": "", "summaryRows": ""}
 _ALLOWED_VALUES_BY_SETTING = {
     "decimal": (".", ","),
@@ -166,6 +168,8 @@ class SiteSettings:
     """The number of usable rows below which the site does not contribute to built-in analyses."""
     shares_site_statistics: bool = False
     """Whether a cohort table may describe this site's rows on their own."""
+    allows_two_sites: bool = True
+    allows_unstratified_cox: bool = True
 
 
 def read_data_dictionary(path: Path) -> DataDictionary:
@@ -245,6 +249,7 @@ def read_site_settings(path: Path, dictionary: DataDictionary | None) -> SiteSet
         _normalize_missing_values(values["missingValues"]),
         *(values[name] for name in ("decimal", "sheet", "encoding", "separator", "quoting", "summaryRows")),
         *(values[name] for name in (MIN_COUNT_SETTING_KEY, SHARE_SITE_STATISTICS_SETTING_KEY)),
+        *(values[name] for name in (ALLOW_TWO_SITES_SETTING_KEY, ALLOW_UNSTRATIFIED_COX_SETTING_KEY)),
     )
 
 
