@@ -24,6 +24,7 @@ from swarmp2p.control.chain.fees import GasFeeOffer
 from swarmp2p.control.chain.interface import Control, PendingTransaction
 from swarmp2p.control.chain.json_rpc import JsonRpcResponseError, from_hex, is_hex_data, to_hex
 from swarmp2p.control.chain.rpc import RpcClient
+from swarmp2p.control.chain.transaction_limits import check_transaction_structure
 from swarmp2p.core.eip712 import Domain, domain_separator, signing_digest, to_eip712_typed_data
 from swarmp2p.core.errors import ConfigError, NotAMember, SignerFailed
 from swarmp2p.core.messages import Invite, NodeKey, ProgramChange, Vote
@@ -79,6 +80,7 @@ def decode_transaction(raw: bytes) -> Transaction:
         ValueError: If `raw` is neither.
     """
     try:
+        check_transaction_structure(raw)
         if raw[:1] == bytes([_DYNAMIC_FEE_TX_TYPE]):
             _, nonce, tip, cap, gas, to, value, data, *_ = rlp.decode(raw[1:])
             fees = GasFeeOffer(None, _bytes_to_int(cap), _bytes_to_int(tip))

@@ -21,6 +21,7 @@ from eth_keys.exceptions import BadSignature
 from eth_utils.exceptions import ValidationError
 from rlp.exceptions import RLPException
 
+from swarmp2p.control.chain.transaction_limits import check_transaction_structure
 from swarmp2p.control.devchain.data_dirs import EMBEDDED_CHAIN_KIND, lock_data_dir, require_matching_chain_type
 from swarmp2p.control.devchain.embedded.blocks import (
     PRUNE_INTERVAL_BLOCKS,
@@ -293,15 +294,19 @@ class EmbeddedChain:
 
     def recover_sender(self, raw: bytes) -> bytes | None:
         """Return the signer of a raw transaction, or `None` if it is malformed. This method is thread-safe."""
-        _, vm = self._chain.vm_configuration[0]
         try:
-            return bytes(vm.get_transaction_builder().decode(raw).sender)
+            return bytes(self._parse(raw).sender)
         except _MALFORMED_TRANSACTION_ERRORS:
             return None
 
+    def _parse(self, raw: bytes) -> Transaction:
+        check_transaction_structure(raw)
+        _, vm = self._chain.vm_configuration[0]
+        return vm.get_transaction_builder().decode(raw)
+
     def _decode(self, raw: bytes) -> Transaction:
         try:
-            transaction = self._chain.get_vm().get_transaction_builder().decode(raw)
+            transaction = self._parse(raw)
             transaction.validate()
             transaction.check_signature_validity()
             # Recovering the sender may be the first step that finds the signature invalid.
