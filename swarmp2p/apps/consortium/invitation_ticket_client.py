@@ -10,9 +10,9 @@ import httpx
 from swarmp2p.apps.consortium.invitation_ticket import InvitationTicket, ticket_possession_hmac
 from swarmp2p.apps.consortium.ticket_messages import (
     FILE_DOWNLOAD_CHUNK_BYTES,
-    MEMBER_NAME_PATTERN,
     MEMBERSHIP_OFFER_ROUTE,
     MembershipOffer,
+    parse_ticket_message,
 )
 from swarmp2p.common.http_client import UnusableProxyError, describe_network_error
 from swarmp2p.common.http_proxies import proxy_failure_hint
@@ -97,16 +97,16 @@ class TicketClient:
         join the swarm.
         """
         body = await self.ask(MEMBERSHIP_OFFER_ROUTE, **{"yes": False, "agreement": None, "invitations": []} | signed)
-        with suppress(ValueError, TypeError, AttributeError, OverflowError):
-            offer = MembershipOffer(**parse_untrusted_json(body))
-            sizes = {name: int(size) for name, (size, _) in offer.files.items()}
-            names = offer.you, *offer.waits_for
-            if all(map(MEMBER_NAME_PATTERN.fullmatch, names)) and self._required_files <= sizes.keys():
-                return replace(offer, days=float(offer.days), max_weight=int(offer.max_weight), terms=str(offer.terms))
-        raise ConfigError(
-            "Could not parse the membership offer from the inviter's node.",
-            "Check that you and the inviter use the same version of swarmp2p.",
-        )
+        try:
+            offer = parse_ticket_message(MembershipOffer, body)
+            if not self._required_files <= offer.files.keys():
+                raise ValueError("it lacks the training script or the initial model")
+        except ValueError as error:
+            raise ConfigError(
+                f"Could not parse the membership offer from the inviter's node: {error}.",
+                "Check that you and the inviter use the same version of swarmp2p.",
+            ) from None
+        return replace(offer, days=float(offer.days))
 
 
 def _raise_if_server_refused(response: Response) -> None:

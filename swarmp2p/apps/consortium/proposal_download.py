@@ -293,7 +293,7 @@ class MembershipProposalDownloader:
         if terms.founded:
             require_all_founders_signed(terms, OFFERED_TERMS_NAME)
             check_genesis_model_file(terms, files[INITIAL_MODEL_FILE])
-            change = offer.change and TrainingScriptChangeProposal.from_json(offer.change)
+            change = None if offer.change is None else TrainingScriptChangeProposal.from_json(offer.change)
             if (change.body.files if change else terms.program and terms.program.raw_digest) != program.digest:
                 raise ConfigError(
                     "The training script from the inviter does not match the hash in the swarm manifest.",
@@ -338,7 +338,7 @@ def _validated_offer_file_names(offer: MembershipOffer) -> dict[str, str]:
     limits |= {MEMBER_CONTACTS_FILE: MAX_MEMBER_CONTACTS_FILE_BYTES} if MEMBER_CONTACTS_FILE in offer.files else {}
     for name, limit in limits.items():
         size, digest = offer.files[name]
-        if type(size) is not int or size < 0 or not re.fullmatch("[0-9a-f]{64}", str(digest)):
+        if size < 0 or not re.fullmatch("[0-9a-f]{64}", digest):
             raise ConfigError(f"The inviter sent an invalid size or hash for the file {name}.", CONTACT_INVITER_HINT)
         if size > limit:
             raise ConfigError(
@@ -361,13 +361,13 @@ def _validated_member_names(offer: MembershipOffer) -> dict[Address, str]:
         raise ConfigError(
             "The inviter sent an invalid membership duration or maximum aggregation weight.", CONTACT_INVITER_HINT
         )
-    if not isinstance(offer.names, dict) or len(offer.names) > MAX_NAMED_MEMBERS_PER_OFFER:
+    if len(offer.names) > MAX_NAMED_MEMBERS_PER_OFFER:
         raise ConfigError(
-            f"The inviter's member list is invalid or has more than {MAX_NAMED_MEMBERS_PER_OFFER} names.",
+            f"The inviter's member list has more than {MAX_NAMED_MEMBERS_PER_OFFER} names.",
             CONTACT_INVITER_HINT,
         )
     readable = {
-        address: "".join(filter(str.isprintable, str(name)[:MAX_NAME_LENGTH])) for address, name in offer.names.items()
+        address: "".join(filter(str.isprintable, name[:MAX_NAME_LENGTH])) for address, name in offer.names.items()
     }
     return {parse_address(address): name.strip() or "unnamed" for address, name in readable.items()}
 

@@ -1,13 +1,42 @@
-"""The routes and the response that the ticket server and its clients share (see `ticket_server`)."""
+"""The routes and messages that the ticket server and its clients share (see `ticket_server`).
+
+The schema is a plain table, because importing pydantic would cost a small device too much memory.
+"""
 
 import re
-from dataclasses import dataclass, field
+from collections.abc import Callable, Mapping
+from dataclasses import MISSING, dataclass, field, fields
+from typing import Any, TypeVar
+
+from swarmp2p.core.untrusted_json import parse_untrusted_json
 
 MEMBERSHIP_OFFER_ROUTE, FILE_DOWNLOAD_ROUTE = b"/ticket/step", b"/ticket/file"
 FILE_DOWNLOAD_CHUNK_BYTES = 4 * 2**20
 """The largest number of bytes of a file that one response contains."""
 MEMBER_NAME_PATTERN = re.compile(r"\w[\w.-]{0,39}")
 """The pattern of a valid member name, which has at most 40 characters."""
+
+
+@dataclass(frozen=True, slots=True)
+class FileRequest:
+    """A ticket holder's request for the bytes of an offered file, from the offset `at`."""
+
+    proof: str
+    file: str
+    at: int
+
+
+@dataclass(frozen=True, slots=True)
+class StepRequest:
+    """A ticket holder's request for the current offer, with its decision and its signatures so far."""
+
+    proof: str
+    yes: bool = False
+    declined: bool = False
+    agreement: list[str] | None = None
+    """The CID of the draft that the holder has signed as a founder, and the signature in hexadecimal."""
+    invitations: list[str] = field(default_factory=list)
+    """The founders' invitations that the holder has signed, as JSON."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,3 +66,70 @@ class MembershipOffer:
     """The names of the founders who have not signed the terms yet."""
     invitations: list[str] = field(default_factory=list)
     """The partner's own invitation as JSON. A founder receives the invitations of all founders."""
+
+
+MessageT = TypeVar("MessageT", FileRequest, StepRequest, MembershipOffer)
+_Check = Callable[[Any], bool]
+_MAX_FOUNDERS = 64
+
+
+def _of_type(*types: type) -> _Check:
+    return lambda value: type(value) in types
+
+
+def _matching(pattern: str | re.Pattern[str]) -> _Check:
+    return lambda value: isinstance(value, str) and re.fullmatch(pattern, value) is not None
+
+
+def _optional(check: _Check) -> _Check:
+    return lambda value: value is None or check(value)
+
+
+def _pair_of(first: _Check, second: _Check) -> _Check:
+    return lambda value: isinstance(value, list) and len(value) == 2 and first(value[0]) and second(value[1])
+
+
+def _list_of(entry: _Check) -> _Check:
+    return lambda value: isinstance(value, list) and len(value) <= _MAX_FOUNDERS and all(map(entry, value))
+
+
+def _object_of(entry: _Check) -> _Check:
+    return lambda value: isinstance(value, dict) and all(_TEXT(key) and entry(item) for key, item in value.items())
+
+
+_TEXT = _matching("[^\ud800-\udfff]*")
+_FIELD_CHECKS: Mapping[str, _Check] = {
+    "proof": _matching("[0-9a-f]{64}"),
+    "file": _TEXT,
+    "at": lambda value: type(value) is int and value >= 0,
+    "yes": _of_type(bool),
+    "declined": _of_type(bool),
+    "agreement": _optional(_pair_of(_TEXT, _matching("[0-9a-f]{130}"))),
+    "invitations": _list_of(_TEXT),
+    "terms": _TEXT,
+    "you": _matching(MEMBER_NAME_PATTERN),
+    "names": _object_of(_TEXT),
+    "days": _of_type(int, float),
+    "max_weight": _of_type(int),
+    "files": _object_of(_pair_of(_of_type(int), _TEXT)),
+    "change": _optional(_TEXT),
+    "waits_for": _list_of(_matching(MEMBER_NAME_PATTERN)),
+}
+
+
+def parse_ticket_message(kind: type[MessageT], body: bytes) -> MessageT:
+    """Parse a message from the other side of a ticket, ignoring fields that a later release may have added.
+
+    Raises:
+        ValueError: If the body is not a JSON object, or a field is missing or has the wrong form.
+    """
+    document = parse_untrusted_json(body)
+    if not isinstance(document, dict):
+        raise ValueError("the message is not a JSON object")
+    values = {}
+    for spec in fields(kind):
+        if spec.name in document or (spec.default is MISSING and spec.default_factory is MISSING):
+            values[spec.name] = document.get(spec.name)
+            if not _FIELD_CHECKS[spec.name](values[spec.name]):
+                raise ValueError(f"`{spec.name}` is missing or invalid")
+    return kind(**values)

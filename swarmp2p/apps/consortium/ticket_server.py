@@ -26,7 +26,6 @@ from contextlib import suppress
 from dataclasses import asdict, dataclass, field, replace
 from functools import cached_property
 from pathlib import Path
-from typing import Any
 
 import trio
 
@@ -47,7 +46,10 @@ from swarmp2p.apps.consortium.ticket_messages import (
     FILE_DOWNLOAD_ROUTE,
     MEMBER_NAME_PATTERN,
     MEMBERSHIP_OFFER_ROUTE,
+    FileRequest,
     MembershipOffer,
+    StepRequest,
+    parse_ticket_message,
 )
 from swarmp2p.apps.dashboard.member_names import names_file, read_names, with_names
 from swarmp2p.common.home import INVITATIONS_AND_BALLOTS_FOLDER
@@ -63,14 +65,13 @@ from swarmp2p.common.project_dir import (
 from swarmp2p.common.urls import is_loopback_url, url_contains_secret
 from swarmp2p.control.chain.interface import Control
 from swarmp2p.control.terms.document_store import BallotAndInvitationStore
-from swarmp2p.control.terms.founder_agreement import Agreement, manifest_with_founder_signatures
+from swarmp2p.control.terms.founder_agreement import Agreement, founders_yet_to_sign, manifest_with_founder_signatures
 from swarmp2p.control.terms.invitation import Invitation, new_invitation, require_enough_inviter_signatures
 from swarmp2p.control.terms.manifest import SECONDS_PER_DAY, Manifest
 from swarmp2p.control.terms.manifest_file import render
 from swarmp2p.core.config import Knobs
-from swarmp2p.core.errors import ConfigError, InvitationRefused, SwarmError
+from swarmp2p.core.errors import AgreementMissing, ConfigError, InvitationRefused
 from swarmp2p.core.types import Address, Digest, Status
-from swarmp2p.core.untrusted_json import parse_untrusted_json
 from swarmp2p.dataplane.relay.rpc_proxy import HttpResponse
 from swarmp2p.dataplane.relay.server import ConnectionAndRpcRelay
 
@@ -324,32 +325,23 @@ class TicketServer:
         The status is 403 for a refused ticket, 400 for a malformed request, and 503 for a local error.
         """
         try:
-            request = parse_untrusted_json(body)
+            request = _parse_request(target, body)
             async with self._lock:
-                issued = self._authenticate(caller, str(request["proof"]))
+                issued = self._authenticate(caller, request.proof)
                 self.last_request_times[caller] = trio.current_time()
-                if target == FILE_DOWNLOAD_ROUTE:
-                    # Listing the files leaves reference cycles, which would keep the result of the same thread call alive.
-                    if request["file"] not in await trio.to_thread.run_sync(self._list_files):
-                        raise KeyError(request["file"])
-                    return 200, {}, await trio.to_thread.run_sync(self._read_piece, request["file"], int(request["at"]))
-                if target != MEMBERSHIP_OFFER_ROUTE:
-                    raise KeyError(target)
-                return 200, {}, json.dumps(asdict(await self._handle_step(issued, caller, request))).encode()
+                if isinstance(request, StepRequest):
+                    return 200, {}, json.dumps(asdict(await self._handle_step(issued, caller, request))).encode()
+                # Listing the files leaves reference cycles, which would keep the result of the same thread call alive.
+                files = await trio.to_thread.run_sync(self._list_files)
+                if request.file not in files or request.at > files[request.file][0]:
+                    raise ValueError("the offer has no such file or offset")
+                return 200, {}, await trio.to_thread.run_sync(self._read_piece, request.file, request.at)
         except _RequestRefused as refusal:
             return 403, {}, json.dumps(refusal.args).encode()
-        except (ValueError, KeyError, TypeError, RecursionError, InvitationRefused) as error:
-            return (
-                400,
-                {},
-                json.dumps(
-                    [
-                        f"Could not process the request: {error!r:.100}.",
-                        "Check that you and the inviter use the same version of swarmp2p.",
-                    ]
-                ).encode(),
-            )
-        except (SwarmError, OSError) as error:
+        except (ValueError, InvitationRefused, AgreementMissing) as error:
+            hint = "Check that you and the inviter use the same version of swarmp2p."
+            return 400, {}, json.dumps([f"Could not process the request: {error!s:.100}.", hint]).encode()
+        except Exception as error:  # No request may stop this node.
             _log.warning("Could not answer a request from an invited partner: %s", error)
             return 503, {}, b""
 
@@ -402,11 +394,11 @@ class TicketServer:
             self.changed.set()
         return issued
 
-    def _record_decline(self, issued: IssuedInvitationTicket, request: dict[str, Any]) -> IssuedInvitationTicket:
+    def _record_decline(self, issued: IssuedInvitationTicket, request: StepRequest) -> IssuedInvitationTicket:
         """Record that an invitee declines to join, which also withdraws its signature on the draft manifest, or that it
         approves after all.
         """
-        declined = bool(request.get("declined")) or (issued.declined and not request["yes"])
+        declined = request.declined or (issued.declined and not request.yes)
         if declined != issued.declined:
             issued = self._tickets.put(replace(issued, declined=declined, agreement=None))
             self._report(
@@ -417,7 +409,7 @@ class TicketServer:
         return issued
 
     async def _handle_step(
-        self, issued: IssuedInvitationTicket, caller: Address, request: dict[str, Any]
+        self, issued: IssuedInvitationTicket, caller: Address, request: StepRequest
     ) -> MembershipOffer:
         """Store the signatures in a prospective member's request, and return the current offer to join the swarm."""
         issued = self._record_decline(issued, request)
@@ -428,18 +420,15 @@ class TicketServer:
         )
         shared_terms = replace(self._terms, rpc=(*filter(_is_for_all, self._terms.rpc),), knobs=Knobs())
         if self._terms.founded:
-            invitations = (
-                await self._exchange_invitations(issued, caller, request["invitations"]) if request["yes"] else []
-            )
+            invitations = await self._exchange_invitations(issued, caller, request.invitations) if request.yes else []
             return replace(offer, terms=render(shared_terms), invitations=[item.to_json() for item in invitations])
         draft = self.current_draft()
-        if (
-            request["agreement"]
-            and self.agreements()[issued.name] is None
-            and request["agreement"][0] == str(draft.cid)
-        ):
-            manifest_with_founder_signatures(draft, [Agreement(str(draft.cid), bytes.fromhex(request["agreement"][1]))])
-            self._tickets.put(replace(issued, agreement=request["agreement"]))
+        cid, signature = request.agreement or ("", "")
+        if cid == str(draft.cid) and issued.name in self._founders and self.agreements()[issued.name] is None:
+            signed_draft = manifest_with_founder_signatures(draft, [Agreement(cid, bytes.fromhex(signature))])
+            if caller in founders_yet_to_sign(signed_draft):
+                raise ValueError("`agreement` is signed by another founder")
+            self._tickets.put(replace(issued, agreement=(cid, signature)))
             self._report(f"{issued.name} has approved the swarm settings.")
             self.changed.set()
         names |= {f"0x{item.hex()}": name for item, name in zip(draft.founders[1:], self._founders, strict=True)}
@@ -480,8 +469,6 @@ class TicketServer:
 
     def _read_piece(self, name: str, offset: int) -> bytes:
         """Read a piece of a file. The caller must have checked that `_list_files` includes `name`."""
-        if offset < 0:
-            raise KeyError(name)
         if name == TRAINING_SCRIPT_DIR:
             return self._packed_program[1][offset : offset + FILE_DOWNLOAD_CHUNK_BYTES]
         in_folder = {
@@ -491,6 +478,14 @@ class TicketServer:
         with in_folder.get(name, self._home / name).open("rb") as file:
             file.seek(offset)
             return file.read(FILE_DOWNLOAD_CHUNK_BYTES)
+
+
+def _parse_request(target: bytes, body: bytes) -> FileRequest | StepRequest:
+    if target == FILE_DOWNLOAD_ROUTE:
+        return parse_ticket_message(FileRequest, body)
+    if target == MEMBERSHIP_OFFER_ROUTE:
+        return parse_ticket_message(StepRequest, body)
+    raise ValueError("the route is unknown")
 
 
 def _is_ticket_unused_and_unexpired(issued: IssuedInvitationTicket) -> bool:
