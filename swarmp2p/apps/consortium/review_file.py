@@ -172,6 +172,9 @@ def build_script_change_review(
         "Installing the new script's packages contacts the package index that pip or uv uses on this machine."
         * script_requires_packages(new),
         model_download_notice(new),
+        "**This change replaces the built-in analyses with code of the proposer.** The earlier review's description of "
+        "what is computed and disclosed no longer applies, and the new code can ignore this site's disclosure settings."
+        * (is_builtin_statistics(old.files) and not is_builtin_statistics(new.files)),
     )
     sections = {
         "Differences": [
@@ -184,6 +187,9 @@ def build_script_change_review(
         ],
         "Approval": approval_section("swarmp2p accept"),
     }
+    if is_builtin_statistics(new.files):  # One changed setting can disclose much more, which a diff does not show.
+        replaced: dict[str, list[str]] = {"Data that leaves this site": [], "Enforced and unenforced guarantees": []}
+        sections = adapt_review_to_statistics([], replaced | sections, runner.folder, new, terms)[1]
     body = render_document(f"Review of change {change.body.number} of the training script", summary, sections)
     return ReviewDocument(body, script_files_by_review_path(new), data_links)
 
@@ -317,6 +323,11 @@ def _member_institutions_section(membership: MembershipConditions) -> list[str]:
             f"The founder chose the names and listed the institutions and contacts in `{MEMBER_CONTACTS_FILE}`. "
             f"To verify who holds a key, phone that party and compare the 20-digit key fingerprint that "
             f"`swarmp2p open` and `swarmp2p accept` print.",
+            "**The inviter supplies each key that is not known yet, and this site signs for it without another review.** "
+            "To check those keys, compare the fingerprint of all founders with each party before `swarmp2p run`."
+            * bool(placeholders & {*terms.founders}),
+            "The inviter wrote this list, and only the founders' keys in it are verified. `swarmp2p status` shows the "
+            "actual members once this site has joined." * (terms.founded and membership.inviter is not None),
             f"More members can join later. An invitation needs the signatures of {terms.k_invite} of the"
             f" {len(terms.founders)} founders, or of more than half of the members.",
             "**With this threshold, colluding founders could admit their own accounts and control the swarm.** Take part"

@@ -3,7 +3,7 @@
 from collections.abc import Iterator
 
 from swarmp2p.apps.consortium.markdown import escape_plain_text, format_table, join_paragraphs
-from swarmp2p.control.terms.manifest import Manifest, secure_aggregation_group_size
+from swarmp2p.control.terms.manifest import Manifest, min_updates_per_masked_sum
 from swarmp2p.peer.options import EvaluationDisclosureSettings
 
 _ENFORCED_GUARANTEE_LABEL, _UNENFORCED_GUARANTEE_LABEL = "Enforced", "**Agreed, not enforced**"
@@ -228,8 +228,7 @@ def _secure_aggregation_row(terms: Manifest) -> tuple[str, str, str]:
     promise = "Other members cannot see this site's own update (secure aggregation)."
     if not terms.masked:
         return promise, "Disabled", "Every member can read this site's update."
-    group = secure_aggregation_group_size(terms.rule)
-    visible = "the sum of all updates" if group == 1 else f"sums of at least {group} updates"
+    visible = f"sums of at least {min_updates_per_masked_sum(terms)} updates"
     return (
         promise,
         _ENFORCED_GUARANTEE_LABEL,

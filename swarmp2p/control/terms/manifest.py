@@ -444,6 +444,12 @@ def secure_aggregation_group_size(rule: str) -> int:
     return int(group[1]) if group else int(uses_secure_aggregation(rule))
 
 
+def min_updates_per_masked_sum(manifest: Manifest) -> int:
+    """Return the fewest updates in a sum that members see. A round with too few members for a group forms a smaller one."""
+    group = secure_aggregation_group_size(manifest.rule)
+    return min(group, manifest.min_updates) if group > 1 else manifest.min_updates
+
+
 def _find_secure_aggregation_config_error(manifest: Manifest) -> tuple[str, str] | None:
     """Return the problem and a hint if the manifest's settings are incompatible with secure aggregation, or else None."""
     f, min_updates, group = manifest.f, manifest.min_updates, secure_aggregation_group_size(manifest.rule)

@@ -10,6 +10,7 @@ from swarmp2p.control.terms.manifest import (
     Manifest,
     Rewards,
     is_lower_better_for_metric,
+    min_updates_per_masked_sum,
     secure_aggregation_group_size,
 )
 from swarmp2p.core.config import MIN_SWARM_WIDE_TIMEOUTS_IN_RTTS
@@ -107,8 +108,7 @@ def _indent_notes(*notes: str) -> Iterator[str]:
 def describe_update_visibility(manifest: Manifest) -> str:
     """Return a sentence that states how much of each other's updates members can see."""
     if manifest.masked:
-        group = secure_aggregation_group_size(manifest.rule)
-        visible = "the sum of all updates" if group == 1 else f"sums of {group} updates or more"
+        visible = f"sums of {min_updates_per_masked_sum(manifest)} updates or more"
         return f"With secure aggregation, members see only {visible}, as long as no more than {manifest.f} of them collude."
     return "Members can read each other's model updates, which can reveal information about the training data."
 

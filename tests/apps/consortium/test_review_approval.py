@@ -16,12 +16,15 @@ from swarmp2p.adapters.sandbox.dry_run import TrainingScriptRunner
 from swarmp2p.apps.consortium import program_vote
 from swarmp2p.apps.consortium.program_versions import TrainingScriptStore
 from swarmp2p.apps.consortium.review_approval import ApprovalPrompter, ReviewDocumentChangedError, parse_approval_code
+from swarmp2p.apps.consortium.review_file import build_script_change_review
 from swarmp2p.apps.consortium.ticket_server import IssuedInvitationTicket, TicketStore
 from swarmp2p.common.identity import Key
 from swarmp2p.common.project_dir import ProjectDir
+from swarmp2p.common.statistics_program import BUILTIN_SCRIPT, statistics_merge_rule
 from swarmp2p.control.terms.program_bundle import TrainingScriptBundle
 from tests.apps.consortium.inviter import Declined, approving, code_in, declining
 from tests.apps.consortium.test_program_versions import DOMAIN, MANIFEST, TALLY, A, B, C, change
+from tests.statistics import programs
 
 DICTIONARY = b'label = "sick"\nfields = [{ name = "sick", type = "boolean" }]\n'
 MARKER = "# nobody has read this line"
@@ -72,6 +75,7 @@ def change_script(inviter):
 
 
 @pytest.mark.parametrize("target", ["train.py", "data.toml", "terms"])
+@pytest.mark.enforces("Only an approved training script")
 def test_no_changed_byte_of_a_ticket_is_approved(inviter, site, target):
     reviewed, refusals = (site / "REVIEW.md").read_bytes(), []
 
@@ -191,6 +195,7 @@ def test_another_founder_may_arrive_but_not_be_replaced(inviter, tmp_path):
             inviter.accept(site, declining())
         tickets.put(replace(tickets.all()[name], holder=Key.generate().address.hex()))
     assert len([*site.glob("reviews/*/REVIEW.md")]) == 1
+    assert "The inviter supplies each key that is not known yet" in (site / "REVIEW.md").read_text()
     tickets.put(replace(tickets.all()["west"], holder=Key.generate().address.hex()))
     with pytest.raises(ReviewDocumentChangedError):
         inviter.accept(site, declining())
@@ -263,6 +268,7 @@ def member(tmp_path, monkeypatch):
 
 
 @pytest.mark.parametrize("target", ["train.py", "data.toml", "terms", "deadline"])
+@pytest.mark.enforces("Only an approved training script")
 def test_no_changed_byte_of_a_program_change_is_approved(member, target):
     review = member.path / "REVIEW-change-1.md"
     reviewed, refusals = review.read_bytes(), []
@@ -295,6 +301,7 @@ def test_no_changed_byte_of_a_program_change_is_approved(member, target):
     assert [body.files for body in member.signed] == [SECOND.digest]
 
 
+@pytest.mark.enforces("Only an approved training script")
 def test_a_later_number_does_not_bypass_the_review(member):
     other = TrainingScriptBundle(SECOND.files | {"train.py": b"send()\n"})
     member.receive(other, change(other, 2, A))
@@ -338,3 +345,18 @@ def test_a_changed_purpose_document_appears_in_the_difference(inviter, tmp_path)
     assert (site / "purpose.md").read_text() == "No commercial use.\n"
     inviter.accept(site)
     assert {(folder / "purpose.md").read_text() for folder in (site, site / "me")} == {"Commercial use is allowed.\n"}
+
+
+def test_a_change_of_built_in_analyses_states_what_it_discloses(tmp_path):
+    files = {"train.py": BUILTIN_SCRIPT, "data.toml": programs.DICTIONARY, "analysis.toml": programs.REGRESSION}
+    old = TrainingScriptBundle({name: text.encode() for name, text in files.items()})
+    founders = (A.address, B.address, C.address)
+    terms = replace(TERMS, founders=founders, initial_members=3, min_updates=3, rule=statistics_merge_rule(3))
+
+    def review_of(name, addition):
+        new = TrainingScriptBundle(old.files | {name: old.files[name] + addition})
+        runner = TrainingScriptRunner(ProjectDir(tmp_path), tmp_path / "me", False)
+        return build_script_change_review(runner, terms, change(new, 1, A), new, old).text
+
+    assert "Site effects reveal this site's own sums" in review_of("analysis.toml", b"site_effects = true\n")
+    assert "replaces the built-in analyses with code of the proposer" in review_of("train.py", b"print()\n")

@@ -18,12 +18,14 @@ from swarmp2p.apps.consortium.party_contacts import MAX_MEMBER_CONTACTS_FILE_BYT
 from swarmp2p.apps.consortium.review_approval import ReviewDocumentChangedError
 from swarmp2p.apps.consortium.review_file import warn_of_unapproved_ports_and_paths
 from swarmp2p.apps.consortium.security_review_network import NetworkSettings
+from swarmp2p.apps.consortium.security_review_privacy import privacy_guarantees_section
 from swarmp2p.apps.consortium.ticket_server import MAX_SWARM_PURPOSE_FILE_BYTES, IssuedInvitationTicket, TicketStore
 from swarmp2p.cli.consortium import _split_ticket_and_approval_code
 from swarmp2p.common.home import Home, key_of
 from swarmp2p.common.project_dir import ProjectDir
 from swarmp2p.control.terms.program_bundle import MAX_SERIALIZED_BUNDLE_BYTES, TrainingScriptBundle
 from swarmp2p.control.terms.summary import describe_privacy_budget
+from swarmp2p.testing.local_swarm import local_draft
 from tests.apps.consortium.inviter import Declined, declining
 from tests.control.terms.test_summary import DRAFT
 
@@ -264,3 +266,10 @@ def test_the_folder_of_an_interrupted_accept_is_used_again(inviter, tmp_path, mo
     (tmp_path / "site/heart/me/accepted.json.tmp").write_text("{")
     monkeypatch.chdir(tmp_path / "site")
     assert accept.prepare_project_dir(inviter.ticket, None).path == tmp_path / "site/heart"
+
+
+@pytest.mark.parametrize(("group", "smallest"), [("", 4), (";group=3", 3), (";group=8", 4)])
+def test_secure_aggregation_is_described_by_its_smallest_possible_sum(group, smallest):
+    terms = replace(local_draft((bytes(20),), 16, 1, ()), f=1, min_updates=4, rule=f"weighted_mean{group};wire=masked")
+    table = "\n".join(privacy_guarantees_section(terms, sandboxed=True, max_weight=1))
+    assert f"sums of at least {smallest} updates" in table
