@@ -81,6 +81,7 @@ def test_it_reads_its_data_and_writes_its_results(folder: ProjectDir, tmp_path: 
     assert tried(folder, lines) == "trained on one batch (10 local samples); accuracy is 1"
 
 
+@pytest.mark.enforces("cannot reach the network or this site's key")
 def test_one_that_dials(folder: ProjectDir) -> None:
     with socket.create_server(("127.0.0.1", 0)) as server:
         dial = f"socket.create_connection({server.getsockname()}).close()"
@@ -93,6 +94,7 @@ def test_one_that_dials(folder: ProjectDir) -> None:
         server.accept()[0].close()
 
 
+@pytest.mark.enforces("cannot reach the network or this site's key")
 def test_one_that_seeks_the_key(folder: ProjectDir, monkeypatch: pytest.MonkeyPatch) -> None:
     with pytest.raises(LearnerFailed, match=r"tried to read .*me/key, which does not exist in the sandbox"):
         tried(folder, f"Path({str(folder / 'me/key')!r}).read_text()")

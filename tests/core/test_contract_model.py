@@ -153,6 +153,7 @@ def test_half_of_the_updates_stay_and_the_excluded_become_idle() -> None:
     assert (model.active, model.wait_for) == (0b0111, 0b0011)
 
 
+@pytest.mark.enforces("Every aggregated model is computed correctly")
 def test_a_slice_that_one_member_attested_is_not_covered() -> None:
     model = swarm()
     submit(model, 0, 1, 2, 3)

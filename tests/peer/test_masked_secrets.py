@@ -143,6 +143,7 @@ def test_it_went_as_planned(held: Held) -> None:
     assert last[0].roster.keys() == {held.keys[name].address for name in (VICTIM, "carol", "dave", AGAIN)}
 
 
+@pytest.mark.enforces("cannot see this site's own update")
 def test_no_combination_of_files_is_one_members_update(held: Held, known: Knowledge) -> None:
     """Of any two rounds: what is left has the same share of all honest members, which is a sum of theirs, or is noise."""
     for rounds in combinations(rounds_of(held).values(), 2):

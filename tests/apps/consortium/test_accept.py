@@ -45,6 +45,7 @@ def test_other_terms_after_the_yes_are_not_signed(inviter: Inviter, tmp_path: Pa
 @pytest.mark.parametrize(
     "other", [{"invitee": bytes(19) + b"\7"}, {"max_weight": 10**6}, {"expires": 2**39}, {"term": 1}]
 )
+@pytest.mark.enforces("aggregation weight is capped")
 def test_no_other_invitation_is_signed(inviter: Inviter, tmp_path: Path, other: dict[str, Any]) -> None:
     def alter(offer: Offer) -> None:
         for text in offer["invitations"][:1]:

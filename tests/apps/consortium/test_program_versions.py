@@ -8,7 +8,8 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 
 from swarmp2p import ConfigError
-from swarmp2p.apps.consortium.member_background_tasks import round_to_two_significant_digits
+from swarmp2p.adapters.sandbox.dry_run import TrainingScriptRunner
+from swarmp2p.apps.consortium.member_background_tasks import MemberNodeServices, round_to_two_significant_digits
 from swarmp2p.apps.consortium.program_versions import (
     ScriptChangeSignatureTally,
     ScriptChangeSyncService,
@@ -16,6 +17,7 @@ from swarmp2p.apps.consortium.program_versions import (
 )
 from swarmp2p.common.identity import Key
 from swarmp2p.common.project_dir import ProjectDir
+from swarmp2p.control.terms.document_store import ballot_or_invitation_id
 from swarmp2p.control.terms.manifest import SECONDS_PER_DAY
 from swarmp2p.control.terms.program_bundle import TrainingScriptBundle, TrainingScriptChangeProposal
 from swarmp2p.core.messages import ProgramChange
@@ -140,3 +142,16 @@ async def test_nonsense_of_a_member_ends_no_node(
     ask.return_value = json.dumps([change(SECOND, 1, A).to_json()]).encode()
     await passing.sync_from(A.address, TALLY)
     assert len(programs.read_state().changes) == 1
+
+
+@pytest.mark.enforces("Only an approved training script")
+def test_a_majority_cannot_switch_the_script_without_this_sites_approval(
+    programs: TrainingScriptStore, folder: ProjectDir
+) -> None:
+    node = MemberNodeServices(TrainingScriptRunner(folder, folder / "me"), MANIFEST, print, None)
+    (agreed,) = programs.merge_changes(TALLY, [change(SECOND, 1, A, C, D)])
+    for approved, expected in ((change(THIRD, 1), FIRST), (agreed, SECOND)):
+        with programs.edit_state() as state:
+            state.accepted.add(ballot_or_invitation_id(approved))
+        node._process_changes(TALLY, Mock(view=TALLY.view), Mock())
+        assert programs.load_active(folder, MANIFEST) == expected

@@ -13,6 +13,7 @@ from swarmp2p.common.identity import Key, keccak256
 from swarmp2p.control.chain.abi_codec import decode_contract_state, load_compiled_contract
 from swarmp2p.control.chain.contract import SwarmContract, deploy_swarm_contract
 from swarmp2p.control.chain.rpc import RpcClient
+from swarmp2p.control.terms.invitation import Invitation, new_invitation_payload
 from swarmp2p.core.chain_view import Member, View
 from swarmp2p.core.config import LATEST_CONTRACT_VERSION, Config
 from swarmp2p.core.eip712 import Domain, domain_separator
@@ -22,7 +23,7 @@ from swarmp2p.core.types import NO_DIGEST, Phase, Status, StopReason, Validation
 from swarmp2p.testing.fake_control_plane import EMPTY_ROUND_RESULT
 from tests.control.chain.fake_node import node
 from tests.control.chain.quiet_node import Quiet
-from tests.control.chain.swarm_on_chain import Swarm, chain, config, swarm
+from tests.control.chain.swarm_on_chain import FAR, Swarm, chain, config, swarm
 
 REPORT = ValidationReportFlag.HAS_REPORT | ValidationReportFlag.IMPROVED
 
@@ -260,3 +261,34 @@ async def test_intents_of_votes_and_invitations_name_their_content(monkeypatch: 
     assert all(intent.startswith("enrol:5:") for intent in intents[3:])
     assert [len(set(each)) for each in (intents[:3], intents[3:])] == [2, 2]
     assert (intents[0], intents[3]) == (intents[2], intents[5])
+
+
+@pytest.mark.enforces("aggregation weight is capped")
+async def test_a_founder_cannot_raise_another_members_weight_cap(tmp_path: Path) -> None:
+    async with swarm(tmp_path, 3) as s:
+        founder, member, _ = await _enrolled(s)
+        invite = new_invitation_payload(await founder.member(s.keys[1].address), s.config.purpose, 5000, FAR, FAR)
+        signatures = [*Invitation(s.chain_id, s.address, invite).signed(s.keys[0], s.domain).signatures]
+        with pytest.raises(TransactionFailed):
+            await founder.enrol(invite, signatures, [])
+        with pytest.raises(TransactionFailed) as caught:
+            await member.submit_update(1, b"\x07" * 32, 1001, 0, ValidationReportFlag(0))
+        assert caught.value.error == "BadWeight"
+        await member.enrol(invite, signatures, [])
+        await member.submit_update(1, b"\x07" * 32, 1001, 0, ValidationReportFlag(0))
+
+
+@pytest.mark.enforces("Every aggregated model is computed correctly")
+async def test_one_member_cannot_finalize_a_model_that_no_other_member_computed(tmp_path: Path) -> None:
+    async with swarm(tmp_path, 2) as s:
+        liar, honest = await _enrolled(s)
+        for contract in (liar, honest):
+            await contract.submit_update(1, b"\x07" * 32, 1, 0, ValidationReportFlag(0))
+        view, right, wrong = await liar.state(), b"r" * 32, b"w" * 32
+        slices = [b"s" * 32] * view.k
+        own = s.attest(view, wrong, slices, [0])
+        for signatures in (own, own * 2, own + s.attest(view, right, slices, [1])):
+            with pytest.raises(TransactionFailed):
+                await liar.finalize(1, 0, wrong, slices, signatures)
+        await honest.finalize(1, 0, right, slices, s.attest(view, right, slices, [0, 1]))
+        assert (await honest.state()).head == right

@@ -35,6 +35,7 @@ def dial(member: Member, chain: bytes, trusts: bytes) -> bytes:
         return secure.receive(10)
 
 
+@pytest.mark.enforces("Only members receive model updates")
 def test_only_pinned_members_get_in(join: Join) -> None:
     origin = join("origin")
     friend, stranger = Key.from_seed("friend"), Key.from_seed("stranger")
@@ -62,6 +63,7 @@ def test_all_of_many_members_get_in_whatever_their_certificates_are_called(join:
         assert dial(origin, chain, origin.certificate).startswith(b"HTTP/1.1 404")
 
 
+@pytest.mark.enforces("Only members receive model updates")
 def test_who_is_no_member_any_more_is_cut_off(join: Join) -> None:
     origin = join("origin")
     friend = Key.from_seed("friend")

@@ -163,6 +163,7 @@ async def test_garbage_on_the_port_leaves_the_host_alive(autojump_clock: Clock) 
         assert await converse(b, a.address, b"alive") == b"alive"
 
 
+@pytest.mark.enforces("Only members receive model updates")
 async def test_the_gate_refuses_strangers_and_cuts_who_was_expelled(autojump_clock: Clock) -> None:
     async with hosts(2) as (a, b):
         member = frozenset([b.address])

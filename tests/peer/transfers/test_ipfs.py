@@ -28,6 +28,7 @@ pytestmark = [  # py-libp2p leaves sockets and streams of an ended host to the g
 START = {"mean": np.zeros(3, np.float32)}
 
 
+@pytest.mark.enforces("Only members receive model updates")
 async def test_a_visitor_gets_merged_models_only_and_the_peer_fetches_from_it(tmp_path: Path) -> None:
     store = EmbeddedStore(tmp_path / "store")
     with trio.fail_after(600):
@@ -58,6 +59,7 @@ async def test_a_visitor_gets_merged_models_only_and_the_peer_fetches_from_it(tm
     store.close()
 
 
+@pytest.mark.enforces("Only members receive model updates")
 async def test_without_visitors_a_stranger_is_not_let_in(tmp_path: Path) -> None:
     store = EmbeddedStore(tmp_path / "store")
     with trio.fail_after(600):
