@@ -126,7 +126,7 @@ def parse_ticket_message(kind: type[MessageT], body: bytes) -> MessageT:
     document = parse_untrusted_json(body)
     if not isinstance(document, dict):
         raise ValueError("the message is not a JSON object")
-    values = {}
+    values: dict[str, Any] = {}
     for spec in fields(kind):
         if spec.name in document or (spec.default is MISSING and spec.default_factory is MISSING):
             values[spec.name] = document.get(spec.name)
