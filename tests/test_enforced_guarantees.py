@@ -11,6 +11,7 @@ import pytest
 
 from swarmp2p.apps.consortium.security_review_privacy import privacy_guarantees_section
 from swarmp2p.apps.consortium.statistics_review import adapt_review_to_statistics
+from swarmp2p.apps.studies.review import STUDY_GUARANTEES
 from swarmp2p.common.project_dir import ProjectDir
 from swarmp2p.common.statistics_program import BUILTIN_SCRIPT, statistics_merge_rule
 from swarmp2p.control.terms.manifest import Manifest
@@ -53,7 +54,8 @@ def statistics_review_lines(folder: Path) -> Iterator[str]:
 
 @pytest.fixture(scope="module")
 def review_lines(tmp_path_factory: pytest.TempPathFactory) -> set[str]:
-    return {*training_review_lines(), *statistics_review_lines(tmp_path_factory.mktemp("site"))}
+    study = (f"| {statement} | Enforced |" for statement, _ in STUDY_GUARANTEES)
+    return {*study, *training_review_lines(), *statistics_review_lines(tmp_path_factory.mktemp("site"))}
 
 
 def statement_in(line: str) -> str:

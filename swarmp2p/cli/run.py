@@ -26,6 +26,7 @@ from swarmp2p.common.files import expand_user
 from swarmp2p.common.home import key_of
 from swarmp2p.common.invalid_hostnames import InvalidHostnameResolver
 from swarmp2p.common.liveness import mark_running
+from swarmp2p.common.loopback_only import refuse_remote_connections
 from swarmp2p.common.project_dir import (
     ACCEPTED_MEMBERSHIP_OFFER_FILE,
     PEER_HOME_DIR,
@@ -410,6 +411,7 @@ async def open_peer_and_train_until_stopped(
     if node is not None and node.study_run is not None:
         # The peers of a study announce `.invalid` names, which only the proxy of the site's service can reach.
         trio.socket.set_custom_hostname_resolver(InvalidHostnameResolver())
+        refuse_remote_connections()  # A member that announces a real address must not get around that service.
     peer_class = NestedPeer if "outer" in open_kwargs else SwarmPeer
     async with peer_class.open(manifest, **open_kwargs) as peer, trio.open_nursery() as nursery:
         if node is not None:

@@ -13,7 +13,7 @@ from swarmp2p.cli.roster import approve_roster_change, list_roster_changes, remo
 from swarmp2p.cli.signing import print_result
 from swarmp2p.cli.study_helpers import make_approval_prompter, open_store, warn_unless_serving
 from swarmp2p.cli.study_validators import list_validators, validators_command
-from swarmp2p.core.errors import SwarmError
+from swarmp2p.common.terminal import escape_to_single_line
 
 if TYPE_CHECKING:
     from swarmp2p.adapters.statistics.drafts import StatisticsScope
@@ -34,7 +34,8 @@ def study_command(context: click.Context, as_json: bool) -> None:
     """List, propose and approve the studies of your consortium.
 
     A study is a training script and a list of runs, which the sites approve once. Each site's `swarmp2p serve` then
-    starts the runs. Use these commands in your site's folder, or in a study's directory under studies/.
+    starts the runs. Use these commands in your site's folder, or in a study's directory under studies/. A NAME can
+    also be the study's ID, which its review shows.
 
     Without a subcommand, this lists all studies and writes the review of each proposal that awaits your approval.
     """
@@ -46,7 +47,7 @@ def study_command(context: click.Context, as_json: bool) -> None:
     store = open_store()
     overview = build_overview(store)
     for study in (study for study in overview["studies"] if study["needs_review"]):
-        study["summary"] += _write_review(find_study(store, study["name"]))
+        study["summary"] += _write_review(find_study(store, study["id"]))
     print_result(as_json, overview, *list_roster_changes(store), *list_validators(store), *_format_overview(overview))
 
 
@@ -63,8 +64,8 @@ def _write_review(study: "StudyState") -> str:
     try:
         if not (path := study.directory / COMPLIANCE_REVIEW_FILE).exists():
             _, path, _ = present_review(study, ApprovalPrompter(echo, echo))
-    except SwarmError as error:
-        return f". {error}"
+    except Exception as error:  # One proposal's problem must not hide the other studies.
+        return f". {escape_to_single_line(str(error))}"
     return f": {os.path.relpath(path)}"
 
 
@@ -86,6 +87,7 @@ def _format_overview(overview: dict[str, Any]) -> list[str]:
         return [
             *lines,
             "This site's service is not running, so this list may be outdated. Start it with `swarmp2p serve`.",
+            *overview["notices"],
         ]
     absent = [
         f"Not connected to {site['name']}: {site['error'] or 'still connecting'}"
@@ -207,7 +209,7 @@ def decline_command(name: str, reason: str) -> None:
     from swarmp2p.apps.studies.commands import decline_study, find_study
 
     decline_study(study := find_study(store := open_store(), name), reason)
-    echo(f"The study {name} is {study.status}.")
+    echo(f"The study {name} is {study.status}. This site sends no more updates, models or results for it.")
     warn_unless_serving(store)
 
 

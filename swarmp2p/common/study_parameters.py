@@ -3,6 +3,7 @@
 import itertools
 import json
 import math
+import re
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
@@ -38,6 +39,8 @@ def expand_parameters(study_toml: Mapping[str, Any]) -> list[dict[str, Any]]:
                     f"The parameter {name!r} in {STUDY_FILE} has the unsupported value {value!r:.60}.",
                     "Use a string, a finite number, true, false, or a list of these.",
                 )
+        if re.search("[\ud800-\udfff]", json.dumps(run, ensure_ascii=False)):
+            raise ConfigError(f"The parameters of a run in {STUDY_FILE} are not valid Unicode text.")
         if len(json.dumps(run)) > MAX_PARAMETER_BYTES:
             raise ConfigError(
                 f"The parameters of a run in {STUDY_FILE} are larger than {MAX_PARAMETER_BYTES:,} bytes.",

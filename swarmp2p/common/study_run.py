@@ -21,12 +21,16 @@ class StudyRunSettings:
         params: The values that `swarmp2p.params()` returns in the training script.
         ledger: The name of the privacy ledger to charge. With an empty string, it is chosen as outside a study.
         remaining_runs: The number of runs, including this one, that share what is left of the privacy budget.
+        round_log: The absolute path of the run's `RoundLog`. It is empty only in a folder that has not been set up to train.
+        rounds_done: The number of rounds that the run's earlier swarms have merged.
     """
 
     site: str
     params: dict[str, Any]
     ledger: str
     remaining_runs: int
+    round_log: str = ""
+    rounds_done: int = 0
 
     def __post_init__(self) -> None:
         if not Path(self.site).is_absolute() or self.remaining_runs < 1:
@@ -55,6 +59,33 @@ class StudyRunSettings:
                 f"The state file {path} is corrupted or was written by a newer release.",
                 "Restore it from a backup, or upgrade swarmp2p.",
             ) from None
+
+
+@dataclass(frozen=True, slots=True)
+class RoundLog:
+    """This site's own count of a run's rounds across all of its swarms. It is written before each update is sent.
+
+    Attributes:
+        last_round: The latest round for which this site has made an update, counted from 1.
+        repeats: The number of further updates that it has made for rounds that were interrupted.
+        masked_rounds: The number of rounds that it has seen merged with secure aggregation.
+    """
+
+    last_round: int = 0
+    repeats: int = 0
+    masked_rounds: int = 0
+
+    @classmethod
+    def load(cls, path: Path) -> Self:
+        return cls(**read_saved_command_state(path))
+
+    def save(self, path: Path) -> None:
+        save_command_state(path, asdict(self))
+
+
+def max_repeated_rounds(max_rounds: int) -> int:
+    """Return how often a run of `max_rounds` rounds may repeat an interrupted round, in total."""
+    return max(10, max_rounds)
 
 
 def find_study_site(folder: Path) -> Path | None:

@@ -215,6 +215,10 @@ class Context:
     """Files that stay in the store although no round needs them."""
     recorded_heads: frozenset[Digest] = frozenset()
     """The latest model in the local record and the one about to be recorded. They stay in case the chain is lost."""
+    recorded_rounds: int | None = None
+    """The number of merged rounds that the local record is known to have, or None if the peer keeps no record."""
+    waits_for_record: bool = False
+    """Whether the peer uses a merged model only once it is in the local record, from which a study's run continues."""
     disclosure: EvaluationDisclosureSettings = field(default_factory=EvaluationDisclosureSettings)
     """The evaluation results that this member discloses to the others."""
     models: ModelCatalog = field(init=False)
@@ -239,6 +243,12 @@ class Context:
         aggregation.
         """
         return self.config.mask_group != 0 and not self.view.closed
+
+    @property
+    def is_waiting_for_record(self) -> bool:
+        """Whether the head has to be added to the local record before this peer uses it."""
+        recorded = self.recorded_rounds
+        return self.waits_for_record and recorded is not None and recorded < self.view.merged_rounds
 
     @property
     def is_large_swarm(self) -> bool:

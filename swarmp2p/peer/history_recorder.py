@@ -1,6 +1,6 @@
 """The background task that keeps a peer's local record of the swarm's history (see `control.audit.record`).
 
-No round waits for it, and its failures never stop the peer.
+Only the rounds of a study wait for it, and its failures never stop the peer.
 """
 
 import logging
@@ -71,7 +71,7 @@ class HistoryRecorder:
         except (SwarmError, OSError) as error:
             _log.warning("This peer will not keep a local record of the swarm's history: %s", error)
             return
-        self._writer, ctx.recorded_heads = writer, frozenset({writer.head})
+        self._writer, ctx.recorded_heads, ctx.recorded_rounds = writer, frozenset({writer.head}), 0
         if not ctx.contract.rpc.own_nodes:
             self._rate = PROXY_REQUESTS_PER_SECOND
 
@@ -98,7 +98,10 @@ class HistoryRecorder:
                 # All members may share one chain node, so those of a large swarm read less often.
                 interval = delay * large_swarm_extra_peer_delay_factor(len(ctx.view.members) - 1)
                 # The stop and the final reports are recorded at once, because the chain's host may exit soon after.
-                await ctx.wait_for_view(lambda: self._is_stopped() or self._pins_large_outdated_model(), interval)
+                await ctx.wait_for_view(
+                    lambda: self._is_stopped() or ctx.is_waiting_for_record or self._pins_large_outdated_model(),
+                    interval,
+                )
 
     def _pins_large_outdated_model(self) -> bool:
         return self._ctx.config.size >= LARGE_MODEL_BYTES and self._ctx.view.head not in self._ctx.recorded_heads
@@ -162,7 +165,7 @@ class HistoryRecorder:
         if (writer.head, writer.is_stopped) != (target.head, target.phase is Phase.STOPPED):
             writer.forget_scanned_blocks()
             raise ChainUnreachable("The blockchain node has not returned the latest events yet.")
-        self._recorded = target
+        self._recorded, ctx.recorded_rounds = target, target.merged_rounds
 
     async def _wait_for_request_budget(self) -> None:
         await trio.sleep_until(self._requests_paid_at - REQUEST_BURST_SIZE / self._rate)

@@ -6,8 +6,8 @@ import time
 import pytest
 
 from interop.support.study_sites import Consortium
+from swarmp2p.apps.studies.attempt_manifest import deployed_manifest
 from swarmp2p.apps.studies.documents import Approval
-from swarmp2p.apps.studies.terms import deployed_manifest
 from swarmp2p.dataplane.content.unixfs import hash_file
 from swarmp2p.ml.privacy.ledger import Ledger
 

@@ -28,6 +28,7 @@ from swarmp2p.apps.consortium.program_versions import (
     TrainingScriptStore,
 )
 from swarmp2p.apps.consortium.review_file import warn_of_unapproved_ports_and_paths
+from swarmp2p.apps.consortium.round_gate import RoundGate
 from swarmp2p.apps.consortium.script_change_log import TrainingScriptChangeLog
 from swarmp2p.apps.consortium.security_review_network import NetworkSettings
 from swarmp2p.apps.consortium.security_review_privacy import describe_test_result_sharing
@@ -268,6 +269,10 @@ class MemberNodeServices:
             learner.export = lambda which, path: peer.export_held(path, which)
         if self.study_run is None:
             self.start_services(ctx, nursery)
+        elif self.study_run.round_log:
+            gate = RoundGate(ctx, Path(self.study_run.round_log), self.study_run.rounds_done)
+            ctx.on_step, ctx.waits_for_record = gate.on_step, True
+            nursery.start_soon(gate.record_masked_merges)
 
     def start_services(self, ctx: Context, nursery: trio.Nursery) -> None:
         """Start serving invited sites that present an invitation ticket, and exchanging proposed training script

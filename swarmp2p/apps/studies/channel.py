@@ -1,6 +1,7 @@
 """Length-prefixed messages on an authenticated TLS connection between two sites' services."""
 
 import json
+from collections.abc import Callable
 from contextlib import suppress
 from typing import Any
 
@@ -78,12 +79,14 @@ class Channel:
             await trio.aclose_forcefully(self.stream)
 
 
-async def copy_both_ways(first: trio.abc.Stream, second: trio.abc.Stream) -> None:
-    """Forward bytes between two streams until either of them ends."""
+async def copy_both_ways(
+    first: trio.abc.Stream, second: trio.abc.Stream, is_allowed: Callable[[], bool] = lambda: True
+) -> None:
+    """Forward bytes between two streams until either of them ends, or a block of bytes is no longer allowed."""
 
     async def copy(source: trio.abc.Stream, sink: trio.abc.Stream) -> None:
         with suppress(*CONNECTION_ERRORS):
-            while data := await source.receive_some():
+            while (data := await source.receive_some()) and is_allowed():
                 await sink.send_all(data)
         nursery.cancel_scope.cancel()
 

@@ -1,20 +1,22 @@
 """What a site does after a run: completing its copy of the results, evaluating as a held-out site, and cleaning up."""
 
 from contextlib import suppress
+from functools import partial
 
 import trio
 
 from swarmp2p.apps.consortium.statistics_site import read_site_warnings
+from swarmp2p.apps.studies.attempt_manifest import deployed_manifest
 from swarmp2p.apps.studies.context import ServiceContext
 from swarmp2p.apps.studies.documents import Closure, Completion, Evaluation, SiteId
 from swarmp2p.apps.studies.file_transfer import MAX_RECORD_BYTES
-from swarmp2p.apps.studies.run_folder import RunFolder, has_digest
+from swarmp2p.apps.studies.gate import objection_to_computing
+from swarmp2p.apps.studies.run_folder import RunFolder, has_digest, has_results
 from swarmp2p.apps.studies.script_jobs import evaluate_model, staged_first_model
 from swarmp2p.apps.studies.state import Attempt, RunState
-from swarmp2p.apps.studies.terms import deployed_manifest
 from swarmp2p.common.project_dir import BEST_MODEL_FILE
 from swarmp2p.control.audit.record import Record, load_record
-from swarmp2p.core.errors import ContentUnavailable, SwarmError
+from swarmp2p.core.errors import ContentUnavailable, QuotaExceeded, SwarmError
 from swarmp2p.dataplane.network.messages import MAX_SIGNED_EVALUATION_REPORT_BYTES
 from swarmp2p.peer.evaluation.signed_results import EvaluationStatementStore, parse_and_verify_signed_statement
 
@@ -27,7 +29,7 @@ async def settle_run(ctx: ServiceContext, run: RunState) -> None:
     Raises:
         SwarmError: If the results cannot be obtained at the moment.
     """
-    if (finished := run.finished) is not None and not RunFolder(finished).is_settled:
+    if (finished := run.reported) is not None and not has_results(run):
         if finished.chain_host == ctx.me:  # The chain has ended with this site's part in the run, even after a failure.
             ctx.publish(Closure(**finished.reference))
         record = await _collect_results(ctx, finished)
@@ -40,7 +42,7 @@ async def settle_run(ctx: ServiceContext, run: RunState) -> None:
             ctx.report(f"{run.title}: {warning}")
     staged_first_model(run).unlink(missing_ok=True)
     for attempt in run.attempts:
-        await trio.to_thread.run_sync(RunFolder(attempt).settle)
+        await trio.to_thread.run_sync(partial(RunFolder(attempt).settle, verified=attempt == finished))
 
 
 async def _collect_results(ctx: ServiceContext, attempt: Attempt) -> Record:
@@ -52,8 +54,12 @@ async def _collect_results(ctx: ServiceContext, attempt: Attempt) -> Record:
     for source in (None, *sources):
         try:
             return await _collect_from(ctx, attempt, source)
+        except QuotaExceeded:
+            raise
         except SwarmError as failure:
             error = error if source is None else failure
+        finally:
+            (folder.home / _DOWNLOAD_FILE).unlink(missing_ok=True)
     raise error
 
 
@@ -94,16 +100,17 @@ async def _collect_from(ctx: ServiceContext, attempt: Attempt, source: SiteId | 
             statement = parse_and_verify_signed_statement(data := download.read_bytes(), manifest)
             if f"0x{statement.member.hex()}" == key:
                 statements.add(data, statement)
-    download.unlink(missing_ok=True)
     return record
 
 
 async def _evaluate_as_held_out_site(ctx: ServiceContext, run: RunState, record: Record) -> None:
     metric = None
-    if not run.study.refusals:
+    if not objection_to_computing(run.study):
         try:
             model = run.directory / BEST_MODEL_FILE
             metric = await trio.to_thread.run_sync(evaluate_model, run, model, abandon_on_cancel=True)
         except (SwarmError, OSError) as error:
             ctx.report(f"{run.title}: Could not evaluate the model on this site's data: {error}")
+    if objection_to_computing(run.study):  # The operator may have withdrawn during the evaluation.
+        metric = None
     ctx.publish(Evaluation(study=run.study.id, run=run.index, model=record.best.hex(), metric=metric))

@@ -15,19 +15,21 @@ from swarmp2p.adapters.statistics.plan_file import AnalysisFiles
 from swarmp2p.apps.consortium.program_checks import require_runnable_script
 from swarmp2p.apps.consortium.review_approval import ApprovalPrompter, ReviewDocument, ReviewDocumentHistory
 from swarmp2p.apps.studies.documents import (
+    MAX_CLOCK_DIFFERENCE,
     MAX_REASON_LENGTH,
     NAME_PATTERN,
-    ROSTER_ITEM_PATTERN,
     Approval,
     Refusal,
     Resumption,
     Study,
+    is_reserved_study_name,
     parse_document,
 )
+from swarmp2p.apps.studies.privacy_budget import carry_over_spending, choose_ledger, require_allowed_epsilon
 from swarmp2p.apps.studies.review import build_study_review
 from swarmp2p.apps.studies.run_folder import is_settled
 from swarmp2p.apps.studies.site import DEFAULT_DATASET, LocalApproval, Site
-from swarmp2p.apps.studies.state import StudyState, list_studies
+from swarmp2p.apps.studies.state import RunState, StudyState, list_studies
 from swarmp2p.apps.studies.statistics_study import (
     draft_study_program,
     require_suitable_study,
@@ -45,7 +47,7 @@ from swarmp2p.apps.studies.study_file import (
     resolve_sites,
     short_draft_text,
 )
-from swarmp2p.apps.studies.terms import planned_terms
+from swarmp2p.apps.studies.terms import StudyTerms, planned_terms
 from swarmp2p.apps.studies.validators import require_validators_for
 from swarmp2p.common.files import read_text
 from swarmp2p.common.project_dir import (
@@ -61,9 +63,10 @@ from swarmp2p.common.project_dir import (
 )
 from swarmp2p.common.statistics_program import is_builtin_statistics
 from swarmp2p.common.study_run import DATASETS_DIR, STUDIES_DIR, STUDY_FILE
+from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.control.terms.program_bundle import TrainingScriptBundle
 from swarmp2p.control.terms.script_source_display import reject_deceptive_source_files
-from swarmp2p.core.errors import ConfigError, MessageRefused
+from swarmp2p.core.errors import ConfigError, MessageRefused, QuotaExceeded
 
 PROPOSAL_ARRIVAL_TIMEOUT = 10.0
 _POLL_INTERVAL = 0.5
@@ -71,14 +74,19 @@ _REVIEW_SUBJECT = "study"
 
 
 def find_study(store: DocumentStore, name: str) -> StudyState:
-    """Return the study whose directory has this name. Raise `ConfigError` if there is none."""
-    studies = {study.directory.name: study for study in list_studies(store)}
-    if name not in studies:
-        hint = (
-            f"Choose from: {', '.join(studies)}." if studies else "Proposals arrive while `swarmp2p serve` is running."
-        )
+    """Return the study with this ID or directory name. Raise `ConfigError` unless there is exactly one."""
+    if (document := store.get(Study, name)) is not None:
+        return StudyState(store, document)
+    studies = list_studies(store)
+    matches = [study for study in studies if study.name == name]
+    if len(matches) > 1:
+        choices = ", ".join(f"{study.id} ({study.status})" for study in matches)
+        raise ConfigError(f"Several studies are named {name!r}.", f"Pass one of their IDs instead: {choices}.")
+    if not matches:
+        names = ", ".join(study.name for study in studies)
+        hint = f"Choose from: {names}." if studies else "Proposals arrive while `swarmp2p serve` is running."
         raise ConfigError(f"No study named {name!r} has been proposed.", hint)
-    return studies[name]
+    return matches[0]
 
 
 def wait_for_proposal(store: DocumentStore, name: str) -> StudyState:
@@ -86,7 +94,8 @@ def wait_for_proposal(store: DocumentStore, name: str) -> StudyState:
     deadline = time.monotonic() + PROPOSAL_ARRIVAL_TIMEOUT
     while time.monotonic() < deadline and read_service_status(store.site) is not None:
         if any(
-            study.directory.name == name and store.site.program_file(study.id).exists() for study in list_studies(store)
+            name in (study.id, study.name) and store.site.program_file(study.id).exists()
+            for study in list_studies(store)
         ):
             break
         time.sleep(_POLL_INTERVAL)
@@ -100,9 +109,13 @@ def wait_for_results(study: StudyState) -> None:
     Raises:
         ConfigError: If the service is not running, so that the wait would never end.
     """
-    while study.status in ("proposed", "active") or not all(
-        run.status == "queued" or (run.status not in ("starting", "running") and is_settled(run)) for run in study.runs
-    ):
+
+    def is_pending(run: RunState) -> bool:
+        if run.status == "queued" or (run.status == "canceled" and (run.reported or study.rejection)):
+            return False
+        return run.status in ("starting", "running") or not is_settled(run)
+
+    while study.status in ("proposed", "active") or any(map(is_pending, study.runs)):
         if read_service_status(study.store.site) is None:
             raise ConfigError("This site's service is not running.", "Start it with `swarmp2p serve`.")
         time.sleep(_POLL_INTERVAL)
@@ -167,9 +180,9 @@ def create_study(
     """
     site, folder = store.site, store.site.path / STUDIES_DIR / name
     _require_valid_name("study", name)
-    if re.fullmatch(ROSTER_ITEM_PATTERN, name):
+    if is_reserved_study_name(name):
         raise ConfigError(
-            f"The name {name} is reserved for changes of the roster (the consortium's list of sites).",
+            f"The name {name} is reserved for changes of the roster and for the IDs of studies.",
             "Choose another name.",
         )
     if folder.exists():
@@ -235,7 +248,7 @@ def propose_study(store: DocumentStore, path: Path, report: Callable[[str], None
             f"{folder.path} is not the directory of a study.",
             "Pass the study's name, or create one with `swarmp2p study new NAME`.",
         )
-    earlier = next((study for study in list_studies(store) if study.directory == folder.path), None)
+    earlier = next((study for study in list_studies(store) if study.name == folder.path.name), None)
     if earlier is not None and (earlier.proposer != site.id or not earlier.missing_approvals):
         raise ConfigError(
             f"The study {folder.path.name} has already been {'approved' if earlier.proposer == site.id else 'proposed'}, "
@@ -246,15 +259,17 @@ def propose_study(store: DocumentStore, path: Path, report: Callable[[str], None
     reject_deceptive_source_files(program.files)
     draft = build_study(store, folder, program, model_size=0)  # Report invalid settings before the slow trial.
     require_validators_for(store, draft)
-    require_suitable_study(draft, program)
+    require_suitable_study(draft, program, planned_terms(draft, len(draft.training_sites(0))))
+    terms = StudyTerms.parse(draft).full
     _link_dataset(site, folder.path, draft.dataset)
     runner = TrainingScriptRunner(folder, folder / PEER_HOME_DIR, sandboxed)
-    plan = build_study(store, folder, program, _try_study(site, draft, runner, program, report))
-    data = store.sign(plan, max([int(time.time()), *(study.time + 1 for study in store.find(Study))]))
+    plan = build_study(store, folder, program, _try_study(store, draft, terms, runner, program, report))
+    queued = [study.time + 1 for study in store.find(Study) if study.time < time.time() + MAX_CLOCK_DIFFERENCE]
+    data = store.sign(plan, max([int(time.time()), *queued]))
     study_id = parse_document(data, site.consortium).id
     if earlier is not None:
         store.publish(Refusal(study=earlier.id, reason="The proposer has replaced it with a new proposal."))
-        site.set_study_dir(earlier.id, f"{earlier.plan.name}-{earlier.id[:8]}")
+        site.set_study_dir(earlier.id, site.unused_study_name(earlier.id, earlier.plan.name))
     site.save_program(study_id, program)
     site.set_study_dir(study_id, folder.path.name)
     try:
@@ -262,7 +277,7 @@ def propose_study(store: DocumentStore, path: Path, report: Callable[[str], None
     except MessageRefused:
         remove_tree(site.study_state_dir(study_id))
         raise
-    study = find_study(store, folder.path.name)
+    study = find_study(store, study_id)
     _record_approval(study, runner, build_study_review(study, runner, program, _ledger_name(site, runner)))
     return study
 
@@ -270,7 +285,13 @@ def propose_study(store: DocumentStore, path: Path, report: Callable[[str], None
 def write_received_study(study: StudyState) -> TrainingScriptBundle:
     """Write a proposal's script and settings to its directory unless they are there, and return the proposed script."""
     site, plan, folder = study.store.site, study.plan, study.directory
+    terms = study.terms.full
     if not site.program_file(study.id).exists():
+        if study.status in ("declined", "expired"):
+            raise ConfigError(
+                f"This site has not kept the training script of the study {folder.name}, which is {study.status}.",
+                "Ask its proposer for a new proposal.",
+            )
         raise ConfigError(
             f"The training script of the study {folder.name} has not been downloaded yet.",
             "Keep `swarmp2p serve` running, and try again in a moment.",
@@ -285,7 +306,6 @@ def write_received_study(study: StudyState) -> TrainingScriptBundle:
         program.write(unfinished)
         unfinished.rename(folder / TRAINING_SCRIPT_DIR)
     if not (folder / STUDY_FILE).exists():
-        terms = planned_terms(plan, len(plan.training_sites(0)))
         write_file_readable_by_others(folder / DRAFT_MANIFEST_FILE, short_draft_text(terms, plan.name))
         write_file_readable_by_others(folder / STUDY_FILE, received_study_file_text(plan, study.store.names()))
     return program
@@ -309,13 +329,14 @@ def present_review(
     if dataset is not None or not (folder / DATA_DIR).is_dir():
         _link_dataset(site, folder.path, dataset or study.plan.dataset)
     runner = TrainingScriptRunner(folder, folder / PEER_HOME_DIR, sandboxed)
+    _check_privacy_budget(study.store, runner, study.terms.full)
     review = build_study_review(study, runner, program, _ledger_name(site, runner))
     return review, _review_history(study).present(review, COMPLIANCE_REVIEW_FILE, prompter), runner
 
 
 def approve_study(study: StudyState, prompter: ApprovalPrompter, *, dataset: str | None, sandboxed: bool) -> None:
     """Ask for the operator's consent, then install the script's packages and try one batch, and only then sign."""
-    site = study.store.site
+    site, terms = study.store.site, study.terms.full
     if not study.needs_review:
         state = "already approved by this site" if study.status in ("proposed", "active") else study.status
         raise ConfigError(f"The study {study.directory.name} is {state}, so there is nothing to approve.")
@@ -323,19 +344,26 @@ def approve_study(study: StudyState, prompter: ApprovalPrompter, *, dataset: str
     review, path, runner = present_review(study, prompter, dataset=dataset, sandboxed=sandboxed)
     prompter.say(f"The review is in {os.path.relpath(path)}.")
     prompter.ask(f"Approve the review with the code {review.code}?")
-    _try_study(site, study.plan, runner, site.load_program(study.id, study.plan.program), prompter.say)
+    _try_study(study.store, study.plan, terms, runner, site.load_program(study.id, study.plan.program), prompter.say)
     _record_approval(study, runner, review)
 
 
 def _try_study(
-    site: Site, plan: Study, runner: TrainingScriptRunner, program: TrainingScriptBundle, report: Callable[[str], None]
+    store: DocumentStore,
+    plan: Study,
+    terms: Manifest,
+    runner: TrainingScriptRunner,
+    program: TrainingScriptBundle,
+    report: Callable[[str], None],
 ) -> int:
     """Install the script's packages, train on one batch with the first run's parameters, and return the model's size."""
+    site = store.site
+    _check_privacy_budget(store, runner, terms)
     ensure_script_packages_installed(
         program, site.home / PACKAGE_CACHE_DIR, report, for_jobs=bool(runner.launcher_command)
     )
     runner.home.mkdir(exist_ok=True, mode=0o700)
-    terms, model = planned_terms(plan, len(plan.training_sites(0))), runner.home / "trial.safetensors"
+    model = runner.home / "trial.safetensors"
     if terms.epsilon is not None and not _ledger_name(site, runner):
         raise ConfigError(
             "The study uses differential privacy, but this site has not named a privacy ledger (the record of "
@@ -353,11 +381,13 @@ def _try_study(
 
 def _ledger_name(site: Site, runner: TrainingScriptRunner) -> str:
     """Return the privacy ledger for a study's dataset. The site names it, so a new script cannot get a new budget."""
-    dataset = (runner.folder / DATA_DIR).resolve()
-    if runner.ledger_name or dataset == site.dataset_path(DEFAULT_DATASET).resolve():
-        return runner.ledger_name
-    aliases = sorted(path.name for path in (site.path / DATASETS_DIR).iterdir() if path.resolve() == dataset)
-    return f"dataset-{aliases[0] if aliases else dataset.name}"
+    return choose_ledger(site, (runner.folder / DATA_DIR).resolve(), runner.ledger_name)
+
+
+def _check_privacy_budget(store: DocumentStore, runner: TrainingScriptRunner, terms: Manifest) -> None:
+    dataset, ledger = (runner.folder / DATA_DIR).resolve(), _ledger_name(store.site, runner)
+    require_allowed_epsilon(store, dataset, ledger, terms.epsilon)
+    carry_over_spending(store.site, dataset, ledger)
 
 
 def _review_history(study: StudyState) -> ReviewDocumentHistory:
@@ -375,14 +405,17 @@ def _record_approval(study: StudyState, runner: TrainingScriptRunner, review: Re
 
 
 def decline_study(study: StudyState, reason: str) -> None:
-    """Refuse a study, or withdraw from it. Either ends the study at all sites."""
-    if study.status == "finished":
-        raise ConfigError(
-            f"The study {study.directory.name} has already finished, so there is nothing to withdraw from."
-        )
+    """Refuse a study, or withdraw from it, whatever its status is. Either ends the study at all sites."""
     if len(reason) > MAX_REASON_LENGTH:
         raise ConfigError("The reason is too long.", f"Use at most {MAX_REASON_LENGTH:,} characters.")
-    study.store.publish(Refusal(study=study.id, reason=reason))
+    try:
+        study.store.publish(Refusal(study=study.id, reason=reason))
+    except QuotaExceeded as error:
+        study.store.site.suspend_approval(study.id)
+        raise QuotaExceeded(
+            f"This site sends nothing more for the study, but could not tell the other sites. {error.args[0]}",
+            "Free up disk space, and run this command again.",
+        ) from None
 
 
 def resume_study(study: StudyState) -> None:

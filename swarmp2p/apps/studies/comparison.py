@@ -10,7 +10,6 @@ from typing import Any
 from swarmp2p.apps.studies.documents import canonical_json
 from swarmp2p.apps.studies.run_results import VALUE_KINDS, RunResult, RunResultReader, ValueKind
 from swarmp2p.apps.studies.state import RunState, StudyState
-from swarmp2p.apps.studies.terms import planned_terms
 
 FOLD_PARAMETER = "fold"
 """The parameter whose values are repetitions of one setting."""
@@ -70,7 +69,7 @@ class Comparison:
 def compare_runs(study: StudyState, reader: RunResultReader | None = None) -> Comparison:
     """Verify the local results of a study's runs and compare them. This call blocks and contacts nobody."""
     names, reader = study.store.names(), reader or RunResultReader()
-    metric = planned_terms(study.plan, len(study.plan.training_sites(0))).metric
+    metric = study.terms.full.metric
     results = [reader.read(run, names) for run in study.runs]
     kind = choose_value_kind(results)
     rows = [_run_row(run, result, kind, names) for run, result in zip(study.runs, results, strict=True)]

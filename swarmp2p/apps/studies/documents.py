@@ -5,6 +5,7 @@ A document is two lines: canonical JSON, and its author's signature. Its ID is t
 
 import hashlib
 import json
+import re
 from dataclasses import dataclass
 from typing import Annotated, Any, ClassVar, Generic, Literal, Self, TypeAlias, TypeVar
 
@@ -27,6 +28,10 @@ NAME_PATTERN = r"^[A-Za-z0-9][A-Za-z0-9_.=,+-]{0,79}$"
 """The pattern of study names, dataset names and run labels, all of which become directory names."""
 ROSTER_ITEM_PATTERN = r"roster-([0-9]{1,9})(?:-([0-9a-f]{8}))?"
 """The pattern of the names under which the inbox lists changes of the roster."""
+MAX_ROSTER_LIFETIME = 8 * 86_400
+"""The seconds within which a proposed roster must expire, because a signature binds a site until then."""
+MAX_CLOCK_DIFFERENCE = 300.0
+"""Seconds by which the clocks of two sites may differ."""
 _SIGNATURE_DOMAIN = b"swarmp2p consortium document\0"
 
 SiteId: TypeAlias = Annotated[str, Field(pattern=r"^0x[0-9a-f]{40}$")]
@@ -47,6 +52,11 @@ def site_id(address: bytes) -> SiteId:
 def address_of(site: SiteId) -> bytes:
     """Convert a site's ID back to the 20 bytes of its address."""
     return bytes.fromhex(site[2:])
+
+
+def is_reserved_study_name(name: str) -> bool:
+    """Return whether commands would take `name` for a change of the roster or for a study's ID."""
+    return re.fullmatch(f"{ROSTER_ITEM_PATTERN}|[0-9a-f]{{64}}", name) is not None
 
 
 def canonical_json(value: Any) -> bytes:
@@ -212,7 +222,7 @@ class Study(Body):
     tell: Literal["numbers", "table"] | None
     lend: bool
     terms: dict[Annotated[str, Field(pattern=r"^[1-9][0-9]?$")], str]
-    """A complete draft manifest for each number of sites with which a run may train. Its founders are placeholders."""
+    """A complete draft manifest for each number of sites with which a run may train. Use it through `StudyTerms`."""
     continue_after: int = Field(ge=1, le=10**7)
     """The seconds of a site's absence after which the others continue without it."""
     expires: Timestamp
@@ -422,6 +432,7 @@ class Document(Generic[BodyT]):
     author: SiteId
     time: int
     body: BodyT
+    size: int
 
     @property
     def sort_key(self) -> tuple[int, int, int, str]:
@@ -451,6 +462,8 @@ def parse_document(data: bytes, consortium: str) -> Document[Body]:
     _require_size(data, MAX_STUDY_BYTES)
     try:
         content, signature = data.removesuffix(b"\n").split(b"\n")
+        if not re.fullmatch(b"[0-9a-f]{130}", signature):  # Padding by a relay would count toward the author's quota.
+            raise ValueError("its signature does not consist of 130 hexadecimal digits")
         fields = parse_untrusted_json(content)
         if isinstance(fields, dict) and fields.get("version") != DOCUMENT_FORMAT_VERSION:
             raise MessageRefused("The document has an unknown format version.", "Upgrade swarmp2p at this site.")
@@ -472,7 +485,7 @@ def parse_document(data: bytes, consortium: str) -> Document[Body]:
         raise MessageRefused(f"The document is malformed: {escape_to_single_line(str(error)[:200])}.") from None
     if not isinstance(body, Study):
         _require_size(data, MAX_DOCUMENT_BYTES)
-    return Document(hashlib.sha256(content).hexdigest(), envelope.author, envelope.time, body)
+    return Document(hashlib.sha256(content).hexdigest(), envelope.author, envelope.time, body, len(data))
 
 
 def describe_validation_error(error: ValidationError) -> str:

@@ -8,13 +8,14 @@ from typing import Any
 import trio
 
 from swarmp2p import timeouts
+from swarmp2p.apps.studies.attempt_manifest import deployed_manifest
 from swarmp2p.apps.studies.channel import CONNECTION_ERRORS, Channel
 from swarmp2p.apps.studies.documents import SiteId, Study
+from swarmp2p.apps.studies.gate import objection_to_sending
 from swarmp2p.apps.studies.network import SiteNetwork
 from swarmp2p.apps.studies.run_folder import RunFolder
-from swarmp2p.apps.studies.state import find_attempt
+from swarmp2p.apps.studies.state import StudyState, find_attempt
 from swarmp2p.apps.studies.store import DocumentStore
-from swarmp2p.apps.studies.terms import deployed_manifest
 from swarmp2p.common.files import open_atomic_write
 from swarmp2p.core.errors import ContentUnavailable, MessageRefused, PeerUnreachable, QuotaExceeded
 from swarmp2p.peer.evaluation.signed_results import EvaluationStatementStore, ResultsTable
@@ -58,20 +59,29 @@ class FileTransfer:
                         with trio.fail_after(timeouts.scale_for_latency(TRANSFER_STALL_TIMEOUT)):
                             file.write(await channel.receive_exactly(min(_BLOCK_BYTES, size - offset)))
         except (*CONNECTION_ERRORS, PeerUnreachable, MessageRefused) as error:
+            if getattr(error, "filename", None):  # This site's own disk has failed, and not the connection.
+                raise
             name = self._store.names()[site]
             raise ContentUnavailable(f"Could not download the {request['file']} from {name}: {error}") from None
 
     async def _serve(self, channel: Channel, request: dict[str, Any]) -> None:
         study = self._store.get(Study, str(request.get("study")))
-        path = None
-        if study is not None and channel.remote in study.body.sites:
-            path = await trio.to_thread.run_sync(self._find, study.id, request)
+
+        def may_send() -> bool:
+            if study is None or channel.remote not in study.body.sites:
+                return False
+            is_script = request.get("file") == "script"  # The proposer wrote it, so it reveals nothing of this site.
+            return is_script or not objection_to_sending(StudyState(self._store, study), [channel.remote])
+
+        path = await trio.to_thread.run_sync(self._find, study.id, request) if study and may_send() else None
         if path is None or not path.is_file():  # A site outside the study cannot tell that the study exists.
             raise MessageRefused("The site does not have the file.")
         with path.open("rb") as file:
             size = os.fstat(file.fileno()).st_size
             await channel.send(size=size)
             for offset in range(0, size, _BLOCK_BYTES):
+                if not may_send():
+                    return
                 with trio.fail_after(timeouts.scale_for_latency(TRANSFER_STALL_TIMEOUT)):
                     await channel.stream.send_all(file.read(min(_BLOCK_BYTES, size - offset)))
 

@@ -6,6 +6,7 @@ import trio
 
 from swarmp2p.apps.consortium.node_settings import INVITATION_FILE, NodeSettings
 from swarmp2p.apps.health_checks import check_disk_space
+from swarmp2p.apps.studies.attempt_manifest import deployed_manifest, draft_for_attempt
 from swarmp2p.apps.studies.context import ServiceContext
 from swarmp2p.apps.studies.documents import (
     Deployment,
@@ -15,10 +16,10 @@ from swarmp2p.apps.studies.documents import (
     address_of,
     site_id,
 )
+from swarmp2p.apps.studies.gate import objection_to_continuing
 from swarmp2p.apps.studies.run_folder import RunFolder
 from swarmp2p.apps.studies.start_model import obtain_start_model
 from swarmp2p.apps.studies.state import Attempt
-from swarmp2p.apps.studies.terms import deployed_manifest, draft_for_attempt
 from swarmp2p.apps.studies.validator_node import wait_for_deployment
 from swarmp2p.common.home import Home, key_of
 from swarmp2p.common.project_dir import INITIAL_MODEL_FILE
@@ -28,7 +29,7 @@ from swarmp2p.control.terms.founder_agreement import Agreement, agree
 from swarmp2p.control.terms.invitation import new_invitation
 from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.control.terms.manifest_file import render
-from swarmp2p.core.errors import ConfigError, WrongChain
+from swarmp2p.core.errors import ConfigError, MessageRefused, QuotaExceeded, WrongChain
 
 MEMBERSHIP_DAYS = 3650.0
 """The validity of a run's memberships. The keys are used for nothing else, so they need not expire earlier."""
@@ -37,6 +38,9 @@ MEMBERSHIP_DAYS = 3650.0
 async def join_attempt(ctx: ServiceContext, attempt: Attempt) -> None:
     """Create the attempt's folder with its key and first model, and commit this site to the attempt."""
     folder = RunFolder(attempt)
+    objection = objection_to_continuing(attempt.run, attempt.start.sites, attempt.start.rounds_done)
+    if objection and ctx.me not in attempt.keys:  # Only now has the previous attempt's node stopped adding rounds.
+        raise MessageRefused(objection)
     await trio.to_thread.run_sync(folder.create)
     if ctx.me not in attempt.keys:
         await obtain_start_model(ctx, attempt)
@@ -62,7 +66,7 @@ async def found_swarm(ctx: ServiceContext, attempt: Attempt, url: str) -> Manife
     draft = replace(draft_for_attempt(attempt, program.cid), rpc=(url,))
     terms = await trio.to_thread.run_sync(complete_draft_manifest, draft, folder.path / INITIAL_MODEL_FILE)
     if attempt.deployment is None and (disk := check_disk_space(terms, folder.home)).mends:
-        raise ConfigError(f"There is not enough disk space: {disk.said}.", "Free up disk space.")
+        raise QuotaExceeded(f"There is not enough disk space: {disk.said}.", "Free up disk space.")
     key = await trio.to_thread.run_sync(key_of, folder.home)
     ctx.publish(ManifestSignature(**attempt.reference, signature=agree(terms, key).signature.hex()))
     if attempt.host == ctx.me and attempt.deployment is None:
@@ -74,6 +78,8 @@ async def found_swarm(ctx: ServiceContext, attempt: Attempt, url: str) -> Manife
     if attempt.chain_host is None:
         await wait_for_deployment(url, manifest)
     folder.write_manifest(manifest, ctx.store.names())
+    if attempt.previous is not None:
+        await trio.to_thread.run_sync(RunFolder(attempt.previous).discard_working_files)
     if not (folder.home / INVITATION_FILE).exists():
         await _exchange_invitations(ctx, attempt, manifest)
     return manifest

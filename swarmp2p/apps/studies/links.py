@@ -5,7 +5,7 @@ import math
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Annotated, Any
 
 import trio
 from pydantic import Field, TypeAdapter, ValidationError
@@ -16,7 +16,7 @@ from swarmp2p.apps.studies.documents import MAX_SITES, MAX_STUDY_BYTES, HexDiges
 from swarmp2p.apps.studies.network import SiteNetwork
 from swarmp2p.apps.studies.store import DocumentStore
 from swarmp2p.common.terminal import escape_to_single_line
-from swarmp2p.core.errors import MessageRefused, PeerUnreachable, SwarmError
+from swarmp2p.core.errors import MessageRefused, PeerUnreachable, QuotaExceeded, SwarmError
 
 _log = logging.getLogger(__name__)
 
@@ -27,7 +27,10 @@ REFUSED_DOCUMENT_RETRY_DELAY = 60.0
 """Seconds after which refused documents are sent again, because the reason may have been temporary."""
 MAX_LINK_MESSAGE_BYTES = 4 * MAX_STUDY_BYTES
 _IDS_PER_MESSAGE = 10_000
-_MAX_PENDING_CALLS = 64
+_MAX_PENDING_CALLS, _MAX_PENDING_REFUSALS, _MAX_OFFERS = 64, 10_000, 256
+_MAX_WARNINGS_PER_SITE = 100
+"""The number of different warnings about one site that are logged, so that it cannot fill the disk through the log."""
+LOCAL_FAILURE_PREFIX = "The receiving site could not store the document"
 
 
 class Offer(StrictModel):
@@ -41,7 +44,7 @@ class Offer(StrictModel):
     """The number of rounds in the newest model from which this site could continue the run, or -1 if it has none."""
 
 
-_OFFERS = TypeAdapter(tuple[Offer, ...])
+_OFFERS: TypeAdapter[tuple[Offer, ...]] = TypeAdapter(Annotated[tuple[Offer, ...], Field(max_length=_MAX_OFFERS)])
 
 
 @dataclass(eq=False)
@@ -53,6 +56,7 @@ class _Link:
     has_inventory: bool = False
     offers: tuple[Offer, ...] | None = None
     """The other site's offers, which it sends after its documents. None means that it is still sending those."""
+    unsent_refusals: dict[str, str] = field(default_factory=dict)
     wakeup: trio.Event = field(default_factory=trio.Event)
 
 
@@ -62,6 +66,7 @@ class SiteLinks:
     Attributes:
         errors: For each absent site, the reason why the last connection failed.
         refusals: The reasons for which other sites have refused this site's documents, by site and document ID.
+        storage_error: The reason why this site could not store a document, until it has stored another.
     """
 
     def __init__(self, store: DocumentStore, network: SiteNetwork, on_change: Callable[[], None]) -> None:
@@ -75,6 +80,8 @@ class SiteLinks:
         self._calls = trio.CapacityLimiter(_MAX_PENDING_CALLS)
         self.errors: dict[SiteId, str] = {}
         self.refusals: dict[tuple[SiteId, str], str] = {}
+        self.storage_error: str | None = None
+        self._warnings: dict[SiteId, set[str]] = {}
         network.handlers["link"] = self._accept
         network.linked_sites, network.notify_callee = self.present, self._send_call
 
@@ -129,8 +136,8 @@ class SiteLinks:
                 continue
             try:
                 channel, _ = await self._network.request(site, type="link")
-            except (PeerUnreachable, MessageRefused) as error:
-                self.errors[site] = str(error)
+            except Exception as error:
+                self._note_error(site, error)
             else:
                 async with channel:
                     await self._run_link(channel)
@@ -138,6 +145,17 @@ class SiteLinks:
             with trio.move_on_after(delay - MIN_RECONNECT_DELAY):
                 await changed.wait()
             delay = min(2 * delay, MAX_RECONNECT_DELAY)
+
+    def _note_error(self, site: SiteId, error: Exception) -> None:
+        self.errors[site] = escape_to_single_line(str(error)[:500]) or "the site stopped responding"
+        if not isinstance(error, (*CONNECTION_ERRORS, SwarmError, ValidationError)):
+            self._warn(site, "Unexpected error on the link to", repr(error))
+
+    def _warn(self, site: SiteId, event: str, reason: str) -> None:
+        logged, reason = self._warnings.setdefault(site, set()), escape_to_single_line(reason[:500])
+        if reason not in logged and len(logged) < _MAX_WARNINGS_PER_SITE:
+            logged.add(reason)
+            _log.warning("%s %s: %s", event, self._store.names()[site], reason)
 
     async def _accept(self, channel: Channel, _: dict[str, Any]) -> None:
         for stale in self._links.get(channel.remote, [])[:-1]:  # Two links remain if both sites dial at once.
@@ -157,8 +175,8 @@ class SiteLinks:
         async def run_until_failure(direction: Callable[..., Any], *arguments: Any) -> None:
             try:
                 await direction(link, *arguments)
-            except (*CONNECTION_ERRORS, SwarmError, ValidationError) as error:
-                self.errors[site] = str(error) or "the site stopped responding"
+            except Exception as error:  # One link's problem must not stop the service.
+                self._note_error(site, error)
                 link.scope.cancel()
 
         self._links.setdefault(site, []).append(link)
@@ -188,11 +206,16 @@ class SiteLinks:
                 for key in [key for key in self.refusals if key[0] == site]:
                     link.known.discard(key[1])
             wakeup = link.wakeup = trio.Event()
+            refusals, link.unsent_refusals = link.unsent_refusals, {}
+            for document_id, reason in refusals.items():
+                await channel.send(refused=document_id, reason=reason)
             if link.has_inventory:
                 offers = [offer for offer in self._offers if site in offer.sites]
                 missing = [store.documents[item] for item in store.documents.keys() - link.known]
                 for document in sorted(missing, key=lambda item: item.sort_key):
                     link.known.add(document.id)
+                    if not self._network.is_in_roster(site):
+                        return link.scope.cancel()
                     if document.id in store.documents and store.is_visible_to(document, site):
                         self.refusals.pop((site, document.id), None)
                         await channel.send(id=document.id, document=store.read_bytes(document.id).decode())
@@ -216,7 +239,7 @@ class SiteLinks:
                     link.has_inventory |= not ids
                     link.wakeup.set()
                 case {"id": str(document_id), "document": str(text)}:
-                    self._receive_document(link, document_id[:64], text, nursery)
+                    self._receive_document(link, document_id[:64], text)
                 case {"refused": str(document_id), "reason": str(reason)} if document_id in self._store.documents:
                     self.refusals[site, document_id] = escape_to_single_line(reason[:500])
                     self._on_change()
@@ -229,20 +252,35 @@ class SiteLinks:
                 case {"call": str(token)} if token.isascii() and token.isalnum() and self._calls.available_tokens:
                     nursery.start_soon(self._answer_call, site, token)
 
-    def _receive_document(self, link: _Link, document_id: str, text: str, nursery: trio.Nursery) -> None:
-        async def refuse(reason: str) -> None:
-            with suppress(*CONNECTION_ERRORS):
-                await link.channel.send(refused=document_id, reason=reason)
-
+    def _receive_document(self, link: _Link, document_id: str, text: str) -> None:
+        site, revision = link.channel.remote, self._store.revision
         try:
-            document = self._store.add(text.encode(errors="replace"))
+            link.known.add(self._store.add(text.encode(errors="replace")).id)
         except MessageRefused as refusal:
-            _log.warning("Refused a document from %s: %s", self._store.names()[link.channel.remote], refusal)
-            nursery.start_soon(refuse, str(refusal))
-        else:
-            link.known.add(document.id)
-            self._on_change()
+            self._warn(site, "Refused a document from", str(refusal))
+            self._refuse(site, document_id, str(refusal))
+            return
+        except Exception as error:
+            self.storage_error = f"This site could not store a document from {self._store.names()[site]}: {error}"
+            self.report_local_failure(site, document_id, error)
+        if self._store.revision != revision:
+            self.storage_error = None
+        self._on_change()
+
+    def report_local_failure(self, site: SiteId, document_id: str, error: Exception) -> None:
+        """Tell a site that this one is at fault. The error's text stays here, because it names local files."""
+        cause = "its disk is full" if isinstance(error, QuotaExceeded) else "of a local error"
+        self._refuse(site, document_id, f"{LOCAL_FAILURE_PREFIX}, because {cause}. It is sent again every minute.")
+
+    def _refuse(self, site: SiteId, document_id: str, reason: str) -> None:
+        for link in self._links.get(site, ()):
+            if len(link.unsent_refusals) < _MAX_PENDING_REFUSALS:
+                link.unsent_refusals[document_id] = reason[:500]
+                link.wakeup.set()
 
     async def _answer_call(self, relay: SiteId, token: str) -> None:
-        async with self._calls:
-            await self._network.answer_call(relay, token)
+        try:
+            async with self._calls:
+                await self._network.answer_call(relay, token)
+        except Exception as error:
+            self._note_error(relay, error)

@@ -136,10 +136,14 @@ class SiteNetwork:
         self._first_swarm_endpoints = _endpoints_in_manifest(store)
         self.relay = ConnectionAndRpcRelay(
             self._notify_callee,
-            lambda address: site_id(address) in store.roster.sites,
+            lambda address: self.is_in_roster(site_id(address)),
             compute_relay_limits_for_bandwidth(Knobs().relay_rate),
         )
         nursery.start_soon(self.relay.run)
+
+    def is_in_roster(self, site: SiteId) -> bool:
+        """Return whether this site may exchange anything with `site`."""
+        return site in self._store.roster.sites
 
     def endpoints_of(self, site: SiteId) -> Sequence[Endpoint]:
         """Return the addresses that a site has signed, or else those that the first swarm's manifest has for it."""
@@ -155,6 +159,11 @@ class SiteNetwork:
             PeerUnreachable: If no route to the site works.
             MessageRefused: If the site refuses the request.
         """
+        if not self.is_in_roster(site):
+            raise PeerUnreachable("it is not in the consortium's roster")
+        return await self._request_over_any_route(site, request)
+
+    async def _request_over_any_route(self, site: SiteId, request: dict[str, Any]) -> tuple[Channel, dict[str, Any]]:
         me, linked, errors = self._store.site.id, self.linked_sites(), []
         ports = [site, *([me] if site in linked else []), *(other for other in linked if other != site)]
         ports = [owner for owner in ports if self.endpoints_of(owner)]
@@ -243,12 +252,14 @@ class SiteNetwork:
                         await self._dispatch(channel, source, scope)
         except (*CONNECTION_ERRORS, SwarmError) as error:
             _log.debug("A connection from %s ended: %r", source, error)
+        except Exception:  # One request must not stop the service.
+            _log.exception("Unexpected error in a request from %s", source)
 
     async def _dispatch(self, channel: Channel, source: str, scope: trio.CancelScope) -> None:
         try:
             request = await channel.receive()
             kind = str(request.get("type"))
-            if channel.remote in self._store.roster.sites:
+            if self.is_in_roster(channel.remote):
                 self._unauthenticated.release(scope.cancel)
                 self._connection_rate.refund(source)
                 scope.deadline = float("inf")

@@ -1,5 +1,6 @@
 """A site's inbox, queue and runs as JSON, which `swarmp2p study` and the dashboard display."""
 
+import shutil
 from collections import Counter
 from typing import Any
 
@@ -13,6 +14,8 @@ from swarmp2p.apps.studies.validators import describe_validators
 from swarmp2p.common.terminal import escape_to_single_line
 from swarmp2p.control.terms.summary import join_with_and
 
+_MIN_FREE_BYTES = 1 << 20
+
 
 def build_overview(store: DocumentStore) -> dict[str, Any]:
     """Describe the consortium's sites and all studies that this site knows. The service need not be running."""
@@ -21,7 +24,7 @@ def build_overview(store: DocumentStore) -> dict[str, Any]:
         "consortium": store.site.first_swarm.name,
         "site": names.get(store.site.id, store.site.id),
         "serving": status is not None,
-        "notices": [] if status is None else status.notices,
+        "notices": [*_check_disk(store), *([] if status is None else status.notices)],
         "sites": [
             {
                 "name": names[site],
@@ -38,14 +41,35 @@ def build_overview(store: DocumentStore) -> dict[str, Any]:
     }
 
 
+def _check_disk(store: DocumentStore) -> list[str]:
+    """Return a notice if the disk is full, in which case the service cannot write its own notices."""
+    folder = store.site.home
+    if not folder.exists() or shutil.disk_usage(folder).free >= _MIN_FREE_BYTES:
+        return []
+    return [
+        f"The disk that holds {folder} is full, so this site cannot store proposals or results. Free up disk space."
+    ]
+
+
 def _describe_study(study: StudyState, status: ServiceStatus | None) -> dict[str, Any]:
     names = study.store.names()
-    return {
-        "name": study.directory.name,
+    description = {
+        "name": study.name,
         "id": study.id,
         "proposer": names[study.proposer],
         "sites": [names[site] for site in study.plan.sites],
         "dataset": study.plan.dataset,
+    }
+    try:
+        return description | _describe_progress(study, status)
+    except Exception as error:  # One study's problem must not hide the others.
+        summary = f"cannot be read at this site: {escape_to_single_line(str(error))}"
+        return description | {"status": "unknown", "needs_review": False, "summary": summary, "runs": []}
+
+
+def _describe_progress(study: StudyState, status: ServiceStatus | None) -> dict[str, Any]:
+    names = study.store.names()
+    return {
         "status": study.status,
         "needs_review": study.needs_review,
         "summary": summarize_study(study, status),
@@ -66,6 +90,8 @@ def summarize_study(study: StudyState, status: ServiceStatus | None) -> str:
     names, counts = study.store.names(), Counter(run.status for run in study.runs)
     progress = ", ".join(f"{count} {name}" for name, count in counts.items())
     match study.status:
+        case "refused":
+            return f"refused by this site: {study.rejection}"
         case "declined" | "withdrawn":
             site, refusal = next(iter(study.refusals.items()))
             reason = refusal.reason and f": {escape_to_single_line(refusal.reason)}"

@@ -12,6 +12,7 @@ import trio
 from swarmp2p.apps.studies.context import ServiceContext
 from swarmp2p.apps.studies.documents import MAX_REASON_LENGTH, Abort, Closure, Completion, Failure
 from swarmp2p.apps.studies.founding import found_swarm, join_attempt
+from swarmp2p.apps.studies.gate import objection_to_training
 from swarmp2p.apps.studies.processes import (
     environment_with_proxy,
     last_error_line,
@@ -33,6 +34,7 @@ from swarmp2p.core.errors import (
     HomeLocked,
     LearnerFailed,
     MessageRefused,
+    QuotaExceeded,
     SwarmError,
 )
 
@@ -47,6 +49,7 @@ def fail_run(ctx: ServiceContext, run: RunState, error: Exception) -> None:
     """End a run at all sites. The error stays in this site's output, because it may quote local data."""
     ctx.report(f"{run.title} failed at this site: {error}")
     reason = "its training script or node failed" if isinstance(error, LearnerFailed) else "it could not set up the run"
+    reason = "its disk is full" if isinstance(error, QuotaExceeded) else reason
     ctx.publish(Failure(study=run.study.id, run=run.index, reason=reason))
 
 
@@ -68,7 +71,7 @@ async def participate(ctx: ServiceContext, attempt: Attempt) -> None:
     except (SwarmError, OSError) as error:
         if isinstance(error, MessageRefused) and ctx.me not in attempt.keys:
             ctx.report(f"{attempt.run.title}: Refused to join attempt {attempt.start.number}. {error}")
-            abort_attempt(ctx, attempt, str(error))
+            abort_attempt(ctx, attempt, error.args[0])
         else:
             fail_run(ctx, attempt.run, error)
     finally:
@@ -94,12 +97,12 @@ async def _participate(ctx: ServiceContext, attempt: Attempt) -> None:
 @asynccontextmanager
 async def _open_chain(ctx: ServiceContext, attempt: Attempt, log: IO[bytes]) -> AsyncIterator[str]:
     """Host the attempt's chain or open a tunnel to its host, and yield the chain's loopback URL."""
-    name = f"chain/{attempt.id}"
+    name, gate = f"chain/{attempt.id}", partial(objection_to_training, attempt)
     if attempt.chain_host is None:
         yield await wait_for_validator(ctx, attempt)
         return
     if attempt.host != ctx.me:
-        async with serve_on_loopback(partial(ctx.tunnels.connect, attempt.host, name)) as port:
+        async with serve_on_loopback(partial(ctx.tunnels.connect, attempt.host, name, gate=gate)) as port:
             yield f"http://{LOOPBACK}:{port}"
         return
 
@@ -108,7 +111,7 @@ async def _open_chain(ctx: ServiceContext, attempt: Attempt, log: IO[bytes]) -> 
 
     async with (
         run_chain(RunFolder(attempt).home / BUILTIN_BLOCKCHAIN_DIR, log) as (url, process),
-        ctx.tunnels.expose_chain(name, attempt.start.sites, url),
+        ctx.tunnels.expose_chain(name, attempt.start.sites, url, gate),
         trio.open_nursery() as nursery,
     ):
         nursery.start_soon(restart_on_exit)
@@ -123,9 +126,10 @@ async def _train(ctx: ServiceContext, attempt: Attempt, log: IO[bytes]) -> None:
         LearnerFailed: If the node fails repeatedly.
     """
     folder, sites, name, failures = RunFolder(attempt), attempt.start.sites, f"peer/{attempt.id}", 0
-    runner = await trio.to_thread.run_sync(configure_project, attempt.run, folder.path)
+    runner = await trio.to_thread.run_sync(configure_project, attempt.run, folder.path, attempt.start.rounds_done)
+    gate = partial(objection_to_training, attempt)
     ctx.report(f"{attempt.run.title}: Training with {len(sites)} sites.")
-    async with serve_on_loopback(partial(ctx.tunnels.proxy, name, sites)) as proxy_port:
+    async with serve_on_loopback(partial(ctx.tunnels.proxy, name, sites, gate=gate)) as proxy_port:
         environment = environment_with_proxy(f"http://{LOOPBACK}:{proxy_port}")
         while True:
             await wait_until_unlocked(folder.home)
@@ -133,7 +137,7 @@ async def _train(ctx: ServiceContext, attempt: Attempt, log: IO[bytes]) -> None:
             arguments = ["--listen", f"{LOOPBACK}:{port}", "--announce", peer_address(ctx.me), "--log", "plain"]
             arguments += [] if runner.sandboxed else ["--no-sandbox"]
             async with (
-                ctx.tunnels.expose_port(name, sites, port),
+                ctx.tunnels.expose_port(name, sites, port, gate),
                 run_command(
                     "run", *arguments, cwd=folder.path, env=environment, stdout=log, stderr=subprocess.STDOUT
                 ) as node,

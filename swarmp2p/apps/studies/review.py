@@ -17,12 +17,14 @@ from swarmp2p.apps.consortium.security_review_script import (
     script_files_by_review_path,
     script_requires_packages,
 )
-from swarmp2p.apps.studies.documents import Approval, Study
+from swarmp2p.apps.studies.documents import Study
+from swarmp2p.apps.studies.privacy_budget import describe_budget
 from swarmp2p.apps.studies.state import StudyState, list_studies
 from swarmp2p.apps.studies.statistics_study import adapt_study_review, require_suitable_study
-from swarmp2p.apps.studies.terms import planned_terms
+from swarmp2p.apps.studies.study_file import terms_text
 from swarmp2p.common.project_dir import DATA_DIR
 from swarmp2p.common.statistics_program import is_builtin_statistics
+from swarmp2p.common.study_run import max_repeated_rounds
 from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.control.terms.program_bundle import TrainingScriptBundle
 from swarmp2p.control.terms.script_source_display import reject_deceptive_source_files, render_source_lines_for_review
@@ -30,6 +32,25 @@ from swarmp2p.peer.options import resolve_evaluation_disclosure
 
 PEAK_DISK_USE_IN_MODELS = 10
 """The disk space that a run may use while it trains, as a multiple of the model's size."""
+STUDY_GUARANTEES = (
+    (
+        "Every run uses the swarm settings in this document.",
+        "This site derives each run's settings itself, and takes no local setting from another site.",
+    ),
+    (
+        "No run has more rounds than this document states.",
+        "This site counts its own updates, also when a run continues in a new swarm.",
+    ),
+    (
+        "Only the study's sites receive anything, and only while they are in the consortium.",
+        "The service checks its roster before it sends. The node stops if a run gets another member.",
+    ),
+    (
+        "After a withdrawal, this site sends no update, model or result.",
+        "The service checks this site's own records before it sends. No other site can prevent a withdrawal.",
+    ),
+)
+"""The statements that the service enforces in every study, with their explanations."""
 
 
 def format_time(timestamp: int) -> str:
@@ -47,7 +68,7 @@ def build_study_review(
     """
     plan = study.plan
     reject_deceptive_source_files(program.files)
-    terms = planned_terms(plan, len(plan.training_sites(0)))
+    terms = study.terms.weakest
     sharing = resolve_evaluation_disclosure(terms, plan.tell, plan.lend)
     data_links = join_lines(data_symlink_section(runner))
     sections = {
@@ -72,7 +93,7 @@ def build_study_review(
         ],
         "The training script": [*script_file_list_section(program), "", *_difference_section(study, program)],
         "Approval": approval_section(f"swarmp2p study approve {study.directory.name}"),
-        "Appendix A: the swarm settings": _settings_appendix(plan),
+        "Appendix A: the swarm settings": _settings_appendix(study.terms.full),
         "Appendix B: the source code": source_code_appendix(program),
     }
     summary = join_paragraphs(
@@ -82,9 +103,16 @@ def build_study_review(
         f"The study's ID is `{study.id}`. It is a hash of the whole proposal, so any change makes a new study. This "
         f"site's swarmp2p installation generated this document. Names, quotations and code come from the proposer.",
     )
-    require_suitable_study(plan, program)
+    require_suitable_study(plan, program, study.terms.full)
     if is_builtin_statistics(program.files):
         summary, sections = adapt_study_review(study, summary, sections, runner, program)
+    rows = [(statement, "Enforced", explanation) for statement, explanation in STUDY_GUARANTEES]
+    sections["What an approval means"] += [
+        f"* A run has at most {terms.max_rounds:,} rounds. A round that is interrupted before its merge is repeated, "
+        f"at most {max_repeated_rounds(terms.max_rounds):,} times in the whole run.",
+        "",
+        *format_table(["Guarantee", "Status", "Explanation"], rows),
+    ]
     body = render_document(f"Review of the study “{escape_plain_text(plan.name)}”", summary, sections)
     return ReviewDocument(body, script_files_by_review_path(program), data_links)
 
@@ -97,7 +125,13 @@ def _sites_section(study: StudyState) -> list[str]:
         return ", ".join(text for text, applies in roles.items() if applies) or "participant"
 
     rows = [(escape_plain_text(names[site]), role(site), f"`{site}`") for site in study.plan.sites]
-    return format_table(["Name", "Role", "Site key"], rows)
+    thresholds = [
+        (str(count), str(terms.f), str(terms.min_updates)) for count, terms in study.terms.by_site_count.items()
+    ]
+    return [
+        *format_table(["Name", "Role", "Site key"], rows),
+        *format_table(["Sites in a run", "Tolerated colluding sites", "Minimum updates per round"], thresholds),
+    ]
 
 
 def _dataset_section(study: StudyState, runner: TrainingScriptRunner, ledger: str) -> list[str]:
@@ -108,6 +142,7 @@ def _dataset_section(study: StudyState, runner: TrainingScriptRunner, ledger: st
         if ledger
         else "The training script chooses the ledger to which it charges any differential privacy budget. To "
         "prevent that, set `privacyLedger` in the dataset's `own.toml`.",
+        describe_budget(study.store, (runner.folder / DATA_DIR).resolve(), ledger, study.terms.full.epsilon),
     )
 
 
@@ -142,19 +177,13 @@ def _runs_section(study: StudyState, terms: Manifest) -> list[str]:
 
 def _consequences_section(study: StudyState) -> list[str]:
     plan = study.plan
-    rows = [
-        (count, str(terms.f), str(terms.min_updates))
-        for count in sorted(plan.terms, key=int, reverse=True)
-        for terms in [planned_terms(plan, int(count))]
-    ]
     return [
         "* Each run reads whatever the dataset contains at the time of the run.",
-        f"* If a site is unreachable for {plan.continue_after:,} seconds, runs may start or continue without it, with "
-        f"as few as {min(map(int, plan.terms))} sites. Every site in the study may download every run's best model.",
+        f"* If a site is unreachable for {plan.continue_after:,} seconds or is removed from the consortium, runs may"
+        f" start or continue without it, with "
+        f"as few as {min(study.terms.by_site_count)} sites. Every site in the study may download every run's best model.",
         f"* `swarmp2p study decline {study.directory.name}` withdraws this site at any time, and ends the study at all "
         f"sites. It cannot recall the model updates that were already sent.",
-        "",
-        *format_table(["Sites in a run", "Tolerated colluding sites", "Minimum updates per round"], rows),
     ]
 
 
@@ -182,7 +211,7 @@ def _difference_section(study: StudyState, program: TrainingScriptBundle) -> lis
     earlier = [
         other
         for other in list_studies(store)
-        if other.document.sort_key < study.document.sort_key and site.id in store.by_author(Approval, other.id)
+        if other.document.sort_key < study.document.sort_key and other.is_approved_here
     ]
     if earlier:
         title = f"the study {code_span(earlier[-1].directory.name)}"
@@ -199,9 +228,11 @@ def _difference_section(study: StudyState, program: TrainingScriptBundle) -> lis
     ]
 
 
-def _settings_appendix(plan: Study) -> list[str]:
-    lines = []
-    for count in sorted(plan.terms, key=int, reverse=True):
-        lines += join_paragraphs(f"With {count} sites, whose keys replace the placeholders under `founders`:")
-        lines += [*code_block(render_source_lines_for_review(plan.terms[count].strip()), "toml"), ""]
-    return lines
+def _settings_appendix(terms: Manifest) -> list[str]:
+    return [
+        *join_paragraphs(
+            "The sites' keys replace the placeholders under `founders`. A run with fewer sites differs only in the "
+            "settings that count members, as the section “Sites” shows."
+        ),
+        *code_block(render_source_lines_for_review(terms_text(terms).strip()), "toml"),
+    ]

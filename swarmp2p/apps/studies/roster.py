@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from swarmp2p.apps.consortium.invitation_ticket import address_set_fingerprint
-from swarmp2p.apps.studies.documents import MAX_SITES, Roster, RosterChange, SiteId, address_of
+from swarmp2p.apps.studies.documents import MAX_ROSTER_LIFETIME, MAX_SITES, Roster, RosterChange, SiteId, address_of
 from swarmp2p.apps.studies.review import format_time
 from swarmp2p.apps.studies.store import DocumentStore
 from swarmp2p.common.locks import open_locked
@@ -17,8 +17,6 @@ from swarmp2p.core.errors import ConfigError
 
 PROPOSAL_LIFETIME = 7 * SECONDS_PER_DAY
 """Seconds for which a proposed change can be approved."""
-_MAX_LIFETIME = PROPOSAL_LIFETIME + SECONDS_PER_DAY
-"""Proposals that expire later are ignored, because a signature binds a site until then."""
 _LOCK_FILE = "roster.lock"
 
 
@@ -62,7 +60,7 @@ class PendingRoster:
 
     @property
     def signers(self) -> set[SiteId]:
-        return {document.author for document in self.store.find(Roster) if document.body == self.body}
+        return self.store.signers_of(self.body)
 
     @property
     def needs_review(self) -> bool:
@@ -137,7 +135,9 @@ def pending_rosters(store: DocumentStore) -> list[PendingRoster]:
         is_change = sites != current.sites and not renames and not former & sites.keys()
         if vote.body.previous == current.digest and is_change:
             proposers.setdefault(vote.body.digest, (vote.body, vote.author))
-    return [PendingRoster(store, *item) for item in proposers.values() if now < item[0].expires <= now + _MAX_LIFETIME]
+    return [
+        PendingRoster(store, *item) for item in proposers.values() if now < item[0].expires <= now + MAX_ROSTER_LIFETIME
+    ]
 
 
 def name_pending_rosters(store: DocumentStore) -> dict[str, PendingRoster]:

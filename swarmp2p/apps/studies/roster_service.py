@@ -4,6 +4,7 @@ import logging
 import time
 from collections.abc import Sequence
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -33,6 +34,7 @@ from swarmp2p.core.errors import SwarmError
 _log = logging.getLogger(__name__)
 
 RECORD_POLL_INTERVAL = 5.0
+_MAX_ANNOUNCEMENTS = 1000
 _IDLE_TIME_PER_READ = 20
 """The multiple of the time spent reading the record that passes before it is read again."""
 
@@ -48,8 +50,10 @@ def start_roster_tasks(ctx: ServiceContext, nursery: trio.Nursery, endpoints: tu
     ctx.network.public_handlers[ADMISSION_REQUEST] = answer_ticket
     if ctx.me in ctx.store.roster.sites:
         ctx.publish(SiteAddress(endpoints=endpoints))
-    nursery.start_soon(_follow_roster, ctx, SiteAddress(endpoints=endpoints))
-    nursery.start_soon(_follow_first_swarm, ctx)
+    nursery.start_soon(
+        ctx.retry_until_done, "roster task", partial(_follow_roster, ctx, SiteAddress(endpoints=endpoints))
+    )
+    nursery.start_soon(ctx.retry_until_done, "membership task", partial(_follow_first_swarm, ctx))
 
 
 async def _follow_roster(ctx: ServiceContext, address: SiteAddress) -> None:
@@ -63,7 +67,7 @@ async def _follow_roster(ctx: ServiceContext, address: SiteAddress) -> None:
                 ctx.publish(address)
         ctx.set_notice("roster", _describe_exclusion(store))
         for name, item in name_pending_rosters(store).items():
-            if item.needs_review and item.full_name not in announced:
+            if item.needs_review and item.full_name not in announced and len(announced) < _MAX_ANNOUNCEMENTS:
                 announced.add(item.full_name)
                 ctx.report(
                     f"{store.names()[item.proposer]} proposes to {item.description}. Review it with "

@@ -9,9 +9,10 @@ from swarmp2p.adapters.sandbox.dry_run import SCRATCH_DIR, TrainingScriptRunner,
 from swarmp2p.adapters.sandbox.file_trees import remove_tree
 from swarmp2p.apps.consortium.node_settings import NodeSettings
 from swarmp2p.apps.dashboard.member_names import names_file, with_names
+from swarmp2p.apps.studies.attempt_manifest import deployed_manifest
 from swarmp2p.apps.studies.documents import SiteId
-from swarmp2p.apps.studies.state import Attempt, RunState
-from swarmp2p.apps.studies.terms import deployed_manifest, planned_terms
+from swarmp2p.apps.studies.privacy_budget import carry_over_spending, choose_ledger, require_allowed_epsilon
+from swarmp2p.apps.studies.state import ATTEMPT_FILE, Attempt, RunState, read_attempt_note
 from swarmp2p.common.files import copy_and_fsync, fsync_directory, fsync_file
 from swarmp2p.common.home import CONTENT_STORE_FOLDER, LOCAL_MODEL_FILE, RECORD_FOLDER, generate_and_save_member_key
 from swarmp2p.common.project_dir import (
@@ -24,7 +25,6 @@ from swarmp2p.common.project_dir import (
     PEER_HOME_DIR,
     TRAINING_SCRIPT_DIR,
     ProjectDir,
-    read_saved_command_state,
     save_command_state,
     write_file_readable_by_others,
 )
@@ -39,8 +39,6 @@ from swarmp2p.ml.merge.registry import rule_from_id
 from swarmp2p.ml.merge.tensors import read_schema
 from swarmp2p.ml.tied_tensors import copy_with_aliases, omitted_aliases
 
-ATTEMPT_FILE = "attempt.json"
-"""The file in a run's home that names the attempt, and says whether the folder has been `settled` after the run."""
 STATEFUL_BEST_MODEL_FILE = "best_with_state.safetensors"
 """The best model with its aggregation rule's state tensors, which `best_model.safetensors` omits."""
 NODE_LOG_FILE = "node.log"
@@ -57,11 +55,10 @@ def _write_project_files(run: RunState, path: Path) -> None:
     remove_tree(path)
     (path / PEER_HOME_DIR).mkdir(parents=True, mode=0o700)
     site.load_program(study.id, study.plan.program).write(path / TRAINING_SCRIPT_DIR)
-    terms = planned_terms(study.plan, len(study.plan.training_sites(run.index)))
-    write_file_readable_by_others(path / DRAFT_MANIFEST_FILE, render_manifest_toml_for_script(terms))
+    write_file_readable_by_others(path / DRAFT_MANIFEST_FILE, render_manifest_toml_for_script(study.terms.full))
 
 
-def configure_project(run: RunState, path: Path) -> TrainingScriptRunner:
+def configure_project(run: RunState, path: Path, rounds_done: int = 0) -> TrainingScriptRunner:
     """Apply the site's approval to a run's project directory, and return its script runner."""
     site, approval = run.study.store.site, run.study.store.site.approval(run.study.id)
     if approval is None:
@@ -71,10 +68,15 @@ def configure_project(run: RunState, path: Path) -> TrainingScriptRunner:
     (path / DATA_DIR).unlink(missing_ok=True)
     (path / DATA_DIR).symlink_to(approval.dataset)
     remaining = sum(other is run or not other.is_over for other in run.study.runs)
-    earlier = StudyRunSettings.load(path)
+    runner = TrainingScriptRunner(ProjectDir(path), path / PEER_HOME_DIR, approval.sandboxed)
+    dataset, earlier = Path(approval.dataset).resolve(), StudyRunSettings.load(path)
     remaining = remaining if earlier is None else earlier.remaining_runs
-    StudyRunSettings(str(site.path), dict(run.plan.params), approval.ledger, remaining).save(path)
-    return TrainingScriptRunner(ProjectDir(path), path / PEER_HOME_DIR, approval.sandboxed)
+    ledger = choose_ledger(site, dataset, runner.ledger_name)  # An attempt that has begun keeps its ledger.
+    require_allowed_epsilon(run.study.store, dataset, ledger, run.study.terms.full.epsilon)
+    carry_over_spending(site, dataset, ledger)
+    params, round_log = dict(run.plan.params), str(run.round_log_file)
+    StudyRunSettings(str(site.path), params, ledger, remaining, round_log, rounds_done).save(path)
+    return runner
 
 
 @dataclass(frozen=True)
@@ -86,7 +88,7 @@ class RunFolder:
     @property
     def path(self) -> Path:
         latest = self.attempt.run.directory
-        is_latest = _read_note(latest).get("attempt") == self.attempt.id
+        is_latest = read_attempt_note(latest).get("attempt") == self.attempt.id
         return latest if is_latest else latest.with_name(f"{latest.name}@{self.attempt.start.number}")
 
     @property
@@ -95,12 +97,12 @@ class RunFolder:
 
     @property
     def exists(self) -> bool:
-        return _read_note(self.path).get("attempt") == self.attempt.id
+        return read_attempt_note(self.path).get("attempt") == self.attempt.id
 
     @property
     def is_settled(self) -> bool:
         """Whether the run is over and the folder holds only what is kept for good."""
-        return self.exists and bool(_read_note(self.path).get("settled"))
+        return self.exists and bool(read_attempt_note(self.path).get("settled"))
 
     def create(self) -> None:
         """Create the folder with a new key, unless it exists, and move an earlier attempt's folder out of the way."""
@@ -111,7 +113,7 @@ class RunFolder:
         if not self.exists:
             source = latest.with_name(f".{latest.name}.part")
             site = run.study.store.site
-            if run.finished and site.approval(run.study.id) is None:  # The folder gets results, but no dataset.
+            if run.reported and site.approval(run.study.id) is None:  # The folder gets results, but no dataset.
                 _write_project_files(run, source)
                 StudyRunSettings(str(site.path), dict(run.plan.params), "", 1).save(source)
             else:
@@ -121,7 +123,7 @@ class RunFolder:
             NodeSettings(name=name, tell=plan.tell, lend=plan.lend).save(source / PEER_HOME_DIR)
             self._write_note(source, settled=False)
         if latest.exists():
-            note = _read_note(latest)
+            note = read_attempt_note(latest)
             if (latest / MANIFEST_FILE).exists() or not note:
                 latest.rename(latest.with_name(f"{latest.name}@{note.get('number', 0)}"))
             else:
@@ -129,9 +131,9 @@ class RunFolder:
         source.rename(latest)
         fsync_directory(latest.parent)
 
-    def _write_note(self, folder: Path, *, settled: bool) -> None:
+    def _write_note(self, folder: Path, *, settled: bool, verified: bool = False) -> None:
         note = {"attempt": self.attempt.id, "number": self.attempt.start.number, "settled": settled}
-        save_command_state(folder / PEER_HOME_DIR / ATTEMPT_FILE, note)
+        save_command_state(folder / PEER_HOME_DIR / ATTEMPT_FILE, note | {"verified": verified})
 
     def write_manifest(self, manifest: Manifest, names: dict[SiteId, str]) -> None:
         """Write `swarm.toml`, and the names of the sites for which the swarm's keys act."""
@@ -188,30 +190,37 @@ class RunFolder:
             link_or_copy(stored, self.home / STATEFUL_BEST_MODEL_FILE)
             copy_with_aliases(stored, self.path / BEST_MODEL_FILE, weights)
 
-    def settle(self) -> None:
-        """Delete everything except the best model, the results, the record, the signed tables and the log."""
+    def discard_working_files(self) -> None:
+        """Delete the updates, the intermediate models and the chain."""
+        for name in (CONTENT_STORE_FOLDER, BUILTIN_BLOCKCHAIN_DIR, SCRATCH_DIR) if self.exists else ():
+            remove_tree(self.home / name)
+
+    def settle(self, *, verified: bool) -> None:
+        """Keep only the best model, the results, the record, the signed tables and the log.
+
+        `verified` says that the record is complete and has passed its audit.
+        """
         if not self.exists:
             return
-        for name in (CONTENT_STORE_FOLDER, BUILTIN_BLOCKCHAIN_DIR, SCRATCH_DIR):
-            remove_tree(self.home / name)
+        self.discard_working_files()
         for model in (self.path / INITIAL_MODEL_FILE, *self.home.glob(f"sites/*/{LOCAL_MODEL_FILE}")):
             model.unlink(missing_ok=True)
         if (self.path / MANIFEST_FILE).exists():  # Without a node's address, commands read the record.
             manifest = replace(deployed_manifest(self.attempt), rpc=())
             write_file_readable_by_others(self.path / MANIFEST_FILE, render(manifest))
-        self._write_note(self.path, settled=True)
+        self._write_note(self.path, settled=True, verified=verified)
+
+
+def has_results(run: RunState) -> bool:
+    """Return whether a run has finished, and this site has stored its verified results."""
+    return (finished := run.finished) is not None and RunFolder(finished).is_settled
 
 
 def is_settled(run: RunState) -> bool:
     """Return whether this site has nothing left to do for a run that has ended."""
-    finished = run.finished
-    if finished is not None and not RunFolder(finished).is_settled:
+    if run.reported and not has_results(run):
         return False
     return all(folder.is_settled or not folder.exists for folder in map(RunFolder, run.attempts))
-
-
-def _read_note(folder: Path) -> dict[str, object]:
-    return read_saved_command_state(folder / PEER_HOME_DIR / ATTEMPT_FILE)
 
 
 def has_digest(path: Path, digest: Digest) -> bool:

@@ -8,12 +8,12 @@ from typing import Any, Literal, TypeAlias
 from swarmp2p.apps.dashboard.site_results import results_by_site
 from swarmp2p.apps.dashboard.state import DashboardState, dashboard_state_from_record
 from swarmp2p.apps.dashboard.view_model import best_round
+from swarmp2p.apps.studies.attempt_manifest import deployed_manifest
 from swarmp2p.apps.studies.documents import SiteId, address_of, site_id
-from swarmp2p.apps.studies.run_folder import RunFolder
+from swarmp2p.apps.studies.run_folder import RunFolder, has_results
 from swarmp2p.apps.studies.site import Site
 from swarmp2p.apps.studies.state import Attempt, RunState, list_studies
 from swarmp2p.apps.studies.store import DocumentStore
-from swarmp2p.apps.studies.terms import deployed_manifest
 from swarmp2p.common.study_run import StudyRunSettings
 from swarmp2p.control.audit.record import load_record
 from swarmp2p.control.audit.record_file import RecordInvalid, RecordMissing
@@ -64,10 +64,10 @@ class RunResultReader:
 
     def read(self, run: RunState, names: Mapping[SiteId, str]) -> RunResult:
         """Return a run's result, which is empty if the run has not finished."""
-        if (attempt := run.finished) is None:
+        if (attempt := run.reported) is None:
             return RunResult()
         folder = RunFolder(attempt)
-        if not folder.is_settled:
+        if not has_results(run):
             return RunResult(notes=("results not fetched yet",))
         files = sorted([*folder.home.glob("record/*"), *folder.home.glob("sites/*/*.json")])
         version = ([(path, path.stat().st_ctime_ns, path.stat().st_size) for path in files], dict(names))

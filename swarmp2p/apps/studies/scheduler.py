@@ -8,33 +8,39 @@ import logging
 import math
 import time
 from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager
 from functools import partial
 
 import trio
 
 from swarmp2p.apps.studies.collection import settle_run
-from swarmp2p.apps.studies.context import ServiceContext
-from swarmp2p.apps.studies.documents import MAX_ATTEMPTS, Abort, Approval, SiteId, Start
+from swarmp2p.apps.studies.context import TASK_RETRY_DELAY, ServiceContext
+from swarmp2p.apps.studies.documents import (
+    MAX_ATTEMPTS,
+    MAX_CLOCK_DIFFERENCE,
+    Abort,
+    Completion,
+    SiteId,
+    Start,
+)
+from swarmp2p.apps.studies.gate import objection_to_continuing, objection_to_sending, objection_to_training
 from swarmp2p.apps.studies.links import Offer
 from swarmp2p.apps.studies.participation import abort_attempt, fail_run, participate
+from swarmp2p.apps.studies.proposed_scripts import discard_script, fetch_script
 from swarmp2p.apps.studies.run_folder import RunFolder, is_settled
 from swarmp2p.apps.studies.script_jobs import create_first_model, staged_first_model
 from swarmp2p.apps.studies.start_model import find_start_model
 from swarmp2p.apps.studies.state import MAX_CONSECUTIVE_FAILURES, Attempt, RunState, StudyState, list_studies
-from swarmp2p.common.tracebacks import unwrapped
-from swarmp2p.control.terms.program_bundle import MAX_SERIALIZED_BUNDLE_BYTES, TrainingScriptBundle
 from swarmp2p.control.terms.summary import join_with_and
 from swarmp2p.core.errors import ConfigError, MessageRefused, SwarmError
 from swarmp2p.dataplane.content.unixfs import hash_file
 
 _log = logging.getLogger(__name__)
 
-TASK_RETRY_DELAY = 5.0
-"""Seconds before a failed download or cleanup is repeated."""
+MAX_SWARMS_PER_RUN = 20
+"""The number of swarms that a site joins for one run, each of which leaves a folder."""
 MAX_DELAY_AFTER_ABORT = 60.0
 IDLE_UPDATE_INTERVAL = 60.0
-MAX_CLOCK_DIFFERENCE = 300.0
-"""Seconds by which a host's clock may differ when it starts a run at its planned time or just before the study expires."""
 ABSENCE_NOTICE_DELAY = 5.0
 FINISH_TIMEOUT = 60.0
 """Seconds that a node on the validators' chain has to finish after the first site, before the results are downloaded."""
@@ -59,6 +65,7 @@ class Scheduler:
         self._first_seen: dict[str, float] = {}
         """The time at which each run was first seen in its current state, which is part of the key."""
         self._waiting: dict[str, str] = {}
+        self._active: set[str] = set()
         self.busy_runs: list[RunState] = []
         """The runs that occupy this site's slots."""
         self.next_update_at = 0.0
@@ -66,15 +73,16 @@ class Scheduler:
 
     def update(self) -> None:
         """Bring the tasks, offers and notices in line with the current documents and links."""
-        ctx, waiting_before = self._ctx, self._waiting
+        ctx, waiting_before, wanted_before = self._ctx, self._waiting, self._wanted
         self._wanted, self._waiting = {}, {}
-        studies = [study for study in list_studies(ctx.store) if study.id not in self._settled]
-        runs = [run for study in studies for run in self._open_runs(study)]
-        active = {study.id for study in studies if study.status == "active"}
-        due = (run.plan.not_before for run in runs if run.study.id in active or run.live_attempts)
+        runs, self._active = list[RunState](), set()
+        for study in (study for study in list_studies(ctx.store) if study.id not in self._settled):
+            with self._contain_errors(study):
+                runs += [*self._open_runs(study)]
+        due = (run.plan.not_before for run in runs if run.study.id in self._active or run.live_attempts)
         self.next_update_at = min([time.time() + IDLE_UPDATE_INTERVAL, *due])
         self._update_attempts(runs)
-        offers = [*self._make_offers(runs)]
+        offers = self._make_offers(runs)
         ctx.links.announce([offer for _, offer in offers])
         for run, offer in offers:
             if self._is_host(run, offer):
@@ -82,8 +90,19 @@ class Scheduler:
         for subject, (name, scope) in self._tasks.items():
             if self._wanted.get(subject) != name:
                 scope.cancel()
+        for subject in wanted_before.keys() - self._wanted.keys():
+            ctx.set_notice(f"task {subject}", None)
         for subject in waiting_before.keys() | self._waiting.keys():
             ctx.set_notice(f"waiting {subject}", self._waiting.get(subject))
+
+    @contextmanager
+    def _contain_errors(self, study: StudyState) -> Iterator[None]:
+        """Keep one study's problem from holding up the others."""
+        try:
+            yield
+        except Exception as error:
+            _log.debug("Could not update the study %s", study.id, exc_info=True)
+            self._waiting[study.id] = f"This site cannot proceed with the study {study.name}: {error}"
 
     def _want(self, subject: str, name: str, job: Callable[[], Awaitable[None]]) -> None:
         """Keep the task `name` running. If another task for `subject` is still running, it has to end first."""
@@ -91,15 +110,9 @@ class Scheduler:
         async def run_job() -> None:
             try:
                 with scope:
-                    try:
-                        with unwrapped():
-                            await job()
-                        self._ctx.set_notice(f"task {subject}", None)
-                    except Exception as error:  # One study's problem must not stop the service.
-                        if not isinstance(error, SwarmError):
-                            _log.exception("Unexpected error in the task %r", name)
-                        self._ctx.set_notice(f"task {subject}", f"{error} (retrying)")
-                        await trio.sleep(TASK_RETRY_DELAY)
+                    with self._ctx.contain_errors(f"task {subject}"):
+                        return await job()
+                    await trio.sleep(TASK_RETRY_DELAY)
                 if scope.cancelled_caught:
                     self._ctx.set_notice(f"task {subject}", None)
             finally:
@@ -116,25 +129,31 @@ class Scheduler:
     def _open_runs(self, study: StudyState) -> Iterator[RunState]:
         """Yield the runs of an approved study that have not ended, and see to the others and to the study's script."""
         ctx, status = self._ctx, study.status
-        needs_script = status not in ("declined", "expired") or any(run.finished for run in study.runs)
-        if needs_script and not ctx.site.program_file(study.id).exists():
-            self._want(study.id, "script", partial(self._fetch_script, study))
+        is_signed = ctx.me not in study.missing_approvals
+        if status == "refused" or (status != "proposed" and not is_signed):
+            if not is_signed:
+                discard_script(study)
             return
-        if ctx.me not in ctx.store.by_author(Approval, study.id):
-            self._settled.update([study.id] if status in ("declined", "expired") else [])
+        if not ctx.site.program_file(study.id).exists():
+            if status in ("proposed", "active", "paused") or any(run.reported for run in study.runs):
+                self._want(study.id, "script", partial(fetch_script, ctx, study))
             return
-        if ctx.site.approval(study.id) is None:  # The site was restored from an older backup, so it only gets results.
+        if not is_signed:
+            return
+        if not study.is_approved_here:  # The site was restored from an older backup, so it only gets results.
             for run in study.runs:
-                if run.finished and (run.id in self._tasks or not is_settled(run)):
+                if run.reported and (run.id in self._tasks or not is_settled(run)):
                     self._want(run.id, "settle", partial(self._settle, run))
             return
+        if status == "active" and not objection_to_sending(study):
+            self._active.add(study.id)
         if status == "paused":
             self._waiting[study.id] = (
                 f"The study {study.directory.name} is paused, because {MAX_CONSECUTIVE_FAILURES} runs in a row have "
                 f"failed. Fix the cause, and then run `swarmp2p study resume {study.directory.name}`."
             )
         for run in (run for run in study.runs if run.id not in self._settled):
-            if run.status in ("queued", "starting", "running") or self._own_attempt(run) is not None:
+            if not (run.is_over or run.status == "canceled") or self._own_attempt(run) is not None:
                 yield run
             elif run.id in self._tasks or not is_settled(run):
                 self._want(run.id, "settle", partial(self._settle, run))
@@ -143,26 +162,6 @@ class Scheduler:
         if all(run.id in self._settled for run in study.runs):
             self._settled = self._settled - {run.id for run in study.runs} | {study.id}
             self._first_seen = {key: value for key, value in self._first_seen.items() if study.id not in key}
-
-    async def _fetch_script(self, study: StudyState) -> None:
-        ctx, download = self._ctx, self._ctx.site.study_state_dir(study.id) / "download"
-        sources = await ctx.wait_for(lambda: [site for site in study.plan.sites if site in ctx.links.present()])
-        sources.sort(key=lambda site: site != study.proposer)
-        for source in sources:
-            try:
-                await ctx.files.fetch(source, download, MAX_SERIALIZED_BUNDLE_BYTES, study=study.id, file="script")
-                program = TrainingScriptBundle.from_bytes(download.read_bytes(), bytes.fromhex(study.plan.program))
-            except SwarmError:
-                if source == sources[-1]:
-                    raise
-            else:
-                ctx.site.save_program(study.id, program)
-                name, proposer = study.directory.name, ctx.store.names()[study.proposer]
-                if study.needs_review:
-                    ctx.report(f"{proposer} proposes the study {name}. Review it with `swarmp2p study approve {name}`.")
-                return
-            finally:
-                download.unlink(missing_ok=True)
 
     async def _settle(self, run: RunState) -> None:
         try:
@@ -174,12 +173,13 @@ class Scheduler:
     # Attempts
 
     def _is_gone(self, run: RunState, site: SiteId) -> bool:
-        """Return whether a site has been absent for so long that the others go on without it."""
-        return (self._ctx.links.absent_for(site) or 0) >= run.study.plan.continue_after
+        """Return whether a site was removed, or has been absent for so long that the others go on without it."""
+        is_removed = not self._ctx.network.is_in_roster(site)
+        return is_removed or (self._ctx.links.absent_for(site) or 0) >= run.study.plan.continue_after
 
     def _own_attempt(self, run: RunState) -> Attempt | None:
         """Return the attempt that this site has joined or may join, and in which it still has something to do."""
-        me, finished = self._ctx.me, run.finished
+        me, finished = self._ctx.me, run.reported
         if finished is not None:
             is_done = me in run.failures or (me in finished.completed_by and me != finished.chain_host)
             is_available = not finished.is_closed and not self._is_gone(run, finished.host)
@@ -187,7 +187,9 @@ class Scheduler:
                 since = self._first_seen.setdefault(f"{run.id}/finished", trio.current_time())
                 is_available = self._has_task(finished) and trio.current_time() < since + FINISH_TIMEOUT
             is_joined = me in finished.keys and finished in run.live_attempts and not RunFolder(finished).is_settled
-            return finished if is_joined and is_available and not is_done and not run.study.refusals else None
+            return (
+                finished if is_joined and is_available and not is_done and not objection_to_training(finished) else None
+            )
         if run.failures or run.study.refusals:
             return None
         attempts = [attempt for attempt in run.live_attempts if me in attempt.start.sites]
@@ -197,35 +199,42 @@ class Scheduler:
         return self._tasks.get(attempt.run.id, ("",))[0] == attempt.id
 
     def _update_attempts(self, runs: list[RunState]) -> None:
-        ctx, self.busy_runs = self._ctx, []
-        attempts = [attempt for attempt in map(self._own_attempt, runs) if attempt is not None]
-        for attempt in sorted(attempts, key=lambda item: ctx.me not in item.keys and not self._has_task(item)):
-            run, is_new = attempt.run, ctx.me not in attempt.keys and not self._has_task(attempt)
-            if is_new and (objection := self._objection_to(attempt)):
-                abort_attempt(ctx, attempt, objection)
-                continue
-            for rival in run.live_attempts:
-                if rival != attempt and ctx.me in rival.start.sites:
-                    abort_attempt(ctx, rival, "This site has joined another attempt with the same number.")
-            if ctx.me not in attempt.completed_by:
-                self.busy_runs.append(run)
-            # After a restart, another site must first have had the opportunity to say that the attempt is over.
-            if self._has_task(attempt) or {*attempt.start.sites} & {*ctx.links.present()} or run.finished:
-                self._want(run.id, attempt.id, partial(participate, ctx, attempt))
+        me, attempts, self.busy_runs = self._ctx.me, list[Attempt](), []
+        for run in runs:
+            with self._contain_errors(run.study):
+                attempts += filter(None, [self._own_attempt(run)])
+        for attempt in sorted(attempts, key=lambda item: me not in item.keys and not self._has_task(item)):
+            with self._contain_errors(attempt.run.study):
+                self._update_attempt(attempt)
+
+    def _update_attempt(self, attempt: Attempt) -> None:
+        ctx, run = self._ctx, attempt.run
+        is_new = ctx.me not in attempt.keys and not self._has_task(attempt)
+        if objection := objection_to_training(attempt) or (self._objection_to(attempt) if is_new else ""):
+            abort_attempt(ctx, attempt, objection)
+            return
+        for rival in run.live_attempts:
+            if rival != attempt and ctx.me in rival.start.sites:
+                abort_attempt(ctx, rival, "This site has joined another attempt with the same number.")
+        if ctx.me not in attempt.completed_by:
+            self.busy_runs.append(run)
+        # After a restart, another site must first have had the opportunity to say that the attempt is over.
+        if self._has_task(attempt) or {*attempt.start.sites} & {*ctx.links.present()} or run.reported:
+            self._want(run.id, attempt.id, partial(participate, ctx, attempt))
 
     def _objection_to(self, attempt: Attempt) -> str:
         """Return why this site does not join an attempt, or an empty string."""
         run, start, now = attempt.run, attempt.start, time.time()
         excluded = {*run.study.plan.training_sites(run.index)} - {*start.sites}
-        if run.study.missing_approvals:
-            return "Not all sites have approved the study."
+        if _has_too_many_attempts(run, start.number):
+            return "The run has been attempted too often."
         if now < run.plan.not_before - MAX_CLOCK_DIFFERENCE or now > run.study.plan.expires + MAX_CLOCK_DIFFERENCE:
             return "The run is not due yet, or the study has expired."
         if len(self.busy_runs) >= self._slots:
             return "This site has no free slot."
-        if excluded & {*self._ctx.links.present()}:
-            return "The attempt leaves out a site that is connected."
-        if attempt.previous != run.last_deployed:
+        if not all(self._is_gone(run, site) for site in excluded):
+            return "The attempt leaves out a site that has not been absent for long enough."
+        if start.previous != (run.last_deployed and run.last_deployed.id):
             return "The attempt does not continue the run's latest swarm."
         if run.source is not None and run.source.id not in self._settled:
             return "This site does not have the model from which the run starts."
@@ -233,6 +242,8 @@ class Scheduler:
 
     def _is_lost(self, attempt: Attempt) -> bool:
         """Return whether an attempt cannot be expected to finish, because one of its sites is gone."""
+        if objection_to_training(attempt):
+            return True
         gone = [site for site in attempt.start.sites if self._is_gone(attempt.run, site)]
         if (
             not gone
@@ -248,29 +259,40 @@ class Scheduler:
 
     # Offers
 
-    def _make_offers(self, runs: list[RunState]) -> Iterator[tuple[RunState, Offer]]:
-        free_slots, is_prepared = self._slots - len(self.busy_runs), False
-        statuses = {study.id: study.status for study in {run.study.id: run.study for run in runs}.values()}
+    def _make_offers(self, runs: list[RunState]) -> list[tuple[RunState, Offer]]:
+        free_slots, is_prepared, offers = self._slots - len(self.busy_runs), False, []
         for run in runs:
-            if run.is_over or statuses[run.study.id] != "active" or (is_prepared and run not in self.busy_runs):
+            if run.is_over or run.study.id not in self._active or (is_prepared and run not in self.busy_runs):
                 continue
-            if (sites := self._sites_for_next_attempt(run)) is None:
-                continue
-            if run not in self.busy_runs:
-                free_slots -= 1
-                is_prepared = free_slots < 0
-            rounds_done = self._count_rounds_done(run)
-            if rounds_done is None:
-                continue
-            offer = Offer(
-                study=run.study.id, run=run.index, number=run.next_number, sites=sites, rounds_done=rounds_done
-            )
-            # The host of the next run in the queue creates its first model while the current run is still training.
-            is_first = self._preferred_host(run, dict.fromkeys(sites, 0)) == self._ctx.me
-            if is_first and rounds_done < 0 and run.source is None and not staged_first_model(run).exists():
-                self._want(f"model {run.id}", "first model", partial(self._create_first_model, run))
-            elif free_slots >= 0 or run in self.busy_runs:
-                yield run, offer
+            with self._contain_errors(run.study):
+                if (sites := self._sites_for_next_attempt(run)) is None:
+                    continue
+                rounds_done = self._count_rounds_done(run)
+                if rounds_done is not None and not self._may_continue(run, sites, rounds_done):
+                    continue
+                if run not in self.busy_runs:
+                    free_slots -= 1
+                    is_prepared = free_slots < 0
+                if rounds_done is None:
+                    continue
+                offer = Offer(
+                    study=run.study.id, run=run.index, number=run.next_number, sites=sites, rounds_done=rounds_done
+                )
+                # The host of the next run in the queue creates its first model while the current run is still training.
+                is_first = self._preferred_host(run, dict.fromkeys(sites, 0)) == self._ctx.me
+                if is_first and rounds_done < 0 and run.source is None and not staged_first_model(run).exists():
+                    self._want(f"model {run.id}", "first model", partial(self._create_first_model, run))
+                elif free_slots >= 0 or run in self.busy_runs:
+                    offers.append((run, offer))
+        return offers
+
+    def _may_continue(self, run: RunState, sites: tuple[SiteId, ...], own_rounds: int) -> bool:
+        """Return whether one of `sites` has a model from which this site would continue, and tell the operator if not."""
+        offers = (offer for site in sites for offer in self._ctx.links.offers_of(site))
+        rounds = [offer.rounds_done for offer in offers if (offer.study, offer.run) == (run.study.id, run.index)]
+        if objection := objection_to_continuing(run, sites, max(0, own_rounds, *rounds)):
+            self._waiting[run.study.id] = f"{run.title}: {objection} The run waits for a site that has its model."
+        return not objection
 
     def _sites_for_next_attempt(self, run: RunState) -> tuple[SiteId, ...] | None:
         """Return the sites with which a new attempt at a run could start now, or None if there should be none."""
@@ -288,14 +310,8 @@ class Scheduler:
         if not is_complete or not study.permits(run.index, sites):
             self._note_absence(run, planned)
             return None
-        if run.next_number > MAX_ATTEMPTS:
-            fail_run(
-                ctx,
-                run,
-                ConfigError(
-                    f"The run failed because the sites could not agree on how to start it after {MAX_ATTEMPTS} attempts."
-                ),
-            )
+        if _has_too_many_attempts(run, run.next_number):
+            fail_run(ctx, run, ConfigError(f"The sites could not complete the run in {len(run.attempts)} attempts."))
             return None
         aborts = sum(bool(ctx.store.find(Abort, attempt.id)) for attempt in run.attempts)
         if aborts > 1:
@@ -331,6 +347,10 @@ class Scheduler:
         state = (run.next_number, record and record.st_size, staged_first_model(run).exists())
 
         async def count() -> None:
+            history = await trio.to_thread.run_sync(RunFolder(previous).record)
+            if history is not None and history.is_complete:  # The swarm was interrupted only after its last round.
+                self._ctx.publish(Completion(**previous.reference))
+                return
             rounds, model = await trio.to_thread.run_sync(find_start_model, run, previous)
             self._rounds_done[run.id] = state, -1 if model is None else rounds
 
@@ -376,3 +396,7 @@ class Scheduler:
             self._ctx.publish(start)
         except MessageRefused as error:
             fail_run(self._ctx, run, error)
+
+
+def _has_too_many_attempts(run: RunState, number: int) -> bool:
+    return number > MAX_ATTEMPTS or sum(bool(attempt.deployment) for attempt in run.attempts) >= MAX_SWARMS_PER_RUN

@@ -9,7 +9,6 @@ from swarmp2p.adapters.sandbox.proxy_learner import TrainingScriptProxyLearner
 from swarmp2p.adapters.sandbox.untrusted_output import mark_model_error_text_as_untrusted
 from swarmp2p.apps.studies.run_folder import create_project
 from swarmp2p.apps.studies.state import RunState
-from swarmp2p.apps.studies.terms import planned_terms
 from swarmp2p.common.files import fsync_file
 from swarmp2p.ml.merge.tensors import read_schema, require_weights_match_schema
 from swarmp2p.ml.tied_tensors import write_initial_model
@@ -32,7 +31,7 @@ def create_first_model(run: RunState) -> None:
 
 def evaluate_model(run: RunState, model: Path) -> float | None:
     """Return the study's metric for a model on this site's test data, or None if the script has none. This call blocks."""
-    name = planned_terms(run.study.plan, len(run.study.plan.training_sites(run.index))).metric.name
+    name = run.study.terms.full.metric.name
     with _start_script(run, "evaluation") as learner, mark_model_error_text_as_untrusted():
         require_weights_match_schema(read_schema(model), learner.get_weights())
         learner.set_weights(model)
@@ -45,8 +44,7 @@ def _start_script(run: RunState, purpose: str) -> Iterator[TrainingScriptProxyLe
     try:
         runner = create_project(run, folder)
         program = study.store.site.load_program(study.id, study.plan.program)
-        terms = planned_terms(study.plan, len(study.plan.training_sites(run.index)))
-        with runner.trial(program, terms, approved=True) as make_learner:
+        with runner.trial(program, study.terms.full, approved=True) as make_learner:
             yield make_learner(keeps_output=False)
     finally:
         remove_tree(folder)

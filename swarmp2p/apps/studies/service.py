@@ -2,7 +2,7 @@
 
 import os
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from functools import partial
@@ -14,6 +14,7 @@ from swarmp2p.apps.dashboard.server import run_dashboard_process
 from swarmp2p.apps.studies.context import ServiceContext
 from swarmp2p.apps.studies.documents import Study
 from swarmp2p.apps.studies.first_swarm import run_first_swarm
+from swarmp2p.apps.studies.links import LOCAL_FAILURE_PREFIX
 from swarmp2p.apps.studies.metrics import serve_metrics
 from swarmp2p.apps.studies.network import Endpoint
 from swarmp2p.apps.studies.roster_service import start_roster_tasks
@@ -109,27 +110,41 @@ async def serve(
             write_service_description(store, ports.listen, ports.announce, metrics, dashboard_url)
             report(_describe_service(ctx, ports))
             announce = [format_host_port(*endpoint) for endpoint in ports.announce]
-            nursery.start_soon(ctx.links.run)
-            nursery.start_soon(run_validator, ctx)
+            jobs: dict[str, Callable[[], Awaitable[None]]] = {
+                "links": ctx.links.run,
+                "validator": partial(run_validator, ctx),
+            }
             if settings.statistics is not None:
-                nursery.start_soon(approve_by_policy, ctx, settings.statistics, sandboxed)
+                jobs["policy"] = partial(approve_by_policy, ctx, settings.statistics, sandboxed)
             if settings.first_swarm:
                 linger = settings.first_swarm_linger
-                nursery.start_soon(partial(run_first_swarm, ctx, announce, sandboxed=sandboxed, linger=linger))
-            scheduler, status = Scheduler(ctx, nursery, settings.slots), None
+                jobs["first swarm"] = partial(run_first_swarm, ctx, announce, sandboxed=sandboxed, linger=linger)
+            for name, job in jobs.items():
+                nursery.start_soon(ctx.retry_until_done, f"{name} task", job)
             task_status.started(ctx)
-            changed = None
-            while True:
-                if store.refresh():
-                    ctx.notify_change()
-                if changed is not ctx.changed or time.time() >= scheduler.next_update_at:
-                    changed = ctx.changed
-                    scheduler.update()
-                if status != (status := _build_status(ctx, scheduler, announce, settings.slots)):
-                    status.save(site)
-                with trio.move_on_after(POLL_INTERVAL):
-                    await (ctx.changed if changed is None else changed).wait()
-                    await trio.sleep(1 / _UPDATES_PER_SECOND)
+            await _follow_changes(ctx, Scheduler(ctx, nursery, settings.slots), announce, settings.slots)
+
+
+async def _follow_changes(ctx: ServiceContext, scheduler: Scheduler, endpoints: list[str], slots: int) -> None:
+    """Update the scheduler and the status file after each change, until cancelled."""
+    changed, saved, revision = None, None, ctx.store.revision
+    while True:
+        with ctx.contain_errors("documents", "This site could not read its documents: "):
+            ctx.store.refresh()
+        if revision != (revision := ctx.store.revision):
+            ctx.notify_change()
+        ctx.set_notice("storage", ctx.links.storage_error)
+        if changed is not ctx.changed or time.time() >= scheduler.next_update_at:
+            changed = ctx.changed
+            with ctx.contain_errors("scheduler"):
+                scheduler.update()
+        with ctx.contain_errors("status", "This site could not write its status: "):
+            if saved != (status := _build_status(ctx, scheduler, endpoints, slots)):
+                status.save(ctx.site)
+                saved = status
+        with trio.move_on_after(POLL_INTERVAL):
+            await (ctx.changed if changed is None else changed).wait()
+            await trio.sleep(1 / _UPDATES_PER_SECOND)
 
 
 def _start_monitoring(
@@ -190,15 +205,21 @@ def _describe_service(ctx: ServiceContext, ports: PortSettings) -> str:
 
 def _build_status(ctx: ServiceContext, scheduler: Scheduler, endpoints: list[str], slots: int) -> ServiceStatus:
     present, refusals = sorted(ctx.links.present()), dict[str, dict[str, str]]()
+    failures = dict[str, str]()
     for (site, document_id), reason in ctx.links.refusals.items():
         if ctx.store.get(Study, document_id) is not None:
             refusals.setdefault(document_id, {})[site] = reason
+        elif reason.startswith(LOCAL_FAILURE_PREFIX) and site in present:
+            failures[site] = reason
     return ServiceStatus(
         pid=os.getpid(),
         endpoints=endpoints,
         present=present,
         errors={site: error for site, error in ctx.links.errors.items() if site not in present},
-        notices=[*ctx.notices.values()],
+        notices=[
+            *ctx.notices.values(),
+            *(f"{ctx.store.names()[site]} reports: {why}" for site, why in failures.items()),
+        ],
         refusals=refusals,
         slots=slots,
         busy_runs=[run.id for run in scheduler.busy_runs],

@@ -1,12 +1,13 @@
 """A site's folder: its identity, its local settings and approvals, and the paths of its studies."""
 
+import itertools
 import os
 import re
 from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Self
 
-from pydantic import Field, ValidationError, field_validator
+from pydantic import Field, PositiveFloat, ValidationError, field_validator
 
 from swarmp2p.apps.consortium.program_versions import TrainingScriptStore
 from swarmp2p.apps.dashboard.member_names import names_file, read_names
@@ -77,6 +78,8 @@ class SiteSettings(StrictModel):
     metrics: str | None = None
     """The port or `HOST:PORT` on which the service serves Prometheus metrics."""
     statistics: StatisticsPolicy | None = None
+    max_epsilon: dict[str, PositiveFloat] = Field(default_factory=dict)
+    """The privacy budget of each dataset, by the dataset's name."""
 
     @field_validator("metrics", mode="before")
     @classmethod
@@ -200,14 +203,27 @@ class Site:
         """Load a study's training script and verify that it has the proposed `digest`."""
         return TrainingScriptBundle.from_bytes(self.program_file(study).read_bytes(), bytes.fromhex(digest))
 
+    def approval_file(self, study: str) -> Path:
+        """Return the path of the operator's approval, without which nothing is sent for a study."""
+        return self.study_state_dir(study) / "approval.json"
+
+    def approvals(self) -> list[LocalApproval]:
+        """Return all approvals that the operator has given, including those of studies that have ended."""
+        return [LocalApproval(**read_saved_command_state(path)) for path in self.state_dir.glob("*/approval*.json")]
+
+    def suspend_approval(self, study: str) -> None:
+        """Make a study need another review. This works on a full disk."""
+        if (path := self.approval_file(study)).exists():
+            path.replace(path.with_stem("approval-suspended"))
+
     def approval(self, study: str) -> LocalApproval | None:
         """Return the operator's approval of a study, or None if there is none."""
-        state = read_saved_command_state(self.study_state_dir(study) / "approval.json")
+        state = read_saved_command_state(self.approval_file(study))
         return LocalApproval(**state) if state else None
 
     def save_approval(self, study: str, approval: LocalApproval) -> None:
         """Store the operator's approval. Do this before the approval is signed."""
-        save_command_state(self.study_state_dir(study) / "approval.json", asdict(approval))
+        save_command_state(self.approval_file(study), asdict(approval))
 
     def study_dir(self, study: str, name: str) -> Path:
         """Return a study's visible directory, choosing it on first use. It has a suffix if `name` is taken."""
@@ -217,7 +233,7 @@ class Site:
             lock = open_locked(self.path / STUDIES_DIR, directory=True)  # The service and a command may both get here.
             try:
                 if not note.exists():
-                    name = f"{name}-{study[:8]}" if (self.path / STUDIES_DIR / name).exists() else name
+                    name = self.unused_study_name(study, name)
                     self.set_study_dir(study, name)
                     (self.path / STUDIES_DIR / name).mkdir(exist_ok=True)
             finally:
@@ -225,6 +241,15 @@ class Site:
         directory: Path = self.path / STUDIES_DIR / read_saved_command_state(note)["name"]
         directory.mkdir(parents=True, exist_ok=True)
         return directory
+
+    def unused_study_name(self, study: str, name: str) -> str:
+        """Return `name`, with a suffix if a directory or another study has it."""
+        taken = {read_saved_command_state(note)["name"].casefold() for note in self.state_dir.glob("*/directory.json")}
+        suffixed = f"{name}-{study[:8]}"
+        names = itertools.chain([name, suffixed], (f"{suffixed}-{number}" for number in itertools.count(2)))
+        return next(
+            item for item in names if item.casefold() not in taken and not (self.path / STUDIES_DIR / item).exists()
+        )
 
     def set_study_dir(self, study: str, name: str) -> None:
         """Record that the directory `studies/NAME` belongs to a study."""

@@ -30,9 +30,12 @@ class SitePage:
             overview = build_overview(self._store)
             tables = [*_overview_tables(overview)]
             for study in reversed(list_studies(self._store)):
-                if not study.missing_approvals:
-                    comparison = compare_runs(study, self._reader)
-                    tables += [settings_table(comparison), runs_table(comparison)]
+                try:
+                    if not study.missing_approvals and not study.rejection:
+                        comparison = compare_runs(study, self._reader)
+                        tables += [settings_table(comparison), runs_table(comparison)]
+                except Exception as error:  # One study's problem must not hide the others.
+                    overview["notices"].append(f"The results of the study {study.name} cannot be shown: {error}")
         stopped = [] if overview["serving"] else ["The service is not running. Start it with `swarmp2p serve`."]
         notices = "".join(f'<p class="notice">{_escape(text)}</p>' for text in [*stopped, *overview["notices"]])
         title = _escape(f"{overview['consortium']} at {overview['site']}")

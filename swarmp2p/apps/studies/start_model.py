@@ -4,12 +4,12 @@ from pathlib import Path
 
 import trio
 
+from swarmp2p.apps.studies.attempt_manifest import deployed_manifest
 from swarmp2p.apps.studies.context import ServiceContext
 from swarmp2p.apps.studies.file_transfer import MAX_RECORD_BYTES
 from swarmp2p.apps.studies.run_folder import RunFolder, has_digest, link_or_copy
 from swarmp2p.apps.studies.script_jobs import staged_first_model
 from swarmp2p.apps.studies.state import Attempt, RunState
-from swarmp2p.apps.studies.terms import deployed_manifest
 from swarmp2p.common.project_dir import INITIAL_MODEL_FILE
 from swarmp2p.control.audit.record import load_record
 from swarmp2p.core.errors import MessageRefused, SwarmError
@@ -77,7 +77,9 @@ async def _verify_progress(ctx: ServiceContext, attempt: Attempt) -> None:
     try:
         record = await trio.to_thread.run_sync(load_record, copy, deployed_manifest(previous))
     except SwarmError as error:
-        raise MessageRefused(f"The host's record of the earlier attempt is invalid: {error.args[0]}") from None
+        raise MessageRefused("The host's record of the earlier attempt is invalid.", error.args[0]) from None
+    finally:
+        copy.unlink()
     position = start.rounds_done - previous.start.rounds_done
     if record.lineage[position : position + 1] != (bytes.fromhex(start.model),):
         raise MessageRefused(

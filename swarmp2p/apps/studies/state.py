@@ -26,13 +26,21 @@ from swarmp2p.apps.studies.documents import (
 )
 from swarmp2p.apps.studies.site import RUNS_DIR
 from swarmp2p.apps.studies.store import DocumentStore
+from swarmp2p.apps.studies.terms import StudyTerms
+from swarmp2p.common.project_dir import BEST_MODEL_FILE, PEER_HOME_DIR, read_saved_command_state
 from swarmp2p.common.terminal import escape_to_single_line
+from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.control.terms.summary import join_with_and
+from swarmp2p.core.errors import ConfigError, SwarmError
 
 MAX_CONSECUTIVE_FAILURES = 3
 """The number of consecutive failed runs that pauses a study."""
+ATTEMPT_FILE = "attempt.json"
+"""The file in a run's home that names the attempt, and says whether the folder has been `settled` after the run."""
 
-StudyStatus: TypeAlias = Literal["proposed", "declined", "withdrawn", "expired", "paused", "active", "finished"]
+StudyStatus: TypeAlias = Literal[
+    "proposed", "declined", "withdrawn", "expired", "paused", "active", "finished", "refused"
+]
 RunStatus: TypeAlias = Literal["queued", "starting", "running", "finished", "failed", "canceled"]
 
 
@@ -50,6 +58,27 @@ class StudyState:
     @property
     def plan(self) -> Study:
         return self.document.body
+
+    @property
+    def terms(self) -> StudyTerms:
+        """The swarm settings. Raises `ConfigError` if the study is refused."""
+        if isinstance(terms := self.store.terms_of(self.document), StudyTerms):
+            return terms
+        raise ConfigError(f"This site refuses the study {self.name}. {self.rejection}", "Ask for a new proposal.")
+
+    @property
+    def rejection(self) -> str:
+        """The reason why a stored proposal is unsafe or invalid, or an empty string."""
+        terms = self.store.terms_of(self.document)
+        return "" if isinstance(terms, StudyTerms) else escape_to_single_line(terms.args[0])
+
+    @property
+    def name(self) -> str:
+        """The name of the study's directory, or the study's ID if the directory cannot be created."""
+        try:
+            return self.directory.name
+        except (SwarmError, OSError):
+            return self.id
 
     @property
     def proposer(self) -> SiteId:
@@ -72,9 +101,13 @@ class StudyState:
     @property
     def needs_review(self) -> bool:
         """Whether the study waits for this site's operator, also if the approval was lost with the site's disk."""
+        return not self.is_approved_here and self.status in ("proposed", "active", "paused")
+
+    @property
+    def is_approved_here(self) -> bool:
+        """Whether this site has signed its approval and still has the choices that the operator made with it."""
         site = self.store.site
-        is_approved = site.id not in self.missing_approvals and site.approval(self.id) is not None
-        return not is_approved and self.status in ("proposed", "active", "paused")
+        return site.id not in self.missing_approvals and site.approval_file(self.id).exists()
 
     @property
     def refusals(self) -> dict[SiteId, Refusal]:
@@ -85,11 +118,13 @@ class StudyState:
         """Whether too many runs in a row have failed since the last request to resume."""
         resumed_after = max((item.body.after_run for item in self.store.find(Resumption, self.id)), default=-1)
         latest = [run for run in self.runs[resumed_after + 1 :] if run.is_over][-MAX_CONSECUTIVE_FAILURES:]
-        return len(latest) == MAX_CONSECUTIVE_FAILURES and not any(run.finished for run in latest)
+        return len(latest) == MAX_CONSECUTIVE_FAILURES and not any(run.reported for run in latest)
 
     @property
     def status(self) -> StudyStatus:
-        if all(run.is_over for run in self.runs):
+        if self.rejection:
+            return "refused"
+        if not self.missing_approvals and all(run.status in ("finished", "failed") for run in self.runs):
             return "finished"
         if self.refusals:
             return "declined" if self.missing_approvals else "withdrawn"
@@ -118,12 +153,17 @@ class RunState:
     @property
     def title(self) -> str:
         """The name of the run in messages."""
-        return f"{self.study.directory.name}/{self.plan.label}"
+        return f"{self.study.name}/{self.plan.label}"
 
     @property
     def directory(self) -> Path:
         """The project directory of the run's latest attempt at this site."""
         return self.study.directory / RUNS_DIR / self.plan.label
+
+    @property
+    def round_log_file(self) -> Path:
+        """The `RoundLog` that the nodes of all attempts share."""
+        return self.study.store.site.study_state_dir(self.study.id) / f"rounds-{self.index}.json"
 
     @property
     def attempts(self) -> list["Attempt"]:
@@ -145,9 +185,19 @@ class RunState:
         return next((attempt for attempt in reversed(self.attempts) if attempt.deployment), None)
 
     @property
-    def finished(self) -> "Attempt | None":
-        """The latest attempt whose swarm has finished training, if there is one."""
+    def reported(self) -> "Attempt | None":
+        """The latest attempt that any site calls complete. This ends new attempts, but proves nothing."""
         return next((item for item in reversed(self.attempts) if item.deployment and item.completed_by), None)
+
+    @property
+    def finished(self) -> "Attempt | None":
+        """The reported attempt, once this site has seen its swarm stop or has verified its complete record."""
+        attempt = self.reported
+        if attempt is None or self.study.store.site.id in attempt.completed_by:
+            return attempt
+        note = read_attempt_note(self.directory)
+        is_settled = note.get("attempt") == attempt.id and note.get("settled")
+        return attempt if is_settled and note.get("verified", (self.directory / BEST_MODEL_FILE).exists()) else None
 
     @property
     def failures(self) -> dict[SiteId, Failure]:
@@ -155,7 +205,7 @@ class RunState:
 
     @property
     def is_over(self) -> bool:
-        return bool(self.finished or self.failures)
+        return bool(self.reported or self.failures)
 
     @property
     def held_out_evaluation(self) -> Evaluation | None:
@@ -165,16 +215,18 @@ class RunState:
     def source(self) -> "RunState | None":
         """The run from whose best model this one starts. Failed runs are skipped, and it may not be over yet."""
         source = None if self.plan.start_from is None else self.study.runs[self.plan.start_from]
-        while source is not None and source.is_over and not source.finished:
+        while source is not None and source.is_over and not source.reported:
             source = None if source.plan.start_from is None else self.study.runs[source.plan.start_from]
         return source
 
     @property
     def status(self) -> RunStatus:
-        if self.is_over:
-            return "finished" if self.finished else "failed"
-        live = self.live_attempts
-        if self.study.refusals or (not live and time.time() > self.study.plan.expires):
+        if self.finished:
+            return "finished"
+        if self.failures and not self.reported:
+            return "failed"
+        live = [self.reported] if self.reported else self.live_attempts
+        if self.study.refusals or self.study.rejection or (not live and time.time() > self.study.plan.expires):
             return "canceled"
         return "queued" if not live else "running" if live[0].deployment else "starting"
 
@@ -211,6 +263,11 @@ class Attempt:
     @property
     def start(self) -> Start:
         return self.document.body
+
+    @property
+    def terms(self) -> Manifest:
+        """The approved settings for this attempt's number of sites."""
+        return self.run.study.terms.by_site_count[len(self.start.sites)]
 
     @property
     def host(self) -> SiteId:
@@ -250,6 +307,11 @@ class Attempt:
     @property
     def previous(self) -> "Attempt | None":
         return next((attempt for attempt in self.run.attempts if attempt.id == self.start.previous), None)
+
+
+def read_attempt_note(folder: Path) -> dict[str, object]:
+    """Return the `ATTEMPT_FILE` of a run's directory, or an empty dict if there is none."""
+    return read_saved_command_state(folder / PEER_HOME_DIR / ATTEMPT_FILE)
 
 
 def list_studies(store: DocumentStore) -> list[StudyState]:

@@ -26,7 +26,6 @@ from swarmp2p.apps.studies.state import StudyState, list_studies
 from swarmp2p.apps.studies.statistics_study import read_policy_decision, require_suitable_study, save_policy_decision
 from swarmp2p.apps.studies.store import DocumentStore
 from swarmp2p.apps.studies.study_file import DEFAULT_DAYS_AFTER_LAST_START, proposed_terms_text
-from swarmp2p.apps.studies.terms import planned_terms
 from swarmp2p.common.project_dir import (
     DATA_DICTIONARY_FILE,
     DATA_DIR,
@@ -66,7 +65,7 @@ async def approve_by_policy(ctx: ServiceContext, policy: StatisticsPolicy, sandb
                 apply_policy, ctx.site, study.id, policy, sandboxed, abandon_on_cancel=True
             )
         except Exception:  # One study's problem must not stop the service.
-            _log.exception("Could not apply the [statistics] policy to the study %s", study.directory.name)
+            _log.exception("Could not apply the [statistics] policy to the study %s", study.name)
             continue
         ctx.report(
             f"The study {study.directory.name} needs your review. It is not pre-approved, because {reason}."
@@ -133,8 +132,8 @@ def _find_objections(study: StudyState, policy: StatisticsPolicy) -> Iterator[st
     # Otherwise a proposer could collect approvals for years and use them all at once. One day allows for clock errors.
     if plan.expires > time.time() + (DEFAULT_DAYS_AFTER_LAST_START + 1) * SECONDS_PER_DAY:
         yield f"it does not expire within {DEFAULT_DAYS_AFTER_LAST_START} days"
-    require_suitable_study(plan, program)
-    terms = planned_terms(plan, len(plan.sites))
+    require_suitable_study(plan, program, study.terms.full)
+    terms = study.terms.full
     is_standard = plan.chain == "embedded" and plan.tell is None and plan.max_model_size <= MAX_MODEL_SIZE
     if not is_standard or terms not in _standard_terms(program, terms):
         yield "its draft.toml or study.toml differs from the standard settings"

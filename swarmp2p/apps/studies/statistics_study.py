@@ -14,7 +14,6 @@ from swarmp2p.adapters.statistics.swarm_settings import require_suitable_swarm_s
 from swarmp2p.apps.consortium.statistics_review import adapt_review_to_statistics
 from swarmp2p.apps.studies.documents import Study
 from swarmp2p.apps.studies.state import StudyState
-from swarmp2p.apps.studies.terms import planned_terms
 from swarmp2p.common.project_dir import (
     DATA_DICTIONARY_FILE,
     DRAFT_MANIFEST_FILE,
@@ -24,6 +23,7 @@ from swarmp2p.common.project_dir import (
 )
 from swarmp2p.common.statistics_program import runs_statistics
 from swarmp2p.common.study_run import STUDY_FILE
+from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.control.terms.program_bundle import TrainingScriptBundle
 from swarmp2p.control.terms.summary import SWARM_PURPOSE_PLACEHOLDER_PREFIX
 from swarmp2p.core.errors import ConfigError
@@ -66,7 +66,7 @@ def draft_study_program(
     return TrainingScriptBundle({name: files[name].encode() for name in sorted(files)})
 
 
-def require_suitable_study(plan: Study, program: TrainingScriptBundle) -> None:
+def require_suitable_study(plan: Study, program: TrainingScriptBundle, terms: Manifest) -> None:
     """Raise `ConfigError` if a study runs built-in analyses with invalid files, or in a way that could expose a site."""
     if not runs_statistics(program.files):
         return
@@ -86,7 +86,7 @@ def require_suitable_study(plan: Study, program: TrainingScriptBundle) -> None:
             "Built-in analyses have no parameters and no local models, and always start from scratch.",
             f"The proposer must remove [grid], [[runs]], `lend` and `start_from` from {STUDY_FILE}.",
         )
-    require_suitable_swarm_settings(terms := planned_terms(plan, len(plan.sites)))
+    require_suitable_swarm_settings(terms)
     if terms.purpose.startswith(SWARM_PURPOSE_PLACEHOLDER_PREFIX):
         raise ConfigError(
             f"The `purpose` in {DRAFT_MANIFEST_FILE} is still the placeholder text.",
@@ -103,7 +103,7 @@ def adapt_study_review(
 ) -> tuple[list[str], dict[str, list[str]]]:
     """Return the summary and the sections of the review of a study with a built-in program."""
     plan = study.plan
-    terms = planned_terms(plan, len(plan.sites))
+    terms = study.terms.full
     summary, sections = adapt_review_to_statistics(summary, sections, runner.folder, program, terms)
     sections["This site's data"] = sections["This site's data"][:1]  # The rest is about differential privacy.
     if len(plan.runs) == 1 and not plan.runs[0].not_before:

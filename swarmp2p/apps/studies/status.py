@@ -1,7 +1,6 @@
 """The status file, through which commands and the dashboard learn what a site's service is doing."""
 
 import os
-from contextlib import suppress
 from pathlib import Path
 
 from pydantic import BaseModel
@@ -10,7 +9,6 @@ from swarmp2p.apps.studies.documents import SiteId
 from swarmp2p.apps.studies.site import Site
 from swarmp2p.common.files import write_atomically
 from swarmp2p.common.liveness import RUNNING_LOCK_FILE, running_since
-from swarmp2p.core.errors import QuotaExceeded
 
 STATUS_FILE, SERVICE_LOCK_FILE = "status.json", "service.lock"
 
@@ -41,9 +39,8 @@ class ServiceStatus(BaseModel):
     relayed_bytes: int
 
     def save(self, site: Site) -> None:
-        """Write the status. Nothing depends on it, so a failure is ignored."""
-        with suppress(OSError, QuotaExceeded):
-            write_atomically(_status_path(site), self.model_dump_json().encode(), flush=False)
+        """Write the status."""
+        write_atomically(_status_path(site), self.model_dump_json().encode(), flush=False)
 
 
 def read_service_status(site: Site) -> ServiceStatus | None:

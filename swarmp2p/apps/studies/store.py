@@ -10,6 +10,7 @@ from collections.abc import Iterable
 from typing import Any, TypeVar
 
 from swarmp2p.apps.studies.documents import (
+    MAX_ROSTER_LIFETIME,
     AboutAttempt,
     AboutRun,
     AboutStudy,
@@ -20,6 +21,8 @@ from swarmp2p.apps.studies.documents import (
     Deployment,
     Document,
     Evaluation,
+    Join,
+    ManifestSignature,
     Refusal,
     Roster,
     RosterChange,
@@ -30,10 +33,11 @@ from swarmp2p.apps.studies.documents import (
     parse_document,
     sign_document,
 )
+from swarmp2p.apps.studies.quota import DocumentQuota
 from swarmp2p.apps.studies.site import Site
+from swarmp2p.apps.studies.terms import StudyTerms
 from swarmp2p.common.files import open_atomic_write
-from swarmp2p.control.terms.manifest_file import parse_manifest
-from swarmp2p.core.errors import MessageRefused, SwarmError
+from swarmp2p.core.errors import MessageRefused
 
 _log = logging.getLogger(__name__)
 
@@ -56,13 +60,16 @@ class DocumentStore:
         documents: All current documents by ID.
         rosters: The rosters that have taken effect, beginning with roster 0.
         roster_revision: A number that grows with each vote for a roster and each proposed change.
+        revision: A number that grows with each document.
     """
 
     def __init__(self, site: Site) -> None:
         self.site = site
         self.documents: dict[str, Document[Body]] = {}
         self.rosters = [site.first_roster]
-        self.roster_revision = 0
+        self.roster_revision = self.revision = 0
+        self._terms: dict[str, StudyTerms | MessageRefused] = {}
+        self._quota = DocumentQuota(self._count_approved_runs)
         self._superseded_rosters: list[Roster] = []
         self._folder = site.state_dir / DOCUMENTS_DIR
         self._index: dict[tuple[type[Body], str], list[Document[Any]]] = {}
@@ -86,6 +93,10 @@ class DocumentStore:
         count = len(roster.sites)
         return min(count, max(count // 2 + 1, self.site.first_swarm.f + 1))
 
+    def signers_of(self, roster: Roster) -> set[SiteId]:
+        """Return the sites that have voted for a roster."""
+        return {document.author for document in self.find(Roster) if document.body == roster}
+
     def find(self, body_type: type[BodyT], subject: str = "") -> list[Document[BodyT]]:
         """Return the documents of one kind about `subject`."""
         return [*self._index.get((body_type, subject), ())]
@@ -98,6 +109,19 @@ class DocumentStore:
         """Return the document with this ID, or None if there is none of this kind."""
         document: Document[Any] | None = self.documents.get(document_id)
         return document if document is not None and isinstance(document.body, body_type) else None
+
+    def terms_of(self, study: Document[Study]) -> StudyTerms | MessageRefused:
+        """Return a stored proposal's settings, or the reason why this release would not have accepted the proposal."""
+        if study.id not in self._terms:
+            try:
+                self._terms[study.id] = StudyTerms.parse(study.body)
+            except MessageRefused as refusal:
+                self._terms[study.id] = refusal.with_traceback(None)
+        return self._terms[study.id]
+
+    def _count_approved_runs(self, study_id: str) -> int:
+        study = self.get(Study, study_id)
+        return len(study.body.runs) if study and self.site.id in self.by_author(Approval, study_id) else 0
 
     def read_bytes(self, document_id: str) -> bytes:
         """Return a document as it was signed."""
@@ -184,11 +208,15 @@ class DocumentStore:
         if isinstance(body, Roster) and body.number < self.roster.number and body not in self.rosters:
             return document  # A roster that has a successor is final, so votes for its rivals are dropped.
         if document.id not in self.documents and self._is_acceptable(document):
-            if isinstance(document.body, Study):
-                self._check_new_proposal(document.author, document.body)
+            if isinstance(body, Study):
+                self._check_new_proposal(document.author, body)
+            if document.author != self.site.id:
+                self._check_on_arrival(document)
+            terms = {document.id: StudyTerms.parse(body)} if isinstance(body, Study) else {}
             self._folder.mkdir(parents=True, exist_ok=True, mode=0o700)
             with open_atomic_write(self._folder / f"{document.id}.json") as file:
                 file.write(data)
+            self._terms |= terms
             self._insert(document)
         return document
 
@@ -201,9 +229,12 @@ class DocumentStore:
         siblings = self._index.setdefault((type(body), body.subject), [])
         if (replaced := self._occupant(body, document.author)) is not None:
             siblings.remove(self.documents.pop(replaced.id))
+            self._quota.remove(replaced)
             (self._folder / f"{replaced.id}.json").unlink(missing_ok=True)
         siblings.append(document)
         self.documents[document.id] = document
+        self._quota.add(document)
+        self.revision += 1
         self.roster_revision += isinstance(body, Roster | RosterChange)
         if isinstance(body, Roster):
             self._count_votes(body)
@@ -214,14 +245,16 @@ class DocumentStore:
         A site may sign a second roster once the first has expired, without knowing that an absent site has completed
         the first one's quorum. Every site then chooses the one that expires later, in whichever order votes arrive.
         """
-        signers = {item.author for item in self.find(Roster) if item.body == body}
-        if len(signers) < self._quorum_of(self.rosters[body.number - 1]):
+        if len(self.signers_of(body)) < self._quorum_of(self.rosters[body.number - 1]):
             return
-        current = self.roster
-        if body.number == current.number and (body.expires, body.digest) > (current.expires, current.digest):
+        if self._outranks_current_roster(body):
             self._superseded_rosters.append(self.rosters.pop())
         if body.previous == self.roster.digest:
             self.rosters.append(body)
+
+    def _outranks_current_roster(self, body: Roster) -> bool:
+        current = self.roster
+        return body.number == current.number and (body.expires, body.digest) > (current.expires, current.digest)
 
     # Validation
 
@@ -312,8 +345,37 @@ class DocumentStore:
             if isinstance(body, Deployment | Closure) and author != start.author:
                 raise MessageRefused("Only the site that hosts a run may deploy the run's contract or close the run.")
 
+    # The checks that depend on the moment of arrival, and that a stored document need not pass again
+
+    def _check_on_arrival(self, document: Document[Body]) -> None:
+        body = document.body
+        if self._occupant(body, document.author) is None:
+            self._quota.require_room(document)
+        if isinstance(body, Roster | RosterChange):
+            self._check_roster_proposal(body)
+        if isinstance(body, Roster) and self._outranks_current_roster(body):
+            self._check_rival_roster(document.author, body)
+        if isinstance(body, AboutRun | AboutAttempt) and not self._count_approved_runs(body.study):
+            raise MessageRefused("The document is about a run of a study that the receiving site has not approved.")
+        if isinstance(body, Deployment) and (start := self.get(Start, body.attempt)) is not None:
+            signers = self.by_author(Join, start.id).keys() & self.by_author(ManifestSignature, start.id)
+            if signers != {*start.body.sites}:
+                raise MessageRefused("The run's contract was deployed before all of its sites had joined and signed.")
+
+    def _check_roster_proposal(self, body: Roster | RosterChange) -> None:
+        if body.expires > time.time() + MAX_ROSTER_LIFETIME:
+            raise MessageRefused("The change of the roster expires too late.", "Check the clocks of both sites.")
+        if not all(name.isprintable() for name in (body.sites.values() if isinstance(body, Roster) else [body.name])):
+            raise MessageRefused("The change of the roster has a name with unprintable characters.")
+
+    def _check_rival_roster(self, author: SiteId, body: Roster) -> None:
+        """Keep a removal that has taken effect here from being undone by another roster with the same number."""
+        removed = self.rosters[-2].sites.keys() - self.roster.sites.keys()
+        signers, quorum = self.signers_of(body) | {author}, self._quorum_of(self.rosters[-2])
+        if len(signers) >= quorum and (len(signers - removed) < quorum or removed & body.sites.keys()):
+            raise MessageRefused(f"Roster {body.number} has removed a key that this rival roster lists or relies on.")
+
     def _check_new_proposal(self, author: SiteId, body: Study) -> None:
-        """Apply the checks that depend on the moment of arrival, and that a stored proposal need not pass again."""
         if author != self.site.id and {author, self.names()[author]} & {*self.site.settings().blocked}:
             raise MessageRefused(
                 "This site does not accept proposals from the proposer, which is listed under `blocked` in site.toml."
@@ -324,6 +386,7 @@ class DocumentStore:
             if study.author == author
             and study.body.expires > time.time()
             and not self.find(Refusal, study.id)
+            and isinstance(self.terms_of(study), StudyTerms)
             and len(self.find(Approval, study.id)) < len(study.body.sites)
         ]
         if len(pending) >= MAX_PENDING_PROPOSALS_PER_SITE:
@@ -331,23 +394,3 @@ class DocumentStore:
                 f"The proposer already has {len(pending)} proposals that are waiting for approval, which is the limit.",
                 "Withdraw one of them with `swarmp2p study decline NAME`.",
             )
-        for count, text in body.terms.items():
-            try:
-                terms = parse_manifest(text, f"the settings for {count} sites")
-            except SwarmError as error:
-                raise MessageRefused(f"The study's swarm settings are invalid: {error.args[0]}") from None
-            uses_files = terms.purpose_file is not None or terms.data_file is not None
-            if terms.founded or uses_files or terms.rewards is not None or terms.rpc or terms.bootstrap:
-                raise MessageRefused(
-                    "A study's swarm settings must not name a contract, rewards, files, blockchain nodes or bootstrap peers."
-                )
-            if not len(terms.founders) == terms.initial_members == int(count):
-                raise MessageRefused(
-                    f"The study's swarm settings for a run with {count} sites must list {count} founders and "
-                    f"set `initial` to {count}."
-                )
-            if terms.sums_only and any(run.held_out for run in body.runs):
-                raise MessageRefused(
-                    "A study with secure aggregation or differential privacy cannot hold out sites for testing, "
-                    "because that would disclose a single site's results."
-                )

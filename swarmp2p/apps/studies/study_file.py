@@ -44,7 +44,6 @@ from swarmp2p.core.config import Knobs
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.ml.merge.apply_rules import parse_model_adoption_rule
 from swarmp2p.ml.merge.registry import rule_from_draft
-from swarmp2p.peer.options import resolve_evaluation_disclosure
 
 ALL_SITES = "all"
 MODEL_SIZE_ALLOWANCE = 4
@@ -140,19 +139,11 @@ def build_study(store: DocumentStore, folder: ProjectDir, program: TrainingScrip
             f"`min_sites` in {STUDY_FILE} must be a majority of the {training_count} sites that train in a run.",
             f"Choose a number from {majority} to {training_count}.",
         )
-    full_terms = _load_terms(folder, training_count)
-    terms = {str(training_count): _terms_text(full_terms)}
+    terms = {str(training_count): proposed_terms_text(folder, training_count)}
     for count in range(min_sites, training_count):
         with suppress(ConfigError):  # Secure aggregation and some aggregation rules need more sites.
-            terms[str(count)] = _terms_text(_load_terms(folder, count))
+            terms[str(count)] = proposed_terms_text(folder, count)
     tell = None if settings.tell == "nothing" else settings.tell
-    resolve_evaluation_disclosure(full_terms, tell, settings.lend)
-    if settings.leave_one_out and (full_terms.sums_only or tell is None):
-        raise ConfigError(
-            "`leave_one_out` discloses each site's own test result, and comparing the models trained with and "
-            "without a site can reveal that site's update.",
-            'Do not combine `leave_one_out` with secure aggregation, differential privacy or the setting `tell = "nothing"`.',
-        )
     runs = _plan_runs(settings, parameters, {site: store.names()[site] for site in sites}, now)
     last_start = max(now, runs[-1].not_before)
     expires = last_start + DEFAULT_DAYS_AFTER_LAST_START * SECONDS_PER_DAY
@@ -197,10 +188,10 @@ def _load_terms(folder: ProjectDir, site_count: int) -> Manifest:
 
 def proposed_terms_text(folder: ProjectDir, site_count: int) -> str:
     """Return the swarm settings that a proposal from the directory `folder` would have for `site_count` sites."""
-    return _terms_text(_load_terms(folder, site_count))
+    return terms_text(_load_terms(folder, site_count))
 
 
-def _terms_text(terms: Manifest) -> str:
+def terms_text(terms: Manifest) -> str:
     """Render the settings with all defaults, which may differ between releases, but without comments or local settings."""
     text = render_manifest_toml_for_script(replace(terms, knobs=Knobs()))
     sections = tomllib.loads(text)

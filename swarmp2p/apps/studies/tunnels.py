@@ -8,7 +8,7 @@ import logging
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, suppress
 from functools import partial
-from typing import Any
+from typing import Any, TypeAlias
 
 import h11
 import trio
@@ -29,6 +29,9 @@ LOOPBACK = "127.0.0.1"
 PEER_DOMAIN, PEER_PORT = "swarmp2p.invalid", 443
 _MAX_CONNECT_REQUEST_BYTES = 8192
 
+Gate: TypeAlias = Callable[[], str]
+"""A function that returns why a tunnel must not carry any more bytes, or an empty string."""
+
 
 def peer_address(site: SiteId) -> str:
     """Return the address that a site's peer announces in every run."""
@@ -46,6 +49,8 @@ async def serve_on_loopback(
             await handler(stream)
         except (*CONNECTION_ERRORS, PeerUnreachable, MessageRefused, h11.ProtocolError) as error:
             _log.info("A tunnel to another site failed: %s", error)
+        except Exception:
+            _log.exception("Unexpected error in a tunnel to another site")
 
     with unwrapped():
         async with trio.open_nursery() as nursery:
@@ -70,6 +75,9 @@ class Tunnels:
             )
         await handler(channel)
 
+    async def _forward(self, channel: Channel, local: trio.abc.Stream, gate: Gate) -> None:
+        await copy_both_ways(channel.stream, local, lambda: not gate() and self._network.is_in_roster(channel.remote))
+
     @asynccontextmanager
     async def _expose(
         self, name: str, sites: tuple[SiteId, ...], handler: Callable[[Channel], Awaitable[None]]
@@ -81,7 +89,9 @@ class Tunnels:
             del self._endpoints[name]
 
     @asynccontextmanager
-    async def expose_port(self, name: str, sites: tuple[SiteId, ...], port: int) -> AsyncIterator[None]:
+    async def expose_port(
+        self, name: str, sites: tuple[SiteId, ...], port: int, gate: Gate = str
+    ) -> AsyncIterator[None]:
         """Let `sites` connect to a loopback port under `name`, for the duration of the block."""
 
         async def join(channel: Channel) -> None:
@@ -93,13 +103,13 @@ class Tunnels:
                 ) from None
             async with local:
                 await channel.send()
-                await copy_both_ways(channel.stream, local)
+                await self._forward(channel, local, gate)
 
         async with self._expose(name, sites, join):
             yield
 
     @asynccontextmanager
-    async def expose_chain(self, name: str, sites: tuple[SiteId, ...], url: str) -> AsyncIterator[None]:
+    async def expose_chain(self, name: str, sites: tuple[SiteId, ...], url: str, gate: Gate) -> AsyncIterator[None]:
         """Answer the JSON-RPC requests of `sites` under `name`, with the methods and limits of a member's RPC proxy."""
 
         async def refuse_call(*_: object) -> None:
@@ -110,7 +120,7 @@ class Tunnels:
             server.handle_connection(channel.detach())
 
         allowed = {address_of(site) for site in sites}
-        server = ConnectionAndRpcRelay(refuse_call, allowed.__contains__)
+        server = ConnectionAndRpcRelay(refuse_call, lambda address: address in allowed and not gate())
         with unwrapped():
             async with RpcClient((url,)) as rpc, trio.open_nursery() as nursery:
                 forward = passing_on(rpc)
@@ -121,13 +131,13 @@ class Tunnels:
                     yield
                 nursery.cancel_scope.cancel()
 
-    async def connect(self, site: SiteId, name: str, local: trio.abc.Stream) -> None:
+    async def connect(self, site: SiteId, name: str, local: trio.abc.Stream, gate: Gate = str) -> None:
         """Join a local connection to the endpoint that `site` exposes under `name`, until either side closes."""
         channel, _ = await self._network.request(site, type="tunnel", name=name)
         async with channel:
-            await copy_both_ways(channel.stream, local)
+            await self._forward(channel, local, gate)
 
-    async def proxy(self, name: str, sites: tuple[SiteId, ...], local: trio.SocketStream) -> None:
+    async def proxy(self, name: str, sites: tuple[SiteId, ...], local: trio.SocketStream, gate: Gate) -> None:
         """Answer a peer's HTTP CONNECT request for the `peer_address` of one of `sites`."""
         http = HttpServerConnection(local, _MAX_CONNECT_REQUEST_BYTES)
         with trio.fail_after(REQUEST_TIMEOUT):
@@ -145,4 +155,4 @@ class Tunnels:
             return
         async with channel:
             await local.send_all(b"HTTP/1.1 200 OK\r\n\r\n")
-            await copy_both_ways(channel.stream, local)
+            await self._forward(channel, local, gate)

@@ -8,9 +8,10 @@ import contextlib
 import json
 import math
 import os
+from collections import Counter
 from collections.abc import Iterator
 from contextlib import contextmanager
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 
 from swarmp2p.common.files import (
@@ -118,6 +119,16 @@ class Ledger:
             os.fsync(self._handle)
         self._bytes_read += len(line)
         self.entries.append(entry)
+
+    def carry_over(self, other: "Ledger") -> None:
+        """Add the spending that another ledger of the same data has and this one lacks. Neither may be open."""
+        if not other.path.exists():
+            return
+        with other.open():  # `count_updates` reads all ledgers, so the copies must not count as updates again.
+            spent = Counter(replace(entry, updates=0) for entry in other.entries if entry.steps)
+        with self.open():
+            for entry in (spent - Counter(replace(entry, updates=0) for entry in self.entries)).elements():
+                self.write(entry)
 
     def request_share(self, **demand: float | None) -> tuple[float, int] | None:
         """Return the noise multiplier and the number of steps that a study allows this run, or None outside a study.

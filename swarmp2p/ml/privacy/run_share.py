@@ -185,6 +185,18 @@ class RunShare:
         self._plan = plan
 
 
+def spent_epsilon(ledger: Ledger, delta: float) -> float:
+    """Return the epsilon of all training in a ledger that is not open. This call blocks."""
+    with ledger.open():
+        history = _count_steps(ledger.entries)
+    if not history:
+        return 0.0
+    require_package_extra_installed("privacy", "dp_accounting")
+    from swarmp2p.ml.privacy.epsilon import compute_epsilon
+
+    return compute_epsilon(history, delta)
+
+
 def _require_rest_fits(plan: _Plan, ledger: Ledger) -> None:
     from swarmp2p.ml.privacy.epsilon import max_affordable_steps
 

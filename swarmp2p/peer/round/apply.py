@@ -194,6 +194,8 @@ class ModelLoader:
             validate = action.round > 0 and action.digest != store.applied
             peer_action_outcomes.record_model_loading_started(ctx.store)  # This change does not require a new decision.
             self._metric = await self._load(action.digest, validate=validate) if ctx.trains else None
+        while action.digest == ctx.view.head and ctx.is_waiting_for_record:
+            await ctx.wait_for_change()
         if action.digest == ctx.view.head and action.digest != store.applied:
             needs_report = action.round > 0 and (store.report is None or store.report.head != action.digest)
             report = await self._make_report(action.digest, self._metric) if needs_report else None

@@ -19,7 +19,6 @@ import httpx
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
-from swarmp2p.adapters.sandbox.dry_run import render_manifest_toml_for_script
 from swarmp2p.apps.dashboard.member_names import names_file, with_names
 from swarmp2p.apps.studies import documents
 from swarmp2p.apps.studies.comparison import RunRow, choose_value_kind, compare_runs, summarize_settings
@@ -30,6 +29,7 @@ from swarmp2p.apps.studies.site import Site, parse_metrics_address
 from swarmp2p.apps.studies.site_page import SitePage
 from swarmp2p.apps.studies.state import list_studies
 from swarmp2p.apps.studies.store import DocumentStore
+from swarmp2p.apps.studies.study_file import terms_text
 from swarmp2p.common.identity import Key, save_key
 from swarmp2p.common.ports import free_ports
 from swarmp2p.common.project_dir import save_command_state
@@ -60,7 +60,7 @@ class ProposedStudy:
         with_names(names_file(folder / "swarm.toml"), {site: name for name, site in self.ids.items()})
         self.folder, self.site = folder, Site.open(folder)
         self.store = DocumentStore(self.site)
-        terms = {str(n): render_manifest_toml_for_script(draft) for n, draft in drafts.items()}
+        terms = {str(n): terms_text(draft) for n, draft in drafts.items()}
         runs = [documents.PlannedRun(label=f"fold={n}", params={"fold": n, "note": MARKUP}) for n in (0, 1)]
         self.id = self.add("south", documents.Study(
             nonce="0" * 32, name="cad", program="0" * 64, sites=tuple(self.ids.values()), dataset="default",
@@ -79,8 +79,11 @@ class ProposedStudy:
             study=self.id, run=0, number=2, sites=(self.ids["north"], self.ids["south"]), previous=None, rounds_done=4,
             model="0" * 64, model_size=1,
         ))  # fmt: skip
+        for name in ("north", "south"):
+            self.add(name, documents.Join(study=self.id, attempt=attempt, key=self.ids[name]))
+            self.add(name, documents.ManifestSignature(study=self.id, attempt=attempt, signature="0" * 130))
         self.add("south", documents.Deployment(study=self.id, attempt=attempt, manifest=""))
-        self.add("south", documents.Completion(study=self.id, attempt=attempt))
+        self.add("north", documents.Completion(study=self.id, attempt=attempt))
         self.add("west", documents.Failure(study=self.id, run=1, reason=f"{MARKUP}\x1b[2J"))
         return attempt
 

@@ -1,50 +1,44 @@
 """Services in one process exchange documents over real TLS connections, and refuse what they must."""
 
-import time
 from contextlib import asynccontextmanager
-from dataclasses import replace
 
 import pytest
 import trio
 
-from swarmp2p.adapters.sandbox.dry_run import render_manifest_toml_for_script
-from swarmp2p.apps.dashboard.member_names import names_file, with_names
 from swarmp2p.apps.studies.commands import create_study
 from swarmp2p.apps.studies.documents import (
     MAX_STUDY_BYTES,
     Approval,
     Deployment,
     Failure,
+    Join,
+    ManifestSignature,
     PlannedRun,
     Resumption,
     Start,
-    Study,
     sign_document,
     site_id,
 )
 from swarmp2p.apps.studies.network import SiteDialer
 from swarmp2p.apps.studies.service import PortSettings, serve
-from swarmp2p.apps.studies.site import Site
 from swarmp2p.apps.studies.state import list_studies
 from swarmp2p.apps.studies.store import MAX_PENDING_PROPOSALS_PER_SITE, DocumentStore
 from swarmp2p.apps.studies.study_file import build_study
-from swarmp2p.common.identity import Key, save_key
 from swarmp2p.common.ports import free_ports
 from swarmp2p.common.project_dir import ProjectDir
-from swarmp2p.control.terms.founder_agreement import agree, manifest_with_founder_signatures
-from swarmp2p.control.terms.manifest_file import render
-from swarmp2p.control.terms.program_bundle import TrainingScriptBundle
 from swarmp2p.core.errors import HomeLocked, MessageRefused
-from swarmp2p.testing.local_swarm import local_draft
-
-KEYS = {name: Key.from_seed(f"site {name}") for name in ("north", "south", "west")}
-IDS = {name: site_id(key.address) for name, key in KEYS.items()}
-STRANGER = Key.from_seed("stranger")
-PROGRAM = TrainingScriptBundle({"train.py": b"print('hello')\n"})
-DRAFTS = {
-    count: replace(local_draft(tuple(key.address for key in KEYS.values())[:count], count, 5, ()), k_invite=2)
-    for count in (2, 3)
-}
+from tests.apps.studies.site_folders import (
+    IDS,
+    KEYS,
+    NAMES,
+    PROGRAM,
+    STRANGER,
+    approve_at_all_sites,
+    make_sites,
+    proposal,
+    receive,
+    signed,
+)
 
 
 @pytest.fixture
@@ -54,32 +48,7 @@ def port():
 
 @pytest.fixture
 def sites(tmp_path, port):
-    """Three sites' folders. The first swarm's manifest has north's address, as it does at a founder's partners."""
-    manifest = DRAFTS[3].with_genesis(b"m" * 32, 1000, b"s" * 32)
-    manifest = manifest_with_founder_signatures(manifest, [agree(manifest, key) for key in KEYS.values()])
-    address = f"/ip4/127.0.0.1/tcp/{port}/p2p/{KEYS['north'].peer_id}"
-    for name, key in KEYS.items():
-        (tmp_path / name / "me").mkdir(parents=True, mode=0o700)
-        save_key(key, tmp_path / name / "me" / "key")
-        (tmp_path / name / "swarm.toml").write_text(
-            render(replace(manifest, rpc=(address,)).with_contract(1, b"c" * 20))
-        )
-        with_names(names_file(tmp_path / name / "swarm.toml"), {site: name for name, site in IDS.items()})
-    return {name: Site.open(tmp_path / name) for name in KEYS}
-
-
-def proposal(*names, nonce=0, runs=1, **changes):
-    study = Study(
-        nonce=f"{nonce:032x}", name="cad", program=PROGRAM.digest.hex(), sites=tuple(IDS[name] for name in names or IDS),
-        dataset="default", tell="table", lend=False, continue_after=60, expires=int(time.time()) + 3600,
-        terms={str(count): render_manifest_toml_for_script(draft) for count, draft in DRAFTS.items()},
-        max_model_size=1000, runs=tuple(PlannedRun(label=f"run-{index}") for index in range(runs)),
-    )  # fmt: skip
-    return study.model_copy(update=changes)
-
-
-def signed(site, body, key=KEYS["south"]):
-    return sign_document(body, key, site.consortium, 1)
+    return make_sites(tmp_path, port=port)
 
 
 def files_of(site):
@@ -154,7 +123,7 @@ async def test_a_key_outside_the_roster_is_refused_and_a_second_service_too(site
 
 
 async def test_a_study_reaches_only_its_sites_through_the_relay(sites, port):
-    async with serving(sites, port, *KEYS) as (north, south, west):
+    async with serving(sites, port, *NAMES) as (north, south, west):
         study = south.publish(proposal("south", "west"))
         south.site.save_program(study.id, PROGRAM)
         await west.wait_for(west.site.program_file(study.id).exists)
@@ -192,14 +161,17 @@ def test_pending_proposals_are_limited(sites):
 
 def test_only_the_host_deploys_and_only_one_contract(sites):
     store = DocumentStore(sites["north"])
-    study = store.add(signed(store.site, proposal())).id
+    study = approve_at_all_sites(receive(store, proposal())).id
     start = Start(
-        study=study, run=0, number=1, sites=(*IDS.values(),), previous=None, rounds_done=0, model="0" * 64, model_size=1
+        study=study, run=0, number=1, sites=proposal().sites, previous=None, rounds_done=0, model="0" * 64, model_size=1
     )
     for change, reason in (({"sites": (IDS["south"],)}, "does not permit"), ({"model_size": 1001}, "max_model_mb")):
         with pytest.raises(MessageRefused, match=reason):
             store.add(signed(store.site, start.model_copy(update=change)))
     reference = {"study": study, "attempt": store.add(signed(store.site, start)).id}
+    for name in NAMES:
+        for body in (Join(**reference, key=IDS[name]), ManifestSignature(**reference, signature="0" * 130)):
+            store.add(signed(store.site, body, KEYS[name]))
     with pytest.raises(MessageRefused, match="Only the site that hosts"):
         store.add(signed(store.site, Deployment(**reference, manifest="first"), KEYS["west"]))
     store.add(signed(store.site, Deployment(**reference, manifest="first")))
@@ -211,7 +183,7 @@ def test_three_failures_in_a_row_pause_a_study_until_it_is_resumed(sites):
     store = DocumentStore(sites["north"])
     store.add(signed(store.site, proposal(runs=5)))
     (study,) = list_studies(store)
-    for key in KEYS.values():
+    for key in map(KEYS.get, NAMES):
         assert study.status == "proposed"
         store.add(signed(store.site, Approval(study=study.id), key))
     for index in range(3):
@@ -227,7 +199,6 @@ def test_a_copy_of_a_received_study_keeps_what_it_discloses(sites):
     runs = (PlannedRun(label="a", params={"lr": 0.1}), PlannedRun(label="b", params={"lr": 1e-05}))
     study = store.add(signed(store.site, proposal(tell=None).model_copy(update={"runs": runs})))
     store.site.save_program(study.id, PROGRAM)
-    store.site.dataset_path("default").mkdir()
     folder = ProjectDir(create_study(store, "copy", sites=["west"], dataset=None, source="cad"))
     copy = build_study(store, folder, PROGRAM, model_size=1)
     assert (copy.tell, copy.continue_after, copy.sites) == (None, 60, (IDS["north"], IDS["west"]))
