@@ -1,4 +1,5 @@
 """The parts that the adapters for Flower apps and NVIDIA FLARE jobs share.
 
-These three packages use only the public interfaces of swarmp2p, so they also show how to write such an adapter.
+Apart from the bounded TOML parser, these three packages use only the public interfaces of swarmp2p, so they also show how
+to write such an adapter.
 """
