@@ -24,12 +24,17 @@ class HttpServerConnection:
 
     def __init__(self, stream: trio.abc.Stream, max_head_bytes: int) -> None:
         self.stream = stream
-        self.http = h11.Connection(h11.SERVER, max_head_bytes)
+        self.http = h11.Connection(h11.SERVER, max_incomplete_event_size=max_head_bytes - 1)
+        self._max_head_bytes = max_head_bytes
         self._prefix_bytes_sent = 0
+
+    async def _receive(self) -> bytes:
+        """Receive no more than fills h11's buffer to the limit, because h11 accepts a complete head of any size."""
+        return bytes(await self.stream.receive_some(self._max_head_bytes - len(self.http.trailing_data[0])))
 
     async def _next_event(self) -> Any:
         while (event := self.http.next_event()) is h11.NEED_DATA:
-            self.http.receive_data(bytes(await self.stream.receive_some()))
+            self.http.receive_data(await self._receive())
         return event
 
     async def receive_head(self) -> h11.Request | None:
@@ -69,8 +74,8 @@ class HttpServerConnection:
         async def watch() -> None:
             await trio.sleep(grace)
             with suppress(trio.BrokenResourceError):
-                if pipelined := await self.stream.receive_some():
-                    self.http.receive_data(bytes(pipelined))
+                if pipelined := await self._receive():
+                    self.http.receive_data(pipelined)
                     return
                 if allow_half_close:
                     await self._probe_client()

@@ -1,8 +1,9 @@
-"""Tests of how the HTTP server distinguishes closed TCP connections from half-closed ones."""
+"""Tests of how the HTTP server limits request heads, and distinguishes closed TCP connections from half-closed ones."""
 
+import h11
 import pytest
 import trio
-from trio.testing import open_stream_to_socket_listener
+from trio.testing import memory_stream_pair, open_stream_to_socket_listener, wait_all_tasks_blocked
 
 from swarmp2p.common import http_server
 from swarmp2p.common.http_server import HttpServerConnection
@@ -45,3 +46,24 @@ async def test_a_half_closed_client_receives_unaltered_responses(connection, mon
             start = await server.run_while_connected(lambda: receive(probes), allow_half_close=True)
             await server.send_response(200, {}, b"ok")
             assert start + await receive(len(RESPONSE) - probes) == RESPONSE
+
+
+@pytest.mark.parametrize("excess", [1, 50_000])
+@pytest.mark.parametrize("earlier_requests", [0, 2])
+async def test_a_head_over_the_limit_is_refused_even_if_it_arrives_at_once(earlier_requests, excess):
+    def request(head_bytes):
+        return (
+            b"POST / HTTP/1.1\r\nContent-Length: 3000\r\nHost: ".ljust(head_bytes - 4, b"a") + b"\r\n\r\n" + bytes(3000)
+        )
+
+    client, stream = memory_stream_pair()
+    server = HttpServerConnection(stream, 1024)
+    await client.send_all(earlier_requests * request(1024) + request(1024 + excess))
+    for _ in range(earlier_requests):
+        await server.receive_head()
+        assert await server.receive_body(3000) == bytes(3000)
+        await server.run_while_connected(wait_all_tasks_blocked)
+        await server.send_response(200, {}, b"ok")
+    with pytest.raises(h11.RemoteProtocolError) as raised:
+        await server.receive_head()
+    assert raised.value.error_status_hint == 431
