@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Any
 
 from swarmp2p.adapters.migration.settings import AppDescription
+from swarmp2p.common.child_environment import environment_without_node_secrets
 from swarmp2p.common.extras import require_package_extra_installed
 from swarmp2p.common.project_dir import DATA_DIR, DRAFT_MANIFEST_FILE, TRAINING_SCRIPT_DIR, TRAINING_SCRIPT_FILE
 from swarmp2p.control.terms.manifest import is_lower_better_for_metric
@@ -115,6 +116,7 @@ def _describe(module: str, function: str, app: Path, arguments: Sequence[Any]) -
         done = subprocess.run(
             [sys.executable, "-P", "-c", program, str(file), json.dumps(arguments)],
             cwd=directory, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, check=False,
+            env=environment_without_node_secrets(),
         )  # fmt: skip
         if not file.exists():
             output = "\n".join(done.stdout.decode(errors="replace").splitlines()[-15:])

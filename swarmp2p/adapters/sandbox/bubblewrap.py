@@ -59,7 +59,10 @@ def script_environment_variables(added: Collection[str] = ()) -> dict[str, str]:
         name: value
         for name, value in os.environ.items()
         if name in added
-        or (matches(name, (*INHERITED_ENV_VAR_PATTERNS, *added)) and not matches(name, WITHHELD_ENV_VAR_PATTERNS))
+        or (
+            matches(name, (*INHERITED_ENV_VAR_PATTERNS, *added))
+            and not matches(name.upper(), WITHHELD_ENV_VAR_PATTERNS)
+        )
     }
     return passed | FIXED_ENV_VARS | {"PATH": f"{Path(sys.executable).parent}:/usr/local/bin:/usr/bin:/bin"}
 

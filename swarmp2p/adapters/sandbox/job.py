@@ -30,6 +30,7 @@ from swarmp2p.adapters.sandbox.site_settings import read_local_sandbox_settings
 from swarmp2p.adapters.sandbox.supervisor import OutputSupervisor
 from swarmp2p.adapters.sandbox.untrusted_output import sanitize_line
 from swarmp2p.adapters.sandbox.watchdog import ResourceLimitWatchdog
+from swarmp2p.common.child_environment import environment_without_node_secrets
 from swarmp2p.common.job_status import JobStatusFile
 from swarmp2p.common.project_dir import RESULTS_DIR
 from swarmp2p.core.errors import ConfigError
@@ -130,8 +131,7 @@ class ScriptJob(ReportingScriptChannel):
         self._cleanup.enter_context(guard)
         self._cleanup.callback(guard.kill)
         words = self._launcher.command
-        # The scheduler stores the job's environment, in which SWARMP2P_RPC and others may hold passwords.
-        variables = {name: value for name, value in os.environ.items() if not name.startswith("SWARMP2P_")}
+        variables = environment_without_node_secrets()  # The scheduler stores the job's environment.
         try:
             process = subprocess.Popen(
                 [*words, sys.executable, "-P", "-m", "swarmp2p.adapters.sandbox.job_agent"], env=variables,

@@ -39,11 +39,13 @@ INHERITED_ENV_VAR_PATTERNS = (
     "MIOPEN_*", "PYTORCH_*", "TORCH_*", "TF_*", "JAX_*", "XLA_*",
 )  # fmt: skip
 WITHHELD_ENV_VAR_PATTERNS = (
-    "*KEY*", "*TOKEN*", "*SECRET*", "*PASS*", "SWARMP2P_*", "TF_VAR_*", "TF_CLI_*", "TORCH_HOME", "TORCH_EXTENSIONS_DIR",
+    "*KEY*", "*TOKEN*", "*SECRET*", "*PASS*", "*JWT*", "*AUTH*", "*CREDENTIAL*", "*COOKIE*", "SWARMP2P_*", "TF_VAR_*",
+    "TF_CLI_*", "TORCH_HOME", "TORCH_EXTENSIONS_DIR", "NCCL_NET", "NCCL_NET_PLUGIN",
 )  # fmt: skip
-"""The patterns of environment variables that are never passed on by prefix.
+"""The patterns of environment variables that are never passed on by prefix, in upper or lower case.
 
-They cover likely passwords, Terraform's settings, and caches that the sandbox cannot write.
+They cover likely passwords, Terraform's settings, caches that the sandbox cannot write, and the choice of a cluster's
+network, which the sandbox lacks and from which NCCL would not fall back to sockets.
 """
 FIXED_ENV_VARS = {"USER": SANDBOX_USERNAME, "PYTHONUNBUFFERED": "1", "HF_HUB_OFFLINE": "1"}
 SANDBOX_ONLY_ENV_VARS = {"HOME": "/tmp", "GLOO_SOCKET_IFNAME": "lo", "NCCL_SOCKET_IFNAME": "lo"}

@@ -20,6 +20,7 @@ from pathlib import Path
 from swarmp2p.adapters.sandbox.file_trees import remove_tree
 from swarmp2p.adapters.sandbox.launch_plan import COMPUTE_GPU_DEVICES, NVIDIA_DRIVER_PROC_PATH
 from swarmp2p.adapters.sandbox.untrusted_output import sanitize_line
+from swarmp2p.common.child_environment import environment_without_node_secrets
 from swarmp2p.common.locks import open_locked
 from swarmp2p.control.terms.program_bundle import TrainingScriptBundle
 from swarmp2p.core.errors import ConfigError
@@ -111,7 +112,8 @@ def _install_pinned_packages(lines: str, name: str, folder: Path) -> None:
     remove_tree(partial_dir)
     partial_dir.mkdir(parents=True)
     requirements_file.write_text(lines)
-    pip, variables = [sys.executable, "-P", "-m", "pip", "install", "--disable-pip-version-check"], dict(os.environ)
+    pip = [sys.executable, "-P", "-m", "pip", "install", "--disable-pip-version-check"]
+    variables = environment_without_node_secrets()
     hint = (
         "Check that pip can reach your organization's package index, and that the index has wheels for this platform."
     )
@@ -163,7 +165,7 @@ def _install_pinned_packages(lines: str, name: str, folder: Path) -> None:
 
 def _pip_index_settings_for_uv() -> tuple[list[str], dict[str, str]]:
     """Return the options and variables that send uv to pip's index, whose settings uv does not read."""
-    variables = dict(os.environ)
+    variables = environment_without_node_secrets()
     if variables.keys() & {"UV_DEFAULT_INDEX", "UV_INDEX", "UV_INDEX_URL", "UV_CONFIG_FILE"}:
         return [], variables
     config_dir = Path(os.path.expanduser(variables.get("XDG_CONFIG_HOME", "~/.config")))

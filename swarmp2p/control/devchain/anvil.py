@@ -9,6 +9,7 @@ from pathlib import Path
 import trio
 from trio import TaskStatus  # type: ignore[attr-defined,unused-ignore]
 
+from swarmp2p.common.child_environment import environment_without_node_secrets
 from swarmp2p.common.ports import free_ports, require_free_ports
 from swarmp2p.control.devchain.embedded.endpoint import ChainEndpoint
 from swarmp2p.control.devchain.processes import read_log_tail, stop_process, wait_until_responsive
@@ -90,7 +91,9 @@ async def run_anvil(
         command += ["--block-base-fee-per-gas", "0", "--gas-price", "0"]
     endpoint = ChainEndpoint(f"http://{host}:{port}", chain_id)
     with tempfile.NamedTemporaryFile(prefix="anvil-") as log:
-        process = await trio.lowlevel.open_process(command, stdout=log, stderr=subprocess.STDOUT)
+        process = await trio.lowlevel.open_process(
+            command, stdout=log, stderr=subprocess.STDOUT, env=environment_without_node_secrets()
+        )
         try:
             if not await wait_until_responsive(process, endpoint.url, chain_id):
                 raise ChainUnreachable(

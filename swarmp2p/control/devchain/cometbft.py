@@ -20,6 +20,7 @@ from pathlib import Path
 import trio
 from trio import TaskStatus  # type: ignore[attr-defined,unused-ignore]
 
+from swarmp2p.common.child_environment import environment_without_node_secrets
 from swarmp2p.common.files import fsync_directory, fsync_file
 from swarmp2p.common.tracebacks import unwrapped
 from swarmp2p.control.devchain.data_dirs import COMETBFT_CHAIN_KIND, lock_data_dir, require_matching_chain_type
@@ -88,7 +89,9 @@ def _why_evmd_is_unusable(binary: Path) -> str | None:
     try:
         with tempfile.TemporaryDirectory() as home:  # evmd writes its settings to its home directory on every command.
             command = [str(binary), "version", "--home", home]
-            process = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
+            process = subprocess.run(
+                command, capture_output=True, text=True, timeout=60, check=False, env=environment_without_node_secrets()
+            )
     except (OSError, subprocess.TimeoutExpired) as error:
         return f"Cannot run {binary}: {error}."
     version = process.stdout.strip().removeprefix("v")
@@ -108,7 +111,9 @@ def _why_evmd_is_unusable(binary: Path) -> str | None:
 async def run_evmd(binary: Path, home: Path, *args: str | Path) -> str:
     """Run an evmd command and return its output. Raise `ChainUnreachable` if it fails."""
     command = [binary, *args, "--home", home]
-    process = await trio.run_process(command, capture_stdout=True, capture_stderr=True, check=False)
+    process = await trio.run_process(
+        command, capture_stdout=True, capture_stderr=True, check=False, env=environment_without_node_secrets()
+    )
     if process.returncode != 0:
         stderr = process.stderr[-1000:].decode("utf-8", "replace").strip() or "no output"
         raise ChainUnreachable(f"`evmd {args[0]}` failed for the node {home.name}: {stderr}", _EVMD_INSTALL_HINT)

@@ -21,6 +21,7 @@ from coincurve import PublicKey
 from eth_account import Account
 from trio import TaskStatus  # type: ignore[attr-defined,unused-ignore]
 
+from swarmp2p.common.child_environment import environment_without_node_secrets
 from swarmp2p.common.files import write_atomically
 from swarmp2p.common.identity import Key, load_key, save_key
 from swarmp2p.common.tracebacks import unwrapped
@@ -271,7 +272,9 @@ class GethNode(NodeProcess):
         """
         genesis = self._network.path / "genesis.json"
         command = [str(self._binary), "init", "--datadir", str(self._data), _HASH_STATE_SCHEME_FLAG, str(genesis)]
-        process = await trio.run_process(command, capture_stdout=True, capture_stderr=True, check=False)
+        process = await trio.run_process(
+            command, capture_stdout=True, capture_stderr=True, check=False, env=environment_without_node_secrets()
+        )
         if process.returncode != 0:
             output = (process.stdout + process.stderr)[-1000:].decode("utf-8", "replace").strip()
             raise ChainUnreachable(
@@ -483,7 +486,14 @@ def find_geth(binary: str | os.PathLike[str] | None = None) -> Path:
 def _why_geth_is_unusable(binary: Path) -> str | None:
     """Return the reason why a geth binary is unusable, or `None` if it is usable."""
     try:
-        output = subprocess.run([binary, "version"], capture_output=True, text=True, timeout=30, check=False).stdout
+        output = subprocess.run(
+            [binary, "version"],
+            capture_output=True,
+            text=True,
+            timeout=30,
+            check=False,
+            env=environment_without_node_secrets(),
+        ).stdout
     except (OSError, subprocess.TimeoutExpired) as error:
         return f"Cannot run {binary}: {error}."
     version_match = _VERSION_PATTERN.search(output)

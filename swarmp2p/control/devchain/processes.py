@@ -12,6 +12,7 @@ from typing import TypeVar
 import trio
 from trio import TaskStatus  # type: ignore[attr-defined,unused-ignore]
 
+from swarmp2p.common.child_environment import environment_without_node_secrets
 from swarmp2p.common.ports import free_ports, require_free_ports
 from swarmp2p.control.chain.json_rpc import JsonRpcResponseError
 from swarmp2p.control.chain.rpc import RpcClient
@@ -156,7 +157,12 @@ class NodeProcess(ABC):
         with self._log_path.open("ab") as log:
             # Start a new session, so that Ctrl-C reaches only this process, which then stops the nodes.
             process = await trio.lowlevel.open_process(
-                self._command(), stdin=subprocess.DEVNULL, stdout=log, stderr=subprocess.STDOUT, start_new_session=True
+                self._command(),
+                stdin=subprocess.DEVNULL,
+                stdout=log,
+                stderr=subprocess.STDOUT,
+                start_new_session=True,
+                env=environment_without_node_secrets(),
             )
         self._process = process
         try:
