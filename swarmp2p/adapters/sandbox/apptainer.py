@@ -11,7 +11,7 @@ import shutil
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 
-from swarmp2p.adapters.sandbox import bubblewrap
+from swarmp2p.adapters.sandbox import bubblewrap, host_paths
 from swarmp2p.adapters.sandbox.data_symlinks import DataDirectoryScanResult
 from swarmp2p.adapters.sandbox.launch_plan import SANDBOX_HOSTNAME, SandboxPlan
 from swarmp2p.adapters.sandbox.limits import EffectiveResourceLimits
@@ -67,7 +67,7 @@ def apptainer_command(
         return location
 
     arguments = [shutil.which("apptainer") or "apptainer", "--silent", "exec", *_ISOLATION_FLAGS]
-    for number, (option, source, path) in enumerate(_parse_steps(steps)):
+    for number, (option, source, path) in enumerate(_parse_steps(steps | _submount_steps(steps))):
         if path in _PATHS_THAT_APPTAINER_PROVIDES:
             continue
         location, is_empty = locate(path), option == "--tmpfs"
@@ -82,6 +82,29 @@ def apptainer_command(
             backing[path] = Path(source) if is_empty else None
             arguments += ["--mount", _describe_mount(source, path, option == "--ro-bind" or path in read_only)]
     return [*arguments, "--cwd", str(plan.folder.path), str(image)]
+
+
+def _submount_steps(steps: Mapping[str, list[str]]) -> dict[str, list[str]]:
+    """Return a read-only bind for each file system below a read-only bind, unless another mount hides it.
+
+    Apptainer binds recursively, but unlike bubblewrap, it makes only the top read-only.
+    """
+    mounted, paths_by_source = set[Path](), dict[Path, list[Path]]()
+    for option, source, path in _parse_steps(steps):
+        if option not in ("--dir", "--symlink"):
+            mounted.add(Path(path))
+        if option == "--ro-bind":
+            paths_by_source.setdefault(Path(source).resolve(), []).append(Path(path))
+    added = {}
+    for point in host_paths.mount_points():
+        for parent in point.parents:
+            for top in paths_by_source.get(parent, ()):
+                target = top / point.relative_to(parent)
+                is_visible = next(each for each in (target, *target.parents) if each in mounted) == top
+                # If the host has covered the mount, its path may now be missing or lead elsewhere.
+                if is_visible and os.path.exists(point) and point.resolve() == point:
+                    added[str(target)] = ["--ro-bind", str(point), str(target)]
+    return added
 
 
 def _parse_steps(steps: Mapping[str, list[str]]) -> Iterator[tuple[str, str, str]]:

@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 import sys
 from collections.abc import Iterator
 from contextlib import suppress
@@ -10,6 +11,7 @@ from pathlib import Path
 from urllib.parse import unquote, urlsplit
 
 SWARMP2P_PACKAGE_DIRECTORY = Path(__file__).parents[2]
+MOUNT_TABLE = Path("/proc/self/mountinfo")
 SYSTEM_DIRECTORIES = ("/usr", "/bin", "/sbin", "/lib", "/lib32", "/lib64")
 SYSTEM_CONFIG_PATHS = {
     "/etc/alternatives": "The system's links to its default programs and libraries",
@@ -62,6 +64,14 @@ def _top_level_modules(metadata: Path, project: Path) -> Iterator[Path]:
     for name in filter(str.isidentifier, names):
         candidates = (project / root / file for root in ("", "src", "lib", "python") for file in (name, f"{name}.py"))
         yield from filter(Path.exists, candidates)
+
+
+def mount_points() -> set[Path]:
+    """Return the paths at which file systems are mounted, including those that a later mount covers."""
+    fields = (line.split(b" ")[4] for line in MOUNT_TABLE.read_bytes().split(b"\n") if line)
+    return {
+        Path(os.fsdecode(re.sub(rb"\\([0-7]{3})", lambda code: bytes([int(code[1], 8)]), field))) for field in fields
+    }
 
 
 def shared_library_directories() -> Iterator[Path]:

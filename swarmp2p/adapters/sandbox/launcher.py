@@ -17,7 +17,8 @@ import threading
 _SYS_LANDLOCK_CREATE_RULESET, _SYS_LANDLOCK_ADD_RULE, _SYS_LANDLOCK_RESTRICT_SELF = 444, 445, 446
 """Landlock's system calls, which have the same numbers on all supported architectures."""
 _LANDLOCK_ACCESS_WRITE_FILE, _LANDLOCK_ACCESS_REFER, _LANDLOCK_ACCESS_RESOLVE_UNIX = 1 << 1, 1 << 13, 1 << 16
-_MIN_LANDLOCK_ABI_FOR_REFER, _MIN_LANDLOCK_ABI_FOR_UNIX_SOCKETS = 2, 9
+_LANDLOCK_ACCESS_REMOVE_AND_MAKE, _LANDLOCK_ACCESS_TRUNCATE = sum(1 << bit for bit in range(4, 13)), 1 << 14
+_MIN_LANDLOCK_ABI_FOR_REFER, _MIN_LANDLOCK_ABI_FOR_TRUNCATE, _MIN_LANDLOCK_ABI_FOR_UNIX_SOCKETS = 2, 3, 9
 _LANDLOCK_RULE_PATH_BENEATH = 1
 _PR_SET_DUMPABLE, _PR_SET_SECCOMP, _PR_SET_NO_NEW_PRIVS, _SECCOMP_MODE_FILTER, _BPF_INSTRUCTION_BYTES = 4, 22, 38, 2, 8
 
@@ -46,23 +47,21 @@ def can_block_host_unix_sockets() -> bool:
 
 
 def _apply_landlock(writable: list[str]) -> None:
-    """Block named pipes and Unix sockets of the host. A read-only mount prevents neither, and seccomp cannot see paths."""
+    """Allow changes only below `writable`, and block the host's named pipes and Unix sockets.
+
+    Read-only mounts cover neither pipes, sockets, nor a file system that the host mounts below them later.
+    """
     if landlock_version() < _MIN_LANDLOCK_ABI_FOR_REFER:  # Version 1 would forbid moving files between directories.
         return
-    handled = (
-        _LANDLOCK_ACCESS_WRITE_FILE
-        | _LANDLOCK_ACCESS_REFER
-        | (_LANDLOCK_ACCESS_RESOLVE_UNIX if can_block_host_unix_sockets() else 0)
-    )
+    changes = _LANDLOCK_ACCESS_WRITE_FILE | _LANDLOCK_ACCESS_REFER | _LANDLOCK_ACCESS_REMOVE_AND_MAKE
+    if landlock_version() >= _MIN_LANDLOCK_ABI_FOR_TRUNCATE:
+        changes |= _LANDLOCK_ACCESS_TRUNCATE
+    handled = changes | (_LANDLOCK_ACCESS_RESOLVE_UNIX if can_block_host_unix_sockets() else 0)
     ruleset = _syscall(_SYS_LANDLOCK_CREATE_RULESET, struct.pack("Q", handled), 8, 0)
     for path in writable:
         directory = os.open(path, os.O_PATH)
         _syscall(
-            _SYS_LANDLOCK_ADD_RULE,
-            ruleset,
-            _LANDLOCK_RULE_PATH_BENEATH,
-            struct.pack("=Qi", _LANDLOCK_ACCESS_WRITE_FILE | _LANDLOCK_ACCESS_REFER, directory),
-            0,
+            _SYS_LANDLOCK_ADD_RULE, ruleset, _LANDLOCK_RULE_PATH_BENEATH, struct.pack("=Qi", changes, directory), 0
         )
     _syscall(_SYS_LANDLOCK_RESTRICT_SELF, ruleset, 0)
 
