@@ -11,6 +11,7 @@ from flwr.serverapp import Grid
 
 from swarmp2p import ConfigError, swarm_info
 from swarmp2p.adapters.flower.state import Records, StateSnapshots
+from swarmp2p.adapters.migration.rng import private_randomness
 
 RUN_ID, SERVER_NODE_ID, FIRST_CLIENT_NODE_ID = 1, 1, 2
 
@@ -45,7 +46,8 @@ class LocalClient:
         """Return the ClientApp's reply to a copy of `message`."""
         if self._context is None:
             refuse_own_workflow()
-        reply = self._app(copy.deepcopy(message), self._context)
+        with private_randomness():
+            reply = self._app(copy.deepcopy(message), self._context)
         if reply.has_error():
             raise RuntimeError(f"The ClientApp replied with an error: {reply.error.reason}")
         return reply

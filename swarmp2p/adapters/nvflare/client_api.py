@@ -1,5 +1,6 @@
 """A client script that runs in a thread, and the Client API through which it receives and sends models."""
 
+import copy
 import json
 import queue
 import runpy
@@ -17,6 +18,7 @@ from nvflare.client.in_process.api import InProcessClientAPI
 from nvflare.fuel.data_event.data_bus import DataBus
 
 from swarmp2p import ConfigError
+from swarmp2p.adapters.migration.rng import seed_from_entropy
 from swarmp2p.adapters.nvflare.recipes import JobPlan, to_numpy
 
 METRICS_LOG_FILE = "metrics.jsonl"
@@ -36,9 +38,11 @@ class SwarmClientAPI(InProcessClientAPI):  # type: ignore[misc]
         super().__init__({**identity, ConfigKey.TASK_NAME: "train", ConfigKey.TASK_EXCHANGE: exchange})
         self.tasks = queue.SimpleQueue[FLModel | None]()
         """The models for the script to train, followed by `None` when the swarm has stopped."""
+        self.discards_next_task = False
+        """Whether to drop the values that the script logs for the next task that it receives."""
         self._on_result, self._log_file = on_result, Path(METRICS_LOG_FILE).absolute()
         self._task: FLModel | None = None
-        self._is_answered = self._has_ended = False
+        self._is_answered = self._has_ended = self._is_discarded = False
 
     def receive(self, timeout: float | None = None) -> FLModel | None:
         if self._task is None and not self._has_ended:
@@ -47,6 +51,7 @@ class SwarmClientAPI(InProcessClientAPI):  # type: ignore[misc]
             except queue.Empty:
                 return None
             self._has_ended, self._is_answered = self._task is None, False
+            self._is_discarded, self.discards_next_task = self.discards_next_task, False
         return self._task
 
     def is_running(self) -> bool:
@@ -73,6 +78,8 @@ class SwarmClientAPI(InProcessClientAPI):  # type: ignore[misc]
             self._task = None
 
     def log(self, key: str, value: Any, data_type: Any, **kwargs: Any) -> None:
+        if self._is_discarded:
+            return
         entry = {"key": key, "value": value, "step": kwargs.get("global_step")}
         line = json.dumps(entry, default=lambda item: item.tolist() if hasattr(item, "tolist") else str(item))
         with self._log_file.open("a", encoding="utf-8") as file:
@@ -86,11 +93,12 @@ class ClientScript:
     """The recipe's client script. It starts at once, in a thread, as it does in NVIDIA FLARE's own client process."""
 
     def __init__(self, plan: JobPlan, site_name: str) -> None:
-        self._plan = plan
+        self._plan, self._has_trained = plan, False
         self._results = queue.SimpleQueue[FLModel | BaseException | None]()
         """The script's results, followed by its exception or by `None` when it has ended."""
         self._api = SwarmClientAPI(plan, site_name, self._results.put)
         DataBus().put_data(CLIENT_API_KEY, self._api)
+        seed_from_entropy()
         threading.Thread(target=self._run, name="nvflare-client", daemon=True).start()
 
     def _run(self) -> None:
@@ -107,7 +115,16 @@ class ClientScript:
             self._results.put(None)
 
     def train(self, task: FLModel) -> FLModel:
-        """Give the script a model, and wait for its result. An exception of the script is raised here."""
+        """Give the script a model, and wait for its result. An exception of the script is raised here.
+
+        Scripts set themselves up in round 0, for example for differential privacy. A script that starts later therefore
+        first trains a copy of the model as round 0, and that result is discarded.
+        """
+        if not self._has_trained and task.current_round != 0:
+            replayed = copy.deepcopy(task)
+            replayed.current_round, self._api.discards_next_task = 0, True
+            self.train(replayed)
+        self._has_trained = True
         round_ = task.current_round
         result = self._exchange(task)
         if result is None:
