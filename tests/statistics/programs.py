@@ -1,5 +1,7 @@
 """A built-in program for the simulated patients, and learners that run it."""
 
+import numpy as np
+
 from swarmp2p.adapters.statistics.analysis import SiteData
 from swarmp2p.adapters.statistics.learner import StatisticsLearner
 from swarmp2p.adapters.statistics.plan_file import AnalysisFiles
@@ -21,12 +23,25 @@ REGRESSION = '[regression]\nfamily = "logistic"\npredictors = ["age", "smoker"]\
 SURVIVAL = '[survival]\ntime = "time"\nevent = "event"\ninterval = 5\nhorizon = 40\npredictors = ["age"]\n'
 
 
-def make_learner(table, index, analysis, min_count=10, dictionary=DICTIONARY):
+def make_learner(table, index, analysis, min_count=10, dictionary=DICTIONARY, record=None, shares=False, colluders=1):
     """Return the learner of the rows whose column `site` is `index`."""
-    site = SiteData(table.loc[table.site == index, COLUMNS], index, min_count, False)
+    site = SiteData(table.loc[table.site == index, COLUMNS], index, min_count, shares, colluders)
     return StatisticsLearner(
-        AnalysisFiles.parse(analysis, dictionary), site, sites=table.site.nunique(), name=f"Zürich {index}"
+        AnalysisFiles.parse(analysis, dictionary),
+        site,
+        sites=table.site.nunique(),
+        name=f"Zürich {index}",
+        record=record,
     )
+
+
+def merge(learners, model):
+    """Return the mean of the learners' updates for `model`."""
+    updates = []
+    for learner in learners:
+        learner.set_weights(model)
+        updates.append(learner.get_weights())
+    return {key: np.rint(np.mean([item[key] for item in updates], axis=0)).astype(model[key].dtype) for key in model}
 
 
 def make_learners(table, analysis, **options):

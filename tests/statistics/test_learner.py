@@ -9,20 +9,12 @@ from statsmodels.discrete.discrete_model import Logit
 from swarmp2p.adapters.statistics import read_statistics
 from swarmp2p.adapters.statistics.plan_file import AnalysisFiles
 from swarmp2p.adapters.statistics.simulation import simulate_sites
+from swarmp2p.adapters.survival.state_record import StateRecord
 from swarmp2p.core.errors import ConfigError, SchemaMismatch, SwarmError
 from tests.statistics.model_sites import simulate_patients
-from tests.statistics.programs import COHORT, DICTIONARY, REGRESSION, SURVIVAL, make_learner, make_learners
+from tests.statistics.programs import COHORT, DICTIONARY, REGRESSION, SURVIVAL, make_learner, make_learners, merge
 
 PATIENTS = simulate_patients()
-
-
-def merge(learners, model):
-    """Return the mean of the learners' updates for `model`."""
-    updates = []
-    for learner in learners:
-        learner.set_weights(model)
-        updates.append(learner.get_weights())
-    return {key: np.rint(np.mean([item[key] for item in updates], axis=0)).astype(model[key].dtype) for key in model}
 
 
 def finish(learners, model):
@@ -83,16 +75,18 @@ def test_an_unfinished_analysis_is_reported_as_such():
     assert "max_rounds" in read_statistics(start()[1]).errors["regression"]
 
 
-def test_sites_that_restart_in_every_round_get_the_same_result():
+def test_sites_that_restart_in_every_round_get_the_same_result(tmp_path):
     _, model = start(rounds=0)
     for _ in range(10):
-        model = merge(make_learners(PATIENTS, COHORT + REGRESSION).values(), model)
+        records = enumerate(StateRecord(tmp_path / name) for name in "abc")
+        model = merge([make_learner(PATIENTS, index, COHORT + REGRESSION, record=own) for index, own in records], model)
     assert_equals_pooled(read_statistics(model), PATIENTS)
 
 
 @pytest.mark.parametrize("present", [(0, 1), (0, 1, 1), (0, 1, 2, 2)])
 def test_a_round_without_each_site_exactly_once_is_repeated(present, caplog):
     learners, model = start()
+    learners[2].set_weights(model)
     model = merge([learners[index] for index in present], model)
     with pytest.raises(SwarmError, match="no result"):
         read_statistics(model)
@@ -106,13 +100,14 @@ def test_changed_data_restart_all_analyses(caplog):
     learners, model = start(linear, rounds=4)
     assert read_statistics(model).errors.keys() == {"cohort"}
     fewer = PATIENTS.drop(index=[1, 4, 7])
-    learners[1] = make_learner(fewer, 1, linear)
+    learners[1] = make_learner(fewer, 1, linear, record=learners[1]._record)
     results = finish(learners, model)
     assert results.cohort.overall.rows == results.regression.size.rows == len(fewer)
     assert results.regression.coefficients[0].estimate.value == pytest.approx(fewer.age[~fewer.smoker].mean())
     assert "start over" in caplog.text
 
 
+@pytest.mark.enforces("cannot override this site's disclosure settings")
 def test_the_proposer_cannot_lower_a_sites_minimum():
     with pytest.raises(ConfigError, match="200 rows, and does not contribute with fewer than 201"):
         make_learner(PATIENTS, 0, "min_count = 3\n" + COHORT, min_count=201)

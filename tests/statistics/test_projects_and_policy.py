@@ -9,7 +9,7 @@ import pytest
 from click.testing import CliRunner
 
 from interop.support.cli_runner import edit
-from swarmp2p.adapters.sandbox.dry_run import TrainingScriptRunner
+from swarmp2p.adapters.sandbox.dry_run import TrainingScriptRunner, dry_run_script_on_one_batch
 from swarmp2p.adapters.statistics import read_statistics
 from swarmp2p.apps.dashboard.member_names import names_file, with_names
 from swarmp2p.apps.studies.commands import create_study
@@ -30,10 +30,10 @@ from swarmp2p.common.statistics_program import BUILTIN_SCRIPT
 from swarmp2p.control.terms.founder_agreement import agree, manifest_with_founder_signatures
 from swarmp2p.control.terms.manifest_file import render
 from swarmp2p.control.terms.program_bundle import TrainingScriptBundle
-from swarmp2p.core.errors import ConfigError
+from swarmp2p.core.errors import ConfigError, SwarmError
 from swarmp2p.testing.local_swarm import local_draft
 from tests.statistics.model_sites import simulate_patients
-from tests.statistics.programs import COLUMNS, DICTIONARY, REGRESSION
+from tests.statistics.programs import COLUMNS, DICTIONARY, REGRESSION, SURVIVAL
 
 KEYS = {name: Key.from_seed(f"site {name}") for name in ("north", "south", "west", "east")}
 PATIENTS = simulate_patients(rows=300)
@@ -150,6 +150,25 @@ def test_a_study_needs_all_sites_and_masks_their_sums(store):
 def test_a_site_refuses_to_review_an_unsafe_study(store, additions, message):
     with pytest.raises(ConfigError, match=message):
         review(store, additions)
+
+
+@pytest.mark.enforces("cannot override this site's disclosure settings")
+@pytest.mark.parametrize(
+    ("key", "options"),
+    [
+        ("allowTwoSites", {"sites": ["south"]}),
+        ("allowUnstratifiedCox", {"additions": {"program/analysis.toml": SURVIVAL + "stratified = false"}}),
+    ],
+)
+def test_a_site_neither_reviews_nor_runs_what_its_settings_rule_out(store, key, options):
+    (store.site.path / "data" / "own.toml").write_text(f"{key} = false")
+    assert key in review(store, {"program/analysis.toml": SURVIVAL}, name="allowed")
+    with pytest.raises(ConfigError, match=f"refuses.*{key} = false"):
+        review(store, **options)
+    plan, program = draft(store, name="running", **options)
+    runner = TrainingScriptRunner(ProjectDir(store.site.path), store.site.path / "me", False)
+    with pytest.raises(SwarmError, match=f"{key} = false"):
+        dry_run_script_on_one_batch(runner, program, planned_terms(plan, len(plan.sites)), None)
 
 
 def test_the_review_says_what_is_computed_and_disclosed(store):

@@ -37,6 +37,8 @@ class SiteData:
     """The number of usable rows below which the site refuses to contribute."""
     shares_by_site: bool
     """Whether the site agrees to a description of its own rows, beside that of all sites' rows."""
+    colluders: int = 1
+    """The number of colluding sites that the swarm tolerates."""
 
 
 class Analysis(ABC, Generic[ResultT]):
@@ -63,6 +65,13 @@ class Analysis(ABC, Generic[ResultT]):
         """
         return {}
 
+    def initial_state(self) -> NamedArrays:
+        """Return the state of the first round."""
+        return {name: np.zeros(shape) for name, shape in self.state_shapes().items()}
+
+    def check_totals(self, site: SiteData, state: NamedArrays, totals: NamedArrays) -> None:
+        """Raise `ForgedStateError` if the totals for `state` contradict the site's sums in a way that would expose it."""
+
     @abstractmethod
     def check_site(self, site: SiteData) -> None:
         """Raise `ConfigError` if the site's rows are invalid for this analysis, or too few to contribute."""
@@ -84,7 +93,7 @@ def run_in_process(analysis: Analysis[ResultT], sites: Sequence[SiteData]) -> Re
     """
     for site in sites:
         analysis.check_site(site)
-    state: NamedArrays = {name: np.zeros(shape) for name, shape in analysis.state_shapes().items()}
+    state = analysis.initial_state()
     while True:
         sums = [analysis.local_sums(site, state) for site in sites]
         totals = {

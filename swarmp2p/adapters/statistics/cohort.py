@@ -40,8 +40,9 @@ from swarmp2p.adapters.survival.fixed_point_sums import (
     FloatArray,
 )
 from swarmp2p.adapters.survival.learner import AnalysisProgress, NamedArrays, TensorShapesAndFormats
+from swarmp2p.adapters.survival.state_record import ForgedStateError
 from swarmp2p.core.errors import ConfigError, SwarmError
-from swarmp2p.ml.tabular.data_dictionary import ColumnDefinition
+from swarmp2p.ml.tabular.data_dictionary import SHARE_SITE_STATISTICS_SETTING_KEY, ColumnDefinition
 
 MAX_OUTCOME_GROUPS = 10
 """The number of categories above which the table is not split by outcome."""
@@ -52,6 +53,8 @@ single declining site to everybody, and would reveal two declining sites to each
 MIN_VALUES_FOR_QUARTILES = 5
 """The fewest values for which no quartile is the first or the last in order."""
 _MOMENTS_STEP, _LAST_STEP = quantiles.ZOOM_ROUNDS, quantiles.ZOOM_ROUNDS + 1
+_DECLINES, _AGREES = 1, 2
+"""A site's entry of `site_rows` in the round before the last. A site on an earlier release leaves 0 there."""
 _VALUE_HASH_BITS = 6
 _ZOOM_FORMAT = FixedPointFormat(3, 0)
 
@@ -168,11 +171,33 @@ class CohortAnalysis(Analysis[CohortResult]):
                     # Deviations from the median keep the variance accurate for values that are far from zero.
                     deviations = own - quantiles.from_key(keys[index, group, quantiles.MEDIAN])
                     sums["moments"][index, group] = deviations.sum(), np.square(deviations).sum()
-        if step == _LAST_STEP and site.shares_by_site:
-            self._add_signs(site, state, sums)
-            if not 0 < self.plan.sites - round(state["agreeing"][0]) < MIN_SITES_IN_REMAINDER:
-                self._add_own_figures(site, state, sums)
+        if step == _MOMENTS_STEP:
+            sums["site_rows"][site.index] = _AGREES if site.shares_by_site else _DECLINES
+        declining = self.plan.sites - round(state["agreeing"][0])
+        # Colluders can pose as declining sites, and at least two honest ones must remain.
+        is_remainder_hidden = not declining or declining >= max(MIN_SITES_IN_REMAINDER, site.colluders + 2)
+        if step == _LAST_STEP and site.shares_by_site and is_remainder_hidden:
+            self._add_signs(site, state, sums)  # A sign's ratio reveals the site's mean.
+            self._add_own_figures(site, state, sums)
         return sums
+
+    def check_totals(self, site: SiteData, state: NamedArrays, totals: NamedArrays) -> None:
+        """Refuse a miscount of the agreeing sites.
+
+        Under secure aggregation, any site can alter another's entry, so each site checks its own. Its refusal protects
+        it, because the round with the agreeing sites' figures cannot be unmasked without it.
+        """
+        if round(state["step"][0]) != _MOMENTS_STEP:
+            return
+        choices = totals["site_rows"]
+        is_count_possible = (choices == _AGREES).sum() <= totals["agreeing"][0] <= (choices != _DECLINES).sum()
+        if not is_count_possible or choices[site.index] != (_AGREES if site.shares_by_site else _DECLINES):
+            raise ForgedStateError(
+                f"The totals misstate which sites have set `{SHARE_SITE_STATISTICS_SETTING_KEY}`, so this site sends no "
+                f"more sums.",
+                "If you have just changed that setting, repeat the analysis in a new swarm or study. Otherwise, another "
+                "site has sent false sums. Tell your partners.",
+            )
 
     def advance(self, state: NamedArrays, totals: NamedArrays) -> AnalysisProgress[CohortResult]:
         step = round(state["step"][0])

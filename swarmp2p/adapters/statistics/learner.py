@@ -14,6 +14,7 @@ from swarmp2p.adapters.statistics.model_format import FINGERPRINT_BITS, MergedRo
 from swarmp2p.adapters.statistics.plan_file import AnalysisFiles
 from swarmp2p.adapters.statistics.results import StatisticsResults
 from swarmp2p.adapters.survival.learner import WeightsOrPath, load_weights
+from swarmp2p.adapters.survival.state_record import StateRecord, open_project_record
 from swarmp2p.common.statistics_program import MIN_SITES_FOR_SECURE_AGGREGATION
 from swarmp2p.core.errors import ConfigError, SwarmError
 from swarmp2p.ml.tabular.data_dictionary import MIN_COUNT_SETTING_KEY
@@ -24,8 +25,8 @@ _log = logging.getLogger(__name__)
 class StatisticsLearner:
     """A learner that submits one site's sums for all analyses of a plan, until each has a result or has failed.
 
-    The merged model holds the complete state, so a restarted site resumes. A round without all sites is repeated, and
-    all analyses start over if a site's data change.
+    The site computes sums only for states that it has derived from the totals itself. A round without all sites is
+    repeated. All analyses start over if a site's data change, or if the swarm's initial model has unfinished ones.
 
     Args:
         files: The program's `analysis.toml` and `data.toml`.
@@ -34,6 +35,7 @@ class StatisticsLearner:
         name: This site's name in the results.
         secret: Bytes that only this site knows and that stay the same after a restart. Without them, anyone who has the
             site's exact table can confirm that the site used it.
+        record: The states that this site has derived. Defaults to the project's record, or to a new one in memory.
 
     Raises:
         ConfigError: If the plan is invalid, or the site's rows are invalid or too few to contribute.
@@ -42,7 +44,16 @@ class StatisticsLearner:
     weight = 1
     """The aggregation weight, which is the same for all sites because the sums already include their sizes."""
 
-    def __init__(self, files: AnalysisFiles, site: SiteData, *, sites: int, name: str, secret: bytes = b"") -> None:
+    def __init__(
+        self,
+        files: AnalysisFiles,
+        site: SiteData,
+        *,
+        sites: int,
+        name: str,
+        secret: bytes = b"",
+        record: StateRecord | None = None,
+    ) -> None:
         self._format = StatisticsModelFormat(files, sites)
         if not 0 <= site.index < sites:
             raise ConfigError(f"Invalid site index: {site.index}.", f"Number the sites from 0 to {sites - 1}.")
@@ -57,6 +68,7 @@ class StatisticsLearner:
         for analysis in self._format.analyses.values():
             analysis.check_site(site)
         self._facts = SiteFacts(name, site.min_count, _fingerprint(site, secret))
+        self._record = record
         self._weights: Mapping[str, Any] = self._format.blank_model()
         self._round, self._is_update_due, self._last_warning = self._format.decode_model(self._weights), False, ""
 
@@ -97,9 +109,10 @@ class StatisticsLearner:
 
         Raises:
             SchemaMismatch: If the model belongs to another plan.
+            ForgedStateError: If the model contradicts what this site has sent or derived.
         """
         is_own_update = np.array_equal(weights.get("sites.facts", ()), self._weights["sites.facts"])  # As in a trial.
-        self._round = self._format.decode_model(weights)
+        self._round = self._decode_and_check(weights)
         self._weights, self._is_update_due = {name: np.array(weights[name]) for name in weights}, not self.finished
         warning = "" if self._round.problem is None or is_own_update else str(self._round.problem)
         if self.finished and not self.is_included:
@@ -107,6 +120,24 @@ class StatisticsLearner:
         if warning and warning != self._last_warning:
             _log.warning("%s", warning)
         self._last_warning = warning
+
+    def _decode_and_check(self, weights: Mapping[str, Any]) -> MergedRound:
+        merged = self._format.decode_model(weights)
+        self._record = record = self._record or open_project_record(self._format.plan.sites) or StateRecord()
+        if merged.finished and record.is_empty:  # Stored results need no record, because no more sums are sent.
+            return merged
+        if record.is_initial_model(weights):  # Whoever created the swarm has chosen its state and its totals.
+            merged = self._format.decode_model(self._format.blank_model())
+        for section, analysis in self._format.analyses.items():
+            if (state := merged.progress[section].merged_state) is not None:
+                record.require_derived(section, state, analysis.initial_state())
+                if merged.sites:
+                    analysis.check_totals(self.site, state, self._format.read_totals(weights, section))
+        for section, progress in merged.progress.items():
+            # Recording the state of a repeated round would let it drift by the tolerance each time.
+            if progress.state is not None and progress.state is not progress.merged_state:
+                record.add(section, progress.state)
+        return merged
 
     def results(self) -> StatisticsResults:
         """Return the exact results according to the last merged model, as `read_statistics` does."""

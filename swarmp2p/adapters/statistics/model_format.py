@@ -13,7 +13,7 @@ All numbers are fixed-point digits, so that their totals can be recovered exactl
 
 import json
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from math import prod
 from typing import Any, Self
 
@@ -193,8 +193,9 @@ class StatisticsModelFormat:
                 )
             require_valid_sum_checksum((weights[key] for key in self._layout), weights["check"], sites)
         except UnrecoverableSumsError as problem:
+            states = {name: self._state(weights, name, 1) for name in self.analyses}
             repeated: dict[str, AnalysisProgress[Any]] = {
-                name: AnalysisProgress(problem, self._state(weights, name, 1)) for name in self.analyses
+                name: AnalysisProgress(problem, state, state) for name, state in states.items()
             }
             return MergedRound(repeated, float(self._total(weights, "fingerprint", 1)), problem=problem)
         fingerprint = 1 + facts[:, 2].sum()
@@ -208,23 +209,27 @@ class StatisticsModelFormat:
             tuple(SiteFacts(name, int(row[1]), int(row[2])) for name, row in zip(names, facts, strict=True)),
         )
 
+    def read_totals(self, weights: Mapping[str, Any], section: str) -> NamedArrays:
+        """Return one analysis's totals from a model to which all sites have contributed."""
+        return {name: self._total(weights, f"{section}.sums.{name}") for name in self.analyses[section].sum_layout()}
+
     def _start(self, reason: SwarmError, *, is_problem: bool = False) -> MergedRound:
         progress: dict[str, AnalysisProgress[Any]] = {
-            section: AnalysisProgress(reason, {key: np.zeros(shape) for key, shape in item.state_shapes().items()})
-            for section, item in self.analyses.items()
+            section: AnalysisProgress(reason, item.initial_state()) for section, item in self.analyses.items()
         }
         return MergedRound(progress, problem=reason if is_problem else None)
 
     def _advance(self, weights: Mapping[str, Any], section: str) -> AnalysisProgress[Any]:
-        analysis = self.analyses[section]
-        totals = {name: self._total(weights, f"{section}.sums.{name}") for name in analysis.sum_layout()}
+        state = self._state(weights, section, self.plan.sites)
         try:
-            progress = analysis.advance(self._state(weights, section, self.plan.sites), totals)
+            progress = self.analyses[section].advance(state, self.read_totals(weights, section))
         except SwarmError as error:
-            return AnalysisProgress(error)
+            progress = AnalysisProgress(error)
         if not all(map(WIDE_RANGE_FIXED_POINT_FORMAT.can_represent, (progress.state or {}).values())):
-            return AnalysisProgress(SwarmError("The estimates have diverged.", "Use fewer predictors, or set `ridge`."))
-        return progress
+            progress = AnalysisProgress(
+                SwarmError("The estimates have diverged.", "Use fewer predictors, or set `ridge`.")
+            )
+        return replace(progress, merged_state=state)
 
     def _total(self, weights: Mapping[str, Any], key: str, sites: int = 0) -> FloatArray:
         return self._layout[key][1].decode_sum(weights[key], sites or self.plan.sites)

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 from swarmp2p.adapters.sandbox.script_api import get_script_context, take_part
 from swarmp2p.adapters.sandbox.script_data import find_project_table, table
 from swarmp2p.adapters.statistics.plan_file import AnalysisFiles
-from swarmp2p.adapters.statistics.swarm_settings import require_suitable_swarm_settings
+from swarmp2p.adapters.statistics.swarm_settings import require_allowed_by_site, require_suitable_swarm_settings
 from swarmp2p.common.extras import require_package_extra_installed
 from swarmp2p.common.project_dir import RESULTS_DIR, TRAINING_SCRIPT_DIR
 from swarmp2p.common.statistics_program import SITE_WARNINGS_FILE
@@ -75,7 +75,8 @@ def run_statistics() -> None:
         identity = context.peer_settings.get("site") or {"index": 0, "name": "", "secret": ""}
         index, name, secret = identity["index"], identity["name"], bytes.fromhex(identity["secret"])
         sites = len(context.terms.founders)
-    site = SiteData(rows, index, own.min_count, own.shares_site_statistics)
+        require_allowed_by_site(files.settings, sites, own)
+    site = SiteData(rows, index, own.min_count, own.shares_site_statistics, context.terms.f)
     learner = StatisticsLearner(files, site, sites=sites, name=name, secret=secret)
     take_part(learner)
     if learner.finished:

@@ -18,7 +18,17 @@ from swarmp2p.adapters.statistics.regression_fit import Fit, Standardization, fi
 from swarmp2p.adapters.statistics.regression_result import Coefficient, GroupSize, ModelWarning, Term
 from swarmp2p.adapters.statistics.regression_result import RegressionResult as RegressionResult
 from swarmp2p.adapters.statistics.regression_validation import RegressionValidation
-from swarmp2p.adapters.survival.fixed_point_sums import WIDE_RANGE_FIXED_POINT_FORMAT, FixedPointFormat, FloatArray
+from swarmp2p.adapters.survival.concentration import (
+    WITHHELD_SUMS_HINT,
+    regression_singles_out_rows,
+    warn_of_withheld_sums,
+)
+from swarmp2p.adapters.survival.fixed_point_sums import (
+    WIDE_RANGE_FIXED_POINT_FORMAT,
+    FixedPointFormat,
+    FloatArray,
+    withheld_sums,
+)
 from swarmp2p.adapters.survival.learner import AnalysisProgress, NamedArrays, TensorShapesAndFormats
 from swarmp2p.adapters.survival.newton import MAX_FIT_ROUNDS
 from swarmp2p.adapters.survival.newton_step import (
@@ -85,7 +95,7 @@ class RegressionAnalysis(Analysis[RegressionResult]):
 
         `counts` holds the complete rows, the excluded rows, and the sites without events. `moments` holds the sums of the
         columns and of their squares, with the outcome last. For each fit, `objective` holds the log-likelihood, the sum
-        of the squared centered linear predictors, and the number of sites whose sums were too large to encode.
+        of the squared centered linear predictors, and the number of sites that have withheld their sums.
         `derivatives` holds the gradient and the upper triangle of the information matrix.
         """
         columns = len(self._terms)
@@ -160,26 +170,40 @@ class RegressionAnalysis(Analysis[RegressionResult]):
         return Standardization(center[:-1], scale[:-1], *map(float, outcome[self._family]))
 
     def local_sums(self, site: SiteData, state: NamedArrays) -> NamedArrays:
-        """Return one site's sums for `state`."""
+        """Return one site's sums for `state`.
+
+        A fit's sums are withheld if they are too large to encode or would single out rows. It then shortens its step.
+        """
         rows = self._read_rows(site)
         if not round(float(state["round"])):
             return rows.constant_sums
         standardization, fits = self._standardize(state["means"]), [*map(Fit.from_vector, state["fits"])]
         y, layout = (rows.y - standardization.outcome_center) / standardization.outcome_scale, self.sum_layout()
-        objective, derivatives = np.zeros(layout["objective"][0]), np.zeros(layout["derivatives"][0])
-        triangle = np.triu_indices(len(self._terms))
+        objective, derivatives = np.ma.zeros(layout["objective"][0]), np.ma.zeros(layout["derivatives"][0])
+        triangle, validates = np.triu_indices(len(self._terms)), state["validate"] > 0.5
         for index, fit in enumerate(fits):
-            if index == 1 + site.index or fit.failed:
+            is_held_out = index == 1 + site.index
+            if (index and fit.failed) or (is_held_out and not validates):
                 continue
-            likelihood, squares = sum_likelihood(self._family, rows.x, y, standardization, fit.coefficients)
-            totals = np.array([likelihood.log, squares, 0])
-            slopes = np.concatenate([likelihood.gradient, likelihood.information[triangle]])
-            if DERIVATIVE_FORMAT.can_represent(slopes) and WIDE_RANGE_FIXED_POINT_FORMAT.can_represent(totals):
-                objective[index], derivatives[index] = totals, slopes
+            if is_held_out:
+                predictor, is_encodable = standardization.predict(rows.x, fit.coefficients), True
             else:
-                objective[index, 2] = 1
-        sums = {**rows.constant_sums, "objective": objective, "derivatives": derivatives}
-        if state["validate"] > 0.5 and not objective[:, 2].any():
+                likelihood, predictor = sum_likelihood(self._family, rows.x, y, standardization, fit.coefficients)
+                objective[index, :2] = likelihood.log, np.square(predictor - fit.coefficients[0]).sum()
+                derivatives[index] = np.concatenate([likelihood.gradient, likelihood.information[triangle]])
+                is_encodable = DERIVATIVE_FORMAT.can_represent(derivatives[index])
+                is_encodable &= WIDE_RANGE_FIXED_POINT_FORMAT.can_represent(objective[index])
+            if self.plan.sites > 1 and regression_singles_out_rows(self._family, y, predictor, site.min_count):
+                warn_of_withheld_sums(site.min_count)
+            elif is_encodable:
+                continue
+            objective[index] = 0, 0, 1
+            objective[index, 0] = derivatives[index] = np.ma.masked
+        if objective[:, 2].any():
+            sums = {name: withheld_sums(shape) for name, (shape, _) in self._validation.sum_layout().items()}
+            return {**rows.constant_sums, **sums, "objective": objective, "derivatives": derivatives}
+        sums = {**rows.constant_sums, "objective": objective.data, "derivatives": derivatives.data}
+        if validates:
             spread, mean = float(state["spread"]), float(state["means"][0, -1])
             sums |= self._validation.local_sums(site, rows.complete, rows.x, y, standardization, fits, spread, mean)
         return sums
@@ -283,7 +307,8 @@ class RegressionAnalysis(Analysis[RegressionResult]):
         involved = np.flatnonzero(direction >= direction.max() / 4)
         columns = [*dict.fromkeys(self._design.terms[index].column for index in involved)]
         if not is_collinear:
-            return design.separation_error(columns, "regression")
+            error = design.separation_error(columns, "regression")
+            return ConfigError(error.args[0] + f" {WITHHELD_SUMS_HINT}" * (rounds >= MAX_FIT_ROUNDS), error.hint)
         return ConfigError(
             f"The predictors {', '.join(map(repr, columns))} are almost collinear, so they cannot be estimated.",
             "Remove one of them, or set `ridge = 1` in [regression].",

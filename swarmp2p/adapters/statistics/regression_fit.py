@@ -45,8 +45,8 @@ class Standardization(NamedTuple):
 
 def sum_likelihood(
     family: str, x: FloatArray, y: FloatArray, standardization: Standardization, coefficients: FloatArray
-) -> tuple[LogLikelihoodWithDerivatives, float]:
-    """Return one site's log-likelihood, up to a constant, and the sum of its centered linear predictors' squares.
+) -> tuple[LogLikelihoodWithDerivatives, FloatArray]:
+    """Return one site's log-likelihood, up to a constant, and each row's linear predictor.
 
     Args:
         family: "logistic", "linear" or "poisson".
@@ -55,7 +55,8 @@ def sum_likelihood(
         standardization: The centers and scales for `x`.
         coefficients: The coefficients of the standardized columns.
     """
-    log, squares, gradient, information = 0.0, 0.0, np.zeros(x.shape[1]), np.zeros((x.shape[1],) * 2)
+    predictors = np.empty(len(x))
+    log, gradient, information = 0.0, np.zeros(x.shape[1]), np.zeros((x.shape[1],) * 2)
     with np.errstate(over="ignore", invalid="ignore"):
         for rows, z in standardization.blocks(x):
             predictor, outcome = z @ coefficients, y[rows]
@@ -70,11 +71,11 @@ def sum_likelihood(
                 residual, weight = outcome - predictor, np.ones(len(z))
                 terms = -(residual**2) / 2
             log += float(terms.sum())
-            squares += float(((predictor - coefficients[0]) ** 2).sum())
+            predictors[rows] = predictor
             gradient += residual @ z
             z *= np.sqrt(weight)[:, None]
             information += z.T @ z
-    return LogLikelihoodWithDerivatives(log, gradient, information), squares
+    return LogLikelihoodWithDerivatives(log, gradient, information), predictors
 
 
 def find_varying_columns(information: FloatArray, leading: int, events: float) -> BoolArray:
@@ -126,7 +127,7 @@ class Fit:
         """Take a Newton step, or shorten the last step if it overshot.
 
         Args:
-            likelihood: The penalized likelihood at `coefficients`, or None if it was too large to encode.
+            likelihood: The penalized likelihood at `coefficients`, or None if a site has withheld its sums.
             events: The order of magnitude of the information that the data hold.
             can_overshoot: Whether `coefficients` are the end of a step that may have lowered the likelihood.
 

@@ -17,7 +17,7 @@ from swarmp2p.adapters.statistics.survival_result import CoxResult
 from swarmp2p.adapters.statistics.survival_result import SurvivalResult as SurvivalResult
 from swarmp2p.adapters.survival.concordance import CONCORDANCE_SUMS_SHAPE, concordance_index, concordance_sums
 from swarmp2p.adapters.survival.cox_model import CoxModel
-from swarmp2p.adapters.survival.fixed_point_sums import WIDE_RANGE_FIXED_POINT_FORMAT, FloatArray
+from swarmp2p.adapters.survival.fixed_point_sums import WIDE_RANGE_FIXED_POINT_FORMAT, FloatArray, withheld_sums
 from swarmp2p.adapters.survival.follow_up_data import (
     TIME_GRID_TOLERANCE,
     SiteTimeToEventData,
@@ -106,7 +106,7 @@ class SurvivalAnalysis(Analysis[SurvivalResult]):
 
     def check_site(self, site: SiteData) -> None:
         """Raise `ConfigError` if the site's values are invalid, or its complete rows are too few to contribute."""
-        self.local_sums(site, {name: np.zeros(shape) for name, shape in self.state_shapes().items()})
+        self.local_sums(site, self.initial_state())
 
     def local_sums(self, site: SiteData, state: NamedArrays) -> NamedArrays:
         """Return one site's sums for `state`."""
@@ -150,8 +150,11 @@ class SurvivalAnalysis(Analysis[SurvivalResult]):
         cox = {"counts": on_grid.counts, "moments": design.sum_moments(x, [term.column for term in self._design.terms])}
         sums = {**self._design.count_categories(site.table, complete, exact.event.astype(np.float64))}
         x = np.where(state["used"] > 0.5, x, cox_state["centre"])  # A constant column gets no coefficient.
-        cox |= self._cox.step_sums(exact if self._settings.stratified else on_grid, x, cox_state)
-        if state["converged"] > 0.5:
+        min_count = site.min_count if self.plan.sites > 1 else 1
+        cox |= self._cox.step_sums(exact if self._settings.stratified else on_grid, x, cox_state, min_count)
+        if "overflows" in cox:
+            sums["concordance"] = withheld_sums(CONCORDANCE_SUMS_SHAPE)
+        elif state["converged"] > 0.5:
             log_risk = (x - cox_state["centre"]) / cox_state["scale"] @ cox_state["coefficients"]
             sums["concordance"] = concordance_sums(exact, log_risk.round(10))  # Rounding keeps identical rows tied.
         return {**sums, **_add_prefix(cox)}

@@ -1,11 +1,34 @@
-"""The swarm settings under which a site contributes to built-in analyses."""
+"""The swarm settings and the site settings under which a site contributes to built-in analyses."""
 
+from swarmp2p.adapters.statistics.settings import AnalysisSettings
 from swarmp2p.common.project_dir import DRAFT_MANIFEST_FILE
 from swarmp2p.common.statistics_program import MIN_SITES_FOR_SECURE_AGGREGATION, statistics_merge_rule
 from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.ml.merge.apply_rules import parse_model_adoption_rule
 from swarmp2p.ml.merge.registry import rule_from_draft
+from swarmp2p.ml.tabular.data_dictionary import (
+    ALLOW_TWO_SITES_SETTING_KEY,
+    ALLOW_UNSTRATIFIED_COX_SETTING_KEY,
+    SiteSettings,
+)
+
+
+def require_allowed_by_site(settings: AnalysisSettings, sites: int, own: SiteSettings) -> None:
+    """Raise `ConfigError` if a site's `own.toml` rules out these analyses among `sites` sites."""
+    if sites == 2 and not own.allows_two_sites:
+        raise ConfigError(
+            f"This site refuses analyses of only two sites (`{ALLOW_TWO_SITES_SETTING_KEY} = false` in own.toml), because "
+            f"each would learn the other's exact sums.",
+            "The proposer must add a third site.",
+        )
+    survival = settings.survival
+    if survival and survival.predictors and not survival.stratified and not own.allows_unstratified_cox:
+        raise ConfigError(
+            f"This site refuses Cox models that are not stratified (`{ALLOW_UNSTRATIFIED_COX_SETTING_KEY} = false` in "
+            f"own.toml), because their sums reveal individual rows.",
+            "The proposer must remove `stratified = false` from analysis.toml.",
+        )
 
 
 def require_suitable_swarm_settings(terms: Manifest) -> None:

@@ -24,6 +24,7 @@ from swarmp2p.adapters.survival.learner import (
 from swarmp2p.adapters.survival.newton import PooledCoxAnalysis, StratifiedCoxAnalysis
 from swarmp2p.adapters.survival.partial_likelihood import cumulative_hazard
 from swarmp2p.core.errors import ConfigError, SchemaMismatch
+from swarmp2p.ml.metrics import MIN_CLASS_SIZE_TO_DISCLOSE
 
 TIED_EVENT_TIME_METHODS = ("efron", "breslow")
 
@@ -32,8 +33,17 @@ class _CoxLearner(SummaryStatisticsLearner[CoxModel]):
     """The base class of the pooled and the stratified Cox learner."""
 
     def __init__(
-        self, x: Any, cases: SiteTimeToEventData, grid: FloatArray | None, sites: int, ties: str, penalty: float
+        self,
+        x: Any,
+        cases: SiteTimeToEventData,
+        grid: FloatArray | None,
+        sites: int,
+        ties: str,
+        penalty: float,
+        min_count: int,
     ) -> None:
+        if not (isinstance(min_count, int | np.integer) and min_count >= 1):
+            raise ConfigError(f"Invalid value for `min_count`: {min_count!r:.60}.", "Pass a positive integer.")
         if ties not in TIED_EVENT_TIME_METHODS:
             raise ConfigError(f"Invalid value for `ties`: {ties!r:.60}.", 'Pass "efron" or "breslow".')
         if not (isinstance(penalty, int | float | np.number) and 0 <= penalty < math.inf):
@@ -61,11 +71,12 @@ class _CoxLearner(SummaryStatisticsLearner[CoxModel]):
         self._survival_cases, self._constant_sums = cases, {"counts": cases.counts, "moments": moments}
         analysis_type, times = (StratifiedCoxAnalysis, ()) if grid is None else (PooledCoxAnalysis, (*grid.tolist(),))
         analysis = analysis_type(SharedAnalysisSettings(analysis_type.NAME, sites, names, times, ties, float(penalty)))
-        self._step_sums = analysis.step_sums
+        self._step_sums, self._min_count = analysis.step_sums, min_count
         super().__init__(analysis, np.column_stack([cases.raw, self._x]), columns=names)
 
     def _compute_sums(self, state: NamedArrays) -> NamedArrays:
-        return {**self._constant_sums, **self._step_sums(self._survival_cases, self._x, state)}
+        min_count = self._min_count if self._analysis.plan.sites > 1 else 1
+        return {**self._constant_sums, **self._step_sums(self._survival_cases, self._x, state, min_count)}
 
 
 class CoxLearner(_CoxLearner):
@@ -85,6 +96,7 @@ class CoxLearner(_CoxLearner):
             censored there.
         ties: The method for events at the same time, `"efron"` or `"breslow"`.
         penalty: The strength of a ridge penalty on the standardized coefficients, like `theta` of R's `ridge`.
+        min_count: The site withholds sums that the coefficients concentrate on fewer cases. Sites may differ in this.
 
     Raises:
         ConfigError: If a value is missing or invalid.
@@ -98,10 +110,19 @@ class CoxLearner(_CoxLearner):
     """
 
     def __init__(
-        self, x: Any, time: Any, event: Any, *, sites: int, times: Any, ties: str = "efron", penalty: float = 0
+        self,
+        x: Any,
+        time: Any,
+        event: Any,
+        *,
+        sites: int,
+        times: Any,
+        ties: str = "efron",
+        penalty: float = 0,
+        min_count: int = MIN_CLASS_SIZE_TO_DISCLOSE,
     ) -> None:
         grid = parse_time_grid(times)
-        super().__init__(x, SiteTimeToEventData(time, event, grid), grid, sites, ties, penalty)
+        super().__init__(x, SiteTimeToEventData(time, event, grid), grid, sites, ties, penalty, min_count)
 
 
 class StratifiedCoxLearner(_CoxLearner):
@@ -118,13 +139,24 @@ class StratifiedCoxLearner(_CoxLearner):
         sites: The number of members that have cases.
         ties: The method for events at the same time, `"efron"` or `"breslow"`.
         penalty: The strength of a ridge penalty on the standardized coefficients.
+        min_count: The site withholds sums that the coefficients concentrate on fewer cases. Sites may differ in this.
 
     Raises:
         ConfigError: If a value is missing or invalid.
     """
 
-    def __init__(self, x: Any, time: Any, event: Any, *, sites: int, ties: str = "efron", penalty: float = 0) -> None:
-        super().__init__(x, SiteTimeToEventData(time, event, None), None, sites, ties, penalty)
+    def __init__(
+        self,
+        x: Any,
+        time: Any,
+        event: Any,
+        *,
+        sites: int,
+        ties: str = "efron",
+        penalty: float = 0,
+        min_count: int = MIN_CLASS_SIZE_TO_DISCLOSE,
+    ) -> None:
+        super().__init__(x, SiteTimeToEventData(time, event, None), None, sites, ties, penalty, min_count)
 
     def result(self) -> CoxModel:
         """Return the fitted Cox model with this site's baseline hazard.

@@ -50,15 +50,19 @@ class FixedPointFormat:
 
     def can_represent(self, values: FloatArray) -> bool:
         """Return whether all values are finite and within the range of this format."""
-        return bool((np.abs(values) < 2.0 ** (BITS_PER_FIXED_POINT_DIGIT * self.integer_digits - 1)).all())
+        return bool(
+            (np.abs(np.ma.filled(values, 0)) < 2.0 ** (BITS_PER_FIXED_POINT_DIGIT * self.integer_digits - 1)).all()
+        )
 
     def encode(self, values: FloatArray) -> IntArray:
         """Encode values as fixed-point digits along a new first axis, most significant digit first, each multiplied by
         a constant factor.
 
-        The values must be within the range of this format.
+        The values must be within the range of this format. Masked values get random digits (see `withheld_sums`).
         """
-        remainder = np.array(values, np.float64) / 2.0 ** (BITS_PER_FIXED_POINT_DIGIT * (self.integer_digits - 1))
+        remainder = np.array(np.ma.filled(values, 0), np.float64) / 2.0 ** (
+            BITS_PER_FIXED_POINT_DIGIT * (self.integer_digits - 1)
+        )
         digits = np.empty((len(self), *remainder.shape), np.int32)
         for index in range(len(self)):
             digit = np.rint(remainder)
@@ -66,6 +70,9 @@ class FixedPointFormat:
                 digit * FIXED_POINT_DIGIT_WIRE_SCALE,
                 (remainder - digit) * 2.0**BITS_PER_FIXED_POINT_DIGIT,
             )
+        if np.ma.is_masked(values):
+            noise = np.random.default_rng().integers(-MAX_FIXED_POINT_DIGIT, MAX_FIXED_POINT_DIGIT, digits.shape)
+            np.copyto(digits, noise * FIXED_POINT_DIGIT_WIRE_SCALE, where=np.ma.getmaskarray(values))
         return digits
 
     def decode_sum(self, merged: IntArray, sites: int) -> FloatArray:
@@ -84,6 +91,11 @@ COUNT_FIXED_POINT_FORMAT = FixedPointFormat(4, 0)
 WIDE_RANGE_FIXED_POINT_FORMAT = FixedPointFormat(15, 15)
 """A format that ranges from 1e-45 to 1e44, for small sets of numbers whose magnitude is unknown."""
 CHECKSUM_FIXED_POINT_FORMAT = FixedPointFormat(6, 0)
+
+
+def withheld_sums(shape: tuple[int, ...]) -> FloatArray:
+    """Return sums that are encoded as noise. With zeros, the totals would be the exact sums of the remaining sites."""
+    return np.ma.masked_array(np.zeros(shape), mask=True)
 
 
 def _recover_fixed_point_sums_from_mean(mean: IntArray, sites: int) -> FloatArray:

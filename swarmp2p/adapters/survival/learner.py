@@ -35,6 +35,7 @@ from swarmp2p.adapters.survival.fixed_point_sums import (
     site_counting_sketch_nonzero_mask,
 )
 from swarmp2p.adapters.survival.follow_up_data import SurvivalAnalysisSampleSizes
+from swarmp2p.adapters.survival.state_record import ForgedStateError, StateRecord, open_project_record
 from swarmp2p.adapters.tensor_selection import require_matching_shapes
 from swarmp2p.core.errors import ConfigError, SchemaMismatch, SwarmError
 from swarmp2p.core.untrusted_json import parse_untrusted_json
@@ -142,6 +143,8 @@ class AnalysisProgress(Generic[ResultT]):
     """The result, or the error that explains why there is none."""
     state: NamedArrays | None = None
     """The state for which the next sums must be computed, or `None` if the analysis has ended."""
+    merged_state: NamedArrays | None = None
+    """The state in the merged model on which this progress relies, and which a site must therefore check."""
 
     def result(self) -> ResultT:
         """Return the survival analysis's result, or raise the error that explains why there is none."""
@@ -238,10 +241,8 @@ class FederatedStatisticalAnalysis(ABC, Generic[ResultT]):
                 [*state_tensors.values(), *(weights[name] for name in ("marks", *self.layout))], weights["check"], sites
             )
         except UnrecoverableSumsError as problem:
-            return AnalysisProgress(
-                problem,
-                {name: WIDE_RANGE_FIXED_POINT_FORMAT.decode_sum(merged, 1) for name, merged in state_tensors.items()},
-            )
+            state = {name: WIDE_RANGE_FIXED_POINT_FORMAT.decode_sum(mean, 1) for name, mean in state_tensors.items()}
+            return AnalysisProgress(problem, state, state)
         sums = {name: digits.decode_sum(weights[name], sites) for name, (_, digits) in self.layout.items()}
         # The state is averaged, because members' machines may differ in the last bits of their results.
         state = {
@@ -249,9 +250,8 @@ class FederatedStatisticalAnalysis(ABC, Generic[ResultT]):
             for name, merged in state_tensors.items()
         }
         counted = SurvivalAnalysisSampleSizes(sites, *map(int, sums["counts"]))
-        return self.advance(
-            state, sums, counted, zlib.crc32(site_counting_sketch_nonzero_mask(weights["marks"]).tobytes())
-        )
+        cohort = zlib.crc32(site_counting_sketch_nonzero_mask(weights["marks"]).tobytes())
+        return replace(self.advance(state, sums, counted, cohort), merged_state=state)
 
 
 def load_weights(model: WeightsOrPath) -> Mapping[str, Any]:
@@ -295,6 +295,8 @@ class SummaryStatisticsLearner(ABC, Generic[ResultT]):
         self._pending_state: NamedArrays | None = None
         """The state for which the sums have yet to be computed."""
         self._last_warning = ""
+        self._record: StateRecord | None = None
+        self._sees_every_model = False
 
     @abstractmethod
     def _compute_sums(self, state: NamedArrays) -> NamedArrays:
@@ -323,6 +325,7 @@ class SummaryStatisticsLearner(ABC, Generic[ResultT]):
         """
         local_learner = copy(self)
         local_learner._reset(type(self._analysis)(replace(self._analysis.plan, sites=1)))
+        local_learner._record = StateRecord()
         while not local_learner.finished:
             local_learner._load_model(local_learner.get_weights())
         return local_learner.result()
@@ -355,6 +358,7 @@ class SummaryStatisticsLearner(ABC, Generic[ResultT]):
         Raises:
             SchemaMismatch: If the model has different analysis settings.
             ConfigError: If the swarm's merge rule is not a mean.
+            SwarmError: If the model's state does not follow from the previous totals.
         """
         self._load_model(weights)
         outcome = self._progress.outcome
@@ -370,10 +374,39 @@ class SummaryStatisticsLearner(ABC, Generic[ResultT]):
             )
         self._last_warning = warning
 
+    def _decode_and_check(self, weights: Mapping[str, Any]) -> AnalysisProgress[ResultT]:
+        analysis, plan = self._analysis, self._analysis.plan
+        progress = analysis.decode_model(weights)
+        if not analysis.state_shapes():
+            return progress
+        if self._record is None:
+            stored = open_project_record(plan.sites)
+            self._record, self._sees_every_model = stored or StateRecord(), stored is not None
+        record, merged = self._record, progress.merged_state
+        if self._sees_every_model and progress.state is not None and record.is_initial_model(weights):
+            progress = analysis.decode_model(analysis.encode_update({}, {}, empty_site_counting_sketch(plan.sites)))
+        elif merged is not None and progress.state is not None:
+            if self._sees_every_model or (not record.is_empty and self._is_included(weights)):
+                try:
+                    record.require_derived(plan.analysis, merged, analysis.initial_state)
+                except ForgedStateError as error:
+                    if isinstance(progress.outcome, UnrecoverableSumsError):  # Coarse masks also garble the state.
+                        raise ForgedStateError(f"{progress.outcome} {error.args[0]}", error.hint) from None
+                    raise
+            else:  # This learner may never have seen the totals from which the state follows.
+                record.add(plan.analysis, merged)
+        if progress.state is not None and progress.state is not merged:
+            record.add(plan.analysis, progress.state)
+        return progress
+
+    def _is_included(self, weights: Mapping[str, Any]) -> bool:
+        own = site_counting_sketch_nonzero_mask(self._markers)
+        return bool(site_counting_sketch_nonzero_mask(weights["marks"])[own].all())
+
     def _load_model(self, weights: Mapping[str, Any]) -> None:
         self._analysis.plan.require_same(SharedAnalysisSettings.from_weights(weights))
         require_matching_shapes(self._weights, weights)
-        self._progress = self._analysis.decode_model(weights)
+        self._progress = self._decode_and_check(weights)
         self._pending_state = self._progress.state
         if isinstance(self._progress.outcome, UnrecoverableSumsError) and np.array_equal(
             weights["marks"], self._markers
@@ -391,9 +424,7 @@ class SummaryStatisticsLearner(ABC, Generic[ResultT]):
         if not self.finished:
             return
         self._weights = {name: np.array(weights[name]) for name in self._weights}
-        if not site_counting_sketch_nonzero_mask(weights["marks"])[
-            site_counting_sketch_nonzero_mask(self._markers)
-        ].all():
+        if not self._is_included(weights):
             problem = "The survival analysis finished without this site's data, or the site's data has changed since."
             self._progress = AnalysisProgress(
                 SwarmError(problem, "Create a new swarm to repeat the analysis with the current data.")

@@ -12,12 +12,14 @@ from dataclasses import asdict
 import numpy as np
 from numpy.typing import NDArray
 
+from swarmp2p.adapters.survival.concentration import WITHHELD_SUMS_HINT, cox_singles_out_rows, warn_of_withheld_sums
 from swarmp2p.adapters.survival.cox_model import CoxModel
 from swarmp2p.adapters.survival.fixed_point_sums import (
     COUNT_FIXED_POINT_FORMAT,
     WIDE_RANGE_FIXED_POINT_FORMAT,
     FixedPointFormat,
     FloatArray,
+    withheld_sums,
 )
 from swarmp2p.adapters.survival.follow_up_data import SiteTimeToEventData, SurvivalAnalysisSampleSizes
 from swarmp2p.adapters.survival.learner import (
@@ -43,6 +45,7 @@ from swarmp2p.adapters.survival.partial_likelihood import (
     symmetric_from_triangle,
 )
 from swarmp2p.core.errors import ConfigError, SwarmError
+from swarmp2p.ml.metrics import MIN_CLASS_SIZE_TO_DISCLOSE
 
 MAX_FIT_ROUNDS = 40
 """The number of rounds with all sites after which a fit is abandoned."""
@@ -66,7 +69,7 @@ class NewtonCoxAnalysis(FederatedStatisticalAnalysis[CoxModel]):
         Cox regression use.
 
         `moments` holds the sums of the covariates and of their squares. `overflows` counts the sites whose other sums
-        were too large to encode.
+        were too large to encode, or would have singled out rows.
         """
         return {
             "moments": ((2, len(self.plan.names)), WIDE_RANGE_FIXED_POINT_FORMAT),
@@ -81,17 +84,24 @@ class NewtonCoxAnalysis(FederatedStatisticalAnalysis[CoxModel]):
         vectors = dict.fromkeys(("centre", "scale", "coefficients", "best"), (len(self.plan.names),))
         return {"cohort": (), "log": (), **vectors}
 
-    def step_sums(self, cases: SiteTimeToEventData, x: FloatArray, state: NamedArrays) -> NamedArrays:
+    def step_sums(
+        self, cases: SiteTimeToEventData, x: FloatArray, state: NamedArrays, min_count: int = MIN_CLASS_SIZE_TO_DISCLOSE
+    ) -> NamedArrays:
         """Compute one site's sums for the Newton step at `state`, from its design matrix `x`.
 
-        The sums do not include `counts` and `moments`, which are all that the first round needs.
+        The sums do not include `counts` and `moments`, which are all that the first round needs. They are withheld if
+        they would concentrate on fewer than `min_count` rows, and the fit then shortens its step.
         """
         if state["step"] == 1:
             return {}
         with np.errstate(all="ignore"):
-            sums = self._sum_derivatives(cases, (x - state["centre"]) / state["scale"], state["coefficients"])
-        in_range = all(self.layout[name][1].can_represent(values) for name, values in sums.items())
-        return sums if in_range else {"overflows": np.ones(())}
+            z, coefficients = (x - state["centre"]) / state["scale"], state["coefficients"]
+            sums = self._sum_derivatives(cases, z, coefficients)
+            if cox_singles_out_rows(cases, z @ coefficients, min_count, pooled=bool(self.plan.times)):
+                warn_of_withheld_sums(min_count)
+            elif all(self.layout[name][1].can_represent(values) for name, values in sums.items()):
+                return sums
+        return {name: withheld_sums(values.shape) for name, values in sums.items()} | {"overflows": np.ones(())}
 
     @abstractmethod
     def _sum_derivatives(self, cases: SiteTimeToEventData, z: FloatArray, coefficients: FloatArray) -> NamedArrays:
@@ -196,7 +206,7 @@ class NewtonCoxAnalysis(FederatedStatisticalAnalysis[CoxModel]):
         if step is not None:
             problem += f" (the coefficient for {self.plan.names[np.abs(step).argmax()]} changes the most)"
         if rounds >= MAX_FIT_ROUNDS:
-            return AnalysisProgress(ConfigError(f"{problem}.", PERFECT_SEPARATION_HINT))
+            return AnalysisProgress(ConfigError(f"{problem}. {WITHHELD_SUMS_HINT}", PERFECT_SEPARATION_HINT))
         hint = f"Increase `max_rounds`. Most fits need fewer than 10 rounds, and the limit is {MAX_FIT_ROUNDS}."
         return AnalysisProgress(SwarmError(f"{problem}.", hint), {**state, "step": np.array(rounds + 1)})
 

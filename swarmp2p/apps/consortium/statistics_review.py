@@ -4,18 +4,25 @@ from collections.abc import Iterable, Iterator, Mapping
 
 from swarmp2p.adapters.statistics.plan_file import AnalysisFiles
 from swarmp2p.adapters.statistics.program import read_table_settings
-from swarmp2p.adapters.statistics.swarm_settings import require_suitable_swarm_settings
+from swarmp2p.adapters.statistics.swarm_settings import require_allowed_by_site, require_suitable_swarm_settings
 from swarmp2p.apps.consortium.markdown import code_span, join_paragraphs
 from swarmp2p.common.extras import require_package_extra_installed
 from swarmp2p.common.project_dir import DATA_DIR, ProjectDir
 from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.control.terms.program_bundle import TrainingScriptBundle
 from swarmp2p.control.terms.summary import describe_tolerated_colluders, join_with_and
-from swarmp2p.ml.tabular.data_dictionary import MIN_COUNT_SETTING_KEY, SHARE_SITE_STATISTICS_SETTING_KEY, SiteSettings
+from swarmp2p.ml.tabular.data_dictionary import (
+    ALLOW_TWO_SITES_SETTING_KEY,
+    ALLOW_UNSTRATIFIED_COX_SETTING_KEY,
+    MIN_COUNT_SETTING_KEY,
+    SHARE_SITE_STATISTICS_SETTING_KEY,
+    SiteSettings,
+)
 
 _SUMMARY = (
     "This is a proposal for built-in statistical analyses. The sites add up sums over their rows, and get the results "
-    "of an analysis of the pooled data without sharing the rows. **No code of the proposer runs.** The program consists "
+    "of an analysis of the pooled data. No rows are sent, but sums can reveal individual rows, as described below. "
+    "**No code of the proposer runs.** The program consists "
     "of two settings files and swarmp2p's own `train.py`, which this site has recognized byte for byte. Where this "
     "document mentions a training script or a model, it means that program and the sums."
 )
@@ -31,18 +38,23 @@ def adapt_review_to_statistics(
     """Return a review's summary and sections, with descriptions of a built-in program instead of those of training.
 
     Raises:
-        ConfigError: If the program, the swarm's settings or the site's `own.toml` is invalid.
+        ConfigError: If the program, the swarm's settings or the site's `own.toml` is invalid, or `own.toml` rules out
+            the analyses.
     """
     require_package_extra_installed("statistics", "pandas")
     require_suitable_swarm_settings(terms)
     files = AnalysisFiles.from_program(program.files)
     own = read_table_settings(next(iter(folder.own_data), folder / DATA_DIR / "table.csv"), files.dictionary)
+    require_allowed_by_site(files.settings, len(terms.founders), own)
     adapted = {}
     for heading, lines in sections.items():
         if heading.startswith("Data that leaves this site"):
             adapted["What is computed"] = _bullets(_describe_analyses(files))
             adapted["This site's disclosure settings"] = _disclosure_section(files, own)
         elif heading == "Enforced and unenforced guarantees":
+            adapted["What this site enforces"] = _bullets(
+                f"Enforced: {text}" for text in _describe_checks(files, terms)
+            )
             adapted["What the other sites can learn"] = _bullets(_describe_disclosures(files, own, terms))
         else:
             adapted[heading] = lines
@@ -98,8 +110,28 @@ def _disclosure_section(files: AnalysisFiles, own: SiteSettings) -> list[str]:
         f"`{MIN_COUNT_SETTING_KEY}` ({own.min_count:,}) and the proposal's `min_count` ({files.settings.min_count:,}).",
         f"This site {'agrees' if own.shares_site_statistics else 'does not agree'} to a description of its own rows in "
         f"a cohort table (`{SHARE_SITE_STATISTICS_SETTING_KEY}`).",
-        "Both settings are in the `own.toml` beside this site's table, which the proposer cannot change.",
+        f"This site {'allows' if own.allows_two_sites else 'refuses'} analyses of only two sites "
+        f"(`{ALLOW_TWO_SITES_SETTING_KEY}`), and {'allows' if own.allows_unstratified_cox else 'refuses'} Cox models that "
+        f"are not stratified (`{ALLOW_UNSTRATIFIED_COX_SETTING_KEY}`).",
+        "These settings are in the `own.toml` beside this site's table, which the proposer cannot change.",
     )
+
+
+def _fits_model(files: AnalysisFiles) -> bool:
+    settings = files.settings
+    return bool(settings.regression or (settings.survival and settings.survival.predictors))
+
+
+def _describe_checks(files: AnalysisFiles, terms: Manifest) -> Iterator[str]:
+    yield "The proposer cannot override this site's disclosure settings."
+    yield "This site computes sums only for coefficients and histogram bins that follow from the previous totals."
+    if _fits_model(files):
+        yield (
+            "This site withholds a model's sums if the coefficients put nearly all weight on fewer rows than its minimum "
+            "count, or than a quarter of its rows if that is less."
+        )
+    if files.settings.cohort is not None and terms.masked:
+        yield "This site stops if the totals misstate whether it agrees to be described."
 
 
 def _describe_disclosures(files: AnalysisFiles, own: SiteSettings, terms: Manifest) -> Iterator[str]:
@@ -123,7 +155,8 @@ def _describe_disclosures(files: AnalysisFiles, own: SiteSettings, terms: Manife
     if settings.cohort is not None:
         yield (
             "To find the quantiles, the sites add up fine histograms of each numeric column by outcome. These reveal "
-            "individual values, including approximate extremes, but not to which row or site they belong."
+            "individual values, including approximate extremes, but not to which row or site they belong. The sites "
+            "also learn which of them agree to be described."
         )
         if own.shares_site_statistics:
             yield (
@@ -165,6 +198,12 @@ def _describe_disclosures(files: AnalysisFiles, own: SiteSettings, terms: Manife
         "by a few rows, the totals reveal that site or those rows. Consider what this site has approved before."
     )
     yield (
-        "No site can verify another's sums. A dishonest site can falsify the results, and can influence the "
-        "coefficients or histogram bins for which the others compute their next sums."
+        "**No site can verify another's sums.** With false sums, a dishonest site can falsify the results, and can still "
+        "steer the coefficients or histogram bins for which the others compute their next sums."
     )
+    if _fits_model(files):
+        yield (
+            "**A dishonest site may still learn the values of a row,** especially one with extreme values, in a rare "
+            "category or at a site with few events. It can combine several rounds that each pass this site's checks, or "
+            "steer the measures of a model's performance. It may also isolate this site's sums."
+        )
