@@ -450,3 +450,18 @@ def test_closing_a_blocking_peer_completes_the_record(swarm, monkeypatch):
         while not peer._peer.context.recorded_heads:  # Wait until the record is open.
             peer.status()
     assert load_record(path, manifest).is_complete
+
+
+def test_a_peer_of_a_study_reports_a_round_only_once_its_record_has_it(tmp_path, chain_url, monkeypatch):
+    async def train(swarm):
+        manifest = load_manifest(swarm.manifest)
+        path = record_path(swarm.home("alice"), manifest)
+        async with SwarmPeer.open(
+            swarm.manifest, learner=Scored(1.0, SIZE), weight=10, **swarm.options("alice")
+        ) as peer:
+            peer.context.waits_for_record = True
+            return [len(load_record(path, manifest).lineage) > round_.merged_rounds async for round_ in peer.rounds()]
+
+    monkeypatch.setattr(history_recorder, "RECORD_INTERVAL", 3600)
+    with local_swarm(START, ["alice"], rounds=ROUNDS, folder=tmp_path, rpc=chain_url) as swarm:
+        assert trio.run(train, swarm) == [True] * ROUNDS

@@ -14,7 +14,6 @@ from swarmp2p.core.errors import MessageRefused
 
 _MAX_TITLE_LENGTH = 47
 """The part of a swarm's name that is left for the study and the run. A name has at most 64 characters."""
-_parse_deployment = lru_cache(maxsize=64)(parse_manifest)
 
 
 def draft_for_attempt(attempt: Attempt, program: CID) -> Manifest:
@@ -47,8 +46,13 @@ def deployed_manifest(attempt: Attempt) -> Manifest:
         raise MessageRefused(
             f"The founder addresses in {name} do not match the keys with which the sites joined the run."
         )
-    require_all_founders_signed(manifest, name)
     # A run has fixed members and a chain whose blocks are final, and trains only from models that it has recorded.
     own = attempt.run.study.store.site.first_swarm.knobs
     knobs = replace(own, sign_invitations=0, confirmations=0, speculative=False, keep_rounds=0)
     return replace(manifest, rpc=(), bootstrap=(), knobs=knobs, interval_seconds=attempt.terms.interval_seconds)
+
+
+@lru_cache(maxsize=64)
+def _parse_deployment(text: str, name: str) -> Manifest:
+    require_all_founders_signed(manifest := parse_manifest(text, name), name)
+    return manifest

@@ -53,27 +53,9 @@ def _check_disk(store: DocumentStore) -> list[str]:
 
 def _describe_study(study: StudyState, status: ServiceStatus | None) -> dict[str, Any]:
     names = study.store.names()
-    description = {
-        "name": study.name,
-        "id": study.id,
-        "proposer": names[study.proposer],
-        "sites": [names[site] for site in study.plan.sites],
-        "dataset": study.plan.dataset,
-    }
     try:
-        return description | _describe_progress(study, status)
-    except Exception as error:  # One study's problem must not hide the others.
-        summary = f"cannot be read at this site: {escape_to_single_line(str(error))}"
-        return description | {"status": "unknown", "needs_review": False, "summary": summary, "runs": []}
-
-
-def _describe_progress(study: StudyState, status: ServiceStatus | None) -> dict[str, Any]:
-    names = study.store.names()
-    return {
-        "status": study.status,
-        "needs_review": study.needs_review,
-        "summary": summarize_study(study, status),
-        "runs": [
+        state, needs_review, summary = str(study.status), study.needs_review, summarize_study(study, status)
+        runs = [
             {
                 "label": run.plan.label,
                 "params": run.plan.params,
@@ -81,7 +63,20 @@ def _describe_progress(study: StudyState, status: ServiceStatus | None) -> dict[
                 "notes": run.describe_incidents(names),
             }
             for run in study.runs
-        ],
+        ]
+    except Exception as error:  # One study's problem must not hide the others.
+        state, needs_review, runs = "unknown", False, []
+        summary = f"cannot be read at this site: {escape_to_single_line(str(error))}"
+    return {
+        "name": study.name,
+        "id": study.id,
+        "proposer": names[study.proposer],
+        "sites": [names[site] for site in study.plan.sites],
+        "dataset": study.plan.dataset,
+        "status": state,
+        "needs_review": needs_review,
+        "summary": summary,
+        "runs": runs,
     }
 
 

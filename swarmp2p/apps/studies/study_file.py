@@ -5,7 +5,6 @@ import json
 import re
 import secrets
 import time
-import tomllib
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
@@ -42,6 +41,7 @@ from swarmp2p.control.terms.manifest_file import parse_manifest, render
 from swarmp2p.control.terms.program_bundle import TrainingScriptBundle
 from swarmp2p.core.config import Knobs
 from swarmp2p.core.errors import ConfigError
+from swarmp2p.core.untrusted_toml import parse_untrusted_toml
 from swarmp2p.ml.merge.apply_rules import parse_model_adoption_rule
 from swarmp2p.ml.merge.registry import rule_from_draft
 
@@ -194,7 +194,7 @@ def proposed_terms_text(folder: ProjectDir, site_count: int) -> str:
 def terms_text(terms: Manifest) -> str:
     """Render the settings with all defaults, which may differ between releases, but without comments or local settings."""
     text = render_manifest_toml_for_script(replace(terms, knobs=Knobs()))
-    sections = tomllib.loads(text)
+    sections = parse_untrusted_toml(text)
     sections["rounds"]["min_updates"] = terms.min_updates
     return _dump_toml({key: value for key, value in sections.items() if key != "local"})
 
@@ -244,7 +244,7 @@ def new_study_file_text(sites: Sequence[str] | str, dataset: str) -> str:
 
 def copied_study_file_text(text: str, sites: Sequence[str] | str, dataset: str) -> str:
     """Return a copy of a `study.toml` with the given sites and dataset, and without the original's expiry date."""
-    document = tomllib.loads(text) | {"sites": sites, "dataset": dataset}
+    document = parse_untrusted_toml(text) | {"sites": sites, "dataset": dataset}
     document.pop("expires", None)
     runs = "".join(f"\n[[runs]]\n{_dump_toml(params)}" for params in document.pop("runs", ()))
     if document.keys() == {"sites", "dataset"} and not runs:
@@ -273,7 +273,7 @@ def received_study_file_text(study: Study, names: Mapping[SiteId, str]) -> str:
 def short_draft_text(terms: Manifest, name: str) -> str:
     """Return a `draft.toml` with the settings of `terms` that suit any number of sites and differ from the defaults."""
     unfounded = replace(terms, name=name[:64], contract=b"", transaction=b"", chain_id=0, agreement=(), rewards=None)
-    document = tomllib.loads(
+    document = parse_untrusted_toml(
         render(replace(strip_derived_manifest_fields(unfounded), rpc=(), bootstrap=(), knobs=Knobs()))
     )
     document.pop("local", None)

@@ -9,6 +9,7 @@ import hashlib
 import json
 import re
 from dataclasses import dataclass, field, fields, replace
+from functools import lru_cache
 from typing import Any, Literal, TypeAlias
 
 from multiformats import CID, multihash
@@ -239,9 +240,7 @@ class Manifest:
                 "The swarm manifest is still a draft, so the CID of its initial model is not known yet.",
                 "Create the swarm first with `swarmp2p found`.",
             )
-        return CID(
-            "base32", 1, "raw" if self.size <= CHUNK_SIZE else "dag-pb", multihash.wrap(self.genesis, "sha2-256")
-        )
+        return _make_cid("raw" if self.size <= CHUNK_SIZE else "dag-pb", self.genesis)
 
     @property
     def purpose_cid(self) -> CID | None:
@@ -304,7 +303,7 @@ class Manifest:
     @property
     def cid(self) -> CID:
         """The CID of the manifest's canonical form."""
-        return CID("base32", 1, "raw", multihash.wrap(self.digest, "sha2-256"))
+        return _make_cid("raw", self.digest)
 
     @property
     def masked(self) -> bool:
@@ -424,6 +423,11 @@ class Manifest:
             The manifest of the deployed swarm.
         """
         return replace(self, chain_id=chain_id, contract=contract, transaction=transaction)
+
+
+@lru_cache(maxsize=64)  # multiformats takes a millisecond, and each check of a signature needs these CIDs.
+def _make_cid(codec: str, digest: Digest) -> CID:
+    return CID("base32", 1, codec, multihash.wrap(digest, "sha2-256"))
 
 
 def _get_manifest_section_values_to_sign(manifest: Manifest, section: str, version: int) -> dict[str, Any]:

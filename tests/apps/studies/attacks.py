@@ -21,7 +21,7 @@ from tests.apps.studies.site_folders import IDS, KEYS, MASKED, STRANGER, proposa
 
 ATTACKS = []
 HOSTILE_VALUES = [None, -1, 10**4000, 1e308, "", "\ud800", "../me", "\x1b[2J", "x" * 70_000, [], {"": [[[]]]}]
-WEAKER_SETTINGS = [{"rounds": 100_000}, {"sync_interval": 7}, {"f": 0}, {"public": True}, {"rule": "mean/1"}]
+WEAKER_SETTINGS = [{"rounds": 100_000}, {"sync_interval": 7}, {"f": 0}, {"public": True}, {"apply": "nesterov"}]
 
 
 def attack(function):
@@ -154,7 +154,9 @@ async def weaken_settings_for_fewer_sites(south):
     for nonce, terms in enumerate(weaker):
         await south.propose(proposal(nonce=nonce, terms=terms))
     assert not south.reviews
-    assert sum("differ from those for all sites" in reason for reason in south.refusals) == 2 * len(weaker)
+    assert sum("differ from those for all sites" in reason for reason in south.refusals) == 2 * len(weaker), (
+        south.refusals
+    )
     await south.propose(proposal(nonce=99, continue_after=3))
     await lose(south, "west")
     await south.host("north", "south")
@@ -440,3 +442,4 @@ async def provoke_unexpected_errors(south):
         (north.site.study_state_dir(study) / "policy.json").write_text("damaged")
         patch.setattr(north.links, "_receive_document", fail)
         await south.send(proposal(nonce=2))
+        assert "links task" not in north.notices

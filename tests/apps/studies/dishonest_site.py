@@ -44,7 +44,7 @@ SETTINGS_THAT_VARY = {
 }
 
 
-async def settle(seconds=0.5):
+async def settle(seconds=0.25):
     """Let the services work for some seconds of the virtual clock."""
     await trio.sleep(seconds)
 

@@ -7,6 +7,7 @@ training script are replaced: a test decides what a run's chain shows, and a nod
 import json
 import os
 from contextlib import asynccontextmanager, suppress
+from functools import cache
 from itertools import count
 from types import SimpleNamespace
 
@@ -42,6 +43,7 @@ from tests.apps.studies.site_folders import IDS
 
 MODEL = safetensors.numpy.save({"w": np.zeros(2, np.float32)})
 MODEL_DIGEST = hash_bytes(MODEL).digest
+_short_draft_text = cache(commands.short_draft_text)
 
 
 def record_bytes(rounds, *, complete=False):
@@ -135,6 +137,7 @@ class MemoryConsortium:
             (network.SiteNetwork, "_request_over_any_route", request),
             (service, "write_service_description", lambda *_: None),
             (commands, "require_runnable_script", lambda *arguments, **_: arguments[-1].write_bytes(MODEL)),
+            (commands, "short_draft_text", _short_draft_text),
             (scheduler, "create_first_model", lambda run: staged_first_model(run).write_bytes(MODEL)),
             (founding, "_exchange_invitations", skip),
             (participation, "wait_until_unlocked", skip),

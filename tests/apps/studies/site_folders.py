@@ -2,6 +2,7 @@
 
 import time
 from dataclasses import replace
+from functools import cache
 
 from swarmp2p.adapters.sandbox.dry_run import placeholder_founder_address
 from swarmp2p.apps.dashboard.member_names import names_file, with_names
@@ -23,15 +24,20 @@ PROGRAM = TrainingScriptBundle({"train.py": b"print('hello')\n"})
 MASKED = "weighted_mean/1;wire=masked"
 
 
-def make_sites(root, names=NAMES, port=None):
-    """Create the sites' folders. With `port`, the first swarm's manifest has north's address, as after `accept`."""
+@cache
+def _first_swarm(names, port):
     keys = [KEYS[name] for name in names]
     manifest = local_draft(tuple(key.address for key in keys), len(keys), 5, (), k_invite=2)
     manifest = manifest.with_genesis(b"m" * 32, 1000, b"s" * 32)
     manifest = manifest_with_founder_signatures(manifest, [agree(manifest, key) for key in keys])
     rpc = (f"/ip4/127.0.0.1/tcp/{port}/p2p/{KEYS['north'].peer_id}",) if port else ()
     manifest = replace(manifest, rpc=rpc).with_contract(1, b"c" * 20)
-    text = render(manifest)
+    return manifest, render(manifest)
+
+
+def make_sites(root, names=NAMES, port=None):
+    """Create the sites' folders. With `port`, the first swarm's manifest has north's address, as after `accept`."""
+    manifest, text = _first_swarm(tuple(names), port)
     for name in names:
         (root / name / "me").mkdir(parents=True, mode=0o700)
         (root / name / "data").mkdir()
