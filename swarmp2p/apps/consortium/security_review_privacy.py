@@ -232,7 +232,10 @@ def _secure_aggregation_row(terms: Manifest) -> tuple[str, str, str]:
     return (
         promise,
         _ENFORCED_GUARANTEE_LABEL,
-        f"The node masks each update. Members see only {visible}, unless more than {terms.f} of them collude.",
+        f"The node masks each update. Members see only {visible}, unless more than {terms.f} of them collude."
+        + " **A round that is interrupted can be repeated without this site, and the difference between the two sums "
+        "can reveal its update.** The blockchain's operator can cause that. To rule it out, require the updates of "
+        "all members with `min_updates`." * (terms.min_updates < terms.initial_members),
     )
 
 

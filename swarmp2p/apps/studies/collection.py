@@ -9,7 +9,7 @@ from swarmp2p.apps.consortium.statistics_site import read_site_warnings
 from swarmp2p.apps.studies.attempt_manifest import deployed_manifest
 from swarmp2p.apps.studies.context import ServiceContext
 from swarmp2p.apps.studies.documents import Closure, Completion, Evaluation, SiteId
-from swarmp2p.apps.studies.file_transfer import MAX_RECORD_BYTES
+from swarmp2p.apps.studies.file_transfer import max_record_size
 from swarmp2p.apps.studies.gate import objection_to_computing
 from swarmp2p.apps.studies.run_folder import RunFolder, has_digest, has_results
 from swarmp2p.apps.studies.script_jobs import evaluate_model, staged_first_model
@@ -76,7 +76,7 @@ async def _collect_from(ctx: ServiceContext, attempt: Attempt, source: SiteId | 
     record = await trio.to_thread.run_sync(folder.record)
     missed_the_end = ctx.me not in attempt.completed_by
     if record is None or not record.is_complete or missed_the_end:
-        await fetch("record", MAX_RECORD_BYTES)
+        await fetch("record", max_record_size(attempt))
         own, record = record, await trio.to_thread.run_sync(load_record, download, manifest)
         if not record.is_complete or (own is not None and record.lineage[: len(own.lineage)] != own.lineage):
             raise ContentUnavailable(

@@ -2,6 +2,7 @@
 
 import os
 import shutil
+from collections import defaultdict
 from pathlib import Path
 from typing import Any
 
@@ -14,7 +15,7 @@ from swarmp2p.apps.studies.documents import SiteId, Study
 from swarmp2p.apps.studies.gate import objection_to_sending
 from swarmp2p.apps.studies.network import SiteNetwork
 from swarmp2p.apps.studies.run_folder import RunFolder
-from swarmp2p.apps.studies.state import StudyState, find_attempt
+from swarmp2p.apps.studies.state import Attempt, StudyState, find_attempt
 from swarmp2p.apps.studies.store import DocumentStore
 from swarmp2p.common.files import open_atomic_write
 from swarmp2p.core.errors import ContentUnavailable, MessageRefused, PeerUnreachable, QuotaExceeded
@@ -22,8 +23,14 @@ from swarmp2p.peer.evaluation.signed_results import EvaluationStatementStore, Re
 
 TRANSFER_STALL_TIMEOUT = 60.0
 """Seconds within which each block of a file must be transferred."""
-MAX_RECORD_BYTES = 1 << 30
+MIN_RECORD_LIMIT, RECORD_BYTES_PER_UPDATE, MAX_RECORD_BYTES = 1 << 24, 1 << 16, 1 << 30
 _BLOCK_BYTES = 1 << 18
+
+
+def max_record_size(attempt: Attempt) -> int:
+    """Return the largest record that is downloaded for an attempt, which allows for many aborted rounds."""
+    updates = attempt.terms.max_rounds * len(attempt.start.sites)
+    return min(MIN_RECORD_LIMIT + updates * RECORD_BYTES_PER_UPDATE, MAX_RECORD_BYTES)
 
 
 class FileTransfer:
@@ -31,6 +38,8 @@ class FileTransfer:
 
     def __init__(self, store: DocumentStore, network: SiteNetwork) -> None:
         self._store, self._network = store, network
+        self._turns: defaultdict[tuple[SiteId, str], trio.Lock] = defaultdict(trio.Lock)
+        """A lock for each site and kind of file, so that a site cannot keep many unverified downloads on the disk."""
         network.handlers["file"] = self._serve
 
     async def fetch(self, site: SiteId, destination: Path, max_bytes: int, **request: Any) -> None:
@@ -40,6 +49,10 @@ class FileTransfer:
             ContentUnavailable: If the site is unreachable or does not have the file, or if the file is too large.
             QuotaExceeded: If the disk is full.
         """
+        async with self._turns[site, request["file"]]:
+            await self._download(site, destination, max_bytes, request)
+
+    async def _download(self, site: SiteId, destination: Path, max_bytes: int, request: dict[str, Any]) -> None:
         try:
             channel, reply = await self._network.request(site, type="file", **request)
             async with channel:

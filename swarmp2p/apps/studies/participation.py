@@ -22,7 +22,7 @@ from swarmp2p.apps.studies.processes import (
 )
 from swarmp2p.apps.studies.run_folder import NODE_LOG_FILE, RunFolder, configure_project
 from swarmp2p.apps.studies.state import Attempt, RunState
-from swarmp2p.apps.studies.tunnels import LOOPBACK, peer_address, serve_on_loopback
+from swarmp2p.apps.studies.tunnels import LOOPBACK, forward_to_loopback, peer_address, serve_on_loopback
 from swarmp2p.apps.studies.validator_node import wait_for_validator
 from swarmp2p.common.job_status import read_job_status
 from swarmp2p.common.ports import free_ports
@@ -98,11 +98,11 @@ async def _participate(ctx: ServiceContext, attempt: Attempt) -> None:
 async def _open_chain(ctx: ServiceContext, attempt: Attempt, log: IO[bytes]) -> AsyncIterator[str]:
     """Host the attempt's chain or open a tunnel to its host, and yield the chain's loopback URL."""
     name, gate = f"chain/{attempt.id}", partial(objection_to_training, attempt)
-    if attempt.chain_host is None:
-        yield await wait_for_validator(ctx, attempt)
-        return
-    if attempt.host != ctx.me:
-        async with serve_on_loopback(partial(ctx.tunnels.connect, attempt.host, name, gate=gate)) as port:
+    if attempt.chain_host != ctx.me:
+        connect = partial(ctx.tunnels.connect, attempt.host, name)
+        if attempt.chain_host is None:
+            connect = partial(forward_to_loopback, int((await wait_for_validator(ctx, attempt)).rpartition(":")[2]))
+        async with serve_on_loopback(partial(connect, gate=gate)) as port:
             yield f"http://{LOOPBACK}:{port}"
         return
 

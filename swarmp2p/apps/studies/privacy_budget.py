@@ -24,7 +24,7 @@ def _dataset_names(site: Site, dataset: Path) -> list[str]:
 
 
 def _approved_ledgers(site: Site, dataset: Path) -> list[str]:
-    return sorted({item.ledger for item in site.approvals() if Path(item.dataset).resolve() == dataset} - {""})
+    return sorted({item.ledger for item in site.approvals().values() if Path(item.dataset).resolve() == dataset} - {""})
 
 
 def choose_ledger(site: Site, dataset: Path, own_choice: str) -> str:
@@ -46,7 +46,10 @@ def _open_ledger(name: str) -> Ledger:
 
 
 def max_epsilon(store: DocumentStore, dataset: Path, ledger: str) -> float | None:
-    """Return a dataset's limit from `site.toml`, or else the largest epsilon that this site has approved for it."""
+    """Return a dataset's limit from `site.toml`, or else the largest epsilon that this site has approved for it.
+
+    A study from which this site withdrew before it joined any run does not count.
+    """
     site = store.site
     limits = site.settings().max_epsilon
     if unknown := [name for name in limits if not site.dataset_path(name).is_dir()]:
@@ -56,12 +59,13 @@ def max_epsilon(store: DocumentStore, dataset: Path, ledger: str) -> float | Non
         )
     if own := [limits[name] for name in _dataset_names(site, dataset) if name in limits]:
         return min(own)
+    approvals = site.approvals()
     approved = [
         study.terms.full.epsilon
         for study in list_studies(store)
-        if not study.rejection and (approval := site.approval(study.id)) is not None
+        if not study.rejection and (approval := approvals.get(study.id)) is not None
         if Path(approval.dataset).resolve() == dataset or (ledger and approval.ledger == ledger)
-        if not study.missing_approvals or (study.status == "proposed" and study.proposer != site.id)
+        if site.id not in study.refusals or any(site.id in item.keys for run in study.runs for item in run.attempts)
     ]
     return max(filter(None, approved), default=None)
 

@@ -3,7 +3,17 @@
 from collections import Counter, defaultdict
 from collections.abc import Callable
 
-from swarmp2p.apps.studies.documents import AboutStudy, Approval, Body, Document, Refusal, Roster, SiteId, Study
+from swarmp2p.apps.studies.documents import (
+    AboutStudy,
+    Approval,
+    Body,
+    Document,
+    Refusal,
+    Roster,
+    RosterChange,
+    SiteId,
+    Study,
+)
 from swarmp2p.core.errors import MessageRefused
 
 DOCUMENT_QUOTA_BYTES = 16 << 20
@@ -12,6 +22,8 @@ DOCUMENT_QUOTA_BYTES_PER_RUN = 1 << 18
 """The additional space for each run of an approved study."""
 SCRIPT_QUOTA_BYTES = 512 << 20
 """The space for the scripts and reviews of one proposer's studies that this site has not approved."""
+MIN_PROPOSAL_BYTES = 1 << 16
+"""The space that even the smallest proposal counts for, because each one gets directories and a line in the inbox."""
 _BLOCK_BYTES = 4096
 
 
@@ -32,15 +44,19 @@ class DocumentQuota:
     def remove(self, document: Document[Body]) -> None:
         self._used[document.author][_study_of(document)] -= _disk_use(document)
 
-    def require_room(self, document: Document[Body]) -> None:
-        """Raise `MessageRefused` if a document does not fit. Decisions and votes always fit, because they are few."""
-        if isinstance(document.body, Approval | Refusal | Roster):
+    def require_room(self, document: Document[Body], extra_bytes: Callable[[], int]) -> None:
+        """Raise `MessageRefused` if a document does not fit. Decisions and roster changes have other limits."""
+        if isinstance(document.body, Approval | Refusal | Roster | RosterChange):
             return
         by_study, runs = self._used[document.author], self._approved_runs(_study_of(document))
         studies = [_study_of(document)] if runs else [study for study in by_study if not self._approved_runs(study)]
         limit = DOCUMENT_QUOTA_BYTES + runs * DOCUMENT_QUOTA_BYTES_PER_RUN
-        if sum(by_study[study] for study in studies) + _disk_use(document) > limit:
-            raise MessageRefused(f"The author has used up its storage quota of {limit:,} bytes at the receiving site.")
+        excess = sum(by_study[study] for study in studies) + _disk_use(document) - limit
+        if excess > 0 and excess > extra_bytes():
+            raise MessageRefused(
+                "The author has used up its storage quota at the receiving site.",
+                "That site can raise `extra_quota_mb` in its site.toml.",
+            )
 
 
 def _study_of(document: Document[Body]) -> str:
@@ -49,4 +65,4 @@ def _study_of(document: Document[Body]) -> str:
 
 
 def _disk_use(document: Document[Body]) -> int:
-    return -(-document.size // _BLOCK_BYTES) * _BLOCK_BYTES
+    return max(-(-document.size // _BLOCK_BYTES) * _BLOCK_BYTES, MIN_PROPOSAL_BYTES * isinstance(document.body, Study))

@@ -68,7 +68,7 @@ def build_study_review(
     """
     plan = study.plan
     reject_deceptive_source_files(program.files)
-    terms = study.terms.weakest
+    terms = replace(study.terms.weakest, initial_members=study.terms.full.initial_members)
     sharing = resolve_evaluation_disclosure(terms, plan.tell, plan.lend)
     data_links = join_lines(data_symlink_section(runner))
     sections = {

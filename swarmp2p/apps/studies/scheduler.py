@@ -143,7 +143,7 @@ class Scheduler:
         if not study.is_approved_here:  # The site was restored from an older backup, so it only gets results.
             for run in study.runs:
                 if run.reported and (run.id in self._tasks or not is_settled(run)):
-                    self._want(run.id, "settle", partial(self._settle, run))
+                    self._want_settled(run)
             return
         if status == "active" and not objection_to_sending(study):
             self._active.add(study.id)
@@ -156,12 +156,16 @@ class Scheduler:
             if not (run.is_over or run.status == "canceled") or self._own_attempt(run) is not None:
                 yield run
             elif run.id in self._tasks or not is_settled(run):
-                self._want(run.id, "settle", partial(self._settle, run))
+                self._want_settled(run)
             elif run.finished:  # Any other run may still turn out to have finished at a site that is absent.
                 self._settled.add(run.id)
         if all(run.id in self._settled for run in study.runs):
             self._settled = self._settled - {run.id for run in study.runs} | {study.id}
             self._first_seen = {key: value for key, value in self._first_seen.items() if study.id not in key}
+
+    def _want_settled(self, run: RunState) -> None:
+        """The task's name has the reported attempt, so that a download ends when that report lapses."""
+        self._want(run.id, f"settle {run.reported and run.reported.id}", partial(self._settle, run))
 
     async def _settle(self, run: RunState) -> None:
         try:

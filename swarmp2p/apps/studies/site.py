@@ -69,6 +69,8 @@ class SiteSettings(StrictModel):
     """The number of runs in which this site trains at the same time."""
     blocked: tuple[str, ...] = ()
     """The names of the sites whose new proposals are refused."""
+    extra_quota_mb: int = Field(default=0, ge=0)
+    """The space that each author's documents may take beyond the standard quota."""
     evmd: str | None = None
     """The path of the validator's executable, relative to the site's folder. By default, it is searched for."""
     first_swarm: bool = True
@@ -207,9 +209,10 @@ class Site:
         """Return the path of the operator's approval, without which nothing is sent for a study."""
         return self.study_state_dir(study) / "approval.json"
 
-    def approvals(self) -> list[LocalApproval]:
-        """Return all approvals that the operator has given, including those of studies that have ended."""
-        return [LocalApproval(**read_saved_command_state(path)) for path in self.state_dir.glob("*/approval*.json")]
+    def approvals(self) -> dict[str, LocalApproval]:
+        """Return all approvals that the operator has ever given, by the study's ID."""
+        paths = sorted(self.state_dir.glob("*/approval*.json"))
+        return {path.parent.name: LocalApproval(**read_saved_command_state(path)) for path in paths}
 
     def suspend_approval(self, study: str) -> None:
         """Make a study need another review. This works on a full disk."""

@@ -6,7 +6,7 @@ import trio
 
 from swarmp2p.apps.studies.attempt_manifest import deployed_manifest
 from swarmp2p.apps.studies.context import ServiceContext
-from swarmp2p.apps.studies.file_transfer import MAX_RECORD_BYTES
+from swarmp2p.apps.studies.file_transfer import max_record_size
 from swarmp2p.apps.studies.run_folder import RunFolder, has_digest, link_or_copy
 from swarmp2p.apps.studies.script_jobs import staged_first_model
 from swarmp2p.apps.studies.state import Attempt, RunState
@@ -73,7 +73,7 @@ async def _verify_progress(ctx: ServiceContext, attempt: Attempt) -> None:
             "The hosting site wants to resume the run from a round that no earlier attempt has reached."
         )
     copy = RunFolder(attempt).home / "previous_record.jsonl"
-    await ctx.files.fetch(attempt.host, copy, MAX_RECORD_BYTES, **previous.reference, file="record")
+    await ctx.files.fetch(attempt.host, copy, max_record_size(previous), **previous.reference, file="record")
     try:
         record = await trio.to_thread.run_sync(load_record, copy, deployed_manifest(previous))
     except SwarmError as error:

@@ -186,18 +186,19 @@ class RunState:
 
     @property
     def reported(self) -> "Attempt | None":
-        """The latest attempt that any site calls complete. This ends new attempts, but proves nothing."""
-        return next((item for item in reversed(self.attempts) if item.deployment and item.completed_by), None)
+        """The latest attempt that a site calls complete. This ends new attempts, but proves nothing.
+
+        An unverified report lapses when its authors are removed from the roster, or when this site withdraws.
+        """
+        store = self.study.store
+        believed = set() if store.site.id in self.study.refusals else store.roster.sites.keys()
+        claimed = (item for item in reversed(self.attempts) if item.deployment and item.completed_by)
+        return next((item for item in claimed if believed & {*item.completed_by} or item.is_verified), None)
 
     @property
     def finished(self) -> "Attempt | None":
-        """The reported attempt, once this site has seen its swarm stop or has verified its complete record."""
-        attempt = self.reported
-        if attempt is None or self.study.store.site.id in attempt.completed_by:
-            return attempt
-        note = read_attempt_note(self.directory)
-        is_settled = note.get("attempt") == attempt.id and note.get("settled")
-        return attempt if is_settled and note.get("verified", (self.directory / BEST_MODEL_FILE).exists()) else None
+        """The reported attempt, once it is verified."""
+        return attempt if (attempt := self.reported) is not None and attempt.is_verified else None
 
     @property
     def failures(self) -> dict[SiteId, Failure]:
@@ -299,6 +300,15 @@ class Attempt:
     @property
     def completed_by(self) -> list[SiteId]:
         return [*self.run.study.store.by_author(Completion, self.id)]
+
+    @property
+    def is_verified(self) -> bool:
+        """Whether this site has seen the swarm stop, or has audited its complete record."""
+        if self.run.study.store.site.id in self.completed_by:
+            return True
+        note = read_attempt_note(self.run.directory)
+        is_settled = note.get("attempt") == self.id and note.get("settled")
+        return bool(is_settled and note.get("verified", (self.run.directory / BEST_MODEL_FILE).exists()))
 
     @property
     def is_closed(self) -> bool:

@@ -350,7 +350,7 @@ class DocumentStore:
     def _check_on_arrival(self, document: Document[Body]) -> None:
         body = document.body
         if self._occupant(body, document.author) is None:
-            self._quota.require_room(document)
+            self._quota.require_room(document, lambda: self.site.settings().extra_quota_mb * 10**6)
         if isinstance(body, Roster | RosterChange):
             self._check_roster_proposal(body)
         if isinstance(body, Roster) and self._outranks_current_roster(body):

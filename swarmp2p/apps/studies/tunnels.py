@@ -59,6 +59,12 @@ async def serve_on_loopback(
             nursery.cancel_scope.cancel()
 
 
+async def forward_to_loopback(port: int, local: trio.abc.Stream, gate: Gate) -> None:
+    """Join a local connection to a port of this machine whose server passes requests on to other sites."""
+    async with await trio.open_tcp_stream(LOOPBACK, port) as server:
+        await copy_both_ways(server, local, lambda: not gate())
+
+
 class Tunnels:
     """The named local endpoints that other sites may connect to, and the tunnels to theirs."""
 

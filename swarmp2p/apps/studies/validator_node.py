@@ -21,6 +21,7 @@ from swarmp2p.apps.studies.validator_genesis import (
     require_signing_state,
 )
 from swarmp2p.apps.studies.validators import ValidatorSet, established_validators, pending_validators
+from swarmp2p.common.child_environment import environment_without_node_secrets
 from swarmp2p.common.locks import open_locked
 from swarmp2p.common.ports import free_ports
 from swarmp2p.common.tracebacks import unwrapped
@@ -163,7 +164,7 @@ async def run_exclusively(command: Sequence[str], lock_file: Path, log: Path) ->
         with log.open("ab") as output:
             process = await trio.lowlevel.open_process(
                 ["/bin/sh", "-c", _EXIT_WITH_PARENT, "sh", *command], stdin=subprocess.PIPE, stdout=output,
-                stderr=subprocess.STDOUT, start_new_session=True, pass_fds=[lock],
+                stderr=subprocess.STDOUT, start_new_session=True, env=environment_without_node_secrets(), pass_fds=[lock],
             )  # fmt: skip
     finally:
         os.close(lock)

@@ -261,6 +261,7 @@ async def repeat_a_masked_round_with_fewer_sites(south):
     await south.train()
     for node in south.consortium.nodes.values():
         node.show(1)
+    assert "can be repeated without this site" in south.reviews["north", south.study]
     south.merged_rounds = 1
     await lose(south, "east")
     await south.host(number=2, previous=first["attempt"])
@@ -326,7 +327,6 @@ async def ask_for_an_evaluation_during_a_withdrawal(south):
     south.files["record"], south.has_stopped = record_bytes(5, complete=True), True
     await south.send(Completion(**reference))
     assert south.withdrawn == {"west"}
-    assert run_at(south, "west").status == "finished"
 
 
 @attack
@@ -382,7 +382,7 @@ async def undo_a_removal(south):
 
 @attack
 async def fill_the_disk(south):
-    south.monkeypatch.setattr(quota, "DOCUMENT_QUOTA_BYTES", 100_000)
+    south.monkeypatch.setattr(quota, "DOCUMENT_QUOTA_BYTES", 400_000)
     south.monkeypatch.setattr(quota, "DOCUMENT_QUOTA_BYTES_PER_RUN", 0)
     south.monkeypatch.setattr(quota, "SCRIPT_QUOTA_BYTES", 250_000)
     program = TrainingScriptBundle({"train.py": b"", "table.bin": bytes(100_000)})
@@ -394,12 +394,34 @@ async def fill_the_disk(south):
     for study in studies:
         await south.send(Refusal(study=study, reason=""))
     for nonce in range(4, 9):
-        await south.send(proposal(nonce=nonce, expires=1, terms={"3": settings(3) + "#" * 40_000}))
+        await south.send(proposal(nonce=nonce, expires=1))
     assert "storage quota" in south.refusals[-1]
+    (south.sites["north"].path / "site.toml").write_text("extra_quota_mb = 1\n")
+    assert await south.send(proposal(nonce=9, expires=1)) in south.services["north"].store.documents
     padded = south.sign(south.envelope(documents.SiteAddress(endpoints=()), "east"), "east").rstrip() + " " * 60_000
     await south.broadcast(id="padded", document=padded)
     await settle()
     assert IDS["east"] not in south.services["north"].store.by_author(documents.SiteAddress)
+
+
+@attack
+async def send_endless_records(south):
+    def downloads():
+        return len([*south.sites["north"].path.rglob(".download.part")])
+
+    await south.propose(proposal("north", "south", runs=2))
+    south.files["record"] = 1 << 29
+    for run in range(2):
+        reference = await south.host("north", "south", run=run)
+        await south.send(Completion(**reference))
+        await south.send(documents.Closure(**reference))
+    assert downloads() == 0
+    south.files["record"] = 1 << 20
+    await settle(6)
+    assert downloads() == 1
+    south.withdraw("north")
+    await settle(2)
+    assert downloads() == 0
 
 
 @attack

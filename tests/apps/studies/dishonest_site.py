@@ -168,6 +168,9 @@ class DishonestSite:
                             self._check_message_of_node(name, json.loads(line))
                 elif (data := self.files.get(request["file"])) is None:
                     await channel.send(error="\ud800\x1b[2J")
+                elif isinstance(data, int):
+                    await channel.send(size=data)
+                    await trio.sleep_forever()
                 else:
                     await channel.send(size=len(data))
                     await channel.stream.send_all(data)

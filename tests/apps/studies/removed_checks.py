@@ -6,11 +6,13 @@ from swarmp2p.apps.studies import (
     collection,
     commands,
     documents,
+    file_transfer,
     founding,
     gate,
     overview,
     privacy_budget,
     proposed_scripts,
+    quota,
     run_folder,
     scheduler,
     terms,
@@ -77,7 +79,7 @@ REMOVED_CHECKS = {
     attacks.restart_without_end: [(scheduler._has_too_many_attempts, "MAX_SWARMS_PER_RUN", "1000")],
     attacks.invent_a_finished_attempt: [(DocumentStore._check_on_arrival, "isinstance(body, Deployment)", "False")],
     attacks.claim_completion_to_block_a_withdrawal: [
-        (RunState.finished.fget, "if attempt is None", "if True"),
+        (RunState.finished.fget, "attempt.is_verified", "True"),
         (gate.objection_to_sending, "store.refresh()", "pass"),
         (gate.objection_to_sending, "store.site.id in study.refusals", "False"),
         (Tunnels._forward, "not gate()", "True"),
@@ -104,9 +106,15 @@ REMOVED_CHECKS = {
     attacks.fill_the_disk: [
         (DocumentStore._check_on_arrival, "self._quota.require_room", ""),
         (DocumentStore._check_on_arrival, "isinstance(body, AboutRun | AboutAttempt)", "False"),
+        (quota._disk_use, "MIN_PROPOSAL_BYTES", "0"),
         (proposed_scripts._require_room, "used + size", "0"),
         (Scheduler._open_runs, "discard_script", ""),
         (documents.parse_document, "re.fullmatch", "re.match"),
+    ],
+    attacks.send_endless_records: [
+        (file_transfer.max_record_size, "min(", "max("),
+        (FileTransfer.fetch, 'self._turns[site, request["file"]]', "trio.Lock()"),
+        (RunState.reported.fget, "store.site.id in self.study.refusals", "False"),
     ],
     attacks.send_while_the_disk_is_full: [
         (SiteLinks._receive_document, *UNCAUGHT),

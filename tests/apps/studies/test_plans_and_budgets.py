@@ -6,8 +6,8 @@ from types import SimpleNamespace
 import pytest
 
 from swarmp2p.apps.consortium.review_approval import ApprovalPrompter
-from swarmp2p.apps.studies.commands import approve_study, find_study, present_review
-from swarmp2p.apps.studies.documents import Study
+from swarmp2p.apps.studies.commands import approve_study, decline_study, find_study, present_review
+from swarmp2p.apps.studies.documents import Refusal, Study
 from swarmp2p.apps.studies.gate import objection_to_sending
 from swarmp2p.apps.studies.run_folder import create_project
 from swarmp2p.apps.studies.store import DocumentStore
@@ -26,6 +26,7 @@ from tests.apps.studies.site_folders import (
     proposal,
     receive,
     settings,
+    signed,
     store_unchecked,
 )
 from tests.cli.in_process import swarmp2p
@@ -139,3 +140,10 @@ def test_only_the_site_can_raise_the_budget_of_a_dataset(store):
         review_of(study)
     (store.site.path / "site.toml").write_text('[max_epsilon]\n"heart" = 8\n')
     assert "epsilon = 8 for all studies together. Earlier training has spent none" in review_of(study)
+
+
+def test_only_the_decisions_of_this_site_determine_the_budget(store):
+    decline_study(approve_at_all_sites(private_study(store, epsilon=8), "dataset-heart"), "")
+    kept = approve_at_all_sites(private_study(store, epsilon=1), "dataset-heart")
+    store.add(signed(store.site, Refusal(study=kept.id, reason="")))
+    assert "epsilon = 1 for all studies together" in review_of(private_study(store, epsilon=0.5))

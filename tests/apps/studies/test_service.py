@@ -1,11 +1,13 @@
 """Services in one process exchange documents over real TLS connections, and refuse what they must."""
 
 from contextlib import asynccontextmanager
+from types import SimpleNamespace
+from unittest.mock import AsyncMock
 
 import pytest
 import trio
 
-from swarmp2p.apps.studies.commands import create_study
+from swarmp2p.apps.studies.commands import create_study, decline_study
 from swarmp2p.apps.studies.documents import (
     MAX_STUDY_BYTES,
     Approval,
@@ -20,10 +22,12 @@ from swarmp2p.apps.studies.documents import (
     site_id,
 )
 from swarmp2p.apps.studies.network import SiteDialer
+from swarmp2p.apps.studies.participation import _open_chain
 from swarmp2p.apps.studies.service import PortSettings, serve
-from swarmp2p.apps.studies.state import list_studies
+from swarmp2p.apps.studies.state import find_attempt, list_studies
 from swarmp2p.apps.studies.store import MAX_PENDING_PROPOSALS_PER_SITE, DocumentStore
 from swarmp2p.apps.studies.study_file import build_study
+from swarmp2p.apps.studies.tunnels import serve_on_loopback
 from swarmp2p.common.ports import free_ports
 from swarmp2p.common.project_dir import ProjectDir
 from swarmp2p.core.errors import HomeLocked, MessageRefused
@@ -203,3 +207,34 @@ def test_a_copy_of_a_received_study_keeps_what_it_discloses(sites):
     copy = build_study(store, folder, PROGRAM, model_size=1)
     assert (copy.tell, copy.continue_after, copy.sites) == (None, 60, (IDS["north"], IDS["west"]))
     assert [run.params for run in copy.runs] == [run.params for run in runs]
+
+
+async def test_a_withdrawal_cuts_a_node_off_from_the_local_validator(sites, monkeypatch):
+    async def echo(stream):
+        async for data in stream:
+            await stream.send_all(data)
+
+    study = approve_at_all_sites(receive(store := DocumentStore(sites["north"]), proposal(chain="validators")))
+    start = Start(
+        study=study.id,
+        run=0,
+        number=1,
+        sites=study.plan.sites,
+        previous=None,
+        rounds_done=0,
+        model="0" * 64,
+        model_size=1,
+    )
+    attempt, ctx = find_attempt(store, store.publish(start).id), SimpleNamespace(me=IDS["north"], tunnels=AsyncMock())
+    async with serve_on_loopback(echo) as port:
+        validator = AsyncMock(return_value=f"http://127.0.0.1:{port}")
+        monkeypatch.setattr("swarmp2p.apps.studies.participation.wait_for_validator", validator)
+        async with (
+            _open_chain(ctx, attempt, None) as url,
+            await trio.open_tcp_stream("127.0.0.1", int(url.split(":")[2])) as node,
+        ):
+            await node.send_all(b"1")
+            assert await node.receive_some() == b"1"
+            decline_study(study, "")
+            await node.send_all(b"2")
+            assert await node.receive_some() == b""
