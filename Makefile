@@ -21,7 +21,8 @@ SERIAL_TESTS := interop/apps/test_consortium.py interop/manual/test_packages.py
 # Ray gives its own processes a fixed time to start, which they miss in parallel with other tests.
 RAY_TEST := interop/acceptance/deploy/accept_ray.py
 # PyTorch and scikit-learn take seconds to import. Only these tests import them at module level.
-FRAMEWORK_TESTS := tests/adapters tests/benchmarks/test_accuracy.py tests/benchmarks/test_privacy.py \
+FRAMEWORK_TESTS := tests/adapters tests/sandbox tests/statistics/survival $(wildcard tests/apps/demo/test_demo_*.py) \
+	tests/benchmarks/test_accuracy.py tests/benchmarks/test_privacy.py \
 	$(addprefix tests/ml/merge/test_,denormals.py described.py tensors.py codecs.py)
 QUICK_TESTS := tests/control/audit tests/core tests/ml/merge tests/dataplane/network tests/money tests/control/terms
 MANUAL_TESTS := tests/test_docs.py interop/manual/test_docs.py interop/manual/test_pages.py

@@ -29,14 +29,9 @@ from swarmp2p.core.version import VERSION as _VERSION
 
 if TYPE_CHECKING:
     from swarmp2p.adapters.lightning import SwarmLightningCallback
-    from swarmp2p.adapters.sandbox.script_api import keep_state, take_part
-    from swarmp2p.adapters.sandbox.script_data import params, part, table
-    from swarmp2p.adapters.sandbox.script_info import SwarmInfo, swarm_info
-    from swarmp2p.adapters.statistics.program import run_statistics
     from swarmp2p.adapters.swarm_scaler import swarm_scaler
     from swarmp2p.adapters.torch import SwarmCallback, save_first_model
     from swarmp2p.adapters.transformers import SwarmTrainerCallback
-    from swarmp2p.apps.consortium.trained_model import load_model
     from swarmp2p.core.config import Knobs
     from swarmp2p.core.errors import (
         ChainUnreachable,
@@ -57,7 +52,12 @@ if TYPE_CHECKING:
     from swarmp2p.ml.privacy.budget import Budget
     from swarmp2p.peer import BlockingSwarmPeer, Event, Learner, Result, Round, Status, SwarmPeer
     from swarmp2p.peer.nested import BlockingNestedPeer, NestedPeer, Outer
+    from swarmp2p.project.trained_model import load_model
+    from swarmp2p.sandbox.script_api import keep_state, take_part
+    from swarmp2p.sandbox.script_data import params, part, table
+    from swarmp2p.sandbox.script_info import SwarmInfo, swarm_info
     from swarmp2p.simulation import simulate
+    from swarmp2p.statistics.analyses.program import run_statistics
 
 __version__ = _VERSION
 
@@ -113,16 +113,16 @@ _MODULE_BY_EXPORTED_NAME = (
         "Knobs": "swarmp2p.core.config",
         "SwarmLightningCallback": "swarmp2p.adapters.lightning",
         "SwarmTrainerCallback": "swarmp2p.adapters.transformers",
-        "keep_state": "swarmp2p.adapters.sandbox.script_api",
-        "load_model": "swarmp2p.apps.consortium.trained_model",
-        "run_statistics": "swarmp2p.adapters.statistics.program",
+        "keep_state": "swarmp2p.sandbox.script_api",
+        "load_model": "swarmp2p.project.trained_model",
+        "run_statistics": "swarmp2p.statistics.analyses.program",
         "simulate": "swarmp2p.simulation",
         "swarm_scaler": "swarmp2p.adapters.swarm_scaler",
-        "take_part": "swarmp2p.adapters.sandbox.script_api",
+        "take_part": "swarmp2p.sandbox.script_api",
     }
     | dict.fromkeys(("BlockingNestedPeer", "NestedPeer", "Outer"), "swarmp2p.peer.nested")
-    | dict.fromkeys(("SwarmInfo", "swarm_info"), "swarmp2p.adapters.sandbox.script_info")
-    | dict.fromkeys(("params", "part", "table"), "swarmp2p.adapters.sandbox.script_data")
+    | dict.fromkeys(("SwarmInfo", "swarm_info"), "swarmp2p.sandbox.script_info")
+    | dict.fromkeys(("params", "part", "table"), "swarmp2p.sandbox.script_data")
     | dict.fromkeys(("SwarmCallback", "save_first_model"), "swarmp2p.adapters.torch")
     | dict.fromkeys(
         ("BlockingSwarmPeer", "Event", "Learner", "Result", "Round", "Status", "SwarmPeer"), "swarmp2p.peer"

@@ -1,12 +1,13 @@
 """Import paths of earlier releases, which keep working and yield the same objects as the current paths.
 
-`import swarmp2p` installs the redirects. Every module that is moved needs an entry in `MODULES`, because
+`import swarmp2p` installs the redirects. Every moved module or package needs an entry in `MODULES`, because
 user programs import modules by path and pickles contain such paths. For the same reasons, `old_names.json` lists the
 classes, functions and constants without a leading underscore that were renamed after a release.
 """
 
 import functools
 import importlib
+import importlib.util
 import json
 import sys
 import warnings
@@ -18,21 +19,31 @@ from types import CodeType, ModuleType
 from typing import Any
 
 MODULES = {
+    "swarmp2p.adapters.sandbox": "swarmp2p.sandbox",
+    "swarmp2p.adapters.statistics": "swarmp2p.statistics.analyses",
+    "swarmp2p.adapters.survival": "swarmp2p.statistics.survival",
+    "swarmp2p.apps.consortium": "swarmp2p.project",
+    "swarmp2p.apps.dashboard": "swarmp2p.reporting",
+    "swarmp2p.apps.health_checks": "swarmp2p.project.health_checks",
+    "swarmp2p.apps.migration": "swarmp2p.project.migration",
+    "swarmp2p.apps.statistics": "swarmp2p.statistics.report",
+    "swarmp2p.apps.studies": "swarmp2p.studies",
+    "swarmp2p.apps.templates": "swarmp2p.project.templates",
     "swarmp2p.adapters.hpe_arguments": "swarmp2p.adapters.hpe_swarm_learning_arguments",
     "swarmp2p.adapters.loop": "swarmp2p.adapters.training_loop",
     "swarmp2p.adapters.meeting": "swarmp2p.adapters.training_loop",
     "swarmp2p.adapters.scaler": "swarmp2p.adapters.feature_scaler",
     "swarmp2p.adapters.share": "swarmp2p.adapters.tensor_selection",
-    "swarmp2p.adapters.survival.cases": "swarmp2p.adapters.survival.follow_up_data",
-    "swarmp2p.adapters.survival.design": "swarmp2p.adapters.survival.design_matrix",
-    "swarmp2p.adapters.survival.exact_sums": "swarmp2p.adapters.survival.fixed_point_sums",
+    "swarmp2p.adapters.survival.cases": "swarmp2p.statistics.survival.follow_up_data",
+    "swarmp2p.adapters.survival.design": "swarmp2p.statistics.survival.design_matrix",
+    "swarmp2p.adapters.survival.exact_sums": "swarmp2p.statistics.survival.fixed_point_sums",
     "swarmp2p.adapters.torch_member": "swarmp2p.adapters.torch_trainer",
     "swarmp2p.adapters.torch_methods": "swarmp2p.adapters.torch_non_iid_methods",
     "swarmp2p.adapters.torch_private": "swarmp2p.adapters.torch_dp",
     "swarmp2p.adapters.torch_scaler": "swarmp2p.adapters.torch_feature_scaler",
     "swarmp2p.admin": "swarmp2p.control.admin",
     "swarmp2p.admin.by_hand": "swarmp2p.control.admin.wallet_export",
-    "swarmp2p.admin.checking": "swarmp2p.apps.health_checks",
+    "swarmp2p.admin.checking": "swarmp2p.project.health_checks",
     "swarmp2p.admin.founding": "swarmp2p.control.admin.founding",
     "swarmp2p.admin.node_keys": "swarmp2p.control.admin.node_keys",
     "swarmp2p.admin.once": "swarmp2p.control.chain.idempotency",
@@ -74,29 +85,29 @@ MODULES = {
     "swarmp2p.cli.trying": "swarmp2p.cli.local",
     "swarmp2p.cli.unused_imports": "swarmp2p.cli.lazy_imports",
     "swarmp2p.cli.validators": "swarmp2p.cli.validator_networks",
-    "swarmp2p.consortium": "swarmp2p.apps.consortium",
-    "swarmp2p.consortium.accepting": "swarmp2p.apps.consortium.accept",
-    "swarmp2p.consortium.approval": "swarmp2p.apps.consortium.review_approval",
-    "swarmp2p.consortium.change_log": "swarmp2p.apps.consortium.script_change_log",
-    "swarmp2p.consortium.changes": "swarmp2p.apps.consortium.program_versions",
-    "swarmp2p.consortium.changing": "swarmp2p.apps.consortium.program_vote",
-    "swarmp2p.consortium.checking": "swarmp2p.apps.consortium.program_checks",
-    "swarmp2p.consortium.desk": "swarmp2p.apps.consortium.ticket_server",
-    "swarmp2p.consortium.markdown": "swarmp2p.apps.consortium.markdown",
-    "swarmp2p.consortium.name_sharing": "swarmp2p.apps.consortium.member_name_sync",
-    "swarmp2p.consortium.node": "swarmp2p.apps.consortium.member_background_tasks",
-    "swarmp2p.consortium.node_settings": "swarmp2p.apps.consortium.node_settings",
-    "swarmp2p.consortium.opening": "swarmp2p.apps.consortium.open",
-    "swarmp2p.consortium.parties": "swarmp2p.apps.consortium.party_contacts",
-    "swarmp2p.consortium.proposal": "swarmp2p.apps.consortium.proposal_download",
-    "swarmp2p.consortium.review": "swarmp2p.apps.consortium.review_file",
-    "swarmp2p.consortium.review_network": "swarmp2p.apps.consortium.security_review_network",
-    "swarmp2p.consortium.review_privacy": "swarmp2p.apps.consortium.security_review_privacy",
-    "swarmp2p.consortium.review_sandbox": "swarmp2p.apps.consortium.security_review_sandbox",
-    "swarmp2p.consortium.review_script": "swarmp2p.apps.consortium.security_review_script",
-    "swarmp2p.consortium.ticket": "swarmp2p.apps.consortium.invitation_ticket",
-    "swarmp2p.consortium.ticket_client": "swarmp2p.apps.consortium.invitation_ticket_client",
-    "swarmp2p.consortium.trained_model": "swarmp2p.apps.consortium.trained_model",
+    "swarmp2p.consortium": "swarmp2p.project",
+    "swarmp2p.consortium.accepting": "swarmp2p.project.accept",
+    "swarmp2p.consortium.approval": "swarmp2p.project.review_approval",
+    "swarmp2p.consortium.change_log": "swarmp2p.project.script_change_log",
+    "swarmp2p.consortium.changes": "swarmp2p.project.program_versions",
+    "swarmp2p.consortium.changing": "swarmp2p.project.program_vote",
+    "swarmp2p.consortium.checking": "swarmp2p.project.program_checks",
+    "swarmp2p.consortium.desk": "swarmp2p.project.ticket_server",
+    "swarmp2p.consortium.markdown": "swarmp2p.project.markdown",
+    "swarmp2p.consortium.name_sharing": "swarmp2p.project.member_name_sync",
+    "swarmp2p.consortium.node": "swarmp2p.project.member_background_tasks",
+    "swarmp2p.consortium.node_settings": "swarmp2p.project.node_settings",
+    "swarmp2p.consortium.opening": "swarmp2p.project.open",
+    "swarmp2p.consortium.parties": "swarmp2p.project.party_contacts",
+    "swarmp2p.consortium.proposal": "swarmp2p.project.proposal_download",
+    "swarmp2p.consortium.review": "swarmp2p.project.review_file",
+    "swarmp2p.consortium.review_network": "swarmp2p.project.security_review_network",
+    "swarmp2p.consortium.review_privacy": "swarmp2p.project.security_review_privacy",
+    "swarmp2p.consortium.review_sandbox": "swarmp2p.project.security_review_sandbox",
+    "swarmp2p.consortium.review_script": "swarmp2p.project.security_review_script",
+    "swarmp2p.consortium.ticket": "swarmp2p.project.invitation_ticket",
+    "swarmp2p.consortium.ticket_client": "swarmp2p.project.invitation_ticket_client",
+    "swarmp2p.consortium.trained_model": "swarmp2p.project.trained_model",
     "swarmp2p.content": "swarmp2p.dataplane.content",
     "swarmp2p.content._leaves": "swarmp2p.dataplane.content._leaves",
     "swarmp2p.content._receiving": "swarmp2p.dataplane.content._receiving",
@@ -154,18 +165,18 @@ MODULES = {
     "swarmp2p.core.typed": "swarmp2p.core.eip712",
     "swarmp2p.core.view": "swarmp2p.core.chain_view",
     "swarmp2p.csv_output": "swarmp2p.common.csv_output",
-    "swarmp2p.dashboard": "swarmp2p.apps.dashboard",
-    "swarmp2p.dashboard.board": "swarmp2p.apps.dashboard.state",
-    "swarmp2p.dashboard.by_site": "swarmp2p.apps.dashboard.site_results",
-    "swarmp2p.dashboard.digest": "swarmp2p.apps.dashboard.view_model",
-    "swarmp2p.dashboard.grids": "swarmp2p.apps.dashboard.site_tables",
-    "swarmp2p.dashboard.metrics": "swarmp2p.apps.dashboard.prometheus",
-    "swarmp2p.dashboard.names": "swarmp2p.apps.dashboard.member_names",
-    "swarmp2p.dashboard.past": "swarmp2p.apps.dashboard.history",
-    "swarmp2p.dashboard.provenance": "swarmp2p.apps.dashboard.model_provenance",
-    "swarmp2p.dashboard.publication": "swarmp2p.apps.dashboard.html_report",
-    "swarmp2p.dashboard.server": "swarmp2p.apps.dashboard.server",
-    "swarmp2p.dashboard.table": "swarmp2p.apps.dashboard.rounds_table",
+    "swarmp2p.dashboard": "swarmp2p.reporting",
+    "swarmp2p.dashboard.board": "swarmp2p.reporting.state",
+    "swarmp2p.dashboard.by_site": "swarmp2p.reporting.site_results",
+    "swarmp2p.dashboard.digest": "swarmp2p.reporting.view_model",
+    "swarmp2p.dashboard.grids": "swarmp2p.reporting.site_tables",
+    "swarmp2p.dashboard.metrics": "swarmp2p.reporting.prometheus",
+    "swarmp2p.dashboard.names": "swarmp2p.reporting.member_names",
+    "swarmp2p.dashboard.past": "swarmp2p.reporting.history",
+    "swarmp2p.dashboard.provenance": "swarmp2p.reporting.model_provenance",
+    "swarmp2p.dashboard.publication": "swarmp2p.reporting.html_report",
+    "swarmp2p.dashboard.server": "swarmp2p.reporting.server",
+    "swarmp2p.dashboard.table": "swarmp2p.reporting.rounds_table",
     "swarmp2p.demo": "swarmp2p.apps.demo",
     "swarmp2p.demo.alone": "swarmp2p.apps.demo.baseline",
     "swarmp2p.demo.data": "swarmp2p.apps.demo.data",
@@ -297,30 +308,30 @@ MODULES = {
     "swarmp2p.privacy.chance": "swarmp2p.ml.privacy.secure_rng",
     "swarmp2p.privacy.epsilon": "swarmp2p.ml.privacy.epsilon",
     "swarmp2p.privacy.ledger": "swarmp2p.ml.privacy.ledger",
-    "swarmp2p.program": "swarmp2p.adapters.sandbox",
-    "swarmp2p.program.confinement": "swarmp2p.adapters.sandbox.bubblewrap",
-    "swarmp2p.program.data_links": "swarmp2p.adapters.sandbox.data_symlinks",
-    "swarmp2p.program.host_paths": "swarmp2p.adapters.sandbox.host_paths",
-    "swarmp2p.program.launcher": "swarmp2p.adapters.sandbox.launcher",
-    "swarmp2p.program.learner": "swarmp2p.adapters.sandbox.proxy_learner",
-    "swarmp2p.program.limits": "swarmp2p.adapters.sandbox.limits",
-    "swarmp2p.program.lines": "swarmp2p.adapters.sandbox.ipc",
-    "swarmp2p.program.link": "swarmp2p.adapters.sandbox.host_channel",
-    "swarmp2p.program.member": "swarmp2p.adapters.sandbox.script_api",
-    "swarmp2p.program.output": "swarmp2p.adapters.sandbox.output_directory",
-    "swarmp2p.program.own_data": "swarmp2p.adapters.sandbox.script_data",
-    "swarmp2p.program.packages": "swarmp2p.adapters.sandbox.requirements",
-    "swarmp2p.program.plan": "swarmp2p.adapters.sandbox.launch_plan",
-    "swarmp2p.program.prediction": "swarmp2p.adapters.sandbox.prediction",
-    "swarmp2p.program.process": "swarmp2p.adapters.sandbox.process",
-    "swarmp2p.program.sandbox": "swarmp2p.adapters.sandbox.supervisor",
-    "swarmp2p.program.script_text": "swarmp2p.adapters.sandbox.untrusted_output",
-    "swarmp2p.program.seccomp": "swarmp2p.adapters.sandbox.seccomp",
-    "swarmp2p.program.site_settings": "swarmp2p.adapters.sandbox.site_settings",
-    "swarmp2p.program.start": "swarmp2p.adapters.sandbox.runner",
-    "swarmp2p.program.trees": "swarmp2p.adapters.sandbox.file_trees",
-    "swarmp2p.program.trying": "swarmp2p.adapters.sandbox.dry_run",
-    "swarmp2p.program.watchdog": "swarmp2p.adapters.sandbox.watchdog",
+    "swarmp2p.program": "swarmp2p.sandbox",
+    "swarmp2p.program.confinement": "swarmp2p.sandbox.bubblewrap",
+    "swarmp2p.program.data_links": "swarmp2p.sandbox.data_symlinks",
+    "swarmp2p.program.host_paths": "swarmp2p.sandbox.host_paths",
+    "swarmp2p.program.launcher": "swarmp2p.sandbox.launcher",
+    "swarmp2p.program.learner": "swarmp2p.sandbox.proxy_learner",
+    "swarmp2p.program.limits": "swarmp2p.sandbox.limits",
+    "swarmp2p.program.lines": "swarmp2p.sandbox.ipc",
+    "swarmp2p.program.link": "swarmp2p.sandbox.host_channel",
+    "swarmp2p.program.member": "swarmp2p.sandbox.script_api",
+    "swarmp2p.program.output": "swarmp2p.sandbox.output_directory",
+    "swarmp2p.program.own_data": "swarmp2p.sandbox.script_data",
+    "swarmp2p.program.packages": "swarmp2p.sandbox.requirements",
+    "swarmp2p.program.plan": "swarmp2p.sandbox.launch_plan",
+    "swarmp2p.program.prediction": "swarmp2p.sandbox.prediction",
+    "swarmp2p.program.process": "swarmp2p.sandbox.process",
+    "swarmp2p.program.sandbox": "swarmp2p.sandbox.supervisor",
+    "swarmp2p.program.script_text": "swarmp2p.sandbox.untrusted_output",
+    "swarmp2p.program.seccomp": "swarmp2p.sandbox.seccomp",
+    "swarmp2p.program.site_settings": "swarmp2p.sandbox.site_settings",
+    "swarmp2p.program.start": "swarmp2p.sandbox.runner",
+    "swarmp2p.program.trees": "swarmp2p.sandbox.file_trees",
+    "swarmp2p.program.trying": "swarmp2p.sandbox.dry_run",
+    "swarmp2p.program.watchdog": "swarmp2p.sandbox.watchdog",
     "swarmp2p.proxies": "swarmp2p.common.http_proxies",
     "swarmp2p.racing": "swarmp2p.common.happy_eyeballs",
     "swarmp2p.reach": "swarmp2p.dataplane.relay",
@@ -358,22 +369,22 @@ MODULES = {
     "swarmp2p.tables.source": "swarmp2p.ml.tabular.reader_interface",
     "swarmp2p.tables.spreadsheets": "swarmp2p.ml.tabular.spreadsheets",
     "swarmp2p.tables.values": "swarmp2p.ml.tabular.value_conversion",
-    "swarmp2p.templates": "swarmp2p.apps.templates",
-    "swarmp2p.templates.predict_keras": "swarmp2p.apps.templates.predict_keras",
-    "swarmp2p.templates.predict_lightning": "swarmp2p.apps.templates.predict_lightning",
-    "swarmp2p.templates.predict_numpy": "swarmp2p.apps.templates.predict_numpy",
-    "swarmp2p.templates.predict_torch": "swarmp2p.apps.templates.predict_torch",
-    "swarmp2p.templates.predict_transformers": "swarmp2p.apps.templates.predict_transformers",
-    "swarmp2p.templates.table_numpy": "swarmp2p.apps.templates.table_numpy",
-    "swarmp2p.templates.table_sklearn": "swarmp2p.apps.templates.table_sklearn",
-    "swarmp2p.templates.table_torch": "swarmp2p.apps.templates.table_torch",
-    "swarmp2p.templates.train_keras": "swarmp2p.apps.templates.train_keras",
-    "swarmp2p.templates.train_lightning": "swarmp2p.apps.templates.train_lightning",
-    "swarmp2p.templates.train_numpy": "swarmp2p.apps.templates.train_numpy",
-    "swarmp2p.templates.train_sklearn": "swarmp2p.apps.templates.train_sklearn",
-    "swarmp2p.templates.train_torch": "swarmp2p.apps.templates.train_torch",
-    "swarmp2p.templates.train_transformers": "swarmp2p.apps.templates.train_transformers",
-    "swarmp2p.templates.two_members": "swarmp2p.apps.templates.two_members",
+    "swarmp2p.templates": "swarmp2p.project.templates",
+    "swarmp2p.templates.predict_keras": "swarmp2p.project.templates.predict_keras",
+    "swarmp2p.templates.predict_lightning": "swarmp2p.project.templates.predict_lightning",
+    "swarmp2p.templates.predict_numpy": "swarmp2p.project.templates.predict_numpy",
+    "swarmp2p.templates.predict_torch": "swarmp2p.project.templates.predict_torch",
+    "swarmp2p.templates.predict_transformers": "swarmp2p.project.templates.predict_transformers",
+    "swarmp2p.templates.table_numpy": "swarmp2p.project.templates.table_numpy",
+    "swarmp2p.templates.table_sklearn": "swarmp2p.project.templates.table_sklearn",
+    "swarmp2p.templates.table_torch": "swarmp2p.project.templates.table_torch",
+    "swarmp2p.templates.train_keras": "swarmp2p.project.templates.train_keras",
+    "swarmp2p.templates.train_lightning": "swarmp2p.project.templates.train_lightning",
+    "swarmp2p.templates.train_numpy": "swarmp2p.project.templates.train_numpy",
+    "swarmp2p.templates.train_sklearn": "swarmp2p.project.templates.train_sklearn",
+    "swarmp2p.templates.train_torch": "swarmp2p.project.templates.train_torch",
+    "swarmp2p.templates.train_transformers": "swarmp2p.project.templates.train_transformers",
+    "swarmp2p.templates.two_members": "swarmp2p.project.templates.two_members",
     "swarmp2p.terminal": "swarmp2p.common.terminal",
     "swarmp2p.terms": "swarmp2p.control.terms",
     "swarmp2p.terms.agreement": "swarmp2p.control.terms.founder_agreement",
@@ -409,7 +420,7 @@ MODULES = {
     "swarmp2p.urls": "swarmp2p.common.urls",
     "swarmp2p.web": "swarmp2p.common.http_client",
 }
-"""The current path of each moved module, by its old path."""
+"""The current path of each moved module, by its old path. A package's entry covers the modules that kept their names."""
 
 
 @functools.cache
@@ -443,10 +454,20 @@ class _RedirectFinder(MetaPathFinder, Loader):
     def __init__(self) -> None:
         self.targets: dict[str, str] = {}
 
+    def _current_path(self, old_path: str) -> str | None:
+        if old_path in self.targets:
+            return self.targets[old_path]
+        package, _, name = old_path.rpartition(".")
+        if not package or (moved := self._current_path(package)) is None:
+            return None
+        new_path = self.targets.get(f"{moved}.{name}", f"{moved}.{name}")
+        return new_path if importlib.util.find_spec(new_path) else None
+
     def find_spec(
         self, fullname: str, path: Sequence[str] | None, target: ModuleType | None = None
     ) -> ModuleSpec | None:
-        if fullname in self.targets:
+        if (new_path := self._current_path(fullname)) is not None:
+            self.targets[fullname] = new_path
             return ModuleSpec(fullname, self)
         if fullname not in renamed_members():
             return None

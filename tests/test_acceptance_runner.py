@@ -84,7 +84,7 @@ def test_a_pass_is_valid_until_a_file_that_the_target_depends_on_changes(reposit
     assert repository.accept("--status", status=1) == []
 
 
-@pytest.mark.parametrize("path", ["swarmp2p/apps/templates/README.md", "docs/chains/genesis.json", "Makefile"])
+@pytest.mark.parametrize("path", ["swarmp2p/project/templates/README.md", "docs/chains/genesis.json", "Makefile"])
 def test_files_that_programs_read_are_not_documentation(path):
     assert Target("code").depends_on(path)
 

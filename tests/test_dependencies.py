@@ -7,8 +7,8 @@ from pathlib import Path
 EXTRAS = {
     "torch": "swarmp2p/adapters/torch",
     "privacy": "swarmp2p/(adapters/torch_dp|ml/privacy/epsilon).py",
-    "pretrained": "swarmp2p/adapters/sandbox/pretrained_download.py",
-    "monai": "swarmp2p/apps/templates/(train|predict)_monai.py",
+    "pretrained": "swarmp2p/sandbox/pretrained_download.py",
+    "monai": "swarmp2p/project/templates/(train|predict)_monai.py",
     "transformers": "swarmp2p/adapters/transformers.py",
     "lightning": "swarmp2p/adapters/lightning.py",
     "onnx": "swarmp2p/adapters/onnx.py",
@@ -24,7 +24,7 @@ EXTRAS = {
     "chain": "swarmp2p/control/devchain/embedded/",
     "demo": "swarmp2p/apps/demo/",
     "plot": "swarmp2p/ml/plots.py",
-    "report": "swarmp2p/apps/dashboard/html_report.py",
+    "report": "swarmp2p/reporting/html_report.py",
     "tables": "swarmp2p/ml/tabular/",
     "statistics": "swarmp2p/(adapters|apps)/statistics/",
 }
@@ -47,12 +47,12 @@ def test_extras_are_for_their_own_parts() -> None:
     """deptry takes them for tools of developers then, which a package must not import."""
     deptry(
         "--optional-dependencies-dev-groups", ",".join(["dev", *EXTRAS]),
-        "--extend-exclude", "|".join([*EXTRAS.values(), "swarmp2p/apps/templates/"]),
+        "--extend-exclude", "|".join([*EXTRAS.values(), "swarmp2p/project/templates/"]),
         "--ignore", "DEP002",
     )  # fmt: skip
 
 
 def test_the_table_of_rounds_needs_no_matplotlib() -> None:
     imports = "import sys; sys.modules['matplotlib'] = None; "
-    imports += "import swarmp2p.cli.inspection, swarmp2p.apps.dashboard.rounds_table"
+    imports += "import swarmp2p.cli.inspection, swarmp2p.reporting.rounds_table"
     subprocess.run([sys.executable, "-c", imports], check=True)

@@ -18,10 +18,10 @@ import pandas as pd
 import statsmodels.api as sm
 from scipy.special import expit
 
-from swarmp2p.adapters.statistics.analysis import AnalysisPlan, SiteData, run_in_process
-from swarmp2p.adapters.statistics.regression import RegressionAnalysis
-from swarmp2p.adapters.statistics.settings import AnalysisSettings
 from swarmp2p.ml.tabular.data_dictionary import ColumnDefinition, DataDictionary
+from swarmp2p.statistics.analyses.analysis import AnalysisPlan, SiteData, run_in_process
+from swarmp2p.statistics.analyses.regression import RegressionAnalysis
+from swarmp2p.statistics.analyses.settings import AnalysisSettings
 
 MAX_TIME_RATIO = 3.0
 SITES = 4

@@ -6,7 +6,8 @@ import numpy as np
 import pandas as pd
 
 from swarmp2p import simulate
-from swarmp2p.adapters.survival import (
+from swarmp2p.simulation import by_column
+from swarmp2p.statistics.survival import (
     CoxLearner,
     CoxModel,
     KaplanMeierLearner,
@@ -14,7 +15,6 @@ from swarmp2p.adapters.survival import (
     read_cox,
     read_kaplan_meier,
 )
-from swarmp2p.simulation import by_column
 
 HOSPITALS = {"north": (140, 60, 1.0), "south": (90, 68, 1.3), "east": (70, 55, 0.8)}
 """The number of patients, the mean age and the relative hazard of each hospital."""

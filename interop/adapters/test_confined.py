@@ -17,23 +17,23 @@ import pytest
 
 from interop.support.cli_runner import Site, edit, tickets_of
 from swarmp2p import Cases, CaseScores, ConfigError, LearnerFailed
-from swarmp2p.adapters.sandbox.dry_run import (
-    TrainingScriptRunner,
-    dry_run_script_on_one_batch,
-    load_project_swarm_settings,
-)
-from swarmp2p.adapters.sandbox.proxy_learner import TrainingScriptProxyLearner
 from swarmp2p.cli.local import new_command
 from swarmp2p.common.ports import free_ports
 from swarmp2p.common.project_dir import ProjectDir
 from swarmp2p.control.terms.program_bundle import TrainingScriptBundle
+from swarmp2p.sandbox.dry_run import (
+    TrainingScriptRunner,
+    dry_run_script_on_one_batch,
+    load_project_swarm_settings,
+)
+from swarmp2p.sandbox.proxy_learner import TrainingScriptProxyLearner
 
 PROGRAM = """
 import os, socket, subprocess, sys, time
 from pathlib import Path
 import numpy as np
 from swarmp2p import take_part
-from swarmp2p.adapters.sandbox import script_api
+from swarmp2p.sandbox import script_api
 
 class Counting:
     weight, count = 10, np.zeros(1)

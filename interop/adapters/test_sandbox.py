@@ -25,20 +25,20 @@ import pytest
 from interop.adapters.test_confined import PROGRAM, folder, training_by, tried  # noqa: F401
 from interop.support.cli_runner import Site, edit
 from swarmp2p import ConfigError, LearnerFailed
-from swarmp2p.adapters.sandbox import bubblewrap, launcher, requirements
-from swarmp2p.adapters.sandbox.dry_run import (
-    TrainingScriptRunner,
-    dry_run_script_on_one_batch,
-    load_project_swarm_settings,
-)
-from swarmp2p.adapters.sandbox.proxy_learner import TrainingScriptProxyLearner
-from swarmp2p.apps.consortium.program_checks import check_project_training_script
-from swarmp2p.apps.consortium.security_review_sandbox import data_symlink_section, sandbox_section
 from swarmp2p.common.project_dir import ACCEPTED_MEMBERSHIP_OFFER_FILE, ProjectDir, save_command_state
 from swarmp2p.control.devchain.embedded.process import chain_process
 from swarmp2p.control.terms.program_bundle import TrainingScriptBundle
 from swarmp2p.core.errors import SchemaMismatch
 from swarmp2p.ml.merge.tensors import write_weights
+from swarmp2p.project.program_checks import check_project_training_script
+from swarmp2p.project.security_review_sandbox import data_symlink_section, sandbox_section
+from swarmp2p.sandbox import bubblewrap, launcher, requirements
+from swarmp2p.sandbox.dry_run import (
+    TrainingScriptRunner,
+    dry_run_script_on_one_batch,
+    load_project_swarm_settings,
+)
+from swarmp2p.sandbox.proxy_learner import TrainingScriptProxyLearner
 
 # ruff: noqa: F811
 
@@ -259,7 +259,7 @@ def test_only_plain_files_reach_results(folder: ProjectDir) -> None:
 ONE_APPROVED_BATCH = """
 from pathlib import Path
 from swarmp2p.common.project_dir import ProjectDir
-from swarmp2p.adapters.sandbox.dry_run import TrainingScriptRunner, load_project_swarm_settings, print_to_stderr
+from swarmp2p.sandbox.dry_run import TrainingScriptRunner, load_project_swarm_settings, print_to_stderr
 from swarmp2p.control.terms.program_bundle import TrainingScriptBundle
 folder = ProjectDir(Path.cwd())
 bundle = TrainingScriptBundle.read(folder / "program")
@@ -289,8 +289,8 @@ def test_results_appear_during_a_run_and_survive_a_kill(folder: ProjectDir) -> N
 
 def test_files_in_the_current_directory_are_not_imported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     planted = f"open({str(tmp_path / 'ran')!r}, 'w')"
-    (tmp_path / "swarmp2p/adapters/sandbox").mkdir(parents=True)
-    for name in ("swarmp2p/adapters/sandbox/__init__.py", "click.py"):
+    (tmp_path / "swarmp2p/sandbox").mkdir(parents=True)
+    for name in ("swarmp2p/sandbox/__init__.py", "click.py"):
         (tmp_path / name).write_text(planted)
     monkeypatch.chdir(tmp_path)
     subprocess.run([sys.executable, "-m", "swarmp2p", "new", "heart", "--for", "numpy"], check=True)
@@ -559,5 +559,5 @@ def test_the_documented_command_pins_for_the_oldest_supported_python() -> None:
     root = Path(__file__).parents[2]
     oldest = re.search(r'requires-python = ">=([\d.]+)', (root / "pyproject.toml").read_text())[1]
     assert f"--python-version {oldest} " in requirements.PIN_REQUIREMENTS_COMMAND
-    for page in ("docs/guides/training/training-script.md", "swarmp2p/apps/templates/requirements.txt"):
+    for page in ("docs/guides/training/training-script.md", "swarmp2p/project/templates/requirements.txt"):
         assert requirements.PIN_REQUIREMENTS_COMMAND in (root / page).read_text()

@@ -9,10 +9,10 @@ import numpy as np
 import pytest
 
 from interop.support.cli_runner import Site, edit, tickets_of
-from swarmp2p.adapters.survival import KaplanMeierLearner, read_cox, read_kaplan_meier
 from swarmp2p.cli.local import new_command
 from swarmp2p.common.ports import free_ports
 from swarmp2p.ml.merge.registry import rule_from_draft
+from swarmp2p.statistics.survival import KaplanMeierLearner, read_cox, read_kaplan_meier
 from swarmp2p.testing.local_swarm import local_swarm
 
 MASKED = "weighted_mean;wire=masked;top=1"
@@ -20,7 +20,7 @@ MEMBER = """
 import json, sys
 import numpy as np
 from swarmp2p import BlockingSwarmPeer
-from swarmp2p.adapters.survival import KaplanMeierLearner
+from swarmp2p.statistics.survival import KaplanMeierLearner
 
 name = sys.argv[1]
 learner = KaplanMeierLearner(*np.load(f"{name}.npy"), groups=[0, 1], sites=3, times=range(1, 61))
@@ -33,7 +33,7 @@ print(json.dumps([ended.reason, ended.rounds, learner.result().log_rank.statisti
 PROGRAM = """
 import pandas as pd
 from swarmp2p import part, take_part
-from swarmp2p.adapters.survival import CoxLearner
+from swarmp2p.statistics.survival import CoxLearner
 
 own = pd.read_csv("data/patients.csv")
 own = own.iloc[part(own)]
@@ -52,7 +52,7 @@ def stack() -> Iterator[ExitStack]:
 def test_masked_curves_among_processes(stack: ExitStack, tmp_path: Path) -> None:
     from statsmodels.duration.survfunc import SurvfuncRight, survdiff
 
-    from tests.adapters.survival_sites import PATIENTS, SITES
+    from tests.statistics.survival.survival_sites import PATIENTS, SITES
 
     for name, own in SITES.items():
         np.save(tmp_path / f"{name}.npy", own[["months", "died", "treated"]].to_numpy(float).T)
@@ -68,7 +68,7 @@ def test_masked_curves_among_processes(stack: ExitStack, tmp_path: Path) -> None
 
 @pytest.mark.long
 def test_a_cox_model_as_a_folders_program(stack: ExitStack, tmp_path: Path) -> None:
-    from tests.adapters.survival_sites import SITES, require_central
+    from tests.statistics.survival.survival_sites import SITES, require_central
 
     new_command.main([str(tmp_path / "north" / "study"), "--for", "numpy"], standalone_mode=False)
     north = Site(stack, tmp_path / "north" / "study")

@@ -16,8 +16,8 @@ import pytest
 from safetensors.numpy import load_file
 
 from interop.support.browser import needs_chromium, open_browser
-from swarmp2p.apps.dashboard.server import run_dashboard_process
 from swarmp2p.dataplane.content.unixfs import cid_text, hash_file, parse_cid
+from swarmp2p.reporting.server import run_dashboard_process
 from swarmp2p.testing.local_swarm import LocalSwarm
 
 pytestmark = needs_chromium

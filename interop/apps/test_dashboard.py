@@ -21,9 +21,9 @@ from urllib.parse import urlsplit
 import pytest
 
 from interop.support.browser import Browser, needs_chromium, open_browser
-from swarmp2p.apps.dashboard.server import serve_dashboard
-from swarmp2p.apps.dashboard.state import DashboardState
-from tests.apps.dashboard.told_swarm import ToldSwarm, merging
+from swarmp2p.reporting.server import serve_dashboard
+from swarmp2p.reporting.state import DashboardState
+from tests.reporting.told_swarm import ToldSwarm, merging
 
 pytestmark = needs_chromium
 

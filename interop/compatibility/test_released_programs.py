@@ -87,6 +87,27 @@ def test_every_old_path_yields_the_module_at_the_new_path() -> None:
         assert list(ROOT.glob(MODULES[old_path].replace(".", "/") + ".py*")), old_path
 
 
+FIND_MODULES = """
+import importlib.util, sys, swarmp2p
+missing = [path for path in sys.argv[1:] if importlib.util.find_spec(path) is None]
+assert not missing, missing
+assert importlib.util.find_spec("swarmp2p.apps.studies.no_such_module") is None
+from swarmp2p.apps.studies.site import Site
+assert Site is swarmp2p.studies.site.Site
+"""
+
+
+def test_every_module_path_of_a_release_resolves() -> None:
+    """Of the first two releases, only the documented paths are kept, which the recorded signatures cover."""
+    command, releases = ["git", "ls-tree", "-r", "--name-only"], RECORDS.keys() - {"51cb7b2", "bb232a8"}
+    listings = (subprocess.check_output([*command, release, "swarmp2p"], cwd=ROOT, text=True) for release in releases)
+    files = {name for listing in listings for name in listing.split() if name.endswith(".py")}
+    paths = sorted(name.removesuffix(".py").removesuffix("/__init__").replace("/", ".") for name in files)
+    assert "swarmp2p.adapters.sandbox.runner" in paths
+    run = subprocess.run([sys.executable, "-c", FIND_MODULES, *paths], capture_output=True, text=True, check=False)
+    assert run.returncode == 0, run.stderr
+
+
 SAME_MEMBERS = """
 import importlib, json, sys, warnings
 for path, new_names in json.load(sys.stdin).items():

@@ -6,13 +6,13 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 from swarmp2p import Cases, CaseScores
-from swarmp2p.adapters.statistics.model_format import FORMAT_VERSION
-from swarmp2p.adapters.statistics.simulation import simulate_sites
-from swarmp2p.apps.studies.statistics_study import POLICY_DECISION_FILE
 from swarmp2p.common.project_dir import save_command_state
 from swarmp2p.dataplane.content.unixfs import cid_text
 from swarmp2p.ml.detailed_results import DetailedResults
 from swarmp2p.peer.evaluation.signed_results import EvaluationResult
+from swarmp2p.statistics.analyses.model_format import FORMAT_VERSION
+from swarmp2p.statistics.analyses.simulation import simulate_sites
+from swarmp2p.studies.statistics_study import POLICY_DECISION_FILE
 from tests.statistics.model_sites import simulate_patients
 from tests.statistics.programs import COHORT, COLUMNS, DICTIONARY, REGRESSION, SURVIVAL, make_learners
 

@@ -9,11 +9,11 @@ from collections.abc import Callable, Collection, Mapping
 from pathlib import Path
 from typing import Any, Literal, TypeVar, cast
 
-from swarmp2p.adapters.sandbox.script_api import get_script_context, load_swarm_manifest_for_script
 from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.ml.merge.rule import parse_rule_id
 from swarmp2p.peer.options import PeerOptions
+from swarmp2p.sandbox.script_api import get_script_context, load_swarm_manifest_for_script
 
 ConstructorT = TypeVar("ConstructorT", bound=Callable[..., None])
 

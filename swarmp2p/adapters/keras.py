@@ -17,7 +17,6 @@ from swarmp2p.adapters.hpe_swarm_learning_arguments import (
     find_missing_callback_arguments,
     translate_hpe_arguments,
 )
-from swarmp2p.adapters.sandbox.script_api import load_swarm_manifest_for_script
 from swarmp2p.adapters.tensor_selection import (
     NormalizationRunningStatistics,
     SharedTensorSelector,
@@ -28,6 +27,7 @@ from swarmp2p.adapters.training_loop import TrainingLoop, copy_metric_to_main_me
 from swarmp2p.common.tracebacks import simplify_user_facing_errors
 from swarmp2p.core.errors import ConfigError, SwarmError, SwarmWaiting
 from swarmp2p.ml.merge.tensors import WeightsWithMetadata, write_weights
+from swarmp2p.sandbox.script_api import load_swarm_manifest_for_script
 
 _log = logging.getLogger(__name__)
 _active_fit_thread_local = threading.local()

@@ -11,7 +11,6 @@ from typing import TYPE_CHECKING, Any, Self, TypeVar
 
 from multiformats import CID
 
-from swarmp2p.adapters.sandbox.script_api import ScriptSidePeerProxy
 from swarmp2p.adapters.tensor_selection import require_callable
 from swarmp2p.adapters.torch_distributed import MULTI_GPU_GUIDE, world_size
 from swarmp2p.adapters.torch_replicas import DataParallelReplicaGroup
@@ -20,6 +19,7 @@ from swarmp2p.adapters.training_loop import TrainingLoop
 from swarmp2p.common.tracebacks import simplify_user_facing_errors
 from swarmp2p.core.errors import ConfigError, SwarmError
 from swarmp2p.peer.events import Result, Round
+from swarmp2p.sandbox.script_api import ScriptSidePeerProxy
 
 if TYPE_CHECKING:
     from swarmp2p.peer import BlockingSwarmPeer

@@ -10,11 +10,11 @@ from typing import Any, TypeVar
 import torch
 from torch import distributed
 
-from swarmp2p.adapters.sandbox.rank_processes import OtherRankFailed
-from swarmp2p.adapters.sandbox.script_api import get_script_context
 from swarmp2p.adapters.torch_distributed import MULTI_GPU_GUIDE, world_size
 from swarmp2p.adapters.torch_weights import TorchModel
 from swarmp2p.core.errors import ConfigError, LearnerFailed, SwarmError
+from swarmp2p.sandbox.rank_processes import OtherRankFailed
+from swarmp2p.sandbox.script_api import get_script_context
 
 ResultT = TypeVar("ResultT")
 _log = logging.getLogger(__name__)

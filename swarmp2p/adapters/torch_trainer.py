@@ -13,7 +13,6 @@ from swarmp2p.adapters.hpe_swarm_learning_arguments import (
     choose_default_post_training_mode,
     translate_hpe_arguments,
 )
-from swarmp2p.adapters.sandbox.script_api import load_swarm_manifest_for_script
 from swarmp2p.adapters.tensor_selection import SharedTensorSelector
 from swarmp2p.adapters.torch_distributed import wait_for_all_ranks, world_size
 from swarmp2p.adapters.torch_replicas import DataParallelReplicaGroup
@@ -25,6 +24,7 @@ from swarmp2p.adapters.training_loop import (
     warn_if_maximizing_loss,
 )
 from swarmp2p.core.errors import ConfigError, SwarmError, SwarmWaiting
+from swarmp2p.sandbox.script_api import load_swarm_manifest_for_script
 
 _log = logging.getLogger(__name__)
 _active_callback_thread_local = threading.local()

@@ -15,8 +15,6 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any, Literal, Protocol, Self, TypeAlias, TypeVar, get_args
 
 from swarmp2p.adapters.hpe_swarm_learning_arguments import accepts_hpe_arguments
-from swarmp2p.adapters.sandbox.prediction import PredictFunction
-from swarmp2p.adapters.sandbox.script_api import ScriptSidePeerProxy, TrainingScriptContext, get_script_context
 from swarmp2p.adapters.tensor_selection import require_callable
 from swarmp2p.common.tracebacks import simplify_user_facing_errors
 from swarmp2p.control.terms.manifest import Metric, is_lower_better_for_metric
@@ -26,6 +24,8 @@ from swarmp2p.ml.privacy.budget import Budget
 from swarmp2p.peer.events import Result, Round
 from swarmp2p.peer.learner import PartialTrainingResult
 from swarmp2p.peer.options import parse_integer_option
+from swarmp2p.sandbox.prediction import PredictFunction
+from swarmp2p.sandbox.script_api import ScriptSidePeerProxy, TrainingScriptContext, get_script_context
 
 if TYPE_CHECKING:
     from swarmp2p.peer import BlockingSwarmPeer

@@ -1,1 +1,1 @@
-"""Applications built on the API layer: the consortium workflow, the dashboard, private inference and the demo."""
+"""Applications built on the API layer: the demo and private inference."""

@@ -39,9 +39,9 @@ from swarmp2p.control.terms.rpc_override import RPC_ENV_VAR
 from swarmp2p.core.errors import ConfigError, NotAMember
 
 if TYPE_CHECKING:
-    from swarmp2p.apps.consortium.program_vote import ScriptChangeVoteCommand
-    from swarmp2p.apps.consortium.review_approval import ApprovalPrompter
     from swarmp2p.control.terms.manifest import Manifest
+    from swarmp2p.project.program_vote import ScriptChangeVoteCommand
+    from swarmp2p.project.review_approval import ApprovalPrompter
 
 _MIN_JOIN_TICKET_LENGTH = 80
 _dashboard_option = click.option(
@@ -52,7 +52,7 @@ _dashboard_option = click.option(
 
 
 def _start_dashboard(stack: ExitStack, folder: ProjectDir, home: Path, command: str) -> None:
-    from swarmp2p.apps.dashboard.server import run_dashboard_process
+    from swarmp2p.reporting.server import run_dashboard_process
 
     if not (folder / MANIFEST_FILE).exists():
         DashboardStatusMessageWriter(home, command, folder.path.name).end(
@@ -133,7 +133,7 @@ def open_command(
             "This project folder belongs to a swarm that someone else set up.",
             "Run `swarmp2p accept` to join that swarm.",
         )
-    from swarmp2p.apps.consortium.open import SwarmFoundingCommandOptions, found_swarm_and_invite_partners
+    from swarmp2p.project.open import SwarmFoundingCommandOptions, found_swarm_and_invite_partners
 
     runner = make_script_runner(folder, home, unconfined, patience, ranks=ranks, launcher=launcher)
     with ExitStack() as stack, unwrapped():
@@ -162,7 +162,7 @@ def _exit_if_not_approved() -> Iterator[None]:
 def _make_approval_prompter(
     yes: bool, code: str | None, folder: ProjectDir, *, has_ticket: bool = False
 ) -> "ApprovalPrompter":
-    from swarmp2p.apps.consortium.review_approval import ApprovalPrompter
+    from swarmp2p.project.review_approval import ApprovalPrompter
 
     def ask(question: str) -> None:
         try:
@@ -186,7 +186,7 @@ def _split_ticket_and_approval_code(words: tuple[str, ...], yes: bool) -> tuple[
 
     The approval code is the short hash of the document that the user has read and approves.
     """
-    from swarmp2p.apps.consortium.review_approval import parse_approval_code
+    from swarmp2p.project.review_approval import parse_approval_code
 
     spaced_code = parse_approval_code(" ".join(words))
     codes = {word: code for word in words if (code := parse_approval_code(word))}
@@ -247,9 +247,9 @@ def accept_command(
     If you have already joined, run the command in your project folder without TICKET to review a proposed change to the
     training script.
     """
-    from swarmp2p.adapters.sandbox.dry_run import TrainingScriptRunner
-    from swarmp2p.apps.consortium import accept
-    from swarmp2p.apps.consortium.invitation_ticket import InvitationTicket, address_set_fingerprint
+    from swarmp2p.project import accept
+    from swarmp2p.project.invitation_ticket import InvitationTicket, address_set_fingerprint
+    from swarmp2p.sandbox.dry_run import TrainingScriptRunner
 
     directory = folder or Path()
     is_home_explicit = click.get_current_context().get_parameter_source("home") is ParameterSource.COMMANDLINE
@@ -339,10 +339,10 @@ def make_script_change_vote_command(
         ConfigError: If the manifest is not in a project directory, the member has not joined yet, or the account cannot
             sign on this machine.
     """
-    from swarmp2p.apps.consortium.program_vote import ScriptChangeVoteCommand
     from swarmp2p.common.home import use_peer_home_dir
     from swarmp2p.control.chain.accounts import ByHand
     from swarmp2p.control.terms.manifest_file import load_manifest
+    from swarmp2p.project.program_vote import ScriptChangeVoteCommand
 
     refuse_study_run(manifest.parent, "change the training script")
     folder, terms, account = ProjectDir.require(manifest.parent), load_manifest(manifest), resolve_account(home)
@@ -381,12 +381,12 @@ def issue_join_ticket(manifest: "Manifest", home: Path, name: str, days: float, 
     """
     from multiaddr import Multiaddr
 
-    from swarmp2p.apps.consortium.node_settings import NodeSettings
-    from swarmp2p.apps.consortium.ticket_server import IssuedInvitationTicket, TicketStore, require_valid_member_name
     from swarmp2p.control.chain.idempotency import open_verified_contract_client
     from swarmp2p.control.terms.document_store import BallotAndInvitationStore
     from swarmp2p.control.terms.invitation import Invitation
     from swarmp2p.dataplane.network.addresses import host_and_port
+    from swarmp2p.project.node_settings import NodeSettings
+    from swarmp2p.project.ticket_server import IssuedInvitationTicket, TicketStore, require_valid_member_name
 
     folder = ProjectDir.require(
         click.get_current_context().params["manifest"].parent, "invite the partner by ADDRESS instead of with --ticket"

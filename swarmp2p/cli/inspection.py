@@ -29,11 +29,11 @@ from swarmp2p.core.errors import ChainUnreachable, ConfigError, SwarmError, Swar
 from swarmp2p.dataplane.content.unixfs import cid, hash_file
 
 if TYPE_CHECKING:
-    from swarmp2p.apps.dashboard.state import DashboardState
     from swarmp2p.control.chain.contract import SwarmContract
     from swarmp2p.control.terms.manifest import Manifest
     from swarmp2p.core.chain_view import View
     from swarmp2p.core.contract_events import SwarmContractEvent
+    from swarmp2p.reporting.state import DashboardState
 
 STATE_REFRESH_INTERVAL = 30.0
 """Seconds after which a waiting `status` command rereads the contract's state even if no change was seen."""
@@ -69,11 +69,11 @@ def status_command(manifest: "Manifest", home: Path, as_json: bool, **wait_optio
 
     The --wait-* options, which are meant for scripts, first wait for a condition. The exit code is 1 if it is not met.
     """
-    from swarmp2p.apps.dashboard.member_names import names_file, read_names
     from swarmp2p.control.terms.signed_document import format_timestamp
     from swarmp2p.control.terms.summary import describe_privacy_budget, describe_update_visibility
     from swarmp2p.peer.member_versions import describe_version_differences
     from swarmp2p.peer.status import read_fresh_status
+    from swarmp2p.reporting.member_names import names_file, read_names
 
     if click.get_current_context().get_parameter_source("home") is ParameterSource.COMMANDLINE:
         check_optional_home_directory(home)
@@ -141,8 +141,8 @@ def check_command(
     Each failed check is followed by a hint. The exit code is 1 if any check fails. The command changes nothing, and is
     safe to run while your peer is running.
     """
-    from swarmp2p.apps.health_checks import CheckResult, run_health_checks
     from swarmp2p.control.terms.manifest_file import load_manifest
+    from swarmp2p.project.health_checks import CheckResult, run_health_checks
 
     problems = list[CheckResult]()
 
@@ -158,9 +158,9 @@ def check_command(
     if folder is None or manifest.exists():
         trio.run(run_health_checks, load_manifest(options.require_manifest(manifest)), home, report)
     if folder is not None:
-        from swarmp2p.adapters.sandbox.dry_run import load_project_swarm_settings
-        from swarmp2p.apps.consortium.program_checks import check_project_training_script
         from swarmp2p.cli.run import make_script_runner
+        from swarmp2p.project.program_checks import check_project_training_script
+        from swarmp2p.sandbox.dry_run import load_project_swarm_settings
 
         if not manifest.exists():
             report(CheckResult("swarm", f"has not been created yet. {options.describe_next_setup_step(folder.path)}"))
@@ -305,9 +305,9 @@ def _create_empty_dashboard_state(
     manifest: Path, given: tuple[tuple[str, str], ...] = (), names: Path | None = None, alone: float | None = None
 ) -> "DashboardState":
     """Create an empty dashboard state from the manifest file and the values of `dashboard_display_options`."""
-    from swarmp2p.apps.dashboard.member_names import names_file, with_names
-    from swarmp2p.apps.dashboard.state import DashboardState
     from swarmp2p.control.terms.manifest_file import load_manifest
+    from swarmp2p.reporting.member_names import names_file, with_names
+    from swarmp2p.reporting.state import DashboardState
 
     return DashboardState(load_manifest(manifest), with_names(names or names_file(manifest), dict(given)), alone=alone)
 
@@ -331,7 +331,7 @@ def load_dashboard_state(
         needs_chain: Whether the current state is required, so that the local record cannot replace the blockchain.
         **display_args: The values of `dashboard_display_options`.
     """
-    from swarmp2p.apps.dashboard.state import open_chain_state_reader
+    from swarmp2p.reporting.state import open_chain_state_reader
 
     state = load_local_dashboard_state(manifest, home, **display_args)
 
@@ -387,15 +387,15 @@ def dashboard_command(
     By default, only this machine can open the dashboard. If you set --listen to another address, anyone who can reach
     that address can view it. Prometheus metrics are served at /metrics.
     """
-    from swarmp2p.apps.dashboard.member_names import names_file
-    from swarmp2p.apps.dashboard.server import serve_dashboard
-    from swarmp2p.apps.dashboard.state import (
+    from swarmp2p.common.tracebacks import unwrapped
+    from swarmp2p.reporting.member_names import names_file
+    from swarmp2p.reporting.server import serve_dashboard
+    from swarmp2p.reporting.state import (
         LOCAL_PEER_POLL_INTERVAL,
         open_chain_state_reader,
         poll_local_peer_files,
         state_before_swarm_deployment,
     )
-    from swarmp2p.common.tracebacks import unwrapped
 
     peer_home = check_optional_home_directory(home)
     is_before_founding = not manifest.exists() and bool(read_dashboard_status_messages(peer_home))
@@ -497,8 +497,8 @@ def rounds_command(
     You need only the manifest, and no key. If the blockchain does not answer, the command reads the local record in
     your home directory.
     """
-    from swarmp2p.apps.dashboard import rounds_table
-    from swarmp2p.apps.dashboard.site_results import results_by_site
+    from swarmp2p.reporting import rounds_table
+    from swarmp2p.reporting.site_results import results_by_site
 
     if figure is not None:
         require_package_extra_installed("plot", "matplotlib")

@@ -217,7 +217,7 @@ def _create_project(folder: Path, texts: Mapping[str, str | bytes], data: Path |
 
 
 def _read_project_template_file(name: str) -> str:
-    return resources.files("swarmp2p.apps.templates").joinpath(name).read_text(encoding="utf-8")
+    return resources.files("swarmp2p.project.templates").joinpath(name).read_text(encoding="utf-8")
 
 
 def _parse_chain_name_or_url(text: str) -> str:
@@ -544,9 +544,9 @@ def _prepare_script_simulation(settings: dict[str, Any], unconfined: bool, patie
     """
     folder = ProjectDir.require(Path(), "pass your learner as MODULE:LEARNER")
 
-    from swarmp2p.adapters.sandbox.dry_run import load_project_swarm_settings, simulate_swarm_with_script
-    from swarmp2p.adapters.sandbox.process import check_sandbox_engine
     from swarmp2p.cli.run import make_script_runner
+    from swarmp2p.sandbox.dry_run import load_project_swarm_settings, simulate_swarm_with_script
+    from swarmp2p.sandbox.process import check_sandbox_engine
     from swarmp2p.simulation.partitions import DEFAULT_MEMBER_COUNT
 
     terms, source = load_project_swarm_settings(folder), click.get_current_context().get_parameter_source

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import click
 
 if TYPE_CHECKING:
-    from swarmp2p.apps.migration import MigratedProject
+    from swarmp2p.project.migration import MigratedProject
 
 CommandT = TypeVar("CommandT", bound=Callable[..., Any])
 
@@ -72,7 +72,7 @@ def build_migrated_project(
     if framework is not None:
         return None
 
-    from swarmp2p.apps.migration import migrate_flower_app, migrate_nvflare_job
+    from swarmp2p.project.migration import migrate_flower_app, migrate_nvflare_job
 
     if from_flower is not None:
         return migrate_flower_app(folder, from_flower, run_config, ignore_sampling=ignore_sampling)

@@ -46,7 +46,7 @@ def predict_command(
 
     The output has one row for each input row, in the same order, with the prediction and the probability of each class.
     """
-    from swarmp2p.apps.consortium.trained_model import load_model
+    from swarmp2p.project.trained_model import load_model
 
     trained, folder = (
         load_model(model=model, home=home, sandbox=not unconfined, timeout=patience),

@@ -48,9 +48,9 @@ def add_command(
     NAME is the model's name on the Hugging Face Hub, such as microsoft/resnet-50 or timm/resnet18.a1_in1k. The command
     lists its safetensors weights, settings and vocabularies with their digests, and replaces any earlier entry.
     """
-    from swarmp2p.adapters.sandbox import pretrained_download, pretrained_models
     from swarmp2p.common.files import write_text
     from swarmp2p.control.terms.program_bundle import TrainingScriptBundle
+    from swarmp2p.sandbox import pretrained_download, pretrained_models
 
     folder, home = _find_project(home)
     listed = pretrained_models.read_model_list(TrainingScriptBundle.read(folder / TRAINING_SCRIPT_DIR).files)
@@ -78,10 +78,10 @@ def fetch_command(home: Path | None) -> None:
     Approving a script does this too. Use this command to verify your copies, to restore deleted ones, or to try a
     script that you have copied or not approved yet.
     """
-    from swarmp2p.adapters.sandbox import pretrained_download, pretrained_models
-    from swarmp2p.apps.consortium.program_versions import TrainingScriptStore
     from swarmp2p.control.terms.manifest_file import load_manifest
     from swarmp2p.control.terms.program_bundle import TrainingScriptBundle
+    from swarmp2p.project.program_versions import TrainingScriptStore
+    from swarmp2p.sandbox import pretrained_download, pretrained_models
 
     folder, home = _find_project(home)
     programs = [TrainingScriptBundle.read(folder / TRAINING_SCRIPT_DIR)]
@@ -100,8 +100,8 @@ def fetch_command(home: Path | None) -> None:
 
 
 def _confirm_unless_approved(folder: ProjectDir, home: Path, names: list[str]) -> None:
-    from swarmp2p.adapters.sandbox.dry_run import TrainingScriptRunner
-    from swarmp2p.adapters.sandbox.pretrained_download import hub_url
+    from swarmp2p.sandbox.dry_run import TrainingScriptRunner
+    from swarmp2p.sandbox.pretrained_download import hub_url
 
     if names and not TrainingScriptRunner(folder, home).has_approved:
         click.confirm(

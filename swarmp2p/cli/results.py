@@ -28,9 +28,9 @@ from swarmp2p.core.errors import ConfigError, HomeLocked, MessageRefused, NotAMe
 from swarmp2p.core.types import Address
 
 if TYPE_CHECKING:
-    from swarmp2p.apps.dashboard.state import DashboardState
     from swarmp2p.common.identity import Key
     from swarmp2p.peer.evaluation.signed_results import EncryptedPredictionsResponse, PredictionRequest, Statement
+    from swarmp2p.reporting.state import DashboardState
 
 PREDICTION_REQUEST_ID_LENGTH = 8
 """The number of trailing characters of a request's CID that serve as its short name."""
@@ -48,7 +48,7 @@ def _with_builtin_blockchain(command: CommandT, *, is_read_only: bool = False) -
     def wrapper(*args: Any, home: Path, **kwargs: Any) -> Any:
         with ExitStack() as stack:
             if (home / BUILTIN_BLOCKCHAIN_DIR).is_dir() and not (is_read_only and kwargs.get("offline")):
-                from swarmp2p.apps.consortium.member_background_tasks import run_embedded_chain
+                from swarmp2p.project.member_background_tasks import run_embedded_chain
 
                 with suppress(PortInUse):
                     stack.enter_context(run_embedded_chain(home, timeout=0.0))
@@ -80,9 +80,9 @@ def sites_command(manifest: Path, home: Path, as_json: bool, **display_args: Any
     answer, your peer's saved copy of the swarm's history is used instead. The command is safe to run while your peer is
     running. For a version that is suitable for publication, use `swarmp2p report`.
     """
-    from swarmp2p.apps.dashboard.model_provenance import sites_not_in_best_model_warning
-    from swarmp2p.apps.dashboard.site_results import results_by_site
-    from swarmp2p.apps.dashboard.site_tables import build_site_tables
+    from swarmp2p.reporting.model_provenance import sites_not_in_best_model_warning
+    from swarmp2p.reporting.site_results import results_by_site
+    from swarmp2p.reporting.site_tables import build_site_tables
 
     state = load_dashboard_state(manifest, check_optional_home_directory(home), **display_args)
     results = results_by_site(state)
@@ -127,12 +127,12 @@ def report_command(manifest: Path, home: Path, out: Path, offline: bool, **displ
     """
     require_package_extra_installed("report", "matplotlib", "jinja2")
 
-    from swarmp2p.apps.consortium.script_change_log import TrainingScriptChangeLog
-    from swarmp2p.apps.dashboard.html_report import REPORT_PAGE_FILE, render_report
-    from swarmp2p.apps.dashboard.model_description import ModelDescription
-    from swarmp2p.apps.dashboard.model_provenance import sites_not_in_best_model_warning
-    from swarmp2p.apps.dashboard.report_evaluation import list_linked_csv_files
-    from swarmp2p.apps.studies.run_results import describe_run_deviations
+    from swarmp2p.project.script_change_log import TrainingScriptChangeLog
+    from swarmp2p.reporting.html_report import REPORT_PAGE_FILE, render_report
+    from swarmp2p.reporting.model_description import ModelDescription
+    from swarmp2p.reporting.model_provenance import sites_not_in_best_model_warning
+    from swarmp2p.reporting.report_evaluation import list_linked_csv_files
+    from swarmp2p.studies.run_results import describe_run_deviations
 
     if out.is_dir() and any(out.iterdir()) and not (out / REPORT_PAGE_FILE).exists():
         raise ConfigError(
@@ -185,9 +185,9 @@ def observe_command(manifest: Path, home: Path, **overrides: Any) -> None:
     member can also use it after the swarm has stopped. While it runs, it exchanges per-site results, prediction
     requests and their responses with other members.
     """
-    from swarmp2p.apps.consortium.member_background_tasks import run_embedded_chain
-    from swarmp2p.apps.consortium.node_settings import load_peer_network_options
     from swarmp2p.peer import SwarmPeer
+    from swarmp2p.project.member_background_tasks import run_embedded_chain
+    from swarmp2p.project.node_settings import load_peer_network_options
 
     key_of(home)
     peer_options = load_peer_network_options(home) | {name: value for name, value in overrides.items() if value}
@@ -403,9 +403,9 @@ def give_command(manifest: Path, request: str | None, home: Path, yes: bool) -> 
     optional if there is only one request. Your running peer delivers the predictions. If your peer is not running, the
     command delivers them itself and exits when all recipients have received them.
     """
-    from swarmp2p.apps.dashboard.site_results import model_display_name
     from swarmp2p.peer.evaluation import predictions
     from swarmp2p.peer.evaluation.signed_results import EvaluationStatementStore
+    from swarmp2p.reporting.site_results import model_display_name
 
     if yes and request is None:
         raise click.UsageError(
@@ -457,11 +457,11 @@ def _deliver_prediction_response(manifest: Path, home: Path, answer_cid: str, re
 
     If a peer is already running in the directory `home`, it delivers the file instead.
     """
-    from swarmp2p.apps.consortium.node_settings import load_peer_network_options
     from swarmp2p.peer.chain_watcher import ChainWatcher
     from swarmp2p.peer.evaluation.statement_sync import EVALUATION_SYNC_POLL_INTERVAL, EvaluationResultsExchange
     from swarmp2p.peer.options import PeerOptions
     from swarmp2p.peer.startup import open_peer_context
+    from swarmp2p.project.node_settings import load_peer_network_options
 
     async def deliver() -> None:
         opened = open_peer_context(manifest, PeerOptions(learner=None, home=home, **load_peer_network_options(home)))
@@ -507,9 +507,9 @@ def read_command(manifest: Path, request: str | None, home: Path, file: Path) ->
 
     REQUEST_ID is an ID from `swarmp2p cases list`, and is optional if there is only one request.
     """
-    from swarmp2p.apps.dashboard.site_results import model_display_name
     from swarmp2p.peer.evaluation import predictions
     from swarmp2p.peer.evaluation.signed_results import EvaluationStatementStore
+    from swarmp2p.reporting.site_results import model_display_name
 
     state = load_dashboard_state(manifest, home)
     key, request_statement, store = (

@@ -13,17 +13,17 @@ from swarmp2p.common.tracebacks import unwrapped
 from swarmp2p.core.errors import SwarmError
 
 if TYPE_CHECKING:
-    from swarmp2p.apps.consortium.invitation_ticket import InvitationTicket
-    from swarmp2p.apps.consortium.review_approval import ApprovalPrompter
-    from swarmp2p.apps.studies.store import DocumentStore
+    from swarmp2p.project.invitation_ticket import InvitationTicket
+    from swarmp2p.project.review_approval import ApprovalPrompter
+    from swarmp2p.studies.store import DocumentStore
 
 
 def invite_to_consortium(folder: Path, name: str) -> None:
     """Print a consortium ticket. This implements `swarmp2p invite --ticket NAME --consortium`."""
-    from swarmp2p.apps.consortium.invitation_ticket import TICKET_VALIDITY_DAYS
-    from swarmp2p.apps.studies.roster_tickets import issue_consortium_ticket
-    from swarmp2p.apps.studies.site import Site
-    from swarmp2p.apps.studies.store import DocumentStore
+    from swarmp2p.project.invitation_ticket import TICKET_VALIDITY_DAYS
+    from swarmp2p.studies.roster_tickets import issue_consortium_ticket
+    from swarmp2p.studies.site import Site
+    from swarmp2p.studies.store import DocumentStore
 
     ticket, replaced = issue_consortium_ticket(store := DocumentStore(Site.open(folder)), name)
     if replaced is not None:
@@ -43,8 +43,8 @@ def invite_to_consortium(folder: Path, name: str) -> None:
 
 def join_consortium(ticket: "InvitationTicket", folder: Path | None, options: dict[str, Any]) -> None:
     """Ask for admission with a consortium ticket. `options` are the values of the other options of `swarmp2p accept`."""
-    from swarmp2p.apps.studies.roster import key_fingerprint
-    from swarmp2p.apps.studies.roster_tickets import accept_consortium_ticket
+    from swarmp2p.studies.roster import key_fingerprint
+    from swarmp2p.studies.roster_tickets import accept_consortium_ticket
 
     listen, announce = options.pop("listen", ()) or (), options.pop("announce", ()) or ()
     if any(options.values()):
@@ -68,9 +68,9 @@ def join_consortium(ticket: "InvitationTicket", folder: Path | None, options: di
 
 def list_roster_changes(store: "DocumentStore") -> list[str]:
     """Return the lines about roster changes for `swarmp2p study`, and write the reviews of those that need one."""
-    from swarmp2p.apps.consortium.review_approval import ApprovalPrompter
-    from swarmp2p.apps.studies.roster import name_pending_rosters
-    from swarmp2p.apps.studies.roster_review import present_roster_review
+    from swarmp2p.project.review_approval import ApprovalPrompter
+    from swarmp2p.studies.roster import name_pending_rosters
+    from swarmp2p.studies.roster_review import present_roster_review
 
     lines = []
     for name, item in name_pending_rosters(store).items():
@@ -87,7 +87,7 @@ def list_roster_changes(store: "DocumentStore") -> list[str]:
 
 def approve_roster_change(store: "DocumentStore", name: str, prompter: "ApprovalPrompter") -> None:
     """Review and sign a change of the roster. This implements `swarmp2p study approve roster-NUMBER`."""
-    from swarmp2p.apps.studies.roster_review import approve_roster, find_pending_roster
+    from swarmp2p.studies.roster_review import approve_roster, find_pending_roster
 
     if (pending := find_pending_roster(store, name)) is None:
         echo(f"{name} has already taken effect, so nothing was signed. List other changes with `swarmp2p study`.")
@@ -106,7 +106,7 @@ def remove_site_command(name: str) -> None:
     sites have approved it. The number of approvals must also exceed the tolerated number of colluding sites. The
     removed site's key can never be added again.
     """
-    from swarmp2p.apps.studies.roster import name_pending_rosters, propose_removal
+    from swarmp2p.studies.roster import name_pending_rosters, propose_removal
 
     change = propose_removal(store := open_store(), name)
     pending = name_pending_rosters(store).items()

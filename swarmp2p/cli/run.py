@@ -40,11 +40,11 @@ from swarmp2p.core.config import Knobs
 from swarmp2p.core.errors import ChainUnreachable, ConfigError, ContentUnavailable, PortInUse, QuotaExceeded, SwarmError
 
 if TYPE_CHECKING:
-    from swarmp2p.adapters.sandbox.dry_run import TrainingScriptRunner
-    from swarmp2p.apps.consortium.fleet import FleetNodeServices
-    from swarmp2p.apps.consortium.member_background_tasks import MemberNodeServices
     from swarmp2p.peer import BestModel, SwarmPeer
     from swarmp2p.peer.nested import Outer
+    from swarmp2p.project.fleet import FleetNodeServices
+    from swarmp2p.project.member_background_tasks import MemberNodeServices
+    from swarmp2p.sandbox.dry_run import TrainingScriptRunner
 
 _log = logging.getLogger(__name__)
 
@@ -98,8 +98,8 @@ def make_script_runner(
     Raises:
         ConfigError: If `swarmp2p accept` has not finished in this project, and `require_member` or `unconfined` is set.
     """
-    from swarmp2p.adapters.sandbox.dry_run import TrainingScriptRunner
-    from swarmp2p.adapters.sandbox.site_settings import parse_launcher
+    from swarmp2p.sandbox.dry_run import TrainingScriptRunner
+    from swarmp2p.sandbox.site_settings import parse_launcher
 
     accept_state = read_saved_command_state(folder / PEER_HOME_DIR / ACCEPTED_MEMBERSHIP_OFFER_FILE)
     if require_member and accept_state and not accept_state.get("joined"):
@@ -116,12 +116,12 @@ def make_script_runner(
 
 def _train_local_baseline(runner: "TrainingScriptRunner") -> None:
     """Train the project's script on local data only, which gives a baseline model to compare with."""
-    from swarmp2p.adapters.sandbox.dry_run import (
+    from swarmp2p.control.terms.program_bundle import TrainingScriptBundle
+    from swarmp2p.sandbox.dry_run import (
         load_project_swarm_settings,
         print_to_stderr,
         train_local_only_baseline,
     )
-    from swarmp2p.control.terms.program_bundle import TrainingScriptBundle
 
     if is_statistics_project(runner.folder.path):
         raise ConfigError(
@@ -281,7 +281,7 @@ def _run_learner_or_script(
             f"--{min(overrides)} works only with a project folder's training script, not with MODULE:LEARNER."
         )
     if (ticket := kwargs.pop("ticket")) is not None:
-        from swarmp2p.apps.consortium.device import redeem_device_ticket
+        from swarmp2p.project.device import redeem_device_ticket
 
         if learner is None or alone or kwargs["invitation"] is not None:
             raise click.UsageError("--ticket requires MODULE:LEARNER, and cannot be used with --invitation or --alone.")
@@ -363,7 +363,7 @@ def execute_run_command(
                 "weight": get_learner_sample_count(trainer, learner) if weight is None else weight,
             }
         elif trainer is not None:
-            from swarmp2p.apps.consortium.member_background_tasks import MemberNodeServices
+            from swarmp2p.project.member_background_tasks import MemberNodeServices
 
             node = stack.enter_context(
                 MemberNodeServices(trainer, terms, output.print_message, output.on_script_output)
@@ -376,7 +376,7 @@ def execute_run_command(
 
             open_kwargs["content"] = partial(KuboStore, api=ipfs, auth=read_ipfs_auth())
         if dashboard:
-            from swarmp2p.apps.dashboard.server import run_dashboard_process
+            from swarmp2p.reporting.server import run_dashboard_process
 
             output.emit("dashboard", url=stack.enter_context(run_dashboard_process(manifest, home)))
 

@@ -15,7 +15,7 @@ from swarmp2p.common.tracebacks import unwrapped
 
 
 def _parse_metrics_address(text: str) -> tuple[str, int]:
-    from swarmp2p.apps.studies.site import parse_metrics_address
+    from swarmp2p.studies.site import parse_metrics_address
 
     return parse_metrics_address(text)
 
@@ -66,9 +66,9 @@ def serve_command(
 
     The command runs until it is stopped. Run it again to resume everything that was in progress.
     """
-    from swarmp2p.apps.studies.service import PortSettings, serve
-    from swarmp2p.apps.studies.site import Site
     from swarmp2p.peer.relay_access import raise_open_file_limit
+    from swarmp2p.studies.service import PortSettings, serve
+    from swarmp2p.studies.site import Site
 
     site = Site.open(folder)
     run_service = partial(

@@ -25,9 +25,9 @@ from swarmp2p.common.study_run import StudyRunSettings
 from swarmp2p.core.errors import ConfigError
 
 if TYPE_CHECKING:
-    from swarmp2p.adapters.statistics.results import StatisticsResults
     from swarmp2p.control.terms.manifest import Manifest
     from swarmp2p.core.chain_view import View
+    from swarmp2p.statistics.analyses.results import StatisticsResults
 
 _SIMULATION_OPTIONS = ("members", "partition", "seed", "rounds", "export", "unconfined")
 """The parameters of `swarmp2p simulate` that are accepted for built-in analyses."""
@@ -39,15 +39,15 @@ def build_statistics_project_files(
     """Return the files of a project that analyzes the table `data`, keyed by path, and notes to show to the user."""
     if data is None:
         raise click.UsageError("--for statistics requires --data. Pass your table, such as --data patients.csv.")
-    from swarmp2p.adapters.statistics.program import require_statistics_installed
+    from swarmp2p.statistics.analyses.program import require_statistics_installed
 
     require_statistics_installed()
-    from swarmp2p.adapters.statistics.drafts import draft_statistics_program, statistics_draft_text
     from swarmp2p.ml.tabular.draft_dictionary import draft_data_dictionary_from_table
+    from swarmp2p.statistics.analyses.drafts import draft_statistics_program, statistics_draft_text
 
     drafted = draft_data_dictionary_from_table(data, label)
     program = draft_statistics_program(drafted.text, "all")
-    readme = resources.files("swarmp2p.apps.templates").joinpath("README_statistics.md").read_text(encoding="utf-8")
+    readme = resources.files("swarmp2p.project.templates").joinpath("README_statistics.md").read_text(encoding="utf-8")
     texts = {f"{TRAINING_SCRIPT_DIR}/{file}": text for file, text in program.items()}
     texts[".gitignore"] = "*.safetensors\n"  # The models hold exact counts.
     return texts | {DRAFT_MANIFEST_FILE: statistics_draft_text(name), "README.md": readme.replace("my-swarm", name)}, (
@@ -81,13 +81,13 @@ def simulate_statistics(
         raise click.UsageError(
             f"{unsupported[0]} does not apply to built-in analyses. Choose them in {TRAINING_SCRIPT_DIR}/{ANALYSIS_FILE}."
         )
-    from swarmp2p.adapters.statistics.program import describe_site_differences, require_statistics_installed
+    from swarmp2p.statistics.analyses.program import describe_site_differences, require_statistics_installed
 
     require_statistics_installed()
-    from swarmp2p.adapters.sandbox.dry_run import load_project_swarm_settings
-    from swarmp2p.adapters.sandbox.file_trees import remove_tree
-    from swarmp2p.adapters.statistics.learner import read_statistics
-    from swarmp2p.adapters.statistics.simulation import create_simulated_sites, simulate_sites
+    from swarmp2p.sandbox.dry_run import load_project_swarm_settings
+    from swarmp2p.sandbox.file_trees import remove_tree
+    from swarmp2p.statistics.analyses.learner import read_statistics
+    from swarmp2p.statistics.analyses.simulation import create_simulated_sites, simulate_sites
 
     folder = ProjectDir.require(Path())
     terms, learners = load_project_swarm_settings(folder), create_simulated_sites(folder, members, partition, seed)
@@ -106,11 +106,11 @@ def simulate_statistics(
 
 def find_statistics_run(directory: Path) -> Path:
     """Return the folder of a study's latest run with results. Raise `ConfigError` if there is none."""
-    from swarmp2p.apps.studies.commands import find_study
-    from swarmp2p.apps.studies.overview import summarize_study
-    from swarmp2p.apps.studies.run_folder import RunFolder
-    from swarmp2p.apps.studies.site import Site
-    from swarmp2p.apps.studies.store import DocumentStore
+    from swarmp2p.studies.commands import find_study
+    from swarmp2p.studies.overview import summarize_study
+    from swarmp2p.studies.run_folder import RunFolder
+    from swarmp2p.studies.site import Site
+    from swarmp2p.studies.store import DocumentStore
 
     study = find_study(DocumentStore(Site.open(directory)), directory.name)
     folders = [RunFolder(run.finished) for run in study.runs if run.finished is not None]
@@ -131,12 +131,12 @@ def report_statistics(folder: Path, manifest: "Manifest", view: "View", out: Pat
         view: The audited state of the swarm, against which the stored model is verified.
         out: The directory for the report.
     """
-    from swarmp2p.adapters.statistics.program import require_statistics_installed
+    from swarmp2p.statistics.analyses.program import require_statistics_installed
 
     require_statistics_installed()
-    from swarmp2p.adapters.statistics.learner import read_statistics
-    from swarmp2p.apps.consortium.statistics_site import read_site_warnings
-    from swarmp2p.apps.studies.run_folder import has_digest
+    from swarmp2p.project.statistics_site import read_site_warnings
+    from swarmp2p.statistics.analyses.learner import read_statistics
+    from swarmp2p.studies.run_folder import has_digest
 
     if not (model := folder / BEST_MODEL_FILE).exists():
         raise ConfigError("The analyses have not ended at this site.", "Keep its node running until the swarm stops.")
@@ -152,8 +152,8 @@ def report_statistics(folder: Path, manifest: "Manifest", view: "View", out: Pat
 
 
 def _show_results(results: "StatisticsResults", out: Path) -> None:
-    from swarmp2p.apps.statistics.report import write_report
-    from swarmp2p.apps.statistics.text import format_results
+    from swarmp2p.statistics.report.report import write_report
+    from swarmp2p.statistics.report.text import format_results
 
     echo(format_results(results))
     out.mkdir(parents=True, exist_ok=True)

@@ -16,8 +16,8 @@ from swarmp2p.cli.study_validators import list_validators, validators_command
 from swarmp2p.common.terminal import escape_to_single_line
 
 if TYPE_CHECKING:
-    from swarmp2p.adapters.statistics.drafts import StatisticsScope
-    from swarmp2p.apps.studies.state import StudyState
+    from swarmp2p.statistics.analyses.drafts import StatisticsScope
+    from swarmp2p.studies.state import StudyState
 
 _no_sandbox_option = click.option(
     "--no-sandbox",
@@ -41,8 +41,8 @@ def study_command(context: click.Context, as_json: bool) -> None:
     """
     if context.invoked_subcommand is not None:
         return
-    from swarmp2p.apps.studies.commands import find_study
-    from swarmp2p.apps.studies.overview import build_overview
+    from swarmp2p.studies.commands import find_study
+    from swarmp2p.studies.overview import build_overview
 
     store = open_store()
     overview = build_overview(store)
@@ -57,9 +57,9 @@ study_command.add_command(validators_command)
 
 def _write_review(study: "StudyState") -> str:
     """Write a study's first review, and return the text that tells the operator where it is or why there is none."""
-    from swarmp2p.apps.consortium.review_approval import ApprovalPrompter
-    from swarmp2p.apps.studies.commands import present_review
     from swarmp2p.common.project_dir import COMPLIANCE_REVIEW_FILE
+    from swarmp2p.project.review_approval import ApprovalPrompter
+    from swarmp2p.studies.commands import present_review
 
     try:
         if not (path := study.directory / COMPLIANCE_REVIEW_FILE).exists():
@@ -126,8 +126,8 @@ def new_command(
     With --statistics or --cohort, only the data dictionary is copied. If there is none, or if you pass --dataset
     without --from, a data dictionary is drafted from the dataset's table.
     """
-    from swarmp2p.apps.studies.commands import create_study
     from swarmp2p.common.statistics_program import ANALYSIS_FILE, is_statistics_project
+    from swarmp2p.studies.commands import create_study
 
     names = sites if sites in (None, "all") else [word.strip() for word in str(sites).split(",") if word.strip()]
     scope: StatisticsScope | None = "cohort" if cohort else "all" if statistics else None
@@ -146,9 +146,9 @@ def propose_command(name: str | None, no_sandbox: bool) -> None:
     NAME defaults to the study in the current directory. Proposing a study also approves it for this site. If you propose
     it again before all sites have approved, the new proposal replaces the earlier one.
     """
-    from swarmp2p.apps.studies.commands import propose_study
-    from swarmp2p.apps.studies.overview import summarize_study
     from swarmp2p.common.study_run import STUDIES_DIR
+    from swarmp2p.studies.commands import propose_study
+    from swarmp2p.studies.overview import summarize_study
 
     store = open_store()
     folder = Path() if name is None else store.site.path / STUDIES_DIR / name
@@ -181,9 +181,9 @@ def approve_command(name: str, code: str | None, dataset: str | None, no_sandbox
     To approve adding or removing a site instead, pass the name of that proposal as NAME, such as roster-1. `swarmp2p
     study` lists these proposals.
     """
-    from swarmp2p.apps.studies.commands import approve_study, wait_for_proposal
-    from swarmp2p.apps.studies.documents import ROSTER_ITEM_PATTERN
-    from swarmp2p.apps.studies.review import format_time
+    from swarmp2p.studies.commands import approve_study, wait_for_proposal
+    from swarmp2p.studies.documents import ROSTER_ITEM_PATTERN
+    from swarmp2p.studies.review import format_time
 
     if re.fullmatch(ROSTER_ITEM_PATTERN, name):
         approve_roster_change(open_store(), name, make_approval_prompter(code))
@@ -206,7 +206,7 @@ def decline_command(name: str, reason: str) -> None:
     This ends the study at all sites and stops its current runs. Results of finished runs are kept. It cannot be undone,
     but the study can be proposed again as a copy.
     """
-    from swarmp2p.apps.studies.commands import decline_study, find_study
+    from swarmp2p.studies.commands import decline_study, find_study
 
     decline_study(study := find_study(store := open_store(), name), reason)
     echo(f"The study {name} is {study.status}. This site sends no more updates, models or results for it.")
@@ -221,8 +221,8 @@ def wait_command(name: str) -> None:
     The exit code is 0 if all runs have finished, and 1 if a run failed or the study was declined, withdrawn, paused or
     has expired.
     """
-    from swarmp2p.apps.studies.commands import wait_for_proposal, wait_for_results
-    from swarmp2p.apps.studies.overview import summarize_study
+    from swarmp2p.studies.commands import wait_for_proposal, wait_for_results
+    from swarmp2p.studies.overview import summarize_study
 
     wait_for_results(study := wait_for_proposal(open_store(), name))
     echo(f"{name}: {summarize_study(study, None)}")
@@ -239,8 +239,8 @@ def policy_command(name: str | None) -> None:
     it has those of the consortium's first swarm. Review the policy, append it to site.toml, and restart `swarmp2p
     serve`. The service then approves matching studies without asking you.
     """
-    from swarmp2p.apps.studies.commands import find_study
-    from swarmp2p.apps.studies.statistics_policy import draft_policy_text
+    from swarmp2p.studies.commands import find_study
+    from swarmp2p.studies.statistics_policy import draft_policy_text
 
     store = open_store()
     echo(draft_policy_text(store, None if name is None else find_study(store, name)), nl=False)
@@ -250,7 +250,7 @@ def policy_command(name: str | None) -> None:
 @click.argument("name")
 def resume_command(name: str) -> None:
     """Continue a study that was paused because three runs in a row failed. The failed runs are not repeated."""
-    from swarmp2p.apps.studies.commands import find_study, resume_study
+    from swarmp2p.studies.commands import find_study, resume_study
 
     resume_study(find_study(store := open_store(), name))
     echo(f"The study {name} continues with its next run.")

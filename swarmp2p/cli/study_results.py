@@ -54,11 +54,11 @@ def _find_study_directory(manifest: Path) -> Path | None:
 
 
 def _report_on_study(directory: Path, out: Path | None, as_json: bool) -> int:
-    from swarmp2p.apps.studies.comparison import compare_runs
-    from swarmp2p.apps.studies.comparison_output import COMPARISON_PAGE_FILE, render_comparison_files, settings_table
-    from swarmp2p.apps.studies.site import Site
-    from swarmp2p.apps.studies.state import list_studies
-    from swarmp2p.apps.studies.store import DocumentStore
+    from swarmp2p.studies.comparison import compare_runs
+    from swarmp2p.studies.comparison_output import COMPARISON_PAGE_FILE, render_comparison_files, settings_table
+    from swarmp2p.studies.site import Site
+    from swarmp2p.studies.state import list_studies
+    from swarmp2p.studies.store import DocumentStore
 
     if out is not None and out.is_dir() and any(out.iterdir()) and not (out / COMPARISON_PAGE_FILE).exists():
         raise ConfigError(
@@ -94,8 +94,8 @@ def find_site_page(manifest: Path, home: Path) -> Callable[[], str] | None:
     is_site = manifest.name == MANIFEST_FILE and home.resolve() == (folder / PEER_HOME_DIR).resolve()
     if not is_site or not (home / STUDIES_DIR).is_dir():
         return None
-    from swarmp2p.apps.studies.site import Site
-    from swarmp2p.apps.studies.site_page import SitePage
+    from swarmp2p.studies.site import Site
+    from swarmp2p.studies.site_page import SitePage
 
     try:
         return SitePage(Site.open(folder)).render

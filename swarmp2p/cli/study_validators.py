@@ -10,14 +10,14 @@ from swarmp2p.cli.study_helpers import make_approval_prompter, open_store, warn_
 from swarmp2p.core.errors import SwarmError
 
 if TYPE_CHECKING:
-    from swarmp2p.apps.studies.store import DocumentStore
+    from swarmp2p.studies.store import DocumentStore
 
 
 def list_validators(store: "DocumentStore") -> list[str]:
     """Return the lines about validators for `swarmp2p study`, and write the review of a proposal that needs one."""
-    from swarmp2p.apps.consortium.review_approval import ApprovalPrompter
-    from swarmp2p.apps.studies.validator_commands import present_validator_review
-    from swarmp2p.apps.studies.validators import established_validators, pending_validators
+    from swarmp2p.project.review_approval import ApprovalPrompter
+    from swarmp2p.studies.validator_commands import present_validator_review
+    from swarmp2p.studies.validators import established_validators, pending_validators
 
     lines = []
     for validators in filter(None, (established_validators(store), pending_validators(store))):
@@ -47,7 +47,7 @@ def propose_command() -> None:
 
     Once all sites approve, the new validators replace any earlier ones.
     """
-    from swarmp2p.apps.studies.validator_commands import propose_validators
+    from swarmp2p.studies.validator_commands import propose_validators
 
     proposal = propose_validators(store := open_store()).document.body
     echo(
@@ -69,7 +69,7 @@ def propose_command() -> None:
 )
 def approve_command(code: str | None) -> None:
     """Approve the proposal that every site runs a blockchain validator, and create this site's validator keys."""
-    from swarmp2p.apps.studies.validator_commands import approve_validators
+    from swarmp2p.studies.validator_commands import approve_validators
 
     approve_validators(store := open_store(), make_approval_prompter(code))
     echo(

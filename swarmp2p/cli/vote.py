@@ -238,7 +238,7 @@ def list_(manifest: Path, home: Path, wait: float | None) -> None:
 
     trio.run(show)
     if (home / TRAINING_SCRIPT_VERSIONS_DIR).is_dir():
-        from swarmp2p.apps.consortium.program_versions import TrainingScriptStore
+        from swarmp2p.project.program_versions import TrainingScriptStore
 
         known = TrainingScriptStore(home).read_state()
         if known.changes.keys() - known.accepted - {known.running}:

@@ -6,9 +6,9 @@ from unittest.mock import Mock
 import pytest
 
 from swarmp2p import ConfigError
-from swarmp2p.adapters.sandbox import requirements
-from swarmp2p.adapters.sandbox.bubblewrap import script_environment_variables
-from swarmp2p.apps import migration
+from swarmp2p.project import migration
+from swarmp2p.sandbox import requirements
+from swarmp2p.sandbox.bubblewrap import script_environment_variables
 
 NODE_SECRETS = {"SWARMP2P_PASSWORD", "SWARMP2P_RPC", "SWARMP2P_IPFS_AUTH"}
 

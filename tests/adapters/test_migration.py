@@ -12,7 +12,7 @@ from swarmp2p.adapters.flower.state import StateSnapshots
 from swarmp2p.adapters.migration.arrays import ModelLayout
 from swarmp2p.adapters.migration.settings import parse_aggregation_weight, require_tested_version, select_metrics
 from swarmp2p.adapters.migration.site_files import link_directory_tree, read_node_config
-from swarmp2p.apps.migration import guess_metric, list_app_files, parse_run_config
+from swarmp2p.project.migration import guess_metric, list_app_files, parse_run_config
 from tests.cli.in_process import swarmp2p
 from tests.test_docs import supported
 

@@ -11,7 +11,6 @@ import pytest
 import trio
 
 from swarmp2p import BlockingSwarmPeer, SwarmPeer
-from swarmp2p.apps.dashboard.state import dashboard_state_from_record
 from swarmp2p.control.audit import record_writer
 from swarmp2p.control.audit.chain_data import read_chain_data
 from swarmp2p.control.audit.record import ConfirmedHistory, load_record, record_path
@@ -24,6 +23,7 @@ from swarmp2p.control.terms.manifest_file import load_manifest
 from swarmp2p.core.contract_events import Merged, Reported
 from swarmp2p.core.errors import ChainUnreachable
 from swarmp2p.peer import history_recorder
+from swarmp2p.reporting.state import dashboard_state_from_record
 from swarmp2p.testing.local_swarm import LOCAL_KNOBS, LocalSwarm, local_swarm
 from tests.cli.in_process import swarmp2p
 from tests.peer.test_swarm import Average

@@ -10,10 +10,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 import swarmp2p
-from swarmp2p.apps.dashboard import rounds_table
 from swarmp2p.common.csv_output import format_csv
 from swarmp2p.peer.evaluation.predictions import Predictions, predictions_to_csv
-from tests.apps.dashboard.told_swarm import ToldSwarm
+from swarmp2p.reporting import rounds_table
+from tests.reporting.told_swarm import ToldSwarm
 
 
 def formulas_in(text):

@@ -12,13 +12,13 @@ from pathlib import Path
 import pytest
 
 import swarmp2p
-from swarmp2p.adapters.sandbox.host_channel import ScratchDirectory
 from swarmp2p.common.home import Home
 from swarmp2p.common.locks import open_locked
 from swarmp2p.control.devchain.data_dirs import lock_data_dir
 from swarmp2p.control.terms.document_store import BallotAndInvitationStore
 from swarmp2p.core.errors import ConfigError, HomeLocked
 from swarmp2p.ml.privacy.ledger import Ledger
+from swarmp2p.sandbox.host_channel import ScratchDirectory
 
 MEMBER = """
 import os, sys, trio

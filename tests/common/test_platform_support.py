@@ -11,10 +11,10 @@ import pytest
 from click.testing import CliRunner
 
 from swarmp2p import ConfigError, __version__
-from swarmp2p.adapters.sandbox import bubblewrap
 from swarmp2p.cli import cli
 from swarmp2p.common import extras, platform_support
 from swarmp2p.peer.relay_access import raise_open_file_limit
+from swarmp2p.sandbox import bubblewrap
 
 PYPROJECT = tomllib.loads((Path(__file__).parents[2] / "pyproject.toml").read_text())
 AS_ON_WINDOWS = "import sys, click; sys.modules['fcntl'] = sys.modules['resource'] = None; sys.platform = 'win32'; "

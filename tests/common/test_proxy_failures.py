@@ -11,9 +11,6 @@ import httpx
 import pytest
 import trio
 
-from swarmp2p.apps.consortium.invitation_ticket_client import TicketClient
-from swarmp2p.apps.consortium.ticket_server import MEMBERSHIP_OFFER_ROUTE, IssuedInvitationTicket
-from swarmp2p.apps.health_checks import _probe_member_reachability
 from swarmp2p.common import http_proxies
 from swarmp2p.common.http_client import ProxyAwareTransport
 from swarmp2p.common.http_proxies import ProxyConfigError, open_proxy_tunnel
@@ -25,6 +22,9 @@ from swarmp2p.dataplane.network.host import open_host
 from swarmp2p.dataplane.network.interface import NetworkStatus
 from swarmp2p.peer.connectivity import explain_unreachable_members
 from swarmp2p.peer.transfers import open_tls_connection_manager
+from swarmp2p.project.health_checks import _probe_member_reachability
+from swarmp2p.project.invitation_ticket_client import TicketClient
+from swarmp2p.project.ticket_server import MEMBERSHIP_OFFER_ROUTE, IssuedInvitationTicket
 from tests.common.test_http_client import bare  # noqa: F401
 from tests.own_authority import make_authority
 

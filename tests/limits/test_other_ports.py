@@ -8,17 +8,17 @@ import pytest
 import trio
 
 from swarmp2p import timeouts
-from swarmp2p.apps.dashboard import server as dashboard
 from swarmp2p.apps.private_inference import server
 from swarmp2p.apps.private_inference.channel import MAX_BULK_DATA_MESSAGE_BYTES, AuthenticatedChannelFactory
 from swarmp2p.control.devchain.embedded import server as chain_server
 from swarmp2p.core.errors import NoAnswer
-from tests.apps.dashboard.told_swarm import ToldSwarm
+from swarmp2p.reporting import server as dashboard
 from tests.apps.private_inference.party import ASKER, KEYS, model_of, network, open_party
 from tests.apps.private_inference.test_conversation import NAMES, announce
 from tests.apps.private_inference.test_conversation import connect as connect_as
 from tests.control.devchain.test_chain_server import chain
 from tests.limits.support import CHAIN_ID, HOLDER, MEMBER, STRANGER, read_to_end, until
+from tests.reporting.told_swarm import ToldSwarm
 
 
 async def connect(url):

@@ -15,7 +15,7 @@ from tests.limits.cap import MEMORY_CAP
 
 PAGE = (Path(__file__).parents[2] / "docs/reference/limits.md").read_text(encoding="utf-8")
 CELLS = [[cell.strip() for cell in line.strip("|").split("|")] for line in PAGE.splitlines() if line.startswith("| ")]
-# tests/adapters/sandbox/test_launch_plan.py compares the sandbox's table, whose rows begin with a key.
+# tests/sandbox/test_launch_plan.py compares the sandbox's table, whose rows begin with a key.
 ROWS = [row for row in CELLS if row[0] != "Limit" and "`" not in row[0]]
 UNITS = {"KiB": 2**10, "MiB": 2**20, "GiB": 2**30, "minutes": 60, "hours": 3600}
 

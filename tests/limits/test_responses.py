@@ -13,12 +13,6 @@ import pytest
 import trio.testing
 
 from swarmp2p import timeouts
-from swarmp2p.apps.consortium import invitation_ticket_client
-from swarmp2p.apps.consortium.ticket_server import (
-    FILE_DOWNLOAD_CHUNK_BYTES,
-    FILE_DOWNLOAD_ROUTE,
-    MEMBERSHIP_OFFER_ROUTE,
-)
 from swarmp2p.common import http_responses
 from swarmp2p.common.http_client import ProxyAwareTransport
 from swarmp2p.common.http_proxies import open_proxy_tunnel
@@ -34,6 +28,12 @@ from swarmp2p.control.terms.program_bundle import MAX_BUNDLE_BYTES, MAX_BUNDLE_F
 from swarmp2p.core.errors import ConfigError, PeerUnreachable, StoreUnreachable
 from swarmp2p.dataplane.content.kubo import KuboApi
 from swarmp2p.dataplane.relay.routes import send_connect_request
+from swarmp2p.project import invitation_ticket_client
+from swarmp2p.project.ticket_server import (
+    FILE_DOWNLOAD_CHUNK_BYTES,
+    FILE_DOWNLOAD_ROUTE,
+    MEMBERSHIP_OFFER_ROUTE,
+)
 from tests.limits.support import gzip_bomb, open_port
 
 OK = b"HTTP/1.1 200 OK\r\n"

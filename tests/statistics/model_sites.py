@@ -4,11 +4,11 @@ import numpy as np
 import pandas as pd
 from scipy.special import expit
 
-from swarmp2p.adapters.statistics.analysis import AnalysisPlan, SiteData, run_in_process
-from swarmp2p.adapters.statistics.regression import RegressionAnalysis
-from swarmp2p.adapters.statistics.settings import AnalysisSettings
-from swarmp2p.adapters.statistics.survival import SurvivalAnalysis
 from swarmp2p.ml.tabular.data_dictionary import ColumnDefinition, DataDictionary
+from swarmp2p.statistics.analyses.analysis import AnalysisPlan, SiteData, run_in_process
+from swarmp2p.statistics.analyses.regression import RegressionAnalysis
+from swarmp2p.statistics.analyses.settings import AnalysisSettings
+from swarmp2p.statistics.analyses.survival import SurvivalAnalysis
 
 
 def define(name, dtype):

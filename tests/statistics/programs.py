@@ -2,9 +2,9 @@
 
 import numpy as np
 
-from swarmp2p.adapters.statistics.analysis import SiteData
-from swarmp2p.adapters.statistics.learner import StatisticsLearner
-from swarmp2p.adapters.statistics.plan_file import AnalysisFiles
+from swarmp2p.statistics.analyses.analysis import SiteData
+from swarmp2p.statistics.analyses.learner import StatisticsLearner
+from swarmp2p.statistics.analyses.plan_file import AnalysisFiles
 
 DICTIONARY = """\
 label = "ill"

@@ -8,13 +8,13 @@ import pandas as pd
 from scipy.special import expit
 
 import swarmp2p
-from swarmp2p.adapters.statistics.analysis import AnalysisPlan, SiteData, run_in_process
-from swarmp2p.adapters.statistics.cohort import CohortAnalysis
-from swarmp2p.adapters.statistics.regression import RegressionAnalysis
-from swarmp2p.adapters.statistics.results import StatisticsResults
-from swarmp2p.adapters.statistics.settings import AnalysisSettings
-from swarmp2p.adapters.statistics.survival import SurvivalAnalysis
 from swarmp2p.ml.tabular.data_dictionary import DataDictionary
+from swarmp2p.statistics.analyses.analysis import AnalysisPlan, SiteData, run_in_process
+from swarmp2p.statistics.analyses.cohort import CohortAnalysis
+from swarmp2p.statistics.analyses.regression import RegressionAnalysis
+from swarmp2p.statistics.analyses.results import StatisticsResults
+from swarmp2p.statistics.analyses.settings import AnalysisSettings
+from swarmp2p.statistics.analyses.survival import SurvivalAnalysis
 from tests.statistics.model_sites import define, simulate_patients
 
 HEART = Path(__file__).parents[2] / "examples" / "heart"

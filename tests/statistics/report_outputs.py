@@ -9,9 +9,9 @@ import re
 
 import numpy as np
 
-from swarmp2p.apps.dashboard.tripod import TRIPOD_CREDIT
-from swarmp2p.apps.statistics.content import Plot
-from swarmp2p.apps.statistics.figures import render_plot
+from swarmp2p.reporting.tripod import TRIPOD_CREDIT
+from swarmp2p.statistics.report.content import Plot
+from swarmp2p.statistics.report.figures import render_plot
 
 
 def read_tables(files):

@@ -4,9 +4,9 @@ import numpy as np
 import pandas as pd
 import pytest
 
-from swarmp2p.adapters.statistics.analysis import run_in_process
-from swarmp2p.adapters.statistics.cohort import CohortAnalysis
 from swarmp2p.core.errors import ConfigError
+from swarmp2p.statistics.analyses.analysis import run_in_process
+from swarmp2p.statistics.analyses.cohort import CohortAnalysis
 from tests.statistics.report_cases import describe, prepare_sites, read_heart
 
 

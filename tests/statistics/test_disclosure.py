@@ -6,10 +6,10 @@ import numpy as np
 import pandas as pd
 import pytest
 
-from swarmp2p.adapters.statistics import cohort
-from swarmp2p.apps.statistics import suppression
-from swarmp2p.apps.statistics.report import render_report
-from swarmp2p.apps.statistics.text import format_results
+from swarmp2p.statistics.analyses import cohort
+from swarmp2p.statistics.report import suppression
+from swarmp2p.statistics.report.report import render_report
+from swarmp2p.statistics.report.text import format_results
 from tests.statistics.model_sites import simulate_patients
 from tests.statistics.reconstruction import Reconstruction, solve_for_group_counts, solve_for_shared_rows
 from tests.statistics.report_cases import (

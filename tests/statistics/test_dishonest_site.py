@@ -7,12 +7,12 @@ import pytest
 from scipy.special import expit
 from statsmodels.discrete.discrete_model import Logit
 
-from swarmp2p.adapters.statistics import read_statistics
-from swarmp2p.adapters.survival import CoxLearner, StratifiedCoxLearner, state_record
-from swarmp2p.adapters.survival.concentration import regression_singles_out_rows
-from swarmp2p.adapters.survival.fixed_point_sums import WIDE_RANGE_FIXED_POINT_FORMAT
-from swarmp2p.adapters.survival.state_record import STATE_RECORD_FILE, ForgedStateError, StateRecord
 from swarmp2p.core.errors import ConfigError
+from swarmp2p.statistics.analyses import read_statistics
+from swarmp2p.statistics.survival import CoxLearner, StratifiedCoxLearner, state_record
+from swarmp2p.statistics.survival.concentration import regression_singles_out_rows
+from swarmp2p.statistics.survival.fixed_point_sums import WIDE_RANGE_FIXED_POINT_FORMAT
+from swarmp2p.statistics.survival.state_record import STATE_RECORD_FILE, ForgedStateError, StateRecord
 from tests.statistics.model_sites import estimates, regress, simulate_patients
 from tests.statistics.programs import COHORT, REGRESSION, SURVIVAL, make_learner, make_learners, merge
 

@@ -6,11 +6,11 @@ import numpy as np
 import pytest
 from statsmodels.discrete.discrete_model import Logit
 
-from swarmp2p.adapters.statistics import read_statistics
-from swarmp2p.adapters.statistics.plan_file import AnalysisFiles
-from swarmp2p.adapters.statistics.simulation import simulate_sites
-from swarmp2p.adapters.survival.state_record import StateRecord
 from swarmp2p.core.errors import ConfigError, SchemaMismatch, SwarmError
+from swarmp2p.statistics.analyses import read_statistics
+from swarmp2p.statistics.analyses.plan_file import AnalysisFiles
+from swarmp2p.statistics.analyses.simulation import simulate_sites
+from swarmp2p.statistics.survival.state_record import StateRecord
 from tests.statistics.model_sites import simulate_patients
 from tests.statistics.programs import COHORT, DICTIONARY, REGRESSION, SURVIVAL, make_learner, make_learners, merge
 

@@ -5,8 +5,8 @@ import tomllib
 import pandas as pd
 import pytest
 
-from swarmp2p.adapters.statistics.drafts import draft_statistics_program
-from swarmp2p.adapters.statistics.outcome import positive_categories
+from swarmp2p.statistics.analyses.drafts import draft_statistics_program
+from swarmp2p.statistics.analyses.outcome import positive_categories
 from tests.statistics.model_sites import prepare
 
 

@@ -9,20 +9,6 @@ import pytest
 from click.testing import CliRunner
 
 from interop.support.cli_runner import edit
-from swarmp2p.adapters.sandbox.dry_run import TrainingScriptRunner, dry_run_script_on_one_batch
-from swarmp2p.adapters.statistics import read_statistics
-from swarmp2p.apps.dashboard.member_names import names_file, with_names
-from swarmp2p.apps.studies.commands import create_study
-from swarmp2p.apps.studies.documents import site_id
-from swarmp2p.apps.studies.overview import summarize_study
-from swarmp2p.apps.studies.review import build_study_review
-from swarmp2p.apps.studies.site import Site, StatisticsPolicy
-from swarmp2p.apps.studies.state import list_studies
-from swarmp2p.apps.studies.statistics_policy import apply_policy
-from swarmp2p.apps.studies.statistics_study import require_suitable_study, save_policy_decision
-from swarmp2p.apps.studies.store import DocumentStore
-from swarmp2p.apps.studies.study_file import build_study
-from swarmp2p.apps.studies.terms import planned_terms
 from swarmp2p.cli import cli
 from swarmp2p.common.identity import Key, save_key
 from swarmp2p.common.project_dir import ProjectDir
@@ -31,6 +17,20 @@ from swarmp2p.control.terms.founder_agreement import agree, manifest_with_founde
 from swarmp2p.control.terms.manifest_file import render
 from swarmp2p.control.terms.program_bundle import TrainingScriptBundle
 from swarmp2p.core.errors import ConfigError, SwarmError
+from swarmp2p.reporting.member_names import names_file, with_names
+from swarmp2p.sandbox.dry_run import TrainingScriptRunner, dry_run_script_on_one_batch
+from swarmp2p.statistics.analyses import read_statistics
+from swarmp2p.studies.commands import create_study
+from swarmp2p.studies.documents import site_id
+from swarmp2p.studies.overview import summarize_study
+from swarmp2p.studies.review import build_study_review
+from swarmp2p.studies.site import Site, StatisticsPolicy
+from swarmp2p.studies.state import list_studies
+from swarmp2p.studies.statistics_policy import apply_policy
+from swarmp2p.studies.statistics_study import require_suitable_study, save_policy_decision
+from swarmp2p.studies.store import DocumentStore
+from swarmp2p.studies.study_file import build_study
+from swarmp2p.studies.terms import planned_terms
 from swarmp2p.testing.local_swarm import local_draft
 from tests.statistics.model_sites import simulate_patients
 from tests.statistics.programs import COLUMNS, DICTIONARY, REGRESSION, SURVIVAL

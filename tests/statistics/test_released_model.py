@@ -9,13 +9,13 @@ from statsmodels.discrete.discrete_model import Logit
 from statsmodels.duration.hazard_regression import PHReg
 
 from interop.released.make_statistics import ARCHIVES, example_details
-from swarmp2p.adapters.statistics import read_statistics
-from swarmp2p.adapters.statistics.model_format import FORMAT_VERSION
-from swarmp2p.adapters.statistics.simulation import simulate_sites
-from swarmp2p.apps.studies.statistics_study import POLICY_DECISION_FILE
 from swarmp2p.common.project_dir import read_saved_command_state
 from swarmp2p.ml.merge.tensors import read_weights
 from swarmp2p.peer.evaluation.signed_results import EvaluationResult
+from swarmp2p.statistics.analyses import read_statistics
+from swarmp2p.statistics.analyses.model_format import FORMAT_VERSION
+from swarmp2p.statistics.analyses.simulation import simulate_sites
+from swarmp2p.studies.statistics_study import POLICY_DECISION_FILE
 from tests.statistics.programs import make_learners
 
 

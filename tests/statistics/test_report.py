@@ -6,8 +6,8 @@ import numpy as np
 import pandas as pd
 import pytest
 
-from swarmp2p.apps.statistics.report import write_report
-from swarmp2p.apps.statistics.text import format_results
+from swarmp2p.statistics.report.report import write_report
+from swarmp2p.statistics.report.text import format_results
 from tests.statistics.model_sites import simulate_patients
 from tests.statistics.report_cases import analyze, simulate_rare_categories
 

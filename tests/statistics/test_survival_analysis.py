@@ -4,11 +4,11 @@ import pytest
 from statsmodels.duration.hazard_regression import PHReg
 from statsmodels.duration.survfunc import SurvfuncRight, survdiff
 
-from swarmp2p.adapters.statistics.analysis import run_in_process
-from swarmp2p.adapters.statistics.survival import SurvivalAnalysis
-from swarmp2p.adapters.survival.concordance import concordance_index, concordance_sums
-from swarmp2p.adapters.survival.follow_up_data import SiteTimeToEventData
 from swarmp2p.core.errors import ConfigError
+from swarmp2p.statistics.analyses.analysis import run_in_process
+from swarmp2p.statistics.analyses.survival import SurvivalAnalysis
+from swarmp2p.statistics.survival.concordance import concordance_index, concordance_sums
+from swarmp2p.statistics.survival.follow_up_data import SiteTimeToEventData
 from tests.statistics.model_sites import analyze_survival, errors, estimates, prepare, simulate_patients
 
 GRID = {"interval": 1, "horizon": 40}

@@ -182,7 +182,7 @@ def main() -> None:
         "swarmp2p.control.devchain.embedded",
         "swarmp2p.peer",
         "swarmp2p.control.audit",
-        "swarmp2p.apps.consortium",
+        "swarmp2p.project",
     ):
         for module in pkgutil.iter_modules(importlib.import_module(package).__path__, package + "."):
             with contextlib.suppress(ImportError):  # of an extra that is not installed

@@ -141,7 +141,7 @@ def test_the_sandbox_tests_pass_inside(podman, tmp_path):
          "pytest", "pytest-trio", "pluggy", "iniconfig", "hypothesis"],
         check=True,
     )  # fmt: skip
-    for name in ("docs", "tests", "interop/adapters", "interop/support", "swarmp2p/apps/templates"):
+    for name in ("docs", "tests", "interop/adapters", "interop/support", "swarmp2p/project/templates"):
         shutil.copytree(ROOT / name, tests / name, ignore=shutil.ignore_patterns("__pycache__"))
     for name in ("pyproject.toml", "conftest.py", "interop/__init__.py", "interop/old_paths.py", "interop/conftest.py"):
         shutil.copy(ROOT / name, tests / name)

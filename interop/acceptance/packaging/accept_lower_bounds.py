@@ -10,7 +10,7 @@ import pytest
 
 from interop.manual.test_packages import CHECKOUT, UV, done, follow_readme
 from interop.support.pythons import find_python
-from swarmp2p.adapters.sandbox.pretrained_models import MODEL_LIST_FILE
+from swarmp2p.sandbox.pretrained_models import MODEL_LIST_FILE
 
 TEST_TOOLS = ("pytest", "pytest-trio", "hypothesis", "openpyxl", "psutil", "statsmodels")
 TESTS = (

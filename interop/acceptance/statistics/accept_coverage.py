@@ -11,16 +11,16 @@ import pandas as pd
 import pytest
 from scipy.special import expit
 
-from swarmp2p.adapters.statistics import validation
-from swarmp2p.adapters.statistics.analysis import SiteData
-from swarmp2p.adapters.statistics.design import make_coefficient
-from swarmp2p.adapters.statistics.regression import RegressionAnalysis
-from swarmp2p.adapters.statistics.regression_result import Term
-from swarmp2p.adapters.statistics.survival import estimate_concordance
-from swarmp2p.adapters.survival.concordance import concordance_sums
-from swarmp2p.adapters.survival.follow_up_data import SiteTimeToEventData, sum_over_risk_sets
-from swarmp2p.adapters.survival.kaplan_meier import SurvivalCurve
-from swarmp2p.adapters.survival.partial_likelihood import single_site_cox_likelihood
+from swarmp2p.statistics.analyses import validation
+from swarmp2p.statistics.analyses.analysis import SiteData
+from swarmp2p.statistics.analyses.design import make_coefficient
+from swarmp2p.statistics.analyses.regression import RegressionAnalysis
+from swarmp2p.statistics.analyses.regression_result import Term
+from swarmp2p.statistics.analyses.survival import estimate_concordance
+from swarmp2p.statistics.survival.concordance import concordance_sums
+from swarmp2p.statistics.survival.follow_up_data import SiteTimeToEventData, sum_over_risk_sets
+from swarmp2p.statistics.survival.kaplan_meier import SurvivalCurve
+from swarmp2p.statistics.survival.partial_likelihood import single_site_cox_likelihood
 from tests.statistics.model_sites import prepare
 
 each_layout = pytest.mark.parametrize(("sites", "rows"), [(4, 500), (20, 40)], ids=["4 large sites", "20 small sites"])

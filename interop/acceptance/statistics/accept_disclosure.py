@@ -3,11 +3,11 @@
 import pandas as pd
 import pytest
 
-from swarmp2p.apps.statistics.coefficient_tables import describe_coefficients
-from swarmp2p.apps.statistics.content import format_estimate
-from swarmp2p.apps.statistics.published_counts import PublishedCounts
-from swarmp2p.apps.statistics.regression_tables import THRESHOLD_METRICS
-from swarmp2p.apps.statistics.report import render_report
+from swarmp2p.statistics.report.coefficient_tables import describe_coefficients
+from swarmp2p.statistics.report.content import format_estimate
+from swarmp2p.statistics.report.published_counts import PublishedCounts
+from swarmp2p.statistics.report.regression_tables import THRESHOLD_METRICS
+from swarmp2p.statistics.report.report import render_report
 from tests.statistics.reconstruction import Reconstruction
 from tests.statistics.report_cases import (
     HEART_MODEL,

@@ -11,8 +11,8 @@ from sklearn.metrics import roc_auc_score
 from interop.support.cli_runner import edit
 from interop.support.namespaces import ROOT
 from interop.support.study_sites import Consortium
-from swarmp2p.adapters.statistics import read_statistics
-from swarmp2p.apps.studies.documents import Approval
+from swarmp2p.statistics.analyses import read_statistics
+from swarmp2p.studies.documents import Approval
 
 HOSPITALS = {"cleveland": "Cleveland", "hungary": "Hungary", "zurich": "Switzerland", "long-beach": "VA Long Beach"}
 COLUMNS = ["age", "sex", "cp", "trestbps", "thalch", "oldpeak", "disease"]

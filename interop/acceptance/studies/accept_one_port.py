@@ -9,7 +9,7 @@ import pytest
 
 from interop.support.cli_runner import edit
 from interop.support.study_sites import PORT, Consortium
-from swarmp2p.apps.studies.documents import Deployment, Join
+from swarmp2p.studies.documents import Deployment, Join
 
 NOSY_SCRIPT = """
 import pathlib
@@ -22,7 +22,7 @@ PROBE = """
 import sys, json, trio
 from pathlib import Path
 from swarmp2p import SwarmError
-from swarmp2p.apps.studies.network import SiteDialer
+from swarmp2p.studies.network import SiteDialer
 from swarmp2p.common.home import key_of
 
 async def main(site, host, port, requests):
@@ -42,7 +42,7 @@ KILLED_SERVICE = """
 import os, signal, sys
 from pathlib import Path
 import swarmp2p.cli
-from swarmp2p.apps.studies.store import DocumentStore
+from swarmp2p.studies.store import DocumentStore
 
 steps, publish = Path(sys.argv.pop(1)), DocumentStore.publish
 

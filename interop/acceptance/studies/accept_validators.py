@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 
 from interop.support.study_sites import Consortium
-from swarmp2p.apps.studies.run_folder import RunFolder
-from swarmp2p.apps.studies.validators import established_validators
+from swarmp2p.studies.run_folder import RunFolder
+from swarmp2p.studies.validators import established_validators
 
 ROUNDS = 14
 RUNNING = "This site's validator is running"

@@ -51,6 +51,6 @@ def test_a_template_s_purpose_is_none() -> None:
     )
     assert "is still the placeholder text. Describe what the swarm is for" in said
     assert (
-        tomllib.loads(resources.files("swarmp2p.apps.templates").joinpath("draft.toml").read_text())["purpose"]
+        tomllib.loads(resources.files("swarmp2p.project.templates").joinpath("draft.toml").read_text())["purpose"]
         == DEMO_SWARM_PURPOSE_TEXT
     )

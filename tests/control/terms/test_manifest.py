@@ -151,9 +151,7 @@ def test_every_key_that_founders_set_reaches_the_members(tmp_path: Path) -> None
     drafted, written = tomllib.loads(text), tomllib.loads(path.read_text())
     for section, keys in MANIFEST_SCHEMA.items():
         for name, key in keys.items():
-            if (
-                place := f"[{section}] {name}"
-            ) == "[program] folder":  # in the place of `data`: tests/apps/consortium has it
+            if (place := f"[{section}] {name}") == "[program] folder":  # in the place of `data`: tests/project has it
                 continue
             tables = [file.get(section, {}) if section else file for file in (drafted, written)]
             assert any(name in table for table in tables), f"{place}: set it in EVERY_KEY"

@@ -7,8 +7,8 @@ import cbor2
 import pytest
 
 from swarmp2p import ConfigError
-from swarmp2p.adapters.sandbox.requirements import list_pinned_packages
 from swarmp2p.control.terms.program_bundle import TrainingScriptBundle, compute_data_dictionary_bundle_cid
+from swarmp2p.sandbox.requirements import list_pinned_packages
 
 FILES = {"train.py": b"import lib.model\n", "lib/model.py": b"", "data.toml": b"fields = []\n"}
 HASH = "--hash=sha256:" + "ab" * 32

@@ -6,12 +6,12 @@ from dataclasses import replace
 import pytest
 
 from swarmp2p import ConfigError, LearnerFailed
-from swarmp2p.adapters.sandbox.dry_run import dry_run_script_on_one_batch
-from swarmp2p.adapters.sandbox.proxy_learner import TrainingScriptProxyLearner
 from swarmp2p.ml.privacy.epsilon import calibrate_noise, compute_epsilon
 from swarmp2p.ml.privacy.ledger import Ledger, LedgerEntry
 from swarmp2p.ml.privacy.run_share import PrivacyDemand, RunShare, SharedBudget
-from tests.adapters.sandbox.study_site import make_run, make_site, program_and_terms
+from swarmp2p.sandbox.dry_run import dry_run_script_on_one_batch
+from swarmp2p.sandbox.proxy_learner import TrainingScriptProxyLearner
+from tests.sandbox.study_site import make_run, make_site, program_and_terms
 
 DEMAND = PrivacyDemand("ward", 1.0, 1e-4, 0.05, None, None)
 SCRIPT = """

@@ -7,10 +7,10 @@ import pytest
 from click.testing import CliRunner
 
 from swarmp2p import ConfigError, table
-from swarmp2p.adapters.sandbox.data_symlinks import scan_data_directories
 from swarmp2p.cli.local import new_command
 from swarmp2p.common.project_dir import ProjectDir
 from swarmp2p.ml.tabular.draft_dictionary import draft_data_dictionary_from_table, draft_dictionary
+from swarmp2p.sandbox.data_symlinks import scan_data_directories
 
 
 def patients(folder: Path, rare_ward: str = "general") -> Path:

@@ -8,7 +8,7 @@ import numpy as np
 from swarmp2p import Cases
 from swarmp2p.common.identity import Key
 from swarmp2p.peer.evaluation.signed_results import EvaluationStatementStore, Statement
-from tests.apps.dashboard.told_swarm import ToldSwarm
+from tests.reporting.told_swarm import ToldSwarm
 
 MANIFEST = ToldSwarm(4, 5).manifest
 KEYS = [Key.from_seed(f"site {number}") for number in range(5)]

@@ -1,0 +1,142 @@
+"""The tickets of a fleet: the founder's records of them, and the files that go to the devices."""
+
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass, replace
+from pathlib import Path
+
+from multiaddr import Multiaddr
+
+from swarmp2p.common.files import write_atomically
+from swarmp2p.common.identity import Key
+from swarmp2p.common.urls import is_loopback_url
+from swarmp2p.control.terms.summary import join_with_and
+from swarmp2p.core.errors import ConfigError
+from swarmp2p.dataplane.network.addresses import format_host_port, host_and_port
+from swarmp2p.project.invitation_ticket import TICKET_VALIDITY_DAYS, current_unix_day
+from swarmp2p.project.node_settings import NodeSettings
+from swarmp2p.project.ticket_server import IssuedInvitationTicket, TicketStore, require_valid_member_name
+
+TICKET_FILES_DIR = "tickets"
+"""The directory next to `swarm.toml` that holds the file `NAME.ticket` for each device that has not joined yet."""
+MAX_FLEET_DEVICES = 255
+"""The largest number of devices in a swarm. The contract has 256 places, and the founder takes one."""
+_MAX_LISTED_DEVICES = 10
+
+
+@dataclass(frozen=True, slots=True)
+class TicketRequest:
+    """The options of `swarmp2p fleet` that concern tickets. A limit of None selects the default."""
+
+    names: Sequence[str] = ()
+    """The devices that need a ticket unless they already have one."""
+    renew: Sequence[str] = ()
+    """The devices whose tickets are revoked and issued again."""
+    days: float | None = None
+    max_weight: int | None = None
+    ticket_days: int | None = None
+
+
+class FleetTickets:
+    """The tickets of the fleet whose founder works in `folder` and has the home directory `home`."""
+
+    def __init__(self, folder: Path, home: Path, report: Callable[[str], None]) -> None:
+        self._files, self._store, self._report = folder / TICKET_FILES_DIR, TicketStore(home), report
+
+    def plan(self, request: TicketRequest) -> dict[str, IssuedInvitationTicket]:
+        """Return all of the fleet's tickets as they will be after `request`, by device name, without storing them.
+
+        Raises:
+            ConfigError: If a name is invalid, there would be no devices or too many, or a ticket cannot be changed.
+        """
+        tickets, defaults = self._store.all(), NodeSettings()
+        for name in request.renew:
+            if name not in tickets or tickets[name].used:
+                raise ConfigError(
+                    f"Cannot renew the ticket of {name}: "
+                    f"{'that device has already joined' if name in tickets else 'no device has that name'}.",
+                    "To add or replace a device, pass a new name without --renew.",
+                )
+        days, max_weight = request.days or defaults.days, request.max_weight or defaults.max_weight
+        last_day = current_unix_day() + (request.ticket_days or TICKET_VALIDITY_DAYS)
+        for name in map(require_valid_member_name, request.names):
+            tickets.setdefault(name, IssuedInvitationTicket(name, days, max_weight, last_day=last_day))
+        for name in request.renew:
+            old = tickets[name]
+            tickets[name] = IssuedInvitationTicket(
+                name, request.days or old.days, request.max_weight or old.max_weight, last_day=last_day
+            )
+        _require_limits_apply(request, [tickets[name] for name in (*request.names, *request.renew)])
+        if not 0 < len(tickets) <= MAX_FLEET_DEVICES:
+            raise ConfigError(
+                f"A fleet needs 1 to {MAX_FLEET_DEVICES} devices, but this one would have {len(tickets)}.",
+                "Pass their number, as in `swarmp2p fleet --devices 8`, or their names.",
+            )
+        if len({name.casefold() for name in (defaults.name, *tickets)}) <= len(tickets):
+            raise ConfigError(
+                f"Device names must be unique, ignoring case, and none can be {defaults.name!r}.",
+                "Use a different name for each device.",
+            )
+        return tickets
+
+    def store(self, planned: dict[str, IssuedInvitationTicket]) -> None:
+        """Record the new tickets of a plan. The others are left alone, because a running node may have updated them."""
+        existing = self._store.all()
+        for name, issued in planned.items():
+            if name not in existing or existing[name].secret != issued.secret:
+                self._store.put(issued)
+
+    def write_files(self, swarm_name: str, founder: Key, multiaddrs: Iterable[str]) -> None:
+        """Write a file for each ticket that can still be used, delete those of the others, and report the result.
+
+        Only the owner can read the files. `multiaddrs` are the addresses at which devices reach the founder.
+        """
+        endpoints = [host_and_port(Multiaddr(address)) for address in multiaddrs]
+        tickets = self._store.all()
+        unused = [name for name, issued in tickets.items() if not issued.used]
+        expired = [name for name in unused if tickets[name].last_day < current_unix_day()]
+        usable = [name for name in unused if name not in expired]
+        self._files.mkdir(mode=0o700, exist_ok=True)
+        for name, issued in tickets.items():
+            if name in usable:
+                ticket = replace(issued.ticket(swarm_name, founder, endpoints), for_device=True)
+                write_atomically(self._files / f"{name}.ticket", f"{ticket}\n".encode())
+            else:
+                (self._files / f"{name}.ticket").unlink(missing_ok=True)
+        self._report(f"{len(tickets) - len(unused)} of {len(tickets)} devices have joined.")
+        if expired:
+            self._report(f"The tickets of {_list_names(expired)} have expired. Replace each one with --renew NAME.")
+        if not usable:
+            return
+        addresses = [format_host_port(*endpoint) for endpoint in endpoints]
+        days_left = min(tickets[name].last_day for name in usable) - current_unix_day()
+        self._report(
+            f"The tickets of {_list_names(usable)} are in {TICKET_FILES_DIR}/. Use them within {days_left} days. Copy "
+            f"each file to its device over a trusted channel, and run there: swarmp2p run MODULE:LEARNER --ticket FILE"
+        )
+        self._report(
+            "These tickets only work on this machine. For other machines, pass its address with --announce HOST:PORT."
+            if all(is_loopback_url(f"http://{address}") for address in addresses)
+            else f"The devices must be able to reach {' or '.join(addresses)}."
+        )
+
+
+def _require_limits_apply(request: TicketRequest, named: Sequence[IssuedInvitationTicket]) -> None:
+    """Raise `ConfigError` if the request sets a limit that none of the tickets which it names will have.
+
+    Repeating the command that issued the tickets is allowed, so that it can serve as the founder's start command.
+    """
+    for option, wanted, actual in (
+        ("--days", request.days, [issued.days for issued in named]),
+        ("--max-weight", request.max_weight, [issued.max_weight for issued in named]),
+        ("--ticket-days", request.ticket_days, [request.ticket_days for _ in named]),  # Only the last day is stored.
+    ):
+        if wanted is not None and wanted not in actual:
+            raise ConfigError(
+                f"{option} applies only to new tickets, and this command issues none.",
+                f"Omit {option}, or replace an unused ticket with --renew NAME.",
+            )
+
+
+def _list_names(names: Sequence[str]) -> str:
+    others = len(names) - _MAX_LISTED_DEVICES
+    return join_with_and([*names[:_MAX_LISTED_DEVICES], *([f"{others} more"] if others > 0 else [])])

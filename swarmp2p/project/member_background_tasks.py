@@ -1,0 +1,457 @@
+"""The services that run alongside the peer of a member with a project directory.
+
+They are the training script and its changes, the ticket server, the notices for the dashboard, and the embedded chain
+if this member hosts it.
+"""
+
+import itertools
+import logging
+import os
+import time
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import trio
+from multiformats import CID
+
+from swarmp2p.common.home import CONTENT_STORE_FOLDER, INVITATIONS_AND_BALLOTS_FOLDER, Home
+from swarmp2p.common.ports import require_free_ports
+from swarmp2p.common.project_dir import (
+    BASELINE_METRICS_FILE,
+    BASELINE_MODEL_FILE,
+    BEST_MODEL_FILE,
+    BUILTIN_BLOCKCHAIN_DIR,
+    INITIAL_MODEL_FILE,
+    MANIFEST_FILE,
+    DashboardStatusMessageWriter,
+    StatusMessageWithHints,
+    command_terminated_message,
+    format_status_message_with_hints,
+    read_saved_command_state,
+    save_command_state,
+)
+from swarmp2p.common.statistics_program import is_statistics_project, runs_statistics
+from swarmp2p.common.study_run import StudyRunSettings
+from swarmp2p.control.devchain.embedded.process import chain_process
+from swarmp2p.control.terms.document_store import BallotAndInvitationStore, ballot_or_invitation_id
+from swarmp2p.control.terms.invitation import Invitation
+from swarmp2p.control.terms.manifest import Manifest
+from swarmp2p.control.terms.program_bundle import TrainingScriptBundle, TrainingScriptChangeProposal
+from swarmp2p.control.terms.summary import join_with_and
+from swarmp2p.core.errors import PortInUse, QuotaExceeded, SwarmError
+from swarmp2p.core.types import Address, Phase
+from swarmp2p.peer import Round, SwarmPeer
+from swarmp2p.peer.context import Context
+from swarmp2p.project.health_checks import check_disk_space
+from swarmp2p.project.member_name_sync import MemberNameExchangeService
+from swarmp2p.project.node_settings import NodeSettings, load_peer_network_options
+from swarmp2p.project.program_versions import (
+    ScriptChangeSignatureTally,
+    ScriptChangeSyncService,
+    TrainingScriptStore,
+)
+from swarmp2p.project.review_file import warn_of_unapproved_ports_and_paths
+from swarmp2p.project.round_gate import RoundGate
+from swarmp2p.project.script_change_log import TrainingScriptChangeLog
+from swarmp2p.project.security_review_network import NetworkSettings
+from swarmp2p.project.security_review_privacy import describe_test_result_sharing
+from swarmp2p.project.statistics_site import identify_site
+from swarmp2p.project.ticket_server import TicketServer
+from swarmp2p.reporting.member_names import names_file, read_names
+from swarmp2p.sandbox.dry_run import SCRATCH_DIR, TrainingScriptRunner
+from swarmp2p.sandbox.proxy_learner import ScriptStarter, TrainingScriptProxyLearner
+from swarmp2p.sandbox.script_info import read_swarm_progress
+
+_log = logging.getLogger(__name__)
+
+MODEL_METRICS_FILE = "metrics.json"
+"""A file in a home directory with this member's metric of the best and the latest models, by their CIDs."""
+SCRIPT_CHANGE_POLL_INTERVAL = 2.0
+"""Seconds between polls for training script changes. Each poll goes to a different member."""
+CHAIN_PORT_RELEASE_TIMEOUT = 5.0
+"""Seconds to wait for the embedded chain of a killed node to exit and release its port."""
+_UNSANDBOXED_SCRIPT_WARNING = (
+    "The training script is running without a sandbox, so it can read your private key and files and access the network.",
+    "Install bubblewrap, then run `swarmp2p run` without `--no-sandbox`.",
+)
+
+
+@contextmanager
+def run_embedded_chain(home: Path, timeout: float = CHAIN_PORT_RELEASE_TIMEOUT) -> Iterator[bool]:
+    """Run the local blockchain that this member hosts for the swarm (the embedded chain), if there is one, for the
+    duration of a `with` block.
+
+    Args:
+        home: The directory with the member's key and state.
+        timeout: Seconds to wait for the chain's port to become free.
+
+    Yields:
+        Whether the member hosts an embedded chain.
+
+    Raises:
+        PortInUse: If the port is still in use after `timeout`.
+    """
+    port, deadline = NodeSettings.load(home).chain_port, time.monotonic() + timeout
+    if not port:
+        yield False
+        return
+    while True:
+        try:
+            require_free_ports([port], "127.0.0.1")
+            break
+        except PortInUse:
+            if time.monotonic() >= deadline:
+                raise PortInUse(
+                    f"Cannot start the swarm's embedded blockchain: port {port} is already in use.",
+                    "Stop the process that is using the port.",
+                ) from None
+            time.sleep(0.1)
+    with chain_process(home / BUILTIN_BLOCKCHAIN_DIR, port):
+        yield True
+
+
+def round_to_two_significant_digits(number: int) -> int:
+    """Round a sample count to two significant digits.
+
+    The count is the aggregation weight of a member's update, which the blockchain stores forever. It should not reveal
+    individual records.
+    """
+    return round(number, min(0, 2 - len(str(number))))
+
+
+class MemberNodeServices:
+    """The training script and supporting services of a member with a project directory.
+
+    Use it as a context manager around the member's peer.
+
+    Args:
+        runner: The project directory and the settings for running its training script.
+        manifest: The manifest of the swarm.
+        report: Prints a message for the user.
+        on_script_output: Receives each line that the script prints. With None, no script is run and the node only
+            follows changes of the script.
+    """
+
+    def __init__(
+        self,
+        runner: TrainingScriptRunner,
+        manifest: Manifest,
+        report: Callable[[str], None],
+        on_script_output: Callable[[str], None] | None,
+    ) -> None:
+        self._runner, self._folder, self._home, self._manifest = runner, runner.folder, runner.home, manifest
+        self._report, self._on_script_output = report, on_script_output
+        self._programs = TrainingScriptStore(runner.home)
+        self._notices = DashboardStatusMessageWriter(runner.home, "run", manifest.name, manifest.purpose)
+        self._stack = ExitStack()
+        self._learner: TrainingScriptProxyLearner | None = None
+        self._change_log, self._documents = (
+            TrainingScriptChangeLog(runner.home),
+            BallotAndInvitationStore(runner.home / INVITATIONS_AND_BALLOTS_FOLDER),
+        )
+        self._metrics: dict[CID, float] = {}
+        """This member's metric for the best model so far and for the latest models, by CID."""
+        self._switching_to = self._peer_id = ""
+        self._reported_notices: set[StatusMessageWithHints] = set()
+        self._final_notices: list[StatusMessageWithHints] = []
+        self._invitees: set[Address] = set()
+        self._hosts_chain = False
+        self.study_run = StudyRunSettings.load(runner.folder.path)
+        """The settings of the run if the project directory belongs to a study, whose sites and script are fixed."""
+
+    def __enter__(self) -> "MemberNodeServices":
+        with ExitStack() as stack:
+            if self._on_script_output is not None:
+                self._prepare_startup()
+                stack.callback(lambda: self._notices.end(*(self._final_notices or [command_terminated_message("run")])))
+                program, ledger = self._programs.load_active(self._folder, self._manifest), self._runner.ledger_name
+                start, timeout = self._make_starter(program), self._runner.timeout
+                self._learner = TrainingScriptProxyLearner(
+                    start,
+                    self._home / SCRATCH_DIR,
+                    self._manifest,
+                    ledger=ledger,
+                    share=self._runner.privacy_share(self._manifest),
+                    timeout=timeout,
+                    store=self._home / CONTENT_STORE_FOLDER,
+                )
+                stack.callback(self._learner.close)
+            self._hosts_chain = stack.enter_context(run_embedded_chain(self._home))
+            self._stack = stack.pop_all()
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._stack.close()
+
+    def _prepare_startup(self) -> None:
+        """Load the stored metrics, and log the warnings of `swarmp2p check` that starting the node would not reveal."""
+        # Fail before starting the script if another node uses this home.
+        with Home.open(self._home, create=False) as home:
+            self._peer_id = str(home.key.peer_id)
+        with suppress(SwarmError, ValueError):  # The file is only for the closing message.
+            self._metrics = {
+                CID.decode(cid): metric
+                for cid, metric in read_saved_command_state(self._home / MODEL_METRICS_FILE).items()
+            }
+        if (disk_finding := check_disk_space(self._manifest, self._home)).mends:
+            _log.warning("Low disk space: %s. %s", disk_finding.said, *disk_finding.mends)
+        if not self._runner.sandboxed:
+            _log.warning("%s", " ".join(_UNSANDBOXED_SCRIPT_WARNING))
+
+    def _make_starter(self, program: TrainingScriptBundle) -> ScriptStarter:
+        site = identify_site(self._runner, self._manifest) if runs_statistics(program.files) else None
+        return self._runner.starter(
+            program,
+            self._programs.path(program.digest),
+            self._manifest,
+            report=self._report,
+            is_member=True,
+            say=self._on_script_output,
+            site=site,
+        )
+
+    def peer_options(self, overrides: Mapping[str, Any]) -> dict[str, Any]:
+        """Return the arguments for `SwarmPeer.open`, combining the stored settings with `overrides` from the command
+        line.
+        """
+        learner, baseline_model = self._learner, self._folder / BASELINE_MODEL_FILE
+        weight = learner and (lambda: round_to_two_significant_digits(learner.weight()))
+        script_options: dict[str, Any] = {
+            name: value
+            for name, value in {
+                "weight": weight,
+                "own_model": learner and baseline_model.is_file() and baseline_model,
+            }.items()
+            if value
+        }
+        other_overrides = {
+            name: value for name, value in overrides.items() if name not in ("listen", "announce", "tell", "lend")
+        }
+        addresses = overrides.get("listen", ()), overrides.get("announce", ())
+        if learner is not None:
+            settings = self._update_sharing(overrides.get("tell"), overrides.get("lend"))
+            script_options |= {"tell": settings.tell, "lend": settings.lend}
+            network = NetworkSettings(settings.with_addresses(*addresses), self._peer_id)
+            if self.study_run is None:  # The site has approved the study as a whole.
+                warn_of_unapproved_ports_and_paths(
+                    self._runner, self._programs.load_active(self._folder, self._manifest), network
+                )
+        return {
+            **load_peer_network_options(self._home, *addresses),
+            **script_options,
+            **other_overrides,
+            "home": self._home,
+            "learner": learner,
+        }
+
+    def _update_sharing(self, tell: str | None, lend: bool | None) -> NodeSettings:
+        """Store which test results this site shares with other members (`tell`) and whether it shares its local model
+        (`lend`), report what is shared, and return the node's settings.
+        """
+        previous = NodeSettings.load(self._home)
+        settings = previous.with_sharing(tell, lend)
+        sharing = settings.sharing(self._manifest)
+        if settings != previous:
+            settings.save(self._home)
+        if sharing.level and not is_statistics_project(self._folder.path):  # Analyses have no test results.
+            self._report(describe_test_result_sharing(sharing))
+        return settings
+
+    def attach(self, peer: SwarmPeer, nursery: trio.Nursery) -> None:
+        """Connect the training script to the peer and start the node's services. Call this as soon as the peer is open."""
+        ctx, learner = peer.context, self._learner
+        ctx.models.first_model_file = self._folder / INITIAL_MODEL_FILE
+        if learner is not None:
+            learner.get_progress = lambda: read_swarm_progress(ctx)
+            learner.export = lambda which, path: peer.export_held(path, which)
+        if self.study_run is None:
+            self.start_services(ctx, nursery)
+        elif self.study_run.round_log:
+            gate = RoundGate(ctx, Path(self.study_run.round_log), self.study_run.rounds_done)
+            ctx.on_step, ctx.waits_for_record = gate.on_step, True
+            nursery.start_soon(gate.record_masked_merges)
+
+    def start_services(self, ctx: Context, nursery: trio.Nursery) -> None:
+        """Start serving invited sites that present an invitation ticket, and exchanging proposed training script
+        changes with other members.
+        """
+        ticket_server = TicketServer(self._folder, self._home, ctx.key, self._manifest, self._report)
+        ticket_server.set_founded(self._manifest, ctx.contract, ctx.clock)
+        if ctx.tls is not None:
+            ticket_server.attach(ctx.tls.relay)
+        nursery.start_soon(self._poll_members, ctx, ScriptChangeSyncService(ctx.host, self._programs), nursery)
+        nursery.start_soon(self._watch_changes, ctx, ticket_server)
+
+    def on_merged(self, round_: Round, best: CID) -> None:
+        """Record this member's metric and notify the training script after the peer has loaded a merged model."""
+        self._final_notices, kept = [], {best, *[*self._metrics][-3:]}
+        self._metrics = {model: metric for model, metric in self._metrics.items() if model in kept}
+        if round_.metric is not None:
+            self._metrics[round_.merged] = round_.metric
+            with suppress(OSError, QuotaExceeded):
+                save_command_state(
+                    self._home / MODEL_METRICS_FILE,
+                    {str(cid): metric_value for cid, metric_value in self._metrics.items()},
+                    flush=False,
+                )
+        if self._learner is not None:
+            self._learner.queue_round(round_)
+
+    async def on_stopped(self, peer: SwarmPeer) -> bool:
+        """Export and report the best model after the swarm has stopped, and let the training script finish.
+
+        A member that hosts the swarm's blockchain itself (the embedded chain) then keeps running until the members
+        reopen the swarm for more training.
+
+        Returns:
+            Whether the swarm was reopened, so that there are more rounds to take part in.
+        """
+        await peer.export(self._folder / BEST_MODEL_FILE)
+        model_path, name = os.path.relpath(self._folder / BEST_MODEL_FILE), self._manifest.metric.name
+        model_label = "its" if peer.best in self._metrics else "the last model's"
+        metric = self._metrics.get(peer.best, self._metrics.get(peer.head))
+        baseline_metric = read_saved_command_state(self._home / BASELINE_METRICS_FILE).get("metrics", {}).get(name)
+        metric_summary = "" if metric is None else f" On your test data, {model_label} {name} is {metric:.3g}"
+        metric_summary += (
+            f", compared with {baseline_metric:.3g} when training on your data alone."
+            if metric_summary and baseline_metric is not None
+            else "." * bool(metric_summary)
+        )
+        self._final_notices = [(f"Saved the best model to {self._folder / BEST_MODEL_FILE}.",)]
+        if self._learner is not None:
+            await trio.to_thread.run_sync(self._learner.notify_swarm_stopped, peer.result, abandon_on_cancel=True)
+            await trio.to_thread.run_sync(self._learner.stop_script)
+        if is_statistics_project(self._folder.path):
+            metric_summary = " It holds exact counts, so do not publish it. Run `swarmp2p report` for the results."
+        self._report(f"Saved the best model to {model_path}.{metric_summary}")
+        if not self._hosts_chain:
+            return False
+        self._report(
+            "This machine hosts the swarm's blockchain, which stays available to the other members until you press Ctrl-C."
+        )
+        ctx = peer.context
+        while ctx.view.phase is Phase.STOPPED:
+            await ctx.wait_for_new_view()
+        return True
+
+    # Training script changes
+
+    async def _poll_members(self, ctx: Context, change_sync: ScriptChangeSyncService, nursery: trio.Nursery) -> None:
+        """Ask one connected member after another for training script changes and member names."""
+        names = MemberNameExchangeService(ctx.host, self._home, names_file(self._folder / MANIFEST_FILE))
+        # Members start at different positions, so they do not all ask the same one.
+        for turn in itertools.count(ctx.key.address[0]):
+            if members := sorted(ctx.host.connected()):
+                member, owners = members[turn % len(members)], {entry.owner for entry in ctx.view.members}
+                nursery.start_soon(change_sync.sync_from, member, build_script_change_vote_counter(ctx))
+                nursery.start_soon(names.request_names, member, owners | self._invitees)
+            await trio.sleep(SCRIPT_CHANGE_POLL_INTERVAL)
+
+    async def _watch_changes(self, ctx: Context, ticket_server: TicketServer) -> None:
+        last_error = ""
+        while True:
+            try:
+                await trio.to_thread.run_sync(
+                    self._process_changes,
+                    build_script_change_vote_counter(ctx),
+                    ctx,
+                    ticket_server,
+                    abandon_on_cancel=True,
+                )
+            except (SwarmError, OSError) as error:
+                if str(error) != last_error:
+                    _log.warning("Could not process pending training script changes: %s", error)
+                last_error = str(error)
+            await trio.sleep(SCRIPT_CHANGE_POLL_INTERVAL)
+
+    def _process_changes(self, tally: ScriptChangeSignatureTally, ctx: Context, ticket_server: TicketServer) -> None:
+        """Act on proposed training script changes, and switch to one that the members have voted for and this site has
+        approved.
+
+        This also marks the invitation tickets of members that have joined, and updates the change log and the messages
+        to the user.
+        """
+        ticket_server.mark_joined(member.owner for member in tally.view.members)
+        open_, accepted = self._programs.merge_changes(tally, []), self._programs.read_state().accepted
+        documents = self._documents.documents().values()
+        self._invitees = {item.invite.invitee for item in documents if isinstance(item, Invitation)}
+        for change in filter(None, [self._programs.read_state().active_change, *filter(tally.is_agreed, open_)]):
+            self._change_log.record(change, tally)
+        downloaded, names = [item for item in open_ if self._programs.path(item.body.files).exists()], {}
+        with suppress(SwarmError):
+            names = read_names(names_file(self._folder / MANIFEST_FILE))
+        notices = [
+            describe_script_change_status(item, tally, ballot_or_invitation_id(item) in accepted, names)
+            for item in downloaded
+        ]
+        for notice in {*notices} - self._reported_notices if self._on_script_output is not None else ():
+            self._report(format_status_message_with_hints(notice))
+        self._reported_notices = {*notices}
+        if self._on_script_output is not None:
+            self._notices.show(
+                *self._final_notices, *notices, *([] if self._runner.sandboxed else [_UNSANDBOXED_SCRIPT_WARNING])
+            )
+        if open_ and tally.is_agreed(open_[0]) and ballot_or_invitation_id(open_[0]) != self._switching_to:
+            if self._learner is not None:
+                self._learner.schedule_script_change(None)  # Cancel a pending switch that this change supersedes.
+            if ballot_or_invitation_id(open_[0]) in accepted:
+                self._switch_program(open_[0], tally, ctx)
+
+    def _switch_program(
+        self, change: TrainingScriptChangeProposal, tally: ScriptChangeSignatureTally, ctx: Context
+    ) -> None:
+        program = self._programs.get(change.body.files)
+        if program is None:
+            return
+
+        def on_switched() -> None:
+            self._change_log.record(change, replace(tally, view=ctx.view), is_used=True)
+            self._programs.switch_to(self._folder, self._manifest, change)
+            self._report(f"Switched to the new training script (change {change.body.number}).")
+
+        if self._learner is None:
+            on_switched()
+        else:
+            self._learner.schedule_script_change((self._make_starter(program), on_switched))
+        self._switching_to = ballot_or_invitation_id(change)
+
+
+def build_script_change_vote_counter(ctx: Context) -> ScriptChangeSignatureTally:
+    """Build a counter of members' signatures on proposed training script changes, from the contract state that a
+    running peer currently sees.
+    """
+    return ScriptChangeSignatureTally(ctx.manifest, ctx.config, ctx.domain, ctx.view, ctx.clock())
+
+
+def describe_script_change_status(
+    change: TrainingScriptChangeProposal,
+    tally: ScriptChangeSignatureTally,
+    accepted: bool,
+    names: Mapping[Address, str],
+) -> StatusMessageWithHints:
+    """Describe the status of a training script change. `accepted` says whether this member has approved it."""
+
+    def format_members(members: Iterable[Address]) -> str:
+        return join_with_and(
+            sorted(names.get(member, f"0x{member.hex()[:4]}…{member.hex()[-4:]}") for member in members)
+        )
+
+    title, signers = f"Training script change {change.body.number}", tally.signatures(change).keys()
+    hint = "Run `swarmp2p accept` in the project folder to review and approve the change."
+    if tally.is_agreed(change):
+        if accepted:
+            return (f"{title} has been approved. This node will switch to the new script after the next aggregation.",)
+        return (
+            f"{title} has been approved by the swarm, but this node uses the previous script until you approve it too.",
+            hint,
+        )
+    count = f"signed by {format_members(signers)}; {tally.required_votes} signatures required"
+    if accepted:
+        return (
+            f"{title} is waiting for approval from {format_members(tally.voters() - signers)} ({count}).",
+            "Ask them to run `swarmp2p accept` in their project folders to review and approve the change.",
+        )
+    return f"{title} is waiting for your approval ({count}).", hint

@@ -1,0 +1,63 @@
+"""The swarm settings that a ticket's sender offers, adapted to the machine that received them."""
+
+import logging
+from dataclasses import replace
+
+from swarmp2p.common.terminal import escape_to_single_line
+from swarmp2p.common.urls import is_localhost_link_local_or_multicast, redact_url, url_contains_secret
+from swarmp2p.control.terms.manifest import Manifest
+from swarmp2p.control.terms.manifest_file import parse_manifest
+from swarmp2p.core.config import Knobs
+from swarmp2p.project.invitation_ticket import InvitationTicket
+
+_log = logging.getLogger(__name__)
+
+CONTACT_INVITER_HINT = "Nothing was signed. Report this to the person who sent you the invitation ticket."
+OFFERED_TERMS_NAME = "The inviter's swarm manifest"
+"""The name of the offered settings in error messages."""
+
+
+class OfferedTermsParser:
+    """A parser of the inviter's swarm settings, which drops whatever the inviter must not decide for this machine.
+
+    Args:
+        ticket: The invitation ticket that this machine holds.
+        rpc: The RPC endpoints of the blockchain nodes that this machine's operator has chosen.
+    """
+
+    def __init__(self, ticket: InvitationTicket, rpc: tuple[str, ...] = ()) -> None:
+        self._ticket, self._rpc = ticket, rpc
+        self._ignored: set[str] = set()
+
+    def parse(self, text: str) -> Manifest:
+        """Parse the settings without their local paths and options, and add the inviter as a route to the blockchain."""
+        terms = parse_manifest(text, OFFERED_TERMS_NAME)
+        nodes = dict.fromkeys([*self._rpc, *filter(self._may_contact, terms.rpc), *self._ticket.multiaddrs])
+        return replace(
+            terms, rpc=(*nodes,)[:16], bootstrap=(*filter(self._may_contact, terms.bootstrap),), knobs=Knobs(),
+            purpose_file=None, data_file=None, program_folder=None,
+        )  # fmt: skip
+
+    def _may_contact(self, address: str) -> bool:
+        """Return whether the node may connect to a network address in the inviter's swarm configuration, and log a
+        warning once if not.
+
+        The inviter must not be able to point the node at this machine, or to hide a host from the document that the
+        user approves. Where the invitation ticket itself leads to this machine, as in a trial, other members' ports on
+        it are allowed.
+        """
+        is_trial = address.startswith("/") and all(map(is_localhost_link_local_or_multicast, self._ticket.multiaddrs))
+        is_hidden = not (address.isascii() and address.isprintable()) or (
+            "://" in address and url_contains_secret(address)
+        )
+        if address in self._rpc or (not is_hidden and (is_trial or not is_localhost_link_local_or_multicast(address))):
+            return True
+        if address not in self._ignored:
+            self._ignored.add(address)
+            _log.warning(
+                "Ignoring the address %s in the inviter's swarm manifest, because the address points to this "
+                "machine or may contain credentials or misleading characters. To use a blockchain node at that "
+                "address, pass the address with --rpc.",
+                escape_to_single_line(redact_url(address)[:200]),
+            )
+        return False

@@ -1,0 +1,431 @@
+"""The output of `swarmp2p report`: one HTML page for a publication or a committee, and the data files behind it.
+
+All of it may be published. No file contains a count of cases or samples below ten, or anything from which one follows.
+
+This module needs the `report` extra.
+"""
+
+import json
+import time
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import asdict
+from importlib.resources import files
+from typing import Any
+
+import jinja2
+from markupsafe import Markup
+
+from swarmp2p.common.csv_output import format_csv
+from swarmp2p.control.audit.report import AuditReport, report_to_json
+from swarmp2p.control.chain.json_rpc import from_hex, to_hex
+from swarmp2p.control.terms import summary
+from swarmp2p.core.types import Address, Phase
+from swarmp2p.core.version import VERSION
+from swarmp2p.ml.detail_summary import PUBLISHED_METRIC_DECIMALS, describe_bad_calibration
+from swarmp2p.ml.metrics import MIN_CLASS_SIZE_TO_DISCLOSE
+from swarmp2p.ml.plots import plot_training_curves, render_inline_svg
+from swarmp2p.peer.evaluation.signed_results import EncryptedPredictionsResponse, PredictionRequest, statements_of_kind
+from swarmp2p.reporting import report_evaluation
+from swarmp2p.reporting.model_description import ModelDescription
+from swarmp2p.reporting.model_provenance import (
+    TrainingScriptChange,
+    count_updates_in_best_model,
+    describe_provenance,
+    first_join_round_by_member,
+    sites_not_in_best_model_warning,
+)
+from swarmp2p.reporting.rounds_table import rounds_json
+from swarmp2p.reporting.site_results import (
+    REDACTED_SMALL_COUNT_LABEL,
+    results_by_site,
+    sites_with_rare_test_class,
+)
+from swarmp2p.reporting.site_tables import build_site_tables, find_models_tested_at_other_sites
+from swarmp2p.reporting.state import DashboardState
+from swarmp2p.reporting.tripod import TRIPOD_CREDIT
+from swarmp2p.reporting.view_model import (
+    DEV_CHAIN_IDS,
+    SWARM_STOP_REASON_TEXTS,
+    JsonObject,
+    best_round,
+    downsample_indices,
+)
+
+REPORT_PAGE_FILE = "report.html"
+MAX_LISTED_MODELS, MAX_CURVE_POINTS = 12, 500
+"""The limits on the models and the curve points that the page shows. The data files have all of them."""
+
+
+def render_report(
+    state: DashboardState,
+    audit: AuditReport,
+    changes: Sequence[TrainingScriptChange] | None = None,
+    deviations: Sequence[str] = (),
+    model: ModelDescription | None = None,
+) -> dict[str, str]:
+    """Render the report's HTML page and its data files.
+
+    Args:
+        state: The dashboard state after it was read from the chain, with the statements and the status of one home.
+        audit: The result of auditing the chain.
+        changes: The changes of the training script that this home has recorded, or None if it keeps no such record.
+        deviations: Sentences about how a study's run deviated from its plan, which come first among the limitations.
+        model: The description of the model and its predictors, if the member's files provide one.
+
+    Returns:
+        The text of each file, keyed by file name.
+    """
+    sites, members = results_by_site(state, public=True), _member_rows(state)
+    rounds, plotted_members = _training_round_rows(state)
+    requests = _prediction_request_rows(state)
+    model, details = model or ModelDescription(), report_evaluation.best_model_details(sites)
+    grids, predictors = (
+        build_site_tables(sites, state.manifest.metric.name, PUBLISHED_METRIC_DECIMALS),
+        model.predictor_table(),
+    )
+    table_files = dict(report_evaluation.export_tables([*grids, *filter(None, [predictors])]))
+    plots, plot_files = report_evaluation.render_curves(details)
+    checklist = report_evaluation.build_report_checklist(
+        sites, predictors, bool(model.dictionary and model.dictionary.label)
+    )
+    packages = [
+        [table["name"], name, version, table["cid"]]
+        for table in sites["statements"]
+        for name, version in table["packages"].items()
+    ]
+    data_files = (
+        table_files
+        | plot_files
+        | {
+            "tripod.csv": format_csv([("item", "topic", "section"), *checklist]),
+            "software.csv": format_csv([("site", "package", "version", "statement"), *packages]),
+            "terms.json": state.manifest.canonical().decode(),
+            "members.csv": _to_csv(members),
+            "rounds.csv": _to_csv(rounds),
+            "sites.csv": _to_csv(_site_metric_csv_rows(sites)),
+            "statements.json": _to_json(
+                {"tables": sites["statements"], "requests": requests, "own_budget": _privacy_budget_json(state)}
+            ),
+            "script_changes.json": _to_json(changes and [_script_change_json(state, change) for change in changes]),
+            "audit.json": _to_json(_redact_small_sample_counts(report_to_json(audit))),
+        }
+    )
+    template = jinja2.Environment(
+        autoescape=True, undefined=jinja2.StrictUndefined, trim_blocks=True, lstrip_blocks=True
+    )
+    page = template.from_string((files(__package__) / "report" / REPORT_PAGE_FILE).read_text(encoding="utf-8")).render(
+        _overview_template_variables(state, rounds),
+        members=members,
+        curves=_render_curves_svg(state, rounds, plotted_members),
+        grids=[*zip(grids, table_files, strict=False)],
+        model=[*model.sentences()],
+        predictors=predictors and (predictors, [*table_files][-1]),
+        plots={name: Markup(svg) for name, svg in plots.items()},  # Matplotlib has already escaped the names.
+        calibration_warnings=describe_bad_calibration(details),
+        checklist=checklist,
+        checklist_credit=TRIPOD_CREDIT,
+        statements=sites["statements"],
+        lineage=_model_lineage_rows(rounds),
+        provenance=[*describe_provenance(state, changes)],
+        audit=audit,
+        requests=requests,
+        privacy=[*_privacy_section_sentences(state, sites)],
+        limits=[*deviations, *_limitations_section_sentences(state, sites, plotted_members)],
+    )
+    return data_files | {REPORT_PAGE_FILE: page}
+
+
+def _overview_template_variables(state: DashboardState, rounds: Sequence[JsonObject]) -> JsonObject:
+    manifest, view, history = state.manifest, state.view, state.past
+    assert view is not None
+    best = best_round(state, view)
+    times = [entry.merged_at for entry in history.merged_rounds() if entry.merged_at]
+    return {
+        "manifest": manifest,
+        "contract": to_hex(manifest.contract),
+        "merged": view.merged_rounds,
+        "best_round": best,
+        "best": next((entry["model"] for entry in rounds if entry["best"]), manifest.genesis_cid),
+        "end": SWARM_STOP_REASON_TEXTS[view.stop_reason].clause
+        if view.phase is Phase.STOPPED and view.stop_reason in SWARM_STOP_REASON_TEXTS
+        else None,
+        "days": " to ".join(dict.fromkeys(map(_format_date, times[:1] + times[-1:]))),
+        "block": view.block_number,
+        "record": state.record,
+        "today": _format_date(time.time()),
+        "version": VERSION,
+    }
+
+
+def _script_change_json(state: DashboardState, change: TrainingScriptChange) -> JsonObject:
+    return asdict(change) | {"signers": sorted(map(state.display_name, change.signers))}
+
+
+def _format_date(seconds: float) -> str:
+    return time.strftime("%Y-%m-%d", time.gmtime(seconds))
+
+
+def _max_aggregation_weight_by_member(state: DashboardState) -> dict[Address, int]:
+    """Return the largest aggregation weight (sample count) that each member has declared for a model update.
+
+    A member that trains less, or no longer trains, declares less than its number of samples.
+    """
+    weights: dict[Address, int] = {}
+    for record in state.past.rounds.values():
+        weights |= {owner: max(weight, weights.get(owner, 0)) for owner, weight in record.weights.items()}
+    return weights
+
+
+def _member_rows(state: DashboardState) -> list[JsonObject]:
+    assert state.view is not None
+    weights, observers = (
+        _max_aggregation_weight_by_member(state),
+        {entry.owner for entry in state.view.members if entry.is_observer},
+    )
+    in_best, joined = count_updates_in_best_model(state), first_join_round_by_member(state)
+    return [
+        {
+            "member": state.display_name(owner),
+            "address": to_hex(owner),
+            "role": ", ".join(filter(None, ["observer" if owner in observers else "site", record.departure])),
+            "weight": ""
+            if owner not in weights
+            else REDACTED_SMALL_COUNT_LABEL
+            if weights[owner] < MIN_CLASS_SIZE_TO_DISCLOSE
+            else weights[owner],
+            "merged updates": record.merged_updates,
+            "updates in the best model": in_best[owner],
+            "joined in round": max(1, joined.get(owner, 1)),
+        }
+        for owner, record in sorted(
+            state.past.people.items(), key=lambda entry: (entry[0] in observers, state.display_name(entry[0]))
+        )
+    ]
+
+
+def _training_round_rows(state: DashboardState) -> tuple[list[JsonObject], list[Address]]:
+    """Return a table row for each round that produced a merged model, and the members whose metric the rows include.
+
+    Sites with few samples or a rare class are left out, because the discrete values of their metric would reveal the
+    sample count.
+    """
+    small_sites = {
+        owner
+        for owner, weight in _max_aggregation_weight_by_member(state).items()
+        if weight < MIN_CLASS_SIZE_TO_DISCLOSE
+    } | sites_with_rare_test_class(state)
+    reported = {
+        owner for reports in state.past.reports.values() for owner, entry in reports.items() if entry.metric is not None
+    }
+    plotted_members = sorted(reported - small_sites, key=state.display_name)
+
+    def mean(round_: int) -> float | None:
+        """Return the weighted mean metric. A single small site is left out, because the other sites' curves would
+        reveal it.
+        """
+        with_metric = {
+            owner: entry for owner, entry in state.past.reports.get(round_, {}).items() if entry.metric is not None
+        }
+        reports = [
+            entry
+            for owner, entry in with_metric.items()
+            if owner not in small_sites or len(small_sites & with_metric.keys()) > 1
+        ]
+        total = sum(entry.weight for entry in reports)
+        return sum((entry.metric or 0) * entry.weight for entry in reports) / total if total else None
+
+    rows = [
+        {
+            "round": entry["round"],
+            "model": entry["model"],
+            "trained from": entry["trained_from"],
+            "left behind": int(entry["left_behind"]),
+            "best": int(entry["best"]),
+            "updates": len(entry["updates"]) - len(entry["excluded"]),
+            "swarm": _round_metric_for_plot(mean(entry["round"])),
+            **{
+                _member_column_name(state, owner): _round_metric_for_plot(entry["metrics"].get(to_hex(owner)))
+                for owner in plotted_members
+            },
+        }
+        for entry in rounds_json(state)["rounds"]
+        if entry["model"]
+    ]
+    return rows, plotted_members
+
+
+def _member_column_name(state: DashboardState, owner: Address) -> str:
+    return f"{state.display_name(owner)} ({to_hex(owner)})"
+
+
+def _round_metric_for_plot(value: float | None) -> float | None:
+    """Round a metric to the precision that a plot needs."""
+    return (
+        None
+        if value is None
+        else round(value, PUBLISHED_METRIC_DECIMALS)
+        if abs(value) >= 0.1
+        else float(f"{value:.2g}")
+    )
+
+
+def _render_curves_svg(
+    state: DashboardState, rounds: Sequence[JsonObject], plotted_members: Iterable[Address]
+) -> Markup | None:
+    rows = [row for row in rounds if not row["left behind"] and row["swarm"] is not None]
+    rows = [rows[index] for index in downsample_indices([row["swarm"] for row in rows], MAX_CURVE_POINTS)]
+    if len(rows) < 2:
+        return None
+    members = [
+        (state.display_name(owner), [row[_member_column_name(state, owner)] for row in rows])
+        for owner in plotted_members
+    ]
+    numbers, swarm = ([row[name] for row in rows] for name in ("round", "swarm"))
+    # Matplotlib has already escaped the names.
+    return Markup(render_inline_svg(plot_training_curves(numbers, state.manifest.metric.name, swarm, members)))
+
+
+def _model_lineage_rows(rounds: Sequence[JsonObject]) -> list[JsonObject | None]:
+    """Select the rounds whose models the report lists: the first few, the best one and the last few. None marks a gap."""
+    ancestors, rows = [row for row in rounds if not row["left behind"]], list[JsonObject | None]()
+    for index, row in enumerate(ancestors):
+        if len(ancestors) <= MAX_LISTED_MODELS or row["best"] or not 2 <= index < len(ancestors) - 4:
+            rows.append(row)
+        elif rows[-1] is not None:
+            rows.append(None)
+    return rows
+
+
+def _site_metric_csv_rows(sites: JsonObject) -> Iterator[JsonObject]:
+    """Yield one CSV row for each metric value in the per-site evaluation results."""
+    for model in sites["models"]:
+        for row in (*model["sites"], *model["together"]):
+            counts = {} if row["cases"] is None else {"cases": row["cases"]}
+            counts |= {f"cases: {name}": cases for name, cases in (row["classes"] or {}).items()}
+            figures = {name: {"value": value, "low": None, "high": None} for name, value in counts.items()} | row[
+                "metrics"
+            ]
+            figures |= {f"recall: {name}": figure for name, figure in row["recalls"].items()}
+            figures |= {f"gain of the best model: {name}": figure for name, figure in row.get("gain", {}).items()}
+            for name, figure in figures.items():
+                labels = {"model": model["name"], "cid": model["model"], "site": row["name"], "figure": name}
+                yield labels | figure | {"statements": " ".join(row["statements"])}
+        for row, name, figure in report_evaluation.list_detail_figures(model["details"]):
+            labels = {"model": model["name"], "cid": model["model"], "site": row["name"], "figure": name}
+            yield labels | dict(figure) | {"statements": " ".join(row["statements"])}
+
+
+def _prediction_request_rows(state: DashboardState) -> list[JsonObject]:
+    def names(accounts: Iterable[Address]) -> list[str]:
+        return sorted({state.display_name(state.past.owner_of(item)) for item in accounts})
+
+    answers = statements_of_kind(state.statements, EncryptedPredictionsResponse)
+    return [
+        {
+            "cid": item.cid,
+            "day": _format_date(item.time / 1000),
+            "by": names([item.member])[0],
+            "for": names(item.says.accounts),
+            "answered_by": names(answer.member for answer in answers if answer.says.request == item.cid),
+        }
+        for item in statements_of_kind(state.statements, PredictionRequest)
+    ]
+
+
+def _privacy_budget_json(state: DashboardState) -> JsonObject | None:
+    """Return the differential privacy budget that the local peer has spent.
+
+    The data set's name is left out, and so is delta, which would reveal the number of samples.
+    """
+    spent = (state.own or {}).get("privacy")
+    if state.own is None or spent is None:
+        return None
+    member = state.display_name(state.past.owner_of(from_hex(state.own["address"])))
+    return {"member": member, "epsilon": round(spent["epsilon"], 2), "budget": spent["budget"]}
+
+
+def _privacy_section_sentences(state: DashboardState, sites: JsonObject) -> Iterator[str]:
+    manifest = state.manifest
+    yield f"Members exchange model weights, not data records. {summary.describe_update_visibility(manifest)}"
+    yield (
+        summary.describe_privacy_budget(manifest)
+        or "Differential privacy is disabled: the swarm's terms set no privacy budget."
+    )
+    if (spent := _privacy_budget_json(state)) is not None:
+        yield f"{spent['member']} has spent epsilon = {spent['epsilon']:g} of its privacy budget of {spent['budget']:g}."
+    reported_value = (
+        "its vote on each model"
+        if manifest.only_votes
+        else f"the {manifest.metric.name} that it measured for each model"
+    )
+    yield f"The blockchain records each member's address, its aggregation weight, and {reported_value}."
+    if sharing_sites := [
+        state.display_name(from_hex(model["trained_by"])) for model in find_models_tested_at_other_sites(sites)
+    ]:
+        yield f"{summary.join_with_and(sharing_sites)} shared a locally trained model with the other sites for evaluation."
+    yield (
+        f"In this report and its data files, case and sample counts below {MIN_CLASS_SIZE_TO_DISCLOSE} are "
+        f"shown as “{REDACTED_SMALL_COUNT_LABEL}”. If a site has such a small class, its other class counts, "
+        f"its learning curve and most of its metrics are also omitted, because they would reveal the small count. "
+        f"For the same reason, bins of the curves are merged, and subgroups and results at a threshold may be omitted."
+    )
+
+
+def _limitations_section_sentences(
+    state: DashboardState, sites: JsonObject, plotted_members: Sequence[Address]
+) -> Iterator[str]:
+    manifest, tables = state.manifest, {table["member"]: table for table in sites["statements"]}
+    if state.record is not None and not state.record.is_complete:
+        yield f"These results come from a member's local record and may not be final. {state.record.describe_end()}"
+    elif state.view is not None and state.view.phase is not Phase.STOPPED:
+        yield "The swarm is still running, so these results are preliminary."
+    elif early := [table["name"] for table in tables.values() if not table["final"]]:
+        yield f"The test results of {summary.join_with_and(early)} were reported before the evaluation had finished."
+    if warning := sites_not_in_best_model_warning(state):
+        yield warning
+    if silent := sorted(
+        state.display_name(owner) for owner in _max_aggregation_weight_by_member(state) if to_hex(owner) not in tables
+    ):
+        yield (
+            f"No test results are available from {summary.join_with_and(silent)}, so the results by site do not "
+            f"cover their data."
+        )
+    yield (
+        "The sites' test data was also used to select the best model, so its results are optimistic. No site "
+        "outside the swarm has validated the model."
+    )
+    yield (
+        "Metrics and aggregation weights are self-reported by each site. The audit shows who signed each "
+        "aggregated model, but not that the data is correct."
+    )
+    yield (
+        "Confidence intervals assume independent cases and are not corrected for multiple comparisons. "
+        "Accuracy, sensitivity and specificity use the most probable class as the prediction, unless a threshold is named."
+    )
+    reported = {owner for reports in state.past.reports.values() for owner in reports}
+    if not manifest.only_votes and (hidden := sorted(map(state.display_name, reported - {*plotted_members}))):
+        yield (
+            f"No learning curve is shown for "
+            f"{summary.join_with_and(hidden)}{', which is also excluded from the mean' * (len(hidden) == 1)}."
+        )
+    if founder_warning := summary.founder_takeover_warning(manifest):
+        yield founder_warning.partition(" Join only if")[0]
+    if manifest.chain_id in DEV_CHAIN_IDS:
+        yield "The swarm used a development blockchain, whose operator could have rewritten its history."
+
+
+def _redact_small_sample_counts(audit: JsonObject) -> JsonObject:
+    for entry in (update for round_ in audit["rounds"] for update in round_["inputs"]):
+        entry["weight"] = (
+            REDACTED_SMALL_COUNT_LABEL if entry["weight"] < MIN_CLASS_SIZE_TO_DISCLOSE else entry["weight"]
+        )
+    return audit
+
+
+def _to_json(value: Any) -> str:
+    return json.dumps(value, indent=1, ensure_ascii=False) + "\n"
+
+
+def _to_csv(rows: Iterable[Mapping[str, Any]]) -> str:
+    records = [*rows]
+    return format_csv([*(first.keys() for first in records[:1]), *(record.values() for record in records)])

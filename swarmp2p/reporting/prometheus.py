@@ -1,0 +1,131 @@
+"""Export of the dashboard state in the Prometheus text format 0.0.4.
+
+See https://prometheus.io/docs/instrumenting/exposition_formats/.
+"""
+
+from collections import Counter
+from collections.abc import Iterable, Iterator, Mapping
+
+from swarmp2p.core.types import Phase
+from swarmp2p.reporting.state import DashboardState
+from swarmp2p.reporting.view_model import build_swarm_overview
+
+CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
+LabeledMetricSample = tuple[Mapping[str, str], float]
+
+
+def render_metrics(state: DashboardState) -> str:
+    """Render all metric families of the dashboard state in the Prometheus text format."""
+    return "".join(_format_family(*family) for family in _metric_families(state))
+
+
+def _format_family(name: str, kind: str, help_text: str, samples: Iterable[LabeledMetricSample]) -> str:
+    lines = "".join(f"swarmp2p_{name}{_format_labels(labels)} {value:.17g}\n" for labels, value in samples)
+    return f"# HELP swarmp2p_{name} {help_text}\n# TYPE swarmp2p_{name} {kind}\n{lines}" if lines else ""
+
+
+def _format_labels(labels: Mapping[str, str]) -> str:
+    if not labels:
+        return ""
+    escaped = (
+        (name, text.replace("\\", r"\\").replace('"', r"\"").replace("\n", r"\n")) for name, text in labels.items()
+    )
+    return "{" + ",".join(f'{name}="{text}"' for name, text in escaped) + "}"
+
+
+def _metric_families(state: DashboardState) -> Iterator[tuple[str, str, str, list[LabeledMetricSample]]]:
+    view, history = state.view, state.past
+    yield (
+        "chain_answers",
+        "gauge",
+        "1 if the blockchain node is responding, otherwise 0.",
+        [({}, float(view is not None and not state.trouble))],
+    )
+    if state.balance is not None:
+        yield (
+            "account_balance_wei",
+            "gauge",
+            "Balance of the local account for transaction fees (gas), in wei.",
+            [({}, state.balance)],
+        )
+    local_status = state.own or {}
+    yield (
+        "peer_running",
+        "gauge",
+        "1 if the local peer is running, otherwise 0.",
+        [({}, float(local_status.get("running", False)))],
+    )
+    for name, help_text in (("received", "received from other members"), ("sent", "sent to other members")):
+        if name in local_status:
+            yield (
+                f"peer_{name}_bytes",
+                "counter",
+                f"Bytes of models and updates {help_text}.",
+                [({}, local_status[name])],
+            )
+    if privacy := local_status.get("privacy"):
+        privacy_metrics = (
+            ("epsilon", "Differential privacy budget (epsilon) that the local peer has spent so far."),
+            ("budget", "Total differential privacy budget (maximum epsilon) of the local peer."),
+        )
+        for name, help_text in privacy_metrics:
+            yield f"peer_privacy_{name}", "gauge", help_text, [({}, privacy[name])]
+    if local_status.get("running"):
+        yield (
+            "peer_connected",
+            "gauge",
+            "Number of members that the local peer is connected to.",
+            [({}, len(local_status["connected"]))],
+        )
+    if view is None:
+        return
+    yield "chain_block", "gauge", "Number of the latest block read from the blockchain.", [({}, view.block_number)]
+    yield "round", "gauge", "Number of the current training round.", [({}, view.round)]
+    yield "phase", "gauge", "1 for the current phase of the round, 0 for the other phases.", [
+        ({"phase": phase.name.lower()}, float(view.phase is phase)) for phase in Phase
+    ]  # fmt: skip
+    yield "merged_rounds", "gauge", "Number of rounds that produced an aggregated model.", [({}, view.merged_rounds)]
+    yield "max_rounds", "gauge", "Number of completed rounds after which the swarm stops.", [({}, view.max_rounds)]
+    yield "submissions", "gauge", "Number of model updates submitted in the current round.", [({}, view.count)]
+    yield (
+        "reports",
+        "gauge",
+        "Number of evaluation reports on the latest global model in the current round.",
+        [({}, view.reports)],
+    )
+    yield "round_opened_seconds", "gauge", "Unix time at which the current round started.", [({}, view.opened_at)]
+    yield from _member_metric_families(state)
+    durations = history.round_durations()
+    yield "timed_rounds_total", "counter", "Number of completed rounds whose duration is known.", [({}, len(durations))]
+    yield "collecting_seconds_total", "counter", "Total seconds that completed rounds spent collecting updates.", [
+        ({}, sum(collecting for _, collecting, _ in durations))
+    ]  # fmt: skip
+    yield "merging_seconds_total", "counter", "Total seconds that completed rounds spent aggregating updates.", [
+        ({}, sum(merging for _, _, merging in durations))
+    ]  # fmt: skip
+
+
+def _member_metric_families(state: DashboardState) -> Iterator[tuple[str, str, str, list[LabeledMetricSample]]]:
+    members = build_swarm_overview(state)["members"]
+    yield "members", "gauge", "Number of members by status.", [
+        ({"status": status}, count) for status, count in Counter(member["status"] for member in members).items()
+    ]  # fmt: skip
+    yield "waits_for", "gauge", "Number of members that the current round is waiting for.", [
+        ({}, sum(member["doing"] == "waited" for member in members))
+    ]  # fmt: skip
+    metric = {"metric": state.manifest.metric.name}
+    swarm_metrics = [
+        value for round_ in sorted(state.past.reports) if (value := state.past.mean_metric(round_)) is not None
+    ]
+    if swarm_metrics:
+        yield (
+            "metric",
+            "gauge",
+            "Weighted mean of the members' evaluation metric for the latest evaluated global model.",
+            [(metric, swarm_metrics[-1])],
+        )
+    yield "member_metric", "gauge", "Each member's evaluation metric for the latest global model that it reported on.", [
+        (metric | {"member": member["id"], "name": member["name"] or ""}, member["metric"]["value"])
+        for member in members
+        if member["metric"] is not None
+    ]  # fmt: skip

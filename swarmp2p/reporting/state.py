@@ -1,0 +1,292 @@
+"""The dashboard's current knowledge of a swarm, from its chain and from the status of a peer on this machine."""
+
+import logging
+import threading
+from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
+from contextlib import asynccontextmanager, contextmanager, suppress
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+from typing import Any
+
+import trio
+
+from swarmp2p.common.identity import Key
+from swarmp2p.common.project_dir import (
+    BASELINE_METRICS_FILE,
+    StatusMessageWithHints,
+    read_dashboard_status_messages,
+    read_saved_command_state,
+)
+from swarmp2p.control.audit.chain_data import SwarmStateAndHistory
+from swarmp2p.control.audit.record import Record
+from swarmp2p.control.chain.contract import SwarmContract
+from swarmp2p.control.chain.history import IncrementalEventReader
+from swarmp2p.control.chain.rpc import RpcClient
+from swarmp2p.control.terms.manifest import Manifest
+from swarmp2p.control.terms.manifest_file import parse_manifest, template_text
+from swarmp2p.core.chain_view import View
+from swarmp2p.core.contract_events import SwarmContractEvent
+from swarmp2p.core.errors import SwarmError
+from swarmp2p.core.types import NO_ADDRESS, Address
+from swarmp2p.money.earnings import PayStatement
+from swarmp2p.peer.evaluation.signed_results import EvaluationStatementStore, Statement
+from swarmp2p.peer.status import read_status
+from swarmp2p.reporting.history import SwarmHistory
+from swarmp2p.reporting.member_names import read_names
+
+
+@dataclass
+class DashboardState:
+    """All data that the dashboard shows.
+
+    Other threads hold `lock` while they read it, and changes are made inside `writing`.
+    """
+
+    manifest: Manifest
+    names: Mapping[Address, str] = field(default_factory=dict)
+    past: SwarmHistory = field(default_factory=SwarmHistory)
+    """The swarm's history, rebuilt from its contract events."""
+    view: View | None = None
+    """The contract's latest state, or None before the first read."""
+    domain: bytes = b""
+    """The swarm's EIP-712 domain separator."""
+    money: PayStatement | None = None
+    """The treasury's totals and each account's earnings, or None if there are no rewards or they have not been read yet."""
+    own: Mapping[str, Any] | None = None
+    """The status that the peer on this machine reports (see `peer.status`), or None if there is none."""
+    statements: Sequence[Statement[Any]] = ()
+    """The members' signed statements about their test results, as far as the local peer's home has them."""
+    notices: Sequence[StatusMessageWithHints] = ()
+    """The status messages of the local `open`, `accept` or `run` command, such as which partners it is waiting for."""
+    balance: int | None = None
+    """The balance of the local peer's account in wei."""
+    trouble: str = ""
+    """The error that keeps the state from being refreshed, or an empty string."""
+    version: int = 0
+    """A counter that increases with every change."""
+    alone: float | None = None
+    """The metric of the viewer's model trained without the swarm, as a baseline."""
+    closed: bool = False
+    """Whether the dashboard has shut down, so that no more updates will follow."""
+    record: Record | None = None
+    """The local record from which the history was read, or None if it came from the chain."""
+    lock: threading.Lock = field(default_factory=threading.Lock)
+
+    @contextmanager
+    def writing(self) -> Iterator[None]:
+        """Hold the lock while the block changes the state, and then increment `version`."""
+        with self.lock:
+            yield
+            self.version += 1
+
+    def set_history(self, history: SwarmStateAndHistory, record: Record | None = None) -> None:
+        """Show a history that an audit has read from the chain, or from the local record `record`."""
+        past = SwarmHistory(only_votes=self.manifest.only_votes)
+        past.apply_records(history.records)
+        with self.writing():
+            self.past, self.view, self.domain, self.record = past, history.view, history.domain, record
+
+    def read_home(self, home: Path) -> None:
+        """Read the local peer's status and the members' signed test results from the peer's directory `home`."""
+        own, store = read_status(home, self.manifest.contract), EvaluationStatementStore(home, self.manifest)
+        with self.writing():
+            self.own, self.statements = own, store.statements()
+
+    def member_name(self, address: Address) -> str | None:
+        """Return the name by which this site knows the member with this account address, or None if it has none.
+
+        A name that is stored under the address of the member's node key is used as a fallback.
+        """
+        record = self.past.people.get(address)
+        return self.names.get(address) or (self.names.get(record.key) if record is not None else None)
+
+    def display_name(self, address: Address) -> str:
+        """Return the name by which this site knows a member, or its abbreviated address if it has none."""
+        return self.member_name(address) or f"0x{address.hex()[:4]}…{address.hex()[-4:]}"
+
+
+def dashboard_state_from_record(
+    record: Record, manifest: Manifest, home: Path | None = None, names: Mapping[Address, str] | None = None
+) -> DashboardState:
+    """Build the dashboard state from a verified local record, without the chain. This call blocks.
+
+    Args:
+        record: The result of `load_record`.
+        manifest: The manifest with which the record was verified.
+        home: The peer's directory with the members' signed test results, or None to leave them out.
+        names: The members' display names by address.
+    """
+    state = DashboardState(manifest, names or {})
+    state.set_history(record.history, record)
+    if home is not None:
+        state.read_home(home)
+    return state
+
+
+STATE_REFRESH_INTERVAL = 30.0
+"""Seconds after which the chain is read again even if no change was seen."""
+MIN_CHAIN_POLL_INTERVAL = 0.2
+"""The shortest time in seconds between two reads of the chain, however often it changes."""
+CHAIN_RETRY_DELAY = 2.0
+"""Seconds to wait before querying an unresponsive chain again."""
+TREASURY_CONTRACT_POLL_INTERVAL = 15.0
+"""Seconds between reads of the treasury. Each read covers its whole history, so slow reads lengthen the interval."""
+LOCAL_PEER_POLL_INTERVAL = 1.0
+"""Seconds between reads of the local peer's status."""
+
+_log = logging.getLogger(__name__)
+
+
+class ChainStateReader:
+    """A reader that updates a `DashboardState` from the chain. It needs no key and sends no transactions.
+
+    Create it with `open_chain_state_reader`.
+    """
+
+    def __init__(self, state: DashboardState, rpc: RpcClient) -> None:
+        manifest = state.manifest
+        self._state, self._rpc = state, rpc
+        self._contract = SwarmContract(rpc, manifest.contract, Key.generate().secret)
+        self._event_reader = IncrementalEventReader(rpc, manifest.contract, manifest.transaction)
+        self._restarts_seen = self._records_applied = 0
+
+    @property
+    def events(self) -> Sequence[SwarmContractEvent]:
+        """The contract events that have been read so far."""
+        return self._event_reader.records
+
+    async def check(self) -> None:
+        """Verify that the chain has the swarm that the manifest describes.
+
+        Raises:
+            WrongChain: If the contract belongs to another swarm or does not exist.
+            ChainUnreachable: If the chain does not respond.
+        """
+        await self._contract.check(self._state.manifest.digest)
+
+    async def refresh(self) -> None:
+        """Wait for a change on the chain and apply it to the state. The first call loads the whole history."""
+        state, event_reader = self._state, self._event_reader
+        view = await self._contract.wait_for_change(state.view, STATE_REFRESH_INTERVAL)
+        await event_reader.read_up_to(view.block_number)
+        domain = state.domain or await self._contract.domain()
+        is_restarted = event_reader.beginnings != self._restarts_seen
+        new_records = event_reader.records[0 if is_restarted else self._records_applied :]
+        if view is state.view and not new_records and not state.trouble:
+            return
+
+        def apply_records() -> None:
+            history = SwarmHistory(only_votes=state.manifest.only_votes) if is_restarted else state.past
+            with state.writing():
+                history.apply_records(new_records)
+                state.past, state.view, state.domain, state.trouble = history, view, domain, ""
+
+        await trio.to_thread.run_sync(apply_records)  # The first call may have to apply a hundred thousand records.
+        self._restarts_seen, self._records_applied = event_reader.beginnings, len(event_reader.records)
+
+    async def follow(self) -> None:
+        """Keep the state up to date until cancelled. Failures are recorded in the state and retried."""
+        state, checked = self._state, False
+        async with trio.open_nursery() as nursery:
+            if state.manifest.rewards is not None:
+                nursery.start_soon(self._follow_treasury)
+            nursery.start_soon(self._follow_balance)
+            while True:
+                try:
+                    if not checked:
+                        await self.check()
+                        checked = True
+                    await self.refresh()
+                    await trio.sleep(MIN_CHAIN_POLL_INTERVAL)
+                except SwarmError as error:
+                    _log.info("Could not read the swarm's state from the blockchain: %s (retrying)", error)
+                    if state.trouble != str(error):
+                        with state.writing():
+                            state.trouble = str(error)
+                    await trio.sleep(CHAIN_RETRY_DELAY)
+
+    async def _follow_balance(self) -> None:
+        """Keep the gas balance of the local peer's account up to date."""
+        state = self._state
+        while True:
+            if state.own is not None:
+                with suppress(SwarmError):
+                    balance = await self._rpc.number("eth_getBalance", state.own["address"], "latest")
+                    if balance != state.balance:
+                        with state.writing():
+                            state.balance = balance
+            await trio.sleep(LOCAL_PEER_POLL_INTERVAL if state.balance is None else TREASURY_CONTRACT_POLL_INTERVAL)
+
+    async def _follow_treasury(self) -> None:
+        from swarmp2p.money.payments import open_money, statement_at  # Slow to import.
+
+        state, last_block, elapsed = self._state, None, 0.0
+        while True:
+            view = state.view
+            if view is not None and view.block_number != last_block:
+                started_at = trio.current_time()
+                try:
+                    async with open_money(state.manifest) as money:
+                        statement = await statement_at(money, view.block_number, tuple(self._event_reader.records))
+                except SwarmError as error:
+                    _log.info("Could not read stakes and rewards from the treasury contract: %s", error)
+                else:
+                    last_block, elapsed = view.block_number, trio.current_time() - started_at
+                    with state.writing():
+                        state.money = statement
+            await trio.sleep(max(TREASURY_CONTRACT_POLL_INTERVAL, 20 * elapsed) if last_block else 1.0)
+
+
+@asynccontextmanager
+async def open_chain_state_reader(state: DashboardState) -> AsyncIterator[ChainStateReader]:
+    """Connect to the swarm's chain and yield a `ChainStateReader` that updates `state`."""
+    async with RpcClient.of(state.manifest) as rpc:
+        yield ChainStateReader(state, rpc)
+
+
+def state_before_swarm_deployment(home: Path) -> DashboardState:
+    """Create the dashboard state of a swarm whose contract is not deployed yet.
+
+    It comes from the status messages that `swarmp2p open` or `swarmp2p accept` wrote to the peer's directory `home`.
+    """
+    notices = read_dashboard_status_messages(home)
+    return DashboardState(
+        replace(parse_manifest(template_text(NO_ADDRESS)), name=notices["name"], purpose=notices["purpose"])
+    )
+
+
+async def poll_local_peer_files(state: DashboardState, home: Path, names: Path | None = None) -> None:
+    """Keep the dashboard's `state` up to date with the files in the local peer's directory `home`, until cancelled.
+
+    These hold the peer's status, the messages of running commands, and the members' signed test results and prediction
+    requests and responses. The file `names`, with the member names, is reread as well, because members are added to it
+    as they join.
+    """
+
+    stores: dict[Address, EvaluationStatementStore] = {}
+
+    def read_local_files() -> dict[str, Any]:
+        manifest, notices = state.manifest, read_dashboard_status_messages(home)
+        updates: dict[str, Any] = {"own": read_status(home, manifest.contract), "notices": notices.get("notices", [])}
+        if manifest.founded:
+            updates["statements"] = stores.setdefault(
+                manifest.contract, EvaluationStatementStore(home, manifest)
+            ).statements()
+        if notices and not manifest.founded:
+            updates["manifest"] = replace(manifest, name=notices["name"], purpose=notices["purpose"])
+        with suppress(SwarmError, OSError):
+            updates["names"] = state.names if names is None else {**state.names, **read_names(names)}
+            if state.alone is None:
+                updates["alone"] = (
+                    read_saved_command_state(home / BASELINE_METRICS_FILE).get("metrics", {}).get(manifest.metric.name)
+                )
+        return updates
+
+    while True:
+        updates = await trio.to_thread.run_sync(read_local_files)
+        if state.manifest.founded:  # The swarm may have been founded in the meantime.
+            updates.pop("manifest", None)
+        if any(getattr(state, name) != value for name, value in updates.items()):
+            with state.writing():
+                vars(state).update(updates)
+        await trio.sleep(LOCAL_PEER_POLL_INTERVAL)

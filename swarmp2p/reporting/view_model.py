@@ -1,0 +1,504 @@
+"""The JSON-serializable views of a `DashboardState` that the web page shows.
+
+They stay small however long a swarm trains, because curves have a limited number of points and lists are paginated.
+
+Members are identified by their owners' addresses, and models by the rounds that merged them. Round 0 is the genesis.
+"""
+
+import time
+from collections.abc import Mapping, Sequence
+from statistics import median
+from typing import Any, NamedTuple
+
+from swarmp2p.common.identity import keccak256
+from swarmp2p.control.chain.json_rpc import from_hex, to_hex
+from swarmp2p.control.terms.summary import single_founder_trust_warning
+from swarmp2p.core import round_rules
+from swarmp2p.core.chain_view import Member, View
+from swarmp2p.core.model_slices import aggregator_count_per_slice, shuffle_members, slice_aggregator_at_rank
+from swarmp2p.core.round_rules import best_model
+from swarmp2p.core.types import Address, Digest, Phase, Status, StopReason
+from swarmp2p.dataplane.content.unixfs import cid_text
+from swarmp2p.money.contribution_metering import recover_merge_signers
+from swarmp2p.peer.status_text import ACTION_DESCRIPTIONS
+from swarmp2p.reporting.history import RoundRecord, SwarmHistory
+from swarmp2p.reporting.state import DashboardState
+
+JsonObject = dict[str, Any]
+
+DEV_CHAIN_IDS = (1337, 31337, 31415)
+"""The usual IDs of development chains: `geth --dev`, anvil, and the embedded chain."""
+MAX_VISIBLE_MEMBERS = 12
+"""The largest number of members that the page shows all at once."""
+MEDIAN_DURATION_WINDOW_ROUNDS = 50
+"""The number of recent rounds over which the median duration of a round is taken."""
+
+
+class SwarmStopReasonText(NamedTuple):
+    """The reason why a swarm stopped training, worded as a sentence for the dashboard and as a clause after "ended"
+    for the HTML report.
+    """
+
+    sentence: str
+    clause: str
+
+
+SWARM_STOP_REASON_TEXTS = {
+    StopReason.TARGET: SwarmStopReasonText(
+        "The model reached the target metric.", "when the model reached the target metric"
+    ),
+    StopReason.PATIENCE: SwarmStopReasonText(
+        "Training stopped early because the model no longer improved.", "early because the model no longer improved"
+    ),
+    StopReason.MAX_ROUNDS: SwarmStopReasonText(
+        "All planned rounds are complete.", "after the planned number of rounds"
+    ),
+    StopReason.VOTE: SwarmStopReasonText("The members voted to stop training.", "by a vote of the members"),
+    StopReason.ABANDONED: SwarmStopReasonText(
+        "The swarm was stopped because no round had completed for too long.",
+        "because no round had completed for too long",
+    ),
+}
+
+
+def _stop_reason_explanation(reason: StopReason) -> str | None:
+    return SWARM_STOP_REASON_TEXTS[reason].sentence if reason in SWARM_STOP_REASON_TEXTS else None
+
+
+def build_swarm_overview(state: DashboardState) -> JsonObject:
+    """Return the data of the dashboard's overview: the swarm's configuration, its members and their activity, the
+    current round, and how it ended.
+
+    Curves and paginated lists are served separately.
+    """
+    view, manifest = state.view, state.manifest
+    swarm = {
+        "name": manifest.name,
+        "purpose": manifest.purpose,
+        "contract": to_hex(manifest.contract),
+        "chain": manifest.chain_id,
+        "metric": {
+            "name": manifest.metric.name, "maximize": manifest.metric.maximize, "target": manifest.metric.target,
+            "alone": state.alone, "only_votes": manifest.only_votes,
+        },
+        "size": manifest.size,
+        "update_size": manifest.update_size or manifest.size,
+        "rule": manifest.rule,
+        "colluders": manifest.f,
+        "play_money": manifest.chain_id in DEV_CHAIN_IDS,
+        "doubt": single_founder_trust_warning(manifest),
+    }  # fmt: skip
+    result: JsonObject = {"now": time.time(), "swarm": swarm, "trouble": state.trouble, "own": _local_peer_json(state)}
+    result |= {"notices": state.notices, "founded": manifest.founded}
+    if view is None:
+        return result | {"round": None}
+    best = best_round(state, view)
+    return result | {
+        "round": _current_round_json(state, view),
+        "merged_rounds": view.merged_rounds,
+        "max_rounds": view.max_rounds,
+        "head": _model_json(state, view.head, view.head_round),
+        "best": _model_json(state, best_model(view, manifest.contracts), best),
+        "ended": None if view.phase is not Phase.STOPPED else _swarm_stop_details_json(state, view),
+        "seconds": _median_round_phase_durations(state),
+        "members": _members_json(state, view),
+        "money": _stakes_and_rewards_json(state),
+    }
+
+
+def best_round(state: DashboardState, view: View) -> int:
+    """Return the number of the round that merged the best model."""
+    return round_rules.round_of_best_model(view, state.manifest.contracts)
+
+
+def _model_json(state: DashboardState, digest: Digest, round_: int) -> JsonObject:
+    return {"round": round_, "cid": cid_text(digest, state.manifest.size)}
+
+
+def _swarm_stop_details_json(state: DashboardState, view: View) -> JsonObject:
+    last_stop = next((event for event in reversed(state.past.happenings) if event.kind == "stopped"), None)
+    return {
+        "reason": view.stop_reason.name.lower(),
+        "explanation": _stop_reason_explanation(view.stop_reason),
+        "at": last_stop.at if last_stop else 0,
+    }
+
+
+def _current_round_json(state: DashboardState, view: View) -> JsonObject:
+    waited = view.wait_for & ~view.submitted if view.phase is Phase.COLLECTING else 0
+    absent = state.manifest.initial_members - view.active.bit_count() if view.round == 1 else 0
+    record = state.past.rounds.get(view.round)
+    return {
+        "number": view.round,
+        "phase": view.phase.name.lower(),
+        "opened_at": view.opened_at,
+        "sealed_at": view.sealed_at,
+        "seal_at": view.seal_at,
+        "submitted": view.count,
+        "threshold": view.threshold,
+        "last_update_at": max(record.submitted.values(), default=0) if record is not None else 0,
+        "waits_for": [to_hex(member.owner) for member in view.members if waited >> member.index & 1],
+        "not_joined": max(0, absent) if view.phase is Phase.COLLECTING else 0,
+        "founders_to_join": [
+            state.display_name(founder) for founder in state.manifest.founders if founder not in state.past.people
+        ],
+        "slices": _aggregators_per_model_slice_json(state, view) if view.phase is Phase.MERGING else [],
+    }
+
+
+def _aggregators_per_model_slice_json(state: DashboardState, view: View) -> list[JsonObject]:
+    """Return, for each slice (contiguous part) of the model, the members initially assigned to aggregate it and those
+    that have done so.
+
+    Other members take over from unresponsive ones, so a slice may end up being aggregated by someone else.
+    """
+    order = shuffle_members(view.roster, view.seed, keccak256)
+    q = min(state.manifest.q, len(order))
+    initial_ranks = range(aggregator_count_per_slice(q, 0, len(order)))
+    local_status = state.own or {}
+    merged = local_status["merged"] if local_status.get("round") == view.round else {}
+
+    def owner(index: int) -> str | None:
+        member = view.member_at(index)
+        return None if member is None else to_hex(member.owner)
+
+    return [
+        {
+            "slice": slice_,
+            "by": [owner(slice_aggregator_at_rank(order, slice_, rank, view.k)) for rank in initial_ranks],
+            "done": [to_hex(_owner_of_node_key(view, key)) for key in merged.get(str(slice_), [])],
+        }
+        for slice_ in range(view.k)
+    ]
+
+
+def _owner_of_node_key(view: View, key: str) -> Address:
+    address = from_hex(key)
+    member = view.member(address)
+    return address if member is None else member.owner
+
+
+def _median_round_phase_durations(state: DashboardState) -> JsonObject:
+    """Return the median seconds that recent rounds spent collecting model updates and merging them."""
+    durations = state.past.round_durations()[-MEDIAN_DURATION_WINDOW_ROUNDS:]
+    return {
+        "collecting": median(collecting for _, collecting, _ in durations) if durations else None,
+        "merging": median(merging for _, _, merging in durations) if durations else None,
+    }
+
+
+def _members_json(state: DashboardState, view: View) -> list[JsonObject]:
+    """Return all current and former members, sorted by name with the former ones last.
+
+    In a large swarm, the members that the round waits for come first, because they could otherwise be on another page.
+    In a small one, the members keep their positions.
+    """
+    enrolled = {member.owner: member for member in view.members if member.status is not Status.NONE}
+    record = state.past.rounds.get(view.round)
+    rows = [_member_json(state, view, enrolled.get(owner), owner, record) for owner in state.past.people]
+    order = {"waited": 0 if len(rows) > MAX_VISIBLE_MEMBERS else 1, "gone": 2}
+    return sorted(rows, key=lambda row: (order.get(row["doing"], 1), (row["name"] or "~").lower(), row["id"]))
+
+
+def _member_json(
+    state: DashboardState, view: View, member: Member | None, owner: Address, round_record: RoundRecord | None
+) -> JsonObject:
+    record = state.past.people[owner]
+    status = _member_status(view, member, record.departure)
+    doing = "gone" if status in ("left", "expelled") else "resting"
+    if member is not None and doing != "gone" and view.phase is not Phase.STOPPED:
+        if view.submitted >> member.index & 1:
+            doing = "merging" if view.phase is Phase.MERGING else "submitted"
+        elif view.phase is Phase.COLLECTING and view.wait_for >> member.index & 1:
+            doing = "waited"
+    return {
+        "id": to_hex(owner),
+        "key": to_hex(record.key),
+        "name": state.member_name(owner),
+        "status": status,
+        "doing": doing,
+        "submitted_at": round_record.submitted.get(owner) if round_record is not None else None,
+        "joined_at": record.joined_at,
+        "weight": member.weight if member is not None else None,
+        "merged": record.merged_updates,
+        "last_round": record.last_round,
+        "metric": None
+        if record.latest_metric is None
+        else {"round": record.latest_metric[0], "value": record.latest_metric[1]},
+        "link": None if doing == "gone" else _connection_status(state, record.key),
+    }
+
+
+def _member_status(view: View, member: Member | None, departure: str) -> str:
+    if member is None or member.status is Status.BARRED:
+        return departure or "left"
+    if member.expires < view.block_timestamp:
+        return "expired"
+    return member.status.name.lower()
+
+
+def _connection_status(state: DashboardState, key: Address) -> str | None:
+    """Return "self", "connected" or "missing" for the local peer's link to a node key, or None if that is unknown."""
+    local_status, address = state.own, to_hex(key)
+    if local_status is None or local_status["address"] == address:
+        return None if local_status is None else "self"
+    return ("connected" if address in local_status["connected"] else "missing") if local_status["running"] else None
+
+
+def _local_peer_json(state: DashboardState) -> JsonObject | None:
+    """Return the local peer's status for the dashboard, without the fields that are more reliably read from the
+    blockchain.
+    """
+    local_status = state.own
+    if local_status is None:
+        return None
+    keys = ("address", "running", "doing", "connected", "trying", "trouble", "trained", "interval", "received", "sent")
+    balance = None if state.balance is None else str(state.balance)
+    # Remove duplicates, because several actions may have the same description.
+    doing = [*dict.fromkeys(ACTION_DESCRIPTIONS.get(action, action) for action in local_status["doing"])]
+    # Earlier releases do not report these fields.
+    optional_fields = {"metrics": local_status.get("metrics", {}), "privacy": local_status.get("privacy")}
+    optional_fields |= {"relayed": local_status.get("relayed", 0), "unreached": local_status.get("unreached", [])}
+    return {name: local_status[name] for name in keys} | {"doing": doing, "balance": balance} | optional_fields
+
+
+def _stakes_and_rewards_json(state: DashboardState) -> JsonObject | None:
+    money = state.money
+    if money is None:
+        return None
+    show = money.unit.show
+
+    def format_amount(amount: int) -> str:
+        """Format an amount in whole tokens if the token has decimals, and in its smallest unit otherwise."""
+        text = show(amount)
+        return text.partition("(")[2].rstrip(")") or text
+
+    return {
+        "pool": format_amount(money.totals.pool),
+        "unsettled": format_amount(money.unsettled) if money.unsettled else None,
+        "per_round": format_amount(money.terms.per_round),
+        "accounts": [
+            {
+                "id": to_hex(account.account),
+                "name": state.member_name(account.account),
+                "earned": format_amount(account.earned + account.unsettled),
+                "owed": format_amount(account.held.owed),
+                "stake": format_amount(account.held.stake),
+                "slashed": format_amount(account.slashed) if account.slashed else None,
+            }
+            for account in sorted(
+                money.accounts, key=lambda account: (state.member_name(account.account) or "~").lower()
+            )
+        ],
+    }
+
+
+def build_events_page(state: DashboardState, before: int | None, count: int) -> JsonObject:
+    """Return one page of the swarm's notable events, such as membership changes and rollbacks, newest first.
+
+    Args:
+        state: The dashboard state.
+        before: The `next` value of the previous page, or None for the first page.
+        count: The largest number of events on the page.
+    """
+    events = state.past.happenings
+    end = len(events) if before is None else max(0, min(before, len(events)))
+    first = max(0, end - count)
+    rows = [
+        {
+            "kind": event.kind,
+            "round": event.round,
+            "at": event.at,
+            "who": to_hex(event.member) if event.member else None,
+            "name": state.member_name(event.member) if event.member else None,
+            "to_round": event.to_round,
+            "votes": event.votes,
+            "slash": event.slash,
+            "reason": None if event.reason is StopReason.NONE else event.reason.name.lower(),
+            "explanation": _stop_reason_explanation(event.reason),
+        }
+        for event in reversed(events[first:end])
+    ]
+    return {"rows": rows, "total": len(events), "first": len(events) - end, "next": first or None}
+
+
+MAX_CURVE_POINTS = 240
+"""The largest number of points in a curve. Even a wide screen cannot show more."""
+
+
+def build_metric_curves(state: DashboardState, max_points: int = MAX_CURVE_POINTS) -> dict[str, Any]:
+    """Return the metric curves over the ancestors of the current global model, and the durations of the rounds.
+
+    There is one curve for the swarm, which is the weighted mean, and one for each member, with None where that member
+    did not report. Each has at most `max_points` points.
+    """
+    history = state.past
+    lineage = history.lineage()
+    metric_by_round = {
+        round_: value for round_ in sorted(lineage | {0}) if (value := history.mean_metric(round_)) is not None
+    }
+    rounds = list(metric_by_round)
+    sampled_rounds = [rounds[index] for index in downsample_indices(list(metric_by_round.values()), max_points)]
+    members = [owner for owner in history.people if any(owner in history.reports[round_] for round_ in sampled_rounds)]
+    durations = history.round_durations()
+    durations = durations[:: max(1, -(-len(durations) // max_points))]
+    return {
+        "rounds": sampled_rounds,
+        "swarm": [_round_to_display_precision(metric_by_round[round_]) for round_ in sampled_rounds],
+        "members": [
+            {
+                "id": to_hex(owner),
+                "name": state.member_name(owner),
+                "values": [
+                    _round_to_display_precision(report.metric)
+                    if (report := history.reports[round_].get(owner)) and report.metric is not None
+                    else None
+                    for round_ in sampled_rounds
+                ],
+            }
+            for owner in members
+        ],
+        "times": {
+            "rounds": [round_ for round_, _, _ in durations],
+            "collecting": [collecting for _, collecting, _ in durations],
+            "merging": [merging for _, _, merging in durations],
+        },
+    }  # fmt: skip
+
+
+def downsample_indices(values: Sequence[float], max_points: int) -> list[int]:
+    """Return the indices of at most `max_points` values that preserve the shape of the curve.
+
+    This is the largest-triangle-three-buckets algorithm. It keeps the first and the last value. From each bucket
+    between them, it keeps the value that spans the largest triangle with the previously kept value and the mean of the
+    next bucket.
+    """
+    count = len(values)
+    if count <= max_points:
+        return list(range(count))
+    edges = [1 + (count - 2) * bucket // (max_points - 2) for bucket in range(max_points - 1)]
+    indices = [0]
+    for bucket in range(max_points - 2):
+        first, end = edges[bucket], edges[bucket + 1]
+        next_bucket = range(end, edges[bucket + 2]) if bucket + 2 < len(edges) else range(count - 1, count)
+        mean_x, mean_y = (
+            sum(next_bucket) / len(next_bucket),
+            sum(values[index] for index in next_bucket) / len(next_bucket),
+        )
+        last = indices[-1]
+
+        def area(index: int, last: int = last, mean_x: float = mean_x, mean_y: float = mean_y) -> float:
+            return abs(
+                (last - mean_x) * (values[index] - values[last]) - (last - index) * (mean_y - values[last])
+            )  # fmt: skip
+
+        indices.append(max(range(first, end), key=area))
+    return [*indices, count - 1]
+
+
+def _round_to_display_precision(value: float) -> float:
+    """Round to six significant digits, which is more than a screen shows."""
+    return float(f"{value:.6g}")
+
+
+MAX_LINEAGE_GRAPH_LANES = 6
+"""The number of parallel lanes in the model lineage graph. Any further branches share the last lane."""
+
+
+def assign_lineage_graph_lanes(history: SwarmHistory) -> dict[int, int]:
+    """Return the lane (column) of each merged round in the graph of model ancestry, which is drawn like a Git history.
+
+    The ancestors of the current global model are in lane 0, and abandoned branches are in the other lanes.
+    """
+    lineage, lane_by_round = history.lineage(), dict[int, int]()
+    continued = set[int]()
+    last_round_by_lane = [0] * MAX_LINEAGE_GRAPH_LANES  # The round at which each lane's latest branch ended.
+    for round_, parent in history.parents.items():
+        if round_ in lineage:
+            lane_by_round[round_] = 0
+            continue
+        if lane_by_round.get(parent) and parent not in continued:
+            lane = lane_by_round[parent]
+            continued.add(parent)
+        else:
+            lane = next(
+                (
+                    candidate
+                    for candidate in range(1, MAX_LINEAGE_GRAPH_LANES)
+                    if last_round_by_lane[candidate] <= parent
+                ),
+                MAX_LINEAGE_GRAPH_LANES - 1,
+            )
+        lane_by_round[round_], last_round_by_lane[lane] = lane, round_
+    return lane_by_round
+
+
+def build_models_page(state: DashboardState, before: int | None, count: int) -> dict[str, Any]:
+    """Return one page of the dashboard's list of merged models, newest first. The last page ends with the initial
+    model.
+
+    Args:
+        state: The dashboard state.
+        before: The round at which the previous page ended, or None for the first page.
+        count: The largest number of merged rounds on the page.
+    """
+    history, lane_by_round = state.past, assign_lineage_graph_lanes(state.past)
+    lineage = history.lineage()
+    numbers = [round_ for round_ in history.parents if before is None or round_ < before]
+    page_rounds = numbers[-count:][::-1]
+    rows = [_merged_model_row(state, history.rounds[round_], lane_by_round, lineage) for round_ in page_rounds]
+    has_more = len(numbers) > count
+    if not has_more and (page_rounds or before is None):
+        rows.append(_common_model_row_fields(state, 0, state.manifest.genesis, lane_by_round))
+    return {
+        "rows": rows,
+        "total": len(history.parents),
+        "first": len(history.parents) - len(numbers),
+        "next": page_rounds[-1] if has_more else None,
+        "lanes": max(lane_by_round.values(), default=0) + 1,
+    }
+
+
+def _merged_model_row(
+    state: DashboardState, record: RoundRecord, lanes: Mapping[int, int], lineage: set[int]
+) -> dict[str, Any]:
+    reports = state.past.reports.get(record.number, {})
+    return _common_model_row_fields(state, record.number, record.merged, lanes) | {
+        "at": record.merged_at,
+        "left_behind": record.number not in lineage,
+        "included": len(record.submitted) - len(record.excluded),
+        "excluded": [{"id": to_hex(owner), "name": state.member_name(owner)} for owner in record.excluded],
+        "improved": sum(report.improved for report in reports.values()),
+        "reports": len(reports),
+        "merged_by": _merged_model_signers_json(state, record),
+    }
+
+
+def _common_model_row_fields(
+    state: DashboardState, round_: int, digest: bytes, lanes: Mapping[int, int]
+) -> dict[str, Any]:
+    history, view, lane = state.past, state.view, lanes.get(round_, 0)
+    parents = history.parents
+    return {
+        "round": round_,
+        "parent": parents.get(round_),
+        "cid": cid_text(digest, state.manifest.size),
+        "metric": history.mean_metric(round_),
+        "head": view is not None and view.head_round == round_,
+        "best": view is not None and best_round(state, view) == round_,
+        "lane": lane,
+        "through": sorted({lanes[child] for child, parent in parents.items() if parent < round_ < child} - {lane}),
+        "children": sorted({lanes[child] for child, parent in parents.items() if parent == round_}),
+    }
+
+
+def _merged_model_signers_json(state: DashboardState, record: RoundRecord) -> list[dict[str, Any]]:
+    """Return the members that signed a round's merged model, and the slices of the model that each of them computed.
+
+    Both come from the transaction that finalized the round.
+    """
+    if not state.domain:
+        return []
+    signed = recover_merge_signers(record.finalize, record.inputs, state.domain)
+    owned = [(state.past.owner_of(signer), slices) for signer, slices in signed]
+    return [{"id": to_hex(owner), "name": state.member_name(owner), "slices": list(slices)} for owner, slices in owned]

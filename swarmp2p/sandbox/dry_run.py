@@ -1,0 +1,638 @@
+"""Runs of a project's training script without a swarm: on one batch, alone, or as the members of a simulation."""
+
+import atexit
+import itertools
+import logging
+import os
+import sys
+import threading
+from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import Future
+from contextlib import closing, contextmanager
+from dataclasses import dataclass, replace
+from functools import cache, partial
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+from multiformats import CID
+
+from swarmp2p.common.files import read_toml
+from swarmp2p.common.project_dir import (
+    ACCEPTED_MEMBERSHIP_OFFER_FILE,
+    BASELINE_METRICS_FILE,
+    BASELINE_MODEL_FILE,
+    DATA_DIR,
+    DRAFT_MANIFEST_FILE,
+    INITIAL_MODEL_FILE,
+    MANIFEST_FILE,
+    PEER_HOME_DIR,
+    RESULTS_DIR,
+    SIMULATED_RESULTS_DIR,
+    TRAINING_SCRIPT_DIR,
+    ProjectDir,
+    read_saved_command_state,
+    save_command_state,
+)
+from swarmp2p.common.statistics_program import is_statistics_project, runs_statistics, statistics_merge_rule
+from swarmp2p.common.study_parameters import load_script_parameters
+from swarmp2p.common.study_run import StudyRunSettings
+from swarmp2p.common.terminal import print_lines
+from swarmp2p.control.terms.manifest import Manifest
+from swarmp2p.control.terms.manifest_file import load_draft, load_manifest, render
+from swarmp2p.control.terms.program_bundle import TrainingScriptBundle
+from swarmp2p.core.errors import ConfigError
+from swarmp2p.core.types import Address, Phase
+from swarmp2p.ml.merge.tensors import read_schema, require_weights_match_schema
+from swarmp2p.ml.merge.validate import validate_model_update_file
+from swarmp2p.ml.privacy.run_share import RunShare, SharedBudget
+from swarmp2p.ml.tabular.data_dictionary import PRIVACY_LEDGER_SETTING_KEY
+from swarmp2p.ml.tied_tensors import write_initial_model
+from swarmp2p.peer.events import Result, Round
+from swarmp2p.peer.learner import enforce_privacy_budget
+from swarmp2p.sandbox import bubblewrap
+from swarmp2p.sandbox.bytecode_cache import bytecode_cache_name
+from swarmp2p.sandbox.devices import ScriptDevices
+from swarmp2p.sandbox.file_trees import remove_tree
+from swarmp2p.sandbox.host_channel import (
+    ModelExporter,
+    PrivacyLedgerService,
+    ScratchDirectory,
+    TrainingScriptIpcChannel,
+)
+from swarmp2p.sandbox.job import JobLauncher, ScriptJob
+from swarmp2p.sandbox.output_directory import recover_script_output_after_crash
+from swarmp2p.sandbox.pretrained_models import find_model_cache
+from swarmp2p.sandbox.process import (
+    SANDBOX_RESULTS_COPIES_DIR,
+    ScriptProcess,
+    ScriptRunConfig,
+    check_sandbox_engine,
+)
+from swarmp2p.sandbox.proxy_learner import SCRIPT_RESPONSE_TIMEOUT, ScriptStarter, TrainingScriptProxyLearner
+from swarmp2p.sandbox.requirements import ensure_script_packages_installed
+from swarmp2p.sandbox.site_settings import read_local_sandbox_settings
+from swarmp2p.sandbox.study_isolation import StudyIsolation
+from swarmp2p.sandbox.untrusted_output import mark_model_error_text_as_untrusted, prefix_script_metric_names
+from swarmp2p.simulation.gpus import gpu_variables, select_gpus, visible_gpus
+from swarmp2p.simulation.history import History, SimulatedRound
+
+_log = logging.getLogger(__name__)
+
+SCRATCH_DIR, PACKAGE_CACHE_DIR, BYTECODE_CACHE_DIR = "scratch", "packages", "bytecode"
+"""The directories in a peer's home for temporary files, installed packages and bytecode caches."""
+LOCAL_BASELINE_OUTPUT_DIR = "alone"
+"""The directory in simulated/ for the output of `run --alone`."""
+SCRIPT_TIMEOUT_WHILE_DEBUGGING = 1e9
+"""A practically infinite timeout in seconds, for a script that its author may have paused in a debugger."""
+
+
+def placeholder_founder_address(number: int) -> Address:
+    """Return a placeholder for the address of a founder that is not known yet."""
+    return number.to_bytes(20)
+
+
+def load_project_draft_manifest(folder: ProjectDir, founders: Sequence[Address]) -> Manifest:
+    """Load the configuration (the draft manifest) of a swarm that is not founded yet, and fill in its training script,
+    its initial model and `founders`.
+
+    Raises:
+        ConfigError: If the draft is missing or invalid.
+    """
+    document = read_toml(
+        folder / DRAFT_MANIFEST_FILE,
+        "a swarm.toml",
+        "Run `swarmp2p new` to create a project with a draft swarm configuration.",
+    )
+
+    def section(name: str, **values: Any) -> Any:
+        existing = document.get(name, {})
+        return existing | values if isinstance(existing, dict) else existing
+
+    overrides = {
+        "members": section("members", founders=[f"0x{founder.hex()}" for founder in founders]),
+        "model": section("model", file=INITIAL_MODEL_FILE),
+        "program": section("program", folder=TRAINING_SCRIPT_DIR),
+    }
+    if is_statistics_project(
+        folder.path
+    ):  # These defaults depend on the number of sites, which a draft does not state.
+        defaults: dict[str, dict[str, Any]] = {
+            "merge": {"rule": statistics_merge_rule(len(founders))},
+            "rounds": {"min_updates": len(founders)},
+        }
+        for name, values in defaults.items():
+            overrides[name] = values | stated if isinstance(stated := document.get(name, {}), dict) else stated
+    return load_draft(folder / DRAFT_MANIFEST_FILE, overrides)
+
+
+def load_project_swarm_settings(folder: ProjectDir) -> Manifest:
+    """Load the swarm settings (the terms) that a project's training script needs.
+
+    They come from the swarm's manifest or, if the swarm is not founded yet, from the draft manifest with placeholder
+    founder addresses.
+    """
+    if (folder / MANIFEST_FILE).exists():
+        return load_manifest(folder / MANIFEST_FILE)
+    return load_project_draft_manifest(folder, [placeholder_founder_address(number) for number in range(1, 11)])
+
+
+def strip_derived_manifest_fields(terms: Manifest) -> Manifest:
+    """Convert complete swarm settings (the terms) back to the editable draft of `swarm.toml`, by removing the values
+    that are derived from the project's files.
+    """
+    cleared: dict[str, Any] = {"genesis": b"", "size": 0, "schema": b"", "update_size": 0, "update_schema": b""}
+    return replace(
+        terms,
+        **cleared,
+        program=None,
+        data_file=None,
+        program_folder=TRAINING_SCRIPT_DIR,
+        genesis_file=INITIAL_MODEL_FILE,
+    )
+
+
+def render_manifest_toml_for_script(terms: Manifest) -> str:
+    """Render the swarm's settings (the terms) as TOML for a training script, without the addresses of blockchain nodes
+    and of other peers.
+    """
+    return render(replace(terms if terms.founded else strip_derived_manifest_fields(terms), rpc=(), bootstrap=()))
+
+
+def print_to_stderr(line: str) -> None:
+    """Print a line to standard error and flush it."""
+    print_lines(line, file=sys.stderr)
+
+
+@dataclass(frozen=True, slots=True)
+class TrainingScriptRunner:
+    """A member's settings for running training scripts, and the factory that starts them.
+
+    Attributes:
+        folder: The project directory.
+        home: The directory that holds temporary files, and installed packages unless the site keeps them for a study.
+        sandboxed: Whether scripts run in a sandbox.
+        timeout: Seconds that a script may take to start or to answer one request.
+        ranks: The number of processes that run a script together. With `None`, `data/own.toml` decides.
+        launcher: The command that runs a script as a cluster job, or no words to run it on this machine. With `None`,
+            `data/own.toml` decides.
+    """
+
+    folder: ProjectDir
+    home: Path
+    sandboxed: bool = True
+    timeout: float = SCRIPT_RESPONSE_TIMEOUT
+    ranks: int | None = None
+    launcher: tuple[str, ...] | None = None
+
+    @property
+    def launcher_command(self) -> tuple[str, ...]:
+        """The command that runs a script as a cluster job, or no words if scripts run on this machine."""
+        return read_local_sandbox_settings(self.folder).launcher if self.launcher is None else self.launcher
+
+    def sandbox_unavailable_reason(self) -> tuple[str, str] | None:
+        """Return why the site's sandbox cannot run, with a hint, or None if it can. A job checks its own machine."""
+        return None if self.launcher_command else check_sandbox_engine(self.folder)
+
+    @property
+    def rank_count(self) -> int:
+        """The number of processes that run a training script together. Built-in analyses always use one."""
+        if is_statistics_project(self.folder.path):
+            return 1
+        return self.ranks or read_local_sandbox_settings(self.folder).ranks
+
+    def starter(
+        self,
+        program: TrainingScriptBundle,
+        files: Path,
+        terms: Manifest,
+        temporary: Path | None = None,
+        *,
+        report: Callable[[str], None] = print_to_stderr,
+        is_member: bool = False,
+        **options: Any,
+    ) -> ScriptStarter:
+        """Install a training script's Python packages, and return a function that starts the script.
+
+        Args:
+            program: The training script.
+            files: A directory that holds the script's files.
+            terms: The swarm's agreed settings.
+            temporary: The directory for new packages and bytecode, if the operator has not approved the script and it
+                must leave nothing behind.
+            report: A function that receives the messages about the script's cluster jobs.
+            is_member: Whether the script trains in the swarm, so that `swarmp2p status` shows its cluster job.
+            **options: Further fields of the script's `ScriptRunConfig`.
+
+        Raises:
+            ConfigError: If this machine cannot run a sandbox, the packages cannot be installed, or the script's
+                pretrained models have not been fetched.
+        """
+        if self.sandboxed:
+            bubblewrap.require_sandbox(self.sandbox_unavailable_reason())
+        options["models"] = find_model_cache(program.files, self.folder, self.home)
+        study = StudyIsolation.find(self.folder)
+        caches = self.home if study is None else study.site / PEER_HOME_DIR
+        packages = ensure_script_packages_installed(
+            program,
+            caches / PACKAGE_CACHE_DIR,
+            print_to_stderr,
+            temporary and temporary / PACKAGE_CACHE_DIR,
+            for_jobs=bool(self.launcher_command),
+        )
+        bytecode = caches / BYTECODE_CACHE_DIR / bytecode_cache_name(program.digest, self.folder, study)
+        if not bytecode.exists() and temporary is not None:
+            bytecode = temporary / BYTECODE_CACHE_DIR / bytecode.name
+        if "params" not in options:
+            options["params"] = load_script_parameters(self.folder.path)
+        options.setdefault(
+            "warn", cache(partial(_log.warning, "%s"))
+        )  # Each warning appears once, also after restarts.
+        options.setdefault("ranks", self.rank_count)
+        config = ScriptRunConfig(
+            self.folder, files, bytecode, packages, self.sandboxed, self.home, approved=temporary is None, **options
+        )
+        start: Callable[..., TrainingScriptIpcChannel] = ScriptProcess
+        if self.launcher_command:
+            start = partial(ScriptJob, JobLauncher(self.launcher_command, report, self.home if is_member else None))
+        return lambda folder, ledgers, export: start(
+            config, folder, render_manifest_toml_for_script(terms), ledgers, export
+        )
+
+    @contextmanager
+    def trial(
+        self, program: TrainingScriptBundle, terms: Manifest, *, approved: bool = False
+    ) -> Iterator[Callable[..., TrainingScriptProxyLearner]]:
+        """Yield a function that starts test runs of a copy of the training script `program`, and stop them when the
+        block ends.
+
+        The function takes fields of `ScriptRunConfig` and returns a learner that forwards its calls to the script.
+        Unless the operator has `approved` the script, tighter resource limits apply, and its new packages and bytecode
+        are removed at the end.
+        """
+        learners, warn = list[TrainingScriptProxyLearner](), cache(partial(_log.warning, "%s"))
+        with closing(ScratchDirectory(self.home / SCRATCH_DIR)) as scratch:
+            program.write(scratch.path / TRAINING_SCRIPT_DIR)
+            starter = partial(
+                self.starter, program, scratch.path / TRAINING_SCRIPT_DIR, terms, None if approved else scratch.path
+            )
+            starter()  # Install the packages once for all learners.
+
+            def make_learner(**options: Any) -> TrainingScriptProxyLearner:
+                start = starter(**{"warn": warn, **options})
+                script_learner = TrainingScriptProxyLearner(
+                    start, scratch.path / "links", terms, timeout=self.timeout, max_starts=1
+                )
+                learners.append(script_learner)
+                return script_learner
+
+            try:
+                yield make_learner
+            finally:
+                for script_learner in learners:
+                    script_learner.close()
+
+    def clear_trial_output(self, *, alone: bool) -> Path:
+        """Delete the output of the previous local-only run (`run --alone`) or simulation, and return the directory for
+        the new output.
+
+        Otherwise the training script would resume from the checkpoint of that earlier run.
+        """
+        recover_script_output_after_crash(
+            self.home / SANDBOX_RESULTS_COPIES_DIR
+        )  # The output of a killed trial would otherwise come back at the next start.
+        for path in [*(self.folder / SIMULATED_RESULTS_DIR).glob("*")]:
+            if (path.name == LOCAL_BASELINE_OUTPUT_DIR) == alone:
+                path.unlink() if path.is_symlink() or not path.is_dir() else remove_tree(path)
+        return self.folder / SIMULATED_RESULTS_DIR / (LOCAL_BASELINE_OUTPUT_DIR if alone else "")
+
+    @property
+    def ledger_name(self) -> str:
+        """The name that this site has chosen for the dataset's privacy ledger, or an empty string if it has none."""
+        run, file = StudyRunSettings.load(self.folder.path), self.folder / DATA_DIR / "own.toml"
+        if run is not None and run.ledger:
+            return run.ledger
+        name: str = read_toml(file, "an own.toml", "").get(PRIVACY_LEDGER_SETTING_KEY, "") if file.exists() else ""
+        return name
+
+    def privacy_share(self, terms: Manifest) -> RunShare | None:
+        """Return the part of the privacy budget that this run of a study may spend, or None outside a study."""
+        run = StudyRunSettings.load(self.folder.path)
+        return None if run is None else RunShare(self.folder / PEER_HOME_DIR, _shared_budget(terms, run.remaining_runs))
+
+    @property
+    def has_approved(self) -> bool:
+        """Whether this site wrote or approved the training script in `program/`, as opposed to having downloaded it
+        from a swarm that it has not joined yet.
+        """
+        note = read_saved_command_state(self.folder / PEER_HOME_DIR / ACCEPTED_MEMBERSHIP_OFFER_FILE)
+        return not note or bool(note.get("joined"))
+
+
+def _shared_budget(terms: Manifest, runs: int) -> SharedBudget:
+    return SharedBudget(runs, terms.max_rounds * terms.sync_interval, terms.epsilon)
+
+
+def _require_dp_training_if_promised(learner: TrainingScriptProxyLearner, epsilon: float | None) -> None:
+    """Raise `ConfigError` if the swarm's settings promise differential privacy (`epsilon`), but the script trained
+    without spending any privacy budget.
+    """
+    if epsilon is not None and not (hasattr(learner, "privacy_budget") and learner.has_spent_budget):
+        raise ConfigError(
+            f"The swarm's settings require differential privacy (epsilon = {epsilon:g}), but the training "
+            f"script trained without a privacy budget.",
+            "Train with privacy=Budget(…) as docs/guides/training/privacy.md describes. Before the swarm is "
+            "created, you can instead remove privacy.epsilon from the draft swarm configuration.",
+        )
+
+
+def dry_run_script_on_one_batch(
+    runner: TrainingScriptRunner,
+    program: TrainingScriptBundle,
+    terms: Manifest,
+    model: Path | None,
+    initial_model_path: Path | None = None,
+    *,
+    planned_runs: int = 0,
+    ledger: str = "",
+    on_devices: Callable[[ScriptDevices], object] | None = None,
+    **options: Any,
+) -> str:
+    """Check a training script by letting it read the member's data and train on one batch.
+
+    Nothing leaves this machine.
+
+    Args:
+        runner: The member's settings for running scripts.
+        program: The training script.
+        terms: The swarm's agreed settings.
+        model: The swarm's model, which the script must match and starts from, or `None` if there is none yet.
+        initial_model_path: A file to which the script's own initial model is written.
+        planned_runs: The number of runs that must fit into the remaining privacy budget, if the script trains with one.
+        ledger: The name of the privacy ledger that those runs charge. Defaults to the one that `swarmp2p run` would use.
+        on_devices: A function that receives the devices that the script sees once it has built its model.
+        **options: Further fields of the script's `ScriptRunConfig`.
+
+    Returns:
+        A summary with the number of samples and the metric after the batch.
+
+    Raises:
+        SwarmError: If the data, the script or its model has a problem, or the planned runs do not fit.
+    """
+    with runner.trial(program, terms) as make_learner:
+        learner = make_learner(keeps_output=False, warns=True, **options)
+        if hasattr(learner, "privacy_budget"):
+            enforce_privacy_budget(learner, terms.epsilon)
+        if on_devices is not None:
+            on_devices(learner.visible_devices())
+        initial_weights = learner.get_weights()
+        with mark_model_error_text_as_untrusted():
+            if model is not None:
+                require_weights_match_schema(read_schema(model), initial_weights)
+            if initial_model_path is not None:
+                write_initial_model(initial_weights, initial_model_path)
+        learner.set_weights(model or initial_weights)
+        if not learner.train(1).batches:
+            raise ConfigError(
+                "The training script finished without training on any batch.",
+                "Check that the local dataset has enough samples for at least one batch.",
+            )
+        samples, trained = learner.weight(), learner.get_weights()
+        _require_dp_training_if_promised(learner, terms.epsilon)
+        if planned_runs and (demand := learner.privacy_demand) is not None:
+            _shared_budget(terms, planned_runs).require_fit(demand, ledger or runner.ledger_name)
+        with mark_model_error_text_as_untrusted():
+            validate_model_update_file(trained, read_schema(trained), terms.max_abs)
+        learner.set_weights(trained)
+        metrics = learner.evaluate() or {}
+    if runs_statistics(program.files):
+        return "computed the first round's sums from this site's table, and sent nothing"
+    name = terms.metric.name
+    return (
+        f"trained on one batch ({samples:,} local samples); "
+        f"{f'{name} is {metrics[name]:.3g}' if metrics else 'the script reports no metric'}"
+    )
+
+
+def _summarize_simulated_round(simulated: SimulatedRound, terms: Manifest) -> Round:
+    return Round(
+        simulated.number,
+        Phase.COLLECTING,
+        (),
+        CID.decode(simulated.merged),
+        simulated.included,
+        simulated.metrics.get(terms.metric.name),
+        simulated.metrics,
+        merged_rounds=simulated.number,
+        max_rounds=terms.max_rounds,
+    )
+
+
+def _with_main_metric_first(simulated: SimulatedRound, terms: Manifest) -> SimulatedRound:
+    """Return the simulated round with the swarm's main metric first among its metrics, where tables, plots and
+    comparisons expect it.
+    """
+    return replace(
+        simulated, metrics=dict(sorted(simulated.metrics.items(), key=lambda item: item[0] != terms.metric.name))
+    )
+
+
+def _with_metrics_formatted_for_display(simulated: SimulatedRound, terms: Manifest) -> SimulatedRound:
+    return replace(
+        simulated,
+        metrics=prefix_script_metric_names(_with_main_metric_first(simulated, terms).metrics, terms.metric.name),
+    )
+
+
+def _result_from_simulation_history(history: History) -> Result:
+    last = CID.decode(history.rounds[-1].merged)
+    return Result("max_rounds", last, last, len(history.rounds))
+
+
+def train_local_only_baseline(
+    learner: TrainingScriptProxyLearner, folder: ProjectDir, terms: Manifest, home: Path
+) -> None:
+    """Train on local data for as many batches as a swarm member would, and save the model and its metrics as a baseline."""
+    from swarmp2p.simulation.swarm import simulate
+
+    def report_round(simulated: SimulatedRound) -> None:
+        learner.queue_round(_summarize_simulated_round(simulated, terms))
+        print_lines(_with_metrics_formatted_for_display(simulated, terms).line(head=simulated.number == 1))
+
+    history = simulate(
+        lambda: learner, members=1, rounds=terms.max_rounds, sync_interval=terms.sync_interval, on_round=report_round
+    )
+    history.save(folder / BASELINE_MODEL_FILE)
+    metrics = dict(history.rounds[-1].metrics)
+    save_command_state(home / BASELINE_METRICS_FILE, {"metrics": metrics})
+    name = terms.metric.name
+    metric_note = f" The model's {name} is {metrics[name]:.3g}." if name in metrics else ""
+    print_lines(
+        f"Trained a baseline model on local data only, and saved it to "
+        f"{os.path.relpath(folder / BASELINE_MODEL_FILE)}.{metric_note}"
+    )
+    learner.notify_swarm_stopped(_result_from_simulation_history(history))
+
+
+def _warn_if_results_dir_was_written(results: Path) -> None:
+    """Warn that a training script started directly with Python has written to the project's real `results/`, because no
+    node was there to redirect its output.
+    """
+    if any(results.glob("*")):
+        _log.warning(
+            "This test run wrote files to %s/. Delete any checkpoints there before you run `swarmp2p run`. "
+            "Otherwise, the training script may resume from those checkpoints. To keep test output separate, "
+            "start future test runs "
+            "with `swarmp2p run --alone`.",
+            RESULTS_DIR,
+        )
+
+
+class StandaloneTrainingThread:
+    """A thread that stands in for the swarm node when a training script is started directly with Python, so that the
+    script trains on local data only.
+    """
+
+    def __init__(self, folder: ProjectDir, terms: Manifest) -> None:
+        self._folder, self._terms = folder, terms
+        self._channel_ready: Future[TrainingScriptIpcChannel] = Future()
+        self._error: Exception | None = None
+        atexit.register(_warn_if_results_dir_was_written, folder / RESULTS_DIR)
+        self._thread = threading.Thread(target=self._drive_training, name="swarmp2p-alone", daemon=True)
+        self._thread.start()
+        self.channel = self._channel_ready.result()
+
+    def _open_channel(
+        self, directory: Path, ledgers: PrivacyLedgerService, export: ModelExporter
+    ) -> TrainingScriptIpcChannel:
+        self._channel_ready.set_result(
+            TrainingScriptIpcChannel(directory, render_manifest_toml_for_script(self._terms), ledgers, export)
+        )
+        return self._channel_ready.result()
+
+    def _drive_training(self) -> None:
+        home = self._folder / PEER_HOME_DIR
+        try:
+            learner = TrainingScriptProxyLearner(
+                self._open_channel,
+                home / SCRATCH_DIR,
+                self._terms,
+                timeout=SCRIPT_TIMEOUT_WHILE_DEBUGGING,
+                max_starts=1,
+            )
+            atexit.register(learner.close)  # The script may request the model until it exits.
+            train_local_only_baseline(learner, self._folder, self._terms, home)
+        except Exception as error:
+            self._error = error
+            if self._channel_ready.done():
+                self._channel_ready.result().connection.hang_up()
+            else:
+                self._channel_ready.set_exception(error)
+
+    def join(self) -> Exception | None:
+        """Wait for the thread to end, and return its error, if any."""
+        self._thread.join()
+        return self._error
+
+
+def simulate_swarm_with_script(
+    runner: TrainingScriptRunner,
+    terms: Manifest,
+    *,
+    members: int | None,
+    partition: str | None,
+    seed: int,
+    gpus: str | Sequence[int] | None = None,
+    **settings: Any,
+) -> History:
+    """Simulate a swarm with one process of the project's training script for each member.
+
+    Args:
+        runner: The member's settings for running scripts.
+        terms: The swarm's terms.
+        members: The number of members, or `None` for as many as the partition has parts in the script's data.
+        partition: The specification of how the data is split among the members.
+        seed: The seed of the partition and of the scripts' random generators.
+        gpus: The GPUs that the scripts take in turn, as in `simulate`. By default, all GPUs of this machine.
+        **settings: Further arguments of `simulate`, which must include `rounds`, `sync_interval` and `on_round`.
+
+    Returns:
+        The history of the simulation.
+    """
+    from swarmp2p.simulation.swarm import simulate
+
+    runner = replace(
+        runner, launcher=()
+    )  # The members wait for each other, so they cannot be separate jobs in a queue.
+    terms = replace(terms, max_rounds=settings["rounds"], sync_interval=settings["sync_interval"])
+    results, learners = runner.clear_trial_output(alone=False), dict[int, TrainingScriptProxyLearner]()
+    devices = visible_gpus() if gpus is None else select_gpus(gpus)
+    on_round, baselines = settings.pop("on_round"), threading.local()
+    repeats, repeat_numbers = dict[int, TrainingScriptProxyLearner](), itertools.count()
+
+    def report_round(simulated: SimulatedRound) -> None:
+        for learner in [*learners.values()]:
+            learner.queue_round(_summarize_simulated_round(simulated, terms))
+        on_round(_with_metrics_formatted_for_display(simulated, terms))
+
+    with runner.trial(
+        TrainingScriptBundle.read(runner.folder / TRAINING_SCRIPT_DIR), terms, approved=runner.has_approved
+    ) as make_learner:
+        members = members or _count_data_partitions(make_learner, partition, seed)
+
+        def learner_for_member(_: Any, member: int | None) -> TrainingScriptProxyLearner:
+            part = {"member": member, "members": members, "partition": partition, "seed": seed}
+            part |= {name: settings[name] for name in ("rule", "apply") if name in settings}
+            start_learner = partial(
+                make_learner,
+                part=part,
+                keeps_output=runner.has_approved,
+                variables={"OMP_NUM_THREADS": "1"},
+                gpu_variables=gpu_variables(devices, member or 0, runner.rank_count),
+            )
+            if member is not None and member not in learners:
+                learners[member] = start_learner(results=results / str(member), warns=member == 0)
+                return learners[member]
+            if settings.get("leave_one_out") and member is not None:
+                # A whole swarm runs at once. Each start has its own results, so that it finds no earlier checkpoint.
+                if member in repeats:
+                    repeats[member].close()
+                repeats[member] = start_learner(results=results / "compared" / f"{member}-{next(repeat_numbers)}")
+                return repeats[member]
+            if hasattr(baselines, "learner"):  # Baseline learners run one after another in each thread.
+                baselines.learner.close()
+            name = "all" if member is None else str(member)
+            learner = baselines.learner = start_learner(results=results / "compared" / name)
+            return learner
+
+        # Each script selects its own part of its data, so the data here is only the members' indices.
+        member_indices = np.arange(members)
+        history = simulate(
+            learner_for_member,
+            member_indices,
+            members=members,
+            partition=lambda *_: [*member_indices[:, None]],
+            on_round=report_round,
+            **settings,
+        )
+        for learner in () if history.interrupted else learners.values():
+            learner.notify_swarm_stopped(_result_from_simulation_history(history))
+    history.rounds = [_with_main_metric_first(simulated, terms) for simulated in history.rounds]
+    return history
+
+
+def _count_data_partitions(
+    make_learner: Callable[..., TrainingScriptProxyLearner], partition: str | None, seed: int
+) -> int:
+    """Start the training script once to learn into how many simulated members' datasets `partition` splits the data,
+    because only the script knows its data.
+    """
+    part = {"member": 0, "members": None, "partition": partition, "seed": seed}
+    with closing(make_learner(part=part, keeps_output=False)) as learner:
+        if learner.parts is None:
+            raise ConfigError(
+                "Cannot partition the data among simulated members, because the training script does not load "
+                "the data through swarmp2p.",
+                "Read the data with swarmp2p.table(), select samples with swarmp2p.part(), or omit --partition.",
+            )
+        return learner.parts

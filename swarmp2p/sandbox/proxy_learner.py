@@ -1,0 +1,563 @@
+"""A `Learner` that forwards each call to a training script in another process, and restarts it after a crash."""
+
+import logging
+import math
+import re
+import shutil
+import threading
+import time
+from collections import deque
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
+from dataclasses import asdict, dataclass, fields
+from pathlib import Path
+from typing import IO, Any, TypeVar
+
+from swarmp2p.common.files import replace_nonatomic
+from swarmp2p.control.terms.manifest import Manifest
+from swarmp2p.core.errors import LearnerFailed, SwarmError
+from swarmp2p.core.tensor_schema import ModelFileSchema
+from swarmp2p.ml.merge.mean_kernels import MAX_MERGE_INPUTS
+from swarmp2p.ml.merge.tensors import BeforeChunkWriteCallback, compare_model_metadata, read_schema, read_weights
+from swarmp2p.ml.privacy.budget import Budget
+from swarmp2p.ml.privacy.run_share import PrivacyDemand, RunShare
+from swarmp2p.peer.events import Result, Round
+from swarmp2p.peer.learner import PartialTrainingResult
+from swarmp2p.sandbox.devices import ScriptDevices, parse_device_report
+from swarmp2p.sandbox.host_channel import (
+    SUSPICIOUS_SCRIPT_STOPPED_HINT,
+    ModelExporter,
+    PrivacyLedgerService,
+    ScratchDirectory,
+    ScriptFailure,
+    TrainingScriptIpcChannel,
+    replace_with_link_or_copy,
+)
+from swarmp2p.sandbox.ipc import (
+    MERGED_MODEL_FILE,
+    PREDICTION_INPUT_FILE,
+    ChannelClosedError,
+    JsonIpcMessage,
+)
+from swarmp2p.sandbox.per_case_results import decode_per_case_results, has_per_case_results
+from swarmp2p.sandbox.untrusted_output import (
+    SCRIPT_OUTPUT_PREFIX,
+    append_script_error_report,
+    mark_model_error_text_as_untrusted,
+    sanitize_line,
+)
+from swarmp2p.sandbox.weights_transfer import (
+    ByteReader,
+    file_reader,
+    receive_header,
+    receive_tensors,
+    require_same_tensors,
+)
+
+ResultT = TypeVar("ResultT")
+_log = logging.getLogger(__name__)
+
+MAX_SCRIPT_START_ATTEMPTS = 3
+"""The number of consecutive attempts after which a crashing script is abandoned."""
+MAX_JOBS_WITHOUT_PROGRESS = 3
+"""The number of new cluster jobs that may be interrupted before they have completed one call of the learner."""
+SCRIPT_RESPONSE_TIMEOUT = 3600.0
+"""Seconds that a training script may take to start or to answer one request."""
+WEIGHTS_FILE_EXTRA_METADATA_BYTES = 1 << 20
+"""Bytes by which a script's weights file may exceed the swarm's model size, since it may have more metadata."""
+MAX_PREDICTIONS_BYTES = 1 << 30
+"""The size limit of a script's file of test cases or predictions."""
+
+ScriptStarter = Callable[[Path, PrivacyLedgerService, ModelExporter], TrainingScriptIpcChannel]
+"""A function that starts a training script, given a directory for its channel, and returns the channel."""
+
+
+@dataclass(frozen=True, slots=True)
+class SwarmProgress:
+    """The swarm's training progress as the node reports it to a training script, with the same fields as in the node's
+    `Status`.
+    """
+
+    round: int
+    merged_rounds: int
+    max_rounds: int
+    interval: int
+    model_round: int | None = None
+    """The number of merges that produced the model in the learner, if it can differ from `merged_rounds`."""
+    member: int = 0
+    members: int = 1
+    swarm: str | None = None
+    """The address of the swarm's contract, or `None` if the script runs without a swarm."""
+
+
+class _ScriptCrashError(Exception):
+    """An exception for a script that has stopped answering. Its argument is the `ScriptFailure`."""
+
+
+class TrainingScriptProxyLearner:
+    """A learner that runs a training script in another process and forwards each call to it.
+
+    The constructor starts the script and waits until it has read its data and built its model. Call `close` when done.
+
+    Args:
+        start: A function that starts the script.
+        scratch: The directory in which the learner creates its temporary directory.
+        terms: The swarm's configuration (its manifest), which may be that of a swarm that is not founded yet.
+        ledger: The dataset name under which differential privacy spending is recorded. An empty string uses the name
+            that the script gives. `None` marks a dry run, which spends no budget.
+        share: The part of the privacy budget that the script may spend, if it runs for a study.
+        timeout: Seconds that the script may take to start or to answer one request.
+        max_starts: The number of consecutive attempts after which a crashing script is abandoned.
+        store: The directory of the peer's content store. Its files never change, so models in it are not copied.
+
+    Raises:
+        LearnerFailed: If the script fails. Every method that calls the script can raise this too.
+    """
+
+    is_elsewhere = True
+    """A flag that tells the peer that this learner runs the members' agreed script in another process."""
+    privacy_budget: Budget | None
+    """The script's privacy budget. Like the ledger methods, it exists only if the script's framework supports one."""
+
+    def __init__(
+        self,
+        start: ScriptStarter,
+        scratch: Path,
+        terms: Manifest,
+        *,
+        ledger: str | None = None,
+        share: RunShare | None = None,
+        timeout: float = SCRIPT_RESPONSE_TIMEOUT,
+        max_starts: int = MAX_SCRIPT_START_ATTEMPTS,
+        store: Path | None = None,
+    ) -> None:
+        self._store = store and store.resolve()
+        self._start_script, self._terms, self._ledger_name = start, terms, ledger
+        self._timeout, self._max_starts, self._share = timeout, max_starts, share
+        self._scratch = ScratchDirectory(scratch)
+        self._merged_file, self._weights_file = (
+            self._scratch.path / f"{name}.safetensors" for name in ("model", "given")
+        )
+        self._channel: TrainingScriptIpcChannel | None = None
+        self._start_count = self._batches = self._updates = 0
+        """Counters of script starts, of batches trained since the last merged model, and of trained updates."""
+        self._pending_change: tuple[ScriptStarter, Callable[[], None]] | None = None
+        self._ledger_owner: list[Any] | None = None
+        self._privacy_spent: Mapping[str, Any] | None = None
+        self._packages: Mapping[str, str] = {}
+        self._unsent_rounds: deque[JsonIpcMessage] = deque(maxlen=1000)
+        self._close_lock = threading.Lock()
+        self._closed = self.finished = False
+        self.parts: int | None = None
+        """In a simulation, the number of parts into which the script has split its data."""
+        self.get_progress: Callable[[], SwarmProgress] = self._dry_run_progress
+        self.export: ModelExporter = self._export_last
+        try:
+            self._call_with_restarts(lambda channel: None)
+        except BaseException:
+            self.close()
+            raise
+
+    # The Learner interface
+
+    def train(self, interval: int) -> PartialTrainingResult:
+        """Ask the script to train `interval` batches, and return how many it trained."""
+        trained = self._call_with_restarts(lambda channel: self._request_training(channel, interval))
+        self._batches += trained
+        return PartialTrainingResult(trained)
+
+    def weight(self) -> int:
+        """Ask the training script how much its model update should count in the weighted average, usually its number of
+        samples.
+        """
+        return self._call_with_restarts(
+            lambda channel: _require_int_in_range(self._send_request(channel, "weigh")["weight"], 1, 2**63)
+        )
+
+    def evaluate(self) -> Mapping[str, float] | None:
+        """Ask the script to evaluate its model, and return the sanitized metrics, or `None` if there are none."""
+
+        def request_metrics(channel: TrainingScriptIpcChannel) -> Mapping[str, float]:
+            answer = self._send_request(channel, "judge")
+            metrics = {
+                sanitize_line(name, 64): float(value) for name, value in [*dict(answer["metrics"]).items()][:100]
+            }
+            if metrics:  # Displays treat the first metric as the swarm's main metric.
+                main_metric = self._terms.metric.name
+                metrics = {main_metric: float(answer["metrics"][main_metric])} | metrics
+            return self._read_per_case_results(channel, answer, metrics) if has_per_case_results(answer) else metrics
+
+        return self._call_with_restarts(request_metrics) or None
+
+    def _read_per_case_results(
+        self, channel: TrainingScriptIpcChannel, answer: JsonIpcMessage, metrics: Mapping[str, float]
+    ) -> Mapping[str, float]:
+        file = self._scratch.path / "cases.safetensors"
+        channel.copy_output(file, MAX_PREDICTIONS_BYTES)
+        try:
+            arrays = read_weights(file)
+        except SwarmError as error:
+            raise ValueError(error.args[0]) from None
+        return decode_per_case_results(answer, arrays, metrics)
+
+    def predict(self, rows: Path, read: Callable[[JsonIpcMessage, Path], ResultT]) -> ResultT | None:
+        """Ask the script to apply its current model to new rows.
+
+        Args:
+            rows: A file that `swarmp2p.ml.tabular.dataframe_serialization.write_table_json` has written.
+            read: A function that validates the script's answer and a private copy of its output file. It raises
+                `ValueError` if they are invalid.
+
+        Returns:
+            The result of `read`, or `None` if the script offers no prediction.
+        """
+
+        def request_predictions(channel: TrainingScriptIpcChannel) -> ResultT | None:
+            channel.send_file(rows, PREDICTION_INPUT_FILE)
+            answer, file = self._send_request(channel, "predict"), self._scratch.path / "predictions.safetensors"
+            if "classes" not in answer:
+                return None
+            channel.copy_output(file, MAX_PREDICTIONS_BYTES)
+            return read(answer, file)
+
+        return self._call_with_restarts(request_predictions)
+
+    def visible_devices(self) -> ScriptDevices:
+        """Ask the script which GPUs it sees."""
+        return self._call_with_restarts(lambda channel: parse_device_report(self._send_request(channel, "devices")))
+
+    def packages_in_use(self) -> Mapping[str, str]:
+        """Return the package versions that the script reported when it started."""
+        return self._packages
+
+    def get_weights(self) -> Path:
+        """Ask the script for its weights, and return the path of a private copy of the file."""
+        self._call_with_restarts(self._fetch_weights)
+        return self._weights_file
+
+    def require_matching_model(self, schema: ModelFileSchema) -> None:
+        """Raise `SchemaMismatch` if the script's tensors, columns, classes or vocabulary differ from those of `schema`."""
+        self._call_with_restarts(lambda channel: self._check_header(channel, schema))
+
+    def write_weights_into(self, file: IO[bytes], schema: ModelFileSchema, on_chunks: BeforeChunkWriteCallback) -> None:
+        """Write the script's weights straight into `file`, as `StreamingLearner` describes."""
+
+        def transfer(channel: TrainingScriptIpcChannel) -> Exception | None:
+            names = [tensor.name for tensor in schema.tensors]
+            with self._stream_weights(channel, names) if channel.is_local else self._open_weights_file(channel) as read:
+                sent = receive_header(read)
+                with mark_model_error_text_as_untrusted():
+                    require_same_tensors(sent, schema)
+                return receive_tensors(read, sent, schema, file, on_chunks)
+
+        # Diverged weights or a full disk must not stop the script, because a new one would repeat the interval.
+        if (error := self._call_with_restarts(transfer)) is not None:
+            raise error
+
+    def delete_weight_files(self) -> None:
+        """Delete the file that `get_weights` produced."""
+        self._weights_file.unlink(missing_ok=True)
+
+    def set_weights(self, weights: Path) -> None:
+        """Pass a merged model to the script, after switching to a new script if one is scheduled."""
+        source, incoming = weights.resolve(), self._merged_file.with_suffix(".new")
+        is_immutable = self._store is not None and source.is_relative_to(self._store)
+        replace_with_link_or_copy(source, incoming, may_link=is_immutable)
+        replace_nonatomic(incoming, self._merged_file)
+        self._updates, self._batches = self._updates + bool(self._batches), 0
+        change, self._pending_change = self._pending_change, None
+        if change is None:
+            self._call_with_restarts(self._send_merged_model)
+            return
+        self.stop_script()
+        self._start_script, on_changed = change
+        self._call_with_restarts(lambda channel: None)
+        on_changed()
+
+    # Control by the code that runs the script
+
+    @property
+    def has_spent_budget(self) -> bool:
+        """Whether the running training script has recorded any use of its differential privacy budget."""
+        return self._channel is not None and self._channel.ledgers.has_entries
+
+    @property
+    def privacy_demand(self) -> PrivacyDemand | None:
+        """The private training that the running script has announced, if any."""
+        return None if self._channel is None else self._channel.ledgers.demand
+
+    def queue_round(self, round_: Round) -> None:
+        """Queue the report of a completed training round, to send to the training script with the next request. This is
+        thread-safe.
+        """
+        values = {field.name: getattr(round_, field.name) for field in fields(round_)}
+        self._unsent_rounds.append(
+            values | {"merged": str(round_.merged), "metrics": dict(round_.metrics), "reports": {}}
+        )
+
+    def schedule_script_change(self, change: tuple[ScriptStarter, Callable[[], None]] | None) -> None:
+        """Schedule another script to take over from the next merged model. This is thread-safe.
+
+        Args:
+            change: The function that starts the new script and a callback to run once it has taken over, or `None` to
+                cancel a scheduled change.
+        """
+        self._pending_change = change
+
+    def notify_swarm_stopped(self, result: Result) -> None:
+        """Tell the script that the swarm has stopped, and wait for its code after the training to finish.
+
+        A failure at this point is only logged, because the swarm's work is already done.
+        """
+        summary = {"reason": result.reason, "head": str(result.head), "best": str(result.best), "rounds": result.rounds}
+
+        def let_script_finish(channel: TrainingScriptIpcChannel) -> None:
+            with suppress(ChannelClosedError, TimeoutError):
+                channel.connection.send(self._build_request("end", result=summary), self._timeout)
+            if not channel.wait(self._timeout):
+                _log.warning(
+                    "Terminating the training script, because it is still running %g s after the swarm finished.",
+                    self._timeout,
+                )
+            elif channel.failure is not None and channel.failure.interrupted:
+                raise _ScriptCrashError(channel.failure)
+            elif channel.failure is not None:
+                problem = append_script_error_report(channel.failure.problem, channel.failure.report)
+                raise LearnerFailed(problem, channel.failure.hint)
+
+        try:
+            if self._channel is not None:
+                self._call_with_restarts(let_script_finish)
+        except LearnerFailed as error:
+            _log.warning("Error in the training script after the swarm finished: %s", error)
+
+    def stop_script(self) -> None:
+        """Stop the script. It is restarted when it is next needed."""
+        channel, self._channel = self._channel, None
+        if channel is not None:
+            channel.close()
+
+    def close(self) -> None:
+        """Stop the script and remove the temporary files. This is idempotent and thread-safe."""
+        with self._close_lock:
+            self._closed = True
+        self.stop_script()
+        self._scratch.close()
+
+    def _dry_run_progress(self) -> SwarmProgress:
+        return SwarmProgress(self._updates + 1, self._updates, self._terms.max_rounds, self._terms.sync_interval)
+
+    def _export_last(self, which: str, path: Path) -> None:
+        replace_with_link_or_copy(self._merged_file, path, may_link=False)
+
+    # Requests to the script
+
+    def _call_with_restarts(self, operation: Callable[[TrainingScriptIpcChannel], ResultT]) -> ResultT:
+        """Run `operation` against the script, starting the script if needed and restarting it after a crash or
+        after the end of its cluster job.
+        """
+        attempts_left, jobs_left = self._max_starts, MAX_JOBS_WITHOUT_PROGRESS + (self._channel is not None)
+        while True:
+            try:
+                return operation(self._channel or self._start_and_restore())
+            except _ScriptCrashError as crash:
+                failure: ScriptFailure = crash.args[0]
+            except (KeyError, TypeError, ValueError, OverflowError) as error:
+                failure = ScriptFailure(
+                    "The training script sent an invalid response to the swarmp2p process.",
+                    SUSPICIOUS_SCRIPT_STOPPED_HINT,
+                    False,
+                    sanitize_line(repr(error), 100),
+                )
+            except BaseException:
+                self.stop_script()
+                raise
+            self.stop_script()
+            if failure.interrupted and not self._closed:
+                if not (jobs_left := jobs_left - 1):
+                    raise LearnerFailed(
+                        f"{failure.problem} The last {MAX_JOBS_WITHOUT_PROGRESS} jobs all ended before the training "
+                        f"script made any progress.",
+                        failure.hint,
+                    )
+                continue
+            attempts_left -= 1
+            if not (attempts_left and failure.retryable) or self._closed:
+                break
+            restart = f"{failure.problem} Restarting the script from the latest aggregated model."
+            _log.warning("%s", append_script_error_report(restart, failure.report).rstrip())
+        repeat_note = f" This happened {self._max_starts} times in a row." * (
+            failure.retryable and self._max_starts > 1
+        )
+        raise LearnerFailed(append_script_error_report(failure.problem + repeat_note, failure.report), failure.hint)
+
+    def _start_and_restore(self) -> TrainingScriptIpcChannel:
+        """Start the script, and bring it to the state that the previous process had."""
+        self._start_count += 1
+        dry_run_ledgers = self._scratch.path / "ledgers" if self._ledger_name is None else None
+        with self._close_lock:
+            if self._closed:
+                raise SwarmError(
+                    "Cannot start the training script, because the object that manages the script's process has "
+                    "already been closed."
+                )
+            folder, ledgers = (
+                self._scratch.path / str(self._start_count),
+                PrivacyLedgerService(self._ledger_name or "", dry_run_ledgers, self._share),
+            )
+            channel = self._channel = self._start_script(folder, ledgers, lambda which, path: self.export(which, path))
+        channel.wait_until_launched()
+        self._apply_hello(self._exchange(channel, "start"))
+        if self._ledger_owner is not None:
+            self._send_request(channel, "belongs_to", arguments=self._ledger_owner)
+        if self._merged_file.exists():
+            self._check_header(channel, read_schema(self._merged_file))
+            self._send_merged_model(channel)
+        if self._batches:
+            self._request_training(channel, self._batches)
+        return channel
+
+    def _apply_hello(self, hello: JsonIpcMessage) -> None:
+        """Store what the training script reports about itself in its first message (the hello), such as its package
+        versions.
+
+        This includes its differential privacy budget and accounting methods, which the peer checks against the swarm's
+        agreed settings.
+        """
+        packages = [(str(name), str(version)) for name, version in [*dict(hello.get("packages", {})).items()][:50]]
+        self._packages = dict(
+            package for package in packages if all(re.fullmatch(r"[\w.+!-]{1,80}", word) for word in package)
+        )
+        self.parts = _require_int_in_range(hello["parts"], 1, MAX_MERGE_INPUTS) if "parts" in hello else None
+        if "budget" in hello:
+            budget = hello["budget"]
+            try:
+                self.privacy_budget = None if budget is None else Budget(budget["data"], budget["epsilon"])
+            except SwarmError as error:  # Its message quotes the script.
+                raise ValueError(error.args[0]) from None
+            if budget is not None and budget["data"] is None:  # Without a name, the script would not request a ledger.
+                raise LearnerFailed(
+                    "The privacy budget has no dataset name, so its spending cannot be tracked across restarts.",
+                    'Pass a name for the dataset, for example: Budget("patients").',
+                )
+        methods: dict[str, object] = {
+            "belongs_to": self._belongs_to,
+            "note_update": self._note_update,
+            "privacy_spent": lambda: self._privacy_spent,
+        }
+        for name, method in methods.items():
+            setattr(self, name, method if name in hello["has"] else None)
+
+    def _belongs_to(self, *arguments: Any) -> None:
+        self._call_with_restarts(lambda channel: self._send_request(channel, "belongs_to", arguments=arguments))
+        self._ledger_owner = [*arguments]
+
+    def _note_update(self, round_: int) -> None:
+        self._call_with_restarts(lambda channel: self._send_request(channel, "note_update", arguments=[round_]))
+
+    def _request_training(self, channel: TrainingScriptIpcChannel, batches: int) -> int:
+        return _require_int_in_range(self._send_request(channel, "train", batches=batches)["batches"], 0, batches)
+
+    def _fetch_weights(self, channel: TrainingScriptIpcChannel) -> None:
+        self._record_privacy_spent(self._send_request(channel, "give")["privacy"])
+        channel.copy_output(self._weights_file, self._max_weights_bytes(channel))
+
+    def _max_weights_bytes(self, channel: TrainingScriptIpcChannel) -> int:
+        size = self._terms.size
+        return size + WEIGHTS_FILE_EXTRA_METADATA_BYTES if size else shutil.disk_usage(channel.folder).free
+
+    def _check_header(self, channel: TrainingScriptIpcChannel, schema: ModelFileSchema) -> None:
+        with self._stream_weights(channel, ()) as read:
+            sent = receive_header(read)
+        with mark_model_error_text_as_untrusted():
+            compare_model_metadata(sent.metadata, schema.metadata)  # Names explain a mismatch better than shapes do.
+            require_same_tensors(sent, schema)
+
+    @contextmanager
+    def _stream_weights(self, channel: TrainingScriptIpcChannel, names: Sequence[str]) -> Iterator[ByteReader]:
+        """Ask the script for its header and the tensors `names`, all of which the block must read from the socket."""
+        with self._translate_channel_errors(channel, "give"):
+            channel.before_request()
+            channel.connection.send(self._build_request("stream", tensors=names), self._timeout)
+            deadline = time.monotonic() + self._timeout
+            yield lambda buffer, _: channel.connection.receive_into(buffer, deadline)
+            answer = channel.connection.receive(self._timeout)
+        self.finished = bool(answer["finished"])
+        self._record_privacy_spent(answer["privacy"])
+
+    @contextmanager
+    def _open_weights_file(self, channel: TrainingScriptIpcChannel) -> Iterator[ByteReader]:
+        self._record_privacy_spent(self._send_request(channel, "give")["privacy"])
+        with channel.open_output(self._max_weights_bytes(channel)) as (handle, _):
+            yield file_reader(handle)
+
+    def _record_privacy_spent(self, spent: Any) -> None:
+        if spent is not None:
+            numbers = {name: float(spent[name]) for name in ("epsilon", "budget", "delta")}
+            if all(map(math.isfinite, numbers.values())):
+                name, budget = sanitize_line(spent["data"], 80), getattr(self, "privacy_budget", None)
+                is_valid = budget is not None and name == budget.data
+                self._privacy_spent = {
+                    "data": self._ledger_name or (name if is_valid else SCRIPT_OUTPUT_PREFIX + name),
+                    **numbers,
+                }
+
+    def _send_merged_model(self, channel: TrainingScriptIpcChannel) -> None:
+        channel.send_file(self._merged_file, MERGED_MODEL_FILE, is_immutable=True)
+        self._send_request(channel, "take")
+
+    def _build_request(self, command: str, **arguments: Any) -> JsonIpcMessage:
+        rounds = [self._unsent_rounds.popleft() for _ in range(len(self._unsent_rounds))]
+        return {"do": command, "standing": asdict(self.get_progress()), "rounds": rounds, **arguments}
+
+    def _send_request(self, channel: TrainingScriptIpcChannel, command: str, **arguments: Any) -> JsonIpcMessage:
+        answer = self._exchange(channel, command, self._build_request(command, **arguments))
+        self.finished = bool(answer["finished"])
+        return answer
+
+    def _exchange(
+        self, channel: TrainingScriptIpcChannel, command: str, request: JsonIpcMessage | None = None
+    ) -> JsonIpcMessage:
+        """Send `request`, if given, and return the script's next message."""
+        with self._translate_channel_errors(channel, command):
+            if request is not None:
+                channel.before_request()
+                channel.connection.send(request, self._timeout)
+            return channel.connection.receive(self._timeout)
+
+    @contextmanager
+    def _translate_channel_errors(self, channel: TrainingScriptIpcChannel, command: str) -> Iterator[None]:
+        """Treat a disconnect or a timeout during the request `command` as a crash of the script."""
+        try:
+            yield
+        except ChannelClosedError:
+            raise _ScriptCrashError(
+                ScriptFailure("The training script was stopped because its learner was closed.", "", False)
+                if self._closed
+                else channel.diagnose_failure()
+            ) from None
+        except TimeoutError:
+            problem = (
+                f"The training script did not respond within {self._timeout:g} s when asked to "
+                f"{_SCRIPT_COMMAND_DESCRIPTIONS.get(command, command)}."
+            )
+            raise _ScriptCrashError(
+                ScriptFailure(problem, "If the script needs more time, increase the timeout with --patience.")
+            ) from None
+
+
+_SCRIPT_COMMAND_DESCRIPTIONS = {
+    "give": "return its model weights",
+    "take": "load a model",
+    "judge": "evaluate the model",
+    "belongs_to": "check its privacy ledger",
+    "note_update": "record an update in its privacy ledger",
+    "devices": "list its GPUs",
+    "weigh": "report its aggregation weight",
+}
+
+
+def _require_int_in_range(value: Any, minimum: int, maximum: int) -> int:
+    if not isinstance(value, int) or not minimum <= value <= maximum:
+        raise ValueError(f"expected an integer from {minimum} to {maximum}, got {value!r:.40}")
+    return value

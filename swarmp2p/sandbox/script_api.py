@@ -1,0 +1,519 @@
+"""The training script's side of the sandbox, which finds the swarm's terms and answers the peer's requests.
+
+When the script is run by hand there is no peer, so a thread in the same process sends the requests.
+"""
+
+import atexit
+import json
+import math
+import os
+import shutil
+import socket
+import sys
+import threading
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
+from dataclasses import asdict
+from functools import cache, cached_property
+from pathlib import Path
+from typing import Any, Self
+
+from multiformats import CID
+
+from swarmp2p.common.files import open_atomic_write
+from swarmp2p.common.project_dir import DATA_DICTIONARY_FILE, RESULTS_DIR, TRAINING_SCRIPT_DIR, ProjectDir
+from swarmp2p.common.study_parameters import load_script_parameters
+from swarmp2p.common.tracebacks import simplify_user_facing_errors
+from swarmp2p.control.terms.manifest import Manifest
+from swarmp2p.control.terms.manifest_file import load_manifest, parse_manifest
+from swarmp2p.core.errors import ConfigError, SwarmError
+from swarmp2p.core.types import Phase
+from swarmp2p.ml.merge.tensors import (
+    ArrayFramework,
+    Weights,
+    detect_array_framework,
+    read_weights,
+    validate_model_output_path,
+    write_weights,
+    write_weights_with_framework_metadata,
+)
+from swarmp2p.ml.privacy import ledger
+from swarmp2p.ml.tabular.data_dictionary import loaded_data_dictionary_paths
+from swarmp2p.peer.events import Result, Round
+from swarmp2p.peer.learner import (
+    Learner,
+    PartialTrainingResult,
+    extract_per_case_results,
+    has_finished_training,
+    imported_package_versions,
+    make_deduplicating_warner,
+    parse_metrics,
+    validate_learner,
+)
+from swarmp2p.peer.options import parse_integer_option
+from swarmp2p.sandbox.devices import find_visible_devices
+from swarmp2p.sandbox.dry_run import StandaloneTrainingThread, load_project_swarm_settings
+from swarmp2p.sandbox.ipc import (
+    EXPORTED_MODEL_FILE,
+    MERGED_MODEL_FILE,
+    PEER_CONNECTION_ENV_VAR,
+    PREDICTION_INPUT_FILE,
+    SCRIPT_OUTPUT_TENSORS_FILE,
+    SWARM_SETTINGS_FILE,
+    ChannelClosedError,
+    JsonIpcMessage,
+    JsonLinesSocket,
+)
+from swarmp2p.sandbox.prediction import PredictFunction, handle_prediction_request
+from swarmp2p.sandbox.proxy_learner import SwarmProgress
+from swarmp2p.sandbox.training_state import TRAINING_STATE_DIR, TrainingStateKeeper, require_restorable
+from swarmp2p.sandbox.weights_transfer import send_weights
+
+LEARNER_PRIVACY_METHOD_NAMES = ("belongs_to", "note_update", "privacy_spent")
+"""The optional methods that a learner with a privacy ledger may have."""
+
+
+class ScriptToPeerConnection:
+    """The training script's ends of the sockets and directories that connect it to its peer."""
+
+    def __init__(
+        self, server_socket: socket.socket, client_socket: socket.socket, input_dir: Path, output_dir: Path
+    ) -> None:
+        self.incoming, self._outgoing = JsonLinesSocket(server_socket), JsonLinesSocket(client_socket)
+        self.input_dir, self.output_dir = input_dir, output_dir
+        self._lock = threading.Lock()
+
+    def request(self, **message: Any) -> JsonIpcMessage:
+        """Send a request to the peer and return its answer. This is thread-safe.
+
+        Raises:
+            SwarmError: If the peer refuses the request or has ended.
+        """
+        try:
+            with self._lock:
+                self._outgoing.send(message)
+                answer = self._outgoing.receive()
+        except ChannelClosedError:
+            raise SwarmError("The swarmp2p process that started this training script has exited.") from None
+        if "refused" in answer:
+            raise ConfigError(answer["refused"], answer["mend"])
+        return answer
+
+
+class TrainingScriptContext:
+    """The state of a training script's process: its project directory, the swarm's configuration and its connection to
+    the local peer.
+
+    Args:
+        folder: The project directory.
+        settings: The settings that the peer passed in the environment. They are empty if the script was started
+            directly with Python.
+    """
+
+    def __init__(self, folder: ProjectDir, settings: Mapping[str, Any]) -> None:
+        self.folder, self.peer_settings = folder, settings
+        """The settings that the peer passed in the environment, or an empty mapping if the script is run by hand."""
+        self.standalone_run: StandaloneTrainingThread | None = None
+        self.progress: SwarmProgress | None = None
+        """The swarm's progress as of the peer's last request."""
+        self.parts: int | None = None
+        """In a simulation, the number of parts into which the data was split."""
+        self.tables: list[Any] = []
+        """In a prediction, copies of the tables that the script has read."""
+        self.connected_ranks = 1
+        """The number of ranks that have created the swarm's callback together."""
+        self.has_joined = False
+        """Whether this process has told the peer that it is ready to train."""
+        self.has_swarm_stopped = False
+        """Whether the peer has announced the end of the swarm, to this process or to rank 0."""
+
+    def require_connected_ranks(self) -> None:
+        """Raise ConfigError if the peer has started several ranks, but they do not train one model together."""
+        ranks = self.peer_settings.get("ranks", 1)
+        if ranks not in (1, self.connected_ranks):
+            raise ConfigError(
+                f"The training script was started as {ranks} ranks, but they do not train one model together.",
+                "Run it without --ranks and without `ranks` in data/own.toml. Alternatively, make it call "
+                "torch.distributed.init_process_group() and then create a PyTorch callback on every rank. See "
+                "docs/guides/training/multi-gpu.md.",
+            )
+
+    @cached_property
+    def terms(self) -> Manifest:
+        """The swarm's configuration (its manifest), as sent by the local peer or else as read from the project
+        directory.
+        """
+        if self.peer_settings:
+            return parse_manifest((Path(self.peer_settings["read"]) / SWARM_SETTINGS_FILE).read_text(encoding="utf-8"))
+        return load_project_swarm_settings(self.folder)
+
+    @cached_property
+    def params(self) -> dict[str, Any]:
+        """The parameters of a study's run, as sent by the local peer or else as read from the project directory."""
+        return dict(self.peer_settings["params"]) if self.peer_settings else load_script_parameters(self.folder.path)
+
+    @cached_property
+    def state_keeper(self) -> TrainingStateKeeper:
+        """The checkpoints of the objects that the script has passed to `keep_state`."""
+        rank, ranks = self.peer_settings.get("rank", 0), self.peer_settings.get("ranks", 1)
+        swarm = self.terms.contract.hex()
+        return TrainingStateKeeper(self.folder / RESULTS_DIR / TRAINING_STATE_DIR, swarm, rank, ranks)
+
+    @cached_property
+    def connection(self) -> ScriptToPeerConnection:
+        """The training script's connection to the local peer, or to a thread that stands in for it if the script was
+        started directly with Python.
+        """
+        if self.peer_settings:
+            server_socket, client_socket = _open_inherited_sockets(self.peer_settings["sockets"])
+            return ScriptToPeerConnection(
+                server_socket, client_socket, Path(self.peer_settings["read"]), Path(self.peer_settings["written"])
+            )
+        self.standalone_run = StandaloneTrainingThread(self.folder, self.terms)
+        channel = self.standalone_run.channel
+        for end in channel.script_sockets:
+            atexit.register(end.close)
+        return ScriptToPeerConnection(*channel.script_sockets, channel.input_dir, channel.output_dir)
+
+
+def _open_inherited_sockets(descriptors: Sequence[int]) -> list[socket.socket]:
+    """Return the sockets that connect this process to the peer, or raise ConfigError if it has not inherited them."""
+    with suppress(OSError):
+        sockets = [socket.socket(fileno=descriptor) for descriptor in descriptors]
+        if sockets and all(end.family == socket.AF_UNIX for end in sockets):
+            return sockets
+    raise ConfigError(
+        "This process of the training script is not connected to swarmp2p, because swarmp2p did not start it as rank 0.",
+        "Do not start the ranks in the script. Use `swarmp2p run --ranks N`. See docs/guides/training/multi-gpu.md.",
+    )
+
+
+@cache
+def get_script_context() -> TrainingScriptContext | None:
+    """Return the context of this process's training script, or `None` if it is not running a project's script."""
+    settings = json.loads(os.environ.get(PEER_CONNECTION_ENV_VAR, "{}"))
+    script = Path(getattr(sys.modules["__main__"], "__file__", None) or "none").resolve()
+    folder = (
+        ProjectDir(Path.cwd())
+        if settings
+        else ProjectDir.detect(script.parents[1])
+        if script.parent.name == TRAINING_SCRIPT_DIR
+        else None
+    )
+    if folder is None:
+        return None
+    ledger.privacy_ledger_class = PrivacyLedgerProxy
+    return TrainingScriptContext(folder, settings)
+
+
+def _require_script_context() -> TrainingScriptContext:
+    context = get_script_context()
+    if context is None:
+        raise ConfigError(
+            "No swarm manifest (swarm.toml) was passed, and this script is not the training script of a swarmp2p project.",
+            'Pass the manifest, as in SwarmCallback("swarm.toml", …), or save the script as program/train.py in '
+            "a project created with `swarmp2p new`.",
+        )
+    return context
+
+
+def load_swarm_manifest_for_script(manifest: str | Path | None) -> Manifest:
+    """Load a swarm's configuration from the file `manifest`. With `None`, return that of the swarm for which this
+    training script runs.
+
+    Raises:
+        ConfigError: If the manifest is invalid, or is `None` outside a project's training script.
+    """
+    return _require_script_context().terms if manifest is None else load_manifest(Path(manifest).expanduser())
+
+
+class PrivacyLedgerProxy(ledger.Ledger):
+    """A training script's proxy for the record of differential privacy spending (the ledger) that the local peer keeps.
+
+    It ignores any ledger directory that the script's `Budget` specifies.
+    """
+
+    def __init__(self, data: str, folder: str | Path | None = None) -> None:
+        self.path = Path("the peer's ledger directory") / data
+        self.entries = []
+        self._data = data
+
+    def _request(self, operation: str, **arguments: Any) -> JsonIpcMessage:
+        return _require_script_context().connection.request(ledger=operation, data=self._data, **arguments)
+
+    @contextmanager
+    def open(self) -> Iterator[None]:
+        self.entries += [
+            ledger.LedgerEntry(**values) for values in self._request("open", known=len(self.entries))["entries"]
+        ]
+        try:
+            yield
+        finally:
+            self._request("close")
+
+    def write(self, entry: ledger.LedgerEntry) -> None:
+        self._request("write", entry=asdict(entry))
+        self.entries.append(entry)
+
+    def request_share(self, **demand: float | None) -> tuple[float, int] | None:
+        share = self._request("share", demand=demand)["share"]
+        return None if share is None else (share[0], share[1])
+
+    def record_example_hashes(self, hashes: frozenset[str]) -> list[str]:
+        return [*self._request("examples", hashes=sorted(hashes))["others"]]
+
+    def count_updates(self, swarm: str, member: str) -> int:
+        return int(self._request("updates", swarm=swarm, member=member)["updates"])
+
+
+class ScriptSidePeerProxy:
+    """The replacement for `BlockingSwarmPeer` inside a training script, which only answers the real peer's requests.
+
+    Use it as a context manager.
+    """
+
+    def __init__(
+        self, learner: Learner, weight: int | Callable[[], int], predict: PredictFunction | None = None
+    ) -> None:
+        self._context, self._learner, self._weight = _require_script_context(), learner, weight
+        self._context.require_connected_ranks()
+        self._predict = predict
+        terms = self._context.terms
+        self._progress = SwarmProgress(1, 0, terms.max_rounds, terms.sync_interval)
+        self._weights_kind: ArrayFramework | Path | None = None
+        self._warn = make_deduplicating_warner()
+        self.result: Result | None = None
+
+    def __enter__(self) -> Self:
+        if (
+            self._context.folder / TRAINING_SCRIPT_DIR / DATA_DICTIONARY_FILE
+        ).exists() and not loaded_data_dictionary_paths:
+            raise ConfigError(
+                f"The project has a data dictionary ({TRAINING_SCRIPT_DIR}/{DATA_DICTIONARY_FILE}) that defines "
+                f"the columns, but the training script did not use it to read a table.",
+                "Read the data with swarmp2p.table(), or delete the data dictionary.",
+            )
+        hello: JsonIpcMessage = {
+            "has": [name for name in LEARNER_PRIVACY_METHOD_NAMES if callable(getattr(self._learner, name, None))]
+        }
+        hello["packages"] = imported_package_versions()
+        if self._context.parts is not None:
+            hello["parts"] = self._context.parts
+        if hasattr(self._learner, "privacy_budget"):
+            budget = self._learner.privacy_budget
+            hello["budget"] = None if budget is None else {"data": budget.data, "epsilon": budget.epsilon}
+        self._context.has_joined = True
+        try:
+            self._context.connection.incoming.send(hello)
+        except ChannelClosedError:
+            raise ConfigError(
+                "This training script has already joined the swarm once, and cannot join again.",
+                "Train only one model per script, with one callback or one call to take_part(). See "
+                "docs/guides/training/training-script.md.",
+            ) from None
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._context.connection.incoming.hang_up()
+        if self._context.standalone_run is not None and self.result is not None:
+            self._context.standalone_run.join()
+
+    def run(self, on_round: Callable[[Round], object] | None = None) -> Result:
+        """Answer the peer's requests until the swarm stops, and return its result."""
+        incoming = self._context.connection.incoming
+        try:
+            while True:
+                request = incoming.receive()
+                self._progress = self._context.progress = SwarmProgress(**request["standing"])
+                for values in request["rounds"] if on_round is not None else ():
+                    decoded = {"phase": Phase(values["phase"]), "leaders": (*values["leaders"],)}
+                    on_round(Round(**values | decoded | {"merged": CID.decode(values["merged"])}))  # type: ignore[misc]
+                if request["do"] == "end":
+                    values, self._context.has_swarm_stopped = request["result"], True
+                    self.result = Result(**values | {which: CID.decode(values[which]) for which in ("head", "best")})
+                    return self.result
+                incoming.send(self._handle_request(request) | {"finished": has_finished_training(self._learner)})
+        except ChannelClosedError:
+            standalone_run = self._context.standalone_run
+            raise (standalone_run and standalone_run.join()) or SwarmError(
+                "The swarmp2p process that started this training script has exited."
+            ) from None
+
+    def _handle_request(self, request: JsonIpcMessage) -> JsonIpcMessage:
+        learner, connection = self._learner, self._context.connection
+        match request["do"]:
+            case "train":
+                self._context.state_keeper.before_training()
+                trained = learner.train(request["batches"])
+                return {
+                    "batches": int(trained.batches)
+                    if isinstance(trained, PartialTrainingResult)
+                    else request["batches"]
+                }
+            case "weigh":
+                return {
+                    "weight": parse_integer_option("weight", self._weight() if callable(self._weight) else self._weight)
+                }
+            case "give" | "stream":
+                self._context.state_keeper.save()
+                if callable(read_in_place := getattr(learner, "read_weights_in_place", None)):
+                    read_in_place(lambda weights: self._hand_over(weights, request))
+                else:
+                    self._hand_over(learner.get_weights(), request)
+                spent = getattr(learner, "privacy_spent", None)
+                return {"privacy": spent() if callable(spent) else None}
+            case "take":
+                model = connection.input_dir / MERGED_MODEL_FILE
+                self._context.state_keeper.before_loading_model(model)
+                learner.set_weights(
+                    model if isinstance(self._weights_kind, Path) else read_weights(model, self._weights_kind)
+                )
+            case "judge":
+                return self._evaluate()
+            case "devices":
+                return find_visible_devices()
+            case "predict":
+                tables = self._context.tables
+                return handle_prediction_request(
+                    learner,
+                    self._predict,
+                    tables,
+                    connection.input_dir / PREDICTION_INPUT_FILE,
+                    connection.output_dir / SCRIPT_OUTPUT_TENSORS_FILE,
+                )
+            case name if callable(method := getattr(learner, name, None)):
+                method(*request["arguments"])
+        return {}
+
+    def _hand_over(self, weights: Weights, request: JsonIpcMessage) -> None:
+        connection, list_untrained = self._context.connection, getattr(self._learner, "untrained", None)
+        self._weights_kind = weights if isinstance(weights, Path) else detect_array_framework(weights)
+        if request["do"] == "stream":
+            send_weights(weights, request["tensors"], connection.incoming.send_bytes)
+        else:
+            write_weights_with_framework_metadata(
+                weights,
+                connection.output_dir / SCRIPT_OUTPUT_TENSORS_FILE,
+                untrained=list_untrained() if callable(list_untrained) else None,
+            )
+
+    def _evaluate(self) -> JsonIpcMessage:
+        name, returned = self._context.terms.metric.name, self._learner.evaluate()
+        cases = extract_per_case_results(returned)
+        metrics = parse_metrics(
+            returned, name, self._warn if cases is None else lambda _: None
+        )  # For test cases, the peer logs the warnings itself.
+        if cases is None:
+            return {"metrics": {name: metrics[name]} | metrics if name in metrics else {}}
+        from swarmp2p.sandbox.per_case_results import encode_per_case_results
+
+        description, arrays = encode_per_case_results(cases)
+        write_weights(arrays, self._context.connection.output_dir / SCRIPT_OUTPUT_TENSORS_FILE)
+        return {"metrics": {name: metrics.get(name, math.nan)} | metrics, **description}
+
+    def status(self) -> SwarmProgress:
+        """Return the swarm's progress as of the peer's last request."""
+        return self._progress
+
+    @property
+    def head(self) -> CID | None:
+        """The CID of the last merged model, or `None` until the swarm has stopped."""
+        return None if self.result is None else self.result.head
+
+    @property
+    def best(self) -> CID | None:
+        """The CID of the best merged model, or `None` until the swarm has stopped."""
+        return None if self.result is None else self.result.best
+
+    def export(self, path: str | Path, which: str = "best") -> Path:
+        """Write the `"best"` or the `"head"` model as a safetensors file, and return its path."""
+        if which not in ("best", "head"):
+            raise ConfigError(
+                f'Invalid value for `which`: "{which}".',
+                'Pass "best" for the best model, or "head" for the latest global model.',
+            )
+        connection, destination = self._context.connection, validate_model_output_path(path)
+        connection.request(model=which)
+        with (connection.input_dir / EXPORTED_MODEL_FILE).open("rb") as source, open_atomic_write(destination) as copy:
+            shutil.copyfileobj(source, copy)
+        return destination
+
+
+@simplify_user_facing_errors()
+def keep_state(**objects: Any) -> None:
+    """Save objects such as an optimizer after each training interval, and restore them when the script is restarted.
+
+    Call this before `with SwarmCallback(…)` or `take_part`, on every rank. The objects are restored in place when the
+    script receives its first model. A script that is run by hand, simulated or used for predictions keeps no state.
+
+    Args:
+        **objects: Dictionaries, or objects with the methods `state_dict` and `load_state_dict`, under names of your
+            choice. Their state must be picklable.
+
+    Raises:
+        ConfigError: If an object cannot be restored, training has started, or the caller is not a project's script.
+
+    Example:
+        ```python
+        swarmp2p.keep_state(optimizer=optimizer, scheduler=scheduler)
+        ```
+    """
+    require_restorable(objects)
+    if (context := get_script_context()) is None:
+        raise ConfigError(
+            "keep_state() works only in a project's training script.",
+            "In your own program, save a checkpoint whenever `on_batch_end()` returns true.",
+        )
+    settings = context.peer_settings
+    if settings and settings["part"] is None and "new_rows" not in settings:
+        context.state_keeper.register(objects)
+
+
+@simplify_user_facing_errors()
+def take_part(
+    learner: Learner,
+    *,
+    weight: int | Callable[[], int] | None = None,
+    on_round: Callable[[Round], object] | None = None,
+    predict: PredictFunction | None = None,
+) -> Result:
+    """Train with a learner in a project's training script until the swarm stops.
+
+    The learner then holds the last merged model. When run by hand, the script trains alone. Under `swarmp2p simulate`
+    it is one of the simulated members, and under `swarmp2p run` it is a real member.
+
+    Args:
+        learner: The learner to train.
+        weight: This member's weight in the merge, or a function that returns it. Defaults to the learner's `weight`.
+        on_round: A function that is called with each merged `Round`.
+        predict: A function that applies the learner's model to a table of unlabeled rows, for `swarmp2p predict` (see
+            docs/guides/results/export-and-publish.md). A `SklearnLearner` that is trained on unchanged rows of
+            `table()` needs none.
+
+    Returns:
+        The swarm's final result.
+
+    Raises:
+        ConfigError: If the learner is invalid or has no weight, or the caller is not a project's training script.
+        SwarmError: If the peer ends before the swarm does.
+
+    Example:
+        ```python
+        rows = swarmp2p.table()
+        learner = SklearnLearner(SGDClassifier(), rows.drop(columns="disease"), rows["disease"], classes=[0, 1])
+        swarmp2p.take_part(learner, on_round=print)
+        ```
+    """
+    validate_learner(learner, "learner")
+    if weight is None and getattr(learner, "weight", None) is None:
+        raise ConfigError(
+            "take_part() needs an aggregation weight, but the learner has no `weight` attribute.",
+            "Pass weight=… with the number of local training samples.",
+        )
+
+    def learner_weight() -> Any:
+        value: Any = learner.weight  # type: ignore[attr-defined]
+        return value() if callable(value) else value
+
+    with ScriptSidePeerProxy(learner, learner_weight if weight is None else weight, predict) as peer:
+        return peer.run(on_round)

@@ -1,0 +1,1 @@
+"""Federated statistics: the built-in analyses, survival analysis, and their report."""

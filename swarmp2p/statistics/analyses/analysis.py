@@ -1,0 +1,106 @@
+"""The interface of a built-in analysis, which needs only sums over all sites."""
+
+from abc import ABC, abstractmethod
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from typing import Generic, TypeVar
+
+import numpy as np
+import pandas as pd
+
+from swarmp2p.ml.tabular.data_dictionary import DataDictionary
+from swarmp2p.statistics.analyses.settings import AnalysisSettings
+from swarmp2p.statistics.survival.learner import AnalysisProgress, NamedArrays, TensorShapesAndFormats
+
+ResultT = TypeVar("ResultT")
+
+
+@dataclass(frozen=True, slots=True)
+class AnalysisPlan:
+    """Everything on which the sites agree before an analysis."""
+
+    settings: AnalysisSettings
+    dictionary: DataDictionary
+    sites: int
+    """The number of sites."""
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class SiteData:
+    """One site's data and its own disclosure settings."""
+
+    table: pd.DataFrame
+    """The site's rows, as `swarmp2p.table()` returns them."""
+    index: int
+    """The site's position among the sites, counted from 0."""
+    min_count: int
+    """The number of usable rows below which the site refuses to contribute."""
+    shares_by_site: bool
+    """Whether the site agrees to a description of its own rows, beside that of all sites' rows."""
+    colluders: int = 1
+    """The number of colluding sites that the swarm tolerates."""
+
+
+class Analysis(ABC, Generic[ResultT]):
+    """An analysis that proceeds in rounds. In each round, all sites compute sums for the same state.
+
+    An instance keeps nothing between rounds that affects its result. The result must follow from the last round's
+    state and totals alone, so that a restarted site can resume and anyone with the last model can read the result.
+
+    Raises:
+        ConfigError: If the settings do not suit the data dictionary.
+    """
+
+    def __init__(self, plan: AnalysisPlan) -> None:
+        self.plan = plan
+
+    @abstractmethod
+    def sum_layout(self) -> TensorShapesAndFormats:
+        """Return the shape and fixed-point format of each array that is summed over the sites."""
+
+    def state_shapes(self) -> Mapping[str, tuple[int, ...]]:
+        """Return the shape of each array that is carried from one round to the next. All start as zeros.
+
+        The state travels as the mean of the sites' copies, so its values can change in their last bits.
+        """
+        return {}
+
+    def initial_state(self) -> NamedArrays:
+        """Return the state of the first round."""
+        return {name: np.zeros(shape) for name, shape in self.state_shapes().items()}
+
+    def check_totals(self, site: SiteData, state: NamedArrays, totals: NamedArrays) -> None:
+        """Raise `ForgedStateError` if the totals for `state` contradict the site's sums in a way that would expose it."""
+
+    @abstractmethod
+    def check_site(self, site: SiteData) -> None:
+        """Raise `ConfigError` if the site's rows are invalid for this analysis, or too few to contribute."""
+
+    @abstractmethod
+    def local_sums(self, site: SiteData, state: NamedArrays) -> NamedArrays:
+        """Return one site's sums for `state`. Arrays that are left out count as zeros."""
+
+    @abstractmethod
+    def advance(self, state: NamedArrays, totals: NamedArrays) -> AnalysisProgress[ResultT]:
+        """Return the result, a permanent error, or the next state, given the totals of the sites' sums for `state`."""
+
+
+def run_in_process(analysis: Analysis[ResultT], sites: Sequence[SiteData]) -> ResultT:
+    """Run an analysis on several sites' data in this process, with the same rounding as in a swarm.
+
+    Raises:
+        SwarmError: If the analysis has no result.
+    """
+    for site in sites:
+        analysis.check_site(site)
+    state = analysis.initial_state()
+    while True:
+        sums = [analysis.local_sums(site, state) for site in sites]
+        totals = {
+            name: digits.decode_sum(np.sum([digits.encode(own.get(name, np.zeros(shape))) for own in sums], axis=0), 1)
+            for name, (shape, digits) in analysis.sum_layout().items()
+        }
+        progress = analysis.advance(state, totals)
+        if progress.state is None:
+            return progress.result()
+        state = progress.state

@@ -1,0 +1,109 @@
+"""The files of a new project or study with built-in analyses."""
+
+from pathlib import Path
+from typing import Literal, TypeAlias
+
+from swarmp2p.common.project_dir import DATA_DICTIONARY_FILE, TRAINING_SCRIPT_FILE
+from swarmp2p.common.statistics_program import ANALYSIS_FILE, BUILTIN_SCRIPT
+from swarmp2p.control.terms.summary import SWARM_PURPOSE_PLACEHOLDER_PREFIX
+from swarmp2p.core.untrusted_toml import parse_untrusted_toml
+from swarmp2p.ml.tabular.data_dictionary import DataDictionary, parse_data_dictionary, toml_string
+from swarmp2p.statistics.analyses.settings import obvious_event
+
+StatisticsScope: TypeAlias = Literal["cohort", "all"]
+DEFAULT_MAX_ROUNDS = 200
+
+_DRAFT = """\
+# The swarm settings of the analyses. Secure aggregation is added automatically from three sites on.
+name = {name}
+# Describe what the sites analyze, with which data, and why. The purpose cannot be changed later.
+purpose = {purpose}
+# The swarm stops as soon as all analyses have ended, usually after far fewer rounds than max_rounds.
+rounds = {{ sync_interval = 1, max_rounds = {max_rounds} }}
+# The time in seconds that a slow site needs for one pass over its table.
+timing.interval = 10
+"""
+_QUICK_REJOIN = """\
+# A site that crashed during secure aggregation can delay each of the next few rounds by this many seconds. The value must
+# be at least three times the interval. Slow sites are always awaited, whatever the value is.
+timing.collect_timeout = 30
+"""
+_COHORT = """\
+# The analyses that all sites compute together. Delete a [section] to skip that analysis.
+# See docs/guides/results/statistics.md for all keys. The columns are defined in data.toml.
+{outcome}
+# The smallest count that the report shows. Each site can require more with minCount in its own.toml.
+min_count = 10
+
+# Counts, missing values, means, quartiles and histograms ("Table 1").
+[cohort]
+# columns = {columns}
+"""
+_REGRESSION = """\
+[regression]
+# "logistic" for odds ratios, "linear" for a numeric outcome, or "poisson" for counts.
+family = "{family}"
+# Rows that lack the outcome or any of these columns are left out.
+predictors = {predictors}
+# The next two settings reveal each site's own sums to the other sites.
+site_effects = false
+leave_one_site_out = false
+"""
+_SURVIVAL = """\
+# Kaplan-Meier curves and a Cox model. Times are rounded up to multiples of `interval`, and censored at `horizon`.
+# [survival]
+# time = "months"
+# event = "died"
+# interval = 1
+# horizon = 60
+# groups = "treatment"
+# predictors = ["age", "treatment"]
+"""
+
+
+def statistics_draft_text(
+    name: str, purpose: str = "", max_rounds: int = DEFAULT_MAX_ROUNDS, *, quick_rejoin: bool = True
+) -> str:
+    """Return the `draft.toml` of built-in analyses, which suits any number of sites.
+
+    `quick_rejoin` shortens `collect_timeout`. Sites that run 0.1.0 pre-approve a cohort table only without it.
+    """
+    purpose = purpose or f"{SWARM_PURPOSE_PLACEHOLDER_PREFIX}, on what data, and what for."
+    draft = _DRAFT.format(name=toml_string(name[:64]), purpose=toml_string(purpose), max_rounds=max_rounds)
+    return draft + _QUICK_REJOIN if quick_rejoin else draft
+
+
+def draft_statistics_program(dictionary_text: str, scope: StatisticsScope) -> dict[str, str]:
+    """Return the files of a built-in program, with an `analysis.toml` that suits the data dictionary, by name."""
+    dictionary = parse_data_dictionary(parse_untrusted_toml(dictionary_text), Path(DATA_DICTIONARY_FILE))
+    return {
+        TRAINING_SCRIPT_FILE: BUILTIN_SCRIPT,
+        ANALYSIS_FILE: _draft_analysis(dictionary, scope),
+        DATA_DICTIONARY_FILE: dictionary_text,
+    }
+
+
+def _draft_analysis(dictionary: DataDictionary, scope: StatisticsScope) -> str:
+    usable = [column.name for column in dictionary.fields if column.is_numeric or column.allowed_values]
+    label = next((column for column in dictionary.fields if column.name == dictionary.label), None)
+    categories = label.allowed_values if label else ()
+    outcome = f"outcome = {toml_string(label.name)}" if label else '# outcome = "COLUMN"'
+    if len(categories) > 1:
+        # Only a person can tell which of several categories are events.
+        event = obvious_event(categories)
+        setting = f"positive = {_list([event])}" if event else f"# positive = {_list([*categories[1:]])}"
+        outcome += f"\n# The categories that count as the event.\n{setting}"
+    text = _COHORT.format(outcome=outcome, columns=_list(usable))
+    if scope == "cohort":
+        return text
+    predictors = [name for name in usable if name != dictionary.label]
+    is_numeric = label is not None and label.is_numeric
+    regression = _REGRESSION.format(family="linear" if is_numeric else "logistic", predictors=_list(predictors))
+    if not predictors or not (is_numeric or len(categories) == 2):
+        lines = (line if line.startswith("#") else f"# {line}" for line in regression.splitlines(keepends=True))
+        regression = "# A logistic regression needs an `outcome` and its `positive` categories.\n" + "".join(lines)
+    return f"{text}\n{regression}\n{_SURVIVAL}"
+
+
+def _list(names: list[str]) -> str:
+    return f"[{', '.join(map(toml_string, names))}]"

@@ -1,0 +1,105 @@
+"""The files `analysis.toml` and `data.toml` of a program. Reading them needs neither pandas nor SciPy."""
+
+import difflib
+from collections.abc import Mapping
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Self, get_args
+
+from pydantic import BaseModel, ValidationError
+
+from swarmp2p.common.files import parse_toml
+from swarmp2p.common.project_dir import DATA_DICTIONARY_FILE
+from swarmp2p.common.statistics_program import ANALYSIS_FILE
+from swarmp2p.common.terminal import escape_to_single_line
+from swarmp2p.core.errors import ConfigError
+from swarmp2p.ml.tabular.data_dictionary import DataDictionary, parse_data_dictionary
+from swarmp2p.statistics.analyses.settings import AnalysisSettings
+
+SECTIONS = ("cohort", "regression", "survival")
+"""The tables of `analysis.toml` that each request one analysis."""
+_DOCUMENTATION_HINT = "See docs/guides/results/statistics.md for all settings."
+_SYNTAX_HINT = "Fix the syntax error in that line."
+
+
+@dataclass(frozen=True, slots=True)
+class AnalysisFiles:
+    """The texts of `analysis.toml` and `data.toml`, with their parsed contents. Create it with `parse` or `read`."""
+
+    analysis_text: str
+    dictionary_text: str
+    settings: AnalysisSettings
+    dictionary: DataDictionary
+
+    @classmethod
+    def parse(cls, analysis_text: str, dictionary_text: str) -> Self:
+        """Parse the texts of the two files.
+
+        Raises:
+            ConfigError: If a file is invalid, or requests no analysis. The error names the key.
+        """
+        content = parse_toml(dictionary_text, DATA_DICTIONARY_FILE, _SYNTAX_HINT)
+        dictionary = parse_data_dictionary(content, Path(DATA_DICTIONARY_FILE))
+        return cls(analysis_text, dictionary_text, _parse_settings(analysis_text), dictionary)
+
+    @classmethod
+    def from_program(cls, files: Mapping[str, bytes]) -> Self:
+        """Parse the two files among a program's `files`. Raise `ConfigError` if one is missing or invalid."""
+        texts = []
+        for name in (ANALYSIS_FILE, DATA_DICTIONARY_FILE):
+            try:
+                texts.append(files[name].decode("utf-8-sig"))
+            except KeyError:
+                raise ConfigError(f"The program has no {name}.", _DOCUMENTATION_HINT) from None
+            except UnicodeError:
+                raise ConfigError(f"{name} is not a UTF-8 text file.", "Save it with UTF-8 encoding.") from None
+        return cls.parse(*texts)
+
+    @classmethod
+    def read(cls, directory: Path) -> Self:
+        """Read the two files from a program's directory. Raise `ConfigError` if one is missing or invalid."""
+        paths = (Path(directory, name) for name in (ANALYSIS_FILE, DATA_DICTIONARY_FILE))
+        return cls.from_program({path.name: path.read_bytes() for path in paths if path.is_file()})
+
+    @property
+    def sections(self) -> list[str]:
+        """The names of the requested analyses."""
+        return [name for name in SECTIONS if getattr(self.settings, name) is not None]
+
+
+def _parse_settings(text: str) -> AnalysisSettings:
+    content = parse_toml(text, ANALYSIS_FILE, _SYNTAX_HINT)
+    if content.get("version", 1) != 1:
+        raise ConfigError(
+            f"{ANALYSIS_FILE} has the unsupported format version {content['version']!r:.20}.",
+            "Install the release of swarmp2p that its author uses.",
+        )
+    try:
+        settings = AnalysisSettings.model_validate(content)
+    except ValidationError as error:
+        raise _explain_invalid_settings(error) from None
+    if all(getattr(settings, name) is None for name in SECTIONS):
+        raise ConfigError(
+            f"{ANALYSIS_FILE} requests no analysis.", "Add at least one of [cohort], [regression] and [survival]."
+        )
+    return settings
+
+
+def _explain_invalid_settings(error: ValidationError) -> ConfigError:
+    # A misspelled key also makes a required key appear to be missing, so it is reported first.
+    first = min(error.errors(), key=lambda item: item["type"] != "extra_forbidden")
+    *tables, key = (escape_to_single_line(part)[:80] for part in first["loc"] if isinstance(part, str))
+    setting = f"`{key}`" + (f" under [{tables[0]}]" if tables else "")
+    if first["type"] == "extra_forbidden":
+        model: type[BaseModel] = AnalysisSettings
+        if tables:
+            model = get_args(model.model_fields[tables[0]].annotation)[0]
+        similar = difflib.get_close_matches(key, model.model_fields, n=1)
+        hint = f"Did you mean `{similar[0]}`?" if similar else f"Valid keys: {', '.join(model.model_fields)}."
+        return ConfigError(f"{ANALYSIS_FILE} has the unknown key {setting}.", hint)
+    if first["type"] == "missing":
+        return ConfigError(f"{ANALYSIS_FILE} lacks the required key {setting}.", _DOCUMENTATION_HINT)
+    expected = first["msg"].replace("Input", "The value", 1).replace("Tuple", "The list").replace("tuple", "list")
+    return ConfigError(
+        f"Invalid value for {setting} in {ANALYSIS_FILE}: {first['input']!r:.60}.", f"{expected}. {_DOCUMENTATION_HINT}"
+    )

@@ -1,0 +1,157 @@
+"""The validation of a fitted regression: on all rows, by subgroup, and on each site that was left out of a fit."""
+
+from collections.abc import Sequence
+
+import numpy as np
+from scipy import special
+
+from swarmp2p.statistics.analyses import validation
+from swarmp2p.statistics.analyses.analysis import AnalysisPlan, SiteData
+from swarmp2p.statistics.analyses.design import BoolArray, find_categorical_column, has_one_outcome
+from swarmp2p.statistics.analyses.outcome import category_codes, category_names
+from swarmp2p.statistics.analyses.regression_fit import Fit, Standardization
+from swarmp2p.statistics.analyses.regression_result import ModelWarning, Performance, Term
+from swarmp2p.statistics.analyses.settings import RegressionSettings
+from swarmp2p.statistics.survival.fixed_point_sums import WIDE_RANGE_FIXED_POINT_FORMAT, FloatArray
+from swarmp2p.statistics.survival.learner import NamedArrays, TensorShapesAndFormats
+
+MAX_LOG_RATE = 40.0
+"""The bound on a Poisson model's linear predictor during validation, which keeps its squared errors encodable."""
+
+
+class RegressionValidation:
+    """The sums that validate a regression, and the performance that follows from their totals.
+
+    The array `performance` has one row of totals for all rows, one for each subgroup, and one for each held-out site.
+
+    Raises:
+        ConfigError: If a subgroup column has no categories.
+    """
+
+    def __init__(self, plan: AnalysisPlan, settings: RegressionSettings) -> None:
+        self._plan, self._settings, self._family = plan, settings, settings.family
+        self._columns = [
+            find_categorical_column(plan, name, "regression.subgroups") for name in dict.fromkeys(settings.subgroups)
+        ]
+        self._subgroups = [(column.name, category) for column in self._columns for category in category_names(column)]
+        self._first_site_row = 1 + len(self._subgroups)
+
+    def sum_layout(self) -> TensorShapesAndFormats:
+        """Return the layout of `local_sums`. The array `pearson_and_deviance` holds those two statistics."""
+        rows = self._first_site_row + self._plan.sites * self._settings.leave_one_site_out
+        if self._family == "logistic":
+            return {
+                "performance": ((rows, validation.RISK_TOTALS_LENGTH), validation.RISK_TOTALS_FORMAT),
+                "roc_bins": ((self._first_site_row, 2, validation.ROC_BINS), validation.ROC_COUNT_FORMAT),
+            }
+        layout = {"performance": ((rows, validation.ERROR_TOTALS_LENGTH), WIDE_RANGE_FIXED_POINT_FORMAT)}
+        poisson = {"pearson_and_deviance": ((2,), WIDE_RANGE_FIXED_POINT_FORMAT)} if self._family == "poisson" else {}
+        return {**layout, **poisson}
+
+    def local_sums(
+        self,
+        site: SiteData,
+        complete: BoolArray,
+        x: FloatArray,
+        y: FloatArray,
+        standardization: Standardization,
+        fits: Sequence[Fit],
+        spread: float,
+        mean_outcome: float,
+    ) -> NamedArrays:
+        """Return one site's sums.
+
+        Args:
+            site: The site.
+            complete: Which of the site's rows are analyzed.
+            x: The design matrix of those rows.
+            y: Their standardized outcomes.
+            standardization: The centers and scales for `x`.
+            fits: The fit to all sites, followed by any fits without one site.
+            spread: The standard deviation of the first fit's linear predictor over all sites.
+            mean_outcome: The mean of the outcome over all sites.
+        """
+        sums = {name: np.zeros(shape) for name, (shape, _) in self.sum_layout().items()}
+        predictor, selections = standardization.predict(x, fits[0].coefficients), [np.ones(len(y), bool)]
+        for column in self._columns:
+            selections += [*(category_codes(site.table, column)[complete] == np.c_[: len(category_names(column))])]
+        for row, selected in enumerate(selections):
+            sums["performance"][row] = self._sum_performance(y[selected], predictor[selected], with_auc=False)
+            if self._family == "logistic":
+                center = validation.find_roc_bin_center(float(fits[0].coefficients[0]), mean_outcome)
+                sums["roc_bins"][row] = validation.count_roc_bins(y[selected], predictor[selected] - center, spread)
+        if self._family == "poisson":
+            rate = np.exp(predictor.clip(-MAX_LOG_RATE, MAX_LOG_RATE))
+            sums["pearson_and_deviance"][:] = ((y - rate) ** 2 / rate).sum(), 2 * special.kl_div(y, rate).sum()
+        if self._settings.leave_one_site_out and not (fit := fits[1 + site.index]).failed:
+            held_out = standardization.predict(x, fit.coefficients)
+            sums["performance"][self._first_site_row + site.index] = self._sum_performance(y, held_out, with_auc=True)
+        return sums
+
+    def _sum_performance(self, y: FloatArray, predictor: FloatArray, *, with_auc: bool) -> FloatArray:
+        if self._family == "logistic":
+            auc = validation.compute_exact_auc(y, predictor) if with_auc else 0.0
+            return validation.sum_risks(y, predictor, self._settings.threshold, auc)
+        is_linear = self._family == "linear"
+        return validation.sum_errors(y, predictor if is_linear else np.exp(np.minimum(predictor, MAX_LOG_RATE)))
+
+    def read_apparent(
+        self, totals: NamedArrays, scale: float
+    ) -> tuple[Performance, dict[str, dict[str, Performance]], list[ModelWarning]]:
+        """Return the performance on all rows and by subgroup, with warnings. `scale` is the outcome's scale."""
+        overall = self._read(totals, 0, scale)
+        subgroups: dict[str, dict[str, Performance]] = {column.name: {} for column in self._columns}
+        warnings = self._warn_of_miscalibration(totals, 0, overall, "")
+        for row, (name, category) in enumerate(self._subgroups, 1):
+            if totals["performance"][row].any():
+                subgroups[name][category] = performance = self._read(totals, row, scale)
+                context = f" This applies to the subgroup {name}={category}."
+                warnings += self._warn_of_miscalibration(totals, row, performance, context, column=name)
+        return overall, subgroups, warnings
+
+    def read_held_out(
+        self, totals: NamedArrays, scale: float, fits: Sequence[Fit], terms: Sequence[Term]
+    ) -> tuple[tuple[Performance | None, ...], list[ModelWarning]]:
+        """Return the performance on each held-out site, with warnings. `terms` names the columns of the `fits`."""
+        results: list[Performance | None] = []
+        warnings = []
+        for site, fit in enumerate(fits[1:]):
+            if fit.failed:
+                text = "This site has no validation, because the model has no finite estimates without its rows."
+                warnings.append(ModelWarning(text, site))
+                results.append(None)
+                continue
+            performance = self._read(totals, self._first_site_row + site, scale)
+            results.append(performance)
+            for index in np.flatnonzero(fits[0].kept & ~fit.kept).tolist():
+                text = (
+                    f"The term {str(terms[index])!r} cannot be estimated without this site, so the model that is "
+                    f"validated on this site omits it."
+                )
+                warnings.append(ModelWarning(text, site, terms[index].column, reveals_small_count=True))
+            if self._family == "logistic" and has_one_outcome(performance.size, is_binary=True):
+                text = "This site has no AUC, because all its complete rows have the same outcome."
+                warnings.append(ModelWarning(text, site, reveals_small_count=True))
+            context = " This applies to this site when the model is fitted to the other sites."
+            warnings += self._warn_of_miscalibration(totals, self._first_site_row + site, performance, context, site)
+        return tuple(results), warnings
+
+    def _read(self, totals: NamedArrays, row: int, scale: float) -> Performance:
+        own = totals["performance"][row]
+        if self._family != "logistic":
+            return validation.read_error_performance(own, self._family, scale, is_all_rows=row == 0)
+        bins = totals["roc_bins"][row] if row < self._first_site_row else None
+        return validation.read_risk_performance(own, bins, is_all_rows=row == 0)
+
+    def _warn_of_miscalibration(
+        self,
+        totals: NamedArrays,
+        row: int,
+        performance: Performance,
+        context: str,
+        site: int | None = None,
+        column: str | None = None,
+    ) -> list[ModelWarning]:
+        text = validation.describe_miscalibration(totals["performance"][row], self._family)
+        is_small = performance.size.rows < self._plan.settings.min_count
+        return [ModelWarning(text + context, site, column, is_small)] if text else []

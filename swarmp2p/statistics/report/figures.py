@@ -1,0 +1,87 @@
+"""The figures of a report. They are drawn from published values only, so their coordinates reveal nothing further."""
+
+import textwrap
+from collections.abc import Sequence
+from itertools import cycle
+from typing import Any
+
+import matplotlib.style
+import numpy as np
+from matplotlib.figure import Figure
+from matplotlib.ticker import FormatStrFormatter, LogLocator, MaxNLocator, NullFormatter
+
+from swarmp2p.common.terminal import escape_to_single_line
+from swarmp2p.ml.plots import plot_calibration_curves, plot_roc_curves, render_inline_svg
+from swarmp2p.statistics.report.content import Plot
+
+_WIDTH, _COLOR = 6.3, "#0072b2"
+_STYLE: list[str | dict[str, Any]] = [
+    "tableau-colorblind10",
+    {"font.size": 9, "text.parse_math": False, "axes.spines.top": False, "axes.spines.right": False},
+]
+
+
+def render_plot(plot: Plot) -> list[str]:
+    """Return a plot as `<svg>` elements. A histogram has one for each column, and every other plot has one."""
+    columns = {name: tuple(map(np.array, zip(*points, strict=True))) for name, points in plot.series.items()}
+    if plot.kind == "roc":
+        return [render_inline_svg(plot_roc_curves({name: (x, y) for name, (x, y) in columns.items()}))]
+    if plot.kind == "calibration":
+        curves = {name: (x, y, low, high) for name, (x, y, low, high) in columns.items()}
+        return [render_inline_svg(plot_calibration_curves(curves))]
+    with matplotlib.style.context(_STYLE):
+        if plot.kind == "histogram":
+            figures = [
+                _plot_histogram(name, labels.tolist(), counts.tolist()) for name, (labels, counts) in columns.items()
+            ]
+        else:
+            figures = [_plot_survival(plot) if plot.kind == "survival" else _plot_forest(plot)]
+        return [render_inline_svg(figure) for figure in figures]
+
+
+def _label(text: str, width: int = 40) -> str:
+    return textwrap.fill(escape_to_single_line(text), width, max_lines=2, placeholder="…")
+
+
+def _plot_histogram(name: str, labels: Sequence[str], counts: Sequence[int]) -> Figure:
+    figure = Figure(figsize=(_WIDTH / 2, 2.5), layout="constrained")
+    axes = figure.add_subplot()
+    axes.bar_label(axes.barh(range(len(counts)), counts, color=_COLOR), [*map(str, counts)], padding=2, fontsize=8)
+    axes.set_yticks(range(len(labels)), labels, fontsize=8)
+    axes.set(xticks=[], xlim=(0, 1.2 * max(counts)), ylim=(len(counts) - 0.5, -0.5))
+    axes.spines["bottom"].set_visible(False)
+    figure.suptitle(_label(name), fontsize=9, fontweight="bold")
+    return figure
+
+
+def _plot_forest(plot: Plot) -> Figure:
+    values, lows, highs = np.array([points[0] for points in plot.series.values()], np.float64).T
+    figure = Figure(figsize=(_WIDTH, 0.7 + 0.3 * len(values)), layout="constrained")
+    axes, positions = figure.add_subplot(), range(len(values))
+    axes.axvline(float(plot.kind == "ratios"), color="0.6", linewidth=0.8)
+    axes.hlines(positions, lows, highs, color=_COLOR, linewidth=1.4)
+    axes.plot(values, positions, "s", color=_COLOR, markersize=4)
+    if plot.kind == "ratios":
+        axes.set_xscale("log")
+        decades = np.ptp(np.log10(axes.get_xlim()))
+        axes.xaxis.set_major_locator(
+            LogLocator(subs=(1,) if decades > 3 else (1, 2, 5)) if decades > 1 else MaxNLocator(6)
+        )
+        axes.xaxis.set_major_formatter(FormatStrFormatter("%g"))
+        axes.xaxis.set_minor_formatter(NullFormatter())
+    axes.set_yticks(positions, [*map(_label, plot.series)])
+    axes.set(xlabel=plot.axis_label, ylim=(len(values) - 0.5, -0.5))
+    return figure
+
+
+def _plot_survival(plot: Plot) -> Figure:
+    # The estimates between the published times are suppressed. Steps would wrongly show them as constant.
+    figure = Figure(figsize=(_WIDTH, 3.6), layout="constrained")
+    axes = figure.add_subplot()
+    for (name, points), style in zip(plot.series.items(), cycle(("-", "--", ":", "-."))):
+        times, survival, low, high = np.array(points, np.float64).T
+        (line,) = axes.plot(times, survival, linestyle=style, marker="o", markersize=3, label=_label(name))
+        axes.fill_between(times, low, high, color=line.get_color(), alpha=0.15, linewidth=0)
+    axes.set(xlabel=_label(plot.axis_label), ylabel="survival", xlim=(0, None), ylim=(0, 1.02))
+    axes.legend(frameon=False, fontsize=8)
+    return figure

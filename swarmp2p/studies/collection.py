@@ -1,0 +1,116 @@
+"""What a site does after a run: completing its copy of the results, evaluating as a held-out site, and cleaning up."""
+
+from contextlib import suppress
+from functools import partial
+
+import trio
+
+from swarmp2p.common.project_dir import BEST_MODEL_FILE
+from swarmp2p.control.audit.record import Record, load_record
+from swarmp2p.core.errors import ContentUnavailable, QuotaExceeded, SwarmError
+from swarmp2p.dataplane.network.messages import MAX_SIGNED_EVALUATION_REPORT_BYTES
+from swarmp2p.peer.evaluation.signed_results import EvaluationStatementStore, parse_and_verify_signed_statement
+from swarmp2p.project.statistics_site import read_site_warnings
+from swarmp2p.studies.attempt_manifest import deployed_manifest
+from swarmp2p.studies.context import ServiceContext
+from swarmp2p.studies.documents import Closure, Completion, Evaluation, SiteId
+from swarmp2p.studies.file_transfer import max_record_size
+from swarmp2p.studies.gate import objection_to_computing
+from swarmp2p.studies.run_folder import RunFolder, has_digest, has_results
+from swarmp2p.studies.script_jobs import evaluate_model, staged_first_model
+from swarmp2p.studies.state import Attempt, RunState
+
+_DOWNLOAD_FILE = "download"
+
+
+async def settle_run(ctx: ServiceContext, run: RunState) -> None:
+    """Obtain and verify the results of a run that has ended, and delete what is no longer needed.
+
+    Raises:
+        SwarmError: If the results cannot be obtained at the moment.
+    """
+    if (finished := run.reported) is not None and not has_results(run):
+        if finished.chain_host == ctx.me:  # The chain has ended with this site's part in the run, even after a failure.
+            ctx.publish(Closure(**finished.reference))
+        record = await _collect_results(ctx, finished)
+        if run.plan.held_out == ctx.me and run.held_out_evaluation is None:
+            await _evaluate_as_held_out_site(ctx, run, record)
+        if ctx.me in finished.start.sites:
+            ctx.publish(Completion(**finished.reference))
+        ctx.report(f"{run.title}: Finished after {finished.start.rounds_done + len(record.lineage) - 1} rounds.")
+        for warning in read_site_warnings(run.directory):
+            ctx.report(f"{run.title}: {warning}")
+    staged_first_model(run).unlink(missing_ok=True)
+    for attempt in run.attempts:
+        await trio.to_thread.run_sync(partial(RunFolder(attempt).settle, verified=attempt == finished))
+
+
+async def _collect_results(ctx: ServiceContext, attempt: Attempt) -> Record:
+    folder, manifest = RunFolder(attempt), deployed_manifest(attempt)
+    await trio.to_thread.run_sync(folder.create)
+    folder.write_manifest(manifest, ctx.store.names())
+    error: SwarmError = ContentUnavailable("None of the sites that have the run's results is connected.")
+    sources = sorted({*attempt.completed_by} & {*ctx.links.present()}, key=lambda site: site != attempt.host)
+    for source in (None, *sources):
+        try:
+            return await _collect_from(ctx, attempt, source)
+        except QuotaExceeded:
+            raise
+        except SwarmError as failure:
+            error = error if source is None else failure
+        finally:
+            (folder.home / _DOWNLOAD_FILE).unlink(missing_ok=True)
+    raise error
+
+
+async def _collect_from(ctx: ServiceContext, attempt: Attempt, source: SiteId | None) -> Record:
+    """Verify the local results, after downloading what is missing from `source` if that is not None."""
+    folder, manifest = RunFolder(attempt), deployed_manifest(attempt)
+    download = folder.home / _DOWNLOAD_FILE
+
+    async def fetch(file: str, max_bytes: int, name: str = "") -> None:
+        if source is None:
+            raise ContentUnavailable(f"This site does not have the {file} of the training run.")
+        await ctx.files.fetch(source, download, max_bytes, **attempt.reference, file=file, name=name)
+
+    record = await trio.to_thread.run_sync(folder.record)
+    missed_the_end = ctx.me not in attempt.completed_by
+    if record is None or not record.is_complete or missed_the_end:
+        await fetch("record", max_record_size(attempt))
+        own, record = record, await trio.to_thread.run_sync(load_record, download, manifest)
+        if not record.is_complete or (own is not None and record.lineage[: len(own.lineage)] != own.lineage):
+            raise ContentUnavailable(
+                "The downloaded record of the run's history is incomplete or contradicts this site's own record."
+            )
+        folder.record_file.parent.mkdir(exist_ok=True, mode=0o700)
+        download.replace(folder.record_file)
+    model = await trio.to_thread.run_sync(folder.find_model, record.best)
+    if model is None:
+        await fetch("best model", manifest.size)
+        if not await trio.to_thread.run_sync(has_digest, model := download, record.best):
+            raise ContentUnavailable(
+                "The downloaded model does not match the hash of the best model in the run's recorded history."
+            )
+    await trio.to_thread.run_sync(folder.keep_best_model, model, manifest)
+    download.unlink(missing_ok=True)
+    statements = EvaluationStatementStore(folder.home, manifest)
+    for key in attempt.keys.values() if missed_the_end and attempt.run.study.plan.tell else ():
+        with suppress(SwarmError):  # A site may have left before it signed a table.
+            await fetch("evaluation table", MAX_SIGNED_EVALUATION_REPORT_BYTES, key)
+            statement = parse_and_verify_signed_statement(data := download.read_bytes(), manifest)
+            if f"0x{statement.member.hex()}" == key:
+                statements.add(data, statement)
+    return record
+
+
+async def _evaluate_as_held_out_site(ctx: ServiceContext, run: RunState, record: Record) -> None:
+    metric = None
+    if not objection_to_computing(run.study):
+        try:
+            model = run.directory / BEST_MODEL_FILE
+            metric = await trio.to_thread.run_sync(evaluate_model, run, model, abandon_on_cancel=True)
+        except (SwarmError, OSError) as error:
+            ctx.report(f"{run.title}: Could not evaluate the model on this site's data: {error}")
+    if objection_to_computing(run.study):  # The operator may have withdrawn during the evaluation.
+        metric = None
+    ctx.publish(Evaluation(study=run.study.id, run=run.index, model=record.best.hex(), metric=metric))

@@ -1,0 +1,80 @@
+"""The node of the consortium's first swarm, which the service runs behind its own port."""
+
+import os
+import subprocess
+import time
+from collections.abc import Sequence
+from contextlib import suppress
+
+import trio
+
+from swarmp2p.common.ports import free_ports
+from swarmp2p.common.project_dir import BEST_MODEL_FILE, ProjectDir
+from swarmp2p.control.audit.record import load_record, record_path
+from swarmp2p.core.errors import SwarmError
+from swarmp2p.studies.context import ServiceContext
+from swarmp2p.studies.processes import SHUTDOWN_TIMEOUT, last_error_line, run_command, wait_until_unlocked
+from swarmp2p.studies.run_folder import NODE_LOG_FILE
+from swarmp2p.studies.tunnels import LOOPBACK
+
+RESTART_DELAY = 5.0
+_POLL_INTERVAL = 2.0
+
+
+async def run_first_swarm(ctx: ServiceContext, announce: Sequence[str], *, sandboxed: bool, linger: float) -> None:
+    """Train in the first swarm as `swarmp2p run` does, until that swarm has stopped or the node needs attention.
+
+    A site that hosts the swarm's chain keeps it available for `linger` more seconds. After a restart, any site waits
+    that long to learn whether the swarm has been reopened.
+    """
+    site = ctx.site
+    if ProjectDir.detect(site.path) is None:
+        return None
+    log_path, name = site.home / NODE_LOG_FILE, site.first_swarm.name
+    while True:
+        await _wait_for_home(ctx)
+        (port,) = free_ports(1)
+        arguments = ["--listen", f"{LOOPBACK}:{port}", "--log", "plain", *([] if sandboxed else ["--no-sandbox"])]
+        arguments += [word for address in announce or [f"{LOOPBACK}:{port}"] for word in ("--announce", address)]
+        with log_path.open("ab") as log:
+            async with run_command("run", *arguments, cwd=site.path, stdout=log, stderr=subprocess.STDOUT) as node:
+                ctx.network.first_swarm_port = port
+                try:
+                    code = await _wait_for_exit_or_stop(ctx, node, linger)
+                finally:
+                    ctx.network.first_swarm_port = None
+        if code == 0:
+            return ctx.report(f"The first swarm, {name}, has stopped.")
+        if code > 0 and code != os.EX_TEMPFAIL:
+            problem = last_error_line(log_path)
+            return ctx.set_notice("first swarm", f"The node of the first swarm, {name}, has exited: {problem}")
+        await trio.sleep(RESTART_DELAY)
+
+
+async def _wait_for_home(ctx: ServiceContext) -> None:
+    """Wait until no other node runs in the site's folder, and tell the operator if that takes longer than a shutdown."""
+    with trio.move_on_after(SHUTDOWN_TIMEOUT):
+        await wait_until_unlocked(ctx.site.home)
+        return
+    ctx.set_notice(
+        "first swarm",
+        "Another process, such as `swarmp2p run`, is running this site's node in the first swarm. Stop that process to "
+        "let the service run the node.",
+    )
+    await wait_until_unlocked(ctx.site.home)
+    ctx.set_notice("first swarm", None)
+
+
+async def _wait_for_exit_or_stop(ctx: ServiceContext, node: trio.Process, linger: float) -> int:
+    """Return the node's exit code, or 0 once it has had nothing to do for `linger` seconds in a stopped swarm."""
+    record, best_model = record_path(ctx.site.home, ctx.site.first_swarm), ctx.site.path / BEST_MODEL_FILE
+    started_at, checked = time.time(), 0.0
+    while True:
+        with trio.move_on_after(_POLL_INTERVAL):
+            return await node.wait()
+        with suppress(SwarmError, OSError):
+            last_change = max(started_at, best_model.stat().st_ctime, record.stat().st_mtime)
+            if last_change > checked and time.time() >= last_change + linger:
+                checked = last_change
+                if (await trio.to_thread.run_sync(load_record, record, ctx.site.first_swarm)).is_complete:
+                    return 0

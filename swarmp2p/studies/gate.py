@@ -1,0 +1,54 @@
+"""The checks that everything derived from this site's data passes before it leaves the site.
+
+A run's node reaches other machines only through the service's tunnels, which ask the gate before each block of bytes.
+Each function returns why nothing may be sent, or an empty string. Another site's document can close the gate, but only
+this site's own records can open it. `RoundGate` applies the checks that only the node can make.
+"""
+
+from collections.abc import Collection
+
+from swarmp2p.common.study_run import RoundLog
+from swarmp2p.studies.documents import SiteId
+from swarmp2p.studies.state import Attempt, RunState, StudyState
+
+
+def objection_to_sending(study: StudyState, recipients: Collection[SiteId] = ()) -> str:
+    """Check that this site's approval stands, and that it and the `recipients` are in the study and the roster."""
+    store = study.store
+    store.refresh()  # `swarmp2p study decline` runs in another process.
+    if study.rejection:
+        return study.rejection
+    if not study.is_approved_here:
+        return "This site has not approved the study."
+    if store.site.id in study.refusals:
+        return "This site has withdrawn from the study."
+    if not {store.site.id, *recipients} <= store.roster.sites.keys() & study.plan.sites:
+        return "One of the sites is not in the study, or is no longer in the consortium's roster."
+    return ""
+
+
+def objection_to_computing(study: StudyState, recipients: Collection[SiteId] = ()) -> str:
+    """Check that a new result may be computed and sent, which also needs the consent of all other sites."""
+    if objection := objection_to_sending(study, recipients):
+        return objection
+    return "Not all sites have approved the study, or one has withdrawn." * bool(
+        study.missing_approvals or study.refusals
+    )
+
+
+def objection_to_training(attempt: Attempt) -> str:
+    """Check that this site may take part in an attempt's swarm."""
+    study, start = attempt.run.study, attempt.start
+    if objection := objection_to_computing(study, start.sites):
+        return objection
+    return "All approved rounds of the run have been merged." * (start.rounds_done >= study.terms.full.max_rounds)
+
+
+def objection_to_continuing(run: RunState, sites: Collection[SiteId], rounds_done: int) -> str:
+    """Check that a new swarm of `sites`, which starts after `rounds_done` rounds, repeats no merged round."""
+    log, me = RoundLog.load(run.round_log_file), run.study.store.site.id
+    merged = log.last_round - 1
+    earlier = [attempt for attempt in run.attempts if attempt.deployment and me in attempt.keys]
+    if any({*attempt.start.sites} != {*sites} for attempt in earlier[-1:]):
+        merged = max(merged, log.masked_rounds)  # The difference between the two sums would be one site's update.
+    return f"Continuing now would repeat round {merged}, which was already merged." * (rounds_done < merged)

@@ -1,0 +1,89 @@
+"""The dashboard's page about a site: its connections, its inbox, its queue and the results of its studies."""
+
+import threading
+from collections.abc import Iterator
+from html import escape
+from typing import Any
+
+from swarmp2p.common.terminal import escape_to_single_line
+from swarmp2p.reporting.server import SWARM_PAGE_ROUTE
+from swarmp2p.reporting.site_tables import DisplayTable
+from swarmp2p.studies.comparison import compare_runs
+from swarmp2p.studies.comparison_output import make_table, render_table_html, runs_table, settings_table
+from swarmp2p.studies.overview import build_overview
+from swarmp2p.studies.run_results import RunResultReader
+from swarmp2p.studies.site import Site
+from swarmp2p.studies.state import list_studies
+from swarmp2p.studies.store import DocumentStore
+
+
+class SitePage:
+    """A renderer of the page from the site's files alone, which several threads may call."""
+
+    def __init__(self, site: Site) -> None:
+        self._store, self._reader, self._lock = DocumentStore(site), RunResultReader(), threading.Lock()
+
+    def render(self) -> str:
+        """Return the current page as HTML."""
+        with self._lock:
+            self._store.refresh()
+            overview = build_overview(self._store)
+            tables = [*_overview_tables(overview)]
+            for study in reversed(list_studies(self._store)):
+                try:
+                    if not study.missing_approvals and not study.rejection:
+                        comparison = compare_runs(study, self._reader)
+                        tables += [settings_table(comparison), runs_table(comparison)]
+                except Exception as error:  # One study's problem must not hide the others.
+                    overview["notices"].append(f"The results of the study {study.name} cannot be shown: {error}")
+        stopped = [] if overview["serving"] else ["The service is not running. Start it with `swarmp2p serve`."]
+        notices = "".join(f'<p class="notice">{_escape(text)}</p>' for text in [*stopped, *overview["notices"]])
+        title = _escape(f"{overview['consortium']} at {overview['site']}")
+        return (
+            '<!doctype html>\n<html lang="en"><head><meta charset="utf-8">'
+            '<meta name="viewport" content="width=device-width, initial-scale=1">'
+            f'<title>{title}</title><link rel="icon" href="icon.svg" type="image/svg+xml">'
+            '<link rel="stylesheet" href="style.css"><script type="module" src="refresh.js"></script></head><body>'
+            f'<header><div><p class="kicker">Consortium</p><h1>{title}</h1></div>'
+            f'<a href="{SWARM_PAGE_ROUTE.lstrip("/")}">First swarm</a></header>'
+            '<p id="trouble" class="notice" role="alert" hidden>The dashboard does not answer, so this page may be '
+            f'out of date.</p><div id="content">{notices}<main>{"".join(map(render_table_html, tables))}</main></div>'
+            "</body></html>\n"
+        )
+
+
+def _escape(text: str) -> str:
+    return escape(escape_to_single_line(text))
+
+
+def _overview_tables(overview: dict[str, Any]) -> Iterator[DisplayTable]:
+    studies = overview["studies"]
+    sites = [
+        [site["name"], _describe_connection(site, overview["serving"]), "yes" if site["open_port"] else "no"]
+        for site in overview["sites"]
+    ]
+    yield make_table("Sites", "", ["site", "connection", "open port"], sites)
+    inbox = [
+        [study["name"], study["proposer"], str(len(study["runs"])), study["dataset"]]
+        for study in studies
+        if study["needs_review"]
+    ]
+    hint = "Read studies/NAME/REVIEW.md, and then run `swarmp2p study approve NAME` or `swarmp2p study decline NAME`."
+    note = hint if inbox else "No proposal needs your review."
+    yield make_table("Inbox", note, ["study", "proposer", "runs", "dataset"], inbox)
+    queue = [
+        [study["name"], run["label"], run["status"]]
+        for study in studies
+        for run in study["runs"]
+        if run["status"] in ("starting", "running") or (run["status"], study["status"]) == ("queued", "active")
+    ]
+    yield make_table("Queue", "" if queue else "No run is in progress or waiting.", ["study", "run", "status"], queue)
+    rows = [[study["name"], study["proposer"], ", ".join(study["sites"]), study["summary"]] for study in studies]
+    note = "" if rows else "There are no studies yet. Create one with `swarmp2p study new NAME`."
+    yield make_table("Studies", note, ["study", "proposer", "sites", "progress"], rows)
+
+
+def _describe_connection(site: dict[str, Any], is_serving: bool) -> str:
+    if site["connected"]:
+        return "connected"
+    return "unknown" if not is_serving else f"not connected: {site['error']}" if site["error"] else "not connected"

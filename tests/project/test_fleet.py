@@ -1,0 +1,160 @@
+"""Tickets for a fleet of devices. interop/acceptance/embedding/accept_fleet.py runs whole fleets."""
+
+import shutil
+import stat
+import subprocess
+import sys
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+from safetensors.numpy import save_file
+
+from examples.node.learner import first_model
+from swarmp2p import BlockingSwarmPeer, ConfigError
+from swarmp2p.common.identity import Key
+from swarmp2p.control.terms.invitation import Invitation
+from swarmp2p.control.terms.manifest_file import load_manifest
+from swarmp2p.project.device import redeem_device_ticket
+from swarmp2p.project.fleet_tickets import FleetTickets, TicketRequest
+from swarmp2p.project.invitation_ticket import InvitationTicket, current_unix_day
+from swarmp2p.project.ticket_server import TicketStore
+from tests.cli.in_process import swarmp2p
+from tests.project.test_invitation_ticket import TICKET
+
+pytestmark = [  # py-libp2p leaves sockets and streams of an ended host to the garbage collector
+    pytest.mark.filterwarnings("ignore::ResourceWarning"),
+    pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning"),
+]
+ROOT = Path(__file__).parents[2]
+RELEASED_DEVICE = ROOT / "interop" / "released" / "device"
+
+
+@pytest.fixture
+def folder(tmp_path):
+    (tmp_path / "fleet").mkdir()
+    shutil.copy(ROOT / "examples" / "node" / "draft.toml", tmp_path / "fleet")
+    save_file(first_model(), tmp_path / "fleet" / "genesis.safetensors")
+    return tmp_path / "fleet"
+
+
+def redeem(ticket, device):
+    device.mkdir(exist_ok=True)
+    return redeem_device_ticket(ticket, device / "swarm.toml", device / "home", print)
+
+
+def test_a_ticket_admits_one_key_once_and_devices_can_be_added(folder, tmp_path, chain_url, capsys):
+    words = ["fleet", "--devices", "3", "--max-weight", "77", "--home", "home", "--listen", "127.0.0.1:0"]
+    command = [sys.executable, "-m", "swarmp2p", *words, "--rpc", chain_url]
+    with subprocess.Popen(command, cwd=folder, stdout=subprocess.PIPE, text=True) as node:
+        try:
+            assert any("Training starts when 2 of the devices" in line for line in node.stdout)
+            first, second, _ = sorted((folder / "tickets").iterdir())
+            assert [stat.S_IMODE(path.stat().st_mode) for path in (first.parent, first)] == [0o700, 0o600]
+
+            device = tmp_path / "one"
+            invitation = redeem(first, device)
+            assert Invitation.load(invitation).invite.max_weight == 77
+            assert load_manifest(device / "swarm.toml").digest == load_manifest(folder / "swarm.toml").digest
+            with pytest.raises(ConfigError, match="already been used with a different key"):
+                redeem(first, tmp_path / "two")
+            options = {"home": device / "home", "invitation": invitation, "listen": ["127.0.0.1:0"]}
+            with BlockingSwarmPeer.open(device / "swarm.toml", learner=None, **options):
+                assert any("device-1 has joined" in line for line in node.stdout)
+            assert redeem(first, device) == redeem(tmp_path / "deleted.ticket", device) == invitation
+            invitation.unlink()
+            with pytest.raises(ConfigError, match="ticket has already been used"):
+                redeem(first, device)
+
+            revoked = Path(shutil.copy(second, tmp_path))
+            assert swarmp2p(folder, "fleet", "press", "--renew", "device-2", "--home", "home") == 0
+            assert "1 of 4 devices have joined" in capsys.readouterr().out
+            assert not first.exists()
+            with pytest.raises(ConfigError, match="has been revoked"):
+                redeem(revoked, tmp_path / "two")
+            redeem(second, tmp_path / "two")
+            (folder / "tickets" / "press.ticket").chmod(0o644)
+            redeem(folder / "tickets" / "press.ticket", tmp_path / "press")
+            assert "Other users can read the ticket" in capsys.readouterr().out
+
+            (tmp_path / "foreign").write_text(str(replace(TICKET, for_device=True)))
+            with pytest.raises(ConfigError, match="The ticket is not for the swarm in"):
+                redeem(tmp_path / "foreign", tmp_path / "two")
+            for arguments, message in [
+                (["--renew", "device-1"], "that device has already joined"),
+                (["lathe", "--announce", "a.example:1"], "--announce cannot be applied"),
+                (["press", "--days", "3"], "--days applies only to new tickets"),
+                ([], "is in use by another process"),
+            ]:
+                assert swarmp2p(folder, "fleet", *arguments, "--home", "home") == 1
+                assert message in capsys.readouterr().err
+        finally:
+            node.kill()
+
+
+@pytest.mark.parametrize(
+    ("arguments", "addition", "message"),
+    [
+        ([], "", "A fleet needs 1 to 255 devices, but this one would have 0"),
+        (["a", "A"], "", "Device names must be unique"),
+        (["../a"], "", "Invalid member name"),
+        (["a", "--renew", "b"], "", "no device has that name"),
+        (["a", "b"], "[members]\ninitial = 3", "would wait for 3 devices, but the fleet has only 2"),
+        (["a"], f'[members]\nfounders = ["0x{"12" * 20}"]', "Remove `founders`"),
+        (["a"], '[program]\nfolder = "code"', "names a training script or a stake"),
+    ],
+)
+def test_the_founder_refuses_what_cannot_work(folder, capsys, arguments, addition, message):
+    with (folder / "draft.toml").open("a") as draft:
+        draft.write(addition)
+    assert swarmp2p(folder, "fleet", *arguments, "--home", "home") == 1
+    assert message in capsys.readouterr().err
+    assert not (folder / "swarm.toml").exists()
+    assert TicketStore(folder / "home").all() == {}
+
+
+def test_an_expired_ticket_is_withdrawn_until_it_is_renewed(tmp_path):
+    lines, store = [], TicketStore(tmp_path / "home")
+    tickets = FleetTickets(tmp_path, tmp_path / "home", lines.append)
+
+    def issue(request):
+        tickets.store(tickets.plan(request))
+        tickets.write_files("machines", Key.from_seed("founder"), ["/dns/founder.example/tcp/4001"])
+
+    issue(TicketRequest(["a"], max_weight=5))
+    old = store.put(replace(store.all()["a"], last_day=current_unix_day() - 1))
+    issue(TicketRequest(["a"], max_weight=5))
+    assert "The tickets of a have expired" in lines[-1]
+    assert not (tmp_path / "tickets" / "a.ticket").exists()
+    issue(TicketRequest(renew=["a"], ticket_days=400))
+    ticket = InvitationTicket.read((tmp_path / "tickets" / "a.ticket").read_text())
+    assert ticket.secret.hex() != old.secret
+    assert ticket.last_day > old.last_day + 400
+    assert store.all()["a"].max_weight == 5
+
+
+def test_a_ticket_of_the_wrong_kind_is_refused_before_it_is_used(tmp_path, capsys):
+    device_ticket = str(replace(TICKET, for_device=True))
+    (tmp_path / "partner.ticket").write_text(str(TICKET))
+    run = "run", "--home", "home", "learner:MachineState", "--ticket"
+    for arguments, code, message in [
+        ((*run, "partner.ticket"), 1, "is for a partner site"),
+        ((*run, device_ticket), 1, "--ticket takes a file and not the ticket itself"),
+        ((*run, "missing.ticket"), 1, "Cannot read the ticket file missing.ticket"),
+        ((*run, "partner.ticket", "--invitation", "a.json"), 2, "cannot be used with --invitation"),
+        (("run", "--ticket", "partner.ticket"), 2, "--ticket requires MODULE:LEARNER"),
+        (("accept", device_ticket), 1, "This ticket is for a device of a fleet"),
+    ]:
+        assert swarmp2p(tmp_path, *arguments) == code
+        error = capsys.readouterr().err
+        assert message in error
+        assert device_ticket not in error
+    assert [path.name for path in tmp_path.iterdir()] == ["partner.ticket"]
+
+
+def test_a_released_device_resumes_without_its_founder(tmp_path):
+    device = shutil.copytree(RELEASED_DEVICE, tmp_path / "device")
+    ticket = InvitationTicket.read((device / "device.ticket").read_text())
+    assert (ticket.for_device, ticket.folder) == (True, "machines")
+    assert load_manifest(device / "swarm.toml").founders == (ticket.address,)
+    assert Invitation.load(redeem(device / "device.ticket", device)).invite.max_weight == 1_000_000

@@ -1,0 +1,91 @@
+"""`swarmp2p check`: what a node has and reaches, and what mends the rest."""
+
+import socket
+from dataclasses import replace
+from pathlib import Path
+
+import numpy as np
+import pytest
+import trio
+
+from swarmp2p import BlockingSwarmPeer
+from swarmp2p.common.identity import Key
+from swarmp2p.control.terms.manifest_file import load_manifest
+from swarmp2p.ml.merge.registry import rule_from_draft
+from swarmp2p.project.health_checks import CheckResult, estimate_peak_disk_bytes, run_health_checks
+from swarmp2p.testing.local_swarm import LocalSwarm, local_swarm
+from tests.cli.in_process import swarmp2p
+
+
+def found(swarm: LocalSwarm, name: str, *relays: str) -> dict[str, CheckResult]:
+    findings: list[CheckResult] = []
+    trio.run(
+        run_health_checks, replace(load_manifest(swarm.manifest), bootstrap=relays), swarm.home(name), findings.append
+    )
+    return {each.what: each for each in findings}
+
+
+def wrong(findings: dict[str, CheckResult]) -> list[str]:
+    return [what for what, each in findings.items() if each.mends]
+
+
+def follower(swarm: LocalSwarm, name: str) -> BlockingSwarmPeer:
+    return BlockingSwarmPeer.open(swarm.manifest, learner=None, **swarm.options(name))
+
+
+def test_each_thing_is_named_with_its_mend(tmp_path: Path, chain_url: str, capsys: pytest.CaptureFixture[str]) -> None:
+    with local_swarm({"w": np.zeros(3, np.float32)}, ["alice", "bob"], folder=tmp_path, rpc=chain_url) as swarm:
+        before = found(swarm, "alice")
+        assert list(before) == ["disk", "clock", "chain", "member", "gas", "members"]
+        assert wrong(before) == ["member"]
+        assert "swarmp2p join" in before["member"].mends[0]
+        assert wrong(found(swarm, "nobody")) == ["key"]
+
+        with follower(swarm, "bob"):
+            with follower(swarm, "alice"):
+                while found(swarm, "alice")["members"].said != "the running node is connected to 1 other member(s)":
+                    pass  # it says so within seconds, once it is asked
+                assert "127.0.0.1:" in found(swarm, "alice")["port"].said
+            there = found(swarm, "alice")
+            assert wrong(there) == []
+            assert there["members"].said == "1 of 1 other members are reachable"
+            assert swarmp2p(tmp_path, "check", "--home", "alice") == 0
+
+        alone = found(swarm, "alice")["members"]
+        assert "Connection refused" in alone.said
+        assert any("in the firewall and forward the port" in mend for mend in alone.mends)
+        assert swarmp2p(tmp_path, "check", "--home", "alice") == 1
+        assert "FAIL members  0 of 1 other members are reachable" in capsys.readouterr().out
+
+        with socket.create_server(("127.0.0.1", 0)) as relay:
+            where = f"/ip4/127.0.0.1/tcp/{relay.getsockname()[1]}/p2p/{Key.generate().peer_id}"
+            passed_on = found(swarm, "alice", where)["members"]
+        assert not passed_on.mends
+        assert passed_on.said.startswith(
+            "0 of 1 other members are reachable, and a relay is reachable; could not reach 0x"
+        )
+
+
+def test_a_chain_that_does_not_answer_is_the_last_that_is_said(tmp_path: Path, chain_url: str) -> None:
+    with local_swarm({"w": np.zeros(3, np.float32)}, ["alice"], folder=tmp_path, rpc=chain_url) as swarm:
+        text = swarm.manifest.read_text()
+        assert chain_url in text
+        swarm.manifest.write_text(text.replace(chain_url, "http://127.0.0.1:9"))
+        silent = found(swarm, "alice")
+    assert list(silent) == ["disk", "chain"]
+    assert "Cannot reach any blockchain node" in silent["chain"].said
+    assert silent["chain"].mends
+
+
+def test_the_disk_estimate_covers_a_project_folder_and_grows_with_the_rule(tmp_path: Path, chain_url: str) -> None:
+    with local_swarm({"w": np.zeros(3, np.float32)}, ["alice", "bob"], folder=tmp_path, rpc=chain_url) as swarm:
+        terms = replace(load_manifest(swarm.manifest), size=10**12, initial_members=2)
+
+    def models(**changes: object) -> int:
+        return estimate_peak_disk_bytes(replace(terms, **changes)) // 10**12
+
+    assert models() == 6
+    assert models(program="a script") == 8  # `make bench-folder` measures 6, and a cluster job needs one more.
+    assert models(initial_members=5) == 9
+    assert models(rule=rule_from_draft("weighted_mean;wire=int8").id, update_size=10**12 // 4) > models()
+    assert models(rule="not_installed/1") > models()

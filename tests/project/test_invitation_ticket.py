@@ -1,0 +1,73 @@
+"""A ticket comes through a mail as it was, or is refused."""
+
+import textwrap
+
+import pytest
+
+from swarmp2p import ConfigError
+from swarmp2p.common.identity import Key
+from swarmp2p.project.invitation_ticket import (
+    InvitationTicket,
+    address_set_fingerprint,
+    slugify_swarm_name,
+    ticket_possession_hmac,
+)
+
+INVITER = Key.from_seed("inviter")
+TICKET = InvitationTicket(
+    "herz-2", bytes(range(16)), INVITER.public, 21_000, (("node.example", 443), ("2001:db8::1", 4001))
+)
+WRITTEN = (
+    "herz-2-aeaacaqdaqcqmbyibefawdanbyhqfxyhzq2g2ubtznefcue4k2wbzljzuimnc5iua3ay46ntw"
+    "i2jevgbkieay3tpmrss4zlymfwxa3dfag5qwmrqgaytuzdcha5dumipuhk67fqt"
+)
+"""As the first release with tickets has written it."""
+
+
+@pytest.mark.parametrize("text", [WRITTEN, WRITTEN.upper(), f'"{WRITTEN}".', "\r\n> ".join(textwrap.wrap(WRITTEN, 40))])
+def test_it_is_read_back(text: str) -> None:
+    assert InvitationTicket.read(text) == TICKET
+
+
+def test_it_says_who_is_where() -> None:
+    assert str(TICKET) == WRITTEN
+    assert TICKET.address == INVITER.address
+    assert TICKET.multiaddrs == [
+        f"/{place}/p2p/{INVITER.peer_id}" for place in ("dns/node.example/tcp/443", "ip6/2001:db8::1/tcp/4001")
+    ]
+
+
+def test_each_slip_is_noticed() -> None:
+    for place, letter in enumerate(WRITTEN[:-1]):  # the last letter has bits that mean nothing
+        for instead in ("", "b" if letter == "a" else "a"):
+            with pytest.raises(ConfigError, match="is incomplete, mistyped or not a ticket"):
+                InvitationTicket.read(WRITTEN[:place] + instead + WRITTEN[place + 1 :])
+
+
+@pytest.mark.parametrize("folder", ["../up", "/etc", ".hidden", ""])
+def test_its_folder_is_a_plain_name(folder: str) -> None:
+    with pytest.raises(ConfigError, match="is incomplete, mistyped or not a ticket"):
+        InvitationTicket.read(str(InvitationTicket(folder, TICKET.secret, TICKET.inviter, 1, TICKET.endpoints)))
+
+
+def test_any_name_gives_a_folder() -> None:
+    assert [*map(slugify_swarm_name, ["Herz & Gefäße", "心臓", "a" * 23 + " b"])] == ["herz-gefae", "swarm", "a" * 23]
+
+
+def test_proofs_and_digits_are_of_these_keys() -> None:
+    a, b, c = (Key.from_seed(name).address for name in "abc")
+    assert ticket_possession_hmac(TICKET.secret, a) != ticket_possession_hmac(TICKET.secret, b)
+    assert address_set_fingerprint(a, b) == address_set_fingerprint(b, a) != address_set_fingerprint(a, c)
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        *(WRITTEN[:60] + mark + WRITTEN[60:] for mark in "\u200b\xad\u2060\ufeff\u200e"),
+        *(f"{left}{WRITTEN}{right}" for left, right in ["\u202a\u202c", "‘’", "«»", "()", "[]", "**"]),
+        *(WRITTEN.replace("-", dash) for dash in "\u2010\u2011\u2013\u2212"),
+        f"swarmp2p accept {WRITTEN}",
+    ],
+)
+def test_marks_that_email_programs_add_are_ignored(text: str) -> None:
+    assert InvitationTicket.read(text) == TICKET

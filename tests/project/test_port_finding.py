@@ -1,0 +1,19 @@
+"""What `swarmp2p check` says of the port of a peer that runs."""
+
+import pytest
+
+from swarmp2p.project.health_checks import CheckResult, _check_own_port_reachable
+
+
+@pytest.mark.parametrize(
+    ("callers", "connected", "said"),
+    [
+        (2, 2, "2 members have connected to this port"),
+        (1, 2, "1 member has connected to this port"),
+        (0, 2, "no member has connected to this port, which is fine because outgoing connections work"),
+        (0, 0, "no member has connected to this port"),
+    ],
+)
+def test_those_who_have_dialled_it_are_counted(callers: int, connected: int, said: str) -> None:
+    here = {"listens": [], "dialled_by": ["0x01"] * callers, "connected": ["0x01"] * connected}
+    assert _check_own_port_reachable(here) == CheckResult("port", f": {said}")

@@ -1,0 +1,157 @@
+"""Which program is in force, by who has signed; and the folder follows without losing anything."""
+
+import json
+from dataclasses import replace
+from pathlib import Path
+from unittest.mock import AsyncMock, Mock
+
+import pytest
+
+from swarmp2p import ConfigError
+from swarmp2p.common.identity import Key
+from swarmp2p.common.project_dir import ProjectDir
+from swarmp2p.control.terms.document_store import ballot_or_invitation_id
+from swarmp2p.control.terms.manifest import SECONDS_PER_DAY
+from swarmp2p.control.terms.program_bundle import TrainingScriptBundle, TrainingScriptChangeProposal
+from swarmp2p.core.messages import ProgramChange
+from swarmp2p.project.member_background_tasks import MemberNodeServices, round_to_two_significant_digits
+from swarmp2p.project.program_versions import (
+    ScriptChangeSignatureTally,
+    ScriptChangeSyncService,
+    TrainingScriptStore,
+)
+from swarmp2p.sandbox.dry_run import TrainingScriptRunner
+from swarmp2p.testing.local_swarm import local_draft
+from tests.core.builders import CONFIG, T0, collecting, member
+
+A, B, C, D, STRANGER = (Key.from_seed(name) for name in "abcds")
+DOMAIN, CONTRACT = b"d" * 32, b"c" * 20
+FIRST, SECOND, THIRD = (TrainingScriptBundle({"train.py": text}) for text in (b"first", b"second", b"third"))
+MANIFEST = replace(local_draft((A.address,), 4, 1, (), program=FIRST.cid), chain_id=1, contract=CONTRACT)
+MEMBERS = tuple(member(index, address=key.address, owner=key.address) for index, key in enumerate((A, B, C, D)))
+TALLY = ScriptChangeSignatureTally(MANIFEST, CONFIG, DOMAIN, replace(collecting(), members=MEMBERS), T0)
+
+
+def change(program: TrainingScriptBundle, number: int, *signers: Key, days: int = 7) -> TrainingScriptChangeProposal:
+    paper = TrainingScriptChangeProposal(
+        1, CONTRACT, ProgramChange(program.digest, number, int(T0) + days * SECONDS_PER_DAY)
+    )
+    for key in signers:
+        paper = paper.signed(key, DOMAIN)
+    return paper
+
+
+@pytest.fixture
+def folder(tmp_path: Path) -> ProjectDir:
+    FIRST.write(tmp_path / "program")
+    return ProjectDir(tmp_path)
+
+
+@pytest.fixture
+def programs(folder: ProjectDir) -> TrainingScriptStore:
+    found = TrainingScriptStore(folder / "me")
+    assert found.load_active(folder, MANIFEST) == FIRST
+    for each in (SECOND, THIRD):
+        found.keep(each)
+    return found
+
+
+def test_it_takes_as_many_members_as_a_vote(programs: TrainingScriptStore) -> None:
+    as_a_wallet = change(SECOND, 1).with_signatures([C.address + bytes(65)])
+    (heard,) = programs.merge_changes(TALLY, [change(SECOND, 1, A, STRANGER), change(SECOND, 1, A, B), as_a_wallet])
+    assert (len(heard.signatures), TALLY.is_agreed(heard)) == (2, False)
+    (heard,) = programs.merge_changes(TALLY, [change(SECOND, 1, D)])
+    assert TALLY.is_agreed(heard)
+
+
+@pytest.mark.parametrize(
+    "heard",
+    [
+        change(SECOND, 1, STRANGER),
+        change(SECOND, 1, A, days=-1),
+        change(SECOND, 1, A, days=61),
+        change(SECOND, 2**32 - 1, A),
+        replace(change(SECOND, 1, A), chain_id=2),
+    ],
+)
+def test_what_counts_for_nothing_is_not_kept(
+    programs: TrainingScriptStore, heard: TrainingScriptChangeProposal
+) -> None:
+    assert programs.merge_changes(TALLY, [heard]) == []
+    assert programs.read_state().changes == {}
+
+
+def test_who_was_away_learns_of_what_was_agreed_long_ago(programs: TrainingScriptStore) -> None:
+    old, newer = change(SECOND, 1, A, B, C, days=-100), change(THIRD, 2, A, B, C, days=-50)
+    assert [each.body for each in programs.merge_changes(TALLY, [newer, old])] == [newer.body]
+
+
+def test_one_member_neither_fills_the_disk_nor_pushes_others_aside(programs: TrainingScriptStore) -> None:
+    honest = change(SECOND, 1, A, B)
+    programs.merge_changes(TALLY, [honest, change(THIRD, 5, D)])
+    open_ = programs.merge_changes(
+        TALLY, [change(TrainingScriptBundle({"train.py": bytes([at])}), 10 + at, D) for at in range(20)]
+    )
+    assert [each.body.number for each in open_] == [1, 29]
+    assert (programs.get(SECOND.digest), programs.get(THIRD.digest)) == (SECOND, None)
+
+
+def test_the_folder_has_the_program_in_force_or_a_proposed_one(
+    programs: TrainingScriptStore, folder: ProjectDir
+) -> None:
+    (folder / "program/train.py").write_bytes(b"second")
+    with pytest.raises(ConfigError, match=r"train\.py is changed.*vote program"):
+        programs.load_active(folder, MANIFEST)
+    programs.merge_changes(TALLY, [change(SECOND, 1, A)])
+    assert programs.load_active(folder, MANIFEST) == FIRST
+
+
+def test_edits_are_kept_when_the_program_changes(programs: TrainingScriptStore, folder: ProjectDir) -> None:
+    (folder / "program/notes.txt").write_text("mine")
+    programs.switch_to(folder, MANIFEST, change(SECOND, 1, A, B, C))
+    assert TrainingScriptBundle.read(folder / "program") == programs.load_active(folder, MANIFEST) == SECOND
+    assert (folder / "program-edited-1/notes.txt").read_text() == "mine"
+    programs.switch_to(folder, MANIFEST, change(THIRD, 2, A, B, C))
+    assert not (folder / "program-edited-2").exists()
+    assert programs.merge_changes(TALLY, [change(SECOND, 1, A, B, C, D)]) == [], "nobody is led back"
+
+
+def test_a_change_that_was_cut_short_is_finished(
+    programs: TrainingScriptStore, folder: ProjectDir, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with monkeypatch.context() as patch:
+        patch.setattr(TrainingScriptBundle, "write", lambda *_: 1 / 0)
+        with pytest.raises(ZeroDivisionError):
+            programs.switch_to(folder, MANIFEST, change(SECOND, 1, A, B, C))
+    assert programs.load_active(folder, MANIFEST) == TrainingScriptBundle.read(folder / "program") == SECOND
+
+
+def test_the_chain_learns_of_no_single_case() -> None:
+    assert [*map(round_to_two_significant_digits, (1, 99, 314, 996, 123_456))] == [1, 99, 310, 1000, 120_000]
+
+
+@pytest.mark.parametrize("said", [b"", b"[1]", b"{}", b'[["x"]]', pytest.param(b"[" * 1_000_000, id="deep"), b"\xff"])
+async def test_nonsense_of_a_member_ends_no_node(
+    programs: TrainingScriptStore, said: bytes, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    passing = ScriptChangeSyncService(Mock(), programs)
+    monkeypatch.setattr(
+        "swarmp2p.project.program_versions.send_request_and_read_response", ask := AsyncMock(return_value=said)
+    )
+    await passing.sync_from(A.address, TALLY)
+    ask.return_value = json.dumps([change(SECOND, 1, A).to_json()]).encode()
+    await passing.sync_from(A.address, TALLY)
+    assert len(programs.read_state().changes) == 1
+
+
+@pytest.mark.enforces("Only an approved training script")
+def test_a_majority_cannot_switch_the_script_without_this_sites_approval(
+    programs: TrainingScriptStore, folder: ProjectDir
+) -> None:
+    node = MemberNodeServices(TrainingScriptRunner(folder, folder / "me"), MANIFEST, print, None)
+    (agreed,) = programs.merge_changes(TALLY, [change(SECOND, 1, A, C, D)])
+    for approved, expected in ((change(THIRD, 1), FIRST), (agreed, SECOND)):
+        with programs.edit_state() as state:
+            state.accepted.add(ballot_or_invitation_id(approved))
+        node._process_changes(TALLY, Mock(view=TALLY.view), Mock())
+        assert programs.load_active(folder, MANIFEST) == expected

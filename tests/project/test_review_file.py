@@ -1,0 +1,275 @@
+"""What a review states, and what a partner refuses to take from a ticket's sender."""
+
+import logging
+import subprocess
+import sys
+from dataclasses import replace
+
+import click
+import pytest
+
+from swarmp2p import ConfigError
+from swarmp2p.cli.consortium import _split_ticket_and_approval_code
+from swarmp2p.common.home import Home, key_of
+from swarmp2p.common.project_dir import ProjectDir
+from swarmp2p.control.terms.program_bundle import MAX_SERIALIZED_BUNDLE_BYTES, TrainingScriptBundle
+from swarmp2p.control.terms.summary import describe_privacy_budget
+from swarmp2p.project import accept
+from swarmp2p.project.invitation_ticket import current_unix_day
+from swarmp2p.project.node_settings import NodeSettings, load_peer_network_options
+from swarmp2p.project.open import _issue_invitation_tickets
+from swarmp2p.project.party_contacts import MAX_MEMBER_CONTACTS_FILE_BYTES, read_member_contacts
+from swarmp2p.project.review_approval import ReviewDocumentChangedError
+from swarmp2p.project.review_file import warn_of_unapproved_ports_and_paths
+from swarmp2p.project.security_review_network import NetworkSettings
+from swarmp2p.project.security_review_privacy import privacy_guarantees_section
+from swarmp2p.project.ticket_server import MAX_SWARM_PURPOSE_FILE_BYTES, IssuedInvitationTicket, TicketStore
+from swarmp2p.sandbox.dry_run import TrainingScriptRunner
+from swarmp2p.testing.local_swarm import local_draft
+from tests.control.terms.test_summary import DRAFT
+from tests.project.inviter import Declined, declining
+
+CODE = "24a3d-f9039-73efd-970cc-6d21d"
+DIGEST = "0" * 64
+
+
+@pytest.fixture
+def review(inviter, tmp_path):
+    """A function that returns the review of what the inviter offers."""
+
+    def write(**options):
+        inviter.reopen()
+        with pytest.raises(Declined):
+            inviter.accept(tmp_path / "sued", declining(), **options)
+        return (tmp_path / "sued/REVIEW.md").read_text()
+
+    return write
+
+
+def offer_nodes(inviter, key, address):
+    def alter(offer):
+        assert f"{key} = []" in offer["terms"]
+        offer["terms"] = offer["terms"].replace(f"{key} = []", f"{key} = ['{address}']")
+
+    inviter.alter = alter
+
+
+def test_the_parties_are_named_and_their_words_stay_text(inviter, review):
+    parties = 'sued = { institution = "South | <b>Hospital</b>", contact = "[dpo](https://elsewhere.example)" }'
+    (inviter.folder / "parties.toml").write_text(parties)
+    assert (
+        r"| sued | founder, **this site** | South \| \<b\>Hospital\</b\> | \[dpo\](https://elsewhere.example) |"
+        in review()
+    )
+
+
+@pytest.mark.parametrize("text", ['sued = "South"', "sued = { phone = '1' }", "sued = { contact = 1 }", "#" * 70_000])
+def test_an_invalid_list_of_parties_is_refused_with_an_example(tmp_path, text):
+    (tmp_path / "parties.toml").write_text(text)
+    with pytest.raises(ConfigError, match="institution = "):
+        read_member_contacts(tmp_path / "parties.toml")
+
+
+def test_a_privacy_budget_is_stated_as_agreed_and_not_enforced(inviter, review):
+    with (inviter.folder / "draft.toml").open("a") as draft:
+        draft.write("privacy.epsilon = 1\n")
+    statements = [line for line in review().splitlines() if "at most epsilon = 1" in line]
+    assert len(statements) == 1
+    assert "Agreed, not enforced" in statements[0]
+    described = describe_privacy_budget(replace(DRAFT, epsilon=1.0))  # As the report and `terms` print it.
+    assert described.startswith("Members agreed on a differential privacy budget")
+    assert "The budget is not enforced" in described
+
+
+def test_ports_encryption_and_the_ledger_follow_the_settings(review, chain_url, tmp_path):
+    text = review(listen=("127.0.0.1:4005",), sandboxed=False)
+    assert "| `127.0.0.1:4005` | This machine only |" in text
+    assert f"| `{chain_url.removeprefix('http://').rstrip('/')}` | A blockchain node | **None** (HTTP) |" in text
+    assert "The sandbox is turned off at this site." in text
+    assert "Ethereum-compatible blockchain" in text
+    assert load_peer_network_options(tmp_path / "sued/me")["listen"] == ["127.0.0.1:4005"]
+
+
+def test_the_node_listens_on_the_port_that_the_review_states(review, tmp_path):
+    text, home = review(), tmp_path / "sued/me"
+    (address,) = load_peer_network_options(home)["listen"]
+    assert f"| `{address}` | All network interfaces |" in text
+    assert load_peer_network_options(home, announce=["node.example:443"]) == {"announce": ["node.example:443"]}
+
+
+def test_settings_that_change_after_the_approval_are_pointed_out(inviter, tmp_path, caplog):
+    site = ProjectDir(tmp_path / "sued")
+    inviter.accept(site.path)
+    running, program, own = (
+        TrainingScriptRunner(site, site / "me"),
+        TrainingScriptBundle.read(site / "program"),
+        NodeSettings.load(site / "me"),
+    )
+    warn_of_unapproved_ports_and_paths(running, program, NetworkSettings(own, ""))
+    warn_of_unapproved_ports_and_paths(
+        running, program, NetworkSettings(own.with_addresses(["127.0.0.1:4002"], []), "")
+    )
+    assert "does not list" not in caplog.text
+    (site / "data/more").symlink_to(inviter.folder / "program")
+    warn_of_unapproved_ports_and_paths(running, program, NetworkSettings(own.with_addresses(["0.0.0.0:4002"], []), ""))
+    assert (
+        f"does not list: {inviter.folder / 'program'} (read-only), 0.0.0.0:4002 (all network interfaces)" in caplog.text
+    )
+
+
+def test_the_key_is_encrypted_if_there_is_a_password(review, tmp_path, monkeypatch):
+    # The cost of the real key derivation would be paid for each request of this test.
+    from eth_account import Account
+
+    encrypt = Account.encrypt
+    monkeypatch.setattr(Account, "encrypt", lambda secret, password: encrypt(secret, password, iterations=2))
+    monkeypatch.setenv("SWARMP2P_PASSWORD", "a password")
+    assert "is encrypted with the password" in review()
+    Home.open(tmp_path / "founder").close()
+    monkeypatch.delenv("SWARMP2P_PASSWORD")
+    for home in (tmp_path / "sued/me", tmp_path / "founder"):
+        with pytest.raises(ConfigError, match="is password-protected"):
+            key_of(home)
+
+
+@pytest.mark.parametrize(
+    "url",
+    [
+        "http://127.0.0.1:9/marker/@", "http://localhost.:9", "http://2130706433:9", "http://0x7f.1:9", "http://[::1]:9",
+        "http://[::ffff:127.0.0.1]:9", "http://0:9", "http://node.example:9/a/@", "http://node.example\\@127.0.0.1:9",
+        "http://169.254.1.1:9", "http://①②⑦.0.0.1:9",
+    ],
+)  # fmt: skip
+def test_the_sender_cannot_name_a_local_or_hidden_host(inviter, review, tmp_path, url, caplog):
+    offer_nodes(inviter, "rpc", url)
+    with caplog.at_level(logging.WARNING):
+        review()
+    assert url.replace("\\", "\\\\") not in (tmp_path / "sued/draft.toml").read_text()
+    assert "Ignoring the address " in caplog.text
+    assert (
+        "because the address points to this machine or may contain credentials or misleading characters" in caplog.text
+    )
+
+
+def test_other_hosts_that_the_sender_names_are_listed(inviter, review):
+    offer_nodes(inviter, "rpc", "https://node.example/rpc")
+    text = review()
+    assert "| `node.example:443` | A blockchain node | TLS |" in text
+    assert "The inviter chose `https://node.example`" in text
+
+
+@pytest.mark.parametrize(
+    ("field", "value", "refusal"),
+    [
+        ("files", {"purpose.pdf": [MAX_SWARM_PURPOSE_FILE_BYTES + 1, DIGEST]}, r"\(limit: 33,554,432 bytes\)"),
+        ("files", {"purpose.pdf": [1, DIGEST], "purpose.txt": [1, DIGEST]}, "but only one is allowed"),
+        ("files", {"parties.toml": [MAX_MEMBER_CONTACTS_FILE_BYTES + 1, DIGEST]}, r"\(limit: 65,536 bytes\)"),
+        ("files", {"model": [2**60, DIGEST]}, "which is half of the free space"),
+        ("files", {"program": [MAX_SERIALIZED_BUNDLE_BYTES + 1, DIGEST]}, r"\(limit: 68,157,440 bytes\)"),
+        ("files", {"model": [-1, DIGEST]}, "invalid size or hash"),
+        ("names", {f"0x{number:040x}": "a" for number in range(1025)}, "more than 1024 names"),
+        ("days", float("nan"), "invalid membership duration"),
+    ],
+    ids=lambda value: value if isinstance(value, str) else "",
+)
+@pytest.mark.usefixtures("capped")
+def test_an_offer_beyond_a_limit_is_refused_before_any_download(inviter, tmp_path, field, value, refusal):
+    inviter.alter = lambda offer: offer.update({field: offer[field] | value if isinstance(value, dict) else value})
+    with pytest.raises(ConfigError, match=refusal):
+        inviter.accept(tmp_path / "sued")
+    assert sorted(path.name for path in (tmp_path / "sued").iterdir()) == ["data", "me"]
+
+
+def test_a_script_that_cannot_be_reviewed_is_refused(inviter, tmp_path):
+    (inviter.folder / "program/train.py").write_bytes(b"x = 1  # a comment\rsend()\n")
+    inviter.reopen()
+    with pytest.raises(ConfigError, match=r"invisible character \(U\+000D\) in line 1"):
+        inviter.accept(tmp_path / "sued")
+    assert not (tmp_path / "sued/program").exists()
+
+
+def test_the_sender_cannot_choose_an_existing_folder(inviter, tmp_path, monkeypatch):
+    (tmp_path / "site/heart/data").mkdir(parents=True)
+    (tmp_path / "site/heart/data/another_study.csv").write_text("patients")
+    monkeypatch.chdir(tmp_path / "site")
+    with pytest.raises(ConfigError, match="already exists and is not empty"):
+        accept.prepare_project_dir(inviter.ticket, None)
+    assert not (tmp_path / "site/heart/me").exists()
+    assert accept.prepare_project_dir(inviter.ticket, tmp_path / "site/heart").own_data
+
+
+def test_an_expired_ticket_gets_a_new_secret_unless_it_has_a_holder(tmp_path):
+    tickets = TicketStore(tmp_path)
+    holders = {"lost": "", "held": "11" * 20}
+    old = {
+        name: tickets.put(IssuedInvitationTicket(name, 1.0, 1, last_day=current_unix_day() - 1, holder=holders[name]))
+        for name in holders
+    }
+    old["valid"] = tickets.put(IssuedInvitationTicket("valid", 1.0, 1, last_day=current_unix_day() + 1))
+    _issue_invitation_tickets(tickets, NodeSettings(partners=[*old]), ())
+    new = tickets.all()
+    assert {name: new[name].secret == old[name].secret for name in old} == {"lost": False, "held": True, "valid": True}
+    assert new["valid"].last_day == old["valid"].last_day
+    assert new["held"].last_day > current_unix_day()
+
+
+@pytest.mark.parametrize(
+    ("words", "expected"),
+    [
+        ((CODE,), ("", CODE)),
+        (CODE.upper().split("-"), ("", CODE)),
+        (("t" * 90, f"`{CODE}`"), ("t" * 90, CODE)),
+        ((), ("", None)),
+    ],
+)
+def test_a_code_is_told_from_a_ticket(words, expected):
+    assert _split_ticket_and_approval_code(tuple(words), True) == expected
+
+
+@pytest.mark.parametrize(("word", "yes"), [(CODE[:-1], True), (CODE, False)])
+def test_an_incomplete_approval_is_a_usage_error(word, yes):
+    with pytest.raises(click.UsageError, match="code"):
+        _split_ticket_and_approval_code((word,), yes)
+
+
+def test_a_usage_error_of_accept_has_no_traceback(inviter, tmp_path):
+    command = [sys.executable, "-m", "swarmp2p", "accept", str(inviter.ticket), "--home", "other"]
+    done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
+    assert (done.returncode, done.stderr.count("\n")) == (2, 1)
+
+
+def test_disclosure_choices_are_reviewed_and_remembered(inviter, review, tmp_path):
+    site = tmp_path / "sued"
+    assert "by class (also by predicted risk and subgroup, if the script asks for that), and its package" in review()
+    assert "and its package versions | When training ends." in review()
+    for choice, stored in [
+        ({"lend": True}, ("table", True)),
+        ({}, ("table", True)),
+        ({"tell": "nothing"}, (None, False)),
+    ]:
+        with pytest.raises((ReviewDocumentChangedError, Declined)):
+            inviter.accept(site, declining(), **choice)
+        assert (NodeSettings.load(site / "me").tell, NodeSettings.load(site / "me").lend) == stored
+    with pytest.raises(
+        ConfigError,
+        match=r"`lend`, which shares this member's local model for evaluation\. "
+        r"`lend` must be True or False\. Only a member that trains and shares its test results",
+    ):
+        inviter.accept(site, lend=True)
+    inviter.accept(site)
+    assert (NodeSettings.load(site / "me").tell, NodeSettings.load(site / "me").lend) == (None, False)
+    assert "Only if this site passes `--tell`" in (site / "REVIEW.md").read_text()
+
+
+def test_the_folder_of_an_interrupted_accept_is_used_again(inviter, tmp_path, monkeypatch):
+    (tmp_path / "site/heart/me").mkdir(parents=True)
+    (tmp_path / "site/heart/me/accepted.json.tmp").write_text("{")
+    monkeypatch.chdir(tmp_path / "site")
+    assert accept.prepare_project_dir(inviter.ticket, None).path == tmp_path / "site/heart"
+
+
+@pytest.mark.parametrize(("group", "smallest"), [("", 4), (";group=3", 3), (";group=8", 4)])
+def test_secure_aggregation_is_described_by_its_smallest_possible_sum(group, smallest):
+    terms = replace(local_draft((bytes(20),), 16, 1, ()), f=1, min_updates=4, rule=f"weighted_mean{group};wire=masked")
+    table = "\n".join(privacy_guarantees_section(terms, sandboxed=True, max_weight=1))
+    assert f"sums of at least {smallest} updates" in table

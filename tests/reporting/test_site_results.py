@@ -1,0 +1,162 @@
+"""The table by site, of statements and the chain; and what the public gets of it."""
+
+import json
+from dataclasses import replace
+from itertools import product
+from typing import Any
+
+import pytest
+
+from swarmp2p import Cases
+from swarmp2p.control.audit.report import AuditDiscrepancy, AuditReport
+from swarmp2p.dataplane.content.unixfs import cid_text
+from swarmp2p.peer.evaluation.signed_results import EvaluationResult, ResultsTable, Statement, format_address_as_hex
+from swarmp2p.reporting.site_results import results_by_site
+from swarmp2p.reporting.site_tables import build_site_tables
+from swarmp2p.reporting.state import DashboardState
+from swarmp2p.reporting.view_model import best_round
+from tests.peer.evaluation.made_up import CID, cases
+from tests.reporting.told_swarm import ToldSwarm
+
+SWARM = ToldSwarm(4, 5, stops=True)
+
+
+def board_with(*sites: Cases, swarm: ToldSwarm = SWARM, **changed: Any) -> DashboardState:
+    """Each has tested the best model, unless it says otherwise."""
+    board = swarm.board()
+    best = best_round(board, board.view)
+    about = {"model": cid_text(swarm.model(best), swarm.manifest.size), "round": best} | changed
+    results = [
+        EvaluationResult(**about, numbers={"ill": each.scores.cases[1], "loss": 0.3}, scores=each.scores)
+        for each in sites
+    ]
+    board.names = {swarm.address(place): f"site {place}" for place in range(swarm.members)}
+    board.statements = [
+        Statement(CID, b"", swarm.address(place), 1, ResultsTable(tells="table", results=(each,)))
+        for place, each in enumerate(results)
+    ]
+    return board
+
+
+def public_rows(board: DashboardState) -> list[dict[str, Any]]:
+    (model,) = results_by_site(board, public=True)["models"]
+    return [*model["sites"], *model["together"]]
+
+
+def test_members_see_all_that_was_told() -> None:
+    sites = cases(3, 38), cases(50, 60)
+    (model,) = results_by_site(board_with(*sites))["models"]
+    assert [row["classes"] for row in (*model["sites"], *model["together"])] == [
+        {"0": 3, "1": 38}, {"0": 50, "1": 60}, {"0": 53, "1": 98},
+    ]  # fmt: skip
+    assert model["sites"][0]["metrics"]["AUC"] == sites[0].scores.estimates()["AUC"]._asdict()
+    assert model["sites"][0]["metrics"]["loss"] == {"value": 0.3, "low": None, "high": None}
+    (grid,) = build_site_tables(results_by_site(board_with(*sites)), "accuracy")
+    assert "41 (0: 3, 1: 38)" in [*grid.lines()][2]
+
+
+def test_what_the_chain_does_not_have_is_not_shown() -> None:
+    assert [each["sites"] for each in results_by_site(board_with(cases(20, 20), model=CID))["models"]] == [[]]
+    assert results_by_site(board_with(cases(20, 20), round=77))["models"] == []
+    assert (
+        results_by_site(board_with(cases(20, 20), trained_by=format_address_as_hex(SWARM.address(1))))["models"] == []
+    )
+    board = board_with(*[cases(20, 20)] * 4, swarm=ToldSwarm(4, 5, stops=True, expels=3))
+    board.statements.append(replace(board.statements[0], member=bytes(20)))
+    assert [each["name"] for each in results_by_site(board)["statements"]] == ["site 0", "site 1", "site 2"]
+
+
+def as_good(small: int, total: int) -> Cases:
+    """Two cases are wrong, whichever class the others have."""
+    truth = [0] * small + [1] * (total - small)
+    return Cases(truth, [*truth[:-2], 0, 0])
+
+
+def test_a_small_class_could_have_any_count_by_what_the_public_sees() -> None:
+    seen = {
+        json.dumps(public_rows(board_with(as_good(small, 41), cases(50, 60), cases(12, 70)))) for small in range(1, 10)
+    }
+    assert len(seen) == 1
+    site, _, _, everybody, others = json.loads(seen.pop())
+    assert (site["cases"], site["classes"], [*site["metrics"]]) == (41, {"0": "<10", "1": "≥10"}, ["accuracy", "Brier"])
+    assert (everybody["cases"], everybody["classes"], [*everybody["metrics"]]) == (233, {}, ["accuracy", "Brier"])
+    assert (others["name"], others["classes"]) == ("together, without site 0", {"0": 62, "1": 130})
+
+
+def test_no_total_narrows_a_small_count_down() -> None:
+    counts_by_total: dict[int, set[int]] = {}
+    for small, other in product(range(10), range(1, 31)):
+        row, _ = public_rows(board_with(cases(small, other), cases(50, 60)))[:2]
+        assert row["classes"] == {"0": "<10", "1": "<10" if other < 10 else "≥10"}
+        if isinstance(row["cases"], int):
+            counts_by_total.setdefault(row["cases"], set()).add(small)
+        else:
+            assert (row["cases"], row["metrics"]) == ("<10" if small + other < 10 else "withheld", {})
+    assert min(counts_by_total) == 19
+    assert all(counts_by_total[total] == {*range(10)} for total in range(19, 31))
+
+
+def test_the_accuracy_of_a_model_that_names_one_class_is_not_public() -> None:
+    always = Cases([0] * 3 + [1] * 38, [0.9] * 41)
+    assert [row["metrics"] for row in public_rows(board_with(always))] == [{}]
+    own = board_with(as_good(3, 41), trained_by=format_address_as_hex(SWARM.address(0)))
+    assert [(row["metrics"], row["gain"]) for row in public_rows(own)] == [({}, {})]
+
+
+def test_numbers_without_counts_are_not_public_beside_a_small_class() -> None:
+    board = board_with(cases(3, 38))
+    (table,) = board.statements
+    earlier = EvaluationResult(
+        model=cid_text(SWARM.model(3), SWARM.manifest.size), round=3, numbers={"accuracy": 38 / 41}
+    )
+    board.statements = [replace(table, says=ResultsTable(tells="table", results=(*table.says.results, earlier)))]
+    assert [
+        each["sites"][0]["metrics"] for each in results_by_site(board, public=True)["models"] if each["round"] == 3
+    ] == [{}]
+
+
+def test_many_classes_have_a_grid_of_their_own() -> None:
+    found = build_site_tables(results_by_site(board_with(cases(20, 2, 0, 30), cases(5, 5, 5, 5))), "accuracy")
+    assert [row[1][0] for row in found[1].rows] == ["20", "2", "0", "30"]
+
+
+def report_of(board: DashboardState, finding: AuditDiscrepancy | None = None) -> dict[str, str]:
+    from swarmp2p.reporting.html_report import render_report  # matplotlib takes a second
+
+    manifest = board.manifest
+    audit = AuditReport(
+        1, manifest.contract, manifest.digest, manifest.genesis, board.view.head, manifest.size, manifest.size
+    )
+    audit.finding = finding
+    return render_report(board, audit)
+
+
+def test_a_site_with_a_small_class_has_no_curve() -> None:
+    board = board_with(cases(3, 38), cases(50, 60))
+    before = report_of(board)
+    assert "No learning curve is shown for site 0, which is also excluded from the mean." in before["report.html"]
+    for reports in board.past.reports.values():
+        reports[SWARM.address(0)].metric = 0.0
+    assert report_of(board) == before
+
+
+def test_a_small_weight_is_in_no_file() -> None:
+    board = board_with()
+    for each in board.past.rounds.values():
+        each.weights[SWARM.address(2)] = 7
+    assert f"{format_address_as_hex(SWARM.address(2))},site,<10," in report_of(board)["members.csv"]
+
+
+@pytest.mark.parametrize(
+    ("swarm", "said"),
+    [
+        (ToldSwarm(3, 0), "The swarm is still running"),
+        (ToldSwarm(3, 4, stops=True, only_votes=True), "members only voted"),
+        (ToldSwarm(20, 40, goes_back=20, expels=10, stops=True), "site, expelled"),
+    ],
+)
+def test_a_report_of_any_swarm(swarm: ToldSwarm, said: str) -> None:
+    page = report_of(swarm.board(), AuditDiscrepancy(2, "signers", "2", "1"))["report.html"]
+    assert said in page
+    assert "found a discrepancy in round 2: signers" in page
+    assert "No site has shared its test results" in page

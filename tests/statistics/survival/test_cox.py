@@ -1,0 +1,223 @@
+"""Cox models across sites are those that statsmodels finds of all data in one place; or it is said why there is none."""
+
+from typing import Any
+
+import numpy as np
+import pandas as pd
+import pytest
+from statsmodels.duration.hazard_regression import PHReg
+
+from examples.survival.__main__ import COLUMNS, MONTHS, make_cox_learner, make_stratified_learner
+from swarmp2p import ConfigError, SwarmError
+from swarmp2p.statistics.survival import CoxLearner, StratifiedCoxLearner, newton, read_cox
+from tests.statistics.survival.survival_sites import PATIENTS, SITES, begun, require_central, to_the_end, together
+
+KINDS = pytest.mark.parametrize("kind", [CoxLearner, StratifiedCoxLearner])
+
+
+def learner_of(own: Any, kind: Any = CoxLearner, columns: Any = COLUMNS, **more: Any) -> Any:
+    return kind(own[columns], own.months, own.died, sites=3, **({"times": MONTHS} if kind is CoxLearner else {}) | more)
+
+
+def fitted(patients: Any, kind: Any = CoxLearner, columns: Any = COLUMNS, **more: Any) -> Any:
+    learners = begun([learner_of(own, kind, columns, **more) for _, own in patients.groupby("hospital")])
+    to_the_end(learners)
+    return learners[0].result()
+
+
+@KINDS
+@pytest.mark.parametrize("ties", ["efron", "breslow"])
+def test_three_sites_equal_one_place(kind: Any, ties: str) -> None:
+    model = read_cox(together(lambda own: learner_of(own, kind, ties=ties), rounds=7))
+    assert (model.sites, model.ties, model.stratified) == (3, ties, kind is StratifiedCoxLearner)
+    require_central(model)
+
+
+def require_baseline(model: Any, fit: Any, stratum: int) -> None:
+    times, hazard, _ = fit.baseline_cumulative_hazard[stratum]  # of a case with zeros, before each time
+    at = np.searchsorted(model.times, times[:-1])
+    np.testing.assert_allclose(-np.log(model.survival(np.zeros((1, 3)))[0, at]), hazard[1:], rtol=1e-5)
+    risk = np.exp(PATIENTS[COLUMNS].mean().to_numpy() @ fit.params)
+    np.testing.assert_allclose(model.baseline_survival[at], np.exp(-risk * hazard[1:]), rtol=1e-5)
+
+
+def test_the_baseline() -> None:
+    model = fitted(PATIENTS)
+    require_baseline(model, require_central(model), 0)
+    with pytest.raises(ConfigError, match="Pass these columns, in this order: treated, age, stage"):
+        model.survival(PATIENTS[COLUMNS[::-1]])
+
+
+def test_a_stratified_models_baselines_stay_at_their_sites() -> None:
+    last = together(make_stratified_learner)
+    with pytest.raises(ConfigError, match="each site keeps its baseline hazard locally"):
+        read_cox(last).survival(PATIENTS[COLUMNS])
+    fit = require_central(read_cox(last))
+    for stratum, name in enumerate(sorted(SITES)):
+        learner = make_stratified_learner(SITES[name])
+        learner.set_weights(last)
+        require_baseline(learner.result(), fit, stratum)
+
+
+def test_a_stratified_model_takes_times_as_they_are() -> None:
+    patients = PATIENTS.assign(months=PATIENTS.months * 30.4 - np.random.default_rng(1).uniform(0, 30, 300))
+    require_central(fitted(patients, StratifiedCoxLearner), patients)
+
+
+def test_a_coarse_grid_is_the_model_of_rounded_times() -> None:
+    model = fitted(PATIENTS, times=[12, 24, 36])
+    months = np.minimum(np.ceil(PATIENTS.months / 12) * 12, 36)
+    require_central(model, PATIENTS.assign(months=months, died=PATIENTS.died & (PATIENTS.months <= 36)))
+    assert model.beyond == (PATIENTS.months > 36).sum() > 0
+
+
+@KINDS
+def test_a_site_without_events_and_one_with_one_case(kind: Any) -> None:
+    patients = pd.concat([SITES["north"], SITES["south"].assign(died=False), SITES["east"].head(1)])
+    require_central(fitted(patients, kind), patients)
+
+
+@KINDS
+def test_units_offsets_and_float32_change_nothing(kind: Any) -> None:
+    odd = {"treated": PATIENTS.treated.astype(np.float32), "age": PATIENTS.age + 1e9, "stage": PATIENTS.stage * 1e-9}
+    model, plain = fitted(PATIENTS.assign(**odd), kind), fitted(PATIENTS, kind)
+    np.testing.assert_allclose(model.coefficients * [1, 1, 1e-9], plain.coefficients, rtol=1e-6)
+    np.testing.assert_allclose(model.p_values, plain.p_values, rtol=1e-4)
+
+
+@KINDS
+@pytest.mark.parametrize("count", [120, 3000])
+def test_a_step_that_goes_too_far_is_taken_back(kind: Any, count: int) -> None:
+    """Two cases have a mark, and die early: Newton's first step is far too long, among many so that risks overflow."""
+    chance = np.random.default_rng(0)
+    months = np.r_[1, 2, 1, 1, 2, chance.integers(3, 61, count - 5)]
+    patients = pd.DataFrame({"hospital": np.arange(count) % 3, "months": months, "died": True, "mark": 0.0})
+    patients.loc[:1, "mark"] = 1.0
+    model = fitted(patients, kind, ["mark"], ties="breslow")
+    strata = patients.hospital.to_numpy() if model.stratified else None
+    oracle = PHReg(months, patients[["mark"]].to_numpy(), np.ones(count), strata=strata)
+    assert model.coefficients[0] > 3
+    assert oracle.score(model.coefficients) == pytest.approx([0], abs=1e-8)
+
+
+def test_a_step_onto_a_better_plateau_is_no_separation() -> None:
+    """Twenty with a mark die first, but for one without: far beyond its top the likelihood is still better than at 0."""
+    months, mark = np.r_[1:22, np.full(400, 30)], np.r_[np.ones(19), 0, 1, np.zeros(400)]
+    model = StratifiedCoxLearner(mark[:, None], months, np.ones(421), sites=3, ties="breslow").alone()
+    assert PHReg(months, mark[:, None], np.ones(421)).score(model.coefficients) == pytest.approx([0], abs=1e-8)
+
+
+@KINDS
+@pytest.mark.parametrize(
+    ("column", "said"),
+    [
+        (~PATIENTS.died & (PATIENTS.age > 60), "The Cox model's coefficient for more diverges to infinity"),
+        (
+            PATIENTS.died / 2 - PATIENTS.months,
+            "coefficient for .*more.* Check whether the covariate perfectly predicts the event",
+        ),
+    ],
+    ids=["a group without events", "the time itself"],
+)
+def test_a_model_that_does_not_exist(kind: Any, column: Any, said: str, caplog: pytest.LogCaptureFixture) -> None:
+    with pytest.raises(ConfigError, match=said):
+        fitted(PATIENTS.assign(more=column), kind, [*COLUMNS, "more"])
+    assert caplog.text.count("The survival analysis ended without a result") == 3
+
+
+def test_what_is_a_sites_own_has_a_coefficient_only_without_strata() -> None:
+    patients, columns = PATIENTS.assign(south=PATIENTS.hospital == "south"), [*COLUMNS, "south"]
+    require_central(fitted(patients, CoxLearner, columns), patients, columns)
+    assert fitted(patients, StratifiedCoxLearner, columns).aliased == ("south",)
+    with pytest.raises(ConfigError, match="Column south is constant within the Cox model's risk sets"):
+        fitted(patients, StratifiedCoxLearner, ["south"])
+
+
+@KINDS
+@pytest.mark.parametrize(
+    "column", [PATIENTS.stage - 2 * PATIENTS.treated, 0.1, 0], ids=["collinear", "constant", "zero"]
+)
+def test_aliased_columns_are_dropped_with_a_warning(kind: Any, column: Any, caplog: pytest.LogCaptureFixture) -> None:
+    patients, columns = PATIENTS.assign(more=column, again=PATIENTS.age), ["treated", "stage", "more", "age", "again"]
+    independent, places = ["treated", "stage", "age"], [0, 1, 3]
+    model, plain = fitted(patients, kind, columns), fitted(patients, kind, independent)
+    assert model.aliased == ("more", "again")
+    assert "collinear with earlier columns: more, again." in caplog.text
+    assert str(model).count("dropped") == 2
+    np.testing.assert_allclose(model.coefficients[places], plain.coefficients, rtol=1e-6)
+    np.testing.assert_allclose(model.p_values[places], plain.p_values, rtol=1e-4)
+    np.testing.assert_allclose(model.survival(patients[columns]), plain.survival(patients[independent]), rtol=1e-5)
+
+
+@KINDS
+@pytest.mark.parametrize("categories", [["1", "2", "3"], [3, 1, 2], ["low", "middle", "high"]])
+def test_categories_are_compared_with_the_first(kind: Any, categories: list[Any]) -> None:
+    codes = np.arange(len(PATIENTS)) // 7 % 3
+    patients = PATIENTS.assign(arm=pd.Categorical.from_codes(codes, categories), second=codes == 1, third=codes == 2)
+    model, by_hand = fitted(patients, kind, ["arm", "age"]), fitted(patients, kind, ["second", "third", "age"])
+    assert model.columns == (*(f"arm={each} vs {categories[0]}" for each in categories[1:]), "age")
+    np.testing.assert_allclose(model.coefficients, by_hand.coefficients)
+    np.testing.assert_allclose(model.survival(patients[["arm", "age"]]), by_hand.survival(patients[[*by_hand.columns]]))
+
+
+def test_an_indicator_keeps_its_name_and_text_gets_a_warning(caplog: pytest.LogCaptureFixture) -> None:
+    patients = PATIENTS.assign(treated=pd.Categorical(PATIENTS.treated.astype(int).astype(str)))
+    assert str(fitted(patients)) == str(fitted(PATIENTS))
+    assert not caplog.messages
+    learner_of(PATIENTS.assign(stage=PATIENTS.stage.astype(str)))
+    assert "Column stage contains strings that are treated as a numeric covariate" in caplog.text
+
+
+@KINDS
+def test_a_ridge_penalty_keeps_collinear_and_separating_columns(kind: Any) -> None:
+    patients = PATIENTS.assign(again=PATIENTS.age, survivor=~PATIENTS.died & (PATIENTS.age > 60))
+    x = patients[[*COLUMNS, "again", "survivor"]].astype(float)
+    model = fitted(patients, kind, [*x.columns], penalty=2, ties="breslow")
+    strata = patients.hospital.to_numpy() if model.stratified else None
+    oracle = PHReg(patients.months.to_numpy(), x.to_numpy(), patients.died.to_numpy(), strata=strata)
+    assert oracle.score(model.coefficients) == pytest.approx(2 * x.var().to_numpy() * model.coefficients, abs=1e-6)
+    assert model.log_likelihood == pytest.approx(oracle.loglike(model.coefficients))
+    assert "ridge penalty 2" in str(model)
+
+
+def test_the_penalty_is_part_of_the_plan_only_if_there_is_one() -> None:
+    plain = learner_of(PATIENTS).get_weights()
+    assert b"penalty" not in plain["plan"].tobytes()
+    with pytest.raises(SwarmError, match=r"setting `penalty` is .* in the swarm, but .* at this site"):
+        learner_of(PATIENTS, penalty=1).set_weights(plain)
+
+
+def test_without_events() -> None:
+    with pytest.raises(ConfigError, match="no subject had an event"):
+        fitted(PATIENTS.assign(died=False))
+
+
+def test_a_fit_that_has_not_converged_is_no_result(monkeypatch: pytest.MonkeyPatch) -> None:
+    with pytest.raises(SwarmError, match=r"not converged after 3 rounds.*Increase `max_rounds`"):
+        read_cox(together(make_cox_learner, rounds=3))
+    monkeypatch.setattr(newton, "MAX_FIT_ROUNDS", 3)
+    with pytest.raises(ConfigError, match="not converged after 3 rounds"):
+        fitted(PATIENTS)
+
+
+@pytest.mark.parametrize(
+    ("wrong", "said"),
+    [
+        ({"x": pd.DataFrame({"age": [1, np.nan]})}, "Column age contains missing or infinite values"),
+        ({"x": pd.DataFrame({"sex": ["f", "m"]})}, "Column sex contains non-numeric values"),
+        (
+            {"x": pd.DataFrame({"arm": pd.Categorical(["a", None], ["a", "b"])})},
+            "Column arm contains missing or infinite values",
+        ),
+        ({"penalty": -1}, "Invalid value for `penalty`: -1"),
+        ({"x": [[1], [1e200]]}, "Column x0 has values that are too large"),
+        ({"x": [1, 2]}, "Pass a table with the shape"),
+        ({"x": [[1]]}, "`x` has length 1,"),
+        ({"x": np.zeros((2, 0))}, "`x` has no columns"),
+        ({"ties": "exact"}, "Invalid value for `ties`: 'exact'"),
+        ({"x": np.zeros((2, 100)), "times": range(3650)}, "each model update would be 2.0 GiB"),
+    ],
+)
+def test_what_cannot_be_fitted_is_refused(wrong: dict[str, Any], said: str) -> None:
+    with pytest.raises(ConfigError, match=said):
+        CoxLearner(**{"x": [[1], [2]], "time": [1, 2], "event": [1, 0], "sites": 3, "times": [1, 2]} | wrong)
