@@ -8,7 +8,7 @@ import sys
 import pytest
 import trio
 
-from interop.external.test_relay import SIZE
+from interop.external.relay_support import SIZE
 from interop.support.kubo_node import kubo_node, needs_kubo
 from interop.support.mean_learner import genesis
 from interop.support.node_proxy import forward, proxy

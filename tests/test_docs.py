@@ -3,7 +3,6 @@
 import ast
 import json
 import re
-import shutil
 from collections.abc import Iterator
 from dataclasses import fields
 from pathlib import Path
@@ -15,9 +14,10 @@ from swarmp2p import old_paths
 from swarmp2p.control.terms.manifest_schema import MANIFEST_SCHEMA
 from swarmp2p.core import eip712
 from swarmp2p.core.config import Knobs
+from tests.docs_support import ON_EACH_CHANGE, blocks_to_follow, follow, rows, supported
 from tests.long_runs import long_cases
-from tests.reader.blocks import ROOT, Block, blocks_of
-from tests.reader.following import read_toml, reader_in
+from tests.reader.blocks import ROOT, blocks_of
+from tests.reader.following import read_toml
 
 PAGES = [
     ROOT / "README.md",
@@ -37,11 +37,6 @@ ELSEWHERE = {
     )
 }
 """Pages that need minutes, geth or evmd: interop/manual/test_docs.py follows them."""
-ON_EACH_CHANGE = ["docs/guides/training/embedding.md", "docs/guides/operations/run-a-node.md"]
-"""interop/manual/test_pages.py follows these, and `make accept-manual` the others.
-
-interop/manual/test_packages.py also follows the README on each change, with the package installed from a wheel.
-"""
 UNTRIED = {
     "README.md": "`.ci/run` runs make, and `make accept-deploy` runs the installation in a minimal Debian",
     "docs/guides/operations/containers.md": "`make accept-deploy` installs Podman and runs the page's commands",
@@ -65,10 +60,6 @@ UNTRIED = {
     "runs `geth --dev`",
 }
 """Pages with blocks that nobody runs, and why."""
-
-
-def blocks_to_follow(page: str) -> list[Block]:
-    return list(blocks_of(ROOT / page))
 
 
 FOLLOWED = [
@@ -96,15 +87,6 @@ def test_parts_of_drafts_can_be_read(page: Path) -> None:
 @pytest.mark.parametrize("page", long_cases(FOLLOWED))
 def test_a_page_does_what_it_says(page: str, tmp_path: Path) -> None:
     follow(page, tmp_path / "folder")
-
-
-def follow(page: str, folder: Path) -> None:
-    """Do what a page says, in a new folder."""
-    if page.startswith("examples/"):
-        shutil.copytree((ROOT / page).parent, folder, ignore=shutil.ignore_patterns("__pycache__"))
-    folder.mkdir(exist_ok=True)
-    with reader_in(folder) as reader:
-        reader.follow(blocks_to_follow(page))
 
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: page.name)
@@ -156,12 +138,6 @@ def messages() -> Iterator[str]:
                 yield re.sub(r"%\w", "…", node.value)
 
 
-def supported() -> set[tuple[str, str]]:
-    """Modules and names in docs/reference/python.md."""
-    text = (ROOT / "docs/reference/python.md").read_text(encoding="utf-8")
-    return {(module, name) for name, module in re.findall(r"^\| `(\w+)` \| `([\w.]+)` \|", text, re.MULTILINE)}
-
-
 def test_what_programs_import_is_supported() -> None:
     """All that the package exports, and all that the pages' programs import."""
     named = {("swarmp2p", name) for name in swarmp2p.__all__}
@@ -198,15 +174,6 @@ def test_make_targets_exist() -> None:
     for page in PAGES:
         for target in re.findall(r"`make ([\w.-]+)", page.read_text(encoding="utf-8")):
             assert target in targets, f"{page.name}: make {target}"
-
-
-def rows(page: str, heading: str) -> list[list[str]]:
-    """Cells of the tables below a heading, without their heads."""
-    text = (ROOT / "docs" / page).read_text(encoding="utf-8").partition(f"{heading}\n")[2].partition("\n## ")[0]
-    bodies = re.findall(r"^\|[-|]+\|\n((?:\|.*\n)+)", text, re.MULTILINE)
-    return [
-        [cell.strip() for cell in re.split(r"(?<!\\)\|", line)[1:-1]] for body in bodies for line in body.splitlines()
-    ]
 
 
 def test_the_protocol_has_the_defaults_that_are_in_force() -> None:

@@ -17,7 +17,7 @@ from swarmp2p.dataplane.content.exchange.client import FetchLimits
 from swarmp2p.dataplane.network.host import open_host
 from swarmp2p.dataplane.network.interface import Stream
 from swarmp2p.dataplane.network.tcp import enable_keepalive
-from tests.dataplane.network.test_host import key
+from tests.dataplane.network.host_support import key
 
 MARS = 4800.0
 NOT_FAR = {"NEAR", "IPFS_CONNECT", "IPFS_ANSWER", "SIGNER"}

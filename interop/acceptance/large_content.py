@@ -12,8 +12,8 @@ import ipfshttpclient
 import pytest
 import trio
 
-from interop.dataplane.test_bitswap_kubo import peer
-from interop.dataplane.test_kubo_swarm import check_swarm_with_dying_nodes
+from interop.dataplane.bitswap_kubo_support import peer
+from interop.dataplane.kubo_swarm_support import check_swarm_with_dying_nodes
 from interop.support.cid_sizes import files
 from interop.support.kubo_node import KuboNode, kubo_node, needs_kubo
 from swarmp2p.core.types import Phase

@@ -22,7 +22,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from interop.adapters.test_confined import PROGRAM, folder, training_by, tried  # noqa: F401
+from interop.adapters.confined_support import PROGRAM, folder, training_by, tried  # noqa: F401
 from interop.support.cli_runner import Site, edit
 from swarmp2p import ConfigError, LearnerFailed
 from swarmp2p.common.project_dir import ACCEPTED_MEMBERSHIP_OFFER_FILE, ProjectDir, save_command_state

@@ -5,7 +5,7 @@ from contextlib import closing
 import numpy as np
 import trio
 
-from interop.adapters.test_confined import folder, training_by  # noqa: F401
+from interop.adapters.confined_support import folder, training_by  # noqa: F401
 from swarmp2p.ml.merge.tensors import read_weights
 from swarmp2p.sandbox.dry_run import TrainingScriptRunner, load_project_swarm_settings
 from swarmp2p.sandbox.proxy_learner import TrainingScriptProxyLearner

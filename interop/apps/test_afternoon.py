@@ -13,14 +13,14 @@ from pathlib import Path
 
 import pytest
 
-from interop.manual.test_packages import CHECKOUT, CONSTRAINTS, UV, done
+from interop.apps.afternoon_support import BEST
+from interop.apps.afternoon_support import wheel as wheel
 from interop.support.browser import Browser, needs_chromium, open_browser
 from interop.support.cli_runner import Command, Site, edit, tickets_of
 from interop.support.namespaces import Namespace, require_tools
 from swarmp2p.common.ports import free_ports
 
 KILLED = Path(__file__).parents[1] / "support" / "killed_at_each_step.py"
-BEST = r"Saved the best model to best_model\.safetensors"
 FIREWALL = "table inet firewall {{ chain incoming {{ type filter hook input priority 0; policy drop; {} }}; }}"
 ALWAYS = "iif lo accept; ct state established accept;"
 
@@ -29,19 +29,6 @@ ALWAYS = "iif lo accept; ct state established accept;"
 def stack() -> Iterator[ExitStack]:
     with ExitStack() as opened:
         yield opened
-
-
-@pytest.fixture(scope="module")
-def wheel(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """The Python of a new environment that has it, with the extra that the README names."""
-    folder = tmp_path_factory.mktemp("wheel")
-    python = folder / "environment" / "bin" / "python"
-    done(*UV, "build", "--quiet", "--out-dir", folder, CHECKOUT, folder=folder)
-    done(*UV, "venv", "--quiet", python.parents[1], folder=folder)
-    (built,) = folder.glob("*.whl")
-    install = "pip", "install", "--quiet", "--compile-bytecode", "--constraints", CONSTRAINTS, "--python", python
-    done(*UV, *install, f"{built}[demo]", folder=folder)
-    return python
 
 
 def two_hosts(stack: ExitStack, folder: Path, python: Path) -> tuple[Site, Site]:

@@ -13,7 +13,7 @@ import pytest
 from interop.support.cli_runner import Site, edit, tickets_of
 from interop.support.namespaces import Namespace, require_tools
 from swarmp2p.ml.privacy.ledger import Ledger, LedgerEntry
-from tests.test_docs import rows
+from tests.docs_support import rows
 
 SPENT = LedgerEntry(noise=0.8, rate=0.05, steps=400)
 TIMING = "timing = { interval = 1, collect_timeout = 10, grace = 5, merge_timeout = 10 }"

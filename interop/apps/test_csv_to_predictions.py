@@ -7,8 +7,8 @@ from pathlib import Path
 import pandas as pd
 import pytest
 
-from interop.apps.test_afternoon import BEST, wheel  # noqa: F401 - `wheel` is a fixture
-from interop.apps.test_predict import BY_HOSPITAL, patients
+from interop.apps.afternoon_support import BEST, wheel  # noqa: F401 - `wheel` is a fixture
+from interop.apps.predict_support import BY_HOSPITAL, patients
 from interop.support.cli_runner import Site, edit, tickets_of
 from swarmp2p.cli import cli
 from swarmp2p.common.ports import free_ports

@@ -10,9 +10,10 @@ import nibabel
 import numpy as np
 import pytest
 
+from interop.apps.new_folder_support import made
 from interop.support.cli_runner import Site, edit, tickets_of
 from swarmp2p import ConfigError
-from swarmp2p.cli.local import REQUIRED_MODULE_BY_FRAMEWORK, new_command
+from swarmp2p.cli.local import REQUIRED_MODULE_BY_FRAMEWORK
 from swarmp2p.common.ports import free_ports
 from swarmp2p.ml.merge.tensors import read_weights
 from tests.long_runs import long_cases
@@ -22,11 +23,6 @@ from tests.long_runs import long_cases
 def stack() -> Iterator[ExitStack]:
     with ExitStack() as opened:
         yield opened
-
-
-def made(folder: Path, framework: str, *more: object) -> Path:
-    new_command.main([str(folder), "--for", framework, *map(str, more)], standalone_mode=False)
-    return folder
 
 
 @pytest.mark.parametrize(

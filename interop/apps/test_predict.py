@@ -14,7 +14,8 @@ import pytest
 from click.testing import CliRunner
 from safetensors.numpy import load_file, save_file
 
-from interop.apps.test_new_folder import made
+from interop.apps.new_folder_support import made
+from interop.apps.predict_support import BY_HOSPITAL, patients
 from interop.support.cli_runner import Site, edit
 from swarmp2p import ConfigError, SchemaMismatch, SwarmError, load_model
 from swarmp2p.cli.local import REQUIRED_MODULE_BY_FRAMEWORK, TABULAR_DATA_FRAMEWORKS
@@ -23,28 +24,12 @@ from swarmp2p.common.project_dir import ACCEPTED_MEMBERSHIP_OFFER_FILE, save_com
 from tests.long_runs import long_cases
 
 RELEASED_TEMPLATE = Path(__file__).parents[2] / "tests/released/template_sklearn_232e26ef.txt"
-BY_HOSPITAL = "--partition", "by_column;column=hospital"
 
 
 @pytest.fixture
 def stack() -> Iterator[ExitStack]:
     with ExitStack() as opened:
         yield opened
-
-
-def patients(task: str, count: int = 600, seed: int = 0) -> pd.DataFrame:
-    """Return a table with missing values, a rare class, and a hospital that lacks classes."""
-    random = np.random.default_rng(seed)
-    age, ward = random.normal(60, 10, count).round(1), random.choice(["a", "b", "c"], count, p=[0.6, 0.35, 0.05])
-    score = (age - 60) / 10 + (ward == "b") + random.normal(0, 0.3, count)
-    outcome = {
-        "binary": np.where(score > 0.5, "yes", "no"),
-        "multiclass": np.array(["low", "high", "critical"])[np.digitize(score, [0.5, 2.5])],
-        "regression": (5_000_000 + 1000 * score).round(1),
-    }[task]
-    hospital = np.where((score < 0.5) & (random.random(count) < 0.3), "East", random.choice(["North", "West"], count))
-    pressure = np.where(random.random(count) < 0.2, np.nan, random.normal(130, 15, count).round())
-    return pd.DataFrame({"hospital": hospital, "age": age, "pressure": pressure, "ward": ward, "outcome": outcome})
 
 
 def study(stack: ExitStack, tmp_path: Path, framework: str, task: str) -> Site:

@@ -7,10 +7,10 @@ import json
 import tarfile
 import time
 from contextlib import ExitStack
-from pathlib import Path
 
 import pytest
 
+from interop.compatibility.released_folders_support import ARCHIVES, CLOCK
 from interop.released.make_folders import FIRST_ROUNDS, MORE_ROUNDS, TELL
 from interop.support.cli_runner import Site
 from interop.support.namespaces import Namespace, require_tools
@@ -19,14 +19,7 @@ from swarmp2p.control.terms.document_store import BallotAndInvitationStore
 from swarmp2p.control.terms.invitation import Invitation
 from swarmp2p.control.terms.manifest import SECONDS_PER_DAY
 
-ARCHIVES = sorted((Path(__file__).parents[1] / "released" / "folders").glob("*.tar.xz"))
 assert ARCHIVES
-CLOCK = """
-import time
-real_time = time.time
-time.time = lambda: real_time() + {offset}
-"""
-"""A `sitecustomize` module that shifts the clock of every command, including the chain's process."""
 
 
 @pytest.mark.parametrize(

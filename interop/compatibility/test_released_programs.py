@@ -11,9 +11,9 @@ from pathlib import Path
 import pytest
 
 from swarmp2p.old_paths import MODULES, renamed_members
+from tests.docs_support import supported
 from tests.reader.blocks import ROOT
 from tests.released import signatures
-from tests.test_docs import supported
 
 PROGRAMS = sorted((ROOT / "tests" / "released").glob("program_*.py"))
 RECORDS = {

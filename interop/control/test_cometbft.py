@@ -31,7 +31,7 @@ from swarmp2p.control.terms.manifest_file import load_manifest
 from swarmp2p.core.errors import PortInUse, TransactionFailed
 from swarmp2p.ml.merge.tensors import write_weights
 from swarmp2p.testing.local_swarm import LocalSwarm, create_local_swarm, local_draft
-from tests.peer.test_swarm import Average
+from tests.peer.swarm_support import Average
 
 MEMBERS = {"alice": 1.0, "bob": 2.0, "carol": 3.0}
 PATIENCE = 150.0

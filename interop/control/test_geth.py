@@ -9,8 +9,7 @@ import signal
 import subprocess
 import sys
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
-from contextlib import asynccontextmanager
+from collections.abc import Awaitable, Callable, Iterable
 from functools import partial
 from itertools import pairwise
 from pathlib import Path
@@ -19,12 +18,13 @@ from statistics import median
 import pytest
 import trio
 
+from interop.control.geth_support import needs_geth, network
 from swarmp2p.common.identity import Key
 from swarmp2p.control.chain.contract import SwarmContract, deploy_swarm_contract
 from swarmp2p.control.chain.faucet import TOP_UP_TARGET_BALANCE_WEI
 from swarmp2p.control.chain.json_rpc import JsonRpcResponseError
 from swarmp2p.control.chain.rpc import RpcClient
-from swarmp2p.control.devchain.geth import GethNetwork, GethNode, run_geth
+from swarmp2p.control.devchain.geth import GethNode
 from swarmp2p.core.errors import ChainUnreachable
 from swarmp2p.core.types import Phase, ValidationReportFlag
 from swarmp2p.testing.chain_checks import check_chain
@@ -36,15 +36,7 @@ PATIENCE = 30.0
 """Seconds within which what is awaited has to come, on a machine with other work."""
 
 
-needs_geth = [pytest.mark.long, pytest.mark.needs("geth")]
 pytestmark = needs_geth
-
-
-@asynccontextmanager
-async def network(folder: Path) -> AsyncIterator[GethNetwork]:
-    async with trio.open_nursery() as nursery:
-        yield await nursery.start(partial(run_geth, folder, validators=4, rpc_nodes=2))
-        nursery.cancel_scope.cancel()
 
 
 async def height(node: GethNode) -> int:

@@ -16,7 +16,7 @@ import pytest
 import trio
 from safetensors.numpy import save_file
 
-from interop.control.test_geth import needs_geth, network
+from interop.control.geth_support import needs_geth, network
 from interop.support.mean_learner import genesis
 from interop.support.organisations import Organisation, swarmp2p
 from swarmp2p.common.identity import Key

@@ -4,21 +4,17 @@ import os
 import subprocess
 import sys
 import time
-from collections.abc import AsyncIterator, Collection, Iterator
-from contextlib import asynccontextmanager
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 import trio
 
+from interop.dataplane.bitswap_kubo_support import LIMIT, SIZE, peer
 from interop.support.kubo_node import KuboNode, kubo_node, needs_kubo
-from swarmp2p.common.identity import Key
 from swarmp2p.core.errors import ContentUnavailable
-from swarmp2p.core.types import Digest
 from swarmp2p.dataplane.content.embedded_store import EmbeddedStore
 from swarmp2p.dataplane.content.unixfs import cid, hash_file
-from swarmp2p.dataplane.network.host import Libp2pHost, open_host
-from swarmp2p.peer.ipfs import FetchFromIpfs, run_bitswap_service
 
 pytestmark = [
     needs_kubo,  # py-libp2p leaves sockets and streams of an ended host to the garbage collector
@@ -26,8 +22,6 @@ pytestmark = [
     pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning"),
 ]
 
-SIZE = 100_000_000
-LIMIT = 120.0
 PROFILE = ("--cid-version=1", "--raw-leaves", "--chunker=size-262144", "--max-file-links=174", "-Q")
 FAR = "198.51.100.1"
 """Of a network in examples; here of the loopback interface in a network of its own, where Kubo takes it for far away."""
@@ -38,18 +32,6 @@ IN_A_NETWORK = "unshare --map-root-user --net sh -c"
 def node(tmp_path: Path) -> Iterator[KuboNode]:
     with kubo_node(tmp_path / "repo") as running:
         yield running
-
-
-@asynccontextmanager
-async def peer(
-    store: EmbeddedStore, *, visitors: int = 1, public: Collection[Digest] = ()
-) -> AsyncIterator[tuple[Libp2pHost, FetchFromIpfs]]:
-    """A member of a swarm of one, with its Bitswap."""
-    async with open_host(Key.generate().secret) as host:
-        host.set_members(frozenset({host.address}))
-        async with run_bitswap_service(host, store, visitors=visitors, public=lambda: public) as fetch:
-            assert fetch is not None
-            yield host, fetch
 
 
 async def ipfs(node: KuboNode, *arguments: str | Path) -> bytes:

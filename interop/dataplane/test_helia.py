@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 import trio
 
-from interop.dataplane.test_bitswap_kubo import LIMIT, SIZE, peer
+from interop.dataplane.bitswap_kubo_support import LIMIT, SIZE, peer
 from interop.support.cid_sizes import COUNT, files, sizes
 from interop.support.helia_node import HeliaNode, helia_node, needs_helia
 from swarmp2p.dataplane.content.embedded_store import EmbeddedStore

@@ -7,6 +7,7 @@ from contextlib import AsyncExitStack, asynccontextmanager, closing
 import pytest
 import trio
 
+from interop.external.relay_support import SIZE
 from swarmp2p.common.identity import Key, load_key
 from swarmp2p.common.ports import free_ports
 from swarmp2p.control.chain.contract import SwarmContract
@@ -21,7 +22,6 @@ from swarmp2p.peer.transfers import FileTransferHostAdapter, open_tls_connection
 
 pytestmark = pytest.mark.external("--relay")
 
-SIZE = 4_000_000
 TIMEOUT = 120
 
 

@@ -16,7 +16,7 @@ from swarmp2p.control.chain.treasury import deploy_policy
 from swarmp2p.control.devchain.anvil import ANVIL_CHAIN_ID
 from swarmp2p.testing.chain_checks import check_chain
 from swarmp2p.testing.reward_checks import check_policy_contract
-from tests.examples.test_own_layers import check_outcome
+from tests.examples.own_layers_support import check_outcome
 
 pytestmark = [
     needs_anvil,  # py-libp2p leaves sockets and streams of an ended host to the garbage collector

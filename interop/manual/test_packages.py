@@ -1,9 +1,7 @@
 """The wheel, the source distribution and a Git URL each install and run outside the checkout."""
 
 import json
-import os
 import re
-import subprocess
 import sys
 import tarfile
 import zipfile
@@ -11,36 +9,13 @@ from pathlib import Path
 
 import pytest
 
+from interop.manual.packages_support import CHECKOUT, CONSTRAINTS, UV, done, follow_readme, run
 from interop.support.pythons import find_python
 from swarmp2p import __version__
 from tests.long_runs import long_cases
-from tests.reader import following
-from tests.reader.blocks import blocks_of
 
-CHECKOUT = Path(__file__).parents[2]
-CONSTRAINTS = CHECKOUT / "constraints.txt"
-UV = (sys.executable, CHECKOUT / "tools" / "uv")
-OURS = ("PYTHONPATH", "VIRTUAL_ENV", "PYTHONDONTWRITEBYTECODE")
-"""What this process may have, and somebody's new environment has not."""
-ENVIRONMENT = {name: value for name, value in os.environ.items() if name not in OURS} | {
-    "PIP_CONSTRAINT": str(CONSTRAINTS)
-}
 OWN_CASE = f"wheel-{sys.version_info.major}.{sys.version_info.minor}"
 CASES = {f"{kind}-{python}" for kind in ("wheel", "sdist", "git") for python in ("3.11", "3.13")}
-
-
-def run(*command: str | Path, folder: Path) -> subprocess.CompletedProcess[str]:
-    """A command there, as in a shell of its own."""
-    return subprocess.run(
-        command, cwd=folder, env=ENVIRONMENT, capture_output=True, text=True, timeout=600, check=False
-    )
-
-
-def done(*command: str | Path, folder: Path) -> str:
-    """What a command prints that has to succeed."""
-    finished = run(*command, folder=folder)
-    assert finished.returncode == 0, f"{command}\n{finished.stdout}\n{finished.stderr}"
-    return finished.stdout
 
 
 @pytest.fixture(scope="module")
@@ -107,12 +82,3 @@ def test_demo(installed: Path, tmp_path: Path) -> None:
 
 def test_readme(installed: Path, tmp_path: Path) -> None:
     follow_readme(installed, tmp_path)
-
-
-def follow_readme(programs: Path, folder: Path) -> None:
-    """Run the README's commands in `folder`, with the environment whose programs are in `programs`."""
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(sys, "executable", str(programs / "python"))
-        patch.setattr(following, "ROOT", folder)  # This keeps the checkout off the commands' PYTHONPATH.
-        with following.reader_in(folder) as reader:
-            reader.follow(list(blocks_of(CHECKOUT / "README.md")))

@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.test_docs import ON_EACH_CHANGE, follow
+from tests.docs_support import ON_EACH_CHANGE, follow
 
 
 @pytest.mark.parametrize("page", ON_EACH_CHANGE)

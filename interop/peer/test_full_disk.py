@@ -13,8 +13,8 @@ import trio
 from swarmp2p.common.home import CONTENT_STORE_FOLDER
 from swarmp2p.dataplane.content.embedded_store import EmbeddedStore
 from swarmp2p.testing.memory_swarm import SHORT_TIMEOUT_PEER_SETTINGS, open_memory_swarm
-from tests.peer.round.test_full_disk import GRACE, ROUNDS, VICTIM, Victim, check_clean, check_took_part, run_others
-from tests.peer.test_memory_swarm import FOUR_CHUNKS, NAMES, SEED, check_agreed, start
+from tests.peer.memory_swarm_support import FOUR_CHUNKS, NAMES, SEED, check_agreed, start
+from tests.peer.round.full_disk_support import GRACE, ROUNDS, VICTIM, Victim, check_clean, check_took_part, run_others
 
 SIZE = "16m"
 PIECE = 1 << 16

@@ -26,7 +26,7 @@ from swarmp2p.core.eip712 import signing_digest
 from swarmp2p.core.messages import Attestation
 from swarmp2p.dataplane.content.embedded_store import EmbeddedStore
 from swarmp2p.testing.local_swarm import LocalSwarm, local_swarm
-from tests.peer.test_swarm import Average
+from tests.peer.swarm_support import Average
 
 pytestmark = pytest.mark.needs("javascript")
 

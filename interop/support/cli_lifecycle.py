@@ -10,7 +10,7 @@ from safetensors.numpy import save_file
 from swarmp2p import SwarmPeer
 from swarmp2p.cli import cli
 from swarmp2p.common.identity import Key, save_key
-from tests.peer.test_swarm import Average
+from tests.peer.swarm_support import Average
 
 NAMES = ("alice", "bob")
 DRAFT = """

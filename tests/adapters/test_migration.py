@@ -14,7 +14,7 @@ from swarmp2p.adapters.migration.settings import parse_aggregation_weight, requi
 from swarmp2p.adapters.migration.site_files import link_directory_tree, read_node_config
 from swarmp2p.project.migration import guess_metric, list_app_files, parse_run_config
 from tests.cli.in_process import swarmp2p
-from tests.test_docs import supported
+from tests.docs_support import supported
 
 ROOT = Path(__file__).parents[2]
 

@@ -1,5 +1,7 @@
 """Tensors and data sets of PyTorch where any other number or array can be."""
 
+from types import SimpleNamespace
+
 import numpy as np
 import pytest
 import torch
@@ -7,18 +9,21 @@ from torch.utils.data import DataLoader, Subset, TensorDataset
 
 from swarmp2p import simulate
 from swarmp2p.core.errors import ConfigError
+from swarmp2p.peer.options import PeerOptions
 from swarmp2p.simulation.data import get_labels, sample_count, select_rows
-from tests.peer.test_options import test_any_kind_of_whole_number as check_taken
-from tests.peer.test_options import test_others_are_refused_by_name as check_refused
-from tests.simulation.test_simulate import Average
+from tests.simulation.simulate_support import Average
 
 ROWS = np.array([0, 2])
 
 
 def test_numbers() -> None:
-    check_taken(torch.tensor(10))
-    check_taken(torch.tensor(10.0))
-    check_refused(torch.ones(2))
+    learner = SimpleNamespace(train=print, evaluate=print, get_weights=print, set_weights=print)
+    for ten in (torch.tensor(10), torch.tensor(10.0)):
+        options = PeerOptions(learner=learner, weight=ten, sync_interval=ten)
+        assert [(type(number), number) for number in (options.weight, options.sync_interval)] == [(int, 10)] * 2
+    for name in ("weight", "sync_interval"):
+        with pytest.raises(ConfigError, match=f"Invalid value for `{name}`"):
+            PeerOptions(learner=learner, **{"weight": 1, name: torch.ones(2)})
 
 
 def test_a_tensor_is_data() -> None:

@@ -22,7 +22,7 @@ from swarmp2p.core.errors import ConfigError
 from swarmp2p.core.types import CHUNK_SIZE
 from swarmp2p.dataplane.content.unixfs import parse_cid
 from swarmp2p.testing.local_swarm import LOCAL_KNOBS, LocalSwarm, local_swarm
-from tests.peer.test_swarm import Average
+from tests.peer.swarm_support import Average
 
 pytestmark = [  # py-libp2p leaves sockets and streams of an ended host to the garbage collector
     pytest.mark.filterwarnings("ignore::ResourceWarning"),

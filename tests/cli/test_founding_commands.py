@@ -20,7 +20,7 @@ from swarmp2p.control.terms.manifest_file import load_manifest
 from swarmp2p.core.errors import AgreementMissing, BallotRefused, ConfigError, NotAMember, SwarmWaiting
 from swarmp2p.dataplane.content.unixfs import cid, hash_file
 from tests.control.chain import signer
-from tests.control.terms.test_manifest import MINIMAL
+from tests.control.terms.manifest_support import MINIMAL
 
 TERMS = "Data never leaves a hospital.\n"
 NAMES = ("alice", "bob")

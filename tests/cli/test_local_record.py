@@ -26,7 +26,8 @@ from swarmp2p.peer import history_recorder
 from swarmp2p.reporting.state import dashboard_state_from_record
 from swarmp2p.testing.local_swarm import LOCAL_KNOBS, LocalSwarm, local_swarm
 from tests.cli.in_process import swarmp2p
-from tests.peer.test_swarm import Average
+from tests.cli.local_record_support import find
+from tests.peer.swarm_support import Average
 
 pytestmark = [  # py-libp2p leaves the sockets of a closed host to the garbage collector.
     pytest.mark.filterwarnings("ignore::ResourceWarning"),
@@ -112,12 +113,6 @@ class Site:
 @pytest.fixture
 def site(swarm, tmp_path, capsys):
     return Site(swarm, tmp_path, capsys)
-
-
-def find(lines, name):
-    """Return the last log of an event and its transaction."""
-    line, log = [(line, log) for line in lines[1:] for log in line["logs"] if event_name_of(log) == name][-1]
-    return log, line["transactions"].get(log["transactionHash"])
 
 
 def with_other_metric(data):

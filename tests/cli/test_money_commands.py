@@ -27,7 +27,7 @@ from swarmp2p.money import payments
 from swarmp2p.money.bandwidth_receipts import TransferReceiptStore, sign_transfer_receipt
 from tests.control.chain.paid_swarm import PaidSwarm, found_paid, homes, paid_swarm
 from tests.control.chain.swarm_on_chain import Wall
-from tests.peer.test_swarm import Average
+from tests.peer.swarm_support import Average
 
 UNITS = 10**18
 

@@ -1,16 +1,9 @@
 """`swarmp2p run`, as somebody runs it who was just invited."""
 
-import contextlib
-import fcntl
 import json
-import os
-import pty
 import re
-import struct
 import subprocess
 import sys
-import termios
-from collections.abc import Sequence
 from pathlib import Path
 
 import numpy as np
@@ -18,7 +11,7 @@ import pytest
 
 from swarmp2p.testing.local_swarm import local_swarm
 from tests.cli.in_process import swarmp2p
-from tests.cli.screen import Screen
+from tests.cli.run_command_support import on_a_terminal
 
 BROKEN = """
 import numpy as np
@@ -76,24 +69,6 @@ class Average:
     def set_weights(self, weights):
         self.mean = weights["mean"]
 """
-
-
-def on_a_terminal(command: Sequence[object], folder: Path, **environment: str) -> Screen:
-    """What a terminal shows when the command has ended."""
-    mine, theirs = pty.openpty()
-    fcntl.ioctl(theirs, termios.TIOCSWINSZ, struct.pack("4H", 30, 120, 0, 0))
-    variables = {key: value for key, value in os.environ.items() if key != "NO_COLOR"} | {"TERM": "xterm"} | environment
-    process = subprocess.Popen([*map(str, command)], cwd=folder, stdout=theirs, stderr=theirs, env=variables)
-    os.close(theirs)
-    said = b""
-    with contextlib.suppress(OSError):  # EIO: the other end is closed
-        while data := os.read(mine, 65536):
-            said += data
-    os.close(mine)
-    assert process.wait(600) == 0, said
-    screen = Screen(30, 120)
-    screen.write(said.decode())
-    return screen
 
 
 def test_a_terminal_shows_what_happens_and_others_get_lines(tmp_path: Path, chain_url: str) -> None:

@@ -1,6 +1,6 @@
 """What a running peer says of itself in a line."""
 
-from typing import Any, cast
+from typing import Any
 
 import pytest
 
@@ -12,24 +12,9 @@ from swarmp2p.cli.run_output import (
     format_round_progress,
     join_status_parts_that_fit,
 )
-from swarmp2p.peer import Status
+from tests.cli.run_line_support import status
 
 ME, BOB, CAROL, DAVE = (f"0x{digit * 40}" for digit in "1234")
-
-
-def status(**fields: Any) -> Status:
-    """Of a peer that has trained 13 of 32 batches in round 3 of 10, and has nothing to do at the moment."""
-    given = {
-        "round": 3,
-        "phase": "collecting",
-        "waits_for": (),
-        "doing": (),
-        "connected": (),
-        "trying": (),
-        "trouble": None,
-    }
-    more = {"merged_rounds": 2, "max_rounds": 10, "trained": 13, "interval": 32}
-    return Status(**cast("Any", {"head": None, "best": None, **given, **more, **fields}))
 
 
 @pytest.mark.parametrize(

@@ -23,8 +23,8 @@ from swarmp2p.control.terms import manifest_file
 from swarmp2p.control.terms.manifest import Metric
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.peer import Round, SwarmPeer
+from tests.cli.run_line_support import status
 from tests.cli.screen import Screen
-from tests.cli.test_run_line import status
 
 ME = f"0x{'1' * 40}"
 

@@ -9,7 +9,7 @@ import pytest
 from safetensors.numpy import load_file
 
 from tests.cli.in_process import swarmp2p
-from tests.cli.test_run_command import on_a_terminal
+from tests.cli.run_command_support import on_a_terminal
 
 LEARNER = """
 import os

@@ -23,7 +23,7 @@ from swarmp2p.core.errors import BallotRefused, TransactionFailed
 from swarmp2p.core.messages import Vote
 from swarmp2p.core.types import NO_ADDRESS, Phase, VoteKind
 from swarmp2p.dataplane.content.embedded_store import EmbeddedStore
-from tests.control.terms.test_ballot import CONTRACT, DOMAIN, KEYS, view
+from tests.control.terms.ballot_support import CONTRACT, DOMAIN, KEYS, view
 from tests.core.builders import CONFIG
 
 

@@ -14,9 +14,9 @@ from swarmp2p.common.http_client import find_proxy_for_url
 from swarmp2p.control.chain.rpc import RpcClient
 from swarmp2p.core.errors import ChainUnreachable, ConfigError, StoreUnreachable
 from swarmp2p.dataplane.content.kubo import KuboApi
+from tests.common.http_client_support import bare as bare
 from tests.own_authority import make_authority
 
-VARIABLES = ("HTTP_PROXY", "HTTPS_PROXY", "ALL_PROXY", "NO_PROXY", "SSL_CERT_FILE", "SSL_CERT_DIR")
 NOWHERE = "http://127.0.0.1:9"
 
 
@@ -63,14 +63,6 @@ class Server(ThreadingHTTPServer):
     def __exit__(self, *_: object) -> None:
         self.shutdown()
         self.server_close()
-
-
-@pytest.fixture(autouse=True)
-def bare(monkeypatch: pytest.MonkeyPatch) -> None:
-    """None of the variables is set."""
-    for name in VARIABLES:
-        monkeypatch.delenv(name, raising=False)
-        monkeypatch.delenv(name.lower(), raising=False)
 
 
 @pytest.fixture

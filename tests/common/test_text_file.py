@@ -14,7 +14,7 @@ from swarmp2p.control.terms.manifest_file import load_draft
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.ml.tabular.data_dictionary import read_data_dictionary
 from swarmp2p.reporting.member_names import read_names
-from tests.control.terms.test_manifest import MINIMAL
+from tests.control.terms.manifest_support import MINIMAL
 
 SAVED = {
     "with a mark": lambda text: codecs.BOM_UTF8 + text.encode(),

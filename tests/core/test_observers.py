@@ -24,7 +24,7 @@ from tests.core.builders import (
     stopped,
     wanted,
 )
-from tests.core.test_contract_model import FAR, MEMBERS, STRANGER, refused, swarm
+from tests.core.contract_model_support import FAR, MEMBERS, STRANGER, refused, swarm
 
 
 def observed(view: View) -> View:

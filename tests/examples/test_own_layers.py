@@ -12,7 +12,7 @@ from examples.own_layers.__main__ import parse_options
 from examples.own_layers.content_store import SqliteStore
 from examples.own_layers.layers import open_chain
 from examples.own_layers.policy import SquareRootShares, compiled
-from examples.own_layers.swarm import REWARD_PER_ROUND, Options, Outcome, run
+from examples.own_layers.swarm import REWARD_PER_ROUND, Options, run
 from swarmp2p.common.identity import Key
 from swarmp2p.control.chain.abi_codec import load_compiled_contract, parse_artefact
 from swarmp2p.control.chain.faucet import fund
@@ -23,20 +23,7 @@ from swarmp2p.core.types import CHUNK_SIZE
 from swarmp2p.dataplane.content.unixfs import hash_bytes
 from swarmp2p.testing.content_checks import check_content_store
 from swarmp2p.testing.reward_checks import check_policy_contract, check_reward_policy
-
-
-def check_outcome(outcome: Outcome, options: Options) -> None:
-    """One head, and every unit where the twin said that it would be."""
-    assert len(outcome.heads) == options.peers + 1
-    assert len(set(outcome.heads.values())) == 1, outcome.heads
-    foretold = [each.pay for each in outcome.predicted.rounds]
-    assert not any(each.settled for each in outcome.predicted.rounds)
-    assert [each.pay for each in outcome.statement.rounds] == foretold
-    assert all(each.settled for each in outcome.statement.rounds)
-    assert len(foretold) == options.rounds
-    for each in outcome.earnings:
-        assert each.paid == each.predicted > 0
-    assert sum(each.paid for each in outcome.earnings) == sum(pay.paid for pay in foretold)
+from tests.examples.own_layers_support import check_outcome
 
 
 def test_the_store_passes_the_public_check(tmp_path: Path) -> None:

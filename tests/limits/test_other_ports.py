@@ -13,10 +13,10 @@ from swarmp2p.apps.private_inference.channel import MAX_BULK_DATA_MESSAGE_BYTES,
 from swarmp2p.control.devchain.embedded import server as chain_server
 from swarmp2p.core.errors import NoAnswer
 from swarmp2p.reporting import server as dashboard
+from tests.apps.private_inference.conversation_support import NAMES, announce
+from tests.apps.private_inference.conversation_support import connect as connect_as
 from tests.apps.private_inference.party import ASKER, KEYS, model_of, network, open_party
-from tests.apps.private_inference.test_conversation import NAMES, announce
-from tests.apps.private_inference.test_conversation import connect as connect_as
-from tests.control.devchain.test_chain_server import chain
+from tests.control.devchain.chain_server_support import chain
 from tests.limits.support import CHAIN_ID, HOLDER, MEMBER, STRANGER, read_to_end, until
 from tests.reporting.told_swarm import ToldSwarm
 

@@ -29,8 +29,8 @@ from swarmp2p.money.earnings import (
 )
 from swarmp2p.money.reward_policy import EqualShares
 from swarmp2p.money.settlement import UnpaidReason
+from tests.money.settlement_support import Result, merged, update
 from tests.money.strategies import entry
-from tests.money.test_settlement import Result, merged, update
 
 ANN, BOB, CAT = (entry(index, 1).account for index in range(3))
 FUNDER = b"f" * 20

@@ -24,7 +24,7 @@ from swarmp2p.peer.round.attestations import RoundMessenger
 from swarmp2p.testing.memory_swarm import open_memory_swarm
 from tests.control.chain.paid_swarm import paid_swarm
 from tests.core import builders
-from tests.peer.test_memory_swarm import NAMES, SEED, SMALL, learners, start
+from tests.peer.memory_swarm_support import NAMES, SEED, SMALL, learners, start
 
 CLAIM = Claim(3, b"\1" * 32, 0, 0, b"\2" * 32)
 

@@ -1,11 +1,11 @@
 """What settling pays, and in which portions: the pure twin's own rules."""
 
-from dataclasses import dataclass, replace
+from dataclasses import replace
 
 from hypothesis import given
 from hypothesis import strategies as st
 
-from swarmp2p.core.contract_events import Enrolled, Expelled, Merged, Opened, SwarmContractEvent, Updated
+from swarmp2p.core.contract_events import Enrolled, Expelled, Opened, SwarmContractEvent
 from swarmp2p.core.treasury_types import Entry, RoundAwaitingRewardPayout, TreasuryParameters
 from swarmp2p.core.types import Bitmap
 from swarmp2p.money.reward_policy import EqualShares, WeightShares
@@ -22,28 +22,14 @@ from swarmp2p.money.settlement import (
     predict_payouts,
     split_settlements_into_batches,
 )
+from tests.money.settlement_support import Result, merged, update
 from tests.money.strategies import amounts, entries, entry
 
 NOBODY = bytes(20)
 
 
-@dataclass(frozen=True)
-class Result:
-    included: Bitmap
-    attesters: Bitmap
-
-
 def terms(per_round: int, bps: int = 0) -> TreasuryParameters:
     return TreasuryParameters(NOBODY, NOBODY, per_round, bps, 0)
-
-
-def update(round_: int, index: int, weight: int = 1) -> Updated:
-    each = entry(index, weight)
-    return Updated(round_, each.account, index, each.digest, weight)
-
-
-def merged(round_: int, included: Bitmap) -> Merged:
-    return Merged(round_, b"m" * 32, included, 0, 0, 1, 1, None)
 
 
 @given(

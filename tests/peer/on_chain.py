@@ -19,7 +19,7 @@ from swarmp2p.core.chain_view import View
 from swarmp2p.core.config import Knobs
 from swarmp2p.testing.local_swarm import LocalSwarm, local_swarm
 from swarmp2p.testing.memory_network import MemoryNetwork, open_memory_network
-from tests.peer.test_swarm import Average
+from tests.peer.swarm_support import Average
 
 KNOBS = Knobs(leader_timeout=1.0, fetch_timeout=1.0, slack=0.5, stagger=0.1, announce_interval=0.3, linger=5.0)
 NAMES = ("alice", "bob", "carol", "dave")

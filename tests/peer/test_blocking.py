@@ -14,8 +14,8 @@ from swarmp2p.common.home import Home
 from swarmp2p.peer import blocking
 from swarmp2p.peer.peer_thread import PeerThread
 from swarmp2p.testing.local_swarm import local_swarm
-from tests.peer.test_listeners import START
-from tests.peer.test_swarm import Average
+from tests.peer.listeners_support import START
+from tests.peer.swarm_support import Average
 
 
 class Endless:

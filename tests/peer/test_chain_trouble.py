@@ -20,7 +20,7 @@ from swarmp2p.testing.fake_control_plane import InMemorySwarmContractClient
 from swarmp2p.testing.local_swarm import LocalSwarm, local_swarm
 from swarmp2p.testing.memory_swarm import MemorySwarm, open_memory_swarm, run_all
 from tests.peer.on_chain import NAMES, peers_on
-from tests.peer.test_swarm import Average
+from tests.peer.swarm_support import Average
 
 START: dict[str, Any] = {"mean": np.zeros(3, np.float32)}
 TWO = ("alice", "bob")

@@ -28,7 +28,7 @@ from swarmp2p.peer.context import Context
 from swarmp2p.testing.local_swarm import LocalSwarm, local_swarm
 from swarmp2p.testing.memory_swarm import open_memory_swarm
 from tests.core.builders import T0, address, collecting
-from tests.peer.test_swarm import Average
+from tests.peer.swarm_support import Average
 
 THERE = "/ip4/192.0.2.7/tcp/4001"
 HERE = "/ip4/198.51.100.9/tcp/4002/p2p/16Uiu2HAm2tPSDWoJLo58eJczCx41rY3k3PjShG8bhMKRZCNCqGUS"

@@ -17,7 +17,7 @@ from swarmp2p.core.types import VoteKind
 from swarmp2p.peer.asyncio_bridge import BridgedIterator, bridge_for_caller
 from swarmp2p.testing.local_swarm import local_swarm
 from swarmp2p.testing.local_swarms import local_swarms
-from tests.peer.test_swarm import Average
+from tests.peer.swarm_support import Average
 
 pytestmark = [  # py-libp2p leaves sockets and streams of an ended host to the garbage collector
     pytest.mark.filterwarnings("ignore::ResourceWarning"),

@@ -10,7 +10,7 @@ import trio
 
 from swarmp2p.peer import task_reconciler
 from swarmp2p.testing.memory_swarm import SHORT_TIMEOUT_PEER_SETTINGS, MemorySwarm, open_memory_swarm, run_all
-from tests.peer.test_memory_swarm import FOUR_CHUNKS, learners, start
+from tests.peer.memory_swarm_support import FOUR_CHUNKS, learners, start
 
 NAMES = ("alice", "bob", "carol")
 

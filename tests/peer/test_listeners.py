@@ -7,7 +7,6 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-import numpy as np
 import pytest
 import trio
 from safetensors.numpy import load_file
@@ -22,9 +21,9 @@ from swarmp2p.peer.proposals import MAX_PROPOSAL_LIFETIME_SECONDS
 from swarmp2p.testing.local_swarm import local_swarm
 from swarmp2p.testing.memory_content import MemoryStore
 from swarmp2p.testing.memory_swarm import SHORT_TIMEOUT_PEER_SETTINGS, open_memory_swarm, run_all
-from tests.peer.test_swarm import Average
+from tests.peer.listeners_support import START
+from tests.peer.swarm_support import Average
 
-START = {"mean": np.zeros(3, np.float32)}
 ROUNDS = 6
 
 

@@ -8,8 +8,8 @@ import trio
 from swarmp2p.core.config import Knobs
 from swarmp2p.core.model_slices import members_aggregating_from_the_start
 from swarmp2p.testing.memory_swarm import open_memory_swarm, run_all
-from tests.peer.round.test_bandwidth_receipts import receipts_of
-from tests.peer.test_memory_swarm import FOUR_CHUNKS, SEED, check_agreed, learners, start
+from tests.peer.memory_swarm_support import FOUR_CHUNKS, SEED, check_agreed, learners, start
+from tests.peer.round.bandwidth_receipts_support import receipts_of
 
 NAMES = [f"member {number}" for number in range(6)]
 ROUNDS = 3

@@ -9,7 +9,7 @@ from swarmp2p.dataplane.network.agent_version import IDENTIFY_PROTOCOL_ID, MAX_I
 from swarmp2p.dataplane.network.interface import PREFIX
 from swarmp2p.peer import member_versions
 from swarmp2p.peer.member_versions import MAX_STATUS_DELAY, VERSION_TTL, MemberVersions, describe_version_differences
-from tests.dataplane.network.test_host import echo, hosts
+from tests.dataplane.network.host_support import echo, hosts
 
 
 async def test_only_well_formed_versions_are_accepted(monkeypatch):

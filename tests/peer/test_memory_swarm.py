@@ -1,44 +1,17 @@
 """Whole peers on the contract's model, a network and content in memory: what networks and neighbours do to them."""
 
-from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
-from typing import Any
 
-import numpy as np
 import pytest
 import trio
-from multiformats import CID
 
 from swarmp2p import SwarmPeer
-from swarmp2p.core.types import CHUNK_SIZE, Digest, StopReason
+from swarmp2p.core.types import StopReason
 from swarmp2p.dataplane.content.exchange import CONTENT_PROTOCOL, ContentServer
-from swarmp2p.dataplane.content.interface import ContentStore
-from swarmp2p.testing.memory_content import MemoryStore
-from swarmp2p.testing.memory_swarm import SHORT_TIMEOUT_PEER_SETTINGS, MemorySwarm, open_memory_swarm, run_all
+from swarmp2p.testing.memory_swarm import SHORT_TIMEOUT_PEER_SETTINGS, open_memory_swarm, run_all
 from tests.long_runs import long_cases
-from tests.peer.test_swarm import Average
-
-SEED = 20_261_127
-NAMES = ("alice", "bob", "carol", "dave")
-SMALL = 3
-FOUR_CHUNKS = 4 * CHUNK_SIZE // 4 - 64
-"""Elements of a float32 model of four chunks, so that four leaders have a slice each."""
-
-
-def start(size: int) -> dict[str, Any]:
-    return {"mean": np.zeros(size, np.float32)}
-
-
-def learners(size: int = SMALL, names: Sequence[str] = NAMES) -> dict[str, Average]:
-    return {name: Average(float(number), size) for number, name in enumerate(names, 1)}
-
-
-def check_agreed(swarm: MemorySwarm, heads: dict[str, str], members: int = len(NAMES)) -> None:
-    """All peers have ended, with the contract's head."""
-    assert len(heads) == members
-    head = swarm.chain.model.state().head
-    assert {bytes(CID.decode(text).raw_digest) for text in heads.values()} == {head}
+from tests.peer.memory_swarm_support import FOUR_CHUNKS, NAMES, SEED, SMALL, Rotten, check_agreed, learners, start
 
 
 async def test_peers_merge_until_the_swarm_stops(tmp_path: Path) -> None:
@@ -137,19 +110,6 @@ async def test_peers_that_are_cancelled_at_any_step_stall_nobody(tmp_path: Path,
                     nursery.start_soon(run, name)
         check_agreed(swarm, heads)
     assert {"train", "publish", "submit", "fetch", "claim", "attest", "apply"} <= {step for _, step in cancelled}
-
-
-class Rotten(MemoryStore):
-    """Has what it says, and sends other bytes."""
-
-    def __init__(self, store: ContentStore) -> None:
-        self.__dict__ = store.__dict__
-
-    def read_chunk(self, name: Digest, index: int) -> bytes:
-        return bytes(len(super().read_chunk(name, index)))
-
-    def serve_chunks(self, name: Digest, run: range) -> bytes:
-        return bytes(len(super().serve_chunks(name, run)))
 
 
 async def test_a_neighbour_that_serves_rubbish_is_passed_over(tmp_path: Path) -> None:

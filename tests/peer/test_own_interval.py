@@ -10,7 +10,7 @@ import trio
 from swarmp2p import ConfigError, LearnerFailed
 from swarmp2p.peer.options import BatchesPerRoundProvider, PeerOptions
 from swarmp2p.testing.memory_swarm import MemorySwarm, open_memory_swarm
-from tests.peer.round.test_interval import Counting
+from tests.peer.round.interval_support import Counting
 
 
 class Judging(Counting):

@@ -13,7 +13,7 @@ from swarmp2p.common.tracebacks import unwrapped
 from swarmp2p.core.contract_events import Updated
 from swarmp2p.peer.options import AggregationWeightProvider
 from swarmp2p.testing.memory_swarm import MemorySwarm, open_memory_swarm
-from tests.peer.test_swarm import Average
+from tests.peer.swarm_support import Average
 
 
 async def weights_of(swarm: MemorySwarm, name: str, weight: Any) -> list[int]:

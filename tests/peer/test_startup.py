@@ -22,7 +22,7 @@ from swarmp2p.peer.startup import sync_learner_privacy_ledger
 from swarmp2p.testing.fake_control_plane import MEMORY_CHAIN_ID, MEMORY_CONTRACT_ADDRESS
 from swarmp2p.testing.local_swarm import LocalSwarm, local_swarm
 from swarmp2p.testing.memory_swarm import SECONDS_PER_YEAR, MemorySwarm, open_memory_swarm, run_all
-from tests.peer.test_swarm import Average
+from tests.peer.swarm_support import Average
 
 MEMBERS = ("alice", "bob")
 START = {"mean": np.zeros(3, np.float32)}

@@ -3,7 +3,6 @@
 import signal
 import subprocess
 import sys
-from collections.abc import Mapping
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
@@ -23,27 +22,7 @@ from swarmp2p import (
     SwarmPeer,
 )
 from swarmp2p.testing.local_swarm import LocalSwarm, local_swarm
-
-
-class Average:
-    """Moves half-way to its own number at each batch."""
-
-    def __init__(self, number: float, size: int = 3) -> None:
-        self.number, self.mean = np.float32(number), np.zeros(size, np.float32)
-
-    def train(self, interval: int) -> None:
-        for _ in range(interval):
-            self.mean = self.mean + np.float32(0.5) * (self.number - self.mean)
-
-    def evaluate(self) -> float:
-        return -float(np.abs(self.number - self.mean).max())
-
-    def get_weights(self) -> Mapping[str, Any]:
-        return {"mean": self.mean}
-
-    def set_weights(self, weights: Mapping[str, Any]) -> None:
-        self.mean = weights["mean"]
-
+from tests.peer.swarm_support import Average
 
 pytestmark = [  # py-libp2p leaves sockets and streams of an ended host to the garbage collector
     pytest.mark.filterwarnings("ignore::ResourceWarning"),
@@ -53,7 +32,7 @@ pytestmark = [  # py-libp2p leaves sockets and streams of an ended host to the g
 BLOCKING = """
 import sys
 sys.path.insert(0, {here!r})
-from tests.peer.test_swarm import Average
+from tests.peer.swarm_support import Average
 from swarmp2p import BlockingSwarmPeer
 with BlockingSwarmPeer.open({manifest!r}, learner=Average(3.0), weight=10, home={home!r}, invitation={invitation!r},
                             listen=["/ip4/127.0.0.1/tcp/0"]) as peer:

@@ -7,7 +7,7 @@ import pytest
 import trio
 
 from swarmp2p.testing.memory_swarm import MemorySwarm, open_memory_swarm, run_all
-from tests.peer.test_swarm import Average
+from tests.peer.swarm_support import Average
 
 pytestmark = [  # py-libp2p leaves sockets and streams of an ended host to the garbage collector
     pytest.mark.filterwarnings("ignore::ResourceWarning"),

@@ -20,7 +20,7 @@ from swarmp2p.project.fleet_tickets import FleetTickets, TicketRequest
 from swarmp2p.project.invitation_ticket import InvitationTicket, current_unix_day
 from swarmp2p.project.ticket_server import TicketStore
 from tests.cli.in_process import swarmp2p
-from tests.project.test_invitation_ticket import TICKET
+from tests.project.invitation_ticket_support import TICKET
 
 pytestmark = [  # py-libp2p leaves sockets and streams of an ended host to the garbage collector
     pytest.mark.filterwarnings("ignore::ResourceWarning"),

@@ -12,11 +12,8 @@ from swarmp2p.project.invitation_ticket import (
     slugify_swarm_name,
     ticket_possession_hmac,
 )
+from tests.project.invitation_ticket_support import INVITER, TICKET
 
-INVITER = Key.from_seed("inviter")
-TICKET = InvitationTicket(
-    "herz-2", bytes(range(16)), INVITER.public, 21_000, (("node.example", 443), ("2001:db8::1", 4001))
-)
 WRITTEN = (
     "herz-2-aeaacaqdaqcqmbyibefawdanbyhqfxyhzq2g2ubtznefcue4k2wbzljzuimnc5iua3ay46ntw"
     "i2jevgbkieay3tpmrss4zlymfwxa3dfag5qwmrqgaytuzdcha5dumipuhk67fqt"

@@ -10,8 +10,8 @@ from swarmp2p.project.program_vote import ScriptChangeVoteCommand
 from swarmp2p.sandbox.pretrained_download import pin_model
 from swarmp2p.sandbox.pretrained_models import MODEL_LIST_FILE, find_model_cache, render_model_list
 from tests.project.inviter import Declined, approving, declining
-from tests.project.test_program_versions import TALLY
-from tests.project.test_review_approval import SECOND, Member
+from tests.project.program_versions_support import TALLY
+from tests.project.review_approval_support import SECOND, Member
 from tests.sandbox.mock_hub import COMMIT, serve_models
 
 

@@ -8,37 +8,28 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 
 from swarmp2p import ConfigError
-from swarmp2p.common.identity import Key
 from swarmp2p.common.project_dir import ProjectDir
 from swarmp2p.control.terms.document_store import ballot_or_invitation_id
-from swarmp2p.control.terms.manifest import SECONDS_PER_DAY
 from swarmp2p.control.terms.program_bundle import TrainingScriptBundle, TrainingScriptChangeProposal
-from swarmp2p.core.messages import ProgramChange
 from swarmp2p.project.member_background_tasks import MemberNodeServices, round_to_two_significant_digits
 from swarmp2p.project.program_versions import (
-    ScriptChangeSignatureTally,
     ScriptChangeSyncService,
     TrainingScriptStore,
 )
 from swarmp2p.sandbox.dry_run import TrainingScriptRunner
-from swarmp2p.testing.local_swarm import local_draft
-from tests.core.builders import CONFIG, T0, collecting, member
-
-A, B, C, D, STRANGER = (Key.from_seed(name) for name in "abcds")
-DOMAIN, CONTRACT = b"d" * 32, b"c" * 20
-FIRST, SECOND, THIRD = (TrainingScriptBundle({"train.py": text}) for text in (b"first", b"second", b"third"))
-MANIFEST = replace(local_draft((A.address,), 4, 1, (), program=FIRST.cid), chain_id=1, contract=CONTRACT)
-MEMBERS = tuple(member(index, address=key.address, owner=key.address) for index, key in enumerate((A, B, C, D)))
-TALLY = ScriptChangeSignatureTally(MANIFEST, CONFIG, DOMAIN, replace(collecting(), members=MEMBERS), T0)
-
-
-def change(program: TrainingScriptBundle, number: int, *signers: Key, days: int = 7) -> TrainingScriptChangeProposal:
-    paper = TrainingScriptChangeProposal(
-        1, CONTRACT, ProgramChange(program.digest, number, int(T0) + days * SECONDS_PER_DAY)
-    )
-    for key in signers:
-        paper = paper.signed(key, DOMAIN)
-    return paper
+from tests.project.program_versions_support import (
+    FIRST,
+    MANIFEST,
+    SECOND,
+    STRANGER,
+    TALLY,
+    THIRD,
+    A,
+    B,
+    C,
+    D,
+    change,
+)
 
 
 @pytest.fixture

@@ -4,10 +4,8 @@ import hashlib
 import shutil
 from contextlib import contextmanager, nullcontext
 from dataclasses import replace
-from functools import partial
 
 import pytest
-import trio
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
@@ -17,16 +15,15 @@ from swarmp2p.common.project_dir import ProjectDir
 from swarmp2p.common.statistics_program import BUILTIN_SCRIPT, statistics_merge_rule
 from swarmp2p.control.terms.program_bundle import TrainingScriptBundle
 from swarmp2p.project import program_vote
-from swarmp2p.project.program_versions import TrainingScriptStore
 from swarmp2p.project.review_approval import ApprovalPrompter, ReviewDocumentChangedError, parse_approval_code
 from swarmp2p.project.review_file import build_script_change_review
 from swarmp2p.project.ticket_server import IssuedInvitationTicket, TicketStore
 from swarmp2p.sandbox.dry_run import TrainingScriptRunner
 from tests.project.inviter import Declined, approving, code_in, declining
-from tests.project.test_program_versions import DOMAIN, MANIFEST, TALLY, A, B, C, change
+from tests.project.program_versions_support import DOMAIN, TALLY, A, B, C, change
+from tests.project.review_approval_support import DICTIONARY, SECOND, TERMS, Member
 from tests.statistics import programs
 
-DICTIONARY = b'label = "sick"\nfields = [{ name = "sick", type = "boolean" }]\n'
 MARKER = "# nobody has read this line"
 EDITS = st.tuples(st.sampled_from(["replace", "insert", "delete"]), st.integers(0, 2**16), st.integers(1, 127))
 PROPERTY = settings(max_examples=25, derandomize=True, deadline=None, suppress_health_check=list(HealthCheck))
@@ -220,35 +217,6 @@ def test_a_review_from_a_release_without_codes_counts(inviter, site, is_changed)
 
 
 # ---- program changes
-
-FIRST = TrainingScriptBundle({"train.py": b"rate = 0.5\n", "data.toml": DICTIONARY})
-SECOND = TrainingScriptBundle({"train.py": b"rate = 0.1  # a smaller step\n", "data.toml": DICTIONARY})
-TERMS = replace(MANIFEST, program=FIRST.cid).with_genesis(b"\1" * 32, 8, b"\2" * 32)
-
-
-class Member:
-    """A member whose node receives changes, and who runs `swarmp2p accept`."""
-
-    def __init__(self, path):
-        self.path, self.programs, self.terms, self.signed = path, TrainingScriptStore(path / "me"), TERMS, []
-        FIRST.write(path / "program")
-        self.programs.keep(FIRST)
-
-    def receive(self, program, paper=None, *, alone=True):
-        self.programs.keep(program)
-        with self.programs.edit_state() as known:
-            known.changes = {} if alone else known.changes
-            known.add(paper or change(program, 1, A))
-
-    def accept(self, reviewer):
-        async def sign(paper):
-            self.signed.append(paper.body)
-            return paper.signed(B, DOMAIN)
-
-        command = program_vote.ScriptChangeVoteCommand(
-            TrainingScriptRunner(ProjectDir(self.path), self.path / "me"), self.terms, reviewer, sign
-        )
-        trio.run(partial(command._accept, has_node=True))
 
 
 @pytest.fixture

@@ -26,7 +26,7 @@ from swarmp2p.project.security_review_privacy import privacy_guarantees_section
 from swarmp2p.project.ticket_server import MAX_SWARM_PURPOSE_FILE_BYTES, IssuedInvitationTicket, TicketStore
 from swarmp2p.sandbox.dry_run import TrainingScriptRunner
 from swarmp2p.testing.local_swarm import local_draft
-from tests.control.terms.test_summary import DRAFT
+from tests.control.terms.summary_support import DRAFT
 from tests.project.inviter import Declined, declining
 
 CODE = "24a3d-f9039-73efd-970cc-6d21d"

@@ -31,9 +31,9 @@ from swarmp2p.testing.chain_checks import check_chain
 from swarmp2p.testing.memory_content import MemoryStore
 from swarmp2p.testing.memory_network import open_memory_network
 from swarmp2p.testing.memory_swarm import open_memory_swarm, run_all
+from tests.control.chain.failover_support import Nodes
 from tests.control.chain.swarm_on_chain import chain, swarm
-from tests.control.chain.test_failover import Nodes
-from tests.peer.test_memory_swarm import check_agreed, learners, start
+from tests.peer.memory_swarm_support import check_agreed, learners, start
 
 RECORDS = sorted(Path(__file__).parent.glob("signatures_*.json"))
 

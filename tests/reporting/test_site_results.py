@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from swarmp2p import Cases
-from swarmp2p.control.audit.report import AuditDiscrepancy, AuditReport
+from swarmp2p.control.audit.report import AuditDiscrepancy
 from swarmp2p.dataplane.content.unixfs import cid_text
 from swarmp2p.peer.evaluation.signed_results import EvaluationResult, ResultsTable, Statement, format_address_as_hex
 from swarmp2p.reporting.site_results import results_by_site
@@ -16,9 +16,8 @@ from swarmp2p.reporting.site_tables import build_site_tables
 from swarmp2p.reporting.state import DashboardState
 from swarmp2p.reporting.view_model import best_round
 from tests.peer.evaluation.made_up import CID, cases
+from tests.reporting.site_results_support import SWARM, report_of
 from tests.reporting.told_swarm import ToldSwarm
-
-SWARM = ToldSwarm(4, 5, stops=True)
 
 
 def board_with(*sites: Cases, swarm: ToldSwarm = SWARM, **changed: Any) -> DashboardState:
@@ -118,17 +117,6 @@ def test_numbers_without_counts_are_not_public_beside_a_small_class() -> None:
 def test_many_classes_have_a_grid_of_their_own() -> None:
     found = build_site_tables(results_by_site(board_with(cases(20, 2, 0, 30), cases(5, 5, 5, 5))), "accuracy")
     assert [row[1][0] for row in found[1].rows] == ["20", "2", "0", "30"]
-
-
-def report_of(board: DashboardState, finding: AuditDiscrepancy | None = None) -> dict[str, str]:
-    from swarmp2p.reporting.html_report import render_report  # matplotlib takes a second
-
-    manifest = board.manifest
-    audit = AuditReport(
-        1, manifest.contract, manifest.digest, manifest.genesis, board.view.head, manifest.size, manifest.size
-    )
-    audit.finding = finding
-    return render_report(board, audit)
 
 
 def test_a_site_with_a_small_class_has_no_curve() -> None:

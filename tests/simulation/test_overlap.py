@@ -3,7 +3,7 @@
 import pytest
 
 from swarmp2p import ConfigError, simulate
-from tests.peer.round.test_training_on import INTERVAL, ROUNDS, Steady
+from tests.peer.round.training_on_support import INTERVAL, ROUNDS, Steady
 
 
 @pytest.mark.parametrize("rule", ["weighted_mean", "weighted_mean;wire=int8;down=plain"])

@@ -13,32 +13,7 @@ from safetensors.numpy import load_file
 from swarmp2p import simulate
 from swarmp2p.core.errors import ConfigError, InvalidUpdate, SchemaMismatch
 from swarmp2p.simulation import SimulatedRound, by_column
-
-NUMBERS = np.arange(100, dtype=np.float32)
-
-
-class Average:
-    """Learns the mean of its numbers, half of the way with each batch, and a little noise."""
-
-    def __init__(self, numbers: Any) -> None:
-        self.numbers = numbers
-        self.weights: Mapping[str, Any] = {"mean": np.random.normal(0, 1, 1).astype(np.float32)}
-
-    def train(self, interval: int) -> None:
-        mean = self.weights["mean"]
-        for _ in range(interval):
-            mean = mean + (np.float32(self.numbers.mean()) - mean) / 2
-        self.weights = {"mean": mean + np.random.normal(0, 1e-3, 1).astype(np.float32)}
-
-    def evaluate(self) -> dict[str, float]:
-        error = abs(float(self.weights["mean"][0]) - float(self.numbers.mean()))
-        return {"accuracy": 1 / (1 + error), "error": error}
-
-    def get_weights(self) -> Mapping[str, Any]:
-        return self.weights
-
-    def set_weights(self, weights: Mapping[str, Any]) -> None:
-        self.weights = weights
+from tests.simulation.simulate_support import NUMBERS, Average
 
 
 def test_the_whole_is_better_than_its_parts(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:

@@ -9,7 +9,7 @@ from safetensors.numpy import load_file, save_file
 
 from swarmp2p import ConfigError, LearnerFailed, simulate
 from swarmp2p.simulation.gpus import gpu_variables, select_gpus, visible_gpus
-from tests.simulation.test_simulate import NUMBERS, Average
+from tests.simulation.simulate_support import NUMBERS, Average
 
 
 @pytest.fixture(autouse=True)

@@ -130,9 +130,13 @@ def review(store, *arguments, **options):
 
 def test_a_study_needs_all_sites_and_masks_their_sums(store):
     plan, program = draft(store)
-    require_suitable_study(plan, program)
+    require_suitable_study(plan, program, planned_terms(plan, 4))
     assert [*plan.terms] == ["4"]
     assert (planned_terms(plan, 4).masked, planned_terms(plan, 4).min_updates) == (True, 4)
+    with pytest.raises(ConfigError, match="`min_sites`"):
+        require_suitable_study(
+            plan.model_copy(update={"terms": plan.terms | {"3": ""}}), program, planned_terms(plan, 4)
+        )
 
 
 @pytest.mark.parametrize(
@@ -142,7 +146,6 @@ def test_a_study_needs_all_sites_and_masks_their_sums(store):
         ({"draft.toml": ("max_rounds", "min_updates = 3, max_rounds")}, "all 4 sites in every round"),
         ({"draft.toml": "privacy.epsilon = 8"}, "`privacy.epsilon`"),
         ({"draft.toml": ("Count", "Say here what the members train together")}, "placeholder"),
-        ({"study.toml": "min_sites = 3"}, "`min_sites`"),
         ({"study.toml": "[grid]\nfold = [0, 1]"}, "no parameters"),
         ({"program/analysis.toml": "bins = 3"}, "unknown key `bins`"),
     ],

@@ -31,7 +31,7 @@ from swarmp2p.studies.roster_service import membership_from_events, sign_proven_
 from swarmp2p.studies.roster_tickets import accept_consortium_ticket, issue_consortium_ticket, redeem_ticket
 from swarmp2p.studies.site import Site
 from swarmp2p.studies.store import DocumentStore
-from tests.control.terms.test_manifest import MINIMAL
+from tests.control.terms.manifest_support import MINIMAL
 
 KEYS = {name: Key.from_seed(name) for name in ("north", "south", "west")}
 EAST, OTHER = Key.from_seed("east"), Key.from_seed("other")

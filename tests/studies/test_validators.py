@@ -32,7 +32,7 @@ from swarmp2p.studies.validator_commands import approve_validators, propose_vali
 from swarmp2p.studies.validator_genesis import derive_genesis, require_agreed_genesis, require_signing_state
 from swarmp2p.studies.validator_node import run_exclusively
 from swarmp2p.studies.validators import established_validators, pending_validators, require_validators_for
-from tests.control.terms.test_manifest import MINIMAL
+from tests.control.terms.manifest_support import MINIMAL
 
 KEYS = {
     "node_id": "3817066846af1a478ec7821550397bcccc9c1725",

@@ -14,7 +14,7 @@ from swarmp2p.control.terms.manifest import Metric
 from swarmp2p.control.terms.manifest_file import load_manifest
 from swarmp2p.ml.merge.tensors import write_weights
 from swarmp2p.testing.local_swarm import LOCAL_KNOBS, local_swarm
-from tests.control.terms.test_manifest import FOUNDER, MINIMAL
+from tests.control.terms.manifest_support import FOUNDER, MINIMAL
 
 PROGRAM = "import os; print(os.environ.get('OMP_NUM_THREADS'))"
 

@@ -6,7 +6,7 @@ import pytest
 
 from swarmp2p.testing.protocol_sim import SwarmSimulation
 from swarmp2p.testing.protocol_sim.scenario import PeerScenario
-from tests.testing.test_restarts import quiet_plan
+from tests.testing.restarts_support import quiet_plan
 
 INTERVAL, ROUNDS = 4.0, 12
 

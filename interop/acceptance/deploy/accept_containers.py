@@ -13,7 +13,7 @@ from contextlib import ExitStack, suppress
 import pytest
 
 from interop.acceptance.deploy.podman import BASE_IMAGE, ROOT, open_podman
-from interop.apps.test_predict import patients
+from interop.apps.predict_support import patients
 from interop.support.cli_runner import LIMIT, complete_draft, tickets_of
 from swarmp2p.common.ports import free_ports
 from tests.reader.blocks import blocks_of

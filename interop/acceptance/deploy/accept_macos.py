@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from interop.apps.test_predict import patients
+from interop.apps.predict_support import patients
 from interop.support.cli_runner import Site, complete_draft, tickets_of
 from swarmp2p.common.ports import free_ports
 from tests.reader import following

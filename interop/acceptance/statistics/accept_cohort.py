@@ -5,8 +5,8 @@ import pytest
 from sklearn.datasets import load_breast_cancer, load_wine
 from statsmodels.datasets import anes96, randhie
 
+from tests.statistics.cohort_support import assert_all_groups_equal_pandas
 from tests.statistics.report_cases import read_heart
-from tests.statistics.test_cohort import assert_all_groups_equal_pandas
 
 DATA_SETS = {
     "heart": (read_heart, "ill"),

@@ -8,6 +8,7 @@ from swarmp2p.statistics.report.content import format_estimate
 from swarmp2p.statistics.report.published_counts import PublishedCounts
 from swarmp2p.statistics.report.regression_tables import THRESHOLD_METRICS
 from swarmp2p.statistics.report.report import render_report
+from tests.statistics.disclosure_support import SMALL_STUDIES, recover
 from tests.statistics.reconstruction import Reconstruction
 from tests.statistics.report_cases import (
     HEART_MODEL,
@@ -17,7 +18,6 @@ from tests.statistics.report_cases import (
     simulate_rare_categories,
     simulate_small_study,
 )
-from tests.statistics.test_disclosure import SMALL_STUDIES, recover
 
 
 @pytest.mark.parametrize(

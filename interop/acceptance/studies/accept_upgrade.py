@@ -4,13 +4,13 @@ import json
 import tarfile
 import time
 
-from interop.compatibility.test_released_folders import ARCHIVES, CLOCK
+from interop.compatibility.released_folders_support import ARCHIVES, CLOCK
 from interop.released.make_folders import FIRST_ROUNDS, MORE_ROUNDS, TELL
 from interop.support.cli_runner import LIMIT, Site
 from interop.support.namespaces import Namespace, require_tools
 from swarmp2p.control.chain.history import event_name_of
 from swarmp2p.control.terms.manifest import SECONDS_PER_DAY
-from tests.cli.test_local_record import find
+from tests.cli.local_record_support import find
 
 
 def listening_addresses(host):

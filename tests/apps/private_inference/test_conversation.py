@@ -14,8 +14,6 @@ import trio
 from swarmp2p.apps.private_inference import client, coordinator
 from swarmp2p.apps.private_inference.channel import (
     MAX_BULK_DATA_MESSAGE_BYTES,
-    AuthenticatedChannel,
-    AuthenticatedChannelFactory,
 )
 from swarmp2p.apps.private_inference.model_file import SecureInferenceModel
 from swarmp2p.apps.private_inference.quotas import ClientQueryQuotaStore
@@ -23,10 +21,10 @@ from swarmp2p.apps.private_inference.secret_sharing import FIELD_PRIME, combine_
 from swarmp2p.common.home import KEY_FILE
 from swarmp2p.common.identity import Key, save_key
 from swarmp2p.core.errors import ConfigError, NoAnswer
-from tests.apps.private_inference.party import ASKER, KEYS, Party, model_of, network, open_party, values_of
+from tests.apps.private_inference.conversation_support import NAMES, announce
+from tests.apps.private_inference.party import KEYS, model_of, network, open_party, values_of
 
 RECORD = [1.0, -2.0]
-NAMES = [key.address.hex() for key in KEYS]
 
 
 @pytest.fixture
@@ -104,24 +102,6 @@ async def test_a_wrong_record_costs_nothing(tmp_path: Path, model: SecureInferen
 
 
 # ---- members hold against an asker with a program of its own
-
-
-async def connect(party: Party, at: int, key: Key = ASKER) -> AuthenticatedChannel:
-    host, port = party.members[KEYS[at].address].split(":")
-    return await AuthenticatedChannelFactory(key).connect(KEYS[at].address, host, int(port))
-
-
-async def announce(party: Party, at: int, /, **said: Any) -> AuthenticatedChannel:
-    channel = await connect(party, at)
-    try:
-        await channel.send({"ask": True})
-        await channel.receive()
-        await channel.send({"party": NAMES[:3], "records": 1, "steps": 1, "nonce": "1"} | said)
-        await channel.receive()
-    except NoAnswer:
-        await channel.aclose()
-        raise
-    return channel
 
 
 @pytest.mark.parametrize(

@@ -29,7 +29,7 @@ from swarmp2p.core.errors import NotAMember
 from swarmp2p.core.types import VoteKind
 from swarmp2p.testing.memory_swarm import SHORT_TIMEOUT_PEER_SETTINGS, MemorySwarm, open_memory_swarm
 from tests.control.audit.honest_run import SIZE, Run, ended
-from tests.peer.test_swarm import Average
+from tests.peer.swarm_support import Average
 
 NAMES = ("alice", "bob", "carol", "dave", "erin")
 LEFT = ("alice", "bob", "carol")

@@ -21,8 +21,8 @@ from swarmp2p.dataplane.content.exchange import CONTENT_PROTOCOL, ContentServer
 from swarmp2p.dataplane.content.unixfs import HASH_SIZE
 from swarmp2p.ml.merge.registry import DEFAULT_RULE_ID, rule_from_id
 from swarmp2p.testing.memory_swarm import SHORT_TIMEOUT_PEER_SETTINGS, MemorySwarm, open_memory_swarm
-from tests.peer.test_memory_swarm import Rotten
-from tests.peer.test_swarm import Average
+from tests.peer.memory_swarm_support import Rotten
+from tests.peer.swarm_support import Average
 
 ROUNDS = 3
 CHUNKS = 4

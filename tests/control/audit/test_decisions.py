@@ -21,8 +21,8 @@ from swarmp2p.core.contract_events import (
 from swarmp2p.core.eip712 import signing_digest
 from swarmp2p.core.types import VoteKind
 from tests.control.audit.eventful_run import eventful_run
+from tests.control.audit.eventful_support import OTHER, change, found, with_call, with_vote
 from tests.control.audit.honest_run import Run
-from tests.control.audit.test_eventful import OTHER, change, found, with_call, with_vote
 
 
 @pytest.fixture(scope="module")

@@ -16,7 +16,7 @@ from swarmp2p.control.chain.json_rpc import JsonRpcResponseError
 from swarmp2p.control.chain.rpc import RpcClient
 from swarmp2p.core.errors import ChainUnreachable, TransactionFailed
 from tests.control.chain.fake_node import Pool, node
-from tests.control.chain.test_sender import KEY, TO, left_behind, no_threads, pending, sender  # noqa: F401
+from tests.control.chain.sender_support import KEY, TO, left_behind, no_threads, pending, sender  # noqa: F401
 
 pytestmark = pytest.mark.usefixtures("no_threads")
 

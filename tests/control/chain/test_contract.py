@@ -2,7 +2,6 @@
 
 from dataclasses import fields
 from pathlib import Path
-from typing import Any
 
 import pytest
 import trio
@@ -21,6 +20,7 @@ from swarmp2p.core.errors import ChainUnreachable, ConfigError, TransactionFaile
 from swarmp2p.core.messages import Invite, Vote
 from swarmp2p.core.types import NO_DIGEST, Phase, Status, StopReason, ValidationReportFlag, VoteKind
 from swarmp2p.testing.fake_control_plane import EMPTY_ROUND_RESULT
+from tests.control.chain.contract_support import empty_state
 from tests.control.chain.fake_node import node
 from tests.control.chain.quiet_node import Quiet
 from tests.control.chain.swarm_on_chain import FAR, Swarm, chain, config, swarm
@@ -220,19 +220,6 @@ def test_artefact_has_every_field_of_ours() -> None:
 def test_other_bytes_are_no_state(data: bytes) -> None:
     with pytest.raises(WrongChain):
         decode_contract_state(data)
-
-
-def _words(values: Any) -> bytes:
-    return b"".join(int(value).to_bytes(32, "big") for value in values)
-
-
-def empty_state(count: int = 0) -> bytes:
-    """An output of state() in which everything is 0, that says to have so many members and has none."""
-    state = next(entry for entry in load_compiled_contract().entries if entry.get("name") == "state")
-    names = [entry["name"] for entry in state["outputs"][0]["components"]]
-    words = [32] + [0] * len(names)
-    words[1 + names.index("members")] = len(names) * 32
-    return _words([*words, count])
 
 
 def test_a_member_count_beyond_the_bytes_is_refused() -> None:

@@ -10,8 +10,8 @@ from swarmp2p.control.chain.history import IncrementalEventReader, read_swarm_co
 from swarmp2p.control.chain.rpc import RpcClient
 from swarmp2p.core.contract_events import Merged, Updated
 from swarmp2p.core.types import ValidationReportFlag
+from tests.control.chain.history_support import one_round
 from tests.control.chain.swarm_on_chain import swarm
-from tests.control.chain.test_history import one_round
 
 
 class Rewritten:

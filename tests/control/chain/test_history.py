@@ -13,22 +13,10 @@ from swarmp2p.control.chain.rpc import RpcClient
 from swarmp2p.core.contract_events import EnrolCall, Enrolled, FinalizeCall, Merged, Opened, Sealed, Updated
 from swarmp2p.core.errors import WrongChain
 from swarmp2p.core.types import ValidationReportFlag
-from tests.control.chain.swarm_on_chain import FAR, NOW, Swarm, swarm
+from tests.control.chain.history_support import MERGED, SLICES, one_round
+from tests.control.chain.swarm_on_chain import FAR, NOW, swarm
 
 NO_REPORT = ValidationReportFlag(0)
-MERGED = b"\x07" * 32
-SLICES = (b"\x08" * 32, b"\x09" * 32)
-
-
-async def one_round(swarm: Swarm) -> int:
-    """Enrol both members, merge a round; gives the latest block's number."""
-    contracts = [swarm.contract(0), swarm.contract(1)]
-    for member, contract in enumerate(contracts):
-        await swarm.enrol(member, contract)
-    for member, contract in enumerate(contracts):
-        await contract.submit_update(1, bytes([member + 1]) * 32, member + 5, 0, ValidationReportFlag(0))
-    signed = swarm.attest(await contracts[0].state(), MERGED, SLICES, (0, 1))
-    return (await contracts[0].finalize(1, 0, MERGED, SLICES, signed)).block_number
 
 
 class Sparing:

@@ -17,7 +17,7 @@ from swarmp2p.core.contract_events import Enrolled, Opened
 from swarmp2p.testing.local_swarm import LocalSwarm, local_swarm
 from tests.control.chain.rollup import AHEAD, Rollup
 from tests.control.chain.swarm_on_chain import swarm
-from tests.peer.test_swarm import Average
+from tests.peer.swarm_support import Average
 
 pytestmark = [  # py-libp2p leaves sockets and streams of an ended host to the garbage collector
     pytest.mark.filterwarnings("ignore::ResourceWarning"),

@@ -1,9 +1,7 @@
 """Transactions that do not get into a block by themselves: too cheap, forgotten, overtaken, waiting for a missing one."""
 
-from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import httpx
 import pytest
@@ -12,9 +10,7 @@ from eth_utils.address import to_checksum_address
 from trio.abc import Clock
 
 from swarmp2p import timeouts
-from swarmp2p.common.identity import Key, keccak256
-from swarmp2p.common.journal import CrashRecoveryJournal
-from swarmp2p.control.chain.abi_codec import load_compiled_contract
+from swarmp2p.common.identity import keccak256
 from swarmp2p.control.chain.accounts import Transaction, decode_transaction
 from swarmp2p.control.chain.fees import GasFeeOffer
 from swarmp2p.control.chain.rpc import RpcClient
@@ -22,49 +18,11 @@ from swarmp2p.control.chain.transactions import (
     MEMPOOL_VISIBILITY_DELAY,
     STUCK_TRANSACTION_CHECK_INTERVAL,
     NonceManager,
-    TransactionSender,
 )
 from swarmp2p.core.errors import ChainUnreachable, TransactionFailed
 from tests.control.chain.fake_node import GWEI, Pool, node
-
-KEY = Key.from_seed("sender")
-TO = b"\x05" * 20
-T = TypeVar("T")
-
-
-@pytest.fixture(autouse=True)
-def no_threads(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The tests' clock would jump while a thread writes the journal: it is written here and now."""
-
-    async def run_sync(function: Callable[..., T], *args: Any) -> T:
-        await trio.lowlevel.checkpoint()
-        return function(*args)
-
-    monkeypatch.setattr(trio.to_thread, "run_sync", run_sync)
-
-
-@asynccontextmanager
-async def sender(pool: Pool, path: Path, answers: Any = None) -> AsyncIterator[TransactionSender]:
-    """A process that sends; again on the same path, one that was restarted."""
-    journal = CrashRecoveryJournal(path / "journal.sqlite")
-    async with RpcClient(["http://a"], chain_id=1, transport=node(answers or pool)) as rpc:
-        yield TransactionSender(rpc, KEY.secret, load_compiled_contract(), journal)
-    journal.close()
-
-
-def pending(path: Path) -> list[tuple[str, int]]:
-    journal = CrashRecoveryJournal(path / "journal.sqlite")
-    found = [(entry.intent, entry.nonce) for entry in journal.pending()]
-    journal.close()
-    return found
-
-
-async def left_behind(pool: Pool, path: Path, intent: str, data: bytes = b"left behind") -> None:
-    """A process sends a transaction and is gone before it is in a block."""
-    async with sender(pool, path) as first:
-        with trio.move_on_after(1.0):
-            await first.send(intent, TO, data)
-    assert pending(path)
+from tests.control.chain.sender_support import KEY, TO, left_behind, pending, sender
+from tests.control.chain.sender_support import no_threads as no_threads
 
 
 @pytest.mark.parametrize(

@@ -11,7 +11,7 @@ from trio.testing import memory_stream_pair, wait_all_tasks_blocked
 from swarmp2p.control.devchain.embedded import rpc_methods, server
 from swarmp2p.control.devchain.embedded.evm import EmbeddedChain
 from swarmp2p.control.devchain.embedded.rpc_methods import RpcDispatcher
-from tests.control.devchain.test_busy_chain import ECHO, deployment, funded, together
+from tests.control.devchain.busy_chain_support import ECHO, deployment, funded, together
 
 
 class BlockedChain(EmbeddedChain):

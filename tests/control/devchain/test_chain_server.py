@@ -4,8 +4,6 @@ import os
 import signal
 import subprocess
 import sys
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any
 
@@ -22,23 +20,12 @@ from swarmp2p.control.chain.faucet import fund
 from swarmp2p.control.chain.json_rpc import JsonRpcResponseError
 from swarmp2p.control.chain.rpc import RpcClient
 from swarmp2p.control.devchain.embedded import server
-from swarmp2p.control.devchain.embedded.endpoint import ChainEndpoint
 from swarmp2p.control.devchain.embedded.server import MAX_BODY_BYTES, serve_chain
 from swarmp2p.core.errors import ConfigError, HomeLocked, PortInUse
 from swarmp2p.testing.chain_checks import COUNTER_CREATION_CODE, check_chain
+from tests.control.devchain.chain_server_support import chain
 
 CHAIN_ID = 31415
-
-
-@asynccontextmanager
-async def chain(folder: Path, **options: Any) -> AsyncIterator[ChainEndpoint]:
-    async with trio.open_nursery() as nursery:
-
-        async def serve(task_status: Any = trio.TASK_STATUS_IGNORED) -> None:
-            await serve_chain("127.0.0.1", 0, folder, task_status=task_status, **options)
-
-        yield await nursery.start(serve)
-        nursery.cancel_scope.cancel()
 
 
 async def test_conforms(tmp_path: Path) -> None:

@@ -14,7 +14,7 @@ from swarmp2p.control.devchain.data_dirs import lock_data_dir
 from swarmp2p.control.devchain.embedded.evm import EmbeddedChain
 from swarmp2p.control.devchain.geth import open_or_create_geth_network_dir
 from swarmp2p.core.errors import ChainUnreachable, ConfigError, HomeLocked
-from tests.control.devchain.test_geth import script
+from tests.control.devchain.geth_support import script
 
 VERSION = "echo 0.3.2"
 

@@ -25,16 +25,7 @@ from swarmp2p.control.devchain.geth import (
 )
 from swarmp2p.core.errors import ChainUnreachable, ConfigError, PortInUse, TransactionFailed
 from tests.control.chain.swarm_on_chain import chain
-
-CLIQUE = "echo 'Version: 1.13.15-stable'"
-
-
-def script(path: Path, version: str = CLIQUE, init: str = "true", run: str = "true") -> Path:
-    """A program that takes geth's commands."""
-    path.parent.mkdir(exist_ok=True)
-    path.write_text(f"#!/bin/sh\ncase $1 in\nversion) {version} ;;\ninit) {init} ;;\n*) {run} ;;\nesac\n")
-    path.chmod(0o755)
-    return path
+from tests.control.devchain.geth_support import script
 
 
 @pytest.fixture(autouse=True)

@@ -3,11 +3,9 @@
 from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
-from typing import Any
 
 import pytest
 
-from swarmp2p.common.identity import Key
 from swarmp2p.control.terms.ballot import (
     Ballot,
     create_vote_proposal,
@@ -28,21 +26,7 @@ from swarmp2p.core.chain_view import Member, View
 from swarmp2p.core.errors import BallotRefused, ConfigError
 from swarmp2p.core.messages import Invite
 from swarmp2p.core.types import Phase, Status, VoteKind, bitmap_of
-from tests.core.builders import collecting
-
-KEYS = [Key.from_seed(f"ballot {i}") for i in range(5)]
-CONTRACT, DOMAIN, NOW = b"\xcc" * 20, b"\xdd" * 32, 1_800_000_000.0
-FAR = int(NOW) + 1000
-
-
-def view(active: Sequence[int] = (0, 1, 2, 3), **changes: Any) -> View:
-    members = tuple(
-        Member(i, key.address, Status.ACTIVE if i in active else Status.IDLE, 0, 1, FAR, 0, 0, 1, bytes(32))
-        for i, key in enumerate(KEYS)
-    )
-    return collecting(
-        members=members, active=bitmap_of(active), voters=bitmap_of(active), ballot=3, head_round=5, **changes
-    )
+from tests.control.terms.ballot_support import CONTRACT, DOMAIN, FAR, KEYS, NOW, view
 
 
 def ballot(*signers: int, **changes: object) -> Ballot:

@@ -27,7 +27,7 @@ CONFIG = config([key.address for key in KEYS[:3]], k_invite=2)
 
 def _view(*members: Key) -> View:
     from swarmp2p.control.chain.abi_codec import decode_contract_state
-    from tests.control.chain.test_contract import empty_state
+    from tests.control.chain.contract_support import empty_state
 
     entries = tuple(
         Member(i, key.address, Status.ACTIVE, 0, 100, 2**40 - 1, 0, 0, 1, bytes(32)) for i, key in enumerate(members)

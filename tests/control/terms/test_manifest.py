@@ -25,24 +25,7 @@ from swarmp2p.core.config import Knobs
 from swarmp2p.core.errors import AgreementMissing, ConfigError
 from swarmp2p.ml.merge.apply_rules import parse_model_adoption_rule
 from swarmp2p.ml.merge.registry import BUILTIN_RULES, rule_from_draft, rule_from_id
-
-FOUNDER = "0x" + "ab" * 20
-
-MINIMAL = f"""
-name = "digits"
-purpose = "learn to read digits"
-[chain]
-rpc = ["http://127.0.0.1:8545"]
-[model]
-file = "genesis.safetensors"
-[members]
-founders = ["{FOUNDER}"]
-initial = 4
-[rounds]
-sync_interval = 20
-[timing]
-interval = 30
-"""
+from tests.control.terms.manifest_support import FOUNDER, MINIMAL
 
 EVERY_KEY = """
 name = "all"

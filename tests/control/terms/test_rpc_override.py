@@ -11,7 +11,7 @@ from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.control.terms.manifest_file import load_draft, load_manifest, parse_manifest, render
 from swarmp2p.control.terms.rpc_override import RPC_ENV_VAR
 from swarmp2p.core.errors import ConfigError
-from tests.control.terms.test_manifest import FOUNDER, MINIMAL
+from tests.control.terms.manifest_support import FOUNDER, MINIMAL
 
 SECRET, PLAIN = "https://me:hunter2@node.example/v3/APIKEY123", "http://10.0.0.1:8545"
 RELAY = f"/dns4/relay.example/tcp/443/p2p/{Key.from_seed('relay').peer_id}"

@@ -6,7 +6,6 @@ from typing import Any
 import pytest
 
 from swarmp2p.control.terms.manifest import Metric, Rewards
-from swarmp2p.control.terms.manifest_file import parse_manifest
 from swarmp2p.control.terms.summary import (
     describe_privacy_budget,
     describe_stake_vs_cheating_gain,
@@ -18,9 +17,8 @@ from swarmp2p.control.terms.summary import (
     sparse_update_aggregation_warning,
     unstake_delay_warning,
 )
-from tests.control.terms.test_manifest import MINIMAL
+from tests.control.terms.summary_support import DRAFT
 
-DRAFT = parse_manifest(MINIMAL)
 THREE = tuple(bytes([number]) * 20 for number in (1, 2, 3))
 
 

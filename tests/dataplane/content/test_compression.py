@@ -8,7 +8,7 @@ from swarmp2p.core.types import CHUNK_SIZE
 from swarmp2p.dataplane.content.exchange import Fetcher, LiveObject, compression, messages
 from swarmp2p.dataplane.content.exchange.delta import DeltaBaseRef, DeltaEncodingBaseFile
 from swarmp2p.dataplane.content.exchange.io import BadMessage
-from tests.dataplane.content.test_delta import NEW, OLD, SCHEMA, STEPS
+from tests.dataplane.content.delta_support import NEW, OLD, SCHEMA, STEPS
 from tests.dataplane.content.tls import Join, Member, Nowhere
 
 NOISE = np.random.default_rng(26).bytes(CHUNK_SIZE)

@@ -2,39 +2,18 @@
 
 from collections.abc import Callable
 
-import numpy as np
 import pytest
 
-from swarmp2p.core.tensor_schema import canonical_model_file_schema
 from swarmp2p.core.types import CHUNK_SIZE, Digest
 from swarmp2p.dataplane.content.exchange import Fetcher, LiveObject
 from swarmp2p.dataplane.content.exchange.delta import DeltaBaseRef, DeltaCodec, DeltaEncodingBaseFile
 from swarmp2p.dataplane.content.unixfs import Hashed, hash_bytes, slice_digest
 from swarmp2p.ml.merge.registry import rule_from_draft
+from tests.dataplane.content.delta_support import NEW, OLD, SCHEMA, STEPS, model
 from tests.dataplane.content.tls import Join, Member, Nowhere
 
-SCHEMA = canonical_model_file_schema([("bias", "F32", (1000,)), ("weights", "F32", (4, 60_000)), ("seen", "I64", (3,))])
-STEPS = rule_from_draft("weighted_mean;down=int4").steps(SCHEMA)
 FIRST = 1
 """Chunk of the model at which the slice begins."""
-CHANCE = np.random.default_rng(20_261_221)
-
-
-def model(scale: float = 1.0, before: bytes = b"") -> bytes:
-    """A model that differs from the one before by so much; it is rounded if there was one."""
-    values = CHANCE.normal(scale=scale, size=241_000).astype("<f4")
-    if not before:
-        return SCHEMA.head + values.tobytes() + bytes(24)
-    values += np.frombuffer(before, "<f4", 241_000, len(SCHEMA.head))
-    merged = memoryview(bytearray(SCHEMA.head + values.tobytes() + bytes(24)))
-    for index in range(SCHEMA.chunks):
-        piece = slice(index * CHUNK_SIZE, (index + 1) * CHUNK_SIZE)
-        STEPS.round(index, merged[piece], before[piece])  # type: ignore[union-attr]
-    return bytes(merged)
-
-
-OLD = model()
-NEW = model(0.01, OLD)
 
 
 def earlier(member: Member, old: Hashed, codec: DeltaCodec | None = STEPS) -> DeltaEncodingBaseFile:

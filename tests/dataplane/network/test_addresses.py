@@ -16,7 +16,7 @@ from swarmp2p.dataplane.network.addresses import (
     parse_listen_address,
 )
 from swarmp2p.dataplane.network.host import open_host
-from tests.dataplane.network.test_host import key
+from tests.dataplane.network.host_support import key
 
 
 def test_a_wildcard_stands_for_the_machines_addresses(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -6,15 +6,14 @@ to the next moment at which anybody wants to wake up. py-libp2p pauses a tenth o
 
 import random
 import socket
-from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
 
 import pytest
 import trio
 from multiaddr import Multiaddr
 from trio.abc import Clock
 
-from swarmp2p.common.identity import Key
 from swarmp2p.core.errors import ConfigError, PeerUnreachable, PortInUse
 from swarmp2p.core.types import Address
 from swarmp2p.dataplane.network.gossip import HEARTBEAT_INTERVAL
@@ -22,49 +21,7 @@ from swarmp2p.dataplane.network.host import Libp2pHost, open_host
 from swarmp2p.dataplane.network.interface import Stream
 from swarmp2p.dataplane.network.peer_ids import account_address_from_peer_id, peer_id_of
 from swarmp2p.testing.network_checks import check_host
-
-TOPIC = "/swarmp2p/1/1/0x00/test"
-SEED = 20_261_126
-
-
-def key(name: str) -> Key:
-    return Key.from_seed(f"host test {name}")
-
-
-@asynccontextmanager
-async def hosts(count: int) -> AsyncIterator[list[Libp2pHost]]:
-    """Hosts that know the first one, each connected to it."""
-    with trio.fail_after(60):
-        async with AsyncExitStack() as stack:
-            made = [await stack.enter_async_context(open_host(key(str(i)).secret)) for i in range(count)]
-            for host in made[1:]:
-                host.know(made[0].multiaddrs())
-            await made[0].wait_connected([host.address for host in made[1:]])
-            for host in made[1:]:
-                await host.wait_connected([made[0].address])
-            yield made
-
-
-async def echo(stream: Stream, _: Address) -> None:
-    while data := await stream.receive_some(65_536):
-        await stream.send_all(data)
-
-
-async def converse(host: Libp2pHost, peer: Address, data: bytes) -> bytes:
-    """What an echo at the other end makes of it."""
-    stream = await host.open_stream(peer, "/test/echo")
-    received = bytearray()
-
-    async def send() -> None:
-        await stream.send_all(data)
-        await stream.send_eof()
-
-    async with trio.open_nursery() as nursery:
-        nursery.start_soon(send)
-        while piece := await stream.receive_some(65_536):
-            received += piece
-    await stream.aclose()
-    return bytes(received)
+from tests.dataplane.network.host_support import SEED, TOPIC, converse, echo, hosts, key
 
 
 async def test_it_does_what_a_host_has_to(autojump_clock: Clock) -> None:

@@ -16,7 +16,7 @@ from swarmp2p.dataplane.network.interface import Stream
 from swarmp2p.peer.ipfs import run_bitswap_service
 from swarmp2p.testing.memory_content import MemoryStore
 from tests.dataplane.content.wire import pattern
-from tests.dataplane.network.test_host import TOPIC, echo, key
+from tests.dataplane.network.host_support import TOPIC, echo, key
 
 OPEN, CLOSED = "/test/open", "/test/echo"
 

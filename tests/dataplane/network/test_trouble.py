@@ -35,7 +35,7 @@ from swarmp2p.dataplane.network.libp2p_patches import (
 )
 from swarmp2p.dataplane.network.peer_ids import account_address_from_peer_id, peer_id_of
 from swarmp2p.dataplane.network.tcp import KEEPALIVE_OPTIONS, ON_CONNECTED_CALLBACK_CONTEXTVAR
-from tests.dataplane.network.test_host import SEED, TOPIC, converse, echo, hosts, key
+from tests.dataplane.network.host_support import SEED, TOPIC, converse, echo, hosts, key
 
 
 async def reconnect(a: Libp2pHost, b: Libp2pHost) -> None:

@@ -21,7 +21,7 @@ from swarmp2p.dataplane.relay import server as relay
 from swarmp2p.dataplane.relay import stream_splicing
 from swarmp2p.peer.relay_node import open_relay
 from swarmp2p.testing.local_swarm import LOCAL_KNOBS, LocalSwarm, local_swarm
-from tests.peer.test_swarm import Average
+from tests.peer.swarm_support import Average
 
 NAMES = ("alice", "bob", "carol")
 SIZE, ROUNDS = 300_000, 3

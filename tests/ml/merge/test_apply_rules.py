@@ -12,7 +12,7 @@ from swarmp2p.ml.merge.apply_rules import ElasticAveragingRule, parse_model_adop
 from swarmp2p.ml.merge.registry import rule_from_draft
 from swarmp2p.ml.merge.tensors import read_weights, write_weights
 from tests.ml.merge.noise_files import file_with
-from tests.ml.merge.test_rules import MIXED
+from tests.ml.merge.rules_support import MIXED
 
 
 def test_elastic_averaging_by_its_definition(tmp_path: Path) -> None:

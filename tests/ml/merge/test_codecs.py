@@ -18,7 +18,7 @@ from swarmp2p.ml.merge.tensors import read_schema, read_weights, write_weights
 from swarmp2p.ml.merge.validate import validate_model_update_file
 from tests.ml.merge.files import merge_file
 from tests.ml.merge.noise_files import file_with
-from tests.ml.merge.test_rules import MIXED
+from tests.ml.merge.rules_support import MIXED
 
 DENSE = ["bf16", "f16", "int8", "int4"]
 LOSSY = [*DENSE, "sparse", "topk"]

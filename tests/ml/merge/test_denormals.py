@@ -9,7 +9,7 @@ from swarmp2p.core.errors import KernelFault
 from swarmp2p.ml.merge.mean_kernels import require_ieee_arithmetic
 from swarmp2p.ml.merge.registry import rule_from_draft
 from tests.ml.merge.files import begin
-from tests.ml.merge.test_rule_definitions import model_of
+from tests.ml.merge.rule_definitions_support import model_of
 
 
 @pytest.fixture

@@ -1,31 +1,18 @@
 """Every merge rule against its definition in NumPy."""
 
 import io
-from collections.abc import Sequence
 from itertools import permutations, product
 from typing import Any
 
 import numpy as np
 import pytest
 
-from swarmp2p.core.tensor_schema import ModelFileSchema, canonical_model_file_schema
+from swarmp2p.core.tensor_schema import canonical_model_file_schema
 from swarmp2p.ml.merge.mean_kernels import MEAN_KERNELS_BY_DTYPE
 from swarmp2p.ml.merge.registry import rule_from_draft
 from swarmp2p.ml.merge.robust_rules import order_statistics, pruned_sorting_network
-from swarmp2p.ml.merge.rule import Rule
 from tests.ml.merge.files import merge_file
-
-
-def model_of(*rows: Sequence[float]) -> tuple[ModelFileSchema, list[bytes]]:
-    schema = canonical_model_file_schema([("w", "F64", (len(rows[0]),))])
-    return schema, [schema.head + np.array(row, np.float64).tobytes() for row in rows]
-
-
-def merged_values(rule: Rule, vectors: Any, weights: Sequence[int] | None = None, heads: Any = ()) -> Any:
-    schema, files = model_of(*vectors)
-    before = [schema.head + np.asarray(head, np.float64).tobytes() for head in heads]
-    merged = merge_file(rule, schema, files, weights or [1] * len(files), before)
-    return np.frombuffer(merged, np.float64, offset=len(schema.head))
+from tests.ml.merge.rule_definitions_support import merged_values
 
 
 @pytest.mark.parametrize("members", [1, 2, 3, 4, 5, 8, 9, 16, 33])

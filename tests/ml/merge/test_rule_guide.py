@@ -17,8 +17,8 @@ from swarmp2p.ml.merge.registry import BUILTIN_RULES, rule_from_draft, rule_from
 from swarmp2p.ml.merge.rule import MAX_PARALLEL_AGGREGATORS, Rule
 from tests.ml.merge.files import begin, merge_file
 from tests.ml.merge.noise_files import file_with
-from tests.ml.merge.test_rule_definitions import merged_values
-from tests.ml.merge.test_rules import MIXED
+from tests.ml.merge.rule_definitions_support import merged_values
+from tests.ml.merge.rules_support import MIXED
 from tests.reader.blocks import ROOT, blocks_of
 
 PAGE = ROOT / "docs/concepts/aggregation.md"

@@ -32,7 +32,8 @@ from tests.long_runs import long_cases
 from tests.ml.merge import rule_reference, rule_vectors
 from tests.ml.merge.files import begin, merge_file, source, weights_of
 from tests.ml.merge.noise_files import file_with
-from tests.ml.merge.test_weighted_mean import finite
+from tests.ml.merge.rules_support import MIXED
+from tests.ml.merge.weighted_mean_support import finite
 
 steady = settings(derandomize=True, deadline=None, max_examples=60)
 CASES = json.loads(rule_vectors.VECTORS.read_text())["cases"]
@@ -127,14 +128,6 @@ def test_squares_beyond_the_largest_float(name: str) -> None:
 
 
 # ---- portions and orders
-
-MIXED: list[tuple[str, str, tuple[int, ...]]] = []
-MIXED += [
-    (f"{dtype}.{part}", dtype, (20_000 + 7_001 * part,) + part * (1,))
-    for dtype in MEAN_KERNELS_BY_DTYPE
-    for part in range(2)
-]
-MIXED += [("scalar", "F32", ()), ("empty", "F16", (0, 3))]
 
 
 @pytest.mark.parametrize("text", IDS)

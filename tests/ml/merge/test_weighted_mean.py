@@ -19,6 +19,7 @@ from swarmp2p.ml.merge.registry import DEFAULT_RULE_ID, rule_from_id
 from swarmp2p.ml.merge.rule import Rule, format_rule_id, parse_rule_id
 from tests.ml.merge import reference
 from tests.ml.merge.files import begin, merge_chunk, merge_file
+from tests.ml.merge.weighted_mean_support import finite
 
 steady = settings(derandomize=True, deadline=None, max_examples=200)
 RULE: Rule = WeightedMean()
@@ -31,19 +32,6 @@ def merge_tensor(dtype: str, inputs: Sequence[bytes], weights: Sequence[int]) ->
     merged = merge_chunk(RULE, schema, 0, [schema.head + data for data in inputs], weights)
     assert merged[: len(schema.head)] == schema.head
     return bytes(merged[len(schema.head) :])
-
-
-def finite(dtype: str, bits: int) -> int:
-    """The same bits, with an exponent of all ones made a smaller one; bools become 0 or 1; float32 stays below 1e38."""
-    if dtype == "BOOL":
-        return bits & 1
-    if dtype in reference.FORMATS:
-        top = 1 << (8 * ITEM_SIZE_BY_DTYPE[dtype] - 2)
-        fraction = reference.FORMATS[dtype][0] - 1
-        exponent = (2 * top - 1) >> fraction << fraction
-        if bits & exponent >= exponent - (2 << fraction):
-            bits &= ~top
-    return bits
 
 
 @st.composite

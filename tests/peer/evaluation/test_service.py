@@ -28,7 +28,7 @@ from swarmp2p.peer.evaluation.statement_sync import EVALUATION_EXCHANGE_PROTOCOL
 from swarmp2p.testing.fake_control_plane import InMemorySwarmContractClient
 from swarmp2p.testing.memory_swarm import SHORT_TIMEOUT_PEER_SETTINGS, MemorySwarm, open_memory_swarm
 from tests.peer.evaluation.made_up import pooled
-from tests.peer.test_swarm import Average
+from tests.peer.swarm_support import Average
 
 NAMES = ("alice", "bob", "carol", "dave")
 FIRST = {"mean": np.zeros(3, np.float32)}

@@ -1,60 +1,22 @@
 """Slices are taken from their leaders while these merge them; what a leader makes up on the way does no harm."""
 
-from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-import numpy as np
 import pytest
-import trio
 
 from swarmp2p.core.chain_view import View
-from swarmp2p.core.types import CHUNK_SIZE, Digest, Phase
+from swarmp2p.core.types import Digest, Phase
 from swarmp2p.dataplane.content.exchange import Fetcher, LiveObject
 from swarmp2p.dataplane.content.interface import PartialFileWithOptionalMethods
 from swarmp2p.peer.chain_watcher import ChainWatcher
 from swarmp2p.peer.round.merge import ModelSliceMerger
-from swarmp2p.testing.memory_swarm import open_memory_swarm
-from tests.peer.test_swarm import Average
+from tests.peer.prefetch.slice_while_merged_support import check_agreed
 
 pytestmark = [  # py-libp2p leaves sockets and streams of an ended host to the garbage collector
     pytest.mark.filterwarnings("ignore::ResourceWarning"),
     pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning"),
 ]
-
-SIZE = 6 * CHUNK_SIZE // 4
-MEMBERS = {"alice": 1.0, "bob": 3.0, "carol": 8.0}
-
-
-class Wide(Average):
-    """Seven chunks, so that each of three leaders has some."""
-
-    def __init__(self, number: float) -> None:
-        super().__init__(number, SIZE)
-
-    def get_weights(self) -> Mapping[str, Any]:
-        return {"mean": self.mean.copy()}
-
-
-async def check_agreed(folder: Path, f: int = 0) -> None:
-    """All members to the end of two rounds: they have one head, and can export it."""
-    heads: set[str] = set()
-
-    async def take_part(name: str, number: float) -> None:
-        async with swarm.peer(name, Wide(number)) as peer:
-            async for _ in peer.rounds():
-                pass
-            heads.add(str(peer.head))
-            model = await peer.export(folder / f"{name}.safetensors", "head")
-            assert model.stat().st_size > SIZE * 4
-
-    start = {"mean": np.zeros(SIZE, np.float32)}
-    async with open_memory_swarm(start, [*MEMBERS], rounds=2, folder=folder, real_layers=True, f=f) as swarm:
-        with trio.fail_after(600):
-            async with trio.open_nursery() as nursery:
-                for name, number in MEMBERS.items():
-                    nursery.start_soon(take_part, name, number)
-    assert len(heads) == 1
 
 
 @pytest.mark.parametrize("f", [0, 1])

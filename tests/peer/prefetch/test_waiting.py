@@ -7,7 +7,7 @@ from swarmp2p.peer import prefetch
 from swarmp2p.peer.round.fetch_updates import ModelUpdateFetcher
 from swarmp2p.peer.round.merge import ModelSliceMerger
 from tests.peer.prefetch import test_slice_while_merged
-from tests.peer.prefetch.test_slice_while_merged import check_agreed
+from tests.peer.prefetch.slice_while_merged_support import check_agreed
 
 pytestmark = test_slice_while_merged.pytestmark
 

@@ -1,6 +1,5 @@
 """Receipts among whole peers in one process."""
 
-from contextlib import closing
 from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
@@ -17,7 +16,6 @@ from swarmp2p.core.types import CHUNK_SIZE
 from swarmp2p.dataplane.network.interface import topic_name
 from swarmp2p.dataplane.network.messages import encode_transfer_receipts
 from swarmp2p.money.bandwidth_receipts import (
-    SignedTransferReceipt,
     TransferReceiptStore,
     read_bytes_served,
     sign_transfer_receipt,
@@ -29,17 +27,12 @@ from swarmp2p.peer.round.bandwidth_receipts import (
     MAX_RECEIPT_MESSAGES_PER_ROUND,
     TransferReceiptExchange,
 )
-from swarmp2p.testing.memory_swarm import MemorySwarm, open_memory_swarm, run_all
+from swarmp2p.testing.memory_swarm import open_memory_swarm, run_all
 from tests.core import builders
-from tests.peer.test_memory_swarm import FOUR_CHUNKS, NAMES, SEED, learners, start
+from tests.peer.memory_swarm_support import FOUR_CHUNKS, NAMES, SEED, learners, start
+from tests.peer.round.bandwidth_receipts_support import receipts_of
 
 ROUNDS = 3
-
-
-def receipts_of(swarm: MemorySwarm, folder: Path, name: str) -> list[SignedTransferReceipt]:
-    members = {key.address for key in swarm.keys.values()}
-    with closing(TransferReceiptStore(folder / name / DOWNLOAD_RECEIPTS_DB_FILE)) as store:
-        return store.load_verified(swarm.chain.domain, members)
 
 
 async def test_all_know_who_served_how_much(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

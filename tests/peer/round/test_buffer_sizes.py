@@ -10,7 +10,7 @@ from swarmp2p.dataplane.content.exchange import client
 from swarmp2p.ml.merge import tensors
 from swarmp2p.peer.round import merge
 from swarmp2p.testing.memory_swarm import open_memory_swarm
-from tests.peer.test_swarm import Average
+from tests.peer.swarm_support import Average
 
 
 async def test_a_round_of_a_small_model_allocates_small_buffers(

@@ -11,7 +11,7 @@ from safetensors.numpy import load_file, save_file
 from swarmp2p.peer.model_files import ScratchFiles
 from swarmp2p.testing.memory_content import MemoryStore
 from swarmp2p.testing.memory_swarm import open_memory_swarm, run_all
-from tests.peer.test_memory_swarm import SEED, check_agreed
+from tests.peer.memory_swarm_support import SEED, check_agreed
 
 NAMES = ("alice", "bob")
 

@@ -10,19 +10,7 @@ from swarmp2p.peer.learner import LearnerThread
 from swarmp2p.peer.round import train as own_update
 from swarmp2p.testing.memory_swarm import open_memory_swarm, run_all
 from tests.core.builders import GENESIS, HEAD
-from tests.peer.test_swarm import Average
-
-
-class Counting(Average):
-    """Knows what it was asked for."""
-
-    def __init__(self) -> None:
-        super().__init__(3.0)
-        self.calls: list[int] = []
-
-    def train(self, interval: int) -> None:
-        self.calls.append(interval)
-        super().train(interval)
+from tests.peer.round.interval_support import Counting
 
 
 async def test_whoever_is_in_time_is_called_once_an_interval(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:

@@ -13,7 +13,7 @@ from swarmp2p.core.config import Knobs
 from swarmp2p.core.contract_events import Merged, Updated
 from swarmp2p.core.types import Digest
 from swarmp2p.testing.memory_swarm import SHORT_TIMEOUT_PEER_SETTINGS, MemorySwarm, open_memory_swarm
-from tests.peer.test_swarm import Average
+from tests.peer.swarm_support import Average
 
 ROUNDS = 8
 NAMES = ("alice", "bob")

@@ -32,7 +32,7 @@ from swarmp2p.peer.round.masking import (
 from swarmp2p.testing.memory_swarm import SHORT_TIMEOUT_PEER_SETTINGS, MemorySwarm, open_memory_swarm, run_all
 from tests.core.builders import CONFIG, address, collecting, member
 from tests.long_runs import long_cases
-from tests.peer.round.test_merge_rules import NAMES, SEED, Drift, run, start
+from tests.peer.round.merge_rules_support import NAMES, SEED, Drift, run, start
 
 MASKED = "weighted_mean;range=8.0;top=10;wire=masked"
 

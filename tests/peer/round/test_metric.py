@@ -10,7 +10,7 @@ import pytest
 from swarmp2p import Cases, LearnerFailed, simulate
 from swarmp2p.peer.learner import parse_metrics
 from swarmp2p.testing.memory_swarm import open_memory_swarm, run_all
-from tests.peer.test_swarm import Average
+from tests.peer.swarm_support import Average
 
 
 class Tensor:

@@ -9,8 +9,8 @@ from swarmp2p.common.home import CONTENT_STORE_FOLDER
 from swarmp2p.core.types import Digest
 from swarmp2p.dataplane.content.embedded_store import EmbeddedStore
 from swarmp2p.testing.memory_swarm import open_memory_swarm, run_all
-from tests.peer.test_memory_swarm import FOUR_CHUNKS, NAMES, SEED, check_agreed, learners, start
-from tests.peer.test_swarm import Average
+from tests.peer.memory_swarm_support import FOUR_CHUNKS, NAMES, SEED, check_agreed, learners, start
+from tests.peer.swarm_support import Average
 
 VICTIM, OTHER = NAMES[:2]
 """The victim has the first model, and so can begin alone."""

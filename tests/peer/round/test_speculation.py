@@ -17,7 +17,7 @@ from swarmp2p.core.types import NO_ADDRESS, NO_DIGEST, Digest, ValidationReportF
 from swarmp2p.peer.round.train import CompressionResidualStore
 from swarmp2p.testing.fake_control_plane import InMemorySwarmContractClient
 from swarmp2p.testing.memory_swarm import SHORT_TIMEOUT_PEER_SETTINGS, MemorySwarm, open_memory_swarm
-from tests.peer.test_swarm import Average
+from tests.peer.swarm_support import Average
 
 SEED = 20_261_218
 NAMES = ("alice", "bob", "carol", "dave")

@@ -1,7 +1,5 @@
 """Peers that train on while a round merges: what came of it goes on top of the merged model."""
 
-import threading
-from collections.abc import Mapping
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -17,43 +15,11 @@ from swarmp2p.peer.context import Context
 from swarmp2p.peer.round.apply import DuringMergeTrainer
 from swarmp2p.testing.fake_control_plane import InMemorySwarmContractClient
 from swarmp2p.testing.memory_swarm import SHORT_TIMEOUT_PEER_SETTINGS, open_memory_swarm, run_all
+from tests.peer.round.training_on_support import INTERVAL, ROUNDS, Steady, start
 
 SEED = 20_261_221
 NAMES = ("alice", "bob", "carol")
-ROUNDS, INTERVAL = 4, 8
 OVERLAPPING = replace(SHORT_TIMEOUT_PEER_SETTINGS, overlap=True)
-
-
-class Steady:
-    """Each batch adds its own number, wherever the weights are: so nothing that is trained may be lost, or count twice."""
-
-    def __init__(self, number: int) -> None:
-        self.number = np.float32(number)
-        self.weights: Mapping[str, Any] = start()
-        self.trained = 0
-        self.ahead = [threading.Event() for _ in range(ROUNDS)]
-        """Set when half of the interval after this one is trained."""
-
-    def train(self, interval: int) -> None:
-        for _ in range(interval):
-            self.weights = {name: value + value.dtype.type(self.number) for name, value in self.weights.items()}
-        self.trained += interval
-        for round_, event in enumerate(self.ahead):
-            if self.trained >= INTERVAL * (round_ + 1) + INTERVAL // 2:
-                event.set()
-
-    def evaluate(self) -> float:
-        return float(self.weights["matrix"].mean())
-
-    def get_weights(self) -> Mapping[str, Any]:
-        return self.weights
-
-    def set_weights(self, weights: Mapping[str, Any]) -> None:
-        self.weights = weights
-
-
-def start() -> Mapping[str, Any]:
-    return {"matrix": np.zeros((4, 3), np.float32), "steps": np.zeros(2, np.int64)}
 
 
 @pytest.mark.parametrize("rule", ["weighted_mean", "weighted_mean;wire=int8;down=plain"])

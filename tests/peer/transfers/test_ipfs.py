@@ -18,7 +18,7 @@ from swarmp2p.dataplane.network.host import open_host
 from swarmp2p.peer.ipfs import run_bitswap_service
 from swarmp2p.testing.memory_swarm import open_memory_swarm, run_all
 from tests.dataplane.content.wire import pattern
-from tests.peer.test_swarm import Average
+from tests.peer.swarm_support import Average
 
 pytestmark = [  # py-libp2p leaves sockets and streams of an ended host to the garbage collector
     pytest.mark.filterwarnings("ignore::ResourceWarning"),

@@ -18,9 +18,9 @@ from swarmp2p.core.types import Digest
 from swarmp2p.peer.ipfs import PUBLISH_RETRY_DELAY, are_models_public, keep_publishing_files_to_ipfs
 from swarmp2p.testing.memory_content import MemoryStore
 from swarmp2p.testing.memory_swarm import open_memory_swarm, run_all
-from tests.control.terms.test_manifest import MINIMAL
+from tests.control.terms.manifest_support import MINIMAL
 from tests.limits import support
-from tests.peer.test_swarm import Average
+from tests.peer.swarm_support import Average
 
 
 class Publisher(MemoryStore):

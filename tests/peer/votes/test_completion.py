@@ -13,8 +13,8 @@ from swarmp2p.common.home import KEY_FILE
 from swarmp2p.common.identity import Key, save_key
 from swarmp2p.core.types import StopReason
 from swarmp2p.testing.memory_swarm import SHORT_TIMEOUT_PEER_SETTINGS, open_memory_swarm, run_all
-from tests.peer.test_memory_swarm import FOUR_CHUNKS, check_agreed, start
-from tests.peer.test_swarm import Average
+from tests.peer.memory_swarm_support import FOUR_CHUNKS, check_agreed, start
+from tests.peer.swarm_support import Average
 
 ROUNDS = 50
 LASTS = {"alice": 1, "bob": 3, "carol": 6}

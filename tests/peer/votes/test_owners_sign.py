@@ -11,8 +11,8 @@ from swarmp2p.control.terms.document_store import BallotAndInvitationStore
 from swarmp2p.core.types import StopReason, VoteKind
 from swarmp2p.peer import proposals
 from swarmp2p.testing.memory_content import MemoryStore
-from tests.peer.test_memory_swarm import learners
-from tests.peer.votes.test_passing_on import Members, with_members
+from tests.peer.memory_swarm_support import learners
+from tests.peer.votes.passing_on_support import Members, with_members
 
 
 async def test_an_owner_signs_and_its_node_passes_it_on(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

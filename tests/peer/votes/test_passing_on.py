@@ -1,7 +1,6 @@
 """What members decide while they train: papers go around by gossip, and enough signatures are a transaction."""
 
 import time
-from collections.abc import Awaitable, Callable
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -11,12 +10,11 @@ import trio
 
 from swarmp2p import SwarmPeer
 from swarmp2p.common.identity import keccak256
-from swarmp2p.common.tracebacks import unwrapped
 from swarmp2p.control.terms.ballot import Ballot
 from swarmp2p.control.terms.document_store import BallotAndInvitationStore, ballot_or_invitation_id
 from swarmp2p.control.terms.invitation import Invitation, new_invitation_payload
 from swarmp2p.core.eip712 import signing_digest
-from swarmp2p.core.errors import BallotRefused, NotAMember, WrongChain
+from swarmp2p.core.errors import BallotRefused, WrongChain
 from swarmp2p.core.messages import Vote
 from swarmp2p.core.types import NO_ADDRESS, Phase, Status, StopReason, VoteKind
 from swarmp2p.dataplane.network.interface import topic_name
@@ -24,84 +22,9 @@ from swarmp2p.dataplane.network.messages import encode_invitation_or_vote
 from swarmp2p.peer import proposals as papers_module
 from swarmp2p.peer.proposals import MAX_PROPOSAL_LIFETIME_SECONDS, MAX_PROPOSALS_PER_MEMBER
 from swarmp2p.testing.fake_control_plane import InMemorySwarmContractClient
-from swarmp2p.testing.memory_swarm import SHORT_TIMEOUT_PEER_SETTINGS, MemorySwarm, open_memory_swarm
-from tests.peer.test_memory_swarm import NAMES, SEED, SMALL, learners, start
-from tests.peer.votes.test_proposals import another_signature
-
-ROUNDS = 1000
-"""More than any of these tests lets pass."""
-
-
-class Members:
-    """Peers that run until the test ends; one that is no member any more ends by itself."""
-
-    def __init__(self, swarm: MemorySwarm, nursery: trio.Nursery) -> None:
-        self.swarm = swarm
-        self.peers: dict[str, SwarmPeer] = {}
-        self.gone: dict[str, trio.Event] = {name: trio.Event() for name in NAMES}
-        self._nursery = nursery
-
-    async def start(self, *names: str) -> None:
-        async with trio.open_nursery() as nursery:
-            for name in names:
-                nursery.start_soon(self._nursery.start, self._run, name)
-
-    async def _run(self, name: str, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        try:
-            with unwrapped():
-                async with self.swarm.peer(name, learners()[name]) as peer:
-                    self.peers[name] = peer
-                    task_status.started()
-                    async for _ in peer.rounds():
-                        pass
-                    await trio.sleep_forever()
-        except NotAMember:
-            self.gone[name].set()
-
-    async def until(self, condition: Callable[[], bool]) -> None:
-        """Wait for a state of the contract or of what peers have heard."""
-        while not condition():
-            with trio.move_on_after(0.05):
-                await self.swarm.chain.wait_for_block()
-
-    def heads(self, name: str) -> int:
-        """Round of the head that this peer sees."""
-        return self.peers[name]._ctx.view.head_round
-
-    def includes(self, name: str) -> bool:
-        """Whether the head was merged from this member's update too."""
-        model = self.swarm.chain.model
-        index = model.members[self.swarm.keys[name].address].index
-        return bool(model.results[model.head_round].included >> index & 1)
-
-    async def all_sign(self, id_: str, *names: str) -> None:
-        for name in names:
-            await self.until(lambda name=name: id_ in self.peers[name].papers())  # type: ignore[misc]
-            await self.peers[name].sign(id_)
-
-
-async def with_members(
-    folder: Path,
-    test: Callable[[Members], Awaitable[None]],
-    rounds: int = ROUNDS,
-    keep_rounds: int = ROUNDS,
-    sign_invitations: int = 0,
-    **settings: Any,
-) -> MemorySwarm:
-    # Rounds are short here: the model that is gone back to has to be held still.
-    knobs = replace(SHORT_TIMEOUT_PEER_SETTINGS, keep_rounds=keep_rounds, sign_invitations=sign_invitations)
-    async with open_memory_swarm(
-        start(SMALL), NAMES, rounds=rounds, folder=folder, seed=SEED, knobs=knobs, **settings
-    ) as swarm:
-        with trio.fail_after(60):
-            async with trio.open_nursery() as nursery:
-                members = Members(swarm, nursery)
-                await members.start(*NAMES)
-                # Round 1 waits for all that were to be there, the expelled one too, until collectTimeout has passed.
-                await members.until(lambda: swarm.chain.model.merged_rounds > 0)
-                await test(members)
-                nursery.cancel_scope.cancel()
-    return swarm
+from tests.peer.memory_swarm_support import NAMES
+from tests.peer.votes.passing_on_support import ROUNDS, Members, with_members
+from tests.peer.votes.proposals_support import another_signature
 
 
 async def test_a_member_is_expelled_and_cut_off_while_the_others_go_on(tmp_path: Path) -> None:

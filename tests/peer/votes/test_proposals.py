@@ -3,8 +3,6 @@
 from dataclasses import replace
 from typing import Any
 
-from coincurve import PrivateKey
-
 from swarmp2p.common.identity import Key, keccak256
 from swarmp2p.control.terms.ballot import Ballot
 from swarmp2p.control.terms.document_store import ballot_or_invitation_id
@@ -22,13 +20,13 @@ from swarmp2p.peer.proposals import (
     ProposalPool,
 )
 from tests.core.builders import CONFIG, collecting
+from tests.peer.votes.proposals_support import another_signature
 
 NOW = 1_800_000_000.0
 FAR = int(NOW) + 1000
 CONTRACT, DOMAIN, PURPOSE = b"\xcc" * 20, b"\xdd" * 32, b"\x04" * 32
 ME, ALICE, BOB, MALLORY = (Key.from_seed(f"papers {n}") for n in range(4))
 FOUNDER = Key.from_seed("founder")
-ORDER = 0xFFFFFFFFFFFFFFFFFFFFFFFFFFFFFFFEBAAEDCE6AF48A03BBFD25E8CD0364141
 
 
 def members(*keys: Key, **changes: Any) -> View:
@@ -69,17 +67,6 @@ def bring(known: ProposalPool, author: Key, paper: Ballot) -> bool:
         known.evict(old)
     known.put(id_, paper)
     return True
-
-
-def another_signature(key: Key, digest: bytes, nonce: int) -> bytes:
-    """ECDSA with a chosen nonce: whoever has the key can make any number of signatures of one text."""
-    secret, about = int.from_bytes(key.secret, "big"), int.from_bytes(digest, "big")
-    point = PrivateKey(nonce.to_bytes(32, "big")).public_key.format(compressed=False)
-    r, v = int.from_bytes(point[1:33], "big") % ORDER, point[64] & 1
-    s = pow(nonce, -1, ORDER) * (about + r * secret) % ORDER
-    if s > ORDER // 2:
-        s, v = ORDER - s, v ^ 1
-    return r.to_bytes(32, "big") + s.to_bytes(32, "big") + bytes([27 + v])
 
 
 def test_one_signature_of_each_signer(monkeypatch: Any) -> None:

@@ -1,0 +1,20 @@
+"""Helpers that `test_geth.py` shares with other tests."""
+
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from functools import partial
+from pathlib import Path
+
+import pytest
+import trio
+
+from swarmp2p.control.devchain.geth import GethNetwork, run_geth
+
+needs_geth = [pytest.mark.long, pytest.mark.needs("geth")]
+
+
+@asynccontextmanager
+async def network(folder: Path) -> AsyncIterator[GethNetwork]:
+    async with trio.open_nursery() as nursery:
+        yield await nursery.start(partial(run_geth, folder, validators=4, rpc_nodes=2))
+        nursery.cancel_scope.cancel()

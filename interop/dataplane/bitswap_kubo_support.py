@@ -1,0 +1,25 @@
+"""Helpers that `test_bitswap_kubo.py` shares with other tests."""
+
+from collections.abc import AsyncIterator, Collection
+from contextlib import asynccontextmanager
+
+from swarmp2p.common.identity import Key
+from swarmp2p.core.types import Digest
+from swarmp2p.dataplane.content.embedded_store import EmbeddedStore
+from swarmp2p.dataplane.network.host import Libp2pHost, open_host
+from swarmp2p.peer.ipfs import FetchFromIpfs, run_bitswap_service
+
+SIZE = 100_000_000
+LIMIT = 120.0
+
+
+@asynccontextmanager
+async def peer(
+    store: EmbeddedStore, *, visitors: int = 1, public: Collection[Digest] = ()
+) -> AsyncIterator[tuple[Libp2pHost, FetchFromIpfs]]:
+    """A member of a swarm of one, with its Bitswap."""
+    async with open_host(Key.generate().secret) as host:
+        host.set_members(frozenset({host.address}))
+        async with run_bitswap_service(host, store, visitors=visitors, public=lambda: public) as fetch:
+            assert fetch is not None
+            yield host, fetch

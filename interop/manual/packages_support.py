@@ -1,0 +1,43 @@
+"""Helpers that `test_packages.py` shares with other tests."""
+
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests.reader import following
+from tests.reader.blocks import blocks_of
+
+CHECKOUT = Path(__file__).parents[2]
+CONSTRAINTS = CHECKOUT / "constraints.txt"
+UV = (sys.executable, CHECKOUT / "tools" / "uv")
+OURS = ("PYTHONPATH", "VIRTUAL_ENV", "PYTHONDONTWRITEBYTECODE")
+"""What this process may have, and somebody's new environment has not."""
+ENVIRONMENT = {name: value for name, value in os.environ.items() if name not in OURS} | {
+    "PIP_CONSTRAINT": str(CONSTRAINTS)
+}
+
+
+def run(*command: str | Path, folder: Path) -> subprocess.CompletedProcess[str]:
+    """A command there, as in a shell of its own."""
+    return subprocess.run(
+        command, cwd=folder, env=ENVIRONMENT, capture_output=True, text=True, timeout=600, check=False
+    )
+
+
+def done(*command: str | Path, folder: Path) -> str:
+    """What a command prints that has to succeed."""
+    finished = run(*command, folder=folder)
+    assert finished.returncode == 0, f"{command}\n{finished.stdout}\n{finished.stderr}"
+    return finished.stdout
+
+
+def follow_readme(programs: Path, folder: Path) -> None:
+    """Run the README's commands in `folder`, with the environment whose programs are in `programs`."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(sys, "executable", str(programs / "python"))
+        patch.setattr(following, "ROOT", folder)  # This keeps the checkout off the commands' PYTHONPATH.
+        with following.reader_in(folder) as reader:
+            reader.follow(list(blocks_of(CHECKOUT / "README.md")))

@@ -1,0 +1,47 @@
+"""Helpers that `test_memory_swarm.py` shares with other tests."""
+
+from collections.abc import Sequence
+from typing import Any
+
+import numpy as np
+from multiformats import CID
+
+from swarmp2p.core.types import CHUNK_SIZE, Digest
+from swarmp2p.dataplane.content.interface import ContentStore
+from swarmp2p.testing.memory_content import MemoryStore
+from swarmp2p.testing.memory_swarm import MemorySwarm
+from tests.peer.swarm_support import Average
+
+SEED = 20_261_127
+NAMES = ("alice", "bob", "carol", "dave")
+SMALL = 3
+FOUR_CHUNKS = 4 * CHUNK_SIZE // 4 - 64
+"""Elements of a float32 model of four chunks, so that four leaders have a slice each."""
+
+
+def start(size: int) -> dict[str, Any]:
+    return {"mean": np.zeros(size, np.float32)}
+
+
+def learners(size: int = SMALL, names: Sequence[str] = NAMES) -> dict[str, Average]:
+    return {name: Average(float(number), size) for number, name in enumerate(names, 1)}
+
+
+def check_agreed(swarm: MemorySwarm, heads: dict[str, str], members: int = len(NAMES)) -> None:
+    """All peers have ended, with the contract's head."""
+    assert len(heads) == members
+    head = swarm.chain.model.state().head
+    assert {bytes(CID.decode(text).raw_digest) for text in heads.values()} == {head}
+
+
+class Rotten(MemoryStore):
+    """Has what it says, and sends other bytes."""
+
+    def __init__(self, store: ContentStore) -> None:
+        self.__dict__ = store.__dict__
+
+    def read_chunk(self, name: Digest, index: int) -> bytes:
+        return bytes(len(super().read_chunk(name, index)))
+
+    def serve_chunks(self, name: Digest, run: range) -> bytes:
+        return bytes(len(super().serve_chunks(name, run)))

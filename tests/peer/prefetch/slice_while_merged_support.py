@@ -1,0 +1,46 @@
+"""Helpers that `test_slice_while_merged.py` shares with other tests."""
+
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import trio
+
+from swarmp2p.core.types import CHUNK_SIZE
+from swarmp2p.testing.memory_swarm import open_memory_swarm
+from tests.peer.swarm_support import Average
+
+SIZE = 6 * CHUNK_SIZE // 4
+MEMBERS = {"alice": 1.0, "bob": 3.0, "carol": 8.0}
+
+
+class Wide(Average):
+    """Seven chunks, so that each of three leaders has some."""
+
+    def __init__(self, number: float) -> None:
+        super().__init__(number, SIZE)
+
+    def get_weights(self) -> Mapping[str, Any]:
+        return {"mean": self.mean.copy()}
+
+
+async def check_agreed(folder: Path, f: int = 0) -> None:
+    """All members to the end of two rounds: they have one head, and can export it."""
+    heads: set[str] = set()
+
+    async def take_part(name: str, number: float) -> None:
+        async with swarm.peer(name, Wide(number)) as peer:
+            async for _ in peer.rounds():
+                pass
+            heads.add(str(peer.head))
+            model = await peer.export(folder / f"{name}.safetensors", "head")
+            assert model.stat().st_size > SIZE * 4
+
+    start = {"mean": np.zeros(SIZE, np.float32)}
+    async with open_memory_swarm(start, [*MEMBERS], rounds=2, folder=folder, real_layers=True, f=f) as swarm:
+        with trio.fail_after(600):
+            async with trio.open_nursery() as nursery:
+                for name, number in MEMBERS.items():
+                    nursery.start_soon(take_part, name, number)
+    assert len(heads) == 1

@@ -1,0 +1,61 @@
+"""Helpers that `test_merge_rules.py` shares with other tests."""
+
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import trio
+from multiformats import CID
+
+from swarmp2p.core.types import CHUNK_SIZE
+from swarmp2p.testing.memory_swarm import MemorySwarm, open_memory_swarm, run_all
+
+SEED = 20_261_127
+NAMES = ("alice", "bob", "carol", "dave", "erin")
+SIZE = 3 * CHUNK_SIZE // 4 - 64
+"""Elements of a float32 tensor that takes three chunks."""
+
+
+class Drift:
+    """Moves half-way to its own number at each interval, and counts intervals in an integer tensor."""
+
+    def __init__(self, number: float) -> None:
+        self.number = np.float32(number)
+        self.weights = start()
+        self.seen: list[set[str]] = []
+
+    def train(self, interval: int) -> None:
+        ramp = np.linspace(0, 1, SIZE, dtype=np.float32)
+        self.weights["mean"] += np.float32(0.5) * (self.number * ramp - self.weights["mean"])
+        self.weights["seen"] += 1
+
+    def evaluate(self) -> float:
+        return -float(np.abs(self.number - self.weights["mean"]).max())
+
+    def get_weights(self) -> Mapping[str, Any]:
+        return self.weights
+
+    def set_weights(self, weights: Mapping[str, Any]) -> None:
+        self.seen.append(set(weights))
+        self.weights = dict(weights)
+
+
+def start() -> dict[str, Any]:
+    return {"mean": np.zeros(SIZE, np.float32), "seen": np.zeros(3, np.int64)}
+
+
+async def run(tmp_path: Path, rule: str, **settings: Any) -> tuple[MemorySwarm, dict[str, Drift]]:
+    """A whole swarm on this rule; all members end with the contract's head."""
+    learners = {name: Drift(number) for number, name in enumerate(NAMES, 1)}
+    async with open_memory_swarm(
+        start(), NAMES, rounds=3, folder=tmp_path, seed=SEED, rule=rule, min_updates=5, **settings
+    ) as swarm:
+        with trio.fail_after(120):
+            heads = await run_all(swarm, learners)
+        head = swarm.chain.model.state().head
+        assert {bytes(CID.decode(text).raw_digest) for text in heads.values()} == {head}
+        assert set(heads) == set(NAMES)
+        for store in swarm.stores.values():
+            store.export(head, tmp_path / "head.safetensors")
+        return swarm, learners

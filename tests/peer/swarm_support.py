@@ -1,0 +1,26 @@
+"""Helpers that `test_swarm.py` shares with other tests."""
+
+from collections.abc import Mapping
+from typing import Any
+
+import numpy as np
+
+
+class Average:
+    """Moves half-way to its own number at each batch."""
+
+    def __init__(self, number: float, size: int = 3) -> None:
+        self.number, self.mean = np.float32(number), np.zeros(size, np.float32)
+
+    def train(self, interval: int) -> None:
+        for _ in range(interval):
+            self.mean = self.mean + np.float32(0.5) * (self.number - self.mean)
+
+    def evaluate(self) -> float:
+        return -float(np.abs(self.number - self.mean).max())
+
+    def get_weights(self) -> Mapping[str, Any]:
+        return {"mean": self.mean}
+
+    def set_weights(self, weights: Mapping[str, Any]) -> None:
+        self.mean = weights["mean"]

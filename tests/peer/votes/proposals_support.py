@@ -1,0 +1,18 @@
+"""Helpers that `test_proposals.py` shares with other tests."""
+
+from coincurve import PrivateKey
+
+from swarmp2p.common.identity import Key
+
+ORDER = 0xFFFFFFFFFFFFFFFFFFFFFFFFFFFFFFFEBAAEDCE6AF48A03BBFD25E8CD0364141
+
+
+def another_signature(key: Key, digest: bytes, nonce: int) -> bytes:
+    """ECDSA with a chosen nonce: whoever has the key can make any number of signatures of one text."""
+    secret, about = int.from_bytes(key.secret, "big"), int.from_bytes(digest, "big")
+    point = PrivateKey(nonce.to_bytes(32, "big")).public_key.format(compressed=False)
+    r, v = int.from_bytes(point[1:33], "big") % ORDER, point[64] & 1
+    s = pow(nonce, -1, ORDER) * (about + r * secret) % ORDER
+    if s > ORDER // 2:
+        s, v = ORDER - s, v ^ 1
+    return r.to_bytes(32, "big") + s.to_bytes(32, "big") + bytes([27 + v])
