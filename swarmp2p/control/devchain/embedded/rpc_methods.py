@@ -165,24 +165,8 @@ def _get_block(find: Callable[[Any], Block], block_id: object, full: bool) -> Js
         return None
 
 
-def _get_transaction(chain: EmbeddedChain, hash_: bytes) -> Json:
-    mined = chain.blocks.find_transaction(hash_)
-    return None if mined is None else format_transaction(mined.block, mined.transaction, mined.index)
-
-
-def _parse_transaction_lookups(batch: list[Json]) -> list[bytes] | None:
-    """Return the hashes in a batch that consists only of valid `eth_getTransactionByHash` requests, or else `None`."""
-    hashes = []
-    for request in batch:
-        match request:
-            case {"method": "eth_getTransactionByHash", "id": id_, "params": [hash_]} if type(id_) in (int, str):
-                try:
-                    hashes.append(parse_hash(hash_))
-                except RpcError:
-                    return None
-            case _:
-                return None
-    return hashes
+def _changes_chain(request: Json) -> bool:
+    return isinstance(request, dict) and request.get("method") in ("eth_sendRawTransaction", "swarm_faucet")
 
 
 def _format_gas_price(base_fee: int) -> str:
@@ -210,7 +194,6 @@ READ_ONLY_RPC_METHOD_HANDLERS: dict[str, tuple[Sequence[Callable[[Json], Any]], 
         lambda chain, *of: to_hex(chain.storage(*of).to_bytes(32, "big")),
     ),
     "eth_estimateGas": ([parse_eth_call_object], lambda chain, call: hex(chain.estimate_gas(call))),
-    "eth_getTransactionByHash": ([parse_hash], _get_transaction),
     "eth_getBlockByNumber": (
         [parse_block_number, _is_json_true],
         lambda chain, *of: _get_block(chain.blocks.block, *of),
@@ -311,6 +294,7 @@ class RpcDispatcher:
             "eth_getTransactionCount": self._transaction_count,
             "eth_call": self._call,
             "eth_sendRawTransaction": self._send,
+            "eth_getTransactionByHash": self._transaction,
             "eth_getTransactionReceipt": self._receipt,
             "eth_getLogs": self._logs,
             "swarm_faucet": self._faucet,
@@ -318,41 +302,25 @@ class RpcDispatcher:
 
     async def dispatch(self, request: Json) -> Json:
         """Return the response to a parsed JSON-RPC request or batch, or `None` if it consists only of notifications."""
-        if isinstance(request, list):
-            if not 1 <= len(request) <= MAX_BATCH_SIZE:
-                return _error_response(
-                    None, RpcError(INVALID_REQUEST, f"a batch must contain 1 to {MAX_BATCH_SIZE} requests")
-                )
-            if hashes := _parse_transaction_lookups(request):
-                # Each member's local record needs every member's transaction. If each lookup queued for the lock by
-                # itself, the records of a swarm with short rounds would fall further and further behind.
-                try:
-                    found = await self._run_locked(lambda: [_get_transaction(self._chain, hash_) for hash_ in hashes])
-                except Exception:  # The separate lookups below attribute the error to its request.
-                    _log.exception("A batch of transaction lookups failed")
-                else:
-                    return [
-                        {"jsonrpc": "2.0", "id": entry["id"], "result": transaction}
-                        for entry, transaction in zip(request, found, strict=True)
-                    ]
-            if all(isinstance(entry, dict) and entry.get("method") == "eth_call" for entry in request):
-                responses = await self._dispatch_concurrently(request)
-            else:
-                responses = [await self._dispatch_one(entry) for entry in request]
-            return [response for response in responses if response is not None] or None
-        return await self._dispatch_one(request)
+        if not isinstance(request, list):
+            return await self._dispatch_one(request)
+        if not 1 <= len(request) <= MAX_BATCH_SIZE:
+            return _error_response(
+                None, RpcError(INVALID_REQUEST, f"a batch must contain 1 to {MAX_BATCH_SIZE} requests")
+            )
+        return [response for response in await self._dispatch_batch(request) if response is not None] or None
 
-    async def _dispatch_concurrently(self, calls: list[Json]) -> list[Json]:
-        """Queue a batch's calls together. On a busy chain, the batch would time out if each one waited separately."""
-        responses: list[Json] = [None] * len(calls)
-        remaining = enumerate(calls)
+    async def _dispatch_batch(self, batch: list[Json]) -> list[Json]:
+        """Queue a batch's reads together, so that it does not time out on a busy chain. One with writes runs in order."""
+        responses: list[Json] = [None] * len(batch)
+        remaining = enumerate(batch)
 
         async def dispatch_remaining() -> None:
-            for index, call in remaining:
-                responses[index] = await self._dispatch_one(call)
+            for index, request in remaining:
+                responses[index] = await self._dispatch_one(request)
 
         async with trio.open_nursery() as nursery:
-            for _ in range(min(len(calls), _MAX_CONCURRENT_CALLS_PER_BATCH)):
+            for _ in range(1 if any(map(_changes_chain, batch)) else min(len(batch), _MAX_CONCURRENT_CALLS_PER_BATCH)):
                 nursery.start_soon(dispatch_remaining)
         return responses
 
@@ -517,11 +485,18 @@ class RpcDispatcher:
             lambda: to_hex(self._chain.call(call, number, pending=pending)), call if latest else None
         )
 
-    async def _receipt(self, transaction: Json, _: Json) -> Json:
+    async def _find_transaction(self, transaction: Json) -> MinedTransaction | None:
         hash_ = parse_hash(transaction)
-        mined = self._recent_transactions.get(hash_) or await self._run_locked(
+        return self._recent_transactions.get(hash_) or await self._run_locked(
             lambda: self._chain.blocks.find_transaction(hash_)
         )
+
+    async def _transaction(self, transaction: Json, _: Json) -> Json:
+        mined = await self._find_transaction(transaction)
+        return None if mined is None else format_transaction(mined.block, mined.transaction, mined.index)
+
+    async def _receipt(self, transaction: Json, _: Json) -> Json:
+        mined = await self._find_transaction(transaction)
         return None if mined is None else format_receipt(mined)
 
     async def _logs(self, filter_: Json, _: Json) -> Json:
