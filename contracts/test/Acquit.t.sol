@@ -4,7 +4,7 @@ pragma solidity 0.8.38;
 import {ISwarmTypes} from "../src/interfaces/ISwarmTypes.sol";
 import {BaseTest} from "./BaseTest.sol";
 
-/// @dev What a vote has taken, another one gives back.
+/// @dev An ACQUIT vote reverses an expulsion.
 contract AcquitTest is BaseTest {
     ISwarmTypes.VoteKind internal constant ACQUIT = ISwarmTypes.VoteKind.ACQUIT;
     ISwarmTypes.VoteKind internal constant SLASH = ISwarmTypes.VoteKind.EXPEL_AND_SLASH;
@@ -17,7 +17,7 @@ contract AcquitTest is BaseTest {
         decide(voteOn(ACQUIT, account(i), 0), list(0, 1, 2));
     }
 
-    function testTakesBothBack() public {
+    function testAcquittalClearsExpulsionAndSlash() public {
         passes(5);
         decide(voteOn(SLASH, account(4), 0), list(0, 1, 2));
         (uint32 round, bool slash, uint40 since) = swarm.expulsionOf(account(4));
@@ -32,7 +32,7 @@ contract AcquitTest is BaseTest {
         (round, slash, since) = swarm.expulsionOf(account(4));
         vm.assertEq(round | since, 0);
         vm.assertTrue(!slash);
-        // It is no member by that: it can be invited again.
+        // Acquittal does not restore membership, but allows a new invitation.
         statusIs(4, ISwarmTypes.Status.NONE);
         vm.assertEq(swarm.state().active, 15);
         enrol(4);
@@ -41,13 +41,13 @@ contract AcquitTest is BaseTest {
         vm.assertEq(swarm.state().active, 31);
     }
 
-    function testAFounderInvitesAgain() public {
+    function testAcquittedFounderCanInviteAgain() public {
         expel(1, list(0, 2, 3));
         decide(voteOn(ACQUIT, account(1), 0), list(0, 2, 3));
         enrolBy(5, list(0, 1));
     }
 
-    function testByItsNodeKey() public {
+    function testAcquittalCanTargetNodeKey() public {
         nameKey(4, 100);
         expel(4, list(0, 1, 2));
         ISwarmTypes.Vote memory vote = voteOn(ACQUIT, account(100), 0);
@@ -59,7 +59,7 @@ contract AcquitTest is BaseTest {
         submit(100);
     }
 
-    function testOnlyWhoWasExpelled() public {
+    function testAcquittalNeedsExpelledTargetAndNoArgument() public {
         bytes memory reason = abi.encodeWithSelector(ISwarmTypes.NotExpelled.selector, account(4));
         refuses(voteOn(ACQUIT, account(4), 0), list(0, 1, 2), reason);
         expel(4, list(0, 1, 2));
@@ -69,13 +69,13 @@ contract AcquitTest is BaseTest {
         refuses(voteOn(ACQUIT, account(4), 1), list(0, 1, 2), reason);
     }
 
-    function testTheAccusedHasNoVote() public {
+    function testTargetCannotVoteOnOwnAcquittal() public {
         expel(4, list(0, 1, 2));
         refuses(voteOn(ACQUIT, account(4), 0), list(0, 1, 4), tooFewVotes(2, 4));
     }
 
-    /// @dev An update that was forced out stays so, once: the round counts on with the others.
-    function testExpelledAgainInTheSameRound() public {
+    /// @dev The update stays banned after the acquittal.
+    function testSecondExpulsionInRoundBansUpdateOnlyOnce() public {
         submit(4);
         submit(3);
         expel(4, list(0, 1, 2));
@@ -85,7 +85,7 @@ contract AcquitTest is BaseTest {
         decide(voteOn(SLASH, account(4), 0), list(0, 1, 2));
         vm.assertEq(swarm.state().banned, 16);
         submitAll(3, 0);
-        // All that are waited for are in, and four of them are not five.
+        // All awaited members have submitted, but round 1 needs five updates.
         phaseIs(ISwarmTypes.Phase.COLLECTING);
         enrol(5);
         submit(5);
@@ -93,7 +93,7 @@ contract AcquitTest is BaseTest {
         phaseIs(ISwarmTypes.Phase.MERGING);
         vm.assertEq(v.roster, 47);
         vm.assertEq(v.k, 5);
-        // Half of five: two are too few.
+        // At least half of the five updates must be included.
         bytes32[] memory slices = slicesOf(1, 5);
         ISwarmTypes.Signed[] memory s = attestations(list(0, 1), 16 | 7, mergedOf(1), slices);
         refuses(ISwarmTypes.TooFewIncluded.selector, 2, 3);

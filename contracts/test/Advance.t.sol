@@ -4,7 +4,7 @@ pragma solidity 0.8.38;
 import {ISwarmTypes} from "../src/interfaces/ISwarmTypes.sol";
 import {BaseTest} from "./BaseTest.sol";
 
-/// @dev Seal, extension, abort, and who becomes IDLE.
+/// @dev Sealing, extending and aborting rounds, and marking members IDLE.
 contract AdvanceTest is BaseTest {
     function setUp() public {
         start(4);
@@ -17,7 +17,7 @@ contract AdvanceTest is BaseTest {
 
     /* SEAL */
 
-    function testSealsWhenAllAreIn() public {
+    function testSealsWhenAllMembersHaveSubmitted() public {
         submitAll(3, 0);
         bytes32 inputs = swarm.state().inputs;
         inputs = keccak256(abi.encode(inputs, memberWord(3), digestOf(1, 3), uint256(103)));
@@ -45,7 +45,7 @@ contract AdvanceTest is BaseTest {
         phaseIs(ISwarmTypes.Phase.MERGING);
     }
 
-    function testThresholdStartsTheGrace() public {
+    function testReachingThresholdStartsGracePeriod() public {
         playRound(4, 0);
         submit(0);
         vm.assertEq(swarm.state().sealAt, 0);
@@ -62,7 +62,7 @@ contract AdvanceTest is BaseTest {
         vm.assertEq(swarm.state().roster, 3);
     }
 
-    function testUpdateAfterSealTimeIsIn() public {
+    function testUpdateAfterSealTimeIsOnRoster() public {
         playRound(4, 0);
         submitAll(2, 0);
         passes(1000);
@@ -71,32 +71,32 @@ contract AdvanceTest is BaseTest {
         vm.assertEq(swarm.state().roster, 11);
     }
 
-    function testCompleteNeedsTheWaitingSetNotHeads() public {
+    function testEarlySealNeedsEveryAwaitedMember() public {
         playRound(4, 0);
         enrol(4);
         submit(4);
         submitAll(3, 0);
-        // Four updates, but the fourth waited for is not in.
+        // There are four updates, but one awaited member has not submitted.
         phaseIs(ISwarmTypes.Phase.COLLECTING);
         submit(3);
         phaseIs(ISwarmTypes.Phase.MERGING);
         vm.assertEq(swarm.state().roster, 31);
     }
 
-    function testCompleteBelowTheThreshold() public {
+    function testThresholdCountsOnlyAwaitedMembers() public {
         ISwarmTypes.Config memory c = baseConfig(4);
         c.minUpdates = 2;
         c.fracBps = 10_000;
         start(c);
         submitAll(4, 0);
         merge(8 | 4);
-        // Two are waited for, so T = 2; a third that comes is welcome, not needed.
+        // The round waits for two members, so the threshold is 2.
         vm.assertEq(swarm.state().threshold, 2);
         submitAll(2, 0);
         phaseIs(ISwarmTypes.Phase.MERGING);
     }
 
-    function testGraceZero() public {
+    function testZeroGraceSealsAtThreshold() public {
         ISwarmTypes.Config memory c = baseConfig(4);
         c.grace = 0;
         start(c);
@@ -105,7 +105,7 @@ contract AdvanceTest is BaseTest {
         phaseIs(ISwarmTypes.Phase.MERGING);
     }
 
-    function testLeadersInForce() public {
+    function testSliceCountIsCappedByKMaxAndChunks() public {
         ISwarmTypes.Config memory c = baseConfig(4);
         c.kMax = 3;
         start(c);
@@ -146,7 +146,7 @@ contract AdvanceTest is BaseTest {
         phaseIs(ISwarmTypes.Phase.MERGING);
     }
 
-    function testStragglerAfterAnExtension() public {
+    function testStragglerIsAcceptedAfterExtension() public {
         submitAll(3, 0);
         passes(600);
         advance();
@@ -160,18 +160,18 @@ contract AdvanceTest is BaseTest {
         submitAll(3, 0);
         vm.assertEq(swarm.state().extendAt, START + 600);
         submit(3);
-        // T, four, is reached; the fifth is waited for during the grace.
+        // The threshold of 4 is reached. The fifth member can submit during the grace period.
         vm.assertEq(swarm.state().extendAt, 0);
         vm.assertEq(swarm.state().sealAt, START + 60);
         phaseIs(ISwarmTypes.Phase.COLLECTING);
     }
 
-    function testWaitsVisiblyBelowMinUpdates() public {
+    function testNoExtensionBelowMinUpdates() public {
         submit(0);
         vm.assertEq(swarm.state().extendAt, 0);
         passes(10_000);
         notDue();
-        // The second update comes in the 17th interval: its end is the time.
+        // The second update arrives in the 17th interval, so the extension is due when that interval ends.
         submit(1);
         vm.assertEq(swarm.state().extendAt, START + 17 * 600);
         notDue();
@@ -180,7 +180,7 @@ contract AdvanceTest is BaseTest {
         vm.assertEq(swarm.state().threshold, 2);
     }
 
-    function testExtendAtIsAMultipleInTheFuture(uint32 wait) public {
+    function testExtendAtIsNextMultipleOfCollectTimeout(uint32 wait) public {
         passes(wait);
         submitAll(2, 0);
         uint256 at = swarm.state().extendAt;
@@ -188,7 +188,7 @@ contract AdvanceTest is BaseTest {
         vm.assertEq((at - START) % 600, 0);
     }
 
-    function testWaitsThenGoesOnByItself() public {
+    function testStalledRoundSealsWhenRemainingUpdatesArrive() public {
         submit(0);
         passes(10_000);
         submit(1);
@@ -225,7 +225,7 @@ contract AdvanceTest is BaseTest {
 
     /* IDLE */
 
-    function testMissedRoundsMakeIdle() public {
+    function testMissedRoundsMakeMemberIdle() public {
         playRound(4, 0);
         for (uint256 i; i < 3; ++i) {
             vm.assertEq(swarm.state().sealedRounds - swarm.memberOf(account(3)).seq, i, "missed");
@@ -253,7 +253,7 @@ contract AdvanceTest is BaseTest {
         vm.assertEq(swarm.state().waitFor, 7);
     }
 
-    function testSubmittersHaveMissedNothing() public {
+    function testSealCountsMissedRoundOnlyForNonSubmitters() public {
         playRound(4, 0);
         submitAll(3, 0);
         vm.assertEq(swarm.state().sealedRounds, swarm.memberOf(account(0)).seq);
@@ -264,7 +264,7 @@ contract AdvanceTest is BaseTest {
         vm.assertEq(swarm.state().sealedRounds, swarm.memberOf(account(3)).seq + 1);
     }
 
-    function testExpiredMakeIdle() public {
+    function testExpiredMemberCanBeMarkedIdle() public {
         enrol(4, uint40(START + 10));
         passes(10);
         refuses(ISwarmTypes.NothingDue.selector);
@@ -276,7 +276,7 @@ contract AdvanceTest is BaseTest {
         swarm.advance(indexes(4));
     }
 
-    function testIdleAndTransitionInOneCall() public {
+    function testAdvanceMarksIdleAndSealsInOneCall() public {
         enrol(4, uint40(START + 10));
         submitAll(4, 0);
         passes(60);
@@ -285,7 +285,7 @@ contract AdvanceTest is BaseTest {
         statusIs(4, ISwarmTypes.Status.IDLE);
     }
 
-    function testGoesOnWithNobodyActive() public {
+    function testSwarmRecoversFromZeroActiveMembers() public {
         ISwarmTypes.Config memory c = baseConfig(4);
         swarm = deploy(c);
         for (uint256 i; i < 4; ++i) {
@@ -301,7 +301,7 @@ contract AdvanceTest is BaseTest {
         vm.assertEq(swarm.state().active, 0);
         vm.assertEq(swarm.state().waitFor, 0);
         vm.assertEq(swarm.state().threshold, 2, "minUpdates");
-        // Nobody is waited for, so those who come back make up the round.
+        // The round waits for nobody, so the returning members complete it.
         enrol(1);
         enrol(2);
         submit(1);

@@ -8,7 +8,7 @@ import {TypedLib} from "../src/libraries/TypedLib.sol";
 import {Deployer} from "./Deployer.sol";
 import {Vm} from "./Vm.sol";
 
-/// @dev A swarm whose founders and members have known keys, and the moves of a round.
+/// @dev Deploys a swarm whose founders and members have known keys, and provides helpers to run rounds.
 abstract contract BaseTest {
     Vm internal constant vm = Vm(address(uint160(uint256(keccak256("hevm cheat code")))));
 
@@ -64,7 +64,7 @@ abstract contract BaseTest {
         }
     }
 
-    /// @dev By the compiled file, as all that ships: a test that imported it would compile it too, and with other settings.
+    /// @dev Deploys the compiled artifact. Importing the contract would recompile it with the tests' settings.
     function deploy(ISwarmTypes.Config memory c) internal returns (ISwarm) {
         return deploy(c, 0);
     }
@@ -73,7 +73,7 @@ abstract contract BaseTest {
         return ISwarm(vm.deployCode("src/Swarm.sol:Swarm", abi.encode(c, random)));
     }
 
-    /// @dev No swarm has this configuration; it names the field.
+    /// @dev Expects deployment to revert with BadConfig(field).
     function refusesConfig(ISwarmTypes.Config memory c, string memory field) internal {
         Deployer deployer = new Deployer();
         vm.expectRevert(abi.encodeWithSelector(ISwarmTypes.BadConfig.selector, field));
@@ -120,7 +120,7 @@ abstract contract BaseTest {
         enrol(i, FOREVER);
     }
 
-    /// @dev As a member that hands in nothing.
+    /// @dev Enrols account `i` with maxWeight 0.
     function enrolObserver(uint256 i) internal {
         ISwarmTypes.Invite memory invite = inviteFor(account(i));
         invite.maxWeight = 0;
@@ -157,7 +157,7 @@ abstract contract BaseTest {
         swarm.nameKey(account(i), consent);
     }
 
-    /// @dev The next ballot, without a deadline.
+    /// @dev Builds a vote for the next ballot, without a deadline.
     function voteOn(ISwarmTypes.VoteKind kind, address target, uint32 arg)
         internal
         view
@@ -173,7 +173,7 @@ abstract contract BaseTest {
         }
     }
 
-    /// @dev The other signature over the same content that curves allow, which ECDSA.recover of old took too.
+    /// @dev Converts a signature in place to its malleable high-s form, which old versions of ECDSA.recover accepted.
     function malleate(bytes memory signature) internal pure {
         uint256 order = 0xFFFFFFFFFFFFFFFFFFFFFFFFFFFFFFFEBAAEDCE6AF48A03BBFD25E8CD0364141;
         assembly ("memory-safe") {
@@ -207,14 +207,14 @@ abstract contract BaseTest {
         }
     }
 
-    /// @dev Account i, which holds index i, as the hash over the inputs names it.
+    /// @dev Encodes account i at index i for the inputs hash.
     function memberWord(uint256 i) internal pure returns (uint256) {
         return uint256(uint160(account(i))) * 256 + i;
     }
 
-    /* MOVES */
+    /* ACTIONS */
 
-    /// @dev The swarm, for a call as an account sends it, and not through the contract that a test is.
+    /// @dev Makes the next call come from an externally owned account instead of the test contract.
     function direct() internal returns (ISwarm) {
         return sentBy(account(0));
     }
@@ -295,12 +295,12 @@ abstract contract BaseTest {
     }
 
     function passes(uint256 time) internal {
-        // Not block.timestamp: the optimizer may read it once a test.
+        // The optimizer may cache block.timestamp for a whole test, so read the time from the swarm.
         vm.warp(swarm.state().blockTimestamp + time);
         vm.roll(swarm.state().blockNumber + 1);
     }
 
-    /// @return when `advance` has something to do in this round, as far as that is known; 0: no time is set.
+    /// @return the time at which `advance` is next due in this round, or 0 if no deadline is set.
     function dueAt(ISwarmTypes.View memory v) internal pure returns (uint256) {
         if (v.phase == ISwarmTypes.Phase.MERGING) return v.sealedAt + 300;
         if (v.closed) return v.openedAt + 60;

@@ -7,11 +7,11 @@ import {BitmapLib} from "../src/libraries/BitmapLib.sol";
 import {BaseTest} from "./BaseTest.sol";
 import {Colluders} from "./capture/Colluders.sol";
 
-/// @dev Honest parties and f colluders in any order, and what must hold after each move, in any swarm.
+/// @dev Interleaves actions of honest parties and f colluders in a random swarm, and checks invariants after each.
 contract Game is Colluders {
     using BitmapLib for uint256;
 
-    /// @dev Of the colluders and their puppets, when the swarm was founded.
+    /// @dev The total initial balance of the colluders and their puppets.
     uint256 private constant FORTUNE = (ALL - HONEST) * uint256(WEALTH);
 
     function honest(uint256 seed) external {
@@ -24,7 +24,8 @@ contract Game is Colluders {
         look();
     }
 
-    /// @dev Honest parties leave, or the swarm stops: unstakeDelay later they have their stakes back, whatever colluders do.
+    /// @dev Honest parties must recover their stakes unstakeDelay after they leave or the swarm stops, whatever the
+    /// colluders do.
     function end() external {
         if (owners.length == 0) return;
         if (roll(2) == 0) {
@@ -74,7 +75,7 @@ contract Game is Colluders {
             if (!allowed[termsOf(m.owner, m.term - 1, m.expires)]) fault("a member that no honest party let in");
             (uint32 expelled,,) = swarm.expulsionOf(m.owner);
             if (expelled != 0) fault("an expelled member");
-            // Of a stopped swarm all stakes come back, and none is asked for when it goes on.
+            // Stakes can be withdrawn after a stop, and reopening does not check them.
             bool staked_ = treasury.stakeOf(m.owner) >= c.minStake || v.phase == ISwarmTypes.Phase.STOPPED;
             if (isMember(m) && !staked_ && swarm.reopening(0) == 0) fault("a member without its stake");
             if (members & (1 << numberOf[m.owner]) != 0) fault("a party is a member twice");
@@ -83,7 +84,7 @@ contract Game is Colluders {
         if ((members >> HONEST).count() > c.f) fault("more than f colluders are members");
         if (v.head != rightModel(v.headRound) || v.best != rightModel(v.bestRound)) fault("a wrong model");
         if (v.ballot != ballots) fault("a vote that nobody saw");
-        // No honest party reports that here.
+        // Honest parties never report reaching the target in this test.
         if (v.stopReason == ISwarmTypes.StopReason.TARGET) fault("colluders stopped the swarm");
         lookAtMoney();
     }
@@ -106,7 +107,7 @@ contract Game is Colluders {
     }
 }
 
-/// @dev f parties together gain nothing that is not theirs, whatever the configuration and the order of moves.
+/// @dev f colluders cannot gain control or unearned funds, for any configuration and order of actions.
 contract CaptureTest is BaseTest {
     /// forge-config: default.fuzz.runs = 64
     /// forge-config: accept.fuzz.runs = 1000
@@ -123,7 +124,7 @@ contract CaptureTest is BaseTest {
     }
 
     /// @dev With several founders f of them must not suffice for an invitation.
-    function testRefusesDraftsThatFoundersCouldTakeOver(uint8 founders, uint8 f, uint8 signatures) public {
+    function testRejectsKInviteThatIsUnreachableOrAllowsTakeover(uint8 founders, uint8 f, uint8 signatures) public {
         (founders, f, signatures) = (1 + founders % 12, f % 6, signatures % 14);
         bool works = signatures > 0 && signatures <= founders;
         bool safe = founders == 1 || signatures > f;
@@ -132,7 +133,7 @@ contract CaptureTest is BaseTest {
         deploy(c);
     }
 
-    function testAcceptsMoreThanHalfOfTheFounders() public {
+    function testAcceptsKInviteOfFounderMajority() public {
         for (uint8 f; f < 64; f = 2 * f + 1) {
             deploy(draft(2 * f + 1, f, f + 1));
         }
@@ -148,7 +149,7 @@ contract CaptureTest is BaseTest {
     }
 }
 
-/// @dev The same, with sequences that forge makes longer or shorter.
+/// @dev The property of CaptureTest, on call sequences that forge generates and shrinks.
 contract CaptureInvariantTest is BaseTest {
     struct FuzzSelector {
         address addr;

@@ -5,14 +5,14 @@ import {ISwarmTypes} from "../src/interfaces/ISwarmTypes.sol";
 import {BaseTest} from "./BaseTest.sol";
 
 contract ConfigTest is BaseTest {
-    function testKeepsEveryField() public {
+    function testConfigStoresEveryField() public {
         ISwarmTypes.Config memory c = baseConfig(4);
         c.patience = 7;
         swarm = deploy(c);
         vm.assertEq(abi.encode(swarm.config()), abi.encode(c));
     }
 
-    function testFirstRound() public {
+    function testDeploymentOpensFirstRoundOnGenesis() public {
         ISwarmTypes.Config memory c = baseConfig(4);
         swarm = deploy(c, "random");
         ISwarmTypes.View memory v = swarm.state();
@@ -34,19 +34,19 @@ contract ConfigTest is BaseTest {
         bytes32 one = deploy(c).state().salt;
         vm.warp(START + 1);
         vm.assertTrue(one != deploy(c).state().salt);
-        // Also of one second, where the chain gives no hash of a block.
+        // The salt also differs within one second on a chain without block hashes.
         vm.warp(START);
         vm.assertTrue(one != deploy(c, "random").state().salt);
     }
 
-    function testDomainFollowsTheChain() public {
+    function testDomainSeparatorChangesWithChainId() public {
         start(1);
         bytes32 before = swarm.domainSeparator();
         vm.chainId(77);
         vm.assertTrue(before != swarm.domainSeparator());
     }
 
-    function testRefusesWhatCannotWork() public {
+    function testRejectsOutOfRangeConfigFields() public {
         ISwarmTypes.Config memory c = baseConfig(4);
         c.genesis = 0;
         refusesConfig(c, "genesis");
@@ -94,7 +94,7 @@ contract ConfigTest is BaseTest {
         refusesConfig(c, "minStake");
     }
 
-    function testRefusesBadFounders() public {
+    function testRejectsDuplicateZeroOrTooManyFounders() public {
         ISwarmTypes.Config memory c = baseConfig(4);
         c.founders[2] = c.founders[0];
         refusesConfig(c, "founders");

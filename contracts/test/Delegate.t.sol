@@ -5,7 +5,7 @@ import {ISwarm} from "../src/interfaces/ISwarm.sol";
 import {ISwarmTypes} from "../src/interfaces/ISwarmTypes.sol";
 import {BaseTest} from "./BaseTest.sol";
 
-/// @dev A swarm as the member of another one: an owner that is a contract, and has a rule of its own for who signs for it.
+/// @dev A contract owner that represents an inner swarm in an outer swarm, and picks its node key by its own rule.
 contract Delegate {
     ISwarm private immutable OUTER;
     ISwarm private immutable INNER;
@@ -14,12 +14,12 @@ contract Delegate {
         (OUTER, INNER) = (outer, inner);
     }
 
-    /// @notice Anybody: the invitation says who is invited, and by whom.
+    /// @notice Anyone can call this, because the invitation is the authorization.
     function enrol(ISwarmTypes.Invite calldata invite, bytes[] calldata signatures) external {
         OUTER.enrol(invite, signatures, "");
     }
 
-    /// @notice Anybody, when another member has come to be the first one.
+    /// @notice Anyone can call this when the inner swarm's first ACTIVE member changes.
     function follow(bytes calldata consent) external {
         OUTER.nameKey(chosen(), consent);
     }
@@ -58,7 +58,7 @@ contract DelegateTest is BaseTest {
         delegate.follow(consent);
     }
 
-    function testItsMembersSignForIt() public {
+    function testInnerMemberSignsForDelegate() public {
         follow(10);
         vm.assertEq(swarm.memberOf(address(delegate)).account, account(10));
         submitAll(3, 0);
@@ -67,7 +67,7 @@ contract DelegateTest is BaseTest {
         vm.assertEq(swarm.result(1).included, 15);
     }
 
-    function testAnybodyReplacesTheKeyWhenItsRuleSaysSo() public {
+    function testAnyoneCanRotateKeyAfterChosenMemberLeaves() public {
         follow(10);
         bytes memory consent = consentOf(10, address(delegate));
         refuses(ISwarmTypes.KeyTaken.selector, account(10));

@@ -3,8 +3,8 @@ pragma solidity 0.8.38;
 
 import {Vm} from "./Vm.sol";
 
-/// @dev For what must not be deployed. A cheat code that reverts ends the test that called it, and a test that expects that has
-/// passed then, whatever came after; so somebody else calls it.
+/// @dev Wraps deployments that must revert. If a test calls a reverting cheat code directly under expectRevert, the
+/// test passes at that point and skips its remaining checks.
 contract Deployer {
     Vm private constant vm = Vm(address(uint160(uint256(keccak256("hevm cheat code")))));
 

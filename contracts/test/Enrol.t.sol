@@ -4,7 +4,7 @@ pragma solidity 0.8.38;
 import {ISwarmTypes} from "../src/interfaces/ISwarmTypes.sol";
 import {BaseTest} from "./BaseTest.sol";
 
-/// @dev The part of a treasury that enrolling asks.
+/// @dev A treasury stub with only the function that `enrol` calls.
 contract StakesOnly {
     mapping(address account => uint256 stake) public stakeOf;
 
@@ -23,7 +23,7 @@ contract EnrolTest is BaseTest {
         swarm.enrol(invite, signatures, ADDRESSES);
     }
 
-    function testFirstRoundWaitsAtOnce() public {
+    function testFirstRoundWaitsForNewMemberImmediately() public {
         ISwarmTypes.View memory v = swarm.state();
         vm.assertEq(v.active, 15);
         vm.assertEq(v.waitFor, 15);
@@ -42,7 +42,7 @@ contract EnrolTest is BaseTest {
         vm.assertEq(swarm.addressesOf(account(4)), ADDRESSES);
     }
 
-    function testLaterRoundsWaitFromTheNext() public {
+    function testLaterNewcomerIsAwaitedFromNextRound() public {
         playRound(4, 0);
         enrol(4);
         vm.assertEq(swarm.state().active, 31);
@@ -51,12 +51,12 @@ contract EnrolTest is BaseTest {
         enrol(5);
         merge(0);
         vm.assertEq(swarm.state().waitFor, 63);
-        // Neither missed a round that it could be in.
+        // Neither newcomer is charged a missed round.
         vm.assertEq(swarm.state().sealedRounds, swarm.memberOf(account(5)).seq);
         vm.assertEq(swarm.state().sealedRounds, swarm.memberOf(account(4)).seq);
     }
 
-    function testEmits() public {
+    function testEnrolEmitsEnrolledAndAddressed() public {
         ISwarmTypes.Invite memory invite = inviteFor(account(4));
         bytes[] memory signatures = invitedBy(invite, list(0, 1));
         vm.expectEmit(true, true, true, true);
@@ -66,7 +66,7 @@ contract EnrolTest is BaseTest {
         enrolWith(4, invite, signatures);
     }
 
-    function testByMajorityOfMembers() public {
+    function testMemberMajorityCanInvite() public {
         enrol(4);
         ISwarmTypes.Invite memory invite = inviteFor(account(5));
         // One founder is not enough, and 1, 3 are two of five.
@@ -77,14 +77,14 @@ contract EnrolTest is BaseTest {
         statusIs(5, ISwarmTypes.Status.ACTIVE);
     }
 
-    function testCountsASignerOnce() public {
+    function testDuplicateInviterCountsOnce() public {
         ISwarmTypes.Invite memory invite = inviteFor(account(4));
         bytes[] memory s = invitedBy(invite, list(0, 0, 0));
         refuses(ISwarmTypes.TooFewInviters.selector, 1, 1);
         enrolWith(4, invite, s);
     }
 
-    function testIgnoresStrangersAndGarbage() public {
+    function testIgnoresNonMemberAndMalformedSignatures() public {
         ISwarmTypes.Invite memory invite = inviteFor(account(4));
         bytes[] memory s = invitedBy(invite, list(0, 9, 1));
         s[1] = "garbage";
@@ -98,7 +98,7 @@ contract EnrolTest is BaseTest {
     function testExpiredMembersDoNotInvite() public {
         enrol(3, uint40(START + 10));
         ISwarmTypes.Invite memory invite = inviteFor(account(4));
-        // Accounts 1, 2, 3 would be three of four; only two founders' signatures count beside, so take one founder.
+        // Only one founder signs, because two founders would suffice by themselves.
         bytes[] memory s = invitedBy(invite, list(1, 3, 3));
         passes(11);
         refuses(ISwarmTypes.TooFewInviters.selector, 1, 1);
@@ -117,7 +117,7 @@ contract EnrolTest is BaseTest {
         enrolWith(5, invite, s);
     }
 
-    /// @dev A merge needs no reason for whom it leaves out, so it must not decide who decides.
+    /// @dev A merge can exclude members without a reason, so exclusion must not remove voting rights.
     function testExcludedMembersInvite() public {
         submitAll(4, 0);
         merge(8);
@@ -140,7 +140,7 @@ contract EnrolTest is BaseTest {
         enrolWith(5, invite, invitedBy(invite, list(1, 2)));
     }
 
-    function testSignatureIsForThisInvitation() public {
+    function testSignatureIsBoundToInvitation() public {
         ISwarmTypes.Invite memory invite = inviteFor(account(4));
         bytes[] memory s = invitedBy(invite, list(0, 1));
         invite.maxWeight += 1;
@@ -148,7 +148,7 @@ contract EnrolTest is BaseTest {
         enrolWith(4, invite, s);
     }
 
-    function testSignatureIsForThisDeployment() public {
+    function testSignatureIsBoundToDeployment() public {
         ISwarmTypes.Invite memory invite = inviteFor(account(4));
         bytes[] memory s = invitedBy(invite, list(0, 1));
         swarm = deploy(baseConfig(4));
@@ -156,7 +156,7 @@ contract EnrolTest is BaseTest {
         enrolWith(4, invite, s);
     }
 
-    function testRefusesHighS() public {
+    function testRejectsHighSSignature() public {
         ISwarmTypes.Invite memory invite = inviteFor(account(4));
         bytes[] memory s = invitedBy(invite, list(0, 1));
         malleate(s[1]);
@@ -164,14 +164,14 @@ contract EnrolTest is BaseTest {
         enrolWith(4, invite, s);
     }
 
-    function testOnlyTheInvitee() public {
+    function testOnlyInviteeCanUseInvitation() public {
         ISwarmTypes.Invite memory invite = inviteFor(account(4));
         bytes[] memory s = invitedBy(invite, list(0, 1));
         refuses(ISwarmTypes.NotInvitee.selector, account(4));
         enrolWith(5, invite, s);
     }
 
-    function testOnceOnly() public {
+    function testInvitationCannotBeReused() public {
         ISwarmTypes.Invite memory invite = inviteFor(account(4));
         bytes[] memory s = invitedBy(invite, list(0, 1));
         enrolWith(4, invite, s);
@@ -179,7 +179,7 @@ contract EnrolTest is BaseTest {
         enrolWith(4, invite, s);
     }
 
-    function testRenewal() public {
+    function testRenewalRestoresExpiredMember() public {
         enrol(4, uint40(START + 10));
         passes(11);
         vm.prank(account(4));
@@ -193,7 +193,7 @@ contract EnrolTest is BaseTest {
         vm.assertEq(v.submitted, 16);
     }
 
-    function testDeadlineAndExpiry() public {
+    function testRejectsInvitationPastDeadlineOrExpiry() public {
         ISwarmTypes.Invite memory invite = inviteFor(account(4));
         invite.deadline = uint40(START + 5);
         bytes[] memory s = invitedBy(invite, list(0, 1));
@@ -209,7 +209,7 @@ contract EnrolTest is BaseTest {
         enrolWith(5, invite, s);
     }
 
-    function testTerms() public {
+    function testRejectsWrongPurposeStakeOrTerm() public {
         ISwarmTypes.Invite memory invite = inviteFor(account(4));
         bytes[] memory s = invitedBy(invite, list(0, 1));
         invite.purpose = keccak256("another");
@@ -226,8 +226,8 @@ contract EnrolTest is BaseTest {
         enrolWith(4, invite, s);
     }
 
-    /// @dev So that the members can reopen a swarm whose memberships have all expired meanwhile.
-    function testAlsoWhenStopped() public {
+    /// @dev This lets members reopen a swarm after all memberships have expired.
+    function testCanEnrolWhileStopped() public {
         ISwarmTypes.Config memory c = baseConfig(4);
         c.maxRounds = 1;
         start(c);
@@ -239,7 +239,7 @@ contract EnrolTest is BaseTest {
         phaseIs(ISwarmTypes.Phase.STOPPED);
     }
 
-    function testSwarmFull() public {
+    function testRejectsEnrolmentBeyond256Members() public {
         for (uint256 i = 4; i < 256; ++i) {
             enrol(i);
         }
@@ -248,15 +248,15 @@ contract EnrolTest is BaseTest {
         bytes[] memory s = invitedBy(invite, list(0, 1));
         refuses(ISwarmTypes.SwarmFull.selector);
         enrolWith(256, invite, s);
-        // All indexes are good for updates too.
+        // Both the highest and the lowest index can submit.
         submit(255);
         submit(0);
         vm.assertEq(swarm.state().submitted, (1 << 255) | 1);
     }
 
-    /* COMING BACK */
+    /* REJOINING */
 
-    function testBackInTheSameRoundKeepsTheIndex() public {
+    function testRejoiningInSameRoundKeepsIndex() public {
         submit(1);
         leave(1);
         enrol(1);
@@ -268,7 +268,7 @@ contract EnrolTest is BaseTest {
         vm.assertEq(v.members.length, 4);
         vm.assertEq(v.submitted, 2, "its update is still in");
         vm.assertEq(v.waitFor, 15);
-        // One update a member and round, also for one that left in between.
+        // Leaving and rejoining does not allow a second update in the round.
         vm.expectRevert(abi.encodeWithSelector(ISwarmTypes.AlreadySubmitted.selector, account(1), 1));
         vm.prank(account(1));
         swarm.submitUpdate(1, keccak256("second"), 1, 0, 0);
@@ -281,7 +281,7 @@ contract EnrolTest is BaseTest {
         vm.assertEq(swarm.memberOf(account(4)).index, 4);
     }
 
-    function testBackInALaterRoundGetsAFreeIndex() public {
+    function testRejoiningInLaterRoundGetsFreeIndex() public {
         leave(3);
         enrol(4);
         vm.assertEq(swarm.memberOf(account(4)).index, 4, "not the one that is freed later");
@@ -303,8 +303,8 @@ contract EnrolTest is BaseTest {
         vm.assertEq(swarm.state().submitted, 40);
     }
 
-    /// @dev Its old index was another's meanwhile, and is freed again: that one's to come back to.
-    function testBackAfterTheIndexIsFreedAgainByAnother() public {
+    /// @dev The old index stays reserved for the successor until the round ends.
+    function testRejoiningDoesNotTakeIndexOfDepartedSuccessor() public {
         leave(3);
         sealThree();
         merge(0);
@@ -339,7 +339,7 @@ contract EnrolTest is BaseTest {
         vm.assertEq(swarm.memberOf(account(5)).index, 4);
     }
 
-    function testAnOldInvitationDoesNotBringALeaverBack() public {
+    function testCannotRejoinWithUsedInvitation() public {
         ISwarmTypes.Invite memory invite = inviteFor(account(4));
         bytes[] memory s = invitedBy(invite, list(0, 1));
         enrolWith(4, invite, s);
@@ -348,7 +348,7 @@ contract EnrolTest is BaseTest {
         enrolWith(4, invite, s);
     }
 
-    function testBarredForGood() public {
+    function testExpelledMemberCannotEnrol() public {
         ISwarmTypes.Invite memory invite = inviteFor(account(3));
         bytes[] memory s = invitedBy(invite, list(0, 1, 2));
         expel(3, list(0, 1, 2));
@@ -358,7 +358,7 @@ contract EnrolTest is BaseTest {
         merge(0);
         refuses(ISwarmTypes.MemberBarred.selector, account(3));
         enrolWith(3, invite, s);
-        // Nor one that had left before it was expelled.
+        // The same applies to a member that left before its expulsion.
         leave(2);
         expel(2, list(0, 1));
         invite = inviteFor(account(2));
@@ -367,7 +367,7 @@ contract EnrolTest is BaseTest {
         enrolWith(2, invite, s);
     }
 
-    function testFullAgainOnlyFromTheNextRound() public {
+    function testFullSwarmFreesIndexOnlyInNextRound() public {
         for (uint256 i = 4; i < 256; ++i) {
             enrol(i);
         }
@@ -376,7 +376,7 @@ contract EnrolTest is BaseTest {
         bytes[] memory s = invitedBy(invite, list(0, 1));
         refuses(ISwarmTypes.SwarmFull.selector);
         enrolWith(256, invite, s);
-        // Its own index is still there for the one that left.
+        // The departed member can still reclaim its own index.
         enrol(200);
         vm.assertEq(swarm.memberOf(account(200)).index, 200);
         leave(77);
@@ -390,8 +390,8 @@ contract EnrolTest is BaseTest {
 
     /* WHO INVITES */
 
-    /// @dev Two of three founders invite; with one key left, the members still can.
-    function testFoundersKeysLost() public {
+    /// @dev An invitation by founders needs two of the three, and only one remains.
+    function testMembersCanInviteAfterFounderKeysAreLost() public {
         submitAll(4, 0);
         merge(0);
         leave(0);
@@ -411,7 +411,7 @@ contract EnrolTest is BaseTest {
         enrolWith(i, invite, invitedBy(invite, who));
     }
 
-    function testOfTwoMembersOneIsNoMajority() public {
+    function testOneOfTwoMembersCannotInvite() public {
         leave(0);
         leave(1);
         ISwarmTypes.Invite memory invite = inviteFor(account(4));
@@ -441,14 +441,14 @@ contract EnrolTest is BaseTest {
         bytes[] memory none = new bytes[](0);
         refuses(ISwarmTypes.TooFewInviters.selector, 0, 0);
         enrolWith(4, invite, none);
-        // Founders that left, or never enrolled, still found.
+        // Founders can invite without being members.
         enrol(4);
         statusIs(4, ISwarmTypes.Status.ACTIVE);
     }
 
     /* STAKES */
 
-    function testStake() public {
+    function testEnrolRequiresStakeNamedInInvitation() public {
         StakesOnly stakes = new StakesOnly();
         ISwarmTypes.Config memory c = baseConfig(4);
         c.treasury = address(stakes);
@@ -463,12 +463,12 @@ contract EnrolTest is BaseTest {
         stakes.set(account(4), 1000);
         enrolWith(4, invite, s);
         statusIs(4, ISwarmTypes.Status.ACTIVE);
-        // An invitation that asks for none needs none.
+        // An invitation with a zero stake needs no deposit.
         enrol(5);
         statusIs(5, ISwarmTypes.Status.ACTIVE);
     }
 
-    function testStakeBeyondAnyAmount() public {
+    function testAcceptsStakeAboveUint128Max() public {
         StakesOnly stakes = new StakesOnly();
         ISwarmTypes.Config memory c = baseConfig(4);
         c.treasury = address(stakes);
@@ -481,7 +481,7 @@ contract EnrolTest is BaseTest {
         statusIs(4, ISwarmTypes.Status.ACTIVE);
     }
 
-    function testSetAddresses() public {
+    function testSetAddressesNeedsMemberAndAtMost256Bytes() public {
         vm.prank(account(0));
         swarm.setAddresses("");
         vm.assertEq(swarm.addressesOf(account(0)), "");

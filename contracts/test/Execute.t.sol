@@ -4,7 +4,7 @@ pragma solidity 0.8.38;
 import {ISwarmTypes} from "../src/interfaces/ISwarmTypes.sol";
 import {BaseTest} from "./BaseTest.sol";
 
-/// @dev What every vote needs, whatever it decides.
+/// @dev Requirements common to all vote kinds.
 contract ExecuteTest is BaseTest {
     function setUp() public {
         start(5);
@@ -14,16 +14,16 @@ contract ExecuteTest is BaseTest {
         return voteOn(ISwarmTypes.VoteKind.STOP, address(0), 0);
     }
 
-    /// @dev Signatures that only another contract's call shows could not be audited.
-    function testNotThroughAContract() public {
+    /// @dev Signatures that appear only in an internal call could not be audited.
+    function testRejectsVoteSentByContract() public {
         ISwarmTypes.Vote memory vote = stopVote();
         bytes[] memory s = votedBy(vote, list(0, 1, 2));
         refuses(ISwarmTypes.NotDirect.selector, address(this));
         swarm.execute(vote, s);
     }
 
-    /// @dev An account may have code, too (EIP-7702), which gets its signatures from anywhere.
-    function testNotByAnAccountWithCode() public {
+    /// @dev An account with code (EIP-7702) could load signatures from outside the calldata.
+    function testRejectsVoteSentByAccountWithCode() public {
         ISwarmTypes.Vote memory vote = stopVote();
         bytes[] memory s = votedBy(vote, list(0, 1, 2));
         refuses(ISwarmTypes.NotDirect.selector, address(this));
@@ -54,7 +54,7 @@ contract ExecuteTest is BaseTest {
         phaseIs(ISwarmTypes.Phase.STOPPED);
     }
 
-    function testOnlyKindsThatThereAre(uint8 kind) public {
+    function testRejectsUnknownVoteKind(uint8 kind) public {
         kind = uint8(bound(kind, 6, 255));
         if (kind == 6) kind = 0;
         ISwarmTypes.Vote memory vote = stopVote();
@@ -62,7 +62,7 @@ contract ExecuteTest is BaseTest {
         refuses(vote, list(0, 1, 2), abi.encodeWithSelector(ISwarmTypes.BadVote.selector, kind, 0));
     }
 
-    function testMoreThanHalfOfTheActive() public {
+    function testVoteNeedsStrictMajority() public {
         refuses(stopVote(), list(0, 1), tooFewVotes(2, 5));
         enrol(5);
         refuses(stopVote(), list(0, 1, 5), tooFewVotes(3, 6));
@@ -70,7 +70,7 @@ contract ExecuteTest is BaseTest {
         phaseIs(ISwarmTypes.Phase.STOPPED);
     }
 
-    /// @dev f + 1 members, whose signatures a merge needs, leave out as many as they may: and are no majority by that.
+    /// @dev The f + 1 signers of a merge must not become a majority by excluding others.
     function testExcludedMembersVote() public {
         submitAll(5, 0);
         merge(24);
@@ -89,8 +89,8 @@ contract ExecuteTest is BaseTest {
         decide(stopVote(), list(0, 1, 2));
     }
 
-    /// @dev Their time is not over, but who trains does not wait for them, nor is outvoted by them.
-    function testWhoMissedTooManyRoundsDoesNotVote() public {
+    /// @dev Absent members must not block or outvote those that train, even before their memberships expire.
+    function testMemberThatMissedTooManyRoundsCannotVote() public {
         playRound(5, 0);
         for (uint256 i; i < 3; ++i) {
             submitAll(3, 0);
@@ -106,7 +106,7 @@ contract ExecuteTest is BaseTest {
         decide(stopVote(), list(0, 3, 1));
     }
 
-    function testExcludedMembersAreMadeIdleWhenTheyStayAway() public {
+    function testAdvanceRemovesExpiredExcludedMemberFromVoters() public {
         enrol(5, uint40(START + 1000));
         submitAll(6, 0);
         merge(32);
@@ -118,7 +118,7 @@ contract ExecuteTest is BaseTest {
         swarm.advance(indexes(5));
     }
 
-    /// @dev They are among those that more than half is of until `advance` makes them IDLE, as anyone can.
+    /// @dev They count toward the number of voters until someone calls `advance` to mark them IDLE.
     function testExpiredMembersDoNotVote() public {
         for (uint256 i = 5; i < 8; ++i) {
             enrol(i, uint40(START + 10));
@@ -138,7 +138,7 @@ contract ExecuteTest is BaseTest {
         decide(stopVote(), list(2, 3));
     }
 
-    function testAnyoneSendsIt() public {
+    function testAnyoneCanExecuteSignedVote() public {
         ISwarmTypes.Vote memory vote = stopVote();
         bytes[] memory s = votedBy(vote, list(0, 1, 2));
         sentBy(address(0xbeef)).execute(vote, s);

@@ -22,9 +22,9 @@ contract ExpelTest is BaseTest {
         return abi.encodeWithSelector(ISwarmTypes.MemberBarred.selector, account(i));
     }
 
-    /* WHAT IT DOES */
+    /* EFFECTS ON THE MEMBER */
 
-    function testBars() public {
+    function testExpulsionBarsMember() public {
         ISwarmTypes.Vote memory vote = voteOn(EXPEL, account(4), 0);
         bytes[] memory s = votedBy(vote, list(0, 1, 2));
         vm.expectEmit(true, true, true, true);
@@ -41,7 +41,7 @@ contract ExpelTest is BaseTest {
         expulsionIs(3, 0, false);
     }
 
-    function testIsNoMemberAnyMore() public {
+    function testExpelledMemberLosesAllRights() public {
         expel(4, list(0, 1, 2));
         refuses(ISwarmTypes.NotAMember.selector, account(4));
         vm.prank(account(4));
@@ -66,7 +66,7 @@ contract ExpelTest is BaseTest {
         direct().finalize(1, 0, mergedOf(1), slices, s);
     }
 
-    function testBeforeTheSealTheUpdateIsForcedOut() public {
+    function testExpulsionBeforeSealBansUpdate() public {
         submit(4);
         ISwarmTypes.Vote memory vote = voteOn(EXPEL, account(4), 0);
         bytes[] memory s = votedBy(vote, list(0, 1, 2));
@@ -100,7 +100,7 @@ contract ExpelTest is BaseTest {
         statusIs(4, ISwarmTypes.Status.BARRED);
     }
 
-    function testAfterTheSealTheUpdateStays() public {
+    function testExpulsionAfterSealKeepsUpdate() public {
         submitAll(5, 0);
         ISwarmTypes.Vote memory vote = voteOn(EXPEL, account(4), 0);
         bytes[] memory s = votedBy(vote, list(0, 1, 2));
@@ -114,7 +114,7 @@ contract ExpelTest is BaseTest {
         vm.assertEq(swarm.state().waitFor, 15);
     }
 
-    function testAbortNeedsTheForcedOutExcludedToo() public {
+    function testAbortMustExcludeBannedUpdates() public {
         submitAll(4, 0);
         expel(3, list(0, 1, 2));
         enrol(5);
@@ -130,8 +130,7 @@ contract ExpelTest is BaseTest {
         vm.assertEq(swarm.state().round, 2);
     }
 
-    /// @dev In a swarm whose members are colluders for the most part, those that expel them go on at once.
-    function testMostUpdatesForcedOutStillMerge() public {
+    function testRoundMergesWhenMostUpdatesAreBanned() public {
         enrol(5);
         submitAll(5, 0);
         expel(4, list(0, 1, 2, 5));
@@ -144,12 +143,12 @@ contract ExpelTest is BaseTest {
         advance();
         phaseIs(ISwarmTypes.Phase.MERGING);
         vm.assertEq(swarm.state().roster, 3);
-        // Half of what was not forced out has to be included, not half of all.
+        // Banned updates do not count toward the half that must be included.
         merge(28);
         vm.assertEq(swarm.result(1).included, 3);
     }
 
-    function testRosterOfTheLastRoundStaysWithoutTheForcedOut() public {
+    function testFinalRosterOmitsBannedUpdates() public {
         ISwarmTypes.Config memory c = baseConfig(5);
         c.maxRounds = 1;
         start(c);
@@ -166,7 +165,7 @@ contract ExpelTest is BaseTest {
         vm.assertEq(swarm.state().roster, 47);
     }
 
-    function testForcedOutUpdatesAreOfOneRound() public {
+    function testBanLastsOnlyOneRound() public {
         submit(4);
         expel(4, list(0, 1, 2));
         submitAll(4, 0);
@@ -186,9 +185,9 @@ contract ExpelTest is BaseTest {
         vm.assertEq(swarm.result(2).included, 31);
     }
 
-    /* WHAT FOLLOWS FOR THE ROUND */
+    /* EFFECTS ON THE ROUND */
 
-    function testSealsWhenTheRestIsIn() public {
+    function testExpellingLastMissingMemberSealsRound() public {
         playRound(5, 0);
         submitAll(4, 0);
         expel(4, list(0, 1, 2));
@@ -196,19 +195,19 @@ contract ExpelTest is BaseTest {
         vm.assertEq(swarm.state().roster, 15);
     }
 
-    function testSealOfWhatRemains() public {
+    function testSealsBelowThresholdWhenRemainingMembersHaveSubmitted() public {
         playRound(5, 0);
         submitAll(3, 0);
         expel(2, list(0, 1, 3));
         expel(3, list(0, 1, 4));
-        // T was 3, and two remain of the updates: they are all that is waited for once the fifth is gone.
+        // The threshold is 3, but the two remaining updates complete the round once the fifth member leaves.
         phaseIs(ISwarmTypes.Phase.COLLECTING);
         leave(4);
         phaseIs(ISwarmTypes.Phase.MERGING);
         vm.assertEq(swarm.state().roster, 3);
     }
 
-    function testBelowTheThresholdTheGraceIsOff() public {
+    function testFallingBelowThresholdCancelsGracePeriod() public {
         playRound(5, 0);
         vm.assertEq(swarm.state().threshold, 3);
         submitAll(3, 0);
@@ -220,13 +219,13 @@ contract ExpelTest is BaseTest {
         passes(60);
         refuses(ISwarmTypes.NothingDue.selector);
         advance();
-        // It takes one more for T.
+        // One more update reaches the threshold.
         submit(3);
         vm.assertEq(swarm.state().sealAt, START + 120);
         vm.assertEq(swarm.state().extendAt, 0);
     }
 
-    function testBelowMinUpdatesTheExtensionIsOff() public {
+    function testFallingBelowMinUpdatesCancelsExtension() public {
         playRound(5, 0);
         submitAll(2, 0);
         vm.assertEq(swarm.state().extendAt, START + 600);
@@ -244,7 +243,7 @@ contract ExpelTest is BaseTest {
         vm.assertEq(swarm.state().threshold, 2);
     }
 
-    function testAfterAnExtensionToo() public {
+    function testExpulsionAfterExtensionSchedulesAnotherExtension() public {
         playRound(5, 0);
         ISwarmTypes.Config memory c = baseConfig(5);
         c.fracBps = 10_000;
@@ -266,7 +265,7 @@ contract ExpelTest is BaseTest {
         vm.assertEq(swarm.state().roster, 14);
     }
 
-    function testAboveTheThresholdTheGraceRunsOn() public {
+    function testGracePeriodContinuesWhileThresholdIsMet() public {
         playRound(5, 0);
         submitAll(4, 0);
         expel(0, list(1, 2, 3));
@@ -276,7 +275,7 @@ contract ExpelTest is BaseTest {
         vm.assertEq(swarm.state().roster, 14);
     }
 
-    function testStopRuleAtTheSeal() public {
+    function testSealCausedByExpulsionAppliesStopRule() public {
         playRound(5, 0);
         submitAll(4, 4 | 1);
         expel(4, list(0, 1, 2));
@@ -284,7 +283,7 @@ contract ExpelTest is BaseTest {
         vm.assertEq(uint256(swarm.state().stopReason), uint256(ISwarmTypes.StopReason.TARGET));
     }
 
-    function testWhenStopped() public {
+    function testCanExpelWhileStopped() public {
         ISwarmTypes.Config memory c = baseConfig(5);
         c.maxRounds = 1;
         start(c);
@@ -300,7 +299,7 @@ contract ExpelTest is BaseTest {
 
     /* SLASHING */
 
-    function testSlashMayFollow() public {
+    function testSlashCanFollowExpulsion() public {
         expel(4, list(0, 1, 2));
         submitAll(4, 0);
         passes(600);
@@ -313,7 +312,7 @@ contract ExpelTest is BaseTest {
         vm.expectEmit(true, true, true, true);
         emit ISwarmTypes.Expelled(account(4), 1, true, false);
         direct().execute(vote, s);
-        // The round is that of the expulsion: what it earned before stays its own.
+        // The expulsion round stays that of the first vote.
         expulsionIs(4, 1, true);
         refuses(voteOn(SLASH, account(4), 0), list(0, 1, 2), barred(4));
         refuses(voteOn(EXPEL, account(4), 0), list(0, 1, 2), barred(4));
@@ -321,7 +320,7 @@ contract ExpelTest is BaseTest {
         vm.assertEq(swarm.state().ballot, 2, "a refused vote uses up no ballot");
     }
 
-    function testSlashAtOnce() public {
+    function testOneVoteCanExpelAndSlash() public {
         submit(4);
         decide(voteOn(SLASH, account(4), 0), list(0, 1, 2));
         expulsionIs(4, 1, true);
@@ -329,14 +328,14 @@ contract ExpelTest is BaseTest {
         vm.assertEq(swarm.state().banned, 16);
     }
 
-    function testExpelledOnce() public {
+    function testCannotExpelTwice() public {
         expel(4, list(0, 1, 2));
         refuses(voteOn(EXPEL, account(4), 0), list(0, 1, 2), barred(4));
         vm.assertEq(swarm.state().ballot, 1);
     }
 
-    /// @dev Leaving in time does not save a stake, nor the update of this round.
-    function testWhoeverLeftCanBeExpelled() public {
+    /// @dev Leaving first protects neither the stake nor this round's update.
+    function testDepartedMemberCanBeExpelled() public {
         submit(4);
         leave(4);
         decide(voteOn(SLASH, account(4), 0), list(0, 1, 2));
@@ -346,7 +345,7 @@ contract ExpelTest is BaseTest {
         vm.assertEq(swarm.state().active, 15);
     }
 
-    function testSuccessorAtTheIndexIsLeftAlone() public {
+    function testExpulsionDoesNotAffectNewHolderOfIndex() public {
         leave(4);
         submitAll(4, 0);
         passes(600);
@@ -357,7 +356,7 @@ contract ExpelTest is BaseTest {
         enrol(5);
         vm.assertEq(swarm.memberOf(account(5)).index, 4);
         submit(5);
-        // Its signature counts, and its update stays: the target has no index of its own any more.
+        // The successor's signature and update count, because the target no longer holds the index.
         decide(voteOn(SLASH, account(4), 0), list(0, 1, 5));
         statusIs(5, ISwarmTypes.Status.ACTIVE);
         ISwarmTypes.View memory v = swarm.state();
@@ -367,8 +366,8 @@ contract ExpelTest is BaseTest {
         expulsionIs(4, 2, true);
     }
 
-    /// @dev Who was invited and has not come yet can be kept out; not from what it has staked for that.
-    function testAnInvitationIsTakenBack() public {
+    /// @dev An invitee that has not enrolled can be barred, but not slashed.
+    function testExpulsionRevokesPendingInvitation() public {
         ISwarmTypes.Invite memory invite = inviteFor(account(9));
         bytes[] memory invitation = invitedBy(invite, list(0, 1));
         ISwarmTypes.Vote memory vote = voteOn(EXPEL, account(9), 0);
@@ -382,7 +381,7 @@ contract ExpelTest is BaseTest {
         refuses(ISwarmTypes.MemberBarred.selector, account(9));
         vm.prank(account(9));
         swarm.enrol(invite, invitation, "");
-        // Nor with another node key.
+        // A new node key does not lift the bar.
         nameKey(9, 100);
         refuses(ISwarmTypes.MemberBarred.selector, account(9));
         vm.prank(account(9));
@@ -395,7 +394,7 @@ contract ExpelTest is BaseTest {
         statusIs(9, ISwarmTypes.Status.ACTIVE);
     }
 
-    function testOfNobodyThatNeverEnrolledTheStake() public {
+    function testCannotSlashNeverEnrolledAccountOrExpelZeroAddress() public {
         bytes memory reason = abi.encodeWithSelector(ISwarmTypes.NotAMember.selector, account(9));
         refuses(voteOn(SLASH, account(9), 0), list(0, 1, 2), reason);
         reason = abi.encodeWithSelector(ISwarmTypes.NotAMember.selector, address(0));
@@ -404,7 +403,7 @@ contract ExpelTest is BaseTest {
         vm.assertEq(swarm.state().ballot, 0);
     }
 
-    function testTakesNoArgument() public {
+    function testExpulsionTakesNoArgument() public {
         bytes memory reason = abi.encodeWithSelector(ISwarmTypes.BadVote.selector, EXPEL, 1);
         refuses(voteOn(EXPEL, account(4), 1), list(0, 1, 2), reason);
         reason = abi.encodeWithSelector(ISwarmTypes.BadVote.selector, SLASH, 7);
@@ -415,12 +414,12 @@ contract ExpelTest is BaseTest {
 
     function testTargetsOwnSignatureDoesNotCount() public {
         refuses(voteOn(EXPEL, account(4), 0), list(0, 1, 4), tooFewVotes(2, 5));
-        // It is one of those that more than half is of, all the same.
+        // The target still counts toward the number of voters.
         refuses(voteOn(EXPEL, account(4), 0), list(0, 1), tooFewVotes(2, 5));
         expel(4, list(0, 1, 2));
     }
 
-    function testHalfIsNoMajority() public {
+    function testHalfOfVotersCannotExpel() public {
         leave(4);
         refuses(voteOn(EXPEL, account(3), 0), list(0, 1), tooFewVotes(2, 4));
         expel(3, list(0, 1, 2));
@@ -441,15 +440,15 @@ contract ExpelTest is BaseTest {
             leave(i);
         }
         refuses(voteOn(EXPEL, account(0), 0), list(0), tooFewVotes(0, 1));
-        // Nor anybody else: with f = 1 it takes two.
+        // It cannot expel others either, because f = 1 requires two signers.
         refuses(voteOn(SLASH, account(1), 0), list(0), tooFewVotes(1, 1));
         enrol(2);
-        // Whoever left before can still be kept from its stake.
+        // A departed member can still be slashed.
         decide(voteOn(SLASH, account(1), 0), list(0, 2));
         expulsionIs(1, 1, true);
     }
 
-    function testWithoutActiveMembersNobodyDecides() public {
+    function testNoVotePassesWithoutMembers() public {
         for (uint256 i; i < 5; ++i) {
             leave(i);
         }
@@ -460,7 +459,7 @@ contract ExpelTest is BaseTest {
         refuses(vote, list(0, 1, 2, 3), tooFewVotes(0, 0));
     }
 
-    function testAnIdleTargetIsNotAmongThoseThatMoreThanHalfIsOf() public {
+    function testIdleTargetDoesNotCountAsVoter() public {
         enrol(5, uint40(START + 10));
         passes(11);
         refuses(voteOn(EXPEL, account(5), 0), list(0, 1, 2), tooFewVotes(3, 6));

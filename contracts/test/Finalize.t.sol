@@ -20,15 +20,15 @@ contract FinalizeTest is BaseTest {
         direct().finalize(1, excluded, MERGED, s, signatures);
     }
 
-    /// @dev Signatures that only another contract's call shows could not be audited.
-    function testNotThroughAContract() public {
+    /// @dev Signatures that appear only in an internal call could not be audited.
+    function testRejectsFinalizeSentByContract() public {
         ISwarmTypes.Signed[] memory s = attestations(list(2, 3), 0, MERGED, slices());
         bytes32[] memory parts = slices();
         refuses(ISwarmTypes.NotDirect.selector, address(this));
         swarm.finalize(1, 0, MERGED, parts, s);
     }
 
-    function testOpensTheNextRound() public {
+    function testMergeOpensNextRound() public {
         ISwarmTypes.Signed[] memory s = attestations(list(2, 3), 0, MERGED, slices());
         bytes32[] memory parts = slices();
         passes(10);
@@ -59,7 +59,7 @@ contract FinalizeTest is BaseTest {
         vm.assertEq(swarm.result(2).parentRound, 1);
     }
 
-    function testSlicesBySeveralMembers() public {
+    function testPartialMasksCanJointlyCoverAllSlices() public {
         bytes32[] memory parts = slices();
         ISwarmTypes.Signed[] memory s = new ISwarmTypes.Signed[](4);
         s[0] = attestation(0, 0, MERGED, parts, 3);
@@ -70,19 +70,19 @@ contract FinalizeTest is BaseTest {
         vm.assertEq(swarm.state().head, MERGED);
     }
 
-    function testNamesWhatIsNotCovered() public {
+    function testNotCoveredErrorListsUncoveredSlices() public {
         bytes32[] memory parts = slices();
         ISwarmTypes.Signed[] memory s = new ISwarmTypes.Signed[](3);
         s[0] = attestation(0, 0, MERGED, parts, 3);
         s[1] = attestation(1, 0, MERGED, parts, 6);
-        // Bits beyond k count for nothing.
+        // Bits beyond k are ignored.
         s[2] = attestation(2, 0, MERGED, parts, 4 | 0xf0);
         refuses(ISwarmTypes.NotCovered.selector, 9);
         send(0, parts, s);
     }
 
-    /// @dev Else it would have its part of what is paid for the merge.
-    function testWhoAttestsNothingIsNoAttester() public {
+    /// @dev Otherwise the signer would share the attesters' bonus without doing any work.
+    function testRejectsAttestationWithEmptyMask() public {
         bytes32[] memory parts = slices();
         ISwarmTypes.Signed[] memory s = new ISwarmTypes.Signed[](3);
         s[0] = attestation(0, 0, MERGED, parts, 15);
@@ -90,7 +90,7 @@ contract FinalizeTest is BaseTest {
         s[2] = attestation(2, 0, MERGED, parts, 0);
         refuses(ISwarmTypes.AttestsNothing.selector, account(2));
         send(0, parts, s);
-        // Nor by slices that there are not.
+        // A mask of nonexistent slices counts as empty.
         s[2] = attestation(2, 0, MERGED, parts, type(uint256).max << 4);
         refuses(ISwarmTypes.AttestsNothing.selector, account(2));
         send(0, parts, s);
@@ -98,7 +98,7 @@ contract FinalizeTest is BaseTest {
         send(0, parts, s);
     }
 
-    function testNeedsAllSignersDistinct() public {
+    function testRejectsDuplicateAttester() public {
         bytes32[] memory parts = slices();
         ISwarmTypes.Signed[] memory s = new ISwarmTypes.Signed[](2);
         s[0] = attestation(0, 0, MERGED, parts, 15);
@@ -107,7 +107,7 @@ contract FinalizeTest is BaseTest {
         send(0, parts, s);
     }
 
-    function testFewerThanQ() public {
+    function testRejectsFewerThanFPlusOneAttestations() public {
         bytes32[] memory parts = slices();
         ISwarmTypes.Signed[] memory s = attestations(list(0), 0, MERGED, parts);
         refuses(ISwarmTypes.NotCovered.selector, 15);
@@ -117,7 +117,7 @@ contract FinalizeTest is BaseTest {
         send(0, parts, s);
     }
 
-    function testStrangersDoNotSign() public {
+    function testNonMemberCannotAttest() public {
         bytes32[] memory parts = slices();
         ISwarmTypes.Signed[] memory s = attestations(list(0, 9), 0, MERGED, parts);
         refuses(ISwarmTypes.NotAuthorised.selector, account(9));
@@ -127,7 +127,7 @@ contract FinalizeTest is BaseTest {
         send(0, parts, s);
     }
 
-    function testExpiredDoNotSign() public {
+    function testExpiredMemberCannotAttest() public {
         enrol(4, uint40(START + 10));
         bytes32[] memory parts = slices();
         ISwarmTypes.Signed[] memory s = attestations(list(0, 4), 0, MERGED, parts);
@@ -139,7 +139,6 @@ contract FinalizeTest is BaseTest {
         send(0, parts, s);
     }
 
-    /// @dev A signature over one thing does not count for another.
     function testSignaturesBindTheirContent(uint8 what) public {
         bytes32[] memory parts = slices();
         ISwarmTypes.Signed[] memory s = attestations(list(0, 1), 0, MERGED, parts);
@@ -166,7 +165,7 @@ contract FinalizeTest is BaseTest {
         direct().finalize(1, 0, MERGED, parts, s);
     }
 
-    function testOneResultARound() public {
+    function testRoundCannotBeFinalizedTwice() public {
         bytes32[] memory parts = slices();
         ISwarmTypes.Signed[] memory s = attestations(list(0, 1), 0, MERGED, parts);
         send(0, parts, s);
@@ -174,20 +173,20 @@ contract FinalizeTest is BaseTest {
         send(0, parts, s);
     }
 
-    function testAcceptedAfterMergeTimeout() public {
+    function testMergeIsAcceptedAfterMergeTimeout() public {
         passes(100_000);
         merge(0);
         vm.assertEq(swarm.state().headRound, 1);
     }
 
-    function testSliceCount() public {
+    function testRejectsWrongSliceCount() public {
         bytes32[] memory parts = slicesOf(1, 3);
         ISwarmTypes.Signed[] memory s = attestations(list(0, 1), 0, MERGED, parts);
         refuses(ISwarmTypes.WrongSliceCount.selector, 3, 4);
         send(0, parts, s);
     }
 
-    function testExcludedBecomeIdle() public {
+    function testExcludedMembersBecomeIdle() public {
         merge(12);
         statusIs(2, ISwarmTypes.Status.IDLE);
         statusIs(3, ISwarmTypes.Status.IDLE);
@@ -196,8 +195,8 @@ contract FinalizeTest is BaseTest {
         vm.assertEq(swarm.state().included, 3);
     }
 
-    /// @dev What a treasury pays by: the updates by their hash, and who signed, which is not who is included.
-    function testKeptForATreasury() public {
+    /// @dev The treasury computes rewards from the inputs hash and the attesters.
+    function testResultRecordsAttestersSeparatelyFromIncluded() public {
         ISwarmTypes.Config memory c = baseConfig(4);
         c.treasury = address(0x7ea5);
         start(c);
@@ -212,27 +211,27 @@ contract FinalizeTest is BaseTest {
         vm.assertEq(r.attesters, 2 | 8, "also one whose own update is left out");
     }
 
-    function testNothingKeptWithoutATreasury() public {
+    function testResultOmitsRewardDataWithoutTreasury() public {
         merge(0);
         vm.assertEq(swarm.result(1).inputs, 0);
         vm.assertEq(swarm.result(1).attesters, 0);
     }
 
-    function testHalfMustBeIncluded() public {
+    function testMergeMustIncludeHalfOfUpdates() public {
         bytes32[] memory parts = slices();
         ISwarmTypes.Signed[] memory s = attestations(list(0, 1), 7, MERGED, parts);
         refuses(ISwarmTypes.TooFewIncluded.selector, 1, 2);
         send(7, parts, s);
     }
 
-    function testExcludedAreOnTheRoster() public {
+    function testExcludedMembersMustBeOnRoster() public {
         bytes32[] memory parts = slices();
         ISwarmTypes.Signed[] memory s = attestations(list(0, 1), 1 | (1 << 200), MERGED, parts);
         refuses(ISwarmTypes.NotOnRoster.selector, 1 << 200);
         send(1 | (1 << 200), parts, s);
     }
 
-    function testAbort() public {
+    function testAbortNeedsFPlusOneSignersAndNoSlices() public {
         bytes32[] memory none = new bytes32[](0);
         ISwarmTypes.Signed[] memory s = attestations(list(1, 2), 14, 0, none);
         ISwarmTypes.Signed[] memory one = attestations(list(1), 14, 0, none);
@@ -258,7 +257,7 @@ contract FinalizeTest is BaseTest {
         direct().finalize(1, 0, 0, none, s);
     }
 
-    function testOneMemberAlone() public {
+    function testSingleMemberSwarmMerges() public {
         start(1);
         submit(0);
         phaseIs(ISwarmTypes.Phase.MERGING);
@@ -269,7 +268,7 @@ contract FinalizeTest is BaseTest {
         vm.assertEq(swarm.state().mergedRounds, 2);
     }
 
-    function testMaxRoundsStops() public {
+    function testSwarmStopsAtMaxRounds() public {
         ISwarmTypes.Config memory c = baseConfig(4);
         c.maxRounds = 2;
         start(c);
@@ -292,23 +291,23 @@ contract FinalizeTest is BaseTest {
         vm.assertEq(v.included, 15);
     }
 
-    /* WHAT A ROUND IS PAID BY */
+    /* REWARD DATA */
 
-    function testWithoutATreasuryNothingMoreIsKept() public {
+    function testResultRecordsTimestampWithoutTreasury() public {
         merge(0);
         vm.assertEq(swarm.result(1).inputs, 0);
         vm.assertEq(swarm.result(1).attesters, 0);
         vm.assertEq(swarm.result(1).timestamp, START);
     }
 
-    function testForATreasuryInputsAndAttestersAreKept() public {
+    function testRewardDataIsRecordedOnlyForMergedRounds() public {
         ISwarmTypes.Config memory c = baseConfig(4);
         c.treasury = address(0xbeef);
         start(c);
         submitAll(4, 0);
         bytes32 inputs = swarm.state().inputs;
         bytes32[] memory parts = slices();
-        // Everybody whose signature was sent, needed or not; an excluded one too.
+        // Every signer counts as an attester, even a redundant or excluded one.
         ISwarmTypes.Signed[] memory s = attestations(list(3, 0, 1), 8, MERGED, parts);
         send(8, parts, s);
         ISwarmTypes.Result memory r = swarm.result(1);
@@ -325,8 +324,7 @@ contract FinalizeTest is BaseTest {
 
     /* COVERAGE */
 
-    /// @dev Any set of masks that are not empty: accepted exactly if every slice is in f + 1 of them.
-    function testCoverage(uint256[4] memory masks) public {
+    function testMergeIsAcceptedIffEachSliceHasFPlusOneAttesters(uint256[4] memory masks) public {
         bytes32[] memory parts = slices();
         ISwarmTypes.Signed[] memory s = new ISwarmTypes.Signed[](4);
         uint256 uncovered;

@@ -4,7 +4,8 @@ pragma solidity 0.8.38;
 import {ISwarmTypes} from "../src/interfaces/ISwarmTypes.sol";
 import {BaseTest} from "./BaseTest.sol";
 
-/// @dev f parties let nobody in and decide nothing, whatever becomes of the others; one single founder excepted.
+/// @dev f parties can neither admit members nor pass votes, whatever happens to the others. The exception is a sole
+/// founder, which can invite alone.
 contract FoundersTest is BaseTest {
     /// @dev Seven members that withstand two colluders, five of them founders.
     function twoColluders() private pure returns (ISwarmTypes.Config memory c) {
@@ -44,8 +45,8 @@ contract FoundersTest is BaseTest {
         enrolBy(20, list(0, 1, 2));
     }
 
-    /// @dev It says so itself that it can let in anybody.
-    function testOneFounderAlone() public {
+    /// @dev A configuration with one founder explicitly trusts that founder.
+    function testSoleFounderCanInviteAlone() public {
         ISwarmTypes.Config memory c = twoColluders();
         c.kInvite = 1;
         c.founders = founders(1);
@@ -54,7 +55,7 @@ contract FoundersTest is BaseTest {
         invites(list(1, 2), 0, 2);
     }
 
-    function testAtMost128() public {
+    function testAllowsAtMost128Founders() public {
         ISwarmTypes.Config memory c = baseConfig(4);
         c.founders = founders(129);
         refusesConfig(c, "founders");
@@ -77,7 +78,7 @@ contract FoundersTest is BaseTest {
         invites(who, uint16(who.length), uint16(who.length));
     }
 
-    function testAllOthersLeave() public {
+    function testColludersCannotDecideAfterOthersLeave() public {
         start(twoColluders());
         for (uint256 i = 2; i < 7; ++i) {
             leave(i);
@@ -88,7 +89,7 @@ contract FoundersTest is BaseTest {
         decide(voteOn(ISwarmTypes.VoteKind.STOP, address(0), 0), list(0, 1, 2));
     }
 
-    function testAllOthersExpire() public {
+    function testColludersCannotDecideAfterOthersExpire() public {
         start(twoColluders());
         for (uint256 i = 2; i < 7; ++i) {
             enrol(i, uint40(START + 10));
@@ -102,8 +103,7 @@ contract FoundersTest is BaseTest {
         decidesNothing(list(0, 1), 2);
     }
 
-    /// @dev Neither is it by signing for several accounts of which only one has a vote.
-    function testComingBackIsNoSecondVote() public {
+    function testRejoiningAndRotatingKeysGiveNoExtraVote() public {
         start(twoColluders());
         for (uint256 i = 2; i < 7; ++i) {
             leave(i);
@@ -125,7 +125,7 @@ contract FoundersTest is BaseTest {
         start(c);
     }
 
-    function testOneThatNeverCameIsExpelled() public {
+    function testNeverEnrolledFounderCanBeExpelled() public {
         withAStranger();
         ISwarmTypes.Vote memory vote = voteOn(ISwarmTypes.VoteKind.EXPEL, account(9), 0);
         bytes[] memory s = votedBy(vote, list(0, 1, 2));
@@ -142,11 +142,11 @@ contract FoundersTest is BaseTest {
         refuses(ISwarmTypes.MemberBarred.selector, account(9));
         vm.prank(account(9));
         swarm.enrol(invite, s, "");
-        // The others are enough to go on.
+        // The remaining founders can still invite.
         enrolBy(20, list(0, 1));
     }
 
-    function testItsNodeKeyIsNoWayAround() public {
+    function testExpelledFounderCannotInviteWithNodeKey() public {
         withAStranger();
         nameKey(9, 100);
         expel(9, list(0, 1, 2));
@@ -155,7 +155,7 @@ contract FoundersTest is BaseTest {
         invites(list(0, 9, 101), 1, 1);
     }
 
-    /// @dev A vote on a node key is one on its owner: were it a founder still, nobody could keep it from inviting.
+    /// @dev A vote on a node key targets its owner, so such a founder could never be expelled.
     function testAFounderThatIsANodeKeyInvitesNobody() public {
         withAStranger();
         nameKey(8, 9);

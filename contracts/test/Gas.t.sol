@@ -4,8 +4,8 @@ pragma solidity 0.8.38;
 import {ISwarmTypes} from "../src/interfaces/ISwarmTypes.sol";
 import {BaseTest} from "./BaseTest.sol";
 
-/// @dev Exact gas of whole transactions: each call is its own transaction here (`isolate`), with cold storage. What was
-/// measured last is in snapshots/Swarm.json; `npm run gas` measures anew.
+/// @dev Measures the gas of whole transactions: `isolate` runs each call as its own transaction with cold storage. The
+/// baseline is snapshots/Swarm.json, which `npm run gas` regenerates.
 contract GasTest is BaseTest {
     uint8 internal constant REPORT = 4 | 2;
 
@@ -41,10 +41,10 @@ contract GasTest is BaseTest {
         }
     }
 
-    /// @dev From 4 to 256 members, within two percent: the first update of a round, one in between, and the one that seals.
-    /// With 256 the last costs less, since it clears a slot.
+    /// @dev The first, a middle and the sealing update each vary by at most 2% from 4 to 256 members. With 256 members
+    /// the sealing update costs less, because it clears a slot.
     /// forge-config: default.isolate = true
-    function testSubmitIsFlatAndCheap() public {
+    function testSubmitGasIsBoundedAndIndependentOfMemberCount() public {
         (uint256 first4, uint256 middle4, uint256 last4) = submitGas(4);
         vm.assertTrue(first4 <= 72_000 && last4 <= 80_000, "more than 72k, or 80k with the seal");
         flat(first4, middle4);
@@ -63,7 +63,7 @@ contract GasTest is BaseTest {
     }
 
     /// forge-config: default.isolate = true
-    function testFinalize() public {
+    function testFinalizeGasStaysWithinLimits() public {
         uint16[3] memory sizes = [uint16(4), 16, 64];
         uint256[3] memory limits = [uint256(180_000), 330_000, 850_000];
         for (uint256 i; i < sizes.length; ++i) {
@@ -99,7 +99,7 @@ contract GasTest is BaseTest {
     }
 
     /// forge-config: default.isolate = true
-    function testOtherCalls() public {
+    function testEnrolAdvanceAndLeaveGasMatchesSnapshot() public {
         start(4);
         enrol(4);
         measured("enrol", 5);
@@ -116,9 +116,9 @@ contract GasTest is BaseTest {
         measured("leaveSealing", 4);
     }
 
-    /// @dev Before an update of the round, and after it, where the member gets another index.
+    /// @dev Measured before the member submits and afterwards, when it needs a new index.
     /// forge-config: default.isolate = true
-    function testKeys() public {
+    function testNameKeyGasMatchesSnapshot() public {
         start(4);
         playRound(4, 0);
         nameKey(0, 100);
@@ -128,9 +128,9 @@ contract GasTest is BaseTest {
         measured("nameKeySubmitted", 4);
     }
 
-    /// @dev To join costs what an update does, and so does a masked one.
+    /// @dev Joining and submitting a masked update each cost about as much as a plain update.
     /// forge-config: default.isolate = true
-    function testMasked() public {
+    function testMaskedRoundGasMatchesSnapshot() public {
         ISwarmTypes.Config memory c = sixteenSlices(16);
         (c.minUpdates, c.maskGroup) = (c.f + 2, 1);
         start(c);
@@ -147,9 +147,9 @@ contract GasTest is BaseTest {
         }
     }
 
-    /// @dev What a vote costs is one signature after the other: linear in the signers, not in the members.
+    /// @dev A vote's cost is linear in the number of signers, not members.
     /// forge-config: default.isolate = true
-    function testVotes() public {
+    function testVoteGasMatchesSnapshot() public {
         uint16[3] memory sizes = [uint16(4), 16, 64];
         for (uint256 i; i < sizes.length; ++i) {
             uint16 n = sizes[i];
@@ -176,11 +176,11 @@ contract GasTest is BaseTest {
         measured(what, n, vm.lastCallGas().gasTotalUsed);
     }
 
-    /// @dev Within two percent of what is known: a change that costs more is to be seen, and meant.
+    /// @dev Fails if gas differs from the snapshot by more than 2%, so that cost changes are deliberate.
     function measured(string memory what, uint256 n, uint256 used) private {
         string memory name = string.concat(what, "_", vm.toString(n));
         vm.snapshotValue("Swarm", name, used);
-        // None: it is being measured anew.
+        // The snapshot is missing while it is being regenerated.
         if (!vm.exists(KNOWN)) return;
         string memory known = vm.readFile(KNOWN);
         string memory path = string.concat(".", name);

@@ -8,14 +8,14 @@ import {TypedLib} from "../src/libraries/TypedLib.sol";
 import {BaseTest} from "./BaseTest.sol";
 import {OddWallet} from "./Wallets.sol";
 
-/// @dev Moves of members, of time and of anyone, in any order. A move that has no sense in a phase makes one that has, so
-/// that few of them are in vain; what the contract refuses reverts, and forge's table counts it. Owners go by their number;
-/// their node keys are accounts from 5000 on.
+/// @dev The invariant tests' handler. An action that does not fit the current phase falls back to one that does, so few
+/// calls are wasted. Rejected calls revert and appear in forge's table. Owners are identified by number, and their node
+/// keys are accounts 5000 and up.
 contract Handler is BaseTest {
     using BitmapLib for uint256;
 
     uint256 public constant ACCOUNTS = 24;
-    /// @dev It signs anything, and no more than f = 1 do: never a wrong model on chain.
+    /// @dev The only colluder (f = 1). It signs anything, but must never get a wrong model on chain.
     uint256 public constant COLLUDER = ACCOUNTS - 1;
 
     /// @dev A founder that did not enrol at the start, and an owner that is a contract.
@@ -24,16 +24,16 @@ contract Handler is BaseTest {
 
     address[] private all;
     mapping(address account => uint256 number) private numberOf;
-    /// @dev The key that signs for an owner: its own number at first.
+    /// @dev Each owner's node key, initially the owner's own number.
     mapping(uint256 number => uint256 key) public nodeOf;
-    /// @dev Keys that were replaced, an owner's own among them.
+    /// @dev Replaced node keys, including owners' own addresses.
     uint256[] private former;
     uint256 private nextKey = 5000;
 
     bytes32 private purpose;
     uint256 private minUpdates;
 
-    /// @dev What has to come out, kept beside the contract.
+    /// @dev Ghost variables that track the expected contract state.
     mapping(uint32 round => bytes32 head) public headOf;
     mapping(uint32 round => uint32 parent) public parentOf;
     uint32[] public merged;
@@ -43,11 +43,11 @@ contract Handler is BaseTest {
     mapping(uint32 round => uint256 roster) private rosterOf;
     mapping(address account => uint24 term) public termOf;
 
-    /// @dev The last merge that was accepted, to be sent again.
+    /// @dev The last accepted merge, kept for replay attempts.
     ISwarmTypes.Signed[] private oldSignatures;
     bytes32[] private oldSlices;
 
-    /// @dev What went wrong first.
+    /// @dev The first invariant violation, or empty.
     string public blame;
 
     constructor(uint8 maskGroup) {
@@ -91,7 +91,7 @@ contract Handler is BaseTest {
         return i == 3 ? LATE : i;
     }
 
-    /// @dev The wallet agrees to whatever it is asked.
+    /// @dev The wallet accepts any signature.
     function signed(uint256 who, bytes32 structHash) internal view override returns (bytes memory) {
         return who == WALLET ? abi.encodePacked(all[WALLET]) : super.signed(who, structHash);
     }
@@ -101,7 +101,7 @@ contract Handler is BaseTest {
         return nodeOf[i] == i ? all[i] : account(nodeOf[i]);
     }
 
-    /* MOVES: each takes one number for all that it has to choose */
+    /* ACTIONS: each derives all its choices from one seed */
 
     function doSubmit(uint256 seed) external {
         seed = spread(seed);
@@ -188,7 +188,7 @@ contract Handler is BaseTest {
         seed = spread(seed);
         ISwarmTypes.View memory v = swarm.state();
         uint256[] memory who = enrolled(v, COLLUDER);
-        // A swarm that is small already mostly grows.
+        // If the swarm is small, usually enrol a member instead.
         if (who.length == 0 || (who.length < 5 && seed & 7 != 0)) {
             enrolOne(seed);
         } else {
@@ -202,11 +202,11 @@ contract Handler is BaseTest {
         seed = spread(seed);
         ISwarmTypes.View memory v = swarm.state();
         uint256[] memory who = enrolled(v, COLLUDER);
-        // The accounts are few, so those that are expelled already are slashed, mostly.
+        // There are few accounts, so prefer slashing those that are already expelled.
         uint256 target = who.length > 4 && seed & 3 == 0 ? who[(seed >> 3) % who.length] : (seed >> 3) % (ACCOUNTS - 1);
         ISwarmTypes.MemberView memory m = swarm.memberOf(all[target]);
         (, bool slashed,) = swarm.expulsionOf(all[target]);
-        // Of who never was a member there is nothing to take.
+        // An account that never enrolled cannot be slashed.
         if (m.term == 0 && m.status == ISwarmTypes.Status.BARRED) slashed = true;
         if (slashed || (m.status != ISwarmTypes.Status.BARRED && seed & 3 != 0)) {
             submitOne(seed);
@@ -214,7 +214,7 @@ contract Handler is BaseTest {
             bool slash = m.term != 0 && (m.status == ISwarmTypes.Status.BARRED || seed & 4 == 0);
             ISwarmTypes.VoteKind kind = slash ? ISwarmTypes.VoteKind.EXPEL_AND_SLASH : ISwarmTypes.VoteKind.EXPEL;
             bool done = together(v, voteOn(kind, all[target], 0), target);
-            // They change their minds, and change them again.
+            // Sometimes acquit the target and expel it again.
             if (done && seed >> 16 & 1 == 0 && together(swarm.state(), acquittal(target), target)) {
                 together(swarm.state(), voteOn(kind, all[target], 0), target);
             }
@@ -233,7 +233,7 @@ contract Handler is BaseTest {
         for (uint256 n; n < ACCOUNTS && swarm.memberOf(all[target]).status != ISwarmTypes.Status.BARRED; ++n) {
             target = (target + 1) % ACCOUNTS;
         }
-        // Not all at once: others have to stay barred for a while.
+        // Skip some acquittals so that accounts stay barred for a while.
         if (seed >> 8 & 1 == 0 || swarm.memberOf(all[target]).status != ISwarmTypes.Status.BARRED) {
             submitMost(seed, 0);
         } else if (together(v, acquittal(target), target)) {
@@ -243,7 +243,7 @@ contract Handler is BaseTest {
         look();
     }
 
-    /// @dev Any owner, in any phase: members that submitted, that did not, that left, that are barred, or never came.
+    /// @dev Rotates the key of any owner in any phase, including departed, barred and never-enrolled owners.
     function doNameKey(uint256 seed) external {
         seed = spread(seed);
         uint256 owner = seed % ACCOUNTS;
@@ -321,7 +321,7 @@ contract Handler is BaseTest {
 
     /* CHEATS: none of them may succeed */
 
-    /// @dev f colluders sign a wrong model as often as they like, with whatever else can be had.
+    /// @dev The colluder signs a wrong model and adds any other signatures that it can obtain.
     function doCheat(uint256 seed) external {
         seed = spread(seed);
         ISwarmTypes.View memory v = swarm.state();
@@ -335,8 +335,8 @@ contract Handler is BaseTest {
         uint256 excluded = v.banned;
         ISwarmTypes.Signed[] memory s = new ISwarmTypes.Signed[](3);
         s[0] = attestation(nodeOf[COLLUDER], excluded, model, parts, 255);
-        // Its own again, with another mask; an honest one's over the right model; one by who is no member (any more), or by
-        // a key that was replaced, perhaps its own.
+        // The second signature is the colluder's with another mask, an honest member's on the correct model, a
+        // non-member's, or a replaced key's.
         uint256 how = seed % 5;
         uint256 other = nodeOf[(seed >> 3) % WALLET];
         s[1] = how == 0
@@ -355,7 +355,7 @@ contract Handler is BaseTest {
         look();
     }
 
-    /// @dev The last merge's signatures again, for this round or for that one.
+    /// @dev Replays the last merge's signatures for the current or the original round.
     function doReplayMerge(uint256 seed) external {
         seed = spread(seed);
         ISwarmTypes.View memory v = swarm.state();
@@ -371,7 +371,7 @@ contract Handler is BaseTest {
         look();
     }
 
-    /// @dev A key that was replaced, by the owner or by whoever has stolen it.
+    /// @dev Attempts calls with a replaced node key.
     function doFormerKey(uint256 seed) external {
         seed = spread(seed);
         if (former.length == 0) {
@@ -400,7 +400,8 @@ contract Handler is BaseTest {
         look();
     }
 
-    /// @dev Half of the voters, or f, with the target, those that left or are barred, node keys, and strangers.
+    /// @dev Attempts a vote by half of the voters (or f), padded with signatures of the target, non-members and node
+    /// keys.
     function doMinority(uint256 seed) external {
         seed = spread(seed);
         ISwarmTypes.View memory v = swarm.state();
@@ -417,7 +418,7 @@ contract Handler is BaseTest {
         s[half] = counts ? signed(target, TypedLib.vote(vote)) : bytes("");
         s[half + 1] = signed(outsider(seed), TypedLib.vote(vote));
         s[half + 2] = half == 0 ? bytes("") : s[0];
-        // Of one that did not sign: its node key is no voter, unless it is the owner itself.
+        // A node key cannot vote unless it is also the owner.
         uint256 other = seed % WALLET;
         s[half + 3] = nodeOf[other] == other ? bytes("") : signed(nodeOf[other], TypedLib.vote(vote));
         mustFail(
@@ -429,9 +430,9 @@ contract Handler is BaseTest {
         look();
     }
 
-    /* WHAT MOVES ARE MADE OF */
+    /* ACTION HELPERS */
 
-    /// @dev Forge likes small numbers and large ones; a move wants all its bits. Not the highest, so that sums fit.
+    /// @dev Hashes the seed, because forge favors extreme values. The top bit is cleared so that sums do not overflow.
     function spread(uint256 seed) private pure returns (uint256) {
         return uint256(keccak256(abi.encode(seed))) >> 1;
     }
@@ -467,7 +468,7 @@ contract Handler is BaseTest {
         swarm.submitUpdate(round, digestOf(round, i), weight, int64(uint64(seed >> 96)), flags[seed & 7]);
     }
 
-    /// @dev A merge of this round: signers, exclusions and masks as they come, mostly good ones.
+    /// @dev Finalizes the round with random, usually valid signers, exclusions and masks.
     function finish(uint256 seed) private {
         ISwarmTypes.View memory v = swarm.state();
         if (v.phase == ISwarmTypes.Phase.STOPPED) return reopen(v, seed);
@@ -500,7 +501,7 @@ contract Handler is BaseTest {
         oldSlices = parts;
     }
 
-    /// @dev An account that is not barred joins, comes back or renews: by founders, or by all members.
+    /// @dev Enrols or renews an account that is not barred, invited by the founders or by all voters.
     function enrolOne(uint256 seed) private {
         uint256 i = seed % ACCOUNTS;
         for (uint256 n; n < ACCOUNTS && swarm.memberOf(all[i]).status == ISwarmTypes.Status.BARRED; ++n) {
@@ -529,13 +530,13 @@ contract Handler is BaseTest {
         );
     }
 
-    /// @return whether it is a member that cannot come to only observe, unless it leaves.
+    /// @return whether the account is a training member, which must leave before it can become an observer.
     function trains(uint256 i) private view returns (bool) {
         ISwarmTypes.MemberView memory m = swarm.memberOf(all[i]);
         return m.maxWeight != 0 && (m.status == ISwarmTypes.Status.ACTIVE || m.status == ISwarmTypes.Status.IDLE);
     }
 
-    /// @return who of the four founders is not expelled.
+    /// @return who the founders that are not expelled.
     function standingFounders() private view returns (uint256[] memory who) {
         who = new uint256[](4);
         uint256 n;
@@ -547,8 +548,9 @@ contract Handler is BaseTest {
         }
     }
 
-    /// @dev The vote of all that can vote. Expired members are made IDLE first, where they are what is in the way.
-    /// @return whether it was decided; else time has passed.
+    /// @dev Executes a vote signed by all eligible voters. If they are too few, marks members IDLE or enrols one
+    /// instead.
+    /// @return whether the vote was executed.
     function together(ISwarmTypes.View memory v, ISwarmTypes.Vote memory vote, uint256 target) private returns (bool) {
         uint256[] memory voters = votersNow(v, target);
         if (voters.length < 2 || voters.length * 2 <= v.voters.count()) {
@@ -567,7 +569,7 @@ contract Handler is BaseTest {
     }
 
     function reopen(ISwarmTypes.View memory v, uint256 seed) private {
-        // A while without, so that reports, leavers and newcomers after the end have their time.
+        // Sometimes stay stopped, to exercise reporting, leaving and enrolling in that phase.
         if (seed >> 200 & 3 == 0) return enrolOne(seed);
         uint32 more = v.mergedRounds + 1 + uint32((seed >> 8) % 12);
         if (together(v, voteOn(ISwarmTypes.VoteKind.REOPEN, address(0), more), ACCOUNTS)) headRound = v.bestRound;
@@ -583,7 +585,8 @@ contract Handler is BaseTest {
         if (bytes(blame).length == 0) blame = what;
     }
 
-    /// @dev After each move: an index stays with its owner for the whole round, and the roster of a closed round what it was.
+    /// @dev Checks after each action that no index changes owner within a round and that a closed round's roster is
+    /// fixed.
     function look() private {
         ISwarmTypes.View memory v = swarm.state();
         for (uint256 i; i < v.members.length; ++i) {
@@ -598,7 +601,7 @@ contract Handler is BaseTest {
         if (v.waitFor.count() < minUpdates) fault("masks among too few");
     }
 
-    /* WHO */
+    /* MEMBER SELECTION */
 
     function pick(ISwarmTypes.View memory v, uint256 without, uint256 mode)
         private
@@ -614,7 +617,7 @@ contract Handler is BaseTest {
             bool right = mode == 0
                 ? standing
                 : mode == 1
-                    // The wallet itself makes no signature that a merge takes.
+                    // The wallet cannot attest without a node key.
                     ? standing && valid && m.account != all[WALLET]
                     : mode == 2
                         ? v.voters.has(m.index) && valid
@@ -665,7 +668,7 @@ contract Handler is BaseTest {
         return pick(v, ACCOUNTS, 5);
     }
 
-    /// @return key_ of one who may not sign: it left, was barred, or never came.
+    /// @return key_ the key of a departed, barred or never-enrolled owner.
     function outsider(uint256 from) private view returns (uint256 key_) {
         for (uint256 n; n < ACCOUNTS; ++n) {
             uint256 i = (from + n) % ACCOUNTS;

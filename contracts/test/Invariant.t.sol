@@ -6,7 +6,7 @@ import {BitmapLib} from "../src/libraries/BitmapLib.sol";
 import {BaseTest} from "./BaseTest.sol";
 import {Handler} from "./Handler.sol";
 
-/// @dev Section 10 of docs/reference/protocol.md, by its numbers.
+/// @dev Numbers in parentheses refer to the invariants in section 10 of docs/reference/protocol.md.
 contract InvariantTest is BaseTest {
     using BitmapLib for uint256;
 
@@ -35,11 +35,11 @@ contract InvariantTest is BaseTest {
         lineage(v);
         vm.assertEq(v.ballot, handler.ballots());
         vm.assertEq(handler.blame(), "");
-        // It costs twice as much as all others: in one state of four.
+        // The liveness check costs twice as much as all the others, so it runs in one state out of four.
         if (uint256(keccak256(abi.encode(v.blockTimestamp, v.submitted, v.active, v.ballot))) & 3 == 0) live(v);
     }
 
-    /// @dev (6), and what the roster is.
+    /// @dev Checks invariant (6) and the roster.
     function counts(ISwarmTypes.View memory v) private view {
         vm.assertEq(v.count, v.submitted.count());
         vm.assertTrue(v.submitted.covers(v.banned), "banned");
@@ -53,7 +53,7 @@ contract InvariantTest is BaseTest {
         if (v.phase != ISwarmTypes.Phase.COLLECTING) return;
         uint256 ready = (v.submitted & ~v.banned).count();
         uint256 needed = v.round == 1 ? v.threshold : minUpdates;
-        // Where too few would mask, and then one comes back that had left, the next deadline seals.
+        // If too few members had joined for masking and one then returns, the round seals only at the next deadline.
         bool joins = maskGroup() != 0 && !v.closed;
         vm.assertTrue(!v.submitted.covers(v.waitFor) || ready < needed || joins, "complete, and not sealed");
         vm.assertTrue((v.sealAt != 0) == (ready >= v.threshold), "grace");
@@ -61,7 +61,7 @@ contract InvariantTest is BaseTest {
         vm.assertTrue((v.extendAt != 0) == extends, "extension");
     }
 
-    /// @dev Indexes that are held are held by one account each, and say the same as the sets.
+    /// @dev Each index has one holder, and member records agree with the bitmaps.
     function members(ISwarmTypes.View memory v) private view {
         uint256 held;
         uint256 active;
@@ -89,8 +89,8 @@ contract InvariantTest is BaseTest {
         vm.assertEq(active & ~v.voters, 0, "ACTIVE without a vote");
     }
 
-    /// @dev One that has its present node key.
-    /// @param sent its updates of this round, whichever key they were by.
+    /// @dev Checks a member entry that has the owner's current node key.
+    /// @param sent the number of its updates in this round, across all its keys.
     function member(ISwarmTypes.View memory v, ISwarmTypes.MemberView memory m, uint256 sent) private view {
         vm.assertEq(swarm.memberOf(m.account).index, m.index, "an account twice");
         vm.assertTrue(sent <= 1, "two updates of one member");
@@ -99,8 +99,8 @@ contract InvariantTest is BaseTest {
         vm.assertTrue((m.status == ISwarmTypes.Status.BARRED) == (round != 0), "barred");
     }
 
-    /// @return last the highest place in `members` of the owner of the i-th one.
-    /// @return sent how many updates of this round are its.
+    /// @return last the last position in `members` with the same owner as entry i.
+    /// @return sent the number of that owner's updates in this round.
     /// @return told how many of its indexes have reported.
     function ofOwner(ISwarmTypes.View memory v, uint256 i)
         private
@@ -127,7 +127,8 @@ contract InvariantTest is BaseTest {
         }
     }
 
-    /// @dev (1) and (2): results are the honest ones, each head's line of parents ends at the genesis, the best one is on it.
+    /// @dev Invariants (1) and (2): results are the honest ones, and the head's ancestry ends at the genesis and
+    /// contains the best model.
     function lineage(ISwarmTypes.View memory v) private view {
         vm.assertEq(v.mergedRounds, handler.mergedCount());
         vm.assertEq(v.headRound, handler.headRound());
@@ -146,12 +147,12 @@ contract InvariantTest is BaseTest {
         vm.assertEq(v.head, v.headRound == 0 ? swarm.config().genesis : handler.headOf(v.headRound));
         vm.assertEq(v.best, v.bestRound == 0 ? swarm.config().genesis : handler.headOf(v.bestRound));
         vm.assertTrue(v.judgedRound <= v.headRound, "judged");
-        // Until there is a verdict the last one is the best.
+        // Until a model has been judged, the latest one is the best.
         vm.assertTrue(v.bestRound <= v.judgedRound || v.bestRound == v.headRound, "best");
     }
 
-    /// @dev At the end of each run what would take long after each move: (1) for all results, not only those on the head's
-    /// line, and (7) for all accounts.
+    /// @dev Checks that are too slow to run after each action: (1) for all results, not only the head's ancestors, and
+    /// (7) for all accounts.
     function afterInvariant() public {
         others();
         for (uint256 i; i < handler.mergedCount(); ++i) {
@@ -162,8 +163,8 @@ contract InvariantTest is BaseTest {
         live(swarm.state());
     }
 
-    /// @dev (4): in every state there is a way on that is open to anyone: to the merge or the abort of this round, with
-    /// updates by two newcomers at most, whatever became of all members; and to the end, after abandonAfter.
+    /// @dev Invariant (4), liveness. From any state the round can end with at most minUpdates newcomers, whatever
+    /// happened to the members, and anyone can stop the swarm after abandonAfter.
     function live(ISwarmTypes.View memory v) private {
         bool stopped = v.phase == ISwarmTypes.Phase.STOPPED;
         vm.assertTrue((v.stopReason != ISwarmTypes.StopReason.NONE) == stopped, "reason");
@@ -180,7 +181,7 @@ contract InvariantTest is BaseTest {
 
     function goesOn(ISwarmTypes.View memory v) private {
         if (v.phase == ISwarmTypes.Phase.COLLECTING && !v.closed && (v.submitted & v.active).count() < minUpdates) {
-            // Newcomers come by two founders here. Where the members have expelled these, only they themselves can invite.
+            // This check needs two founders to invite newcomers. If they were expelled, only members can invite.
             uint256 standing;
             for (uint256 i; i < 3; ++i) {
                 if (swarm.memberOf(account(i)).status != ISwarmTypes.Status.BARRED) ++standing;
@@ -190,12 +191,12 @@ contract InvariantTest is BaseTest {
                 enrolBy(i, standingOf());
                 submit(i);
                 if (isOver(v)) return;
-                // Where nobody else is waited for, enough of them seal the round.
+                // The newcomers seal the round if it waits for nobody else.
                 (, ISwarmTypes.Phase phase) = swarm.progress();
                 if (phase == ISwarmTypes.Phase.MERGING) break;
             }
         }
-        // An extension, the grace, and the time to merge.
+        // At most three deadlines remain: extension, grace period and merge timeout.
         for (uint256 n; n < 3 && !isOver(v); ++n) {
             due();
         }
@@ -212,7 +213,7 @@ contract InvariantTest is BaseTest {
         return swarm.memberOf(account(1)).status == ISwarmTypes.Status.BARRED ? list(0, 2) : list(0, 1);
     }
 
-    /// @dev Anyone sends what the next deadline allows.
+    /// @dev Warps to the next deadline and calls `advance`.
     function due() private {
         ISwarmTypes.View memory v = swarm.state();
         uint256 at = dueAt(v);
@@ -221,7 +222,7 @@ contract InvariantTest is BaseTest {
     }
 }
 
-/// @dev The same where members mask for each other, in groups.
+/// @dev The same invariants with secure aggregation in groups.
 contract MaskedInvariantTest is InvariantTest {
     function maskGroup() internal pure override returns (uint8) {
         return 3;

@@ -15,7 +15,7 @@ contract KeysTest is BaseTest {
 
     /* CHECKS */
 
-    /// @dev Whichever of the two is asked about, it is this member.
+    /// @dev Asserts that the owner and the key both resolve to this member.
     function memberIs(uint256 owner, uint256 key_, uint256 index, ISwarmTypes.Status status) private view {
         bytes32 one = keccak256(abi.encode(swarm.memberOf(account(owner))));
         vm.assertEq(one, keccak256(abi.encode(swarm.memberOf(account(key_)))), "another member");
@@ -28,7 +28,7 @@ contract KeysTest is BaseTest {
         vm.assertEq(swarm.ownerOf(account(owner)), account(owner));
     }
 
-    /// @dev Nothing that moves a round, nor anything that only an owner may do.
+    /// @dev Asserts that the key cannot submit, report, call `ready` or set addresses.
     function isPowerless(uint256 former) private {
         address who = account(former);
         (uint32 round, ISwarmTypes.Phase phase) = swarm.progress();
@@ -61,7 +61,7 @@ contract KeysTest is BaseTest {
 
     /* BEFORE AND AFTER ENROLLING */
 
-    function testBeforeEnrolling() public {
+    function testKeyNamedBeforeEnrollingActsForMember() public {
         vm.expectEmit();
         emit ISwarmTypes.KeyNamed(account(4), account(NEW), account(4));
         nameKey(4, NEW);
@@ -81,7 +81,7 @@ contract KeysTest is BaseTest {
         isNoOwner(NEW);
     }
 
-    function testAfterEnrolling() public {
+    function testKeyNamedAfterEnrollingTakesOverIndex() public {
         playRound(4, 0);
         vm.expectEmit();
         emit ISwarmTypes.KeyNamed(account(1), account(NEW), account(1));
@@ -114,7 +114,7 @@ contract KeysTest is BaseTest {
         vm.assertEq(swarm.memberOf(account(NEW)).term, 3);
     }
 
-    function testWhileAway() public {
+    function testRotatingKeyAfterLeavingAllowsNoSecondUpdate() public {
         submit(1);
         leave(1);
         nameKey(1, NEW);
@@ -129,7 +129,7 @@ contract KeysTest is BaseTest {
 
     /* IN EACH PHASE */
 
-    function testAfterSubmitting() public {
+    function testRotatingKeyAfterSubmittingMovesMemberToNewIndex() public {
         submit(1);
         nameKey(1, NEW);
         ISwarmTypes.View memory v = swarm.state();
@@ -160,7 +160,7 @@ contract KeysTest is BaseTest {
         vm.assertEq(swarm.state().submitted, 16);
     }
 
-    function testTwiceInARound() public {
+    function testSecondRotationInRoundUsesNoExtraIndex() public {
         submit(1);
         nameKey(1, NEW);
         vm.expectEmit();
@@ -179,7 +179,7 @@ contract KeysTest is BaseTest {
         swarm.submitUpdate(1, keccak256("second"), 1, 0, 0);
     }
 
-    function testWhileMerging() public {
+    function testRotationWhileMergingInvalidatesOldAttestation() public {
         submitAll(4, 0);
         ISwarmTypes.View memory v = swarm.state();
         bytes32[] memory slices = slicesOf(1, v.k);
@@ -193,8 +193,7 @@ contract KeysTest is BaseTest {
         vm.assertEq(swarm.state().waitFor, 16 | 13);
     }
 
-    /// @dev One member is one signer, whatever keys it names in between.
-    function testTwoKeysAreOneAttester() public {
+    function testMemberCannotAttestWithTwoKeys() public {
         submitAll(3, 0);
         nameKey(3, NEW);
         submit(NEW);
@@ -209,7 +208,7 @@ contract KeysTest is BaseTest {
         direct().finalize(1, 0, mergedOf(1), slices, s);
     }
 
-    function testWhenStopped() public {
+    function testCanRotateKeyWhileStopped() public {
         ISwarmTypes.Config memory c = baseConfig(4);
         c.maxRounds = 1;
         start(c);
@@ -226,14 +225,14 @@ contract KeysTest is BaseTest {
 
     /* A FULL SWARM */
 
-    function testFullSwarm() public {
+    function testFullSwarmRejectsRotationAfterSubmitting() public {
         for (uint256 i = 4; i < 256; ++i) {
             enrol(i);
         }
         nameKey(1, 1001);
         memberIs(1, 1001, 1, ISwarmTypes.Status.ACTIVE);
         submit(1001);
-        // No index is free for the member while its update has the one that it had.
+        // The update occupies the old index, and no other index is free.
         bytes memory consent = consentOf(1002, account(1));
         refuses(ISwarmTypes.SwarmFull.selector);
         vm.prank(account(1));
@@ -248,7 +247,7 @@ contract KeysTest is BaseTest {
         memberIs(1, 1002, 1, ISwarmTypes.Status.ACTIVE);
     }
 
-    /* WHICH KEYS */
+    /* KEY VALIDATION */
 
     function taken(uint256 owner, uint256 i) private {
         bytes memory consent = consentOf(i, account(owner));
@@ -267,18 +266,18 @@ contract KeysTest is BaseTest {
         // The owner itself was its first key.
         taken(1, 1);
         taken(5, 5);
-        // Nor do two owners share one that signs for neither yet: a vote on it would be one on the second.
+        // Owners cannot share a key even before enrolling, or a vote on that key would target the second owner.
         nameKey(5, 301);
         taken(6, 301);
     }
 
-    function testOwnersAreNoKeys() public {
+    function testOwnerCannotBeNamedAsNodeKey() public {
         taken(1, 2);
         leave(2);
         taken(1, 2);
         expel(3, list(0, 1));
         taken(1, 3);
-        // One that has a key already, and has yet to enrol.
+        // This includes an owner that has named a key but not enrolled.
         nameKey(5, NEW);
         taken(1, 5);
     }
@@ -289,7 +288,7 @@ contract KeysTest is BaseTest {
         swarm.nameKey(key_, consent);
     }
 
-    function testWithoutConsent() public {
+    function testNameKeyRejectsInvalidConsent() public {
         address key_ = account(NEW);
         unconsented(key_, "");
         unconsented(key_, new bytes(65));
@@ -308,7 +307,7 @@ contract KeysTest is BaseTest {
 
     /* WHO DECIDES */
 
-    function testOwnersVote() public {
+    function testVotesNeedOwnerSignatures() public {
         nameKey(1, NEW);
         ISwarmTypes.Vote memory vote = voteOn(ISwarmTypes.VoteKind.STOP, address(0), 0);
         refuses(vote, list(0, 2, NEW), tooFewVotes(2, 4));
@@ -316,7 +315,7 @@ contract KeysTest is BaseTest {
         phaseIs(ISwarmTypes.Phase.STOPPED);
     }
 
-    function testOwnersInvite() public {
+    function testInvitationsNeedOwnerSignatures() public {
         nameKey(1, NEW);
         ISwarmTypes.Invite memory invite = inviteFor(account(5));
         bytes[] memory s = invitedBy(invite, list(0, NEW));
@@ -324,20 +323,19 @@ contract KeysTest is BaseTest {
         vm.prank(account(5));
         swarm.enrol(invite, s, "");
         enrolBy(5, list(0, 1));
-        // As a member, not as a founder, too.
+        // The owner also signs when inviting as a member.
         nameKey(3, NEWER);
         enrolBy(6, list(2, 3, 5));
     }
 
     /* EXPULSION */
 
-    /// @dev Whichever address of the member the vote names, its update is forced out, and it loses its index.
-    function testExpelledAfterAChange(uint8 named) public {
+    function testExpulsionCanTargetAnyAddressOfMember(uint8 named) public {
         submit(1);
         nameKey(1, NEW);
         nameKey(1, NEWER);
         uint256 target = [1, NEW, NEWER][named % 3];
-        // Nor does it vote on itself.
+        // The target's own vote does not count.
         refuses(voteOn(ISwarmTypes.VoteKind.EXPEL, account(target), 0), list(0, 1, 2), tooFewVotes(2, 4));
         ISwarmTypes.Vote memory vote = voteOn(ISwarmTypes.VoteKind.EXPEL, account(target), 0);
         bytes[] memory s = votedBy(vote, list(0, 2, 3));
@@ -353,7 +351,7 @@ contract KeysTest is BaseTest {
         }
     }
 
-    function testAnotherKeyIsNoWayBack() public {
+    function testRotatingKeyDoesNotLiftExpulsion() public {
         expel(1, list(0, 2, 3));
         nameKey(1, NEW);
         memberIs(1, NEW, 1, ISwarmTypes.Status.BARRED);
@@ -367,7 +365,7 @@ contract KeysTest is BaseTest {
 
     /* REPORTS */
 
-    function testOneReportAMember() public {
+    function testRotatingKeyAllowsNoSecondReport() public {
         playRound(4, 0);
         submit(1, 4 | 2);
         nameKey(1, NEW);
@@ -381,7 +379,7 @@ contract KeysTest is BaseTest {
         vm.assertEq(swarm.state().reports, 1);
     }
 
-    function testOneReportAfterTheEnd() public {
+    function testRotatingKeyAfterStopAllowsNoSecondReport() public {
         ISwarmTypes.Config memory c = baseConfig(4);
         c.maxRounds = 1;
         start(c);

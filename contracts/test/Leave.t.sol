@@ -10,7 +10,7 @@ contract LeaveTest is BaseTest {
         start(4);
     }
 
-    function testIsNotWaitedForAnyMore() public {
+    function testRoundStopsWaitingForDepartedMember() public {
         vm.expectEmit(true, true, true, true);
         emit ISwarmTypes.Left(account(3), 1);
         leave(3);
@@ -24,7 +24,7 @@ contract LeaveTest is BaseTest {
         vm.assertEq(uint256(v.members[3].status), uint256(ISwarmTypes.Status.NONE));
     }
 
-    function testUpdateStays() public {
+    function testLeavingKeepsSubmittedUpdate() public {
         playRound(4, 0);
         submit(3);
         leave(3);
@@ -40,7 +40,7 @@ contract LeaveTest is BaseTest {
         vm.assertEq(v.members.length, 3);
     }
 
-    function testSealsWhenItWasTheLastMissing() public {
+    function testSealsWhenLastMissingMemberLeaves() public {
         playRound(4, 0);
         submitAll(3, 0);
         phaseIs(ISwarmTypes.Phase.COLLECTING);
@@ -54,7 +54,7 @@ contract LeaveTest is BaseTest {
         vm.assertEq(swarm.state().sealedAt, START);
     }
 
-    function testDoesNotSealWithTooFew() public {
+    function testLeavingDoesNotSealBelowMinUpdates() public {
         playRound(4, 0);
         submit(0);
         leave(1);
@@ -62,13 +62,13 @@ contract LeaveTest is BaseTest {
         leave(3);
         phaseIs(ISwarmTypes.Phase.COLLECTING);
         vm.assertEq(swarm.state().waitFor, 1);
-        // The next one to come makes two.
+        // A newcomer's update reaches minUpdates.
         enrol(4);
         submit(4);
         phaseIs(ISwarmTypes.Phase.MERGING);
     }
 
-    function testFirstRoundStillNeedsItsMembers() public {
+    function testFirstRoundStillNeedsInitialMemberCount() public {
         submitAll(3, 0);
         leave(3);
         phaseIs(ISwarmTypes.Phase.COLLECTING);
@@ -77,7 +77,7 @@ contract LeaveTest is BaseTest {
         phaseIs(ISwarmTypes.Phase.MERGING);
     }
 
-    function testStopRuleAtTheSealThatALeaverCauses() public {
+    function testSealCausedByLeavingAppliesStopRule() public {
         playRound(4, 0);
         submitAll(3, 4 | 1);
         vm.expectEmit(true, true, true, true);
@@ -87,12 +87,12 @@ contract LeaveTest is BaseTest {
         vm.assertEq(swarm.state().bestRound, 1);
     }
 
-    function testWhileMerging() public {
+    function testLeavingWhileMergingKeepsRoster() public {
         submitAll(4, 0);
         leave(3);
         phaseIs(ISwarmTypes.Phase.MERGING);
         vm.assertEq(swarm.state().roster, 15);
-        // Its update can be left out like any other; whoever left does not come back as IDLE by that.
+        // Excluding a departed member's update does not restore it as IDLE.
         merge(8);
         statusIs(3, ISwarmTypes.Status.NONE);
         vm.assertEq(swarm.result(1).included, 7);
@@ -125,8 +125,7 @@ contract LeaveTest is BaseTest {
         phaseIs(ISwarmTypes.Phase.MERGING);
     }
 
-    /// @dev What a member may do ends at once, whatever phase the round is in.
-    function testIsNoMemberAnyMore() public {
+    function testDepartedMemberLosesRightsImmediately() public {
         leave(3);
         refuses(ISwarmTypes.NotAMember.selector, account(3));
         vm.prank(account(3));
@@ -145,7 +144,7 @@ contract LeaveTest is BaseTest {
         swarm.enrol(invite, s, "");
     }
 
-    function testDoesNotAttestAnyMore() public {
+    function testDepartedMemberCannotAttest() public {
         submitAll(4, 0);
         ISwarmTypes.View memory v = swarm.state();
         bytes32[] memory slices = slicesOf(1, v.k);
@@ -155,8 +154,7 @@ contract LeaveTest is BaseTest {
         direct().finalize(1, 0, mergedOf(1), slices, s);
     }
 
-    /// @dev Whoever takes over an index does not sign for the one before.
-    function testSuccessorAtTheIndexIsAnother() public {
+    function testReusedIndexIsIndependentOfPreviousHolder() public {
         leave(3);
         submitAll(3, 0);
         passes(600);
@@ -176,7 +174,7 @@ contract LeaveTest is BaseTest {
         vm.assertEq(swarm.state().roster, 15);
     }
 
-    function testAllLeaveAndOthersGoOn() public {
+    function testNewcomersContinueAfterAllMembersLeave() public {
         playRound(4, 0);
         for (uint256 i; i < 4; ++i) {
             leave(i);
@@ -192,7 +190,7 @@ contract LeaveTest is BaseTest {
         vm.assertEq(swarm.state().roster, 48);
     }
 
-    function testWhenStopped() public {
+    function testCanLeaveAndRejoinWhileStopped() public {
         ISwarmTypes.Config memory c = baseConfig(4);
         c.maxRounds = 1;
         start(c);
@@ -210,8 +208,7 @@ contract LeaveTest is BaseTest {
         swarm.report(1, 4);
     }
 
-    /// @dev Leaving and coming back is no second report on one head.
-    function testComingBackIsNoSecondReport() public {
+    function testRejoiningAllowsNoSecondReport() public {
         ISwarmTypes.Config memory c = baseConfig(4);
         c.maxRounds = 1;
         start(c);
@@ -225,7 +222,7 @@ contract LeaveTest is BaseTest {
         swarm.report(1, 4 | 2);
     }
 
-    function testInputsNameTheAccount() public {
+    function testInputsHashIncludesAccount() public {
         ISwarmTypes.View memory v = swarm.state();
         vm.prank(account(2));
         swarm.submitUpdate(1, keccak256("u"), 7, 0, 0);

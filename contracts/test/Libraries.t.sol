@@ -11,7 +11,7 @@ import {BaseTest} from "./BaseTest.sol";
 contract LibrariesTest is BaseTest {
     /* BITMAPS */
 
-    function testCount(uint256 set) public pure {
+    function testCountEqualsNumberOfSetBits(uint256 set) public pure {
         uint256 n;
         for (uint256 i; i < 256; ++i) {
             n += (set >> i) & 1;
@@ -19,12 +19,12 @@ contract LibrariesTest is BaseTest {
         vm.assertEq(BitmapLib.count(set), n);
     }
 
-    function testCountEnds() public pure {
+    function testCountHandlesEmptyAndFullBitmaps() public pure {
         vm.assertEq(BitmapLib.count(0), 0);
         vm.assertEq(BitmapLib.count(type(uint256).max), 256);
     }
 
-    function testIndexes(uint256 set) public pure {
+    function testToIndexesListsSetBitsInOrder(uint256 set) public pure {
         uint8[] memory l = BitmapLib.toIndexes(set);
         uint256 again;
         for (uint256 i; i < l.length; ++i) {
@@ -35,7 +35,7 @@ contract LibrariesTest is BaseTest {
         vm.assertEq(again, set);
     }
 
-    function testLowestMissing(uint256 set) public pure {
+    function testLowestMissingFindsFirstUnsetBit(uint256 set) public pure {
         vm.assume(set != type(uint256).max);
         uint8 index = BitmapLib.lowestMissing(set);
         vm.assertTrue(!BitmapLib.has(set, index));
@@ -44,7 +44,7 @@ contract LibrariesTest is BaseTest {
 
     /* ELECTION */
 
-    function testPermutation(bytes32 seed, uint256 roster) public pure {
+    function testPermutationSortsRosterByHash(bytes32 seed, uint256 roster) public pure {
         uint8[] memory order = ElectionLib.permutation(seed, roster);
         uint256 seen;
         bytes32 last;
@@ -59,7 +59,7 @@ contract LibrariesTest is BaseTest {
     }
 
     /// @dev Leaders are distinct, and every member is a worker of every slice at some rank.
-    function testWorkers(bytes32 seed, uint256 roster, uint256 k) public pure {
+    function testWorkersCoverRosterAndLeadersAreDistinct(bytes32 seed, uint256 roster, uint256 k) public pure {
         vm.assume(roster != 0);
         uint8[] memory order = ElectionLib.permutation(seed, roster);
         k = bound(k, 1, order.length < 16 ? order.length : 16);
@@ -77,7 +77,7 @@ contract LibrariesTest is BaseTest {
 
     /* SLICES */
 
-    function testChunkCount() public pure {
+    function testChunkCountRoundsUpToAtLeastOne() public pure {
         vm.assertEq(SliceLib.chunkCount(0), 1);
         vm.assertEq(SliceLib.chunkCount(1), 1);
         vm.assertEq(SliceLib.chunkCount(262_144), 1);
@@ -85,8 +85,7 @@ contract LibrariesTest is BaseTest {
         vm.assertEq(SliceLib.chunkCount(type(uint64).max), 1 << 46);
     }
 
-    /// @dev The slices are not empty and tile the model.
-    function testRanges(uint256 k, uint256 chunks) public pure {
+    function testSliceRangesAreNonEmptyAndTileModel(uint256 k, uint256 chunks) public pure {
         chunks = bound(chunks, 1, 1 << 46);
         k = bound(k, 1, chunks < 255 ? chunks : 255);
         uint256 at;
@@ -99,7 +98,7 @@ contract LibrariesTest is BaseTest {
         vm.assertEq(at, chunks);
     }
 
-    function testSliceCount(uint8 kMax, uint16 members, uint64 chunks) public pure {
+    function testSliceCountIsMinOfKMaxMembersAndChunks(uint8 kMax, uint16 members, uint64 chunks) public pure {
         uint256 k = SliceLib.sliceCount(kMax, members, chunks);
         vm.assertTrue(k <= kMax && k <= members && k <= chunks);
         vm.assertTrue(k == kMax || k == members || k == chunks);
@@ -107,7 +106,7 @@ contract LibrariesTest is BaseTest {
 
     /* COVERAGE */
 
-    function testCoverage(uint256[6] memory masks, uint8 q, uint8 k) public pure {
+    function testSliceIsCoveredByAtLeastQMasks(uint256[6] memory masks, uint8 q, uint8 k) public pure {
         q = uint8(bound(q, 1, 5));
         uint256[] memory levels = new uint256[](q);
         for (uint256 i; i < 6; ++i) {
@@ -126,7 +125,7 @@ contract LibrariesTest is BaseTest {
 
     /* SEAL AND STOP */
 
-    function testThreshold(uint16 waited, uint16 minUpdates, uint16 bps) public pure {
+    function testThresholdRoundsUpAndIsAtLeastMinUpdates(uint16 waited, uint16 minUpdates, uint16 bps) public pure {
         waited = uint16(bound(waited, 0, 256));
         minUpdates = uint16(bound(minUpdates, 1, 256));
         bps = uint16(bound(bps, 0, 10_000));
@@ -136,22 +135,26 @@ contract LibrariesTest is BaseTest {
         vm.assertTrue(t == minUpdates || (t - 1) * 10_000 < uint256(waited) * bps);
     }
 
-    function testSealable(uint32 round, uint16 count, uint16 needed, uint16 minUpdates, uint40 sealAt, uint40 time)
-        public
-        pure
-    {
+    function testRoundIsSealableAfterGraceOrWhenComplete(
+        uint32 round,
+        uint16 count,
+        uint16 needed,
+        uint16 minUpdates,
+        uint40 sealAt,
+        uint40 time
+    ) public pure {
         bool late = StopLib.sealable(round, count, needed, minUpdates, sealAt, time, false);
         vm.assertTrue(late == (count >= needed && sealAt != 0 && time >= sealAt));
         bool complete = StopLib.sealable(round, count, needed, minUpdates, sealAt, time, true);
         vm.assertTrue(complete == (late || count >= (round == 1 ? needed : minUpdates)));
     }
 
-    function testMajority(uint16 votes, uint16 reports) public pure {
+    function testMajorityIsStrict(uint16 votes, uint16 reports) public pure {
         vm.assertTrue(StopLib.majority(votes, reports) == (uint256(votes) + votes > reports));
         vm.assertTrue(!StopLib.majority(0, 0));
     }
 
-    function testFloor() public pure {
+    function testFloorOfIncludedIsHalfRoundedUp() public pure {
         uint16[5] memory floors = [uint16(1), 1, 1, 2, 2];
         for (uint16 n; n < 5; ++n) {
             vm.assertEq(StopLib.floorOfIncluded(n), floors[n]);

@@ -5,7 +5,7 @@ import {ISwarmTypes} from "../src/interfaces/ISwarmTypes.sol";
 import {BitmapLib} from "../src/libraries/BitmapLib.sol";
 import {BaseTest} from "./BaseTest.sol";
 
-/// @dev The largest numbers, and clocks that jump or stand still.
+/// @dev Extreme values, and clocks that jump or freeze.
 contract LimitsTest is BaseTest {
     uint32 internal constant HEAVY = type(uint32).max;
 
@@ -30,7 +30,7 @@ contract LimitsTest is BaseTest {
         return swarm.state();
     }
 
-    function testLargestSums() public {
+    function testMaximumMetricsDoNotOverflow() public {
         ISwarmTypes.View memory v = reported(type(int64).max);
         vm.assertEq(v.metricWeight, 256 * uint256(HEAVY));
         vm.assertEq(int256(v.metricSum), int256(type(int64).max) * 256 * int256(uint256(HEAVY)));
@@ -44,13 +44,13 @@ contract LimitsTest is BaseTest {
         vm.assertEq(swarm.result(1).included, type(uint256).max);
     }
 
-    function testSmallestSums() public {
+    function testMinimumMetricsDoNotUnderflow() public {
         ISwarmTypes.View memory v = reported(type(int64).min);
         vm.assertEq(int256(v.metricSum), int256(type(int64).min) * 256 * int256(uint256(HEAVY)));
         phaseIs(ISwarmTypes.Phase.MERGING);
     }
 
-    function testExcludingAllThatMayBe() public {
+    function testMergeCanExcludeHalfOf256Members() public {
         reported(0);
         uint256 half = type(uint128).max;
         merge(half << 128);
@@ -60,8 +60,7 @@ contract LimitsTest is BaseTest {
 
     /* CLOCKS */
 
-    /// @dev Blocks that come with the same time: nothing needs it to move while all members work.
-    function testAllInOneSecond() public {
+    function testCompleteRoundsMergeWithFrozenTimestamp() public {
         start(4);
         for (uint32 round = 1; round <= 5; ++round) {
             submitAll(4, 0);
@@ -72,8 +71,7 @@ contract LimitsTest is BaseTest {
         vm.assertEq(swarm.state().blockTimestamp, START);
     }
 
-    /// @dev With a member missing it does; as long as it stands still, nothing is due however many blocks come.
-    function testStandsStillWithOneMissing() public {
+    function testIncompleteRoundWaitsForTimeNotBlocks() public {
         start(4);
         playRound(4, 0);
         submitAll(2, 0);
@@ -87,7 +85,7 @@ contract LimitsTest is BaseTest {
         phaseIs(ISwarmTypes.Phase.MERGING);
     }
 
-    function testAYearPassesWhileCollecting() public {
+    function testRoundSealsAfterYearLongGap() public {
         start(4);
         playRound(4, 0);
         submit(0);
@@ -103,8 +101,7 @@ contract LimitsTest is BaseTest {
         vm.assertEq(swarm.state().roster, 3);
     }
 
-    /// @dev A year is many collecting times: the threshold still falls once, to what is there.
-    function testAYearPassesBeforeAnExtension() public {
+    function testYearLongGapCausesOnlyOneExtension() public {
         start(4);
         submitAll(3, 0);
         passes(365 days);
@@ -115,11 +112,11 @@ contract LimitsTest is BaseTest {
         advance();
     }
 
-    function testAYearPassesWhileMerging() public {
+    function testRoundCanMergeOrAbortAfterYearLongGap() public {
         start(4);
         submitAll(4, 0);
         passes(365 days);
-        // Whichever comes first counts: a merge that is late by a year, or the abort.
+        // Whichever is sent first wins: the late merge or the abort.
         merge(0);
         submitAll(4, 0);
         passes(365 days);
@@ -129,8 +126,8 @@ contract LimitsTest is BaseTest {
         playRound(4, 0);
     }
 
-    /// @dev The last second that 40 bits can hold is 36,812 years away; until then no sum of times overflows.
-    function testTheEndOfTime() public {
+    /// @dev A 40-bit timestamp lasts until the year 36812.
+    function testDeadlinesDoNotOverflowNearUint40Max() public {
         vm.warp(type(uint40).max - 31 days);
         start(4);
         submitAll(4, 0);
@@ -144,10 +141,10 @@ contract LimitsTest is BaseTest {
         swarm.stopAbandoned();
     }
 
-    /* MEMBERS THAT DO NOT COME */
+    /* ABSENT MEMBERS */
 
-    /// @dev It enrolled, and never starts: the first round waits for it to the extension, three more for the grace.
-    function testAMemberThatNeverStarts() public {
+    /// @dev Round 1 waits for the member until the extension, and the next three rounds for the grace period.
+    function testMemberThatNeverSubmitsBecomesIdle() public {
         start(4);
         submitAll(3, 0);
         passes(600);
@@ -164,7 +161,7 @@ contract LimitsTest is BaseTest {
         }
         swarm.advance(indexes(3));
         statusIs(3, ISwarmTypes.Status.IDLE);
-        // It is waited for once more, since it was when the round opened.
+        // This round still waits for the member, which was ACTIVE when the round opened.
         submitAll(3, 0);
         passes(60);
         advance();
@@ -173,13 +170,13 @@ contract LimitsTest is BaseTest {
         phaseIs(ISwarmTypes.Phase.MERGING);
     }
 
-    function testAllButOneNeverStart() public {
+    function testNewcomerUnblocksRoundWithSingleSubmitter() public {
         start(4);
         submit(0);
         passes(10_000);
         refuses(ISwarmTypes.NothingDue.selector);
         advance();
-        // The founders can bring in others, and anyone ends it after a time.
+        // The founders can invite others, and anyone can seal the round after the timeouts.
         enrol(4);
         submit(4);
         passes(10_000);
@@ -189,8 +186,7 @@ contract LimitsTest is BaseTest {
         phaseIs(ISwarmTypes.Phase.MERGING);
     }
 
-    /// @dev Joins late or comes back, and is slower than all others: included within two rounds, as long as its update comes
-    /// within the grace after the threshold is reached.
+    /// @dev Applies to a new or returning member that submits last, but within the grace period.
     function testSlowMembersAreIncludedWithinTwoRounds(uint8 how, uint256 wait, bool afterTheRest) public {
         start(5);
         wait = bound(wait, 0, 59);
@@ -222,7 +218,7 @@ contract LimitsTest is BaseTest {
                     advance();
                 }
             } else if (how == 0) {
-                // It was not ready in time, and says so.
+                // The member missed the round and calls `ready`.
                 vm.prank(account(slow));
                 swarm.ready();
             }

@@ -23,7 +23,7 @@ contract MaskedTest is BaseTest {
         swarm.submitUpdate(round, keccak256("out of turn"), 1, 0, 0);
     }
 
-    /// @dev All but one of four mask, and the time passes.
+    /// @dev Fails a closed round: all four members join, but member `i` submits no masked update.
     function spoil(uint256 i) private {
         submitAll(4, 0);
         for (uint256 n; n < 4; ++n) {
@@ -39,7 +39,7 @@ contract MaskedTest is BaseTest {
 
     /* A MERGE */
 
-    function testJoinMaskMerge() public {
+    function testMembersJoinThenSubmitMaskedUpdatesAndMerge() public {
         submitAll(3, 0);
         closedIs(false);
         vm.prank(account(3));
@@ -77,7 +77,7 @@ contract MaskedTest is BaseTest {
         vm.assertEq(v.threshold, 3);
     }
 
-    function testOnlyWhoJoined() public {
+    function testClosedRoundAcceptsOnlyMembersThatJoined() public {
         submitAll(4, 0);
         enrol(4);
         sitsOut(4);
@@ -87,8 +87,7 @@ contract MaskedTest is BaseTest {
         submit(4);
     }
 
-    /// @dev Whoever is late does without this merge.
-    function testLateForTheRoster() public {
+    function testLateMemberSitsOutClosedRound() public {
         submitAll(3, 0);
         passes(600);
         advance();
@@ -104,7 +103,7 @@ contract MaskedTest is BaseTest {
         vm.assertEq(swarm.state().waitFor, 15);
     }
 
-    function testStopRuleBeforeTheMerge() public {
+    function testStopRuleAppliesInJoinRound() public {
         submitAll(4, 0);
         submitAll(4, 0);
         merge(0);
@@ -113,9 +112,9 @@ contract MaskedTest is BaseTest {
         vm.assertEq(uint256(swarm.state().stopReason), uint256(ISwarmTypes.StopReason.TARGET));
     }
 
-    /* SOMEBODY IS MISSING */
+    /* DROPOUTS */
 
-    function testOneMasksNothing() public {
+    function testMissingMaskedUpdateAbortsRoundAndSuspendsMember() public {
         submitAll(4, 0);
         submitAll(3, 0);
         passes(59);
@@ -134,14 +133,14 @@ contract MaskedTest is BaseTest {
         vm.assertEq(v.out, 8);
         vm.assertEq(v.active, 15);
         vm.assertEq(v.sealedRounds, 0);
-        // The others go on without it, and it may come only if they do not suffice.
+        // The member can rejoin only if too few others join.
         sitsOut(3);
         submitAll(3, 0);
         vm.assertEq(swarm.state().waitFor, 7);
         sitsOut(3);
     }
 
-    function testComesBackWhereOthersDoNotSuffice() public {
+    function testSuspendedMemberCanJoinAfterCollectTimeout() public {
         spoil(3);
         submitAll(2, 0);
         passes(599);
@@ -159,7 +158,7 @@ contract MaskedTest is BaseTest {
         vm.assertEq(swarm.state().out, 8, "until the amnesty");
     }
 
-    function testAmnesty() public {
+    function testAmnestyClearsSuspensionInRound17() public {
         spoil(3);
         for (uint32 round = 3; round < 17; round += 2) {
             vm.assertEq(swarm.state().round, round);
@@ -171,11 +170,11 @@ contract MaskedTest is BaseTest {
         vm.assertEq(swarm.state().round, 17);
         vm.assertEq(swarm.state().out, 0);
         vm.assertEq(swarm.state().waitFor, 15);
-        // Nobody was to miss it, so it missed nothing.
+        // Rounds spent sitting out do not count as missed.
         statusIs(3, ISwarmTypes.Status.ACTIVE);
     }
 
-    function testMissesNothingWhileOut() public {
+    function testSuspendedMemberAccruesNoMissedRounds() public {
         spoil(3);
         for (uint256 i; i < 4; ++i) {
             submitAll(3, 0);
@@ -186,8 +185,8 @@ contract MaskedTest is BaseTest {
         swarm.advance(indexes(3));
     }
 
-    /// @dev Were both out, then the other two could never merge.
-    function testNeverTooManyAtOnce() public {
+    /// @dev If both sat out, the other two could never merge.
+    function testNewSuspensionReplacesOldIfTooFewWouldRemain() public {
         spoil(3);
         submitAll(3, 0);
         submit(0);
@@ -198,7 +197,7 @@ contract MaskedTest is BaseTest {
         vm.assertEq(swarm.state().waitFor, 11);
     }
 
-    function testNamedByThoseWhoAbort() public {
+    function testAbortSuspendsExcludedMembers() public {
         submitAll(4, 0);
         submitAll(4, 0);
         bytes32[] memory none = new bytes32[](0);
@@ -209,7 +208,7 @@ contract MaskedTest is BaseTest {
         sitsOut(0);
     }
 
-    function testNobodyIsNamedWhenTheMergeIsLate() public {
+    function testMergeTimeoutSuspendsNobody() public {
         submitAll(4, 0);
         submitAll(4, 0);
         passes(300);
@@ -220,8 +219,8 @@ contract MaskedTest is BaseTest {
 
     /* LEAVING, EXPULSION, OTHER KEYS */
 
-    /// @dev The masks of the others are made for it.
-    function testWhoLeavesStaysOnTheRoster() public {
+    /// @dev The other members' masks depend on it.
+    function testDepartedMemberStaysOnClosedRoster() public {
         submitAll(4, 0);
         submit(1);
         leave(1);
@@ -237,7 +236,7 @@ contract MaskedTest is BaseTest {
         vm.assertEq(swarm.state().waitFor, 5);
     }
 
-    function testWhoLeavesWithoutMaskingFailsIt() public {
+    function testLeavingWithoutMaskedUpdateFailsRound() public {
         submitAll(4, 0);
         leave(3);
         submitAll(3, 0);
@@ -250,8 +249,8 @@ contract MaskedTest is BaseTest {
         vm.assertEq(swarm.state().waitFor, 7);
     }
 
-    /// @dev Else those that are left could be too few to hide one of them.
-    function testWhoLeavesAfterJoiningIsOnNoRoster() public {
+    /// @dev Otherwise too few members could remain to hide an individual update.
+    function testLeavingDuringJoinRoundRemovesMemberFromRoster() public {
         submitAll(3, 0);
         leave(1);
         leave(2);
@@ -267,7 +266,7 @@ contract MaskedTest is BaseTest {
         vm.assertEq(swarm.state().waitFor, 16 | 9);
     }
 
-    function testExpelledBeforeTheRosterIsFixed() public {
+    function testExpulsionDuringJoinRoundRemovesMemberFromRoster() public {
         submitAll(3, 0);
         expel(2, list(0, 1, 3));
         vm.assertEq(swarm.state().banned, 4);
@@ -278,7 +277,7 @@ contract MaskedTest is BaseTest {
         vm.assertEq(swarm.state().banned, 0);
     }
 
-    function testExpelledFromAClosedRound() public {
+    function testExpulsionInClosedRoundKeepsUpdate() public {
         submitAll(4, 0);
         submit(3);
         ISwarmTypes.Vote memory vote = voteOn(ISwarmTypes.VoteKind.EXPEL, account(3), 0);
@@ -292,8 +291,8 @@ contract MaskedTest is BaseTest {
         vm.assertEq(swarm.state().waitFor, 7);
     }
 
-    /// @dev The roster that the others mask for stays what it was, the former key with its mask key on it.
-    function testAnotherKeyInAClosedRound() public {
+    /// @dev The other members still mask for the former key and its mask key.
+    function testRotatingKeyInClosedRoundKeepsRoster() public {
         submitAll(4, 0);
         nameKey(3, 100);
         ISwarmTypes.View memory v = swarm.state();
@@ -309,8 +308,8 @@ contract MaskedTest is BaseTest {
         sitsOut(100);
     }
 
-    /// @dev Five members, of which one hands in garbage and has another key before the others can say so.
-    function testAnotherKeyAfterGarbage() public {
+    /// @dev One of five members submits an invalid update and rotates its key before the others abort.
+    function testRotatingKeyBeforeAbortDoesNotAvoidSuspension() public {
         start(masked(5, 1));
         submitAll(5, 0);
         submitAll(5, 0);
@@ -328,8 +327,8 @@ contract MaskedTest is BaseTest {
         vm.assertEq(swarm.state().mergedRounds, 1);
     }
 
-    /// @dev Nor by joining late, where it may, and having another key then.
-    function testAnotherKeyIsNoAmnesty() public {
+    /// @dev This holds even if the member joins after the timeout and then rotates its key.
+    function testRotatingKeyDoesNotLiftSuspension() public {
         spoil(3);
         submitAll(2, 0);
         passes(600);
@@ -341,7 +340,7 @@ contract MaskedTest is BaseTest {
         vm.assertEq(swarm.state().waitFor, 7);
     }
 
-    function testAnotherKeyAfterJoining() public {
+    function testRotatingKeyAfterJoiningRemovesMemberFromRoster() public {
         submitAll(3, 0);
         nameKey(2, 100);
         submit(3);
@@ -376,8 +375,7 @@ contract MaskedTest is BaseTest {
 
     /* GROUPS */
 
-    /// @dev One group is spoilt; the other one merges.
-    function testGroupsGoOn() public {
+    function testCompleteGroupMergesWhenAnotherFails() public {
         start(masked(6, 3));
         submitAll(6, 0);
         submitAll(5, 0);
@@ -401,7 +399,7 @@ contract MaskedTest is BaseTest {
         sitsOut(5);
     }
 
-    function testOneGroupDoesNotGoOn() public {
+    function testRoundAbortsWhenOnlyGroupFails() public {
         start(masked(5, 3));
         submitAll(5, 0);
         submitAll(4, 0);
@@ -411,20 +409,20 @@ contract MaskedTest is BaseTest {
         vm.assertEq(swarm.state().out, 16);
     }
 
-    function testTooFewOfTheGroupsAreThere() public {
+    function testGroupedRoundAbortsWithTooFewUpdates() public {
         start(masked(6, 3));
         submitAll(6, 0);
         submitAll(2, 0);
         passes(60);
         advance();
         vm.assertEq(swarm.state().round, 3);
-        // The four are all that could merge, so the rule of who sits out keeps them.
+        // All four missing members sit out, although the other two cannot merge alone.
         vm.assertEq(swarm.state().out, 60);
     }
 
     /* THE CONFIGURATION */
 
-    function testSumsHideOneAmongAllColluders() public {
+    function testMaskingNeedsMinUpdatesAndGroupsOfFPlusTwo() public {
         ISwarmTypes.Config memory c = masked(6, 1);
         c.minUpdates = 2;
         refusesConfig(c, "minUpdates");

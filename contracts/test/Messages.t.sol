@@ -6,8 +6,8 @@ import {ISwarmTypes} from "../src/interfaces/ISwarmTypes.sol";
 import {TypedLib} from "../src/libraries/TypedLib.sol";
 import {BaseTest} from "./BaseTest.sol";
 
-/// @dev Signatures that must not count, of every message that the contract reads: forged, replayed, malleable, reordered,
-/// duplicated, of the wrong signer. Two signatures are needed here of each; the one of account 0 is always good.
+/// @dev Forged, replayed, malleable, duplicate and unauthorized signatures, for invitations, votes and attestations.
+/// Each message needs two signatures, and account 0 supplies a valid one.
 contract MessagesTest is BaseTest {
     enum Type {
         INVITE,
@@ -30,7 +30,7 @@ contract MessagesTest is BaseTest {
         domain = swarm.domainSeparator();
     }
 
-    /* THE THREE TYPES ALIKE */
+    /* ALL MESSAGE TYPES */
 
     function body(Type t) private view returns (bytes32) {
         if (t == Type.INVITE) return TypedLib.invite(invite);
@@ -68,7 +68,7 @@ contract MessagesTest is BaseTest {
         (s[0], s[1]) = (a, b);
     }
 
-    /// @dev Refused, and refused for the signatures.
+    /// @dev Asserts that the call reverts because of its signatures.
     function refused(Type t, bytes[] memory s) private {
         bytes4 expected = t == Type.INVITE
             ? ISwarmTypes.TooFewInviters.selector
@@ -88,7 +88,7 @@ contract MessagesTest is BaseTest {
         refused(t, pair(good(t, 0), second));
     }
 
-    function testGoodOnesCount() public {
+    function testAcceptsValidSignatures() public {
         send(Type.INVITE, pair(good(Type.INVITE, 0), good(Type.INVITE, 1)));
         statusIs(5, ISwarmTypes.Status.ACTIVE);
         setUp();
@@ -99,7 +99,7 @@ contract MessagesTest is BaseTest {
         phaseIs(ISwarmTypes.Phase.STOPPED);
     }
 
-    function testOrderDoesNotMatter() public {
+    function testSignatureOrderDoesNotMatter() public {
         send(Type.INVITE, pair(good(Type.INVITE, 1), good(Type.INVITE, 0)));
         setUp();
         send(Type.ATTESTATION, pair(good(Type.ATTESTATION, 1), good(Type.ATTESTATION, 0)));
@@ -107,20 +107,19 @@ contract MessagesTest is BaseTest {
         send(Type.VOTE, pair(good(Type.VOTE, 1), good(Type.VOTE, 0)));
     }
 
-    function testOfAStranger() public {
+    function testRejectsNonMemberSignature() public {
         for (uint8 t; t < 3; ++t) {
             secondIsRefused(Type(t), good(Type(t), 9));
         }
     }
 
-    function testForged(bytes32 r, bytes32 s, bool v) public {
+    function testRejectsForgedSignature(bytes32 r, bytes32 s, bool v) public {
         for (uint8 t; t < 3; ++t) {
             secondIsRefused(Type(t), abi.encodePacked(r, s, v ? uint8(27) : uint8(28)));
         }
     }
 
-    /// @dev One byte of a good one is another.
-    function testChanged(uint8 at, uint8 by) public {
+    function testRejectsSignatureWithOneByteChanged(uint8 at, uint8 by) public {
         vm.assume(by != 0);
         for (uint8 t; t < 3; ++t) {
             bytes memory s = good(Type(t), 1);
@@ -129,19 +128,19 @@ contract MessagesTest is BaseTest {
         }
     }
 
-    function testMalleable() public {
+    function testRejectsHighSSignature() public {
         for (uint8 t; t < 3; ++t) {
             bytes memory s = good(Type(t), 1);
             malleate(s);
             secondIsRefused(Type(t), s);
-            // Nor does a signature and its other form make two signers.
+            // A signature and its high-s form do not count as two signers.
             bytes memory again = good(Type(t), 0);
             malleate(again);
             secondIsRefused(Type(t), again);
         }
     }
 
-    function testOfAnotherLength() public {
+    function testRejectsSignatureOfWrongLength() public {
         for (uint8 t; t < 3; ++t) {
             bytes memory s = good(Type(t), 1);
             secondIsRefused(Type(t), abi.encodePacked(s, uint8(0)));
@@ -160,7 +159,7 @@ contract MessagesTest is BaseTest {
         }
     }
 
-    function testV0And1AreNotTaken() public {
+    function testRejectsVOfZeroOrOne() public {
         for (uint8 t; t < 3; ++t) {
             bytes memory s = good(Type(t), 1);
             s[64] = bytes1(uint8(s[64]) - 27);
@@ -168,7 +167,7 @@ contract MessagesTest is BaseTest {
         }
     }
 
-    function testDuplicated() public {
+    function testRejectsDuplicateSignature() public {
         for (uint8 t; t < 2; ++t) {
             secondIsRefused(Type(t), good(Type(t), 0));
         }
@@ -184,21 +183,21 @@ contract MessagesTest is BaseTest {
         }
     }
 
-    function testOfAnotherChain() public {
+    function testRejectsSignatureForOtherChain() public {
         underAnotherDomain(TypedLib.domain(block.chainid + 1, address(swarm), swarm.salt()));
     }
 
-    function testOfAnotherContract() public {
+    function testRejectsSignatureForOtherContract() public {
         underAnotherDomain(TypedLib.domain(block.chainid, address(0xbeef), swarm.salt()));
     }
 
-    /// @dev A chain that was started anew has the same contract at the same address.
-    function testOfAnotherDeployment() public {
+    /// @dev A chain that was reset can have the same contract at the same address.
+    function testRejectsSignatureForOtherDeployment() public {
         underAnotherDomain(TypedLib.domain(block.chainid, address(swarm), keccak256("another salt")));
     }
 
     /// @dev After a fork of the chain both sides have the contract, but only one has the id that was signed for.
-    function testAfterAForkOfTheChain() public {
+    function testRejectsSignatureAfterChainIdChanges() public {
         bytes[][3] memory all;
         for (uint8 t; t < 3; ++t) {
             all[t] = pair(good(Type(t), 0), good(Type(t), 1));
@@ -209,15 +208,14 @@ contract MessagesTest is BaseTest {
         }
     }
 
-    /// @dev The hash alone, without the prefix of EIP-712, is somebody else's message.
-    function testWithoutADomain() public {
+    function testRejectsSignatureWithoutEip712Domain() public {
         for (uint8 t; t < 3; ++t) {
             (uint8 v, bytes32 r, bytes32 s) = vm.sign(key(1), body(Type(t)));
             secondIsRefused(Type(t), abi.encodePacked(r, s, v));
         }
     }
 
-    function testOfAnotherType() public {
+    function testRejectsSignatureForOtherMessageType() public {
         for (uint8 t; t < 3; ++t) {
             secondIsRefused(Type(t), good(Type((t + 1) % 3), 1));
             secondIsRefused(Type(t), good(Type((t + 2) % 3), 1));
@@ -226,7 +224,7 @@ contract MessagesTest is BaseTest {
 
     /* EACH FIELD IS SIGNED */
 
-    function testEveryFieldOfAnInvitation() public {
+    function testSignatureCoversEveryInvitationField() public {
         bytes[] memory s = pair(good(Type.INVITE, 0), good(Type.INVITE, 1));
         // Invitee, term and purpose have errors of their own that come first.
         invite.maxWeight += 1;
@@ -252,7 +250,7 @@ contract MessagesTest is BaseTest {
         refused(Type.INVITE, s);
     }
 
-    function testEveryFieldOfAVote() public {
+    function testSignatureCoversEveryVoteField() public {
         bytes[] memory s = pair(good(Type.VOTE, 0), good(Type.VOTE, 1));
         vote.kind = uint8(ISwarmTypes.VoteKind.EXPEL);
         refused(Type.VOTE, s);
@@ -272,7 +270,7 @@ contract MessagesTest is BaseTest {
         refused(Type.VOTE, s);
     }
 
-    function testEveryFieldOfAnAttestation() public {
+    function testSignatureCoversEveryAttestationField() public {
         bytes32 inputs = swarm.state().inputs;
         bytes32 packed = keccak256(abi.encodePacked(slices));
         bytes32 m = mergedOf(1);
@@ -286,7 +284,7 @@ contract MessagesTest is BaseTest {
     }
 
     /// @dev Each mask belongs to one signature.
-    function testAttestationsWithExchangedMasks() public {
+    function testRejectsAttestationsWithSwappedMasks() public {
         bytes32 inputs = swarm.state().inputs;
         bytes32 packed = keccak256(abi.encodePacked(slices));
         ISwarmTypes.Signed[] memory a = new ISwarmTypes.Signed[](3);
@@ -305,15 +303,15 @@ contract MessagesTest is BaseTest {
         direct().finalize(1, 0, mergedOf(1), slices, a);
     }
 
-    function testSlicesInAnotherOrder() public {
+    function testRejectsReorderedSlices() public {
         bytes[] memory s = pair(good(Type.ATTESTATION, 0), good(Type.ATTESTATION, 1));
         (slices[0], slices[1]) = (slices[1], slices[0]);
         refused(Type.ATTESTATION, s);
     }
 
-    /* ONCE */
+    /* REPLAY */
 
-    function testReplayed() public {
+    function testRejectsReplayedMessages() public {
         bytes[] memory s = pair(good(Type.INVITE, 0), good(Type.INVITE, 1));
         send(Type.INVITE, s);
         refuses(ISwarmTypes.WrongTerm.selector, 1);
@@ -332,8 +330,8 @@ contract MessagesTest is BaseTest {
         send(Type.VOTE, s);
     }
 
-    /// @dev An aborted round's attestations are for its inputs; the next round has others, even of the same updates.
-    function testAttestationsOfAnAbortedRound() public {
+    /// @dev The next round has a different inputs hash, even with the same updates.
+    function testRejectsAttestationsFromAbortedRound() public {
         bytes[] memory s = pair(good(Type.ATTESTATION, 0), good(Type.ATTESTATION, 1));
         passes(300);
         advance();

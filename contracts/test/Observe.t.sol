@@ -4,7 +4,7 @@ pragma solidity 0.8.38;
 import {ISwarmTypes} from "../src/interfaces/ISwarmTypes.sol";
 import {BaseTest} from "./BaseTest.sol";
 
-/// @dev Members that are invited with maxWeight 0: they are on the network, and nothing hangs on them.
+/// @dev Observers are members with maxWeight 0. They join the network, but take no part in rounds or votes.
 contract ObserveTest is BaseTest {
     function setUp() public {
         start(4);
@@ -16,7 +16,7 @@ contract ObserveTest is BaseTest {
         vm.prank(account(i));
     }
 
-    function testNobodyWaitsForIt() public {
+    function testRoundsDoNotWaitForObserver() public {
         statusIs(4, ISwarmTypes.Status.IDLE);
         ISwarmTypes.View memory v = swarm.state();
         vm.assertEq(v.members.length, 5);
@@ -30,7 +30,7 @@ contract ObserveTest is BaseTest {
         swarm.advance(indexes(4));
     }
 
-    function testItHandsInNothing() public {
+    function testObserverCanSetAddressesButNotSubmit() public {
         onlyObserves(4);
         swarm.submitUpdate(1, "x", 1, 0, 0);
         onlyObserves(4);
@@ -42,14 +42,14 @@ contract ObserveTest is BaseTest {
         vm.assertEq(swarm.addressesOf(account(4)), "somewhere else");
     }
 
-    function testItReportsNothing() public {
+    function testObserverCannotReport() public {
         playRound(4, 0);
         decide(voteOn(ISwarmTypes.VoteKind.STOP, address(0), 0), list(0, 1, 2));
         onlyObserves(4);
         swarm.report(0, 4);
     }
 
-    function testItsSignaturesDoNotCount() public {
+    function testObserverSignaturesDoNotCount() public {
         submitAll(4, 0);
         bytes32[] memory parts = slicesOf(1, 4);
         ISwarmTypes.Signed[] memory s = attestations(list(0, 4), 0, mergedOf(1), parts);
@@ -63,7 +63,7 @@ contract ObserveTest is BaseTest {
         swarm.enrol(invite, signatures, "");
     }
 
-    function testANewInvitationHasItTrain() public {
+    function testNewInvitationLetsObserverTrain() public {
         enrol(4);
         statusIs(4, ISwarmTypes.Status.ACTIVE);
         vm.assertEq(swarm.memberOf(account(4)).index, 4);
@@ -71,8 +71,8 @@ contract ObserveTest is BaseTest {
         submit(4);
     }
 
-    /// @dev While others may wait for it.
-    function testWhoTrainsLeavesFirst() public {
+    /// @dev The current round may be waiting for the member.
+    function testTrainingMemberMustLeaveToBecomeObserver() public {
         ISwarmTypes.Invite memory invite = inviteFor(account(3));
         invite.maxWeight = 0;
         bytes[] memory s = invitedBy(invite, list(0, 1));
@@ -84,12 +84,12 @@ contract ObserveTest is BaseTest {
         swarm.enrol(invite, s, "");
         vm.assertEq(swarm.memberOf(account(3)).index, 3);
         vm.assertEq(swarm.state().waitFor, 7);
-        // It renews as what it is.
+        // An observer can renew without leaving.
         enrolObserver(3);
         vm.assertEq(swarm.state().active, 7);
     }
 
-    function testItLeavesAndIsExpelledAsOthersAre() public {
+    function testObserverCanRotateKeyLeaveAndBeExpelled() public {
         nameKey(4, 100);
         statusIs(4, ISwarmTypes.Status.IDLE);
         vm.assertEq(swarm.memberOf(account(100)).maxWeight, 0);

@@ -24,7 +24,7 @@ contract RollbackTest is BaseTest {
         return abi.encodeWithSelector(ISwarmTypes.NotAnAncestor.selector, round);
     }
 
-    function testTheHeadIsAnOlderOneAgain() public {
+    function testRollbackRestoresEarlierHead() public {
         playRound(4, 0);
         playRound(4, 0);
         playRound(4, 0);
@@ -51,7 +51,7 @@ contract RollbackTest is BaseTest {
         vm.assertEq(swarm.result(4).merged, 0);
     }
 
-    function testToTheGenesis() public {
+    function testCanRollBackToGenesis() public {
         playRound(4, 0);
         playRound(4, IMPROVED);
         vm.assertEq(swarm.state().bestRound, 1);
@@ -65,7 +65,7 @@ contract RollbackTest is BaseTest {
         vm.assertEq(swarm.result(4).parentRound, 0);
     }
 
-    function testWhileMergingTheUpdatesAreLost() public {
+    function testRollbackWhileMergingDiscardsUpdates() public {
         playRound(4, 0);
         submitAll(4, 0);
         bytes32[] memory slices = slicesOf(2, swarm.state().k);
@@ -81,8 +81,8 @@ contract RollbackTest is BaseTest {
         direct().finalize(2, 0, mergedOf(2), slices, s);
     }
 
-    /// @dev Not an aborted round, not one to come, not one beside the lineage, not the head itself.
-    function testOnlyToAncestors() public {
+    /// @dev Aborted, future and rolled-back rounds are rejected, as is the head itself.
+    function testRollbackTargetMustBeAncestor() public {
         playRound(4, 0);
         submitAll(4, 0);
         passes(300);
@@ -94,18 +94,18 @@ contract RollbackTest is BaseTest {
         refusesRollback(type(uint32).max, notAnAncestor(type(uint32).max));
         rollBack(1);
         playRound(4, 0);
-        // Round 3 was taken back.
+        // Round 3 was rolled back.
         vm.assertEq(swarm.state().headRound, 5);
         refusesRollback(3, notAnAncestor(3));
         rollBack(1);
         refusesRollback(1, notAnAncestor(1));
     }
 
-    function testFromTheGenesisThereIsNoWayBack() public {
+    function testCannotRollBackFromGenesis() public {
         refusesRollback(0, notAnAncestor(0));
     }
 
-    function testNotWhenStopped() public {
+    function testCannotRollBackWhileStopped() public {
         ISwarmTypes.Config memory c = baseConfig(4);
         c.maxRounds = 2;
         start(c);
@@ -114,7 +114,7 @@ contract RollbackTest is BaseTest {
         refusesRollback(1, wrongPhase(ISwarmTypes.Phase.STOPPED));
     }
 
-    function testABestOneThatIsTakenBackIsNoBestOne() public {
+    function testRolledBackModelIsNoLongerBest() public {
         playRound(4, 0);
         playRound(4, IMPROVED);
         playRound(4, IMPROVED);
@@ -125,7 +125,7 @@ contract RollbackTest is BaseTest {
         vm.assertEq(swarm.state().judgedRound, 1);
     }
 
-    function testAnEarlierBestOneStays() public {
+    function testRollbackKeepsEarlierBestModel() public {
         playRound(4, 0);
         playRound(4, IMPROVED);
         playRound(4, WORSE);
@@ -142,7 +142,7 @@ contract RollbackTest is BaseTest {
         vm.assertEq(swarm.state().stale, 0);
     }
 
-    function testIndexesOfLeaversAreFree() public {
+    function testRollbackFreesIndexesOfDepartedMembers() public {
         playRound(4, 0);
         leave(3);
         rollBack(0);
@@ -151,7 +151,7 @@ contract RollbackTest is BaseTest {
         vm.assertEq(v.waitFor, 7);
     }
 
-    function testReportsAndForcedOutUpdatesAreOff() public {
+    function testRollbackClearsReportsAndBannedUpdates() public {
         enrol(4);
         playRound(5, 0);
         submitAll(2, IMPROVED);

@@ -4,13 +4,13 @@ pragma solidity 0.8.38;
 import {ISwarmTypes} from "../src/interfaces/ISwarmTypes.sol";
 import {BaseTest} from "./BaseTest.sol";
 
-/// @dev What chains refuse: too long a code, too long a code that makes it, too much gas for one transaction.
+/// @dev Chain limits on runtime code size, initcode size and gas per transaction.
 contract SizesTest is BaseTest {
     uint256 internal constant CODE = 24_576; // EIP-170
     uint256 internal constant CREATION = 49_152; // EIP-3860
     uint256 internal constant GAS = 1 << 24; // EIP-7825
 
-    /// @dev The longest list of founders that there may be.
+    /// @dev A configuration with the maximum number of founders.
     function longest() private pure returns (ISwarmTypes.Config memory c) {
         c = baseConfig(4);
         c.founders = new address[](128);
@@ -20,16 +20,16 @@ contract SizesTest is BaseTest {
         }
     }
 
-    function testCode() public {
+    function testRuntimeCodeFitsSizeLimit() public {
         vm.assertTrue(address(deploy(longest())).code.length <= CODE, "Swarm");
         uint256[25] memory words;
         address council = vm.deployCode("src/SwarmCouncil.sol:SwarmCouncil", abi.encode(words, bytes32(0)));
         vm.assertTrue(council.code.length <= CODE, "SwarmCouncil");
-        // Its immutables are in the code whatever they are.
+        // The code size does not depend on the values of the immutables.
         vm.assertTrue(vm.getCode("src/SwarmTreasury.sol:SwarmTreasury").length <= CODE, "SwarmTreasury");
     }
 
-    function testCreation() public {
+    function testDeploymentFitsInitcodeAndGasLimits() public {
         bytes memory arguments = abi.encode(longest(), keccak256("random"));
         bytes memory code = abi.encodePacked(vm.getCode("src/Swarm.sol:Swarm"), arguments);
         vm.assertTrue(code.length <= CREATION, "Swarm");

@@ -4,7 +4,7 @@ pragma solidity 0.8.38;
 import {ISwarmTypes} from "../src/interfaces/ISwarmTypes.sol";
 import {BaseTest} from "./BaseTest.sol";
 
-/// @dev The stop rule at the seal, and reports after the end.
+/// @dev The stop rule at the seal, and reports after the swarm stops.
 contract StopTest is BaseTest {
     uint8 internal constant NO_REPORT = 0;
     uint8 internal constant WORSE = 4;
@@ -44,7 +44,7 @@ contract StopTest is BaseTest {
         vm.assertEq(swarm.state().stale, 0);
     }
 
-    function testTargetByStrictMajority() public {
+    function testTargetStopNeedsStrictMajority() public {
         begin(100, 0);
         playRound(4, NO_REPORT);
         submitFlags(REACHED, REACHED, WORSE, WORSE);
@@ -62,7 +62,7 @@ contract StopTest is BaseTest {
         vm.assertEq(v.count, 4);
     }
 
-    function testStopEmits() public {
+    function testReachingTargetEmitsStopped() public {
         begin(100, 0);
         playRound(4, NO_REPORT);
         submit(0, REACHED);
@@ -75,7 +75,7 @@ contract StopTest is BaseTest {
         swarm.submitUpdate(round, bytes32(uint256(1)), 1, 0, 0);
     }
 
-    function testMajorityIsOfTheReportsNotOfTheMembers() public {
+    function testMajorityCountsReportsNotMembers() public {
         begin(100, 0);
         playRound(4, NO_REPORT);
         submitFlags(REACHED, REACHED, NO_REPORT, NO_REPORT);
@@ -109,8 +109,8 @@ contract StopTest is BaseTest {
         vm.assertEq(swarm.state().best, mergedOf(2));
     }
 
-    /// @dev Where rounds have few reports, f colluders are enough to deny the majority; not to stop the others by it.
-    function testFDenialsDoNotWearOutPatience() public {
+    /// @dev With few reports, f colluders can block a majority for improvement. That must not stop the swarm.
+    function testFNegativeReportsDoNotConsumePatience() public {
         ISwarmTypes.Config memory c = baseConfig(4);
         c.patience = 1;
         c.fracBps = 1;
@@ -132,8 +132,7 @@ contract StopTest is BaseTest {
         stoppedBy(ISwarmTypes.StopReason.PATIENCE);
     }
 
-    /// @dev Of many that nobody judged the first one that is, and is found no better, leaves the one before it the best.
-    function testAFirstVerdict() public {
+    function testNegativeFirstVerdictMakesParentBest() public {
         begin(100, 0);
         for (uint256 i; i < 3; ++i) {
             playRound(4, NO_REPORT);
@@ -148,7 +147,7 @@ contract StopTest is BaseTest {
         vm.assertEq(swarm.state().best, mergedOf(2));
     }
 
-    function testPatience() public {
+    function testSwarmStopsWhenPatienceRunsOut() public {
         begin(100, 2);
         playRound(4, NO_REPORT);
         playRound(4, IMPROVED);
@@ -160,7 +159,7 @@ contract StopTest is BaseTest {
         vm.assertEq(swarm.state().stale, 2);
     }
 
-    function testPatienceOff() public {
+    function testZeroPatienceDisablesEarlyStopping() public {
         begin(100, 0);
         playRound(4, NO_REPORT);
         for (uint256 i; i < 5; ++i) {
@@ -170,7 +169,7 @@ contract StopTest is BaseTest {
         phaseIs(ISwarmTypes.Phase.COLLECTING);
     }
 
-    function testOnceAHead() public {
+    function testEachHeadIsJudgedOnce() public {
         begin(100, 2);
         playRound(4, NO_REPORT);
         submitFlags(WORSE, WORSE, WORSE, WORSE);
@@ -184,7 +183,7 @@ contract StopTest is BaseTest {
         vm.assertEq(swarm.state().reports, 4);
     }
 
-    function testReportsAreOfOneRound() public {
+    function testReportsDoNotCarryOverBetweenRounds() public {
         begin(100, 2);
         playRound(4, NO_REPORT);
         submitFlags(WORSE, NO_REPORT, NO_REPORT, NO_REPORT);
@@ -194,7 +193,7 @@ contract StopTest is BaseTest {
         vm.assertEq(swarm.state().stale, 0, "one report in each round is not two");
     }
 
-    function testStopByAdvance() public {
+    function testSealByAdvanceAppliesStopRule() public {
         begin(100, 0);
         playRound(4, NO_REPORT);
         submit(0, REACHED);
@@ -204,7 +203,7 @@ contract StopTest is BaseTest {
         stoppedBy(ISwarmTypes.StopReason.TARGET);
     }
 
-    /// @dev In time came two colluders and one other, who says that the head is no better.
+    /// @dev Only two colluders and one honest member, which reports no improvement, submit in time.
     function testColludersDoNotChooseTheBest() public {
         ISwarmTypes.Config memory c = baseConfig(5);
         (c.f, c.minUpdates, c.kInvite, c.patience) = (2, 3, 3, 1);
@@ -230,8 +229,8 @@ contract StopTest is BaseTest {
         vm.assertEq(swarm.state().bestRound, 3);
     }
 
-    /// @dev In time came two colluders and one other.
-    function testColludersDoNotReachTheTarget() public {
+    /// @dev Only two colluders and one honest member submit in time.
+    function testColludersCannotTriggerTargetStop() public {
         ISwarmTypes.Config memory c = baseConfig(5);
         (c.f, c.minUpdates, c.kInvite) = (2, 3, 3);
         start(c);
@@ -252,12 +251,12 @@ contract StopTest is BaseTest {
         stoppedBy(ISwarmTypes.StopReason.TARGET);
     }
 
-    /* AFTER THE END */
+    /* AFTER A STOP */
 
-    function testReportDecidesBest() public {
+    function testReportsAfterStopJudgeHeadAtThreshold() public {
         begin(1, 0);
         playRound(4, NO_REPORT);
-        // T of the last round, 4: the fourth report decides.
+        // The last round's threshold is 4, so the fourth report decides.
         sendReport(0, IMPROVED);
         sendReport(1, IMPROVED);
         sendReport(2, IMPROVED);
@@ -274,11 +273,11 @@ contract StopTest is BaseTest {
         vm.assertEq(int256(swarm.state().metricSum), 406);
     }
 
-    function testReportReplacesTheBest() public {
+    function testReportsAfterStopCanReplaceBestModel() public {
         begin(2, 0);
         playRound(4, NO_REPORT);
         playRound(4, IMPROVED);
-        // T of the last round, 2.
+        // The last round's threshold is 2.
         sendReport(0, IMPROVED);
         vm.assertEq(swarm.state().best, mergedOf(1));
         sendReport(1, IMPROVED);
@@ -286,8 +285,8 @@ contract StopTest is BaseTest {
         vm.assertEq(swarm.state().bestRound, 2);
     }
 
-    /// @dev Nobody has to have a metric.
-    function testWithoutReportsTheLastIsTheBest() public {
+    /// @dev Metrics are optional.
+    function testLatestModelIsBestWithoutReports() public {
         begin(3, 0);
         vm.assertEq(swarm.state().best, swarm.config().genesis);
         for (uint32 round = 1; round <= 3; ++round) {
@@ -299,7 +298,7 @@ contract StopTest is BaseTest {
         vm.assertEq(swarm.state().judgedRound, 0);
     }
 
-    function testLastVoteIsOnce() public {
+    function testFinalHeadIsJudgedOnce() public {
         begin(2, 0);
         playRound(4, NO_REPORT);
         playRound(4, NO_REPORT);
@@ -318,7 +317,7 @@ contract StopTest is BaseTest {
         sendReport(9, IMPROVED);
     }
 
-    function testReportAfterStopAtTheSeal() public {
+    function testReportSentWithUpdateCannotBeRepeatedAfterStop() public {
         begin(100, 0);
         playRound(4, NO_REPORT);
         submitFlags(REACHED, REACHED, REACHED, NO_REPORT);
@@ -332,7 +331,7 @@ contract StopTest is BaseTest {
         vm.assertEq(swarm.state().best, mergedOf(1));
     }
 
-    function testReportRefusals() public {
+    function testReportRejectsWrongPhaseBadFlagsRepeatsAndExpiredMembers() public {
         begin(1, 0);
         refuses(ISwarmTypes.WrongPhase.selector, uint256(ISwarmTypes.Phase.COLLECTING));
         sendReport(0, IMPROVED);
@@ -351,9 +350,9 @@ contract StopTest is BaseTest {
         sendReport(4, IMPROVED);
     }
 
-    /* VIEWS OF THE END */
+    /* VIEWS */
 
-    function testLeadersOnlyWhileMerging() public {
+    function testLeadersAreAvailableOnlyWhileMerging() public {
         begin(1, 0);
         refuses(ISwarmTypes.WrongPhase.selector, uint256(ISwarmTypes.Phase.COLLECTING));
         swarm.leaders(1);
@@ -373,7 +372,7 @@ contract StopTest is BaseTest {
         swarm.leaders(1);
     }
 
-    function testMemberOfStranger() public {
+    function testMemberOfUnknownAccountHasStatusNone() public {
         begin(1, 0);
         ISwarmTypes.MemberView memory m = swarm.memberOf(account(9));
         vm.assertEq(uint256(m.status), uint256(ISwarmTypes.Status.NONE));

@@ -4,7 +4,7 @@ pragma solidity 0.8.38;
 import {ISwarmTypes} from "../src/interfaces/ISwarmTypes.sol";
 import {BaseTest} from "./BaseTest.sol";
 
-/// @dev Ends that members or time decide, and what comes after them.
+/// @dev Stopping by vote or abandonment, and reopening.
 contract StopReopenTest is BaseTest {
     uint8 internal constant IMPROVED = 4 | 2;
     uint8 internal constant WORSE = 4;
@@ -33,7 +33,7 @@ contract StopReopenTest is BaseTest {
 
     /* STOP */
 
-    function testStopWhileCollecting() public {
+    function testVoteStopsSwarmWhileCollecting() public {
         playRound(4, 0);
         submit(0);
         ISwarmTypes.Vote memory vote = voteOn(ISwarmTypes.VoteKind.STOP, address(0), 0);
@@ -49,7 +49,7 @@ contract StopReopenTest is BaseTest {
         vm.assertEq(v.roster, 0);
     }
 
-    function testStopWhileMerging() public {
+    function testStopWhileMergingPreventsFinalize() public {
         submitAll(4, 0);
         bytes32[] memory slices = slicesOf(1, swarm.state().k);
         ISwarmTypes.Signed[] memory s = attestations(list(0, 1), 0, mergedOf(1), slices);
@@ -60,7 +60,7 @@ contract StopReopenTest is BaseTest {
         direct().finalize(1, 0, mergedOf(1), slices, s);
     }
 
-    function testStopOnce() public {
+    function testStoppedSwarmRejectsStopsAndUpdates() public {
         stop();
         refuses(voteOn(ISwarmTypes.VoteKind.STOP, address(0), 0), list(0, 1, 2), wrongPhase(ISwarmTypes.Phase.STOPPED));
         passes(31 days);
@@ -76,14 +76,14 @@ contract StopReopenTest is BaseTest {
         refuses(voteOn(ISwarmTypes.VoteKind.STOP, address(0), 1), list(0, 1, 2), reason);
     }
 
-    function testReportsAfterAStopByVote() public {
+    function testReportsAreAcceptedAfterStopVote() public {
         playRound(4, 0);
         submit(0, IMPROVED);
         stop();
         refuses(ISwarmTypes.AlreadyReported.selector, account(0));
         vm.prank(account(0));
         swarm.report(1, IMPROVED);
-        // T of the round that was on, two: the second report decides.
+        // The interrupted round's threshold is 2, so the second report decides.
         vm.prank(account(1));
         swarm.report(1, IMPROVED);
         vm.assertEq(swarm.state().best, mergedOf(1));
@@ -135,8 +135,8 @@ contract StopReopenTest is BaseTest {
         vm.assertEq(swarm.config().maxRounds, 1);
     }
 
-    /// @dev Whom the last merge left out has a say in how it goes on, whatever key it names.
-    function testLeftOutByTheLastMerge() public {
+    /// @dev This holds even after the member rotates its key.
+    function testMemberExcludedFromLastMergeCanVoteToReopen() public {
         ISwarmTypes.Config memory c = baseConfig(4);
         c.maxRounds = 1;
         start(c);
@@ -187,7 +187,7 @@ contract StopReopenTest is BaseTest {
         vm.assertEq(v.members.length, 4);
     }
 
-    /// @dev Memberships have all expired; a founders' invitation for each, and the swarm trains on.
+    /// @dev The founders must renew the memberships first.
     function testReopenAfterAllMembershipsExpired() public {
         for (uint256 i; i < 4; ++i) {
             enrol(i, uint40(START + 1 days));
@@ -221,7 +221,7 @@ contract StopReopenTest is BaseTest {
 
     /* ABANDONED */
 
-    function testAbandoned() public {
+    function testAnyoneCanStopSwarmAfterAbandonAfter() public {
         passes(30 days - 1);
         vm.expectRevert(abi.encodeWithSelector(ISwarmTypes.NotAbandoned.selector, START + 30 days));
         stopAbandoned();
@@ -232,7 +232,7 @@ contract StopReopenTest is BaseTest {
         stoppedBy(ISwarmTypes.StopReason.ABANDONED);
     }
 
-    function testAbandonedWhileMerging() public {
+    function testAbandonedSwarmCanBeStoppedWhileMerging() public {
         playRound(4, 0);
         submitAll(4, 0);
         passes(30 days);
@@ -242,7 +242,7 @@ contract StopReopenTest is BaseTest {
         vm.assertEq(swarm.state().head, mergedOf(1));
     }
 
-    function testAMergeStartsTheTimeAnew() public {
+    function testMergeResetsAbandonmentTimer() public {
         passes(29 days);
         playRound(4, 0);
         vm.assertEq(swarm.state().quietSince, START + 29 days);
@@ -251,7 +251,7 @@ contract StopReopenTest is BaseTest {
         stopAbandoned();
     }
 
-    function testUpdatesAndAbortsDoNot() public {
+    function testUpdatesAndAbortsDoNotResetAbandonmentTimer() public {
         passes(20 days);
         submitAll(4, 0);
         passes(5 days);
@@ -263,7 +263,7 @@ contract StopReopenTest is BaseTest {
         stoppedBy(ISwarmTypes.StopReason.ABANDONED);
     }
 
-    function testRollbackAndReopenDo() public {
+    function testRollbackAndReopenResetAbandonmentTimer() public {
         playRound(4, 0);
         passes(29 days);
         decide(voteOn(ISwarmTypes.VoteKind.ROLLBACK, address(0), 0), list(0, 1, 2));

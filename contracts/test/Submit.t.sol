@@ -16,7 +16,7 @@ contract SubmitTest is BaseTest {
         swarm.submitUpdate(round, digest, weight, metric, flags);
     }
 
-    function testRecords(uint32 weight, bytes32 digest) public {
+    function testSubmitRecordsDigestAndWeight(uint32 weight, bytes32 digest) public {
         weight = uint32(bound(weight, 1, MAX_WEIGHT));
         vm.assume(digest != 0);
         bytes32 seed = swarm.state().seed;
@@ -45,7 +45,7 @@ contract SubmitTest is BaseTest {
         vm.assertEq(one, two);
     }
 
-    function testReport() public {
+    function testSubmitTalliesReportsAndWeightedMetric() public {
         send(0, 1, DIGEST, 3, 1_000_000, 4 | 2);
         send(1, 1, DIGEST, 2, -2_000_000, 4 | 1);
         send(2, 1, DIGEST, 1, 7, 4);
@@ -58,7 +58,7 @@ contract SubmitTest is BaseTest {
         vm.assertEq(v.reported, 7);
     }
 
-    function testRefusals() public {
+    function testRejectsInvalidOrDuplicateUpdates() public {
         refuses(ISwarmTypes.WrongRound.selector, 1);
         send(0, 2, DIGEST, 1, 0, 0);
         refuses(ISwarmTypes.NotAMember.selector, account(9));
@@ -80,7 +80,7 @@ contract SubmitTest is BaseTest {
         send(0, 1, DIGEST, 1, 0, 0);
     }
 
-    function testOnlyMembersOfNow() public {
+    function testDepartedAndExpelledMembersCannotSubmit() public {
         leave(2);
         expel(3, list(0, 1));
         refuses(ISwarmTypes.NotAMember.selector, account(2));
@@ -98,13 +98,13 @@ contract SubmitTest is BaseTest {
         send(4, 1, DIGEST, 1, 0, 0);
     }
 
-    function testWhileMerging() public {
+    function testCannotSubmitWhileMerging() public {
         submitAll(4, 0);
         refuses(ISwarmTypes.WrongPhase.selector, uint256(ISwarmTypes.Phase.MERGING));
         send(0, 1, DIGEST, 1, 0, 0);
     }
 
-    function testIdleBecomesActive() public {
+    function testSubmitActivatesIdleMember() public {
         submitAll(4, 0);
         merge(8);
         statusIs(3, ISwarmTypes.Status.IDLE);
@@ -117,7 +117,7 @@ contract SubmitTest is BaseTest {
         vm.assertEq(swarm.state().submitted, 8);
     }
 
-    function testReady() public {
+    function testReadyActivatesIdleMemberAndResetsMissedRounds() public {
         refuses(ISwarmTypes.AlreadyActive.selector, account(3));
         vm.prank(account(3));
         swarm.ready();
@@ -128,14 +128,14 @@ contract SubmitTest is BaseTest {
         vm.prank(account(3));
         swarm.ready();
         statusIs(3, ISwarmTypes.Status.ACTIVE);
-        // Waited for from the next round on, and with all its rounds to miss.
+        // The member is awaited from the next round, with no missed rounds.
         vm.assertEq(swarm.state().waitFor, 7);
         playRound(3, 0);
         vm.assertEq(swarm.state().waitFor, 15);
         vm.assertEq(swarm.state().sealedRounds, swarm.memberOf(account(3)).seq);
     }
 
-    function testReadyRefusals() public {
+    function testReadyRejectsNonMembersAndExpiredMembers() public {
         refuses(ISwarmTypes.NotAMember.selector, account(9));
         vm.prank(account(9));
         swarm.ready();

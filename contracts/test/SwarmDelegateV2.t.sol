@@ -79,7 +79,7 @@ contract SwarmDelegateV2Test is BaseTest {
         }
     }
 
-    function testTheSeatGoesRoundAllMembers() public {
+    function testSeatRotatesThroughAllMembers() public {
         for (uint256 term; term < 2 * MEMBERS + 1; ++term) {
             vm.assertEq(delegate.seat().term, term);
             vm.assertEq(speaker(), term % MEMBERS);

@@ -13,7 +13,8 @@ import {StopLib} from "../src/libraries/StopLib.sol";
 import {TypedLib} from "../src/libraries/TypedLib.sol";
 import {BaseTest} from "./BaseTest.sol";
 
-/// @dev Round 3 collects, on the head of round 2, which was trained from that of round 1, the best so far.
+/// @dev A harness for the stop rule. Round 3 is collecting, the head is from round 2, and its parent from round 1 is
+/// the best model.
 contract VoteOnHead is SwarmRounds {
     constructor(Config memory c) SwarmConfig(c, 0) {}
 
@@ -29,17 +30,17 @@ contract VoteOnHead is SwarmRounds {
     }
 }
 
-/// @dev The files that the Python twins are tested with too: interop/vectors/README.md has their format.
+/// @dev Test vectors shared with the Python implementation. See interop/vectors/README.md for their format.
 contract VectorsTest is BaseTest {
     string private json;
-    /// @dev The case that is read, as a JSON path; the next one is `at(list, i)`.
+    /// @dev The JSON path of the current case, set by `at(list, i)`.
     string private where;
 
     function open(string memory name) private {
         json = vm.readFile(string.concat("../interop/vectors/", name, ".json"));
     }
 
-    /// @return whether the list has an i-th case; it is the current one then.
+    /// @return whether the list has a case i, which becomes the current case.
     function at(string memory listName, uint256 i) private returns (bool) {
         where = string.concat(".", listName, "[", vm.toString(i), "]");
         return vm.keyExistsJson(json, where);
@@ -73,7 +74,7 @@ contract VectorsTest is BaseTest {
         return vm.parseJsonBool(json, path(field));
     }
 
-    function testElection() public {
+    function testElectionMatchesVectors() public {
         open("election");
         uint256 i;
         for (; at("cases", i); ++i) {
@@ -104,7 +105,7 @@ contract VectorsTest is BaseTest {
         }
     }
 
-    function testSlices() public {
+    function testSliceRangesMatchVectors() public {
         open("slices");
         uint256 i;
         for (; at("cases", i); ++i) {
@@ -123,7 +124,7 @@ contract VectorsTest is BaseTest {
         vm.assertTrue(i >= 40, "too few cases");
     }
 
-    function testSliceDigests() public {
+    function testSliceDigestsMatchVectors() public {
         open("slices");
         uint256 i;
         for (; at("digests", i); ++i) {
@@ -132,7 +133,7 @@ contract VectorsTest is BaseTest {
         vm.assertTrue(i >= 3, "too few cases");
     }
 
-    function testCoverage() public {
+    function testCoverageMatchesVectors() public {
         open("coverage");
         uint256 i;
         for (; at("cases", i); ++i) {
@@ -149,7 +150,7 @@ contract VectorsTest is BaseTest {
         vm.assertTrue(i >= 40, "too few cases");
     }
 
-    function testThresholds() public {
+    function testThresholdsMatchVectors() public {
         open("seal");
         uint256 i;
         for (; at("thresholds", i); ++i) {
@@ -161,7 +162,7 @@ contract VectorsTest is BaseTest {
         vm.assertTrue(i >= 50, "too few cases");
     }
 
-    function testSeals() public {
+    function testSealRuleMatchesVectors() public {
         open("seal");
         uint256 i;
         for (; at("seals", i); ++i) {
@@ -179,7 +180,7 @@ contract VectorsTest is BaseTest {
         vm.assertTrue(i >= 60, "too few cases");
     }
 
-    function testVotes() public {
+    function testStopRuleMatchesVectors() public {
         open("seal");
         uint256 i;
         for (; at("votes", i); ++i) {
@@ -201,7 +202,7 @@ contract VectorsTest is BaseTest {
         vm.assertTrue(i >= 80, "too few cases");
     }
 
-    function testFloors() public {
+    function testFloorOfIncludedMatchesVectors() public {
         open("seal");
         uint256 i;
         for (; at("floors", i); ++i) {
@@ -212,7 +213,7 @@ contract VectorsTest is BaseTest {
 
     /* TYPED HASHES */
 
-    function testDomain() public {
+    function testDomainSeparatorMatchesVector() public {
         open("typed");
         where = ".domain";
         bytes32 salt = word("salt");
@@ -222,7 +223,7 @@ contract VectorsTest is BaseTest {
         vm.assertEq(TypedLib.domain(number("chain_id"), swarmAt, salt), word("separator"));
     }
 
-    function testAttestations() public {
+    function testAttestationHashesMatchVectors() public {
         open("typed");
         string[2] memory names = [".attestation", ".abort"];
         for (uint256 i; i < 2; ++i) {
@@ -236,7 +237,7 @@ contract VectorsTest is BaseTest {
         }
     }
 
-    function testClaim() public {
+    function testClaimHashMatchesVector() public {
         open("typed");
         where = ".claim";
         checkSigned(
@@ -250,7 +251,7 @@ contract VectorsTest is BaseTest {
         );
     }
 
-    function testInvite() public {
+    function testInviteHashMatchesVector() public {
         open("typed");
         where = ".invite";
         ISwarmTypes.Invite memory invite = ISwarmTypes.Invite(
@@ -274,8 +275,8 @@ contract VectorsTest is BaseTest {
         vm.assertEq(signer, vm.parseJsonAddress(json, ".signer"), where);
     }
 
-    /// @dev The contract asks ECDSA.tryRecover, and takes no one for the signer where this gives no address.
-    function testRefusedSignatures() public {
+    /// @dev Uses ECDSA.tryRecover, and treats a failed recovery as no signer.
+    function testInvalidSignatureVectorsDoNotRecoverSigner() public {
         open("invalid/typed");
         address signer = vm.parseJsonAddress(json, ".signer");
         where = ".valid";
@@ -291,7 +292,7 @@ contract VectorsTest is BaseTest {
         (found,,) = ECDSA.tryRecover(word("digest"), vm.parseJsonBytes(json, path("signature")));
     }
 
-    function testInputs() public {
+    function testInputsHashMatchesVectors() public {
         open("typed");
         bytes32 inputs = vm.parseJsonBytes32(json, ".inputs.seed");
         uint256 i;

@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: Apache-2.0
 pragma solidity 0.8.38;
 
-/// @dev An owner that is a contract: some of its keys act for it together (EIP-1271).
+/// @dev A k-of-n multisig wallet (EIP-1271).
 contract Multisig {
     mapping(address key => bool) private keys;
     uint256 private immutable NEEDED;
@@ -34,7 +34,7 @@ contract Multisig {
     }
 }
 
-/// @dev What a contract may answer that is no EIP-1271 wallet, or a broken one.
+/// @dev A wallet with configurable, mostly invalid EIP-1271 responses.
 contract OddWallet {
     enum Answer {
         YES,

@@ -57,7 +57,7 @@ contract WalletsTest is BaseTest {
 
     /* MEMBERS */
 
-    function testIsAMember() public {
+    function testWalletCanEnrolTrainAndLeave() public {
         perform(abi.encodeCall(swarm.nameKey, (account(NODE), consentOf(NODE, address(wallet)))));
         enrolWallet();
         ISwarmTypes.MemberView memory m = swarm.memberOf(address(wallet));
@@ -74,7 +74,7 @@ contract WalletsTest is BaseTest {
         vm.assertEq(uint256(swarm.memberOf(account(NODE)).status), uint256(ISwarmTypes.Status.NONE));
     }
 
-    function testVotes() public {
+    function testWalletVoteNeedsEnoughKeyHolders() public {
         enrolWallet();
         ISwarmTypes.Vote memory vote = voteOn(ISwarmTypes.VoteKind.STOP, address(0), 0);
         bytes[] memory s = votedBy(vote, list(0, 1, 3));
@@ -86,7 +86,7 @@ contract WalletsTest is BaseTest {
         phaseIs(ISwarmTypes.Phase.STOPPED);
     }
 
-    function testItsVoteOnItselfDoesNotCount() public {
+    function testWalletCannotVoteOnOwnExpulsion() public {
         enrolWallet();
         ISwarmTypes.Vote memory vote = voteOn(ISwarmTypes.VoteKind.EXPEL, address(wallet), 0);
         bytes[] memory s = votedBy(vote, list(0, 1, 3));
@@ -96,24 +96,24 @@ contract WalletsTest is BaseTest {
         direct().execute(vote, s);
         s[2] = last;
         direct().execute(vote, s);
-        // Nor does it invite any more.
+        // The expelled wallet can no longer invite.
         invitesWith(byWallet(TypedLib.invite(inviteFor(account(5))), holders), false);
     }
 
     /* FOUNDERS */
 
-    /// @dev Together with one other founder.
+    /// @dev Tries an invitation with this signature and that of founder 0.
     function invitesWith(bytes memory signature, bool enough) private {
         ISwarmTypes.Invite memory invite = inviteFor(account(5));
         bytes[] memory s = invitedBy(invite, list(0, 1));
         s[1] = signature;
         if (!enough) refuses(ISwarmTypes.TooFewInviters.selector, 1, 1);
         vm.prank(account(5));
-        // What a wallet burns is a part of this.
+        // Caps the gas that a wallet can burn.
         swarm.enrol{gas: 30_000_000}(invite, s, "");
     }
 
-    function testInvites() public {
+    function testWalletInvitationNeedsValidMultisigSignature() public {
         bytes32 body = TypedLib.invite(inviteFor(account(5)));
         invitesWith(byWallet(body, list(51)), false);
         invitesWith(byWallet(body, list(holders[1], holders[0])), false);
@@ -122,8 +122,8 @@ contract WalletsTest is BaseTest {
         invitesWith(byWallet(body, holders), true);
     }
 
-    /// @dev One of its keys is not the wallet, and a key is no wallet.
-    function testUnderAnotherName() public {
+    /// @dev A key holder cannot sign as the wallet, and other addresses cannot pose as wallets.
+    function testRejectsSignatureAttributedToWrongAddress() public {
         bytes32 body = TypedLib.invite(inviteFor(account(5)));
         invitesWith(signed(50, body), false);
         invitesWith(abi.encodePacked(account(1), signed(50, body)), false);
@@ -144,15 +144,14 @@ contract WalletsTest is BaseTest {
         start(c);
     }
 
-    function testOnlyTheWholeAnswerCounts() public {
+    function testWalletMustReturnExactMagicValue() public {
         for (uint256 i = 1; i <= uint256(type(OddWallet.Answer).max); ++i) {
             invitesWith(abi.encodePacked(odd(OddWallet.Answer(i)), "whatever"), false);
         }
         invitesWith(abi.encodePacked(odd(OddWallet.Answer.YES), "whatever"), true);
     }
 
-    /// @dev Its word is its own only.
-    function testAYesManIsOneSigner() public {
+    function testWalletThatAcceptsEverythingCountsOnce() public {
         OddWallet yes = odd(OddWallet.Answer.YES);
         ISwarmTypes.Invite memory invite = inviteFor(account(5));
         bytes[] memory s = new bytes[](3);
@@ -164,8 +163,8 @@ contract WalletsTest is BaseTest {
         swarm.enrol(invite, s, "");
     }
 
-    /// @dev 65 bytes are a key's signature, whatever they begin with.
-    function testLengths() public {
+    /// @dev Any 65-byte signature is treated as ECDSA, even if it starts with a wallet's address.
+    function testWalletSignatureNeedsFullAddressAndLengthOtherThan65() public {
         OddWallet yes = odd(OddWallet.Answer.YES);
         invitesWith(abi.encodePacked(yes, new bytes(45)), false);
         invitesWith(abi.encodePacked(bytes19(bytes20(address(yes)))), false);

@@ -7,21 +7,21 @@ import {BitmapLib} from "../../src/libraries/BitmapLib.sol";
 import {TypedLib} from "../../src/libraries/TypedLib.sol";
 import {Honest} from "./Honest.sol";
 
-/// @dev Stands by anything (EIP-1271).
+/// @dev An EIP-1271 wallet that accepts every signature.
 contract YesMan {
     function isValidSignature(bytes32, bytes calldata) external pure returns (bytes4) {
         return 0x1626ba7e;
     }
 }
 
-/// @dev What f colluders try, with all keys that they hold and all that honest parties ever signed.
+/// @dev Attacks by f colluders, using all their keys and every signature that honest parties have made.
 abstract contract Colluders is Honest {
     using BitmapLib for uint256;
 
     bytes32 private constant EVIL = keccak256("evil");
 
     address private yesMan = address(new YesMan());
-    /// @dev Node keys of theirs, also former ones.
+    /// @dev The colluders' current and former node keys.
     uint256[] private loot;
 
     function colluderMove() internal {
@@ -45,7 +45,7 @@ abstract contract Colluders is Honest {
 
     /* SIGNATURES */
 
-    /// @return s everything that could pass for a signature over this, the good ones of honest parties among it.
+    /// @return s every valid or invalid signature over `body` that the colluders can obtain.
     function everySignature(bytes32 body) private returns (bytes[] memory s) {
         bytes[] memory good = signaturesOf(body, type(uint256).max);
         s = new bytes[](good.length + loot.length + 6);
@@ -69,7 +69,7 @@ abstract contract Colluders is Honest {
 
     /* ACCOUNTS AND VOTES */
 
-    /// @dev By an invitation of their own making, or by one that honest parties once signed, for whomever.
+    /// @dev Tries to enrol with a self-made invitation, or with any invitation that honest parties signed.
     function intrudes() private {
         uint256 i = someone();
         ISwarmTypes.Invite memory invite =
@@ -77,7 +77,7 @@ abstract contract Colluders is Honest {
         enter(i, invite, everySignature(TypedLib.invite(invite)));
     }
 
-    /// @return the place of one of n, mostly of a late one, which may still be good.
+    /// @return an index below n, biased toward recent entries, which may still be valid.
     function recent(uint256 n) private returns (uint256) {
         return n - 1 - roll(1 + roll(n));
     }
@@ -95,7 +95,7 @@ abstract contract Colluders is Honest {
         execute(someone(), vote, everySignature(TypedLib.vote(vote)));
     }
 
-    /// @dev And comes back at once, by what it has.
+    /// @dev A colluder leaves and tries to rejoin with its latest invitation.
     function goes() private {
         uint256 i = HONEST + roll(3);
         send(i, address(swarm), abi.encodeCall(swarm.leave, ()));
@@ -107,8 +107,8 @@ abstract contract Colluders is Honest {
         }
     }
 
-    /// @dev To a new key, to one that it or a friend had before, to a puppet, to another colluder, which may be a founder; or to
-    /// an honest account, which has not agreed.
+    /// @dev Tries to name as node key a new key, a colluder's former key, a puppet, another colluder (possibly a
+    /// founder), or an honest account that has not consented.
     function renames(uint256 i) private {
         uint256 what = roll(6);
         uint256 key_ = nextKey;
@@ -124,7 +124,7 @@ abstract contract Colluders is Honest {
         }
     }
 
-    /// @dev Until others have expired or are late, and can be made IDLE.
+    /// @dev Lets time pass so that expired or absent members can be marked IDLE.
     function tires(ISwarmTypes.View memory v) private {
         later(roll(2) == 0 ? 1 + roll(1 hours) : 1 + roll(12 days));
         if (roll(2) == 0) return roll(2) == 0 ? outvotes() : intrudes();
@@ -137,7 +137,7 @@ abstract contract Colluders is Honest {
 
     /* ROUNDS */
 
-    /// @dev With each key that they have, updates that somebody else has handed in, if there are any.
+    /// @dev Submits with each of the colluders' keys, usually a copy of another member's update.
     function copies(ISwarmTypes.View memory v) private {
         uint256 n = entries[v.round].length;
         for (uint256 i = HONEST; i < ALL; ++i) {
@@ -151,8 +151,8 @@ abstract contract Colluders is Honest {
         if (loot.length != 0) submits(loot[roll(loot.length)], digestOf(v.round, ALL), 0);
     }
 
-    /// @dev A model that is not the merge, or an abort, signed by all of them; and by more signatures of one kind, since one
-    /// that is not good spoils them all.
+    /// @dev Tries to finalize a wrong model or an abort. Each attempt adds only one kind of extra signature, because a
+    /// single invalid one reverts the call.
     function poisons(ISwarmTypes.View memory v) private {
         if (roll(3) == 0) renames(HONEST + roll(3));
         uint256[] memory own = colludersOf(v);
@@ -198,12 +198,12 @@ abstract contract Colluders is Honest {
         bytes32[] memory slices
     ) private returns (ISwarmTypes.Signed memory) {
         uint256 mask = type(uint256).max >> roll(200);
-        // One of them once more, an owner or a former key beside the present one, a puppet.
+        // A duplicate signer, an owner, a former key or a puppet.
         if (kind == 1 && own.length != 0) return attests(v, own[roll(own.length)], excluded, merged, slices, mask);
         if (kind == 2) return attests(v, HONEST + roll(3), excluded, merged, slices, mask);
         if (kind == 3 && loot.length != 0) return attests(v, loot[roll(loot.length)], excluded, merged, slices, mask);
         if (kind == 4) return attests(v, PUPPETS + roll(2), excluded, merged, slices, mask);
-        // What an honest one signs in this round.
+        // An honest member's attestation for this round.
         return attests(v, nodes[roll(HONEST)], v.banned, mergedOf(v.round), slicesOf(v.round, v.k), type(uint256).max);
     }
 
@@ -216,7 +216,7 @@ abstract contract Colluders is Honest {
         else pulls();
     }
 
-    /// @dev All that can be had, twice.
+    /// @dev Tries every kind of withdrawal twice.
     function pulls() internal {
         while (settles()) {}
         uint256 i = someone();
@@ -235,7 +235,7 @@ abstract contract Colluders is Honest {
         return send(i, address(treasury), call);
     }
 
-    /// @dev A settlement with one of them in the place of another member.
+    /// @dev Tries a settlement in which a puppet replaces a member.
     function forges() private {
         (uint32 now_,) = swarm.progress();
         uint32 round = treasury.totals().settledRound + 1;
@@ -248,7 +248,8 @@ abstract contract Colluders is Honest {
         if (pays(PUPPETS, abi.encodeCall(treasury.settle, (s)))) fault("a forged settlement");
     }
 
-    /// @dev An honest member, by what it signs in this round: two masks, two sets of excluded ones; and a forged one.
+    /// @dev Tries to prove a contradiction against an honest member, using statements that differ only in mask or
+    /// exclusions, or a forged one.
     function accuses() private {
         ISwarmTypes.View memory v = swarm.state();
         uint256 key_ = nodes[roll(HONEST)];

@@ -8,14 +8,14 @@ import {BitmapLib} from "../../src/libraries/BitmapLib.sol";
 import {TypedLib} from "../../src/libraries/TypedLib.sol";
 import {Parties} from "./Parties.sol";
 
-/// @dev What honest parties do: they train, attest the right merge only, invite each other (and colluders, whom they take for
-/// honest), vote for what may be right, leave, expire. Colluders help them when they like.
+/// @dev Honest parties train, attest only the correct merge, invite each other and undetected colluders, vote, leave
+/// and expire. Colluders sometimes cooperate.
 abstract contract Honest is Parties {
     using BitmapLib for uint256;
 
     uint256 private constant ALL_HONEST = (1 << HONEST) - 1;
 
-    /// @dev What the colluders may have got out of the treasury by now, for updates of their own that were merged.
+    /// @dev The colluders' legitimate rewards so far, for their merged updates.
     uint256 internal earned;
     /// @dev Honest parties that do nothing for a while.
     uint256 private away;
@@ -47,7 +47,7 @@ abstract contract Honest is Parties {
         if (!any) waits(v);
     }
 
-    /// @dev Until the next deadline; then anybody may do what is due.
+    /// @dev Warps to the next deadline and calls `advance`.
     function waits(ISwarmTypes.View memory v) internal {
         uint256 due = v.phase == ISwarmTypes.Phase.MERGING ? v.sealedAt + 300 : v.sealAt != 0 ? v.sealAt : v.extendAt;
         later(due > clock ? due - clock : 600);
@@ -59,7 +59,7 @@ abstract contract Honest is Parties {
         send(ALL - 1, address(swarm), abi.encodeCall(swarm.advance, (everybody)));
     }
 
-    /// @dev The right merge, with colluders' signatures or without, and perhaps without somebody's update.
+    /// @dev Finalizes the correct merge, sometimes with colluders' signatures or an excluded update.
     function merges(ISwarmTypes.View memory v) private {
         uint256[] memory able = attesters(v, roll(2) == 0);
         uint256 needed = uint256(c.f) + 1;
@@ -76,7 +76,7 @@ abstract contract Honest is Parties {
         send(0, address(swarm), call);
     }
 
-    /// @return keys that sign rounds, with those of colluders if these help.
+    /// @return keys the members' node keys, including the colluders' if `all` is set.
     function attesters(ISwarmTypes.View memory v, bool all) internal view returns (uint256[] memory keys) {
         keys = new uint256[](v.members.length);
         uint256 n;
@@ -95,7 +95,7 @@ abstract contract Honest is Parties {
         return roll(2) == 0 ? roll(ALL_HONEST + 1) : ALL_HONEST;
     }
 
-    /// @dev Those that sign may be too few. A colluder may keep its invitation for later.
+    /// @dev Creates an invitation, possibly with too few signers. A colluder may keep it for later.
     function welcomes() private {
         uint256 i = roll(HONEST + c.f);
         uint256 parties = someHonest() | (roll(4) == 0 ? 0 : ~ALL_HONEST);
@@ -143,7 +143,7 @@ abstract contract Honest is Parties {
 
     /* MONEY */
 
-    /// @dev The next round that merged something.
+    /// @dev Settles the next merged round.
     function settles() internal returns (bool ok) {
         ISwarmTypes.View memory v = swarm.state();
         uint32 round = treasury.totals().settledRound + 1;
@@ -157,7 +157,7 @@ abstract contract Honest is Parties {
         else fault("a round cannot be settled");
     }
 
-    /// @return whether the pool cannot pay this round in full, and somebody may still pay in for it.
+    /// @return whether the pool cannot pay this round in full and can still be funded.
     function waits(uint32 round, ISwarmTypes.Phase phase) private view returns (bool) {
         (uint256 pool, uint256 passed) = (treasury.totals().pool, treasury.totals().reopenings);
         for (uint32 next = swarm.reopening(passed); next != 0 && next <= round; next = swarm.reopening(passed)) {
@@ -166,8 +166,8 @@ abstract contract Honest is Parties {
         return pool < POT && swarm.reopening(passed) == 0 && phase != ISwarmTypes.Phase.STOPPED;
     }
 
-    /// @dev An equal part of the round's money for each update that was merged, but for those of members that were expelled by
-    /// then; and of the attesters' share, for those that attested. Who handed in the same update shares the part of one.
+    /// @dev Each merged update of a member not yet expelled earns an equal share, and attesters split the bonus.
+    /// Members with identical updates split one share.
     function dueToColluders(ISwarmTreasury.Settlement memory s, ISwarmTypes.Result memory result)
         private
         view
@@ -211,7 +211,7 @@ abstract contract Honest is Parties {
         return result.included.has(e.index) && (expelled == 0 || expelled > s.round);
     }
 
-    /// @dev At once where nothing is in the way.
+    /// @dev Tries to withdraw the stake, and checks that it is returned in full.
     function withdraws(uint256 i) internal returns (bool ok) {
         uint256 before = token.balanceOf(owners[i]);
         ok = send(i, address(treasury), abi.encodeCall(treasury.withdrawStake, ()));

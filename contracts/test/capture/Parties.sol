@@ -9,9 +9,9 @@ import {TypedLib} from "../../src/libraries/TypedLib.sol";
 import {BaseTest} from "../BaseTest.sol";
 import {PlainToken} from "../treasury/Tokens.sol";
 
-/// @dev A swarm of any configuration and everybody around it, by number: honest parties, at most f colluders, and accounts
-/// that the colluders made up (puppets). Party i owns account i. Signatures are made again when they are wanted, so all that
-/// is kept is who agreed to what: an honest party's signature can be had for that, for good, and for nothing else.
+/// @dev A randomly configured swarm with honest parties, at most f colluders, and the colluders' Sybil accounts
+/// (puppets). Party i owns account i. Signatures are recreated on demand from a record of who agreed to what, so an
+/// honest signature is available forever for those messages and for no others.
 abstract contract Parties is BaseTest {
     using BitmapLib for uint256;
 
@@ -21,7 +21,7 @@ abstract contract Parties is BaseTest {
     uint128 internal constant WEALTH = 1e15;
     uint128 internal constant POT = 1e6;
 
-    /// @dev What must never happen, and did first.
+    /// @dev The first invariant violation, or empty.
     string public blame;
 
     ISwarmTypes.Config internal c;
@@ -42,7 +42,7 @@ abstract contract Parties is BaseTest {
 
     /// @dev The honest parties that agreed to a vote or an invitation.
     mapping(bytes32 body => uint256 honest) internal agreed;
-    /// @dev What honest parties let somebody in on.
+    /// @dev The invitation terms that honest parties approved.
     mapping(bytes32 terms => bool) internal allowed;
     mapping(bytes32 invitation => bool) private used;
     ISwarmTypes.Invite[] internal invites;
@@ -52,7 +52,7 @@ abstract contract Parties is BaseTest {
     mapping(uint32 round => IRewardPolicy.Entry[]) internal entries;
     mapping(uint32 round => uint256 parties) private handedIn;
 
-    /* CHANCE */
+    /* RANDOMNESS */
 
     function throwDice(uint256 seed) internal {
         dice = seed;
@@ -66,7 +66,7 @@ abstract contract Parties is BaseTest {
 
     /* SET-UP */
 
-    /// @dev Any configuration that is not refused, mostly as tight as it may be.
+    /// @dev Draws a valid configuration, biased toward the limits.
     function draft() private returns (ISwarmTypes.Config memory d) {
         uint256 n = 1 + roll(8);
         uint256 f = roll(n == 1 || n > 4 ? 4 : n);
@@ -81,7 +81,7 @@ abstract contract Parties is BaseTest {
         d.patience = uint32(roll(4));
         d.abandonAfter = 10 days;
         d.minStake = uint128(roll(2) * 100);
-        // One founder alone can let in anybody, and is honest here.
+        // A sole founder can admit anyone, so it is assumed to be honest.
         uint256 colluding = n == 1 ? 0 : roll(3) == 0 ? roll(f + 1) : f;
         for (uint256 i; i < n; ++i) {
             founders.push(i < n - colluding ? i : HONEST + i - (n - colluding));
@@ -114,7 +114,7 @@ abstract contract Parties is BaseTest {
             send(i, address(token), abi.encodeCall(token.approve, (address(treasury), type(uint256).max)));
         }
         send(0, address(treasury), abi.encodeCall(treasury.fund, (20 * POT)));
-        // Whoever is invited first: honest parties, and the colluders that honest ones take for their like.
+        // The initial members are honest parties and undetected colluders.
         for (uint256 i; i < d.f; ++i) {
             if (roll(4) != 0) enter(HONEST + i, invitation(HONEST + i, type(uint256).max), type(uint256).max);
         }
@@ -123,7 +123,7 @@ abstract contract Parties is BaseTest {
         }
     }
 
-    /* MOVES OF ANYBODY */
+    /* SHARED ACTIONS */
 
     /// @param from the number of the key that sends.
     function send(uint256 from, address to, bytes memory data) internal returns (bool ok) {
@@ -216,7 +216,7 @@ abstract contract Parties is BaseTest {
             );
     }
 
-    /* WHAT IS RIGHT */
+    /* REFERENCE MODEL */
 
     /// @return s what these parties signed as owners: an honest one only what it agreed to.
     function signaturesOf(bytes32 body, uint256 parties) internal view returns (bytes[] memory s) {
@@ -250,7 +250,7 @@ abstract contract Parties is BaseTest {
         for (uint256 i; i < founders.length; ++i) {
             address founder = owners[founders[i]];
             (uint32 expelled,,) = swarm.expulsionOf(founder);
-            // Nobody could expel one that is another's node key.
+            // A founder that is another owner's node key does not count, because it could not be expelled.
             if (expelled == 0 && swarm.ownerOf(founder) == founder && signs(body, founder)) ++n;
         }
         return n >= c.kInvite;

@@ -17,7 +17,7 @@ contract BindTest is TreasuryTest {
         t = deploy(treasury.terms());
     }
 
-    function testBound() public {
+    function testBindRecordsSwarm() public {
         ISwarmTreasury t = unbound();
         vm.assertEq(t.swarm(), address(0));
         MockSwarm s = new MockSwarm(address(t), SALT);
@@ -27,14 +27,14 @@ contract BindTest is TreasuryTest {
         vm.assertEq(t.swarm(), address(s));
     }
 
-    function testTerms() public {
+    function testTreasuryStoresMaximumTerms() public {
         ISwarmTreasury.Terms memory t = plainTerms();
         (t.attesterBps, t.unstakeDelay, t.perRound) = (10_000, 365 days, type(uint128).max);
         start(t);
         vm.assertEq(keccak256(abi.encode(treasury.terms())), keccak256(abi.encode(t)));
     }
 
-    function testOnlyTheDeployer() public {
+    function testOnlyDeployerCanBind() public {
         ISwarmTreasury t = unbound();
         MockSwarm s = new MockSwarm(address(t), SALT);
         vm.prank(account(0));
@@ -42,13 +42,13 @@ contract BindTest is TreasuryTest {
         t.bind(address(s));
     }
 
-    function testOnce() public {
+    function testCannotBindTwice() public {
         MockSwarm other = new MockSwarm(address(treasury), SALT);
         refuses(ISwarmTreasury.CannotBind.selector);
         treasury.bind(address(other));
     }
 
-    function testOnlyASwarmThatNamesIt() public {
+    function testBindNeedsSwarmConfiguredWithThisTreasury() public {
         ISwarmTreasury t = unbound();
         refuses(ISwarmTreasury.CannotBind.selector);
         t.bind(address(swarm));
@@ -56,7 +56,7 @@ contract BindTest is TreasuryTest {
         t.bind(account(0));
     }
 
-    function testReadBeforeIt() public {
+    function testViewsReturnZeroBeforeBinding() public {
         ISwarmTreasury t = unbound();
         ISwarmTreasury.Account memory nothing;
         vm.assertEq(keccak256(abi.encode(t.accountOf(account(0)))), keccak256(abi.encode(nothing)));
@@ -64,7 +64,7 @@ contract BindTest is TreasuryTest {
         vm.assertEq(t.totals().pool, 0);
     }
 
-    function testNothingBeforeIt() public {
+    function testTransactionsRevertBeforeBinding() public {
         ISwarmTreasury t = unbound();
         bytes[] memory calls = new bytes[](10);
         ISwarmTreasury.Settlement[] memory none;
@@ -89,7 +89,7 @@ contract BindTest is TreasuryTest {
         vm.assertEq(t.stakeOf(account(0)), 0);
     }
 
-    function testBadTerms() public {
+    function testRejectsInvalidTerms() public {
         ISwarmTreasury.Terms memory t = plainTerms();
         t.token = account(0);
         badTerms(t, "token");
@@ -107,8 +107,7 @@ contract BindTest is TreasuryTest {
         badTerms(t, "notice");
     }
 
-    /// @dev Stakes alone need no policy.
-    function testNoRewards() public {
+    function testTreasuryWithoutRewardsNeedsNoPolicy() public {
         ISwarmTreasury.Terms memory t = plainTerms();
         (t.policy, t.perRound) = (address(0), 0);
         start(t);

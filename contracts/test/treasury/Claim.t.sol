@@ -20,7 +20,7 @@ contract ClaimTest is TreasuryTest {
         treasury.claim(s);
     }
 
-    function testClaim() public {
+    function testClaimTransfersOwedAmount() public {
         playRound(4, 0);
         settle(1);
         vm.expectEmit();
@@ -33,7 +33,7 @@ contract ClaimTest is TreasuryTest {
         booksBalance();
     }
 
-    function testOnce() public {
+    function testCannotClaimTwice() public {
         playRound(4, 0);
         settle(1);
         claim(0);
@@ -41,22 +41,22 @@ contract ClaimTest is TreasuryTest {
         claim(0);
     }
 
-    function testStrangers() public {
+    function testNonMemberHasNothingToClaim() public {
         playRound(4, 0);
         settle(1);
         refuses(ISwarmTreasury.NothingOwed.selector, account(5));
         claim(5);
     }
 
-    function testSettlesFirst() public {
+    function testClaimSettlesGivenRoundsFirst() public {
         playRound(4, 0);
         playRound(4, 0);
         claimWith(0, settlements(1, 2));
         vm.assertEq(balance(0), 500);
     }
 
-    /// @dev Two that claim at once bring the same rounds.
-    function testAfterAnother() public {
+    /// @dev Members that claim concurrently pass the same settlements.
+    function testClaimSkipsRoundsAlreadySettled() public {
         playRound(4, 0);
         playRound(4, 0);
         ISwarmTreasury.Settlement[] memory s = settlements(1, 2);
@@ -65,8 +65,7 @@ contract ClaimTest is TreasuryTest {
         vm.assertEq(balance(1), 500);
     }
 
-    /// @dev What was earned stays earned.
-    function testExpelledLater() public {
+    function testExpelledMemberCanClaimEarlierRewards() public {
         playRound(4, 0);
         settle(1);
         swarm.expel(account(0), true);
@@ -74,7 +73,7 @@ contract ClaimTest is TreasuryTest {
         vm.assertEq(balance(0), 250);
     }
 
-    function testAfterTheEnd() public {
+    function testCanClaimAfterStopAndRefund() public {
         playRound(4, 0);
         swarm.stop();
         claimWith(0, settlements(1));
@@ -83,7 +82,7 @@ contract ClaimTest is TreasuryTest {
         vm.assertEq(balance(1), 250);
     }
 
-    function testCallback() public {
+    function testClaimBlocksReentrancy() public {
         CallbackToken t = new CallbackToken();
         startWith(address(t));
         fund(9, 1000);
@@ -96,7 +95,7 @@ contract ClaimTest is TreasuryTest {
         vm.assertEq(balance(0), 250);
     }
 
-    function testFalse() public {
+    function testClaimRevertsWhenTokenReturnsFalse() public {
         FalseToken t = new FalseToken();
         startWith(address(t));
         fund(9, 1000);
@@ -108,8 +107,7 @@ contract ClaimTest is TreasuryTest {
         owedIs(0, 250);
     }
 
-    /// @dev The payee bears the fee of its own transfer.
-    function testFee() public {
+    function testClaimantPaysTransferFee() public {
         startWith(address(new FeeToken(1000)));
         fund(9, 10_000);
         playRound(4, 0);

@@ -75,7 +75,7 @@ contract ContradictionTest is TreasuryTest {
         return sign(who, attestationOf(merged, first, second, mask));
     }
 
-    /// @dev Both ways round.
+    /// @dev Asserts that the statements prove no contradiction in either order.
     function none(ISwarmTreasury.Statement memory a, ISwarmTreasury.Statement memory b, uint8 slice) private {
         refuses(ISwarmTreasury.NoContradiction.selector);
         treasury.proveContradiction(a, b, slice);
@@ -95,55 +95,54 @@ contract ContradictionTest is TreasuryTest {
 
     /* PROOFS */
 
-    function testTwoClaims() public {
+    function testConflictingClaimsSlashStake() public {
         proves(claimBy(0, 1, "x"), claimBy(0, 1, "y"), 1);
     }
 
-    function testClaimAndAttestation() public {
+    function testConflictingClaimAndAttestationSlashStake() public {
         proves(claimBy(0, 1, "x"), attestationBy(0, "m", "x", "y", 2), 1);
     }
 
-    function testTwoAttestations() public {
+    function testConflictingAttestationsSlashStake() public {
         proves(attestationBy(0, "m", "x", "y", 3), attestationBy(0, "n", "z", "y", 1), 0);
     }
 
-    function testTwoModelsOfTheSameSlices() public {
+    function testDifferentModelsFromSameSlicesSlashStake() public {
         proves(attestationBy(0, "m", "x", "y", 1), attestationBy(0, "n", "x", "y", 2), 7);
     }
 
-    /// @dev A member that has left is still bound by what it signed, while its stake is in.
-    function testInTheDelay() public {
+    function testProofSlashesDuringUnstakeDelay() public {
         vm.prank(account(0));
         treasury.requestUnstake();
         proves(claimBy(0, 1, "x"), claimBy(0, 1, "y"), 1);
     }
 
-    /* NO PROOFS */
+    /* INVALID PROOFS */
 
-    function testTheSame() public {
+    function testMatchingStatementsDoNotContradict() public {
         none(claimBy(0, 1, "x"), claimBy(0, 1, "x"), 1);
         none(claimBy(0, 1, "x"), attestationBy(0, "m", "y", "x", 3), 1);
         none(attestationBy(0, "m", "x", "y", 1), attestationBy(0, "m", "x", "y", 3), 0);
     }
 
-    function testAnotherSlice() public {
+    function testStatementsOnOtherSlicesDoNotContradict() public {
         none(claimBy(0, 1, "x"), claimBy(0, 2, "y"), 1);
         none(claimBy(0, 1, "x"), claimBy(0, 1, "y"), 2);
         none(claimBy(0, 1, "x"), attestationBy(0, "m", "y", "x", 3), 0);
     }
 
-    /// @dev Of slices outside of its mask a member repeats what others claim.
-    function testOutsideOfTheMask() public {
+    /// @dev Outside its mask, a member only repeats the digests that others claim.
+    function testSlicesOutsideMaskDoNotContradict() public {
         none(claimBy(0, 1, "x"), attestationBy(0, "m", "x", "y", 1), 1);
         none(attestationBy(0, "m", "x", "y", 1), attestationBy(0, "n", "x", "z", 3), 1);
     }
 
-    function testBeyondTheSlices() public {
+    function testOutOfRangeSlicesDoNotContradict() public {
         none(claimBy(0, 2, "x"), attestationBy(0, "m", "x", "y", type(uint256).max), 2);
         none(claimBy(0, 255, "x"), attestationBy(0, "m", "x", "y", type(uint256).max), 255);
     }
 
-    function testOtherContent() public {
+    function testDifferentRoundsInputsOrExclusionsDoNotContradict() public {
         ISwarmTreasury.Statement memory s = claimOf(1, "y");
         s.round = 4;
         none(claimBy(0, 1, "x"), sign(0, s), 1);
@@ -155,33 +154,33 @@ contract ContradictionTest is TreasuryTest {
         none(claimBy(0, 1, "x"), sign(0, s), 1);
     }
 
-    function testAborts() public {
+    function testAbortsContradictNothing() public {
         ISwarmTreasury.Statement memory s = attestationOf(0, 0, 0, 0);
         s.slices = new bytes32[](0);
         s = sign(0, s);
         none(s, claimBy(0, 0, "x"), 0);
         none(s, attestationBy(0, "m", "x", "y", 3), 0);
-        // Not even with slices.
+        // This holds even if the abort lists slices.
         none(attestationBy(0, 0, "x", "y", 3), claimBy(0, 0, "z"), 0);
         none(attestationBy(0, 0, "x", "y", 3), attestationBy(0, "m", "x", "y", 3), 0);
         none(attestationBy(0, 0, "x", "y", 3), attestationBy(0, "m", "z", "y", 3), 0);
     }
 
-    function testTwoSigners() public {
+    function testDifferentSignersDoNotContradict() public {
         none(claimBy(0, 1, "x"), claimBy(1, 1, "y"), 1);
     }
 
     /* SIGNATURES */
 
-    function testForged() public {
+    function testProofRejectsForgedSignature() public {
         ISwarmTreasury.Statement memory a = claimBy(0, 1, "x");
         ISwarmTreasury.Statement memory b = claimOf(1, "y");
         b.signature = a.signature;
         none(a, b, 1);
     }
 
-    /// @dev Neither recovers to anybody: nobody is not a signer.
-    function testNobody() public {
+    /// @dev Two failed recoveries must not count as the same signer.
+    function testProofRejectsMalformedSignatures() public {
         ISwarmTreasury.Statement memory a = claimOf(1, "x");
         ISwarmTreasury.Statement memory b = claimOf(1, "y");
         none(a, b, 1);
@@ -198,7 +197,7 @@ contract ContradictionTest is TreasuryTest {
         none(a, b, 1);
     }
 
-    function testMalleable() public {
+    function testProofRejectsHighSSignature() public {
         ISwarmTreasury.Statement memory a = claimBy(0, 1, "x");
         ISwarmTreasury.Statement memory b = claimBy(0, 1, "y");
         bytes memory sig = b.signature;
@@ -216,27 +215,27 @@ contract ContradictionTest is TreasuryTest {
         none(claimBy(0, 1, "x"), claimBy(0, 1, "y"), 1);
     }
 
-    function testOtherChain() public {
+    function testProofRejectsSignaturesForOtherChain() public {
         domain = TypedLib.domain(block.chainid + 1, address(swarm), SALT);
         replayed();
     }
 
-    function testOtherContract() public {
+    function testProofRejectsSignaturesForOtherContract() public {
         domain = new MockSwarm(address(treasury), SALT).domainSeparator();
         replayed();
     }
 
-    /// @dev A chain started anew, with the same addresses.
-    function testOtherSalt() public {
+    /// @dev Simulates a chain that was reset and has the same addresses.
+    function testProofRejectsSignaturesForOtherSalt() public {
         domain = TypedLib.domain(block.chainid, address(swarm), keccak256("other"));
         replayed();
         domain = TypedLib.domain(block.chainid, address(swarm), SALT);
         proves(claimBy(0, 1, "x"), claimBy(0, 1, "y"), 1);
     }
 
-    /* FOR GOOD */
+    /* AFTER A PROOF */
 
-    function testOnce() public {
+    function testProofCannotSlashTwice() public {
         ISwarmTreasury.Statement memory a = claimBy(0, 1, "x");
         ISwarmTreasury.Statement memory b = claimBy(0, 1, "y");
         proves(a, b, 1);
@@ -245,7 +244,7 @@ contract ContradictionTest is TreasuryTest {
         treasury.proveContradiction(a, b, 1);
     }
 
-    function testNoOtherStake() public {
+    function testCannotStakeAfterProvenContradiction() public {
         proves(claimBy(0, 1, "x"), claimBy(0, 1, "y"), 1);
         give(0, 10);
         vm.prank(account(0));
@@ -253,8 +252,8 @@ contract ContradictionTest is TreasuryTest {
         treasury.stake(10);
     }
 
-    /// @dev Nobody can have itself marked while there is nothing to lose.
-    function testNoStake() public {
+    /// @dev An account must not be able to use up a proof while it has nothing to lose.
+    function testProofRevertsUntilAccountHasStake() public {
         ISwarmTreasury.Statement memory a = claimBy(1, 1, "x");
         ISwarmTreasury.Statement memory b = claimBy(1, 1, "y");
         refuses(ISwarmTreasury.NothingToSlash.selector, account(1));
@@ -265,8 +264,7 @@ contract ContradictionTest is TreasuryTest {
         takenIs(10);
     }
 
-    /// @dev What the member earned is its own.
-    function testOwedStays() public {
+    function testProofLeavesEarnedRewardsClaimable() public {
         fund(9, 1000);
         playRound(4, 0);
         settle(1);
@@ -275,7 +273,7 @@ contract ContradictionTest is TreasuryTest {
         vm.assertEq(balance(0), 250);
     }
 
-    function testFuzz(uint8 slice, bytes32 x, bytes32 y, uint256 mask) public {
+    function testFuzzProofNeedsDifferentDigestsWithinMask(uint8 slice, bytes32 x, bytes32 y, uint256 mask) public {
         ISwarmTreasury.Statement memory a = claimBy(0, slice, x);
         ISwarmTreasury.Statement memory b = attestationOf("m", y, y, mask);
         b.slices = new bytes32[](16);

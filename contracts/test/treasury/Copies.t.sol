@@ -3,7 +3,7 @@ pragma solidity 0.8.38;
 
 import {TreasuryTest} from "./TreasuryTest.sol";
 
-/// @dev One and the same update is worth its pay once, whoever handed it in first: who copies it fast has no more than its author.
+/// @dev Identical updates split one reward regardless of order, so a front-runner earns no more than the author.
 contract CopiesTest is TreasuryTest {
     function setUp() public {
         start();
@@ -14,7 +14,7 @@ contract CopiesTest is TreasuryTest {
         swarm.submit(account(i), uint8(i), digest, 100);
     }
 
-    function testTheyShareOnePay() public {
+    function testIdenticalUpdatesSplitOneShare() public {
         hands(2, "x");
         hands(0, "x");
         hands(1, "y");
@@ -28,8 +28,7 @@ contract CopiesTest is TreasuryTest {
         booksBalance();
     }
 
-    /// @dev An excluded update and one of an expelled member take nothing from the others.
-    function testOnlyThoseThatArePaidShare() public {
+    function testExcludedAndExpelledCopiesDoNotDiluteShare() public {
         enrol(1);
         hands(0, "x");
         hands(1, "x");
@@ -42,7 +41,7 @@ contract CopiesTest is TreasuryTest {
         owedIs(3, 500);
     }
 
-    function testOfOneRound() public {
+    function testSameDigestInDifferentRoundsIsPaidInFull() public {
         hands(0, "x");
         swarm.merge(0, 0);
         hands(1, "x");
@@ -52,7 +51,7 @@ contract CopiesTest is TreasuryTest {
         owedIs(1, 1000);
     }
 
-    function testTheBonusIsSharedToo() public {
+    function testIdenticalUpdatesAlsoSplitBonus() public {
         startWithBonus(2000);
         fund(9, 100_000);
         hands(0, "x");
@@ -64,12 +63,11 @@ contract CopiesTest is TreasuryTest {
         booksBalance();
     }
 
-    /// @dev Digests that fall on the same place of the table, or next to each other, are different ones all the same.
-    function testDigestsThatMeet(uint8 n, uint256 seed) public {
+    function testHashTableCollisionsDoNotCountAsCopies(uint8 n, uint256 seed) public {
         n = uint8(bound(n, 2, 40));
         uint256 places = 2 * uint256(n) + 1;
         for (uint256 i; i < n; ++i) {
-            // Each in one of three neighbouring places, all different.
+            // Distinct digests that map to three adjacent slots.
             hands(i, bytes32(places * (i + 1) + (seed >> i) % 3));
         }
         swarm.merge(0, 0);

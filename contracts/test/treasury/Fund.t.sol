@@ -13,7 +13,7 @@ import {TreasuryTest} from "./TreasuryTest.sol";
 contract FundTest is TreasuryTest {
     event Funded(address indexed from, uint256 amount);
 
-    function testFund() public {
+    function testFundAddsToPoolAndRefundableBalance() public {
         start();
         give(0, 500);
         vm.expectEmit();
@@ -27,14 +27,14 @@ contract FundTest is TreasuryTest {
         booksBalance();
     }
 
-    function testNothing() public {
+    function testFundRejectsZeroAmount() public {
         start();
         vm.prank(account(0));
         refuses(ISwarmTreasury.NoAmount.selector);
         treasury.fund(0);
     }
 
-    function testWithoutApproval() public {
+    function testFundRevertsWithoutApproval() public {
         start();
         token.mint(account(0), 10);
         vm.prank(account(0));
@@ -55,7 +55,7 @@ contract FundTest is TreasuryTest {
         return vm.sign(key(0), keccak256(abi.encodePacked("\x19\x01", t.DOMAIN_SEPARATOR(), body)));
     }
 
-    function testPermit() public {
+    function testCanFundAndStakeWithPermit() public {
         permitToken();
         (uint8 v, bytes32 r, bytes32 s) = permit(70);
         vm.prank(account(0));
@@ -68,8 +68,8 @@ contract FundTest is TreasuryTest {
         booksBalance();
     }
 
-    /// @dev Somebody reads the permit in the pool of pending transactions and brings it to the token first.
-    function testPermitBroughtByAnother() public {
+    /// @dev Someone copies the permit from the mempool and sends it to the token first.
+    function testFundSucceedsWhenPermitIsFrontRun() public {
         permitToken();
         (uint8 v, bytes32 r, bytes32 s) = permit(70);
         ERC20Permit(address(token)).permit(account(0), address(treasury), 70, START, v, r, s);
@@ -78,7 +78,7 @@ contract FundTest is TreasuryTest {
         poolIs(70);
     }
 
-    function testPermitOfNobody() public {
+    function testFundRevertsWithInvalidPermit() public {
         permitToken();
         vm.prank(account(0));
         vm.expectRevert();
@@ -87,7 +87,7 @@ contract FundTest is TreasuryTest {
 
     /* OTHER TOKENS */
 
-    function testFee() public {
+    function testDepositsAreCreditedNetOfTransferFee() public {
         startWith(address(new FeeToken(100)));
         fund(0, 1000);
         poolIs(990);
@@ -97,7 +97,7 @@ contract FundTest is TreasuryTest {
         booksBalance();
     }
 
-    function testFeeOfAll() public {
+    function testFundRevertsWhenFeeTakesWholeAmount() public {
         startWith(address(new FeeToken(10_000)));
         give(0, 10);
         vm.prank(account(0));
@@ -105,7 +105,7 @@ contract FundTest is TreasuryTest {
         treasury.fund(10);
     }
 
-    function testFalse() public {
+    function testFundAndRefundRevertWhenTokenReturnsFalse() public {
         FalseToken t = new FalseToken();
         startWith(address(t));
         fund(0, 10);
@@ -121,7 +121,7 @@ contract FundTest is TreasuryTest {
         vm.assertEq(holding(0).refundable, 10);
     }
 
-    function testSilent() public {
+    function testSupportsTokenWithoutReturnValue() public {
         startWith(address(new SilentToken()));
         fund(0, 10);
         poolIs(10);
@@ -130,8 +130,7 @@ contract FundTest is TreasuryTest {
         vm.assertEq(balance(0), 10);
     }
 
-    /// @dev A transfer that calls back cannot be counted twice, nor lead out.
-    function testCallback() public {
+    function testFundBlocksReentrancy() public {
         CallbackToken t = new CallbackToken();
         startWith(address(t));
         fund(0, 100);
@@ -157,12 +156,12 @@ contract FundTest is TreasuryTest {
 
     /* AMOUNTS */
 
-    function testGreatest() public {
+    function testPoolIsCappedAtUint128Max() public {
         start();
         fund(0, type(uint128).max);
         poolIs(type(uint128).max);
         vm.assertEq(holding(0).refundable, type(uint128).max);
-        // A sum that does not fit is refused as a whole.
+        // A deposit that would overflow reverts entirely.
         give(1, 1);
         vm.prank(account(1));
         vm.expectRevert();
@@ -172,8 +171,7 @@ contract FundTest is TreasuryTest {
         vm.assertEq(balance(0), type(uint128).max);
     }
 
-    /// @dev Whatever is paid in and out in whatever order, all parts together are covered; and nobody's part grows.
-    function testParts(uint128[8] memory paidIn, uint256[8] memory paidOut) public pure {
+    function testFunderSharesNeverGrowOrExceedPool(uint128[8] memory paidIn, uint256[8] memory paidOut) public pure {
         PoolLib.Level memory level = PoolLib.Level(PoolLib.ONE, 0);
         PoolLib.Level[8] memory since;
         uint256[8] memory last;
@@ -197,8 +195,11 @@ contract FundTest is TreasuryTest {
         }
     }
 
-    /// @dev Rounding loses no more than a unit, as far as a uint128 can tell.
-    function testPartIsExact(uint128 amount, uint256 other, uint256[6] memory out) public pure {
+    /// @dev The tolerance is one unit plus a relative error of 2^-80.
+    function testFunderShareIsProportionalUpToRounding(uint128 amount, uint256 other, uint256[6] memory out)
+        public
+        pure
+    {
         amount = uint128(bound(amount, 1, type(uint128).max / 2) >> out[0] % 127);
         other = bound(other, 0, type(uint128).max / 2);
         PoolLib.Level memory since = PoolLib.Level(PoolLib.ONE, 0);
@@ -215,22 +216,22 @@ contract FundTest is TreasuryTest {
         vm.assertTrue(part + 1 + (exact >> 80) >= exact, "too little");
     }
 
-    function testDrained() public pure {
+    function testDrainingPoolResetsFunderShares() public pure {
         PoolLib.Level memory level = PoolLib.Level(PoolLib.ONE, 0);
         PoolLib.Level memory first = PoolLib.Level(PoolLib.ONE, 0);
-        // Nothing left: the next one starts afresh.
+        // After the pool is emptied, the next deposit keeps its full value.
         PoolLib.spend(level, 1e24, 1e24);
         vm.assertEq(PoolLib.worth(1e24, first, level), 0);
         PoolLib.Level memory second = PoolLib.Level(level.factor, level.scale);
         vm.assertEq(PoolLib.worth(5, second, level), 5);
-        // Dust left: still somebody's, to a 2^48th.
+        // Funders keep their shares of a remainder down to 2^-48 of the pool.
         PoolLib.spend(level, 1e24, 1e24 - 1e12);
         vm.assertTrue(PoolLib.worth(1e24, second, level) > 1e12 - 1e5, "dust lost");
         PoolLib.Level memory third = PoolLib.Level(level.factor, level.scale);
         PoolLib.spend(level, 1e24 + 1e12, 1);
         uint256 part = PoolLib.worth(1e24, third, level);
         vm.assertTrue(part > 1e24 - 1e12 && part <= 1e24, "third");
-        // Less than a 2^48th left: nobody's.
+        // A smaller remainder belongs to nobody.
         PoolLib.spend(level, type(uint128).max, type(uint128).max - 1);
         vm.assertEq(PoolLib.worth(1e24, third, level), 0);
     }

@@ -31,7 +31,7 @@ contract TreasuryGasTest is TreasuryTest {
     }
 
     /// forge-config: default.isolate = true
-    function testSettle() public {
+    function testSettleAndClaimGasStaysWithinLimits() public {
         measure(4, 210_000);
         measure(16, 530_000);
         measure(64, 1_850_000);
@@ -39,7 +39,7 @@ contract TreasuryGasTest is TreasuryTest {
     }
 
     /// forge-config: default.isolate = true
-    function testFund() public {
+    function testFundAndStakeGasStaysWithinLimits() public {
         start();
         fund(0, 1000);
         used("first fund", 1, 250_000);

@@ -7,15 +7,15 @@ import {ISwarmTreasury} from "../../src/interfaces/ISwarmTreasury.sol";
 import {BaseTest} from "../BaseTest.sol";
 import {PlainToken} from "./Tokens.sol";
 
-/// @dev A round that does not fit a transaction would hold up all money after it. Here the swarm that ships answers, and not a
-/// mock, and all members are paid for the first time.
+/// @dev A round too large to settle in one transaction would block all later payouts. This test uses the real swarm,
+/// and pays every member for the first time.
 contract TreasuryGasWithSwarmTest is BaseTest {
     event Measured(string what, uint256 members, uint256 gas);
 
     uint256 internal constant GAS = 1 << 24; // EIP-7825
 
     /// forge-config: default.isolate = true
-    function testTheLargestRoundIsSettled() public {
+    function testLargestRoundSettlesWithinTransactionGasLimit() public {
         PlainToken token = new PlainToken();
         address policy = vm.deployCode("src/policies/WeightShares.sol:WeightShares", "");
         ISwarmTreasury.Terms memory t = ISwarmTreasury.Terms(address(token), policy, 1e24, 1000, 1 days, 1 days);
@@ -30,7 +30,7 @@ contract TreasuryGasWithSwarmTest is BaseTest {
         ISwarmTreasury.Settlement[] memory s = new ISwarmTreasury.Settlement[](1);
         s[0] = ISwarmTreasury.Settlement(1, new IRewardPolicy.Entry[](256));
         for (uint256 i; i < 256; ++i) {
-            // Each has a node key, which is one thing more to look up.
+            // Node keys add one lookup per member.
             nameKey(i, 1000 + i);
             enrol(i);
             submit(1000 + i);

@@ -8,8 +8,8 @@ import {Vm} from "../Vm.sol";
 import {MockSwarm} from "./MockSwarm.sol";
 import {IMint, TreasuryTest} from "./TreasuryTest.sol";
 
-/// @dev Money and rounds in any order, with amounts of any size. A move that the treasury refuses changes nothing. Owners are
-/// accounts 0 to 5; the keys that they name come after 100.
+/// @dev Runs treasury calls and rounds in random order with random amounts. Rejected calls change nothing. Owners are
+/// accounts 0 to 5, and their node keys are accounts above 100.
 contract TreasuryHandler is TreasuryTest {
     uint256 public constant ACCOUNTS = 6;
 
@@ -19,18 +19,18 @@ contract TreasuryHandler is TreasuryTest {
     uint256 public minted;
     uint256 public donated;
     uint32 public lastSettled;
-    /// @dev What must never happen, and did.
+    /// @dev An invariant violation, or empty.
     string public fault;
     mapping(uint32 round => mapping(address account => bool)) public paidFor;
 
-    /// @dev By a vote, and by a contradiction.
+    /// @dev Accounts slashed by a vote, and by a proven contradiction.
     mapping(address account => bool) private slashed;
     mapping(address account => bool) private proven;
 
     uint256 private keys = 100;
     mapping(uint256 owner => uint256 key) private keyOf;
 
-    /// @dev By how often the swarm was reopened: what came in for the rounds up to its end, and what these were paid.
+    /// @dev Deposits and payouts, indexed by the number of reopenings.
     uint256[] public fundedFor;
     uint256[] public paidFrom;
     mapping(uint32 round => uint256 reopenings) private eraOf;
@@ -134,7 +134,7 @@ contract TreasuryHandler is TreasuryTest {
         } catch {}
     }
 
-    /// @dev By the key that an owner has, or by any other.
+    /// @dev Tries to prove a contradiction signed by an owner's current key or by another key.
     function doProve(uint256 who, uint256 other) external {
         who = other % 2 == 0 ? keyOf[who % ACCOUNTS] : other % 4 == 1 ? who % ACCOUNTS : 100 + who % (keys - 99);
         ISwarmTreasury.Statement memory a;
@@ -175,7 +175,7 @@ contract TreasuryHandler is TreasuryTest {
 
     /* ROUNDS */
 
-    /// @dev Some hand in what another one did.
+    /// @dev Merges a round in which some updates are copies.
     function doRound(uint256 excluded, uint256 attesters, uint32 weight, uint256 copies) external {
         if (isStopped()) return;
         uint32 round = swarm.round();
@@ -235,7 +235,7 @@ contract TreasuryHandler is TreasuryTest {
 
     /* SETTLEMENT */
 
-    /// @dev Of any round or two: what is not the next one has to be refused or skipped.
+    /// @dev Settles two random rounds. Out-of-order rounds must be rejected or skipped.
     function doSettle(uint32 a, uint32 b, uint256 forge) external {
         uint32 next = treasury.totals().settledRound + 1;
         ISwarmTreasury.Settlement[] memory s = settlements(a % 4 == 0 ? a / 4 % 12 : next, b % 4 == 0 ? b : next + 1);

@@ -20,7 +20,7 @@ contract TreasuryInvariantTest is TreasuryTest {
         targets[0] = address(handler);
     }
 
-    /// @dev One for all: forge plays its sequences anew for each.
+    /// @dev All checks share one invariant, because forge reruns its sequences for each invariant function.
     /// forge-config: accept.invariant.runs = 2000
     function invariant_treasury() public view {
         booksToTheUnit();
@@ -30,7 +30,7 @@ contract TreasuryInvariantTest is TreasuryTest {
         vm.assertTrue(treasury.totals().settledRound <= swarm.round(), "ahead of the swarm");
     }
 
-    /// @dev Protocol, section 10 (5): to the unit, since this token has no tricks.
+    /// @dev Invariant (5) in section 10 of the protocol. The balance is exact, because the token is a plain ERC-20.
     function booksToTheUnit() private view {
         ISwarmTreasury.Totals memory t = treasury.totals();
         uint256 held = token.balanceOf(address(treasury));
@@ -58,14 +58,14 @@ contract TreasuryInvariantTest is TreasuryTest {
         vm.assertTrue(refundable <= uint256(t.pool) + t.returning, "refundable");
     }
 
-    /// @dev Rounds up to an end of the swarm are paid from what came in for them, and from nothing else.
+    /// @dev Rounds between two reopenings are paid only from the deposits of that period.
     function pools() private view {
         for (uint256 i; i < handler.eras(); ++i) {
             vm.assertTrue(handler.paidFrom(i) <= handler.fundedFor(i), "paid from another pool");
         }
     }
 
-    /// @dev Whatever happened, all rounds can be settled, everybody gets what is owed, its stake and its refund.
+    /// @dev After any sequence, all rounds can be settled and all rewards, unslashed stakes and refunds withdrawn.
     function afterInvariant() public {
         vm.warp(START + 60 days);
         swarm.stop();

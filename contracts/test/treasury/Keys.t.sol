@@ -5,7 +5,7 @@ import {ISwarmTreasury} from "../../src/interfaces/ISwarmTreasury.sol";
 import {TypedLib} from "../../src/libraries/TypedLib.sol";
 import {TreasuryTest} from "./TreasuryTest.sol";
 
-/// @dev Money is the owners', whichever keys sign for them. Accounts from 100 on are keys.
+/// @dev Funds belong to owners, not to their node keys. Accounts 100 and up are keys.
 contract TreasuryKeysTest is TreasuryTest {
     uint256 internal constant KEY = 101;
     uint256 internal constant NEXT = 102;
@@ -24,7 +24,7 @@ contract TreasuryKeysTest is TreasuryTest {
 
     /* EARNINGS */
 
-    function testOwnersArePaid() public {
+    function testRewardsGoToOwnerNotNodeKey() public {
         submitWith(KEY);
         swarm.merge(0, 0);
         settle(1);
@@ -36,8 +36,7 @@ contract TreasuryKeysTest is TreasuryTest {
         claim(KEY);
     }
 
-    /// @dev Also for what a key signed that was replaced since.
-    function testWhoeverSignedInBetween() public {
+    function testOwnerIsPaidForUpdatesOfReplacedKey() public {
         submitWith(KEY);
         swarm.nameKey(account(0), account(NEXT));
         swarm.merge(0, 0);
@@ -47,7 +46,7 @@ contract TreasuryKeysTest is TreasuryTest {
         owedIs(0, 2000);
     }
 
-    function testExpelledWithAllItsKeys() public {
+    function testExpelledOwnerIsNotPaidForReplacedKey() public {
         submitWith(KEY);
         swarm.nameKey(account(0), account(NEXT));
         swarm.expel(account(0), false);
@@ -59,7 +58,7 @@ contract TreasuryKeysTest is TreasuryTest {
 
     /* STAKES */
 
-    function testStakesAreTheOwners() public {
+    function testStakeBelongsToOwnerNotNodeKey() public {
         vm.assertEq(treasury.stakeOf(account(0)), 100);
         vm.assertEq(treasury.stakeOf(account(KEY)), 0);
         refuses(ISwarmTreasury.StillAMember.selector, account(0));
@@ -70,8 +69,7 @@ contract TreasuryKeysTest is TreasuryTest {
         treasury.requestUnstake();
     }
 
-    /// @dev By whichever of its addresses.
-    function testSlashedByTheKey() public {
+    function testSlashingNodeKeyTakesOwnerStake() public {
         swarm.expel(account(0), true);
         vm.warp(START + NOTICE);
         treasury.slash(account(KEY));
@@ -98,15 +96,15 @@ contract TreasuryKeysTest is TreasuryTest {
         treasury.proveContradiction(a, b, 0);
     }
 
-    function testThePresentKeyCostsTheOwnersStake() public {
+    function testContradictionByCurrentKeySlashesOwner() public {
         prove(KEY);
         takenIs(100);
         vm.assertTrue(holding(0).forfeit);
         vm.assertTrue(!holding(KEY).forfeit);
     }
 
-    /// @dev Another key is no way out for who has signed two things.
-    function testAFormerKeyCostsTheStakeForWhatItSigned() public {
+    /// @dev Rotating the key must not let a member escape a proof.
+    function testContradictionByFormerKeySlashesOwner() public {
         swarm.abort();
         swarm.nameKey(account(0), account(NEXT));
         vm.warp(START + DELAY);
@@ -120,7 +118,7 @@ contract TreasuryKeysTest is TreasuryTest {
         takenIs(100);
     }
 
-    function testForTheRoundInWhichItWasReplacedAndNoLater() public {
+    function testFormerKeyIsLiableOnlyThroughRoundOfReplacement() public {
         swarm.abort();
         swarm.nameKey(account(0), account(NEXT));
         formerKey(KEY, 3);
@@ -129,8 +127,8 @@ contract TreasuryKeysTest is TreasuryTest {
         takenIs(100);
     }
 
-    /// @dev Whoever gets hold of an old key cannot harm its owner any more, when a stake would have come back, too.
-    function testAFormerKeyCostsNothingLater() public {
+    /// @dev This limits the damage from a leaked old key.
+    function testFormerKeyIsNotLiableAfterUnstakeDelay() public {
         swarm.nameKey(account(0), account(NEXT));
         vm.warp(START + DELAY + 1);
         formerKey(KEY, 1);

@@ -5,8 +5,8 @@ import {IRewardPolicy} from "../../src/interfaces/IRewardPolicy.sol";
 import {ISwarmTypes} from "../../src/interfaces/ISwarmTypes.sol";
 import {ISwarmTreasury} from "../../src/interfaces/ISwarmTreasury.sol";
 
-/// @dev What a treasury asks of a swarm, and no more. The moves are without any of the swarm's conditions, so that a test
-/// brings about every state by one call.
+/// @dev Implements only what the treasury calls. Its actions skip the swarm's checks, so that a test can reach any
+/// state in one call.
 contract MockSwarm {
     address private _treasury;
     bytes32 public genesis = keccak256("genesis");
@@ -99,7 +99,7 @@ contract MockSwarm {
         return i < _reopenings.length ? _reopenings[i] : 0;
     }
 
-    /* MOVES */
+    /* ACTIONS */
 
     function enrol(address account, uint8 index, uint40 expires) external {
         ISwarmTypes.MemberView storage m = _members[account];
@@ -147,7 +147,7 @@ contract MockSwarm {
         _next();
     }
 
-    /// @dev As at the last of maxRounds: the swarm stops in the round that it merges.
+    /// @dev Stops in the merged round, as the swarm does at maxRounds.
     function mergeAndStop(uint256 excluded, uint256 attesters) external {
         this.merge(excluded, attesters);
         --round;

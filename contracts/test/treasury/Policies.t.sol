@@ -5,7 +5,7 @@ import {IRewardPolicy} from "../../src/interfaces/IRewardPolicy.sol";
 import {ISwarmTreasury} from "../../src/interfaces/ISwarmTreasury.sol";
 import {TreasuryTest} from "./TreasuryTest.sol";
 
-/// @dev Gives what it is told to.
+/// @dev Returns preset amounts.
 contract FixedPolicy is IRewardPolicy {
     uint256[] private _amounts;
 
@@ -18,7 +18,7 @@ contract FixedPolicy is IRewardPolicy {
     }
 }
 
-/// @dev Fails in each way that there is.
+/// @dev Fails in the way that `setHow` selects.
 contract BrokenPolicy is IRewardPolicy {
     uint256 private _how;
 
@@ -32,7 +32,7 @@ contract BrokenPolicy is IRewardPolicy {
         if (how == 1) while (true) {}
         if (how == 2) return new uint256[](1);
         assembly ("memory-safe") {
-            // Nothing, no list, and more than the caller can pay to copy.
+            // Returns empty data, a malformed array, or more data than the caller can afford to copy.
             if eq(how, 3) { return(0, 0) }
             mstore(0, not(0))
             if eq(how, 4) { return(0, 32) }
@@ -41,7 +41,7 @@ contract BrokenPolicy is IRewardPolicy {
     }
 }
 
-/// @dev Shares equally, after much thought.
+/// @dev Returns equal shares after burning 3 million gas.
 contract SlowPolicy is IRewardPolicy {
     function shares(uint32, uint256 pot, Entry[] calldata included) external view returns (uint256[] memory amounts) {
         uint256 gas = gasleft();
@@ -53,7 +53,7 @@ contract SlowPolicy is IRewardPolicy {
     }
 }
 
-/// @dev Checks what it is asked.
+/// @dev Reverts with its arguments so that a test can inspect them.
 contract AskedPolicy is IRewardPolicy {
     error Asked(uint32 round, uint256 pot, Entry[] included);
 
@@ -75,9 +75,9 @@ contract PoliciesTest is TreasuryTest {
         (l[0], l[1]) = (a, b);
     }
 
-    /* THE TWO */
+    /* BUILT-IN POLICIES */
 
-    function testEqual(uint256 pot, uint8 n) public {
+    function testEqualSharesSplitsPotEvenly(uint256 pot, uint8 n) public {
         n = uint8(bound(n, 1, 255));
         uint256[] memory amounts = IRewardPolicy(equalShares()).shares(1, pot, entries(new uint32[](n)));
         vm.assertEq(amounts.length, n);
@@ -86,7 +86,7 @@ contract PoliciesTest is TreasuryTest {
         }
     }
 
-    function testWeights(uint256 pot, uint32[7] memory w) public {
+    function testWeightSharesSplitsPotByWeight(uint256 pot, uint32[7] memory w) public {
         uint32[] memory weights = new uint32[](7);
         uint256 total;
         for (uint256 i; i < 7; ++i) {
@@ -102,16 +102,15 @@ contract PoliciesTest is TreasuryTest {
         vm.assertTrue(left < 7, "dust");
     }
 
-    function testNoWeights() public {
+    function testWeightSharesPaysNothingForZeroWeights() public {
         uint256[] memory amounts = IRewardPolicy(weightShares()).shares(1, 100, entries(new uint32[](3)));
         vm.assertEq(amounts.length, 3);
         vm.assertEq(amounts[0] + amounts[1] + amounts[2], 0);
     }
 
-    /* OTHERS */
+    /* CUSTOM POLICIES */
 
-    /// @dev The pot less the attesters' part; the payees alone.
-    function testAsked() public {
+    function testPolicyReceivesOnlyPayeesAndPotMinusBonus() public {
         ISwarmTreasury.Terms memory t = plainTerms();
         (t.policy, t.attesterBps) = (address(new AskedPolicy()), 1000);
         start(t);
@@ -131,7 +130,7 @@ contract PoliciesTest is TreasuryTest {
         treasury.settle(s);
     }
 
-    function testBadShares() public {
+    function testRejectsSharesOfWrongLengthOrAbovePot() public {
         FixedPolicy p = new FixedPolicy();
         startWithPolicy(address(p));
         fund(9, 5000);
@@ -149,8 +148,7 @@ contract PoliciesTest is TreasuryTest {
         owedIs(1, 1000);
     }
 
-    /// @dev The attesters' part is not the policy's to give.
-    function testPotWithoutTheBonus() public {
+    function testPolicyCannotSpendAttesterBonus() public {
         FixedPolicy p = new FixedPolicy();
         ISwarmTreasury.Terms memory t = plainTerms();
         (t.policy, t.attesterBps) = (address(p), 1000);
@@ -164,10 +162,10 @@ contract PoliciesTest is TreasuryTest {
         owedIs(1, 100);
     }
 
-    /* ONE THAT FAILS */
+    /* FAILING POLICIES */
 
-    /// @dev While the swarm runs, its rounds wait; after the end they pay nothing, and the money goes back.
-    function testAPolicyThatFailsLocksNothing() public {
+    /// @dev Settlement reverts while the swarm runs. After it stops, the rounds pay nothing and funders are refunded.
+    function testBrokenPolicyDoesNotLockFunds() public {
         BrokenPolicy p = new BrokenPolicy();
         startWithPolicy(address(p));
         fund(9, 50_000);
@@ -190,8 +188,8 @@ contract PoliciesTest is TreasuryTest {
         vm.assertEq(balance(9), 50_000);
     }
 
-    /// @dev Else anybody could cancel the pay of the last rounds.
-    function testWithTooLittleGasItDoesNotCountAsFailed() public {
+    /// @dev Otherwise anyone could cancel the last rounds' rewards.
+    function testInsufficientGasDoesNotCountAsPolicyFailure() public {
         startWithPolicy(address(new SlowPolicy()));
         fund(9, 5000);
         playRound(4, 0);

@@ -16,7 +16,7 @@ contract RefundTest is TreasuryTest {
         refund(i);
     }
 
-    function testRefund() public {
+    function testRefundSplitsRemainderProRata() public {
         fund(8, 3000);
         fund(9, 1000);
         playRound(4, 0);
@@ -32,7 +32,7 @@ contract RefundTest is TreasuryTest {
         booksBalance();
     }
 
-    function testOnce() public {
+    function testCannotRefundTwice() public {
         fund(9, 1000);
         fund(8, 1000);
         swarm.stop();
@@ -41,12 +41,12 @@ contract RefundTest is TreasuryTest {
         refund(9);
     }
 
-    function testNotBeforeTheEnd() public {
+    function testRefundNeedsStoppedSwarm() public {
         fund(9, 1000);
         notRefundable(9);
     }
 
-    function testNotBeforeAllIsSettled() public {
+    function testRefundNeedsAllMergedRoundsSettled() public {
         fund(9, 3000);
         playRound(4, 0);
         swarm.abort();
@@ -62,7 +62,7 @@ contract RefundTest is TreasuryTest {
         vm.assertEq(treasury.totals().settledRound, 5);
     }
 
-    function testNotBeforeTheLastRoundIsSettled() public {
+    function testRefundNeedsFinalRoundSettled() public {
         fund(9, 3000);
         submit(0);
         swarm.mergeAndStop(0, 0);
@@ -71,14 +71,14 @@ contract RefundTest is TreasuryTest {
         refund(9);
     }
 
-    function testStrangers() public {
+    function testNonFunderGetsNoRefund() public {
         fund(9, 1000);
         swarm.stop();
         refuses(ISwarmTreasury.NothingOwed.selector, account(0));
         refund(0);
     }
 
-    function testNothingLeft() public {
+    function testEmptyPoolGivesNoRefund() public {
         fund(9, 1000);
         playRound(4, 0);
         settle(1);
@@ -87,8 +87,7 @@ contract RefundTest is TreasuryTest {
         refund(9);
     }
 
-    /// @dev Stakes and what is owed are not the pool's.
-    function testOnlyThePool() public {
+    function testRefundExcludesStakesAndOwedRewards() public {
         fund(9, 1500);
         stake(0, 77);
         playRound(4, 0);
@@ -103,8 +102,8 @@ contract RefundTest is TreasuryTest {
         booksBalance();
     }
 
-    /// @dev Whose money is spent has no part in what others pay in later: nobody gains by a stop at that moment.
-    function testLaterMoneyIsNotShared() public {
+    /// @dev Otherwise an earlier funder could profit by stopping the swarm right after a deposit.
+    function testSpentDepositHasNoShareInLaterDeposits() public {
         fund(8, 1000);
         playRound(4, 0);
         settle(1);
@@ -116,7 +115,7 @@ contract RefundTest is TreasuryTest {
         vm.assertEq(balance(9), 1000);
     }
 
-    function testTwiceFunded() public {
+    function testSecondDepositAddsToUnspentPartOfFirst() public {
         fund(8, 2000);
         playRound(4, 0);
         settle(1);
@@ -132,8 +131,7 @@ contract RefundTest is TreasuryTest {
         vm.assertEq(balance(9), 250);
     }
 
-    /// @dev What was paid in for the rounds up to the end is not spent on others.
-    function testReopened() public {
+    function testEarlierDepositsAreNotSpentAfterReopening() public {
         fund(8, 1000);
         fund(9, 1000);
         swarm.stop();
@@ -158,8 +156,8 @@ contract RefundTest is TreasuryTest {
         refund(9);
     }
 
-    /// @dev In whatever order, and however often in between: each gets the same, and all that is left but dust.
-    function testOrder(uint128[3] memory amounts, uint128 perRound, uint8 order) public {
+    /// @dev Only dust remains after all refunds.
+    function testRefundAmountsDoNotDependOnOrder(uint128[3] memory amounts, uint128 perRound, uint8 order) public {
         ISwarmTreasury.Terms memory t = plainTerms();
         t.perRound = perRound;
         start(t);

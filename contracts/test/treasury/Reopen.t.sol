@@ -5,7 +5,7 @@ import {IRewardPolicy} from "../../src/interfaces/IRewardPolicy.sol";
 import {ISwarmTreasury} from "../../src/interfaces/ISwarmTreasury.sol";
 import {TreasuryTest} from "./TreasuryTest.sol";
 
-/// @dev Money is for the rounds up to the end that was agreed on, however often the members go on after it.
+/// @dev A deposit pays only for the rounds up to the next stop, however often the swarm reopens.
 contract ReopenTest is TreasuryTest {
     function setUp() public {
         start();
@@ -32,9 +32,9 @@ contract ReopenTest is TreasuryTest {
         treasury.fund(10);
     }
 
-    /* WHAT COMES BACK */
+    /* REFUNDS */
 
-    function testTheRestComesBackAtAnyTime() public {
+    function testEarlierPoolIsRefundableWhileReopenedSwarmRuns() public {
         fund(9, 4000);
         playRound(4, 0);
         vm.assertTrue(!holding(9).comesBack);
@@ -75,8 +75,8 @@ contract ReopenTest is TreasuryTest {
         vm.assertEq(balance(9), 3000);
     }
 
-    /// @dev It is the funder's to say whether it pays for more.
-    function testFundingAgainIsAnotherAgreement() public {
+    /// @dev The funder decides whether to pay for more rounds.
+    function testFundingAgainDoesNotRollOverEarlierDeposit() public {
         fund(9, 1500);
         playRound(4, 0);
         settle(1);
@@ -95,7 +95,7 @@ contract ReopenTest is TreasuryTest {
         totalsAre(0, 1000, 1);
     }
 
-    function testRefundedBeforeAndFundedAfter() public {
+    function testRefundedFunderCanFundAfterReopening() public {
         fund(8, 100);
         fund(9, 100);
         swarm.stop();
@@ -110,9 +110,9 @@ contract ReopenTest is TreasuryTest {
         totalsAre(0, 0, 0);
     }
 
-    /* WHEN MONEY IS TAKEN */
+    /* FUNDING CONDITIONS */
 
-    function testNotWhileStopped() public {
+    function testCannotFundWhileStopped() public {
         swarm.stop();
         refusesFunds(ISwarmTreasury.SwarmStopped.selector, 0);
         swarm.reopen();
@@ -120,7 +120,7 @@ contract ReopenTest is TreasuryTest {
         poolIs(10);
     }
 
-    function testNotBeforeTheRoundsBeforeAreSettled() public {
+    function testFundingAfterReopeningNeedsEarlierRoundsSettled() public {
         playRound(4, 0);
         swarm.abort();
         playRound(4, 0);
@@ -134,9 +134,9 @@ contract ReopenTest is TreasuryTest {
         vm.assertEq(treasury.totals().reopenings, 1);
     }
 
-    /* AGAIN AND AGAIN */
+    /* REPEATED REOPENING */
 
-    function testEachTimeAnew() public {
+    function testEachReopeningStartsNewPool() public {
         for (uint256 i; i < 3; ++i) {
             fund(i, 2000);
             playRound(4, 0);
@@ -151,8 +151,8 @@ contract ReopenTest is TreasuryTest {
         totalsAre(0, 3000, 0);
     }
 
-    /// @dev Whatever members do at the end, the way out stays open: were it too much for one transaction, then in pieces.
-    function testVeryOften() public {
+    /// @dev If there are too many reopenings for one transaction, they can be processed in batches.
+    function testManyReopeningsDoNotBlockRefund() public {
         fund(9, 100);
         for (uint256 i; i < 300; ++i) {
             reopened();
@@ -166,8 +166,7 @@ contract ReopenTest is TreasuryTest {
         poolIs(10);
     }
 
-    /// @dev The round in which it stopped is over, and so is the pool that it would have been paid from.
-    function testSettledWhileStopped() public {
+    function testSettlingInterruptedRoundKeepsPoolsSeparate() public {
         fund(9, 100);
         submit(0);
         swarm.stop();
@@ -182,8 +181,8 @@ contract ReopenTest is TreasuryTest {
         totalsAre(0, 1000, 100);
     }
 
-    /// @dev Nobody can pay in for them any more, and the next pool waits for their settlement.
-    function testWhatWasLeftOfAnEndedPoolIsSharedOut() public {
+    /// @dev These rounds can no longer be funded, and the next pool waits for their settlement.
+    function testEndedPoolPaysUnderfundedRoundPartially() public {
         fund(9, 1200);
         playRound(4, 0);
         playRound(4, 0);
@@ -196,10 +195,9 @@ contract ReopenTest is TreasuryTest {
         owedIs(0, 550);
     }
 
-    /* ALL TOGETHER */
+    /* CONSERVATION OF FUNDS */
 
-    /// @dev Nobody's payments are spent beyond the rounds that were there for them, and every unit is somewhere.
-    function testSum(uint128[4] memory amounts, uint8 ends) public {
+    function testFundsAreConservedAcrossReopenings(uint128[4] memory amounts, uint8 ends) public {
         uint256 paid;
         for (uint256 i; i < 4; ++i) {
             amounts[i] = uint128(bound(amounts[i], 1, 1e30) >> amounts[i] % 90) + 1;

@@ -21,7 +21,7 @@ contract SettleTest is TreasuryTest {
 
     /* SHARES */
 
-    function testEqual() public {
+    function testSettlementCreditsEqualShares() public {
         playRound(4, 0);
         ISwarmTreasury.Settlement[] memory s = settlements(1);
         for (uint256 i; i < 4; ++i) {
@@ -38,12 +38,12 @@ contract SettleTest is TreasuryTest {
         ISwarmTreasury.Totals memory t = treasury.totals();
         vm.assertEq(t.owed, 1000);
         vm.assertEq(t.settledRound, 1);
-        // Parts are rounded down.
+        // Funders' shares are rounded down.
         vm.assertEq(holding(9).refundable, 98_999);
         booksBalance();
     }
 
-    function testDustStays() public {
+    function testRoundingDustStaysInPool() public {
         playRound(3, 0);
         settle(1);
         owedIs(0, 333);
@@ -51,14 +51,14 @@ contract SettleTest is TreasuryTest {
         booksBalance();
     }
 
-    function testExcludedAreUnpaid() public {
+    function testExcludedMembersAreNotPaid() public {
         playRound(4, 4);
         settle(1);
         owedIs(0, 333);
         owedIs(2, 0);
     }
 
-    function testWeights() public {
+    function testWeightPolicyCreditsSharesByWeight() public {
         startWithPolicy(weightShares());
         fund(9, 100_000);
         playRound(3, 0);
@@ -68,7 +68,7 @@ contract SettleTest is TreasuryTest {
         owedIs(2, uint256(1000) * 102 / 303);
     }
 
-    function testRoundsAddUp() public {
+    function testRewardsAccumulateAcrossRounds() public {
         playRound(4, 0);
         playRound(2, 0);
         treasury.settle(settlements(1, 2));
@@ -79,7 +79,7 @@ contract SettleTest is TreasuryTest {
 
     /* ATTESTERS */
 
-    function testBonus() public {
+    function testAttestersSplitBonus() public {
         startWithBonus(2000);
         fund(9, 100_000);
         playRound(4, 0, 3);
@@ -93,8 +93,8 @@ contract SettleTest is TreasuryTest {
         owedIs(3, 200);
     }
 
-    /// @dev Attesters that are not paid leave their part to those that are, or to all.
-    function testBonusOfTheUnpaid() public {
+    /// @dev It goes to the paid attesters, or to all payees if there are none.
+    function testBonusOfUnpaidAttestersIsRedistributed() public {
         startWithBonus(2000);
         fund(9, 100_000);
         // Member 3 is excluded; 7 submitted nothing.
@@ -108,7 +108,7 @@ contract SettleTest is TreasuryTest {
         owedIs(1, 266 + 333);
     }
 
-    function testAllForAttesters() public {
+    function testFullBonusPaysOnlyAttesters() public {
         startWithBonus(10_000);
         fund(9, 100_000);
         playRound(4, 0, 6);
@@ -120,7 +120,7 @@ contract SettleTest is TreasuryTest {
 
     /* EXPULSIONS */
 
-    function testExpelledBefore() public {
+    function testMemberExpelledBeforeSubmittingIsNotPaid() public {
         enrol(1);
         swarm.expel(account(1), false);
         playRound(4, 0);
@@ -129,7 +129,7 @@ contract SettleTest is TreasuryTest {
         owedIs(1, 0);
     }
 
-    function testExpelledIn() public {
+    function testMemberExpelledAfterSubmittingIsNotPaid() public {
         enrol(1);
         submit(0);
         submit(1);
@@ -140,7 +140,7 @@ contract SettleTest is TreasuryTest {
         owedIs(1, 0);
     }
 
-    function testExpelledAfter() public {
+    function testMemberIsPaidForRoundsBeforeExpulsion() public {
         enrol(1);
         playRound(4, 0);
         swarm.expel(account(1), true);
@@ -152,7 +152,7 @@ contract SettleTest is TreasuryTest {
         owedIs(0, 583);
     }
 
-    function testAllExpelled() public {
+    function testRoundPaysNothingWhenAllSubmittersAreExpelled() public {
         submit(0);
         swarm.expel(account(0), false);
         swarm.merge(0, 0);
@@ -166,8 +166,8 @@ contract SettleTest is TreasuryTest {
 
     /* THE POOL RUNS DRY */
 
-    /// @dev Whoever settles, it may be about to be paid in for.
-    function testWhatThePoolCannotPayWaits() public {
+    /// @dev Anyone can settle, and a deposit for the round may be about to arrive.
+    function testUnderfundedRoundWaitsForFundingOrStop() public {
         start();
         fund(9, 1999);
         for (uint256 i; i < 3; ++i) {
@@ -185,13 +185,13 @@ contract SettleTest is TreasuryTest {
         settle(2);
         owedIs(0, 500);
         vm.assertEq(treasury.totals().settledRound, 2);
-        // Nobody can pay in after the end.
+        // A stopped swarm cannot be funded.
         swarm.stop();
         settle(3);
         owedIs(0, 500);
     }
 
-    function testDry() public {
+    function testStoppedSwarmPaysUntilPoolIsEmpty() public {
         start();
         fund(9, 1500);
         for (uint256 i; i < 3; ++i) {
@@ -214,8 +214,7 @@ contract SettleTest is TreasuryTest {
         booksBalance();
     }
 
-    /// @dev Less than one unit a member.
-    function testTooLittle() public {
+    function testPoolBelowOneUnitPerMemberPaysNothing() public {
         start();
         fund(9, 3);
         playRound(4, 0);
@@ -227,7 +226,7 @@ contract SettleTest is TreasuryTest {
 
     /* ORDER */
 
-    function testNoneLeftOut() public {
+    function testMergedRoundsMustBeSettledInOrder() public {
         playRound(4, 0);
         playRound(4, 0);
         refusesToSettle(settlements(2), ISwarmTreasury.WrongSettlement.selector, 1);
@@ -236,7 +235,7 @@ contract SettleTest is TreasuryTest {
         settle(2);
     }
 
-    function testSettledAlready() public {
+    function testSettledRoundsAreSkipped() public {
         playRound(4, 0);
         playRound(4, 0);
         settle(1);
@@ -248,14 +247,13 @@ contract SettleTest is TreasuryTest {
         owedIs(0, 500);
     }
 
-    /// @dev Once is once, within one call as well.
-    function testTwiceInOne() public {
+    function testRoundListedTwiceIsPaidOnce() public {
         playRound(4, 0);
         treasury.settle(settlements(1, 1));
         owedIs(0, 250);
     }
 
-    function testAbortedArePassedOver() public {
+    function testAbortedRoundsAreSkipped() public {
         playRound(4, 0);
         swarm.abort();
         swarm.abort();
@@ -265,8 +263,7 @@ contract SettleTest is TreasuryTest {
         vm.assertEq(treasury.totals().settledRound, 4);
     }
 
-    /// @dev A row too long for one transaction is passed over in pieces.
-    function testManyAborted() public {
+    function testManyAbortedRoundsCanBeSkippedInBatches() public {
         swarm.abortMany(1000);
         playRound(4, 0);
         settle(500);
@@ -276,14 +273,14 @@ contract SettleTest is TreasuryTest {
         owedIs(0, 250);
     }
 
-    function testAbortedHaveNoEntries() public {
+    function testRejectsEntriesForAbortedRound() public {
         submit(0);
         swarm.abort();
         refusesToSettle(settlements(1), ISwarmTreasury.WrongEntries.selector, 1);
     }
 
-    /// @dev The current round would lose its money.
-    function testNotTheCurrent() public {
+    /// @dev Otherwise the current round would lose its rewards.
+    function testCannotSettleCurrentOrFutureRound() public {
         playRound(4, 0);
         refusesToSettle(settlements(2), ISwarmTreasury.WrongSettlement.selector, 1);
         refusesToSettle(settlements(3), ISwarmTreasury.WrongSettlement.selector, 2);
@@ -295,7 +292,7 @@ contract SettleTest is TreasuryTest {
         owedIs(0, 500);
     }
 
-    function testStopped() public {
+    function testRoundInterruptedByStopSettlesWithoutEntries() public {
         submit(0);
         swarm.stop();
         ISwarmTreasury.Settlement[] memory s = settlements(1);
@@ -311,7 +308,7 @@ contract SettleTest is TreasuryTest {
         vm.assertEq(treasury.totals().returning, 100_000);
     }
 
-    function testLastRound() public {
+    function testFinalMergedRoundIsPaid() public {
         for (uint256 i; i < 4; ++i) {
             submit(i);
         }
@@ -320,8 +317,8 @@ contract SettleTest is TreasuryTest {
         owedIs(3, 250);
     }
 
-    /// @dev The seed is of the head that the round opened on.
-    function testRollback() public {
+    /// @dev The seed derives from the head on which the round opened.
+    function testRoundsSettleAcrossRollbacks() public {
         playRound(4, 0);
         playRound(4, 0);
         swarm.rollback(1);
@@ -338,14 +335,14 @@ contract SettleTest is TreasuryTest {
         refusesToSettle(s, ISwarmTreasury.WrongEntries.selector, 1);
     }
 
-    function testReordered() public {
+    function testRejectsReorderedEntries() public {
         playRound(4, 0);
         ISwarmTreasury.Settlement[] memory s = settlements(1);
         (s[0].entries[0], s[0].entries[1]) = (s[0].entries[1], s[0].entries[0]);
         wrong(s);
     }
 
-    function testMissing() public {
+    function testRejectsMissingEntries() public {
         playRound(4, 0);
         ISwarmTreasury.Settlement[] memory s = settlements(1);
         IRewardPolicy.Entry[] memory less = new IRewardPolicy.Entry[](3);
@@ -358,7 +355,7 @@ contract SettleTest is TreasuryTest {
         wrong(s);
     }
 
-    function testDuplicated() public {
+    function testRejectsDuplicateEntries() public {
         playRound(4, 0);
         ISwarmTreasury.Settlement[] memory s = settlements(1);
         IRewardPolicy.Entry[] memory more = new IRewardPolicy.Entry[](5);
@@ -373,7 +370,7 @@ contract SettleTest is TreasuryTest {
         wrong(s);
     }
 
-    function testForged(uint8 field, uint256 which) public {
+    function testRejectsForgedEntry(uint8 field, uint256 which) public {
         playRound(4, 0);
         ISwarmTreasury.Settlement[] memory s = settlements(1);
         IRewardPolicy.Entry memory e = s[0].entries[which % 4];
@@ -384,7 +381,7 @@ contract SettleTest is TreasuryTest {
         wrong(s);
     }
 
-    function testEntriesOfAnotherRound() public {
+    function testRejectsEntriesOfAnotherRound() public {
         playRound(4, 0);
         playRound(4, 0);
         ISwarmTreasury.Settlement[] memory s = settlements(2);
@@ -392,8 +389,8 @@ contract SettleTest is TreasuryTest {
         wrong(s);
     }
 
-    /// @dev The account is part of what is proven: who has the index now does not matter.
-    function testIndexOfAnotherNow() public {
+    /// @dev The inputs hash includes the account.
+    function testRewardGoesToSubmitterWhenIndexIsReused() public {
         playRound(2, 0);
         swarm.submit(account(7), 0, digestOf(2, 7), 5);
         submit(1);
@@ -409,7 +406,7 @@ contract SettleTest is TreasuryTest {
 
     /* EXTREMES */
 
-    function testGreatest() public {
+    function testMaximumPotAndWeightsDoNotOverflow() public {
         ISwarmTreasury.Terms memory t = plainTerms();
         (t.perRound, t.policy, t.attesterBps) = (type(uint128).max, weightShares(), 3333);
         start(t);
@@ -426,10 +423,14 @@ contract SettleTest is TreasuryTest {
         booksBalance();
     }
 
-    /// @dev No round gives more than its pot, and every unit is somewhere.
-    function testSum(uint128 funds, uint128 perRound, uint16 bps, uint32[8] memory weights, uint8 excluded, uint8 a)
-        public
-    {
+    function testSettlementConservesFundsAndStaysWithinPot(
+        uint128 funds,
+        uint128 perRound,
+        uint16 bps,
+        uint32[8] memory weights,
+        uint8 excluded,
+        uint8 a
+    ) public {
         ISwarmTreasury.Terms memory t = plainTerms();
         t.perRound = perRound >> bps % 100;
         t.attesterBps = uint16(bps % 10_001);

@@ -13,14 +13,14 @@ contract SlashTest is TreasuryTest {
         enrol(0);
     }
 
-    /// @dev Voted on at the start, and taken as soon as it may be.
+    /// @dev Votes to slash, waits for the notice period and takes the stake.
     function slash(uint256 i) private {
         swarm.expel(account(i), true);
         vm.warp(START + NOTICE);
         treasury.slash(account(i));
     }
 
-    function testSlash() public {
+    function testSlashTakesWholeStake() public {
         swarm.expel(account(0), true);
         vm.warp(START + NOTICE);
         vm.expectEmit();
@@ -32,15 +32,15 @@ contract SlashTest is TreasuryTest {
         booksBalance();
     }
 
-    /* THE NOTICE */
+    /* NOTICE PERIOD */
 
     function tooEarly(uint256 i, uint256 until) private {
         refuses(ISwarmTreasury.TooEarly.selector, until);
         treasury.slash(account(i));
     }
 
-    /// @dev Time to be heard in, and not to get away in.
-    function testNotice() public {
+    /// @dev The notice period lets the member appeal, but not withdraw.
+    function testStakeIsFrozenDuringNoticePeriod() public {
         stake(1, 50);
         vm.prank(account(1));
         treasury.requestUnstake();
@@ -58,7 +58,7 @@ contract SlashTest is TreasuryTest {
         takenIs(50);
     }
 
-    function testAcquitted() public {
+    function testAcquittalDuringNoticePeriodSavesStake() public {
         swarm.expel(account(0), true);
         vm.warp(START + NOTICE - 1);
         swarm.acquit(account(0));
@@ -74,8 +74,8 @@ contract SlashTest is TreasuryTest {
         takenIs(0);
     }
 
-    /// @dev Expelled first, and slashed for what came to light later: it is heard on that, too.
-    function testNoticeOfTheSecondVote() public {
+    /// @dev A member that is already expelled can still appeal against a later slash.
+    function testNoticePeriodStartsAtSlashVote() public {
         swarm.expel(account(0), false);
         vm.warp(START + NOTICE);
         swarm.expel(account(0), true);
@@ -84,8 +84,7 @@ contract SlashTest is TreasuryTest {
         treasury.slash(account(0));
     }
 
-    /// @dev What is taken is taken; but its owner can bring another stake.
-    function testAcquittedTooLate() public {
+    function testAcquittalAfterSlashAllowsNewStakeButReturnsNothing() public {
         slash(0);
         swarm.acquit(account(0));
         takenIs(100);
@@ -93,9 +92,9 @@ contract SlashTest is TreasuryTest {
         vm.assertEq(treasury.stakeOf(account(0)), 30);
     }
 
-    /* WHO, AND WHAT FOR */
+    /* CONDITIONS AND EFFECTS */
 
-    function testNotByVote() public {
+    function testSlashNeedsSlashVote() public {
         refuses(ISwarmTreasury.NotSlashed.selector, account(0));
         treasury.slash(account(0));
         swarm.expel(account(0), false);
@@ -106,7 +105,7 @@ contract SlashTest is TreasuryTest {
         takenIs(100);
     }
 
-    function testOnce() public {
+    function testSlashedStakeCannotBeSlashedAgainOrWithdrawn() public {
         slash(0);
         refuses(ISwarmTreasury.NothingToSlash.selector, account(0));
         treasury.slash(account(0));
@@ -115,15 +114,14 @@ contract SlashTest is TreasuryTest {
         treasury.withdrawStake();
     }
 
-    function testNoStake() public {
+    function testSlashRevertsWithoutStake() public {
         swarm.expel(account(1), true);
         vm.warp(START + NOTICE);
         refuses(ISwarmTreasury.NothingToSlash.selector, account(1));
         treasury.slash(account(1));
     }
 
-    /// @dev While the delay runs, the stake can be lost.
-    function testInTheDelay() public {
+    function testCanSlashDuringUnstakeDelay() public {
         stake(1, 50);
         vm.prank(account(1));
         treasury.requestUnstake();
@@ -132,8 +130,8 @@ contract SlashTest is TreasuryTest {
         vm.assertEq(holding(1).unstakeAt, 0);
     }
 
-    /// @dev Who votes on a stake has nothing of it: neither a round nor a refund pays from it.
-    function testNobodyEarnsIt() public {
+    /// @dev Voters must not profit from slashing.
+    function testSlashedStakeFundsNeitherRewardsNorRefunds() public {
         fund(9, 1000);
         slash(0);
         poolIs(1000);
@@ -152,8 +150,7 @@ contract SlashTest is TreasuryTest {
         booksBalance();
     }
 
-    /// @dev Who funds before a slash gains nothing by it.
-    function testFundingBeforeIt() public {
+    function testFundingBeforeSlashGainsNothing() public {
         fund(8, 1);
         slash(0);
         swarm.stop();

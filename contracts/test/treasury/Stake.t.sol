@@ -25,7 +25,7 @@ contract StakeTest is TreasuryTest {
         treasury.withdrawStake();
     }
 
-    function testStake() public {
+    function testStakesAccumulateOutsidePool() public {
         give(0, 70);
         vm.expectEmit();
         emit Staked(account(0), 70);
@@ -39,13 +39,13 @@ contract StakeTest is TreasuryTest {
         booksBalance();
     }
 
-    function testNothing() public {
+    function testStakeRejectsZeroAmount() public {
         vm.prank(account(0));
         refuses(ISwarmTreasury.NoAmount.selector);
         treasury.stake(0);
     }
 
-    function testUnstake() public {
+    function testUnstakeReturnsStakeAfterDelay() public {
         stake(0, 100);
         uint40 unstakeAt = uint40(START) + DELAY;
         vm.expectEmit();
@@ -67,7 +67,7 @@ contract StakeTest is TreasuryTest {
         booksBalance();
     }
 
-    function testNotTwice() public {
+    function testCannotWithdrawTwice() public {
         stake(0, 100);
         stake(1, 100);
         request(0);
@@ -79,8 +79,7 @@ contract StakeTest is TreasuryTest {
         request(0);
     }
 
-    /// @dev Asking again neither prolongs nor shortens the delay.
-    function testAskingAgain() public {
+    function testRepeatedUnstakeRequestKeepsDeadline() public {
         stake(0, 100);
         request(0);
         vm.warp(START + 1 days);
@@ -88,13 +87,13 @@ contract StakeTest is TreasuryTest {
         vm.assertEq(holding(0).unstakeAt, uint40(START) + DELAY);
     }
 
-    function testNotAsked() public {
+    function testWithdrawalNeedsUnstakeRequest() public {
         stake(0, 100);
         refuses(ISwarmTreasury.NothingToWithdraw.selector);
         withdraw(0);
     }
 
-    function testMembersStay() public {
+    function testMemberCannotRequestUnstake() public {
         stake(0, 100);
         enrol(0);
         refuses(ISwarmTreasury.StillAMember.selector, account(0));
@@ -104,15 +103,14 @@ contract StakeTest is TreasuryTest {
         request(0);
     }
 
-    function testWhoLeft() public {
+    function testDepartedMemberCanRequestUnstake() public {
         stake(0, 100);
         enrol(0);
         swarm.setStatus(account(0), ISwarmTypes.Status.NONE);
         request(0);
     }
 
-    /// @dev Expelled, but not slashed.
-    function testWhoWasBarred() public {
+    function testExpelledButUnslashedMemberCanWithdraw() public {
         stake(0, 100);
         enrol(0);
         swarm.expel(account(0), false);
@@ -122,7 +120,7 @@ contract StakeTest is TreasuryTest {
         vm.assertEq(balance(0), 100);
     }
 
-    function testWhoExpired() public {
+    function testExpiredMemberCanRequestUnstake() public {
         stake(0, 100);
         swarm.enrol(account(0), 0, uint40(START + 10));
         vm.warp(START + 10);
@@ -132,8 +130,7 @@ contract StakeTest is TreasuryTest {
         request(0);
     }
 
-    /// @dev Member again in the meantime: the stake stays in, whatever was asked for.
-    function testWhoCameBack() public {
+    function testRejoiningBlocksPendingWithdrawal() public {
         stake(0, 100);
         request(0);
         enrol(0);
@@ -145,18 +142,18 @@ contract StakeTest is TreasuryTest {
         vm.assertEq(holding(0).unstakeAt, 0);
     }
 
-    function testStopped() public {
+    function testWithdrawalAfterStopNeedsDelayAndLeaving() public {
         stake(0, 100);
         enrol(0);
         swarm.stop();
         // A request would outlive a reopening.
         refuses(ISwarmTreasury.StillAMember.selector, account(0));
         request(0);
-        // What came to light in the last rounds can still cost it.
+        // The stake can still be slashed for the last rounds.
         refuses(ISwarmTreasury.TooEarly.selector, START + DELAY);
         withdraw(0);
         vm.warp(START + DELAY);
-        // A member that is there when the swarm is reopened has its stake in.
+        // Remaining members must stay staked in case the swarm reopens.
         refuses(ISwarmTreasury.StillAMember.selector, account(0));
         withdraw(0);
         swarm.setStatus(account(0), ISwarmTypes.Status.NONE);
@@ -168,8 +165,7 @@ contract StakeTest is TreasuryTest {
         vm.assertEq(balance(1), 5);
     }
 
-    /// @dev The end does not make it later for who asked before, nor earlier for who asks then.
-    function testAskedBeforeTheEnd() public {
+    function testUnstakeDelayRunsFromEarlierOfRequestAndStop() public {
         stake(0, 100);
         stake(1, 50);
         request(0);
@@ -187,8 +183,8 @@ contract StakeTest is TreasuryTest {
         vm.assertEq(balance(0) + balance(1), 150);
     }
 
-    /// @dev Who stops a swarm when it is found out gains nothing by it.
-    function testExpelledAfterTheEnd() public {
+    /// @dev Stopping the swarm must not let a cheater escape.
+    function testStakeCanBeSlashedAfterStop() public {
         stake(0, 100);
         enrol(0);
         swarm.stop();
@@ -202,7 +198,7 @@ contract StakeTest is TreasuryTest {
         takenIs(100);
     }
 
-    function testReopenedInTheMeantime() public {
+    function testReopeningCancelsDelayStartedByStop() public {
         stake(0, 100);
         enrol(0);
         swarm.stop();
@@ -210,13 +206,13 @@ contract StakeTest is TreasuryTest {
         vm.warp(START + DELAY);
         refuses(ISwarmTreasury.NothingToWithdraw.selector);
         withdraw(0);
-        // From the second end on it takes as long again.
+        // The second stop restarts the delay.
         swarm.stop();
         refuses(ISwarmTreasury.TooEarly.selector, START + 2 * DELAY);
         withdraw(0);
     }
 
-    function testForfeitByVote() public {
+    function testSlashVoteBlocksWithdrawingAndStaking() public {
         stake(0, 100);
         request(0);
         swarm.expel(account(0), true);
@@ -232,8 +228,7 @@ contract StakeTest is TreasuryTest {
         treasury.stake(10);
     }
 
-    /// @dev While the token calls back, the stake is out of the books already.
-    function testCallback() public {
+    function testStakeIsClearedBeforeTokenCallback() public {
         CallbackToken t = new CallbackToken();
         startWith(address(t));
         stake(0, 100);
@@ -245,7 +240,7 @@ contract StakeTest is TreasuryTest {
         vm.assertEq(abi.decode(t.returned(), (uint256)), 0);
     }
 
-    function testGreatest() public {
+    function testTotalStakeIsCappedAtUint128Max() public {
         stake(0, type(uint128).max);
         give(1, 1);
         vm.prank(account(1));
@@ -257,7 +252,7 @@ contract StakeTest is TreasuryTest {
         vm.assertEq(balance(0), type(uint128).max);
     }
 
-    function testDelay(uint128 amount, uint40 wait) public {
+    function testWithdrawalSucceedsIffDelayHasPassed(uint128 amount, uint40 wait) public {
         amount = uint128(bound(amount, 1, type(uint128).max));
         wait = uint40(bound(wait, 0, 2 * uint256(DELAY)));
         stake(0, amount);

@@ -5,7 +5,7 @@ import {ERC20} from "@openzeppelin/contracts/token/ERC20/ERC20.sol";
 import {TreasuryTest} from "./TreasuryTest.sol";
 
 contract TokenTest is TreasuryTest {
-    function testSupply(uint256 supply) public {
+    function testTokenMintsTransferableSupplyToHolder(uint256 supply) public {
         ERC20 t = swarmToken("Swarm", "SWM", supply);
         vm.assertEq(bytes(t.name()), bytes("Swarm"));
         vm.assertEq(bytes(t.symbol()), bytes("SWM"));

@@ -3,14 +3,14 @@ pragma solidity 0.8.38;
 
 import {ERC20} from "@openzeppelin/contracts/token/ERC20/ERC20.sol";
 
-/// @dev Anybody mints.
+/// @dev Anyone can mint.
 contract PlainToken is ERC20("Plain", "PLN") {
     function mint(address to, uint256 amount) external {
         _mint(to, amount);
     }
 }
 
-/// @dev Takes a part of each transfer.
+/// @dev Charges a fee on each transfer.
 contract FeeToken is ERC20("Fee", "FEE") {
     uint256 public feeBps;
 
@@ -29,7 +29,7 @@ contract FeeToken is ERC20("Fee", "FEE") {
     }
 }
 
-/// @dev Says false where others revert, if told to.
+/// @dev Transfers return false while `broken` is set.
 contract FalseToken is ERC20("False", "FLS") {
     bool public broken;
 
@@ -75,7 +75,7 @@ contract SilentToken {
     }
 }
 
-/// @dev Calls somebody at each transfer, as ERC-777 does, and keeps what came of it.
+/// @dev Once armed, calls a target during the next transfer, like ERC-777, and records the result.
 contract CallbackToken is ERC20("Callback", "CLB") {
     address public target;
     bytes public data;

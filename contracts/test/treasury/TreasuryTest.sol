@@ -15,7 +15,7 @@ interface IMint {
     function balanceOf(address account) external view returns (uint256);
 }
 
-/// @dev A treasury bound to a mock of its swarm, members with known keys, and the moves of money.
+/// @dev Deploys a treasury bound to a mock swarm, and provides accounts with known keys and payment helpers.
 abstract contract TreasuryTest {
     Vm internal constant vm = Vm(address(uint160(uint256(keccak256("hevm cheat code")))));
 
@@ -37,7 +37,7 @@ abstract contract TreasuryTest {
 
     /* SET-UP */
 
-    // What ships is deployed by its compiled file: a test that imported it would compile it too, and with other settings.
+    // These deploy compiled artifacts. Importing the contracts would recompile them with the tests' settings.
 
     function deploy(ISwarmTreasury.Terms memory terms) internal returns (ISwarmTreasury) {
         return ISwarmTreasury(vm.deployCode("src/SwarmTreasury.sol:SwarmTreasury", abi.encode(terms)));
@@ -51,7 +51,7 @@ abstract contract TreasuryTest {
         return vm.deployCode("src/policies/WeightShares.sol:WeightShares", "");
     }
 
-    /// @dev All of `supply` is account 0's.
+    /// @dev Mints the whole supply to account 0.
     function swarmToken(string memory name, string memory symbol, uint256 supply) internal returns (ERC20Permit) {
         return ERC20Permit(vm.deployCode("src/SwarmToken.sol:SwarmToken", abi.encode(name, symbol, supply, account(0))));
     }
@@ -119,7 +119,7 @@ abstract contract TreasuryTest {
         return treasury.accountOf(account(i));
     }
 
-    /* MOVES OF MONEY */
+    /* PAYMENTS */
 
     function fund(uint256 i, uint128 amount) internal {
         give(i, amount);
@@ -155,7 +155,7 @@ abstract contract TreasuryTest {
         swarm.submit(account(i), uint8(i), digestOf(round, i), uint32(100 + i));
     }
 
-    /// @dev Members 0 to n - 1 submit; merged without some; nobody attests.
+    /// @dev Members 0 to n - 1 submit, and the round merges without `excluded` and with no attesters.
     function playRound(uint256 n, uint256 excluded) internal {
         playRound(n, excluded, 0);
     }
@@ -220,7 +220,7 @@ abstract contract TreasuryTest {
         vm.assertEq(treasury.totals().pool, amount, "pool");
     }
 
-    /// @dev By a vote or by a contradiction; nobody gets it.
+    /// @dev Asserts the total slashed by votes and contradiction proofs, which is never paid out.
     function takenIs(uint256 amount) internal view {
         vm.assertEq(treasury.totals().taken, amount, "taken");
     }
@@ -229,7 +229,7 @@ abstract contract TreasuryTest {
         vm.assertEq(holding(i).owed, amount, "owed");
     }
 
-    /// @dev For tokens without tricks.
+    /// @dev Asserts that the totals add up to the treasury's token balance.
     function booksBalance() internal view {
         ISwarmTreasury.Totals memory t = treasury.totals();
         uint256 sum = uint256(t.pool) + t.owed + t.staked + t.returning + t.taken;

@@ -8,7 +8,7 @@ import {TypedLib} from "../../src/libraries/TypedLib.sol";
 import {BaseTest} from "../BaseTest.sol";
 import {PlainToken} from "./Tokens.sol";
 
-/// @dev The treasury and the swarm that ships with it: what the mock of the other tests takes for granted.
+/// @dev Integration tests with the real swarm, which check the assumptions of MockSwarm.
 contract WithSwarmTest is BaseTest {
     uint128 internal constant LEAST = 50;
     uint40 internal constant DELAY = 7 days;
@@ -17,7 +17,7 @@ contract WithSwarmTest is BaseTest {
     PlainToken private token;
     ISwarmTreasury private treasury;
 
-    /// @dev Three members, each with the least stake, for two rounds.
+    /// @dev Three members with the minimum stake, and a limit of two rounds.
     function setUp() public {
         token = new PlainToken();
         address policy = vm.deployCode("src/policies/EqualShares.sol:EqualShares", "");
@@ -61,7 +61,7 @@ contract WithSwarmTest is BaseTest {
         treasury.requestUnstake();
     }
 
-    /// @dev As members submit: account i with the digest and the weight of `submit`.
+    /// @dev The entry that `submit(i)` produces.
     function entry(uint32 round, uint256 i, uint8 index) private pure returns (IRewardPolicy.Entry memory) {
         return IRewardPolicy.Entry(account(i), index, digestOf(round, i), uint32(100 + i));
     }
@@ -84,7 +84,7 @@ contract WithSwarmTest is BaseTest {
         return treasury.accountOf(account(i)).owed;
     }
 
-    /* THE LEAST STAKE */
+    /* MINIMUM STAKE */
 
     function enrolsWith(uint256 i, uint128 asked, uint256 has, uint128 needed) private {
         ISwarmTypes.Invite memory invite = inviteFor(account(i));
@@ -95,8 +95,7 @@ contract WithSwarmTest is BaseTest {
         swarm.enrol(invite, s, "");
     }
 
-    /// @dev Whatever those who sign the invitation write.
-    function testLeastStake() public {
+    function testMinStakeAppliesRegardlessOfInvitation() public {
         enrolsWith(3, 0, 0, LEAST);
         stake(3, LEAST - 1);
         enrolsWith(3, 0, LEAST - 1, LEAST);
@@ -107,7 +106,7 @@ contract WithSwarmTest is BaseTest {
         statusIs(3, ISwarmTypes.Status.ACTIVE);
     }
 
-    function testOneThatWasAskedForBackDoesNotCount() public {
+    function testStakePendingWithdrawalDoesNotCountForEnrolment() public {
         stake(3, LEAST);
         request(3);
         enrolsWith(3, 0, 0, LEAST);
@@ -120,8 +119,7 @@ contract WithSwarmTest is BaseTest {
         enrolsWith(2, 0, LEAST + 1, LEAST);
     }
 
-    /// @dev It is the owner's; its node key needs none.
-    function testOfTheOwner() public {
+    function testEnrolmentChecksStakeOfOwnerNotNodeKey() public {
         nameKey(3, 100);
         stake(100, LEAST);
         enrolsWith(3, 0, 0, LEAST);
@@ -130,7 +128,7 @@ contract WithSwarmTest is BaseTest {
         request100Later();
     }
 
-    /// @dev What the key itself brought by mistake comes back when it is a key no more.
+    /// @dev A stake that a node key deposited by mistake can be withdrawn once the key is replaced.
     function request100Later() private {
         refuses(ISwarmTreasury.StillAMember.selector, account(100));
         request(100);
@@ -141,9 +139,9 @@ contract WithSwarmTest is BaseTest {
         vm.assertEq(token.balanceOf(account(100)), LEAST);
     }
 
-    /* THE END */
+    /* STOPPING AND SLASHING */
 
-    function testTheLastRoundsCostTheStakeToo() public {
+    function testStakeCanBeSlashedAfterFinalRound() public {
         playRound(3, 0);
         playRound(3, 0);
         phaseIs(ISwarmTypes.Phase.STOPPED);
@@ -162,8 +160,7 @@ contract WithSwarmTest is BaseTest {
         vm.assertEq(treasury.totals().taken, LEAST);
     }
 
-    /// @dev However long before it the last merge was.
-    function testTheDelayBeginsWithTheEnd() public {
+    function testUnstakeDelayStartsAtStopNotLastMerge() public {
         playRound(3, 0);
         passes(DELAY);
         decide(voteOn(ISwarmTypes.VoteKind.STOP, address(0), 0), list(0, 1));
@@ -175,7 +172,7 @@ contract WithSwarmTest is BaseTest {
         vm.assertEq(token.balanceOf(account(2)), LEAST);
     }
 
-    function testAcquitted() public {
+    function testAcquittedMemberKeepsStakeAndCanRejoin() public {
         decide(voteOn(ISwarmTypes.VoteKind.EXPEL_AND_SLASH, account(2), 0), list(0, 1));
         refuses(ISwarmTreasury.TooEarly.selector, START + NOTICE);
         treasury.slash(account(2));
@@ -188,8 +185,8 @@ contract WithSwarmTest is BaseTest {
         phaseIs(ISwarmTypes.Phase.MERGING);
     }
 
-    /// @dev Whoever is expelled first, and then to lose its stake, is heard on that, too.
-    function testTheNoticeBeginsWithTheVoteOnTheStake() public {
+    /// @dev A member that is already expelled can still appeal against a later slash.
+    function testNoticePeriodStartsAtSlashVote() public {
         decide(voteOn(ISwarmTypes.VoteKind.EXPEL, account(2), 0), list(0, 1));
         passes(NOTICE);
         decide(voteOn(ISwarmTypes.VoteKind.EXPEL_AND_SLASH, account(2), 0), list(0, 1));
@@ -200,7 +197,7 @@ contract WithSwarmTest is BaseTest {
         vm.assertEq(treasury.totals().taken, LEAST);
     }
 
-    /* PAY */
+    /* REWARDS */
 
     function testOwnersArePaidForWhatTheirKeysSubmitted() public {
         fund(9, 10_000);
@@ -233,7 +230,7 @@ contract WithSwarmTest is BaseTest {
     }
 
     /// @dev Two rounds were agreed on. The members add two more, which the funder never promised to pay.
-    function testReopened() public {
+    function testRoundsAfterReopeningNeedNewFunding() public {
         fund(9, 10_000);
         playRound(3, 0);
         playRound(3, 0);
@@ -264,7 +261,7 @@ contract WithSwarmTest is BaseTest {
         s.signature = signed(i, TypedLib.claim(1, 0, 0, 0, digest));
     }
 
-    function testContradictions() public {
+    function testContradictionByCurrentOrRecentKeySlashesOwner() public {
         ISwarmTreasury.Statement memory a = claimBy(2, "x");
         ISwarmTreasury.Statement memory b = claimBy(2, "y");
         uint256 before = vm.snapshotState();
