@@ -44,11 +44,11 @@ from swarmp2p.common.project_dir import (
     TRAINING_SCRIPT_FILE,
     ProjectDir,
 )
+from swarmp2p.common.toml_output import toml_string
 from swarmp2p.common.tracebacks import unwrapped
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.core.types import Address
-from swarmp2p.core.untrusted_toml import parse_untrusted_toml
-from swarmp2p.ml.tabular.data_dictionary import parse_data_dictionary, toml_string
+from swarmp2p.ml.tabular.data_dictionary import parse_data_dictionary_text
 
 if TYPE_CHECKING:
     from swarmp2p.simulation import History, SimulatedRound
@@ -155,10 +155,7 @@ def _build_tabular_data_project_files(
     from swarmp2p.ml.tabular.draft_dictionary import draft_data_dictionary_from_table
 
     drafted = draft_data_dictionary_from_table(data, label)
-    fields = {
-        column.name: column
-        for column in parse_data_dictionary(parse_untrusted_toml(drafted.text), Path(DATA_DICTIONARY_FILE)).fields
-    }
+    fields = {column.name: column for column in parse_data_dictionary_text(drafted.text).fields}
     classes = fields[drafted.label].categories
     if len(classes) == 1:
         raise ConfigError(

@@ -14,6 +14,7 @@ from swarmp2p.cli.signing import print_result
 from swarmp2p.cli.study_helpers import make_approval_prompter, open_store, warn_unless_serving
 from swarmp2p.cli.study_validators import list_validators, validators_command
 from swarmp2p.common.terminal import escape_to_single_line
+from swarmp2p.reporting.tables import align_columns
 
 if TYPE_CHECKING:
     from swarmp2p.statistics.analyses.drafts import StatisticsScope
@@ -80,9 +81,9 @@ def _format_overview(overview: dict[str, Any]) -> list[str]:
         )
         for study in overview["studies"]
     ]
-    widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
-    lines = ["   ".join(map(str.ljust, row, widths)).rstrip() for row in rows]
-    lines = lines or ["No study has been proposed yet. Create one with `swarmp2p study new NAME`."]
+    lines = align_columns(rows, gap="   ") or [
+        "No study has been proposed yet. Create one with `swarmp2p study new NAME`."
+    ]
     if not overview["serving"]:
         return [
             *lines,

@@ -51,7 +51,7 @@ from swarmp2p.control.terms.summary import review as describe_terms
 from swarmp2p.core.errors import ChainUnreachable, ConfigError, InvitationRefused, PeerUnreachable
 from swarmp2p.core.types import Address
 from swarmp2p.dataplane.relay.rpc_proxy import MEMBERS_ONLY_ERROR_TEXT
-from swarmp2p.project.invitation_ticket import InvitationTicket, address_set_fingerprint, current_unix_day
+from swarmp2p.project.invitation_ticket import InvitationTicket, address_set_fingerprint
 from swarmp2p.project.invitation_ticket_client import TicketClient
 from swarmp2p.project.node_settings import DEFAULT_TEST_RESULT_SHARING_LEVEL, INVITATION_FILE, NodeSettings
 from swarmp2p.project.offered_terms import CONTACT_INVITER_HINT
@@ -108,11 +108,9 @@ def prepare_project_dir(ticket: InvitationTicket, requested: Path | None) -> Pro
         stored = read_stored_invitation_ticket(path)
         return stored is not None and (stored.inviter, stored.folder) == (ticket.inviter, ticket.folder)
 
-    path = requested or (Path() if matches_ticket(Path()) else Path(ticket.folder))
+    path = ticket.choose_folder(requested, matches_ticket)
     state_file = path / PEER_HOME_DIR / ACCEPTED_MEMBERSHIP_OFFER_FILE
     if not matches_ticket(path):
-        if current_unix_day() > ticket.last_day:
-            raise ConfigError("This invitation ticket has expired.", "Ask the person who invited you for a new ticket.")
         reserved_patterns = (
             TRAINING_SCRIPT_DIR,
             MANIFEST_FILE,

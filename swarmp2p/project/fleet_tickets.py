@@ -93,7 +93,7 @@ class FleetTickets:
         endpoints = [host_and_port(Multiaddr(address)) for address in multiaddrs]
         tickets = self._store.all()
         unused = [name for name, issued in tickets.items() if not issued.used]
-        expired = [name for name in unused if tickets[name].last_day < current_unix_day()]
+        expired = [name for name in unused if tickets[name].has_expired]
         usable = [name for name in unused if name not in expired]
         self._files.mkdir(mode=0o700, exist_ok=True)
         for name, issued in tickets.items():

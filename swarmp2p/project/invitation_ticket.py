@@ -6,7 +6,9 @@ import hmac
 import re
 import struct
 import time
+from collections.abc import Callable
 from dataclasses import dataclass
+from pathlib import Path
 from unicodedata import category, normalize
 
 from swarmp2p.common.identity import (
@@ -147,6 +149,19 @@ class InvitationTicket:
     def endpoints_text(self) -> str:
         """The inviter's endpoints as human-readable text."""
         return " or ".join(format_host_port(*endpoint) for endpoint in self.endpoints)
+
+    def choose_folder(self, requested: Path | None, is_own: Callable[[Path], bool]) -> Path:
+        """Return the directory in which to accept the ticket: `requested`, the current one, or the one that it names.
+
+        `is_own` tells whether an earlier `swarmp2p accept` has prepared a directory for the same swarm or consortium.
+
+        Raises:
+            ConfigError: If the ticket has expired, unless the directory is already prepared.
+        """
+        folder = requested or (Path() if is_own(Path()) else Path(self.folder))
+        if current_unix_day() > self.last_day and not is_own(folder):
+            raise ConfigError("This invitation ticket has expired.", "Ask the person who invited you for a new ticket.")
+        return folder
 
 
 def _strip_non_ticket_characters(text: str) -> str:

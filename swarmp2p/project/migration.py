@@ -17,12 +17,12 @@ from swarmp2p.adapters.migration.settings import AppDescription
 from swarmp2p.common.child_environment import environment_without_node_secrets
 from swarmp2p.common.extras import require_package_extra_installed
 from swarmp2p.common.project_dir import DATA_DIR, DRAFT_MANIFEST_FILE, TRAINING_SCRIPT_DIR, TRAINING_SCRIPT_FILE
+from swarmp2p.common.toml_output import toml_string
 from swarmp2p.control.terms.manifest import is_lower_better_for_metric
 from swarmp2p.control.terms.summary import SWARM_PURPOSE_PLACEHOLDER_PREFIX
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.core.untrusted_toml import parse_untrusted_toml
 from swarmp2p.ml.merge.registry import rule_from_draft
-from swarmp2p.ml.tabular.data_dictionary import toml_string
 
 APP_DIR = f"{TRAINING_SCRIPT_DIR}/app"
 COPIED_SUFFIXES = (".py", ".toml", ".yaml", ".yml", ".md")

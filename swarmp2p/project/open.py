@@ -44,7 +44,7 @@ from swarmp2p.dataplane.relay.server import ConnectionAndRpcRelay
 from swarmp2p.peer.chain_watcher import retry_until_chain_reachable
 from swarmp2p.peer.relay_access import enable_rpc_proxy
 from swarmp2p.peer.transfers import open_tls_connection_manager
-from swarmp2p.project.invitation_ticket import address_set_fingerprint, current_unix_day
+from swarmp2p.project.invitation_ticket import address_set_fingerprint
 from swarmp2p.project.member_background_tasks import run_embedded_chain
 from swarmp2p.project.node_settings import DEFAULT_TEST_RESULT_SHARING_LEVEL, INVITATION_FILE, NodeSettings
 from swarmp2p.project.party_contacts import MEMBER_CONTACTS_FILE, MemberContactDetails, read_member_contacts
@@ -285,8 +285,8 @@ def _issue_invitation_tickets(tickets: TicketStore, settings: NodeSettings, rene
         issued = IssuedInvitationTicket(name, settings.days, settings.max_weight)
         kept = None if name in renew else existing.get(name)
         # An expired secret may have leaked from a mailbox. It is extended only if it is bound to its holder's key.
-        if kept is not None and (kept.last_day >= current_unix_day() or kept.holder):
-            last_day = kept.last_day if kept.last_day >= current_unix_day() else issued.last_day
+        if kept is not None and (not kept.has_expired or kept.holder):
+            last_day = issued.last_day if kept.has_expired else kept.last_day
             issued = replace(kept, days=settings.days, max_weight=settings.max_weight, last_day=last_day)
         tickets.put(issued)
 

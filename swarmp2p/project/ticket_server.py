@@ -17,13 +17,11 @@ any time.
 """
 
 import hashlib
-import hmac
 import json
 import logging
-import secrets
 from collections.abc import Callable, Iterable
 from contextlib import suppress
-from dataclasses import asdict, dataclass, field, replace
+from dataclasses import KW_ONLY, asdict, dataclass, replace
 from functools import cached_property
 from pathlib import Path
 
@@ -36,7 +34,6 @@ from swarmp2p.common.project_dir import (
     MANIFEST_FILE,
     TRAINING_SCRIPT_DIR,
     ProjectDir,
-    read_saved_command_state,
     save_command_state,
 )
 from swarmp2p.common.urls import is_loopback_url, url_contains_secret
@@ -52,14 +49,9 @@ from swarmp2p.core.types import Address, Digest, Status
 from swarmp2p.dataplane.relay.rpc_proxy import HttpResponse
 from swarmp2p.dataplane.relay.server import ConnectionAndRpcRelay
 from swarmp2p.project.invitation_ticket import (
-    TICKET_SECRET_LENGTH_BYTES,
-    TICKET_VALIDITY_DAYS,
-    InvitationTicket,
     address_set_fingerprint,
-    current_unix_day,
-    slugify_swarm_name,
-    ticket_possession_hmac,
 )
+from swarmp2p.project.issued_tickets import TICKETS_DIR, IssuedTicket, find_presented_ticket, read_issued_tickets
 from swarmp2p.project.party_contacts import MEMBER_CONTACTS_FILE
 from swarmp2p.project.program_versions import TrainingScriptStore
 from swarmp2p.project.ticket_messages import (
@@ -77,8 +69,8 @@ from swarmp2p.sandbox.dry_run import placeholder_founder_address, strip_derived_
 
 _log = logging.getLogger(__name__)
 
-TICKETS_DIR, SWARM_PURPOSE_FILE_STEM = "tickets", "purpose"
-"""Names in a home directory: the directory of issued tickets, and the stem of the swarm's optional purpose document."""
+SWARM_PURPOSE_FILE_STEM = "purpose"
+"""The stem of the swarm's optional purpose document in a home directory."""
 MAX_SWARM_PURPOSE_FILE_BYTES = 32 * 2**20
 """The size limit for the document that states a swarm's purpose."""
 
@@ -94,18 +86,15 @@ def require_valid_member_name(name: str) -> str:
 
 
 @dataclass(frozen=True, slots=True)
-class IssuedInvitationTicket:
+class IssuedInvitationTicket(IssuedTicket):
     """The inviter's record of one invitation ticket.
 
     Its holder may become a swarm member for `days` days, with an aggregation weight of at most `max_weight`.
     """
 
-    name: str
     days: float
     max_weight: int
-    secret: str = field(default_factory=lambda: secrets.token_hex(TICKET_SECRET_LENGTH_BYTES))
-    last_day: int = field(default_factory=lambda: current_unix_day() + TICKET_VALIDITY_DAYS)
-    """The last day on which the ticket is valid, in days since the Unix epoch."""
+    _: KW_ONLY
     holder: str = ""
     """The hexadecimal address of the first key that presented the ticket, or an empty string."""
     agreement: tuple[str, str] | None = None
@@ -120,14 +109,6 @@ class IssuedInvitationTicket:
         """The Ethereum address of the invitation ticket's holder, or None if no key has presented the ticket yet."""
         return bytes.fromhex(self.holder) or None
 
-    def ticket(self, swarm_name: str, inviter: Key, endpoints: Iterable[tuple[str, int]]) -> InvitationTicket:
-        """Build the invitation ticket to send to the prospective member. `endpoints` are the hosts and ports at which
-        the inviter is reached.
-        """
-        return InvitationTicket(
-            slugify_swarm_name(swarm_name), bytes.fromhex(self.secret), inviter.public, self.last_day, (*endpoints,)
-        )
-
 
 class TicketStore:
     """The invitation tickets that a member has issued to prospective members, stored as one file each in its home
@@ -139,10 +120,7 @@ class TicketStore:
 
     def all(self) -> dict[str, IssuedInvitationTicket]:
         """Return all issued invitation tickets, keyed by the invitee's name."""
-        return {
-            path.stem: IssuedInvitationTicket(**read_saved_command_state(path))
-            for path in sorted(self._folder.glob("*.json"))
-        }
+        return read_issued_tickets(self._folder, IssuedInvitationTicket)
 
     def put(self, issued: IssuedInvitationTicket) -> IssuedInvitationTicket:
         """Store an invitation ticket, replacing any for the same invitee name, and return it."""
@@ -350,12 +328,7 @@ class TicketServer:
         the caller's key.
         """
         tickets = self._tickets.all().values()
-        matches = (
-            ticket
-            for ticket in tickets
-            if hmac.compare_digest(ticket_possession_hmac(bytes.fromhex(ticket.secret), caller), presented_proof)
-        )
-        issued = next(matches, None)
+        issued = find_presented_ticket(tickets, caller, presented_proof)
         if issued is None:
             raise _RequestRefused(
                 "This invitation ticket is unknown to the inviter or has been revoked.",
@@ -490,7 +463,7 @@ def _parse_request(target: bytes, body: bytes) -> FileRequest | StepRequest:
 
 def _is_ticket_unused_and_unexpired(issued: IssuedInvitationTicket) -> bool:
     """Return whether an invitation ticket is unused and has not expired."""
-    return not issued.used and current_unix_day() <= issued.last_day
+    return not issued.used and not issued.has_expired
 
 
 def _is_for_all(url: str) -> bool:

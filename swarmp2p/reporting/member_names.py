@@ -1,10 +1,10 @@
 """The user's own display names for the members, stored in a local file next to `swarm.toml`."""
 
-import json
 from collections.abc import Mapping
 from pathlib import Path
 
 from swarmp2p.common.files import read_toml, write_text
+from swarmp2p.common.toml_output import toml_string
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.core.types import Address
 
@@ -60,7 +60,7 @@ def with_names(path: Path, given: Mapping[str, str]) -> dict[Address, str]:
     if new_names.items() <= names.items():
         return names
     names |= new_names
-    lines = (f'"0x{address.hex()}" = {json.dumps(name, ensure_ascii=False)}\n' for address, name in names.items())
+    lines = (f'"0x{address.hex()}" = {toml_string(name)}\n' for address, name in names.items())
     write_text(path, _FILE_HEADER + "".join(lines), "Use --names to choose another file for the member names.")
     return names
 

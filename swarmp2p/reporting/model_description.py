@@ -14,12 +14,12 @@ from swarmp2p.control.terms.summary import join_with_and
 from swarmp2p.core.errors import SwarmError
 from swarmp2p.core.tensor_schema import ModelFileSchema, parse_header_length, parse_schema
 from swarmp2p.core.types import CHUNK_SIZE, Digest
-from swarmp2p.core.untrusted_toml import parse_untrusted_toml
 from swarmp2p.dataplane.content.read_only_store import StoreDirectoryReader
 from swarmp2p.ml.merge.buffers import parse_json_string_list
 from swarmp2p.ml.merge.tensors import CLASS_NAMES_METADATA_KEY, COLUMN_NAMES_METADATA_KEY
-from swarmp2p.ml.tabular.data_dictionary import DataDictionary, parse_data_dictionary
-from swarmp2p.reporting.site_tables import EMPTY_CELL, DisplayTable
+from swarmp2p.ml.tabular.data_dictionary import DataDictionary, parse_data_dictionary_text
+from swarmp2p.reporting.site_tables import EMPTY_CELL
+from swarmp2p.reporting.tables import DisplayTable
 
 MAX_LISTED_NAMES = 12
 """The number of tensors, classes or categories above which only their number is given."""
@@ -108,9 +108,5 @@ def _read_agreed_dictionary(manifest: Manifest, home: Path, project: Path) -> Da
         ):
             text = alone
     with suppress(SwarmError, ValueError):
-        return (
-            parse_data_dictionary(parse_untrusted_toml(text.decode("utf-8-sig")), Path(DATA_DICTIONARY_FILE))
-            if text
-            else None
-        )
+        return parse_data_dictionary_text(text.decode("utf-8-sig")) if text else None
     return None

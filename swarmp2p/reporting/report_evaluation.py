@@ -6,7 +6,8 @@ from collections.abc import Iterable, Iterator, Sequence
 from swarmp2p.common.csv_output import format_csv
 from swarmp2p.ml.detail_summary import summarize_details
 from swarmp2p.ml.plots import plot_calibration_curves, plot_roc_curves, render_inline_svg
-from swarmp2p.reporting.site_tables import DisplayTable, JsonObject
+from swarmp2p.reporting.site_tables import JsonObject
+from swarmp2p.reporting.tables import DisplayTable
 from swarmp2p.reporting.tripod import ChecklistRow, build_tripod_checklist
 
 TABLE_FILE_PREFIX = "table-"

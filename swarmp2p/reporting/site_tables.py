@@ -5,34 +5,14 @@ from dataclasses import dataclass
 from typing import Any, TypeAlias
 
 from swarmp2p.ml.detail_summary import OBSERVED_OVER_EXPECTED, describe_bad_calibration
+from swarmp2p.reporting.tables import DisplayTable, TableCell
 
 JsonObject: TypeAlias = Mapping[str, Any]
-TableCell: TypeAlias = tuple[str, str]
-"""A table cell, given as its main text and a secondary text in smaller type."""
 
 EMPTY_CELL: TableCell = ("–", "")
 MAX_METRIC_COLUMNS = 8
 MAX_INLINE_CLASS_COUNTS = 3
 """The largest number of classes whose counts are shown next to the number of cases. More classes get their own table."""
-
-
-@dataclass(frozen=True, slots=True)
-class DisplayTable:
-    """A table with a title, a note and column headings. The first cell of each row is its label."""
-
-    title: str
-    note: str
-    head: Sequence[str]
-    rows: Sequence[Sequence[TableCell]]
-
-    def lines(self) -> Iterator[str]:
-        """Yield the table as aligned lines of text for a terminal."""
-        texts = [self.head, *([f"{text} ({small})" if small else text for text, small in row] for row in self.rows)]
-        widths = [max(map(len, column)) for column in zip(*texts, strict=True)]
-        yield self.title
-        for row in texts:
-            yield "  " + "  ".join(text.ljust(width) for text, width in zip(row, widths, strict=True)).rstrip()
-        yield self.note
 
 
 def find_models_tested_at_other_sites(by_site: JsonObject) -> list[JsonObject]:

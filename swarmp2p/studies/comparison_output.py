@@ -1,13 +1,12 @@
 """The comparison of a study's runs as a table, as CSV files and as an HTML page."""
 
 import json
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from html import escape
 from typing import Any
 
 from swarmp2p.common.csv_output import format_csv
-from swarmp2p.common.terminal import escape_to_single_line
-from swarmp2p.reporting.site_tables import DisplayTable
+from swarmp2p.reporting.tables import DisplayTable, make_table, render_table_html
 from swarmp2p.studies.comparison import Comparison, SettingRow
 from swarmp2p.studies.run_results import VALUE_KINDS
 
@@ -18,26 +17,6 @@ _PAGE_STYLE = (
     "table{border-collapse:collapse;font-variant-numeric:tabular-nums}.quiet{color:#56637a}"
     "th,td{text-align:left;vertical-align:top;padding:.3rem .6rem;border-bottom:1px solid #d9dfe7}"
 )
-
-
-def make_table(title: str, note: str, head: Sequence[str], rows: Iterable[Sequence[str]]) -> DisplayTable:
-    """Build a table from text that other sites may have written, with all control characters escaped."""
-    clean = escape_to_single_line
-    return DisplayTable(
-        clean(title), clean(note), [*map(clean, head)], [[(clean(cell), "") for cell in row] for row in rows]
-    )
-
-
-def render_table_html(table: DisplayTable) -> str:
-    """Render a table with its title and note as an HTML section, in which all text is escaped."""
-    title, head = escape(table.title), "".join(f'<th scope="col">{escape(text)}</th>' for text in table.head)
-    rows = "".join(f"<tr>{''.join(f'<td>{escape(text)}</td>' for text, _ in row)}</tr>" for row in table.rows)
-    body = (
-        f'<div class="scroll" tabindex="0" role="group" aria-label="{title}">'
-        f"<table><thead><tr>{head}</tr></thead><tbody>{rows}</tbody></table></div>"
-    )
-    note = f'<p class="quiet">{escape(table.note)}</p>' if table.note else ""
-    return f'<section class="card"><h2>{title}</h2>{body if rows else ""}{note}</section>'
 
 
 def settings_table(comparison: Comparison) -> DisplayTable:

@@ -1,10 +1,8 @@
 """Consortium tickets, with which a new site asks to be added to the roster. They need no blockchain."""
 
-import hmac
-import secrets
 import time
 from collections.abc import Sequence
-from dataclasses import replace
+from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import Any
 
@@ -27,13 +25,10 @@ from swarmp2p.control.terms.manifest_file import parse_manifest, render
 from swarmp2p.core.config import Knobs
 from swarmp2p.core.errors import ConfigError, MessageRefused, PeerUnreachable
 from swarmp2p.project.invitation_ticket import (
-    TICKET_SECRET_LENGTH_BYTES,
-    TICKET_VALIDITY_DAYS,
     InvitationTicket,
-    current_unix_day,
-    slugify_swarm_name,
     ticket_possession_hmac,
 )
+from swarmp2p.project.issued_tickets import TICKETS_DIR, IssuedTicket, find_presented_ticket, read_issued_tickets
 from swarmp2p.project.node_settings import NodeSettings
 from swarmp2p.project.ticket_server import require_valid_member_name
 from swarmp2p.reporting.member_names import names_file, with_names
@@ -45,7 +40,6 @@ from swarmp2p.studies.site import Site
 from swarmp2p.studies.store import DocumentStore
 
 ADMISSION_REQUEST = "admission"
-TICKETS_DIR = "tickets"
 ADMISSION_FILE = "admission.json"
 """The file in a new site's home that names the consortium for which `accept` created the folder."""
 MAX_WELCOME_BYTES = 16 << 20
@@ -63,6 +57,20 @@ class _Welcome(StrictModel):
 # The inviter
 
 
+@dataclass(frozen=True, slots=True)
+class _IssuedConsortiumTicket(IssuedTicket):
+    replaces: SiteId | None
+    holder: SiteId | None = None
+    expires: int | None = None
+    """The Unix time at which the proposal to admit the holder expires."""
+
+    def save(self, site: Site) -> None:
+        state = asdict(self)
+        if self.holder is None:  # Earlier releases recognize an unused ticket by the absence of these keys.
+            del state["holder"], state["expires"]
+        save_command_state(site.state_dir / TICKETS_DIR / f"{self.name.casefold()}.json", state)
+
+
 def issue_consortium_ticket(store: DocumentStore, name: str) -> tuple[InvitationTicket, SiteId | None]:
     """Create a ticket, which voids any earlier one for `name`. Return it with the key that it replaces, if any."""
     require_admitted(store)
@@ -73,12 +81,10 @@ def issue_consortium_ticket(store: DocumentStore, name: str) -> tuple[Invitation
             "Start the service with `swarmp2p serve --listen HOST:PORT`, or run this command at a site that has "
             "an open port.",
         )
-    replaced = find_site(store, require_valid_member_name(name))
-    secret, last_day = secrets.token_bytes(TICKET_SECRET_LENGTH_BYTES), current_unix_day() + TICKET_VALIDITY_DAYS
-    state = {"name": name, "secret": secret.hex(), "last_day": last_day, "replaces": replaced}
-    save_command_state(site.state_dir / TICKETS_DIR / f"{name.casefold()}.json", state)
-    folder, inviter = slugify_swarm_name(site.first_swarm.name), site.key.public
-    return InvitationTicket(folder, secret, inviter, last_day, address.endpoints, site.first_swarm.digest), replaced
+    issued = _IssuedConsortiumTicket(name, replaces=find_site(store, require_valid_member_name(name)))
+    issued.save(site)
+    ticket = issued.ticket(site.first_swarm.name, site.key, address.endpoints)
+    return replace(ticket, consortium=site.first_swarm.digest), issued.replaces
 
 
 def redeem_ticket(store: DocumentStore, holder: SiteId, proof: str) -> str:
@@ -87,28 +93,24 @@ def redeem_ticket(store: DocumentStore, holder: SiteId, proof: str) -> str:
     Raises:
         MessageRefused: If the ticket is unknown, has expired, or was used with another key.
     """
-    for path in (store.site.state_dir / TICKETS_DIR).glob("*.json"):
-        state = read_saved_command_state(path)
-        expected = ticket_possession_hmac(bytes.fromhex(state["secret"]), address_of(holder))
-        if hmac.compare_digest(expected.encode(), proof.encode(errors="replace")):
-            break
-    else:
+    tickets = read_issued_tickets(store.site.state_dir / TICKETS_DIR, _IssuedConsortiumTicket)
+    if (issued := find_presented_ticket(tickets.values(), address_of(holder), proof)) is None:
         raise MessageRefused("The inviter does not know this ticket, or has replaced it with a newer one.")
-    name: str = state["name"]
-    if state.get("holder", holder) != holder:
+    name = issued.name
+    if issued.holder not in (None, holder):
         raise MessageRefused("This ticket has already been used with another key.")
-    if state.get("holder") in store.roster.sites:
+    if issued.holder in store.roster.sites:
         return name
-    expires = state.get("expires", int(time.time()) + PROPOSAL_LIFETIME)
-    if expires <= time.time() or ("holder" not in state and current_unix_day() > state["last_day"]):
+    expires = int(time.time()) + PROPOSAL_LIFETIME if issued.expires is None else issued.expires
+    if expires <= time.time() or (issued.holder is None and issued.has_expired):
         raise MessageRefused("This ticket has expired.")
-    if next_roster(store, {holder: name}, state["replaces"], expires) is None:
+    if next_roster(store, {holder: name}, issued.replaces, expires) is None:
         raise MessageRefused(
             "This ticket cannot be used. Either the joining site's key has been in the roster before and cannot "
             "rejoin, or the consortium's sites have changed since the ticket was issued."
         )
-    save_command_state(path, state | {"holder": holder, "expires": expires})
-    store.publish(RosterChange(name=name, add=holder, remove=state["replaces"], expires=expires))
+    replace(issued, holder=holder, expires=expires).save(store.site)
+    store.publish(RosterChange(name=name, add=holder, remove=issued.replaces, expires=expires))
     return name
 
 
@@ -168,10 +170,8 @@ def _prepare_folder(ticket: InvitationTicket, requested: Path | None) -> Path:
     def matches_ticket(path: Path) -> bool:
         return read_saved_command_state(path / PEER_HOME_DIR / ADMISSION_FILE) == state
 
-    folder = requested or (Path() if matches_ticket(Path()) else Path(ticket.folder))
+    folder = ticket.choose_folder(requested, matches_ticket)
     if not matches_ticket(folder):
-        if current_unix_day() > ticket.last_day:
-            raise ConfigError("This invitation ticket has expired.", "Ask the person who invited you for a new ticket.")
         if folder.is_file() or any(folder.glob("*.toml")) or (folder / PEER_HOME_DIR / KEY_FILE).exists():
             raise ConfigError(
                 f"{folder.absolute()} is already used for something else.", "Choose a new directory with --folder."

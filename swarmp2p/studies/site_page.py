@@ -7,9 +7,9 @@ from typing import Any
 
 from swarmp2p.common.terminal import escape_to_single_line
 from swarmp2p.reporting.server import SWARM_PAGE_ROUTE
-from swarmp2p.reporting.site_tables import DisplayTable
+from swarmp2p.reporting.tables import DisplayTable, make_table, render_table_html
 from swarmp2p.studies.comparison import compare_runs
-from swarmp2p.studies.comparison_output import make_table, render_table_html, runs_table, settings_table
+from swarmp2p.studies.comparison_output import runs_table, settings_table
 from swarmp2p.studies.overview import build_overview
 from swarmp2p.studies.run_results import RunResultReader
 from swarmp2p.studies.site import Site

@@ -1,7 +1,6 @@
 """The approval of cohort tables without a person, within the `[statistics]` policy of `site.toml`."""
 
 import hashlib
-import json
 import logging
 import textwrap
 import time
@@ -21,6 +20,7 @@ from swarmp2p.common.project_dir import (
 )
 from swarmp2p.common.statistics_program import MIN_SITES_FOR_SECURE_AGGREGATION, is_builtin_statistics
 from swarmp2p.common.terminal import escape_to_single_line
+from swarmp2p.common.toml_output import toml_value
 from swarmp2p.control.terms.manifest import SECONDS_PER_DAY, Manifest
 from swarmp2p.control.terms.manifest_file import parse_manifest
 from swarmp2p.control.terms.program_bundle import TrainingScriptBundle
@@ -201,7 +201,7 @@ def draft_policy_text(store: DocumentStore, study: StudyState | None) -> str:
 
     return (
         "\n# The service approves cohort tables within these limits without asking. See SERVICE.md.\n"
-        f"[statistics]\ndatasets = {json.dumps([dataset])}\n"
+        f"[statistics]\ndatasets = {toml_value([dataset])}\n"
         f"proposers = {listed([key for key in sites if key != site.id])}\nsites = {listed(sites)}\n"
         f'# The SHA-256 digest of the approved {DATA_DICTIONARY_FILE}.\ndictionary = "{_dictionary_digest(program)}"\n'
         f"monthly_limit = {DRAFTED_MONTHLY_LIMIT}\n"

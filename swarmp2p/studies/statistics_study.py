@@ -1,6 +1,5 @@
 """Studies with built-in analyses: their drafts, their requirements and their reviews."""
 
-import json
 from collections.abc import Callable, Mapping, Sequence
 from datetime import UTC, datetime
 from typing import Any
@@ -14,6 +13,7 @@ from swarmp2p.common.project_dir import (
 )
 from swarmp2p.common.statistics_program import runs_statistics
 from swarmp2p.common.study_run import STUDY_FILE
+from swarmp2p.common.toml_output import toml_value
 from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.control.terms.program_bundle import TrainingScriptBundle
 from swarmp2p.control.terms.summary import SWARM_PURPOSE_PLACEHOLDER_PREFIX
@@ -42,7 +42,7 @@ tell = "nothing"
 
 def statistics_study_file_text(sites: Sequence[str] | str, dataset: str) -> str:
     """Return the `study.toml` of a new study with built-in analyses."""
-    return _STUDY_FILE_TEMPLATE.format(sites=json.dumps(sites, ensure_ascii=False), dataset=json.dumps(dataset))
+    return _STUDY_FILE_TEMPLATE.format(sites=toml_value(sites), dataset=toml_value(dataset))
 
 
 def draft_study_program(

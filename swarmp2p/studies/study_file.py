@@ -18,6 +18,7 @@ from swarmp2p.common.project_dir import DRAFT_MANIFEST_FILE, ProjectDir
 from swarmp2p.common.statistics_program import runs_statistics
 from swarmp2p.common.study_parameters import expand_parameters
 from swarmp2p.common.study_run import STUDY_FILE
+from swarmp2p.common.toml_output import format_toml, toml_value
 from swarmp2p.control.terms.manifest import SECONDS_PER_DAY, Manifest
 from swarmp2p.control.terms.manifest_file import parse_manifest, render
 from swarmp2p.control.terms.program_bundle import TrainingScriptBundle
@@ -196,7 +197,7 @@ def terms_text(terms: Manifest) -> str:
     text = render_manifest_toml_for_script(replace(terms, knobs=Knobs()))
     sections = parse_untrusted_toml(text)
     sections["rounds"]["min_updates"] = terms.min_updates
-    return _dump_toml({key: value for key, value in sections.items() if key != "local"})
+    return format_toml({key: value for key, value in sections.items() if key != "local"})
 
 
 def _plan_runs(
@@ -239,17 +240,17 @@ def _plan_runs(
 
 def new_study_file_text(sites: Sequence[str] | str, dataset: str) -> str:
     """Return the `study.toml` of a new study."""
-    return _STUDY_FILE_TEMPLATE.format(sites=_toml_value(sites), dataset=_toml_value(dataset))
+    return _STUDY_FILE_TEMPLATE.format(sites=toml_value(sites), dataset=toml_value(dataset))
 
 
 def copied_study_file_text(text: str, sites: Sequence[str] | str, dataset: str) -> str:
     """Return a copy of a `study.toml` with the given sites and dataset, and without the original's expiry date."""
     document = parse_untrusted_toml(text) | {"sites": sites, "dataset": dataset}
     document.pop("expires", None)
-    runs = "".join(f"\n[[runs]]\n{_dump_toml(params)}" for params in document.pop("runs", ()))
+    runs = "".join(f"\n[[runs]]\n{format_toml(params)}" for params in document.pop("runs", ()))
     if document.keys() == {"sites", "dataset"} and not runs:
         return new_study_file_text(sites, dataset)
-    return f"{_STUDY_FILE_TEMPLATE.splitlines()[0]}\n{_dump_toml(document)}{runs}"
+    return f"{_STUDY_FILE_TEMPLATE.splitlines()[0]}\n{format_toml(document)}{runs}"
 
 
 def received_study_file_text(study: Study, names: Mapping[SiteId, str]) -> str:
@@ -266,8 +267,8 @@ def received_study_file_text(study: Study, names: Mapping[SiteId, str]) -> str:
     if 2 * ((min_sites := min(map(int, study.terms))) - 1) > len(study.training_sites(0)):
         settings["min_sites"] = min_sites
     parameters = {json.dumps(run.params): run.params for run in study.runs}.values()
-    runs = "".join(f"\n[[runs]]\n{_dump_toml(params)}" for params in parameters if params)
-    return f"# A summary of the proposal. Editing it does not change the study.\n{_dump_toml(settings)}{runs}"
+    runs = "".join(f"\n[[runs]]\n{format_toml(params)}" for params in parameters if params)
+    return f"# A summary of the proposal. Editing it does not change the study.\n{format_toml(settings)}{runs}"
 
 
 def short_draft_text(terms: Manifest, name: str) -> str:
@@ -280,28 +281,14 @@ def short_draft_text(terms: Manifest, name: str) -> str:
     document.get("chain", {}).pop("contracts", None)
     for key in ("initial", "invite_signatures"):
         document["members"].pop(key, None)
-    expected = parse_manifest(_dump_toml(document))
+    expected = parse_manifest(format_toml(document))
     for table in (value for value in document.values() if isinstance(value, dict)):
         for key in [key for key in reversed(table) if key not in _ESSENTIAL_DRAFT_KEYS]:
             value = table.pop(key)
             with suppress(ConfigError):
-                if parse_manifest(_dump_toml(document)) == expected:
+                if parse_manifest(format_toml(document)) == expected:
                     continue
             table[key] = value
     del document["model"], document["program"], document["members"]["founders"]
     header = "# The settings of each run's swarm. See docs/reference/configuration.md for all keys.\n"
-    return header + _dump_toml(document)
-
-
-def _dump_toml(document: Mapping[str, Any]) -> str:
-    values = [
-        f"{key if re.fullmatch(r'[A-Za-z0-9_-]+', key) else _toml_value(key)} = {_toml_value(value)}\n"
-        for key, value in document.items()
-        if not isinstance(value, dict)
-    ]
-    tables = [f"\n[{key}]\n{_dump_toml(value)}" for key, value in document.items() if isinstance(value, dict) and value]
-    return "".join([*values, *tables])
-
-
-def _toml_value(value: object) -> str:
-    return json.dumps(value, ensure_ascii=False).replace("\x7f", "\\u007f")
+    return header + format_toml(document)

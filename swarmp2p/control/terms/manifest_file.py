@@ -11,6 +11,7 @@ from typing import Any
 
 from swarmp2p.common.files import parse_toml, read_toml
 from swarmp2p.common.terminal import escape_to_single_line
+from swarmp2p.common.toml_output import toml_value
 from swarmp2p.common.urls import url_contains_secret
 from swarmp2p.control.terms.founder_agreement import require_all_founders_signed
 from swarmp2p.control.terms.manifest import (
@@ -373,19 +374,6 @@ def _render_toml_key(manifest: Manifest, key_name: str, key: TomlKeySpec) -> lis
         return []
     description = key.comment(manifest) if callable(key.comment) else key.comment
     value = key.value_in(manifest)
-    written = "" if value is None else _format_toml_value(key.form.write(value))
+    written = "" if value is None else toml_value(key.form.write(value))
     line = f"# {key_name} = {key.example.format(written)}" if absent or value is None else f"{key_name} = {written}"
     return [*(f"# {comment}" for comment in description.splitlines()), line]
-
-
-_TOML_ESCAPES = str.maketrans(
-    {chr(code): f"\\u{code:04x}" for code in (*range(32), 127)}
-    | {'"': '\\"', "\\": "\\\\", "\n": "\\n", "\t": "\\t", "\r": "\\r"}
-)
-
-
-def _format_toml_value(value: Any) -> str:
-    """Format a value as TOML on a single line."""
-    if isinstance(value, list):
-        return f"[{', '.join(map(_format_toml_value, value))}]"
-    return f'"{value.translate(_TOML_ESCAPES)}"' if isinstance(value, str) else repr(value).lower()

@@ -2,9 +2,7 @@
 
 import codecs
 import difflib
-import json
 import math
-import re
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -12,7 +10,10 @@ from typing import Any
 from unicodedata import normalize
 
 from swarmp2p.common.files import read_toml
+from swarmp2p.common.toml_output import toml_key as toml_key  # Earlier releases defined it here.
+from swarmp2p.common.toml_output import toml_string
 from swarmp2p.core.errors import ConfigError
+from swarmp2p.core.untrusted_toml import parse_untrusted_toml
 from swarmp2p.ml.metrics import MIN_CLASS_SIZE_TO_DISCLOSE
 
 SUPPORTED_COLUMN_TYPES = ("number", "integer", "boolean", "string")
@@ -75,16 +76,6 @@ _TOML_TYPE_DESCRIPTIONS: dict[Any, str] = {
 def normalize_text(text: str) -> str:
     """Normalize a name or word for comparison: fold its case, apply Unicode NFKC, and remove all whitespace."""
     return "".join(normalize("NFKC", text.casefold()).split())
-
-
-def toml_string(text: object) -> str:
-    """Format a value as a quoted TOML string."""
-    return json.dumps(str(text), ensure_ascii=False).replace("\x7f", "\\u007f")
-
-
-def toml_key(name: str) -> str:
-    """Format a name as a TOML key, quoting it if necessary."""
-    return name if re.fullmatch(r"[A-Za-z0-9_-]+", name) else toml_string(name)
 
 
 @dataclass(frozen=True, slots=True)
@@ -181,6 +172,11 @@ def read_data_dictionary(path: Path) -> DataDictionary:
     return parse_data_dictionary(
         read_toml(path, "a data dictionary", "Use the data dictionary (data.toml) that all members share."), path
     )
+
+
+def parse_data_dictionary_text(text: str) -> DataDictionary:
+    """Parse the text of a `data.toml`. Invalid TOML raises `ValueError`, and an invalid dictionary `ConfigError`."""
+    return parse_data_dictionary(parse_untrusted_toml(text), Path("data.toml"))
 
 
 def parse_data_dictionary(content: Mapping[str, Any], path: Path) -> DataDictionary:

@@ -16,8 +16,8 @@ from pathlib import Path
 import numpy as np
 import pandas as pd
 
+from swarmp2p.common.toml_output import toml_string
 from swarmp2p.core.errors import ConfigError
-from swarmp2p.core.untrusted_toml import parse_untrusted_toml
 from swarmp2p.ml.tabular import identifier_detection
 from swarmp2p.ml.tabular.columns import ColumnReadState, FloatArray, read_column_cells
 from swarmp2p.ml.tabular.data_dictionary import (
@@ -26,9 +26,8 @@ from swarmp2p.ml.tabular.data_dictionary import (
     ColumnDefinition,
     SiteSettings,
     normalize_text,
-    parse_data_dictionary,
+    parse_data_dictionary_text,
     read_site_settings,
-    toml_string,
 )
 from swarmp2p.ml.tabular.encodings import decode_cell_text, require_western_encoding
 from swarmp2p.ml.tabular.identifier_detection import MAX_CATEGORIES_PER_COLUMN, FactorizedColumnCodes
@@ -153,7 +152,7 @@ def draft_data_dictionary_from_table(path: Path, label: str | None = None) -> Da
                 f"`unlabeledRows` in data.toml)"
             )
         text += "fields = [\n" + "".join(f"  {{ {line} }},\n" for line in lines) + "]\n"
-        dictionary = parse_data_dictionary(parse_untrusted_toml(text), Path("data.toml"))
+        dictionary = parse_data_dictionary_text(text)
         read_table(path, dictionary, read_site_settings(settings, dictionary) if settings else SiteSettings())
     return DataDictionaryDraft(text, target.name, (*notes, *_format_drafting_notes(profiles)))
 

@@ -8,8 +8,9 @@ from dataclasses import dataclass
 from functools import cached_property
 from pathlib import Path
 
+from swarmp2p.common.toml_output import toml_key
 from swarmp2p.core.errors import ConfigError
-from swarmp2p.ml.tabular.data_dictionary import normalize_text, toml_key
+from swarmp2p.ml.tabular.data_dictionary import normalize_text
 from swarmp2p.ml.tabular.encodings import ENCODING_HINT, decode_cell_text, has_undecoded_bytes
 from swarmp2p.ml.tabular.number_parsing import is_number
 

@@ -11,6 +11,7 @@ from typing import Any
 import numpy as np
 import pandas as pd
 
+from swarmp2p.common.toml_output import toml_key
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.ml.tabular import spreadsheets
 from swarmp2p.ml.tabular.columns import CollectedColumnCells, ColumnReadState, read_column_cells
@@ -21,7 +22,6 @@ from swarmp2p.ml.tabular.data_dictionary import (
     normalize_text,
     read_data_dictionary,
     read_site_settings,
-    toml_key,
 )
 from swarmp2p.ml.tabular.encodings import decode_cell_text
 from swarmp2p.ml.tabular.file_formats import CsvFile

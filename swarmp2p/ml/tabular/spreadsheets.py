@@ -8,6 +8,7 @@ from typing import Any
 import numpy as np
 from python_calamine import CalamineSheet, CalamineWorkbook, SheetTypeEnum, SheetVisibleEnum
 
+from swarmp2p.common.toml_output import toml_string
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.ml.tabular import header_detection
 from swarmp2p.ml.tabular.cell_formats import (
@@ -16,7 +17,7 @@ from swarmp2p.ml.tabular.cell_formats import (
     apply_number_format,
     read_sheet_cell_metadata,
 )
-from swarmp2p.ml.tabular.data_dictionary import SiteSettings, normalize_text, toml_string
+from swarmp2p.ml.tabular.data_dictionary import SiteSettings, normalize_text
 from swarmp2p.ml.tabular.header_detection import FOOTER_SEARCH_ROWS, HEADER_SEARCH_ROWS, Row
 from swarmp2p.ml.tabular.number_parsing import UnreadableCell, cell_text
 from swarmp2p.ml.tabular.reader_interface import ReadRequest, RowBatch

@@ -9,9 +9,10 @@ import numpy as np
 import pandas as pd
 from numpy.typing import NDArray
 
+from swarmp2p.common.toml_output import toml_key, toml_string
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.ml.tabular.columns import ColumnReadState, FloatArray, match_known_cell_value
-from swarmp2p.ml.tabular.data_dictionary import normalize_text, toml_key, toml_string
+from swarmp2p.ml.tabular.data_dictionary import normalize_text
 from swarmp2p.ml.tabular.encodings import ENCODING_HINT, decode_cell_text, has_undecoded_bytes, require_western_encoding
 from swarmp2p.ml.tabular.number_parsing import OPPOSITE_DECIMAL_MARK, UnreadableCell, cell_text, parse_number
 

@@ -1,13 +1,12 @@
 """The files of a new project or study with built-in analyses."""
 
-from pathlib import Path
 from typing import Literal, TypeAlias
 
 from swarmp2p.common.project_dir import DATA_DICTIONARY_FILE, TRAINING_SCRIPT_FILE
 from swarmp2p.common.statistics_program import ANALYSIS_FILE, BUILTIN_SCRIPT
+from swarmp2p.common.toml_output import toml_string
 from swarmp2p.control.terms.summary import SWARM_PURPOSE_PLACEHOLDER_PREFIX
-from swarmp2p.core.untrusted_toml import parse_untrusted_toml
-from swarmp2p.ml.tabular.data_dictionary import DataDictionary, parse_data_dictionary, toml_string
+from swarmp2p.ml.tabular.data_dictionary import DataDictionary, parse_data_dictionary_text
 from swarmp2p.statistics.analyses.settings import obvious_event
 
 StatisticsScope: TypeAlias = Literal["cohort", "all"]
@@ -75,7 +74,7 @@ def statistics_draft_text(
 
 def draft_statistics_program(dictionary_text: str, scope: StatisticsScope) -> dict[str, str]:
     """Return the files of a built-in program, with an `analysis.toml` that suits the data dictionary, by name."""
-    dictionary = parse_data_dictionary(parse_untrusted_toml(dictionary_text), Path(DATA_DICTIONARY_FILE))
+    dictionary = parse_data_dictionary_text(dictionary_text)
     return {
         TRAINING_SCRIPT_FILE: BUILTIN_SCRIPT,
         ANALYSIS_FILE: _draft_analysis(dictionary, scope),

@@ -1,8 +1,7 @@
 """The results of the built-in analyses as text for a terminal."""
 
-from collections.abc import Iterator
-
 from swarmp2p.common.terminal import escape_to_single_line
+from swarmp2p.reporting.tables import make_table
 from swarmp2p.statistics.analyses.results import StatisticsResults
 from swarmp2p.statistics.report.content import Notice, Table
 from swarmp2p.statistics.report.publication import prepare_publication
@@ -15,19 +14,10 @@ def format_results(results: StatisticsResults) -> str:
         paragraphs.append(f"{title}\n{'=' * len(title)}")
         for block in blocks:
             if isinstance(block, Table) and not block.is_plot_data:
-                paragraphs.append("\n".join(_format_table(block)))
+                table = make_table(block.title, block.note, block.head, block.rows)
+                paragraphs.append("\n".join(table.lines()).removesuffix("\n"))
             elif isinstance(block, Notice):
                 paragraphs.append(escape_to_single_line(f"Warning: {block.text}"))
             elif isinstance(block, str):
                 paragraphs.append(escape_to_single_line(block))
     return "\n\n".join(paragraphs)
-
-
-def _format_table(table: Table) -> Iterator[str]:
-    rows = [[*map(escape_to_single_line, row)] for row in (table.head, *table.rows)]
-    widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
-    yield escape_to_single_line(table.title)
-    for row in rows:
-        yield "  " + "  ".join(text.ljust(width) for text, width in zip(row, widths, strict=True)).rstrip()
-    if table.note:
-        yield table.note

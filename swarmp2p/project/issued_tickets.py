@@ -1,0 +1,63 @@
+"""The inviter's records of its tickets, whether they are for partners, devices or the sites of a consortium."""
+
+import hmac
+import secrets
+from collections.abc import Iterable
+from dataclasses import KW_ONLY, dataclass, field
+from pathlib import Path
+from typing import TypeVar
+
+from swarmp2p.common.identity import Key
+from swarmp2p.common.project_dir import read_saved_command_state
+from swarmp2p.core.types import Address
+from swarmp2p.project.invitation_ticket import (
+    TICKET_SECRET_LENGTH_BYTES,
+    TICKET_VALIDITY_DAYS,
+    InvitationTicket,
+    current_unix_day,
+    slugify_swarm_name,
+    ticket_possession_hmac,
+)
+
+TICKETS_DIR = "tickets"
+
+
+@dataclass(frozen=True, slots=True)
+class IssuedTicket:
+    """The record of a ticket. Subclasses add what the ticket grants and who has presented it."""
+
+    name: str
+    _: KW_ONLY
+    secret: str = field(default_factory=lambda: secrets.token_hex(TICKET_SECRET_LENGTH_BYTES))
+    last_day: int = field(default_factory=lambda: current_unix_day() + TICKET_VALIDITY_DAYS)
+    """The last day on which the ticket is valid, in days since the Unix epoch."""
+
+    @property
+    def has_expired(self) -> bool:
+        """Whether the ticket's last day has passed."""
+        return current_unix_day() > self.last_day
+
+    def ticket(self, swarm_name: str, inviter: Key, endpoints: Iterable[tuple[str, int]]) -> InvitationTicket:
+        """Build the invitation ticket to send to the prospective member. `endpoints` are the hosts and ports at which
+        the inviter is reached.
+        """
+        return InvitationTicket(
+            slugify_swarm_name(swarm_name), bytes.fromhex(self.secret), inviter.public, self.last_day, (*endpoints,)
+        )
+
+
+TicketT = TypeVar("TicketT", bound=IssuedTicket)
+
+
+def read_issued_tickets(directory: Path, record: type[TicketT]) -> dict[str, TicketT]:
+    """Return the records in `directory` by file stem."""
+    return {path.stem: record(**read_saved_command_state(path)) for path in sorted(directory.glob("*.json"))}
+
+
+def find_presented_ticket(tickets: Iterable[TicketT], caller: Address, proof: str) -> TicketT | None:
+    """Return the ticket whose secret `caller` has proved to know. It may have expired, or be bound to another key."""
+    for issued in tickets:
+        expected = ticket_possession_hmac(bytes.fromhex(issued.secret), caller)
+        if hmac.compare_digest(expected.encode(), proof.encode(errors="replace")):
+            return issued
+    return None
