@@ -10,6 +10,7 @@ from typing import Any, TypeVar
 
 from swarmp2p.core.errors import ConfigError, SwarmError
 from swarmp2p.peer.learner import validate_learner, wrap_learner_error
+from swarmp2p.peer.learner_capabilities import LearnerCapabilities
 
 ResultT = TypeVar("ResultT")
 
@@ -70,7 +71,7 @@ def get_learner_sample_count(name: str, learner: Any) -> Any:
         ConfigError: If the learner has no weight. The message refers to the learner as `name`.
         LearnerFailed: If reading the attribute raises an exception.
     """
-    weight = call_user_code(lambda: getattr(learner, "weight", None))
+    weight = call_user_code(lambda: LearnerCapabilities(learner).declared_weight)
     if weight is None:
         raise ConfigError(
             f"The learner {name} has no `weight` attribute.",

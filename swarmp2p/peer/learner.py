@@ -13,15 +13,16 @@ from dataclasses import dataclass
 from functools import cache, partial
 from importlib import metadata
 from pathlib import Path
-from typing import IO, TYPE_CHECKING, Any, Protocol, TypeVar, runtime_checkable
+from typing import TYPE_CHECKING, Any, Protocol, TypeVar, runtime_checkable
 
 import trio
 
 from swarmp2p.common.tracebacks import strip_library_frames
 from swarmp2p.core.errors import ConfigError, LearnerFailed, SwarmError
-from swarmp2p.core.tensor_schema import ModelFileSchema
 from swarmp2p.core.types import Digest
 from swarmp2p.ml.privacy.budget import Budget, resolve_privacy_budget
+from swarmp2p.peer.learner_capabilities import LearnerCapabilities
+from swarmp2p.peer.learner_capabilities import StreamingLearner as StreamingLearner
 
 if TYPE_CHECKING:
     from swarmp2p.ml.case_scores import CaseScores
@@ -128,26 +129,6 @@ class Learner(Protocol):
         """
 
 
-@runtime_checkable
-class StreamingLearner(Protocol):
-    """The additional methods of a learner in another process, which spare the peer the file of `get_weights`.
-
-    Such a learner receives merged models as files.
-    """
-
-    def require_matching_model(self, schema: ModelFileSchema) -> None:
-        """Raise `SchemaMismatch` if the learner's tensors, columns, classes or vocabulary differ from those of `schema`."""
-
-    def write_weights_into(
-        self, file: IO[bytes], schema: ModelFileSchema, on_chunks: Callable[[int, memoryview], object]
-    ) -> None:
-        """Write the current weights to `file`, with the header and the layout of `schema`.
-
-        `on_chunks` receives the index of a chunk and the bytes of consecutive chunks before they are written. If the
-        learner's process is restarted, the calls begin again with chunk 0.
-        """
-
-
 def validate_learner(learner: object, name: str) -> None:
     """Check that `learner` implements the `Learner` protocol. `name` identifies it in error messages.
 
@@ -158,9 +139,8 @@ def validate_learner(learner: object, name: str) -> None:
         raise ConfigError(
             f"{name} is a class, not a learner instance.", f"Use an instance instead: {learner.__name__}(…)."
         )
-    for method in ("train", "evaluate", "get_weights", "set_weights"):
-        function = getattr(learner, method, None)
-        if not callable(function):
+    for method, function in LearnerCapabilities(learner).required_methods.items():
+        if function is None:
             raise ConfigError(
                 f"{name} has no `{method}` method.",
                 "A learner must implement train, evaluate, get_weights and set_weights.",
@@ -182,7 +162,8 @@ def enforce_privacy_budget(learner: object | None, epsilon: float | None) -> Non
     Raises:
         ConfigError: If the learner supports a budget but has none, or has a larger one than agreed.
     """
-    budget = getattr(learner, "privacy_budget", None)
+    capabilities = LearnerCapabilities(learner)
+    budget = capabilities.privacy_budget
     if isinstance(budget, Budget) and budget.data is None:
         _log.warning(
             "The differential privacy budget has no dataset name, so its accounting resets on every restart and "
@@ -190,9 +171,9 @@ def enforce_privacy_budget(learner: object | None, epsilon: float | None) -> Non
         )
     if epsilon is None or learner is None:
         return
-    if hasattr(learner, "privacy_budget"):
-        resolve_privacy_budget(learner.privacy_budget, epsilon)
-    elif not callable(getattr(learner, "privacy_spent", None)):
+    if capabilities.supports_privacy_budget:
+        resolve_privacy_budget(budget, epsilon)
+    elif capabilities.privacy_spent is None:
         _log.warning(
             "This swarm requires differential privacy with epsilon = %g, but the learner does not report its "
             "privacy spending, so the limit cannot be checked. See docs/guides/training/privacy.md",
@@ -220,17 +201,13 @@ def wrap_learner_error(error: Exception, source: str = "") -> LearnerFailed:
 
 
 def has_finished_training(learner: Learner) -> bool:
-    """Return whether a learner has finished training.
-
-    `finished` may also be a method. It is then called, because the method object itself would always be true.
-    """
-    finished = getattr(learner, "finished", False)
-    return bool(finished() if callable(finished) else finished)
+    """Return whether a learner has finished training."""
+    return LearnerCapabilities(learner).has_finished()
 
 
 def is_subprocess_learner(learner: object) -> bool:
     """Return whether a learner is a proxy for the members' shared training script, which runs in its own process."""
-    return getattr(learner, "is_elsewhere", None) is True
+    return LearnerCapabilities(learner).is_subprocess
 
 
 class LearnerThread:
@@ -243,6 +220,7 @@ class LearnerThread:
 
     def __init__(self, learner: Learner | None) -> None:
         self._learner: Any = learner
+        self.capabilities = LearnerCapabilities(learner)
         self._mutex = threading.Lock()
         self._limiter = trio.CapacityLimiter(2)
         self.weights_template: Mapping[str, Any] | Path | None = None
@@ -272,14 +250,9 @@ class LearnerThread:
         self._current_training: tuple[int, float] | None = None
         """The batch count and start time of the running call of `train`, or None."""
 
-    def optional_method(self, method: str) -> Callable[..., Any] | None:
-        """Return the learner's method with the given name, or None if it has no such method."""
-        attribute = getattr(self._learner, method, None)
-        return attribute if callable(attribute) else None
-
     def privacy_spent(self) -> Mapping[str, Any] | None:
         """Return how much of the learner's privacy budget is spent, or None if it has none. This may take a second."""
-        method = self.optional_method("privacy_spent")
+        method = self.capabilities.privacy_spent
         return None if method is None else method()
 
     async def batches_trained_from(self, base: Digest) -> int:

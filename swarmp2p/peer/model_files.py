@@ -22,7 +22,8 @@ from swarmp2p.ml.merge.genesis import initial_model_file
 from swarmp2p.ml.merge.quantization import ModelDeltaCodec
 from swarmp2p.ml.merge.rule import Rule
 from swarmp2p.ml.merge.tensors import read_schema, write_weights
-from swarmp2p.peer.learner import Learner, StreamingLearner
+from swarmp2p.peer.learner import Learner
+from swarmp2p.peer.learner_capabilities import LearnerCapabilities
 
 
 class ModelCatalog:
@@ -176,9 +177,9 @@ def save_learner_weights(learner: Learner, path: Path, schema: ModelFileSchema, 
 
     Without `flush`, the file may not be on disk yet when the call returns.
     """
-    if isinstance(learner, StreamingLearner):
+    if (streaming := LearnerCapabilities(learner).streaming) is not None:
         with open_atomic_write(path, flush=flush) as file:
-            learner.write_weights_into(file, schema, lambda first, chunks: None)
+            streaming.write_weights_into(file, schema, lambda first, chunks: None)
     else:
         write_weights(learner.get_weights(), path, schema)
 

@@ -23,6 +23,7 @@ from swarmp2p.dataplane.content.interface import ContentStore, OpenStore
 from swarmp2p.dataplane.network.interface import OpenHost
 from swarmp2p.peer.events import StepHook
 from swarmp2p.peer.learner import Learner, validate_learner, wrap_learner_error
+from swarmp2p.peer.learner_capabilities import LearnerCapabilities
 
 _log = logging.getLogger(__name__)
 
@@ -207,7 +208,7 @@ class PeerOptions:
             ConfigError: If the options conflict with the swarm's agreed settings, or the file `own_model` does not
                 exist.
         """
-        has_budget = getattr(self.learner, "privacy_budget", None) is not None
+        has_budget = LearnerCapabilities(self.learner).privacy_budget is not None
         settings = resolve_evaluation_disclosure(
             manifest, self.tell, self.lend, trains=self.learner is not None, has_budget=has_budget
         )

@@ -405,7 +405,7 @@ async def sync_learner_privacy_ledger(context: Context) -> None:
             submitted.
     """
     belongs_to, count_updates = (
-        context.learner.optional_method("belongs_to"),
+        context.learner.capabilities.belongs_to,
         getattr(context.contract, "count_updates", None),
     )
     if belongs_to is None:

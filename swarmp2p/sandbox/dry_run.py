@@ -50,6 +50,7 @@ from swarmp2p.ml.tabular.data_dictionary import PRIVACY_LEDGER_SETTING_KEY
 from swarmp2p.ml.tied_tensors import write_initial_model
 from swarmp2p.peer.events import Result, Round
 from swarmp2p.peer.learner import enforce_privacy_budget
+from swarmp2p.peer.learner_capabilities import LearnerCapabilities
 from swarmp2p.sandbox import bubblewrap
 from swarmp2p.sandbox.bytecode_cache import bytecode_cache_name
 from swarmp2p.sandbox.devices import ScriptDevices
@@ -337,7 +338,7 @@ def _require_dp_training_if_promised(learner: TrainingScriptProxyLearner, epsilo
     """Raise `ConfigError` if the swarm's settings promise differential privacy (`epsilon`), but the script trained
     without spending any privacy budget.
     """
-    if epsilon is not None and not (hasattr(learner, "privacy_budget") and learner.has_spent_budget):
+    if epsilon is not None and not (LearnerCapabilities(learner).supports_privacy_budget and learner.has_spent_budget):
         raise ConfigError(
             f"The swarm's settings require differential privacy (epsilon = {epsilon:g}), but the training "
             f"script trained without a privacy budget.",
@@ -381,7 +382,7 @@ def dry_run_script_on_one_batch(
     """
     with runner.trial(program, terms) as make_learner:
         learner = make_learner(keeps_output=False, warns=True, **options)
-        if hasattr(learner, "privacy_budget"):
+        if LearnerCapabilities(learner).supports_privacy_budget:
             enforce_privacy_budget(learner, terms.epsilon)
         if on_devices is not None:
             on_devices(learner.visible_devices())

@@ -16,6 +16,7 @@ from swarmp2p.ml.cases import PROBABILITY_SUM_TOLERANCE
 from swarmp2p.ml.merge.tensors import CLASS_NAMES_METADATA_KEY, infer_weights_schema, read_weights, write_weights
 from swarmp2p.ml.metrics import MAX_CLASSES, is_valid_class_or_metric_name
 from swarmp2p.peer.learner import Learner
+from swarmp2p.peer.learner_capabilities import LearnerCapabilities
 from swarmp2p.sandbox.ipc import JsonIpcMessage
 
 if TYPE_CHECKING:
@@ -81,11 +82,11 @@ def _default_predictor(learner: Learner, tables: Sequence["DataFrame"]) -> Predi
 
     A preprocessing step between `table()` and the learner, such as a logarithm, would not be applied to the new rows.
     """
-    if not hasattr(learner, "table_predictor"):
+    if (table_predictor := LearnerCapabilities(learner).table_predictor) is None:
         return None
     from swarmp2p.ml.tabular.dataframe_serialization import are_all_samples_in_table
 
-    predict, x, targets = learner.table_predictor()
+    predict, x, targets = table_predictor()
     if not any(are_all_samples_in_table(table, x, targets) for table in tables):
         raise ConfigError(
             "Cannot make predictions, because the training script preprocesses the table in a way that swarmp2p "

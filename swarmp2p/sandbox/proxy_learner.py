@@ -23,6 +23,7 @@ from swarmp2p.ml.privacy.budget import Budget
 from swarmp2p.ml.privacy.run_share import PrivacyDemand, RunShare
 from swarmp2p.peer.events import Result, Round
 from swarmp2p.peer.learner import PartialTrainingResult
+from swarmp2p.peer.learner_capabilities import LearnerCapabilities
 from swarmp2p.sandbox.devices import ScriptDevices, parse_device_report
 from swarmp2p.sandbox.host_channel import (
     SUSPICIOUS_SCRIPT_STOPPED_HINT,
@@ -495,7 +496,7 @@ class TrainingScriptProxyLearner:
         if spent is not None:
             numbers = {name: float(spent[name]) for name in ("epsilon", "budget", "delta")}
             if all(map(math.isfinite, numbers.values())):
-                name, budget = sanitize_line(spent["data"], 80), getattr(self, "privacy_budget", None)
+                name, budget = sanitize_line(spent["data"], 80), LearnerCapabilities(self).privacy_budget
                 is_valid = budget is not None and name == budget.data
                 self._privacy_spent = {
                     "data": self._ledger_name or (name if is_valid else SCRIPT_OUTPUT_PREFIX + name),

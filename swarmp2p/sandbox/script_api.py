@@ -50,6 +50,8 @@ from swarmp2p.peer.learner import (
     parse_metrics,
     validate_learner,
 )
+from swarmp2p.peer.learner_capabilities import LEARNER_PRIVACY_METHOD_NAMES as LEARNER_PRIVACY_METHOD_NAMES
+from swarmp2p.peer.learner_capabilities import LearnerCapabilities
 from swarmp2p.peer.options import parse_integer_option
 from swarmp2p.sandbox.devices import find_visible_devices
 from swarmp2p.sandbox.dry_run import StandaloneTrainingThread, load_project_swarm_settings
@@ -68,9 +70,6 @@ from swarmp2p.sandbox.prediction import PredictFunction, handle_prediction_reque
 from swarmp2p.sandbox.proxy_learner import SwarmProgress
 from swarmp2p.sandbox.training_state import TRAINING_STATE_DIR, TrainingStateKeeper, require_restorable
 from swarmp2p.sandbox.weights_transfer import send_weights
-
-LEARNER_PRIVACY_METHOD_NAMES = ("belongs_to", "note_update", "privacy_spent")
-"""The optional methods that a learner with a privacy ledger may have."""
 
 
 class ScriptToPeerConnection:
@@ -277,7 +276,7 @@ class ScriptSidePeerProxy:
     ) -> None:
         self._context, self._learner, self._weight = _require_script_context(), learner, weight
         self._context.require_connected_ranks()
-        self._predict = predict
+        self._predict, self._capabilities = predict, LearnerCapabilities(learner)
         terms = self._context.terms
         self._progress = SwarmProgress(1, 0, terms.max_rounds, terms.sync_interval)
         self._weights_kind: ArrayFramework | Path | None = None
@@ -293,14 +292,12 @@ class ScriptSidePeerProxy:
                 f"the columns, but the training script did not use it to read a table.",
                 "Read the data with swarmp2p.table(), or delete the data dictionary.",
             )
-        hello: JsonIpcMessage = {
-            "has": [name for name in LEARNER_PRIVACY_METHOD_NAMES if callable(getattr(self._learner, name, None))]
-        }
+        hello: JsonIpcMessage = {"has": self._capabilities.privacy_method_names}
         hello["packages"] = imported_package_versions()
         if self._context.parts is not None:
             hello["parts"] = self._context.parts
-        if hasattr(self._learner, "privacy_budget"):
-            budget = self._learner.privacy_budget
+        if self._capabilities.supports_privacy_budget:
+            budget = self._capabilities.privacy_budget
             hello["budget"] = None if budget is None else {"data": budget.data, "epsilon": budget.epsilon}
         self._context.has_joined = True
         try:
@@ -356,11 +353,11 @@ class ScriptSidePeerProxy:
                 }
             case "give" | "stream":
                 self._context.state_keeper.save()
-                if callable(read_in_place := getattr(learner, "read_weights_in_place", None)):
+                if read_in_place := self._capabilities.read_weights_in_place:
                     read_in_place(lambda weights: self._hand_over(weights, request))
                 else:
                     self._hand_over(learner.get_weights(), request)
-                spent = getattr(learner, "privacy_spent", None)
+                spent = self._capabilities.privacy_spent
                 return {"privacy": spent() if callable(spent) else None}
             case "take":
                 model = connection.input_dir / MERGED_MODEL_FILE
@@ -381,12 +378,14 @@ class ScriptSidePeerProxy:
                     connection.input_dir / PREDICTION_INPUT_FILE,
                     connection.output_dir / SCRIPT_OUTPUT_TENSORS_FILE,
                 )
-            case name if callable(method := getattr(learner, name, None)):
-                method(*request["arguments"])
+            case "belongs_to" if belongs_to := self._capabilities.belongs_to:
+                belongs_to(*request["arguments"])
+            case "note_update" if note_update := self._capabilities.note_update:
+                note_update(*request["arguments"])
         return {}
 
     def _hand_over(self, weights: Weights, request: JsonIpcMessage) -> None:
-        connection, list_untrained = self._context.connection, getattr(self._learner, "untrained", None)
+        connection, list_untrained = self._context.connection, self._capabilities.untrained
         self._weights_kind = weights if isinstance(weights, Path) else detect_array_framework(weights)
         if request["do"] == "stream":
             send_weights(weights, request["tensors"], connection.incoming.send_bytes)
@@ -394,7 +393,7 @@ class ScriptSidePeerProxy:
             write_weights_with_framework_metadata(
                 weights,
                 connection.output_dir / SCRIPT_OUTPUT_TENSORS_FILE,
-                untrained=list_untrained() if callable(list_untrained) else None,
+                untrained=list_untrained() if list_untrained else None,
             )
 
     def _evaluate(self) -> JsonIpcMessage:
@@ -505,15 +504,11 @@ def take_part(
         ```
     """
     validate_learner(learner, "learner")
-    if weight is None and getattr(learner, "weight", None) is None:
+    capabilities = LearnerCapabilities(learner)
+    if weight is None and capabilities.declared_weight is None:
         raise ConfigError(
             "take_part() needs an aggregation weight, but the learner has no `weight` attribute.",
             "Pass weight=… with the number of local training samples.",
         )
-
-    def learner_weight() -> Any:
-        value: Any = learner.weight  # type: ignore[attr-defined]
-        return value() if callable(value) else value
-
-    with ScriptSidePeerProxy(learner, learner_weight if weight is None else weight, predict) as peer:
+    with ScriptSidePeerProxy(learner, capabilities.read_weight if weight is None else weight, predict) as peer:
         return peer.run(on_round)

@@ -30,6 +30,7 @@ from swarmp2p.peer.learner import (
     make_deduplicating_warner,
     validate_learner,
 )
+from swarmp2p.peer.learner_capabilities import LearnerCapabilities
 from swarmp2p.peer.options import parse_integer_option
 from swarmp2p.peer.round.train import write_validated_weights
 from swarmp2p.simulation.data import (
@@ -127,8 +128,7 @@ class SimulatedMember:
 
     def weight(self, learner: Learner) -> int:
         """Return the weight of the member's update: the learner's `weight` if it has one, or else the sample count."""
-        declared = getattr(learner, "weight", None)
-        declared = declared() if callable(declared) else declared
+        declared = LearnerCapabilities(learner).read_weight()
         if declared is None and self._samples is None:
             raise ConfigError(
                 "Cannot weight the members' updates: the learner has no `weight` attribute, and no `data` was passed.",
@@ -247,8 +247,7 @@ class SimulatedMember:
 
 def training_method_of(learner: object) -> TrainingMethod:
     """Return the federated training method (such as FedProx or SCAFFOLD) that a learner declares, or the default method."""
-    declared = getattr(learner, "method", None)
-    return declared if isinstance(declared, TrainingMethod) else TrainingMethod()
+    return LearnerCapabilities(learner).training_method
 
 
 @dataclass(frozen=True, slots=True)
@@ -332,7 +331,7 @@ class MemberFactory:
                 f'Pass method="{self.method}" to SwarmCallback or TorchLearner in the script. See '
                 f"docs/guides/training/non-iid-data.md.",
             )
-        if not callable(use_method := getattr(learner, "use_method", None)):
+        if (use_method := LearnerCapabilities(learner).use_method) is None:
             raise ConfigError(
                 f"{type(learner).__name__} does not support the training method {self.method.name}, which needs "
                 f"access to gradients or layers.",

@@ -13,6 +13,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from dataclasses import dataclass, field
+from operator import methodcaller
 from pathlib import Path
 from typing import Any
 
@@ -20,7 +21,8 @@ import cloudpickle
 
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.ml.merge.training_methods import TrainingMethod
-from swarmp2p.peer.learner import Learner
+from swarmp2p.peer.learner import Learner, has_finished_training
+from swarmp2p.peer.learner_capabilities import LearnerCapabilities
 from swarmp2p.simulation.data import select_rows
 from swarmp2p.simulation.members import MemberFactory, ModelEvaluator, SimulatedMember
 from swarmp2p.simulation.partitions import RowIndices
@@ -61,16 +63,16 @@ class RemoteLearner:
         self._worker, self._key, self._weights_file = worker, key, weights_file
         self.method: TrainingMethod = worker.request("open_learner", key)
 
-    def _call(self, name: str, *arguments: Any) -> Any:
-        return self._worker.request("call", self._key, name, *arguments)
+    def _call(self, function: Callable[[Learner], Any]) -> Any:
+        return self._worker.request("call", self._key, function)
 
     def train(self, interval: int) -> None:
         """Train for `interval` batches."""
-        self._call("train", interval)
+        self._call(methodcaller("train", interval))
 
     def evaluate(self) -> Any:
         """Return the learner's metrics."""
-        return self._call("evaluate")
+        return self._call(methodcaller("evaluate"))
 
     def get_weights(self) -> Any:
         """Return the learner's weights, as arrays or as a local copy of its file."""
@@ -87,15 +89,15 @@ class RemoteLearner:
 
     def weight(self) -> Any:
         """Return the weight that the learner declares for its updates, or None."""
-        return self._call("weight")
+        return self._call(lambda learner: LearnerCapabilities(learner).read_weight())
 
     def finished(self) -> bool:
         """Return whether the learner has finished training."""
-        return bool(self._call("finished"))
+        return bool(self._call(has_finished_training))
 
     def untrained(self) -> Any:
         """Return the names of the tensors that the learner does not train, or None."""
-        return self._call("untrained")
+        return self._call(lambda learner: names() if (names := LearnerCapabilities(learner).untrained) else None)
 
     def run_evaluator(self) -> Any:
         """Run the simulation's global evaluator on the learner."""

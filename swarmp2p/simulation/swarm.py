@@ -42,6 +42,7 @@ from swarmp2p.ml.merge.training_methods import PERSONALIZED_MODEL_METRIC_PREFIX,
 from swarmp2p.ml.merge.validate import DEFAULT_MAX_WEIGHT_MAGNITUDE
 from swarmp2p.ml.tied_tensors import with_aliases
 from swarmp2p.peer.learner import is_subprocess_learner
+from swarmp2p.peer.learner_capabilities import LearnerCapabilities
 from swarmp2p.peer.nested.outer_swarm import reject_speculative_training_options
 from swarmp2p.peer.options import parse_integer_option
 from swarmp2p.peer.round.apply import MAX_TRAINING_PROGRESS_DURING_MERGE
@@ -784,8 +785,7 @@ def _create_swarm(
             "Use more members, or change the rule or its parameters.",
         )
     with members[0].learner() as learner:
-        # TorchLearner lists its buffers in this way.
-        learner_weights, get_untrained = learner.get_weights(), getattr(learner, "untrained", None)
+        learner_weights, get_untrained = learner.get_weights(), LearnerCapabilities(learner).untrained
         out_of_process, method = factory.is_remote or is_subprocess_learner(learner), training_method_of(learner)
     if method.is_stateful and not factory.keep:
         raise ConfigError(
@@ -801,7 +801,7 @@ def _create_swarm(
         model = factory.folder / "first.safetensors"
         first_weights, untrained = (
             learner_weights if first_model is None else first_model,
-            get_untrained() if callable(get_untrained) else None,
+            get_untrained() if get_untrained else None,
         )
         if untrained and first_model is not None:  # The first model may lack optional tensors.
             untrained = first_model.keys() & untrained
@@ -840,7 +840,7 @@ def _isolate_evaluator_side_effects(evaluate: ModelEvaluator, seed: int) -> Mode
     rng = IsolatedRng(seed)
 
     def isolated(learner: Any) -> Any:
-        with rng.activate(), getattr(learner, "evaluating", nullcontext)():
+        with rng.activate(), (LearnerCapabilities(learner).evaluating or nullcontext)():
             return evaluate(learner)
 
     return isolated

@@ -85,16 +85,15 @@ class Worker:
         """Free a member's learner, but keep its data and its random state."""
         self._members[key].learner = None
 
-    def call(self, key: int, name: str, *arguments: Any) -> Any:
-        """Call a method of a member's learner, or read an attribute, which is None if the learner lacks it."""
+    def call(self, key: int, function: Callable[[Learner], Any]) -> Any:
+        """Apply `function` to a member's learner, with the member's random state active."""
         member = self._members[key]
         with member.rng.activate():
-            value = getattr(member.learner, name, None)
-            return value(*arguments) if callable(value) else value
+            return function(member.learner)
 
     def get_weights(self, key: int) -> Mapping[str, Any] | bytes:
         """Return a learner's weights on the CPU, or the content of its weights file."""
-        weights = self.call(key, "get_weights")
+        weights = self.call(key, lambda learner: learner.get_weights())
         if isinstance(weights, Path):
             return weights.read_bytes()
         if not isinstance(weights, Mapping):  # The simulation explains what is wrong with it.
@@ -105,12 +104,12 @@ class Worker:
     def set_weights(self, key: int, weights: Mapping[str, Any] | bytes) -> None:
         """Load weights, or the content of a weights file, into a member's learner."""
         if not isinstance(weights, bytes):
-            self.call(key, "set_weights", weights)
+            self.call(key, lambda learner: learner.set_weights(weights))
             return
         file = Path(self._files.name, f"{key}.safetensors")
         file.unlink(missing_ok=True)  # The learner may still have the previous file mapped into memory.
         file.write_bytes(weights)
-        self.call(key, "set_weights", file)
+        self.call(key, lambda learner: learner.set_weights(file))
 
     def run_evaluator(self, key: int) -> Any:
         """Run the simulation's global evaluator on a member's learner."""

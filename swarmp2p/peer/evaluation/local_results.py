@@ -133,4 +133,4 @@ class LocalEvaluationResults:
 
     def _packages(self) -> dict[str, str]:
         published = getattr(self._published_table, "packages", None)
-        return published or dict((self._ctx.learner.optional_method("packages_in_use") or imported_package_versions)())
+        return published or dict((self._ctx.learner.capabilities.packages_in_use or imported_package_versions)())

@@ -32,7 +32,6 @@ from swarmp2p.ml.merge.tensors import load_model_as_arrays_or_file, require_weig
 from swarmp2p.peer.context import Context
 from swarmp2p.peer.learner import (
     Learner,
-    StreamingLearner,
     extract_test_predictions,
     has_finished_training,
     parse_metrics,
@@ -301,8 +300,8 @@ class ModelLoader:
         """
         state = self._ctx.learner
         state.unpublished_base = None
-        if state.weights_template is None and isinstance(learner, StreamingLearner):
-            learner.require_matching_model(schema)
+        if state.weights_template is None and (streaming := state.capabilities.streaming) is not None:
+            streaming.require_matching_model(schema)
             state.weights_template = Path()
         elif state.weights_template is None:
             state.weights_template = learner.get_weights()

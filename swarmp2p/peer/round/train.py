@@ -42,7 +42,8 @@ from swarmp2p.ml.merge.tensors import (
 )
 from swarmp2p.ml.merge.validate import validate_model_update_chunk
 from swarmp2p.peer.context import Context, PeerState
-from swarmp2p.peer.learner import Learner, StreamingLearner
+from swarmp2p.peer.learner import Learner
+from swarmp2p.peer.learner_capabilities import StreamingLearner
 from swarmp2p.peer.model_files import ScratchFiles
 from swarmp2p.peer.round.apply import DuringMergeTrainer
 from swarmp2p.peer.round.masking import SecureAggregationMasker
@@ -296,13 +297,11 @@ class LocalUpdateTrainer:
             max_weight = self._max_weight()
 
             def write_in_thread(learner: Learner) -> tuple[_UnpublishedUpdateFile | IO[bytes], int]:
-                if note_update := ctx.learner.optional_method("note_update"):
+                if note_update := ctx.learner.capabilities.note_update:
                     note_update(round_)
                 weight = ctx.weight.next_weight(max_weight)
-                source: Weights | StreamingLearner
-                if isinstance(learner, StreamingLearner):
-                    source = learner
-                else:
+                source: Weights | StreamingLearner | None = ctx.learner.capabilities.streaming
+                if source is None:
                     source = ctx.learner.weights_template = learner.get_weights()
                 try:
                     return write(source, scratch), weight
@@ -411,7 +410,7 @@ class LocalUpdateTrainer:
                 folder = ctx.content.scratch().parent
                 return scratch.close_later(_write_validated_anonymous_file(learner_weights, folder, schema, max_abs))
             finally:
-                if delete := ctx.learner.optional_method("delete_weight_files"):
+                if delete := ctx.learner.capabilities.delete_weight_files:
                     delete()
 
         def write_encoded(learner_weights: Weights | StreamingLearner, scratch: ScratchFiles) -> _UnpublishedUpdateFile:

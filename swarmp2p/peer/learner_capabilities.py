@@ -1,0 +1,179 @@
+"""Protocols for a learner's optional methods, and the only code that checks which of them a learner has.
+
+A learner need not inherit from a protocol. Except for `StreamingLearner`, it may implement any part of one.
+"""
+
+from collections.abc import Callable, Collection, Mapping
+from contextlib import AbstractContextManager
+from typing import IO, TYPE_CHECKING, Any, Concatenate, Generic, ParamSpec, Protocol, TypeVar, runtime_checkable
+
+from swarmp2p.core.tensor_schema import ModelFileSchema
+from swarmp2p.ml.privacy.budget import Budget
+
+if TYPE_CHECKING:
+    from swarmp2p.ml.merge.training_methods import TrainingMethod
+
+_Parameters = ParamSpec("_Parameters")
+_ResultT = TypeVar("_ResultT")
+
+LEARNER_PRIVACY_METHOD_NAMES = ("belongs_to", "note_update", "privacy_spent")
+
+
+class PrivateLearner(Protocol):
+    """A learner that can train with differential privacy."""
+
+    privacy_budget: Budget | None
+
+    def privacy_spent(self) -> Mapping[str, Any] | None:
+        """Return the state of the budget for `swarmp2p status`. Any thread may call this."""
+
+    def belongs_to(self, swarm: str, member: str, updates: int, /) -> None:
+        """Receive both addresses and the number of the member's updates on the chain, before all other calls."""
+
+    def note_update(self, round_: int, /) -> None:
+        """Record in the ledger that an update is about to be created."""
+
+
+class NeuralNetworkLearner(Protocol):
+    """A learner that has access to the layers and gradients of its model."""
+
+    method: "TrainingMethod"
+
+    def use_method(self, method: str, /) -> None:
+        """Switch to a training method such as FedProx, before the first batch."""
+
+    def untrained(self) -> Collection[str] | None:
+        """Return the names of the tensors that no optimizer trains, such as running statistics."""
+
+    def evaluating(self) -> AbstractContextManager[object]:
+        """Return a context manager that restores the model's training mode after an evaluation."""
+
+    def read_weights_in_place(self, read: Callable[[Mapping[str, Any]], None], /) -> None:
+        """Call `read` with the weights that `get_weights` would return, without copying them."""
+
+
+class TableLearner(Protocol):
+    """A learner that can apply its model to new rows of a table."""
+
+    def table_predictor(self) -> tuple[Callable[[Any], Any], Any, Any]:
+        """Return the prediction function, and the features and targets on which the learner trains."""
+
+
+class SubprocessLearner(Protocol):
+    """A proxy for the members' shared training script, which runs in its own process."""
+
+    is_elsewhere: bool
+
+    def packages_in_use(self) -> Mapping[str, str]:
+        """Return the versions of the packages that the script has imported."""
+
+    def delete_weight_files(self) -> None:
+        """Delete the file that `get_weights` produced."""
+
+
+@runtime_checkable
+class StreamingLearner(Protocol):
+    """The additional methods of a learner in another process, which spare the peer the file of `get_weights`.
+
+    Such a learner receives merged models as files.
+    """
+
+    def require_matching_model(self, schema: ModelFileSchema) -> None:
+        """Raise `SchemaMismatch` if the learner's tensors, columns, classes or vocabulary differ from those of `schema`."""
+
+    def write_weights_into(
+        self, file: IO[bytes], schema: ModelFileSchema, on_chunks: Callable[[int, memoryview], object]
+    ) -> None:
+        """Write the current weights to `file`, with the header and the layout of `schema`.
+
+        `on_chunks` receives the index of a chunk and the bytes of consecutive chunks before they are written. If the
+        learner's process is restarted, the calls begin again with chunk 0.
+        """
+
+
+class _OptionalMethod(Generic[_Parameters, _ResultT]):
+    """A descriptor for the learner's implementation of a protocol's method, which is None if there is none."""
+
+    def __init__(self, declaration: Callable[Concatenate[Any, _Parameters], _ResultT]) -> None:
+        self._name = declaration.__name__
+
+    def __get__(self, wrapper: "LearnerCapabilities | None", owner: type) -> Callable[_Parameters, _ResultT] | None:
+        return None if wrapper is None else wrapper._find_method(self._name)
+
+
+class LearnerCapabilities:
+    """A typed view of the optional parts of a learner. A method that the learner lacks is None.
+
+    Nothing is cached, because a learner may gain attributes while it trains, and a proxy changes with its script.
+    """
+
+    privacy_spent = _OptionalMethod(PrivateLearner.privacy_spent)
+    belongs_to = _OptionalMethod(PrivateLearner.belongs_to)
+    note_update = _OptionalMethod(PrivateLearner.note_update)
+    use_method = _OptionalMethod(NeuralNetworkLearner.use_method)
+    untrained = _OptionalMethod(NeuralNetworkLearner.untrained)
+    evaluating = _OptionalMethod(NeuralNetworkLearner.evaluating)
+    read_weights_in_place = _OptionalMethod(NeuralNetworkLearner.read_weights_in_place)
+    table_predictor = _OptionalMethod(TableLearner.table_predictor)
+    packages_in_use = _OptionalMethod(SubprocessLearner.packages_in_use)
+    delete_weight_files = _OptionalMethod(SubprocessLearner.delete_weight_files)
+
+    def __init__(self, learner: object) -> None:
+        self._learner = learner
+
+    def _find_method(self, name: str) -> Callable[..., Any] | None:
+        attribute = getattr(self._learner, name, None)
+        return attribute if callable(attribute) else None
+
+    @property
+    def required_methods(self) -> dict[str, Callable[..., Any] | None]:
+        """The learner's implementation of each method of `Learner`, by name."""
+        return {name: self._find_method(name) for name in ("train", "evaluate", "get_weights", "set_weights")}
+
+    @property
+    def privacy_method_names(self) -> list[str]:
+        """The methods of `PrivateLearner` that the learner has."""
+        return [name for name in LEARNER_PRIVACY_METHOD_NAMES if self._find_method(name) is not None]
+
+    @property
+    def supports_privacy_budget(self) -> bool:
+        """Whether the learner could train with a budget, even if it has none."""
+        return hasattr(self._learner, "privacy_budget")
+
+    @property
+    def privacy_budget(self) -> Budget | None:
+        """The budget with which the learner trains, if any."""
+        return getattr(self._learner, "privacy_budget", None)
+
+    @property
+    def training_method(self) -> "TrainingMethod":
+        """The declared training method, or the default. A user's unrelated attribute `method` is ignored."""
+        from swarmp2p.ml.merge.training_methods import TrainingMethod  # Only simulations need this slow import.
+
+        declared = getattr(self._learner, "method", None)
+        return declared if isinstance(declared, TrainingMethod) else TrainingMethod()
+
+    @property
+    def is_subprocess(self) -> bool:
+        """Whether the learner is a `SubprocessLearner`."""
+        return getattr(self._learner, "is_elsewhere", None) is True
+
+    @property
+    def streaming(self) -> StreamingLearner | None:
+        """The learner itself, if it has both methods of `StreamingLearner`."""
+        return self._learner if isinstance(self._learner, StreamingLearner) else None
+
+    @property
+    def declared_weight(self) -> Any:
+        """The learner's unvalidated `weight`, which should be a number or a method, or None if it has none."""
+        return getattr(self._learner, "weight", None)
+
+    def read_weight(self) -> Any:
+        """Return `declared_weight`, or its result if it is a method."""
+        weight = self.declared_weight
+        return weight() if callable(weight) else weight
+
+    def has_finished(self) -> bool:
+        """Return the learner's `finished`. A method is called, because the method object would always be true."""
+        finished = getattr(self._learner, "finished", False)
+        return bool(finished() if callable(finished) else finished)
