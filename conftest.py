@@ -1,4 +1,4 @@
-"""For all tests, also those in interop."""
+"""Pytest configuration shared by tests/ and interop/."""
 
 import os
 import signal
@@ -6,14 +6,14 @@ import signal
 import pytest
 from hypothesis import settings
 
-# How long an example takes depends on what else the machine does; slow code is for the benchmarks to show.
+# The duration of an example depends on the machine's load. Finding slow code is left to the benchmarks.
 settings.register_profile("swarmp2p", deadline=None)
 settings.load_profile("swarmp2p")
 
-# A script's background job begins with Ctrl-C ignored, and would hand that on to every process that a test starts.
+# A script's background job starts with SIGINT ignored, which every process that a test starts would inherit.
 signal.signal(signal.SIGINT, signal.default_int_handler)
 
-# Tests run beside each other. Threads of torch that wait for each other's turn take ten times as long as a single one.
+# Tests run in parallel. PyTorch threads that compete for cores take ten times as long as a single thread.
 os.environ.setdefault("OMP_NUM_THREADS", "1")
 
 

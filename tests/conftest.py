@@ -39,6 +39,6 @@ def collect_garbage_after_test() -> Iterator[None]:
 
 @pytest.fixture(scope="session")
 def chain_url(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
-    """An embedded chain for all who only want one to found a swarm on: starting it takes a second."""
+    """An embedded chain that is shared by all tests that only found a swarm on it, because starting one takes a second."""
     with chain_process(tmp_path_factory.mktemp("chain")) as url:
         yield url

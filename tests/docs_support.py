@@ -1,4 +1,4 @@
-"""Helpers that `test_docs.py` shares with other tests."""
+"""Runs the code blocks of a documentation page, and reads its tables."""
 
 import re
 import shutil
@@ -19,7 +19,7 @@ def blocks_to_follow(page: str) -> list[Block]:
 
 
 def follow(page: str, folder: Path) -> None:
-    """Do what a page says, in a new folder."""
+    """Run a page's code blocks in a new folder."""
     if page.startswith("examples/"):
         shutil.copytree((ROOT / page).parent, folder, ignore=shutil.ignore_patterns("__pycache__"))
     folder.mkdir(exist_ok=True)
@@ -34,7 +34,7 @@ def supported() -> set[tuple[str, str]]:
 
 
 def rows(page: str, heading: str) -> list[list[str]]:
-    """Cells of the tables below a heading, without their heads."""
+    """Return the cells of the tables below a heading, without the header rows."""
     text = (ROOT / "docs" / page).read_text(encoding="utf-8").partition(f"{heading}\n")[2].partition("\n## ")[0]
     bodies = re.findall(r"^\|[-|]+\|\n((?:\|.*\n)+)", text, re.MULTILINE)
     return [

@@ -1,4 +1,4 @@
-"""Marks test cases that `make unit` and `make interop` leave to `make accept-tests`: there are quicker ones of their kind."""
+"""Marks slow test cases that have quicker equivalents, so that only `make accept-tests` runs them."""
 
 from collections.abc import Iterable
 from typing import Any
@@ -7,5 +7,5 @@ import pytest
 
 
 def long_cases(cases: Iterable[Any]) -> list[Any]:
-    """For `parametrize`."""
+    """Mark each case of a `parametrize` list as `long`."""
     return [pytest.param(*(case if isinstance(case, tuple) else (case,)), marks=pytest.mark.long) for case in cases]

@@ -1,4 +1,4 @@
-"""The tour in docs/concepts/architecture.md goes through the modules that a round runs through, all of them and no others."""
+"""The tour in docs/concepts/architecture.md lists exactly the modules that a round executes."""
 
 import re
 import sys
@@ -24,14 +24,14 @@ PACKAGE = Path(swarmp2p.__file__).parent
 MEMBERS = {"alice": 1.0, "bob": 2.0, "carol": 3.0, "dave": 4.0}
 SIZE = 200_000
 """Values in the model: four chunks, so that there are several slices."""
-FOLLOWED = 2
-"""The round whose update is followed: connections and files of the first one are there."""
+TRACED_ROUND = 2
+"""The round that is traced. By then, the first round has set up the connections and files."""
 
 
 class Tracer:
-    """Notes the package's modules in which a function is called, in any thread, while it is on.
+    """Records the package's modules in which any thread calls a function while tracing is on.
 
-    A tracer makes each call many times slower: the thread of the peers has it only while it is on.
+    Tracing makes calls much slower, so the peers' thread has the hook only while tracing is on.
     """
 
     def __init__(self) -> None:
@@ -39,12 +39,12 @@ class Tracer:
         self._names: set[Any] = set()
 
     def __call__(self, frame: FrameType, event: str, _: object) -> None:
-        if self.on and event == "call":  # by the module's name: what a dataclass writes has no file
+        if self.on and event == "call":  # Use the module name, because generated dataclass methods have no file.
             self._names.add(frame.f_globals.get("__name__"))
 
     @contextmanager
     def installed(self) -> Iterator[None]:
-        """In threads that are started meanwhile."""
+        """Install the hook in the threads that start within this context."""
         threading.setprofile(self)
         try:
             yield
@@ -52,31 +52,31 @@ class Tracer:
             threading.setprofile(None)
 
     def switch(self, on: bool) -> None:
-        """Called in the thread of the peers."""
+        """Turn tracing on or off. This must be called in the peers' thread."""
         self.on = on
         sys.setprofile(self if on else None)
 
     @property
     def modules(self) -> set[str]:
-        """Their files in the package."""
+        """The paths of the recorded modules, relative to the package."""
         own = (str(name).partition(".") for name in self._names)
         return {name.replace(".", "/") + ".py" for package, _, name in own if package == "swarmp2p"}
 
 
-class Followed(Average):
-    """Turns the tracer on when it gives the weights of one interval away."""
+class TracedLearner(Average):
+    """Turns tracing on when it returns its update for the traced round."""
 
     def __init__(self, number: float, tracer: Tracer, everybody: trio.Event) -> None:
         super().__init__(number, SIZE)
         self._tracer, self._everybody, self._intervals = tracer, everybody, 0
 
     def train(self, interval: int) -> None:
-        trio.from_thread.run(self._everybody.wait)  # who joins in the round that is followed is not on the tour
+        trio.from_thread.run(self._everybody.wait)  # Joining must not happen in the traced round.
         super().train(interval)
         self._intervals += 1
 
     def get_weights(self) -> Mapping[str, Any]:
-        if self._intervals == FOLLOWED:
+        if self._intervals == TRACED_ROUND:
             trio.from_thread.run_sync(self._tracer.switch, True)
         return super().get_weights()
 
@@ -85,13 +85,13 @@ async def run(swarm: LocalSwarm, tracer: Tracer) -> None:
     everybody, there = trio.Event(), set[str]()
 
     async def take_part(name: str, number: float) -> None:
-        learner = Followed(number, tracer, everybody) if name == "alice" else Average(number, SIZE)
+        learner = TracedLearner(number, tracer, everybody) if name == "alice" else Average(number, SIZE)
         async with SwarmPeer.open(swarm.manifest, learner=learner, weight=10, **swarm.options(name)) as peer:
             there.add(name)
             if there == MEMBERS.keys():
                 everybody.set()
             async for round_ in peer.rounds():
-                if name == "alice" and round_.number == FOLLOWED:
+                if name == "alice" and round_.number == TRACED_ROUND:
                     tracer.switch(False)
 
     with trio.fail_after(120):
@@ -101,7 +101,7 @@ async def run(swarm: LocalSwarm, tracer: Tracer) -> None:
 
 
 def modules_of_a_round(folder: Path, chain_url: str) -> set[str]:
-    """Those that alice's process runs through from one update to the next."""
+    """Return the modules that run between alice's update and the end of that round."""
     tracer = Tracer()
     start = {"mean": np.zeros(SIZE, np.float32)}
     with local_swarm(start, list(MEMBERS), rounds=3, folder=folder, rpc=chain_url) as swarm, tracer.installed():
@@ -109,11 +109,11 @@ def modules_of_a_round(folder: Path, chain_url: str) -> set[str]:
     return tracer.modules
 
 
-def test_the_tour_is_the_way_of_a_round(tmp_path: Path, chain_url: str) -> None:
+def test_architecture_tour_lists_the_modules_that_a_round_executes(tmp_path: Path, chain_url: str) -> None:
     tour = re.findall(r"^\d+\. `([\w/.]+)`", PAGE, re.MULTILINE)
     beside = re.findall(r"`([\w/]+(?:/|\.py))`", PAGE.partition("### Supporting modules")[2].partition("\n## ")[0])
     assert len(tour) == len(set(tour)) <= 35
-    # In a process of its own: threads that earlier tests left for others to use would not be traced.
+    # Use a new process, because pooled threads left by earlier tests would not be traced.
     with ProcessPoolExecutor(1, get_context("spawn")) as process:
         ran = process.submit(modules_of_a_round, tmp_path, chain_url).result()
     assert set(tour) <= ran, "on the tour, but a round does without"

@@ -28,7 +28,7 @@ EXTRAS = {
     "tables": "swarmp2p/ml/tabular/",
     "statistics": "swarmp2p/(adapters|apps)/statistics/",
 }
-"""The part of the package that each extra is for. No other part may import what comes with it."""
+"""The part of the package that each extra is for. No other part may import the extra's dependencies."""
 
 
 def deptry(*options: str) -> None:
@@ -37,14 +37,14 @@ def deptry(*options: str) -> None:
     assert found.returncode == 0, found.stderr
 
 
-def test_what_is_imported_is_declared_and_the_other_way_round() -> None:
+def test_declared_dependencies_match_the_imports() -> None:
     imported_by_others = "DEP002=onnx|onnxscript|onnxruntime|accelerate|peft"  # PyTorch
     in_a_project = "DEP001=train"  # The MONAI template's predict.py imports the train.py beside it.
     deptry("--optional-dependencies-dev-groups", "dev", "--per-rule-ignores", f"{imported_by_others},{in_a_project}")
 
 
-def test_extras_are_for_their_own_parts() -> None:
-    """deptry takes them for tools of developers then, which a package must not import."""
+def test_optional_dependencies_are_imported_only_by_their_own_modules() -> None:
+    """The extras are passed to deptry as development dependencies, which a package must not import."""
     deptry(
         "--optional-dependencies-dev-groups", ",".join(["dev", *EXTRAS]),
         "--extend-exclude", "|".join([*EXTRAS.values(), "swarmp2p/project/templates/"]),

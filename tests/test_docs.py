@@ -1,4 +1,4 @@
-"""The manual is followed as it is written: every code block is run, and what it shows is compared (tests/reader)."""
+"""The manual matches the code. tests/reader runs its code blocks and compares their output."""
 
 import ast
 import json
@@ -59,7 +59,7 @@ UNTRIED = {
     "docs/guides/operations/chains.md": "Besu is in no package registry, and interop/control/test_geth_dev.py "
     "runs `geth --dev`",
 }
-"""Pages with blocks that nobody runs, and why."""
+"""The pages that have `untried` blocks, each with the reason."""
 
 
 FOLLOWED = [
@@ -70,27 +70,27 @@ FOLLOWED = [
 
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: page.name)
-def test_somebody_runs_every_block(page: Path) -> None:
+def test_every_code_block_is_runnable_or_has_a_listed_exemption(page: Path) -> None:
     for block in blocks_of(page):
         assert block.problem is None, f"{block} {block.problem}"
         assert "untried" not in block.marks or block.page in UNTRIED, f"{block} is untried, and nobody says why"
 
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: page.name)
-def test_parts_of_drafts_can_be_read(page: Path) -> None:
-    """Also on the pages that are not followed on each change."""
+def test_toml_blocks_parse_as_parts_of_a_draft(page: Path) -> None:
+    """This includes the pages that are not run on each change."""
     for block in blocks_of(page):
         if block.language == "toml" and block.file is None and "untried" not in block.marks:
             read_toml(block)
 
 
 @pytest.mark.parametrize("page", long_cases(FOLLOWED))
-def test_a_page_does_what_it_says(page: str, tmp_path: Path) -> None:
+def test_page_commands_produce_the_documented_output(page: str, tmp_path: Path) -> None:
     follow(page, tmp_path / "folder")
 
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: page.name)
-def test_links_lead_somewhere(page: Path) -> None:
+def test_relative_links_and_anchors_resolve(page: Path) -> None:
     text = re.sub(r"^```.*?^```$|`[^`\n]*`", "", page.read_text(encoding="utf-8"), flags=re.DOTALL | re.MULTILINE)
     for target in re.findall(r"\]\(([^)\s]+)\)", text):
         if "://" not in target:
@@ -101,19 +101,19 @@ def test_links_lead_somewhere(page: Path) -> None:
 
 
 def headings(page: Path) -> set[str]:
-    """Their anchors, as hosts of Markdown make them."""
+    """Return the anchors that Markdown hosts generate for a page's headings."""
     titles = re.findall(r"^#+ (.*)$", page.read_text(encoding="utf-8"), re.MULTILINE)
     return {re.sub(r"[^\w\- ]", "", title.lower()).replace(" ", "-") for title in titles}
 
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: page.name)
-def test_import_paths_are_the_ones_of_today(page: Path) -> None:
+def test_pages_use_no_old_import_paths(page: Path) -> None:
     text = page.read_text(encoding="utf-8")
     assert [old for old in old_paths.MODULES if re.search(rf"{re.escape(old)}\b", text)] == []
 
 
-def test_messages_in_troubleshooting_are_the_ones_that_appear() -> None:
-    """What stands in the first column of a table, as code with a space in it, is said by the package."""
+def test_troubleshooting_messages_exist_in_the_source() -> None:
+    """A message is a code span that contains a space and is in the first column of a table."""
     said = "\n".join(messages())
     rows = re.findall(
         r"^\| (.*?) "
@@ -129,7 +129,7 @@ def test_messages_in_troubleshooting_are_the_ones_that_appear() -> None:
 
 
 def messages() -> Iterator[str]:
-    """Every text in the package's code, with … for what is put in."""
+    """Yield every string in the package's source, with … for interpolated values."""
     for path in (ROOT / "swarmp2p").rglob("*.py"):
         for node in ast.walk(ast.parse(path.read_text(encoding="utf-8"))):
             if isinstance(node, ast.JoinedStr):
@@ -138,8 +138,7 @@ def messages() -> Iterator[str]:
                 yield re.sub(r"%\w", "…", node.value)
 
 
-def test_what_programs_import_is_supported() -> None:
-    """All that the package exports, and all that the pages' programs import."""
+def test_exported_names_and_documented_imports_are_in_the_api_reference() -> None:
     named = {("swarmp2p", name) for name in swarmp2p.__all__}
     for page in PAGES:
         for module, names in re.findall(
@@ -163,7 +162,7 @@ def test_what_programs_import_is_supported() -> None:
         "guides/training/xgboost",
     ],
 )
-def test_a_script_becomes_a_member_in_five_lines(name: str) -> None:
+def test_framework_guide_adds_at_most_five_lines_to_a_script(name: str) -> None:
     (diff,) = (block.body for block in blocks_of(ROOT / "docs" / f"{name}.md") if block.language == "diff")
     added = re.findall(r"^\+(?!\+\+ ).*\S", diff, re.MULTILINE)
     assert 0 < len(added) <= 5
@@ -176,7 +175,7 @@ def test_make_targets_exist() -> None:
             assert target in targets, f"{page.name}: make {target}"
 
 
-def test_the_protocol_has_the_defaults_that_are_in_force() -> None:
+def test_protocol_page_defaults_match_the_code() -> None:
     defaults = {
         name: key.default
         for keys in MANIFEST_SCHEMA.values()
@@ -202,7 +201,7 @@ def test_the_protocol_has_the_signed_types() -> None:
     }
 
 
-def test_gas_is_what_the_contracts_tests_measured() -> None:
+def test_documented_gas_matches_the_contract_snapshots() -> None:
     measured = json.loads((ROOT / "contracts" / "snapshots" / "Swarm.json").read_text())
     table = rows("reference/benchmarks.md", "## Gas")
     assert len(table) == 3

@@ -6,8 +6,8 @@ from graphlib import TopologicalSorter
 import grimp
 
 
-def test_no_module_imports_itself_by_way_of_others() -> None:
-    """Not for its types either, nor through the `__init__` of its package, of which import-linter takes no notice."""
+def test_package_has_no_import_cycles() -> None:
+    """This includes type-checking imports and cycles through a package's `__init__`, which import-linter ignores."""
     graph = grimp.build_graph("swarmp2p", exclude_type_checking_imports=False, cache_dir=None)
     for importer in graph.modules:
         for imported in graph.find_modules_directly_imported_by(importer):
@@ -17,4 +17,4 @@ def test_no_module_imports_itself_by_way_of_others() -> None:
                 graph.remove_import(importer=importer, imported=imported)
     imports = {module: graph.find_modules_directly_imported_by(module) for module in graph.modules}
     assert len(imports) > 200
-    TopologicalSorter(imports).prepare()  # CycleError names the circle
+    TopologicalSorter(imports).prepare()  # A CycleError lists the cycle.

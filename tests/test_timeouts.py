@@ -1,4 +1,4 @@
-"""Waits for other machines follow from `round_trip`."""
+"""Network timeouts scale with the `round_trip` setting."""
 
 import ast
 import math
@@ -20,11 +20,11 @@ from swarmp2p.dataplane.network.tcp import enable_keepalive
 from tests.dataplane.network.host_support import key
 
 MARS = 4800.0
-NOT_FAR = {"NEAR", "IPFS_CONNECT", "IPFS_ANSWER", "SIGNER"}
-"""No waits, or for what is on the member's own machine."""
+UNSCALED = {"NEAR", "IPFS_CONNECT", "IPFS_ANSWER", "SIGNER"}
+"""Constants that are not timeouts, or that apply to services on the member's own machine."""
 
 
-def test_the_longest_round_trip_counts_for_as_long_as_its_block_lasts() -> None:
+def test_longest_round_trip_time_applies_until_its_context_exits() -> None:
     with timeouts.assume_round_trip_time(timeouts.NEAR):
         assert timeouts.scale_for_latency(5.0) == 5.0
         with timeouts.assume_round_trip_time(MARS), timeouts.assume_round_trip_time(1.0):
@@ -33,7 +33,7 @@ def test_the_longest_round_trip_counts_for_as_long_as_its_block_lasts() -> None:
     assert timeouts.longest_round_trip_time() == 0
 
 
-def test_no_timeout_is_used_as_it_is() -> None:
+def test_every_network_timeout_is_scaled_for_latency() -> None:
     for path in Path(timeouts.__file__).parent.rglob("*.py"):
         source = path.read_text(encoding="utf-8")
         nodes = list(ast.walk(ast.parse(source))) if "timeouts." in source else []
@@ -45,16 +45,16 @@ def test_no_timeout_is_used_as_it_is() -> None:
         within = {each for call in calls for each in ast.walk(call)}
         for node in nodes:
             if isinstance(node, ast.Attribute) and ast.unparse(node.value) == "timeouts" and node.attr.isupper():
-                assert node in within or node.attr in NOT_FAR, f"{path}:{node.lineno} lacks timeouts.scale_for_latency"
+                assert node in within or node.attr in UNSCALED, f"{path}:{node.lineno} lacks timeouts.scale_for_latency"
 
 
-def test_own_times_are_only_ever_made_longer() -> None:
+def test_round_trip_time_never_shortens_local_timeouts() -> None:
     assert Knobs(linger=0.0).in_force() == Knobs(linger=0.0)
     far = Knobs(round_trip=1.0, linger=1000.0).in_force()
     assert (far.leader_timeout, far.slack, far.linger) == (16.0, 2.0, 1000.0)
 
 
-async def test_a_client_of_the_chain_waits_for_a_far_node() -> None:
+async def test_rpc_client_timeout_scales_with_the_round_trip_time() -> None:
     waits = []
 
     def answer(request: httpx.Request) -> httpx.Response:
@@ -68,14 +68,14 @@ async def test_a_client_of_the_chain_waits_for_a_far_node() -> None:
 
 
 @pytest.mark.parametrize("round_trip", [MARS, 86_400.0])
-def test_the_system_gives_up_no_far_connection(round_trip: float) -> None:
+def test_tcp_user_timeout_scales_with_the_round_trip_time(round_trip: float) -> None:
     with timeouts.assume_round_trip_time(round_trip), socket.socket() as sock:
         enable_keepalive(sock)
         assert sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT) > 10 * round_trip * 1000
 
 
-async def carry(source: trio.SocketStream, target: trio.SocketStream, delay: float) -> None:
-    """What comes is passed on so much later."""
+async def forward_with_delay(source: trio.SocketStream, target: trio.SocketStream, delay: float) -> None:
+    """Forward data from `source` to `target` after `delay` seconds."""
     send, receive = trio.open_memory_channel[tuple[float, bytes]](math.inf)
 
     async def take() -> None:
@@ -89,23 +89,23 @@ async def carry(source: trio.SocketStream, target: trio.SocketStream, delay: flo
             await target.send_all(data)
 
 
-async def test_hosts_meet_and_talk_across_more_than_any_timeout_of_libp2p(autojump_clock: MockClock) -> None:
+async def test_hosts_communicate_with_latency_above_libp2p_default_timeouts(autojump_clock: MockClock) -> None:
     delay, heard = 31.0, trio.Event()
 
     async def serve(stream: Stream, _: bytes) -> None:
         assert await stream.receive_some() == b"hello"
         heard.set()
 
-    async def cable(near: trio.SocketStream) -> None:
+    async def slow_proxy(near: trio.SocketStream) -> None:
         async with await trio.open_tcp_stream("127.0.0.1", port) as far, trio.open_nursery() as both:
-            both.start_soon(carry, near, far, delay)
-            both.start_soon(carry, far, near, delay)
+            both.start_soon(forward_with_delay, near, far, delay)
+            both.start_soon(forward_with_delay, far, near, delay)
 
     with timeouts.assume_round_trip_time(2 * delay), trio.fail_after(30 * delay):
         async with open_host(key("a").secret) as a, open_host(key("b").secret) as b, trio.open_nursery() as nursery:
             port = int(a.multiaddrs()[0].split("/")[4])
             (listener,) = await trio.open_tcp_listeners(0, host="127.0.0.1")
-            nursery.start_soon(trio.serve_listeners, cable, [listener])
+            nursery.start_soon(trio.serve_listeners, slow_proxy, [listener])
             a.handle("/far", serve)
             b.know([f"/ip4/127.0.0.1/tcp/{listener.socket.getsockname()[1]}/p2p/{a.peer_id}"])
             while a.address not in b.connected():

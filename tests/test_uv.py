@@ -1,4 +1,4 @@
-"""tools/uv: where pip reaches an index, uv does too."""
+"""tools/uv configures uv with the same package indexes as pip."""
 
 import os
 import runpy
@@ -12,7 +12,7 @@ for_uv: Callable[[dict[str, str], str], dict[str, str]] = TOOL["for_uv"]
 settings_of_pip: Callable[[], dict[str, str]] = TOOL["settings_of_pip"]
 
 
-def test_reads_what_pip_reads(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_pip_config_and_environment_are_translated_for_uv(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     config = tmp_path / "pip.conf"
     config.write_text(
         "[global]\nindex-url = https://a.example/simple\ntimeout = 9\n"
@@ -31,13 +31,13 @@ def test_reads_what_pip_reads(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -
     assert found["SSL_CERT_FILE"] == "/our/certificates.pem"
 
 
-def test_torch_may_come_from_an_index_of_its_own() -> None:
+def test_torch_index_is_appended_to_the_extra_indexes() -> None:
     assert for_uv({"extra-index-url": "https://b.example"}, "https://t.example")["UV_INDEX"] == (
         "https://b.example https://t.example"
     )
     assert "UV_INDEX" not in for_uv({}, "")
 
 
-def test_folders_that_are_not_there_are_passed_over(tmp_path: Path) -> None:
+def test_missing_find_links_directories_are_skipped(tmp_path: Path) -> None:
     assert for_uv({"find-links": f"{tmp_path} /nowhere"}, "")["UV_FIND_LINKS"] == str(tmp_path)
     assert "UV_FIND_LINKS" not in for_uv({"find-links": "/nowhere"}, "")

@@ -1,4 +1,4 @@
-"""Programs around a Lightning Trainer, as members have them. `test_lightning.py` runs them."""
+"""Training scripts with a Lightning Trainer, which `test_lightning.py` runs in subprocesses."""
 
 import logging
 import os
@@ -59,10 +59,10 @@ def numbers(model: torch.nn.Module) -> dict[str, np.ndarray]:
 
 
 def reference(rounds: int, interval: int, members: dict[int, int]) -> tuple[dict[str, np.ndarray], ...]:
-    """The first model, and what comes of it with nothing but torch: members train in turn, and their weights are averaged.
+    """Return the initial model and the result of federated averaging in plain PyTorch.
 
     Args:
-        members: their numbers of samples.
+        members: The number of samples of each member.
     """
     models = {member: Net() for member in members}
     head = numbers(Net())
@@ -84,8 +84,8 @@ def reference(rounds: int, interval: int, members: dict[int, int]) -> tuple[dict
     return numbers(Net()), head
 
 
-class Watch(Callback):
-    """What other callbacks see: the validations that are the Trainer's own."""
+class ValidationRecorder(Callback):
+    """Records the validations that other callbacks see, which must be only the Trainer's own."""
 
     def __init__(self) -> None:
         self.seen: list[tuple[int, float]] = []
@@ -95,9 +95,9 @@ class Watch(Callback):
 
 
 def take_part(swarm: LocalSwarm, name: str, member: int, samples: int, epochs: int) -> dict[str, Any]:
-    """Each step of the optimizer takes its batch in two parts."""
+    """Train as a member, accumulating gradients over two half batches."""
     callback = SwarmLightningCallback(swarm.manifest, metric="val_loss", timeout=600, **swarm.options(name))
-    watch = Watch()
+    watch = ValidationRecorder()
     trainer = Trainer(
         max_epochs=epochs, accumulate_grad_batches=2, callbacks=[watch, callback], accelerator="cpu", **QUIET
     )  # fmt: skip
@@ -115,7 +115,7 @@ def take_part(swarm: LocalSwarm, name: str, member: int, samples: int, epochs: i
 
 
 def take_part_as_one(swarm: LocalSwarm, name: str, rank: int, port: int) -> dict[str, np.ndarray]:
-    """One of two processes, as torchrun starts them."""
+    """Train as one of a member's two ranks, with the environment that torchrun sets."""
     os.environ |= {"LOCAL_RANK": f"{rank}", "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": f"{port}"}
     callback = SwarmLightningCallback(swarm.manifest, metric="val_loss", timeout=600, **swarm.options(name))
     trainer = Trainer(
@@ -129,8 +129,8 @@ def take_part_as_one(swarm: LocalSwarm, name: str, rank: int, port: int) -> dict
     return numbers(model)
 
 
-class BreaksOff(Callback):
-    """As a fault does."""
+class CrashAtStep5(Callback):
+    """Simulates a crash at step 5."""
 
     def on_train_batch_end(self, trainer: Trainer, *_: Any) -> None:
         if trainer.global_step == 5:
@@ -138,7 +138,7 @@ class BreaksOff(Callback):
 
 
 def what_is_shown(swarm: LocalSwarm, name: str) -> str:
-    """Of a metric that is not there."""
+    """Return the traceback that an unknown metric causes."""
     callback = SwarmLightningCallback(swarm.manifest, metric="val_accuracy", timeout=600, **swarm.options(name))
     data = DataLoader(sums(0, 64), batch_size=BATCH)
     try:
@@ -149,7 +149,7 @@ def what_is_shown(swarm: LocalSwarm, name: str) -> str:
 
 
 def break_off_and_go_on(swarm: LocalSwarm, name: str) -> dict[str, Any]:
-    """With checkpoints, and a validation after each of two steps in an epoch."""
+    """Crash and resume from a checkpoint, with a validation after each epoch of two steps."""
 
     def member(*callbacks: Callback, **options: Any) -> tuple[Trainer, SwarmLightningCallback]:
         callback = SwarmLightningCallback(swarm.manifest, metric="val_loss", timeout=600, **swarm.options(name))
@@ -163,7 +163,7 @@ def break_off_and_go_on(swarm: LocalSwarm, name: str) -> dict[str, Any]:
     data = DataLoader(sums(0, 2 * BATCH), batch_size=BATCH)
     trial, no_member = member(fast_dev_run=True)
     trial.fit(Net(), data, data)
-    first, before = member(BreaksOff())
+    first, before = member(CrashAtStep5())
     with suppress(OSError):
         first.fit(Net(), data, data)
     second, after = member()
@@ -183,17 +183,17 @@ def break_off_and_go_on(swarm: LocalSwarm, name: str) -> dict[str, Any]:
 
 
 def told_to_end_while_waiting(swarm: LocalSwarm, name: str) -> str:
-    """With what the training ended."""
+    """Send SIGTERM during training, and return the name of the exception that ends it."""
     callback = SwarmLightningCallback(swarm.manifest, home=swarm.home(name), invitation=swarm.invitation(name))
 
-    class Told(Callback):
+    class SendSigterm(Callback):
         """Sends the signal before the batch after which the member waits."""
 
         def on_train_batch_start(self, trainer: Trainer, pl_module: LightningModule, batch: Any, number: int) -> None:
             if trainer.global_step == 1:
                 os.kill(os.getpid(), signal.SIGTERM)
 
-    trainer = Trainer(max_epochs=9, callbacks=[Told(), callback], **QUIET)
+    trainer = Trainer(max_epochs=9, callbacks=[SendSigterm(), callback], **QUIET)
     try:
         trainer.fit(Net(), DataLoader(sums(0, 64), batch_size=BATCH))
     except SystemExit as end:

@@ -1,7 +1,6 @@
-"""Members in processes of their own, as their frameworks want it.
+"""Runs each member in its own process, as some frameworks require.
 
-To import such a framework takes seconds. The process from which all members fork does it once; the one that runs the tests
-never does.
+Importing such a framework takes seconds, so the fork server imports it once and the pytest process never does.
 """
 
 import importlib
@@ -10,11 +9,11 @@ from concurrent.futures import ProcessPoolExecutor
 from typing import Any
 
 PROGRAMS = ["tests.adapters.trainers", "tests.adapters.lightning_trainers"]
-"""Modules with what members do."""
+"""The modules with the members' training scripts."""
 
 
 def in_processes(module: str, function: str, *members: tuple[Any, ...]) -> list[Any]:
-    """What the function of that module returns for each of these arguments, all at the same time."""
+    """Call `module.function` in parallel, once per tuple of arguments, and return the results."""
     context = multiprocessing.get_context("forkserver")
     context.set_forkserver_preload(PROGRAMS)
     with ProcessPoolExecutor(len(members), context) as pool:

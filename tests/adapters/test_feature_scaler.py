@@ -24,7 +24,7 @@ DEVIATIONS = np.array([1.0, 9.0, 3.0, 3e6, 1e-9, 40.0])
 
 
 def table(name: str) -> Any:
-    """Each member's data lie and spread differently. The last column is missing at alice, and others miss some values."""
+    """Return data with a per-member mean and variance. All members have missing values, and alice lacks the last column."""
     place = list(ROWS).index(name)
     x = np.random.default_rng(place).normal(size=(ROWS[name], len(OFFSETS))) * DEVIATIONS * (1 + place)
     x += OFFSETS + place * DEVIATIONS
@@ -36,8 +36,8 @@ def table(name: str) -> Any:
 POOLED = np.concatenate([table(name) for name in ROWS])
 
 
-class Rows:
-    """A learner whose model has a scaler, and one weight that gets bigger."""
+class ScaledNumpyLearner:
+    """A NumPy learner with a scaler and one weight that training increases."""
 
     def __init__(self, x: Any) -> None:
         self.scaler, self.slope = swarm_scaler(x), np.zeros((1, 2), np.float32)
@@ -56,8 +56,8 @@ class Rows:
         self.scaler.set_weights(weights)
 
 
-class Network:
-    """The same with a PyTorch model."""
+class ScaledTorchLearner:
+    """A PyTorch learner whose first layer is a scaler."""
 
     def __init__(self, x: Any) -> None:
         self.x = torch.from_numpy(x)
@@ -78,7 +78,7 @@ class Network:
 
 
 async def run(tmp_path: Path, kind: type[Any], **settings: Any) -> tuple[dict[str, Any], dict[str, Any]]:
-    """A swarm of peers in memory: (learners by name, the last merged model)."""
+    """Run an in-memory swarm, and return the learners by name and the last merged model."""
     learners = {name: kind(table(name)) for name in ROWS}
     first = kind(table("alice")).get_weights()
     async with open_memory_swarm(first, list(ROWS), folder=tmp_path, min_updates=3, **settings) as swarm:
@@ -96,7 +96,7 @@ async def run(tmp_path: Path, kind: type[Any], **settings: Any) -> tuple[dict[st
     return learners, load_file(tmp_path / "head.safetensors")
 
 
-@pytest.mark.parametrize("kind", [Rows, Network])
+@pytest.mark.parametrize("kind", [ScaledNumpyLearner, ScaledTorchLearner])
 @pytest.mark.parametrize(
     ("rounds", "rule"), [(1, "weighted_mean"), (6, "weighted_mean;wire=int8"), (6, "fedavgm;momentum=0.7")]
 )
@@ -108,17 +108,17 @@ async def test_members_scale_by_the_pooled_data(tmp_path: Path, kind: type[Any],
         np.testing.assert_allclose(learner.scaler.scale_, expected.scale_, rtol=1e-13)
 
 
-async def test_sixteen_bits_and_elastic_members_come_near(tmp_path: Path) -> None:
+async def test_bf16_and_elastic_averaging_approximate_the_pooled_statistics(tmp_path: Path) -> None:
     expected = StandardScaler().fit(POOLED)
-    rounded, _ = await run(tmp_path / "rounded", Rows, rounds=3, rule="weighted_mean;wire=bf16")
-    elastic, _ = await run(tmp_path / "elastic", Rows, rounds=12, apply="elastic;alpha=0.5")
+    rounded, _ = await run(tmp_path / "rounded", ScaledNumpyLearner, rounds=3, rule="weighted_mean;wire=bf16")
+    elastic, _ = await run(tmp_path / "elastic", ScaledNumpyLearner, rounds=12, apply="elastic;alpha=0.5")
     for learner in (*rounded.values(), *elastic.values()):
         np.testing.assert_allclose(learner.scaler.scale_, expected.scale_, rtol=0.02)
         assert (np.abs(learner.scaler.mean_ - expected.mean_) < 0.02 * expected.scale_).all()
 
 
-async def test_the_exported_model_takes_rows_as_they_are(tmp_path: Path) -> None:
-    learners, head = await run(tmp_path, Network, rounds=2)
+async def test_exported_model_accepts_unscaled_rows(tmp_path: Path) -> None:
+    learners, head = await run(tmp_path, ScaledTorchLearner, rounds=2)
     serving = torch.nn.Sequential(
         swarm_scaler(torch.empty(0, len(OFFSETS)), fill_missing=True), torch.nn.Linear(len(OFFSETS), 1).double()
     )
@@ -128,28 +128,28 @@ async def test_the_exported_model_takes_rows_as_they_are(tmp_path: Path) -> None
 
 
 def merged(*each: Mapping[str, Any]) -> dict[str, Any]:
-    """The mean of members that weigh the same."""
+    """Return the unweighted mean of the members' weights."""
     return {
         name: sum(weights[name] for weights in each) / len(each) if value.dtype == np.float64 else value
         for name, value in each[0].items()
     }
 
 
-def test_whoever_comes_later_takes_the_numbers_that_are_there() -> None:
+def test_late_member_adopts_the_existing_statistics() -> None:
     first, alice, carol = (swarm_scaler(table(name)) for name in ("alice", "alice", "carol"))
     alice.set_weights(first.get_weights())
     head = merged(alice.get_weights())
     carol.set_weights(head)
     expected = StandardScaler().fit(table("alice")[:, :5])
     np.testing.assert_allclose(carol.scale_[:5], expected.scale_)
-    # Nobody had a value of the last column: carol's numbers are the best that there are, and the next merge has them.
+    # No earlier member had values in the last column, so carol keeps her own statistics and the next merge shares them.
     np.testing.assert_allclose(carol.scale_[5], np.std(table("carol")[:, 5]))
     alice.set_weights(merged(alice.get_weights(), carol.get_weights()))
     np.testing.assert_allclose(alice.scale_, carol.scale_)
 
 
-def test_numbers_that_a_model_was_trained_with_stay_with_it() -> None:
-    """Also if one party alone trained it: a saved model goes on as it was, wherever it is loaded."""
+def test_trained_model_keeps_its_scaler_statistics_when_loaded() -> None:
+    """A saved model must behave the same wherever it is loaded, even if only one site trained it."""
     untrained, trained = (torch.nn.Sequential(swarm_scaler(torch.from_numpy(table("bob")))) for _ in range(2))
     trained(torch.zeros(1, 6))
     for saved, whose in ((untrained, "carol"), (trained, "bob")):
@@ -158,7 +158,7 @@ def test_numbers_that_a_model_was_trained_with_stay_with_it() -> None:
         np.testing.assert_allclose(loaded[0].scaler.scale_, np.nanstd(table(whose), axis=0))
 
 
-def test_a_layer_keeps_its_precision_in_a_model_of_16_bits() -> None:
+def test_scaler_layer_stays_float64_in_a_half_precision_model() -> None:
     x = torch.from_numpy(table("bob"))
     layer = swarm_scaler(x).half()
     assert isinstance(layer, ScalerLayer)
@@ -168,7 +168,7 @@ def test_a_layer_keeps_its_precision_in_a_model_of_16_bits() -> None:
     assert layer(torch.ones(1, 6, dtype=torch.int64)).dtype == torch.float32
 
 
-def test_constants_and_missing_values() -> None:
+def test_constant_columns_and_missing_values_scale_to_zero() -> None:
     x = np.array([[7.4, 0.1, np.nan], [7.4, 0.2, np.nan], [7.4, np.nan, np.nan]])
     np.testing.assert_array_equal(swarm_scaler(x).scale_, [1, np.std([0.1, 0.2]), 1])
     scaled = swarm_scaler(x, fill_missing=True).transform(x.astype(np.float32))
@@ -176,7 +176,7 @@ def test_constants_and_missing_values() -> None:
     np.testing.assert_allclose(scaled, [[0, -1, 0], [0, 1, 0], [0, 0, 0]], atol=1e-6)
 
 
-def test_gaps_of_pandas_own_kinds_are_gaps() -> None:
+def test_pandas_na_counts_as_a_missing_value() -> None:
     table = pandas.DataFrame({"age": [40, None, 60], "size": [1.5, 2.5, None], "smokes": [True, None, False]})
     nullable = table.astype({"age": "Int64", "size": "Float64", "smokes": "boolean"})
     for x in (table, nullable, nullable[["age"]]):
@@ -185,7 +185,7 @@ def test_gaps_of_pandas_own_kinds_are_gaps() -> None:
         np.testing.assert_array_equal(np.isnan(scaler.transform(x)), x.isna())
 
 
-def test_what_is_no_table_is_refused() -> None:
+def test_scaler_rejects_invalid_data_and_mismatched_weights() -> None:
     for x, said in (
         ([1.0, 2.0], r"two-dimensional data, but got the shape \(2,\)"),
         ([[1.0, np.inf], [1.0, 2.0]], r"Column 1 \(from 0\) contains an infinite value"),
@@ -205,8 +205,8 @@ def test_what_is_no_table_is_refused() -> None:
         scaler.set_weights({"slope": np.zeros(1)})
 
 
-def test_a_member_with_another_unit_is_told(caplog: pytest.LogCaptureFixture) -> None:
-    """It alone, and of the column; a share that is small here is no unit."""
+def test_member_with_a_different_unit_gets_one_warning_naming_the_column(caplog: pytest.LogCaptureFixture) -> None:
+    """A binary feature that is merely rare at this site must not be mistaken for a different unit."""
     chance = np.random.default_rng(0)
     here = pandas.DataFrame(
         {"age": chance.normal(60, 10, 500), "chol": chance.normal(5.4, 1, 500), "rare": [1] + [0] * 499}
@@ -222,8 +222,8 @@ def test_a_member_with_another_unit_is_told(caplog: pytest.LogCaptureFixture) ->
     assert not caplog.messages
 
 
-def test_a_member_with_other_gaps_is_told(caplog: pytest.LogCaptureFixture) -> None:
-    """As where 9999 stands for them at all others. But not of a column that it has not at all."""
+def test_member_with_a_much_higher_missing_rate_gets_a_warning(caplog: pytest.LogCaptureFixture) -> None:
+    """This happens if other sites encode missing values as 9999. An entirely missing column causes no warning."""
     here = pandas.DataFrame({"age": np.arange(100.0), "chol": [*np.arange(30.0), *[np.nan] * 70], "ca": np.nan})
     mine, full = swarm_scaler(here), here.assign(chol=np.arange(100.0) / 3, ca=np.arange(100.0))
     mine.set_weights(

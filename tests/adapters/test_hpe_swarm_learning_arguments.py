@@ -1,4 +1,4 @@
-"""Arguments that people know from HPE's callback: taken under their meaning, or refused by name."""
+"""Arguments of HPE Swarm Learning's callback are translated, or rejected by name."""
 
 from dataclasses import replace
 from pathlib import Path
@@ -26,29 +26,29 @@ KNOWN = ("weight", "sync_interval", "on_train_end", "home")
 TERMS = replace(local_draft((bytes(20),), 3, 5, ()), contract=b"\xab" * 20, rule="coordinate_median/1")
 
 
-def ours(**arguments: Any) -> dict[str, Any]:
+def translate(**arguments: Any) -> dict[str, Any]:
     return translate_hpe_arguments(arguments, KNOWN, lambda: TERMS)
 
 
-def not_asked() -> Manifest:
+def fail_if_called() -> Manifest:
     raise AssertionError("the manifest is read without need")
 
 
-def test_arguments_are_taken_under_their_meaning() -> None:
-    assert ours(syncFrequency=128, nodeWeightage=7, checkinModelOnTrainEnd="snapshot", home="alice") == {
+def test_hpe_arguments_are_translated_to_native_names() -> None:
+    assert translate(syncFrequency=128, nodeWeightage=7, checkinModelOnTrainEnd="snapshot", home="alice") == {
         "sync_interval": 128, "weight": 7, "on_train_end": "snapshot", "home": "alice",
     }  # fmt: skip
-    assert ours(weight=3, syncFrequency=64, useAdaptiveSync=True) == {"weight": 3, "sync_interval": "adaptive"}
-    assert ours(weight=3, syncFrequency=64, useAdaptiveSync=False) == {"weight": 3, "sync_interval": 64}
-    assert translate_hpe_arguments({"weight": 3, "syncFrequency": 4}, KNOWN, not_asked) == {
+    assert translate(weight=3, syncFrequency=64, useAdaptiveSync=True) == {"weight": 3, "sync_interval": "adaptive"}
+    assert translate(weight=3, syncFrequency=64, useAdaptiveSync=False) == {"weight": 3, "sync_interval": 64}
+    assert translate_hpe_arguments({"weight": 3, "syncFrequency": 4}, KNOWN, fail_if_called) == {
         "weight": 3,
         "sync_interval": 4,
     }
 
 
-def test_what_the_swarm_decided_is_compared() -> None:
+def test_swarm_wide_hpe_arguments_must_match_the_manifest() -> None:
     terms = {"minPeers": TERMS.min_updates, "mergeMethod": "coordmedian", "trainingContract": "0x" + "aB" * 20}
-    assert ours(**terms, weight=1) == {"weight": 1}
+    assert translate(**terms, weight=1) == {"weight": 1}
     for name, other, there in (
         ("minPeers", 3, "which is 2.*min_updates"),
         ("mergeMethod", "mean", "which is coordinate_median.*rule"),
@@ -56,48 +56,50 @@ def test_what_the_swarm_decided_is_compared() -> None:
         ("trainingContract", "defaultbb.cqdb.sml.hpe", "which is 0xabab.*contract"),
     ):
         with pytest.raises(ConfigError, match=f"argument {name}=.*{there} under .* in swarm.toml"):
-            ours(**{name: other})
+            translate(**{name: other})
     assert set(MERGE_RULE_BY_HPE_MERGE_METHOD.values()) <= set(MERGE_RULES)
 
 
-def test_what_is_not_taken_is_named_with_what_stands_for_it() -> None:
+def test_unsupported_arguments_are_rejected_with_a_hint() -> None:
     for name in UNSUPPORTED_HPE_ARGUMENT_HINTS:
         with pytest.raises(ConfigError, match=rf"Remove the unsupported HPE Swarm Learning arguments: {name}\. \w"):
-            ours(**{name: None})
+            translate(**{name: None})
     with pytest.raises(
         ConfigError,
         match=r"Remove the unsupported HPE Swarm Learning arguments: totalEpochs, adsValData.*max_rounds.*evaluate",
     ):
-        ours(totalEpochs=5, adsValData=[], weight=1)
+        translate(totalEpochs=5, adsValData=[], weight=1)
     with pytest.raises(
         ConfigError, match=r"Unknown callback argument `sync_intervall`\. Did you mean `sync_interval`\?"
     ):
-        ours(sync_intervall=5)
+        translate(sync_intervall=5)
     with pytest.raises(
         ConfigError, match=r"Unknown callback argument `syncfrequency`\. Did you mean `syncFrequency`\?"
     ):
-        ours(syncfrequency=5)
+        translate(syncfrequency=5)
     with pytest.raises(
         ConfigError,
         match=r"Unknown callback argument `zzz`\. Valid arguments are weight, sync_interval, on_train_end, home\.",
     ):
-        ours(zzz=5)
+        translate(zzz=5)
     with pytest.raises(
         ConfigError,
         match=r"Unknown callback argument `zzz`\. Remove the unsupported HPE Swarm Learning arguments: logger\. "
         r"The argument minPeers=5 conflicts .* Remove `minPeers`\. "
         r"All members use the value of min_updates under \[rounds\] in swarm\.toml\.$",
     ):
-        ours(zzz=5, minPeers=5, logger=None)  # all at once
+        translate(zzz=5, minPeers=5, logger=None)  # One error reports all problems.
     with pytest.raises(
         ConfigError,
         match=r"Both `nodeWeightage` and `weight` were passed, but they are two names for the same argument\. "
         r"Pass only `weight`",
     ):
-        ours(nodeWeightage=5, weight=5)
+        translate(nodeWeightage=5, weight=5)
 
 
-def test_the_guides_diff_makes_a_callback(tmp_path: Path, chain_url: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_migration_guide_diff_constructs_a_callback(
+    tmp_path: Path, chain_url: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     model = torch.nn.Linear(1, 1)
     with local_swarm(model.state_dict(), ["alice", "bob"], folder=tmp_path, rpc=chain_url):
         monkeypatch.chdir(tmp_path)
@@ -110,7 +112,7 @@ def test_the_guides_diff_makes_a_callback(tmp_path: Path, chain_url: str, monkey
         assert names["swarmCallback"].peer is not None
 
 
-def test_a_constructor_takes_both_kinds(tmp_path: Path, chain_url: str) -> None:
+def test_decorated_constructor_accepts_hpe_and_native_arguments(tmp_path: Path, chain_url: str) -> None:
     class Callback:
         @accepts_hpe_arguments
         def __init__(

@@ -1,4 +1,4 @@
-"""The callback for JAX. `make accept-frameworks` runs these, where JAX is."""
+"""The JAX callback. `make accept-frameworks` runs these tests with JAX installed."""
 
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -23,8 +23,8 @@ def state() -> State:
     return State([{"w": np.ones((2, 3))}, {"w": jax.numpy.ones(3, jax.numpy.bfloat16)}], 0.5)
 
 
-def test_weights_come_back_in_what_they_were_in(tmp_path: Path) -> None:
-    """With JAX's precision, which is not NumPy's."""
+def test_weights_round_trip_preserves_the_pytree_structure(tmp_path: Path) -> None:
+    """The dtypes follow JAX's default precision, not NumPy's."""
     save_first_model(state(), tmp_path / "first.safetensors")
     first = read_weights(tmp_path / "first.safetensors")
     kinds = {name: (value.shape, value.dtype.name) for name, value in first.items()}
@@ -41,7 +41,7 @@ def test_weights_come_back_in_what_they_were_in(tmp_path: Path) -> None:
         model.set_weights({name: value for name, value in first.items() if name != "rate"})
 
 
-def test_each_call_returns_what_to_go_on_with(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_callback_hooks_return_the_current_parameters(monkeypatch: pytest.MonkeyPatch) -> None:
     callback = SwarmCallback("swarm.toml", weight=1, evaluate=lambda params: float(params["a"][0]))
     model = callback._model
     merges = iter((True, False, True))

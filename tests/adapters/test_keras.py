@@ -1,4 +1,4 @@
-"""The Keras callback. KERAS_BACKEND says on what: `make accept-frameworks` runs these on each, all others on PyTorch."""
+"""The Keras callback. KERAS_BACKEND defaults to PyTorch, and `make accept-frameworks` tests every backend."""
 
 import inspect
 import os
@@ -23,10 +23,10 @@ from swarmp2p.ml.merge.buffers import non_trainable_tensor_names
 from swarmp2p.ml.merge.tensors import read_schema
 from swarmp2p.testing.local_swarm import LocalSwarm, local_draft, local_swarm
 
-pytestmark = [  # py-libp2p leaves sockets and streams of an ended host to the garbage collector
+pytestmark = [  # py-libp2p leaves sockets and streams of a closed host to the garbage collector
     pytest.mark.filterwarnings("ignore::ResourceWarning"),
     pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning"),
-    pytest.mark.filterwarnings("ignore:__array__ implementation:DeprecationWarning"),  # Keras reads torch tensors so
+    pytest.mark.filterwarnings("ignore:__array__ implementation:DeprecationWarning"),  # Keras causes it on torch.
 ]
 
 BATCHES, SIZE = 8, 4
@@ -48,7 +48,7 @@ def linear(**compiled: Any) -> keras.Model:
 
 
 class Loop:
-    """Stands in for the `TrainingLoop`, whose own tests are elsewhere: merges with a swarm that has 1 everywhere."""
+    """A fake `TrainingLoop` whose merges set every weight to 1."""
 
     __signature__ = inspect.signature(TrainingLoop)
     made: ClassVar[list["Loop"]] = []
@@ -93,8 +93,8 @@ def loops(monkeypatch: pytest.MonkeyPatch) -> list[Loop]:
     return Loop.made
 
 
-def by_hand(batches: int, kernel: float, bias: float, speed: Any = 0.0) -> tuple[Any, Any, Any]:
-    """What `linear` comes to from these weights with one batch after the other; the momentum that it has then."""
+def reference_sgd(batches: int, kernel: float, bias: float, speed: Any = 0.0) -> tuple[Any, Any, Any]:
+    """Return the kernel, bias and momentum of `linear` after SGD from these weights, computed in NumPy."""
     weights = np.append(np.full(3, kernel), bias)
     inputs = np.append(X, np.ones((len(X), 1)), axis=1)
     for at in range(batches):
@@ -105,32 +105,32 @@ def by_hand(batches: int, kernel: float, bias: float, speed: Any = 0.0) -> tuple
 
 
 @pytest.mark.parametrize("steps", [1, 2])
-def test_training_goes_on_from_merged_weights_with_the_optimizers_own_state(
+def test_training_continues_from_merged_weights_and_keeps_optimizer_state(
     loops: list[Loop], monkeypatch: pytest.MonkeyPatch, steps: int
 ) -> None:
-    """JAX has the weights elsewhere than in the variables meanwhile."""
+    """During `fit`, the JAX backend holds the weights outside the Keras variables."""
     monkeypatch.setattr(Loop, "merges_after", (BATCHES,))
     net = linear(steps_per_execution=steps)
     callback = SwarmCallback("swarm.toml", validation_data=(X, Y), metric="mae", weight=1)
     history = net.fit(X, Y, batch_size=SIZE, epochs=2, shuffle=False, verbose=0, callbacks=[callback]).history
     (loop,) = loops
-    kernel, bias, speed = by_hand(BATCHES, 0, 0)
+    kernel, bias, speed = reference_sgd(BATCHES, 0, 0)
     np.testing.assert_allclose(loop.seen[0]["000.dense.kernel"][:, 0], kernel, rtol=1e-5)
     np.testing.assert_allclose(loop.seen[0]["001.dense.bias"], bias, rtol=1e-5)
-    kernel, bias, _ = by_hand(BATCHES, 1, 1, speed)
+    kernel, bias, _ = reference_sgd(BATCHES, 1, 1, speed)
     np.testing.assert_allclose(net.get_weights()[0][:, 0], kernel, rtol=1e-5)
     np.testing.assert_allclose(net.get_weights()[1], bias, rtol=1e-5)
     assert loop.metrics == [pytest.approx({"loss": 1, "mae": 1, "error": 1})]
     alone = linear().fit(X, Y, batch_size=SIZE, shuffle=False, verbose=0).history
-    assert history["mae"][0] == pytest.approx(alone["mae"][0])  # the evaluation has left the epoch's metrics alone
+    assert history["mae"][0] == pytest.approx(alone["mae"][0])  # Evaluation did not affect the epoch's metrics.
     assert not loop.open
 
 
 @pytest.mark.parametrize(("steps", "merges_after", "counted"), [(1, (3,), 16), (3, (3,), 16), (3, (2,), 15)])
-def test_batches_are_counted_that_are_computed_at_once(
+def test_batches_are_counted_with_steps_per_execution(
     loops: list[Loop], monkeypatch: pytest.MonkeyPatch, steps: int, merges_after: tuple[int], counted: int
 ) -> None:
-    """An interval that ends among them is as long as they are."""
+    """A sync interval that ends within one execution extends to the end of that execution."""
     monkeypatch.setattr(Loop, "merges_after", merges_after)
     net = model(steps_per_execution=steps)
     net.fit(X, Y, batch_size=SIZE, epochs=2, verbose=0, callbacks=[SwarmCallback("swarm.toml", weight=1)])
@@ -138,7 +138,7 @@ def test_batches_are_counted_that_are_computed_at_once(
 
 
 @pytest.mark.skipif(keras.backend.backend() != "jax", reason="the others keep the weights in their variables")
-def test_weights_stay_where_jax_has_them_until_a_merge(loops: list[Loop], monkeypatch: pytest.MonkeyPatch) -> None:
+def test_jax_state_is_synced_only_at_merges_and_at_the_end(loops: list[Loop], monkeypatch: pytest.MonkeyPatch) -> None:
     net, put_back = linear(), []
     monkeypatch.setattr(Loop, "merges_after", (3,))
     whole = type(net).state_sync
@@ -152,7 +152,7 @@ def test_weights_stay_where_jax_has_them_until_a_merge(loops: list[Loop], monkey
     assert [batch for batch in put_back if batch is not None] == [3, BATCHES]
 
 
-def test_fit_ends_with_the_swarm(loops: list[Loop], monkeypatch: pytest.MonkeyPatch) -> None:
+def test_fit_stops_when_the_swarm_stops(loops: list[Loop], monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Loop, "stops_after", BATCHES + 1)
     monkeypatch.setattr(Loop, "merges_after", (BATCHES + 1,))
     net = model()
@@ -162,7 +162,7 @@ def test_fit_ends_with_the_swarm(loops: list[Loop], monkeypatch: pytest.MonkeyPa
     assert all((value == 1).all() for value in net.get_weights())
 
 
-def test_a_loop_that_is_not_fit_calls_it_as_keras_does(loops: list[Loop], monkeypatch: pytest.MonkeyPatch) -> None:
+def test_callback_works_in_a_custom_training_loop(loops: list[Loop], monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Loop, "merges_after", (2,))
     net = model()
     swarm = keras.callbacks.CallbackList([SwarmCallback("swarm.toml", weight=1)], model=net)
@@ -174,7 +174,7 @@ def test_a_loop_that_is_not_fit_calls_it_as_keras_does(loops: list[Loop], monkey
     assert all((value == 1).all() for value in net.get_weights())
 
 
-def test_a_merge_that_comes_late_does_not_end_the_training(loops: list[Loop], monkeypatch: pytest.MonkeyPatch) -> None:
+def test_merge_timeout_does_not_stop_training(loops: list[Loop], monkeypatch: pytest.MonkeyPatch) -> None:
     def wait(loop: Loop) -> bool:
         loop.batches += 1
         raise SwarmWaiting("Timed out after 1 s waiting for the aggregated model.", "Continue training.")
@@ -184,7 +184,7 @@ def test_a_merge_that_comes_late_does_not_end_the_training(loops: list[Loop], mo
     assert loops[0].batches == BATCHES
 
 
-def test_a_swarm_that_does_not_end_in_time_does_not_cost_what_was_trained(
+def test_timeout_at_the_end_of_fit_is_logged_instead_of_raised(
     loops: list[Loop], monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     def wait(loop: Loop, *error: object) -> None:
@@ -196,14 +196,14 @@ def test_a_swarm_that_does_not_end_in_time_does_not_cost_what_was_trained(
     assert "Timed out after 1 s waiting for the aggregated model." in caplog.text
 
 
-def test_arguments_of_other_callbacks_have_their_meaning(loops: list[Loop]) -> None:
+def test_on_train_end_mode_follows_native_and_hpe_arguments(loops: list[Loop]) -> None:
     for given in ({}, {"on_train_end": None}, {"checkinModelOnTrainEnd": "active"}, {"useAdaptiveSync": False}):
         model().fit(X, Y, verbose=0, callbacks=[SwarmCallback("swarm.toml", weight=1, **given)])
     kept = [{name: value for name, value in loop.options.items() if name != "weight"} for loop in loops]
     assert kept == [{"on_train_end": at_end} for at_end in ("inactive", None, "active", "snapshot")]
 
 
-def test_mistakes_are_named_before_the_training(loops: list[Loop]) -> None:
+def test_constructor_rejects_invalid_arguments(loops: list[Loop]) -> None:
     for given, said in (
         ({}, "weight=len"),
         ({"weight": 1, "validation": (X, Y)}, "Did you mean `validation_data`?"),
@@ -213,15 +213,15 @@ def test_mistakes_are_named_before_the_training(loops: list[Loop]) -> None:
             SwarmCallback("swarm.toml", **given)
 
 
-def test_a_metric_that_the_model_has_not_is_named(loops: list[Loop], monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unknown_metric_error_lists_the_available_metrics(loops: list[Loop], monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Loop, "merges_after", (1,))
     callback = SwarmCallback("swarm.toml", weight=1, validation_data=(X, Y))
     with pytest.raises(LearnerFailed, match=r"do not include the metric error\. Set `metric` to one of: loss, mae\."):
         model().fit(X, Y, verbose=0, callbacks=[callback])
 
 
-def test_what_an_interrupted_fit_left_open_is_closed_by_the_next(loops: list[Loop]) -> None:
-    """As in a notebook, where a home would be locked until the kernel is restarted."""
+def test_next_fit_closes_the_loop_of_an_interrupted_fit(loops: list[Loop]) -> None:
+    """In a notebook, the home would otherwise stay locked until the kernel restarts."""
 
     def interrupt(epoch: int, logs: object) -> None:
         raise KeyboardInterrupt
@@ -235,14 +235,14 @@ def test_what_an_interrupted_fit_left_open_is_closed_by_the_next(loops: list[Loo
 
 
 @pytest.mark.skipif(keras.backend.backend() == "tensorflow", reason="it calls all callbacks in the thread that trains")
-def test_keras_would_train_on_beside_a_callback_that_is_in_no_list(loops: list[Loop]) -> None:
+def test_callback_passed_without_a_list_is_rejected(loops: list[Loop]) -> None:
     with pytest.raises(ConfigError, match="list"):
         model().fit(X, Y, verbose=0, callbacks=SwarmCallback("swarm.toml", weight=1))
     loops[0].open = False
 
 
-def test_names_go_by_place_and_say_what_is_not_trained(tmp_path: Path) -> None:
-    """Keras numbers the layers of a process, and every seed generator has a state."""
+def test_tensor_names_are_positional_and_non_trainable_tensors_are_marked(tmp_path: Path) -> None:
+    """Keras's own layer names depend on a per-process counter, and seed generator states must be left out."""
     names = []
     for file in ("first", "second"):
         save_first_model(model(), tmp_path / file)
@@ -264,7 +264,9 @@ def test_names_go_by_place_and_say_what_is_not_trained(tmp_path: Path) -> None:
         (lambda name: name.endswith("mean"), ["004.batch_normalization.moving_mean"]),
     ],
 )
-def test_a_part_travels(share: str | Callable[[str], bool], travels: list[str]) -> None:
+def test_only_tensors_selected_by_share_are_read_and_written(
+    share: str | Callable[[str], bool], travels: list[str]
+) -> None:
     net = model()
     net.layers[0].trainable = net.layers[1].trainable = False
     part = KerasModel(lambda: net, share)
@@ -275,7 +277,7 @@ def test_a_part_travels(share: str | Callable[[str], bool], travels: list[str]) 
     assert np.flatnonzero(changed).tolist() == [int(name[:3]) for name in travels]
 
 
-def test_statistics_of_a_trainable_layer_travel_if_the_swarm_has_them(caplog: pytest.LogCaptureFixture) -> None:
+def test_batch_norm_statistics_stay_local_if_the_swarm_model_lacks_them(caplog: pytest.LogCaptureFixture) -> None:
     net = model()
     part = KerasModel(lambda: net, "trainable")
     assert part.untrained() == ["004.batch_normalization.moving_mean", "005.batch_normalization.moving_variance"]
@@ -286,7 +288,7 @@ def test_statistics_of_a_trainable_layer_travel_if_the_swarm_has_them(caplog: py
 
 @pytest.mark.parametrize(("policy", "dtype"), [("mixed_float16", "float32"), ("bfloat16", "bfloat16")])
 def test_weights_keep_their_precision(policy: str, dtype: str) -> None:
-    """Computing in half precision is each member's own affair."""
+    """Mixed precision is each member's own choice, so it must not change the shared dtype."""
     layer = keras.layers.Dense(2, dtype=policy)
     net = keras.Sequential([keras.Input((3,)), layer])
     weights = KerasModel(lambda: net).get_weights()
@@ -311,7 +313,7 @@ def take_part(swarm: LocalSwarm, name: str, epochs: int, ended: dict[str, Any]) 
 def test_members_with_different_epochs_end_with_one_model(
     tmp_path: Path, chain_url: str, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """One has no epochs left long before the swarm stops, the other has too many. Who comes later has that model, too."""
+    """Bob runs out of epochs early, and alice has too many. A later run loads the same final model."""
     save_first_model(model(), tmp_path / "first")
     ended: dict[str, Any] = {}
     metric = Metric("mae", maximize=False, target=None, min_delta=0.0)
@@ -338,8 +340,6 @@ def test_members_with_different_epochs_end_with_one_model(
 
 
 @pytest.mark.skipif(keras.backend.backend() != "torch", reason="others are no modules of PyTorch")
-def test_the_other_function_for_first_models_says_that_it_names_tensors_otherwise(
-    tmp_path: Path, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_generic_save_first_model_warns_about_a_keras_model(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     swarmp2p.save_first_model(model(), tmp_path / "first")
     assert "use swarmp2p.adapters.keras.save_first_model()" in caplog.text

@@ -1,4 +1,4 @@
-"""A simulation of members with Keras, on what KERAS_BACKEND says."""
+"""`KerasLearner` in a simulation, on the backend that KERAS_BACKEND selects."""
 
 import os
 
@@ -12,7 +12,7 @@ from swarmp2p import simulate
 from swarmp2p.adapters.keras_learner import KerasLearner
 from swarmp2p.core.errors import ConfigError, SchemaMismatch
 
-pytestmark = pytest.mark.filterwarnings("ignore:__array__ implementation:DeprecationWarning")  # of torch tensors
+pytestmark = pytest.mark.filterwarnings("ignore:__array__ implementation:DeprecationWarning")  # From torch.
 
 X = np.random.default_rng(0).normal(size=(400, 4)).astype(np.float32)
 Y = (X[:, 0] > 0).astype(np.int64)
@@ -26,7 +26,7 @@ def make_learner(x: np.ndarray, y: np.ndarray) -> KerasLearner:
     return KerasLearner(model, x, y, batch_size=16, validation_data=(X, Y))
 
 
-def test_a_simulation_with_keras() -> None:
+def test_keras_simulation_learns_and_is_reproducible() -> None:
     settings = {"members": 3, "rounds": 3, "sync_interval": 4, "partition": "by_label;alpha=0.5", "rule": "fedavgm"}
     history, again = (simulate(make_learner, (X, Y), **settings) for _ in range(2))
     assert list(history.rounds[0].metrics) == ["accuracy", "loss"]
@@ -35,7 +35,7 @@ def test_a_simulation_with_keras() -> None:
     assert [each.merged for each in history.rounds] == [each.merged for each in again.rounds]
 
 
-def test_a_member_without_samples() -> None:
+def test_empty_training_data_is_rejected() -> None:
     with pytest.raises(ConfigError, match="The training data passed to KerasLearner is empty"):
         make_learner(X[:0], Y[:0])
 

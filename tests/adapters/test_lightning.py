@@ -1,4 +1,4 @@
-"""Lightning's Trainer as a member of a swarm. Its programs are in `lightning_trainers.py`, and run in their own processes."""
+"""Lightning's Trainer as a swarm member. The scripts in `lightning_trainers.py` run in subprocesses."""
 
 from pathlib import Path
 
@@ -14,8 +14,8 @@ PROGRAMS = "tests.adapters.lightning_trainers"
 
 
 @pytest.mark.long
-def test_three_trainers_learn_what_plain_loops_would(tmp_path: Path, chain_url: str) -> None:
-    """The first has epochs to spare, and ends with the swarm."""
+def test_three_trainers_match_federated_averaging_in_plain_pytorch(tmp_path: Path, chain_url: str) -> None:
+    """The first trainer has spare epochs, and stops when the swarm does."""
     samples = {0: 64, 1: 32, 2: 16}
     epochs = {0: 100, 1: 6, 2: 12}
     first, expected = in_processes(PROGRAMS, "reference", (3, 4, samples))[0]
@@ -37,7 +37,7 @@ def test_three_trainers_learn_what_plain_loops_would(tmp_path: Path, chain_url: 
         assert member["seen"][-1][1] == member["metrics"][-1]
 
 
-def test_two_processes_are_one_member(tmp_path: Path, chain_url: str) -> None:
+def test_two_ddp_ranks_train_as_one_member(tmp_path: Path, chain_url: str) -> None:
     """Each has half of a batch, and both end with the swarm's model."""
     first, expected = in_processes(PROGRAMS, "reference", (3, 4, {0: 64}))[0]
     port = free_ports(1)[0]
@@ -51,7 +51,7 @@ def test_two_processes_are_one_member(tmp_path: Path, chain_url: str) -> None:
         np.testing.assert_array_equal(models[0][name], models[1][name])
 
 
-def test_a_training_that_was_broken_off_goes_on_from_its_checkpoint(tmp_path: Path, chain_url: str) -> None:
+def test_interrupted_training_resumes_from_its_checkpoint(tmp_path: Path, chain_url: str) -> None:
     """The swarm merges every 2 steps, which are an epoch, and stops after step 10 of 200."""
     first = in_processes(PROGRAMS, "reference", (0, 0, {}))[0][0]
     metric = Metric("loss", False, None, 0.0)
@@ -59,7 +59,7 @@ def test_a_training_that_was_broken_off_goes_on_from_its_checkpoint(tmp_path: Pa
         first, ["alice"], rounds=5, sync_interval=2, folder=tmp_path, rpc=chain_url, metric=metric
     ) as swarm:  # fmt: skip
         done = in_processes(PROGRAMS, "break_off_and_go_on", (swarm, "alice"))[0]
-    assert done["before"] == [1, 2]  # until step 5; the last checkpoint is of step 4
+    assert done["before"] == [1, 2]  # It crashed at step 5, and the last checkpoint is from step 4.
     assert done["after"][-3:] == [3, 4, 5]
     assert None not in done["metrics"][-3:]
     assert done["steps"] == 10
@@ -68,7 +68,7 @@ def test_a_training_that_was_broken_off_goes_on_from_its_checkpoint(tmp_path: Pa
         np.testing.assert_array_equal(done["checkpoint"][name], value)
 
 
-def test_a_mistake_is_shown_without_the_way_that_it_took(tmp_path: Path, chain_url: str) -> None:
+def test_unknown_metric_error_has_a_short_traceback(tmp_path: Path, chain_url: str) -> None:
     first = in_processes(PROGRAMS, "reference", (0, 0, {}))[0][0]
     with local_swarm(first, ["alice"], folder=tmp_path, rpc=chain_url) as swarm:
         shown = in_processes(PROGRAMS, "what_is_shown", (swarm, "alice"))[0]
@@ -78,8 +78,8 @@ def test_a_mistake_is_shown_without_the_way_that_it_took(tmp_path: Path, chain_u
     assert len(shown.splitlines()) < 20
 
 
-def test_who_is_told_to_end_waits_for_nobody(tmp_path: Path, chain_url: str) -> None:
-    """bob never starts, and Lightning only notes the signal."""
+def test_sigterm_interrupts_the_wait_for_other_members(tmp_path: Path, chain_url: str) -> None:
+    """Bob never starts, and Lightning's own signal handler only sets a flag."""
     first = in_processes(PROGRAMS, "reference", (0, 0, {}))[0][0]
     with local_swarm(first, ["alice", "bob"], rounds=5, sync_interval=2, folder=tmp_path, rpc=chain_url) as swarm:
         assert in_processes(PROGRAMS, "told_to_end_while_waiting", (swarm, "alice")) == ["SIGTERMException"]

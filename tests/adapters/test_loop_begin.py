@@ -1,4 +1,4 @@
-"""How a training loop begins, without a swarm."""
+"""The start of a `TrainingLoop`, tested without a swarm."""
 
 import threading
 from typing import Any
@@ -12,12 +12,12 @@ from swarmp2p.core.errors import ConfigError
 from swarmp2p.ml.merge.tensors import WeightsWithMetadata, infer_weights_schema
 
 
-def test_a_weight_that_is_none_is_refused_at_once() -> None:
+def test_constructor_rejects_a_weight_of_zero() -> None:
     with pytest.raises(ConfigError, match=r"Invalid value for `weight`: 0\."):
         TrainingLoop("swarm.toml", Mock(), weight=0)
 
 
-def test_a_training_that_was_broken_off_gives_its_home_back_and_others_go_on(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_new_loop_closes_only_the_interrupted_loop_with_the_same_home(monkeypatch: pytest.MonkeyPatch) -> None:
     """A loop may train two models, such as a generator and its critic."""
     closed: list[Any] = []
     monkeypatch.setattr(training_loop, "_active_training_loop_thread_local", threading.local())
@@ -34,8 +34,7 @@ def test_a_training_that_was_broken_off_gives_its_home_back_and_others_go_on(mon
 
 
 @pytest.mark.parametrize("on_round", [None, print])
-def test_a_member_is_told_once_that_it_takes_part(on_round: Any, caplog: pytest.LogCaptureFixture) -> None:
-    """Unless its program is told of each merge."""
+def test_join_is_logged_once_unless_on_round_is_set(on_round: Any, caplog: pytest.LogCaptureFixture) -> None:
     begun = TrainingLoop("swarm.toml", Mock(), weight=1, on_round=on_round)
     begun._peer = MagicMock(status=Mock(return_value=Mock(merged_rounds=0, max_rounds=5)))
     begun._learner = Mock(ended=False)
@@ -49,7 +48,7 @@ def test_a_member_is_told_once_that_it_takes_part(on_round: Any, caplog: pytest.
     assert len(said) == (on_round is None)
 
 
-def test_a_vocabulary_is_looked_through_once() -> None:
+def test_vocabulary_is_read_once_for_all_updates() -> None:
     words = Mock(spec=["get_vocab"], get_vocab=Mock(return_value={"ill": 0}))
     meeting = TrainingThreadProxyLearner(Mock(get_weights=dict), None, {"vocabulary": words})
     first, second = meeting._read_update_weights(), meeting._read_update_weights()
@@ -62,10 +61,10 @@ def test_a_vocabulary_is_looked_through_once() -> None:
 
 
 @pytest.mark.parametrize("private", [False, True])
-def test_who_has_trained_on_nothing_is_told_unless_a_budget_is_spent(
+def test_training_on_no_batches_warns_unless_there_is_a_privacy_budget(
     private: bool, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """Which is told by itself, and may have happened in an earlier run."""
+    """An exhausted budget has its own message, and may have been spent in an earlier run."""
     ended = TrainingLoop("swarm.toml", Mock(), weight=1)
     ended._may_end_early, ended._learner.ended = private, True
     ended._follow_remaining_rounds("active")

@@ -19,7 +19,7 @@ from swarmp2p.adapters.training_loop import TrainingLoop
 from swarmp2p.peer import Round
 from swarmp2p.testing.local_swarm import LocalSwarm, local_swarm
 
-pytestmark = [  # py-libp2p leaves sockets and streams of an ended host to the garbage collector
+pytestmark = [  # py-libp2p leaves sockets and streams of a closed host to the garbage collector
     pytest.mark.filterwarnings("ignore::ResourceWarning"),
     pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning"),
 ]
@@ -34,7 +34,7 @@ def network() -> torch.nn.Module:
 
 
 class Member:
-    """Trains with Adam and a cosine schedule that goes by the swarm's rounds, for its own number of batches."""
+    """Trains for its own number of batches, with Adam and a learning rate that decays with the swarm's progress."""
 
     def __init__(self, swarm: LocalSwarm, name: str, batches: int, **options: Any) -> None:
         self.model = network()
@@ -88,7 +88,7 @@ def test_members_that_train_for_different_times_end_with_one_model(tmp_path: Pat
     assert carol.rates == pytest.approx([1 - done / (ROUNDS * BATCHES) for done in range(ROUNDS * BATCHES + 1)])
 
 
-def test_a_block_ends_with_the_swarms_model_though_more_was_trained(tmp_path: Path, chain_url: str) -> None:
+def test_context_exit_discards_training_after_the_last_merge(tmp_path: Path, chain_url: str) -> None:
     model = torch.nn.Linear(1, 1)
     with local_swarm(model.state_dict(), ["alice"], rounds=2, folder=tmp_path, rpc=chain_url) as swarm:
         with SwarmCallback(swarm.manifest, model, weight=1, **swarm.options("alice")) as callback:
@@ -100,7 +100,7 @@ def test_a_block_ends_with_the_swarms_model_though_more_was_trained(tmp_path: Pa
     assert torch.equal(model.bias.detach(), saved["bias"])
 
 
-FORGETFUL = """
+SCRIPT_WITHOUT_TRAIN_END = """
 import sys
 import numpy as np
 from swarmp2p.adapters.numpy import SwarmCallback
@@ -111,15 +111,17 @@ callback.on_train_begin()
 """
 
 
-def test_a_program_that_forgets_to_end_its_training_is_told(tmp_path: Path, chain_url: str) -> None:
+def test_exit_without_on_train_end_warns(tmp_path: Path, chain_url: str) -> None:
     with local_swarm({"mean": np.zeros(1)}, ["alice"], folder=tmp_path, rpc=chain_url) as swarm:
         arguments = [swarm.manifest, swarm.home("alice"), swarm.invitation("alice")]
-        done = subprocess.run([sys.executable, "-c", FORGETFUL, *arguments], capture_output=True, text=True, check=True)
+        done = subprocess.run(
+            [sys.executable, "-c", SCRIPT_WITHOUT_TRAIN_END, *arguments], capture_output=True, text=True, check=True
+        )
     assert "The script is exiting without calling on_train_end()" in done.stderr
 
 
-class Fixed:
-    """A model of one number, which each batch makes larger."""
+class Counter:
+    """A model with one parameter, which each batch increments."""
 
     def __init__(self) -> None:
         self.weights = {"w": np.zeros(1, np.float32)}
@@ -141,14 +143,14 @@ class Fixed:
             loop.on_batch_end()
 
 
-def loop_of(swarm: LocalSwarm, model: Fixed, **options: Any) -> TrainingLoop:
+def loop_of(swarm: LocalSwarm, model: Counter, **options: Any) -> TrainingLoop:
     return TrainingLoop(swarm.manifest, model, **{"weight": 5, **swarm.options("alice"), **options})
 
 
 def test_an_interrupted_cell_runs_again_and_ends_with_the_swarms_model(tmp_path: Path, chain_url: str) -> None:
-    """Whatever a framework's callback restores at the end. A further fold is refused."""
-    with local_swarm(Fixed().weights, ["alice"], rounds=3, sync_interval=2, folder=tmp_path, rpc=chain_url) as swarm:
-        model = Fixed()
+    """This holds even if a framework's callback restores other weights at the end. A second run is rejected."""
+    with local_swarm(Counter().weights, ["alice"], rounds=3, sync_interval=2, folder=tmp_path, rpc=chain_url) as swarm:
+        model = Counter()
         interrupted = loop_of(swarm, model)
         interrupted.on_train_begin()
         model.fit(interrupted, 3)
@@ -161,15 +163,17 @@ def test_an_interrupted_cell_runs_again_and_ends_with_the_swarms_model(tmp_path:
         loop.on_train_end()
         np.testing.assert_array_equal(model.weights["w"], merged)
         with pytest.raises(ConfigError, match=r"already completed a training run in this swarm.*simulate"):
-            loop_of(swarm, Fixed()).__enter__()
-        with loop_of(swarm, Fixed(), after_end="load") as again:
+            loop_of(swarm, Counter()).__enter__()
+        with loop_of(swarm, Counter(), after_end="load") as again:
             assert again.stopped
 
 
-def test_a_block_follows_an_interrupted_cell_and_ends_with_the_swarms_model(tmp_path: Path, chain_url: str) -> None:
-    """Also where the script loads its own best epoch in the block."""
-    with local_swarm(Fixed().weights, ["alice"], rounds=3, sync_interval=2, folder=tmp_path, rpc=chain_url) as swarm:
-        model = Fixed()
+def test_context_manager_resumes_an_interrupted_cell_and_ends_with_the_swarm_model(
+    tmp_path: Path, chain_url: str
+) -> None:
+    """This holds even if the script loads its own best epoch inside the `with` block."""
+    with local_swarm(Counter().weights, ["alice"], rounds=3, sync_interval=2, folder=tmp_path, rpc=chain_url) as swarm:
+        model = Counter()
         loop_of(swarm, model).on_train_begin()
         with loop_of(swarm, model) as loop:
             model.fit(loop)
@@ -178,49 +182,53 @@ def test_a_block_follows_an_interrupted_cell_and_ends_with_the_swarms_model(tmp_
         np.testing.assert_array_equal(model.weights["w"], merged)
 
 
-def test_a_swarm_that_others_ended_is_loaded_any_number_of_times(
+def test_swarm_finished_by_another_process_can_be_loaded_repeatedly(
     tmp_path: Path, chain_url: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    with local_swarm(Fixed().weights, ["alice"], rounds=1, sync_interval=2, folder=tmp_path, rpc=chain_url) as swarm:
-        with loop_of(swarm, model := Fixed()) as loop:
+    with local_swarm(Counter().weights, ["alice"], rounds=1, sync_interval=2, folder=tmp_path, rpc=chain_url) as swarm:
+        with loop_of(swarm, model := Counter()) as loop:
             model.fit(loop)
-        monkeypatch.setattr("swarmp2p.adapters.training_loop._completed_swarm_runs", set())  # as in another program
+        monkeypatch.setattr("swarmp2p.adapters.training_loop._completed_swarm_runs", set())  # As in a new process.
         for _ in range(2):
-            with loop_of(swarm, Fixed()) as again:
+            with loop_of(swarm, Counter()) as again:
                 assert again.stopped
         with pytest.raises(ConfigError, match=r"Invalid value for `after_end`: 'lod'"):
-            loop_of(swarm, Fixed(), after_end="lod")
+            loop_of(swarm, Counter(), after_end="lod")
 
 
-def test_a_learner_that_comes_after_the_end_is_told(
+def test_learner_that_starts_after_the_swarm_stopped_gets_a_warning(
     tmp_path: Path, chain_url: str, caplog: pytest.LogCaptureFixture
 ) -> None:
-    with local_swarm(Fixed().weights, ["alice"], rounds=1, folder=tmp_path, rpc=chain_url) as swarm:
+    with local_swarm(Counter().weights, ["alice"], rounds=1, folder=tmp_path, rpc=chain_url) as swarm:
         for told in (False, True):
-            learner = NumpyLearner(Fixed().weights, lambda _: None)
+            learner = NumpyLearner(Counter().weights, lambda _: None)
             with BlockingSwarmPeer.open(swarm.manifest, learner=learner, weight=1, **swarm.options("alice")) as peer:
                 peer.run()
             assert ("The swarm has already stopped after 1 completed rounds" in caplog.text) is told
 
 
-def test_who_leaves_a_block_untrained_is_told(tmp_path: Path, chain_url: str, caplog: pytest.LogCaptureFixture) -> None:
+def test_context_exit_without_training_warns_that_others_are_waiting(
+    tmp_path: Path, chain_url: str, caplog: pytest.LogCaptureFixture
+) -> None:
     with (
-        local_swarm(Fixed().weights, ["alice"], rounds=2, folder=tmp_path, rpc=chain_url) as swarm,
-        loop_of(swarm, Fixed()),
+        local_swarm(Counter().weights, ["alice"], rounds=2, folder=tmp_path, rpc=chain_url) as swarm,
+        loop_of(swarm, Counter()),
     ):
         pass
     assert "has not trained on any batch, so the other members are left waiting" in caplog.text
 
 
-def test_who_has_trained_on_nothing_is_told(tmp_path: Path, chain_url: str, caplog: pytest.LogCaptureFixture) -> None:
-    with local_swarm(Fixed().weights, ["alice"], rounds=2, folder=tmp_path, rpc=chain_url) as swarm:
-        with loop_of(swarm, Fixed(), on_train_end="snapshot") as loop:
+def test_snapshot_without_training_warns_that_it_contributes_little(
+    tmp_path: Path, chain_url: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    with local_swarm(Counter().weights, ["alice"], rounds=2, folder=tmp_path, rpc=chain_url) as swarm:
+        with loop_of(swarm, Counter(), on_train_end="snapshot") as loop:
             pass
         assert loop.stopped
     assert "has not trained on any batch, so it contributes almost nothing" in caplog.text
 
 
-def test_what_hpes_scripts_leave_out_is_named() -> None:
+def test_error_lists_the_required_arguments_that_hpe_scripts_lack() -> None:
     with pytest.raises(ConfigError, match="missing the required argument `weight`"):
         SwarmCallback("swarm.toml", torch.nn.Linear(1, 1), syncFrequency=4)
     theirs = {"syncFrequency": 4, "minPeers": 2, "adsValData": [], "totalEpochs": 3, "model": torch.nn.Linear(1, 1)}
@@ -234,10 +242,10 @@ def test_what_hpes_scripts_leave_out_is_named() -> None:
 
 def test_a_weight_that_the_invitation_does_not_allow_is_refused(tmp_path: Path, chain_url: str) -> None:
     with (
-        local_swarm(Fixed().weights, ["alice"], rounds=1, folder=tmp_path, rpc=chain_url) as swarm,
+        local_swarm(Counter().weights, ["alice"], rounds=1, folder=tmp_path, rpc=chain_url) as swarm,
         pytest.raises(ConfigError, match=str(2**32)),
     ):
-        loop_of(swarm, Fixed(), weight=2**32).__enter__()
+        loop_of(swarm, Counter(), weight=2**32).__enter__()
 
 
 @pytest.mark.parametrize(
@@ -255,7 +263,7 @@ def test_a_site_that_finishes_early_does_not_hold_the_model_back(
 
     With masks the swarm stops instead, because each of the two remaining sites could read the other's update from the sum.
     """
-    models = {name: Fixed() for name in ("alice", "bob", "carol")}
+    models = {name: Counter() for name in ("alice", "bob", "carol")}
 
     def train(name: str) -> None:
         loop = TrainingLoop(swarm.manifest, models[name], weight=1000, **swarm.options(name), **options)
@@ -265,7 +273,7 @@ def test_a_site_that_finishes_early_does_not_hold_the_model_back(
 
     with (
         local_swarm(
-            Fixed().weights, [*models], rounds=4, sync_interval=1, rule=rule, folder=tmp_path, rpc=chain_url
+            Counter().weights, [*models], rounds=4, sync_interval=1, rule=rule, folder=tmp_path, rpc=chain_url
         ) as swarm,
         ThreadPoolExecutor(3) as pool,
     ):

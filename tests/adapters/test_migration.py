@@ -49,7 +49,7 @@ def test_a_repeated_round_starts_from_the_state_before_it(tmp_path):
     assert snapshots.load_before(9) == state_after(2), "repeated training discards the later steps"
 
 
-def test_a_state_that_is_gone_or_corrupted_is_never_taken_for_empty(tmp_path):
+def test_missing_or_corrupted_state_raises_instead_of_loading_as_empty(tmp_path):
     snapshots = StateSnapshots(tmp_path)
     for step in range(1, 11):
         snapshots.save(step, state_after(step))
@@ -82,12 +82,12 @@ def test_arrays_keep_their_order_and_integers_become_floats():
 
 
 @pytest.mark.parametrize("value", [0, 2.5, float("nan"), "3", None])
-def test_a_weight_that_cannot_be_stored_is_refused(value):
+def test_aggregation_weight_must_be_a_positive_integer(value):
     with pytest.raises(ConfigError, match="must be a positive integer"):
         parse_aggregation_weight(value, "num-examples")
 
 
-def test_only_single_numbers_are_metrics():
+def test_only_scalars_are_selected_as_metrics():
     assert select_metrics({"loss": np.float32(2), "curve": [1, 2], "note": "x"}, "loss") == {"loss": 2}
     assert select_metrics({"curve": [1, 2]}, "loss") is None
 
@@ -115,7 +115,7 @@ def test_an_invalid_node_configuration_is_named(tmp_path, text):
         read_node_config(tmp_path)
 
 
-def test_the_run_configuration_is_written_as_for_flower():
+def test_run_config_is_parsed_with_flower_syntax():
     assert parse_run_config("""a=1 b.c=0.5 d="x y" e=true""") == {"a": 1, "b": {"c": 0.5}, "d": "x y", "e": True}
     for text in ("a", "a=word", "a=1 b", "a=2020-01-01"):
         with pytest.raises(ConfigError, match="Invalid value for --run-config"):

@@ -11,7 +11,7 @@ from swarmp2p import ConfigError, SchemaMismatch
 from swarmp2p.adapters.numpy import NumpyLearner
 
 
-def test_merged_weights_reach_the_programs_own_variables() -> None:
+def test_set_weights_updates_the_callers_arrays_in_place() -> None:
     mean, bias = np.zeros(2), np.float64(0)
     weights: dict[str, Any] = {"mean": mean, "bias": bias}
     learner = NumpyLearner(weights, lambda _: None)
@@ -23,7 +23,7 @@ def test_merged_weights_reach_the_programs_own_variables() -> None:
     assert given["mean"].tolist() == [0, 0]
 
 
-def test_a_step_changes_arrays_or_returns_them() -> None:
+def test_step_may_update_arrays_in_place_or_return_them() -> None:
     def in_place(weights: MutableMapping[str, Any]) -> None:
         weights["a"] += 1
 
@@ -60,7 +60,7 @@ def test_weights_without_names_are_refused(returned: Any) -> None:
 
 
 def test_another_models_weights_are_refused() -> None:
-    """Before any of them is taken over. Another dtype is none of another model, nor is a number in an array of one."""
+    """No array changes if any is rejected. A different dtype is accepted, as is a scalar for an array of size one."""
     learner = NumpyLearner({"a": np.zeros(1), "b": np.zeros((3, 2)), "c": 0.0}, lambda _: {"a": 1.0})
     one = np.ones(1, np.float32)
     for value, message in (
@@ -82,14 +82,14 @@ def test_another_models_weights_are_refused() -> None:
 
 
 @pytest.mark.parametrize("others", [0, 1])
-def test_an_array_that_the_program_has_replaced_is_told_once(others: int, caplog: pytest.LogCaptureFixture) -> None:
-    """Also if it has replaced all; but not if it only takes part, and trains no more."""
+def test_rebound_array_causes_one_warning(others: int, caplog: pytest.LogCaptureFixture) -> None:
+    """The warning also appears if no array changed, but not if the member did not train."""
     slope, bias = np.zeros(2), np.zeros(1)
 
     def step(_: object) -> None:
         nonlocal bias, slope
         slope += others
-        bias = bias + 1  # which the dict does not have
+        bias = bias + 1  # This rebinds the name, so the dict keeps the old array.
 
     learner = NumpyLearner({"bias": bias, "slope": slope}, step)
     learner.set_weights(learner.get_weights())
@@ -103,8 +103,8 @@ def test_an_array_that_the_program_has_replaced_is_told_once(others: int, caplog
     ]
 
 
-def test_a_step_that_returns_its_arrays_is_not_looked_after() -> None:
-    """A checksum of all weights after each batch would take longer than many a step."""
+def test_checksums_are_skipped_if_the_step_returns_its_arrays() -> None:
+    """A checksum of all weights after each batch would often take longer than the step itself."""
     learner = NumpyLearner({"slope": np.zeros(2)}, lambda weights: {"slope": weights["slope"] + 1})
     learner.set_weights(learner.get_weights())
     with patch("swarmp2p.adapters.numpy._array_checksum") as checksum:

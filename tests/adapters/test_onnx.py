@@ -1,4 +1,4 @@
-"""A merged PyTorch model predicts the same as an ONNX file."""
+"""An exported ONNX file gives the same predictions as the merged PyTorch model."""
 
 from pathlib import Path
 
@@ -15,7 +15,7 @@ from swarmp2p.core.errors import ConfigError, SchemaMismatch
 
 
 class Net(torch.nn.Module):
-    """Predicts other things while it trains than afterwards."""
+    """Behaves differently in training mode and evaluation mode."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -30,7 +30,7 @@ def trained(seed: int) -> Net:
     torch.manual_seed(seed)
     net = Net()
     for _ in range(3):
-        net(torch.rand(16, 1, 8, 8))  # running statistics
+        net(torch.rand(16, 1, 8, 8))  # Update the running statistics.
     return net
 
 
@@ -39,9 +39,9 @@ def predictions(path: Path, images: torch.Tensor) -> np.ndarray:
     return session.run(None, {session.get_inputs()[0].name: images.numpy()})[0]
 
 
-def test_the_file_predicts_what_the_merged_model_does(tmp_path: Path) -> None:
+def test_onnx_predictions_match_the_merged_model(tmp_path: Path) -> None:
     merged, mine = trained(1), trained(2)
-    save_first_model(merged, tmp_path / "best.safetensors", method="scaffold")  # with tensors that the module has not
+    save_first_model(merged, tmp_path / "best.safetensors", method="scaffold")  # SCAFFOLD adds extra tensors.
     before = {name: tensor.clone() for name, tensor in mine.state_dict().items()}
     path = export_onnx(mine, tmp_path / "best.safetensors", tmp_path / "model.onnx", torch.rand(1, 1, 8, 8))
     assert mine.training
@@ -53,8 +53,8 @@ def test_the_file_predicts_what_the_merged_model_does(tmp_path: Path) -> None:
     assert {file.name for file in tmp_path.iterdir()} == {"best.safetensors", "model.onnx"}
 
 
-def test_the_file_scales_as_the_swarm_does(tmp_path: Path) -> None:
-    """It takes rows as they are, also those with missing values, and also where the exporting member's data lie elsewhere."""
+def test_onnx_model_includes_the_swarms_feature_scaler(tmp_path: Path) -> None:
+    """The model accepts raw rows with missing values, whatever the distribution of the exporting member's data."""
     rows = torch.normal(130.0, 18.0, (40, 3))
     merged, mine = (
         torch.nn.Sequential(swarm_scaler(x, fill_missing=True), torch.nn.Linear(3, 2)) for x in (rows, rows / 7 - 4)
@@ -67,7 +67,7 @@ def test_the_file_scales_as_the_swarm_does(tmp_path: Path) -> None:
         assert np.allclose(predictions(path, rows), merged.eval()(rows), atol=1e-5)
 
 
-def test_a_model_in_bfloat16_becomes_one_in_float32(tmp_path: Path) -> None:
+def test_bfloat16_model_is_exported_as_float32(tmp_path: Path) -> None:
     model, x = torch.nn.Sequential(torch.nn.Linear(3, 2), torch.nn.BatchNorm1d(2)).bfloat16(), torch.rand(4, 3)
     save_file(model.state_dict(), tmp_path / "best.safetensors")
     path = export_onnx(model, tmp_path / "best.safetensors", tmp_path / "model.onnx", x[:1].bfloat16())
@@ -87,7 +87,7 @@ class Texts(torch.nn.Module):
         return {"scores": self.head((self.words(ids) * mask[..., None]).sum(1))}
 
 
-def test_a_part_that_travels_joins_what_stays(tmp_path: Path) -> None:
+def test_export_combines_shared_and_local_tensors(tmp_path: Path) -> None:
     model, others = Texts(), Texts()
     save_file(
         {f"head.{name}": value for name, value in others.head.state_dict().items()}, tmp_path / "head.safetensors"
@@ -110,7 +110,9 @@ class Random(torch.nn.Linear):
         return super().forward(x) + torch.rand(2)
 
 
-def test_what_cannot_be_exported_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_export_rejects_unsupported_models_wrong_weights_and_missing_packages(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     path, example = tmp_path / "model.onnx", torch.rand(1, 2)
     for model, why in (
         (Branching(2, 2), "cannot export this Branching"),

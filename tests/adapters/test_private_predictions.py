@@ -1,4 +1,4 @@
-"""Models as the adapters write them answer in private what they answer themselves."""
+"""Private inference on the models that the adapters save matches the frameworks' own predictions."""
 
 from pathlib import Path
 from typing import Any
@@ -20,13 +20,13 @@ from swarmp2p.apps.private_inference.model_file import private_model
 from swarmp2p.core.errors import ConfigError
 from tests.apps.private_inference.party import model_of, open_party
 
-_CHANCE = np.random.default_rng(0)
-_NORMAL = _CHANCE.normal(size=(90, 3))
+_RNG = np.random.default_rng(0)
+_NORMAL = _RNG.normal(size=(90, 3))
 X = pd.DataFrame(_NORMAL * [1e-6, 1, 1e4] + [0, -50, 1e9], columns=["tiny", "usual", "huge"])
-"""Made up, in units that are far apart."""
+"""Synthetic features with very different scales."""
 Y = _NORMAL @ [1.0, -2.0, 0.5]
 GRADES = np.array(["low", "middle", "high"])[np.digitize(Y, [-1, 1])]
-GAPS = X.mask(np.eye(90, 3, dtype=bool))
+X_MISSING = X.mask(np.eye(90, 3, dtype=bool))
 LONG = pytest.mark.long
 
 
@@ -47,21 +47,21 @@ def trained(model: Any, x: Any, y: Any) -> Any:
         pytest.param(MLPRegressor(hidden_layer_sizes=(5,), random_state=0), Y, marks=LONG),
     ],
 )
-async def test_scikit_learn(tmp_path: Path, estimator: Any, y: Any) -> None:
+async def test_private_predictions_match_scikit_learn(tmp_path: Path, estimator: Any, y: Any) -> None:
     pipeline, is_regression = make_pipeline(SimpleImputer(), StandardScaler(), estimator), y is Y
     output = "values" if is_regression else "probabilities"
-    model = model_of(tmp_path, trained(pipeline, GAPS, y), output, activation="relu", fill_missing=True)
+    model = model_of(tmp_path, trained(pipeline, X_MISSING, y), output, activation="relu", fill_missing=True)
     async with open_party(tmp_path, model) as party:
-        answer = await party.ask(GAPS[:6][["huge", "tiny", "usual"]])
+        answer = await party.ask(X_MISSING[:6][["huge", "tiny", "usual"]])
     if is_regression:
-        np.testing.assert_allclose(answer.values, pipeline.predict(GAPS[:6])[:, None], atol=1e-6)
+        np.testing.assert_allclose(answer.values, pipeline.predict(X_MISSING[:6])[:, None], atol=1e-6)
     else:
-        np.testing.assert_allclose(answer.probabilities, pipeline.predict_proba(GAPS[:6]), atol=1e-6)
+        np.testing.assert_allclose(answer.probabilities, pipeline.predict_proba(X_MISSING[:6]), atol=1e-6)
         assert y is not GRADES or answer.classes == ("high", "low", "middle")
 
 
 @LONG
-async def test_a_table_of_which_some_columns_are_scaled(tmp_path: Path) -> None:
+async def test_partially_scaled_table_needs_the_scaled_option(tmp_path: Path) -> None:
     table = X.assign(grade=pd.Categorical(GRADES))
     parts = ColumnTransformer([("words", OneHotEncoder(), ["grade"]), ("numbers", StandardScaler(), ["huge", "usual"])])
     pipeline = make_pipeline(parts, SGDRegressor(random_state=0))
@@ -76,8 +76,8 @@ async def test_a_table_of_which_some_columns_are_scaled(tmp_path: Path) -> None:
     np.testing.assert_allclose(answer.values, pipeline.predict(table[:4])[:, None], atol=1e-6)
 
 
-async def test_pytorch(tmp_path: Path) -> None:
-    """With more than ten modules, which the file has in the order of the alphabet."""
+async def test_private_predictions_match_pytorch(tmp_path: Path) -> None:
+    """With more than ten modules, the file's alphabetical order differs from the order of the layers."""
     torch.manual_seed(0)
     x, nn = torch.tensor(X.to_numpy()), torch.nn
     hidden = [part for _ in range(4) for part in (nn.Linear(3, 3), nn.ReLU(), nn.Dropout())]
@@ -94,7 +94,7 @@ async def test_pytorch(tmp_path: Path) -> None:
     np.testing.assert_allclose(answer.probabilities, expected, atol=1e-6)
 
 
-def test_other_layers_of_pytorch_are_refused(tmp_path: Path) -> None:
+def test_unsupported_pytorch_layers_are_rejected(tmp_path: Path) -> None:
     nn, file = torch.nn, tmp_path / "best.safetensors"
     for between in (nn.BatchNorm1d(3), nn.LayerNorm(3), nn.PReLU(), swarm_scaler(torch.rand(9, 3))):
         save_first_model(nn.Sequential(nn.Linear(3, 3), between, nn.ReLU(), nn.Linear(3, 1)), file)

@@ -1,4 +1,4 @@
-"""The swarm's metric among a trainer's numbers."""
+"""Selecting the swarm's main metric from a trainer's evaluation results."""
 
 import pytest
 
@@ -9,7 +9,7 @@ from swarmp2p.control.terms.manifest import Metric
 ACCURACY = Metric("accuracy", True, None, 0.0)
 
 
-def test_a_number_is_reported_as_the_swarms_metric() -> None:
+def test_selected_metric_is_copied_to_the_main_metric_name() -> None:
     assert copy_metric_to_main_metric_name({"val_acc": 0.5}, "val_acc", ACCURACY) == {
         "val_acc": 0.5,
         "accuracy": 0.5,
@@ -18,7 +18,7 @@ def test_a_number_is_reported_as_the_swarms_metric() -> None:
         copy_metric_to_main_metric_name({}, "val_acc", ACCURACY)
 
 
-def test_a_loss_in_a_swarm_that_wants_more_is_warned_of(caplog: pytest.LogCaptureFixture) -> None:
+def test_maximizing_a_loss_causes_a_warning(caplog: pytest.LogCaptureFixture) -> None:
     warn_if_maximizing_loss("val_acc", ACCURACY)
     warn_if_maximizing_loss("val_loss", Metric("val_loss", False, None, 0.0))
     assert not caplog.messages

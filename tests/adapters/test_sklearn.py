@@ -1,4 +1,4 @@
-"""scikit-learn's estimators in a swarm: the same as NumPy's, and as alone; and those that cannot be merged."""
+"""scikit-learn estimators in a swarm, and the rejection of those that cannot be merged."""
 
 from collections.abc import Callable, Mapping
 from functools import partial
@@ -32,7 +32,7 @@ from swarmp2p.adapters.sklearn_bayes import GaussianNBLearner
 from swarmp2p.simulation import by_column
 from swarmp2p.testing.local_swarm import LocalSwarm, local_swarm
 
-pytestmark = [  # py-libp2p leaves sockets and streams of an ended host to the garbage collector
+pytestmark = [  # py-libp2p leaves sockets and streams of a closed host to the garbage collector
     pytest.mark.filterwarnings("ignore::ResourceWarning"),
     pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning"),
 ]
@@ -44,7 +44,7 @@ X = (X - X.mean(0)) / X.std(0)
 
 
 def part(member: int) -> tuple[Any, Any]:
-    """A member's samples: of carol's, none is of class 1."""
+    """Return a member's samples. Carol has none of class 1."""
     rows = np.flatnonzero(Y == 0)[:64] if member == 2 else np.arange(member * 64, member * 64 + 64)
     return X[rows], Y[rows]
 
@@ -55,7 +55,7 @@ def with_sklearn(member: int) -> Learner:
 
 
 def with_numpy(member: int) -> Learner:
-    """The same by hand: a step for each sample of a batch."""
+    """Return a NumPy reference for `with_sklearn`, which takes one SGD step per sample."""
     x, y = part(member)
     batches = cycle(range(0, len(y), BATCH))
 
@@ -83,15 +83,14 @@ async def take_part(swarm: LocalSwarm, learners: Mapping[str, Learner]) -> None:
                 nursery.start_soon(run, name)
 
 
-def test_a_swarm_learns_what_one_of_numpy_learns(tmp_path: Path, chain_url: str) -> None:
-    """To the last digits, over three merges of ten batches each."""
+def test_sklearn_swarm_matches_the_numpy_reference(tmp_path: Path, chain_url: str) -> None:
     merged = []
     for make in (with_sklearn, with_numpy):
         learners = {name: make(member) for member, name in enumerate(NAMES)}
         first = learners["alice"].get_weights()
         assert not any(array.any() for array in first.values())
         folder = tmp_path / make.__name__
-        terms = {"rounds": 3, "sync_interval": 10, "grace": 300}  # nobody is left out, however slow this machine is
+        terms = {"rounds": 3, "sync_interval": 10, "grace": 300}  # No update is late, even on a slow machine.
         with local_swarm(first, NAMES, folder=folder, rpc=chain_url, **terms) as swarm:
             trio.run(take_part, swarm, learners)
         all_have = [learner.get_weights() for learner in learners.values()]
@@ -115,8 +114,8 @@ ESTIMATORS: Mapping[str, Callable[[], Any]] = {
 
 
 @pytest.mark.parametrize("kind", ESTIMATORS)
-def test_what_is_not_merged_stays(kind: str) -> None:
-    """Rates that fall, moments, the order of batches: taking over one's own weights changes nothing."""
+def test_set_weights_preserves_local_training_state(kind: str) -> None:
+    """That state includes the learning rate schedule, the optimizer's moments and the order of batches."""
     alone, merging = (SklearnLearner(ESTIMATORS[kind](), X, Y, classes=[0, 1]) for _ in range(2))
     alone.train(40)
     for _ in range(4):
@@ -128,7 +127,7 @@ def test_what_is_not_merged_stays(kind: str) -> None:
         np.testing.assert_array_equal(values, merging.get_weights()[name])
 
 
-def test_the_first_model_knows_no_data() -> None:
+def test_initial_model_does_not_depend_on_the_data() -> None:
     for estimator in (SGDClassifier, MLPClassifier):
         first, other = (SklearnLearner(estimator(random_state=1), x, Y, classes=[0, 1]) for x in (X, X[::-1] + 7))
         for name, values in first.get_weights().items():
@@ -158,7 +157,7 @@ def test_without_samples_there_is_a_first_model_but_no_training(kind: Any, scale
         )
 
 
-def test_a_fitted_estimator_goes_on_from_where_it_is() -> None:
+def test_fitted_estimator_keeps_its_weights() -> None:
     fitted = SGDClassifier(random_state=1).fit(X, Y)
     before = fitted.coef_.copy()
     learner = SklearnLearner(fitted, X, Y, evaluate=lambda: fitted.score(X, Y))
@@ -166,8 +165,8 @@ def test_a_fitted_estimator_goes_on_from_where_it_is() -> None:
     assert learner.evaluate() > 0.9
 
 
-def test_a_stream_gives_the_arrays_of_now() -> None:
-    """A classifier of two classes has another intercept after each batch."""
+def test_callback_reads_the_current_arrays_after_each_partial_fit() -> None:
+    """A binary classifier replaces its intercept array after each batch."""
     model = SGDClassifier(random_state=1)
     with pytest.raises(ConfigError, match=r"no weights yet.*partial_fit"):
         SwarmCallback("swarm.toml", model, weight=1)
@@ -186,7 +185,7 @@ def test_a_stream_gives_the_arrays_of_now() -> None:
 
 
 def test_a_pipeline_scales_by_all_members_data() -> None:
-    """Whose columns differ by a factor of a million, and among members."""
+    """The scales of the columns differ widely, and also between members."""
     pipelines = []
 
     def learner(x: Any, y: Any) -> SklearnLearner:
@@ -205,8 +204,8 @@ def test_a_pipeline_scales_by_all_members_data() -> None:
         assert pipeline.score(raw, Y) > 0.95
 
 
-def test_naive_bayes_is_that_of_all_data_after_one_merge() -> None:
-    """One member has no sample of class 1. The first model tells nothing."""
+def test_naive_bayes_equals_the_pooled_fit_after_one_merge() -> None:
+    """One member has no sample of class 1. The initial model reveals nothing about the data."""
     estimators = []
 
     def learner(x: Any, y: Any) -> GaussianNBLearner:
@@ -258,13 +257,12 @@ def test_naive_bayes_is_that_of_all_data_after_one_merge() -> None:
     ],
     ids=lambda value: "" if isinstance(value, str) else type(value).__name__,
 )
-def test_others_are_refused_with_the_reason(estimator: Any, message: str) -> None:
+def test_unsupported_estimators_are_rejected_with_the_reason(estimator: Any, message: str) -> None:
     with pytest.raises(ConfigError, match=message):
         SklearnLearner(estimator, X, Y, classes=[0, 1])
 
 
-def test_data_may_be_of_many_kinds() -> None:
-    """Classes are words here, and x is small, whole, sparse or a list."""
+def test_learner_accepts_string_labels_and_float32_integer_sparse_or_list_features() -> None:
     words = np.array(["no", "yes"])[Y]
     for x in (X.astype(np.float32), X.astype(int), coo_matrix(X), X.tolist()):
         learner = SklearnLearner(SGDClassifier(random_state=1), x, words, classes={"yes", "no"})
@@ -317,7 +315,7 @@ def test_classes_and_samples_are_checked() -> None:
 )
 @pytest.mark.filterwarnings("ignore::sklearn.exceptions.ConvergenceWarning")
 def test_an_estimator_that_was_fitted_to_other_data_is_refused(make: Any, fitted: Any) -> None:
-    """As it is left over from the cell before, where the classes were others."""
+    """In a notebook, the estimator may be left over from an earlier cell with different classes."""
     fitted.fit(X, Y)
     with pytest.raises(
         ConfigError, match=r"the classes \[0, 1\], but `classes` is \[0, 1, 2\]\. .*sklearn\.base\.clone\(model\)"
@@ -330,7 +328,7 @@ def test_an_estimator_that_was_fitted_to_other_data_is_refused(make: Any, fitted
 
 
 def test_another_models_weights_are_refused() -> None:
-    """Those of two classes are one row, which NumPy would copy into all rows of more."""
+    """A binary classifier has one row of coefficients, which NumPy would broadcast to all classes."""
     two = SklearnLearner(SGDClassifier(), X, Y, classes=[0, 1]).get_weights()
     three = SklearnLearner(SGDClassifier(), X, Y, classes=[0, 1, 2])
     with pytest.raises(SchemaMismatch, match=r"coef_ has the shape \(1, 30\), but the local model expects \(3, 30\)"):

@@ -1,4 +1,4 @@
-"""Pipelines with words, gaps and numbers: all members make the same columns of their tables."""
+"""Pipelines with categorical, numeric and missing values produce the same columns at all members."""
 
 from collections.abc import Callable
 from typing import Any
@@ -17,18 +17,18 @@ from swarmp2p.adapters.sklearn import SklearnLearner
 from swarmp2p.ml.merge.tensors import infer_weights_schema, require_weights_match_schema
 
 WARDS = ["cardiology", "surgery", "intensive care"]
-CHANCE = np.random.default_rng(0)
+RNG = np.random.default_rng(0)
 TABLE = pandas.DataFrame(
     {
-        "ward": pandas.Categorical(CHANCE.choice(WARDS[:2], 90), WARDS),  # nobody is in intensive care
-        "age": CHANCE.normal(60, 9, 90),
-        "visits": pandas.array(CHANCE.integers(0, 9, 90), "Int64"),
+        "ward": pandas.Categorical(RNG.choice(WARDS[:2], 90), WARDS),  # One category is unused.
+        "age": RNG.normal(60, 9, 90),
+        "visits": pandas.array(RNG.integers(0, 9, 90), "Int64"),
     }
 )
 SICK = pandas.Series(pandas.Categorical(np.where(TABLE.age > 60, "yes", "no"), ["no", "yes"]))
 
 
-def filled() -> Any:
+def impute_and_scale() -> Any:
     return make_pipeline(SimpleImputer(), StandardScaler())
 
 
@@ -36,7 +36,7 @@ KINDS: dict[str, tuple[Any, Callable[[], Any]]] = {
     "a dictionary's table": (
         TABLE,
         lambda: make_column_transformer(
-            (OneHotEncoder(), make_column_selector(dtype_include="category")), remainder=filled()
+            (OneHotEncoder(), make_column_selector(dtype_include="category")), remainder=impute_and_scale()
         ),
     ),
     "more words than numbers, and nothing of a kind": (
@@ -44,14 +44,14 @@ KINDS: dict[str, tuple[Any, Callable[[], Any]]] = {
         lambda: make_column_transformer(
             (OneHotEncoder(), ["ward"]),
             (StandardScaler(), make_column_selector(dtype_include=bool)),
-            remainder=filled(),
+            remainder=impute_and_scale(),
         ),
     ),
-    "a pipeline in it": (TABLE[["age", "visits"]], filled),
+    "a pipeline in it": (TABLE[["age", "visits"]], impute_and_scale),
     "named words, several scalers": (
         TABLE.astype({"ward": str}),
         lambda: make_column_transformer(
-            (filled(), ["visits"]), (OneHotEncoder(categories=[WARDS]), ["ward"]), (StandardScaler(), ["age"])
+            (impute_and_scale(), ["visits"]), (OneHotEncoder(categories=[WARDS]), ["ward"]), (StandardScaler(), ["age"])
         ),
     ),
     "no names": (
@@ -61,7 +61,7 @@ KINDS: dict[str, tuple[Any, Callable[[], Any]]] = {
     "pandas to the end": (
         TABLE,
         lambda: make_column_transformer(
-            (OneHotEncoder(sparse_output=False), ["ward"]), (filled(), ["age"]), remainder="passthrough"
+            (OneHotEncoder(sparse_output=False), ["ward"]), (impute_and_scale(), ["age"]), remainder="passthrough"
         ).set_output(transform="pandas"),
     ),
 }
@@ -72,7 +72,7 @@ def learner(steps: Any, x: Any = TABLE, y: Any = SICK) -> SklearnLearner:
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_a_pipeline_ends_as_on_all_data(kind: str) -> None:
+def test_preprocessing_matches_a_fit_on_the_pooled_data(kind: str) -> None:
     x, steps = KINDS[kind]
     pipelines: list[Pipeline] = []
 
@@ -93,10 +93,12 @@ def test_a_pipeline_ends_as_on_all_data(kind: str) -> None:
     require_weights_match_schema(infer_weights_schema(first), learner(steps(), x).get_weights())
 
 
-def test_gaps_get_the_mean_of_all_members() -> None:
-    """Also in a column that one of them has not."""
+def test_missing_values_are_imputed_with_the_pooled_mean() -> None:
+    """This includes a column that one member lacks entirely."""
     ages = TABLE[["age"]]
-    some, none = (SklearnLearner(make_pipeline(filled(), SGDClassifier()), x, SICK) for x in (ages, ages * np.nan))
+    some, none = (
+        SklearnLearner(make_pipeline(impute_and_scale(), SGDClassifier()), x, SICK) for x in (ages, ages * np.nan)
+    )
     some.train(1)
     none.set_weights(some.get_weights())
     for member in (some, none):
@@ -104,7 +106,7 @@ def test_gaps_get_the_mean_of_all_members() -> None:
         np.testing.assert_allclose(scaled, 0, atol=1e-9)
 
 
-def test_words_that_nobody_agreed_on_are_refused() -> None:
+def test_unknown_categories_and_locally_fitted_steps_are_rejected() -> None:
     def encoded(**options: Any) -> Any:
         return make_column_transformer((OneHotEncoder(**options), ["ward"]))
 
@@ -146,8 +148,8 @@ def test_words_that_nobody_agreed_on_are_refused() -> None:
     learner(encoded(drop="first"), TABLE).train(3)
 
 
-def test_members_with_other_words_are_refused() -> None:
-    """Also with as many, which could be other names for the same."""
+def test_member_with_different_categories_is_rejected() -> None:
+    """An equal number of categories is not enough."""
     swarm = infer_weights_schema(learner(KINDS["a dictionary's table"][1]()).get_weights())
     for words, message in ((WARDS[:2], r"missing \S*ward_intensive care"), ([*WARDS[:2], "other"], "vocabulary")):
         table = TABLE.assign(ward=pandas.Categorical(TABLE.ward.astype(str), words))

@@ -1,4 +1,4 @@
-"""`SwarmCallback`, with functions as people write them, and the first model."""
+"""PyTorch's `SwarmCallback` and `save_first_model`."""
 
 import threading
 from pathlib import Path
@@ -12,14 +12,14 @@ from swarmp2p.ml.merge.buffers import non_trainable_tensor_names
 from swarmp2p.ml.merge.tensors import read_schema
 from swarmp2p.testing.local_swarm import LocalSwarm, local_swarm
 
-pytestmark = [  # py-libp2p leaves sockets and streams of an ended host to the garbage collector
+pytestmark = [  # py-libp2p leaves sockets and streams of a closed host to the garbage collector
     pytest.mark.filterwarnings("ignore::ResourceWarning"),
     pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning"),
 ]
 
 
 def model() -> torch.nn.Module:
-    """Its first layer stays as it is, whatever trains the rest."""
+    """Return a model whose first layer is in evaluation mode while the rest trains."""
     whole = torch.nn.Sequential(torch.nn.BatchNorm1d(2), torch.nn.Dropout(0.5), torch.nn.Linear(2, 1))
     whole[0].eval()
     return whole
@@ -42,8 +42,8 @@ def take_part(swarm: LocalSwarm, name: str, modes: list[list[bool]]) -> None:
     assert evaluated
 
 
-def test_training_goes_on_in_the_mode_that_it_had(tmp_path: Path, chain_url: str) -> None:
-    """Also after an evaluation whose metric is no number, as with data of one class."""
+def test_training_mode_of_each_module_is_restored_after_evaluation(tmp_path: Path, chain_url: str) -> None:
+    """This includes an evaluation that returns NaN, as with data of only one class."""
     modes: list[list[bool]] = []
     with local_swarm(model().state_dict(), ["alice", "bob"], rounds=3, folder=tmp_path, rpc=chain_url) as swarm:
         bob = threading.Thread(target=take_part, args=(swarm, "bob", modes))
@@ -54,7 +54,9 @@ def test_training_goes_on_in_the_mode_that_it_had(tmp_path: Path, chain_url: str
     assert all(each == [True, False, True, True] for each in modes)
 
 
-def test_it_says_when_weights_are_new(tmp_path: Path, chain_url: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_on_batch_end_returns_true_after_a_merge(
+    tmp_path: Path, chain_url: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(
         "swarmp2p.peer.round.train.LONG_TRAINING_INTERVAL_SECONDS", 0.0
     )  # the first interval is trained in two parts
@@ -69,8 +71,7 @@ def test_it_says_when_weights_are_new(tmp_path: Path, chain_url: str, monkeypatc
     assert said == [False, False, True] * 2
 
 
-def test_a_place_where_no_model_can_be_saved_is_named(tmp_path: Path, chain_url: str) -> None:
-    """Alike for PyTorch's own files and others."""
+def test_save_to_a_missing_directory_names_the_directory(tmp_path: Path, chain_url: str) -> None:
     with (
         local_swarm(model().state_dict(), ["alice"], folder=tmp_path, rpc=chain_url) as swarm,
         SwarmCallback(swarm.manifest, model(), weight=1, **swarm.options("alice")) as callback,
@@ -84,8 +85,7 @@ def test_a_place_where_no_model_can_be_saved_is_named(tmp_path: Path, chain_url:
             assert callback.save(tmp_path / name, "head").is_file()
 
 
-def test_the_first_model_has_its_buffers_named(tmp_path: Path) -> None:
-    """Those of the state_dict: a mask that is not saved is none."""
+def test_initial_model_marks_persistent_buffers_as_non_trainable(tmp_path: Path) -> None:
     net = model()
     net.register_buffer("mask", torch.zeros(2), persistent=False)
     save_first_model(net, str(tmp_path / "first"))

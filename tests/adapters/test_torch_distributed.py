@@ -1,4 +1,4 @@
-"""What is refused in a job of several processes. interop/acceptance/deploy/accept_ranks.py trains in real ones."""
+"""Unsupported setups in distributed training. interop/acceptance/deploy/accept_ranks.py trains with real ranks."""
 
 from collections.abc import Iterator
 from pathlib import Path

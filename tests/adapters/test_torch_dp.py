@@ -1,4 +1,4 @@
-"""A training loop with a privacy budget: each step, what cannot be private, and a member that has spent it."""
+"""Differentially private training in PyTorch: DP-SGD steps, unsupported models and exhausted budgets."""
 
 import json
 import re
@@ -26,7 +26,7 @@ from swarmp2p.ml.privacy.secure_rng import SecureRng
 from swarmp2p.peer.learner import enforce_privacy_budget
 from swarmp2p.testing.local_swarm import LocalSwarm, local_swarm
 
-pytestmark = [  # py-libp2p leaves sockets and streams of an ended host to the garbage collector
+pytestmark = [  # py-libp2p leaves sockets and streams of a closed host to the garbage collector
     pytest.mark.filterwarnings("ignore::ResourceWarning"),
     pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning"),
 ]
@@ -43,7 +43,7 @@ def network() -> torch.nn.Sequential:
 def private(
     model: torch.nn.Module, optimizer: torch.optim.Optimizer, may_step: bool = True
 ) -> DifferentialPrivacyHooks:
-    """With numbers that are known, of which the first ones have drawn a batch."""
+    """Install the hooks with a fixed random key, and draw one batch."""
     data, budget = DataLoader(torch.zeros(2 * SIZE, 2), batch_size=SIZE), Budget(None, 1e6, noise=NOISE, clip=CLIP)
     with patch.object(torch_dp, "SecureRng", lambda: SecureRng(KEY)):
         training = DifferentialPrivacyHooks(budget, model, optimizer, data, due=lambda: int(may_step))
@@ -51,7 +51,7 @@ def private(
     return training
 
 
-def test_a_step_has_each_example_clipped_and_noise_added() -> None:
+def test_step_clips_each_example_and_adds_noise() -> None:
     x = torch.arange(10.0).view(5, 2)
     model, expected = network(), [torch.zeros_like(each) for each in network().parameters()]
     for example in x:
@@ -89,7 +89,7 @@ def test_a_step_has_each_example_clipped_and_noise_added() -> None:
         optimizer.step(lambda: 0.0)
 
 
-def test_examples_are_drawn_independently_also_none_of_them() -> None:
+def test_poisson_sampling_is_independent_and_allows_empty_batches() -> None:
     x = torch.arange(10.0).view(10, 1)
     data, sampler = make_poisson_loader(DataLoader(TensorDataset(x, x), batch_size=2, shuffle=True), SecureRng(KEY))
     batches = [inputs for _ in range(400) for inputs, _ in data]
@@ -125,17 +125,17 @@ def frozen(module: torch.nn.Module) -> torch.nn.Module:
         (torch.nn.MultiheadAttention(4, 1), r"Replace it with opacus\.layers\.DPMultiheadAttention"),
     ],
 )
-def test_parts_that_cannot_be_private(part: torch.nn.Module, said: str) -> None:
+def test_layers_incompatible_with_dp_are_rejected(part: torch.nn.Module, said: str) -> None:
     with pytest.raises(ConfigError, match=said):
         require_dp_compatible(torch.nn.Sequential(torch.nn.Linear(2, 4), part))
 
 
-def test_what_stands_in_the_place_of_an_lstm_has_its_names() -> None:
+def test_dplstm_has_the_same_state_dict_layout_as_lstm() -> None:
     ours, theirs = DPLSTM(4, 4).state_dict(), torch.nn.LSTM(4, 4).state_dict()
     assert {name: value.shape for name, value in ours.items()} == {name: value.shape for name, value in theirs.items()}
 
 
-def test_other_things_that_cannot_be_private() -> None:
+def test_wrappers_optimizers_and_samplers_incompatible_with_dp_are_rejected() -> None:
     model, x = network(), torch.zeros(4, 2)
     with pytest.raises(
         ConfigError, match="per-example gradients, which cannot be computed through a DataParallel wrapper"
@@ -154,8 +154,8 @@ def test_other_things_that_cannot_be_private() -> None:
             make_poisson_loader(data, SecureRng())  # type: ignore[arg-type]
 
 
-def counting() -> torch.nn.Module:
-    """With a buffer that its program makes of examples."""
+def network_with_buffer() -> torch.nn.Module:
+    """Return a model with a buffer that the script derives from the training data."""
     model = network()
     model.append(torch.nn.Identity())
     model[3].register_buffer("seen", torch.zeros(1))
@@ -163,10 +163,10 @@ def counting() -> torch.nn.Module:
 
 
 class Member:
-    """Trains for as long as the swarm does, with a budget."""
+    """Trains with a privacy budget until the swarm stops."""
 
     def __init__(self, swarm: LocalSwarm, name: str, **budget: Any) -> None:
-        self.model, self.steps = counting(), 0
+        self.model, self.steps = network_with_buffer(), 0
         self._options = swarm.options(name) | {"weight": 8, "evaluate": lambda: self.model(torch.ones(1, 2)).sum()}
         self._swarm = swarm
         self._budget = Budget(name, folder=swarm.folder / "ledgers", noise=1.0, **budget)
@@ -192,8 +192,8 @@ class Member:
                         break
 
 
-def test_a_member_that_has_spent_its_budget_goes_on_merging(tmp_path: Path, chain_url: str) -> None:
-    first = counting().state_dict()
+def test_member_keeps_merging_after_its_budget_is_spent(tmp_path: Path, chain_url: str) -> None:
+    first = network_with_buffer().state_dict()
     with local_swarm(first, ["alice", "bob"], rounds=4, sync_interval=5, folder=tmp_path, rpc=chain_url) as swarm:
         alice, bob = Member(swarm, "alice", epsilon=6.0), Member(swarm, "bob", epsilon=100.0)
         for member in (alice, bob):
@@ -215,7 +215,7 @@ def test_a_member_that_has_spent_its_budget_goes_on_merging(tmp_path: Path, chai
         assert json.loads(shown[1])["privacy"]["data"] == "alice"
 
         (tmp_path / "ledgers" / "bob.jsonl").unlink()
-        model, options = counting(), swarm.options("bob") | {"weight": 8, "after_end": "load"}
+        model, options = network_with_buffer(), swarm.options("bob") | {"weight": 8, "after_end": "load"}
         budget = Budget("bob", 8, folder=tmp_path / "ledgers")
         data = DataLoader(torch.zeros(4, 2), batch_size=2)
         with (
@@ -253,7 +253,7 @@ def test_a_loop_that_is_not_private_is_refused(tmp_path: Path, chain_url: str) -
                 break
             callback.make_private(optimizer, data)
             assert all(map(torch.equal, model.state_dict().values(), network().state_dict().values())), "it is the head"
-            for inputs in data:  # not what was returned
+            for inputs in data:  # This is the original loader, not the private one.
                 model(inputs).mean().backward()
                 with pytest.raises(
                     ConfigError, match="needs a new batch from the private data loader, but this step had none"
@@ -267,14 +267,14 @@ def test_a_loop_that_is_not_private_is_refused(tmp_path: Path, chain_url: str) -
             callback.make_private(optimizer, data)
 
 
-def test_one_program_trains_as_the_swarm_agreed(
+def test_training_follows_the_swarms_epsilon_setting(
     tmp_path: Path, chain_url: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     model = network()
     optimizer, data = torch.optim.SGD(model.parameters()), DataLoader(torch.zeros(4, 2), batch_size=2)
 
     def take_part(swarm: LocalSwarm, budget: Budget | None) -> tuple[bool, Any]:
-        """Whether it trains on batches of its own, and what is told of its budget."""
+        """Return whether the original loader is used, and the privacy spent."""
         with SwarmCallback(swarm.manifest, model, weight=4, privacy=budget, **swarm.options("alice")) as callback:
             drawn = callback.make_private(optimizer, data)
             return drawn is data, callback.privacy_spent()
@@ -310,8 +310,10 @@ def test_one_program_trains_as_the_swarm_agreed(
             SwarmLightningCallback(swarm.manifest)
 
 
-def test_who_cannot_have_a_budget_is_told_that_the_swarm_has_one(caplog: pytest.LogCaptureFixture) -> None:
-    """A loop of another framework, too."""
+def test_learner_without_privacy_accounting_gets_a_warning_if_the_swarm_requires_dp(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    """This also applies to the training loops of other frameworks."""
     loop = TrainingThreadProxyLearner(TorchModel(network()), None, {})
     enforce_privacy_budget(loop, None)
     assert not caplog.records
@@ -321,7 +323,7 @@ def test_who_cannot_have_a_budget_is_told_that_the_swarm_has_one(caplog: pytest.
     ]
 
 
-def test_a_budget_that_is_forgotten_at_the_end_is_named(caplog: pytest.LogCaptureFixture) -> None:
+def test_budget_without_a_dataset_name_warns_that_accounting_resets(caplog: pytest.LogCaptureFixture) -> None:
     x = torch.zeros(8, 2)
     enforce_privacy_budget(learner()(x), None)
     assert not caplog.records
@@ -330,7 +332,7 @@ def test_a_budget_that_is_forgotten_at_the_end_is_named(caplog: pytest.LogCaptur
 
 
 @pytest.mark.parametrize("wrong", [8, "ward-3", {"epsilon": 8}])
-def test_what_is_given_for_a_budget_and_is_none(wrong: Any) -> None:
+def test_privacy_argument_must_be_a_budget(wrong: Any) -> None:
     for make in (
         lambda: learner(privacy=wrong)(torch.zeros(8, 2)),
         lambda: SwarmCallback("", network(), privacy=wrong),
@@ -355,7 +357,7 @@ def learner(**private: Any) -> Callable[[torch.Tensor], TorchLearner]:
     return make
 
 
-def test_a_learner_whose_step_is_another_optimizers_is_refused() -> None:
+def test_step_with_a_non_private_optimizer_is_rejected() -> None:
     model = torch.nn.Linear(2, 1)
     named, other = torch.optim.SGD(model.parameters()), torch.optim.SGD(model.parameters(), lr=0.1)
 

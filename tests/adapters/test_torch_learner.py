@@ -1,4 +1,4 @@
-"""A module, its batches and a step make a learner."""
+"""`TorchLearner`, which combines a module, its batches and a step function."""
 
 from concurrent.futures import ProcessPoolExecutor
 from multiprocessing import get_context
@@ -18,7 +18,7 @@ from swarmp2p.testing.local_swarm import local_swarm
 
 
 def make_learner(x: torch.Tensor, y: torch.Tensor) -> TorchLearner:
-    """A small network with a normalisation and dropout, for three classes."""
+    """Return a learner for three classes, with batch normalization and dropout."""
     model = torch.nn.Sequential(
         torch.nn.Linear(6, 16), torch.nn.BatchNorm1d(16), torch.nn.ReLU(), torch.nn.Dropout(0.1), torch.nn.Linear(16, 3)
     )
@@ -38,7 +38,7 @@ def make_learner(x: torch.Tensor, y: torch.Tensor) -> TorchLearner:
     return TorchLearner(model, loader, step, evaluate=accuracy)
 
 
-def test_a_simulation_of_a_training_script() -> None:
+def test_simulation_learns_and_is_identical_with_one_or_two_processes() -> None:
     chance = torch.Generator().manual_seed(0)
     y = torch.randint(3, (300,), generator=chance)
     x = torch.eye(3, 6)[y] + 0.3 * torch.randn(300, 6, generator=chance)
@@ -46,7 +46,7 @@ def test_a_simulation_of_a_training_script() -> None:
     history, again = (simulate(make_learner, (x, y), **settings, processes=processes) for processes in (1, 2))
     assert history.metric is not None
     assert history.metric > 0.9
-    assert float(history.final["1.running_var"].min()) > 0  # the first model names what is not trained
+    assert float(history.final["1.running_var"].min()) > 0  # The initial model marks buffers as non-trainable.
     assert int(history.final["1.num_batches_tracked"]) == 5 * 20
     assert torch.get_num_threads() == 1
     assert [each.merged for each in history.rounds] == [each.merged for each in again.rounds]
@@ -58,21 +58,21 @@ def simulate_after_threads() -> list[list[str]]:
     def nested(depth: int, x: torch.Tensor) -> torch.Tensor:
         return checkpoint(nested, depth - 1, x, use_reentrant=True) if depth else x * 2
 
-    nested(70, torch.ones(1, requires_grad=True)).backward()  # too deep for one thread
+    nested(70, torch.ones(1, requires_grad=True)).backward()  # This depth makes autograd start another thread.
     data = torch.randn(60, 6, generator=torch.Generator().manual_seed(0)), torch.arange(60) % 3
     histories = (simulate(make_learner, data, members=2, rounds=2, processes=processes) for processes in (1, 2))
     return [[str(each.merged) for each in history.rounds] for history in histories]
 
 
-def test_processes_after_threads_of_torch() -> None:
+def test_multiprocess_simulation_works_after_autograd_has_started_threads() -> None:
     with ProcessPoolExecutor(1, get_context("spawn")) as pool:
         history, again = pool.submit(simulate_after_threads).result()
     assert len(history) == 2
     assert history == again
 
 
-def test_a_judge_leaves_no_trace() -> None:
-    """Not in the running statistics of a normalisation either, nor in what dropout draws."""
+def test_custom_evaluation_does_not_affect_training() -> None:
+    """It must change neither the running statistics nor the random numbers of dropout."""
     x, y = torch.randn(60, 6, generator=torch.Generator().manual_seed(0)), torch.arange(60) % 3
 
     def judge(learner: TorchLearner) -> float:
@@ -83,7 +83,7 @@ def test_a_judge_leaves_no_trace() -> None:
     assert [each.merged for each in judged.rounds] == [each.merged for each in plain.rounds]
 
 
-def test_a_batch_comes_as_it_is_and_gradients_are_off_where_it_is_judged() -> None:
+def test_batches_are_passed_unchanged_and_evaluation_disables_gradients() -> None:
     model, seen = torch.nn.Linear(1, 1), []
     learner = TorchLearner(
         model, [torch.zeros(1), {"x": 1}], seen.append, evaluate=torch.is_grad_enabled, weight=3, share="weight"
@@ -96,7 +96,7 @@ def test_a_batch_comes_as_it_is_and_gradients_are_off_where_it_is_judged() -> No
     assert learner.weight == 3
 
 
-def test_what_is_missing_is_said() -> None:
+def test_unknown_length_exhausted_data_and_non_callable_evaluate_are_rejected() -> None:
     model = torch.nn.Linear(1, 1)
     with pytest.raises(ConfigError, match="Cannot determine the number of training samples from the batches"):
         TorchLearner(model, [1], print)
@@ -121,8 +121,8 @@ def private_learner(folder: Path) -> TorchLearner:
     return TorchLearner(model, DataLoader(TensorDataset(x), batch_size=10), step, privacy=budget, optimizer=optimizer)
 
 
-def test_a_ledger_that_was_lost_is_missed(tmp_path: Path) -> None:
-    """As in a container without a volume."""
+def test_restart_without_the_privacy_ledger_is_rejected(tmp_path: Path) -> None:
+    """This happens in a container without a volume."""
     first = {"weight": torch.zeros(1, 2), "bias": torch.zeros(1)}
     with local_swarm(first, ["a"], rounds=6, sync_interval=2, epsilon=3) as swarm:
 

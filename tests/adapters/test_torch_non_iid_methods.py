@@ -1,4 +1,4 @@
-"""Methods by name are the papers' algorithms, in a simulation and among peers."""
+"""FedProx, SCAFFOLD, Ditto and FedBN match their papers, in simulations and between peers."""
 
 from collections.abc import Callable, Mapping
 from concurrent.futures import ThreadPoolExecutor
@@ -39,7 +39,7 @@ METHODS = ("fedprox;mu=2", "scaffold", "ditto;lambda=2", "fedbn")
 
 
 def data_of(member: int) -> tuple[Tensor, Tensor]:
-    """Each member has other columns, and another line through them."""
+    """Return data whose feature distribution and true coefficients differ between members."""
     chance = torch.Generator().manual_seed(member)
     x = torch.randn(SIZES[member], 2, generator=chance, dtype=torch.float64) * (0.5 + member / 2) + member / 3
     return x, x @ torch.tensor([[member - 1.0], [2.0 * member]], dtype=torch.float64)
@@ -104,7 +104,7 @@ def weighted(values: list[Tensor]) -> Tensor:
     return torch.stack([share * value for share, value in zip(SHARES, values, strict=True)]).sum(0)
 
 
-def test_fedprox_is_the_papers() -> None:
+def test_fedprox_matches_the_paper() -> None:
     merged, batches = FIRST, [cycle(batches_of(member)) for member in MEMBERS]
     for _ in range(ROUNDS):
         own = [merged] * 3
@@ -116,8 +116,8 @@ def test_fedprox_is_the_papers() -> None:
 
 
 @pytest.mark.parametrize("momentum", [0, 0.5])
-def test_scaffold_is_the_papers(momentum: float) -> None:
-    """Algorithm 1 with option II. Momentum across merges moves where members begin, and not the variate."""
+def test_scaffold_matches_the_paper(momentum: float) -> None:
+    """Algorithm 1 with option II. Momentum across merges shifts the starting point, but not the control variate."""
     x = merged = FIRST
     c, own, batches = 0 * FIRST, [0 * FIRST] * 3, [cycle(batches_of(member)) for member in MEMBERS]
     for _ in range(ROUNDS):
@@ -133,7 +133,7 @@ def test_scaffold_is_the_papers(momentum: float) -> None:
 
 
 @pytest.mark.parametrize("momentum", [0, 0.5])
-def test_ditto_is_the_papers(momentum: float) -> None:
+def test_ditto_matches_the_paper(momentum: float) -> None:
     """Algorithm 2. Each of the two models has a velocity of its own."""
     merged, v, batches = FIRST, [FIRST] * 3, [cycle(batches_of(member)) for member in MEMBERS]
     of_w, of_v = [0 * FIRST] * 3, [0 * FIRST] * 3
@@ -155,7 +155,7 @@ def test_ditto_is_the_papers(momentum: float) -> None:
         assert history.rounds[-1].members[str(i)] == pytest.approx(losses)
 
 
-def test_fedbn_is_the_papers() -> None:
+def test_fedbn_matches_the_paper() -> None:
     models, batches = [normed() for _ in MEMBERS], [cycle(batches_of(member)) for member in MEMBERS]
     for _ in range(ROUNDS):
         for model, own in zip(models, batches, strict=True):
@@ -175,7 +175,7 @@ def test_fedbn_is_the_papers() -> None:
     assert history.metric == pytest.approx(float(weighted([judge(learner) for learner in learners])))
 
 
-def test_what_changes_nothing_leaves_every_bit() -> None:
+def test_ditto_and_fedprox_with_zero_mu_give_the_same_global_model_as_fedavg() -> None:
     """Ditto's personal model has running statistics and random numbers of its own, and the swarm's scaling."""
 
     def make(member: int) -> TorchLearner:
@@ -191,7 +191,7 @@ def test_what_changes_nothing_leaves_every_bit() -> None:
             learners[1].get_weights()
 
 
-def test_a_personal_model_is_loaded_before_a_restart() -> None:
+def test_ditto_keeps_a_personal_model_loaded_before_the_global_model() -> None:
     learner = learner_of(0, method="ditto")
     with learner.personal():
         learner.model.load_state_dict({"weight": 3 * FIRST})
@@ -201,14 +201,14 @@ def test_a_personal_model_is_loaded_before_a_restart() -> None:
     assert_close(dict(learner.get_weights()), {"weight": 2 * FIRST})
 
 
-def best_line(members: list[int]) -> Tensor:
+def pooled_optimum(members: list[int]) -> Tensor:
     x, y = (torch.cat(parts) for parts in zip(*map(data_of, members), strict=True))
     return torch.linalg.lstsq(x, y).solution.T
 
 
 @pytest.mark.parametrize("trouble", ["restart", "missed round", "member leaves", "divergence"])
-def test_scaffold_finds_the_model_of_all_data_after(trouble: str) -> None:
-    """Plain averaging does not, and nor would variates that members worked out of merged models."""
+def test_scaffold_converges_to_the_pooled_optimum_after_a_disruption(trouble: str) -> None:
+    """FedAvg does not, and neither would control variates that members derive from merged models."""
 
     def last(method: str) -> Tensor:
         make = partial(learner_of, size=24, method=method)
@@ -230,7 +230,7 @@ def test_scaffold_finds_the_model_of_all_data_after(trouble: str) -> None:
                 del learners[2]
         return head["weight"]
 
-    best = best_line([0, 1] if trouble == "member leaves" else [0, 1, 2])
+    best = pooled_optimum([0, 1] if trouble == "member leaves" else [0, 1, 2])
     assert float((last("scaffold") - best).norm()) < 1e-5
     assert float((last("fedavg") - best).norm()) > 1e-2
 
@@ -246,13 +246,13 @@ def test_scaffold_finds_the_model_of_all_data_after(trouble: str) -> None:
     ],
     ids=str,
 )
-def test_scaffold_goes_with(settings: dict[str, Any]) -> None:
+def test_scaffold_converges_with_other_merge_settings(settings: dict[str, Any]) -> None:
     history, _ = simulated("scaffold", partial(learner_of, size=24), rounds=40, sync_interval=4, **settings)
-    assert float((history.final["weight"] - best_line([0, 1, 2])).norm()) < 2e-3
+    assert float((history.final["weight"] - pooled_optimum([0, 1, 2])).norm()) < 2e-3
 
 
 @pytest.mark.parametrize("method", METHODS)
-async def test_the_same_models_as_among_peers(tmp_path: Path, method: str) -> None:
+async def test_peers_produce_the_same_models_as_a_simulation(tmp_path: Path, method: str) -> None:
     first, apply = tmp_path / "first.safetensors", "nesterov;momentum=0.5"
     save_first_model(normed(), first, method=method)
     told: dict[int, list[Any]] = {}
@@ -276,7 +276,7 @@ async def test_the_same_models_as_among_peers(tmp_path: Path, method: str) -> No
 
 
 @pytest.mark.parametrize("method", ["fedprox;mu=2", "scaffold", pytest.param("fedbn", marks=pytest.mark.long)])
-def test_a_loop_comes_to_the_models_of_a_simulation(tmp_path: Path, chain_url: str, method: str) -> None:
+def test_callback_produces_the_same_models_as_a_simulation(tmp_path: Path, chain_url: str, method: str) -> None:
     first = tmp_path / "first.safetensors"
     save_first_model(normed(), first, method=method)
 
@@ -306,13 +306,13 @@ def private_parts() -> tuple[Linear, torch.optim.SGD, DataLoader[Any]]:
     return model, torch.optim.SGD(model.parameters(), lr=RATE), DataLoader(TensorDataset(*data_of(2)), batch_size=8)
 
 
-def assert_variate_tells_nothing_more(before: Tensor, weights: Mapping[str, Tensor]) -> None:
-    """It follows from the weights only if it is made of gradients with their noise."""
+def assert_variate_follows_from_weights(before: Tensor, weights: Mapping[str, Tensor]) -> None:
+    """The control variate follows from the weights only if it is computed from the noised gradients."""
     assert_close(weights["weight:c"], (before - weights["weight"]).flatten() / (STEPS * RATE))
     assert weights["weight:c"].any()
 
 
-def test_a_learners_variate_is_within_its_budget() -> None:
+def test_private_learner_computes_its_control_variate_from_noised_gradients() -> None:
     model, optimizer, data = private_parts()
     budget = Budget(None, epsilon=8, steps=10)
     learner = TorchLearner(
@@ -320,28 +320,28 @@ def test_a_learners_variate_is_within_its_budget() -> None:
     )
     learner.set_weights(learner.get_weights())
     learner.train(STEPS)
-    assert_variate_tells_nothing_more(FIRST, learner.get_weights())
+    assert_variate_follows_from_weights(FIRST, learner.get_weights())
     with pytest.raises(ConfigError, match="two optimizer steps per batch, but private training allows only one"):
         learner.use_method("ditto")
 
 
-def test_a_loops_variate_is_within_its_budget(tmp_path: Path, chain_url: str) -> None:
+def test_private_callback_computes_its_control_variate_from_noised_gradients(tmp_path: Path, chain_url: str) -> None:
     (model, optimizer, data), first = private_parts(), tmp_path / "first.safetensors"
     save_first_model(model, first, method="scaffold")
     options: dict[str, Any] = {"method": "scaffold", "optimizer": optimizer, "weight": 24, "on_round": repr}
     with local_swarm(first, ["a"], folder=tmp_path, rpc=chain_url, rounds=1, sync_interval=STEPS) as swarm:
         options |= swarm.options("a") | {"privacy": Budget("ward", epsilon=8, folder=tmp_path / "ledgers")}
         with SwarmCallback(swarm.manifest, model, **options) as callback:
-            step_of(model, optimizer)(*data_of(2))  # not private, and so forgotten
+            step_of(model, optimizer)(*data_of(2))  # This step is not private, so it is discarded.
             for batch in callback.make_private(optimizer, data):
                 step_of(model, optimizer)(*batch)
                 callback.on_batch_end()
-        assert_variate_tells_nothing_more(FIRST, load_file(callback.save(tmp_path / "head.safetensors", "head")))
+        assert_variate_follows_from_weights(FIRST, load_file(callback.save(tmp_path / "head.safetensors", "head")))
 
 
 @pytest.mark.parametrize("fused", [False, True])
 @pytest.mark.parametrize("method", ["fedprox;mu=2", "scaffold"])
-def test_scaled_gradients_come_to_the_same(method: str, fused: bool) -> None:
+def test_grad_scaler_does_not_change_the_result(method: str, fused: bool) -> None:
     def make(member: int, scaled: bool) -> TorchLearner:
         model, scaler = line().float(), torch.amp.GradScaler("cpu", init_scale=1024, enabled=scaled)
         optimizer = torch.optim.Adam(model.parameters(), lr=RATE, fused=fused)
@@ -359,7 +359,7 @@ def test_scaled_gradients_come_to_the_same(method: str, fused: bool) -> None:
 
 
 @pytest.mark.parametrize("method", METHODS)
-def test_members_alone_train_without_the_method(method: str) -> None:
+def test_local_baselines_train_without_the_method(method: str) -> None:
     make = partial(learner_of, make=normed)
     plain = simulated(None, make, compare=True)[0]
     named, own = (
@@ -372,7 +372,7 @@ def test_members_alone_train_without_the_method(method: str) -> None:
     assert ("personal" in named.comparison()) == method.startswith("ditto")
 
 
-def test_personal_models_that_nobody_judges_are_told_of(caplog: pytest.LogCaptureFixture) -> None:
+def test_ditto_warns_if_personal_models_have_no_metrics(caplog: pytest.LogCaptureFixture) -> None:
     simulated("ditto", rounds=1)
     assert not caplog.text
     simulated("ditto", partial(learner_of, evaluate=float), rounds=1)
@@ -427,7 +427,9 @@ def with_sparse_gradients(member: int) -> TorchLearner:
     ],
     ids=lambda each: each if isinstance(each, str) else "",
 )
-def test_what_cannot_work_is_refused(method: str, make: Any, settings: dict[str, Any], said: str) -> None:
+def test_setups_incompatible_with_the_method_are_rejected(
+    method: str, make: Any, settings: dict[str, Any], said: str
+) -> None:
     with pytest.raises((ConfigError, SchemaMismatch), match=said):
         simulated(method, make, **settings)
 
@@ -436,7 +438,7 @@ def test_what_cannot_work_is_refused(method: str, make: Any, settings: dict[str,
     ("method", "said"),
     [("ditto", "Wrap your training step in a TorchLearner"), ("fedprox", "requires the `optimizer` argument")],
 )
-def test_a_callback_refuses_at_once(method: str, said: str) -> None:
+def test_callback_constructor_rejects_ditto_and_a_missing_optimizer(method: str, said: str) -> None:
     with pytest.raises(ConfigError, match=said):
         SwarmCallback("swarm.toml", line(), weight=1, method=method)
 

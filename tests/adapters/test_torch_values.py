@@ -1,4 +1,4 @@
-"""Tensors and data sets of PyTorch where any other number or array can be."""
+"""PyTorch tensors and datasets are accepted in place of numbers and arrays."""
 
 from types import SimpleNamespace
 
@@ -16,7 +16,7 @@ from tests.simulation.simulate_support import Average
 ROWS = np.array([0, 2])
 
 
-def test_numbers() -> None:
+def test_scalar_tensors_are_accepted_as_integer_options() -> None:
     learner = SimpleNamespace(train=print, evaluate=print, get_weights=print, set_weights=print)
     for ten in (torch.tensor(10), torch.tensor(10.0)):
         options = PeerOptions(learner=learner, weight=ten, sync_interval=ten)
@@ -26,7 +26,7 @@ def test_numbers() -> None:
             PeerOptions(learner=learner, **{"weight": 1, name: torch.ones(2)})
 
 
-def test_a_tensor_is_data() -> None:
+def test_tensor_rows_can_be_counted_and_selected() -> None:
     data = torch.arange(3)
     assert sample_count(data) == 3
     assert torch.equal(select_rows(data, ROWS), torch.tensor([0, 2]))
@@ -40,6 +40,6 @@ def test_a_dataset_is_not_copied() -> None:
     assert get_labels(data).tolist() == [5, 6, 7]
 
 
-def test_a_loader_is_no_data() -> None:
+def test_simulate_rejects_a_data_loader_as_data() -> None:
     with pytest.raises(ConfigError, match="Expected a dataset for `data`, but got a DataLoader"):
         simulate(Average, DataLoader(TensorDataset(torch.zeros(100))), rounds=1)

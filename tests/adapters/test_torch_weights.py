@@ -1,4 +1,4 @@
-"""What of a module travels, and whether it learns as by hand."""
+"""Which tensors of a module are shared, and whether training matches a NumPy reference."""
 
 import copy
 import threading
@@ -29,8 +29,8 @@ def network() -> torch.nn.Sequential:
     return net
 
 
-def test_another_base_model_under_what_travels_is_told(caplog: pytest.LogCaptureFixture, tmp_path: Path) -> None:
-    """Not where it only has another precision, or numbers that nobody can compare."""
+def test_different_frozen_base_model_causes_a_warning(caplog: pytest.LogCaptureFixture, tmp_path: Path) -> None:
+    """There is no warning if only the precision differs, or if the values cannot be compared."""
     net, kept = network(), torch.nn.Parameter(torch.linspace(-2, 1, 6).reshape(3, 2) / 3, requires_grad=False)
     net[0].weight = kept
     save_first_model(net, tmp_path / "first.safetensors", share="trainable")
@@ -51,7 +51,7 @@ def test_another_base_model_under_what_travels_is_told(caplog: pytest.LogCapture
         (lambda name: name.endswith("weight"), {"0.weight", "1.weight", "2.weight"}),
     ],
 )
-def test_what_does_not_travel_is_not_touched(share: Any, travel: set[str], tmp_path: Path) -> None:
+def test_only_tensors_selected_by_share_are_read_and_written(share: Any, travel: set[str], tmp_path: Path) -> None:
     net = network()
     before = copy.deepcopy(net.state_dict())
     save_first_model(net, tmp_path / "first", share)
@@ -70,7 +70,9 @@ def test_what_does_not_travel_is_not_touched(share: Any, travel: set[str], tmp_p
 @pytest.mark.parametrize(
     "wrap", [torch.nn.DataParallel, torch.compile, lambda net: torch.compile(torch.nn.DataParallel(net))]
 )
-def test_wrapped_models_have_the_names_of_the_bare_one(wrap: Callable[[torch.nn.Module], torch.nn.Module]) -> None:
+def test_wrapped_model_has_the_tensor_names_of_the_unwrapped_model(
+    wrap: Callable[[torch.nn.Module], torch.nn.Module],
+) -> None:
     net = network()
     model = TorchModel(wrap(net))
     assert set(model.get_weights()) == set(net.state_dict())
@@ -80,7 +82,7 @@ def test_wrapped_models_have_the_names_of_the_bare_one(wrap: Callable[[torch.nn.
     assert "0.1.running_mean" in TorchModel(partly).get_weights()
 
 
-def test_nothing_to_share() -> None:
+def test_share_pattern_that_matches_no_tensor_is_rejected() -> None:
     with pytest.raises(
         ConfigError,
         match=r"share='head\.\*' selects none of the model's tensors .* tensor name\. The model's tensors "
@@ -125,8 +127,7 @@ def with_numpy(swarm: LocalSwarm, name: str, member: int) -> Any:
 
 @pytest.mark.filterwarnings("ignore::ResourceWarning")  # py-libp2p leaves sockets to the garbage collector
 @pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")
-def test_a_swarm_learns_what_one_of_numpy_learns(tmp_path: Path, chain_url: str) -> None:
-    """To the last digits, over four merges of five batches each."""
+def test_torch_swarm_matches_the_numpy_reference(tmp_path: Path, chain_url: str) -> None:
     ends: list[dict[str, Any]] = []
     for train in (with_torch, with_numpy):
         first, end = {"weight": np.zeros((1, 3)), "bias": np.zeros(1)}, {}

@@ -1,4 +1,4 @@
-"""The Hugging Face Trainer as a member of a swarm. Its programs are in `trainers.py`, and run in processes of their own."""
+"""The Hugging Face Trainer as a swarm member. The scripts in `trainers.py` run in subprocesses."""
 
 import subprocess
 import sys
@@ -18,7 +18,7 @@ LOSS = Metric("eval_loss", False, None, 0.0)
 
 
 @pytest.mark.long
-def test_three_trainers_learn_what_plain_loops_would(tmp_path: Path, chain_url: str) -> None:
+def test_three_trainers_match_federated_averaging_in_plain_pytorch(tmp_path: Path, chain_url: str) -> None:
     samples = {0: 64, 1: 32, 2: 16}
     first, expected = in_processes(PROGRAMS, "reference", (3, 4, samples))[0]
     with local_swarm(
@@ -36,8 +36,8 @@ def test_three_trainers_learn_what_plain_loops_would(tmp_path: Path, chain_url: 
             np.testing.assert_allclose(value, expected[name], rtol=0, atol=1e-6, err_msg=name)
 
 
-def test_only_adapters_travel_and_what_is_frozen_stays_as_it_is(tmp_path: Path, chain_url: str) -> None:
-    """Members end after different numbers of steps, and have one model."""
+def test_only_lora_adapters_are_shared_and_frozen_weights_stay_unchanged(tmp_path: Path, chain_url: str) -> None:
+    """Members stop after different numbers of steps, but end with the same model."""
     first = in_processes(PROGRAMS, "adapters", ())[0]
     names = ["alice", "bob", "carol"]
     with local_swarm(first, names, rounds=3, sync_interval=2, folder=tmp_path, rpc=chain_url) as swarm:
@@ -55,16 +55,16 @@ def test_only_adapters_travel_and_what_is_frozen_stays_as_it_is(tmp_path: Path, 
                 assert value.tobytes() == member["before"][name].tobytes()
 
 
-def test_a_training_that_was_broken_off_goes_on_from_its_checkpoint(tmp_path: Path, chain_url: str) -> None:
+def test_interrupted_training_resumes_from_its_checkpoint(tmp_path: Path, chain_url: str) -> None:
     """The swarm merges every 2 steps, when evaluations and checkpoints are due, too, and stops after step 10 of 100."""
     first = in_processes(PROGRAMS, "reference", (0, 0, {}))[0][0]
     with local_swarm(
         first, ["alice"], rounds=5, sync_interval=2, folder=tmp_path, rpc=chain_url, metric=LOSS
     ) as swarm:  # fmt: skip
         done = in_processes(PROGRAMS, "break_off_and_go_on", (swarm, "alice"))[0]
-    assert done["before"] == [1, 2]  # until step 5; the last checkpoint is of step 4
+    assert done["before"] == [1, 2]  # It was interrupted at step 5, and the last checkpoint is from step 4.
     assert done["after"][-3:] == [3, 4, 5]
-    assert done["steps"] == [10, 1]  # who comes when the swarm has stopped cannot but take one step
+    assert done["steps"] == [10, 1]  # A Trainer always takes one step, even if the swarm has already stopped.
     assert done["updates"] == 10
     assert list(done["losses"]) == [6, 8, 10]
     assert list(done["losses"].values()) == done["metrics"][-3:]
@@ -74,7 +74,7 @@ def test_a_training_that_was_broken_off_goes_on_from_its_checkpoint(tmp_path: Pa
             np.testing.assert_array_equal(value, done["head"][name])
 
 
-def test_checkpoints_that_were_not_written_to_their_end_are_passed_over(tmp_path: Path, chain_url: str) -> None:
+def test_resuming_skips_incomplete_checkpoints(tmp_path: Path, chain_url: str) -> None:
     """The swarm has merged 2 of its 4 rounds, of 2 steps each, and the last whole checkpoint is of step 2."""
     first = in_processes(PROGRAMS, "adapters", ())[0]
     with local_swarm(first, ["alice"], rounds=4, sync_interval=2, folder=tmp_path, rpc=chain_url) as swarm:
@@ -100,7 +100,7 @@ def test_tokenizers_are_compared_with_the_first_models(tmp_path: Path, chain_url
     assert said["case"].startswith("The local tokenizer has the swarm's vocabulary, but tokenizes text differently")
 
 
-def test_two_processes_are_one_member(tmp_path: Path, chain_url: str) -> None:
+def test_two_ddp_ranks_train_as_one_member(tmp_path: Path, chain_url: str) -> None:
     """Each has half of a batch, and both end with the swarm's model."""
     first, expected = in_processes(PROGRAMS, "reference", (3, 4, {0: 64}))[0]
     port = free_ports(1)[0]
@@ -113,7 +113,7 @@ def test_two_processes_are_one_member(tmp_path: Path, chain_url: str) -> None:
         np.testing.assert_array_equal(models[0][name], models[1][name])
 
 
-def test_mistakes_are_named(tmp_path: Path, chain_url: str) -> None:
+def test_invalid_trainer_setups_raise_specific_errors(tmp_path: Path, chain_url: str) -> None:
     first = in_processes(PROGRAMS, "reference", (0, 0, {}))[0][0]
     with local_swarm(first, ["alice"], folder=tmp_path, rpc=chain_url, metric=LOSS) as swarm:
         said = in_processes(PROGRAMS, "what_is_said", (swarm, "alice"))[0]
@@ -129,7 +129,7 @@ def test_mistakes_are_named(tmp_path: Path, chain_url: str) -> None:
         assert said[what].startswith(words)
 
 
-def test_who_has_no_transformers_is_told_what_to_install() -> None:
+def test_import_without_transformers_shows_the_install_command() -> None:
     program = "import sys; sys.modules['transformers'] = None; from swarmp2p import SwarmTrainerCallback"
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=False)
     assert done.stderr.splitlines()[-1] == (

@@ -1,4 +1,4 @@
-"""web3.py on a swarm's contracts, as a program of somebody's own uses it."""
+"""Access to a swarm's contracts through web3.py from a user's program."""
 
 import json
 import socket
@@ -42,7 +42,7 @@ def example() -> str:
 
 
 async def test_the_example_runs_as_written(tmp_path: Path) -> None:
-    """It shows three members, claims for alice, and tells of merges: also of one that comes while it runs."""
+    """The example lists three members, claims alice's reward and prints merges, including one during its run."""
     with trio.fail_after(120):
         async with paid_swarm(tmp_path, 3) as swarm:
             await swarm.treasury(0).fund(2000)
@@ -79,7 +79,7 @@ async def test_the_example_runs_as_written(tmp_path: Path) -> None:
             assert said[3:] == [f"round {number} merged {digest}" for number, digest in enumerate(merged, 1)]
 
 
-async def test_contracts_of_a_swarm_with_money_and_what_they_refuse(tmp_path: Path) -> None:
+async def test_treasury_and_token_are_callable_and_reverts_are_decoded(tmp_path: Path) -> None:
     def use(contracts: SwarmContracts) -> None:
         assert contracts.treasury is not None
         assert contracts.token is not None
@@ -96,7 +96,7 @@ async def test_contracts_of_a_swarm_with_money_and_what_they_refuse(tmp_path: Pa
             await trio.to_thread.run_sync(lambda: use(use_it()))
 
 
-async def test_pages_get_addresses_and_abis_as_json(tmp_path: Path) -> None:
+async def test_abi_command_prints_addresses_and_abis_as_json(tmp_path: Path) -> None:
     with trio.fail_after(60):
         async with paid_swarm(tmp_path, 1, f=0, min_updates=1) as swarm:
             path = str(manifest_file(swarm, tmp_path))
@@ -109,7 +109,7 @@ async def test_pages_get_addresses_and_abis_as_json(tmp_path: Path) -> None:
                 assert (each["address"], each["abi"]) == (made.address, made.abi)
 
 
-async def test_manifests_that_lead_elsewhere(tmp_path: Path) -> None:
+async def test_open_contracts_rejects_unreachable_chains_and_mismatched_manifests(tmp_path: Path) -> None:
     async def refused(kind: type[Exception], match: str, manifest: Manifest) -> None:
         path = tmp_path / "other.toml"
         path.write_text(render(manifest), encoding="utf-8")

@@ -1,4 +1,4 @@
-"""Nodes that fail, lie and come back, behind one web3.py connection."""
+"""Failover between RPC nodes behind one web3.py connection."""
 
 import json
 import time
@@ -22,7 +22,7 @@ CHAIN_ID = 7
 
 
 class Node(HTTPServer):
-    """Answers each method as `answers` says; one that is not in it is not known, and `status` may be an error's."""
+    """A mock JSON-RPC node that replies from `answers`, with the HTTP status `status`."""
 
     def __init__(self, **answers: Any) -> None:
         super().__init__(("127.0.0.1", 0), _Handler)
@@ -59,7 +59,7 @@ class _Handler(BaseHTTPRequestHandler):
 
 @contextmanager
 def running(*nodes: Node) -> Iterator[Web3]:
-    """A connection to these nodes."""
+    """Start the nodes, and yield a connection to them."""
     threads = [Thread(target=node.serve_forever, kwargs={"poll_interval": 0.01}) for node in nodes]
     for thread in threads:
         thread.start()
@@ -96,7 +96,7 @@ def test_the_next_node_is_asked_when_one_fails() -> None:
     assert first.asked.count("eth_chainId") == 4
 
 
-def test_errors_tell_no_secrets() -> None:
+def test_errors_omit_credentials_in_the_url() -> None:
     provider = FailoverProvider(["http://me:hunter2@127.0.0.1:9/v3/APIKEY123"], CHAIN_ID, [], 10.0)
     with pytest.raises(ChainUnreachable, match=r"http://127.0.0.1:9: ") as caught:
         _ = Web3(provider).eth.block_number
@@ -104,7 +104,7 @@ def test_errors_tell_no_secrets() -> None:
     assert "APIKEY123" not in str(caught.value)
 
 
-def test_a_node_without_time_is_waited_for() -> None:
+def test_rate_limited_request_is_retried() -> None:
     limited = Node(eth_blockNumber={"error": {"code": 429, "message": "too many requests"}})
     with running(limited) as web3, ThreadPoolExecutor(1) as thread:
         number = thread.submit(lambda: web3.eth.block_number)
@@ -115,7 +115,7 @@ def test_a_node_without_time_is_waited_for() -> None:
         assert number.result() == 5
 
 
-def test_who_still_waits_is_told_of_the_end() -> None:
+def test_closing_the_provider_fails_pending_requests() -> None:
     limited = Node(eth_blockNumber={"error": {"code": 429, "message": "too many requests"}})
     with running(limited) as web3, ThreadPoolExecutor(1) as thread:
         number = thread.submit(lambda: web3.eth.block_number)
@@ -129,7 +129,7 @@ def test_who_still_waits_is_told_of_the_end() -> None:
         assert web3.eth.block_number == 5
 
 
-def test_several_requests_at_once() -> None:
+def test_batch_request_fails_over_to_the_next_node() -> None:
     first, second = Node(eth_blockNumber="0x1"), Node(eth_blockNumber="0x2")
     first.status = 503
     with running(first, second) as web3, web3.batch_requests() as batch:
@@ -138,7 +138,7 @@ def test_several_requests_at_once() -> None:
         assert numbers == [2]
 
 
-def test_refusals_are_named() -> None:
+def test_custom_contract_errors_are_decoded_by_name() -> None:
     data = "0x" + keccak256(b"NotRefundable()")[:4].hex()
     error = {"error": {"code": 3, "message": "execution reverted", "data": data}}
     with (
@@ -152,6 +152,6 @@ def test_refusals_are_named() -> None:
 @pytest.mark.parametrize(
     ("length", "signs"), [(0, False), (MAX_BLOCK_EXTRA_DATA_BYTES, False), (MAX_BLOCK_EXTRA_DATA_BYTES + 65, True)]
 )
-def test_chains_whose_validators_signs_blocks(length: int, signs: bool) -> None:
+def test_proof_of_authority_is_detected_from_the_extra_data_length(length: int, signs: bool) -> None:
     with running(Node(eth_getBlockByNumber={"extraData": "0x" + "11" * length})) as web3:
         assert is_proof_of_authority_chain(web3) == signs

@@ -1,4 +1,4 @@
-"""Trees that members collect: what is merged is what they have trained, to the last bit."""
+"""XGBoost in a swarm: merging preserves the members' trees exactly."""
 
 import json
 from functools import partial
@@ -30,12 +30,12 @@ Y = np.nansum(X[:, :2], axis=1) > 0.3
 
 
 def learner(place: int, trees: int = 4, **params: Any) -> TreeLearner:
-    """Each has the labels of its own part of the data."""
+    """Return a learner on this member's partition of the data."""
     data = xgboost.DMatrix(X[place::MEMBERS], Y[place::MEMBERS])
-    return TreeLearner(PARAMS | params, data, place=place, members=MEMBERS, trees=trees, evaluate=right)
+    return TreeLearner(PARAMS | params, data, place=place, members=MEMBERS, trees=trees, evaluate=accuracy)
 
 
-def right(booster: xgboost.Booster) -> float:
+def accuracy(booster: xgboost.Booster) -> float:
     return float(np.mean((margin(booster) > 0) == Y))
 
 
@@ -44,12 +44,12 @@ def margin(booster: xgboost.Booster) -> Any:
 
 
 def mean(learners: list[TreeLearner]) -> dict[str, Any]:
-    """What the rule makes of their updates."""
+    """Return the rounded mean of the updates, as the merge rule computes it."""
     updates = [each.get_weights() for each in learners]
     return {name: np.rint(sum(each[name] for each in updates) / len(updates)).astype(np.int64) for name in updates[0]}
 
 
-def test_one_members_trees_are_those_of_xgboost() -> None:
+def test_single_member_matches_xgboost_train() -> None:
     alone = learner(0)
     alone.train(2)
     alone.train(9)  # there is room for 4
@@ -57,8 +57,8 @@ def test_one_members_trees_are_those_of_xgboost() -> None:
     np.testing.assert_array_equal(margin(alone.booster), margin(xgboost.train(PARAMS | {"base_score": 0.5}, data, 4)))
 
 
-def test_members_that_miss_rounds_have_one_model() -> None:
-    """Of 3 updates, then of 2: the margin is the mean of what they say, and what is merged stays as it is."""
+def test_members_have_the_same_model_after_one_misses_a_round() -> None:
+    """Each merge adds the mean of the new trees' margins, and leaves earlier trees unchanged."""
     learners = [learner(place) for place in range(MEMBERS)]
     before = np.zeros(len(X))
     for present in (learners, learners[1:]):
@@ -85,10 +85,10 @@ async def test_a_swarm_collects_trees(tmp_path: Path) -> None:
     said = [margin(each.booster) for each in learners.values()]
     np.testing.assert_array_equal(said[0], said[1])
     assert learners["bob"].booster.num_boosted_rounds() == 4 * MEMBERS
-    assert right(learners["carol"].booster) > 0.85
+    assert accuracy(learners["carol"].booster) > 0.85
 
 
-def test_two_members_in_one_place_are_noticed() -> None:
+def test_duplicate_place_index_is_detected() -> None:
     twins = [learner(0), learner(0, eta=0.1), learner(1)]
     for each in twins:
         each.train(1)
@@ -109,7 +109,7 @@ def test_two_members_in_one_place_are_noticed() -> None:
         ),
     ],
 )
-def test_trees_that_do_not_fit_are_refused(params: dict[str, Any], cause: str) -> None:
+def test_unsupported_parameters_and_an_invalid_place_are_rejected(params: dict[str, Any], cause: str) -> None:
     with pytest.raises(ConfigError, match=f"Cannot train this XGBoost model in a swarm: {cause}"):
         learner(0, **params)
     with pytest.raises(ConfigError, match="a unique integer from 0 to"):
@@ -117,7 +117,7 @@ def test_trees_that_do_not_fit_are_refused(params: dict[str, Any], cause: str) -
 
 
 @pytest.mark.parametrize("params", [{"tree_method": method} for method in ("exact", "approx", "hist")])
-def test_every_tree_method(params: dict[str, Any]) -> None:
+def test_every_tree_method_matches_xgboost_train(params: dict[str, Any]) -> None:
     params |= {"gamma": 0.5}
     alone = learner(0, **params)
     alone.train(4)
@@ -126,7 +126,7 @@ def test_every_tree_method(params: dict[str, Any]) -> None:
 
 
 @pytest.mark.parametrize("params", [{"colsample_bytree": 0.25}, {"subsample": 0.2}])
-def test_each_tree_draws_rows_and_columns_of_its_own(params: dict[str, Any]) -> None:
+def test_each_tree_subsamples_rows_and_columns_independently(params: dict[str, Any]) -> None:
     y = X.sum(axis=1, where=~np.isnan(X)) > 0
     one, other = (
         TreeLearner(PARAMS | params, xgboost.DMatrix(X, y), place=place, members=2, trees=20) for place in (0, 1)
@@ -139,8 +139,7 @@ def test_each_tree_draws_rows_and_columns_of_its_own(params: dict[str, Any]) -> 
     assert len(one.booster.get_score()) == X.shape[1]
 
 
-def test_several_classes_and_categories() -> None:
-    """As XGBoost has them by itself; merged, they are still the same."""
+def test_multiclass_model_with_categorical_features_matches_xgboost_train() -> None:
     chance = np.random.default_rng(1)
     table = pandas.DataFrame(
         {"ward": pandas.Categorical(chance.choice(list("abcdefgh"), 300)), "age": chance.normal(size=300)}
@@ -160,8 +159,8 @@ def test_several_classes_and_categories() -> None:
         TreeLearner(PARAMS, xgboost.DMatrix(many, np.arange(40) % 2, enable_categorical=True), place=0, members=2)
 
 
-def test_categories_in_another_order_are_other_columns() -> None:
-    """A table has those of its own patients, unless somebody names them all."""
+def test_different_categories_cause_a_schema_mismatch() -> None:
+    """Unless the categories are declared, pandas infers them from each site's own rows."""
 
     def known(wards: list[str], beds: list[int]) -> Any:
         table = pandas.DataFrame({"ward": pandas.Categorical(wards), "age": 0.5, "beds": pandas.Categorical(beds)})
@@ -177,20 +176,20 @@ def test_categories_in_another_order_are_other_columns() -> None:
         compare_model_metadata(known(["skin", "teeth"], [1, 2]), swarm)
 
 
-def test_parameters_of_a_classifier() -> None:
-    """Its `fit` would count the classes, of which another member may have more."""
+def test_xgb_classifier_supplies_parameters_and_multiclass_needs_num_class() -> None:
+    """`fit` would infer the number of classes from local data, but another member may have more."""
     classifier = xgboost.XGBClassifier(max_depth=3, n_jobs=1, random_state=7)
     with pytest.raises(ConfigError, match=r"multiclass, but `num_class` is not set\. Set objective='multi:softprob'"):
         TreeLearner(classifier, xgboost.DMatrix(X, np.arange(180) % 3), place=0, members=MEMBERS)
     of_classifier = TreeLearner(classifier, xgboost.DMatrix(X, Y), place=0, members=MEMBERS, trees=4)
     of_classifier.train(1)
-    assert right(of_classifier.booster) > 0.8
+    assert accuracy(of_classifier.booster) > 0.8
     classifier.load_model(of_classifier.booster.save_raw())
     np.testing.assert_array_equal(classifier.predict(X), margin(of_classifier.booster) > 0)
 
 
-def test_the_place_of_xgboosts_own_train_is_taken(tmp_path: Path, chain_url: str) -> None:
-    """A second training, as of another fold, would get the first one's trees."""
+def test_swarm_train_matches_xgboost_train_and_rejects_a_second_run(tmp_path: Path, chain_url: str) -> None:
+    """A second run, such as another fold, would get the first run's trees."""
     data = xgboost.DMatrix(X, Y)
     first = TreeLearner(PARAMS, data, place=0, members=1, trees=4).get_weights()
     with local_swarm(first, ["alice"], rounds=2, sync_interval=1, folder=tmp_path, rpc=chain_url) as swarm:
@@ -203,7 +202,7 @@ def test_the_place_of_xgboosts_own_train_is_taken(tmp_path: Path, chain_url: str
     np.testing.assert_array_equal(margin(model), margin(xgboost.train(PARAMS | {"base_score": 0.5}, data, 2)))
 
 
-def test_arrays_and_numbers_as_text_are_refused() -> None:
+def test_string_place_and_ndarray_data_are_rejected() -> None:
     data = xgboost.DMatrix(X, Y)
     with pytest.raises(ConfigError, match=r"Invalid value for `place`: '0'\."):
         TreeLearner(PARAMS, data, place="0", members=MEMBERS)
@@ -213,7 +212,7 @@ def test_arrays_and_numbers_as_text_are_refused() -> None:
         TreeLearner(PARAMS, X, place=0, members=MEMBERS)
 
 
-def test_a_member_without_a_column_is_told() -> None:
+def test_split_on_a_locally_missing_column_is_a_schema_mismatch() -> None:
     other = learner(0)
     other.train(1)
     mine = TreeLearner(PARAMS, xgboost.DMatrix(X[:, :1], Y), place=1, members=MEMBERS, trees=4)
@@ -232,7 +231,7 @@ def test_trees_of_another_swarm_are_refused() -> None:
 
 
 @pytest.mark.parametrize("depth", [1, 2, 4])
-def test_members_count_by_their_rows(depth: int) -> None:
+def test_members_are_weighted_by_row_count(depth: int) -> None:
     """A large site where the outcome is rare outweighs small sites where it is common."""
     random = np.random.default_rng(0)
     labels = [random.random(rows) < rate for rows, rate in ((2000, 0.1), (30, 0.9), (30, 0.9))]
@@ -249,8 +248,8 @@ def test_members_count_by_their_rows(depth: int) -> None:
     assert history.metric == pytest.approx(np.concatenate(labels).sum(), rel=0.1)
 
 
-def test_sizes_fit_into_what_earlier_releases_accept() -> None:
-    """They check the column number of every node, and they state no size themselves."""
+def test_encoded_dataset_sizes_are_compatible_with_earlier_releases() -> None:
+    """Earlier releases validate the column index of every node, and send no dataset size themselves."""
     small, large = learner(0), TreeLearner(PARAMS, xgboost.DMatrix(X, Y), place=1, members=MEMBERS, trees=4)
     for each in (small, large):
         each.train(1)

@@ -1,4 +1,4 @@
-"""Programs around a Hugging Face Trainer, as members have them. `test_transformers.py` runs them."""
+"""Training scripts with a Hugging Face Trainer, which `test_transformers.py` runs in subprocesses."""
 
 import logging
 import os
@@ -34,7 +34,7 @@ BATCH = 16
 
 
 def new_model() -> BertForSequenceClassification:
-    """The same each time; without dropout, so that what it learns is the same each time, too."""
+    """Return a seeded model without dropout, so that training is deterministic."""
     torch.manual_seed(0)
     config = BertConfig(
         vocab_size=20, hidden_size=8, num_hidden_layers=1, num_attention_heads=2, intermediate_size=16,
@@ -44,13 +44,13 @@ def new_model() -> BertForSequenceClassification:
 
 
 def sentences(member: int, samples: int) -> list[dict[str, torch.Tensor]]:
-    """Their label says whether they begin with a great number."""
+    """Return token sequences whose label says whether the first token is greater than 9."""
     words = torch.randint(0, 20, (samples, 6), generator=torch.Generator().manual_seed(member))
     return [{"input_ids": line, "labels": (line[0] > 9).long()} for line in words]
 
 
 def trainer(folder: Path, model: torch.nn.Module, data: Any, **arguments: Any) -> Trainer:
-    """Nothing in it is random. Each step of the optimizer takes its batch in two parts."""
+    """Return a deterministic Trainer that accumulates gradients over two half batches."""
     defaults: dict[str, Any] = {
         "per_device_train_batch_size": BATCH // 2, "gradient_accumulation_steps": 2,
         "train_sampling_strategy": "sequential", "learning_rate": 0.1,
@@ -59,11 +59,11 @@ def trainer(folder: Path, model: torch.nn.Module, data: Any, **arguments: Any) -
     }  # fmt: skip
     return Trainer(
         model, TrainingArguments(str(folder), **defaults | arguments),
-        train_dataset=data, eval_dataset=data, compute_loss_func=part_of_loss,
+        train_dataset=data, eval_dataset=data, compute_loss_func=accumulated_loss,
     )  # fmt: skip
 
 
-def part_of_loss(outputs: Any, labels: torch.Tensor, num_items_in_batch: int | None = None) -> torch.Tensor:
+def accumulated_loss(outputs: Any, labels: torch.Tensor, num_items_in_batch: int | None = None) -> torch.Tensor:
     total = torch.nn.functional.cross_entropy(outputs.logits, labels, reduction="sum")
     return total / (num_items_in_batch or len(labels))
 
@@ -89,10 +89,10 @@ def take_part(swarm: LocalSwarm, name: str, member: int, samples: int, steps: in
 
 
 def reference(rounds: int, interval: int, members: dict[int, int]) -> tuple[dict[str, np.ndarray], ...]:
-    """The first model, and what comes of it with nothing but torch: members train in turn, and their weights are averaged.
+    """Return the initial model and the result of federated averaging in plain PyTorch.
 
     Args:
-        members: their numbers of samples.
+        members: The number of samples of each member.
     """
     models = {member: new_model() for member in members}
     optimizers = {member: torch.optim.SGD(model.parameters(), lr=0.1) for member, model in models.items()}
@@ -120,7 +120,7 @@ def reference(rounds: int, interval: int, members: dict[int, int]) -> tuple[dict
 
 
 def take_part_as_one(swarm: LocalSwarm, name: str, rank: int, port: int) -> dict[str, np.ndarray]:
-    """One of two processes, as torchrun starts them."""
+    """Train as one of a member's two ranks, with the environment that torchrun sets."""
     os.environ |= {"RANK": f"{rank}", "LOCAL_RANK": f"{rank}", "WORLD_SIZE": "2"}
     os.environ |= {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": f"{port}"}
     own = trainer(
@@ -135,7 +135,7 @@ def take_part_as_one(swarm: LocalSwarm, name: str, rank: int, port: int) -> dict
 
 
 def what_is_said(swarm: LocalSwarm, name: str) -> dict[str, str]:
-    """Of mistakes."""
+    """Return the error message for each invalid setup."""
     own = trainer(swarm.folder / "trainer", new_model(), sentences(0, 64), max_steps=2)
     endless = trainer(swarm.folder / "trainer", new_model(), Endless(), max_steps=2)
     spread = trainer(swarm.folder / "trainer", new_model(), sentences(0, 64), max_steps=2)
@@ -171,7 +171,7 @@ def what_is_said(swarm: LocalSwarm, name: str) -> dict[str, str]:
 
 
 class Endless(torch.utils.data.IterableDataset):
-    """Data that come as they are made."""
+    """A streaming dataset without a length."""
 
     def __iter__(self) -> Iterator[dict[str, torch.Tensor]]:
         while True:
@@ -183,12 +183,12 @@ def new_adapters() -> PeftModel:
 
 
 def adapters() -> dict[str, np.ndarray]:
-    """What `save_first_model` writes of them."""
+    """Return the LoRA model's tensors that `save_first_model` writes."""
     return {name: value.numpy() for name, value in TorchModel(new_adapters(), "trainable").get_weights().items()}
 
 
 def adapt(swarm: LocalSwarm, name: str, member: int, steps: int) -> dict[str, Any]:
-    """LoRA, on a frozen model."""
+    """Train LoRA adapters on a frozen model."""
     model = new_adapters()
     before = numbers(model)
     own = trainer(swarm.folder / f"trainer-{name}", model, sentences(member, 32), max_steps=steps)
@@ -199,16 +199,16 @@ def adapt(swarm: LocalSwarm, name: str, member: int, steps: int) -> dict[str, An
     return {"steps": own.state.global_step, "before": before, "after": numbers(model), "head": load_file(path)}
 
 
-class BreaksOff(TrainerCallback):
-    """As Ctrl-C or a fault does."""
+class InterruptAtStep5(TrainerCallback):
+    """Simulates Ctrl-C at step 5."""
 
     def on_step_end(self, args: Any, state: TrainerState, control: Any, **at: Any) -> None:
         if state.global_step == 5:
             raise KeyboardInterrupt
 
 
-class Watch(TrainerCallback):
-    """What other callbacks are told of evaluations."""
+class EvaluationRecorder(TrainerCallback):
+    """Records the evaluation losses that other callbacks receive."""
 
     def __init__(self) -> None:
         self.losses: dict[int, float] = {}
@@ -219,9 +219,9 @@ class Watch(TrainerCallback):
 
 
 def break_off_and_go_on(swarm: LocalSwarm, name: str) -> dict[str, Any]:
-    """With checkpoints, evaluations that are due when it merges, and the best model in the end."""
+    """Interrupt and resume from a checkpoint, with an evaluation at each merge and `load_best_model_at_end`."""
 
-    def member(**more: Any) -> tuple[Trainer, SwarmTrainerCallback, Watch]:
+    def member(**more: Any) -> tuple[Trainer, SwarmTrainerCallback, EvaluationRecorder]:
         own = trainer(
             swarm.folder / "trainer", new_model(), sentences(0, 64),
             max_steps=100, optim="adamw_torch", learning_rate=0.01, gradient_accumulation_steps=1,
@@ -229,13 +229,13 @@ def break_off_and_go_on(swarm: LocalSwarm, name: str) -> dict[str, Any]:
         )  # fmt: skip
         options = swarm.options(name) | more
         callback = SwarmTrainerCallback(swarm.manifest, own, metric="eval_loss", timeout=600, **options)
-        watch = Watch()
+        watch = EvaluationRecorder()
         own.add_callback(callback)
         own.add_callback(watch)
         return own, callback, watch
 
     first, before, _ = member()
-    first.add_callback(BreaksOff())
+    first.add_callback(InterruptAtStep5())
     with suppress(KeyboardInterrupt):
         first.train()
     second, after, watch = member()
@@ -256,7 +256,7 @@ def break_off_and_go_on(swarm: LocalSwarm, name: str) -> dict[str, Any]:
 
 
 def go_on_after_half_a_checkpoint(swarm: LocalSwarm, name: str) -> dict[str, Any]:
-    """One program with adapters, started twice. The first time it ends as if it was killed while it wrote checkpoints."""
+    """Run a LoRA script twice. The first run leaves incomplete checkpoints, as if it was killed while saving."""
     folder, began = swarm.folder / "trainer", []
 
     def program(*callbacks: TrainerCallback) -> tuple[Trainer, SwarmTrainerCallback]:
@@ -272,7 +272,7 @@ def go_on_after_half_a_checkpoint(swarm: LocalSwarm, name: str) -> dict[str, Any
         return own, member
 
     with suppress(KeyboardInterrupt):
-        program(BreaksOff())
+        program(InterruptAtStep5())
     (folder / "checkpoint-4" / "trainer_state.json").unlink()
     os.truncate(folder / "checkpoint-3" / "trainer_state.json", 20)
     own, member = program()
@@ -299,7 +299,7 @@ def write_first_model_with_tokenizer(path: Path) -> None:
 
 
 def what_is_said_of_tokenizers(swarm: LocalSwarm, name: str) -> dict[str, str]:
-    """Errors and warnings, when a training begins with each."""
+    """Return the errors and warnings that each tokenizer causes at the start of training."""
     new_tokenizer().save_pretrained(swarm.folder / "tokenizer")
     said = {}
     for what, tokenizer in {

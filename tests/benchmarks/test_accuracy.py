@@ -16,8 +16,8 @@ from swarmp2p.simulation import History, SimulatedRound, equal
 CENTRAL = 0.9
 
 
-def learnt(swarm: float, loss_with_top_k: float = 0.0) -> Task:
-    """A task whose swarm is that good in the mean of the seeds 0 and 1."""
+def fake_task(swarm: float, loss_with_top_k: float = 0.0) -> Task:
+    """Return a fake task whose swarm has the AUC `swarm`, averaged over the seeds 0 and 1."""
 
     def train(seed: int, *, rule: str = "weighted_mean", tuning: bool, compare: bool) -> History:
         auc = swarm - loss_with_top_k * rule.endswith("wire=topk")
@@ -30,7 +30,7 @@ def learnt(swarm: float, loss_with_top_k: float = 0.0) -> Task:
 
 
 def test_a_missed_bound_is_an_error(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
-    monkeypatch.setattr(accuracy, "TASKS", {"near": learnt(0.891), "far": learnt(0.889)})
+    monkeypatch.setattr(accuracy, "TASKS", {"near": fake_task(0.891), "far": fake_task(0.889)})
     for arguments, code in ((["--task", "near"], 0), (["--task", "far"], 1), ([], 1)):
         monkeypatch.setattr("sys.argv", ["accuracy", "--seeds", "2", *arguments])
         assert accuracy.main() == code
@@ -43,10 +43,10 @@ def test_a_missed_bound_is_an_error(monkeypatch: pytest.MonkeyPatch, capsys: pyt
     assert found["near"]["best alone"] == 0.7
 
 
-def test_the_swarm_alone_has_no_bound_beside_others(
+def test_swarm_only_run_skips_the_bound_relative_to_centralized_training(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    monkeypatch.setattr(accuracy, "TASKS", {"far": learnt(0.889)})
+    monkeypatch.setattr(accuracy, "TASKS", {"far": fake_task(0.889)})
     monkeypatch.setattr("sys.argv", ["accuracy", "--seeds", "2", "--swarm", "--beside", "none"])
     assert accuracy.main() == 0
     assert capsys.readouterr().out.splitlines()[-1].split() == ["far", "AUC", "0.889"]
@@ -56,7 +56,7 @@ def test_the_swarm_alone_has_no_bound_beside_others(
 def test_sparse_updates_are_compared_with_float32(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], loss: float, code: int
 ) -> None:
-    monkeypatch.setattr(accuracy, "TASKS", {"task": learnt(0.9, loss)})
+    monkeypatch.setattr(accuracy, "TASKS", {"task": fake_task(0.9, loss)})
     monkeypatch.setattr("sys.argv", ["accuracy", "--seeds", "2", "--swarm"])
     assert accuracy.main() == code
     assert capsys.readouterr().out.splitlines()[-1].split()[:5] == [
@@ -68,7 +68,7 @@ def test_sparse_updates_are_compared_with_float32(
     ]
 
 
-def test_one_can_compare_without_a_bound() -> None:
+def test_task_bound_is_optional() -> None:
     assert Task(accuracy.digits).bound(CENTRAL) is None
     assert Task(accuracy.digits, least=0.95).bound(CENTRAL) == 0.95
 
@@ -78,13 +78,13 @@ def test_methods_are_compared_on_the_same_task() -> None:
     assert found["all"] == pytest.approx(heart.train(0, compare=False).metric)
 
 
-def test_held_out_samples_count_as_a_member_has_their_labels() -> None:
+def test_held_out_samples_are_weighted_by_the_members_label_distribution() -> None:
     held = torch.tensor([0, 0, 0, 1, 2])
     split = methods.Split((held, held), (held, held), equal())
     assert split.shares("0", torch.tensor([0, 0, 0, 1, 1, 1])).tolist() == [1, 1, 1, 3, 0]
 
 
-def test_tables_of_methods_are_made_once(
+def test_method_comparison_reuses_saved_runs(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr(methods, "TASKS", {"short": replace(methods.TASKS["breast cancer"], rounds=5, interval=1)})

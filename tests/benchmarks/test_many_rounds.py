@@ -1,4 +1,4 @@
-"""What the benchmark of many rounds reads of a process, and what it shows."""
+"""The resource measurements and the output of the benchmark with many rounds."""
 
 import os
 from pathlib import Path
@@ -8,7 +8,7 @@ import pytest
 from benchmarks.speed.many_rounds import MEMORY_ROUNDS, Held, check_memory_growth, held, show
 
 
-def test_what_a_process_holds(tmp_path: Path) -> None:
+def test_memory_descriptors_and_files_of_a_process_are_measured(tmp_path: Path) -> None:
     (tmp_path / "content").mkdir()
     (tmp_path / "content" / "model").write_bytes(bytes(5000))
     (tmp_path / "receipts.sqlite-wal").write_bytes(bytes(3000))
@@ -20,7 +20,7 @@ def test_what_a_process_holds(tmp_path: Path) -> None:
         assert held(7, "peer0", os.getpid(), tmp_path).descriptors == found.descriptors + 1
 
 
-def test_the_table_has_the_chain_and_the_most_of_the_peers(capsys: pytest.CaptureFixture[str]) -> None:
+def test_table_shows_the_chain_and_the_maximum_over_peers(capsys: pytest.CaptureFixture[str]) -> None:
     rows = [Held(3 + at, name, 2.0 * at, 40 + at, 9, 2, 4, 5) for at in (0, 10) for name in ("chain", "peer0", "peer1")]
     rows[-1] = Held(13, "peer1", 0, 99, 1, 1, 1, 1)
     show(2, [0.5, 0.25, 4.0], rows, 0.5)

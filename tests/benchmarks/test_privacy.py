@@ -1,4 +1,4 @@
-"""What `python -m benchmarks.learning.privacy` measures is what it says, on data that are made up here."""
+"""The measurements of `python -m benchmarks.learning.privacy`, validated on synthetic data."""
 
 from types import SimpleNamespace
 
@@ -19,8 +19,8 @@ from swarmp2p.core.errors import ConfigError
 FEATURES = 40
 
 
-def made_up(records: int, seed: int = 0) -> tuple[torch.Tensor, torch.Tensor]:
-    """Numbers by chance, with labels that have nothing to do with them: a model can only learn them by heart."""
+def random_data(records: int, seed: int = 0) -> tuple[torch.Tensor, torch.Tensor]:
+    """Return random features with unrelated labels, which a model can only memorize."""
     chance = np.random.default_rng(seed)
     x, y = chance.normal(size=(records, FEATURES)), chance.integers(0, 2, records)
     return torch.tensor(x, dtype=torch.float32), torch.from_numpy(y)
@@ -31,61 +31,61 @@ def learns_by_heart(x: torch.Tensor, y: torch.Tensor) -> ClassifierLearner:
 
 
 def learns_nothing(x: torch.Tensor, y: torch.Tensor) -> ClassifierLearner:
-    """Its updates have nothing of its data."""
-    return ClassifierLearner(Sequential(Linear(FEATURES, 2)), *made_up(len(y), seed=7), rate=0.1, batch_size=10)
+    """Return a learner whose updates do not depend on the given data."""
+    return ClassifierLearner(Sequential(Linear(FEATURES, 2)), *random_data(len(y), seed=7), rate=0.1, batch_size=10)
 
 
-def test_an_update_tells_who_was_trained_on() -> None:
-    found = exposure(learns_by_heart, made_up(240), members=4, rounds=2, sync_interval=6, runs=3)
+def test_membership_inference_succeeds_on_a_memorizing_learner() -> None:
+    found = exposure(learns_by_heart, random_data(240), members=4, rounds=2, sync_interval=6, runs=3)
     assert np.mean(found.update) > 0.7
     assert np.mean(found.update) > np.mean(found.merged) > 0.55
 
 
-def test_an_update_without_the_data_tells_nothing() -> None:
-    found = exposure(learns_nothing, made_up(400), members=4, rounds=2, sync_interval=6, runs=6)
+def test_membership_inference_fails_if_updates_ignore_the_data() -> None:
+    found = exposure(learns_nothing, random_data(400), members=4, rounds=2, sync_interval=6, runs=6)
     assert np.mean(found.update) == pytest.approx(0.5, abs=0.05)
     assert np.mean(found.merged) == pytest.approx(0.5, abs=0.05)
 
 
-def test_noise_hides_who_was_trained_on() -> None:
+def test_noise_defeats_membership_inference() -> None:
     def noisy(x: torch.Tensor, y: torch.Tensor) -> NoisyNetwork:
         return NoisyNetwork(Sequential(Linear(FEATURES, 2)), x, y, rate=0.1, batch_size=10, noise=30)
 
-    found = exposure(noisy, made_up(400), members=4, rounds=2, sync_interval=6, runs=6)
+    found = exposure(noisy, random_data(400), members=4, rounds=2, sync_interval=6, runs=6)
     assert np.mean(found.update) == pytest.approx(0.5, abs=0.05)
 
 
-def test_suspicion_finds_whose_gradients_were_added_up() -> None:
+def test_suspicion_is_highest_for_records_in_the_gradient_sum() -> None:
     of_each = torch.randn((20, 50), generator=torch.Generator().manual_seed(0))
     found = suspicion(of_each, -0.1 * of_each[:5].sum(0))
     assert found[:5].min() > found[5:].max()
 
 
-def test_exposure_says_what_it_cannot_measure() -> None:
+def test_exposure_rejects_unsupported_inputs() -> None:
     with pytest.raises(ConfigError, match="Give 2 or more"):
-        exposure(learns_by_heart, made_up(40), rounds=1)
+        exposure(learns_by_heart, random_data(40), rounds=1)
     with pytest.raises(ConfigError, match="fewer than 4 records"):
-        exposure(learns_by_heart, made_up(30), members=10)
+        exposure(learns_by_heart, random_data(30), members=10)
     with pytest.raises(ConfigError, match="no pair"):
-        exposure(learns_by_heart, made_up(40)[0])  # type: ignore[arg-type]
+        exposure(learns_by_heart, random_data(40)[0])  # type: ignore[arg-type]
     with pytest.raises(ConfigError, match="Use a TorchLearner"):
-        exposure(lambda x, y: SimpleNamespace(train=print), made_up(40), members=2)
+        exposure(lambda x, y: SimpleNamespace(train=print), random_data(40), members=2)
 
 
-def test_one_step_on_one_image_gives_it_away() -> None:
+def test_image_is_reconstructed_from_a_single_step() -> None:
     found = measure(Interval(1), range(3))
     assert found.update > 0.999
     assert found.strangers[0] < 0.8
     assert found.strangers[1] < found.total < found.update
 
 
-def test_a_longer_interval_gives_less_away() -> None:
+def test_longer_interval_makes_reconstruction_worse() -> None:
     found = measure(Interval(16, batch_size=16), range(3))
     assert found.update < 0.95
 
 
 def test_gradients_of_each_record_add_up_to_the_batch() -> None:
-    x, y = made_up(6)
+    x, y = random_data(6)
     model = Sequential(Linear(FEATURES, 3), torch.nn.ReLU(), Linear(3, 2))
     torch.nn.functional.cross_entropy(model(x), y, reduction="sum").backward()
     together = torch.cat([weight.grad.flatten() for weight in model.parameters() if weight.grad is not None])
@@ -95,7 +95,7 @@ def test_gradients_of_each_record_add_up_to_the_batch() -> None:
 
 
 def test_no_record_moves_the_model_further_than_the_clip() -> None:
-    x, y = made_up(1)
+    x, y = random_data(1)
     model = Sequential(Linear(FEATURES, 2))
     before = torch.cat([weight.detach().flatten().clone() for weight in model.parameters()])
     NoisyNetwork(model, 1000 * x, y, rate=0.5, batch_size=1, noise=0, clip=0.2).train(1)
@@ -111,12 +111,14 @@ def test_more_privacy_takes_more_noise() -> None:
     assert noise_for(3, delta=1e-3, sampled=0.5, steps=100) > usual
 
 
-def test_no_observer_exceeds_what_epsilon_allows() -> None:
+def test_highest_auc_follows_from_epsilon() -> None:
     assert highest_auc(1e-9) == pytest.approx(0.5)
     assert highest_auc(1) == pytest.approx(0.731, abs=0.001)
 
 
-def test_a_learner_of_ones_own(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
+def test_command_accepts_a_custom_learner_and_data(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
     here = f"{__name__}:"
     monkeypatch.setattr(
         "sys.argv",
@@ -128,11 +130,11 @@ def test_a_learner_of_ones_own(monkeypatch: pytest.MonkeyPatch, capsys: pytest.C
 
 
 def own_data() -> tuple[torch.Tensor, torch.Tensor]:
-    return made_up(80)
+    return random_data(80)
 
 
 @pytest.mark.parametrize("name", TASKS)
-def test_tasks_have_owners_and_no_gaps(name: str) -> None:
+def test_tasks_have_an_owner_per_row_and_no_missing_values(name: str) -> None:
     x, y, owner = TASKS[name].data()
     assert len(x) == len(y) == len(owner)
     assert 3 <= len({*owner.tolist()}) <= 4

@@ -1,4 +1,4 @@
-"""The benchmark of private predictions, with members as processes, finds each kind of model right to three digits."""
+"""The private inference benchmark, with members as separate processes."""
 
 import json
 import subprocess
@@ -9,7 +9,7 @@ import pytest
 
 
 @pytest.mark.long
-def test_all_kinds_agree_with_their_models() -> None:
+def test_private_predictions_match_plaintext_for_every_model_kind() -> None:
     command = [sys.executable, "-m", "benchmarks.speed.private_predictions", "--repeats", "1", "--json"]
     ran = subprocess.run(command, cwd=Path(__file__).parents[2], stdout=subprocess.PIPE, text=True, check=True)
     errors = {found["kind"]: found["error"] for found in map(json.loads, ran.stdout.splitlines())}

@@ -1,4 +1,4 @@
-"""What benchmarks learn of the processes that they start."""
+"""How benchmarks start, observe and stop their subprocesses."""
 
 import os
 import subprocess
@@ -31,7 +31,7 @@ def processes() -> Iterator[Processes]:
         running.close()
 
 
-def test_what_is_told_before_the_go_is_forgotten_after_it(processes: Processes) -> None:
+def test_go_discards_earlier_events(processes: Processes) -> None:
     processes.start("echo", [sys.executable, "-c", ECHO])
     processes.wait_until_ready(1)
     assert processes.first("echo", ready=1)
@@ -40,13 +40,13 @@ def test_what_is_told_before_the_go_is_forgotten_after_it(processes: Processes) 
     assert processes.told() == {"echo": [{"event": "heard", "line": "check"}]}
 
 
-def test_a_process_that_ends_ends_the_benchmark_and_is_named(processes: Processes) -> None:
+def test_early_exit_aborts_the_benchmark_and_names_the_process(processes: Processes) -> None:
     processes.start("short", [sys.executable, "-c", "raise SystemExit(3)"])
     with pytest.raises(SystemExit, match=r"before round 1: short \(exit code 3\) ended early"):
         processes.wait_until_ready(1)
 
 
-def test_computing_of_children_counts_and_is_no_bystanders() -> None:
+def test_cpu_time_of_children_is_counted_and_is_not_background_load() -> None:
     bystanders, start = Bystanders(), time.monotonic()
     command = [sys.executable, "-c", PARENT, COMPUTE]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as parent:

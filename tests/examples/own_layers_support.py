@@ -1,10 +1,10 @@
-"""Helpers that `test_own_layers.py` shares with other tests."""
+"""Assertions on a run of the `own_layers` example."""
 
 from examples.own_layers.swarm import Options, Outcome
 
 
 def check_outcome(outcome: Outcome, options: Options) -> None:
-    """One head, and every unit where the twin said that it would be."""
+    """Assert that all peers have the same head, and that payments match the Python model of the reward policy."""
     assert len(outcome.heads) == options.peers + 1
     assert len(set(outcome.heads.values())) == 1, outcome.heads
     foretold = [each.pay for each in outcome.predicted.rounds]

@@ -1,5 +1,4 @@
-"""A hospital whose table means something else than the others' is told the column before its data count, and mends it in
-own.toml."""
+"""The heart example's data dictionary detects a differently encoded column, which the hospital corrects in own.toml."""
 
 from collections.abc import Callable
 from pathlib import Path
@@ -21,15 +20,15 @@ def _swapped(rows: pd.DataFrame) -> None:
     rows[["age", "chol"]] = rows[["chol", "age"]].to_numpy()
 
 
-def _words(rows: pd.DataFrame) -> None:
+def _rename_labels(rows: pd.DataFrame) -> None:
     rows["num"] = np.where(rows["num"] > 0, "sick", "healthy")
 
 
-def _gaps(rows: pd.DataFrame) -> None:
+def _missing_as_9999(rows: pd.DataFrame) -> None:
     rows["chol"] = rows["chol"].fillna(9999)
 
 
-def _negative_gaps(rows: pd.DataFrame) -> None:
+def _missing_as_minus_9(rows: pd.DataFrame) -> None:
     rows["trestbps"] = rows["trestbps"].fillna(-9)
 
 
@@ -45,17 +44,17 @@ MISTAKES = {
         'age = { column = "chol" }\nchol = { column = "age" }',
     ),
     "other words": (
-        _words,
+        _rename_labels,
         "num: 'healthy' is not an allowed value",
         'num = { words = { healthy = "0", sick = "1" } }',
     ),
     "a number for gaps": (
-        _gaps,
+        _missing_as_9999,
         "chol: 9999 is outside the allowed range of 50 to 800 mg/dl",
         'missingValues = ["9999"]',
     ),
     "-9 for gaps": (
-        _negative_gaps,
+        _missing_as_minus_9,
         "trestbps: -9 is outside the allowed range of 0 to 300 mmHg",
         'missingValues = ["-9"]',
     ),
@@ -63,7 +62,7 @@ MISTAKES = {
 
 
 @pytest.mark.parametrize("mistake", MISTAKES)
-def test_a_hospital_is_told_which_column_is_another(tmp_path: Path, mistake: str) -> None:
+def test_miscoded_column_is_reported_and_own_toml_corrects_it(tmp_path: Path, mistake: str) -> None:
     change, told, mend = MISTAKES[mistake]
     assert isinstance(change, Callable)
     rows = pd.read_csv(HEART / "heart.csv")

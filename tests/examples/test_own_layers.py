@@ -1,4 +1,4 @@
-"""Layers of one's own: each passes its public check, and a swarm runs on all of them at once."""
+"""The example's custom layers pass their conformance checks, and a swarm runs on all of them together."""
 
 import subprocess
 import sys
@@ -26,12 +26,12 @@ from swarmp2p.testing.reward_checks import check_policy_contract, check_reward_p
 from tests.examples.own_layers_support import check_outcome
 
 
-def test_the_store_passes_the_public_check(tmp_path: Path) -> None:
+def test_store_passes_the_conformance_check(tmp_path: Path) -> None:
     numbers = count()
     check_content_store(lambda: SqliteStore(tmp_path / str(next(numbers))))
 
 
-def test_the_store_is_there_after_a_restart_and_forgets_what_has_rotten(tmp_path: Path) -> None:
+def test_store_survives_a_restart_and_drops_corrupted_chunks(tmp_path: Path) -> None:
     data = bytes(CHUNK_SIZE) + b"rest"
     hashed = hash_bytes(data)
     store = SqliteStore(tmp_path)
@@ -56,11 +56,11 @@ def test_the_store_is_there_after_a_restart_and_forgets_what_has_rotten(tmp_path
     store.close()
 
 
-def test_the_policy_passes_the_public_check() -> None:
+def test_reward_policy_passes_the_conformance_check() -> None:
     check_reward_policy(SquareRootShares())
 
 
-async def test_the_policys_contract_and_its_twin_agree(tmp_path: Path) -> None:
+async def test_policy_contract_matches_its_python_implementation(tmp_path: Path) -> None:
     key = Key.generate()
     async with open_chain("embedded", tmp_path) as url, RpcClient([url]) as rpc:
         await fund(rpc, key.address)
@@ -74,12 +74,12 @@ async def test_the_policys_contract_and_its_twin_agree(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     "text", ["", "[]", '{"abi": []}', '{"abi": [1], "bytecode": "0x"}', '{"abi": [], "bytecode": {}}']
 )
-def test_what_is_no_compiled_contract_is_refused(text: str) -> None:
+def test_invalid_compiled_contract_is_rejected(text: str) -> None:
     with pytest.raises(ConfigError, match="Invalid compiled contract"):
         parse_artefact(text)
 
 
-async def test_a_swarm_on_layers_of_ones_own(tmp_path: Path) -> None:
+async def test_swarm_runs_on_custom_layers(tmp_path: Path) -> None:
     options = Options(policy="own", content="own", network="memory", rounds=2)
     with trio.fail_after(120):
         outcome = await run(options, tmp_path)
@@ -101,7 +101,7 @@ def test_the_command_runs_on_the_default_layers() -> None:
 
 
 @pytest.mark.parametrize("arguments", [["--chain", "bitcoin"], ["--content", "cloud"], ["--peers", "9"]])
-def test_wrong_options_are_named(arguments: list[str], capsys: pytest.CaptureFixture[str]) -> None:
+def test_invalid_option_value_is_a_usage_error(arguments: list[str], capsys: pytest.CaptureFixture[str]) -> None:
     with pytest.raises(SystemExit) as exit_:
         parse_options(arguments)
     assert exit_.value.code == 2

@@ -1,4 +1,4 @@
-"""A founder with the real ticket server but without a port, whose answers a test can alter."""
+"""A sample ticket, and a founder with the real ticket server but without a port, whose answers a test can alter."""
 
 import json
 from collections.abc import Callable
@@ -10,6 +10,7 @@ import numpy as np
 
 from swarmp2p import ConfigError
 from swarmp2p.common.home import Home
+from swarmp2p.common.identity import Key
 from swarmp2p.common.project_dir import ProjectDir
 from swarmp2p.control.admin.founding import complete_draft_manifest, deploy_swarm
 from swarmp2p.control.chain.contract import SwarmContract
@@ -19,7 +20,7 @@ from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.control.terms.program_bundle import TrainingScriptBundle
 from swarmp2p.ml.merge.tensors import write_weights
 from swarmp2p.project import accept as accepting
-from swarmp2p.project.invitation_ticket import ticket_possession_hmac
+from swarmp2p.project.invitation_ticket import InvitationTicket, ticket_possession_hmac
 from swarmp2p.project.program_versions import TrainingScriptStore
 from swarmp2p.project.review_approval import ApprovalPrompter
 from swarmp2p.project.ticket_server import (
@@ -35,6 +36,11 @@ from swarmp2p.sandbox.dry_run import (
 )
 
 Offer = dict[str, Any]
+
+INVITER = Key.from_seed("inviter")
+TICKET = InvitationTicket(
+    "herz-2", bytes(range(16)), INVITER.public, 21_000, (("node.example", 443), ("2001:db8::1", 4001))
+)
 
 
 class Declined(ConfigError):

@@ -1,4 +1,4 @@
-"""Helpers that `test_program_versions.py` shares with other tests."""
+"""Keys, training scripts, a signature tally and signed proposals for tests of script changes."""
 
 from dataclasses import replace
 

@@ -1,4 +1,4 @@
-"""Helpers that `test_review_approval.py` shares with other tests."""
+"""Two versions of a training script, and a member that reviews the change between them."""
 
 from dataclasses import replace
 from functools import partial

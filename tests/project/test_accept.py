@@ -1,5 +1,7 @@
-"""A partner signs what it was shown, whatever the inviter says afterwards. The inviter's desk is the real one, without a
-port, and its answers are altered on their way."""
+"""A partner signs only what it reviewed, whatever the inviter sends afterwards.
+
+The tests call the real ticket server without a port, and alter its responses.
+"""
 
 import json
 from collections.abc import Callable
@@ -20,7 +22,7 @@ from swarmp2p.project.ticket_server import MEMBERSHIP_OFFER_ROUTE, TicketStore
 from tests.project.inviter import Inviter, Offer
 
 
-def in_terms(old: str, new: str, when: Callable[[], object] = lambda: True) -> Callable[[Offer], None]:
+def replace_in_terms(old: str, new: str, when: Callable[[], object] = lambda: True) -> Callable[[Offer], None]:
     def alter(offer: Offer) -> None:
         assert old in offer["terms"]
         offer["terms"] = offer["terms"].replace(old, new) if when() else offer["terms"]
@@ -28,15 +30,15 @@ def in_terms(old: str, new: str, when: Callable[[], object] = lambda: True) -> C
     return alter
 
 
-def test_what_is_each_members_own_is_not_the_inviters_to_say(inviter: Inviter, tmp_path: Path) -> None:
-    inviter.alter = in_terms("# sign_invitations = 0", "sign_invitations = 1000")
+def test_inviter_cannot_set_a_partners_local_settings(inviter: Inviter, tmp_path: Path) -> None:
+    inviter.alter = replace_in_terms("# sign_invitations = 0", "sign_invitations = 1000")
     inviter.accept(tmp_path / "sued")
     assert load_manifest(tmp_path / "sued/swarm.toml").knobs.sign_invitations == 0
     assert (len(inviter.asked), inviter.signatures()) == (1, [2, 2])
 
 
-def test_other_terms_after_the_yes_are_not_signed(inviter: Inviter, tmp_path: Path) -> None:
-    inviter.alter = in_terms("max_rounds = 20", "max_rounds = 2000", lambda: inviter.asked)
+def test_terms_changed_after_approval_are_not_signed(inviter: Inviter, tmp_path: Path) -> None:
+    inviter.alter = replace_in_terms("max_rounds = 20", "max_rounds = 2000", lambda: inviter.asked)
     with pytest.raises(ConfigError, match=r"has changed since it was last shown|have changed since you reviewed them"):
         inviter.accept(tmp_path / "sued")
     assert TicketStore(inviter.home.path).all()["sued"].agreement is None
@@ -46,7 +48,9 @@ def test_other_terms_after_the_yes_are_not_signed(inviter: Inviter, tmp_path: Pa
     "other", [{"invitee": bytes(19) + b"\7"}, {"max_weight": 10**6}, {"expires": 2**39}, {"term": 1}]
 )
 @pytest.mark.enforces("aggregation weight is capped")
-def test_no_other_invitation_is_signed(inviter: Inviter, tmp_path: Path, other: dict[str, Any]) -> None:
+def test_invitation_that_differs_from_the_review_is_not_signed(
+    inviter: Inviter, tmp_path: Path, other: dict[str, Any]
+) -> None:
     def alter(offer: Offer) -> None:
         for text in offer["invitations"][:1]:
             paper = Invitation.from_json(text)
@@ -58,7 +62,7 @@ def test_no_other_invitation_is_signed(inviter: Inviter, tmp_path: Path, other: 
     assert inviter.signatures() == [1, 1]
 
 
-def test_no_file_goes_where_the_inviter_says(inviter: Inviter, tmp_path: Path) -> None:
+def test_inviter_cannot_choose_where_files_are_written(inviter: Inviter, tmp_path: Path) -> None:
     def alter(offer: Offer) -> None:
         offer["files"] |= {name: [1, ""] for name in ("../escaped", "me/key", "purpose./../../escaped")}
         offer["terms"] = offer["terms"].replace('folder = "program"', 'folder = "me"')
@@ -68,7 +72,7 @@ def test_no_file_goes_where_the_inviter_says(inviter: Inviter, tmp_path: Path) -
     assert not (tmp_path / "escaped").exists()
 
 
-async def test_a_ticket_is_its_first_holders_until_its_last_day(inviter: Inviter) -> None:
+async def test_ticket_is_bound_to_its_first_holder_and_expires(inviter: Inviter) -> None:
     first, second = Key.generate().address, Key.generate().address
 
     async def shown(who: bytes, made_for: bytes) -> tuple[int, str]:
@@ -90,7 +94,7 @@ async def test_a_ticket_is_its_first_holders_until_its_last_day(inviter: Inviter
     assert await shown(first, first) == (403, "This invitation ticket has expired.")
 
 
-def test_no_folder_of_something_else_is_taken(inviter: Inviter, tmp_path: Path) -> None:
+def test_folder_of_another_project_is_rejected(inviter: Inviter, tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="already contains files of another swarm or project"):
         accept.prepare_project_dir(inviter.ticket, inviter.folder.path)
     accept.prepare_project_dir(inviter.ticket, tmp_path / "sued")

@@ -20,9 +20,9 @@ from swarmp2p.project.fleet_tickets import FleetTickets, TicketRequest
 from swarmp2p.project.invitation_ticket import InvitationTicket, current_unix_day
 from swarmp2p.project.ticket_server import TicketStore
 from tests.cli.in_process import swarmp2p
-from tests.project.invitation_ticket_support import TICKET
+from tests.project.inviter import TICKET
 
-pytestmark = [  # py-libp2p leaves sockets and streams of an ended host to the garbage collector
+pytestmark = [  # py-libp2p leaves sockets and streams of a closed host to the garbage collector
     pytest.mark.filterwarnings("ignore::ResourceWarning"),
     pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning"),
 ]
@@ -104,7 +104,7 @@ def test_a_ticket_admits_one_key_once_and_devices_can_be_added(folder, tmp_path,
         (["a"], '[program]\nfolder = "code"', "names a training script or a stake"),
     ],
 )
-def test_the_founder_refuses_what_cannot_work(folder, capsys, arguments, addition, message):
+def test_fleet_command_rejects_invalid_setups_before_founding(folder, capsys, arguments, addition, message):
     with (folder / "draft.toml").open("a") as draft:
         draft.write(addition)
     assert swarmp2p(folder, "fleet", *arguments, "--home", "home") == 1

@@ -1,4 +1,4 @@
-"""`swarmp2p check`: what a node has and reaches, and what mends the rest."""
+"""The health checks of `swarmp2p check`, and their hints."""
 
 import socket
 from dataclasses import replace
@@ -17,7 +17,7 @@ from swarmp2p.testing.local_swarm import LocalSwarm, local_swarm
 from tests.cli.in_process import swarmp2p
 
 
-def found(swarm: LocalSwarm, name: str, *relays: str) -> dict[str, CheckResult]:
+def check(swarm: LocalSwarm, name: str, *relays: str) -> dict[str, CheckResult]:
     findings: list[CheckResult] = []
     trio.run(
         run_health_checks, replace(load_manifest(swarm.manifest), bootstrap=relays), swarm.home(name), findings.append
@@ -25,7 +25,7 @@ def found(swarm: LocalSwarm, name: str, *relays: str) -> dict[str, CheckResult]:
     return {each.what: each for each in findings}
 
 
-def wrong(findings: dict[str, CheckResult]) -> list[str]:
+def failed_checks(findings: dict[str, CheckResult]) -> list[str]:
     return [what for what, each in findings.items() if each.mends]
 
 
@@ -33,25 +33,27 @@ def follower(swarm: LocalSwarm, name: str) -> BlockingSwarmPeer:
     return BlockingSwarmPeer.open(swarm.manifest, learner=None, **swarm.options(name))
 
 
-def test_each_thing_is_named_with_its_mend(tmp_path: Path, chain_url: str, capsys: pytest.CaptureFixture[str]) -> None:
+def test_checks_report_membership_and_connectivity_problems_with_hints(
+    tmp_path: Path, chain_url: str, capsys: pytest.CaptureFixture[str]
+) -> None:
     with local_swarm({"w": np.zeros(3, np.float32)}, ["alice", "bob"], folder=tmp_path, rpc=chain_url) as swarm:
-        before = found(swarm, "alice")
+        before = check(swarm, "alice")
         assert list(before) == ["disk", "clock", "chain", "member", "gas", "members"]
-        assert wrong(before) == ["member"]
+        assert failed_checks(before) == ["member"]
         assert "swarmp2p join" in before["member"].mends[0]
-        assert wrong(found(swarm, "nobody")) == ["key"]
+        assert failed_checks(check(swarm, "nobody")) == ["key"]
 
         with follower(swarm, "bob"):
             with follower(swarm, "alice"):
-                while found(swarm, "alice")["members"].said != "the running node is connected to 1 other member(s)":
-                    pass  # it says so within seconds, once it is asked
-                assert "127.0.0.1:" in found(swarm, "alice")["port"].said
-            there = found(swarm, "alice")
-            assert wrong(there) == []
+                while check(swarm, "alice")["members"].said != "the running node is connected to 1 other member(s)":
+                    pass  # The node reports its connections within seconds of being asked.
+                assert "127.0.0.1:" in check(swarm, "alice")["port"].said
+            there = check(swarm, "alice")
+            assert failed_checks(there) == []
             assert there["members"].said == "1 of 1 other members are reachable"
             assert swarmp2p(tmp_path, "check", "--home", "alice") == 0
 
-        alone = found(swarm, "alice")["members"]
+        alone = check(swarm, "alice")["members"]
         assert "Connection refused" in alone.said
         assert any("in the firewall and forward the port" in mend for mend in alone.mends)
         assert swarmp2p(tmp_path, "check", "--home", "alice") == 1
@@ -59,19 +61,19 @@ def test_each_thing_is_named_with_its_mend(tmp_path: Path, chain_url: str, capsy
 
         with socket.create_server(("127.0.0.1", 0)) as relay:
             where = f"/ip4/127.0.0.1/tcp/{relay.getsockname()[1]}/p2p/{Key.generate().peer_id}"
-            passed_on = found(swarm, "alice", where)["members"]
+            passed_on = check(swarm, "alice", where)["members"]
         assert not passed_on.mends
         assert passed_on.said.startswith(
             "0 of 1 other members are reachable, and a relay is reachable; could not reach 0x"
         )
 
 
-def test_a_chain_that_does_not_answer_is_the_last_that_is_said(tmp_path: Path, chain_url: str) -> None:
+def test_unreachable_chain_skips_the_remaining_checks(tmp_path: Path, chain_url: str) -> None:
     with local_swarm({"w": np.zeros(3, np.float32)}, ["alice"], folder=tmp_path, rpc=chain_url) as swarm:
         text = swarm.manifest.read_text()
         assert chain_url in text
         swarm.manifest.write_text(text.replace(chain_url, "http://127.0.0.1:9"))
-        silent = found(swarm, "alice")
+        silent = check(swarm, "alice")
     assert list(silent) == ["disk", "chain"]
     assert "Cannot reach any blockchain node" in silent["chain"].said
     assert silent["chain"].mends

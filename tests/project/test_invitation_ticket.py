@@ -1,4 +1,4 @@
-"""A ticket comes through a mail as it was, or is refused."""
+"""A ticket survives email formatting, and a corrupted ticket is rejected."""
 
 import textwrap
 
@@ -12,21 +12,21 @@ from swarmp2p.project.invitation_ticket import (
     slugify_swarm_name,
     ticket_possession_hmac,
 )
-from tests.project.invitation_ticket_support import INVITER, TICKET
+from tests.project.inviter import INVITER, TICKET
 
 WRITTEN = (
     "herz-2-aeaacaqdaqcqmbyibefawdanbyhqfxyhzq2g2ubtznefcue4k2wbzljzuimnc5iua3ay46ntw"
     "i2jevgbkieay3tpmrss4zlymfwxa3dfag5qwmrqgaytuzdcha5dumipuhk67fqt"
 )
-"""As the first release with tickets has written it."""
+"""`TICKET` as encoded by the first release that had tickets."""
 
 
 @pytest.mark.parametrize("text", [WRITTEN, WRITTEN.upper(), f'"{WRITTEN}".', "\r\n> ".join(textwrap.wrap(WRITTEN, 40))])
-def test_it_is_read_back(text: str) -> None:
+def test_ticket_is_parsed_despite_case_quotes_and_line_wrapping(text: str) -> None:
     assert InvitationTicket.read(text) == TICKET
 
 
-def test_it_says_who_is_where() -> None:
+def test_ticket_encodes_the_inviters_address_and_endpoints() -> None:
     assert str(TICKET) == WRITTEN
     assert TICKET.address == INVITER.address
     assert TICKET.multiaddrs == [
@@ -34,24 +34,24 @@ def test_it_says_who_is_where() -> None:
     ]
 
 
-def test_each_slip_is_noticed() -> None:
-    for place, letter in enumerate(WRITTEN[:-1]):  # the last letter has bits that mean nothing
+def test_every_deleted_or_changed_character_is_detected() -> None:
+    for place, letter in enumerate(WRITTEN[:-1]):  # The last character contains padding bits.
         for instead in ("", "b" if letter == "a" else "a"):
             with pytest.raises(ConfigError, match="is incomplete, mistyped or not a ticket"):
                 InvitationTicket.read(WRITTEN[:place] + instead + WRITTEN[place + 1 :])
 
 
 @pytest.mark.parametrize("folder", ["../up", "/etc", ".hidden", ""])
-def test_its_folder_is_a_plain_name(folder: str) -> None:
+def test_ticket_with_an_unsafe_folder_name_is_rejected(folder: str) -> None:
     with pytest.raises(ConfigError, match="is incomplete, mistyped or not a ticket"):
         InvitationTicket.read(str(InvitationTicket(folder, TICKET.secret, TICKET.inviter, 1, TICKET.endpoints)))
 
 
-def test_any_name_gives_a_folder() -> None:
+def test_any_swarm_name_is_slugified_to_a_valid_folder_name() -> None:
     assert [*map(slugify_swarm_name, ["Herz & Gefäße", "心臓", "a" * 23 + " b"])] == ["herz-gefae", "swarm", "a" * 23]
 
 
-def test_proofs_and_digits_are_of_these_keys() -> None:
+def test_possession_proof_and_fingerprint_depend_on_the_addresses() -> None:
     a, b, c = (Key.from_seed(name).address for name in "abc")
     assert ticket_possession_hmac(TICKET.secret, a) != ticket_possession_hmac(TICKET.secret, b)
     assert address_set_fingerprint(a, b) == address_set_fingerprint(b, a) != address_set_fingerprint(a, c)

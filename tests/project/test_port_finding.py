@@ -1,4 +1,4 @@
-"""What `swarmp2p check` says of the port of a peer that runs."""
+"""The result of `swarmp2p check` for the port of a running peer."""
 
 import pytest
 
@@ -14,6 +14,6 @@ from swarmp2p.project.health_checks import CheckResult, _check_own_port_reachabl
         (0, 0, "no member has connected to this port"),
     ],
 )
-def test_those_who_have_dialled_it_are_counted(callers: int, connected: int, said: str) -> None:
+def test_port_check_counts_members_with_inbound_connections(callers: int, connected: int, said: str) -> None:
     here = {"listens": [], "dialled_by": ["0x01"] * callers, "connected": ["0x01"] * connected}
     assert _check_own_port_reachable(here) == CheckResult("port", f": {said}")

@@ -49,7 +49,7 @@ def check_order(hub, folder, review, answer, has_signed):
     return text
 
 
-def test_a_ticket(inviter, hub, tmp_path, monkeypatch):
+def test_accepting_a_ticket_fetches_models_after_approval_and_before_signing(inviter, hub, tmp_path, monkeypatch):
     monkeypatch.setattr(accept, "require_runnable_script", program_checks.require_runnable_script)
     (inviter.folder / f"program/{MODEL_LIST_FILE}").write_text(render_model_list([hub.model]))
     inviter.reopen()
@@ -58,7 +58,7 @@ def test_a_ticket(inviter, hub, tmp_path, monkeypatch):
     assert f"| `{hub.url}` and the storage servers to which it redirects | Downloading" in text
 
 
-def test_a_change_of_the_script(hub, tmp_path, monkeypatch):
+def test_accepting_a_script_change_fetches_models_after_approval_and_before_signing(hub, tmp_path, monkeypatch):
     async def tally(_):
         return TALLY
 

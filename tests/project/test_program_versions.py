@@ -1,4 +1,4 @@
-"""Which program is in force, by who has signed; and the folder follows without losing anything."""
+"""Signatures decide which training script is active, and switching scripts preserves local edits."""
 
 import json
 from dataclasses import replace
@@ -47,7 +47,7 @@ def programs(folder: ProjectDir) -> TrainingScriptStore:
     return found
 
 
-def test_it_takes_as_many_members_as_a_vote(programs: TrainingScriptStore) -> None:
+def test_script_change_needs_as_many_signatures_as_a_vote(programs: TrainingScriptStore) -> None:
     as_a_wallet = change(SECOND, 1).with_signatures([C.address + bytes(65)])
     (heard,) = programs.merge_changes(TALLY, [change(SECOND, 1, A, STRANGER), change(SECOND, 1, A, B), as_a_wallet])
     assert (len(heard.signatures), TALLY.is_agreed(heard)) == (2, False)
@@ -65,19 +65,17 @@ def test_it_takes_as_many_members_as_a_vote(programs: TrainingScriptStore) -> No
         replace(change(SECOND, 1, A), chain_id=2),
     ],
 )
-def test_what_counts_for_nothing_is_not_kept(
-    programs: TrainingScriptStore, heard: TrainingScriptChangeProposal
-) -> None:
+def test_invalid_proposals_are_not_stored(programs: TrainingScriptStore, heard: TrainingScriptChangeProposal) -> None:
     assert programs.merge_changes(TALLY, [heard]) == []
     assert programs.read_state().changes == {}
 
 
-def test_who_was_away_learns_of_what_was_agreed_long_ago(programs: TrainingScriptStore) -> None:
+def test_returning_member_receives_the_latest_agreed_change_after_its_deadline(programs: TrainingScriptStore) -> None:
     old, newer = change(SECOND, 1, A, B, C, days=-100), change(THIRD, 2, A, B, C, days=-50)
     assert [each.body for each in programs.merge_changes(TALLY, [newer, old])] == [newer.body]
 
 
-def test_one_member_neither_fills_the_disk_nor_pushes_others_aside(programs: TrainingScriptStore) -> None:
+def test_one_members_proposals_cannot_fill_the_disk_or_evict_others(programs: TrainingScriptStore) -> None:
     honest = change(SECOND, 1, A, B)
     programs.merge_changes(TALLY, [honest, change(THIRD, 5, D)])
     open_ = programs.merge_changes(
@@ -87,9 +85,7 @@ def test_one_member_neither_fills_the_disk_nor_pushes_others_aside(programs: Tra
     assert (programs.get(SECOND.digest), programs.get(THIRD.digest)) == (SECOND, None)
 
 
-def test_the_folder_has_the_program_in_force_or_a_proposed_one(
-    programs: TrainingScriptStore, folder: ProjectDir
-) -> None:
+def test_folder_must_contain_the_active_or_a_proposed_script(programs: TrainingScriptStore, folder: ProjectDir) -> None:
     (folder / "program/train.py").write_bytes(b"second")
     with pytest.raises(ConfigError, match=r"train\.py is changed.*vote program"):
         programs.load_active(folder, MANIFEST)
@@ -107,7 +103,7 @@ def test_edits_are_kept_when_the_program_changes(programs: TrainingScriptStore, 
     assert programs.merge_changes(TALLY, [change(SECOND, 1, A, B, C, D)]) == [], "nobody is led back"
 
 
-def test_a_change_that_was_cut_short_is_finished(
+def test_interrupted_switch_is_completed_on_the_next_load(
     programs: TrainingScriptStore, folder: ProjectDir, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with monkeypatch.context() as patch:
@@ -117,12 +113,12 @@ def test_a_change_that_was_cut_short_is_finished(
     assert programs.load_active(folder, MANIFEST) == TrainingScriptBundle.read(folder / "program") == SECOND
 
 
-def test_the_chain_learns_of_no_single_case() -> None:
+def test_sample_counts_are_rounded_to_two_significant_digits() -> None:
     assert [*map(round_to_two_significant_digits, (1, 99, 314, 996, 123_456))] == [1, 99, 310, 1000, 120_000]
 
 
 @pytest.mark.parametrize("said", [b"", b"[1]", b"{}", b'[["x"]]', pytest.param(b"[" * 1_000_000, id="deep"), b"\xff"])
-async def test_nonsense_of_a_member_ends_no_node(
+async def test_malformed_sync_response_does_not_crash_the_node(
     programs: TrainingScriptStore, said: bytes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     passing = ScriptChangeSyncService(Mock(), programs)

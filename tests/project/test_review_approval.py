@@ -133,7 +133,7 @@ def test_a_change_shows_the_difference_and_needs_the_new_code(inviter, site):
     assert old in [path.read_text() for path in site.glob("reviews/*/REVIEW.md")]
 
 
-def test_a_person_is_stopped_once_and_then_asked(inviter, site):
+def test_interactive_accept_fails_once_after_a_change_and_then_prompts(inviter, site):
     change_script(inviter)
     with pytest.raises(ReviewDocumentChangedError):
         inviter.accept(site)

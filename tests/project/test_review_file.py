@@ -54,7 +54,7 @@ def offer_nodes(inviter, key, address):
     inviter.alter = alter
 
 
-def test_the_parties_are_named_and_their_words_stay_text(inviter, review):
+def test_review_lists_the_parties_with_their_text_escaped(inviter, review):
     parties = 'sued = { institution = "South | <b>Hospital</b>", contact = "[dpo](https://elsewhere.example)" }'
     (inviter.folder / "parties.toml").write_text(parties)
     assert (
@@ -222,7 +222,7 @@ def test_an_expired_ticket_gets_a_new_secret_unless_it_has_a_holder(tmp_path):
         ((), ("", None)),
     ],
 )
-def test_a_code_is_told_from_a_ticket(words, expected):
+def test_approval_code_is_distinguished_from_a_ticket(words, expected):
     assert _split_ticket_and_approval_code(tuple(words), True) == expected
 
 

@@ -9,13 +9,13 @@ from markdown_it import MarkdownIt
 ROOT = Path(__file__).parents[2]
 """The checkout."""
 LANGUAGES = {"bash", "python", "toml", "text"}
-"""Those that are run, read or compared; a block of another one is a file to write."""
+"""The languages that are run, parsed or compared. A block in any other language is a file to write."""
 MARKS = {"runs", "after", "stop", "fails", "later", "checkout", "picture", "untried", "yes", "close"}
 
 
 @dataclass(frozen=True)
 class Block:
-    """A code block, and what its fence says of it."""
+    """A code block and the annotations in its fence."""
 
     page: str
     line: int
@@ -23,7 +23,7 @@ class Block:
     marks: frozenset[str]
     file: str | None
     folders: tuple[str, ...]
-    """Where it belongs; "" is the page's own folder."""
+    """The folders in which the block runs. The empty string is the page's own folder."""
     body: str
 
     def __str__(self) -> str:
@@ -31,7 +31,7 @@ class Block:
 
     @property
     def problem(self) -> str | None:
-        """Why nobody would run this block; None if somebody does."""
+        """The reason why this block cannot be tested, or None."""
         if not self.language:
             return "is indented, or has no language: write a fence, and behind it what the block is"
         if unknown := self.marks - MARKS:

@@ -20,18 +20,18 @@ from tests.reader.blocks import ROOT, Block
 from tests.reader.terminal import Terminal
 
 PORTS = ("8545", "4001")
-"""What pages listen on. Other programs may have these ports, so free ones stand in for them."""
+"""The ports that pages use. They may be taken, so they are replaced with free ones."""
 FIGURE = re.compile(r"\d+\.\d+|\d+%")
 PERCENTAGE = re.compile(r"([\d.]+)%")
 MAX_PERCENTAGE_DIFFERENCE = 15
 """The tolerance of `close` blocks, which allows for examples with a random initial model."""
 
 Shown: TypeAlias = Callable[[], list[str]]
-"""The lines that a block has shown until now."""
+"""Returns a block's output so far."""
 
 
 class Reader:
-    """Somebody with a checkout, an environment and an empty folder."""
+    """Simulates a reader who has a checkout, a Python environment and an empty folder."""
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
@@ -42,17 +42,17 @@ class Reader:
             "HOME": str(folder),
         }
         self._environment.pop("SWARMP2P_HOME", None)
-        # With it, programs that end together write into each other's lines.
+        # Unbuffered output would interleave the lines of programs that exit at the same time.
         self._environment.pop("PYTHONUNBUFFERED", None)
         self._open: dict[str, Terminal] = {}
         self.running: dict[str, list[Terminal]] = {}
-        """By folder: terminals in which something was left running."""
+        """The terminals with background commands, by folder."""
         self._later: list[Callable[[], None]] = []
         self._before: Shown | None = None
-        """What the block before showed; None: nothing was typed yet."""
+        """The previous block's output, or None before the first command."""
 
     def follow(self, blocks: Sequence[Block]) -> None:
-        """Do what they say, one after the other."""
+        """Run the blocks in order."""
         for block in blocks:
             if not block.marks & {"untried", "picture"}:
                 self._do(block)
@@ -69,7 +69,7 @@ class Reader:
                 (self.folder / name / block.file).write_text(body, encoding="utf-8")
         elif block.language == "text":
             before = self._before
-            if before is None:  # a drawing at the head of a page
+            if before is None:  # Text before the first command is a diagram.
                 return
             if "later" in block.marks:
                 self._later.append(partial(self._compare_later, block, before))
@@ -81,7 +81,7 @@ class Reader:
             self._type(block, body)
 
     def _compare_later(self, block: Block, before: Shown) -> None:
-        """What is left running gets the time to show it."""
+        """Wait for a background command to print the expected output, and compare it."""
         for terminal in (each for many in self.running.values() for each in many):
             if terminal.said is before():
                 terminal.wait_until(lambda: missing_line(block, before()) is None)
@@ -137,7 +137,7 @@ class Reader:
         return terminal
 
     def ask(self, name: str, *arguments: str) -> Any:
-        """What a command with --json says in a folder."""
+        """Run a swarmp2p command with --json in a folder, and return the parsed output."""
         return json.loads("".join(self._terminal(name).type(" ".join(["swarmp2p", *arguments, "--json"]) + "\n")))
 
     def close(self) -> None:
@@ -148,7 +148,7 @@ class Reader:
 
 @contextmanager
 def reader_in(folder: Path) -> Iterator[Reader]:
-    """A reader whose terminals are closed in the end."""
+    """Yield a reader, and close its terminals on exit."""
     reader = Reader(folder)
     try:
         yield reader
@@ -187,7 +187,7 @@ def compare(block: Block, shown: Sequence[str]) -> None:
 
 
 def plain(line: str) -> str:
-    """A line with … for numbers, addresses and CIDs: they differ each time."""
+    """Replace numbers, addresses and CIDs, which differ between runs, with an ellipsis."""
     line = re.sub(r"0x[0-9a-f]*|baf[a-z2-7]+|16Uiu2[0-9A-Za-z]*|(invite|vote)-[0-9a-f]*", "…", line)
     return re.sub(r"…+", "…", re.sub(r"[0-9][0-9.,]*[0-9]|[0-9]", "…", line))
 

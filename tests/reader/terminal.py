@@ -1,4 +1,4 @@
-"""A terminal with bash in it."""
+"""A persistent bash session that runs the manual's commands."""
 
 import os
 import signal
@@ -14,15 +14,15 @@ LIMIT = 120.0
 BLOCK_TIMEOUT = 600.0
 """Seconds after which a typed block is considered stuck even though it still prints output."""
 PATIENCE = 20.0
-"""Seconds for what was told to end."""
+"""Seconds to wait for child processes after SIGTERM."""
 
 
 class Terminal:
-    """A bash that stays open. What is typed, and whether it went well, goes through its pipes; all that it says is kept.
+    """A bash process that reads commands from a pipe. All of its output is recorded.
 
     Args:
-        folder: where it begins.
-        environment: its variables.
+        folder: The initial working directory.
+        environment: The environment variables.
     """
 
     def __init__(self, folder: Path, environment: Mapping[str, str]) -> None:
@@ -52,10 +52,10 @@ class Terminal:
             self._new.notify_all()
 
     def type(self, text: str, *, fails: bool = False) -> list[str]:
-        """Type commands and wait until the prompt is there again; what they showed.
+        """Run commands, wait for them to finish, and return their output.
 
         Args:
-            fails: the last one is to end with an error.
+            fails: Whether the last command must exit with an error.
         """
         self._typed += 1
         done = f"--- done {self._typed} ---"
@@ -75,7 +75,7 @@ class Terminal:
         return shown[: shown.index(done)]
 
     def start(self, text: str) -> None:
-        """Type commands that go on, and wait until they say something."""
+        """Start long-running commands, and wait for their first output."""
         self._send(text + "exit\n")
         self._stdin.close()
         with self._new:
@@ -87,27 +87,27 @@ class Terminal:
         self._stdin.flush()
 
     def wait_until(self, enough: Callable[[], bool]) -> None:
-        """Return when what it has said is enough, or it says no more."""
+        """Wait until `enough()` is true, the output ends, or the time limit passes."""
         with self._new:
             self._new.wait_for(lambda: self._ended or enough(), LIMIT)
 
     def wait(self) -> int:
-        """The exit code, once what was started has ended by itself."""
+        """Wait for the started commands to exit, and return the exit code."""
         code = self._bash.wait(LIMIT)
         self._reader.join()
         return code
 
     def last(self, beginning: str) -> str:
-        """The last line that begins so."""
+        """Return the last line of output that starts with `beginning`."""
         return next((line for line in reversed(self.said) if line.startswith(beginning)), "")
 
     def close(self) -> None:
-        """End it, with all that runs in it."""
+        """Terminate the shell and its process group."""
         if self._bash.poll() is None:
             os.killpg(self._bash.pid, signal.SIGTERM)
         self._stdin.close()
         self._bash.wait(LIMIT)
         self._reader.join(PATIENCE)
-        if self._reader.is_alive():  # something that it started does not end
+        if self._reader.is_alive():  # A child process has survived SIGTERM.
             os.killpg(self._bash.pid, signal.SIGKILL)
         self._reader.join()

@@ -20,7 +20,7 @@ from swarmp2p.reporting.site_results import results_by_site
 from swarmp2p.reporting.site_tables import build_site_tables
 from swarmp2p.reporting.view_model import best_round
 from tests.peer.evaluation.made_up import CID, KEYS, stated
-from tests.reporting.site_results_support import SWARM, report_of
+from tests.reporting.told_swarm import SWARM, report_of
 
 
 def board_with(*sites):

@@ -9,8 +9,7 @@ from swarmp2p.reporting.model_provenance import (
     describe_provenance,
     sites_not_in_best_model_warning,
 )
-from tests.reporting.site_results_support import report_of
-from tests.reporting.told_swarm import ToldSwarm
+from tests.reporting.told_swarm import ToldSwarm, report_of
 
 SWARM = ToldSwarm(3, 8, stops=True)
 NORTH, SOUTH, LATE = map(SWARM.address, range(3))

@@ -1,4 +1,4 @@
-"""Prometheus reads what people write, too."""
+"""The Prometheus metrics, including the escaping of user-supplied labels."""
 
 import re
 from dataclasses import replace
@@ -10,7 +10,7 @@ from tests.reporting.told_swarm import ToldSwarm
 LABELS = re.compile(r'(\w+)="((?:[^"\\\n]|\\["\\n])*)"(?:,|$)')
 
 
-def test_names_cannot_leave_their_quotes() -> None:
+def test_label_values_are_escaped() -> None:
     swarm = ToldSwarm(3, 4)
     board = swarm.board()
     evil = 'a"} 1\\'
@@ -29,7 +29,7 @@ def test_names_cannot_leave_their_quotes() -> None:
     assert names == {evil, ""}
 
 
-def test_what_is_counted() -> None:
+def test_metrics_reflect_the_swarm_and_peer_state() -> None:
     swarm = ToldSwarm(4, 6, expels=3)
     board = replace(swarm.board(), own=swarm.own(0), balance=7)
     found = dict(line.rsplit(" ", 1) for line in render_metrics(board).splitlines() if not line.startswith("#"))

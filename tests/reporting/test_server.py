@@ -1,4 +1,4 @@
-"""The page's server: who may ask for what, and that nothing of the members becomes markup."""
+"""The dashboard's HTTP server: access control, security headers and the handling of untrusted text."""
 
 import json
 import socket
@@ -35,7 +35,7 @@ def page(board: DashboardState) -> Iterator[httpx.Client]:
 @pytest.mark.parametrize(
     "path", ["/", "/main.js", "/style.css", "/icon.svg", "/summary.json", "/curves.json", "/metrics"]
 )
-def test_every_answer_forbids_what_the_page_does_not_need(page: httpx.Client, path: str) -> None:
+def test_every_response_has_strict_security_headers(page: httpx.Client, path: str) -> None:
     answer = page.get(path)
     assert answer.status_code == 200
     policy = answer.headers["content-security-policy"]
@@ -47,26 +47,26 @@ def test_every_answer_forbids_what_the_page_does_not_need(page: httpx.Client, pa
     assert (head.status_code, head.content) == (200, b"")
 
 
-def test_only_reading(page: httpx.Client) -> None:
+def test_only_get_and_head_are_allowed(page: httpx.Client) -> None:
     for method in ("POST", "PUT", "DELETE", "OPTIONS", "TRACE", "NONSENSE"):
         answer = page.request(method, "/summary.json")
         assert (answer.status_code, answer.headers["allow"]) == (405, "GET, HEAD"), method
 
 
-def test_names_that_point_at_this_machine_are_not_served(page: httpx.Client) -> None:
+def test_foreign_host_headers_are_rejected_to_prevent_dns_rebinding(page: httpx.Client) -> None:
     for host in ("evil.example", "evil.example:8600", "127.0.0.1.evil.example", "localhost.evil.example", ""):
         assert page.get("/summary.json", headers={"Host": host}).status_code == 403, host
     for host in ("localhost", "localhost:8600", "127.0.0.1:1", "[::1]:8600"):
         assert page.get("/summary.json", headers={"Host": host}).status_code == 200, host
 
 
-def test_a_name_may_be_allowed() -> None:
+def test_allowed_hosts_adds_a_host_name() -> None:
     with serve_dashboard(SWARM.board(), allowed_hosts=["Dashboard"]) as url, httpx.Client(trust_env=False) as client:
         for host, status in {"dashboard:8600": 200, "localhost": 200, "evil.example": 403}.items():
             assert client.get(f"{url}metrics", headers={"Host": host}).status_code == status, host
 
 
-def test_what_is_not_there(page: httpx.Client) -> None:
+def test_unknown_paths_and_malformed_queries_are_client_errors(page: httpx.Client) -> None:
     for path in ("/nothing", "/../server.py", "/page/index.html", "//etc/passwd", "/%2e%2e/server.py"):
         assert page.get(path).status_code == 404, path
     for query in ("before=x", "count=1e3"):
@@ -75,13 +75,13 @@ def test_what_is_not_there(page: httpx.Client) -> None:
     assert page.get("/models.json?before=-7").json()["rows"] == []
 
 
-def test_a_name_stays_text(page: httpx.Client) -> None:
+def test_member_name_with_markup_is_served_as_json(page: httpx.Client) -> None:
     answer = page.get("/summary.json")
     assert answer.headers["content-type"] == "application/json"
     assert "<script>alert(1)</script>" in [each["name"] for each in answer.json()["members"]]
 
 
-def test_the_page_has_nothing_from_outside_and_nothing_inline() -> None:
+def test_page_has_no_external_resources_or_inline_code() -> None:
     class Reader(HTMLParser):
         def handle_starttag(self, tag: str, attrs: list[tuple[str, str | None]]) -> None:
             for name, value in attrs:
@@ -102,9 +102,9 @@ def test_the_page_has_nothing_from_outside_and_nothing_inline() -> None:
             assert way not in text, each.name
 
 
-def test_changes_are_told(board: DashboardState) -> None:
+def test_state_changes_are_pushed_as_server_sent_events(board: DashboardState) -> None:
     with serve_dashboard(board) as url, httpx.stream("GET", f"{url}events", trust_env=False, timeout=600) as answer:
-        assert answer.headers["x-accel-buffering"] == "no"  # else nginx waits for more than ever comes
+        assert answer.headers["x-accel-buffering"] == "no"  # Otherwise nginx buffers the stream indefinitely.
         lines = (line for line in answer.iter_lines() if line)
         assert next(lines) == f"data: {board.version}"
         with board.writing():
@@ -112,7 +112,7 @@ def test_changes_are_told(board: DashboardState) -> None:
         assert next(lines) == f"data: {board.version}"
 
 
-def test_closing_ends_those_who_wait() -> None:
+def test_closing_the_server_ends_open_event_streams() -> None:
     board, ended = SWARM.board(), threading.Event()
     with serve_dashboard(board) as url:
         client = httpx.Client(trust_env=False, timeout=600)
@@ -130,7 +130,7 @@ def test_closing_ends_those_who_wait() -> None:
     client.close()
 
 
-def test_places_that_cannot_be_taken() -> None:
+def test_port_in_use_and_unresolvable_host_are_reported() -> None:
     board = SWARM.board()
     with socket.create_server(("127.0.0.1", 0)) as taken:
         port = taken.getsockname()[1]
@@ -145,16 +145,16 @@ def test_places_that_cannot_be_taken() -> None:
         pass
 
 
-def test_a_fault_is_told_as_one(caplog: pytest.LogCaptureFixture) -> None:
+def test_rendering_error_returns_500_and_is_logged(caplog: pytest.LogCaptureFixture) -> None:
     board = SWARM.board()
-    board.past.parents[99] = 98  # a round that there never was
+    board.past.parents[99] = 98  # This round does not exist.
     with serve_dashboard(board) as url, httpx.Client(base_url=url, trust_env=False) as client:
         assert client.get("models.json").status_code == 500
         assert client.get("main.js").status_code == 200
     assert "Could not render the dashboard route /models.json" in caplog.text
 
 
-def test_before_anything_is_read() -> None:
+def test_routes_respond_before_the_chain_has_been_read() -> None:
     with serve_dashboard(DashboardState(SWARM.manifest)) as url, httpx.Client(base_url=url, trust_env=False) as client:
         assert client.get("summary.json").json()["round"] is None
         for path in ("curves.json", "models.json", "happenings.json"):

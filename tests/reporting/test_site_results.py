@@ -1,4 +1,4 @@
-"""The table by site, of statements and the chain; and what the public gets of it."""
+"""Per-site results from signed statements and the chain, and small-count suppression in their public version."""
 
 import json
 from dataclasses import replace
@@ -16,12 +16,11 @@ from swarmp2p.reporting.site_tables import build_site_tables
 from swarmp2p.reporting.state import DashboardState
 from swarmp2p.reporting.view_model import best_round
 from tests.peer.evaluation.made_up import CID, cases
-from tests.reporting.site_results_support import SWARM, report_of
-from tests.reporting.told_swarm import ToldSwarm
+from tests.reporting.told_swarm import SWARM, ToldSwarm, report_of
 
 
 def board_with(*sites: Cases, swarm: ToldSwarm = SWARM, **changed: Any) -> DashboardState:
-    """Each has tested the best model, unless it says otherwise."""
+    """Return a dashboard state in which each site has evaluated the best model, unless `changed` overrides that."""
     board = swarm.board()
     best = best_round(board, board.view)
     about = {"model": cid_text(swarm.model(best), swarm.manifest.size), "round": best} | changed
@@ -42,7 +41,7 @@ def public_rows(board: DashboardState) -> list[dict[str, Any]]:
     return [*model["sites"], *model["together"]]
 
 
-def test_members_see_all_that_was_told() -> None:
+def test_members_see_unsuppressed_results() -> None:
     sites = cases(3, 38), cases(50, 60)
     (model,) = results_by_site(board_with(*sites))["models"]
     assert [row["classes"] for row in (*model["sites"], *model["together"])] == [
@@ -54,7 +53,7 @@ def test_members_see_all_that_was_told() -> None:
     assert "41 (0: 3, 1: 38)" in [*grid.lines()][2]
 
 
-def test_what_the_chain_does_not_have_is_not_shown() -> None:
+def test_results_that_do_not_match_the_chain_are_hidden() -> None:
     assert [each["sites"] for each in results_by_site(board_with(cases(20, 20), model=CID))["models"]] == [[]]
     assert results_by_site(board_with(cases(20, 20), round=77))["models"] == []
     assert (
@@ -65,15 +64,16 @@ def test_what_the_chain_does_not_have_is_not_shown() -> None:
     assert [each["name"] for each in results_by_site(board)["statements"]] == ["site 0", "site 1", "site 2"]
 
 
-def as_good(small: int, total: int) -> Cases:
-    """Two cases are wrong, whichever class the others have."""
+def two_errors(small: int, total: int) -> Cases:
+    """Return cases with exactly two errors, whatever the size of the small class."""
     truth = [0] * small + [1] * (total - small)
     return Cases(truth, [*truth[:-2], 0, 0])
 
 
-def test_a_small_class_could_have_any_count_by_what_the_public_sees() -> None:
+def test_public_rows_are_identical_for_every_small_class_count() -> None:
     seen = {
-        json.dumps(public_rows(board_with(as_good(small, 41), cases(50, 60), cases(12, 70)))) for small in range(1, 10)
+        json.dumps(public_rows(board_with(two_errors(small, 41), cases(50, 60), cases(12, 70))))
+        for small in range(1, 10)
     }
     assert len(seen) == 1
     site, _, _, everybody, others = json.loads(seen.pop())
@@ -95,14 +95,14 @@ def test_no_total_narrows_a_small_count_down() -> None:
     assert all(counts_by_total[total] == {*range(10)} for total in range(19, 31))
 
 
-def test_the_accuracy_of_a_model_that_names_one_class_is_not_public() -> None:
+def test_accuracy_of_a_constant_classifier_is_not_public() -> None:
     always = Cases([0] * 3 + [1] * 38, [0.9] * 41)
     assert [row["metrics"] for row in public_rows(board_with(always))] == [{}]
-    own = board_with(as_good(3, 41), trained_by=format_address_as_hex(SWARM.address(0)))
+    own = board_with(two_errors(3, 41), trained_by=format_address_as_hex(SWARM.address(0)))
     assert [(row["metrics"], row["gain"]) for row in public_rows(own)] == [({}, {})]
 
 
-def test_numbers_without_counts_are_not_public_beside_a_small_class() -> None:
+def test_metrics_without_counts_are_not_public_if_the_site_has_a_small_class() -> None:
     board = board_with(cases(3, 38))
     (table,) = board.statements
     earlier = EvaluationResult(
@@ -114,7 +114,7 @@ def test_numbers_without_counts_are_not_public_beside_a_small_class() -> None:
     ] == [{}]
 
 
-def test_many_classes_have_a_grid_of_their_own() -> None:
+def test_multiclass_results_get_a_per_class_table() -> None:
     found = build_site_tables(results_by_site(board_with(cases(20, 2, 0, 30), cases(5, 5, 5, 5))), "accuracy")
     assert [row[1][0] for row in found[1].rows] == ["20", "2", "0", "30"]
 
@@ -128,7 +128,7 @@ def test_a_site_with_a_small_class_has_no_curve() -> None:
     assert report_of(board) == before
 
 
-def test_a_small_weight_is_in_no_file() -> None:
+def test_small_aggregation_weight_is_suppressed_in_the_members_csv() -> None:
     board = board_with()
     for each in board.past.rounds.values():
         each.weights[SWARM.address(2)] = 7
@@ -143,7 +143,7 @@ def test_a_small_weight_is_in_no_file() -> None:
         (ToldSwarm(20, 40, goes_back=20, expels=10, stops=True), "site, expelled"),
     ],
 )
-def test_a_report_of_any_swarm(swarm: ToldSwarm, said: str) -> None:
+def test_report_renders_for_running_vote_only_and_rolled_back_swarms(swarm: ToldSwarm, said: str) -> None:
     page = report_of(swarm.board(), AuditDiscrepancy(2, "signers", "2", "1"))["report.html"]
     assert said in page
     assert "found a discrepancy in round 2: signers" in page

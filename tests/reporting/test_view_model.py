@@ -1,4 +1,4 @@
-"""What the page is told: small however long a swarm trains, and right whatever has happened to it."""
+"""The dashboard's JSON stays small in long runs, and is correct after rollbacks, expulsions and other events."""
 
 import json
 from dataclasses import replace
@@ -26,14 +26,14 @@ from tests.reporting.told_swarm import SECONDS, ToldSwarm, merging
 
 @pytest.fixture(scope="module")
 def eventful() -> DashboardState:
-    """Real peers, and everything that members can decide."""
+    """The state after a run of real peers with every kind of vote."""
     run, past = eventful_run(), SwarmHistory()
     past.apply_records(run.evidence.records)
     names = {run.address(name): name for name in ("alice", "bob", "carol", "dave", "erin")}
     return DashboardState(run.manifest, names, past, run.evidence.view, run.evidence.domain)
 
 
-def test_the_lineage_with_what_was_left_behind(eventful: DashboardState) -> None:
+def test_models_page_shows_the_lineage_and_abandoned_branches(eventful: DashboardState) -> None:
     rows = build_models_page(eventful, None, 100)["rows"]
     assert [row["round"] for row in rows] == [9, 7, 6, 4, 3, 2, 1, 0]
     assert {row["round"] for row in rows if row.get("left_behind")} == set(LEFT_BEHIND)
@@ -47,14 +47,14 @@ def test_the_lineage_with_what_was_left_behind(eventful: DashboardState) -> None
     assert by_round[9]["head"]
 
 
-def test_who_merged_which_slice(eventful: DashboardState) -> None:
+def test_models_page_lists_the_signers_of_each_slice(eventful: DashboardState) -> None:
     for row in build_models_page(eventful, None, 100)["rows"][:-1]:
         signed = [slice_ for each in row["merged_by"] for slice_ in each["slices"]]
         assert all(signed.count(slice_) >= eventful.manifest.q for slice_ in (0, 1))
         assert {each["name"] for each in row["merged_by"]} <= {"alice", "bob", "carol", "dave", "erin"}
 
 
-def test_what_happened(eventful: DashboardState) -> None:
+def test_events_page_lists_membership_changes_and_votes_in_order(eventful: DashboardState) -> None:
     rows = build_events_page(eventful, None, 100)["rows"][::-1]
     told = [(row["kind"], row["round"], row["name"]) for row in rows if row["kind"] != "joined"]
     assert told == [
@@ -73,7 +73,7 @@ def test_what_happened(eventful: DashboardState) -> None:
     ]
 
 
-def test_members_and_the_end(eventful: DashboardState) -> None:
+def test_overview_shows_member_status_and_the_stop_reason(eventful: DashboardState) -> None:
     found = build_swarm_overview(eventful)
     assert found["ended"]["reason"] == "max_rounds"
     assert found["ended"]["explanation"] == "All planned rounds are complete."
@@ -86,7 +86,7 @@ def test_members_and_the_end(eventful: DashboardState) -> None:
     ]
 
 
-def test_a_round_that_waits_and_one_that_merges() -> None:
+def test_overview_describes_collecting_and_merging_rounds() -> None:
     swarm = ToldSwarm(4, 3)
     board = swarm.board()
     found = build_swarm_overview(board)
@@ -100,7 +100,7 @@ def test_a_round_that_waits_and_one_that_merges() -> None:
     assert {each["by"][0] for each in slices} == {"0x" + swarm.address(i).hex() for i in range(4)}
 
 
-def test_one_founder_with_secrets_of_others_is_named() -> None:
+def test_overview_warns_about_secure_aggregation_with_a_single_founder() -> None:
     board = ToldSwarm(4, 3).board()
     assert len(board.manifest.founders) == 1
     assert build_swarm_overview(board)["swarm"]["doubt"] == ""
@@ -110,7 +110,7 @@ def test_one_founder_with_secrets_of_others_is_named() -> None:
     )
 
 
-def test_what_the_own_peer_has_heard() -> None:
+def test_overview_includes_the_local_peers_status() -> None:
     swarm = ToldSwarm(3, 2)
     board = merging(swarm.board(), 2)
     key = ["0x" + swarm.address(i).hex() for i in range(3)]
@@ -129,7 +129,7 @@ def test_what_the_own_peer_has_heard() -> None:
     assert [each["link"] for each in stopped["members"]].count(None) == 2
 
 
-def test_votes_are_shown_and_no_metric_that_nobody_told(tmp_path: Path) -> None:
+def test_vote_only_swarm_shows_votes_but_no_metrics(tmp_path: Path) -> None:
     board = ToldSwarm(3, 4, only_votes=True).board()
     shown = build_swarm_overview(board)
     assert shown["swarm"]["metric"]["only_votes"]
@@ -145,7 +145,7 @@ def test_votes_are_shown_and_no_metric_that_nobody_told(tmp_path: Path) -> None:
         plot_rounds(board, tmp_path / "curves.svg")
 
 
-def test_a_hundred_thousand_events() -> None:
+def test_responses_stay_small_with_a_hundred_thousand_events() -> None:
     swarm = ToldSwarm(100, 1000, expels=300, idles=400, goes_back=700)
     assert len(swarm.records) > 100_000
     board = swarm.board()
@@ -167,7 +167,7 @@ def test_a_hundred_thousand_events() -> None:
     assert build_swarm_overview(board)["members"][0]["doing"] == "waited", "in sight, though there are many"
 
 
-def test_pages_follow_each_other() -> None:
+def test_pagination_covers_every_row_once() -> None:
     board = ToldSwarm(3, 25, goes_back=12).board()
     seen, before = list[int](), None
     while True:
@@ -183,7 +183,7 @@ def test_pages_follow_each_other() -> None:
     assert rest["next"] is None
 
 
-def test_thinned_curves_keep_what_stands_out() -> None:
+def test_downsampling_keeps_endpoints_and_outliers() -> None:
     values = [0.5] * 10_000
     values[7_321] = 0.1
     kept = downsample_indices(values, 100)

@@ -1,4 +1,4 @@
-"""A swarm as its records tell it, made up: of any length, with everything that can happen to one."""
+"""Synthetic contract events for a swarm of any length, and the dashboard state and report that follow from them."""
 
 import math
 from dataclasses import dataclass, replace
@@ -6,6 +6,7 @@ from functools import cached_property
 from typing import Any
 
 from swarmp2p.common.identity import keccak256
+from swarmp2p.control.audit.report import AuditDiscrepancy, AuditReport
 from swarmp2p.control.terms.manifest import METRIC_FIXED_POINT_SCALE, Manifest, Metric
 from swarmp2p.core.chain_view import Member, View
 from swarmp2p.core.contract_events import (
@@ -38,22 +39,24 @@ from swarmp2p.reporting.state import DashboardState
 from swarmp2p.testing.local_swarm import local_draft
 
 BEGUN = 1_790_000_000
-"""Unix time at which it opened."""
+"""The Unix time at which the swarm opened."""
 FAR = 2**40 - 1
 SECONDS = 60
-"""That a round takes."""
+"""The duration of a round."""
 _UPDATE = keccak256(b"update")
 REPORT = ValidationReportFlag.HAS_REPORT | ValidationReportFlag.IMPROVED
 
 
 @dataclass
 class ToldSwarm:
-    """Members get better with the rounds, each in its own way.
+    """A synthetic swarm whose members' metrics improve at different rates.
 
     Attributes:
-        expels, idles, goes_back: rounds in which the last member is expelled, the first is late, the head goes back by two.
-        stops: after the last round; else one more collects, and the first member has not handed in.
-        only_votes: as in the manifest.
+        expels: The round in which the last member is expelled.
+        idles: The round in which the first member is late.
+        goes_back: The round in which the head is rolled back by two rounds.
+        stops: Whether the swarm has stopped. Otherwise, a further round is waiting for the first member's update.
+        only_votes: Whether members share votes instead of metrics.
     """
 
     members: int
@@ -69,7 +72,6 @@ class ToldSwarm:
         return [keccak256(b"member %d" % index)[:20] for index in range(self.members)]
 
     def address(self, index: int) -> Address:
-        """A member's."""
         return self._addresses[index]
 
     def model(self, round_: int) -> Digest:
@@ -78,7 +80,6 @@ class ToldSwarm:
 
     @cached_property
     def manifest(self) -> Manifest:
-        """Of the swarm."""
         draft = local_draft(
             (self.address(0),), self.members, max(self.rounds, 1), ("http://127.0.0.1:9",),
             name="Heart failure, four hospitals", purpose="Who has to stay longer?",
@@ -88,7 +89,6 @@ class ToldSwarm:
 
     @cached_property
     def records(self) -> list[SwarmContractEvent]:
-        """All of them."""
         found: list[SwarmContractEvent] = [Opened(1, self.model(0), 0, self.members, BEGUN)]
         found += [Enrolled(self.address(i), i, 10_000, FAR, 0, BEGUN + i % 50) for i in range(self.members)]
         head, everybody = 0, set(range(self.members))
@@ -123,7 +123,7 @@ class ToldSwarm:
         return found
 
     def metric(self, model: int, index: int) -> float:
-        """What a member finds of a model."""
+        """Return a member's validation metric for a model."""
         wobble = (model * 7919 + index * 104_729) % 1009 / 1009 - 0.5
         return 0.95 - 0.03 * (index % 7) / 3 - 0.5 * math.exp(-model / (4 + index % 5)) + 0.03 * wobble
 
@@ -138,7 +138,7 @@ class ToldSwarm:
         return Updated(round_, self.address(index), index, _UPDATE, weight, flags, came, metric)
 
     def own(self, index: int) -> dict[str, Any]:
-        """What this member's peer says of itself."""
+        """Return the status that this member's peer reports."""
         others = [f"0x{self.address(i).hex()}" for i in range(self.members) if i != index]
         return {
             "address": f"0x{self.address(index).hex()}", "running": True, "round": max(self.rounds, 1) + 1, "merged": {},
@@ -148,13 +148,13 @@ class ToldSwarm:
         }  # fmt: skip
 
     def board(self) -> DashboardState:
-        """What is known in the end."""
+        """Return the dashboard state after all events."""
         past = SwarmHistory(only_votes=self.only_votes)
         past.apply_records(self.records)
         return DashboardState(self.manifest, past=past, view=self.view(past), domain=bytes(32), version=1)
 
     def view(self, past: SwarmHistory) -> View:
-        """The contract's state that follows."""
+        """Return the contract state that corresponds to `past`."""
         last = past.rounds[max(past.rounds)]
         open_ = {i for i in range(self.members) if not past.people[self.address(i)].departure}
         handed_in = bitmap_of(range(1, len(open_))) if not self.stops else 0
@@ -179,7 +179,7 @@ class ToldSwarm:
 
 
 def merging(board: DashboardState, slices: int) -> DashboardState:
-    """The same while the round merges."""
+    """Return a copy of `board` whose current round is in the merging phase."""
     view = board.view
     assert view is not None
     sealed = replace(
@@ -187,3 +187,17 @@ def merging(board: DashboardState, slices: int) -> DashboardState:
         count=view.wait_for.bit_count(), sealed_at=view.opened_at + 30,
     )  # fmt: skip
     return replace(board, view=sealed)
+
+
+SWARM = ToldSwarm(4, 5, stops=True)
+
+
+def report_of(board: DashboardState, finding: AuditDiscrepancy | None = None) -> dict[str, str]:
+    from swarmp2p.reporting.html_report import render_report  # matplotlib takes a second
+
+    manifest = board.manifest
+    audit = AuditReport(
+        1, manifest.contract, manifest.digest, manifest.genesis, board.view.head, manifest.size, manifest.size
+    )
+    audit.finding = finding
+    return render_report(board, audit)

@@ -38,7 +38,7 @@ def scan(running: TrainingScriptRunner) -> data_symlinks.DataDirectoryScanResult
     return launch_plan.plan_sandbox(running.folder, running.home).scan()
 
 
-def test_the_review_does_not_depend_on_the_moment(
+def test_sandbox_review_is_independent_of_transient_files_and_the_environment(
     running: TrainingScriptRunner, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     before = sandbox_section(running, SCRIPT)

@@ -26,7 +26,7 @@ def contents(root: Path) -> dict[str, str | None]:
     return {str(path.relative_to(root)): None if path.is_dir() else path.read_text() for path in root.rglob("*")}
 
 
-def test_changes_and_deletions_travel_both_ways(output: SyncedResultsDirectoryCopy, results: Path) -> None:
+def test_changes_and_deletions_sync_in_both_directions(output: SyncedResultsDirectoryCopy, results: Path) -> None:
     assert contents(output.path) == contents(results)
     shutil.rmtree(output.path / "old")
     (output.path / "log").write_text("a")
@@ -43,7 +43,7 @@ def test_changes_and_deletions_travel_both_ways(output: SyncedResultsDirectoryCo
     assert contents(results) == {"log": None, "log/first": "b"}
 
 
-def test_a_write_through_a_memory_map_arrives(output: SyncedResultsDirectoryCopy, results: Path) -> None:
+def test_write_through_a_memory_map_is_synced(output: SyncedResultsDirectoryCopy, results: Path) -> None:
     with (output.path / "old/checkpoint").open("r+b") as file, mmap.mmap(file.fileno(), 1) as mapped:
         mapped[:] = b"2"
         output.sync(lambda: True)

@@ -52,7 +52,7 @@ def test_only_rank_zero_has_the_sockets_and_a_script_without_a_process_group_is_
         pytest.param(1, "sys.exit()", "Rank 1 failed. The training script was started as 2", marks=pytest.mark.long),
     ],
 )
-def test_one_rank_ends_all_and_is_named(tmp_path, rank, ending, message):
+def test_failing_rank_stops_all_ranks_and_is_named_in_the_error(tmp_path, rank, ending, message):
     with pytest.raises(LearnerFailed, match=message):
         start(tmp_path, f"if os.environ['RANK'] == '{rank}':\n    {ending}\nthreading.Event().wait()", 2)
 

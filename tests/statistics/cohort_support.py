@@ -1,4 +1,4 @@
-"""Helpers that `test_cohort.py` shares with other tests."""
+"""Assertions that compare a cohort analysis with pandas."""
 
 import numpy as np
 import pandas as pd

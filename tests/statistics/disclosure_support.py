@@ -1,4 +1,4 @@
-"""Helpers that `test_disclosure.py` shares with other tests."""
+"""An attempt to recover small counts from a report, and small studies on which to try it."""
 
 from swarmp2p.statistics.report.report import render_report
 from swarmp2p.statistics.report.text import format_results

@@ -1,4 +1,4 @@
-"""Who has which digits."""
+"""The partition of the digits dataset among the demo's peers."""
 
 from pathlib import Path
 
@@ -21,7 +21,7 @@ def test_four_peers_have_the_digits_that_the_readme_names() -> None:
 
 
 @pytest.mark.parametrize("peers", [2, 3, 4, 7, 10, 11, 16])
-def test_every_image_is_with_exactly_one_peer(peers: int) -> None:
+def test_every_image_belongs_to_exactly_one_peer(peers: int) -> None:
     data, _ = split(0)
     parts = [part_of(data, peer, peers) for peer in range(peers)]
     assert sum(len(part.labels) for part in parts) == len(data.labels)
@@ -31,13 +31,13 @@ def test_every_image_is_with_exactly_one_peer(peers: int) -> None:
         assert set(part.labels) == set(digit_classes_for_peer(peer, peers))
 
 
-def test_held_out_images_are_of_all_digits_and_of_nobody() -> None:
+def test_held_out_images_cover_all_digits_and_are_not_trained_on() -> None:
     data, held_out = split(3)
     assert set(held_out.labels) == set(range(10))
     assert not {image.tobytes() for image in held_out.images} & {image.tobytes() for image in data.images}
 
 
-def test_a_seed_gives_one_split() -> None:
+def test_seed_determines_the_split() -> None:
     np.testing.assert_array_equal(split(5)[0].images, split(5)[0].images)
     assert not np.array_equal(split(5)[0].labels, split(6)[0].labels)
 

@@ -1,4 +1,4 @@
-"""What a peer of the demo does with its data, in NumPy and in PyTorch."""
+"""The demo's NumPy and PyTorch learners."""
 
 import numpy as np
 import pytest
@@ -21,14 +21,14 @@ def learner(kind: type[DigitsLearner] = DigitsLearner, peer: int = 0, hidden: in
     return kind(part_of(DATA, peer, 4), HELD_OUT, hidden, 1, peer)
 
 
-def test_a_seed_gives_one_first_model() -> None:
+def test_seed_determines_the_initial_model() -> None:
     first, again, other = first_weights(8, 5), first_weights(8, 5), first_weights(8, 6)
     for name in first:
         np.testing.assert_array_equal(first[name], again[name])
         assert not np.array_equal(first[name], other[name])
 
 
-def test_training_is_the_same_to_the_bit_however_it_is_cut(kind: type[DigitsLearner]) -> None:
+def test_training_is_bit_identical_for_any_interval_length(kind: type[DigitsLearner]) -> None:
     one, other = learner(kind), learner(kind)
     one.train(2 * one.epoch)
     for _ in range(2 * one.epoch):
@@ -37,7 +37,7 @@ def test_training_is_the_same_to_the_bit_however_it_is_cut(kind: type[DigitsLear
         np.testing.assert_array_equal(value, other.get_weights()[name])
 
 
-def test_numpy_learns_what_torch_learns() -> None:
+def test_numpy_learner_matches_the_torch_learner() -> None:
     ours, theirs = learner(), learner(TorchLearner)
     for one in (ours, theirs):
         one.train(5 * one.epoch)
@@ -63,14 +63,14 @@ def test_an_epoch_sees_every_image_once() -> None:
     assert seen == sorted(image.tobytes() for image in part_of(DATA, 0, 4).images)
 
 
-def test_goes_on_from_weights_that_were_set(kind: type[DigitsLearner]) -> None:
+def test_set_weights_replaces_the_evaluated_model(kind: type[DigitsLearner]) -> None:
     one, other = learner(kind, 0), learner(kind, 1)
     other.train(3)
     one.set_weights(other.get_weights())
     assert one.evaluate() == other.evaluate()
 
 
-def test_weights_are_named_as_torch_names_them() -> None:
+def test_weight_names_and_shapes_match_torch() -> None:
     model = torch.nn.Sequential(torch.nn.Linear(64, 8), torch.nn.ReLU(), torch.nn.Linear(8, 10))
     assert {name: tuple(value.shape) for name, value in model.state_dict().items()} == {
         name: value.shape for name, value in first_weights(8, 0).items()

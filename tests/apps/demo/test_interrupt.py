@@ -1,4 +1,4 @@
-"""A demo that is told to end takes its chain and its peers with it."""
+"""Interrupting the demo also stops its chain and its peers."""
 
 import os
 import signal
@@ -8,20 +8,20 @@ from pathlib import Path
 
 
 def running_in(folder: Path) -> set[str]:
-    """Command lines of processes that work in this folder."""
+    """Return the command lines of other processes that mention `folder`."""
     found = set()
     for process in Path("/proc").glob("[0-9]*"):
         try:
             command = (process / "cmdline").read_bytes().decode(errors="replace").replace("\0", " ")
         except OSError:
-            continue  # it ended while we looked
+            continue  # The process has exited in the meantime.
         if str(folder) in command and int(process.name) != os.getpid():
             found.add(command)
     return found
 
 
-def test_nothing_is_left_running(tmp_path: Path) -> None:
-    background = ["sh", "-c", 'trap "" INT; exec "$@"', "sh"]  # as a script starts it: Ctrl-C is ignored
+def test_sigterm_leaves_no_process_running(tmp_path: Path) -> None:
+    background = ["sh", "-c", 'trap "" INT; exec "$@"', "sh"]  # A script's background job ignores SIGINT.
     command = [sys.executable, "-m", "swarmp2p", "demo", "--peers", "2", "--swarm-only", "--folder", str(tmp_path)]
     with subprocess.Popen([*background, *command], stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True) as demo:
         assert demo.stdout is not None

@@ -1,4 +1,4 @@
-"""What is made of the lines that the peers tell."""
+"""The timings and results that the demo derives from its peers' events."""
 
 import json
 from typing import Any
@@ -16,7 +16,7 @@ from swarmp2p.apps.demo.run import (
 
 
 def lines_of_a_round(number: int, start: float) -> list[tuple[int, dict[str, Any]]]:
-    """What four peers tell in one round, two seconds long."""
+    """Return the events of four peers in a round of two seconds."""
     told: list[tuple[int, dict[str, Any]]] = []
 
     def say(kind: str, after: float, **data: Any) -> None:
@@ -43,7 +43,7 @@ def record() -> CollectedPeerEvents:
     return record
 
 
-def test_record_says_where_the_time_went(record: CollectedPeerEvents) -> None:
+def test_record_gives_round_and_phase_durations(record: CollectedPeerEvents) -> None:
     assert record.round_seconds() == pytest.approx([2.0, 2.0])
     assert record.latencies() == pytest.approx([1.6, 1.6, 1.6])
     phases = record.phases()
@@ -61,7 +61,7 @@ def test_the_last_round_lasts_until_the_swarm_has_stopped(record: CollectedPeerE
     assert record.phases() == pytest.approx(before)
 
 
-def test_json_has_the_agreed_shape(record: CollectedPeerEvents) -> None:
+def test_json_results_have_the_expected_keys_and_values(record: CollectedPeerEvents) -> None:
     for index in range(4):
         record.add_event(index, {"kind": "stopped", "time": 1010.0, "head": "h"})
     result = json.loads(
@@ -77,7 +77,7 @@ def test_json_has_the_agreed_shape(record: CollectedPeerEvents) -> None:
     assert result["gas_per_submit"] == [70_000] * 12
 
 
-def test_json_tells_of_a_kill(record: CollectedPeerEvents) -> None:
+def test_json_results_describe_a_killed_peer(record: CollectedPeerEvents) -> None:
     record.add_event(2, {"kind": "killed", "time": 1007.0, "round": 3, "step": "claim", "rank": 0})
     record.add_event(2, {"kind": "submitted", "time": 1012.0, "round": 5, "gas": 70_000})
     killed = build_demo_results(DemoOptions(), record, {"alone": [], "central": 0.9}, "h", 15)["killed"]
@@ -91,8 +91,8 @@ def test_json_tells_of_a_kill(record: CollectedPeerEvents) -> None:
     }
 
 
-def test_who_kills_a_masked_round_waits_for_the_next_merge(record: CollectedPeerEvents) -> None:
-    """It may be aborted, and then nobody applies anything. Should the swarm end with it, there is no next one."""
+def test_recovery_from_a_kill_in_a_masked_round_lasts_until_the_next_merge(record: CollectedPeerEvents) -> None:
+    """The round may be aborted without a merge. If the swarm then stops, there is no recovery time."""
     record.add_event(2, {"kind": "killed", "time": 1009.5, "round": 4, "step": "fetch", "rank": 0})
     baseline = {"alone": [], "central": None}
     for seconds in (None, pytest.approx(4.63)):
@@ -104,7 +104,7 @@ def test_who_kills_a_masked_round_waits_for_the_next_merge(record: CollectedPeer
                 record.add_event(index, line)
 
 
-def test_who_tries_the_same_again_gets_no_further(record: CollectedPeerEvents) -> None:
+def test_retries_do_not_count_as_progress(record: CollectedPeerEvents) -> None:
     before = record.progress_count
     for kind in ("fetch", "trouble"):
         record.add_event(0, {"kind": kind, "round": 4, "time": 1010.0})

@@ -1,4 +1,4 @@
-"""Helpers that `test_conversation.py` shares with other tests."""
+"""A low-level private inference client, with which tests send custom requests to a server."""
 
 from typing import Any
 

@@ -1,4 +1,4 @@
-"""Members in the tests' process and without a chain. Their connections are real, and so are their workers."""
+"""In-process inference servers with real connections and workers but no chain, and reference models."""
 
 import math
 from collections.abc import AsyncIterator, Mapping, Sequence
@@ -24,12 +24,12 @@ from swarmp2p.ml.merge.tensors import write_weights
 
 ASKER = Key.from_seed("asker")
 KEYS = sorted((Key.from_seed(f"member {number}") for number in range(6)), key=lambda key: key.address)
-"""In the order of their shares."""
+"""The members' keys, in the order of their secret shares."""
 
 
 @dataclass
 class Party:
-    """`members` is the list for askers."""
+    """A group of running servers. `members` is the address list that clients use."""
 
     home: Path
     f: int
@@ -53,7 +53,7 @@ async def open_party(
     allowed: int = 1000,
     patience: float = 300,
 ) -> AsyncIterator[Party]:
-    """2f + 1 members with one model, or a member for each."""
+    """Start 2f + 1 servers with the same model, or one server for each of several models."""
     models = [models] * (2 * f + 1) if isinstance(models, SecureInferenceModel) else models
     party = Party(folder / "asker", f)
     if not party.home.exists():
@@ -86,7 +86,7 @@ def model_of(folder: Path, tensors: Mapping[str, Any], output: Any, **options: A
 
 
 def network(*sizes: int, seed: int = 0) -> dict[str, Any]:
-    """Made-up weights, named as those of torch's Sequential."""
+    """Return random weights with the tensor names of `torch.nn.Sequential`."""
     chance, tensors = np.random.default_rng(seed), {}
     for place, (inputs, outputs) in enumerate(pairwise(sizes)):
         tensors[f"{2 * place}.weight"] = chance.normal(size=(outputs, inputs))
@@ -95,14 +95,14 @@ def network(*sizes: int, seed: int = 0) -> dict[str, Any]:
 
 
 def values_of(tensors: Mapping[str, Any], x: Any) -> Any:
-    """What such a network computes."""
+    """Compute the outputs of a `network` in plain NumPy."""
     for place in range(0, len(tensors), 2):
         x = (np.maximum(x, 0) if place else np.asarray(x)) @ tensors[f"{place}.weight"].T + tensors[f"{place}.bias"]
     return x
 
 
 def markov(states: int, symbols: int) -> dict[str, Any]:
-    """A made-up hidden Markov model."""
+    """Return a random hidden Markov model."""
     draw = np.random.default_rng(0).dirichlet
     return {
         "start": draw(np.ones(states)),
@@ -112,7 +112,7 @@ def markov(states: int, symbols: int) -> dict[str, Any]:
 
 
 def forward(tensors: Mapping[str, Any], sequence: Sequence[int]) -> tuple[float, Any]:
-    """A sequence's log-likelihood and its last state's probabilities, step by step in logarithms."""
+    """Return the log-likelihood and the last state's probabilities, using the forward algorithm in log space."""
     with np.errstate(divide="ignore"):
         start, transition, emission = (np.log(tensors[name]) for name in ("start", "transition", "emission"))
     alpha = start + emission[:, sequence[0]]

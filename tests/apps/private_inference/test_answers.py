@@ -1,4 +1,4 @@
-"""Private predictions are the model's own. tests/adapters/test_private_predictions.py has the frameworks' models."""
+"""Private predictions match plaintext ones. tests/adapters/test_private_predictions.py covers the frameworks."""
 
 from pathlib import Path
 
@@ -13,7 +13,7 @@ CLOSE = {"atol": 1e-6, "rtol": 1e-12}
 
 
 @pytest.mark.parametrize("f", [1, pytest.param(2, marks=pytest.mark.long)])
-async def test_a_network_is_right_from_the_least_values_to_the_largest(tmp_path: Path, f: int) -> None:
+async def test_network_outputs_are_accurate_over_the_whole_input_range(tmp_path: Path, f: int) -> None:
     tensors = network(3, 6, 5, 2)
     worst = MAX_INPUT_MAGNITUDE * np.sign(tensors["0.weight"])  # for each hidden unit
     records = np.vstack([np.random.default_rng(1).normal(size=(3, 3)), np.zeros(3), np.full(3, 1e-20), worst, -worst])
@@ -24,7 +24,7 @@ async def test_a_network_is_right_from_the_least_values_to_the_largest(tmp_path:
 
 
 @pytest.mark.long
-async def test_many_records_are_computed_a_part_at_a_time(tmp_path: Path) -> None:
+async def test_wide_network_outputs_are_accurate_when_records_are_batched(tmp_path: Path) -> None:
     tensors, records = network(2, 700, 1), np.random.default_rng(1).normal(size=(3, 2))
     async with open_party(tmp_path, model_of(tmp_path, tensors, "values", activation="relu")) as party:
         np.testing.assert_allclose((await party.ask(records)).values, values_of(tensors, records), **CLOSE)
@@ -34,10 +34,12 @@ async def test_many_records_are_computed_a_part_at_a_time(tmp_path: Path) -> Non
     ("f", "lengths"),
     [(1, [1, 11]), pytest.param(1, [1024], marks=pytest.mark.long), pytest.param(2, [7], marks=pytest.mark.long)],
 )
-async def test_sequences_have_their_likelihoods_and_states(tmp_path: Path, f: int, lengths: list[int]) -> None:
+async def test_hmm_likelihoods_and_states_match_the_forward_algorithm(
+    tmp_path: Path, f: int, lengths: list[int]
+) -> None:
     tensors = markov(3, 4)
     tensors["emission"][:, 0] += tensors["emission"][:, 3]
-    tensors["emission"][:, 3] = [1e-12, 2e-12, 3e-12]  # so that a few steps are far below the last bit
+    tensors["emission"][:, 3] = [1e-12, 2e-12, 3e-12]  # A few such steps would underflow without rescaling.
     sequences = [np.random.default_rng(0).integers(4, size=length).tolist() for length in lengths]
     sequences[-1][:6] = [3] * 6
     async with open_party(tmp_path, model_of(tmp_path, tensors, "likelihood+state"), f) as party:
@@ -52,12 +54,12 @@ ONE_WAY = {
     "transition": np.array([[0.5, 0.5], [0.0, 1.0]]),
     "emission": np.array([[1e-20, 0.5, 0.5], [1.0, 0.0, 0.0]]),
 }
-"""Symbol 0 speaks for the second state, from which there is no way back; only the first has the others."""
+"""Symbol 0 indicates the second state, which is absorbing. Only the first state emits the other symbols."""
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("output", ["likelihood", "state"])
-async def test_members_tell_only_what_they_have_chosen(tmp_path: Path, output: str) -> None:
+async def test_answer_contains_only_the_configured_output(tmp_path: Path, output: str) -> None:
     async with open_party(tmp_path, model_of(tmp_path, ONE_WAY, output)) as party:
         answer = await party.ask([1, 0, 2])
     likelihood, state = forward(ONE_WAY, [1, 0, 2])
@@ -69,8 +71,8 @@ async def test_members_tell_only_what_they_have_chosen(tmp_path: Path, output: s
         np.testing.assert_allclose(answer.log_likelihood, [likelihood], **CLOSE)
 
 
-async def test_a_likelihood_that_is_lost_in_the_rounding_is_refused(tmp_path: Path) -> None:
-    """After four 0s the first state is 1e-80 times as likely as the second, and then it is the only one."""
+async def test_likelihood_that_underflows_is_rejected(tmp_path: Path) -> None:
+    """After four 0s the first state is 1e-80 times as likely as the second, but only it can emit the last symbol."""
     async with open_party(tmp_path, model_of(tmp_path, ONE_WAY, "likelihood")) as party:
         with pytest.raises(
             NoAnswer, match="Sequence 2 has zero probability under this model, or a probability too small"

@@ -1,4 +1,4 @@
-"""Who gets an answer from whom, and that nobody waits for one who is gone."""
+"""The private inference protocol: server selection, authorization, quotas, invalid requests and disconnects."""
 
 import os
 from collections.abc import Callable
@@ -32,7 +32,7 @@ def model(tmp_path: Path) -> SecureInferenceModel:
     return model_of(tmp_path, network(2, 1), "values")
 
 
-async def test_those_who_are_there_with_one_model_answer_as_often_as_they_allow(
+async def test_reachable_members_with_the_same_model_answer_within_their_quota(
     tmp_path: Path, model: SecureInferenceModel
 ) -> None:
     other = model_of(tmp_path, network(2, 1, seed=1), "values")
@@ -47,7 +47,7 @@ async def test_those_who_are_there_with_one_model_answer_as_often_as_they_allow(
             await party.ask([RECORD] * 2)
 
 
-async def test_too_few_members_are_named_with_their_reasons(tmp_path: Path, model: SecureInferenceModel) -> None:
+async def test_error_for_too_few_members_gives_each_members_reason(tmp_path: Path, model: SecureInferenceModel) -> None:
     other = model_of(tmp_path, network(2, 1, seed=1), "values")
     async with open_party(tmp_path, [model, model, other]) as party:
         with pytest.raises(NoAnswer, match=f"Private inference needs 3 .*{model.offer.model}.*{other.offer.model}"):
@@ -60,7 +60,7 @@ async def test_too_few_members_are_named_with_their_reasons(tmp_path: Path, mode
         assert party.left() == [1000] * 3
 
 
-async def test_a_port_that_says_nothing_is_not_waited_for(
+async def test_unresponsive_member_times_out(
     tmp_path: Path, model: SecureInferenceModel, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(client, "MODEL_INFO_REPLY_TIMEOUT", 0.1)
@@ -71,7 +71,7 @@ async def test_a_port_that_says_nothing_is_not_waited_for(
             await party.ask(RECORD, members=members)
 
 
-async def test_one_member_cannot_stand_for_all(tmp_path: Path, model: SecureInferenceModel) -> None:
+async def test_client_requires_distinct_authenticated_members(tmp_path: Path, model: SecureInferenceModel) -> None:
     async with open_party(tmp_path, model) as party:
         place = party.members[KEYS[0].address]
         with pytest.raises(NoAnswer, match=f"{NAMES[1]}: The server at {place} authenticated as 0x{NAMES[0]}"):
@@ -86,7 +86,7 @@ async def test_one_member_cannot_stand_for_all(tmp_path: Path, model: SecureInfe
             await replace(party, f=0).ask(RECORD)
 
 
-async def test_a_stranger_is_told_nothing_of_the_model(tmp_path: Path, model: SecureInferenceModel) -> None:
+async def test_unauthorized_client_is_not_told_the_model_id(tmp_path: Path, model: SecureInferenceModel) -> None:
     save_key(Key.from_seed("stranger"), tmp_path / "stranger" / KEY_FILE)
     async with open_party(tmp_path, model) as party:
         with pytest.raises(NoAnswer, match="This member has not authorized you to request predictions") as refused:
@@ -94,14 +94,14 @@ async def test_a_stranger_is_told_nothing_of_the_model(tmp_path: Path, model: Se
     assert model.offer.model not in str(refused.value)
 
 
-async def test_a_wrong_record_costs_nothing(tmp_path: Path, model: SecureInferenceModel) -> None:
+async def test_invalid_record_uses_no_quota(tmp_path: Path, model: SecureInferenceModel) -> None:
     async with open_party(tmp_path, model) as party:
         with pytest.raises(ConfigError, match=r"Column 2 of record 1 is out of range: 2e\+12"):
             await party.ask([0, 2e12])
         assert party.left() == [1000] * 3
 
 
-# ---- members hold against an asker with a program of its own
+# ---- servers validate the requests of a custom client
 
 
 @pytest.mark.parametrize(
@@ -117,21 +117,25 @@ async def test_a_wrong_record_costs_nothing(tmp_path: Path, model: SecureInferen
         ({"nonce": "x" * 40_000}, "A received message exceeds the size limit"),
     ],
 )
-async def test_wrong_questions_are_refused(tmp_path: Path, model: SecureInferenceModel, said: Any, reason: str) -> None:
+async def test_server_rejects_invalid_requests(
+    tmp_path: Path, model: SecureInferenceModel, said: Any, reason: str
+) -> None:
     async with open_party(tmp_path, model) as party:
         with pytest.raises(NoAnswer, match=reason):
             await announce(party, 0, **said)
 
 
 @pytest.mark.parametrize("shares", [None, "?", encode_shares([1]), encode_shares([1, FIELD_PRIME])])
-async def test_wrong_shares_are_refused(tmp_path: Path, model: SecureInferenceModel, shares: Any) -> None:
+async def test_server_rejects_invalid_shares(tmp_path: Path, model: SecureInferenceModel, shares: Any) -> None:
     async with open_party(tmp_path, model) as party, await announce(party, 0) as channel:
         await channel.send({"shares": shares})
         with pytest.raises(NoAnswer, match="does not contain the expected 2 valid secret shares"):
             await channel.receive()
 
 
-async def test_members_compare_what_they_compute(tmp_path: Path, model: SecureInferenceModel) -> None:
+async def test_servers_with_different_models_do_not_compute_together(
+    tmp_path: Path, model: SecureInferenceModel
+) -> None:
     other = model_of(tmp_path, network(2, 1, seed=1), "values")
     async with (
         open_party(tmp_path, [model, model, other]) as party,
@@ -147,7 +151,7 @@ async def test_members_compare_what_they_compute(tmp_path: Path, model: SecureIn
             await first.receive()
 
 
-async def test_members_count_for_themselves(tmp_path: Path, model: SecureInferenceModel) -> None:
+async def test_each_server_enforces_its_own_quota(tmp_path: Path, model: SecureInferenceModel) -> None:
     async with open_party(tmp_path, model, allowed=1) as party:
         channels = [await announce(party, at, records=2) for at in range(3)]
         for channel in channels:
@@ -158,17 +162,17 @@ async def test_members_count_for_themselves(tmp_path: Path, model: SecureInferen
                     await channel.receive(MAX_BULK_DATA_MESSAGE_BYTES)
 
 
-async def test_one_asker_cannot_take_all_of_a_member(tmp_path: Path, model: SecureInferenceModel) -> None:
+async def test_server_limits_concurrent_requests_per_client(tmp_path: Path, model: SecureInferenceModel) -> None:
     async with open_party(tmp_path, model) as party, await announce(party, 0), await announce(party, 0, nonce="2"):
         with pytest.raises(NoAnswer, match="busy"):
             await announce(party, 0, nonce="3")
 
 
-# ---- somebody is gone while members compute
+# ---- disconnects during the computation
 
 
 class Workers:
-    """That compute for ever."""
+    """Replaces the worker processes with ones that never finish."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         self.processes: list[trio.Process] = []
@@ -197,7 +201,7 @@ class Workers:
         ("worker", "secure computation process failed|disconnected during the computation"),
     ],
 )
-async def test_all_stop_when_one_is_gone(
+async def test_all_workers_stop_when_a_participant_disconnects(
     tmp_path: Path, model: SecureInferenceModel, monkeypatch: pytest.MonkeyPatch, who: str, reason: str
 ) -> None:
     workers, asker = Workers(monkeypatch), trio.CancelScope()
@@ -215,7 +219,7 @@ async def test_all_stop_when_one_is_gone(
     assert len(os.listdir("/proc/self/fd")) <= descriptors
 
 
-async def test_nobody_waits_for_ever(
+async def test_server_and_client_timeouts_stop_the_workers(
     tmp_path: Path, model: SecureInferenceModel, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     workers = Workers(monkeypatch)
@@ -229,17 +233,17 @@ async def test_nobody_waits_for_ever(
         await workers.ended()
 
 
-# ---- parts
+# ---- secret sharing and quotas
 
 
-def test_a_wrong_share_is_noticed() -> None:
+def test_combine_shares_detects_a_corrupted_share() -> None:
     dealt = split_into_shares([5, -7], 2)
     assert combine_shares(dealt, 2) == [5, -7]
     for member in range(5):
         assert combine_shares([[a, b + (at == member)] for at, (a, b) in enumerate(dealt)], 2) is None
 
 
-def test_records_count_for_a_period(tmp_path: Path) -> None:
+def test_quota_is_restored_after_its_period(tmp_path: Path) -> None:
     with closing(ClientQueryQuotaStore(tmp_path / "counts", b"swarm", {b"a": 3, b"b": 1}, 100.0)) as counts:
         assert [counts.spend(b"a", 2, "model", now) for now in (0.0, 99.0, 100.0)] == [True, False, True]
         assert [counts.remaining(asker, 100.0) for asker in (b"a", b"b", b"c")] == [1, 1, 0]

@@ -1,4 +1,7 @@
-"""With a manifest and its chain, and by the commands. docs/guides/advanced/private-inference.md has members as processes."""
+"""Private inference with a manifest, a chain and the CLI.
+
+docs/guides/advanced/private-inference.md covers members that run as separate processes.
+"""
 
 import json
 from collections.abc import AsyncIterator, Iterator
@@ -57,7 +60,9 @@ async def all_answer(swarm: LocalSwarm, **options: Any) -> AsyncIterator[list[In
         yield [await stack.enter_async_context(each) for each in opened]
 
 
-async def test_an_outsider_asks_with_a_table(swarm: LocalSwarm, capsys: pytest.CaptureFixture[str]) -> None:
+async def test_non_member_gets_predictions_for_a_csv_file(
+    swarm: LocalSwarm, capsys: pytest.CaptureFixture[str]
+) -> None:
     (swarm.folder / "records.csv").write_text("patient,dose,Age\nMeyer,2,2\nRossi,0,4\n")
     told: list[Any] = []
     command = ["ask", "records.csv", "--manifest", "swarm.toml", "--home", "asker"]
@@ -73,15 +78,13 @@ async def test_an_outsider_asks_with_a_table(swarm: LocalSwarm, capsys: pytest.C
     assert told == [(ASKER.address, 2, 3)] * 3 + [(ASKER.address, 2, 1)] * 3
 
 
-async def test_the_asker_goes_by_the_chain(swarm: LocalSwarm) -> None:
+async def test_client_checks_membership_on_the_chain(swarm: LocalSwarm) -> None:
     with pytest.raises(NotAMember, match=key_of(swarm.home("dave")).address.hex()):
         await ask_async(swarm.folder / "with-dave.toml", [1, 2], manifest=swarm.manifest, home=swarm.home("asker"))
 
 
-async def test_who_is_no_member_any_more_is_not_computed_with(
-    swarm: LocalSwarm, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """Carol's own node does not tell her."""
+async def test_servers_do_not_compute_with_a_former_member(swarm: LocalSwarm, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Carol's own RPC node still lists her as a member."""
     carol, enrolled, read = key_of(swarm.home("carol")).address, server.read_training_member_node_addresses, set()
     all_have_read = trio.Event()
 
@@ -123,7 +126,9 @@ ASK = ["ask", "--home", "asker", "wrong.csv"]
         ([*ASK, "--colluders", "1"], "age,age\n1,2", "has duplicate column names"),
     ],
 )
-def test_mistakes(swarm: LocalSwarm, capsys: pytest.CaptureFixture[str], command: Any, table: str, said: str) -> None:
+def test_ask_and_answer_commands_explain_invalid_input(
+    swarm: LocalSwarm, capsys: pytest.CaptureFixture[str], command: Any, table: str, said: str
+) -> None:
     (swarm.folder / "wrong.csv").write_text(table)
     assert swarmp2p(swarm.folder, *command) != 0
     assert said in capsys.readouterr().err

@@ -1,4 +1,4 @@
-"""Models and records that would be answered wrongly are refused."""
+"""Private inference rejects models and records for which it would give wrong results."""
 
 from dataclasses import asdict
 from pathlib import Path
@@ -57,12 +57,12 @@ def renamed(**names: str) -> dict[str, Any]:
         (markov(65, 2), "state", {}, "too many states: 65"),
     ],
 )
-def test_models(tmp_path: Path, tensors: Any, output: str, options: Any, said: str) -> None:
+def test_unsupported_models_are_rejected(tmp_path: Path, tensors: Any, output: str, options: Any, said: str) -> None:
     with pytest.raises(ConfigError, match=said):
         model_of(tmp_path, tensors, output, **options)
 
 
-def test_an_offer_has_the_files_cid_and_tells_readings_apart(tmp_path: Path) -> None:
+def test_model_info_has_the_file_cid_and_a_distinct_plan_per_output(tmp_path: Path) -> None:
     values, probabilities = (model_of(tmp_path, network(2, 3), output).offer for output in ("values", "probabilities"))
     hashed = hash_file(tmp_path / "model.safetensors")
     assert values.model == probabilities.model == str(cid(hashed.digest, hashed.size))
@@ -99,12 +99,12 @@ SEQUENCES = ModelInfo("model", "plan", "state", 3, 3, longest=4)
         (SEQUENCES, [[0], []], "0 steps"),
     ],
 )
-def test_records(offer: ModelInfo, records: Any, said: str) -> None:
+def test_invalid_records_are_rejected(offer: ModelInfo, records: Any, said: str) -> None:
     with pytest.raises(ConfigError, match=said):
         encode_query(records, offer)
 
 
-def test_columns_go_by_their_names() -> None:
+def test_columns_are_matched_by_name() -> None:
     named = {"id": "x17", "Blood Pressure": "120", "age": 61}
     assert encode_query(named, TABLE) == encode_query([[61, 120]], TABLE) == encode_query(np.array([61.0, 120]), TABLE)
     for table in (pd.DataFrame([named]), pd.Series(named), [pd.Series(named)], pd.DataFrame([[61, 120]])):
@@ -112,7 +112,7 @@ def test_columns_go_by_their_names() -> None:
 
 
 @pytest.mark.parametrize("wrong", [{"inputs": 0}, {"outputs": "1"}, {"columns": 1}, {"classes": ["\x1b"]}, {"more": 1}])
-def test_offers(wrong: Any) -> None:
+def test_malformed_model_info_is_rejected(wrong: Any) -> None:
     assert ModelInfo.from_message(asdict(TABLE)) == TABLE
     with pytest.raises(MessageRefused):
         ModelInfo.from_message(asdict(TABLE) | wrong)

@@ -1,7 +1,8 @@
-"""f members together learn nothing of a record, and the asker nothing but the answer.
+"""f colluding members learn nothing about a record, and the client learns only the answer.
 
-Every byte that a member gets is noted as it comes out of TLS. Two questions, each with many copies of one record, have to
-look alike to any f members: in each message, and in each value that they can open. Planted leaks show that this notices.
+Every byte that a member receives is recorded after TLS decryption. Two queries, each with many copies of one record,
+must be indistinguishable to any f members, in each message and in each value that they can reconstruct. Deliberate
+leaks show that the check works.
 """
 
 import json
@@ -33,15 +34,15 @@ from tests.apps.private_inference.party import ASKER, KEYS, markov, model_of, ne
 
 COPIES = 32
 MODULI = (2**8, 2**64, 2**128, 2**256, FIELD_PRIME)
-"""Numbers are compared as they are, and by their last bits."""
+"""Numbers are compared in full and by their low bits."""
 OUTSIDER, QUESTION = 0, "question"
-"""The asker's number, beside members' from 1 on; and the label of its shares, beside MPyC's."""
+"""The client's party number (members start at 1), and the message label of its shares."""
 NUMBERS = {key.address: number for number, key in enumerate([ASKER, *KEYS])}
 
 
 @dataclass
 class Transcript:
-    """All that was said in one question."""
+    """All messages that were exchanged for one query."""
 
     words: dict[tuple[int, int], list[Any]] = field(default_factory=lambda: defaultdict(list))
     """By sender and receiver, without shares and nonces."""
@@ -49,7 +50,7 @@ class Transcript:
     """By the message's label, then by sender and receiver."""
 
     def read(self, way: tuple[int, int], data: bytes) -> None:
-        """All of one way's bytes. Members say one thing in JSON to each other, then MPyC speaks."""
+        """Parse the bytes of one direction. Between members, one JSON message precedes the MPyC traffic."""
         at = 0
         while at < len(data) and (OUTSIDER in way or not at):
             end = at + 4 + int.from_bytes(data[at : at + 4], "big")
@@ -67,7 +68,7 @@ class Transcript:
             ]
 
     def known_to(self, members: Sequence[int]) -> dict[Any, list[int]]:
-        """What they get; what the shares that one sender deals them combine to; and what is opened to each."""
+        """Return what these members receive, what each dealer's shares combine to, and the values opened to them."""
         known = {}
         for label, ways in self.numbers.items():
             got = {way: numbers for way, numbers in ways.items() if way[1] in members}
@@ -83,12 +84,12 @@ class Transcript:
 
 
 def _is_opening(ways: dict[tuple[int, int], list[int]]) -> bool:
-    """Each sender shows the same numbers to all whom it sends any. Who deals gives others to each."""
+    """In an opening, each sender sends the same numbers to all receivers. A dealer sends different ones to each."""
     shown = {by: numbers for (by, _), numbers in ways.items()}
     return all(numbers == shown[by] for (by, _), numbers in ways.items())
 
 
-async def overhear(folder: Path, model: SecureInferenceModel, records: Any, f: int = 1) -> Transcript:
+async def record_query(folder: Path, model: SecureInferenceModel, records: Any, f: int = 1) -> Transcript:
     heard: dict[tuple[int, int], bytearray] = defaultdict(bytearray)
     begin, secure, receive = (
         AuthenticatedChannelFactory.__init__,
@@ -118,13 +119,13 @@ async def overhear(folder: Path, model: SecureInferenceModel, records: Any, f: i
     transcript = Transcript()
     for way, data in heard.items():
         transcript.read(way, bytes(data))
-    for file in folder.glob("*.sqlite"):  # the next question finds the same allowance
+    for file in folder.glob("*.sqlite"):  # Reset the quotas for the next query.
         file.unlink()
     return transcript
 
 
 def differ(these: Sequence[int], those: Sequence[int]) -> bool:
-    """By Kolmogorov and Smirnov. Two samples of one distribution do less than once in 10 ** 11 times."""
+    """Run a Kolmogorov-Smirnov test whose false positive rate is below 1e-11."""
     for modulus in MODULI:
         a, b = (np.sort([float(number % modulus) for number in sample]) for sample in (these, those))
         both = np.concatenate([a, b])
@@ -133,8 +134,8 @@ def differ(these: Sequence[int], those: Sequence[int]) -> bool:
     return False
 
 
-def telling(one: Transcript, other: Transcript, members: Sequence[int]) -> list[Any]:
-    """All by which these members can tell two questions apart."""
+def distinguishers(one: Transcript, other: Transcript, members: Sequence[int]) -> list[Any]:
+    """Return the names of the values by which these members can distinguish the two queries."""
     these, those = one.known_to(members), other.known_to(members)
     assert one.words == other.words
     assert {name: len(each) for name, each in these.items()} == {name: len(each) for name, each in those.items()}
@@ -144,7 +145,7 @@ def telling(one: Transcript, other: Transcript, members: Sequence[int]) -> list[
 
 
 def flaws(transcript: Transcript, f: int) -> Iterator[str]:
-    """What messages would tell together, though each by itself looks random."""
+    """Yield the leaks that arise from combining messages that each look random."""
     seen: dict[tuple[int, int], list[int]] = defaultdict(list)
     for label, ways in transcript.numbers.items():
         for way, numbers in ways.items():
@@ -179,9 +180,9 @@ def _rare_symbol() -> dict[str, Any]:
     return markov(2, 2) | {"emission": np.array([[1, 1e-20], [1, 1e-22]])}
 
 
-async def both_questions(folder: Path, kind: str, f: int = 1) -> list[Transcript]:
+async def record_both_queries(folder: Path, kind: str, f: int = 1) -> list[Transcript]:
     make, records = KINDS[kind]
-    return [await overhear(folder, make(folder), [record] * COPIES, f) for record in records]
+    return [await record_query(folder, make(folder), [record] * COPIES, f) for record in records]
 
 
 @pytest.mark.parametrize(
@@ -192,47 +193,48 @@ async def both_questions(folder: Path, kind: str, f: int = 1) -> list[Transcript
         pytest.param("network", 2, marks=pytest.mark.long),
     ],
 )
-async def test_f_members_learn_nothing_and_one_more_learn_the_record(tmp_path: Path, kind: str, f: int) -> None:
-    one, other = await both_questions(tmp_path, kind, f)
+async def test_f_members_learn_nothing_but_f_plus_one_recover_the_record(tmp_path: Path, kind: str, f: int) -> None:
+    one, other = await record_both_queries(tmp_path, kind, f)
     for members in combinations(range(1, 2 * f + 2), f):
-        assert telling(one, other, members) == []
+        assert distinguishers(one, other, members) == []
     assert [*flaws(one, f), *flaws(other, f)] == []
 
     too_many, record = range(1, f + 2), (QUESTION, "dealt by", OUTSIDER)
-    assert record in telling(one, other, too_many) or kind == "markov"  # which has as many 1s in either
+    assert record in distinguishers(one, other, too_many) or kind == "markov"  # Both sequences have equally many 1s.
     expected = (
         [0, 1, 0, 1] if kind == "markov" else [(int(x) << INPUT_FRACTION_BITS) % FIELD_PRIME for x in FAR_APART[1]] * 2
     )
     assert other.known_to(too_many)[record][:4] == expected
 
 
-def plant(monkeypatch: pytest.MonkeyPatch, leak: str) -> None:
+def inject_leak(monkeypatch: pytest.MonkeyPatch, leak: str) -> None:
     program = f"from swarmp2p.apps.private_inference import mpc_arithmetic as arithmetic, worker; {leak}; worker.main()"
     monkeypatch.setattr(coordinator, "WORKER_PROCESS_ARGS", ("-c", program))
 
 
-async def test_masks_that_are_too_short_are_noticed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    plant(monkeypatch, "arithmetic.STATISTICAL_SECURITY_BITS = -16")
-    found = telling(*await both_questions(tmp_path, "linear"), [1])
+async def test_secrecy_check_detects_masks_that_are_too_short(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    inject_leak(monkeypatch, "arithmetic.STATISTICAL_SECURITY_BITS = -16")
+    found = distinguishers(*await record_both_queries(tmp_path, "linear"), [1])
     assert [name[1] for name in found] == ["opened to"]
 
 
-async def test_mpycs_own_comparison_is_noticed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Which is why it is not used as it is."""
-    plant(monkeypatch, "del arithmetic.mpc.np_is_zero_public")
-    transcript = await overhear(tmp_path, KINDS["network"][0](tmp_path), [1.0, 2.0])
+async def test_secrecy_check_detects_the_leak_in_mpycs_builtin_comparison(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """This leak is why the worker does not use that comparison unmodified."""
+    inject_leak(monkeypatch, "del arithmetic.mpc.np_is_zero_public")
+    transcript = await record_query(tmp_path, KINDS["network"][0](tmp_path), [1.0, 2.0])
     assert list(flaws(transcript, 1)) == ["a polynomial of a degree above f is opened"]
 
 
-async def test_the_shares_of_an_answer_are_new(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The asker deals the very same shares many times. Were the answer's shares the model's values of these, each would be
-    another answer; but they are as random as shares of 0."""
+async def test_answer_shares_are_rerandomized(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Without fresh randomness, each output share would reveal the model's prediction for an input share."""
     monkeypatch.setattr(
         client,
         "split_into_shares",
         lambda numbers, f: [shares * COPIES for shares in split_into_shares(numbers[:2], f)],
     )
-    transcript = await overhear(tmp_path, KINDS["linear"][0](tmp_path), [[1.0, 2.0]] * COPIES)
+    transcript = await record_query(tmp_path, KINDS["linear"][0](tmp_path), [[1.0, 2.0]] * COPIES)
     for member, random in enumerate(split_into_shares([0] * COPIES, 1), 1):
         assert len(set(transcript.numbers[QUESTION][OUTSIDER, member])) == 2
         assert len(set(shares := transcript.numbers[QUESTION][member, OUTSIDER])) == COPIES

@@ -1,4 +1,4 @@
-"""Three sites with made-up patients, and what statsmodels finds with all of them in one place."""
+"""Three sites with synthetic patients, and a comparison with statsmodels on their pooled data."""
 
 from collections.abc import Sequence
 from typing import Any
@@ -17,12 +17,12 @@ SITES = {name: PATIENTS[PATIENTS.hospital == name] for name in HOSPITALS}
 
 
 def together(make_learner: Any, patients: Any = PATIENTS, **settings: Any) -> Any:
-    """The last model of a simulation."""
+    """Simulate one member per hospital, and return the final model."""
     return simulate(make_learner, patients, partition=by_column("hospital"), **settings).final
 
 
 def begun(learners: Sequence[Any]) -> Sequence[Any]:
-    """They have the first model."""
+    """Load the initial model into all learners, and return them."""
     first = learners[0].get_weights()
     for learner in learners:
         learner.set_weights(first)
@@ -30,7 +30,7 @@ def begun(learners: Sequence[Any]) -> Sequence[Any]:
 
 
 def one_round(learners: Sequence[Any], included: Sequence[Any] = (), weights: Sequence[int] = ()) -> dict[str, Any]:
-    """All take over the weighted mean of those who are included, or of all."""
+    """Load the weighted mean of the `included` learners' updates (by default all) into every learner."""
     updates = [learner.get_weights() for learner in included or learners]
     merged = {name: np.empty_like(tensor) for name, tensor in updates[0].items()}
     for name, out in merged.items():
@@ -43,7 +43,7 @@ def one_round(learners: Sequence[Any], included: Sequence[Any] = (), weights: Se
 
 
 def to_the_end(learners: Sequence[Any]) -> int:
-    """How many rounds that took."""
+    """Run rounds until all learners have finished, and return the number of rounds."""
     for rounds in range(100):
         if all(learner.finished for learner in learners):
             return rounds
@@ -52,7 +52,7 @@ def to_the_end(learners: Sequence[Any]) -> int:
 
 
 def require_central(model: CoxModel, patients: Any = PATIENTS, columns: Sequence[str] = COLUMNS) -> Any:
-    """To five digits and more. Returns the central fit."""
+    """Assert that the model matches the pooled statsmodels fit, and return that fit."""
     x, strata = patients[[*columns]].to_numpy(float), patients.hospital.to_numpy(str) if model.stratified else None
     oracle = PHReg(patients.months.to_numpy(), x, patients.died.to_numpy(int), ties=model.ties, strata=strata)
     fit = oracle.fit()

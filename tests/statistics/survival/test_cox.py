@@ -1,4 +1,4 @@
-"""Cox models across sites are those that statsmodels finds of all data in one place; or it is said why there is none."""
+"""Federated Cox models match statsmodels on the pooled data, or fail with an explanation."""
 
 from typing import Any
 
@@ -27,21 +27,21 @@ def fitted(patients: Any, kind: Any = CoxLearner, columns: Any = COLUMNS, **more
 
 @KINDS
 @pytest.mark.parametrize("ties", ["efron", "breslow"])
-def test_three_sites_equal_one_place(kind: Any, ties: str) -> None:
+def test_cox_model_of_three_sites_matches_the_pooled_fit(kind: Any, ties: str) -> None:
     model = read_cox(together(lambda own: learner_of(own, kind, ties=ties), rounds=7))
     assert (model.sites, model.ties, model.stratified) == (3, ties, kind is StratifiedCoxLearner)
     require_central(model)
 
 
 def require_baseline(model: Any, fit: Any, stratum: int) -> None:
-    times, hazard, _ = fit.baseline_cumulative_hazard[stratum]  # of a case with zeros, before each time
+    times, hazard, _ = fit.baseline_cumulative_hazard[stratum]  # For zero covariates, just before each time.
     at = np.searchsorted(model.times, times[:-1])
     np.testing.assert_allclose(-np.log(model.survival(np.zeros((1, 3)))[0, at]), hazard[1:], rtol=1e-5)
     risk = np.exp(PATIENTS[COLUMNS].mean().to_numpy() @ fit.params)
     np.testing.assert_allclose(model.baseline_survival[at], np.exp(-risk * hazard[1:]), rtol=1e-5)
 
 
-def test_the_baseline() -> None:
+def test_baseline_survival_matches_the_pooled_fit() -> None:
     model = fitted(PATIENTS)
     require_baseline(model, require_central(model), 0)
     with pytest.raises(ConfigError, match="Pass these columns, in this order: treated, age, stage"):
@@ -59,12 +59,12 @@ def test_a_stratified_models_baselines_stay_at_their_sites() -> None:
         require_baseline(learner.result(), fit, stratum)
 
 
-def test_a_stratified_model_takes_times_as_they_are() -> None:
+def test_stratified_model_uses_exact_times_without_a_grid() -> None:
     patients = PATIENTS.assign(months=PATIENTS.months * 30.4 - np.random.default_rng(1).uniform(0, 30, 300))
     require_central(fitted(patients, StratifiedCoxLearner), patients)
 
 
-def test_a_coarse_grid_is_the_model_of_rounded_times() -> None:
+def test_coarse_grid_matches_a_fit_on_rounded_times() -> None:
     model = fitted(PATIENTS, times=[12, 24, 36])
     months = np.minimum(np.ceil(PATIENTS.months / 12) * 12, 36)
     require_central(model, PATIENTS.assign(months=months, died=PATIENTS.died & (PATIENTS.months <= 36)))
@@ -72,13 +72,13 @@ def test_a_coarse_grid_is_the_model_of_rounded_times() -> None:
 
 
 @KINDS
-def test_a_site_without_events_and_one_with_one_case(kind: Any) -> None:
+def test_fit_handles_a_site_without_events_and_a_site_with_one_case(kind: Any) -> None:
     patients = pd.concat([SITES["north"], SITES["south"].assign(died=False), SITES["east"].head(1)])
     require_central(fitted(patients, kind), patients)
 
 
 @KINDS
-def test_units_offsets_and_float32_change_nothing(kind: Any) -> None:
+def test_fit_is_invariant_to_units_offsets_and_float32(kind: Any) -> None:
     odd = {"treated": PATIENTS.treated.astype(np.float32), "age": PATIENTS.age + 1e9, "stage": PATIENTS.stage * 1e-9}
     model, plain = fitted(PATIENTS.assign(**odd), kind), fitted(PATIENTS, kind)
     np.testing.assert_allclose(model.coefficients * [1, 1, 1e-9], plain.coefficients, rtol=1e-6)
@@ -87,8 +87,8 @@ def test_units_offsets_and_float32_change_nothing(kind: Any) -> None:
 
 @KINDS
 @pytest.mark.parametrize("count", [120, 3000])
-def test_a_step_that_goes_too_far_is_taken_back(kind: Any, count: int) -> None:
-    """Two cases have a mark, and die early: Newton's first step is far too long, among many so that risks overflow."""
+def test_overshooting_newton_step_is_backtracked(kind: Any, count: int) -> None:
+    """Two marked cases die early, so the first step is far too long. With many cases, the risks overflow."""
     chance = np.random.default_rng(0)
     months = np.r_[1, 2, 1, 1, 2, chance.integers(3, 61, count - 5)]
     patients = pd.DataFrame({"hospital": np.arange(count) % 3, "months": months, "died": True, "mark": 0.0})
@@ -100,8 +100,8 @@ def test_a_step_that_goes_too_far_is_taken_back(kind: Any, count: int) -> None:
     assert oracle.score(model.coefficients) == pytest.approx([0], abs=1e-8)
 
 
-def test_a_step_onto_a_better_plateau_is_no_separation() -> None:
-    """Twenty with a mark die first, but for one without: far beyond its top the likelihood is still better than at 0."""
+def test_step_onto_a_likelihood_plateau_is_not_mistaken_for_separation() -> None:
+    """The data is almost separated, so the likelihood far beyond its maximum is still higher than at 0."""
     months, mark = np.r_[1:22, np.full(400, 30)], np.r_[np.ones(19), 0, 1, np.zeros(400)]
     model = StratifiedCoxLearner(mark[:, None], months, np.ones(421), sites=3, ties="breslow").alone()
     assert PHReg(months, mark[:, None], np.ones(421)).score(model.coefficients) == pytest.approx([0], abs=1e-8)
@@ -119,13 +119,15 @@ def test_a_step_onto_a_better_plateau_is_no_separation() -> None:
     ],
     ids=["a group without events", "the time itself"],
 )
-def test_a_model_that_does_not_exist(kind: Any, column: Any, said: str, caplog: pytest.LogCaptureFixture) -> None:
+def test_perfect_separation_is_reported_with_the_column(
+    kind: Any, column: Any, said: str, caplog: pytest.LogCaptureFixture
+) -> None:
     with pytest.raises(ConfigError, match=said):
         fitted(PATIENTS.assign(more=column), kind, [*COLUMNS, "more"])
     assert caplog.text.count("The survival analysis ended without a result") == 3
 
 
-def test_what_is_a_sites_own_has_a_coefficient_only_without_strata() -> None:
+def test_site_level_covariate_has_a_coefficient_only_without_strata() -> None:
     patients, columns = PATIENTS.assign(south=PATIENTS.hospital == "south"), [*COLUMNS, "south"]
     require_central(fitted(patients, CoxLearner, columns), patients, columns)
     assert fitted(patients, StratifiedCoxLearner, columns).aliased == ("south",)
@@ -151,7 +153,7 @@ def test_aliased_columns_are_dropped_with_a_warning(kind: Any, column: Any, capl
 
 @KINDS
 @pytest.mark.parametrize("categories", [["1", "2", "3"], [3, 1, 2], ["low", "middle", "high"]])
-def test_categories_are_compared_with_the_first(kind: Any, categories: list[Any]) -> None:
+def test_first_category_is_the_reference(kind: Any, categories: list[Any]) -> None:
     codes = np.arange(len(PATIENTS)) // 7 % 3
     patients = PATIENTS.assign(arm=pd.Categorical.from_codes(codes, categories), second=codes == 1, third=codes == 2)
     model, by_hand = fitted(patients, kind, ["arm", "age"]), fitted(patients, kind, ["second", "third", "age"])
@@ -187,12 +189,12 @@ def test_the_penalty_is_part_of_the_plan_only_if_there_is_one() -> None:
         learner_of(PATIENTS, penalty=1).set_weights(plain)
 
 
-def test_without_events() -> None:
+def test_fit_without_events_is_rejected() -> None:
     with pytest.raises(ConfigError, match="no subject had an event"):
         fitted(PATIENTS.assign(died=False))
 
 
-def test_a_fit_that_has_not_converged_is_no_result(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_fit_that_has_not_converged_raises(monkeypatch: pytest.MonkeyPatch) -> None:
     with pytest.raises(SwarmError, match=r"not converged after 3 rounds.*Increase `max_rounds`"):
         read_cox(together(make_cox_learner, rounds=3))
     monkeypatch.setattr(newton, "MAX_FIT_ROUNDS", 3)
@@ -218,6 +220,6 @@ def test_a_fit_that_has_not_converged_is_no_result(monkeypatch: pytest.MonkeyPat
         ({"x": np.zeros((2, 100)), "times": range(3650)}, "each model update would be 2.0 GiB"),
     ],
 )
-def test_what_cannot_be_fitted_is_refused(wrong: dict[str, Any], said: str) -> None:
+def test_invalid_covariates_and_options_are_rejected(wrong: dict[str, Any], said: str) -> None:
     with pytest.raises(ConfigError, match=said):
         CoxLearner(**{"x": [[1], [2]], "time": [1, 2], "event": [1, 0], "sites": 3, "times": [1, 2]} | wrong)

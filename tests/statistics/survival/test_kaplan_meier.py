@@ -1,4 +1,4 @@
-"""Kaplan-Meier curves across sites are those that statsmodels and SciPy find of all data in one place."""
+"""Federated Kaplan-Meier curves match statsmodels and SciPy on the pooled data."""
 
 import math
 import runpy
@@ -23,7 +23,7 @@ def alone(time: Any, event: Any, group: Any = None, times: Any = range(1, 7), **
     return KaplanMeierLearner(time, event, group, sites=3, times=times, **more).alone()
 
 
-def test_curves_of_three_sites_are_those_of_one_place(tmp_path: Path) -> None:
+def test_curves_of_three_sites_match_the_pooled_curves(tmp_path: Path) -> None:
     write_weights(together(make_kaplan_meier_learner), tmp_path / "last.safetensors")
     found = read_kaplan_meier(tmp_path / "last.safetensors")
     assert (found.sites, found.cases, found.events) == (3, 300, PATIENTS.died.sum())
@@ -46,7 +46,7 @@ def test_curves_of_three_sites_are_those_of_one_place(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("count", [2, 3, 4, 5])
-def test_log_rank_with_groups_that_sites_lack(count: int) -> None:
+def test_log_rank_matches_the_pooled_test_when_sites_lack_groups(count: int) -> None:
     patients = PATIENTS.assign(group=np.digitize(PATIENTS.age, [50, 62, 70, 78][: count - 1]))
     patients = patients[(patients.hospital != "east") | (patients.group == 0)]
 
@@ -60,7 +60,7 @@ def test_log_rank_with_groups_that_sites_lack(count: int) -> None:
     assert (test.statistic, test.p_value) == pytest.approx((statistic, stats.chi2.sf(statistic, count - 1)), rel=1e-9)
 
 
-def test_times_between_and_beyond_the_grid_are_counted_and_said() -> None:
+def test_times_between_and_beyond_grid_points_are_counted_and_reported() -> None:
     found = alone([0, 2, 2.5, 4, 4.5, 9], [1, 1, 0, 1, 1, 0], times=[2, 4])
     curve = found.curves["all"]
     assert (found.events, found.rounded, found.beyond) == (3, 2, 2)
@@ -78,7 +78,7 @@ def test_times_in_float32_stay_on_their_grid() -> None:
     assert (found.curves["all"].events.tolist(), found.rounded, found.beyond) == ([1] * 49, 0, 0)
 
 
-def test_the_ends_of_curves() -> None:
+def test_curves_handle_all_events_all_censored_and_empty_groups() -> None:
     group = pd.Categorical([*"aaaabb"], ["a", "b", "nobody"])
     found = alone([2, 3, 4, 4, 1, 2], [1, 1, 1, 1, 0, 0], pd.Series(group))
     dead, censored, nobody = found.curves.values()
@@ -113,14 +113,16 @@ def test_the_ends_of_curves() -> None:
         ({"group": ["a"], "groups": ["a"]}, "`group` has length 1,"),
     ],
 )
-def test_what_is_no_follow_up_is_refused(wrong: dict[str, Any], said: str) -> None:
+def test_invalid_follow_up_data_and_options_are_rejected(wrong: dict[str, Any], said: str) -> None:
     with pytest.raises(ConfigError, match=said):
         KaplanMeierLearner(**{"time": [1, 2], "event": [1, 0], "sites": 3, "times": [1, 2]} | wrong)
 
 
-def test_the_example(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
+def test_survival_example_matches_the_centralized_result(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
     monkeypatch.chdir(tmp_path)
-    monkeypatch.delitem(sys.modules, "examples.survival.__main__")  # runpy warns of what is imported
+    monkeypatch.delitem(sys.modules, "examples.survival.__main__")  # runpy warns if it is already imported.
     runpy.run_module("examples.survival", run_name="__main__")
     said = {line[:17].strip(): line[17:] for line in capsys.readouterr().out.splitlines()}
     assert said["swarm"] == said["central"] != said["north alone"]

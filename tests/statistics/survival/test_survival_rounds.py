@@ -1,4 +1,4 @@
-"""Whatever happens to the rounds of a survival analysis, its result is of all sites, or there is none."""
+"""A survival analysis gives a result that covers all sites or no result, whatever happens to its rounds."""
 
 from pathlib import Path
 from typing import Any
@@ -34,12 +34,12 @@ from tests.statistics.survival.survival_sites import (
 )
 
 
-def three(make_learner: Any = make_cox_learner) -> Any:
+def make_learners(make_learner: Any = make_cox_learner) -> Any:
     return begun([make_learner(own) for own in SITES.values()])
 
 
 @given(st.lists(st.integers(-(2**45), 2**45), min_size=1, max_size=256), st.integers(-150, 90))
-def test_sums_come_out_of_a_rounded_mean_to_the_bit(whole: list[int], exponent: int) -> None:
+def test_fixed_point_sums_are_recovered_exactly_from_a_rounded_mean(whole: list[int], exponent: int) -> None:
     spread = WIDE_RANGE_FIXED_POINT_FORMAT.encode(np.ldexp(np.array(whole, np.float64), exponent))
     merged = np.rint(spread.mean(axis=1)).astype(np.int32)
     assert WIDE_RANGE_FIXED_POINT_FORMAT.decode_sum(merged, len(whole)) == pytest.approx(
@@ -61,8 +61,8 @@ def test_sums_come_out_of_a_rounded_mean_to_the_bit(whole: list[int], exponent: 
     ],
     ids=str,
 )
-def test_wires_momentum_and_new_starts_change_no_bit(settings: dict[str, Any]) -> None:
-    learners = three()
+def test_codecs_momentum_and_restarts_give_bit_identical_coefficients(settings: dict[str, Any]) -> None:
+    learners = make_learners()
     to_the_end(learners)
     assert (
         read_cox(together(make_cox_learner, **settings)).coefficients.tolist()
@@ -71,7 +71,7 @@ def test_wires_momentum_and_new_starts_change_no_bit(settings: dict[str, Any]) -
 
 
 @pytest.mark.parametrize(("sites", "top"), [(14, 5000), (20, 1)])
-def test_masks_among_many(sites: int, top: int) -> None:
+def test_secure_aggregation_with_many_sites_matches_the_pooled_fit(sites: int, top: int) -> None:
     def make(own: Any) -> CoxLearner:
         return CoxLearner(own[COLUMNS], own.months, own.died, sites=sites, times=MONTHS)
 
@@ -94,8 +94,8 @@ def test_rules_that_choose_among_updates_give_no_result() -> None:
 
 
 @pytest.mark.parametrize("make_learner", [make_cox_learner, make_stratified_learner])
-def test_a_round_that_lacks_a_site_is_done_again(make_learner: Any, caplog: pytest.LogCaptureFixture) -> None:
-    undisturbed, learners = three(make_learner), three(make_learner)
+def test_round_that_lacks_a_site_is_repeated(make_learner: Any, caplog: pytest.LogCaptureFixture) -> None:
+    undisturbed, learners = make_learners(make_learner), make_learners(make_learner)
     for number in range(to_the_end(undisturbed)):
         one_round(learners, [each for place, each in enumerate(learners) if place != number % 3])
         with pytest.raises(SwarmError, match="expects 3 sites, but the last round included data from 2"):
@@ -108,8 +108,8 @@ def test_a_round_that_lacks_a_site_is_done_again(make_learner: Any, caplog: pyte
 @pytest.mark.parametrize(
     ("weights", "said"), [((140, 90, 70), "were not weighted equally"), ((100, 101, 100), "introduced rounding errors")]
 )
-def test_weights_that_differ_give_no_result(weights: tuple[int, ...], said: str) -> None:
-    learners = three(make_kaplan_meier_learner)
+def test_unequal_aggregation_weights_give_no_result(weights: tuple[int, ...], said: str) -> None:
+    learners = make_learners(make_kaplan_meier_learner)
     one_round(learners, weights=weights)
     with pytest.raises(SwarmError, match=f"{said}.*aggregation weight of 1"):
         learners[0].result()
@@ -118,13 +118,13 @@ def test_weights_that_differ_give_no_result(weights: tuple[int, ...], said: str)
 
 
 @pytest.mark.parametrize(("names", "found"), [("north north south", 2), ("north south east west", 4)])
-def test_the_same_cases_twice_or_a_site_too_many(names: str, found: int) -> None:
+def test_duplicate_data_or_an_extra_site_gives_no_result(names: str, found: int) -> None:
     learners = begun([make_kaplan_meier_learner(SITES.get(name, PATIENTS.head(9))) for name in names.split()])
     with pytest.raises(SwarmError, match=f"included data from {found}"):
         read_kaplan_meier(one_round(learners))
 
 
-def test_a_member_that_is_tried_out_alone(caplog: pytest.LogCaptureFixture) -> None:
+def test_single_site_trial_gives_no_result_but_can_fit_locally(caplog: pytest.LogCaptureFixture) -> None:
     (learner,) = begun([make_cox_learner(SITES["north"])])
     one_round([learner])
     with pytest.raises(SwarmError, match=r"only this site participated.*--members 3"):
@@ -133,18 +133,18 @@ def test_a_member_that_is_tried_out_alone(caplog: pytest.LogCaptureFixture) -> N
     require_central(learner.alone(), SITES["north"])
 
 
-def test_machines_that_differ_in_their_last_bits(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_fit_tolerates_floating_point_differences_between_sites(monkeypatch: pytest.MonkeyPatch) -> None:
     solve, chance = np.linalg.solve, np.random.default_rng(0)
     monkeypatch.setattr(np.linalg, "solve", lambda *both: solve(*both) * chance.normal(1, 1e-12, 3))
-    learners = three()
+    learners = make_learners()
     while not learners[0].finished:
         one_round(learners, learners[:2])
         one_round(learners)
     require_central(learners[0].result())
 
 
-def test_a_fit_begins_again_when_a_site_has_other_cases() -> None:
-    learners = three()
+def test_fit_restarts_when_a_sites_data_changes() -> None:
+    learners = make_learners()
     for _ in range(4):
         merged = one_round(learners)
     grown = pd.concat([SITES["east"], SITES["north"].head(40)])  # the likelihood of more cases is lower
@@ -154,8 +154,8 @@ def test_a_fit_begins_again_when_a_site_has_other_cases() -> None:
     require_central(learners[0].result(), pd.concat([SITES["north"], SITES["south"], grown]))
 
 
-def test_the_result_outlasts_further_rounds_and_says_who_is_not_in_it() -> None:
-    learners = three()
+def test_result_survives_further_rounds_and_a_late_site_gets_an_error() -> None:
+    learners = make_learners()
     to_the_end(learners)
     again, late = make_cox_learner(SITES["north"].sample(frac=1, random_state=0)), make_cox_learner(PATIENTS.head(9))
     one_round([again, late], learners[:2], weights=(5, 1))
@@ -167,7 +167,7 @@ def test_the_result_outlasts_further_rounds_and_says_who_is_not_in_it() -> None:
 
 
 @pytest.mark.parametrize("make_learner", [make_kaplan_meier_learner, make_cox_learner, make_stratified_learner])
-def test_the_first_model_tells_nothing_of_the_cases(make_learner: Any) -> None:
+def test_initial_model_does_not_depend_on_the_data(make_learner: Any) -> None:
     one, other = (make_learner(SITES[name]).get_weights() for name in ("north", "south"))
     assert all(np.array_equal(one[name], other[name]) for name in one)
     with pytest.raises(SwarmError, match="no round has been aggregated"):
@@ -189,15 +189,15 @@ def test_a_member_with_another_plan_is_refused(other: dict[str, Any], said: str)
         CoxLearner(**plan | other).set_weights(make_cox_learner(PATIENTS).get_weights())
 
 
-def test_what_is_no_analysis_is_not_read(tmp_path: Path) -> None:
+def test_reading_an_unrelated_or_missing_model_fails(tmp_path: Path) -> None:
     with pytest.raises(SchemaMismatch, match="does not contain a survival analysis"):
         read_cox({"weight": np.zeros(3)})
     with pytest.raises(ConfigError, match="Model file not found"):
         read_kaplan_meier(tmp_path / "none.safetensors")
 
 
-def test_the_pooled_models_sums_tell_a_case_that_leaves_alone() -> None:
-    """As the manual warns; masks hide only whose case it is."""
+def test_unstratified_sums_reveal_the_only_case_at_a_time_point() -> None:
+    """The manual warns about this. Secure aggregation hides only which site the case belongs to."""
     last = together(make_cox_learner, rule="weighted_mean;wire=masked")
     month = PATIENTS.months.value_counts().idxmin()
     (case,) = PATIENTS[PATIENTS.months == month][COLUMNS].to_numpy(float)
@@ -207,8 +207,8 @@ def test_the_pooled_models_sums_tell_a_case_that_leaves_alone() -> None:
 
 
 @pytest.mark.parametrize("rule", ["weighted_mean;wire=int8", "weighted_mean;wire=masked"])
-async def test_peers_of_whom_one_stops_and_starts_again(rule: str, tmp_path: Path) -> None:
-    """Without masks the two others merge meanwhile, and it comes back when they have."""
+async def test_peers_reach_the_pooled_fit_when_one_restarts(rule: str, tmp_path: Path) -> None:
+    """Without secure aggregation, the peer returns only after the other two have merged a round without it."""
     masked, without = "masked" in rule, trio.Event()
     results, settings = [], {"rule": rule_from_draft(rule).id, "grace": 1}
 
