@@ -1,64 +1,41 @@
 """Commands that run on a single machine: `new`, `demo`, `simulate`, `chain` and `bench`."""
 
 import os
-import re
 import runpy
 import shutil
 import signal
 import sys
-from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager
+from collections.abc import Mapping
 from functools import partial
-from importlib import resources
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
 import trio
-from click.core import ParameterSource
 
 from swarmp2p import timeouts
 from swarmp2p.apps.demo.options import AGGREGATOR_CRASH_POINTS, SIMULATED_CRASH_ROUND, DemoOptions
 from swarmp2p.cli import options
 from swarmp2p.cli.console import echo
-from swarmp2p.cli.gc_tuning import restore_gc_frequency
-from swarmp2p.cli.learner_loader import call_user_code, import_object
-from swarmp2p.cli.migration import build_migrated_project, migration_options
-from swarmp2p.cli.run_output import StatusLine
-from swarmp2p.cli.signing import print_result, to_externally_reachable_url, write_csv
-from swarmp2p.cli.statistics import build_statistics_project_files, has_builtin_statistics, simulate_statistics
+from swarmp2p.cli.migration import NewProjectOptions, migration_options
+from swarmp2p.cli.program_kinds import kind_in, kind_to_draft
+from swarmp2p.cli.signing import print_result, to_externally_reachable_url
+from swarmp2p.cli.simulation import SimulationOptions, simulate_learner
 from swarmp2p.common.extras import require_package_extra_installed
 from swarmp2p.common.files import write_text
 from swarmp2p.common.home import KEY_FILE
 from swarmp2p.common.identity import Key, save_key
-from swarmp2p.common.platform_support import usable_cpu_count
 from swarmp2p.common.project_dir import (
-    ACCEPTED_MEMBERSHIP_OFFER_FILE,
-    DATA_DICTIONARY_FILE,
     DATA_DIR,
-    DRAFT_MANIFEST_FILE,
     PEER_HOME_DIR,
     RESULTS_DIR,
     SIMULATED_RESULTS_DIR,
     TRAINING_SCRIPT_DIR,
-    TRAINING_SCRIPT_FILE,
-    ProjectDir,
 )
-from swarmp2p.common.toml_output import toml_string
 from swarmp2p.common.tracebacks import unwrapped
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.core.types import Address
-from swarmp2p.ml.tabular.data_dictionary import parse_data_dictionary_text
-
-if TYPE_CHECKING:
-    from swarmp2p.simulation import History, SimulatedRound
-
-REQUIRED_MODULE_BY_FRAMEWORK = {
-    name: name for name in ("numpy", "sklearn", "torch", "transformers", "lightning", "keras", "monai")
-}
-"""The module that must be installed for each framework name. Its training script template is `templates/train_NAME.py`."""
-TABULAR_DATA_FRAMEWORKS = ("sklearn", "numpy", "torch")
-"""The frameworks that accept `--data`. Their training scripts are templates/table_NAME.py."""
+from swarmp2p.project.script_drafts import REQUIRED_MODULE_BY_FRAMEWORK, TABULAR_DATA_FRAMEWORKS
 
 
 @click.command("new")
@@ -92,97 +69,9 @@ def new_command(
         raise click.UsageError("--label requires --data. Pass the table that contains the label column with --data.")
     if folder.is_dir() and any(folder.iterdir()):
         raise ConfigError(f"The directory {folder} is not empty.", "Choose a new or empty directory for the project.")
-    if (migrated := build_migrated_project(folder, framework, data, **migration)) is not None:
-        _create_project(folder, migrated.files, None, migrated.notes)
-        return
-    assert framework is not None
-    if framework == "statistics":
-        texts, notes = build_statistics_project_files(folder.absolute().name, data, label)
-        _create_project(folder, texts, data, notes)
-        return
-    if data is not None and framework not in TABULAR_DATA_FRAMEWORKS:
-        raise ConfigError(
-            f"The {framework} template does not support --data.",
-            f"Use --data with --for {' or '.join(TABULAR_DATA_FRAMEWORKS)}, or omit it and load your data in train.py.",
-        )
-    modules = REQUIRED_MODULE_BY_FRAMEWORK[framework], *["nibabel"] * (framework == "monai")
-    require_package_extra_installed(framework, *modules)
-    texts, notes = (
-        (_build_synthetic_data_project_files(framework), ())
-        if data is None
-        else _build_tabular_data_project_files(framework, data, label)
-    )
-    name = folder.absolute().name
-    texts[DRAFT_MANIFEST_FILE] = texts[DRAFT_MANIFEST_FILE].replace('"my-swarm"', toml_string(name))
-    texts["README.md"] = texts["README.md"].replace("my-swarm", name)
-    if framework == "monai":
-        texts[DRAFT_MANIFEST_FILE] = texts[DRAFT_MANIFEST_FILE].replace('"accuracy"', '"Dice"')
-        command = "`python program/predict.py IMAGE.nii.gz LABELS.nii.gz` segments a new volume."
-        texts["README.md"] = re.sub(r"`python predict\.py`.*", command, texts["README.md"])
-        texts["README.md"] += "\n" + _read_project_template_file("README_monai.md")
-    elif "predict.py" not in texts:
-        command = "`swarmp2p predict NEW.csv --out predictions.csv` applies the trained model to new rows."
-        texts["README.md"] = re.sub(r"`python predict\.py`.*", command, texts["README.md"])
-    texts[f"{TRAINING_SCRIPT_DIR}/requirements.txt"] = _read_project_template_file("requirements.txt")
-    texts["two_members.py"] = _read_project_template_file(
-        "two_members.py"
-    )  # Scripts written for earlier releases call this file.
+    request = NewProjectOptions(folder, framework, data, label, **migration)
+    texts, notes = kind_to_draft(request).draft(request)
     _create_project(folder, texts, data, notes)
-
-
-def _build_synthetic_data_project_files(framework: str) -> dict[str, str]:
-    """Return the files of a project that trains on synthetic data, keyed by path."""
-    sources = {
-        f"{TRAINING_SCRIPT_DIR}/{TRAINING_SCRIPT_FILE}": f"train_{framework}.py",
-        DRAFT_MANIFEST_FILE: DRAFT_MANIFEST_FILE,
-        "README.md": "README.md",
-    }
-    if framework == "sklearn":  # This template trains on tables.
-        sources |= {f"{TRAINING_SCRIPT_DIR}/{name}": name for name in (DATA_DICTIONARY_FILE, "made_up.csv")}
-    elif framework == "monai":  # Partners need the same preprocessing to segment their volumes.
-        sources[f"{TRAINING_SCRIPT_DIR}/predict.py"] = "predict_monai.py"
-    else:
-        sources["predict.py"] = f"predict_{framework}.py"
-    return {path: _read_project_template_file(source) for path, source in sources.items()}
-
-
-def _build_tabular_data_project_files(
-    framework: str, data: Path, label: str | None
-) -> tuple[dict[str, str], tuple[str, ...]]:
-    """Return the files of a project that trains on the table `data`, keyed by path, and notes to show to the user."""
-    require_package_extra_installed("tables", "pandas")
-    from swarmp2p.control.terms.summary import DEMO_SWARM_PURPOSE_TEXT, SWARM_PURPOSE_PLACEHOLDER_PREFIX
-    from swarmp2p.ml.tabular.draft_dictionary import draft_data_dictionary_from_table
-
-    drafted = draft_data_dictionary_from_table(data, label)
-    fields = {column.name: column for column in parse_data_dictionary_text(drafted.text).fields}
-    classes = fields[drafted.label].categories
-    if len(classes) == 1:
-        raise ConfigError(
-            f"The label column {drafted.label!r} in {data} has only one class.",
-            "Use a table with at least two classes, or choose another column with --label.",
-        )
-    # Unlike the AUC, the log loss exists at a site that lacks a class. Unlike accuracy, it rewards calibrated risks.
-    metric = f'"{"loss" if classes else "RMSE"}", direction = "minimize"'
-    draft = _read_project_template_file(DRAFT_MANIFEST_FILE).replace('"accuracy", direction = "maximize"', metric)
-    texts = {
-        f"{TRAINING_SCRIPT_DIR}/{TRAINING_SCRIPT_FILE}": _read_project_template_file(f"table_{framework}.py").replace(
-            '"LABEL"', toml_string(drafted.label)
-        ),
-        f"{TRAINING_SCRIPT_DIR}/{DATA_DICTIONARY_FILE}": drafted.text,
-        DRAFT_MANIFEST_FILE: draft.replace(
-            DEMO_SWARM_PURPOSE_TEXT, f"{SWARM_PURPOSE_PLACEHOLDER_PREFIX}, on what data, and what for."
-        ),
-        "README.md": _read_project_template_file("README.md").replace("on made-up data", "on your table"),
-    }
-    task = f"classification with {len(classes)} classes" if classes else "regression"
-    return texts, (
-        *drafted.notes,
-        f"The model predicts the column {drafted.label!r} ({task}). To predict another column, create a new "
-        f"project with --label.",
-        f"{DATA_DIR}/{data.name} is a link to your table. Review the column definitions in "
-        f"{TRAINING_SCRIPT_DIR}/{DATA_DICTIONARY_FILE}, because your partners will receive that file.",
-    )
 
 
 def _create_project(folder: Path, texts: Mapping[str, str | bytes], data: Path | None, notes: tuple[str, ...]) -> None:
@@ -211,10 +100,6 @@ def _create_project(folder: Path, texts: Mapping[str, str | bytes], data: Path |
     for note in notes:
         echo(note)
     echo(f"Created the project {folder}. To try it, run: cd {folder} && swarmp2p simulate")
-
-
-def _read_project_template_file(name: str) -> str:
-    return resources.files("swarmp2p.project.templates").joinpath(name).read_text(encoding="utf-8")
 
 
 def _parse_chain_name_or_url(text: str) -> str:
@@ -466,124 +351,11 @@ def simulate_command(
             "--ray requires MODULE:LEARNER, because a project's data and sandbox exist only on this machine. See "
             "docs/guides/advanced/simulate-at-scale.md."
         )
-    if learner is None and has_builtin_statistics(Path()):
-        simulate_statistics(export, **{name: settings[name] for name in ("members", "partition", "seed", "rounds")})
-        return
-    simulate = (
-        _prepare_script_simulation(settings, unconfined, patience)
-        if learner is None
-        else _prepare_learner_simulation(learner, data, settings)
-    )
-    restore_gc_frequency()
-    quiet, last_round = as_json or str(csv_file) == "-", settings["rounds"]
-    with _open_status_line() as show_status:
-
-        def report_round(round_: "SimulatedRound") -> None:
-            if not quiet:
-                print(round_.line(head=round_.number == 1), flush=True)
-            if round_.number == last_round and settings["compare"]:
-                show_status("training the local-only and pooled-data baselines")
-            elif round_.number == last_round and settings["leave_one_out"]:
-                show_status("training without each member in turn")
-
-        def report_turn(number: int, member: str) -> None:
-            show_status(f"round {number} of {last_round}: training member {member}")
-
-        history = call_user_code(partial(simulate, **settings, on_round=report_round, on_turn=report_turn))
-    if as_json:
-        echo(history.to_json(), nl=False)
-    elif not quiet:
-        from swarmp2p.cli.simulation_output import format_simulation_results
-
-        for text in format_simulation_results(history, is_script=learner is None):
-            echo(f"\n{text}")
-    if csv_file is not None:
-        write_csv(history.to_csv(), csv_file)
-    if figure is not None:
-        history.plot(figure)
-    if export is not None:
-        history.save(export)
-    if (
-        learner is None
-        and not quiet
-        and not (Path(PEER_HOME_DIR) / ACCEPTED_MEMBERSHIP_OFFER_FILE).exists()
-        and not Path("swarm.toml").exists()
-    ):
-        echo("\nTo train with partners on other machines, run: swarmp2p open PARTNER …")
-
-
-def _prepare_learner_simulation(learner: str, data: str | None, settings: dict[str, Any]) -> "Callable[..., History]":
-    """Return a function that simulates a swarm. `learner` names the user's class or function that creates each member's
-    training object.
-
-    The object that `data` names is loaded into `settings`.
-    """
-    make_learner = import_object(learner)
-    if not callable(make_learner):
-        raise ConfigError(
-            f"{learner} is an instance, but a simulation needs a separate learner for each member.",
-            "Pass its class, or a function that creates a learner.",
-        )
-    if data is not None:
-        data_source = import_object(data, "data")
-        settings["data"] = call_user_code(data_source) if callable(data_source) else data_source
-
-    from swarmp2p.simulation import simulate
-
-    return partial(simulate, make_learner)
-
-
-def _prepare_script_simulation(settings: dict[str, Any], unconfined: bool, patience: float) -> "Callable[..., History]":
-    """Return a function that simulates a swarm in which every member runs the current project's training script.
-
-    Entries of `settings` that the command line left at their defaults are replaced in place, mostly from the project's
-    swarm configuration.
-    """
-    folder = ProjectDir.require(Path(), "pass your learner as MODULE:LEARNER")
-
-    from swarmp2p.cli.run import make_script_runner
-    from swarmp2p.sandbox.dry_run import load_project_swarm_settings, simulate_swarm_with_script
-    from swarmp2p.sandbox.process import check_sandbox_engine
-    from swarmp2p.simulation.partitions import DEFAULT_MEMBER_COUNT
-
-    terms, source = load_project_swarm_settings(folder), click.get_current_context().get_parameter_source
-    defaults = {
-        "rounds": terms.max_rounds,
-        "sync_interval": terms.sync_interval,
-        "rule": terms.rule,
-        "apply": terms.apply,
-    }
-    is_by_column = (settings["partition"] or "").startswith("by_column")
-    defaults |= {"members": None if is_by_column else DEFAULT_MEMBER_COUNT, "processes": usable_cpu_count()}
-    settings |= {name: value for name, value in defaults.items() if source(name) is ParameterSource.DEFAULT}
-    is_author = not (
-        folder / PEER_HOME_DIR / ACCEPTED_MEMBERSHIP_OFFER_FILE
-    ).exists()  # The script's author can run it without a sandbox anyway.
-    if (
-        is_author
-        and not unconfined
-        and not terms.founded
-        and (sandbox_problem := check_sandbox_engine(folder)) is not None
-    ):
-        warning = "The script can read your key and files, and access the network."
-        echo(
-            f"Warning: Your training script runs without a sandbox, because {sandbox_problem[0]}. {warning} "
-            f"{sandbox_problem[1]}",
-            err=True,
-        )
-        unconfined = True
-    runner = make_script_runner(folder, folder / PEER_HOME_DIR, unconfined, patience)
-    return partial(simulate_swarm_with_script, runner, terms)
-
-
-@contextmanager
-def _open_status_line() -> Iterator[Callable[[str], None]]:
-    """Yield a function that shows a status at the bottom of the terminal. Without a terminal, the function does nothing."""
-    if not sys.stderr.isatty() or os.environ.get("TERM", "dumb") == "dumb":
-        yield lambda text: None
-        return
-    with StatusLine(sys.stderr) as line:
-        yield line.set_text
+    request = SimulationOptions(settings, figure, export, csv_file, as_json, unconfined, patience)
+    if learner is None:
+        kind_in(Path()).simulate(request)
+    else:
+        simulate_learner(learner, data, request)
 
 
 GIL_SWITCH_INTERVAL = 0.0005

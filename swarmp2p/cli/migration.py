@@ -1,6 +1,7 @@
 """The options of `swarmp2p new` that create a project from a Flower app or an NVIDIA FLARE job."""
 
 from collections.abc import Callable
+from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
 
@@ -41,40 +42,51 @@ _OPTIONS = (
 
 
 def migration_options(command: CommandT) -> CommandT:
-    """Add the options that `build_migrated_project` takes to a command."""
+    """Add the options for an existing app to a command."""
     for option in reversed(_OPTIONS):
         command = option(command)
     return command
 
 
-def build_migrated_project(
-    folder: Path,
-    framework: str | None,
-    data: Path | None,
-    *,
-    from_flower: Path | None = None,
-    run_config: str = "",
-    from_nvflare: Path | None = None,
-    job_args: str = "",
-    ignore_sampling: bool = False,
-) -> "MigratedProject | None":
-    """Return the project for an existing app, or `None` if the options ask for the template of `framework`."""
-    if [framework, from_flower, from_nvflare].count(None) != 2:
-        raise click.UsageError("Pass exactly one of the options --for, --from-flower and --from-nvflare.")
-    for is_misplaced, message in (
-        (run_config and from_flower is None, "--run-config requires --from-flower."),
-        (job_args and from_nvflare is None, "--job-args requires --from-nvflare."),
-        (ignore_sampling and framework is not None, "--ignore-sampling requires --from-flower or --from-nvflare."),
-        (data is not None and framework is None, "--data requires --for. An existing app loads its own data."),
-    ):
-        if is_misplaced:
-            raise click.UsageError(message)
-    if framework is not None:
-        return None
+@dataclass(frozen=True, slots=True)
+class NewProjectOptions:
+    """The options of `swarmp2p new`. A combination that no kind of program can honor raises `click.UsageError`."""
 
+    folder: Path
+    framework: str | None
+    data: Path | None
+    label: str | None
+    from_flower: Path | None = None
+    run_config: str = ""
+    from_nvflare: Path | None = None
+    job_args: str = ""
+    ignore_sampling: bool = False
+
+    def __post_init__(self) -> None:
+        if [self.framework, self.from_flower, self.from_nvflare].count(None) != 2:
+            raise click.UsageError("Pass exactly one of the options --for, --from-flower and --from-nvflare.")
+        for is_misplaced, message in (
+            (self.run_config and self.from_flower is None, "--run-config requires --from-flower."),
+            (self.job_args and self.from_nvflare is None, "--job-args requires --from-nvflare."),
+            (
+                self.ignore_sampling and self.framework is not None,
+                "--ignore-sampling requires --from-flower or --from-nvflare.",
+            ),
+            (
+                self.data is not None and self.framework is None,
+                "--data requires --for. An existing app loads its own data.",
+            ),
+        ):
+            if is_misplaced:
+                raise click.UsageError(message)
+
+
+def build_migrated_project(request: NewProjectOptions) -> "MigratedProject":
+    """Return the project for an existing app."""
     from swarmp2p.project.migration import migrate_flower_app, migrate_nvflare_job
 
-    if from_flower is not None:
-        return migrate_flower_app(folder, from_flower, run_config, ignore_sampling=ignore_sampling)
-    assert from_nvflare is not None
-    return migrate_nvflare_job(folder, from_nvflare, job_args, ignore_sampling=ignore_sampling)
+    folder, ignore_sampling = request.folder, request.ignore_sampling
+    if request.from_flower is not None:
+        return migrate_flower_app(folder, request.from_flower, request.run_config, ignore_sampling=ignore_sampling)
+    assert request.from_nvflare is not None
+    return migrate_nvflare_job(folder, request.from_nvflare, request.job_args, ignore_sampling=ignore_sampling)

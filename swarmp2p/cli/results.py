@@ -15,14 +15,14 @@ from swarmp2p.cli.console import echo
 from swarmp2p.cli.history_source import EXIT_AUDIT_MISMATCH, HistorySource, offline_option
 from swarmp2p.cli.inspection import load_dashboard_state, load_local_dashboard_state, member_name_options
 from swarmp2p.cli.options import CommandT
+from swarmp2p.cli.program_kinds import kind_in
 from swarmp2p.cli.run import exit_for_restart_on_error
 from swarmp2p.cli.signing import check_optional_home_directory, format_utc, print_result, write_csv
-from swarmp2p.cli.statistics import report_statistics
 from swarmp2p.cli.study_results import compare_runs_if_study
+from swarmp2p.cli.training_report import AuditedSwarm
 from swarmp2p.common.extras import require_package_extra_installed
 from swarmp2p.common.home import key_of
-from swarmp2p.common.project_dir import BUILTIN_BLOCKCHAIN_DIR, write_file_readable_by_others
-from swarmp2p.common.statistics_program import is_statistics_project
+from swarmp2p.common.project_dir import BUILTIN_BLOCKCHAIN_DIR
 from swarmp2p.common.tracebacks import unwrapped
 from swarmp2p.core.errors import ConfigError, HomeLocked, MessageRefused, NotAMember, PortInUse
 from swarmp2p.core.types import Address
@@ -127,12 +127,7 @@ def report_command(manifest: Path, home: Path, out: Path, offline: bool, **displ
     """
     require_package_extra_installed("report", "matplotlib", "jinja2")
 
-    from swarmp2p.project.script_change_log import TrainingScriptChangeLog
-    from swarmp2p.reporting.html_report import REPORT_PAGE_FILE, render_report
-    from swarmp2p.reporting.model_description import ModelDescription
-    from swarmp2p.reporting.model_provenance import sites_not_in_best_model_warning
-    from swarmp2p.reporting.report_evaluation import list_linked_csv_files
-    from swarmp2p.studies.run_results import describe_run_deviations
+    from swarmp2p.reporting.html_report import REPORT_PAGE_FILE
 
     if out.is_dir() and any(out.iterdir()) and not (out / REPORT_PAGE_FILE).exists():
         raise ConfigError(
@@ -144,28 +139,8 @@ def report_command(manifest: Path, home: Path, out: Path, offline: bool, **displ
     if history is None or history.config.manifest != state.manifest.digest:
         echo(f"Audit failed: {audit.finding}. No report was written.", err=True)
         return EXIT_AUDIT_MISMATCH
-    if is_statistics_project(manifest.parent):
-        if not audit.passed:
-            echo(f"Audit failed: {audit.finding}. No report was written.", err=True)
-            return EXIT_AUDIT_MISMATCH
-        return report_statistics(manifest.parent, state.manifest, history.view, out)
-    state.set_history(history, record)
-    deviations = describe_run_deviations(manifest.parent)
-    model = ModelDescription.read(state.manifest, home, manifest.parent, [history.view.head, state.manifest.genesis])
-    files = render_report(state, audit, TrainingScriptChangeLog(home).changes(state.domain), deviations, model)
-    out.mkdir(parents=True, exist_ok=True)
-    if (page := out / REPORT_PAGE_FILE).exists():
-        # An earlier report's table may have figures that this one withholds.
-        for name in list_linked_csv_files(page.read_text(encoding="utf-8", errors="replace")) - files.keys():
-            (out / name).unlink(missing_ok=True)
-    for name in sorted(files, key=lambda name: name != REPORT_PAGE_FILE):
-        write_file_readable_by_others(out / name, files[name])
-    echo(f"Wrote the report to {out / REPORT_PAGE_FILE}, with its data files in the same directory.")
-    for warning in filter(None, [*deviations, sites_not_in_best_model_warning(state)]):
-        echo(warning)
-    if not audit.passed:
-        echo(f"Audit failed: {audit.finding}.", err=True)
-    return 0 if audit.passed else EXIT_AUDIT_MISMATCH
+    swarm = AuditedSwarm(manifest.parent, home, state, audit, history, record)
+    return kind_in(manifest.parent).report(swarm, out)
 
 
 @click.command("observe")

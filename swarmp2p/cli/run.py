@@ -27,6 +27,7 @@ from swarmp2p.common.home import key_of
 from swarmp2p.common.invalid_hostnames import InvalidHostnameResolver
 from swarmp2p.common.liveness import mark_running
 from swarmp2p.common.loopback_only import refuse_remote_connections
+from swarmp2p.common.program_kinds import kind_in
 from swarmp2p.common.project_dir import (
     ACCEPTED_MEMBERSHIP_OFFER_FILE,
     PEER_HOME_DIR,
@@ -34,7 +35,6 @@ from swarmp2p.common.project_dir import (
     ProjectDir,
     read_saved_command_state,
 )
-from swarmp2p.common.statistics_program import is_statistics_project
 from swarmp2p.common.tracebacks import unwrapped
 from swarmp2p.core.config import Knobs
 from swarmp2p.core.errors import ChainUnreachable, ConfigError, ContentUnavailable, PortInUse, QuotaExceeded, SwarmError
@@ -97,6 +97,7 @@ def make_script_runner(
 
     Raises:
         ConfigError: If `swarmp2p accept` has not finished in this project, and `require_member` or `unconfined` is set.
+            Also if the program does not support `ranks`.
     """
     from swarmp2p.sandbox.dry_run import TrainingScriptRunner
     from swarmp2p.sandbox.site_settings import parse_launcher
@@ -110,6 +111,7 @@ def make_script_runner(
             "joined the swarm.",
             "Run `swarmp2p accept --no-sandbox`, which asks for your approval first.",
         )
+    kind_in(folder.path).require_run_options(ranks=ranks)
     words = None if launcher is None else parse_launcher(launcher, "--launcher")
     return TrainingScriptRunner(folder, home.expanduser().resolve(), not unconfined, patience, ranks, words)
 
@@ -123,11 +125,7 @@ def _train_local_baseline(runner: "TrainingScriptRunner") -> None:
         train_local_only_baseline,
     )
 
-    if is_statistics_project(runner.folder.path):
-        raise ConfigError(
-            "Built-in analyses do not support --alone.",
-            "To analyze only this site's table, run `swarmp2p simulate --members 1`.",
-        )
+    kind_in(runner.folder.path).require_run_options(alone=True)
     terms = load_project_swarm_settings(runner.folder)
     if not runner.has_approved:
         print_to_stderr(

@@ -20,7 +20,7 @@ from swarmp2p.common.project_dir import (
     TRAINING_SCRIPT_DIR,
     ProjectDir,
 )
-from swarmp2p.common.statistics_program import ANALYSIS_FILE, is_builtin_statistics, is_statistics_project
+from swarmp2p.common.statistics_program import ANALYSIS_FILE
 from swarmp2p.common.study_run import StudyRunSettings
 from swarmp2p.core.errors import ConfigError
 
@@ -56,15 +56,6 @@ def build_statistics_project_files(
         f"{DATA_DIR}/{data.name} is a link to your table. Review the column definitions in "
         f"{TRAINING_SCRIPT_DIR}/{DATA_DICTIONARY_FILE}, because your partners will receive that file.",
     )
-
-
-def has_builtin_statistics(folder: Path) -> bool:
-    """Return whether the program in a project directory consists of built-in analyses, without any code of its own."""
-    if not is_statistics_project(folder):
-        return False
-    from swarmp2p.control.terms.program_bundle import TrainingScriptBundle
-
-    return is_builtin_statistics(TrainingScriptBundle.read(folder / TRAINING_SCRIPT_DIR).files)
 
 
 def simulate_statistics(

@@ -127,13 +127,13 @@ def new_command(
     With --statistics or --cohort, only the data dictionary is copied. If there is none, or if you pass --dataset
     without --from, a data dictionary is drafted from the dataset's table.
     """
-    from swarmp2p.common.statistics_program import ANALYSIS_FILE, is_statistics_project
+    from swarmp2p.common.program_kinds import kind_in
     from swarmp2p.studies.commands import create_study
 
     names = sites if sites in (None, "all") else [word.strip() for word in str(sites).split(",") if word.strip()]
     scope: StatisticsScope | None = "cohort" if cohort else "all" if statistics else None
     path = create_study(open_store(), name, sites=names, dataset=dataset, source=source, statistics=scope, report=echo)
-    folder, file = os.path.relpath(path), ANALYSIS_FILE if is_statistics_project(path) else "train.py"
+    folder, file = os.path.relpath(path), kind_in(path).main_file
     echo(f"Created {folder}. Edit program/{file}, draft.toml and study.toml there, and test with `swarmp2p simulate`.")
     echo(f"Then send the study to the other sites with `swarmp2p study propose {name}`.")
 

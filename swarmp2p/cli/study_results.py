@@ -12,10 +12,9 @@ from click.core import ParameterSource
 from swarmp2p.cli.console import echo
 from swarmp2p.cli.history_source import EXIT_AUDIT_MISMATCH
 from swarmp2p.cli.options import CommandT, require_manifest
+from swarmp2p.cli.program_kinds import kind_in
 from swarmp2p.cli.signing import print_result
-from swarmp2p.cli.statistics import find_statistics_run
 from swarmp2p.common.project_dir import MANIFEST_FILE, PEER_HOME_DIR, write_file_readable_by_others
-from swarmp2p.common.statistics_program import is_statistics_project
 from swarmp2p.common.study_run import STUDIES_DIR, find_study_site
 from swarmp2p.core.errors import ConfigError, SwarmError
 
@@ -27,19 +26,16 @@ def compare_runs_if_study(command: CommandT) -> CommandT:
     def wrapper(*, manifest: Path, as_json: bool, **arguments: Any) -> Any:
         directory = _find_study_directory(manifest)
         is_default = click.get_current_context().get_parameter_source("out") is ParameterSource.DEFAULT
-        if directory is not None and is_statistics_project(directory):
+        if directory is not None and (run := kind_in(directory).find_run_to_report(directory)) is not None:
             arguments["out"] = directory / arguments["out"] if is_default else arguments["out"]
-            run = find_statistics_run(directory)
             manifest, arguments["home"] = run / MANIFEST_FILE, run / PEER_HOME_DIR
             # Otherwise the home directory of the current folder would replace that of the run.
             click.get_current_context().set_parameter_source("home", ParameterSource.COMMANDLINE)
         elif directory is not None:
             return _report_on_study(directory, None if is_default else arguments["out"], as_json)
         require_manifest(manifest)
-        if as_json and is_statistics_project(manifest.parent):
-            raise click.UsageError("--json does not apply to built-in analyses. Their report includes CSV files.")
         if as_json:
-            raise click.UsageError("--json applies only to a study. For one swarm, use `swarmp2p rounds --json`.")
+            raise click.UsageError(kind_in(manifest.parent).json_report_refusal)
         return command(manifest=manifest, **arguments)
 
     return cast("CommandT", wrapper)

@@ -33,7 +33,6 @@ from swarmp2p.common.project_dir import (
     read_saved_command_state,
     save_command_state,
 )
-from swarmp2p.common.statistics_program import is_statistics_project, runs_statistics
 from swarmp2p.common.study_run import StudyRunSettings
 from swarmp2p.control.devchain.embedded.process import chain_process
 from swarmp2p.control.terms.document_store import BallotAndInvitationStore, ballot_or_invitation_id
@@ -48,6 +47,7 @@ from swarmp2p.peer.context import Context
 from swarmp2p.project.health_checks import check_disk_space
 from swarmp2p.project.member_name_sync import MemberNameExchangeService
 from swarmp2p.project.node_settings import NodeSettings, load_peer_network_options
+from swarmp2p.project.program_kinds import kind_in, kind_of
 from swarmp2p.project.program_versions import (
     ScriptChangeSignatureTally,
     ScriptChangeSyncService,
@@ -57,8 +57,6 @@ from swarmp2p.project.review_file import warn_of_unapproved_ports_and_paths
 from swarmp2p.project.round_gate import RoundGate
 from swarmp2p.project.script_change_log import TrainingScriptChangeLog
 from swarmp2p.project.security_review_network import NetworkSettings
-from swarmp2p.project.security_review_privacy import describe_test_result_sharing
-from swarmp2p.project.statistics_site import identify_site
 from swarmp2p.project.ticket_server import TicketServer
 from swarmp2p.reporting.member_names import names_file, read_names
 from swarmp2p.sandbox.dry_run import SCRATCH_DIR, TrainingScriptRunner
@@ -202,7 +200,6 @@ class MemberNodeServices:
             _log.warning("%s", " ".join(_UNSANDBOXED_SCRIPT_WARNING))
 
     def _make_starter(self, program: TrainingScriptBundle) -> ScriptStarter:
-        site = identify_site(self._runner, self._manifest) if runs_statistics(program.files) else None
         return self._runner.starter(
             program,
             self._programs.path(program.digest),
@@ -210,7 +207,7 @@ class MemberNodeServices:
             report=self._report,
             is_member=True,
             say=self._on_script_output,
-            site=site,
+            site=kind_of(program).site_identity(self._runner, self._manifest),
         )
 
     def peer_options(self, overrides: Mapping[str, Any]) -> dict[str, Any]:
@@ -256,8 +253,8 @@ class MemberNodeServices:
         sharing = settings.sharing(self._manifest)
         if settings != previous:
             settings.save(self._home)
-        if sharing.level and not is_statistics_project(self._folder.path):  # Analyses have no test results.
-            self._report(describe_test_result_sharing(sharing))
+        if notice := kind_in(self._folder.path).sharing_notice(sharing):
+            self._report(notice)
         return settings
 
     def attach(self, peer: SwarmPeer, nursery: trio.Nursery) -> None:
@@ -324,9 +321,8 @@ class MemberNodeServices:
         if self._learner is not None:
             await trio.to_thread.run_sync(self._learner.notify_swarm_stopped, peer.result, abandon_on_cancel=True)
             await trio.to_thread.run_sync(self._learner.stop_script)
-        if is_statistics_project(self._folder.path):
-            metric_summary = " It holds exact counts, so do not publish it. Run `swarmp2p report` for the results."
-        self._report(f"Saved the best model to {model_path}.{metric_summary}")
+        note = kind_in(self._folder.path).describe_saved_model(metric_summary)
+        self._report(f"Saved the best model to {model_path}.{note}")
         if not self._hosts_chain:
             return False
         self._report(

@@ -12,7 +12,6 @@ from pathlib import Path
 
 from swarmp2p.common.home import KEY_FILE
 from swarmp2p.common.project_dir import COMPLIANCE_REVIEW_FILE
-from swarmp2p.common.statistics_program import is_builtin_statistics
 from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.control.terms.manifest_file import render
 from swarmp2p.control.terms.program_bundle import TrainingScriptBundle, TrainingScriptChangeProposal
@@ -28,6 +27,7 @@ from swarmp2p.core.types import Address
 from swarmp2p.ml.merge.tensors import read_schema
 from swarmp2p.project.markdown import code_block, code_span, escape_plain_text, format_table, join_paragraphs
 from swarmp2p.project.party_contacts import MEMBER_CONTACTS_FILE, MemberContactDetails, read_member_contacts
+from swarmp2p.project.program_kinds import kind_of
 from swarmp2p.project.review_approval import APPROVAL_CODE_HEX_DIGITS, ReviewDocument, ReviewDocumentHistory
 from swarmp2p.project.security_review_network import (
     LOOPBACK_ONLY,
@@ -48,7 +48,6 @@ from swarmp2p.project.security_review_script import (
     script_requires_packages,
     source_code_section,
 )
-from swarmp2p.project.statistics_review import adapt_review_to_statistics
 from swarmp2p.sandbox.dry_run import (
     TrainingScriptRunner,
     placeholder_founder_address,
@@ -134,8 +133,7 @@ def build_membership_review(
     }
     documents = {path.name: path.read_bytes() for path in filter(None, [membership.purpose_file])}
     summary = _summary_section(membership)
-    if is_builtin_statistics(program.files):
-        summary, sections = adapt_review_to_statistics(summary, sections, runner.folder, program, terms)
+    summary, sections = kind_of(program).adapt_review(summary, sections, runner.folder, program, terms)
     body = render_document(f"Review of the swarm “{escape_plain_text(terms.name)}”", summary, sections)
     return ReviewDocument(body, script_files_by_review_path(program) | documents, data_links)
 
@@ -172,9 +170,7 @@ def build_script_change_review(
         "Installing the new script's packages contacts the package index that pip or uv uses on this machine."
         * script_requires_packages(new),
         model_download_notice(new),
-        "**This change replaces the built-in analyses with code of the proposer.** The earlier review's description of "
-        "what is computed and disclosed no longer applies, and the new code can ignore this site's disclosure settings."
-        * (is_builtin_statistics(old.files) and not is_builtin_statistics(new.files)),
+        kind_of(old).replacement_warning(new),
     )
     sections = {
         "Differences": [
@@ -187,9 +183,7 @@ def build_script_change_review(
         ],
         "Approval": approval_section("swarmp2p accept"),
     }
-    if is_builtin_statistics(new.files):  # One changed setting can disclose much more, which a diff does not show.
-        replaced: dict[str, list[str]] = {"Data that leaves this site": [], "Enforced and unenforced guarantees": []}
-        sections = adapt_review_to_statistics([], replaced | sections, runner.folder, new, terms)[1]
+    sections = kind_of(new).adapt_change_review(sections, runner.folder, new, terms)
     body = render_document(f"Review of change {change.body.number} of the training script", summary, sections)
     return ReviewDocument(body, script_files_by_review_path(new), data_links)
 

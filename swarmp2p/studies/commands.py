@@ -4,7 +4,6 @@ import os
 import re
 import time
 from collections.abc import Callable, Sequence
-from functools import partial
 from pathlib import Path
 
 from swarmp2p.common.files import read_text
@@ -19,7 +18,6 @@ from swarmp2p.common.project_dir import (
     save_command_state,
     write_file_readable_by_others,
 )
-from swarmp2p.common.statistics_program import is_builtin_statistics
 from swarmp2p.common.study_run import DATASETS_DIR, STUDIES_DIR, STUDY_FILE
 from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.control.terms.program_bundle import TrainingScriptBundle
@@ -31,7 +29,6 @@ from swarmp2p.sandbox.dry_run import PACKAGE_CACHE_DIR, TrainingScriptRunner, lo
 from swarmp2p.sandbox.file_trees import remove_tree
 from swarmp2p.sandbox.requirements import ensure_script_packages_installed
 from swarmp2p.statistics.analyses.drafts import StatisticsScope, statistics_draft_text
-from swarmp2p.statistics.analyses.plan_file import AnalysisFiles
 from swarmp2p.studies.documents import (
     MAX_CLOCK_DIFFERENCE,
     MAX_REASON_LENGTH,
@@ -44,13 +41,14 @@ from swarmp2p.studies.documents import (
     parse_document,
 )
 from swarmp2p.studies.privacy_budget import carry_over_spending, choose_ledger, require_allowed_epsilon
+from swarmp2p.studies.program_kinds import kind_of
 from swarmp2p.studies.review import build_study_review
 from swarmp2p.studies.run_folder import is_settled
 from swarmp2p.studies.site import DEFAULT_DATASET, LocalApproval, Site
 from swarmp2p.studies.state import RunState, StudyState, list_studies
 from swarmp2p.studies.statistics_study import (
     draft_study_program,
-    require_suitable_study,
+    is_cohort_table,
     statistics_study_file_text,
 )
 from swarmp2p.studies.status import read_service_status
@@ -59,7 +57,6 @@ from swarmp2p.studies.study_file import (
     ALL_SITES,
     build_study,
     copied_study_file_text,
-    new_study_file_text,
     read_study_file,
     received_study_file_text,
     resolve_sites,
@@ -130,14 +127,6 @@ def _require_valid_name(kind: str, name: str) -> None:
         )
 
 
-def _is_cohort_table(program: TrainingScriptBundle) -> bool:
-    """Return whether a built-in program computes only a cohort table, which sites may pre-approve."""
-    try:
-        return AnalysisFiles.from_program(program.files).sections == ["cohort"]
-    except ConfigError:  # The proposer can still correct the files of a draft.
-        return False
-
-
 def _link_dataset(site: Site, folder: Path, name: str) -> None:
     """Make the local dataset `name` the `data/` directory of a study."""
     _require_valid_name("dataset", name)
@@ -189,7 +178,7 @@ def create_study(
         raise ConfigError(
             f"The directory {os.path.relpath(folder)} already exists.", "Choose another name for the study."
         )
-    plan_text: Callable[[Sequence[str] | str, str], str] = new_study_file_text
+    source_plan = None
     if source is None:
         program, terms = site.first_program(), site.first_swarm
     else:
@@ -200,7 +189,7 @@ def create_study(
         program, terms = TrainingScriptBundle.read(origin / TRAINING_SCRIPT_DIR), load_project_swarm_settings(origin)
         settings, _ = read_study_file(origin)
         sites, dataset = sites or settings.sites, dataset or settings.dataset
-        plan_text = partial(copied_study_file_text, read_text(origin / STUDY_FILE))
+        source_plan = read_text(origin / STUDY_FILE)
     if statistics is not None:
         # The first swarm's data dictionary need not suit another dataset.
         program = None if source is None and dataset not in (None, DEFAULT_DATASET) else program
@@ -217,17 +206,16 @@ def create_study(
     unfinished.mkdir(parents=True)
     try:
         _link_dataset(site, unfinished, dataset)
-        draft, plan = short_draft_text(terms, name), plan_text(sites, dataset)
         if statistics is not None:
             program = draft_study_program(ProjectDir(unfinished), program, statistics, report)
-            draft = statistics_draft_text(name, quick_rejoin=not _is_cohort_table(program))
+            draft = statistics_draft_text(name, quick_rejoin=not is_cohort_table(program))
             plan = statistics_study_file_text(sites, dataset)
-        elif program is not None and is_builtin_statistics(program.files):
-            draft = statistics_draft_text(
-                name, terms.purpose, terms.max_rounds, quick_rejoin=not _is_cohort_table(program)
-            )
-            plan = plan if source else statistics_study_file_text(sites, dataset)
-        assert program is not None
+        else:
+            assert program is not None
+            kind = kind_of(program)
+            draft, plan = kind.draft_text(name, program, terms), kind.study_file_text(sites, dataset)
+            if source_plan is not None:
+                plan = copied_study_file_text(source_plan, sites, dataset)
         program.write(unfinished / TRAINING_SCRIPT_DIR)
         write_file_readable_by_others(unfinished / DRAFT_MANIFEST_FILE, draft)
         write_file_readable_by_others(unfinished / STUDY_FILE, plan)
@@ -259,7 +247,7 @@ def propose_study(store: DocumentStore, path: Path, report: Callable[[str], None
     reject_deceptive_source_files(program.files)
     draft = build_study(store, folder, program, model_size=0)  # Report invalid settings before the slow trial.
     require_validators_for(store, draft)
-    require_suitable_study(draft, program, planned_terms(draft, len(draft.training_sites(0))))
+    kind_of(program).require_suitable_study(draft, program, planned_terms(draft, len(draft.training_sites(0))))
     terms = StudyTerms.parse(draft).full
     _link_dataset(site, folder.path, draft.dataset)
     runner = TrainingScriptRunner(folder, folder / PEER_HOME_DIR, sandboxed)

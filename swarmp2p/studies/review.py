@@ -5,7 +5,6 @@ from dataclasses import replace
 from datetime import UTC, datetime
 
 from swarmp2p.common.project_dir import DATA_DIR
-from swarmp2p.common.statistics_program import is_builtin_statistics
 from swarmp2p.common.study_run import max_repeated_rounds
 from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.control.terms.program_bundle import TrainingScriptBundle
@@ -26,8 +25,8 @@ from swarmp2p.project.security_review_script import (
 from swarmp2p.sandbox.dry_run import TrainingScriptRunner
 from swarmp2p.studies.documents import Study
 from swarmp2p.studies.privacy_budget import describe_budget
+from swarmp2p.studies.program_kinds import kind_of
 from swarmp2p.studies.state import StudyState, list_studies
-from swarmp2p.studies.statistics_study import adapt_study_review, require_suitable_study
 from swarmp2p.studies.study_file import terms_text
 
 PEAK_DISK_USE_IN_MODELS = 10
@@ -103,9 +102,9 @@ def build_study_review(
         f"The study's ID is `{study.id}`. It is a hash of the whole proposal, so any change makes a new study. This "
         f"site's swarmp2p installation generated this document. Names, quotations and code come from the proposer.",
     )
-    require_suitable_study(plan, program, study.terms.full)
-    if is_builtin_statistics(program.files):
-        summary, sections = adapt_study_review(study, summary, sections, runner, program)
+    kind = kind_of(program)
+    kind.require_suitable_study(plan, program, study.terms.full)
+    summary, sections = kind.adapt_review(study, summary, sections, runner, program)
     rows = [(statement, "Enforced", explanation) for statement, explanation in STUDY_GUARANTEES]
     sections["What an approval means"] += [
         f"* A run has at most {terms.max_rounds:,} rounds. A round that is interrupted before its merge is repeated, "

@@ -18,7 +18,7 @@ from swarmp2p.common.project_dir import (
     TRAINING_SCRIPT_DIR,
     ProjectDir,
 )
-from swarmp2p.common.statistics_program import MIN_SITES_FOR_SECURE_AGGREGATION, is_builtin_statistics
+from swarmp2p.common.statistics_program import MIN_SITES_FOR_SECURE_AGGREGATION
 from swarmp2p.common.terminal import escape_to_single_line
 from swarmp2p.common.toml_output import toml_value
 from swarmp2p.control.terms.manifest import SECONDS_PER_DAY, Manifest
@@ -35,6 +35,7 @@ from swarmp2p.statistics.analyses.settings import CohortSettings
 from swarmp2p.studies.commands import approve_study
 from swarmp2p.studies.context import ServiceContext
 from swarmp2p.studies.documents import SiteId
+from swarmp2p.studies.program_kinds import kind_of
 from swarmp2p.studies.site import DEFAULT_DATASET, SITE_SETTINGS_FILE, Site, StatisticsPolicy
 from swarmp2p.studies.state import StudyState, list_studies
 from swarmp2p.studies.statistics_study import read_policy_decision, require_suitable_study, save_policy_decision
@@ -108,8 +109,7 @@ def _find_objections(study: StudyState, policy: StatisticsPolicy) -> Iterator[st
     """Yield the reasons why a policy does not cover a study. Each check relies on the earlier ones having passed."""
     store, plan = study.store, study.plan
     program = store.site.load_program(study.id, plan.program)
-    if not is_builtin_statistics(program.files):
-        yield "its program is not exactly the built-in one"
+    yield from kind_of(program).policy_objections
     if study.proposer not in _find_sites(store, policy.proposers):
         yield "the policy does not list its proposer"
     if plan.dataset not in policy.datasets:

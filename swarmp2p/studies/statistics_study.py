@@ -11,7 +11,6 @@ from swarmp2p.common.project_dir import (
     read_saved_command_state,
     save_command_state,
 )
-from swarmp2p.common.statistics_program import runs_statistics
 from swarmp2p.common.study_run import STUDY_FILE
 from swarmp2p.common.toml_output import toml_value
 from swarmp2p.control.terms.manifest import Manifest
@@ -66,10 +65,16 @@ def draft_study_program(
     return TrainingScriptBundle({name: files[name].encode() for name in sorted(files)})
 
 
+def is_cohort_table(program: TrainingScriptBundle) -> bool:
+    """Return whether a built-in program computes only a cohort table, which sites may pre-approve."""
+    try:
+        return AnalysisFiles.from_program(program.files).sections == ["cohort"]
+    except ConfigError:  # The proposer can still correct the files of a draft.
+        return False
+
+
 def require_suitable_study(plan: Study, program: TrainingScriptBundle, terms: Manifest) -> None:
     """Raise `ConfigError` if a study runs built-in analyses with invalid files, or in a way that could expose a site."""
-    if not runs_statistics(program.files):
-        return
     AnalysisFiles.from_program(program.files)
     unsupported = {
         "`leave_one_out`": any(run.held_out for run in plan.runs),

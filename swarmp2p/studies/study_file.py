@@ -14,8 +14,8 @@ from typing import Any, Literal
 from pydantic import Field, ValidationError
 
 from swarmp2p.common.files import read_toml
+from swarmp2p.common.program_kinds import kind_of
 from swarmp2p.common.project_dir import DRAFT_MANIFEST_FILE, ProjectDir
-from swarmp2p.common.statistics_program import runs_statistics
 from swarmp2p.common.study_parameters import expand_parameters
 from swarmp2p.common.study_run import STUDY_FILE
 from swarmp2p.common.toml_output import format_toml, toml_value
@@ -134,7 +134,7 @@ def build_study(store: DocumentStore, folder: ProjectDir, program: TrainingScrip
     if training_count < 2:
         raise ConfigError("`leave_one_out` needs at least three sites.", f"Add a site to `sites` in {STUDY_FILE}.")
     majority = max(2, training_count // 2 + 1)
-    min_sites = settings.min_sites or (training_count if runs_statistics(program.files) else majority)
+    min_sites = settings.min_sites or kind_of(program.files).default_min_sites(training_count, majority)
     if not majority <= min_sites <= training_count:
         raise ConfigError(
             f"`min_sites` in {STUDY_FILE} must be a majority of the {training_count} sites that train in a run.",

@@ -1,0 +1,167 @@
+"""The part of `swarmp2p simulate` that trains a model, with a project's script or with a learner."""
+
+import os
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import click
+from click.core import ParameterSource
+
+from swarmp2p.cli.console import echo
+from swarmp2p.cli.gc_tuning import restore_gc_frequency
+from swarmp2p.cli.learner_loader import call_user_code, import_object
+from swarmp2p.cli.run_output import StatusLine
+from swarmp2p.cli.signing import write_csv
+from swarmp2p.common.platform_support import usable_cpu_count
+from swarmp2p.common.project_dir import (
+    ACCEPTED_MEMBERSHIP_OFFER_FILE,
+    PEER_HOME_DIR,
+    ProjectDir,
+)
+from swarmp2p.core.errors import ConfigError
+
+if TYPE_CHECKING:
+    from swarmp2p.simulation import History, SimulatedRound
+
+
+@dataclass(frozen=True, slots=True)
+class SimulationOptions:
+    """The options of `swarmp2p simulate`. `settings` holds those that are arguments of `swarmp2p.simulate`."""
+
+    settings: dict[str, Any]
+    figure: Path | None
+    export: Path | None
+    csv_file: Path | None
+    as_json: bool
+    unconfined: bool
+    patience: float
+
+    @property
+    def is_quiet(self) -> bool:
+        """Whether standard output is reserved for JSON or CSV."""
+        return self.as_json or str(self.csv_file) == "-"
+
+
+def simulate_learner(learner: str, data: str | None, request: SimulationOptions) -> None:
+    """Simulate a swarm and output its results. `learner` and `data` have the form MODULE:NAME."""
+    _run_simulation(_prepare_learner_simulation(learner, data, request.settings), request, is_script=False)
+
+
+def simulate_script(request: SimulationOptions) -> None:
+    """Simulate a swarm with the current project's training script, and output its results."""
+    simulate = _prepare_script_simulation(request.settings, request.unconfined, request.patience)
+    _run_simulation(simulate, request, is_script=True)
+    has_swarm = Path(PEER_HOME_DIR, ACCEPTED_MEMBERSHIP_OFFER_FILE).exists() or Path("swarm.toml").exists()
+    if not request.is_quiet and not has_swarm:
+        echo("\nTo train with partners on other machines, run: swarmp2p open PARTNER …")
+
+
+def _run_simulation(simulate: "Callable[..., History]", request: SimulationOptions, *, is_script: bool) -> None:
+    restore_gc_frequency()
+    settings, quiet, last_round = request.settings, request.is_quiet, request.settings["rounds"]
+    with _open_status_line() as show_status:
+
+        def report_round(round_: "SimulatedRound") -> None:
+            if not quiet:
+                print(round_.line(head=round_.number == 1), flush=True)
+            if round_.number == last_round and settings["compare"]:
+                show_status("training the local-only and pooled-data baselines")
+            elif round_.number == last_round and settings["leave_one_out"]:
+                show_status("training without each member in turn")
+
+        def report_turn(number: int, member: str) -> None:
+            show_status(f"round {number} of {last_round}: training member {member}")
+
+        history = call_user_code(partial(simulate, **settings, on_round=report_round, on_turn=report_turn))
+    if request.as_json:
+        echo(history.to_json(), nl=False)
+    elif not quiet:
+        from swarmp2p.cli.simulation_output import format_simulation_results
+
+        for text in format_simulation_results(history, is_script=is_script):
+            echo(f"\n{text}")
+    if request.csv_file is not None:
+        write_csv(history.to_csv(), request.csv_file)
+    if request.figure is not None:
+        history.plot(request.figure)
+    if request.export is not None:
+        history.save(request.export)
+
+
+def _prepare_learner_simulation(learner: str, data: str | None, settings: dict[str, Any]) -> "Callable[..., History]":
+    """Return a function that simulates a swarm. `learner` names the user's class or function that creates each member's
+    training object.
+
+    The object that `data` names is loaded into `settings`.
+    """
+    make_learner = import_object(learner)
+    if not callable(make_learner):
+        raise ConfigError(
+            f"{learner} is an instance, but a simulation needs a separate learner for each member.",
+            "Pass its class, or a function that creates a learner.",
+        )
+    if data is not None:
+        data_source = import_object(data, "data")
+        settings["data"] = call_user_code(data_source) if callable(data_source) else data_source
+
+    from swarmp2p.simulation import simulate
+
+    return partial(simulate, make_learner)
+
+
+def _prepare_script_simulation(settings: dict[str, Any], unconfined: bool, patience: float) -> "Callable[..., History]":
+    """Return a function that simulates a swarm in which every member runs the current project's training script.
+
+    Entries of `settings` that the command line left at their defaults are replaced in place, mostly from the project's
+    swarm configuration.
+    """
+    folder = ProjectDir.require(Path(), "pass your learner as MODULE:LEARNER")
+
+    from swarmp2p.cli.run import make_script_runner
+    from swarmp2p.sandbox.dry_run import load_project_swarm_settings, simulate_swarm_with_script
+    from swarmp2p.sandbox.process import check_sandbox_engine
+    from swarmp2p.simulation.partitions import DEFAULT_MEMBER_COUNT
+
+    terms, source = load_project_swarm_settings(folder), click.get_current_context().get_parameter_source
+    defaults = {
+        "rounds": terms.max_rounds,
+        "sync_interval": terms.sync_interval,
+        "rule": terms.rule,
+        "apply": terms.apply,
+    }
+    is_by_column = (settings["partition"] or "").startswith("by_column")
+    defaults |= {"members": None if is_by_column else DEFAULT_MEMBER_COUNT, "processes": usable_cpu_count()}
+    settings |= {name: value for name, value in defaults.items() if source(name) is ParameterSource.DEFAULT}
+    is_author = not (
+        folder / PEER_HOME_DIR / ACCEPTED_MEMBERSHIP_OFFER_FILE
+    ).exists()  # The script's author can run it without a sandbox anyway.
+    if (
+        is_author
+        and not unconfined
+        and not terms.founded
+        and (sandbox_problem := check_sandbox_engine(folder)) is not None
+    ):
+        warning = "The script can read your key and files, and access the network."
+        echo(
+            f"Warning: Your training script runs without a sandbox, because {sandbox_problem[0]}. {warning} "
+            f"{sandbox_problem[1]}",
+            err=True,
+        )
+        unconfined = True
+    runner = make_script_runner(folder, folder / PEER_HOME_DIR, unconfined, patience)
+    return partial(simulate_swarm_with_script, runner, terms)
+
+
+@contextmanager
+def _open_status_line() -> Iterator[Callable[[str], None]]:
+    """Yield a function that shows a status at the bottom of the terminal. Without a terminal, the function does nothing."""
+    if not sys.stderr.isatty() or os.environ.get("TERM", "dumb") == "dumb":
+        yield lambda text: None
+        return
+    with StatusLine(sys.stderr) as line:
+        yield line.set_text

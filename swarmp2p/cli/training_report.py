@@ -1,0 +1,56 @@
+"""The part of `swarmp2p report` that applies to a trained model."""
+
+from dataclasses import dataclass
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from swarmp2p.cli.console import echo
+from swarmp2p.cli.history_source import EXIT_AUDIT_MISMATCH
+from swarmp2p.common.project_dir import write_file_readable_by_others
+
+if TYPE_CHECKING:
+    from swarmp2p.control.audit.chain_data import SwarmStateAndHistory
+    from swarmp2p.control.audit.record import Record
+    from swarmp2p.control.audit.report import AuditReport
+    from swarmp2p.reporting.state import DashboardState
+
+
+@dataclass(frozen=True, slots=True)
+class AuditedSwarm:
+    """A swarm to report on, with the result of its audit, which may have failed."""
+
+    folder: Path
+    home: Path
+    state: "DashboardState"
+    audit: "AuditReport"
+    history: "SwarmStateAndHistory"
+    record: "Record | None"
+
+
+def report_training(swarm: AuditedSwarm, out: Path) -> int:
+    """Write the report to the directory `out`, and return the command's exit code."""
+    from swarmp2p.project.script_change_log import TrainingScriptChangeLog
+    from swarmp2p.reporting.html_report import REPORT_PAGE_FILE, render_report
+    from swarmp2p.reporting.model_description import ModelDescription
+    from swarmp2p.reporting.model_provenance import sites_not_in_best_model_warning
+    from swarmp2p.reporting.report_evaluation import list_linked_csv_files
+    from swarmp2p.studies.run_results import describe_run_deviations
+
+    home, state, audit, history = swarm.home, swarm.state, swarm.audit, swarm.history
+    state.set_history(history, swarm.record)
+    deviations = describe_run_deviations(swarm.folder)
+    model = ModelDescription.read(state.manifest, home, swarm.folder, [history.view.head, state.manifest.genesis])
+    files = render_report(state, audit, TrainingScriptChangeLog(home).changes(state.domain), deviations, model)
+    out.mkdir(parents=True, exist_ok=True)
+    if (page := out / REPORT_PAGE_FILE).exists():
+        # An earlier report's table may have figures that this one withholds.
+        for name in list_linked_csv_files(page.read_text(encoding="utf-8", errors="replace")) - files.keys():
+            (out / name).unlink(missing_ok=True)
+    for name in sorted(files, key=lambda name: name != REPORT_PAGE_FILE):
+        write_file_readable_by_others(out / name, files[name])
+    echo(f"Wrote the report to {out / REPORT_PAGE_FILE}, with its data files in the same directory.")
+    for warning in filter(None, [*deviations, sites_not_in_best_model_warning(state)]):
+        echo(warning)
+    if not audit.passed:
+        echo(f"Audit failed: {audit.finding}.", err=True)
+    return 0 if audit.passed else EXIT_AUDIT_MISMATCH

@@ -1,0 +1,88 @@
+"""How a node runs each kind of program.
+
+Higher layers have their own part of each kind, also in a `program_kinds.py`. See docs/concepts/architecture.md.
+"""
+
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+from swarmp2p.common.project_dir import TRAINING_SCRIPT_FILE
+from swarmp2p.common.statistics_program import (
+    ANALYSIS_FILE,
+    is_statistics_project,
+    runs_statistics,
+    statistics_merge_rule,
+)
+from swarmp2p.core.errors import ConfigError
+
+
+class Script:
+    """A training script, including one that runs a migrated app."""
+
+    main_file = TRAINING_SCRIPT_FILE
+    """The file in `program/` that its author edits."""
+
+    def manifest_defaults(self, sites: int) -> dict[str, dict[str, Any]]:
+        """Return the defaults that depend on the number of sites, which a draft does not state, by section."""
+        return {}
+
+    def default_min_sites(self, sites: int, majority: int) -> int:
+        """Return the number of sites without which a study's run does not continue."""
+        return majority
+
+    def require_run_options(self, *, alone: bool = False, ranks: int | None = None) -> None:
+        """Raise `ConfigError` for a command-line option that this kind cannot honor."""
+
+    def rank_count(self, configured: int) -> int:
+        """Return the number of processes that run the program, given the site's setting for all of its programs."""
+        return configured
+
+    def describe_dry_run(self, samples: float, metric: str, metrics: Mapping[str, float]) -> str:
+        """Summarize a successful check on one batch. `metric` is the name of the swarm's main metric."""
+        result = f"{metric} is {metrics[metric]:.3g}" if metrics else "the script reports no metric"
+        return f"trained on one batch ({samples:,} local samples); {result}"
+
+
+class Statistics(Script):
+    """A program that starts the built-in analyses. It may also contain code of its own."""
+
+    main_file = ANALYSIS_FILE
+
+    def manifest_defaults(self, sites: int) -> dict[str, dict[str, Any]]:
+        """Wait for all sites, and use secure aggregation if there are enough of them."""
+        return {"merge": {"rule": statistics_merge_rule(sites)}, "rounds": {"min_updates": sites}}
+
+    def default_min_sites(self, sites: int, majority: int) -> int:
+        """Require all sites, because the totals of two different sets of sites reveal one site."""
+        return sites
+
+    def require_run_options(self, *, alone: bool = False, ranks: int | None = None) -> None:
+        """Refuse a local baseline and several processes."""
+        if alone:
+            raise ConfigError(
+                "Built-in analyses do not support --alone.",
+                "To analyze only this site's table, run `swarmp2p simulate --members 1`.",
+            )
+        if ranks not in (None, 1):
+            raise ConfigError(
+                "Built-in analyses do not support --ranks, because they run in one process.", "Omit --ranks."
+            )
+
+    def rank_count(self, configured: int) -> int:
+        """Use one process, even at a site that trains with several."""
+        return 1
+
+    def describe_dry_run(self, samples: float, metric: str, metrics: Mapping[str, float]) -> str:
+        """Mention neither a batch nor a metric."""
+        return "computed the first round's sums from this site's table, and sent nothing"
+
+
+def kind_of(files: Mapping[str, bytes]) -> Script:
+    """Return the kind of the program with these files."""
+    return Statistics() if runs_statistics(files) else Script()
+
+
+def kind_in(folder: Path) -> Script:
+    """Return the kind of the program in a project directory."""
+    return Statistics() if is_statistics_project(folder) else Script()

@@ -1,0 +1,88 @@
+"""How a study is drafted, checked and reviewed for each kind of program."""
+
+from collections.abc import Sequence
+
+from swarmp2p.common.statistics_program import is_builtin_statistics, runs_statistics
+from swarmp2p.control.terms.manifest import Manifest
+from swarmp2p.control.terms.program_bundle import TrainingScriptBundle
+from swarmp2p.project.program_kinds import Sections
+from swarmp2p.sandbox.dry_run import TrainingScriptRunner
+from swarmp2p.statistics.analyses.drafts import statistics_draft_text
+from swarmp2p.studies.documents import Study
+from swarmp2p.studies.state import StudyState
+from swarmp2p.studies.statistics_study import (
+    adapt_study_review,
+    is_cohort_table,
+    require_suitable_study,
+    statistics_study_file_text,
+)
+from swarmp2p.studies.study_file import new_study_file_text, short_draft_text
+
+
+class Script:
+    """A training script, including one that runs a migrated app."""
+
+    policy_objections: tuple[str, ...] = ("its program is not exactly the built-in one",)
+    """The reasons why no policy may approve such a study without a person."""
+
+    def draft_text(self, name: str, program: TrainingScriptBundle, source: Manifest) -> str:
+        """Return the `draft.toml` of a study that copies `program` from a swarm with the settings `source`."""
+        return short_draft_text(source, name)
+
+    def study_file_text(self, sites: Sequence[str] | str, dataset: str) -> str:
+        """Return the `study.toml` of a new study."""
+        return new_study_file_text(sites, dataset)
+
+    def require_suitable_study(self, plan: Study, program: TrainingScriptBundle, terms: Manifest) -> None:
+        """Raise `ConfigError` if a study has a setting that this kind cannot honor."""
+
+    def adapt_review(
+        self,
+        study: StudyState,
+        summary: list[str],
+        sections: Sections,
+        runner: TrainingScriptRunner,
+        program: TrainingScriptBundle,
+    ) -> tuple[list[str], Sections]:
+        """Return the summary and sections of a study's review, given those that describe arbitrary code."""
+        return summary, sections
+
+
+class Statistics(Script):
+    """A program that starts the built-in analyses. It may contain code of its own, so it is reviewed as a script."""
+
+    def require_suitable_study(self, plan: Study, program: TrainingScriptBundle, terms: Manifest) -> None:
+        """Refuse invalid files, and settings that could expose a site."""
+        require_suitable_study(plan, program, terms)
+
+
+class BuiltinStatistics(Statistics):
+    """Exactly the built-in program, in which no code of the proposer runs."""
+
+    policy_objections = ()
+
+    def draft_text(self, name: str, program: TrainingScriptBundle, source: Manifest) -> str:
+        """Copy only the purpose and the number of rounds."""
+        return statistics_draft_text(name, source.purpose, source.max_rounds, quick_rejoin=not is_cohort_table(program))
+
+    def study_file_text(self, sites: Sequence[str] | str, dataset: str) -> str:
+        """Leave out the settings for training."""
+        return statistics_study_file_text(sites, dataset)
+
+    def adapt_review(
+        self,
+        study: StudyState,
+        summary: list[str],
+        sections: Sections,
+        runner: TrainingScriptRunner,
+        program: TrainingScriptBundle,
+    ) -> tuple[list[str], Sections]:
+        """Describe the analyses instead of training."""
+        return adapt_study_review(study, summary, sections, runner, program)
+
+
+def kind_of(program: TrainingScriptBundle) -> Script:
+    """Return the kind of a program."""
+    if is_builtin_statistics(program.files):
+        return BuiltinStatistics()
+    return Statistics() if runs_statistics(program.files) else Script()
