@@ -21,7 +21,7 @@ HEAD = b"h" * 32
 INPUTS = b"i" * 32
 SEED = b"s" * 32
 T0 = 1_800_000_000.0
-"""A time of the present: its float resolution is that of real runs."""
+"""A realistic timestamp, so that float resolution matches real runs."""
 
 KNOBS = Knobs()
 TIMEOUT = KNOBS.leader_timeout
@@ -114,7 +114,7 @@ def own_update(me: int = 0, base: Digest = HEAD) -> PublishedModelUpdate:
 def wanted(
     view: View, store: LocalState, now: float = T0, config: Config = CONFIG, knobs: Knobs = KNOBS
 ) -> list[Action]:
-    """What `decide_peer_actions` wants; that it is idempotent is checked at every call."""
+    """Return the actions of `decide_peer_actions`, and check that it is idempotent."""
     update_state_from_contract(view, store, config, now)
     actions = decide_peer_actions(view, store, config, knobs, now, keccak256)
     update_state_from_contract(view, store, config, now)
@@ -129,7 +129,7 @@ def of(kind: type[A], actions: Iterable[Action]) -> list[A]:
 def in_round(
     view: View, store: LocalState, now: float = T0, *, lists: bool = True, config: Config = CONFIG
 ) -> RoundMergeState:
-    """The store of a round whose seal this peer sees now, the leaf lists of all updates being held."""
+    """Observe the seal and return the round's state. With `lists`, the peer holds all leaf lists."""
     update_state_from_contract(view, store, config, now)
     assert store.round is not None
     if lists:
@@ -159,7 +159,7 @@ def objection(by: int, about: int, reason: UpdateObjectionReason, chunk: int = 0
 
 
 def compute(current: RoundMergeState, slice_: int, digest: Digest | None = None, excluded: Bitmap = 0) -> None:
-    """What a `Merge` leaves behind."""
+    """Record the result of a `Merge` action."""
     found = slice_of(slice_) if digest is None else digest
     current.computed[excluded, slice_] = found
     current.slice_lists[found] = b""
@@ -167,5 +167,5 @@ def compute(current: RoundMergeState, slice_: int, digest: Digest | None = None,
 
 
 def bodies(actions: Iterable[Action], kind: type[B]) -> list[B]:
-    """What is to be signed, of one kind."""
+    """The messages of one type that the actions ask to sign."""
     return [action.body for action in of(Sign, actions) if isinstance(action.body, kind)]

@@ -1,4 +1,4 @@
-"""Helpers that `test_contract_model.py` shares with other tests."""
+"""A `ContractModel` with enrolled members, and a matcher for its reverts."""
 
 import hashlib
 from dataclasses import replace

@@ -293,7 +293,7 @@ def seals(random: Random) -> list[dict[str, Any]]:
 
 
 def votes(random: Random) -> list[dict[str, Any]]:
-    """What comes of the reports on the head of round 2, which was trained from that of round 1."""
+    """Outcomes of the validation reports on the model of round 2."""
     cases = []
     for _ in range(80):
         reports, needed, f = random.randint(1, 8), random.randint(1, 4), random.randint(0, 2)

@@ -1,4 +1,4 @@
-"""Heads of model files, good and bad, for other implementations.
+"""Valid and invalid safetensors headers, as test vectors for other implementations.
 
 Run `python -m tests.core.schema_vectors` to write interop/vectors/schema.json and interop/vectors/invalid/schema.json.
 """
@@ -31,13 +31,13 @@ MODELS: dict[str, list[tuple[str, str, tuple[int, ...]]]] = {
 
 
 def head_of(entries: object, padding: bytes = b"") -> bytes:
-    """The head with this JSON, right or wrong."""
+    """A header with this JSON, which need not be valid."""
     text = (entries if isinstance(entries, bytes) else json.dumps(entries).encode()) + padding
     return len(text).to_bytes(8, "little") + text
 
 
 def entry(dtype: object = "F32", shape: object = (1,), offsets: object = (0, 4), **more: object) -> dict[str, Any]:
-    """A tensor's entry in the head; right when no argument is given."""
+    """A tensor's header entry. The defaults are valid."""
     return {"dtype": dtype, "shape": shape, "data_offsets": offsets, **more}
 
 

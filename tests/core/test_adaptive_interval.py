@@ -1,4 +1,4 @@
-"""The interval that follows the metric."""
+"""The adaptive sync interval."""
 
 from itertools import accumulate
 
@@ -18,7 +18,7 @@ from swarmp2p.core.round_rules import next_sync_interval_exponent, scale_sync_in
         (10, "++", [5, 3]),
     ],
 )
-def test_it_is_halved_by_a_better_model_and_doubled_by_another(
+def test_interval_halves_on_improvement_and_doubles_otherwise(
     interval: int, improved: str, expected: list[int]
 ) -> None:
     steps = list(accumulate((sign == "+" for sign in improved), next_sync_interval_exponent, initial=0))

@@ -1,6 +1,4 @@
-"""The contract's model, rule by rule, where random calls would not tell what is meant (docs/reference/protocol.md,
-section 4).
-"""
+"""Each rule of the contract's Python model (docs/reference/protocol.md, section 4)."""
 
 from dataclasses import replace
 
@@ -46,7 +44,7 @@ def test_round_1_waits_for_all_initial_members() -> None:
     assert model.phase is Phase.COLLECTING
 
 
-def test_the_seal_waits_for_who_is_waited_for_and_not_for_as_many() -> None:
+def test_newcomers_update_does_not_replace_an_awaited_one() -> None:
     model = swarm(frac_bps=10_000)
     one_round(model, 0, 1, 2, 3)
     enrol(model, MEMBERS[4])  # waited for from the next round on
@@ -56,7 +54,7 @@ def test_the_seal_waits_for_who_is_waited_for_and_not_for_as_many() -> None:
     assert model.phase is Phase.MERGING
 
 
-def test_grace_after_the_threshold() -> None:
+def test_round_seals_one_grace_period_after_the_threshold() -> None:
     model = swarm()
     one_round(model, 0, 1, 2, 3)
     submit(model, 0, 1)
@@ -81,7 +79,7 @@ def test_an_extension_lowers_the_threshold_and_waits_for_the_same_members() -> N
     assert model.phase is Phase.MERGING
 
 
-def test_too_few_updates_wait_visibly_and_go_on_by_themselves() -> None:
+def test_round_cannot_advance_below_min_updates() -> None:
     model = swarm()
     submit(model, 0)
     model.block.timestamp += 5000
@@ -91,7 +89,7 @@ def test_too_few_updates_wait_visibly_and_go_on_by_themselves() -> None:
     assert model.extend_at == START + 9 * 600
 
 
-def test_a_merge_that_nobody_finalizes_is_aborted_by_anyone() -> None:
+def test_anyone_can_abort_a_merge_after_its_timeout() -> None:
     model = swarm()
     submit(model, 0, 1, 2, 3)
     model.block.timestamp += 600
@@ -108,7 +106,7 @@ def test_q_members_abort_at_once() -> None:
     assert (model.round, model.head_round) == (2, 0)
 
 
-def test_half_of_the_updates_stay_and_the_excluded_become_idle() -> None:
+def test_merge_must_include_half_and_excluded_members_become_idle() -> None:
     model = swarm()
     submit(model, 0, 1, 2, 3)
     with refused("TooFewIncluded"):
@@ -131,7 +129,7 @@ def test_a_slice_that_one_member_attested_is_not_covered() -> None:
         model.finalize(STRANGER, 1, 0, b"m" * 32, (b"s" * 32,) * 2, [(0b11, MEMBERS[0]), (0b11, STRANGER)])
 
 
-def test_who_misses_rounds_in_a_row_is_no_longer_waited_for() -> None:
+def test_member_missing_consecutive_rounds_is_no_longer_awaited() -> None:
     model = swarm()
     one_round(model, 0, 1, 2, 3)
     for _ in range(2):
@@ -160,7 +158,7 @@ def test_a_majority_of_reports_stops_the_swarm_and_one_liar_does_not() -> None:
     assert (model.phase, model.stop_reason, model.best) == (Phase.STOPPED, StopReason.TARGET, b"n" * 32)
 
 
-def test_patience_and_rounds_end_it_too() -> None:
+def test_swarm_stops_on_patience_or_max_rounds() -> None:
     model = swarm(patience=1)
     one_round(model, 0, 1, 2, 3)
     submit(model, 0, 1, 2, 3, flags=4)
@@ -207,7 +205,9 @@ def test_a_seal_needs_everybody_waited_for_or_threshold_and_grace(
 
 
 @given(counts, counts, counts, st.integers(1, 8), st.integers(0, 4), st.integers(0, 4), st.integers(0, 3))
-def test_verdicts(reports: int, reached: int, improved: int, needed: int, stale: int, patience: int, f: int) -> None:
+def test_reports_determine_the_best_model_and_stop_reason(
+    reports: int, reached: int, improved: int, needed: int, stale: int, patience: int, f: int
+) -> None:
     reached, improved = min(reached, reports), min(improved, reports)
     model = contract(
         replace(CONFIG, patience=patience, f=f), reports=reports, reached=reached, improved=improved, threshold=needed,
@@ -234,7 +234,9 @@ def test_a_head_is_judged_once_and_the_genesis_never() -> None:
 
 
 @given(st.integers(2, 20), st.booleans(), st.booleans())
-def test_one_liar_moves_nothing(honest: int, says_reached: bool, all_others: bool) -> None:
+def test_single_false_report_does_not_change_the_stop_decision(
+    honest: int, says_reached: bool, all_others: bool
+) -> None:
     votes = honest if all_others else 0
     for lie in (0, 1):
         model = contract(reports=honest + 1, reached=votes + lie * says_reached, improved=votes)

@@ -1,4 +1,4 @@
-"""What counts as saying two things: as the treasury's contract judges, and nothing that an honest member signs."""
+"""Equivocation detection follows the treasury contract, and never flags an honest member."""
 
 from dataclasses import replace
 
@@ -32,7 +32,7 @@ OBJECTION = Objection(3, INPUTS, 1, UpdateObjectionReason.INVALID, 7)
         (replace(ATTESTATION, mask=0b01), replace(ATTESTATION, merged=b"x" * 32, mask=0b10), 0),
     ],
 )
-def test_one_of_two_must_be_false(one: RoundMessage, other: RoundMessage, slice_: int) -> None:
+def test_contradictory_messages_are_detected(one: RoundMessage, other: RoundMessage, slice_: int) -> None:
     assert contradicted_model_slice(one, other) == contradicted_model_slice(other, one) == slice_
 
 
@@ -52,19 +52,19 @@ def test_one_of_two_must_be_false(one: RoundMessage, other: RoundMessage, slice_
         (OBJECTION, replace(OBJECTION, chunk=8)),
     ],
 )
-def test_both_can_be_true(one: RoundMessage, other: RoundMessage) -> None:
+def test_compatible_messages_are_not_flagged(one: RoundMessage, other: RoundMessage) -> None:
     assert contradicted_model_slice(one, other) is None
     assert contradicted_model_slice(other, one) is None
 
 
-def test_the_earlier_message_is_found() -> None:
+def test_earlier_contradicting_message_is_found() -> None:
     signer, known = b"s" * 20, [Signed(body, b"s" * 20, b"1" * 65) for body in (OBJECTION, CLAIM)]
     lie = Signed(replace(CLAIM, digest=slice_of(5)), signer, b"2" * 65)
     assert find_contradicting_message(known, lie) == (known[1], 1)
     assert find_contradicting_message(known, known[1]) is None
 
 
-def test_statements_are_what_was_signed() -> None:
+def test_slashing_evidence_matches_the_signed_message() -> None:
     claim = to_slashing_evidence(Signed(CLAIM, b"s" * 20, b"1" * 65))
     assert (claim.attestation, claim.slice, claim.digest, claim.slices) == (False, 1, slice_of(1), ())
     attested = to_slashing_evidence(Signed(ATTESTATION, b"s" * 20, b"1" * 65))

@@ -16,14 +16,14 @@ by_member = st.dictionaries(st.binary(min_size=20, max_size=20), st.integers(0, 
 
 
 @given(by_member, ks)
-def test_counts_are_those_of_the_definition(masks: dict[bytes, int], k: int) -> None:
+def test_recomputation_counts_match_the_definition(masks: dict[bytes, int], k: int) -> None:
     assert count_recomputations_per_slice(masks.values(), k) == tuple(
         sum(mask >> j & 1 for mask in masks.values()) for j in range(k)
     )
 
 
 @given(by_member, ks, st.integers(1, 4))
-def test_a_chosen_cover_suffices_and_nobody_in_it_can_be_spared(masks: dict[bytes, int], k: int, q: int) -> None:
+def test_chosen_cover_is_sufficient_and_minimal(masks: dict[bytes, int], k: int, q: int) -> None:
     chosen = choose_members_covering_slices(masks, k, q)
     assert (chosen is not None) == covers_all_slices(masks.values(), k, q)
     if chosen is None:
@@ -43,7 +43,7 @@ def test_the_choice_does_not_depend_on_the_order_of_arrival(
     assert choose_members_covering_slices(dict(items), k, q) == choose_members_covering_slices(masks, k, q)
 
 
-def test_no_slices_are_never_covered() -> None:
+def test_zero_slices_do_not_count_as_covered() -> None:
     assert not covers_all_slices([1, 1], 0, 1)
 
 

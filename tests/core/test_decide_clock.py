@@ -1,4 +1,4 @@
-"""Deadlines are in Unix time, pauses in the peer's own, which does not jump (docs/reference/protocol.md, section 4)."""
+"""Deadlines use Unix time, and delays use monotonic time (docs/reference/protocol.md, section 4)."""
 
 from dataclasses import replace
 
@@ -23,8 +23,8 @@ DAY = 86_400.0
 
 
 @pytest.mark.parametrize("ahead", [-DAY, DAY])
-def test_a_deadline_moves_with_the_clock(ahead: float) -> None:
-    """The peer slept, or its clock was set, since it started: its own time is another one than the chain's."""
+def test_deadline_follows_the_wall_clock(ahead: float) -> None:
+    """After a suspend or clock change, the peer's monotonic time differs from the chain's time."""
     view = collecting(4, 0b11, seal_at=int(T0 + 60))
     store = a_store(unix_offset=ahead)
     on_time = T0 + 60 - ahead
@@ -42,7 +42,7 @@ def test_a_membership_ends_by_unix_time(ahead: float) -> None:
     assert not of(SendUpdate, wanted(view, store, T0 + 1 - ahead))
 
 
-def test_nothing_is_taken_for_silent_or_over_because_the_clock_jumped() -> None:
+def test_clock_jump_does_not_trigger_local_timeouts() -> None:
     view, store = merging(), a_store()
     current = in_round(view, store)
     current.failing_since[1] = T0
@@ -58,7 +58,7 @@ def test_nothing_is_taken_for_silent_or_over_because_the_clock_jumped() -> None:
     assert not of(Finish, wanted(stopped(), store, T0 + 1))
 
 
-def test_who_slept_through_a_merge_asks_to_abort_it() -> None:
+def test_peer_suspended_past_the_merge_timeout_sends_advance() -> None:
     view, store = merging(), a_store()
     in_round(view, store)
     store.unix_offset = CONFIG.merge_timeout + 100.0

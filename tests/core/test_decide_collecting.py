@@ -1,4 +1,4 @@
-"""What a peer wants while a round collects (docs/reference/protocol.md, sections 4, 6 and 10)."""
+"""A peer's actions while a round collects updates (docs/reference/protocol.md, sections 4, 6 and 10)."""
 
 from dataclasses import replace
 
@@ -71,7 +71,7 @@ def test_an_update_is_sent_with_the_report_on_the_head_until_the_chain_has_it() 
     assert not of(Train, actions)
 
 
-def test_a_report_on_another_head_or_on_the_genesis_stays_at_home() -> None:
+def test_report_on_another_head_or_the_genesis_is_not_sent() -> None:
     store = a_store(update=own_update(), report=replace(REPORT, head=b"x" * 32))
     assert of(SendUpdate, wanted(collecting(), store)) == [SendUpdate(3, update_of(0), 5, 0, ValidationReportFlag(0))]
     store = a_store(update=own_update(), report=REPORT)
@@ -80,13 +80,13 @@ def test_a_report_on_another_head_or_on_the_genesis_stays_at_home() -> None:
     ]
 
 
-def test_no_more_weight_than_invited_for() -> None:
+def test_update_weight_is_capped_by_the_invitation() -> None:
     view = collecting()
     view = replace(view, members=with_me(max_weight=2))
     assert of(SendUpdate, wanted(view, a_store(update=own_update())))[0].weight == 2
 
 
-def test_an_update_from_an_older_head_is_trained_anew() -> None:
+def test_stale_update_is_retrained() -> None:
     store = a_store(update=own_update(base=GENESIS))
     actions = wanted(collecting(), store)
     assert of(Train, actions) == [Train(HEAD)]
@@ -100,8 +100,8 @@ def test_after_a_restart_a_finished_update_is_sent_before_the_head_is_applied() 
     assert of(Apply, actions)
 
 
-def test_a_returner_says_ready_when_it_starts_to_train() -> None:
-    """A draft did not wait for returners: at half speed they were never included."""
+def test_idle_member_sends_ready_when_it_starts_training() -> None:
+    """Otherwise rounds would not wait for it, and a slow member would never be included."""
     view = replace(collecting(active=0b1110, wait_for=0b1110), members=with_me(Status.IDLE))
     assert not of(SendReady, wanted(view, a_store(applied=None)))
     actions = wanted(view, a_store())
@@ -119,7 +119,7 @@ def test_expired_members_neither_train_nor_submit_but_take_the_head() -> None:
     assert of(Apply, actions)
 
 
-def test_strangers_and_barred_members_want_nothing() -> None:
+def test_non_members_and_expelled_members_take_no_action() -> None:
     assert wanted(collecting(), a_store(me=9)) == []
     assert wanted(replace(collecting(), members=with_me(Status.BARRED)), a_store()) == []
 
@@ -130,7 +130,7 @@ def test_after_an_abort_the_same_update_is_sent_again() -> None:
     assert of(SendUpdate, wanted(collecting(round=4), store))[0].digest == update_of(0)
 
 
-def test_but_not_one_that_q_members_call_invalid() -> None:
+def test_update_that_q_members_call_invalid_is_not_resent() -> None:
     store = a_store(update=own_update())
     current = in_round(merging(), store)
     current.add(objection(1, 0, UpdateObjectionReason.INVALID, 3))
@@ -141,14 +141,14 @@ def test_but_not_one_that_q_members_call_invalid() -> None:
     assert of(Train, actions) == [Train(HEAD)]
 
 
-def test_nor_one_that_this_peer_itself_found_invalid() -> None:
+def test_update_found_invalid_locally_is_not_resent() -> None:
     store = a_store(update=own_update())
     in_round(merging(), store).invalid[0] = 3
     assert not of(SendUpdate, wanted(collecting(round=4), store))
 
 
-def test_who_was_refused_once_may_offer_another_update() -> None:
-    """The objections are to a digest, not to the member: else it would train for ever and never be included."""
+def test_member_may_send_a_new_update_after_a_rejected_one() -> None:
+    """Objections apply to a digest. If they applied to the member, it would never be included again."""
     store = a_store(update=own_update())
     current = in_round(merging(), store)
     for by in (1, 2, 3):
@@ -157,7 +157,7 @@ def test_who_was_refused_once_may_offer_another_update() -> None:
     assert of(SendUpdate, wanted(collecting(round=4), store))[0].digest == b"n" * 32
 
 
-def test_advance_waits_for_the_own_clock_with_slack_and_one_after_the_other() -> None:
+def test_members_send_advance_at_staggered_times() -> None:
     view = collecting(4, 0b0111, threshold=2, seal_at=int(T0) + 60)
     due = T0 + 60 + KNOBS.slack
     starts = []
@@ -170,7 +170,7 @@ def test_advance_waits_for_the_own_clock_with_slack_and_one_after_the_other() ->
     assert sorted(starts) == [due + position * KNOBS.stagger for position in range(4)]
 
 
-def test_a_lost_advance_is_sent_again_with_growing_pauses() -> None:
+def test_advance_is_retried_with_backoff() -> None:
     view = collecting(4, 0b0111, threshold=2, seal_at=int(T0))
     now, seen = T0 + 100.0, []
     for _ in range(5):
@@ -184,18 +184,18 @@ def test_a_lost_advance_is_sent_again_with_growing_pauses() -> None:
     assert seen[-1][1] > 2 * seen[1][1]
 
 
-def test_nothing_is_due_while_the_swarm_waits_for_enough() -> None:
+def test_advance_is_not_sent_below_min_updates() -> None:
     view = collecting(4, 0b1, threshold=2)
     assert not of(SendAdvance, wanted(view, a_store(), T0 + 10**6))
 
 
-def test_the_extension_is_asked_for_when_the_contract_grants_it() -> None:
+def test_advance_is_sent_when_the_extension_is_due() -> None:
     view = collecting(4, 0b0011, threshold=3, extend_at=int(T0) + 1200)
     assert not of(SendAdvance, wanted(view, a_store(), T0 + 1200))
     assert of(SendAdvance, wanted(view, a_store(), T0 + 1210))
 
 
-def test_members_that_missed_too_many_rounds_or_expired_are_named() -> None:
+def test_advance_lists_absent_and_expired_members() -> None:
     members = (
         member(0, seq=9), member(1, seq=6), member(2, seq=7), member(3, seq=9, expires=int(T0) - 10),
         member(4, seq=5, status=Status.IDLE),
@@ -205,7 +205,7 @@ def test_members_that_missed_too_many_rounds_or_expired_are_named() -> None:
     assert send.idle == (1, 3)
 
 
-def test_what_was_sealed_is_kept_until_its_merge_is_here() -> None:
+def test_sealed_updates_are_kept_until_the_merged_model_is_held() -> None:
     """The view shows only a member's latest update; a head that is lost has to be merged again from the earlier one."""
     store = a_store(update=own_update())
     in_round(merging(), store)
@@ -229,7 +229,7 @@ def test_updates_of_a_round_that_merged_nothing_are_kept() -> None:
     assert keep.digests == {HEAD} | {update_of(i) for i in range(4)}
 
 
-def test_nothing_but_models_is_kept_in_the_end() -> None:
+def test_only_models_are_kept_after_the_stop() -> None:
     store = a_store(update=own_update())
     in_round(merging(), store)
     store.held.add(b"m" * 32)
@@ -238,7 +238,7 @@ def test_nothing_but_models_is_kept_in_the_end() -> None:
     assert keep.digests == {b"m" * 32, HEAD}
 
 
-def test_updates_of_long_ago_are_not_kept() -> None:
+def test_old_updates_are_not_kept() -> None:
     old = member(3, last_round=1)
     view = collecting(round=5, members=(member(0, last_round=4), member(1, last_round=4), member(2, last_round=4), old))
     (keep,) = of(Keep, wanted(view, a_store()))
@@ -256,7 +256,7 @@ def test_a_merge_that_changes_nothing_is_applied_and_trained_from_again() -> Non
     assert of(Train, wanted(view, store)) == [Train(HEAD)]
 
 
-def test_after_an_abort_the_same_update_is_offered_again() -> None:
+def test_update_is_resent_when_the_round_advances_with_the_same_head() -> None:
     store = a_store(update=own_update())
     assert of(SendUpdate, wanted(collecting(), store))
     assert of(SendUpdate, wanted(collecting(round=4), store))

@@ -138,7 +138,7 @@ def test_liars_claims_do_not_change_what_this_peer_computed() -> None:
     assert not of(FetchSlice, actions)
 
 
-def test_too_few_updates_make_an_abort() -> None:
+def test_too_few_valid_updates_cause_an_abort_attestation() -> None:
     view, store = merging(), a_store()
     current = in_round(view, store)
     for index in (1, 2, 3):
@@ -215,7 +215,7 @@ def test_attestations_of_different_models_do_not_add_up() -> None:
     assert not of(SendFinalize, wanted(view, store, T0 + 100))
 
 
-def test_the_first_finalize_wins_whoever_excluded_what() -> None:
+def test_peer_finalizes_a_merge_with_other_exclusions() -> None:
     view, store, current = covered()
     for by in (0, 1):
         current.add(attestation(by, 0b11, excluded=0b1000))
@@ -223,7 +223,7 @@ def test_the_first_finalize_wins_whoever_excluded_what() -> None:
     assert [send.excluded for send in sends] == [0b1000]
 
 
-def test_but_nobody_helps_an_update_that_it_found_wrong() -> None:
+def test_peer_does_not_finalize_a_merge_with_an_update_it_found_invalid() -> None:
     view, store, current = covered()
     current.invalid[3] = 1
     for by in (0, 1):
@@ -231,7 +231,7 @@ def test_but_nobody_helps_an_update_that_it_found_wrong() -> None:
     assert not of(SendFinalize, wanted(view, store, T0 + 100))
 
 
-def test_what_the_contract_would_refuse_is_not_sent() -> None:
+def test_finalize_that_would_revert_is_not_sent() -> None:
     view, store, current = covered()
     for by in (0, 1):
         current.add(attestation(by, 0b11, excluded=0b0111))  # below the floor of half
@@ -250,7 +250,7 @@ def test_q_members_abort_a_round() -> None:
     assert (send.merged, send.slices, len(send.signatures)) == (NO_DIGEST, (), 2)
 
 
-def test_who_is_idle_or_off_the_roster_finalizes_too_but_last() -> None:
+def test_member_off_the_roster_finalizes_last() -> None:
     view = merging(5, roster=0b01111, submitted=0b01111, count=4)
     store = a_store(4)
     current = in_round(view, store)
@@ -260,14 +260,14 @@ def test_who_is_idle_or_off_the_roster_finalizes_too_but_last() -> None:
     assert of(SendFinalize, wanted(view, store, T0 + 1 + 4 * KNOBS.stagger))
 
 
-def test_after_merge_timeout_somebody_advances() -> None:
+def test_advance_is_sent_after_the_merge_timeout() -> None:
     view, store = merging(), a_store()
     due = T0 + CONFIG.merge_timeout + KNOBS.slack
     assert not of(SendAdvance, wanted(view, store, due - 0.01))
     assert of(SendAdvance, wanted(view, store, due + 4 * KNOBS.stagger))
 
 
-def test_but_not_while_the_round_can_be_finalized() -> None:
+def test_advance_is_delayed_while_the_round_can_be_finalized() -> None:
     view, store, current = covered()
     for by in (0, 1):
         current.add(attestation(by, 0b11))

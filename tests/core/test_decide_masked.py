@@ -40,12 +40,12 @@ def closed(submitted: int = 0, **changes: object) -> View:
     return collecting(4, submitted, **{"closed": True, "members": members, "threshold": 4, **changes})
 
 
-def test_a_draft_joins_with_its_key_and_the_report() -> None:
+def test_peer_joins_a_masked_round_with_its_key_and_weight() -> None:
     sent = of(SendUpdate, wanted(collecting(), a_store(draft=DRAFT), config=MASKED))
     assert [(each.digest, each.weight) for each in sent] == [(KEY, 7)]
 
 
-def test_without_a_draft_it_trains_and_offers_nothing_old() -> None:
+def test_masked_update_of_an_aborted_round_is_discarded() -> None:
     store = a_store(update=PublishedModelUpdate(HEAD, update_of(0), 3, round=2))
     actions = wanted(collecting(), store, config=MASKED)
     assert not of(SendUpdate, actions)
@@ -53,17 +53,17 @@ def test_without_a_draft_it_trains_and_offers_nothing_old() -> None:
     assert store.loaded is None, "weights that are in it are not trained on"
 
 
-def test_it_masks_for_exactly_the_round_that_it_joined() -> None:
+def test_peer_masks_only_for_the_round_it_joined() -> None:
     assert of(MaskDraft, wanted(closed(), a_store(draft=DRAFT), config=MASKED)) == [MaskDraft(3)]
     for view, draft in (
-        (closed(wait_for=0b1110), DRAFT),  # it is not in it
-        (closed(), replace(DRAFT, key=b"n" * 32)),  # it joined with the key of an earlier life
+        (closed(wait_for=0b1110), DRAFT),  # it is not in the round
+        (closed(), replace(DRAFT, key=b"n" * 32)),  # it joined with the key from before a restart
         (closed(head=b"o" * 32), DRAFT),  # the head is another one
     ):
         assert not of(MaskDraft, wanted(view, a_store(draft=draft), config=MASKED))
 
 
-def test_what_is_masked_is_submitted_once() -> None:
+def test_masked_update_is_submitted_once() -> None:
     store = a_store(update=PublishedModelUpdate(HEAD, FILE, 7, round=3))
     assert [each.digest for each in of(SendUpdate, wanted(closed(), store, config=MASKED))] == [FILE]
     assert not of(SendUpdate, wanted(closed(submitted=1), store, config=MASKED))
@@ -76,7 +76,7 @@ def test_a_closed_round_ends_after_the_grace() -> None:
     assert of(SendAdvance, wanted(closed(0b0111), a_store(), late, MASKED))
 
 
-def test_who_sits_out_comes_back_when_the_others_do_not_suffice() -> None:
+def test_suspended_member_rejoins_after_the_collect_timeout() -> None:
     view, store = collecting(out=1, wait_for=0b1110), a_store(draft=DRAFT)
     late = T0 + MASKED.collect_timeout + KNOBS.slack
     actions = wanted(view, store, config=MASKED)
@@ -89,21 +89,21 @@ def objections(actions: list[Action]) -> list[tuple[int, UpdateObjectionReason]]
     return [(each.member, each.reason) for each in bodies(actions, Objection)]
 
 
-def ends(actions: list[Action]) -> list[tuple[bytes, int]]:
+def attested_results(actions: list[Action]) -> list[tuple[bytes, int]]:
     return [(each.merged, each.excluded) for each in bodies(actions, Attestation)]
 
 
-def test_one_update_that_is_missing_ends_the_merge() -> None:
+def test_one_missing_masked_update_aborts_the_merge() -> None:
     """Masked ones are merged together or not at all."""
     view = merging(closed=True)
     store = a_store(update=PublishedModelUpdate(HEAD, update_of(0), 1, round=3))
     current = in_round(view, store, config=MASKED)
     for by in (1, 2):
         current.add(objection(by, 3, UpdateObjectionReason.UNAVAILABLE))
-    assert ends(wanted(view, store, config=MASKED)) == [(NO_DIGEST, 0b1000)]
+    assert attested_results(wanted(view, store, config=MASKED)) == [(NO_DIGEST, 0b1000)]
 
 
-def test_a_quarter_of_those_with_a_spoilt_sum_answers_for_it() -> None:
+def test_member_blamed_for_a_corrupt_sum_is_named_in_the_abort() -> None:
     view = merging(closed=True)
     for me in range(4):
         store = a_store(me)
@@ -111,7 +111,7 @@ def test_a_quarter_of_those_with_a_spoilt_sum_answers_for_it() -> None:
         ((first, *_),) = current.groups
         current.blamed = 1 << first
         actions = wanted(view, store, config=MASKED)
-        assert ends(actions) == [(NO_DIGEST, 1 << first)]
+        assert attested_results(actions) == [(NO_DIGEST, 1 << first)]
         assert objections(actions) == [(first, UpdateObjectionReason.UNAVAILABLE)], (
             "so that others see it who did not merge"
         )
@@ -120,7 +120,7 @@ def test_a_quarter_of_those_with_a_spoilt_sum_answers_for_it() -> None:
 GROUPS = replace(MASKED, mask_group=3)
 
 
-def test_groups_are_dealt_by_chance_and_none_is_too_small() -> None:
+def test_masking_groups_are_random_and_meet_the_minimum_size() -> None:
     for members in range(1, 20):
         roster = ((1 << members) - 1) << 5
         groups = partition_into_masking_groups(roster, b"s" * 32, 3)
@@ -138,7 +138,7 @@ def groups_order(seed: bytes) -> Callable[[int], bytes]:
     return lambda index: sha256(seed + index.to_bytes(32, "big")).digest()
 
 
-def test_a_group_that_lacks_an_update_is_left_out_and_the_others_merge() -> None:
+def test_group_with_a_missing_update_is_excluded() -> None:
     view = merging(9, closed=True)
     first, second, third = map(set, partition_into_masking_groups(view.wait_for, view.seed, 3))
     gone, liar = min(first), min(second)
@@ -149,10 +149,12 @@ def test_a_group_that_lacks_an_update_is_left_out_and_the_others_merge() -> None
     for by in (min(third), max(third)):
         current.add(objection(by, liar, UpdateObjectionReason.UNAVAILABLE))
     assert excluded_updates_bitmap(view, current, GROUPS) == bitmap_of(first - {gone} | second)
-    assert ends(wanted(view, store, config=GROUPS)) == [(NO_DIGEST, 1 << liar)], "three of eight are less than half"
+    assert attested_results(wanted(view, store, config=GROUPS)) == [(NO_DIGEST, 1 << liar)], (
+        "three of eight are less than half"
+    )
 
 
-def test_nobody_helps_a_merge_that_tears_a_group_apart() -> None:
+def test_merge_that_splits_a_group_is_not_finalized() -> None:
     view = merging(9, closed=True)
     group = partition_into_masking_groups(view.wait_for, view.seed, 3)[0]
     for excluded, helped in ((bitmap_of(group), True), (1 << group[0], False)):
@@ -164,6 +166,6 @@ def test_nobody_helps_a_merge_that_tears_a_group_apart() -> None:
         assert [each.excluded for each in of(SendFinalize, wanted(view, store, T0 + 60, GROUPS))] == [excluded] * helped
 
 
-def test_others_keys_are_no_files_to_keep() -> None:
+def test_mask_keys_are_not_kept_as_files() -> None:
     (keep,) = of(Keep, wanted(collecting(submitted=0b1110), a_store(draft=DRAFT), config=MASKED))
     assert not keep.digests & {update_of(i) for i in range(4)}

@@ -1,4 +1,4 @@
-"""What a peer wants while a round merges (docs/reference/protocol.md, sections 5 to 7 and 10)."""
+"""A peer's actions while a round merges (docs/reference/protocol.md, sections 5 to 7 and 10)."""
 
 from dataclasses import replace
 
@@ -56,7 +56,7 @@ from tests.core.builders import (
 )
 
 
-def on_duty(me: int, q: int = CONFIG.q, doublings: int = 0, n: int = 4, k: int = 2) -> list[int]:
+def assigned_slices(me: int, q: int = CONFIG.q, doublings: int = 0, n: int = 4, k: int = 2) -> list[int]:
     """The slices that this member works on, by the definition."""
     position = shuffle_members((1 << n) - 1, SEED, keccak256).index(me)
     return [
@@ -69,14 +69,14 @@ def on_duty(me: int, q: int = CONFIG.q, doublings: int = 0, n: int = 4, k: int =
 # Updates
 
 
-def test_every_roster_member_tries_every_update_on_duty_or_not() -> None:
+def test_every_roster_member_fetches_all_leaf_lists() -> None:
     for me in range(4):
         actions = wanted(merging(), a_store(me))
         assert of(FetchLeafList, actions) == [FetchLeafList(3, i, update_of(i)) for i in range(4)]
         assert not of(Merge, actions), "not before all leaf lists are held"
 
 
-def test_of_many_only_those_on_duty_try_the_updates_and_they_become_more() -> None:
+def test_only_aggregators_fetch_leaf_lists_in_a_large_swarm() -> None:
     view = merging(MAX_PEERS_FOR_FULL_MESH + 2, k=1)
 
     def trying(seconds: float) -> list[int]:
@@ -92,14 +92,14 @@ def test_of_many_only_those_on_duty_try_the_updates_and_they_become_more() -> No
     assert trying(2 * TIMEOUT) == [*range(2 * CONFIG.q)]
 
 
-def test_one_of_many_whose_duty_is_over_goes_on_trying_what_it_would_else_object_to() -> None:
+def test_former_aggregator_keeps_retrying_a_failing_fetch() -> None:
     view = merging(MAX_PEERS_FOR_FULL_MESH + 2, k=1)
     store = a_store(at_position(view, MAX_PEERS_FOR_FULL_MESH))
     in_round(view, store, lists=False).failing_since[5] = T0
     assert of(FetchLeafList, wanted(view, store)) == [FetchLeafList(3, 5, update_of(5))]
 
 
-def test_who_is_not_on_the_roster_only_listens() -> None:
+def test_member_off_the_roster_syncs_but_does_not_merge() -> None:
     view = merging(4, roster=0b0111, submitted=0b0111, count=3)
     store = a_store(3)
     in_round(view, store, lists=False)
@@ -124,7 +124,7 @@ def test_an_update_that_fails_for_fetch_timeout_is_objected_to_once() -> None:
     assert not bodies(wanted(view, store, T0 + 100), Objection)
 
 
-def test_q_members_exclude_what_cannot_be_had_and_fewer_do_not() -> None:
+def test_excluding_an_unavailable_update_needs_q_objections() -> None:
     view, store = merging(), a_store()
     current = in_round(view, store, lists=False)
     current.add(objection(1, 2, UpdateObjectionReason.UNAVAILABLE))
@@ -161,7 +161,7 @@ def test_a_refuted_objection_changes_nothing() -> None:
 
 
 def test_a_nan_in_one_of_four_updates_does_not_stall_the_others() -> None:
-    """A draft had minUpdates as the floor of a merge: one bad update stalled four members for ever."""
+    """If `min_updates` were the minimum for a merge, one bad update would stall four members forever."""
     config = replace(CONFIG, min_updates=4)
     view, store = merging(), a_store()
     in_round(view, store).invalid[2] = 0
@@ -173,14 +173,14 @@ def test_a_nan_in_one_of_four_updates_does_not_stall_the_others() -> None:
 # Work
 
 
-def test_ranks_below_q_work_at_once_and_nobody_else() -> None:
+def test_only_ranks_below_q_merge_immediately() -> None:
     for me in range(4):
         store = a_store(me)
         in_round(merging(), store)
-        assert [merge.slice for merge in of(Merge, wanted(merging(), store))] == on_duty(me)
+        assert [merge.slice for merge in of(Merge, wanted(merging(), store))] == assigned_slices(me)
 
 
-def test_duty_widens_while_equal_claims_are_missing() -> None:
+def test_aggregator_set_grows_while_matching_claims_are_missing() -> None:
     view = merging(8, 2)
     for me in range(8):
         store = a_store(me)
@@ -188,11 +188,11 @@ def test_duty_widens_while_equal_claims_are_missing() -> None:
         for doublings in range(4):
             now = T0 + doublings * TIMEOUT
             merges = [merge.slice for merge in of(Merge, wanted(view, store, now))]
-            assert merges == on_duty(me, doublings=doublings, n=8)
+            assert merges == assigned_slices(me, doublings=doublings, n=8)
 
 
-def test_unequal_claims_do_not_count_as_claims() -> None:
-    """A draft counted them together, and waited for ever for a slice that nobody agreed about."""
+def test_conflicting_claims_do_not_form_a_quorum() -> None:
+    """Otherwise the peer would wait forever for a slice that nobody agrees on."""
     view = merging(8, 1)
     me = at_position(view, 7)
     store = a_store(me)
@@ -214,7 +214,7 @@ def test_claims_under_other_exclusions_do_not_count() -> None:
 
 
 def test_workers_that_claim_and_die_are_replaced() -> None:
-    """A draft widened on missing claims only, and was stuck when those who had claimed did not attest."""
+    """Failover on missing claims alone would hang when aggregators claim but never attest."""
     view = merging(8, 1)
     me = at_position(view, 7)
     store = a_store(me)
@@ -250,7 +250,7 @@ def test_workers_that_are_expelled_after_they_attested_are_replaced() -> None:
     assert of(Merge, wanted(view, store, late))
 
 
-def test_the_clock_of_attestations_starts_when_every_slice_is_claimed() -> None:
+def test_attestation_timer_starts_when_every_slice_is_claimed() -> None:
     view, store = merging(8, 2), a_store()
     current = in_round(view, store)
     for by in (1, 2):
@@ -264,7 +264,7 @@ def test_the_clock_of_attestations_starts_when_every_slice_is_claimed() -> None:
         assert current.claimed_at == {0: T0 + 4}
 
 
-def test_what_is_computed_is_claimed_once() -> None:
+def test_computed_slice_is_claimed_once() -> None:
     view, store = merging(), a_store()
     current = in_round(view, store)
     compute(current, 1)
@@ -274,8 +274,8 @@ def test_what_is_computed_is_claimed_once() -> None:
     assert not bodies(wanted(view, store), Claim)
 
 
-def test_a_slice_that_others_agree_on_is_fetched_by_who_has_not_merged_it() -> None:
-    """Its own worker too, if it is slower than those who stepped in."""
+def test_agreed_slice_is_fetched_instead_of_merged() -> None:
+    """This includes the slice's own aggregator, if its backups were faster."""
     view = merging(8, 1)
     for me in (at_position(view, 0), at_position(view, 7)):
         store = a_store(me)
@@ -289,7 +289,7 @@ def test_a_slice_that_others_agree_on_is_fetched_by_who_has_not_merged_it() -> N
     assert not of(FetchSlice, wanted(view, store))
 
 
-def test_who_cannot_merge_a_slice_fetches_it_to_attest_the_others() -> None:
+def test_peer_that_cannot_merge_a_slice_fetches_it() -> None:
     view = merging(8, 1)
     me, late = at_position(view, 0), T0 + TIMEOUT
     store = a_store(me)
@@ -304,8 +304,8 @@ def test_who_cannot_merge_a_slice_fetches_it_to_attest_the_others() -> None:
     assert of(Merge, actions), "and goes on trying"
 
 
-def test_who_was_slower_than_the_others_leaves_its_slices_to_them() -> None:
-    """For as long as they needed; for twice as many rounds each time that it was slower again."""
+def test_slow_aggregator_backs_off() -> None:
+    """It waits as long as the others took, for twice as many rounds each time that it is slower again."""
     view = merging(4, 1)
     store = a_store(at_position(view, 0))
     record_others_aggregated_first(store, 2, 30.0)
@@ -323,10 +323,10 @@ def test_who_was_slower_than_the_others_leaves_its_slices_to_them() -> None:
     assert slow_member_aggregation_delay(store, 8, 4, 2) == 0
 
 
-# Talking
+# Messaging
 
 
-def test_own_messages_are_announced_again_and_again() -> None:
+def test_own_messages_are_rebroadcast_periodically() -> None:
     view, store = merging(), a_store()
     current = in_round(view, store)
     assert not of(Announce, wanted(view, store, T0 + 5.5))
@@ -337,7 +337,7 @@ def test_own_messages_are_announced_again_and_again() -> None:
     assert Wake(T0 + 6) in wanted(view, store, T0 + 5.9)
 
 
-def test_who_comes_late_asks_at_once_and_the_others_after_an_interval() -> None:
+def test_late_starter_syncs_immediately_and_others_periodically() -> None:
     view = merging()
     assert of(Sync, wanted(view, a_store(started_at=T0 - 1))) == [Sync(3, 0)]
     store = a_store()
@@ -350,7 +350,7 @@ def test_who_comes_late_asks_at_once_and_the_others_after_an_interval() -> None:
 # Observing
 
 
-def test_a_round_that_was_sealed_again_after_a_reorganisation_begins_anew() -> None:
+def test_round_state_resets_when_resealed_after_a_reorg() -> None:
     view, store = merging(), a_store()
     compute(in_round(view, store), 0)
     other = replace(view, inputs=b"j" * 32)
@@ -375,7 +375,7 @@ def test_without_a_seal_there_is_no_round_store() -> None:
     assert store.round is None
 
 
-def test_keys_that_were_replaced_do_not_add_up() -> None:
+def test_messages_from_replaced_node_keys_do_not_count() -> None:
     """One owner may name one node key after the other: only the present one speaks for it."""
     view, store = merging(8, 1), a_store(0)
     current = in_round(view, store)

@@ -1,4 +1,4 @@
-"""A peer that trains on from its own update (docs/reference/protocol.md, section 5)."""
+"""Training that overlaps with the merge (docs/reference/protocol.md, section 5)."""
 
 from dataclasses import replace
 
@@ -18,7 +18,7 @@ def overlapping(view: View, store: LocalState) -> list[Action]:
     return wanted(view, store, knobs=OVERLAPPING)
 
 
-def test_it_trains_on_once_its_update_is_in_the_round() -> None:
+def test_training_continues_once_the_update_is_submitted() -> None:
     store = a_store(update=OWN)
     for view in (merging(), collecting(4, 0b1111)):
         assert of(TrainOn, wanted(view, store)) == [], "it is off by default"
@@ -31,11 +31,11 @@ def test_it_trains_on_once_its_update_is_in_the_round() -> None:
     [a_store(update=None), a_store(update=replace(OWN, trained=False)), a_store(update=OWN, loaded=None)],
     ids=["no-update", "has-finished", "no-model"],
 )
-def test_when_there_is_nothing_to_go_on_from(store: LocalState) -> None:
+def test_overlap_needs_a_trained_update_and_a_loaded_model(store: LocalState) -> None:
     assert of(TrainOn, overlapping(merging(), store)) == []
 
 
-def test_the_merged_model_comes_first() -> None:
+def test_applying_the_merged_model_preempts_overlap() -> None:
     view, store = collecting(round=4, head=MERGED, head_round=3), a_store(update=OWN)
     store.held.add(MERGED)
     actions = overlapping(view, store)
@@ -43,7 +43,7 @@ def test_the_merged_model_comes_first() -> None:
     assert of(TrainOn, actions) == of(Train, actions) == []
 
 
-def test_nobody_trains_on_for_a_round_that_will_not_be() -> None:
+def test_last_round_has_no_overlap() -> None:
     view, store = merging(merged_rounds=4, max_rounds=5), a_store(update=OWN)
     assert of(TrainOn, overlapping(view, store)) == []
     assert of(TrainOn, overlapping(replace(view, max_rounds=6), store)) == ON

@@ -1,4 +1,4 @@
-"""Whatever a peer has seen: what `decide_peer_actions` wants is repeatable, acceptable, and wakes it in time."""
+"""Property tests of `decide_peer_actions`: idempotence, valid messages and timely wake-ups."""
 
 from dataclasses import replace
 
@@ -125,18 +125,18 @@ merges = rounds() | nearly_merged()
 situations = merges | others()
 
 
-def think(view: View, store: LocalState, config: Config, now: float) -> list[Action]:
+def decide(view: View, store: LocalState, config: Config, now: float) -> list[Action]:
     update_state_from_contract(view, store, config, now)
     return list(decide_peer_actions(view, store, config, KNOBS, now, keccak256))
 
 
 @given(situations, later)
-def test_deciding_again_changes_nothing_and_nothing_is_wanted_twice(
+def test_decisions_are_idempotent_and_have_no_duplicates(
     situation: tuple[View, LocalState, Config], passed: float
 ) -> None:
     view, store, config = situation
-    actions = think(view, store, config, T0 + passed)
-    assert think(view, store, config, T0 + passed) == actions
+    actions = decide(view, store, config, T0 + passed)
+    assert decide(view, store, config, T0 + passed) == actions
     assert len(set(actions)) == len(actions)
 
 
@@ -146,20 +146,20 @@ def test_a_wake_up_is_in_the_future_and_until_then_nothing_changes(
 ) -> None:
     view, store, config = situation
     now = T0 + passed
-    actions = think(view, store, config, now)
+    actions = decide(view, store, config, now)
     wakes = [wake.at for wake in of(Wake, actions)]
     assert all(at > now for at in wakes)
     until = min(wakes, default=now + 10_000)
     for moment in (now + (until - now) / 2, until - (until - now) / 100):
         if now < moment < until:
-            again = think(view, store, config, moment)
+            again = decide(view, store, config, moment)
             assert [a for a in again if not isinstance(a, Wake)] == [a for a in actions if not isinstance(a, Wake)]
 
 
 @given(merges, later)
-def test_what_is_signed_is_what_was_done(situation: tuple[View, LocalState, Config], passed: float) -> None:
+def test_peer_signs_only_results_it_computed(situation: tuple[View, LocalState, Config], passed: float) -> None:
     view, store, config = situation
-    actions = think(view, store, config, T0 + passed)
+    actions = decide(view, store, config, T0 + passed)
     current = store.round
     assert current is not None
     mine = current.signed.get(store.me, {})
@@ -195,12 +195,10 @@ def check_attestation(view: View, current: RoundMergeState, config: Config, body
 
 
 @given(merges, later)
-def test_what_is_finalized_is_what_the_contract_accepts(
-    situation: tuple[View, LocalState, Config], passed: float
-) -> None:
+def test_finalize_satisfies_the_contracts_rules(situation: tuple[View, LocalState, Config], passed: float) -> None:
     view, store, config = situation
-    think(view, store, config, T0)
-    for send in of(SendFinalize, think(view, store, config, T0 + passed)):
+    decide(view, store, config, T0)
+    for send in of(SendFinalize, decide(view, store, config, T0 + passed)):
         signers = [signed.signer for signed in send.signatures]
         assert len(set(signers)) == len(signers)
         masks = []
@@ -220,18 +218,18 @@ def test_what_is_finalized_is_what_the_contract_accepts(
 @given(merges, later)
 def test_exclusions_only_grow(situation: tuple[View, LocalState, Config], passed: float) -> None:
     view, store, config = situation
-    before = {merge.excluded for merge in of(Merge, think(view, store, config, T0 + passed))}
+    before = {merge.excluded for merge in of(Merge, decide(view, store, config, T0 + passed))}
     current = store.round
     assert current is not None
     for index in iter_bits(view.roster):
         for by in range(config.q + 1):
             current.add(objection(by, index, UpdateObjectionReason.UNAVAILABLE))
-            after = {merge.excluded for merge in of(Merge, think(view, store, config, T0 + passed))}
+            after = {merge.excluded for merge in of(Merge, decide(view, store, config, T0 + passed))}
             assert all(one & ~other == 0 for one in before for other in after)
             before = after or before
 
 
-def test_a_full_swarm_of_64_asks_a_member_for_few_actions() -> None:
+def test_action_count_stays_small_with_64_members() -> None:
     view = merging(64, 16)
     store = a_store()
     current = in_round(view, store)
@@ -239,6 +237,6 @@ def test_a_full_swarm_of_64_asks_a_member_for_few_actions() -> None:
         for slice_ in range(16):
             current.add(claim(by, slice_))
         current.add(attestation(by, 1 << by % 16, 16))
-    actions = think(view, store, replace(CONFIG, f=3), T0 + 10)
+    actions = decide(view, store, replace(CONFIG, f=3), T0 + 10)
     assert len(of(SendFinalize, actions)) <= 1
     assert len(actions) < 100

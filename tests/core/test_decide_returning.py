@@ -1,4 +1,4 @@
-"""Invariant 11 while a round merges: who came too late for it is waited for in the next one."""
+"""Invariant 11: a member that misses a round is awaited in the next one."""
 
 from dataclasses import replace
 
@@ -24,7 +24,7 @@ def test_a_member_that_came_too_late_says_ready_before_the_next_round_opens() ->
     assert of(Train, actions) == [Train(HEAD)]
 
 
-def test_nobody_else_says_ready_then() -> None:
+def test_ready_is_not_sent_if_active_on_the_roster_or_without_the_head() -> None:
     assert not of(SendReady, wanted(missed(Status.ACTIVE), a_store(update=own_update())))
     assert not of(SendReady, wanted(missed(Status.IDLE), a_store(applied=None)))
     idle_on_roster = replace(merging(), members=(member(0, status=Status.IDLE), *(member(i) for i in range(1, 4))))

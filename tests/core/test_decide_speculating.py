@@ -54,7 +54,7 @@ def merged() -> View:
     return collecting(round=4, head=MERGED, head_round=3)
 
 
-def test_the_merged_model_is_taken_over_and_trained_from_before_it_is_final() -> None:
+def test_merged_model_is_applied_and_trained_from_before_finalization() -> None:
     view, store = merging(), a_store(update=own_update(), report=REPORT)
     assembled(view, store)
     assert not of(Apply, wanted(view, store)), "it is off by default"
@@ -74,7 +74,7 @@ def test_the_merged_model_is_taken_over_and_trained_from_before_it_is_final() ->
     assert {HEAD, MERGED, AHEAD.digest, update_of(0)} <= keep.digests
 
 
-def test_when_it_is_final_its_report_is_written_then_the_update_is_sent() -> None:
+def test_speculative_update_is_sent_after_finalization_and_the_report() -> None:
     store = a_store(update=AHEAD, loaded=MERGED, report=REPORT, held={HEAD, MERGED})
     actions = speculating(merged(), store)
     assert of(Apply, actions) == [Apply(MERGED, 3)]
@@ -85,7 +85,7 @@ def test_when_it_is_final_its_report_is_written_then_the_update_is_sent() -> Non
     assert of(SendUpdate, actions) == [SendUpdate(4, AHEAD.digest, 5, 940_000, REPORT.flags)]
 
 
-def test_an_interval_under_way_goes_on_when_it_is_final() -> None:
+def test_speculative_training_continues_after_finalization() -> None:
     store = a_store(update=own_update(), loaded=MERGED, held={HEAD, MERGED})
     assert of(Train, speculating(merged(), store)) == [Train(MERGED)]
 
@@ -100,8 +100,8 @@ def test_after_an_abort_the_peer_goes_back_and_offers_its_earlier_update_again()
     assert not of(Train, actions)
 
 
-def test_after_an_abort_it_trains_anew_where_the_earlier_update_was_damaged() -> None:
-    """As by a power failure: a restart does not count it among the files that are here."""
+def test_peer_retrains_after_an_abort_if_its_earlier_update_is_lost() -> None:
+    """A power failure can damage the file, which a restart then discards."""
     store = a_store(held={HEAD}, report=REPORT)
     assembled(merging(), store)
     actions = speculating(collecting(round=4), store)
@@ -110,8 +110,8 @@ def test_after_an_abort_it_trains_anew_where_the_earlier_update_was_damaged() ->
 
 
 @pytest.mark.parametrize("other", [b"o" * 32, HEAD])
-def test_from_another_head_it_trains_anew(other: Digest) -> None:
-    """After a rollback, even to the head from which the earlier update was trained: that would make the same model again."""
+def test_peer_retrains_after_a_rollback(other: Digest) -> None:
+    """Even if the earlier update has the same base: resending it would reproduce the discarded model."""
     store = a_store(loaded=MERGED, held={HEAD, MERGED, other})
     assembled(merging(), store)
     store.update = AHEAD
@@ -123,7 +123,7 @@ def test_from_another_head_it_trains_anew(other: Digest) -> None:
     assert of(Train, speculating(view, store)) == [Train(other)]
 
 
-def test_another_excluded_set_takes_it_back() -> None:
+def test_changed_exclusions_revert_speculation() -> None:
     view, store = merging(), a_store(update=AHEAD, loaded=MERGED, held={HEAD, MERGED})
     current = assembled(view, store)
     assert not of(Apply, speculating(view, store))
@@ -142,7 +142,7 @@ def test_a_restart_keeps_the_update_until_the_round_is_over() -> None:
     assert AHEAD.digest not in keep.digests
 
 
-def test_nothing_is_expected_of_what_is_not_whole_or_not_agreed() -> None:
+def test_speculation_needs_a_complete_agreed_model() -> None:
     view = merging()
     for spoil in ("claims", "chunks", "root"):
         store = a_store(update=own_update(), held={HEAD, MERGED})
@@ -161,7 +161,7 @@ def member_of(index: int) -> bytes:
     return merging().members[index].address
 
 
-def test_who_has_something_to_lose_waits() -> None:
+def test_no_speculation_off_the_roster_in_the_last_round_or_without_the_head() -> None:
     late = merging(roster=0b1110, submitted=0b1110, count=3)
     last = merging(merged_rounds=99)
     for view in (late, last):
@@ -173,7 +173,7 @@ def test_who_has_something_to_lose_waits() -> None:
     assert of(Apply, speculating(merging(), store)) == [Apply(HEAD, 2)]
 
 
-def test_a_swarm_that_is_stopped_meanwhile_leaves_the_learner_with_the_head() -> None:
+def test_stop_during_speculation_restores_the_head() -> None:
     store = a_store(loaded=MERGED, held={HEAD, MERGED})
     view = merging(phase=Phase.STOPPED)
     assert of(Apply, speculating(view, store)) == [Apply(HEAD, 2)]

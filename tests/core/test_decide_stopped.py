@@ -1,4 +1,4 @@
-"""The end (docs/reference/protocol.md, section 9)."""
+"""A peer's actions after the swarm stops (docs/reference/protocol.md, section 9)."""
 
 from dataclasses import replace
 from typing import Any
@@ -41,7 +41,7 @@ def test_a_peer_ends_when_all_active_members_have_reported() -> None:
     assert of(Finish, wanted(stopped(reported=0b1111), store))
 
 
-def test_who_reports_nothing_says_that_it_has_the_last_head() -> None:
+def test_confirming_the_final_model_counts_like_a_report() -> None:
     store = a_store(report=REPORT)
     store.final_head_holders = HEAD, 0b0100
     assert not of(Finish, wanted(stopped(reported=0b0011), store))
@@ -54,13 +54,13 @@ def test_who_reports_nothing_says_that_it_has_the_last_head() -> None:
     assert not of(Finish, wanted(stopped(reported=0), store)), "of the head before a vote to reopen"
 
 
-def test_who_was_late_for_the_last_merge_is_waited_for_too() -> None:
-    """A peer back from a crash, or one whose update was left out, found nobody to get the last head from."""
+def test_member_excluded_from_the_last_merge_is_awaited() -> None:
+    """Otherwise it would find no peer to download the final model from."""
     store = a_store(report=REPORT)
     assert not of(Finish, wanted(stopped(included=0b0111, reported=0b0111), store))
 
 
-def test_the_expired_are_not_waited_for_and_the_idle_only_for_a_while() -> None:
+def test_expired_members_are_not_awaited_and_idle_ones_only_briefly() -> None:
     store = a_store(report=REPORT)
     view = stopped(reported=0b0111)
 
@@ -74,8 +74,8 @@ def test_the_expired_are_not_waited_for_and_the_idle_only_for_a_while() -> None:
     assert of(Finish, wanted(idle, store, T0 + patience))
 
 
-def test_the_idle_are_waited_for_like_others_while_they_are_connected() -> None:
-    """One that fetches the last head from a member that is cut off then finds the others."""
+def test_connected_idle_members_are_awaited_like_active_ones() -> None:
+    """They need another source for the final model if their current one disconnects."""
     view = replace(stopped(reported=0b0111), members=tuple(member(i, status=Status.IDLE) for i in range(4)))
     store = a_store(report=REPORT, connected=frozenset({view.members[3].address}))
     wanted(view, store, T0)
@@ -85,7 +85,7 @@ def test_the_idle_are_waited_for_like_others_while_they_are_connected() -> None:
     assert of(Finish, wanted(view, store, T0 + KNOBS.linger / 4)), "it has reported"
 
 
-def test_a_slow_or_restarted_one_still_gets_the_last_head() -> None:
+def test_peer_lingers_for_members_that_have_not_reported() -> None:
     store = a_store(report=REPORT)
     actions = wanted(stopped(reported=0b0111), store, T0)
     assert not of(Finish, actions)
@@ -94,7 +94,7 @@ def test_a_slow_or_restarted_one_still_gets_the_last_head() -> None:
     assert of(Finish, wanted(stopped(reported=0b0111), store, END))
 
 
-def test_whoever_fetches_is_waited_for() -> None:
+def test_peer_lingers_while_serving_downloads() -> None:
     """On a slow link the last model takes longer than `linger`, whether the chain has the own report or not."""
     idle = replace(stopped(reported=0b0111), members=tuple(member(i, status=Status.IDLE) for i in range(4)))
     for view in (stopped(reported=0b0111), idle, stopped(reported=0b0110)):
@@ -109,7 +109,7 @@ def test_whoever_fetches_is_waited_for() -> None:
         assert of(Finish, wanted(view, store, store.last_served_at + KNOBS.linger))
 
 
-def test_nobody_is_waited_for_who_never_ends() -> None:
+def test_endless_download_cannot_keep_a_peer_running() -> None:
     view, store = stopped(reported=0b0111), a_store(report=REPORT)
     wanted(view, store, T0)
     ends = END + CONFIG.size / MIN_FINAL_MODEL_DOWNLOAD_RATE
@@ -118,7 +118,7 @@ def test_nobody_is_waited_for_who_never_ends() -> None:
     assert of(Finish, wanted(view, store, ends))
 
 
-def test_who_is_started_after_the_end_serves_for_a_while_whoever_asks() -> None:
+def test_peer_started_after_the_stop_serves_briefly() -> None:
     view = stopped(reported=0b1111, quiet_since=int(T0))
     store = a_store(report=REPORT, started_at=T0 + 1000)
     wanted(view, store, T0 + 1000)
@@ -133,7 +133,7 @@ def test_a_swarm_may_end_within_the_second_in_which_it_began() -> None:
     assert of(Finish, wanted(view, store, int(T0) + 0.95))
 
 
-def test_a_report_that_does_not_get_through_does_not_hold_a_peer_for_ever() -> None:
+def test_unconfirmed_report_cannot_keep_a_peer_running() -> None:
     store = a_store(report=REPORT)
     wanted(stopped(), store, T0)
     assert not of(Finish, wanted(stopped(), store, END))
@@ -160,7 +160,7 @@ def test_an_expired_member_cannot_report_but_ends() -> None:
     assert of(Finish, wanted(view, store, END))
 
 
-def test_reopened_is_not_stopped() -> None:
+def test_reopening_clears_the_stop_time() -> None:
     store = a_store()
     wanted(stopped(), store, T0)
     assert store.stop_seen_at == T0

@@ -1,4 +1,4 @@
-"""Typed hashes are those of an independent implementation, eth-account's (docs/reference/protocol.md, section 7)."""
+"""EIP-712 hashes match those of eth-account (docs/reference/protocol.md, section 7)."""
 
 from typing import Any
 
@@ -72,13 +72,13 @@ def digest_of_eth_account(body: TypedMessage, domain: Domain) -> bytes:
 
 
 @given(bodies, domains)
-def test_digests_are_those_of_eth_account(body: TypedMessage, domain: Domain) -> None:
+def test_digests_match_eth_account(body: TypedMessage, domain: Domain) -> None:
     separator = domain_separator(domain, keccak256)
     assert signing_digest(body, separator, keccak256) == digest_of_eth_account(body, domain)
 
 
 @given(bodies, domains, domains)
-def test_nothing_signed_is_valid_in_another_domain(body: TypedMessage, one: Domain, other: Domain) -> None:
+def test_digests_differ_between_domains(body: TypedMessage, one: Domain, other: Domain) -> None:
     digests = {signing_digest(body, domain_separator(domain, keccak256), keccak256) for domain in (one, other)}
     assert len(digests) == len({one, other})
 
@@ -91,7 +91,7 @@ def test_different_messages_have_different_digests(one: TypedMessage, other: Typ
     )  # fmt: skip
 
 
-def test_an_address_has_twenty_bytes() -> None:
+def test_address_of_the_wrong_length_is_rejected() -> None:
     with pytest.raises(ValueError, match="must be 20 bytes long, but this one has 19 bytes"):
         domain_separator(Domain(1, bytes(19), NO_DIGEST), keccak256)
 

@@ -1,4 +1,4 @@
-"""What wallets are shown hashes to what the contract checks."""
+"""The EIP-712 JSON shown to wallets hashes to the digest that the contract checks."""
 
 import pytest
 from eth_account.messages import _hash_eip191_message, encode_typed_data
@@ -19,7 +19,7 @@ DOMAIN = Domain(2**60, b"\xc0" * 20, b"\x05" * 32)
         NodeKey(b"\x01" * 20),
     ],
 )
-def test_another_library_hashes_the_json_to_the_same(body: Invite | Vote | NodeKey) -> None:
+def test_typed_data_json_hashes_to_the_signing_digest(body: Invite | Vote | NodeKey) -> None:
     shown = to_eip712_typed_data(body, DOMAIN)
     digest = signing_digest(body, domain_separator(DOMAIN, keccak256), keccak256)
     assert _hash_eip191_message(encode_typed_data(full_message=shown)) == digest

@@ -19,7 +19,7 @@ seeds = st.binary(min_size=32, max_size=32)
 
 
 @given(rosters, seeds)
-def test_a_permutation_holds_each_member_once_in_the_order_of_the_hashes(roster: int, seed: bytes) -> None:
+def test_shuffle_orders_members_by_hash(roster: int, seed: bytes) -> None:
     order = shuffle_members(roster, seed, keccak256)
     assert sorted(order) == list(iter_bits(roster))
     hashes = [int.from_bytes(keccak256(seed + abi_word(index)), "big") for index in order]
@@ -56,14 +56,14 @@ def test_work_at_the_first_ranks_is_spread_evenly(roster: int, seed: bytes, data
 
 
 @given(st.integers(1, 256), st.integers(1, 256), st.integers(0, 10**9))
-def test_duty_widens_by_doubling_up_to_everybody(q: int, members: int, doublings: int) -> None:
+def test_aggregator_count_doubles_up_to_all_members(q: int, members: int, doublings: int) -> None:
     width = aggregator_count_per_slice(q, doublings, members)
     assert width == min(members, q * 2 ** min(doublings, 300))
     assert aggregator_count_per_slice(q, doublings + 1, members) >= width
 
 
 @given(seeds, st.integers(1, 2**32 - 2), seeds)
-def test_a_seed_is_of_one_round_and_one_head(salt: bytes, round_: int, head: bytes) -> None:
+def test_seed_depends_on_salt_round_and_head(salt: bytes, round_: int, head: bytes) -> None:
     seed = round_seed(salt, round_, head, keccak256)
     assert seed != round_seed(salt, round_ + 1, head, keccak256)
     assert seed == keccak256(salt + round_.to_bytes(32, "big") + head)

@@ -1,4 +1,4 @@
-"""What people give in the place of another file."""
+"""Detecting the type of a file that a user passed by mistake."""
 
 import pickle
 
@@ -27,12 +27,12 @@ from swarmp2p.core.file_detection import detect_file_kind, detect_non_model_file
         (b"", None),
     ],
 )
-def test_kinds(data: bytes, kind: str | None) -> None:
+def test_file_kind_is_detected_from_content(data: bytes, kind: str | None) -> None:
     assert detect_file_kind(data) == kind
     assert detect_unexpected_file_type(data, "a ballot") == (None if kind == "a ballot" else kind)
 
 
-def test_eight_bytes_tell_what_is_no_model() -> None:
+def test_non_model_files_are_detected_from_eight_bytes() -> None:
     assert detect_non_model_file_type(b"import n") == "a text file"
     assert (
         detect_non_model_file_type(b"PK\x03\x04\0\0\0\0") == "a zip archive (as written by torch.save or numpy.savez)"

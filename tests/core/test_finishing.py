@@ -1,4 +1,4 @@
-"""Who may still train, and when those who have finished hand in what they have."""
+"""Which members are still training, and when finished members submit."""
 
 from dataclasses import replace
 
@@ -10,14 +10,14 @@ from tests.core.builders import CONFIG, T0, address, collecting, member
 ALL = 0b1111
 
 
-def test_whoever_has_not_said_otherwise_in_this_round_may_train() -> None:
+def test_members_count_as_training_unless_finished_in_this_round() -> None:
     view = collecting(4)
     assert members_still_training(view, CONFIG, {}, T0) == ALL
     assert members_still_training(view, CONFIG, {address(0): view.round, address(1): view.round - 1}, T0) == 0b1110
     assert members_still_training(view, CONFIG, {address(i): view.round for i in range(4)}, T0) == 0
 
 
-def test_only_those_count_whom_rounds_wait_for_or_who_vote() -> None:
+def test_only_current_active_or_voting_members_count_as_training() -> None:
     view = replace(collecting(4), active=0b0001, voters=0b0010)
     assert members_still_training(view, CONFIG, {}, T0) == 0b0011
     late = replace(view, members=(member(0), member(1, expires=int(T0) - 1)))
@@ -37,9 +37,9 @@ def test_only_those_count_whom_rounds_wait_for_or_who_vote() -> None:
         (0b1110, 0b0011, False),  # an update of one that has finished is none of theirs
     ],
 )
-def test_they_wait_until_as_many_have_trained_as_a_round_waits_for(training: int, submitted: int, ready: bool) -> None:
+def test_finished_members_wait_for_enough_trainers_to_submit(training: int, submitted: int, ready: bool) -> None:
     assert enough_trainers_submitted(collecting(4, submitted), CONFIG, training) is ready
 
 
-def test_one_that_trains_is_waited_for_whatever_the_share() -> None:
+def test_one_trainer_is_awaited_even_with_a_zero_fraction() -> None:
     assert not enough_trainers_submitted(collecting(4), replace(CONFIG, frac_bps=0), 0b1000)

@@ -1,4 +1,4 @@
-"""What a round's evidence takes in: only what can be about the round, and of nobody more than a bound."""
+"""A round's state keeps only messages that fit the round, up to a limit per signer."""
 
 from dataclasses import replace
 
@@ -15,7 +15,7 @@ ATTESTATION = Attestation(3, INPUTS, 0b1000, MERGED, (slice_of(0), slice_of(1)),
 OBJECTION = Objection(3, INPUTS, 3, UpdateObjectionReason.INVALID, 7)
 
 
-def evidence(size: int = 4) -> RoundMergeState:
+def round_state(size: int = 4) -> RoundMergeState:
     store = LocalState(address(0), 1)
     update_state_from_contract(merging(size), store, CONFIG, T0)
     assert store.round is not None
@@ -43,22 +43,22 @@ def signed(body: RoundMessage, signer: int = 1) -> Signed:
         replace(OBJECTION, member=4),
     ],
 )
-def test_what_cannot_be_about_the_round_is_not_kept(body: RoundMessage) -> None:
-    current = evidence()
+def test_message_inconsistent_with_the_round_is_dropped(body: RoundMessage) -> None:
+    current = round_state()
     assert not current.add(signed(body))
     assert current.messages() == []
 
 
-def test_what_can_be_is_kept() -> None:
-    current = evidence()
+def test_valid_message_is_stored_once() -> None:
+    current = round_state()
     abort = Attestation(3, INPUTS, 0b1000, NO_DIGEST, (), 0)
     for body in (CLAIM, ATTESTATION, abort, OBJECTION):
         assert current.add(signed(body))
         assert not current.add(signed(body))
 
 
-def test_nobody_but_oneself_is_kept_without_bound() -> None:
-    current = evidence(16)
+def test_message_limit_applies_to_all_signers_except_self() -> None:
+    current = round_state(16)
     bodies = [replace(CLAIM, excluded=mask, slice=0) for mask in range(MAX_MESSAGES_PER_SIGNER + 3)]
     narrow = replace(ATTESTATION, mask=0b1)
     assert current.add(signed(narrow))
@@ -69,16 +69,16 @@ def test_nobody_but_oneself_is_kept_without_bound() -> None:
     assert all(current.add(signed(body, signer=0), own=True) for body in bodies)
 
 
-def test_what_a_member_said_under_the_same_exclusions() -> None:
-    current = evidence()
+def test_statements_are_filtered_by_signer_and_exclusions() -> None:
+    current = round_state()
     for body in (CLAIM, replace(CLAIM, excluded=0), ATTESTATION, OBJECTION):
         current.add(signed(body))
     assert [each.body for each in current.statements_by(address(1), 0b1000)] == [CLAIM, ATTESTATION]
     assert current.statements_by(address(2), 0b1000) == []
 
 
-def test_nobody_s_many_messages_come_before_the_others() -> None:
-    current = evidence()
+def test_messages_are_interleaved_across_signers() -> None:
+    current = round_state()
     for slice_ in (0, 1):
         current.add(signed(replace(CLAIM, slice=slice_), signer=1))
     current.add(signed(CLAIM, signer=2))

@@ -26,7 +26,7 @@ def test_one_chunk_has_one_leader() -> None:
 
 
 @given(st.sets(st.integers(0, 40)))
-def test_stretches_are_the_same_chunks_in_as_few_ranges_as_there_can_be(chunks: set[int]) -> None:
+def test_contiguous_ranges_cover_the_chunks_minimally(chunks: set[int]) -> None:
     ranges = list(contiguous_ranges(chunks))
     assert [chunk for first, end in ranges for chunk in range(first, end)] == sorted(chunks)
     assert all(end < first for (_, end), (first, _) in itertools.pairwise(ranges))

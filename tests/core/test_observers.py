@@ -1,4 +1,4 @@
-"""Members that were invited only to follow the swarm: nothing is expected of them, and nothing of theirs counts."""
+"""Observers follow the swarm, but do not train and their signatures do not count."""
 
 from dataclasses import replace
 
@@ -38,7 +38,7 @@ def observed(view: View) -> View:
 
 
 @pytest.mark.parametrize("phase", list(Phase))
-def test_it_takes_models_over_and_hands_in_nothing(phase: Phase) -> None:
+def test_observer_applies_models_but_submits_nothing(phase: Phase) -> None:
     view = observed({Phase.COLLECTING: collecting(), Phase.MERGING: merging(), Phase.STOPPED: stopped()}[phase])
     report = ModelValidationReport(HEAD, 1, ValidationReportFlag.HAS_REPORT)
     actions = wanted(view, a_store(update=own_update(), report=report))
@@ -49,12 +49,12 @@ def test_it_takes_models_over_and_hands_in_nothing(phase: Phase) -> None:
     assert of(Apply, wanted(view, a_store(applied=None)))
 
 
-def test_it_helps_a_round_on() -> None:
+def test_observer_advances_an_overdue_round() -> None:
     late = observed(replace(collecting(), seal_at=int(T0), count=3))
     assert of(SendAdvance, wanted(late, a_store(), T0 + 1000))
 
 
-def test_its_signatures_do_not_count() -> None:
+def test_observer_signatures_do_not_count() -> None:
     view, store = observed(merging()), a_store(1)
     current = in_round(view, store)
     current.signed = {address(i): {("claim", 0, 0): claim(i, 0)} for i in range(2)}
@@ -62,7 +62,7 @@ def test_its_signatures_do_not_count() -> None:
     assert current.uncounted == {address(0)}
 
 
-def test_the_first_versions_know_none() -> None:
+def test_contract_versions_1_and_2_reject_observers() -> None:
     for version in (1, 2):
         model = swarm(contracts=version)
         with refused("BadWeight"):

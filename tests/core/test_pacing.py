@@ -18,14 +18,14 @@ from tests.core.builders import CONFIG, T0, a_store, collecting, merging
 INTERVAL, GRACE = 100.0, 60.0
 
 
-def test_who_would_be_in_time_trains_at_once() -> None:
+def test_fast_member_trains_the_whole_interval() -> None:
     assert batches_until_next_deadline_check(40, 0, batch_time=3.0, deadline=T0 + 120, grace=GRACE, now=T0) == 40
     assert batches_until_next_deadline_check(40, 0, batch_time=0.1, deadline=T0 - 1, grace=GRACE, now=T0) == 40, (
         "what is over in a moment is not cut short"
     )
 
 
-def test_who_would_be_too_late_hands_in_what_fits() -> None:
+def test_slow_member_stops_training_before_the_deadline() -> None:
     now, trained, batch = T0, 0, 5.0
     while count := batches_until_next_deadline_check(400 - trained, trained, batch, T0 + 180, GRACE, now):
         assert count * batch <= GRACE / 4
@@ -42,7 +42,9 @@ def test_an_update_has_one_batch_at_least() -> None:
     interval=st.integers(1, 1000), batch=st.floats(0, 1e4), patience=st.floats(0, 1e4), grace=st.floats(0, 1e3),
     weight=st.integers(1, 2**32 - 1),
 )  # fmt: skip
-def test_it_always_comes_to_an_end(interval: int, batch: float, patience: float, grace: float, weight: int) -> None:
+def test_pacing_terminates_with_a_valid_prorated_weight(
+    interval: int, batch: float, patience: float, grace: float, weight: int
+) -> None:
     now, trained = T0, 0
     while count := batches_until_next_deadline_check(interval - trained, trained, batch, T0 + patience, grace, now):
         trained, now = trained + count, now + count * batch
@@ -51,8 +53,8 @@ def test_it_always_comes_to_an_end(interval: int, batch: float, patience: float,
     assert prorated_update_weight(weight, interval, interval) == weight
 
 
-def test_the_others_wait_for_grace_once_they_are_ready() -> None:
-    """Enough of them to go on without this member; or all, where the round cannot begin to merge without it."""
+def test_deadline_is_one_grace_period_after_the_others_are_ready() -> None:
+    """They are ready when they reach the threshold without this member, or have all submitted."""
     store, view = a_store(), collecting(4, 0b0010)
     update_state_from_contract(view, store, CONFIG, T0 + 130)
     assert store.others_ready is None
@@ -76,13 +78,13 @@ def test_the_others_wait_for_grace_once_they_are_ready() -> None:
     )
 
 
-def test_the_next_round_is_taken_to_be_like_the_last() -> None:
+def test_deadline_is_estimated_from_the_previous_round() -> None:
     store = a_store(others_ready=SubmissionQuorumReachedTime(2, T0, 30.0))
     assert deadline_for_submitting_update(collecting(), store, CONFIG, 10.0, T0) == T0 + 30 + GRACE
     assert deadline_for_submitting_update(merging(), store, CONFIG, 10.0, T0) == T0 + 30 + GRACE
 
 
-def test_nobody_waits_for_who_is_alone() -> None:
+def test_sole_member_has_no_deadline() -> None:
     store = a_store()
     update_state_from_contract(collecting(1), store, CONFIG, T0)
     assert deadline_for_submitting_update(collecting(1), store, CONFIG, INTERVAL, T0) == math.inf

@@ -1,4 +1,4 @@
-"""The shared vectors are what the Python twins give; the contracts' tests hold the Solidity side to the same files."""
+"""The shared test vectors match the Python code. The contracts' tests check Solidity against them."""
 
 import json
 
@@ -9,11 +9,11 @@ from tests.core.protocol_vectors import FILES, FOLDER
 
 
 @pytest.mark.parametrize("name", FILES)
-def test_the_files_are_current(name: str) -> None:
+def test_vector_files_are_up_to_date(name: str) -> None:
     assert json.loads((FOLDER / f"{name}.json").read_text()) == FILES[name]()
 
 
-def test_signatures_are_the_signers() -> None:
+def test_valid_signatures_recover_the_signer() -> None:
     content = json.loads((FOLDER / "typed.json").read_text())
     signer = bytes.fromhex(content["signer"][2:])
     for name in ("attestation", "abort", "claim", "objection", "invite", "vote", "receipt"):
@@ -21,7 +21,7 @@ def test_signatures_are_the_signers() -> None:
         assert recover_address(bytes.fromhex(message["digest"][2:]), bytes.fromhex(message["signature"][2:])) == signer
 
 
-def test_signatures_that_must_not_count() -> None:
+def test_invalid_signatures_do_not_recover_the_signer() -> None:
     content = json.loads((FOLDER / "invalid" / "typed.json").read_text())
     signer = bytes.fromhex(content["signer"][2:])
 

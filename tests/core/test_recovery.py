@@ -62,14 +62,14 @@ def store_that_saw_the_seal() -> LocalState:
     return store
 
 
-def test_for_a_merge_timeout_the_head_is_only_asked_for() -> None:
+def test_missing_head_is_only_fetched_until_the_merge_timeout() -> None:
     store = store_that_saw_the_seal()
     assert wanted(merged(), store, 20.0) == [FetchFile(HEAD, 1)]
     assert Wake(120.0) in decide_peer_actions(merged(), store, CONFIG, KNOBS, 20.0, keccak)
     assert wanted(merged(), store, 119.0) == [FetchFile(HEAD, 1)]
 
 
-def test_then_it_is_merged_from_the_updates_that_were_sealed() -> None:
+def test_missing_head_is_recomputed_after_the_merge_timeout() -> None:
     store = store_that_saw_the_seal()
     wanted(merged(), store, 20.0)
     merges = [Merge(1, INPUTS, 0b100, slice_) for slice_ in range(2)]
@@ -85,13 +85,13 @@ def test_then_it_is_merged_from_the_updates_that_were_sealed() -> None:
     assert wanted(merged(), store, 123.0) == [FetchFile(HEAD, 1)]
 
 
-def test_who_did_not_see_the_seal_can_only_ask() -> None:
+def test_peer_that_missed_the_seal_can_only_fetch_the_head() -> None:
     store = LocalState(me=member(1).address, weight=1)
     wanted(merged(), store, 20.0)
     assert wanted(merged(), store, 500.0) == [FetchFile(HEAD, 1)]
 
 
-def test_another_head_is_missing_from_another_time_on() -> None:
+def test_missing_head_timer_resets_when_the_head_changes() -> None:
     store = store_that_saw_the_seal()
     wanted(merged(), store, 20.0)
     assert store.head_missing == (HEAD, 20.0)

@@ -1,4 +1,4 @@
-"""Heads of model files: what is read, what is refused, and which bytes of a chunk belong to which tensor."""
+"""Parsing and validation of safetensors headers, and the mapping of chunks to tensors."""
 
 import json
 from contextlib import suppress
@@ -26,7 +26,7 @@ from swarmp2p.core.types import CHUNK_SIZE
 from tests.core import schema_vectors
 from tests.core.schema_vectors import BAD_HEADS, entry, head_of
 
-steady = settings(derandomize=True, deadline=None, max_examples=150)
+deterministic = settings(derandomize=True, deadline=None, max_examples=150)
 
 names = st.text(st.characters(exclude_categories=["Cs"]), max_size=12).filter(lambda name: name != "__metadata__")
 shapes = st.lists(st.integers(0, 9), max_size=4).map(tuple)
@@ -35,7 +35,7 @@ models = st.dictionaries(names, st.tuples(st.sampled_from(list(ITEM_SIZE_BY_DTYP
 )
 
 
-def test_a_file_of_the_library_is_read() -> None:
+def test_file_written_by_safetensors_is_parsed() -> None:
     import numpy as np
 
     data = safetensors.numpy.save({"w": np.zeros((2, 3), np.float32), "n": np.zeros((), np.int64)}, {"format": "pt"})
@@ -47,9 +47,11 @@ def test_a_file_of_the_library_is_read() -> None:
     require_chunk_aligned_elements(schema)
 
 
-@steady
+@deterministic
 @given(models, st.randoms(use_true_random=False))
-def test_the_canonical_layout_is_one_and_aligned(model: list[tuple[str, str, tuple[int, ...]]], chance: Any) -> None:
+def test_canonical_layout_is_order_independent_and_aligned(
+    model: list[tuple[str, str, tuple[int, ...]]], chance: Any
+) -> None:
     schema = canonical_model_file_schema(model)
     shuffled = list(model)
     chance.shuffle(shuffled)
@@ -59,9 +61,9 @@ def test_the_canonical_layout_is_one_and_aligned(model: list[tuple[str, str, tup
     require_chunk_aligned_elements(schema)
 
 
-@steady
+@deterministic
 @given(models.filter(lambda model: all("F8" not in dtype and dtype not in ("BF16", "C64") for _, dtype, _ in model)))
-def test_the_canonical_layout_is_the_librarys(model: list[tuple[str, str, tuple[int, ...]]]) -> None:
+def test_canonical_layout_matches_safetensors(model: list[tuple[str, str, tuple[int, ...]]]) -> None:
     import numpy as np
 
     numpy = {"BOOL": "?", **{f"{k}{8 * n}": f"{k.lower()}{n}" for k in "FIU" for n in (1, 2, 4, 8)}}
@@ -78,7 +80,7 @@ HUGE_HEADS = {
 
 
 @pytest.mark.parametrize("head", (BAD_HEADS | HUGE_HEADS).values(), ids=(BAD_HEADS | HUGE_HEADS).keys())
-def test_bad_heads_are_refused_with_a_mend(head: bytes) -> None:
+def test_invalid_headers_are_rejected_with_a_hint(head: bytes) -> None:
     with pytest.raises(MalformedModel) as caught:
         parse_schema(head)
     assert caught.value.mend
@@ -101,9 +103,9 @@ def test_sizes_are_checked() -> None:
     assert parse_header_length((MAX_SAFETENSORS_HEADER_BYTES - 8).to_bytes(8, "little")) == MAX_SAFETENSORS_HEADER_BYTES
 
 
-@steady
+@deterministic
 @given(st.binary(max_size=300))
-def test_garbage_never_raises_anything_else(data: bytes) -> None:
+def test_random_bytes_raise_only_malformed_model(data: bytes) -> None:
     for head in (data, head_of(data), head_of(b"{" + data + b"}")):
         with suppress(MalformedModel):
             assert isinstance(parse_schema(head), ModelFileSchema)
@@ -124,16 +126,16 @@ json_values = st.recursive(
 )
 
 
-@steady
+@deterministic
 @given(st.dictionaries(st.text(max_size=5) | st.just("__metadata__"), json_values, max_size=3))
-def test_strange_json_never_raises_anything_else(entries: dict[str, object]) -> None:
+def test_random_json_raises_only_malformed_model(entries: dict[str, object]) -> None:
     with suppress(MalformedModel):
         parse_schema(head_of(entries))
 
 
-@steady
+@deterministic
 @given(models.filter(bool), st.data())
-def test_a_damaged_head_is_refused_or_described_as_different(model: Any, data: st.DataObject) -> None:
+def test_damaged_header_is_rejected_or_reported_as_different(model: Any, data: st.DataObject) -> None:
     schema = canonical_model_file_schema(model)
     position = data.draw(st.integers(0, len(schema.head) - 1))
     damaged = bytearray(schema.head)
@@ -155,7 +157,7 @@ def test_misaligned_layouts_are_refused_by_name() -> None:
     assert "write_weights" in caught.value.mend
 
 
-def test_an_odd_head_is_misaligned_too() -> None:
+def test_misaligned_header_length_is_rejected() -> None:
     tensors = {"w": entry("F64", [1], [0, 8])}
     padding = -len(json.dumps(tensors)) % 8
     require_chunk_aligned_elements(parse_schema(head_of(tensors, b" " * padding)))
@@ -179,14 +181,14 @@ def test_differences_name_the_first_tensor() -> None:
     assert "stored in a different order: tensor" in str(describe_schema_difference(schema, turned))
 
 
-def test_only_metadata_differs() -> None:
+def test_metadata_difference_is_described() -> None:
     tensors = {"a": entry()}
     one = parse_schema(head_of({"__metadata__": {"x": "1"}, **tensors}))
     two = parse_schema(head_of({"__metadata__": {"x": "2"}, **tensors}))
     assert "metadata" in str(describe_schema_difference(one, two))
 
 
-def test_names_must_be_unique_and_known() -> None:
+def test_invalid_tensor_names_and_dtypes_are_rejected() -> None:
     with pytest.raises(SchemaMismatch, match="is reserved or used more than once"):
         canonical_model_file_schema([("a", "F32", ()), ("a", "F32", ())])
     with pytest.raises(SchemaMismatch, match="is reserved or used more than once"):
@@ -220,7 +222,7 @@ def test_segments_cover_each_byte_once() -> None:
             split_chunk_by_tensor(schema, index)
 
 
-def test_a_head_may_fill_several_chunks() -> None:
+def test_header_may_span_several_chunks() -> None:
     schema = canonical_model_file_schema([(f"layer.{number:06}.weight", "F32", (2,)) for number in range(9_000)])
     assert len(schema.head) > 2 * CHUNK_SIZE
     assert [part.tensor for part in split_chunk_by_tensor(schema, 1)] == [None]
@@ -229,7 +231,7 @@ def test_a_head_may_fill_several_chunks() -> None:
     assert parts[1].tensor == schema.tensors[0]
 
 
-def test_the_empty_model() -> None:
+def test_empty_model_has_only_a_header() -> None:
     schema = canonical_model_file_schema([])
     assert schema.head == b"\x08\0\0\0\0\0\0\0{}      "
     assert (schema.size, schema.chunks) == (16, 1)

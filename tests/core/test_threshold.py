@@ -1,4 +1,4 @@
-"""What peers foretell of the contract (docs/reference/protocol.md, sections 2, 4 and 10)."""
+"""Round rules with which peers predict the contract (docs/reference/protocol.md, sections 2, 4 and 10)."""
 
 from dataclasses import replace
 
@@ -32,7 +32,7 @@ def test_floor_is_half_of_the_updates_so_one_bad_update_does_not_stall_four_memb
     assert [min_updates_in_merge(count) for count in (0, 1, 2, 3, 5)] == [1, 1, 1, 2, 3]
 
 
-def test_what_is_due_is_what_advance_would_do() -> None:
+def test_next_transition_time_follows_the_round_phase() -> None:
     assert next_round_transition_time(collecting(), CONFIG) is None
     assert next_round_transition_time(collecting(4, 0b11, seal_at=77), CONFIG) == 77
     assert next_round_transition_time(collecting(4, 0b11, threshold=3, extend_at=88), CONFIG) == 88
@@ -42,7 +42,7 @@ def test_what_is_due_is_what_advance_would_do() -> None:
     assert next_round_transition_time(stopped(), CONFIG) is None
 
 
-def test_who_submitted_to_this_round_has_missed_nothing() -> None:
+def test_missed_round_count_is_zero_after_submitting() -> None:
     view = collecting(4, 0b1, sealed_rounds=9)
     assert count_consecutive_missed_rounds(view, member(0, seq=2)) == 0
     assert count_consecutive_missed_rounds(view, member(1, seq=2)) == 7

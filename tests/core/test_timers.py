@@ -1,4 +1,4 @@
-"""Repeated timers: the moment in a condition is the moment in the wake-up."""
+"""Periodic timers and backoff: a timer is due exactly at its wake-up time."""
 
 from itertools import pairwise
 
@@ -27,7 +27,7 @@ def test_waking_on_time_finds_the_tick_passed(since: float, interval: float, rou
 
 
 @given(times, intervals, st.integers(1, 20))
-def test_attempts_double_their_pause(since: float, unit: float, number: int) -> None:
+def test_backoff_delay_doubles(since: float, unit: float, number: int) -> None:
     now, pauses = since, []
     for expected in range(1, number + 1):
         attempt, again = current_backoff_attempt(since, unit, now)
@@ -39,7 +39,7 @@ def test_attempts_double_their_pause(since: float, unit: float, number: int) -> 
         assert abs(after - 2 * before) < 1e-5
 
 
-def test_an_interval_of_nothing_does_not_hang() -> None:
+def test_zero_interval_does_not_hang() -> None:
     count, at = count_elapsed_intervals(1.8e9, 0.0, 1.8e9 + 10)
     assert count > 1000
     assert at > 1.8e9 + 10

@@ -1,4 +1,4 @@
-"""A treasury's books, kept again from its events: what its storage has to say, to the last unit."""
+"""Rebuilds a treasury's balances from its events, for exact comparison with its storage."""
 
 from collections.abc import Iterable
 from dataclasses import dataclass
@@ -27,7 +27,7 @@ class _Holding:
 
 
 class Ledger:
-    """The books so far. (Rounds that paid nothing leave no event, so `settled_round` is not kept.)"""
+    """Running balances. (Rounds that paid nothing leave no event, so `settled_round` is not kept.)"""
 
     def __init__(self, records: Iterable[TreasuryEvent] = ()) -> None:
         self.taken = 0
@@ -38,22 +38,21 @@ class Ledger:
 
     @property
     def pool(self) -> int:
-        """What is in it."""
         return self._pool.amount
 
     @property
     def owed(self) -> int:
-        """To all accounts together."""
+        """The total owed to all accounts."""
         return sum(each.owed for each in self._holdings.values())
 
     @property
     def staked(self) -> int:
-        """By all accounts together."""
+        """The total stake of all accounts."""
         return sum(each.stake for each in self._holdings.values())
 
     @property
     def accounts(self) -> tuple[Address, ...]:
-        """All that had to do with the money, sorted."""
+        """All accounts that appear in events, sorted."""
         return tuple(sorted(self._holdings))
 
     def account(self, address: Address) -> TreasuryAccountBalances:
@@ -64,7 +63,7 @@ class Ledger:
         )
 
     def enter(self, record: TreasuryEvent) -> None:
-        """The next event."""
+        """Apply the next event."""
         self._pool.apply([record])
         if isinstance(record, Settled):
             return

@@ -1,4 +1,4 @@
-"""Receipts: who may sign what, and what is kept."""
+"""Verification, storage and encoding of bandwidth receipts."""
 
 import sqlite3
 import tracemalloc
@@ -33,7 +33,7 @@ ELSEWHERE = domain_separator(Domain(2, b"c" * 20, b"s" * 32), keccak256)
 GOOD = Receipt(3, BOB.address, 1000)
 
 
-def test_a_receipt_is_its_signers_word_about_another() -> None:
+def test_receipt_must_be_signed_by_a_member_about_another_member() -> None:
     signed = sign_transfer_receipt(GOOD, ANN, DOMAIN)
     assert verify_transfer_receipt(GOOD, signed.signature, DOMAIN, MEMBERS) == signed
     assert signed.client == ANN.address
@@ -62,7 +62,7 @@ def store(tmp_path: Path) -> Iterator[TransferReceiptStore]:
     made.close()
 
 
-def test_the_largest_of_a_round_is_kept(store: TransferReceiptStore) -> None:
+def test_store_keeps_the_largest_receipt_per_round_and_pair(store: TransferReceiptStore) -> None:
     for size, kept in {
         1000: 1000,
         999: 1000,
@@ -73,7 +73,7 @@ def test_the_largest_of_a_round_is_kept(store: TransferReceiptStore) -> None:
         store.add_all([sign_transfer_receipt(replace(GOOD, size=size), ANN, DOMAIN)])
         assert [each.body.size for each in store.load_verified(DOMAIN, MEMBERS)] == [kept]
     others = [(replace(GOOD, round=4), ANN), (replace(GOOD, server=ANN.address), BOB)]
-    others.append((GOOD, EVE))  # whoever adds has checked; whoever reads checks again
+    others.append((GOOD, EVE))  # the store verifies on load, not on add
     store.add_all(sign_transfer_receipt(body, key, DOMAIN) for body, key in others)
     found = store.load_verified(DOMAIN, MEMBERS)
     assert {(each.body.round, each.body.server, each.client, each.body.size) for each in found} == {
@@ -84,7 +84,7 @@ def test_the_largest_of_a_round_is_kept(store: TransferReceiptStore) -> None:
     assert store.load_verified(ELSEWHERE, MEMBERS) == []
 
 
-def test_sums_take_the_place_of_old_receipts_of_one_swarm(store: TransferReceiptStore, tmp_path: Path) -> None:
+def test_compaction_replaces_old_receipts_with_totals_per_swarm(store: TransferReceiptStore, tmp_path: Path) -> None:
     members = {ANN.address, BOB.address, EVE.address}
     for round_ in range(1, 6):
         store.add_all([sign_transfer_receipt(Receipt(round_, BOB.address, 10 * round_), ANN, DOMAIN)])
@@ -112,7 +112,7 @@ def test_compaction_does_not_hold_all_receipts_in_memory(store: TransferReceiptS
     assert peak < 500_000  # zlib alone needs 300 kB, and all receipts would take twice as much.
 
 
-def test_a_file_of_something_else(tmp_path: Path) -> None:
+def test_corrupt_database_is_rejected_and_an_empty_one_is_accepted(tmp_path: Path) -> None:
     path = tmp_path / "receipts.sqlite"
     path.write_bytes(b"no database at all, but long enough to be taken for one" * 40)
     with pytest.raises(ConfigError, match="Cannot open the bandwidth receipt database"):
@@ -128,7 +128,9 @@ def test_a_file_of_something_else(tmp_path: Path) -> None:
     st.integers(0, MAX_RECEIPT_DOWNLOADED_BYTE_COUNT),
     st.binary(),
 )
-def test_receipts_on_the_wire(round_: int, server: bytes, size: int, rubbish: bytes) -> None:
+def test_receipts_round_trip_and_malformed_data_is_rejected(
+    round_: int, server: bytes, size: int, rubbish: bytes
+) -> None:
     body = Receipt(round_, server, size)
     data = encode_transfer_receipts([(body, b"x" * 65)])
     assert decode_transfer_receipts(data) == [(body, b"x" * 65)]

@@ -30,7 +30,7 @@ def measured(run: Run, *receipts: Any) -> Contributions:
     return tally_contributions(run.evidence.records, run.evidence.domain, sum_bytes_served(receipts))
 
 
-def test_a_run_is_measured(run: Run) -> None:
+def test_contributions_match_the_audited_run(run: Run) -> None:
     report = run.audit()
     found = measured(run)
     assert [row.round for row in found.rows if row.submitted] == [1, 1, 1, 2, 2, 2, 3, 3, 3]
@@ -53,7 +53,7 @@ def test_a_run_is_measured(run: Run) -> None:
         assert total.reports == ROUNDS
 
 
-def test_left_out_and_through_another_contract(run: Run) -> None:
+def test_excluded_updates_and_unseen_attestations_are_not_credited(run: Run) -> None:
     alice = run.evidence.view.member(run.address("alice"))
     assert alice is not None
     records = [
@@ -72,7 +72,7 @@ def test_signatures_count_only_in_their_swarm(run: Run) -> None:
     assert len(found.totals()) == 3
 
 
-def test_receipts_and_late_reports(run: Run) -> None:
+def test_receipts_and_late_reports_are_counted(run: Run) -> None:
     alice, bob = run.keys["alice"], run.keys["bob"]
     domain, carol = run.evidence.domain, run.address("carol")
     receipts = [
@@ -90,7 +90,7 @@ def test_receipts_and_late_reports(run: Run) -> None:
     ]  # fmt: skip
 
 
-def test_tables_add_up(run: Run) -> None:
+def test_csv_json_and_text_totals_agree(run: Run) -> None:
     found = measured(
         run, sign_transfer_receipt(Receipt(1, run.address("bob"), 3), run.keys["alice"], run.evidence.domain)
     )

@@ -1,4 +1,4 @@
-"""Who earned what and why, in words, JSON and a table."""
+"""Earnings statements as text, JSON and CSV."""
 
 import json
 from dataclasses import replace
@@ -29,8 +29,7 @@ from swarmp2p.money.earnings import (
 )
 from swarmp2p.money.reward_policy import EqualShares
 from swarmp2p.money.settlement import UnpaidReason
-from tests.money.settlement_support import Result, merged, update
-from tests.money.strategies import entry
+from tests.money.strategies import Result, entry, merged, update
 
 ANN, BOB, CAT = (entry(index, 1).account for index in range(3))
 FUNDER = b"f" * 20
@@ -51,7 +50,7 @@ MONEY: tuple[TreasuryEvent, ...] = (
 RESULTS = {1: Result(0b011, 0b101), 2: Result(0b011, 0), 3: Result(0b011, 0b001), 5: Result(1, 1)}
 
 
-def books(policy: EqualShares | None) -> TreasurySnapshot:
+def snapshot(policy: EqualShares | None) -> TreasurySnapshot:
     accounts = {
         ANN: TreasuryAccountBalances(0, 0, 0, 0, False),
         BOB: TreasuryAccountBalances(95, 7, 0, 1234, False),
@@ -67,10 +66,10 @@ def books(policy: EqualShares | None) -> TreasurySnapshot:
 
 @pytest.fixture
 def statement() -> PayStatement:
-    return build_earnings_statement(books(EqualShares()))
+    return build_earnings_statement(snapshot(EqualShares()))
 
 
-def test_settled_and_foretold(statement: PayStatement) -> None:
+def test_statement_includes_settled_and_predicted_payouts(statement: PayStatement) -> None:
     assert [(each.pay.round, each.settled, each.pay.pot, each.pay.paid) for each in statement.rounds] == [
         (1, True, 100, 100), (2, True, 100, 100), (3, False, 67, 67), (5, False, 0, 0),
     ]  # fmt: skip
@@ -91,7 +90,7 @@ def test_settled_and_foretold(statement: PayStatement) -> None:
     assert statement.account(b"n" * 20) is None
 
 
-def test_words(statement: PayStatement) -> None:
+def test_text_statement_explains_each_payout(statement: PayStatement) -> None:
     text = list(format_earnings_statement(statement))
     assert (
         text[0] == "Each completed round pays 100 (10 SWM), of which 10 % goes to the members that signed its result."
@@ -112,7 +111,7 @@ def test_words(statement: PayStatement) -> None:
     assert "  This account can withdraw its stake from Unix time 1234." in text
 
 
-def test_programs(statement: PayStatement) -> None:
+def test_statement_exports_to_json_and_csv(statement: PayStatement) -> None:
     body = json.loads(json.dumps(earnings_statement_to_json(statement)))
     assert body["rounds"][2]["updates"][1] == {
         "address": "0x" + BOB.hex(), "weight": 1, "share": "0", "bonus": "0", "attested": False,
@@ -127,24 +126,23 @@ def test_programs(statement: PayStatement) -> None:
     assert rows[3] == f"1,1,100,0x{CAT.hex()},1,0,0,1,excluded"
 
 
-def test_a_foreign_policy_is_not_foretold() -> None:
-    statement = build_earnings_statement(books(None))
+def test_custom_policy_payouts_are_not_predicted() -> None:
+    statement = build_earnings_statement(snapshot(None))
     assert [each.pay.round for each in statement.rounds] == [1, 2]
     assert statement.waiting == (3, 5)
     assert "Rounds whose rewards have not been credited yet: 3, 5" in list(format_earnings_statement(statement))
 
 
-def test_amounts() -> None:
+def test_amounts_are_shown_in_base_units_and_tokens() -> None:
     assert TokenUnit("SWM", 18).show(1_500_000_000_000_000_000) == "1500000000000000000 (1.5 SWM)"
     assert TokenUnit("SWM", 2).show(0) == "0 (0 SWM)"
     assert TokenUnit("units", 0).show(12) == "12 units"
 
 
-def test_an_owner_is_shown_with_its_node_key() -> None:
-    """The last one that it named, and no former one: the owner is paid for what both did."""
+def test_owner_is_shown_with_its_latest_node_key() -> None:
     first, second = b"1" * 20, b"2" * 20
     named = (KeyNamed(ANN, first, ANN), KeyNamed(ANN, second, first))
-    statement = build_earnings_statement(replace(books(EqualShares()), records=(*named, *RECORDS)))
+    statement = build_earnings_statement(replace(snapshot(EqualShares()), records=(*named, *RECORDS)))
     assert f"0x{ANN.hex()}, node key 0x{second.hex()}" in list(format_earnings_statement(statement))
     shown = {each["address"]: each["node_key"] for each in earnings_statement_to_json(statement)["accounts"]}
     assert (shown["0x" + ANN.hex()], shown["0x" + BOB.hex()]) == ("0x" + second.hex(), None)

@@ -1,4 +1,4 @@
-"""The books kept from events. (tests/control/chain/test_treasury.py holds them to the contract's.)"""
+"""The event-based ledger. tests/control/chain/test_treasury.py compares it with the contract."""
 
 from hypothesis import given
 from hypothesis import strategies as st
@@ -25,7 +25,7 @@ moves = st.lists(st.tuples(st.sampled_from(["ann", "bob", "pay"]), st.integers(0
 
 
 @given(moves)
-def test_all_parts_together_are_never_more_than_the_pool(done: list[tuple[str, int]]) -> None:
+def test_refundable_total_never_exceeds_the_pool(done: list[tuple[str, int]]) -> None:
     ledger = Ledger()
     for who, amount in done:
         if who == "pay":
@@ -40,25 +40,25 @@ def test_all_parts_together_are_never_more_than_the_pool(done: list[tuple[str, i
 
 
 @given(amounts, st.integers(1, 2**128 - 1), amounts)
-def test_a_payment_takes_the_same_fraction_of_all(amount: int, pool: int, paid: int) -> None:
+def test_payout_reduces_deposits_proportionally(amount: int, pool: int, paid: int) -> None:
     amount, paid = min(amount, pool), min(paid, pool)
     level = RewardPoolDepletionIndex().spend(pool, paid)
     exact = amount * (pool - paid) // pool
     left = remaining_deposit(amount, RewardPoolDepletionIndex(), level)
     assert left <= exact
-    # Below a 2^48th it is nobody's; above, the level keeps 48 bits or more.
+    # A remainder below 2^-48 of the pool is lost. Above that, the index keeps at least 48 bits.
     if (pool - paid) * 2**48 > pool:
         assert exact - left <= 1 + exact // 2**47
 
 
-def test_who_pays_in_later_keeps_what_is_its_own() -> None:
+def test_later_deposit_is_not_charged_for_earlier_payouts() -> None:
     ledger = Ledger([Funded(ANN, 100), Settled(1, 90, 90), Funded(BOB, 100), Settled(2, 55, 55)])
     assert ledger.account(ANN).refundable == 4
     assert ledger.account(BOB).refundable == 49
     assert ledger.pool == 55
 
 
-def test_stakes_and_pay() -> None:
+def test_ledger_tracks_stakes_earnings_and_slashing() -> None:
     records: list[TreasuryEvent] = [
         Staked(ANN, 50),
         Staked(BOB, 50),

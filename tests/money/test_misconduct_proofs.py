@@ -1,4 +1,4 @@
-"""A member that signs two things: its neighbours write both down, and a command takes its stake."""
+"""Peers save proofs of equivocation, and a command uses them to slash the stake."""
 
 from dataclasses import replace
 from pathlib import Path
@@ -33,7 +33,7 @@ def signed(body: RoundMessage, key: Key, domain: bytes) -> Signed:
     return Signed(body, key.address, key.sign(signing_digest(body, domain, keccak256)))
 
 
-def test_a_pair_is_written_down_once_and_reads_back(tmp_path: Path) -> None:
+def test_proof_is_saved_once_and_round_trips(tmp_path: Path) -> None:
     key, domain = Key.from_seed("liar"), b"\3" * 32
     one, other = (signed(replace(CLAIM, digest=bytes([number]) * 32), key, domain) for number in (2, 9))
     current = RoundMergeState(3, CLAIM.inputs, 0.0, k=1)
@@ -53,8 +53,8 @@ def test_a_pair_is_written_down_once_and_reads_back(tmp_path: Path) -> None:
             MisconductProof.load(tmp_path / "bad.json", domain)
 
 
-async def test_peers_hear_a_contradiction_by_one_of_them(tmp_path: Path) -> None:
-    """Dave runs as he should, and signs another claim besides, of the round that merges."""
+async def test_peers_save_proof_when_a_member_equivocates(tmp_path: Path) -> None:
+    """Dave runs an honest peer, while the test publishes conflicting claims with his key."""
     async with open_memory_swarm(start(SMALL), NAMES, rounds=1000, folder=tmp_path, seed=SEED) as swarm:
         dave, model = swarm.keys["dave"], swarm.chain.model
         topic = topic_name(swarm.manifest.chain_id, swarm.manifest.contract, "round")
@@ -85,7 +85,7 @@ async def test_peers_hear_a_contradiction_by_one_of_them(tmp_path: Path) -> None
         assert {MisconductProof.load(path, swarm.chain.domain).first.signer for path in found} == {dave.address}
 
 
-async def test_the_proof_takes_the_stake_once(tmp_path: Path) -> None:
+async def test_proof_slashes_the_stake_once(tmp_path: Path) -> None:
     with trio.fail_after(60):
         async with paid_swarm(tmp_path, 2, min_stake=50) as swarm:
             for member in range(2):
@@ -101,8 +101,8 @@ async def test_the_proof_takes_the_stake_once(tmp_path: Path) -> None:
                 assert (await money.treasury.totals()).taken == 50
 
 
-async def test_what_a_peer_answers_to_a_sync_spoils_only_that(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Whatever reading it raises; and a message that cannot be about the round is nothing, and no evidence either."""
+async def test_bad_sync_response_affects_only_that_sync(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Decoding errors are contained, and messages that do not fit the round are neither kept nor used as proof."""
     key, domain = Key.from_seed("liar"), b"\3" * 32
     view = replace(builders.merging(), members=(builders.member(0, address=key.address),))
     current = RoundMergeState(3, view.inputs, 0.0, members=view.members, k=2, submitted=1)

@@ -1,4 +1,4 @@
-"""What people do with a swarm's money, on an embedded chain."""
+"""Funding, claiming, staking and refunds on an embedded chain."""
 
 from dataclasses import replace
 from pathlib import Path
@@ -17,7 +17,7 @@ from tests.control.chain.paid_swarm import SUPPLY, PaidSwarm, paid_swarm
 
 
 async def statement(swarm: PaidSwarm) -> PayStatement:
-    """The statement; its accounts add up to the totals, and what is foretold to what is paid."""
+    """Read the statement, and check that its accounts add up to its totals."""
     found = await read_statement(swarm.manifest)
     held = [each.held for each in found.accounts]
     assert sum(each.owed for each in held) == found.totals.owed
@@ -28,7 +28,7 @@ async def statement(swarm: PaidSwarm) -> PayStatement:
     return found
 
 
-async def test_from_the_pool_to_the_last_stake(tmp_path: Path) -> None:
+async def test_lifecycle_from_funding_to_refund_conserves_tokens(tmp_path: Path) -> None:
     with trio.fail_after(120):
         async with paid_swarm(
             tmp_path, 4, policy="weight", attester_share=0.1, min_stake=50, unstake_delay=1000, max_rounds=5
@@ -50,18 +50,18 @@ async def test_from_the_pool_to_the_last_stake(tmp_path: Path) -> None:
                 ):
                     await withdraw(money)
             await swarm.play([0, 1, 2], [1, 2])
-            await _claim_what_was_foretold(swarm)
+            await _claim_predicted_rewards(swarm)
             await swarm.contract(2).leave()
             await _ask_for_stakes_back(swarm)
             # Round 3 is settled by the refund.
             await swarm.play([0, 1], [0, 1])
             await swarm.vote(VoteKind.STOP, [0, 1])
-            foretold = await refundable(swarm)
+            predicted = await refundable(swarm)
             async with open_money(swarm.manifest, swarm.keys[0]) as money:
                 assert (await withdraw(money)).wait_until > swarm.wall.now, "misconduct can cost it still"
             swarm.wall.now += 1001
             await (await swarm.treasury(0).token()).approve(swarm.keys[1].address, 1)  # A block of that time.
-            assert await _take_what_is_left(swarm) == foretold
+            assert await _withdraw_remaining_funds(swarm) == predicted
 
             measured = {row.account: row for row in (await read_meter(swarm.manifest, tmp_path / "none")).totals()}
             members = [measured[key.address] for key in swarm.keys]
@@ -71,7 +71,7 @@ async def test_from_the_pool_to_the_last_stake(tmp_path: Path) -> None:
             assert members[0].samples == 30
 
 
-async def _claim_what_was_foretold(swarm: PaidSwarm) -> None:
+async def _claim_predicted_rewards(swarm: PaidSwarm) -> None:
     """Member 1 claims: that settles two rounds for all, and slashes member 3, who was left out of one and expelled."""
     claimer, expelled = swarm.keys[1], swarm.keys[3].address
     before = await statement(swarm)
@@ -81,9 +81,9 @@ async def _claim_what_was_foretold(swarm: PaidSwarm) -> None:
     async with open_money(swarm.manifest, claimer) as money:
         paid = await claim(money)
         assert (paid.rounds, paid.slashed) == (2, (expelled,))
-        foretold = before.account(claimer.address)
-        assert foretold is not None
-        assert paid.amount == foretold.unsettled == await swarm.balance(claimer.address)
+        predicted = before.account(claimer.address)
+        assert predicted is not None
+        assert paid.amount == predicted.unsettled == await swarm.balance(claimer.address)
         with pytest.raises(TransactionFailed, match=r"The account 0x\w+ has no rewards to claim") as caught:
             await claim(money)
         assert caught.value.error == "NothingOwed"
@@ -113,8 +113,8 @@ async def _ask_for_stakes_back(swarm: PaidSwarm) -> None:
             await withdraw(money)
 
 
-async def _take_what_is_left(swarm: PaidSwarm) -> int:
-    """After the end: everybody has what it earned and its stake; what was taken stays. Gives what was left in the pool."""
+async def _withdraw_remaining_funds(swarm: PaidSwarm) -> int:
+    """Collect rewards and stakes after the stop, and return the refunded amount."""
     async with open_money(swarm.manifest, swarm.keys[2]) as money:
         assert await withdraw(money) == payments.Withdrawal(50, 0)
         await claim(money)
@@ -135,8 +135,8 @@ async def _take_what_is_left(swarm: PaidSwarm) -> int:
     return back
 
 
-async def test_rounds_wait_for_who_pays_in(tmp_path: Path) -> None:
-    """Also those after a reopening, while others take back what they had paid for the rounds before it."""
+async def test_settlement_waits_until_the_pool_is_funded(tmp_path: Path) -> None:
+    """This includes rounds after a reopening, which have a pool of their own."""
     with trio.fail_after(120):
         async with paid_swarm(tmp_path, 2) as swarm:
             for member in range(2):
@@ -160,7 +160,7 @@ async def test_rounds_wait_for_who_pays_in(tmp_path: Path) -> None:
             assert [each.pay.paid for each in (await statement(swarm)).rounds] == [1000, 300, 1000]
 
 
-async def test_a_refund_leaves_later_rounds_alone(tmp_path: Path) -> None:
+async def test_refund_does_not_affect_rounds_after_a_reopening(tmp_path: Path) -> None:
     with trio.fail_after(120):
         async with paid_swarm(tmp_path, 2) as swarm:
             for member in range(2):
@@ -192,8 +192,8 @@ async def refundable(swarm: PaidSwarm) -> int:
     return founder.held.refundable
 
 
-async def test_who_asked_for_its_stake_can_come_back(tmp_path: Path) -> None:
-    """The contract does not count a stake that was asked back. One unit puts all of it in again."""
+async def test_member_can_rejoin_after_requesting_its_stake(tmp_path: Path) -> None:
+    """The contract ignores a stake with a pending withdrawal. Staking one more unit cancels the request."""
     with trio.fail_after(60):
         async with paid_swarm(tmp_path, 2, min_stake=50, unstake_delay=1000) as swarm:
             await swarm.enrol(1)
@@ -204,13 +204,13 @@ async def test_who_asked_for_its_stake_can_come_back(tmp_path: Path) -> None:
             assert await join(swarm.manifest, swarm.keys[1], await swarm.invitation(1)) == 0
             held = await swarm.treasury(1).account_of(swarm.keys[1].address)
             assert (held.stake, held.unstake_at) == (51, 0)
-            # Whoever renews has its stake in.
+            # A renewal needs no new stake.
             await join(swarm.manifest, swarm.keys[1], await swarm.invitation(1))
             assert await swarm.balance(swarm.keys[1].address) == 8
 
 
-async def test_no_contract_of_the_swarm_is_given_money(tmp_path: Path) -> None:
-    """None could give it back."""
+async def test_transfer_to_a_swarm_contract_is_rejected(tmp_path: Path) -> None:
+    """The tokens could never be recovered."""
     with trio.fail_after(60):
         async with paid_swarm(tmp_path, 1, f=0, min_updates=1) as swarm:
             contracts = {
@@ -225,11 +225,11 @@ async def test_no_contract_of_the_swarm_is_given_money(tmp_path: Path) -> None:
             assert await swarm.balance(swarm.keys[0].address) == SUPPLY
 
 
-async def test_a_policy_of_ones_own_is_not_foretold(tmp_path: Path) -> None:
+async def test_custom_policy_is_paid_but_not_predicted(tmp_path: Path) -> None:
     with trio.fail_after(60):
         async with paid_swarm(tmp_path / "first", 1, f=0, min_updates=1) as other:
             policy = (await other.treasury(0).terms()).policy
-            swarm = await _second(other, tmp_path / "second", "0x" + policy.hex())
+            swarm = await _deploy_second_swarm(other, tmp_path / "second", "0x" + policy.hex())
             await swarm.treasury(0).fund(5000)
             await swarm.enrol(0)
             await swarm.play([0], [0])
@@ -242,18 +242,18 @@ async def test_a_policy_of_ones_own_is_not_foretold(tmp_path: Path) -> None:
             assert found.waiting == ()
 
 
-async def _second(swarm: PaidSwarm, folder: Path, policy: str) -> PaidSwarm:
+async def _deploy_second_swarm(swarm: PaidSwarm, folder: Path, policy: str) -> PaidSwarm:
     from tests.control.chain.paid_swarm import found_paid
 
     return await found_paid(swarm.rpc, folder, 1, swarm.wall, policy=policy, f=0, min_updates=1)
 
 
-async def test_what_is_not_as_the_manifest_says(tmp_path: Path) -> None:
+async def test_statement_rejects_missing_rewards_or_a_wrong_treasury(tmp_path: Path) -> None:
     with trio.fail_after(60):
         async with paid_swarm(tmp_path / "a", 1, f=0, min_updates=1) as swarm:
             with pytest.raises(ConfigError, match=r"does not pay rewards, because its swarm\.toml has no \[rewards\]"):
                 await read_statement(replace(swarm.manifest, rewards=None))
-            other = await _second(swarm, tmp_path / "b", "weight")
+            other = await _deploy_second_swarm(swarm, tmp_path / "b", "weight")
             wrong = replace(swarm.manifest, rewards=replace(swarm.rewards, treasury=other.rewards.treasury))
             with pytest.raises(WrongChain, match="configuration does not match the swarm manifest"):
                 await read_statement(wrong)

@@ -1,4 +1,4 @@
-"""Reward policies: the rules, and that a contract and its twin agree to the last unit."""
+"""Reward policies follow the rules, and their Solidity and Python versions agree exactly."""
 
 from collections.abc import Sequence
 from functools import cache
@@ -27,22 +27,21 @@ def on_evm(contract: str) -> PolicyOnEvm:
 
 
 @pytest.mark.parametrize("policy", ALL, ids=lambda policy: policy.name)
-def test_the_rules_are_kept(policy: RewardPolicy) -> None:
+def test_builtin_policies_pass_the_conformance_check(policy: RewardPolicy) -> None:
     check_reward_policy(policy)
 
 
 @pytest.mark.parametrize("policy", ALL, ids=lambda policy: policy.name)
 @given(pot=amounts, included=entries)
 @settings(max_examples=60, deadline=None)
-def test_the_contract_gives_the_same(policy: RewardPolicy, pot: int, included: tuple[Entry, ...]) -> None:
+def test_contract_shares_match_python(policy: RewardPolicy, pot: int, included: tuple[Entry, ...]) -> None:
     assert on_evm(BUILTIN_REWARD_POLICY_CONTRACTS[policy.name]).shares(7, pot, included) == list(
         policy.shares(7, pot, included)
     )
 
 
 @given(pot=amounts, included=entries)
-def test_little_is_left(pot: int, included: tuple[Entry, ...]) -> None:
-    """Rounding down loses less than a unit a member; nobody gets more than a unit less than its part."""
+def test_rounding_loses_less_than_one_unit_per_member(pot: int, included: tuple[Entry, ...]) -> None:
     total = sum(each.weight for each in included)
     for policy, parts in ((EqualShares(), [1] * len(included)), (WeightShares(), [each.weight for each in included])):
         shares = policy.shares(1, pot, included)
@@ -51,12 +50,12 @@ def test_little_is_left(pot: int, included: tuple[Entry, ...]) -> None:
         assert all(0 <= pot * part - share * whole < whole for part, share in zip(parts, shares, strict=True))
 
 
-def test_no_weight_at_all() -> None:
+def test_zero_total_weight_pays_nothing() -> None:
     none = [entry(0, 0), entry(1, 0)]
     assert WeightShares().shares(1, 100, none) == [0, 0] == on_evm("WeightShares").shares(1, 100, none)
 
 
-def test_policies_by_name() -> None:
+def test_builtin_policies_are_found_by_name() -> None:
     assert set(BUILTIN_REWARD_POLICY_CONTRACTS) == {
         get_reward_policy(name).name for name in BUILTIN_REWARD_POLICY_CONTRACTS
     }
@@ -89,7 +88,7 @@ class Forgetful(EqualShares):
 
 
 class Lucky(EqualShares):
-    """By the digest."""
+    """Pays depending on the update's digest."""
 
     def shares(self, round_: int, pot: int, included: Sequence[Entry]) -> list[int]:
         return [share * (each.digest[0] & 1) for share, each in zip(super().shares(round_, pot, included), included)]  # noqa: B905
@@ -105,12 +104,12 @@ class Lucky(EqualShares):
     ],
     ids=lambda value: value if isinstance(value, str) else value.name,
 )
-def test_unfair_policies_are_named(policy: RewardPolicy, rule: str) -> None:
+def test_conformance_check_names_the_violated_rule(policy: RewardPolicy, rule: str) -> None:
     with pytest.raises(AssertionError, match=rule):
         check_reward_policy(policy)
 
 
-async def test_deployed_policies(tmp_path: Path) -> None:
+async def test_deployed_policy_is_checked_against_its_python_version(tmp_path: Path) -> None:
     with trio.fail_after(120):
         async with paid_swarm(tmp_path, 1, policy="weight", f=0, min_updates=1) as swarm:
             address = (await swarm.treasury(0).terms()).policy

@@ -1,4 +1,4 @@
-"""What settling pays, and in which portions: the pure twin's own rules."""
+"""Payout prediction, and the splitting of settlements into transactions."""
 
 from dataclasses import replace
 
@@ -22,8 +22,7 @@ from swarmp2p.money.settlement import (
     predict_payouts,
     split_settlements_into_batches,
 )
-from tests.money.settlement_support import Result, merged, update
-from tests.money.strategies import amounts, entries, entry
+from tests.money.strategies import Result, amounts, entries, entry, merged, update
 
 NOBODY = bytes(20)
 
@@ -40,7 +39,7 @@ def terms(per_round: int, bps: int = 0) -> TreasuryParameters:
     attesters=st.integers(0, 2**12 - 1),
     out=st.sets(st.integers(0, 11)),
 )
-def test_nothing_is_paid_that_was_not_there(
+def test_payouts_never_exceed_the_pool_or_round_reward(
     group: tuple[Entry, ...],
     pools: tuple[int, int],
     bps: int,
@@ -71,7 +70,7 @@ def test_nothing_is_paid_that_was_not_there(
                 assert pay.attested or pay.bonus == 0
 
 
-def test_the_attesters_part_is_shared_by_all_when_nobody_can_have_it() -> None:
+def test_unpayable_attester_bonus_is_shared_by_all() -> None:
     group = (entry(0, 1), entry(1, 3))
 
     def shares(attesters: Bitmap, bps: int, pot: int = 100) -> list[tuple[int, int]]:
@@ -88,7 +87,7 @@ def test_the_attesters_part_is_shared_by_all_when_nobody_can_have_it() -> None:
     assert shares(0b11, 10_000) == [(0, 50), (0, 50)]
 
 
-def test_who_handed_in_the_same_update_shares_the_pay_of_one() -> None:
+def test_duplicate_updates_split_one_reward() -> None:
     group = (entry(0, 1), replace(entry(1, 1), digest=entry(0, 1).digest), entry(2, 1))
 
     def paid(contracts: int) -> list[tuple[int, int]]:
@@ -101,7 +100,7 @@ def test_who_handed_in_the_same_update_shares_the_pay_of_one() -> None:
     assert paid(2) == [(150, 25), (150, 25), (300, 0)]
 
 
-def test_reasons() -> None:
+def test_unpaid_updates_have_a_reason() -> None:
     first, second, third = (entry(index, 1) for index in range(3))
     records: list[SwarmContractEvent] = [
         Enrolled(first.account, 0, 1, 1),
@@ -126,7 +125,7 @@ def test_reasons() -> None:
     assert [each.why for each in pay.pays] == [UnpaidReason.NO_SHARE] * 3
 
 
-def test_rounds_without_a_merge_are_no_settlements() -> None:
+def test_pending_settlements_skip_unmerged_rounds_in_bounded_steps() -> None:
     records: list[SwarmContractEvent] = []
     for round_ in range(1, 6):
         records += [Opened(round_, b"h" * 32, 3, 2), update(round_, 0), update(round_, 1)]
@@ -159,7 +158,7 @@ def test_rounds_without_a_merge_are_no_settlements() -> None:
     st.lists(st.tuples(st.integers(1, 2 * MAX_ROUND_RANGE_PER_TRANSACTION), st.integers(1, 256)), max_size=60),
     st.integers(0, 3 * MAX_ROUND_RANGE_PER_TRANSACTION),
 )
-def test_each_portion_fits_a_transaction(rounds: list[tuple[int, int]], tail: int) -> None:
+def test_each_batch_fits_in_a_transaction(rounds: list[tuple[int, int]], tail: int) -> None:
     records: list[SwarmContractEvent] = []
     at = 0
     for gap, members in rounds:

@@ -1,4 +1,4 @@
-"""Which models a swarm can begin with."""
+"""Validation of a swarm's initial model and draft manifest."""
 
 from contextlib import closing
 from dataclasses import replace
@@ -23,7 +23,7 @@ from swarmp2p.testing.local_swarm import local_draft
 @pytest.mark.parametrize(
     ("value", "word"), [(-np.inf, "an infinite value"), (np.nan, "NaN"), (2e9, "magnitude above 1e")]
 )
-def test_values_that_no_round_would_merge(tmp_path: Path, value: float, word: str) -> None:
+def test_initial_model_with_nonfinite_or_huge_values_is_rejected(tmp_path: Path, value: float, word: str) -> None:
     """Most often a causal mask, which models keep as a buffer."""
     model = tmp_path / "model.safetensors"
     draft = local_draft((bytes(20),), 2, 3, ("memory:",), max_abs=1e9)
@@ -41,7 +41,7 @@ def test_values_that_no_round_would_merge(tmp_path: Path, value: float, word: st
     assert "persistent=False" in caught.value.mend
 
 
-def test_a_name_is_the_same_however_it_is_typed(tmp_path: Path) -> None:
+def test_swarm_name_is_unicode_normalized(tmp_path: Path) -> None:
     """An é is one letter on some systems, and an e with an accent on others."""
     save_file({"weight": np.zeros(3, np.float32)}, tmp_path / "model.safetensors")
     draft = local_draft((bytes(20),), 2, 3, ("memory:",))
@@ -52,7 +52,7 @@ def test_a_name_is_the_same_however_it_is_typed(tmp_path: Path) -> None:
     assert len(cids) == 1
 
 
-async def test_founders_who_signed_the_first_version_of_a_rule_have_it(tmp_path: Path, chain_url: str) -> None:
+async def test_deployment_uses_the_rule_version_that_founders_signed(tmp_path: Path, chain_url: str) -> None:
     """A draft without a version means the newest one, which a founder with an earlier release did not know."""
     model = tmp_path / "model.safetensors"
     save_file({"table": np.zeros((2, 2), np.float32), "bias": np.zeros(2, np.float32)}, model)
@@ -68,7 +68,7 @@ async def test_founders_who_signed_the_first_version_of_a_rule_have_it(tmp_path:
             assert store.has(signed.genesis)
 
 
-async def test_founders_who_signed_earlier_contracts_have_them(tmp_path: Path, chain_url: str) -> None:
+async def test_deployment_uses_the_contract_version_that_founders_signed(tmp_path: Path, chain_url: str) -> None:
     model = tmp_path / "model.safetensors"
     save_file({"bias": np.zeros(2, np.float32)}, model)
     keys = [Key.generate(), Key.generate()]

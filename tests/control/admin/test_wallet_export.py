@@ -1,4 +1,4 @@
-"""Transactions for a wallet's own page."""
+"""Export of transactions for the Safe Transaction Builder."""
 
 from swarmp2p.control.admin.wallet_export import (
     build_safe_wallet_tx_batch,
@@ -11,7 +11,7 @@ from swarmp2p.control.chain.accounts import ByHand, Call
 TOKEN = bytes.fromhex("a0b86991c6218b36c1d19d4a2e9eb0ce3606eb48")
 
 
-def test_the_transaction_builder_takes_its_checksum() -> None:
+def test_checksum_matches_safe_transaction_builder() -> None:
     """The builder saved this file itself."""
     saved = {
         "version": "1.0",
@@ -48,7 +48,7 @@ def test_the_transaction_builder_takes_its_checksum() -> None:
     assert safe_wallet_batch_checksum(saved) == "0x8b5032f716845c8b08bab3d63dbd9ba92e056f3557793cd041e59b84e16aa989"
 
 
-def test_calls_are_in_words_and_whole() -> None:
+def test_calls_are_described_and_exported_with_full_calldata() -> None:
     approve = load_compiled_contract("SwarmToken").functions["approve"].encode("0x" + "01" * 20, 50)
     wallet = ByHand(b"\x02" * 20, [Call(TOKEN, approve), Call(TOKEN, b"\x01\x02\x03\x04")])
     assert (

@@ -1,14 +1,14 @@
-"""A swarm of real peers in memory that ran honestly, and lived through everything that members can decide.
+"""A swarm of real peers in memory whose honest run includes a leave and four kinds of vote.
 
     round 1, 2   five members merge
     round 3      dave is expelled (vote 0) while its update is in a round that collects: it is forced out
     round 4      erin leaves; three merge
-    round 5      the head goes back to round 2 (vote 1): rounds 3 and 4 are left behind
+    round 5      the head goes back to round 2 (vote 1): rounds 3 and 4 are discarded
     round 6, 7   three merge; nobody finds the models better, so round 2 stays the best
-    round 8      the swarm is stopped (vote 2) and reopened on its best model (vote 3): rounds 6 and 7 are left behind
+    round 8      the swarm is stopped (vote 2) and reopened on its best model (vote 3): rounds 6 and 7 are discarded
     round 9      three merge, and that was the last round
 
-Members train as far as they are allowed to, so nothing of this depends on who is faster.
+Members train only up to a given round, so the outcome does not depend on timing.
 """
 
 import time
@@ -35,11 +35,11 @@ NAMES = ("alice", "bob", "carol", "dave", "erin")
 LEFT = ("alice", "bob", "carol")
 LINEAGE = [1, 2, 9]
 LEFT_BEHIND = {3: 1, 4: 1, 6: 3, 7: 3}
-"""Rounds, and the votes that left them behind."""
+"""Maps each discarded round to the vote that discarded it."""
 
 
-class Allowed(Average):
-    """Trains in rounds up to the one that it is allowed; finds each model better, until it is told otherwise."""
+class GatedLearner(Average):
+    """Trains only up to `last_round`. Its metric improves while `pleased` is true."""
 
     def __init__(self, number: float, model: ContractModel) -> None:
         super().__init__(number, SIZE)
@@ -60,10 +60,10 @@ class Allowed(Average):
         return self._score
 
 
-class _Story:
+class _Scenario:
     def __init__(self, swarm: MemorySwarm, nursery: trio.Nursery) -> None:
         self.swarm, self.model, self._nursery = swarm, swarm.chain.model, nursery
-        self.learners = {name: Allowed(float(number) ** 2, self.model) for number, name in enumerate(NAMES, 1)}
+        self.learners = {name: GatedLearner(float(number) ** 2, self.model) for number, name in enumerate(NAMES, 1)}
         self.peers: dict[str, SwarmPeer] = {}
 
     async def start(self) -> None:
@@ -96,7 +96,7 @@ class _Story:
         await self.until(lambda: all(model.submitted >> model.members[each].index & 1 for each in members))
 
     async def merge(self, round_: int, *names: str) -> None:
-        """Up to this round, all of these."""
+        """Let the named members train, and wait until the round is merged."""
         self.allow(round_, *names)
         await self.until(lambda: self.model.head_round == round_)
 
@@ -142,7 +142,7 @@ def eventful_run() -> Run:
         ) as swarm:
             with trio.fail_after(60):
                 async with trio.open_nursery() as nursery:
-                    story = _Story(swarm, nursery)
+                    story = _Scenario(swarm, nursery)
                     await story.tell()
                     story.allow(100, *NAMES)
                     nursery.cancel_scope.cancel()

@@ -1,4 +1,4 @@
-"""Helpers that `test_eventful.py` shares with other tests."""
+"""The eventful run as a fixture, and functions that tamper with its history."""
 
 from collections.abc import Callable
 from dataclasses import replace

@@ -1,4 +1,4 @@
-"""Swarms in memory that ran honestly, for audits to look at."""
+"""Cached honest runs of in-memory swarms, as input for audits."""
 
 from dataclasses import dataclass, replace
 from functools import cache
@@ -27,7 +27,7 @@ from tests.peer.swarm_support import Average
 ROUNDS = 3
 CHUNKS = 4
 SIZE = CHUNKS * CHUNK_SIZE // 4 - 64
-"""Elements of a float32 model of so many chunks."""
+"""Elements of a float32 model that fills CHUNKS chunks."""
 
 
 @dataclass(frozen=True)
@@ -58,13 +58,13 @@ class Run:
     evidence: SwarmStateAndHistory
     keys: dict[str, Key]
     content: dict[str, Chunks]
-    """By member, with all that it kept."""
+    """Each member's stored content."""
 
     def address(self, name: str) -> Address:
         return self.keys[name].address
 
     def everything(self) -> Chunks:
-        """What all members together still hold."""
+        """The union of all members' content."""
         merged = Chunks({}, {})
         for each in self.content.values():
             merged.leaf_lists.update(each.leaf_lists)
@@ -72,7 +72,7 @@ class Run:
         return merged
 
     def audit(self, evidence: SwarmStateAndHistory | None = None, source: Any = None) -> AuditReport:
-        """The report; with a source a deep one."""
+        """Audit the history, and also recompute the merges if `source` is given."""
         report = audit_on_chain_history(evidence or self.evidence, self.manifest)
         if source is not None:
             rule = rule_from_id(self.manifest.rule)
@@ -81,7 +81,7 @@ class Run:
 
 
 def ended(swarm: MemorySwarm) -> Run:
-    """What there is to look at when a swarm has stopped."""
+    """Snapshot the history and content stores of a stopped swarm."""
     content: dict[str, Chunks] = {}
     for name, store in swarm.stores.items():
         content[name] = kept = Chunks({}, {})
@@ -101,7 +101,7 @@ def ended(swarm: MemorySwarm) -> Run:
 def honest_run(
     *members: str, keep_rounds: int = ROUNDS, k_max: int = 2, rotten: str = "", rule: str = DEFAULT_RULE_ID
 ) -> Run:
-    """Run once for all tests: the outcome is only read. What the member `rotten` serves is rubbish."""
+    """Run once for all tests: the outcome is only read. The member `rotten` serves corrupt data."""
 
     async def take_part(swarm: MemorySwarm, name: str, learner: Average) -> None:
         async with swarm.peer(name, learner) as peer:

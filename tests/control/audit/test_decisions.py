@@ -1,4 +1,4 @@
-"""Votes and invitations of an honest run: each needs its signatures, comes in its turn, and leads to what it says."""
+"""The audit checks the signatures, order and effects of votes and invitations."""
 
 from collections.abc import Callable
 from dataclasses import replace
@@ -34,7 +34,9 @@ DECISIONS = [(Expelled, 3, 0), (RolledBack, 5, 1), (Stopped, 8, 2), (Reopened, 8
 
 
 @pytest.mark.parametrize(("kind", "round_", "number"), DECISIONS)
-def test_a_vote_needs_more_than_half(run: Run, kind: type[SwarmContractEvent], round_: int, number: int) -> None:
+def test_vote_needs_a_majority_of_distinct_signers(
+    run: Run, kind: type[SwarmContractEvent], round_: int, number: int
+) -> None:
     fewer = change(run, kind, lambda each: with_call(each, signatures=each.call.signatures[1:]), round_)
     finding = found(run, fewer)
     assert (finding.round, finding.what) == (round_, f"vote {number}")
@@ -43,7 +45,7 @@ def test_a_vote_needs_more_than_half(run: Run, kind: type[SwarmContractEvent], r
     assert found(run, twice).found.startswith("TooFewVotes(1, ")
 
 
-def test_the_vote_of_the_expelled_and_of_who_left_does_not_count(run: Run) -> None:
+def test_signatures_of_expelled_and_departed_members_do_not_count(run: Run) -> None:
     def signed_by(each: Any, name: str) -> Any:
         signature = run.keys[name].sign(signing_digest(each.call.vote, run.evidence.domain, keccak256))
         return with_call(each, signatures=(*each.call.signatures[1:], signature))
@@ -56,7 +58,7 @@ def test_the_vote_of_the_expelled_and_of_who_left_does_not_count(run: Run) -> No
 
 
 @pytest.mark.parametrize(("kind", "round_", "number"), DECISIONS)
-def test_a_vote_is_for_what_happened_and_comes_in_its_turn(
+def test_altered_or_missing_vote_call_is_detected(
     run: Run, kind: type[SwarmContractEvent], round_: int, number: int
 ) -> None:
     for words, error in (
@@ -71,8 +73,8 @@ def test_a_vote_is_for_what_happened_and_comes_in_its_turn(
     assert found(run, relayed).what == f"transaction that executed vote {number}"
 
 
-def test_signatures_that_no_transaction_shows_are_the_chains_word(run: Run) -> None:
-    """A wallet's contract brought them, and kept them elsewhere: no alarm, and no claim that they were seen."""
+def test_signatures_missing_from_calldata_are_reported_as_unverified(run: Run) -> None:
+    """A wallet contract can supply signatures from its storage, which is not a discrepancy."""
     for kind, round_, number in DECISIONS:
         report = run.audit(change(run, kind, lambda each: replace(each, call=UnseenCall()), round_))
         assert (report.finding, report.unseen) == (None, [f"which accounts signed vote {number} in round {round_}"])
@@ -86,19 +88,19 @@ def test_signatures_that_no_transaction_shows_are_the_chains_word(run: Run) -> N
     assert (report.finding, report.unseen[0]) == (None, f"which accounts invited 0x{alice} in round 1")
 
 
-def test_an_expulsion_of_somebody_else(run: Run) -> None:
+def test_altered_expulsion_target_is_detected(run: Run) -> None:
     changed = change(run, Expelled, lambda each: replace(each, address=run.address("carol")))
     assert found(run, changed).what.startswith("field address of the contract event Expelled for")
 
 
-def test_an_update_that_was_not_forced_out_although_the_expulsion_says_so(run: Run) -> None:
+def test_expelled_members_update_kept_in_the_round_is_detected(run: Run) -> None:
     kept = change(run, Expelled, lambda each: replace(each, banned=False))
     assert found(run, kept).what.startswith("field banned of the contract event Expelled for 0x")
     on_roster = change(run, Sealed, lambda each: replace(each, roster=31), 3)
     assert found(run, on_roster).what == "field roster of the contract event Sealed"
 
 
-def test_going_back_leads_to_what_it_says(run: Run) -> None:
+def test_altered_rollback_or_reopen_target_is_detected(run: Run) -> None:
     for kind in (RolledBack, Reopened):
         changed = change(run, kind, lambda each: replace(each, head=OTHER))
         assert found(run, changed).what == f"field head of the contract event {kind.__name__}"
@@ -110,12 +112,12 @@ def test_going_back_leads_to_what_it_says(run: Run) -> None:
     assert found(run, change(run, RolledBack, to(1))).what == "vote 1"
 
 
-def test_events_that_are_kept_back(run: Run) -> None:
+def test_omitted_events_are_detected(run: Run) -> None:
     for kind, round_ in ((Left, 5), (Expelled, 3), (RolledBack, 6), (Reopened, 9), (Stopped, 8)):
         assert found(run, change(run, kind, lambda _: None)).round in (round_, round_ - 1)
 
 
-def test_an_invitation_needs_founders_or_members(run: Run) -> None:
+def test_altered_enrollment_is_detected(run: Run) -> None:
     for changed, what in (
         (lambda each: with_call(each, signatures=()), "TooFewInviters(0, 0)"),
         (lambda each: with_call(each, signatures=(Key.from_seed("x").sign(OTHER),)), "TooFewInviters(0, 0)"),

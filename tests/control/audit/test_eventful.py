@@ -1,4 +1,4 @@
-"""An honest run with an expulsion, a leave, a rollback and a reopening is accepted; whatever is changed in it is named."""
+"""Audits of a run with an expulsion, a leave, a rollback and a reopening, intact and tampered with."""
 
 import re
 from dataclasses import fields, replace
@@ -38,7 +38,7 @@ def report_of(run: Run, round_: int) -> AuditedTrainingRound:
 # ---- the honest run
 
 
-def test_it_is_accepted_and_every_merge_is_made_again(run: Run) -> None:
+def test_honest_run_passes_and_every_merge_is_recomputed(run: Run) -> None:
     report = run.audit(source=run.everything())
     assert report.finding is None
     assert [each.round for each in report.rounds] == MERGED_ROUNDS
@@ -52,7 +52,7 @@ def test_it_is_accepted_and_every_merge_is_made_again(run: Run) -> None:
     assert last.endswith("; 4 more were discarded by vote.")
 
 
-def test_the_votes_are_told_with_their_signers(run: Run) -> None:
+def test_report_lists_votes_with_their_signers(run: Run) -> None:
     votes = run.audit().votes
     kinds = [VoteKind.EXPEL, VoteKind.ROLLBACK, VoteKind.STOP, VoteKind.REOPEN]
     assert [each.vote.kind for each in votes] == kinds
@@ -75,7 +75,7 @@ def test_the_votes_are_told_with_their_signers(run: Run) -> None:
     assert "; discarded by vote 1" in lines[3]
 
 
-def test_an_update_that_was_forced_out_is_no_part_of_the_merge(run: Run) -> None:
+def test_banned_update_is_excluded_from_the_merge(run: Run) -> None:
     each = report_of(run, 3)
     assert {update.address for update in each.inputs} == {run.address(name) for name in NAMES}
     (banned,) = [update for update in each.inputs if update.banned]
@@ -83,7 +83,7 @@ def test_an_update_that_was_forced_out_is_no_part_of_the_merge(run: Run) -> None
     assert {update.address for update in report_of(run, 4).inputs} == {run.address(name) for name in LEFT}
 
 
-def test_what_was_left_behind_may_be_held_no_more(run: Run) -> None:
+def test_missing_updates_of_a_discarded_round_are_not_a_discrepancy(run: Run) -> None:
     source = run.everything()
     for update in report_of(run, 7).inputs:
         source = source.without(update.digest)
@@ -95,11 +95,11 @@ def test_what_was_left_behind_may_be_held_no_more(run: Run) -> None:
     assert set(left.content.missing) == {run.address(name) for name in LEFT}
 
 
-# ---- the six tampered cases, in the lineage and in what was left behind
+# ---- the six tampered cases, in the lineage and in discarded rounds
 
 
 @pytest.mark.parametrize("round_", [2, 3, 6, 9])
-def test_a_swapped_block(run: Run, round_: int) -> None:
+def test_tampered_update_chunk_is_detected(run: Run, round_: int) -> None:
     good, update = run.everything(), report_of(run, round_).included[0]
     tampered = Chunks(good.leaf_lists, {**good.chunks, (update.digest, 1): bytes(CHUNK_SIZE)})
     finding = found(run, source=tampered)
@@ -108,7 +108,7 @@ def test_a_swapped_block(run: Run, round_: int) -> None:
 
 
 @pytest.mark.parametrize("round_", [2, 3, 6, 9])
-def test_a_forged_signature(run: Run, round_: int) -> None:
+def test_forged_signature_is_detected(run: Run, round_: int) -> None:
     forged = Key.from_seed("a stranger").sign(OTHER)
 
     def change_it(merged: Any) -> Any:
@@ -120,7 +120,7 @@ def test_a_forged_signature(run: Run, round_: int) -> None:
 
 
 @pytest.mark.parametrize("round_", [2, 3, 6, 9])
-def test_a_wrong_weight(run: Run, round_: int) -> None:
+def test_altered_weight_is_detected(run: Run, round_: int) -> None:
     wrong = change(run, Updated, lambda each: replace(each, weight=11), round_)
     sealed = next(each for each in run.evidence.records if isinstance(each, Sealed) and each.round == round_)
     finding = found(run, wrong)
@@ -132,7 +132,7 @@ def test_a_wrong_weight(run: Run, round_: int) -> None:
 
 
 @pytest.mark.parametrize("round_", [2, 3, 6, 9])
-def test_a_missing_update(run: Run, round_: int) -> None:
+def test_omitted_update_is_detected(run: Run, round_: int) -> None:
     updates = [each for each in run.evidence.records if isinstance(each, Updated) and each.round == round_]
     missing = next(each for each in updates if each.address != run.address("dave"))
     records = tuple(each for each in run.evidence.records if each is not missing)
@@ -141,7 +141,7 @@ def test_a_missing_update(run: Run, round_: int) -> None:
 
 
 @pytest.mark.parametrize("round_", [2, 3, 6, 9])
-def test_a_wrong_merged_cid(run: Run, round_: int) -> None:
+def test_altered_merged_cid_is_detected(run: Run, round_: int) -> None:
     def in_call(each: Any) -> Any:
         return with_call(each, merged=OTHER)
 
@@ -150,14 +150,14 @@ def test_a_wrong_merged_cid(run: Run, round_: int) -> None:
         assert (finding.round, finding.what) == (round_, "contract event Merged")
 
 
-def test_another_contract(run: Run) -> None:
+def test_history_of_another_contract_is_detected(run: Run) -> None:
     other = replace(run.evidence, config=replace(run.evidence.config, manifest=OTHER))
     assert found(run, other).what == "manifest digest stored in the contract"
     twin = replace(run.evidence, view=replace(run.evidence.view, salt=OTHER))
     assert found(run, twin) == replace(found(run, twin), round=0, what="domain separator")
 
 
-BELIEVED: dict[type, tuple[str, ...]] = {
+UNVERIFIED_FIELDS: dict[type, tuple[str, ...]] = {
     Updated: ("flags", "block_timestamp", "metric"),
     Reported: ("flags", "metric", "block_timestamp"),
     # The times of blocks, within what deadlines and memberships allow.
@@ -176,7 +176,7 @@ BELIEVED: dict[type, tuple[str, ...]] = {
 def test_every_field_of_every_record_is_checked(run: Run) -> None:
     for place, record in enumerate(run.evidence.records):
         for name in (field.name for field in fields(record)):
-            if name in BELIEVED.get(type(record), ()) or (name == "call" and not getattr(record, name)):
+            if name in UNVERIFIED_FIELDS.get(type(record), ()) or (name == "call" and not getattr(record, name)):
                 continue
             value = getattr(record, name)
             other: Any = None
@@ -193,7 +193,7 @@ def test_every_field_of_every_record_is_checked(run: Run) -> None:
             assert run.audit(replace(run.evidence, records=tuple(records))).finding is not None, (record, name)
 
 
-def test_the_state_is_what_follows_from_the_events(run: Run) -> None:
+def test_contract_state_must_match_replayed_events(run: Run) -> None:
     view = run.evidence.view
     for name in ("merged_rounds", "ballot", "active", "best_round", "max_rounds", "round"):
         wrong = replace(view, **{name: getattr(view, name) + 1})

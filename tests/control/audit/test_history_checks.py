@@ -1,4 +1,4 @@
-"""The chain's evidence: an honest run fits, and whatever is changed in it is named."""
+"""The audit of on-chain history passes an honest run and detects tampering."""
 
 from collections.abc import Callable
 from dataclasses import replace
@@ -38,8 +38,7 @@ def change_call(run: Run, **fields: Any) -> SwarmStateAndHistory:
     return change(run, Merged, lambda merged: replace(merged, call=replace(merged.call, **fields)))
 
 
-def found(run: Run, evidence: SwarmStateAndHistory) -> AuditDiscrepancy:
-    """What the audit names."""
+def discrepancy_in(run: Run, evidence: SwarmStateAndHistory) -> AuditDiscrepancy:
     report = run.audit(evidence)
     assert report.finding is not None
     assert len(report.rounds) <= max(0, report.finding.round - 1)
@@ -47,7 +46,7 @@ def found(run: Run, evidence: SwarmStateAndHistory) -> AuditDiscrepancy:
 
 
 def refused(event: str, error: str) -> AuditDiscrepancy:
-    """In round 2, an event that comes of no call that the contract takes."""
+    """The discrepancy for an event in round 2 that no valid call could have emitted."""
     return AuditDiscrepancy(2, f"contract event {event}", "a call that the contract's rules allow", error)
 
 
@@ -65,7 +64,7 @@ def text(run: Run, digest: bytes) -> str:
     return str(cid(digest, run.manifest.size))
 
 
-def test_an_honest_run_fits(run: Run) -> None:
+def test_honest_run_passes(run: Run) -> None:
     report = run.audit()
     assert report.finding is None
     assert [each.round for each in report.rounds] == [1, 2, 3]
@@ -97,95 +96,95 @@ def test_the_report_names_lineage_members_weights_signers_and_cids(run: Run) -> 
         assert each["content"] is None
 
 
-def test_another_contract(run: Run) -> None:
+def test_history_of_another_contract_is_detected(run: Run) -> None:
     config = replace(run.evidence.config, manifest=OTHER, genesis=OTHER)
-    assert found(run, replace(run.evidence, config=config)) == AuditDiscrepancy(
+    assert discrepancy_in(run, replace(run.evidence, config=config)) == AuditDiscrepancy(
         0, "manifest digest stored in the contract", "0x" + run.manifest.digest.hex(), "0x" + OTHER.hex()
     )
     config = replace(run.evidence.config, genesis=OTHER)
-    finding = found(run, replace(run.evidence, config=config))
+    finding = discrepancy_in(run, replace(run.evidence, config=config))
     assert finding == AuditDiscrepancy(
         0, "initial model stored in the contract", str(run.manifest.genesis_cid), text(run, OTHER)
     )
     config = replace(run.evidence.config, f=0)
-    assert found(run, replace(run.evidence, config=config)) == AuditDiscrepancy(
+    assert discrepancy_in(run, replace(run.evidence, config=config)) == AuditDiscrepancy(
         0, "f in the contract's configuration", "1", "0"
     )
-    assert found(run, replace(run.evidence, domain=OTHER)).what == "domain separator"
+    assert discrepancy_in(run, replace(run.evidence, domain=OTHER)).what == "domain separator"
 
 
-def test_the_evidence_of_a_twin_deployment_is_another_contracts(run: Run) -> None:
+def test_history_of_a_deployment_with_another_salt_is_detected(run: Run) -> None:
     """The same manifest, members and updates, but another salt: no signature is valid there."""
     twin = replace(run.evidence, view=replace(run.evidence.view, salt=OTHER))
-    assert found(run, twin).what == "domain separator"
+    assert discrepancy_in(run, twin).what == "domain separator"
 
 
-def test_a_wrong_weight(run: Run) -> None:
+def test_altered_weight_is_detected(run: Run) -> None:
     update = update_of(run)
     who = "0x" + update.address.hex()
     wrong = change(run, Updated, lambda each: replace(each, weight=11))
-    assert found(run, wrong).what == "field inputs of the contract event Sealed"
+    assert discrepancy_in(run, wrong).what == "field inputs of the contract event Sealed"
     huge = change(run, Updated, lambda each: replace(each, weight=2**40))
-    assert found(run, huge) == refused(f"Updated for {who}", "BadWeight()")
+    assert discrepancy_in(run, huge) == refused(f"Updated for {who}", "BadWeight()")
 
 
-def test_a_missing_update(run: Run) -> None:
-    assert found(run, change(run, Updated, lambda _: None)) == refused("Sealed", "NothingDue()")
+def test_omitted_update_is_detected(run: Run) -> None:
+    assert discrepancy_in(run, change(run, Updated, lambda _: None)) == refused("Sealed", "NothingDue()")
 
 
-def test_an_update_that_was_put_in_another_ones_place(run: Run) -> None:
+def test_substituted_update_is_detected(run: Run) -> None:
     wrong = change(run, Updated, lambda each: replace(each, digest=OTHER))
-    assert found(run, wrong).what == "field inputs of the contract event Sealed"
+    assert discrepancy_in(run, wrong).what == "field inputs of the contract event Sealed"
     foreign, who = b"\x01" * 20, "0x" + "01" * 20
     wrong = change(run, Updated, lambda each: replace(each, address=foreign))
-    assert found(run, wrong) == refused(f"Updated for {who}", "NotAMember()")
+    assert discrepancy_in(run, wrong) == refused(f"Updated for {who}", "NotAMember()")
 
 
-def test_a_forged_signature(run: Run) -> None:
+def test_forged_signature_is_detected(run: Run) -> None:
     call = call_of(run)
     (mask, _), *rest = call.signatures
     for forged in (Key.from_seed("a stranger").sign(OTHER), bytes(65), call_of(run, 1).signatures[0][1]):
-        finding = found(run, change_call(run, signatures=((mask, forged), *rest)))
+        finding = discrepancy_in(run, change_call(run, signatures=((mask, forged), *rest)))
         assert finding == refused("Merged", finding.found)
         assert finding.found.startswith("NotAuthorised(0x")
 
 
-def test_too_few_signatures(run: Run) -> None:
+def test_duplicate_or_missing_signature_is_detected(run: Run) -> None:
     first, second = call_of(run).signatures
-    assert found(run, change_call(run, signatures=(first, first))).found.startswith("DuplicateSigner(0x")
-    assert found(run, change_call(run, signatures=(second,))) == refused("Merged", "NotCovered()")
+    assert discrepancy_in(run, change_call(run, signatures=(first, first))).found.startswith("DuplicateSigner(0x")
+    assert discrepancy_in(run, change_call(run, signatures=(second,))) == refused("Merged", "NotCovered()")
 
 
-def test_a_signer_whose_time_was_over(run: Run) -> None:
+def test_expired_signer_or_altered_merge_time_is_detected(run: Run) -> None:
     late = change(run, Merged, lambda merged: replace(merged, block_timestamp=2**40))
-    assert found(run, late).found.startswith("NotAuthorised(0x")
+    assert discrepancy_in(run, late).found.startswith("NotAuthorised(0x")
     soon = change(run, Merged, lambda merged: replace(merged, block_timestamp=merged.block_timestamp + 1))
-    assert found(run, soon).what == "field timestamp of the round result stored in the contract"
+    assert discrepancy_in(run, soon).what == "field timestamp of the round result stored in the contract"
 
 
-def test_a_wrong_merged_cid(run: Run) -> None:
+def test_altered_merged_cid_is_detected(run: Run) -> None:
     right = text(run, call_of(run).merged)
     event = change(run, Merged, lambda merged: replace(merged, merged=OTHER))
-    assert found(run, event) == AuditDiscrepancy(
+    assert discrepancy_in(run, event) == AuditDiscrepancy(
         2, "field merged of the contract event Merged", right, text(run, OTHER)
     )
-    assert found(run, change_call(run, merged=OTHER)).found.startswith("NotAuthorised(0x")
+    assert discrepancy_in(run, change_call(run, merged=OTHER)).found.startswith("NotAuthorised(0x")
     results = dict(run.evidence.results)
     results[2] = replace(results[2], merged=OTHER)
-    finding = found(run, replace(run.evidence, results=results))
+    finding = discrepancy_in(run, replace(run.evidence, results=results))
     assert finding == AuditDiscrepancy(2, "aggregated model stored in the contract", right, text(run, OTHER))
-    # All agree on it: then it is the signatures that say so.
+    # If it is altered consistently everywhere, the signatures expose it.
     everywhere = change(
         run, Merged, lambda merged: replace(merged, merged=OTHER, call=replace(merged.call, merged=OTHER))
     )
     everywhere = replace(everywhere, results=results)
     records = [replace(r, head=OTHER) if isinstance(r, Opened) and r.round == 3 else r for r in everywhere.records]
-    assert found(run, replace(everywhere, records=tuple(records))).found.startswith("NotAuthorised(0x")
+    assert discrepancy_in(run, replace(everywhere, records=tuple(records))).found.startswith("NotAuthorised(0x")
 
 
-def test_a_wrong_head(run: Run) -> None:
+def test_altered_head_is_detected(run: Run) -> None:
     view = replace(run.evidence.view, head=OTHER)
-    finding = found(run, replace(run.evidence, view=view))
+    finding = discrepancy_in(run, replace(run.evidence, view=view))
     assert (finding.round, finding.what, finding.expected) == (
         ROUNDS,
         "aggregated model stored in the contract",
@@ -195,48 +194,48 @@ def test_a_wrong_head(run: Run) -> None:
     assert run.audit(replace(run.evidence, view=view)).finding is not None
 
 
-def test_a_wrong_parent(run: Run) -> None:
+def test_altered_parent_is_detected(run: Run) -> None:
     results = dict(run.evidence.results)
     results[3] = replace(results[3], parent_round=1)
-    finding = found(run, replace(run.evidence, results=results))
+    finding = discrepancy_in(run, replace(run.evidence, results=results))
     assert (finding.round, finding.what) == (1, "aggregated model stored in the contract")
     results[3] = replace(results[3], parent_round=3)
-    finding = found(run, replace(run.evidence, results=results))
+    finding = discrepancy_in(run, replace(run.evidence, results=results))
     assert (finding.round, finding.what) == (3, "parent round")
     opened = change(run, Opened, lambda each: replace(each, head=OTHER), round_=1)
-    assert found(run, opened) == AuditDiscrepancy(
+    assert discrepancy_in(run, opened) == AuditDiscrepancy(
         0, "initial model from which the latest global model descends", str(run.manifest.genesis_cid), text(run, OTHER)
     )
 
 
-def test_exclusions_that_do_not_fit(run: Run) -> None:
-    finding = found(run, change(run, Merged, lambda merged: replace(merged, excluded=1)))
+def test_altered_exclusions_are_detected(run: Run) -> None:
+    finding = discrepancy_in(run, change(run, Merged, lambda merged: replace(merged, excluded=1)))
     assert (finding.what, finding.expected, finding.found) == (
         "field excluded of the contract event Merged",
         "[]",
         "[0]",
     )
-    assert found(run, change_call(run, excluded=1)).found.startswith("NotAuthorised(0x")
-    assert found(run, change_call(run, excluded=1 << 9)) == refused("Merged", "NotOnRoster()")
+    assert discrepancy_in(run, change_call(run, excluded=1)).found.startswith("NotAuthorised(0x")
+    assert discrepancy_in(run, change_call(run, excluded=1 << 9)) == refused("Merged", "NotOnRoster()")
 
 
-def test_a_seal_that_does_not_fit(run: Run) -> None:
+def test_altered_or_omitted_seal_is_detected(run: Run) -> None:
     for name, value in (("inputs", OTHER), ("k", 1), ("roster", 1)):
         wrong = change(run, Sealed, lambda sealed, name=name, value=value: replace(sealed, **{name: value}))  # type: ignore[misc]
-        assert found(run, wrong).what == f"field {name} of the contract event Sealed"
-    assert found(run, change(run, Sealed, lambda _: None)) == AuditDiscrepancy(
+        assert discrepancy_in(run, wrong).what == f"field {name} of the contract event Sealed"
+    assert discrepancy_in(run, change(run, Sealed, lambda _: None)) == AuditDiscrepancy(
         2, "contract event Sealed", "one", "contract event Merged"
     )
 
 
 def test_a_merge_through_another_contract_cannot_be_checked(run: Run) -> None:
-    finding = found(run, change(run, Merged, lambda merged: replace(merged, call=None)))
+    finding = discrepancy_in(run, change(run, Merged, lambda merged: replace(merged, call=None)))
     assert finding.what == "transaction that finalized the round"
 
 
-def test_members_that_never_enrolled(run: Run) -> None:
+def test_updates_from_unenrolled_accounts_are_detected(run: Run) -> None:
     records = [each for each in run.evidence.records if not isinstance(each, Enrolled)]
-    finding = found(run, replace(run.evidence, records=tuple(records)))
+    finding = discrepancy_in(run, replace(run.evidence, records=tuple(records)))
     assert finding.round == 1
     assert finding.found == "NotAMember()"
 
@@ -244,7 +243,7 @@ def test_members_that_never_enrolled(run: Run) -> None:
 def test_every_field_of_every_record_is_checked(run: Run) -> None:
     """Nothing in the events or transactions of a merged round can be changed without being noticed."""
     for place, record in enumerate(run.evidence.records):
-        # Of what ended the swarm, or was reported, nothing follows for the lineage.
+        # Stop and report events do not affect the lineage.
         if not isinstance(record, Opened | Updated | Sealed | Merged) or record.round > ROUNDS:
             continue
         for name in record.__dataclass_fields__:
@@ -262,7 +261,7 @@ def test_included_members_follow_from_roster_and_exclusions(run: Run) -> None:
     assert list(iter_bits(run.evidence.results[2].included)) == [0, 1]
     results = dict(run.evidence.results)
     results[2] = replace(results[2], included=1)
-    finding = found(run, replace(run.evidence, results=results))
+    finding = discrepancy_in(run, replace(run.evidence, results=results))
     assert (finding.what, finding.expected, finding.found) == (
         "field included of the round result stored in the contract",
         "[0, 1]",

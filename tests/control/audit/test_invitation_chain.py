@@ -1,4 +1,4 @@
-"""Who let whom in, from the enrolments alone."""
+"""Verification of the chain of invitations from enrollment events alone."""
 
 from dataclasses import replace
 
@@ -29,38 +29,38 @@ def enrolled(key: Key, *by: Key, node: Key | None = None) -> Enrolled:
     return Enrolled(account, 0, 10, 2**39, 0, 0, EnrolCall(key.address, invite, signatures))
 
 
-def found(*records: SwarmContractEvent) -> tuple[bytes, ...]:
+def uninvited(*records: SwarmContractEvent) -> tuple[bytes, ...]:
     return find_uninvited_members(records, SWARM, DOMAIN)
 
 
-def test_enough_founders_or_enough_of_those_whom_they_let_in() -> None:
+def test_invitation_needs_enough_founders_or_invited_members() -> None:
     first = [enrolled(ANN, ANN, BOB), enrolled(DAN, ANN, BOB), enrolled(EVE, BOB, CYD)]
-    assert found(*first) == ()
-    assert found(*first, enrolled(FAY, DAN, EVE)) == ()
-    assert found(*first, enrolled(FAY, ANN)) == (FAY.address,)
-    assert found(*first, enrolled(FAY, DAN, DAN)) == (FAY.address,), "twice the same is once"
-    assert found(enrolled(FAY)) == (FAY.address,)
+    assert uninvited(*first) == ()
+    assert uninvited(*first, enrolled(FAY, DAN, EVE)) == ()
+    assert uninvited(*first, enrolled(FAY, ANN)) == (FAY.address,)
+    assert uninvited(*first, enrolled(FAY, DAN, DAN)) == (FAY.address,), "twice the same is once"
+    assert uninvited(enrolled(FAY)) == (FAY.address,)
 
 
-def test_strangers_let_in_nobody() -> None:
+def test_uninvited_members_cannot_invite_others() -> None:
     chain = [enrolled(DAN, DAN), enrolled(EVE, DAN), enrolled(FAY, DAN, EVE)]
-    assert found(*chain) == (DAN.address, EVE.address, FAY.address)
-    assert found(*chain, enrolled(DAN, ANN, CYD)) == (EVE.address, FAY.address), "a good invitation later mends it"
+    assert uninvited(*chain) == (DAN.address, EVE.address, FAY.address)
+    assert uninvited(*chain, enrolled(DAN, ANN, CYD)) == (EVE.address, FAY.address), "a good invitation later mends it"
 
 
-def test_an_invitation_is_for_the_owner_of_the_key() -> None:
+def test_invitation_covers_the_owners_node_key() -> None:
     node = Key.from_seed("node")
     named = KeyNamed(DAN.address, node.address, DAN.address)
-    assert found(named, enrolled(DAN, ANN, BOB, node=node)) == ()
-    assert found(enrolled(DAN, ANN, BOB, node=node)) == (node.address,)
+    assert uninvited(named, enrolled(DAN, ANN, BOB, node=node)) == ()
+    assert uninvited(enrolled(DAN, ANN, BOB, node=node)) == (node.address,)
 
 
-def test_what_a_wallet_sent_is_left_to_the_chain() -> None:
-    assert found(replace(enrolled(DAN), call=None)) == ()
+def test_enrollment_through_a_wallet_contract_is_not_flagged() -> None:
+    assert uninvited(replace(enrolled(DAN), call=None)) == ()
 
 
-def test_what_is_proven_needs_every_signature() -> None:
-    """Members that a node makes up count for nobody, whatever it says of who sent their transactions."""
+def test_proven_members_need_a_complete_signature_chain() -> None:
+    """An RPC node must not be able to fabricate members by lying about transaction senders."""
     node, other = Key.from_seed("node"), Key.from_seed("other")
     named = KeyNamed(DAN.address, node.address, DAN.address, call=NameKeyCall(DAN.address, node.address))
     first = [enrolled(ANN, ANN, BOB), enrolled(DAN, ANN, BOB), named]
@@ -79,6 +79,6 @@ def test_what_is_proven_needs_every_signature() -> None:
     assert find_signature_proven_member_accounts([*first, *made_up], SWARM, DOMAIN) == known
 
 
-def test_strangers_are_named() -> None:
+def test_error_names_uninvited_members() -> None:
     with pytest.raises(WrongChain, match=f"0x{FAY.address.hex()}"):
         require_all_members_invited([enrolled(FAY, ANN)], SWARM, DOMAIN)

@@ -1,4 +1,4 @@
-"""Deep audits: merges made again from kept updates, and content that was tampered with."""
+"""Deep audits, which recompute merges from stored updates and detect tampered content."""
 
 import hashlib
 from collections.abc import Sequence
@@ -48,7 +48,7 @@ def finding_of(report: AuditReport) -> AuditDiscrepancy:
     return report.finding
 
 
-def test_an_honest_run_is_merged_again_to_the_same_cids(run: Run) -> None:
+def test_honest_run_recomputes_to_the_same_cids(run: Run) -> None:
     report = run.audit(source=run.content["bob"])
     assert report.finding is None
     for each in report.rounds:
@@ -59,7 +59,7 @@ def test_an_honest_run_is_merged_again_to_the_same_cids(run: Run) -> None:
     assert [each["content"]["recomputed"] for each in report_to_json(report)["rounds"]] == [True, True, True]
 
 
-def test_the_same_from_the_folder_of_a_peer(run: Run, tmp_path: Path) -> None:
+def test_merges_are_recomputed_from_a_store_directory(run: Run, tmp_path: Path) -> None:
     fill(tmp_path, run.content["bob"])
     report = run.audit(source=StoreDirectoryReader(tmp_path))
     assert report.finding is None
@@ -74,7 +74,7 @@ def fill(folder: Path, chunks: Chunks) -> None:
     store.close()
 
 
-def test_a_member_that_merged_one_slice_checks_that_one() -> None:
+def test_audit_passes_with_one_members_partial_content() -> None:
     run = honest_run("alice", "bob", "carol", "dave")
     for content in run.content.values():
         report = run.audit(source=content)
@@ -87,7 +87,7 @@ def test_a_member_that_merged_one_slice_checks_that_one() -> None:
     assert all(each.recomputed for each in together.rounds)
 
 
-def test_updates_that_were_left_out_are_no_part_of_the_merge() -> None:
+def test_excluded_updates_are_left_out_of_recomputation() -> None:
     run = honest_run("alice", "bob", "carol", "dave", rotten="dave")
     report = run.audit(source=run.everything())
     assert report.finding is None
@@ -96,7 +96,7 @@ def test_updates_that_were_left_out_are_no_part_of_the_merge() -> None:
     assert all(each.recomputed for each in report.rounds)
 
 
-def test_what_is_dropped_as_the_protocol_lets_it_be_is_no_fault() -> None:
+def test_pruned_updates_are_not_a_discrepancy() -> None:
     run = honest_run("alice", "bob", keep_rounds=0)
     first = run.audit(source=run.everything())
     assert first.finding is None
@@ -107,7 +107,7 @@ def test_what_is_dropped_as_the_protocol_lets_it_be_is_no_fault() -> None:
     assert not first.rounds[0].recomputed
 
 
-def test_an_update_that_is_not_held_any_more_is_named(run: Run) -> None:
+def test_report_names_missing_updates(run: Run) -> None:
     update = run.audit().rounds[1].included[0]
     report = run.audit(source=run.content["bob"].without(update.digest))
     assert report.finding is None
@@ -120,13 +120,13 @@ def test_an_update_that_is_not_held_any_more_is_named(run: Run) -> None:
     )
 
 
-def test_nothing_held_at_all(run: Run) -> None:
+def test_empty_store_passes_without_recomputation(run: Run) -> None:
     report = run.audit(source=Chunks({}, {}))
     assert report.finding is None
     assert not any(each.recomputed for each in report.rounds)
 
 
-def test_a_swapped_block_of_an_update(run: Run) -> None:
+def test_tampered_update_chunk_is_detected(run: Run) -> None:
     update = run.audit().rounds[1].included[1]
     good = run.content["bob"]
     other = bytes(CHUNK_SIZE)
@@ -136,7 +136,7 @@ def test_a_swapped_block_of_an_update(run: Run) -> None:
     assert report.finding == AuditDiscrepancy(2, what, f"0x{leaf.hex()}", f"0x{hashlib.sha256(other).hexdigest()}")
 
 
-def test_a_swapped_block_of_a_merged_model_and_of_the_genesis(run: Run) -> None:
+def test_tampered_chunk_of_merged_or_initial_model_is_detected(run: Run) -> None:
     good = run.content["bob"]
     merged = run.audit().rounds[0].merged
     finding = finding_of(run.audit(source=tampered(good, merged, 3, b"short")))
@@ -146,7 +146,7 @@ def test_a_swapped_block_of_a_merged_model_and_of_the_genesis(run: Run) -> None:
     assert (finding.round, finding.what) == (0, f"chunk 0 of the initial model {text(run, genesis)}")
 
 
-def test_another_file_under_a_models_name(run: Run) -> None:
+def test_substituted_model_file_is_detected(run: Run) -> None:
     good = run.content["bob"]
     first, second = (run.audit().rounds[place].merged for place in (0, 1))
     lists = {**good.leaf_lists, first: good.leaf_lists[second]}
@@ -156,7 +156,7 @@ def test_another_file_under_a_models_name(run: Run) -> None:
     assert finding.what == "content of the aggregated model"
 
 
-def test_a_store_that_notices_rot_itself(run: Run) -> None:
+def test_corruption_reported_by_the_store_is_a_discrepancy(run: Run) -> None:
     update = run.audit().rounds[1].included[0]
 
     class Rotten(Chunks):
@@ -170,7 +170,7 @@ def test_a_store_that_notices_rot_itself(run: Run) -> None:
     assert (finding.round, finding.found) == (2, "rotten on disk")
 
 
-def test_an_earlier_misfit_of_content_comes_before_a_later_one_of_the_chain(run: Run) -> None:
+def test_earliest_content_or_history_discrepancy_is_reported(run: Run) -> None:
     records = [
         replace(each, weight=11) if isinstance(each, Updated) and each.round == 3 else each
         for each in run.evidence.records
@@ -184,7 +184,7 @@ def test_an_earlier_misfit_of_content_comes_before_a_later_one_of_the_chain(run:
 
 @dataclass(frozen=True)
 class Cheated:
-    """Evidence of f + 1 colluders: all of it is signed and fits, but for the merge itself."""
+    """A validly signed history from f + 1 colluders, in which only the merge can be wrong."""
 
     evidence: SwarmStateAndHistory
     source: Chunks
@@ -242,14 +242,14 @@ def first_round(run: Run) -> tuple[AuditedTrainingRound, list[bytes]]:
     return each, [b"".join(content.chunks[digest, i] for i in range(CHUNKS)) for digest in digests]
 
 
-def test_made_up_evidence_of_an_honest_merge_fits(run: Run) -> None:
+def test_synthetic_history_of_a_correct_merge_passes(run: Run) -> None:
     _, models = first_round(run)
     report = audit(run, collude(run, run.everything(), models))
     assert report.finding is None
     assert report.rounds[0].recomputed
 
 
-def test_a_wrong_merged_cid_that_colluders_signed(run: Run) -> None:
+def test_wrong_merge_signed_by_colluders_is_detected(run: Run) -> None:
     each, models = first_round(run)
     wrong = models[2][:-4] + np.float32(5.0).tobytes()
     cheated = collude(run, run.everything(), [*models[:2], wrong])
@@ -258,7 +258,7 @@ def test_a_wrong_merged_cid_that_colluders_signed(run: Run) -> None:
     assert finding == AuditDiscrepancy(1, what, text(run, each.merged), text(run, hash_bytes(wrong).digest))
 
 
-def test_a_wrong_slice_shows_even_if_the_other_one_cannot_be_made_again(run: Run) -> None:
+def test_wrong_slice_is_detected_when_another_cannot_be_recomputed(run: Run) -> None:
     _, models = first_round(run)
     wrong = models[2][:-4] + np.float32(5.0).tobytes()
     cheated = collude(run, run.everything(), [*models[:2], wrong])
@@ -269,13 +269,13 @@ def test_a_wrong_slice_shows_even_if_the_other_one_cannot_be_made_again(run: Run
     assert finding.what == "signed digest of model slice 1, recomputed from 2 updates"
 
 
-def test_a_weight_that_was_not_the_one_merged_with(run: Run) -> None:
+def test_merge_with_undeclared_weights_is_detected(run: Run) -> None:
     _, models = first_round(run)
     finding = finding_of(audit(run, collude(run, run.everything(), models, weights=(10, 11))))
     assert finding.what == "aggregated model, recomputed from its 2 updates"
 
 
-def test_an_update_that_must_not_be_merged(run: Run) -> None:
+def test_merged_update_with_nan_is_detected(run: Run) -> None:
     _, models = first_round(run)
     bad = models[0][:-4] + np.float32(np.nan).tobytes()
     finding = finding_of(audit(run, collude(run, run.everything(), [bad, *models[1:]])))
@@ -283,8 +283,7 @@ def test_an_update_that_must_not_be_merged(run: Run) -> None:
     assert "NaN" in finding.found
 
 
-def test_slices_that_are_not_the_models(run: Run) -> None:
-    """Attested slices and merged model of two different merges; shows from the model alone."""
+def test_attested_slices_must_match_the_merged_model(run: Run) -> None:
     _, models = first_round(run)
     cheated = collude(run, Chunks({}, {}), models)
     report = audit_on_chain_history(cheated.evidence, run.manifest)
@@ -297,8 +296,8 @@ def test_slices_that_are_not_the_models(run: Run) -> None:
 @pytest.mark.parametrize(
     "text", ["fedavgm", "norm_clipping;wire=int8", *long_cases(["fedyogi;wire=bf16", "geometric_median"])]
 )
-def test_an_audit_makes_the_merges_of_any_rule_again(text: str) -> None:
-    """From what the members hold together; without an earlier model that the rule reads, that is said and is no fault."""
+def test_audit_recomputes_merges_of_other_aggregation_rules(text: str) -> None:
+    """If an earlier model that the rule needs is missing, the audit reports that and still passes."""
     run = honest_run("alice", "bob", "carol", "dave", "erin", rule=text)
     report = run.audit(source=run.everything())
     assert report.finding is None

@@ -1,4 +1,4 @@
-"""Rounds that merged nothing, renewed and late members, and signers that attested different slices."""
+"""Audits of aborted rounds, membership changes and partial attestations."""
 
 from dataclasses import dataclass, field, replace
 from typing import Any
@@ -25,7 +25,7 @@ FAR = 2**40 - 1
 
 @dataclass
 class Chain:
-    """A swarm of two to start with, moved by hand; the first is the founder."""
+    """A manually driven swarm with two initial members. Member 0 is the founder."""
 
     keys: list[Key] = field(default_factory=lambda: [Key.from_seed(f"between {number}") for number in range(5)])
     now: float = 1_800_000_000.0
@@ -48,7 +48,7 @@ class Chain:
         await self.control(member).enrol(invite, signed.signatures, ["/ip4/192.0.2.1/tcp/1"])
 
     async def vote(self, kind: VoteKind, *members: int, target: int | None = None, arg: int = 0) -> None:
-        """Signed by these, carried out at once."""
+        """Execute a vote signed by the given members."""
         whom = NO_ADDRESS if target is None else self.keys[target].address
         vote = Vote(kind, whom, arg, self.chain.model.ballot, FAR)
         digest = signing_digest(vote, self.chain.domain, keccak256)
@@ -81,7 +81,7 @@ class Chain:
         return self.report().rounds
 
 
-async def test_aborted_rounds_are_no_part_of_the_lineage() -> None:
+async def test_aborted_rounds_are_not_in_the_lineage() -> None:
     swarm = Chain()
     await swarm.enrol(0)
     await swarm.enrol(1)
@@ -100,7 +100,7 @@ async def test_aborted_rounds_are_no_part_of_the_lineage() -> None:
     assert [(each.index, each.weight) for each in merged.inputs] == [(1, 20), (0, 10)]
 
 
-async def test_members_that_come_late_renew_and_attest_some_slices_only() -> None:
+async def test_audit_accepts_late_joiners_renewals_and_partial_attestations() -> None:
     swarm = Chain()
     await swarm.enrol(0)
     await swarm.enrol(1, expires=int(swarm.now) + 100)
@@ -118,7 +118,7 @@ async def test_members_that_come_late_renew_and_attest_some_slices_only() -> Non
     assert set(second.signers) == {key.address for key in swarm.keys[:3]}
 
 
-async def begun(*, members: int = 2, **settings: Any) -> Chain:
+async def swarm_after_first_round(*, members: int = 2, **settings: Any) -> Chain:
     """A swarm whose first round was merged by the first two; the others came after."""
     swarm = Chain(**settings)
     await swarm.enrol(0)
@@ -131,18 +131,18 @@ async def begun(*, members: int = 2, **settings: Any) -> Chain:
 
 
 async def next_round(swarm: Chain) -> None:
-    """A round of all that are waited for: newcomers are, from then on."""
+    """Merge a round of members 0 and 1. Later rounds also wait for newcomers."""
     await swarm.submit(m0=10, m1=10)
     await swarm.finalize(keccak256(bytes([swarm.chain.model.round])), {0: 3, 1: 3})
 
 
-async def test_an_index_is_anothers_from_the_next_round_on() -> None:
-    swarm = await begun(members=3)
+async def test_departed_members_index_is_reused_from_the_next_round() -> None:
+    swarm = await swarm_after_first_round(members=3)
     await next_round(swarm)
     await swarm.submit(m2=30)
     await swarm.control(2).leave()
     await swarm.enrol(3)
-    # The update of who left stays; the newcomer has an index of its own as long as that one is held.
+    # The departed member's update stays; the newcomer has an index of its own as long as that one is held.
     await swarm.submit(m3=40, m0=10, m1=10)
     await swarm.finalize(b"\x05" * 32, {0: 3, 1: 3})
     await swarm.enrol(4)
@@ -157,8 +157,8 @@ async def test_an_index_is_anothers_from_the_next_round_on() -> None:
     assert swarm.keys[4].address in after.signers
 
 
-async def test_who_comes_back_within_the_round_has_its_index_again_and_later_another_one() -> None:
-    swarm = await begun(members=3)
+async def test_rejoining_member_keeps_its_index_only_within_the_round() -> None:
+    swarm = await swarm_after_first_round(members=3)
     await next_round(swarm)
     await swarm.submit(m2=30)
     await swarm.control(2).leave()
@@ -175,8 +175,8 @@ async def test_who_comes_back_within_the_round_has_its_index_again_and_later_ano
     assert len(swarm.audit()) == 5
 
 
-async def test_what_was_forced_out_counts_for_neither_floor_nor_slices() -> None:
-    swarm = await begun(members=4)
+async def test_banned_update_does_not_count_toward_the_merge_minimum() -> None:
+    swarm = await swarm_after_first_round(members=4)
     await next_round(swarm)
     await swarm.submit(m3=40, m2=30, m1=20)
     await swarm.vote(VoteKind.EXPEL, 0, 1, 2, target=3)
@@ -195,8 +195,8 @@ async def test_what_was_forced_out_counts_for_neither_floor_nor_slices() -> None
     assert [each.vote.kind for each in swarm.report().votes][-1] == VoteKind.EXPEL_AND_SLASH
 
 
-async def test_a_seal_that_an_expulsion_makes_possible_is_told_of_before_it() -> None:
-    swarm = await begun(members=4)
+async def test_audit_accepts_a_seal_triggered_by_an_expulsion_or_leave() -> None:
+    swarm = await swarm_after_first_round(members=4)
     await next_round(swarm)
     await swarm.submit(m0=10, m1=20, m3=40)
     # Member 2 is the only one that is waited for still.
@@ -209,8 +209,8 @@ async def test_a_seal_that_an_expulsion_makes_possible_is_told_of_before_it() ->
     assert len(swarm.audit()) == 4
 
 
-async def test_expelled_with_its_update_as_the_last_that_was_waited_for_leaves() -> None:
-    swarm = await begun(members=4)
+async def test_audit_accepts_an_expulsion_after_a_leave_and_an_abort() -> None:
+    swarm = await swarm_after_first_round(members=4)
     await next_round(swarm)
     await swarm.submit(m0=10, m1=20, m3=40)
     await swarm.control(2).leave()
@@ -223,8 +223,8 @@ async def test_expelled_with_its_update_as_the_last_that_was_waited_for_leaves()
     assert len(swarm.audit()) == 2
 
 
-async def test_rollbacks_of_rollbacks_and_a_reopening_behind_the_head() -> None:
-    swarm = await begun()
+async def test_lineage_follows_repeated_rollbacks_and_a_reopening() -> None:
+    swarm = await swarm_after_first_round()
     for _ in range(3):
         await next_round(swarm)
     await swarm.vote(VoteKind.ROLLBACK, 0, 1, arg=2)
@@ -242,8 +242,8 @@ async def test_rollbacks_of_rollbacks_and_a_reopening_behind_the_head() -> None:
     assert [(each.round, each.parent_round) for each in report.lineage] == [(8, 0), (10, 8)]
 
 
-async def test_an_abandoned_swarm_that_is_reopened() -> None:
-    swarm = await begun()
+async def test_audit_checks_abandonment_time_and_accepts_reopening() -> None:
+    swarm = await swarm_after_first_round()
     swarm.now += swarm.manifest.abandon_after + 1
     await swarm.control(1).stop_abandoned()
     assert len(swarm.audit()) == 1
@@ -261,8 +261,8 @@ async def test_an_abandoned_swarm_that_is_reopened() -> None:
     assert [(each.round, each.left_by) for each in swarm.audit()] == [(1, None), (3, None)]
 
 
-async def test_members_that_are_idle_do_not_count_for_the_majority() -> None:
-    swarm = await begun(members=4)
+async def test_idle_members_do_not_count_toward_the_majority() -> None:
+    swarm = await swarm_after_first_round(members=4)
     for _ in range(5):
         await swarm.submit(m0=10, m1=10)
         if swarm.chain.model.phase == Phase.COLLECTING:
@@ -277,8 +277,8 @@ async def test_members_that_are_idle_do_not_count_for_the_majority() -> None:
     assert swarm.report().votes[1].voters == 3
 
 
-async def test_what_is_kept_for_pay_is_what_was_sealed_and_who_signed() -> None:
-    swarm = await begun(rewards=Rewards(b"\x01" * 20, "equal", 5, treasury=b"\x02" * 20))
+async def test_altered_reward_inputs_attesters_or_treasury_are_detected() -> None:
+    swarm = await swarm_after_first_round(rewards=Rewards(b"\x01" * 20, "equal", 5, treasury=b"\x02" * 20))
     assert len(swarm.audit()) == 1
     evidence = swarm.chain.evidence()
     for words, what in (

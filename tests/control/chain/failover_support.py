@@ -1,4 +1,4 @@
-"""Helpers that `test_failover.py` shares with other tests."""
+"""Fake RPC nodes at different block heights, for failover tests."""
 
 from typing import Any
 
@@ -7,12 +7,11 @@ import httpx
 from swarmp2p.control.chain.abi_codec import load_compiled_contract
 from swarmp2p.control.chain.json_rpc import JsonRpcResponseError
 from swarmp2p.control.chain.rpc import RpcClient
-from tests.control.chain.contract_support import empty_state
-from tests.control.chain.fake_node import node
+from tests.control.chain.fake_node import empty_state, node
 
 
 class Nodes:
-    """Nodes a, b, …: the number of each one's latest block, or an answer to everything, or None for a dead one."""
+    """Maps each host to its block height, a fixed response, or None if it is down."""
 
     def __init__(self, **latest: Any) -> None:
         self.latest = latest

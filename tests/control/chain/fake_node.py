@@ -1,4 +1,4 @@
-"""Nodes by function, and a chain with a transaction pool, for the client's tests: answered within the process."""
+"""In-process fakes of an RPC node and of a chain with a mempool."""
 
 import json
 from collections.abc import Callable
@@ -8,6 +8,7 @@ from typing import Any
 import httpx
 
 from swarmp2p.common.identity import keccak256
+from swarmp2p.control.chain.abi_codec import load_compiled_contract
 from swarmp2p.control.chain.accounts import Transaction, decode_transaction
 from swarmp2p.control.chain.json_rpc import JsonRpcResponseError
 
@@ -17,7 +18,7 @@ GWEI = 10**9
 
 
 def node(answers: Answers) -> httpx.MockTransport:
-    """A node that answers by function: a result, or an httpx error or NodeError to raise or report."""
+    """A transport that calls `answers`, which returns a result, a response or an error."""
 
     def handle(request: httpx.Request) -> httpx.Response:
         body = json.loads(request.read())
@@ -36,7 +37,7 @@ def node(answers: Answers) -> httpx.MockTransport:
 
 @dataclass
 class Pool:
-    """A chain with one account and a pool, in geth's manner: dearer replacements win, gaps wait.
+    """A chain with one account and a mempool like geth's: higher fees replace, and nonce gaps block.
 
     Attributes:
         account: the one that sends.
@@ -67,7 +68,7 @@ class Pool:
         return [decode_transaction(raw) for block in self.blocks for raw in block]
 
     def mine(self) -> None:
-        """A block of all that may get in."""
+        """Mine all eligible transactions into one block."""
         block: list[bytes] = []
         while (raw := self.pool.get(self.used + len(block))) and decode_transaction(raw).fees.tip >= self.least_tip:
             block.append(raw)
@@ -145,3 +146,16 @@ class Pool:
             return JsonRpcResponseError("", -32000, "replacement transaction underpriced", b"")
         self.pool[transaction.nonce] = raw
         return "0x" + keccak256(raw).hex()
+
+
+def _words(values: Any) -> bytes:
+    return b"".join(int(value).to_bytes(32, "big") for value in values)
+
+
+def empty_state(count: int = 0) -> bytes:
+    """An all-zero output of `state()` that declares `count` members but contains none."""
+    state = next(entry for entry in load_compiled_contract().entries if entry.get("name") == "state")
+    names = [entry["name"] for entry in state["outputs"][0]["components"]]
+    words = [32] + [0] * len(names)
+    words[1 + names.index("members")] = len(names) * 32
+    return _words([*words, count])

@@ -1,4 +1,4 @@
-"""A wallet contract whose keys act together (Wallet.sol), as an owner for tests."""
+"""A multisig wallet contract (Wallet.sol) to use as an owner in tests."""
 
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -26,7 +26,7 @@ class Multisig:
     needed: int
 
     def sign(self, digest: bytes) -> bytes:
-        """What its `isValidSignature` takes."""
+        """A signature that the wallet's `isValidSignature` accepts."""
         signers = sorted(self.keys, key=lambda key: key.address)[: self.needed]
         return b"".join(key.sign(digest) for key in signers)
 

@@ -56,7 +56,7 @@ class PaidSwarm:
         return await (await self.treasury(0).token()).balance(account)
 
     async def enrol(self, member: int) -> None:
-        """Give it what its stake needs, put that in, and enrol."""
+        """Fund and deposit the member's stake, then enroll it."""
         key = self.keys[member]
         if member and self.rewards.min_stake:
             await (await self.treasury(0).token()).transfer(key.address, self.rewards.min_stake)
@@ -67,7 +67,7 @@ class PaidSwarm:
         await self.contract(member).enrol(invitation.invite, list(invitation.signatures), addresses)
 
     async def invitation(self, member: int) -> Invitation:
-        """The founder's, for its next term."""
+        """An invitation from the founder for the member's next term."""
         known = await self.contract(member).member(self.keys[member].address)
         invite = new_invitation_payload(known, self.manifest.purpose_digest, 1000, FAR, FAR, self.rewards.min_stake)
         return Invitation(self.manifest.chain_id, self.manifest.contract, invite).signed(self.keys[0], self.domain)
@@ -94,7 +94,7 @@ class PaidSwarm:
         return view.round
 
     async def play(self, members: Sequence[int], signers: Sequence[int], without: Sequence[int] = ()) -> int:
-        """One round of all that it waits for; the updates of `without` are left out of its merge."""
+        """Submit and merge one round, excluding the updates of `without`."""
         await self.submit(*members)
         view = await self.contract(0).state()
         addresses = {self.keys[each].address for each in without}
@@ -102,7 +102,7 @@ class PaidSwarm:
         return await self.merge(signers, excluded)
 
     async def vote(self, kind: VoteKind, voters: Sequence[int], target: int | None = None, arg: int = 0) -> None:
-        """Carry out what these members sign."""
+        """Execute a vote signed by `voters`."""
         view = await self.contract(0).state()
         who = NO_ADDRESS if target is None else self.keys[target].address
         body = Vote(kind, who, arg, view.ballot, FAR)
@@ -122,7 +122,7 @@ async def homes(rpc: RpcClient, folder: Path, members: int) -> list[Key]:
 
 
 async def found_paid(rpc: RpcClient, folder: Path, members: int, wall: Wall, **settings: Any) -> PaidSwarm:
-    """A swarm with rewards; nobody is enrolled yet. `settings` are of `Rewards`, and of the Manifest those that it has."""
+    """Deploy a swarm with rewards and no members. `settings` are fields of `Manifest` or `Rewards`."""
     keys = await homes(rpc, folder, members)
     token = settings.pop("token", None)
     if token is None:

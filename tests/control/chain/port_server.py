@@ -1,4 +1,4 @@
-"""A member's port as far as the chain is concerned: HTTP within TLS, in which each side shows its libp2p certificate."""
+"""A stand-in for a member's RPC proxy: HTTP over mutual TLS with libp2p certificates."""
 
 import socket
 import threading
@@ -22,11 +22,11 @@ Serve = Callable[[Address | None, dict[str, str], bytes], Awaitable[HttpResponse
 
 @dataclass
 class PortServer:
-    """One that listens on this machine.
+    """A server on the loopback interface.
 
     Attributes:
         multiaddr: as `rpc` names it.
-        handshakes: how many there were.
+        handshakes: the number of completed TLS handshakes.
     """
 
     key: Key
@@ -97,7 +97,7 @@ def _request(tls: SSL.Connection, http: h11.Connection) -> tuple[dict[str, str],
 
 @asynccontextmanager
 async def port_server(key: Key, serve: Serve) -> AsyncIterator[PortServer]:
-    """A port whose requests `serve` answers: it gets who asks, the headers and the body."""
+    """Run a server that passes each request's account, headers and body to `serve`."""
     server = PortServer(key, serve)
     thread = threading.Thread(target=server.accept, args=(trio.lowlevel.current_trio_token(),))
     thread.start()

@@ -1,4 +1,4 @@
-"""A node of a chain that makes no blocks while there are no transactions, as geth and Besu judge there."""
+"""Simulates gas estimation by geth and Besu on a chain that mines no empty blocks."""
 
 import json
 
@@ -8,10 +8,10 @@ from swarmp2p.common.identity import keccak256
 
 
 class Quiet(httpx.AsyncBaseTransport):
-    """The real thing, but by the time of its latest block, all that gas is estimated for comes too early.
+    """Forwards requests, but reverts every gas estimate as too early, as if the latest block were stale.
 
     Args:
-        error: the contract's, with the time as its argument.
+        error: the name of the contract's error, which takes a timestamp.
         until: that time.
     """
 

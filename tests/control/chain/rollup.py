@@ -9,13 +9,12 @@ AHEAD = 300_000_000
 
 
 class Rollup(httpx.AsyncBaseTransport):
-    """Before the nodes of a chain on this machine, whose numbers stay those that contracts see."""
+    """Offsets the block numbers of a local chain's RPC interface, but not those that contracts see."""
 
     def __init__(self) -> None:
         self._real = httpx.AsyncHTTPTransport(trust_env=False)
 
     async def handle_async_request(self, request: httpx.Request) -> httpx.Response:
-        """See httpx."""
         body = json.loads(b"".join([part async for part in request.stream]))  # type: ignore[union-attr]
         many = body if isinstance(body, list) else [body]
         methods = {each["id"]: each["method"] for each in many}
@@ -40,7 +39,7 @@ class Rollup(httpx.AsyncBaseTransport):
 
 
 def _lowered(value: Any) -> Any:
-    """Parameters: the numbers of blocks are those that no other quantity would be."""
+    """Subtract the offset from block numbers in parameters, which are recognized by their length."""
     if isinstance(value, list):
         return [_lowered(each) for each in value]
     if isinstance(value, dict):

@@ -1,4 +1,4 @@
-"""Helpers that `test_sender.py` shares with other tests."""
+"""A `TransactionSender` on a fake mempool, and access to its journal."""
 
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
@@ -24,7 +24,7 @@ T = TypeVar("T")
 
 @pytest.fixture(autouse=True)
 def no_threads(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The tests' clock would jump while a thread writes the journal: it is written here and now."""
+    """Write the journal inline, because the mock clock would jump while a thread runs."""
 
     async def run_sync(function: Callable[..., T], *args: Any) -> T:
         await trio.lowlevel.checkpoint()
@@ -35,7 +35,7 @@ def no_threads(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @asynccontextmanager
 async def sender(pool: Pool, path: Path, answers: Any = None) -> AsyncIterator[TransactionSender]:
-    """A process that sends; again on the same path, one that was restarted."""
+    """Open a sender. Reopening the same path simulates a restart."""
     journal = CrashRecoveryJournal(path / "journal.sqlite")
     async with RpcClient(["http://a"], chain_id=1, transport=node(answers or pool)) as rpc:
         yield TransactionSender(rpc, KEY.secret, load_compiled_contract(), journal)
@@ -50,7 +50,7 @@ def pending(path: Path) -> list[tuple[str, int]]:
 
 
 async def left_behind(pool: Pool, path: Path, intent: str, data: bytes = b"left behind") -> None:
-    """A process sends a transaction and is gone before it is in a block."""
+    """Simulate a process that sends a transaction and exits before it is mined."""
     async with sender(pool, path) as first:
         with trio.move_on_after(1.0):
             await first.send(intent, TO, data)

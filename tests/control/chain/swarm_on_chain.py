@@ -21,6 +21,7 @@ from swarmp2p.core.chain_view import View
 from swarmp2p.core.config import Config
 from swarmp2p.core.eip712 import signing_digest
 from swarmp2p.core.messages import Attestation, Signed
+from swarmp2p.core.types import ValidationReportFlag
 
 NOW = 1_800_000_000.0
 FAR = 2**40 - 1
@@ -102,3 +103,18 @@ async def swarm(folder: Path, members: int = 2, **changes: Any) -> AsyncIterator
         made = await deploy_swarm_contract(rpc, keys[0].secret, settings)
         domain = await SwarmContract(rpc, made.address, keys[0].secret).domain()
         yield Swarm(rpc, wall, keys, settings, made.address, domain, endpoint.chain_id, made.transaction)
+
+
+MERGED = b"\x07" * 32
+SLICES = (b"\x08" * 32, b"\x09" * 32)
+
+
+async def one_round(swarm: Swarm) -> int:
+    """Enrol both members, merge a round; gives the latest block's number."""
+    contracts = [swarm.contract(0), swarm.contract(1)]
+    for member, contract in enumerate(contracts):
+        await swarm.enrol(member, contract)
+    for member, contract in enumerate(contracts):
+        await contract.submit_update(1, bytes([member + 1]) * 32, member + 5, 0, ValidationReportFlag(0))
+    signed = swarm.attest(await contracts[0].state(), MERGED, SLICES, (0, 1))
+    return (await contracts[0].finalize(1, 0, MERGED, SLICES, signed)).block_number

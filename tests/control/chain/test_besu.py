@@ -1,4 +1,4 @@
-"""What Besu answers otherwise than geth, in its words (26.8): each is understood, and what can be mended is named."""
+"""Handling of responses in which Besu 26.8 differs from geth."""
 
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
@@ -26,13 +26,12 @@ NOT_IN_SYNC = "Transaction pool not enabled. (Either txpool explicitly disabled,
 
 @asynccontextmanager
 async def sender(answers: Any, *hosts: str) -> AsyncIterator[TransactionSender]:
-    """Of a chain with free gas."""
     async with RpcClient([f"http://{host}" for host in hosts or "a"], chain_id=1, transport=node(answers)) as rpc:
         yield TransactionSender(rpc, KEY.secret, load_compiled_contract())
 
 
 def refusing(pool: Pool, *refused: Any, method: str = "eth_sendRawTransaction") -> Callable[[str, Any], Any]:
-    """That pool, behind a node "a" that gives these answers to a method first."""
+    """Wrap `pool` so that node "a" first answers `method` with the given errors."""
     left = list(refused)
 
     def answers(host: str, body: dict[str, Any]) -> Any:
@@ -60,8 +59,8 @@ async def test_gas_is_estimated_at_the_latest_block() -> None:
     assert [params[1:] for params in asked] == [["latest"]]
 
 
-async def test_on_a_young_chain_gas_is_estimated_at_the_next_block() -> None:
-    """Of the first block's predecessor, a contract's constructor cannot have the hash."""
+async def test_new_chain_falls_back_to_estimating_gas_at_the_next_block() -> None:
+    """A constructor cannot read the hash of the genesis block's parent."""
     pool, revert = free_pool(), JsonRpcResponseError("", 3, "Execution reverted", b"")
     async with sender(refusing(pool, revert, method="eth_estimateGas")) as only:
         await only.send("deploy", None, b"code")
@@ -82,7 +81,7 @@ async def test_on_a_young_chain_gas_is_estimated_at_the_next_block() -> None:
         (-32000, "Transaction fee cap exceeded", "Transaction fee cap exceeded", ""),
     ],
 )
-async def test_a_refusal_is_final(code: int, message: str, name: str, mend: str) -> None:
+async def test_rejected_transaction_fails_without_retry(code: int, message: str, name: str, mend: str) -> None:
     pool = free_pool()
     async with sender(refusing(pool, JsonRpcResponseError("", code, message, b""))) as only:
         with pytest.raises(TransactionFailed) as caught:
@@ -94,7 +93,7 @@ async def test_a_refusal_is_final(code: int, message: str, name: str, mend: str)
 
 
 @pytest.mark.parametrize("message", [NOT_IN_SYNC, "Initial sync is still in progress"])
-async def test_a_node_that_is_not_in_sync_is_passed_over_or_waited_for(message: str, autojump_clock: Clock) -> None:
+async def test_syncing_node_is_skipped_or_waited_for(message: str, autojump_clock: Clock) -> None:
     for hosts in ("ab", "a"):
         pool, later = free_pool(), JsonRpcResponseError("", -32002, message, b"")
         async with sender(refusing(pool, later, later), *hosts) as only:
@@ -102,15 +101,15 @@ async def test_a_node_that_is_not_in_sync_is_passed_over_or_waited_for(message: 
         assert [t.data for t in pool.mined] == [b"data"]
 
 
-async def test_a_host_that_is_not_allowed_is_told(autojump_clock: Clock) -> None:
+async def test_host_allowlist_error_is_reported(autojump_clock: Clock) -> None:
     refusal = httpx.Response(403, json={"message": "Host not authorized."})
     async with RpcClient(["http://a"], transport=node(lambda *_: refusal)) as rpc:
         with pytest.raises(ChainUnreachable, match="HTTP 403: Host not authorized"):
             await rpc.block_number()
 
 
-async def test_where_gas_is_free_what_was_replaced_is_sent_again(autojump_clock: Clock) -> None:
-    """Besu's pool takes any transaction of the same nonce instead, since a tenth more than nothing is nothing."""
+async def test_replaced_transaction_is_resent_when_gas_is_free(autojump_clock: Clock) -> None:
+    """Besu accepts any replacement with the same nonce, since a 10% bump of a zero fee is zero."""
     pool = free_pool()
     pool.mining = False
 
@@ -128,8 +127,8 @@ async def test_where_gas_is_free_what_was_replaced_is_sent_again(autojump_clock:
 
 
 @pytest.mark.parametrize("message", ["Invalid params", "block range extends beyond current head block"])
-async def test_logs_of_a_block_that_the_node_does_not_have_yet(message: str, autojump_clock: Clock) -> None:
-    """Besu's words and geth's: it lags behind the node that told of the block, and gets it soon."""
+async def test_log_query_waits_for_a_lagging_node(message: str, autojump_clock: Clock) -> None:
+    """The messages are those of Besu and geth."""
     begun, spans = trio.current_time(), []
 
     def lagging(host: str, body: dict[str, Any]) -> Any:
@@ -145,6 +144,6 @@ async def test_logs_of_a_block_that_the_node_does_not_have_yet(message: str, aut
         assert rpc.blocks_at_once > 10
 
 
-def test_a_deployment_has_no_receiver() -> None:
-    """Before 26.10, not even one that is null."""
+def test_deployment_without_a_to_field_is_not_a_contract_call() -> None:
+    """Besu before 26.10 omits the field instead of returning null."""
     assert decode_direct_contract_call("enrol", {"from": "0x" + "01" * 20, "input": "0x"}, TO) is None

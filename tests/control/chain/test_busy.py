@@ -1,4 +1,4 @@
-"""Nodes that limit how often they are asked, or do not know a transaction yet: other nodes are asked, or these later."""
+"""Backoff, failover and batch sizes with RPC nodes that are rate limited or still indexing."""
 
 import json
 import logging
@@ -44,7 +44,7 @@ def asked(method: str = "eth_call", *params: Any) -> dict[str, Any]:
 
 
 @pytest.mark.parametrize(("code", "message"), LIMITS)
-def test_limits_in_the_words_of_providers(code: int, message: str) -> None:
+def test_provider_rate_limit_errors_are_recognized(code: int, message: str) -> None:
     assert is_node_busy_error(asked(), {"code": code, "message": message})
 
 
@@ -58,12 +58,12 @@ def test_limits_in_the_words_of_providers(code: int, message: str) -> None:
         (-32602, "query exceeds max block range 100000"),
     ],
 )
-def test_other_errors_are_answers(code: int, message: str) -> None:
+def test_other_errors_are_not_classified_as_busy_or_syncing(code: int, message: str) -> None:
     assert not is_node_busy_error(asked(), {"code": code, "message": message})
     assert not is_node_out_of_sync_error(asked(), {"code": code, "message": message})
 
 
-def test_what_is_about_the_request() -> None:
+def test_error_classification_depends_on_the_request() -> None:
     error = {"code": -32005, "message": "limit exceeded"}
     assert not is_node_busy_error(asked("eth_getLogs"), error)
     missing = {"code": -32000, "message": "header not found"}
@@ -71,7 +71,7 @@ def test_what_is_about_the_request() -> None:
     assert not is_node_out_of_sync_error(asked("eth_call", {}, "0x5"), missing)
 
 
-def test_how_long_a_node_asks_for() -> None:
+def test_retry_after_is_parsed_from_headers_and_error_data() -> None:
     now = time.time()
     assert parse_retry_after({"retry-after": "7"}, None) == 7
     # By the server's own clock, which is wrong by a day.
@@ -87,8 +87,8 @@ def test_how_long_a_node_asks_for() -> None:
         assert parse_retry_after(headers, error) is None
 
 
-class Limited:
-    """A node that says for some time, in seconds of trio's clock, that it has none."""
+class RateLimitedNode:
+    """Returns `answer` for the first `until` seconds of trio's clock."""
 
     def __init__(self, until: float, answer: httpx.Response | JsonRpcResponseError) -> None:
         self.until = trio.current_time() + until
@@ -100,11 +100,9 @@ class Limited:
         return self.answer if trio.current_time() < self.until else "0x7"
 
 
-async def test_a_node_is_left_alone_for_as_long_as_it_asks(
-    autojump_clock: Clock, caplog: pytest.LogCaptureFixture
-) -> None:
+async def test_client_honors_retry_after(autojump_clock: Clock, caplog: pytest.LogCaptureFixture) -> None:
     begun = trio.current_time()
-    limited = Limited(20, httpx.Response(429, headers={"retry-after": "10"}, text="Too Many Requests"))
+    limited = RateLimitedNode(20, httpx.Response(429, headers={"retry-after": "10"}, text="Too Many Requests"))
     async with RpcClient(["http://me:hunter2@a"], transport=node(limited)) as rpc:
         with caplog.at_level(logging.WARNING):
             assert await rpc.block_number() == 7
@@ -121,8 +119,8 @@ async def test_a_node_is_left_alone_for_as_long_as_it_asks(
     [httpx.Response(503), *(JsonRpcResponseError("", code, message, b"") for code, message in LIMITS)],
     ids=repr,
 )
-async def test_without_a_time_it_is_asked_ever_more_rarely(answer: Any, autojump_clock: Clock) -> None:
-    limited = Limited(60, answer)
+async def test_client_backs_off_without_retry_after(answer: Any, autojump_clock: Clock) -> None:
+    limited = RateLimitedNode(60, answer)
     async with RpcClient(["http://a"], transport=node(limited)) as rpc:
         assert await rpc.block_number() == 7
     pauses = [after - before for before, after in zip(limited.asked, limited.asked[1:], strict=False)]
@@ -130,9 +128,9 @@ async def test_without_a_time_it_is_asked_ever_more_rarely(answer: Any, autojump
     assert max(pauses) <= 16
 
 
-async def test_a_node_that_never_has_time_does_not_answer(autojump_clock: Clock) -> None:
+async def test_permanently_busy_node_is_unreachable(autojump_clock: Clock) -> None:
     begun = trio.current_time()
-    limited = Limited(1e6, httpx.Response(429, headers={"retry-after": "86400"}))
+    limited = RateLimitedNode(1e6, httpx.Response(429, headers={"retry-after": "86400"}))
     async with RpcClient(["http://a"], transport=node(limited)) as rpc:
         with pytest.raises(ChainUnreachable, match="http://a: HTTP 429"):
             await rpc.block_number()
@@ -140,7 +138,7 @@ async def test_a_node_that_never_has_time_does_not_answer(autojump_clock: Clock)
     assert len(limited.asked) == 3
 
 
-async def test_others_are_asked_meanwhile(autojump_clock: Clock) -> None:
+async def test_other_nodes_are_used_while_one_is_rate_limited(autojump_clock: Clock) -> None:
     hosts: list[str] = []
 
     def answers(host: str, body: dict[str, Any]) -> Any:
@@ -157,7 +155,7 @@ async def test_others_are_asked_meanwhile(autojump_clock: Clock) -> None:
     assert hosts == ["a", "b", "b", "b", "b"]
 
 
-async def test_a_transaction_that_is_not_indexed_is_waited_for_and_holds_up_nothing_else(autojump_clock: Clock) -> None:
+async def test_waiting_for_transaction_indexing_does_not_block_other_requests(autojump_clock: Clock) -> None:
     receipt = {"status": "0x1"}
     ready = trio.current_time() + 30
 
@@ -179,7 +177,7 @@ async def test_a_transaction_that_is_not_indexed_is_waited_for_and_holds_up_noth
         assert trio.current_time() == begun
 
 
-async def test_another_node_may_have_indexed_it(autojump_clock: Clock) -> None:
+async def test_transaction_lookup_fails_over_from_an_indexing_node(autojump_clock: Clock) -> None:
     async with RpcClient(
         ["http://a", "http://b"], transport=node(lambda host, _: INDEXING if host == "a" else {})
     ) as rpc:
@@ -188,8 +186,8 @@ async def test_another_node_may_have_indexed_it(autojump_clock: Clock) -> None:
         assert trio.current_time() == begun
 
 
-class Batches:
-    """A node that answers each number with itself, but takes only so many requests at once, in a manner of its own."""
+class BatchLimitedNode:
+    """Echoes each request's parameter, and rejects batches larger than `most`."""
 
     def __init__(self, most: int, refusal: Any, per_second: float = 1e9) -> None:
         self.most, self.refusal, self.per_second = most, refusal, per_second
@@ -217,7 +215,7 @@ class Batches:
         return httpx.Response(200, json=answers if isinstance(body, list) else answers[0])
 
 
-async def ask_all(batches: Batches, count: int = 120) -> None:
+async def ask_all(batches: BatchLimitedNode, count: int = 120) -> None:
     async with RpcClient(["http://a"], transport=httpx.MockTransport(batches)) as rpc:
         requests: Sequence[tuple[str, Sequence[int]]] = [("eth_number", [number]) for number in range(count)]
         assert await rpc.batch(requests) == list(range(count))
@@ -235,21 +233,21 @@ async def ask_all(batches: Batches, count: int = 120) -> None:
         413,
     ],
 )
-async def test_smaller_batches_where_a_node_takes_no_larger_ones(refusal: Any) -> None:
-    batches = Batches(3, refusal)
+async def test_batch_size_shrinks_to_the_nodes_limit(refusal: Any) -> None:
+    batches = BatchLimitedNode(3, refusal)
     await ask_all(batches)
     refused = [size for size in batches.sizes if size > 3]
     assert refused == [50, 25, 12, 6, 5, 4]
 
 
-async def test_a_node_that_knows_no_batches() -> None:
-    batches = Batches(1, 400)
+async def test_requests_are_sent_singly_without_batch_support() -> None:
+    batches = BatchLimitedNode(1, 400)
     await ask_all(batches, MAX_BATCH_SIZE)
     assert batches.sizes.count(1) == MAX_BATCH_SIZE
 
 
-async def test_a_limit_that_counts_what_is_in_a_batch(autojump_clock: Clock) -> None:
-    batches = Batches(MAX_BATCH_SIZE, None, per_second=10)
+async def test_batch_completes_under_a_per_request_rate_limit(autojump_clock: Clock) -> None:
+    batches = BatchLimitedNode(MAX_BATCH_SIZE, None, per_second=10)
     await ask_all(batches)
     assert trio.current_time() < 100
 

@@ -1,4 +1,4 @@
-"""Transactions on nodes that speak as evmd does. interop/control/test_cometbft.py has the real ones."""
+"""Transactions on a fake evmd node. interop/control/test_cometbft.py uses real nodes."""
 
 from dataclasses import dataclass
 from pathlib import Path
@@ -31,8 +31,7 @@ def error(message: str) -> JsonRpcResponseError:
 
 @dataclass
 class Evmd(Pool):
-    """Gas is free, nothing is replaced, and nothing waits behind a gap. With `one_at_a_time`, as in 0.7.3, nothing waits
-    behind another one either."""
+    """Free gas, no replacements, no nonce gaps. `one_at_a_time` allows one pending transaction, as in 0.7.3."""
 
     least_tip: int = 0
     base_fee: int = 0
@@ -55,7 +54,7 @@ class Evmd(Pool):
 
 
 @pytest.mark.parametrize("no_receipt", NO_RECEIPT)
-async def test_what_is_lost_in_a_power_cut_is_sent_again(
+async def test_transaction_lost_from_the_mempool_is_resent(
     no_receipt: str, tmp_path: Path, autojump_clock: Clock, caplog: pytest.LogCaptureFixture
 ) -> None:
     chain = Evmd(no_receipt=no_receipt)
@@ -69,7 +68,9 @@ async def test_what_is_lost_in_a_power_cut_is_sent_again(
 
 
 @pytest.mark.parametrize("is_taken", [False, True], ids=["lost", "its nonce is taken"])
-async def test_a_later_run_goes_on_with_it(is_taken: bool, tmp_path: Path, autojump_clock: Clock) -> None:
+async def test_lost_transaction_is_resent_after_a_restart(
+    is_taken: bool, tmp_path: Path, autojump_clock: Clock
+) -> None:
     chain = Evmd()
     await left_behind(chain, tmp_path, "deploy", b"data")
     chain.pool.clear()
@@ -81,13 +82,13 @@ async def test_a_later_run_goes_on_with_it(is_taken: bool, tmp_path: Path, autoj
     assert [each.data for each in chain.mined] == [b"other"] * is_taken + [b"data"]
 
 
-async def test_a_block_that_the_node_misses_is_no_proof(tmp_path: Path, autojump_clock: Clock) -> None:
+async def test_missing_block_leaves_the_transaction_outcome_unknown(tmp_path: Path, autojump_clock: Clock) -> None:
     async with sender(Evmd(no_receipt="block not found at height 7"), tmp_path) as only:
         with pytest.raises(ChainUnreachable, match="cannot determine whether"):
             await only.send("submit:1", TO, b"data")
 
 
-async def test_a_transfer_is_waited_for(autojump_clock: Clock) -> None:
+async def test_transfer_waits_for_its_receipt(autojump_clock: Clock) -> None:
     chain = Evmd()
 
     def answers(host: str, body: dict[str, Any]) -> Any:
@@ -102,9 +103,7 @@ async def test_a_transfer_is_waited_for(autojump_clock: Clock) -> None:
 
 
 @pytest.mark.parametrize("has_it", [": tx already in mempool", "tx already exists in cache"])
-async def test_a_node_that_has_it_already_has_not_refused_it(
-    has_it: str, tmp_path: Path, autojump_clock: Clock
-) -> None:
+async def test_already_in_mempool_is_not_a_rejection(has_it: str, tmp_path: Path, autojump_clock: Clock) -> None:
     chain = Evmd(has_it=has_it, mining=True)
 
     def twice(host: str, body: dict[str, Any]) -> Any:
@@ -118,7 +117,7 @@ async def test_a_node_that_has_it_already_has_not_refused_it(
 
 
 @pytest.mark.parametrize("is_lost", [False, True], ids=["one at a time", "behind a lost one"])
-async def test_the_second_waits_for_the_first(is_lost: bool, tmp_path: Path, autojump_clock: Clock) -> None:
+async def test_second_transaction_waits_for_the_first(is_lost: bool, tmp_path: Path, autojump_clock: Clock) -> None:
     chain = Evmd(one_at_a_time=not is_lost)
     async with sender(chain, tmp_path) as only, trio.open_nursery() as nursery:
         nursery.start_soon(only.send, "ready", TO, b"first")
@@ -132,7 +131,7 @@ async def test_the_second_waits_for_the_first(is_lost: bool, tmp_path: Path, aut
     assert pending(tmp_path) == []
 
 
-async def test_it_does_not_wait_for_ever(
+async def test_waiting_for_an_earlier_transaction_times_out(
     tmp_path: Path, autojump_clock: Clock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(timeouts, "TRANSACTION", 10.0)
@@ -145,7 +144,7 @@ async def test_it_does_not_wait_for_ever(
     assert pending(tmp_path) == [("ready", 0)]
 
 
-async def test_a_refusal_without_a_reason_says_where_to_look(tmp_path: Path, autojump_clock: Clock) -> None:
+async def test_revert_without_a_reason_suggests_the_status_command(tmp_path: Path, autojump_clock: Clock) -> None:
     chain = Evmd()
 
     def reverts(host: str, body: dict[str, Any]) -> Any:

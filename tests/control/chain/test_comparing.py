@@ -1,4 +1,4 @@
-"""What several members say of the chain is compared: one that lies, lags or is silent changes nothing."""
+"""Quorum reads across RPC proxies tolerate proxies that lie, lag or do not respond."""
 
 import random
 from collections.abc import Callable
@@ -21,7 +21,7 @@ CALL = {"to": "0xc0"}
 
 @dataclass
 class Member:
-    """One of them, with a chain whose state at block n is 0x100 + n."""
+    """An RPC proxy for a chain whose state at block n is 0x100 + n."""
 
     height: int = 10
     grows_to: int = 0
@@ -49,7 +49,7 @@ class Member:
         raise AssertionError(method)
 
 
-def compared(*members: Callable[[str, dict[str, Any]], Any], enough: int = 2) -> QuorumNodeGroup:
+def quorum_group(*members: Callable[[str, dict[str, Any]], Any], enough: int = 2) -> QuorumNodeGroup:
     nodes = [RpcEndpoint(node(member), f"https://m{at}.example", None, 10.0) for at, member in enumerate(members)]
     return QuorumNodeGroup(nodes, enough)
 
@@ -65,19 +65,19 @@ def constant(value: Any, *methods: str) -> Callable[[dict[str, Any], Any], Any]:
 DEAD = constant(httpx.ConnectError("refused"), "eth_call", "eth_blockNumber", "eth_getTransactionReceipt")
 
 
-async def test_one_more_than_may_collude_are_asked() -> None:
+async def test_only_f_plus_one_proxies_are_queried_when_they_agree() -> None:
     members = [Member() for _ in range(5)]
-    assert await state(compared(*members, enough=3)) == "0x10a"
+    assert await state(quorum_group(*members, enough=3)) == "0x10a"
     assert [len(member.asked) for member in members] == [1, 1, 1, 0, 0]
 
 
 @pytest.mark.parametrize("at", range(3))
-async def test_one_that_lies_is_named_and_passed_over(
+async def test_lying_proxy_is_logged_and_deprioritized(
     at: int, caplog: pytest.LogCaptureFixture, autojump_clock: MockClock
 ) -> None:
     members = [Member() for _ in range(3)]
     members[at].lie = constant("0xbad", "eth_call")
-    asked = compared(*members)
+    asked = quorum_group(*members)
     assert [await state(asked) for _ in range(3)] == 3 * ["0x10a"]
     assert (
         caplog.messages
@@ -90,13 +90,13 @@ async def test_one_that_lies_is_named_and_passed_over(
 
 
 @pytest.mark.parametrize("at", range(3))
-async def test_one_that_lags_or_is_gone_is_no_liar(
+async def test_lagging_or_offline_proxy_is_not_reported_as_lying(
     at: int, caplog: pytest.LogCaptureFixture, autojump_clock: MockClock
 ) -> None:
     for odd in (Member(height=7), Member(lie=DEAD)):
         members = [Member() for _ in range(3)]
         members[at] = odd
-        asked = compared(*members)
+        asked = quorum_group(*members)
         assert await state(asked) == "0x10a"
         receipt = await asked.ask(build_json_rpc_request("eth_getTransactionReceipt", ("0x01",)))
         assert receipt["result"]["status"] == "0x1"
@@ -104,33 +104,32 @@ async def test_one_that_lags_or_is_gone_is_no_liar(
     assert not caplog.messages
 
 
-async def test_two_that_contradict_each_other_are_not_believed(autojump_clock: MockClock) -> None:
+async def test_read_fails_without_a_quorum_of_matching_responses(autojump_clock: MockClock) -> None:
     with pytest.raises(
         ChainUnreachable,
         match=r"2 RPC proxies \(members or relays that forward blockchain requests\) "
         r"must return the same response, but too few did\. "
         r"Proxies tried: https://m0\.example, https://m1\.example\.",
     ):
-        await state(compared(Member(), Member(lie=constant("0xbad", "eth_call"))))
+        await state(quorum_group(Member(), Member(lie=constant("0xbad", "eth_call"))))
     with pytest.raises(ChainUnreachable, match=r"https://m1\.example: refused"):
-        await state(compared(Member(), Member(lie=DEAD)))
+        await state(quorum_group(Member(), Member(lie=DEAD)))
 
 
-async def test_of_two_the_newest_block_counts_that_both_have() -> None:
-    assert await state(compared(Member(), Member(height=8))) == "0x108"
+async def test_read_uses_the_newest_block_that_a_quorum_has() -> None:
+    assert await state(quorum_group(Member(), Member(height=8))) == "0x108"
 
 
-async def test_nobody_takes_the_chain_back(autojump_clock: MockClock) -> None:
-    """A member that shows an old state, and says that it is the newest."""
+async def test_single_proxy_cannot_roll_back_the_block_height(autojump_clock: MockClock) -> None:
     liar = Member()
     members = [liar, Member(), Member()]
-    asked = compared(*members)
+    asked = quorum_group(*members)
     assert await asked.ask(build_json_rpc_request("eth_blockNumber", ())) == {"result": "0xa"}
     for height in (3, 1_000):
         liar.height = height
         assert await asked.ask(build_json_rpc_request("eth_blockNumber", ())) == {"result": "0xa"}
         assert await state(asked) == "0x10a"
-    alone = compared(liar, Member())
+    alone = quorum_group(liar, Member())
     await alone.ask(build_json_rpc_request("eth_blockNumber", ()))
     liar.height = 3
     with pytest.raises(
@@ -141,16 +140,16 @@ async def test_nobody_takes_the_chain_back(autojump_clock: MockClock) -> None:
         await state(alone)
 
 
-async def test_blocks_that_all_have_dropped_are_gone() -> None:
+async def test_block_height_drops_when_all_proxies_agree() -> None:
     members = [Member(), Member()]
-    asked = compared(*members)
+    asked = quorum_group(*members)
     await asked.ask(build_json_rpc_request("eth_blockNumber", ()))
     for member in members:
         member.height = 9
     assert await asked.ask(build_json_rpc_request("eth_blockNumber", ())) == {"result": "0x9"}
 
 
-async def test_a_transaction_goes_to_all_and_one_that_has_it_is_enough() -> None:
+async def test_transaction_is_broadcast_and_one_acceptance_suffices() -> None:
     said = [JsonRpcResponseError("", -32000, "nonce too low", b""), "0xhash", httpx.ConnectError("refused")]
     heard: list[int] = []
 
@@ -161,18 +160,18 @@ async def test_a_transaction_goes_to_all_and_one_that_has_it_is_enough() -> None
 
         return answer
 
-    answer = await compared(*map(member, range(3))).ask(build_json_rpc_request("eth_sendRawTransaction", ("0x02",)))
+    answer = await quorum_group(*map(member, range(3))).ask(build_json_rpc_request("eth_sendRawTransaction", ("0x02",)))
     assert answer["result"] == "0xhash"
     assert sorted(heard) == [0, 1, 2]
 
 
 @pytest.mark.parametrize("prices", [("0x5", "0x6", "0xffffff"), ("0xffffff", "0x6", "0x5"), ("0x0", "0x6", "0x6")])
-async def test_of_estimates_the_middle_one_counts(prices: tuple[str, ...]) -> None:
+async def test_gas_price_is_the_median_of_the_proxies(prices: tuple[str, ...]) -> None:
     members = [lambda *_, price=price: price for price in prices]
-    assert (await compared(*members).ask(build_json_rpc_request("eth_gasPrice", ())))["result"] == "0x6"
+    assert (await quorum_group(*members).ask(build_json_rpc_request("eth_gasPrice", ())))["result"] == "0x6"
 
 
-async def test_one_that_never_answers_is_waited_for_once(autojump_clock: MockClock) -> None:
+async def test_unresponsive_proxy_delays_only_the_first_read(autojump_clock: MockClock) -> None:
     class Silent(httpx.AsyncBaseTransport):
         async def handle_async_request(self, _: httpx.Request) -> httpx.Response:
             await trio.sleep_forever()
@@ -185,8 +184,7 @@ async def test_one_that_never_answers_is_waited_for_once(autojump_clock: MockClo
     assert trio.current_time() - begun < 2
 
 
-async def test_waiting_for_a_block_takes_as_many(autojump_clock: MockClock) -> None:
-    """One says at once that there is none, and one that there are many."""
+async def test_waiting_for_a_block_needs_a_quorum(autojump_clock: MockClock) -> None:
 
     class Waits(httpx.AsyncBaseTransport):
         def __init__(self, seconds: float, number: int) -> None:
@@ -205,26 +203,25 @@ async def test_waiting_for_a_block_takes_as_many(autojump_clock: MockClock) -> N
         assert 5 <= trio.current_time() - begun < 8
 
 
-async def test_what_no_node_has_is_an_error_of_all() -> None:
+async def test_error_returned_by_all_proxies_is_passed_on() -> None:
     error = JsonRpcResponseError("", -32601, "no such method", b"")
-    answer = await compared(lambda *_: error, lambda *_: error).ask(
+    answer = await quorum_group(lambda *_: error, lambda *_: error).ask(
         build_json_rpc_request("swarm_waitForBlock", (1, 20.0))
     )
     assert answer["error"]["code"] == -32601
 
 
-async def test_what_makers_of_nodes_add_does_not_matter() -> None:
+async def test_client_specific_fields_are_ignored_in_comparisons() -> None:
     receipt = {"status": "0x1", "logs": [{"address": "0xAB", "data": "0x", "topics": []}], "contractAddress": None}
     other = {"status": "0x1", "logs": [{"address": "0xab", "data": "0x", "topics": [], "blockTimestamp": "0x1"}]}
-    asked = compared(lambda *_: receipt, lambda *_: other)
+    asked = quorum_group(lambda *_: receipt, lambda *_: other)
     assert (await asked.ask(build_json_rpc_request("eth_getTransactionReceipt", ("0x01",))))["result"][
         "status"
     ] == "0x1"
 
 
 @pytest.mark.parametrize("seed", range(40))
-async def test_whatever_two_colluders_say(seed: int, autojump_clock: MockClock) -> None:
-    """Of five: what is read is the state of a block that an honest member has."""
+async def test_two_colluders_among_five_cannot_falsify_the_state(seed: int, autojump_clock: MockClock) -> None:
     chance = random.Random(seed)
     members = [Member(height=chance.choice((9, 10)), grows_to=10) for _ in range(5)]
     agreed: dict[int, Any] = {}
@@ -235,6 +232,6 @@ async def test_whatever_two_colluders_say(seed: int, autojump_clock: MockClock) 
 
     for liar in chance.sample(members, 2):
         liar.lie = lie
-    asked = compared(*members, enough=3)
+    asked = quorum_group(*members, enough=3)
     for _ in range(10):
         assert await state(asked) in ("0x109", "0x10a")

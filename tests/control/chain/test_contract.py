@@ -20,8 +20,7 @@ from swarmp2p.core.errors import ChainUnreachable, ConfigError, TransactionFaile
 from swarmp2p.core.messages import Invite, Vote
 from swarmp2p.core.types import NO_DIGEST, Phase, Status, StopReason, ValidationReportFlag, VoteKind
 from swarmp2p.testing.fake_control_plane import EMPTY_ROUND_RESULT
-from tests.control.chain.contract_support import empty_state
-from tests.control.chain.fake_node import node
+from tests.control.chain.fake_node import empty_state, node
 from tests.control.chain.quiet_node import Quiet
 from tests.control.chain.swarm_on_chain import FAR, Swarm, chain, config, swarm
 
@@ -72,13 +71,13 @@ async def test_two_rounds_and_an_abort_with_real_signatures(tmp_path: Path, vers
         assert (await contracts[0].state()).head_round == 2
 
 
-async def test_domain_separator_is_the_twins(tmp_path: Path) -> None:
+async def test_domain_separator_matches_the_python_implementation(tmp_path: Path) -> None:
     async with swarm(tmp_path) as s:
         view = await s.contract(0).state()
         assert s.domain == domain_separator(Domain(s.chain_id, s.address, view.salt), keccak256)
 
 
-async def test_deadlines_pass_with_the_wall(tmp_path: Path) -> None:
+async def test_deadlines_follow_the_wall_clock(tmp_path: Path) -> None:
     async with swarm(tmp_path, 3, min_updates=2, max_missed=1) as s:
         contracts = await _enrolled(s)
         with pytest.raises(TransactionFailed) as caught:
@@ -95,8 +94,8 @@ async def test_deadlines_pass_with_the_wall(tmp_path: Path) -> None:
         assert view.block_timestamp == int(s.wall.now)
 
 
-async def test_an_abandoned_swarm_is_stopped_although_the_chain_stands_still(tmp_path: Path) -> None:
-    """geth judges by the latest block, which may be from before the time."""
+async def test_abandoned_swarm_can_be_stopped_on_an_idle_chain(tmp_path: Path) -> None:
+    """geth estimates gas at the latest block, which may predate the deadline."""
     async with swarm(tmp_path) as s:
         until = int(s.wall.now) + s.config.abandon_after
         async with RpcClient(s.rpc.urls, transport=Quiet("NotAbandoned", until)) as rpc:
@@ -109,7 +108,7 @@ async def test_an_abandoned_swarm_is_stopped_although_the_chain_stands_still(tmp
         assert (await s.contract(0).state()).stop_reason is StopReason.ABANDONED
 
 
-async def test_refusals_cost_nothing_and_name_the_contracts_error(tmp_path: Path) -> None:
+async def test_rejected_calls_send_no_transaction_and_name_the_contract_error(tmp_path: Path) -> None:
     async with swarm(tmp_path) as s:
         contracts = await _enrolled(s)
         before = int(await s.rpc.call("eth_getTransactionCount", "0x" + s.keys[0].address.hex(), "latest"), 16)
@@ -131,7 +130,7 @@ async def test_refusals_cost_nothing_and_name_the_contracts_error(tmp_path: Path
             await contracts[0].set_addresses(["/" + "x" * 256])
 
 
-async def test_no_money_is_said(tmp_path: Path) -> None:
+async def test_insufficient_gas_funds_error_suggests_the_faucet(tmp_path: Path) -> None:
     async with swarm(tmp_path) as s:
         poor = Key.generate()
         with pytest.raises(TransactionFailed, match="insufficient funds for gas") as caught:
@@ -145,7 +144,7 @@ async def test_a_bad_configuration_is_refused_by_the_constructor(tmp_path: Path)
             await deploy_swarm_contract(s.rpc, s.keys[0].secret, config([s.keys[0].address], f=3))
 
 
-async def test_the_same_view_until_something_changes(tmp_path: Path) -> None:
+async def test_state_is_cached_until_it_changes(tmp_path: Path) -> None:
     async with swarm(tmp_path) as s:
         contract = s.contract(0)
         first = await contract.state()
@@ -166,7 +165,7 @@ async def test_the_same_view_until_something_changes(tmp_path: Path) -> None:
         assert (await contract.wait_for_change(changed[0], 0.05)).members == changed[0].members
 
 
-async def test_wrong_chain_contract_and_manifest(tmp_path: Path) -> None:
+async def test_wrong_chain_contract_or_manifest_is_rejected(tmp_path: Path) -> None:
     async with swarm(tmp_path) as s:
         with pytest.raises(WrongChain, match="No contract exists"):
             await SwarmContract(s.rpc, b"\x11" * 20, s.keys[0].secret).check()
@@ -182,7 +181,7 @@ async def test_wrong_chain_contract_and_manifest(tmp_path: Path) -> None:
                 await SwarmContract(other, s.address, s.keys[0].secret).state()
 
 
-async def test_many_transactions_at_once_get_different_nonces(tmp_path: Path) -> None:
+async def test_concurrent_transactions_get_distinct_nonces(tmp_path: Path) -> None:
     async with swarm(tmp_path) as s:
         contracts = await _enrolled(s)
         async with trio.open_nursery() as nursery:
@@ -192,7 +191,7 @@ async def test_many_transactions_at_once_get_different_nonces(tmp_path: Path) ->
         assert count == 14  # deployed, enrolled, twelve more
 
 
-async def test_nobody_answers(tmp_path: Path) -> None:
+async def test_unreachable_error_lists_all_nodes(tmp_path: Path) -> None:
     async with chain(tmp_path) as endpoint:
         url = endpoint.url
     async with RpcClient([url, "http://127.0.0.1:9"]) as rpc:
@@ -202,7 +201,7 @@ async def test_nobody_answers(tmp_path: Path) -> None:
         assert "swarm.toml" in caught.value.mend
 
 
-def test_artefact_has_every_field_of_ours() -> None:
+def test_abi_structs_match_the_python_dataclasses() -> None:
     state = next(
         entry
         for entry in load_compiled_contract("Swarm", LATEST_CONTRACT_VERSION).entries
@@ -217,7 +216,7 @@ def test_artefact_has_every_field_of_ours() -> None:
 
 
 @given(st.binary(max_size=4000))
-def test_other_bytes_are_no_state(data: bytes) -> None:
+def test_random_bytes_do_not_decode_as_state(data: bytes) -> None:
     with pytest.raises(WrongChain):
         decode_contract_state(data)
 

@@ -1,4 +1,4 @@
-"""Where a contract's past begins, by the transaction that deployed it."""
+"""Finding the block in which a contract was deployed."""
 
 from typing import Any
 
@@ -12,7 +12,7 @@ from tests.control.chain.fake_node import node
 CONTRACT, TRANSACTION, LAST, DEPLOYED = b"\x07" * 20, b"\x08" * 32, 9_800_000, 7_654_321
 
 
-async def told(receipt: Any, transaction: bytes = TRANSACTION) -> int:
+async def deployment_block(receipt: Any, transaction: bytes = TRANSACTION) -> int:
     def answer(host: str, body: dict[str, Any]) -> Any:
         assert (body["method"], body["params"]) == ("eth_getTransactionReceipt", ["0x" + TRANSACTION.hex()])
         return receipt
@@ -21,10 +21,10 @@ async def told(receipt: Any, transaction: bytes = TRANSACTION) -> int:
         return await find_deployment_block(rpc, CONTRACT, LAST, transaction)
 
 
-async def test_the_transaction_tells() -> None:
+async def test_deployment_block_comes_from_the_receipt() -> None:
     receipt = {"contractAddress": "0x" + CONTRACT.hex(), "blockNumber": hex(DEPLOYED)}
-    assert await told(receipt) == DEPLOYED
-    assert await told(receipt, transaction=b"") == 0
+    assert await deployment_block(receipt) == DEPLOYED
+    assert await deployment_block(receipt, transaction=b"") == 0
 
 
 @pytest.mark.parametrize(
@@ -37,5 +37,5 @@ async def test_the_transaction_tells() -> None:
     ],
     ids=repr,
 )
-async def test_without_its_receipt_all_blocks_are_read(receipt: Any) -> None:
-    assert await told(receipt) == 0
+async def test_deployment_block_is_zero_without_a_matching_receipt(receipt: Any) -> None:
+    assert await deployment_block(receipt) == 0

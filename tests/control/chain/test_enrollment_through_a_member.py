@@ -1,4 +1,4 @@
-"""Who has no node of the chain looks at a swarm, joins it and reads it by way of members' ports."""
+"""Reviewing, joining and reading a swarm through members' RPC proxies."""
 
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager
@@ -29,7 +29,7 @@ from tests.control.chain.port_server import PortServer, port_server
 
 @asynccontextmanager
 async def founders_port(swarm: LocalSwarm, *, lies: bool = False) -> AsyncIterator[PortServer]:
-    """The founder's, who has a node. It lets in members and who is invited, and may lie of all contracts."""
+    """The founder's RPC proxy for members and invitees. With `lies`, it falsifies `eth_call` results."""
     agreed, founder = load_manifest(swarm.manifest), load_key(swarm.home("alice") / KEY_FILE)
     async with RpcClient(agreed.rpc, chain_id=agreed.chain_id) as rpc:
         contract, forward = SwarmContract(rpc, agreed.contract, founder.secret), passing_on(rpc)
@@ -53,7 +53,7 @@ async def founders_port(swarm: LocalSwarm, *, lies: bool = False) -> AsyncIterat
 
 
 @pytest.mark.parametrize("ports", [1, 3])
-def test_joining(
+def test_invitee_joins_through_rpc_proxies(
     ports: int, tmp_path: Path, chain_url: str, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     async def use(swarm: LocalSwarm) -> None:

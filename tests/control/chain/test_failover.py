@@ -1,4 +1,4 @@
-"""Nodes that die, lag, answer rubbish or come back, seen from the client."""
+"""Failover between RPC nodes that go down, lag, return malformed data or recover."""
 
 from typing import Any
 
@@ -27,7 +27,7 @@ def contract(rpc: RpcClient) -> SwarmContract:
     ["banana", "0x", "0x" + "1" * 65, None, {}, [], 7.5, JsonRpcResponseError("", -32000, "Too Many Requests", b"")],
     ids=repr,
 )
-async def test_rubbish_is_no_block_number(rubbish: Any, autojump_clock: Clock) -> None:
+async def test_malformed_block_number_triggers_failover(rubbish: Any, autojump_clock: Clock) -> None:
     nodes = Nodes(a=httpx.Response(200, json={"id": 1, "result": None}) if rubbish is None else rubbish, b=7)
     async with nodes.client() as rpc:
         assert await rpc.block_number() == 7
@@ -36,7 +36,7 @@ async def test_rubbish_is_no_block_number(rubbish: Any, autojump_clock: Clock) -
             await rpc.block_number()
 
 
-async def test_a_node_without_the_latest_block_is_passed_over_but_an_old_one_may_be_missing() -> None:
+async def test_missing_header_triggers_failover_only_for_the_latest_block() -> None:
     missing = JsonRpcResponseError("", -32000, "header not found", b"")
     nodes = Nodes(a=missing, b=7)
     async with nodes.client() as rpc:
@@ -46,7 +46,7 @@ async def test_a_node_without_the_latest_block_is_passed_over_but_an_old_one_may
             await rpc.call("eth_call", {}, "0x5")
 
 
-async def test_a_preferred_node_that_is_back_is_used_again_when_it_has_caught_up(autojump_clock: Clock) -> None:
+async def test_client_fails_back_once_the_preferred_node_catches_up(autojump_clock: Clock) -> None:
     nodes = Nodes(a=None, b=9)
     async with nodes.client() as rpc:
         assert await rpc.block_number() == 9
@@ -62,7 +62,7 @@ async def test_a_preferred_node_that_is_back_is_used_again_when_it_has_caught_up
         assert nodes.asked == ["a"]
 
 
-async def test_waiting_ends_soon_when_the_block_is_below_what_was_seen(autojump_clock: Clock) -> None:
+async def test_wait_for_block_returns_early_when_the_height_drops(autojump_clock: Clock) -> None:
     nodes = Nodes(a=9)
     async with nodes.client() as rpc:
         begun = trio.current_time()
@@ -71,14 +71,14 @@ async def test_waiting_ends_soon_when_the_block_is_below_what_was_seen(autojump_
         assert 0 < trio.current_time() - begun < 1
 
 
-async def test_looks_become_rare_while_no_block_comes(autojump_clock: Clock) -> None:
+async def test_polling_slows_down_without_new_blocks(autojump_clock: Clock) -> None:
     nodes = Nodes(a=9)
     async with nodes.client() as rpc:
         await rpc.wait_for_block(9, 60)
         assert 60 < len(nodes.asked) < 80
 
 
-async def test_the_view_stays_when_the_node_in_use_dies_and_the_other_one_lags(autojump_clock: Clock) -> None:
+async def test_state_does_not_regress_after_failover_to_a_lagging_node(autojump_clock: Clock) -> None:
     nodes = Nodes(a=9, b=7)
     async with nodes.client() as rpc:
         swarm = contract(rpc)
@@ -90,7 +90,7 @@ async def test_the_view_stays_when_the_node_in_use_dies_and_the_other_one_lags(a
         assert (await swarm.state()).block_number == 10
 
 
-async def test_the_highest_of_the_other_nodes_is_chosen(autojump_clock: Clock) -> None:
+async def test_failover_picks_the_node_with_the_highest_block(autojump_clock: Clock) -> None:
     nodes = Nodes(a=9, b=7, c=9)
     async with nodes.client() as rpc:
         swarm = contract(rpc)
@@ -102,7 +102,7 @@ async def test_the_highest_of_the_other_nodes_is_chosen(autojump_clock: Clock) -
         assert nodes.asked == ["c"]
 
 
-async def test_a_lower_block_is_believed_when_it_stays(autojump_clock: Clock) -> None:
+async def test_lower_block_is_accepted_as_a_reorg_if_it_persists(autojump_clock: Clock) -> None:
     nodes = Nodes(a=9)
     async with nodes.client() as rpc:
         swarm = contract(rpc)
@@ -115,7 +115,7 @@ async def test_a_lower_block_is_believed_when_it_stays(autojump_clock: Clock) ->
         assert REORG_CONFIRMATION_SECONDS <= trio.current_time() - begun < REORG_CONFIRMATION_SECONDS + 1
 
 
-async def test_a_node_from_before_the_contract_is_passed_over(autojump_clock: Clock) -> None:
+async def test_node_that_lacks_the_contract_is_skipped(autojump_clock: Clock) -> None:
     nodes = Nodes(a=7, b=7)
 
     def answers(host: str, body: dict[str, Any]) -> Any:
@@ -129,7 +129,7 @@ async def test_a_node_from_before_the_contract_is_passed_over(autojump_clock: Cl
 
 
 @given(st.lists(st.tuples(st.integers(0, 20), st.floats(0, 2))))
-def test_heights_go_down_only_after_a_while(steps: list[tuple[int, float]]) -> None:
+def test_tracked_height_drops_only_after_the_reorg_delay(steps: list[tuple[int, float]]) -> None:
     heights, now, last, lower_for = BlockHeightTracker(), 0.0, 0, 0.0
     for number, passed in steps:
         now += passed

@@ -1,4 +1,4 @@
-"""Money by the account of `geth --dev`, and by no other account for which a node would sign."""
+"""The faucet uses the `geth --dev` account, and no other unlocked account."""
 
 from typing import Any
 
@@ -35,14 +35,14 @@ class Geth:
         return known.get(method, JsonRpcResponseError("", -32601, "the method does not exist", b""))
 
 
-async def test_the_account_of_a_developers_chain_pays() -> None:
+async def test_faucet_pays_from_the_geth_dev_account() -> None:
     geth = Geth(2**256 - 9)
     async with RpcClient(["http://a"], transport=node(geth)) as rpc:
         assert await fund(rpc, MEMBER)
     assert geth.paid == [{"from": DEVELOPER, "to": "0x" + MEMBER.hex(), "value": hex(TOP_UP_TARGET_BALANCE_WEI)}]
 
 
-async def test_somebodys_own_account_does_not() -> None:
+async def test_faucet_does_not_spend_from_a_real_unlocked_account() -> None:
     geth = Geth(120_000_000 * 10**18)  # all ether that there is
     async with RpcClient(["http://a"], transport=node(geth)) as rpc:
         with pytest.raises(TransactionFailed, match="no faucet"):

@@ -1,4 +1,4 @@
-"""What transactions offer and may cost: the limit is on what a gas really costs now."""
+"""Gas fee offers and the `max_gas_price` limit, which applies to the current price."""
 
 import logging
 from typing import Any
@@ -20,7 +20,7 @@ from tests.control.chain.fake_node import GWEI, Pool, node
 
 
 def oracle(base: int | None, tip: int, limit: int | None = None) -> FeeOracle:
-    """Of a chain where gas costs so much, in gwei."""
+    """A fee oracle for a fake chain. All arguments are in gwei."""
     pool = Pool(base_fee=(base or 0) * GWEI, least_tip=tip * GWEI)
 
     def answers(host: str, body: dict[str, Any]) -> Any:
@@ -35,7 +35,7 @@ def oracle(base: int | None, tip: int, limit: int | None = None) -> FeeOracle:
     ("base", "tip", "limit", "cap"),
     [(500, 30, None, 1000), (500, 30, 5000, 1030), (500, 30, 530, 530), (10, 1, 530, 21)],
 )
-async def test_room_for_a_dearer_block_ends_at_the_limit(base: int, tip: int, limit: int | None, cap: int) -> None:
+async def test_max_fee_headroom_is_capped_at_the_limit(base: int, tip: int, limit: int | None, cap: int) -> None:
     assert await oracle(base, tip, limit).fees() == GasFeeOffer(None, cap * GWEI, tip * GWEI)
 
 
@@ -49,7 +49,7 @@ async def test_gas_above_the_limit_is_refused_with_both_numbers(base: int | None
         await oracle(base, tip, 529).fees()
 
 
-def test_a_replacement_keeps_to_the_limit() -> None:
+def test_replacement_fee_is_capped_at_the_limit() -> None:
     assert GasFeeOffer(None, 100, 8).bumped(GasFeeOffer(None, 120, 20)) == GasFeeOffer(None, 126, 20)
     assert GasFeeOffer(None, 100, 80).bumped(GasFeeOffer(None, 120, 90), 110) == GasFeeOffer(None, 110, 101)
     assert GasFeeOffer(100).bumped(GasFeeOffer(90), 110) == GasFeeOffer(110)
@@ -58,13 +58,11 @@ def test_a_replacement_keeps_to_the_limit() -> None:
 @pytest.mark.parametrize(
     ("wei", "text"), [(0, "0"), (1, "0.000000001"), (1500 * GWEI // 1000, "1.5"), (10**12, "1000")]
 )
-def test_gwei_as_people_write_them(wei: int, text: str) -> None:
+def test_gwei_are_formatted_as_plain_decimals(wei: int, text: str) -> None:
     assert format_gwei(wei) == text
 
 
-async def test_who_can_wait_sends_when_gas_is_cheap_enough(
-    autojump_clock: Clock, caplog: pytest.LogCaptureFixture
-) -> None:
+async def test_retry_waits_until_gas_is_affordable(autojump_clock: Clock, caplog: pytest.LogCaptureFixture) -> None:
     pool = Pool(base_fee=500 * GWEI, least_tip=30 * GWEI)
     rpc = RpcClient(["http://a"], transport=node(pool))
     rpc.max_gas_price = 100 * GWEI
@@ -82,7 +80,7 @@ async def test_who_can_wait_sends_when_gas_is_cheap_enough(
     assert "530 gwei" in caplog.text
 
 
-async def test_other_failures_are_not_waited_out() -> None:
+async def test_other_failures_are_not_retried() -> None:
     async def refused() -> None:
         raise TransactionFailed("no", error="NothingOwed")
 

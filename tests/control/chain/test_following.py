@@ -1,4 +1,4 @@
-"""A swarm's events as they come, also when the chain takes some back."""
+"""Incremental reading of a swarm's events, also across reorgs."""
 
 from pathlib import Path
 from typing import Any
@@ -10,16 +10,15 @@ from swarmp2p.control.chain.history import IncrementalEventReader, read_swarm_co
 from swarmp2p.control.chain.rpc import RpcClient
 from swarmp2p.core.contract_events import Merged, Updated
 from swarmp2p.core.types import ValidationReportFlag
-from tests.control.chain.history_support import one_round
-from tests.control.chain.swarm_on_chain import swarm
+from tests.control.chain.swarm_on_chain import one_round, swarm
 
 
-class Rewritten:
-    """A node whose chain another one has taken the place of, from a block on: there are other hashes, and no events.
+class ReorgNode:
+    """Simulates a reorg by dropping all events from block `rewritten_from` on.
 
     Attributes:
         asked: first blocks of the logs that it was asked for.
-        timeless: it does not tell times in its logs, as most nodes did not for long.
+        timeless: omit `blockTimestamp` from logs, as older nodes do.
     """
 
     def __init__(self, rpc: RpcClient, *, timeless: bool = False) -> None:
@@ -47,7 +46,7 @@ async def test_each_event_is_read_once(tmp_path: Path) -> None:
     with trio.fail_after(60):
         async with swarm(tmp_path, k_max=2) as made:
             last = await one_round(made)
-            node = Rewritten(made.rpc)
+            node = ReorgNode(made.rpc)
             reader = IncrementalEventReader(node, made.address)  # type: ignore[arg-type]
             for block in range(1, last + 1):
                 await reader.read_up_to(block)
@@ -72,11 +71,11 @@ async def test_each_event_is_read_once(tmp_path: Path) -> None:
             assert reader.beginnings == 1
 
 
-async def test_after_a_reorganisation_it_begins_again(tmp_path: Path) -> None:
+async def test_reader_restarts_after_a_reorg(tmp_path: Path) -> None:
     with trio.fail_after(60):
         async with swarm(tmp_path, k_max=2) as made:
             last = await one_round(made)
-            node = Rewritten(made.rpc)
+            node = ReorgNode(made.rpc)
             reader = IncrementalEventReader(node, made.address)  # type: ignore[arg-type]
             await reader.read_up_to(last)
             assert any(isinstance(record, Merged) for record in reader.records)
@@ -90,11 +89,11 @@ async def test_after_a_reorganisation_it_begins_again(tmp_path: Path) -> None:
             assert reader.records == known[: len(reader.records)]
 
 
-async def test_nodes_that_tell_no_times_are_asked_for_few(tmp_path: Path, monkeypatch: Any) -> None:
+async def test_timestamp_lookups_are_limited_when_logs_lack_timestamps(tmp_path: Path, monkeypatch: Any) -> None:
     with trio.fail_after(60):
         async with swarm(tmp_path, k_max=2) as made:
             last = await one_round(made)
-            node = Rewritten(made.rpc, timeless=True)
+            node = ReorgNode(made.rpc, timeless=True)
             reader = IncrementalEventReader(node, made.address)  # type: ignore[arg-type]
             await reader.read_up_to(last)
             whole = list(await read_swarm_contract_events(made.rpc, made.address, last))

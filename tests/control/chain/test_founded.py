@@ -1,4 +1,4 @@
-"""Contracts that are not what a manifest says are refused: other code, other arguments, a storage of their own."""
+"""Contracts whose code, constructor arguments or initial storage differ from the manifest are rejected."""
 
 from dataclasses import replace
 from pathlib import Path
@@ -20,7 +20,7 @@ from swarmp2p.core.types import NO_ADDRESS
 from tests.control.chain.paid_swarm import paid_swarm
 
 
-async def test_other_contracts_are_refused(tmp_path: Path) -> None:
+async def test_mismatched_treasury_or_policy_is_rejected(tmp_path: Path) -> None:
     with trio.fail_after(60):
         async with paid_swarm(tmp_path, 1, f=0, min_updates=1) as swarm:
             rpc, secret, rewards = swarm.rpc, swarm.keys[0].secret, swarm.rewards
@@ -79,7 +79,7 @@ async def test_other_contracts_are_refused(tmp_path: Path) -> None:
                 await verify_deployed_swarm_contracts(rpc, changed, swarm.contract(0))
 
 
-async def test_a_contract_with_the_right_code_and_a_storage_of_its_own_is_refused(tmp_path: Path) -> None:
+async def test_contract_with_correct_code_but_tampered_storage_is_rejected(tmp_path: Path) -> None:
     with trio.fail_after(60):
         async with paid_swarm(tmp_path, 1, f=0, min_updates=1) as swarm:
             rpc, secret, rewards, manifest = swarm.rpc, swarm.keys[0].secret, swarm.rewards, swarm.manifest
@@ -91,7 +91,7 @@ async def test_a_contract_with_the_right_code_and_a_storage_of_its_own_is_refuse
                 return int(await rpc.call("eth_getStorageAt", "0x" + address.hex(), hex(slot), "latest"), 16)
 
             async def storage(address: bytes) -> dict[int, int]:
-                """What is in the first places, and where long bytes of these lie."""
+                """The first 48 storage slots, and the long byte strings that they point to."""
                 found = {slot: await stored(address, slot) for slot in range(48)}
                 for slot, value in list(found.items()):
                     if value % 2 and 64 < value < 4096:
@@ -100,7 +100,7 @@ async def test_a_contract_with_the_right_code_and_a_storage_of_its_own_is_refuse
                 return {slot: value for slot, value in found.items() if value}
 
             async def alike(address: bytes) -> tuple[bytes, bytes]:
-                """A contract of the same code and storage, but for one place that its deployer has filled besides."""
+                """Deploy a copy with the same code and storage, plus one extra slot."""
                 code, place = await code_at(address), 2**100
                 filled = {**await storage(address), place: 10**6}
                 words = [(value.to_bytes(32, "big"), slot.to_bytes(32, "big")) for slot, value in filled.items()]
@@ -125,7 +125,7 @@ async def test_a_contract_with_the_right_code_and_a_storage_of_its_own_is_refuse
             await refused(
                 manifest.with_contract(manifest.chain_id, contract, transaction), "not the swarm contract specified"
             )
-            # Not by the honest one's transaction either, nor the honest one by any other.
+            # Pairing a contract with another contract's deployment transaction fails too.
             await refused(manifest.with_contract(manifest.chain_id, contract, manifest.transaction), "but not at 0x")
             for other in (transaction, rewards.treasury_transaction):
                 await refused(
@@ -148,7 +148,7 @@ async def test_a_contract_with_the_right_code_and_a_storage_of_its_own_is_refuse
                 )
 
 
-async def test_what_deployed_a_swarm_has_to_be_named_and_remembered(tmp_path: Path) -> None:
+async def test_verification_needs_the_matching_deployment_transaction(tmp_path: Path) -> None:
     with trio.fail_after(60):
         async with paid_swarm(tmp_path, 1, f=0, min_updates=1) as swarm:
             rpc, manifest, contract = swarm.rpc, swarm.manifest, swarm.contract(0)
@@ -172,7 +172,7 @@ async def test_what_deployed_a_swarm_has_to_be_named_and_remembered(tmp_path: Pa
             await SwarmContract(rpc, deployed.address, swarm.keys[0].secret).check_creation(other, deployed.transaction)
 
 
-async def test_of_a_policy_of_ones_own_there_has_to_be_a_contract(tmp_path: Path) -> None:
+async def test_custom_policy_is_verified_without_its_deployment_transaction(tmp_path: Path) -> None:
     with trio.fail_after(60):
         async with paid_swarm(tmp_path, 1, f=0, min_updates=1) as swarm:
             rpc, secret, rewards = swarm.rpc, swarm.keys[0].secret, swarm.rewards

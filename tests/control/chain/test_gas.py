@@ -23,14 +23,14 @@ from tests.control.chain.fake_node import node
         (20_000_000, 20_000_000),  # on a chain that has no such limit
     ],
 )
-async def test_there_is_some_to_spare(estimate: int, limit: int) -> None:
+async def test_gas_limit_adds_headroom_to_the_estimate(estimate: int, limit: int) -> None:
     async with RpcClient(["http://a"], transport=node(lambda *_: hex(estimate))) as rpc:
         assert await estimate_gas_limit(rpc, {}) == limit
 
 
 @pytest.mark.parametrize("later", ["0x0", "0x1"])
-async def test_a_first_block_in_which_nothing_can_be_founded(later: str) -> None:
-    """The contract reads the hash of the block before. The next one may come between the question and the look."""
+async def test_gas_estimation_succeeds_on_a_chain_with_only_a_genesis_block(later: str) -> None:
+    """The constructor reads the parent block's hash. Block 1 may arrive between the estimate and the height check."""
 
     def answers(host: str, body: dict[str, Any]) -> Any:
         if body["method"] == "eth_blockNumber":
@@ -45,8 +45,8 @@ async def test_a_first_block_in_which_nothing_can_be_founded(later: str) -> None
     "message",
     ["contract creation code storage out of gas", "gas required exceeds allowance (11500000)", "Internal error"],
 )
-async def test_who_founds_where_blocks_are_too_small_is_told(message: str) -> None:
-    """Of `geth --dev`, blocks take 11.5 million gas unless it is told otherwise."""
+async def test_deployment_error_names_a_low_block_gas_limit(message: str) -> None:
+    """`geth --dev` has a default block gas limit of 11.5 million."""
 
     def answers(host: str, body: dict[str, Any]) -> Any:
         if body["method"] == "eth_estimateGas":

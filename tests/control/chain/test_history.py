@@ -1,4 +1,4 @@
-"""A swarm's past as an embedded chain tells it."""
+"""Reading a swarm's event history from an embedded chain."""
 
 from pathlib import Path
 from typing import Any
@@ -13,14 +13,13 @@ from swarmp2p.control.chain.rpc import RpcClient
 from swarmp2p.core.contract_events import EnrolCall, Enrolled, FinalizeCall, Merged, Opened, Sealed, Updated
 from swarmp2p.core.errors import WrongChain
 from swarmp2p.core.types import ValidationReportFlag
-from tests.control.chain.history_support import MERGED, SLICES, one_round
-from tests.control.chain.swarm_on_chain import FAR, NOW, swarm
+from tests.control.chain.swarm_on_chain import FAR, MERGED, NOW, SLICES, one_round, swarm
 
 NO_REPORT = ValidationReportFlag(0)
 
 
-class Sparing:
-    """A node that gives the logs of few blocks at a time, or has forgotten transactions."""
+class LimitedNode:
+    """A node that limits the block range of log queries, or has pruned transactions."""
 
     def __init__(self, rpc: RpcClient, blocks: int, forgets: str = "") -> None:
         self._rpc, self._blocks, self._forgets = rpc, blocks, forgets
@@ -42,7 +41,7 @@ class Sparing:
 
 
 @pytest.mark.parametrize("version", [1, 2])
-async def test_the_records_of_a_round(tmp_path: Path, version: int) -> None:
+async def test_events_of_a_round_are_read_and_decoded(tmp_path: Path, version: int) -> None:
     with trio.fail_after(60):
         async with swarm(tmp_path, k_max=2, contracts=version) as made:
             last = await one_round(made)
@@ -73,15 +72,17 @@ async def test_the_records_of_a_round(tmp_path: Path, version: int) -> None:
             assert [mask for mask, _ in merged.call.signatures] == [3, 3]
             assert all(len(signature) == 65 for _, signature in merged.call.signatures)
 
-            sparing = Sparing(made.rpc, 2)
+            sparing = LimitedNode(made.rpc, 2)
             assert await read_swarm_contract_events(sparing, made.address, last) == records  # type: ignore[arg-type]
             assert sparing.asked > last // 2
             with pytest.raises(JsonRpcResponseError):
-                await read_swarm_contract_events(Sparing(made.rpc, 0), made.address, last)  # type: ignore[arg-type]
+                await read_swarm_contract_events(LimitedNode(made.rpc, 0), made.address, last)  # type: ignore[arg-type]
             with pytest.raises(WrongChain, match="no longer has the block or transaction"):
-                await read_swarm_contract_events(Sparing(made.rpc, 99, "eth_getTransactionByHash"), made.address, last)  # type: ignore[arg-type]
+                await read_swarm_contract_events(
+                    LimitedNode(made.rpc, 99, "eth_getTransactionByHash"), made.address, last
+                )  # type: ignore[arg-type]
             opened = await made.rpc.call("eth_getTransactionReceipt", "0x" + made.transaction.hex())
-            sparing = Sparing(made.rpc, 99)
+            sparing = LimitedNode(made.rpc, 99)
             assert await read_swarm_contract_events(sparing, made.address, last, made.transaction) == records  # type: ignore[arg-type]
             assert sparing.first == int(opened["blockNumber"], 16) > 0
             elsewhere = keccak256(b"another contract")[:20]

@@ -1,4 +1,4 @@
-"""Commands that are cut short at any point, and called again: the money is paid once."""
+"""A command that is interrupted at any point and rerun pays exactly once."""
 
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
@@ -35,12 +35,12 @@ T = TypeVar("T")
 
 
 class KilledError(BaseException):
-    """The process is gone: nothing of it runs any more."""
+    """Simulates the process being killed."""
 
 
 @pytest.fixture(autouse=True)
 def no_threads(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The tests' clock would jump while a thread writes the journal: it is written here and now."""
+    """Write the journal inline, because the mock clock would jump while a thread runs."""
 
     async def run_sync(function: Callable[..., T], *args: Any) -> T:
         await trio.lowlevel.checkpoint()
@@ -73,8 +73,8 @@ def paid(pool: Pool) -> list[bytes]:
     return [transaction.data for transaction in pool.mined]
 
 
-def ill(pool: Pool, method: str, answer: Any, *, delivered: bool = True) -> Answers:
-    """A node that answers one method so, whether or not it does what it is asked."""
+def faulty_node(pool: Pool, method: str, answer: Any, *, delivered: bool = True) -> Answers:
+    """Answer `method` with `answer`. The request takes effect only if `delivered`."""
 
     def answers(host: str, body: dict[str, Any]) -> Any:
         if body["method"] != method:
@@ -92,7 +92,7 @@ INTERNAL = JsonRpcResponseError("", -32603, "internal error", b"")
 INDEXING = JsonRpcResponseError("", -32000, "transaction indexing is in progress", b"")
 
 
-async def test_after_a_clear_end_the_same_words_pay_again(tmp_path: Path) -> None:
+async def test_repeating_a_completed_command_pays_again(tmp_path: Path) -> None:
     pool = pool_of()
     for _ in range(2):
         await pay(pool, tmp_path)
@@ -116,12 +116,12 @@ async def test_after_a_clear_end_the_same_words_pay_again(tmp_path: Path) -> Non
     ids=lambda value: getattr(value, "message", None) or str(value or type(value).__name__),
 )
 @pytest.mark.parametrize("mined_meanwhile", [True, False])
-async def test_after_an_unclear_end_it_is_paid_once(
+async def test_rerun_after_an_unknown_outcome_pays_once(
     tmp_path: Path, autojump_clock: Clock, method: str, answer: Any, delivered: bool, mined_meanwhile: bool
 ) -> None:
     pool = pool_of(mining=mined_meanwhile)
     with pytest.raises((KilledError, ChainUnreachable, TransactionFailed)) as cut:
-        await pay(ill(pool, method, answer, delivered=delivered), tmp_path)
+        await pay(faulty_node(pool, method, answer, delivered=delivered), tmp_path)
     pool.mining = True
     with pytest.raises(CommandAlreadyDoneError) as caught:
         await pay(pool, tmp_path)
@@ -136,7 +136,7 @@ async def test_after_an_unclear_end_it_is_paid_once(
     assert paid(pool) == [b"100"] * 2, "having been told, the user means a new payment"
 
 
-async def test_a_node_that_indexes_for_a_while_is_waited_for(tmp_path: Path, autojump_clock: Clock) -> None:
+async def test_payment_waits_for_transaction_indexing(tmp_path: Path, autojump_clock: Clock) -> None:
     pool = pool_of()
     left = 30
 
@@ -151,43 +151,43 @@ async def test_a_node_that_indexes_for_a_while_is_waited_for(tmp_path: Path, aut
     assert paid(pool) == [b"100"] * 2
 
 
-async def left_behind(pool: Pool, home: Path) -> None:
+async def leave_pending_payment(pool: Pool, home: Path) -> None:
     pool.mining = False
     with pytest.raises(KilledError):
-        await pay(ill(pool, LOOK, KilledError()), home)
+        await pay(faulty_node(pool, LOOK, KilledError()), home)
     pool.mining = True
 
 
-async def test_another_payment_is_not_held_up(tmp_path: Path) -> None:
+async def test_pending_payment_does_not_block_a_different_one(tmp_path: Path) -> None:
     pool = pool_of()
-    await left_behind(pool, tmp_path)
+    await leave_pending_payment(pool, tmp_path)
     await pay(pool, tmp_path, "7")
     assert paid(pool) == [b"100", b"7"]
 
 
-async def test_again_pays_a_second_time(tmp_path: Path) -> None:
+async def test_again_option_pays_a_second_time(tmp_path: Path) -> None:
     pool = pool_of()
-    await left_behind(pool, tmp_path)
+    await leave_pending_payment(pool, tmp_path)
     await pay(pool, tmp_path, again=True)
     assert paid(pool) == [b"100"] * 2
 
 
-async def test_a_payment_whose_nonce_was_used_otherwise_is_made_anew(tmp_path: Path, autojump_clock: Clock) -> None:
+async def test_payment_is_resent_if_its_nonce_was_taken(tmp_path: Path, autojump_clock: Clock) -> None:
     pool = pool_of()
-    await left_behind(pool, tmp_path)
+    await leave_pending_payment(pool, tmp_path)
     pool.pool = {0: Transaction(0, TO, b"other", 21_000, GasFeeOffer(None, 9 * GWEI, 9 * GWEI)).sign(KEY.secret, 1)}
     await pay(pool, tmp_path)
     assert paid(pool) == [b"other", b"100"]
 
 
-async def test_a_payment_that_failed_is_made_anew(tmp_path: Path) -> None:
+async def test_reverted_payment_is_resent(tmp_path: Path) -> None:
     pool = pool_of(failing=True)
     with pytest.raises(
         TransactionFailed,
         match=r"rejected the transaction\. .* transaction 0x\w{64} was reverted in block 1, so only its gas fee",
     ):
         await pay(pool, tmp_path)
-    await left_behind(pool, tmp_path)
+    await leave_pending_payment(pool, tmp_path)
     pool.mine()
 
     def answers(host: str, body: dict[str, Any]) -> Any:
@@ -198,15 +198,15 @@ async def test_a_payment_that_failed_is_made_anew(tmp_path: Path) -> None:
     assert paid(pool) == [b"100"] * 3
 
 
-async def test_a_chain_started_anew_knows_nothing_of_it(tmp_path: Path) -> None:
+async def test_journal_entries_of_another_genesis_are_ignored(tmp_path: Path) -> None:
     old, new = pool_of(), pool_of(genesis=b"\x02" * 32)
     await pay(old, tmp_path, "7")
-    await left_behind(old, tmp_path)
+    await leave_pending_payment(old, tmp_path)
     await pay(new, tmp_path)
     assert [(each.nonce, each.data) for each in new.mined] == [(0, b"100")]
 
 
-async def test_an_error_after_the_payment_names_it(tmp_path: Path) -> None:
+async def test_error_after_a_payment_names_the_mined_transaction(tmp_path: Path) -> None:
     pool = pool_of()
 
     async def reads_afterwards() -> None:
@@ -223,24 +223,23 @@ async def test_an_error_after_the_payment_names_it(tmp_path: Path) -> None:
     assert paid(pool) == [b"100"]
 
 
-async def test_who_interrupts_it_is_told_what_is_on_its_way(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+async def test_keyboard_interrupt_logs_the_pending_transaction(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
     pool = pool_of(mining=False)
     with pytest.raises(KeyboardInterrupt):
-        await pay(ill(pool, LOOK, KeyboardInterrupt()), tmp_path)
+        await pay(faulty_node(pool, LOOK, KeyboardInterrupt()), tmp_path)
     assert f"0x{keccak256(pool.sent[0]).hex()} (transfer) was sent." in caplog.text
 
 
-async def test_a_home_that_cannot_be_written_is_no_reason_not_to_pay(
-    tmp_path: Path, caplog: pytest.LogCaptureFixture
-) -> None:
+async def test_unwritable_journal_warns_but_still_pays(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     pool = pool_of()
     await pay(pool, tmp_path / "read-only")
     assert paid(pool) == [b"100"]
     assert "check on the blockchain whether its transaction was mined before" in caplog.text
 
 
-async def test_a_deployment_is_taken_up(tmp_path: Path) -> None:
-    """Of several steps, those that are done are not done again; and they are forgotten after the last one."""
+async def test_interrupted_deployment_resumes_after_completed_steps(tmp_path: Path) -> None:
     pool = pool_of()
 
     async def deploy(*names: str, then: BaseException | None = None) -> list[bytes]:
@@ -260,7 +259,7 @@ async def test_a_deployment_is_taken_up(tmp_path: Path) -> None:
     assert paid(pool)[3:] == [b"policy"]
 
 
-async def test_a_patient_wait_ends(tmp_path: Path, autojump_clock: Clock) -> None:
+async def test_unmined_payment_times_out(tmp_path: Path, autojump_clock: Clock) -> None:
     with pytest.raises(
         TransactionFailed, match=r"The transaction 0x\w{64} \(transfer:100\) was not mined within 180 seconds"
     ):
@@ -268,10 +267,10 @@ async def test_a_patient_wait_ends(tmp_path: Path, autojump_clock: Clock) -> Non
     assert trio.current_time() < timeouts.TRANSACTION + 10
 
 
-async def test_where_nobody_can_tell_the_user_decides(tmp_path: Path, autojump_clock: Clock) -> None:
+async def test_undeterminable_outcome_requires_the_again_option(tmp_path: Path, autojump_clock: Clock) -> None:
     """The nonce is used; the node has neither receipts nor old states."""
     pool = pool_of()
-    await left_behind(pool, tmp_path)
+    await leave_pending_payment(pool, tmp_path)
 
     def answers(host: str, body: dict[str, Any]) -> Any:
         if body["method"] == "eth_getTransactionCount" and body["params"][1].startswith("0x"):

@@ -1,4 +1,4 @@
-"""Calls that wallets made are found in the transactions to them, and told apart."""
+"""Finding calls nested in a wallet contract's calldata, and matching them to events."""
 
 from dataclasses import replace
 
@@ -41,12 +41,12 @@ def packed(data: bytes) -> bytes:
         b"\x44" * 4 + encode(["bytes"], [packed(b"\x55" * 9) + packed(call(7))]),
     ],
 )
-def test_a_call_is_found_however_a_wallet_is_given_it(data: bytes) -> None:
+def test_call_is_found_in_wrapped_nested_and_multisend_calldata(data: bytes) -> None:
     ((vote, signatures),) = find_calls_embedded_in_calldata(EXECUTE, data)
     assert (vote[3], signatures) == (7, (b"\x05" * 65,))
 
 
-def test_what_is_no_whole_call_is_passed_over() -> None:
+def test_only_complete_embedded_calls_are_found() -> None:
     both = encode(["bytes"], [packed(call(7)) + packed(call(8))])
     assert [vote[3] for vote, _ in find_calls_embedded_in_calldata(EXECUTE, both)] == [7, 8]
     whole = encode(["bytes"], [call(7)])
@@ -54,7 +54,7 @@ def test_what_is_no_whole_call_is_passed_over() -> None:
         assert find_calls_embedded_in_calldata(EXECUTE, data) == []
 
 
-def test_each_event_has_its_own_call() -> None:
+def test_events_match_only_calls_that_could_emit_them() -> None:
     def owner(account: bytes) -> bytes:
         return OWNER if account == NODE else account
 

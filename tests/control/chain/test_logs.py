@@ -1,4 +1,4 @@
-"""Logs in spans that nodes give: each says otherwise how long one may be."""
+"""Log queries adapt to each RPC provider's block range limit."""
 
 import logging
 from typing import Any
@@ -40,12 +40,12 @@ REFUSALS = {
 
 
 @pytest.mark.parametrize("message", REFUSALS)
-def test_the_limit_in_the_words_of_nodes(message: str) -> None:
+def test_block_range_limit_is_parsed_from_provider_errors(message: str) -> None:
     assert parse_block_range_limit(message, LAST) == REFUSALS[message]
 
 
 class Node:
-    """Has a log in each thousandth block, and gives those of so many blocks at once."""
+    """Has a log in every thousandth block, and serves at most `most` blocks per query."""
 
     def __init__(self, most: int, refusal: Any, last: int = LAST) -> None:
         self.most, self.refusal, self.last = most, refusal, last
@@ -81,7 +81,7 @@ class Node:
         (5_000, "query returned more than 10000 results", 6),
     ],
 )
-async def test_what_was_refused_is_not_asked_for_again(most: int, message: str, refusals: int) -> None:
+async def test_rejected_range_size_is_not_retried(most: int, message: str, refusals: int) -> None:
     provider = Node(most, JsonRpcResponseError("", -32005, message, b""))
     await provider.read(1_000_000)
     assert len(provider.refused) == len(set(provider.refused)) == refusals
@@ -90,24 +90,24 @@ async def test_what_was_refused_is_not_asked_for_again(most: int, message: str, 
     assert len(provider.given) == 2 * -(-(LAST + 1 - 1_000_000) // max(spans))
 
 
-async def test_quicknode_says_so_by_http() -> None:
+async def test_range_shrinks_after_quicknode_http_413() -> None:
     refusal = httpx.Response(413, json={"code": -32614, "message": "eth_getLogs is limited to a 10,000 range"})
     await Node(10_000, refusal).read()
 
 
-async def test_a_wrong_number_does_no_harm() -> None:
+async def test_misleading_limit_in_the_error_is_tolerated() -> None:
     provider = Node(7, JsonRpcResponseError("", -32000, "block range 99 is above 98, ask for 97 blocks", b""), 10_000)
     await provider.read()
     assert len(provider.refused) < 12
 
 
-async def test_a_gateway_that_has_no_time_for_long_spans(autojump_clock: Clock) -> None:
+async def test_range_shrinks_after_a_gateway_timeout(autojump_clock: Clock) -> None:
     provider = Node(10_000, httpx.Response(504, text="Gateway Time-out"))
     await provider.read()
     assert set(provider.refused) == {LAST + 1}
 
 
-async def test_what_is_refused_for_another_reason() -> None:
+async def test_unrelated_error_is_raised_after_bounded_retries() -> None:
     for code, most in ((-32601, 1), (-32000, 20)):
         provider = Node(0, JsonRpcResponseError("", code, "eth_getLogs is not for you", b""))
         with pytest.raises(JsonRpcResponseError, match="not for you"):
@@ -115,7 +115,7 @@ async def test_what_is_refused_for_another_reason() -> None:
         assert len(provider.refused) <= most
 
 
-async def test_who_waits_is_told(caplog: pytest.LogCaptureFixture) -> None:
+async def test_slow_history_read_logs_a_warning(caplog: pytest.LogCaptureFixture) -> None:
     with caplog.at_level(logging.WARNING):
         await Node(10_000, JsonRpcResponseError("", -32000, "ranges over 10000 blocks are not supported", b"")).read()
     assert [record.getMessage() for record in caplog.records] == [

@@ -1,4 +1,4 @@
-"""The chain by way of a member's or a relay's port."""
+"""Chain access through the RPC proxy of a member or relay."""
 
 import base64
 import json
@@ -25,7 +25,7 @@ MEMBER, RELAY = Key.from_seed("member"), Key.from_seed("relay")
 
 
 class Node:
-    """A node of chain 7 behind a port; who asked, and what headers there were."""
+    """A node of chain 7 that records each request's account and headers."""
 
     def __init__(self) -> None:
         self.asked: list[tuple[Address | None, dict[str, str]]] = []
@@ -37,14 +37,14 @@ class Node:
 
 @pytest.fixture(autouse=True)
 def nobody(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    """Neither proxies nor a key in the usual home."""
+    """Unset proxy variables and use a home directory without a key."""
     for name in ("HTTPS_PROXY", "ALL_PROXY", "NO_PROXY"):
         monkeypatch.delenv(name, raising=False)
         monkeypatch.delenv(name.lower(), raising=False)
     monkeypatch.setenv("SWARMP2P_HOME", str(tmp_path / "nobody"))
 
 
-async def test_each_side_knows_who_the_other_is() -> None:
+async def test_client_authenticates_with_one_mutual_tls_handshake() -> None:
     node = Node()
     async with port_server(RELAY, node) as port, RpcClient([port.multiaddr], chain_id=7, key=MEMBER) as rpc:
         assert await rpc.block_number() == 7
@@ -53,14 +53,14 @@ async def test_each_side_knows_who_the_other_is() -> None:
     assert port.handshakes == 1
 
 
-async def test_of_two_relays_one_may_be_down() -> None:
-    """There are too few to be compared: that would need both."""
+async def test_one_of_two_relays_may_be_down() -> None:
+    """Two relays use failover, because a quorum would need both."""
     gone = f"/ip4/127.0.0.1/tcp/9/p2p/{RELAY.peer_id}"
     async with port_server(RELAY, Node()) as port, RpcClient([gone, port.multiaddr], key=MEMBER) as rpc:
         assert await rpc.block_number() == 7
 
 
-async def test_who_is_invited_shows_the_invitation() -> None:
+async def test_invitee_sends_its_invitation_in_a_header() -> None:
     node, invite = Node(), Invite(MEMBER.address, 0, 1000, FAR, 0, bytes(32), FAR)
     invitation = Invitation(7, bytes(20), invite).signed(RELAY, bytes(32))
     async with port_server(RELAY, node) as port, RpcClient([port.multiaddr], key=MEMBER, invitation=invitation) as rpc:
@@ -69,7 +69,7 @@ async def test_who_is_invited_shows_the_invitation() -> None:
     assert Invitation.from_json(base64.b64decode(headers["swarmp2p-invitation"])) == invitation
 
 
-async def test_nobody_else_is_believed() -> None:
+async def test_server_with_the_wrong_peer_id_is_rejected() -> None:
     async with port_server(Key.from_seed("somebody"), Node()) as port:
         address = port.multiaddr.rpartition("/")[0] + f"/{RELAY.peer_id}"
         async with RpcClient([address], key=MEMBER) as rpc:
@@ -80,7 +80,7 @@ async def test_nobody_else_is_believed() -> None:
                 await rpc.block_number()
 
 
-async def test_who_is_turned_away_is_told_what_to_do() -> None:
+async def test_non_member_error_suggests_joining() -> None:
     async def nobody(*_: object) -> HttpResponse:
         return NOT_A_MEMBER_RESPONSE
 
@@ -89,7 +89,7 @@ async def test_who_is_turned_away_is_told_what_to_do() -> None:
             await rpc.block_number()
 
 
-async def test_without_a_key_the_next_node_is_asked(tmp_path: Path) -> None:
+async def test_proxy_access_needs_a_key_in_the_home_directory(tmp_path: Path) -> None:
     async with port_server(RELAY, Node()) as port:
         async with RpcClient([port.multiaddr]) as rpc:
             with pytest.raises(
@@ -105,7 +105,7 @@ async def test_without_a_key_the_next_node_is_asked(tmp_path: Path) -> None:
 
 @asynccontextmanager
 async def proxy(port: int, asked: list[bytes]) -> AsyncIterator[str]:
-    """An HTTP proxy that takes every name for this port."""
+    """An HTTP proxy that tunnels every CONNECT to the given local port."""
 
     async def pump(source: trio.SocketStream, target: trio.SocketStream) -> None:
         async for data in source:
@@ -128,7 +128,7 @@ async def proxy(port: int, asked: list[bytes]) -> AsyncIterator[str]:
         nursery.cancel_scope.cancel()
 
 
-async def test_the_organisations_proxy_gets_the_name_and_its_password(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_https_proxy_receives_the_hostname_and_credentials(monkeypatch: pytest.MonkeyPatch) -> None:
     asked: list[bytes] = []
     async with port_server(RELAY, Node()) as port, proxy(port.port, asked) as where:
         monkeypatch.setenv("HTTPS_PROXY", f"http://me:hunter2@{where}")
@@ -140,6 +140,6 @@ async def test_the_organisations_proxy_gets_the_name_and_its_password(monkeypatc
 
 
 @pytest.mark.parametrize("address", ["/dns4/relay.example/tcp/443", "/dns4/relay.example/tcp/443/p2p/12D3KooW"])
-def test_an_address_that_names_nobody_is_refused(address: str) -> None:
+def test_multiaddr_without_a_valid_peer_id_is_rejected(address: str) -> None:
     with pytest.raises(ConfigError, match="does not end with the libp2p peer ID"):
         RpcClient([address])

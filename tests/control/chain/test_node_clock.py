@@ -1,4 +1,4 @@
-"""What time it is, where this machine's clock is wrong."""
+"""Correcting local clock skew from the Date headers of RPC nodes."""
 
 import time
 from email.utils import formatdate
@@ -12,7 +12,7 @@ NOW = 1_800_000_000.0
 
 
 def clock(monkeypatch: pytest.MonkeyPatch, ahead: float, date: str = "") -> float:
-    """Seconds by which it is wrong after a node has answered."""
+    """The corrected clock's error in seconds after one response."""
     monkeypatch.setattr(time, "time", lambda: NOW + ahead)
     found = SkewCorrectedClock()
     found.observe_date(date or formatdate(NOW, usegmt=True))
@@ -20,7 +20,7 @@ def clock(monkeypatch: pytest.MonkeyPatch, ahead: float, date: str = "") -> floa
 
 
 @pytest.mark.parametrize("ahead", [86_400.0, -86_400.0, 3600.0, 61.0])
-def test_the_nodes_time_counts_where_the_clock_is_wrong(
+def test_node_time_is_used_when_the_local_clock_is_skewed(
     ahead: float, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     assert clock(monkeypatch, ahead) == 0
@@ -29,14 +29,14 @@ def test_the_nodes_time_counts_where_the_clock_is_wrong(
 
 
 @pytest.mark.parametrize(("ahead", "date"), [(59.0, ""), (-59.0, ""), (86_400.0, "yesterday")])
-def test_else_it_is_this_machines(
+def test_local_time_is_used_for_small_skew_or_an_invalid_date(
     ahead: float, date: str, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     assert clock(monkeypatch, ahead, date) == ahead
     assert caplog.text == ""
 
 
-def test_a_clock_that_was_set_right(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_correction_ends_when_the_local_clock_is_fixed(monkeypatch: pytest.MonkeyPatch) -> None:
     found = SkewCorrectedClock()
     for ahead, second in ((90.0, 1), (0.0, 2)):
         monkeypatch.setattr(time, "time", lambda ahead=ahead, second=second: NOW + second + ahead)
@@ -45,7 +45,9 @@ def test_a_clock_that_was_set_right(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.parametrize(("ahead", "nodes"), [(0, (0, 86_400)), (0, (-86_400, 0)), (3600, (0, 0, 86_400))])
-def test_of_several_none_is_trusted_alone(ahead: int, nodes: tuple[int, ...], monkeypatch: pytest.MonkeyPatch) -> None:
+def test_median_clock_ignores_a_single_wrong_node(
+    ahead: int, nodes: tuple[int, ...], monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(time, "time", lambda: NOW + ahead)
     clocks = [SkewCorrectedClock() for _ in range(4)]  # one has not said anything yet
     for clock, wrong in zip(clocks, nodes, strict=False):
@@ -53,7 +55,7 @@ def test_of_several_none_is_trusted_alone(ahead: int, nodes: tuple[int, ...], mo
     assert MedianNodeTimeClock(clocks)() == NOW
 
 
-def test_a_date_from_far_away_makes_no_clock_wrong(caplog: pytest.LogCaptureFixture) -> None:
+def test_network_latency_is_not_mistaken_for_skew(caplog: pytest.LogCaptureFixture) -> None:
     found = SkewCorrectedClock()
     with timeouts.assume_round_trip_time(4800):
         found.observe_date(formatdate(time.time() - 2400, usegmt=True))

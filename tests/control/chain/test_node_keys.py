@@ -1,4 +1,4 @@
-"""What a node is told whose key is not, or no longer, the one that signs for its owner."""
+"""Errors for keys that do not, or no longer, sign for a member."""
 
 import pytest
 
@@ -21,25 +21,29 @@ def enrol(chain: MemoryChain) -> None:
     chain.model.enrol(OWNER, invite, [FOUNDER], b"")
 
 
-async def said(chain: MemoryChain, account: bytes) -> str:
+async def error_text(chain: MemoryChain, account: bytes) -> str:
     return str(await build_not_a_member_error(chain.control(account), account))
 
 
-async def test_each_key_is_told_why_it_takes_no_part(chain: MemoryChain) -> None:
+async def test_not_a_member_error_explains_the_status_of_each_key(chain: MemoryChain) -> None:
     chain.model.name_key(OWNER, FIRST, FIRST)
-    assert f"account 0x{OWNER.hex()}, which owns this node's signing key, is not a member" in await said(chain, FIRST)
+    assert f"account 0x{OWNER.hex()}, which owns this node's signing key, is not a member" in await error_text(
+        chain, FIRST
+    )
     enrol(chain)
     chain.model.name_key(OWNER, SECOND, SECOND)
-    assert f"its owner 0x{OWNER.hex()} has replaced it with the node key 0x{SECOND.hex()}." in await said(chain, FIRST)
+    assert f"its owner 0x{OWNER.hex()} has replaced it with the node key 0x{SECOND.hex()}." in await error_text(
+        chain, FIRST
+    )
     assert (
         f"0x{OWNER.hex()} is no longer valid for taking part in training, "
         f"because the member has replaced it with the node key 0x{SECOND.hex()}."
-    ) in await said(chain, OWNER)
+    ) in await error_text(chain, OWNER)
     chain.model.leave(OWNER)
-    assert f"0x{SECOND.hex()} is no longer a member" in await said(chain, SECOND)
+    assert f"0x{SECOND.hex()} is no longer a member" in await error_text(chain, SECOND)
 
 
-async def test_only_an_owner_enrols(chain: MemoryChain) -> None:
+async def test_node_key_cannot_enroll(chain: MemoryChain) -> None:
     for account in (OWNER, FIRST):
         await require_account_is_not_node_key(chain.control(account))
     chain.model.name_key(OWNER, FIRST, FIRST)

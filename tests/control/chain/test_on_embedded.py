@@ -1,4 +1,4 @@
-"""What members do not ask of the embedded chain, which computes for all of them: what it would compute twice."""
+"""Clients avoid redundant requests to the embedded chain, which serves all members."""
 
 import json
 from collections.abc import AsyncIterator
@@ -21,8 +21,8 @@ from tests.control.chain.swarm_on_chain import Swarm, swarm
 MODEL = b"\x07" * 32
 
 
-class Noting(httpx.AsyncBaseTransport):
-    """Notes the methods of each request."""
+class RecordingTransport(httpx.AsyncBaseTransport):
+    """Records the methods of each request."""
 
     def __init__(self) -> None:
         self._real = httpx.AsyncHTTPTransport(trust_env=False)
@@ -38,9 +38,9 @@ class Noting(httpx.AsyncBaseTransport):
 
 
 @asynccontextmanager
-async def noted(folder: Path, members: int = 2) -> AsyncIterator[tuple[Swarm, Noting]]:
-    """A swarm of so many members, and what is asked of its chain."""
-    transport = Noting()
+async def recorded_swarm(folder: Path, members: int = 2) -> AsyncIterator[tuple[Swarm, RecordingTransport]]:
+    """A swarm with enrolled members, and the transport that records its requests."""
+    transport = RecordingTransport()
     with trio.fail_after(60):
         async with swarm(folder, members) as made, RpcClient(made.rpc.urls, transport=transport) as rpc:
             there = replace(made, rpc=rpc)
@@ -50,11 +50,11 @@ async def noted(folder: Path, members: int = 2) -> AsyncIterator[tuple[Swarm, No
 
 
 @pytest.mark.parametrize("embedded", [True, False], ids=["by the long poll", "by logs"])
-async def test_of_many_members_the_state_is_read_when_there_is_news(
+async def test_large_swarm_does_not_reread_state_after_every_update(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, embedded: bool
 ) -> None:
     monkeypatch.setattr("swarmp2p.control.chain.contract.MAX_PEERS_FOR_FULL_MESH", 2)
-    async with noted(tmp_path, 4) as (s, transport):
+    async with recorded_swarm(tmp_path, 4) as (s, transport):
         contract = s.contract(0)
         await contract.wait_for_change(await contract.state(), 0.01)
         s.rpc._supports_long_poll, s.rpc._poll_interval, contract._grace = embedded, 0.01, 10_000
@@ -81,7 +81,7 @@ async def test_of_many_members_the_state_is_read_when_there_is_news(
         assert (["eth_getLogs"] in transport.asked) != embedded
 
 
-async def test_long_answers_are_compressed_for_who_accepts_it(tmp_path: Path) -> None:
+async def test_large_responses_are_compressed_if_the_client_accepts_gzip(tmp_path: Path) -> None:
     async with swarm(tmp_path) as s, httpx.AsyncClient(trust_env=False) as client:
         asked = {"id": 1, "method": "eth_getCode", "params": ["0x" + s.address.hex(), "latest"]}
         plain, packed = [
@@ -92,8 +92,8 @@ async def test_long_answers_are_compressed_for_who_accepts_it(tmp_path: Path) ->
         assert 2 * packed.num_bytes_downloaded < plain.num_bytes_downloaded
 
 
-async def test_the_next_state_comes_with_its_block(tmp_path: Path) -> None:
-    async with noted(tmp_path) as (s, transport):
+async def test_state_read_is_batched_with_the_long_poll(tmp_path: Path) -> None:
+    async with recorded_swarm(tmp_path) as (s, transport):
         contract, other = s.contract(0), s.contract(1)
         await other.state()
         view = await contract.wait_for_change(await contract.state(), 0.05)
@@ -112,8 +112,8 @@ async def test_the_next_state_comes_with_its_block(tmp_path: Path) -> None:
         assert ["eth_call"] not in transport.asked
 
 
-async def test_gas_is_asked_for_once_and_again_after_a_failure(tmp_path: Path) -> None:
-    async with noted(tmp_path) as (s, transport):
+async def test_gas_estimate_is_cached_until_a_failure(tmp_path: Path) -> None:
+    async with recorded_swarm(tmp_path) as (s, transport):
         contracts = [s.contract(member) for member in range(2)]
         await s.rpc.wait_for_block(0, 1)
 
@@ -137,7 +137,7 @@ async def test_gas_is_asked_for_once_and_again_after_a_failure(tmp_path: Path) -
         assert estimates() == 1
 
 
-async def test_other_nodes_are_not_asked_for_a_state_with_a_block() -> None:
+async def test_call_at_next_block_is_skipped_on_other_nodes() -> None:
     async with RpcClient(["http://a"], transport=node(lambda host, body: "0x7")) as rpc:
         assert await rpc.call_at_next_block(5, 1, "eth_call") is None
         assert not rpc.is_embedded

@@ -25,7 +25,7 @@ pytestmark = [  # py-libp2p leaves sockets and streams of an ended host to the g
 ]
 
 
-async def test_states_have_the_number_that_nodes_give_their_block(tmp_path: Path) -> None:
+async def test_state_uses_the_rollups_own_block_number(tmp_path: Path) -> None:
     with trio.fail_after(60):
         async with swarm(tmp_path) as made, RpcClient(made.rpc.urls, transport=Rollup(), poll_interval=0.05) as rpc:
             there = replace(made, rpc=rpc)
@@ -50,7 +50,7 @@ async def take_part(swarm: LocalSwarm, name: str, number: float) -> None:
             pass
 
 
-def test_a_swarm_trains_there_and_its_audit_fits(
+def test_swarm_trains_and_passes_the_audit_on_a_rollup(
     tmp_path: Path, chain_url: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def both(swarm: LocalSwarm) -> None:

@@ -1,4 +1,4 @@
-"""Transactions that do not get into a block by themselves: too cheap, forgotten, overtaken, waiting for a missing one."""
+"""Recovery of stuck transactions: underpriced, dropped, replaced, or behind a nonce gap."""
 
 from pathlib import Path
 from typing import Any
@@ -31,7 +31,7 @@ from tests.control.chain.sender_support import no_threads as no_threads
     ids=["free", "tip", "zero", "price"],
 )
 @pytest.mark.parametrize("to", [TO, None])
-def test_what_is_signed_is_what_is_decoded(fees: GasFeeOffer, to: bytes | None) -> None:
+def test_signed_transaction_round_trips_and_matches_eth_account(fees: GasFeeOffer, to: bytes | None) -> None:
     from eth_account import Account
 
     transaction = Transaction(7, to, b"data", 90_000, fees)
@@ -44,7 +44,7 @@ def test_what_is_signed_is_what_is_decoded(fees: GasFeeOffer, to: bytes | None) 
 
 
 @pytest.mark.parametrize("raw", [b"", b"\x02", b"\x02\xc0", b"\xc1\x01", b"\x01\xc0", b"\xff" * 9])
-def test_other_bytes_are_no_transaction(raw: bytes) -> None:
+def test_malformed_transaction_is_rejected(raw: bytes) -> None:
     with pytest.raises(ValueError, match="Not a valid signed transaction"):
         decode_transaction(raw)
 
@@ -62,12 +62,12 @@ async def test_a_resumed_transaction_with_too_low_a_tip_is_replaced_at_once(
     assert pending(tmp_path) == []
 
 
-async def test_a_resumed_transaction_is_raised_until_it_gets_in(tmp_path: Path, autojump_clock: Clock) -> None:
-    """The node's own advice is too low."""
+async def test_resumed_transaction_fee_is_bumped_until_mined(tmp_path: Path, autojump_clock: Clock) -> None:
+    """The tip that the node suggests is too low."""
     pool = Pool(least_tip=GWEI)
     pool.mining = False
     await left_behind(pool, tmp_path, "submit:1")
-    answers, pool.least_tip, pool.mining = misled(pool, tip=GWEI), 3 * GWEI, True
+    answers, pool.least_tip, pool.mining = with_suggested_tip(pool, tip=GWEI), 3 * GWEI, True
     async with sender(pool, tmp_path, answers) as second:
         begun = trio.current_time()
         await second.send("submit:1", TO, b"anything")
@@ -75,14 +75,14 @@ async def test_a_resumed_transaction_is_raised_until_it_gets_in(tmp_path: Path, 
     assert [t.data for t in pool.mined] == [b"left behind"]
 
 
-def misled(pool: Pool, tip: int) -> Any:
+def with_suggested_tip(pool: Pool, tip: int) -> Any:
     return lambda host, body: hex(tip) if body["method"] == "eth_maxPriorityFeePerGas" else pool(host, body)
 
 
 async def test_a_cheap_transaction_of_an_earlier_run_does_not_block_the_next_one(
     tmp_path: Path, autojump_clock: Clock
 ) -> None:
-    """It is not resumed, since nobody wants it any more; but it comes first."""
+    """The old transaction is not resumed, but it holds the lower nonce."""
     pool = Pool(least_tip=GWEI)
     pool.mining = False
     await left_behind(pool, tmp_path, "submit:1")
@@ -92,7 +92,7 @@ async def test_a_cheap_transaction_of_an_earlier_run_does_not_block_the_next_one
     assert [(t.nonce, t.data) for t in pool.mined] == [(0, b"left behind"), (1, b"next")]
 
 
-async def test_the_first_of_a_replaced_transaction_is_known_after_a_restart(
+async def test_mined_original_of_a_replaced_transaction_is_found_after_a_restart(
     tmp_path: Path, autojump_clock: Clock
 ) -> None:
     pool = Pool()
@@ -101,7 +101,7 @@ async def test_the_first_of_a_replaced_transaction_is_known_after_a_restart(
         with trio.move_on_after(40.0):
             await first.send("deploy", TO, b"once")
     assert pending(tmp_path) == [("deploy", 0)] * 2
-    # The block has the older one, as blocks may that were made when the newer one was on its way.
+    # The original is mined while its replacement is still propagating.
     pool.blocks.append([pool.sent[0]])
     pool.pool.clear()
     pool.mining = True
@@ -112,8 +112,8 @@ async def test_the_first_of_a_replaced_transaction_is_known_after_a_restart(
     assert pending(tmp_path) == []
 
 
-async def test_few_are_kept_of_those_that_were_not_waited_for(tmp_path: Path, autojump_clock: Clock) -> None:
-    """A peer sees by the contract's state that its update is in, and asks no more for the receipt."""
+async def test_journal_keeps_few_unconfirmed_transactions(tmp_path: Path, autojump_clock: Clock) -> None:
+    """A peer stops waiting for the receipt once the contract's state shows its update."""
     pool = Pool()
     answers = {"eth_getTransactionReceipt": None}
     rounds = 40
@@ -127,7 +127,7 @@ async def test_few_are_kept_of_those_that_were_not_waited_for(tmp_path: Path, au
     assert (f"submit:{rounds - 1}", rounds - 1) in left
 
 
-async def test_a_node_that_forgot_the_pool_is_given_it_again(tmp_path: Path, autojump_clock: Clock) -> None:
+async def test_transaction_dropped_from_the_mempool_is_resent(tmp_path: Path, autojump_clock: Clock) -> None:
     pool = Pool()
     pool.mining = False
     async with sender(pool, tmp_path) as only, trio.open_nursery() as nursery:
@@ -138,7 +138,7 @@ async def test_a_node_that_forgot_the_pool_is_given_it_again(tmp_path: Path, aut
     assert [t.data for t in pool.mined] == [b"data"]
 
 
-async def test_another_transaction_in_its_place_ends_the_wait(tmp_path: Path, autojump_clock: Clock) -> None:
+async def test_send_fails_promptly_when_its_nonce_is_taken(tmp_path: Path, autojump_clock: Clock) -> None:
     pool = Pool()
     pool.mining = False
 
@@ -160,7 +160,7 @@ async def test_another_transaction_in_its_place_ends_the_wait(tmp_path: Path, au
     assert [t.data for t in pool.mined] == [b"other", b"data"]
 
 
-async def test_who_is_overtaken_takes_the_next_nonce(tmp_path: Path, autojump_clock: Clock) -> None:
+async def test_sender_that_loses_a_nonce_race_uses_the_next_nonce(tmp_path: Path, autojump_clock: Clock) -> None:
     """A command beside a peer that is quicker each time."""
     pool = Pool()
 
@@ -189,8 +189,7 @@ async def test_the_nonce_follows_a_reorganisation(tmp_path: Path, autojump_clock
     assert [(t.nonce, t.data) for t in pool.mined] == [(0, b"before"), (1, b"after")]
 
 
-async def test_a_nonce_before_it_that_nobody_has_is_filled(tmp_path: Path, autojump_clock: Clock) -> None:
-    """One is in a block and another on its way; the block is reorganised away, and its transaction not wanted again."""
+async def test_nonce_gap_after_a_reorg_is_filled(tmp_path: Path, autojump_clock: Clock) -> None:
     pool = Pool()
     async with sender(pool, tmp_path) as only, trio.open_nursery() as nursery:
         await only.send("enrol:0", TO, b"first")
@@ -202,10 +201,10 @@ async def test_a_nonce_before_it_that_nobody_has_is_filled(tmp_path: Path, autoj
     assert [(t.nonce, t.to, t.data) for t in pool.mined] == [(0, KEY.address, b""), (1, TO, b"second")]
 
 
-async def test_a_replacement_by_somebody_else_with_the_same_journal_is_the_transaction_too(
+async def test_replacement_by_another_sender_on_the_same_journal_is_recognized(
     tmp_path: Path, autojump_clock: Clock
 ) -> None:
-    """Two senders of one key are not meant to be, but a tool and a peer's parts may come to it."""
+    """A command and a running peer can end up sending with the same key."""
     pool = Pool()
     pool.mining = False
     async with sender(pool, tmp_path) as one, sender(pool, tmp_path) as other, trio.open_nursery() as nursery:
@@ -219,8 +218,8 @@ async def test_a_replacement_by_somebody_else_with_the_same_journal_is_the_trans
     assert pending(tmp_path) == []
 
 
-async def test_a_nonce_is_taken_while_its_transaction_is_waited_for_and_a_little_longer(autojump_clock: Clock) -> None:
-    """Whatever the node says, which has perhaps lost it, and also when it was sent again in between."""
+async def test_nonce_stays_reserved_while_pending_and_briefly_afterward(autojump_clock: Clock) -> None:
+    """The node's count is unreliable, because it may have dropped the transaction."""
     async with RpcClient(["http://a"], transport=node(Pool())) as rpc:
         nonces = NonceManager(rpc, KEY.address)
         with pytest.raises(ZeroDivisionError), nonces.reserve(0):  # noqa: PT012
@@ -238,8 +237,7 @@ async def test_a_nonce_is_taken_while_its_transaction_is_waited_for_and_a_little
 
 
 @pytest.mark.parametrize("accepted", [False, True])
-async def test_no_answer_to_a_send_is_no_loss(tmp_path: Path, autojump_clock: Clock, accepted: bool) -> None:
-    """The request or the answer is lost again and again; what was perhaps sent is sent again, and counts once."""
+async def test_timed_out_send_is_retried_and_mined_once(tmp_path: Path, autojump_clock: Clock, accepted: bool) -> None:
     pool = Pool()
     lost = 7
 
@@ -263,7 +261,7 @@ async def test_no_answer_to_a_send_is_no_loss(tmp_path: Path, autojump_clock: Cl
     assert pending(tmp_path) == []
 
 
-async def test_where_gas_is_free_nothing_is_ever_offered(tmp_path: Path, autojump_clock: Clock) -> None:
+async def test_fees_are_never_bumped_when_gas_is_free(tmp_path: Path, autojump_clock: Clock) -> None:
     pool = Pool(least_tip=0, base_fee=0)
     pool.mining = False
     await left_behind(pool, tmp_path, "submit:1")
@@ -275,7 +273,7 @@ async def test_where_gas_is_free_nothing_is_ever_offered(tmp_path: Path, autojum
     assert len(pool.mined) == 1
 
 
-def test_a_journal_of_the_first_version_is_taken_over(tmp_path: Path) -> None:
+def test_version_1_journal_is_migrated(tmp_path: Path) -> None:
     import sqlite3
 
     with sqlite3.connect(tmp_path / "journal.sqlite") as old:

@@ -1,4 +1,4 @@
-"""Transactions that meet trouble on their way: lost answers, crashes, nonces taken by others, nodes that fail."""
+"""Sending transactions despite lost responses, crashes, nonce conflicts and failing nodes."""
 
 import base64
 import json
@@ -23,7 +23,7 @@ from tests.control.chain.swarm_on_chain import Swarm, swarm
 
 
 class Lossy(httpx.AsyncBaseTransport):
-    """The real thing, but requests or answers of one method get lost until `heal`."""
+    """A real transport, but requests or answers of one method get lost until `heal`."""
 
     def __init__(self, method: str, *, deliver: bool) -> None:
         self._real = httpx.AsyncHTTPTransport()
@@ -119,7 +119,7 @@ async def test_a_journaled_transaction_whose_nonce_is_taken_is_dropped(tmp_path:
         journal.close()
 
 
-async def test_a_nonce_used_elsewhere_is_asked_for_again(tmp_path: Path) -> None:
+async def test_nonce_is_refetched_after_another_sender_used_it(tmp_path: Path) -> None:
     async with swarm(tmp_path) as s:
         first, second = s.contract(0), s.contract(0)
         await s.enrol(0, first)
@@ -129,7 +129,7 @@ async def test_a_nonce_used_elsewhere_is_asked_for_again(tmp_path: Path) -> None
         assert await first.addresses() == {s.keys[0].address: ("/ip4/192.0.2.3/tcp/1",)}
 
 
-async def test_cancelling_a_transaction_leaves_the_next_one_in_order(tmp_path: Path) -> None:
+async def test_canceled_transaction_does_not_break_the_next_one(tmp_path: Path) -> None:
     async with swarm(tmp_path) as s:
         contract = s.contract(0)
         await s.enrol(0, contract)
@@ -144,7 +144,7 @@ async def test_cancelling_a_transaction_leaves_the_next_one_in_order(tmp_path: P
 # ---- nodes
 
 
-async def test_moves_to_the_node_that_answers_and_stays() -> None:
+async def test_client_fails_over_and_stays_on_the_working_node() -> None:
     asked: list[str] = []
 
     def answers(host: str, body: dict[str, Any]) -> Any:
@@ -168,14 +168,14 @@ async def test_moves_to_the_node_that_answers_and_stays() -> None:
         httpx.ReadTimeout("slow"),
     ],
 )
-async def test_unusable_answers_count_as_none(answer: Any, autojump_clock: trio.abc.Clock) -> None:
+async def test_malformed_responses_count_as_unreachable(answer: Any, autojump_clock: trio.abc.Clock) -> None:
     async with RpcClient(["http://a"], transport=node(lambda host, body: answer)) as rpc:
         with pytest.raises(ChainUnreachable, match="http://a") as caught:
             await rpc.block_number()
         assert caught.value.mend
 
 
-async def test_who_asks_is_told_by_the_url() -> None:
+async def test_url_credentials_are_sent_as_basic_auth() -> None:
     asked: list[httpx.Request] = []
 
     def answer(request: httpx.Request) -> httpx.Response:
@@ -191,7 +191,7 @@ async def test_who_asks_is_told_by_the_url() -> None:
 
 
 @pytest.mark.parametrize("url", ["http://[::1", "http://a:port", "http://"])
-async def test_a_url_that_is_none_is_named(url: str, autojump_clock: trio.abc.Clock) -> None:
+async def test_error_names_a_malformed_url(url: str, autojump_clock: trio.abc.Clock) -> None:
     async with RpcClient([url]) as rpc:
         with pytest.raises(ChainUnreachable, match=re.escape(url)):
             await rpc.block_number()
@@ -206,7 +206,7 @@ async def test_a_url_that_is_none_is_named(url: str, autojump_clock: trio.abc.Cl
         httpx.Response(403, json={"error": "no project APIKEY123 of me:hunter2"}),
     ],
 )
-async def test_errors_tell_the_host_and_no_secrets(answer: Any, autojump_clock: trio.abc.Clock) -> None:
+async def test_errors_name_the_host_and_redact_secrets(answer: Any, autojump_clock: trio.abc.Clock) -> None:
     url = "http://me:hunter2@a.example:8545/v3/APIKEY123"
     for chain_id in (None, 1):
         async with RpcClient([url], chain_id=chain_id, transport=node(lambda host, body: answer)) as rpc:
@@ -220,7 +220,7 @@ async def test_errors_tell_the_host_and_no_secrets(answer: Any, autojump_clock: 
         RpcClient(["ftp://me:hunter2@a.example/APIKEY123"])
 
 
-async def test_each_node_is_asked_for_its_chain() -> None:
+async def test_chain_id_is_checked_on_each_node() -> None:
     def answers(host: str, body: dict[str, Any]) -> Any:
         if host == "a":
             return httpx.ConnectError("refused")
@@ -236,7 +236,7 @@ async def test_each_node_is_asked_for_its_chain() -> None:
         assert await rpc.block_number() == 7
 
 
-async def test_polls_where_there_is_no_long_poll(autojump_clock: trio.abc.Clock) -> None:
+async def test_client_polls_without_long_poll_support(autojump_clock: trio.abc.Clock) -> None:
     head = [5]
     asked: list[str] = []
 
@@ -264,7 +264,7 @@ async def test_polls_where_there_is_no_long_poll(autojump_clock: trio.abc.Clock)
         (5, b""),
     ],
 )
-async def test_revert_data_in_the_forms_that_nodes_have(data: Any, expected: bytes) -> None:
+async def test_revert_data_is_parsed_in_all_node_formats(data: Any, expected: bytes) -> None:
     body = {"jsonrpc": "2.0", "id": 1, "error": {"code": 3, "message": "execution reverted", "data": data}}
     async with RpcClient(["http://a"], transport=node(lambda host, _: httpx.Response(200, json=body))) as rpc:
         with pytest.raises(JsonRpcResponseError) as caught:
@@ -272,7 +272,7 @@ async def test_revert_data_in_the_forms_that_nodes_have(data: Any, expected: byt
         assert caught.value.data == expected
 
 
-def test_urls_are_checked() -> None:
+def test_missing_or_non_http_urls_are_rejected() -> None:
     with pytest.raises(ConfigError, match="No RPC URL"):
         RpcClient([])
     with pytest.raises(ConfigError, match="ftp"):

@@ -1,4 +1,4 @@
-"""Keys that another program signs with: what it is asked, and what it may answer."""
+"""Requests to an external signer, and validation of its responses."""
 
 import sys
 from dataclasses import replace
@@ -22,7 +22,7 @@ DOMAIN = Domain(1337, b"\xc0" * 20, b"\x05" * 32)
 VOTE = Vote(VoteKind.STOP, NO_ADDRESS, 0, 3, 1_900_000_000)
 
 
-async def test_it_signs_messages_and_transactions() -> None:
+async def test_external_signer_signs_messages_and_transactions() -> None:
     account = SignerProgram.open(f"{PROGRAM} 'in hardware'")
     assert account.address == KEY.address
     signature = await account.sign_message(VOTE, DOMAIN)
@@ -34,7 +34,7 @@ async def test_it_signs_messages_and_transactions() -> None:
         assert decode_transaction(await account.sign_transaction(transaction, 1337)) == transaction
 
 
-async def test_what_it_says_before_its_answer_is_for_people() -> None:
+async def test_signer_output_before_the_response_is_tolerated() -> None:
     account = SignerProgram.open(f"{PROGRAM} 'in hardware' greets")
     signature = await account.sign_message(VOTE, DOMAIN)
     assert (
@@ -51,22 +51,20 @@ async def test_what_it_says_before_its_answer_is_for_people() -> None:
         ("other", "to eth_signTypedData: expected a signature by 0x"),
     ],
 )
-async def test_an_answer_that_is_no_signature(fault: str, message: str) -> None:
+async def test_response_without_a_valid_signature_is_rejected(fault: str, message: str) -> None:
     account = SignerProgram.open(f"{PROGRAM} 'in hardware' {fault}")
     with pytest.raises(SignerFailed) as caught:
         await account.sign_message(VOTE, DOMAIN)
     assert message in str(caught.value)
 
 
-async def test_another_key_than_that_of_the_owner() -> None:
+async def test_signer_with_the_wrong_key_fails() -> None:
     account = replace(SignerProgram.open(f"{PROGRAM} other"), address=KEY.address)
-    with pytest.raises(
-        SignerFailed, match="exited with code 1"
-    ):  # as a program should that is asked for a strange account
+    with pytest.raises(SignerFailed, match="exited with code 1"):  # the signer exits when asked for an unknown account
         await account.sign_message(VOTE, DOMAIN)
 
 
-def test_which_account() -> None:
+def test_signer_account_must_be_unique_or_selected() -> None:
     two = f"{PROGRAM} 'in hardware' two"
     with pytest.raises(ConfigError, match=r"automatically\. Available accounts: 0x.*Select an account with --owner"):
         SignerProgram.open(two)
@@ -77,7 +75,7 @@ def test_which_account() -> None:
         SignerProgram.open(f"{PROGRAM} 'in hardware' nobody")
 
 
-def test_programs_that_give_no_answer(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_failing_or_hanging_signer_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
     for command in ("no-such-program", "'", ""):
         with pytest.raises(
             ConfigError, match=r"Cannot start the external signer .*: .* Check --signer or SWARMP2P_SIGNER"

@@ -1,4 +1,4 @@
-"""The treasury's client and the money of whole rounds, against the real contracts on an embedded chain."""
+"""The treasury client and round payouts, against the real contracts on an embedded chain."""
 
 from dataclasses import replace
 from pathlib import Path
@@ -54,12 +54,12 @@ from tests.money.ledger import Ledger
 
 
 def bare(record: VoteOutcomeEvent | Left) -> SwarmContractEvent:
-    """The event alone, without the time and the words of its transaction."""
+    """The event without its timestamp and call."""
     timeless = replace(record, block_timestamp=0)
     return timeless if isinstance(timeless, Left) else replace(timeless, call=None)
 
 
-async def foretold(swarm: PaidSwarm) -> tuple[RoundPayout, ...]:
+async def predicted_payouts(swarm: PaidSwarm) -> tuple[RoundPayout, ...]:
     """What the rounds that are not settled will pay."""
     last = await swarm.rpc.block_number()
     records = await read_swarm_contract_events(swarm.rpc, swarm.manifest.contract, last)
@@ -79,8 +79,8 @@ async def foretold(swarm: PaidSwarm) -> tuple[RoundPayout, ...]:
 
 
 async def settle(swarm: PaidSwarm, member: int = 0) -> tuple[RoundPayout, ...]:
-    """Settle all that there is, and hold the contract to what was foretold. Gives that."""
-    pays = await foretold(swarm)
+    """Settle all pending rounds, check the payouts against the prediction, and return them."""
+    pays = await predicted_payouts(swarm)
     treasury = swarm.treasury(member)
     before = {key.address: (await treasury.account_of(key.address)).owed for key in swarm.keys}
     records = await read_swarm_contract_events(swarm.rpc, swarm.manifest.contract, await swarm.rpc.block_number())
@@ -125,7 +125,7 @@ async def slash_after_notice(swarm: PaidSwarm, member: int, voted: float) -> Non
     await swarm.treasury(1).slash(address)
 
 
-async def test_rounds_are_paid_as_foretold(tmp_path: Path) -> None:
+async def test_payouts_match_predictions(tmp_path: Path) -> None:
     with trio.fail_after(120):
         async with paid_swarm(tmp_path, 3, policy="weight", attester_share=0.1, min_stake=50) as swarm:
             treasury = swarm.treasury(0)
@@ -145,7 +145,7 @@ async def test_rounds_are_paid_as_foretold(tmp_path: Path) -> None:
             # Left out of the merge, its attestation earns nothing either.
             assert [(each.share, each.bonus) for each in second.pays] == [(428, 0), (471, 100), (0, 0)]
             assert reasons(second, swarm) == [None, None, UnpaidReason.EXCLUDED]
-            # Who was left out is not waited for, and comes first so as to be in.
+            # The round does not wait for the excluded member, so it must submit first.
             await swarm.play([2, 0, 1], [0, 1])
             await swarm.play([0, 1, 2], [0, 1])
             with pytest.raises(TransactionFailed) as caught:
@@ -173,7 +173,7 @@ async def test_rounds_are_paid_as_foretold(tmp_path: Path) -> None:
             assert len([each for each in records if isinstance(each, Claimed)]) == 2
 
 
-async def test_who_is_expelled_is_not_paid(tmp_path: Path) -> None:
+async def test_expelled_member_is_not_paid(tmp_path: Path) -> None:
     with trio.fail_after(120):
         async with paid_swarm(tmp_path, 4, min_stake=50, unstake_delay=1000, notice=500) as swarm:
             addresses = [key.address for key in swarm.keys]
@@ -232,7 +232,7 @@ async def test_who_is_expelled_is_not_paid(tmp_path: Path) -> None:
             assert slashed[2] == Unstaked(addresses[3], 50)
 
 
-async def test_after_the_end_the_rest_goes_back(tmp_path: Path) -> None:
+async def test_remaining_pool_is_refunded_after_the_swarm_stops(tmp_path: Path) -> None:
     with trio.fail_after(120):
         async with paid_swarm(tmp_path, 3, min_stake=50, unstake_delay=1000) as swarm:
             addresses = [key.address for key in swarm.keys]
@@ -270,7 +270,7 @@ async def test_after_the_end_the_rest_goes_back(tmp_path: Path) -> None:
             await swarm.vote(VoteKind.REOPEN, [0, 1], arg=9)
             await swarm.play([0, 1], [0, 1])
             # What was paid in before is not for the rounds after it: it comes back, whatever the members reopen.
-            (pay,) = await foretold(swarm)
+            (pay,) = await predicted_payouts(swarm)
             assert (pay.round, pay.pot) == (5, 0)
             await swarm.treasury(0).fund(400)
             founder = await swarm.treasury(0).account_of(addresses[0])
@@ -291,7 +291,7 @@ async def test_after_the_end_the_rest_goes_back(tmp_path: Path) -> None:
             assert Refunded(addresses[1], left[1]) in money
 
 
-async def test_an_expulsion_after_the_end_takes_no_pay(tmp_path: Path) -> None:
+async def test_expulsion_after_the_stop_does_not_change_payouts(tmp_path: Path) -> None:
     """What a round pays does not depend on who settles it when."""
     with trio.fail_after(60):
         async with paid_swarm(tmp_path, 3, max_rounds=1) as swarm:
@@ -299,13 +299,13 @@ async def test_an_expulsion_after_the_end_takes_no_pay(tmp_path: Path) -> None:
             for member in range(3):
                 await swarm.enrol(member)
             await swarm.play([0, 1, 2], [0, 1])
-            before = await foretold(swarm)
+            before = await predicted_payouts(swarm)
             await swarm.vote(VoteKind.EXPEL, [0, 1], 2)
             assert await settle(swarm) == before
             assert [each.total for each in before[0].pays] == [300, 300, 300]
 
 
-async def test_a_contradiction_costs_the_stake(tmp_path: Path) -> None:
+async def test_proven_equivocation_slashes_the_stake(tmp_path: Path) -> None:
     with trio.fail_after(60):
         async with paid_swarm(tmp_path, 2, min_stake=50) as swarm:
             for member in range(2):
@@ -331,7 +331,7 @@ async def test_a_contradiction_costs_the_stake(tmp_path: Path) -> None:
             assert (await swarm.treasury(0).account_of(swarm.keys[0].address)).refundable == 0
 
 
-async def test_money_that_is_not_there(tmp_path: Path) -> None:
+async def test_insufficient_balance_and_invalid_treasury_setup_are_reported(tmp_path: Path) -> None:
     with trio.fail_after(60):
         async with paid_swarm(tmp_path, 2) as swarm:
             poor = swarm.treasury(1)
@@ -361,8 +361,8 @@ async def test_money_that_is_not_there(tmp_path: Path) -> None:
                 await TreasuryContractClient(swarm.rpc, other, swarm.keys[1].secret).totals()
 
 
-async def test_a_stake_is_taken_back_although_the_chain_stands_still(tmp_path: Path) -> None:
-    """Who has the right to it by the clock need not wait for a block."""
+async def test_stake_can_be_withdrawn_on_an_idle_chain(tmp_path: Path) -> None:
+    """The delay has passed by the wall clock, but not by the latest block's timestamp."""
     async with paid_swarm(tmp_path, 2, min_stake=50, unstake_delay=1000) as swarm:
         await swarm.enrol(1)
         await swarm.contract(1).leave()

@@ -1,4 +1,4 @@
-"""Swarms keep the contracts that they were founded with: all that were released are in the package, and told apart."""
+"""All released contract versions stay packaged and supported, because swarms keep theirs."""
 
 from collections.abc import Awaitable, Callable
 from dataclasses import replace
@@ -44,12 +44,12 @@ RELEASED = {
         "WeightShares.json": "5e5cc0aeba3626c6596dc308c533828338dfbb62a2ed9576bb9c3baec872712b",
     },
 }
-"""SHA-256 of each file, by version. A line that is here stays as it is."""
+"""SHA-256 of each file, by version. Existing entries must never change."""
 VERSION = keccak256(b"version()")[:4]
 
 
 class Counting(httpx.AsyncBaseTransport):
-    """The real thing; counts requests by method."""
+    """A real transport that counts requests by method."""
 
     def __init__(self) -> None:
         self._real = httpx.AsyncHTTPTransport()
@@ -73,7 +73,7 @@ def test_a_released_artefact_never_changes() -> None:
     assert set(range(1, LATEST_CONTRACT_VERSION)) <= set(RELEASED), "what a newer version has replaced is released"
 
 
-def test_the_package_gives_each_version_and_the_newest_unasked() -> None:
+def test_every_contract_version_loads_and_the_latest_is_the_default() -> None:
     assert load_compiled_contract("Swarm", 1).bytecode != load_compiled_contract("Swarm", 2).bytecode
     assert load_compiled_contract() == load_compiled_contract("Swarm", LATEST_CONTRACT_VERSION)
     for version in range(1, LATEST_CONTRACT_VERSION + 1):
@@ -85,7 +85,7 @@ def test_the_package_gives_each_version_and_the_newest_unasked() -> None:
 
 @pytest.mark.parametrize("name", ["Swarm", "SwarmTreasury"])
 def test_the_last_version_has_all_events_and_errors(name: str) -> None:
-    """So one artefact reads the past and the refusals of contracts of any version."""
+    """One ABI can then decode the events and errors of every version."""
     last = load_compiled_contract(name, LATEST_CONTRACT_VERSION)
     for version in range(1, LATEST_CONTRACT_VERSION):
         earlier = load_compiled_contract(name, version)
@@ -96,7 +96,7 @@ def test_the_last_version_has_all_events_and_errors(name: str) -> None:
 
 
 @pytest.mark.parametrize("version", [1, 2, 3])
-def test_other_programs_get_the_abis_of_the_swarms_version(version: int, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_exported_abis_match_the_swarms_contract_version(version: int, monkeypatch: pytest.MonkeyPatch) -> None:
     draft = local_draft(
         (b"\x01" * 20,), 1, 1, ("http://a",), rewards=Rewards(b"\x02" * 20, "equal", 1, treasury=b"\x03" * 20)
     )
@@ -112,8 +112,8 @@ def test_other_programs_get_the_abis_of_the_swarms_version(version: int, monkeyp
     assert found["token"]["address"] == "0x" + "02" * 20
 
 
-async def answers(made: Swarm, version: int) -> bytes:
-    """The address of a contract that gives this version, whatever it is asked."""
+async def deploy_version_stub(made: Swarm, version: int) -> bytes:
+    """Deploy a contract that returns `version` for every call."""
     runtime = b"\x63" + VERSION + b"\x50\x7f" + version.to_bytes(32, "big") + bytes.fromhex("60005260206000f3")
     code = (
         bytes([0x60, len(runtime)]) + bytes.fromhex("600c60003960") + bytes([len(runtime)]) + b"\x60\x00\xf3" + runtime
@@ -128,7 +128,7 @@ async def answers(made: Swarm, version: int) -> bytes:
 async def test_a_newer_version_asks_for_a_newer_release(tmp_path: Path) -> None:
     async with swarm(tmp_path) as made:
         secret = made.keys[0].secret
-        there = await answers(made, LATEST_CONTRACT_VERSION + 1)
+        there = await deploy_version_stub(made, LATEST_CONTRACT_VERSION + 1)
         contract, treasury = SwarmContract(made.rpc, there, secret), TreasuryContractClient(made.rpc, there, secret)
         calls: list[Callable[[], Awaitable[Any]]] = [
             contract.check, contract.state, contract.ready, treasury.terms, treasury.refund,
@@ -140,11 +140,11 @@ async def test_a_newer_version_asks_for_a_newer_release(tmp_path: Path) -> None:
             assert caught.value.mend == "Install a newer release of swarmp2p."
         for version in (0, 2**256 - 1):
             with pytest.raises(WrongChain):
-                await SwarmContract(made.rpc, await answers(made, version), secret).state()
+                await SwarmContract(made.rpc, await deploy_version_stub(made, version), secret).state()
 
 
 @pytest.mark.parametrize(("version", "calls"), [(1, 2), (2, 3), (3, 3)])
-async def test_the_version_is_asked_for_once(tmp_path: Path, version: int, calls: int) -> None:
+async def test_contract_version_is_fetched_once(tmp_path: Path, version: int, calls: int) -> None:
     async with swarm(tmp_path, contracts=version) as made:
         transport = Counting()
         async with RpcClient(made.rpc.urls, transport=transport) as rpc:
@@ -169,8 +169,8 @@ async def test_each_version_is_compared_with_its_own_code(tmp_path: Path) -> Non
                 await contract.check_creation(replace(config, grace=61), deployed.transaction)
 
 
-async def test_two_swarms_of_one_configuration_have_salts_of_their_own(tmp_path: Path) -> None:
-    """Also where the chain gives no hash of a block, and both are of one second."""
+async def test_identical_configurations_get_distinct_salts(tmp_path: Path) -> None:
+    """This must hold even within one second on a chain without block hashes."""
     async with swarm(tmp_path) as made:
         secret = made.keys[0].secret
         creations: set[str] = set()
@@ -184,7 +184,7 @@ async def test_two_swarms_of_one_configuration_have_salts_of_their_own(tmp_path:
         assert first[:at] + first[at + 32 :] == second[:at] + second[at + 32 :]
 
 
-async def test_an_owner_names_a_key_for_its_node(tmp_path: Path) -> None:
+async def test_owner_registers_a_node_key(tmp_path: Path) -> None:
     async with swarm(tmp_path, contracts=2) as made:
         owner, node = made.keys[1], Key.from_seed("node")
         await fund(made.rpc, node.address)
@@ -203,7 +203,7 @@ async def test_an_owner_names_a_key_for_its_node(tmp_path: Path) -> None:
         assert (await at_work.state()).owned_by(owner.address) == member
 
 
-async def test_version_1_knows_no_node_keys(tmp_path: Path) -> None:
+async def test_version_1_does_not_support_node_keys(tmp_path: Path) -> None:
     async with swarm(tmp_path, contracts=1) as made:
         await made.enrol(0, made.contract(0))
         (member,) = (await made.contract(0).state()).members
@@ -213,7 +213,7 @@ async def test_version_1_knows_no_node_keys(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("version", [1, 2, 3])
-async def test_the_money_of_each_version(tmp_path: Path, version: int) -> None:
+async def test_treasury_accepts_funds_and_stakes_in_every_version(tmp_path: Path, version: int) -> None:
     async with swarm(tmp_path) as made:
         rpc, secret, me = made.rpc, made.keys[0].secret, made.keys[0].address
         token = await deploy_token(rpc, secret, "Swarm Money", "SWM", 1000, me)

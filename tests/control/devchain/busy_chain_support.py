@@ -1,4 +1,4 @@
-"""Helpers that `test_busy_chain.py` shares with other tests."""
+"""An embedded chain that records calls, and functions to send it concurrent requests."""
 
 from collections.abc import Iterator
 from pathlib import Path
@@ -18,7 +18,7 @@ ECHO = {"to": "0x" + "00" * 19 + "04", "data": "0x1234"}
 
 
 class Counting(EmbeddedChain):
-    """Notes the calls that it runs."""
+    """Records the calls that it executes."""
 
     def __init__(self, folder: Path) -> None:
         super().__init__(folder)
@@ -37,7 +37,7 @@ def chain(tmp_path: Path) -> Iterator[Counting]:
 
 
 async def together(methods: RpcDispatcher, requests: list[tuple[str, list[Any]]]) -> list[dict[str, Any]]:
-    """Ask all at once; the answers in order."""
+    """Dispatch the requests concurrently and return the responses in order."""
     answers: dict[int, dict[str, Any]] = {}
 
     async def ask(at: int, method: str, params: list[Any]) -> None:

@@ -1,4 +1,4 @@
-"""Helpers that `test_chain_server.py` shares with other tests."""
+"""Runs the embedded chain's server on a free local port."""
 
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

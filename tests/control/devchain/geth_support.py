@@ -1,4 +1,4 @@
-"""Helpers that `test_geth.py` shares with other tests."""
+"""Shell scripts that stand in for the geth and evmd executables."""
 
 from pathlib import Path
 

@@ -8,7 +8,7 @@ OWNER = Account.from_key(b"\x07" * 32)
 
 
 class Sender:
-    """It has play money, and counts its transactions. The chain may be another object after it was opened again."""
+    """A funded account that tracks its nonce. Methods take the chain because tests reopen it."""
 
     def __init__(self, chain: EmbeddedChain) -> None:
         chain.fund(bytes.fromhex(OWNER.address[2:]))

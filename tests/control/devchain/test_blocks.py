@@ -1,4 +1,4 @@
-"""The embedded chain packs old blocks together, and tells of them as before."""
+"""The embedded chain compresses old blocks in batches without changing its responses."""
 
 import sqlite3
 from collections.abc import Iterator, Mapping
@@ -27,27 +27,27 @@ def small(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(evm, "PRUNE_INTERVAL_BLOCKS", TOGETHER)
 
 
-class Noisy:
-    """A contract that logs, and all that the chain said of each block when it was new."""
+class LoggingContract:
+    """A contract that emits logs, with a snapshot of each block taken when it was mined."""
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
         self.chain = EmbeddedChain(folder)
         self._sender = Sender(self.chain)
         self.address = self._sender.deploy(self.chain, LOGGER)
-        self.said: dict[int, Json] = {self.head: self.says(self.head)}
+        self.said: dict[int, Json] = {self.head: self.snapshot(self.head)}
 
     def log(self, *topics: int) -> None:
-        """Each by a transaction, in one block."""
+        """Emit each topic in its own transaction, all in one block."""
         self._sender.send(self.chain, self.address, *(topic.to_bytes(32, "big") for topic in topics))
-        self.said[self.head] = self.says(self.head)
+        self.said[self.head] = self.snapshot(self.head)
 
     @property
     def head(self) -> int:
         return int(self.chain.blocks.head.block_number)
 
-    def says(self, number: int) -> Json:
-        """Of a block: by its number and hash, with each transaction and receipt by its own hash, and its logs."""
+    def snapshot(self, number: int) -> Json:
+        """A block with its receipts and logs, looked up by number and by hash."""
         known = self.chain.blocks
         block = known.block(number)
         assert known.block_by_hash(block.hash).hash == block.hash
@@ -60,7 +60,7 @@ class Noisy:
         return [format_block(block, full=True), receipts, find_logs(self.chain, at)]
 
     def check(self) -> None:
-        assert {number: self.says(number) for number in self.said} == self.said
+        assert {number: self.snapshot(number) for number in self.said} == self.said
 
     def reopen(self) -> None:
         self.chain.close()
@@ -73,22 +73,21 @@ class Noisy:
         ).fetchone()
         return int(count)
 
-    def old(self) -> int:
-        """Packs that there should be."""
+    def expected_packs(self) -> int:
         return (self.head - self.head % TOGETHER - KEPT) // TOGETHER
 
 
 @pytest.fixture
-def noisy(tmp_path: Path) -> Iterator[Noisy]:
-    made = Noisy(tmp_path)
+def noisy(tmp_path: Path) -> Iterator[LoggingContract]:
+    made = LoggingContract(tmp_path)
     yield made
     made.chain.close()
 
 
-def test_packed_blocks_are_told_of_as_before(noisy: Noisy) -> None:
+def test_packing_blocks_does_not_change_responses(noisy: LoggingContract) -> None:
     for number in range(40):
         noisy.log(*range(number % 3 + 1))
-    assert noisy.packed() == noisy.old() > 5
+    assert noisy.packed() == noisy.expected_packs() > 5
     noisy.check()
     noisy.reopen()
     noisy.check()
@@ -96,7 +95,7 @@ def test_packed_blocks_are_told_of_as_before(noisy: Noisy) -> None:
     assert len(logs) == 13
 
 
-def test_what_is_not_there_is_not_found(noisy: Noisy) -> None:
+def test_unknown_hashes_are_not_found_in_packed_blocks(noisy: LoggingContract) -> None:
     for topic in range(30):
         noisy.log(topic)
     known = noisy.chain.blocks
@@ -108,8 +107,8 @@ def test_what_is_not_there_is_not_found(noisy: Noisy) -> None:
             known.block_by_hash(hash_)
 
 
-def test_a_full_disk_costs_room_and_no_block(
-    noisy: Noisy, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+def test_full_disk_postpones_packing_without_losing_blocks(
+    noisy: LoggingContract, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     commit = BlockStore.commit
 
@@ -127,19 +126,19 @@ def test_a_full_disk_costs_room_and_no_block(
     noisy.check()
     for topic in range(12):
         noisy.log(topic)
-    assert noisy.packed() == noisy.old()
+    assert noisy.packed() == noisy.expected_packs()
     noisy.check()
 
 
-def test_blocks_of_an_earlier_release_stay_as_they_are(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """It had py-evm write the tries of transactions and receipts."""
+def test_blocks_of_an_earlier_release_stay_readable(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Earlier releases stored py-evm's transaction and receipt tries."""
     with monkeypatch.context() as patch:
         patch.setattr(
             interpreter._ChainDBWithoutTransactionTries, "persist_trie_data_dict", ChainDB.persist_trie_data_dict
         )
         patch.setattr(BlockHistory, "store_body", lambda *_: None)
         patch.setattr(BlockHistory, "pack_old_blocks", lambda *_: None)
-        noisy = Noisy(tmp_path)
+        noisy = LoggingContract(tmp_path)
         for topic in range(15):
             noisy.log(topic)
         noisy.chain._store._db.execute("DELETE FROM meta WHERE name = 'first_packed'")

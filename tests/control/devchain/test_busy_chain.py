@@ -1,4 +1,4 @@
-"""What the embedded chain does when many ask at once: equal calls are run once, and transactions share a block."""
+"""Concurrent requests to the embedded chain: equal calls run once, and transactions share a block."""
 
 import threading
 from collections.abc import Sequence
@@ -28,7 +28,7 @@ async def test_equal_calls_are_run_once_between_blocks(chain: Counting) -> None:
         await methods.dispatch({"id": 1, "method": "swarm_faucet", "params": ["0x" + "11" * 19 + f"{runs:02x}"]})
 
 
-async def test_who_waits_for_some_blocks_only_is_told_of_others_later(chain: Counting) -> None:
+async def test_filtered_long_poll_delays_unrelated_blocks(chain: Counting) -> None:
     methods, (own, other) = RpcDispatcher(chain), funded(chain, 2)
     await together(methods, [deployment(other)])
     seen, told = chain.blocks.head.block_number, {}
@@ -49,7 +49,9 @@ async def test_who_waits_for_some_blocks_only_is_told_of_others_later(chain: Cou
         assert answer["error"]["code"] == methods_module.INVALID_PARAMS
 
 
-async def test_a_block_is_decoded_once_for_all_who_search_it(chain: Counting, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_block_is_decoded_once_for_concurrent_log_queries(
+    chain: Counting, monkeypatch: pytest.MonkeyPatch
+) -> None:
     methods, (account,) = RpcDispatcher(chain), funded(chain, 1)
     await together(methods, [deployment(account)])
     decoded, block = [], chain.blocks.block
@@ -74,7 +76,7 @@ async def test_transactions_share_a_block_and_each_has_its_own_answer(chain: Cou
     assert int(second["cumulativeGasUsed"], 16) == int(first["gasUsed"], 16) + int(second["gasUsed"], 16)
 
 
-async def test_one_that_cannot_run_does_not_take_the_others_with_it(chain: Counting) -> None:
+async def test_invalid_transaction_does_not_affect_concurrent_ones(chain: Counting) -> None:
     methods, accounts = RpcDispatcher(chain), funded(chain, 2)
     poor = Account.from_key("0x" + "09" * 32)
     answers = await together(methods, [deployment(account) for account in (accounts[0], poor, accounts[1])])
@@ -90,14 +92,14 @@ def test_transactions_of_one_account_follow_each_other_in_a_block(chain: Countin
     assert (chain.blocks.head.block_number, len(chain.blocks.block(None).transactions)) == (before + 1, 3)
 
 
-def test_what_does_not_fit_a_block_comes_into_the_next(chain: Counting) -> None:
+def test_transactions_over_the_block_gas_limit_go_into_later_blocks(chain: Counting) -> None:
     before = chain.blocks.head.block_number + 3
     raws = [bytes.fromhex(deployment(account, gas=BLOCK_GAS_LIMIT)[1][0][2:]) for account in funded(chain, 3)]
     assert all(isinstance(outcome, bytes) for outcome in chain.send(raws))
     assert chain.blocks.head.block_number == before + 3
 
 
-async def test_who_waits_for_the_chain_reads_what_was_sent_meanwhile(
+async def test_queued_read_sees_transactions_sent_while_it_waited(
     chain: Counting, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     methods, (first, second, third) = RpcDispatcher(chain), funded(chain, 3)
@@ -123,14 +125,14 @@ async def test_who_waits_for_the_chain_reads_what_was_sent_meanwhile(
         ):
             nursery.start_soon(step)
             await trio.testing.wait_all_tasks_blocked()
-        # Who has sent nothing now need not wait for those who have.
+        # An account without queued transactions gets its nonce immediately.
         (nonce,) = await together(methods, [("eth_getTransactionCount", ["0x" + third.address[2:], "pending"])])
         assert nonce["result"] == "0x1"
         go_on.set()
     assert [answer["result"] for answer in counted] == ["0x1"]
 
 
-async def test_what_is_known_without_the_evm_is_what_it_says(chain: Counting) -> None:
+async def test_cached_receipts_and_nonces_match_the_stored_ones(chain: Counting) -> None:
     methods, accounts = RpcDispatcher(chain), funded(chain, 2)
     sent = await together(methods, [deployment(accounts[0]), deployment(accounts[1], gas=60_000)])
     questions: list[tuple[str, list[Any]]] = [("eth_getTransactionReceipt", [answer["result"]]) for answer in sent]
@@ -140,9 +142,7 @@ async def test_what_is_known_without_the_evm_is_what_it_says(chain: Counting) ->
     assert [answer["result"]["status"] for answer in known[:2]] == ["0x1", "0x0"]
 
 
-async def test_a_failure_of_the_chain_is_told_to_those_who_sent(
-    chain: Counting, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_internal_mining_error_is_reported_to_senders(chain: Counting, monkeypatch: pytest.MonkeyPatch) -> None:
     methods, accounts = RpcDispatcher(chain), funded(chain, 1)
 
     def broken(_: Any) -> Any:
@@ -157,10 +157,8 @@ async def test_a_failure_of_the_chain_is_told_to_those_who_sent(
     assert "result" in again
 
 
-async def test_others_are_answered_while_many_blocks_are_searched(
-    chain: Counting, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """A dashboard reads a swarm's whole past, which takes long, and the swarm trains on."""
+async def test_long_log_scan_does_not_block_other_requests(chain: Counting, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Training must continue while a dashboard reads the swarm's whole history."""
     monkeypatch.setattr(methods_module, "BLOCKS_PER_LOG_SCAN_BATCH", 2)
     methods, begun, others_wait = RpcDispatcher(chain), trio.Event(), threading.Event()
     account = funded(chain, 1)[0]

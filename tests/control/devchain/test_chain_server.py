@@ -1,4 +1,4 @@
-"""The embedded chain over real sockets: what clients need, what garbage does, and what survives a kill."""
+"""The embedded chain's HTTP server: conformance, malformed input and crash recovery."""
 
 import os
 import signal
@@ -28,7 +28,7 @@ from tests.control.devchain.chain_server_support import chain
 CHAIN_ID = 31415
 
 
-async def test_conforms(tmp_path: Path) -> None:
+async def test_embedded_chain_passes_the_conformance_check(tmp_path: Path) -> None:
     async with chain(tmp_path) as endpoint:
         await check_chain(endpoint.url, endpoint.chain_id)
 
@@ -49,7 +49,7 @@ async def test_clock_follows_an_injected_wall_and_never_goes_back(tmp_path: Path
         assert await stamp() == 1_800_000_100
 
 
-async def test_estimates_with_the_time_of_the_next_block(tmp_path: Path) -> None:
+async def test_pending_call_uses_the_next_blocks_timestamp(tmp_path: Path) -> None:
     # Runtime: return TIMESTAMP; eth_call sees the latest block's, "pending" the wall's.
     now = [1_800_000_000.0]
     async with chain(tmp_path, clock=lambda: now[0]) as endpoint, RpcClient([endpoint.url]) as rpc:
@@ -67,7 +67,7 @@ async def test_estimates_with_the_time_of_the_next_block(tmp_path: Path) -> None
         assert int(await rpc.call("eth_call", {"to": contract}, "pending"), 16) == 1_800_000_020
 
 
-async def test_wait_for_block_wakes_all_who_wait(tmp_path: Path) -> None:
+async def test_new_block_wakes_all_long_polls(tmp_path: Path) -> None:
     async with chain(tmp_path) as endpoint, RpcClient([endpoint.url]) as rpc:
         seen: list[int] = []
 
@@ -83,7 +83,7 @@ async def test_wait_for_block_wakes_all_who_wait(tmp_path: Path) -> None:
         assert await rpc.wait_for_block(5, 0.05) == 1
 
 
-async def test_restart_keeps_everything(tmp_path: Path) -> None:
+async def test_restart_keeps_blocks_balances_and_receipts(tmp_path: Path) -> None:
     key = Key.generate()
     async with chain(tmp_path) as endpoint, RpcClient([endpoint.url]) as rpc:
         await fund(rpc, key.address)
@@ -126,7 +126,7 @@ def _end(process: subprocess.Popen[str]) -> None:
     process.stdout.close()
 
 
-async def test_a_kill_in_full_flight_loses_no_acknowledged_block(tmp_path: Path) -> None:
+async def test_sigkill_under_load_loses_no_acknowledged_block(tmp_path: Path) -> None:
     process, url = await trio.to_thread.run_sync(_start_process, tmp_path)
     account = Account.create()
     acknowledged: list[str] = []
@@ -207,7 +207,9 @@ async def test_refuses_a_second_process_another_id_and_a_taken_port(tmp_path: Pa
         (b"{}", {"host": ""}, 403),
     ],
 )
-async def test_http_refusals(chain_url: str, content: bytes, headers: dict[str, str], status: int) -> None:
+async def test_invalid_http_requests_get_error_statuses(
+    chain_url: str, content: bytes, headers: dict[str, str], status: int
+) -> None:
     async with httpx.AsyncClient(trust_env=False) as client:
         response = await client.post(
             chain_url, content=content, headers={"content-type": "application/json", **headers}
@@ -228,7 +230,7 @@ async def test_http_refusals(chain_url: str, content: bytes, headers: dict[str, 
     ],
 )
 @pytest.mark.usefixtures("capped")
-async def test_heads_that_are_refused_before_the_body(chain_url: str, head: str, status: int) -> None:
+async def test_invalid_headers_are_rejected_before_the_body(chain_url: str, head: str, status: int) -> None:
     async with await trio.open_tcp_stream("127.0.0.1", int(chain_url.rsplit(":", 1)[1])) as stream:
         text = f"POST / HTTP/1.1\r\nhost: localhost\r\ncontent-type: application/json\r\n{head}\r\n\r\n"
         await stream.send_all(text.encode())
@@ -256,7 +258,9 @@ async def test_heads_that_are_refused_before_the_body(chain_url: str, head: str,
         ("swarm_faucet", [None], -32602),
     ],
 )
-async def test_bad_parameters_are_named(chain_url: str, method: str, params: list[Any], code: int) -> None:
+async def test_invalid_parameters_get_json_rpc_error_codes(
+    chain_url: str, method: str, params: list[Any], code: int
+) -> None:
     async with RpcClient([chain_url]) as rpc:
         with pytest.raises(JsonRpcResponseError) as caught:
             await rpc.call(method, *params)
@@ -280,7 +284,7 @@ async def test_batches_and_notifications(chain_url: str) -> None:
 
 
 class Clients:
-    """Connections to a server that has room for two, and answers when it is let."""
+    """Connects to a server that allows two connections and responds once `lets_go` is set."""
 
     def __init__(self, nursery: trio.Nursery, monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setattr(server, "MAX_CONNECTIONS", 2)
@@ -299,8 +303,8 @@ class Clients:
         return client
 
 
-async def asks(client: trio.StapledStream[Any, Any]) -> bytes:
-    """What comes of a request; nothing if the connection is closed."""
+async def send_request(client: trio.StapledStream[Any, Any]) -> bytes:
+    """Return the response, or b"" if the connection is closed."""
     try:
         await client.send_all(b"POST / HTTP/1.1\r\nhost: localhost\r\ncontent-type: application/json\r\n")
         await client.send_all(b"content-length: 2\r\n\r\n{}")
@@ -310,44 +314,46 @@ async def asks(client: trio.StapledStream[Any, Any]) -> bytes:
 
 
 @pytest.mark.usefixtures("capped")
-async def test_a_new_client_takes_the_place_of_the_one_that_is_idle_for_longest(
+async def test_new_connection_evicts_the_longest_idle_one(
     nursery: trio.Nursery, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     clients = Clients(nursery, monkeypatch)
     one, two = clients.connect(), clients.connect()
     for client in (one, two, one):
-        assert (await asks(client)).startswith(b"HTTP/1.1 200")
+        assert (await send_request(client)).startswith(b"HTTP/1.1 200")
         await trio.testing.wait_all_tasks_blocked()
     three = clients.connect()
-    assert (await asks(three)).startswith(b"HTTP/1.1 200")
-    assert await asks(two) == b""
-    assert (await asks(one)).startswith(b"HTTP/1.1 200")
+    assert (await send_request(three)).startswith(b"HTTP/1.1 200")
+    assert await send_request(two) == b""
+    assert (await send_request(one)).startswith(b"HTTP/1.1 200")
 
 
 @pytest.mark.usefixtures("capped")
-async def test_a_new_client_is_told_when_nobody_is_idle(nursery: trio.Nursery, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_new_connection_gets_503_when_all_are_busy(
+    nursery: trio.Nursery, monkeypatch: pytest.MonkeyPatch
+) -> None:
     clients = Clients(nursery, monkeypatch)
     clients.lets_go = trio.Event()
     answers: list[bytes] = []
 
     async def ask() -> None:
-        answers.append(await asks(clients.connect()))
+        answers.append(await send_request(clients.connect()))
 
     async with trio.open_nursery() as asking:
         for _ in range(2):
             asking.start_soon(ask)
         await trio.testing.wait_all_tasks_blocked()
-        assert (await asks(clients.connect())).startswith(b"HTTP/1.1 503")
+        assert (await send_request(clients.connect())).startswith(b"HTTP/1.1 503")
         clients.lets_go.set()
     assert [answer[:12] for answer in answers] == [b"HTTP/1.1 200"] * 2
-    assert (await asks(clients.connect())).startswith(b"HTTP/1.1 200")
+    assert (await send_request(clients.connect())).startswith(b"HTTP/1.1 200")
 
 
 @given(
     st.one_of(st.binary(max_size=300), st.text(max_size=100).map(lambda text: b"POST / HTTP/1.1\r\n" + text.encode()))
 )
 @settings(max_examples=60, deadline=None, suppress_health_check=list(HealthCheck))
-def test_garbage_on_the_socket_hurts_nobody(garbage: bytes) -> None:
+def test_random_bytes_get_a_4xx_or_a_closed_connection(garbage: bytes) -> None:
     trio.run(_garbage, garbage)
 
 

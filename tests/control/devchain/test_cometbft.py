@@ -1,6 +1,4 @@
-"""What is said when a network of CometBFT validators cannot run. It needs no evmd: interop/control/test_cometbft.py has
-the rest.
-"""
+"""Start-up errors of a CometBFT network, without evmd. See also interop/control/test_cometbft.py."""
 
 import json
 import os
@@ -23,7 +21,7 @@ VERSION = "echo 0.3.2"
     ("version", "reason"),
     [("echo v0.7.3", r"is evmd 0\.7\.3, but only 0\.3\.x is supported"), ("echo", "does not appear to be evmd")],
 )
-def test_an_evmd_that_will_not_do(tmp_path: Path, version: str, reason: str) -> None:
+def test_unsupported_evmd_is_rejected(tmp_path: Path, version: str, reason: str) -> None:
     with pytest.raises(ConfigError, match=reason) as caught:
         find_evmd(script(tmp_path / "evmd", version))
     assert "tools/evmd" in caught.value.mend
@@ -37,12 +35,12 @@ def test_an_evmd_that_will_not_do(tmp_path: Path, version: str, reason: str) -> 
         ({"chain_id": 7}, r"chain ID 7: a CometBFT development chain \(evmd 0\.3\) always has the ID 262144"),
     ],
 )
-async def test_impossible_numbers(tmp_path: Path, wrong: dict[str, Any], said: str) -> None:
+async def test_invalid_node_counts_or_chain_id_are_rejected(tmp_path: Path, wrong: dict[str, Any], said: str) -> None:
     with pytest.raises(ConfigError, match=said):
         await run_cometbft(tmp_path, **wrong)
 
 
-async def test_folders_of_the_older_kinds_are_left_to_them(tmp_path: Path) -> None:
+async def test_cometbft_rejects_embedded_and_geth_directories(tmp_path: Path) -> None:
     EmbeddedChain(tmp_path).close()
     with pytest.raises(ConfigError, match="already contains an embedded chain, not a network of CometBFT validators"):
         await run_cometbft(tmp_path)
@@ -54,7 +52,7 @@ async def test_folders_of_the_older_kinds_are_left_to_them(tmp_path: Path) -> No
     assert "--validators" in caught.value.mend
 
 
-def test_the_older_kinds_leave_its_folder_alone(tmp_path: Path) -> None:
+def test_embedded_chain_and_geth_reject_a_cometbft_directory(tmp_path: Path) -> None:
     (tmp_path / "cometbft").mkdir()
     with pytest.raises(ConfigError, match=r"not an embedded chain.*--cometbft"):
         EmbeddedChain(tmp_path)
@@ -74,7 +72,7 @@ def test_the_older_kinds_leave_its_folder_alone(tmp_path: Path) -> None:
         ([], "is not a valid genesis file"),
     ],
 )
-async def test_a_kept_network_that_does_not_fit(tmp_path: Path, genesis: Any, said: str) -> None:
+async def test_mismatched_or_damaged_existing_network_is_rejected(tmp_path: Path, genesis: Any, said: str) -> None:
     config = tmp_path / "cometbft" / "validator-1" / "config"
     config.mkdir(parents=True)
     (config / "genesis.json").write_text(json.dumps(genesis))
@@ -82,7 +80,7 @@ async def test_a_kept_network_that_does_not_fit(tmp_path: Path, genesis: Any, sa
         await run_cometbft(tmp_path, binary=script(tmp_path / "evmd", VERSION))
 
 
-async def test_what_was_not_made_to_the_end_is_begun_anew(tmp_path: Path) -> None:
+async def test_failed_initialization_leaves_no_partial_network(tmp_path: Path) -> None:
     evmd = script(tmp_path / "evmd", VERSION, init="echo Error: no disk >&2; exit 1")
     for _ in range(2):
         with pytest.raises(ChainUnreachable, match="`evmd init` failed for the node validator-1: Error: no disk"):
@@ -90,7 +88,7 @@ async def test_what_was_not_made_to_the_end_is_begun_anew(tmp_path: Path) -> Non
         assert not (tmp_path / "chain" / "cometbft").exists()
 
 
-async def test_a_folder_that_is_in_use_or_a_file(tmp_path: Path) -> None:
+async def test_locked_or_non_directory_data_path_is_rejected(tmp_path: Path) -> None:
     evmd, lock = script(tmp_path / "evmd", VERSION), lock_data_dir(tmp_path)
     with pytest.raises(HomeLocked, match="Another process is already running the chain"):
         await run_cometbft(tmp_path, binary=evmd)

@@ -1,4 +1,4 @@
-"""Contracts' code runs as py-evm runs it: equal results, gas, logs and storage, whatever the code."""
+"""Differential tests of the fast EVM against py-evm: results, gas, logs and storage."""
 
 import random
 from typing import Any
@@ -18,14 +18,14 @@ COMMON = [
     op.ADD, op.SUB, op.MUL, op.DIV, op.LT, op.GT, op.EQ, op.ISZERO, op.AND, op.OR, op.NOT, op.SHL, op.SHR, op.SAR, op.SLT,
     op.BYTE, op.SIGNEXTEND, op.EXP, op.POP, op.JUMPDEST, op.CALLDATALOAD, op.CALLER, op.GAS, op.PC, op.MSIZE,
 ]  # fmt: skip
-PLACED = [op.MSTORE, op.MSTORE8, op.MLOAD, op.SHA3, op.SLOAD, op.SSTORE, op.LOG1, op.CODECOPY]
-"""What takes a place, and is right with small numbers only."""
+OFFSET_OPCODES = [op.MSTORE, op.MSTORE8, op.MLOAD, op.SHA3, op.SLOAD, op.SSTORE, op.LOG1, op.CODECOPY]
+"""Opcodes that take an offset or slot, and are given small operands."""
 EDGES = [0, 1, 31, 32, 255, 256, 2**255, 2**256 - 1]
 ENDS = [op.RETURN, op.REVERT, op.STOP, op.JUMP, 0xFE]
 
 
-def written(random_: random.Random) -> bytes:
-    """Some code: much of it does something, and none of it is right for long."""
+def random_bytecode(random_: random.Random) -> bytes:
+    """Mostly valid bytecode with occasional faults."""
     code = bytearray([op.CALLDATASIZE] * random_.randrange(100))
     for _ in range(random_.randrange(5, 120)):
         number = random_.choice([*EDGES, *random_.randbytes(8), random_.randrange(2**256)])
@@ -37,7 +37,9 @@ def written(random_: random.Random) -> bytes:
             code.append(random_.choice([op.DUP1, op.SWAP1]) + random_.randrange(4))
         elif kind < 0.9:
             size, place = random_.randrange(64), random_.choice([random_.randrange(96), random_.randrange(10_000)])
-            code += bytes([op.PUSH1, size, op.PUSH2]) + place.to_bytes(2, "big") + bytes([random_.choice(PLACED)])
+            code += (
+                bytes([op.PUSH1, size, op.PUSH2]) + place.to_bytes(2, "big") + bytes([random_.choice(OFFSET_OPCODES)])
+            )
         elif kind < 0.98:
             ahead = random_.randrange(1, 4)
             code += bytes([op.PUSH2]) + (len(code) + 4 + ahead).to_bytes(2, "big") + bytes([op.JUMPI])
@@ -48,7 +50,7 @@ def written(random_: random.Random) -> bytes:
 
 
 def outcome(kind: type[Any], code: bytes, gas: int) -> dict[str, Any]:
-    """What comes of a message to a contract with this code."""
+    """The result of calling a contract with this code."""
     context = ExecutionContext(b"\0" * 20, 7, 9, 1, b"\0" * 32, 30_000_000, (), 5, 11)
     state = kind(AtomicDB(), context, BLANK_ROOT_HASH)
     message = Message(gas, CONTRACT, SENDER, 0, bytes(range(1, 90)), code)
@@ -61,11 +63,11 @@ def outcome(kind: type[Any], code: bytes, gas: int) -> dict[str, Any]:
 
 
 @pytest.mark.parametrize("seed", range(8))
-def test_any_code_gives_what_py_evm_gives(seed: int) -> None:
+def test_random_bytecode_matches_py_evm(seed: int) -> None:
     random_ = random.Random(seed)
     failed = 0
     for _ in range(60):
-        code, gas = written(random_), random_.choice([3_000, 1_000_000, 1_000_000])
+        code, gas = random_bytecode(random_), random_.choice([3_000, 1_000_000, 1_000_000])
         expected = outcome(LondonState, code, gas)
         assert outcome(FastEvmState, code, gas) == expected, code.hex()
         failed += expected["fails"]
@@ -73,6 +75,6 @@ def test_any_code_gives_what_py_evm_gives(seed: int) -> None:
 
 
 @pytest.mark.parametrize("height", [1023, 1024, 1025])
-def test_the_stack_is_as_high(height: int) -> None:
+def test_stack_limit_matches_py_evm(height: int) -> None:
     code = bytes([op.PC] + [op.DUP1] * (height - 1) + [op.POP, op.STOP])
     assert outcome(FastEvmState, code, 1_000_000) == outcome(LondonState, code, 1_000_000)

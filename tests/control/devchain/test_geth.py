@@ -1,4 +1,4 @@
-"""What of a geth network can be tested without geth: its files, and what is said when something is wrong."""
+"""Files and error messages of a geth network, tested without geth."""
 
 import json
 import os
@@ -38,13 +38,13 @@ def _no_geth(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 # ---- finding geth
 
 
-def test_no_geth() -> None:
+def test_missing_geth_error_has_an_install_hint() -> None:
     with pytest.raises(ConfigError, match="Could not find the geth executable") as caught:
         find_geth()
     assert "tools/geth" in caught.value.mend
 
 
-def test_the_given_geth_does_not_exist(tmp_path: Path) -> None:
+def test_nonexistent_geth_path_is_rejected(tmp_path: Path) -> None:
     script(tmp_path / "own" / "geth")
     with pytest.raises(ConfigError, match="nowhere/geth does not exist or is not executable"):
         find_geth(tmp_path / "nowhere" / "geth")
@@ -58,14 +58,14 @@ def test_the_given_geth_does_not_exist(tmp_path: Path) -> None:
         ("echo hello", "does not appear to be geth"),
     ],
 )
-def test_a_geth_that_will_not_do(tmp_path: Path, version: str, reason: str) -> None:
+def test_unsupported_geth_is_rejected(tmp_path: Path, version: str, reason: str) -> None:
     given = script(tmp_path / "given", version)
     with pytest.raises(ConfigError, match=reason) as caught:
         find_geth(given)
     assert "1.13.15" in caught.value.mend
 
 
-def test_the_paths_geth_goes_before_the_checkouts_unless_it_is_too_new(tmp_path: Path) -> None:
+def test_geth_on_path_is_preferred_unless_too_new(tmp_path: Path) -> None:
     own = script(tmp_path / "own" / "geth")
     assert find_geth() == own
     found = script(tmp_path / "path" / "geth")
@@ -77,7 +77,7 @@ def test_the_paths_geth_goes_before_the_checkouts_unless_it_is_too_new(tmp_path:
 # ---- genesis and folder
 
 
-def test_genesis() -> None:
+def test_clique_genesis_has_sorted_signers_and_forks_up_to_london() -> None:
     signers = [bytes([9]) * 20, bytes([1]) * 20, bytes([5]) * 20]
     genesis = clique_genesis(77, 2, signers, {b"\xaa" * 20: 10**20})
     extra = bytes.fromhex(genesis["extraData"][2:])
@@ -93,7 +93,7 @@ def test_genesis() -> None:
     assert genesis["alloc"] == {"0x" + "aa" * 20: {"balance": hex(10**20)}}
 
 
-def test_a_folder_keeps_its_network(tmp_path: Path) -> None:
+def test_reopened_directory_keeps_its_network(tmp_path: Path) -> None:
     folder = tmp_path / "chain"
     made = open_or_create_geth_network_dir(folder, validators=3, rpc_nodes=1, chain_id=77)
     genesis = json.loads((folder / "genesis.json").read_text())
@@ -112,7 +112,7 @@ def test_a_folder_keeps_its_network(tmp_path: Path) -> None:
         assert stat.S_IMODE(file.stat().st_mode) & 0o077 == 0, f"others can read {file}"
 
 
-def test_keys_are_in_geths_form(tmp_path: Path) -> None:
+def test_keys_use_geths_formats(tmp_path: Path) -> None:
     network = open_or_create_geth_network_dir(tmp_path, validators=1)
     (node,) = network.validators
     (keystore,) = (node.path / "keystore").iterdir()
@@ -128,7 +128,7 @@ def test_keys_are_in_geths_form(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     "other", [{"validators": 4}, {"validators": 3, "chain_id": 78}, {"validators": 3, "period": 2}]
 )
-def test_another_network_is_not_made_of_a_kept_one(tmp_path: Path, other: dict[str, int]) -> None:
+def test_existing_network_with_other_settings_is_rejected(tmp_path: Path, other: dict[str, int]) -> None:
     open_or_create_geth_network_dir(tmp_path, validators=3, chain_id=77)
     with pytest.raises(
         ConfigError, match=r"already contains a network \(3 validators, chain ID 77, block period 1 s\)"
@@ -137,13 +137,13 @@ def test_another_network_is_not_made_of_a_kept_one(tmp_path: Path, other: dict[s
 
 
 @pytest.mark.parametrize("text", ["", "[]", "{}", '{"chain_id": "x", "validators": 1, "period": 1}'])
-def test_a_file_that_describes_no_network(tmp_path: Path, text: str) -> None:
+def test_invalid_network_file_is_rejected(tmp_path: Path, text: str) -> None:
     (tmp_path / "network.json").write_text(text)
     with pytest.raises(ConfigError, match="does not contain valid settings for a geth network"):
         open_or_create_geth_network_dir(tmp_path, validators=1)
 
 
-def test_a_folder_left_half_made_is_completed(tmp_path: Path) -> None:
+def test_partially_created_directory_is_completed(tmp_path: Path) -> None:
     made = open_or_create_geth_network_dir(tmp_path, validators=2)
     purse = load_key(made.funding_key_file).address
     (tmp_path / "network.json").unlink()
@@ -154,13 +154,13 @@ def test_a_folder_left_half_made_is_completed(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("numbers", [(0, 0, 1), (17, 0, 1), (1, -1, 1), (1, 0, 0)])
-def test_impossible_numbers(tmp_path: Path, numbers: tuple[int, int, int]) -> None:
+def test_invalid_node_counts_or_period_are_rejected(tmp_path: Path, numbers: tuple[int, int, int]) -> None:
     validators, rpc_nodes, period = numbers
     with pytest.raises(ConfigError, match="1 to 16 validators"):
         open_or_create_geth_network_dir(tmp_path, validators=validators, rpc_nodes=rpc_nodes, period=period)
 
 
-def test_a_folder_that_is_a_file(tmp_path: Path) -> None:
+def test_file_as_data_directory_is_rejected(tmp_path: Path) -> None:
     (tmp_path / "file").touch()
     with pytest.raises(ConfigError, match=r"Cannot use .* as the chain's data directory"):
         open_or_create_geth_network_dir(tmp_path / "file", validators=1)
@@ -169,13 +169,13 @@ def test_a_folder_that_is_a_file(tmp_path: Path) -> None:
 # ---- processes
 
 
-async def test_a_node_that_ends_shows_its_last_words(tmp_path: Path) -> None:
+async def test_startup_failure_shows_the_nodes_output(tmp_path: Path) -> None:
     geth = script(tmp_path / "geth", run="echo Fatal: no disk; exit 1")
     with pytest.raises(ChainUnreachable, match=r"validator-1 failed to start: Fatal: no disk"):
         await run_geth(tmp_path / "chain", validators=1, binary=geth)
 
 
-async def test_a_genesis_that_is_not_taken(tmp_path: Path) -> None:
+async def test_init_failure_shows_geths_error(tmp_path: Path) -> None:
     geth = script(tmp_path / "geth", init="echo Fatal: incompatible genesis >&2; exit 1")
     with pytest.raises(ChainUnreachable, match=r"`geth init` failed for the node \S+: Fatal: incompatible genesis"):
         await run_geth(tmp_path / "chain", validators=2, binary=geth)
@@ -195,7 +195,7 @@ async def test_cancelling_ends_the_processes(tmp_path: Path) -> None:
             os.kill(int(pid), 0)
 
 
-async def test_a_taken_port(tmp_path: Path) -> None:
+async def test_unavailable_ports_are_reported(tmp_path: Path) -> None:
     geth = script(tmp_path / "geth")
     with socket.create_server(("127.0.0.1", 0)) as taken, pytest.raises(PortInUse, match="Cannot listen on port"):
         await run_geth(tmp_path / "chain", validators=1, binary=geth, port=taken.getsockname()[1])
@@ -203,10 +203,10 @@ async def test_a_taken_port(tmp_path: Path) -> None:
         await run_geth(tmp_path / "chain", validators=1, rpc_nodes=3, binary=geth, port=65534)
 
 
-# ---- the purse
+# ---- the funding account
 
 
-async def test_a_transfer_on_any_chain(tmp_path: Path) -> None:
+async def test_native_transfer_works_on_the_embedded_chain(tmp_path: Path) -> None:
     payer, payee = Key.from_seed("payer"), Key.from_seed("payee")
     async with chain(tmp_path) as endpoint, RpcClient([endpoint.url], chain_id=endpoint.chain_id) as rpc:
         with pytest.raises(TransactionFailed, match=r"The transfer from 0x\w+ to 0x\w+ failed"):

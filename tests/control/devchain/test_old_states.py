@@ -1,4 +1,4 @@
-"""The embedded chain forgets what accounts and contracts held long ago, and nothing else."""
+"""The embedded chain prunes old states, and nothing else."""
 
 import random
 from collections.abc import Iterator
@@ -18,13 +18,13 @@ KEPT = 5
 
 
 @pytest.fixture(autouse=True)
-def short_memory(monkeypatch: pytest.MonkeyPatch) -> None:
+def frequent_pruning(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(blocks, "RETAINED_RECENT_BLOCK_STATES", KEPT)
     monkeypatch.setattr(evm, "PRUNE_INTERVAL_BLOCKS", 4)
 
 
 class Slots:
-    """A contract on a chain, and what it must hold."""
+    """A deployed contract and its expected storage."""
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
@@ -58,8 +58,8 @@ def slots(tmp_path: Path) -> Iterator[Slots]:
     made.chain.close()
 
 
-def test_what_is_held_today_is_kept(slots: Slots) -> None:
-    """Also what was held before, was not for a while, and is again."""
+def test_pruning_keeps_the_current_state(slots: Slots) -> None:
+    """This includes slots that return to an earlier value."""
     numbers = random.Random(1)
     for _ in range(40):
         slots.write(numbers.randrange(8), numbers.randrange(3))
@@ -68,7 +68,7 @@ def test_what_is_held_today_is_kept(slots: Slots) -> None:
     slots.check()
 
 
-def test_old_states_are_gone_and_blocks_are_not(slots: Slots) -> None:
+def test_old_states_are_pruned_but_blocks_are_kept(slots: Slots) -> None:
     for value in range(1, 21):
         slots.write(0, value)
     head = slots.chain.blocks.head.block_number
@@ -87,7 +87,7 @@ def test_old_states_are_gone_and_blocks_are_not(slots: Slots) -> None:
         assert slots.chain.blocks.find_transaction(mined.transaction.hash) is not None
 
 
-def test_a_block_adds_what_is_kept_of_it(slots: Slots) -> None:
+def test_database_grows_by_five_entries_per_block(slots: Slots) -> None:
     """Header, transaction, and three indexes. Receipts that are alike are one entry."""
     sizes = []
     for value in range(1, 29):
@@ -97,7 +97,7 @@ def test_a_block_adds_what_is_kept_of_it(slots: Slots) -> None:
     assert {later - earlier for earlier, later in pairwise(sizes[3:])} == {4 * 5}
 
 
-def test_a_chain_that_kept_all_forgets_little_by_little(slots: Slots, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unpruned_chain_is_pruned_incrementally(slots: Slots, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(evm, "PRUNE_INTERVAL_BLOCKS", 10**9)
     for value in range(1, 41):
         slots.write(0, value)
@@ -111,7 +111,7 @@ def test_a_chain_that_kept_all_forgets_little_by_little(slots: Slots, monkeypatc
         slots.check()
 
 
-def test_the_larger_a_state_the_less_often_it_is_walked_through(slots: Slots, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_larger_state_is_pruned_less_often(slots: Slots, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(blocks, "MAX_KEPT_TRIE_NODES_PER_PRUNED_STATE", 1)
     for slot in range(40):
         slots.write(slot, 1)

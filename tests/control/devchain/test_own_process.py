@@ -1,4 +1,4 @@
-"""The embedded chain beside a program that does not live to end it."""
+"""The embedded chain as a child process."""
 
 import subprocess
 import sys
@@ -16,13 +16,13 @@ with chain_process(Path(sys.argv[1])) as url:
 """
 
 
-def test_it_ends_with_a_program_that_is_killed(tmp_path: Path) -> None:
+def test_chain_process_exits_when_its_parent_is_killed(tmp_path: Path) -> None:
     command = [sys.executable, "-c", PROGRAM, str(tmp_path / "chain")]
     with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True) as program:
         assert program.stdout is not None
         assert program.stderr is not None
         assert program.stdout.readline().startswith("http://127.0.0.1:")
         program.kill()
-        program.stderr.read()  # the chain has it too, so this is over when the chain is
+        program.stderr.read()  # the chain inherits the pipe, so this returns when it exits
     with chain_process(tmp_path / "chain") as url:
         assert url

@@ -10,7 +10,7 @@ from swarmp2p.control.devchain.embedded.interpreter import trie_lookup
 
 @pytest.mark.parametrize("length", [2, 32])
 @pytest.mark.parametrize("count", [1, 2, 300])
-def test_every_path_leads_where_it_leads_py_evm(count: int, length: int) -> None:
+def test_trie_lookup_matches_py_evm(count: int, length: int) -> None:
     random_ = random.Random(count)
     nodes: dict[bytes, bytes] = {}
     trie = HexaryTrie(nodes)

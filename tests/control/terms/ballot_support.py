@@ -1,4 +1,4 @@
-"""Helpers that `test_ballot.py` shares with other tests."""
+"""Keys and a five-member contract state for ballot tests."""
 
 from collections.abc import Sequence
 from typing import Any

@@ -1,4 +1,4 @@
-"""Helpers that `test_manifest.py` shares with other tests."""
+"""The TOML text of a minimal draft manifest."""
 
 FOUNDER = "0x" + "ab" * 20
 MINIMAL = f"""

@@ -1,4 +1,4 @@
-"""Helpers that `test_summary.py` shares with other tests."""
+"""The minimal draft manifest, parsed, for tests of reviews."""
 
 from swarmp2p.control.terms.manifest_file import parse_manifest
 from tests.control.terms.manifest_support import MINIMAL

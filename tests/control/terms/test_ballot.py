@@ -1,4 +1,4 @@
-"""Ballots are checked here as the contract does, so that no transaction is spent in vain."""
+"""Ballots are validated locally by the contract's rules, so that no gas is wasted."""
 
 from collections.abc import Sequence
 from dataclasses import replace
@@ -43,7 +43,7 @@ def check(paper: Ballot, on: View | None = None, now: float = NOW) -> Sequence[b
     )
 
 
-def test_more_than_half_of_the_active_members_and_not_the_target() -> None:
+def test_ballot_needs_a_majority_of_active_members_besides_the_target() -> None:
     assert len(check(ballot(0, 1, 2))) == 3
     assert votes_needed(view()) == 3
     for signers in ((0, 1), (0, 1, 3), (0, 1, 4), (0, 1, 1)):
@@ -53,13 +53,13 @@ def test_more_than_half_of_the_active_members_and_not_the_target() -> None:
         check(ballot(0), view((0, 3)))
 
 
-def test_members_whose_time_has_passed_do_not_count() -> None:
+def test_expired_members_signatures_do_not_count() -> None:
     late = replace(view(), members=(replace(view().members[0], expires=int(NOW) - 1), *view().members[1:]))
     with pytest.raises(BallotRefused, match="enough signatures: 2 of "):
         check(ballot(0, 1, 2), late)
 
 
-def test_another_swarm_number_or_time() -> None:
+def test_ballot_with_wrong_swarm_number_or_deadline_is_rejected() -> None:
     good = ballot(0, 1, 2)
     with pytest.raises(BallotRefused, match="belongs to a different swarm"):
         check(replace(good, chain_id=1))
@@ -89,15 +89,13 @@ def test_another_swarm_number_or_time() -> None:
         ),
     ],
 )
-def test_what_the_swarm_could_not_do_is_not_proposed(
-    kind: VoteKind, target: bytes, arg: int, phase: Phase, says: str
-) -> None:
+def test_impossible_vote_cannot_be_proposed(kind: VoteKind, target: bytes, arg: int, phase: Phase, says: str) -> None:
     with pytest.raises(BallotRefused, match=says) as caught:
         create_vote_proposal(view(phase=phase), kind, FAR, target, arg)
     assert caught.value.mend
 
 
-def test_what_the_first_contracts_cannot_do_is_not_proposed() -> None:
+def test_vote_unsupported_by_version_1_cannot_be_proposed() -> None:
     with pytest.raises(BallotRefused, match="cannot reverse an expulsion"):
         create_vote_proposal(view(), VoteKind.ACQUIT, FAR, b"\x01" * 20, contracts=1)
     unjudged = replace(view(phase=Phase.STOPPED), head=b"\x09" * 32, best=b"\x08" * 32, best_round=0, judged_round=0)
@@ -106,12 +104,12 @@ def test_what_the_first_contracts_cannot_do_is_not_proposed() -> None:
     assert create_vote_proposal(unjudged, VoteKind.REOPEN, FAR, arg=99).arg == 99
 
 
-def test_every_kind_is_told_in_words() -> None:
+def test_every_vote_kind_has_a_distinct_description() -> None:
     vote = ballot().vote
     assert len({describe_vote(replace(vote, kind=kind, arg=7)) for kind in VoteKind}) == len(VoteKind)
 
 
-def test_files(tmp_path: Path) -> None:
+def test_ballot_file_round_trips_and_is_validated(tmp_path: Path) -> None:
     path = tmp_path / "ballot.json"
     ballot(0, 1).save(path)
     assert Ballot.load(path) == ballot(0, 1)
@@ -126,7 +124,7 @@ def test_files(tmp_path: Path) -> None:
         ballot(0).save(tmp_path / "none" / "ballot.json")
 
 
-def test_a_box_loses_no_signature(tmp_path: Path) -> None:
+def test_store_merges_signatures_from_several_writers(tmp_path: Path) -> None:
     here, there = BallotAndInvitationStore(tmp_path / "papers"), BallotAndInvitationStore(tmp_path / "papers")
     assert here.documents() == {}
     here.add(ballot(0))
@@ -150,7 +148,7 @@ def test_a_box_loses_no_signature(tmp_path: Path) -> None:
         here.get(ballot_or_invitation_id(joined))
 
 
-def test_a_box_takes_no_more_than_it_can_read_back(tmp_path: Path) -> None:
+def test_store_rejects_more_signatures_than_it_can_load(tmp_path: Path) -> None:
     box, paper = BallotAndInvitationStore(tmp_path / "papers"), ballot(0)
     many = replace(paper, signatures=tuple(bytes([1]) + number.to_bytes(64, "big") for number in range(MAX_SIGNATURES)))
     box.add(many)
@@ -159,7 +157,7 @@ def test_a_box_takes_no_more_than_it_can_read_back(tmp_path: Path) -> None:
     assert BallotAndInvitationStore(tmp_path / "papers").documents() == {ballot_or_invitation_id(paper): many}
 
 
-def test_what_is_in_the_way_in_a_box(tmp_path: Path) -> None:
+def test_store_handles_corrupt_misnamed_and_unreadable_files(tmp_path: Path) -> None:
     folder, paper = tmp_path / "papers", ballot(0)
     box, path = BallotAndInvitationStore(folder), folder / f"{ballot_or_invitation_id(paper)}.json"
     assert len(ballot_or_invitation_id(paper)) == len("vote-") + 32
@@ -181,7 +179,7 @@ def test_what_is_in_the_way_in_a_box(tmp_path: Path) -> None:
         box.remove(ballot_or_invitation_id(paper))
 
 
-def test_what_is_to_be_signed_is_told_in_words() -> None:
+def test_invitations_and_ballots_are_described_for_signers() -> None:
     invite = Invite(b"\xab" * 20, 0, 70, 1_900_000_000, 40, bytes(32), 1_800_000_000)
     words = (
         f"invite 0x{'ab' * 20} with an aggregation weight of at most 70, "
@@ -203,7 +201,7 @@ def test_what_is_to_be_signed_is_told_in_words() -> None:
     assert format_timestamp(2**40 - 1) == "a date after the year 9999"
 
 
-def test_the_view_without_those_whose_time_has_passed() -> None:
+def test_projected_state_drops_expired_members() -> None:
     late = replace(
         view(), members=tuple(replace(each, expires=int(NOW) - 1) for each in view().members[:2]) + view().members[2:]
     )
@@ -213,7 +211,7 @@ def test_the_view_without_those_whose_time_has_passed() -> None:
     assert project_state_after_membership_expiry(view(), NOW) == view()
 
 
-def test_whom_a_vote_may_hit_by_the_version_of_the_contracts() -> None:
+def test_valid_vote_targets_depend_on_the_contract_version() -> None:
     stranger = Member(0, b"\x55" * 20, Status.NONE, 0, 0, 0, 0, 0, 0, bytes(32))
     require_valid_member_to_vote_on(VoteKind.EXPEL, stranger, ())
     require_valid_member_to_vote_on(VoteKind.EXPEL_AND_SLASH, stranger, (stranger.owner,), contracts=2)

@@ -1,4 +1,4 @@
-"""A node key's consent as a file: what an owner is told of one that will not do."""
+"""Validation of a node key's consent file."""
 
 import json
 from pathlib import Path
@@ -39,7 +39,7 @@ def test_a_consent_is_for_one_owner_and_swarm(tmp_path: Path) -> None:
         ({"owner": None}, "the field 'owner' is missing"),
     ],
 )
-def test_a_file_that_is_no_consent(tmp_path: Path, changes: dict[str, Any], message: str) -> None:
+def test_malformed_consent_file_is_rejected(tmp_path: Path, changes: dict[str, Any], message: str) -> None:
     path = tmp_path / "c.json"
     GIVEN.save(path)
     whole = json.loads(path.read_text()) | changes
@@ -50,7 +50,7 @@ def test_a_file_that_is_no_consent(tmp_path: Path, changes: dict[str, Any], mess
     assert "`swarmp2p key consent`" in str(caught.value)
 
 
-def test_a_file_that_is_not_there(tmp_path: Path) -> None:
+def test_nonexistent_consent_path_is_reported(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="Cannot read"):
         Consent.load(tmp_path / "none.json")
     with pytest.raises(ConfigError, match="Cannot write to"):

@@ -1,4 +1,4 @@
-"""What founders are warned of before they sign: times that suit the fastest members only, and a template's purpose."""
+"""Warnings about a draft manifest: short timeouts and a placeholder purpose."""
 
 import logging
 import tomllib
@@ -18,12 +18,12 @@ DRAFT = replace(
 )  # fmt: skip
 
 
-def test_the_usual_times_are_good_enough() -> None:
+def test_default_timeouts_cause_no_warning() -> None:
     assert draft_manifest_warnings(DRAFT) == []
     assert draft_manifest_warnings(replace(DRAFT, grace=30)) == []
 
 
-def test_a_short_grace_is_spoken_of(caplog: pytest.LogCaptureFixture) -> None:
+def test_short_grace_period_causes_a_warning(caplog: pytest.LogCaptureFixture) -> None:
     log_draft_manifest_warnings(replace(DRAFT, grace=10))
     (record,) = caplog.records
     assert record.levelno == logging.WARNING
@@ -31,7 +31,7 @@ def test_a_short_grace_is_spoken_of(caplog: pytest.LogCaptureFixture) -> None:
     assert "Set [timing] grace to 60." in record.getMessage()
 
 
-def test_a_large_model_needs_time_to_be_sent() -> None:
+def test_large_model_needs_a_longer_merge_timeout() -> None:
     (said,) = draft_manifest_warnings(replace(DRAFT, size=1_000_000_000))
     assert "upload speed of 53 Mbit/s" in said
     assert "Set merge_timeout to 3200" in said
@@ -39,13 +39,13 @@ def test_a_large_model_needs_time_to_be_sent() -> None:
     assert draft_manifest_warnings(replace(DRAFT, size=1_000_000_000, update_size=100_000_000)) == []
 
 
-def test_far_members_need_longer_times() -> None:
+def test_high_latency_needs_longer_timeouts() -> None:
     assert draft_manifest_warnings(replace(DRAFT, knobs=Knobs(round_trip=0.6))) == []
     (said,) = draft_manifest_warnings(replace(DRAFT, knobs=Knobs(round_trip=10), merge_timeout=720))
     assert "round-trip time of 10 s requires at least grace = 240, collect_timeout = 1440 under [timing]" in said
 
 
-def test_a_template_s_purpose_is_none() -> None:
+def test_placeholder_purpose_causes_a_warning() -> None:
     (said,) = draft_manifest_warnings(
         replace(DRAFT, purpose=tomllib.loads(template_text(bytes(19) + b"\1"))["purpose"])
     )

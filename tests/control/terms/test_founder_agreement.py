@@ -33,12 +33,12 @@ def test_every_founder_has_to_sign() -> None:
     require_all_founders_signed(manifest_with_founder_signatures(manifest, [agree(DRAFT, KEYS[1])]))
 
 
-def test_a_wallet_can_sign_it() -> None:
+def test_agreement_signature_matches_a_wallets_personal_sign() -> None:
     signed = Account.sign_message(encode_defunct(text=founder_agreement_text_to_sign(DRAFT)), KEYS[0].secret)
     assert bytes(signed.signature) == agree(DRAFT, KEYS[0]).signature
 
 
-def test_an_agreement_holds_for_its_manifest_alone() -> None:
+def test_agreement_is_valid_only_for_the_signed_manifest() -> None:
     other = replace(DRAFT, grace=DRAFT.grace + 1)
     with pytest.raises(
         AgreementMissing,
@@ -54,19 +54,19 @@ def test_an_agreement_holds_for_its_manifest_alone() -> None:
     with pytest.raises(AgreementMissing, match="Compare the founders' draft files"):  # of an earlier release
         manifest_with_founder_signatures(DRAFT, [replace(agree(other, KEYS[0]), terms={})])
     # The signature itself says so too, whatever the file claims.
-    bent = replace(agree(other, KEYS[0]), manifest=str(DRAFT.cid))
+    tampered = replace(agree(other, KEYS[0]), manifest=str(DRAFT.cid))
     with pytest.raises(AgreementMissing, match="signed by an account that is not listed as a founder"):
-        manifest_with_founder_signatures(DRAFT, [bent])
+        manifest_with_founder_signatures(DRAFT, [tampered])
     moved = replace(manifest_with_founder_signatures(DRAFT, [agree(DRAFT, key) for key in KEYS]), grace=other.grace)
     assert founders_yet_to_sign(moved) == DRAFT.founders
 
 
-def test_strangers_sign_in_vain() -> None:
+def test_non_founder_signature_is_rejected() -> None:
     with pytest.raises(AgreementMissing, match="signed by an account that is not listed as a founder"):
         manifest_with_founder_signatures(DRAFT, [agree(DRAFT, Key.from_seed("stranger"))])
 
 
-def test_files(tmp_path: Path) -> None:
+def test_agreement_file_round_trips_and_is_validated(tmp_path: Path) -> None:
     path = tmp_path / "a.json"
     agreement = agree(DRAFT, KEYS[0])
     agreement.save(path)

@@ -1,4 +1,4 @@
-"""Invitations: files that cannot be bent, and reasons for each refusal."""
+"""Parsing and verification of invitations."""
 
 import json
 from dataclasses import replace
@@ -27,7 +27,7 @@ CONFIG = config([key.address for key in KEYS[:3]], k_invite=2)
 
 def _view(*members: Key) -> View:
     from swarmp2p.control.chain.abi_codec import decode_contract_state
-    from tests.control.chain.contract_support import empty_state
+    from tests.control.chain.fake_node import empty_state
 
     entries = tuple(
         Member(i, key.address, Status.ACTIVE, 0, 100, 2**40 - 1, 0, 0, 1, bytes(32)) for i, key in enumerate(members)
@@ -57,9 +57,9 @@ def _verify(invitation: Invitation, view: View | None = None, **changes: Any) ->
     return verify_invitation(invitation, **arguments)
 
 
-def test_enough_founders_or_more_than_half_of_the_members() -> None:
+def test_invitation_needs_enough_founders_or_a_member_majority() -> None:
     assert len(_verify(_invitation(KEYS[0], KEYS[2]))) == 2
-    # Twice the same is once.
+    # A duplicate signature counts once.
     with pytest.raises(InvitationRefused, match="it has 1 from founders"):
         _verify(_invitation(KEYS[0], KEYS[0]))
     with pytest.raises(InvitationRefused, match="it has 0 from founders"):
@@ -80,7 +80,7 @@ def test_enough_founders_or_more_than_half_of_the_members() -> None:
         ({"term": 1}, "has already been used"),
     ],
 )
-def test_refusals_of_the_invite(changes: dict[str, Any], says: str) -> None:
+def test_invalid_invitation_terms_are_rejected(changes: dict[str, Any], says: str) -> None:
     with pytest.raises(InvitationRefused, match=says) as caught:
         _verify(_invitation(KEYS[0], KEYS[1], **changes))
     assert caught.value.mend
@@ -94,12 +94,12 @@ def test_refusals_of_the_invite(changes: dict[str, Any], says: str) -> None:
         ({"domain": bytes(32)}, "founders"),
     ],
 )
-def test_refusals_of_the_place(arguments: dict[str, Any], says: str) -> None:
+def test_invitation_for_another_swarm_is_rejected(arguments: dict[str, Any], says: str) -> None:
     with pytest.raises(InvitationRefused, match=says):
         _verify(_invitation(KEYS[0], KEYS[1]), **arguments)
 
 
-def test_a_changed_invite_has_other_signers() -> None:
+def test_tampered_invitation_or_signature_is_rejected() -> None:
     signed = _invitation(KEYS[0], KEYS[1])
     with pytest.raises(InvitationRefused):
         _verify(replace(signed, body=replace(signed.invite, max_weight=10**9)))
@@ -108,17 +108,17 @@ def test_a_changed_invite_has_other_signers() -> None:
         _verify(damaged)
 
 
-def test_new_invites_name_the_next_term_also_of_who_has_left() -> None:
+def test_invitation_for_a_former_member_uses_its_next_term() -> None:
     again = new_invitation_payload(entry(term=3), CONFIG.purpose, 5, 10, 10, stake=7)
     assert (again.term, again.invitee, again.max_weight, again.stake) == (3, ME.address, 5, 7)
 
 
-def test_nobody_invites_who_was_expelled() -> None:
+def test_expelled_member_cannot_use_an_invitation() -> None:
     with pytest.raises(InvitationRefused, match="vote acquit"):
         _verify(_invitation(KEYS[0], KEYS[1]), me=entry(Status.BARRED))
 
 
-def test_files(tmp_path: Path) -> None:
+def test_invitation_file_round_trips(tmp_path: Path) -> None:
     path = tmp_path / "invitation.json"
     invitation = _invitation(KEYS[0], KEYS[1])
     invitation.save(path)
@@ -131,7 +131,7 @@ _values: st.SearchStrategy[Any] = st.none() | st.text() | st.booleans() | st.jus
 
 
 @given(st.sampled_from(["version", "chain_id", "contract", "invite", "signatures", "more"]), _values)
-def test_bent_files_are_refused(key: str, value: Any) -> None:
+def test_malformed_top_level_fields_are_rejected(key: str, value: Any) -> None:
     body = json.loads(_invitation(KEYS[0]).to_json())
     body[key] = value
     with pytest.raises(InvitationRefused):
@@ -142,7 +142,7 @@ _fields = st.sampled_from(["invitee", "purpose", "term", "max_weight", "expires"
 
 
 @given(_fields, st.sampled_from([None, -1, 2**200, "0x", 1.5, True, []]))
-def test_bent_invites_are_refused(key: str, value: Any) -> None:
+def test_malformed_invite_fields_are_rejected(key: str, value: Any) -> None:
     body = json.loads(_invitation(KEYS[0]).to_json())
     body["invite"][key] = value
     with pytest.raises(InvitationRefused, match="could not be parsed as an invitation"):
@@ -155,16 +155,16 @@ def test_garbage_is_refused(data: bytes) -> None:
         Invitation.from_json(data)
 
 
-def test_a_line_that_was_bent_is_named() -> None:
-    bent = _invitation(KEYS[0]).to_json().replace('"signatures"', 'signatures"')
-    line = bent[: bent.index('signatures"')].count("\n") + 1
+def test_json_syntax_error_names_the_line() -> None:
+    malformed = _invitation(KEYS[0]).to_json().replace('"signatures"', 'signatures"')
+    line = malformed[: malformed.index('signatures"')].count("\n") + 1
     with pytest.raises(
         InvitationRefused, match=f"an invitation: line {line} is not valid JSON. Ask the person who invited you"
     ):
-        Invitation.from_json(bent)
+        Invitation.from_json(malformed)
 
 
-def test_who_takes_part_leaves_before_it_observes() -> None:
+def test_trainer_must_leave_before_becoming_an_observer() -> None:
     only = _invitation(KEYS[0], KEYS[2], max_weight=0, term=1)
     for me in (entry(term=1), entry(Status.IDLE, 1)):  # it has left; it observes already
         assert len(_verify(only, me=me)) == 2

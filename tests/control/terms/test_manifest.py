@@ -1,4 +1,4 @@
-"""swarm.toml: what is written reads back the same, and every mistake is named."""
+"""Parsing, rendering, validation and digest of swarm.toml."""
 
 import hashlib
 import itertools
@@ -115,7 +115,7 @@ def test_defaults_are_those_of_the_specification() -> None:
 
 
 def test_every_key_that_founders_set_reaches_the_members(tmp_path: Path) -> None:
-    """A key that founding leaves out would be another manifest for the members than the founders signed."""
+    """If deployment dropped a key, members would get a different manifest than the founders signed."""
     founders = [Key.from_seed(name) for name in "ab"]
     text = EVERY_KEY.replace("FOUNDERS", str([f"0x{each.address.hex()}" for each in founders]))
     (tmp_path / "draft.toml").write_text(text)
@@ -142,13 +142,13 @@ def test_every_key_that_founders_set_reaches_the_members(tmp_path: Path) -> None
             assert callable(key.default) or key.value_in(draft if name in tables[0] else founded) != key.default, place
 
 
-def test_a_key_whose_section_is_still_a_comment_is_told_where_it_belongs() -> None:
+def test_key_in_the_wrong_section_gets_a_hint() -> None:
     text = template_text(b"\1" * 20).replace("# data =", "data =")
     with pytest.raises(ConfigError, match=r"unknown key \[model\] data\. Did you mean data under \[program\]\?"):
         parse_manifest(text)
 
 
-def test_no_signed_key_hides_another() -> None:
+def test_signed_key_names_are_unique() -> None:
     """All sections but [rewards] share one object in what is signed: of two equal names one could be changed unnoticed."""
     rows = [
         (section, name, key) for section, keys in MANIFEST_SCHEMA.items() for name, key in keys.items() if key.signed
@@ -159,12 +159,12 @@ def test_no_signed_key_hides_another() -> None:
         assert not twice, 'give it another name in what is signed: signed="…"'
 
 
-def test_one_member_alone_is_a_swarm() -> None:
+def test_defaults_allow_a_single_member_swarm() -> None:
     m = parse_manifest(MINIMAL.replace("initial = 4\n", ""))
     assert (m.initial_members, m.f, m.min_updates, m.may_die) == (1, 0, 1, 0)
 
 
-def test_config_is_what_the_manifest_says() -> None:
+def test_contract_config_matches_the_manifest() -> None:
     m = _founded(parse_manifest(MINIMAL))
     config = m.config()
     assert (config.genesis, config.size, config.schema) == (m.genesis, m.size, m.schema)
@@ -177,7 +177,7 @@ def test_config_is_what_the_manifest_says() -> None:
 
 
 @pytest.mark.parametrize("purpose", ["t", "u", "pc", "9B-1", "zkyFhXAkbCp9", "mxgZ0mnb", "Learn to read."])
-def test_a_purpose_in_words_is_never_taken_for_a_cid(purpose: str) -> None:
+def test_plain_text_purpose_is_not_parsed_as_a_cid(purpose: str) -> None:
     manifest = replace(parse_manifest(MINIMAL), purpose=purpose)
     assert manifest.purpose_cid is None
     assert manifest.purpose_digest == hashlib.sha256(purpose.encode()).digest()
@@ -187,7 +187,7 @@ def _raw_cid(text: str) -> CID:
     return CID("base32", 1, "raw", multihash.digest(text.encode(), "sha2-256"))
 
 
-def test_the_digest_covers_what_is_agreed_and_nothing_else() -> None:
+def test_digest_covers_agreed_terms_but_not_local_settings() -> None:
     m = _founded(parse_manifest(MINIMAL))
     own = replace(
         m, rpc=("http://elsewhere",), bootstrap=("/ip4/192.0.2.1/tcp/1",), knobs=Knobs(leader_timeout=1.0),
@@ -206,7 +206,7 @@ def test_the_digest_covers_what_is_agreed_and_nothing_else() -> None:
         assert replace(m, **change).digest != m.digest, change
 
 
-def test_what_is_paid_is_agreed_but_for_the_treasury_that_is_deployed_later() -> None:
+def test_digest_covers_rewards_but_not_the_treasury_address() -> None:
     m = replace(_founded(parse_manifest(MINIMAL)), rewards=PAYS)
     assert replace(m, rewards=replace(PAYS, treasury=b"\x08" * 20)).digest == m.digest
     assert m.with_treasury(b"\x08" * 20, b"\x01" * 32, b"\x02" * 32).digest == m.digest
@@ -217,7 +217,7 @@ def test_what_is_paid_is_agreed_but_for_the_treasury_that_is_deployed_later() ->
         assert replace(m, rewards=replace(PAYS, **change)).digest != m.digest, change
 
 
-def test_a_draft_may_name_a_document_of_its_terms(tmp_path: Path) -> None:
+def test_draft_needs_either_purpose_or_purpose_file(tmp_path: Path) -> None:
     named = MINIMAL.replace('purpose = "learn to read digits"', 'purpose_file = "terms.md"')
     m = parse_manifest(named)
     assert (m.purpose, m.purpose_file) == ("", "terms.md")
@@ -232,7 +232,7 @@ def test_a_draft_may_name_a_document_of_its_terms(tmp_path: Path) -> None:
             parse_manifest(text)
 
 
-def test_updates_that_are_written_otherwise_than_models() -> None:
+def test_update_size_and_schema_may_differ_from_the_models() -> None:
     draft = parse_manifest(MINIMAL)
     same = draft.with_genesis(b"\x01" * 32, 10_000, b"\x02" * 32, 10_000, b"\x02" * 32)
     assert same == draft.with_genesis(b"\x01" * 32, 10_000, b"\x02" * 32)
@@ -246,13 +246,13 @@ def test_updates_that_are_written_otherwise_than_models() -> None:
         parse_manifest(MINIMAL.replace("[model]\n", "[model]\nupdate_size = 9\n"))
 
 
-def test_the_digest_is_known() -> None:
+def test_digest_matches_released_values() -> None:
     # Founded swarms are bound to it: a change of the canonical form needs a new version in it.
     founded = _founded(parse_manifest(MINIMAL))
     assert str(founded.cid) == "bafkreif67rzsitf7mhuuwzombs7ahqadnj65votxhscjrpbnpp32dbdcwa"
     second = parse_manifest(render(founded).replace("contracts = 3\n", "contracts = 2\n"))
     assert str(second.cid) == "bafkreieslncyuhdomj5rahriulorsgp4ymufztd22o7mkas23obv2xeodu"
-    # What was founded with the first contracts does not say so.
+    # Manifests for version 1 contracts have no `contracts` key.
     first = parse_manifest(render(founded).replace("contracts = 3\n", ""))
     assert first.contracts == 1
     assert str(first.cid) == "bafkreia345crablb3t2in2erhbroq6wxkdtgzdsodyoene72sqpiw6neee"
@@ -279,7 +279,7 @@ RELEASED = {
 """The keys of the release bb232a8, which refuses all others."""
 
 
-def test_what_earlier_releases_do_not_know_is_only_written_where_it_is_set() -> None:
+def test_keys_unknown_to_earlier_releases_are_omitted_unless_set() -> None:
     plain = _founded(parse_manifest(MINIMAL))
     written = tomllib.loads(render(plain))
     for section, keys in MANIFEST_SCHEMA.items():
@@ -291,7 +291,7 @@ def test_what_earlier_releases_do_not_know_is_only_written_where_it_is_set() -> 
     assert (said, said.digest) == (plain, plain.digest)
 
 
-def test_with_a_privacy_budget_members_only_vote_unless_they_agree_otherwise() -> None:
+def test_privacy_budget_defaults_to_reporting_votes_only() -> None:
     plain, private = parse_manifest(MINIMAL), parse_manifest(f"privacy.epsilon = 8\n{MINIMAL}")
     assert (plain.only_votes, private.only_votes) == (False, True)
     open_ = parse_manifest(f"privacy.epsilon = 8\nmetric.report = 'metric'\n{MINIMAL}")
@@ -380,7 +380,7 @@ def drafts(draw: st.DrawFn) -> Manifest:
 
 
 @given(drafts())
-def test_what_is_written_reads_back(draft: Manifest) -> None:
+def test_draft_round_trips(draft: Manifest) -> None:
     assert parse_manifest(render(draft)) == draft
 
 
@@ -395,7 +395,7 @@ _hashes = st.just(b"") | st.binary(min_size=32, max_size=32)
     st.tuples(_hashes, _hashes, _hashes),
     st.tuples() | st.tuples(st.integers(8, 2**60), st.binary(min_size=32, max_size=32)),
 )
-def test_what_is_founded_reads_back(
+def test_deployed_manifest_round_trips(
     draft: Manifest,
     digest: bytes,
     size: int,
@@ -485,7 +485,7 @@ def test_what_is_founded_reads_back(
         ("[timing]\ninterval = 30", "timing = 3", "table"),
     ],
 )
-def test_mistakes_are_named(old: str, new: str, says: str) -> None:
+def test_invalid_manifest_error_names_the_file_and_problem(old: str, new: str, says: str) -> None:
     assert old in MINIMAL
     text = MINIMAL.replace(old, new)
     if new == "timing = 3":
@@ -496,7 +496,7 @@ def test_mistakes_are_named(old: str, new: str, says: str) -> None:
     assert caught.value.mend
 
 
-def test_the_two_files_are_not_confused(tmp_path: Path) -> None:
+def test_loaders_reject_wrong_kind_unsigned_and_damaged_files(tmp_path: Path) -> None:
     path = tmp_path / "swarm.toml"
     path.write_text(MINIMAL)
     draft = load_draft(path)
@@ -529,7 +529,7 @@ def test_the_two_files_are_not_confused(tmp_path: Path) -> None:
 
 
 @given(st.text(max_size=200))
-def test_no_text_does_worse_than_a_config_error(text: str) -> None:
+def test_random_text_raises_config_error(text: str) -> None:
     with pytest.raises(ConfigError):
         parse_manifest(text)
 
@@ -542,7 +542,7 @@ def test_drafts_have_no_digest() -> None:
     validate_manifest(draft)
 
 
-def test_the_template_is_a_draft_that_says_what_it_needs() -> None:
+def test_template_is_a_valid_draft() -> None:
     text = template_text(b"\x01" * 20)
     draft = parse_manifest(text)
     assert draft.founders == (b"\x01" * 20,)
@@ -550,7 +550,7 @@ def test_the_template_is_a_draft_that_says_what_it_needs() -> None:
     assert all(line.startswith(("#", "[")) or " = " in line or not line for line in text.splitlines())
 
 
-def test_a_template_for_several_founders_waits_for_their_addresses() -> None:
+def test_multi_founder_template_needs_its_placeholders_replaced() -> None:
     text = template_text(b"\x01" * 20, ("BOB", "CAROL"))
     with pytest.raises(ConfigError, match=r"BOB.*has an invalid entry, which must be an address"):
         parse_manifest(text)

@@ -1,4 +1,4 @@
-"""The nodes that a member asks: its own choice, and nobody else's to see."""
+"""Each member can override the RPC URLs, and their credentials stay private."""
 
 from dataclasses import replace
 from pathlib import Path
@@ -24,7 +24,7 @@ def founded(*urls: str) -> Manifest:
     return manifest_with_founder_signatures(made, [agree(made, founder)])
 
 
-def test_a_founded_manifest_tells_no_secrets(tmp_path: Path) -> None:
+def test_deployed_manifest_omits_urls_with_credentials(tmp_path: Path) -> None:
     manifest = founded(SECRET, PLAIN)
     text = render(manifest)
     assert f'rpc = ["{PLAIN}"]' in text
@@ -34,13 +34,13 @@ def test_a_founded_manifest_tells_no_secrets(tmp_path: Path) -> None:
     assert load_manifest(tmp_path / "swarm.toml").rpc == ()
 
 
-def test_a_draft_is_the_founders_own() -> None:
+def test_draft_keeps_urls_with_credentials() -> None:
     draft = replace(parse_manifest(MINIMAL), rpc=(SECRET,))
     assert parse_manifest(render(draft)).rpc == (SECRET,)
     assert f"The environment variable {RPC_ENV_VAR} overrides this list" in render(draft)
 
 
-def test_the_environment_goes_before_the_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_environment_variable_overrides_rpc_urls(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (tmp_path / "swarm.toml").write_text(render(founded(PLAIN)))
     (tmp_path / "draft.toml").write_text(MINIMAL)
     monkeypatch.setenv("SWARMP2P_RPC", f"{SECRET}  http://b {SECRET}")
@@ -52,7 +52,7 @@ def test_the_environment_goes_before_the_file(tmp_path: Path, monkeypatch: pytes
     assert load_manifest(tmp_path / "swarm.toml").rpc == (PLAIN,)
 
 
-def test_members_ports_take_the_place_of_urls(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_rpc_list_accepts_multiaddrs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (tmp_path / "swarm.toml").write_text(render(founded(RELAY, PLAIN)))
     assert load_manifest(tmp_path / "swarm.toml").rpc == (RELAY, PLAIN)
     other = f"/ip6/2001:db8::1/tcp/4001/p2p/{Key.from_seed('other').peer_id}"
@@ -61,12 +61,12 @@ def test_members_ports_take_the_place_of_urls(tmp_path: Path, monkeypatch: pytes
 
 
 @pytest.mark.parametrize("cut", [1, 20, len(RELAY.rpartition("/p2p/")[2]) + 5])
-def test_a_port_whose_owner_is_not_named_is_refused(cut: int) -> None:
+def test_multiaddr_without_a_valid_peer_id_is_rejected(cut: int) -> None:
     with pytest.raises(ConfigError, match=r"\[chain\] rpc has an invalid entry, which must .*16Uiu2"):
         parse_manifest(MINIMAL.replace("http://127.0.0.1:8545", RELAY[:-cut]))
 
 
-def test_mistakes_are_named_without_the_value(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_invalid_url_error_omits_credentials(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     wrong = SECRET.replace("https", "ftp")
     with pytest.raises(
         ConfigError, match=r"\[chain\] rpc has an invalid entry, which must be an http:// or https:// URL"

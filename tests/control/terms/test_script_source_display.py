@@ -46,7 +46,7 @@ def test_no_file_shadows_the_package(name):
         reject_deceptive_source_files({name: b""})
 
 
-def test_a_carriage_return_is_told_from_its_escape():
+def test_carriage_return_is_distinguished_from_its_escape():
     assert render_source_lines_for_review(COMMENT) == [COMMENT.rstrip()]
     assert render_source_lines_for_review(CODE)[0].endswith("◀ this line contains U+000D in column 34")
 

@@ -1,4 +1,4 @@
-"""What people read before they join."""
+"""The manifest summary and warnings that people review before joining."""
 
 from dataclasses import replace
 from typing import Any
@@ -32,8 +32,10 @@ THREE = tuple(bytes([number]) * 20 for number in (1, 2, 3))
         (THREE, 1, 0, ""),
     ],
 )
-def test_who_can_let_in_anybody(founders: tuple[bytes, ...], signatures: int, f: int, says: str) -> None:
-    """Of several founders only the first contracts allowed for so few signatures."""
+def test_review_warns_when_few_founders_control_admission(
+    founders: tuple[bytes, ...], signatures: int, f: int, says: str
+) -> None:
+    """With several founders, only version 1 contracts allowed so few signatures."""
     swarm = replace(DRAFT, founders=founders, k_invite=signatures, f=f, contracts=1)
     told = founder_takeover_warning(swarm)
     assert told.startswith(says)
@@ -57,7 +59,7 @@ def test_who_can_let_in_anybody(founders: tuple[bytes, ...], signatures: int, f:
         ({}, ""),
     ],
 )
-def test_what_one_founder_alone_can_do(changes: dict[str, Any], says: str) -> None:
+def test_warning_lists_the_powers_of_a_single_founder(changes: dict[str, Any], says: str) -> None:
     swarm = replace(DRAFT, founders=THREE[:1], k_invite=1, **changes)
     told = single_founder_trust_warning(swarm)
     assert says in told
@@ -66,7 +68,7 @@ def test_what_one_founder_alone_can_do(changes: dict[str, Any], says: str) -> No
     assert not single_founder_trust_warning(replace(swarm, founders=THREE, k_invite=2))
 
 
-def test_the_stake_and_its_notice() -> None:
+def test_review_shows_the_stake_and_notice_period() -> None:
     swarm = replace(DRAFT, rewards=Rewards(b"\7" * 20, "equal", 5, min_stake=50)).with_genesis(
         b"\1" * 32, 8, b"\2" * 32
     )
@@ -98,8 +100,10 @@ def test_the_stake_and_its_notice() -> None:
         ),
     ],
 )
-def test_whether_cheating_pays(changes: dict[str, Any], covers: str, too_soon: str) -> None:
-    """By four members and a pot of 1000."""
+def test_review_compares_the_stake_with_the_gain_from_cheating(
+    changes: dict[str, Any], covers: str, too_soon: str
+) -> None:
+    """The cases assume four members and a round reward of 1000."""
     rewards = Rewards(b"\7" * 20, "equal", 1000, min_stake=10_000, unstake_delay=100, notice=100)
     swarm = replace(DRAFT, rewards=replace(rewards, **changes)).with_genesis(b"\1" * 32, 8, b"\2" * 32)
     for told, says in ((describe_stake_vs_cheating_gain(swarm), covers), (unstake_delay_warning(swarm), too_soon)):
@@ -109,7 +113,7 @@ def test_whether_cheating_pays(changes: dict[str, Any], covers: str, too_soon: s
     assert describe_stake_vs_cheating_gain(DRAFT) == unstake_delay_warning(DRAFT) == ""
 
 
-def test_who_may_have_the_models() -> None:
+def test_review_shows_the_model_sharing_policy() -> None:
     swarm = DRAFT.with_genesis(b"\1" * 32, 8, b"\2" * 32)
     for public, says in (
         (True, "share aggregated models with anyone"),
@@ -119,7 +123,7 @@ def test_who_may_have_the_models() -> None:
         assert says in "\n".join(review(replace(swarm, public=public)))
 
 
-def test_a_privacy_budget_and_votes_without_metrics() -> None:
+def test_review_shows_the_privacy_budget_and_hidden_metrics() -> None:
     swarm = DRAFT.with_genesis(b"\1" * 32, 8, b"\2" * 32)
     assert describe_privacy_budget(swarm) == ""
     shown = "\n".join(review(replace(swarm, epsilon=8.0)))
@@ -128,7 +132,7 @@ def test_a_privacy_budget_and_votes_without_metrics() -> None:
 
 
 @pytest.mark.parametrize("name", ["loss", "eval_loss", "RMSE", "val_mae", "word error rate"])
-def test_less_of_a_loss_is_better(name: str) -> None:
+def test_review_warns_about_maximizing_a_loss(name: str) -> None:
     swarm = replace(DRAFT, metric=Metric(name, True, None, 0.0)).with_genesis(b"\1" * 32, 8, b"\2" * 32)
     assert f"The swarm maximizes {name}. If lower values are better" in "\n".join(review(swarm))
     for better in (
@@ -151,7 +155,9 @@ def test_less_of_a_loss_is_better(name: str) -> None:
         ("", 1, 3, 2, ""),
     ],
 )
-def test_whether_liars_may_stop_a_masked_swarm(wire: str, f: int, members: int, updates: int, says: str) -> None:
+def test_review_warns_when_colluders_can_stall_secure_aggregation(
+    wire: str, f: int, members: int, updates: int, says: str
+) -> None:
     swarm = replace(DRAFT, rule="weighted_mean/1" + wire, f=f, initial_members=members, min_updates=updates)
     told = secure_aggregation_stall_warning(swarm)
     assert told.startswith(says)
@@ -169,7 +175,7 @@ def test_whether_liars_may_stop_a_masked_swarm(wire: str, f: int, members: int, 
         ("fedavgm/2;momentum=0.9;rate=1.0;wire=int4", False),
     ],
 )
-def test_rules_that_sparse_updates_mislead(rule: str, warns: bool) -> None:
+def test_review_warns_about_sparse_updates_without_weighted_mean(rule: str, warns: bool) -> None:
     swarm = replace(DRAFT, rule=rule).with_genesis(b"\1" * 32, 8, b"\2" * 32)
     assert (
         "(wire=sparse) work well only with the aggregation rule weighted_mean"
