@@ -1,4 +1,4 @@
-"""`swarmp2p` in the process of the tests: one of its own imports everything anew, which takes longer than the command."""
+"""Runs the CLI in the test process, because a subprocess spends longer on imports than on the command."""
 
 import sys
 from pathlib import Path
@@ -9,7 +9,7 @@ from swarmp2p.cli import main
 
 
 def swarmp2p(folder: Path, *arguments: object) -> int:
-    """Run a command in this folder, as its entry point does; `capsys` has what it says. Gives the exit code."""
+    """Run a command in `folder` and return its exit code. Read the output from `capsys`."""
     with pytest.MonkeyPatch.context() as patch:
         patch.chdir(folder)
         patch.setattr(sys, "argv", ["swarmp2p", *map(str, arguments)])

@@ -1,4 +1,4 @@
-"""Helpers that `test_local_record.py` shares with other tests."""
+"""Event lookup in the JSON lines of a local record."""
 
 from swarmp2p.control.chain.history import event_name_of
 

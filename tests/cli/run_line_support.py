@@ -1,4 +1,4 @@
-"""Helpers that `test_run_line.py` shares with other tests."""
+"""A builder of peer `Status` objects for tests of the run output."""
 
 from typing import Any, cast
 
@@ -6,7 +6,7 @@ from swarmp2p.peer import Status
 
 
 def status(**fields: Any) -> Status:
-    """Of a peer that has trained 13 of 32 batches in round 3 of 10, and has nothing to do at the moment."""
+    """Return the status of an idle peer that has trained 13 of 32 batches in round 3 of 10."""
     given = {
         "round": 3,
         "phase": "collecting",

@@ -1,19 +1,23 @@
-"""A terminal's screen, as far as `swarmp2p run` writes to it: what a person would see."""
+"""A terminal emulator for the escape sequences that `swarmp2p run` uses, and a pseudo-terminal runner."""
 
+import contextlib
+import fcntl
 import io
+import os
+import pty
 import re
+import struct
+import subprocess
+import termios
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
+from pathlib import Path
 
 _TOKENS = re.compile(r"\x1b\[([?\d;]*)([A-Za-z])|\x1b([78DM])|([\r\n])|([^\x1b\r\n]+)")
 
 
 class Screen(io.StringIO):
-    """Rows of text, which scroll. Thread-safe.
-
-    Attributes:
-        encoding: what it says of itself.
-    """
+    """A thread-safe, scrolling text screen."""
 
     encoding = "utf-8"
 
@@ -85,13 +89,31 @@ class Screen(io.StringIO):
 
     @property
     def shown(self) -> list[str]:
-        """Its rows, without empty ones at the end."""
+        """The visible rows, without trailing empty ones."""
         lines = [line.rstrip() for line in self._lines]
         while lines and not lines[-1]:
             lines.pop()
         return lines
 
     def wait_until(self, right: Callable[[list[str]], bool]) -> None:
-        """Return when it shows what is wanted."""
+        """Block until the visible rows satisfy the predicate."""
         with self._changed:
             assert self._changed.wait_for(lambda: right(self.shown), 30), self.shown
+
+
+def on_a_terminal(command: Sequence[object], folder: Path, **environment: str) -> Screen:
+    """Run a command on a pseudo-terminal and return the final screen."""
+    mine, theirs = pty.openpty()
+    fcntl.ioctl(theirs, termios.TIOCSWINSZ, struct.pack("4H", 30, 120, 0, 0))
+    variables = {key: value for key, value in os.environ.items() if key != "NO_COLOR"} | {"TERM": "xterm"} | environment
+    process = subprocess.Popen([*map(str, command)], cwd=folder, stdout=theirs, stderr=theirs, env=variables)
+    os.close(theirs)
+    said = b""
+    with contextlib.suppress(OSError):  # EIO: the other end is closed
+        while data := os.read(mine, 65536):
+            said += data
+    os.close(mine)
+    assert process.wait(600) == 0, said
+    screen = Screen(30, 120)
+    screen.write(said.decode())
+    return screen

@@ -33,7 +33,7 @@ ROUNDS = 2
 
 
 @dataclass(frozen=True)
-class Ended:
+class FinishedSwarm:
     """A swarm of two that has stopped; its chain still runs."""
 
     swarm: LocalSwarm
@@ -46,7 +46,7 @@ class Ended:
 
 
 @pytest.fixture(scope="module")
-def ended(tmp_path_factory: pytest.TempPathFactory, chain_url: str) -> Iterator[Ended]:
+def ended(tmp_path_factory: pytest.TempPathFactory, chain_url: str) -> Iterator[FinishedSwarm]:
     async def take_part(swarm: LocalSwarm, name: str, number: float) -> None:
         learner = Average(number, SIZE)
         async with SwarmPeer.open(swarm.manifest, learner=learner, weight=10, **swarm.options(name)) as peer:
@@ -64,16 +64,16 @@ def ended(tmp_path_factory: pytest.TempPathFactory, chain_url: str) -> Iterator[
     start = {"mean": np.zeros(SIZE, np.float32)}
     with local_swarm(start, ["alice", "bob"], rounds=ROUNDS, folder=folder, rpc=chain_url, knobs=knobs) as swarm:
         trio.run(both, swarm)
-        yield Ended(swarm)
+        yield FinishedSwarm(swarm)
 
 
-def test_an_honest_run_fits(ended: Ended) -> None:
+def test_audit_passes_for_an_honest_run(ended: FinishedSwarm) -> None:
     result = ended.audit()
     assert result.exit_code == 0, result.output
     assert result.output.splitlines()[-1].startswith("Audit passed: the latest global model bafy")
 
 
-def test_a_deep_audit_makes_every_merge_again(ended: Ended) -> None:
+def test_deep_audit_recomputes_every_merge(ended: FinishedSwarm) -> None:
     result = ended.deep("--json")
     assert result.exit_code == 0, result.output
     report: dict[str, Any] = json.loads(result.output)
@@ -91,7 +91,7 @@ def test_a_deep_audit_makes_every_merge_again(ended: Ended) -> None:
     assert "recomputed with an identical result" in ended.deep().output
 
 
-def test_a_swapped_block_is_named(ended: Ended) -> None:
+def test_deep_audit_reports_a_corrupted_chunk(ended: FinishedSwarm) -> None:
     merged = json.loads(ended.audit("--json").output)["rounds"][1]["merged"]
     path = ended.swarm.home("bob") / "content" / "objects" / parse_cid(merged).hex()
     good = path.read_bytes()
@@ -109,8 +109,7 @@ def test_a_swapped_block_is_named(ended: Ended) -> None:
         path.write_bytes(good)
 
 
-def test_another_contract_is_named(ended: Ended, tmp_path: Path) -> None:
-    """A swarm.toml that leads to somebody else's contract on the same chain."""
+def test_audit_fails_if_the_manifest_points_to_another_swarms_contract(ended: FinishedSwarm, tmp_path: Path) -> None:
     manifest = load_manifest(ended.swarm.manifest)
     founder = load_key(ended.swarm.home("alice") / KEY_FILE)
 
@@ -133,13 +132,13 @@ def test_another_contract_is_named(ended: Ended, tmp_path: Path) -> None:
     assert deep.output == result.output
 
 
-def test_a_home_without_content_is_a_mistake(ended: Ended, tmp_path: Path) -> None:
+def test_deep_audit_rejects_a_home_without_content(ended: FinishedSwarm, tmp_path: Path) -> None:
     result = ended.audit("--deep", "--home", str(tmp_path))
     assert isinstance(result.exception, ConfigError)
 
 
-def test_the_meter_of_the_same_run(ended: Ended) -> None:
-    """Receipts over the real network: each of the two had the other's updates, and bob the genesis from alice."""
+def test_meter_reports_updates_samples_and_bytes_served(ended: FinishedSwarm) -> None:
+    """Each member downloaded the other's updates, and bob downloaded the initial model from alice."""
     for name in ("alice", "bob"):
         home = str(ended.swarm.home(name))
         result = CliRunner().invoke(cli, ["meter", str(ended.swarm.manifest), "--home", home, "--json"])

@@ -1,4 +1,4 @@
-"""`swarmp2p audit` on the real contract, after all that members can decide, in a swarm with a treasury."""
+"""`swarmp2p audit` on the real contract of a swarm with a treasury, after governance votes."""
 
 import json
 from pathlib import Path
@@ -19,8 +19,8 @@ def audit(*options: str) -> Result:
     return CliRunner().invoke(cli, ["audit", *options])
 
 
-async def live_through(swarm: PaidSwarm) -> None:
-    """Nine rounds of five members; three of seven merges are left behind."""
+async def play_rounds_and_votes(swarm: PaidSwarm) -> None:
+    """Play nine rounds with five members. Three of the seven merges end up discarded."""
     for member in range(5):
         await swarm.enrol(member)
     await swarm.play([0, 1, 2, 3, 4], [0, 1])
@@ -45,10 +45,10 @@ async def live_through(swarm: PaidSwarm) -> None:
     await swarm.play([2, 0, 1, 4], [2, 4])
 
 
-async def test_an_honest_run_on_the_chain_is_accepted(tmp_path: Path) -> None:
+async def test_audit_passes_after_expulsion_rollback_stop_and_reopening(tmp_path: Path) -> None:
     with trio.fail_after(120):
         async with paid_swarm(tmp_path, 5) as swarm:
-            await live_through(swarm)
+            await play_rounds_and_votes(swarm)
             path = tmp_path / "swarm.toml"
             path.write_text(render(swarm.manifest), encoding="utf-8")
             options = [str(path), "--json", "--deep", "--home", str(tmp_path / "0")]

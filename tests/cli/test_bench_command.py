@@ -1,4 +1,4 @@
-"""`swarmp2p bench` runs the benchmarks of a checkout, and says so where there is none."""
+"""`swarmp2p bench` outside a source checkout."""
 
 from pathlib import Path
 
@@ -8,7 +8,7 @@ from click.testing import CliRunner
 from swarmp2p.cli import cli, local
 
 
-def test_says_that_it_needs_a_checkout(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_bench_requires_a_source_checkout(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(local, "__file__", str(tmp_path / "lib" / "swarmp2p" / "cli" / "local.py"))
     result = CliRunner().invoke(cli, ["bench", "round"])

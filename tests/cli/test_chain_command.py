@@ -22,7 +22,7 @@ def _no_programs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.parametrize(("flag", "program"), [("--validators", "geth"), ("--cometbft", "evmd")])
-def test_without_the_program_it_says_how_to_get_it(flag: str, program: str, tmp_path: Path) -> None:
+def test_missing_executable_error_explains_the_installation(flag: str, program: str, tmp_path: Path) -> None:
     result = CliRunner().invoke(cli, ["chain", flag, "4", "--home", str(tmp_path / "chain")])
     assert isinstance(result.exception, ConfigError)
     assert str(result.exception).startswith(f"Could not find the {program} executable. Put {program} ")
@@ -38,20 +38,20 @@ def test_without_the_program_it_says_how_to_get_it(flag: str, program: str, tmp_
         (("--allow-host", "chain"), "Connect to those nodes by IP address"),
     ],
 )
-def test_what_does_not_go_with_cometbft(option: tuple[str, str], said: str, tmp_path: Path) -> None:
+def test_cometbft_rejects_incompatible_options(option: tuple[str, str], said: str, tmp_path: Path) -> None:
     result = CliRunner().invoke(cli, ["chain", "--cometbft", "4", "--home", str(tmp_path / "chain"), *option])
     assert result.exit_code == 2
     assert said in result.output
 
 
 @pytest.mark.parametrize("option", [("--fund", "0x" + "11" * 20), ("--rpc-nodes", "1")])
-def test_options_of_the_network_go_with_validators(option: tuple[str, str], tmp_path: Path) -> None:
+def test_network_options_require_validators(option: tuple[str, str], tmp_path: Path) -> None:
     result = CliRunner().invoke(cli, ["chain", "--home", str(tmp_path / "chain"), *option])
     assert result.exit_code == 2
     assert "--fund requires --validators, and --rpc-nodes requires --validators" in result.output
 
 
-def test_it_is_asked_by_a_name(tmp_path: Path) -> None:
+def test_chain_accepts_only_allowed_host_headers(tmp_path: Path) -> None:
     question = {"jsonrpc": "2.0", "id": 1, "method": "eth_chainId", "params": []}
     place = "--port", "0", "--home", str(tmp_path / "chain"), "--allow-host", "chain"
     failed = ChainUnreachable("It did not start.", "")
@@ -63,7 +63,7 @@ def test_it_is_asked_by_a_name(tmp_path: Path) -> None:
             assert client.post("", json=question, headers={"Host": host}).status_code == status, host
 
 
-def test_others_are_told_an_address_that_they_reach(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_wildcard_url_is_converted_to_an_external_address(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(
         addresses, "_non_loopback_ip_addresses", lambda family: ["192.0.2.7"] if family == "ip4" else []
     )
@@ -72,7 +72,7 @@ def test_others_are_told_an_address_that_they_reach(monkeypatch: pytest.MonkeyPa
     assert to_externally_reachable_url("http://localhost:8545") == "http://localhost:8545"
 
 
-def test_an_address_is_checked(tmp_path: Path) -> None:
+def test_fund_option_rejects_an_invalid_address(tmp_path: Path) -> None:
     result = CliRunner().invoke(cli, ["chain", "--validators", "4", "--home", str(tmp_path), "--fund", "0x12"])
     assert result.exit_code == 2
     assert "40 hexadecimal digits" in result.output

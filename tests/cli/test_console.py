@@ -39,7 +39,7 @@ def test_an_unknown_key_cannot_control_the_terminal_or_forge_a_line(tmp_path):
     assert rf"unknown key {ESCAPED}\nok." in done.stderr.decode()
 
 
-def test_the_founders_words_stay_within_their_lines():
+def test_manifest_text_cannot_forge_lines_in_the_review():
     forged = replace(
         TERMS, purpose="\x1b[2JA study.\n  rewards     none", metric=replace(TERMS.metric, name=f"{TITLE}\nok")
     )

@@ -1,4 +1,4 @@
-"""`swarmp2p dashboard` and `swarmp2p rounds`, for somebody who has a swarm's manifest and no key."""
+"""`swarmp2p dashboard` and `swarmp2p rounds`, run with a manifest but no key."""
 
 import contextlib
 import csv
@@ -61,7 +61,7 @@ def run(*arguments: object) -> str:
 
 @contextmanager
 def dashboard(manifest: Path, *options: str) -> Iterator[httpx.Client]:
-    """The command as it runs, and a client of its page."""
+    """Start the dashboard in a subprocess and yield an HTTP client for it."""
     command = [
         sys.executable,
         "-m",
@@ -83,7 +83,7 @@ def dashboard(manifest: Path, *options: str) -> Iterator[httpx.Client]:
             process.terminate()
 
 
-def test_the_page_of_a_swarm_that_pays(swarm: PaidSwarm, manifest: Path) -> None:
+def test_dashboard_serves_rounds_rewards_and_prometheus_metrics(swarm: PaidSwarm, manifest: Path) -> None:
     bob = "0x" + swarm.keys[1].address.hex()
     with (
         dashboard(manifest, "--name", f"{bob}=bob", "--alone", "-0.5", "--allow-host", "dashboard") as page,
@@ -115,7 +115,7 @@ def test_the_page_of_a_swarm_that_pays(swarm: PaidSwarm, manifest: Path) -> None
         *("--name=0x1234", "--alone=nan", "--alone=much", "--allow-host=here:8600"),
     ],
 )
-def test_what_cannot_be_meant(manifest: Path, option: str) -> None:
+def test_invalid_dashboard_option_is_rejected_with_a_hint(manifest: Path, option: str) -> None:
     result = CliRunner().invoke(cli, ["dashboard", str(manifest), option])
     assert result.exit_code == 2
     assert any(hint in result.output for hint in (". Use ", ". Pass ", ". For example: "))
@@ -141,7 +141,7 @@ def test_names_are_kept_beside_the_manifest(swarm: PaidSwarm, manifest: Path) ->
             run("rounds", manifest, "--name", given)
 
 
-def test_the_rounds_as_tables(swarm: PaidSwarm, manifest: Path, tmp_path: Path) -> None:
+def test_rounds_command_outputs_a_table_csv_and_a_plot(swarm: PaidSwarm, manifest: Path, tmp_path: Path) -> None:
     lines = run("rounds", manifest).splitlines()
     assert lines[0].split()[:2] == ["round", swarm.manifest.metric.name]
     assert len(lines) == 5
@@ -161,8 +161,7 @@ def test_the_rounds_as_tables(swarm: PaidSwarm, manifest: Path, tmp_path: Path) 
         run("rounds", manifest, "--plot", tmp_path / "curves.xyz")
 
 
-def test_a_chain_that_does_not_answer_yet(swarm: PaidSwarm, manifest: Path) -> None:
-    """The page is there, and says what is the matter."""
+def test_dashboard_reports_an_unreachable_chain(swarm: PaidSwarm, manifest: Path) -> None:
     text = manifest.read_text().replace(swarm.manifest.rpc[0], "http://127.0.0.1:9")
     manifest.write_text(text)
     with dashboard(manifest) as page, page.stream("GET", "events") as changes:
@@ -191,8 +190,7 @@ class Slow:
 """
 
 
-def test_a_peer_with_its_page(tmp_path: Path, chain_url: str) -> None:
-    """The page knows what the peer does, and ends with it, also if it is killed."""
+def test_dashboard_shows_its_peer_and_exits_when_the_peer_is_killed(tmp_path: Path, chain_url: str) -> None:
     (tmp_path / "learner.py").write_text(LEARNER)
     start = {"mean": np.zeros(3, np.float32)}
     with local_swarm(start, ["alice"], rounds=10_000, folder=tmp_path, rpc=chain_url) as swarm:

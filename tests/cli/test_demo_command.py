@@ -1,4 +1,4 @@
-"""What `swarmp2p demo` says before it starts anything."""
+"""Option validation and messages of `swarmp2p demo`."""
 
 import subprocess
 import sys
@@ -29,13 +29,13 @@ from swarmp2p.core.errors import ConfigError
         (["--json", "nowhere/result.json"], "nowhere/result.json"),
     ],
 )
-def test_wrong_options_are_named(arguments: list[str], complaint: str) -> None:
+def test_invalid_option_is_named_in_the_error(arguments: list[str], complaint: str) -> None:
     result = CliRunner().invoke(cli, ["demo", *arguments])
     assert result.exit_code == 2
     assert complaint in result.output
 
 
-def test_does_not_mix_two_runs(tmp_path: Path) -> None:
+def test_demo_rejects_the_folder_of_an_earlier_run(tmp_path: Path) -> None:
     (tmp_path / "peer0").mkdir()
     result = CliRunner().invoke(cli, ["demo", "--folder", str(tmp_path)])
     assert result.exit_code == 2
@@ -46,7 +46,7 @@ def test_does_not_mix_two_runs(tmp_path: Path) -> None:
     ("options", "absent", "named"),
     [([], "sklearn", "swarmp2p[demo]"), (["--torch"], "torch", "swarmp2p[torch]")],
 )
-def test_says_how_to_install_what_is_missing(
+def test_missing_package_error_gives_the_install_command(
     options: list[str], absent: str, named: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(extras, "find_spec", lambda module: None if module == absent else find_spec(module))
@@ -62,7 +62,7 @@ def test_says_how_to_install_what_is_missing(
 
 
 @pytest.mark.parametrize("code", [0, 4])
-def test_a_demo_that_went_well_leads_on(code: int, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_only_a_successful_demo_suggests_the_next_command(code: int, monkeypatch: pytest.MonkeyPatch) -> None:
     async def run(chosen: DemoOptions) -> int:
         return code
 
@@ -70,7 +70,7 @@ def test_a_demo_that_went_well_leads_on(code: int, monkeypatch: pytest.MonkeyPat
     assert ("swarmp2p new FOLDER" in CliRunner().invoke(cli, ["demo"]).output) == (code == 0)
 
 
-def test_exactly_one_peer_is_told_to_die_while_it_trains() -> None:
+def test_exactly_one_peer_is_instructed_to_crash_during_training() -> None:
     options = DemoOptions(kill="peer", at="train")
     orders = [order for index in range(4) if (order := peer_crash_instruction(options, index))]
     assert orders == [{"who": "peer", "step": "train", "round": SIMULATED_CRASH_ROUND}]
@@ -82,7 +82,7 @@ def test_masked_merges_take_two_rounds_and_members_train_in_the_first() -> None:
     assert DemoOptions(kill="leader", at="fetch", masked=True).kill_round == 2 * SIMULATED_CRASH_ROUND
 
 
-def test_the_example_of_a_checkout_leads_to_it() -> None:
+def test_digits_example_validates_the_demo_options() -> None:
     command = [sys.executable, "-m", "examples.digits", "--peers", "1"]
     refused = subprocess.run(command, capture_output=True, text=True, check=False)
     assert refused.returncode == 2

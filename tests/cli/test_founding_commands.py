@@ -1,4 +1,4 @@
-"""What founders and invitees do at the command line: terms, agreement, waiting, papers."""
+"""CLI commands of founders and invitees: terms, agreements, invitations and wait conditions."""
 
 import hashlib
 import json
@@ -71,7 +71,7 @@ def founders(tmp_path_factory: pytest.TempPathFactory, chain_url: str) -> Founde
     return Founders(folder, agreed)
 
 
-def test_a_manifest_that_could_not_be_written_costs_no_second_deployment(founders: Founders, tmp_path: Path) -> None:
+def test_retry_after_a_failed_manifest_write_does_not_deploy_again(founders: Founders, tmp_path: Path) -> None:
     def found(out: Path, *, fails: bool = False) -> Result:
         draft, agreement = str(founders.folder / "draft.toml"), str(founders.folder / "bob.json")
         home = founders.home("alice")
@@ -90,7 +90,7 @@ def test_a_manifest_that_could_not_be_written_costs_no_second_deployment(founder
     assert len({first.contract, *contracts}) == 3
 
 
-def test_mistakes_are_found_before_anything_is_paid_or_written(founders: Founders, tmp_path: Path) -> None:
+def test_invalid_paths_are_rejected_before_anything_is_paid_or_written(founders: Founders, tmp_path: Path) -> None:
     draft, home, nowhere = str(founders.folder / "draft.toml"), founders.home("alice"), str(tmp_path / "none" / "file")
 
     def refused(*arguments: str) -> str:
@@ -116,7 +116,7 @@ def test_mistakes_are_found_before_anything_is_paid_or_written(founders: Founder
     )
 
 
-def test_who_is_no_member_does_not_vote(founders: Founders, tmp_path: Path) -> None:
+def test_non_member_cannot_vote(founders: Founders, tmp_path: Path) -> None:
     save_key(Key.from_seed("stranger"), tmp_path / KEY_FILE)
     error = run("vote", "stop", founders.manifest, "--home", str(tmp_path), fails=True).exception
     assert isinstance(error, NotAMember)
@@ -124,8 +124,7 @@ def test_who_is_no_member_does_not_vote(founders: Founders, tmp_path: Path) -> N
     assert [path.name for path in tmp_path.iterdir()] == [KEY_FILE], "there is no ballot to pass on"
 
 
-def test_a_founder_agrees_with_a_program_that_signs(founders: Founders, tmp_path: Path) -> None:
-    """The same as with the key at hand."""
+def test_external_signer_produces_the_same_agreement_as_a_local_key(founders: Founders, tmp_path: Path) -> None:
     out = tmp_path / "bob.json"
     draft = (str(founders.folder / "draft.toml"), "--home", str(tmp_path / "new"), "--out", str(out), "--yes")
     program = f"{sys.executable} {Path(signer.__file__)}"
@@ -138,7 +137,7 @@ def test_a_founder_agrees_with_a_program_that_signs(founders: Founders, tmp_path
     assert "Omit --owner to sign with the key in your home directory, or pass --signer." in str(wallet)
 
 
-def test_terms_in_a_document_are_the_purpose(founders: Founders) -> None:
+def test_terms_document_hash_becomes_the_purpose(founders: Founders) -> None:
     hashed = hash_file(founders.terms)
     manifest = load_manifest(Path(founders.manifest))
     assert manifest.purpose == str(cid(hashed.digest, hashed.size))
@@ -162,7 +161,7 @@ def test_terms_in_a_document_are_the_purpose(founders: Founders) -> None:
         ("\ngrace = 7", TERMS, r"differ in grace \(signed: 60, local: 7\)\. Have all founders sign"),
     ],
 )
-def test_what_founders_have_not_alike_is_named(
+def test_mismatched_agreement_error_names_the_difference(
     founders: Founders, more: str, terms: str, problem: str, tmp_path: Path
 ) -> None:
     draft = (founders.folder / "draft.toml").read_text() + more
@@ -175,7 +174,7 @@ def test_what_founders_have_not_alike_is_named(
     assert re.search(problem, str(error))
 
 
-def test_the_terms_are_shown_and_the_document_compared(founders: Founders, tmp_path: Path) -> None:
+def test_terms_command_compares_a_document_with_the_signed_one(founders: Founders, tmp_path: Path) -> None:
     shown = run("terms", founders.manifest, "--file", str(founders.terms)).output
     assert "All 2 founders have signed these terms.\n" in shown
     assert "matches the swarm manifest.\n" in shown
@@ -200,12 +199,14 @@ def test_the_home_may_be_named_in_the_environment(founders: Founders, monkeypatc
     assert run("key", "show", "--address", "--home", founders.home("alice")).output != run("key", "show").output
 
 
-def test_waiting_for_what_is_so_ends_at_once(founders: Founders) -> None:
+def test_status_returns_immediately_if_wait_conditions_hold(founders: Founders) -> None:
     options = ["--wait-merged", "+0", "--wait-members", "0", "--timeout", "0", "--json"]
     assert json.loads(run("status", founders.manifest, *options).output)["merged_rounds"] == 0
 
 
-def test_the_folders_own_manifest_need_not_be_named(founders: Founders, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_manifest_defaults_to_the_one_in_the_current_folder(
+    founders: Founders, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.chdir(founders.folder)
     assert run("status").output == run("status", founders.manifest).output
     alice = f"0x{Key.from_seed('alice').address.hex()}"
@@ -214,7 +215,7 @@ def test_the_folders_own_manifest_need_not_be_named(founders: Founders, monkeypa
 
 
 @pytest.mark.parametrize("wanted", [("--wait-merged", "1"), ("--wait-members", "3"), ("--wait-stopped",)])
-def test_waiting_in_vain_says_how_far_it_is(founders: Founders, wanted: tuple[str, ...]) -> None:
+def test_status_wait_timeout_reports_progress(founders: Founders, wanted: tuple[str, ...]) -> None:
     error = run("status", founders.manifest, *wanted, "--timeout", "0.2", fails=True).exception
     assert isinstance(error, SwarmWaiting)
     assert str(error).startswith(
@@ -224,19 +225,19 @@ def test_waiting_in_vain_says_how_far_it_is(founders: Founders, wanted: tuple[st
 
 
 @pytest.mark.parametrize("rounds", ["", "+", "-1", "two", "+4294967296"])
-def test_what_is_no_number_of_rounds(founders: Founders, rounds: str) -> None:
+def test_wait_merged_rejects_an_invalid_round_count(founders: Founders, rounds: str) -> None:
     result = run("status", founders.manifest, f"--wait-merged={rounds}", fails=True)
     assert result.exit_code == 2
     assert "Pass a total such as 7, or +2 for two more rounds" in " ".join(result.output.split())
 
 
-def test_reopening_is_for_swarms_that_have_stopped(founders: Founders) -> None:
+def test_running_swarm_cannot_be_reopened(founders: Founders) -> None:
     error = run("vote", "reopen", founders.manifest, "+2", "--home", founders.home("bob"), fails=True).exception
     assert isinstance(error, BallotRefused)
     assert run("vote", "reopen", founders.manifest, "+0", fails=True).exit_code == 2
 
 
-def test_papers_are_waited_for(founders: Founders, tmp_path: Path) -> None:
+def test_vote_list_waits_for_a_proposal_to_sign(founders: Founders, tmp_path: Path) -> None:
     home = ["--home", founders.home("bob")]
     error = run("vote", "list", founders.manifest, "--wait", "0.3", *home, fails=True).exception
     assert isinstance(error, SwarmWaiting)
@@ -258,8 +259,8 @@ def test_papers_are_waited_for(founders: Founders, tmp_path: Path) -> None:
     assert run("vote", "list", founders.manifest, "--wait", "0", *home, fails=True).exit_code == 1
 
 
-def test_an_invitation_is_waited_for_until_enough_have_signed(founders: Founders, tmp_path: Path) -> None:
-    """The file that goes to the invitee has the signatures that a running peer has brought meanwhile."""
+def test_invite_waits_for_enough_signatures(founders: Founders, tmp_path: Path) -> None:
+    """The invitation file gains the signatures that a running peer has collected in the meantime."""
     paper, alice = tmp_path / "dave.json", founders.home("alice")
     options = ["--max-weight", "5", "--home", alice, "--wait", "0"]
     error = run("invite", founders.manifest, "0x" + "0d" * 20, *options, "--out", str(paper), fails=True).exception
@@ -278,7 +279,7 @@ def test_an_invitation_is_waited_for_until_enough_have_signed(founders: Founders
     assert len(Invitation.load(paper).signatures) == 2
 
 
-def test_a_secret_url_stays_with_its_founder(
+def test_rpc_url_with_credentials_is_not_saved_or_printed(
     founders: Founders, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, chain_url: str
 ) -> None:
     secret, port = chain_url.replace("http://", "http://me:hunter2@"), chain_url.rpartition(":")[2]
@@ -298,8 +299,7 @@ def test_a_secret_url_stays_with_its_founder(
     assert "SWARMP2P_RPC" in error.mend
 
 
-def test_one_founder_alone_with_secrets_of_others_is_warned(founders: Founders, tmp_path: Path) -> None:
-    """A warning, never a refusal."""
+def test_secure_aggregation_with_a_single_founder_warns(founders: Founders, tmp_path: Path) -> None:
     alice = f"0x{Key.from_seed('alice').address.hex()}"
     draft = re.sub("founders = .*", f'founders = ["{alice}"]', (founders.folder / "draft.toml").read_text())
     draft += '\n[merge]\nrule = "weighted_mean;wire=masked"\n'
@@ -317,8 +317,8 @@ def test_one_founder_alone_with_secrets_of_others_is_warned(founders: Founders, 
     assert warning not in found("b.toml", "--one-founder")
 
 
-def test_a_merge_rule_is_written_in_full_and_agreed_on(founders: Founders, tmp_path: Path) -> None:
-    """Both founders derive the same first model, with the rule's state, from the file that they have."""
+def test_founding_expands_and_validates_the_merge_rule(founders: Founders, tmp_path: Path) -> None:
+    """Both founders derive the same initial model, including the rule's state, from their own file."""
     merge = '[merge]\nrule = "fedadam;wire=int8;rate=0.1"\napply = "elastic;alpha=0.25"\n'
     draft = (founders.folder / "draft.toml").read_text()
     (tmp_path / "terms.md").write_text(TERMS)

@@ -1,4 +1,4 @@
-"""`swarmp2p --help`: each command stands in one group, with a whole sentence in a terminal of 80 columns."""
+"""`swarmp2p --help` lists each command once, with a summary that fits in 80 columns."""
 
 from click.testing import CliRunner
 

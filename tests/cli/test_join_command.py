@@ -1,4 +1,4 @@
-"""Joining checks what it is told, and renewing leaves a running peer alone."""
+"""Joining a swarm and renewing a membership with `swarmp2p join`."""
 
 import time
 from pathlib import Path
@@ -26,7 +26,7 @@ def run(*arguments: str | Path) -> Result:
     return CliRunner().invoke(cli, [str(argument) for argument in arguments])
 
 
-def test_join_and_renew(tmp_path: Path, chain_url: str) -> None:
+def test_join_validates_its_inputs_and_renews_while_the_home_is_in_use(tmp_path: Path, chain_url: str) -> None:
     weights = {"mean": np.zeros(3, np.float32)}
     with local_swarm(weights, ["alice", "bob"], folder=tmp_path, rpc=chain_url) as swarm:
         bob = swarm.home("bob")
@@ -57,13 +57,13 @@ def test_join_and_renew(tmp_path: Path, chain_url: str) -> None:
         assert "is now member 0 of" in done.output, done.exception
         renewed = member(swarm.manifest, bob)
         assert (renewed.term, renewed.max_weight) == (2, 7)
-        assert recorded(swarm.manifest, bob) == (ADDRESS,)
+        assert recorded_addresses(swarm.manifest, bob) == (ADDRESS,)
 
 
-def test_whoevers_clock_is_wrong_joins_all_the_same(
+def test_join_succeeds_despite_a_wrong_local_clock(
     tmp_path: Path, chain_url: str, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """The invitation would be past its deadline, and a new one no use."""
+    """By the local clock, the invitation has expired, and so would any new one."""
     with local_swarm({"mean": np.zeros(3, np.float32)}, ["alice"], folder=tmp_path, rpc=chain_url) as swarm:
         right = time.time
         monkeypatch.setattr(time, "time", lambda: right() + 400 * 86_400)
@@ -81,7 +81,7 @@ def member(manifest: Path, home: Path) -> Member:
     return trio.run(ask)
 
 
-def recorded(manifest: Path, home: Path) -> tuple[str, ...]:
+def recorded_addresses(manifest: Path, home: Path) -> tuple[str, ...]:
     async def ask() -> tuple[str, ...]:
         agreed = load_manifest(manifest)
         async with RpcClient(agreed.rpc) as rpc:
@@ -96,5 +96,5 @@ def account(home: Path) -> bytes:
 
 
 @pytest.mark.parametrize("command", ["join", "leave", "agree", "vote", "prove"])
-def test_commands_teach(command: str) -> None:
+def test_membership_commands_have_help(command: str) -> None:
     assert run(command, "--help").output.startswith("Usage:")

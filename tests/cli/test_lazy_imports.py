@@ -1,4 +1,4 @@
-"""What a command does not import, and that it is there for who wants it after all."""
+"""Lazy imports of dependencies that most commands do not need."""
 
 import subprocess
 import sys
@@ -18,6 +18,6 @@ assert "requests" in sys.modules
 """
 
 
-def test_they_are_imported_when_they_are_called() -> None:
+def test_lazy_modules_are_imported_on_first_use() -> None:
     done = subprocess.run([sys.executable, "-c", PROGRAM], capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stderr

@@ -1,4 +1,4 @@
-"""The commands for a swarm's money, as users call them, on an embedded chain in a process of its own."""
+"""Token, reward and stake commands, against an embedded chain in a separate process."""
 
 import csv
 import io
@@ -34,7 +34,7 @@ UNITS = 10**18
 
 @dataclass
 class Commands:
-    """A swarm of two that pays 1000 a round; everything is asked of it by command."""
+    """Runs CLI commands on a two-member swarm that pays 1000 per round."""
 
     folder: Path
     url: str
@@ -53,7 +53,7 @@ class Commands:
         return result
 
     def do(self, what: Callable[[PaidSwarm], Awaitable[Any]]) -> None:
-        """Something that peers would do."""
+        """Perform an action on the swarm in place of its peers."""
 
         async def now() -> None:
             async with RpcClient([self.url]) as rpc:
@@ -95,7 +95,7 @@ def commands(tmp_path_factory: pytest.TempPathFactory, chain_url: str) -> Comman
 
 
 def test_a_peer_waits_until_gas_is_within_its_limit(commands: Commands) -> None:
-    """It has another address than before, and would tell the contract."""
+    """The peer's network address has changed, so it must send a transaction at startup."""
     said: list[str] = []
     scope = trio.CancelScope()
 
@@ -119,7 +119,7 @@ def test_a_peer_waits_until_gas_is_within_its_limit(commands: Commands) -> None:
     assert "exceeds the configured limit of 0.5 gwei" in said[0]
 
 
-def test_the_money_of_a_swarm(commands: Commands, tmp_path: Path) -> None:
+def test_funds_flow_through_fund_transfer_claim_stake_and_withdraw(commands: Commands, tmp_path: Path) -> None:
     run = commands.run
     address = ["0x" + key.address.hex() for key in commands.swarm.keys]
     early = str(run("claim", home=1, fails=True).exception)
@@ -173,7 +173,7 @@ def test_the_money_of_a_swarm(commands: Commands, tmp_path: Path) -> None:
     run("leave", home=1)
     assert "is locked until 2" in run("withdraw", home=1).output
     assert "can withdraw its stake from Unix time" in run("rewards").output
-    # Of one member that is left, one vote is more than half.
+    # With one member left, one vote is a majority.
     commands.do(lambda swarm: swarm.vote(VoteKind.STOP, [0]))
     assert "Your stake of 75 (0.000000000000000075 SWM) is locked until 2" in run("withdraw", home=1).output
     assert "Cannot fund the reward pool, because the swarm has stopped" in str(
@@ -191,7 +191,7 @@ def _claim(commands: Commands) -> None:
     assert output.startswith("Paid 500 (0.0000000000000005 SWM) to 0x")
     assert "Settled the rewards of 1 round(s) first. The reward pool has insufficient funds" in output
     assert "Deposit 500 (0.0000000000000005 SWM) with" in output
-    # From version 3 of the contracts on nobody can settle the other one for less.
+    # Since contract version 3, the second round cannot be settled for less.
     for options in ((), ("--short",)):
         nothing = run("claim", *options, home=1, fails=True).exception
         assert isinstance(nothing, TransactionFailed)
@@ -199,8 +199,8 @@ def _claim(commands: Commands) -> None:
         assert "the remaining funds are divided when the swarm stops" in str(nothing)
 
 
-def test_a_payment_that_was_cut_short_is_not_made_twice(commands: Commands, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The node is silent after it was paid."""
+def test_interrupted_payment_is_not_repeated_on_retry(commands: Commands, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The node becomes unreachable after the transaction is sent."""
     to = "0x" + "77" * 20
 
     def balance() -> int:
@@ -225,8 +225,10 @@ def test_a_payment_that_was_cut_short_is_not_made_twice(commands: Commands, monk
     assert balance() == 20
 
 
-def test_whose_stake_was_taken_is_said(commands: Commands, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """It is nobody's now: it does not go into the pool."""
+def test_claim_and_prove_report_slashed_stakes(
+    commands: Commands, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A slashed stake does not go into the reward pool."""
     lost = bytes(19) + b"\7"
 
     async def claimed(_: object, *, short: bool) -> payments.Paid:
@@ -242,14 +244,13 @@ def test_whose_stake_was_taken_is_said(commands: Commands, tmp_path: Path, monke
     assert output == f"Slashed the stake of 0x{lost.hex()} (50 (0.00000000000000005 SWM)).\n"
 
 
-def test_gas_above_the_own_limit_is_not_paid(commands: Commands) -> None:
+def test_transfer_fails_above_the_gas_price_limit(commands: Commands) -> None:
     dear = commands.run("transfer", "0x" + "78" * 20, "5", "--max-gas-price", "0.5", home=0, fails=True).exception
     assert isinstance(dear, TransactionFailed)
     assert "exceeds the configured limit of 0.5 gwei" in str(dear)
 
 
-async def test_an_abandoned_swarm_gives_its_money_back(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Nobody merges anything, and one of the two never comes."""
+async def test_abandoned_swarm_refunds_its_pool_and_stakes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     timing = {"collect_timeout": 3, "merge_timeout": 2, "abandon_after": 9}
 
     def until_it_is_abandoned() -> None:
@@ -276,11 +277,11 @@ async def test_an_abandoned_swarm_gives_its_money_back(tmp_path: Path, monkeypat
             await trio.to_thread.run_sync(afterwards)
 
 
-def test_the_meter(commands: Commands) -> None:
+def test_meter_totals_contributions_and_ignores_forged_receipts(commands: Commands) -> None:
     keys = commands.swarm.keys
     signed = sign_transfer_receipt(Receipt(1, keys[1].address, 123), keys[0], commands.swarm.domain)
     forged = sign_transfer_receipt(Receipt(1, keys[0].address, 9), keys[0], commands.swarm.domain)
-    with Home.open(commands.folder / "0"):  # a peer is at work with it
+    with Home.open(commands.folder / "0"):  # as if a peer were running
         store = TransferReceiptStore(commands.folder / "0" / DOWNLOAD_RECEIPTS_DB_FILE)
         store.add_all([signed, forged])
         found = json.loads(commands.run("meter", "--json", home=0).output)
@@ -297,7 +298,7 @@ def test_the_meter(commands: Commands) -> None:
     assert sum(int(row["bytes_served"]) for row in table) == 123
 
 
-def test_a_token(commands: Commands) -> None:
+def test_token_command_mints_only_a_positive_supply(commands: Commands) -> None:
     home = str(commands.folder / "2")
     arguments = ["token", "Other", "OTH", "5", "--rpc", commands.url, "--home", home]
     first, second = CliRunner().invoke(cli, arguments).output.splitlines()

@@ -1,4 +1,4 @@
-"""Owners whose node has a key of its own, as their users meet them: with files, with a program that signs, with a wallet."""
+"""CLI commands of owners with a separate node key, who sign with a key file, an external signer or a wallet."""
 
 import json
 import re
@@ -32,7 +32,7 @@ STAKE = 50
 
 @dataclass
 class Users:
-    """A swarm that asks for a stake; its founder, in the home "0", has the token."""
+    """Runs CLI commands on a swarm that requires a stake. The founder, in home "0", holds the tokens."""
 
     folder: Path
     url: str
@@ -48,14 +48,14 @@ class Users:
         return result
 
     def node(self, name: str, owner: Address) -> Path:
-        """A new node's consent to sign for this owner."""
+        """Create a node key and return the file with its consent to sign for `owner`."""
         home, target = str(self.folder / name), self.folder / f"{name}.json"
         CliRunner().invoke(cli, ["key", "new", "--home", home])
         self.run("key consent", to_hex(owner), "--home", home, "--out", str(target))
         return target
 
     def invite(self, who: Address) -> str:
-        """Its invitation, and the money for its stake."""
+        """Give the account tokens for its stake, and return the path of its invitation."""
         target = str(self.folder / f"{who.hex()}.json")
         self.run("transfer", to_hex(who), str(STAKE), "--again", "--home", str(self.folder / "0"))
         self.run("invite", to_hex(who), "--max-weight", "9", "--home", str(self.folder / "0"), "--out", target)
@@ -90,7 +90,7 @@ def address_in(home: Path) -> str:
     return CliRunner().invoke(cli, ["key", "show", "--address", "--home", str(home)]).output.strip()
 
 
-def test_an_owner_gives_its_node_a_key_and_replaces_it(users: Users) -> None:
+def test_owner_registers_and_rotates_a_node_key(users: Users) -> None:
     owner_home = str(users.folder / "1")
     owner = from_hex(address_in(users.folder / "1"))
     consent = users.node("node", owner)
@@ -122,7 +122,7 @@ def test_an_owner_gives_its_node_a_key_and_replaces_it(users: Users) -> None:
     assert users.members() == {}
 
 
-def test_a_program_signs_for_an_owner(users: Users) -> None:
+def test_external_signer_joins_and_votes_for_an_owner(users: Users) -> None:
     owner = Key.from_seed("in hardware").address
     program = ("--signer", f"{SIGNER} 'in hardware'", "--home", str(users.folder / "node"))
     invitation = users.invite(owner)
@@ -137,8 +137,7 @@ def test_a_program_signs_for_an_owner(users: Users) -> None:
     assert json.loads(users.run("status", "--json").output)["stop_reason"] == "vote"
 
 
-def test_a_multisig_wallet_is_an_owner(users: Users) -> None:
-    """It enrols, votes and stakes by what the commands print, and an audit sees who signed."""
+def test_multisig_owner_stakes_joins_and_votes_with_printed_transactions(users: Users) -> None:
     holders = [Key.from_seed(f"holder {number}") for number in range(3)]
 
     async def deployed(rpc: RpcClient) -> Address:
@@ -148,8 +147,8 @@ def test_a_multisig_wallet_is_an_owner(users: Users) -> None:
     wallet = users.do(deployed)
     owner = ("--owner", to_hex(wallet), "--home", str(users.folder / "node"))
 
-    def by_hand(command: str, *options: str) -> str:
-        """Have the wallet send what is printed; gives what is said beside it."""
+    def send_with_wallet(command: str, *options: str) -> str:
+        """Send the printed transactions from the wallet, and return the command's stderr."""
         result = users.run(command, *options, *owner)
         batch = json.loads(result.stdout)
         assert (batch["meta"]["checksum"], batch["chainId"]) == (
@@ -165,8 +164,8 @@ def test_a_multisig_wallet_is_an_owner(users: Users) -> None:
         users.do(send)
         return result.stderr
 
-    by_hand("key name", str(users.node("node", wallet)))
-    said = by_hand("join", "--invitation", users.invite(wallet))
+    send_with_wallet("key name", str(users.node("node", wallet)))
+    said = send_with_wallet("join", "--invitation", users.invite(wallet))
     assert re.findall(r"^  (\w+)\(", said, re.MULTILINE) == ["approve", "stake", "enrol"]
     assert users.members() == {to_hex(wallet): address_in(users.folder / "node")}
     assert f"stake({STAKE})" in said
@@ -192,7 +191,7 @@ def test_a_multisig_wallet_is_an_owner(users: Users) -> None:
     assert (report["unseen"], report["votes"][0]["signers"]) == ([], [to_hex(wallet)])
 
 
-def test_what_owners_get_wrong_is_told_with_the_mend(users: Users) -> None:
+def test_owner_command_errors_include_a_hint(users: Users) -> None:
     owner, node = from_hex(address_in(users.folder / "1")), str(users.folder / "node")
     consent = users.node("node", owner)
     key = from_hex(address_in(Path(node)))

@@ -1,4 +1,4 @@
-"""`swarmp2p run`, as somebody runs it who was just invited."""
+"""`swarmp2p run` as a newly invited member."""
 
 import json
 import re
@@ -11,7 +11,7 @@ import pytest
 
 from swarmp2p.testing.local_swarm import local_swarm
 from tests.cli.in_process import swarmp2p
-from tests.cli.run_command_support import on_a_terminal
+from tests.cli.screen import on_a_terminal
 
 BROKEN = """
 import numpy as np
@@ -29,10 +29,9 @@ class Broken:
 """
 
 
-def test_a_new_member_gets_its_gas_and_sees_where_its_learner_fails(
+def test_new_member_gets_gas_and_sees_its_learners_traceback(
     tmp_path: Path, chain_url: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """Its account has nothing, as that of a new key. It is told the line of its own code, and no other."""
     (tmp_path / "learner.py").write_text(BROKEN)
     with local_swarm({"mean": np.zeros(3, np.float32)}, ["alice"], folder=tmp_path, rpc=chain_url) as swarm:
         assert swarmp2p(tmp_path, "key", "new", "--home", "carol") == 0
@@ -71,7 +70,7 @@ class Average:
 """
 
 
-def test_a_terminal_shows_what_happens_and_others_get_lines(tmp_path: Path, chain_url: str) -> None:
+def test_run_reports_rounds_on_a_terminal_and_as_json_lines(tmp_path: Path, chain_url: str) -> None:
     (tmp_path / "learner.py").write_text(LEARNER)
     first = {"mean": np.zeros(3, np.float32)}
     with local_swarm(first, ["alice", "bob"], rounds=2, folder=tmp_path, rpc=chain_url) as swarm:

@@ -1,4 +1,4 @@
-"""What a running peer says of itself in a line."""
+"""The text of a running peer's status line."""
 
 from typing import Any
 
@@ -48,14 +48,14 @@ ME, BOB, CAROL, DAVE = (f"0x{digit * 40}" for digit in "1234")
         ),
     ],
 )
-def test_what_it_does_and_for_how_long(fields: dict[str, Any], at_once: str, later: str) -> None:
+def test_status_line_shows_the_activity_and_its_duration(fields: dict[str, Any], at_once: str, later: str) -> None:
     activity = PeerActivityTracker(ME, {CAROL: "clinic"})
     assert activity.describe(status(round=2, **fields), 0.0) == at_once
     assert activity.describe(status(**fields), 100.0) == at_once, "another round"
     assert activity.describe(status(**fields), 160.0) == later
 
 
-def test_that_nobody_is_reached_comes_with_names_and_without_mends() -> None:
+def test_connectivity_problem_uses_display_names_and_omits_hints() -> None:
     why = (f"Cannot reach any member: {BOB} (192.0.2.7:4001: no answer).", "Connection timed out: open the port.")
     assert (
         format_connectivity_problem(status(unreached=why), {BOB: "St. Mary's"})
@@ -64,20 +64,20 @@ def test_that_nobody_is_reached_comes_with_names_and_without_mends() -> None:
     assert format_connectivity_problem(status(), {}) == ""
 
 
-def test_rounds_that_merged_nothing_are_told_apart() -> None:
+def test_progress_shows_the_merge_count_if_it_differs_from_the_round() -> None:
     assert format_round_progress(status()) == "round 3/10"
     assert format_round_progress(status(round=5)) == "round 5, 2/10 merged"
     assert format_round_progress(status(phase="stopped", merged_rounds=10)) == "10/10 merged"
 
 
-def test_the_less_important_goes_where_room_is_scarce() -> None:
+def test_narrow_status_line_drops_trailing_parts() -> None:
     parts = ["round 3/10", "merging", "", "in 0 B"]
     assert [join_status_parts_that_fit(parts, width) for width in (29, 28, 20, 19, 3)] == [
         "round 3/10 · merging · in 0 B", "round 3/10 · merging", "round 3/10 · merging", "round 3/10", "round 3/10",
     ]  # fmt: skip
 
 
-def test_numbers_and_names_are_short() -> None:
+def test_byte_counts_and_addresses_are_abbreviated() -> None:
     sizes = {0: "0 B", 999: "999 B", 1000: "1 kB", 999_900: "1 MB", 1_234_567: "1.23 MB", 5 * 10**15: "5,000 TB"}
     assert {count: format_bytes(count) for count in sizes} == sizes
     assert (

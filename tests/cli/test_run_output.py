@@ -1,4 +1,4 @@
-"""Which output `swarmp2p run` chooses, and what it tells of a merged round."""
+"""The output formats of `swarmp2p run`, and how one is selected."""
 
 import io
 import json
@@ -36,7 +36,7 @@ def merged(number: int, metric: float | None, included: int = 2, **metrics: floa
 
 @pytest.fixture
 def manifest(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """With a name that would clear the screen."""
+    """A manifest whose swarm name contains a clear-screen escape sequence."""
     terms = SimpleNamespace(name="two\x1b[2J", metric=Metric("loss", False, None, 0.0))
     monkeypatch.setattr(manifest_file, "load_manifest", lambda path: terms)
     (tmp_path / "swarm.names.toml").write_text(f'"{ME}" = "clinic a"')
@@ -60,7 +60,7 @@ def test_a_terminal_shows_whether_a_model_is_the_best_so_far(manifest: Path, mon
     ]
 
 
-def test_warnings_on_a_terminal_are_short_and_those_in_a_file_as_always(
+def test_warnings_are_shortened_on_a_terminal_but_not_in_a_log_file(
     manifest: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     screen, file = Screen(9, 100), io.StringIO()
@@ -74,8 +74,10 @@ def test_warnings_on_a_terminal_are_short_and_those_in_a_file_as_always(
     assert file.getvalue() == f"no word of {ME}\nround 1 waits\n"
 
 
-async def test_that_nobody_is_reached_comes_first(manifest: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The live line says what was tried; what to do stays above it, with the warnings."""
+async def test_connectivity_problem_comes_first_in_the_status_line(
+    manifest: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The hint is left out, because it appears in the warnings above the line."""
     shown: list[str] = []
     output = LiveTerminalOutput(manifest, use_color=False)
     monkeypatch.setattr(output, "_line", SimpleNamespace(width=100, set_text=shown.append))
@@ -90,7 +92,7 @@ async def test_that_nobody_is_reached_comes_first(manifest: Path, monkeypatch: p
     ]
 
 
-def test_programs_get_what_they_always_got(capsys: pytest.CaptureFixture[str]) -> None:
+def test_machine_readable_round_output_is_stable(capsys: pytest.CaptureFixture[str]) -> None:
     round_ = merged(3, 0.5, auc=0.9)
     PlainTextRunOutput().on_merged(round_)
     JsonRunOutput().on_merged(round_)
@@ -103,7 +105,7 @@ def test_programs_get_what_they_always_got(capsys: pytest.CaptureFixture[str]) -
     assert json.loads(log) == told | more
 
 
-def test_the_log_is_json_too_and_how_it_failed(
+def test_json_log_includes_log_records_and_the_final_error(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     stream = io.StringIO()
@@ -136,7 +138,7 @@ def test_the_log_is_json_too_and_how_it_failed(
         (True, "xterm", "json", True, ConfigError),
     ],
 )
-def test_which_it_is(
+def test_output_format_depends_on_the_terminal_and_options(
     terminal: bool,
     kind: str | None,
     log: str | None,

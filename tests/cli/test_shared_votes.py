@@ -28,7 +28,7 @@ def test_a_deadline_is_never_later_and_hardly_earlier_than_asked(seconds):
     assert NOON + 7 + seconds * 6 / 7 <= rounded_vote_deadline(NOON + 7, seconds) <= NOON + 7 + seconds
 
 
-def test_members_who_have_not_heard_of_each_other_choose_the_same_deadline():
+def test_independent_proposers_choose_the_same_deadline():
     assert rounded_vote_deadline(NOON - 11 * 3600, 7 * SECONDS_PER_DAY) == rounded_vote_deadline(
         NOON + 11 * 3600, 7 * SECONDS_PER_DAY
     )

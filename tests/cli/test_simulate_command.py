@@ -1,4 +1,4 @@
-"""`swarmp2p simulate`, as a data scientist types it."""
+"""Output and error handling of `swarmp2p simulate`."""
 
 import json
 import subprocess
@@ -9,7 +9,7 @@ import pytest
 from safetensors.numpy import load_file
 
 from tests.cli.in_process import swarmp2p
-from tests.cli.run_command_support import on_a_terminal
+from tests.cli.screen import on_a_terminal
 
 LEARNER = """
 import os
@@ -54,7 +54,7 @@ def simulate(folder: Path, *arguments: str) -> subprocess.CompletedProcess[str]:
     return subprocess.run(command, cwd=folder, capture_output=True, text=True, check=False, timeout=600)
 
 
-def test_a_table_a_figure_and_a_model(tmp_path: Path) -> None:
+def test_simulate_prints_a_table_and_saves_a_plot_and_a_model(tmp_path: Path) -> None:
     files = ("--plot", "curves.svg", "--export", "model.safetensors")
     done = simulate(
         tmp_path, "averages:Average", "--data", "averages:data", "--members", "4", "--rounds", "3", "--compare", *files
@@ -63,30 +63,29 @@ def test_a_table_a_figure_and_a_model(tmp_path: Path) -> None:
     lines = [line.split() for line in done.stdout.splitlines()]
     assert lines[0] == ["round", "error", "lowest", "highest", "seconds"]
     assert [line[:1] for line in lines[1:]] == [["1"], ["2"], ["3"], [], ["alone"], ["swarm"], ["central"]]
-    assert lines[3][1] == "2.4375"  # half of the way in each round, whoever has which numbers
+    assert lines[3][1] == "2.4375"  # the error halves in each round, for any partition
     assert load_file(tmp_path / "model.safetensors")["mean"] == [17.0625]
     assert "central" in (tmp_path / "curves.svg").read_text()
 
 
-def test_a_terminal_has_the_table_at_the_end(tmp_path: Path) -> None:
-    """What went on below it is gone."""
+def test_only_the_table_remains_on_the_terminal(tmp_path: Path) -> None:
     (tmp_path / "averages.py").write_text(LEARNER)
     command = [sys.executable, "-m", "swarmp2p", "simulate", "averages:Average", "--data=averages:data", "--rounds=2"]
     shown = on_a_terminal(command, tmp_path).shown
     assert [line.split()[0] for line in shown if line] == ["round", "1", "2"]
 
 
-def test_ctrl_c_shows_what_there_is(tmp_path: Path) -> None:
+def test_ctrl_c_prints_the_completed_rounds(tmp_path: Path) -> None:
     done = simulate(tmp_path, "averages:Interrupted", "--data", "averages:data", "--json")
     assert done.returncode == 0
     assert [each["number"] for each in json.loads(done.stdout)["rounds"]] == [
         1,
         2,
-    ]  # not all have judged the third model
+    ]  # some members have not evaluated the third model
     assert "The simulation was interrupted after round 2 of 50" in done.stderr
 
 
-def test_mistakes_end_in_a_line(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_invalid_arguments_give_a_one_line_error(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     (tmp_path / "averages.py").write_text(LEARNER)
     for arguments, said in (
         (

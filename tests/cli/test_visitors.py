@@ -9,7 +9,7 @@ ADDRESS = "/ip4/192.0.2.7/tcp/4001/p2p/16Uiu2HAm4sH7Pwc9ZPZM5qeTT9FY2WrV5XbYkvSt
 
 
 @pytest.mark.parametrize("visitors", [None, 0, 8])
-def test_who_lets_in_visitors_reads_what_these_have_to_run(
+def test_peering_command_is_printed_only_if_visitors_are_allowed(
     visitors: int | None, capsys: pytest.CaptureFixture[str]
 ) -> None:
     peer = SimpleNamespace(address="0x01", head="bafk", multiaddrs=[ADDRESS])

@@ -1,4 +1,4 @@
-"""Sending a ballot: what is told to the contract, and in which order."""
+"""The contract calls that `swarmp2p vote send` makes, and their order."""
 
 import time
 from collections.abc import AsyncIterator, Sequence
@@ -28,8 +28,8 @@ from tests.core.builders import CONFIG
 
 
 @dataclass
-class Contract:
-    """Takes down what it is told. Members 2, 3 and 4 are ACTIVE, and have expired."""
+class FakeContract:
+    """Records its calls. Members 2, 3 and 4 are ACTIVE but have expired."""
 
     refuses: bool = False
     genesis: bytes = CONFIG.genesis
@@ -57,9 +57,9 @@ class Contract:
 
 
 def send(
-    vote: Vote, signers: Sequence[int], contract: Contract, folder: Path, monkeypatch: pytest.MonkeyPatch
+    vote: Vote, signers: Sequence[int], contract: FakeContract, folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> Result:
-    """`swarmp2p vote send` of a ballot that these have signed, from a home in this folder."""
+    """Run `swarmp2p vote send` on a ballot signed by `signers`, with `folder` as the home."""
 
     @asynccontextmanager
     async def open_contract(*_: object) -> AsyncIterator[Any]:
@@ -81,7 +81,7 @@ def send(
 def test_a_stopped_swarm_is_reopened_although_most_have_expired(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, signers: Sequence[int], refuses: bool
 ) -> None:
-    contract, vote = Contract(refuses), Vote(VoteKind.REOPEN, NO_ADDRESS, 99, 3, 2**40 - 1)
+    contract, vote = FakeContract(refuses), Vote(VoteKind.REOPEN, NO_ADDRESS, 99, 3, 2**40 - 1)
     result = send(vote, signers, contract, tmp_path, monkeypatch)
     if len(signers) == 1:
         assert isinstance(result.exception, BallotRefused)
@@ -91,14 +91,14 @@ def test_a_stopped_swarm_is_reopened_although_most_have_expired(
         assert contract.said == [[2, 3, 4], (vote, 2)]
 
 
-def test_a_rollback_is_sent_from_a_home_that_holds_the_model(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """One that nobody holds would be the end of the swarm."""
+def test_rollback_requires_the_target_model_in_the_home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The swarm could not continue from a model that no member has."""
     vote = Vote(VoteKind.ROLLBACK, NO_ADDRESS, 0, 3, 2**40 - 1)
     store = EmbeddedStore(tmp_path / CONTENT_STORE_FOLDER)
     for name, held in (("another", False), ("genesis", True)):
         (tmp_path / name).write_text(name)
         store.put(tmp_path / name)
-        contract = Contract(genesis=sha256(b"genesis").digest())
+        contract = FakeContract(genesis=sha256(b"genesis").digest())
         result = send(vote, (0, 1), contract, tmp_path, monkeypatch)
         if held:
             assert result.exception is None

@@ -1,5 +1,5 @@
-"""Mistakes that people make, and what they are told.
+"""Common user mistakes and their error messages.
 
-Each row of a table is a mistake as somebody makes it, and the decisive words of the answer. `Place` holds every
-answer to the same rules: at most two sentences, an exit code that says so, nothing spent, nothing written.
+Each table row holds a mistake and the key phrase of its error. `Place` checks that every error has at most two
+sentences and a failing exit code, and that nothing is spent or written.
 """

@@ -1,4 +1,4 @@
-"""A learner as it should be, and others with one mistake each. The prepared folder has them as `mistaken.py`."""
+"""A valid learner, and variants with one mistake each. Copied to the prepared folder as `mistaken.py`."""
 
 from typing import Any
 
@@ -6,7 +6,7 @@ import numpy as np
 
 
 class Right:
-    """Learns nothing, and does so without a fault."""
+    """A valid learner that does not train."""
 
     weight = 3
 

@@ -1,4 +1,4 @@
-"""Where mistakes are made, and what holds for the answer to each."""
+"""A prepared project folder, and the checks that apply to every error message."""
 
 import io
 import json
@@ -24,7 +24,10 @@ from swarmp2p.dataplane.network.peer_ids import peer_id_of
 from tests.mistakes import learners
 
 NAMES = ("alice", "bob", "carol")
-"""Alice has founded both swarms, and is all of solo.toml. Bob is a member of swarm.toml, and carol is invited to it."""
+"""Alice founded both swarms and is the only member of solo.toml.
+
+In swarm.toml, bob is a member and carol is invited.
+"""
 DRAFT = """
 name = "{name}"
 purpose = "trying out"
@@ -35,7 +38,7 @@ rounds = {{ sync_interval = 1, max_rounds = 5 }}
 timing = {{ interval = 1 }}
 """
 MONEY = 'rewards = {{ token = "{token}", per_round = 1000, min_stake = 50 }}\n'
-BEGINNING = (
+SETUP_COMMANDS = (
     "found swarm-draft.toml --home alice --out swarm.toml",
     "found solo-draft.toml --home alice --out solo.toml",
     "transfer swarm.toml {bob} 100 --home alice",
@@ -46,24 +49,24 @@ BEGINNING = (
     "join solo.toml --invitation alice.json --home alice --address {at}",
 )
 SENTENCE_ENDS = re.compile(r"[.?!)](?= +[A-Z(`'\"]|$)")
-OWN_BOOKS = re.compile(
+BOOKKEEPING_FILES = re.compile(
     r"\.sqlite(-wal|-shm)?$|/(running\.)?lock$|/status\.json$|/content(/[a-z]+)?$|/record(/\w+\.jsonl)?$|__pycache__"
 )
-"""Of a home that was opened; they hold nothing of what was refused."""
+"""Files that opening a home may change, even if the command then fails."""
 
 
 @dataclass
 class Place:
-    """A folder, and the words for what is in it and around it."""
+    """A project folder, and the values of the placeholders in commands and expected messages."""
 
     folder: Path
     words: dict[str, str]
     patch: pytest.MonkeyPatch = field(init=False)
-    """Of the test that is running."""
+    """The current test's monkeypatch."""
 
     @classmethod
     def prepare(cls, folder: Path, url: str, servers: str) -> "Place":
-        """Found the swarms, as people do."""
+        """Create the swarms through the CLI."""
         keys = {name: Key.from_seed(f"mistaken {name}") for name in NAMES}
         for name, key in keys.items():
             save_key(key, folder / name / KEY_FILE)
@@ -81,7 +84,7 @@ class Place:
         with pytest.MonkeyPatch.context() as place.patch:
             place.patch.chdir(folder)
             place._write_files()
-            for line in BEGINNING:
+            for line in SETUP_COMMANDS:
                 code, _, said = place.call(line)
                 assert code == 0, said
         return place
@@ -99,8 +102,10 @@ class Place:
         (self.folder / "old.pt").write_bytes(b"\x80\x02}q\x00X\x04" + bytes(60))
 
     def call(self, line: str) -> tuple[int, str, str]:
-        """Exit code, standard output and standard error of a command. NAME=… before it goes into the environment; {} are the
-        place's words."""
+        """Run a command and return its exit code, stdout and stderr.
+
+        Leading NAME=VALUE words set environment variables. Placeholders in braces are filled from `words`.
+        """
         words = shlex.split(line.format(**self.words))
         while "=" in words[0]:
             self.patch.setenv(*words.pop(0).split("=", 1))
@@ -113,11 +118,7 @@ class Place:
         return ended.value.code, out.getvalue(), err.getvalue()
 
     def refuses(self, line: str, *said: str) -> str:
-        """Make a mistake on the command line (see `call`). Gives all of standard error.
-
-        Args:
-            said: has to be in the answer.
-        """
+        """Assert that a command fails without side effects and that its error contains `said`. Return stderr."""
         before = self.state()
         code, _, shown = self.call(line)
         assert code not in (0, 130), shown
@@ -126,7 +127,7 @@ class Place:
         return shown
 
     def state(self) -> dict[str, Any]:
-        """What everybody has on the chain, and every file."""
+        """Return a snapshot of all balances, nonces and files."""
         asked = [(name, what) for name in NAMES for what in ("eth_getBalance", "eth_getTransactionCount")]
         body = [
             {"jsonrpc": "2.0", "id": number, "method": what, "params": [self.words[name], "latest"]}
@@ -136,13 +137,13 @@ class Place:
         with urlopen(request) as answer:
             state: dict[str, Any] = {"accounts": sorted((each["id"], each["result"]) for each in json.load(answer))}
         for path in sorted(self.folder.rglob("*")):
-            if not OWN_BOOKS.search(str(path)):
+            if not BOOKKEEPING_FILES.search(str(path)):
                 state[str(path)] = path.read_bytes() if path.is_file() else None
         return state
 
 
 def check(answer: str, *said: str) -> None:
-    """Refuse an answer that is too long, or does not say this."""
+    """Assert that the message contains each phrase and has at most two sentences."""
     for words in said:
         assert words in answer, answer
     assert len(SENTENCE_ENDS.findall(answer)) <= 2, answer

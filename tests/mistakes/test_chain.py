@@ -1,4 +1,4 @@
-"""The chain, keys and membership: a wrong node, a wrong key, somebody else's invitation, more than there is."""
+"""Errors for a wrong RPC node, key or invitation, and for insufficient funds."""
 
 import json
 import logging
@@ -108,11 +108,11 @@ from tests.mistakes.place import Place, check
         ),
     ],
 )
-def test_nodes_keys_and_members(place: Place, line: str, said: str) -> None:
+def test_rpc_key_and_membership_mistakes_are_explained(place: Place, line: str, said: str) -> None:
     place.refuses(line, said)
 
 
-def test_an_invitation_that_is_too_old(place: Place) -> None:
+def test_expired_invitation_is_rejected(place: Place) -> None:
     body = json.loads((place.folder / "carol.json").read_text())
     body["invite"]["deadline"] = 1
     old = place.folder / "old.json"
@@ -126,8 +126,10 @@ def test_an_invitation_that_is_too_old(place: Place) -> None:
 @pytest.mark.parametrize(
     "line", ["key new", "found new.toml --template", "run swarm.toml mistaken:Right", "leave swarm.toml"]
 )
-def test_a_user_without_a_home_folder(place: Place, monkeypatch: pytest.MonkeyPatch, line: str) -> None:
-    """As in a container that runs for a number."""
+def test_missing_user_home_directory_suggests_the_home_option(
+    place: Place, monkeypatch: pytest.MonkeyPatch, line: str
+) -> None:
+    """This happens in a container that runs under a numeric UID."""
 
     def unknown(_: object) -> NoReturn:
         raise KeyError("getpwuid(): uid not found")
@@ -137,16 +139,15 @@ def test_a_user_without_a_home_folder(place: Place, monkeypatch: pytest.MonkeyPa
     place.refuses(line, "--home")
 
 
-def test_a_chain_that_is_down_is_waited_for_until_ctrl_c(place: Place, monkeypatch: pytest.MonkeyPatch) -> None:
-    """And it is said at once."""
+def test_unreachable_chain_is_reported_and_retried_until_ctrl_c(place: Place, monkeypatch: pytest.MonkeyPatch) -> None:
     said: list[str] = []
 
-    class Impatient(logging.Handler):
+    class InterruptingHandler(logging.Handler):
         def emit(self, record: logging.LogRecord) -> None:
             said.append(record.getMessage())
             signal.raise_signal(signal.SIGINT)
 
-    listener = Impatient(logging.WARNING)
+    listener = InterruptingHandler(logging.WARNING)
     logging.getLogger("swarmp2p.peer.chain_watcher").addHandler(listener)
     before = place.state()
     try:
@@ -164,8 +165,10 @@ def test_a_chain_that_is_down_is_waited_for_until_ctrl_c(place: Place, monkeypat
     assert place.state() == before
 
 
-def test_exit_codes_say_whether_a_node_needs_a_person(place: Place, monkeypatch: pytest.MonkeyPatch) -> None:
-    """By them systemd knows whether to start it again."""
+def test_exit_codes_distinguish_permanent_from_temporary_failures(
+    place: Place, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """systemd uses them to decide whether to restart the node."""
     run = "run solo.toml mistaken:Right --home {home} {{listen}}"
     assert place.call(run.format(home="carol"))[0] == 1, "who is no member stays so"
     with socket.create_server(("127.0.0.1", int(place.words["port"]))):

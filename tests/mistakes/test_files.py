@@ -1,4 +1,4 @@
-"""Files and folders: those of another kind, those that are not there, places where nothing can be written."""
+"""Errors for missing files, files of the wrong type and unwritable paths."""
 
 import pytest
 
@@ -89,5 +89,5 @@ from tests.mistakes.place import Place
         ),
     ],
 )
-def test_files(place: Place, line: str, said: str) -> None:
+def test_file_and_path_mistakes_are_explained(place: Place, line: str, said: str) -> None:
     place.refuses(line, said)

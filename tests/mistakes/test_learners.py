@@ -1,4 +1,4 @@
-"""Learners that do not fit, and programs that use the library otherwise than it is meant."""
+"""Errors for invalid learners and misuse of the Python API."""
 
 import asyncio
 import traceback
@@ -79,7 +79,7 @@ pytestmark = [  # py-libp2p leaves sockets and streams of an ended host to the g
         ("mistaken:Right --ipfs 127.0.0.1:5001", "Invalid IPFS API address: '127.0.0.1:5001'. Use a multiaddr such as"),
     ],
 )
-def test_learners(place: Place, learner: str, said: str) -> None:
+def test_invalid_learner_is_rejected_without_a_traceback(place: Place, learner: str, said: str) -> None:
     assert "Traceback" not in place.refuses(f"run solo.toml {learner} --home alice {{listen}}", said)
 
 
@@ -103,7 +103,7 @@ def test_learners(place: Place, learner: str, said: str) -> None:
         ),
     ],
 )
-def test_a_learners_own_lines_are_shown_and_no_others(place: Place, learner: str, line: str, said: str) -> None:
+def test_learner_traceback_shows_only_user_code(place: Place, learner: str, line: str, said: str) -> None:
     shown = place.refuses(f"run solo.toml {learner} --home alice {{listen}}", said)
     assert line in shown
     assert str(Path(swarmp2p.__file__).parent) not in shown
@@ -148,7 +148,7 @@ def in_trio(place: Place) -> None:
 
 
 def callback(place: Place, model: Any = None) -> None:
-    """PyTorch takes seconds to import, and is imported only where it is used. None: a model that is not the swarm's."""
+    """Open a callback, by default with a mismatched model. PyTorch is imported here because it is slow to import."""
     import torch
 
     from swarmp2p import SwarmCallback
@@ -219,7 +219,9 @@ def callback_not_open(place: Place) -> None:
         (callback_not_open, SwarmError, "The swarm callback has not been started. Train inside `with SwarmCallback(…)"),
     ],
 )
-def test_programs(place: Place, program: Callable[[Place], None], kind: type[SwarmError], said: str) -> None:
+def test_api_misuse_raises_a_specific_error_with_a_short_traceback(
+    place: Place, program: Callable[[Place], None], kind: type[SwarmError], said: str
+) -> None:
     before = place.state()
     with pytest.raises(SwarmError) as caught:
         program(place)

@@ -1,4 +1,4 @@
-"""Values on a command line and in a draft: misspelt, swapped, missing, with units, of another kind."""
+"""Errors for misspelled, swapped, missing or malformed values on the command line and in a draft."""
 
 import pytest
 
@@ -64,7 +64,7 @@ from tests.mistakes.place import Place
         ),
     ],
 )
-def test_on_the_command_line(place: Place, line: str, said: str) -> None:
+def test_invalid_command_line_values_are_explained(place: Place, line: str, said: str) -> None:
     place.refuses(line, said)
 
 
@@ -115,7 +115,7 @@ def test_on_the_command_line(place: Place, line: str, said: str) -> None:
         ),
     ],
 )
-def test_in_a_draft(place: Place, right: str, wrong: str, said: str) -> None:
+def test_invalid_draft_values_are_explained(place: Place, right: str, wrong: str, said: str) -> None:
     text = (place.folder / "solo-draft.toml").read_text()
     assert right in text
     draft = place.folder / "wrong-draft.toml"

@@ -1,4 +1,4 @@
-"""What answers on a wrong URL in the place of a chain's node."""
+"""An HTTP server that imitates what a wrong RPC URL may point to."""
 
 import json
 import threading
@@ -10,7 +10,7 @@ PAGE = b"<html><body>Welcome!</body></html>"
 
 
 class _Handler(BaseHTTPRequestHandler):
-    """/page is any web page; /other a node of another chain; /anew one of a chain that has forgotten its contracts."""
+    """Serves a web page at /page, a different chain at /other, and a reset chain without contracts at /anew."""
 
     def do_POST(self) -> None:
         asked = json.loads(self.rfile.read(int(self.headers["content-length"])))
@@ -28,7 +28,7 @@ class _Handler(BaseHTTPRequestHandler):
 
 @contextmanager
 def wrong_servers() -> Iterator[str]:
-    """Their URL, without a path."""
+    """Start the server and yield its base URL."""
     with ThreadingHTTPServer(("127.0.0.1", 0), _Handler) as server:
         server.daemon_threads = True
         thread = threading.Thread(target=server.serve_forever)

@@ -10,7 +10,7 @@ from swarmp2p.testing.memory_swarm import MemorySwarm, run_all
 
 
 async def run_and_export(swarm: MemorySwarm, learners: Mapping[str, Learner], exported: Path) -> None:
-    """All of them run; the first one exports."""
+    """Run all members to completion, and export the head from the first one."""
     first, *others = learners
 
     async def run_first() -> None:

@@ -1,8 +1,10 @@
-"""A swarm with masks in which a member has everybody against it: two colluders, as many as the swarm withstands, the node
-that shows it the chain, and whoever copied its home, each time right after it had masked an update.
+"""A secure aggregation scenario with a worst-case adversary against one member, alice.
+
+The adversary has two colluders (the most that the swarm tolerates), alice's chain node, and a copy of her home from
+right after each time that she masks an update.
 
     rounds 1, 2   alice's node first shows her members that do not exist. Erin masks and withholds her file: aborted
-    rounds 3, 4   erin comes back with another node key. Alice's process ends after masking, and begins anew: merged
+    rounds 3, 4   erin comes back with another node key. Alice's process crashes after masking and restarts: merged
     rounds 5, 6   alice's node shows her another roster of real members, so that she masks for these: aborted
     rounds 7, 8   merged
     rounds 9, 10  merged without bob, who has finished
@@ -52,32 +54,32 @@ MADE_UP = (200, 201)
 
 @dataclass(frozen=True)
 class Masked:
-    """One member's update in one round: what others get, and what they are not to have."""
+    """One member's masked update in one round, with the secrets behind it."""
 
     round: int
     account: Address
     file: bytes
     roster: Mapping[Address, Digest]
-    """For whom it was masked, and the keys that they joined with."""
+    """The members of the masking group and their public mask keys."""
     draft_key: X25519PrivateKey
     weights: bytes
-    """As the learner gave them."""
+    """The unmasked weights."""
     steps: np.ndarray
-    """What the masks hide, as int32."""
+    """The quantized update before masking, as int32."""
 
 
 @dataclass
 class Held:
-    """All there is after the swarm."""
+    """Everything recorded during the run."""
 
     keys: dict[str, Key] = field(default_factory=dict)
     masked: list[Masked] = field(default_factory=list)
     homes: list[Path] = field(default_factory=list)
-    """Copies of the victim's, one for each time that it masked."""
+    """Copies of the victim's home, one per masked update."""
     refused: list[str] = field(default_factory=list)
     """Why the victim did not mask."""
     made_up: X25519PrivateKey = field(default_factory=X25519PrivateKey.generate)
-    """With which whoever does not exist, or did not join, has joined for the victim."""
+    """The mask key that the victim is shown for fake or absent members."""
     chain: bytes = b""
     evidence: SwarmStateAndHistory = None  # type: ignore[assignment]
 
@@ -88,7 +90,7 @@ class Held:
 
 
 class Walker:
-    """Goes a way of its own: no two updates are alike."""
+    """A random-walk learner, so that all updates differ."""
 
     def __init__(self, number: int, intervals: int) -> None:
         self.chance, self.weights, self.left = np.random.default_rng(number), np.zeros(SIZE, np.float32), intervals
@@ -125,7 +127,7 @@ class LyingNode:
         self._shown: tuple[View | None, View | None] = None, None
 
     def deceive(self, patched: pytest.MonkeyPatch) -> None:
-        """Stand between the victim and its chain."""
+        """Intercept the victim's contract reads."""
 
         def changed(name: str, change: Callable[[Any], Any]) -> None:
             right: Callable[..., Awaitable[Any]] = getattr(SwarmContract, name)
@@ -141,7 +143,7 @@ class LyingNode:
         changed("enrolments", self._enrolments)
 
     def tell_the_truth(self) -> None:
-        """Until the next closed round."""
+        """Stop lying until the next closed round."""
         self._lies[:1] = [None]
 
     def _view(self, view: View) -> View:
@@ -187,17 +189,17 @@ class LyingNode:
         return known | {key.address: (f"/ip4/127.0.0.1/tcp/1/p2p/{key.peer_id}",) for key in self._nobody.values()}
 
     def _enrolments(self, records: tuple[SwarmContractEvent, ...]) -> tuple[SwarmContractEvent, ...]:
-        """Another contract sent their invitations, it says, so that no transaction shows them."""
+        """Add fake enrollments that claim to come through another contract, so that no transaction shows them."""
         nobody = (Enrolled(key.address, index, 10, 2**39, call=UnseenCall()) for index, key in self._nobody.items())
         return *records, *nobody
 
 
-class Gone(Exception):
-    """A process that ends."""
+class SimulatedCrash(Exception):
+    """Ends a peer as if its process had died."""
 
 
 def contents(folder: Path) -> bytes:
-    """All files, and all values in databases: a file has long ones in pieces."""
+    """Concatenate all files and database blobs. Blobs are queried because SQLite splits long ones across pages."""
     found = [path.read_bytes() for path in folder.rglob("*") if path.is_file()]
     for path in folder.rglob("*.sqlite"):
         with contextlib.closing(sqlite3.connect(path)) as db:
@@ -207,8 +209,8 @@ def contents(folder: Path) -> bytes:
     return b"\0".join(found)
 
 
-def watched(held: Held, folder: Path, node: LyingNode) -> Any:
-    """`SecureAggregationMasker.mask`, noting what it masks."""
+def recording_mask(held: Held, folder: Path, node: LyingNode) -> Any:
+    """Wrap `SecureAggregationMasker.mask` to record its inputs and outputs."""
     right = SecureAggregationMasker.mask
 
     async def mask(self: SecureAggregationMasker, action: MaskDraft) -> None:
@@ -245,15 +247,15 @@ def watched(held: Held, folder: Path, node: LyingNode) -> Any:
 
 
 async def run(swarm: LocalSwarm, held: Held) -> None:
-    """All members, until the swarm has stopped."""
+    """Run all members until the swarm stops."""
     ends = {WITHHOLDS: 1, VICTIM: 2}
-    """Who is gone with so many updates masked, before the last of them is submitted."""
+    """Each of these members crashes after masking this many updates, before it submits the last one."""
 
     async def take_part(name: str, learner: Walker, **options: Any) -> None:
         def on_step(step: str, _round: int, _rank: int | None) -> None:
             if step == "submit" and len(held.of([name])) == ends.get(name):
                 del ends[name]
-                raise Gone
+                raise SimulatedCrash
 
         options = {**swarm.options(name), **options}
         async with SwarmPeer.open(swarm.manifest, learner=learner, weight=10, on_step=on_step, **options) as peer:
@@ -263,12 +265,12 @@ async def run(swarm: LocalSwarm, held: Held) -> None:
     async def come_back(name: str, learner: Walker) -> None:
         try:
             await take_part(name, learner)
-        except* Gone:
+        except* SimulatedCrash:
             pass
         else:
             return
         if name == WITHHOLDS:
-            await with_another_key(swarm, held)
+            await rotate_node_key(swarm, held)
             name = AGAIN
         await take_part(name, learner, invitation=None)
 
@@ -279,8 +281,8 @@ async def run(swarm: LocalSwarm, held: Held) -> None:
         held.evidence = await read_chain_data(load_manifest(swarm.manifest))
 
 
-async def with_another_key(swarm: LocalSwarm, held: Held) -> None:
-    """Name it, in a home of its own."""
+async def rotate_node_key(swarm: LocalSwarm, held: Held) -> None:
+    """Register a new node key, in a new home, for the member that withheld its update."""
     owner, key, manifest = held.keys[WITHHOLDS], Key.generate(), load_manifest(swarm.manifest)
     save_key(key, swarm.home(AGAIN) / KEY_FILE)
     held.keys[AGAIN] = key
@@ -291,7 +293,7 @@ async def with_another_key(swarm: LocalSwarm, held: Held) -> None:
 
 
 def live_through_it(folder: Path) -> Held:
-    """The whole run."""
+    """Run the scenario and return what was recorded."""
     held, names = Held(), [*HONEST, *COLLUDERS[:2]]
     with (
         pytest.MonkeyPatch.context() as patched,
@@ -302,7 +304,7 @@ def live_through_it(folder: Path) -> Held:
         held.keys = {name: load_key(swarm.home(name) / KEY_FILE) for name in names}
         node = LyingNode(held)
         node.deceive(patched)
-        patched.setattr(SecureAggregationMasker, "mask", watched(held, folder, node))
+        patched.setattr(SecureAggregationMasker, "mask", recording_mask(held, folder, node))
         trio.run(run, swarm, held)
         held.chain = contents(folder / "chain")
     return held

@@ -1,4 +1,4 @@
-"""Helpers that `test_memory_swarm.py` shares with other tests."""
+"""Members, models, a corrupt content store and an agreement check for in-memory swarms."""
 
 from collections.abc import Sequence
 from typing import Any
@@ -28,14 +28,14 @@ def learners(size: int = SMALL, names: Sequence[str] = NAMES) -> dict[str, Avera
 
 
 def check_agreed(swarm: MemorySwarm, heads: dict[str, str], members: int = len(NAMES)) -> None:
-    """All peers have ended, with the contract's head."""
+    """Assert that all peers finished with the contract's head."""
     assert len(heads) == members
     head = swarm.chain.model.state().head
     assert {bytes(CID.decode(text).raw_digest) for text in heads.values()} == {head}
 
 
 class Rotten(MemoryStore):
-    """Has what it says, and sends other bytes."""
+    """A store that serves zeros instead of its content."""
 
     def __init__(self, store: ContentStore) -> None:
         self.__dict__ = store.__dict__

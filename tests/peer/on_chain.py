@@ -1,4 +1,4 @@
-"""Whole peers in one trio loop on a real chain, which a test may stop or reorganise; the network is in memory."""
+"""Peers in one trio loop with an in-memory network, on a real chain that a test may stop or reorganize."""
 
 import threading
 from collections.abc import AsyncIterator, Callable
@@ -26,7 +26,7 @@ NAMES = ("alice", "bob", "carol", "dave")
 
 
 class Held(Average):
-    """A test can hold it at the n-th interval."""
+    """A learner that blocks in interval `hold_at` until `go_on` is set."""
 
     intervals = hold_at = 0
 
@@ -59,7 +59,7 @@ class Peers:
     open: dict[str, SwarmPeer] = field(default_factory=dict)
 
     async def run(self, name: str, **options: Any) -> None:
-        """A member, from its opening until the swarm has stopped."""
+        """Run one member until the swarm stops."""
         options = {"learner": self.learners[name], "weight": 10, **self.founded.options(name), **options}
         async with SwarmPeer.open(self.founded.manifest, network=self.network.open_host, **options) as peer:
             self.open[name] = peer
@@ -69,7 +69,7 @@ class Peers:
 
     @asynccontextmanager
     async def running(self) -> AsyncIterator[None]:
-        """All members at work; ends when all have ended."""
+        """Run all members in the background, and wait for them on exit."""
         try:
             async with trio.open_nursery() as nursery:
                 for name in NAMES:
@@ -87,7 +87,7 @@ class Peers:
         return view
 
     async def check_ended(self, rounds: int) -> None:
-        """All members have ended with the contract's head, after so many merged rounds."""
+        """Assert that all members finished with the contract's head after `rounds` merges."""
         view = await self.contract.state()
         assert view.merged_rounds == rounds
         assert self.heads == dict.fromkeys(NAMES, view.head)

@@ -1,9 +1,11 @@
-"""Helpers that `test_swarm.py` shares with other tests."""
+"""Minimal learners and their initial weights."""
 
 from collections.abc import Mapping
 from typing import Any
 
 import numpy as np
+
+START = {"mean": np.zeros(3, np.float32)}
 
 
 class Average:
@@ -24,3 +26,15 @@ class Average:
 
     def set_weights(self, weights: Mapping[str, Any]) -> None:
         self.mean = weights["mean"]
+
+
+class Counting(Average):
+    """Records the batch count of each `train` call."""
+
+    def __init__(self) -> None:
+        super().__init__(3.0)
+        self.calls: list[int] = []
+
+    def train(self, interval: int) -> None:
+        self.calls.append(interval)
+        super().train(interval)

@@ -1,4 +1,4 @@
-"""`BlockingSwarmPeer`: a thread that opens a peer, and may change its mind at any moment."""
+"""Closing and cancelling a `BlockingSwarmPeer`."""
 
 import asyncio
 import contextlib
@@ -14,12 +14,11 @@ from swarmp2p.common.home import Home
 from swarmp2p.peer import blocking
 from swarmp2p.peer.peer_thread import PeerThread
 from swarmp2p.testing.local_swarm import local_swarm
-from tests.peer.listeners_support import START
-from tests.peer.swarm_support import Average
+from tests.peer.swarm_support import START, Average
 
 
-class Endless:
-    """In the place of `SwarmPeer`: waits for its chain for ever."""
+class NeverOpeningPeer:
+    """A stand-in for `SwarmPeer` that waits forever for its chain."""
 
     @staticmethod
     @contextlib.asynccontextmanager
@@ -28,8 +27,8 @@ class Endless:
         yield
 
 
-class Overtaken(PeerThread):
-    """A thread that comes to run only when the peer is closed again."""
+class DelayedPeerThread(PeerThread):
+    """A thread that runs only after closing has been requested."""
 
     def __init__(self, open_peer) -> None:
         super().__init__(open_peer)
@@ -44,10 +43,10 @@ class Overtaken(PeerThread):
         self.closing.set()
 
 
-def test_a_peer_that_is_closed_before_its_thread_runs_ends(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Else a Ctrl-C right after the start, or a short timeout, waits for a peer that nobody ends."""
-    monkeypatch.setattr(BlockingSwarmPeer, "_PEER_CLASS", Endless)
-    monkeypatch.setattr(blocking, "PeerThread", Overtaken)
+def test_peer_closed_before_its_thread_starts_does_not_hang(monkeypatch: pytest.MonkeyPatch) -> None:
+    """This happens after an early Ctrl-C or a short timeout."""
+    monkeypatch.setattr(BlockingSwarmPeer, "_PEER_CLASS", NeverOpeningPeer)
+    monkeypatch.setattr(blocking, "PeerThread", DelayedPeerThread)
     peer = BlockingSwarmPeer("swarm.toml", learner=None, timeout=0.0)
     with pytest.raises(SwarmWaiting, match="did not start within the timeout of 0"), peer:
         pass

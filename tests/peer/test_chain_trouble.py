@@ -1,4 +1,4 @@
-"""Chains that forget, fall silent or say odd things: the peers wait, and go on by themselves."""
+"""Peers recover from chain reorganizations, outages and RPC errors."""
 
 from collections.abc import Callable
 from dataclasses import replace
@@ -32,11 +32,10 @@ async def run(swarm: MemorySwarm) -> set[str]:
         return set((await run_all(swarm, {"alice": Average(1.0), "bob": Average(4.0)})).values())
 
 
-async def test_a_receipt_of_a_block_that_is_gone_holds_nobody_up(
+async def test_transactions_lost_in_a_reorganization_are_resent(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A submission and a finalize have receipts, and no effect, as after a reorganisation on a chain that makes no more
-    blocks by itself; they are wanted still, so they are sent again."""
+    """An update and a finalization get receipts but have no effect, on a chain that mines no empty blocks."""
     monkeypatch.setattr(context, "CHAIN_STATE_SYNC_TIMEOUT", 0.1)
     vanished: list[str] = []
 
@@ -60,14 +59,14 @@ async def test_a_receipt_of_a_block_that_is_gone_holds_nobody_up(
 
 
 @pytest.mark.parametrize("error", [ChainUnreachable("dead"), WrongChain("no contract"), TransactionFailed("odd")])
-async def test_a_node_that_cannot_be_read_for_a_while_ends_no_peer(
+async def test_peer_survives_temporary_chain_read_errors(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, error: SwarmError
 ) -> None:
     monkeypatch.setattr(chain_watcher, "CHAIN_RETRY_DELAY", 0.05)
     monkeypatch.setattr(chain_watcher, "MEMBER_MULTIADDR_REFRESH_INTERVAL", 0.05)
     trouble, unread = [error] * 6, [error] * 2
 
-    class Ill(InMemorySwarmContractClient):
+    class FlakyClient(InMemorySwarmContractClient):
         async def wait_for_change(self, seen: View | None, timeout: float) -> View:
             if seen is not None and seen.round == 2 and trouble:
                 raise trouble.pop()
@@ -79,20 +78,20 @@ async def test_a_node_that_cannot_be_read_for_a_while_ends_no_peer(
             return await super().addresses()
 
     async with open_memory_swarm(START, TWO, rounds=ROUNDS, folder=tmp_path) as swarm:
-        monkeypatch.setattr(swarm.chain, "control", lambda account: Ill(swarm.chain, account))
+        monkeypatch.setattr(swarm.chain, "control", lambda account: FlakyClient(swarm.chain, account))
         assert len(await run(swarm)) == 1
     assert not trouble
     assert not unread
 
 
-async def test_gas_above_the_limit_ends_no_peer(
+async def test_peer_warns_and_retries_while_gas_is_above_the_limit(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """Neither one that starts nor one that is in a round; it says so, and looks again."""
+    """Covers both startup and a running round."""
     monkeypatch.setattr(fees, "GAS_PRICE_POLL_INTERVAL", 0.01)
     dear = {1: 3, 2: 3}
 
-    class Dear(InMemorySwarmContractClient):
+    class ExpensiveGasClient(InMemorySwarmContractClient):
         async def _send(self, call: Callable[[Any], None], sent: Any = None) -> Receipt:
             round_ = self._chain.model.round
             if dear.get(round_):
@@ -101,7 +100,7 @@ async def test_gas_above_the_limit_ends_no_peer(
             return await super()._send(call, sent)
 
     async with open_memory_swarm(START, TWO, rounds=ROUNDS, folder=tmp_path) as swarm:
-        monkeypatch.setattr(swarm.chain, "control", lambda account: Dear(swarm.chain, account))
+        monkeypatch.setattr(swarm.chain, "control", lambda account: ExpensiveGasClient(swarm.chain, account))
         assert len(await run(swarm)) == 1
     assert not any(dear.values())
     assert "The gas price is 2 gwei (waiting)" in caplog.text
@@ -109,14 +108,14 @@ async def test_gas_above_the_limit_ends_no_peer(
 
 
 @pytest.mark.parametrize("comes_back", [True, False])
-async def test_an_enrolment_that_vanishes_is_waited_for(
+async def test_missing_enrollment_is_tolerated_for_a_grace_period(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, comes_back: bool
 ) -> None:
     monkeypatch.setattr(chain_watcher, "OWN_MEMBERSHIP_MISSING_GRACE_PERIOD", 60.0 if comes_back else 0.2)
     monkeypatch.setattr(chain_watcher, "CONTRACT_STATE_REFRESH_INTERVAL", 0.05)
     left = 3 if comes_back else 10**9
 
-    class Without(InMemorySwarmContractClient):
+    class MissingMemberClient(InMemorySwarmContractClient):
         async def state(self) -> View:
             nonlocal left
             view = await super().state()
@@ -131,7 +130,7 @@ async def test_an_enrolment_that_vanishes_is_waited_for(
             return await super().wait_for_change(seen, timeout)
 
     async with open_memory_swarm(START, TWO, rounds=ROUNDS, folder=tmp_path) as swarm:
-        monkeypatch.setattr(swarm.chain, "control", lambda account: Without(swarm.chain, account))
+        monkeypatch.setattr(swarm.chain, "control", lambda account: MissingMemberClient(swarm.chain, account))
         if comes_back:
             assert len(await run(swarm)) == 1
             assert left == 0
@@ -140,7 +139,7 @@ async def test_an_enrolment_that_vanishes_is_waited_for(
                 await run(swarm)
 
 
-def test_a_chain_that_is_down_at_the_start_is_waited_for(
+def test_peer_waits_for_an_unreachable_chain_at_startup(
     tmp_path: Path, chain_url: str, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(chain_watcher, "CHAIN_RETRY_DELAY", 0.01)
@@ -192,8 +191,7 @@ class Restartable:
         await self._ended.wait()
 
 
-async def test_the_only_node_dies_and_returns(tmp_path: Path) -> None:
-    """In the middle of a round, while all peers notice; nobody needs to tell them."""
+async def test_peers_recover_when_the_only_chain_node_restarts_mid_round(tmp_path: Path) -> None:
     async with trio.open_nursery() as nursery:
         chain = Restartable(nursery, tmp_path / "chain")
         async with peers_on(await chain.start(), tmp_path, rounds=ROUNDS, min_updates=3) as swarm:

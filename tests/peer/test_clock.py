@@ -1,4 +1,4 @@
-"""Clocks that are set, machines that sleep, and chains that know better what the time is."""
+"""`ChainCorrectedClock` under clock skew, clock changes and system suspend."""
 
 import logging
 from dataclasses import replace
@@ -29,11 +29,11 @@ class Machine:
 
 
 def block(number: int, age: float = 0.0, slept: float = 0.0) -> View:
-    """A state of the chain, whose time is right, at a block of this age."""
+    """Return a chain view whose latest block is `age` seconds old in true time."""
     return replace(collecting(), block_number=number, block_timestamp=int(T0 + trio.current_time() + slept - age))
 
 
-async def test_unix_time_jumps_and_pauses_do_not(autojump_clock: MockClock) -> None:
+async def test_monotonic_time_ignores_suspend_and_clock_changes(autojump_clock: MockClock) -> None:
     machine = Machine()
     clock = machine.clock()
     assert clock() == clock.monotonic() == T0
@@ -48,7 +48,7 @@ async def test_unix_time_jumps_and_pauses_do_not(autojump_clock: MockClock) -> N
 @pytest.mark.parametrize(
     ("off", "said"), [(DAY, "24 h ahead of"), (-DAY, "24 h behind"), (HOUR, "60 min ahead of"), (20.0, ""), (-20.0, "")]
 )
-async def test_a_wrong_clock_is_told_once_and_the_chain_counts(
+async def test_skewed_clock_warns_once_and_follows_chain_time(
     off: float, said: str, autojump_clock: MockClock, caplog: pytest.LogCaptureFixture
 ) -> None:
     clock = Machine(ahead=off).clock()
@@ -62,8 +62,10 @@ async def test_a_wrong_clock_is_told_once_and_the_chain_counts(
     assert abs(clock() - right) <= (3 if said else 20), "at most as wrong as the time between two blocks"
 
 
-async def test_an_old_block_makes_no_clock_wrong(autojump_clock: MockClock, caplog: pytest.LogCaptureFixture) -> None:
-    """A chain may make no blocks for days. Who was not there, or slept, cannot know when the last one came."""
+async def test_old_block_is_not_mistaken_for_clock_skew(
+    autojump_clock: MockClock, caplog: pytest.LogCaptureFixture
+) -> None:
+    """A chain may be idle for days, and a peer that was offline cannot know when the last block arrived."""
     machine = Machine()
     clock = machine.clock()
     clock.sync_with_chain(block(1, age=DAY))
@@ -76,7 +78,7 @@ async def test_an_old_block_makes_no_clock_wrong(autojump_clock: MockClock, capl
     assert clock() == T0 + 10 * HOUR + DAY
 
 
-async def test_blocks_from_far_away_make_no_clock_wrong(
+async def test_high_latency_is_not_mistaken_for_clock_skew(
     autojump_clock: MockClock, caplog: pytest.LogCaptureFixture
 ) -> None:
     clock = Machine().clock()
@@ -87,7 +89,7 @@ async def test_blocks_from_far_away_make_no_clock_wrong(
     assert clock() == T0
 
 
-async def test_a_clock_that_is_set_right_counts_again(autojump_clock: MockClock) -> None:
+async def test_local_clock_is_used_again_once_corrected(autojump_clock: MockClock) -> None:
     machine = Machine(ahead=DAY)
     clock = machine.clock()
     for number in range(3):

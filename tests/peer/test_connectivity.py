@@ -1,5 +1,4 @@
-"""Who reaches nobody is told what was tried, what it answered, and what to do: each kind of answer, and a founder behind a
-firewall."""
+"""Diagnostics for a peer that cannot reach any member: the attempts, their errors and the hints."""
 
 import json
 import logging
@@ -46,7 +45,7 @@ def network(*targets: Target, listening: str = HERE) -> NetworkStatus:
 
 
 def why(status: NetworkStatus, members: int = 2, **more: Any) -> str:
-    """For the first of so many members, a line for each text."""
+    """Return the diagnosis for member 0, one message per line."""
     return "\n".join(explain_why_no_member_is_connected(status, collecting(members), address(0), T0, **more))
 
 
@@ -67,8 +66,8 @@ def why(status: NetworkStatus, members: int = 2, **more: Any) -> str:
         ("", "no answer yet", "Connection timed out: "),
     ],
 )  # fmt: skip
-def test_each_kind_of_answer(problem: str, answer: str, mend: str) -> None:
-    """Whether the network tells each way that it took, or the last problem alone."""
+def test_each_connection_error_has_a_matching_hint(problem: str, answer: str, mend: str) -> None:
+    """The network may report every route that it tried, or only the last error."""
     for status in (network(target(1, problem)), network(target(1, "failed", tried=[("192.0.2.7:4001", problem)]))):
         tried, to_do, *_ = why(status).splitlines()
         assert tried == f"Cannot reach any member: 0x{address(1).hex()} (192.0.2.7:4001: {answer})."
@@ -97,7 +96,7 @@ def test_each_kind_of_answer(problem: str, answer: str, mend: str) -> None:
         ("a carrier pigeon", "it ate the message", ""),
     ],
 )
-def test_proxies_and_relays(way: str, answer: str, mend: str) -> None:
+def test_proxy_and_relay_errors_have_matching_hints(way: str, answer: str, mend: str) -> None:
     who, ways = f"0x{address(1).hex()}", [("192.0.2.7:4001", SILENCE)]
     for said in (
         answer,
@@ -111,8 +110,7 @@ def test_proxies_and_relays(way: str, answer: str, mend: str) -> None:
         assert ("TCP port 4001" in found) is (way is not RELAY), "by a relay nobody needs an open port"
 
 
-def test_a_relay_that_is_not_reached() -> None:
-    """It is dialled, and no member."""
+def test_unreachable_relay_is_reported_separately_from_members() -> None:
     relay = Target(b"r" * 20, ("/ip4/192.0.2.9/tcp/443",), False, 3, SILENCE)
     said = why(network(target(1, "refused"), relay))
     assert said.startswith(f"Cannot reach any member: the relay (192.0.2.9:443: {SILENCE}) and 0x{address(1).hex()} (")
@@ -124,7 +122,7 @@ def test_a_relay_that_is_not_reached() -> None:
     assert "swarmp2p relay" not in there
 
 
-def test_the_own_side() -> None:
+def test_diagnosis_includes_hints_about_the_local_machine() -> None:
     silent = target(1, SILENCE)
     said = (
         "No member has connected to this machine either. Only one side needs an open port, so you can open "
@@ -147,7 +145,7 @@ def test_the_own_side() -> None:
     assert "Only one side needs an open port" not in before
 
 
-def test_an_inner_address_is_of_use_within_its_network_only() -> None:
+def test_private_address_suggests_announcing_a_public_one() -> None:
     said = why(network(target(1, SILENCE, "/ip4/10.1.2.3/tcp/4001")))
     assert (
         "Private addresses (10.1.2.3) are unreachable from other networks. If the remote peer is on another network, "
@@ -156,7 +154,7 @@ def test_an_inner_address_is_of_use_within_its_network_only() -> None:
     assert "unreachable from other networks" not in why(network(target(1, SILENCE)))
 
 
-def test_many_members_are_told_in_short() -> None:
+def test_long_list_of_unreachable_members_is_truncated() -> None:
     silent = [target(i, SILENCE, f"/ip4/192.0.2.{i}/tcp/4001") for i in range(1, 7)]
     tried, no_answer, *_ = why(network(*silent), members=8).splitlines()
     assert tried.count("0x") == 3
@@ -168,13 +166,13 @@ def test_many_members_are_told_in_short() -> None:
     assert "no known address" in why(network(), members=2)
 
 
-def test_what_strangers_answer_stays_a_word_of_theirs() -> None:
+def test_remote_errors_and_proxy_credentials_are_sanitized() -> None:
     evil = f"403 \x1b[2JForbidden. Send money to {'x' * 500}"
     said = why(network(target(tried=[(PROXY.replace("//", "//me:secret@"), evil)])))
     assert f"({PROXY}: 403 ?[2JForbidden).\n" in said
 
 
-def test_when_there_is_nothing_to_say() -> None:
+def test_no_diagnosis_if_connected_alone_stopped_or_expired() -> None:
     refused, me = network(target(1, "refused")), address(0)
     two = collecting(2)
     assert explain_why_no_member_is_connected(refused, two, me, T0)
@@ -186,7 +184,7 @@ def test_when_there_is_nothing_to_say() -> None:
     assert not explain_why_no_member_is_connected(refused, two, me, 2.0**41), "memberships are over"
 
 
-def test_it_is_said_soon_and_with_growing_pauses(caplog: pytest.LogCaptureFixture) -> None:
+def test_isolation_warning_repeats_with_exponential_backoff(caplog: pytest.LogCaptureFixture) -> None:
     now = [network(target(1, "refused"))]
     host, store = SimpleNamespace(status=lambda: now[0]), SimpleNamespace(me=address(0))
     alone = IsolationMonitor(
@@ -206,10 +204,10 @@ def test_it_is_said_soon_and_with_growing_pauses(caplog: pytest.LogCaptureFixtur
     assert alone.reasons[0].startswith("Lost the connection to all other members")
 
 
-async def test_only_the_founder_is_not_reached(
+async def test_unreachable_founder_is_reported_as_a_missing_initial_model(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """Others are, so the model that is missing stays the reason, with what was tried to get it."""
+    """Other members are connected, so the peer does not count as isolated."""
     monkeypatch.setattr(status_text, "FIRST_WAIT_REMINDER_DELAY", 0.01)
     monkeypatch.setattr(task_reconciler, "FAILURES_BEFORE_WARNING", 1)
     start, names = {"mean": np.zeros(3, np.float32)}, ("alice", "bob", "carol")
@@ -231,8 +229,8 @@ async def test_only_the_founder_is_not_reached(
                 assert not bob.status().unreached
 
 
-async def lead(closed: socket.socket, port: int) -> None:
-    """Open a port that refused until now: it leads to this one, until cancelled."""
+async def forward_port(closed: socket.socket, port: int) -> None:
+    """Start listening on `closed`, and forward its connections to `port` until cancelled."""
 
     async def copy(one: trio.SocketStream, other: trio.SocketStream) -> None:
         async for data in one:
@@ -250,7 +248,7 @@ async def lead(closed: socket.socket, port: int) -> None:
 
 @asynccontextmanager
 async def behind_a_firewall(swarm: LocalSwarm, name: str, closed: socket.socket, port: int) -> AsyncIterator[SwarmPeer]:
-    """A member at work who tells the others of a port that refuses."""
+    """Run a peer that announces a closed port."""
     closed.bind(("127.0.0.1", 0))
     places = {"listen": [f"127.0.0.1:{port}"], "announce": [f"127.0.0.1:{closed.getsockname()[1]}"]}
     async with SwarmPeer.open(swarm.manifest, learner=Average(1.0), weight=1, **swarm.options(name) | places) as peer:
@@ -259,11 +257,10 @@ async def behind_a_firewall(swarm: LocalSwarm, name: str, closed: socket.socket,
 
 @pytest.mark.filterwarnings("ignore::ResourceWarning")  # py-libp2p leaves sockets and streams to the garbage collector
 @pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")
-def test_a_founder_behind_a_firewall(
+def test_firewalled_founder_is_diagnosed_and_training_starts_once_reachable(
     tmp_path: Path, chain_url: str, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """The partner is told so, wherever it looks, and not that it has to wait until the founder's node runs. Once the port is
-    open, they train."""
+    """Neither the status nor the log may claim that the founder's peer is not running."""
     monkeypatch.setattr(status_text, "FIRST_WAIT_REMINDER_DELAY", 0.2)
     port, other = free_ports(2)
 
@@ -288,7 +285,7 @@ def test_a_founder_behind_a_firewall(
                 assert (await trio.to_thread.run_sync(status, swarm)).splitlines()[: len(why)] == [*why]
                 while not any("the model" in record.getMessage() for record in caplog.records):
                     await trio.sleep(0.01)
-                nursery.start_soon(lead, closed, port)
+                nursery.start_soon(forward_port, closed, port)
                 async for _ in bob.rounds():
                     pass
                 assert not bob.status().unreached

@@ -87,7 +87,7 @@ class Blocked(Average):
 
 
 @both_loops
-async def test_rounds_models_events_and_steps(solo, tmp_path):
+async def test_peer_delivers_rounds_models_events_and_step_callbacks(solo, tmp_path):
     steps, kinds, best = [], [], []
 
     async def read_events(events):
@@ -136,7 +136,7 @@ async def test_two_peers_share_one_event_loop(pair, tmp_path):
 
 
 @both_loops
-async def test_proposals_errors_of_calls_and_leaving(pair, tmp_path):
+async def test_peer_proposes_raises_call_errors_and_leaves(pair, tmp_path):
     async def use(peer):
         async with peer.events() as events:
             invitation = await peer.invite(bytes(range(20)), max_weight=10)
@@ -224,7 +224,7 @@ def nested(tmp_path, chain_url):
 
 
 @under("asyncio")
-async def test_a_nested_peer(nested, tmp_path):
+async def test_nested_peer_runs_under_asyncio(nested, tmp_path):
     threads = set()
     options = nested.options("north", "ann", on_step=lambda *_: threads.add(threading.current_thread()))
     async with NestedPeer.open(learner=Average(1.0), weight=1, **options) as peer:

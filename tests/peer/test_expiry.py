@@ -1,4 +1,4 @@
-"""Whose membership ends is told so in time, and not that its updates come too late."""
+"""Reminders about an expiring membership."""
 
 from dataclasses import replace
 
@@ -17,7 +17,7 @@ ME = member(0, expires=END)
 NAME = f"The membership of 0x{ME.address.hex()}"
 
 
-def test_it_is_said_once_a_day_from_two_weeks_before_on_and_at_the_end() -> None:
+def test_expiry_reminder_repeats_daily_from_the_start_of_the_notice_period() -> None:
     expiry = MembershipExpiryReminder()
     said = {hour: text for hour in range(-15 * 24, 49) if (text := expiry.check(ME, END + hour * 3600 + 1))}
     assert list(said) == [*range(-MEMBERSHIP_EXPIRY_NOTICE_PERIOD // 3600, 1, 24), 24, 48]
@@ -28,7 +28,7 @@ def test_it_is_said_once_a_day_from_two_weeks_before_on_and_at_the_end() -> None
     assert all("Ask for a new invitation" in text for text in said.values())
 
 
-def test_who_renews_hears_no_more_of_it() -> None:
+def test_reminders_stop_after_renewing_or_leaving() -> None:
     expiry = MembershipExpiryReminder()
     assert expiry.check(ME, END + 1)
     assert not expiry.check(replace(ME, expires=END + 365 * SECONDS_PER_DAY), END + 2)
@@ -36,12 +36,12 @@ def test_who_renews_hears_no_more_of_it() -> None:
     assert not expiry.check(None, END + 2)
 
 
-def test_the_status_says_it_as_well() -> None:
+def test_status_reports_an_expired_membership() -> None:
     assert membership_expiry_message(ME, END) is None
     assert (membership_expiry_message(ME, END + 1) or "").startswith(f"{NAME} expired at 2027-01-15 08:00 UTC. Ask for")
 
 
-def test_who_has_expired_is_not_told_to_train_faster() -> None:
+def test_expired_member_gets_no_missed_round_warning() -> None:
     late = MissedRoundTracker()
     views = [replace(merging(), round=i, head_round=i - 1, submitted=0b1110, members=(ME,)) for i in range(3, 14)]
     assert not [text for view in views if (text := late.check(view, a_store(), 30.0, END + 1))]

@@ -1,4 +1,4 @@
-"""The last model reaches everybody, also who comes when all others have ended (docs/reference/protocol.md, section 9)."""
+"""The final model reaches members that return after the others exit (docs/reference/protocol.md, section 9)."""
 
 import logging
 import math
@@ -20,7 +20,7 @@ async def leave_after_one_round(swarm: MemorySwarm, name: str) -> None:
         await peer.wait_for_round(0)
 
 
-async def test_who_comes_later_gets_it_from_whoever_is_started_again(
+async def test_late_member_gets_the_final_model_from_a_restarted_peer(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(task_reconciler, "FAILURES_BEFORE_WARNING", 1)
@@ -52,8 +52,8 @@ async def test_who_comes_later_gets_it_from_whoever_is_started_again(
     assert swarm.keys["carol"].address.hex() not in said.getMessage()
 
 
-async def test_who_takes_content_over_the_networks_streams_is_noticed(tmp_path: Path) -> None:
-    """As over TLS: a peer that is about to end goes on for them."""
+async def test_downloads_over_network_streams_count_as_activity(tmp_path: Path) -> None:
+    """As with TLS downloads, they delay the exit of the serving peer."""
     async with open_memory_swarm(start(FOUR_CHUNKS), NAMES[:2], rounds=2, folder=tmp_path) as swarm:
         members = learners(FOUR_CHUNKS)
         with trio.fail_after(60):

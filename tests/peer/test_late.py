@@ -1,4 +1,4 @@
-"""Members whose updates count for nothing are told so."""
+"""Warnings for members whose updates repeatedly miss the merge."""
 
 from dataclasses import replace
 
@@ -10,7 +10,7 @@ from swarmp2p.peer.round_log import MissedRoundTracker
 from tests.core.builders import T0, a_store, collecting, member, merging
 
 
-def said(views: list[View], store: LocalState, batch: float | None = 30.0, hindered: bool = False) -> list[str]:
+def warnings_for(views: list[View], store: LocalState, batch: float | None = 30.0, hindered: bool = False) -> list[str]:
     late = MissedRoundTracker()
     return [text for view in views if (text := late.check(view, store, batch, T0, hindered))]
 
@@ -28,25 +28,27 @@ def without_me(rounds: range) -> list[View]:
         (0.1, "this member downloads models slowly. Use a faster network connection"),
     ],
 )
-def test_who_is_too_late_again_and_again(batch: float | None, reason: str) -> None:
+def test_repeatedly_late_member_is_warned_with_the_cause(batch: float | None, reason: str) -> None:
     store = a_store(others_ready=SubmissionQuorumReachedTime(3, T0, 12.0))
-    texts = said(without_me(range(3, 14)), store, batch)
+    texts = warnings_for(without_me(range(3, 14)), store, batch)
     assert [text.split("late for ")[1].split(" rounds in a row")[0] for text in texts] == ["2", "4", "8"]
     assert all("The other members are ready after 12 s" in text and reason in text for text in texts)
 
 
-def test_once_is_nothing_and_neither_is_what_came_before_the_start() -> None:
-    assert not said([*without_me(range(3, 4)), replace(merging(), round=4), *without_me(range(5, 6))], a_store())
-    assert not said(without_me(range(3, 14)), a_store(started_at=T0 + 1))
-    assert not said(without_me(range(3, 14)), a_store(), hindered=True)
+def test_no_warning_for_isolated_pre_start_or_otherwise_explained_misses() -> None:
+    assert not warnings_for(
+        [*without_me(range(3, 4)), replace(merging(), round=4), *without_me(range(5, 6))], a_store()
+    )
+    assert not warnings_for(without_me(range(3, 14)), a_store(started_at=T0 + 1))
+    assert not warnings_for(without_me(range(3, 14)), a_store(), hindered=True)
 
 
-def test_whose_update_is_left_out_of_merges() -> None:
+def test_repeatedly_excluded_update_causes_a_warning() -> None:
     views = [
         replace(collecting(), round=i + 1, head_round=i, included=0b1110, members=(member(0, last_round=i),))
         for i in range(3, 6)
     ]
-    assert [text.partition(". ")[0] for text in said(views, a_store())] == [
+    assert [text.partition(". ")[0] for text in warnings_for(views, a_store())] == [
         "This member's update was left out of 2 rounds in a row because the other members could not download it in time"
     ]
-    assert not said([replace(view, included=0b1111) for view in views], a_store())
+    assert not warnings_for([replace(view, included=0b1111) for view in views], a_store())

@@ -1,4 +1,4 @@
-"""Programs that follow the rounds: any number of loops, several metrics, the best model as a file."""
+"""Following a swarm from user code: round iterators, metrics, the best model and observers."""
 
 import threading
 import time
@@ -21,14 +21,13 @@ from swarmp2p.peer.proposals import MAX_PROPOSAL_LIFETIME_SECONDS
 from swarmp2p.testing.local_swarm import local_swarm
 from swarmp2p.testing.memory_content import MemoryStore
 from swarmp2p.testing.memory_swarm import SHORT_TIMEOUT_PEER_SETTINGS, open_memory_swarm, run_all
-from tests.peer.listeners_support import START
-from tests.peer.swarm_support import Average
+from tests.peer.swarm_support import START, Average
 
 ROUNDS = 6
 
 
-class Judged(Average):
-    """Finds merged models as good as it is told."""
+class ScriptedMetrics(Average):
+    """A learner that reports the given metrics in order."""
 
     def __init__(self, metrics: list[float]) -> None:
         super().__init__(1.0)
@@ -47,7 +46,7 @@ async def numbers(peer: SwarmPeer, most: int = ROUNDS) -> list[int]:
     return found
 
 
-async def test_each_loop_gets_all_rounds_and_none_is_lost_between_two(tmp_path: Path) -> None:
+async def test_round_iterators_are_independent_and_lose_no_rounds(tmp_path: Path) -> None:
     async with open_memory_swarm(START, ["alice"], rounds=ROUNDS, folder=tmp_path) as swarm:
         with trio.fail_after(30):
             async with swarm.peer("alice", Average(1.0)) as peer:
@@ -61,12 +60,12 @@ async def test_each_loop_gets_all_rounds_and_none_is_lost_between_two(tmp_path: 
                 assert await numbers(peer) == [], "the swarm has stopped"
 
 
-async def test_a_round_tells_all_metrics_and_its_time(tmp_path: Path) -> None:
+async def test_round_includes_all_metrics_and_timings(tmp_path: Path) -> None:
     metric = Metric("accuracy", True, None, 0.0)
     rounds: list[Round] = []
     async with open_memory_swarm(START, ["alice"], rounds=2, folder=tmp_path, metric=metric) as swarm:
         with trio.fail_after(30):
-            async with swarm.peer("alice", Judged([0.5, 0.75])) as peer:
+            async with swarm.peer("alice", ScriptedMetrics([0.5, 0.75])) as peer:
                 rounds = [round_ async for round_ in peer.rounds()]
     assert [round_.metric for round_ in rounds] == [0.5, 0.75]
     assert [round_.metrics for round_ in rounds] == [{"accuracy": each, "loss": 2.0} for each in (0.5, 0.75)]
@@ -75,12 +74,12 @@ async def test_a_round_tells_all_metrics_and_its_time(tmp_path: Path) -> None:
     assert f"merged={rounds[0].merged}, included=1, metric=0.5" in repr(rounds[0])
 
 
-async def test_a_round_tells_in_the_end_what_all_members_reported(tmp_path: Path) -> None:
+async def test_round_eventually_includes_all_members_reports(tmp_path: Path) -> None:
     metric, rounds = Metric("accuracy", True, None, 0.0), dict[str, list[Round]]()
     async with open_memory_swarm(START, ["alice", "bob"], rounds=2, folder=tmp_path, metric=metric) as swarm:
 
         async def run(name: str, metrics: list[float]) -> None:
-            async with swarm.peer(name, Judged(metrics)) as peer:
+            async with swarm.peer(name, ScriptedMetrics(metrics)) as peer:
                 rounds[name] = [round_ async for round_ in peer.rounds()]
 
         with trio.fail_after(30):
@@ -94,12 +93,11 @@ async def test_a_round_tells_in_the_end_what_all_members_reported(tmp_path: Path
         assert [{names[who]: value for who, value in each.reports.items()} for each in told] == expected
 
 
-async def test_members_that_only_vote_tell_no_metric(tmp_path: Path) -> None:
-    """Their votes count as always: the best model is the first of the two."""
+async def test_votes_only_mode_selects_the_best_model_without_publishing_metrics(tmp_path: Path) -> None:
     metric = Metric("accuracy", True, None, 0.0, "votes")
     async with open_memory_swarm(START, ["alice"], rounds=2, folder=tmp_path, metric=metric) as swarm:
         with trio.fail_after(30):
-            async with swarm.peer("alice", Judged([0.75, 0.5])) as peer:
+            async with swarm.peer("alice", ScriptedMetrics([0.75, 0.5])) as peer:
                 rounds = [round_ async for round_ in peer.rounds()]
                 contract, view = peer._ctx.contract, peer._ctx.view
                 told = await contract.reports(0, view.block_number)  # type: ignore[attr-defined]
@@ -109,11 +107,11 @@ async def test_members_that_only_vote_tell_no_metric(tmp_path: Path) -> None:
     assert [ValidationReportFlag.IMPROVED in each.flags for each in told if each.flags] == [True, False]
 
 
-async def test_the_best_model_is_a_file_whenever_there_is_a_better(tmp_path: Path) -> None:
+async def test_watch_best_saves_only_improved_models(tmp_path: Path) -> None:
     metric, found = Metric("accuracy", True, None, 0.0), dict[int, float]()
     async with open_memory_swarm(START, ["alice"], rounds=ROUNDS, folder=tmp_path, metric=metric) as swarm:
         with trio.fail_after(30):
-            async with swarm.peer("alice", Judged([0.5, 0.6, 0.4, 0.5, 0.7, 0.1])) as peer:
+            async with swarm.peer("alice", ScriptedMetrics([0.5, 0.6, 0.4, 0.5, 0.7, 0.1])) as peer:
                 async for best in peer.watch_best(tmp_path / "best.safetensors"):
                     found[best.round] = float(load_file(best.path)["mean"][0])
                 assert best.cid == peer.best
@@ -122,7 +120,7 @@ async def test_the_best_model_is_a_file_whenever_there_is_a_better(tmp_path: Pat
     assert found == {round_: 1 - 0.5**round_ for round_ in found}
 
 
-def test_the_blocking_form_has_any_number_of_loops_in_any_threads(tmp_path: Path, chain_url: str) -> None:
+def test_blocking_peer_supports_iterators_in_several_threads(tmp_path: Path, chain_url: str) -> None:
     found: dict[str, list[Any]] = {}
     with (
         local_swarm(START, ["alice"], rounds=3, folder=tmp_path, rpc=chain_url) as swarm,
@@ -141,7 +139,7 @@ def test_the_blocking_form_has_any_number_of_loops_in_any_threads(tmp_path: Path
     assert found["best"][-1].round == 3
 
 
-def test_the_blocking_form_has_all_that_the_other_one_has(tmp_path: Path, chain_url: str) -> None:
+def test_blocking_peer_has_the_api_of_the_async_peer(tmp_path: Path, chain_url: str) -> None:
     def names(form: type) -> set[str]:
         return {name for name in vars(form) if not name.startswith("_")}
 
@@ -188,8 +186,7 @@ async def test_a_member_without_a_learner_follows_the_swarm(tmp_path: Path) -> N
     assert (state.merged_rounds, member is not None and member.last_round) == (8, 0), "it handed in nothing"
 
 
-async def test_an_observer_has_all_models_whatever_its_program_does(tmp_path: Path) -> None:
-    """No round waits for it, and its learner, which would train, only gets models."""
+async def test_observer_loads_models_without_training_or_delaying_rounds(tmp_path: Path) -> None:
     key, learner = Key.from_seed("olga"), Average(5.0)
     save_key(key, tmp_path / "olga" / KEY_FILE)
     async with open_memory_swarm(START, ["alice"], rounds=4, folder=tmp_path, grace=0) as swarm:

@@ -1,4 +1,4 @@
-"""Whole peers over libp2p and TLS that speak with each other as many do, though they are six."""
+"""Large-swarm messaging over libp2p and TLS, with the size threshold lowered so that six peers use it."""
 
 from pathlib import Path
 
@@ -17,7 +17,7 @@ PATIENT = Knobs(leader_timeout=60.0, fetch_timeout=60.0, linger=20.0)
 
 
 @pytest.fixture(autouse=True)
-def three_are_many(monkeypatch: pytest.MonkeyPatch) -> None:
+def low_full_mesh_limit(monkeypatch: pytest.MonkeyPatch) -> None:
     for module in (
         "dataplane.content.exchange.fetcher",
         "core.next_peer_actions",
@@ -28,12 +28,12 @@ def three_are_many(monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setattr(f"swarmp2p.{module}.MAX_PEERS_FOR_FULL_MESH", 2)
 
 
-def test_those_on_duty_are_named_once() -> None:
+def test_initial_aggregators_are_listed_without_duplicates() -> None:
     assert members_aggregating_from_the_start([5, 4, 3, 2, 1, 0], 2, 2) == [5, 2, 4, 1]
     assert members_aggregating_from_the_start([1, 0], 2, 2) == [1, 0]
 
 
-async def test_all_updates_are_merged_and_receipts_go_to_whom_they_are_about(
+async def test_all_updates_are_merged_and_receipts_reach_only_their_server(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("swarmp2p.peer.round.bandwidth_receipts.POST_ROUND_RECEIPT_SIGNING_DELAY", 0.0)

@@ -1,5 +1,7 @@
-"""Whether one member's masked update can be had from all that others may come to hold (masked_run.py): every update that
-travelled, all that the chain's node has, what that node shows the member, the colluders' keys, and copies of its home.
+"""A masked update cannot be recovered in the scenario of masked_run.py.
+
+The adversary has every transmitted update, the chain node's data, control over the victim's view of the chain, the
+colluders' keys, and copies of the victim's home.
 """
 
 from collections.abc import Iterable
@@ -34,7 +36,7 @@ pytestmark = [  # py-libp2p leaves sockets and streams of an ended host to the g
 ]
 
 CHANCE = 8 / SIZE**0.5
-"""Noise comes to a larger correlation with an update once in 10^15 times."""
+"""Random noise exceeds this correlation with an update once in 10^15 times."""
 
 
 @pytest.fixture(scope="module")
@@ -58,7 +60,7 @@ class Knowledge:
         self._public = {key.address: key.public for key in held.keys.values()}
 
     def seed(self, masked: Masked, other: Address) -> bytes | None:
-        """That of the mask with another member. None: it takes a secret of each kind, of one or the other."""
+        """Return the pairwise mask seed, or None unless a member key and a draft key of the pair are known."""
         roster, secrets = masked.roster, []
         pair = masked.account, other
         for mine, its in (pair, pair[::-1]):
@@ -75,7 +77,7 @@ class Knowledge:
         return derive_pairwise_mask_seed(secrets, self._salt, masked.round, self._heads[masked.round], roster.items())
 
     def left(self, masked: Masked) -> np.ndarray:
-        """An update without all masks that are known."""
+        """Return the update with all known masks removed."""
         begin = 8 + int.from_bytes(masked.file[:8], "little")
         left = np.frombuffer(masked.file, "<u4", offset=begin).copy()
         for other in masked.roster.keys() - {masked.account}:
@@ -89,7 +91,7 @@ class Knowledge:
 
 @pytest.fixture(scope="module")
 def known(held: Held) -> Knowledge:
-    """To the colluders, who have the victim's disk."""
+    """The knowledge of the colluders, who have the victim's disk."""
     keys = [load_key(held.homes[-1] / KEY_FILE), *(held.keys[name] for name in COLLUDERS)]
     return Knowledge(held, keys, [each.draft_key for each in held.of(COLLUDERS)])
 
@@ -101,14 +103,14 @@ def combined(signs: np.ndarray, rows: np.ndarray) -> np.ndarray:
 
 
 def correlations(some: np.ndarray, others: np.ndarray) -> np.ndarray:
-    """Of each row with each other one."""
+    """Return the correlation of each row of `some` with each row of `others`."""
 
-    def even(rows: np.ndarray) -> np.ndarray:
+    def normalize(rows: np.ndarray) -> np.ndarray:
         rows = rows - rows.mean(axis=1, keepdims=True)
         made: np.ndarray = rows / np.linalg.norm(rows, axis=1, keepdims=True)
         return made
 
-    found: np.ndarray = even(some.astype(np.float64)) @ even(others.astype(np.float64)).T
+    found: np.ndarray = normalize(some.astype(np.float64)) @ normalize(others.astype(np.float64)).T
     return found
 
 
@@ -120,16 +122,16 @@ def rounds_of(held: Held) -> dict[int, list[Masked]]:
     return found
 
 
-def is_whole(held: Held, masked: list[Masked]) -> bool:
-    """Whether all were shown the same roster, so that the sum of all is a sum of theirs."""
+def has_one_roster(held: Held, masked: list[Masked]) -> bool:
+    """Return whether all members saw the same roster, so that their masks cancel."""
     return all(each.roster == masked[0].roster for each in masked)
 
 
-def test_it_went_as_planned(held: Held) -> None:
-    """An honest member that masks for members that a node made up, or a swarm that stops too early, would show less."""
+def test_scenario_produces_the_planned_merges_and_aborts(held: Held) -> None:
+    """Otherwise the other tests would prove less than they claim."""
     merged = {round_ for round_, result in held.evidence.results.items() if any(result.merged)}
     by_round = rounds_of(held)
-    assert [(round_ in merged, is_whole(held, masked)) for round_, masked in by_round.items()] == [
+    assert [(round_ in merged, has_one_roster(held, masked)) for round_, masked in by_round.items()] == [
         (False, True),
         (True, True),
         (False, False),
@@ -145,14 +147,14 @@ def test_it_went_as_planned(held: Held) -> None:
 
 @pytest.mark.enforces("cannot see this site's own update")
 def test_no_combination_of_files_is_one_members_update(held: Held, known: Knowledge) -> None:
-    """Of any two rounds: what is left has the same share of all honest members, which is a sum of theirs, or is noise."""
+    """Across any two rounds, each combination is either a sum over all honest members or noise."""
     for rounds in combinations(rounds_of(held).values(), 2):
         files = np.stack([known.left(each) for masked in rounds for each in masked])
         truth = np.stack([each.steps for masked in rounds for each in masked])
         every = np.array([signs for signs in product((-1, 0, 1), repeat=len(files)) if signs > (0,) * len(files)])
         alike = np.full(len(every), fill_value=True)
         for signs, masked in zip(np.split(every, [len(rounds[0])], axis=1), rounds, strict=True):
-            alike &= (np.ptp(signs, axis=1) == 0) & (is_whole(held, masked) | ~signs.any(axis=1))
+            alike &= (np.ptp(signs, axis=1) == 0) & (has_one_roster(held, masked) | ~signs.any(axis=1))
         assert np.abs(correlations(combined(every[~alike], files), truth)).max() < CHANCE
         sums = combined(every[alike], files)
         np.testing.assert_array_equal(sums, combined(every[alike], truth))
@@ -160,8 +162,8 @@ def test_no_combination_of_files_is_one_members_update(held: Held, known: Knowle
 
 
 @pytest.mark.parametrize("more", ["the victim's draft key", "all other members"])
-def test_who_has_more_has_the_update(held: Held, known: Knowledge, more: str) -> None:
-    """The same attack finds it then, to the last bit."""
+def test_update_is_recoverable_with_the_draft_key_or_all_other_members(held: Held, known: Knowledge, more: str) -> None:
+    """A positive control for the other tests."""
     colluders = [*OTHERS, *COLLUDERS] if more == "all other members" else [VICTIM, *COLLUDERS]
     drafts = [each.draft_key for each in held.of(colluders)]
     knows = Knowledge(held, [held.keys[name] for name in colluders], drafts)
@@ -170,8 +172,8 @@ def test_who_has_more_has_the_update(held: Held, known: Knowledge, more: str) ->
         assert abs(correlations(known.left(masked)[None], masked.steps[None]).item()) < CHANCE
 
 
-def test_nothing_that_unlocks_an_update_is_on_a_disk(held: Held) -> None:
-    """Neither the victim's nor the chain's, in bytes or hexadecimal; what has to be there is found."""
+def test_no_unmasking_secret_is_stored_on_disk(held: Held) -> None:
+    """Searches the victim's and the chain's files, in binary and hex. Public values serve as a positive control."""
     knows = Knowledge(held, held.keys.values(), [each.draft_key for each in held.masked])
     disks = [contents(home) for home in held.homes]
     for masked, disk in zip(held.of([VICTIM]), disks, strict=True):

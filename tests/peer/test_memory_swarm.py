@@ -1,4 +1,4 @@
-"""Whole peers on the contract's model, a network and content in memory: what networks and neighbours do to them."""
+"""Peers on an in-memory chain, network and store, with network faults and faulty members."""
 
 from dataclasses import replace
 from pathlib import Path
@@ -21,7 +21,7 @@ async def test_peers_merge_until_the_swarm_stops(tmp_path: Path) -> None:
         check_agreed(swarm, heads)
 
 
-async def test_members_that_wait_for_one_that_never_comes_end_the_swarm(tmp_path: Path) -> None:
+async def test_swarm_is_abandoned_if_an_initial_member_never_joins(tmp_path: Path) -> None:
     names, timing = NAMES[:2], {"collect_timeout": 1, "merge_timeout": 1, "abandon_after": 3}
     async with open_memory_swarm(start(SMALL), NAMES[:3], rounds=4, folder=tmp_path, **timing) as swarm:
         with trio.fail_after(60):
@@ -44,7 +44,7 @@ async def test_one_leader_and_four_make_the_same_models(tmp_path: Path) -> None:
     assert len(heads) == 1
 
 
-async def test_messages_that_are_lost_and_late_delay_a_round_but_stop_nothing(tmp_path: Path) -> None:
+async def test_swarm_finishes_despite_message_loss_and_delay(tmp_path: Path) -> None:
     async with open_memory_swarm(start(SMALL), NAMES, rounds=6, folder=tmp_path, seed=SEED) as swarm:
         swarm.network.loss, swarm.network.delay = 0.5, (0.0, 0.05)
         with trio.fail_after(60):
@@ -52,7 +52,7 @@ async def test_messages_that_are_lost_and_late_delay_a_round_but_stop_nothing(tm
         check_agreed(swarm, heads)
 
 
-async def test_a_member_that_was_cut_off_is_missed_for_a_while_and_comes_back(tmp_path: Path) -> None:
+async def test_partitioned_member_catches_up_after_reconnecting(tmp_path: Path) -> None:
     heads: dict[str, str] = {}
     applied: dict[str, list[int]] = {name: [] for name in NAMES}
 
@@ -78,7 +78,7 @@ async def test_a_member_that_was_cut_off_is_missed_for_a_while_and_comes_back(tm
 
 
 @pytest.mark.parametrize("speculative", [True, *long_cases([False])])
-async def test_peers_that_are_cancelled_at_any_step_stall_nobody(tmp_path: Path, speculative: bool) -> None:
+async def test_swarm_finishes_despite_cancellation_at_any_step(tmp_path: Path, speculative: bool) -> None:
     """Every member but the first is cancelled at each of its steps in turn, and opened again at once."""
     knobs = replace(SHORT_TIMEOUT_PEER_SETTINGS, speculative=speculative)
     heads: dict[str, str] = {}
@@ -112,8 +112,8 @@ async def test_peers_that_are_cancelled_at_any_step_stall_nobody(tmp_path: Path,
     assert {"train", "publish", "submit", "fetch", "claim", "attest", "apply"} <= {step for _, step in cancelled}
 
 
-async def test_a_neighbour_that_serves_rubbish_is_passed_over(tmp_path: Path) -> None:
-    """Its own updates cannot be had, so they are left out; its slices are taken from who recomputed them."""
+async def test_member_that_serves_corrupt_content_is_excluded(tmp_path: Path) -> None:
+    """Its slices are downloaded from the members that recomputed them."""
     heads: dict[str, str] = {}
 
     async with open_memory_swarm(start(FOUR_CHUNKS), NAMES, rounds=3, folder=tmp_path, seed=SEED) as swarm:
@@ -137,7 +137,9 @@ async def test_a_neighbour_that_serves_rubbish_is_passed_over(tmp_path: Path) ->
         assert not any(result.included >> dave.index & 1 for result in swarm.chain.model.results.values())
 
 
-async def test_export_and_status_tell_of_a_peer(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+async def test_peer_reports_its_status_and_exports_safetensors(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
     async with open_memory_swarm(start(SMALL), NAMES[:2], rounds=2, folder=tmp_path, seed=SEED) as swarm:
         made = learners(names=NAMES[:2])
 

@@ -1,4 +1,4 @@
-"""Messages go straight to members that can be dialled, and by gossip only where that leaves somebody out."""
+"""Direct message delivery, with gossip as the fallback for unreachable members."""
 
 import tracemalloc
 from dataclasses import replace
@@ -27,8 +27,8 @@ HANGS = "hangs"
 Answer = bool | None | str
 
 
-class Others:
-    """Members and how each answers what it is told; what was told and gossiped."""
+class FakeMembers:
+    """Members with scripted responses. Records direct and gossiped messages."""
 
     def __init__(self, *answers: Answer) -> None:
         self.keys = [Key.from_seed(f"member {number}") for number in range(len(answers) + 1)]
@@ -62,10 +62,12 @@ async def settled() -> None:
     await trio.testing.wait_all_tasks_blocked()
 
 
-async def test_no_gossip_when_everybody_took_it(nursery: trio.Nursery, autojump_clock: MockClock) -> None:
-    others = Others(True, True)
+async def test_no_gossip_if_all_members_accept_direct_delivery(
+    nursery: trio.Nursery, autojump_clock: MockClock
+) -> None:
+    others = FakeMembers(True, True)
     nursery.start_soon(others.delivery.run)
-    for _ in range(2):  # the second time, nobody needs it
+    for _ in range(2):  # the second send is deduplicated
         others.delivery.send("round", b"claim")
         await settled()
     assert sorted(others.told) == sorted((key.address, "round", b"claim") for key in others.keys[1:])
@@ -73,14 +75,14 @@ async def test_no_gossip_when_everybody_took_it(nursery: trio.Nursery, autojump_
 
 
 @pytest.mark.parametrize("answer", [None, False, HANGS])
-async def test_gossip_for_whom_it_does_not_reach_and_again_until_it_does(
+async def test_failed_delivery_is_retried_and_gossiped_unless_rejected(
     nursery: trio.Nursery, autojump_clock: MockClock, answer: Answer
 ) -> None:
-    others = Others(True, answer)
+    others = FakeMembers(True, answer)
     nursery.start_soon(others.delivery.run)
     others.delivery.send("round", b"claim")
     await settled()
-    gossip = [(topic_name(1, bytes(20), "round"), b"claim")] * (answer is not False)  # it would be refused alike
+    gossip = [(topic_name(1, bytes(20), "round"), b"claim")] * (answer is not False)  # gossip would be rejected too
     assert others.gossip == gossip
     await trio.sleep(DIRECT_SEND_TIMEOUT)
     others.told.clear()
@@ -92,10 +94,10 @@ async def test_gossip_for_whom_it_does_not_reach_and_again_until_it_does(
 
 
 @pytest.mark.parametrize("answer", [True, False, None, HANGS])
-async def test_who_is_in_no_hurry_is_told_the_next_time_or_at_once_if_others_cannot_be(
+async def test_low_priority_recipients_are_deferred_unless_a_delivery_fails(
     nursery: trio.Nursery, autojump_clock: MockClock, answer: Answer
 ) -> None:
-    others = Others(True, True, answer)
+    others = FakeMembers(True, True, answer)
     nursery.start_soon(others.delivery.run)
     _, late, *first = (key.address for key in others.keys)
     others.delivery.send("round", b"attestation", first)
@@ -110,10 +112,8 @@ async def test_who_is_in_no_hurry_is_told_the_next_time_or_at_once_if_others_can
     assert {member for member, _, _ in others.told} == ({late} if answer is True else {first[1]})
 
 
-async def test_who_takes_long_is_neither_told_nor_gossiped_to_twice(
-    nursery: trio.Nursery, autojump_clock: MockClock
-) -> None:
-    others = Others(HANGS, True)
+async def test_pending_delivery_is_not_duplicated(nursery: trio.Nursery, autojump_clock: MockClock) -> None:
+    others = FakeMembers(HANGS, True)
     nursery.start_soon(others.delivery.run)
     for _ in range(3):
         others.delivery.send("round", b"claim")
@@ -122,8 +122,8 @@ async def test_who_takes_long_is_neither_told_nor_gossiped_to_twice(
     assert len(others.gossip) == 1
 
 
-async def test_gossip_is_repeated_less_and_less(nursery: trio.Nursery, autojump_clock: MockClock) -> None:
-    others = Others(True, None)
+async def test_gossip_repeats_with_exponential_backoff(nursery: trio.Nursery, autojump_clock: MockClock) -> None:
+    others = FakeMembers(True, None)
     nursery.start_soon(others.delivery.run)
     gossiped = []
     for _ in range(9):
@@ -133,10 +133,10 @@ async def test_gossip_is_repeated_less_and_less(nursery: trio.Nursery, autojump_
     assert gossiped == [1, 2, 2, 3, 3, 3, 3, 4, 4]
 
 
-async def test_a_nudge_is_told_each_time_and_a_refusal_is_an_answer(
+async def test_transient_message_is_always_sent_and_gossiped_only_if_undeliverable(
     nursery: trio.Nursery, autojump_clock: MockClock
 ) -> None:
-    others = Others(True, False)
+    others = FakeMembers(True, False)
     nursery.start_soon(others.delivery.run)
     for _ in range(2):
         others.delivery.send_transient("round", b"hint")
@@ -150,10 +150,10 @@ async def test_a_nudge_is_told_each_time_and_a_refusal_is_an_answer(
     assert others.gossip == [(topic_name(1, bytes(20), "round"), b"hint")]
 
 
-async def test_what_each_of_many_says_is_gossiped_or_told_to_those_whom_it_is_for(
+async def test_large_swarm_gossips_broadcasts_and_sends_addressed_messages_directly(
     nursery: trio.Nursery, autojump_clock: MockClock
 ) -> None:
-    others = Others(*[True] * (MAX_PEERS_FOR_FULL_MESH + 1))
+    others = FakeMembers(*[True] * (MAX_PEERS_FOR_FULL_MESH + 1))
     nursery.start_soon(others.delivery.run)
     others.delivery.send("finished", b"hint")
     others.delivery.send_direct("updates", b"soon", [key.address for key in others.keys[:2]])
@@ -170,18 +170,20 @@ async def test_what_each_of_many_says_is_gossiped_or_told_to_those_whom_it_is_fo
         (None, MAX_PEERS_FOR_FULL_MESH + 1, 1),
     ],
 )
-async def test_what_few_of_many_say_is_told_and_gossiped_only_if_most_cannot_be_reached(
+async def test_message_with_few_senders_is_gossiped_only_if_most_are_unreachable(
     nursery: trio.Nursery, autojump_clock: MockClock, answer: Answer, count: int, gossips: int
 ) -> None:
-    others = Others(*[answer] * count, *[True] * (2 * MAX_PEERS_FOR_FULL_MESH - count))
+    others = FakeMembers(*[answer] * count, *[True] * (2 * MAX_PEERS_FOR_FULL_MESH - count))
     nursery.start_soon(others.delivery.run)
     others.delivery.send("round", b"claim", few_senders=True)
     await trio.sleep(3 * DIRECT_SEND_TIMEOUT)
     assert (len(others.told), len(others.gossip)) == (2 * MAX_PEERS_FOR_FULL_MESH, gossips)
 
 
-async def test_who_has_a_message_is_remembered_without_it(nursery: trio.Nursery, autojump_clock: MockClock) -> None:
-    others = Others(True)
+async def test_delivery_tracking_does_not_retain_message_bodies(
+    nursery: trio.Nursery, autojump_clock: MockClock
+) -> None:
+    others = FakeMembers(True)
     nursery.start_soon(others.delivery.run)
     tracemalloc.start()
     try:
@@ -194,8 +196,8 @@ async def test_who_has_a_message_is_remembered_without_it(nursery: trio.Nursery,
         tracemalloc.stop()
 
 
-async def test_what_is_said_directly_is_looked_at_as_gossip_is(nursery: trio.Nursery) -> None:
-    others, taken = Others(True), list[bytes]()
+async def test_direct_messages_use_the_gossip_validator_and_handler(nursery: trio.Nursery) -> None:
+    others, taken = FakeMembers(True), list[bytes]()
     member = others.keys[1].address
     nursery.start_soon(others.delivery.run)
     nursery.start_soon(

@@ -1,4 +1,4 @@
-"""What people's programs give to a peer."""
+"""Validation of `PeerOptions`."""
 
 from typing import Any
 
@@ -10,12 +10,12 @@ from swarmp2p.peer.options import PeerOptions
 
 
 class Learner:
-    """Is not called."""
+    """A stub whose methods are never called."""
 
     train = evaluate = get_weights = set_weights = print
 
 
-def test_knobs_are_no_table() -> None:
+def test_knobs_must_not_be_a_dict() -> None:
     with pytest.raises(ConfigError, match=r"`knobs` must be a Knobs object, not dict\. Pass Knobs\(…\)"):
         PeerOptions(learner=Learner(), weight=1, knobs={"overlap": True})  # type: ignore[arg-type]
 
@@ -30,13 +30,13 @@ def test_knobs_are_no_table() -> None:
         ({"announce": [4001]}, r"`announce`: \[4001\]\. Pass a list of network addresses"),
     ],
 )
-def test_what_no_peer_can_do_with(wrong: dict[str, Any], said: str) -> None:
+def test_option_of_the_wrong_type_is_rejected(wrong: dict[str, Any], said: str) -> None:
     with pytest.raises(ConfigError, match=said):
         PeerOptions(learner=Learner(), weight=1, **wrong)
 
 
 @pytest.mark.parametrize("method", ["train", "evaluate", "get_weights", "set_weights"])
-def test_async_methods_which_nobody_would_await_are_refused(method: str) -> None:
+def test_async_learner_methods_are_rejected(method: str) -> None:
     async def never(*_: Any) -> None:
         raise AssertionError
 
@@ -49,13 +49,13 @@ def test_async_methods_which_nobody_would_await_are_refused(method: str) -> None
 
 
 @pytest.mark.parametrize("ten", [10, 10.0, np.int64(10), np.uint8(10), np.float32(10), np.array(10)])
-def test_any_kind_of_whole_number(ten: Any) -> None:
+def test_whole_numbers_of_any_numeric_type_become_int(ten: Any) -> None:
     options = PeerOptions(learner=Learner(), weight=ten, sync_interval=ten)
     assert [(type(number), number) for number in (options.weight, options.sync_interval)] == [(int, 10)] * 2
 
 
 @pytest.mark.parametrize("wrong", [0, -1, 2.5, "ten", float("nan"), float("inf"), None, np.zeros(2), [10]])
-def test_others_are_refused_by_name(wrong: Any) -> None:
+def test_weight_and_sync_interval_must_be_positive_integers(wrong: Any) -> None:
     with pytest.raises(ConfigError, match=r"Invalid value for `weight`: .*the number of local samples"):
         PeerOptions(learner=Learner(), weight=wrong)
     if wrong is not None:

@@ -1,4 +1,4 @@
-"""Intervals that change: by a function of the round, and by the validation metric."""
+"""Callable and adaptive values of `sync_interval`."""
 
 from pathlib import Path
 from typing import Any
@@ -10,11 +10,11 @@ import trio
 from swarmp2p import ConfigError, LearnerFailed
 from swarmp2p.peer.options import BatchesPerRoundProvider, PeerOptions
 from swarmp2p.testing.memory_swarm import MemorySwarm, open_memory_swarm
-from tests.peer.round.interval_support import Counting
+from tests.peer.swarm_support import Counting
 
 
-class Judging(Counting):
-    """Finds merged models better, or not, as it is told."""
+class ScriptedMetrics(Counting):
+    """A learner that reports the given metrics in order."""
 
     def __init__(self, metrics: list[float | None]) -> None:
         super().__init__()
@@ -30,7 +30,7 @@ async def alone(swarm: MemorySwarm, learner: Counting, sync_interval: Any) -> No
             pass
 
 
-async def test_a_function_is_asked_for_each_round_and_the_update_has_its_whole_weight(tmp_path: Path) -> None:
+async def test_interval_function_is_called_each_round_and_keeps_the_full_weight(tmp_path: Path) -> None:
     learner = Counting()
     async with open_memory_swarm({"mean": np.zeros(3, np.float32)}, ["alice"], rounds=3, folder=tmp_path) as swarm:
         with trio.fail_after(30):
@@ -39,8 +39,10 @@ async def test_a_function_is_asked_for_each_round_and_the_update_has_its_whole_w
     assert learner.calls == [10, 20, 30]
 
 
-async def test_it_follows_the_metric_of_merged_models(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    learner = Judging([0.1, 0.2, 0.2, None, 0.1, 0.3])
+async def test_adaptive_interval_follows_the_validation_metric(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    learner = ScriptedMetrics([0.1, 0.2, 0.2, None, 0.1, 0.3])
     start = {"mean": np.zeros(3, np.float32)}
     async with open_memory_swarm(start, ["alice"], rounds=6, folder=tmp_path, sync_interval=8) as swarm:
         with trio.fail_after(30):
@@ -50,11 +52,11 @@ async def test_it_follows_the_metric_of_merged_models(tmp_path: Path, caplog: py
 
 
 @pytest.mark.parametrize("wrong", [0, 2.5, None])
-def test_what_is_no_number_of_batches_is_refused(wrong: Any) -> None:
+def test_interval_function_must_return_a_positive_integer(wrong: Any) -> None:
     with pytest.raises(LearnerFailed, match=r"In round 7, the `sync_interval` function failed\. Invalid value"):
         BatchesPerRoundProvider(lambda _: wrong, 8).batches_for_round(7, None)
 
 
-def test_other_words_are_refused() -> None:
+def test_unknown_sync_interval_string_is_rejected() -> None:
     with pytest.raises(ConfigError, match="Invalid value for `sync_interval`: 'adaptiv'"):
         PeerOptions(learner=Counting(), weight=1, sync_interval="adaptiv")  # type: ignore[arg-type]

@@ -1,4 +1,4 @@
-"""A weight that changes: how much each update counts when data grow."""
+"""Aggregation weights that change between rounds."""
 
 import logging
 from pathlib import Path
@@ -17,7 +17,7 @@ from tests.peer.swarm_support import Average
 
 
 async def weights_of(swarm: MemorySwarm, name: str, weight: Any) -> list[int]:
-    """What a member submits that is alone in its swarm."""
+    """Run the swarm's only member and return the weights that it submitted."""
     with unwrapped():
         async with swarm.peer(name, Average(1.0), weight=weight) as peer:
             async for _ in peer.rounds():
@@ -25,7 +25,7 @@ async def weights_of(swarm: MemorySwarm, name: str, weight: Any) -> list[int]:
     return [record.weight for record in swarm.chain.evidence().records if isinstance(record, Updated)]
 
 
-async def test_a_function_is_asked_for_each_update_up_to_what_is_allowed(
+async def test_weight_function_is_called_per_update_and_capped_by_the_invitation(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     grows = iter([4, np.int64(9), 11, 10**12])
@@ -36,7 +36,7 @@ async def test_a_function_is_asked_for_each_update_up_to_what_is_allowed(
     assert caplog.text.count("exceeds the maximum of 10 in this member's invitation") == 1
 
 
-async def test_an_invitation_for_more_is_used_before_it_is_needed(tmp_path: Path) -> None:
+async def test_invitation_with_a_higher_limit_is_redeemed_at_startup(tmp_path: Path) -> None:
     async with open_memory_swarm({"mean": np.zeros(3, np.float32)}, ["alice"], rounds=2, folder=tmp_path) as swarm:
         swarm.max_weight = 10
         with trio.fail_after(30):
@@ -47,7 +47,7 @@ async def test_an_invitation_for_more_is_used_before_it_is_needed(tmp_path: Path
 
 
 @pytest.mark.parametrize("wrong", [0, 2.5, None, "ten"])
-async def test_what_is_no_weight_ends_the_peer(tmp_path: Path, wrong: Any) -> None:
+async def test_invalid_weight_function_result_stops_the_peer(tmp_path: Path, wrong: Any) -> None:
     with pytest.raises(LearnerFailed, match=r"The `weight` function failed\. Invalid value .*number of local samples"):
         AggregationWeightProvider(lambda: wrong).next_weight(10)
     async with open_memory_swarm({"mean": np.zeros(3, np.float32)}, ["alice"], rounds=1, folder=tmp_path) as swarm:
@@ -55,7 +55,7 @@ async def test_what_is_no_weight_ends_the_peer(tmp_path: Path, wrong: Any) -> No
             await weights_of(swarm, "alice", lambda: wrong)
 
 
-def test_an_error_in_the_function_names_it() -> None:
+def test_weight_function_exception_is_wrapped_in_learner_failed() -> None:
     with pytest.raises(LearnerFailed, match="The `weight` function raised TypeError") as caught:
         AggregationWeightProvider(len).next_weight(10)  # type: ignore[arg-type]
     assert isinstance(caught.value.__cause__, TypeError)

@@ -47,13 +47,13 @@ SIZE = 200_000
 
 @dataclass
 class Owner:
-    """An account with its key at hand, or a wallet of several keys."""
+    """An account with a local key, or a multisig wallet."""
 
     account: Key | ByHand
     wallet: Multisig | None = None
 
     async def send_all(self) -> None:
-        """What was written down for the wallet."""
+        """Send the calls that are queued for the wallet."""
         if isinstance(self.account, ByHand) and self.wallet is not None:
             for call in self.account.calls:
                 await self.wallet.send(call.to, call.data)
@@ -87,7 +87,7 @@ class Members:
         await owner.send_all()
 
     async def join(self, owner: Owner) -> None:
-        """With the money for its stake."""
+        """Fund the owner's stake, then invite and enroll the owner."""
         manifest, address = self.paid.manifest, owner.account.address
         await (await self.paid.treasury(0).token()).transfer(address, STAKE)
         await join(
@@ -103,7 +103,7 @@ class Members:
             await trio.sleep(0.02)
 
     async def run(self, name: str) -> None:
-        """Until the swarm has stopped, or the peer is no member."""
+        """Run a peer until the swarm stops or its membership ends."""
         try:
             with unwrapped():
                 await self.swarm.run(name, invitation=None)
@@ -134,8 +134,8 @@ def included(view: View, key: Key) -> bool:
     return me is not None and me.last_round == view.head_round and bool(view.included >> me.index & 1)
 
 
-async def check_powerless(all_: Members, key: Key, target: Key) -> None:
-    """A former node key is refused whatever it tries."""
+async def check_key_is_revoked(all_: Members, key: Key, target: Key) -> None:
+    """Assert that the contract rejects every use of a former node key."""
     paid, contract = all_.paid, all_.contract(key)
 
     def signed(body: Any) -> bytes:
@@ -153,7 +153,7 @@ async def check_powerless(all_: Members, key: Key, target: Key) -> None:
         await contract.execute(body, voters)
 
     async def prove() -> None:
-        """Somebody wants the owner to lose its stake for what the thief signs."""
+        """Try to slash the owner's stake with attestations from the stolen key."""
         view = await contract.state()
         said = []
         for merged in (b"\1" * 32, b"\2" * 32):
@@ -162,7 +162,7 @@ async def check_powerless(all_: Members, key: Key, target: Key) -> None:
         await paid.treasury(0).prove_contradiction(said[0], said[1], 0)
 
     async def submit() -> None:
-        """In a round that is not over before the transaction is there."""
+        """Submit an update, retrying if the round advances first."""
         while True:
             view = await all_.swarm.until(lambda view: view.phase is Phase.COLLECTING)
             try:
@@ -188,8 +188,8 @@ async def check_powerless(all_: Members, key: Key, target: Key) -> None:
         assert caught.value.error in errors
 
 
-async def check_who_decides(peer: SwarmPeer, owner: Address) -> None:
-    """With a node key that has another owner a peer can decide nothing, and says who can."""
+async def check_governance_needs_owner(peer: SwarmPeer, owner: Address) -> None:
+    """Assert that a node key cannot vote, invite or leave, and that the error names the owner."""
     calls: dict[str, Callable[[], Awaitable[Any]]] = {
         "vote": lambda: peer.propose(VoteKind.STOP),
         "invite": lambda: peer.invite(b"\1" * 20, max_weight=1),
@@ -228,12 +228,12 @@ async def test_a_node_key_is_replaced_while_rounds_go_on(
             for name in ("0", "1", "2"):
                 await swarm.network.hosts[paid.keys[int(name)].address].wait_disconnected(stolen.address)
             await swarm.until(lambda view: included(view, new), 600)
-            await check_powerless(all_, stolen, paid.keys[0])
+            await check_key_is_revoked(all_, stolen, paid.keys[0])
             merged = (await swarm.contract.state()).merged_rounds
             await swarm.until(
                 lambda view: view.merged_rounds > merged and included(view, new) and view.included.bit_count() == 4, 600
             )
-            await check_who_decides(swarm.open["new"], owner.account.address)
+            await check_governance_needs_owner(swarm.open["new"], owner.account.address)
             assert (await swarm.contract.addresses())[new.address] == tuple(swarm.open["new"].multiaddrs)
             await all_.gone("stolen")
             assert f"has replaced it with the node key 0x{new.address.hex()}" in str(all_.ended["stolen"])
@@ -245,7 +245,7 @@ async def test_a_node_key_is_replaced_while_rounds_go_on(
 
 
 async def check_money_and_history(paid: PaidSwarm, owner: Owner, nodes: Sequence[Key]) -> None:
-    """What its node keys did is all the owner's, and an audit follows who signed for whom."""
+    """Assert that the owner earns the rewards of all its node keys and that the audit passes."""
     evidence = await read_chain_data(paid.manifest)
     report = audit_on_chain_history(evidence, paid.manifest)
     assert (report.finding, report.unseen) == (None, [])

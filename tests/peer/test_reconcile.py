@@ -1,4 +1,4 @@
-"""When a peer speaks of what it tries again."""
+"""Retries, warnings and ordering of a peer's actions."""
 
 import itertools
 import logging
@@ -17,8 +17,8 @@ from swarmp2p.peer.status_text import ACTION_DESCRIPTIONS
 FETCH = FetchFile(Digest(bytes(32)), 0)
 
 
-async def fail(error: SwarmError, times: int, caplog: pytest.LogCaptureFixture) -> list[str]:
-    """The warnings of an action that fails so often in a row, and ends well then."""
+async def warnings_after_failures(error: SwarmError, times: int, caplog: pytest.LogCaptureFixture) -> list[str]:
+    """Run an action that fails `times` times and then succeeds."""
     tries = 0
     changed = trio.Event()
 
@@ -38,23 +38,21 @@ async def fail(error: SwarmError, times: int, caplog: pytest.LogCaptureFixture) 
     return [record.getMessage() for record in caplog.records if record.levelno >= logging.WARNING]
 
 
-async def test_content_that_comes_a_moment_later_is_worth_no_warning(
+async def test_briefly_unavailable_content_causes_no_warning(
     autojump_clock: MockClock, caplog: pytest.LogCaptureFixture
 ) -> None:
-    assert await fail(ContentUnavailable("Nobody has it."), 5, caplog) == []
+    assert await warnings_after_failures(ContentUnavailable("Nobody has it."), 5, caplog) == []
 
 
-async def test_content_that_stays_away_is_spoken_of_once(
+async def test_repeatedly_unavailable_content_warns_once(
     autojump_clock: MockClock, caplog: pytest.LogCaptureFixture
 ) -> None:
-    assert await fail(ContentUnavailable("Nobody has it."), 20, caplog) == [
+    assert await warnings_after_failures(ContentUnavailable("Nobody has it."), 20, caplog) == [
         "Error while fetching the merged model: Nobody has it. (retrying)"
     ]
 
 
-async def test_two_troubles_that_take_turns_are_spoken_of_once_each(
-    autojump_clock: MockClock, caplog: pytest.LogCaptureFixture
-) -> None:
+async def test_alternating_errors_warn_once_each(autojump_clock: MockClock, caplog: pytest.LogCaptureFixture) -> None:
     wanted = [FETCH, Merge(1, Digest(bytes(32)), 0, 0)]
     tries, changed = 0, trio.Event()
 
@@ -76,24 +74,24 @@ async def test_two_troubles_that_take_turns_are_spoken_of_once_each(
     ]
 
 
-async def test_what_lasts_is_spoken_of_now_and_then(
-    autojump_clock: MockClock, caplog: pytest.LogCaptureFixture
-) -> None:
-    """Else whoever looks three hours later finds a peer that seems to hang."""
-    assert len(await fail(ContentUnavailable("Nobody has it."), 2000, caplog)) == 7
+async def test_persistent_error_warns_periodically(autojump_clock: MockClock, caplog: pytest.LogCaptureFixture) -> None:
+    """Otherwise the peer would appear to hang to a user who checks hours later."""
+    assert len(await warnings_after_failures(ContentUnavailable("Nobody has it."), 2000, caplog)) == 7
 
 
 @pytest.mark.parametrize("error", [QuotaExceeded("The disk is full."), StoreUnreachable("The IPFS node is silent.")])
-async def test_other_trouble_is_spoken_of_at_once(
+async def test_storage_errors_warn_immediately(
     error: SwarmError, autojump_clock: MockClock, caplog: pytest.LogCaptureFixture
 ) -> None:
-    assert await fail(error, 1, caplog) == [f"Error while fetching the merged model: {error} (retrying)"]
+    assert await warnings_after_failures(error, 1, caplog) == [
+        f"Error while fetching the merged model: {error} (retrying)"
+    ]
 
 
-async def test_what_fails_after_another_step_each_time_is_tried_ever_less_often(
+async def test_backoff_grows_even_if_another_action_succeeds_between_failures(
     autojump_clock: MockClock, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """So it is with a learner that trains to NaN: the head is loaded before it trains again."""
+    """For example, a learner that diverges to NaN reloads the head before each attempt."""
     load, loaded = FetchFile(Digest(bytes(31) + b"\1"), 0), False
     changed = trio.Event()
     failures: list[float] = []
@@ -119,7 +117,7 @@ async def test_what_fails_after_another_step_each_time_is_tried_ever_less_often(
     ]
 
 
-def test_every_action_has_a_name_for_people() -> None:
+def test_every_action_has_a_description() -> None:
     assert {action.__name__ for action in get_args(Action)} == set(ACTION_DESCRIPTIONS)
 
 

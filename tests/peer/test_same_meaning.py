@@ -1,4 +1,4 @@
-"""What members' data mean: a dictionary that all read their tables by, and a sign where it is another thing after all."""
+"""Enforcement of the shared data dictionary, and the warning about inconsistent data between members."""
 
 import logging
 from pathlib import Path
@@ -15,8 +15,8 @@ from swarmp2p.testing.memory_swarm import open_memory_swarm, run_all
 COLUMNS = 'fields = [{ name = "age", constraints = { maximum = 120 } }]\n'
 
 
-class Pulled:
-    """Its one weight goes towards `aim`, and is right the nearer it comes."""
+class TargetLearner:
+    """Trains its single weight to `aim`, and scores a model by its distance from `aim`."""
 
     def __init__(self, aim: float) -> None:
         self.aim, self.weights, self.judged = aim, {"w": np.zeros((1, 1), np.float32)}, 0
@@ -54,9 +54,9 @@ def _write(folder: Path, text: str, age: int = 40) -> tuple[Path, Path]:
     return folder / "patients.csv", folder / "data.toml"
 
 
-async def test_a_member_trains_once_it_has_read_its_table_as_all_agreed(tmp_path: Path) -> None:
+async def test_peer_requires_data_loaded_with_the_agreed_dictionary(tmp_path: Path) -> None:
     _, agreed = _write(tmp_path / "founder", COLUMNS)
-    learners = {name: Pulled(1.0) for name in "ab"}
+    learners = {name: TargetLearner(1.0) for name in "ab"}
     async with open_memory_swarm(
         learners["a"].get_weights(), "ab", rounds=1, folder=tmp_path, data_file=str(agreed)
     ) as swarm:
@@ -72,7 +72,7 @@ async def test_a_member_trains_once_it_has_read_its_table_as_all_agreed(tmp_path
             table(*_write(tmp_path / "wrong", COLUMNS, age=400))
         assert "data dictionary (data.toml), but this process has not done so" in await why_not()
         table(*_write(tmp_path / "other", COLUMNS.replace("120", "130")))
-        (tmp_path / "other" / "data.toml").write_text(COLUMNS)  # by which nothing was read
+        (tmp_path / "other" / "data.toml").write_text(COLUMNS)  # no table was loaded with this version
         assert "other/data.toml differs from the data dictionary" in await why_not()
         table(*_write(tmp_path / "mailed", COLUMNS.replace("\n", "\r\n")))
         with trio.fail_after(60):
@@ -81,10 +81,10 @@ async def test_a_member_trains_once_it_has_read_its_table_as_all_agreed(tmp_path
 
 
 @pytest.mark.parametrize(("aims", "told"), [((1.0, -1.0), 2), ((1.0, 0.8), 0)])
-async def test_a_member_whose_data_mean_something_else_is_told_once(
+async def test_member_with_conflicting_data_is_warned_once(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, aims: tuple[float, float], told: int
 ) -> None:
-    learners = {name: Pulled(aim) for name, aim in zip("ab", aims, strict=True)}
+    learners = {name: TargetLearner(aim) for name, aim in zip("ab", aims, strict=True)}
     async with open_memory_swarm(learners["a"].get_weights(), "ab", rounds=12, folder=tmp_path) as swarm:
         with caplog.at_level(logging.WARNING):
             await run_all(swarm, learners)

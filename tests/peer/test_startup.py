@@ -1,4 +1,4 @@
-"""A member comes with a new invitation, from another address, or with a home that is another swarm's or a copy."""
+"""Peer startup with a new invitation, a new address, or a reused or copied home."""
 
 import shutil
 import time
@@ -29,7 +29,7 @@ START = {"mean": np.zeros(3, np.float32)}
 
 
 def invite(swarm: MemorySwarm, name: str, max_weight: int) -> None:
-    """From now on the member comes with this invitation."""
+    """Replace the invitation that the member starts with."""
     until, model = int(time.time()) + SECONDS_PER_YEAR, swarm.chain.model
     member = model.member_of(swarm.keys[name].address)
     body = new_invitation_payload(member, model.config.purpose, max_weight, until, until)
@@ -70,9 +70,8 @@ def test_a_copied_home_does_not_run_beside_the_first(tmp_path: Path, chain_url: 
         trio.run(both, swarm)
 
 
-async def test_a_home_of_another_swarm_knows_nothing_of_this_one(tmp_path: Path) -> None:
-    """Founded anew with the same first model and the same homes: the best of before is no measure, and the update of before
-    was trained for others."""
+async def test_reused_home_carries_no_state_into_a_new_swarm(tmp_path: Path) -> None:
+    """The earlier best metric and update must be ignored, even though the initial model is the same."""
     bests = []
     for name in ("first", "second"):
         async with open_memory_swarm(START, MEMBERS, rounds=3, folder=tmp_path, name=name) as swarm:
@@ -84,13 +83,13 @@ async def test_a_home_of_another_swarm_knows_nothing_of_this_one(tmp_path: Path)
     assert bests[0][0] > 0
 
 
-def test_a_member_stays_where_others_look_for_it(tmp_path: Path, chain_url: str) -> None:
-    """Else each start would cost a transaction, that tells them of another port."""
+def test_peer_keeps_its_port_across_restarts(tmp_path: Path, chain_url: str) -> None:
+    """Otherwise each start would cost a transaction to publish the new port."""
     with local_swarm(START, ["alice"], folder=tmp_path, rpc=chain_url) as swarm:
         manifest, alice = load_manifest(swarm.manifest), swarm.options("alice")
 
         async def start(options: dict[str, Any]) -> tuple[str, ...]:
-            """Where others reach it, by what it says and by the contract."""
+            """Start the peer and return its addresses, which must match those in the contract."""
             async with SwarmPeer.open(swarm.manifest, learner=Average(1.0), weight=1, **alice | options) as peer:
                 async with RpcClient(manifest.rpc, chain_id=manifest.chain_id) as rpc:
                     told = await SwarmContract(rpc, manifest.contract, b"\1" * 32).addresses()
@@ -109,7 +108,9 @@ def test_a_member_stays_where_others_look_for_it(tmp_path: Path, chain_url: str)
             started(announce=[f"{'x' * 60}.example:{port}"] * 2)
 
 
-async def test_a_ledger_hears_whose_it_is_also_where_nobody_can_count(caplog: pytest.LogCaptureFixture) -> None:
+async def test_privacy_ledger_gets_its_member_even_if_the_chain_is_unreachable(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
     """Entries that name no member would be missed at the next start."""
 
     async def count_updates(*_: object, masked: bool) -> int:

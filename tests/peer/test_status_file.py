@@ -1,4 +1,4 @@
-"""What a peer says of itself in its home, for those who show it."""
+"""The status file that a peer writes to its home."""
 
 import json
 from pathlib import Path
@@ -16,7 +16,7 @@ from tests.peer.swarm_support import Average
 NAMES = ("alice", "bob")
 
 
-async def test_it_is_there_while_the_peer_runs_and_after(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_status_file_is_readable_during_and_after_a_run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(status, "STATUS_POLL_INTERVAL", 0.01)
     start, home = {"mean": np.zeros(3, np.float32)}, tmp_path / "alice"
     said = []
@@ -48,7 +48,7 @@ async def test_it_is_there_while_the_peer_runs_and_after(tmp_path: Path, monkeyp
     assert read_status(home, bytes(20)) is None, "another swarm's"
 
 
-def test_a_peer_that_was_killed_does_not_run(tmp_path: Path) -> None:
+def test_stale_or_corrupt_status_is_not_reported_as_running(tmp_path: Path) -> None:
     assert read_status(tmp_path, MEMORY_CONTRACT_ADDRESS) is None
     told = {"contract": f"0x{MEMORY_CONTRACT_ADDRESS.hex()}", "running": True, "time": 0.0}
     (tmp_path / STATUS_FILE).write_text(json.dumps(told))

@@ -1,4 +1,4 @@
-"""Whom a round waits for, and how often it is said."""
+"""Messages about the members that a round is waiting for."""
 
 import logging
 from dataclasses import replace
@@ -11,14 +11,14 @@ from swarmp2p.peer.status_text import describe_awaited_members, log_long_waits
 from tests.core.builders import CONFIG, address, collecting, merging
 
 
-def test_who_is_waited_for() -> None:
+def test_wait_message_lists_missing_members() -> None:
     view = collecting(8, 0b11)
     text = describe_awaited_members(view, CONFIG, address(0), frozenset({address(2), address(4)}))
     names = [f"0x{address(i).hex()}" + ("" if i in (2, 4) else " (not connected)") for i in range(2, 7)]
     assert text == f"6 of 8 members: {', '.join(names)} and 1 more"
 
 
-def test_who_has_not_joined_yet() -> None:
+def test_wait_message_counts_missing_joins_or_updates() -> None:
     view = collecting(1, 1, round=1)
     config = replace(CONFIG, initial_members=3)
     assert describe_awaited_members(view, config, address(0), frozenset()) == "2 of 3 members to join"
@@ -37,7 +37,7 @@ def test_all_members_explain_the_wait_for_a_suspended_one(member):
     assert describe_awaited_members(replace(view, threshold=3), CONFIG, address(member), others) == ""
 
 
-def test_nobody_is_waited_for() -> None:
+def test_wait_message_is_empty_unless_waiting_for_others() -> None:
     assert describe_awaited_members(collecting(4, 0b10), CONFIG, address(0), frozenset()) == "", (
         "its own update is missing"
     )
@@ -45,7 +45,7 @@ def test_nobody_is_waited_for() -> None:
     assert describe_awaited_members(collecting(4, 0b10), CONFIG, b"x" * 20, frozenset()) == ""
 
 
-async def test_it_is_said_more_and_more_seldom(
+async def test_wait_message_repeats_with_backoff(
     caplog: pytest.LogCaptureFixture, autojump_clock: trio.testing.MockClock
 ) -> None:
     rounds = iter([1] * 3 + [2] * 10_000)
@@ -59,7 +59,7 @@ async def test_it_is_said_more_and_more_seldom(
     assert len(said) < 20
 
 
-async def test_who_waits_for_nobody_says_nothing(
+async def test_nothing_is_logged_without_awaited_members(
     caplog: pytest.LogCaptureFixture, autojump_clock: trio.testing.MockClock
 ) -> None:
     with trio.move_on_after(3600):

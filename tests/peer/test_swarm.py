@@ -1,4 +1,4 @@
-"""Whole peers on a local swarm: leaving and coming back at any time, and users' mistakes."""
+"""Peers in a local swarm: interruption, resumption and user errors."""
 
 import signal
 import subprocess
@@ -41,7 +41,7 @@ with BlockingSwarmPeer.open({manifest!r}, learner=Average(3.0), weight=10, home=
 """
 
 
-def test_ctrl_c_ends_the_blocking_form_and_it_carries_on(tmp_path: Path, chain_url: str) -> None:
+def test_blocking_peer_exits_on_ctrl_c_and_can_resume(tmp_path: Path, chain_url: str) -> None:
     with local_swarm(
         {"mean": np.zeros(3, np.float32)}, ["alice", "bob"], rounds=3, folder=tmp_path, rpc=chain_url
     ) as swarm:
@@ -69,8 +69,7 @@ def test_ctrl_c_ends_the_blocking_form_and_it_carries_on(tmp_path: Path, chain_u
 
 
 @pytest.mark.long
-def test_a_peer_that_is_cancelled_at_any_step_carries_on(tmp_path: Path, chain_url: str) -> None:
-    """Both in one program: bob is cancelled at each kind of step, once, and opened again."""
+def test_peer_resumes_after_cancellation_at_any_step(tmp_path: Path, chain_url: str) -> None:
     hit: list[str] = []
     rounds: dict[str, list[int]] = {"alice": [], "bob": []}
     heads = set()
@@ -110,20 +109,20 @@ def test_a_peer_that_is_cancelled_at_any_step_carries_on(tmp_path: Path, chain_u
 
 
 class Wider(Average):
-    """Not the swarm's model."""
+    """A learner whose tensor shape differs from the swarm's."""
 
     def __init__(self) -> None:
         super().__init__(1.0, size=4)
 
 
 class Broken(Average):
-    """A user's bug."""
+    """A learner that raises during training."""
 
     def train(self, interval: int) -> None:
         raise ZeroDivisionError("a bug of the user's")
 
 
-def test_the_blocking_form_raises_what_the_other_one_does(tmp_path: Path, chain_url: str) -> None:
+def test_blocking_peer_propagates_errors_unwrapped(tmp_path: Path, chain_url: str) -> None:
     zeros = {"mean": np.zeros(3, np.float32)}
     with local_swarm(zeros, ["alice", "bob"], rounds=1, folder=tmp_path, rpc=chain_url) as swarm:
 
@@ -144,7 +143,7 @@ def test_the_blocking_form_raises_what_the_other_one_does(tmp_path: Path, chain_
             raise ZeroDivisionError("the caller's own")
 
 
-def test_mistakes_are_named_with_their_mend(tmp_path: Path, chain_url: str) -> None:
+def test_user_errors_have_a_specific_type_and_a_hint(tmp_path: Path, chain_url: str) -> None:
     async def opened(swarm: LocalSwarm, learner: Average, weight: int = 10, **options: Any) -> None:
         with trio.fail_after(30):
             async with SwarmPeer.open(

@@ -19,19 +19,19 @@ START = {"mean": np.zeros(3, np.float32)}
 
 
 async def exported(swarm: MemorySwarm, path: Path) -> bytes:
-    """The last model, by a member who is alone."""
+    """Export the final model while no other peer is running."""
     async with swarm.peer("alice", None) as peer:
         await peer.export(path, "head")
     return path.read_bytes()
 
 
-async def test_models_of_a_swarm_outlive_another_one(tmp_path: Path) -> None:
+async def test_running_a_second_swarm_keeps_the_models_of_the_first(tmp_path: Path) -> None:
     with trio.fail_after(600):
         async with (
             open_memory_swarm(START, NAMES, rounds=2, folder=tmp_path, real_layers=True, name="first") as first,
             open_memory_swarm(START, NAMES, rounds=2, folder=tmp_path, real_layers=True, name="second") as second,
         ):
-            await run_all(first, {name: Average(3.0) for name in NAMES})  # the second's first model is still to be had
+            await run_all(first, {name: Average(3.0) for name in NAMES})  # must keep the second's initial model
             before = await exported(first, tmp_path / "before")
             await run_all(second, {name: Average(5.0) for name in NAMES})
             assert await exported(first, tmp_path / "after") == before

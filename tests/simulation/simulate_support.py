@@ -1,4 +1,4 @@
-"""Helpers that `test_simulate.py` shares with other tests."""
+"""A small dataset and a learner that estimates its mean."""
 
 from collections.abc import Mapping
 from typing import Any
@@ -9,7 +9,7 @@ NUMBERS = np.arange(100, dtype=np.float32)
 
 
 class Average:
-    """Learns the mean of its numbers, half of the way with each batch, and a little noise."""
+    """Moves halfway to the mean of its data with each batch, and adds a little noise."""
 
     def __init__(self, numbers: Any) -> None:
         self.numbers = numbers

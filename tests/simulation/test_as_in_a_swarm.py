@@ -1,4 +1,4 @@
-"""A simulation ends every round with the CID that peers end it with."""
+"""A simulation produces the same model CID as real peers in every round."""
 
 from collections.abc import Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -25,7 +25,7 @@ SIZE = CHUNK_SIZE // 4
 
 
 class Noisy:
-    """Walks at random, each member with numbers and a weight of its own; counts batches, and keeps a running variance."""
+    """A random-walk learner with a per-member seed and weight, a batch counter and a running variance."""
 
     def __init__(self, member: int) -> None:
         self.weight = 3 + 7 * member
@@ -59,7 +59,7 @@ def start() -> dict[str, Any]:
 
 
 async def rounds_of_peers(swarm: MemorySwarm, names: Sequence[str]) -> dict[str, list[Round]]:
-    """What each peer is told, with the learners that the simulation makes for members in this order."""
+    """Run peers with the simulation's learners, in the order of `names`, and return each peer's rounds."""
     told: dict[str, list[Round]] = {name: [] for name in names}
 
     async def take_part(number: int, name: str) -> None:
@@ -87,7 +87,7 @@ async def rounds_of_peers(swarm: MemorySwarm, names: Sequence[str]) -> dict[str,
     ],
     ids=lambda settings: " ".join(settings.values()),
 )
-async def test_the_same_models_as_among_peers(tmp_path: Path, settings: Mapping[str, Any]) -> None:
+async def test_simulation_matches_in_memory_peers(tmp_path: Path, settings: Mapping[str, Any]) -> None:
     async with open_memory_swarm(start(), NAMES, rounds=ROUNDS, folder=tmp_path, min_updates=5, **settings) as swarm:
         names = sorted(NAMES, key=lambda name: swarm.keys[name].address)
         with trio.fail_after(120):
@@ -96,7 +96,7 @@ async def test_the_same_models_as_among_peers(tmp_path: Path, settings: Mapping[
 
 
 def compare(told: Mapping[str, Sequence[Round]], **settings: Any) -> None:
-    """Simulates the same, and holds the rounds against what peers were told; these stand in the order of their addresses."""
+    """Assert that a simulation reproduces the peers' rounds. The peers must be ordered by address."""
     history = simulate(Noisy, members=list(told), rounds=ROUNDS, sync_interval=1, **settings)
     assert len({each.merged for each in history.rounds}) == ROUNDS
     for name, rounds in told.items():
@@ -106,8 +106,7 @@ def compare(told: Mapping[str, Sequence[Round]], **settings: Any) -> None:
         assert [each.metric for each in rounds] == [each.members[name]["metric"] for each in history.rounds]
 
 
-def test_the_same_models_as_on_a_chain_and_a_network(tmp_path: Path, chain_url: str) -> None:
-    """Peers with everything that they have in earnest."""
+def test_simulation_matches_peers_on_a_real_chain_and_network(tmp_path: Path, chain_url: str) -> None:
     settings = {"rule": "fedavgm;momentum=0.5;wire=int8"}
     with local_swarm(
         start(), NAMES[:3], folder=tmp_path, rpc=chain_url, rounds=ROUNDS, min_updates=3, **settings

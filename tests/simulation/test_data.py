@@ -1,4 +1,4 @@
-"""Parts of data sets of every kind."""
+"""Row selection for each supported dataset type."""
 
 from typing import Any
 
@@ -11,7 +11,7 @@ ROWS = np.array([0, 2])
 
 
 class Table:
-    """What a dataset of Hugging Face offers."""
+    """Imitates a Hugging Face dataset."""
 
     def __init__(self, columns: dict[str, list[Any]]) -> None:
         self.columns_ = columns
@@ -35,7 +35,7 @@ class Table:
     ],
     ids=["array", "list", "several", "by name"],
 )
-def test_arrays_and_lists(data: Any, part: Any) -> None:
+def test_row_selection_preserves_the_container_type(data: Any, part: Any) -> None:
     def plain(some: Any) -> Any:
         if isinstance(some, tuple):
             return tuple(map(plain, some))
@@ -46,7 +46,7 @@ def test_arrays_and_lists(data: Any, part: Any) -> None:
     assert plain(select_rows(data, ROWS)) == part
 
 
-def test_a_table_stays_one() -> None:
+def test_hugging_face_style_dataset_supports_row_and_column_selection() -> None:
     data = Table({"x": [1, 2, 3], "kind": ["a", "b", "a"]})
     assert sample_count(data) == 3
     assert get_column(data, "kind").tolist() == get_labels(data, "kind").tolist() == ["a", "b", "a"]

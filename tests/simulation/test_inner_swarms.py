@@ -1,4 +1,4 @@
-"""`simulate` with members in swarms of swarms. That peers come to the same bits is in tests/peer/nested."""
+"""`simulate` with nested swarms. tests/peer/nested checks that real peers give identical results."""
 
 from typing import Any
 
@@ -11,7 +11,7 @@ from tests.peer.nested.swarms import Towards
 
 
 def expected(members: int, size: int, rounds: int, inner_rounds: int, inner: Any = np.average) -> float:
-    """What comes of `Towards`, with one batch a round."""
+    """Compute the reference result for `Towards` with one batch per round."""
     numbers, weights, model = np.arange(1.0, members + 1), 10.0 + 3 * np.arange(members), 0.0
     swarms = [slice(first, first + size) for first in range(0, members, size)]
     for _ in range(rounds):
@@ -25,7 +25,7 @@ def expected(members: int, size: int, rounds: int, inner_rounds: int, inner: Any
 @pytest.mark.parametrize(
     ("members", "size", "rounds"), [(10, 4, 3), (258, 129, 1), pytest.param(4096, 64, 2, marks=pytest.mark.long)]
 )
-def test_swarms_count_by_the_sum_of_their_weights(members: int, size: int, rounds: int) -> None:
+def test_inner_swarm_weight_is_the_sum_of_its_member_weights(members: int, size: int, rounds: int) -> None:
     history = simulate(Towards, members=members, swarm_size=size, rounds=rounds, inner_rounds=2, sync_interval=1)
     assert [each.included for each in history.rounds] == [-(-members // size)] * rounds
     assert history.final["batches"] == 2 * rounds
@@ -34,7 +34,7 @@ def test_swarms_count_by_the_sum_of_their_weights(members: int, size: int, round
     assert {each["metric"] for each in history.rounds[-1].members.values()} == {history.final["mean"][0]}
 
 
-def test_each_level_has_its_rule() -> None:
+def test_inner_and_outer_swarms_use_separate_rules() -> None:
     settings: dict[str, Any] = {"members": 9, "swarm_size": 3, "rounds": 2, "inner_rounds": 2, "sync_interval": 1}
     median = simulate(Towards, inner_rule="coordinate_median", **settings)
     assert median.metric == pytest.approx(expected(9, 3, 2, 2, lambda values, weights: np.median(values)), rel=1e-5)
@@ -43,7 +43,7 @@ def test_each_level_has_its_rule() -> None:
     assert simulate(Towards, rule="fedadam", **settings).final.keys() == {"mean", "batches"}
 
 
-def test_processes_change_nothing_and_comparisons_train_as_long() -> None:
+def test_results_ignore_the_process_count_and_baselines_train_equally_long() -> None:
     settings: dict[str, Any] = {"members": 4, "swarm_size": 2, "rounds": 2, "inner_rounds": 3, "sync_interval": 1}
     one, two = simulate(Towards, compare=True, **settings), simulate(Towards, processes=2, **settings)
     assert [each.merged for each in one.rounds] == [each.merged for each in two.rounds]
@@ -83,6 +83,6 @@ def test_a_swarm_without_an_update_is_left_out() -> None:
         ({"swarm_size": 5, "rule": "krum"}, "there are only 2 inner swarms"),
     ],
 )
-def test_what_peers_would_refuse(settings: dict[str, Any], said: str) -> None:
+def test_invalid_nested_settings_are_rejected(settings: dict[str, Any], said: str) -> None:
     with pytest.raises(ConfigError, match=said):
         simulate(Towards, rounds=1, **settings)

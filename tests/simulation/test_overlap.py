@@ -1,4 +1,4 @@
-"""Members of a simulation that train on while a round merges."""
+"""Simulated training that overlaps with the merge."""
 
 import pytest
 
@@ -7,7 +7,7 @@ from tests.peer.round.training_on_support import INTERVAL, ROUNDS, Steady
 
 
 @pytest.mark.parametrize("rule", ["weighted_mean", "weighted_mean;wire=int8;down=plain"])
-def test_it_ends_as_among_peers(rule: str) -> None:
+def test_simulated_overlap_counts_every_batch_once(rule: str) -> None:
     learners = [Steady(3 * number) for number in range(1, 4)]
     for learner in learners:
         learner.weight = 1  # type: ignore[attr-defined]
@@ -21,6 +21,6 @@ def test_it_ends_as_among_peers(rule: str) -> None:
     assert float(history.final["matrix"][0, 0]) == pytest.approx(ROUNDS * INTERVAL * 6)
 
 
-def test_it_is_refused_where_members_keep_a_part_of_their_own() -> None:
+def test_elastic_averaging_cannot_be_combined_with_overlap() -> None:
     with pytest.raises(ConfigError, match="The setting `overlap` cannot be enabled"):
         simulate(Steady, members=2, apply="elastic", overlap=True)

@@ -1,4 +1,4 @@
-"""What a data scientist sees of a simulation."""
+"""The public `simulate` API and the history that it returns."""
 
 import json
 from collections.abc import Mapping
@@ -16,7 +16,9 @@ from swarmp2p.simulation import SimulatedRound, by_column
 from tests.simulation.simulate_support import NUMBERS, Average
 
 
-def test_the_whole_is_better_than_its_parts(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_swarm_matches_central_training_and_beats_local_training(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
     seen: list[SimulatedRound] = []
     history = simulate(
         Average,
@@ -45,7 +47,7 @@ def test_the_whole_is_better_than_its_parts(tmp_path: Path, caplog: pytest.LogCa
     )
 
 
-def test_a_model_may_be_good_at_home_and_bad_elsewhere() -> None:
+def test_comparison_separates_local_from_cross_site_scores() -> None:
     class WithSeparateTests(Average):
         def __init__(self, numbers: Any, member: int | None) -> None:
             super().__init__(numbers)
@@ -62,7 +64,7 @@ def test_a_model_may_be_good_at_home_and_bad_elsewhere() -> None:
     assert float(swarm[1]) == pytest.approx(float(central[1]), abs=0.01) == pytest.approx(1 / 26, abs=0.01)
 
 
-def test_who_judges_on_the_same_data_has_one_opinion() -> None:
+def test_shared_test_set_gives_all_members_the_same_metric() -> None:
     class Same(Average):
         def evaluate(self) -> dict[str, float]:
             return {"error": abs(float(self.weights["mean"][0]) - 49.5) / 3}
@@ -77,7 +79,7 @@ def merged(**settings: Any) -> list[str]:
     return [each.merged for each in simulate(Average, NUMBERS, **{"members": 3, "rounds": 3, **settings}).rounds]
 
 
-def test_a_seed_decides_everything_and_the_programs_own_chance_goes_on() -> None:
+def test_seed_determines_the_result_and_global_rng_state_is_preserved() -> None:
     np.random.seed(5)
     first = merged()
     drawn = np.random.random()
@@ -88,7 +90,7 @@ def test_a_seed_decides_everything_and_the_programs_own_chance_goes_on() -> None
     assert len({*first}) == 3
 
 
-def test_processes_share_the_members_out() -> None:
+def test_multiple_processes_give_the_results_of_one() -> None:
     settings: dict[str, Any] = {"members": 5, "compare": True, "rounds": 2, "rule": "fedavgm;wire=int8"}
     alone, shared = (simulate(Average, NUMBERS, processes=processes, **settings) for processes in (1, 2))
     assert [each.merged for each in shared.rounds] == [each.merged for each in alone.rounds]
@@ -96,7 +98,7 @@ def test_processes_share_the_members_out() -> None:
     assert shared.rounds[1].members == alone.rounds[1].members
 
 
-def test_a_learners_error_reaches_the_program() -> None:
+def test_learner_exception_reaches_the_caller() -> None:
     class Broken(Average):
         def train(self, interval: int) -> None:
             raise ZeroDivisionError("in the user's code")
@@ -106,7 +108,7 @@ def test_a_learners_error_reaches_the_program() -> None:
             simulate(Broken, NUMBERS, processes=processes)
 
 
-def test_learners_that_are_made_anew_keep_their_weights_only() -> None:
+def test_recreated_learners_match_persistent_ones() -> None:
     class Counted(Average):
         made = 0
 
@@ -118,11 +120,11 @@ def test_learners_that_are_made_anew_keep_their_weights_only() -> None:
     apart = simulate(Counted, NUMBERS, members=4, rounds=2, keep_learners=False, apply="elastic;alpha=0.5")
     made, Counted.made = Counted.made, 0
     kept = simulate(Counted, NUMBERS, members=4, rounds=2, apply="elastic;alpha=0.5")
-    assert (made, Counted.made) == (4 * 3 + 1, 4)  # the first one shows the first model
+    assert (made, Counted.made) == (4 * 3 + 1, 4)  # one extra learner provides the initial model
     assert apart.metric == pytest.approx(kept.metric, abs=0.01)
 
 
-def test_one_model_in_memory_serves_all_members() -> None:
+def test_members_can_share_one_model_instance() -> None:
     """Each turn loads the weights again."""
     model = Average(NUMBERS)
 
@@ -144,7 +146,7 @@ def test_one_model_in_memory_serves_all_members() -> None:
     )
 
 
-def test_an_update_that_peers_would_refuse_is_left_out(caplog: pytest.LogCaptureFixture) -> None:
+def test_nan_update_is_excluded_from_the_merge(caplog: pytest.LogCaptureFixture) -> None:
     class Diverging(Average):
         def __init__(self, numbers: Any, member: int) -> None:
             super().__init__(numbers)
@@ -164,7 +166,7 @@ def test_an_update_that_peers_would_refuse_is_left_out(caplog: pytest.LogCapture
         simulate(Diverging, NUMBERS, members=3)
 
 
-def test_files(tmp_path: Path) -> None:
+def test_history_exports_json_csv_a_table_and_a_plot(tmp_path: Path) -> None:
     history = simulate(Average, NUMBERS, members=2, rounds=2)
     told = json.loads(history.to_json(tmp_path / "history.json"))
     assert told == json.loads((tmp_path / "history.json").read_text())
@@ -234,13 +236,12 @@ def test_files(tmp_path: Path) -> None:
     ],
     ids=lambda value: value if isinstance(value, str) else "",
 )
-def test_what_cannot_be(settings: dict[str, Any], kind: type[Exception], said: str) -> None:
+def test_invalid_arguments_are_rejected(settings: dict[str, Any], kind: type[Exception], said: str) -> None:
     with pytest.raises(kind, match=said):
         simulate(**{"make_learner": Average, "data": NUMBERS, "rounds": 1, **settings})
 
 
-def test_a_partition_may_mark_rows() -> None:
-    """As NumPy does it: `hospitals == name`."""
+def test_partition_may_return_boolean_masks() -> None:
     low = NUMBERS < 50
     marked, numbered = (
         simulate(Average, NUMBERS, members=2, rounds=2, partition=lambda *_, parts=parts: parts).table()
@@ -249,7 +250,7 @@ def test_a_partition_may_mark_rows() -> None:
     assert marked.splitlines()[1].split()[:4] == numbered.splitlines()[1].split()[:4]
 
 
-def test_without_a_metric_it_says_so(caplog: pytest.LogCaptureFixture) -> None:
+def test_missing_metrics_cause_a_warning(caplog: pytest.LogCaptureFixture) -> None:
     class Unjudged(Average):
         def evaluate(self) -> Any:
             return None
@@ -277,7 +278,7 @@ class Finite(Average):
         self.left -= 1
 
 
-def test_it_ends_as_a_swarm_does_when_all_learners_have_finished() -> None:
+def test_simulation_stops_when_all_learners_have_finished() -> None:
     parts = by_column(np.repeat(["once", "thrice", "six times"], [1, 3, 6]))
     history = simulate(Finite, NUMBERS[:10], partition=parts, rounds=50)
     assert [each.included for each in history.rounds] == [3] * 6, "who has finished is in them"

@@ -19,7 +19,7 @@ from swarmp2p.core.types import Address
 CHAIN_ID = 31415
 GAS = 10**9
 
-# py-evm's own types (Address, Hash32, BlockNumber) are names for bytes and int that nothing here gains from.
+# Typed as Any, because py-evm's aliases for bytes and int (Address, Hash32, BlockNumber) add nothing here.
 ExecutionContext: Any = eth.vm.execution_context.ExecutionContext
 Message: Any = eth.vm.message.Message
 CONTRACT: Address = b"\xc0" * 20

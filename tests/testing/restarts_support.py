@@ -1,4 +1,4 @@
-"""Helpers that `test_restarts.py` shares with other tests."""
+"""A fault-free protocol scenario to which tests add outages or slow members."""
 
 from dataclasses import replace
 

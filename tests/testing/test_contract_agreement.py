@@ -1,4 +1,4 @@
-"""The contract's model and the compiled contract do the same: random calls, good and bad, on both."""
+"""Differential test of the Python contract model against the compiled contract, with valid and invalid calls."""
 
 from collections import Counter
 from collections.abc import Callable, Iterable
@@ -19,7 +19,7 @@ START = 1_800_000_000
 KEYS = [Key.from_seed(f"member {i}") for i in range(9)]
 NODE_KEYS = [Key.from_seed(f"node {i}") for i in range(6)]
 SEEDS, STEPS = (*range(9), 36, 42, 73), 80
-"""5 and the last three together have every call succeed and every event come."""
+"""Seed 5 and the last three together cover a success of every call, and every event."""
 
 
 def config_of(random: Random, contracts: int) -> Config:
@@ -70,7 +70,7 @@ class Pair:
         """The contract's state after the last call that succeeded."""
 
     def both(self, what: str, on_evm: Callable[[], object], on_model: Callable[[], object]) -> None:
-        """The same call on both: the same success or the same custom error."""
+        """Make the same call on both, and assert that both succeed or revert with the same error."""
         evm = model = ""
         try:
             on_evm()
@@ -86,8 +86,10 @@ class Pair:
             self.known = self.evm.state()
 
     def check(self) -> None:
-        """The same state. What reverts changes nothing on the contract, so that its state, which takes long, is asked
-        for after successes only."""
+        """Assert that the states match.
+
+        Reading the contract's state is slow, so it is refreshed only after successes.
+        """
         block = self.model.block
         expected = replace(self.known, block_number=block.number, block_timestamp=block.timestamp)
         found = self.model.state()
@@ -134,7 +136,7 @@ class Pair:
         known = self.model.members.get(self.model.account_of(sender))
         now = self.model.block.timestamp
         weight = random.choice((5, 5, 5, 2**32 - 1, 2**32 - 1, 0))
-        if weight == 0 and self.config.contracts < 3:  # they know no observers
+        if weight == 0 and self.config.contracts < 3:  # older contracts have no observers
             weight = self.usually(5, 0)
         invite = Invite(
             invitee=sender if random.random() < 0.95 else KEYS[0].address,
@@ -327,7 +329,7 @@ def calls_on_both(seeds: Iterable[int], contracts: int = LATEST_CONTRACT_VERSION
     return counts
 
 
-def test_random_calls_have_the_same_effect_on_both() -> None:
+def test_model_matches_the_contract_on_random_calls() -> None:
     counts = calls_on_both(SEEDS)
     calls = ("enrol", "setAddresses", "ready", "submitUpdate", "advance", "finalize", "report", "leaders")
     for call in (*calls, "nameKey", "leave", "execute", "stopAbandoned"):
@@ -337,7 +339,7 @@ def test_random_calls_have_the_same_effect_on_both() -> None:
 
 
 @pytest.mark.parametrize("version", range(1, LATEST_CONTRACT_VERSION))
-def test_the_model_knows_earlier_versions_too(version: int) -> None:
+def test_model_matches_earlier_contract_versions(version: int) -> None:
     """Swarms keep the contracts that they were founded with, and an audit replays them."""
     counts = calls_on_both(range(4), contracts=version)
     for call in ("enrol", "submitUpdate", "advance", "finalize", "execute"):

@@ -1,4 +1,4 @@
-"""Simulated swarms of a given size, and with members 40 minutes away, in true times."""
+"""Protocol simulations of large swarms and of members with a 40-minute latency."""
 
 from dataclasses import replace
 from functools import partial
@@ -17,7 +17,7 @@ from swarmp2p.testing.protocol_sim.__main__ import main
 from tests.long_runs import long_cases
 
 
-def test_the_manual_has_the_terms_that_are_simulated() -> None:
+def test_documented_timeouts_match_the_simulated_ones() -> None:
     plan, lines = make_scenario_with_member_count(0, 4, 1, away=1, distance=MARS), lines_for(MARS)
     assert lines["timing"] == {name: getattr(plan.config, name) for name in MIN_SWARM_WIDE_TIMEOUTS_IN_RTTS}
     assert Knobs(**lines["local"]).in_force() == plan.knobs
@@ -31,7 +31,7 @@ def test_members_on_mars_are_in_every_merge(members: int, away: int) -> None:
     assert outcome.merges[-1][0] > 3 * 4 * MARS, "each update has to go there, and each model back"
 
 
-def test_with_the_default_terms_they_are_in_none() -> None:
+def test_default_timeouts_exclude_a_member_on_mars() -> None:
     far, near = (
         make_scenario_with_member_count(0, 4, 3, away=1, distance=MARS),
         make_scenario_with_member_count(0, 4, 3),
@@ -65,7 +65,7 @@ def test_many_members_end_with_one_model(members: int, capsys: pytest.CaptureFix
     "wrong",
     ["--members 257", "--away 1", "--members 4 --delay 9", "--members 4 --away 5 --delay 9", "--members 4 --masked"],
 )
-def test_what_is_no_swarm_is_refused(wrong: str, capsys: pytest.CaptureFixture[str]) -> None:
+def test_invalid_scenario_options_are_rejected(wrong: str, capsys: pytest.CaptureFixture[str]) -> None:
     with pytest.raises(SystemExit):
         main(wrong.split())
     assert "error: --" in capsys.readouterr().err

@@ -1,4 +1,4 @@
-"""What `local_swarm` does for processes that are started in its block."""
+"""Arguments, environment and dependencies of `local_swarm`."""
 
 import os
 import subprocess
@@ -32,7 +32,7 @@ def test_members_share_the_cores(
     assert os.environ.get("OMP_NUM_THREADS") == own
 
 
-def test_files_may_be_named_by_strings_and_a_metric_by_its_name(
+def test_local_swarm_accepts_string_paths_and_a_metric_name(
     tmp_path: Path, chain_url: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
@@ -46,7 +46,7 @@ def test_files_may_be_named_by_strings_and_a_metric_by_its_name(
         pass
 
 
-def test_a_draft_is_tried_out_with_the_members_and_the_times_of_this_machine(tmp_path: Path, chain_url: str) -> None:
+def test_draft_is_adapted_to_local_members_and_timeouts(tmp_path: Path, chain_url: str) -> None:
     (tmp_path / "draft.toml").write_text(
         f"""{MINIMAL}
         [rewards]
@@ -73,7 +73,7 @@ def test_a_draft_is_tried_out_with_the_members_and_the_times_of_this_machine(tmp
         local_swarm({"mean": np.zeros(1)}, members, rpc=chain_url, draft=tmp_path / "drft.toml").__enter__()
 
 
-def test_what_the_chain_needs_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_chain_dependency_error_gives_the_install_command(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(extras, "find_spec", lambda module: None if module == "eth" else module)
     with pytest.raises(
         ConfigError, match=r"Required packages are not installed: eth\. Install with: .* 'swarmp2p\[chain\]'$"

@@ -1,4 +1,4 @@
-"""The network in memory does what the real one does, and its faults do what they say."""
+"""Conformance and fault injection of the in-memory network."""
 
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
@@ -21,7 +21,7 @@ def secret(name: str) -> bytes:
 
 @asynccontextmanager
 async def two_hosts(seed: int = 0) -> AsyncIterator[tuple[MemoryNetwork, MemoryHost, MemoryHost, Messages]]:
-    """A network, two connected hosts, and what the second hears."""
+    """Yield a network, two connected hosts and the second host's inbox."""
     async with (
         open_memory_network(seed) as network,
         network.open_host(secret("a")) as a,
@@ -31,12 +31,12 @@ async def two_hosts(seed: int = 0) -> AsyncIterator[tuple[MemoryNetwork, MemoryH
         yield network, a, b, b.subscribe(TOPIC, lambda author, data: True)
 
 
-async def test_it_does_what_a_host_has_to(autojump_clock: trio.testing.MockClock) -> None:
+async def test_memory_host_passes_the_host_conformance_checks(autojump_clock: trio.testing.MockClock) -> None:
     async with open_memory_network() as network:
         await check_host(network.open_host)
 
 
-async def test_a_partition_cuts_and_heals(autojump_clock: trio.testing.MockClock) -> None:
+async def test_partition_drops_messages_until_healed(autojump_clock: trio.testing.MockClock) -> None:
     async with two_hosts() as (network, a, b, inbox):
         network.partition([a.address], [b.address])
         assert not a.connected()
@@ -48,7 +48,7 @@ async def test_a_partition_cuts_and_heals(autojump_clock: trio.testing.MockClock
         assert await inbox.receive() == (a.address, b"heard")
 
 
-async def test_loss_and_delay_are_those_of_the_seed(autojump_clock: trio.testing.MockClock) -> None:
+async def test_loss_is_seeded_and_delay_reorders_messages(autojump_clock: trio.testing.MockClock) -> None:
     heard: list[list[bytes]] = []
     for _ in range(2):
         async with two_hosts(seed=7) as (network, a, _, inbox):
@@ -64,7 +64,7 @@ async def test_loss_and_delay_are_those_of_the_seed(autojump_clock: trio.testing
     assert heard[0] != sorted(heard[0])
 
 
-async def test_one_message_can_be_lost_on_purpose(autojump_clock: trio.testing.MockClock) -> None:
+async def test_predicate_drops_a_chosen_message(autojump_clock: trio.testing.MockClock) -> None:
     async with two_hosts() as (network, a, _, inbox):
         network.loses = lambda sender, receiver, data: data == b"first"
         await a.publish(TOPIC, b"first")

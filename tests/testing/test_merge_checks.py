@@ -1,4 +1,4 @@
-"""The checks of merge rules: the library's rules pass on every wire, and careless ones are caught."""
+"""`check_merge_rule` accepts the built-in rules with every wire format, and detects faulty rules."""
 
 from typing import Any
 
@@ -20,7 +20,7 @@ TOGETHER = [f"{name};wire={wire}" for name in sorted(BUILTIN_RULES) for wire in 
 
 
 @pytest.mark.parametrize("text", [*EACH, *long_cases(text for text in TOGETHER if text not in EACH)])
-def test_the_librarys_rules_pass(text: str) -> None:
+def test_builtin_rules_pass_the_checks(text: str) -> None:
     check_merge_rule(rule_from_draft(text))
 
 
@@ -33,14 +33,14 @@ class Careless(Rule):
         np.copyto(block.out, block.values[0])
 
 
-class OfTheBlock(Careless):
-    """Subtracts the block's mean: another one where blocks begin elsewhere."""
+class BlockDependent(Careless):
+    """Subtracts the block's mean, which depends on the block boundaries."""
 
     def floats(self, block: Block) -> None:
         np.subtract(block.values[0], block.values[0].mean(), out=block.out)
 
 
-class Remembers(Careless):
+class OrderDependent(Careless):
     """Counts its blocks."""
 
     def look(self, merge: RoundMerge) -> Any:
@@ -51,8 +51,8 @@ class Remembers(Careless):
         np.multiply(block.values[0], block.out.dtype.type(block.first_pass[0]), out=block.out)
 
 
-class LooksAndSaysItDoesNot(Careless):
-    """Needs all of the updates."""
+class UndeclaredInputs(Careless):
+    """Reads whole updates without declaring it."""
 
     def look(self, merge: RoundMerge) -> Any:
         return max(float(np.abs(block.values[0]).max()) for blocks in merge.float_blocks() for block in blocks)
@@ -71,16 +71,16 @@ class KeepsTheSign(Careless):
 @pytest.mark.parametrize(
     ("rule", "word"),
     [
-        (OfTheBlock, "at different positions in the tensor"),
-        (Remembers, "depends on the order in which chunks are merged"),
-        (LooksAndSaysItDoesNot, "depends on input chunks that the rule's update_chunks"),
+        (BlockDependent, "at different positions in the tensor"),
+        (OrderDependent, "depends on the order in which chunks are merged"),
+        (UndeclaredInputs, "depends on input chunks that the rule's update_chunks"),
         (KeepsTheSign, r"\+0"),
     ],
 )
-def test_careless_rules_are_caught(rule: type[Rule], word: str) -> None:
+def test_faulty_rules_fail_the_checks(rule: type[Rule], word: str) -> None:
     with pytest.raises(AssertionError, match=word):
         check_merge_rule(rule())
 
 
-def test_a_copy_passes() -> None:
+def test_rule_that_copies_one_update_passes_the_checks() -> None:
     check_merge_rule(Careless())

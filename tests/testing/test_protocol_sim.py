@@ -1,4 +1,4 @@
-"""Simulated swarms: good ones keep the invariants, planted faults are found, runs can be replayed."""
+"""The protocol simulator: invariants, mutation tests and deterministic replay."""
 
 import subprocess
 import sys
@@ -11,8 +11,8 @@ from swarmp2p.testing.protocol_sim.__main__ import main
 from swarmp2p.testing.protocol_sim.mutants import MUTANTS
 
 GIVEN_UP = 108
-"""A seed with a model that was taken over early, and given up since another one became the head: rare."""
-SEEDS_FOR_A_PLANT = 100
+"""A seed for the rare case in which a speculative model is discarded because another becomes the head."""
+SEEDS_PER_MUTANT = 100
 FOUND_BEFORE = {
     "claims-only": 11,
     "unequal-claims": 4,
@@ -24,18 +24,18 @@ FOUND_BEFORE = {
     "one-objection": 28,
     "no-way-back": 1,
 }
-"""Seeds that showed a fault when this was written (0 for the others): where to begin to look, to save time."""
+"""The first seed to try for each mutant (default 0). These seeds have detected it before, which saves time."""
 SEEDS = sorted({*range(25), *FOUND_BEFORE.values(), GIVEN_UP})
-"""Enough for every fault that can be planted to show; `make accept-loop LONG=1` runs 10,000."""
+"""Enough seeds to detect every mutant. `make accept-loop LONG=1` runs 10,000."""
 
-good = cache(run_simulation_for_seed)
+run_unmutated = cache(run_simulation_for_seed)
 """A swarm without a planted fault, simulated once for all tests."""
 
 
 def test_swarms_keep_the_invariants() -> None:
     totals = Totals()
     for seed in SEEDS:
-        totals.add(good(seed))
+        totals.add(run_unmutated(seed))
     assert totals.failed == []
     assert totals.finalized_share >= 0.99, totals.stalled
     assert totals.finalized > 2 * len(SEEDS)
@@ -54,8 +54,8 @@ def test_swarms_keep_the_invariants() -> None:
     assert totals.faults["model taken over early"] > 10 * totals.faults["model given up"] > 0
 
 
-def test_swarms_keep_the_invariants_where_only_those_on_duty_try_the_updates(monkeypatch: pytest.MonkeyPatch) -> None:
-    """As among many members."""
+def test_invariants_hold_if_only_aggregators_fetch_updates(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Large swarms work this way."""
     monkeypatch.setattr("swarmp2p.core.next_peer_actions.MAX_PEERS_FOR_FULL_MESH", 0)
     totals = Totals()
     for seed in range(10):
@@ -65,19 +65,19 @@ def test_swarms_keep_the_invariants_where_only_those_on_duty_try_the_updates(mon
 
 
 @pytest.mark.parametrize("plant", MUTANTS)
-def test_a_planted_fault_is_found(plant: str) -> None:
+def test_each_mutant_is_detected(plant: str) -> None:
     first = FOUND_BEFORE.get(plant, 0)
-    for seed in range(first, first + SEEDS_FOR_A_PLANT):
+    for seed in range(first, first + SEEDS_PER_MUTANT):
         outcome = run_simulation_for_seed(seed, plant)
         if outcome.violations or outcome.stalled:
-            assert (good(seed).violations, good(seed).stalled) == ([], [])
+            assert (run_unmutated(seed).violations, run_unmutated(seed).stalled) == ([], [])
             return
-    raise AssertionError(f"{SEEDS_FOR_A_PLANT} seeds do not show: {MUTANTS[plant].description}")
+    raise AssertionError(f"{SEEDS_PER_MUTANT} seeds do not show: {MUTANTS[plant].description}")
 
 
 def test_a_seed_replays_to_the_same_trace() -> None:
     seeds = (5, 8, 11)
-    traces = [good(seed).trace for seed in seeds]
+    traces = [run_unmutated(seed).trace for seed in seeds]
     assert [run_simulation_for_seed(seed).trace for seed in seeds] == traces
     assert len(set(traces)) == len(seeds)
 
@@ -88,10 +88,10 @@ def test_a_trace_does_not_depend_on_the_hash_seed() -> None:
     other = subprocess.run(
         [sys.executable, "-c", code], env={"PYTHONHASHSEED": "1"}, capture_output=True, text=True, check=True
     )
-    assert other.stdout == good(8).trace + "\n"
+    assert other.stdout == run_unmutated(8).trace + "\n"
 
 
-def test_seeds_cover_the_sizes_that_they_are_meant_to() -> None:
+def test_random_scenarios_cover_the_intended_swarm_sizes() -> None:
     plans = [random_scenario(seed) for seed in range(400)]
     sizes = {len(plan.peers) for plan in plans}
     assert min(sizes) == 2
@@ -102,7 +102,7 @@ def test_seeds_cover_the_sizes_that_they_are_meant_to() -> None:
         assert sum(1 for peer in plan.peers if peer.misbehaviors) <= plan.config.f
 
 
-def test_the_command_line_counts_and_names_the_replay(capsys: pytest.CaptureFixture[str]) -> None:
+def test_cli_prints_totals_and_the_replay_command(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["--swarms", "3", "--seed", "5"]) == 0
     assert "rounds had enough honest, reachable members to succeed" in capsys.readouterr().out
     assert main(["--swarms", "3", "--seed", "8", "--plant", "heads"]) == 1

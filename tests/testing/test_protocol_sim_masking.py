@@ -1,4 +1,4 @@
-"""Simulated swarms whose members mask their updates: good ones tell of nobody, planted faults are found."""
+"""Secure aggregation in the protocol simulator: privacy invariants and mutation tests."""
 
 from functools import cache, partial
 
@@ -28,11 +28,11 @@ FOUND_BEFORE = {
     "nobody-out": (35, "no round produced a merged model"),
     "renamed": (140, "no round produced a merged model"),
 }
-"""Where to begin to look, as in test_simulator.py, and what is to be found."""
-SEEDS_FOR_A_PLANT = 100
+"""The first seed to try for each mutant, and the expected violation."""
+SEEDS_PER_MUTANT = 100
 SLOW = ["nobody-out", "renamed"]
-"""Found only when nothing was merged for long."""
-good = cache(partial(run_simulation_for_seed, masked=True))
+"""Mutants that are detected only after a long time without a merge."""
+run_unmutated = cache(partial(run_simulation_for_seed, masked=True))
 """A swarm without a planted fault, simulated once for all tests."""
 
 MEMBERS = [bytes([index]) * 20 for index in range(4)]
@@ -40,11 +40,7 @@ WHOSE = dict(zip(MEMBERS, "abcd", strict=True))
 
 
 def masked(round_: int, rosters: dict[int, tuple[int, ...]], again: tuple[int, ...] = ()) -> list[MaskedUpdateFile]:
-    """What members write for the rosters that they are shown.
-
-    Args:
-        again: who masks the update of round 2.
-    """
+    """Mask each member's update for the roster that it sees. Members in `again` reuse their update of round 2."""
     updates = {
         i: make_unmasked_update(MEMBERS[i], 2 if i in again else round_, bytes([i, round_]) * 16, 1, 3)
         for i in range(4)
@@ -64,7 +60,7 @@ def test_masks_cancel_in_the_sum_of_a_whole_roster_only() -> None:
     assert is_sum_too_large_for_honest_updates(modular_sum(file.numbers for file in others), 3)
 
 
-def test_who_is_exposed() -> None:
+def test_small_rosters_and_reused_updates_expose_members_to_colluders() -> None:
     whole = masked(2, dict.fromkeys(range(4), (0, 1, 2, 3)))
     assert members_exposed_to_colluders(whole, WHOSE, 1) == set()
     assert members_exposed_to_colluders(whole, WHOSE, 2) == set()
@@ -85,7 +81,7 @@ def test_who_is_exposed() -> None:
 def test_masked_swarms_keep_the_invariants() -> None:
     totals = Totals()
     for seed in SEEDS:
-        totals.add(good(seed))
+        totals.add(run_unmutated(seed))
     assert totals.failed == totals.stalled == []
     assert totals.finalized > 2 * len(SEEDS)
     assert totals.eligible > len(SEEDS) / 2
@@ -103,13 +99,13 @@ def test_masked_swarms_keep_the_invariants() -> None:
 
 
 @pytest.mark.parametrize("plant", [*sorted(SECURE_AGGREGATION_MUTANTS.keys() - SLOW), *long_cases(SLOW)])
-def test_a_planted_fault_is_found(plant: str) -> None:
+def test_each_masking_mutant_is_detected(plant: str) -> None:
     first, says = FOUND_BEFORE[plant]
-    for seed in range(first, first + SEEDS_FOR_A_PLANT):
+    for seed in range(first, first + SEEDS_PER_MUTANT):
         if any(says in violation for violation in run_simulation_for_seed(seed, plant, masked=True).violations):
-            assert good(seed).violations == []
+            assert run_unmutated(seed).violations == []
             return
-    raise AssertionError(f"{SEEDS_FOR_A_PLANT} seeds do not show: {SECURE_AGGREGATION_MUTANTS[plant].description}")
+    raise AssertionError(f"{SEEDS_PER_MUTANT} seeds do not show: {SECURE_AGGREGATION_MUTANTS[plant].description}")
 
 
 def test_masked_plans_have_two_honest_members_in_every_sum() -> None:

@@ -1,4 +1,4 @@
-"""Invariant 8: a peer that is killed at any step, and comes back from its disk, ends where it would have ended anyway."""
+"""Invariant 8: a peer that is killed at any step and restarts from its disk reaches the same final state."""
 
 from dataclasses import replace
 from itertools import cycle, product
@@ -12,8 +12,10 @@ from tests.testing.restarts_support import quiet_plan
 
 HEAD_LOST = "head lost with its only holder (f = 0)"
 BOUNDARIES = 180
-"""So many a peer has in a run without a death, and a few more: nobody waits for who is killed last of all. The tests below go
-through the whole run: in steps, and the long ones at every boundary."""
+"""The approximate number of crash points that a peer passes in a fault-free run.
+
+The quick tests sample them across the whole run, and the long ones try each.
+"""
 
 
 def run(outages: list[Outage], *, speculative: bool = False) -> tuple[Outcome, SwarmSimulation]:
@@ -21,7 +23,7 @@ def run(outages: list[Outage], *, speculative: bool = False) -> tuple[Outcome, S
     return world.run(), world
 
 
-def test_the_plan_is_quiet() -> None:
+def test_baseline_scenario_has_no_faults() -> None:
     outcome, world = run([])
     assert outcome.violations == []
     assert (outcome.finalized, outcome.aborted, outcome.eligible, outcome.stalled) == (3, 0, 3, [])
@@ -30,7 +32,7 @@ def test_the_plan_is_quiet() -> None:
 
 
 @pytest.mark.parametrize(("speculative", "step"), [(False, 3), (True, 5), *long_cases([(False, 1), (True, 1)])])
-def test_killed_at_any_boundary(speculative: bool, step: int) -> None:
+def test_peer_recovers_from_a_crash_at_any_point(speculative: bool, step: int) -> None:
     for boundary in range(1, BOUNDARIES - 1, step):  # at the last one the others have gone
         outcome, world = run([Outage(0.3, at_crash_point=boundary)], speculative=speculative)
         assert outcome.violations == [], boundary
@@ -38,7 +40,7 @@ def test_killed_at_any_boundary(speculative: bool, step: int) -> None:
         assert all(peer.finished and peer.store.applied == outcome.head for peer in world.peers), boundary
 
 
-def test_killed_again_and_again() -> None:
+def test_peer_recovers_from_repeated_crashes() -> None:
     outcome, world = run([Outage(0.3, at_crash_point=7) for _ in range(12)])
     assert outcome.violations == []
     assert outcome.finalized == 3
@@ -49,7 +51,7 @@ def test_killed_again_and_again() -> None:
 @pytest.mark.parametrize(
     ("victim", "step"), [*zip(range(4), [7] * 4, strict=True), *long_cases(product(range(4), [1]))]
 )
-def test_killed_for_ever_at_any_boundary(victim: int, step: int) -> None:
+def test_swarm_finishes_after_a_permanent_crash_at_any_point(victim: int, step: int) -> None:
     plan = quiet_plan([])
     config = replace(plan.config, k_max=1, frac_bps=5000)
     for boundary in range(1 + 2 * victim % step, BOUNDARIES, step):
@@ -70,7 +72,7 @@ def test_killed_for_ever_at_any_boundary(victim: int, step: int) -> None:
     ],
     ids=["some", "all"],
 )
-def test_with_f_0_a_death_may_cost_the_head_and_nothing_else(deaths: list[tuple[int, int]]) -> None:
+def test_with_f_0_a_crash_can_lose_the_head_but_violates_no_invariant(deaths: list[tuple[int, int]]) -> None:
     # One attestation is enough then, so the only one who holds the merged model may be the one who dies.
     plan = quiet_plan([])
     config = replace(plan.config, initial_members=3, f=0, k_max=1, frac_bps=5000)

@@ -11,8 +11,8 @@ from tests.testing.restarts_support import quiet_plan
 INTERVAL, ROUNDS = 4.0, 12
 
 
-def test_the_last_model_reaches_who_needs_long_for_it() -> None:
-    """Longer than the others would wait for somebody who does nothing."""
+def test_final_model_reaches_a_member_with_a_slow_link() -> None:
+    """The download takes longer than the others would wait for an idle member."""
     plan = quiet_plan([])
     plan.peers[3].slow_link_time = 2 * plan.knobs.linger
     world = SwarmSimulation(replace(plan, config=replace(plan.config, frac_bps=5000)))
@@ -22,8 +22,8 @@ def test_the_last_model_reaches_who_needs_long_for_it() -> None:
 
 
 @pytest.mark.parametrize(("slower", "merges"), [(1, ROUNDS), (5, ROUNDS), (20, ROUNDS * 2 // 3)])
-def test_a_slow_trainer_is_in_the_merges(slower: int, merges: int) -> None:
-    """Its first interval may take as many rounds as it is times slower: only then it is known."""
+def test_slow_trainer_is_included_in_merges(slower: int, merges: int) -> None:
+    """Its speed is unknown until its first interval ends, which may take `slower` rounds."""
     plan = quiet_plan([])
     config = replace(plan.config, frac_bps=5000, max_rounds=ROUNDS)
     peers = [PeerScenario(address, INTERVAL) for address in config.founders]

@@ -1,4 +1,4 @@
-"""Made-up cases, and statements of them."""
+"""Synthetic test cases and signed evaluation statements."""
 
 from pathlib import Path
 from typing import Any
@@ -16,7 +16,7 @@ CID = "bafkreihm4bseo2rkq5ee2siwgi7hueetkf6eb2v62r7ag5x3aet7pudepy"
 
 
 def cases(*counts: int, seed: int = 0, skill: float = 1.5, **more: Any) -> Cases:
-    """So many of each class, by a model that is mostly right."""
+    """Return `counts[i]` cases of class i, with mostly correct predictions."""
     truth = np.repeat(np.arange(len(counts)), counts)
     odds = np.exp(
         np.random.default_rng(seed).normal(size=(len(truth), len(counts))) + skill * np.eye(len(counts))[truth]
@@ -25,7 +25,7 @@ def cases(*counts: int, seed: int = 0, skill: float = 1.5, **more: Any) -> Cases
 
 
 def pooled(several: list[Cases]) -> Cases:
-    """All in one place."""
+    """Concatenate the cases of several sites."""
     return Cases(
         np.concatenate([each.truth for each in several]), np.concatenate([each.probabilities for each in several])
     )

@@ -1,4 +1,4 @@
-"""Whole peers test models at the end, and state what they were told to."""
+"""The final evaluation in a swarm, and which results each peer shares."""
 
 from collections.abc import Mapping
 from dataclasses import replace
@@ -37,7 +37,7 @@ QUICK = replace(SHORT_TIMEOUT_PEER_SETTINGS, linger=2.0)
 
 
 class Site(Average):
-    """Its model is a threshold."""
+    """A learner whose model is a classification threshold."""
 
     def cases(self, threshold: float) -> Cases:
         values = np.linspace(-2, 5, 20 + int(self.number))
@@ -58,7 +58,7 @@ async def run(swarm: MemorySwarm, learners: Mapping[str, Any], **options: Mappin
             async for _ in peer.rounds():
                 pass
 
-    with trio.fail_after(50):  # less than anybody's patience
+    with trio.fail_after(50):  # shorter than the peers' own timeouts
         async with trio.open_nursery() as nursery:
             for name in learners:
                 nursery.start_soon(take_part, name)
@@ -75,13 +75,13 @@ def tables(swarm: MemorySwarm, at: str) -> dict[str, ResultsTable]:
 
 
 def results_in(swarm: MemorySwarm, table: ResultsTable) -> dict[Any, Any]:
-    """By round, or by whose model it is."""
+    """Key the results by round, or by member name for local models."""
     names = {format_address_as_hex(key.address): name for name, key in swarm.keys.items()}
     return {names.get(each.trained_by or "", each.round): each for each in table.results}
 
 
 @pytest.mark.parametrize("rule", ["weighted_mean", "weighted_mean;wire=int8"])
-async def test_each_tells_what_it_chose_to(tmp_path: Path, rule: str) -> None:
+async def test_members_share_results_according_to_their_tell_and_lend_options(tmp_path: Path, rule: str) -> None:
     write_weights({"mean": np.full(3, 0.25, np.float32)}, own := tmp_path / "own.safetensors")
     async with open_memory_swarm(FIRST, NAMES, rounds=6, folder=tmp_path, rule=rule) as swarm:
         learners = sites()
@@ -170,13 +170,13 @@ async def test_the_last_model_is_evaluated_when_its_reports_make_it_the_best(tmp
             assert {*names} <= {*results_in(swarm, tables(swarm, name)[name])}
 
 
-async def test_a_loan_ends_with_the_run(tmp_path: Path) -> None:
+async def test_lent_model_is_deleted_after_the_run(tmp_path: Path) -> None:
     write_weights({"mean": np.full(3, 0.25, np.float32)}, own := tmp_path / "own.safetensors")
     async with open_memory_swarm(FIRST, NAMES[:2], rounds=1, folder=tmp_path, f=0, knobs=QUICK) as swarm:
         await run(swarm, {"alice": Site(1), "bob": Site(2)}, alice=TABLE | {"lend": True, "own_model": own})
         loan = parse_cid(tables(swarm, "bob")["alice"].loan.model)
         assert swarm.stores["alice"].has(loan)
-        # Its table is as that of a run which was broken off, and it stays connected.
+        # Alice stays connected, with the table of an interrupted run.
         EvaluationStatementStore(tmp_path / "alice", swarm.manifest).sign_and_add(
             ResultsTable(tells="table", lends=True), swarm.keys["alice"]
         )
@@ -203,13 +203,13 @@ async def test_an_offer_that_failed_during_training_is_repeated_before_the_exit(
         assert tables(swarm, "bob")["alice"].final
 
 
-async def test_nothing_is_written_where_nobody_tells(tmp_path: Path) -> None:
+async def test_no_statements_are_written_if_no_member_shares_results(tmp_path: Path) -> None:
     async with open_memory_swarm(FIRST, NAMES[:3], rounds=2, folder=tmp_path) as swarm:
         await run(swarm, {name: Average(1.0) for name in NAMES[:3]})
     assert [*tmp_path.glob("*/sites")] == []
 
 
-async def test_with_masks_there_is_only_the_sum(tmp_path: Path) -> None:
+async def test_secure_aggregation_shares_only_summed_metrics(tmp_path: Path) -> None:
     async with open_memory_swarm(
         FIRST, NAMES, rounds=1, folder=tmp_path, rule="weighted_mean;wire=masked;range=4"
     ) as swarm:
@@ -224,7 +224,7 @@ async def test_with_masks_there_is_only_the_sum(tmp_path: Path) -> None:
         assert (scores.cases, scores.right) == (whole.cases, whole.right)
         assert [*tmp_path.glob("*/sites/*/predictions"), *tmp_path.glob("*/sites/*/*.safetensors")] == []
 
-        # A second sum, with one more in it, would tell that one's counts.
+        # A second sum with one more member would reveal that member's counts.
         swarm.manifest = replace(swarm.manifest, knobs=QUICK)
         await run(swarm, learners, **dict.fromkeys(NAMES, TABLE))
         after = tables(swarm, "dave")
@@ -232,15 +232,15 @@ async def test_with_masks_there_is_only_the_sum(tmp_path: Path) -> None:
         assert {name: each.share for name, each in after.items()} == {name: each.share for name, each in before.items()}
 
 
-async def test_two_are_too_few_for_a_sum(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+async def test_masked_metric_sum_needs_more_than_two_members(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     async with open_memory_swarm(FIRST, NAMES[:3], rounds=1, folder=tmp_path, epsilon=8.0) as swarm:
         await run(swarm, {name: sites()[name] for name in NAMES[:3]}, alice=TABLE, bob=TABLE)
         assert [each.share.masked for each in tables(swarm, "carol").values()] == ["", ""]
     assert "left out of the securely aggregated metrics" in caplog.text
 
 
-async def test_what_fails_at_the_end_ends_no_peer(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    class Choosy(Site):
+async def test_final_evaluation_errors_do_not_stop_a_peer(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    class FailsOnOneModel(Site):
         def evaluate(self) -> Any:
             if self.mean[0] == 77:
                 raise RuntimeError("not this one")
@@ -249,7 +249,7 @@ async def test_what_fails_at_the_end_ends_no_peer(tmp_path: Path, caplog: pytest
     write_weights({"mean": np.full(3, 77, np.float32)}, odd := tmp_path / "odd.safetensors")
     write_weights({"other": np.zeros(3, np.float32)}, other := tmp_path / "other.safetensors")
     async with open_memory_swarm(FIRST, NAMES[:3], rounds=2, folder=tmp_path) as swarm:
-        learners, lends = {"alice": Site(1), "bob": Choosy(2), "carol": Average(3)}, TABLE | {"lend": True}
+        learners, lends = {"alice": Site(1), "bob": FailsOnOneModel(2), "carol": Average(3)}, TABLE | {"lend": True}
         await run(swarm, learners, alice=lends | {"own_model": odd}, bob=lends | {"own_model": other}, carol=TABLE)
         found = tables(swarm, "alice")
         assert {*results_in(swarm, found["bob"])} == {1, 2}
@@ -277,7 +277,7 @@ async def test_a_lender_that_dies_is_not_waited_for(tmp_path: Path) -> None:
         }  # fmt: skip
 
 
-async def test_a_reopened_swarm_is_tested_anew(tmp_path: Path) -> None:
+async def test_reopened_swarm_is_evaluated_again(tmp_path: Path) -> None:
     async with open_memory_swarm(FIRST, NAMES[:2], rounds=1, folder=tmp_path, f=0) as swarm:
         options = TABLE | {"lend": True}
         async with swarm.peer("alice", Site(1), **options) as alice, swarm.peer("bob", Site(2), **options) as bob:
@@ -297,7 +297,7 @@ async def test_a_reopened_swarm_is_tested_anew(tmp_path: Path) -> None:
             assert results_in(swarm, after)["alice"].model != results_in(swarm, before)["alice"].model
 
 
-async def test_statements_of_strangers_are_not_kept(tmp_path: Path) -> None:
+async def test_statements_from_non_members_are_discarded(tmp_path: Path) -> None:
     async with open_memory_swarm(FIRST, NAMES[:3], rounds=1, folder=tmp_path) as swarm:
         box = EvaluationStatementStore(tmp_path / "elsewhere", swarm.manifest)
         made = [
@@ -332,7 +332,9 @@ async def test_statements_of_strangers_are_not_kept(tmp_path: Path) -> None:
         ({"epsilon": 8.0}, TABLE | {"lend": True}, "would undermine differential privacy"),
     ],
 )
-async def test_what_does_not_go(tmp_path: Path, terms: dict[str, Any], options: dict[str, Any], said: str) -> None:
+async def test_invalid_evaluation_options_are_rejected(
+    tmp_path: Path, terms: dict[str, Any], options: dict[str, Any], said: str
+) -> None:
     async with open_memory_swarm(FIRST, NAMES, rounds=1, folder=tmp_path, **terms) as swarm:
         with pytest.RaisesGroup(
             pytest.RaisesExc(ConfigError, match=said), allow_unwrapped=True, flatten_subgroups=True

@@ -39,7 +39,7 @@ def compact(value: Any) -> bytes:
 
 
 def resigned(data: bytes, **changed: Any) -> bytes:
-    """By a library of others, with other words in it."""
+    """Change fields of a statement and sign it again with eth_account."""
     whole = json.loads(data)
     whole["statement"]["says"] |= changed
     whole["signature"] = Account.sign_message(
@@ -48,7 +48,7 @@ def resigned(data: bytes, **changed: Any) -> bytes:
     return compact(whole)
 
 
-def test_a_statement_goes_by_its_cid_and_is_signed_as_wallets_do(tmp_path: Path) -> None:
+def test_statement_is_stored_by_cid_with_a_wallet_compatible_signature(tmp_path: Path) -> None:
     made, box = stated(tmp_path, KEYS[0], TABLE), EvaluationStatementStore(tmp_path, MANIFEST)
     assert box.statements() == [made]
     assert (made.says, made.member, made.public) == (TABLE, KEYS[0].address, KEYS[0].public)
@@ -57,7 +57,7 @@ def test_a_statement_goes_by_its_cid_and_is_signed_as_wallets_do(tmp_path: Path)
     assert resigned(box.path(made.cid).read_bytes()) == box.path(made.cid).read_bytes()
 
 
-def test_what_is_changed_is_not_the_members_any_more(tmp_path: Path) -> None:
+def test_tampered_or_malformed_statement_fails_verification(tmp_path: Path) -> None:
     data = EvaluationStatementStore(tmp_path, MANIFEST).path(stated(tmp_path, KEYS[0], TABLE).cid).read_bytes()
     assert (
         parse_and_verify_signed_statement(data.replace(b'"round":3', b'"round":4'), MANIFEST).member != KEYS[0].address
@@ -75,7 +75,7 @@ def test_what_is_changed_is_not_the_members_any_more(tmp_path: Path) -> None:
         parse_and_verify_signed_statement(data, replace(MANIFEST, contract=bytes(range(20))))
 
 
-def test_a_box_keeps_the_newest_and_passes_over_what_is_damaged(
+def test_store_keeps_the_newest_statements_and_skips_corrupt_files(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     box, request = (
@@ -114,7 +114,7 @@ def shares_of(folder: Path, sites: list[Cases]) -> list[Statement[ResultsTable]]
 
 
 @pytest.mark.parametrize("counts", [[(90, 10), (3, 80), (0, 60)], [(40, 3, 50), (9, 90, 0), (20, 20, 20)]])
-def test_masked_counts_add_up_to_all_cases_in_one_place(tmp_path: Path, counts: list[tuple[int, ...]]) -> None:
+def test_masked_counts_sum_to_the_pooled_scores(tmp_path: Path, counts: list[tuple[int, ...]]) -> None:
     sites = [cases(*each, seed=seed) for seed, each in enumerate(counts)]
     tables, whole = shares_of(tmp_path, sites), pooled(sites).scores
     scores, by = masked_sums.aggregate_masked_site_scores(tables, CID)
@@ -135,7 +135,7 @@ def test_masked_counts_add_up_to_all_cases_in_one_place(tmp_path: Path, counts: 
     )
 
 
-def test_predictions_open_for_their_readers_alone(tmp_path: Path) -> None:
+def test_only_recipients_can_decrypt_predictions(tmp_path: Path) -> None:
     box, (asker, reader, site, other, _) = EvaluationStatementStore(tmp_path, MANIFEST), KEYS
     own = cases(2, 1, classes=["well", "=cmd()"], rows=[70, 71, 75])
     predictions.save_predictions(box, signed_results.EvaluatedModel(model=CID, round=3), own)

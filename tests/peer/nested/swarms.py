@@ -1,4 +1,4 @@
-"""Learners and helpers for swarms of swarms."""
+"""Learners and helpers for nested swarms."""
 
 from collections.abc import Mapping, Sequence
 from contextlib import ExitStack, contextmanager

@@ -1,4 +1,4 @@
-"""The delegate's contract on the embedded chain: who speaks, who can replace a speaker, and what it signs."""
+"""The delegate contract on the embedded chain: speaker selection, replacement and signatures."""
 
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
@@ -67,7 +67,7 @@ async def enrolled(swarms: LocalSwarms, names: tuple[str, ...] = NAMES) -> Async
         yield Enrolled(inner, outer, invitation, keys, own, delegates, SwarmContract(rpc, outer.contract, keys[0]))
 
 
-async def one_speaker_at_a_time(them: Enrolled) -> None:
+async def check_speaker_replacement(them: Enrolled) -> None:
     ann, bob, cat = them.delegates
     assert await them.speaker() == 0
     with pytest.raises(TransactionFailed, match="NotTheSpeaker"):
@@ -76,7 +76,7 @@ async def one_speaker_at_a_time(them: Enrolled) -> None:
     first = await them.speak(0)
     with pytest.raises(TransactionFailed, match="NotTheSpeaker"):
         await them.speak(1)
-    await cat.doubt(0)  # f of them replace nobody, however often they say it
+    await cat.doubt(0)  # f votes are too few, and cannot be repeated
     with pytest.raises(TransactionFailed, match="DoubtedAlready"):
         await cat.doubt(0)
     with pytest.raises(TransactionFailed, match="WrongTerm"):
@@ -92,11 +92,11 @@ async def one_speaker_at_a_time(them: Enrolled) -> None:
     members = [(each.address, each.owner) for each in (await them.around.state()).members if each.status.enrolled]
     assert members == [(second.address, ann.address)]
     assert first.address != second.address
-    await cat.doubt(1)  # those of the last term count no more
+    await cat.doubt(1)  # votes from the previous term no longer count
     assert await them.speaker() == 1
 
 
-async def a_model_is_begun_once(them: Enrolled) -> None:
+async def check_outer_head_is_adopted_once(them: Enrolled) -> None:
     _, bob, cat = them.delegates
     with pytest.raises(TransactionFailed, match="NotTheSpeaker"):
         await cat.begin_from_outer_head(them.outer.genesis)
@@ -106,7 +106,7 @@ async def a_model_is_begun_once(them: Enrolled) -> None:
         await bob.begin_from_outer_head(them.outer.genesis)
 
 
-async def it_signs_what_most_have(them: Enrolled) -> None:
+async def check_signature_needs_majority(them: Enrolled) -> None:
     digest, delegate = bytes(range(32)), them.delegates[0]
     ann, bob, _, stranger = (key.sign(digest) for key in (*them.keys, Key.generate()))
     other = them.keys[1].sign(bytes(32))
@@ -114,7 +114,7 @@ async def it_signs_what_most_have(them: Enrolled) -> None:
         assert (await verify_wallet_signature(delegate.rpc, delegate.address, digest, signatures) is not None) == stands
 
 
-async def nothing_else_is_taken_for_it(them: Enrolled) -> None:
+async def check_wrong_contracts_are_rejected(them: Enrolled) -> None:
     delegate = them.delegates[0]
     await delegate.check(them.inner, them.outer)
     with pytest.raises(WrongChain, match="does not link the inner swarm 'north'"):
@@ -124,7 +124,7 @@ async def nothing_else_is_taken_for_it(them: Enrolled) -> None:
             await OuterMembershipContractClient(delegate.rpc, address, delegate.sender).check(them.inner, them.outer)
 
 
-async def who_leaves_speaks_no_more(them: Enrolled) -> None:
+async def check_leaving_speaker_is_replaced(them: Enrolled) -> None:
     await them.own[1].leave()
     assert await them.speaker() == 2
     with pytest.raises(TransactionFailed, match="NotTheSpeaker"):
@@ -135,16 +135,16 @@ async def who_leaves_speaks_no_more(them: Enrolled) -> None:
 @pytest.mark.parametrize(
     "contract", [client.LEGACY_OUTER_MEMBERSHIP_CONTRACT_NAME, client.OUTER_MEMBERSHIP_CONTRACT_NAME]
 )
-def test_the_rules_of_a_delegate(tmp_path: Path, chain_url: str, contract: str, caplog) -> None:
-    """One after the other on the same swarms: founding them takes longer than all else."""
+def test_delegate_enforces_speaker_and_signature_rules(tmp_path: Path, chain_url: str, contract: str, caplog) -> None:
+    """The checks share their swarms, because deployment dominates the run time."""
 
     async def play(swarms: LocalSwarms) -> None:
         async with enrolled(swarms) as them:
-            await one_speaker_at_a_time(them)
-            await a_model_is_begun_once(them)
-            await it_signs_what_most_have(them)
-            await nothing_else_is_taken_for_it(them)
-            await who_leaves_speaks_no_more(them)
+            await check_speaker_replacement(them)
+            await check_outer_head_is_adopted_once(them)
+            await check_signature_needs_majority(them)
+            await check_wrong_contracts_are_rejected(them)
+            await check_leaving_speaker_is_replaced(them)
 
     with swarms_with_delegate(contract, start(), {"north": NAMES}, folder=tmp_path, rpc=chain_url) as swarms:
         trio.run(play, swarms)

@@ -1,4 +1,4 @@
-"""Which swarms are refused as members of which, and what is no outer swarm."""
+"""Compatibility of inner and outer swarms, and validation of `Outer`."""
 
 from dataclasses import replace
 from typing import Any
@@ -36,7 +36,7 @@ def founded(number: int, **settings: Any) -> Manifest:
         ({"rewards": Rewards(bytes(20), "equal", 1), "epsilon": 8.0}, {}),
     ],
 )
-def test_these_fit(inner: dict[str, Any], outer: dict[str, Any]) -> None:
+def test_compatible_swarms_can_be_nested(inner: dict[str, Any], outer: dict[str, Any]) -> None:
     require_nestable_swarms(founded(1, **inner), founded(2, **outer), 2)
 
 
@@ -62,7 +62,7 @@ def test_these_fit(inner: dict[str, Any], outer: dict[str, Any]) -> None:
         ({}, {"public": False}, "public = false"),
     ],
 )
-def test_these_do_not(inner: dict[str, Any], outer: dict[str, Any], said: str) -> None:
+def test_incompatible_swarms_are_rejected(inner: dict[str, Any], outer: dict[str, Any], said: str) -> None:
     with pytest.raises(ConfigError, match=said):
         require_nestable_swarms(founded(1, **inner), founded(2, **outer), 2)
 
@@ -79,7 +79,7 @@ def test_members_train_as_many_batches_as_the_outer_swarm_asks_for() -> None:
 
 
 @pytest.mark.parametrize("knobs", [Knobs(speculative=True), Knobs(overlap=True)])
-def test_nobody_trains_ahead(knobs: Knobs) -> None:
+def test_nested_swarms_reject_speculation_and_overlap(knobs: Knobs) -> None:
     with pytest.raises(ConfigError, match=r"Nested swarms do not support the setting .* Turn this setting off"):
         reject_speculative_training_options(knobs)
 
@@ -93,12 +93,12 @@ def test_nobody_trains_ahead(knobs: Knobs) -> None:
         ({"listen": 4002}, "Invalid value for `listen`: 4002"),
     ],
 )
-def test_what_is_no_outer_swarm(given: dict[str, Any], said: str) -> None:
+def test_invalid_outer_options_are_rejected(given: dict[str, Any], said: str) -> None:
     with pytest.raises(ConfigError, match=said):
         Outer(**{"manifest": "swarm.toml", "invitation": "invitation.json", **given})
 
 
-async def test_a_path_alone_is_not_enough() -> None:
+async def test_outer_argument_must_not_be_a_plain_path() -> None:
     path: Any = "outer.toml"
     with pytest.raises(ConfigError, match=r"Pass an `Outer` object, for example: Outer\("):
         async with NestedPeer.open("swarm.toml", outer=path, learner=None):

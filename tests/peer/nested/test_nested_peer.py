@@ -1,4 +1,4 @@
-"""Swarms of swarms of real peers in one process. Processes are killed in interop/peer/test_nested.py."""
+"""Nested swarms of real peers in one process. For killed processes, see interop/peer/test_nested.py."""
 
 import threading
 from collections.abc import Callable, Mapping
@@ -31,14 +31,14 @@ pytestmark = [  # py-libp2p leaves sockets and streams of an ended host to the g
     pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning"),
 ]
 PATIENT = replace(LOCAL_KNOBS, fetch_timeout=60.0, linger=120.0)
-"""Nobody is given up because the machine is busy."""
+"""Long timeouts, so that no member is dropped on a busy machine."""
 NORTH = {"north": ["ann", "bob", "cat"]}
 SOUTH = {"south": ["dan"]}
 
 
 @dataclass
 class Run:
-    """Members that take part to the end, numbered in the order of `learners`; and what they were told."""
+    """Runs the members in `learners` to completion, and records their rounds and results."""
 
     swarms: LocalSwarms
     learners: Mapping[str, Any]
@@ -66,7 +66,7 @@ class Run:
                     nursery.start_soon(self.member, name)
 
     def one_model(self) -> dict[str, Any]:
-        """That all have who have come to the end: by their results, in their learners and in their files."""
+        """Assert that all finished members have the same result, weights and exported model, and return that model."""
         assert len({each.head for each in self.results.values()}) == 1
         files = [load_file(self.swarms.outer.folder / f"{name}.safetensors") for name in self.results]
         models = [*files, *(self.learners[name].weights for name in self.results)]
@@ -79,8 +79,7 @@ def learners(*swarms: Mapping[str, list[str]]) -> dict[str, Towards]:
     return {name: Towards(number) for number, name in enumerate(names)}
 
 
-def test_a_speaker_that_is_gone_is_replaced(tmp_path: Path, chain_url: str) -> None:
-    """It goes with the swarm's update in its hands, and for good."""
+def test_speaker_that_exits_before_publishing_is_replaced(tmp_path: Path, chain_url: str) -> None:
     inner = {"grace": 1}
     with local_swarms(start(), NORTH, rounds=2, folder=tmp_path, rpc=chain_url, inner=inner) as swarms:
         run, gone = Run(swarms, learners(NORTH), patience=3.0), list[str]()
@@ -109,7 +108,9 @@ def test_a_speaker_that_is_gone_is_replaced(tmp_path: Path, chain_url: str) -> N
         ("weighted_mean;wire=masked", "fedavgm"),
     ],
 )
-def test_the_same_models_as_in_a_simulation(tmp_path: Path, chain_url: str, inner: str, outer: str) -> None:
+def test_nested_peers_produce_the_same_models_as_a_simulation(
+    tmp_path: Path, chain_url: str, inner: str, outer: str
+) -> None:
     names = NORTH | {"south": ["dan", "eve", "fay"]}
     waiting = {"knobs": PATIENT, "grace": 300}
     terms: dict[str, Any] = {
@@ -133,7 +134,7 @@ def test_the_same_models_as_in_a_simulation(tmp_path: Path, chain_url: str, inne
 
 
 @pytest.mark.long
-def test_a_speaker_that_is_there_and_hands_in_nothing_is_replaced(
+def test_connected_speaker_that_never_submits_is_replaced(
     tmp_path: Path, chain_url: str, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     speakers, honest = list[OuterSwarmRepresentative](), OuterSwarmRepresentative._wait_for_inner_result
@@ -157,8 +158,10 @@ def test_a_speaker_that_is_there_and_hands_in_nothing_is_replaced(
 
 
 @pytest.mark.long
-def test_a_model_that_is_gone_with_its_speaker(tmp_path: Path, chain_url: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The speaker has named it, and is gone before anybody has it; the outer swarm merges the next one meanwhile."""
+def test_inner_swarm_catches_up_after_losing_a_model_with_its_speaker(
+    tmp_path: Path, chain_url: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The speaker exits after announcing the model but before sharing it. The outer swarm then merges the next one."""
     caught_up, fetch, gone = threading.Event(), NestedSwarmCoordinator.fetch, list[str]()
 
     class Waiting(Towards):
@@ -168,7 +171,7 @@ def test_a_model_that_is_gone_with_its_speaker(tmp_path: Path, chain_url: str, m
             super().train(interval)
 
         def evaluate(self) -> Any:
-            """Nothing: the best model is brought too, and the lost one is not to be that."""
+            """Report no metric, so that the lost model is not fetched as the best model."""
 
     async def fetch_but_the_first(self: NestedSwarmCoordinator, model: bytes) -> None:
         if self.ctx.manifest.name == "north" and self.seat.merged_rounds == 1 and model == self.seat.model:
@@ -195,7 +198,7 @@ def test_a_model_that_is_gone_with_its_speaker(tmp_path: Path, chain_url: str, m
 
 
 @pytest.mark.long
-def test_a_speaker_that_cannot_listen_makes_way(
+def test_speaker_that_cannot_listen_is_replaced(
     tmp_path: Path, chain_url: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     async def play(run: Run) -> None:
@@ -218,8 +221,8 @@ def test_a_speaker_that_cannot_listen_makes_way(
 
 
 @pytest.mark.long
-def test_a_swarm_that_has_finished_beside_an_ordinary_member(tmp_path: Path, chain_url: str) -> None:
-    """Its members vote it to stop after one batch; it goes on handing the outer model back, and ends with the last one."""
+def test_finished_inner_swarm_follows_the_outer_swarm_to_its_end(tmp_path: Path, chain_url: str) -> None:
+    """The inner swarm stops after one batch, and keeps submitting the outer model unchanged."""
 
     class Once(Towards):
         finished = False
@@ -249,7 +252,7 @@ def test_a_swarm_that_has_finished_beside_an_ordinary_member(tmp_path: Path, cha
 
 
 @pytest.mark.long
-def test_inner_owners_vote_the_outer_swarm_open_again(
+def test_inner_owners_can_vote_to_reopen_the_outer_swarm(
     tmp_path: Path, chain_url: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     def said(*arguments: object) -> str:
@@ -278,7 +281,7 @@ def test_inner_owners_vote_the_outer_swarm_open_again(
 
 
 @pytest.mark.long
-def test_invitations_that_are_not_the_delegates(tmp_path: Path, chain_url: str) -> None:
+def test_mismatched_or_forged_outer_invitation_is_rejected(tmp_path: Path, chain_url: str) -> None:
     async def opened(swarms: LocalSwarms, invitation: Path) -> None:
         options = swarms.options("south", "dan") | {"outer": Outer(swarms.outer.manifest, invitation)}
         async with NestedPeer.open(learner=Towards(0), weight=1, **options):

@@ -1,4 +1,4 @@
-"""Helpers that `test_slice_while_merged.py` shares with other tests."""
+"""A three-member swarm with a multi-chunk model, for tests of slice streaming."""
 
 from collections.abc import Mapping
 from pathlib import Path
@@ -26,7 +26,7 @@ class Wide(Average):
 
 
 async def check_agreed(folder: Path, f: int = 0) -> None:
-    """All members to the end of two rounds: they have one head, and can export it."""
+    """Run two rounds, and assert that all members have the same head and can export it."""
     heads: set[str] = set()
 
     async def take_part(name: str, number: float) -> None:

@@ -27,8 +27,8 @@ from swarmp2p.testing.memory_content import MemoryStore
 from tests.core.builders import CONFIG, HEAD, MERGED, T0, a_store, address, collecting, of, update_of
 
 
-class NothingToBeHad:
-    """In place of the fetcher."""
+class FailingFetcher:
+    """Records requests and fails them all."""
 
     def __init__(self) -> None:
         self.asked: list[Digest] = []
@@ -40,10 +40,10 @@ class NothingToBeHad:
 
 
 class Peer:
-    """As much of one as prefetches and collects."""
+    """A partial peer with only prefetching and garbage collection."""
 
     def __init__(self, view: View, store: LocalState, content: ContentStore) -> None:
-        self.fetcher = NothingToBeHad()
+        self.fetcher = FailingFetcher()
         self.changed = trio.Event()
         context: Any = SimpleNamespace(
             view=view,
@@ -91,11 +91,11 @@ async def test_updates_are_prefetched_once_those_of_the_last_round_are_gone(nurs
     peer = Peer(collecting(submitted=0b10), a_store(held=set()), content)
     nursery.start_soon(peer.prefetch.run)
     await peer.collect()
-    assert peer.fetcher.asked == []  # the head is not here: it may have to be merged again from them
+    assert peer.fetcher.asked == []  # the missing head may have to be recomputed from the old updates
     peer.context.store.held.add(HEAD)
     await peer.collect()
     assert peer.fetcher.asked == [update_of(1)]
-    # The next round: its head is here, but what it was merged from is, too.
+    # In the next round, the head is stored, but its inputs have not been deleted yet.
     peer.context.view = replace(peer.context.view, round=4, head=MERGED, head_round=3)
     peer.context.store.held.add(MERGED)
     peer.wake()
@@ -106,7 +106,7 @@ async def test_updates_are_prefetched_once_those_of_the_last_round_are_gone(nurs
     content.close()
 
 
-async def test_the_own_update_goes_with_its_round_though_the_learner_has_the_old_model_still() -> None:
+async def test_own_update_is_deleted_after_its_round_before_the_new_model_is_loaded() -> None:
     content = MemoryStore()
     update = content.put(b"the own update").digest
     peer = Peer(collecting(), a_store(update=PublishedModelUpdate(HEAD, update, 5)), content)
@@ -119,7 +119,7 @@ async def test_the_own_update_goes_with_its_round_though_the_learner_has_the_old
     content.close()
 
 
-async def test_a_leaf_list_that_came_with_the_announcement_is_not_asked_for() -> None:
+async def test_announced_leaf_list_is_not_fetched() -> None:
     content = MemoryStore()
     peer = Peer(collecting(), a_store(), content)
     peer.context.announcements[address(1)] = Hint(3, update_of(1), bytes(64))
@@ -131,7 +131,7 @@ async def test_a_leaf_list_that_came_with_the_announcement_is_not_asked_for() ->
     content.close()
 
 
-def test_no_more_is_granted_than_there_is_room_for() -> None:
+def test_prefetch_grants_stay_within_the_quota() -> None:
     allowance = PrefetchQuota()
     assert allowance.grant(address(1), {7, 5, 6}, 4) == [5, 6, 7]
     assert allowance.grant(address(2), range(3), 4) == [0]
@@ -144,8 +144,8 @@ def test_no_more_is_granted_than_there_is_room_for() -> None:
 
 
 @pytest.mark.parametrize(("size", "same", "models"), [(3, False, 1), (3, True, 2), (4, False, 2), (1, True, 0)])
-def test_before_the_seal_a_disk_holds_one_model_more_than_the_inputs(size: int, same: bool, models: int) -> None:
-    """Head, best and own update, and as many chunks of others' as are left of that."""
+def test_prefetch_limit_allows_one_model_more_than_the_round_has_inputs(size: int, same: bool, models: int) -> None:
+    """The head, the best model and the peer's own update count toward the limit."""
     content = MemoryStore()
     view = collecting(size, best=HEAD if same else MERGED)
     peer = Peer(view, a_store(), content)

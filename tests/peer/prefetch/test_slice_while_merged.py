@@ -1,4 +1,4 @@
-"""Slices are taken from their leaders while these merge them; what a leader makes up on the way does no harm."""
+"""Streaming slices from their leaders during the merge."""
 
 from pathlib import Path
 from typing import Any
@@ -20,7 +20,7 @@ pytestmark = [  # py-libp2p leaves sockets and streams of an ended host to the g
 
 
 @pytest.mark.parametrize("f", [0, 1])
-async def test_slices_come_while_they_are_merged(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, f: int) -> None:
+async def test_slices_are_streamed_during_the_merge(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, f: int) -> None:
     followed: list[int] = []
     follow = Fetcher.stream_live
 
@@ -34,10 +34,10 @@ async def test_slices_come_while_they_are_merged(tmp_path: Path, monkeypatch: py
     assert sum(followed) > 0
 
 
-async def test_a_leader_that_makes_chunks_up_on_the_way_changes_nothing(
+async def test_corrupt_streamed_chunks_do_not_affect_the_result(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """It claims what it merged, or nobody would claim with it; and sent something else before."""
+    """The leader claims the correct digest, which the others confirm, but streams different bytes."""
     publish = ModelSliceMerger._publish
     invented: list[int] = []
 
@@ -62,10 +62,8 @@ async def test_a_leader_that_makes_chunks_up_on_the_way_changes_nothing(
     assert invented
 
 
-async def test_a_round_is_over_before_its_slices_are_everywhere(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """The leaf lists are enough to sign; those who follow go on after the round, and come by the head."""
+async def test_round_can_finalize_before_slices_are_downloaded(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Members need only the leaf lists to sign, and finish the download after the round."""
     publish, take = ModelSliceMerger._publish, ChainWatcher.apply_view
     makings: list[LiveObject] = []
     held_back: list[int] = []

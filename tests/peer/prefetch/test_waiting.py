@@ -1,15 +1,18 @@
 """Tests that a round does not wait for transfers that it no longer needs."""
 
+import pytest
 import trio
 
 from swarmp2p.dataplane.content.exchange import Fetcher
 from swarmp2p.peer import prefetch
 from swarmp2p.peer.round.fetch_updates import ModelUpdateFetcher
 from swarmp2p.peer.round.merge import ModelSliceMerger
-from tests.peer.prefetch import test_slice_while_merged
 from tests.peer.prefetch.slice_while_merged_support import check_agreed
 
-pytestmark = test_slice_while_merged.pytestmark
+pytestmark = [  # py-libp2p leaves sockets and streams of an ended host to the garbage collector
+    pytest.mark.filterwarnings("ignore::ResourceWarning"),
+    pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning"),
+]
 
 
 async def test_a_slice_is_claimed_while_its_downloads_are_still_queued(tmp_path, monkeypatch):

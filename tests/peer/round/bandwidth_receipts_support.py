@@ -1,4 +1,4 @@
-"""Helpers that `test_bandwidth_receipts.py` shares with other tests."""
+"""Loads the verified bandwidth receipts from a member's home."""
 
 from contextlib import closing
 from pathlib import Path

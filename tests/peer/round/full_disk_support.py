@@ -1,4 +1,4 @@
-"""Helpers that `test_full_disk.py` shares with other tests."""
+"""A simulated full disk, a swarm in which one member has it, and checks of that member's recovery."""
 
 import errno
 import os
@@ -19,12 +19,11 @@ from tests.peer.swarm_support import Average
 VICTIM = "bob"
 FULL_IN, ROUNDS = 2, 4
 GRACE = {"train": 5, "publish": 5, "fetch": 60, "claim": 60}
-"""By the step at which the disk is full: long where the member's update comes, so that a busy machine cannot cost it its
-place in the round."""
+"""Grace period by failing step. It is long if the update is expected, so that a busy machine cannot exclude it."""
 
 
 class Disk:
-    """The disk that a folder is on. While it is full, what takes room on it fails as the system's calls do."""
+    """Makes writes under a folder fail with ENOSPC while `full` is set."""
 
     def __init__(self, folder: Path, patch: pytest.MonkeyPatch) -> None:
         self.folder = folder
@@ -64,7 +63,7 @@ class Victim:
     def __init__(self, swarm: MemorySwarm, disk: Disk, step: str) -> None:
         self.swarm, self.disk, self.step = swarm, disk, step
         self.went_on = threading.Event()
-        """Set when it has submitted an update again: the others wait for that, lest the swarm be over before."""
+        """Set when the victim submits again. The others wait for it, so that the swarm does not finish first."""
         self.learner = Counted(2.0)
         self.applied: list[int] = []
         self.troubles: list[Event] = []
@@ -96,7 +95,7 @@ class Victim:
 
 
 async def run_others(swarm: MemorySwarm, victim: Victim, heads: dict[str, str]) -> None:
-    """All but the victim; once the first of them has merged the round, and the disk was found full, there is room again."""
+    """Run the other members. Free the disk once the round is merged and the victim has hit the error."""
 
     async def run(name: str, number: float) -> None:
         async with swarm.peer(name, Counted(number, victim.went_on)) as peer:
@@ -113,7 +112,7 @@ async def run_others(swarm: MemorySwarm, victim: Victim, heads: dict[str, str]) 
 
 
 def check_clean(folder: Path) -> None:
-    """Whole files only, each under the name of its content; nothing is left of those that could not be written."""
+    """Assert that every object matches its digest and that failed writes left no files."""
     files = [path for path in folder.rglob("*") if path.is_file()]
     whole = [path for path in files if path.parent.name == "objects" and path.suffix == ""]
     assert whole
@@ -125,8 +124,7 @@ def check_clean(folder: Path) -> None:
 
 
 def check_took_part(swarm: MemorySwarm, victim: Victim, step: str) -> None:
-    """It missed no other round than the one in which it could not publish, as long as the others waited for it, and trained
-    from no head twice."""
+    """Assert that the victim missed only the round in which it could not publish, and repeated no training."""
     me = swarm.chain.model.state().member(swarm.keys[VICTIM].address)
     assert me is not None
     included = {number for number, result in swarm.chain.model.results.items() if result.included >> me.index & 1}

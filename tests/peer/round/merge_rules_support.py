@@ -1,4 +1,4 @@
-"""Helpers that `test_merge_rules.py` shares with other tests."""
+"""A multi-chunk learner and a five-member swarm for tests of merge rules."""
 
 from collections.abc import Mapping
 from pathlib import Path
@@ -46,7 +46,7 @@ def start() -> dict[str, Any]:
 
 
 async def run(tmp_path: Path, rule: str, **settings: Any) -> tuple[MemorySwarm, dict[str, Drift]]:
-    """A whole swarm on this rule; all members end with the contract's head."""
+    """Run a swarm with this rule, and assert that all members finish with the contract's head."""
     learners = {name: Drift(number) for number, name in enumerate(NAMES, 1)}
     async with open_memory_swarm(
         start(), NAMES, rounds=3, folder=tmp_path, seed=SEED, rule=rule, min_updates=5, **settings

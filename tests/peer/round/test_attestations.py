@@ -1,4 +1,4 @@
-"""What a claim brings beside itself."""
+"""Caching of the leaf lists that are attached to claims."""
 
 from dataclasses import replace
 from pathlib import Path
@@ -17,7 +17,7 @@ from tests.core import builders
 
 KEY, DOMAIN = Key.from_seed("claims"), b"\3" * 32
 CHUNKS = 6
-"""Of the model; three in each of two slices."""
+"""Chunks in the model: three in each of two slices."""
 
 
 @pytest.fixture
@@ -27,8 +27,7 @@ def current() -> RoundMergeState:
     return RoundMergeState(view.round, view.inputs, 0.0, members=members, k=2, submitted=1)
 
 
-def hear(current: RoundMergeState, claim: Claim, leaves: bytes) -> None:
-    """A member tells its claim, with this leaf list."""
+def receive_claim(current: RoundMergeState, claim: Claim, leaves: bytes) -> None:
     view = replace(builders.merging(), members=current.members)
     peer: Any = SimpleNamespace(
         view=view, store=SimpleNamespace(round=current, me=bytes(20)), config=SimpleNamespace(chunks=CHUNKS),
@@ -47,7 +46,7 @@ def claim_of(current: RoundMergeState, leaves: bytes, slice_: int = 0) -> Claim:
 def test_a_claims_leaf_list_need_not_be_fetched(current: RoundMergeState) -> None:
     leaves = bytes(range(HASH_SIZE)) * 3
     claim = claim_of(current, leaves)
-    hear(current, claim, leaves)
+    receive_claim(current, claim, leaves)
     assert current.slice_lists == {claim.digest: leaves}
 
 
@@ -56,15 +55,15 @@ def test_a_claims_leaf_list_need_not_be_fetched(current: RoundMergeState) -> Non
     [(3, b"\1" * HASH_SIZE * 3, 0), (2, bytes(HASH_SIZE * 2), 0), (3, bytes(HASH_SIZE * 3), 5), (3, b"", 0)],
     ids=["another list", "a list too short for a slice", "of a slice that is none", "none"],
 )
-def test_what_does_not_fit_the_claim_is_left_out(
+def test_leaf_list_that_does_not_match_its_claim_is_ignored(
     current: RoundMergeState, said: int, brought: bytes, slice_: int
 ) -> None:
-    hear(current, claim_of(current, bytes(HASH_SIZE * said), slice_), brought)
+    receive_claim(current, claim_of(current, bytes(HASH_SIZE * said), slice_), brought)
     assert current.slice_lists == {}
 
 
-def test_who_claims_without_end_does_not_fill_the_memory(current: RoundMergeState) -> None:
+def test_leaf_list_cache_is_bounded(current: RoundMergeState) -> None:
     for number in range(MAX_CACHED_CHUNK_HASH_LISTS + 1):
         leaves = number.to_bytes(HASH_SIZE, "big") * 3
-        hear(current, claim_of(current, leaves), leaves)
+        receive_claim(current, claim_of(current, leaves), leaves)
     assert len(current.slice_lists) == MAX_CACHED_CHUNK_HASH_LISTS

@@ -1,4 +1,4 @@
-"""Receipts among whole peers in one process."""
+"""Exchange and validation of bandwidth receipts."""
 
 from dataclasses import replace
 from pathlib import Path
@@ -35,8 +35,8 @@ from tests.peer.round.bandwidth_receipts_support import receipts_of
 ROUNDS = 3
 
 
-async def test_all_know_who_served_how_much(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    # Else three rounds may be over before any receipt is given, and all receipts be those of peers that are about to leave.
+async def test_receipts_reach_all_members(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    # With the delay, all rounds could finish before any receipt is signed.
     monkeypatch.setattr("swarmp2p.peer.round.bandwidth_receipts.POST_ROUND_RECEIPT_SIGNING_DELAY", 0.0)
     async with open_memory_swarm(
         start(FOUR_CHUNKS), NAMES, rounds=ROUNDS, folder=tmp_path, seed=SEED, grace=60
@@ -53,7 +53,7 @@ async def test_all_know_who_served_how_much(tmp_path: Path, monkeypatch: pytest.
                 each.body.size <= MAX_RECEIPT_AMOUNT_PER_ROUND_DATA_BYTE * 6 * swarm.manifest.size for each in own
             )
             assert {each.body.round for each in own} <= set(range(1, ROUNDS + 1))
-        # The last round's can be lost with a peer that has left; all earlier ones are heard by all.
+        # A peer may exit before its last receipts are delivered. All earlier ones reach every member.
         early = [{(each.body, each.client) for each in found if each.body.round < ROUNDS} for found in known.values()]
         assert early[0]
         assert all(each == early[0] for each in early)
@@ -62,7 +62,7 @@ async def test_all_know_who_served_how_much(tmp_path: Path, monkeypatch: pytest.
         assert sum(body.size for body, _ in early[0]) >= (len(NAMES) - 1) * 4 * (CHUNK_SIZE - 1024)
 
 
-async def test_old_receipts_are_added_up(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_old_receipts_are_compacted_into_totals(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     for name, rounds in (("RECEIPT_COMPACTION_INTERVAL_ROUNDS", 2), ("MAX_RECEIPT_AGE_ROUNDS", 1)):
         monkeypatch.setattr(f"swarmp2p.peer.round.bandwidth_receipts.{name}", rounds)
     monkeypatch.setattr("swarmp2p.peer.round.bandwidth_receipts.POST_ROUND_RECEIPT_SIGNING_DELAY", 0.0)
@@ -76,7 +76,7 @@ async def test_old_receipts_are_added_up(tmp_path: Path, monkeypatch: pytest.Mon
             assert {round_ for round_, _ in served} >= {1, 2, 3, 4, 5}
 
 
-async def test_a_full_disk_costs_only_the_receipts_of_its_time(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_receipts_are_stored_again_after_a_full_disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     failed: list[str] = []
 
     def at_first_full(name: str) -> None:
@@ -106,7 +106,7 @@ async def test_a_full_disk_costs_only_the_receipts_of_its_time(tmp_path: Path, m
 @pytest.mark.parametrize(
     "how", ["foreign key", "of another author", "too much", "long ago", "about oneself", "rubbish"]
 )
-async def test_receipts_that_nobody_takes(tmp_path: Path, how: str) -> None:
+async def test_invalid_receipts_are_discarded(tmp_path: Path, how: str) -> None:
     names = NAMES[:2]
     async with open_memory_swarm(start(3), names, rounds=1, folder=tmp_path, seed=SEED) as swarm:
         alice, bob = (swarm.keys[name] for name in names)
@@ -174,13 +174,15 @@ def message(count: int = 1, *, about: int = 3, **changes: Any) -> bytes:
     ],
     ids=["two rounds", "of no round of now", "too much", "twice about one", "about oneself", "about no member"],
 )
-def test_what_is_implausible_costs_no_signature(data: bytes, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_implausible_receipts_are_rejected_before_signature_verification(
+    data: bytes, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr("swarmp2p.peer.round.bandwidth_receipts.verify_transfer_receipt", None)
     assert not metering()._is_valid(BOB.address, data)
     assert not metering()._is_valid(CAROL.address, message())
 
 
-def test_an_author_has_so_many_messages_a_round(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_receipt_messages_are_rate_limited_per_author_and_round(monkeypatch: pytest.MonkeyPatch) -> None:
     meter = metering()
     assert [meter._is_valid(BOB.address, message()) for _ in range(MAX_RECEIPT_MESSAGES_PER_ROUND + 2)] == [
         True

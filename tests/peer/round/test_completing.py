@@ -1,4 +1,4 @@
-"""A head that is known slice by slice, of which something is missing."""
+"""Completing a partially assembled head."""
 
 from types import SimpleNamespace
 from typing import Any
@@ -20,12 +20,12 @@ DATA = pattern(4 * CHUNK_SIZE - 100)
 
 
 async def settled(key: Any) -> None:
-    """Nothing is taken while it is merged."""
+    """A stub, because no slices are streamed in this test."""
     await trio.lowlevel.checkpoint()
 
 
-async def test_who_knows_only_the_whole_model_completes_a_slice(nursery: trio.Nursery) -> None:
-    """Who fetched the head as a file has dropped the merge in the making, and with it the slices' names."""
+async def test_missing_slice_is_fetched_from_a_peer_that_has_only_the_whole_model(nursery: trio.Nursery) -> None:
+    """A peer that downloaded the head as a file no longer knows the slice digests."""
     head = hash_bytes(DATA)
     theirs, mine = MemoryStore(), MemoryStore()
     theirs.put(DATA)

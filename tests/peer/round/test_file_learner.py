@@ -1,4 +1,4 @@
-"""Learners that give and get their model as a file: what a learner in a process of its own does."""
+"""Learners that exchange weights as files, as out-of-process learners do."""
 
 from pathlib import Path
 from typing import Any
@@ -17,7 +17,7 @@ NAMES = ("alice", "bob")
 
 
 class FileLearner:
-    """Holds nothing but a path; its own file has its tensors in another order than the swarm's."""
+    """Keeps its weights in a file whose tensor order differs from the swarm's."""
 
     def __init__(self, path: Path, number: float) -> None:
         self.path, self.number = path, np.float32(number)
@@ -42,7 +42,7 @@ class FileLearner:
 
 @pytest.mark.parametrize("rule", ["weighted_mean", "fedavgm"])
 @pytest.mark.parametrize("apply", ["replace/1", "elastic/1;alpha=0.5"])
-async def test_a_learner_that_gives_a_file_gets_files_of_its_own_tensors(tmp_path: Path, rule: str, apply: str) -> None:
+async def test_file_learner_receives_files_with_only_its_own_tensors(tmp_path: Path, rule: str, apply: str) -> None:
     (tmp_path / "models").mkdir()
     made = {name: FileLearner(tmp_path / "models" / name, number) for number, name in enumerate(NAMES, 1)}
     start = {"mean": np.zeros(3, np.float32), "steps": np.zeros(2, np.int64)}
@@ -62,7 +62,7 @@ async def test_a_learner_that_gives_a_file_gets_files_of_its_own_tensors(tmp_pat
         assert not [path for path in scratch.parent.iterdir() if len(path.name) == len(scratch.name)]
 
 
-def test_nothing_is_left_of_scratch_files_also_of_those_that_come_late(tmp_path: Path) -> None:
+def test_scratch_files_are_removed_even_if_written_after_closing(tmp_path: Path) -> None:
     store = MemoryStore()
     with ScratchFiles(store.scratch) as scratch:
         early, late, never = scratch.new_path(), scratch.new_path(), scratch.new_path()

@@ -1,4 +1,4 @@
-"""A member whose disk is full, in a whole swarm: it says so, leaves nothing half-written, and goes on when there is room."""
+"""Recovery of a member whose disk fills up during a round."""
 
 from pathlib import Path
 
@@ -22,10 +22,10 @@ from tests.peer.round.full_disk_support import (
 
 
 @pytest.mark.parametrize("step", ["train", "publish", "fetch"])
-async def test_a_member_with_a_full_disk_says_so_and_goes_on_when_there_is_room(
+async def test_member_reports_a_full_disk_and_resumes_when_space_is_freed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, step: str
 ) -> None:
-    """Full when the trained weights are written, when they are put into the store, and when a merge is put together."""
+    """The disk fills while weights are written, while they are stored, or while a merge is assembled."""
     heads: dict[str, str] = {}
     disk = Disk(tmp_path / VICTIM / CONTENT_STORE_FOLDER, monkeypatch)
     async with open_memory_swarm(
@@ -39,15 +39,15 @@ async def test_a_member_with_a_full_disk_says_so_and_goes_on_when_there_is_room(
                 nursery.start_soon(victim.run, heads)
                 nursery.start_soon(run_others, swarm, victim, heads)
         check_agreed(swarm, heads)
-        check_said(victim, caplog)
+        check_error_reported(victim, caplog)
         check_took_part(swarm, victim, step)
         store.collect([swarm.chain.model.state().head])
         check_clean(disk.folder)
         assert store.used() == swarm.manifest.size
 
 
-def check_said(victim: Victim, caplog: pytest.LogCaptureFixture) -> None:
-    """Events and log name the folder and the mend."""
+def check_error_reported(victim: Victim, caplog: pytest.LogCaptureFixture) -> None:
+    """Assert that events and log messages name the folder and give a hint."""
     says = [*(event.data["error"] for event in victim.troubles), *(record.getMessage() for record in caplog.records)]
     said = [text for text in says if "The disk that holds" in text and " is full: " in text]
     assert len(said) > len(victim.troubles) > 0

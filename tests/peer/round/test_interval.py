@@ -10,10 +10,10 @@ from swarmp2p.peer.learner import LearnerThread
 from swarmp2p.peer.round import train as own_update
 from swarmp2p.testing.memory_swarm import open_memory_swarm, run_all
 from tests.core.builders import GENESIS, HEAD
-from tests.peer.round.interval_support import Counting
+from tests.peer.swarm_support import Counting
 
 
-async def test_whoever_is_in_time_is_called_once_an_interval(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+async def test_fast_learner_gets_one_train_call_per_interval(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     learners = {"alice": Counting(), "bob": Counting()}
     async with open_memory_swarm(
         {"mean": np.zeros(3, np.float32)}, [*learners], rounds=3, folder=tmp_path, sync_interval=8
@@ -24,7 +24,7 @@ async def test_whoever_is_in_time_is_called_once_an_interval(tmp_path: Path, cap
     assert "ran out of time" not in caplog.text
 
 
-async def test_an_update_weighs_as_much_as_was_trained_of_its_interval(
+async def test_update_weight_is_scaled_by_the_fraction_of_batches_trained(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(own_update, "batches_until_next_deadline_check", lambda left, trained, *_: min(3, 4 - trained))
@@ -47,7 +47,7 @@ async def test_an_update_weighs_as_much_as_was_trained_of_its_interval(
     )
 
 
-async def test_batches_of_a_call_that_was_given_up_count(tmp_path: Path) -> None:
+async def test_batches_of_a_cancelled_train_call_are_counted(tmp_path: Path) -> None:
     learner = Counting()
     thread, began, goes_on = LearnerThread(learner), trio.Event(), trio.Event()
     token = trio.lowlevel.current_trio_token()
@@ -69,7 +69,7 @@ async def test_batches_of_a_call_that_was_given_up_count(tmp_path: Path) -> None
     assert thread.seconds_per_batch is not None
 
 
-async def test_how_far_a_learner_is_shows_by_how_long_a_batch_took_last() -> None:
+async def test_progress_is_estimated_from_the_last_batch_duration() -> None:
     thread, seen = LearnerThread(learner := Counting()), list[int]()
     learner.train = lambda interval: seen.append(thread.progress())  # type: ignore[method-assign]
     await thread.train(HEAD, 5)

@@ -1,4 +1,4 @@
-"""What a peer keeps for audits beyond what the protocol needs."""
+"""Retention of old updates for audits."""
 
 from collections.abc import Callable
 from dataclasses import replace
@@ -20,7 +20,7 @@ NAMES = ("alice", "bob")
 
 
 async def run(swarm: MemorySwarm, restart_after: int) -> None:
-    """Both members to the end; bob leaves once and comes back."""
+    """Run both members to completion, restarting bob once."""
 
     async def take_part(name: str, number: float, until: int = ROUNDS) -> None:
         with trio.CancelScope() as scope:
@@ -46,12 +46,12 @@ def updates(swarm: MemorySwarm) -> dict[int, set[Digest]]:
 
 
 @pytest.mark.parametrize(("keep_rounds", "kept_from"), [(0, ROUNDS + 1), (2, ROUNDS - 2), (ROUNDS, 1)])
-async def test_updates_stay_for_so_many_rounds_longer(tmp_path: Path, keep_rounds: int, kept_from: int) -> None:
+async def test_updates_are_retained_for_keep_rounds(tmp_path: Path, keep_rounds: int, kept_from: int) -> None:
     await check_kept(tmp_path, replace(SHORT_TIMEOUT_PEER_SETTINGS, keep_rounds=keep_rounds), lambda _: kept_from)
 
 
 @pytest.mark.parametrize("confirmations", [8, 1000])
-async def test_updates_stay_for_so_many_blocks_longer(tmp_path: Path, confirmations: int) -> None:
+async def test_updates_are_retained_until_their_merge_is_confirmed(tmp_path: Path, confirmations: int) -> None:
     """A round of two members takes three or four blocks here, and more when a machine is busy."""
 
     def kept_from(swarm: MemorySwarm) -> int:
@@ -70,5 +70,5 @@ async def check_kept(tmp_path: Path, knobs: Knobs, first_kept: Callable[[MemoryS
         for round_, digests in updates(swarm).items():
             if round_ >= kept_from:
                 assert digests <= held, round_
-            elif round_ < kept_from - 2:  # what is not needed any more goes with one of the next rounds
+            elif round_ < kept_from - 2:  # deletion may lag by two rounds
                 assert not digests & held, round_

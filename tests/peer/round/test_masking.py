@@ -37,7 +37,7 @@ from tests.peer.round.merge_rules_support import NAMES, SEED, Drift, run, start
 MASKED = "weighted_mean;range=8.0;top=10;wire=masked"
 
 
-async def test_a_masked_swarm_merges_what_a_plain_one_does(tmp_path: Path) -> None:
+async def test_masked_merge_matches_the_plain_merge(tmp_path: Path) -> None:
     results = {}
     for rule in ("weighted_mean", MASKED):
         folder = tmp_path / rule
@@ -51,19 +51,18 @@ async def test_a_masked_swarm_merges_what_a_plain_one_does(tmp_path: Path) -> No
 KEEPING = replace(SHORT_TIMEOUT_PEER_SETTINGS, keep_rounds=20)
 
 
-class Dies(Exception):
-    """A process that is killed."""
+class SimulatedCrash(Exception):
+    """Ends a peer as if its process had been killed."""
 
 
 async def take_part(swarm: MemorySwarm, name: str, dies_at: str = "", dies_in: int = 0) -> str:
-    """Until the swarm has stopped; the first time that this step comes (in this round, if one is named), the peer is killed
-    there, and started again."""
+    """Run a peer to completion, crashing and restarting it once at step `dies_at` (in round `dies_in`, if given)."""
     left = [dies_at] if dies_at else []
 
     def on_step(step: str, round_: int, rank: int | None) -> None:
         if step in left and dies_in in (0, round_):
             left.remove(step)
-            raise Dies
+            raise SimulatedCrash
 
     while True:
         try:
@@ -71,12 +70,12 @@ async def take_part(swarm: MemorySwarm, name: str, dies_at: str = "", dies_in: i
                 async for _ in peer.rounds():
                     pass
                 return str(peer.head)
-        except* Dies:
+        except* SimulatedCrash:
             pass
 
 
 @pytest.mark.parametrize("step", ["mask", "attest", *long_cases(["submit", "claim", "finalize"])])
-async def test_a_member_may_die_at_any_step(tmp_path: Path, step: str) -> None:
+async def test_masked_swarm_survives_a_member_crash_at_any_step(tmp_path: Path, step: str) -> None:
     heads: dict[str, str] = {}
     async with open_memory_swarm(
         start(), NAMES, rounds=2, folder=tmp_path, seed=SEED, rule=MASKED, min_updates=3, grace=1
@@ -93,7 +92,7 @@ async def test_a_member_may_die_at_any_step(tmp_path: Path, step: str) -> None:
     assert len(set(heads.values())) == 1
 
 
-async def test_what_was_masked_before_a_restart_is_merged(tmp_path: Path) -> None:
+async def test_update_masked_before_a_restart_is_merged(tmp_path: Path) -> None:
     async with open_memory_swarm(
         start(), NAMES, rounds=1, folder=tmp_path, seed=SEED, rule=MASKED, min_updates=3, grace=30
     ) as swarm:
@@ -105,7 +104,7 @@ async def test_what_was_masked_before_a_restart_is_merged(tmp_path: Path) -> Non
     assert (view.merged_rounds, view.round) == (1, 2), "the round was aborted"
 
 
-def test_members_mask_for_enough_known_members_only() -> None:
+def test_masking_requires_enough_verified_owners() -> None:
     view, config = replace(collecting(4), closed=True), replace(CONFIG, min_updates=3, mask_group=1)
     roster = masking_group_public_keys(view, config, address(0))
     assert list(roster) == [address(index) for index in range(4)]
@@ -128,10 +127,10 @@ def test_members_mask_for_their_group() -> None:
     assert len(set().union(*groups)) == 7
 
 
-async def with_a_spoiler(
+async def run_with_bad_masks(
     folder: Path, monkeypatch: pytest.MonkeyPatch, names: Sequence[str], rule: str
 ) -> tuple[View, AuditReport]:
-    """Two merges, during which the last member masks wrongly: how the swarm ended, and what its audit says."""
+    """Run two merges in which the last member uses wrong masks. Return the final state and the audit report."""
     right = SecureAggregationMasker._pair_mask
     spoiler: list[bytes] = []
 
@@ -165,20 +164,22 @@ async def with_a_spoiler(
         return swarm.chain.model.state(), report
 
 
-async def test_who_masks_wrongly_spoils_a_round_and_sits_out(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    view, report = await with_a_spoiler(tmp_path, monkeypatch, NAMES, MASKED)
+async def test_wrong_masks_abort_a_round_and_the_swarm_recovers(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    view, report = await run_with_bad_masks(tmp_path, monkeypatch, NAMES, MASKED)
     assert len(report.rounds) == 2
     assert view.merged_rounds == 2 < view.round / 2, "a round was aborted"
 
 
-async def test_who_masks_wrongly_costs_its_group_only(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_wrong_masks_exclude_only_the_affected_group(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     rule = "coordinate_median;group=3;range=8.0;top=10;wire=masked"
-    _, report = await with_a_spoiler(tmp_path, monkeypatch, [*NAMES, "frank"], rule)
+    _, report = await run_with_bad_masks(tmp_path, monkeypatch, [*NAMES, "frank"], rule)
     first = report.rounds[0]
     assert (first.round, len(first.included)) == (2, 3), "the other group is merged at once"
 
 
-async def test_node_keys_that_owners_have_named_mask_too(tmp_path: Path) -> None:
+async def test_members_with_separate_node_keys_can_mask(tmp_path: Path) -> None:
     owners = {name: Key.from_seed(f"owner of {name}") for name in NAMES[1:]}
     async with open_memory_swarm(start(), NAMES, rounds=1, folder=tmp_path, rule=MASKED, min_updates=5) as swarm:
         model, domain, founder = swarm.chain.model, swarm.chain.domain, swarm.keys[NAMES[0]]
@@ -198,7 +199,7 @@ async def test_node_keys_that_owners_have_named_mask_too(tmp_path: Path) -> None
         assert model.results[model.head_round].included.bit_count() == len(NAMES)
 
 
-def test_nobody_is_most_of_a_masked_merge() -> None:
+def test_total_weight_of_other_members_excludes_the_own_weight() -> None:
     members = tuple(replace(member(index), weight=weight) for index, weight in enumerate((5000, 500, 300)))
     view = replace(collecting(), members=members)
     roster = {each.address: bytes(32) for each in members}

@@ -1,4 +1,4 @@
-"""Whole swarms on every merge rule, wire and apply rule: members agree on each merged model, and a deep audit does too."""
+"""Swarms with every merge rule, wire format and apply rule."""
 
 from collections.abc import Mapping
 from pathlib import Path
@@ -34,14 +34,14 @@ Plain = tuple[MemorySwarm, dict[str, Drift], np.ndarray]
 
 @pytest.fixture(scope="module")
 def plain(tmp_path_factory: pytest.TempPathFactory) -> Plain:
-    """A swarm that merges whole updates by their mean, and its last model, to compare others with."""
+    """The baseline: an uncompressed weighted-mean swarm, its learners and its final model."""
     folder = tmp_path_factory.mktemp("plain")
     swarm, learners = trio.run(run, folder, "weighted_mean")
     return swarm, learners, load_file(folder / "head.safetensors")["mean"]
 
 
 @pytest.mark.parametrize("name", [*QUICK_RULES, *long_cases(sorted({*BUILTIN_RULES} - {*QUICK_RULES}))])
-async def test_a_swarm_on_each_rule(tmp_path: Path, name: str) -> None:
+async def test_members_agree_on_the_model_with_each_builtin_rule(tmp_path: Path, name: str) -> None:
     swarm, learners = await run(tmp_path, name)
     rule = rule_from_id(swarm.manifest.rule)
     assert swarm.manifest.k_max == rule.max_leaders
@@ -55,7 +55,9 @@ async def test_a_swarm_on_each_rule(tmp_path: Path, name: str) -> None:
 @pytest.mark.parametrize(
     "wire", [*QUICK_WIRES, *long_cases(sorted({*UPDATE_CODECS_BY_NAME} - {*QUICK_WIRES, "plain"}))]
 )
-async def test_compressed_updates(tmp_path: Path, wire: str, plain: Plain) -> None:
+async def test_compressed_updates_are_smaller_and_approximate_the_plain_result(
+    tmp_path: Path, wire: str, plain: Plain
+) -> None:
     swarm, _ = await run(tmp_path, f"weighted_mean;wire={wire}")
     config = swarm.manifest.config()
     rule = rule_from_id(swarm.manifest.rule)
@@ -68,13 +70,13 @@ async def test_compressed_updates(tmp_path: Path, wire: str, plain: Plain) -> No
     assert (whole.manifest.update_size, whole.manifest.update_schema) == (0, b"")
 
 
-async def test_what_compression_leaves_out_goes_with_the_next_update(tmp_path: Path) -> None:
-    """It is in the home, for the next process too; one that is broken is thrown away."""
+async def test_error_feedback_adds_the_residual_to_the_next_update(tmp_path: Path) -> None:
+    """The residual survives a restart, and a corrupt one is discarded."""
     weights = {"mean": np.zeros(600, np.float32)}
     names = NAMES[:2]
 
     class Slow:
-        """Moves most elements by an eighth of what int8 can say: by itself, no update has anything of it."""
+        """Moves most elements by an eighth of an int8 step, which a single update rounds to zero."""
 
         def __init__(self) -> None:
             self.weights = dict(weights)
@@ -115,14 +117,14 @@ async def test_what_compression_leaves_out_goes_with_the_next_update(tmp_path: P
     assert mean[1] != 0
 
 
-async def test_what_a_member_hands_in_again_does_not_add_up(tmp_path: Path) -> None:
-    """One has finished, and its weights stay as they are: they say by themselves what the last update left out."""
+async def test_finished_member_accumulates_no_residual(tmp_path: Path) -> None:
+    """Its unchanged weights already contain what the last update left out."""
 
     class Finished(Drift):
         finished = True
 
         def set_weights(self, weights: Mapping[str, Any]) -> None:
-            """It keeps what it has."""
+            """Ignore the merged model."""
 
     names = NAMES[:2]
     finished, other = Finished(1.0), Drift(2.0)
@@ -148,8 +150,7 @@ async def test_elastic_members_train_on_from_their_own_weights(tmp_path: Path, p
     assert other.manifest.digest != swarm.manifest.digest
 
 
-async def test_members_begin_ahead_of_the_head_and_end_with_it(tmp_path: Path, plain: Plain) -> None:
-    """With Nesterov's momentum they come further in as many rounds; when the swarm is over, there is nowhere to go."""
+async def test_nesterov_members_progress_faster_and_finish_with_the_head(tmp_path: Path, plain: Plain) -> None:
     swarm, learners = await run(tmp_path, "weighted_mean", apply="nesterov;momentum=0.5")
     assert swarm.manifest.apply == "nesterov/1;momentum=0.5"
     head = load_file(tmp_path / "head.safetensors")["mean"]
@@ -158,7 +159,7 @@ async def test_members_begin_ahead_of_the_head_and_end_with_it(tmp_path: Path, p
     assert head[-1] > plain[2][-1] > 0
 
 
-async def test_a_rules_own_tensors_are_in_the_model_and_not_in_what_is_exported(tmp_path: Path) -> None:
+async def test_optimizer_state_is_stored_in_the_head_but_not_exported(tmp_path: Path) -> None:
     async with open_memory_swarm(
         start(), NAMES[:2], rounds=2, folder=tmp_path, seed=SEED, rule="fedadam;rate=0.1"
     ) as swarm:
@@ -174,8 +175,7 @@ async def test_a_rules_own_tensors_are_in_the_model_and_not_in_what_is_exported(
     assert swarm.manifest.size > 2.9 * exported.stat().st_size
 
 
-def test_what_founding_makes_of_a_rule(tmp_path: Path) -> None:
-    """The id in full, one leader where the rule needs whole vectors, the genesis with the rule's state; and clear errors."""
+def test_draft_completion_expands_and_validates_the_rule(tmp_path: Path) -> None:
     model = tmp_path / "model.safetensors"
     save_file(start(), model)
 
@@ -196,7 +196,7 @@ def test_what_founding_makes_of_a_rule(tmp_path: Path) -> None:
     assert not genesis.exists()
     assert (
         complete_draft_manifest(adam, again) == complete_draft_manifest(adam, model) == adam
-    )  # who joins may check either file
+    )  # a joining member may check either file
     for settings, word in (
         ({"rule": "krum;f=2", "min_updates": 5}, "needs at least 7 updates"),
         ({"rule": "trimmed_mean", "min_updates": 3}, "needs at least 4 updates"),
@@ -209,7 +209,7 @@ def test_what_founding_makes_of_a_rule(tmp_path: Path) -> None:
         assert caught.value.mend
 
 
-async def test_models_before_the_head_are_kept_and_had_by_who_comes_back_without_them(tmp_path: Path) -> None:
+async def test_earlier_heads_are_retained_and_refetched_after_data_loss(tmp_path: Path) -> None:
     """Two members, both of whom have to recompute every merge; one comes back on an empty disk."""
     names, rounds, left_after = NAMES[:2], 7, 3
     async with open_memory_swarm(
@@ -238,8 +238,8 @@ async def test_models_before_the_head_are_kept_and_had_by_who_comes_back_without
         assert not {models[round_] for round_ in gone} & swarm.stores["alice"].digests()
 
 
-async def test_which_models_the_merge_of_a_round_reads(tmp_path: Path) -> None:
-    """Of the round under way, and of one that is over, whose head may have to be merged again."""
+async def test_earlier_heads_returns_the_two_models_before_a_round(tmp_path: Path) -> None:
+    """Finished rounds matter too, because their head may have to be recomputed."""
     async with open_memory_swarm(
         start(), ["alice"], rounds=5, folder=tmp_path, seed=SEED, rule="fedavgm;wire=int8"
     ) as swarm:
@@ -282,7 +282,9 @@ class Liar(Drift):
         ),
     ],
 )
-async def test_one_liar_among_five(tmp_path: Path, rule: str, withstands: bool) -> None:
+async def test_only_robust_rules_withstand_one_byzantine_member_of_five(
+    tmp_path: Path, rule: str, withstands: bool
+) -> None:
     learners = {name: Drift(1.0 + number / 10) for number, name in enumerate(NAMES)} | {"erin": Liar(1.0)}
     async with open_memory_swarm(
         start(), NAMES, rounds=3, folder=tmp_path, seed=SEED, rule=rule, min_updates=5

@@ -1,4 +1,4 @@
-"""What nobody waits for the disk with, and what a power failure leaves of it."""
+"""Which files are flushed to disk, and recovery when a power failure corrupts the others."""
 
 from pathlib import Path
 
@@ -27,13 +27,13 @@ class Counted(Average):
 
 
 def damage(path: Path, kind: str) -> None:
-    """What file systems make of data that was not flushed: nothing, or zeros."""
+    """Truncate or zero a file, as a power failure does to unflushed data."""
     size = path.stat().st_size
     path.write_bytes(b"" if kind == "cut off" else bytes(size))
 
 
 @pytest.mark.parametrize("kind", ["none", "cut off", "zeros"])
-async def test_a_damaged_update_is_trained_again_and_takes_part(tmp_path: Path, kind: str) -> None:
+async def test_corrupted_update_is_retrained_and_merged(tmp_path: Path, kind: str) -> None:
     folder = tmp_path / VICTIM / CONTENT_STORE_FOLDER
     learner = Counted(1.0, FOUR_CHUNKS)
     async with open_memory_swarm(start(FOUR_CHUNKS), NAMES, rounds=2, folder=tmp_path, seed=SEED, grace=60) as swarm:
@@ -64,12 +64,12 @@ async def test_a_damaged_update_is_trained_again_and_takes_part(tmp_path: Path, 
     assert learner.intervals == (2 if kind == "none" else 3)
 
 
-async def test_only_models_that_stay_are_waited_for(tmp_path: Path) -> None:
-    """The others are mostly gone before the system has written them; what was attested of them is flushed in any case."""
+async def test_only_the_final_and_best_models_are_flushed(tmp_path: Path) -> None:
+    """Most other models are deleted before the OS writes them. Attested data is flushed separately."""
     folder = tmp_path / OTHER / CONTENT_STORE_FOLDER
     async with open_memory_swarm(start(FOUR_CHUNKS), NAMES, rounds=3, folder=tmp_path, seed=SEED, grace=60) as swarm:
         swarm.stores[OTHER].close()
-        swarm.stores[OTHER] = store = Noting(folder)
+        swarm.stores[OTHER] = store = FlushRecordingStore(folder)
         with trio.fail_after(60):
             heads = await run_all(swarm, learners(FOUR_CHUNKS))
         check_agreed(swarm, heads)
@@ -78,9 +78,7 @@ async def test_only_models_that_stay_are_waited_for(tmp_path: Path) -> None:
         assert list((folder / "parts").iterdir()) == [], "a model that is not flushed has a second name there"
 
 
-class Noting(EmbeddedStore):
-    """Notes which files it was asked to flush."""
-
+class FlushRecordingStore(EmbeddedStore):
     def __init__(self, folder: Path) -> None:
         super().__init__(folder)
         self.flushed: list[Digest] = []

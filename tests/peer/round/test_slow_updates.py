@@ -1,4 +1,4 @@
-"""Updates that come slowly are no reason to object, until the round has waited for long enough."""
+"""When a slow update download counts as failed."""
 
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager
@@ -25,11 +25,7 @@ FILE = hash_bytes(DATA)
 
 
 class Source:
-    """Gives so many chunks at each call, then vanishes; or takes its time.
-
-    Args:
-        end: how it vanishes.
-    """
+    """Delivers `chunks` chunks per call, taking `seconds` for each, and raises `end` if any are still missing."""
 
     def __init__(self, chunks: int, seconds: float = 0.0, end: type[ContentUnavailable] = ContentUnavailable) -> None:
         self.chunks, self.seconds, self.end = chunks, seconds, end
@@ -55,7 +51,7 @@ def content() -> Iterator[MemoryStore]:
 
 
 async def fetch(content: MemoryStore, source: Source, times: int, members: int = 4) -> dict[int, float]:
-    """Try so often, ten seconds apart; gives since when which members' updates could not be had."""
+    """Try `times` downloads, ten seconds apart. Return when each member's update began to fail."""
     store = a_store()
     current = in_round(merging(), store)
     current.members = tuple(member(index) for index in range(members))
@@ -80,22 +76,26 @@ async def fetch(content: MemoryStore, source: Source, times: int, members: int =
     return current.failing_since
 
 
-async def test_while_chunks_come_nobody_objects(content: MemoryStore, autojump_clock: MockClock) -> None:
+async def test_download_that_makes_progress_is_not_marked_as_failing(
+    content: MemoryStore, autojump_clock: MockClock
+) -> None:
     assert await fetch(content, Source(1), 3) == {}
 
 
-async def test_an_update_of_which_nothing_comes_cannot_be_had(content: MemoryStore, autojump_clock: MockClock) -> None:
+async def test_download_without_progress_is_marked_as_failing(content: MemoryStore, autojump_clock: MockClock) -> None:
     assert await fetch(content, Source(0), 3) == {1: T0}
 
 
-async def test_half_of_merge_timeout_is_long_enough(content: MemoryStore, autojump_clock: MockClock) -> None:
+async def test_slow_download_fails_after_half_the_merge_timeout(
+    content: MemoryStore, autojump_clock: MockClock
+) -> None:
     half = CONFIG.merge_timeout / 2
     assert await fetch(content, Source(4, seconds=half / 2 - 1), 2) == {1: T0 + half + 10}
 
 
-async def test_who_hears_of_nobody_objects_to_nobody_unless_there_is_only_one_other(
+async def test_isolated_peer_blames_no_member_unless_there_is_only_one_other(
     content: MemoryStore, autojump_clock: MockClock
 ) -> None:
-    """Else all would object to all while a relay's link is gone, and the round be lost for everybody."""
+    """Otherwise a relay outage would make all members object to each other and abort the round."""
     assert await fetch(content, Source(0, end=NobodyAnswers), 3) == {}
     assert await fetch(content, Source(0, end=NobodyAnswers), 3, members=2) == {1: T0 + 30}

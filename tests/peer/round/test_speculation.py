@@ -1,4 +1,4 @@
-"""Peers that train from a merged model before it is final: sooner, and with the same outcome as all others."""
+"""Speculative training from a merged model that is not final yet."""
 
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
@@ -23,15 +23,15 @@ SEED = 20_261_218
 NAMES = ("alice", "bob", "carol", "dave")
 ROUNDS = 4
 MEDDLED = 2
-"""The round that does not go as expected."""
+"""The round that is aborted or rolled back."""
 PLAIN = replace(SHORT_TIMEOUT_PEER_SETTINGS, keep_rounds=ROUNDS)
-"""Nobody could go back to a model that all have dropped."""
+"""Retains old models, so that a rollback is possible."""
 SPECULATIVE = replace(PLAIN, speculative=True)
 
 
 @dataclass
 class Run:
-    """What came of a swarm."""
+    """The outcome of a swarm run."""
 
     models: list[Digest]
     submissions: set[tuple[Any, ...]]
@@ -64,7 +64,7 @@ def roll_back(model: ContractModel) -> None:
 
 @dataclass
 class Rounds:
-    """How far members are; holds a round's end back until all have trained the next interval."""
+    """Tracks progress, and delays finalization until all members have trained the next interval."""
 
     swarm: MemorySwarm
     speculative: bool
@@ -175,7 +175,7 @@ async def test_a_model_that_does_not_become_the_head_leaves_no_trace(
     assert ahead.submissions == plain.submissions
 
 
-async def test_it_is_refused_where_a_peer_could_not_go_back(tmp_path: Path) -> None:
+async def test_speculation_is_rejected_with_elastic_averaging(tmp_path: Path) -> None:
     start, apply = {"mean": np.zeros(3, np.float32)}, "elastic;alpha=0.5"
     async with open_memory_swarm(start, NAMES[:2], rounds=1, folder=tmp_path, knobs=SPECULATIVE, apply=apply) as swarm:
         with pytest.raises(ConfigError, match="speculative") as caught:
@@ -184,7 +184,7 @@ async def test_it_is_refused_where_a_peer_could_not_go_back(tmp_path: Path) -> N
         assert "speculative = false" in caught.value.mend
 
 
-def test_what_compression_left_out_of_a_lost_update_is_forgotten(tmp_path: Path) -> None:
+def test_residual_of_a_discarded_speculative_update_is_rolled_back(tmp_path: Path) -> None:
     residual, head, lost = CompressionResidualStore(tmp_path), b"head", b"lost"
 
     def keep(text: str, ahead: Digest | None) -> None:

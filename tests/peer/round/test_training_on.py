@@ -1,4 +1,4 @@
-"""Peers that train on while a round merges: what came of it goes on top of the merged model."""
+"""Training that overlaps with the merge, and whose progress is added to the merged model."""
 
 from dataclasses import replace
 from pathlib import Path
@@ -24,7 +24,7 @@ OVERLAPPING = replace(SHORT_TIMEOUT_PEER_SETTINGS, overlap=True)
 
 @pytest.mark.parametrize("rule", ["weighted_mean", "weighted_mean;wire=int8;down=plain"])
 async def test_no_batch_is_lost_or_counts_twice(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, rule: str) -> None:
-    """No round but the last is over before all have trained half of the next interval."""
+    """Each round except the last is delayed until all members have trained half of the next interval."""
     learners = {name: Steady(3 * number) for number, name in enumerate(NAMES, 1)}
     finalize = InMemorySwarmContractClient.finalize
 
@@ -57,7 +57,7 @@ async def test_no_batch_is_lost_or_counts_twice(tmp_path: Path, monkeypatch: pyt
         (False, "replace", True, False), (True, "replace", False, True),
     ],
 )  # fmt: skip
-async def test_who_was_told_neither_trains_on_where_links_are_slow(
+async def test_overlap_defaults_to_on_for_slow_links(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, overlap: bool | None, apply: str, slow: bool, trains_on: bool
 ) -> None:
     chosen, choose = list[bool](), DuringMergeTrainer.decide_overlap
@@ -75,7 +75,7 @@ async def test_who_was_told_neither_trains_on_where_links_are_slow(
     assert [learner.trained for learner in learners.values()] == [ROUNDS * INTERVAL] * 2
 
 
-async def test_it_is_refused_where_members_keep_a_part_of_their_own(tmp_path: Path) -> None:
+async def test_elastic_averaging_cannot_be_combined_with_overlap(tmp_path: Path) -> None:
     async with open_memory_swarm(
         start(), NAMES[:2], rounds=1, folder=tmp_path, knobs=OVERLAPPING, apply="elastic;alpha=0.5"
     ) as swarm:

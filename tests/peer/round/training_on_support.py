@@ -1,4 +1,4 @@
-"""Helpers that `test_training_on.py` shares with other tests."""
+"""A learner for tests of training that overlaps with the merge."""
 
 import threading
 from collections.abc import Mapping
@@ -10,7 +10,7 @@ ROUNDS, INTERVAL = 4, 8
 
 
 class Steady:
-    """Each batch adds its own number, wherever the weights are: so nothing that is trained may be lost, or count twice."""
+    """Adds a constant per batch, so that a lost or repeated batch shows in the weights."""
 
     def __init__(self, number: int) -> None:
         self.number = np.float32(number)

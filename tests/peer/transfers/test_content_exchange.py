@@ -1,4 +1,4 @@
-"""Content over TLS on the port of libp2p, between members who greet each other over it."""
+"""Content transfer over TLS on the libp2p port, and the exchange of TLS endpoints."""
 
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager
@@ -34,7 +34,7 @@ class Node:
         return host_and_port(Multiaddr(self.host.multiaddrs()[0]))[1]
 
     async def fetches_from(self, other: "Node") -> bool:
-        """Whether content comes over TLS: there is no other way."""
+        """Return whether a download succeeds with TLS as the only transport."""
         peer = other.host.address
         data = pattern(600_000, peer[0])
 
@@ -89,17 +89,17 @@ async def test_tls_is_used_as_soon_as_a_missing_member_connects(tmp_path):
         assert await a.fetches_from(b)
 
 
-async def test_both_share_a_port(tmp_path: Path) -> None:
+async def test_tls_and_libp2p_share_a_port(tmp_path: Path) -> None:
     async with pair(tmp_path) as (a, b):
         assert await b.fetches_from(a)
         assert await a.fetches_from(b)
         (endpoint,) = b.tls.links._endpoints.values()
         assert endpoint.addresses == (("127.0.0.1", a.port),)
-        for node in (a, b):  # what was given away counts no more
+        for node in (a, b):  # sockets handed to TLS no longer count toward libp2p's limit
             assert node.host._network._inbound_limiter.borrowed_tokens <= 1
 
 
-async def test_it_is_reached_by_what_is_announced(tmp_path: Path) -> None:
+async def test_tls_connects_to_the_announced_address(tmp_path: Path) -> None:
     (port,) = free_ports(1)
     async with pair(tmp_path, f"localhost:{port}") as (a, b):
         assert await b.fetches_from(a)
@@ -108,7 +108,7 @@ async def test_it_is_reached_by_what_is_announced(tmp_path: Path) -> None:
 
 
 def make_older(node: Node) -> None:
-    """Let it know one greeting alone, as the first releases do."""
+    """Restrict the node to the endpoint protocol of the first releases."""
     host, open_stream = node.host, node.host.open_stream
 
     async def open_known(address: Address, protocol: str) -> Stream:
@@ -121,8 +121,8 @@ def make_older(node: Node) -> None:
 
 
 @pytest.mark.parametrize("older_begins", [True, False])
-async def test_the_first_releases_are_told_no_names(tmp_path: Path, older_begins: bool) -> None:
-    """They would refuse the whole greeting."""
+async def test_old_releases_receive_ip_addresses_instead_of_hostnames(tmp_path: Path, older_begins: bool) -> None:
+    """They would reject an endpoint message that contains a hostname."""
     (port,) = free_ports(1)
     async with pair(tmp_path, f"localhost:{port}") as (newer, older):
         make_older(older)

@@ -1,4 +1,4 @@
-"""A running peer and nodes that are no members: what they get of it by Bitswap, and what it fetches from them."""
+"""Bitswap transfers between a peer and non-member IPFS nodes."""
 
 import socket
 from functools import partial
@@ -60,7 +60,7 @@ async def test_a_visitor_gets_merged_models_only_and_the_peer_fetches_from_it(tm
 
 
 @pytest.mark.enforces("Only members receive model updates")
-async def test_without_visitors_a_stranger_is_not_let_in(tmp_path: Path) -> None:
+async def test_non_members_cannot_connect_unless_visitors_are_allowed(tmp_path: Path) -> None:
     store = EmbeddedStore(tmp_path / "store")
     with trio.fail_after(600):
         async with (
@@ -75,7 +75,7 @@ async def test_without_visitors_a_stranger_is_not_let_in(tmp_path: Path) -> None
     store.close()
 
 
-async def test_without_its_ipfs_node_a_peer_does_not_open_and_says_what_to_do(tmp_path: Path) -> None:
+async def test_unreachable_ipfs_node_fails_startup_with_a_hint(tmp_path: Path) -> None:
     async with open_memory_swarm(START, ["alice"], rounds=1, folder=tmp_path, real_layers=True) as swarm:
         with socket.socket() as nobody, trio.fail_after(600):
             nobody.bind(("127.0.0.1", 0))

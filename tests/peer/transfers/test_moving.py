@@ -1,4 +1,4 @@
-"""Others are told of a machine that has moved."""
+"""Publishing a peer's changed network address to the contract."""
 
 from types import SimpleNamespace
 from typing import Any
@@ -14,8 +14,8 @@ from swarmp2p.peer.chain_watcher import OWN_MULTIADDR_CHECK_INTERVAL, publish_ow
 ME, OTHER = b"m" * 20, b"o" * 20
 
 
-class Contract:
-    """Keeps the addresses, and how often it was paid for them."""
+class FakeContract:
+    """Stores addresses and counts transactions."""
 
     account = ME
 
@@ -34,40 +34,40 @@ class Contract:
         self.paid += 1
 
 
-async def looks(count: int) -> None:
+async def wait_for_checks(count: int) -> None:
     await trio.sleep(count * OWN_MULTIADDR_CHECK_INTERVAL + 1)
 
 
 @pytest.fixture
 async def moved(nursery: trio.Nursery) -> Any:
-    """A member that is at home, and knows one other, who is connected."""
-    contract, here, connected = Contract(), ["home"], {OTHER}
+    """A member at the address "home", connected to one other member."""
+    contract, here, connected = FakeContract(), ["home"], {OTHER}
     host: Any = SimpleNamespace(multiaddrs=lambda: list(here), connected=lambda: frozenset(connected))
     nursery.start_soon(publish_own_multiaddr_changes, contract, host, lambda: [ME, OTHER])
-    await trio.sleep(1)  # it has looked for the first time
+    await trio.sleep(1)  # let the first check run
     return SimpleNamespace(contract=contract, here=here, connected=connected)
 
 
-async def test_a_new_address_is_told_once_and_only_if_it_lasts(moved: Any, autojump_clock: Clock) -> None:
+async def test_new_address_is_published_once_it_is_stable(moved: Any, autojump_clock: Clock) -> None:
     moved.connected.clear()
     for place in ("train", "café", "work"):
         moved.here[:] = [place]
-        await looks(1)
+        await wait_for_checks(1)
         assert moved.contract.paid == 0
-    await looks(5)
+    await wait_for_checks(5)
     assert (moved.contract.kept[ME], moved.contract.paid) == (("work",), 1)
 
 
-async def test_nothing_is_paid_while_everybody_is_connected(moved: Any, autojump_clock: Clock) -> None:
+async def test_address_is_not_published_while_all_members_are_connected(moved: Any, autojump_clock: Clock) -> None:
     moved.here[:] = ["work"]
-    await looks(5)
+    await wait_for_checks(5)
     assert moved.contract.paid == 0
 
 
-async def test_a_chain_that_is_down_is_asked_again(moved: Any, autojump_clock: Clock) -> None:
+async def test_address_publication_is_retried_after_a_chain_outage(moved: Any, autojump_clock: Clock) -> None:
     moved.connected.clear()
     moved.contract.down, moved.here[:] = True, ["work"]
-    await looks(3)
+    await wait_for_checks(3)
     moved.contract.down = False
-    await looks(1)
+    await wait_for_checks(1)
     assert moved.contract.kept[ME] == ("work",)

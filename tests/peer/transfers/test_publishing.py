@@ -1,4 +1,4 @@
-"""What peers give to an IPFS node: merged models if they are public, and never a member's update."""
+"""Publishing to an IPFS node: only public merged models, never updates."""
 
 import logging
 import time
@@ -24,7 +24,7 @@ from tests.peer.swarm_support import Average
 
 
 class Publisher(MemoryStore):
-    """Notes what it is told to publish."""
+    """Records the files that it is asked to publish."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -41,7 +41,7 @@ class Publisher(MemoryStore):
 
 
 async def until(condition: Callable[[], bool]) -> None:
-    """The store works in a thread, which knows nothing of trio's clock."""
+    """Poll with a real-time limit, because the store's thread does not use trio's clock."""
     limit = time.monotonic() + 30
     while not condition():
         assert time.monotonic() < limit
@@ -49,7 +49,7 @@ async def until(condition: Callable[[], bool]) -> None:
 
 
 @pytest.mark.parametrize("public", [True, None, False])
-async def test_merged_models_only_and_only_where_they_are_public(tmp_path: Path, public: bool | None) -> None:
+async def test_only_merged_models_of_public_swarms_are_published(tmp_path: Path, public: bool | None) -> None:
     learners = {"alice": Average(1.0), "bob": Average(3.0)}
     weights = {"mean": np.zeros(3, np.float32)}
     async with open_memory_swarm(weights, list(learners), rounds=3, folder=tmp_path, public=public) as swarm:
@@ -66,7 +66,7 @@ async def test_merged_models_only_and_only_where_they_are_public(tmp_path: Path,
         assert told == set()
 
 
-def test_the_terms_decide_and_where_they_do_not_the_member() -> None:
+def test_manifest_public_setting_takes_precedence_over_visitors() -> None:
     open_to_all, members_only, unsaid = (replace(parse_manifest(MINIMAL), public=each) for each in (True, False, None))
     assert [are_models_public(terms, 0) for terms in (open_to_all, members_only, unsaid)] == [True, False, False]
     assert are_models_public(open_to_all, 1)
@@ -75,7 +75,7 @@ def test_the_terms_decide_and_where_they_do_not_the_member() -> None:
         are_models_public(members_only, 1)
 
 
-async def test_a_node_that_is_away_is_tried_again_and_harms_nobody(
+async def test_publishing_is_retried_while_the_ipfs_node_is_unreachable(
     autojump_clock: trio.testing.MockClock, caplog: pytest.LogCaptureFixture
 ) -> None:
     store, change = Publisher(), trio.Event()

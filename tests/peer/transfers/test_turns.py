@@ -1,4 +1,4 @@
-"""Transfers take turns where links are fast, and go on beside each other where they are slow, or stuck."""
+"""`TransferScheduler`: queueing on fast links, concurrency on slow ones, and link speed detection."""
 
 from functools import partial
 
@@ -23,8 +23,8 @@ from swarmp2p.peer.transfers import (
 PATIENCE = 0.5
 
 
-class Line:
-    """What comes over the links, at a rate, in chunks."""
+class SimulatedLink:
+    """Runs scheduled transfers at a given rate, and logs when they begin and end."""
 
     def __init__(self) -> None:
         self.turns = TransferScheduler()
@@ -43,12 +43,12 @@ class Line:
 
 
 @pytest.fixture
-def line() -> Line:
-    return Line()
+def line() -> SimulatedLink:
+    return SimulatedLink()
 
 
-async def test_a_few_at_a_time_and_of_those_that_wait_the_next_place_first(
-    line: Line, autojump_clock: MockClock
+async def test_concurrency_is_limited_and_the_queue_is_ordered_by_position(
+    line: SimulatedLink, autojump_clock: MockClock
 ) -> None:
     async with trio.open_nursery() as nursery:
         for place in (*range(1, MAX_CONCURRENT_TRANSFERS + 1), 9, 8):
@@ -60,7 +60,7 @@ async def test_a_few_at_a_time_and_of_those_that_wait_the_next_place_first(
     assert line.turns.links_fast
 
 
-async def test_only_what_crawls_is_worth_compressing(line: Line, autojump_clock: MockClock) -> None:
+async def test_only_very_slow_links_justify_compression(line: SimulatedLink, autojump_clock: MockClock) -> None:
     found = []
     for rate, chunks in (
         (VERY_SLOW_LINK_RATE / 2, 1),
@@ -79,8 +79,8 @@ async def test_only_what_crawls_is_worth_compressing(line: Line, autojump_clock:
 
 
 @pytest.mark.parametrize("place", [1, 2])
-async def test_who_is_cancelled_on_the_way_to_a_turn_does_not_keep_it(
-    line: Line, autojump_clock: MockClock, place: int
+async def test_transfer_cancelled_before_starting_releases_its_turn(
+    line: SimulatedLink, autojump_clock: MockClock, place: int
 ) -> None:
     with trio.CancelScope() as scope:
         scope.cancel()
@@ -90,7 +90,9 @@ async def test_who_is_cancelled_on_the_way_to_a_turn_does_not_keep_it(
     assert line.log == ["next begins", "next ends"]
 
 
-async def test_on_slow_links_all_members_go_on_at_once(line: Line, autojump_clock: MockClock) -> None:
+async def test_slow_links_download_from_all_members_concurrently(
+    line: SimulatedLink, autojump_clock: MockClock
+) -> None:
     async with trio.open_nursery() as nursery:
         await line.transfer("first", 1, rate=FAST_LINK_BYTES_PER_SECOND / 2)
         for place in range(2, MAX_CONCURRENT_TRANSFERS + 3):
@@ -100,7 +102,7 @@ async def test_on_slow_links_all_members_go_on_at_once(line: Line, autojump_cloc
     assert all(each.endswith("begins") for each in line.log[2 : MAX_CONCURRENT_TRANSFERS + 3])
 
 
-async def test_whoever_wants_to_know_learns_how_fast_links_are(line: Line, autojump_clock: MockClock) -> None:
+async def test_speed_change_callback_fires_only_on_changes(line: SimulatedLink, autojump_clock: MockClock) -> None:
     learned: list[bool] = []
     line.turns.on_speed_change = learned.append
     for rate in (
@@ -113,8 +115,8 @@ async def test_whoever_wants_to_know_learns_how_fast_links_are(line: Line, autoj
     assert learned == [False, True]
 
 
-async def test_on_slow_links_transfers_of_one_member_take_turns_and_what_is_waited_for_goes_first(
-    line: Line, autojump_clock: MockClock
+async def test_slow_links_serialize_transfers_per_member_by_priority(
+    line: SimulatedLink, autojump_clock: MockClock
 ) -> None:
     slow = partial(line.transfer, rate=FAST_LINK_BYTES_PER_SECOND / 8)
     await slow("first", 1)
@@ -129,7 +131,7 @@ async def test_on_slow_links_transfers_of_one_member_take_turns_and_what_is_wait
     assert line.log.index("more of a ends") < line.log.index("slice of a begins")
 
 
-async def test_a_buffer_that_is_emptied_does_not_make_links_fast(line: Line, autojump_clock: MockClock) -> None:
+async def test_short_burst_does_not_mark_links_as_fast(line: SimulatedLink, autojump_clock: MockClock) -> None:
     await line.transfer("slow", 1, rate=FAST_LINK_BYTES_PER_SECOND / 8)
     assert not line.turns.links_fast
     await line.transfer("burst", 1, chunks=MIN_CHUNKS_TO_DETECT_FAST_LINK - 1, rate=100 * FAST_LINK_BYTES_PER_SECOND)
@@ -138,7 +140,7 @@ async def test_a_buffer_that_is_emptied_does_not_make_links_fast(line: Line, aut
     assert line.turns.links_fast
 
 
-async def test_a_transfer_that_does_not_move_loses_its_turn_but_goes_on(line: Line, autojump_clock: MockClock) -> None:
+async def test_stalled_transfer_releases_its_turn_but_continues(line: SimulatedLink, autojump_clock: MockClock) -> None:
     async with trio.open_nursery() as nursery:
         nursery.start_soon(partial(line.transfer, "stuck", 1, chunks=1, rate=CHUNK_SIZE / 10))
         await trio.testing.wait_all_tasks_blocked()
@@ -146,12 +148,14 @@ async def test_a_transfer_that_does_not_move_loses_its_turn_but_goes_on(line: Li
     assert line.log == ["stuck begins", "next begins", "next ends", "stuck ends"]
 
 
-async def test_a_few_chunks_tell_nothing_of_the_links(line: Line, autojump_clock: MockClock) -> None:
+async def test_short_transfer_does_not_mark_links_as_slow(line: SimulatedLink, autojump_clock: MockClock) -> None:
     await line.transfer("short", 1, chunks=MIN_CHUNKS_TO_DETECT_SLOW_LINK - 1, rate=FAST_LINK_BYTES_PER_SECOND / 100)
     assert line.turns.links_fast
 
 
-async def test_who_is_cancelled_leaves_the_others_their_turns(line: Line, autojump_clock: MockClock) -> None:
+async def test_cancelling_a_queued_transfer_does_not_block_the_queue(
+    line: SimulatedLink, autojump_clock: MockClock
+) -> None:
     async with trio.open_nursery() as nursery:
         nursery.start_soon(line.transfer, "one", 1)
         await trio.testing.wait_all_tasks_blocked()
@@ -165,7 +169,7 @@ async def test_who_is_cancelled_leaves_the_others_their_turns(line: Line, autoju
     assert line.log[-1] == "four ends"
 
 
-def test_places_go_around_the_circle() -> None:
+def test_ring_distance_wraps_around() -> None:
     assert [ring_distance(2, other, 4) for other in (3, 0, 1)] == [1, 2, 3]
     assert (
         ring_distance(None, 1, 4)
@@ -177,7 +181,7 @@ def test_places_go_around_the_circle() -> None:
 
 @pytest.mark.parametrize(("links_fast", "leaders"), [(False, 1), (True, 1), (True, MAX_CONCURRENT_TRANSFERS)])
 async def test_waiting_for_a_slice_does_not_block_the_updates_that_the_merge_needs(
-    line: Line, links_fast: bool, leaders: int
+    line: SimulatedLink, links_fast: bool, leaders: int
 ) -> None:
     line.turns.links_fast, merged = links_fast, trio.Event()
 

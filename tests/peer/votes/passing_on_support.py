@@ -1,4 +1,4 @@
-"""Helpers that `test_passing_on.py` shares with other tests."""
+"""A running in-memory swarm for tests of votes and invitations."""
 
 from collections.abc import Awaitable, Callable
 from dataclasses import replace
@@ -14,11 +14,11 @@ from swarmp2p.testing.memory_swarm import SHORT_TIMEOUT_PEER_SETTINGS, MemorySwa
 from tests.peer.memory_swarm_support import NAMES, SEED, SMALL, learners, start
 
 ROUNDS = 1000
-"""More than any of these tests lets pass."""
+"""More rounds than any test reaches."""
 
 
 class Members:
-    """Peers that run until the test ends; one that is no member any more ends by itself."""
+    """Peers that run until the test or their membership ends."""
 
     def __init__(self, swarm: MemorySwarm, nursery: trio.Nursery) -> None:
         self.swarm = swarm
@@ -73,7 +73,7 @@ async def with_members(
     sign_invitations: int = 0,
     **settings: Any,
 ) -> MemorySwarm:
-    # Rounds are short here: the model that is gone back to has to be held still.
+    # Rounds are short, so retain old models as rollback targets.
     knobs = replace(SHORT_TIMEOUT_PEER_SETTINGS, keep_rounds=keep_rounds, sign_invitations=sign_invitations)
     async with open_memory_swarm(
         start(SMALL), NAMES, rounds=rounds, folder=folder, seed=SEED, knobs=knobs, **settings
@@ -82,7 +82,7 @@ async def with_members(
             async with trio.open_nursery() as nursery:
                 members = Members(swarm, nursery)
                 await members.start(*NAMES)
-                # Round 1 waits for all that were to be there, the expelled one too, until collectTimeout has passed.
+                # Round 1 would wait for an expelled initial member until collectTimeout, so let it finish first.
                 await members.until(lambda: swarm.chain.model.merged_rounds > 0)
                 await test(members)
                 nursery.cancel_scope.cancel()

@@ -1,4 +1,4 @@
-"""Helpers that `test_proposals.py` shares with other tests."""
+"""Creates alternative valid ECDSA signatures of a digest."""
 
 from coincurve import PrivateKey
 
@@ -8,7 +8,7 @@ ORDER = 0xFFFFFFFFFFFFFFFFFFFFFFFFFFFFFFFEBAAEDCE6AF48A03BBFD25E8CD0364141
 
 
 def another_signature(key: Key, digest: bytes, nonce: int) -> bytes:
-    """ECDSA with a chosen nonce: whoever has the key can make any number of signatures of one text."""
+    """Sign with a chosen nonce. A key holder can produce any number of signatures of one digest."""
     secret, about = int.from_bytes(key.secret, "big"), int.from_bytes(digest, "big")
     point = PrivateKey(nonce.to_bytes(32, "big")).public_key.format(compressed=False)
     r, v = int.from_bytes(point[1:33], "big") % ORDER, point[64] & 1

@@ -1,4 +1,4 @@
-"""Members that train for different times end together, with one model, and never while somebody trains."""
+"""Stopping a swarm whose members finish training at different times."""
 
 from collections.abc import Mapping
 from dataclasses import replace
@@ -18,15 +18,11 @@ from tests.peer.swarm_support import Average
 
 ROUNDS = 50
 LASTS = {"alice": 1, "bob": 3, "carol": 6}
-"""Intervals that each trains."""
+"""The number of intervals that each member trains."""
 
 
 class Finite(Average):
-    """Trains so many intervals.
-
-    Attributes:
-        snapshot: after them, it gives its own last weights; else those that it was given.
-    """
+    """Finishes after `lasts` intervals. With `snapshot`, it then keeps its own weights instead of loading new ones."""
 
     def __init__(self, number: float, lasts: int, size: int = 3, *, snapshot: bool = False) -> None:
         super().__init__(number, size)
@@ -71,8 +67,8 @@ async def test_a_swarm_stops_when_all_have_finished(tmp_path: Path, size: int, s
     assert max(LASTS.values()) <= state.merged_rounds <= max(LASTS.values()) + 1
 
 
-async def test_masks_end_with_those_who_train(tmp_path: Path) -> None:
-    """Who hands in the head adds nothing: the sum would be the update of the one who still trains."""
+async def test_masked_swarm_stops_when_too_few_members_still_train(tmp_path: Path) -> None:
+    """Finished members add nothing, so the sum would reveal the update of a member that still trains."""
     members = learners()
     async with open_memory_swarm(start(3), [*LASTS], rounds=ROUNDS, folder=tmp_path, **MASKED) as swarm:
         with trio.fail_after(60):
@@ -84,8 +80,8 @@ async def test_masks_end_with_those_who_train(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("missed", [0, 1])
-async def test_one_that_is_killed_and_comes_back_trains_to_its_end(tmp_path: Path, missed: int) -> None:
-    """When all others have finished; with `missed`, they have merged a round without it meanwhile."""
+async def test_restarted_member_completes_its_training(tmp_path: Path, missed: int) -> None:
+    """It restarts after the others have finished. With `missed`, they have merged a round without it."""
     members, heads = learners(), dict[str, str]()
     timing: dict[str, Any] = {"interval_seconds": 0.1, "grace": 1}
     async with open_memory_swarm(start(3), [*LASTS], rounds=ROUNDS, folder=tmp_path, **timing) as swarm:
@@ -118,7 +114,7 @@ async def test_one_that_is_killed_and_comes_back_trains_to_its_end(tmp_path: Pat
     assert state.merged_rounds < 12
 
 
-async def test_one_that_never_comes_back_keeps_nobody_for_ever(tmp_path: Path) -> None:
+async def test_swarm_stops_even_if_a_crashed_member_never_returns(tmp_path: Path) -> None:
     members, heads = learners(), dict[str, str]()
     knobs = replace(SHORT_TIMEOUT_PEER_SETTINGS, linger=1.0)
     async with open_memory_swarm(start(3), [*LASTS], rounds=ROUNDS, folder=tmp_path, grace=0, knobs=knobs) as swarm:
@@ -142,8 +138,8 @@ async def test_one_that_never_comes_back_keeps_nobody_for_ever(tmp_path: Path) -
     assert state.merged_rounds <= LASTS["bob"] + 5
 
 
-async def test_it_goes_on_while_somebody_does_not_say_that_it_has_finished(tmp_path: Path) -> None:
-    """As earlier releases do not."""
+async def test_swarm_continues_if_a_member_never_reports_completion(tmp_path: Path) -> None:
+    """Earlier releases do not report it."""
     members = {**learners(), "carol": Average(3.0)}
     async with open_memory_swarm(start(3), [*LASTS], rounds=8, folder=tmp_path) as swarm:
         with trio.fail_after(60):
@@ -151,8 +147,8 @@ async def test_it_goes_on_while_somebody_does_not_say_that_it_has_finished(tmp_p
         assert swarm.chain.model.state().stop_reason is StopReason.MAX_ROUNDS
 
 
-async def test_it_goes_on_where_owners_vote_in_the_place_of_their_nodes(tmp_path: Path) -> None:
-    """Of two members of three: one vote is too few."""
+async def test_swarm_continues_if_most_nodes_cannot_vote_for_their_owners(tmp_path: Path) -> None:
+    """Two of the three members have separate node keys, and one vote is not a majority."""
     members = learners()
     async with open_memory_swarm(start(3), [*LASTS], rounds=8, folder=tmp_path) as swarm:
         nodes = {f"node of {name}": Key.from_seed(name) for name in ("alice", "bob")}
@@ -172,12 +168,12 @@ async def test_it_goes_on_where_owners_vote_in_the_place_of_their_nodes(tmp_path
     assert all(learner.finished for learner in members.values())
 
 
-async def test_who_has_finished_starts_no_grace_for_who_trains(tmp_path: Path) -> None:
+async def test_finished_members_do_not_start_the_grace_period(tmp_path: Path) -> None:
     members, seen = learners(), list[int]()
     async with open_memory_swarm(start(3), [*LASTS], rounds=ROUNDS, folder=tmp_path, interval_seconds=20.0) as swarm:
 
         class Slow(Finite):
-            """Trains until the others would hand in what they have."""
+            """Blocks in training until the finished members are ready to submit."""
 
             def train(self, interval: int) -> None:
                 super().train(interval)
@@ -207,7 +203,7 @@ async def test_who_has_finished_starts_no_grace_for_who_trains(tmp_path: Path) -
     assert seen == [0] * 3, "nobody had handed in anything"
 
 
-async def test_it_works_over_real_connections(tmp_path: Path) -> None:
+async def test_completion_vote_works_over_real_connections(tmp_path: Path) -> None:
     members = {"alice": Finite(1.0, 1), "bob": Finite(1.0, 2)}
     async with open_memory_swarm(start(3), [*members], rounds=ROUNDS, folder=tmp_path, real_layers=True) as swarm:
         with trio.fail_after(60):
@@ -223,7 +219,7 @@ class Silent(Average):
 
 
 async def test_members_without_a_metric_leave_when_all_have_the_last_model(tmp_path: Path) -> None:
-    """`linger` is for those who are not heard of."""
+    """`linger` applies only while some member has not responded."""
     members = {name: Silent(float(number)) for number, name in enumerate(LASTS, 1)}
     knobs = replace(SHORT_TIMEOUT_PEER_SETTINGS, linger=3600.0)
     async with open_memory_swarm(start(3), [*LASTS], rounds=2, folder=tmp_path, knobs=knobs) as swarm:

@@ -1,4 +1,4 @@
-"""An owner's signature comes from its own key, and goes out to the members by its node."""
+"""An owner signs with its own key, and its node broadcasts the signature."""
 
 from pathlib import Path
 
@@ -15,7 +15,7 @@ from tests.peer.memory_swarm_support import learners
 from tests.peer.votes.passing_on_support import Members, with_members
 
 
-async def test_an_owner_signs_and_its_node_passes_it_on(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_node_broadcasts_its_owners_signature(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(proposals, "PROPOSAL_DIRECTORY_POLL_INTERVAL", 0.1)
     monkeypatch.setattr(proposals, "SIGNATURE_RESEND_INTERVAL", 0.5)
 

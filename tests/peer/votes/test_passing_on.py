@@ -1,4 +1,4 @@
-"""What members decide while they train: papers go around by gossip, and enough signatures are a transaction."""
+"""Votes and invitations during training: proposals spread by gossip and execute with enough signatures."""
 
 import time
 from dataclasses import replace
@@ -27,7 +27,7 @@ from tests.peer.votes.passing_on_support import ROUNDS, Members, with_members
 from tests.peer.votes.proposals_support import another_signature
 
 
-async def test_a_member_is_expelled_and_cut_off_while_the_others_go_on(tmp_path: Path) -> None:
+async def test_expelled_member_is_disconnected_while_training_continues(tmp_path: Path) -> None:
     async def test(members: Members) -> None:
         swarm = members.swarm
         dave = swarm.keys["dave"].address
@@ -49,10 +49,10 @@ async def test_a_member_is_expelled_and_cut_off_while_the_others_go_on(tmp_path:
     assert [event.args[1] for event in swarm.chain.model.events if event.name == "Expelled"] != []
 
 
-async def test_one_that_attested_is_expelled_before_the_merge_counts(
+async def test_round_merges_even_if_an_attester_is_expelled_before_finalization(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The others do its part again, and the round is merged: it does not wait for its abort."""
+    """The other members redo its part instead of waiting for the round to abort."""
     finalize, targets = InMemorySwarmContractClient.finalize, list[bytes]()
 
     async def too_late(control: InMemorySwarmContractClient, round_: int, *arguments: Any) -> Any:
@@ -90,8 +90,8 @@ async def test_too_few_signatures_change_nothing(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("rule", ["weighted_mean", "fedavgm"])
-async def test_the_swarm_goes_back_stops_and_trains_on(tmp_path: Path, rule: str) -> None:
-    """Also where the next merge reads the model before the one that is gone back to."""
+async def test_votes_roll_back_stop_and_reopen_the_swarm(tmp_path: Path, rule: str) -> None:
+    """With fedavgm, the next merge also reads the parent of the rollback target."""
 
     async def test(members: Members) -> None:
         model, alice = members.swarm.chain.model, members.peers["alice"]
@@ -116,7 +116,7 @@ async def test_the_swarm_goes_back_stops_and_trains_on(tmp_path: Path, rule: str
     assert names.index("RolledBack") < names.index("Stopped") < names.index("Reopened")
 
 
-async def test_who_leaves_is_gone_and_who_is_invited_by_members_comes_back(tmp_path: Path) -> None:
+async def test_member_that_left_can_rejoin_with_a_majority_invitation(tmp_path: Path) -> None:
     async def test(members: Members) -> None:
         swarm, dave = members.swarm, members.swarm.keys["dave"].address
         await members.peers["dave"].leave()
@@ -137,7 +137,7 @@ async def test_who_leaves_is_gone_and_who_is_invited_by_members_comes_back(tmp_p
     await with_members(tmp_path, test)
 
 
-async def test_founders_peers_sign_each_others_invitations_by_themselves(tmp_path: Path) -> None:
+async def test_founders_automatically_cosign_only_eligible_invitations(tmp_path: Path) -> None:
     async def test(members: Members) -> None:
         swarm, (alice, bob) = members.swarm, (members.peers["alice"], members.peers["bob"])
         carol = swarm.keys["carol"]
@@ -165,10 +165,10 @@ async def test_founders_peers_sign_each_others_invitations_by_themselves(tmp_pat
     await with_members(tmp_path, test, founders=3, k_invite=2, sign_invitations=10)
 
 
-async def test_by_default_they_sign_nothing_not_even_for_observers(tmp_path: Path) -> None:
+async def test_invitations_are_not_cosigned_by_default_even_for_observers(tmp_path: Path) -> None:
     async def test(members: Members) -> None:
         alice, bob = members.peers["alice"], members.peers["bob"]
-        for account in (b"\2" * 20, b"\3" * 20):  # when the second one is there, the first one was looked at
+        for account in (b"\2" * 20, b"\3" * 20):  # the second's arrival shows that the first was processed
             id_ = ballot_or_invitation_id(await alice.invite(account, max_weight=0))
             await members.until(lambda id_=id_: id_ in bob.papers())  # type: ignore[misc]
         assert [len(each.signatures) for each in bob.papers().values()] == [1, 1]
@@ -176,7 +176,7 @@ async def test_by_default_they_sign_nothing_not_even_for_observers(tmp_path: Pat
     await with_members(tmp_path, test, founders=3, k_invite=2)
 
 
-async def test_who_has_expired_is_cut_off_until_it_is_renewed(tmp_path: Path) -> None:
+async def test_expired_member_is_disconnected_until_renewal(tmp_path: Path) -> None:
     async def test(members: Members) -> None:
         swarm, dave = members.swarm, members.swarm.keys["dave"].address
         alice = swarm.network.hosts[swarm.keys["alice"].address]
@@ -201,24 +201,24 @@ async def test_who_has_expired_is_cut_off_until_it_is_renewed(tmp_path: Path) ->
     await with_members(tmp_path, test)
 
 
-async def test_a_member_that_floods_is_expelled_all_the_same(tmp_path: Path) -> None:
-    """Dave makes 300 signatures of one text, and brings 40 texts, some of them for ever."""
+async def test_proposal_flooding_does_not_prevent_expulsion(tmp_path: Path) -> None:
+    """Dave sends 300 signatures of one proposal, and 40 proposals, some with excessive deadlines."""
 
     async def test(members: Members) -> None:
         swarm, dave = members.swarm, members.swarm.keys["dave"]
         topic = topic_name(swarm.manifest.chain_id, swarm.manifest.contract, "decisions")
         host, domain, far = swarm.network.hosts[dave.address], swarm.chain.domain, int(time.time()) + 1000
 
-        async def bring(vote: Vote, nonce: int) -> None:
+        async def publish_vote(vote: Vote, nonce: int) -> None:
             digest = signing_digest(vote, domain, keccak256)
             await host.publish(topic, encode_invitation_or_vote(vote, another_signature(dave, digest, nonce)))
             await trio.sleep(0.002)
 
         for nonce in range(300):
-            await bring(Vote(VoteKind.STOP, NO_ADDRESS, 0, swarm.chain.model.ballot, far), 7 + nonce)
+            await publish_vote(Vote(VoteKind.STOP, NO_ADDRESS, 0, swarm.chain.model.ballot, far), 7 + nonce)
         for number in range(40):
             deadline = far + number if number % 2 else 2 * far + MAX_PROPOSAL_LIFETIME_SECONDS
-            await bring(Vote(VoteKind.STOP, NO_ADDRESS, 0, swarm.chain.model.ballot, deadline), 7)
+            await publish_vote(Vote(VoteKind.STOP, NO_ADDRESS, 0, swarm.chain.model.ballot, deadline), 7)
         await members.until(lambda: len(members.peers["bob"].papers()) == MAX_PROPOSALS_PER_MEMBER)
         ballot = await members.peers["alice"].propose(VoteKind.EXPEL, target=dave.address)
         for name in ("bob", "carol"):
@@ -237,7 +237,9 @@ def bodies(peer: SwarmPeer) -> list[object]:
     return [paper.body for paper in peer.papers().values()]
 
 
-async def test_trouble_with_disk_and_chain_is_waited_out(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_vote_executes_after_temporary_disk_and_chain_errors(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(papers_module, "PROPOSAL_DIRECTORY_POLL_INTERVAL", 0.1)
     monkeypatch.setattr(papers_module, "SIGNATURE_RESEND_INTERVAL", 0.5)
     papers, add, execute = (
@@ -251,14 +253,14 @@ async def test_trouble_with_disk_and_chain_is_waited_out(tmp_path: Path, monkeyp
     def full(*_: object) -> None:
         raise OSError(28, "No space left on device")
 
-    async def ill(control: InMemorySwarmContractClient, *arguments: Any) -> Any:
+    async def flaky_execute(control: InMemorySwarmContractClient, *arguments: Any) -> Any:
         for error in errors:
             tried.append(error)
             raise error
         return await execute(control, *arguments)
 
     async def test(members: Members) -> None:
-        monkeypatch.setattr(InMemorySwarmContractClient, "execute", ill)
+        monkeypatch.setattr(InMemorySwarmContractClient, "execute", flaky_execute)
         monkeypatch.setattr(BallotAndInvitationStore, "documents", full)
         await trio.sleep(0.3)
         monkeypatch.setattr(BallotAndInvitationStore, "documents", papers)
@@ -276,8 +278,8 @@ async def test_trouble_with_disk_and_chain_is_waited_out(tmp_path: Path, monkeyp
     await with_members(tmp_path, test)
 
 
-async def test_nobody_goes_back_to_a_model_that_is_gone(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    """The swarm could not train on from it. `swarmp2p vote` proposes without a look at what the peer holds."""
+async def test_rollback_to_a_deleted_model_is_not_executed(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    """Training could not resume from it. `swarmp2p vote` proposes without checking which models the peer has."""
 
     async def test(members: Members) -> None:
         swarm, alice = members.swarm, members.peers["alice"]

@@ -1,4 +1,4 @@
-"""Which papers a peer takes, keeps, and throws away; nobody's papers take the room of another's."""
+"""Admission, quotas and expiry in `ProposalPool`."""
 
 from dataclasses import replace
 from typing import Any
@@ -37,13 +37,13 @@ def members(*keys: Key, **changes: Any) -> View:
 ALL = members(ME, ALICE, BOB, MALLORY)
 
 
-def papers() -> ProposalPool:
+def new_pool() -> ProposalPool:
     config = replace(CONFIG, purpose=PURPOSE, founders=(FOUNDER.address,))
     return ProposalPool(ME.address, (31415, CONTRACT), config, DOMAIN)
 
 
 def ballot(number: int, *signers: Key, **changes: Any) -> Ballot:
-    """The number tells one from another."""
+    """Return a signed ballot. `number` makes it distinct."""
     paper = Ballot(31415, CONTRACT, replace(Vote(VoteKind.STOP, NO_ADDRESS, number, 3, FAR), **changes))
     for signer in signers:
         paper = paper.signed(signer, DOMAIN)
@@ -57,8 +57,8 @@ def invitation(*signers: Key, **changes: Any) -> Invitation:
     return paper
 
 
-def bring(known: ProposalPool, author: Key, paper: Ballot) -> bool:
-    """As peer/proposals.py does."""
+def offer(known: ProposalPool, author: Key, paper: Ballot) -> bool:
+    """Add a proposal as peer/proposals.py does, and return whether it was admitted."""
     id_ = ballot_or_invitation_id(paper)
     going = known.evictions_for(id_, author.address)
     if going is None:
@@ -69,8 +69,8 @@ def bring(known: ProposalPool, author: Key, paper: Ballot) -> bool:
     return True
 
 
-def test_one_signature_of_each_signer(monkeypatch: Any) -> None:
-    known, paper = papers(), ballot(1, MALLORY)
+def test_pool_accepts_one_signature_per_signer(monkeypatch: Any) -> None:
+    known, paper = new_pool(), ballot(1, MALLORY)
     known.put(ballot_or_invitation_id(paper), paper)
     digest = signing_digest(paper.body, DOMAIN, keccak256)
     other = replace(paper, signatures=(another_signature(MALLORY, digest, 7),))
@@ -79,7 +79,7 @@ def test_one_signature_of_each_signer(monkeypatch: Any) -> None:
     assert known.accepts_signature(MALLORY.address, paper), "the same one goes on to those who were not there"
     assert known.accepts_signature(ALICE.address, ballot(1, ALICE))
     assert not known.accepts_signature(BOB.address, ballot(1, ALICE))
-    assert papers().accepts_signature(MALLORY.address, other), "the first one is as good as any"
+    assert new_pool().accepts_signature(MALLORY.address, other), "the first one is as good as any"
 
     def never(*_: object) -> None:
         raise AssertionError("recovered twice")
@@ -89,34 +89,34 @@ def test_one_signature_of_each_signer(monkeypatch: Any) -> None:
     assert known.signers(paper) == [MALLORY.address]
 
 
-def test_a_member_takes_its_own_room_only() -> None:
-    known = papers()
+def test_flooding_member_evicts_only_its_own_proposals() -> None:
+    known = new_pool()
     good, own = ballot(0, ALICE), ballot(100, MALLORY, ME)
-    assert bring(known, ALICE, good)
-    assert bring(known, MALLORY, own)
+    assert offer(known, ALICE, good)
+    assert offer(known, MALLORY, own)
     flood = [ballot(number, MALLORY) for number in range(1, 20)]
-    assert all(bring(known, MALLORY, each) for each in flood)
+    assert all(offer(known, MALLORY, each) for each in flood)
     left = known.open_proposals(ALL, NOW)
     assert set(left) == {ballot_or_invitation_id(each) for each in (good, own, *flood[-MAX_PROPOSALS_PER_MEMBER:])}
-    assert not bring(known, MALLORY, flood[0]), "it went already, and would come and go for ever"
-    assert bring(known, BOB, replace(flood[0], signatures=ballot(1, BOB).signatures))
+    assert not offer(known, MALLORY, flood[0]), "it went already, and would come and go for ever"
+    assert offer(known, BOB, replace(flood[0], signatures=ballot(1, BOB).signatures))
     known.remove(ballot_or_invitation_id(flood[-1]))
-    assert bring(known, MALLORY, flood[1]), "there is room again"
+    assert offer(known, MALLORY, flood[1]), "there is room again"
 
 
-def test_when_all_is_full_those_who_brought_most_make_room() -> None:
-    known = papers()
+def test_full_pool_evicts_from_members_with_the_most_proposals() -> None:
+    known = new_pool()
     crowd = [Key.from_seed(f"crowd {number}") for number in range(MAX_PENDING_PROPOSALS // MAX_PROPOSALS_PER_MEMBER)]
     for number in range(MAX_PENDING_PROPOSALS):
-        assert bring(known, crowd[number % len(crowd)], ballot(number, crowd[number % len(crowd)]))
+        assert offer(known, crowd[number % len(crowd)], ballot(number, crowd[number % len(crowd)]))
     for number in range(MAX_PROPOSALS_PER_MEMBER - 1):
-        assert bring(known, ALICE, ballot(1000 + number, ALICE))
+        assert offer(known, ALICE, ballot(1000 + number, ALICE))
     assert len(known.open_proposals(ALL, NOW)) == MAX_PENDING_PROPOSALS
-    assert not bring(known, ALICE, ballot(2000, ALICE)), "nobody has more than one more"
+    assert not offer(known, ALICE, ballot(2000, ALICE)), "nobody has more than one more"
 
 
-def test_who_may_bring_what() -> None:
-    known, now = papers(), NOW
+def test_proposal_needs_an_eligible_author_and_valid_fields() -> None:
+    known, now = new_pool(), NOW
     assert known.may_propose(ALICE.address, ballot(1).body, ALL, now)
     assert not known.may_propose(FOUNDER.address, ballot(1).body, ALL, now)
     assert known.may_propose(FOUNDER.address, invitation().body, ALL, now)
@@ -129,8 +129,8 @@ def test_who_may_bring_what() -> None:
     )
 
 
-def test_what_the_chain_may_come_back_to_is_kept_a_while() -> None:
-    known = papers()
+def test_obsolete_proposals_are_retained_in_case_of_a_reorganization() -> None:
+    known = new_pool()
     old, now_open, ahead = (ballot(number, ME, ballot=number) for number in (2, 3, 4))
     for each in (old, now_open, ahead):
         known.put(ballot_or_invitation_id(each), each)
@@ -149,8 +149,8 @@ def test_what_the_chain_may_come_back_to_is_kept_a_while() -> None:
     }
 
 
-def test_papers_of_those_who_have_gone_go_after_a_while() -> None:
-    known = papers()
+def test_proposals_of_former_members_and_used_invitations_expire() -> None:
+    known = new_pool()
     gone, both, mine = ballot(1, MALLORY), ballot(2, MALLORY, ALICE), ballot(3, MALLORY, ME)
     used, founders = invitation(ME, invitee=ALICE.address), invitation(FOUNDER)
     for each in (gone, both, mine, used, founders):
@@ -163,8 +163,8 @@ def test_papers_of_those_who_have_gone_go_after_a_while() -> None:
     ]
 
 
-def test_papers_of_another_swarm_are_left_alone() -> None:
-    known = papers()
+def test_proposals_of_another_swarm_are_ignored() -> None:
+    known = new_pool()
     foreign = [replace(ballot(1, ALICE, deadline=1), chain_id=1), replace(ballot(2, ALICE), contract=b"\1" * 20)]
     known.refresh({ballot_or_invitation_id(each): each for each in (*foreign, ballot(3, ALICE))})
     assert set(known.open_proposals(ALL, NOW)) == {ballot_or_invitation_id(ballot(3, ALICE))}
