@@ -1,4 +1,4 @@
-"""Helpers that `test_http_client.py` shares with other tests."""
+"""A fixture that clears the proxy and certificate environment variables."""
 
 import pytest
 
@@ -6,8 +6,7 @@ VARIABLES = ("HTTP_PROXY", "HTTPS_PROXY", "ALL_PROXY", "NO_PROXY", "SSL_CERT_FIL
 
 
 @pytest.fixture(autouse=True)
-def bare(monkeypatch: pytest.MonkeyPatch) -> None:
-    """None of the variables is set."""
+def clean_http_environment(monkeypatch: pytest.MonkeyPatch) -> None:
     for name in VARIABLES:
         monkeypatch.delenv(name, raising=False)
         monkeypatch.delenv(name.lower(), raising=False)

@@ -1,4 +1,4 @@
-"""Several ways to one thing."""
+"""Racing staggered connection attempts (Happy Eyeballs)."""
 
 import trio
 from trio.testing import MockClock
@@ -8,8 +8,8 @@ from swarmp2p.common.happy_eyeballs import CONNECTION_ATTEMPT_DELAY, race_connec
 LONG = 10 * CONNECTION_ATTEMPT_DELAY
 
 
-class Ways:
-    """Ways by what each brings and after how long; when each was begun, and what was dropped."""
+class Attempts:
+    """Fake attempts, given as (result, seconds). Records their start times and the discarded results."""
 
     def __init__(self, *ways: tuple[str | None, float]) -> None:
         self.ways = ways
@@ -26,20 +26,20 @@ class Ways:
         return await race_connection_attempts(ways, self.dropped.append)
 
 
-async def test_the_next_way_begins_when_one_fails_or_takes_long(autojump_clock: MockClock) -> None:
-    ways, since = Ways((None, 0), ("slow", LONG), ("right", 0), ("needless", 0)), trio.current_time()
+async def test_next_attempt_starts_when_one_fails_or_is_slow(autojump_clock: MockClock) -> None:
+    ways, since = Attempts((None, 0), ("slow", LONG), ("right", 0), ("needless", 0)), trio.current_time()
     assert await ways.first() == "right"
     assert [begun - since for begun in ways.begun] == [0, 0, CONNECTION_ATTEMPT_DELAY]
 
 
-async def test_who_takes_long_still_wins_if_all_others_fail(autojump_clock: MockClock) -> None:
-    assert await Ways(("slow", LONG), (None, 0), (None, LONG / 2)).first() == "slow"
-    assert await Ways((None, 0), (None, LONG)).first() is None
-    assert await Ways().first() is None
+async def test_slow_attempt_wins_if_all_others_fail(autojump_clock: MockClock) -> None:
+    assert await Attempts(("slow", LONG), (None, 0), (None, LONG / 2)).first() == "slow"
+    assert await Attempts((None, 0), (None, LONG)).first() is None
+    assert await Attempts().first() is None
 
 
-async def test_what_comes_at_the_same_time_is_dropped(autojump_clock: MockClock) -> None:
-    ways = Ways(("one", 2 * CONNECTION_ATTEMPT_DELAY), ("two", CONNECTION_ATTEMPT_DELAY))
+async def test_only_one_of_two_simultaneous_results_is_kept(autojump_clock: MockClock) -> None:
+    ways = Attempts(("one", 2 * CONNECTION_ATTEMPT_DELAY), ("two", CONNECTION_ATTEMPT_DELAY))
     found = await ways.first()
     assert {found, *ways.dropped} == {"one", "two"} or (found in ("one", "two") and not ways.dropped)
     assert len(ways.dropped) < 2

@@ -1,4 +1,4 @@
-"""Servers behind proxies and with an organisation's own certificates: the chain's nodes, for web3.py too, and Kubo."""
+"""The RPC, web3.py and Kubo clients with proxies and private certificate authorities."""
 
 import json
 import ssl
@@ -14,14 +14,14 @@ from swarmp2p.common.http_client import find_proxy_for_url
 from swarmp2p.control.chain.rpc import RpcClient
 from swarmp2p.core.errors import ChainUnreachable, ConfigError, StoreUnreachable
 from swarmp2p.dataplane.content.kubo import KuboApi
-from tests.common.http_client_support import bare as bare
+from tests.common.http_client_support import clean_http_environment as clean_http_environment
 from tests.own_authority import make_authority
 
 NOWHERE = "http://127.0.0.1:9"
 
 
-class Answers(BaseHTTPRequestHandler):
-    """A node of chain 7, a Kubo, and a proxy to such ones: a proxy is asked for the whole URL."""
+class MockHandler(BaseHTTPRequestHandler):
+    """Acts as a node of chain 7, as Kubo, and as a proxy to both. Proxied requests contain the full URL."""
 
     protocol_version = "HTTP/1.1"
     asked: list[str]
@@ -39,22 +39,22 @@ class Answers(BaseHTTPRequestHandler):
         self.wfile.write(data)
 
     def log_message(self, format: str, *args: object) -> None:
-        """Say nothing."""
+        """Suppress the request log."""
 
 
 class Server(ThreadingHTTPServer):
-    """Answers on this machine, over TLS if there is a certificate."""
+    """A loopback server, which uses TLS if it is given a certificate."""
 
     def __init__(self, certificate: Path | None = None) -> None:
         self.asked: list[str] = []
-        super().__init__(("127.0.0.1", 0), type("Own", (Answers,), {"asked": self.asked}))
+        super().__init__(("127.0.0.1", 0), type("Own", (MockHandler,), {"asked": self.asked}))
         if certificate is not None:
             context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
             context.load_cert_chain(certificate)
             self.socket = context.wrap_socket(self.socket, server_side=True)
 
     def handle_error(self, request: object, client_address: object) -> None:
-        """Clients that trust nobody hang up."""
+        """Ignore clients that disconnect because they do not trust the certificate."""
 
     def __enter__(self) -> "Server":
         threading.Thread(target=self.serve_forever, kwargs={"poll_interval": 0.01}, daemon=True).start()
@@ -72,7 +72,7 @@ def server() -> Iterator[Server]:
 
 
 async def ask(url: str) -> int:
-    """The same by web3.py and as a peer does."""
+    """Request the block number through both web3.py and `RpcClient`."""
     provider = FailoverProvider([url], 7, [], 5.0)
     try:
         assert provider.make_request("eth_blockNumber", [])["result"] == "0x7"  # type: ignore[arg-type]
@@ -90,7 +90,7 @@ def ask_kubo(api: str) -> str:
         kubo.close()
 
 
-def test_proxies_as_the_environment_names_them(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_proxy_is_selected_from_environment_variables(monkeypatch: pytest.MonkeyPatch) -> None:
     assert find_proxy_for_url("https://node.example") is None
     monkeypatch.setenv("ALL_PROXY", "socks5://all:1080")
     monkeypatch.setenv("https_proxy", "secure:3128")
@@ -110,7 +110,7 @@ def test_proxies_as_the_environment_names_them(monkeypatch: pytest.MonkeyPatch) 
         assert find_proxy_for_url(own) is None
 
 
-async def test_a_proxy_is_asked_but_not_for_this_machine(server: Server, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_proxy_is_used_except_for_loopback(server: Server, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("ALL_PROXY", f"http://127.0.0.1:{server.server_port}")
     assert await ask("http://node.example:8545/rpc") == 7
     assert set(server.asked) == {"http://node.example:8545/rpc"}
@@ -135,7 +135,9 @@ async def test_a_proxy_is_asked_but_not_for_this_machine(server: Server, monkeyp
         ("ftp://me:hunter2@127.0.0.1:9", "through the proxy ftp://127.0.0.1:9"),
     ],
 )
-async def test_a_proxy_that_is_none_is_named(proxy: str, says: str, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_error_names_an_unusable_proxy_without_its_password(
+    proxy: str, says: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setenv("HTTP_PROXY", proxy)
     async with RpcClient(["http://node.example"]) as rpc:
         with pytest.raises(ChainUnreachable, match=says) as caught:
@@ -143,7 +145,7 @@ async def test_a_proxy_that_is_none_is_named(proxy: str, says: str, monkeypatch:
     assert "hunter2" not in str(caught.value)
 
 
-async def test_certificates_of_an_organisation(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_private_ca_is_trusted_through_ssl_cert_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     authority, certificate = make_authority(tmp_path)
     with Server(certificate) as server:
         url, api = f"https://localhost:{server.server_port}", f"/dns/localhost/tcp/{server.server_port}/https"

@@ -1,4 +1,4 @@
-"""One key, two names; and key files that cannot be lost or leaked."""
+"""Keys, signatures, addresses and safe storage of key files."""
 
 import errno
 import json
@@ -15,12 +15,12 @@ from swarmp2p.common.identity import Key, keccak256, load_key, parse_address, re
 from swarmp2p.core.errors import ConfigError, HomeLocked, QuotaExceeded
 
 
-def test_address_is_ethereums() -> None:
+def test_address_matches_eth_account() -> None:
     key = Key.from_seed("a")
     assert Account.from_key(key.secret).address.lower() == "0x" + key.address.hex()
 
 
-def test_signature_is_ethereums_and_recovers() -> None:
+def test_signature_is_recoverable_and_compatible_with_eth_account() -> None:
     key = Key.from_seed("b")
     message = encode_defunct(text="hello")
     digest = _hash_eip191_message(message)
@@ -40,11 +40,11 @@ def test_signature_is_ethereums_and_recovers() -> None:
         b"\x01" * 64 + b"\x00",
     ],
 )
-def test_malformed_signatures_name_nobody(broken: bytes) -> None:
+def test_malformed_signature_recovers_no_address(broken: bytes) -> None:
     assert recover_address(keccak256(b"x"), broken) is None
 
 
-def test_malleable_twin_is_refused() -> None:
+def test_malleable_high_s_signature_is_rejected() -> None:
     digest = keccak256(b"x")
     signature = Key.from_seed("c").sign(digest)
     order = 0xFFFFFFFFFFFFFFFFFFFFFFFFFFFFFFFEBAAEDCE6AF48A03BBFD25E8CD0364141
@@ -64,7 +64,7 @@ def test_key_file_keeps_the_key_private_and_is_never_overwritten(tmp_path: Path)
     assert [p.name for p in path.parent.iterdir()] == ["key"]
 
 
-def test_a_key_on_a_disk_without_hard_links(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_key_is_saved_on_a_file_system_without_hard_links(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def link(*_: object) -> None:
         raise PermissionError(errno.EPERM, "Operation not permitted")
 
@@ -78,7 +78,7 @@ def test_a_key_on_a_disk_without_hard_links(tmp_path: Path, monkeypatch: pytest.
     assert [file.name for file in tmp_path.iterdir()] == ["key"]
 
 
-def test_a_disk_without_room_for_a_key_gets_no_folder_either(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_saving_a_key_on_a_full_disk_leaves_no_directories(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def full(_: int) -> None:
         raise OSError(errno.ENOSPC, "No space left on device")
 
@@ -126,7 +126,7 @@ def test_home_belongs_to_one_process(tmp_path: Path) -> None:
         assert again.key.secret == secret
 
 
-def test_addresses_as_people_write_them() -> None:
+def test_parse_address_accepts_common_formats_and_rejects_invalid_ones() -> None:
     written = to_checksum_address(b"\xab\xcd" * 10)
     for right in (written, written.lower(), written[2:], f"0x{written[2:].upper()}", b"\xab\xcd" * 10):
         assert parse_address(right) == b"\xab\xcd" * 10

@@ -25,7 +25,7 @@ def bodies() -> list[RoundMessage]:
     ]
 
 
-def test_messages_come_back_after_a_restart(tmp_path: Path) -> None:
+def test_messages_persist_across_a_restart(tmp_path: Path) -> None:
     journal = CrashRecoveryJournal(tmp_path / "j")
     said = [(body, bytes([n]) * 65) for n, body in enumerate(bodies())]
     for body, signature in said:
@@ -39,7 +39,7 @@ def test_messages_come_back_after_a_restart(tmp_path: Path) -> None:
     journal.close()
 
 
-def test_signatures_are_flushed_and_nothing_else_waits_for_the_disk(tmp_path: Path) -> None:
+def test_signatures_are_synced_to_disk_but_transactions_are_not(tmp_path: Path) -> None:
     journal = CrashRecoveryJournal(tmp_path / "j")
 
     def flushes() -> bool:
@@ -53,7 +53,7 @@ def test_signatures_are_flushed_and_nothing_else_waits_for_the_disk(tmp_path: Pa
     journal.close()
 
 
-def test_contradictions_are_refused_and_widening_is_not(tmp_path: Path) -> None:
+def test_contradictions_are_rejected_but_a_wider_attestation_mask_is_allowed(tmp_path: Path) -> None:
     journal = CrashRecoveryJournal(tmp_path / "j")
     for body in bodies():
         journal.record_signature(body, bytes(65))
@@ -75,7 +75,7 @@ def test_contradictions_are_refused_and_widening_is_not(tmp_path: Path) -> None:
     journal.close()
 
 
-def test_own_records_and_transactions(tmp_path: Path) -> None:
+def test_update_report_and_pending_transactions_persist_across_a_restart(tmp_path: Path) -> None:
     journal = CrashRecoveryJournal(tmp_path / "j")
     assert (journal.update(), journal.report(), journal.best_metric(), journal.pending()) == (None, None, None, [])
     journal.set_update(PublishedModelUpdate(A, B, 5))
@@ -105,13 +105,13 @@ def test_own_records_and_transactions(tmp_path: Path) -> None:
     journal.close()
 
 
-def test_a_broken_journal_is_named(tmp_path: Path) -> None:
+def test_corrupt_file_raises_config_error(tmp_path: Path) -> None:
     (tmp_path / "j").write_bytes(b"not a database, but long enough to be looked at" * 40)
     with pytest.raises(ConfigError, match="journal"):
         CrashRecoveryJournal(tmp_path / "j")
 
 
-def test_a_full_disk_is_said_and_nothing_half_written(tmp_path: Path) -> None:
+def test_full_disk_raises_quota_exceeded_without_a_partial_write(tmp_path: Path) -> None:
     journal = CrashRecoveryJournal(tmp_path / "j")
     journal.set_update(PublishedModelUpdate(A, B, 7))
     pages = journal._db.execute("PRAGMA page_count").fetchone()[0]
@@ -130,8 +130,8 @@ def test_a_full_disk_is_said_and_nothing_half_written(tmp_path: Path) -> None:
     journal.close()
 
 
-def test_a_home_that_serves_two_swarms_one_after_the_other(tmp_path: Path) -> None:
-    """What an earlier release wrote, which had one of each, is of the swarm that the home is opened for next."""
+def test_records_are_kept_separately_per_swarm(tmp_path: Path) -> None:
+    """Records of earlier releases name no swarm, so they belong to the first swarm that is opened."""
     path = tmp_path / "journal.sqlite"
     journal = CrashRecoveryJournal(path)
     journal.set_update(PublishedModelUpdate(A, B, 5))
@@ -146,7 +146,7 @@ def test_a_home_that_serves_two_swarms_one_after_the_other(tmp_path: Path) -> No
     journal.close()
 
 
-def test_what_one_swarm_needs_while_the_home_serves_another(tmp_path: Path) -> None:
+def test_retained_files_of_other_swarms_are_tracked(tmp_path: Path) -> None:
     path = tmp_path / "journal.sqlite"
     journal = CrashRecoveryJournal(path)
     journal.set_retained_files([A], manifest_digest=b"\7" * 32)
@@ -165,7 +165,7 @@ def test_what_one_swarm_needs_while_the_home_serves_another(tmp_path: Path) -> N
     journal.close()
 
 
-def test_a_full_disk_is_no_damaged_journal() -> None:
+def test_sqlite_full_is_converted_to_a_quota_error() -> None:
     full = sqlite3.OperationalError("database or disk is full")
     assert sqlite_disk_full_to_quota_error("journal.sqlite", full) is None
     full.sqlite_errorcode = sqlite3.SQLITE_FULL
@@ -174,7 +174,7 @@ def test_a_full_disk_is_no_damaged_journal() -> None:
     )
 
 
-def test_the_file_and_its_log_stay_as_small_as_what_is_in_them(tmp_path: Path) -> None:
+def test_database_and_write_ahead_log_stay_small(tmp_path: Path) -> None:
     journal = CrashRecoveryJournal(tmp_path / "j")
     for number in range(2000):
         journal.save("submit", number, bytes(300))

@@ -59,7 +59,7 @@ def test_the_version_option_says_if_c_extensions_are_missing(monkeypatch):
     assert result.stderr.startswith("The optional C extensions of swarmp2p are not installed.")
 
 
-def test_an_extra_is_added_without_a_compiler_if_swarmp2p_was(monkeypatch):
+def test_install_command_for_extras_keeps_the_overrides_that_avoid_a_compiler(monkeypatch):
     monkeypatch.setattr(extras.metadata, "version", lambda name: "4.0.0")
     program, *words = shlex.split(extras.install_command("torch"))
     assert Path(program).name == "uv"

@@ -1,4 +1,4 @@
-"""Ports that stay free until somebody listens on them."""
+"""Finding free ports outside the ephemeral range."""
 
 import socket
 from contextlib import ExitStack
@@ -12,7 +12,7 @@ from swarmp2p.core.errors import PortInUse
 HOST = "127.0.0.1"
 
 
-def test_no_outgoing_connection_takes_a_port_that_was_found() -> None:
+def test_free_ports_are_outside_the_ephemeral_range() -> None:
     found = ports.free_ports(50)
     assert len(set(found)) == 50
     with ExitStack() as stack:
@@ -27,7 +27,7 @@ def test_no_outgoing_connection_takes_a_port_that_was_found() -> None:
             stack.enter_context(socket.create_server((HOST, port)))
 
 
-def test_a_taken_port_is_not_found(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_port_in_use_is_not_reported_as_free(monkeypatch: pytest.MonkeyPatch) -> None:
     three = ports.free_ports(3)
     monkeypatch.setattr(ports, "_sample_non_ephemeral_ports", lambda: iter(three))
     with socket.create_server((HOST, three[1])):
@@ -40,9 +40,7 @@ def test_a_taken_port_is_not_found(monkeypatch: pytest.MonkeyPatch) -> None:
     ports.require_free_ports(three, HOST)
 
 
-def test_a_kernel_that_does_not_tell_its_range_has_the_assigned_one(
-    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
-) -> None:
+def test_ephemeral_range_defaults_to_the_iana_range(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.setattr(ports, "_EPHEMERAL_RANGE_FILE", tmp_path / "none")
     assert ports._ephemeral_port_range() == (49152, 65535)
     assert all(10000 <= port < 49152 for port in ports.free_ports(5))

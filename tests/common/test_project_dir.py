@@ -1,4 +1,4 @@
-"""Which folders are a swarm's, and what the page is told there."""
+"""Detection of project directories, and their dashboard status messages."""
 
 import time
 from pathlib import Path
@@ -27,14 +27,18 @@ from swarmp2p.common.project_dir import (
         ({}, False),
     ],
 )
-def test_a_script_that_happens_to_be_called_so_makes_none(tmp_path: Path, files: dict[str, str], is_one: bool) -> None:
+def test_train_script_alone_does_not_make_a_project_directory(
+    tmp_path: Path, files: dict[str, str], is_one: bool
+) -> None:
     (tmp_path / "program").mkdir()
     for name, text in (files | {"program/train.py": ""}).items():
         (tmp_path / name).write_text(text)
     assert (ProjectDir.detect(tmp_path) is not None) == is_one
 
 
-def test_notices_of_a_command_that_was_killed_say_so(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_stale_status_messages_report_that_the_command_was_terminated(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     notices = DashboardStatusMessageWriter(tmp_path, "open", "heart")
     assert [notices.show(["It waits."]) for _ in range(2)] == [True, False]
     assert read_dashboard_status_messages(tmp_path)["notices"] == [["It waits."]]

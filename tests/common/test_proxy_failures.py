@@ -25,7 +25,7 @@ from swarmp2p.peer.transfers import open_tls_connection_manager
 from swarmp2p.project.health_checks import _probe_member_reachability
 from swarmp2p.project.invitation_ticket_client import TicketClient
 from swarmp2p.project.ticket_server import MEMBERSHIP_OFFER_ROUTE, IssuedInvitationTicket
-from tests.common.http_client_support import bare  # noqa: F401
+from tests.common.http_client_support import clean_http_environment  # noqa: F401
 from tests.own_authority import make_authority
 
 NAME, OWN, OTHER = "member.example", Key.from_seed("own"), Key.from_seed("other")
@@ -66,7 +66,7 @@ class MockProxy(socketserver.ThreadingTCPServer):
 
 
 @pytest.fixture
-def proxy(monkeypatch, bare):  # noqa: F811
+def proxy(monkeypatch, clean_http_environment):  # noqa: F811
     look_up = socket.getaddrinfo
 
     def loopback_only(host, *more, **named):

@@ -1,4 +1,4 @@
-"""Files as editors on other systems save them."""
+"""Reading and writing text files: encodings, line endings and size limits."""
 
 import codecs
 import errno
@@ -26,7 +26,7 @@ SAVED = {
 
 
 @pytest.mark.parametrize("how", SAVED)
-def test_drafts_and_keys_are_read_however_they_were_saved(how: str, tmp_path: Path) -> None:
+def test_drafts_and_keys_are_read_with_any_bom_or_line_ending(how: str, tmp_path: Path) -> None:
     text = MINIMAL.replace("learn to read digits", "préparer « les chiffres »")
     saved, plain = tmp_path / "saved.toml", tmp_path / "plain.toml"
     saved.write_bytes(SAVED[how](text))
@@ -40,7 +40,7 @@ def test_drafts_and_keys_are_read_however_they_were_saved(how: str, tmp_path: Pa
 
 
 @pytest.mark.parametrize("read", [load_draft, read_names, read_data_dictionary])
-def test_what_is_no_toml(read: Callable[[Path], object], tmp_path: Path) -> None:
+def test_non_toml_file_is_rejected_with_the_cause(read: Callable[[Path], object], tmp_path: Path) -> None:
     path = tmp_path / "given.toml"
     for data, problem in {
         b"%PDF-1.7\n": "is a PDF, not a",
@@ -79,7 +79,7 @@ def test_a_large_binary_file_is_not_read_as_text(tmp_path: Path) -> None:
         read_text(tmp_path / "model")
 
 
-def test_a_new_file_that_finds_no_room_is_not_left_behind(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_failed_write_on_a_full_disk_removes_the_new_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def half(path: Path, text: str, encoding: str) -> None:
         path.write_bytes(text.encode(encoding)[:1])
         raise OSError(errno.ENOSPC, "No space left on device")

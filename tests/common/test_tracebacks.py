@@ -1,4 +1,4 @@
-"""Errors at the door to a user's program."""
+"""Tracebacks of errors that the public API raises in user code."""
 
 import traceback
 

@@ -1,4 +1,4 @@
-"""Secrets in URLs are seen by nobody, and what is none is still shown."""
+"""Detection and redaction of secrets in URLs."""
 
 import pytest
 
@@ -28,18 +28,18 @@ PUBLIC = [
 
 
 @pytest.mark.parametrize("url", SECRETS)
-def test_secrets_are_not_shown(url: str) -> None:
+def test_secrets_in_urls_are_detected_and_redacted(url: str) -> None:
     assert url_contains_secret(url)
     assert redact_url(url) == SECRETS[url]
 
 
 @pytest.mark.parametrize("url", PUBLIC)
-def test_plain_urls_have_none(url: str) -> None:
+def test_public_urls_contain_no_secret(url: str) -> None:
     assert not url_contains_secret(url)
     assert url.startswith(redact_url(url))
 
 
-def test_a_members_port_has_none() -> None:
+def test_member_multiaddr_contains_no_secret() -> None:
     owner = "p2p/16Uiu2HAmRiFKzk7g2KsLeWgtqSY9foMMUzWKikc3ZTneFoXE6gVm"
     for address, where in {
         f"/dns4/relay.example/tcp/443/{owner}": "relay.example:443",
@@ -49,7 +49,7 @@ def test_a_members_port_has_none() -> None:
         assert redact_url(address) == where
 
 
-def test_what_a_server_repeats_of_the_url_is_hidden() -> None:
+def test_secrets_echoed_by_a_server_are_redacted() -> None:
     url = "https://me:p%40ssword@a.example/v3/APIKEY123?dkey=AbCdEf"
     said = "POST /v3/APIKEY123?dkey=AbCdEf of me: no project APIKEY123 for p@ssword or AbCdEf"
     assert redact_secrets(said, url) == "POST /v3/…?… of me: no project … for … or …"

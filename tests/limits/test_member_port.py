@@ -1,4 +1,4 @@
-"""What non-members can send to a member's port, and that they keep nobody else out."""
+"""Limits on non-members at a member's port, which must not lock out legitimate clients."""
 
 import json
 import logging
@@ -54,7 +54,7 @@ async def test_a_huge_negotiation_message_is_refused_before_it_is_read(caplog):
 
 
 @pytest.mark.parametrize(("start", "limit"), [(b"", "4 pending handshakes"), (b"\x16", "2 pending TLS handshakes")])
-async def test_stalled_handshakes_keep_nobody_out(start, limit, monkeypatch, caplog):
+async def test_stalled_handshakes_do_not_block_other_clients(start, limit, monkeypatch, caplog):
     monkeypatch.setattr(limits, "MAX_PENDING_HANDSHAKES", 64 if start else 4)
     monkeypatch.setattr(tls_server, "BASE_CONCURRENT_HANDSHAKE_LIMIT", 2)
     async with open_port() as port:
@@ -80,7 +80,7 @@ async def test_silent_connections_are_closed_at_every_stage(monkeypatch):
             await read_to_end(stream)
 
 
-async def test_connections_of_strangers_are_paced_and_those_of_members_are_not(monkeypatch):
+async def test_new_connections_are_rate_limited_only_for_non_members(monkeypatch):
     monkeypatch.setattr(libp2p_patches, "MAX_NEW_CONNECTION_BURST", 2)
     monkeypatch.setattr(libp2p_patches, "MAX_NEW_CONNECTIONS_PER_SECOND", 0.001)
     async with open_port() as port:

@@ -89,7 +89,7 @@ def many_values():
         (lambda: drip(OK + b"Name: "), 0.3, "limit of 4,096 bytes per second"),
     ],
 )
-async def test_a_chain_node(pieces, timeout, limit):
+async def test_oversized_or_slow_rpc_response_is_rejected(pieces, timeout, limit):
     with server(pieces()) as port:
         async with ProxyAwareTransport() as web:
             with pytest.raises(NoResponseError, match=limit):
@@ -101,7 +101,7 @@ async def test_a_chain_node(pieces, timeout, limit):
 @pytest.mark.parametrize(
     ("pieces", "limit"), [(bomb, "67,108,864 bytes"), (endless, "67,108,864 bytes"), (drip, "4,096 bytes per second")]
 )
-def test_a_kubo_node(pieces, limit, monkeypatch):
+def test_oversized_or_slow_kubo_response_is_rejected(pieces, limit, monkeypatch):
     monkeypatch.setattr(timeouts, "IPFS_ANSWER", 0.5 if pieces is drip else 20)
     with (
         server(pieces()) as port,
@@ -111,7 +111,7 @@ def test_a_kubo_node(pieces, limit, monkeypatch):
         kubo.check_version()
 
 
-async def test_a_ticket_server_may_send_one_piece_and_no_more():
+async def test_ticket_response_is_limited_to_one_download_chunk():
     responses = [
         ({}, bytes(FILE_DOWNLOAD_CHUNK_BYTES)),
         ({}, bytes(FILE_DOWNLOAD_CHUNK_BYTES + 1)),
@@ -129,7 +129,7 @@ async def test_a_ticket_server_may_send_one_piece_and_no_more():
                 await client.ask(MEMBERSHIP_OFFER_ROUTE)
 
 
-async def test_a_ticket_server_that_does_not_answer_is_given_up(monkeypatch):
+async def test_request_to_a_silent_ticket_server_times_out(monkeypatch):
     monkeypatch.setattr(invitation_ticket_client, "READ_TIMEOUT", 60.0)
     monkeypatch.setattr(
         http_responses, "GRACE_PERIOD_TIMEOUT_MULTIPLIER", 1 / 60
@@ -151,14 +151,14 @@ def test_a_received_training_script_beyond_a_limit_is_refused(count, size):
         TrainingScriptBundle.from_bytes(cbor2.dumps(files), bytes(32))
 
 
-async def test_a_relay():
+async def test_oversized_relay_response_is_rejected():
     ours, theirs = trio.testing.memory_stream_pair()
     await theirs.send_all(b"HTTP/1.1 502 \r\n\r\n" + bytes(2**20))
     with pytest.raises(PeerUnreachable, match="limit of 4,096 bytes"):
         await send_connect_request(ours, "0x00")
 
 
-def test_a_proxy():
+def test_oversized_or_slow_proxy_response_is_rejected():
     with server(drip(OK + b"Name: ")) as port, pytest.raises(TimeoutError):
         open_proxy_tunnel(f"http://127.0.0.1:{port}", "member.example", 443, 0.3)
     with (

@@ -1,4 +1,4 @@
-"""Metrics of cases, and their intervals."""
+"""Classification metrics and their confidence intervals."""
 
 import math
 from statistics import NormalDist
@@ -17,17 +17,17 @@ from swarmp2p.ml.metrics import (
 from tests.peer.evaluation.made_up import cases, pooled
 
 
-def pairs(said: Any, inside: Any) -> float:
+def pairwise_auc(said: Any, inside: Any) -> float:
     """The AUC by its definition."""
     return float(np.mean([(a > b) + (a == b) / 2 for a in said[inside] for b in said[~inside]]))
 
 
-def test_two_classes_with_ties() -> None:
+def test_binary_metrics_match_their_definitions_with_ties() -> None:
     truth, said = np.array([0, 0, 0, 1, 1]), np.array([0.1, 0.6, 0.4, 0.6, 0.9])
     found = Cases(truth, said)
     assert dict(found) == pytest.approx(
         {
-            "accuracy": 0.8, "AUC": pairs(said, truth == 1), "sensitivity": 1, "specificity": 2 / 3,
+            "accuracy": 0.8, "AUC": pairwise_auc(said, truth == 1), "sensitivity": 1, "specificity": 2 / 3,
             "balanced accuracy": 5 / 6, "Brier": np.mean((said - truth) ** 2),
             "loss": -np.log([0.9, 0.4, 0.6, 0.6, 0.9]).mean(),
         }
@@ -35,9 +35,9 @@ def test_two_classes_with_ties() -> None:
     assert {name: each.value for name, each in found.scores.estimates().items()} == pytest.approx(found.scores.values())
 
 
-def test_more_classes_of_which_one_has_no_cases() -> None:
+def test_multiclass_metrics_skip_a_class_without_cases() -> None:
     found = cases(12, 0, 20, 7)
-    aucs = [pairs(found.probabilities[:, kind], found.truth == kind) for kind in (0, 2, 3)]
+    aucs = [pairwise_auc(found.probabilities[:, kind], found.truth == kind) for kind in (0, 2, 3)]
     assert found["AUC"] == pytest.approx(np.mean(aucs))
     assert found.scores.cases == (12, 0, 20, 7)
     assert [*found.scores.recalls()] == ["0", "2", "3"]
@@ -52,7 +52,7 @@ def test_one_class_alone_has_no_auc_and_a_diverged_model_no_metrics() -> None:
     assert all(map(math.isnan, diverged.values()))
 
 
-def test_truth_by_name_or_number() -> None:
+def test_labels_can_be_class_names_or_indexes() -> None:
     named = {"classes": ["well", "ill"], "metrics": {"F1": 0.5}}
     assert (
         Cases(["ill", "well"], [0.9, 0.2], **named).truth.tolist() == Cases([1, 0], [0.9, 0.2], **named).truth.tolist()
@@ -76,18 +76,18 @@ def test_truth_by_name_or_number() -> None:
         (([0, 1], [0.2, 0.3]), {"rows": [4, 4]}, "a unique integer for each test case"),
     ],
 )
-def test_mistakes(given: tuple[Any, Any], more: dict[str, Any], said: str) -> None:
+def test_invalid_cases_arguments_are_rejected(given: tuple[Any, Any], more: dict[str, Any], said: str) -> None:
     with pytest.raises(ConfigError, match=said):
         Cases(*given, **more)
 
 
-def test_wilsons_interval_as_published() -> None:
+def test_wilson_interval_matches_published_values() -> None:
     """Newcombe (1998), table I."""
     assert wilson_interval(81 / 263, 263)[1:] == pytest.approx((0.2553, 0.3662), abs=1e-4)
     assert wilson_interval(0.0, 20)[1:] == pytest.approx((0, 0.1611), abs=1e-4)
 
 
-def test_two_cases_that_are_right_prove_little() -> None:
+def test_perfect_score_on_two_cases_has_a_wide_interval() -> None:
     found = cases(2, 200, skill=20).scores.estimates()
     assert [found[name].value for name in ("specificity", "AUC", "balanced accuracy")] == [1, 1, 1]
     assert found["specificity"].low < 0.35
@@ -97,12 +97,12 @@ def test_two_cases_that_are_right_prove_little() -> None:
 
 
 @pytest.mark.parametrize("counts", [(3, 38), (40, 60)])
-def test_intervals_hold_the_truth(counts: tuple[int, int]) -> None:
-    """Of two models whose errors are alike. Scores are normal, so that the true AUC is known."""
-    chance, truth, hits = np.random.default_rng(1), np.repeat([0, 1], counts), []
+def test_auc_and_auc_difference_intervals_cover_the_true_value(counts: tuple[int, int]) -> None:
+    """The two models have correlated errors. Scores are normally distributed, so the true AUC is known."""
+    rng, truth, hits = np.random.default_rng(1), np.repeat([0, 1], counts), []
     real = [(1 + math.erf(apart / 2)) / 2 for apart in (1.5, 1.0)]
     for _ in range(300):
-        noise = 0.8 * chance.normal(size=len(truth)) + 0.6 * chance.normal(size=(2, len(truth)))
+        noise = 0.8 * rng.normal(size=len(truth)) + 0.6 * rng.normal(size=(2, len(truth)))
         one, other = (
             Cases(truth, 1 / (1 + np.exp(-apart * truth - each))) for apart, each in zip((1.5, 1.0), noise, strict=True)
         )
@@ -114,7 +114,7 @@ def test_intervals_hold_the_truth(counts: tuple[int, int]) -> None:
     assert np.mean(hits, axis=0).min() > 0.92
 
 
-def test_newcombes_interval_for_pairs_as_published() -> None:
+def test_newcombe_paired_interval_matches_published_values() -> None:
     """Newcombe (1998, paired data), table III, method 10: both right, the first alone, the second alone, neither."""
 
     def gain(*counts: int) -> tuple[float, ...]:
@@ -127,7 +127,7 @@ def test_newcombes_interval_for_pairs_as_published() -> None:
     assert low < -0.08 < 0.08 < high
 
 
-def test_pairs_make_a_gain_more_certain() -> None:
+def test_pairing_narrows_the_interval_of_a_difference() -> None:
     one, other = cases(80, 80), cases(80, 80, skill=1.0)
     paired, apart = (
         paired_differences_from_baseline(one.scores, other.scores, each)["AUC"]
@@ -139,7 +139,7 @@ def test_pairs_make_a_gain_more_certain() -> None:
     )
 
 
-def test_sites_together_are_all_cases_in_one_place() -> None:
+def test_pooled_site_metrics_match_the_pooled_cases_with_a_stratified_auc() -> None:
     sites = [cases(30, 5, seed=1), cases(10, 50, seed=2), cases(0, 9, seed=3)]
     found, whole = pooled_site_metrics([each.scores for each in sites]), pooled(sites).scores.estimates()
     for name in whole.keys() - {"AUC"}:
@@ -154,7 +154,7 @@ def test_sites_together_are_all_cases_in_one_place() -> None:
         {"brier": math.nan}, {"classes": ("a",)}, {"classes": ("a", "\x1b[2J")},
     ],
 )  # fmt: skip
-def test_what_no_cases_come_to(wrong: dict[str, Any]) -> None:
+def test_impossible_classifier_results_are_rejected(wrong: dict[str, Any]) -> None:
     good = {"classes": ("a", "b"), "cases": (3, 3), "right": (2, 1), "auc": (0.5, 0.5), "brier": 0.2}
     ClassifierTestResults(**good)
     with pytest.raises(ValueError, match=r"\w"):

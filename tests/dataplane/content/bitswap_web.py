@@ -16,14 +16,14 @@ from swarmp2p.testing.memory_content import MemoryStore
 from tests.dataplane.content.wire import End, pair
 
 SIZE = 5 * CHUNK_SIZE + 3
-"""Of a file with some chunks."""
+"""Size of a test file with several chunks, in bytes."""
 
 LIMIT = 100.0
 Memory = Callable[[], MemoryStore]
 
 
 class Web:
-    """Nodes in this process: a stream to one is served by its Bitswap."""
+    """An in-process network that routes each stream to the target node's Bitswap."""
 
     def __init__(self, nursery: trio.Nursery) -> None:
         self._nursery = nursery
@@ -46,7 +46,7 @@ class Web:
 
 
 class Network:
-    """What one node sees of it: its streams to the others."""
+    """Opens streams from one node to the others."""
 
     def __init__(self, web: Web, me: str) -> None:
         self._web, self._me = web, me
@@ -78,7 +78,7 @@ async def web(
 
 
 class Talk:
-    """A node that a test plays by hand, named "test", against node "0"."""
+    """A peer named "test" that exchanges scripted messages with node "0"."""
 
     def __init__(self, made: Web, nursery: trio.Nursery) -> None:
         self._made, self._nursery = made, nursery

@@ -1,4 +1,4 @@
-"""Fixtures of several files."""
+"""Fixtures that create TLS members and in-memory stores."""
 
 import threading
 from collections.abc import Iterator
@@ -30,6 +30,6 @@ def join(tmp_path: Path) -> Iterator[Join]:
 
 @pytest.fixture
 def memory() -> Iterator[Memory]:
-    """Makes stores, and closes them."""
+    """A factory of in-memory stores, which are closed at teardown."""
     with ExitStack() as stack:
         yield lambda: stack.enter_context(closing(MemoryStore()))

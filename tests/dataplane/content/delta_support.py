@@ -1,4 +1,4 @@
-"""Helpers that `test_delta.py` shares with other tests."""
+"""Two consecutive models and their delta codec, for the delta and compression tests."""
 
 import numpy as np
 
@@ -8,12 +8,12 @@ from swarmp2p.ml.merge.registry import rule_from_draft
 
 SCHEMA = canonical_model_file_schema([("bias", "F32", (1000,)), ("weights", "F32", (4, 60_000)), ("seen", "I64", (3,))])
 STEPS = rule_from_draft("weighted_mean;down=int4").steps(SCHEMA)
-CHANCE = np.random.default_rng(20_261_221)
+RNG = np.random.default_rng(20_261_221)
 
 
 def model(scale: float = 1.0, before: bytes = b"") -> bytes:
-    """A model that differs from the one before by so much; it is rounded if there was one."""
-    values = CHANCE.normal(scale=scale, size=241_000).astype("<f4")
+    """Return a random model, or `before` plus quantized noise with the standard deviation `scale`."""
+    values = RNG.normal(scale=scale, size=241_000).astype("<f4")
     if not before:
         return SCHEMA.head + values.tobytes() + bytes(24)
     values += np.frombuffer(before, "<f4", 241_000, len(SCHEMA.head))

@@ -1,4 +1,4 @@
-"""A Kubo node's RPC API as far as it is used, with troubles to order, and what it has in common with the real one."""
+"""A fake Kubo RPC API with fault injection, and a contract test that it shares with the real one."""
 
 import hashlib
 import json
@@ -22,21 +22,21 @@ from swarmp2p.dataplane.content.unixfs import cid_text, hash_bytes, leaf_at
 from tests.dataplane.content.wire import pattern
 
 Answer = tuple[int, object]
-"""Status, and what goes into the body as JSON; a status of 0 breaks the connection."""
+"""HTTP status and JSON body. Status 0 drops the connection."""
 
 
 def failure(message: str, status: int = 500) -> Answer:
-    """As Kubo words its errors."""
+    """Return an error response in Kubo's format."""
     return status, {"Message": message, "Code": 0, "Type": "error"}
 
 
 class FakeKubo:
-    """Has blocks and pins in memory.
+    """Keeps blocks and pins in memory.
 
     Attributes:
-        troubles: answers to a command, each given once, before it does its work.
-        full: stores the first block of a request and fails on the next. That comes in a trailer, which few clients read.
-        asked: commands, their arguments, and the length of the request: of its URL, and of its body.
+        troubles: responses to inject, by command. Each is sent once instead of running the command.
+        full: stores the first block of a request and fails on the next. The error is sent in an HTTP trailer.
+        asked: the command, arguments and (URL length, body length) of each request.
     """
 
     def __init__(self) -> None:
@@ -63,7 +63,7 @@ class FakeKubo:
         self._server.server_close()
 
     def answer(self, command: str, query: dict[str, list[str]], files: list[bytes]) -> Answer | bytes:
-        """Do what is asked; bytes: the body as it is."""
+        """Run a command. A result of type bytes is sent as the raw body."""
         arguments = query.get("arg", [])
         match command:
             case "version":
@@ -81,13 +81,13 @@ class FakeKubo:
                     else block
                 )
             case "block/rm":
-                needed = {digest for text in self.pins for digest in self._below(text)}
+                needed = {digest for text in self.pins for digest in self._reachable_blocks(text)}
                 for text in arguments:
                     if _digest(text) not in needed:
                         self.blocks.pop(_digest(text), None)
                 return 200, {"Hash": arguments[0]}
             case "pin/add":
-                if any(digest not in self.blocks for digest in self._below(arguments[0])):
+                if any(digest not in self.blocks for digest in self._reachable_blocks(arguments[0])):
                     return failure("pin: context deadline exceeded")
                 self.pins[arguments[0]] = query["name"][0]
                 return 200, {"Pins": arguments}
@@ -102,13 +102,13 @@ class FakeKubo:
                 return 200, {"Keys": {arguments[0]: {"Type": "recursive", "Name": self.pins[arguments[0]]}}}
         return failure("not found", 404)
 
-    def _below(self, text: str) -> Iterator[Digest]:
-        """The blocks of a file, as far as those above them are here."""
+    def _reachable_blocks(self, text: str) -> Iterator[Digest]:
+        """Yield the digests reachable from a CID through stored blocks."""
         digest = _digest(text)
         yield digest
         if CID.decode(text).codec.name == "dag-pb" and digest in self.blocks:
             for codec, child in parse_dag_pb_node(self.blocks[digest]).children:
-                yield from self._below(cid_text(child, 0 if codec == 0x55 else CHUNK_SIZE + 1))
+                yield from self._reachable_blocks(cid_text(child, 0 if codec == 0x55 else CHUNK_SIZE + 1))
 
 
 class _Handler(BaseHTTPRequestHandler):
@@ -159,7 +159,7 @@ class _Handler(BaseHTTPRequestHandler):
 
 
 def _json(answer: object) -> bytes:
-    """Several in a row, if it is a list."""
+    """Encode a list as JSON lines, and anything else as one line."""
     return b"".join(json.dumps(each).encode() + b"\n" for each in (answer if isinstance(answer, list) else [answer]))
 
 
@@ -169,13 +169,12 @@ def _digest(text: str) -> Digest:
 
 @contextmanager
 def fake_kubo() -> Iterator[FakeKubo]:
-    """A running one."""
     with closing(FakeKubo()) as node:
         yield node
 
 
 def check_kubo(multiaddr: str) -> None:
-    """What a node does for `KuboApi`: the real one, and this one."""
+    """Check the behavior that `KuboApi` relies on. Runs against both the real and the fake node."""
     data, other = pattern(176 * CHUNK_SIZE + 5), pattern(2 * CHUNK_SIZE) + b"ends otherwise"
     with closing(KuboApi(multiaddr)) as api, ipfshttpclient.Client(multiaddr) as user:
         assert re.fullmatch(r"\d+\.\d+\.\d+.*", api.check_version())

@@ -16,13 +16,13 @@ from swarmp2p.dataplane.content.interface import Stream
 
 
 async def fetch(folder: Path, port: int, origin: Address, certificate: bytes, digest: bytes, size: int) -> None:
-    """Fetch it from its origin, and tell the digest of what is in the store then."""
+    """Fetch the file from `origin` and print the digest of the stored copy."""
 
     async def greet(peer: Address) -> Endpoint:
         return Endpoint(certificate, (("127.0.0.1", port),))
 
     class Origin:
-        """A carrier that reaches nobody, so that all comes over TLS."""
+        """A carrier that refuses every stream, which forces transfers over TLS."""
 
         def reachable(self) -> list[Address]:
             return [origin]

@@ -1,4 +1,4 @@
-"""The file that the embedded store's tests keep, and what is left on the disk."""
+"""A sample file for the embedded store's tests, and helpers that inspect the store's directory."""
 
 import contextlib
 import os
@@ -26,7 +26,7 @@ def everything(folder: Path) -> set[str]:
 
 
 def nothing_without_a_name(folder: Path) -> bool:
-    """No file that was removed is still open, and takes room."""
+    """Return whether no deleted file in `folder` is still open and using disk space."""
     nameless = []
     for link in Path("/proc/self/fd").iterdir():
         with contextlib.suppress(OSError):

@@ -1,4 +1,4 @@
-"""Who waits for a chunk is woken by that one."""
+"""Waiting for the arrival of a specific chunk."""
 
 import threading
 
@@ -7,9 +7,9 @@ from swarmp2p.dataplane.content.exchange import ArrivalTracker
 A, B = b"a" * 32, b"b" * 32
 
 
-def test_only_the_chunk_that_is_expected_wakes() -> None:
+def test_watcher_is_woken_only_by_its_own_chunk() -> None:
     arrivals = ArrivalTracker()
-    arrivals.mark_arrived(A, range(1, 2))  # before anybody asks: whoever does looks for it himself
+    arrivals.mark_arrived(A, range(1, 2))  # arrivals before the watch starts do not set its event
     with arrivals.watch_chunk(A, 1) as first, arrivals.watch_chunk(A, 1) as second, arrivals.watch_chunk(B, 2) as other:
         arrivals.mark_arrived(A, range(2, 4))
         arrivals.mark_arrived(B, range(1, 2))
@@ -20,7 +20,7 @@ def test_only_the_chunk_that_is_expected_wakes() -> None:
     assert arrivals._awaited == {}, "nothing is kept for who has gone"
 
 
-def test_a_thread_is_woken_by_another() -> None:
+def test_arrival_wakes_a_watcher_in_another_thread() -> None:
     arrivals, waits = ArrivalTracker(), threading.Event()
     woken: list[bool] = []
 

@@ -1,4 +1,4 @@
-"""Files that come over Bitswap between stores in this process; Kubo and Helia are in interop/."""
+"""Fetching files over Bitswap between in-process stores. Tests with Kubo and Helia are in interop/."""
 
 import hashlib
 from pathlib import Path
@@ -18,7 +18,7 @@ from tests.dataplane.content.bitswap_web import SIZE, Memory, web
 from tests.dataplane.content.wire import pattern
 
 WIDE = 180
-"""Chunks: more than one node's links, so that the tree has three levels."""
+"""More chunks than one DAG node can link to, so that the tree has three levels."""
 
 
 @pytest.mark.parametrize("size", [0, 1, CHUNK_SIZE, CHUNK_SIZE + 1, SIZE, WIDE * CHUNK_SIZE - 7])
@@ -33,7 +33,7 @@ async def test_a_file_is_fetched_by_its_cid(memory: Memory, size: int, autojump_
     assert sink.read(hashed.digest) == data
 
 
-async def test_a_fetch_goes_on_where_an_earlier_one_ended(memory: Memory, tmp_path: Path) -> None:
+async def test_fetch_resumes_a_partial_file(memory: Memory, tmp_path: Path) -> None:
     source, sink = memory(), EmbeddedStore(tmp_path)
     data = pattern(SIZE)
     hashed = source.put(data)
@@ -48,7 +48,9 @@ async def test_a_fetch_goes_on_where_an_earlier_one_ended(memory: Memory, tmp_pa
     sink.close()
 
 
-async def test_nodes_that_have_parts_are_joined(memory: Memory, autojump_clock: trio.testing.MockClock) -> None:
+async def test_fetch_succeeds_with_partial_and_unreachable_sources(
+    memory: Memory, autojump_clock: trio.testing.MockClock
+) -> None:
     data = pattern(SIZE)
     hashed = hash_bytes(data)
     whole, half, sink = memory(), memory(), memory()
@@ -63,10 +65,9 @@ async def test_nodes_that_have_parts_are_joined(memory: Memory, autojump_clock: 
     assert sink.read(hashed.digest) == data
 
 
-async def test_a_node_that_dies_in_the_middle_is_replaced(
+async def test_fetch_fails_over_when_a_node_dies_mid_transfer(
     memory: Memory, autojump_clock: trio.testing.MockClock
 ) -> None:
-    """It goes without a word after some chunks; what it owed comes from the other."""
     data = pattern(40 * CHUNK_SIZE)
     mortal, other, sink = memory(), memory(), memory()
     hashed = mortal.put(data)
@@ -104,7 +105,7 @@ async def test_a_node_that_dies_in_the_middle_is_replaced(
     assert sink.read(hashed.digest) == data
 
 
-async def test_what_nobody_has_is_unavailable(memory: Memory, autojump_clock: trio.testing.MockClock) -> None:
+async def test_fetch_fails_if_no_node_has_the_file(memory: Memory, autojump_clock: trio.testing.MockClock) -> None:
     hashed = hash_bytes(pattern(SIZE))
     async with web(memory(), memory()) as (_, nodes):
         fetcher = BitswapFetcher(nodes[1], memory(), offload=run_in_trio_thread)
@@ -116,7 +117,9 @@ async def test_what_nobody_has_is_unavailable(memory: Memory, autojump_clock: tr
             await fetcher.fetch("QmdfTbBqBPQ7VNxZEYEj14VmRuZBkqFbiwReogJgS1zR1n", ["0"])
 
 
-async def test_a_silent_node_is_given_up(memory: Memory, autojump_clock: trio.testing.MockClock) -> None:
+async def test_request_to_a_silent_node_times_out_and_is_cancelled(
+    memory: Memory, autojump_clock: trio.testing.MockClock
+) -> None:
     hashed = hash_bytes(pattern(SIZE))
     async with web(memory(), limits=BitswapLimits(linger=60.0)) as (made, nodes):
         made.inboxes["silent"] = []
@@ -132,8 +135,10 @@ async def test_a_silent_node_is_given_up(memory: Memory, autojump_clock: trio.te
         )
 
 
-async def test_a_file_of_another_profile_is_refused(memory: Memory, autojump_clock: trio.testing.MockClock) -> None:
-    """Its tree says that it has a byte more than its leaves."""
+async def test_file_with_unsupported_chunking_is_rejected(
+    memory: Memory, autojump_clock: trio.testing.MockClock
+) -> None:
+    """The size in the root node differs by one byte from the total size of the leaves."""
 
     data = pattern(SIZE)
     nodes = root(hash_bytes(data).leaf_list, SIZE).nodes

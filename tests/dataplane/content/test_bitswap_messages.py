@@ -1,4 +1,4 @@
-"""Bitswap's messages as bytes: against the protobuf of the specification, and against garbage."""
+"""Bitswap message encoding, checked against the specification's protobuf and with malformed input."""
 
 from contextlib import suppress
 
@@ -41,7 +41,7 @@ messages = st.builds(
 
 
 def body(message: Message) -> bytes:
-    """Without the length before it, which has to be right."""
+    """Encode a message, then check and strip its length prefix."""
     data = encode(message)
     at = next(at for at in range(1, 11) if data[at - 1] < 0x80)
     assert data[:at] == varint(len(data) - at)
@@ -49,8 +49,8 @@ def body(message: Message) -> bytes:
 
 
 @given(messages)
-def test_what_is_written_is_what_the_specification_reads_and_the_other_way_round(message: Message) -> None:
-    """The twin is protobuf's own code, made from the specification's .proto file by py-libp2p."""
+def test_encoding_round_trips_through_the_reference_protobuf(message: Message) -> None:
+    """The reference is the code that py-libp2p generates from the specification's .proto file."""
     twin = bitswap_pb2.Message.FromString(body(message))
     found = tuple(
         WantlistEntry(
@@ -66,13 +66,13 @@ def test_what_is_written_is_what_the_specification_reads_and_the_other_way_round
 
 
 @given(st.binary(max_size=200))
-def test_any_bytes_are_a_message_or_none(data: bytes) -> None:
+def test_decoding_arbitrary_bytes_raises_only_bad_message(data: bytes) -> None:
     with suppress(BadMessage):
         decode(data)
 
 
 @given(messages, st.data())
-def test_so_are_messages_with_a_fault(message: Message, data: st.DataObject) -> None:
+def test_decoding_a_corrupted_message_raises_only_bad_message(message: Message, data: st.DataObject) -> None:
     raw = bytearray(body(message))
     if raw:
         raw[data.draw(st.integers(0, len(raw) - 1))] = data.draw(st.integers(0, 255))
@@ -86,7 +86,7 @@ def test_unknown_fields_are_skipped() -> None:
     assert decode(unknown + known + unknown) == Message((WantlistEntry(b"cid"),))
 
 
-async def test_messages_are_read_however_the_bytes_come() -> None:
+async def test_reader_reassembles_fragmented_messages() -> None:
     ours, theirs = pair()
     sent = [
         Message((WantlistEntry(b"one"),)),
@@ -108,7 +108,7 @@ async def test_messages_are_read_however_the_bytes_come() -> None:
         assert await reader.read() is None
 
 
-async def test_nobody_waits_while_a_long_message_is_decoded() -> None:
+async def test_decoding_of_long_messages_is_offloaded() -> None:
     ours, theirs = pair()
     sent, beside = [Message((WantlistEntry(b"cid"),) * count) for count in (1, 10_000)], list[Message]()
 
@@ -123,7 +123,7 @@ async def test_nobody_waits_while_a_long_message_is_decoded() -> None:
     assert beside == sent[1:]
 
 
-async def test_a_stream_that_ends_within_a_message_is_broken() -> None:
+async def test_eof_inside_a_message_raises_connection_error() -> None:
     for cut in (1, 5):
         ours, theirs = pair()
         await ours.send_all(encode(Message(blocks=((b"p", bytes(300)),)))[:cut])
@@ -132,7 +132,7 @@ async def test_a_stream_that_ends_within_a_message_is_broken() -> None:
             await MessageReader(theirs).read()
 
 
-def test_cids_of_both_versions() -> None:
+def test_binary_cid_v0_and_v1_are_parsed() -> None:
     digest = bytes(range(32))
     assert parse_binary_cid(cid_bytes(RAW_CODEC, digest)) == (RAW_CODEC, digest)
     assert (
@@ -153,11 +153,11 @@ def test_cids_of_both_versions() -> None:
 
 
 @given(st.integers(0, 2**63 - 1))
-def test_varints(value: int) -> None:
+def test_varint_matches_multiformats(value: int) -> None:
     assert varint(value) == multiformats.varint.encode(value)
 
 
-def test_nodes_of_the_profile_and_other_blocks() -> None:
+def test_dag_pb_parser_accepts_only_unixfs_file_nodes() -> None:
     hashed = hash_bytes(bytes(range(256)) * 3 * 1024)
     (block,) = root(hashed.leaf_list, hashed.size).nodes.values()
     node = parse_dag_pb_node(block)
@@ -170,6 +170,6 @@ def test_nodes_of_the_profile_and_other_blocks() -> None:
 
 
 @given(st.binary(max_size=200))
-def test_any_bytes_are_a_node_or_none(data: bytes) -> None:
+def test_parsing_an_arbitrary_block_raises_only_content_corrupt(data: bytes) -> None:
     with suppress(ContentCorrupt):
         parse_dag_pb_node(data)

@@ -1,4 +1,4 @@
-"""What a Bitswap node answers, message by message, and what it does not put up with."""
+"""The responses and limits of a Bitswap node, message by message."""
 
 import hashlib
 
@@ -25,7 +25,7 @@ from tests.dataplane.content.bitswap_web import SIZE, Memory, Network, Talk, Web
 from tests.dataplane.content.wire import pair, pattern
 
 
-async def test_blocks_are_answered_by_cid_of_either_version_and_presences_by_what_is_held(memory: Memory) -> None:
+async def test_wants_are_answered_with_blocks_or_presences_for_cid_v0_and_v1(memory: Memory) -> None:
     store = memory()
     data = pattern(SIZE)
     hashed = store.put(data)
@@ -54,7 +54,7 @@ async def test_blocks_are_answered_by_cid_of_either_version_and_presences_by_wha
         )
 
 
-async def test_files_come_grow_become_whole_and_go(memory: Memory) -> None:
+async def test_presences_track_partial_finished_and_collected_files(memory: Memory) -> None:
     store = memory()
     data = pattern(2 * CHUNK_SIZE)
     hashed = hash_bytes(data)
@@ -90,7 +90,7 @@ async def test_the_leaf_list_of_a_slice_is_a_block_too(memory: Memory) -> None:
         assert [data for _, data in (await other.hear()).blocks] == [store.leaf_list(name)]
 
 
-async def test_a_stranger_gets_blocks_of_what_it_may_have_and_no_others(memory: Memory) -> None:
+async def test_non_member_gets_only_blocks_of_public_files(memory: Memory) -> None:
     store = memory()
     public, private = pattern(SIZE, 1), pattern(SIZE, 2)
     shown, hidden = store.put(public), store.put(private)
@@ -109,7 +109,7 @@ async def test_a_stranger_gets_blocks_of_what_it_may_have_and_no_others(memory: 
         assert [data for _, data in heard.blocks] == [public[:CHUNK_SIZE]]
 
 
-async def test_a_wantlist_as_long_as_kubos_is_read_to_its_end(memory: Memory) -> None:
+async def test_kubo_sized_wantlist_is_read_completely(memory: Memory) -> None:
     store = memory()
     hashed = store.put(pattern(SIZE))
     others = (
@@ -135,7 +135,7 @@ async def test_a_cancelled_want_is_not_answered(memory: Memory) -> None:
 
 
 @pytest.mark.usefixtures("capped")
-async def test_unasked_blocks_are_not_kept_and_end_the_stream_in_the_end(memory: Memory) -> None:
+async def test_unsolicited_blocks_are_dropped_and_close_the_stream_at_the_limit(memory: Memory) -> None:
     store = memory()
     block = bytes(CHUNK_SIZE)
     async with talk(store, BitswapLimits(max_unsolicited_bytes=3 * CHUNK_SIZE)) as other:
@@ -146,8 +146,7 @@ async def test_unasked_blocks_are_not_kept_and_end_the_stream_in_the_end(memory:
     assert store.digests() == set()
 
 
-async def test_a_block_that_was_asked_for_is_taken_whatever_its_sender_calls_it(memory: Memory) -> None:
-    """It is its hash that counts."""
+async def test_requested_block_is_matched_by_hash_regardless_of_its_prefix(memory: Memory) -> None:
     block = pattern(CHUNK_SIZE)
     wanted = cid_bytes(RAW_CODEC, hashlib.sha256(block).digest())
     async with web(memory()) as (made, nodes), trio.open_nursery() as nursery:
@@ -166,7 +165,7 @@ async def test_a_block_that_was_asked_for_is_taken_whatever_its_sender_calls_it(
 
 
 @pytest.mark.usefixtures("capped")
-async def test_one_that_was_asked_may_send_large_messages_but_not_larger_than_the_protocol_allows(
+async def test_queried_peer_may_send_messages_up_to_the_protocol_limit(
     memory: Memory,
 ) -> None:
     block = pattern(2 * CHUNK_SIZE)
@@ -191,7 +190,7 @@ async def test_one_that_was_asked_may_send_large_messages_but_not_larger_than_th
 @pytest.mark.parametrize(
     "garbage",
     [
-        varint(MAX_WANTLIST_BYTES + 1),  # of one that was asked for nothing
+        varint(MAX_WANTLIST_BYTES + 1),  # too large for a peer from which nothing was requested
         b"\xff" * 11,
         b"\x03\x0a\x05\x01",  # a field that ends beyond its message
         b"\x02\x0a\x7f",
@@ -200,7 +199,7 @@ async def test_one_that_was_asked_may_send_large_messages_but_not_larger_than_th
         b"\x02\x22\x00",  # a presence without a CID
     ],
 )
-async def test_garbage_ends_its_stream_only(memory: Memory, garbage: bytes) -> None:
+async def test_malformed_message_closes_only_its_stream(memory: Memory, garbage: bytes) -> None:
     store = memory()
     hashed = store.put(pattern(SIZE))
     async with talk(store) as other:
@@ -212,7 +211,7 @@ async def test_garbage_ends_its_stream_only(memory: Memory, garbage: bytes) -> N
 
 
 @pytest.mark.usefixtures("capped")
-async def test_limits_of_a_peer(memory: Memory) -> None:
+async def test_stream_want_and_peer_limits_are_enforced(memory: Memory) -> None:
     store = memory()
     hashed = store.put(pattern(SIZE))
     async with talk(store, BitswapLimits(max_streams=2, max_wants=2)) as other:
@@ -235,7 +234,7 @@ async def test_limits_of_a_peer(memory: Memory) -> None:
 
 
 async def test_a_peer_with_many_wants_does_not_keep_another_waiting(memory: Memory) -> None:
-    """Each turn is a message; the second peer's only want comes before the first peer's last one."""
+    """Peers are served round-robin, one message per turn."""
     store = memory()
     data = pattern(40 * CHUNK_SIZE)
     hashed = store.put(data)

@@ -1,4 +1,4 @@
-"""Chunks come compressed where that is asked for, are verified as ever, and nobody can send more than a chunk that way."""
+"""Chunk compression: negotiation, verification and size limits."""
 
 import numpy as np
 import pytest
@@ -15,8 +15,8 @@ NOISE = np.random.default_rng(26).bytes(CHUNK_SIZE)
 PADDED = NOISE[:1000].ljust(CHUNK_SIZE, b"\0") * 9 + NOISE + bytes(CHUNK_SIZE) + NOISE[:7]
 
 
-async def carried(origin: Member, mine: Member, *, padded: bool = False, packs: bool = False) -> int:
-    """In how many bytes the file came."""
+async def fetch_and_count_bytes(origin: Member, mine: Member, *, padded: bool = False, packs: bool = False) -> int:
+    """Fetch the file and return the number of bytes transferred."""
     file, links = origin.put(PADDED), mine.links_to(origin)
     fetcher, part = (
         Fetcher(mine.store, Nowhere(origin), direct=links),
@@ -33,23 +33,23 @@ async def carried(origin: Member, mine: Member, *, padded: bool = False, packs: 
 
 
 @pytest.mark.parametrize("why", ["padded", "packs"])
-async def test_zeros_do_not_travel(join: Join, why: str) -> None:
-    assert await carried(join("origin"), join("mine"), **{why: True}) < CHUNK_SIZE + 10_000
+async def test_zero_padding_is_compressed(join: Join, why: str) -> None:
+    assert await fetch_and_count_bytes(join("origin"), join("mine"), **{why: True}) < CHUNK_SIZE + 10_000
 
 
-async def test_who_does_not_ask_gets_chunks_as_they_are(join: Join) -> None:
-    assert await carried(join("origin"), join("mine")) == len(PADDED)
+async def test_chunks_are_uncompressed_by_default(join: Join) -> None:
+    assert await fetch_and_count_bytes(join("origin"), join("mine")) == len(PADDED)
 
 
-async def test_a_server_that_does_not_know_the_request_sends_them_as_they_are(
+async def test_server_without_compression_support_sends_plain_chunks(
     join: Join, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """As earlier releases do, for which it is one of any client."""
+    """Earlier releases parse the request as generic HTTP."""
     monkeypatch.setattr(messages, "_parse_request_fast_path", lambda head: None)
-    assert await carried(join("origin"), join("mine"), padded=True) == len(PADDED)
+    assert await fetch_and_count_bytes(join("origin"), join("mine"), padded=True) == len(PADDED)
 
 
-async def test_steps_of_a_slice_in_the_making_are_compressed_too_and_made_once(join: Join) -> None:
+async def test_deltas_of_a_live_slice_are_compressed_and_encoded_once(join: Join) -> None:
     leader, name, read = join("leader"), bytes(32), list[int]()
     leader.live.codec = lambda: STEPS
     assert STEPS is not None
@@ -71,7 +71,7 @@ async def test_steps_of_a_slice_in_the_making_are_compressed_too_and_made_once(j
         links.close()
         assert got == NEW
         assert fetcher.arrivals.bytes_transferred < 0.9 * sum(map(STEPS.length, range(total)))
-    assert read == [*range(total), 0]  # that the first one is there is looked at before an answer begins
+    assert read == [*range(total), 0]  # the server checks that chunk 0 is ready before it responds
 
 
 @pytest.mark.parametrize(
@@ -84,19 +84,19 @@ async def test_steps_of_a_slice_in_the_making_are_compressed_too_and_made_once(j
     ],
     ids=["a byte more", "a bomb", "cut off", "no frame"],
 )
-def test_what_is_no_compressed_chunk(frame: bytes) -> None:
+def test_oversized_or_malformed_zstd_frame_is_rejected(frame: bytes) -> None:
     with pytest.raises(BadMessage):
         compression.decompress_chunk(memoryview(frame + b"\r\n"))
 
 
 @pytest.mark.parametrize("before", [b"000000\r\n", b"ffffff\r\n", b"-00001\r\n", b"1f\r\nabcd", b"00001f\n\n"])
-def test_what_is_no_length_of_one(before: bytes) -> None:
+def test_invalid_length_prefix_is_rejected(before: bytes) -> None:
     with pytest.raises(BadMessage):
         compression.parse_length_prefix(before)
 
 
 @pytest.mark.parametrize("chunks", [[NOISE[:5], NOISE], [b""]], ids=["a short chunk within", "an empty one"])
-async def test_who_sends_other_chunks_is_a_liar(
+async def test_compressed_chunk_of_the_wrong_size_is_rejected(
     join: Join, chunks: list[bytes], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     sent = iter(chunks * 100)
@@ -104,4 +104,4 @@ async def test_who_sends_other_chunks_is_a_liar(
         "swarmp2p.dataplane.content.exchange.server.compress_chunk", lambda *_: compression.compress_chunk(next(sent))
     )
     with pytest.raises(Exception, match="sent invalid data"):
-        await carried(join("origin"), join("mine"), padded=True)
+        await fetch_and_count_bytes(join("origin"), join("mine"), padded=True)

@@ -1,4 +1,4 @@
-"""Chunks of a merged model come as steps from an earlier one where both sides have that, and are right in any case."""
+"""Delta transfer of a merged model against a shared base model, with fallback to full chunks."""
 
 from collections.abc import Callable
 
@@ -16,7 +16,7 @@ FIRST = 1
 """Chunk of the model at which the slice begins."""
 
 
-def earlier(member: Member, old: Hashed, codec: DeltaCodec | None = STEPS) -> DeltaEncodingBaseFile:
+def delta_base_of(member: Member, old: Hashed, codec: DeltaCodec | None = STEPS) -> DeltaEncodingBaseFile:
     assert codec is not None
     return DeltaEncodingBaseFile(DeltaBaseRef(old.digest, FIRST), codec, member.store.read_chunk)
 
@@ -27,8 +27,8 @@ def slice_of(data: bytes) -> tuple[bytes, Digest]:
     return leaf_list, slice_digest(leaf_list)
 
 
-async def fetched(origin: Member, mine: Member, data: bytes, since: DeltaEncodingBaseFile | None) -> int:
-    """Fetch the slice of a model that the origin has; how many bytes came, the last chunk perhaps not counted."""
+async def fetch_slice(origin: Member, mine: Member, data: bytes, since: DeltaEncodingBaseFile | None) -> int:
+    """Fetch a slice from `origin` and return the bytes sent, which may not include the last chunk yet."""
     leaf_list, name = slice_of(data)
     part = origin.store.assemble("round-1", len(data))
     part.write_chunks(0, data)
@@ -42,33 +42,32 @@ async def fetched(origin: Member, mine: Member, data: bytes, since: DeltaEncodin
     return origin.live.bytes_sent
 
 
-async def test_a_slice_comes_in_an_eighth_of_its_bytes(join: Join) -> None:
+async def test_int4_delta_transfers_an_eighth_of_a_slice(join: Join) -> None:
     origin, mine = join("origin"), join("mine")
     origin.live.codec = lambda: STEPS
     origin.put(OLD)
     whole = len(NEW) - FIRST * CHUNK_SIZE
-    assert await fetched(origin, mine, NEW, earlier(mine, mine.put(OLD))) < 0.13 * whole
+    assert await fetch_slice(origin, mine, NEW, delta_base_of(mine, mine.put(OLD))) < 0.13 * whole
 
 
 @pytest.mark.parametrize("lacks", ["the earlier model", "steps"])
-async def test_who_cannot_tell_differences_sends_whole_chunks(join: Join, lacks: str) -> None:
+async def test_server_without_base_or_codec_sends_full_chunks(join: Join, lacks: str) -> None:
     origin, mine = join("origin"), join("mine")
     if lacks == "steps":
         origin.put(OLD)
     else:
         origin.live.codec = lambda: STEPS
-    assert await fetched(origin, mine, NEW, earlier(mine, mine.put(OLD))) > len(NEW) / 2
+    assert await fetch_slice(origin, mine, NEW, delta_base_of(mine, mine.put(OLD))) > len(NEW) / 2
 
 
-async def test_what_steps_cannot_tell_is_asked_for_whole(join: Join) -> None:
-    """The chunks are right, and nobody is taken for a liar."""
+async def test_full_chunks_are_fetched_if_the_delta_cannot_reproduce_them(join: Join) -> None:
     origin, mine = join("origin"), join("mine")
     origin.live.codec = lambda: STEPS
     origin.put(OLD)
-    assert await fetched(origin, mine, model(), earlier(mine, mine.put(OLD))) > len(NEW) / 2
+    assert await fetch_slice(origin, mine, model(), delta_base_of(mine, mine.put(OLD))) > len(NEW) / 2
 
 
-async def test_a_slice_in_the_making_comes_as_differences_too(join: Join) -> None:
+async def test_live_slice_is_streamed_as_deltas(join: Join) -> None:
     leader, mine = join("leader"), join("mine")
     leader.live.codec = lambda: STEPS
     leader.put(OLD)
@@ -81,15 +80,15 @@ async def test_a_slice_in_the_making_comes_as_differences_too(join: Join) -> Non
     links = mine.links_to(leader)
     fetcher = Fetcher(mine.store, Nowhere(leader), direct=links)
     take: Callable[[int, memoryview], None] = lambda _, data: got.extend(data)  # noqa: E731
-    since = earlier(mine, mine.put(OLD))
+    since = delta_base_of(mine, mine.put(OLD))
     assert await fetcher.stream_live(name, total, leader.address, take, range(total), since) == total
     assert got == NEW[FIRST * CHUNK_SIZE :]
     assert leader.live.bytes_sent < 0.13 * len(got)
     links.close()
 
 
-async def test_differences_that_nobody_asked_for_are_a_lie(join: Join) -> None:
-    """An answer of another length than the differences have is one, too."""
+async def test_peer_that_sends_deltas_of_another_codec_is_banned(join: Join) -> None:
+    """The response has the wrong length for the expected codec."""
     origin, mine = join("origin"), join("mine")
     origin.live.codec = lambda: rule_from_draft("weighted_mean;down=int8").steps(SCHEMA)
     old = mine.put(OLD)
@@ -102,12 +101,12 @@ async def test_differences_that_nobody_asked_for_are_a_lie(join: Join) -> None:
     links = mine.links_to(origin)
     fetcher = Fetcher(mine.store, Nowhere(origin), direct=links)
     with pytest.raises(Exception, match="sent invalid data"):
-        await fetcher.fetch_chunks(target, delta_base=earlier(mine, old))
+        await fetcher.fetch_chunks(target, delta_base=delta_base_of(mine, old))
     assert fetcher.banned_peers() == {origin.address}
     links.close()
 
 
 @pytest.mark.parametrize("text", ["", "ab/1", f"{'0' * 64}/01", f"{'0' * 64}/-1", f"{'0' * 64}"])
-def test_what_names_no_place_in_a_file(text: str) -> None:
+def test_malformed_delta_base_reference_parses_as_none(text: str) -> None:
     assert DeltaBaseRef.parse(text) is None
     assert DeltaBaseRef.parse(str(DeltaBaseRef(bytes(32), 7))) == DeltaBaseRef(bytes(32), 7)

@@ -1,4 +1,4 @@
-"""Members are greeted and dialled once for all who wait, whoever gives up meanwhile."""
+"""Concurrent callers share one greeting and one dial per member, even if some are cancelled."""
 
 import socket
 from collections.abc import Sequence
@@ -18,15 +18,15 @@ from swarmp2p.dataplane.content.exchange.tls_client import (
 from tests.dataplane.content.tls import Join
 
 
-class Slow:
-    """A member that answers a greeting when it is let, and connections to it."""
+class SlowPeer:
+    """A connection pool to a member that answers greetings only after `answers` is set."""
 
     def __init__(self, join: Join) -> None:
         self.mine, self.other = join("mine"), join("other")
         self.now = 100.0
         self.answers = trio.Event()
         self.ways: Sequence[SocketDialer] | None = None
-        """None: those that lead there."""
+        """Overrides the dialers. None selects direct TCP."""
         self.greeted = self.dialled = 0
         self.links = TlsConnectionPool(self.mine.pins, self._greet, clock=lambda: self.now, find_routes=self._ways)
 
@@ -44,8 +44,8 @@ class Slow:
         return await self.links.send_message(self.other.address, "round", message, 30)
 
 
-async def test_what_a_message_has_begun_goes_on_without_it(join: Join) -> None:
-    slow = Slow(join)
+async def test_dial_continues_after_the_sender_is_cancelled(join: Join) -> None:
+    slow = SlowPeer(join)
     for _ in range(3):
         async with trio.open_nursery() as nursery:
             nursery.start_soon(slow.tell, b"given up")
@@ -58,10 +58,10 @@ async def test_what_a_message_has_begun_goes_on_without_it(join: Join) -> None:
     slow.links.close()
 
 
-async def test_one_connection_does_for_all_messages_that_wait_for_it(join: Join, mock_clock: MockClock) -> None:
-    slow = Slow(join)
+async def test_waiting_messages_share_one_connection(join: Join, mock_clock: MockClock) -> None:
+    slow = SlowPeer(join)
     messages = [bytes([number]) for number in range(20)]
-    async with trio.open_nursery() as nursery:  # on a clock that stands still, nobody loses patience
+    async with trio.open_nursery() as nursery:  # the clock is frozen, so nothing times out
         for message in messages:
             nursery.start_soon(slow.tell, message)
         await trio.testing.wait_all_tasks_blocked()
@@ -71,7 +71,7 @@ async def test_one_connection_does_for_all_messages_that_wait_for_it(join: Join,
     slow.links.close()
 
 
-async def test_idle_connections_are_closed_but_for_those_used_last(join: Join) -> None:
+async def test_close_idle_keeps_the_most_recently_used_connections(join: Join) -> None:
     mine, others = join("mine"), {(each := join(name)).address: each for name in "abc"}
     dialled: list[Address] = []
 
@@ -93,8 +93,8 @@ async def test_idle_connections_are_closed_but_for_those_used_last(join: Join) -
     links.close()
 
 
-async def test_nobody_waits_for_whom_it_took_long_to_dial_in_vain(join: Join) -> None:
-    slow = Slow(join)
+async def test_redial_after_a_slow_failure_does_not_block_callers(join: Join) -> None:
+    slow = SlowPeer(join)
 
     async def leads_nowhere() -> socket.socket | None:
         slow.now += 2 * SLOW_DIAL_FAILURE_SECONDS
@@ -115,8 +115,8 @@ async def test_nobody_waits_for_whom_it_took_long_to_dial_in_vain(join: Join) ->
     slow.links.close()
 
 
-async def test_where_a_member_was_not_a_moment_ago_it_is_not_looked_for_again(join: Join) -> None:
-    slow = Slow(join)
+async def test_failed_endpoint_is_not_redialled_if_the_greeting_returns_it_again(join: Join) -> None:
+    slow = SlowPeer(join)
     slow.answers.set()
     slow.ways = []
     slow.links.update_endpoint(slow.other.address, slow.other.endpoint)

@@ -1,4 +1,4 @@
-"""Nobody waits for a disk that takes long to free what a store dropped."""
+"""Slow file deletion does not block the store."""
 
 import os
 import threading
@@ -11,10 +11,10 @@ from swarmp2p.dataplane.content.embedded_store import EmbeddedStore
 from swarmp2p.dataplane.content.partial_files import HashedChunkRange, RewritableMetadataFile, StoredFileMetadata
 from tests.dataplane.content.stored_file import DATA, FILE, chunk, everything
 
-PATIENCE = 30
+TIMEOUT = 30
 
 
-def test_others_use_the_store_while_dropped_files_are_removed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_store_stays_usable_while_collected_files_are_deleted(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     store = EmbeddedStore(tmp_path)
     store.put(DATA)
     store.assemble("old", len(DATA)).write_chunks(0, chunk(0))
@@ -23,14 +23,14 @@ def test_others_use_the_store_while_dropped_files_are_removed(tmp_path: Path, mo
 
     def slow(*args: Any, **kwargs: Any) -> None:
         busy.set()
-        assert free.wait(PATIENCE)
+        assert free.wait(TIMEOUT)
         unlink(*args, **kwargs)
 
     with monkeypatch.context() as patched:
         patched.setattr(os, "unlink", slow)
         removing = threading.Thread(target=store.collect, args=([],))
         removing.start()
-        assert busy.wait(PATIENCE)
+        assert busy.wait(TIMEOUT)
         assert not store.has(FILE.digest)
         part = store.assemble("new", len(DATA))
         part.write_chunks(0, DATA)
@@ -42,7 +42,7 @@ def test_others_use_the_store_while_dropped_files_are_removed(tmp_path: Path, mo
     assert everything(tmp_path) == {f"objects/{FILE.digest.hex()}", f"objects/{FILE.digest.hex()}.leaves"}
 
 
-def test_what_a_record_replaces_is_freed_when_it_is_closed(tmp_path: Path) -> None:
+def test_replaced_metadata_file_is_freed_on_close(tmp_path: Path) -> None:
     path = tmp_path / "record"
     record = RewritableMetadataFile(path)
     first = StoredFileMetadata(FILE.size, ())

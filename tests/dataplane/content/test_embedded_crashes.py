@@ -1,4 +1,4 @@
-"""The embedded store after crashes at any step, and after rot."""
+"""Recovery of the embedded store from crashes and disk corruption."""
 
 import os
 import shutil
@@ -16,11 +16,11 @@ from tests.dataplane.content.stored_file import DATA, FILE, chunk, everything, t
 
 
 class Killed(BaseException):
-    """The process ends here."""
+    """Simulates the death of the process."""
 
 
 class KillAt:
-    """Lets the n-th call to a system function that changes the disk kill the process (before it, or half done)."""
+    """Raises `Killed` at the n-th system call that changes the disk. A write is left half done."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch, at: int) -> None:
         self.left = at
@@ -41,8 +41,7 @@ class KillAt:
         return call
 
 
-def one_life(folder: Path) -> None:
-    """All that a store does in a round."""
+def run_store_round(folder: Path) -> None:
     store = EmbeddedStore(folder)
     store.put(b"own update")
     part = store.assemble("r1", len(DATA))
@@ -57,7 +56,7 @@ def one_life(folder: Path) -> None:
     store.close()
 
 
-def test_killed_at_every_step_nothing_is_half_there_and_the_rest_can_be_done(
+def test_store_is_consistent_and_resumes_after_a_crash_at_any_step(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for step in range(1000):
@@ -65,7 +64,7 @@ def test_killed_at_every_step_nothing_is_half_there_and_the_rest_can_be_done(
         with monkeypatch.context() as patched:
             KillAt(patched, step)
             try:
-                one_life(folder)
+                run_store_round(folder)
             except Killed:
                 finished = False
             else:
@@ -79,7 +78,7 @@ def test_killed_at_every_step_nothing_is_half_there_and_the_rest_can_be_done(
             if i not in part.missing():
                 assert part.read_chunk(i) == chunk(i)
         again.close()
-        one_life(folder)
+        run_store_round(folder)
         last = EmbeddedStore(folder)
         assert last.read(FILE.digest) == DATA
         assert last.held(tail_name(3)) == b"\x03"
@@ -108,7 +107,7 @@ def test_an_assembly_resumes_with_what_was_sealed_or_fetched(tmp_path: Path) -> 
     assert again.used() == 2 * CHUNK_SIZE + 321
 
 
-def test_a_torn_chunk_is_not_taken_for_one_that_is_here(tmp_path: Path) -> None:
+def test_torn_chunk_counts_as_missing_after_a_restart(tmp_path: Path) -> None:
     store = EmbeddedStore(tmp_path)
     part = store.begin(FILE.digest, FILE.size, FILE.leaf_list)
     part.write_chunks(1, chunk(1))
@@ -121,7 +120,7 @@ def test_a_torn_chunk_is_not_taken_for_one_that_is_here(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("damage", ["flip", "truncate", "lengthen", "leaves", "no leaves"])
-def test_damage_to_a_whole_file_is_noticed_and_what_is_good_is_kept(tmp_path: Path, damage: str) -> None:
+def test_file_corruption_is_detected_and_intact_chunks_are_kept(tmp_path: Path, damage: str) -> None:
     store = EmbeddedStore(tmp_path)
     store.put(DATA)
     path = store.path(FILE.digest)

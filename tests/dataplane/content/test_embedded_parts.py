@@ -1,4 +1,4 @@
-"""Several ways to one file in the embedded store, its quota, and full disks."""
+"""Partial files and assemblies in the embedded store, its quota, and full disks."""
 
 import errno
 import os
@@ -15,7 +15,7 @@ from swarmp2p.dataplane.content.unixfs import slice_digest
 from tests.dataplane.content.stored_file import DATA, FILE, chunk, everything, nothing_without_a_name
 
 
-def test_two_assemblies_of_one_file_need_one_copy_in_the_end(tmp_path: Path) -> None:
+def test_two_assemblies_of_one_file_are_deduplicated(tmp_path: Path) -> None:
     store = EmbeddedStore(tmp_path)
     parts = [store.assemble(name, len(DATA)) for name in ("a", "b")]
     for part in parts:
@@ -32,7 +32,7 @@ def test_two_assemblies_of_one_file_need_one_copy_in_the_end(tmp_path: Path) -> 
 
 
 @pytest.mark.parametrize("how", ["assembly", "put"])
-def test_a_file_that_comes_in_another_way_ends_its_partial_file_well(tmp_path: Path, how: str) -> None:
+def test_put_or_assembly_completes_a_partial_download_of_the_same_file(tmp_path: Path, how: str) -> None:
     store = EmbeddedStore(tmp_path)
     partial = store.begin(FILE.digest, FILE.size, FILE.leaf_list)
     target = partial.target(0, FILE.leaf_list, FILE.digest)
@@ -47,7 +47,7 @@ def test_a_file_that_comes_in_another_way_ends_its_partial_file_well(tmp_path: P
         for i in range(5):
             assembly.write_chunks(i, chunk(i))
         assembly.finish(FILE.digest)
-    target.write_chunks(2, chunk(2))  # was on its way
+    target.write_chunks(2, chunk(2))  # a chunk that was still in flight
     assert target.missing() == []
     partial.finish(FILE.digest)
     assert [partial.read_chunk(i) for i in range(5)] == [chunk(i) for i in range(5)]
@@ -77,7 +77,7 @@ def test_a_finished_assembly_cannot_be_changed(tmp_path: Path) -> None:
     assert store.assemble("a", len(DATA)).missing() == [0, 1, 2, 3, 4]
 
 
-def test_many_threads_on_one_part(tmp_path: Path) -> None:
+def test_part_is_thread_safe(tmp_path: Path) -> None:
     store = EmbeddedStore(tmp_path)
     part = store.begin(FILE.digest, FILE.size, FILE.leaf_list)
     target = part.target(0, FILE.leaf_list, FILE.digest)
@@ -102,7 +102,7 @@ def test_many_threads_on_one_part(tmp_path: Path) -> None:
     assert store.used() == len(DATA)
 
 
-def test_quota(tmp_path: Path) -> None:
+def test_writes_beyond_the_size_limit_are_rejected(tmp_path: Path) -> None:
     store = EmbeddedStore(tmp_path, quota=len(DATA) + CHUNK_SIZE)
     source = tmp_path / "source"
     source.write_bytes(DATA)
@@ -127,7 +127,7 @@ def test_quota(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("code", [errno.ENOSPC, errno.EDQUOT])
 @pytest.mark.parametrize("act", ["put", "begin", "assemble", "write", "export"])
-def test_a_full_disk_is_said_and_leaves_nothing_behind(
+def test_full_disk_raises_quota_exceeded_and_leaves_no_files(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, act: str, code: int
 ) -> None:
     store = EmbeddedStore(tmp_path / "store")
@@ -174,7 +174,7 @@ def test_consecutive_chunks_are_read_together(tmp_path: Path) -> None:
     assert store.serve_chunks(FILE.digest, range(1, 5)) == DATA[CHUNK_SIZE:]
 
 
-def test_what_this_process_has_not_hashed_is_read_one_by_one_at_first(tmp_path: Path) -> None:
+def test_unverified_chunks_are_served_singly_after_a_restart(tmp_path: Path) -> None:
     EmbeddedStore(tmp_path).put(DATA)
     store = EmbeddedStore(tmp_path)
     assert [store.serve_chunks(FILE.digest, range(i, 5)) for i in range(5)] == [chunk(i) for i in range(5)]

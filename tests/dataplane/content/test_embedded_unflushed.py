@@ -1,4 +1,4 @@
-"""Files of the embedded store that are there before the disk has them, and power failures."""
+"""Unflushed files in the embedded store, and recovery from power failures."""
 
 import contextlib
 import errno
@@ -19,7 +19,7 @@ SLICE = slice_digest(FILE.leaf_list[32:96])
 NAME = FILE.digest.hex()
 
 
-def test_nothing_waits_for_the_disk_until_it_is_flushed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_put_unflushed_defers_fsync_until_flush(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     store, path = EmbeddedStore(tmp_path / "store"), tmp_path / "update"
     path.write_bytes(DATA)
     flushed: list[str] = []
@@ -38,7 +38,7 @@ def test_nothing_waits_for_the_disk_until_it_is_flushed(tmp_path: Path, monkeypa
 
 
 @pytest.mark.parametrize("lost", ["nothing", "record", "chunk", "end", "data", "all"])
-def test_what_a_power_failure_leaves_of_an_unflushed_file_is_whole_or_fetched_again(tmp_path: Path, lost: str) -> None:
+def test_unflushed_file_is_intact_or_repairable_after_a_power_failure(tmp_path: Path, lost: str) -> None:
     store, path = EmbeddedStore(tmp_path / "store"), tmp_path / "update"
     path.write_bytes(DATA)
     store.put_unflushed(path)
@@ -65,7 +65,7 @@ def test_what_a_power_failure_leaves_of_an_unflushed_file_is_whole_or_fetched_ag
 
 
 def finished_unflushed(folder: Path) -> EmbeddedStore:
-    """A store with the file as an assembly became it: chunks 1 and 2, a slice, were flushed before."""
+    """Return a store with a finished assembly of which only the slice of chunks 1 and 2 is flushed."""
     store = EmbeddedStore(folder)
     part = store.assemble("a", len(DATA))
     for index in (1, 2):
@@ -82,7 +82,7 @@ def finished_unflushed(folder: Path) -> EmbeddedStore:
     return store
 
 
-def test_a_finished_file_is_here_before_it_is_flushed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_finished_file_is_readable_before_it_is_flushed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     flushed: list[int] = []
     store = finished_unflushed(tmp_path)
     monkeypatch.setattr(os, "fsync", flushed.append)
@@ -108,8 +108,7 @@ LOST: dict[str, list[int]] = {
 
 
 @pytest.mark.parametrize("lost", LOST)
-def test_what_was_flushed_of_a_finished_file_outlasts_the_power(tmp_path: Path, lost: str) -> None:
-    """Whatever the rest of it has become; what is lost is fetched again."""
+def test_flushed_slice_survives_a_power_failure(tmp_path: Path, lost: str) -> None:
     finished_unflushed(tmp_path).close()
     data, folder = tmp_path / "objects" / NAME, tmp_path / "parts" / "a-a"
     if lost in ("leaves", "both"):
@@ -134,8 +133,8 @@ def test_what_was_flushed_of_a_finished_file_outlasts_the_power(tmp_path: Path, 
     assert everything(tmp_path) == {f"objects/{NAME}", f"objects/{NAME}.leaves"}
 
 
-def test_chunks_are_flushed_alone(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Others' slices come meanwhile, which nobody has to wait for."""
+def test_flush_chunks_syncs_only_the_given_range(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Other members' slices arrive meanwhile and must not delay the flush."""
     flushed: list[tuple[int, int]] = []
     monkeypatch.setattr(part_module, "sync_file_range", lambda _, start, length: flushed.append((start, length)))
     store = finished_unflushed(tmp_path)
@@ -150,7 +149,7 @@ def test_chunks_are_flushed_alone(tmp_path: Path, monkeypatch: pytest.MonkeyPatc
     assert EmbeddedStore(tmp_path).read(FILE.digest) == DATA
 
 
-def test_a_finished_file_that_does_not_fit_on_the_disk_is_a_part_again(
+def test_finished_file_reverts_to_a_part_if_the_flush_hits_a_full_disk(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     store = finished_unflushed(tmp_path)
@@ -172,7 +171,7 @@ def test_a_finished_file_that_does_not_fit_on_the_disk_is_a_part_again(
     assert everything(tmp_path) == {f"objects/{NAME}", f"objects/{NAME}.leaves"}
 
 
-def test_a_file_system_without_hard_links_will_do(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_finish_unflushed_works_without_hard_links(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def refuse(*_: object) -> None:
         raise OSError(errno.EPERM, os.strerror(errno.EPERM))
 

@@ -1,4 +1,4 @@
-"""What of an answer may wait for what follows it."""
+"""Which writes of a response may be coalesced with the next one."""
 
 import pytest
 
@@ -12,7 +12,7 @@ from tests.dataplane.content.wire import Dictated, pattern
 
 STORE = MemoryStore()
 FILE = STORE.put(pattern(2 * CHUNK_SIZE + 5))
-MAKING = bytes(32)
+LIVE_NAME = bytes(32)
 
 
 @pytest.mark.parametrize(
@@ -22,13 +22,13 @@ MAKING = bytes(32)
         (OutgoingRequest(FILE.digest, RequestKind.LEAVES).head, [True, False]),
         (OutgoingRequest(bytes(range(32)), RequestKind.LEAVES).head, [False]),
         (f"HEAD /ipfs/{cid(FILE.digest, FILE.size)} HTTP/1.1\r\nHost: x\r\n\r\n".encode(), [False]),
-        (OutgoingRequest(MAKING, RequestKind.CHUNKS, range(2)).head, [False, False, False]),
+        (OutgoingRequest(LIVE_NAME, RequestKind.CHUNKS, range(2)).head, [False, False, False]),
     ],
     ids=["chunks", "a leaf list", "nothing", "a head alone", "chunks in the making"],
 )
-async def test_all_but_the_end_of_an_answer_may_wait_for_the_rest(head: bytes, waits: list[bool]) -> None:
+async def test_more_flag_is_set_except_on_the_last_write_and_for_live_chunks(head: bytes, waits: list[bool]) -> None:
     live = LiveRegistry()
-    live.publish(MAKING, LiveObject(2 * CHUNK_SIZE, lambda _: bytes(CHUNK_SIZE)))
+    live.publish(LIVE_NAME, LiveObject(2 * CHUNK_SIZE, lambda _: bytes(CHUNK_SIZE)))
     pipe = Dictated(head)
     await serve_requests(pipe, ContentResponseBuilder(STORE, live), ServerLimits(), allow_wait=True)
     assert [more for _, more in pipe.sent] == waits

@@ -39,8 +39,7 @@ def partial_holder(store: ContentStore, indexes: list[int]) -> Serve:
     return ContentServer(store).serve
 
 
-def rot(store: EmbeddedStore, digest: Digest, index: int) -> None:
-    """Change a chunk on the disk."""
+def corrupt_chunk_on_disk(store: EmbeddedStore, digest: Digest, index: int) -> None:
     with store.path(digest).open("r+b") as raw:
         raw.seek(index * CHUNK_SIZE)
         raw.write(b"rot")
@@ -57,7 +56,9 @@ def sent_leaf_list(data: bytes) -> bool:
 MANY = [bytes([100 + number]) * 20 for number in range(4 * MAX_PEERS_FOR_FULL_MESH)]
 
 
-async def test_of_many_a_few_are_asked_each_time_and_in_the_end_who_has_it(make: Make, nursery: trio.Nursery) -> None:
+async def test_large_swarm_fetch_samples_few_peers_and_eventually_finds_the_holder(
+    make: Make, nursery: trio.Nursery
+) -> None:
     serve, file = holder(make("origin"), b"small")
     carrier = Memory(nursery, dict.fromkeys(MANY, ContentServer(make("empty")).serve))
     fetcher = Fetcher(make("mine"), carrier)
@@ -65,14 +66,14 @@ async def test_of_many_a_few_are_asked_each_time_and_in_the_end_who_has_it(make:
         await fetcher.fetch_file(file.digest, file.size)
     assert len(carrier.opened) == MAX_PEERS_FOR_FULL_MESH
     carrier.peers[next(each for each in MANY if each not in carrier.opened)] = serve
-    for _ in range(200):  # one time in four it is among them
+    for _ in range(200):  # each sample includes the holder with probability 1/4
         with contextlib.suppress(ContentUnavailable):
             await fetcher.fetch_file(file.digest, file.size)
             return
     pytest.fail("it is never asked")
 
 
-async def test_of_many_nobody_is_asked_beside_a_maker_that_is_a_little_slow(
+async def test_large_swarm_fetch_does_not_hedge_a_slightly_slow_origin(
     make: Make, nursery: trio.Nursery, autojump_clock: MockClock
 ) -> None:
     serve, file = holder(make("origin"))
@@ -87,7 +88,7 @@ async def test_of_many_nobody_is_asked_beside_a_maker_that_is_a_little_slow(
     assert set(carrier.opened) == {ORIGIN}
 
 
-async def test_a_file_comes_whole_and_is_asked_for_once(make: Make, nursery: trio.Nursery) -> None:
+async def test_concurrent_fetches_share_one_download(make: Make, nursery: trio.Nursery) -> None:
     serve, file = holder(make("origin"))
     mine, carrier = make("mine"), Memory(nursery, {ORIGIN: serve})
     fetcher = Fetcher(mine, carrier, limits=QUICK)
@@ -101,14 +102,14 @@ async def test_a_file_comes_whole_and_is_asked_for_once(make: Make, nursery: tri
 
 
 @pytest.mark.parametrize("size", [0, 1, CHUNK_SIZE, CHUNK_SIZE + 1])
-async def test_small_files(make: Make, nursery: trio.Nursery, size: int) -> None:
+async def test_empty_and_small_files_are_fetched(make: Make, nursery: trio.Nursery, size: int) -> None:
     serve, file = holder(make("origin"), pattern(size))
     mine = make("mine")
     await Fetcher(mine, Memory(nursery, {ORIGIN: serve})).fetch_file(file.digest, size)
     assert mine.read(file.digest) == pattern(size)
 
 
-async def test_nobody_else_is_asked_when_the_first_has_all(make: Make, nursery: trio.Nursery) -> None:
+async def test_only_the_preferred_source_is_used_if_it_has_the_whole_file(make: Make, nursery: trio.Nursery) -> None:
     serve, file = holder(make("origin"))
     other, _ = holder(make("other"))
     mine, carrier = make("mine"), Memory(nursery, {ORIGIN: serve, OTHER: other})
@@ -118,7 +119,7 @@ async def test_nobody_else_is_asked_when_the_first_has_all(make: Make, nursery: 
     assert carrier.opened == [ORIGIN, ORIGIN]  # for the leaf list, and for the chunks
 
 
-async def test_who_should_have_all_and_has_not_is_no_hindrance(make: Make, nursery: trio.Nursery) -> None:
+async def test_other_sources_supply_chunks_that_the_preferred_source_lacks(make: Make, nursery: trio.Nursery) -> None:
     serve, file = holder(make("origin"))
     part = partial_holder(make("other"), [0, 5])
     mine, carrier = make("mine"), Memory(nursery, {ORIGIN: serve, OTHER: part})
@@ -130,7 +131,7 @@ async def test_who_should_have_all_and_has_not_is_no_hindrance(make: Make, nurse
     assert fetcher.banned_peers() == set()
 
 
-async def test_partial_sources_make_a_whole_between_them(make: Make, nursery: trio.Nursery) -> None:
+async def test_file_is_assembled_from_partial_sources(make: Make, nursery: trio.Nursery) -> None:
     sources = {
         ORIGIN: partial_holder(make("a"), [0, 2, 4, 6, 8]),
         OTHER: partial_holder(make("b"), [1, 3, 5]),
@@ -141,7 +142,7 @@ async def test_partial_sources_make_a_whole_between_them(make: Make, nursery: tr
     assert mine.read(file.digest) == DATA
 
 
-async def test_a_range_of_a_partial_file_is_served_on(make: Make, nursery: trio.Nursery) -> None:
+async def test_chunks_of_a_partial_file_are_served_to_other_peers(make: Make, nursery: trio.Nursery) -> None:
     serve, file = holder(make("origin"))
     middle, mine = make("middle"), make("mine")
     fetcher = Fetcher(middle, Memory(nursery, {ORIGIN: serve}), limits=QUICK)
@@ -159,9 +160,7 @@ async def test_a_range_of_a_partial_file_is_served_on(make: Make, nursery: trio.
         await onward.fetch_chunks(target, 5, 6)
 
 
-async def test_a_slice_is_fetched_into_an_assembly_while_that_of_the_source_grows(
-    make: Make, nursery: trio.Nursery
-) -> None:
+async def test_slice_is_fetched_from_an_unfinished_assembly(make: Make, nursery: trio.Nursery) -> None:
     theirs, mine = make("theirs"), make("mine")
     source = theirs.assemble("r1", len(DATA))
     for i in range(4, 7):
@@ -176,7 +175,7 @@ async def test_a_slice_is_fetched_into_an_assembly_while_that_of_the_source_grow
     assert mine.held(name) == b"\x07"
 
 
-async def test_a_source_that_dies_in_mid_file(make: Make, nursery: trio.Nursery) -> None:
+async def test_fetch_fails_over_when_a_source_dies_mid_file(make: Make, nursery: trio.Nursery) -> None:
     serve, file = holder(make("origin"))
     other, _ = holder(make("other"))
     chunks = 0
@@ -195,8 +194,8 @@ async def test_a_source_that_dies_in_mid_file(make: Make, nursery: trio.Nursery)
     assert carrier.opened[-1] == OTHER
 
 
-async def test_a_source_that_is_killed_within_a_frame_is_no_liar(make: Make, nursery: trio.Nursery) -> None:
-    """It will be back, and then nobody else may have what it published."""
+async def test_source_killed_mid_response_is_not_banned(make: Make, nursery: trio.Nursery) -> None:
+    """After its restart it may be the only source of the files that it published."""
     serve, file = holder(make("origin"))
     killed = False
 
@@ -219,7 +218,7 @@ async def test_a_source_that_is_killed_within_a_frame_is_no_liar(make: Make, nur
 
 
 @pytest.mark.parametrize("bent", [sent_chunk, sent_leaf_list])
-async def test_a_lying_source_is_found_out_logged_and_not_asked_again(
+async def test_source_of_corrupt_data_is_logged_and_banned(
     make: Make, nursery: trio.Nursery, caplog: pytest.LogCaptureFixture, bent: Callable[[bytes], bool]
 ) -> None:
     serve, file = holder(make("origin"))
@@ -241,7 +240,7 @@ async def test_a_lying_source_is_found_out_logged_and_not_asked_again(
         await fetcher.fetch_file(hash_bytes(b"more").digest, 4)
 
 
-async def test_silent_dead_and_ignorant_sources_are_named(make: Make, nursery: trio.Nursery) -> None:
+async def test_error_lists_why_each_source_failed(make: Make, nursery: trio.Nursery) -> None:
     mine = make("mine")
     peers = {ORIGIN: silent, OTHER: ContentServer(make("other")).serve}
     fetcher = Fetcher(mine, Memory(nursery, peers), limits=FetchLimits(stall_timeout=0.5, hedge_delay=0.1))
@@ -253,7 +252,7 @@ async def test_silent_dead_and_ignorant_sources_are_named(make: Make, nursery: t
     assert f"0x{OTHER.hex()}: does not have the data" in text
 
 
-async def test_a_stalled_source_does_not_hold_up_what_another_has(make: Make, nursery: trio.Nursery) -> None:
+async def test_stalled_source_is_hedged_with_another(make: Make, nursery: trio.Nursery) -> None:
     serve, file = holder(make("origin"))
     other, _ = holder(make("other"))
     stuck = trio.Event()
@@ -289,7 +288,7 @@ async def test_a_stalled_source_does_not_hold_up_what_another_has(make: Make, nu
     nursery.cancel_scope.cancel()
 
 
-async def test_cancelling_keeps_what_came_and_others_carry_on(make: Make, nursery: trio.Nursery) -> None:
+async def test_cancelling_one_caller_does_not_abort_a_shared_fetch(make: Make, nursery: trio.Nursery) -> None:
     serve, file = holder(make("origin"))
     mine = make("mine")
     half, chunks = trio.Event(), 0
@@ -317,7 +316,7 @@ async def test_cancelling_keeps_what_came_and_others_carry_on(make: Make, nurser
     assert mine.read(file.digest) == DATA
 
 
-async def test_a_restarted_peer_does_not_fetch_again_what_it_has(tmp_path: Path, nursery: trio.Nursery) -> None:
+async def test_restarted_peer_fetches_only_missing_chunks(tmp_path: Path, nursery: trio.Nursery) -> None:
     serve, file = holder(EmbeddedStore(tmp_path / "origin"))
     first = EmbeddedStore(tmp_path / "mine")
     fetcher = Fetcher(first, Memory(nursery, {ORIGIN: serve}), limits=QUICK)
@@ -338,7 +337,7 @@ async def test_a_restarted_peer_does_not_fetch_again_what_it_has(tmp_path: Path,
     assert sorted(sent) == sorted(DATA[i * CHUNK_SIZE : (i + 1) * CHUNK_SIZE] for i in (6, 7, 8, 9))
 
 
-async def test_no_room_ends_the_fetch_with_the_reason(tmp_path: Path, nursery: trio.Nursery) -> None:
+async def test_fetch_fails_when_the_store_is_full(tmp_path: Path, nursery: trio.Nursery) -> None:
     serve, file = holder(EmbeddedStore(tmp_path / "origin"))
     mine = EmbeddedStore(tmp_path / "mine", quota=3 * CHUNK_SIZE)
     fetcher = Fetcher(mine, Memory(nursery, {ORIGIN: serve}), limits=QUICK)
@@ -348,12 +347,12 @@ async def test_no_room_ends_the_fetch_with_the_reason(tmp_path: Path, nursery: t
     assert mine.used() <= 3 * CHUNK_SIZE
 
 
-async def test_a_rotten_chunk_is_not_served_and_is_fetched_again(make: Make, nursery: trio.Nursery) -> None:
+async def test_chunk_corrupted_on_disk_is_not_served_and_is_refetched(make: Make, nursery: trio.Nursery) -> None:
     serve, file = holder(make("origin"))
     rotten = make("rotten")
     rotten.put(DATA)
-    rot(rotten, file.digest, 3)
-    rotten = make("rotten")  # another process, begun after the disk had rotted
+    corrupt_chunk_on_disk(rotten, file.digest, 3)
+    rotten = make("rotten")  # simulates a restart after the corruption
     mine = make("mine")
     peers = {ORIGIN: ContentServer(rotten).serve}
     fetcher = Fetcher(mine, Memory(nursery, peers), limits=QUICK)
@@ -366,12 +365,12 @@ async def test_a_rotten_chunk_is_not_served_and_is_fetched_again(make: Make, nur
     assert mine.read(file.digest) == rotten.read(file.digest) == DATA
 
 
-async def test_a_chunk_that_rots_while_it_is_served_makes_no_liar(make: Make, nursery: trio.Nursery) -> None:
-    """It was hashed when it came in, and is not hashed at each request; but when somebody finds it wrong."""
+async def test_source_is_not_banned_for_disk_corruption_after_verification(make: Make, nursery: trio.Nursery) -> None:
+    """A source hashes a chunk on arrival, and again only when a client reports a mismatch."""
     serve, file = holder(make("origin"))
     rotten = make("rotten")
     rotten.put(DATA)
-    rot(rotten, file.digest, 3)
+    corrupt_chunk_on_disk(rotten, file.digest, 3)
     mine = make("mine")
     fetcher = Fetcher(mine, Memory(nursery, {OTHER: ContentServer(rotten).serve}), limits=QUICK)
     with pytest.raises(ContentUnavailable, match="1 chunks"):

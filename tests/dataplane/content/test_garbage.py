@@ -1,4 +1,4 @@
-"""What arrives at the port, from either side, is limited and refused; the store and the other streams do not notice."""
+"""Malformed requests and responses are rejected without affecting the store or other streams."""
 
 import contextlib
 import logging
@@ -50,7 +50,7 @@ def get(target: str, *fields: str) -> bytes:
 
 
 def requests() -> st.SearchStrategy[bytes]:
-    """Bytes of a client: real requests, bent ones, and noise, in any order."""
+    """Generate a mix of valid, corrupted and truncated requests and random bytes."""
     names = st.sampled_from([FILE.digest, bytes(32)])
     runs = st.builds(
         lambda first, count: range(first, first + count), st.integers(0, 4), st.integers(1, MAX_REQUEST_CHUNKS + 1)
@@ -64,11 +64,11 @@ def requests() -> st.SearchStrategy[bytes]:
             st.sampled_from(["Range: bytes=5-9", "Range: bytes=9-5", "Range: bytes=-5", "Accept: text/html"]),
         ),
     )
-    bent = st.builds(
+    corrupted = st.builds(
         lambda r, at, v: r[: at % len(r)] + bytes([v]) + r[at % len(r) + 1 :], real, st.integers(0), st.integers(0, 255)
     )
     cut = st.builds(lambda r, at: r[: at % len(r)], real, st.integers(0))
-    return st.lists(st.one_of(real, bent, cut, st.binary(max_size=60)), max_size=6).map(b"".join)
+    return st.lists(st.one_of(real, corrupted, cut, st.binary(max_size=60)), max_size=6).map(b"".join)
 
 
 async def read_everything(stream: Stream) -> bytes:
@@ -80,7 +80,7 @@ async def read_everything(stream: Stream) -> bytes:
 
 @settings(deadline=None, max_examples=150)
 @given(sent=requests(), piece=st.integers(1, 50))
-def test_garbage_ends_its_own_stream_only(store: MemoryStore, sent: bytes, piece: int) -> None:
+def test_malformed_request_closes_only_its_stream(store: MemoryStore, sent: bytes, piece: int) -> None:
     async def main() -> None:
         server = ContentServer(store, offload=run_in_trio_thread)
         ours, theirs = pair()
@@ -98,7 +98,7 @@ def test_garbage_ends_its_own_stream_only(store: MemoryStore, sent: bytes, piece
             nursery.start_soon(write)
             answers = await read_everything(ours)
         assert not answers or answers.startswith(b"HTTP/1.1 ")
-        # Whoever asks afterwards is served.
+        # The next client is still served.
         ours, theirs = pair()
         await ours.send_all(ask(RequestKind.HELD))
         await ours.send_eof()
@@ -111,7 +111,7 @@ def test_garbage_ends_its_own_stream_only(store: MemoryStore, sent: bytes, piece
 
 @settings(deadline=None, max_examples=150)
 @given(data=st.data())
-def test_garbage_from_a_source_is_a_refusal_and_nothing_gets_in(data: st.DataObject) -> None:
+def test_malformed_responses_never_corrupt_the_store(data: st.DataObject) -> None:
     def answer(status: int, fields: list[str], body: bytes) -> bytes:
         return "\r\n".join([f"HTTP/1.1 {status} x", *fields, "", ""]).encode() + body
 
@@ -161,7 +161,7 @@ def test_garbage_from_a_source_is_a_refusal_and_nothing_gets_in(data: st.DataObj
         finally:
             mine.close()
 
-    logging.disable(logging.WARNING)  # a line for each refusal, as it should be
+    logging.disable(logging.WARNING)  # every rejection logs a warning
     try:
         trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
     finally:
@@ -169,7 +169,7 @@ def test_garbage_from_a_source_is_a_refusal_and_nothing_gets_in(data: st.DataObj
 
 
 @given(st.one_of(requests(), st.binary(max_size=MAX_HTTP_HEAD_BYTES)))
-def test_requests_are_understood_or_refused(head: bytes) -> None:
+def test_arbitrary_request_is_parsed_within_limits_or_rejected(head: bytes) -> None:
     try:
         request = IncomingRequest(head).request
     except BadMessage:
@@ -210,7 +210,9 @@ async def test_refusals_are_logged_with_the_peer(store: MemoryStore, caplog: pyt
         (get(f"/ipfs/{CID}", f"Range: bytes={FILE.size}-"), 416),
     ],
 )
-async def test_what_is_not_understood_or_not_here_has_its_status(store: MemoryStore, sent: bytes, status: int) -> None:
+async def test_invalid_or_unsatisfiable_request_gets_the_right_http_status(
+    store: MemoryStore, sent: bytes, status: int
+) -> None:
     ours, theirs = pair()
     await ours.send_all(sent)
     await ours.send_eof()
@@ -234,7 +236,7 @@ async def test_too_many_streams_of_one_peer_are_refused(store: MemoryStore, nurs
     nursery.cancel_scope.cancel()
 
 
-async def test_a_silent_or_stuck_client_is_let_go(autojump_clock: trio.testing.MockClock, store: MemoryStore) -> None:
+async def test_idle_or_stalled_client_times_out(autojump_clock: trio.testing.MockClock, store: MemoryStore) -> None:
     start = trio.current_time()
     _ours, theirs = pair()
     await ContentServer(store, limits=ServerLimits(idle_timeout=50), offload=run_in_trio_thread).serve(theirs, ORIGIN)

@@ -1,4 +1,4 @@
-"""The IPFS trustless gateway's requests (specs.ipfs.tech): a client of that gets files and checks them."""
+"""The IPFS trustless gateway API (specs.ipfs.tech)."""
 
 import hashlib
 import json
@@ -59,7 +59,7 @@ def field(response: h11.Response, name: str) -> str:
     return dict(response.headers)[name.lower().encode()].decode()
 
 
-async def test_a_file_and_parts_of_it(store: ContentStore) -> None:
+async def test_file_supports_get_head_and_range_requests(store: ContentStore) -> None:
     response, body = await ask(store, PATH)
     assert (response.status_code, body) == (200, DATA)
     response, body = await ask(store, PATH, Range="bytes=262100-262199")
@@ -76,15 +76,15 @@ async def test_a_file_and_parts_of_it(store: ContentStore) -> None:
     assert (response.status_code, body, field(response, "Content-Length")) == (200, b"", str(len(DATA)))
 
 
-async def test_the_root_block(store: ContentStore) -> None:
+async def test_raw_format_returns_the_root_block(store: ContentStore) -> None:
     response, body = await ask(store, f"{PATH}?format=raw")
     assert field(response, "Content-Type") == "application/vnd.ipld.raw"
     assert hashlib.sha256(body).digest() == FILE.digest
     assert (await ask(store, PATH, Accept="application/vnd.ipld.raw"))[1] == body
 
 
-async def test_every_block_by_its_cid(store: ContentStore) -> None:
-    """So that a client walks from the root to the leaves."""
+async def test_every_block_is_served_by_its_cid(store: ContentStore) -> None:
+    """Clients need this to traverse the DAG from the root to the leaves."""
     nodes = root(FILE.leaf_list, FILE.size).nodes
     leaves = [FILE.leaf_list[i : i + 32] for i in range(0, len(FILE.leaf_list), 32)]
     for codec, digests in (("dag-pb", list(nodes)), ("raw", leaves)):
@@ -106,7 +106,7 @@ async def test_the_leaf_list_of_a_slice_is_a_raw_block(store: ContentStore) -> N
 
 
 def blocks_of(car: bytes) -> dict[bytes, bytes]:
-    """The blocks of a CAR by their digests: each fits its own, and is there once."""
+    """Return the blocks of a CAR by digest, checking their hashes and that none is repeated."""
     length, read, _ = varint.decode_raw(car)
     root_cid = bytes(cid(FILE.digest, FILE.size))
     assert car[read : read + length] == b"\xa2\x65roots\x81\xd8\x2a\x58\x25\0" + root_cid + b"\x67version\x01"
@@ -141,7 +141,7 @@ LAST = len(LEAVES) - 1
         ("&entity-bytes=9:8", ()),
     ],
 )
-async def test_a_car_has_what_is_asked_for_and_proves_itself(
+async def test_car_contains_the_requested_blocks_and_is_verifiable(
     store: ContentStore, wanted: str, leaves: Sequence[int]
 ) -> None:
     response, car = await ask(store, f"{PATH}?format=car{wanted}")
@@ -149,7 +149,7 @@ async def test_a_car_has_what_is_asked_for_and_proves_itself(
     assert set(blocks_of(car)) == {*root(FILE.leaf_list, FILE.size).nodes, *(LEAVES[index] for index in leaves)}
 
 
-async def test_a_car_tells_repeated_blocks_as_often_as_is_asked_for() -> None:
+async def test_car_repeats_duplicate_blocks_only_on_request() -> None:
     store = MemoryStore()
     hashed = store.put(bytes(3 * CHUNK_SIZE))
     path = f"/ipfs/{cid(hashed.digest, hashed.size)}"
@@ -162,7 +162,7 @@ async def test_a_car_tells_repeated_blocks_as_often_as_is_asked_for() -> None:
     store.close()
 
 
-async def test_caches_tell_answers_apart_and_need_none_twice(store: ContentStore) -> None:
+async def test_etags_differ_by_format_and_support_conditional_requests(store: ContentStore) -> None:
     tags = set()
     for wanted in ("", "?format=raw", "?format=car", "?format=car&dag-scope=block", "?format=car&entity-bytes=0:9"):
         response, _ = await ask(store, PATH + wanted, "HEAD")
@@ -174,7 +174,7 @@ async def test_caches_tell_answers_apart_and_need_none_twice(store: ContentStore
     assert field(response, "Content-Disposition") == f'attachment; filename="{PATH[6:]}.car"'
 
 
-async def test_whoever_looks_for_a_gateway_finds_one(store: ContentStore) -> None:
+async def test_gateway_answers_discovery_probes(store: ContentStore) -> None:
     response, body = await ask(store, "/ipfs/bafkqaaa?format=raw")
     assert (response.status_code, body) == (200, b"")
     response, body = await ask(store, "/ipfs/bafkqaaa?format=car")
@@ -184,7 +184,7 @@ async def test_whoever_looks_for_a_gateway_finds_one(store: ContentStore) -> Non
     }
 
 
-async def test_what_is_not_here_and_what_is_not_understood(store: ContentStore) -> None:
+async def test_unknown_cid_and_invalid_query_get_error_statuses(store: ContentStore) -> None:
     unknown = f"/ipfs/{cid(bytes(32), 5)}"
     for wanted in ("", "?format=raw", "?format=car"):
         assert (await ask(store, unknown + wanted))[0].status_code == 404

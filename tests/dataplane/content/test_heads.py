@@ -1,4 +1,4 @@
-"""Heads that members write are known at sight, and mean what h11 finds in them."""
+"""The fast path for members' HTTP heads agrees with h11."""
 
 import pytest
 
@@ -38,13 +38,13 @@ REQUESTS = {
 }
 
 
-def stranger(head: bytes) -> bytes:
-    """The same with a field that no member sends."""
+def with_unknown_header(head: bytes) -> bytes:
+    """Add a header that no member sends, which bypasses the fast path."""
     return head.replace(b"\r\n", b"\r\nX-Of: another program\r\n", 1)
 
 
 def replies() -> list[GatewayHttpResponse]:
-    """One of each kind that members get."""
+    """Return one response of each kind that members receive."""
     store, live = MemoryStore(), LiveRegistry()
     file = store.put(pattern(2 * CHUNK_SIZE + 5))
     live.publish(NAME, LiveObject(CHUNK_SIZE, lambda _: bytes(CHUNK_SIZE)))
@@ -60,18 +60,18 @@ def replies() -> list[GatewayHttpResponse]:
 
 
 @pytest.mark.parametrize("kind", REQUESTS)
-def test_a_members_request_means_the_same_at_sight_and_parsed(kind: str) -> None:
+def test_request_fast_path_matches_h11(kind: str) -> None:
     head = REQUESTS[kind]
     head = head[: head.index(b"\r\n\r\n") + 4]
-    assert IncomingRequest(head).request == IncomingRequest(stranger(head)).request
+    assert IncomingRequest(head).request == IncomingRequest(with_unknown_header(head)).request
 
 
 @pytest.mark.parametrize("reply", replies(), ids=lambda reply: f"{reply.status} {reply.length}")
-def test_an_answer_is_the_same_to_members_and_strangers(reply: GatewayHttpResponse) -> None:
+def test_response_fast_path_matches_h11(reply: GatewayHttpResponse) -> None:
     request = REQUESTS["chunks"]
     heads = [
         IncomingRequest(each).format_response_head(reply.status, reply.length, reply.headers)
-        for each in (request, stranger(request))
+        for each in (request, with_unknown_header(request))
     ]
     assert heads[0] == heads[1]
-    assert parse_response_head(heads[0]) == parse_response_head(stranger(heads[0]))
+    assert parse_response_head(heads[0]) == parse_response_head(with_unknown_header(heads[0]))

@@ -1,4 +1,4 @@
-"""What is in the IPFS node and what is not. The real one is in interop/dataplane/test_kubo.py."""
+"""Which files `KuboStore` publishes to the IPFS node. interop/dataplane/test_kubo.py uses a real node."""
 
 import logging
 import math
@@ -28,7 +28,7 @@ def node() -> Iterator[FakeKubo]:
 
 
 @pytest.fixture(autouse=True)
-def however_long_it_takes(monkeypatch: pytest.MonkeyPatch) -> None:
+def no_block_removal_time_limit(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(kubo, "MAX_SECONDS_PER_BLOCK_REMOVAL", math.inf)
 
 
@@ -48,13 +48,13 @@ def open_store(node: FakeKubo, tmp_path: Path) -> Iterator[Callable[[], KuboStor
 
 
 def blocks_of(hashed: Hashed, data: bytes) -> dict[bytes, bytes]:
-    """Its leaves."""
+    """Return the file's leaf blocks by digest."""
     pieces = [data[at : at + CHUNK_SIZE] for at in range(0, len(data), CHUNK_SIZE)]
     return {hashed.leaf_list[HASH_SIZE * i : HASH_SIZE * (i + 1)]: piece for i, piece in enumerate(pieces)}
 
 
-def moved_by_an_earlier_release(store_folder: Path, node: FakeKubo, data: bytes, *, suffix: str = "") -> Hashed:
-    """A whole file as it was kept then: in the node alone, pinned, with a record here; and a slice of it."""
+def add_legacy_file(store_folder: Path, node: FakeKubo, data: bytes, *, suffix: str = "") -> Hashed:
+    """Store a file as earlier releases did: pinned in the node only, with a local record that includes a slice."""
     hashed = hash_bytes(data)
     first = hashed.leaf_list[:HASH_SIZE]
     spans = (HashedChunkRange(hashed.digest, 0, hashed.leaf_list), HashedChunkRange(slice_digest(first), 0, first))
@@ -70,17 +70,17 @@ def withdraw_all(store: KuboStore) -> None:
         pass
 
 
-def test_the_fake_node_is_like_the_real_one(node: FakeKubo) -> None:
+def test_fake_kubo_passes_the_contract_test(node: FakeKubo) -> None:
     check_kubo(node.multiaddr)
 
 
-def test_it_is_a_content_store_and_nothing_gets_out_by_itself(node: FakeKubo, tmp_path: Path) -> None:
+def test_kubo_store_conforms_and_publishes_nothing_implicitly(node: FakeKubo, tmp_path: Path) -> None:
     count = iter(range(100))
     check_content_store(lambda: KuboStore(tmp_path / str(next(count)), node.multiaddr))
     assert {command for command, *_ in node.asked} == {"version"}
 
 
-def test_exactly_what_is_published_is_in_the_node(node: FakeKubo, open_store: Callable[[], KuboStore]) -> None:
+def test_node_holds_exactly_the_published_files(node: FakeKubo, open_store: Callable[[], KuboStore]) -> None:
     store = open_store()
     model, update, later = store.put(MODEL), store.put(UPDATE), store.put(MODEL + b"trained on")
     store.publish({model.digest, bytes(32)})
@@ -96,7 +96,7 @@ def test_exactly_what_is_published_is_in_the_node(node: FakeKubo, open_store: Ca
     assert {store.read(hashed.digest) for hashed in (model, update)} == {MODEL, UPDATE}
 
 
-def test_requests_are_such_as_any_proxy_takes(node: FakeKubo, open_store: Callable[[], KuboStore]) -> None:
+def test_requests_fit_common_proxy_size_limits(node: FakeKubo, open_store: Callable[[], KuboStore]) -> None:
     store = open_store()
     model = store.put(b"".join(pattern(CHUNK_SIZE, seed) for seed in range(180)))
     store.publish({model.digest})
@@ -107,11 +107,11 @@ def test_requests_are_such_as_any_proxy_takes(node: FakeKubo, open_store: Callab
     assert max(body for *_, (_, body) in node.asked) < 1_000_000
 
 
-def test_updates_that_an_earlier_release_gave_to_the_node_are_taken_back(
+def test_legacy_updates_are_migrated_out_of_the_node(
     node: FakeKubo, open_store: Callable[[], KuboStore], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    model, update = (moved_by_an_earlier_release(tmp_path, node, data) for data in (MODEL, UPDATE))
-    dropped = moved_by_an_earlier_release(tmp_path, node, pattern(SIZE, 2), suffix=".gone")
+    model, update = (add_legacy_file(tmp_path, node, data) for data in (MODEL, UPDATE))
+    dropped = add_legacy_file(tmp_path, node, pattern(SIZE, 2), suffix=".gone")
     archive = KuboStoreReader(tmp_path, node.multiaddr)
     assert archive.leaf_list(update.digest) == update.leaf_list
     assert archive.read_chunk(update.digest, 5) == UPDATE[5 * CHUNK_SIZE :], "audits need no peer to have run before"
@@ -121,7 +121,7 @@ def test_updates_that_an_earlier_release_gave_to_the_node_are_taken_back(
     assert store.digests() == {model.digest, update.digest}
     assert {store.read(hashed.digest) for hashed in (model, update)} == {MODEL, UPDATE}
     assert store.read_chunk(slice_digest(update.leaf_list[:HASH_SIZE]), 0) == UPDATE[:CHUNK_SIZE]
-    monkeypatch.setattr(kubo, "MAX_SECONDS_PER_BLOCK_REMOVAL", -1.0)  # however long it takes
+    monkeypatch.setattr(kubo, "MAX_SECONDS_PER_BLOCK_REMOVAL", -1.0)  # every removal counts as too slow
     store.publish({model.digest})
     withdraw_all(store)
     assert node.pins.keys() == {cid_text(model.digest, SIZE)}
@@ -131,10 +131,10 @@ def test_updates_that_an_earlier_release_gave_to_the_node_are_taken_back(
     assert [command for command, *_ in node.asked] == ["version"], "once only"
 
 
-def test_what_the_node_has_lost_meanwhile_can_be_fetched_again(
+def test_legacy_chunk_corrupted_in_the_node_is_marked_missing(
     node: FakeKubo, open_store: Callable[[], KuboStore], tmp_path: Path
 ) -> None:
-    model = moved_by_an_earlier_release(tmp_path, node, MODEL)
+    model = add_legacy_file(tmp_path, node, MODEL)
     lost = model.leaf_list[3 * HASH_SIZE : 4 * HASH_SIZE]
     node.blocks[lost] = b"rotten"
     store = open_store()
@@ -143,7 +143,7 @@ def test_what_the_node_has_lost_meanwhile_can_be_fetched_again(
     assert part.missing() == [3], "the others are kept"
 
 
-def test_a_node_with_many_pins_is_left_to_collect_models_itself(
+def test_slow_block_removal_is_left_to_kubo_gc_with_one_warning(
     node: FakeKubo,
     open_store: Callable[[], KuboStore],
     monkeypatch: pytest.MonkeyPatch,

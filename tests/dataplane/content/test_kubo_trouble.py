@@ -1,4 +1,4 @@
-"""What is said of a Kubo that is not there, too old, refusing or dying, and that nothing is lost by it."""
+"""Errors and recovery when Kubo is unreachable, outdated, full or rejects requests."""
 
 import socket
 import threading
@@ -40,13 +40,13 @@ def open_store(node: FakeKubo, tmp_path: Path) -> Iterator[OpenStore]:
         store.close()
 
 
-def test_no_multiaddr(tmp_path: Path) -> None:
+def test_invalid_api_multiaddr_is_rejected(tmp_path: Path) -> None:
     for text in ("localhost:5001", "/ip4/127.0.0.1/udp/5001", "/ip4/127.0.0.1"):
         with pytest.raises(ConfigError, match=r"ipfs config Addresses\.API"):
             KuboStore(tmp_path, text)
 
 
-def test_nobody_listens(tmp_path: Path) -> None:
+def test_unreachable_node_error_suggests_starting_the_daemon(tmp_path: Path) -> None:
     with socket.socket() as taken:
         taken.bind(("127.0.0.1", 0))  # bound, but nobody listens
         with pytest.raises(StoreUnreachable, match=r"is not responding.*ipfs daemon"):
@@ -54,7 +54,7 @@ def test_nobody_listens(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("version", ["0.36.0", "0.4.23", "odd"])
-def test_too_old(node: FakeKubo, open_store: OpenStore, version: str) -> None:
+def test_unsupported_kubo_version_is_rejected(node: FakeKubo, open_store: OpenStore, version: str) -> None:
     node.troubles["version"] = [(200, {"Version": version})]
     with pytest.raises(StoreUnreachable, match=rf"Kubo {version}.*Update Kubo"):
         open_store(0.0)
@@ -63,13 +63,15 @@ def test_too_old(node: FakeKubo, open_store: OpenStore, version: str) -> None:
 @pytest.mark.parametrize(
     ("status", "mend"), [(401, "username and password"), (403, "username and password"), (404, "gateway")]
 )
-def test_refusing(node: FakeKubo, open_store: OpenStore, status: int, mend: str) -> None:
+def test_http_rejection_gives_a_hint_for_its_status(
+    node: FakeKubo, open_store: OpenStore, status: int, mend: str
+) -> None:
     node.troubles["version"] = [(status, "no")]
     with pytest.raises(StoreUnreachable, match=rf"rejected the request `version`.*{mend}"):
         open_store(0.0)
 
 
-def test_no_room(node: FakeKubo, open_store: OpenStore) -> None:
+def test_publish_to_a_full_node_fails_and_can_be_retried(node: FakeKubo, open_store: OpenStore) -> None:
     store = open_store(0.0)
     store.put(DATA)
     node.troubles["block/put"] = [failure("write /ipfs/blocks/X.data: no space left on device")]
@@ -85,8 +87,8 @@ def test_no_room(node: FakeKubo, open_store: OpenStore) -> None:
     assert node.pins == {TEXT: "swarmp2p"}
 
 
-def test_a_node_that_comes_back_is_asked_again(node: FakeKubo, open_store: OpenStore) -> None:
-    """Proxies say in their own words that it is away."""
+def test_transient_errors_are_retried(node: FakeKubo, open_store: OpenStore) -> None:
+    """A proxy reports an unavailable node as 502, 503 or 504."""
     store = open_store(30.0)
     store.put(DATA)
     node.troubles["block/put"] = [(0, None), failure("context canceled"), failure("leveldb: closed")]
@@ -95,7 +97,7 @@ def test_a_node_that_comes_back_is_asked_again(node: FakeKubo, open_store: OpenS
     assert node.pins == {TEXT: "swarmp2p"}
 
 
-def test_what_the_node_did_not_let_go_of_it_lets_go_of_later(node: FakeKubo, open_store: OpenStore) -> None:
+def test_failed_withdrawal_is_resumed_after_a_restart(node: FakeKubo, open_store: OpenStore) -> None:
     store = open_store(0.0)
     store.put(DATA)
     store.publish({HASHED.digest})
@@ -111,7 +113,7 @@ def test_what_the_node_did_not_let_go_of_it_lets_go_of_later(node: FakeKubo, ope
     assert (node.pins, node.blocks) == ({}, {})
 
 
-def test_closing_ends_the_waiting(node: FakeKubo) -> None:
+def test_close_interrupts_retries(node: FakeKubo) -> None:
     node.troubles["version"] = [(0, None)] * 100
     client = KuboApi(node.multiaddr, retry_timeout=3600.0)
     failed: list[Exception] = []

@@ -1,4 +1,4 @@
-"""Leaf lists are the same whether the compiled module is there or not."""
+"""Leaf hashes are identical with and without the C extension."""
 
 import hashlib
 from collections.abc import Callable
@@ -23,7 +23,7 @@ def by_hashlib(data: bytes, size: int) -> bytes:
 @pytest.mark.parametrize(
     "length", [0, 1, CHUNK_SIZE - 1, CHUNK_SIZE, CHUNK_SIZE + 1, 2 * CHUNK_SIZE, 3 * CHUNK_SIZE, 5 * CHUNK_SIZE - 9]
 )
-def test_leaf_hashes_are_those_of_hashlib(compiled: bool, length: int, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_leaf_hashes_match_hashlib(compiled: bool, length: int, monkeypatch: pytest.MonkeyPatch) -> None:
     if not compiled:
         monkeypatch.setattr(unixfs, "_leaves", None)
     data = pattern(length, 5)
@@ -49,7 +49,7 @@ def test_messages_of_any_length_are_padded_right(compiled: Hashes, way: int, dat
     assert hashes == by_hashlib(data, size)
 
 
-def test_what_cannot_be_hashed_is_refused(compiled: Hashes) -> None:
+def test_c_extension_rejects_invalid_arguments(compiled: Hashes) -> None:
     with pytest.raises(ValueError, match="chunks of 0 bytes"):
         compiled(b"data", 0)
     for way in (-1, 3):

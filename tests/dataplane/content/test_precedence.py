@@ -1,4 +1,4 @@
-"""Merged chunks give way to updates that are being sent."""
+"""Sending updates has priority over sending merged chunks."""
 
 import threading
 from collections.abc import Callable, Generator
@@ -25,11 +25,11 @@ NAME = b"n" * 32
 LONG = 60.0
 
 
-def test_nobody_waits_when_nothing_goes_first() -> None:
+def test_low_priority_does_not_wait_when_idle() -> None:
     LowPriorityResponseBlocker().wait_until_clear(LONG)
 
 
-def test_who_gives_way_goes_on_when_the_last_is_done() -> None:
+def test_low_priority_resumes_after_the_last_high_priority_response() -> None:
     precedence, passed = LowPriorityResponseBlocker(), threading.Event()
 
     def pass_by() -> None:
@@ -45,14 +45,14 @@ def test_who_gives_way_goes_on_when_the_last_is_done() -> None:
     assert passed.is_set()
 
 
-def test_who_gives_way_does_not_do_so_for_ever() -> None:
+def test_low_priority_wait_times_out() -> None:
     precedence = LowPriorityResponseBlocker()
     with precedence.high_priority():
         precedence.wait_until_clear(0.01)
 
 
 class Connection(Dictated):
-    """One side of a connection that asks for two chunks, and stands still before each one is sent."""
+    """A connection that requests two chunks and suspends before each is sent."""
 
     def __init__(self, answers: ContentResponseBuilder, name: Digest) -> None:
         super().__init__(OutgoingRequest(name, RequestKind.CHUNKS, range(2)).head)
@@ -65,10 +65,10 @@ class Connection(Dictated):
 
     async def send(self, data: bytes | memoryview, timeout: float, *, more: bool = False) -> None:
         if len(data) == CHUNK_SIZE:
-            await _stand_still()
+            await _suspend()
 
     def until_a_chunk_is_sent(self) -> list[str]:
-        """The calls made until then; the next one is the sending itself."""
+        """Run until a chunk is about to be sent, and return the blocking calls made so far."""
         self._conversation.send(None)
         return self._calls
 
@@ -77,11 +77,11 @@ class Connection(Dictated):
 
 
 @coroutine
-def _stand_still() -> Generator[None, None, None]:
+def _suspend() -> Generator[None, None, None]:
     yield
 
 
-def test_chunks_in_the_making_wait_for_those_of_files(tmp_path: Path) -> None:
+def test_live_chunks_wait_for_chunks_of_stored_files(tmp_path: Path) -> None:
     store, live = EmbeddedStore(tmp_path), LiveRegistry()
     file = store.put(DATA)
     live.publish(NAME, LiveObject(len(DATA), lambda run: DATA[run.start * CHUNK_SIZE :][:CHUNK_SIZE]))
@@ -93,7 +93,7 @@ def test_chunks_in_the_making_wait_for_those_of_files(tmp_path: Path) -> None:
     answers.priority_gate.wait_until_clear = lambda timeout: went.append(answers.priority_gate._active == 1)  # type: ignore[method-assign]
     again = Connection(answers, NAME)
     again.until_a_chunk_is_sent()
-    update.close()  # and an answer that is cut off holds nobody up
+    update.close()  # an aborted response releases the gate
     assert went == [True]
     assert answers.priority_gate._active == 0
     for connection in (slice_, again):

@@ -1,4 +1,4 @@
-"""Reading a content folder without being its owner."""
+"""Read-only access to a store's directory."""
 
 import hashlib
 from pathlib import Path
@@ -15,22 +15,22 @@ DATA = b"".join(bytes([number]) * CHUNK_SIZE for number in range(1, 4)) + b"tail
 CHUNKS = [DATA[at : at + CHUNK_SIZE] for at in range(0, len(DATA), CHUNK_SIZE)]
 
 
-def whole(folder: Path) -> Hashed:
+def store_complete_file(folder: Path) -> Hashed:
     store = EmbeddedStore(folder)
     hashed = store.put(DATA)
     store.close()
     return hashed
 
 
-def test_a_whole_file(tmp_path: Path) -> None:
-    hashed = whole(tmp_path)
+def test_complete_file_is_readable(tmp_path: Path) -> None:
+    hashed = store_complete_file(tmp_path)
     archive = StoreDirectoryReader(tmp_path)
     assert archive.leaf_list(hashed.digest) == hashed.leaf_list
     assert [archive.read_chunk(hashed.digest, index) for index in range(4)] == CHUNKS
 
 
 @pytest.mark.parametrize("held", [(0, 2), (3,), (0, 1, 2, 3)])
-def test_a_partial_file_gives_what_it_has(tmp_path: Path, held: tuple[int, ...]) -> None:
+def test_only_stored_chunks_of_a_partial_file_are_readable(tmp_path: Path, held: tuple[int, ...]) -> None:
     hashed, store = hash_bytes(DATA), EmbeddedStore(tmp_path)
     part = store.begin(hashed.digest, hashed.size, hashed.leaf_list)
     for index in held:
@@ -46,7 +46,7 @@ def test_a_partial_file_gives_what_it_has(tmp_path: Path, held: tuple[int, ...])
     store.close()
 
 
-def test_a_file_of_zeros_is_not_mistaken_for_one_that_has_not_come(tmp_path: Path) -> None:
+def test_all_zero_chunk_is_not_mistaken_for_a_missing_one(tmp_path: Path) -> None:
     zeros = bytes(CHUNK_SIZE + 1)
     hashed, store = hash_bytes(zeros), EmbeddedStore(tmp_path)
     store.begin(hashed.digest, hashed.size, hashed.leaf_list).write_chunks(0, zeros[:CHUNK_SIZE])
@@ -54,8 +54,8 @@ def test_a_file_of_zeros_is_not_mistaken_for_one_that_has_not_come(tmp_path: Pat
     store.close()
 
 
-def test_a_file_that_is_not_here(tmp_path: Path) -> None:
-    whole(tmp_path)
+def test_unknown_file_is_unavailable(tmp_path: Path) -> None:
+    store_complete_file(tmp_path)
     archive, other = StoreDirectoryReader(tmp_path), hashlib.sha256(b"other").digest()
     assert archive.leaf_list(other) is None
     with pytest.raises(ContentUnavailable):
@@ -63,8 +63,8 @@ def test_a_file_that_is_not_here(tmp_path: Path) -> None:
     assert StoreDirectoryReader(tmp_path / "nowhere").leaf_list(other) is None
 
 
-def test_a_rotten_file_is_read_as_it_is_and_left_alone(tmp_path: Path) -> None:
-    hashed = whole(tmp_path)
+def test_corrupt_file_is_returned_unverified_and_not_removed(tmp_path: Path) -> None:
+    hashed = store_complete_file(tmp_path)
     path = tmp_path / "objects" / hashed.digest.hex()
     path.write_bytes(DATA[:-1] + b"!")
     archive = StoreDirectoryReader(tmp_path)
@@ -74,8 +74,8 @@ def test_a_rotten_file_is_read_as_it_is_and_left_alone(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("record", [None, b"nonsense"])
-def test_without_its_record_a_files_own_leaf_list_is_given(tmp_path: Path, record: bytes | None) -> None:
-    hashed = whole(tmp_path)
+def test_leaf_list_is_recomputed_if_the_record_is_missing_or_corrupt(tmp_path: Path, record: bytes | None) -> None:
+    hashed = store_complete_file(tmp_path)
     path = tmp_path / "objects" / f"{hashed.digest.hex()}.leaves"
     path.unlink() if record is None else path.write_bytes(record)
     assert StoreDirectoryReader(tmp_path).leaf_list(hashed.digest) == hashed.leaf_list

@@ -1,5 +1,7 @@
-"""Parts as homes of an earlier release may hold them: the data file `data-N` begins with chunk N, and the others follow
-around the circle. Where no chunk has come yet there may be anything, since it was another file before."""
+"""Partial files in the rotated layout of earlier releases.
+
+The file `data-N` starts with chunk N and wraps around. It was reused, so missing chunks may hold arbitrary bytes.
+"""
 
 from collections.abc import Collection
 from pathlib import Path
@@ -27,7 +29,7 @@ def part_of_a_file(folder: Path, first: int, held: Collection[int], before: byte
     """A part that holds some chunks, in a data file that begins with `first`.
 
     Args:
-        before: what is where none has come; nothing: a hole.
+        before: the byte that fills missing chunks. If empty, they are sparse holes.
     """
     part = folder / "parts" / f"f-{FILE.digest.hex()}"
     part.mkdir(parents=True)
@@ -45,7 +47,7 @@ def part_of_a_file(folder: Path, first: int, held: Collection[int], before: byte
 
 @circular
 @pytest.mark.parametrize("before", [b"", b"x"], ids=["holes", "another file"])
-def test_a_part_is_gone_on_with(tmp_path: Path, first: int, held: Collection[int], before: bytes) -> None:
+def test_rotated_part_is_resumed(tmp_path: Path, first: int, held: Collection[int], before: bytes) -> None:
     part_of_a_file(tmp_path, first, held, before)
     for _ in range(2):  # as it was left, and as this release leaves it
         store = EmbeddedStore(tmp_path)
@@ -65,7 +67,7 @@ def test_a_part_is_gone_on_with(tmp_path: Path, first: int, held: Collection[int
 
 
 @circular
-def test_an_audit_reads_a_part_and_leaves_it_as_it_is(tmp_path: Path, first: int, held: Collection[int]) -> None:
+def test_read_only_access_does_not_modify_a_rotated_part(tmp_path: Path, first: int, held: Collection[int]) -> None:
     part = part_of_a_file(tmp_path, first, held, b"x")
     there = {path.name: path.read_bytes() for path in part.iterdir()}
     archive = StoreDirectoryReader(tmp_path)
@@ -79,8 +81,8 @@ def test_an_audit_reads_a_part_and_leaves_it_as_it_is(tmp_path: Path, first: int
 
 
 @pytest.mark.parametrize(("name", "length"), [("copy", 2 * CHUNK_SIZE), ("data", len(DATA))])
-def test_killed_while_it_was_put_in_order(tmp_path: Path, name: str, length: int) -> None:
-    """When all chunks had come they were copied in order, to `copy`, which became `data` before `data-N` went."""
+def test_part_recovers_from_a_crash_during_reordering(tmp_path: Path, name: str, length: int) -> None:
+    """Earlier releases copied the chunks in order to `copy`, renamed that to `data`, and then deleted `data-N`."""
     part = part_of_a_file(tmp_path, 3, range(len(CHUNKS)))
     (part / name).write_bytes(DATA[:length])
     assert [StoreDirectoryReader(tmp_path).read_chunk(FILE.digest, index) for index in range(len(CHUNKS))] == CHUNKS

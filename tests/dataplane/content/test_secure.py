@@ -1,4 +1,4 @@
-"""TLS sockets: they speak with others' TLS, and whoever is on the other end cannot hold one up or bring it down."""
+"""TLS sockets: interoperability, timeouts and misbehaving peers."""
 
 import gc
 import socket
@@ -22,7 +22,7 @@ LONG = 600.0
 
 
 class Ends:
-    """Two members who know each other, and a connection between them on which nothing was said yet."""
+    """A TCP connection, before the handshake, between two members that pin each other's certificates."""
 
     def __init__(self) -> None:
         self.certificate, self.chain = create_member_tls_certificate(MINE.secret)
@@ -52,7 +52,7 @@ class Ends:
                 yield mine, other
 
     def in_memory(self) -> tuple[ssl.SSLObject, ssl.MemoryBIO, ssl.MemoryBIO]:
-        """The other end by the standard library, with what goes in and what comes out."""
+        """Return a standard library TLS client with its incoming and outgoing BIOs."""
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         context.check_hostname = False
         context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
@@ -61,13 +61,13 @@ class Ends:
             file.write(self.others_chain)
             file.flush()
             context.load_cert_chain(file.name)
-        come, gone = ssl.MemoryBIO(), ssl.MemoryBIO()
-        return context.wrap_bio(come, gone), come, gone
+        incoming, outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
+        return context.wrap_bio(incoming, outgoing), incoming, outgoing
 
 
 @pytest.fixture(params=["in C", "in Python"])
 def ends(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Iterator[Ends]:
-    """Received from in both ways."""
+    """Run the test with both the C and the Python receive loop."""
     if request.param == "in Python":
         monkeypatch.setattr(tls, "_read_available_bytes", tls._read_available_python)
     elif tls._receiving is None:
@@ -77,8 +77,8 @@ def ends(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Ite
     both.close()
 
 
-def shake_hands(ends: Ends, tls: ssl.SSLObject, come: ssl.MemoryBIO, gone: ssl.MemoryBIO) -> SecureSocket:
-    """Our end as the server of the standard library's client."""
+def shake_hands(ends: Ends, tls: ssl.SSLObject, incoming: ssl.MemoryBIO, outgoing: ssl.MemoryBIO) -> SecureSocket:
+    """Perform the server side of a handshake with the standard library's client."""
     served: list[SecureSocket] = []
     thread = threading.Thread(target=lambda: served.append(ends.pins.wrap_socket(ends.raw, server=True, timeout=LONG)))
     thread.start()
@@ -87,14 +87,14 @@ def shake_hands(ends: Ends, tls: ssl.SSLObject, come: ssl.MemoryBIO, gone: ssl.M
             tls.do_handshake()
             break
         except ssl.SSLWantReadError:
-            ends.other_raw.sendall(gone.read())
-            come.write(ends.other_raw.recv(65_536))
-    ends.other_raw.sendall(gone.read())
+            ends.other_raw.sendall(outgoing.read())
+            incoming.write(ends.other_raw.recv(65_536))
+    ends.other_raw.sendall(outgoing.read())
     thread.join()
     return served[0]
 
 
-def test_all_arrives_in_pieces_of_any_size(ends: Ends) -> None:
+def test_data_arrives_intact_with_any_read_size(ends: Ends) -> None:
     data = pattern(1_000_003)
     with ends.secured() as (mine, other):
         assert (mine.certificate, other.certificate) == (ends.others_certificate, ends.certificate)
@@ -116,7 +116,7 @@ def test_all_arrives_in_pieces_of_any_size(ends: Ends) -> None:
         assert other.fill(memoryview(bytearray(1)), LONG) == 0
 
 
-def test_enough_is_enough_and_what_else_has_come_is_taken_too(ends: Ends) -> None:
+def test_fill_returns_available_data_once_the_minimum_is_reached(ends: Ends) -> None:
     data = pattern(200_000)
     with ends.secured() as (mine, other):
         mine.send_all(data, LONG)
@@ -131,11 +131,11 @@ def test_enough_is_enough_and_what_else_has_come_is_taken_too(ends: Ends) -> Non
             other.fill(got, 0.01, 1)
 
 
-def test_what_came_before_the_connection_broke_is_had_first(ends: Ends) -> None:
-    tls, come, gone = ends.in_memory()
-    with shake_hands(ends, tls, come, gone) as mine:
+def test_data_before_a_corrupt_record_is_delivered_before_the_error(ends: Ends) -> None:
+    tls, incoming, outgoing = ends.in_memory()
+    with shake_hands(ends, tls, incoming, outgoing) as mine:
         tls.write(b"good")
-        said = gone.read() + b"\x17\x03\x03\x00\x20" + bytes(32)  # the last record was encrypted by nobody
+        said = outgoing.read() + b"\x17\x03\x03\x00\x20" + bytes(32)  # the last record is not valid ciphertext
         ends.other_raw.sendall(said)
         ends.raw.setblocking(True)
         assert ends.raw.recv(len(said), socket.MSG_PEEK | socket.MSG_WAITALL) == said  # all of it has arrived
@@ -146,7 +146,7 @@ def test_what_came_before_the_connection_broke_is_had_first(ends: Ends) -> None:
             mine.fill(view, LONG)
 
 
-def test_there_is_no_place_outside_of_what_is_to_be_filled() -> None:
+def test_c_receive_rejects_an_offset_outside_the_buffer() -> None:
     if tls._receiving is None:
         pytest.skip("not built")
     for at in (-1, 3):
@@ -154,36 +154,36 @@ def test_there_is_no_place_outside_of_what_is_to_be_filled() -> None:
             tls._receiving.receive(tls._SSL_READ_FUNCTION_POINTER, 1, memoryview(bytearray(2)), at)
 
 
-def test_what_may_wait_for_more_is_sent_even_if_nothing_follows(ends: Ends) -> None:
+def test_data_sent_with_the_more_flag_arrives_without_a_further_write(ends: Ends) -> None:
     with ends.secured() as (mine, other):
         for data in (b"a head", bytes(2**20)):
             mine.send_all(data, LONG, more=True)
             assert other.fill(memoryview(bytearray(len(data))), LONG) == len(data)
 
 
-def test_the_standard_librarys_tls_is_understood(ends: Ends) -> None:
-    tls, come, gone = ends.in_memory()
-    with shake_hands(ends, tls, come, gone) as mine:
+def test_socket_interoperates_with_the_ssl_module(ends: Ends) -> None:
+    tls, incoming, outgoing = ends.in_memory()
+    with shake_hands(ends, tls, incoming, outgoing) as mine:
         assert mine.certificate == ends.others_certificate
         tls.write(b"question")
-        ends.other_raw.sendall(gone.read())
+        ends.other_raw.sendall(outgoing.read())
         assert mine.receive(LONG) == b"question"
         mine.send_all(b"answer", LONG)
         answer = b""
         while not answer:
-            come.write(ends.other_raw.recv(65_536))
+            incoming.write(ends.other_raw.recv(65_536))
             try:
                 answer = tls.read()
-            except ssl.SSLWantReadError:  # a ticket of the session
+            except ssl.SSLWantReadError:  # a session ticket
                 continue
         assert answer == b"answer"
 
 
-def test_who_sends_a_record_byte_by_byte_does_not_hold_us_up(ends: Ends) -> None:
-    tls, come, gone = ends.in_memory()
-    with shake_hands(ends, tls, come, gone) as mine:
+def test_fill_times_out_on_a_trickled_record(ends: Ends) -> None:
+    tls, incoming, outgoing = ends.in_memory()
+    with shake_hands(ends, tls, incoming, outgoing) as mine:
         tls.write(bytes(16_000))
-        record, over = gone.read(), threading.Event()
+        record, over = outgoing.read(), threading.Event()
 
         def trickle() -> None:
             for at in range(len(record)):
@@ -199,25 +199,25 @@ def test_who_sends_a_record_byte_by_byte_does_not_hold_us_up(ends: Ends) -> None
         thread.join()
 
 
-def test_who_says_nothing_is_given_up_in_the_handshake(ends: Ends) -> None:
+def test_handshake_with_a_silent_peer_times_out(ends: Ends) -> None:
     with pytest.raises(TimeoutError):
         ends.pins.wrap_socket(ends.raw, server=True, timeout=0.05)
 
 
-def test_nonsense_is_no_handshake(ends: Ends) -> None:
+def test_handshake_fails_on_plaintext(ends: Ends) -> None:
     ends.other_raw.sendall(b"GET / HTTP/1.1\r\n\r\n")
     ends.other_raw.shutdown(socket.SHUT_WR)
     with pytest.raises(TlsError):
         ends.pins.wrap_socket(ends.raw, server=True, timeout=LONG)
 
 
-def test_who_reads_nothing_is_given_up(ends: Ends) -> None:
+def test_send_times_out_if_the_peer_does_not_read(ends: Ends) -> None:
     with ends.secured() as (mine, _), pytest.raises(TimeoutError):
         mine.send_all(bytes(2**24), 0.2)
 
 
-def test_a_connection_that_breaks_does_not_spoil_the_threads_next_one(ends: Ends) -> None:
-    """OpenSSL keeps errors by thread, and takes what is left there for the error of the next call."""
+def test_broken_connection_does_not_affect_another_in_the_same_thread(ends: Ends) -> None:
+    """OpenSSL has one error queue per thread, and attributes leftover errors to the next call."""
     another = Ends()
     with ends.secured() as (mine, other), another.secured() as (next_, others):
         other.abort()
@@ -238,7 +238,7 @@ def test_a_connection_that_breaks_does_not_spoil_the_threads_next_one(ends: Ends
     another.close()
 
 
-def test_closing_ends_a_wait_of_another_thread(ends: Ends) -> None:
+def test_close_wakes_a_reader_in_another_thread(ends: Ends) -> None:
     with ends.secured() as (mine, other):
         begun, got = threading.Event(), []
 
@@ -261,19 +261,19 @@ def test_closing_ends_a_wait_of_another_thread(ends: Ends) -> None:
             mine.send_all(bytes(2**20), LONG)
 
 
-def test_who_is_hung_up_on_cannot_send_any_more(ends: Ends) -> None:
-    """An orderly end would leave a sender with a full window, which the system may go on acknowledging for a minute."""
+def test_abort_resets_the_connection_so_that_the_peer_cannot_send(ends: Ends) -> None:
+    """After a graceful close, a sender with a full TCP window could stay blocked for a minute."""
     with ends.secured() as (mine, other):
         other.send_all(b"hello", LONG)
-        assert mine.receive(LONG) == b"hello"  # and nothing is left unread, which would make for a reset in any case
+        assert mine.receive(LONG) == b"hello"  # unread data would cause a reset even without abort()
         mine.abort()
         mine.close()
         with pytest.raises(ConnectionError):
             other.send_all(b"not a byte", LONG)
 
 
-def test_a_failure_whose_traceback_is_garbage_in_a_cycle_does_no_harm(ends: Ends) -> None:
-    """CPython dies of a memoryview that is collected in a cycle while something points into it."""
+def test_collecting_a_traceback_cycle_after_a_failed_fill_does_not_crash(ends: Ends) -> None:
+    """CPython crashes if it collects a memoryview in a cycle while its buffer is still exported."""
     with ends.secured() as (mine, _):
         held: list[object] = []
         view = memoryview(bytearray(10))

@@ -1,4 +1,4 @@
-"""TLS without threads, and its end within a connection that goes on."""
+"""Asynchronous TLS streams, and unwrapping them to plain sockets."""
 
 import random
 import socket
@@ -19,7 +19,7 @@ CLIENT, SERVER = Key.from_seed("client"), Key.from_seed("server")
 
 @asynccontextmanager
 async def connected(protocol: bytes = ALPN_HTTP) -> AsyncIterator[tuple[SecureStream, SecureStream]]:
-    """Both ends of a connection between two that know nothing of each other."""
+    """Yield both ends of a TLS connection without pinned certificates."""
     raw = socket.socketpair(socket.AF_UNIX)
     found: dict[bool, SecureStream] = {}
 
@@ -41,7 +41,7 @@ async def connected(protocol: bytes = ALPN_HTTP) -> AsyncIterator[tuple[SecureSt
 
 
 @pytest.mark.parametrize("protocol", [ALPN_HTTP, ALPN_LIBP2P])
-async def test_much_goes_both_ways_at_once(protocol: bytes) -> None:
+async def test_large_full_duplex_transfer_arrives_intact(protocol: bytes) -> None:
     data = [random.Random(seed).randbytes(3_000_000) for seed in range(2)]
     received: list[bytes] = [b"", b""]
 
@@ -58,7 +58,7 @@ async def test_much_goes_both_ways_at_once(protocol: bytes) -> None:
     assert received == data
 
 
-async def test_tls_ends_and_the_connection_goes_on_with_what_follows_at_once() -> None:
+async def test_unwrap_preserves_plaintext_sent_right_after_tls_shutdown() -> None:
     async with connected() as (client, server):
         plain: dict[str, socket.socket] = {}
 
@@ -77,7 +77,7 @@ async def test_tls_ends_and_the_connection_goes_on_with_what_follows_at_once() -
             plain[name].close()
 
 
-async def test_a_reader_is_woken_when_its_stream_is_closed_here_or_there() -> None:
+async def test_reader_wakes_on_local_or_remote_close() -> None:
     async with connected() as (client, server):
         with pytest.RaisesGroup(trio.ClosedResourceError):
             async with trio.open_nursery() as nursery:

@@ -1,4 +1,4 @@
-"""Sources that are slow, and not dead."""
+"""Fetching from slow sources."""
 
 import math
 from collections.abc import Awaitable, Callable
@@ -25,7 +25,7 @@ DATA = pattern(3 * CHUNK_SIZE + 1000)
 
 
 def slowed(serve: Serve, pause: float) -> Serve:
-    """A server whose link needs so many seconds for 16 KiB."""
+    """Throttle a server to 16 KiB per `pause` seconds."""
 
     class Slow:
         def __init__(self, stream: Stream) -> None:
@@ -49,7 +49,7 @@ def slowed(serve: Serve, pause: float) -> Serve:
 
 
 @pytest.mark.parametrize(("pause", "comes"), [(0.9 * STALL, True), (1.5 * STALL, False)])
-async def test_a_slow_source_is_no_dead_one(
+async def test_slow_source_times_out_only_if_a_pause_exceeds_the_stall_timeout(
     pause: float, comes: bool, nursery: trio.Nursery, autojump_clock: trio.testing.MockClock
 ) -> None:
     theirs, mine = MemoryStore(), MemoryStore()
@@ -66,10 +66,10 @@ async def test_a_slow_source_is_no_dead_one(
         store.close()
 
 
-async def test_those_who_need_the_same_of_a_slow_source_take_it_once(
+async def test_two_fetchers_download_each_chunk_of_a_slow_source_once(
     nursery: trio.Nursery, autojump_clock: trio.testing.MockClock
 ) -> None:
-    """Each takes a part, and the rest from the other."""
+    """Each fetches its share from the source and the rest from the other fetcher."""
     data, before = pattern(40 * CHUNK_SIZE, seed=1), pattern(4 * CHUNK_SIZE, seed=2)
     theirs, quick, stores = MemoryStore(), MemoryStore(), [MemoryStore(), MemoryStore()]
     file, earlier = theirs.put(data), theirs.put(before)
@@ -100,7 +100,7 @@ async def test_those_who_need_the_same_of_a_slow_source_take_it_once(
         await fetcher.fetch_chunks(part.target(0, file.leaf_list, file.digest), prefer=[ORIGIN], get_share=share)
         part.finish(file.digest)
 
-    for fetcher, store in zip(fetchers, stores, strict=True):  # each knows whom it has to do with
+    for fetcher, store in zip(fetchers, stores, strict=True):  # let each measure the speed of the sources
         for source in (ORIGIN, THIRD):
             part = store.begin(earlier.digest, earlier.size, earlier.leaf_list)
             await fetcher.fetch_chunks(part.target(0, earlier.leaf_list, earlier.digest), prefer=[source])
@@ -116,7 +116,7 @@ async def test_those_who_need_the_same_of_a_slow_source_take_it_once(
         store.close()
 
 
-def test_chunks_that_two_sources_owe_for_long_are_asked_of_a_third() -> None:
+def test_chunk_overdue_from_two_sources_is_assigned_to_a_third() -> None:
     store, now = MemoryStore(), 0.0
     file = hash_bytes(DATA)
     part = store.begin(file.digest, file.size, file.leaf_list)
@@ -137,8 +137,10 @@ def test_chunks_that_two_sources_owe_for_long_are_asked_of_a_third() -> None:
     store.close()
 
 
-async def test_whoever_fetches_is_noticed(nursery: trio.Nursery, autojump_clock: trio.testing.MockClock) -> None:
-    """A peer that is about to end goes on for them."""
+async def test_serving_chunks_resets_the_idle_time(
+    nursery: trio.Nursery, autojump_clock: trio.testing.MockClock
+) -> None:
+    """A peer delays its shutdown while others still fetch from it."""
     theirs, mine = MemoryStore(), MemoryStore()
     file, live = theirs.put(DATA), LiveRegistry(trio.current_time)
     fetcher = Fetcher(

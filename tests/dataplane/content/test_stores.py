@@ -7,16 +7,16 @@ from swarmp2p.testing.content_checks import check_content_store
 from swarmp2p.testing.memory_content import MemoryStore
 
 
-def test_embedded(tmp_path: Path) -> None:
+def test_embedded_store_passes_the_conformance_check(tmp_path: Path) -> None:
     count = iter(range(100))
     check_content_store(lambda: EmbeddedStore(tmp_path / str(next(count))))
 
 
-def test_memory() -> None:
+def test_memory_store_passes_the_conformance_check() -> None:
     check_content_store(MemoryStore)
 
 
-def test_a_store_that_forgets_is_found_out() -> None:
+def test_conformance_check_detects_a_store_that_loses_files() -> None:
     class Forgets(MemoryStore):
         def has(self, digest: bytes) -> bool:
             return False

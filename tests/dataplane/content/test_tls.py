@@ -1,4 +1,4 @@
-"""The content exchange over TLS: files, what is kept, and what happens when either side goes."""
+"""Content exchange over TLS: transfers, messages, connection reuse and reconnection."""
 
 import socket
 import sys
@@ -18,7 +18,7 @@ from tests.dataplane.content.wire import Memory, Serve, pattern
 DATA = pattern(40 * CHUNK_SIZE + 1000)
 
 
-async def test_a_file_comes_over_tls_and_connections_are_kept(join: Join) -> None:
+async def test_file_is_fetched_over_tls_and_the_connection_is_reused(join: Join) -> None:
     origin, mine = join("origin"), join("mine")
     file = origin.put(DATA)
     links = mine.links_to(origin)
@@ -35,7 +35,7 @@ async def test_a_file_comes_over_tls_and_connections_are_kept(join: Join) -> Non
     links.close()
 
 
-async def test_several_sources_and_a_network_stream_side_by_side(join: Join, nursery: trio.Nursery) -> None:
+async def test_fetch_combines_tls_and_stream_sources(join: Join, nursery: trio.Nursery) -> None:
     one, two, mine = join("one"), join("two"), join("mine")
     file = one.put(DATA)
     half = two.store.begin(file.digest, file.size, file.leaf_list)
@@ -46,7 +46,7 @@ async def test_several_sources_and_a_network_stream_side_by_side(join: Join, nur
         two.address: ContentServer(two.store).serve,
     }
     links = mine.links_to(one, two)
-    one.listener.close()  # so that one can be had over a stream alone
+    one.listener.close()  # `one` is now reachable only over a stream
     fetcher = Fetcher(
         mine.store, Memory(nursery, streams), direct=links, limits=FetchLimits(chunks_per_request=2, window=4)
     )
@@ -57,7 +57,7 @@ async def test_several_sources_and_a_network_stream_side_by_side(join: Join, nur
     links.close()
 
 
-async def test_who_cannot_be_dialled_is_reached_over_the_network_and_not_dialled_at_once_again(
+async def test_undiallable_peer_falls_back_to_streams_without_an_immediate_redial(
     join: Join, nursery: trio.Nursery
 ) -> None:
     origin, mine = join("origin"), join("mine")
@@ -70,13 +70,13 @@ async def test_who_cannot_be_dialled_is_reached_over_the_network_and_not_dialled
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="other systems are left to choose")
-async def test_slow_links_are_given_little_at_a_time_until_they_are_fast(join: Join) -> None:
+async def test_send_buffer_is_small_only_on_slow_links(join: Join) -> None:
     origin, mine = join("origin"), join("mine")
     file = origin.put(DATA)
     links = mine.links_to(origin)
 
     async def served(fast: bool) -> list[int]:
-        """Sizes of the buffers from which all came."""
+        """Fetch the file and return the send buffer sizes of the server's sockets."""
         origin.listener.set_link_speed(fast=fast)
         mine.store.collect(())
         await Fetcher(mine.store, Nowhere(origin), direct=links).fetch_file(file.digest, file.size)
@@ -105,7 +105,9 @@ async def test_a_restarted_member_is_found_again(join: Join) -> None:
     links.close()
 
 
-async def test_whoever_lets_nobody_in_is_reached_over_the_network(join: Join, nursery: trio.Nursery) -> None:
+async def test_fetch_falls_back_to_streams_if_the_peer_rejects_our_certificate(
+    join: Join, nursery: trio.Nursery
+) -> None:
     origin, mine = join("origin"), join("mine")
     file = origin.put(DATA)
 
@@ -127,8 +129,8 @@ async def test_whoever_lets_nobody_in_is_reached_over_the_network(join: Join, nu
     links.close()
 
 
-async def test_who_cannot_be_dialled_is_tried_again_soon_and_then_less_and_less(join: Join) -> None:
-    """At the start of a swarm the other one may only not have seen yet that this member is one."""
+async def test_redial_uses_exponential_backoff(join: Join) -> None:
+    """The first retry is quick, because in a new swarm the peer may not have seen our membership yet."""
     other, mine = join("other"), join("mine")
     now, tries = 100.0, 0
     lets_in = False
@@ -161,8 +163,8 @@ async def test_who_cannot_be_dialled_is_tried_again_soon_and_then_less_and_less(
     links.close()
 
 
-async def test_who_forgot_our_certificate_is_greeted_again(join: Join) -> None:
-    """It took us for no member for a while, say, because its view of the chain was older than ours."""
+async def test_peer_that_unpinned_our_certificate_is_greeted_again(join: Join) -> None:
+    """This happens when the peer's view of the chain lags behind ours."""
     origin, mine = join("origin"), join("mine")
     file = origin.put(DATA)
     links = mine.links_to(origin)
@@ -183,7 +185,7 @@ async def test_who_forgot_our_certificate_is_greeted_again(join: Join) -> None:
     links.close()
 
 
-async def test_cancelling_a_fetch_ends_its_thread_and_keeps_what_came(join: Join) -> None:
+async def test_cancelled_fetch_stops_its_thread_and_keeps_received_chunks(join: Join) -> None:
     origin, mine = join("origin"), join("mine")
     file = origin.put(DATA)
     links = mine.links_to(origin)
@@ -219,7 +221,7 @@ async def test_cancelling_a_fetch_ends_its_thread_and_keeps_what_came(join: Join
     links.close()
 
 
-async def test_nothing_to_be_had_is_an_error_that_names_who_was_asked(join: Join) -> None:
+async def test_unavailable_file_error_names_the_queried_peer(join: Join) -> None:
     origin, mine = join("origin"), join("mine")
     links = mine.links_to(origin)
     with pytest.raises(ContentUnavailable, match=f"0x{origin.address.hex()}: does not have the data"):
@@ -227,14 +229,14 @@ async def test_nothing_to_be_had_is_an_error_that_names_who_was_asked(join: Join
     links.close()
 
 
-async def test_a_message_is_taken_refused_or_does_not_get_there(join: Join) -> None:
+async def test_send_message_distinguishes_accepted_rejected_and_undelivered(join: Join) -> None:
     other, mine = join("other"), join("mine")
     links = mine.links_to(other)
     sent = [b"\0", bytes(range(256)) * 128, REFUSED, b"again"]
     taken = [await links.send_message(other.address, "round", message, 5.0) for message in sent]
     assert taken == [True, True, False, True]
     assert other.heard == [(mine.address, "round", message) for message in sent]
-    file = other.put(DATA)  # the connection is of use for other things as before
+    file = other.put(DATA)  # the connection remains usable for transfers
     fetcher = Fetcher(mine.store, Nowhere(other), direct=links)
     await fetcher.fetch_file(file.digest, file.size)
     assert mine.greeted == [other.address]
@@ -243,10 +245,10 @@ async def test_a_message_is_taken_refused_or_does_not_get_there(join: Join) -> N
     links.close()
 
 
-async def test_who_is_told_something_may_take_its_time_and_holds_nobody_up(
+async def test_sending_to_a_slow_receiver_can_time_out_or_be_cancelled(
     join: Join, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Messages go without a thread: this one would be held up with all else."""
+    """Messages are sent on the event loop, so a blocking send would stall every task."""
     token, hearing, go_on = trio.lowlevel.current_trio_token(), trio.Event(), threading.Event()
     hear = Member.hear
 
@@ -278,7 +280,7 @@ async def test_who_is_told_something_may_take_its_time_and_holds_nobody_up(
         b"PUT /swarmp2p/1/messages/round HTTP/1.1\r\nHost: x\r\nContent-Length: 1\r\n\r\nx",
     ],
 )
-def test_what_is_no_message_ends_the_connection(join: Join, request_: bytes) -> None:
+def test_invalid_message_request_closes_the_connection(join: Join, request_: bytes) -> None:
     other, mine = join("other"), join("mine")
     other.pins.pin(mine.address, mine.certificate)
     mine.pins.pin(other.address, other.certificate)

@@ -1,4 +1,4 @@
-"""Who gets in at a member's TLS port, and who is cut off."""
+"""Access control at a member's TLS port."""
 
 import contextlib
 import logging
@@ -13,7 +13,7 @@ from swarmp2p.dataplane.network.peer_ids import account_from_certificate, create
 from tests.dataplane.content.tls import LOCAL, Join, Member
 
 
-def test_a_certificate_is_its_members_and_nobody_elses() -> None:
+def test_certificate_identifies_only_its_owner() -> None:
     key = Key.from_seed("a")
     certificate, _ = create_member_tls_certificate(key.secret)
     assert account_from_certificate(certificate) == key.address
@@ -26,7 +26,7 @@ def test_a_certificate_is_its_members_and_nobody_elses() -> None:
 
 
 def dial(member: Member, chain: bytes, trusts: bytes) -> bytes:
-    """What a client with this certificate gets: raises when it is refused."""
+    """Send a request with this certificate and return the response. Raises if the handshake fails."""
     pins = PinnedCertificates(chain)
     pins.pin(member.address, trusts)
     raw = socket.create_connection((LOCAL, member.listener.port), 5)
@@ -36,22 +36,21 @@ def dial(member: Member, chain: bytes, trusts: bytes) -> bytes:
 
 
 @pytest.mark.enforces("Only members receive model updates")
-def test_only_pinned_members_get_in(join: Join) -> None:
+def test_only_members_with_pinned_certificates_can_connect(join: Join) -> None:
     origin = join("origin")
     friend, stranger = Key.from_seed("friend"), Key.from_seed("stranger")
     certificate, chain = create_member_tls_certificate(friend.secret)
     origin.pins.pin(friend.address, certificate)
     assert dial(origin, chain, origin.certificate).startswith(b"HTTP/1.1 404")
-    _, another = create_member_tls_certificate(friend.secret)  # the friend's, but not the one that it showed
+    _, another = create_member_tls_certificate(friend.secret)  # same key, but not the pinned certificate
     for refused in (another, create_member_tls_certificate(stranger.secret)[1]):
         with pytest.raises(OSError, match=r"(?i)unknown ca|alert|reset|EOF"):
             dial(origin, refused, origin.certificate)
     with pytest.raises(TlsError, match="certificate verify failed"):
-        dial(origin, chain, certificate)  # and we talk to nobody else in the member's place
+        dial(origin, chain, certificate)  # the client also rejects an unpinned server
 
 
-def test_all_of_many_members_get_in_whatever_their_certificates_are_called(join: Join) -> None:
-    """The names in them are all the same: who is let in must not hang on them."""
+def test_members_with_identical_certificate_subjects_can_all_connect(join: Join) -> None:
     origin = join("origin")
     chains = []
     for number in range(5):
@@ -64,7 +63,7 @@ def test_all_of_many_members_get_in_whatever_their_certificates_are_called(join:
 
 
 @pytest.mark.enforces("Only members receive model updates")
-def test_who_is_no_member_any_more_is_cut_off(join: Join) -> None:
+def test_removed_member_is_disconnected(join: Join) -> None:
     origin = join("origin")
     friend = Key.from_seed("friend")
     certificate, chain = create_member_tls_certificate(friend.secret)
@@ -83,7 +82,7 @@ def test_who_is_no_member_any_more_is_cut_off(join: Join) -> None:
         dial(origin, chain, origin.certificate)
 
 
-def test_more_connections_than_allowed_are_closed_and_the_others_go_on(join: Join) -> None:
+def test_connections_beyond_the_per_peer_limit_are_closed(join: Join) -> None:
     origin = join("origin", limits=ServerLimits(connections_per_peer=2))
     friend = Key.from_seed("friend")
     certificate, chain = create_member_tls_certificate(friend.secret)
@@ -107,7 +106,7 @@ def test_more_connections_than_allowed_are_closed_and_the_others_go_on(join: Joi
         assert not answers(third)
     assert all(answers(each) for each in held)
     held.pop().close()
-    # The listener notices the end of a connection by itself, at a time of its own.
+    # The listener notices a closed connection asynchronously.
     for _ in range(1000):
         with connect() as third:
             if answers(third):
@@ -117,7 +116,7 @@ def test_more_connections_than_allowed_are_closed_and_the_others_go_on(join: Joi
     held.pop().close()
 
 
-def test_garbage_and_silence_at_the_port_harm_nobody(join: Join, caplog: pytest.LogCaptureFixture) -> None:
+def test_silent_and_non_tls_clients_do_not_block_members(join: Join, caplog: pytest.LogCaptureFixture) -> None:
     origin = join("origin")
     friend = Key.from_seed("friend")
     certificate, chain = create_member_tls_certificate(friend.secret)

@@ -1,4 +1,4 @@
-"""Sources and fetchers that fail, over TLS: what one does never keeps a file from coming, and nothing comes twice."""
+"""TLS transfers complete despite faulty sources, and resume after the fetcher is killed."""
 
 import contextlib
 import socket
@@ -67,13 +67,13 @@ def sends_forever(sock: SecureSocket, head: bytes) -> None:
         sock.send_all(b"HTTP/1.1 206 Partial Content\r\n" + b"X-More: and more\r\n" * 100, 30)
 
 
-def says_too_much(sock: SecureSocket, head: bytes) -> None:
+def sends_oversized_body(sock: SecureSocket, head: bytes) -> None:
     run = run_of(head)
     said = f"Content-Range: chunks {run.start}-{run.stop - 1}/{CHUNKS}"
     sock.send_all(answer("206 Partial Content", bytes(CHUNK_SIZE * (len(run) + 1)), said), 30)
 
 
-def has_nothing_after_all(sock: SecureSocket, head: bytes) -> None:
+def responds_not_found(sock: SecureSocket, head: bytes) -> None:
     sock.send_all(answer("404 Not Found", b""), 30)
 
 
@@ -144,12 +144,14 @@ def bad(request: pytest.FixtureRequest) -> Iterator[BadSource]:
         (stops, False),
         (trickles, False),
         (sends_forever, True),
-        (says_too_much, True),
-        (has_nothing_after_all, False),
+        (sends_oversized_body, True),
+        (responds_not_found, False),
     ],
     indirect=["bad"],
 )
-async def test_a_bad_source_beside_a_good_one(join: Join, bad: BadSource, lies: bool) -> None:
+async def test_fetch_survives_a_faulty_source_and_bans_it_only_for_invalid_data(
+    join: Join, bad: BadSource, lies: bool
+) -> None:
     good, mine = join("good"), join("mine")
     good.put(DATA)
     good.pins.pin(mine.address, mine.certificate)
@@ -180,7 +182,7 @@ async def test_a_bad_source_beside_a_good_one(join: Join, bad: BadSource, lies: 
 
 
 class Counting:
-    """A store that counts the chunks it serves, and calls when half of the file is out."""
+    """A store that counts served chunks and sets `half` once half of the file is sent."""
 
     def __init__(self, store: EmbeddedStore) -> None:
         self._store = store
@@ -198,7 +200,7 @@ class Counting:
         return data
 
 
-def test_a_fetcher_killed_half_way_goes_on_where_it_was(tmp_path: Path) -> None:
+def test_killed_fetcher_resumes_its_download(tmp_path: Path) -> None:
     key = Key.from_seed("origin")
     certificate, chain = create_member_tls_certificate(key.secret)
     pins = PinnedCertificates(chain)
@@ -224,7 +226,7 @@ def test_a_fetcher_killed_half_way_goes_on_where_it_was(tmp_path: Path) -> None:
         second = start()
         out, _ = second.communicate(timeout=600)
         assert out.split() == [FILE.digest.hex()]
-        # What was under way when it was killed, two requests at most, comes again.
+        # At most two requests were in flight at the kill, and these are repeated.
         assert store.served <= CHUNKS - before + 2 + CHUNKS * 0.05
     finally:
         listener.close()

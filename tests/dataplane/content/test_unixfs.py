@@ -39,7 +39,7 @@ def sample(size: int) -> bytes:
 
 
 @pytest.mark.parametrize("vector", VECTORS, ids=[str(v["size"]) for v in VECTORS])
-def test_cids_are_those_of_kubo(vector: dict[str, object], tmp_path: Path) -> None:
+def test_cids_match_kubo(vector: dict[str, object], tmp_path: Path) -> None:
     size, text = int(str(vector["size"])), str(vector["cid"])
     data = sample(size)
     path = tmp_path / "file"
@@ -85,13 +85,13 @@ def test_a_leaf_list_of_another_length_is_refused(length: int) -> None:
         root(bytes(length), CHUNK_SIZE + 1)
 
 
-def test_a_cid_written_by_hand_is_the_same() -> None:
+def test_cid_text_matches_multiformats() -> None:
     for size in (0, CHUNK_SIZE, CHUNK_SIZE + 1):
         digest = hash_bytes(sample(size)).digest
         assert cid_text(digest, size) == str(cid(digest, size))
 
 
-def test_a_cid_in_another_base_is_the_same() -> None:
+def test_parse_cid_accepts_other_multibase_encodings() -> None:
     assert parse_cid(HELLO.encode("base58btc")) == parse_cid(HELLO) == HELLO.raw_digest
 
 
@@ -108,14 +108,14 @@ def test_a_cid_in_another_base_is_the_same() -> None:
         (str(cid(bytes(32), CHUNK_SIZE + 1)), CHUNK_SIZE, "codec dag-pb"),
     ],
 )
-def test_what_is_no_cid_of_ours_is_refused_with_the_reason(text: str, size: int | None, says: str) -> None:
+def test_invalid_or_unsupported_cid_is_rejected_with_the_reason(text: str, size: int | None, says: str) -> None:
     with pytest.raises(ConfigError, match=says) as caught:
         parse_cid(text, size)
     assert "swarmp2p cid FILE" in caught.value.mend or size is not None
 
 
 @given(st.text(max_size=80))
-def test_no_text_makes_it_raise_anything_else(text: str) -> None:
+def test_parsing_arbitrary_text_raises_only_config_error(text: str) -> None:
     try:
         parse_cid(text)
     except ConfigError:
@@ -131,7 +131,7 @@ print(next(line.split()[1] for line in open("/proc/self/status") if line.startsw
 """
 
 
-def test_memory_stays_flat(tmp_path: Path) -> None:
+def test_hash_file_memory_does_not_grow_with_file_size(tmp_path: Path) -> None:
     def peak_kib(size: int) -> int:
         path = tmp_path / str(size)
         path.touch()

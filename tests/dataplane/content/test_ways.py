@@ -1,4 +1,4 @@
-"""Several ways to a member: the first that leads to it is used, and nothing is left of the others."""
+"""Dialling a member over several routes: the first to succeed is used and the others are closed."""
 
 import contextlib
 import socket
@@ -18,7 +18,7 @@ from tests.dataplane.content.tls import LOCAL, Join, Member
 
 
 class Silent:
-    """Takes connections and says nothing."""
+    """A listener that never responds."""
 
     def __init__(self) -> None:
         self._listening = socket.create_server((LOCAL, 0))
@@ -26,7 +26,7 @@ class Silent:
         self.port = self._listening.getsockname()[1]
 
     def hung_up(self) -> bool:
-        """Blocking: whether the oldest connection ends."""
+        """Block until the client closes the oldest connection."""
         with self._listening.accept()[0] as sock:
             sock.settimeout(600)
             with contextlib.suppress(ConnectionError):
@@ -44,8 +44,8 @@ def silent() -> Iterator[Silent]:
         yield listener
 
 
-def links_by(mine: Member, other: Member, *ways: SocketDialer) -> TlsConnectionPool:
-    """Connections that take these ways."""
+def pool_with_dialers(mine: Member, other: Member, *ways: SocketDialer) -> TlsConnectionPool:
+    """Return a connection pool that uses the given dialers."""
     asked = []
 
     async def greet(_: Address) -> Endpoint:
@@ -60,7 +60,7 @@ def links_by(mine: Member, other: Member, *ways: SocketDialer) -> TlsConnectionP
     return TlsConnectionPool(mine.pins, greet, find_routes=given)
 
 
-async def test_the_next_way_is_taken_if_one_fails_or_leads_to_somebody_else(join: Join) -> None:
+async def test_next_route_is_tried_if_one_fails_or_reaches_the_wrong_peer(join: Join) -> None:
     mine, other, third = join("mine"), join("other"), join("third")
     third.pins.pin(mine.address, mine.certificate)
     mine.pins.pin(third.address, third.certificate)
@@ -77,17 +77,17 @@ async def test_the_next_way_is_taken_if_one_fails_or_leads_to_somebody_else(join
     async def right() -> socket.socket:
         return await dial(LOCAL, other.listener.port)
 
-    links = links_by(mine, other, leads_nowhere, fails, to_third, right)
+    links = pool_with_dialers(mine, other, leads_nowhere, fails, to_third, right)
     assert await links.send_message(other.address, "round", b"hello", 30)
     assert other.heard == [(mine.address, "round", b"hello")]
     assert third.heard == []
     links.close()
 
 
-async def test_a_way_that_takes_long_is_left_when_another_leads_there(
+async def test_stalled_route_is_closed_when_another_succeeds(
     join: Join, silent: Silent, autojump_clock: MockClock
 ) -> None:
-    """A handshake has more time than all else: it takes long on a busy machine, which a second one would make busier."""
+    """A handshake gets extra time: it is slow on a busy machine, where a second one would add load."""
     mine, other = join("mine"), join("other")
     begun: list[float] = []
 
@@ -98,7 +98,7 @@ async def test_a_way_that_takes_long_is_left_when_another_leads_there(
 
         return connect
 
-    links = links_by(mine, other, way(silent.port), way(other.listener.port))
+    links = pool_with_dialers(mine, other, way(silent.port), way(other.listener.port))
     link = await links.connect(other.address)
     assert link is not None
     assert await link.run(lambda pipe: post_message(pipe, "round", b"hello", 30))
@@ -110,7 +110,7 @@ async def test_a_way_that_takes_long_is_left_when_another_leads_there(
 
 @pytest.mark.parametrize("end", [TlsConnectionPool.close, lambda links: links.retain(frozenset())])
 @pytest.mark.parametrize("waits_for_thread", [False, True])
-async def test_nothing_is_left_of_an_attempt_when_members_go(
+async def test_pending_dial_is_aborted_when_the_pool_closes_or_drops_the_member(
     join: Join,
     silent: Silent,
     end: Callable[[TlsConnectionPool], None],
@@ -123,7 +123,7 @@ async def test_nothing_is_left_of_an_attempt_when_members_go(
     async def hangs() -> socket.socket:
         return await dial(LOCAL, silent.port)
 
-    links = links_by(mine, other, hangs)
+    links = pool_with_dialers(mine, other, hangs)
     found: list[object] = []
 
     async def connect() -> None:
@@ -143,13 +143,13 @@ async def test_nothing_is_left_of_an_attempt_when_members_go(
     links.close()
 
 
-async def test_who_does_not_answer_in_time_is_not_there(silent: Silent, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_dial_timeout_names_the_port(silent: Silent, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("swarmp2p.timeouts.CONNECT", 0.0)
     with pytest.raises(TimeoutError, match=f"port {silent.port} within 0 seconds"):
         await dial(LOCAL, silent.port)
 
 
-async def test_who_refuses_is_named(silent: Silent) -> None:
+async def test_refused_dial_names_host_and_port(silent: Silent) -> None:
     silent.close()
     with pytest.raises(ConnectionError, match=f"^{LOCAL} port {silent.port}: Connection refused$"):
         await dial(LOCAL, silent.port)

@@ -1,4 +1,4 @@
-"""Members of the content exchange who serve TLS on ports of their own."""
+"""Test members that serve content over TLS on loopback."""
 
 import contextlib
 import socket
@@ -27,7 +27,7 @@ REFUSED = b"nonsense"
 
 
 class Listener(TlsServer):
-    """A server with a port of its own; a peer's is given its connections by the network."""
+    """A `TlsServer` with its own listening socket. In a real peer, the network host hands it connections."""
 
     def __init__(self, pins: PinnedCertificates, limits: ServerLimits | None = None) -> None:
         super().__init__(pins, limits)
@@ -79,7 +79,7 @@ class Member:
         return Endpoint(self.certificate, ((LOCAL, self.listener.port),))
 
     def links_to(self, *others: "Member", listening: bool = True) -> TlsConnectionPool:
-        """Connections whose greetings go straight to the others."""
+        """Return a connection pool that greets `others` in process."""
 
         async def greet(peer: Address) -> Endpoint | None:
             other = next(each for each in others if each.address == peer)
@@ -95,11 +95,11 @@ class Member:
 
 
 Join = Callable[..., Member]
-"""The fixture `join`: makes a member of this name, and closes it in the end."""
+"""Type of the `join` fixture, which creates a named member and closes it at teardown."""
 
 
 class Nowhere:
-    """A carrier whose network reaches nobody, so that all comes over TLS."""
+    """A carrier that refuses every stream, which forces transfers over TLS."""
 
     def __init__(self, *peers: Member) -> None:
         self._peers = [peer.address for peer in peers]

@@ -1,4 +1,4 @@
-"""UnixFS roots the slow way: recursive from the top, every message built field by field. Shares nothing with the library."""
+"""A slow, recursive reference implementation of UnixFS roots that shares no code with the library."""
 
 import hashlib
 

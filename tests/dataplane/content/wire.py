@@ -15,13 +15,13 @@ Serve = Callable[[Stream, Address], Awaitable[None]]
 
 
 def pattern(size: int, seed: int = 0) -> bytes:
-    """Bytes that differ from chunk to chunk, quickly made and the same everywhere."""
+    """Return cheap, deterministic bytes that differ from chunk to chunk."""
     block = b"".join(((i * 2654435761 + seed) & 0xFFFFFFFF).to_bytes(4, "little") for i in range(1021))
     return (block * (size // len(block) + 1))[:size]
 
 
 class End:
-    """One end of a memory stream, as `Stream` states it."""
+    """Adapts one end of a memory stream to the `Stream` protocol."""
 
     def __init__(self, stream: trio.StapledStream[MemorySendStream, MemoryReceiveStream]) -> None:
         self._stream = stream
@@ -40,13 +40,13 @@ class End:
 
 
 def pair() -> tuple[End, End]:
-    """Two ends, joined."""
+    """Return both ends of a memory stream."""
     ours, theirs = memory_stream_pair()
     return End(ours), End(theirs)
 
 
 class Dictated(TrioHttpByteStream):
-    """Brings one request, and notes what is sent, and whether something follows it at once."""
+    """Supplies one request, and records the size and `more` flag of each write."""
 
     def __init__(self, head: bytes) -> None:
         super().__init__(pair()[0], run_in_trio_thread)

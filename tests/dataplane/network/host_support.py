@@ -1,4 +1,4 @@
-"""Helpers that `test_host.py` shares with other tests."""
+"""Connected libp2p hosts on loopback, their keys, and an echo protocol."""
 
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager
@@ -20,7 +20,7 @@ def key(name: str) -> Key:
 
 @asynccontextmanager
 async def hosts(count: int) -> AsyncIterator[list[Libp2pHost]]:
-    """Hosts that know the first one, each connected to it."""
+    """Yield hosts that are each connected to the first one."""
     with trio.fail_after(60):
         async with AsyncExitStack() as stack:
             made = [await stack.enter_async_context(open_host(key(str(i)).secret)) for i in range(count)]
@@ -38,7 +38,7 @@ async def echo(stream: Stream, _: Address) -> None:
 
 
 async def converse(host: Libp2pHost, peer: Address, data: bytes) -> bytes:
-    """What an echo at the other end makes of it."""
+    """Send `data` to the peer's echo handler and return the reply."""
     stream = await host.open_stream(peer, "/test/echo")
     received = bytearray()
 

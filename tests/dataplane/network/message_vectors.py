@@ -1,4 +1,4 @@
-"""What members say to each other, as bytes: gossip messages, receipts, decisions, and greetings over streams.
+"""Test vectors of the wire format: gossip messages, receipts, decisions, and greetings over streams.
 
 Run `python -m tests.dataplane.network.message_vectors` to write interop/vectors/messages.json. Peers of different
 releases meet in one swarm, so bytes that are in this file stay as they are; only new ones are added.
@@ -64,11 +64,11 @@ ONE_FIELD = {
     "lists in lists in lists": "81818181818100", "a list that is longer than the message": "9b7fffffffffffffff",
     "a reference to another value": "d81d00",
 }  # fmt: skip
-"""What no message has, as the only field of a list."""
+"""CBOR values that are invalid in every message."""
 
 
 def encoded(certificate: bytes) -> dict[str, bytes]:
-    """Every message by what it is; a greeting without its length."""
+    """Return the encoded messages by description. Greetings have no length prefix."""
     found = {about: encode_signed_round_message(body, SIGNATURE) for about, body in SIGNED.items()}
     found["claim with its leaf list"] = encode_signed_round_message(CLAIM, SIGNATURE, DIGEST * 3)
     found |= {about: encode_change_notification(hint) for about, hint in HINTS.items()}
@@ -78,7 +78,7 @@ def encoded(certificate: bytes) -> dict[str, bytes]:
 
 
 def refused(messages: dict[str, bytes]) -> dict[str, bytes]:
-    """What nobody may take for a message of any kind."""
+    """Return inputs that every decoder must reject."""
     found = {f"{what}, in a list": b"\x81" + bytes.fromhex(data) for what, data in ONE_FIELD.items()}
     found |= {f"{what}, alone": bytes.fromhex(data) for what, data in ONE_FIELD.items()}
     for about in ("claim", "vote", "receipts", "greeting"):
@@ -92,7 +92,7 @@ def refused(messages: dict[str, bytes]) -> dict[str, bytes]:
 
 
 def decode_any(data: bytes, sender: bytes) -> Any:
-    """The message, by whichever reader takes it. Raises MessageRefused if none does."""
+    """Decode with the first decoder that accepts the data. Raises MessageRefused if none does."""
     readers = (
         decode_round_message_or_notification,
         decode_invitation_or_vote,
@@ -108,7 +108,7 @@ def decode_any(data: bytes, sender: bytes) -> Any:
 
 
 def main() -> None:
-    """Write the file; the certificate of a greeting stays the one that is there."""
+    """Write the vector file, keeping its existing certificate."""
     key = Key.from_seed("greeting")
     if FILE.exists():
         certificate = bytes.fromhex(json.loads(FILE.read_text())["certificate"][2:])

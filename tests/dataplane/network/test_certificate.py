@@ -10,13 +10,13 @@ from swarmp2p.dataplane.network.peer_ids import account_from_certificate, create
 
 
 @pytest.mark.parametrize("days", [-400, 0, 400])
-def test_a_clock_that_is_off_costs_no_connection(days: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    class Elsewhere(datetime):
+def test_certificate_is_accepted_despite_clock_skew(days: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    class SkewedDatetime(datetime):
         @classmethod
         def now(cls, tz: object = None) -> datetime:  # type: ignore[override]
             return datetime.now(UTC) + timedelta(days=days)
 
     key = Key.from_seed("alice")
     der, _ = create_member_tls_certificate(key.secret)
-    monkeypatch.setattr(certificate, "datetime", Elsewhere)
+    monkeypatch.setattr(certificate, "datetime", SkewedDatetime)
     assert account_from_certificate(der) == key.address

@@ -1,7 +1,7 @@
-"""The libp2p host on loopback: gossip, streams, the gate, and strangers who send garbage.
+"""The libp2p host on loopback: gossip, streams, the connection gate and malformed input.
 
-All hosts of a test live in its event loop: when every task waits, nothing is on its way between them, and the clock may jump
-to the next moment at which anybody wants to wake up. py-libp2p pauses a tenth of a second here and a second there.
+All hosts of a test share one event loop. When every task is blocked, no data is in flight, so the mock clock can skip
+py-libp2p's many short sleeps.
 """
 
 import random
@@ -24,7 +24,7 @@ from swarmp2p.testing.network_checks import check_host
 from tests.dataplane.network.host_support import SEED, TOPIC, converse, echo, hosts, key
 
 
-async def test_it_does_what_a_host_has_to(autojump_clock: Clock) -> None:
+async def test_libp2p_host_passes_the_conformance_check(autojump_clock: Clock) -> None:
     await check_host(open_host)
 
 
@@ -44,7 +44,7 @@ async def test_gossip_reaches_all_with_its_author(autojump_clock: Clock) -> None
             await a.publish(TOPIC, bytes(40_000))
 
 
-async def test_large_streams_both_ways_at_once_arrive_whole(autojump_clock: Clock) -> None:
+async def test_large_full_duplex_streams_arrive_intact(autojump_clock: Clock) -> None:
     print("seed", SEED)
     data = [random.Random(SEED + i).randbytes(4 << 20) for i in range(2)]
     async with hosts(2) as (a, b):
@@ -83,7 +83,7 @@ async def test_a_handler_that_fails_ends_only_its_stream(autojump_clock: Clock) 
 @pytest.mark.parametrize("protocol", ["/meshsub/1.2.0", "/meshsub/1.0.0", "/ipfs/id/1.0.0", "/ipfs/ping/1.0.0"])
 async def test_garbage_on_a_protocol_leaves_the_host_alive(protocol: str, autojump_clock: Clock) -> None:
     print("seed", SEED)
-    chance = random.Random(SEED)
+    rng = random.Random(SEED)
     async with hosts(3) as (a, b, c):
         inbox = a.subscribe(TOPIC, lambda author, data: True)
         c.subscribe(TOPIC, lambda author, data: True)
@@ -91,7 +91,7 @@ async def test_garbage_on_a_protocol_leaves_the_host_alive(protocol: str, autoju
         for garbage in (
             b"\x05hello",
             b"\xff" * 64,
-            chance.randbytes(2_000),
+            rng.randbytes(2_000),
             b"\x80\x80\x80\x80\x80\x80\x01" + bytes(99),
         ):
             try:
@@ -108,20 +108,20 @@ async def test_garbage_on_a_protocol_leaves_the_host_alive(protocol: str, autoju
 
 async def test_garbage_on_the_port_leaves_the_host_alive(autojump_clock: Clock) -> None:
     print("seed", SEED)
-    chance = random.Random(SEED)
+    rng = random.Random(SEED)
     async with hosts(2) as (a, b):
         a.handle("/test/echo", echo)
         port = int(str(Multiaddr(a.multiaddrs()[0]).value_for_protocol("tcp")))
         for _ in range(50):
             stream = await trio.open_tcp_stream("127.0.0.1", port)
             with suppress(trio.BrokenResourceError):
-                await stream.send_all(chance.randbytes(chance.randrange(1, 300)))
+                await stream.send_all(rng.randbytes(rng.randrange(1, 300)))
             await stream.aclose()
         assert await converse(b, a.address, b"alive") == b"alive"
 
 
 @pytest.mark.enforces("Only members receive model updates")
-async def test_the_gate_refuses_strangers_and_cuts_who_was_expelled(autojump_clock: Clock) -> None:
+async def test_gate_rejects_non_members_and_disconnects_expelled_members(autojump_clock: Clock) -> None:
     async with hosts(2) as (a, b):
         member = frozenset([b.address])
         a.set_members(member)
@@ -153,8 +153,7 @@ async def test_a_peer_that_starts_later_is_found(autojump_clock: Clock) -> None:
                 await early.wait_connected([late.address])
 
 
-async def test_a_member_is_reached_by_a_name_of_the_machines_own(autojump_clock: Clock) -> None:
-    """It is in /etc/hosts, and no name server knows it."""
+async def test_dns_multiaddr_is_resolved_through_the_hosts_file(autojump_clock: Clock) -> None:
     for protocol in ("dns", "dns4"):
         async with open_host(key("a").secret) as a, open_host(key("b").secret) as b:
             b.know([a.multiaddrs()[0].replace("/ip4/127.0.0.1/", f"/{protocol}/localhost/")])
@@ -162,7 +161,7 @@ async def test_a_member_is_reached_by_a_name_of_the_machines_own(autojump_clock:
                 await b.wait_connected([a.address])
 
 
-async def test_plaintext_is_not_spoken(autojump_clock: Clock) -> None:
+async def test_plaintext_transport_is_not_negotiated(autojump_clock: Clock) -> None:
     async with hosts(2) as (a, _):
         port = int(str(Multiaddr(a.multiaddrs()[0]).value_for_protocol("tcp")))
         stream = await trio.open_tcp_stream("127.0.0.1", port)
@@ -176,7 +175,7 @@ async def test_plaintext_is_not_spoken(autojump_clock: Clock) -> None:
         await stream.aclose()
 
 
-async def test_bad_addresses_are_named(autojump_clock: Clock) -> None:
+async def test_invalid_or_occupied_addresses_are_rejected(autojump_clock: Clock) -> None:
     for listen in ("", "node.example:4001", "/ip4/127.0.0.1/udp/1/quic-v1", "/ip4/192.0.2.7/tcp/0"):
         with pytest.raises(ConfigError):
             async with open_host(key("x").secret, [listen]):
@@ -210,7 +209,7 @@ async def test_cancelling_leaves_the_host_usable(autojump_clock: Clock) -> None:
         assert await converse(b, a.address, b"alive") == b"alive"
 
 
-def test_a_peer_id_names_its_address() -> None:
+def test_account_address_is_derived_from_the_peer_id() -> None:
     secret = key("a")
     assert account_address_from_peer_id(peer_id_of(secret.public)) == secret.address
     assert secret.peer_id == str(peer_id_of(secret.public))

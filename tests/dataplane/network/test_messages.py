@@ -1,4 +1,4 @@
-"""Messages as bytes: what is sent comes back, and nothing else is taken."""
+"""Message encoding: round trips and rejection of invalid input."""
 
 import json
 
@@ -56,13 +56,13 @@ bodies: st.SearchStrategy[RoundMessage] = st.one_of(claims, objections, attestat
 
 
 @given(bodies, signatures)
-def test_signed_messages_come_back(body: RoundMessage, signature: bytes) -> None:
+def test_signed_messages_round_trip(body: RoundMessage, signature: bytes) -> None:
     data = encode_signed_round_message(body, signature)
     assert decode_round_message_or_notification(data) == SignedRoundMessage(body, signature)
 
 
 @given(claims, signatures, digests)
-def test_claims_bring_their_leaf_list_if_it_is_short(claim: Claim, signature: bytes, leaf: bytes) -> None:
+def test_claim_includes_its_leaf_list_only_if_short(claim: Claim, signature: bytes, leaf: bytes) -> None:
     assert decode_round_message_or_notification(
         encode_signed_round_message(claim, signature, 3 * leaf)
     ) == SignedRoundMessage(claim, signature, 3 * leaf)
@@ -72,7 +72,7 @@ def test_claims_bring_their_leaf_list_if_it_is_short(claim: Claim, signature: by
 
 
 @given(rounds, digests.filter(any))
-def test_hints_come_back(round_: int, digest: bytes) -> None:
+def test_hints_round_trip(round_: int, digest: bytes) -> None:
     hints = [Hint(round_), Hint(round_, digest), Hint(round_, digest, 3 * digest)]
     for decode in (decode_change_notification, decode_round_message_or_notification):
         assert [decode(encode_change_notification(hint)) for hint in hints] == hints
@@ -90,7 +90,7 @@ decisions = st.one_of(
 
 
 @given(decisions, signatures)
-def test_decisions_come_back(body: Invite | Vote, signature: bytes) -> None:
+def test_invitations_and_votes_round_trip(body: Invite | Vote, signature: bytes) -> None:
     data = encode_invitation_or_vote(body, signature)
     assert decode_invitation_or_vote(data) == (body, signature)
     with pytest.raises(MessageRefused):
@@ -119,7 +119,7 @@ def test_garbage_is_refused(data: bytes) -> None:
         ["invite", bytes(20), 0, 1, 1, b"", bytes(31), 1, bytes(65)],
     ],
 )
-def test_bent_decisions_are_refused(fields: list[object]) -> None:
+def test_invitations_and_votes_with_invalid_fields_are_rejected(fields: list[object]) -> None:
     with pytest.raises(MessageRefused):
         decode_invitation_or_vote(encode_cbor_list(fields))
 
@@ -131,7 +131,7 @@ def cid_of(content: bytes) -> bytes:
 
 @given(st.sampled_from([b"", b"\0", b"\0\1", b"\0\1\x71", b"\0\1\x71\x12\x20", b"\0\x12\x20"]), st.binary(max_size=60))
 @example(bytes.fromhex("000196"), bytes.fromhex("68e7d3ff5515c51640966fd4d5dd816e3335d4e9b8c3eba5bd0ec97c13f4255a1fe2"))
-def test_cids_of_whatever_kind_are_refused(start: bytes, rest: bytes) -> None:
+def test_cbor_cid_tags_are_rejected(start: bytes, rest: bytes) -> None:
     for decode in (decode_round_message_or_notification, decode_invitation_or_vote, decode_transfer_receipts):
         with pytest.raises(MessageRefused):
             decode(cid_of(start + rest))
@@ -143,10 +143,10 @@ def test_cids_of_whatever_kind_are_refused(start: bytes, rest: bytes) -> None:
         "c240",  # a large number
         "c48200 01",  # a decimal fraction
         "c5821b00000000ffffffff01",  # a power of two with more digits than there is memory for
-        "d81c80",  # what is referred to elsewhere
+        "d81c80",  # a shareable value
         "d82342285b",  # a regular expression
-        "d9d9f780",  # a list that is called CBOR
-        "d9fffe80",  # a tag that nobody knows
+        "d9d9f780",  # a list with the self-described CBOR tag
+        "d9fffe80",  # an unknown tag
         "a0",
         "f6",
         "f97e00",  # not a number
@@ -154,7 +154,7 @@ def test_cids_of_whatever_kind_are_refused(start: bytes, rest: bytes) -> None:
         "818181818181818100",
     ],
 )
-def test_what_no_message_has_is_refused(data: str) -> None:
+def test_unsupported_cbor_values_are_rejected(data: str) -> None:
     for fields in (b"\x81" + bytes.fromhex(data), bytes.fromhex(data)):
         for decode in (decode_round_message_or_notification, decode_invitation_or_vote, decode_transfer_receipts):
             with pytest.raises(MessageRefused):
@@ -169,7 +169,7 @@ values = st.recursive(
 
 
 @given(st.sampled_from(["claim", "attest", "object", "hint"]), st.lists(values, max_size=8))
-def test_fields_of_the_wrong_kind_are_refused_or_meant(kind: str, fields: list[object]) -> None:
+def test_arbitrary_fields_are_rejected_or_round_trip_exactly(kind: str, fields: list[object]) -> None:
     data = encode_cbor_list([kind, *fields])
     try:
         message = decode_change_notification(data) if kind == "hint" else decode_round_message_or_notification(data)
@@ -183,7 +183,7 @@ def test_fields_of_the_wrong_kind_are_refused_or_meant(kind: str, fields: list[o
     assert again == data
 
 
-def test_too_long_and_not_canonical_are_refused() -> None:
+def test_oversized_and_non_canonical_messages_are_rejected() -> None:
     claim = encode_signed_round_message(Claim(1, bytes(32), 0, 0, bytes(32)), bytes(65))
     with pytest.raises(MessageRefused):
         decode_round_message_or_notification(claim + b"\0")
@@ -193,7 +193,7 @@ def test_too_long_and_not_canonical_are_refused() -> None:
         decode_round_message_or_notification(b"\x9f" + claim[1:] + b"\xff")  # the same list, of indefinite length
 
 
-async def test_sync_responses_come_back_and_short_ones_are_refused() -> None:
+async def test_sync_responses_round_trip_and_truncated_ones_are_rejected() -> None:
     messages = [SignedRoundMessage(Claim(1, bytes(32), 0, n, bytes(32)), bytes(65)) for n in range(9)]
     ours, theirs = trio.testing.memory_stream_pair()
     async with trio.open_nursery() as nursery:
@@ -209,7 +209,7 @@ RECORDED = json.loads(message_vectors.FILE.read_text())
 SENDER = bytes.fromhex(RECORDED["sender"][2:])
 
 
-def test_messages_are_the_recorded_bytes() -> None:
+def test_encoding_matches_the_recorded_vectors() -> None:
     """Peers of other releases are in the same swarm."""
     messages = message_vectors.encoded(bytes.fromhex(RECORDED["certificate"][2:]))
     assert {about: "0x" + data.hex() for about, data in messages.items()} == RECORDED["messages"]
@@ -218,6 +218,6 @@ def test_messages_are_the_recorded_bytes() -> None:
 
 
 @pytest.mark.parametrize("about", RECORDED["refused"])
-def test_what_was_refused_is_refused(about: str) -> None:
+def test_recorded_invalid_vectors_are_rejected(about: str) -> None:
     with pytest.raises(MessageRefused):
         message_vectors.decode_any(bytes.fromhex(RECORDED["refused"][about][2:]), SENDER)

@@ -1,4 +1,4 @@
-"""Yamux of py-libp2p as `hardening` leaves it, without the rest of a host."""
+"""The patched Yamux multiplexer of py-libp2p, tested without a host."""
 
 import struct
 from typing import Any
@@ -15,7 +15,7 @@ PIECE = bytes(20_000)
 
 
 class Wire:
-    """A connection that takes no byte before the other side reads it."""
+    """An unbuffered connection: a write blocks until the other side reads."""
 
     is_initiator = True
 
@@ -32,8 +32,8 @@ class Wire:
         await self._stream.aclose()
 
 
-async def test_who_has_to_answer_goes_on_reading(autojump_clock: Clock) -> None:
-    """Both sides write all that a connection takes, and ask each other for an answer on the way."""
+async def test_yamux_does_not_deadlock_when_both_sides_must_reply(autojump_clock: Clock) -> None:
+    """Both sides saturate the connection while sending pings and opening streams."""
     make_yamux_cancel_and_deadlock_safe()
     wires: Any = [Wire(end) for end in trio.testing.lockstep_stream_pair()]
     sides = [Yamux(wire, ID(bytes([i])), is_initiator=i == 0) for i, wire in enumerate(wires)]

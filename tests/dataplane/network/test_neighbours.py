@@ -1,4 +1,4 @@
-"""Nodes that are no members: what they get, and that it is nothing else."""
+"""What visitors, which are not members, can access."""
 
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
@@ -46,8 +46,8 @@ async def members() -> AsyncIterator[tuple[Libp2pHost, Libp2pHost]]:
             yield a, b
 
 
-async def heard(stream: Stream) -> bytes:
-    """All that comes, until the end or a reset."""
+async def read_to_end(stream: Stream) -> bytes:
+    """Read until EOF or a reset."""
     data = b""
     try:
         while piece := await stream.receive_some(1000):
@@ -57,7 +57,7 @@ async def heard(stream: Stream) -> bytes:
     return data
 
 
-async def test_a_stranger_is_let_in_only_where_visitors_are_and_as_many_as_there_may_be(autojump_clock: Clock) -> None:
+async def test_visitors_are_admitted_only_if_enabled_and_up_to_the_limit(autojump_clock: Clock) -> None:
     async with members() as (a, _), host("s") as s, host("t") as t:
         for stranger in (s, t):
             with pytest.raises(PeerUnreachable):
@@ -66,22 +66,22 @@ async def test_a_stranger_is_let_in_only_where_visitors_are_and_as_many_as_there
         a.neighbours.admit_visitors(1)
         await s.neighbours.visit(a.multiaddrs()[0])
         stream = await s.neighbours.open_stream(a.peer_id, OPEN)
-        assert await heard(stream) == f"hello {s.peer_id}".encode()
+        assert await read_to_end(stream) == f"hello {s.peer_id}".encode()
         assert s.peer_id in a.neighbours.connected()
         assert s.address not in a.connected()
         with pytest.raises(PeerUnreachable):
             await t.neighbours.visit(a.multiaddrs()[0])
 
 
-async def test_when_a_visitor_leaves_another_may_come(autojump_clock: Clock) -> None:
+async def test_departing_visitor_frees_its_slot(autojump_clock: Clock) -> None:
     async with members() as (a, _), host("t") as t:
         a.neighbours.admit_visitors(1)
         async with host("s") as s:
             await s.neighbours.visit(a.multiaddrs()[0])
-            await heard(await s.neighbours.open_stream(a.peer_id, OPEN))
+            await read_to_end(await s.neighbours.open_stream(a.peer_id, OPEN))
         await a.wait_disconnected(s.address)
         await t.neighbours.visit(a.multiaddrs()[0])
-        assert await heard(await t.neighbours.open_stream(a.peer_id, OPEN)) == f"hello {t.peer_id}".encode()
+        assert await read_to_end(await t.neighbours.open_stream(a.peer_id, OPEN)) == f"hello {t.peer_id}".encode()
 
 
 async def test_visitors_that_have_left_are_forgotten(autojump_clock: Clock) -> None:
@@ -94,7 +94,7 @@ async def test_visitors_that_have_left_are_forgotten(autojump_clock: Clock) -> N
         assert len(a._gate.inbound_peers) == 2, "b, and the last visitor"
 
 
-async def test_a_visitor_gets_no_protocol_of_members(autojump_clock: Clock) -> None:
+async def test_visitor_cannot_use_member_protocols(autojump_clock: Clock) -> None:
     async with members() as (a, b), host("s") as s:
         served: list[Address] = []
 
@@ -106,34 +106,34 @@ async def test_a_visitor_gets_no_protocol_of_members(autojump_clock: Clock) -> N
         a.neighbours.admit_visitors(1)
         await s.neighbours.visit(a.multiaddrs()[0])
         stream = await s.neighbours.open_stream(a.peer_id, CLOSED)
-        assert await heard(stream) == b""
-        assert await heard(await b.open_stream(a.address, CLOSED)) == b"for members"
+        assert await read_to_end(stream) == b""
+        assert await read_to_end(await b.open_stream(a.address, CLOSED)) == b"for members"
         assert served == [b.address]
         with pytest.raises(PeerUnreachable):
             await a.open_stream(s.address, OPEN)
 
 
-async def test_a_visitor_neither_hears_nor_is_heard_in_gossip(autojump_clock: Clock) -> None:
+async def test_visitor_can_neither_receive_nor_publish_gossip(autojump_clock: Clock) -> None:
     async with members() as (a, b), host("s") as s:
         inboxes = {one: one.subscribe(TOPIC, lambda author, data: True) for one in (a, b, s)}
         await a.wait_subscribers(TOPIC, [b.address])
         await b.wait_subscribers(TOPIC, [a.address])
         a.neighbours.admit_visitors(1)
         await s.neighbours.visit(a.multiaddrs()[0])
-        await heard(await s.neighbours.open_stream(a.peer_id, OPEN))
+        await read_to_end(await s.neighbours.open_stream(a.peer_id, OPEN))
         await s.publish(TOPIC, b"from a stranger")
         await b.publish(TOPIC, b"from a member")
         assert await inboxes[a].receive() == (b.address, b"from a member")
         await a.publish(TOPIC, b"for members")
         assert await inboxes[b].receive() == (a.address, b"for members")
-        # An echo later, whatever had been on its way would be here.
-        await heard(await s.neighbours.open_stream(a.peer_id, OPEN))
+        # After one round trip, any message in flight would have arrived.
+        await read_to_end(await s.neighbours.open_stream(a.peer_id, OPEN))
         for one in inboxes.values():
             with pytest.raises(trio.WouldBlock):
                 one.receive_nowait()
 
 
-async def test_a_visitor_that_becomes_a_member_hears_gossip(autojump_clock: Clock) -> None:
+async def test_visitor_receives_gossip_after_becoming_a_member(autojump_clock: Clock) -> None:
     async with members() as (a, b), host("s") as s:
         inbox = s.subscribe(TOPIC, lambda author, data: True)
         a.neighbours.admit_visitors(1)
@@ -145,15 +145,14 @@ async def test_a_visitor_that_becomes_a_member_hears_gossip(autojump_clock: Cloc
         assert await inbox.receive() == (a.address, b"welcome")
 
 
-async def test_addresses_that_are_none(autojump_clock: Clock) -> None:
+async def test_visit_rejects_invalid_multiaddrs(autojump_clock: Clock) -> None:
     async with host("a") as a:
         for text in ("", "/ip4/127.0.0.1/tcp/1", f"/p2p/{a.peer_id}", "somewhere"):
             with pytest.raises(ConfigError):
                 await a.neighbours.visit(text)
 
 
-async def test_members_fetch_anything_and_visitors_what_is_public(tmp_path: Path) -> None:
-    """Over Bitswap: the same peer, asked for the same files by a member and by a stranger."""
+async def test_bitswap_serves_all_files_to_members_and_only_public_ones_to_visitors(tmp_path: Path) -> None:
     source = MemoryStore()
     size = 3 * CHUNK_SIZE + 1
     shown, hidden = (source.put(pattern(size, seed)) for seed in (1, 2))

@@ -1,4 +1,4 @@
-"""What breaks a host of py-libp2p as it comes: each was seen before it was mended (see hardening.py)."""
+"""Regression tests for failures of an unpatched py-libp2p host (see libp2p_patches.py)."""
 
 import logging
 import random
@@ -59,7 +59,7 @@ async def test_every_address_of_a_member_is_tried(autojump_clock: Clock) -> None
 
 
 async def test_the_address_that_a_member_names_first_is_tried_first(autojump_clock: Clock) -> None:
-    """The last one may be of a network that only exists within its machine."""
+    """The last address may belong to a network that is internal to the member's machine."""
     dialled: list[str] = []
 
     async def note(address: object, _: object) -> None:
@@ -76,12 +76,12 @@ async def test_the_address_that_a_member_names_first_is_tried_first(autojump_clo
     assert dialled[:2] == addresses
 
 
-def strangers(count: int) -> list[str]:
-    """Addresses at which nobody is dialled in earnest."""
+def placeholder_addresses(count: int) -> list[str]:
+    """Return placeholder addresses for tests that mock dialling."""
     return [f"/ip4/127.0.0.1/tcp/1/p2p/{peer_id_of(key(f'member {number}').public)}" for number in range(count)]
 
 
-async def test_handshakes_that_take_long_are_few_at_once_and_not_given_up(autojump_clock: Clock) -> None:
+async def test_slow_handshakes_are_limited_in_concurrency_but_not_aborted(autojump_clock: Clock) -> None:
     begun: list[Address | None] = []
     ended, most = [], 0
 
@@ -96,7 +96,7 @@ async def test_handshakes_that_take_long_are_few_at_once_and_not_given_up(autoju
 
     async with open_host(key("b").secret) as b:
         b._network.dial_addr = shake_hands
-        b.know(strangers(4 * MAX_PEERS_FOR_FULL_MESH))
+        b.know(placeholder_addresses(4 * MAX_PEERS_FOR_FULL_MESH))
         while len(ended) < 4 * MAX_PEERS_FOR_FULL_MESH:
             await trio.sleep(timeouts.DIAL)
         around = sorted((each.address for each in b.status().targets), key=lambda each: (each < b.address, each))
@@ -111,7 +111,7 @@ async def test_handshakes_that_take_long_are_few_at_once_and_not_given_up(autoju
     ("answers", "holds"),
     [(False, UNANSWERED_DIAL_SLOT_TIMEOUT), (True, UNANSWERED_DIAL_SLOT_TIMEOUT + MIN_DIAL_SLOT_HANDSHAKE_SECONDS)],
 )
-async def test_who_is_silent_or_stands_still_keeps_nobody_from_being_dialled(
+async def test_silent_or_stalled_peer_releases_its_dial_slot(
     autojump_clock: Clock, answers: bool, holds: float
 ) -> None:
     begun: list[float] = []
@@ -124,17 +124,17 @@ async def test_who_is_silent_or_stands_still_keeps_nobody_from_being_dialled(
 
     async with open_host(key("b").secret) as b:
         b._network.dial_addr = hang
-        b.know(strangers(2 * MAX_CONCURRENT_DIALS))
+        b.know(placeholder_addresses(2 * MAX_CONCURRENT_DIALS))
         await trio.sleep(timeouts.DIAL - 1)
     assert [at - begun[0] for at in begun] == pytest.approx([0] * MAX_CONCURRENT_DIALS + [holds] * MAX_CONCURRENT_DIALS)
 
 
-async def test_there_is_room_for_all_of_the_largest_swarm_to_dial_at_once() -> None:
+async def test_inbound_connection_limit_fits_the_largest_swarm() -> None:
     async with open_host(key("a").secret) as a:
         assert a._network._inbound_limiter.total_tokens >= 3 * 255
 
 
-async def test_why_a_dial_fails_is_said(autojump_clock: Clock) -> None:
+async def test_status_reports_why_a_dial_failed(autojump_clock: Clock) -> None:
     async with open_host(key("a").secret) as a, open_host(key("b").secret) as b:
         b.know([a.multiaddrs()[0].replace("127.0.0.1", "127.0.0.3")])
         with trio.fail_after(10):
@@ -143,7 +143,7 @@ async def test_why_a_dial_fails_is_said(autojump_clock: Clock) -> None:
         assert "refused" in problem.lower() or "connect" in problem.lower()
 
 
-async def test_incoming_connections_give_their_permit_back(autojump_clock: Clock) -> None:
+async def test_closed_inbound_connections_release_their_permits(autojump_clock: Clock) -> None:
     async with hosts(2) as (a, b):
         for _ in range(4):
             await reconnect(a, b)
@@ -153,14 +153,14 @@ async def test_incoming_connections_give_their_permit_back(autojump_clock: Clock
                 await trio.sleep(0.05)
 
 
-async def test_cancelled_writes_cost_their_own_stream_only() -> None:
+async def test_cancelled_write_affects_only_its_stream() -> None:
     print("seed", SEED)
-    chance = random.Random(SEED)
+    rng = random.Random(SEED)
     async with hosts(2) as (a, b):
         a.handle("/test/echo", echo)
         witness = await b.open_stream(a.address, "/test/echo")  # lives as long as the connection does
         for _ in range(25):
-            with trio.move_on_after(chance.uniform(0.001, 0.03)):
+            with trio.move_on_after(rng.uniform(0.001, 0.03)):
                 await converse(b, a.address, bytes(8 << 20))
         await witness.send_all(b"still the same connection")
         assert await witness.receive_some(100) == b"still the same connection"
@@ -185,7 +185,7 @@ async def test_a_reader_that_pauses_long_loses_nothing(autojump_clock: Clock) ->
         assert sum(heard) == 3 << 20
 
 
-async def test_an_exception_in_the_block_comes_out_as_it_is(autojump_clock: Clock) -> None:
+async def test_exception_propagates_unwrapped_from_open_host(autojump_clock: Clock) -> None:
     with pytest.raises(KeyError, match="mine"):
         async with open_host(key("a").secret):
             raise KeyError("mine")
@@ -208,8 +208,8 @@ async def test_a_peer_that_restarts_is_found_again_at_once(autojump_clock: Clock
                 assert await converse(b, again.address, b"hello again") == b"hello again"
 
 
-async def test_a_host_that_is_cancelled_says_goodbye(autojump_clock: Clock) -> None:
-    """Else the others keep connections that nobody reads, and prefer them to the ones that it opens when it is back."""
+async def test_cancelled_host_closes_its_connections(autojump_clock: Clock) -> None:
+    """Otherwise peers keep the dead connections and prefer them to new ones after the host restarts."""
     async with open_host(key("a").secret) as a:
         b_address = key("b").address
         for _ in range(8):
@@ -224,7 +224,7 @@ async def test_a_host_that_is_cancelled_says_goodbye(autojump_clock: Clock) -> N
                 await a.wait_disconnected(b_address)
 
 
-async def test_the_system_watches_for_machines_that_went_silent(autojump_clock: Clock) -> None:
+async def test_tcp_keepalive_is_enabled(autojump_clock: Clock) -> None:
     class Upgrader:
         async def upgrade_security(self, raw_conn: Any, is_initiator: bool, peer_id: ID | None = None) -> Any:
             return SimpleNamespace(get_remote_peer=lambda: peer_id_of(key("a").public))
@@ -241,7 +241,7 @@ async def test_the_system_watches_for_machines_that_went_silent(autojump_clock: 
                 assert stream.getsockopt(socket.IPPROTO_TCP, getattr(socket, name)) == value
 
 
-async def test_a_background_task_that_fails_takes_nothing_with_it(autojump_clock: Clock) -> None:
+async def test_failing_background_task_does_not_stop_the_service(autojump_clock: Clock) -> None:
     beats: list[int] = []
     second = trio.Event()
 
@@ -281,7 +281,7 @@ async def test_a_star_of_many_peers_loses_no_message(autojump_clock: Clock) -> N
                     assert await inbox.receive() == (leaves[0].address, b"from a leaf")
 
 
-async def test_what_a_stranger_signed_is_not_passed_on(autojump_clock: Clock) -> None:
+async def test_gossip_authored_by_a_non_member_is_not_forwarded(autojump_clock: Clock) -> None:
     async with open_host(key("a").secret) as a:
         stranger, member = key("stranger"), key("member")
         check = a._gossip._wrap_validator(lambda author, data: True)
@@ -293,7 +293,7 @@ async def test_what_a_stranger_signed_is_not_passed_on(autojump_clock: Clock) ->
         assert stranger.address not in a._gossip._free_at
 
 
-async def test_the_programs_logging_is_left_alone(monkeypatch: pytest.MonkeyPatch, autojump_clock: Clock) -> None:
+async def test_host_does_not_configure_root_logging(monkeypatch: pytest.MonkeyPatch, autojump_clock: Clock) -> None:
     configured: list[object] = []
     monkeypatch.setattr(logging, "basicConfig", lambda **options: configured.append(options))
     monkeypatch.setattr(logging.getLogger(), "handlers", [])

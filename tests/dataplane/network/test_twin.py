@@ -7,10 +7,10 @@ from swarmp2p.common.identity import Key
 from swarmp2p.dataplane.network.host import find_host_using_same_key
 
 
-async def test_a_peer_that_was_not_there_last_time_is_no_news(
+async def test_duplicate_key_probe_prints_nothing_if_the_port_is_closed(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Each node looks where it was itself before, and mostly nobody answers there."""
+    """Each node probes its own previous address, where usually nothing listens."""
     logger = logging.getLogger("libp2p")
     monkeypatch.setattr(logger, "handlers", [])
     monkeypatch.setattr(logger, "level", logging.WARNING)

@@ -1,4 +1,4 @@
-"""Out through a proxy that wants a password, resolves names itself, and lets nothing but TLS to one port pass."""
+"""Connecting through a proxy that requires a password, resolves names itself, and allows only TLS to one port."""
 
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
@@ -24,7 +24,7 @@ INSIDE, OPEN = Key.from_seed("inside"), Key.from_seed("open")
 
 @asynccontextmanager
 async def behind_proxy(port: int, monkeypatch: pytest.MonkeyPatch, login: str = LOGIN) -> AsyncIterator[list[str]]:
-    """Everything of this process goes through a proxy that connects to this port alone; what it was asked for."""
+    """Route this process through a proxy that allows only `port`, and yield the proxy's request log."""
     asked: list[str] = []
     monkeypatch.setattr("builtins.print", lambda *words, **_: asked.append(" ".join(map(str, words))))
     proxy = Proxy(LOGIN, {NAME: HERE}, port)
@@ -50,7 +50,7 @@ async def echo(stream: Stream, _: Address) -> None:
     await stream.send_all(await stream.receive_some(100))
 
 
-async def test_libp2p_and_content_go_through_as_tls_with_the_name_unresolved(
+async def test_libp2p_and_content_are_tunnelled_as_tls_with_dns_left_to_the_proxy(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     port, closed = free_ports(2)
@@ -77,7 +77,7 @@ async def test_libp2p_and_content_go_through_as_tls_with_the_name_unresolved(
     assert not [each for each in asked if "hung up" in each], "something else than TLS"
 
 
-async def test_members_that_are_all_behind_proxies_reach_each_other_by_way_of_one_that_is_not(
+async def test_members_behind_proxies_connect_through_a_reachable_member(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     port, *closed = free_ports(3)
@@ -98,7 +98,7 @@ async def test_members_that_are_all_behind_proxies_reach_each_other_by_way_of_on
             await link.release(reusable=False)
 
 
-async def test_what_the_proxy_refuses_is_told(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_status_reports_proxy_rejection_without_the_password(monkeypatch: pytest.MonkeyPatch) -> None:
     port, closed = free_ports(2)
     async with (
         behind_proxy(port, monkeypatch, login="hospital:wrong"),

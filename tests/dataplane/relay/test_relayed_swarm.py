@@ -1,4 +1,4 @@
-"""A swarm none of whose members accepts a connection: a relay is all that they reach, and the chain behind it."""
+"""A swarm whose members accept no inbound connections, and reach each other and the chain through a relay."""
 
 import socket
 from collections.abc import Iterator
@@ -29,7 +29,7 @@ SIZE, ROUNDS = 300_000, 3
 
 @pytest.fixture
 def closed_ports() -> Iterator[list[int]]:
-    """Taken, so that nobody else listens there, and refusing."""
+    """Ports that are bound but not listening, so they refuse connections."""
     with ExitStack() as stack:
         sockets = [stack.enter_context(socket.socket()) for _ in NAMES]
         for sock in sockets:
@@ -44,8 +44,8 @@ def swarm() -> Iterator[LocalSwarm]:
         yield swarm
 
 
-def by_way_of(swarm: LocalSwarm, relay: str) -> Path:
-    """The manifest of members who reach nothing but this relay."""
+def write_relayed_manifest(swarm: LocalSwarm, relay: str) -> Path:
+    """Write a manifest whose only RPC and bootstrap address is `relay`."""
     behind = replace(load_manifest(swarm.manifest), rpc=(relay,), bootstrap=(relay,))
     path = swarm.folder / "behind.toml"
     path.write_text(render(behind), encoding="utf-8")
@@ -54,7 +54,7 @@ def by_way_of(swarm: LocalSwarm, relay: str) -> Path:
 
 @pytest.fixture
 def seen(monkeypatch: pytest.MonkeyPatch) -> list[bytes]:
-    """All that the relay's process reads, of what members say to each other and to it."""
+    """Record every byte that the relay reads, both forwarded and addressed to it."""
     read: list[bytes] = []
 
     class Kept(stream_splicing.UserspaceBuffer):
@@ -73,14 +73,14 @@ def seen(monkeypatch: pytest.MonkeyPatch) -> list[bytes]:
     return read
 
 
-async def test_members_that_nobody_can_dial_train_together_and_the_relay_reads_nothing(
+async def test_unreachable_members_train_through_a_relay_that_cannot_read_their_traffic(
     swarm: LocalSwarm, closed_ports: list[int], seen: list[bytes]
 ) -> None:
     merged: dict[str, list[tuple[str, int]]] = {name: [] for name in NAMES}
     weights: set[bytes] = set()
     listening = free_ports(len(NAMES))
     async with open_relay(swarm.manifest, swarm.folder / "relay", listen=["127.0.0.1:0"]) as opened:
-        manifest = by_way_of(swarm, opened.multiaddrs[0])
+        manifest = write_relayed_manifest(swarm, opened.multiaddrs[0])
 
         async def take_part(index: int, name: str) -> None:
             options = swarm.options(name) | {
@@ -109,9 +109,11 @@ async def test_members_that_nobody_can_dial_train_together_and_the_relay_reads_n
     assert copied > 2 * ROUNDS * 4 * SIZE, "each has at least the others' updates of each round"
 
 
-async def test_a_relay_needs_a_node_of_its_own(swarm: LocalSwarm) -> None:
-    """Else it would ask itself."""
-    manifest = by_way_of(swarm, f"/ip4/127.0.0.1/tcp/9/p2p/{load_key(swarm.home('alice') / KEY_FILE).peer_id}")
+async def test_relay_requires_a_direct_rpc_url(swarm: LocalSwarm) -> None:
+    """Otherwise it would forward requests to itself."""
+    manifest = write_relayed_manifest(
+        swarm, f"/ip4/127.0.0.1/tcp/9/p2p/{load_key(swarm.home('alice') / KEY_FILE).peer_id}"
+    )
     with pytest.raises(ConfigError, match="lists no direct URL of a blockchain node"):
         async with open_relay(manifest, swarm.folder / "relay", listen=["127.0.0.1:0"]):
             pass

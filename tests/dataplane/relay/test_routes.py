@@ -1,4 +1,4 @@
-"""What members get from a relay that does not do what it should, or cannot yet."""
+"""Routing through relays that are unresponsive, outdated or not ready."""
 
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
@@ -22,7 +22,7 @@ MEMBER, RELAY, OTHER = (Key.from_seed(name) for name in ("member", "relay", "oth
 
 @asynccontextmanager
 async def connected() -> AsyncIterator[tuple[routes.ProxyAndRelayRouter, TlsConnectionManager]]:
-    """A member's detours, and who may be a relay for it."""
+    """Yield a member's fallback router and the connection manager of its relay."""
     async with (
         open_host(RELAY.secret) as there,
         open_tls_connection_manager(there, RELAY.secret) as relay,
@@ -39,40 +39,40 @@ async def connected() -> AsyncIterator[tuple[routes.ProxyAndRelayRouter, TlsConn
 
 
 @pytest.mark.usefixtures("capped")
-async def test_a_relay_that_says_nothing_is_not_waited_for(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Each call that is answered takes one of few places, and nobody else would end it."""
+async def test_connection_through_a_silent_relay_times_out(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Each accepted relay call holds one of a few slots, and only this timeout frees it."""
     monkeypatch.setattr(routes, "_RELAY_CONNECT_TIMEOUT", 0.2)
     taken: list[SecureSocket] = []
-    async with connected() as (way, relay):
+    async with connected() as (router, relay):
         monkeypatch.setattr(relay.relay, "handle_connection", taken.append)
         with pytest.raises(TimeoutError, match="did not respond within"):
-            await way.connect_via_relay(RELAY.address, "0" * 32)
+            await router.connect_via_relay(RELAY.address, "0" * 32)
     taken[0].close()
 
 
-async def test_members_of_earlier_releases_are_no_relays(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(tls, "_select_alpn", lambda *_: SSL.NO_OVERLAPPING_PROTOCOLS)  # they speak one thing within TLS
-    async with connected() as (way, _):
-        assert way._relays_to(OTHER.address) == [RELAY.address]
+async def test_member_of_an_earlier_release_is_dropped_as_a_relay(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(tls, "_select_alpn", lambda *_: SSL.NO_OVERLAPPING_PROTOCOLS)  # earlier releases have no ALPN
+    async with connected() as (router, _):
+        assert router._relays_to(OTHER.address) == [RELAY.address]
         with pytest.raises(ConnectionError, match="older swarmp2p release"):
-            await way.connect_via_relay(RELAY.address, f"0x{OTHER.address.hex()}")
-        assert way._relays_to(OTHER.address) == []
+            await router.connect_via_relay(RELAY.address, f"0x{OTHER.address.hex()}")
+        assert router._relays_to(OTHER.address) == []
 
 
-async def test_who_does_not_know_the_members_yet_is_a_relay_for_nobody() -> None:
+async def test_relay_rejects_everyone_until_it_knows_the_members() -> None:
     """A peer may wait long for the chain, or for money to enrol with."""
-    async with connected() as (way, _):
+    async with connected() as (router, _):
         with pytest.raises(PeerUnreachable, match="only members"):
-            await way.connect_via_relay(RELAY.address, f"0x{OTHER.address.hex()}")
+            await router.connect_via_relay(RELAY.address, f"0x{OTHER.address.hex()}")
 
 
-async def test_a_relay_is_not_asked_all_the_time_for_a_member_that_is_away(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_relay_is_not_asked_again_at_once_for_an_offline_member(monkeypatch: pytest.MonkeyPatch) -> None:
     asked: list[SecureSocket] = []
-    async with connected() as (way, relay):
+    async with connected() as (router, relay):
         relay.host.set_members(frozenset(key.address for key in (MEMBER, RELAY, OTHER)))
         take = relay.relay.handle_connection
         monkeypatch.setattr(relay.relay, "handle_connection", lambda secure: [asked.append(secure), take(secure)])
         for _ in range(2):
             with pytest.raises(PeerUnreachable, match=r"the relay says 0x.* is not connected"):
-                await way.dial(way._circuit_address(RELAY.address, peer_id_of(OTHER.public)))
+                await router.dial(router._circuit_address(RELAY.address, peer_id_of(OTHER.public)))
         assert len(asked) == 1

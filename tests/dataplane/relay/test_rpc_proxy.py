@@ -1,4 +1,4 @@
-"""What members may ask of the chain by way of somebody's port, and how often."""
+"""The method allowlist, validation and rate limits of the RPC proxy."""
 
 import json
 from typing import Any
@@ -25,7 +25,7 @@ ALICE, BOB = Key.from_seed("alice").address, Key.from_seed("bob").address
 
 
 class Node:
-    """Answers each request with its method; remembers what came."""
+    """A fake chain node that records requests and returns the method name as the result."""
 
     def __init__(self) -> None:
         self.came: list[Any] = []
@@ -56,7 +56,7 @@ async def ask(requests: RpcProxy, asked: Any, who: bytes = ALICE) -> tuple[int, 
     return status, json.loads(body)
 
 
-async def test_only_what_the_library_asks_gets_through() -> None:
+async def test_only_allowlisted_methods_are_forwarded() -> None:
     node = Node()
     requests = RpcProxy(node)
     assert await ask(requests, call()) == (200, {"id": 1, "result": "eth_blockNumber"})
@@ -93,7 +93,7 @@ async def test_only_what_the_library_asks_gets_through() -> None:
         (b"[1]", 200),
     ],
 )
-async def test_what_is_no_request_is_refused(body: bytes, status: int) -> None:
+async def test_malformed_or_oversized_request_is_rejected(body: bytes, status: int) -> None:
     node = Node()
     found, answer = await ask(RpcProxy(node), body)
     assert found == status
@@ -101,7 +101,7 @@ async def test_what_is_no_request_is_refused(body: bytes, status: int) -> None:
     assert not node.came
 
 
-async def test_each_member_has_so_many_a_second(autojump_clock: MockClock) -> None:
+async def test_requests_are_rate_limited_per_member(autojump_clock: MockClock) -> None:
     requests = RpcProxy(Node())
     batch = [call(id_=number) for number in range(100)]
     for _ in range(MEMBER_REQUEST_BURST_SIZE // 100):
@@ -114,7 +114,7 @@ async def test_each_member_has_so_many_a_second(autojump_clock: MockClock) -> No
     assert (await ask(requests, call()))[0] == 429
 
 
-async def test_few_of_a_member_wait_at_once() -> None:
+async def test_pending_requests_of_a_member_are_limited() -> None:
     node = Node()
     node.free = trio.Event()
     requests = RpcProxy(node)
@@ -127,14 +127,14 @@ async def test_few_of_a_member_wait_at_once() -> None:
     assert (await ask(requests, call()))[0] == 200
 
 
-async def test_the_faucet_gives_once() -> None:
+async def test_faucet_funds_each_account_once_and_limits_accounts_per_member() -> None:
     node = Node()
     requests = RpcProxy(node)
 
     async def fund(account: str, who: bytes = ALICE) -> bool:
         return "result" in (await ask(requests, call("swarm_faucet", account), who))[1]
 
-    node.result = None  # it has enough
+    node.result = None  # the account needs no funds
     assert await fund("0xa1")
     node.result = "0xhash"
     assert await fund("0xa1")
@@ -146,7 +146,7 @@ async def test_the_faucet_gives_once() -> None:
     ]
 
 
-async def test_the_answer_tells_the_chains_time() -> None:
+async def test_date_header_carries_the_chain_time() -> None:
     _, headers, _ = await RpcProxy(Node(), lambda: 1_800_000_000.0).answer(ALICE, json.dumps(call()).encode())
     assert headers["date"] == "Fri, 15 Jan 2027 08:00:00 GMT"
 
@@ -154,7 +154,7 @@ async def test_the_answer_tells_the_chains_time() -> None:
 @pytest.mark.parametrize(
     ("answer", "status"), [(rpc_proxy.NOT_A_MEMBER_RESPONSE, 403), (rpc_proxy.REQUEST_TOO_LARGE_RESPONSE, 413)]
 )
-def test_refusals_say_why(answer: rpc_proxy.HttpResponse, status: int) -> None:
+def test_rejections_include_an_error_message(answer: rpc_proxy.HttpResponse, status: int) -> None:
     assert answer[0] == status
     assert json.loads(answer[2])["error"]["message"]
 
@@ -180,7 +180,7 @@ async def test_only_the_checked_keys_reach_the_node(keys: str, wrapping: str) ->
 
 
 @pytest.mark.parametrize("params", ["[1,NaN]", "[1,1e999]", "[" * 1500 + "]" * 1500])
-async def test_parameters_that_cannot_be_written_again_are_refused(params: str) -> None:
+async def test_unserializable_parameters_are_rejected(params: str) -> None:
     node = Node()
     status, _ = await ask(RpcProxy(node), f'{{"id":1,"method":"swarm_waitForBlock","params":{params}}}'.encode())
     assert (status, node.came) == (400, [])

@@ -1,4 +1,4 @@
-"""Whom a relay serves, and within which limits."""
+"""Access control and limits of the relay server."""
 
 import json
 import socket
@@ -29,8 +29,8 @@ MEMBERS = {ALICE.address, BOB.address}
 CHAIN_ID = b'{"jsonrpc":"2.0","id":1,"method":"eth_chainId","params":[]}'
 
 
-class Setting:
-    """A relay, and whoever connects to it."""
+class RelayHarness:
+    """A relay with helpers that connect clients to it."""
 
     def __init__(self, limits: RelayLimits | None = None, *, answers: bool = True) -> None:
         self.relay = ConnectionAndRpcRelay(self._ring, MEMBERS.__contains__, limits=limits)
@@ -38,7 +38,7 @@ class Setting:
         self.relay.check_invitation = self._invited
         self.called = trio.Event()
         self.came, self._coming = trio.open_memory_channel[socket.socket](10)
-        """The ends of members that were called."""
+        """The sockets of callees that answered."""
         self._answers = answers
 
     async def _forward(self, body: bytes) -> tuple[int, bytes]:
@@ -58,11 +58,11 @@ class Setting:
         await self.came.send(await self.call(BOB, token))
 
     async def theirs(self) -> socket.socket:
-        """The other end of the last call."""
+        """Return the callee's socket of the last call."""
         return await self._coming.receive()
 
     async def connect(self, key: Key) -> SecureStream:
-        """Over TLS, as this one."""
+        """Connect to the relay over TLS with this key."""
         with socket.create_server(("127.0.0.1", 0)) as server:
             here = socket.create_connection(server.getsockname())
             there, _ = server.accept()
@@ -82,7 +82,7 @@ class Setting:
         return SecureStream(await secure(here, key, False))
 
     async def call(self, key: Key, target: str) -> socket.socket:
-        """Raises PeerUnreachable, with what the relay says."""
+        """Request a connection to `target`. Raises PeerUnreachable with the relay's message."""
         async with await self.connect(key) as stream:
             await send_connect_request(stream, target)
             plain = await stream.unwrap()
@@ -108,27 +108,27 @@ class Setting:
 
 
 @asynccontextmanager
-async def running(limits: RelayLimits | None = None, *, answers: bool = True) -> AsyncIterator[Setting]:
-    setting = Setting(limits, answers=answers)
+async def running(limits: RelayLimits | None = None, *, answers: bool = True) -> AsyncIterator[RelayHarness]:
+    harness = RelayHarness(limits, answers=answers)
     with trio.fail_after(30):
-        async with trio.open_nursery() as setting.nursery:
-            await setting.nursery.start(setting.relay.run)
-            yield setting
-            setting.nursery.cancel_scope.cancel()
+        async with trio.open_nursery() as harness.nursery:
+            await harness.nursery.start(harness.relay.run)
+            yield harness
+            harness.nursery.cancel_scope.cancel()
 
 
-async def test_a_member_is_connected_with_one_that_is_called() -> None:
-    async with running() as setting:
-        mine = await setting.call(ALICE, f"0x{BOB.address.hex()}")
-        with mine, await setting.theirs() as theirs:
+async def test_relay_connects_caller_and_callee() -> None:
+    async with running() as harness:
+        mine = await harness.call(ALICE, f"0x{BOB.address.hex()}")
+        with mine, await harness.theirs() as theirs:
             for one, other in ((mine, theirs), (theirs, mine)):
                 one.sendall(b"hello")
                 assert await trio.to_thread.run_sync(other.recv, 9) == b"hello"
-        assert setting.relay.splicer.traffic[ALICE.address].bytes_copied == 10
+        assert harness.relay.splicer.traffic[ALICE.address].bytes_copied == 10
 
 
-async def test_who_is_no_member_moves_nothing_and_neither_does_a_member_to_others() -> None:
-    async with running() as setting:
+async def test_relay_rejects_calls_from_or_to_non_members() -> None:
+    async with running() as harness:
         for key, target, said in (
             (STRANGER, f"0x{BOB.address.hex()}", "only members"),
             (STRANGER, "00" * 16, "only members"),
@@ -136,53 +136,53 @@ async def test_who_is_no_member_moves_nothing_and_neither_does_a_member_to_other
             (ALICE, f"0x{STRANGER.address.hex()}", "not connected"),
         ):
             with pytest.raises(PeerUnreachable, match=said):
-                await setting.call(key, target)
-        assert not setting.relay.splicer.traffic
+                await harness.call(key, target)
+        assert not harness.relay.splicer.traffic
 
 
-async def test_only_who_is_called_can_come() -> None:
-    async with running(answers=False) as setting:
+async def test_call_token_is_valid_once_and_only_for_the_callee() -> None:
+    async with running(answers=False) as harness:
         tokens: list[str] = []
-        ring = setting.relay._notify_callee
+        ring = harness.relay._notify_callee
 
         async def overheard(member: Address, token: bytes) -> None:
             tokens.append(token.decode())
             await ring(member, token)
 
         async def calls() -> None:
-            (await setting.call(ALICE, f"0x{BOB.address.hex()}")).close()
+            (await harness.call(ALICE, f"0x{BOB.address.hex()}")).close()
 
-        setting.relay._notify_callee = overheard
+        harness.relay._notify_callee = overheard
         async with trio.open_nursery() as nursery:
             nursery.start_soon(calls)
-            await setting.called.wait()
+            await harness.called.wait()
             for key in (STRANGER, ALICE):
                 with pytest.raises(PeerUnreachable, match="only members"):
-                    await setting.call(key, tokens[0])
-            await setting._come(tokens[0])
-            (await setting.theirs()).close()
+                    await harness.call(key, tokens[0])
+            await harness._come(tokens[0])
+            (await harness.theirs()).close()
             with pytest.raises(PeerUnreachable, match="only members"):
-                await setting.call(BOB, tokens[0])
+                await harness.call(BOB, tokens[0])
 
 
-async def test_a_member_has_so_many_connections_and_all_have_so_many() -> None:
+async def test_pairs_are_limited_per_member_and_in_total() -> None:
     bob = f"0x{BOB.address.hex()}"
     for limits in (RelayLimits(max_pairs_per_member=1), RelayLimits(max_pairs=1)):
-        async with running(limits) as setting:
-            mine, theirs = await setting.call(ALICE, bob), await setting.theirs()
+        async with running(limits) as harness:
+            mine, theirs = await harness.call(ALICE, bob), await harness.theirs()
             with mine, theirs, pytest.raises(PeerUnreachable, match="too many"):
-                await setting.call(ALICE, bob)
+                await harness.call(ALICE, bob)
             while True:  # once the relay has noticed that both have left
                 with suppress(PeerUnreachable):
-                    (await setting.call(ALICE, bob)).close()
-                    (await setting.theirs()).close()
+                    (await harness.call(ALICE, bob)).close()
+                    (await harness.theirs()).close()
                     break
 
 
-async def test_who_is_no_member_any_more_is_cut_off() -> None:
-    async with running() as setting:
-        mine = await setting.call(ALICE, f"0x{BOB.address.hex()}")
-        with mine, await setting.theirs() as theirs:
+async def test_removed_member_is_disconnected() -> None:
+    async with running() as harness:
+        mine = await harness.call(ALICE, f"0x{BOB.address.hex()}")
+        with mine, await harness.theirs() as theirs:
             MEMBERS.remove(ALICE.address)
             try:
                 assert await trio.to_thread.run_sync(theirs.recv, 1) == b""
@@ -190,16 +190,16 @@ async def test_who_is_no_member_any_more_is_cut_off() -> None:
                 MEMBERS.add(ALICE.address)
 
 
-async def test_nobody_takes_up_all_connections(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_connections_are_limited_per_key(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(relay, "_MAX_MEMBER_CONNECTIONS", 1)
     monkeypatch.setattr(relay, "_MAX_NON_MEMBER_CONNECTIONS", 1)
-    async with running() as setting:
+    async with running() as harness:
         for key in (ALICE, STRANGER):
-            async with await setting.connect(key), await setting.connect(key) as second:
+            async with await harness.connect(key), await harness.connect(key) as second:
                 assert await second.receive_some() == b""
 
 
-async def test_who_comes_while_it_ends_is_sent_away() -> None:
+async def test_connection_during_shutdown_is_closed() -> None:
     asked, sent_away, late = trio.Event(), trio.Event(), Mock()
 
     async def slow(_: bytes) -> tuple[int, bytes]:
@@ -210,37 +210,37 @@ async def test_who_comes_while_it_ends_is_sent_away() -> None:
 
     async def until_ended(*, task_status: trio.TaskStatus[None]) -> None:
         with ending:
-            await setting.relay.run(task_status=task_status)
+            await harness.relay.run(task_status=task_status)
 
-    setting, ending = Setting(), trio.CancelScope()
-    setting.relay.rpc_proxy = RpcProxy(slow)
+    harness, ending = RelayHarness(), trio.CancelScope()
+    harness.relay.rpc_proxy = RpcProxy(slow)
     with trio.fail_after(30):
-        async with trio.open_nursery() as setting.nursery:
-            await setting.nursery.start(until_ended)
+        async with trio.open_nursery() as harness.nursery:
+            await harness.nursery.start(until_ended)
             body = b"POST / HTTP/1.1\r\nHost: relay\r\nContent-Length: %d\r\n\r\n%s" % (len(CHAIN_ID), CHAIN_ID)
-            async with await setting.connect(ALICE) as stream:
+            async with await harness.connect(ALICE) as stream:
                 await stream.send_all(body)
                 await asked.wait()
                 ending.cancel()
                 await trio.testing.wait_all_tasks_blocked()
                 try:
-                    setting.relay.handle_connection(late)
+                    harness.relay.handle_connection(late)
                 finally:
                     sent_away.set()
     late.close.assert_called_once()
 
 
-async def test_who_does_not_come_is_not_waited_for_long() -> None:
-    async with running(RelayLimits(call_timeout=0.1), answers=False) as setting:
+async def test_unanswered_call_times_out() -> None:
+    async with running(RelayLimits(call_timeout=0.1), answers=False) as harness:
         with pytest.raises(PeerUnreachable, match="did not answer the relay's connection request"):
-            await setting.call(ALICE, f"0x{BOB.address.hex()}")
+            await harness.call(ALICE, f"0x{BOB.address.hex()}")
 
 
-async def test_the_chain_answers_members_and_who_is_invited() -> None:
-    async with running() as setting:
-        assert await setting.ask_chain(ALICE) == (200, b'{"jsonrpc":"2.0","id":1,"result":"0x1"}')
-        assert (await setting.ask_chain(STRANGER, CHAIN_ID, (MEMBER_INVITATION_HTTP_HEADER, "good")))[0] == 200
+async def test_rpc_proxy_serves_only_members_and_invitees() -> None:
+    async with running() as harness:
+        assert await harness.ask_chain(ALICE) == (200, b'{"jsonrpc":"2.0","id":1,"result":"0x1"}')
+        assert (await harness.ask_chain(STRANGER, CHAIN_ID, (MEMBER_INVITATION_HTTP_HEADER, "good")))[0] == 200
         for headers in ([], [(MEMBER_INVITATION_HTTP_HEADER, "bad")]):
-            status, said = await setting.ask_chain(STRANGER, CHAIN_ID, *headers)
+            status, said = await harness.ask_chain(STRANGER, CHAIN_ID, *headers)
             assert status == 403
             assert "only members" in json.loads(said)["error"]["message"]

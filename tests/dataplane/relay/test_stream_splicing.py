@@ -1,4 +1,4 @@
-"""What goes through a relay, and what ends it."""
+"""Forwarding between socket pairs: transfers, rate limits and teardown."""
 
 import errno
 import os
@@ -46,7 +46,7 @@ async def read(stream: trio.SocketStream, size: int) -> bytes:
 
 
 @pytest.mark.parametrize("make_pipe", [KernelPipe, UserspaceBuffer])
-async def test_much_goes_both_ways_at_once_and_one_side_may_end_first(
+async def test_large_full_duplex_transfer_supports_half_close(
     make_pipe: Callable[[], UserspaceBuffer | KernelPipe], nursery: trio.Nursery, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(stream_splicing, "make_transfer_buffer", make_pipe)
@@ -69,7 +69,7 @@ async def test_much_goes_both_ways_at_once_and_one_side_may_end_first(
     assert splicer.traffic[MEMBER].bytes_copied == splicer.total_bytes_copied() == 10 * MB
 
 
-async def test_many_pairs_do_not_wait_for_one_that_nobody_reads(nursery: trio.Nursery) -> None:
+async def test_blocked_pair_does_not_stall_other_pairs(nursery: trio.Nursery) -> None:
     splicer = SocketPairForwarder(RelayLimits(), everybody)
     stuck, _ = joined(nursery, splicer)
     with suppress(BlockingIOError):
@@ -81,7 +81,7 @@ async def test_many_pairs_do_not_wait_for_one_that_nobody_reads(nursery: trio.Nu
 
 
 async def test_idle_connections_keep_no_pipes(nursery: trio.Nursery, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Those of a moment when nobody read are closed again."""
+    """Pipes allocated under backpressure are released once they drain."""
     made: WeakSet[UserspaceBuffer] = WeakSet()
 
     class Counted(UserspaceBuffer):
@@ -108,7 +108,7 @@ async def test_idle_connections_keep_no_pipes(nursery: trio.Nursery, monkeypatch
 
 
 @pytest.mark.parametrize("error", [OSError(errno.EMFILE, "Too many open files"), MemoryError()])
-async def test_a_pair_that_gets_no_pipe_ends_by_itself(
+async def test_pair_is_closed_if_pipe_allocation_fails(
     error: Exception, nursery: trio.Nursery, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(os, "pipe", Mock(side_effect=error))
@@ -117,7 +117,7 @@ async def test_a_pair_that_gets_no_pipe_ends_by_itself(
     assert await other.receive_some() == b""
 
 
-async def test_a_broken_end_ends_the_other_and_so_does_cancelling() -> None:
+async def test_pair_is_closed_on_disconnect_or_cancellation() -> None:
     splicer = SocketPairForwarder(RelayLimits(), everybody)
     async with trio.open_nursery() as nursery:
         one, other = joined(nursery, splicer)
@@ -131,7 +131,7 @@ async def test_a_broken_end_ends_the_other_and_so_does_cancelling() -> None:
     assert splicer.traffic[MEMBER].pairs == 0
 
 
-async def test_silence_in_both_directions_ends_a_pair_and_bulk_in_one_does_not(
+async def test_pair_times_out_only_if_both_directions_are_idle(
     nursery: trio.Nursery, mock_clock: trio.testing.MockClock
 ) -> None:
     one, other = joined(nursery, SocketPairForwarder(RelayLimits(idle_timeout=10), everybody))
@@ -143,7 +143,7 @@ async def test_silence_in_both_directions_ends_a_pair_and_bulk_in_one_does_not(
     assert await other.receive_some() == b""
 
 
-async def test_a_member_has_its_pace_over_all_its_pairs_and_these_have_their_turn(
+async def test_member_bandwidth_limit_is_shared_fairly_between_its_pairs(
     nursery: trio.Nursery, mock_clock: trio.testing.MockClock
 ) -> None:
     splicer = SocketPairForwarder(RelayLimits(bytes_per_second=8_000), everybody)
@@ -161,7 +161,7 @@ async def test_a_member_has_its_pace_over_all_its_pairs_and_these_have_their_tur
     for index, (one, other) in enumerate(pairs):
         await one.send_all(bytes(100_000))
         nursery.start_soon(receive, index, other)
-    for turn in range(2, 12):  # an eighth of a second has room for 1000 bytes, and one may be made up for
+    for turn in range(2, 12):  # 1000 bytes per eighth of a second, plus a burst of one interval
         while sum(came) < 1000 * turn:
             await more.wait()
         await trio.testing.wait_all_tasks_blocked()
@@ -171,7 +171,7 @@ async def test_a_member_has_its_pace_over_all_its_pairs_and_these_have_their_tur
     nursery.cancel_scope.cancel()
 
 
-async def test_who_is_not_served_any_more_is_cut_off(nursery: trio.Nursery, mock_clock: trio.testing.MockClock) -> None:
+async def test_pairs_of_a_removed_member_are_closed(nursery: trio.Nursery, mock_clock: trio.testing.MockClock) -> None:
     served = {MEMBER}
     splicer = SocketPairForwarder(RelayLimits(), served.__contains__)
     nursery.start_soon(splicer.enforce_membership)

@@ -1,4 +1,4 @@
-"""Files of noise for merges, by any program again: the standard library is enough."""
+"""Deterministic pseudo-random model files, and finite bit patterns for property tests."""
 
 from swarmp2p.core.tensor_schema import ITEM_SIZE_BY_DTYPE, ModelFileSchema
 from tests.ml.merge import reference
@@ -15,3 +15,16 @@ def file_with(schema: ModelFileSchema, seed: int) -> bytes:
         size = tensor.stop - tensor.start
         parts.append(bytes(unit * (size // len(unit) + 1))[:size])
     return b"".join(parts)
+
+
+def finite(dtype: str, bits: int) -> int:
+    """The same bits, with an exponent of all ones made a smaller one; bools become 0 or 1; float32 stays below 1e38."""
+    if dtype == "BOOL":
+        return bits & 1
+    if dtype in reference.FORMATS:
+        top = 1 << (8 * ITEM_SIZE_BY_DTYPE[dtype] - 2)
+        fraction = reference.FORMATS[dtype][0] - 1
+        exponent = (2 * top - 1) >> fraction << fraction
+        if bits & exponent >= exponent - (2 << fraction):
+            bits &= ~top
+    return bits

@@ -1,4 +1,4 @@
-"""Slow multiples of scales from exact fractions, as `rule_reference.py` has rules."""
+"""Slow reference implementations of the quantization codecs in exact fractions."""
 
 import math
 import struct
@@ -18,7 +18,7 @@ LIMIT = 10**36
 
 
 def multiples_in(wire: str, stored: bytes, count: int) -> Sequence[Fraction | int]:
-    """What an update says of each element, in scales."""
+    """Decode each element of an update as a multiple of its scale."""
     if wire == "topk":
         return top_k_in(stored, count)
     return steps_in(stored, BITS[wire], count) if wire in BITS else sparse_in(stored, count)
@@ -59,7 +59,7 @@ def steps_in(stored: bytes, bits: int, count: int) -> list[int]:
 def as_steps(
     rule: Rule, model: ModelFileSchema, merged: Mapping[str, bytes], head: Mapping[str, bytes]
 ) -> dict[str, bytes]:
-    """What a rule with `down` makes of a merged model of one chunk: neighbouring tensors share scales."""
+    """Apply the rule's `down` quantization to a one-chunk merged model. Adjacent tensors share scales."""
     down = rule.id.partition("down=")[2].partition(";")[0]
     flat = all(len(tensor.shape) < 2 for tensor in model.tensors)
 

@@ -1,7 +1,7 @@
 """Slow merge rules from exact fractions, element by element.
 
-As `reference.py` they share no arithmetic with the library: every IEEE operation is an exact fraction, rounded by
-`nearest`; distances are in Python's floats, as a sum by halves.
+Like `reference.py`, they share no arithmetic with the library: every IEEE operation is an exact fraction, rounded by
+`nearest`; distances are in Python's floats, summed pairwise.
 """
 
 import math
@@ -19,7 +19,7 @@ Column = Sequence[Fraction]
 
 
 class Arithmetic:
-    """Operations rounded to what a dtype is computed in."""
+    """Arithmetic that rounds each operation to the dtype's compute precision."""
 
     def __init__(self, dtype: str) -> None:
         self.dtype = dtype
@@ -74,7 +74,7 @@ def shares_of(weights: Sequence[int]) -> list[float]:
 
 
 def squared(a: Column, b: Column) -> float:
-    """Of at most one block, as distances.py says."""
+    """Return the squared distance of at most one block, summed pairwise like the library does."""
     terms = [(float(x) - float(y)) * (float(x) - float(y)) for x, y in zip(a, b, strict=True)]
     width = 1
     while width < len(terms):
@@ -191,7 +191,7 @@ def adaptive(
             second = v if v == square else a.sub(v, step) if v > square else a.add(v, step)
         else:
             second = a.add(a.mul(v, p["beta2"]), step)
-        # A square beyond the largest float is infinite there, and so is what it is added to.
+        # In floating point this square overflows to infinity, and so does the sum.
         second = a.r(1e38) if square >= OVERFLOW[a.computed] else min(second, a.r(1e38))
         first = a.clip(a.add(a.mul(m, p["beta1"]), a.mul(d, 1.0 - p["beta1"])), 1e36)
         below = a.add(a.sqrt(second), a.r(p["tau"]))
@@ -202,7 +202,7 @@ def adaptive(
 
 
 OVERFLOW = {"F32": 2**128, "F64": 2**1024}
-"""The first number that is infinite."""
+"""The smallest power of two that overflows each dtype."""
 
 FLOAT_RULES: dict[str, Callable[..., list[Fraction]]] = {
     "coordinate_median": coordinate_median,
@@ -218,7 +218,7 @@ FLOAT_RULES: dict[str, Callable[..., list[Fraction]]] = {
 def merge_floats(
     rule: Rule, dtype: str, inputs: Sequence[bytes], weights: Sequence[int], heads: Sequence[bytes]
 ) -> bytes:
-    """A model of one float tensor, by any rule without state."""
+    """Merge one float tensor with a stateless rule."""
     name, parameters = rule.id.partition("/")[0], rule_parameters(rule)
     if name == "weighted_mean":
         return weighted_mean(dtype, inputs, weights)
@@ -229,7 +229,7 @@ def merge_floats(
 
 
 def merge_others(rule: Rule, dtype: str, inputs: Sequence[bytes], weights: Sequence[int]) -> bytes:
-    """A model of one tensor of integers or bools: whole vectors without floats are all equally far away."""
+    """Merge one integer or bool tensor. Without floats, all distances between updates are equal."""
     name, parameters, item = rule.id.partition("/")[0], rule_parameters(rule), len(inputs)
     if name in ("coordinate_median", "trimmed_mean"):
         cut = (item - 1) // 2 if name == "coordinate_median" else math.floor(parameters["beta"] * item)
@@ -267,13 +267,13 @@ def merge_with_moments(
 
 
 def rule_parameters(rule: Rule) -> dict[str, Any]:
-    """From the id: whole numbers are int."""
+    """Parse the parameters in a rule's ID."""
     parts = [part.split("=") for part in rule.id.split(";")[1:]]
     return {name: int(text) if text.isdigit() else float(text) for name, text in parts if name not in ("wire", "down")}
 
 
 def step_values(dtype: str, wire: str, steps: bytes, scales: bytes, head: bytes) -> bytes:
-    """What an update of a wire with scales is decoded to."""
+    """Decode an update of a codec with scales."""
     a, f32 = Arithmetic(dtype), Arithmetic("F32")
     factors = decode("F32", scales)
     made, before = [], decode(dtype, head)
@@ -283,7 +283,7 @@ def step_values(dtype: str, wire: str, steps: bytes, scales: bytes, head: bytes)
 
 
 def half_values(dtype: str, wire: str, data: bytes) -> bytes:
-    """What an update of the wires bf16 and f16 is decoded to."""
+    """Decode a bf16 or f16 update."""
     return encode(dtype, decode("BF16" if wire == "bf16" else "F16", data))
 
 
@@ -302,7 +302,7 @@ def file_of(schema: ModelFileSchema, tensors: dict[str, bytes]) -> bytes:
 def expected(
     rule: Rule, model: ModelFileSchema, files: Sequence[bytes], weights: Sequence[int], heads: Sequence[bytes]
 ) -> bytes:
-    """The tensors' bytes of the merged model, tensor by tensor; of rules that look at whole vectors, of a model with one."""
+    """Return the merged tensor bytes. For whole-vector rules, the model must have a single tensor."""
     made: dict[str, bytes] = {}
     for tensor in rule.weights_schema(model).tensors:
         made |= _expected_tensor(rule, model, tensor.name, files, weights, heads)

@@ -61,7 +61,7 @@ def _count(tensor: Any) -> int:
 
 
 def _plain(name: str, seed: int) -> list[dict[str, Any]]:
-    """A rule without any wire, in every dtype. Each case takes 100 seeds."""
+    """Return a rule's cases with plain updates in every dtype. Each case takes 100 seeds."""
     cases = []
     for dtype in [*FORMATS, *INTEGERS, "BOOL"]:
         for members in (1, 4, 7) if dtype in FORMATS else (5,):
@@ -72,7 +72,7 @@ def _plain(name: str, seed: int) -> list[dict[str, Any]]:
 
 
 def vectors() -> dict[str, Any]:
-    """The whole content of merge_rules.json. What is new comes last, so that the others stay as they are."""
+    """Return the content of merge_rules.json. Append new cases, so that existing ones keep their seeds."""
     cases: list[dict[str, Any]] = []
     for name in FIRST:
         cases += _plain(name, 100 * len(cases))

@@ -1,4 +1,4 @@
-"""Updates in sections: a leader needs chunks of its own slice only, and what they say is what it is without sections."""
+"""Sectioned updates: a leader needs only the chunks of its slice, and the encoded values are unchanged."""
 
 from pathlib import Path
 
@@ -30,7 +30,7 @@ def test_no_chunk_is_needed_for_two_slices(wire: str, leaders: int) -> None:
 
 
 @pytest.mark.parametrize(("wire", "earlier"), [("int4", "int4"), ("int8", "int8.2"), ("sparse", "sparse")])
-def test_but_for_the_padding_an_update_is_hardly_larger(wire: str, earlier: str) -> None:
+def test_sections_add_little_size_apart_from_padding(wire: str, earlier: str) -> None:
     rule, before = rule_from_draft(f"weighted_mean;wire={wire}"), rule_from_draft(f"weighted_mean/1;wire={earlier}")
     update, compact = rule.update_schema(LARGE), before.update_schema(LARGE)
     require_chunk_aligned_elements(update)
@@ -38,17 +38,17 @@ def test_but_for_the_padding_an_update_is_hardly_larger(wire: str, earlier: str)
     assert update.size < compact.size + 24 * CHUNK_SIZE
 
 
-def test_the_layout_stays() -> None:
-    """Contracts keep its hash."""
+def test_update_schema_digests_are_stable() -> None:
+    """Deployed contracts store the digest."""
     digests = [rule_from_draft(f"weighted_mean;wire={wire}").update_schema(LARGE).digest.hex()[:16] for wire in WIRES]
     assert digests == ["0729b27ba516496e", "d270d3dc0538a3a7", "43cd341b7db4b5f5"]
 
 
 @pytest.mark.parametrize("wire", WIRES)
-def test_each_piece_is_written_as_a_tensor_of_its_own_would_be(wire: str, tmp_path: Path) -> None:
-    """Names may look like those of pieces, of scales and of padding."""
-    chance, names = np.random.default_rng(3), ("w", "w@0", "w:scale", "padding 1")
-    head, own = ({name: chance.normal(size=(3, 20_001)).astype(np.float32) for name in names} for _ in range(2))
+def test_each_section_is_encoded_like_a_separate_tensor(wire: str, tmp_path: Path) -> None:
+    """The tensor names deliberately resemble those of sections, scales and padding."""
+    rng, names = np.random.default_rng(3), ("w", "w@0", "w:scale", "padding 1")
+    head, own = ({name: rng.normal(size=(3, 20_001)).astype(np.float32) for name in names} for _ in range(2))
     rule = rule_from_draft(f"weighted_mean;wire={wire};down=plain")
     earlier = rule_from_draft(f"weighted_mean/1;wire={wire}")
     model = write_weights(head, tmp_path / "head")
@@ -71,7 +71,7 @@ def test_each_piece_is_written_as_a_tensor_of_its_own_would_be(wire: str, tmp_pa
 
 
 @pytest.mark.parametrize("bad", [np.nan, np.inf, 1e31])
-def test_weights_that_go_into_no_file_are_checked_too(bad: float, tmp_path: Path) -> None:
+def test_in_memory_weights_are_validated_during_encoding(bad: float, tmp_path: Path) -> None:
     weights = {"w": np.zeros((3, 50_000), np.float32)}
     model = write_weights(weights, tmp_path / "head")
     weights["w"][2, 7] = bad

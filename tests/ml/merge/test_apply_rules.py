@@ -11,20 +11,20 @@ from swarmp2p.core.tensor_schema import canonical_model_file_schema
 from swarmp2p.ml.merge.apply_rules import ElasticAveragingRule, parse_model_adoption_rule
 from swarmp2p.ml.merge.registry import rule_from_draft
 from swarmp2p.ml.merge.tensors import read_weights, write_weights
+from tests.ml.merge.files import MIXED
 from tests.ml.merge.noise_files import file_with
-from tests.ml.merge.rules_support import MIXED
 
 
-def test_elastic_averaging_by_its_definition(tmp_path: Path) -> None:
-    chance = np.random.default_rng(1)
+def test_elastic_averaging_matches_its_definition(tmp_path: Path) -> None:
+    rng = np.random.default_rng(1)
     own: dict[str, Any] = {
-        "a": chance.normal(size=100_000).astype(np.float32),
-        "b": chance.normal(size=7),
+        "a": rng.normal(size=100_000).astype(np.float32),
+        "b": rng.normal(size=7),
         "n": np.arange(4),
     }
     merged: dict[str, Any] = {
-        "a": chance.normal(size=100_000).astype(np.float32),
-        "b": chance.normal(size=7),
+        "a": rng.normal(size=100_000).astype(np.float32),
+        "b": rng.normal(size=7),
         "n": np.arange(4) + 9,
     }
     write_weights(own, tmp_path / "own")
@@ -37,8 +37,8 @@ def test_elastic_averaging_by_its_definition(tmp_path: Path) -> None:
     np.testing.assert_array_equal(mixed["n"], merged["n"])
 
 
-def test_all_of_the_merged_model_and_every_dtype(tmp_path: Path) -> None:
-    """alpha = 1 is the merged model, here one with moments, which the learner's weights have not."""
+def test_elastic_alpha_one_returns_the_merged_weights(tmp_path: Path) -> None:
+    """The merged model has optimizer moments, which must not appear in the result."""
     rule, weights = rule_from_draft("fedadam"), canonical_model_file_schema(MIXED)
     model = rule.model_schema(weights)
     (tmp_path / "own").write_bytes(file_with(weights, 1))
@@ -56,7 +56,7 @@ def test_all_of_the_merged_model_and_every_dtype(tmp_path: Path) -> None:
             np.testing.assert_allclose(got, wanted, rtol=1e-5, atol=1e-5)
 
 
-def test_ids() -> None:
+def test_adoption_rule_ids_are_completed_and_validated() -> None:
     assert parse_model_adoption_rule("replace/1").replaces_weights
     assert parse_model_adoption_rule("replace", complete=False).id == "replace/1"
     assert parse_model_adoption_rule("elastic", complete=False).id == "elastic/1;alpha=0.5"
@@ -79,12 +79,12 @@ def test_ids() -> None:
         assert caught.value.mend
 
 
-def test_nesterov_s_momentum_by_its_definition(tmp_path: Path) -> None:
-    """Buffers, as the first model names them, and integers stay those of the merged model."""
-    chance = np.random.default_rng(1)
+def test_nesterov_momentum_matches_its_definition(tmp_path: Path) -> None:
+    """Non-trainable and integer tensors keep the merged model's values."""
+    rng = np.random.default_rng(1)
     before, merged = (
         {
-            "w": chance.normal(size=(300, 400)).astype(np.float32),
+            "w": rng.normal(size=(300, 400)).astype(np.float32),
             "seen": np.full(3, n, np.float32),
             "n": np.arange(4) + n,
         }

@@ -1,4 +1,4 @@
-"""Tensors that are not trained: running statistics of a BatchNorm stay what they are, whatever merges them."""
+"""Merging of non-trainable tensors, such as BatchNorm running statistics."""
 
 from collections.abc import Iterator
 from pathlib import Path
@@ -25,18 +25,18 @@ MEMBERS, WEIGHTS, MERGES = 3, [3, 1, 2], 20
 
 def first_network() -> dict[str, Any]:
     """Linear, BatchNorm, linear."""
-    chance = np.random.default_rng(1)
-    first = {"a": chance.normal(size=(4, 6)), "b": chance.normal(size=(6, 1)), "bias": np.zeros(1)}
+    rng = np.random.default_rng(1)
+    first = {"a": rng.normal(size=(4, 6)), "b": rng.normal(size=(6, 1)), "bias": np.zeros(1)}
     first |= {"norm.running_mean": np.zeros(6), "norm.running_var": np.ones(6)}
     return {name: array.astype(np.float32) for name, array in first.items()}
 
 
 def train(net: dict[str, Any], member: int, round_: int) -> dict[str, Any]:
-    """Some steps of gradient descent, on data whose spread is this member's own."""
-    chance, rate, momentum = np.random.default_rng([member, round_]), np.float32(0.05), np.float32(0.3)
+    """Run a few SGD steps on data whose variance depends on the member."""
+    rng, rate, momentum = np.random.default_rng([member, round_]), np.float32(0.05), np.float32(0.3)
     net = dict(net)
     for _ in range(3):
-        x = chance.normal(scale=0.1 + 0.1 * member, size=(32, 4)).astype(np.float32)
+        x = rng.normal(scale=0.1 + 0.1 * member, size=(32, 4)).astype(np.float32)
         hidden = x @ net["a"]
         mean, variance = hidden.mean(0), hidden.var(0)
         normal = (hidden - mean) / np.sqrt(variance + np.float32(1e-5))
@@ -51,7 +51,7 @@ def train(net: dict[str, Any], member: int, round_: int) -> dict[str, Any]:
 
 
 def merges(rule: Rule, folder: Path) -> Iterator[tuple[Any, Any]]:
-    """(members' running variances, the merged one) of each round of a swarm with this rule."""
+    """Yield the members' running variances and the merged one for each round."""
     first, own, head, update = (folder / name for name in ("first", "own", "head", "update"))
     weights = write_weights(first_network(), first)
     with initial_model_file(rule, first) as genesis:
@@ -80,16 +80,15 @@ MEANS = ["fedavgm", "fedadam", "fedyogi", "fedavgm;wire=int8", "fedadam;wire=int
 
 
 @pytest.mark.parametrize("text", [*MEANS, "norm_clipping", "coordinate_median;wire=int8", "multi_krum;wire=int8"])
-def test_a_running_variance_is_the_members(text: str, tmp_path: Path) -> None:
-    """Their weighted mean, or what a rule that withstands liars makes of them."""
+def test_running_variance_stays_positive_and_is_averaged_by_mean_rules(text: str, tmp_path: Path) -> None:
     for theirs, merged in merges(rule_from_draft(text), tmp_path):
         assert (merged > 0).all()
         if text in MEANS:
             np.testing.assert_allclose(merged, np.average(theirs, axis=0, weights=WEIGHTS), rtol=1e-6)
 
 
-def test_the_first_model_names_them(tmp_path: Path) -> None:
-    """In its head, by our function or any other. Without names they are floats of fewer than two dimensions."""
+def test_non_trainable_tensors_are_read_from_model_metadata(tmp_path: Path) -> None:
+    """Without the metadata, float tensors of fewer than two dimensions count as non-trainable."""
     weights = {"scale": np.ones(3), "table": np.ones((2, 2)), "n": np.ones(2, np.int64)}
     ours, theirs = tmp_path / "ours", tmp_path / "theirs"
     assert non_trainable_tensor_names(write_weights(weights, ours, untrained=["table"])) == {"table"}
@@ -102,7 +101,7 @@ def test_the_first_model_names_them(tmp_path: Path) -> None:
     assert non_trainable_tensor_names(write_weights(weights, ours)) == frozenset()  # a whole network in one vector
 
 
-def test_names_that_the_model_does_not_have(tmp_path: Path) -> None:
+def test_unknown_or_malformed_non_trainable_names_are_rejected(tmp_path: Path) -> None:
     weights, model = {"norm.running_var": np.ones(3)}, tmp_path / "model"
     with pytest.raises(
         SchemaMismatch, match="'running_var' is listed as non-trainable, but the model has no tensor"
@@ -122,7 +121,7 @@ def test_names_that_the_model_does_not_have(tmp_path: Path) -> None:
 
 
 class Norm:
-    """Counts in a buffer of two dimensions. Gives arrays, or a file without metadata."""
+    """A learner that counts steps in a 2-D buffer, and returns arrays or a file without swarmp2p metadata."""
 
     def __init__(self, file: Path | None) -> None:
         self.file = file
@@ -145,8 +144,10 @@ class Norm:
 
 
 @pytest.mark.parametrize("text", ["fedavgm;wire=int8", "fedadam", "weighted_mean", "fedavgm/1"])
-async def test_a_swarm_whose_first_model_names_them(text: str, tmp_path: Path) -> None:
-    """Learners need not know of it, and what is exported can found the next swarm."""
+async def test_swarm_respects_and_exports_the_non_trainable_list_of_the_initial_model(
+    text: str, tmp_path: Path
+) -> None:
+    """Learners need not supply the list, and the exported model can start another swarm."""
     first, exported = tmp_path / "first", tmp_path / "exported"
     write_weights(Norm(None).net, first, untrained=["seen"])
     learners = {"alice": Norm(None), "bob": Norm(tmp_path / "bob's")}

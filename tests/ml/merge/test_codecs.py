@@ -1,4 +1,4 @@
-"""Encoding updates: what they decode to, error feedback, and what cannot be sent."""
+"""Update codecs: accuracy, error feedback and value ranges."""
 
 from pathlib import Path
 from typing import Any
@@ -16,14 +16,13 @@ from swarmp2p.ml.merge.mean_kernels import MEAN_KERNELS_BY_DTYPE
 from swarmp2p.ml.merge.registry import rule_from_draft
 from swarmp2p.ml.merge.tensors import read_schema, read_weights, write_weights
 from swarmp2p.ml.merge.validate import validate_model_update_file
-from tests.ml.merge.files import merge_file
+from tests.ml.merge.files import MIXED, merge_file
 from tests.ml.merge.noise_files import file_with
-from tests.ml.merge.rules_support import MIXED
 
 DENSE = ["bf16", "f16", "int8", "int4"]
 LOSSY = [*DENSE, "sparse", "topk"]
 SIZE = 200_001
-"""Elements: more than two batches, and no multiple of a scale's block."""
+"""An element count that spans more than two batches and is not a multiple of the block size."""
 
 
 def model(folder: Path, name: str, values: Any) -> Path:
@@ -39,7 +38,7 @@ def values(dtype: str, data: bytes) -> Any:
 
 
 def decoded(wire: str, update: Path, head: Path) -> Any:
-    """What a swarm of one member merges it to."""
+    """Decode an update by merging it on its own."""
     rule = rule_from_draft(f"krum;wire={wire};down=plain")
     heads = [head.read_bytes()][: rule.heads]
     schema = read_schema(head)
@@ -49,10 +48,10 @@ def decoded(wire: str, update: Path, head: Path) -> Any:
 
 
 @pytest.mark.parametrize("wire", DENSE)
-def test_an_update_says_nearly_the_weights_and_the_residual_the_rest(wire: str, tmp_path: Path) -> None:
-    chance = np.random.default_rng(1)
-    before = chance.normal(size=SIZE).astype(np.float32)
-    weights = before + chance.normal(scale=0.01, size=SIZE).astype(np.float32)
+def test_update_approximates_the_weights_and_the_residual_holds_the_error(wire: str, tmp_path: Path) -> None:
+    rng = np.random.default_rng(1)
+    before = rng.normal(size=SIZE).astype(np.float32)
+    weights = before + rng.normal(scale=0.01, size=SIZE).astype(np.float32)
     head, own = model(tmp_path, "head", before), model(tmp_path, "own", weights)
     update, left = tmp_path / "update", tmp_path / "left"
     rule = rule_from_draft(f"weighted_mean;wire={wire};down=plain")
@@ -68,7 +67,7 @@ def test_an_update_says_nearly_the_weights_and_the_residual_the_rest(wire: str, 
 
 
 @pytest.mark.parametrize("wire", ["bf16", "f16"])
-def test_halves_are_torchs_roundings(wire: str, tmp_path: Path) -> None:
+def test_half_precision_rounding_matches_torch(wire: str, tmp_path: Path) -> None:
     values = torch.randn(5000, generator=torch.Generator().manual_seed(3)) * 3
     head = model(tmp_path, "head", np.zeros(5000))
     rule_from_draft(f"krum;wire={wire};down=plain").wire.encode(
@@ -78,10 +77,10 @@ def test_halves_are_torchs_roundings(wire: str, tmp_path: Path) -> None:
     np.testing.assert_array_equal(decoded(wire, tmp_path / "update", head), rounded)
 
 
-def test_a_sparse_update_says_the_largest_of_32(tmp_path: Path) -> None:
-    """Elements lie in rows of 32, and of each 32 rows a column says one: its sign, and its size to a half, about."""
-    count, chance = 5000, np.random.default_rng(1)
-    head, change = model(tmp_path, "head", np.zeros(count)), chance.normal(size=count).astype(np.float32)
+def test_sparse_codec_keeps_the_largest_of_each_32_elements(tmp_path: Path) -> None:
+    """Each column of a 32 by 32 block keeps one element, with its sign and approximate magnitude."""
+    count, rng = 5000, np.random.default_rng(1)
+    head, change = model(tmp_path, "head", np.zeros(count)), rng.normal(size=count).astype(np.float32)
     own, update, left = model(tmp_path, "own", change), tmp_path / "update", tmp_path / "left"
     rule = rule_from_draft("weighted_mean;wire=sparse")
     rule.wire.encode(own, head, None, update, left)
@@ -101,7 +100,7 @@ def test_a_sparse_update_says_the_largest_of_32(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("wire", DENSE)
 def test_small_changes_add_up_by_error_feedback(wire: str, tmp_path: Path) -> None:
-    """Each round moves one element by far less than the wire can say; without feedback it would stay for ever."""
+    """Each change is far below the codec's resolution, so it would be lost without error feedback."""
     head_values = np.full(256, 1.0, np.float32)
     change = np.full(256, 2e-4, np.float32)
     change[0] = 0.1  # sets the scale of the block on int8
@@ -127,9 +126,9 @@ def test_small_changes_add_up_by_error_feedback(wire: str, tmp_path: Path) -> No
 
 
 @pytest.mark.parametrize("wire", LOSSY)
-def test_a_residual_may_take_the_last_ones_place(wire: str, tmp_path: Path) -> None:
-    chance = np.random.default_rng(1)
-    head, own = (model(tmp_path, name, chance.normal(size=SIZE)) for name in ("head", "own"))
+def test_residual_can_be_overwritten_in_place(wire: str, tmp_path: Path) -> None:
+    rng = np.random.default_rng(1)
+    head, own = (model(tmp_path, name, rng.normal(size=SIZE)) for name in ("head", "own"))
     before = tmp_path / "before"
     encode = rule_from_draft(f"weighted_mean;wire={wire}").wire.encode
     encode(own, head, None, tmp_path / "first", before)
@@ -139,8 +138,8 @@ def test_a_residual_may_take_the_last_ones_place(wire: str, tmp_path: Path) -> N
     assert (tmp_path / "again").read_bytes() == (tmp_path / "update").read_bytes()
 
 
-def test_weights_that_are_sent_again_and_again_do_not_add_up(tmp_path: Path) -> None:
-    """Two members hand in what they have, as after their training: the model comes towards the mean, and not beyond it."""
+def test_resubmitted_weights_converge_without_overshooting(tmp_path: Path) -> None:
+    """Two members that have finished training submit the same weights in every round."""
     goals = np.random.default_rng(1).normal(size=(2, 2048)).astype(np.float32)
     head_values, rule = np.zeros(2048, np.float32), rule_from_draft("krum;wire=sparse;down=plain")
     left: list[Path | None] = [None, None]
@@ -159,8 +158,8 @@ def test_weights_that_are_sent_again_and_again_do_not_add_up(tmp_path: Path) -> 
     assert max(distances) == distances[0]
 
 
-def test_what_was_left_out_before_goes_with_weights_that_come_again(tmp_path: Path) -> None:
-    """A member that has finished and hands in the merged model still says what it has learnt last."""
+def test_resubmission_sends_the_remaining_residual(tmp_path: Path) -> None:
+    """A finished member that submits the merged model still contributes its last changes."""
     head, change = model(tmp_path, "head", np.zeros(1024)), np.linspace(1, 2, 1024, dtype=np.float32)
     rule, left = rule_from_draft("krum;wire=sparse;down=plain"), tmp_path / "left0"
     rule.wire.encode(model(tmp_path, "own", change), head, None, tmp_path / "update", left)
@@ -173,7 +172,7 @@ def test_what_was_left_out_before_goes_with_weights_that_come_again(tmp_path: Pa
 
 
 @pytest.mark.parametrize("wire", DENSE)
-def test_every_dtype_travels(wire: str, tmp_path: Path) -> None:
+def test_every_dtype_round_trips(wire: str, tmp_path: Path) -> None:
     rule = rule_from_draft(f"krum;wire={wire};down=plain")
     schema = canonical_model_file_schema(MIXED)
     own, head = tmp_path / "own", tmp_path / "head"
@@ -192,7 +191,7 @@ def test_every_dtype_travels(wire: str, tmp_path: Path) -> None:
             np.testing.assert_allclose(made, wanted, rtol=2**-7, atol=64 / (14 if wire == "int4" else 254))
 
 
-def test_a_block_that_has_not_moved_has_scale_zero(tmp_path: Path) -> None:
+def test_unchanged_block_has_scale_zero(tmp_path: Path) -> None:
     values = np.linspace(-1, 1, 600, dtype=np.float32)
     head = model(tmp_path, "head", values)
     values[:256] += 1
@@ -204,7 +203,7 @@ def test_a_block_that_has_not_moved_has_scale_zero(tmp_path: Path) -> None:
     np.testing.assert_array_equal(decoded("int8", tmp_path / "update", head)[256:], values[256:])
 
 
-def test_what_a_wire_cannot_hold(tmp_path: Path) -> None:
+def test_f16_codec_rejects_out_of_range_values(tmp_path: Path) -> None:
     head = model(tmp_path, "head", np.zeros(4))
     large = model(tmp_path, "large", [0, 7e4, 0, 0])
     with pytest.raises(InvalidUpdate, match=r"'w' F32.*outside the range of the update codec f16") as caught:
@@ -213,8 +212,8 @@ def test_what_a_wire_cannot_hold(tmp_path: Path) -> None:
     assert {path.name for path in tmp_path.iterdir()} == {"head", "large"}
 
 
-def test_no_swarm_begins_with_a_model_that_no_member_could_send(tmp_path: Path) -> None:
-    """Such as the mask of an attention. What is in 16 bits already travels as it is."""
+def test_initial_model_outside_the_codec_range_is_rejected(tmp_path: Path) -> None:
+    """Attention masks have such values. Tensors that already have 16 bits are sent unchanged."""
     genesis = model(tmp_path, "genesis", [0, -1e9])
     with pytest.raises(
         SchemaMismatch,
@@ -228,15 +227,15 @@ def test_no_swarm_begins_with_a_model_that_no_member_could_send(tmp_path: Path) 
     validated_initial_model_schema(genesis, rule_from_draft("weighted_mean;wire=f16"), 1e30)
 
 
-def test_a_residual_of_another_model(tmp_path: Path) -> None:
+def test_residual_of_another_model_is_rejected(tmp_path: Path) -> None:
     head = model(tmp_path, "head", np.zeros(4))
     with pytest.raises(MalformedModel, match="belongs to a different model"):
         rule_from_draft("krum;wire=int8").wire.encode(head, head, head, tmp_path / "update", tmp_path / "left")
 
 
 @pytest.mark.parametrize("wire", ["plain", *LOSSY])
-def test_which_chunks_of_updates_a_chunk_of_the_model_needs(wire: str) -> None:
-    """Together all; and of a slice only its part, so that k leaders do not fetch everything k times."""
+def test_each_model_chunk_needs_few_update_chunks(wire: str) -> None:
+    """Otherwise each of k leaders would have to fetch whole updates."""
     rule = rule_from_draft(f"weighted_mean;wire={wire};down=plain")
     schema: ModelFileSchema = canonical_model_file_schema(
         [(f"t{number:02}", "F32", (CHUNK_SIZE // 16,)) for number in range(64)]

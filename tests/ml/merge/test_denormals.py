@@ -1,4 +1,4 @@
-"""A thread that flushes denormals would merge to other bytes, so it does not begin."""
+"""A thread that flushes denormals would compute different bytes, so it must not merge."""
 
 from collections.abc import Iterator
 
@@ -8,13 +8,12 @@ import torch
 from swarmp2p.core.errors import KernelFault
 from swarmp2p.ml.merge.mean_kernels import require_ieee_arithmetic
 from swarmp2p.ml.merge.registry import rule_from_draft
-from tests.ml.merge.files import begin
-from tests.ml.merge.rule_definitions_support import model_of
+from tests.ml.merge.files import begin, model_of
 
 
 @pytest.fixture
 def flushing() -> Iterator[None]:
-    """Some programs train so."""
+    """Flush denormals to zero, as some training scripts do."""
     if not torch.set_flush_denormal(True):
         pytest.skip("this processor cannot flush denormals")
     try:
@@ -25,7 +24,7 @@ def flushing() -> Iterator[None]:
 
 
 @pytest.mark.usefixtures("flushing")
-def test_a_merge_does_not_begin() -> None:
+def test_merge_is_refused_when_denormals_are_flushed() -> None:
     schema, files = model_of([1.0], [2.0])
     for rule in ("krum", "weighted_mean"):
         with pytest.raises(KernelFault, match="flushes denormal"):

@@ -1,4 +1,4 @@
-"""Members whose columns or classes are in another order are told so before they train."""
+"""Mismatched columns, classes and vocabularies are detected before training."""
 
 import hashlib
 import json
@@ -37,7 +37,7 @@ NAMES = ["age", "pressure"]
 
 
 class Table(np.ndarray[Any, Any]):
-    """Knows its columns' names, as a DataFrame does."""
+    """An array with column names, like a DataFrame."""
 
     columns: Sequence[str]
 
@@ -77,7 +77,7 @@ def test_columns_in_another_order_are_refused(make: Callable[[Table, int], Any])
         simulate(hospital(["pressure", "age"]), members=2, rounds=1)
 
 
-def test_other_names_for_the_same_are_worth_a_warning(caplog: pytest.LogCaptureFixture) -> None:
+def test_entirely_different_column_names_log_a_warning(caplog: pytest.LogCaptureFixture) -> None:
     swarm = WeightsWithMetadata({}, columns=NAMES, classes=np.array([False, True])).metadata
     with caplog.at_level(logging.WARNING):
         compare_model_metadata(WeightsWithMetadata({}, columns=np.array(NAMES)).metadata, swarm)
@@ -91,7 +91,9 @@ def test_other_names_for_the_same_are_worth_a_warning(caplog: pytest.LogCaptureF
 
 
 @pytest.mark.parametrize("said", [{}, {COLUMN_NAMES_METADATA_KEY: "[" * 100_000}])
-def test_a_first_model_without_names_is_worth_a_warning(caplog: pytest.LogCaptureFixture, said: dict[str, str]) -> None:
+def test_initial_model_without_column_names_logs_a_warning(
+    caplog: pytest.LogCaptureFixture, said: dict[str, str]
+) -> None:
     compare_model_metadata(WeightsWithMetadata({}, columns=NAMES).metadata, said)
     assert (
         "does not record its columns, so a mismatch between members cannot be detected. Make sure that all members use this "
@@ -99,8 +101,8 @@ def test_a_first_model_without_names_is_worth_a_warning(caplog: pytest.LogCaptur
     )
 
 
-def test_a_member_without_names_is_worth_a_warning(caplog: pytest.LogCaptureFixture) -> None:
-    """As after `to_numpy()`."""
+def test_local_model_without_column_names_logs_a_warning(caplog: pytest.LogCaptureFixture) -> None:
+    """This happens after `to_numpy()`."""
     compare_model_metadata(
         WeightsWithMetadata({}, columns=range(2)).metadata, WeightsWithMetadata({}, columns=NAMES).metadata
     )
@@ -110,7 +112,7 @@ def test_a_member_without_names_is_worth_a_warning(caplog: pytest.LogCaptureFixt
     ]
 
 
-def test_a_vocabulary_that_cannot_be_compared_is_worth_a_warning(caplog: pytest.LogCaptureFixture) -> None:
+def test_initial_model_without_a_vocabulary_logs_a_warning(caplog: pytest.LogCaptureFixture) -> None:
     compare_model_metadata(WeightsWithMetadata({}, vocabulary=["the", "cat"]).metadata, {})
     assert (
         "initial model does not record its vocabulary, so a mismatch between members cannot be detected. Make sure that all "
@@ -119,7 +121,7 @@ def test_a_vocabulary_that_cannot_be_compared_is_worth_a_warning(caplog: pytest.
 
 
 @pytest.mark.parametrize("same", [{"sick": 1, "well": 0}, {1: "sick", 0: "well"}, {"1": "sick", "0": "well"}])
-def test_classes_as_a_dict_go_by_their_numbers(same: dict[Any, Any]) -> None:
+def test_class_mapping_is_ordered_by_index(same: dict[Any, Any]) -> None:
     assert WeightsWithMetadata({}, classes=same).metadata == WeightsWithMetadata({}, classes=["well", "sick"]).metadata
 
 
@@ -146,7 +148,7 @@ def module(**names: Any) -> Any:
 
 
 @pytest.mark.parametrize("make", [arrays, module])
-def test_learners_say_what_their_columns_mean(make: Callable[..., Any]) -> None:
+def test_column_order_of_numpy_and_torch_learners_is_checked(make: Callable[..., Any]) -> None:
     with pytest.raises(SchemaMismatch, match="order: age, pressure"):
         simulate(lambda member: make(columns=NAMES[::-1] if member else NAMES), members=2, rounds=1)
 
@@ -164,8 +166,8 @@ def test_bayes_takes_the_classes_of_a_categorical_column() -> None:
         (["age", "Pressure", "chol"], "unexpected chol"),
     ],
 )
-def test_what_is_not_the_swarms(here: list[str], says: str) -> None:
-    """Also where other names would hide that columns are swapped."""
+def test_error_lists_missing_and_unexpected_columns(here: list[str], says: str) -> None:
+    """A renamed column must not hide that columns are swapped."""
     with pytest.raises(SchemaMismatch, match=says):
         compare_model_metadata(
             WeightsWithMetadata({}, columns=here).metadata, WeightsWithMetadata({}, columns=NAMES).metadata
@@ -173,7 +175,7 @@ def test_what_is_not_the_swarms(here: list[str], says: str) -> None:
 
 
 def test_another_vocabulary_is_refused() -> None:
-    """By its words in order, as a list or as a tokenizer has them."""
+    """Vocabularies are compared by token order, given as a list or as a token-to-ID mapping."""
     swarm = WeightsWithMetadata({}, vocabulary=["the", "cat"]).metadata
     for same in (("the", "cat"), {"cat": np.int64(1), "the": np.int64(0)}):
         compare_model_metadata(WeightsWithMetadata({}, vocabulary=same).metadata, swarm)
@@ -182,8 +184,8 @@ def test_another_vocabulary_is_refused() -> None:
             compare_model_metadata(WeightsWithMetadata({}, vocabulary=other).metadata, swarm)
 
 
-def test_a_first_model_that_names_only_its_words_takes_a_tokenizer_with_them(caplog: pytest.LogCaptureFixture) -> None:
-    """As earlier releases wrote it. This tokenizer takes no plain text, as those for scanned pages."""
+def test_legacy_vocabulary_metadata_accepts_a_matching_tokenizer(caplog: pytest.LogCaptureFixture) -> None:
+    """Earlier releases recorded only the tokens. This tokenizer rejects plain text, like those for scanned pages."""
     tokenizer = Mock(get_vocab=lambda: {"the": 0}, chat_template={"default": "…"}, encode=Mock(side_effect=ValueError))
     swarm = {VOCABULARY_METADATA_KEY: json.dumps([hashlib.sha256(b'[["the", 0]]').hexdigest()])}
     compare_model_metadata(WeightsWithMetadata({}, vocabulary=tokenizer).metadata, swarm)
@@ -193,8 +195,7 @@ def test_a_first_model_that_names_only_its_words_takes_a_tokenizer_with_them(cap
     ]
 
 
-def test_loops_say_what_their_classes_mean(tmp_path: Path) -> None:
-    """Two sites that number the same classes differently do not merge."""
+def test_swarm_callback_rejects_a_different_class_order(tmp_path: Path) -> None:
     model = torch.nn.Linear(2, 2)
     save_first_model(model, tmp_path / "first.safetensors", classes=["well", "sick"])
     with local_swarm(tmp_path / "first.safetensors", ["alice"], rounds=1) as swarm:
@@ -205,7 +206,7 @@ def test_loops_say_what_their_classes_mean(tmp_path: Path) -> None:
             assert not callback.stopped
 
 
-def test_models_of_transformers_say_it_themselves() -> None:
+def test_class_labels_are_read_from_a_transformers_config() -> None:
     model = torch.nn.Linear(2, 2)
     model.config = SimpleNamespace(id2label={0: "LABEL_0", 1: "LABEL_1"})
     assert get_class_labels(model) is None

@@ -1,4 +1,4 @@
-"""Merge rules that other packages bring."""
+"""Merge rule plugins, loaded through entry points."""
 
 from collections.abc import Callable
 from pathlib import Path
@@ -23,7 +23,7 @@ nothing = 7
 
 @pytest.fixture
 def install(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[..., None]:
-    """Makes it as if a package with a rule were installed."""
+    """Return a function that simulates installing a plugin package."""
     monkeypatch.syspath_prepend(str(tmp_path))
 
     def put(version: str = "2.1", place: str = "ward_rules:Nearest") -> None:
@@ -40,14 +40,14 @@ def install(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[..., No
     return put
 
 
-def test_its_id_names_the_package_that_all_need(install: Callable[..., None]) -> None:
+def test_plugin_rule_id_includes_package_and_version(install: Callable[..., None]) -> None:
     install()
     rule = rule_from_draft("nearest; wire=bf16")
     assert rule.id == "nearest/1;down=int8;package=ward-rules+2.1;wire=bf16"
     assert rule_from_id(rule.id).id == rule_from_draft(rule.id).id == rule.id
 
 
-def test_members_need_the_same_release(install: Callable[..., None]) -> None:
+def test_plugin_rule_requires_the_exact_package_version(install: Callable[..., None]) -> None:
     rule_id = "nearest/1;package=ward-rules+2.1"
     with pytest.raises(
         ConfigError, match=r"requires the package ward-rules 2\.1, which is not installed.*ward-rules==2\.1"
@@ -60,11 +60,11 @@ def test_members_need_the_same_release(install: Callable[..., None]) -> None:
         rule_from_id(rule_id)
 
 
-def test_a_rule_of_this_library_stays_its_own(install: Callable[..., None]) -> None:
+def test_rule_id_without_a_package_resolves_only_to_builtin_rules(install: Callable[..., None]) -> None:
     install()
     assert rule_from_id("weighted_mean/1").id == "weighted_mean/1"
     with pytest.raises(ConfigError, match="Unknown merge rule 'nearest'"):
-        rule_from_id("nearest/1")  # whose is it?
+        rule_from_id("nearest/1")  # the ID names no package
     with pytest.raises(ConfigError, match=r"coordinate_median, .*nearest"):
         rule_from_draft("farthest")
 
@@ -73,7 +73,7 @@ def test_a_rule_of_this_library_stays_its_own(install: Callable[..., None]) -> N
     ("place", "told"),
     [("ward_rules:nothing", "not a merge rule named nearest"), ("ward_rules:gone", "Could not load the merge rule")],
 )
-def test_what_is_no_rule_is_said(install: Callable[..., None], place: str, told: str) -> None:
+def test_invalid_entry_point_is_reported(install: Callable[..., None], place: str, told: str) -> None:
     install(place=place)
     with pytest.raises(ConfigError, match=told):
         rule_from_draft("nearest")

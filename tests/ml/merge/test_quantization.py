@@ -1,4 +1,4 @@
-"""Steps have the same bits whether the compiled module is there or not."""
+"""Quantization is bit-identical with and without the C extension."""
 
 from collections.abc import Iterator
 from pathlib import Path
@@ -25,7 +25,7 @@ def compiled() -> ModuleType:
 
 
 def differences() -> Iterator[TensorElementArray]:
-    """Of all sizes: ordinary ones, ties between two steps, tiny, huge, none."""
+    """Yield deltas of many lengths: ordinary, tiny, huge, rounding ties and zeros."""
     numbers = np.random.default_rng(5)
     for size in SIZES:
         yield numbers.normal(size=size).astype(np.float32)
@@ -41,7 +41,9 @@ def encode(difference: TensorElementArray, bits: int, coarse: bool) -> list[byte
 
 @pytest.mark.parametrize("coarse", [False, True])
 @pytest.mark.parametrize("bits", [4, 8])
-def test_the_nearest_steps(compiled: ModuleType, bits: int, coarse: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_compiled_quantization_matches_numpy(
+    compiled: ModuleType, bits: int, coarse: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
     fast = [encode(difference, bits, coarse) for difference in differences()]
     monkeypatch.setattr(quantization, "_steps", None)
     assert [encode(difference, bits, coarse) for difference in differences()] == fast
@@ -49,7 +51,7 @@ def test_the_nearest_steps(compiled: ModuleType, bits: int, coarse: bool, monkey
 
 @pytest.mark.parametrize("dtype", ["F32", "F16"])
 @pytest.mark.parametrize("bits", [4, 8])
-def test_steps_are_added_from_any_place(
+def test_compiled_dequantization_matches_numpy_at_any_offset(
     compiled: ModuleType, bits: int, dtype: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     numbers = np.random.default_rng(6)
@@ -68,8 +70,10 @@ def test_steps_are_added_from_any_place(
 
 
 @pytest.mark.parametrize("wire", ["int4", "int8"])
-def test_updates_in_one_pass(compiled: ModuleType, wire: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """What an update says and what it leaves out, without an earlier remainder and with one."""
+def test_compiled_encoding_matches_numpy(
+    compiled: ModuleType, wire: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Compares the update and the new residual, with and without a previous residual."""
     numbers, encode = np.random.default_rng(7), rule_from_draft(f"weighted_mean;wire={wire}").wire.encode
     ways = {f"w{number}": way.astype(np.float32) for number, way in enumerate(differences())}
     head = {name: numbers.normal(size=way.size).astype(np.float32) for name, way in ways.items()}
@@ -90,8 +94,8 @@ def test_updates_in_one_pass(compiled: ModuleType, wire: str, tmp_path: Path, mo
     "text",
     ["weighted_mean;wire=int4", "weighted_mean/1;wire=int4", "weighted_mean;wire=int8", "fedadam", "fedyogi;wire=int8"],
 )
-def test_merges_in_one_pass(compiled: ModuleType, text: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Of several chunks, which begin at odd places of their tensors; some are not trained."""
+def test_compiled_merge_matches_numpy(compiled: ModuleType, text: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The chunks start at odd offsets in their tensors, and one tensor is non-trainable."""
     rule = rule_from_draft(text)
     model = rule.model_schema(
         canonical_model_file_schema([("b", "F32", (77,)), ("v", "F32", (3, 333)), ("w", "F32", (3, 50_001))])
@@ -103,7 +107,7 @@ def test_merges_in_one_pass(compiled: ModuleType, text: str, monkeypatch: pytest
     assert merge_file(*inputs) == fast
 
 
-def test_sizes_that_do_not_fit_are_refused(compiled: ModuleType) -> None:
+def test_c_extension_rejects_invalid_buffers(compiled: ModuleType) -> None:
     values, scales, stored = np.zeros(300, np.float32), np.zeros(2, np.float32), np.zeros(150, np.uint8)
     one, out, rates = np.ones(1, np.float32), values.copy(), (0.5,) * 8
     sound = {

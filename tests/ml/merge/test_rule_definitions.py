@@ -11,12 +11,11 @@ from swarmp2p.core.tensor_schema import canonical_model_file_schema
 from swarmp2p.ml.merge.mean_kernels import MEAN_KERNELS_BY_DTYPE
 from swarmp2p.ml.merge.registry import rule_from_draft
 from swarmp2p.ml.merge.robust_rules import order_statistics, pruned_sorting_network
-from tests.ml.merge.files import merge_file
-from tests.ml.merge.rule_definitions_support import merged_values
+from tests.ml.merge.files import merge_file, merged_values
 
 
 @pytest.mark.parametrize("members", [1, 2, 3, 4, 5, 8, 9, 16, 33])
-def test_numpy_agrees_on_order_statistics(members: int) -> None:
+def test_median_and_trimmed_mean_match_numpy(members: int) -> None:
     vectors = np.random.default_rng(members).normal(size=(members, 40_000))
     median = merged_values(rule_from_draft("coordinate_median"), vectors)
     assert np.array_equal(median, np.median(vectors, axis=0))
@@ -28,7 +27,7 @@ def test_numpy_agrees_on_order_statistics(members: int) -> None:
 
 @pytest.mark.parametrize("count", [1, 2, 3, 5, 8, 11])
 def test_sorting_networks_sort_all_zeros_and_ones(count: int) -> None:
-    """What sorts these sorts everything (the 0-1 principle), here all of them at once."""
+    """By the 0-1 principle, a network that sorts all binary inputs sorts every input."""
     rows = [row.copy() for row in np.array(list(product([0.0, 1.0], repeat=count))).T]
     expected = np.sort(np.array(rows), axis=0)
     for wanted in [set(range(count)), {count // 2}, {0}, {count - 1}]:
@@ -37,15 +36,15 @@ def test_sorting_networks_sort_all_zeros_and_ones(count: int) -> None:
     assert len(pruned_sorting_network(count, (count // 2,))) <= len(pruned_sorting_network(count, tuple(range(count))))
 
 
-def test_numpy_agrees_on_large_networks() -> None:
+def test_large_sorting_network_matches_numpy() -> None:
     rows = np.random.default_rng(5).normal(size=(256, 50))
     made = order_statistics([row.copy() for row in rows], range(256), np.empty(50))
     assert np.array_equal(np.array(made), np.sort(rows, axis=0))
 
 
 def test_the_geometric_median_minimises_the_sum_of_distances() -> None:
-    chance = np.random.default_rng(3)
-    vectors = chance.normal(size=(6, 50))
+    rng = np.random.default_rng(3)
+    vectors = rng.normal(size=(6, 50))
     weights = [1, 5, 2, 2, 3, 4]
     shares = np.array(weights) / sum(weights)
 
@@ -54,8 +53,8 @@ def test_the_geometric_median_minimises_the_sum_of_distances() -> None:
 
     median = merged_values(rule_from_draft("geometric_median;iterations=60"), vectors, weights)
     for _ in range(200):
-        assert cost(median) <= cost(median + chance.normal(scale=chance.choice([1e-3, 1e-1, 1]), size=50)) + 1e-12
-    # A liar far away, however far, pulls the mean away and not the median.
+        assert cost(median) <= cost(median + rng.normal(scale=rng.choice([1e-3, 1e-1, 1]), size=50)) + 1e-12
+    # An arbitrarily distant outlier does not drag the median away.
     for far in (1e3, 1e9, 1e29):
         vectors[0] = far
         assert np.abs(merged_values(rule_from_draft("geometric_median"), vectors, weights)).max() < 5
@@ -64,7 +63,7 @@ def test_the_geometric_median_minimises_the_sum_of_distances() -> None:
     assert line[0] == pytest.approx(1.0, abs=1e-3)
 
 
-def test_krum_by_its_definition() -> None:
+def test_krum_matches_its_definition() -> None:
     vectors = np.random.default_rng(4).normal(size=(9, 30))
     vectors[2] += 100
     vectors[7] -= 5
@@ -77,15 +76,15 @@ def test_krum_by_its_definition() -> None:
     assert 2 not in best
 
 
-def test_krum_takes_the_lower_address_of_equals() -> None:
+def test_krum_breaks_ties_by_lowest_address() -> None:
     assert merged_values(rule_from_draft("krum"), [[5.0], [1.0], [2.0], [3.0], [2.0], [9.0]])[0] == 2.0
     for few in permutations([[4.0], [8.0]]):
         assert merged_values(rule_from_draft("krum"), few)[0] == few[0][0]
 
 
-def test_clipping_by_its_definition() -> None:
-    chance = np.random.default_rng(6)
-    head, vectors = chance.normal(size=40), chance.normal(size=(5, 40))
+def test_norm_clipping_matches_its_definition() -> None:
+    rng = np.random.default_rng(6)
+    head, vectors = rng.normal(size=40), rng.normal(size=(5, 40))
     weights, norm = [3, 1, 4, 1, 5], 4.0
     delta = vectors - head
     factors = np.minimum(1, norm / np.linalg.norm(delta, axis=1)) * weights / sum(weights)
@@ -94,14 +93,14 @@ def test_clipping_by_its_definition() -> None:
     assert np.linalg.norm(clipped - head) <= norm
 
 
-def test_momentum_by_its_definition() -> None:
-    """FedAvgM with its velocity carried along gives the same models as without, over several rounds."""
-    chance = np.random.default_rng(7)
+def test_fedavgm_matches_its_definition() -> None:
+    """The rule stores no velocity, but must match a reference that does over several rounds."""
+    rng = np.random.default_rng(7)
     rule, momentum, rate = rule_from_draft("fedavgm;momentum=0.8;rate=0.5"), 0.8, 0.5
-    models, velocity = [chance.normal(size=20)], np.zeros(20)
+    models, velocity = [rng.normal(size=20)], np.zeros(20)
     before = models[0]
     for _ in range(6):
-        vectors = models[-1] + chance.normal(size=(3, 20))
+        vectors = models[-1] + rng.normal(size=(3, 20))
         made = merged_values(rule, vectors, [1, 2, 3], [models[-1], before])
         velocity = momentum * velocity + np.average(vectors - models[-1], axis=0, weights=[1, 2, 3])
         np.testing.assert_allclose(made, models[-1] + rate * velocity, rtol=1e-9, atol=1e-10)
@@ -110,9 +109,9 @@ def test_momentum_by_its_definition() -> None:
 
 
 @pytest.mark.parametrize("name", ["fedadam", "fedyogi"])
-def test_adaptive_rules_by_their_definition(name: str) -> None:
-    """From the genesis that `found` makes, over several rounds; learners and updates have the weights only."""
-    chance = np.random.default_rng(8)
+def test_fedadam_and_fedyogi_match_their_definitions(name: str) -> None:
+    """Only the global model holds the moments. Learners and updates have just the weights."""
+    rng = np.random.default_rng(8)
     rule = rule_from_draft(f"{name};beta1=0.7;beta2=0.9;rate=0.1;tau=0.01")
     weights = canonical_model_file_schema([("a", "F32", (9,)), ("n", "I64", (2,)), ("z", "F64", (4,))])
     model = rule.model_schema(weights)
@@ -131,7 +130,7 @@ def test_adaptive_rules_by_their_definition(name: str) -> None:
     for _ in range(5):
         updates = []
         for _ in range(3):
-            sent = {key: value + chance.normal(size=value.shape) for key, value in state.items()} | {"n": np.ones(2)}
+            sent = {key: value + rng.normal(size=value.shape) for key, value in state.items()} | {"n": np.ones(2)}
             updates.append(
                 {t.name: np.asarray(sent[t.name], MEAN_KERNELS_BY_DTYPE[t.dtype][0]) for t in weights.tensors}
             )

@@ -15,10 +15,8 @@ from swarmp2p.ml.merge import registry
 from swarmp2p.ml.merge.codecs import UPDATE_CODECS_BY_NAME
 from swarmp2p.ml.merge.registry import BUILTIN_RULES, rule_from_draft, rule_from_id
 from swarmp2p.ml.merge.rule import MAX_PARALLEL_AGGREGATORS, Rule
-from tests.ml.merge.files import begin, merge_file
+from tests.ml.merge.files import MIXED, begin, merge_file, merged_values
 from tests.ml.merge.noise_files import file_with
-from tests.ml.merge.rule_definitions_support import merged_values
-from tests.ml.merge.rules_support import MIXED
 from tests.reader.blocks import ROOT, blocks_of
 
 PAGE = ROOT / "docs/concepts/aggregation.md"
@@ -27,7 +25,7 @@ GUIDE = PAGE.read_text(encoding="utf-8")
 
 @pytest.fixture
 def lookahead(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Rule:
-    """The guide's rule, from its file, in the registry."""
+    """Load and register the guide's example rule."""
     (code,) = (block.body for block in blocks_of(PAGE) if block.file == "lookahead.py")
     path = tmp_path / "lookahead.py"
     path.write_text(code, encoding="utf-8")
@@ -41,14 +39,14 @@ def lookahead(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Rule:
     return rule_from_draft("lookahead")
 
 
-def test_it_has_an_id_and_does_what_it_says(lookahead: Rule) -> None:
+def test_example_rule_has_an_id_and_computes_the_documented_result(lookahead: Rule) -> None:
     assert rule_from_id("lookahead/1;alpha=0.5").id == lookahead.id
     vectors, head = [[1.0, 4.0], [3.0, 8.0]], [0.0, 2.0]
     assert list(merged_values(rule_from_draft("lookahead;alpha=0.25"), vectors, [1, 3], [head])) == [0.625, 3.25]
 
 
 @pytest.mark.parametrize("wire", sorted(UPDATE_CODECS_BY_NAME))
-def test_it_goes_with_every_wire_and_any_number_of_leaders(lookahead: Rule, wire: str) -> None:
+def test_example_rule_works_with_every_codec_and_chunk_order(lookahead: Rule, wire: str) -> None:
     rule, model = rule_from_draft(f"lookahead;wire={wire}"), canonical_model_file_schema(MIXED)
     files = [file_with(rule.update_schema(model), 50 * member) for member in range(4)]
     heads = [file_with(model, 999)]

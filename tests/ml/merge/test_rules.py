@@ -1,4 +1,4 @@
-"""Every merge rule against exact references, and itself in other portions and orders."""
+"""Every merge rule matches its exact reference, regardless of partitioning and order."""
 
 import json
 import math
@@ -30,10 +30,8 @@ from swarmp2p.ml.merge.rule import MAX_PARALLEL_AGGREGATORS, RoundInputs, Rule
 from swarmp2p.ml.merge.validate import validate_model_update_chunk
 from tests.long_runs import long_cases
 from tests.ml.merge import rule_reference, rule_vectors
-from tests.ml.merge.files import begin, merge_file, source, weights_of
-from tests.ml.merge.noise_files import file_with
-from tests.ml.merge.rules_support import MIXED
-from tests.ml.merge.weighted_mean_support import finite
+from tests.ml.merge.files import MIXED, begin, merge_file, source, weights_of
+from tests.ml.merge.noise_files import file_with, finite
 
 steady = settings(derandomize=True, deadline=None, max_examples=60)
 CASES = json.loads(rule_vectors.VECTORS.read_text())["cases"]
@@ -47,7 +45,7 @@ IDS = [
 
 
 @pytest.mark.parametrize("case", CASES, ids=[f"{case['rule']}-{case['dtype']}-{case['name']}" for case in CASES])
-def test_vectors(case: dict[str, Any]) -> None:
+def test_rules_match_the_recorded_vectors(case: dict[str, Any]) -> None:
     rule = rule_from_id(case["rule"])
     model = rule.model_schema(weights_of(case))
     update = rule.update_schema(model)
@@ -58,7 +56,7 @@ def test_vectors(case: dict[str, Any]) -> None:
     assert merged[len(model.head) :].hex() == case["expected"]
 
 
-def test_the_vectors_are_the_references() -> None:
+def test_recorded_vectors_match_the_reference() -> None:
     assert json.loads(rule_vectors.VECTORS.read_text()) == rule_vectors.vectors()
 
 
@@ -103,7 +101,7 @@ def rounds(draw: st.DrawFn, name: str) -> tuple[Rule, ModelFileSchema, list[byte
 
 
 @pytest.mark.parametrize("name", [*sorted(BUILTIN_RULES), *(text.partition(";")[0] for text in EARLIER_IDS)])
-def test_it_is_the_exact_reference(name: str) -> None:
+def test_rule_matches_the_exact_reference(name: str) -> None:
     """With -0, denormals and numbers up to 1e35, on every wire, for every dtype."""
 
     @steady
@@ -117,7 +115,7 @@ def test_it_is_the_exact_reference(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", ["fedadam", "fedyogi", "fedadam/1", "fedyogi/1"])
-def test_squares_beyond_the_largest_float(name: str) -> None:
+def test_adaptive_rules_match_the_reference_when_squares_overflow(name: str) -> None:
     rule = rule_from_draft(name)
     model = rule.model_schema(canonical_model_file_schema([("w", "F32", (1, 3))]))
     update = rule.update_schema(model)
@@ -127,12 +125,11 @@ def test_squares_beyond_the_largest_float(name: str) -> None:
     assert merged[len(model.head) :] == rule_reference.expected(rule, model, files, [1], heads)
 
 
-# ---- portions and orders
+# ---- partitioning and order
 
 
 @pytest.mark.parametrize("text", IDS)
-def test_any_portioning_and_any_number_of_leaders_give_the_same_bytes(text: str) -> None:
-    """Chunks in any order into one buffer, and slices each by a merge of its own, are the file made in one go."""
+def test_result_is_independent_of_chunk_order_and_leader_count(text: str) -> None:
     rule = rule_from_draft(text)
     model = rule.model_schema(canonical_model_file_schema(MIXED))
     update = rule.update_schema(model)
@@ -150,10 +147,13 @@ def test_any_portioning_and_any_number_of_leaders_give_the_same_bytes(text: str)
     assert rule.max_leaders == (1 if text.partition(";")[0] in WHOLE_VECTOR else MAX_PARALLEL_AGGREGATORS)
     if rule.max_leaders > 1:
         for index in order:
-            assert _alone(rule, model, files, weights, heads, index) == whole[index * CHUNK_SIZE :][:CHUNK_SIZE]
+            assert (
+                _merge_isolated_chunk(rule, model, files, weights, heads, index)
+                == whole[index * CHUNK_SIZE :][:CHUNK_SIZE]
+            )
 
 
-def _alone(
+def _merge_isolated_chunk(
     rule: Rule,
     model: ModelFileSchema,
     files: Sequence[bytes],
@@ -161,7 +161,7 @@ def _alone(
     heads: Sequence[bytes],
     index: int,
 ) -> bytes:
-    """One chunk, where of the updates only those chunks are there that the rule asks for."""
+    """Merge one chunk, given only the update chunks that the rule declares it needs."""
     wanted = rule.update_chunks(model, [index])
     parts = [{chunk: source(file)(chunk) for chunk in wanted} for file in files]
     there = [part.__getitem__ for part in parts]
@@ -170,7 +170,7 @@ def _alone(
 
 @pytest.mark.parametrize("name", sorted(BUILTIN_RULES))
 def test_the_order_of_arrival_does_not_matter(name: str) -> None:
-    """Updates are put in the order of addresses, whatever order they came in. A weighted mean needs that."""
+    """Updates are sorted by address, because floating-point addition is not associative."""
     rule = rule_from_draft(name)
     model = rule.model_schema(canonical_model_file_schema([("w", "F32", (500,)), ("n", "I32", (9,))]))
     update = rule.update_schema(model)
@@ -189,7 +189,7 @@ def test_the_order_of_arrival_does_not_matter(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", sorted(BUILTIN_RULES))
-def test_minus_zero_and_the_callers_numpy_settings_do_not_show(name: str) -> None:
+def test_negative_zero_and_numpy_errstate_do_not_affect_the_result(name: str) -> None:
     rule = rule_from_draft(name)
     zeros = canonical_model_file_schema([(dtype, dtype, (300,)) for dtype in FLOATS])
     model = rule.model_schema(zeros)
@@ -212,7 +212,7 @@ def test_minus_zero_and_the_callers_numpy_settings_do_not_show(name: str) -> Non
     assert merged == model.head + bytes(model.size - len(model.head))
 
 
-# ---- limits and mistakes
+# ---- limits and invalid input
 
 
 @pytest.mark.parametrize("text", IDS)
@@ -272,7 +272,7 @@ def test_nan_infinity_and_beyond_max_abs_are_refused_on_every_wire(wire: str, ba
 
 
 @pytest.mark.parametrize("name", sorted(BUILTIN_RULES))
-def test_wrong_arguments(name: str) -> None:
+def test_invalid_merge_arguments_are_rejected(name: str) -> None:
     rule = rule_from_draft(name)
     model = rule.model_schema(canonical_model_file_schema([("w", "F32", (2,))]))
     update = rule.update_schema(model)
@@ -306,14 +306,14 @@ def test_wrong_arguments(name: str) -> None:
         ("krum;f", "Invalid merge rule ID"),
     ],
 )
-def test_bad_rules_are_named_with_the_mend(text: str, word: str) -> None:
+def test_invalid_rule_is_rejected_with_a_hint(text: str, word: str) -> None:
     with pytest.raises(ConfigError, match=word) as caught:
         rule_from_draft(text)
     assert caught.value.mend
 
 
 @pytest.mark.parametrize("name", sorted(BUILTIN_RULES))
-def test_ids_are_complete_and_have_one_spelling(name: str) -> None:
+def test_rule_ids_must_be_in_canonical_form(name: str) -> None:
     rule = rule_from_draft(name)
     assert rule_from_id(rule.id).id == rule.id
     assert rule.id.startswith(f"{name}/{BUILTIN_RULES[name].VERSION}")
@@ -355,12 +355,12 @@ def test_drafts_get_the_newest_version_unless_they_name_one() -> None:
         ("fedadam;wire=bf16", "fedadam/2;beta1=0.9;beta2=0.99;rate=0.01;tau=0.001;wire=bf16"),
     ],
 )
-def test_what_founders_signed_with_earlier_releases_is_found_again(text: str, rule_id: str) -> None:
+def test_unversioned_ids_resolve_to_the_rules_of_earlier_releases(text: str, rule_id: str) -> None:
     assert rule_id in [rule_from_draft(each).id for each in legacy_rules_for_unversioned_id(text)]
     assert legacy_rules_for_unversioned_id(rule_id) == []
 
 
-def test_names_that_a_rule_or_wire_needs() -> None:
+def test_reserved_tensor_names_and_missing_moments_are_rejected() -> None:
     for text, taken in (("fedadam", "w:m"), ("weighted_mean/1;wire=int8.2", "w:scale")):
         rule, schema = rule_from_draft(text), canonical_model_file_schema([("w", "F32", (3,)), (taken, "F32", (3,))])
         derive = rule.update_schema if "wire" in text else rule.model_schema
@@ -375,7 +375,7 @@ def test_names_that_a_rule_or_wire_needs() -> None:
     "text", ["weighted_mean", "fedadam;wire=int8", *long_cases(["multi_krum", "geometric_median;wire=bf16"])]
 )
 def test_memory_does_not_grow_with_the_model(text: str) -> None:
-    """Updates and earlier models are made chunk by chunk as they are asked for, so what is held is the merge's own."""
+    """Inputs are generated on demand, so only the merge's own memory is measured."""
     rule = rule_from_draft(text)
     unit = np.random.default_rng(1).normal(size=CHUNK_SIZE // 4).astype(np.float32).tobytes()
 
@@ -400,7 +400,7 @@ def test_memory_does_not_grow_with_the_model(text: str) -> None:
     assert peak(40) < few + CHUNK_SIZE
 
 
-def test_no_input_is_written_to_or_kept() -> None:
+def test_merge_does_not_modify_its_inputs() -> None:
     for text in IDS:
         rule = rule_from_draft(text)
         model = rule.model_schema(

@@ -29,11 +29,11 @@ RULE = "weighted_mean/1;range=2.0;top=4000;wire=masked"
 
 
 def model(seed: int, size: float) -> dict[str, np.ndarray]:
-    chance = np.random.default_rng(seed)
+    rng = np.random.default_rng(seed)
     return {
-        "double": chance.normal(0, size, (3, 5)),
-        "layer": chance.normal(0, size, ELEMENTS).astype(np.float32),
-        "half": chance.normal(0, size, 9).astype(np.float16),
+        "double": rng.normal(0, size, (3, 5)),
+        "layer": rng.normal(0, size, ELEMENTS).astype(np.float32),
+        "half": rng.normal(0, size, 9).astype(np.float16),
         "steps": np.arange(4) + 100 * seed,
         "first": np.full(2, seed == 0),
     }
@@ -99,7 +99,7 @@ def tensor(files: Sequence[Path], data: bytes, name: str, dtype: str) -> np.ndar
 
 
 def test_the_sum_is_the_exact_weighted_mean_rounded_once(files: list[Path]) -> None:
-    """Beside fractions: what counts is a whole number of steps of each member."""
+    """The reference uses exact fractions and rounds each member's contribution to whole quantization steps."""
     found = merged(files, [update(files, member, masks(member)) for member in range(4)])
     counted = [min(weight, 4000) for weight in WEIGHTS]
     for name, dtype in (("layer", "<f4"), ("double", "<f8"), ("half", "<f2")):
@@ -123,8 +123,8 @@ def test_masks_change_no_bit_of_the_merge(files: list[Path]) -> None:
     assert merged(files, [update(files, member, masks(member)) for member in range(4)]) == plain
 
 
-def test_a_masked_update_is_noise_to_all_who_lack_a_mask(files: list[Path]) -> None:
-    """Whatever others add up: two honest members have a mask in common that is in no other file."""
+def test_every_partial_sum_of_masked_updates_looks_random(files: list[Path]) -> None:
+    """Each pair of members shares a mask that appears in no other update."""
     data = [
         np.frombuffer(update(files, member, masks(member)).read_bytes()[-4 * ELEMENTS :], "<u4") for member in range(4)
     ]
@@ -136,8 +136,8 @@ def test_a_masked_update_is_noise_to_all_who_lack_a_mask(files: list[Path]) -> N
 
 
 @pytest.mark.parametrize("wrong", [masks(1, range(3)), masks(1, round_=4), ()])
-def test_other_masks_spoil_the_sum(files: list[Path], wrong: list[PairwiseMask]) -> None:
-    """Whoever was shown another roster or round masks for nobody else, and it is noticed."""
+def test_mismatched_masks_are_detected_in_the_sum(files: list[Path], wrong: list[PairwiseMask]) -> None:
+    """Masks derived from a different roster or round do not cancel."""
     updates = [update(files, member, wrong if member == 1 else masks(member)) for member in range(4)]
     with pytest.raises(CorruptedMaskedSumError):
         merged(files, updates)
@@ -151,15 +151,15 @@ def in_groups(files: Sequence[Path]) -> list[Path]:
     return [update(files, member, masks(member, group_of[member]), 2) for member in range(4)]
 
 
-def test_groups_that_mask_apart_have_the_same_mean(files: list[Path]) -> None:
+def test_masking_in_groups_gives_the_same_mean(files: list[Path]) -> None:
     whole = merged(files, [update(files, member, ()) for member in range(4)])
     apart = merged(files, in_groups(files), "weighted_mean/1;group=2;range=2.0;top=4000;wire=masked", GROUPS)
     for name, dtype in (("layer", "<f4"), ("double", "<f8")):
         assert tensor(files, apart, name, dtype) == pytest.approx(tensor(files, whole, name, dtype), abs=1e-6)
 
 
-def test_rules_that_compare_members_compare_groups(files: list[Path]) -> None:
-    """The median of two is between them, whatever they weigh."""
+def test_robust_rule_aggregates_group_means(files: list[Path]) -> None:
+    """The median of two groups is their midpoint, regardless of their weights."""
     rule = "coordinate_median/1;group=2;range=2.0;top=4000;wire=masked"
     updates = in_groups(files)
     found = tensor(files, merged(files, updates, rule, GROUPS), "double", "<f8")
@@ -177,7 +177,7 @@ def test_rules_that_compare_members_compare_groups(files: list[Path]) -> None:
 
 
 @pytest.mark.parametrize("name", ["fedavgm/2", "fedadam/2"])
-def test_rules_of_the_mean_take_masked_updates(name: str) -> None:
+def test_mean_based_rules_accept_masked_updates(name: str) -> None:
     assert rule_from_draft(f"{name.partition('/')[0]};wire=masked").id.startswith(name)
 
 
@@ -190,6 +190,6 @@ def test_rules_of_the_mean_take_masked_updates(name: str) -> None:
         ("weighted_mean;range=100;wire=masked", "would lose too much precision"),
     ],
 )
-def test_what_masks_do_not_go_with_is_refused(draft: str, why: str) -> None:
+def test_incompatible_masking_settings_are_rejected(draft: str, why: str) -> None:
     with pytest.raises(ConfigError, match=why):
         rule_from_draft(draft)

@@ -27,20 +27,20 @@ from tests.ml.merge.reference import ITEM, decode, weighted_mean
 
 
 @pytest.fixture(autouse=True)
-def _forgotten() -> Iterator[None]:
+def _clear_self_test_cache() -> Iterator[None]:
     verify_merge_kernels.cache_clear()
     yield
     verify_merge_kernels.cache_clear()
 
 
-def test_this_machine_passes_once() -> None:
+def test_self_test_passes_and_is_cached() -> None:
     verify_merge_kernels()
     verify_merge_kernels()
     assert verify_merge_kernels.cache_info().misses == 1
 
 
 @pytest.mark.parametrize("dtype", sorted(mean_kernels.MEAN_KERNELS_BY_DTYPE))
-def test_the_digests_are_the_references(dtype: str) -> None:
+def test_expected_digests_match_the_reference(dtype: str) -> None:
     inputs = [generate_random_test_elements(dtype, position) for position in range(3)]
     assert (
         sha256(weighted_mean(dtype, inputs, AGGREGATION_WEIGHTS_OF_RANDOM_INPUTS)).hexdigest()
@@ -52,7 +52,7 @@ def test_the_digests_are_the_references(dtype: str) -> None:
         assert max(map(abs, values)) < 32
 
 
-def test_the_known_vectors_are_the_references() -> None:
+def test_known_answer_vectors_match_the_reference() -> None:
     for dtype, weights, inputs, expected in KNOWN_ANSWER_VECTORS:
         assert weighted_mean(dtype, [bytes.fromhex(data) for data in inputs], weights).hex() == expected
 
@@ -64,28 +64,28 @@ def test_every_rule_and_wire_is_tested() -> None:
 
 
 @pytest.mark.parametrize("rule_id", [*EXPECTED_DIGEST_BY_RULE, *EXPECTED_DIGESTS_WITH_NON_TRAINABLES])
-def test_a_wrong_rule_is_noticed(rule_id: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_self_test_detects_a_faulty_rule(rule_id: str, monkeypatch: pytest.MonkeyPatch) -> None:
     rule = type(rule_from_id(rule_id))
     honest = rule.run
 
-    def careless(self: Rule, merge: RoundMerge, run: SameDtypeElementRun, out: TensorElementArray) -> None:
+    def faulty(self: Rule, merge: RoundMerge, run: SameDtypeElementRun, out: TensorElementArray) -> None:
         honest(self, merge, run, out)
         out.view(np.uint8)[-1] ^= 1
 
-    monkeypatch.setattr(rule, "run", careless)
+    monkeypatch.setattr(rule, "run", faulty)
     with pytest.raises(KernelFault):
         verify_merge_kernels()
 
 
 @pytest.mark.parametrize("dtype", sorted(mean_kernels.MEAN_KERNELS_BY_DTYPE))
-def test_a_wrong_kernel_is_noticed(dtype: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_self_test_detects_a_faulty_kernel(dtype: str, monkeypatch: pytest.MonkeyPatch) -> None:
     stored, kernel = mean_kernels.MEAN_KERNELS_BY_DTYPE[dtype]
 
-    def careless(inputs: list[TensorElementArray], weights: list[int], out: TensorElementArray) -> None:
+    def faulty(inputs: list[TensorElementArray], weights: list[int], out: TensorElementArray) -> None:
         kernel(inputs, weights, out)
         out.view(np.uint8)[-1] ^= 1
 
-    monkeypatch.setitem(mean_kernels.MEAN_KERNELS_BY_DTYPE, dtype, (stored, careless))
+    monkeypatch.setitem(mean_kernels.MEAN_KERNELS_BY_DTYPE, dtype, (stored, faulty))
     for _ in range(2):  # a failure is not remembered as a success
         with pytest.raises(KernelFault, match=f"self-test failed for the dtype {dtype}: ") as caught:
             verify_merge_kernels()

@@ -1,4 +1,4 @@
-"""Learners' tensors to files and back, as plain safetensors reads and writes them."""
+"""Reading and writing weights, and compatibility with the safetensors library."""
 
 import errno
 import sys
@@ -115,8 +115,8 @@ def test_a_state_dict_can_be_loaded_again(tmp_path: Path) -> None:
     assert all(torch.equal(a, b) for a, b in zip(model.state_dict().values(), other.state_dict().values(), strict=True))
 
 
-def test_the_schemas_head_is_kept(tmp_path: Path) -> None:
-    """A genesis that another program wrote, with metadata: updates get its head byte for byte, from any source."""
+def test_header_of_the_given_schema_is_preserved(tmp_path: Path) -> None:
+    """Updates must copy the initial model's header exactly, even if another program wrote it."""
     genesis = tmp_path / "genesis.safetensors"
     first: dict[str, Any] = {"b": np.zeros(3, np.float32), "a": np.zeros((2, 2), np.float16)}
     safetensors.numpy.save_file(first, genesis, {"format": "pt"})
@@ -168,7 +168,9 @@ def test_the_schemas_head_is_kept(tmp_path: Path) -> None:
         ("model.safetensors", "must be a mapping, not str"),
     ],
 )
-def test_what_does_not_fit_is_named(weights: Any, message: str, tmp_path: Path) -> None:
+def test_mismatched_or_unsupported_weights_are_rejected_with_the_cause(
+    weights: Any, message: str, tmp_path: Path
+) -> None:
     schema = infer_weights_schema({"w": np.zeros((2, 3), np.float32), "b": np.zeros(3, np.float32)})
     with pytest.raises(SchemaMismatch, match=message) as caught:
         write_weights(weights, tmp_path / "file", schema)
@@ -176,13 +178,13 @@ def test_what_does_not_fit_is_named(weights: Any, message: str, tmp_path: Path) 
     assert list(tmp_path.iterdir()) == []
 
 
-def test_who_has_more_than_the_swarm_is_told_how_to_share_a_part(tmp_path: Path) -> None:
+def test_error_for_extra_tensors_suggests_the_share_option(tmp_path: Path) -> None:
     adapter = {"adapter": np.zeros(3, np.float32)}
     with pytest.raises(SchemaMismatch, match="`share`"):
         write_weights(adapter | {"frozen": np.zeros(9, np.float32)}, tmp_path / "file", infer_weights_schema(adapter))
 
 
-def test_places_where_a_model_cannot_be_written(tmp_path: Path) -> None:
+def test_invalid_output_path_is_rejected(tmp_path: Path) -> None:
     key = tmp_path / "key"
     save_key(Key.from_seed("somebody"), key)
     for place, said in (
@@ -194,14 +196,14 @@ def test_places_where_a_model_cannot_be_written(tmp_path: Path) -> None:
             write_weights({"w": np.zeros(3, np.float32)}, place)
 
 
-def test_the_empty_mapping(tmp_path: Path) -> None:
+def test_empty_model_round_trips(tmp_path: Path) -> None:
     path = tmp_path / "file"
     schema = write_weights({}, path)
     assert schema.size == 16
     assert read_weights(path) == read_weights(path, "torch") == safetensors.numpy.load_file(path) == {}
 
 
-def test_broken_files_are_named(tmp_path: Path) -> None:
+def test_malformed_model_error_names_the_file(tmp_path: Path) -> None:
     path = tmp_path / "model.safetensors"
     write_weights({"w": np.zeros(100, np.float32)}, path)
     data = path.read_bytes()
@@ -219,15 +221,15 @@ def test_broken_files_are_named(tmp_path: Path) -> None:
 
 @settings(derandomize=True, deadline=None, max_examples=100)
 @given(st.binary(max_size=200))
-def test_garbage_raises_nothing_else(tmp_path_factory: pytest.TempPathFactory, data: bytes) -> None:
+def test_reading_arbitrary_bytes_raises_only_swarm_error(tmp_path_factory: pytest.TempPathFactory, data: bytes) -> None:
     path = tmp_path_factory.getbasetemp() / "garbage"
     path.write_bytes(data)
     with pytest.raises(SwarmError):
         read_weights(path)
 
 
-class Unwilling:
-    """An array whose bytes cannot be had."""
+class FailingArray:
+    """An array whose conversion to NumPy fails after the first time."""
 
     dtype = np.dtype("f4")
 
@@ -246,7 +248,7 @@ def test_a_failure_leaves_the_old_file(tmp_path: Path) -> None:
     write_weights({"w": np.ones(3, np.float32)}, path)
     before = path.read_bytes()
     with pytest.raises(RuntimeError, match="device is gone"):
-        write_weights({"w": Unwilling()}, path)
+        write_weights({"w": FailingArray()}, path)
     assert path.read_bytes() == before
     assert list(tmp_path.iterdir()) == [path]
 
@@ -254,7 +256,9 @@ def test_a_failure_leaves_the_old_file(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("number", "error"), [(errno.ENOSPC, QuotaExceeded), (errno.EDQUOT, QuotaExceeded), (errno.EIO, OSError)]
 )
-def test_a_full_disk(number: int, error: type[Exception], tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_disk_error_is_raised_and_leaves_no_file(
+    number: int, error: type[Exception], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     def full(descriptor: int) -> None:
         raise OSError(number, "as if")
 
@@ -265,8 +269,7 @@ def test_a_full_disk(number: int, error: type[Exception], tmp_path: Path, monkey
 
 
 @pytest.mark.parametrize("kind", ["numpy", "torch"])
-def test_what_is_read_is_the_readers_own(tmp_path: Path, kind: tensors.ArrayFramework) -> None:
-    """Tensors are written to, and outlive their file, whose bytes stay as they are."""
+def test_loaded_tensors_are_writable_and_independent_of_the_file(tmp_path: Path, kind: tensors.ArrayFramework) -> None:
     path = tmp_path / "file"
     write_weights({"w": np.ones(3, np.float32), "half": np.ones(2, ml_dtypes.bfloat16)}, path)
     before = path.read_bytes()
@@ -279,13 +282,13 @@ def test_what_is_read_is_the_readers_own(tmp_path: Path, kind: tensors.ArrayFram
 
 
 @pytest.mark.parametrize("kind", ["numpy", "torch"])
-def test_some_tensors_of_a_file(tmp_path: Path, kind: tensors.ArrayFramework) -> None:
+def test_read_weights_selects_tensors_by_name(tmp_path: Path, kind: tensors.ArrayFramework) -> None:
     write_weights({"a": np.zeros(3, np.float32), "b": np.ones(3, np.int8)}, tmp_path / "file")
     assert read_weights(tmp_path / "file", kind, ["b", "c"]).keys() == {"b"}
 
 
 @pytest.mark.parametrize("kind", ["numpy", "torch"])
-def test_tensors_that_lie_askew_in_the_file(tmp_path: Path, kind: tensors.ArrayFramework) -> None:
+def test_misaligned_tensors_are_aligned_on_load(tmp_path: Path, kind: tensors.ArrayFramework) -> None:
     head = (
         b'{"b":{"dtype":"BOOL","shape":[1],"data_offsets":[0,1]},"w":{"dtype":"F32","shape":[2],"data_offsets":[1,9]}}'
     )
@@ -296,7 +299,7 @@ def test_tensors_that_lie_askew_in_the_file(tmp_path: Path, kind: tensors.ArrayF
     assert (value.data_ptr() if kind == "torch" else value.ctypes.data) % 4 == 0
 
 
-def test_torch_missing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_torch_is_required_only_for_torch_tensors(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     path = tmp_path / "file"
     monkeypatch.setitem(sys.modules, "torch", None)
     write_weights({"w": np.ones(3, np.float32)}, path)
@@ -317,8 +320,8 @@ def test_torch_missing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         *(("float8_e4m3fnuz", "F8_E4M3FNUZ"), ("float8_e5m2fnuz", "F8_E5M2FNUZ"), ("float4_e2m1fn_x2", "F4")),
     ],
 )
-def test_dtypes_that_safetensors_has_and_no_rule_merges(tmp_path: Path, name: str, dtype: str) -> None:
-    """The file is not called bad: it is not."""
+def test_unmergeable_dtype_is_rejected_with_a_conversion_hint(tmp_path: Path, name: str, dtype: str) -> None:
+    """The file is valid safetensors, so the error must not call it invalid."""
     path = tmp_path / "file"
     safetensors.torch.save_file({"scale": torch.zeros(8, dtype=torch.uint8).view(getattr(torch, name))}, path)
     for use in (read_weights, lambda p: write_weights(p, tmp_path / "out")):
@@ -358,7 +361,7 @@ def test_each_mergeable_dtype_can_be_read_and_written() -> None:
 
 
 @pytest.mark.parametrize("at_once", [1, 2, 8])
-def test_a_file_is_the_same_when_its_chunks_are_shown(tmp_path: Path, at_once: int) -> None:
+def test_chunk_callback_sees_every_chunk_and_does_not_change_the_file(tmp_path: Path, at_once: int) -> None:
     sizes = [3, 3 * CHUNK_SIZE // 4, 0, CHUNK_SIZE // 8, CHUNK_SIZE // 2 + 5]
     model = {f"layer{i}": np.arange(size, dtype=np.float32) + i for i, size in enumerate(sizes)}
     schema = write_weights(model, tmp_path / "plain")

@@ -1,4 +1,4 @@
-"""Texts that name methods."""
+"""Parsing of training method strings."""
 
 import pytest
 
@@ -15,7 +15,7 @@ from swarmp2p.ml.merge.training_methods import parse_training_method
         ("ditto;lambda=0", "ditto;lambda=0.0"),
     ],
 )
-def test_a_text_is_completed(text: str, in_full: str) -> None:
+def test_method_is_normalized_and_completed_with_defaults(text: str, in_full: str) -> None:
     assert str(parse_training_method(text)) == in_full
     assert parse_training_method(in_full) == parse_training_method(text)
 
@@ -35,6 +35,6 @@ def test_a_text_is_completed(text: str, in_full: str) -> None:
         ),
     ],
 )
-def test_what_is_wrong_is_said(text: object, said: str) -> None:
+def test_invalid_method_is_rejected_with_the_cause(text: object, said: str) -> None:
     with pytest.raises(ConfigError, match=said):
         parse_training_method(text)

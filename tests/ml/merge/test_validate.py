@@ -31,7 +31,7 @@ def update(dtype: str, *elements: bytes) -> tuple[ModelFileSchema, bytes]:
 
 @steady
 @given(st.data(), st.sampled_from(sorted(FLOATS)), st.floats(min_value=1e-40, max_value=1e36) | st.just(1e30))
-def test_the_verdict_is_that_of_each_number(data: st.DataObject, dtype: str, max_abs: float) -> None:
+def test_validation_matches_an_elementwise_check(data: st.DataObject, dtype: str, max_abs: float) -> None:
     size = ITEM_SIZE_BY_DTYPE[dtype]
     elements = data.draw(st.lists(st.binary(min_size=size, max_size=size), min_size=1, max_size=4))
     schema, chunk = update(dtype, *elements)
@@ -60,7 +60,7 @@ def test_the_verdict_is_that_of_each_number(data: st.DataObject, dtype: str, max
         ("BOOL", 2, "a boolean value that is neither"),
     ],
 )
-def test_what_is_wrong_is_named(dtype: str, bits: int, what: str) -> None:
+def test_error_names_the_kind_of_invalid_value(dtype: str, bits: int, what: str) -> None:
     schema, chunk = update(dtype, bytes(ITEM_SIZE_BY_DTYPE[dtype]), bits.to_bytes(ITEM_SIZE_BY_DTYPE[dtype], "little"))
     with pytest.raises(InvalidUpdate, match=what) as caught:
         validate_model_update_chunk(schema, 0, chunk)
@@ -68,7 +68,7 @@ def test_what_is_wrong_is_named(dtype: str, bits: int, what: str) -> None:
     assert caught.value.chunk == 0
 
 
-def test_limits_pass() -> None:
+def test_boundary_values_pass_and_invalid_max_abs_is_rejected() -> None:
     for dtype, bits in (
         ("F16", 0x7BFF),
         ("F16", 0xFBFF),
@@ -92,7 +92,7 @@ def large() -> tuple[ModelFileSchema, bytearray]:
     return schema, bytearray(schema.head + np.linspace(-5, 5, 200_000, dtype="<f4").tobytes())
 
 
-def test_a_file_names_chunk_tensor_and_element(tmp_path: Path) -> None:
+def test_file_validation_error_names_chunk_tensor_and_element(tmp_path: Path) -> None:
     schema, data = large()
     path = tmp_path / "update.safetensors"
     path.write_bytes(data)
@@ -108,7 +108,7 @@ def test_a_file_names_chunk_tensor_and_element(tmp_path: Path) -> None:
         validate_model_update_file(path, schema)
 
 
-def test_another_head_is_invalid() -> None:
+def test_update_with_a_different_header_is_invalid() -> None:
     schema, data = large()
     other = canonical_model_file_schema([("a", "F16", (100_000,)), ("b", "F32", (100_000,)), ("none", "F32", (0,))])
     with pytest.raises(InvalidUpdate, match="'a' is F16"):
@@ -123,7 +123,7 @@ def test_another_head_is_invalid() -> None:
 
 @steady
 @given(st.binary(max_size=400), st.booleans())
-def test_garbage_raises_nothing_else(data: bytes, sized: bool) -> None:
+def test_arbitrary_bytes_raise_only_invalid_update(data: bytes, sized: bool) -> None:
     schema = canonical_model_file_schema([("w", "F32", (30,)), ("flag", "BOOL", (9,))])
     if sized:
         data = (schema.head + data)[: schema.size].ljust(schema.size, b"\0")

@@ -1,4 +1,4 @@
-"""The weighted mean against exact fractions, the vectors, and itself in other portions and orders."""
+"""The weighted mean matches exact fractions and the test vectors, regardless of partitioning and order."""
 
 import json
 import random
@@ -19,7 +19,7 @@ from swarmp2p.ml.merge.registry import DEFAULT_RULE_ID, rule_from_id
 from swarmp2p.ml.merge.rule import Rule, format_rule_id, parse_rule_id
 from tests.ml.merge import reference
 from tests.ml.merge.files import begin, merge_chunk, merge_file
-from tests.ml.merge.weighted_mean_support import finite
+from tests.ml.merge.noise_files import finite
 
 steady = settings(derandomize=True, deadline=None, max_examples=200)
 RULE: Rule = WeightedMean()
@@ -52,24 +52,23 @@ def merges(draw: st.DrawFn) -> tuple[str, list[bytes], list[int]]:
 
 @steady
 @given(merges())
-def test_it_is_the_exact_reference(case: tuple[str, list[bytes], list[int]]) -> None:
+def test_weighted_mean_matches_the_exact_reference(case: tuple[str, list[bytes], list[int]]) -> None:
     dtype, inputs, weights = case
     assert merge_tensor(dtype, inputs, weights) == reference.weighted_mean(dtype, inputs, weights)
 
 
 @pytest.mark.parametrize("case", CASES, ids=[f"{case['dtype']}-{case['name']}" for case in CASES])
-def test_vectors(case: dict[str, Any]) -> None:
+def test_weighted_mean_matches_the_recorded_vectors(case: dict[str, Any]) -> None:
     inputs = [bytes.fromhex(data) for data in case["inputs"]]
     assert merge_tensor(case["dtype"], inputs, case["weights"]).hex() == case["expected"]
 
 
-def test_the_vectors_are_the_references() -> None:
+def test_recorded_vectors_match_the_reference() -> None:
     assert json.loads(reference.VECTORS.read_text()) == reference.vectors()
 
 
 @pytest.mark.parametrize("dtype", ["F32", "F64"])
-def test_the_reference_is_numpy_step_by_step(dtype: str) -> None:
-    """A second opinion on the reference itself: one scalar operation at a time."""
+def test_reference_matches_scalar_numpy_arithmetic(dtype: str) -> None:
     scalar: Any = np.float32 if dtype == "F32" else np.float64
     inputs = [reference.noise(dtype, seed, 50) for seed in (5, 6, 7)]
     weights = [3, 1000, 77]
@@ -84,8 +83,8 @@ def test_the_reference_is_numpy_step_by_step(dtype: str) -> None:
 
 
 @pytest.mark.parametrize("dtype", sorted(MEAN_KERNELS_BY_DTYPE))
-def test_blocks_and_vector_tails_do_not_show(dtype: str) -> None:
-    """More than two of the kernels' blocks, in buffers of odd alignment: the same as each element alone."""
+def test_kernel_blocks_and_simd_tails_do_not_affect_the_result(dtype: str) -> None:
+    """The input spans more than two kernel blocks and is misaligned."""
     count = 33_000 if ITEM_SIZE_BY_DTYPE[dtype] < 8 else 17_000
     period = 331
     weights = [1000003, 3000000019, 2000000011]
@@ -100,11 +99,9 @@ def test_blocks_and_vector_tails_do_not_show(dtype: str) -> None:
 
 def mixed_model(seed: int) -> tuple[ModelFileSchema, list[bytes]]:
     """Four updates of a model of all dtypes, over several chunks."""
-    chance = random.Random(seed)
+    rng = random.Random(seed)
     tensors = [
-        (f"{dtype}.{number}", dtype, (chance.randrange(60_000),))
-        for dtype in MEAN_KERNELS_BY_DTYPE
-        for number in range(2)
+        (f"{dtype}.{number}", dtype, (rng.randrange(60_000),)) for dtype in MEAN_KERNELS_BY_DTYPE for number in range(2)
     ]
     schema = canonical_model_file_schema([*tensors, ("scalar", "F32", ()), ("empty", "F16", (0, 3))])
     files = []
@@ -117,8 +114,7 @@ def mixed_model(seed: int) -> tuple[ModelFileSchema, list[bytes]]:
     return schema, files
 
 
-def test_any_portioning_gives_the_same_bytes() -> None:
-    """The chunks in any order, into one reused buffer, as k leaders would: the same file as in one go."""
+def test_result_is_independent_of_chunk_order_and_buffer_reuse() -> None:
     schema, files = mixed_model(1)
     weights = [10, 2, 7, 3_000_000_000]
     whole = merge_file(RULE, schema, files, weights)
@@ -137,7 +133,7 @@ def test_any_portioning_gives_the_same_bytes() -> None:
 
 
 def test_the_order_of_arrival_does_not_matter() -> None:
-    """Inputs sorted by address give one result, although floating addition would let another order show."""
+    """Inputs are sorted by address, because floating-point addition is not associative."""
     inputs = {bytes([9 * k % 7]) * 20: reference.noise("F32", k, 500) for k in range(1, 6)}
     weights = {address: 100 + address[0] for address in inputs}
     results = set()
@@ -166,7 +162,7 @@ def test_inputs_are_not_written_to() -> None:
     assert [bytes(copy) for copy in copies] == files
 
 
-def test_wrong_arguments() -> None:
+def test_invalid_merge_arguments_are_rejected() -> None:
     schema = canonical_model_file_schema([("w", "F32", (2,))])
     good = schema.head + bytes(8)
     with pytest.raises(InvalidUpdate, match="Chunk 0 of a model file has"):
@@ -181,7 +177,7 @@ def test_wrong_arguments() -> None:
         merge_chunk(RULE, schema, 1, [good], [1])
 
 
-def test_schemas_that_cannot_be_merged() -> None:
+def test_unsupported_dtype_or_misaligned_schema_is_rejected() -> None:
     odd = canonical_model_file_schema([("fine", "F32", (1,)), ("scale", "F8_E4M3", (4,))])
     with pytest.raises(SchemaMismatch, match="'scale' F8_E4M3") as caught:
         RULE.check_schema(odd)
@@ -198,7 +194,7 @@ def test_schemas_that_cannot_be_merged() -> None:
     RULE.check_schema(canonical_model_file_schema([(dtype, dtype, (3,)) for dtype in MEAN_KERNELS_BY_DTYPE]))
 
 
-def test_rule_ids() -> None:
+def test_rule_ids_are_parsed_formatted_and_validated() -> None:
     assert DEFAULT_RULE_ID == RULE.id == "weighted_mean/1"
     assert rule_from_id(DEFAULT_RULE_ID).id == DEFAULT_RULE_ID
     assert parse_rule_id("trimmed/2;alpha=0.1;beta=3") == ("trimmed", 2, {"alpha": "0.1", "beta": "3"})

@@ -1,4 +1,4 @@
-"""Epsilon, noise and steps fit together."""
+"""Privacy accounting: epsilon, noise calibration and affordable steps."""
 
 from pathlib import Path
 
@@ -13,7 +13,7 @@ from swarmp2p.ml.privacy.epsilon import MIN_NOISE_MULTIPLIER, calibrate_noise, c
 NOTHING: frozenset[tuple[tuple[float, float], int]] = frozenset()
 
 
-def test_it_is_below_the_bound_by_renyi_divergence() -> None:
+def test_epsilon_is_slightly_below_the_rdp_bound() -> None:
     """The example of TensorFlow Privacy: MNIST, 60 epochs in batches of 256."""
     noise, rate, steps, delta = 1.1, 256 / 60_000, 14_062, 1e-5
     known = RdpAccountant().compose(
@@ -23,7 +23,7 @@ def test_it_is_below_the_bound_by_renyi_divergence() -> None:
     assert 0.85 * known.get_epsilon(delta) < found < known.get_epsilon(delta)
 
 
-def test_the_noise_lets_the_budget_last() -> None:
+def test_calibrated_noise_covers_the_planned_steps() -> None:
     noise = calibrate_noise(NOTHING, 0.1, 100, 3.0, 1e-3)
     assert noise is not None
     assert 100 <= max_affordable_steps(NOTHING, noise, 0.1, 200, 3.0, 1e-3) < 103
@@ -33,7 +33,7 @@ def test_the_noise_lets_the_budget_last() -> None:
     assert calibrate_noise(NOTHING, 0.1, 1, 1000.0, 1e-3) == MIN_NOISE_MULTIPLIER
 
 
-def test_who_has_next_to_nothing_left_does_not_train_on_noise() -> None:
+def test_no_step_is_granted_from_a_nearly_exhausted_budget() -> None:
     budget = Budget(None, 3.0, steps=20)
     mine = PrivacyAccountant(budget, examples=100, rate=0.1, steps=0)
     assert mine.spend(20) == 20
@@ -41,10 +41,10 @@ def test_who_has_next_to_nothing_left_does_not_train_on_noise() -> None:
 
 
 @pytest.mark.parametrize("noise", [0.2, 0.01, 1e-9, 1e-200])
-def test_too_little_noise_is_told_from_a_spent_budget(
+def test_insufficient_noise_is_distinguished_from_an_exhausted_budget(
     noise: float, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """And at once: of so little, the accountant would take minutes to find epsilon."""
+    """This needs a shortcut, because the accountant would take minutes for so little noise."""
     mine = PrivacyAccountant(Budget("ward-3", 8.0, noise=noise, folder=tmp_path), examples=200, rate=0.1, steps=10)
     assert mine.spend(5) == 0
     assert f"With noise={noise:g}, the remaining privacy budget of ward-3 is too small for another batch" in caplog.text
@@ -52,13 +52,13 @@ def test_too_little_noise_is_told_from_a_spent_budget(
 
 
 @pytest.mark.parametrize("rate", [0.01, 0.5, 1.0])
-def test_noise_is_called_too_little_only_where_the_accountant_says_so(rate: float) -> None:
+def test_low_noise_shortcut_does_not_reject_an_affordable_step(rate: float) -> None:
     for noise in (0.3, 0.4, 0.6):
         one = compute_epsilon(frozenset({((noise, rate), 1)}), 1e-4)
         assert max_affordable_steps(NOTHING, noise, rate, 1, one, 1e-4) == 1
 
 
-def test_a_delta_that_protects_nobody_is_named(caplog: pytest.LogCaptureFixture) -> None:
+def test_delta_too_large_for_the_dataset_logs_a_warning(caplog: pytest.LogCaptureFixture) -> None:
     PrivacyAccountant(Budget(None, 8.0, noise=1.0, delta=0.004), examples=200, rate=0.1, steps=10)
     assert not caplog.text
     PrivacyAccountant(Budget(None, 8.0, noise=1.0, delta=0.005), examples=200, rate=0.1, steps=10)
@@ -68,7 +68,7 @@ def test_a_delta_that_protects_nobody_is_named(caplog: pytest.LogCaptureFixture)
     )
 
 
-def test_the_planned_steps_may_come_from_a_division() -> None:
+def test_fractional_planned_steps_are_accepted() -> None:
     budget = Budget(None, 3.0, steps=39 / 2)  # type: ignore[arg-type]
     assert PrivacyAccountant(budget, examples=100, rate=0.1, steps=0).spend(20) == 20
 
@@ -90,6 +90,6 @@ def test_the_planned_steps_may_come_from_a_division() -> None:
         ),
     ],
 )
-def test_what_is_no_budget_is_refused(arguments: dict[str, object], said: str) -> None:
+def test_invalid_budget_arguments_are_rejected(arguments: dict[str, object], said: str) -> None:
     with pytest.raises(ConfigError, match=said):
         Budget(**({"data": "ward-3", "epsilon": 8} | arguments))  # type: ignore[arg-type]

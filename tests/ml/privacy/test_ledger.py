@@ -1,4 +1,4 @@
-"""The ledger may say that more was trained than was, never less."""
+"""The privacy ledger may overcount training steps, but never undercounts them."""
 
 import json
 from collections.abc import Iterator
@@ -21,7 +21,7 @@ DELTA = 1 / (10 * EXAMPLES)
 
 
 class Killed(BaseException):
-    """The process ends here."""
+    """Simulates the death of the process."""
 
 
 def account(folder: Path, budget: float = 3.0, data: str = "ward-3") -> PrivacyAccountant:
@@ -33,7 +33,7 @@ def account(folder: Path, budget: float = 3.0, data: str = "ward-3") -> PrivacyA
 
 @contextmanager
 def killed_after(written: int | None) -> Iterator[None]:
-    """Writes end the process after so many bytes; None: when all are on the disk."""
+    """Raise `Killed` after `written` bytes of a write, or at fsync if it is None."""
 
     def write(handle: int, data: bytes, offset: int) -> None:
         pwrite_all(handle, data[:written], offset)
@@ -55,7 +55,7 @@ def train_an_interval(folder: Path) -> None:
         ledger.write(LedgerEntry(NOISE, RATE, INTERVAL))
 
 
-def test_killed_at_every_write(tmp_path: Path) -> None:
+def test_ledger_never_undercounts_after_a_crash_at_any_byte(tmp_path: Path) -> None:
     path, trained = tmp_path / "ward-3.jsonl", 1
     train_an_interval(tmp_path)
     line = len(path.read_bytes())
@@ -70,7 +70,7 @@ def test_killed_at_every_write(tmp_path: Path) -> None:
     assert account(tmp_path).report()["epsilon"] > compute_epsilon(steps, DELTA)
 
 
-def test_no_step_beyond_the_budget(tmp_path: Path) -> None:
+def test_no_step_is_granted_beyond_the_budget(tmp_path: Path) -> None:
     most = max_affordable_steps(frozenset(), NOISE, RATE, 1000, 3.0, DELTA)
     assert INTERVAL < most < 1000
     mine, trained = account(tmp_path), 0
@@ -90,19 +90,19 @@ def spend_all(folder: Path) -> int:
     return trained
 
 
-def test_two_programs_at_once(tmp_path: Path) -> None:
+def test_concurrent_accountants_share_one_budget(tmp_path: Path) -> None:
     """Two threads lock each other out as two processes do: each opens the file for itself."""
     with ThreadPoolExecutor(2) as threads:
         trained = sum(threads.map(spend_all, [tmp_path, tmp_path]))
     assert trained == max_affordable_steps(frozenset(), NOISE, RATE, 1000, 3.0, DELTA)
 
 
-def test_an_old_copy_is_refused(tmp_path: Path) -> None:
+def test_outdated_ledger_copy_is_rejected(tmp_path: Path) -> None:
     path, mine = tmp_path / "ward-3.jsonl", account(tmp_path)
     mine.spend(INTERVAL)
     mine.record_update(1)
     old = path.read_bytes()
-    mine.record_update(2)  # of nothing new, as from a member that trains no more
+    mine.record_update(2)  # an update without new steps, as from a member that has finished
     mine.bind_to_swarm("swarm", "alice", 2)
     path.write_bytes(old)
     with pytest.raises(ConfigError, match="has been truncated since it was last read"):
@@ -120,8 +120,8 @@ def test_an_old_copy_is_refused(tmp_path: Path) -> None:
     account(tmp_path).bind_to_swarm("swarm", "alice", 12)
 
 
-def test_a_line_added_by_hand_counts_without_its_end(tmp_path: Path) -> None:
-    """As `printf` or some editors leave it."""
+def test_manually_added_line_counts_without_a_trailing_newline(tmp_path: Path) -> None:
+    """`printf` and some editors omit the newline."""
     path, by_hand = tmp_path / "ward-3.jsonl", {"noise": 1.0, "rate": 0.1, "steps": 69.5, "updates": 10}
     account(tmp_path).spend(1)
     path.write_bytes(path.read_bytes() + json.dumps(by_hand).encode())
@@ -131,7 +131,7 @@ def test_a_line_added_by_hand_counts_without_its_end(tmp_path: Path) -> None:
         account(tmp_path)
 
 
-def test_what_is_no_ledger_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_corrupt_ledger_or_unusable_directory_is_rejected(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     for damaged in (
         "{}",
         "[1]",
@@ -151,7 +151,7 @@ def test_what_is_no_ledger_is_refused(tmp_path: Path, monkeypatch: pytest.Monkey
     assert Ledger("ward-3").path == tmp_path / "data/swarmp2p/ledgers/ward-3.jsonl"
 
 
-def test_two_names_for_the_same_examples_are_noticed(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_datasets_that_share_examples_log_a_warning(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     for data, hashes in (("ward-3", "abc"), ("ward-4", "def"), ("ward-3", "abc")):
         PrivacyAccountant(
             Budget(data, 3, noise=NOISE, folder=tmp_path), examples=9, rate=RATE, steps=1, hashes=frozenset(hashes)

@@ -77,7 +77,7 @@ def test_a_value_below_the_detection_limit_can_be_given_a_number(tmp_path):
 
 
 @pytest.mark.parametrize("cell", ["inf", "-Infinity", "1e999", "0x10", "1_000", "2024-01-02", "1.2.3"])
-def test_what_is_not_a_finite_number_is_refused(tmp_path, cell):
+def test_cell_that_is_not_a_finite_number_is_rejected(tmp_path, cell):
     with pytest.raises(ConfigError, match=r"row 3, a: .* is not a number"):
         read(tmp_path, f"a,b\n1,2\n{cell},2\n", AB)
 

@@ -1,4 +1,4 @@
-"""A dictionary that is drafted from a member's table tells nothing of single patients."""
+"""Drafting a data dictionary from a table without disclosing individual patients."""
 
 import tomllib
 from pathlib import Path
@@ -23,7 +23,7 @@ def patients(folder: Path, rare_ward: str = "general") -> Path:
     return path
 
 
-def test_it_has_no_limits_and_no_rare_words(tmp_path: Path) -> None:
+def test_draft_omits_value_ranges_and_rare_categories(tmp_path: Path) -> None:
     text, label = draft_dictionary(patients(tmp_path, "leprosy"))
     assert tomllib.loads(text) == {
         "label": label,
@@ -43,7 +43,7 @@ def test_it_has_no_limits_and_no_rare_words(tmp_path: Path) -> None:
     assert not any(secret in text for secret in ("Patient 1", "104", "leprosy"))
 
 
-def test_a_new_folder_reads_the_table_by_it(tmp_path: Path) -> None:
+def test_new_project_reads_the_table_with_the_drafted_dictionary(tmp_path: Path) -> None:
     folder, path = tmp_path / "new", patients(tmp_path)
     CliRunner().invoke(new_command, [str(folder), "--for", "sklearn", "--data", str(path)], catch_exceptions=False)
     assert table(path, folder / "program/data.toml").chol[1] == 1.5
@@ -73,7 +73,7 @@ def test_no_folder_is_made_without_a_table(tmp_path: Path, saved: str | None, sa
     assert not folder.exists()
 
 
-def test_the_patients_numbers_are_not_learnt_from(tmp_path: Path) -> None:
+def test_patient_id_column_is_excluded(tmp_path: Path) -> None:
     (tmp_path / "mine.csv").write_text("\n".join(["patient_id,acid,ill", *(f"{at},{at},{at % 2}" for at in range(30))]))
     fields = tomllib.loads(draft_dictionary(tmp_path / "mine.csv")[0])["fields"]
     assert [each["name"] for each in fields] == ["acid", "ill"]
@@ -156,7 +156,7 @@ def test_one_odd_word_does_not_decide_a_columns_type(tmp_path):
 @pytest.mark.parametrize(
     ("name", "sites"), [("hospital", ["Cleveland"]), ("origin", ["Cleveland"]), ("Center_ID", [1, 2])]
 )
-def test_the_site_is_no_predictor(tmp_path, name, sites):
+def test_site_column_is_excluded(tmp_path, name, sites):
     rows = [(sites[at % len(sites)], 40 + at % 7, answer(at)) for at in range(40)]
     draft, fields, _ = drafted(tmp_path, f"{name},age,sick", rows)
     assert [*fields] == ["age", "sick"]
@@ -164,7 +164,7 @@ def test_the_site_is_no_predictor(tmp_path, name, sites):
     assert "site" in draft.notes[0]
 
 
-def test_units_percentages_unclear_numbers_and_unlabeled_rows(tmp_path):
+def test_draft_handles_units_percentages_ambiguous_numbers_and_unlabeled_rows(tmp_path):
     rows = [
         ("kg", "", "", "", ""),
         *((70 + at, f"{at}%", f"1.{at}5", answer(at) * (at > 10), "A") for at in range(10, 40)),

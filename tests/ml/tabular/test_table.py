@@ -1,4 +1,4 @@
-"""One table, saved as people save it, is always the same table; what could mean two things is refused."""
+"""A table reads the same in every common export format, and ambiguous content is rejected."""
 
 import gzip
 import tomllib
@@ -12,7 +12,7 @@ import pytest
 
 from swarmp2p import ConfigError, table
 
-AGREED = """
+DICTIONARY = """
     label = "sick"
     fields = [
       { name = "age", type = "integer", constraints = { minimum = 0, maximum = 120 } },
@@ -28,7 +28,7 @@ ROWS = [
     ["b", "7", "Kinderärzte", "233.25", "no", "1"],
     ["c", "", "", "9999", "", "1"],
 ]
-MEANT = pd.DataFrame(
+EXPECTED = pd.DataFrame(
     {
         "age": [63.0, 7.0, np.nan],
         "ward": pd.Categorical(["cardiology", "Kinderärzte", None], ["cardiology", "Kinderärzte", "surgery"]),
@@ -44,15 +44,15 @@ def text(rows: list[list[str]] = ROWS, heading: list[str] = HEADING, mark: str =
 
 
 def changed(**cells: str) -> str:
-    """With other texts in the first row."""
+    """Return the CSV text with the given cells replaced in the first row."""
     first = [cells.get(name, cell) for name, cell in zip(HEADING, ROWS[0], strict=True)]
     return text([first, *ROWS[1:]])
 
 
 @pytest.fixture
-def agreed(tmp_path: Path) -> Path:
+def dictionary(tmp_path: Path) -> Path:
     path = tmp_path / "data.toml"
-    path.write_text(AGREED.replace("maximum = 800", "maximum = 2000"), encoding="utf-8")
+    path.write_text(DICTIONARY.replace("maximum = 800", "maximum = 2000"), encoding="utf-8")
     return path
 
 
@@ -79,31 +79,31 @@ SAVED: dict[str, str | bytes] = {
 
 
 @pytest.mark.parametrize("way", SAVED)
-def test_however_it_is_saved(agreed: Path, way: str) -> None:
-    path, content = agreed.with_name("patients.csv"), SAVED[way]
+def test_every_export_format_gives_the_same_frame(dictionary: Path, way: str) -> None:
+    path, content = dictionary.with_name("patients.csv"), SAVED[way]
     path.write_bytes(content if isinstance(content, bytes) else content.encode())
-    pd.testing.assert_frame_equal(table(path, agreed), MEANT)
+    pd.testing.assert_frame_equal(table(path, dictionary), EXPECTED)
     packed = path.with_suffix(".csv.gz")
     packed.write_bytes(gzip.compress(path.read_bytes()))
     if way != "as Unicode text":
-        pd.testing.assert_frame_equal(table(packed, agreed), MEANT)
+        pd.testing.assert_frame_equal(table(packed, dictionary), EXPECTED)
 
 
 @pytest.mark.parametrize("gap", ["-", "unknown"])
-def test_a_first_row_without_numbers_is_no_row_of_units(agreed: Path, gap: str) -> None:
-    path = agreed.with_name("patients.csv")
+def test_first_row_of_placeholders_is_not_mistaken_for_units(dictionary: Path, gap: str) -> None:
+    path = dictionary.with_name("patients.csv")
     path.write_text(text([["a", gap, "", gap, "yes", "0"], *ROWS[1:]]), encoding="utf-8")
     with pytest.raises(ConfigError, match=f"row 2, age: '{gap}' is not a number"):
-        table(path, agreed)
+        table(path, dictionary)
     path.with_name("own.toml").write_text(f'missingValues = ["{gap}"]', encoding="utf-8")
-    assert table(path, agreed).age.isna().to_list() == [True, False, True]
+    assert table(path, dictionary).age.isna().to_list() == [True, False, True]
 
 
-def test_a_long_file_is_read_in_pieces(agreed: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_long_file_is_read_in_pieces(dictionary: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("swarmp2p.ml.tabular.file_formats.MAX_ROWS_PER_BATCH", 7)
-    path = agreed.with_name("patients.csv")
+    path = dictionary.with_name("patients.csv")
     path.write_text(text(ROWS * 10), encoding="utf-8")
-    pd.testing.assert_frame_equal(table(path, agreed), pd.concat([MEANT] * 10, ignore_index=True))
+    pd.testing.assert_frame_equal(table(path, dictionary), pd.concat([EXPECTED] * 10, ignore_index=True))
 
 
 REFUSED = {
@@ -152,19 +152,18 @@ REFUSED = {
 
 
 @pytest.mark.parametrize("what", REFUSED)
-def test_what_is_not_clear_is_refused(agreed: Path, what: str) -> None:
-    path = agreed.with_name("patients.csv")
+def test_ambiguous_or_invalid_table_is_rejected_with_a_hint(dictionary: Path, what: str) -> None:
+    path = dictionary.with_name("patients.csv")
     content, says, mend = REFUSED[what]
     path.write_text(content, encoding="utf-8")
     with pytest.raises(ConfigError) as refused:
-        table(path, agreed)
+        table(path, dictionary)
     assert says in str(refused.value)
     assert mend in str(refused.value)
 
 
-def test_a_member_says_how_its_table_has_it(agreed: Path) -> None:
-    """Names, units, words and gaps of its own, and what nobody there measures."""
-    path = agreed.with_name("patients.csv")
+def test_site_settings_map_columns_units_words_and_missing_values(dictionary: Path) -> None:
+    path = dictionary.with_name("patients.csv")
     rows = [["63", "K", "26.18", "ja", "j"], ["7", "P", "6.03", "nein", "n"], ["-9", "-9", "-9", "-9", "n"]]
     path.write_text(text(rows, ["Alter", "Station", "CHOL", "Raucher", "krank"]), encoding="utf-8")
     path.with_name("own.toml").write_text(
@@ -178,27 +177,27 @@ def test_a_member_says_how_its_table_has_it(agreed: Path) -> None:
         """,
         encoding="utf-8",
     )
-    read = table(path, agreed)
-    assert read.columns.to_list() == MEANT.columns.to_list()
-    assert read.ward.equals(MEANT.ward)
+    read = table(path, dictionary)
+    assert read.columns.to_list() == EXPECTED.columns.to_list()
+    assert read.ward.equals(EXPECTED.ward)
     np.testing.assert_allclose(read.chol, [26.18 * 38.67, 6.03 * 38.67, np.nan])
     assert read.smokes.to_list()[:2] == [1, 0]
     assert read.sick.cat.codes.to_list() == [1, 0, 0]
     own = path.with_name("own.toml").read_text(encoding="utf-8")
     path.with_name("own.toml").write_text(own.replace('"Raucher"', '""'), encoding="utf-8")
-    assert table(path, agreed).smokes.isna().all()
+    assert table(path, dictionary).smokes.isna().all()
 
 
-def test_all_columns_are_told_at_once_and_their_mends_go_together(agreed: Path) -> None:
-    path, own = agreed.with_name("patients.csv"), agreed.with_name("own.toml")
+def test_all_column_errors_are_reported_together_with_compatible_hints(dictionary: Path) -> None:
+    path, own = dictionary.with_name("patients.csv"), dictionary.with_name("own.toml")
     heading = ["id", "Alter", "Station", "chol", "smokes", "sick"]
     path.write_text(text([["a", "63", "K", "6.03", "ja", "0"]], heading), encoding="utf-8")
     with pytest.raises(ConfigError) as refused:
-        table(path, agreed)
+        table(path, dictionary)
     names = str(refused.value).split("does not record it:\n")[1]
     own.write_text(names.replace("…", "Alter", 1).replace("…", "Station", 1), encoding="utf-8")
     with pytest.raises(ConfigError) as refused:
-        table(path, agreed)
+        table(path, dictionary)
     ward, chol, smokes = str(refused.value).split("\n")
     mends = [
         ward.split("allowed ones, set ")[1].split(" in own.toml")[0].replace("…", "cardiology"),
@@ -206,11 +205,11 @@ def test_all_columns_are_told_at_once_and_their_mends_go_together(agreed: Path) 
         smokes.split("allowed ones, set ")[1].split(" in own.toml")[0].replace("…", "yes"),
     ]
     own.write_text("\n".join([own.read_text(encoding="utf-8"), *mends]), encoding="utf-8")
-    assert table(path, agreed).astype(str).loc[0].to_list() == ["63.0", "cardiology", str(6.03 * 38.67), "1.0", "0"]
+    assert table(path, dictionary).astype(str).loc[0].to_list() == ["63.0", "cardiology", str(6.03 * 38.67), "1.0", "0"]
 
 
 def spreadsheet(path: Path, **sheets: list[list[str]]) -> None:
-    """Numbers are numbers in it, as Excel has them."""
+    """Write an XLSX file that stores numbers in numeric cells, as Excel does."""
     names = "".join(f'<sheet name="{name}" sheetId="{i}" r:id="r{i}"/>' for i, name in enumerate(sheets, 1))
     kinds = "http://schemas.openxmlformats.org/officeDocument/2006/relationships"
     links = "".join(
@@ -234,49 +233,49 @@ def cell(text: str) -> str:
     return f"<c><v>{text}</v></c>" if is_number else f'<c t="inlineStr"><is><t>{text}</t></is></c>'
 
 
-def test_numbers_that_a_spreadsheet_has_as_text(agreed: Path) -> None:
-    path = agreed.with_name("patients.xlsx")
+def test_spreadsheet_numbers_stored_as_text_are_parsed(dictionary: Path) -> None:
+    path = dictionary.with_name("patients.xlsx")
     spreadsheet(path, Patients=[HEADING, *GERMAN])
-    pd.testing.assert_frame_equal(table(path, agreed), MEANT)
+    pd.testing.assert_frame_equal(table(path, dictionary), EXPECTED)
     spreadsheet(path, Patients=[HEADING, [*ROWS[0][:3], "1,012", *ROWS[0][4:]], *ROWS[1:]])
     with pytest.raises(ConfigError, match="'1,012' is ambiguous, because the ',' could be a decimal separator"):
-        table(path, agreed)
+        table(path, dictionary)
     path.with_name("own.toml").write_text('decimal = "."', encoding="utf-8")
-    assert table(path, agreed).chol[0] == 1012
+    assert table(path, dictionary).chol[0] == 1012
 
 
-def test_spreadsheets(agreed: Path) -> None:
-    path = agreed.with_name("patients.xlsx")
+def test_sheet_is_selected_by_its_columns_or_by_a_setting(dictionary: Path) -> None:
+    path = dictionary.with_name("patients.xlsx")
     spreadsheet(path, Notes=[["of 2025"]], Patients=[["Patients"], HEADING, *ROWS])
-    pd.testing.assert_frame_equal(table(path, agreed), MEANT)
+    pd.testing.assert_frame_equal(table(path, dictionary), EXPECTED)
     spreadsheet(path, A=[HEADING, *ROWS], B=[HEADING, *ROWS[:1]])
     with pytest.raises(ConfigError, match="has the required columns in more than one sheet: 'A' and 'B'"):
-        table(path, agreed)
+        table(path, dictionary)
     path.with_name("own.toml").write_text('sheet = "B"', encoding="utf-8")
-    assert len(table(path, agreed)) == 1
+    assert len(table(path, dictionary)) == 1
 
 
 @pytest.mark.parametrize("gap", ["n.b.", "9,99", "1.234.567,5", "1E+05", "<5"])
-def test_a_gap_is_named_as_the_table_has_it(agreed: Path, gap: str) -> None:
-    path = agreed.with_name("patients.csv")
+def test_suggested_missing_value_setting_matches_the_cell_text(dictionary: Path, gap: str) -> None:
+    path = dictionary.with_name("patients.csv")
     path.write_text(text([*GERMAN, ["d", "5", "", gap, "", "1"]], mark=";"), encoding="utf-8")
     with pytest.raises(ConfigError) as refused:
-        table(path, agreed)
+        table(path, dictionary)
     setting = str(refused.value).split("marks a missing value, set ")[1].split(" in the file own.toml")[0]
     path.with_name("own.toml").write_text(setting, encoding="utf-8")
-    assert table(path, agreed).chol.isna().to_list() == [False, False, True, True]
+    assert table(path, dictionary).chol.isna().to_list() == [False, False, True, True]
 
 
-def test_whole_numbers_stay_whole_in_another_unit(agreed: Path) -> None:
-    agreed.write_text('fields = [{ name = "height", type = "integer", unit = "cm" }]', encoding="utf-8")
-    path = agreed.with_name("patients.csv")
+def test_integers_stay_exact_after_unit_conversion(dictionary: Path) -> None:
+    dictionary.write_text('fields = [{ name = "height", type = "integer", unit = "cm" }]', encoding="utf-8")
+    path = dictionary.with_name("patients.csv")
     path.write_text("id,height\n1,1.13\n2,1.15\n", encoding="utf-8")
     path.with_name("own.toml").write_text("height = { factor = 100 }", encoding="utf-8")
-    assert table(path, agreed).height.to_list() == [113, 115]
+    assert table(path, dictionary).height.to_list() == [113, 115]
 
 
-def test_packed_files_that_are_damaged(agreed: Path) -> None:
-    path = agreed.with_name("patients.csv.gz")
+def test_corrupt_gzip_file_is_rejected(dictionary: Path) -> None:
+    path = dictionary.with_name("patients.csv.gz")
     whole = gzip.compress(text(ROWS * 10_000).encode())
     for content, says in [
         (text().encode(), "cannot be read as a text file"),
@@ -284,33 +283,33 @@ def test_packed_files_that_are_damaged(agreed: Path) -> None:
     ]:
         path.write_bytes(content)
         with pytest.raises(ConfigError, match=says):
-            table(path, agreed)
+            table(path, dictionary)
     with pytest.raises(ConfigError, match=r"The table file .* was not found"):
-        table(path.parent, agreed)
+        table(path.parent, dictionary)
 
 
-def test_mends_are_valid_whatever_the_names(agreed: Path) -> None:
-    """And no word gets a meaning by copying them."""
-    agreed.write_text('fields = [{ name = "Raucher/in", type = "boolean" }]', encoding="utf-8")
-    path = agreed.with_name("patients.csv")
+def test_hints_are_valid_toml_for_names_with_special_characters(dictionary: Path) -> None:
+    """The hint has placeholders, so that pasting it cannot assign a wrong meaning to a word."""
+    dictionary.write_text('fields = [{ name = "Raucher/in", type = "boolean" }]', encoding="utf-8")
+    path = dictionary.with_name("patients.csv")
     path.write_text('id,Raucher/in\n1,"""ja"""\n2,nein\n', encoding="utf-8")
     with pytest.raises(ConfigError) as refused:
-        table(path, agreed)
+        table(path, dictionary)
     mend = str(refused.value).split("allowed ones, set ")[1].split(" in own.toml")[0]
     assert tomllib.loads(mend) == {"Raucher/in": {"words": {'"ja"': "…", "nein": "…"}}}
 
 
-def test_names_beside_tabs_and_hard_spaces(agreed: Path) -> None:
-    agreed.write_text('fields = [{ name = "Größe", type = "string" }]', encoding="utf-8")
-    path = agreed.with_name("patients.csv")
+def test_tsv_preserves_non_ascii_names_and_no_break_spaces(dictionary: Path) -> None:
+    dictionary.write_text('fields = [{ name = "Größe", type = "string" }]', encoding="utf-8")
+    path = dictionary.with_name("patients.csv")
     path.write_text("id\tGröße\n1\tsehr\N{NO-BREAK SPACE}groß\n", encoding="utf-8")
-    assert table(path, agreed)["Größe"].to_list() == ["sehr\N{NO-BREAK SPACE}groß"]
+    assert table(path, dictionary)["Größe"].to_list() == ["sehr\N{NO-BREAK SPACE}groß"]
 
 
-def test_letters_have_one_form(tmp_path: Path) -> None:
-    """Macs write an accent as a sign of its own, East Asian keyboards wide letters, and there are two signs for micro."""
-    agreed, path = tmp_path / "data.toml", tmp_path / "patients.csv"
-    agreed.write_text(
+def test_unicode_is_normalized(tmp_path: Path) -> None:
+    """Covers combining accents from macOS, full-width letters, and the two code points for micro."""
+    dictionary, path = tmp_path / "data.toml", tmp_path / "patients.csv"
+    dictionary.write_text(
         'fields = [{ name = "crea µmol", unit = "µmol/l" }, { name = "ward", type = "string", categories = ["Café", "AK"] },'
         ' { name = "note", type = "string" }]',
         encoding="utf-8",
@@ -318,22 +317,22 @@ def test_letters_have_one_form(tmp_path: Path) -> None:
     path.write_text(
         "crea \u03bcmol,ward,note\n\u03bcmol/l,,\n80,Cafe\u0301,e\u0301\n90,\uff21\uff2b,\u00e9\n", encoding="utf-8"
     )
-    read = table(path, agreed)
+    read = table(path, dictionary)
     assert read.ward.to_list() == ["Café", "AK"]
     assert read.note.to_list() == ["\u00e9"] * 2
 
 
-def test_a_sign_that_no_text_has(agreed: Path) -> None:
-    path = agreed.with_name("patients.csv")
+def test_nul_character_is_rejected_with_its_line(dictionary: Path) -> None:
+    path = dictionary.with_name("patients.csv")
     path.write_text(text() + "\0", encoding="utf-8")
     with pytest.raises(ConfigError, match=f"line {text().count(chr(10)) + 1} contains a NUL character"):
-        table(path, agreed)
+        table(path, dictionary)
 
 
-def test_numbers_in_a_column_of_texts(agreed: Path) -> None:
-    agreed.write_text('fields = [{ name = "id", type = "string" }]', encoding="utf-8")
-    spreadsheet(agreed.with_name("patients.xlsx"), Patients=[["id"], ["007"], ["b"]])
-    assert table(agreed.with_name("patients.xlsx"), agreed).id.to_list() == ["7", "b"]
+def test_numeric_cells_in_a_string_column_become_strings(dictionary: Path) -> None:
+    dictionary.write_text('fields = [{ name = "id", type = "string" }]', encoding="utf-8")
+    spreadsheet(dictionary.with_name("patients.xlsx"), Patients=[["id"], ["007"], ["b"]])
+    assert table(dictionary.with_name("patients.xlsx"), dictionary).id.to_list() == ["7", "b"]
 
 
 @pytest.mark.parametrize(
@@ -347,46 +346,48 @@ def test_numbers_in_a_column_of_texts(agreed: Path) -> None:
         (lambda text: text + "]", "not valid TOML"),
     ],
 )
-def test_faults_of_the_dictionary_are_named(agreed: Path, change: Callable[[str], str], says: str) -> None:
-    agreed.write_text(change(AGREED), encoding="utf-8")
+def test_invalid_dictionary_is_rejected_with_the_cause(
+    dictionary: Path, change: Callable[[str], str], says: str
+) -> None:
+    dictionary.write_text(change(DICTIONARY), encoding="utf-8")
     with pytest.raises(ConfigError, match=says.replace("?", r"\?")):
-        table(agreed.with_name("patients.csv"), agreed)
+        table(dictionary.with_name("patients.csv"), dictionary)
 
 
-def test_codes_that_are_equal_as_numbers_are_two(tmp_path: Path) -> None:
+def test_numerically_equal_category_codes_stay_distinct(tmp_path: Path) -> None:
     path = tmp_path / "patients.csv"
     path.write_text("icd\n250.1\n250.10\n251.0\n")
-    agreed = tmp_path / "data.toml"
-    agreed.write_text('fields = [{ name = "icd", type = "string", categories = ["250.1", "250.10", "251"] }]')
-    assert table(path, agreed).icd.to_list() == ["250.1", "250.10", "251"]
+    dictionary = tmp_path / "data.toml"
+    dictionary.write_text('fields = [{ name = "icd", type = "string", categories = ["250.1", "250.10", "251"] }]')
+    assert table(path, dictionary).icd.to_list() == ["250.1", "250.10", "251"]
 
 
-def test_a_column_of_truths_is_no_column_of_numbers(tmp_path: Path) -> None:
+def test_booleans_in_a_numeric_column_are_rejected(tmp_path: Path) -> None:
     path = tmp_path / "patients.csv"
     path.write_text("age,dose\n1.5,TRUE\n")
-    agreed = tmp_path / "data.toml"
-    agreed.write_text('fields = [{ name = "age" }, { name = "dose" }]')
+    dictionary = tmp_path / "data.toml"
+    dictionary.write_text('fields = [{ name = "age" }, { name = "dose" }]')
     with pytest.raises(ConfigError, match="row 2, dose: 'True' is not a number"):
-        table(path, agreed)
+        table(path, dictionary)
 
 
-def test_an_own_file_that_is_named_has_to_be_there(agreed: Path) -> None:
-    """Else its units would be left out without a word."""
-    path = agreed.with_name("patients.csv")
+def test_explicit_settings_file_must_exist(dictionary: Path) -> None:
+    """Otherwise its unit conversions would be skipped silently."""
+    path = dictionary.with_name("patients.csv")
     path.write_text(text(), encoding="utf-8")
     with pytest.raises(ConfigError, match=r"own-2024\.toml"):
-        table(path, agreed, own=agreed.with_name("own-2024.toml"))
+        table(path, dictionary, own=dictionary.with_name("own-2024.toml"))
 
 
-def test_a_word_of_ones_own_is_no_gap(agreed: Path) -> None:
-    path = agreed.with_name("patients.csv")
+def test_mapped_word_is_not_treated_as_missing(dictionary: Path) -> None:
+    path = dictionary.with_name("patients.csv")
     path.write_text(changed(smokes="None"), encoding="utf-8")
-    agreed.with_name("own.toml").write_text('smokes.words = { None = "no" }')
-    assert table(path, agreed).smokes[0] == 0
+    dictionary.with_name("own.toml").write_text('smokes.words = { None = "no" }')
+    assert table(path, dictionary).smokes[0] == 0
 
 
 @pytest.mark.parametrize("name", ["sheet", "decimal", "where", "found"])
-def test_a_column_may_be_called_as_a_key_of_own_toml(tmp_path: Path, name: str) -> None:
+def test_column_may_share_its_name_with_a_settings_key(tmp_path: Path, name: str) -> None:
     (tmp_path / "data.toml").write_text(f'fields = [{{ name = "{name}" }}]')
     (tmp_path / "mine.csv").write_text(f"{name}\n2\n")
     for own, meant in (("missingValues = []", 2.0), (f"{name}.factor = 10", 20.0)):
@@ -395,9 +396,9 @@ def test_a_column_may_be_called_as_a_key_of_own_toml(tmp_path: Path, name: str) 
 
 
 @pytest.mark.parametrize("label", [None, "", "unknown"])
-def test_rows_for_prediction_need_no_label(agreed: Path, label: str | None) -> None:
-    path = agreed.with_name("new.csv")
+def test_rows_for_prediction_need_no_label(dictionary: Path, label: str | None) -> None:
+    path = dictionary.with_name("new.csv")
     rows = [row[:5] + [label] * (label is not None) for row in [*ROWS, ["d", "", "", "", ""]]]
     path.write_text(text(rows, HEADING[: len(rows[0])]), encoding="utf-8")
-    expected = MEANT.drop(columns="sick").reindex(range(4))
-    pd.testing.assert_frame_equal(table(path, agreed, labeled=False), expected)
+    expected = EXPECTED.drop(columns="sick").reindex(range(4))
+    pd.testing.assert_frame_equal(table(path, dictionary, labeled=False), expected)
