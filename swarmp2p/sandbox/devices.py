@@ -7,8 +7,8 @@ from dataclasses import dataclass
 from glob import glob
 from typing import Any
 
-from swarmp2p.sandbox.ipc import JsonIpcMessage
 from swarmp2p.sandbox.launch_plan import COMPUTE_GPU_DEVICES
+from swarmp2p.sandbox.messages import DeviceReport
 from swarmp2p.sandbox.untrusted_output import sanitize_line
 
 MAX_REPORTED_GPUS = 64
@@ -66,7 +66,7 @@ _PROBES: Mapping[str, tuple[str, Callable[[Any], tuple[list[str], bool]]]] = {
 """For each framework, its module and a function that returns its GPUs and whether its build supports any."""
 
 
-def find_visible_devices() -> JsonIpcMessage:
+def find_visible_devices() -> DeviceReport:
     """Return the report of a training script about its devices. Only frameworks that it has imported are asked."""
     frameworks = {}
     for name, (module, probe) in _PROBES.items():
@@ -75,19 +75,15 @@ def find_visible_devices() -> JsonIpcMessage:
                 frameworks[name] = probe(sys.modules[module])
             except Exception:  # A driver that cannot start must not fail a script that trains on the CPU.
                 frameworks[name] = [], True
-    return {"files": find_gpu_device_files(), "frameworks": frameworks}
+    return DeviceReport(find_gpu_device_files(), frameworks)
 
 
-def parse_device_report(report: JsonIpcMessage) -> ScriptDevices:
-    """Validate an untrusted report from `find_visible_devices`. Only the names of GPUs remain the script's own text.
-
-    Raises:
-        KeyError, TypeError, ValueError: If the report is malformed.
-    """
-    files = sorted({*filter(_GPU_DEVICE_FILE_PATTERN.fullmatch, report["files"][:MAX_REPORTED_GPUS])})
-    reported, frameworks = dict(report["frameworks"]), []
+def parse_device_report(report: DeviceReport) -> ScriptDevices:
+    """Sanitize an untrusted report from `find_visible_devices`. Only the names of GPUs remain the script's own text."""
+    files = sorted({*filter(_GPU_DEVICE_FILE_PATTERN.fullmatch, report.files[:MAX_REPORTED_GPUS])})
+    reported, frameworks = report.frameworks, []
     for name in filter(reported.__contains__, _PROBES):
         gpus, supports_gpus = reported[name]
         names = (sanitize_line(gpu, 60) for gpu in gpus[:MAX_REPORTED_GPUS])
-        frameworks.append(FrameworkDevices(name, (*names,), bool(supports_gpus)))
+        frameworks.append(FrameworkDevices(name, (*names,), supports_gpus))
     return ScriptDevices((*files,), (*frameworks,))

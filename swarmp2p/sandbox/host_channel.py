@@ -13,7 +13,7 @@ import tempfile
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
-from dataclasses import asdict, dataclass
+from dataclasses import dataclass
 from pathlib import Path
 
 from swarmp2p.common.files import open_atomic_write
@@ -22,15 +22,16 @@ from swarmp2p.core.errors import ConfigError, LearnerFailed, SwarmError
 from swarmp2p.ml.privacy.budget import Budget
 from swarmp2p.ml.privacy.ledger import Ledger, LedgerEntry
 from swarmp2p.ml.privacy.run_share import PrivacyDemand, PrivacyShareError, RunShare
+from swarmp2p.sandbox import messages
 from swarmp2p.sandbox.file_trees import remove_tree
 from swarmp2p.sandbox.ipc import (
     EXPORTED_MODEL_FILE,
     SCRIPT_OUTPUT_TENSORS_FILE,
     SWARM_SETTINGS_FILE,
     ChannelClosedError,
-    JsonIpcMessage,
     JsonLinesSocket,
 )
+from swarmp2p.sandbox.message_codec import decode_script_request, encode_message
 from swarmp2p.sandbox.untrusted_output import UNTRUSTED_OUTPUT_HINT, sanitize_line
 
 COPY_CHUNK_BYTES = 1 << 20
@@ -99,46 +100,42 @@ class PrivacyLedgerService:
         self.has_entries = False
         """Whether the script has recorded any spending."""
 
-    def handle_request(self, request: JsonIpcMessage) -> JsonIpcMessage:
+    def handle_request(self, request: messages.LedgerRequest) -> messages.NodeReply:
         """Handle a training script's request for its record of privacy budget spending (the ledger), and return the
         response.
 
-        Requests come from the script's `PrivacyLedgerProxy`. A malformed one raises `KeyError`, `TypeError` or
-        `ValueError`.
+        Requests come from the script's `PrivacyLedgerProxy`. An invalid one raises `ValueError`.
 
         Raises:
             SwarmError: If the request is refused.
         """
         if self._ledger is None:
-            self._name = self._name or request["data"]
+            self._name = self._name or request.data
             self._ledger = Ledger(str(Budget(self._name).data), self._dry_run_dir)
         ledger = self._ledger
-        match request["ledger"]:
-            case "open":
+        match request:
+            case messages.OpenLedger(known=known):
                 self._exit_stack.close()
                 self._exit_stack.enter_context(ledger.open())
-                return {"entries": [asdict(item) for item in ledger.entries[request["known"] :]]}
-            case "write" if ledger.is_open:
-                entry = _parse_privacy_ledger_entry(request["entry"])
+                return messages.LedgerEntries(ledger.entries[known:])
+            case messages.WriteLedgerEntry(entry=entry) if ledger.is_open:
+                _validate_ledger_entry(entry)
                 if self._share is None:
                     ledger.write(entry)
                 else:
                     self._share.charge(entry, ledger)
                 self.has_entries = True
-            case "share" if ledger.is_open:
-                self.demand = PrivacyDemand(request["data"], **request["demand"])
-                return {"share": None if self._share is None else self._share.plan(self.demand, ledger)}
-            case "close":
+            case messages.RequestBudgetShare(demand=demand) if ledger.is_open:
+                self.demand = PrivacyDemand(request.data, **demand._asdict())
+                return messages.BudgetShare(None if self._share is None else self._share.plan(self.demand, ledger))
+            case messages.CloseLedger():
                 self._exit_stack.close()
-            case "examples":
-                return {
-                    "others": ledger.record_example_hashes(
-                        frozenset(str(item)[:64] for item in request["hashes"][:1000])
-                    )
-                }
-            case "updates" if self._dry_run_dir is None or not request["swarm"]:
-                return {"updates": ledger.count_updates(request["swarm"], request["member"])}
-            case "updates":
+            case messages.RecordExamples(hashes=hashes):
+                bounded = frozenset(item[:64] for item in hashes[:1000])
+                return messages.OverlappingDatasets(ledger.record_example_hashes(bounded))
+            case messages.CountUpdates(swarm=swarm, member=member) if self._dry_run_dir is None or not swarm:
+                return messages.UpdateCount(ledger.count_updates(swarm, member))
+            case messages.CountUpdates():
                 raise ConfigError(
                     "Cannot train in a real swarm during a test run, because test runs do not record their "
                     "privacy budget spending.",
@@ -148,29 +145,27 @@ class PrivacyLedgerService:
                 raise ValueError(
                     "the training script sent an unknown or out-of-order request to read or record privacy budget spending"
                 )
-        return {}
+        return messages.Done()
 
     def close(self) -> None:
         """Close the record of privacy budget spending (the ledger) if the training script has left it open."""
         self._exit_stack.close()
 
 
-def _parse_privacy_ledger_entry(values: JsonIpcMessage) -> LedgerEntry:
-    """Parse and validate a record of privacy budget spending from the untrusted training script, because all swarms on
+def _validate_ledger_entry(entry: LedgerEntry) -> None:
+    """Validate a record of privacy budget spending from the untrusted training script, because all swarms on
     this machine read these records.
 
     Raises:
         ValueError: If a field is invalid.
     """
-    entry = LedgerEntry(**values)
     counts, names = (entry.steps, entry.round, entry.updates), (entry.swarm, entry.member)
-    if not all(type(value) is int and 0 <= value < 2**63 for value in counts) or not math.isfinite(entry.noise):
+    if not all(0 <= value < 2**63 for value in counts) or not math.isfinite(entry.noise):
         raise ValueError(
             "the record of privacy budget spending has an invalid step count, round number, update count or noise multiplier"
         )
-    if not all(isinstance(value, str) and len(value) <= 42 for value in names):
+    if not all(len(value) <= 42 for value in names):
         raise ValueError("the record of privacy budget spending has an invalid swarm or member address")
-    return entry
 
 
 ModelExporter = Callable[[str, Path], object]
@@ -230,7 +225,7 @@ class TrainingScriptIpcChannel:
     def _serve_requests(self) -> None:
         try:
             while True:
-                request = self._server_connection.receive()
+                request = decode_script_request(self._server_connection.receive())
                 try:
                     answer = self._handle_request(request)
                 except PrivacyShareError as error:  # End the run, even if the script would ignore a refusal.
@@ -238,8 +233,8 @@ class TrainingScriptIpcChannel:
                     self.connection.hang_up()
                     return
                 except SwarmError as error:
-                    answer = {"refused": error.args[0], "mend": error.hint}
-                self._server_connection.send(answer)
+                    answer = messages.Refusal(error.args[0], error.hint)
+                self._server_connection.send(encode_message(answer))
         except (ChannelClosedError, TimeoutError):
             pass
         except Exception as error:
@@ -254,17 +249,16 @@ class TrainingScriptIpcChannel:
             self._server_connection.hang_up()
             self.ledgers.close()
 
-    def _handle_request(self, request: JsonIpcMessage) -> JsonIpcMessage:
-        if "ledger" in request:
-            return self.ledgers.handle_request(request)
-        if "failed" in request:
-            report = "\n".join(str(request[key])[:MAX_SCRIPT_ERROR_LENGTH] for key in ("failed", "mend")).strip()
-            self.failure = ScriptFailure(
-                "The training script failed.", UNTRUSTED_OUTPUT_HINT, bool(request["again"]), report
-            )
-        else:
-            self._export({"best": "best", "head": "head"}[request["model"]], self.input_dir / EXPORTED_MODEL_FILE)
-        return {}
+    def _handle_request(self, request: messages.ScriptRequest) -> messages.NodeReply:
+        match request:
+            case messages.ReportFailure(problem, hint, retryable):
+                report = "\n".join(text[:MAX_SCRIPT_ERROR_LENGTH] for text in (problem, hint)).strip()
+                self.failure = ScriptFailure("The training script failed.", UNTRUSTED_OUTPUT_HINT, retryable, report)
+            case messages.ExportModel(which):
+                self._export(which, self.input_dir / EXPORTED_MODEL_FILE)
+            case _:
+                return self.ledgers.handle_request(request)
+        return messages.Done()
 
     def send_file(self, path: Path, name: str, *, is_immutable: bool = False) -> None:
         """Put a file into the script's input directory under `name`.

@@ -2,29 +2,7 @@
 
 On the first pair, the peer sends requests and the script answers. Models are exchanged as files in two directories, one
 of which is read-only for the script. Only updates go through the socket itself (see `weights_transfer`).
-
-    ```text
-    (at startup)                      {"has": ["belongs_to", …], "budget": …, "packages": {"torch": "2.9.0", …}}
-    {"do": "train", "batches": 20}    {"batches": 20, "finished": false}
-    {"do": "weigh"}                   {"weight": 310}
-    {"do": "give"}                    {"privacy": …}, with the weights in OUTPUT_FILE
-    {"do": "stream", "tensors": […]}  the bytes of the weights' header and of these tensors, and then {"privacy": …}
-    {"do": "take"}                    {}, after loading MERGED_MODEL_FILE
-    {"do": "judge"}                   {"metrics": {"accuracy": 0.91}}; with "classes", the cases are in OUTPUT_FILE
-    {"do": "predict"}                 {"classes": […] or null}, with predictions for ROWS_FILE in OUTPUT_FILE; or {}
-    {"do": "devices"}                 {"files": ["/dev/nvidia0"], "frameworks": {"PyTorch": [[GPU names], has GPU support]}}
-    {"do": "belongs_to" or "note_update", "arguments": […]}    {}
-    {"do": "end", "result": …}        no answer
-    ```
-
-Each request also has the keys `standing` and `rounds`, which describe the swarm's progress. On the second pair, the
-script sends the requests:
-
-    ```text
-    {"ledger": "open", "close", "write", "examples" or "updates", …}
-    {"model": "best" or "head"}                    {}, with the model in EXPORTED_MODEL_FILE
-    {"failed": "…", "mend": "…", "again": true}    the script's report of a fatal error
-    ```
+On the second pair, the script sends the requests. `messages` defines all requests and replies.
 """
 
 import contextlib

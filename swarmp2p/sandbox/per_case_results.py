@@ -8,28 +8,32 @@ import numpy as np
 from swarmp2p.core.errors import SwarmError
 from swarmp2p.ml.case_scores import CaseScores
 from swarmp2p.ml.cases import Cases
-from swarmp2p.sandbox.ipc import JsonIpcMessage
+from swarmp2p.sandbox.messages import Evaluation
 
 
-def encode_per_case_results(results: Cases | CaseScores) -> tuple[JsonIpcMessage, dict[str, Any]]:
-    """Return the keys to add to the script's answer, and the arrays to write to its output file."""
+def encode_per_case_results(
+    results: Cases | CaseScores, metrics: dict[str, float]
+) -> tuple[Evaluation, dict[str, Any]]:
+    """Return the script's answer, and the arrays to write to its output file."""
     if isinstance(results, CaseScores):
         scores = {f"score.{index}": values for index, values in enumerate(results.per_case.values())}
-        return {"scores": [*results.per_case]}, scores
+        return Evaluation(metrics, scores=[*results.per_case]), scores
     arrays = {"truth": results.truth, "probabilities": results.probabilities, "rows": results.rows}
     arrays |= {f"group.{index}": indices for index, (_, indices) in enumerate(results.groups.values())}
-    groups = [[variable, names] for variable, (names, _) in results.groups.items()]
-    options = {"calibration": results.shares_details, "threshold": results.threshold, "groups": groups}
-    return {"classes": results.classes, **options}, arrays
+    groups = tuple((variable, names) for variable, (names, _) in results.groups.items())
+    answer = Evaluation(
+        metrics, classes=results.classes, calibration=results.shares_details, threshold=results.threshold, groups=groups
+    )
+    return answer, arrays
 
 
-def has_per_case_results(answer: JsonIpcMessage) -> bool:
+def has_per_case_results(answer: Evaluation) -> bool:
     """Return whether a script's answer comes with an output file of per-case results."""
-    return "classes" in answer or "scores" in answer
+    return answer.classes is not None or answer.scores is not None
 
 
 def decode_per_case_results(
-    answer: JsonIpcMessage, arrays: Mapping[str, Any], metrics: Mapping[str, float]
+    answer: Evaluation, arrays: Mapping[str, Any], metrics: Mapping[str, float]
 ) -> Cases | CaseScores:
     """Rebuild and validate the object that an untrusted script has encoded.
 
@@ -37,22 +41,22 @@ def decode_per_case_results(
         ValueError: If the answer or the arrays are invalid. A missing entry raises `KeyError`.
     """
     try:
-        if "classes" not in answer:
-            scores = {name: arrays[f"score.{index}"] for index, name in enumerate(answer["scores"])}
+        if answer.classes is None:
+            scores = {name: arrays[f"score.{index}"] for index, name in enumerate(answer.scores or ())}
             return CaseScores(scores, metrics=metrics)
         groups = {
-            variable: np.array([*map(str, names)], object)[arrays[f"group.{index}"]]
-            for index, (variable, names) in enumerate(answer.get("groups", ()))
+            variable: np.array(names, object)[arrays[f"group.{index}"]]
+            for index, (variable, names) in enumerate(answer.groups)
         }
         return Cases(
             arrays["truth"],
             arrays["probabilities"],
-            classes=answer["classes"],
+            classes=answer.classes,
             rows=arrays["rows"],
             metrics=metrics,
             positions=True,
-            calibration=answer.get("calibration") is True,
-            threshold=answer.get("threshold"),
+            calibration=answer.calibration,
+            threshold=answer.threshold,
             groups=groups,
         )
     except (SwarmError, IndexError) as error:

@@ -17,7 +17,7 @@ from swarmp2p.ml.merge.tensors import CLASS_NAMES_METADATA_KEY, infer_weights_sc
 from swarmp2p.ml.metrics import MAX_CLASSES, is_valid_class_or_metric_name
 from swarmp2p.peer.learner import Learner
 from swarmp2p.peer.learner_capabilities import LearnerCapabilities
-from swarmp2p.sandbox.ipc import JsonIpcMessage
+from swarmp2p.sandbox.messages import Predictions
 
 if TYPE_CHECKING:
     from pandas import DataFrame
@@ -34,7 +34,7 @@ MISSING_PREDICT_FUNCTION_HINT = (
 
 def handle_prediction_request(
     learner: Learner, predict: PredictFunction | None, tables: Sequence["DataFrame"], rows: Path, output: Path
-) -> JsonIpcMessage:
+) -> Predictions:
     """Compute predictions inside the training script's process, write them to `output`, and return the reply to the
     node's request.
 
@@ -50,7 +50,7 @@ def handle_prediction_request(
     """
     predict = predict or _default_predictor(learner, tables)
     if predict is None:
-        return {}
+        return Predictions()
     from swarmp2p.ml.tabular.dataframe_serialization import read_table_json
 
     table = read_table_json(rows)
@@ -73,7 +73,7 @@ def handle_prediction_request(
         names, values = np.unique(values.astype(str), return_inverse=True)
         classes = names.tolist()
     write_weights({PREDICTION_COLUMN: values.astype(np.float64)}, output)
-    return {"classes": classes}
+    return Predictions(classes)
 
 
 def _default_predictor(learner: Learner, tables: Sequence["DataFrame"]) -> PredictFunction | None:
@@ -96,15 +96,15 @@ def _default_predictor(learner: Learner, tables: Sequence["DataFrame"]) -> Predi
     return lambda rows: predict(rows[[*x.columns]])
 
 
-def read_predictions(answer: JsonIpcMessage, file: Path, count: int) -> dict[str, NDArray[Any]]:
+def read_predictions(classes: list[str] | None, file: Path, count: int) -> dict[str, NDArray[Any]]:
     """Validate a training script's predictions for `count` rows, and return the output's columns by name.
 
     Raises:
-        ValueError: The script's reply (`answer`) or its output file is malformed.
+        ValueError: The script's class names or its output file are malformed.
         ConfigError: A prediction is not a finite number.
     """
     try:
-        values, classes = np.array(read_weights(file)[PREDICTION_COLUMN], np.float64), answer["classes"]
+        values = np.array(read_weights(file)[PREDICTION_COLUMN], np.float64)
     except SwarmError as error:
         raise ValueError(error.args[0]) from None
     if classes is not None and not _are_valid_class_label_names(classes):
@@ -133,9 +133,5 @@ def read_predictions(answer: JsonIpcMessage, file: Path, count: int) -> dict[str
     return {PREDICTION_COLUMN: names[values.argmax(axis=1)], **probabilities}
 
 
-def _are_valid_class_label_names(names: object) -> bool:
-    return (
-        isinstance(names, list)
-        and all(isinstance(name, str) and is_valid_class_or_metric_name(name) for name in names)
-        and 0 < len({*names}) == len(names) <= MAX_CLASSES
-    )
+def _are_valid_class_label_names(names: list[str]) -> bool:
+    return all(map(is_valid_class_or_metric_name, names)) and 0 < len({*names}) == len(names) <= MAX_CLASSES

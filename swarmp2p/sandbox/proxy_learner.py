@@ -9,7 +9,7 @@ import time
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
-from dataclasses import asdict, dataclass, fields
+from dataclasses import replace
 from pathlib import Path
 from typing import IO, Any, TypeVar
 
@@ -24,6 +24,7 @@ from swarmp2p.ml.privacy.run_share import PrivacyDemand, RunShare
 from swarmp2p.peer.events import Result, Round
 from swarmp2p.peer.learner import PartialTrainingResult
 from swarmp2p.peer.learner_capabilities import LearnerCapabilities
+from swarmp2p.sandbox import messages
 from swarmp2p.sandbox.devices import ScriptDevices, parse_device_report
 from swarmp2p.sandbox.host_channel import (
     SUSPICIOUS_SCRIPT_STOPPED_HINT,
@@ -40,6 +41,8 @@ from swarmp2p.sandbox.ipc import (
     ChannelClosedError,
     JsonIpcMessage,
 )
+from swarmp2p.sandbox.message_codec import decode_message, encode_message
+from swarmp2p.sandbox.messages import SwarmProgress
 from swarmp2p.sandbox.per_case_results import decode_per_case_results, has_per_case_results
 from swarmp2p.sandbox.untrusted_output import (
     SCRIPT_OUTPUT_PREFIX,
@@ -56,6 +59,7 @@ from swarmp2p.sandbox.weights_transfer import (
 )
 
 ResultT = TypeVar("ResultT")
+_ReplyT = TypeVar("_ReplyT", bound=messages.ScriptReply)
 _log = logging.getLogger(__name__)
 
 MAX_SCRIPT_START_ATTEMPTS = 3
@@ -71,24 +75,6 @@ MAX_PREDICTIONS_BYTES = 1 << 30
 
 ScriptStarter = Callable[[Path, PrivacyLedgerService, ModelExporter], TrainingScriptIpcChannel]
 """A function that starts a training script, given a directory for its channel, and returns the channel."""
-
-
-@dataclass(frozen=True, slots=True)
-class SwarmProgress:
-    """The swarm's training progress as the node reports it to a training script, with the same fields as in the node's
-    `Status`.
-    """
-
-    round: int
-    merged_rounds: int
-    max_rounds: int
-    interval: int
-    model_round: int | None = None
-    """The number of merges that produced the model in the learner, if it can differ from `merged_rounds`."""
-    member: int = 0
-    members: int = 1
-    swarm: str | None = None
-    """The address of the swarm's contract, or `None` if the script runs without a swarm."""
 
 
 class _ScriptCrashError(Exception):
@@ -143,7 +129,7 @@ class TrainingScriptProxyLearner:
         self._start_count = self._batches = self._updates = 0
         """Counters of script starts, of batches trained since the last merged model, and of trained updates."""
         self._pending_change: tuple[ScriptStarter, Callable[[], None]] | None = None
-        self._ledger_owner: list[Any] | None = None
+        self._ledger_owner: messages.SetLedgerOwner | None = None
         self._privacy_spent: Mapping[str, Any] | None = None
         self._packages: Mapping[str, str] = {}
         self._unsent_rounds: deque[JsonIpcMessage] = deque(maxlen=1000)
@@ -172,26 +158,26 @@ class TrainingScriptProxyLearner:
         samples.
         """
         return self._call_with_restarts(
-            lambda channel: _require_int_in_range(self._send_request(channel, "weigh")["weight"], 1, 2**63)
+            lambda channel: _require_int_in_range(
+                self._send_request(channel, messages.GetUpdateWeight(), messages.UpdateWeight).weight, 1, 2**63
+            )
         )
 
     def evaluate(self) -> Mapping[str, float] | None:
         """Ask the script to evaluate its model, and return the sanitized metrics, or `None` if there are none."""
 
         def request_metrics(channel: TrainingScriptIpcChannel) -> Mapping[str, float]:
-            answer = self._send_request(channel, "judge")
-            metrics = {
-                sanitize_line(name, 64): float(value) for name, value in [*dict(answer["metrics"]).items()][:100]
-            }
+            answer = self._send_request(channel, messages.Evaluate(), messages.Evaluation)
+            metrics = {sanitize_line(name, 64): float(value) for name, value in [*answer.metrics.items()][:100]}
             if metrics:  # Displays treat the first metric as the swarm's main metric.
                 main_metric = self._terms.metric.name
-                metrics = {main_metric: float(answer["metrics"][main_metric])} | metrics
+                metrics = {main_metric: float(answer.metrics[main_metric])} | metrics
             return self._read_per_case_results(channel, answer, metrics) if has_per_case_results(answer) else metrics
 
         return self._call_with_restarts(request_metrics) or None
 
     def _read_per_case_results(
-        self, channel: TrainingScriptIpcChannel, answer: JsonIpcMessage, metrics: Mapping[str, float]
+        self, channel: TrainingScriptIpcChannel, answer: messages.Evaluation, metrics: Mapping[str, float]
     ) -> Mapping[str, float]:
         file = self._scratch.path / "cases.safetensors"
         channel.copy_output(file, MAX_PREDICTIONS_BYTES)
@@ -201,12 +187,12 @@ class TrainingScriptProxyLearner:
             raise ValueError(error.args[0]) from None
         return decode_per_case_results(answer, arrays, metrics)
 
-    def predict(self, rows: Path, read: Callable[[JsonIpcMessage, Path], ResultT]) -> ResultT | None:
+    def predict(self, rows: Path, read: Callable[[list[str] | None, Path], ResultT]) -> ResultT | None:
         """Ask the script to apply its current model to new rows.
 
         Args:
             rows: A file that `swarmp2p.ml.tabular.dataframe_serialization.write_table_json` has written.
-            read: A function that validates the script's answer and a private copy of its output file. It raises
+            read: A function that validates the script's class names and a private copy of its output file. It raises
                 `ValueError` if they are invalid.
 
         Returns:
@@ -215,17 +201,22 @@ class TrainingScriptProxyLearner:
 
         def request_predictions(channel: TrainingScriptIpcChannel) -> ResultT | None:
             channel.send_file(rows, PREDICTION_INPUT_FILE)
-            answer, file = self._send_request(channel, "predict"), self._scratch.path / "predictions.safetensors"
-            if "classes" not in answer:
+            classes = self._send_request(channel, messages.Predict(), messages.Predictions).classes
+            file = self._scratch.path / "predictions.safetensors"
+            if classes is messages.Absent.KEY:
                 return None
             channel.copy_output(file, MAX_PREDICTIONS_BYTES)
-            return read(answer, file)
+            return read(classes, file)
 
         return self._call_with_restarts(request_predictions)
 
     def visible_devices(self) -> ScriptDevices:
         """Ask the script which GPUs it sees."""
-        return self._call_with_restarts(lambda channel: parse_device_report(self._send_request(channel, "devices")))
+        return self._call_with_restarts(
+            lambda channel: parse_device_report(
+                self._send_request(channel, messages.ListDevices(), messages.DeviceReport)
+            )
+        )
 
     def packages_in_use(self) -> Mapping[str, str]:
         """Return the package versions that the script reported when it started."""
@@ -291,10 +282,7 @@ class TrainingScriptProxyLearner:
         """Queue the report of a completed training round, to send to the training script with the next request. This is
         thread-safe.
         """
-        values = {field.name: getattr(round_, field.name) for field in fields(round_)}
-        self._unsent_rounds.append(
-            values | {"merged": str(round_.merged), "metrics": dict(round_.metrics), "reports": {}}
-        )
+        self._unsent_rounds.append(encode_message(replace(round_, metrics=dict(round_.metrics), reports={})))
 
     def schedule_script_change(self, change: tuple[ScriptStarter, Callable[[], None]] | None) -> None:
         """Schedule another script to take over from the next merged model. This is thread-safe.
@@ -310,11 +298,10 @@ class TrainingScriptProxyLearner:
 
         A failure at this point is only logged, because the swarm's work is already done.
         """
-        summary = {"reason": result.reason, "head": str(result.head), "best": str(result.best), "rounds": result.rounds}
 
         def let_script_finish(channel: TrainingScriptIpcChannel) -> None:
             with suppress(ChannelClosedError, TimeoutError):
-                channel.connection.send(self._build_request("end", result=summary), self._timeout)
+                channel.connection.send(self._build_request(messages.SwarmStopped(result)), self._timeout)
             if not channel.wait(self._timeout):
                 _log.warning(
                     "Terminating the training script, because it is still running %g s after the swarm finished.",
@@ -408,9 +395,11 @@ class TrainingScriptProxyLearner:
             )
             channel = self._channel = self._start_script(folder, ledgers, lambda which, path: self.export(which, path))
         channel.wait_until_launched()
-        self._apply_hello(self._exchange(channel, "start"))
+        with self._translate_channel_errors(channel, "start"):
+            hello = decode_message(messages.Hello, channel.connection.receive(self._timeout))
+        self._apply_hello(hello)
         if self._ledger_owner is not None:
-            self._send_request(channel, "belongs_to", arguments=self._ledger_owner)
+            self._send_request(channel, self._ledger_owner, messages.Done)
         if self._merged_file.exists():
             self._check_header(channel, read_schema(self._merged_file))
             self._send_merged_model(channel)
@@ -418,25 +407,24 @@ class TrainingScriptProxyLearner:
             self._request_training(channel, self._batches)
         return channel
 
-    def _apply_hello(self, hello: JsonIpcMessage) -> None:
+    def _apply_hello(self, hello: messages.Hello) -> None:
         """Store what the training script reports about itself in its first message (the hello), such as its package
         versions.
 
         This includes its differential privacy budget and accounting methods, which the peer checks against the swarm's
         agreed settings.
         """
-        packages = [(str(name), str(version)) for name, version in [*dict(hello.get("packages", {})).items()][:50]]
+        packages = [*hello.packages.items()][:50]
         self._packages = dict(
             package for package in packages if all(re.fullmatch(r"[\w.+!-]{1,80}", word) for word in package)
         )
-        self.parts = _require_int_in_range(hello["parts"], 1, MAX_MERGE_INPUTS) if "parts" in hello else None
-        if "budget" in hello:
-            budget = hello["budget"]
+        self.parts = None if hello.parts is None else _require_int_in_range(hello.parts, 1, MAX_MERGE_INPUTS)
+        if (budget := hello.budget) is not messages.Absent.KEY:
             try:
-                self.privacy_budget = None if budget is None else Budget(budget["data"], budget["epsilon"])
+                self.privacy_budget = None if budget is None else Budget(budget.data, budget.epsilon)
             except SwarmError as error:  # Its message quotes the script.
                 raise ValueError(error.args[0]) from None
-            if budget is not None and budget["data"] is None:  # Without a name, the script would not request a ledger.
+            if budget is not None and budget.data is None:  # Without a name, the script would not request a ledger.
                 raise LearnerFailed(
                     "The privacy budget has no dataset name, so its spending cannot be tracked across restarts.",
                     'Pass a name for the dataset, for example: Budget("patients").',
@@ -447,20 +435,24 @@ class TrainingScriptProxyLearner:
             "privacy_spent": lambda: self._privacy_spent,
         }
         for name, method in methods.items():
-            setattr(self, name, method if name in hello["has"] else None)
+            setattr(self, name, method if name in hello.has else None)
 
-    def _belongs_to(self, *arguments: Any) -> None:
-        self._call_with_restarts(lambda channel: self._send_request(channel, "belongs_to", arguments=arguments))
-        self._ledger_owner = [*arguments]
+    def _belongs_to(self, swarm: str, member: str, updates: int) -> None:
+        owner = messages.SetLedgerOwner((swarm, member, updates))
+        self._call_with_restarts(lambda channel: self._send_request(channel, owner, messages.Done))
+        self._ledger_owner = owner
 
     def _note_update(self, round_: int) -> None:
-        self._call_with_restarts(lambda channel: self._send_request(channel, "note_update", arguments=[round_]))
+        self._call_with_restarts(
+            lambda channel: self._send_request(channel, messages.NoteUpdate((round_,)), messages.Done)
+        )
 
     def _request_training(self, channel: TrainingScriptIpcChannel, batches: int) -> int:
-        return _require_int_in_range(self._send_request(channel, "train", batches=batches)["batches"], 0, batches)
+        answer = self._send_request(channel, messages.TrainBatches(batches), messages.BatchesTrained)
+        return _require_int_in_range(answer.batches, 0, batches)
 
     def _fetch_weights(self, channel: TrainingScriptIpcChannel) -> None:
-        self._record_privacy_spent(self._send_request(channel, "give")["privacy"])
+        self._record_privacy_spent(self._send_request(channel, messages.WriteWeights(), messages.WeightsSent).privacy)
         channel.copy_output(self._weights_file, self._max_weights_bytes(channel))
 
     def _max_weights_bytes(self, channel: TrainingScriptIpcChannel) -> int:
@@ -479,20 +471,19 @@ class TrainingScriptProxyLearner:
         """Ask the script for its header and the tensors `names`, all of which the block must read from the socket."""
         with self._translate_channel_errors(channel, "give"):
             channel.before_request()
-            channel.connection.send(self._build_request("stream", tensors=names), self._timeout)
+            channel.connection.send(self._build_request(messages.StreamWeights([*names])), self._timeout)
             deadline = time.monotonic() + self._timeout
             yield lambda buffer, _: channel.connection.receive_into(buffer, deadline)
-            answer = channel.connection.receive(self._timeout)
-        self.finished = bool(answer["finished"])
-        self._record_privacy_spent(answer["privacy"])
+            answer = self._receive_reply(channel, messages.WeightsSent)
+        self._record_privacy_spent(answer.privacy)
 
     @contextmanager
     def _open_weights_file(self, channel: TrainingScriptIpcChannel) -> Iterator[ByteReader]:
-        self._record_privacy_spent(self._send_request(channel, "give")["privacy"])
+        self._record_privacy_spent(self._send_request(channel, messages.WriteWeights(), messages.WeightsSent).privacy)
         with channel.open_output(self._max_weights_bytes(channel)) as (handle, _):
             yield file_reader(handle)
 
-    def _record_privacy_spent(self, spent: Any) -> None:
+    def _record_privacy_spent(self, spent: messages.PrivacySpent | None) -> None:
         if spent is not None:
             numbers = {name: float(spent[name]) for name in ("epsilon", "budget", "delta")}
             if all(map(math.isfinite, numbers.values())):
@@ -505,26 +496,24 @@ class TrainingScriptProxyLearner:
 
     def _send_merged_model(self, channel: TrainingScriptIpcChannel) -> None:
         channel.send_file(self._merged_file, MERGED_MODEL_FILE, is_immutable=True)
-        self._send_request(channel, "take")
+        self._send_request(channel, messages.LoadModel(), messages.Done)
 
-    def _build_request(self, command: str, **arguments: Any) -> JsonIpcMessage:
+    def _build_request(self, request: messages.NodeRequest) -> JsonIpcMessage:
         rounds = [self._unsent_rounds.popleft() for _ in range(len(self._unsent_rounds))]
-        return {"do": command, "standing": asdict(self.get_progress()), "rounds": rounds, **arguments}
+        return encode_message(request) | encode_message(messages.RequestHeader(self.get_progress(), rounds))
 
-    def _send_request(self, channel: TrainingScriptIpcChannel, command: str, **arguments: Any) -> JsonIpcMessage:
-        answer = self._exchange(channel, command, self._build_request(command, **arguments))
-        self.finished = bool(answer["finished"])
-        return answer
+    def _send_request(
+        self, channel: TrainingScriptIpcChannel, request: messages.NodeRequest, reply_type: type[_ReplyT]
+    ) -> _ReplyT:
+        with self._translate_channel_errors(channel, messages.NODE_COMMANDS[type(request)]):
+            channel.before_request()
+            channel.connection.send(self._build_request(request), self._timeout)
+            return self._receive_reply(channel, reply_type)
 
-    def _exchange(
-        self, channel: TrainingScriptIpcChannel, command: str, request: JsonIpcMessage | None = None
-    ) -> JsonIpcMessage:
-        """Send `request`, if given, and return the script's next message."""
-        with self._translate_channel_errors(channel, command):
-            if request is not None:
-                channel.before_request()
-                channel.connection.send(request, self._timeout)
-            return channel.connection.receive(self._timeout)
+    def _receive_reply(self, channel: TrainingScriptIpcChannel, reply_type: type[_ReplyT]) -> _ReplyT:
+        values = channel.connection.receive(self._timeout)
+        self.finished = decode_message(messages.ReplyHeader, values).finished
+        return decode_message(reply_type, values)
 
     @contextmanager
     def _translate_channel_errors(self, channel: TrainingScriptIpcChannel, command: str) -> Iterator[None]:
@@ -558,7 +547,7 @@ _SCRIPT_COMMAND_DESCRIPTIONS = {
 }
 
 
-def _require_int_in_range(value: Any, minimum: int, maximum: int) -> int:
-    if not isinstance(value, int) or not minimum <= value <= maximum:
+def _require_int_in_range(value: int, minimum: int, maximum: int) -> int:
+    if not minimum <= value <= maximum:
         raise ValueError(f"expected an integer from {minimum} to {maximum}, got {value!r:.40}")
     return value

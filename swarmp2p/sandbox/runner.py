@@ -26,6 +26,7 @@ from swarmp2p.common.project_dir import DATA_DIR, RESULTS_DIR, TRAINING_SCRIPT_D
 from swarmp2p.common.tracebacks import strip_library_frames
 from swarmp2p.core.errors import ConfigError, LearnerFailed, SwarmError
 from swarmp2p.sandbox.host_channel import ScriptFailure
+from swarmp2p.sandbox.messages import Done, ReportFailure
 from swarmp2p.sandbox.pretrained_errors import explain_unlisted_model, refuse_unlisted_models
 from swarmp2p.sandbox.rank_processes import (
     OtherRankFailed,
@@ -97,7 +98,7 @@ def _exit_with_failure(
         report_failure_to_supervisor(context.peer_settings["supervisor"], failure, error)
     else:
         with suppress(SwarmError, ValueError):  # A killed rank 0 may have left half an answer in the socket.
-            context.connection.request(failed=failure.problem, mend=failure.hint, again=failure.retryable)
+            context.connection.request(ReportFailure(str(failure.problem), str(failure.hint), failure.retryable), Done)
     os._exit(1)  # Exit immediately, even if the script still has threads or workers.
 
 

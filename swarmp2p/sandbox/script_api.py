@@ -13,10 +13,9 @@ import sys
 import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
-from dataclasses import asdict
 from functools import cache, cached_property
 from pathlib import Path
-from typing import Any, Self
+from typing import Any, Self, TypeVar, cast
 
 from multiformats import CID
 
@@ -27,7 +26,6 @@ from swarmp2p.common.tracebacks import simplify_user_facing_errors
 from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.control.terms.manifest_file import load_manifest, parse_manifest
 from swarmp2p.core.errors import ConfigError, SwarmError
-from swarmp2p.core.types import Phase
 from swarmp2p.ml.merge.tensors import (
     ArrayFramework,
     Weights,
@@ -44,7 +42,6 @@ from swarmp2p.peer.learner import (
     Learner,
     PartialTrainingResult,
     extract_per_case_results,
-    has_finished_training,
     imported_package_versions,
     make_deduplicating_warner,
     parse_metrics,
@@ -53,6 +50,7 @@ from swarmp2p.peer.learner import (
 from swarmp2p.peer.learner_capabilities import LEARNER_PRIVACY_METHOD_NAMES as LEARNER_PRIVACY_METHOD_NAMES
 from swarmp2p.peer.learner_capabilities import LearnerCapabilities
 from swarmp2p.peer.options import parse_integer_option
+from swarmp2p.sandbox import messages
 from swarmp2p.sandbox.devices import find_visible_devices
 from swarmp2p.sandbox.dry_run import StandaloneTrainingThread, load_project_swarm_settings
 from swarmp2p.sandbox.ipc import (
@@ -63,13 +61,15 @@ from swarmp2p.sandbox.ipc import (
     SCRIPT_OUTPUT_TENSORS_FILE,
     SWARM_SETTINGS_FILE,
     ChannelClosedError,
-    JsonIpcMessage,
     JsonLinesSocket,
 )
+from swarmp2p.sandbox.message_codec import decode_message, decode_node_request, encode_message
+from swarmp2p.sandbox.messages import SwarmProgress
 from swarmp2p.sandbox.prediction import PredictFunction, handle_prediction_request
-from swarmp2p.sandbox.proxy_learner import SwarmProgress
 from swarmp2p.sandbox.training_state import TRAINING_STATE_DIR, TrainingStateKeeper, require_restorable
 from swarmp2p.sandbox.weights_transfer import send_weights
+
+_ReplyT = TypeVar("_ReplyT", bound=messages.NodeReply)
 
 
 class ScriptToPeerConnection:
@@ -82,7 +82,7 @@ class ScriptToPeerConnection:
         self.input_dir, self.output_dir = input_dir, output_dir
         self._lock = threading.Lock()
 
-    def request(self, **message: Any) -> JsonIpcMessage:
+    def request(self, request: messages.ScriptRequest, reply_type: type[_ReplyT]) -> _ReplyT:
         """Send a request to the peer and return its answer. This is thread-safe.
 
         Raises:
@@ -90,13 +90,13 @@ class ScriptToPeerConnection:
         """
         try:
             with self._lock:
-                self._outgoing.send(message)
+                self._outgoing.send(encode_message(request))
                 answer = self._outgoing.receive()
         except ChannelClosedError:
             raise SwarmError("The swarmp2p process that started this training script has exited.") from None
         if "refused" in answer:
-            raise ConfigError(answer["refused"], answer["mend"])
-        return answer
+            raise ConfigError(*decode_message(messages.Refusal, answer))
+        return decode_message(reply_type, answer)
 
 
 class TrainingScriptContext:
@@ -237,32 +237,31 @@ class PrivacyLedgerProxy(ledger.Ledger):
         self.entries = []
         self._data = data
 
-    def _request(self, operation: str, **arguments: Any) -> JsonIpcMessage:
-        return _require_script_context().connection.request(ledger=operation, data=self._data, **arguments)
+    def _request(self, request: messages.LedgerRequest, reply_type: type[_ReplyT]) -> _ReplyT:
+        return _require_script_context().connection.request(request, reply_type)
 
     @contextmanager
     def open(self) -> Iterator[None]:
-        self.entries += [
-            ledger.LedgerEntry(**values) for values in self._request("open", known=len(self.entries))["entries"]
-        ]
+        request = messages.OpenLedger(self._data, known=len(self.entries))
+        self.entries += self._request(request, messages.LedgerEntries).entries
         try:
             yield
         finally:
-            self._request("close")
+            self._request(messages.CloseLedger(self._data), messages.Done)
 
     def write(self, entry: ledger.LedgerEntry) -> None:
-        self._request("write", entry=asdict(entry))
+        self._request(messages.WriteLedgerEntry(self._data, entry), messages.Done)
         self.entries.append(entry)
 
-    def request_share(self, **demand: float | None) -> tuple[float, int] | None:
-        share = self._request("share", demand=demand)["share"]
-        return None if share is None else (share[0], share[1])
+    def request_share(self, **demand: Any) -> tuple[float, int] | None:
+        request = messages.RequestBudgetShare(self._data, messages.PlannedTraining(**demand))
+        return self._request(request, messages.BudgetShare).share
 
     def record_example_hashes(self, hashes: frozenset[str]) -> list[str]:
-        return [*self._request("examples", hashes=sorted(hashes))["others"]]
+        return self._request(messages.RecordExamples(self._data, sorted(hashes)), messages.OverlappingDatasets).others
 
     def count_updates(self, swarm: str, member: str) -> int:
-        return int(self._request("updates", swarm=swarm, member=member)["updates"])
+        return self._request(messages.CountUpdates(self._data, swarm, member), messages.UpdateCount).updates
 
 
 class ScriptSidePeerProxy:
@@ -292,16 +291,16 @@ class ScriptSidePeerProxy:
                 f"the columns, but the training script did not use it to read a table.",
                 "Read the data with swarmp2p.table(), or delete the data dictionary.",
             )
-        hello: JsonIpcMessage = {"has": self._capabilities.privacy_method_names}
-        hello["packages"] = imported_package_versions()
-        if self._context.parts is not None:
-            hello["parts"] = self._context.parts
+        hello = messages.Hello(
+            self._capabilities.privacy_method_names, imported_package_versions(), self._context.parts
+        )
         if self._capabilities.supports_privacy_budget:
             budget = self._capabilities.privacy_budget
-            hello["budget"] = None if budget is None else {"data": budget.data, "epsilon": budget.epsilon}
+            declared = None if budget is None else messages.DeclaredBudget(budget.data, budget.epsilon)
+            hello = hello._replace(budget=declared)
         self._context.has_joined = True
         try:
-            self._context.connection.incoming.send(hello)
+            self._context.connection.incoming.send(encode_message(hello))
         except ChannelClosedError:
             raise ConfigError(
                 "This training script has already joined the swarm once, and cannot join again.",
@@ -320,56 +319,53 @@ class ScriptSidePeerProxy:
         incoming = self._context.connection.incoming
         try:
             while True:
-                request = incoming.receive()
-                self._progress = self._context.progress = SwarmProgress(**request["standing"])
-                for values in request["rounds"] if on_round is not None else ():
-                    decoded = {"phase": Phase(values["phase"]), "leaders": (*values["leaders"],)}
-                    on_round(Round(**values | decoded | {"merged": CID.decode(values["merged"])}))  # type: ignore[misc]
-                if request["do"] == "end":
-                    values, self._context.has_swarm_stopped = request["result"], True
-                    self.result = Result(**values | {which: CID.decode(values[which]) for which in ("head", "best")})
+                values = incoming.receive()
+                header, request = decode_message(messages.RequestHeader, values), decode_node_request(values)
+                self._progress = self._context.progress = header.standing
+                if on_round is not None:
+                    for round_ in header.rounds:
+                        on_round(decode_message(Round, round_))
+                if isinstance(request, messages.SwarmStopped):
+                    self.result, self._context.has_swarm_stopped = request.result, True
                     return self.result
-                incoming.send(self._handle_request(request) | {"finished": has_finished_training(self._learner)})
+                reply = encode_message(self._handle_request(request))
+                incoming.send(reply | encode_message(messages.ReplyHeader(self._capabilities.has_finished())))
         except ChannelClosedError:
             standalone_run = self._context.standalone_run
             raise (standalone_run and standalone_run.join()) or SwarmError(
                 "The swarmp2p process that started this training script has exited."
             ) from None
 
-    def _handle_request(self, request: JsonIpcMessage) -> JsonIpcMessage:
+    def _handle_request(self, request: messages.NodeRequest) -> messages.ScriptReply:
         learner, connection = self._learner, self._context.connection
-        match request["do"]:
-            case "train":
+        match request:
+            case messages.TrainBatches(batches):
                 self._context.state_keeper.before_training()
-                trained = learner.train(request["batches"])
-                return {
-                    "batches": int(trained.batches)
-                    if isinstance(trained, PartialTrainingResult)
-                    else request["batches"]
-                }
-            case "weigh":
-                return {
-                    "weight": parse_integer_option("weight", self._weight() if callable(self._weight) else self._weight)
-                }
-            case "give" | "stream":
+                if isinstance(trained := learner.train(batches), PartialTrainingResult):
+                    batches = int(trained.batches)
+                return messages.BatchesTrained(batches)
+            case messages.GetUpdateWeight():
+                weight = self._weight() if callable(self._weight) else self._weight
+                return messages.UpdateWeight(parse_integer_option("weight", weight))
+            case messages.WriteWeights() | messages.StreamWeights():
                 self._context.state_keeper.save()
                 if read_in_place := self._capabilities.read_weights_in_place:
                     read_in_place(lambda weights: self._hand_over(weights, request))
                 else:
                     self._hand_over(learner.get_weights(), request)
                 spent = self._capabilities.privacy_spent
-                return {"privacy": spent() if callable(spent) else None}
-            case "take":
+                return messages.WeightsSent(cast("messages.PrivacySpent | None", spent() if spent else None))
+            case messages.LoadModel():
                 model = connection.input_dir / MERGED_MODEL_FILE
                 self._context.state_keeper.before_loading_model(model)
                 learner.set_weights(
                     model if isinstance(self._weights_kind, Path) else read_weights(model, self._weights_kind)
                 )
-            case "judge":
+            case messages.Evaluate():
                 return self._evaluate()
-            case "devices":
+            case messages.ListDevices():
                 return find_visible_devices()
-            case "predict":
+            case messages.Predict():
                 tables = self._context.tables
                 return handle_prediction_request(
                     learner,
@@ -378,17 +374,17 @@ class ScriptSidePeerProxy:
                     connection.input_dir / PREDICTION_INPUT_FILE,
                     connection.output_dir / SCRIPT_OUTPUT_TENSORS_FILE,
                 )
-            case "belongs_to" if belongs_to := self._capabilities.belongs_to:
-                belongs_to(*request["arguments"])
-            case "note_update" if note_update := self._capabilities.note_update:
-                note_update(*request["arguments"])
-        return {}
+            case messages.SetLedgerOwner() if belongs_to := self._capabilities.belongs_to:
+                belongs_to(*request.arguments)
+            case messages.NoteUpdate() if note_update := self._capabilities.note_update:
+                note_update(*request.arguments)
+        return messages.Done()
 
-    def _hand_over(self, weights: Weights, request: JsonIpcMessage) -> None:
+    def _hand_over(self, weights: Weights, request: messages.NodeRequest) -> None:
         connection, list_untrained = self._context.connection, self._capabilities.untrained
         self._weights_kind = weights if isinstance(weights, Path) else detect_array_framework(weights)
-        if request["do"] == "stream":
-            send_weights(weights, request["tensors"], connection.incoming.send_bytes)
+        if isinstance(request, messages.StreamWeights):
+            send_weights(weights, request.tensors, connection.incoming.send_bytes)
         else:
             write_weights_with_framework_metadata(
                 weights,
@@ -396,19 +392,19 @@ class ScriptSidePeerProxy:
                 untrained=list_untrained() if list_untrained else None,
             )
 
-    def _evaluate(self) -> JsonIpcMessage:
+    def _evaluate(self) -> messages.Evaluation:
         name, returned = self._context.terms.metric.name, self._learner.evaluate()
         cases = extract_per_case_results(returned)
         metrics = parse_metrics(
             returned, name, self._warn if cases is None else lambda _: None
         )  # For test cases, the peer logs the warnings itself.
         if cases is None:
-            return {"metrics": {name: metrics[name]} | metrics if name in metrics else {}}
+            return messages.Evaluation({name: metrics[name]} | metrics if name in metrics else {})
         from swarmp2p.sandbox.per_case_results import encode_per_case_results
 
-        description, arrays = encode_per_case_results(cases)
+        answer, arrays = encode_per_case_results(cases, {name: metrics.get(name, math.nan)} | metrics)
         write_weights(arrays, self._context.connection.output_dir / SCRIPT_OUTPUT_TENSORS_FILE)
-        return {"metrics": {name: metrics.get(name, math.nan)} | metrics, **description}
+        return answer
 
     def status(self) -> SwarmProgress:
         """Return the swarm's progress as of the peer's last request."""
@@ -432,7 +428,7 @@ class ScriptSidePeerProxy:
                 'Pass "best" for the best model, or "head" for the latest global model.',
             )
         connection, destination = self._context.connection, validate_model_output_path(path)
-        connection.request(model=which)
+        connection.request(messages.ExportModel("best" if which == "best" else "head"), messages.Done)
         with (connection.input_dir / EXPORTED_MODEL_FILE).open("rb") as source, open_atomic_write(destination) as copy:
             shutil.copyfileobj(source, copy)
         return destination

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.ml.merge.registry import rule_from_draft
-from swarmp2p.sandbox.proxy_learner import SwarmProgress
+from swarmp2p.sandbox.messages import SwarmProgress
 from swarmp2p.sandbox.script_api import get_script_context
 
 if TYPE_CHECKING:
