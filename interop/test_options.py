@@ -22,7 +22,7 @@ from swarmp2p.control.chain.rpc import RpcClient
 from swarmp2p.peer.relay_node import open_relay
 from swarmp2p.testing.local_swarm import local_swarm
 
-KUBO_TEST = "interop/dataplane/test_kubo.py::test_what_is_published_is_pinned_and_any_ipfs_program_can_read_it"
+KUBO_TEST = "interop/dataplane/test_kubo.py::test_published_content_is_pinned_and_readable_with_ipfs"
 
 
 def run_pytest(*arguments, **environment):

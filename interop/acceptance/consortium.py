@@ -1,12 +1,12 @@
-"""Runs a consortium of eight hospitals for each seed, and prints a line on each.
+"""Run a consortium of eight hospitals for each seed, and print one result line per run.
 
-None of them can be dialled, one is behind an HTTP proxy that lets only TLS to port 443 pass, and the chain, too, is reached
-by a relay's port alone. One trains 20 times longer. Every 10 s a random link is gone for 3 to 6 s. One program crashes at
-its first start, and is started again, as systemd does. A minute of theirs takes half a second. In the scenario `program` all
-run one program, confined: one table has another unit, and in mid-run the members change the program.
+No hospital accepts connections, one is behind an HTTP proxy that forwards only TLS to port 443, and the chain is
+reachable only through a relay. One hospital trains 20 times slower. Every 10 s, a random link goes down for 3 to 6 s.
+One process crashes on its first start and is restarted. Half a second stands for one minute. In the `program` scenario,
+all run the same sandboxed script, one table uses a different unit, and the script changes during the run.
 
-All is well where no round is aborted, every member is in a third of the merges, and all end with the last model. The folder
-of a run that went wrong is kept: what each process said is in it.
+A run passes if no round is aborted, every member is in a third of the merges, and all end with the last model. The
+folder of a failed run is kept, with each process's logs.
 """
 
 import argparse
@@ -40,18 +40,17 @@ SCENARIOS = {
 }
 NEEDED = tuple(SCENARIOS)[:3]
 EVERY, SHORTEST, LONGEST = 10.0, 3.0, 6.0
-"""Seconds between two links that go, and for which they do."""
+"""The seconds between link outages, and the range of their duration."""
 A_ROUND = 3.0
-"""Seconds that one takes, roughly."""
+"""The approximate duration of a round in seconds."""
 SHARE = 1 / 3
-"""Of the merges, that each member has to be in."""
-NETWORK_OF_ITS_OWN = 0x40000000
-"""CLONE_NEWNET."""
+"""The minimum fraction of merges that must include each member."""
+CLONE_NEWNET = 0x40000000
 
 
 @contextmanager
 def links_lost(hosts: ConsortiumHosts, names: Sequence[str], chance: Random) -> Iterator[None]:
-    """One after the other, while the block lasts."""
+    """Disconnect random hosts, one at a time, until the context exits."""
     over = threading.Event()
 
     def lose() -> None:
@@ -72,8 +71,8 @@ def links_lost(hosts: ConsortiumHosts, names: Sequence[str], chance: Random) -> 
 
 
 @contextmanager
-def noted(wrong: list[str]) -> Iterator[None]:
-    """What goes wrong in the block ends it, and is written down."""
+def record_failure(wrong: list[str]) -> Iterator[None]:
+    """Catch a `Wrong` error and append its message to `wrong`."""
     try:
         yield
     except Wrong as error:
@@ -81,7 +80,7 @@ def noted(wrong: list[str]) -> Iterator[None]:
 
 
 def kill_relay_in_use(swarm: Consortium, after: int, chance: Random) -> str:
-    """That through which more came in a whole round, in the middle of the next one. Returns its name."""
+    """Find the relay with the most traffic in one round, kill it during the next round, and return its name."""
     swarm.until(lambda: swarm.merged() >= after)
     before = swarm.hosts.bytes_in()
     swarm.until(lambda: swarm.merged() > after)
@@ -93,11 +92,7 @@ def kill_relay_in_use(swarm: Consortium, after: int, chance: Random) -> str:
 
 
 def judge(swarm: Consortium, rounds: int, wrong: list[str]) -> str:
-    """Who was in how many merges, in words.
-
-    Args:
-        wrong: what is wrong is added.
-    """
+    """Return a summary of each member's merge count, and append any failures to `wrong`."""
     told = swarm.rounds()
     merges = [each for each in told if each["model"]]
     aborted = sum(not each["model"] for each in told[:-1])
@@ -118,7 +113,7 @@ def judge(swarm: Consortium, rounds: int, wrong: list[str]) -> str:
 
 
 def attempt(scenario: str, seed: int, rounds: int, folder: Path, preloaded: Preloaded) -> bool:
-    """Run one seed, and print a line on it; whether all was well."""
+    """Run one seed, print its result, and return whether it passed."""
     begun, cast, chance = time.monotonic(), Cast(scenario, seed), Random(seed)
     shutil.rmtree(folder, ignore_errors=True)
     has_program = scenario == "program"
@@ -130,7 +125,7 @@ def attempt(scenario: str, seed: int, rounds: int, folder: Path, preloaded: Prel
         swarm = stack.enter_context(
             closing((WithProgram if has_program else Consortium)(folder, cast, hosts, preloaded))
         )
-        with noted(wrong):
+        with record_failure(wrong):
             swarm.open()
             with links_lost(hosts, (*HOSPITALS, *cast.relays), Random(seed)):
                 swarm.take_part()
@@ -138,7 +133,7 @@ def attempt(scenario: str, seed: int, rounds: int, folder: Path, preloaded: Prel
                     after = chance.randint(rounds // 4, rounds // 2)
                     killed = f"; {kill_relay_in_use(swarm, after, chance)} killed after round {after + 1}"
                 swarm.until(lambda: all(swarm.code(name) == 0 for name in HOSPITALS))
-        with noted(wrong):
+        with record_failure(wrong):
             told = judge(swarm, rounds, wrong)
     word = "FAILED" if wrong else "passed"
     lines = [f"{word}  {scenario}, seed {seed}, {time.monotonic() - begun:.0f} s: {told}{killed}", *wrong]
@@ -151,14 +146,14 @@ def attempt(scenario: str, seed: int, rounds: int, folder: Path, preloaded: Prel
 
 
 def enter_own_network() -> None:
-    """Have this thread, and what it starts, see another network than the others do."""
-    if ctypes.CDLL(None, use_errno=True).unshare(NETWORK_OF_ITS_OWN):
+    """Move this thread, and the processes that it starts, into a new network namespace."""
+    if ctypes.CDLL(None, use_errno=True).unshare(CLONE_NEWNET):
         raise OSError(ctypes.get_errno(), "cannot make a network namespace")
     run("ip", "link", "set", "lo", "up")
 
 
 def main() -> int:
-    """Run seeds; the exit code is 1 if one of them went wrong."""
+    """Run the seeds, and return 1 if any failed."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     told = "; ".join(f"{name}: {what}" for name, what in SCENARIOS.items())
     parser.add_argument("--scenario", choices=SCENARIOS, help=f"{told}  [default: the first three]")
@@ -170,7 +165,7 @@ def main() -> int:
     options = parser.parse_args()
     enter_network()
     for name in [name for name in os.environ if name.lower().endswith("_proxy")]:
-        del os.environ[name]  # this machine's own
+        del os.environ[name]  # Ignore this machine's own setting.
     root = (options.folder or Path(tempfile.mkdtemp(prefix="consortium-"))).resolve()
     with closing(Preloaded()) as preloaded, ThreadPoolExecutor(options.at_once, initializer=enter_own_network) as pool:
         runs = [

@@ -1,4 +1,4 @@
-"""The hosts of `make accept-consortium`: eight hospitals, and what stands between them."""
+"""The hosts of `make accept-consortium`: eight hospitals, the relays, the chain and the HTTP proxy."""
 
 import subprocess
 import sys
@@ -18,13 +18,13 @@ ROOT = Path(__file__).parents[2]
 
 
 class Cast:
-    """Who is what in a run.
+    """The hosts' roles in a run.
 
     Attributes:
-        relays: hosts that relay, and are no members.
-        other_unit: the member whose table has one, where all run a common program.
-        open: members that can be dialled.
-        ways: the hosts by whose port 443 the others reach each other and the chain. Without any they do so directly.
+        relays: The relay hosts, which are not members.
+        other_unit: The member whose table uses a different unit, in the `program` scenario.
+        open: The members that accept connections.
+        ways: The hosts through whose port 443 the others reach each other and the chain. Empty for direct access.
     """
 
     def __init__(self, scenario: str, seed: int) -> None:
@@ -37,18 +37,14 @@ class Cast:
             self.open, self.proxied = HOSPITALS, ""
 
     def describe(self, name: str) -> str:
-        """A member, and what is special about it."""
+        """Return a member's name with its role."""
         roles = {self.slow: "slow", self.crashing: "crashed", self.proxied: "proxied", self.other_unit: "other unit"}
         role = roles.get(name, "open" if [name] == [*self.open] else "")
         return f"{name} ({role})" if role else name
 
 
 class ConsortiumHosts(Hosts):
-    """Each has a firewall, which drops whatever is not needed. One has the HTTP proxy.
-
-    Args:
-        log: what the proxy says.
-    """
+    """Hosts with default-deny firewalls. One runs the HTTP proxy, which writes to `log`."""
 
     _proxy: "subprocess.Popen[bytes] | None" = None
 
@@ -74,7 +70,7 @@ class ConsortiumHosts(Hosts):
         return self.address(NAMES.index(name))
 
     def _rules(self, name: str) -> str:
-        """For nftables."""
+        """Return a host's nftables rules."""
         rules = "type filter hook {} priority 0; policy drop; {} lo accept; ct state established accept; {};"
         callers = ", ".join(map(self.address_of, self._cast.ways or HOSPITALS))
         served = dict.fromkeys((*self._cast.relays, *self._cast.open), f"tcp dport {PORT} accept") | {

@@ -1,4 +1,4 @@
-"""What hospitals train in `make accept-consortium`: each sleeps, and goes a step further on a way of its own."""
+"""The learner of `make accept-consortium`, which sleeps and moves its weights in a direction of its own."""
 
 import os
 import time
@@ -17,8 +17,7 @@ def genesis() -> dict[str, np.ndarray]:
 
 
 class Hospital:
-    """Its way is that of the number WAY, a batch takes it NAP seconds, and where CRASHES is set it dies in the first one: all
-    are variables."""
+    """Reads its seed from the variable WAY and its seconds per batch from NAP. If CRASHES is set, `train` raises."""
 
     weight = 1000
 

@@ -1,4 +1,4 @@
-"""The hospitals of `make accept-consortium` with a common program, each in a folder of its own."""
+"""The hospitals of `make accept-consortium` with a shared training script, each in its own project folder."""
 
 import shutil
 from pathlib import Path
@@ -63,7 +63,7 @@ class WithProgram(Consortium):
         return self._command(name, *arguments, folder=self.site(name), log=self.folder / f"{name}.typed")
 
     def take_part(self) -> None:
-        """Until all train by the second program."""
+        """Start all members, and wait until they have switched to the second script."""
         other = self.cast.other_unit
         for name in HOSPITALS:
             self._furnish(name)
@@ -94,7 +94,7 @@ class WithProgram(Consortium):
                     raise Wrong(f"{name} has ended with the first program")
                 elif (name in typed and typed[name].code() not in (None, 0)) or (
                     name not in typed and self._told(name, "swarmp2p accept")
-                ):  # its link was gone: it is typed again
+                ):  # The link was down, so retry the command.
                     typed[name] = self._type(name, *words[name])
             return len(done) == len(HOSPITALS)
 

@@ -1,4 +1,4 @@
-"""The swarm of `make accept-consortium`: its processes, and what they have said."""
+"""Starts the processes of `make accept-consortium` and reads their output."""
 
 import json
 import time
@@ -26,22 +26,22 @@ from swarmp2p.core.config import Knobs
 from swarmp2p.testing.local_swarm import local_swarm
 
 BATCHES = 20
-"""In an interval."""
+"""The number of batches per interval."""
 INTERVAL, GRACE, SLOWER = 0.5, 2, 20
-"""Seconds of training, for which one member takes 20 times as long, and seconds for which a round waits for it."""
+"""The training interval and the grace period in seconds, and the slow member's slowdown factor."""
 LIMIT = 900.0
-"""Seconds after which a run is taken never to end. With a program, and less than a core, it takes six minutes."""
+"""A run's timeout in seconds. The `program` scenario takes six minutes on less than one core."""
 RESTART = 1.0
 """Seconds after which a program that crashed is started again."""
 TICK = 0.2
 
 
 class Wrong(Exception):
-    """What must not happen has happened."""
+    """The run has failed."""
 
 
 def found(folder: Path, rounds: int, **terms: Any) -> None:
-    """Found a swarm in a new folder, and invite everybody. Its chain is kept there, to go on on a host of its own."""
+    """Found a swarm in a new folder and invite all hospitals. The chain's data stays there for the chain's host."""
     timing: dict[str, Any] = terms | {"interval_seconds": INTERVAL, "grace": GRACE, "knobs": Knobs()}
     timing |= {"collect_timeout": 600, "merge_timeout": 600}
     with local_swarm(genesis(), HOSPITALS, rounds=rounds, sync_interval=BATCHES, folder=folder, **timing):
@@ -49,7 +49,7 @@ def found(folder: Path, rounds: int, **terms: Any) -> None:
 
 
 class Consortium:
-    """A founded swarm on its hosts. All processes are meant by the names of these."""
+    """A founded swarm on its hosts. Each process is identified by its host's name."""
 
     def __init__(self, folder: Path, cast: Cast, hosts: ConsortiumHosts, preloaded: Preloaded) -> None:
         self.folder, self.cast, self.hosts = folder, cast, hosts
@@ -62,14 +62,14 @@ class Consortium:
             self._write_manifest(name)
 
     def open(self) -> None:
-        """Start the chain, and what relays."""
+        """Start the chain and the relays."""
         self._run(CHAIN, "chain", "--host", "0.0.0.0", "--port", str(CHAIN_PORT), "--home", "chain", "--json")
         for name in self.cast.relays:
             self._run(name, "relay", f"{name}.toml", "--listen", f"0.0.0.0:{PORT}", "--home", name, "--json")
         self.until(lambda: all(self._said(name) for name in (CHAIN, *self.cast.relays)))
 
     def _write_manifest(self, name: str) -> None:
-        """The founded one, with the ways to the chain and to the others that this host has."""
+        """Write a copy of the manifest with this host's RPC and bootstrap addresses."""
         own = {"rpc": [f"http://{self.hosts.address_of(CHAIN)}:{CHAIN_PORT}"], "bootstrap": []}
         if name in HOSPITALS and name not in self.cast.open:
             places = [
@@ -96,7 +96,7 @@ class Consortium:
         self._processes[name] = self._command(name, "-v", *arguments, **{"log": self._log(name)} | more)
 
     def _command(self, name: str, *arguments: str, **more: Any) -> Process:
-        """On this host. `more`: its log, perhaps its folder, and variables."""
+        """Start a command on the host `name`. `more` holds `log`, optionally `folder`, and environment variables."""
         if name == self.cast.proxied:
             more["HTTPS_PROXY"] = f"http://{LOGIN_IN_URL}@{self.hosts.address_of(PROXY)}:{PROXY_PORT}"
         return self._preloaded.run(
@@ -117,7 +117,7 @@ class Consortium:
         )  # fmt: skip
 
     def take_part(self) -> None:
-        """Start all members, and the one that crashes again."""
+        """Start all members, and restart the one that crashes."""
         crashing = self.cast.crashing
         for name in HOSPITALS:
             self.start(name, CRASHES="1" if name == crashing else "")
@@ -129,15 +129,11 @@ class Consortium:
         self._processes.pop(name).kill()
 
     def code(self, name: str) -> int | None:
-        """How the process has ended; None: it runs."""
+        """Return the process's exit code, or None if it is running."""
         return self._processes[name].code()
 
     def until(self, condition: Callable[[], bool]) -> None:
-        """Wait for something.
-
-        Raises:
-            Wrong: it takes too long, or a process fails meanwhile.
-        """
+        """Wait for `condition`. Raise `Wrong` if the run times out or a process fails."""
         while not condition():
             failed = [
                 f"{name} has ended with exit code {self.code(name)}" for name in self._processes if self.code(name)
@@ -150,16 +146,16 @@ class Consortium:
             time.sleep(TICK)
 
     def said(self, name: str, kind: str) -> Sequence[dict[str, Any]]:
-        """What a member has said of this kind."""
+        """Return the JSON events of this kind that a member has printed."""
         lines = [json.loads(line) for line in self._said(name).splitlines()]
         return [line for line in lines if line["kind"] == kind]
 
     def merged(self) -> int:
-        """How many models the members have taken over."""
+        """Return the largest number of models that any member has applied."""
         return max(self._said(name).count('"kind": "round"') for name in HOSPITALS)
 
     def rounds(self) -> Sequence[dict[str, Any]]:
-        """All of them, as the chain tells."""
+        """Return all rounds according to the chain."""
         log = self.folder / f"rounds-{time.time_ns()}.json"
         asking = self._preloaded.run(
             "rounds", f"{CHAIN}.toml", "--json",

@@ -21,7 +21,7 @@ from interop.support.demo_run import MISSED, DemoRun, run_demo
 LEADER_STEPS = ("fetch", "claim", "attest", "finalize")
 WIDE = ("--hidden", "65536", "--rounds", "10")
 KILLED = ("--hidden", "65536", "--rounds", "14", "--leaders", "4", "--swarm-only")
-"""Rounds enough for a process to start again beside three busy ones, and to take part once more."""
+"""These options leave enough rounds for a killed process to restart and rejoin while three others are busy."""
 SPARE_SEEDS = 10
 """More seeds to try where a kill missed its step."""
 MIB = 1 << 20
@@ -29,7 +29,7 @@ MIB = 1 << 20
 
 @dataclass(frozen=True)
 class Outcome:
-    """One run: what was found, and what is wrong with it ('' if nothing is)."""
+    """A run's measurements, and its failure or an empty string."""
 
     name: str
     found: str
@@ -37,7 +37,7 @@ class Outcome:
 
 
 def judge(run: DemoRun, name: str, found: str, **conditions: bool) -> Outcome:
-    """The outcome of a demo that ended well and meets all conditions."""
+    """Return an outcome that passes if the demo succeeded and all conditions hold."""
     if run.code != 0 or not run.result:
         return Outcome(name, found, run.complaint())
     failed = [condition for condition, holds in {"one_head": len(run.heads) == 1, **conditions}.items() if not holds]
@@ -66,12 +66,12 @@ def accuracy(
 
 
 def anvil(seeds: int) -> Iterator[Outcome]:
-    """The same on anvil, whose blocks take their time."""
+    """Run the accuracy check on anvil, with looser time limits for its slower blocks."""
     yield from accuracy(seeds, "anvil", most_seconds=300.0, most_latency=5.0)
 
 
 def leaders() -> Iterator[Outcome]:
-    """19 MB merged by four leaders and by one: the same model."""
+    """Check that four aggregators and one aggregator produce the same 19 MB model."""
     four = run_demo(*WIDE, "--leaders", "4", limit=1800)
     yield judge(four, "four leaders", f"{four.seconds:.0f} s", k=four.result.get("k") == 4)
     one = run_demo(*WIDE, "--leaders", "1", limit=1800)

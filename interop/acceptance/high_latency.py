@@ -39,18 +39,18 @@ NAMES = ("ann", "bob", "cem", "dee")
 """The first one founds the swarm."""
 MBIT = 100.0
 INTERVAL = 1.0
-"""Seconds that each trains."""
+"""The training time per round in seconds."""
 MARS = 40 * 60.0
 
 
 @dataclass(frozen=True)
 class Case:
-    """Where the members are."""
+    """The members' network distance and the model size."""
 
     distance: Distance
-    """In true time."""
+    """The distance before time scaling."""
     mb: float
-    """Of the model. Where time is scaled it is small: each doubling of TCP's window takes a round trip."""
+    """The model size. It is small in scaled cases, because each doubling of TCP's window takes a round trip."""
     scaled: bool = False
 
 
@@ -62,14 +62,14 @@ CASES = {
 
 
 def lines_for(delay: float) -> dict[str, Any]:
-    """What the manual has a manifest say for members that are so many seconds away, one way."""
+    """Return the manifest settings that the manual recommends for a one-way delay in seconds."""
     parts = [tomllib.loads(block.body) for block in blocks_of(PAGE) if block.language == "toml"]
     (found,) = [part for part in parts if part["local"]["round_trip"] == 2 * delay]
     return found
 
 
 def settings(lines: Mapping[str, Any], scale: float) -> dict[str, Any]:
-    """Fields of a manifest with these lines, whose times are so many times shorter."""
+    """Return the manifest fields for these settings, with their times divided by `scale`."""
     timing = {name: key.default for name, key in MANIFEST_SCHEMA["timing"].items() if name != "interval"}
     timing |= {name: math.ceil(seconds / scale) for name, seconds in lines.get("timing", {}).items()}
     knobs = Knobs(**{name: seconds / scale for name, seconds in lines["local"].items()})
@@ -84,7 +84,7 @@ def report(
     trip: float,
     scale: float,
 ) -> list[str]:
-    """Print how long it took, and return what is wrong."""
+    """Print the round durations, and return the failures."""
 
     def shown(seconds: float) -> str:
         true = f", {seconds * scale / 3600:.1f} h in true time" if scale > 1 else ""
@@ -108,7 +108,7 @@ def report(
 
 
 def run(case: Case, options: argparse.Namespace, folder: Path) -> list[str]:
-    """One swarm, to its end; what is wrong."""
+    """Run one swarm to its end, and return the failures."""
     scale = options.scale if case.scaled else 1.0
     distance = replace(case.distance, delay=case.distance.delay / scale)
     terms = settings({"local": {}} if options.defaults else lines_for(case.distance.delay), scale)
@@ -130,7 +130,7 @@ def run(case: Case, options: argparse.Namespace, folder: Path) -> list[str]:
 
 
 def run_all() -> int:
-    """Side by side, each in a network of its own."""
+    """Run all cases in parallel, each in its own network."""
     command = [sys.executable, "-m", "interop.acceptance.high_latency", *sys.argv[1:]]
     running = {name: subprocess.Popen([*command, name], stdout=subprocess.PIPE, text=True) for name in CASES}
     for name, process in running.items():
@@ -139,7 +139,7 @@ def run_all() -> int:
 
 
 def main() -> int:
-    """0 if all is as it has to be."""
+    """Return 0 if all checks pass."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("case", nargs="?", choices=CASES, help="default: all")
     parser.add_argument("--scale", type=float, default=1200, help="how many times shorter all times are on Mars")

@@ -1,4 +1,4 @@
-"""The long runs on content: `make accept-content`. Several minutes each on two cores."""
+"""Long content storage and transfer tests: `make accept-content`. Each takes several minutes on two cores."""
 
 import os
 import random
@@ -40,11 +40,11 @@ def node(tmp_path: Path) -> Iterator[KuboNode]:
 
 @pytest.mark.parametrize("phase", [Phase.COLLECTING, Phase.MERGING])
 @pytest.mark.parametrize("how", [signal.SIGTERM, signal.SIGKILL])
-def test_kubo_dies_in_any_phase(tmp_path: Path, phase: Phase, how: signal.Signals) -> None:
+def test_swarm_survives_a_kubo_restart_in_any_phase(tmp_path: Path, phase: Phase, how: signal.Signals) -> None:
     check_swarm_with_dying_nodes(tmp_path, phase, how)
 
 
-async def test_a_gigabyte_to_kubo_and_back_in_flat_memory(node: KuboNode, tmp_path: Path) -> None:
+async def test_gigabyte_round_trip_through_kubo_uses_bounded_memory(node: KuboNode, tmp_path: Path) -> None:
     store = EmbeddedStore(tmp_path / "content")
     model = tmp_path / "model"
     with model.open("wb") as file:
@@ -69,11 +69,11 @@ async def test_a_gigabyte_to_kubo_and_back_in_flat_memory(node: KuboNode, tmp_pa
 
 
 def peak() -> int:
-    """The most memory that this process had, in kilobytes."""
+    """Return this process's peak RSS in kilobytes."""
     return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
 
 
-def test_cids_of_two_thousand_sizes_are_kubos(node: KuboNode, tmp_path: Path) -> None:
+def test_cids_match_kubo_for_2000_file_sizes(node: KuboNode, tmp_path: Path) -> None:
     file = tmp_path / "file"
     with ipfshttpclient.Client(node.api, timeout=60) as client:
         for _ in range(SEEDS):

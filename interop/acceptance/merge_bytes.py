@@ -1,13 +1,12 @@
-"""Whether merges give the same bytes on other machines: `make accept-merge`.
+"""Checks that merges give identical bytes on other machines: `make accept-merge`.
 
-All merge vectors, the start-up test, a model of every dtype merged by every rule on every wire, and updates that members mask
-for each other, under
+It covers the merge vectors, the start-up self-test, masked updates, and every dtype, rule and codec, under:
 
-* this environment's NumPy, with the processor's vector units as NumPy chooses them and with all of them off;
-* the oldest NumPy that the library allows and a later one, in environments of their own, with and without vector units;
-* NumPy for aarch64 under qemu (tools/aarch64), where that can be had, without and with the compiled steps.
+* this environment's NumPy, with and without SIMD;
+* the oldest supported NumPy and a later one, each in its own environment, with and without SIMD;
+* NumPy for aarch64 under qemu (tools/aarch64), if available, with and without the C extension.
 
-A program each, so that nothing is shared; they print digests, which must all be equal.
+Each runs in a separate process and prints digests, which must all be equal.
 """
 
 import argparse
@@ -28,19 +27,19 @@ from typing import Any
 ROOT = Path(__file__).parents[2]
 TOOLS = ROOT / ".tools"
 NUMPYS = ("1.26.0", "2.0.0")
-"""The oldest release that pyproject.toml allows, and the first of the second series; the environment itself has a new one."""
+"""The oldest release that pyproject.toml allows, and an early NumPy 2. This environment has a recent one."""
 MASKING = ("cryptography", "safetensors")
 """What masking an update needs besides NumPy."""
 COMPILER = "ziglang==0.17.1"
-"""A C compiler for all processors, which pip installs."""
+"""A C cross-compiler that pip can install."""
 STEPS = "SWARMP2P_STEPS"
 """Environment variable: a compiled `swarmp2p.ml.merge._steps` to use."""
 ELEMENTS = 40_000
-"""Of each tensor: more than two of the kernels' blocks, and no multiple of a vector's length."""
+"""The elements per tensor: more than two kernel blocks, and not a multiple of the SIMD width."""
 
 
 def main() -> int:
-    """0 if all environments that could be had agree."""
+    """Return 0 if all available environments agree."""
     parser = argparse.ArgumentParser(description="Merge on other NumPys and processors, and compare the bytes.")
     parser.add_argument("--child", action="store_true", help="run here, and print the digests as JSON")
     parser.add_argument("--need", action="store_true", help="an environment that cannot be had is a failure")
@@ -68,7 +67,7 @@ def main() -> int:
 
 
 def report(results: dict[str, Any]) -> int:
-    """Says what differs, and returns how much."""
+    """Print the differing cases, and return their number."""
     first = next(iter(results.values()), {"digests": {}})["digests"]
     bad = 0
     for name, result in results.items():
@@ -84,7 +83,7 @@ def report(results: dict[str, Any]) -> int:
 
 
 def environments() -> Iterator[tuple[str, list[str], dict[str, str]]]:
-    """(name, command, environment variables), made on the way."""
+    """Create each environment as needed, and yield its name, command and environment variables."""
     for name, python in pythons():
         yield name, [python], {}
         units = json.loads(subprocess.run([python, "-c", UNITS], capture_output=True, text=True, check=True).stdout)
@@ -101,7 +100,7 @@ ARM_STEPS = TOOLS / "aarch64" / "_steps.so"
 
 
 def steps_for_aarch64() -> bool:
-    """Compile them as pyproject.toml says; whether it went well."""
+    """Cross-compile the C extension with the flags in pyproject.toml, and return whether that succeeded."""
     folder, source = TOOLS / "zig", ROOT / "swarmp2p" / "ml" / "merge" / "_steps.c"
     if not (folder / "ziglang").exists():
         pip = [sys.executable, ROOT / "tools" / "uv", "pip", "install", "--quiet", "--target", folder, COMPILER]
@@ -125,7 +124,7 @@ print(json.dumps([unit for unit in m.__cpu_dispatch__ if m.__cpu_features__.get(
 
 
 def pythons() -> Iterator[tuple[str, str]]:
-    """This environment's, and one for each NumPy."""
+    """Yield the name and interpreter of this environment, and of one environment per NumPy version."""
     yield "this environment", sys.executable
     for version in NUMPYS:
         folder = TOOLS / f"numpy-{version}"
@@ -141,12 +140,12 @@ def pythons() -> Iterator[tuple[str, str]]:
         yield f"NumPy {version}", str(folder / "bin" / "python")
 
 
-# ---- what each of them runs
+# ---- code that runs in each environment
 
 
 def run_here() -> dict[str, Any]:
     """Digests of everything, and the vectors that came out wrong."""
-    # The package itself would import network and chain, which these environments have not.
+    # Importing the real package would need network and chain dependencies that these environments lack.
     for package in ("swarmp2p", "tests"):
         module = types.ModuleType(package)
         module.__path__ = [str(ROOT / package)]
@@ -183,7 +182,7 @@ def run_here() -> dict[str, Any]:
 
 
 def vectors() -> tuple[dict[str, str], list[str]]:
-    """Digests of what the vectors' inputs are merged to here, and the names of those that are not as expected."""
+    """Return the digests of the merged test vectors, and the names of those with unexpected results."""
     from swarmp2p.ml.merge.registry import rule_from_id
     from tests.ml.merge.files import merge_file, weights_of
 
@@ -206,7 +205,7 @@ def vectors() -> tuple[dict[str, str], list[str]]:
 
 
 def models() -> Iterator[tuple[str, str]]:
-    """A model of every dtype by every rule, earlier versions too, on every wire and way down. Half of it is trained."""
+    """Yield digests for every dtype, rule version, update codec and download codec."""
     from swarmp2p.core.tensor_schema import canonical_model_file_schema
     from swarmp2p.ml.merge.codecs import UPDATE_CODECS_BY_NAME
     from swarmp2p.ml.merge.mean_kernels import MEAN_KERNELS_BY_DTYPE
@@ -263,8 +262,10 @@ def sparse_encodings() -> Iterator[tuple[str, str]]:
 
 
 def masked() -> Iterator[tuple[str, str]]:
-    """Updates of every dtype that members mask for each other, and what each rule makes of their sum, or of two sums if it
-    compares updates."""
+    """Yield digests of masked updates of every dtype, and of their merge by each rule.
+
+    Rules that compare updates get two group sums instead of one.
+    """
     from swarmp2p.core.tensor_schema import canonical_model_file_schema
     from swarmp2p.ml.merge.mean_kernels import MEAN_KERNELS_BY_DTYPE
     from swarmp2p.ml.merge.registry import BUILTIN_RULES, SUPERSEDED_MERGE_RULE_VERSIONS
@@ -289,7 +290,7 @@ def masked() -> Iterator[tuple[str, str]]:
 def masked_files(
     rule: Any, schemas: tuple[Any, Any], head: bytes, counts: list[int], groups: list[list[int]]
 ) -> list[bytes]:
-    """The update of a member for each weight, with masks from seeds that anybody can compute."""
+    """Return one masked update per entry of `counts`, using fixed mask seeds."""
     from swarmp2p.ml.merge.secure_aggregation import MemberMaskingParameters, PairwiseMask, write_masked_update
     from tests.ml.merge.noise_files import file_with
 

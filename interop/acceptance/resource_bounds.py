@@ -1,7 +1,7 @@
-"""What a swarm process takes of memory and disk while it merges a large model: part of `make accept-content`.
+"""Measure a peer's memory and disk use while it merges a large model. Part of `make accept-content`.
 
-Three peers on anvil, each with its learner in a process of its own. Memory is what is the process's alone and cannot be
-dropped (RssAnon), looked at every 20 ms; disk is the blocks that its home takes, in models, from one phase to the next.
+Three peers run on anvil, each with its learner in a separate process. Memory is RssAnon, sampled every 20 ms. Disk use
+is the space allocated to the peer's home during each phase, in multiples of the model size.
 """
 
 import argparse
@@ -28,24 +28,24 @@ from swarmp2p.testing.local_swarm import LocalSwarm, local_swarm
 
 NAMES = ("alice", "bob", "carol")
 MOST_ANONYMOUS = 150_000
-"""Kilobytes of memory that a swarm process may have for itself, whatever the model's size."""
+"""The limit on a peer's anonymous memory in kilobytes, for any model size."""
 DURING, AFTER = len(NAMES) + 2, len(NAMES) + 1
-"""Models on a home's disk: while a round merges, and from then until the next one is sealed."""
+"""The disk limits in model sizes: during a merge, and from then until the next round is sealed."""
 SLACK = 0.02
-"""Models that journal, leaf lists and half blocks may take besides."""
+"""The allowance for the journal, leaf lists and partial blocks, in model sizes."""
 LOOK = 0.02
 KNOBS = Knobs(leader_timeout=120, fetch_timeout=60, slack=2, stagger=0.5, announce_interval=1, linger=5)
 
 
 @dataclass
 class Sample:
-    """What one process had at one time."""
+    """One measurement of a process's memory and disk use."""
 
     time: float
     anonymous: int
     """Kilobytes."""
     files: dict[str, int]
-    """Bytes in the blocks that each file of the home takes."""
+    """The allocated bytes of each file in the home."""
 
     @property
     def disk(self) -> int:
@@ -53,14 +53,14 @@ class Sample:
         return sum(self.files.values())
 
     def shown(self, size: float) -> str:
-        """Its large files, in models of `size` bytes."""
+        """List the large files, with their sizes as multiples of `size`."""
         large = sorted((taken, name) for name, taken in self.files.items() if taken > 0.01 * size)
         return ", ".join(f"{name} {taken / size:.2f}" for taken, name in reversed(large))
 
 
 @dataclass
 class Peer:
-    """A peer's process and what was seen of it."""
+    """A peer's process, with its samples and events."""
 
     name: str
     process: "subprocess.Popen[str]"
@@ -71,7 +71,7 @@ class Peer:
     head: str = ""
 
     def listen(self) -> None:
-        """Take in its events until it ends."""
+        """Collect the process's events until it exits."""
         assert self.process.stdout is not None
         for line in self.process.stdout:
             said = json.loads(line)
@@ -93,8 +93,7 @@ class Peer:
         self.samples.append(Sample(time.time(), anonymous, on_disk(self.home)))
 
     def phases(self) -> Iterator[tuple[str, list[Sample]]]:
-        """Its samples from one phase to the next, with the phase's name: a round is over for a peer when it has applied
-        the merge."""
+        """Yield each phase's name and samples. A round ends for a peer when it applies the merge."""
         marks = [(0.0, "start")]
         for event in self.events:
             if event["kind"] == "phase" and event["data"]["phase"] == "merging":
@@ -108,7 +107,7 @@ class Peer:
 
 
 def on_disk(folder: Path) -> dict[str, int]:
-    """Bytes in the blocks that each file takes, under names short enough to be read; a file of two names counts once."""
+    """Return the allocated bytes by shortened file name. Hard links count once."""
     found: dict[str, int] = {}
     seen: set[tuple[int, int]] = set()
     for where, _, names in os.walk(folder):
@@ -128,7 +127,7 @@ def on_disk(folder: Path) -> dict[str, int]:
 
 @contextmanager
 def peers(swarm: LocalSwarm, megabytes: int) -> Iterator[list[Peer]]:
-    """All of them at work."""
+    """Run all peers until the context exits."""
     started: list[Peer] = []
     try:
         for step, name in enumerate(NAMES, 1):
@@ -148,7 +147,7 @@ def peers(swarm: LocalSwarm, megabytes: int) -> Iterator[list[Peer]]:
 
 
 def run(megabytes: int, rule: str, rounds: int, seconds: float, folder: Path, url: str) -> list[Peer]:
-    """A swarm to its end, looked at all the time."""
+    """Run a swarm to its end while sampling its peers."""
     with (
         local_swarm(
             layers(megabytes), NAMES, rounds=rounds, folder=folder, rpc=url, knobs=KNOBS,
@@ -166,10 +165,9 @@ def run(megabytes: int, rule: str, rounds: int, seconds: float, folder: Path, ur
 
 
 def report(running: list[Peer], size: float, *, plain: bool) -> list[str]:
-    """Prints what was seen, and returns what is wrong with it.
+    """Print the measurements, and return the failures.
 
-    Args:
-        plain: updates travel as they are; else the disk holds what others leave out too, and has no bound here.
+    `plain` means that updates are uncompressed. Otherwise the disk also holds residuals, and its use is not checked.
     """
     wrong = [] if len({peer.head for peer in running} - {""}) == 1 else ["the peers have not ended with one head"]
     for peer in running:
@@ -194,7 +192,7 @@ def report(running: list[Peer], size: float, *, plain: bool) -> list[str]:
 
 
 def main() -> int:
-    """0 if every bound was kept."""
+    """Return 0 if all bounds hold."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--mb", type=int, default=1000, help="size of the float32 model in megabytes")
     parser.add_argument("--rule", default="weighted_mean", help="as in a draft, e.g. weighted_mean;wire=int4")

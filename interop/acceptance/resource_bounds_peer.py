@@ -1,6 +1,4 @@
-"""One peer of `interop.acceptance.resource_bounds`: a swarm process whose learner lives in another. Tells events in
-lines of JSON.
-"""
+"""One peer of `interop.acceptance.resource_bounds`, with its learner in a subprocess. It prints events as JSON lines."""
 
 import json
 import sys
@@ -14,7 +12,7 @@ from swarmp2p import SwarmPeer
 
 
 async def main(options: dict[str, Any]) -> None:
-    """Until the swarm has stopped."""
+    """Run the peer until the swarm stops."""
     learner = ProcessLearner(Path(options["learner"]), options["megabytes"], options["step"])
     try:
         async with SwarmPeer.open(
@@ -25,23 +23,21 @@ async def main(options: dict[str, Any]) -> None:
             invitation=options["invitation"],
             listen=["/ip4/127.0.0.1/tcp/0"],
         ) as peer, trio.open_nursery() as nursery:  # fmt: skip
-            nursery.start_soon(tell, peer)
+            nursery.start_soon(print_events, peer)
             async for _ in peer.rounds():
                 pass
-            say(kind="stopped", head=str(peer.head))
+            print_json(kind="stopped", head=str(peer.head))
             nursery.cancel_scope.cancel()
     finally:
         learner.close()
 
 
-async def tell(peer: SwarmPeer) -> None:
-    """Events as they happen."""
+async def print_events(peer: SwarmPeer) -> None:
     async for event in peer.events():
-        say(kind=event.kind, round=event.round, time=event.time, data=event.data)
+        print_json(kind=event.kind, round=event.round, time=event.time, data=event.data)
 
 
-def say(**what: Any) -> None:
-    """A line to the parent."""
+def print_json(**what: Any) -> None:
     print(json.dumps(what), flush=True)
 
 

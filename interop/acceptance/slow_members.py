@@ -1,7 +1,8 @@
-"""Members of unlike speed train together: `make accept-slow`. Half an hour; shorter with ARGS="--interval 20 --mb 3".
+"""Members of different speeds train together: `make accept-slow`.
 
-One of three is on a slow link, one trains much slower than the others. Each has to be in a third of the merges, and all have
-to end with the last model. Learners sleep instead of computing. Needs what `benchmarks.support.links` needs.
+It takes half an hour, or less with ARGS="--interval 20 --mb 3". Of three members, one has a slow link and one trains
+slowly. Each must be in a third of the merges, and all must end with the last model. Learners sleep instead of
+computing. The requirements are those of `benchmarks.support.links`.
 """
 
 import argparse
@@ -23,38 +24,38 @@ from swarmp2p.testing.local_swarm import local_swarm
 
 NAMES = FAST, SLOW_LINK, SLOW_TRAINER = "fast", "slow-link", "slow-trainer"
 BATCHES = 40
-"""In an interval."""
+"""The number of batches per interval."""
 FAST_LINK = 1000.0
 """Mbit/s."""
 SHARE = 1 / 3
-"""Of the merges, that each member has to be in."""
+"""The minimum fraction of merges that must include each member."""
 
 
 @dataclass(frozen=True)
 class Setting:
-    """What is run."""
+    """The parameters of a run."""
 
     interval: float
     """Seconds that the fast member takes for an interval."""
     mb: float
     mbit: float
-    """Of the slow link."""
+    """The speed of the slow link in Mbit/s."""
     slower: float
-    """How many times the slow trainer takes as long for a batch."""
+    """The slow trainer's slowdown factor."""
     rounds: int
     minutes: float
-    """After which the run has failed."""
+    """The run's timeout."""
 
     @property
     def elements(self) -> int:
-        """Of the float32 model."""
+        """The number of float32 weights."""
         return int(self.mb * 1e6 / 4)
 
 
 def report(
     records: Sequence[SwarmContractEvent], indexes: Mapping[str, int], heads: Mapping[str, str], rounds: int
 ) -> list[str]:
-    """Print who was in which merge, and return what is wrong."""
+    """Print the members of each merge, and return the failures."""
     merges = [record for record in records if isinstance(record, Merged)]
     updates = {(record.round, record.index): record for record in records if isinstance(record, Updated)}
     opened = {record.round: record.block_timestamp for record in records if isinstance(record, Opened)}
@@ -76,7 +77,7 @@ def report(
 
 
 def run(setting: Setting, folder: Path) -> list[str]:
-    """One swarm, to its end; what is wrong."""
+    """Run one swarm to its end, and return the failures."""
     with ExitStack() as stack:
         links = Links(len(NAMES), FAST_LINK)
         stack.callback(links.close)
@@ -99,7 +100,7 @@ def run(setting: Setting, folder: Path) -> list[str]:
 
 
 def main() -> int:
-    """0 if all is as it has to be."""
+    """Return 0 if all checks pass."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--interval", type=float, default=120, help="seconds that the fast member trains")
     parser.add_argument("--mb", type=float, default=20, help="size of the model in megabytes")

@@ -1,7 +1,6 @@
-"""The recipes of docs/guides/results/experiment-tracking.md whose packages are not in the developers' environment:
-`make accept-tracking`.
+"""Runs the MLflow and W&B recipes of docs/guides/results/experiment-tracking.md: `make accept-tracking`.
 
-They run on a host that has no network, so that nothing of them can tell anybody anything.
+Their packages are not in the development environment. They run without a network, so they cannot send telemetry.
 """
 
 import shlex
@@ -20,7 +19,7 @@ RUN = "import runpy, sys; sys.path = ['.', *sys.path, sys.argv[1]]; runpy.run_pa
 
 @pytest.fixture
 def recipes(tmp_path: Path) -> dict[str, Path]:
-    """Their programs, by the package that each imports first."""
+    """The recipes' scripts, by the package that each imports first."""
     found = {}
     for block in blocks_of(ROOT / "docs/guides/results/experiment-tracking.md"):
         path = tmp_path / (block.file or f"line_{block.line}.py")

@@ -1,4 +1,4 @@
-"""Helpers that `test_confined.py` shares with other tests."""
+"""A project folder and a minimal training script, into which the sandbox tests insert their own code."""
 
 import textwrap
 from pathlib import Path

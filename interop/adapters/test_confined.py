@@ -1,5 +1,7 @@
-"""Programs that do what they must not are stopped, and it is said what they did. They run in real bubblewrap, against files
-and a server that the test has made."""
+"""Misbehaving training scripts are stopped with an error that names the cause.
+
+They run in real bubblewrap, against files and a server that the test has created.
+"""
 
 import json
 import socket
@@ -28,8 +30,8 @@ from swarmp2p.sandbox.dry_run import (
 from swarmp2p.sandbox.proxy_learner import TrainingScriptProxyLearner
 
 
-def alive(mark: str) -> list[str]:
-    """Processes that have it in their command."""
+def find_processes(mark: str) -> list[str]:
+    """Return the IDs of the processes whose command line contains `mark`."""
     found = []
     for path in Path("/proc").glob("[0-9]*/cmdline"):
         with suppress(OSError):
@@ -37,7 +39,7 @@ def alive(mark: str) -> list[str]:
     return found
 
 
-def test_it_reads_its_data_and_writes_its_results(folder: ProjectDir, tmp_path: Path) -> None:
+def test_script_can_read_linked_data_and_write_results(folder: ProjectDir, tmp_path: Path) -> None:
     (tmp_path / "elsewhere").write_text("patients")
     (tmp_path / "mounted").symlink_to(tmp_path)
     (folder / "data/linked").symlink_to(tmp_path / "mounted/elsewhere")
@@ -46,7 +48,7 @@ def test_it_reads_its_data_and_writes_its_results(folder: ProjectDir, tmp_path: 
 
 
 @pytest.mark.enforces("cannot reach the network or this site's key")
-def test_one_that_dials(folder: ProjectDir) -> None:
+def test_sandbox_blocks_network_access(folder: ProjectDir) -> None:
     with socket.create_server(("127.0.0.1", 0)) as server:
         dial = f"socket.create_connection({server.getsockname()}).close()"
         with pytest.raises(LearnerFailed, match="tried to access the network"):
@@ -59,10 +61,12 @@ def test_one_that_dials(folder: ProjectDir) -> None:
 
 
 @pytest.mark.enforces("cannot reach the network or this site's key")
-def test_one_that_seeks_the_key(folder: ProjectDir, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_sandbox_hides_the_key_and_secret_environment_variables(
+    folder: ProjectDir, monkeypatch: pytest.MonkeyPatch
+) -> None:
     with pytest.raises(LearnerFailed, match=r"tried to read .*me/key, which does not exist in the sandbox"):
         tried(folder, f"Path({str(folder / 'me/key')!r}).read_text()")
-    # Nor by a link of the member's to all of its folder, nor in what the peer was started with.
+    # Secrets must not leak through a symlink to the whole project folder or through the node's environment either.
     (folder / "data/all").symlink_to(folder.path)
     for name in ("SWARMP2P_PASSWORD", "LANGCHAIN_API_KEY", "NVIDIA_API_KEY", "CUDA_TOKEN"):
         monkeypatch.setenv(name, "sesame")
@@ -81,7 +85,7 @@ def test_one_that_seeks_the_key(folder: ProjectDir, monkeypatch: pytest.MonkeyPa
 
 
 @pytest.mark.parametrize("place", ["program/train.py", "program/new.py", "data/new", "model.pt", "/usr/new"])
-def test_one_that_writes_where_it_must_not(folder: ProjectDir, place: str) -> None:
+def test_write_to_a_read_only_location_fails_with_a_hint(folder: ProjectDir, place: str) -> None:
     with pytest.raises(
         LearnerFailed,
         match=rf"tried to write {place}, but that location is read-only\.\n\[script\] .*write output files to results/",
@@ -99,7 +103,7 @@ def test_one_that_writes_where_it_must_not(folder: ProjectDir, place: str) -> No
         ("open(path, 'w').truncate(2**42)", "model is 4,398,046,511,104 bytes"),
     ],
 )
-def test_one_that_answers_with_something_else_than_a_model(folder: ProjectDir, made: str, says: str) -> None:
+def test_special_or_oversized_model_file_is_rejected(folder: ProjectDir, made: str, says: str) -> None:
     (folder / "data/own.toml").write_text('sandboxLimits.fileSize = "8 TiB"')
     lines = f"script_api.write_weights_with_framework_metadata = lambda weights, path, **_: {made}"
     with pytest.raises(LearnerFailed, match=says):
@@ -107,13 +111,13 @@ def test_one_that_answers_with_something_else_than_a_model(folder: ProjectDir, m
 
 
 @pytest.mark.parametrize("said", [b"[]", b'{"batches": 1000, "finished": false}', b"{" * 10])
-def test_one_that_talks_nonsense(folder: ProjectDir, said: bytes) -> None:
+def test_invalid_response_from_the_script_is_rejected(folder: ProjectDir, said: bytes) -> None:
     with pytest.raises(LearnerFailed, match="sent an invalid response"):
         tried(folder, f"script_api.get_script_context().connection.incoming._sock.sendall({said!r} + b'\\n')")
 
 
 @pytest.mark.parametrize("confined", [True, False])
-def test_one_that_hangs_and_has_workers(folder: ProjectDir, confined: bool) -> None:
+def test_hanging_script_times_out_and_its_workers_are_killed(folder: ProjectDir, confined: bool) -> None:
     mark = uuid.uuid4().hex
     lines = f"""
         subprocess.Popen([sys.executable, "-c", "import time; time.sleep(1e6)", "{mark}"], start_new_session={confined})
@@ -123,15 +127,15 @@ def test_one_that_hangs_and_has_workers(folder: ProjectDir, confined: bool) -> N
     running = TrainingScriptRunner(folder, folder / "me", confined)
     with running.trial(training_by(folder, lines), load_project_swarm_settings(folder)) as make:
         learner = make()
-        learner._timeout = 3.0  # a start may take longer on a busy machine
+        learner._timeout = 3.0  # Set only now, because start-up can be slow on a busy machine.
         with pytest.raises(LearnerFailed, match="did not respond within 3 s when asked to train"):
             learner.train(1)
     assert (folder / "results/hangs").exists()
-    while alive(mark):  # the system takes a moment
+    while find_processes(mark):  # Killed processes take a moment to disappear.
         pass
 
 
-def test_one_that_leaves_workers_behind(folder: ProjectDir) -> None:
+def test_leftover_worker_processes_are_terminated(folder: ProjectDir) -> None:
     mark = uuid.uuid4().hex
     training_by(folder, f"subprocess.Popen(['sh', '-c', 'sleep 1e6; : {mark}'], start_new_session=True)")
     edit(folder / "draft.toml", "max_rounds = 20", "max_rounds = 1")
@@ -139,26 +143,26 @@ def test_one_that_leaves_workers_behind(folder: ProjectDir) -> None:
         assert "Terminating 2 processes that the training script left running." in Site(stack, folder.path)(
             "run", "--alone"
         )
-    while alive(mark):
+    while find_processes(mark):
         pass
 
 
 @pytest.mark.parametrize("flags", [[], ["--unconfined"]])
-def test_nothing_outlives_a_peer_that_is_killed(folder: ProjectDir, flags: list[str]) -> None:
+def test_script_workers_exit_when_the_node_is_killed(folder: ProjectDir, flags: list[str]) -> None:
     mark = uuid.uuid4().hex
     training_by(folder, f"subprocess.Popen(['sh', '-c', 'sleep 1e6; : {mark}']); print('trains'); time.sleep(1e6)")
     with ExitStack() as stack:
         command = Site(stack, folder.path).start("run", "--alone", *flags)
         command.until("trains")
-        assert alive(mark)
+        assert find_processes(mark)
         command.kill()
-    while alive(mark):
+    while find_processes(mark):
         pass
 
 
 @pytest.fixture
 def crashing(folder: ProjectDir) -> Iterator[TrainingScriptProxyLearner]:
-    """It crashes in as many calls of `train` as the file results/crashes has letters."""
+    """A learner whose `train` crashes once for each character in results/crashes."""
     lines = """
         left = Path("results/crashes")
         if left.exists() and left.read_text():
@@ -171,7 +175,7 @@ def crashing(folder: ProjectDir) -> Iterator[TrainingScriptProxyLearner]:
         yield learner
 
 
-def test_a_crash_costs_the_interval_and_three_in_a_row_end_it(
+def test_crashed_script_is_restarted_until_it_fails_three_times_in_a_row(
     crashing: TrainingScriptProxyLearner, folder: ProjectDir
 ) -> None:
     crashing.train(5)
@@ -187,7 +191,7 @@ def test_a_crash_costs_the_interval_and_three_in_a_row_end_it(
         crashing.train(1)
 
 
-def test_what_it_leaves_in_its_folders_leads_nowhere_and_stops_nothing(folder: ProjectDir, tmp_path: Path) -> None:
+def test_symlinks_and_deep_directories_in_script_output_are_harmless(folder: ProjectDir, tmp_path: Path) -> None:
     (tmp_path / "private").mkdir()
     lines = f"""
         Path("results/mine").touch()
@@ -208,7 +212,7 @@ def test_what_it_leaves_in_its_folders_leads_nowhere_and_stops_nothing(folder: P
     assert not any((tmp_path / "private").iterdir())
 
 
-def test_where_bubblewrap_is_missing(folder: ProjectDir) -> None:
+def test_commands_report_missing_bubblewrap(folder: ProjectDir) -> None:
     with ExitStack() as stack:
         site = Site(stack, folder.path)
         site.variables["PATH"] = str(folder.path)
@@ -219,10 +223,10 @@ def test_where_bubblewrap_is_missing(folder: ProjectDir) -> None:
         assert "runs without a sandbox, because bubblewrap" in site("simulate", "--members", "1", "--rounds", "1")
 
 
-def test_packages_are_installed_for_the_program_alone(
+def test_requirements_are_hash_checked_and_installed_only_for_the_script(
     folder: ProjectDir, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    index = tmp_path / ("long" * 60) / ("path" * 60)  # pip tells it after the cause, which has to be shown all the same
+    index = tmp_path / ("long" * 60) / ("path" * 60)  # pip prints this path after the cause, and must not hide it.
     index.mkdir(parents=True)
     wheel, info = index / "own_thing-1.0-py3-none-any.whl", "own_thing-1.0.dist-info"
     with zipfile.ZipFile(wheel, "w") as packed:
@@ -273,7 +277,7 @@ with SwarmCallback(model=model, weight=200, privacy=Budget(f"new-{os.urandom(4).
 
 
 @pytest.mark.long
-def test_three_starts_spend_one_budget(folder: ProjectDir, tmp_path: Path) -> None:
+def test_restarted_script_keeps_spending_the_same_privacy_budget(folder: ProjectDir, tmp_path: Path) -> None:
     from swarmp2p.ml.privacy.epsilon import compute_epsilon
 
     (folder / "program/train.py").write_text(PRIVATE)
@@ -308,7 +312,7 @@ def test_three_starts_spend_one_budget(folder: ProjectDir, tmp_path: Path) -> No
         'CaseScores({"accuracy": [1, 0, 1], "Dice": [0.5, 0.75]}, metrics={"F1": 0.5})',
     ],
 )
-def test_detailed_results_come_to_the_node(folder: ProjectDir, returned: str) -> None:
+def test_evaluation_details_reach_the_node(folder: ProjectDir, returned: str) -> None:
     text = PROGRAM.format("").replace("float(self.count[0])", returned)
     (folder / "program/train.py").write_text(text.replace("import take_part", "import Cases, CaseScores, take_part"))
     with TrainingScriptRunner(folder, folder / "me").trial(
@@ -318,7 +322,7 @@ def test_detailed_results_come_to_the_node(folder: ProjectDir, returned: str) ->
     assert (dict(found), found.details, found.shares_details) == (dict(expected), expected.details, True)
 
 
-def test_its_cases_come_to_the_node(folder: ProjectDir) -> None:
+def test_per_case_results_and_package_list_reach_the_node(folder: ProjectDir) -> None:
     cases = 'Cases(["ill", "well"], [0.9, 0.2], classes=["well", "ill"], rows=[7, 3], metrics={"F1": 0.5})'
     text = (
         PROGRAM.format("").replace("float(self.count[0])", cases).replace("import take_part", "import Cases, take_part")

@@ -347,7 +347,9 @@ def test_reviewed_files_never_run_from_the_cache(folder: ProjectDir, monkeypatch
     assert any(cache.rglob("library.*.pyc"))
 
 
-def test_a_script_cannot_speak_as_the_node(folder: ProjectDir, capfd: pytest.CaptureFixture[str]) -> None:
+def test_script_output_is_prefixed_so_it_cannot_imitate_the_node(
+    folder: ProjectDir, capfd: pytest.CaptureFixture[str]
+) -> None:
     lines = r"""
         from swarmp2p import ConfigError
         print("WARNING: FORGED\x1b[2K\u2028FORGED"); time.sleep(0.1)
@@ -398,7 +400,9 @@ def test_a_budget_that_the_script_does_not_keep_is_refused(folder: ProjectDir, c
         )
 
 
-def test_ordinary_scripts_work(folder: ProjectDir, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_sandbox_supports_editable_installs_shared_libraries_and_multiprocessing(
+    folder: ProjectDir, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     site = tmp_path / "environment/site-packages"
     for name in ("libraries", "modules", "project/src/ward", site / "ward-1.0.dist-info"):
         (tmp_path / name).mkdir(parents=True)
@@ -525,7 +529,7 @@ def test_a_sandbox_that_cannot_start_is_not_blamed_on_the_script(folder: Project
         TrainingScriptProxyLearner(start, folder / "me/scratch", terms)
 
 
-def test_the_hint_for_apparmor(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_apparmor_restriction_gets_a_specific_hint(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (tmp_path / "bwrap").write_text("#!/bin/sh\necho 'bwrap: setting up uid map: Permission denied' >&2; exit 1")
     (tmp_path / "bwrap").chmod(0o755)
     monkeypatch.setenv("PATH", str(tmp_path))

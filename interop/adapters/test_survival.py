@@ -1,4 +1,4 @@
-"""Three hospitals as processes, with a chain: their curves and Cox models are those of all data in one place."""
+"""Kaplan-Meier curves and Cox models from three hospital processes match those from the pooled data."""
 
 import json
 from collections.abc import Iterator
@@ -49,7 +49,7 @@ def stack() -> Iterator[ExitStack]:
         yield opened
 
 
-def test_masked_curves_among_processes(stack: ExitStack, tmp_path: Path) -> None:
+def test_masked_kaplan_meier_curves_match_pooled_data(stack: ExitStack, tmp_path: Path) -> None:
     from statsmodels.duration.survfunc import SurvfuncRight, survdiff
 
     from tests.statistics.survival.survival_sites import PATIENTS, SITES
@@ -67,7 +67,7 @@ def test_masked_curves_among_processes(stack: ExitStack, tmp_path: Path) -> None
 
 
 @pytest.mark.long
-def test_a_cox_model_as_a_folders_program(stack: ExitStack, tmp_path: Path) -> None:
+def test_cox_model_from_a_training_script_matches_pooled_data(stack: ExitStack, tmp_path: Path) -> None:
     from tests.statistics.survival.survival_sites import SITES, require_central
 
     new_command.main([str(tmp_path / "north" / "study"), "--for", "numpy"], standalone_mode=False)

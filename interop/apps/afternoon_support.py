@@ -1,4 +1,4 @@
-"""Helpers that `test_afternoon.py` shares with other tests."""
+"""A fresh installation of the wheel, and the message that marks the end of training."""
 
 from pathlib import Path
 
@@ -11,7 +11,7 @@ BEST = r"Saved the best model to best_model\.safetensors"
 
 @pytest.fixture(scope="module")
 def wheel(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """The Python of a new environment that has it, with the extra that the README names."""
+    """The interpreter of a new virtual environment that has the wheel and its `demo` extra."""
     folder = tmp_path_factory.mktemp("wheel")
     python = folder / "environment" / "bin" / "python"
     done(*UV, "build", "--quiet", "--out-dir", folder, CHECKOUT, folder=folder)

@@ -1,7 +1,11 @@
-"""Helpers that `test_predict.py` shares with other tests."""
+"""New project folders and synthetic patient tables for the tests of `new` and `predict`."""
+
+from pathlib import Path
 
 import numpy as np
 import pandas as pd
+
+from swarmp2p.cli.local import new_command
 
 BY_HOSPITAL = "--partition", "by_column;column=hospital"
 
@@ -19,3 +23,8 @@ def patients(task: str, count: int = 600, seed: int = 0) -> pd.DataFrame:
     hospital = np.where((score < 0.5) & (random.random(count) < 0.3), "East", random.choice(["North", "West"], count))
     pressure = np.where(random.random(count) < 0.2, np.nan, random.normal(130, 15, count).round())
     return pd.DataFrame({"hospital": hospital, "age": age, "pressure": pressure, "ward": ward, "outcome": outcome})
+
+
+def made(folder: Path, framework: str, *more: object) -> Path:
+    new_command.main([str(folder), "--for", framework, *map(str, more)], standalone_mode=False)
+    return folder

@@ -1,5 +1,7 @@
-"""A consortium in an afternoon: the five commands, as people type them; and what comes after, a later partner and another
-program. `SWARMP2P_PICTURES=FOLDER` keeps what the page looks like meanwhile."""
+"""The five-command workflow from `new` to `run`, followed by late joins, script changes and rollbacks.
+
+Set `SWARMP2P_PICTURES=FOLDER` to save screenshots of the dashboard.
+"""
 
 import json
 import os
@@ -32,7 +34,7 @@ def stack() -> Iterator[ExitStack]:
 
 
 def two_hosts(stack: ExitStack, folder: Path, python: Path) -> tuple[Site, Site]:
-    """The founder's has one open port, the partner's none."""
+    """Return a founder whose host has one open port, and a partner whose host has none."""
     require_tools()
     hosts = [stack.enter_context(Namespace()) for _ in range(2)]
     hosts[0].cable("eth0", hosts[1], "eth0")
@@ -52,7 +54,7 @@ def have_one_model(*sites: Site) -> bool:
 
 
 @pytest.mark.long
-def test_five_commands_on_two_hosts(stack: ExitStack, tmp_path: Path, wheel: Path) -> None:
+def test_five_commands_train_one_model_on_two_firewalled_hosts(stack: ExitStack, tmp_path: Path, wheel: Path) -> None:
     founder, partner = two_hosts(stack, tmp_path, wheel)
     founder("new", "heart", "--for", "sklearn")
     founder.cd("heart")
@@ -69,8 +71,8 @@ def test_five_commands_on_two_hosts(stack: ExitStack, tmp_path: Path, wheel: Pat
     assert "Traceback" not in opened.interrupt() + accepted + ran
 
 
-def through(site: Site, words: list[str], pattern: str, seen: list[str]) -> Command:
-    """Call a command again and again, killed a step later each time, until it says this. `seen` gets its ticket."""
+def rerun_with_kills(site: Site, words: list[str], pattern: str, seen: list[str]) -> Command:
+    """Rerun a command, killing it one step later each time, until it prints `pattern`. Append its ticket to `seen`."""
     steps = Path(site.variables["HOME"], f"{words[0]}.steps")
     while True:
         command = site.start("python", KILLED, steps, *words, given="y\n")
@@ -82,11 +84,11 @@ def through(site: Site, words: list[str], pattern: str, seen: list[str]) -> Comm
 
 
 @pytest.mark.long
-def test_each_command_is_killed_at_each_step(stack: ExitStack, tmp_path: Path, wheel: Path) -> None:
+def test_each_command_resumes_after_a_kill_at_every_step(stack: ExitStack, tmp_path: Path, wheel: Path) -> None:
     founder, partner = two_hosts(stack, tmp_path, wheel)
-    through(
+    rerun_with_kills(
         founder, ["new", "heart", "--for", "numpy"], r"The directory \S*heart is not empty", []
-    )  # killed last when it was whole
+    )  # The last kill comes after the folder is complete.
     founder.cd("heart")
     simulating = founder.start("simulate", "--members", "2", "--rounds", "100000")
     simulating.until(r"\n +2 ")
@@ -95,13 +97,13 @@ def test_each_command_is_killed_at_each_step(stack: ExitStack, tmp_path: Path, w
     assert not any((founder.folder / "me" / "scratch").iterdir()), "what the killed one has left is gone"
     seen = list[str]()
     with ThreadPoolExecutor(1) as beside:
-        opening = beside.submit(through, founder, ["open", "sued"], BEST, seen)
+        opening = beside.submit(rerun_with_kills, founder, ["open", "sued"], BEST, seen)
         while not seen:
             with pytest.raises(TimeoutError):
                 opening.result(0.1)
-        through(partner, ["accept", *seen], "You are now a member|You have already joined", []).ends()
+        rerun_with_kills(partner, ["accept", *seen], "You are now a member|You have already joined", []).ends()
         partner.cd("heart")
-        through(partner, ["run"], BEST, []).ends()
+        rerun_with_kills(partner, ["run"], BEST, []).ends()
         opening.result().interrupt()
     assert have_one_model(founder, partner)
     steps = {path.stem: path.read_text().splitlines() for path in tmp_path.glob("*/*.steps")}
@@ -111,14 +113,14 @@ def test_each_command_is_killed_at_each_step(stack: ExitStack, tmp_path: Path, w
 
 
 class Page:
-    """A member's, of which the top is looked at."""
+    """A member's dashboard page."""
 
     def __init__(self, browser: Browser, site: Site) -> None:
         self._browser = browser
         self._url = site.start("dashboard", "--listen", "127.0.0.1:0").until(r"http://\S+")[0]
 
-    def has_on_top(self, name: str, *texts: str) -> None:
-        """On a phone and on a wide screen, without scrolling."""
+    def assert_notice_visible(self, name: str, *texts: str) -> None:
+        """Assert that `texts` are visible without scrolling, on a phone and on a wide screen."""
         browser, pictures = self._browser, os.environ.get("SWARMP2P_PICTURES")
         shown = "!n.hidden && n.getBoundingClientRect().bottom < 900"
         top = f"return [...document.querySelectorAll('.notice')].filter(n => {shown}).map(n => n.innerText).join()"
@@ -133,7 +135,7 @@ class Page:
 
 
 def new_folder(stack: ExitStack, folder: Path) -> tuple[Site, list[str]]:
-    """A founder whose swarm goes on until the test ends, and what it calls `open` with."""
+    """Return a founder whose swarm trains until the test ends, and the options for its `open` command."""
     founder = Site(stack, folder / "founder")
     founder("new", "heart", "--for", "numpy")
     edit(founder.cd("heart") / "draft.toml", "max_rounds = 20", "max_rounds = 100000")
@@ -150,7 +152,7 @@ CHANGED = 'print("the second program")\nwith SwarmCallback'
 
 
 @pytest.mark.long
-def test_a_later_partner_and_another_program(stack: ExitStack, tmp_path: Path) -> None:
+def test_running_swarm_adopts_a_script_change_and_admits_a_late_partner(stack: ExitStack, tmp_path: Path) -> None:
     founder, listen = new_folder(stack, tmp_path)
     sued, late = Site(stack, tmp_path / "sued"), Site(stack, tmp_path / "late")
     opened = founder.start("open", "sued", *listen)
@@ -188,7 +190,7 @@ def test_a_later_partner_and_another_program(stack: ExitStack, tmp_path: Path) -
     late.start("run").until(r"(?s)the second program.*included 3")
     assert re.search(
         r"ok +port .*connected to this port", founder("check")
-    )  # how many have is chance: either side may be first
+    )  # The number of incoming connections varies, because either side may dial first.
 
     for site in (founder, sued):
         site("vote", "stop")
@@ -202,7 +204,7 @@ def test_a_later_partner_and_another_program(stack: ExitStack, tmp_path: Path) -
 
 
 @pytest.mark.long
-def test_a_folder_goes_back_to_its_first_model(stack: ExitStack, tmp_path: Path) -> None:
+def test_rollback_restores_the_initial_model_from_the_project_folder(stack: ExitStack, tmp_path: Path) -> None:
     founder, listen = new_folder(stack, tmp_path)
     sued, opened = Site(stack, tmp_path / "sued"), founder.start("open", "sued", *listen)
     (ticket,) = tickets_of(opened, "sued")
@@ -222,7 +224,7 @@ def test_a_folder_goes_back_to_its_first_model(stack: ExitStack, tmp_path: Path)
 
 
 @pytest.mark.long
-def test_a_program_that_keeps_all_nodes_from_running_is_mended(stack: ExitStack, tmp_path: Path) -> None:
+def test_script_that_crashes_every_node_can_be_replaced_by_vote(stack: ExitStack, tmp_path: Path) -> None:
     founder, listen = new_folder(stack, tmp_path)
     fault = '        assert callback.progress * 100000 < 1, "a fault in the second round"\n'
     edit(founder.folder / "program" / "train.py", NAP, fault + NAP)
@@ -245,15 +247,15 @@ def test_a_program_that_keeps_all_nodes_from_running_is_mended(stack: ExitStack,
 
 @needs_chromium
 @pytest.mark.long
-def test_the_page_says_who_waits_for_what(stack: ExitStack, tmp_path: Path) -> None:
+def test_dashboard_shows_what_each_setup_step_is_waiting_for(stack: ExitStack, tmp_path: Path) -> None:
     founder, listen = new_folder(stack, tmp_path)
     sued, nord = Site(stack, tmp_path / "sued"), Site(stack, tmp_path / "nord")
     browser, opened = stack.enter_context(open_browser()), founder.start("open", "sued", "nord", *listen)
     tickets = tickets_of(opened, "sued", "nord")
     founders = Page(browser, founder)
-    founders.has_on_top("1-not-come", "Waiting for sued and nord", "swarmp2p accept", listen[1])
+    founders.assert_notice_visible("1-not-come", "Waiting for sued and nord", "swarmp2p accept", listen[1])
     opened.interrupt()
-    founders.has_on_top("2-stopped", "This member is not running", "swarmp2p open")
+    founders.assert_notice_visible("2-stopped", "This member is not running", "swarmp2p open")
 
     with socket.socket() as closed:
         closed.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
@@ -262,30 +264,30 @@ def test_the_page_says_who_waits_for_what(stack: ExitStack, tmp_path: Path) -> N
         accepting.until("Could not reach the inviter")
         sued.cd("heart")
         sueds = Page(browser, sued)
-        sueds.has_on_top("3-unreached", f"Could not reach the inviter at {listen[1]}", "firewall")
+        sueds.assert_notice_visible("3-unreached", f"Could not reach the inviter at {listen[1]}", "firewall")
     opened = founder.start("open")
-    sueds.has_on_top("4-agreed", "approved the new swarm. Waiting for nord", "Leave this command running")
+    sueds.assert_notice_visible("4-agreed", "approved the new swarm. Waiting for nord", "Leave this command running")
     nord("accept", tickets[1], code=1)
-    founders.has_on_top("5-not-agreed", "Waiting for nord to check their data", "running until it reports")
+    founders.assert_notice_visible("5-not-agreed", "Waiting for nord to check their data", "running until it reports")
 
     accepting.interrupt()
     later = nord.start("accept", tickets[1], "--yes")
-    founders.has_on_top("6-not-agreed-to-the-founders", "Waiting for sued")
+    founders.assert_notice_visible("6-not-agreed-to-the-founders", "Waiting for sued")
     accepting = sued.start("accept")
     later.ends()
     accepting.ends()
     nord.cd("heart")
-    sueds.has_on_top("7-joined", "the other members are waiting for you", "swarmp2p run")
+    sueds.assert_notice_visible("7-joined", "the other members are waiting for you", "swarmp2p run")
     sued.start("run", "--unconfined")
-    founders.has_on_top("8-round-waits", "Round 1 is waiting for nord", "swarmp2p run")
+    founders.assert_notice_visible("8-round-waits", "Round 1 is waiting for nord", "swarmp2p run")
     nord.start("run").until("included 3")
 
     edit(founder.folder / "program" / "train.py", "with SwarmCallback", CHANGED)
     founder("vote", "program")
-    founders.has_on_top(
+    founders.assert_notice_visible(
         "9-proposed", "Training script change 1 is waiting for approval from nord and sued", "swarmp2p accept"
     )
     nord("accept", "--yes")
-    sueds.has_on_top(
+    sueds.assert_notice_visible(
         "10-changed", "this node uses the previous script", "swarmp2p accept", "is running without a sandbox"
     )

@@ -1,5 +1,4 @@
-"""Four hospitals and an observer as processes (examples/by_site): their table is what all data in one place give, and their
-report is fit to be published."""
+"""Cross-site evaluation and its report, with four hospitals and an observer as processes (examples/by_site)."""
 
 import base64
 import csv
@@ -46,8 +45,8 @@ def by_site(swarm: LocalSwarm) -> dict[str, Any]:
     return json.loads(call(swarm, "statistician", "rounds", "--json"))["by_site"]
 
 
-def in_one_place(swarm: LocalSwarm, model: dict[str, Any]) -> dict[str, Any]:
-    """Each hospital's cases by a model, with its file and all patients at hand."""
+def evaluate_centrally(swarm: LocalSwarm, model: dict[str, Any]) -> dict[str, Any]:
+    """Evaluate a model directly on each hospital's patients, without the swarm."""
     from examples.by_site.__main__ import HOSPITALS
     from examples.by_site.hospital import learner
 
@@ -64,8 +63,8 @@ def in_one_place(swarm: LocalSwarm, model: dict[str, Any]) -> dict[str, Any]:
     return found
 
 
-def by_others(truth: Any, ill: Any) -> dict[str, tuple[float, ...]]:
-    """By scikit-learn and SciPy: each figure, and the intervals that these know."""
+def reference_metrics(truth: Any, ill: Any) -> dict[str, tuple[float, ...]]:
+    """Return the metrics according to scikit-learn, with confidence intervals where SciPy provides them."""
     from scipy.stats import binomtest
     from sklearn import metrics
 
@@ -89,15 +88,15 @@ def check_row(row: dict[str, Any], expected: dict[str, tuple[float, ...]], truth
         assert high - low > 0.02
 
 
-def test_table_and_matrix_are_those_of_all_data_in_one_place(swarm: LocalSwarm, by_site: dict[str, Any]) -> None:
+def test_cross_site_metrics_match_central_evaluation(swarm: LocalSwarm, by_site: dict[str, Any]) -> None:
     assert {8, 9, 10} <= {each["round"] for each in by_site["models"]}
     compared = [each for each in by_site["models"] if each["best"] or each["alone"] or each["round"] == 10]
     assert sum(each["alone"] for each in compared) == 4
     for model in compared:
-        cases = in_one_place(swarm, model)
+        cases = evaluate_centrally(swarm, model)
         assert [row["name"] for row in model["sites"]] == [*cases]
         for row, own in zip(model["sites"], cases.values(), strict=True):
-            check_row(row, by_others(own.truth, own.probabilities[:, 1]), own.truth)
+            check_row(row, reference_metrics(own.truth, own.probabilities[:, 1]), own.truth)
         truth, ill, site = np.concatenate(
             [
                 [own.truth, own.probabilities[:, 1], np.full(len(own.truth), place)]
@@ -107,10 +106,10 @@ def test_table_and_matrix_are_those_of_all_data_in_one_place(swarm: LocalSwarm, 
         )
         pairs = (site[:, None] == site) & (truth[:, None] > truth)
         within = ((ill[:, None] > ill) + (ill[:, None] == ill) / 2)[pairs].mean()
-        check_row(model["together"][0], by_others(truth, ill) | {"AUC": (within,)}, truth)
+        check_row(model["together"][0], reference_metrics(truth, ill) | {"AUC": (within,)}, truth)
 
 
-def test_all_have_the_same_signed_tables(swarm: LocalSwarm, by_site: dict[str, Any]) -> None:
+def test_member_and_observer_hold_the_same_signed_statements(swarm: LocalSwarm, by_site: dict[str, Any]) -> None:
     assert json.loads(call(swarm, "Switzerland", "sites", "--json")) == by_site
     assert [each["final"] for each in by_site["statements"]] == [True] * 4
     for each in by_site["statements"]:
@@ -118,11 +117,11 @@ def test_all_have_the_same_signed_tables(swarm: LocalSwarm, by_site: dict[str, A
         assert cid_text(hashed.digest, hashed.size) == each["cid"]
 
 
-def test_the_observer_has_the_predictions_of_the_two_that_agreed(swarm: LocalSwarm, by_site: dict[str, Any]) -> None:
+def test_observer_receives_predictions_only_from_consenting_sites(swarm: LocalSwarm, by_site: dict[str, Any]) -> None:
     rows = [*csv.DictReader((swarm.folder / "predictions.csv").read_text().splitlines())]
     assert {row["site"] for row in rows} == {"Cleveland", "Hungary"}
     for model in (each for each in by_site["models"] if each["best"] or each["alone"]):
-        for name, own in [*in_one_place(swarm, model).items()][:2]:
+        for name, own in [*evaluate_centrally(swarm, model).items()][:2]:
             told = [row for row in rows if (row["site"], row["cid"]) == (name, model["model"])]
             assert [(int(row["row"]), row["truth"] == "ill") for row in told] == [
                 *zip(own.rows, own.truth, strict=True)
@@ -141,7 +140,9 @@ def test_the_observer_has_the_predictions_of_the_two_that_agreed(swarm: LocalSwa
     assert not any(b'"answer"' in path.read_bytes() for path in swarm.home("Switzerland").glob("sites/*/*.json"))
 
 
-def test_the_report(swarm: LocalSwarm, by_site: dict[str, Any], tmp_path: Path) -> None:
+def test_report_hides_sensitive_values_escapes_markup_and_matches_its_csv_files(
+    swarm: LocalSwarm, by_site: dict[str, Any], tmp_path: Path
+) -> None:
     names = tmp_path / "names.toml"
     names.write_text(swarm.manifest.with_suffix(".names.toml").read_text().replace("Hungary", MARKUP))
     (tmp_path / "report").mkdir()
@@ -188,7 +189,7 @@ def test_the_report(swarm: LocalSwarm, by_site: dict[str, Any], tmp_path: Path) 
         assert browser.complaints() == []
 
 
-def test_the_page_has_the_table(swarm: LocalSwarm) -> None:
+def test_dashboard_shows_the_cross_site_table(swarm: LocalSwarm) -> None:
     with run_dashboard_process(swarm.manifest, swarm.home("Hungary")) as url, open_browser() as browser:
         browser.look(400)
         browser.open(url)

@@ -32,12 +32,12 @@ with ThreadPoolExecutor(len(places)) as pool:
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root makes networks")
-def test_only_the_ports_of_relay_proxy_and_chain_can_be_dialled(tmp_path: Path) -> None:
+def test_only_relay_proxy_and_chain_ports_are_reachable(tmp_path: Path) -> None:
     require_tools()
     cast = Cast("closed", 0)
 
     def dialled() -> dict[str, list[tuple[str, int]]]:
-        """By those who try all the others."""
+        """Return the hosts and ports that each of three probing hosts can reach."""
         found = {}
         with closing(ConsortiumHosts(cast, tmp_path / "proxy.log")) as hosts:
             for name in (cast.slow, cast.proxied, "relay"):
@@ -55,7 +55,7 @@ def test_only_the_ports_of_relay_proxy_and_chain_can_be_dialled(tmp_path: Path) 
         }
 
 
-def test_hospitals_that_nobody_can_dial_train_together(tmp_path: Path) -> None:
+def test_hospitals_without_open_ports_train_together(tmp_path: Path) -> None:
     short = ["--scenario", "closed", "--seeds", "1", "--rounds", "5", "--folder", str(tmp_path)]
     command = [sys.executable, "-m", "interop.acceptance.consortium", *short]
     done = subprocess.run(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, check=False)

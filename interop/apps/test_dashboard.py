@@ -1,6 +1,6 @@
-"""The dashboard in a browser: four processes train, a leader is killed, and the page shows it rightly.
+"""The dashboard in a real browser, with a live demo swarm and with synthetic histories.
 
-`SWARMP2P_PICTURES=FOLDER` keeps what the page looks like.
+Set `SWARMP2P_PICTURES=FOLDER` to save screenshots.
 """
 
 import json
@@ -28,7 +28,7 @@ from tests.reporting.told_swarm import ToldSwarm, merging
 pytestmark = needs_chromium
 
 KILLED_IN = 3
-"""Round in which `swarmp2p demo --kill` strikes."""
+"""The round in which `swarmp2p demo --kill` kills a peer."""
 EVIL = "<script>document.title='caught'</script><img src=x onerror=\"document.title='caught'\">"
 SIZES = [(width, dark) for width in (400, 1600) for dark in (False, True)]
 
@@ -41,7 +41,7 @@ def browser() -> Iterator[Browser]:
 
 @contextmanager
 def command(*arguments: object) -> Iterator[subprocess.Popen[str]]:
-    """A command of swarmp2p while the block lasts."""
+    """Run a swarmp2p command until the context exits."""
     line = [sys.executable, "-m", "swarmp2p", *map(str, arguments)]
     with subprocess.Popen(line, stdout=subprocess.PIPE, text=True) as process:
         try:
@@ -51,8 +51,8 @@ def command(*arguments: object) -> Iterator[subprocess.Popen[str]]:
 
 
 @contextmanager
-def asleep(demo: subprocess.Popen[str]) -> Iterator[None]:
-    """The demo's peers do nothing while the block lasts, as on a laptop that was shut."""
+def suspend_peers(demo: subprocess.Popen[str]) -> Iterator[None]:
+    """Suspend the demo's peer processes until the context exits."""
     # A child belongs to the thread that started it.
     children = [pid for each in Path(f"/proc/{demo.pid}/task").glob("*/children") for pid in each.read_text().split()]
     peers = [int(pid) for pid in children if b"swarmp2p.apps.demo.peer" in Path(f"/proc/{pid}/cmdline").read_bytes()]
@@ -66,14 +66,14 @@ def asleep(demo: subprocess.Popen[str]) -> Iterator[None]:
             os.kill(pid, signal.SIGCONT)
 
 
-def keep(browser: Browser, name: str) -> None:
-    """A picture, if somebody wants any."""
+def save_screenshot(browser: Browser, name: str) -> None:
+    """Save a screenshot if SWARMP2P_PICTURES is set."""
     if folder := os.environ.get("SWARMP2P_PICTURES"):
         browser.picture(Path(folder) / f"{name}.png")
 
 
 def rows(browser: Browser, selector: str) -> list[str]:
-    """Lines of a table, as people read them."""
+    """Return the visible text of each matching table row."""
     found: list[str] = browser.run(
         "return [...document.querySelectorAll(arguments[0])].map((row) => row.innerText.replace(/\\s+/g, ' ').trim())",
         selector,
@@ -81,18 +81,18 @@ def rows(browser: Browser, selector: str) -> list[str]:
     return found
 
 
-def test_a_leader_is_killed_while_people_look(browser: Browser, tmp_path: Path) -> None:
+def test_dashboard_shows_a_killed_aggregator_and_the_recovery(browser: Browser, tmp_path: Path) -> None:
     folder = tmp_path / "demo"
-    killed = ("--kill", "leader", "--at", "claim", "--hidden", 4096)  # with such a model the others wait 15 s for it
+    killed = ("--kill", "leader", "--at", "claim", "--hidden", 4096)  # With this model size, the others wait 15 s.
     with command("demo", "--rounds", 12, "--swarm-only", "--folder", folder, *killed) as demo:
         assert demo.stdout is not None
         said: list[str] = []
-        next(line for line in demo.stdout if "has joined" in line)  # by then swarm.toml is there
-        reader = threading.Thread(target=said.extend, args=(demo.stdout,))  # else its pipe would fill
+        next(line for line in demo.stdout if "has joined" in line)  # swarm.toml exists by now.
+        reader = threading.Thread(target=said.extend, args=(demo.stdout,))  # Keeps the pipe from filling up.
         reader.start()
         options = ("--home", folder / "peer0", "--listen", "127.0.0.1:0", "--json")
         with ExitStack() as stack:
-            with asleep(demo):  # the leader is killed soon
+            with suspend_peers(demo):  # Otherwise the kill could come before the page has loaded.
                 dashboard = stack.enter_context(command("dashboard", folder / "swarm.toml", *options))
                 assert dashboard.stdout is not None
                 browser.look(1600)
@@ -100,7 +100,7 @@ def test_a_leader_is_killed_while_people_look(browser: Browser, tmp_path: Path) 
                 browser.until(lambda: "Round 1" in browser.text("#round"))
 
             def missing() -> Any:
-                """Whoever is alone waited for in the round after the kill, while the others have handed in."""
+                """Return the only member whose update is missing in the round after the kill."""
                 text = browser.text("#round")
                 in_it = re.search(
                     rf"Round {KILLED_IN + 1}\b.*3 of 4 updates received\. (?:The round has been waiting for )?(0x\w+…\w+)",
@@ -112,7 +112,7 @@ def test_a_leader_is_killed_while_people_look(browser: Browser, tmp_path: Path) 
             victim = browser.until(missing)
             members = rows(browser, "#members-rows tr")
             assert [victim in row for row in members if "submitted" not in row] == [True]
-            keep(browser, "killed")
+            save_screenshot(browser, "killed")
             browser.until(lambda: "All planned rounds are complete." in browser.text("#ended"))
             browser.until(lambda: "Round 12" in browser.text("#models-rows"))
             counts = {victim in row: int(row.split()[-1]) for row in rows(browser, "#members-rows tr")}
@@ -136,7 +136,9 @@ def told() -> ToldSwarm:
 
 
 @pytest.mark.parametrize(("width", "dark"), SIZES)
-def test_it_fits_and_a_name_stays_text(browser: Browser, told: ToldSwarm, width: int, dark: bool) -> None:
+def test_page_fits_the_viewport_and_escapes_member_names(
+    browser: Browser, told: ToldSwarm, width: int, dark: bool
+) -> None:
     names = {told.address(0): EVIL, told.address(1): "St. Mary's"}
     board = replace(told.board(), names=names, own=told.own(1), alone=0.8)
     with serve_dashboard(merging(board, 4)) as url:
@@ -148,11 +150,11 @@ def test_it_fits_and_a_name_stays_text(browser: Browser, told: ToldSwarm, width:
         assert browser.run("return document.querySelectorAll('main script, main img').length") == 0
         assert "better by" in browser.text("#figures")
         assert "1.5 MB" in browser.text("#own")
-        keep(browser, f"page-{width}-{'dark' if dark else 'light'}")
+        save_screenshot(browser, f"page-{width}-{'dark' if dark else 'light'}")
     assert [each for each in browser.complaints() if "ERR_" not in each] == []
 
 
-def test_that_nobody_is_reached_is_on_top(browser: Browser, told: ToldSwarm) -> None:
+def test_unreachable_members_warning_appears_above_the_metrics(browser: Browser, told: ToldSwarm) -> None:
     who, board = f"0x{told.address(0).hex()}", told.board()
     why = [f"Cannot reach any member: {who} (192.0.2.7:4001: {EVIL}).", "Open it, or `--announce` another one."]
     own = told.own(1) | {"connected": [], "unreached": why}
@@ -165,7 +167,7 @@ def test_that_nobody_is_reached_is_on_top(browser: Browser, told: ToldSwarm) -> 
         assert browser.text("#unreached").splitlines() == [said, "Open it, or --announce another one."]
         top = "return document.querySelector(arguments[0]).getBoundingClientRect().top"
         assert browser.run(top, "#unreached") < browser.run(top, "#figures")
-        keep(browser, "unreached")
+        save_screenshot(browser, "unreached")
         with board.writing():
             board.own = own | {"running": False}
         browser.until(lambda: "not running" in browser.text("#own"))
@@ -173,8 +175,7 @@ def test_that_nobody_is_reached_is_on_top(browser: Browser, told: ToldSwarm) -> 
     assert [each for each in browser.complaints() if "ERR_" not in each] == []
 
 
-def test_like_is_compared_with_like(browser: Browser, told: ToldSwarm) -> None:
-    """The swarm with what it was; its model with the viewer's own on the same data."""
+def test_improvement_is_relative_to_round_one_unless_a_local_baseline_exists(browser: Browser, told: ToldSwarm) -> None:
     said, board = [], told.board()
     for seen in (board, replace(board, own=told.own(1)), replace(board, own=told.own(1), alone=0.8)):
         with serve_dashboard(seen) as url:
@@ -186,7 +187,7 @@ def test_like_is_compared_with_like(browser: Browser, told: ToldSwarm) -> None:
     assert said[2].endswith("than your local model, on your data")
 
 
-def test_by_keyboard(browser: Browser, told: ToldSwarm) -> None:
+def test_learning_curves_are_keyboard_accessible(browser: Browser, told: ToldSwarm) -> None:
     with serve_dashboard(told.board()) as url:
         browser.look(1600)
         browser.open(url)
@@ -211,7 +212,7 @@ def test_by_keyboard(browser: Browser, told: ToldSwarm) -> None:
         )
 
 
-def test_while_the_chain_does_not_answer(browser: Browser, told: ToldSwarm) -> None:
+def test_page_reports_an_unreachable_chain_and_recovers(browser: Browser, told: ToldSwarm) -> None:
     board = DashboardState(told.manifest)
     with serve_dashboard(board) as url:
         browser.look(400)
@@ -234,8 +235,8 @@ def test_while_the_chain_does_not_answer(browser: Browser, told: ToldSwarm) -> N
         assert "Cannot read the blockchain" not in browser.text()
 
 
-def test_seven_tabs(browser: Browser, told: ToldSwarm) -> None:
-    """A browser opens six connections to a server."""
+def test_seven_tabs_load_despite_the_browser_connection_limit(browser: Browser, told: ToldSwarm) -> None:
+    """A browser opens at most six connections to one server."""
     with serve_dashboard(told.board()) as url:
         first = browser.ask("GET", "window")
         tabs = [browser.ask("POST", "window/new", type="tab")["handle"] for _ in range(7)]
@@ -249,7 +250,7 @@ def test_seven_tabs(browser: Browser, told: ToldSwarm) -> None:
         browser.ask("POST", "window", handle=first)
 
 
-def test_a_proxy_answers_while_the_server_is_gone(browser: Browser, told: ToldSwarm) -> None:
+def test_page_reconnects_after_a_proxy_returns_502(browser: Browser, told: ToldSwarm) -> None:
     asked = threading.Event()
 
     class Proxy(BaseHTTPRequestHandler):
@@ -283,7 +284,7 @@ def page_cpu_seconds(browser: Browser) -> float:
     return float(next(metric["value"] for metric in metrics if metric["name"] == "ThreadTime"))
 
 
-def test_a_thousand_rounds_of_a_hundred_members(browser: Browser) -> None:
+def test_page_stays_responsive_with_1000_rounds_and_100_members(browser: Browser) -> None:
     with serve_dashboard(ToldSwarm(100, 1000, expels=300, idles=400, goes_back=700).board()) as url:
         browser.look(1600)
         browser.open(url)
@@ -296,4 +297,4 @@ def test_a_thousand_rounds_of_a_hundred_members(browser: Browser) -> None:
         assert browser.run("return document.querySelectorAll('#curves .curve').length") == 4, (
             "the swarm, one member, their labels"
         )
-        keep(browser, "many")
+        save_screenshot(browser, "many")

@@ -1,4 +1,4 @@
-"""The demo on anvil, with its merged model in an IPFS node; with a peer that is killed; and masked."""
+"""The demo on anvil, its model's CID in IPFS, and its recovery from killed peers with and without masking."""
 
 import os
 import re
@@ -34,13 +34,13 @@ def demo(folder: Path) -> DemoRun:
 
 @pytest.fixture
 def model(demo: DemoRun, folder: Path) -> Path:
-    """The last merged model, as a peer keeps it."""
+    """The last merged model in a peer's content store."""
     assert demo.code == 0, demo.complaint()
     digest = CID.decode(demo.result["contract_head"]).raw_digest.hex()
     return folder / "peer0" / "content" / "objects" / digest
 
 
-def test_ends_with_one_head(demo: DemoRun) -> None:
+def test_peers_and_contract_end_with_the_same_model(demo: DemoRun) -> None:
     assert demo.code == 0, demo.complaint()
     assert len(demo.heads) == 1
     assert demo.result["rounds"] == ROUNDS
@@ -62,7 +62,7 @@ def test_ipfs_gives_the_merged_model_the_same_cid(demo: DemoRun, model: Path, tm
     assert added.stdout.strip() == demo.result["contract_head"]
 
 
-def test_a_peer_that_somebody_kills_comes_back() -> None:
+def test_demo_restarts_an_externally_killed_peer() -> None:
     command = [sys.executable, "-m", "swarmp2p", "demo", "--rounds", "8", "--swarm-only"]
     said = []
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as process:
@@ -87,7 +87,7 @@ def plain() -> float:
 
 
 @pytest.mark.long
-def test_masked_members_learn_as_much(plain: float) -> None:
+def test_masked_demo_matches_unmasked_accuracy(plain: float) -> None:
     run = run_demo("--masked", "--swarm-only")
     assert run.code == 0, run.complaint()
     assert run.result["accuracy"]["swarm"] == pytest.approx(plain, abs=0.005)
@@ -95,11 +95,11 @@ def test_masked_members_learn_as_much(plain: float) -> None:
 
 @pytest.mark.long
 @pytest.mark.parametrize(("who", "step"), [("peer", "train"), *(("leader", step) for step in AGGREGATOR_CRASH_POINTS)])
-def test_a_masked_swarm_gets_over_a_kill(plain: float, who: str, step: str) -> None:
-    """What it learns depends on how long the killed one was away, as without masks: on a busy machine it starts slowly."""
+def test_masked_swarm_recovers_from_a_killed_peer(plain: float, who: str, step: str) -> None:
+    """Accuracy is compared only if the killed peer rejoins early, because it restarts slowly on a busy machine."""
     for _ in range(3):
         run = run_demo("--masked", "--swarm-only", "--kill", who, "--at", step)
-        if run.code != MISSED:  # another member was quicker
+        if run.code != MISSED:  # The kill misses if another member completes the step first.
             break
     assert run.code == 0, run.complaint()
     assert len(run.heads) == 1

@@ -1,4 +1,4 @@
-"""`swarmp2p new`: the program of the folder that it makes runs as it is, in all four ways."""
+"""The project folders that `swarmp2p new` creates work without changes."""
 
 import json
 import re
@@ -10,7 +10,7 @@ import nibabel
 import numpy as np
 import pytest
 
-from interop.apps.new_folder_support import made
+from interop.apps.predict_support import made
 from interop.support.cli_runner import Site, edit, tickets_of
 from swarmp2p import ConfigError
 from swarmp2p.cli.local import REQUIRED_MODULE_BY_FRAMEWORK
@@ -28,7 +28,9 @@ def stack() -> Iterator[ExitStack]:
 @pytest.mark.parametrize(
     "framework", ["numpy", *long_cases(name for name in REQUIRED_MODULE_BY_FRAMEWORK if name not in ("numpy", "monai"))]
 )
-def test_it_runs_in_four_ways(framework: str, stack: ExitStack, tmp_path: Path) -> None:
+def test_template_runs_directly_alone_in_simulation_and_in_a_swarm(
+    framework: str, stack: ExitStack, tmp_path: Path
+) -> None:
     founder, partner = Site(stack, made(tmp_path / 'a "Herz"', framework)), Site(stack, tmp_path / "partner")
     edit(founder.folder / "draft.toml", "max_rounds = 20", "max_rounds = 4")
     ways = re.findall(r"^(\w.*?) +#", (founder.folder / "README.md").read_text(), re.MULTILINE)
@@ -114,11 +116,13 @@ def make(x, y):
     return SklearnLearner(model, x, y)
 """,
 }
-"""What follows a template's imports and data in a module for `simulate MODULE:LEARNER`."""
+"""Code that turns a template's imports and data into a module for `simulate MODULE:LEARNER`."""
 
 
 @pytest.mark.parametrize("framework", ["numpy", *long_cases(["torch", "sklearn"])])
-def test_a_simulation_merges_the_same_bits_as_with_learners(framework: str, stack: ExitStack, tmp_path: Path) -> None:
+def test_script_and_learner_simulations_produce_identical_models(
+    framework: str, stack: ExitStack, tmp_path: Path
+) -> None:
     site = Site(stack, made(tmp_path / "heart", framework))
     beginning = re.split(
         r"^(?:test_rows, train_rows|patients) =", (site.folder / "program/train.py").read_text(), flags=re.MULTILINE
@@ -131,8 +135,7 @@ def test_a_simulation_merges_the_same_bits_as_with_learners(framework: str, stac
     assert len({*programs}) == 3
 
 
-def test_with_a_table_of_ones_own(stack: ExitStack, tmp_path: Path) -> None:
-    """The purpose has to be said then; and a partner's table in another unit is refused before anything is signed."""
+def test_custom_data_needs_a_purpose_and_matching_units_before_approval(stack: ExitStack, tmp_path: Path) -> None:
     rows = [f"{150 + 5 * (at % 30)},{'yes' if at % 30 > 14 else 'no'}" for at in range(120)]
     (tmp_path / "mine.csv").write_text("\n".join(["chol,ill", *rows]))
     founder = Site(stack, made(tmp_path / "heart", "sklearn", "--data", tmp_path / "mine.csv"))
@@ -158,12 +161,12 @@ def test_with_a_table_of_ones_own(stack: ExitStack, tmp_path: Path) -> None:
     assert "You are now a member" in partner("accept", "--yes")
 
 
-def test_the_trial_that_earlier_releases_named_runs(stack: ExitStack, tmp_path: Path) -> None:
+def test_legacy_two_members_script_still_runs(stack: ExitStack, tmp_path: Path) -> None:
     said = Site(stack, made(tmp_path / "heart", "numpy"))("python", "two_members.py")
     assert re.search(r"^ *5 .*\d\.\d", said, re.MULTILINE), said
 
 
-def test_nothing_is_written_over(tmp_path: Path) -> None:
+def test_new_refuses_to_overwrite_an_existing_project(tmp_path: Path) -> None:
     folder = made(tmp_path / "heart", "sklearn")
     before = {path: path.read_bytes() for path in folder.rglob("*") if path.is_file()}
     assert folder / "me" / "key" in before
@@ -174,7 +177,9 @@ def test_nothing_is_written_over(tmp_path: Path) -> None:
     made(tmp_path / "empty", "sklearn")
 
 
-def test_what_is_missing_is_said_first(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_package_is_reported_before_the_folder_is_created(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setitem(REQUIRED_MODULE_BY_FRAMEWORK, "sklearn", "no_such_module")
     with pytest.raises(ConfigError, match=r"Required packages are not installed: no_such_module.*swarmp2p\[sklearn\]"):
         made(tmp_path / "heart", "sklearn")

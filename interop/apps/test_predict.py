@@ -14,8 +14,7 @@ import pytest
 from click.testing import CliRunner
 from safetensors.numpy import load_file, save_file
 
-from interop.apps.new_folder_support import made
-from interop.apps.predict_support import BY_HOSPITAL, patients
+from interop.apps.predict_support import BY_HOSPITAL, made, patients
 from interop.support.cli_runner import Site, edit
 from swarmp2p import ConfigError, SchemaMismatch, SwarmError, load_model
 from swarmp2p.cli.local import REQUIRED_MODULE_BY_FRAMEWORK, TABULAR_DATA_FRAMEWORKS
@@ -177,7 +176,7 @@ def test_invalid_predictions_are_refused(case: str, stack: ExitStack, tmp_path: 
         load_model(with_function(stack, tmp_path, function)).predict(tmp_path / "new.csv")
 
 
-def test_it_needs_the_right_model_and_an_approved_script(stack: ExitStack, tmp_path: Path) -> None:
+def test_prediction_needs_a_matching_model_and_an_approved_script(stack: ExitStack, tmp_path: Path) -> None:
     folder = with_function(stack, tmp_path, "None")
     save_file({"other": np.zeros(1)}, other := tmp_path / "other.safetensors")
     with pytest.raises(SchemaMismatch):

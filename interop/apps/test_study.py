@@ -1,4 +1,4 @@
-"""The shortest life of a standing consortium: a second study with one approval, which outlives the founder."""
+"""A standing consortium runs a second study, whose results remain available without the founder."""
 
 from contextlib import ExitStack
 

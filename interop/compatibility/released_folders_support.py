@@ -1,4 +1,4 @@
-"""Helpers that `test_released_folders.py` shares with other tests."""
+"""Archived project folders of earlier releases, and a clock shift for resuming them."""
 
 from pathlib import Path
 

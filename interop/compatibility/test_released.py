@@ -1,6 +1,6 @@
-"""What people stored with an earlier release opens whole: three members who were stopped in the middle of a round go on.
+"""Three members that an earlier release left in the middle of a round resume with this release.
 
-released/README.md says what the archives hold. Each is unpacked, and taken over as its users would.
+released/README.md describes the archives.
 """
 
 import contextlib
@@ -41,26 +41,26 @@ from swarmp2p.dataplane.content.unixfs import cid
 ARCHIVES = sorted((Path(__file__).parents[1] / "released").glob("*.tar.xz"))
 assert ARCHIVES
 KILLED = "c"
-"""The member that could put nothing in order."""
+"""The member that was killed without a clean shutdown."""
 MEMBERS = ("a", "b", KILLED)
 MORE = 2
-"""Rounds that each member merges with this release, at least."""
+"""The minimum number of rounds that each member merges with this release."""
 LIMIT = 120.0
-"""Seconds after which what is waited for will not come."""
+"""The timeout in seconds."""
 
 
 @pytest.fixture(params=ARCHIVES, ids=lambda path: path.name.partition(".")[0])
 def disks(request: pytest.FixtureRequest, tmp_path: Path) -> Path:
-    """A folder with what was on the disks."""
+    """The directory with the unpacked archive."""
     with tarfile.open(request.param) as archive:
-        archive.extraction_filter = getattr(tarfile, "data_filter", None)  # Python has it since 3.11.4
+        archive.extraction_filter = getattr(tarfile, "data_filter", None)  # Added in Python 3.11.4.
         archive.extractall(tmp_path)
     return tmp_path
 
 
 @pytest.fixture
 def members(disks: Path) -> Iterator[list[Organisation]]:
-    """The chain runs again, at another port. Each member's manifest says where, which is the member's to change."""
+    """The archived members, with manifests that point to the restarted chain's new port."""
     with chain_process(disks / "chain") as url:
         found = [Organisation(disks / name, f"0x{_key(disks, name).address.hex()}") for name in MEMBERS]
         for member in found:
@@ -78,28 +78,26 @@ def _key(disks: Path, name: str) -> Any:
 
 
 def command(*arguments: str | Path) -> str:
-    """Run a command; what it says. Its error passes."""
+    """Run a command in process and return its output. Exceptions propagate."""
     result = CliRunner().invoke(cli, [str(argument) for argument in arguments], catch_exceptions=False)
     assert result.exit_code == 0, result.output
     return result.output
 
 
-def by(member: Organisation) -> tuple[str | Path, ...]:
-    """The arguments that say whose command it is."""
+def member_args(member: Organisation) -> tuple[str | Path, ...]:
     return (member.manifest, "--home", member.home)
 
 
 def until(condition: Callable[[], bool]) -> None:
-    """Wait for it."""
     limit = time.monotonic() + LIMIT
     while not condition():
         assert time.monotonic() < limit
         time.sleep(0.05)
 
 
-def test_members_go_on_from_the_middle_of_a_round(disks: Path, members: list[Organisation]) -> None:
+def test_members_resume_in_the_middle_of_a_round(disks: Path, members: list[Organisation]) -> None:
     then = json.loads((disks / "a" / "status.json").read_text())
-    assert as_then(json.loads(command("status", members[0].manifest, "--json")), then) == then
+    assert without_new_fields(json.loads(command("status", members[0].manifest, "--json")), then) == then
     ready = trio.run(submitted, members[0], then["round"])
     trio.run(forget_addresses, members)
     for member in members:
@@ -117,17 +115,17 @@ def test_members_go_on_from_the_middle_of_a_round(disks: Path, members: list[Org
     check_pay(members, rounds)
 
 
-def as_then(now: Any, then: Any) -> Any:
-    """Without the fields that the earlier release did not tell."""
+def without_new_fields(now: Any, then: Any) -> Any:
+    """Return `now` without the fields that the earlier release did not report."""
     if isinstance(then, dict):
-        return {key: as_then(now[key], value) for key, value in then.items()}
+        return {key: without_new_fields(now[key], value) for key, value in then.items()}
     if isinstance(then, list) and len(now) == len(then):
-        return [as_then(*each) for each in zip(now, then, strict=True)]
+        return [without_new_fields(*each) for each in zip(now, then, strict=True)]
     return now
 
 
 async def submitted(member: Organisation, number: int) -> dict[str, str]:
-    """The CIDs of the updates of a round, by their authors."""
+    """Return the CIDs of a round's updates by member address."""
     manifest = load_manifest(member.manifest)
     async with RpcClient(manifest.rpc, chain_id=manifest.chain_id) as rpc:
         records = await read_swarm_contract_events(rpc, manifest.contract, await rpc.block_number())
@@ -136,7 +134,7 @@ async def submitted(member: Organisation, number: int) -> dict[str, str]:
 
 
 async def forget_addresses(members: list[Organisation]) -> None:
-    """Other programs may listen by now where the members did: nobody shall call there."""
+    """Clear the members' published addresses, because other programs may use those ports by now."""
     for member in members:
         manifest = load_manifest(member.manifest)
         async with RpcClient(manifest.rpc, chain_id=manifest.chain_id) as rpc:
@@ -145,28 +143,28 @@ async def forget_addresses(members: list[Organisation]) -> None:
 
 
 def merges(member: Organisation) -> int:
-    """How many merged models its peer has taken over since the one that it began with."""
+    """Return how many merged models the peer has applied, not counting the one that it started from."""
     member.must_live()
     return len([line for line in member.said if line["kind"] == "round"]) - 1
 
 
 def stop(paper: Path, first: Organisation, second: Organisation) -> None:
-    """By the vote that the first member had signed. Past its deadline it is thrown away, and a new one does it."""
+    """Stop the swarm with the archived ballot, or with a new one if that has expired."""
     ballot = Ballot.load(paper)
     vote = ballot_or_invitation_id(ballot)
     if time.time() > ballot.vote.deadline:
         with pytest.raises(BallotRefused, match="voting deadline has passed"):
-            command("vote", "send", *by(second), paper)
+            command("vote", "send", *member_args(second), paper)
         until(lambda: not (first.home / INVITATIONS_AND_BALLOTS_FOLDER / f"{vote}.json").exists())
-        vote = command("vote", "stop", *by(first)).partition(":")[0]
-    assert command("vote", "list", *by(second), "--wait", str(LIMIT)).startswith(vote)
-    command("vote", "sign", *by(second), vote)
+        vote = command("vote", "stop", *member_args(first)).partition(":")[0]
+    assert command("vote", "list", *member_args(second), "--wait", str(LIMIT)).startswith(vote)
+    command("vote", "sign", *member_args(second), vote)
 
 
 def check_history(members: list[Organisation]) -> list[dict[str, Any]]:
-    """All fits since the genesis, and for each slice there are as many homes that can merge it again as had to then."""
+    """Check that the deep audit passes, and that a quorum of members can recompute each slice."""
     needed = load_manifest(members[0].manifest).q
-    audits = [json.loads(command("audit", *by(member), "--deep", "--json")) for member in members]
+    audits = [json.loads(command("audit", *member_args(member), "--deep", "--json")) for member in members]
     for same in zip(*(audit["rounds"] for audit in audits), strict=True):
         again = [slice_ for each in same for slice_ in each["content"]["recomputed_slices"]]
         for slice_ in range(len(same[0]["slices"])):
@@ -177,25 +175,25 @@ def check_history(members: list[Organisation]) -> list[dict[str, Any]]:
 
 
 def check_pay(members: list[Organisation], rounds: list[dict[str, Any]]) -> None:
-    """Each is paid its part of every round, of this release and the earlier one, and gets its stake back."""
+    """Check that each member receives its stake and its rewards for the rounds of both releases."""
     rewards = load_manifest(members[0].manifest).rewards
     assert rewards is not None
     for member in members:
         before = balance(member)
-        command("claim", *by(member))
-        command("withdraw", *by(member))
+        command("claim", *member_args(member))
+        command("withdraw", *member_args(member))
         included = [[update["address"] for update in each["inputs"] if update["included"]] for each in rounds]
         earned = sum(rewards.per_round // len(each) for each in included if member.address in each)
         assert balance(member) - before == earned + rewards.min_stake
 
 
 def balance(member: Organisation) -> int:
-    """What it has of the swarm's token."""
-    return int(json.loads(command("balance", *by(member), "--json"))["balance"])
+    return int(json.loads(command("balance", *member_args(member), "--json"))["balance"])
 
 
-def test_a_new_swarm_beside_the_old_one(disks: Path, members: list[Organisation]) -> None:
-    """On the same chain, with the newest contracts, while the old members go on with theirs."""
+def test_new_swarm_with_latest_contracts_shares_a_chain_with_the_old_swarm(
+    disks: Path, members: list[Organisation]
+) -> None:
     theirs = load_manifest(members[0].manifest).contracts
     (url,) = load_manifest(members[0].manifest).rpc
     trio.run(forget_addresses, members)
@@ -218,7 +216,7 @@ def test_a_new_swarm_beside_the_old_one(disks: Path, members: list[Organisation]
 
 
 def found_new(members: list[Organisation], url: str) -> None:
-    """A swarm of two that ends after two rounds; the first of them founds it."""
+    """Have the first member found a two-member swarm that stops after two rounds."""
     first = members[0]
     draft = parse_manifest(template_text(first.account))
     timing = {"interval_seconds": 1.0, "collect_timeout": 60, "grace": 5, "merge_timeout": 60}
@@ -232,12 +230,11 @@ def found_new(members: list[Organisation], url: str) -> None:
     for member in members:
         member.take_manifest(first.manifest.read_text(encoding="utf-8"), [url])
         paper = member.folder / "invitation.json"
-        command("invite", *by(first), member.address, "--max-weight", "10", "--out", paper)
-        command("join", *by(member), "--invitation", paper)
+        command("invite", *member_args(first), member.address, "--max-weight", "10", "--out", paper)
+        command("join", *member_args(member), "--invitation", paper)
 
 
-def test_what_the_founders_agreed_on_founds_a_swarm(disks: Path, members: list[Organisation]) -> None:
-    """The draft, the first model and the other founders' signatures are good for another contract."""
+def test_archived_draft_and_agreements_can_found_a_new_swarm(disks: Path, members: list[Organisation]) -> None:
     first = members[0]
     (url,) = load_manifest(first.manifest).rpc
     papers = [word for name in MEMBERS[1:] for word in ("--agreement", disks / "mail" / f"{name}.agreement.json")]
@@ -248,8 +245,8 @@ def test_what_the_founders_agreed_on_founds_a_swarm(disks: Path, members: list[O
     assert load_manifest(again).cid == load_manifest(first.manifest).cid
 
 
-async def test_an_invitation_that_was_not_used_yet(disks: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Chain and clock are put back to the time when nobody had joined."""
+async def test_archived_invitations_are_still_accepted(disks: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The chain and the clock are rewound to before any member joined."""
     manifest = load_manifest(disks / "a" / "swarm.toml")
     with trio.fail_after(LIMIT):
         async with chain_before(disks / "chain", lambda sent: sent.to == manifest.contract) as (url, then):
@@ -259,8 +256,8 @@ async def test_an_invitation_that_was_not_used_yet(disks: Path, monkeypatch: pyt
                 assert await join(replace(manifest, rpc=(url,)), _key(disks, name), invitation) == index
 
 
-async def test_a_transaction_that_did_not_arrive(disks: Path) -> None:
-    """The chain is put back to before the last one that the killed member had written down: it is sent again."""
+async def test_pending_transaction_in_an_archived_journal_is_resent(disks: Path) -> None:
+    """The chain is rewound to before the last transaction in the killed member's journal."""
     manifest = load_manifest(disks / KILLED / "swarm.toml")
     with trio.fail_after(LIMIT), Home.open(disks / KILLED / "home", create=False) as home:
         pending = home.journal.pending()

@@ -1,4 +1,4 @@
-"""Names that programs go by, of earlier releases and of today: all are imported, frameworks too."""
+"""The module paths, names and signatures of earlier releases and of the current reference still work."""
 
 import json
 import os
@@ -51,8 +51,8 @@ FORWARDED = {
 
 
 @pytest.mark.parametrize("program", PROGRAMS, ids=lambda program: program.stem)
-def test_it_runs_unchanged(program: Path) -> None:
-    """Only DeprecationWarnings are new: each says where a module is, and points to the program's own line."""
+def test_program_for_an_earlier_release_runs_unchanged(program: Path) -> None:
+    """Only DeprecationWarnings are allowed, and those for moved modules must point to the program's own line."""
     warnings = ["-W", "error", "-W", "always::DeprecationWarning"]
     run = subprocess.run([sys.executable, *warnings, program], capture_output=True, text=True, check=False)
     assert run.returncode == 0, run.stderr
@@ -142,8 +142,8 @@ def test_old_paths_run_as_scripts(old_path: str) -> None:
     assert run.stdout.startswith("usage:")
 
 
-def test_supported_names_are_where_the_page_says() -> None:
-    """In a process of its own, since Keras reads its backend from the environment, once. JAX is no part of `dev`."""
+def test_documented_names_import_without_deprecation_warnings() -> None:
+    """This needs a subprocess, because Keras reads its backend only once. JAX is not in the `dev` extra."""
     without = set() if find_spec("jax") else {"swarmp2p.adapters.jax"}
     names = sorted((module, name) for module, name in supported() if module not in without)
     program = "\n".join(f"from {module} import {name}" for module, name in names)

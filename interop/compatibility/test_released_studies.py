@@ -1,4 +1,4 @@
-"""The documents, approvals and records that an earlier release stored at a consortium's sites open whole."""
+"""The documents, approvals and records that an earlier release stored at a consortium's sites remain usable."""
 
 import json
 import tarfile

@@ -1,4 +1,4 @@
-"""Helpers that `test_geth.py` shares with other tests."""
+"""A local geth network with four validators and two RPC nodes, and the marks for tests that use it."""
 
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

@@ -1,5 +1,4 @@
-"""Anvil, another implementation of Ethereum, has to pass the checks that the embedded chain passes, and to carry a swarm
-whether or not it makes empty blocks and wants money."""
+"""Anvil passes the chain conformance check, and runs a swarm with or without empty blocks and gas fees."""
 
 from collections import Counter
 from pathlib import Path
@@ -26,7 +25,7 @@ ROUNDS = 12
 
 
 async def gas_paid(swarm: Peers, name: str) -> int:
-    """Wei that a member has paid for gas, if it had play money."""
+    """Return the wei that a member has spent on gas, or 0 if it was never funded."""
     key = load_key(swarm.founded.home(name) / KEY_FILE)
     balance = await swarm.rpc.number("eth_getBalance", f"0x{key.address.hex()}", "latest")
     return TOP_UP_TARGET_BALANCE_WEI - balance if balance else 0
@@ -40,20 +39,22 @@ async def test_anvil_conforms() -> None:
 
 
 @pytest.mark.parametrize("free_gas", [False, True])
-async def test_a_swarm_with_and_without_fees(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, free_gas: bool) -> None:
-    """How many requests that takes is printed: polling is to stay cheap."""
+async def test_swarm_finishes_with_and_without_gas_fees(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, free_gas: bool
+) -> None:
+    """The number of RPC requests is printed to show the cost of polling."""
     counts, send = Counter[str](), ProxyAwareTransport.handle_async_request
 
     async def counted(self: ProxyAwareTransport, request: httpx.Request) -> httpx.Response:
         counts[(await request.aread()).partition(b'"method":"')[2].partition(b'"')[0].decode()] += 1
         return await send(self, request)
 
-    async def penniless(*_: object) -> bool:
+    async def skip_funding(*_: object) -> bool:
         return False
 
     monkeypatch.setattr(ProxyAwareTransport, "handle_async_request", counted)
     for module in (founding, local_swarm, startup) if free_gas else ():
-        monkeypatch.setattr(module, "fund", penniless)
+        monkeypatch.setattr(module, "fund", skip_funding)
     async with open_anvil_swarm(tmp_path, rounds=ROUNDS, free_gas=free_gas) as swarm:
         begun = trio.current_time()
         counts.clear()
@@ -70,8 +71,7 @@ async def test_a_swarm_with_and_without_fees(tmp_path: Path, monkeypatch: pytest
 
 @pytest.mark.parametrize("block_time", [None, DEFAULT_BLOCK_TIME])
 async def test_deadlines_pass_without_blocks(tmp_path: Path, block_time: float | None) -> None:
-    """One member sends nothing, and for a while nobody does: the time of the latest block stands still, and the others
-    have to extend the round by their own clocks. So, too, with an interval."""
+    """Without transactions the latest block's timestamp can stand still, so members must rely on their own clocks."""
     settings = {"collect_timeout": 3, "grace": 1, "min_updates": 3}
     async with open_anvil_swarm(tmp_path, rounds=4, block_time=block_time, **settings) as swarm:
         missing = swarm.learners["dave"]

@@ -1,4 +1,4 @@
-"""Validators on CometBFT, as real evmd processes: a swarm outlives the death of one and of all, and commands work there."""
+"""Swarms and CLI commands on CometBFT validators, which run as real evmd processes and are killed."""
 
 import json
 import os
@@ -35,9 +35,9 @@ from tests.peer.swarm_support import Average
 
 MEMBERS = {"alice": 1.0, "bob": 2.0, "carol": 3.0}
 PATIENCE = 150.0
-"""Seconds within which what is awaited has to come, on a machine with other work."""
+"""The timeout in seconds, which allows for a busy machine."""
 ROUNDS = 4
-"""In each state of the chain."""
+"""The number of rounds to wait for after each change to the validators."""
 
 
 pytestmark = [
@@ -70,7 +70,7 @@ class Chain:
         self.urls = tuple(f"http://127.0.0.1:{self.port + number}" for number in range(4))
         self._words = ["chain", "--cometbft", "4", "--home", str(home), "--port", str(self.port), "--json"]
         self.pids: list[int] = []
-        """Of the validators that were not killed."""
+        """The process IDs of the validators that are still running."""
 
     async def start(self) -> None:
         self.command = await trio.lowlevel.open_process(
@@ -79,18 +79,18 @@ class Chain:
         assert self.command.stdout is not None
         with trio.fail_after(2 * PATIENCE):
             line = await self.command.stdout.receive_some()
-        assert line, await self.complaints()
+        assert line, await self.read_stderr()
         said = json.loads(line)
         assert tuple(said["urls"]) == self.urls
         self.pids = said["pids"]
 
     def kill(self, count: int) -> None:
-        """The first ones that run."""
+        """Kill the first `count` running validators."""
         for _ in range(count):
             os.kill(self.pids.pop(0), signal.SIGKILL)
 
-    async def complaints(self) -> str:
-        """All that the command has said on its standard error, once it has ended."""
+    async def read_stderr(self) -> str:
+        """Wait for the command to exit, and return its stderr."""
         assert self.command.stderr is not None
         with trio.fail_after(PATIENCE):
             await self.command.wait()
@@ -101,7 +101,7 @@ class Chain:
 
 
 @asynccontextmanager
-async def by_command(home: Path) -> AsyncIterator[Chain]:
+async def run_chain_command(home: Path) -> AsyncIterator[Chain]:
     chain = Chain(home)
     try:
         await chain.start()
@@ -113,7 +113,7 @@ async def by_command(home: Path) -> AsyncIterator[Chain]:
 
 
 class Members:
-    """Three peers, each opened once."""
+    """Three peers that are never restarted."""
 
     def __init__(self, swarm: LocalSwarm) -> None:
         self._swarm = swarm
@@ -128,8 +128,8 @@ class Members:
             async for round_ in peer.rounds():
                 self.merged[name][round_.number] = str(round_.merged)
 
-    async def go_on(self, when: str) -> None:
-        """Wait until all have the models of some more rounds."""
+    async def wait_for_rounds(self, when: str) -> None:
+        """Wait until every member has completed `ROUNDS` more rounds."""
         last = max(max(self.merged[name], default=0) for name in MEMBERS)
         times = [time.monotonic()]
 
@@ -143,7 +143,7 @@ class Members:
         print(f"{when}: round {last + 1} after {times[1] - times[0]:.1f} s, then one in {usual:.1f} s")
 
     async def waiting(self, rpc: RpcClient) -> list[str]:
-        """Their transactions that the node has, and no block."""
+        """Return the hashes of the members' transactions that are in the node's mempool."""
         found = []
         for name in MEMBERS:
             with closing(CrashRecoveryJournal(self._swarm.home(name) / "journal.sqlite")) as journal:
@@ -164,17 +164,17 @@ async def found(folder: Path, urls: tuple[str, ...]) -> LocalSwarm:
     return await create_local_swarm(folder, draft, folder / "genesis.safetensors", list(MEMBERS))
 
 
-async def test_rounds_go_on_when_one_validator_is_killed_and_when_all_were(tmp_path: Path) -> None:
-    async with by_command(tmp_path / "chain") as chain, trio.open_nursery() as nursery:
+async def test_training_continues_after_one_or_all_validators_are_killed(tmp_path: Path) -> None:
+    async with run_chain_command(tmp_path / "chain") as chain, trio.open_nursery() as nursery:
         members = Members(await found(tmp_path, chain.urls))
         for name in MEMBERS:
             nursery.start_soon(members.take_part, name)
-        await members.go_on("four validators")
+        await members.wait_for_rounds("four validators")
 
-        chain.kill(1)  # the one that all members ask
-        await members.go_on("one killed")
+        chain.kill(1)  # All members use this validator's RPC endpoint.
+        await members.wait_for_rounds("one killed")
 
-        # A power cut, while transactions wait: they are in the nodes' memory only.
+        # Simulate a power failure while transactions exist only in the mempools.
         os.kill(chain.pids[-1], signal.SIGSTOP)
         async with RpcClient(chain.urls[1:2]) as rpc:
             height = await rpc.block_number()
@@ -183,24 +183,24 @@ async def test_rounds_go_on_when_one_validator_is_killed_and_when_all_were(tmp_p
             await until(partial(members.waiting, rpc))
         chain.command.kill()
         chain.kill(3)
-        assert "validator-1 was killed by signal 9" in await chain.complaints()
+        assert "validator-1 was killed by signal 9" in await chain.read_stderr()
         await until(chain.ports_are_free)
         await chain.start()
-        await members.go_on("all killed and started again")
+        await members.wait_for_rounds("all killed and started again")
 
         chain.pids.reverse()
-        chain.kill(1)  # now no block is made without the first victim
-        await members.go_on("one killed again")
+        chain.kill(1)  # The quorum now needs the validator that was killed first.
+        await members.wait_for_rounds("one killed again")
         nursery.cancel_scope.cancel()
     await until(chain.ports_are_free)
     models = {(number, head) for own in members.merged.values() for number, head in own.items()}
     assert len(models) == len({number for number, _ in models}) >= 4 * ROUNDS, "one model in each round"
 
 
-async def test_the_command_ends_when_the_chain_stands_still(tmp_path: Path) -> None:
-    async with by_command(tmp_path) as chain:
+async def test_chain_command_exits_when_validators_lose_quorum(tmp_path: Path) -> None:
+    async with run_chain_command(tmp_path) as chain:
         chain.kill(2)
-        assert "Only 2 of 4 validators are running" in await chain.complaints()
+        assert "Only 2 of 4 validators are running" in await chain.read_stderr()
         assert chain.command.returncode != 0
         assert await chain.ports_are_free()
 
@@ -212,8 +212,10 @@ async def network(folder: Path, **options: int) -> AsyncIterator[CometNetwork]:
         nursery.cancel_scope.cancel()
 
 
-async def test_a_swarms_life_by_commands(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Nobody has money for gas, and all ask a node that makes no blocks."""
+async def test_cli_lifecycle_works_through_a_non_validator_node(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """No account has funds for gas."""
     async with network(tmp_path / "chain", validators=1, rpc_nodes=1) as net, RpcClient(net.urls[:1]) as rpc:
         monkeypatch.setenv("SWARMP2P_RPC", net.rpc_nodes[0].url)
         manifest = load_manifest(await live(Commands(tmp_path)))
@@ -221,8 +223,9 @@ async def test_a_swarms_life_by_commands(tmp_path: Path, monkeypatch: pytest.Mon
             await SwarmContract(rpc, manifest.contract, Key.generate().secret).leave()
 
 
-async def test_one_key_in_two_places(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    """Each sends two at once, from an account that the chain has never seen."""
+async def test_two_senders_can_use_one_new_account_concurrently(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
     key = Key.generate()
     async with network(tmp_path, validators=1) as net, RpcClient(net.urls) as rpc:
         async with trio.open_nursery() as nursery:
@@ -235,7 +238,7 @@ async def test_one_key_in_two_places(tmp_path: Path, caplog: pytest.LogCaptureFi
 
 
 def listens_at(pid: int) -> set[str]:
-    """Addresses of its listening sockets, as the kernel writes them."""
+    """Return the addresses of a process's listening sockets, in the format of /proc/net/tcp."""
     own = set()
     for descriptor in Path(f"/proc/{pid}/fd").iterdir():
         with suppress(FileNotFoundError):
@@ -244,7 +247,7 @@ def listens_at(pid: int) -> set[str]:
     return {row[1].partition(":")[0] for row in rows if row[3] == "0A" and f"socket:[{row[9]}]" in own}
 
 
-async def test_a_node_listens_on_loopback_and_signs_for_nobody(tmp_path: Path) -> None:
+async def test_node_listens_only_on_loopback_and_exposes_no_accounts(tmp_path: Path) -> None:
     async with network(tmp_path, validators=1) as net, RpcClient(net.urls) as rpc:
         (node,) = net.nodes
         await net.kill(node)

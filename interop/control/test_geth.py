@@ -1,6 +1,6 @@
-"""A network of geth nodes that make blocks in turn: the checks of every chain, killed nodes, a swarm's contract.
+"""Conformance, node failures and the swarm contract on a geth Clique network.
 
-With six nodes each has five peers, which is when geth looks at once whether it lags behind, and not every 10 s only.
+With six nodes, each has the five peers that make geth sync immediately instead of every 10 s.
 """
 
 import json
@@ -31,9 +31,9 @@ from swarmp2p.testing.chain_checks import check_chain
 from tests.control.chain.swarm_on_chain import Swarm, Wall, config
 
 CONFIRMATIONS = 3
-"""Blocks on top of one after which four validators do not replace it: floor(4 / 2) + 1."""
+"""The depth at which a block is final with four validators: floor(4 / 2) + 1."""
 PATIENCE = 30.0
-"""Seconds within which what is awaited has to come, on a machine with other work."""
+"""The timeout in seconds, which allows for a busy machine."""
 
 
 pytestmark = needs_geth
@@ -44,8 +44,8 @@ async def height(node: GethNode) -> int:
         return await rpc.block_number()
 
 
-async def reach(number: int, *nodes: GethNode, within: float = PATIENCE) -> None:
-    """Wait until these nodes have the block of this number, all within so many seconds."""
+async def wait_for_height(number: int, *nodes: GethNode, within: float = PATIENCE) -> None:
+    """Wait at most `within` seconds until all nodes have block `number`."""
     with trio.fail_after(within):
         for node in nodes:
             async with RpcClient([node.url]) as rpc:
@@ -53,8 +53,7 @@ async def reach(number: int, *nodes: GethNode, within: float = PATIENCE) -> None
                     pass
 
 
-async def one_block(number: int, *nodes: GethNode) -> None:
-    """All these nodes have the same block there."""
+async def assert_same_block(number: int, *nodes: GethNode) -> None:
     hashes = set()
     for node in nodes:
         async with RpcClient([node.url]) as rpc:
@@ -68,7 +67,7 @@ async def signs_again(node: GethNode, since: int) -> None:
     with trio.fail_after(PATIENCE):
         while True:
             since += 1
-            await reach(since, node)
+            await wait_for_height(since, node)
             if await node.ipc_call("clique_getSigner", hex(since)) == "0x" + node.signer.hex():
                 return
 
@@ -88,28 +87,28 @@ async def test_geth_conforms_and_makes_a_block_each_second(tmp_path: Path) -> No
         assert median(after - before for before, after in pairwise(times)) == 1
 
 
-async def test_the_chain_outlives_killed_nodes(tmp_path: Path) -> None:
+async def test_chain_continues_and_killed_nodes_catch_up(tmp_path: Path) -> None:
     async with network(tmp_path) as net:
         start = await height(net.nodes[0])
-        await reach(start + CONFIRMATIONS, *net.nodes)
-        await one_block(start, *net.nodes)
+        await wait_for_height(start + CONFIRMATIONS, *net.nodes)
+        await assert_same_block(start, *net.nodes)
 
         for victim in (net.validators[0], net.rpc_nodes[0]):
             others = [node for node in net.nodes if node is not victim]
             await net.kill(victim)
             assert victim.pid is None
             killed_at = await height(others[0])
-            await reach(killed_at + 4, *others)
+            await wait_for_height(killed_at + 4, *others)
             await net.start(victim)
             head = await height(others[0])
-            await reach(head + CONFIRMATIONS, *net.nodes)
-            await one_block(head, *net.nodes)
+            await wait_for_height(head + CONFIRMATIONS, *net.nodes)
+            await assert_same_block(head, *net.nodes)
             if victim.signer is not None:
                 await signs_again(victim, head)
 
 
-async def test_branches_from_which_nothing_goes_on_are_left(tmp_path: Path) -> None:
-    """Half of the nodes know nothing of the other half; each half makes as many blocks as it may, and then waits."""
+async def test_network_converges_after_a_partition_stalls_both_forks(tmp_path: Path) -> None:
+    """Each half produces as many blocks as Clique allows, and then stalls."""
     async with network(tmp_path) as net:
         halves = [(*net.rpc_nodes[:1], *net.validators[:2]), (*net.rpc_nodes[1:], *net.validators[2:])]
         for half, others in (halves, reversed(halves)):
@@ -117,12 +116,11 @@ async def test_branches_from_which_nothing_goes_on_are_left(tmp_path: Path) -> N
                 for other in others:
                     await node.ipc_call("admin_removePeer", other.enode)
         apart = await height(net.nodes[0])
-        await reach(apart + 2 * CONFIRMATIONS, *net.nodes, within=2 * PATIENCE)
-        await one_block(apart + CONFIRMATIONS, *net.nodes)
+        await wait_for_height(apart + 2 * CONFIRMATIONS, *net.nodes, within=2 * PATIENCE)
+        await assert_same_block(apart + CONFIRMATIONS, *net.nodes)
 
 
-async def test_a_swarm_lives_on_it_while_a_node_dies(tmp_path: Path) -> None:
-    """A round of two members, who talk to nodes that make no blocks; one of these is killed in between."""
+async def test_round_completes_after_an_rpc_node_is_killed(tmp_path: Path) -> None:
     keys = [Key.from_seed(f"geth {number}") for number in range(2)]
     async with network(tmp_path) as net, RpcClient(net.urls, chain_id=net.chain_id) as rpc:
         for key in keys:
@@ -133,9 +131,9 @@ async def test_a_swarm_lives_on_it_while_a_node_dies(tmp_path: Path) -> None:
         contracts = [SwarmContract(rpc, address, key.secret) for key in keys]
         domain = await contracts[0].domain()
         swarm = Swarm(rpc, Wall(time.time()), keys, settings, address, domain, net.chain_id)
-        await _both(partial(swarm.enrol, member, contract) for member, contract in enumerate(contracts))
+        await _run_concurrently(partial(swarm.enrol, member, contract) for member, contract in enumerate(contracts))
         await net.kill(net.rpc_nodes[0])
-        await _both(
+        await _run_concurrently(
             partial(contract.submit_update, 1, bytes([member + 1]) * 32, 10, 0, ValidationReportFlag(0))
             for member, contract in enumerate(contracts)
         )
@@ -144,13 +142,13 @@ async def test_a_swarm_lives_on_it_while_a_node_dies(tmp_path: Path) -> None:
         merged = b"\x09" * 32
         slices = [bytes([number]) * 32 for number in range(view.k)]
         receipt = await contracts[1].finalize(1, 0, merged, slices, swarm.attest(view, merged, slices, [0, 1]))
-        await reach(receipt.block_number, *net.validators)
+        await wait_for_height(receipt.block_number, *net.validators)
         async with RpcClient([net.validators[3].url]) as other:
             view = await SwarmContract(other, address, keys[0].secret).state()
         assert (view.round, view.head) == (2, merged)
 
 
-async def _both(actions: Iterable[Callable[[], Awaitable[object]]]) -> None:
+async def _run_concurrently(actions: Iterable[Callable[[], Awaitable[object]]]) -> None:
     async with trio.open_nursery() as nursery:
         for action in actions:
             nursery.start_soon(action)
@@ -169,13 +167,13 @@ def test_command_keeps_the_chain_over_restarts(tmp_path: Path) -> None:
             said = json.loads(process.stdout.readline())
             assert len(said["urls"]) == len(said["validators"]) == 4
             assert said["purse"] == str(tmp_path / "purse")
-            height_now, balance = trio.run(_look, said["urls"], account)
+            height_now, balance = trio.run(_read_height_and_balance, said["urls"], account)
             process.send_signal(signal.SIGHUP)
             assert _ignores(process, signal.SIGHUP)
             process.send_signal(ending)
             assert process.wait(PATIENCE) == code
         with pytest.raises(ChainUnreachable):
-            trio.run(_look, said["urls"], account)
+            trio.run(_read_height_and_balance, said["urls"], account)
         assert balance == TOP_UP_TARGET_BALANCE_WEI
         assert height_now > reached
         reached = height_now
@@ -187,7 +185,7 @@ def _ignores(process: "subprocess.Popen[str]", number: signal.Signals) -> bool:
     return bool(int(ignored[1], 16) >> (number - 1) & 1)
 
 
-async def _look(urls: list[str], account: bytes) -> tuple[int, int]:
+async def _read_height_and_balance(urls: list[str], account: bytes) -> tuple[int, int]:
     async with RpcClient(urls) as rpc:
         balance = await rpc.call("eth_getBalance", "0x" + account.hex(), "latest")
         return await rpc.block_number(), int(balance, 16)

@@ -1,4 +1,4 @@
-"""Today's geth: the checks of every chain, and a swarm's life under the rules of the newest fork."""
+"""Chain conformance and the swarm lifecycle on a current geth, with the rules of the latest fork."""
 
 from pathlib import Path
 
@@ -19,17 +19,19 @@ pytestmark = [
     pytest.mark.filterwarnings("ignore::ResourceWarning"),
     pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning"),
 ]
-MOST_CODE = 2 * 24_576
-"""Bytes that create a contract, by EIP-3860."""
+MAX_INITCODE_SIZE = 2 * 24_576
+"""The limit of EIP-3860, in bytes."""
 
 
-async def test_it_conforms(tmp_path: Path) -> None:
+async def test_geth_dev_passes_the_conformance_check(tmp_path: Path) -> None:
     async with geth_dev(tmp_path, period=1) as url:
         await check_chain(url, CHAIN_ID)
 
 
-async def test_a_life_by_commands(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Then the node is started again, and asked at once: it indexes its transactions first."""
+async def test_cli_lifecycle_works_and_audit_passes_after_a_node_restart(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The audit starts immediately, while the restarted node may still be indexing transactions."""
     run = Commands(tmp_path)
     with trio.fail_after(300):
         async with geth_dev(tmp_path, period=1) as url:
@@ -42,7 +44,7 @@ async def test_a_life_by_commands(tmp_path: Path, monkeypatch: pytest.MonkeyPatc
 
 
 async def _deployments_fit(url: str, manifest: Path) -> None:
-    """Below the limits for one transaction, with what is offered beyond the estimate."""
+    """Check that the deployments, including their gas margin, are within the limits for one transaction."""
     agreed = load_manifest(manifest)
     assert agreed.rewards is not None
     hashes = {"Swarm": agreed.transaction, "SwarmTreasury": agreed.rewards.treasury_transaction}
@@ -52,5 +54,5 @@ async def _deployments_fit(url: str, manifest: Path) -> None:
             used = int((await rpc.call("eth_getTransactionReceipt", to_hex(hash_)))["gasUsed"], 16)
             size, limit = len(sent["input"]) // 2 - 1, int(sent["gas"], 16)
             print(f"{name}: {size} bytes, {used} gas, limit {limit}")
-            assert size < MOST_CODE
+            assert size < MAX_INITCODE_SIZE
             assert used < limit < MAX_TRANSACTION_GAS

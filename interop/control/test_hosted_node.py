@@ -1,4 +1,4 @@
-"""A swarm's life over a hosted node: an organisation's TLS, secrets in the URL, limits on what is asked and how often."""
+"""The swarm lifecycle through a hosted RPC node with a private CA, secrets in the URL, and range and rate limits."""
 
 from collections.abc import Awaitable, Callable
 from pathlib import Path
@@ -22,11 +22,11 @@ pytestmark = [
 BEFORE = 5_000
 """Blocks of the chain before the swarm is founded."""
 PORTION = 500
-"""Blocks that anvil makes at a time."""
+"""The number of blocks to mine per request."""
 
 
 async def over_a_hosted_node(folder: Path, work: Callable[[HostedNode], Awaitable[None]]) -> None:
-    """Anvil with some blocks, and the hosted node before it."""
+    """Call `work` with a hosted node in front of an anvil that already has `BEFORE` blocks."""
     async with trio.open_nursery() as nursery:
         endpoint = await nursery.start(run_anvil)
         async with RpcClient([endpoint.url]) as rpc:
@@ -37,7 +37,9 @@ async def over_a_hosted_node(folder: Path, work: Callable[[HostedNode], Awaitabl
         nursery.cancel_scope.cancel()
 
 
-async def test_a_swarms_life(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture) -> None:
+async def test_cli_lifecycle_respects_provider_limits_and_leaks_no_secrets(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
     async def live(node: HostedNode) -> None:
         monkeypatch.setenv("SWARMP2P_RPC", node.url)
         monkeypatch.setenv("SSL_CERT_FILE", str(node.authority))
@@ -62,7 +64,7 @@ async def test_a_swarms_life(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, ca
         await over_a_hosted_node(tmp_path, live)
 
 
-async def test_a_wrong_password_is_named_without_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_authentication_error_does_not_reveal_secrets(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async def look(node: HostedNode) -> None:
         monkeypatch.setenv("SSL_CERT_FILE", str(node.authority))
         async with RpcClient([node.url.replace(":hunter2-", ":wrong-")]) as rpc:

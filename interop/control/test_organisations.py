@@ -1,6 +1,6 @@
-"""Six organisations found a swarm on a chain of four validators, are paid, and expel one of them, while nodes die.
+"""Six organisations found a swarm on four validators, earn rewards and expel a member while chain nodes fail.
 
-All that they do, they do by the command line, each with a home, a manifest and a process of its own.
+Each uses only the CLI, with its own home, manifest and process.
 """
 
 from bisect import bisect_left
@@ -36,11 +36,11 @@ pytestmark = needs_geth
 
 MEMBERS, FOUNDERS, ROUNDS = 6, 3, 10
 SUPPLY, POOL, PER_ROUND, STAKE = 1_000_000, 20_000, 1_001, 50
-"""The pot does not divide by the number of members, so that there is dust."""
+"""The reward per round is not divisible by the number of members, so it leaves a remainder."""
 VALIDATOR_DIES, NODE_DIES, EXPULSION = 3, 5, 7
-"""Rounds in which things happen."""
+"""The round of each event."""
 VICTIM = 4
-"""Who is expelled."""
+"""The index of the expelled member."""
 ROUND_CALLS = ("submitUpdate", "advance", "finalize", "ready")
 LIMIT = 420.0
 
@@ -80,8 +80,8 @@ linger = 20.0
 
 
 @dataclass
-class Story:
-    """The chain, the organisations, and an observer without a key of weight."""
+class Scenario:
+    """The chain, the organisations, and contract clients for inspecting the swarm."""
 
     net: GethNetwork
     folder: Path
@@ -102,7 +102,7 @@ class Story:
 
 
 async def command(*arguments: str | Path) -> str:
-    """A command, beside others."""
+    """Run a command without blocking the event loop."""
     return await trio.to_thread.run_sync(lambda: swarmp2p(*arguments))
 
 
@@ -113,8 +113,8 @@ async def all_of(*actions: Callable[[], Any]) -> None:
 
 
 @asynccontextmanager
-async def founded(folder: Path) -> AsyncIterator[Story]:
-    """The swarm is founded, its pool is funded, and everybody is invited."""
+async def founded(folder: Path) -> AsyncIterator[Scenario]:
+    """Found the swarm, fund its reward pool, and give each organisation the tokens for its stake."""
     made = [await trio.to_thread.run_sync(Organisation.make, folder / f"org{number}") for number in range(MEMBERS)]
     first = made[0]
     save_file(genesis(), folder / "genesis.safetensors")
@@ -140,7 +140,7 @@ async def founded(folder: Path) -> AsyncIterator[Story]:
         manifest = load_manifest(swarm)
         assert manifest.rewards is not None
         for number, organisation in enumerate(made):
-            # Each has another node of its own; the last one's dies with nobody else's.
+            # Only the last organisation prefers the RPC node that will be killed.
             own = net.rpc_nodes[0] if number == MEMBERS - 1 else net.nodes[1 + number % (len(net.nodes) - 1)]
             urls = [own.url, *(url for url in net.urls if url != own.url)]
             organisation.take_manifest(swarm.read_text(), urls)
@@ -150,24 +150,24 @@ async def founded(folder: Path) -> AsyncIterator[Story]:
         await all_of(*(partial(money.transfer, account, share) for account, share in shares.items()))
         contract = SwarmContract(rpc, manifest.contract, Key.generate().secret)
         await command("fund", first.manifest, str(POOL), "--home", first.home)
-        yield Story(net, folder, made, rpc, contract, treasury)
+        yield Scenario(net, folder, made, rpc, contract, treasury)
         for organisation in made:
             await trio.to_thread.run_sync(organisation.stop)
 
 
-async def enrol(story: Story, number: int) -> None:
+async def enrol(scenario: Scenario, number: int) -> None:
     """Two founders sign, the invitee joins and puts in its stake."""
-    organisation, (one, two) = story.organisations[number], story.organisations[:2]
-    file = story.folder / f"invitation{number}.json"
+    organisation, (one, two) = scenario.organisations[number], scenario.organisations[:2]
+    file = scenario.folder / f"invitation{number}.json"
     await command("invite", one.manifest, organisation.address, "--home", one.home, "--max-weight", "10", "--out", file)
     await command("invite", two.manifest, "--home", two.home, "--sign", file)
     await command("join", organisation.manifest, "--home", organisation.home, "--invitation", file)
 
 
-async def expel(story: Story) -> None:
-    """One proposes, three more sign; their running peers pass it on, and one of them has it carried out."""
-    victim = story.organisations[VICTIM]
-    first, *others = story.organisations[:4]
+async def expel(scenario: Scenario) -> None:
+    """Propose and sign the expulsion. The running peers distribute the ballot and execute it."""
+    victim = scenario.organisations[VICTIM]
+    first, *others = scenario.organisations[:4]
     said = await command("vote", "expel", first.manifest, victim.address, "--home", first.home, "--slash")
     id_ = said.partition(":")[0]
     for organisation in others:
@@ -181,39 +181,39 @@ def quoted(names: list[str]) -> str:
     return "[" + ", ".join(f'"{name}"' for name in names) + "]"
 
 
-async def test_ten_rounds_with_money_an_expulsion_and_dying_nodes(
+async def test_swarm_finishes_and_pays_exactly_despite_expulsion_and_node_failures(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     expelled = tmp_path / "expelled"
     monkeypatch.setenv("WAIT_IN", str(ROUNDS))
     monkeypatch.setenv("WAIT_FOR", str(expelled))
     with trio.fail_after(LIMIT):
-        async with founded(tmp_path) as story:
-            await all_of(*(partial(enrol, story, number) for number in range(MEMBERS)))
-            victim = story.organisations[VICTIM].account
-            for number, organisation in enumerate(story.organisations):
+        async with founded(tmp_path) as scenario:
+            await all_of(*(partial(enrol, scenario, number) for number in range(MEMBERS)))
+            victim = scenario.organisations[VICTIM].account
+            for number, organisation in enumerate(scenario.organisations):
                 organisation.start("interop.support.mean_learner:MeanLearner", float(number))
-            await story.state(lambda view: view.round >= VALIDATOR_DIES)
-            await story.net.kill(story.net.validators[0])
-            await story.state(lambda view: view.round >= NODE_DIES)
-            await story.net.kill(story.net.rpc_nodes[0])
-            await story.state(lambda view: view.round >= EXPULSION)
-            await expel(story)
-            await story.state(
+            await scenario.state(lambda view: view.round >= VALIDATOR_DIES)
+            await scenario.net.kill(scenario.net.validators[0])
+            await scenario.state(lambda view: view.round >= NODE_DIES)
+            await scenario.net.kill(scenario.net.rpc_nodes[0])
+            await scenario.state(lambda view: view.round >= EXPULSION)
+            await expel(scenario)
+            await scenario.state(
                 lambda view: victim not in {each.address for each in view.members if each.status.enrolled}
             )
             expelled.touch()
-            view = await story.state(lambda view: view.phase is Phase.STOPPED)
+            view = await scenario.state(lambda view: view.phase is Phase.STOPPED)
             assert view.merged_rounds == ROUNDS
-            await ended_with(story, view)
-            await no_needless_transactions(story)
-            await paid_to_the_last_unit(story)
+            await check_exits(scenario, view)
+            await check_transaction_counts(scenario)
+            await check_payouts(scenario)
 
 
-async def ended_with(story: Story, view: View) -> None:
-    """All but the expelled one end by themselves, with the contract's head; it was told why it may not go on."""
-    head = str(cid(view.head, model_size(story)))
-    for number, organisation in enumerate(story.organisations):
+async def check_exits(scenario: Scenario, view: View) -> None:
+    """Check that the expelled member exits with an explanation, and all others with the contract's head model."""
+    head = str(cid(view.head, model_size(scenario)))
+    for number, organisation in enumerate(scenario.organisations):
         code = await trio.to_thread.run_sync(lambda organisation=organisation: organisation.wait(60.0))
         if number == VICTIM:
             assert code == 1
@@ -225,16 +225,16 @@ async def ended_with(story: Story, view: View) -> None:
         assert (stopped["head"], stopped["reason"]) == (head, "max_rounds")
 
 
-def model_size(story: Story) -> int:
-    return load_manifest(story.organisations[0].manifest).size
+def model_size(scenario: Scenario) -> int:
+    return load_manifest(scenario.organisations[0].manifest).size
 
 
-async def no_needless_transactions(story: Story) -> None:
-    """At most N + 2 transactions a round, those that were refused among them."""
+async def check_transaction_counts(scenario: Scenario) -> None:
+    """Check that each round takes at most N + 2 transactions, including reverted ones."""
     names = {load_compiled_contract().functions[name].selector: name for name in ROUND_CALLS}
-    last = await story.rpc.block_number()
-    blocks = await story.rpc.batch([("eth_getBlockByNumber", [hex(n), True]) for n in range(last + 1)])
-    ends = [(await story.contract.result(number)).block_number for number in range(1, ROUNDS + 1)]
+    last = await scenario.rpc.block_number()
+    blocks = await scenario.rpc.batch([("eth_getBlockByNumber", [hex(n), True]) for n in range(last + 1)])
+    ends = [(await scenario.contract.result(number)).block_number for number in range(1, ROUNDS + 1)]
     counts = [Counter[str]() for _ in ends]
     for block in blocks:
         for transaction in block["transactions"]:
@@ -247,40 +247,42 @@ async def no_needless_transactions(story: Story) -> None:
         assert count.total() <= MEMBERS + 2, f"round {number}: {count}"
 
 
-async def paid_to_the_last_unit(story: Story) -> None:
-    """Everybody is paid what the chain's records say, stakes and the rest of the pool come back, and nothing is lost."""
-    due = await earnings(story)
-    for number, organisation in enumerate(story.organisations):
+async def check_payouts(scenario: Scenario) -> None:
+    """Check that rewards match the chain's records, that stakes and the pool are refunded, and that no token is lost."""
+    due = await earnings(scenario)
+    for number, organisation in enumerate(scenario.organisations):
         if number != VICTIM or due[organisation.account]:
             await command("claim", organisation.manifest, "--home", organisation.home)
         if number != VICTIM:
             await command("withdraw", organisation.manifest, "--home", organisation.home)
-    first = story.organisations[0]
+    first = scenario.organisations[0]
     await command("refund", first.manifest, "--home", first.home)
-    totals, money = await story.treasury.totals(), await story.treasury.token()
-    balances = {each.account: await money.balance(each.account) for each in story.organisations}
+    totals, money = await scenario.treasury.totals(), await scenario.treasury.token()
+    balances = {each.account: await money.balance(each.account) for each in scenario.organisations}
     refunded = POOL - sum(due.values()) - totals.pool
-    for number, organisation in enumerate(story.organisations):
+    for number, organisation in enumerate(scenario.organisations):
         stake = 0 if number == VICTIM else STAKE
         expected = due[organisation.account] + stake + (refunded if number == 0 else 0)
         assert balances[organisation.account] == expected, organisation.address
-    # What is left is what does not divide, and the forfeit stake, whose notice is not over.
+    # Only rounding remainders and the slashed stake, whose notice period has not ended, remain.
     assert (totals.owed, totals.staked, totals.taken) == (0, STAKE, 0)
     assert 0 <= totals.pool <= ROUNDS
-    held = await money.balance(story.treasury.address)
+    held = await money.balance(scenario.treasury.address)
     assert held == totals.pool + STAKE
-    assert sum(balances.values()) + held + await money.balance(story.net.purse.address) == SUPPLY
+    assert sum(balances.values()) + held + await money.balance(scenario.net.purse.address) == SUPPLY
 
 
-async def earnings(story: Story) -> Counter[bytes]:
-    """By hand: equal parts of what the attesters leave, for those that were included and not expelled by then."""
-    records = await read_swarm_contract_events(story.rpc, story.contract.address, await story.rpc.block_number())
+async def earnings(scenario: Scenario) -> Counter[bytes]:
+    """Compute the rewards independently: the attesters' bonus, and equal shares for included members until expulsion."""
+    records = await read_swarm_contract_events(
+        scenario.rpc, scenario.contract.address, await scenario.rpc.block_number()
+    )
     accounts = {record.index: record.address for record in records if isinstance(record, Enrolled)}
     (expelled,) = (record for record in records if isinstance(record, Expelled))
-    assert expelled.address == story.organisations[VICTIM].account
+    assert expelled.address == scenario.organisations[VICTIM].account
     due: Counter[bytes] = Counter()
     for number in range(1, ROUNDS + 1):
-        result = await story.contract.result(number)
+        result = await scenario.contract.result(number)
         paid = [i for i in iter_bits(result.included) if accounts[i] != expelled.address or number < expelled.round]
         attested = [i for i in paid if result.attesters >> i & 1]
         bonus = PER_ROUND // 10 if attested else 0

@@ -1,4 +1,4 @@
-"""Besu with QBFT and free gas, as far as its clients see it (qbft_node.py): it carries a swarm like any other chain."""
+"""Swarms on an emulation of Besu with QBFT and free gas. See support/qbft_node.py."""
 
 from pathlib import Path
 
@@ -28,12 +28,12 @@ pytestmark = [
 ]
 
 
-async def test_it_conforms() -> None:
+async def test_qbft_passes_the_conformance_check() -> None:
     async with qbft_chain() as node:
         await check_chain(node.url, node.chain_id)
 
 
-async def test_a_life_by_commands(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_cli_lifecycle_works_on_qbft(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async with qbft_chain() as node:
         monkeypatch.setenv("SWARMP2P_RPC", node.url)
         with trio.fail_after(300):
@@ -42,8 +42,7 @@ async def test_a_life_by_commands(tmp_path: Path, monkeypatch: pytest.MonkeyPatc
 
 
 @pytest.mark.long
-async def test_all_that_the_contracts_can_do(tmp_path: Path) -> None:
-    """With votes, slashed stakes and deadlines, of accounts that never had money."""
+async def test_contract_lifecycle_works_with_unfunded_accounts(tmp_path: Path) -> None:
     async with qbft_chain() as node, RpcClient([node.url], chain_id=node.chain_id) as rpc:
 
         async def later(seconds: int) -> None:
@@ -59,7 +58,7 @@ async def test_all_that_the_contracts_can_do(tmp_path: Path) -> None:
 
 
 async def test_deadlines_pass_between_empty_blocks(tmp_path: Path) -> None:
-    """One member sends nothing, so there is no block for a minute, and the others go on long before."""
+    """While one member stalls, no block is due for a minute. The others must continue long before that."""
     async with (
         qbft_chain() as node,
         peers_on(node.url, tmp_path, rounds=3, collect_timeout=6, grace=2, min_updates=3) as swarm,
@@ -76,18 +75,21 @@ async def test_deadlines_pass_between_empty_blocks(tmp_path: Path) -> None:
             await swarm.check_ended(3)
 
 
-class Deaf(httpx.AsyncHTTPTransport):
-    """To a node that has not heard of any waiting transaction."""
+class NoPendingTransport(httpx.AsyncHTTPTransport):
+    """A transport that makes the node appear to have no pending transactions."""
 
     async def handle_async_request(self, request: httpx.Request) -> httpx.Response:
         content = (await request.aread()).replace(b'"pending"', b'"latest"')
         return await super().handle_async_request(httpx.Request("POST", request.url, content=content))
 
 
-async def test_a_command_and_a_peer_of_one_key() -> None:
-    """What one sends takes the place of what the other has waiting, and both get in all the same."""
+async def test_transaction_replaced_by_another_sender_with_the_same_key_is_resent() -> None:
     key, to = Key.generate(), b"\x05" * 20
-    async with qbft_chain() as node, RpcClient([node.url]) as rpc, RpcClient([node.url], transport=Deaf()) as deaf:
+    async with (
+        qbft_chain() as node,
+        RpcClient([node.url]) as rpc,
+        RpcClient([node.url], transport=NoPendingTransport()) as deaf,
+    ):
         peer, command = (TransactionSender(each, key.secret, load_compiled_contract()) for each in (rpc, deaf))
         with trio.fail_after(60):
             node.rests = True

@@ -1,7 +1,7 @@
-"""Blocks that are reorganised away with what a round depends on: the peers recover by themselves.
+"""Peers recover from chain reorganizations that remove a round's transactions.
 
-anvil_reorg replaces blocks by empty ones at the same height; the transactions are in no pool either, which is worse than
-what nodes of a network do, who put them back.
+`anvil_reorg` replaces blocks with empty ones and drops their transactions. This is harsher than a real network, whose
+nodes return them to the mempool.
 """
 
 from dataclasses import replace
@@ -22,7 +22,7 @@ from tests.peer.on_chain import KNOBS, NAMES, Peers
 
 pytestmark = needs_anvil
 ROUNDS, HIT = 5, 3
-"""Merged rounds in all, and the round in which it happens."""
+"""The total number of rounds, and the round of the reorganization."""
 
 
 async def _until_applied(swarm: Peers, round_: int) -> None:
@@ -50,13 +50,13 @@ async def reorganise(swarm: Peers, first: int, *, shorter: bool = False) -> None
         depth = await swarm.rpc.block_number() - first + 1
         await (swarm.rpc.call("anvil_rollback", depth) if shorter else swarm.rpc.call("anvil_reorg", depth, []))
         after = await block()
-    # This client must not doubt what it sees now.
+    # Use a new client, because the old one would treat the rewound state as stale.
     swarm.contract = SwarmContract(swarm.rpc, swarm.contract.address, Key.generate().secret)
 
 
 @pytest.mark.parametrize("shorter", [False, True])
-async def test_submissions_are_reorganised_away(tmp_path: Path, shorter: bool) -> None:
-    """Shorter: the blocks are gone without others in their place, on a chain that makes none without transactions."""
+async def test_updates_are_resubmitted_after_a_reorg(tmp_path: Path, shorter: bool) -> None:
+    """With `shorter`, the blocks are removed without replacement, on a chain that produces no empty blocks."""
     block_time = None if shorter else DEFAULT_BLOCK_TIME
     async with open_anvil_swarm(tmp_path, rounds=ROUNDS, block_time=block_time, min_updates=4) as swarm:
         slow = swarm.learners["dave"]
@@ -73,8 +73,8 @@ async def test_submissions_are_reorganised_away(tmp_path: Path, shorter: bool) -
 
 
 @pytest.mark.parametrize("event", ["Sealed", "Updated"])
-async def test_a_seal_is_reorganised_away(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, event: str) -> None:
-    """Alone, or with all submissions of the round."""
+async def test_round_is_sealed_again_after_a_reorg(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, event: str) -> None:
+    """The reorganization removes all blocks from the round's first `event` on."""
     finalize, go_on = SwarmContract.finalize, trio.Event()
 
     async def held(self: SwarmContract, round_: int, *arguments: Any) -> Receipt:
@@ -96,8 +96,8 @@ async def test_a_seal_is_reorganised_away(tmp_path: Path, monkeypatch: pytest.Mo
 
 
 @pytest.mark.parametrize("event", ["Merged", "Sealed", "Updated"])
-async def test_a_finalize_is_reorganised_away(tmp_path: Path, event: str) -> None:
-    """Alone, with the seal, or with all submissions of the round too; by then all have trained on what it merged."""
+async def test_round_is_finalized_again_after_a_reorg(tmp_path: Path, event: str) -> None:
+    """All members have applied the merged model before the blocks from the round's first `event` on are removed."""
     knobs = replace(KNOBS, confirmations=1000)
     async with open_anvil_swarm(tmp_path, rounds=ROUNDS, knobs=knobs) as swarm:
         for learner in swarm.learners.values():

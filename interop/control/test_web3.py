@@ -1,4 +1,4 @@
-"""web3.py, a client of other people's making, says the same of a swarm's contracts as this library's client."""
+"""web3.py and this library's client agree on the contracts' views, calldata and events."""
 
 from collections.abc import Callable, Iterator
 from functools import partial
@@ -34,14 +34,14 @@ COMPILED = {"swarm": "Swarm", "treasury": "SwarmTreasury", "token": "SwarmToken"
 WITH_PERMITS = {
     ("treasury", "fundWithPermit"), ("treasury", "stakeWithPermit"), ("token", "permit"), ("token", "transferFrom")
 }  # fmt: skip
-"""What the library's client never sends."""
+"""The functions that the library's client never calls."""
 NOT_RECORDED = {"Joined", "Failed", "Aborted", "Addressed", "Bound"}
 """Events of which the library keeps no record."""
 T = TypeVar("T")
 
 
 async def in_thread(work: Callable[..., T], *arguments: Any) -> T:
-    """web3.py blocks, and the embedded chain runs in this very loop."""
+    """Run blocking web3.py code in a thread, because the embedded chain shares this event loop."""
     return await trio.to_thread.run_sync(work, *arguments)
 
 
@@ -55,7 +55,7 @@ def open_web3(swarm: PaidSwarm, folder: Path) -> dict[str, Contract]:
 
 
 def functions(kind: str, *, views: bool) -> dict[str, list[str]]:
-    """Names of the arguments of each function that only looks, or of each that changes something."""
+    """Return the argument names of each view function, or of each state-changing function."""
     entries = [entry for entry in load_compiled_contract(COMPILED[kind]).entries if entry["type"] == "function"]
     return {
         entry["name"]: [each["name"] for each in entry["inputs"]]
@@ -65,7 +65,7 @@ def functions(kind: str, *, views: bool) -> dict[str, list[str]]:
 
 
 def plain(value: Any) -> Any:
-    """Values of either client so that they can be compared: structs as dicts, bytes and addresses as small hex digits."""
+    """Normalize either client's value: structs become dicts, and bytes and addresses become lowercase hex."""
     if hasattr(value, "_asdict"):
         value = value._asdict()
     if isinstance(value, dict):
@@ -78,7 +78,7 @@ def plain(value: Any) -> Any:
 
 
 def nameless(value: Any) -> Any:
-    """Structs as lists, as this library's codec gives them."""
+    """Convert structs to lists, which is how this library's codec returns them."""
     if isinstance(value, dict | list):
         return [nameless(each) for each in (value.values() if isinstance(value, dict) else value)]
     return value
@@ -97,11 +97,11 @@ def known_to(theirs: Any, ours: Any) -> Any:
     return ours
 
 
-# ---- what can be read
+# ---- View functions
 
 
 def arguments_of(names: list[str], accounts: list[str], rounds: int) -> Iterator[tuple[Any, ...]]:
-    """All that the functions that only look can be asked for here."""
+    """Yield the argument tuples to try for a view function with these parameter names."""
     if not names:
         yield ()
     elif names in (["round"], ["i"]):
@@ -116,7 +116,7 @@ def arguments_of(names: list[str], accounts: list[str], rounds: int) -> Iterator
 
 
 def ask_web3(contract: Contract, name: str, arguments: tuple[Any, ...]) -> Any:
-    """The answer, or the name of the error with which the contract refuses."""
+    """Return the call's result, or the name of the error with which it reverts."""
     try:
         return plain(contract.functions[name](*arguments).call())
     except ContractCustomError as error:
@@ -136,7 +136,7 @@ async def ask_codec(swarm: PaidSwarm, contract: Contract, kind: str, name: str, 
 
 
 async def check_views(swarm: PaidSwarm, contracts: dict[str, Contract]) -> int:
-    """Every function that only looks, with every account and round; gives how many answers were compared."""
+    """Compare every view function for every account and round, and return the number of comparisons."""
     view, checked = await swarm.contract(0).state(), 0
     addresses = [swarm.rewards.treasury, *(key.address for key in swarm.keys)]
     accounts = [solidity_value(address) for address in addresses]
@@ -155,7 +155,7 @@ async def check_views(swarm: PaidSwarm, contracts: dict[str, Contract]) -> int:
 
 
 async def read_typed(swarm: PaidSwarm, addresses: list[bytes], rounds: int) -> dict[tuple[Any, ...], Any]:
-    """What the client's own methods give, by contract, function and arguments."""
+    """Return the results of the client's typed methods, by contract, function and arguments."""
     contract, treasury = swarm.contract(0), swarm.treasury(0)
     token = await treasury.token()
     found: dict[tuple[Any, ...], Any] = {
@@ -183,7 +183,7 @@ async def read_typed(swarm: PaidSwarm, addresses: list[bytes], rounds: int) -> d
 
 
 @pytest.mark.parametrize("chain", ["embedded", pytest.param("anvil", marks=[needs_anvil, pytest.mark.long])])
-async def test_both_read_the_same(tmp_path: Path, chain: str) -> None:
+async def test_view_results_match_web3(tmp_path: Path, chain: str) -> None:
     with trio.fail_after(300):
         async with open_paid_swarm(chain, tmp_path, MEMBERS) as (swarm, later):
             contracts = await in_thread(open_web3, swarm, tmp_path)
@@ -194,11 +194,11 @@ async def test_both_read_the_same(tmp_path: Path, chain: str) -> None:
             await whole_life(swarm, later, look)
 
 
-# ---- what was sent
+# ---- Transactions
 
 
 def sent_to(contracts: dict[str, Contract]) -> list[tuple[str, HexBytes]]:
-    """What the transactions to these contracts carried, in the chain's order."""
+    """Return the contract name and calldata of each transaction to these contracts, in chain order."""
     web3 = contracts["swarm"].w3
     names = {contract.address: name for name, contract in contracts.items()}
     blocks = [web3.eth.get_block(number, full_transactions=True) for number in range(web3.eth.block_number + 1)]
@@ -207,7 +207,7 @@ def sent_to(contracts: dict[str, Contract]) -> list[tuple[str, HexBytes]]:
 
 
 def check_creation(contract: Contract, kind: str, transaction: bytes, struct: dict[str, Any]) -> None:
-    """Whether this transaction made the contract as web3.py would, with this struct for its constructor."""
+    """Check that the deployment transaction matches web3.py's encoding of the constructor call with `struct`."""
     web3 = contract.w3
     (constructor,) = (entry for entry in contract.abi if entry["type"] == "constructor")
     values = tuple(struct[each["name"]] for each in constructor["inputs"][0]["components"])
@@ -215,7 +215,7 @@ def check_creation(contract: Contract, kind: str, transaction: bytes, struct: di
         web3.eth.get_transaction(HexBytes(transaction))["input"],
         load_compiled_contract(COMPILED[kind]).bytecode,
     )
-    # After the place of a swarm's configuration, which is a word, there is a random number.
+    # A random value follows the 32-byte offset of the swarm's configuration.
     random = [bytes(sent[len(code) + 32 : len(code) + 64])] * (len(constructor["inputs"]) - 1)
     made = web3.eth.contract(abi=contract.abi, bytecode=code).constructor(values, *random)
     assert web3.eth.get_transaction_receipt(HexBytes(transaction))["contractAddress"] == contract.address
@@ -223,10 +223,7 @@ def check_creation(contract: Contract, kind: str, transaction: bytes, struct: di
 
 
 @pytest.mark.parametrize("chain", CHAINS)
-async def test_what_the_client_sends_is_what_web3_encodes(
-    tmp_path: Path, chain: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """From what was asked of the client, in the contracts' own words."""
+async def test_calldata_matches_web3_encoding(tmp_path: Path, chain: str, monkeypatch: pytest.MonkeyPatch) -> None:
     changing = {kind: functions(kind, views=False) for kind in COMPILED}
     calls = record_calls(monkeypatch, changing)
     with trio.fail_after(300):
@@ -245,7 +242,7 @@ async def test_what_the_client_sends_is_what_web3_encodes(
     assert everything - {(call.contract, call.function) for call in calls} == WITH_PERMITS
 
 
-# ---- what happened
+# ---- Events
 
 
 def events_of(contract: Contract, names: set[str]) -> list[Any]:
@@ -255,7 +252,7 @@ def events_of(contract: Contract, names: set[str]) -> list[Any]:
 
 
 def check_record(contract: Contract, record: Any, event: Any) -> None:
-    """Whether a record says what an event says; and where it has them, the block and the words of the transaction."""
+    """Check a record against its event, and against the block and call arguments if it includes them."""
     web3, said = contract.w3, solidity_value(record)
     call, ours = said.pop("call", None), plain(said)
     assert type(record).__name__ == event["event"]
@@ -276,7 +273,7 @@ def check_record(contract: Contract, record: Any, event: Any) -> None:
 
 
 async def check_past(swarm: PaidSwarm, contracts: dict[str, Contract]) -> set[str]:
-    """All that this library tells of the past, beside the events; gives the names of these."""
+    """Compare the library's history records with web3.py's events, and return the names of the events seen."""
     last, told = await swarm.rpc.block_number(), set()
     histories = {
         "swarm": await read_swarm_contract_events(swarm.rpc, swarm.manifest.contract, last),
@@ -295,7 +292,7 @@ def event_names(kind: str) -> set[str]:
 
 
 @pytest.mark.parametrize("chain", CHAINS)
-async def test_both_tell_the_same_past(tmp_path: Path, chain: str) -> None:
+async def test_event_history_matches_web3(tmp_path: Path, chain: str) -> None:
     with trio.fail_after(300):
         async with open_paid_swarm(chain, tmp_path, MEMBERS) as (swarm, later):
             await whole_life(swarm, later)
@@ -303,12 +300,11 @@ async def test_both_tell_the_same_past(tmp_path: Path, chain: str) -> None:
             assert told == (event_names("swarm") | event_names("treasury")) - NOT_RECORDED
 
 
-# ---- a swarm without this library's client
+# ---- A swarm without this library's client
 
 
 @pytest.mark.parametrize("chain", CHAINS)
-async def test_members_with_web3_alone(tmp_path: Path, chain: str) -> None:
-    """They enrol, merge, are paid, expel and stop; this library's client sees what they did."""
+async def test_members_can_enrol_merge_claim_and_vote_with_only_web3(tmp_path: Path, chain: str) -> None:
 
     def live(swarm: PaidSwarm) -> list[int]:
         opened = [open_contracts(tmp_path / "swarm.toml", key=key) for key in swarm.keys]
@@ -336,8 +332,8 @@ async def test_members_with_web3_alone(tmp_path: Path, chain: str) -> None:
 
 @pytest.mark.long
 @pytest.mark.needs("geth")
-async def test_a_chain_whose_validators_sign_blocks(tmp_path: Path) -> None:
-    """web3.py refuses such blocks, unless it is told."""
+async def test_open_contracts_supports_proof_of_authority_blocks(tmp_path: Path) -> None:
+    """By default, web3.py rejects the long `extraData` of these blocks."""
     with trio.fail_after(120):
         async with trio.open_nursery() as nursery:
             network = await nursery.start(partial(run_geth, tmp_path / "chain", validators=1))

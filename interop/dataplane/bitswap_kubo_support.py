@@ -1,4 +1,4 @@
-"""Helpers that `test_bitswap_kubo.py` shares with other tests."""
+"""A Bitswap peer, a file size and a timeout for transfers to and from other IPFS implementations."""
 
 from collections.abc import AsyncIterator, Collection
 from contextlib import asynccontextmanager
@@ -17,7 +17,7 @@ LIMIT = 120.0
 async def peer(
     store: EmbeddedStore, *, visitors: int = 1, public: Collection[Digest] = ()
 ) -> AsyncIterator[tuple[Libp2pHost, FetchFromIpfs]]:
-    """A member of a swarm of one, with its Bitswap."""
+    """Run a single member's host with its Bitswap service."""
     async with open_host(Key.generate().secret) as host:
         host.set_members(frozenset({host.address}))
         async with run_bitswap_service(host, store, visitors=visitors, public=lambda: public) as fetch:

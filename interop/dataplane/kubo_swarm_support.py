@@ -1,4 +1,4 @@
-"""Helpers that `test_kubo_swarm.py` shares with other tests."""
+"""A four-member swarm in which two members' Kubo nodes are stopped and restarted during a round."""
 
 import contextlib
 import json
@@ -29,7 +29,7 @@ LIMIT = 180.0
 
 @contextlib.contextmanager
 def peers(swarm: LocalSwarm, nodes: dict[str, KuboNode], held_phase: Phase) -> Iterator[dict[str, Organisation]]:
-    """All members, running; those with a node have it hold their models."""
+    """Run all members. Those in `nodes` publish their models to their Kubo node."""
     found: dict[str, Organisation] = {}
     try:
         for number, name in enumerate(NAMES):
@@ -49,7 +49,7 @@ def peers(swarm: LocalSwarm, nodes: dict[str, KuboNode], held_phase: Phase) -> I
 
 
 def wait_for(swarm: LocalSwarm, phase: Phase, round_: int) -> View:
-    """The contract's state when it is in this phase of that round, or later."""
+    """Return the contract's state once it reaches this round and phase, or stops."""
 
     async def wait() -> View:
         manifest = load_manifest(swarm.manifest)
@@ -65,7 +65,7 @@ def wait_for(swarm: LocalSwarm, phase: Phase, round_: int) -> View:
 
 
 def check_swarm_with_dying_nodes(folder: Path, phase: Phase, how: signal.Signals) -> None:
-    """Both nodes are ended in this way, in this phase of a round, and started again."""
+    """Stop both Kubo nodes with the signal `how` during `phase`, restart them, and check that the swarm finishes."""
     with contextlib.ExitStack() as stack:
         nodes = {name: stack.enter_context(kubo_node(folder / f"kubo-{name}")) for name in WITH_KUBO}
         knobs = replace(LOCAL_KNOBS, keep_rounds=ROUNDS)
@@ -102,7 +102,7 @@ def check_swarm_with_dying_nodes(folder: Path, phase: Phase, how: signal.Signals
 
 
 def check_ended(swarm: LocalSwarm, running: dict[str, Organisation], nodes: dict[str, KuboNode]) -> None:
-    """All have ended with one head; models are in the nodes too."""
+    """Check that all members ended with the same head model, and that the Kubo nodes hold the models."""
     stopped = {}
     for name, one in running.items():
         assert one.wait(LIMIT) == 0, f"{name}: {''.join(one.errors)}"
@@ -114,5 +114,5 @@ def check_ended(swarm: LocalSwarm, running: dict[str, Organisation], nodes: dict
     (head,) = {said["head"] for said in stopped.values()}
     for name, node in nodes.items():
         assert f"{head} recursive swarmp2p" in node("pin", "ls", "--type=recursive", "--names")
-        # Which model is best, a late report may have changed since another peer ended.
+        # A late validation report may have changed the best model after another peer exited.
         assert node.raw("cat", stopped[name]["best"]) == (running[name].folder / "best.safetensors").read_bytes()

@@ -57,7 +57,7 @@ with local_swarm(genesis(), {list(ADDRESSES)}, rounds={ROUNDS}, **options):
 
 
 def rules(other: str) -> str:
-    """A router's. It counts what its member serves this other one over TLS, of which a connection's first byte tells."""
+    """Return a router's nftables rules, which count TLS traffic to `other`. A connection's first byte identifies TLS."""
     return f"""
 table ip router {{
     counter tls {{ }}
@@ -108,7 +108,7 @@ def hosts() -> Iterator[dict[str, Namespace]]:
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root makes networks")
-def test_both_take_part_and_serve_content_over_tls(hosts: dict[str, Namespace], tmp_path: Path) -> None:
+def test_members_behind_nat_train_and_serve_content_over_tls(hosts: dict[str, Namespace], tmp_path: Path) -> None:
     (tmp_path / "hosts").write_text(HOSTS)
     chain = hosts["carol"].start(f"{sys.executable} -m swarmp2p chain --host {OUTSIDE} --json", tmp_path, "chain.log")
     while not (tmp_path / "chain.log").read_text().endswith("\n"):

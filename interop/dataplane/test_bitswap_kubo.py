@@ -1,4 +1,4 @@
-"""A peer's embedded store and a real Kubo, over Bitswap: 100 MB each way, with `ipfs` as its users use it."""
+"""Bitswap transfers between a peer's embedded store and a real Kubo, driven by the `ipfs` CLI."""
 
 import os
 import subprocess
@@ -24,7 +24,7 @@ pytestmark = [
 
 PROFILE = ("--cid-version=1", "--raw-leaves", "--chunker=size-262144", "--max-file-links=174", "-Q")
 FAR = "198.51.100.1"
-"""Of a network in examples; here of the loopback interface in a network of its own, where Kubo takes it for far away."""
+"""A documentation address that Kubo treats as remote. It is assigned to loopback in a network namespace."""
 IN_A_NETWORK = "unshare --map-root-user --net sh -c"
 
 
@@ -35,7 +35,7 @@ def node(tmp_path: Path) -> Iterator[KuboNode]:
 
 
 async def ipfs(node: KuboNode, *arguments: str | Path) -> bytes:
-    """A command of the node, beside what runs in trio."""
+    """Run an `ipfs` command without blocking the event loop."""
     return await trio.to_thread.run_sync(lambda: node.raw(*arguments, limit=LIMIT))
 
 
@@ -72,8 +72,9 @@ async def test_a_peer_fetches_100_mb_from_kubo(node: KuboNode, tmp_path: Path) -
     store.close()
 
 
-async def test_kubo_gets_nothing_where_it_may_not(node: KuboNode, tmp_path: Path) -> None:
-    """Neither a connection without an invitation, nor with one what is not public."""
+async def test_kubo_cannot_connect_without_visitor_slots_or_fetch_private_content(
+    node: KuboNode, tmp_path: Path
+) -> None:
     store = EmbeddedStore(tmp_path / "content")
     shown, hidden = store.put(b"a merged model"), store.put(b"a member's update")
     async with peer(store, visitors=0) as (host, _):
@@ -90,7 +91,7 @@ async def test_kubo_gets_nothing_where_it_may_not(node: KuboNode, tmp_path: Path
 
 
 @pytest.mark.parametrize("size", [0, 1, 262_144, 262_145])
-async def test_small_files_too(node: KuboNode, tmp_path: Path, size: int) -> None:
+async def test_small_files_transfer_in_both_directions(node: KuboNode, tmp_path: Path, size: int) -> None:
     store, sink = EmbeddedStore(tmp_path / "content"), EmbeddedStore(tmp_path / "sink")
     hashed = store.put(os.urandom(size))
     async with peer(store, public={hashed.digest}) as (host, _):
@@ -104,7 +105,7 @@ async def test_small_files_too(node: KuboNode, tmp_path: Path, size: int) -> Non
 
 
 @pytest.mark.needs("ip", "namespaces")
-def test_kubo_asks_a_peer_far_away_once_it_is_added_to_its_peering(tmp_path: Path) -> None:
+def test_kubo_fetches_from_a_remote_peer_only_after_peering_add(tmp_path: Path) -> None:
     program = f"{sys.executable} -m interop.support.remote_kubo {FAR} {tmp_path}"
     command = f"{IN_A_NETWORK} 'ip link set lo up && ip address add {FAR}/32 dev lo && exec {program}'"
     done = subprocess.run(command, shell=True, capture_output=True, text=True, timeout=LIMIT, check=False)

@@ -1,5 +1,7 @@
-"""A peer's trustless gateway beside a real Kubo's: for the same requests the same blocks, in the same order. Of a part of a
-file Kubo sends more blocks than prove it."""
+"""A peer's trustless gateway returns the same blocks as Kubo's, in the same order.
+
+For a byte range, Kubo sends more blocks than verification needs.
+"""
 
 from collections.abc import Iterator, Mapping
 from contextlib import closing
@@ -18,7 +20,7 @@ from tests.dataplane.content.wire import pattern
 pytestmark = needs_kubo
 
 DATA = bytes(3 * CHUNK_SIZE) + pattern(200 * CHUNK_SIZE + 5)
-"""Of two levels, with equal chunks."""
+"""A file with a two-level DAG and duplicate chunks."""
 
 
 @pytest.fixture(scope="module")
@@ -36,7 +38,7 @@ def store() -> Iterator[MemoryStore]:
 
 
 def blocks(car: bytes) -> list[bytes]:
-    """Its header, and the CIDs in it."""
+    """Return a CAR file's header and the CIDs of its blocks."""
     found, view = [], memoryview(car)
     while view:
         length, read, _ = varint.decode_raw(view[:10])
@@ -54,7 +56,7 @@ def blocks(car: bytes) -> list[bytes]:
     ],
     ids=str,
 )  # fmt: skip
-def test_equal_cars(node: KuboNode, store: MemoryStore, query: Mapping[str, str]) -> None:
+def test_car_response_matches_kubo(node: KuboNode, store: MemoryStore, query: Mapping[str, str]) -> None:
     (digest,) = store.digests()
     text = str(cid(digest, len(DATA)))
     address = (node.repo / "gateway").read_text().strip()

@@ -30,12 +30,12 @@ def node() -> Iterator[HeliaNode]:
 
 
 async def ask(node: HeliaNode, command: str, **arguments: object) -> dict[str, Any]:
-    """A command, beside what runs in trio."""
+    """Run a Helia command without blocking the event loop."""
     with trio.fail_after(LIMIT):
         return await trio.to_thread.run_sync(lambda: node(command, **arguments), abandon_on_cancel=True)
 
 
-def test_cids_of_random_sizes_are_helias(node: HeliaNode, tmp_path: Path) -> None:
+def test_cids_match_helia_for_random_file_sizes(node: HeliaNode, tmp_path: Path) -> None:
     seed = random.randrange(2**32)
     print(f"seed {seed}")
     whole = tmp_path / "whole"

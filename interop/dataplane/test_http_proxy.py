@@ -1,4 +1,4 @@
-"""The proxy that `make accept-consortium` has lets TLS to one port pass, and nothing else."""
+"""The HTTP proxy of `make accept-consortium` forwards only TLS, and only to one port."""
 
 import ssl
 from base64 import b64encode
@@ -24,7 +24,7 @@ LIBP2P = b"\x13/multistream/1.0.0\n"
 
 @asynccontextmanager
 async def proxy_to(port: int) -> AsyncIterator[trio.SocketListener]:
-    """A proxy that passes on to this port."""
+    """Run a proxy that allows connections to `port`."""
     proxy = Proxy(":".join(LOGIN), {NAME: HERE}, port)
     async with trio.open_nursery() as nursery:
         (listener,) = await nursery.start(partial(trio.serve_tcp, proxy.serve, 0, host=HERE))
@@ -32,11 +32,11 @@ async def proxy_to(port: int) -> AsyncIterator[trio.SocketListener]:
         nursery.cancel_scope.cancel()
 
 
-async def test_who_knows_the_password_reaches_a_server_by_its_name(tmp_path: Path) -> None:
+async def test_proxy_tunnels_only_authenticated_requests_to_known_hosts_and_one_port(tmp_path: Path) -> None:
     authority, server = make_authority(tmp_path)
     tls, trust = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), ssl.create_default_context(cafile=authority)
     tls.load_cert_chain(server)
-    trust.check_hostname = False  # the certificate is one for localhost
+    trust.check_hostname = False  # The certificate is for localhost.
     with node_proxy.proxy(lambda path, authorization, body: (200, {}, body * 50_000), tls) as port:
         async with proxy_to(port) as listener:
             at = f"http://{HERE}:{listener.socket.getsockname()[1]}"
@@ -57,7 +57,7 @@ async def test_who_knows_the_password_reaches_a_server_by_its_name(tmp_path: Pat
 
 
 @pytest.mark.parametrize(("said", "answered"), [(LIBP2P, b""), (RECORD, LIBP2P), (RECORD + b"GET /", b"")])
-async def test_it_hangs_up_on_who_speaks_something_else(said: bytes, answered: bytes) -> None:
+async def test_proxy_closes_connections_that_are_not_tls(said: bytes, answered: bytes) -> None:
     heard = bytearray()
 
     async def serve(client: trio.SocketStream) -> None:
@@ -79,7 +79,7 @@ async def test_it_hangs_up_on_who_speaks_something_else(said: bytes, answered: b
     assert bytes(heard) == (RECORD if answered else b"")
 
 
-def test_pieces_may_begin_and_end_anywhere() -> None:
+def test_tls_records_can_be_split_at_any_byte() -> None:
     records = Records()
     for byte in RECORD + b"\x17\x03\x03\x00\x00" + RECORD:
         records.check(bytes([byte]))

@@ -1,4 +1,4 @@
-"""What is in a real Kubo of a peer's content."""
+"""`KuboStore` publishes content to a real Kubo node and withdraws it again."""
 
 import math
 import random
@@ -35,7 +35,7 @@ def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[KuboNode]:
 
 
 @pytest.fixture(autouse=True)
-def however_long_it_takes(monkeypatch: pytest.MonkeyPatch) -> None:
+def disable_block_removal_time_limit(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(kubo, "MAX_SECONDS_PER_BLOCK_REMOVAL", math.inf)
 
 
@@ -59,30 +59,29 @@ def pinned(node: KuboNode) -> dict[str, str]:
     return {text: " ".join(name) for text, _, *name in lines}
 
 
-def here(node: KuboNode) -> set[str]:
-    """All blocks on the node's disk."""
+def local_blocks(node: KuboNode) -> set[str]:
     return set(node("refs", "local").split())
 
 
-def test_it_does_what_the_fake_one_of_the_tests_does(node: KuboNode) -> None:
+def test_real_kubo_passes_the_same_checks_as_the_fake(node: KuboNode) -> None:
     check_kubo(node.api)
 
 
-def test_what_is_published_is_pinned_and_any_ipfs_program_can_read_it(node: KuboNode, store: KuboStore) -> None:
-    before = here(node)
+def test_published_content_is_pinned_and_readable_with_ipfs(node: KuboNode, store: KuboStore) -> None:
+    before = local_blocks(node)
     model, update = pattern(SIZE, 11), pattern(SIZE, 12)
     text, _ = (str(cid(store.put(data).digest, SIZE)) for data in (model, update))
-    assert here(node) == before
+    assert local_blocks(node) == before
     store.publish({hash_bytes(model).digest})
     assert pinned(node)[text] == "swarmp2p"
     assert node.raw("cat", text) == model
     assert node("add", "--only-hash", *PROFILE, data=model) == text
-    assert len(here(node) - before) == 7, "six chunks and their root"
+    assert len(local_blocks(node) - before) == 7, "six chunks and their root"
 
 
-def test_what_others_pin_stays(node: KuboNode, store: KuboStore) -> None:
+def test_withdrawal_keeps_content_that_others_pinned(node: KuboNode, store: KuboStore) -> None:
     mine, shared = pattern(SIZE, 2), pattern(2 * CHUNK_SIZE, 2) + b"the end is another"
-    before = here(node)
+    before = local_blocks(node)
     theirs = node("add", *PROFILE, "--pin-name=user", data=shared)
     files = {store.put(data).digest for data in (mine, shared)}
     store.publish(files)
@@ -91,15 +90,15 @@ def test_what_others_pin_stays(node: KuboNode, store: KuboStore) -> None:
     withdraw_all(store)
     assert pinned(node)[theirs] == "user"
     assert node.raw("cat", theirs) == shared
-    assert len(here(node) - before) == 5, "its chunks and root, and a block of 100 bytes that `ipfs add` leaves"
+    assert len(local_blocks(node) - before) == 5, "its chunks and root, and a block of 100 bytes that `ipfs add` leaves"
     node("pin", "rm", theirs)
     node("repo", "gc")
-    assert here(node) <= before
+    assert local_blocks(node) <= before
 
 
-def test_what_an_earlier_release_gave_to_the_node_is_taken_back(node: KuboNode, tmp_path: Path) -> None:
-    """It added every whole file, updates too, and kept a record of it."""
-    data, before = pattern(SIZE, 4), here(node)
+def test_content_added_by_an_earlier_release_is_withdrawn(node: KuboNode, tmp_path: Path) -> None:
+    """That release added every complete file, including updates, and kept a record of each."""
+    data, before = pattern(SIZE, 4), local_blocks(node)
     hashed = hash_bytes(data)
     text = node("add", *PROFILE, "--pin-name=swarmp2p", data=data)
     (tmp_path / "kubo").mkdir()
@@ -111,12 +110,11 @@ def test_what_an_earlier_release_gave_to_the_node_is_taken_back(node: KuboNode, 
     withdraw_all(store)
     store.close()
     assert text not in pinned(node)
-    (left,) = here(node) - before
+    (left,) = local_blocks(node) - before
     assert len(node.raw("block", "get", left)) < 200, "what `ipfs add` leaves; it names the CID, as the chain does"
 
 
-def test_cids_of_random_sizes_are_kubos(node: KuboNode, tmp_path: Path) -> None:
-    """What its API says for our profile; once by its command line too."""
+def test_cids_match_kubo_for_random_file_sizes(node: KuboNode, tmp_path: Path) -> None:
     seed = random.randrange(2**32)
     print(f"seed {seed}")
     file = tmp_path / "file"
@@ -132,7 +130,7 @@ def test_cids_of_random_sizes_are_kubos(node: KuboNode, tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("how", [signal.SIGTERM, signal.SIGKILL])
-def test_a_restart_of_the_node_is_waited_for(tmp_path: Path, how: signal.Signals) -> None:
+def test_publish_waits_for_a_restarting_node(tmp_path: Path, how: signal.Signals) -> None:
     with kubo_node(tmp_path / "repo") as own:
         store = KuboStore(tmp_path / "content", own.api, patience=60.0)
         first, second = (store.put(pattern(SIZE, seed)).digest for seed in (6, 7))
@@ -146,7 +144,7 @@ def test_a_restart_of_the_node_is_waited_for(tmp_path: Path, how: signal.Signals
         store.close()
 
 
-def test_a_node_that_adds_files_in_another_way_by_itself_makes_our_cids_too(tmp_path: Path) -> None:
+def test_cids_do_not_depend_on_the_import_settings_of_the_node(tmp_path: Path) -> None:
     """Users choose import profiles, and Kubo's own defaults change."""
     other = KuboNode(tmp_path / "repo")
     other.configure("Import.CidVersion", 1)
@@ -183,14 +181,12 @@ for seed in range({first}, {first} + 1000):
 """
 
 
-def test_a_peer_killed_at_any_instant_leaves_nothing_in_the_node_that_it_does_not_know(
-    node: KuboNode, tmp_path: Path
-) -> None:
+def test_killed_peer_leaves_no_untracked_blocks_in_kubo(node: KuboNode, tmp_path: Path) -> None:
     seed = random.randrange(2**32)
     print(f"seed {seed}")
     chance = random.Random(seed)
     names = {"root": str(Path(__file__).parents[2]), "folder": str(tmp_path), "api": node.api}
-    before = here(node)
+    before = local_blocks(node)
     for attempt in range(5):
         code = WRITER.format(first=1000 * attempt, **names)
         writer = subprocess.Popen([sys.executable, "-c", code], stdout=subprocess.PIPE, text=True)
@@ -207,4 +203,4 @@ def test_a_peer_killed_at_any_instant_leaves_nothing_in_the_node_that_it_does_no
         store.publish(())
         withdraw_all(store)
         store.close()
-        assert here(node) <= before, f"seed {seed}"
+        assert local_blocks(node) <= before, f"seed {seed}"

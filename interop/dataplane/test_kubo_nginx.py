@@ -1,4 +1,4 @@
-"""A real Kubo behind nginx with its defaults, which asks for a password."""
+"""A real Kubo behind nginx with default limits and basic authentication."""
 
 import math
 import subprocess
@@ -47,7 +47,7 @@ def node(tmp_path: Path) -> Iterator[KuboNode]:
 
 @pytest.fixture
 def front(node: KuboNode, tmp_path: Path) -> Iterator[str]:
-    """The node's API as nginx has it."""
+    """The multiaddr at which nginx proxies the node's API."""
     (port,) = free_ports(1)
     (tmp_path / "users").write_text("alice:{PLAIN}secret\n")
     config = tmp_path / "nginx.conf"
@@ -56,7 +56,7 @@ def front(node: KuboNode, tmp_path: Path) -> Iterator[str]:
     with subprocess.Popen(command, stderr=subprocess.PIPE, text=True) as server:
         assert server.stderr is not None
         said = []
-        for line in server.stderr:  # it listens before it says this
+        for line in server.stderr:  # nginx is already listening when it logs either message.
             said.append(line)
             if "start worker process" in line or "using the" in line:
                 break
@@ -69,7 +69,7 @@ def front(node: KuboNode, tmp_path: Path) -> Iterator[str]:
         drain.join()
 
 
-def test_models_go_through_it_and_a_restart_of_the_node_is_waited_for(
+def test_publish_through_nginx_waits_for_a_restarting_node(
     node: KuboNode, front: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(kubo, "MAX_SECONDS_PER_BLOCK_REMOVAL", math.inf)
@@ -88,7 +88,7 @@ def test_models_go_through_it_and_a_restart_of_the_node_is_waited_for(
     assert set(node("refs", "local").split()) <= before
 
 
-def test_it_says_what_is_wrong(node: KuboNode, front: str, tmp_path: Path) -> None:
+def test_errors_distinguish_bad_credentials_from_a_stopped_node(node: KuboNode, front: str, tmp_path: Path) -> None:
     with pytest.raises(StoreUnreachable, match=r"401.*username and password.* proxy"):
         KuboStore(tmp_path / "content", front, auth=("alice", "wrong"))
     node.stop()

@@ -1,4 +1,4 @@
-"""What whoever gets hold of a member's Kubo finds in it of a swarm."""
+"""A member's Kubo repository contains no private content of the swarm."""
 
 from collections.abc import Iterator
 from dataclasses import replace
@@ -30,7 +30,7 @@ ROUNDS = 3
 
 
 async def train(swarm: LocalSwarm, api: str) -> set[str]:
-    """Two members, from the first round to the last; the first one with a node. Returns the merged models, and the first."""
+    """Train two members, the first with a Kubo node, and return the CIDs of the initial and merged models."""
     models = {str(load_manifest(swarm.manifest).genesis_cid)}
 
     async def run(name: str, datum: float, **content: Any) -> None:
@@ -46,7 +46,7 @@ async def train(swarm: LocalSwarm, api: str) -> set[str]:
 
 
 def traces(file: Path) -> Iterator[bytes]:
-    """By which a file is recognised: the middle of each chunk, and its CIDs in all forms that a node writes."""
+    """Yield byte strings that identify a file: the middle of each chunk, and its CIDs in each encoding that Kubo uses."""
     data, hashed = file.read_bytes(), hash_file(file)
     for at in range(0, len(data), CHUNK_SIZE):
         piece = data[at : at + CHUNK_SIZE]
@@ -59,7 +59,7 @@ def traces(file: Path) -> Iterator[bytes]:
 
 
 @pytest.mark.parametrize("public", [True, False])
-def test_merged_models_if_they_are_public_and_else_nothing(tmp_path: Path, public: bool) -> None:
+def test_kubo_repository_holds_only_public_models(tmp_path: Path, public: bool) -> None:
     settings = {"folder": tmp_path / "swarm", "knobs": replace(LOCAL_KNOBS, keep_rounds=ROUNDS), "public": public}
     with (
         kubo_node(tmp_path / "repo") as node,

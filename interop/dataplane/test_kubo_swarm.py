@@ -1,4 +1,4 @@
-"""A swarm of peers with IPFS nodes and without: `swarmp2p run`, a process each, beside a real Kubo for two of them."""
+"""A swarm of four `swarmp2p run` processes, two of which use a real Kubo node."""
 
 import signal
 from pathlib import Path
@@ -10,5 +10,5 @@ from swarmp2p.core.types import Phase
 pytestmark = needs_kubo
 
 
-def test_two_peers_with_kubo_and_two_without_end_with_one_head_though_kubo_dies_in_mid_round(tmp_path: Path) -> None:
+def test_swarm_agrees_on_one_model_when_kubo_is_killed_during_a_merge(tmp_path: Path) -> None:
     check_swarm_with_dying_nodes(tmp_path, Phase.MERGING, signal.SIGKILL)

@@ -1,4 +1,4 @@
-"""The benchmarks' links delay and lose real packets, between those whom the distance parts."""
+"""The benchmarks' emulated links delay and drop real packets between distant hosts."""
 
 import json
 import socket
@@ -15,8 +15,10 @@ DELAY, LOSS, PACKETS, PORT = 0.2, 0.25, 100, 9000
 
 
 def send(source: socket.socket, target: socket.socket) -> tuple[int, float]:
-    """How many packets come, and the seconds that the first one takes. A last one is sent until it has come: none
-    overtakes another."""
+    """Return the number of packets that arrive, and the first one's delay in seconds.
+
+    An end marker is resent until it arrives. Packets are never reordered.
+    """
     began, came, first = time.monotonic(), 0, 0.0
     for _ in range(PACKETS):
         source.sendto(b"counts", target.getsockname())
@@ -32,7 +34,7 @@ def send(source: socket.socket, target: socket.socket) -> tuple[int, float]:
 
 
 def measure() -> dict[str, tuple[int, float]]:
-    """Hosts 1 and 2 are away."""
+    """Measure each route, with hosts 1 and 2 at the remote location."""
     with closing(Links(3, 100, Distance(DELAY, LOSS, away={1, 2}))) as links:
 
         def bound(host: int | None, port: int) -> socket.socket:
@@ -51,7 +53,7 @@ def measure() -> dict[str, tuple[int, float]]:
         return {f"{a} to {b}": send(at(a, PORT + n), at(b, PORT + n)) for n, (a, b) in enumerate(ways)}
 
 
-def test_packets_are_late_or_lost_where_it_is_far() -> None:
+def test_distant_links_delay_and_drop_packets_while_local_links_lose_none() -> None:
     done = subprocess.run([sys.executable, "-m", __name__], cwd=ROOT, stdout=subprocess.PIPE, check=True)
     found = json.loads(done.stdout.splitlines()[-1])
     assert [found.pop(near)[0] for near in ("1 to 2", "0 to None")] == [PACKETS, PACKETS]

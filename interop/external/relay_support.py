@@ -1,3 +1,3 @@
-"""Helpers that `test_relay.py` shares with other tests."""
+"""The size of the relay test's transfer, which `test_options.py` compares with the relay's statistics."""
 
 SIZE = 4_000_000

@@ -1,4 +1,4 @@
-"""Helpers that `test_packages.py` shares with other tests."""
+"""Helpers for building and installing the package, and for following the README in a clean environment."""
 
 import os
 import subprocess
@@ -14,21 +14,21 @@ CHECKOUT = Path(__file__).parents[2]
 CONSTRAINTS = CHECKOUT / "constraints.txt"
 UV = (sys.executable, CHECKOUT / "tools" / "uv")
 OURS = ("PYTHONPATH", "VIRTUAL_ENV", "PYTHONDONTWRITEBYTECODE")
-"""What this process may have, and somebody's new environment has not."""
+"""Variables that the test process may have, but a user's fresh environment does not."""
 ENVIRONMENT = {name: value for name, value in os.environ.items() if name not in OURS} | {
     "PIP_CONSTRAINT": str(CONSTRAINTS)
 }
 
 
 def run(*command: str | Path, folder: Path) -> subprocess.CompletedProcess[str]:
-    """A command there, as in a shell of its own."""
+    """Run a command in `folder` with the clean environment."""
     return subprocess.run(
         command, cwd=folder, env=ENVIRONMENT, capture_output=True, text=True, timeout=600, check=False
     )
 
 
 def done(*command: str | Path, folder: Path) -> str:
-    """What a command prints that has to succeed."""
+    """Run a command, assert that it succeeds, and return its stdout."""
     finished = run(*command, folder=folder)
     assert finished.returncode == 0, f"{command}\n{finished.stdout}\n{finished.stderr}"
     return finished.stdout

@@ -1,4 +1,4 @@
-"""Pages of the manual that need minutes, or geth, are followed as they are written; tests/test_docs.py has the others."""
+"""Runs the manual's pages that take minutes or need geth. tests/test_docs.py covers the others."""
 
 from pathlib import Path
 
@@ -12,23 +12,22 @@ STRANGER = "0x5cb1000000000000000000000000000000000001"
 
 
 def typed(folder: str, command: str, *marks: str) -> Block:
-    """A block that is on no page."""
+    """Return a command block that is not part of any page."""
     return Block("a test", 0, "bash", frozenset(marks), None, (folder,), f"{command}\n")
 
 
 def shown(*lines: str) -> Block:
-    """What the block before it showed."""
+    """Return a block with the expected output of the preceding command."""
     return Block("a test", 0, "text", frozenset(), None, ("",), "\n".join(lines))
 
 
 def follow(reader: Reader, *pages: str) -> None:
-    """One page after the other, in the same folders and terminals."""
+    """Run the pages in order, in the same folders and terminals."""
     for page in pages:
         reader.follow(list(blocks_of(ROOT / "docs" / f"{page}.md")))
 
 
-def test_found_a_swarm(tmp_path: Path) -> None:
-    """All ends well: one model, the money where it belongs, and who was expelled knows it."""
+def test_setup_rewards_and_membership_pages_end_with_one_model_and_correct_balances(tmp_path: Path) -> None:
     with reader_in(tmp_path) as reader:
         follow(reader, "tutorials/manual-setup", "guides/operations/rewards", "guides/operations/membership")
         stopped = {name: reader.running[name][-1].last("stopped") for name in "abc"}
@@ -49,8 +48,7 @@ def test_found_a_swarm(tmp_path: Path) -> None:
 
 
 @pytest.mark.long
-def test_duties_and_leaving(tmp_path: Path) -> None:
-    """The guide's swarm is watched while it runs; then its members leave it for another, with the model and all money."""
+def test_monitoring_and_migration_guides_carry_over_the_model_and_pay_out_funds(tmp_path: Path) -> None:
     with reader_in(tmp_path) as reader:
         follow(reader, "tutorials/manual-setup", "guides/operations/monitoring", "guides/operations/migrate-a-contract")
         old, new = reader.ask("a", "status", "swarm.toml"), reader.ask("a", "status", "swarm-2.toml")
@@ -68,6 +66,6 @@ def test_duties_and_leaving(tmp_path: Path) -> None:
 @pytest.mark.long
 @pytest.mark.needs("geth")
 @pytest.mark.needs("evmd")
-def test_chains(tmp_path: Path) -> None:
+def test_chains_guide_runs_as_written(tmp_path: Path) -> None:
     with reader_in(tmp_path) as reader:
         follow(reader, "guides/operations/chains")

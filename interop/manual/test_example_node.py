@@ -1,4 +1,4 @@
-"""The example node: its learner, and two devices that run the one command."""
+"""The example node's learner, and three devices that train with its `run` script."""
 
 import os
 import shutil
@@ -30,7 +30,7 @@ def machine(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> learner.MachineS
     return learner.MachineState()
 
 
-def test_learns_and_does_so_alike_each_time(machine: learner.MachineState) -> None:
+def test_training_improves_the_metric_and_is_deterministic(machine: learner.MachineState) -> None:
     twin = learner.MachineState()
     before = machine.evaluate()
     machine.train(60)
@@ -42,7 +42,7 @@ def test_learns_and_does_so_alike_each_time(machine: learner.MachineState) -> No
         np.testing.assert_array_equal(value, twin.get_weights()[name])
 
 
-def test_weights_that_were_set_are_its_own(machine: learner.MachineState) -> None:
+def test_set_weights_copies_its_input(machine: learner.MachineState) -> None:
     given = {name: np.ones_like(value) for name, value in machine.get_weights().items()}
     machine.set_weights(given)
     machine.train(1)
@@ -54,7 +54,7 @@ def test_readings_differ_by_device_and_are_the_same_each_time() -> None:
     assert simulate_readings.readings(1) != simulate_readings.readings(2)
 
 
-def test_devices_run_the_one_command_and_hold_one_model(tmp_path: Path, chain_url: str) -> None:
+def test_devices_started_with_the_run_script_end_with_the_same_model(tmp_path: Path, chain_url: str) -> None:
     names = ["device0", "device1", "device2"]
     environment = os.environ | {"PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"}
     folders = {name: device(tmp_path / "devices" / name, number) for number, name in enumerate(names)}
@@ -78,7 +78,7 @@ def test_devices_run_the_one_command_and_hold_one_model(tmp_path: Path, chain_ur
 
 
 def configure(folder: Path, manifest: Path, invitation: Path, home: Path) -> None:
-    """What the README tells people to do by hand."""
+    """Perform the README's manual setup steps."""
     shutil.copy(manifest, folder / "swarm.toml")
     shutil.copy(invitation, folder / "invitation.json")
     shutil.copytree(home, folder / "home")

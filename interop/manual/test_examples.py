@@ -13,7 +13,7 @@ pytestmark = pytest.mark.long
 
 
 def run(name: str, folder: Path, *, draws: bool = True) -> str:
-    """What an example prints; most draw a figure, too."""
+    """Run an example and return its stdout. With `draws`, check that it saved a figure."""
     environment = {"PYTHONPATH": str(Path(examples.__file__).parents[1]), "PATH": str(Path(sys.executable).parent)}
     command = [sys.executable, "-m", f"examples.{name}"]
     done = subprocess.run(
@@ -24,18 +24,18 @@ def run(name: str, folder: Path, *, draws: bool = True) -> str:
     return done.stdout
 
 
-def test_a_swarm_is_reopened_for_new_data(tmp_path: Path) -> None:
+def test_reopening_a_swarm_with_new_data_improves_auc(tmp_path: Path) -> None:
     before, after = (float(value) for value in re.findall(r"^AUC with .*: (0\.\d+)$", run("new_data", tmp_path), re.M))
     assert after > before + 0.03
 
 
-def test_adapters_learn_what_no_office_knows_alone(tmp_path: Path) -> None:
+def test_lora_swarm_beats_local_training_and_approaches_central_training(tmp_path: Path) -> None:
     found = dict(re.findall(r"^ *(alone|swarm|central) +(0\.\d+)", run("lora", tmp_path), re.MULTILINE))
     assert float(found["swarm"]) > float(found["alone"]) + 0.3
     assert float(found["swarm"]) > float(found["central"]) - 0.1
 
 
-def test_regions_go_on_without_their_speaker(tmp_path: Path) -> None:
+def test_regions_finish_after_a_speaker_is_replaced(tmp_path: Path) -> None:
     said = run("regions", tmp_path, draws=False)
     ends = re.findall(r"finished with model (\w+): accuracy (0\.\d+)", said)
     assert (len(ends), len({*ends})) == (8, 1)

@@ -1,4 +1,4 @@
-"""The example of layers of one's own with another chain's provider too: chain, policy, store and network at once."""
+"""The custom layers example on anvil, with the chain, reward policy, store and network all replaced."""
 
 from pathlib import Path
 
@@ -35,8 +35,7 @@ async def test_the_chain_and_the_policy_on_it_pass_the_public_checks(tmp_path: P
 
 
 @pytest.mark.parametrize("network", ["libp2p", "memory"])
-async def test_a_swarm_with_every_layer_swapped(tmp_path: Path, network: str) -> None:
-    """Chain, policy and store at once; and the network besides."""
+async def test_swarm_trains_with_every_layer_replaced(tmp_path: Path, network: str) -> None:
     options = Options("anvil", "own", "own", network)
     with trio.fail_after(120):
         outcome = await run(options, tmp_path)

@@ -30,7 +30,7 @@ def built(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture(scope="module", params=[OWN_CASE, *long_cases(sorted(CASES - {OWN_CASE}))])
 def installed(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """The folder of the programs of a new environment, with the package and its extra `demo`."""
+    """The `bin` directory of a new virtual environment that has the package and its `demo` extra."""
     kind, python = request.param.split("-")
     folder = tmp_path_factory.mktemp(kind)
     programs = folder / "environment" / "bin"
@@ -73,12 +73,12 @@ def test_wheel_has_every_file_of_the_package_and_the_c_extensions(built: Path) -
 
 
 @pytest.mark.long
-def test_demo(installed: Path, tmp_path: Path) -> None:
+def test_demo_runs_from_the_installed_package(installed: Path, tmp_path: Path) -> None:
     done(installed / "swarmp2p", "demo", "--rounds", "3", "--swarm-only", "--json", "result.json", folder=tmp_path)
     result = json.loads((tmp_path / "result.json").read_text())
     assert result["rounds"] == 3
     assert {*result["head"].values()} == {result["contract_head"]}
 
 
-def test_readme(installed: Path, tmp_path: Path) -> None:
+def test_readme_commands_run_from_the_installed_package(installed: Path, tmp_path: Path) -> None:
     follow_readme(installed, tmp_path)

@@ -1,4 +1,4 @@
-"""The pages that new users begin with are followed as they are written, on each change."""
+"""Runs the manual's introductory pages on every change."""
 
 from pathlib import Path
 
@@ -8,5 +8,5 @@ from tests.docs_support import ON_EACH_CHANGE, follow
 
 
 @pytest.mark.parametrize("page", ON_EACH_CHANGE)
-def test_it_does_what_it_says(page: str, tmp_path: Path) -> None:
+def test_page_runs_as_written(page: str, tmp_path: Path) -> None:
     follow(page, tmp_path / "folder")

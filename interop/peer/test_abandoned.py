@@ -1,4 +1,4 @@
-"""Two of three organisations stay away for good: the third ends the swarm, and goes on by itself from its model."""
+"""After two of three organisations disappear, the third ends the swarm and continues alone from its model."""
 
 import json
 import time
@@ -15,7 +15,7 @@ from swarmp2p.control.terms.manifest_file import load_manifest
 
 LEARNER, STAKE, POOL = "interop.support.mean_learner:MeanLearner", 50, 100_000
 ABANDON_AFTER = 60
-"""Seconds; the members have to have merged by then."""
+"""In seconds. The first merge must complete within this time."""
 
 DRAFT = """
 name = "{name}"
@@ -37,7 +37,7 @@ def rpc(tmp_path: Path) -> Iterator[str]:
 
 
 @pytest.mark.long
-def test_the_last_one_goes_on_alone(tmp_path: Path, rpc: str) -> None:
+def test_last_member_ends_an_abandoned_swarm_and_founds_a_new_one(tmp_path: Path, rpc: str) -> None:
     last, *others = (Organisation.make(tmp_path / name) for name in ("last", "second", "third"))
     home = ("--home", last.home)
     token = json.loads(swarmp2p("token", "Play money", "PLAY", "1000000", "--rpc", rpc, *home, "--json"))["token"]
@@ -61,12 +61,12 @@ def test_the_last_one_goes_on_alone(tmp_path: Path, rpc: str) -> None:
     for each in (last, *others):
         each.stop()
 
-    time.sleep(ABANDON_AFTER)  # The contract goes by the time, so nothing else will do.
+    time.sleep(ABANDON_AFTER)  # The contract uses real time, so there is no event to wait for.
     assert swarmp2p("end", last.manifest, *home).startswith("Stopped the abandoned swarm ")
     last.start(LEARNER, 0.0, "--export", tmp_path / "best.safetensors")
     assert last.wait(60.0) == 0, last.errors
     assert last.said[-2]["reason"] == "abandoned"
-    merged = json.loads(swarmp2p("status", last.manifest, "--json"))  # with what it reported on the last model
+    merged = json.loads(swarmp2p("status", last.manifest, "--json"))  # Includes the report on the last model.
     assert swarmp2p("cid", tmp_path / "best.safetensors").strip() == merged["best"]
     for command, start in (("claim", "Paid "), ("withdraw", "Returned the stake of "), ("refund", "Refunded ")):
         assert swarmp2p(command, last.manifest, *home).startswith(start)

@@ -1,4 +1,4 @@
-"""A member whose home is on a real disk of a few megabytes, which somebody else fills: needs root, to mount one."""
+"""A member's home is on a small real file system that fills up. Mounting it requires root."""
 
 import shutil
 import subprocess
@@ -19,12 +19,12 @@ from tests.peer.round.full_disk_support import GRACE, ROUNDS, VICTIM, Victim, ch
 SIZE = "16m"
 PIECE = 1 << 16
 KNOBS = replace(SHORT_TIMEOUT_PEER_SETTINGS, leader_timeout=5.0)
-"""The others take over its slice when it had time to claim it, on a busy machine too."""
+"""The timeout lets the member claim its slice before others take over, even on a busy machine."""
 
 
 @pytest.fixture
 def mounted(tmp_path: Path) -> Iterator[Path]:
-    """A folder on a disk of its own."""
+    """The mount point of a small tmpfs."""
     folder = tmp_path / "disk"
     folder.mkdir()
     command = ["mount", "-t", "tmpfs", "-o", f"size={SIZE}", "swarmp2p-test", str(folder)]
@@ -35,7 +35,7 @@ def mounted(tmp_path: Path) -> Iterator[Path]:
 
 
 class RealDisk:
-    """Full when its last byte is taken, by a file beside the member's home."""
+    """A file system that is filled by writing a ballast file next to the member's home."""
 
     refused = 0
 
@@ -57,7 +57,7 @@ class RealDisk:
 
 
 @pytest.mark.parametrize("step", ["train", "publish", "fetch", "claim"])
-async def test_a_member_goes_on_when_its_disk_has_room_again(mounted: Path, tmp_path: Path, step: str) -> None:
+async def test_member_resumes_when_disk_space_is_freed(mounted: Path, tmp_path: Path, step: str) -> None:
     """Its key and journal are on that disk as well."""
     heads: dict[str, str] = {}
     disk = RealDisk(mounted)

@@ -36,7 +36,7 @@ PATIENT = replace(LOCAL_KNOBS, fetch_timeout=5.0, leader_timeout=5.0, linger=240
 
 
 class Members:
-    """Their processes."""
+    """The members' processes."""
 
     def __init__(self, swarms: LocalSwarms, stack: ExitStack) -> None:
         self._swarms, self._stack, self.folder = swarms, stack, swarms.outer.folder
@@ -64,14 +64,14 @@ class Members:
         return [name for name, each in self.running.items() if each.poll() == -signal.SIGKILL]
 
     def is_replaced(self, member: str) -> bool:
-        """Whether the key that signs for its swarm in the outer one is another member's."""
+        """Return whether another member's key now signs for this member's swarm in the outer swarm."""
         delegate = Invitation.load(self._swarms.outer.invitation(MEMBERS[member])).invite.invitee
         own = key_of(self._swarms.inner[MEMBERS[member]].home(member) / "outer").address
         signs = trio.run(past_of, self._swarms.outer.manifest)[0].owned_by(delegate)
         return signs is not None and signs.address not in (own, delegate)
 
     def see_replaced(self, step: str, then: str | None) -> None:
-        """A speaker dies at this step, and comes back only when another one has named its key."""
+        """Wait until a speaker is killed at `step` and replaced, restart it, and schedule a kill at `then`."""
         self.wait(f"a speaker to be killed at {step}", self.killed)
         (member,) = self.killed()
         began = time.monotonic()
@@ -103,7 +103,7 @@ def test_speakers_are_killed_in_each_step_and_all_nine_end_with_one_model(tmp_pa
     assert all(each == ends[0] for each in ends), "what the learners have"
     assert ends[0]["head"] == cid_text(view.head, files[0].size)
     assert {each.digest for each in files} == {view.head}
-    # Each update was trained from the outer head, for exactly the inner rounds, whoever spoke.
+    # Whichever member was the speaker, each update trained from the outer head for exactly `INNER_ROUNDS` rounds.
     assert (view.merged_rounds, ends[0]["batches"]) == (ROUNDS, ROUNDS * INNER_ROUNDS)
     weights = {each.weight for each in records if isinstance(each, Updated)}
     assert weights >= {sum(Towards(number).weight for number in range(first, first + 3)) for first in (0, 3, 6)}

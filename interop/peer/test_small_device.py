@@ -1,4 +1,4 @@
-"""Devices of little memory take part with the one command: what a member's process takes, its own learner in it."""
+"""The peak memory of `swarmp2p run`, including its learner, fits a small device."""
 
 import json
 import os
@@ -10,14 +10,13 @@ from swarmp2p.apps.demo.data import write_datasets
 from swarmp2p.apps.demo.learner import first_weights
 from swarmp2p.testing.local_swarm import local_swarm
 
-MOST = 150_000
-"""Kilobytes."""
+MAX_RSS_KB = 150_000
 NAMES = ("peer0", "peer1", "peer2")
 ROOT = Path(__file__).parents[2]
 
 
 def test_a_member_without_torch_needs_little_memory(tmp_path: Path) -> None:
-    """Also where torch and web3 are installed, as here, they are not imported."""
+    """torch and web3 must not be imported even if they are installed."""
     with local_swarm(first_weights(64, 0), NAMES, rounds=10, sync_interval=20, folder=tmp_path) as swarm:
         write_datasets(tmp_path, len(NAMES), 0)
         running = []
@@ -39,7 +38,7 @@ def test_a_member_without_torch_needs_little_memory(tmp_path: Path) -> None:
     told = [json.loads((tmp_path / f"{name}.json").read_text()) for name in NAMES]
     peaks = [each["peak"] for each in told]
     print("resident at most:", ", ".join(f"{peak / 1000:.0f} MB" for peak in peaks))
-    assert max(peaks) < MOST
+    assert max(peaks) < MAX_RSS_KB
     for each in told:
         assert "swarmp2p.peer" in each["modules"]
         assert not {"torch", "web3"} & set(each["modules"])

@@ -1,4 +1,4 @@
-"""A headless Chromium, by the W3C's WebDriver protocol: Debian's packages chromium and chromium-driver."""
+"""A headless Chromium driven through WebDriver. It needs Debian's chromium and chromium-driver packages."""
 
 import base64
 import subprocess
@@ -25,7 +25,7 @@ class Browser:
         self._driver, self._session = driver, session
 
     def ask(self, method: str, path: str, **body: Any) -> Any:
-        """One command of the protocol; its value."""
+        """Send a WebDriver command and return its value."""
         answer = self._driver.request(
             method, f"/session/{self._session}/{path}", json=body if method == "POST" else None
         )
@@ -34,23 +34,23 @@ class Browser:
         return value
 
     def devtools(self, command: str, **parameters: Any) -> Any:
-        """One command of the DevTools protocol."""
+        """Send a DevTools command and return its result."""
         return self.ask("POST", "goog/cdp/execute", cmd=command, params=parameters)
 
     def open(self, url: str) -> None:
-        """Go there, and wait until it is loaded."""
+        """Navigate to `url` and wait until the page has loaded."""
         self.ask("POST", "url", url=url)
 
     def run(self, script: str, *arguments: Any) -> Any:
-        """What a script returns."""
+        """Run JavaScript in the page and return its result."""
         return self.ask("POST", "execute/sync", script=script, args=list(arguments))
 
     def text(self, selector: str = "body") -> str:
-        """What people read there."""
+        """Return the visible text of the first matching element."""
         return str(self.run("return document.querySelector(arguments[0]).innerText", selector))
 
     def until(self, condition: Callable[[], Any], seconds: float = 60.0) -> Any:
-        """What the condition gives as soon as it gives something."""
+        """Poll `condition` and return its first truthy result."""
         deadline = time.monotonic() + seconds
         while not (found := condition()):
             assert time.monotonic() < deadline, self.text()
@@ -58,13 +58,13 @@ class Browser:
         return found
 
     def press(self, *keys: str) -> None:
-        """Keys, one after the other, wherever the focus is."""
+        """Press the keys in order on the focused element."""
         for key in keys:
             for kind in ("keyDown", "keyUp"):
                 self.devtools("Input.dispatchKeyEvent", type=kind, key=key, code=key, **_CODES.get(key, {}))
 
     def look(self, width: int, height: int = 900, *, dark: bool = False, still: bool = True) -> None:
-        """The window's size, and what its user prefers."""
+        """Set the viewport size, the color scheme and the reduced-motion preference."""
         self.devtools(
             "Emulation.setDeviceMetricsOverride", width=width, height=height, deviceScaleFactor=1, mobile=width < 500
         )
@@ -77,12 +77,12 @@ class Browser:
         )
 
     def picture(self, path: Path) -> None:
-        """The whole page, as a PNG file."""
+        """Save a PNG screenshot of the whole page."""
         found = self.devtools("Page.captureScreenshot", captureBeyondViewport=True)
         path.write_bytes(base64.b64decode(found["data"]))
 
     def complaints(self) -> list[str]:
-        """What the browser says in its console since it was asked last: errors and what a policy forbids."""
+        """Return the console messages since the last call, such as errors and CSP violations."""
         return [each["message"] for each in self.ask("POST", "se/log", type="browser")]
 
 
@@ -97,7 +97,6 @@ _CODES: dict[str, dict[str, Any]] = {
 
 @contextmanager
 def open_browser() -> Iterator[Browser]:
-    """A browser for the time of a block."""
     with subprocess.Popen([find_chromedriver(), "--port=0"], stdout=subprocess.PIPE, text=True) as process:
         try:
             assert process.stdout is not None

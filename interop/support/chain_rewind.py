@@ -1,4 +1,4 @@
-"""An embedded chain put back to an earlier block, and its clock with it."""
+"""Rewinds an embedded chain and its clock to an earlier block."""
 
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
@@ -14,18 +14,17 @@ from tests.control.chain.swarm_on_chain import chain
 
 @asynccontextmanager
 async def chain_before(folder: Path, meant: Callable[[Any], bool]) -> AsyncIterator[tuple[str, int]]:
-    """Run the chain of a folder as it was before the first transaction that is meant; gives its URL, and the time there.
+    """Run the chain in `folder` as it was before the first matching transaction, and yield its URL and time.
 
-    Args:
-        meant: says of a transaction, as py-evm has it, whether it is the one.
+    `meant` is a predicate on py-evm transactions.
     """
-    then = _put_back(folder, meant)
+    then = _rewind(folder, meant)
     async with chain(folder, clock=lambda: then) as endpoint:
         yield endpoint.url, then
 
 
-def _put_back(folder: Path, meant: Callable[[Any], bool]) -> int:
-    """Have the chain end before that transaction; the time of what is its last block then."""
+def _rewind(folder: Path, meant: Callable[[Any], bool]) -> int:
+    """Truncate the chain before the first matching transaction, and return the new head's timestamp."""
     embedded = EmbeddedChain(folder)
     blocks = [embedded.blocks.block(number) for number in range(embedded.blocks.head.block_number + 1)]
     embedded.close()

@@ -1,4 +1,4 @@
-"""Sizes of files on which the CIDs of different programs are compared, and the bytes of these files."""
+"""File sizes and contents for comparing CIDs between IPFS implementations."""
 
 import random
 from collections.abc import Iterator
@@ -9,13 +9,13 @@ from tests.dataplane.content.wire import pattern
 
 COUNT = 200
 SMALL = 4 * 1024 * 1024
-"""Bytes below which most of them are."""
+"""Most files are smaller than this many bytes."""
 FULL = MAX_CHILDREN_PER_DAG_NODE * CHUNK_SIZE
-"""Bytes below one full inner node: beyond it the tree has a level more."""
+"""The bytes covered by one full DAG node. A larger file needs another level."""
 
 
 def sizes(seed: int) -> list[int]:
-    """COUNT sizes, ascending: any at all, those about the borders of chunks, and those about full nodes."""
+    """Return `COUNT` ascending sizes: random ones, and ones near the boundaries of chunks and DAG nodes."""
     chosen = random.Random(seed)
     found = {0, 1, CHUNK_SIZE, CHUNK_SIZE + 1, FULL, FULL + 1}
     while len(found) < COUNT - 12:

@@ -1,4 +1,4 @@
-"""A swarm's life by the commands that its users call; the nodes of its chain are those of SWARMP2P_RPC."""
+"""Drives a swarm's lifecycle through the CLI, on the chain that SWARMP2P_RPC names."""
 
 from pathlib import Path
 
@@ -36,14 +36,14 @@ linger = 2.0
 
 
 class Commands:
-    """`swarmp2p`, as its users call it, in a folder with their homes."""
+    """Runs `swarmp2p` commands in process, with the members' homes in one folder."""
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
         self.said = ""
 
     async def __call__(self, *arguments: str, home: str | None = None) -> str:
-        """What the command says."""
+        """Run a command, assert that it succeeds, and return its output."""
         places = ["--home", str(self.folder / home)] if home else []
         result = await trio.to_thread.run_sync(CliRunner().invoke, cli, [*arguments, *places])
         self.said += result.output
@@ -52,7 +52,7 @@ class Commands:
 
 
 async def found(run: Commands) -> Path:
-    """A swarm with money and two invited members."""
+    """Found a swarm with rewards and two members, and return the path of its manifest."""
     keys = {name: Key.from_seed(f"commands {name}") for name in NAMES}
     for name, key in keys.items():
         save_key(key, run.folder / name / "key")
@@ -70,7 +70,7 @@ async def found(run: Commands) -> Path:
 
 
 async def train(run: Commands, manifest: Path) -> None:
-    """Until the swarm has stopped."""
+    """Run both members until the swarm stops."""
 
     async def take_part(name: str, number: float) -> None:
         learner, home = Average(number, 10), run.folder / name
@@ -94,7 +94,7 @@ async def reopen(run: Commands, manifest: Path) -> None:
 
 
 async def live(run: Commands) -> Path:
-    """From its founding to the audit: two rounds, a vote, one more, and money for them."""
+    """Found a swarm, train two rounds, reopen it for a third, claim rewards and audit it."""
     manifest = await found(run)
     await train(run, manifest)
     await reopen(run, manifest)

@@ -1,4 +1,4 @@
-"""`swarmp2p` as people type it: in a folder, on a host, with all that it has said to be read while it runs."""
+"""Runs `swarmp2p` commands as subprocesses whose output can be read while they run."""
 
 import os
 import re
@@ -12,11 +12,11 @@ from contextlib import ExitStack
 from pathlib import Path
 
 LIMIT = 600.0
-"""Seconds after which something is taken never to come."""
+"""The timeout in seconds."""
 
 
 class Command:
-    """One that runs, or has ended."""
+    """A subprocess with captured output."""
 
     def __init__(self, words: Sequence[str], folder: Path, given: str, variables: dict[str, str]) -> None:
         self._output = tempfile.TemporaryFile()  # noqa: SIM115 - `kill` closes it
@@ -41,7 +41,7 @@ class Command:
         return self._said
 
     def says(self, pattern: str) -> re.Match[str] | None:
-        """Once it has said that; None if it ends without."""
+        """Wait until the output matches `pattern`. Return None if the process exits without a match."""
         deadline = time.monotonic() + LIMIT
         while True:
             ended = self.process.poll() is not None
@@ -57,7 +57,7 @@ class Command:
         return found
 
     def ends(self, code: int = 0) -> str:
-        """All that it has said, once it has ended with this exit code."""
+        """Wait for the process, assert its exit code, and return its output."""
         assert self.process.wait(LIMIT) == code, self.said
         return self.said
 
@@ -73,11 +73,11 @@ class Command:
 
 
 class Site:
-    """Somebody's terminal. All that was started there ends with the stack.
+    """A user's terminal. Its commands are killed when `stack` closes.
 
     Args:
-        python: of the environment in which swarmp2p is installed.
-        within: what is before a command that runs on its host.
+        python: The interpreter of the environment in which swarmp2p is installed.
+        within: The command prefix that enters the site's host.
     """
 
     def __init__(
@@ -89,14 +89,14 @@ class Site:
         self.variables |= {"HOME": str(folder), "XDG_DATA_HOME": str(folder / ".data")}
 
     def start(self, *words: object, given: str = "") -> Command:
-        """A command of swarmp2p; or, if the first word is "python", that."""
+        """Start a swarmp2p command, or Python if the first word is "python"."""
         program = [self.python, *words[1:]] if words[0] == "python" else [self.python, "-m", "swarmp2p", *words]
         command = Command([*self._within, *map(str, program)], self.folder, given, self.variables)
         self._stack.callback(command.kill)
         return command
 
     def __call__(self, *words: object, given: str = "", code: int = 0) -> str:
-        """The same to its end; what it has said."""
+        """Run a command to completion and return its output."""
         return self.start(*words, given=given).ends(code)
 
     def cd(self, name: str) -> Path:
@@ -111,7 +111,7 @@ def edit(path: Path, old: str, new: str) -> None:
 
 
 def tickets_of(command: Command, *names: str) -> list[str]:
-    """Those that `swarmp2p open` prints."""
+    """Return the tickets that `swarmp2p open` prints for `names`."""
     return [command.until(rf"{name}:\n  swarmp2p accept (\S+)\n")[1] for name in names]
 
 

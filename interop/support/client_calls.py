@@ -1,4 +1,4 @@
-"""What this library's client was asked to send, in the contracts' own words: Solidity's names, each argument by its name."""
+"""Records the contract calls of this library's client, with Solidity's function and argument names."""
 
 import re
 from collections.abc import Awaitable, Callable, Mapping, Sequence
@@ -16,12 +16,12 @@ from swarmp2p.control.chain.treasury import Token, TreasuryContractClient
 from swarmp2p.core.messages import Attestation, Signed
 
 CLIENTS = {"swarm": SwarmContract, "treasury": TreasuryContractClient, "token": Token}
-"""By the contracts' names. A method that sends has the name of its function: `submit_update` sends submitUpdate."""
+"""The client class of each contract. Methods are named after functions: `submit_update` calls `submitUpdate`."""
 
 
 @dataclass(frozen=True)
 class Call:
-    """A transaction as whoever asked for it meant it."""
+    """A contract call before ABI encoding."""
 
     contract: str
     function: str
@@ -29,13 +29,13 @@ class Call:
 
 
 def solidity_name(name: str) -> str:
-    """`max_weight` as Solidity has it, `maxWeight`. A member's address is its account there."""
+    """Convert `max_weight` to `maxWeight`. The contracts call a member's address `account`."""
     name = "account" if name == "address" else name
     return re.sub(r"_(\w)", lambda match: match[1].upper(), name)
 
 
 def solidity_value(value: Any) -> Any:
-    """A value of this library as web3.py takes it: structs by the names of their fields, addresses with a checksum."""
+    """Convert a value for web3.py: dataclasses become dicts, and addresses get a checksum."""
     if is_dataclass(value):
         return {solidity_name(each.name): solidity_value(getattr(value, each.name)) for each in fields(value)}
     if isinstance(value, bytes) and len(value) == 20:
@@ -64,11 +64,10 @@ _OTHER_FORMS: Mapping[tuple[str, str], Callable[[Any], Any]] = {
 
 
 def record_calls(monkeypatch: pytest.MonkeyPatch, functions: Mapping[str, Mapping[str, Sequence[str]]]) -> list[Call]:
-    """From now on all that any client sends is in this list, in the order in which it got into blocks.
+    """Return a list that receives each later call of any client, in the order in which they are mined.
 
-    Args:
-        functions: names of the arguments of each function that changes something, by contract. Those that the client has
-            no method for are passed over.
+    `functions` holds the argument names of each state-changing function, by contract. Functions without a client method
+    are skipped.
     """
     calls: list[Call] = []
     for contract, kind in CLIENTS.items():

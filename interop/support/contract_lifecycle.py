@@ -1,4 +1,4 @@
-"""A swarm with money that goes through all that its contracts can do, each step by this library's client."""
+"""Exercises the swarm and treasury contracts through this library's client."""
 
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
@@ -20,7 +20,7 @@ from tests.control.chain.paid_swarm import PaidSwarm, found_paid, paid_swarm
 from tests.control.chain.swarm_on_chain import Wall
 
 Later = Callable[[int], Awaitable[None]]
-"""Lets so many seconds pass on the chain."""
+"""Advances the chain's time by a number of seconds."""
 Look = Callable[[str], Awaitable[None]]
 
 STAKE, UNSTAKE_DELAY, GRACE, COLLECT_TIMEOUT = 50, 1000, 30, 60
@@ -31,12 +31,12 @@ SETTINGS = {
 
 
 async def nobody_looks(part: str) -> None:
-    """For whom only the end matters."""
+    """The default `look` callback, which does nothing."""
 
 
 @asynccontextmanager
 async def open_paid_swarm(chain: str, folder: Path, members: int) -> AsyncIterator[tuple[PaidSwarm, Later]]:
-    """A founded swarm with money, nobody enrolled, on a chain of its own: "embedded" or "anvil"."""
+    """Found a swarm with rewards and no members on a new chain, which is "embedded" or "anvil"."""
     if chain == "embedded":
         async with paid_swarm(folder, members, **SETTINGS) as swarm:
 
@@ -58,7 +58,7 @@ async def open_paid_swarm(chain: str, folder: Path, members: int) -> AsyncIterat
 
 
 async def whole_life(swarm: PaidSwarm, later: Later, look: Look = nobody_looks) -> None:
-    """Five members, until two are left. `look` is called after each part, with what it was."""
+    """Take five members through the lifecycle, calling `look` with a description after each stage."""
     contract, treasury = swarm.contract, swarm.treasury
     await treasury(0).fund(5000)
     for member in range(5):

@@ -11,13 +11,13 @@ from pathlib import Path
 from typing import Any
 
 MISSED = 4
-"""Exit code of a demo whose kill did not find its step."""
+"""The demo's exit code if no peer reached the step at which it was to be killed."""
 _LATENCY = re.compile(r"p50 ([\d.]+) s, p90 ([\d.]+) s")
 
 
 @dataclass(frozen=True)
 class DemoRun:
-    """What one run came to."""
+    """The outcome of one demo run."""
 
     arguments: tuple[str, ...]
     code: int
@@ -28,7 +28,7 @@ class DemoRun:
 
     @property
     def heads(self) -> set[str]:
-        """Models that the peers and the contract end with; one, if all is well."""
+        """The final models of the peers and the contract. A successful run has exactly one."""
         return {*self.result["head"].values(), self.result["contract_head"]}
 
     @property
@@ -38,12 +38,12 @@ class DemoRun:
         return None if found is None else (float(found[1]), float(found[2]))
 
     def complaint(self) -> str:
-        """The run's own words, for a message of failure."""
+        """Return the command, exit code and end of the output, for an assertion message."""
         return f"demo {' '.join(self.arguments)}: exit {self.code}\n{self.output[-2000:]}"
 
 
 def run_demo(*arguments: str, limit: float = 600.0) -> DemoRun:
-    """Run it; `limit` is in seconds, and a run that needs longer is ended and counts as failed with code 124."""
+    """Run the demo. After `limit` seconds, terminate it and report exit code 124."""
     with tempfile.TemporaryDirectory(prefix="demo-") as folder:
         written = Path(folder) / "result.json"
         command = [sys.executable, "-m", "swarmp2p", "demo", *arguments, "--json", str(written)]

@@ -1,4 +1,4 @@
-"""Today's geth as a chain of one node: `geth --dev`, with the rules of the newest fork that it has."""
+"""A single-node chain on a current `geth --dev`, with the rules of its latest fork."""
 
 import subprocess
 from collections.abc import AsyncIterator
@@ -16,7 +16,7 @@ from swarmp2p.core.errors import ChainUnreachable
 
 CHAIN_ID = 1337
 GAS_LIMIT = 30_000_000
-"""For a block. geth's own, 11.5 million, is too low to deploy a swarm's contract."""
+"""The block gas limit. geth's default of 11.5 million is too low to deploy the swarm contract."""
 _START_TIMEOUT = 60.0
 
 needs_geth_dev = pytest.mark.needs("geth-dev")
@@ -24,11 +24,7 @@ needs_geth_dev = pytest.mark.needs("geth-dev")
 
 @asynccontextmanager
 async def geth_dev(folder: Path, period: int = 0) -> AsyncIterator[str]:
-    """Run it; gives its URL.
-
-    Args:
-        period: seconds between blocks; 0: there is one for each transaction, and no other.
-    """
+    """Run geth and yield its URL. `period` is the block time in seconds, or 0 for one block per transaction."""
     port, peers, engine = free_ports(3)
     log = folder / "geth-dev.log"
     command = [
@@ -40,15 +36,14 @@ async def geth_dev(folder: Path, period: int = 0) -> AsyncIterator[str]:
         process = await trio.lowlevel.open_process(command, stdout=output, stderr=subprocess.STDOUT)
         try:
             url = f"http://127.0.0.1:{port}"
-            await _answers(url, process, log)
+            await _wait_until_ready(url, process, log)
             yield url
         finally:
             with trio.CancelScope(shield=True):
                 await stop_process(process)
 
 
-async def _answers(url: str, process: trio.Process, log: Path) -> None:
-    """Return when it does."""
+async def _wait_until_ready(url: str, process: trio.Process, log: Path) -> None:
     with trio.fail_after(_START_TIMEOUT):
         async with RpcClient([url]) as rpc:
             while True:

@@ -1,4 +1,4 @@
-"""A real Helia for the suites: interop/helia/node.mjs, told what to do."""
+"""Controls a real Helia node, which interop/helia/node.mjs implements."""
 
 import json
 import subprocess
@@ -33,14 +33,13 @@ class HeliaNode:
         return answer
 
     def __call__(self, command: str, **arguments: object) -> dict[str, Any]:
-        """Carry out a command of node.mjs; AssertionError, with what it said, when that fails."""
+        """Run a command of node.mjs, and raise AssertionError with its message if it fails."""
         assert self._process.stdin is not None
         self._process.stdin.write(json.dumps({"do": command, **arguments}) + "\n")
         self._process.stdin.flush()
         return self._answer()
 
     def stop(self) -> None:
-        """End it."""
         assert self._process.stdin is not None
         assert self._process.stdout is not None
         self._process.stdin.close()
@@ -54,7 +53,6 @@ class HeliaNode:
 
 @contextmanager
 def helia_node() -> Iterator[HeliaNode]:
-    """A node for the time of a block."""
     node = HeliaNode()
     try:
         yield node

@@ -1,7 +1,7 @@
-"""A node as providers and organisations offer one, before a real node on this machine.
+"""A proxy that makes a local chain node behave like a hosted RPC provider.
 
-It speaks TLS with a certificate of its own authority, wants a user, a password and a key in the path, gives the logs of few
-blocks at a time, and asks for a second of patience after so many requests.
+It uses TLS with a private CA, requires basic authentication and an API key in the path, and limits both the block range
+of `eth_getLogs` and the request rate.
 """
 
 import json
@@ -21,35 +21,35 @@ from tests.own_authority import make_authority
 USER, PASSWORD, KEY = "hospital", "hunter2-hunter2", "0123456789abcdef0123456789abcdef"
 SECRETS = (USER + ":", PASSWORD, KEY)
 MOST_BLOCKS = 10
-"""As the free plan of a large provider."""
+"""The block range limit in a large provider's free plan."""
 MOST_REQUESTS = 50
 PATIENCE = 1
 
 
 @dataclass
 class HostedNode:
-    """What it was asked, and what it said.
+    """The proxy's request handler and statistics.
 
     Attributes:
-        behind: URL of the real node.
-        authority: file with the certificate that clients have to trust.
+        behind: The URL of the real node.
+        authority: The CA certificate that clients must trust.
     """
 
     behind: str
     authority: Path
     url: str = ""
     spans: list[tuple[int, int]] = field(default_factory=list)
-    """First and last blocks of the logs that it gave."""
+    """The first and last block of each accepted `eth_getLogs` request."""
     refused: dict[str, int] = field(default_factory=lambda: {"span": 0, "rate": 0, "account": 0})
     _lock: threading.Lock = field(default_factory=threading.Lock)
     _asked: int = 0
-    _rests_until: float = 0.0
+    _limited_until: float = 0.0
 
     def answer(self, path: str, authorization: str | None, content: bytes) -> tuple[int, dict[str, str], bytes]:
         """Status, headers and body for a request."""
         if path != f"/v3/{KEY}" or authorization != "Basic " + b64encode(f"{USER}:{PASSWORD}".encode()).decode():
             return self._refuse("account", 401, {}, {"code": -32000, "message": f"no project at {path}"})
-        if self._has_no_time():
+        if self._is_rate_limited():
             return self._refuse(
                 "rate", 429, {"Retry-After": str(PATIENCE)}, {"code": 429, "message": "too many requests"}
             )
@@ -63,14 +63,14 @@ class HostedNode:
                 self.spans.append((first, last))
         return 200, {}, forward(self.behind, content)
 
-    def _has_no_time(self) -> bool:
+    def _is_rate_limited(self) -> bool:
         with self._lock:
             now = time.monotonic()
-            if now >= self._rests_until:
+            if now >= self._limited_until:
                 self._asked += 1
                 if self._asked <= MOST_REQUESTS:
                     return False
-                self._asked, self._rests_until = 0, now + PATIENCE
+                self._asked, self._limited_until = 0, now + PATIENCE
             return True
 
     def _refuse(self, why: str, status: int, headers: dict[str, str], error: dict[str, Any]) -> tuple[int, Any, bytes]:
@@ -80,7 +80,7 @@ class HostedNode:
 
 @contextmanager
 def hosted_node(behind: str, folder: Path) -> Iterator[HostedNode]:
-    """Offer the node at `behind`; the authority's certificate goes into `folder`."""
+    """Proxy the node at `behind`, and write the CA certificate to `folder`."""
     authority, certificate = make_authority(folder)
     node = HostedNode(behind, authority)
 

@@ -1,9 +1,9 @@
-"""An HTTP proxy as hospitals have them: it wants a password, resolves names itself, and lets only TLS to port 443 pass.
+"""A typical hospital HTTP proxy, which requires a password, resolves names and forwards only TLS to port 443.
 
     python -m interop.support.http_proxy --host 0.0.0.0 --port 3128 --login user:password relay.example=192.0.2.7
 
-It answers CONNECT alone, and looks at all that passes: whoever sends something else than TLS records is hung up on. It prints
-a line when it listens, then one for each request, and one when it hangs up.
+It supports only CONNECT, and closes a tunnel that carries anything but TLS records. It prints a line at start-up, for
+each request, and for each tunnel that it closes.
 """
 
 import argparse
@@ -17,7 +17,7 @@ import trio
 
 PORT = 443
 PATIENCE = 20.0
-"""Seconds for a client to say what it wants, and for the server to answer."""
+"""The timeout in seconds for reading a request and connecting to the server."""
 PIECE = 1 << 16
 LONGEST = (1 << 14) + 2048
 """Bytes in a TLS record, at most (RFC 5246, section 6.2.3)."""
@@ -29,11 +29,11 @@ REASONS = {
 
 
 class NotTls(Exception):
-    """Somebody speaks something else."""
+    """The traffic is not TLS."""
 
 
 class Records:
-    """Follows one direction of a connection, in whatever pieces it comes."""
+    """Incrementally validates the TLS record framing in one direction of a connection."""
 
     def __init__(self) -> None:
         self._head = bytearray()
@@ -41,11 +41,7 @@ class Records:
         self._types = {ALERT, HANDSHAKE}
 
     def check(self, data: bytes) -> None:
-        """Look at the next piece.
-
-        Raises:
-            NotTls: TLS does not go on like that.
-        """
+        """Consume the next bytes, and raise `NotTls` if they are not valid framing."""
         at = 0
         while at < len(data):
             if self._body:
@@ -58,7 +54,7 @@ class Records:
                 self._check_head()
 
     def _check_head(self) -> None:
-        """Type, version (3.0 to 3.4) and length of a record, as far as they are here."""
+        """Validate the record's type, version (3.0 to 3.4) and length, as far as they have arrived."""
         if any(byte not in good for byte, good in zip(self._head, (self._types, {3}, range(5)), strict=False)):
             raise NotTls(f"a record that begins with 0x{self._head.hex()}")
         if len(self._head) == 5:
@@ -70,12 +66,12 @@ class Records:
 
 
 class Proxy:
-    """Serves clients that know the password.
+    """A CONNECT proxy with basic authentication.
 
     Args:
-        login: user and password, with a colon between them.
-        names: addresses by the names that it resolves. It asks nobody else.
-        port: the only one to which it connects.
+        login: The credentials, as USER:PASSWORD.
+        names: The address of each host name. DNS is never used.
+        port: The only allowed destination port.
     """
 
     def __init__(self, login: str, names: Mapping[str, str], port: int = PORT) -> None:
@@ -84,7 +80,7 @@ class Proxy:
         self._port = port
 
     async def serve(self, client: trio.SocketStream) -> None:
-        """One connection, to its end."""
+        """Handle one client connection until it closes."""
         wire, wanted = h11.Connection(h11.SERVER), "nothing"
         try:
             async with client:
@@ -104,7 +100,7 @@ class Proxy:
             print(wanted, "ended: one side has gone", flush=True)
 
     async def _answer(self, request: h11.Request) -> tuple[int, trio.SocketStream | None]:
-        """A status, and the server if that is 200."""
+        """Return the HTTP status, and the connection to the server if the status is 200."""
         if dict(request.headers).get(b"proxy-authorization") != self._authorization:
             return 407, None
         if request.method != b"CONNECT":
@@ -115,7 +111,7 @@ class Proxy:
         try:
             address = self._names.get(host) or str(ipaddress.ip_address(host.strip("[]")))
             return 200, await trio.open_tcp_stream(address, self._port)
-        except (ValueError, OSError):  # an unknown name; nobody there
+        except (ValueError, OSError):  # The name is unknown or the server is unreachable.
             return 503, None
 
 
@@ -135,11 +131,7 @@ def _response(status: int) -> h11.Response:
 
 
 async def _copy(source: trio.SocketStream, target: trio.SocketStream, data: bytes) -> None:
-    """Until the source has finished.
-
-    Args:
-        data: what it has sent already.
-    """
+    """Forward the already received `data`, and then the rest of `source`."""
     records = Records()
     while True:
         records.check(data)
@@ -150,7 +142,6 @@ async def _copy(source: trio.SocketStream, target: trio.SocketStream, data: byte
 
 
 def main() -> None:
-    """Serve until it is ended."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--host", default="127.0.0.1", help="address to listen on  [default: 127.0.0.1]")
     parser.add_argument("--port", type=int, default=3128)

@@ -1,7 +1,7 @@
-"""`python killed_at_each_step.py STEPS COMMAND…` is `swarmp2p COMMAND…`, killed at the first step at which it was not yet.
+"""`python killed_at_each_step.py STEPS COMMAND…` runs `swarmp2p COMMAND…` and kills it at the first new step.
 
-A step is a file that takes its place, just before and just after; or a transaction that the chain has taken. The file STEPS
-has those at which it was killed, so that the same call gets a step further each time.
+A step is the moment before or after a file is renamed into place, or after the chain accepts a transaction. The file
+STEPS records earlier kills, so each run gets one step further.
 """
 
 import hashlib
@@ -17,11 +17,11 @@ from swarmp2p.control.chain.rpc import RpcClient
 
 STEPS = Path(sys.argv.pop(1))
 PASSING = re.compile(r"notices\.json|status\.json|/scratch/|/me/(output|sites)/|/content/|/swarmp2p-|\.pyc")
-"""Files that say nothing of what was reached; and the peer's own, which the chaos runs are about."""
+"""Ignored files: those that record no progress, and the peer's own, which the chaos runs cover."""
 BY_CONTENT = re.compile(r"/tickets/|/papers/|accepted\.json")
-"""Files that say more each time."""
+"""Files for which each new content counts as a new step."""
 TRANSACTIONS = 4
-"""At which a command is killed."""
+"""The maximum number of transactions after which one command is killed."""
 
 
 def step(name: str) -> None:

@@ -1,4 +1,4 @@
-"""A real Kubo for the suites: closed, so that it talks to nobody that it is not told to connect to."""
+"""A real Kubo node that connects to other nodes only when a test tells it to."""
 
 import json
 import os
@@ -29,11 +29,7 @@ SETTINGS = {
 
 
 class KuboNode:
-    """One node: its repository, and its daemon while that runs.
-
-    Args:
-        repo: a new folder.
-    """
+    """A Kubo repository in the new directory `repo`, and its daemon."""
 
     def __init__(self, repo: Path) -> None:
         self.repo = repo
@@ -43,11 +39,11 @@ class KuboNode:
             self.configure(name, value)
 
     def __call__(self, *arguments: str | Path, data: bytes = b"", limit: float = 120.0) -> str:
-        """What an `ipfs` command prints; AssertionError, with what it said, when it fails."""
+        """Run an `ipfs` command and return its stdout. Raise AssertionError with its stderr if it fails."""
         return self.raw(*arguments, data=data, limit=limit).decode().strip()
 
     def raw(self, *arguments: str | Path, data: bytes = b"", limit: float = 120.0) -> bytes:
-        """The same, as bytes."""
+        """Run an `ipfs` command and return its stdout as bytes."""
         done = subprocess.run(
             [find_kubo(), *map(str, arguments)],
             input=data,
@@ -64,7 +60,6 @@ class KuboNode:
         return os.environ | {"IPFS_PATH": str(self.repo), "IPFS_TELEMETRY": "off"}
 
     def configure(self, name: str, value: object) -> None:
-        """Set a value of its config."""
         self("config", "--json", name, json.dumps(value))
 
     @property
@@ -74,12 +69,11 @@ class KuboNode:
 
     @property
     def peer_id(self) -> str:
-        """Its PeerID."""
         return self("config", "Identity.PeerID")
 
     @property
     def multiaddr(self) -> str:
-        """Where it listens for other nodes."""
+        """The node's libp2p listen address."""
         (address, *_) = (line for line in self("swarm", "addrs", "local", "--id").splitlines() if "/tcp/" in line)
         return address
 
@@ -101,12 +95,11 @@ class KuboNode:
                 break
         else:
             raise AssertionError(f"Kubo did not start: {''.join(said)}")
-        # The port that it took is its own from now on.
+        # Keep the same ports after a restart.
         self.configure("Addresses.API", self.api)
         self.configure("Addresses.Swarm", [self.multiaddr.partition("/p2p/")[0]])
 
     def stop(self, number: signal.Signals = signal.SIGTERM) -> None:
-        """End the daemon, by this signal."""
         if self._daemon is not None:
             self._daemon.send_signal(number)
             assert self._daemon.stdout is not None
@@ -116,13 +109,13 @@ class KuboNode:
             self._daemon = None
 
     def kill(self) -> None:
-        """End it without a farewell, as a crash would."""
+        """Simulate a crash."""
         self.stop(signal.SIGKILL)
 
 
 @contextmanager
 def kubo_node(repo: Path) -> Iterator[KuboNode]:
-    """A running node, ended with the block."""
+    """Run a new node until the context exits."""
     node = KuboNode(repo)
     node.start()
     try:

@@ -29,7 +29,7 @@ LEARNER = "interop.support.linked_members:Sleeper"
 
 
 class Sleeper:
-    """Takes its time for a batch, and comes a little nearer to its own number."""
+    """A learner that sleeps for each batch, and moves its weights slightly toward NUMBER."""
 
     weight = 1000
 
@@ -53,7 +53,7 @@ class Sleeper:
 
 @contextmanager
 def chain_at_bridge(folder: Path, round_trip: float = 0.0) -> Iterator[str]:
-    """An embedded chain at the bridge's address; its URL."""
+    """Run an embedded chain at the bridge's address, and yield its URL."""
     chain = [sys.executable, "-m", "swarmp2p", "chain", "--host", BRIDGE_ADDRESS, "--port", "0", "--json"]
     chain += ["--home", str(folder / "chain"), "--round-trip", str(round_trip)]
     with subprocess.Popen(chain, stdout=subprocess.PIPE, text=True) as process:
@@ -65,12 +65,12 @@ def chain_at_bridge(folder: Path, round_trip: float = 0.0) -> Iterator[str]:
 
 
 class Members:
-    """The members' processes, each on a host of its own.
+    """The members' processes, each on its own host.
 
     Args:
-        naps: seconds that each takes for a batch, by their names, in the order of the hosts.
-        elements: of the float32 model.
-        logs: each says more, and into NAME.log in the swarm's folder.
+        naps: The seconds per batch by member name, in the order of the hosts.
+        elements: The number of float32 weights.
+        logs: Whether each member writes a verbose NAME.log in the swarm's folder.
     """
 
     def __init__(
@@ -96,11 +96,11 @@ class Members:
                 )
 
     def said(self, name: str) -> Path:
-        """What a member has said."""
+        """Return the file with a member's stdout."""
         return self._swarm.folder / f"{name}.out"
 
     def wait(self, seconds: float) -> None:
-        """Until all have ended, for so long at most."""
+        """Wait at most `seconds` for all processes to exit."""
         ends = time.monotonic() + seconds
         for process in self._processes.values():
             try:
@@ -109,7 +109,7 @@ class Members:
                 return
 
     def head(self, name: str) -> str:
-        """The model that a member has ended with; empty if it has not."""
+        """Return a member's final model, or an empty string if it has not stopped."""
         lines = self.said(name).read_text().splitlines()
         last = json.loads(lines[-1]) if lines else {}
         return str(last.get("head", "")) if last.get("kind") == "stopped" else ""
@@ -121,7 +121,7 @@ class Members:
 
 
 async def history(swarm: LocalSwarm, names: Sequence[str]) -> tuple[Sequence[SwarmContractEvent], dict[str, int]]:
-    """What the chain tells, and each member's index."""
+    """Return the contract's events and each member's index."""
     manifest = load_manifest(swarm.manifest)
     async with RpcClient(manifest.rpc) as rpc:
         view = await SwarmContract(rpc, manifest.contract, load_key(swarm.home(names[0]) / KEY_FILE).secret).state()

@@ -1,5 +1,8 @@
-"""A learner for processes of the suites: its "data" is one number (the variable DATUM), and it learns the mean of them. An
-interval takes it PAUSE seconds. Where WAIT_FOR names a file, it waits for that before its interval WAIT_IN."""
+"""A learner for test subprocesses, configured through environment variables.
+
+DATUM is its training target, and PAUSE the seconds per interval. In interval WAIT_IN, it waits until the file WAIT_FOR
+exists.
+"""
 
 import os
 import time
@@ -19,7 +22,7 @@ def genesis() -> dict[str, np.ndarray]:
 
 
 class MeanLearner:
-    """Steps towards its own number; with the merge all come to the weighted mean."""
+    """Moves its weights toward DATUM, so that the merged model converges to the members' weighted mean."""
 
     weight = 10
 

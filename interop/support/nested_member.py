@@ -1,8 +1,9 @@
-"""`python -m interop.support.nested_member FOLDER SWARM MEMBER NUMBER SIZE BATCHES` is a member of what `local_swarms`
-founded.
+"""One member of a nested swarm that `local_swarms` founded.
 
-While the file FOLDER/kill-at-STEP is there, the first speaker that comes to that step takes it, and is killed.
-Nobody trains then until the file FOLDER/killed is gone: so the rounds are not over before all steps have had their turn.
+Usage: python -m interop.support.nested_member FOLDER SWARM MEMBER NUMBER SIZE BATCHES
+
+If FOLDER/kill-at-STEP exists, the first speaker to reach that step renames it to FOLDER/killed and kills itself.
+Training pauses until that file is removed, so the rounds do not run out before every step is tested.
 """
 
 import hashlib
@@ -39,12 +40,12 @@ def die_at(step: str) -> None:
 
 def outer_step(step: str, round_: int, rank: int | None) -> None:
     die_at(step)
-    if learner.weights["batches"] == BATCHES:  # all is trained: this is the last model
+    if learner.weights["batches"] == BATCHES:  # Training is complete, so this is the last model.
         die_at(f"last-{step}")
 
 
 def inner_step(step: str, round_: int, rank: int | None) -> None:
-    with suppress(SwarmError):  # it is not open yet
+    with suppress(SwarmError):  # The peer may not be open yet.
         if peer.speaker == peer.address:
             die_at(f"inner-{step}")
 

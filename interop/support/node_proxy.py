@@ -1,4 +1,4 @@
-"""A server before a real node on this machine, for nodes that answer otherwise than that one does."""
+"""An HTTP proxy in front of a local chain node, for emulating nodes that respond differently."""
 
 import contextlib
 import ssl
@@ -11,11 +11,11 @@ from typing import TypeAlias
 from urllib.parse import urlsplit
 
 Answer: TypeAlias = Callable[[str, str | None, bytes], tuple[int, Mapping[str, str], bytes]]
-"""From path, authorization and body of a request: status, headers and body of the answer."""
+"""Maps a request's path, authorization and body to the response's status, headers and body."""
 
 
 def forward(behind: str, content: bytes) -> bytes:
-    """What the real node answers."""
+    """Send a request to the real node and return the response body."""
     connection = HTTPConnection(urlsplit(behind).netloc, timeout=30)
     try:
         connection.request("POST", "/", content, {"Content-Type": "application/json"})
@@ -26,13 +26,13 @@ def forward(behind: str, content: bytes) -> bytes:
 
 @contextmanager
 def proxy(answer: Answer, tls: ssl.SSLContext | None = None) -> Iterator[int]:
-    """Serve on a free port of this machine, which it gives."""
+    """Serve on a free loopback port, and yield the port."""
 
     class Handler(BaseHTTPRequestHandler):
         protocol_version = "HTTP/1.1"
 
         def handle(self) -> None:
-            with contextlib.suppress(ConnectionError):  # clients may go whenever they like
+            with contextlib.suppress(ConnectionError):  # Clients may disconnect at any time.
                 super().handle()
 
         def do_POST(self) -> None:
@@ -45,7 +45,7 @@ def proxy(answer: Answer, tls: ssl.SSLContext | None = None) -> Iterator[int]:
             self.wfile.write(body)
 
         def log_message(self, format: str, *args: object) -> None:
-            """Say nothing."""
+            """Suppress the request log."""
 
     server = ThreadingHTTPServer(("127.0.0.1", 0), Handler)
     if tls is not None:

@@ -1,4 +1,4 @@
-"""A swarm of several organisations as they run it: each a home, a manifest of its own, a process, the command line."""
+"""Members that are driven through the CLI, each with its own home, manifest and process."""
 
 import json
 import os
@@ -15,7 +15,7 @@ LISTEN = "/ip4/127.0.0.1/tcp/0"
 
 
 def swarmp2p(*arguments: str | Path, limit: float = 120.0) -> str:
-    """Run a command to its end; its output. A failure is an AssertionError with what it said."""
+    """Run a command and return its stdout. Raise AssertionError with its output if it fails."""
     command = [sys.executable, "-m", "swarmp2p", *map(str, arguments)]
     done = subprocess.run(command, capture_output=True, text=True, timeout=limit, check=False)
     assert done.returncode == 0, f"swarmp2p {' '.join(map(str, arguments))}\n{done.stdout}{done.stderr}"
@@ -35,7 +35,7 @@ class Organisation:
 
     @classmethod
     def make(cls, folder: Path) -> Self:
-        """With a new key."""
+        """Create an organisation with a new key."""
         folder.mkdir(parents=True)
         made = json.loads(swarmp2p("key", "new", "--home", folder / "home", "--json"))
         return cls(folder, made["address"])
@@ -47,21 +47,19 @@ class Organisation:
 
     @property
     def home(self) -> Path:
-        """Key, journal, content, papers."""
         return self.folder / "home"
 
     @property
     def manifest(self) -> Path:
-        """Its own swarm.toml."""
         return self.folder / "swarm.toml"
 
     def take_manifest(self, text: str, rpc: Sequence[str]) -> None:
-        """Keep the founded manifest, with the nodes of its own choice."""
+        """Save a copy of the manifest with this member's own RPC URLs."""
         lines = [f"rpc = {json.dumps(list(rpc))}" if line.startswith("rpc = ") else line for line in text.splitlines()]
         self.manifest.write_text("\n".join(lines) + "\n", encoding="utf-8")
 
     def start(self, learner: str, datum: float, *options: str | Path) -> None:
-        """Run its peer in a process of its own; with further options of `swarmp2p run`."""
+        """Start `swarmp2p run` in a subprocess, with additional `options`."""
         command = [
             sys.executable, "-m", "swarmp2p", "run", str(self.manifest), learner, "--home", str(self.home), "--listen",
             LISTEN, "--json", *map(str, options),
@@ -81,12 +79,12 @@ class Organisation:
         self.said.append(json.loads(line))
 
     def must_live(self) -> None:
-        """Raise AssertionError with what it said if its process has ended."""
+        """Raise AssertionError with the process's stderr if it has exited."""
         code = None if self.process is None else self.process.poll()
         assert code is None, f"{self.address} ended with {code}: {''.join(self.errors)}"
 
     def wait(self, limit: float) -> int:
-        """Its exit code."""
+        """Wait for the process and return its exit code."""
         assert self.process is not None
         code = self.process.wait(limit)
         for reader in self._readers:
@@ -94,7 +92,7 @@ class Organisation:
         return code
 
     def stop(self) -> None:
-        """End it, however it is."""
+        """Interrupt the process, and kill it if it does not exit."""
         if self.process is not None and self.process.poll() is None:
             self.process.send_signal(signal.SIGINT)
             try:
@@ -105,7 +103,7 @@ class Organisation:
             self.wait(15)
 
     def last(self, kind: str) -> dict[str, Any] | None:
-        """The last line of this kind that it said."""
+        """Return the last JSON event of this kind that the process printed."""
         return next((line for line in reversed(self.said) if line["kind"] == kind), None)
 
 

@@ -1,6 +1,6 @@
-"""A learner in a process of its own: files go between it and its peer, whose process never holds the model.
+"""A learner in a subprocess that exchanges weights as files, so the peer's process never holds the model.
 
-As a program it is that process: it answers a line of JSON with a line, and its model is a safetensors file in its folder.
+Run as a script, this module is that subprocess. It speaks JSON lines and keeps its model in a safetensors file.
 """
 
 import json
@@ -31,12 +31,12 @@ def layers(megabytes: int) -> dict[str, Any]:
 
 
 class ProcessLearner:
-    """The peer's end.
+    """The peer's proxy for the subprocess.
 
     Args:
-        folder: the learner's own, outside of the peer's home.
-        megabytes: of the model.
-        step: what an interval adds to all weights.
+        folder: The learner's directory, outside the peer's home.
+        megabytes: The model's size.
+        step: The amount that each batch adds to every weight.
     """
 
     def __init__(self, folder: Path, megabytes: int, step: float) -> None:
@@ -66,7 +66,6 @@ class ProcessLearner:
         self._ask(do="load", file=str(weights))
 
     def close(self) -> None:
-        """End the process."""
         self._process.kill()
         self._process.communicate()
 
@@ -81,7 +80,7 @@ def train(file: Path, step: float) -> None:
 
 
 def main(file: Path, megabytes: int, step: float) -> None:
-    """Until the other end is closed."""
+    """Answer requests until stdin closes."""
     save_file(layers(megabytes), file)
     for line in sys.stdin:
         asked, answer = json.loads(line), None

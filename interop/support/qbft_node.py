@@ -1,8 +1,7 @@
-"""A chain that looks to its clients as one of Besu's with QBFT and free gas does.
+"""An emulation of Besu with QBFT and free gas, as its RPC clients see it.
 
-Besu can be had from no package registry, so this is anvil, whose blocks come when QBFT's would, behind a proxy that gives
-Besu's answers: its errors, its limits, its headers, its pool. All of it is as Besu's source (26.8.0) has it; what Besu does
-otherwise that nobody thought of is not here.
+No package registry offers Besu, so this runs anvil with QBFT's block timing, behind a proxy that reproduces Besu's
+errors, limits, headers and transaction pool. It follows the source of Besu 26.8.0, and may miss other differences.
 """
 
 import json
@@ -27,13 +26,13 @@ PERIOD, EMPTY_PERIOD = 1, 60
 PENDING_AHEAD = 12
 """Seconds after the latest block at which Besu estimates gas, unless the request names another."""
 MOST_BLOCKS, MOST_TOGETHER = 5000, 20
-"""--rpc-max-logs-range as it is by default; --rpc-http-max-batch-size as careful operators have it."""
+"""The default of --rpc-max-logs-range, and a conservative --rpc-http-max-batch-size."""
 _VALIDATORS = [bytes([number]) * 20 for number in range(1, 5)]
 _SEALS = [bytes([number]) * 65 for number in range(1, 4)]
 EXTRA_DATA = "0x" + rlp.encode([bytes(32), _VALIDATORS, [], 0, _SEALS]).hex()
 MIX_HASH = "0x63746963616c2062797a616e74696e65206661756c7420746f6c6572616e6365"
 _ERROR_STRING = "0x08c379a0"
-_WORDS = {
+_BESU_ERRORS = {
     "nonce too low": (-32001, "Nonce too low"),
     "already imported": (-32000, "Known transaction"),
     "underpriced": (-32000, "Replacement transaction underpriced"),
@@ -42,22 +41,22 @@ _WORDS = {
     "block not found": (-32000, "Block not found"),
     "outofrange": (-32000, "Block not found"),
 }
-"""Besu's errors by anvil's words."""
+"""Besu's error code and message for each fragment of an anvil error."""
 
 
 class Refused(Exception):
-    """Of code and message."""
+    """A JSON-RPC error, whose arguments are its code and message."""
 
 
 @dataclass
 class QbftNode:
-    """What it was asked.
+    """The proxy's request handler and statistics.
 
     Attributes:
-        behind: URL of anvil.
-        refused: its errors, with how often it gave them.
-        replaced: transactions that others took the place of while they waited.
-        rests: whether it makes no blocks until this is set back.
+        behind: The URL of anvil.
+        refused: How often each error was returned.
+        replaced: The number of pending transactions that were replaced.
+        rests: Whether block production is paused.
     """
 
     behind: str
@@ -90,13 +89,13 @@ class QbftNode:
                 self._run_ahead(params[0])
             answer = self._ask(method, *params)
             if method == "eth_sendRawTransaction" and "underpriced" in str(answer.get("error")):
-                self._make_way(bytes.fromhex(params[0][2:]))
+                self._drop_replaced_transaction(bytes.fromhex(params[0][2:]))
                 answer = self._ask(method, *params)
         except Refused as error:
             return self._error(asked["id"], *error.args)
         if "error" in answer:
-            return self._error(asked["id"], *_in_besus_words(answer["error"]))
-        return {"jsonrpc": "2.0", "id": asked["id"], "result": _as_besu_writes(method, answer["result"])}
+            return self._error(asked["id"], *_to_besu_error(answer["error"]))
+        return {"jsonrpc": "2.0", "id": asked["id"], "result": _to_besu_result(method, answer["result"])}
 
     def _ask(self, method: str, *params: Any) -> dict[str, Any]:
         request = {"jsonrpc": "2.0", "id": 1, "method": method, "params": params}
@@ -126,10 +125,10 @@ class QbftNode:
         then = {"time": hex(int(head["timestamp"], 16) + PENDING_AHEAD)}
         answer = self._ask("eth_call", call, "pending", None, then)
         if "error" in answer:
-            raise Refused(*_in_besus_words(answer["error"]))
+            raise Refused(*_to_besu_error(answer["error"]))
 
-    def _make_way(self, raw: bytes) -> None:
-        """Where a gas costs nothing, a tenth more is nothing too: any transaction replaces a waiting one."""
+    def _drop_replaced_transaction(self, raw: bytes) -> None:
+        """With free gas, the required 10% price bump is zero, so any transaction replaces a pending one."""
         sender = Account.recover_transaction(raw)
         for name, waiting in self._ask("txpool_content")["result"]["pending"].items():
             if name.lower() == sender.lower():
@@ -137,7 +136,7 @@ class QbftNode:
                 self.replaced += 1
 
     async def make_blocks(self) -> None:
-        """A second after the last one when there are transactions, else after a minute; until cancelled."""
+        """Mine a block every second while transactions are pending, and otherwise every minute."""
         async with RpcClient([self.behind]) as rpc:
             last = trio.current_time()
             while True:
@@ -149,7 +148,7 @@ class QbftNode:
                     await rpc.call("evm_mine")
 
 
-def _in_besus_words(error: dict[str, Any]) -> tuple[Any, ...]:
+def _to_besu_error(error: dict[str, Any]) -> tuple[Any, ...]:
     said = error["message"].lower()
     if "revert" in said:
         data = error.get("data") or "0x"
@@ -157,7 +156,7 @@ def _in_besus_words(error: dict[str, Any]) -> tuple[Any, ...]:
             return 3, "Execution reverted", data
         (reason,) = abi_decode(["string"], bytes.fromhex(data[10:]))
         return 3, f"Execution reverted ({reason})", data
-    return next((besus for words, besus in _WORDS.items() if words in said), (-32603, "Internal error"))
+    return next((besus for words, besus in _BESU_ERRORS.items() if words in said), (-32603, "Internal error"))
 
 
 def _header(block: Any) -> Any:
@@ -181,7 +180,7 @@ _WRITERS: Mapping[str, Callable[[Any], Any]] = {
 }  # fmt: skip
 
 
-def _as_besu_writes(method: str, result: Any) -> Any:
+def _to_besu_result(method: str, result: Any) -> Any:
     return _WRITERS.get(method, lambda same: same)(result)
 
 

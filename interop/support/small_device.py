@@ -1,6 +1,6 @@
-"""What a device without PyTorch gives `swarmp2p run`: the digits demo's learner. At the end it writes what its process took.
+"""The digits demo's learner for a device without PyTorch. It records the process's memory use at exit.
 
-The variable FOLDER names the swarm's folder, PEER the device's number there.
+The variable FOLDER names the swarm's folder, and PEER the device's index.
 """
 
 import atexit
@@ -16,13 +16,13 @@ HIDDEN = 64
 _FOLDER, _PEER = Path(os.environ["FOLDER"]), int(os.environ["PEER"])
 
 
-def tell() -> None:
-    """The most memory that was resident, in kilobytes, and all modules that were imported."""
+def write_usage() -> None:
+    """Write the peak RSS in kilobytes and the names of all imported modules."""
     peak = int(Path("/proc/self/status").read_text().partition("VmHWM:")[2].split()[0])
     (_FOLDER / f"peer{_PEER}.json").write_text(json.dumps({"peak": peak, "modules": sorted(sys.modules)}))
 
 
-atexit.register(tell)
+atexit.register(write_usage)
 member = DigitsLearner(
     DigitImageDataset.load(training_data_path(_FOLDER, _PEER)),
     DigitImageDataset.load(held_out_dataset_path(_FOLDER)),

@@ -1,4 +1,4 @@
-"""Whole peers on an anvil of their own."""
+"""A swarm of real peers on a dedicated anvil node."""
 
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

@@ -1,4 +1,4 @@
-"""Members that have web3.py and nothing of this library but the contracts' ABIs: they sign, train nothing, and merge."""
+"""Members that use only web3.py and the contracts' ABIs. They submit and attest made-up digests without training."""
 
 from collections.abc import Sequence
 from typing import Any
@@ -11,7 +11,7 @@ from web3.contract.contract import ContractFunction
 from swarmp2p.adapters.web3_contracts import SwarmContracts
 
 FAR = 2**40 - 1
-"""A time that does not come."""
+"""A timestamp in the far future."""
 ATTESTATION = {
     "round": "uint32", "inputs": "bytes32", "excluded": "uint256", "merged": "bytes32", "slices": "bytes32", "mask": "uint256"
 }  # fmt: skip
@@ -31,7 +31,7 @@ class Web3Member:
         self.account = Account.from_key(secret).address
 
     def send(self, function: ContractFunction) -> None:
-        """Send, and wait until it is done."""
+        """Send a transaction and assert that it succeeds."""
         receipt = self.web3.eth.wait_for_transaction_receipt(function.transact())
         assert receipt["status"] == 1, function
 
@@ -59,7 +59,7 @@ class Web3Member:
 
 
 def struct(contract: Contract, function: str) -> dict[str, str]:
-    """Names and types of the struct that a function takes first: what is signed has the same."""
+    """Return the field names and types of a function's first argument, which the signed EIP-712 struct shares."""
     (entry,) = (each for each in contract.abi if each["type"] == "function" and each["name"] == function)
     return {each["name"]: each["type"] for each in entry["inputs"][0]["components"]}
 
@@ -79,7 +79,7 @@ def enrol(founder: Web3Member, member: Web3Member, purpose: bytes, stake: int) -
 
 
 def merge(members: Sequence[Web3Member], signers: Sequence[Web3Member]) -> int:
-    """A round: everybody submits something, some attest one merge of it. Gives its number."""
+    """Run a round in which all members submit and `signers` attest, and return its number."""
     round_ = members[0].swarm.functions.state().call().round
     for number, member in enumerate(members, 1):
         digest = Web3.solidity_keccak(["uint32", "uint8"], [round_, number])
@@ -98,7 +98,7 @@ def merge(members: Sequence[Web3Member], signers: Sequence[Web3Member]) -> int:
 
 
 def claim(member: Web3Member, rounds: Sequence[int]) -> int:
-    """Settle these rounds as their events tell them, and be paid; gives how much."""
+    """Settle `rounds` from their events, claim the rewards, and return the amount received."""
     before = member.token.functions.balanceOf(member.account).call()
     updates = [each["args"] for each in member.swarm.events.Updated().get_logs(from_block=0)]
     settlements = [
@@ -110,7 +110,7 @@ def claim(member: Web3Member, rounds: Sequence[int]) -> int:
 
 
 def vote(voters: Sequence[Web3Member], kind: int, target: str = "0x" + "00" * 20) -> None:
-    """Carry out what these members sign."""
+    """Sign a vote with all `voters` and execute it."""
     ballot = voters[0].swarm.functions.state().call().ballot
     message = {"kind": kind, "target": target, "arg": 0, "ballot": ballot, "deadline": FAR}
     in_order = sorted(voters, key=lambda each: int(each.account, 16))

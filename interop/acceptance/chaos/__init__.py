@@ -1,1 +1,1 @@
-"""Swarms of real processes on hosts of their own, to which a seed does what happens to machines."""
+"""Seeded fault injection for swarms of real processes in separate network namespaces."""

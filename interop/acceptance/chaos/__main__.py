@@ -1,7 +1,7 @@
-"""Runs a swarm for each seed while two mishaps come over it, and prints a line on each.
+"""Run one swarm per seed, inject two faults into each, and print the results.
 
-All is well where every member ends by itself with the same head, and the audit fits. The folder of a run that went wrong is
-kept: what each process said is in it.
+A run passes if all members exit normally with the same head model and the audit passes. The folder of a failed run is
+kept, with each process's logs.
 """
 
 import argparse
@@ -21,20 +21,20 @@ from interop.acceptance.chaos.preloaded import TICK, Preloaded
 from interop.acceptance.chaos.swarm import NAMES, ROUNDS, ChaosSwarm
 
 LIMIT = 240.0
-"""Seconds that a swarm may take, mishaps and all."""
+"""The time limit for a swarm in seconds, including its faults."""
 LONGEST = 8.0
-"""Seconds that a mishap lasts, at most."""
+"""The maximum duration of a fault in seconds."""
 AUDIT = 120.0
 
 
 @dataclass(frozen=True)
 class Planned:
-    """A mishap to come."""
+    """A scheduled fault."""
 
     what: Mishap
     members: tuple[int, ...]
     after: int
-    """Round after which it comes."""
+    """The round after which the fault starts."""
     delay: float
     lasts: float
 
@@ -44,7 +44,7 @@ class Planned:
 
 
 def plan(seed: int) -> tuple[int, list[Planned]]:
-    """How many members there are, and what comes over them. Each kind of mishap has its turn."""
+    """Return the number of members and the faults for a seed. Consecutive seeds cover every kind of fault."""
     chance = Random(seed)
     members = chance.choice((3, 3, 4, 5))
     planned = []
@@ -56,8 +56,8 @@ def plan(seed: int) -> tuple[int, list[Planned]]:
     return members, planned
 
 
-def happen(swarm: ChaosSwarm, mishap: Planned, chance: Random, locks: list[threading.Lock], over: float) -> None:
-    """One mishap from its beginning to its end. No other one comes over the same members meanwhile."""
+def inject_fault(swarm: ChaosSwarm, mishap: Planned, chance: Random, locks: list[threading.Lock], over: float) -> None:
+    """Inject a fault and undo it. The locks keep other faults away from the same members."""
     while swarm.round() < mishap.after and time.monotonic() < over:
         time.sleep(TICK)
     time.sleep(mishap.delay)
@@ -71,7 +71,7 @@ def happen(swarm: ChaosSwarm, mishap: Planned, chance: Random, locks: list[threa
 
 
 def run(seed: int, folder: Path, hosts: Hosts, preloaded: Preloaded) -> str:
-    """What is wrong with the swarm of this seed in the end; '' if nothing is."""
+    """Run the swarm for a seed, and return its failure or an empty string."""
     members, planned = plan(seed)
     locks = [threading.Lock() for _ in range(members)]
     with closing(ChaosSwarm(folder, members, hosts, preloaded)) as swarm:
@@ -79,7 +79,7 @@ def run(seed: int, folder: Path, hosts: Hosts, preloaded: Preloaded) -> str:
             swarm.start(member)
         over = time.monotonic() + LIMIT
         threads = [
-            threading.Thread(target=happen, args=(swarm, mishap, Random(f"{seed} {number}"), locks, over))
+            threading.Thread(target=inject_fault, args=(swarm, mishap, Random(f"{seed} {number}"), locks, over))
             for number, mishap in enumerate(planned)
         ]
         for thread in threads:
@@ -92,7 +92,7 @@ def run(seed: int, folder: Path, hosts: Hosts, preloaded: Preloaded) -> str:
 
 
 def verdict(swarm: ChaosSwarm) -> str:
-    """What is wrong; '' if nothing is."""
+    """Return a description of the failure, or an empty string."""
     codes = dict(zip(swarm.names, swarm.codes(), strict=True))
     if any(code != 0 for code in codes.values()):
         return f"not all have ended by themselves: {codes}"
@@ -104,7 +104,7 @@ def verdict(swarm: ChaosSwarm) -> str:
 
 
 def main() -> int:
-    """Run seeds; the exit code is 1 if one of them went wrong."""
+    """Run the seeds, and return 1 if any failed."""
     parser = argparse.ArgumentParser(prog="python -m interop.acceptance.chaos", description=__doc__)
     parser.add_argument("seeds", type=int, nargs="?", default=100, help="how many (default: 100)")
     parser.add_argument("--first", type=int, default=0, help="the first of them (default: 0)")

@@ -7,22 +7,21 @@ from pathlib import Path
 from benchmarks.support.links import Links, enter_network, run
 
 FAST = 1000.0
-"""Mbit/s of a link that nothing has happened to."""
-MOUNTS_OF_ITS_OWN = 0x00020000
-"""CLONE_NEWNS."""
+"""The normal link speed in Mbit/s."""
+CLONE_NEWNS = 0x00020000
 PIECE = 1 << 16
 
 
 def enter_hosts() -> None:
-    """Have this process see networks and disks of its own, which are gone when it ends."""
+    """Move this process into private network and mount namespaces."""
     enter_network()
-    if ctypes.CDLL(None, use_errno=True).unshare(MOUNTS_OF_ITS_OWN):
+    if ctypes.CDLL(None, use_errno=True).unshare(CLONE_NEWNS):
         raise SystemExit(f"error: no disks can be mounted here: {os.strerror(ctypes.get_errno())}.")
     run("mount", "--make-rprivate", "/")
 
 
 class Hosts(Links):
-    """So many hosts on a bridge."""
+    """Hosts that are connected by a bridge."""
 
     def __init__(self, hosts: int) -> None:
         self._moves = [0] * hosts
@@ -37,12 +36,12 @@ class Hosts(Links):
         run("ip", "link", "set", f"veth{index}", "up" if plugged else "down")
 
     def address(self, index: int) -> str:
-        """The one that the host has at the moment."""
+        """Return the host's current address."""
         first, _, last = super().address(index).rpartition(".")
         return f"{first}.{int(last) + 100 * (self._moves[index] % 2)}"
 
     def move(self, index: int) -> None:
-        """Give the host another address in place of the one that it has."""
+        """Change the host's address."""
         before = self.address(index)
         self._moves[index] += 1
         within = self.within(index)
@@ -51,7 +50,7 @@ class Hosts(Links):
 
 
 class Disk:
-    """A disk of some megabytes, mounted at a new folder."""
+    """A small tmpfs, mounted at a new folder."""
 
     def __init__(self, folder: Path, megabytes: int) -> None:
         self.folder = folder
@@ -60,7 +59,7 @@ class Disk:
         run("mount", "-t", "tmpfs", "-o", f"size={megabytes}m", "chaos", str(folder))
 
     def fill(self) -> None:
-        """Leave not a byte."""
+        """Use up all free space."""
         with self._ballast.open("wb", buffering=0) as file:
             size = PIECE
             while size:

@@ -1,4 +1,4 @@
-"""What happens to hosts. Each mishap is a generator: what comes before its `yield` happens, and what comes after ends it."""
+"""Host faults. Each is a generator that injects the fault before its `yield` and undoes it afterward."""
 
 import shutil
 import signal
@@ -20,7 +20,7 @@ ROUND_OVER = 60.0
 
 
 def killed(swarm: ChaosSwarm, members: Members, chance: Random) -> Iterator[None]:
-    """Processes end at once, and are started again."""
+    """Kill the members, then restart them."""
     for member in members:
         swarm.kill(member)
     yield
@@ -29,7 +29,7 @@ def killed(swarm: ChaosSwarm, members: Members, chance: Random) -> Iterator[None
 
 
 def chain_killed(swarm: ChaosSwarm, members: Members, chance: Random) -> Iterator[None]:
-    """The chain goes, for one member with it."""
+    """Kill the chain and one member, then restart both."""
     swarm.kill_chain()
     swarm.kill(members[0])
     yield
@@ -38,7 +38,7 @@ def chain_killed(swarm: ChaosSwarm, members: Members, chance: Random) -> Iterato
 
 
 def asleep(swarm: ChaosSwarm, members: Members, chance: Random) -> Iterator[None]:
-    """Laptops are closed, and opened again."""
+    """Suspend the members, then resume them."""
     for member in members:
         swarm.send(member, signal.SIGSTOP)
     yield
@@ -47,7 +47,7 @@ def asleep(swarm: ChaosSwarm, members: Members, chance: Random) -> Iterator[None
 
 
 def cut(swarm: ChaosSwarm, members: Members, chance: Random) -> Iterator[None]:
-    """Hosts are off the network, connections and all."""
+    """Disconnect the hosts, then reconnect them."""
     for member in members:
         swarm.hosts.plug(member, plugged=False)
     yield
@@ -56,7 +56,7 @@ def cut(swarm: ChaosSwarm, members: Members, chance: Random) -> Iterator[None]:
 
 
 def slow_link(swarm: ChaosSwarm, members: Members, chance: Random) -> Iterator[None]:
-    """Somebody else uses the line."""
+    """Throttle the hosts' links, then restore them."""
     for member in members:
         swarm.hosts.rate(member, SLOW)
     yield
@@ -65,7 +65,7 @@ def slow_link(swarm: ChaosSwarm, members: Members, chance: Random) -> Iterator[N
 
 
 def clock_jumps(swarm: ChaosSwarm, members: Members, chance: Random) -> Iterator[None]:
-    """Wall clocks are set wrong, and right again."""
+    """Shift the wall clocks, then correct them."""
     for member in members:
         swarm.clocks[member].set(chance.uniform(-OFF, OFF))
     yield
@@ -74,7 +74,7 @@ def clock_jumps(swarm: ChaosSwarm, members: Members, chance: Random) -> Iterator
 
 
 def moved(swarm: ChaosSwarm, members: Members, chance: Random) -> Iterator[None]:
-    """Homes go to other folders, and hosts to other addresses."""
+    """Restart the members with different home directories and IP addresses."""
     for member in members:
         swarm.kill(member)
         home = swarm.homes[member]
@@ -86,7 +86,7 @@ def moved(swarm: ChaosSwarm, members: Members, chance: Random) -> Iterator[None]
 
 
 def restored(swarm: ChaosSwarm, members: Members, chance: Random) -> Iterator[None]:
-    """A host is lost but for its key, and set up again as docs/guides/operations/run-a-node.md says."""
+    """Delete a member's home except for its key, and restore it as docs/guides/operations/run-a-node.md describes."""
     member = members[0]
     swarm.kill(member)
     home = swarm.homes[member]
@@ -100,7 +100,7 @@ def restored(swarm: ChaosSwarm, members: Members, chance: Random) -> Iterator[No
 
 
 def disk_full(swarm: ChaosSwarm, members: Members, chance: Random) -> Iterator[None]:
-    """Others fill the disk, and make room again. Who was about to start has ended, and is started again."""
+    """Fill the disks, then free them and restart any member that failed during start-up."""
     for member in members:
         swarm.disks[member].fill()
     yield

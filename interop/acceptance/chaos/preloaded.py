@@ -1,6 +1,6 @@
-"""Runs `swarmp2p` many times at the cost of one import: a process that has imported it forks one for each command.
+"""A fork server that runs many `swarmp2p` commands at the cost of one import.
 
-Each of them can be on a host of its own: with a network namespace, and with a wall clock that somebody moves.
+Each command can have its own network namespace and an adjustable wall clock.
 """
 
 import contextlib
@@ -22,7 +22,7 @@ from typing import Any
 
 OFFSET = Struct("d")
 SUBREAPER = 36
-"""Of prctl: orphans below this process become its own children, so that it can wait for them."""
+"""PR_SET_CHILD_SUBREAPER, which lets this process adopt and wait for its orphaned descendants."""
 TICK = 0.05
 
 
@@ -34,13 +34,13 @@ class Clock:
         self.set(0)
 
     def set(self, seconds: float) -> None:
-        """Have it be wrong by so much, for processes that run too."""
+        """Set the clock's offset, which also affects running processes."""
         with self.file.open("r+b" if self.file.exists() else "wb") as file:
             file.write(OFFSET.pack(seconds))
 
 
 class Process:
-    """A command that runs."""
+    """A forked command."""
 
     def __init__(self, pid: int) -> None:
         self.pid = pid
@@ -55,7 +55,7 @@ class Process:
         return self._code
 
     def wait(self, seconds: float) -> int | None:
-        """The exit code, once it has ended; None if it takes longer."""
+        """Wait for the exit code, and return None on timeout."""
         end = time.monotonic() + seconds
         while self.code() is None and time.monotonic() < end:
             time.sleep(TICK)
@@ -66,14 +66,14 @@ class Process:
             os.kill(self.pid, number)
 
     def kill(self) -> None:
-        """End it at once, asleep or not."""
+        """Kill the process, even if it is suspended."""
         self.send(signal.SIGKILL)
         while self.code() is None:
             time.sleep(TICK / 10)
 
 
 class Preloaded:
-    """The process that forks."""
+    """The client of the fork server."""
 
     def __init__(self) -> None:
         ctypes.CDLL(None).prctl(SUBREAPER, 1, 0, 0, 0)
@@ -100,9 +100,9 @@ class Preloaded:
         """Run `swarmp2p` with these arguments.
 
         Args:
-            folder: to run it in.
-            log: what it writes is added there; errors to a file beside it that ends with .err.
-            network: of the host's namespace.
+            folder: The working directory.
+            log: The file to which stdout is appended. Stderr goes to the same path plus ".err".
+            network: The path of the host's network namespace.
         """
         assert self._process.stdin is not None
         wanted = {
@@ -120,7 +120,7 @@ class Preloaded:
 
 
 def _fork(wanted: dict[str, Any]) -> int:
-    """The pid of a new process that is nobody's child."""
+    """Start a command with a double fork, and return its process ID."""
     read, write = os.pipe()
     between = os.fork()
     if not between:
@@ -129,7 +129,7 @@ def _fork(wanted: dict[str, Any]) -> int:
             os._exit(0)
         code = 1
         with contextlib.suppress(SystemExit):
-            code = _become(wanted)
+            code = _run_command(wanted)
         os._exit(code)
     os.close(write)
     os.waitpid(between, 0)
@@ -137,14 +137,14 @@ def _fork(wanted: dict[str, Any]) -> int:
         return int(answer.read())
 
 
-def _become(wanted: dict[str, Any]) -> int:
-    """Be the command; returns its exit code."""
+def _run_command(wanted: dict[str, Any]) -> int:
+    """Run the command in this process, and return its exit code."""
     if wanted["network"]:
         with open(wanted["network"]) as network:
             if ctypes.CDLL(None, use_errno=True).setns(network.fileno(), 0):
                 raise OSError(ctypes.get_errno(), "cannot enter a network namespace")
     if wanted["clock"]:
-        _live_by(Path(wanted["clock"]))
+        _patch_wall_clock(Path(wanted["clock"]))
     os.environ.update(wanted["env"])
     os.chdir(wanted["folder"])
     sys.path.insert(0, "")
@@ -167,7 +167,7 @@ def _become(wanted: dict[str, Any]) -> int:
     return code if isinstance(code, int) else int(code is not None)
 
 
-def _live_by(clock: Path) -> None:
+def _patch_wall_clock(clock: Path) -> None:
     right = time.time
     with clock.open("rb") as file:
         offset = mmap.mmap(file.fileno(), OFFSET.size, prot=mmap.PROT_READ)
@@ -175,7 +175,7 @@ def _live_by(clock: Path) -> None:
 
 
 def main() -> None:
-    """Fork a process for each line, until there are none."""
+    """Fork a process for each line of stdin."""
     os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")  # a process with threads cannot be forked safely
     for package in (
         "swarmp2p.cli",
@@ -185,7 +185,7 @@ def main() -> None:
         "swarmp2p.project",
     ):
         for module in pkgutil.iter_modules(importlib.import_module(package).__path__, package + "."):
-            with contextlib.suppress(ImportError):  # of an extra that is not installed
+            with contextlib.suppress(ImportError):  # The module needs an extra that is not installed.
                 importlib.import_module(module.name)
     print("ready", flush=True)
     for line in sys.stdin:

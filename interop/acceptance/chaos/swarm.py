@@ -28,11 +28,7 @@ READY = 60.0
 
 
 class ChaosSwarm:
-    """A swarm in a folder. Members are meant by their numbers.
-
-    Args:
-        members: how many of NAMES.
-    """
+    """A swarm of the first `members` of `NAMES`. Methods identify a member by its index."""
 
     def __init__(self, folder: Path, members: int, hosts: Hosts, preloaded: Preloaded) -> None:
         self.names = NAMES[:members]
@@ -44,7 +40,7 @@ class ChaosSwarm:
         self.clocks = [Clock(folder / f"{name}.clock") for name in self.names]
         self.disks: list[Disk] = []
         self.homes: list[Path] = []
-        """Each on the member's disk."""
+        """Each home is on its member's own disk."""
         for name in self.names:
             founded = (folder / name).rename(folder / f"{name}.founded")
             self.disks.append(Disk(folder / name, DISK))
@@ -58,7 +54,6 @@ class ChaosSwarm:
         self._chain.kill()
 
     def start(self, member: int) -> None:
-        """Run the member."""
         name = self.names[member]
         self._members[member] = self._preloaded.run(
             "run", "swarm.toml", "interop.support.mean_learner:MeanLearner", "--home", str(self.homes[member]),
@@ -74,7 +69,7 @@ class ChaosSwarm:
         self._members[member].send(number)
 
     def command(self, *arguments: str, seconds: float) -> tuple[int | None, str]:
-        """Exit code and words of a command that somebody calls beside the chain; None if it takes longer."""
+        """Run a command on the chain's host, and return its exit code (None on timeout) and output."""
         log = self.folder / f"command-{time.time_ns()}.log"
         process = self._preloaded.run(*arguments, folder=self.folder, log=log)
         code = process.wait(seconds)
@@ -82,17 +77,17 @@ class ChaosSwarm:
         return code, log.read_text() + Path(f"{log}.err").read_text()
 
     def said(self, member: int, kind: str) -> list[dict[str, Any]]:
-        """What the member has said on its standard output of this kind."""
+        """Return the JSON events of this kind that the member has printed."""
         log = self.folder / f"{self.names[member]}.log"
         lines = log.read_text().splitlines() if log.exists() else []
         return [said for line in lines if line.startswith("{") and (said := json.loads(line))["kind"] == kind]
 
     def round(self) -> int:
-        """The newest round that a member has taken over."""
+        """Return the latest round that any member has applied."""
         return max((int(said["number"]) for member in self._members for said in self.said(member, "round")), default=0)
 
     def codes(self) -> list[int | None]:
-        """How each member's last process has ended; None: it runs."""
+        """Return the exit code of each member's latest process, or None for one that is running."""
         return [self._members[member].code() for member in sorted(self._members)]
 
     def close(self) -> None:
@@ -104,7 +99,7 @@ class ChaosSwarm:
 
 
 def _founded(folder: Path, members: int, preloaded: Preloaded) -> Path:
-    """A folder with a swarm that has not begun. It is founded once, which takes long."""
+    """Return a folder with a newly founded swarm. It is cached, because founding is slow."""
     if not folder.exists():
         new = folder.with_suffix(".new")
         new.mkdir()
@@ -116,7 +111,7 @@ def _founded(folder: Path, members: int, preloaded: Preloaded) -> Path:
 
 
 def _chain(folder: Path, preloaded: Preloaded) -> Process:
-    """The chain of this folder, once it answers."""
+    """Start the folder's chain, and wait until it is ready."""
     log = folder / f"chain-{time.time_ns()}.log"
     arguments = ("chain", "--host", BRIDGE_ADDRESS, "--port", str(CHAIN_PORT), "--home", "chain", "--json")
     chain = preloaded.run(*arguments, folder=folder, log=log)

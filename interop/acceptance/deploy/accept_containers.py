@@ -22,7 +22,10 @@ BUILD, PREPARE, JOIN, FOUND = (
     block.body.splitlines() for block in blocks_of(ROOT / "docs/guides/operations/containers.md")
 )
 SANDBOX_TESTS = ("interop/adapters/test_sandbox.py", "interop/adapters/test_confined.py")
-TESTS_THAT_NEED_PYTORCH = ("test_parallel_training_works", "test_three_starts_spend_one_budget")
+TESTS_THAT_NEED_PYTORCH = (
+    "test_parallel_training_works",
+    "test_restarted_script_keeps_spending_the_same_privacy_budget",
+)
 """The default image has no PyTorch."""
 
 

@@ -1,4 +1,4 @@
-"""What should work on macOS does so on a Linux that hides its own calls and files. No real Mac is involved."""
+"""The features supported on macOS work when Linux-only calls and files are hidden. No real Mac is involved."""
 
 import json
 from contextlib import ExitStack
@@ -27,7 +27,7 @@ def mac(tmp_path):
         yield site
 
 
-def test_the_calls_are_hidden(mac):
+def test_linux_only_calls_are_hidden(mac):
     assert "no attribute 'sched_getaffinity'" in mac("a")("python", "-c", "import os; os.sched_getaffinity", code=1)
 
 
@@ -61,7 +61,7 @@ def best_model(site):
     return Path(site.folder, "best_model.safetensors").read_bytes()
 
 
-def test_embedded_peers(tmp_path, monkeypatch):
+def test_embedding_guide_runs_without_linux_only_calls(tmp_path, monkeypatch):
     monkeypatch.setattr(following, "ROOT", HIDING)  # The reader puts this directory on PYTHONPATH.
     with following.reader_in(tmp_path) as reader:
         reader.follow(list(blocks_of(ROOT / "docs/guides/training/embedding.md")))

@@ -1,1 +1,1 @@
-"""Long checks of the adapters, with frameworks that are too large for everybody's environment: `make accept-frameworks`."""
+"""Adapter tests with frameworks that are too large for the default environment: `make accept-frameworks`."""

@@ -1,4 +1,4 @@
-"""The adapter for JAX and its guide, which nobody can run who has not installed JAX."""
+"""The JAX adapter's tests and guide, run in an environment that has JAX."""
 
 import subprocess
 import sys
@@ -12,11 +12,11 @@ from tests.reader.blocks import blocks_of
 from tests.reader.following import reader_in
 
 
-def test_the_adapter() -> None:
+def test_jax_adapter_tests_pass() -> None:
     subprocess.run([OTHERS, "-m", "pytest", "-q", "tests/adapters/test_jax.py"], cwd=ROOT, check=True)
 
 
-def test_the_guide_does_what_it_says(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_jax_guide_runs_as_written(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sys, "executable", str(OTHERS))
     with reader_in(tmp_path) as reader:
         reader.follow(

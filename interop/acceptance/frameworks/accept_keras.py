@@ -20,9 +20,9 @@ from tests.reader.blocks import blocks_of
 ROOT = Path(__file__).parents[3]
 OTHERS = ROOT / ".tools" / "frameworks" / "bin" / "python"
 PYTHONS = {"torch": Path(sys.executable), "tensorflow": OTHERS, "jax": OTHERS}
-"""By backend: the environment that it is installed in."""
+"""The interpreter for each backend."""
 SETTINGS: Mapping[str, Any] = {"rounds": ROUNDS, "sync_interval": INTERVAL, "grace": 300}
-"""However long one compiles its first batch, nobody leaves out a part of an interval."""
+"""The long grace period lets every member finish its interval, however long its first batch takes to compile."""
 
 
 def start(backend: str, *arguments: str, folder: Path = ROOT) -> subprocess.Popen[str]:
@@ -38,7 +38,7 @@ def start(backend: str, *arguments: str, folder: Path = ROOT) -> subprocess.Pope
 
 
 @pytest.mark.parametrize("backend", ["tensorflow", "jax"])
-def test_the_adapter_does_the_same_on_every_backend(backend: str) -> None:
+def test_keras_adapter_tests_pass_on_every_backend(backend: str) -> None:
     tests = start(backend, "-m", "pytest", "-q", "tests/adapters/test_keras.py", "tests/adapters/test_keras_learner.py")
     said, _ = tests.communicate()
     assert tests.returncode == 0, said
@@ -46,7 +46,7 @@ def test_the_adapter_does_the_same_on_every_backend(backend: str) -> None:
 
 
 def test_the_guides_script_trains_in_three_processes(tmp_path: Path) -> None:
-    """With the lines that it says, each on another backend."""
+    """The script gets the guide's patch, and each process uses a different backend."""
     for block in blocks_of(ROOT / "docs/guides/training/keras.md"):
         if block.file:
             (tmp_path / block.file).write_text(block.body, encoding="utf-8")
@@ -64,11 +64,11 @@ def test_the_guides_script_trains_in_three_processes(tmp_path: Path) -> None:
         said = [member.communicate()[0] for member in train]
     print(*said)
     known = [int(re.fullmatch(r"\d knows (\d+)% of all digits\n", each)[1]) for each in said]  # type: ignore[index]
-    assert min(known) > 70  # alone none can know more than 40
+    assert min(known) > 70  # Training alone reaches at most 40%.
     assert max(known) - min(known) <= 1
 
 
-def test_members_on_three_backends_train_what_numpy_does(tmp_path: Path) -> None:
+def test_swarm_of_three_backends_matches_the_numpy_reference(tmp_path: Path) -> None:
     with local_swarm(first_model(), list(PYTHONS), folder=tmp_path / "swarm", **SETTINGS) as swarm:
         members = [
             start(name, "-m", "interop.acceptance.frameworks.keras_member", str(swarm.folder), name) for name in PYTHONS

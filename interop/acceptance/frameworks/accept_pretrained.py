@@ -30,7 +30,7 @@ class Run:
     folder: Path
 
     def row(self, name: str) -> list[float]:
-        """Alone, swarm, central."""
+        """Return a row's results for local, swarm and central training."""
         return [float(value) for value in re.findall(rf"^ *{name}((?: +[\d.]+){{3}})$", self.said, re.M)[0].split()]
 
 
@@ -66,7 +66,7 @@ def run(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Callable[[str], Ru
     rmtree(folder)  # gigabytes
 
 
-def test_the_swarms_language_model_is_better_at_each_site_than_its_own(run: Callable[[str], Run]) -> None:
+def test_swarm_language_model_beats_the_local_model_at_each_site(run: Callable[[str], Run]) -> None:
     for site in SITES:
         alone, swarm, _ = run("chat").row(site)
         assert swarm < 0.8 * alone, site
@@ -75,15 +75,15 @@ def test_the_swarms_language_model_is_better_at_each_site_than_its_own(run: Call
 
 
 @pytest.mark.parametrize("name", ["notes", "pictures"])
-def test_the_swarms_classifier_comes_near_the_central_one(name: str, run: Callable[[str], Run]) -> None:
+def test_swarm_classifier_beats_local_and_approaches_central_training(name: str, run: Callable[[str], Run]) -> None:
     alone, swarm, central = run(name).row("mean")
     assert swarm > alone + 0.05
     assert swarm > central - 0.1
 
 
 @pytest.mark.parametrize("name", EXAMPLES)
-def test_a_killed_member_goes_on_from_its_checkpoint(name: str, run: Callable[[str], Run]) -> None:
-    """The swarm waits for it. Begun anew, its Trainer or its optimizer would end with fewer steps than the others'."""
+def test_killed_member_resumes_from_its_checkpoint(name: str, run: Callable[[str], Run]) -> None:
+    """The swarm waits for the member. Without the checkpoint, it would end with fewer steps than the others."""
     done = run(name)
     ((killed, steps),) = re.findall(r"^Killing bob at step (\d+) of (\d+) to simulate a crash$", done.said, re.M)
     (resumed,) = re.findall(r"^bob resumes from the checkpoint at step (\d+)$", done.said, re.M)
@@ -95,8 +95,8 @@ def test_a_killed_member_goes_on_from_its_checkpoint(name: str, run: Callable[[s
         torch.testing.assert_close(weights(done.folder, site), weights(done.folder, "alice"), rtol=0, atol=0)
 
 
-def test_the_swarm_ends_as_if_nobody_had_been_killed(run: Callable[[str], Run], tmp_path: Path) -> None:
-    """To the bit: so the optimizer's moments, the schedule and the order of the batches have all come back."""
+def test_final_model_is_bit_identical_with_and_without_a_kill(run: Callable[[str], Run], tmp_path: Path) -> None:
+    """This shows that the optimizer state, the schedule and the batch order were all restored."""
     program = (
         "from pathlib import Path; from examples.pictures.task import MODEL, task; "
         "from examples.trainers.comparison import train_together; train_together(*task(MODEL), Path('swarm'))"
@@ -107,8 +107,8 @@ def test_the_swarm_ends_as_if_nobody_had_been_killed(run: Callable[[str], Run], 
     torch.testing.assert_close(killed, undisturbed, rtol=0, atol=0)
 
 
-def test_no_made_up_sample_occurs_twice() -> None:
-    """Of so many, some would by chance."""
+def test_synthetic_samples_are_unique() -> None:
+    """At this size, independent draws would produce duplicates."""
     dealt = generate_site_data(
         list(QUESTION_TEMPLATES), list(ANSWERS), make_conversation, train_size=100, test_size=200, seed=0
     )
@@ -116,7 +116,7 @@ def test_no_made_up_sample_occurs_twice() -> None:
     assert len({sample for parts in dealt.values() for part in parts for sample in part}) == 900
 
 
-def test_a_folder_without_a_model_is_named(tmp_path: Path) -> None:
+def test_error_names_a_model_folder_that_is_empty(tmp_path: Path) -> None:
     done = python(tmp_path, "-m", "examples.pictures", "--model", str(tmp_path))
     assert done.returncode == 2
     assert f"Cannot use the model {tmp_path} for this example" in done.stderr

@@ -1,4 +1,4 @@
-"""What the members of a swarm on several frameworks learn, and a NumPy learner that trains on the same batches."""
+"""The regression task of the multi-framework swarm, and a NumPy reference learner that uses the same batches."""
 
 from collections.abc import Mapping
 from typing import Any
@@ -11,14 +11,14 @@ FEATURES, UNITS = 4, 8
 
 
 def data(name: str) -> tuple[Any, Any]:
-    """A member's own: 16 batches, so that intervals and epochs end at different times."""
+    """Return a member's data. With 16 batches, intervals and epochs end at different times."""
     chance = np.random.default_rng(list(name.encode()))
     x = chance.normal(size=(16 * SIZE, FEATURES)).astype(np.float32)
     return x, np.abs(x).sum(axis=1, keepdims=True)
 
 
 def first_model() -> dict[str, Any]:
-    """Under the names that `KerasModel` gives to two dense layers."""
+    """Return initial weights with the names that `KerasModel` gives to two dense layers."""
     chance = np.random.default_rng(0)
     return {
         "000.dense.kernel": chance.normal(size=(FEATURES, UNITS)).astype(np.float32),
@@ -37,7 +37,7 @@ class ByHand:
         self._at = 0
 
     def train(self, interval: int) -> None:
-        """One batch after the other, from the first again after the last."""
+        """Cycle through the batches in order."""
         for _ in range(interval):
             x, y = (each[self._at : self._at + SIZE] for each in (self.x, self.y))
             self._at = (self._at + SIZE) % len(self.x)
@@ -51,13 +51,12 @@ class ByHand:
             }
 
     def evaluate(self) -> float:
-        """Something to report: members wait for each other's reports in the end."""
+        """Return a dummy metric, because members wait for each other's final reports."""
         return 0.0
 
     def get_weights(self) -> Mapping[str, Any]:
-        """As they are."""
         return self.weights
 
     def set_weights(self, weights: Mapping[str, Any]) -> None:
-        """In the order of their names, which is that of the layers."""
+        """Sort the weights by name, which puts them in layer order."""
         self.weights = dict(sorted(weights.items()))

@@ -1,4 +1,4 @@
-"""The migration guides, which nobody can follow without Flower and NVIDIA FLARE."""
+"""The migration guides, run in an environment that has Flower and NVIDIA FLARE."""
 
 import sys
 from dataclasses import replace
@@ -11,7 +11,7 @@ from tests.reader.following import reader_in
 
 
 @pytest.mark.parametrize("framework", ["flower", "nvflare"])
-def test_the_guide_does_what_it_says(tmp_path, monkeypatch, framework):
+def test_migration_guide_runs_as_written(tmp_path, monkeypatch, framework):
     monkeypatch.setattr(sys, "executable", str(PYTHON))
     blocks = blocks_of(ROOT / f"docs/guides/training/migrate-from-{framework}.md")
     with reader_in(tmp_path) as reader:

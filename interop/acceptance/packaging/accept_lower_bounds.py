@@ -45,7 +45,7 @@ def run_tests(programs, *paths):
     print(done(programs / "python", "-m", "pytest", "-q", "-Wignore::DeprecationWarning", *paths, folder=CHECKOUT))
 
 
-def test_the_readme_and_the_unit_tests(install_lowest, tmp_path):
+def test_readme_and_unit_tests_pass_with_the_oldest_dependencies(install_lowest, tmp_path):
     programs = install_lowest("demo", "statistics")
     (tmp_path / "reader").mkdir()
     follow_readme(programs, tmp_path / "reader")

@@ -94,7 +94,7 @@ def assert_cohort_equals_pooled(model):
     assert results.cohort.overall.rows == sum(group.rows for group in results.cohort.by_outcome) == 920
 
 
-def test_the_first_swarm_and_the_policy_need_no_person(consortium):
+def test_first_swarm_and_preapproved_study_run_without_manual_approval(consortium):
     cleveland, hungary, zurich, _ = sites = consortium.sites
     assert_cohort_equals_pooled(hungary.folder / "best_model.safetensors")
     assert "up to 1 cohort table in any 30 days" in " ".join((zurich.folder / "SERVICE.md").read_text().split())
