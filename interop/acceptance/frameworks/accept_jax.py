@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from interop.acceptance.frameworks.accept_keras import OTHERS, ROOT
+from interop.acceptance.frameworks.support import OTHERS, ROOT
 from tests.reader.blocks import blocks_of
 from tests.reader.following import reader_in
 

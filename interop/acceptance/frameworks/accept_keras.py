@@ -12,13 +12,12 @@ import numpy as np
 import pytest
 import trio
 
+from interop.acceptance.frameworks.support import OTHERS, ROOT
 from interop.acceptance.frameworks.task import INTERVAL, ROUNDS, ByHand, first_model
 from swarmp2p.testing.local_swarm import local_swarm
 from swarmp2p.testing.memory_swarm import open_memory_swarm, run_all
 from tests.reader.blocks import blocks_of
 
-ROOT = Path(__file__).parents[3]
-OTHERS = ROOT / ".tools" / "frameworks" / "bin" / "python"
 PYTHONS = {"torch": Path(sys.executable), "tensorflow": OTHERS, "jax": OTHERS}
 """The interpreter for each backend."""
 SETTINGS: Mapping[str, Any] = {"rounds": ROUNDS, "sync_interval": INTERVAL, "grace": 300}
