@@ -18,6 +18,7 @@ import numpy as np
 from multiformats import CID
 
 from swarmp2p.common.files import read_toml
+from swarmp2p.common.program_kinds import kind_in, kind_of
 from swarmp2p.common.project_dir import (
     ACCEPTED_MEMBERSHIP_OFFER_FILE,
     BASELINE_METRICS_FILE,
@@ -34,7 +35,6 @@ from swarmp2p.common.project_dir import (
     read_saved_command_state,
     save_command_state,
 )
-from swarmp2p.common.statistics_program import is_statistics_project, runs_statistics, statistics_merge_rule
 from swarmp2p.common.study_parameters import load_script_parameters
 from swarmp2p.common.study_run import StudyRunSettings
 from swarmp2p.common.terminal import print_lines
@@ -115,15 +115,8 @@ def load_project_draft_manifest(folder: ProjectDir, founders: Sequence[Address])
         "model": section("model", file=INITIAL_MODEL_FILE),
         "program": section("program", folder=TRAINING_SCRIPT_DIR),
     }
-    if is_statistics_project(
-        folder.path
-    ):  # These defaults depend on the number of sites, which a draft does not state.
-        defaults: dict[str, dict[str, Any]] = {
-            "merge": {"rule": statistics_merge_rule(len(founders))},
-            "rounds": {"min_updates": len(founders)},
-        }
-        for name, values in defaults.items():
-            overrides[name] = values | stated if isinstance(stated := document.get(name, {}), dict) else stated
+    for name, values in kind_in(folder.path).manifest_defaults(len(founders)).items():
+        overrides[name] = values | stated if isinstance(stated := document.get(name, {}), dict) else stated
     return load_draft(folder / DRAFT_MANIFEST_FILE, overrides)
 
 
@@ -198,9 +191,7 @@ class TrainingScriptRunner:
     @property
     def rank_count(self) -> int:
         """The number of processes that run a training script together. Built-in analyses always use one."""
-        if is_statistics_project(self.folder.path):
-            return 1
-        return self.ranks or read_local_sandbox_settings(self.folder).ranks
+        return kind_in(self.folder.path).rank_count(self.ranks or read_local_sandbox_settings(self.folder).ranks)
 
     def starter(
         self,
@@ -406,13 +397,7 @@ def dry_run_script_on_one_batch(
             validate_model_update_file(trained, read_schema(trained), terms.max_abs)
         learner.set_weights(trained)
         metrics = learner.evaluate() or {}
-    if runs_statistics(program.files):
-        return "computed the first round's sums from this site's table, and sent nothing"
-    name = terms.metric.name
-    return (
-        f"trained on one batch ({samples:,} local samples); "
-        f"{f'{name} is {metrics[name]:.3g}' if metrics else 'the script reports no metric'}"
-    )
+    return kind_of(program.files).describe_dry_run(samples, terms.metric.name, metrics)
 
 
 def _summarize_simulated_round(simulated: SimulatedRound, terms: Manifest) -> Round:
