@@ -30,6 +30,7 @@ from swarmp2p.studies import (
     founding,
     network,
     participation,
+    program_kinds,
     run_folder,
     scheduler,
     service,
@@ -43,7 +44,7 @@ from tests.studies.site_folders import IDS
 
 MODEL = safetensors.numpy.save({"w": np.zeros(2, np.float32)})
 MODEL_DIGEST = hash_bytes(MODEL).digest
-_short_draft_text = cache(commands.short_draft_text)
+_short_draft_text = cache(program_kinds.short_draft_text)
 
 
 def record_bytes(rounds, *, complete=False):
@@ -137,7 +138,7 @@ class MemoryConsortium:
             (network.SiteNetwork, "_request_over_any_route", request),
             (service, "write_service_description", lambda *_: None),
             (commands, "require_runnable_script", lambda *arguments, **_: arguments[-1].write_bytes(MODEL)),
-            (commands, "short_draft_text", _short_draft_text),
+            (program_kinds, "short_draft_text", _short_draft_text),
             (scheduler, "create_first_model", lambda run: staged_first_model(run).write_bytes(MODEL)),
             (founding, "_exchange_invitations", skip),
             (participation, "wait_until_unlocked", skip),
