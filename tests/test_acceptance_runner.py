@@ -148,7 +148,7 @@ def test_an_interrupted_run_stops_detached_processes_and_resumes(repository, sto
 
 def test_every_acceptance_target_is_listed_with_the_pages_that_its_scripts_name():
     targets = load_targets(ROOT / TARGETS_FILE)
-    rules = dict(re.findall(r"^([a-z-]+):(.*\n(?:\t.*\n)*)", (ROOT / "Makefile").read_text(), re.MULTILINE))
+    rules = dict(re.findall(r"^([a-z-]+):(.*\n(?:\t.*\n)*)", (ROOT / "tools/long-runs.mk").read_text(), re.MULTILINE))
     assert targets.keys() == {
         name
         for name, rule in rules.items()

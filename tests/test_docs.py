@@ -169,7 +169,8 @@ def test_framework_guide_adds_at_most_five_lines_to_a_script(name: str) -> None:
 
 
 def test_make_targets_exist() -> None:
-    targets = set(re.findall(r"^([\w.-]+):", (ROOT / "Makefile").read_text(encoding="utf-8"), re.MULTILINE))
+    rules = (ROOT / "Makefile").read_text() + (ROOT / "tools/long-runs.mk").read_text()
+    targets = set(re.findall(r"^([\w.-]+):", rules, re.MULTILINE))
     for page in PAGES:
         for target in re.findall(r"`make ([\w.-]+)", page.read_text(encoding="utf-8")):
             assert target in targets, f"{page.name}: make {target}"

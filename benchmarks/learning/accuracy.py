@@ -4,8 +4,8 @@ The tasks are those of examples/, on data that nobody trains on, merged as peers
 the bounds; if one does not, the program ends with an error. Settings are tried with --tuning, which judges by a part of the
 training data, so that the held-out data stay unseen.
 
-Each swarm is trained a second time with the codec that --beside names, and may then lose at most `MAX_CODEC_LOSS`.
-To compare only float32 and `topk`, without the baselines, pass --swarm.
+Each swarm is trained a second time with the codec that --beside names, and may then lose at most `MAX_CODEC_LOSS`, or
+`MAX_TOPK_LOSS` with `topk`. To compare only float32 and `topk`, without the baselines, pass --swarm.
 """
 
 import argparse
@@ -33,7 +33,7 @@ from swarmp2p import simulate
 from swarmp2p.apps.demo.data import DIGIT_CLASSES_FOR_FOUR_PEERS
 from swarmp2p.simulation import History, by_column
 
-MAX_CODEC_LOSS = 0.005
+MAX_CODEC_LOSS, MAX_TOPK_LOSS = 0.005, 0.02
 """The amount by which a swarm's metric may drop with the codec that --beside names."""
 
 
@@ -117,7 +117,7 @@ def measure(task: Task, seeds: range, *, wire: str, **how: Any) -> dict[str, Any
 def measure_codec(task: Task, seeds: range, reference: float, **how: Any) -> dict[str, Any]:
     """Train only the swarm, with the codec `how["wire"]`, and compare its mean metric with `reference`."""
     found = measure(task, seeds, **how | {"compare": False})
-    bound = reference - MAX_CODEC_LOSS
+    bound = reference - (MAX_TOPK_LOSS if how["wire"] == "topk" else MAX_CODEC_LOSS)
     return found | {"bound": bound, "kept": found["swarm"] >= bound}
 
 

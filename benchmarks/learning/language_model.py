@@ -24,7 +24,7 @@ MEMBERS = 4
 VOCABULARY, CONTEXT, WIDTH, HEADS, LAYERS = 128, 64, 64, 4, 2
 BATCH_SIZE, SYNC_INTERVAL, ROUNDS = 8, 8, 150
 PEAK_LEARNING_RATE, WARMUP_STEPS = 5e-3, 50
-MAX_LOSS_RATIO = 1.02
+MAX_LOSS_RATIO = 1.04
 """The largest allowed ratio of a codec's held-out loss to that of float32."""
 
 

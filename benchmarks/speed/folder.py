@@ -21,6 +21,8 @@ from benchmarks.support.project_swarm import Node, Usage, measure_usage, running
 
 MAX_TIME_RATIO = 1.25
 MAX_MODELS_ON_DISK = 6
+MAX_SMALL_FILE_BYTES = 10 * 10**6
+"""The space for databases and logs, in addition to the model files."""
 MAX_NODE_MEMORY_BYTES = 200 * 10**6
 UNPAUSED_ROUNDS = 4
 
@@ -108,7 +110,13 @@ def run(mib: float, count: int, rpc: str) -> bool:
     results = [check_bound("round time of the folder over that of the engine", ratio, MAX_TIME_RATIO)]
     for node in nodes:
         name, total = node.folder.name, node.peak_disk
-        results.append(check_bound(f"{name}: peak of all files, in models", total / model_bytes, MAX_MODELS_ON_DISK))
+        results.append(
+            check_bound(
+                f"{name}: peak of all files, in models",
+                total / model_bytes,
+                round(MAX_MODELS_ON_DISK + MAX_SMALL_FILE_BYTES / model_bytes, 2),
+            )
+        )
         print(*(f"       {file}" for file in node.files_at_peak), sep="\n")
         results.append(
             check_bound(f"{name}: all files in MB, against what `accept` asks for", total / 1e6, needed / 1e6)

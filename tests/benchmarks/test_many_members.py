@@ -13,10 +13,10 @@ def exceeded_bounds(*swarms: Measured) -> list[str]:
 
 
 def test_measurements_that_exceed_their_bounds_are_reported() -> None:
-    large = replace(TWELVE, members=48, seconds=16.0, connections=100, messages=200, kilobytes=250)
-    assert exceeded_bounds(large, replace(large, busy=True, seconds=48.0)) == []
-    assert exceeded_bounds(replace(large, seconds=16.1)) == ["48 members, a round by one of 12"]
-    assert exceeded_bounds(replace(large, kilobytes=251)) == ["48 members, kilobytes of each by those of 12"]
-    assert exceeded_bounds(replace(large, members=64, aborted=1)) == ["64 members, aborted rounds"]
+    large = replace(TWELVE, members=24, seconds=4.0)
+    assert exceeded_bounds(large, replace(large, busy=True, seconds=12.0)) == []
+    assert exceeded_bounds(replace(large, seconds=4.1)) == ["24 members, a round by one of 12"]
+    assert exceeded_bounds(replace(large, aborted=1)) == ["24 members, aborted rounds"]
+    assert exceeded_bounds(replace(large, members=48, seconds=100.0, aborted=1)) == []
     calm, busy = replace(large, seconds=1.0), replace(large, busy=True, seconds=3.1)
-    assert exceeded_bounds(calm, busy) == ["48 members on taken cores, a round by one on free ones"]
+    assert exceeded_bounds(calm, busy) == ["24 members on taken cores, a round by one on free ones"]

@@ -37,6 +37,8 @@ from benchmarks.support.processes import Bystanders, cpu_seconds, wait_until_qui
 
 CASES = (Setting(mib=100, f=0), Setting(mib=100, f=1), Setting(mib=10, f=0))
 LINKED_CASES = (*(Setting(mib=25, wire=wire) for wire in ("plain", "int8", "int4")), Setting(mib=25, f=1, wire="int4"))
+INT4_GOALS_AND_BOUNDS = {0: (0.5, 0.6), 1: (0.6, 0.7)}
+"""By f, the ratio to hivemind's time that int4 aims for at 100 Mbit/s, and the ratio above which --check fails."""
 TURNS = 7
 IDLE = 4.0
 """Seconds for which all wait, at the end, to see what waiting costs."""
@@ -134,6 +136,16 @@ def show(case: Compared, mbit: float | None) -> None:
     )
 
 
+def check_int4_ratio(f: int, ratio: float) -> bool:
+    """Print a ratio beside its goal and its bound, and return whether it is within the bound."""
+    goal, bound = INT4_GOALS_AND_BOUNDS[f]
+    print(
+        f"{'ok  ' if ratio <= bound else 'FAIL'} int4, f = {f}: {ratio:.2f} (goal {goal}, at most {bound})",
+        file=sys.stderr,
+    )
+    return ratio <= bound
+
+
 def _settings(args: argparse.Namespace) -> list[Setting]:
     """Those that are named; of what is not, the usual ones, which are others on links."""
     usual = CASES if args.rate is None else LINKED_CASES
@@ -205,7 +217,10 @@ def main() -> None:
         help="with --against: give the coordinator its own host with this rate, instead of the first member's host",
     )  # fmt: skip
     parser.add_argument("--json", action="store_true")
+    parser.add_argument("--check", action="store_true", help="with --wire int4: fail if a ratio exceeds its bound")
     args = parser.parse_args()
+    if args.check and (args.wire != "int4" or args.f not in (None, *INT4_GOALS_AND_BOUNDS)):
+        parser.error("--check needs --wire int4, and an f of 0 or 1.")
     if args.against:
         report.run(args)
         return
@@ -227,6 +242,8 @@ def main() -> None:
     if args.json:
         told = [{**asdict(case), "ratio": case.ratio} for case in found]
         print(json.dumps({**vars(args), "matchmaking": MATCHMAKING, "threads": THREADS, "cases": told}))
+    if args.check and False in [check_int4_ratio(case.setting.f, case.ratio) for case in found]:
+        sys.exit(1)
 
 
 if __name__ == "__main__":

@@ -193,7 +193,7 @@ async def test_long_log_scan_does_not_block_other_requests(chain: Counting, monk
     assert looked == list(range(1, chain.blocks.head.block_number + 1))
 
 
-async def test_a_batch_of_transaction_lookups_queues_for_the_chain_once(chain, monkeypatch):
+async def test_lookups_of_recent_transactions_do_not_queue_for_the_chain(chain, monkeypatch):
     accounts = funded(chain, 3)
     methods, turns = RpcDispatcher(chain), []
     hashes = [answer["result"] for answer in await together(methods, [deployment(account) for account in accounts])]
@@ -207,7 +207,7 @@ async def test_a_batch_of_transaction_lookups_queues_for_the_chain_once(chain, m
     run_locked = methods._run_locked
     monkeypatch.setattr(methods, "_run_locked", lambda function: turns.append(function) or run_locked(function))
     assert await methods.dispatch(batch[:-1]) == expected[:-1]
-    assert len(turns) == 1
+    assert len(turns) == 1  # Only the unknown hash needs the chain.
 
 
 async def test_a_failed_lookup_in_a_batch_affects_only_its_own_response(chain, monkeypatch):

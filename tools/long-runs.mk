@@ -1,0 +1,142 @@
+# The benchmarks and acceptance runs. `make bench NAME=x` runs bench-x, and `make accept NAME=x` runs accept-x.
+
+bench-round: $(VENV) $(NODE) ## Time transfers, merges and rounds, e.g. ARGS="--mib 10"
+	$(BIN)/python -m benchmarks.speed.transfer
+	$(BIN)/python -m benchmarks.speed.relay
+	$(BIN)/python -m benchmarks.speed.merge
+	$(BIN)/python -m benchmarks.speed.round $(ARGS)
+
+bench-compare: $(VENV) $(if $(findstring --against,$(ARGS)),$(MIGRATION),$(NODE) $(HIVEMIND)) ## Compare round times with hivemind, or with ARGS="--against flower nvflare"
+	$(if $(findstring --learning,$(ARGS)),@tools/system-packages fashion-mnist)
+	$(BIN)/python -m benchmarks.speed.compare $(ARGS)
+
+bench-folder: $(VENV) $(NODE) ## Compare a project folder's time, disk and memory with the bare engine's, e.g. ARGS="--mib 2048" (has bounds)
+	@tools/system-packages bubblewrap
+	$(BIN)/python -m benchmarks.speed.folder $(ARGS)
+
+bench-chain: $(VENV) ## Measure many members or rounds on the embedded chain, e.g. ARGS="--peers 3 --rounds 1000"
+	$(BIN)/python -m benchmarks.speed.many_rounds $(ARGS)
+
+bench-many: $(VENV) ## Measure swarms of 12 to 64 members, also on busy cores, in about 20 minutes
+	$(BIN)/python -m benchmarks.speed.many_members $(ARGS)
+
+bench-simulate: $(VENV) ## Measure the overhead of a simulation, e.g. ARGS="--members 100"
+	@tools/system-packages fashion-mnist
+	$(BIN)/python -m benchmarks.speed.simulation $(ARGS)
+
+bench-studies: $(VENV) ## Measure the gap between a study's runs, and the cost of an idle service (has bounds)
+	@tools/system-packages bubblewrap
+	$(BIN)/python -m interop.acceptance.studies.benchmark $(ARGS)
+
+bench-statistics: $(VENV) ## Compare the time of regressions on a million rows with statsmodels (has bounds)
+	OMP_NUM_THREADS=1 $(BIN)/python -m benchmarks.speed.statistics $(ARGS)
+
+bench-tables: $(VENV) ## Compare the time and memory of reading CSV files with pandas (has bounds)
+	$(BIN)/python -m benchmarks.speed.tables $(ARGS)
+
+bench-language-model: $(VENV) ## Compare a small transformer's loss with wire=topk and with float32 (has bounds)
+	$(BIN)/python -m benchmarks.learning.language_model $(ARGS)
+
+bench-accuracy: accuracy ## Compare the accuracy of swarms with central training, in about an hour
+
+accuracy: $(VENV) ## Compare the accuracy of swarms with central training, in about an hour (has bounds)
+	@tools/system-packages fashion-mnist
+	$(BIN)/python -m benchmarks.learning.accuracy $(ARGS)
+
+accept-tests: $(VENV) interop-programs $(GETH) $(GETH_DEV) $(EVMD) ## Run the tests marked `long` that no other acceptance target runs, including those on geth and evmd
+	@tools/system-packages bubblewrap
+	$(BIN)/python -m pytest tests interop -n auto --dist loadfile -m long $(or $(ARGS),$(addprefix --ignore=,$(MANUAL_TESTS) $(PACKAGING_TESTS)))
+
+accept-manual: $(VENV) $(NODE) $(GETH) $(EVMD) ## Run the code blocks of the manual, in about half an hour
+	$(BIN)/python -m pytest -rP $(MANUAL_TESTS) -n $(CORES) -m "long or not long" $(ARGS)
+
+accept-loop: $(VENV) $(NODE) ## Test the demo's accuracy and crash recovery, and simulate the protocol; LONG=1 takes hours
+	$(BIN)/python -m interop.acceptance.endurance $(or $(ARGS),$(if $(LONG),,--short))
+
+accept-merge: $(VENV) ## Check that merges are bit-identical across NumPy versions, without SIMD and on emulated aarch64
+	$(BIN)/python -m interop.acceptance.merge_bytes --need $(ARGS)
+
+accept-control: $(NODE) ## Check the contracts with Slither, invariant tests and sampled mutants; LONG=1 takes hours
+	cd contracts && npm run --silent slither
+	cd contracts && INVARIANT_PROFILE=$(if $(LONG),accept,short) npm run --silent accept
+	cd contracts && npm run --silent mutants $(if $(LONG),,-- --sample)
+	$(if $(LONG),cd contracts && npm run --silent coverage)
+
+accept-content: $(VENV) $(NODE) $(KUBO) $(JAVASCRIPT) ## Transfer and merge a gigabyte, and kill Kubo in every phase
+	$(BIN)/python -m pytest interop/acceptance/large_content.py -rP $(ARGS)
+	$(BIN)/python -m interop.acceptance.resource_bounds
+
+accept-chaos: $(VENV) ## Kill, suspend, disconnect, move and restore the hosts of 100 swarms, in about half an hour
+	$(BIN)/python -m interop.acceptance.chaos $(ARGS)
+
+accept-slow: $(VENV) ## Train with a slow link and a slow learner, in about half an hour
+	$(BIN)/python -m interop.acceptance.slow_members $(ARGS)
+
+accept-far: $(VENV) ## Train with latencies of 300 ms and, in scaled time, 40 minutes; takes about ten minutes
+	$(BIN)/python -m interop.acceptance.high_latency $(ARGS)
+
+accept-many: $(VENV) ## Check the round times of 12 and 24 members, also on busy cores
+	$(BIN)/python -m benchmarks.speed.many_members $(or $(ARGS),--members 12 24)
+
+accept-hivemind: $(VENV) $(NODE) $(HIVEMIND) ## Check the bounds on int4 round times relative to hivemind; needs root
+	@tools/system-packages network
+	$(BIN)/python -m benchmarks.speed.compare --rate 100 --wire int4 --check $(ARGS)
+
+accept-compare: $(VENV) $(MIGRATION) ## Check the bound on round times relative to Flower and NVIDIA FLARE
+	@tools/system-packages bubblewrap
+	@tools/system-packages network
+	$(BIN)/python -m benchmarks.speed.compare --against flower nvflare $(ARGS)
+
+accept-afternoon: $(VENV) ## Subset of interop and accept-tests: the README's commands on two hosts, the templates and prediction
+	@tools/system-packages bubblewrap
+	@tools/system-packages chromium
+	$(BIN)/python -m pytest interop/apps/test_afternoon.py interop/apps/test_new_folder.py interop/apps/test_predict.py interop/apps/test_csv_to_predictions.py -m "long or not long" -n $(CORES) $(ARGS)
+
+accept-confined: $(VENV) ## Subset of interop and accept-tests: the sandbox stops misbehaving training scripts
+	@tools/system-packages bubblewrap
+	$(BIN)/python -m pytest interop/adapters/test_confined.py interop/adapters/test_sandbox.py -m "long or not long" $(ARGS)
+
+accept-consortium: $(VENV) ## Run six swarms of eight hospitals behind firewalls; LONG=1 runs 30, in about an hour
+	@tools/system-packages bubblewrap
+	$(BIN)/python -m interop.acceptance.consortium $(or $(ARGS),$(if $(LONG),,--seeds 2))
+
+accept-studies: $(VENV) $(EVMD) ## Run studies with sweeps, lost machines and validators, in about half an hour
+	@tools/system-packages bubblewrap
+	$(BIN)/python -m pytest -rP -o faulthandler_timeout=3600 $(or $(ARGS),interop/acceptance/studies/accept_*.py)
+
+accept-statistics: $(VENV) ## Compare the built-in statistics with statsmodels, pandas and R, and run them at four sites
+	@tools/system-packages bubblewrap
+	@tools/system-packages chromium
+	@tools/r
+	$(BIN)/python -m pytest -rP -n $(CORES) -o faulthandler_timeout=3600 $(or $(ARGS),interop/acceptance/statistics/accept_*.py)
+
+accept-deploy: $(VENV) $(RAY) $(DEBIAN_ROOT) ## Test installation without a compiler, Podman, Slurm, Apptainer, ranks, Ray and pretrained models; needs root
+	@tools/system-packages bubblewrap
+	@tools/system-packages network
+	@tools/system-packages podman
+	@tools/system-packages slurm
+	@tools/apptainer
+	$(if $(ARGS),,$(BIN)/python -m pytest -rP $(RAY_TEST))
+	$(BIN)/python -m pytest -rP -n $(CORES) --dist loadfile -o faulthandler_timeout=3600 \
+		$(or $(ARGS),$(filter-out $(RAY_TEST),$(wildcard interop/acceptance/deploy/accept_*.py)))
+
+accept-packaging: $(VENV) ## Install the wheel, the sdist and a Git URL on Python 3.11 and 3.13, and test the dependencies' lower bounds
+	@tools/system-packages bubblewrap
+	$(BIN)/python -m pytest -rP -m "long or not long" $(PACKAGING_TESTS) interop/acceptance/packaging/accept_*.py $(ARGS)
+
+accept-debian: $(VENV) $(DEBIAN_ROOT) ## Run demo and test in a Debian that has only git, make and Python; needs root
+	@tools/system-packages podman
+	$(BIN)/python -m pytest -rP -o faulthandler_timeout=3600 interop/acceptance/minimal_debian.py $(ARGS)
+
+accept-frameworks: $(VENV) $(FRAMEWORKS) ## Train with PyTorch, TensorFlow and JAX in one swarm, and with pretrained Hugging Face models
+	$(BIN)/python -m pytest -rP interop/acceptance/frameworks/accept_*.py $(ARGS)
+
+accept-migration: $(VENV) $(MIGRATION) ## Compare Flower apps and NVIDIA FLARE jobs with the results of their own simulators
+	@tools/system-packages bubblewrap
+	$(BIN)/python -m pytest -rP $(or $(ARGS),interop/acceptance/migration/accept_*.py)
+
+accept-embedding: $(VENV) ## Test the FastAPI example, and fleets of example nodes
+	$(BIN)/python -m pytest -rP $(or $(ARGS),interop/acceptance/embedding/accept_*.py)
+
+accept-tracking: $(VENV) $(TRACKING) ## Run the manual's recipes for MLflow and Weights & Biases without a network
+	$(BIN)/python -m pytest interop/acceptance/tracking.py $(ARGS)
