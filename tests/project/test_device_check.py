@@ -5,6 +5,7 @@ import pytest
 from swarmp2p.project.device_check import GPU_SELECTION_ENV_VARS, check_script_devices
 from swarmp2p.sandbox import devices
 from swarmp2p.sandbox.devices import parse_device_report
+from swarmp2p.sandbox.messages import DeviceReport
 
 TWO_GPUS = ["/dev/nvidia0", "/dev/nvidia1"]
 
@@ -16,7 +17,7 @@ def check(monkeypatch):
 
     def run(host, files, **frameworks):
         monkeypatch.setattr(devices, "glob", lambda pattern: [*host, "/dev/nvidiactl"] * ("nvidia" in pattern))
-        return check_script_devices(parse_device_report({"files": files, "frameworks": frameworks}))
+        return check_script_devices(parse_device_report(DeviceReport(files, frameworks)))
 
     return run
 
