@@ -23,8 +23,12 @@ WORKERS := $(shell expr $(CORES) + 1)
 SERIAL_TESTS := interop/apps/test_consortium.py interop/manual/test_packages.py
 # Ray gives its own processes a fixed time to start, which they miss in parallel with other tests.
 RAY_TEST := interop/acceptance/deploy/accept_ray.py
+# These tests of the adapters and the sandbox need no ML framework and no sandbox.
+PLAIN_TESTS := $(addprefix tests/adapters/test_,migration.py reported.py web3_nodes.py) \
+	$(addprefix tests/sandbox/test_,launch_plan.py output_directory.py site_settings.py)
 # PyTorch and scikit-learn take seconds to import. Only these tests import them at module level.
-FRAMEWORK_TESTS := tests/adapters tests/sandbox tests/statistics/survival $(wildcard tests/apps/demo/test_demo_*.py) \
+FRAMEWORK_TESTS := $(filter-out $(PLAIN_TESTS),$(wildcard tests/adapters/test_*.py tests/sandbox/test_*.py)) \
+	$(wildcard tests/statistics/survival/test_*.py tests/apps/demo/test_demo_*.py) \
 	tests/benchmarks/test_accuracy.py tests/benchmarks/test_privacy.py \
 	$(addprefix tests/ml/merge/test_,denormals.py described.py tensors.py codecs.py)
 QUICK_TESTS := tests/control/audit tests/core tests/ml/merge tests/dataplane/network tests/money tests/control/terms
@@ -121,7 +125,7 @@ test: $(VENV) ## Run lint, contracts and unit, two at a time
 	@$(MAKE) --no-print-directory --jobs=2 lint contracts unit
 
 quick: $(VENV) ## Test the protocol's rules in about a minute
-	$(BIN)/python -m pytest -n $(CORES) --dist worksteal $(QUICK_TESTS) $(ARGS)
+	$(BIN)/python -m pytest -n $(CORES) --dist worksteal -m "not long and not integration" $(QUICK_TESTS) $(ARGS)
 
 lint: $(VENV) ## Check style, types and the direction of imports
 	$(BIN)/ruff check .
@@ -129,17 +133,20 @@ lint: $(VENV) ## Check style, types and the direction of imports
 	$(BIN)/mypy
 	$(BIN)/lint-imports
 
-unit: $(VENV) ## Run the Python tests that need no ML framework, e.g. ARGS="tests/core -k slices"
-	$(BIN)/python -m pytest -n $(WORKERS) --dist loadfile $(FRAMEWORK_TESTS:%=--ignore %) $(ARGS)
+unit: $(VENV) ## Run the fast Python tests, e.g. ARGS="tests/core -k slices"
+	@$(BIN)/python -m pytest -n $(CORES) --dist loadfile -m "not long and not integration" $(FRAMEWORK_TESTS:%=--ignore %) $(ARGS)
+
+integration: $(VENV) ## Run the tests that start swarms, chains and processes
+	@$(BIN)/python -m pytest -n $(WORKERS) --dist loadfile -m "integration and not long" $(FRAMEWORK_TESTS:%=--ignore %) $(ARGS)
 
 frameworks: $(VENV) ## Run the tests that import ML frameworks
 	$(if $(filter --skip-missing,$(ARGS)),,@tools/system-packages bubblewrap)
-	$(BIN)/python -m pytest $(FRAMEWORK_TESTS) $(ARGS)
+	@$(BIN)/python -m pytest $(FRAMEWORK_TESTS) $(ARGS)
 
 contracts: $(NODE) ## Test the contracts, and check their formatting and their compiled copies in the package
 	cd contracts && npm run --silent fmt
-	cd contracts && nice npm run --silent check
-	cd contracts && nice npm run --silent test
+	cd contracts && npm run --silent check
+	cd contracts && npm run --silent test
 
 kubo: $(KUBO) ## Install the Kubo IPFS node with micromamba, or else build it
 

@@ -109,7 +109,8 @@ contract Game is Colluders {
 
 /// @dev f colluders cannot gain control or unearned funds, for any configuration and order of actions.
 contract CaptureTest is BaseTest {
-    /// forge-config: default.fuzz.runs = 64
+    /// forge-config: default.fuzz.runs = 8
+    /// forge-config: short.fuzz.runs = 64
     /// forge-config: accept.fuzz.runs = 1000
     function testColludersGainNothing(uint256 seed) public {
         Game game = new Game();
