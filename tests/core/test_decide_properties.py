@@ -2,6 +2,7 @@
 
 from dataclasses import replace
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -130,6 +131,7 @@ def decide(view: View, store: LocalState, config: Config, now: float) -> list[Ac
     return list(decide_peer_actions(view, store, config, KNOBS, now, keccak256))
 
 
+@pytest.mark.integration
 @given(situations, later)
 def test_decisions_are_idempotent_and_have_no_duplicates(
     situation: tuple[View, LocalState, Config], passed: float
@@ -156,6 +158,7 @@ def test_a_wake_up_is_in_the_future_and_until_then_nothing_changes(
             assert [a for a in again if not isinstance(a, Wake)] == [a for a in actions if not isinstance(a, Wake)]
 
 
+@pytest.mark.integration
 @given(merges, later)
 def test_peer_signs_only_results_it_computed(situation: tuple[View, LocalState, Config], passed: float) -> None:
     view, store, config = situation
@@ -194,6 +197,7 @@ def check_attestation(view: View, current: RoundMergeState, config: Config, body
             assert len(claimants) >= config.q
 
 
+@pytest.mark.integration
 @given(merges, later)
 def test_finalize_satisfies_the_contracts_rules(situation: tuple[View, LocalState, Config], passed: float) -> None:
     view, store, config = situation
@@ -215,6 +219,7 @@ def test_finalize_satisfies_the_contracts_rules(situation: tuple[View, LocalStat
             assert (view.submitted & ~send.excluded).bit_count() >= min_updates_in_merge(view.roster.bit_count())
 
 
+@pytest.mark.integration
 @given(merges, later)
 def test_exclusions_only_grow(situation: tuple[View, LocalState, Config], passed: float) -> None:
     view, store, config = situation

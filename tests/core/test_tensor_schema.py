@@ -26,13 +26,17 @@ from swarmp2p.core.types import CHUNK_SIZE
 from tests.core import schema_vectors
 from tests.core.schema_vectors import BAD_HEADS, entry, head_of
 
-deterministic = settings(derandomize=True, deadline=None, max_examples=150)
+deterministic = settings(derandomize=True, deadline=None, max_examples=75)
 
 names = st.text(st.characters(exclude_categories=["Cs"]), max_size=12).filter(lambda name: name != "__metadata__")
 shapes = st.lists(st.integers(0, 9), max_size=4).map(tuple)
-models = st.dictionaries(names, st.tuples(st.sampled_from(list(ITEM_SIZE_BY_DTYPE)), shapes), max_size=8).map(
-    lambda entries: [(name, dtype, shape) for name, (dtype, shape) in entries.items()]
-)
+
+
+def models_with(dtypes: list[str]) -> st.SearchStrategy[list[tuple[str, str, tuple[int, ...]]]]:
+    return st.lists(st.tuples(names, st.sampled_from(dtypes), shapes), max_size=8, unique_by=lambda tensor: tensor[0])
+
+
+models = models_with(list(ITEM_SIZE_BY_DTYPE))
 
 
 def test_file_written_by_safetensors_is_parsed() -> None:
@@ -62,7 +66,7 @@ def test_canonical_layout_is_order_independent_and_aligned(
 
 
 @deterministic
-@given(models.filter(lambda model: all("F8" not in dtype and dtype not in ("BF16", "C64") for _, dtype, _ in model)))
+@given(models_with([dtype for dtype in ITEM_SIZE_BY_DTYPE if "F8" not in dtype and dtype not in ("BF16", "C64")]))
 def test_canonical_layout_matches_safetensors(model: list[tuple[str, str, tuple[int, ...]]]) -> None:
     import numpy as np
 

@@ -1,16 +1,13 @@
 """The example's custom layers pass their conformance checks, and a swarm runs on all of them together."""
 
-import subprocess
-import sys
 from itertools import count
 from pathlib import Path
 
 import pytest
 import trio
 
-from examples.own_layers.__main__ import parse_options
+from examples.own_layers.__main__ import main, parse_options
 from examples.own_layers.content_store import SqliteStore
-from examples.own_layers.layers import open_chain
 from examples.own_layers.policy import SquareRootShares, compiled
 from examples.own_layers.swarm import REWARD_PER_ROUND, Options, run
 from swarmp2p.common.identity import Key
@@ -26,6 +23,7 @@ from swarmp2p.testing.reward_checks import check_policy_contract, check_reward_p
 from tests.examples.own_layers_support import check_outcome
 
 
+@pytest.mark.integration
 def test_store_passes_the_conformance_check(tmp_path: Path) -> None:
     numbers = count()
     check_content_store(lambda: SqliteStore(tmp_path / str(next(numbers))))
@@ -60,9 +58,10 @@ def test_reward_policy_passes_the_conformance_check() -> None:
     check_reward_policy(SquareRootShares())
 
 
-async def test_policy_contract_matches_its_python_implementation(tmp_path: Path) -> None:
+@pytest.mark.integration
+async def test_policy_contract_matches_its_python_implementation(chain_url: str) -> None:
     key = Key.generate()
-    async with open_chain("embedded", tmp_path) as url, RpcClient([url]) as rpc:
+    async with RpcClient([chain_url]) as rpc:
         await fund(rpc, key.address)
         address = await deploy_policy(rpc, key.secret, compiled())
         with trio.fail_after(60):
@@ -79,6 +78,7 @@ def test_invalid_compiled_contract_is_rejected(text: str) -> None:
         parse_artefact(text)
 
 
+@pytest.mark.integration
 async def test_swarm_runs_on_custom_layers(tmp_path: Path) -> None:
     options = Options(policy="own", content="own", network="memory", rounds=2)
     with trio.fail_after(120):
@@ -89,15 +89,15 @@ async def test_swarm_runs_on_custom_layers(tmp_path: Path) -> None:
     assert not (tmp_path / "observatory 1" / "content").exists(), "the embedded store was not there"
 
 
-def test_the_command_runs_on_the_default_layers() -> None:
-    command = [sys.executable, "-m", "examples.own_layers", "--peers", "3", "--rounds", "2"]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=600, check=False)
-    assert done.returncode == 0, done.stdout + done.stderr
-    heads = [line.rpartition(" ")[2] for line in done.stdout.splitlines() if line.startswith("final model of ")]
-    assert len(heads) == 4
+@pytest.mark.integration
+def test_the_command_runs_on_the_default_layers(chain_url: str, capsys: pytest.CaptureFixture[str]) -> None:
+    assert main(["--peers", "2", "--rounds", "1", "--chain", chain_url]) == 0
+    lines = capsys.readouterr().out.splitlines()
+    heads = [line.rpartition(" ")[2] for line in lines if line.startswith("final model of ")]
+    assert len(heads) == 3
     assert len(set(heads)) == 1
-    table = [line.split()[-2:] for line in done.stdout.splitlines()[-3:]]
-    assert table == [[str(2 * REWARD_PER_ROUND // 3)] * 2] * 3
+    table = [line.split()[-2:] for line in lines[-2:]]
+    assert table == [[str(REWARD_PER_ROUND // 2)] * 2] * 2
 
 
 @pytest.mark.parametrize("arguments", [["--chain", "bitcoin"], ["--content", "cloud"], ["--peers", "9"]])

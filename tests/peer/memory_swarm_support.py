@@ -1,6 +1,7 @@
 """Members, models, a corrupt content store and an agreement check for in-memory swarms."""
 
 from collections.abc import Sequence
+from dataclasses import replace
 from typing import Any
 
 import numpy as np
@@ -9,11 +10,15 @@ from multiformats import CID
 from swarmp2p.core.types import CHUNK_SIZE, Digest
 from swarmp2p.dataplane.content.interface import ContentStore
 from swarmp2p.testing.memory_content import MemoryStore
-from swarmp2p.testing.memory_swarm import MemorySwarm
+from swarmp2p.testing.memory_swarm import SHORT_TIMEOUT_PEER_SETTINGS, MemorySwarm
 from tests.peer.swarm_support import Average
 
 SEED = 20_261_127
 NAMES = ("alice", "bob", "carol", "dave")
+THREE = NAMES[:3]
+"""The smallest swarm in which a member downloads a slice that two others have merged."""
+PATIENT = replace(SHORT_TIMEOUT_PEER_SETTINGS, leader_timeout=20.0, fetch_timeout=20.0)
+"""Settings for swarms in which nobody fails. With short timeouts, a busy machine repeats merges and whole rounds."""
 SMALL = 3
 FOUR_CHUNKS = 4 * CHUNK_SIZE // 4 - 64
 """Elements of a float32 model of four chunks, so that four leaders have a slice each."""

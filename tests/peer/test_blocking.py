@@ -52,6 +52,7 @@ def test_peer_closed_before_its_thread_starts_does_not_hang(monkeypatch: pytest.
         pass
 
 
+@pytest.mark.integration
 @pytest.mark.filterwarnings("ignore::ResourceWarning", "ignore::pytest.PytestUnraisableExceptionWarning")
 def test_a_peer_in_asyncio_to_thread_closes_when_its_task_is_cancelled(tmp_path, chain_url):
     """`asyncio.run` waits for the thread, and the swarm never stops, because bob does not come."""

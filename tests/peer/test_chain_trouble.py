@@ -22,6 +22,8 @@ from swarmp2p.testing.memory_swarm import MemorySwarm, open_memory_swarm, run_al
 from tests.peer.on_chain import NAMES, peers_on
 from tests.peer.swarm_support import Average
 
+pytestmark = pytest.mark.integration
+
 START: dict[str, Any] = {"mean": np.zeros(3, np.float32)}
 TWO = ("alice", "bob")
 ROUNDS = 4

@@ -204,6 +204,7 @@ def test_isolation_warning_repeats_with_exponential_backoff(caplog: pytest.LogCa
     assert alone.reasons[0].startswith("Lost the connection to all other members")
 
 
+@pytest.mark.integration
 async def test_unreachable_founder_is_reported_as_a_missing_initial_model(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -255,6 +256,7 @@ async def behind_a_firewall(swarm: LocalSwarm, name: str, closed: socket.socket,
         yield peer
 
 
+@pytest.mark.integration
 @pytest.mark.filterwarnings("ignore::ResourceWarning")  # py-libp2p leaves sockets and streams to the garbage collector
 @pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")
 def test_firewalled_founder_is_diagnosed_and_training_starts_once_reachable(

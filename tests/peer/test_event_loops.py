@@ -17,9 +17,12 @@ from swarmp2p.core.types import VoteKind
 from swarmp2p.peer.asyncio_bridge import BridgedIterator, bridge_for_caller
 from swarmp2p.testing.local_swarm import local_swarm
 from swarmp2p.testing.local_swarms import local_swarms
+from tests.long_runs import long_cases
 from tests.peer.swarm_support import Average
 
-pytestmark = [  # py-libp2p leaves sockets and streams of an ended host to the garbage collector
+pytestmark = [
+    pytest.mark.integration,
+    # py-libp2p leaves sockets and streams of an ended host to the garbage collector
     pytest.mark.filterwarnings("ignore::ResourceWarning"),
     pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning"),
 ]
@@ -121,7 +124,7 @@ async def test_peer_delivers_rounds_models_events_and_step_callbacks(solo, tmp_p
     assert_closed(solo)
 
 
-@both_loops
+@under("asyncio", *long_cases(["trio"]))
 async def test_two_peers_share_one_event_loop(pair, tmp_path):
     async def take_part(name, number):
         async with open_peer(pair, name, Average(number)) as peer:

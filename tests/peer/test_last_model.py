@@ -12,6 +12,8 @@ from swarmp2p.peer import task_reconciler
 from swarmp2p.testing.memory_swarm import SHORT_TIMEOUT_PEER_SETTINGS, MemorySwarm, open_memory_swarm, run_all
 from tests.peer.memory_swarm_support import FOUR_CHUNKS, learners, start
 
+pytestmark = pytest.mark.integration
+
 NAMES = ("alice", "bob", "carol")
 
 

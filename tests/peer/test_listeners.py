@@ -23,6 +23,8 @@ from swarmp2p.testing.memory_content import MemoryStore
 from swarmp2p.testing.memory_swarm import SHORT_TIMEOUT_PEER_SETTINGS, open_memory_swarm, run_all
 from tests.peer.swarm_support import START, Average
 
+pytestmark = pytest.mark.integration
+
 ROUNDS = 6
 
 

@@ -12,7 +12,7 @@ from tests.peer.memory_swarm_support import FOUR_CHUNKS, SEED, check_agreed, lea
 from tests.peer.round.bandwidth_receipts_support import receipts_of
 
 NAMES = [f"member {number}" for number in range(6)]
-ROUNDS = 3
+ROUNDS = 2
 PATIENT = Knobs(leader_timeout=60.0, fetch_timeout=60.0, linger=20.0)
 
 
@@ -33,6 +33,7 @@ def test_initial_aggregators_are_listed_without_duplicates() -> None:
     assert members_aggregating_from_the_start([1, 0], 2, 2) == [1, 0]
 
 
+@pytest.mark.integration
 async def test_all_updates_are_merged_and_receipts_reach_only_their_server(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

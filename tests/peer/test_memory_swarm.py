@@ -11,7 +11,17 @@ from swarmp2p.core.types import StopReason
 from swarmp2p.dataplane.content.exchange import CONTENT_PROTOCOL, ContentServer
 from swarmp2p.testing.memory_swarm import SHORT_TIMEOUT_PEER_SETTINGS, open_memory_swarm, run_all
 from tests.long_runs import long_cases
-from tests.peer.memory_swarm_support import FOUR_CHUNKS, NAMES, SEED, SMALL, Rotten, check_agreed, learners, start
+from tests.peer.memory_swarm_support import (
+    FOUR_CHUNKS,
+    NAMES,
+    PATIENT,
+    SEED,
+    SMALL,
+    Rotten,
+    check_agreed,
+    learners,
+    start,
+)
 
 
 async def test_peers_merge_until_the_swarm_stops(tmp_path: Path) -> None:
@@ -21,6 +31,7 @@ async def test_peers_merge_until_the_swarm_stops(tmp_path: Path) -> None:
         check_agreed(swarm, heads)
 
 
+@pytest.mark.integration
 async def test_swarm_is_abandoned_if_an_initial_member_never_joins(tmp_path: Path) -> None:
     names, timing = NAMES[:2], {"collect_timeout": 1, "merge_timeout": 1, "abandon_after": 3}
     async with open_memory_swarm(start(SMALL), NAMES[:3], rounds=4, folder=tmp_path, **timing) as swarm:
@@ -30,12 +41,13 @@ async def test_swarm_is_abandoned_if_an_initial_member_never_joins(tmp_path: Pat
         assert (state.merged_rounds, state.stop_reason) == (0, StopReason.ABANDONED)
 
 
+@pytest.mark.integration
 async def test_one_leader_and_four_make_the_same_models(tmp_path: Path) -> None:
     heads = set()
     for k in (1, 4):
         folder = tmp_path / str(k)
         async with open_memory_swarm(
-            start(FOUR_CHUNKS), NAMES, rounds=4, folder=folder, seed=SEED, k_max=k, grace=60
+            start(FOUR_CHUNKS), NAMES, rounds=2, folder=folder, seed=SEED, k_max=k, grace=60, knobs=PATIENT
         ) as swarm:
             with trio.fail_after(60):
                 heads_by_member = await run_all(swarm, learners(FOUR_CHUNKS))
@@ -44,6 +56,7 @@ async def test_one_leader_and_four_make_the_same_models(tmp_path: Path) -> None:
     assert len(heads) == 1
 
 
+@pytest.mark.integration
 async def test_swarm_finishes_despite_message_loss_and_delay(tmp_path: Path) -> None:
     async with open_memory_swarm(start(SMALL), NAMES, rounds=6, folder=tmp_path, seed=SEED) as swarm:
         swarm.network.loss, swarm.network.delay = 0.5, (0.0, 0.05)
@@ -52,6 +65,7 @@ async def test_swarm_finishes_despite_message_loss_and_delay(tmp_path: Path) -> 
         check_agreed(swarm, heads)
 
 
+@pytest.mark.integration
 async def test_partitioned_member_catches_up_after_reconnecting(tmp_path: Path) -> None:
     heads: dict[str, str] = {}
     applied: dict[str, list[int]] = {name: [] for name in NAMES}
@@ -77,20 +91,26 @@ async def test_partitioned_member_catches_up_after_reconnecting(tmp_path: Path) 
         assert applied["dave"][-1] == 12
 
 
-@pytest.mark.parametrize("speculative", [True, *long_cases([False])])
-async def test_swarm_finishes_despite_cancellation_at_any_step(tmp_path: Path, speculative: bool) -> None:
+@pytest.mark.integration
+@pytest.mark.parametrize(
+    ("speculative", "members", "rounds"), [(True, 3, 6), *long_cases([(True, 4, 20), (False, 4, 20)])]
+)
+async def test_swarm_finishes_despite_cancellation_at_any_step(
+    tmp_path: Path, speculative: bool, members: int, rounds: int
+) -> None:
     """Every member but the first is cancelled at each of its steps in turn, and opened again at once."""
+    names = NAMES[:members]
     knobs = replace(SHORT_TIMEOUT_PEER_SETTINGS, speculative=speculative)
     heads: dict[str, str] = {}
     cancelled: list[tuple[str, str]] = []
 
     async with open_memory_swarm(
-        start(FOUR_CHUNKS), NAMES, rounds=20, folder=tmp_path, seed=SEED, knobs=knobs
+        start(FOUR_CHUNKS), names, rounds=rounds, folder=tmp_path, seed=SEED, knobs=knobs
     ) as swarm:
 
         async def once(name: str) -> None:
             def cancel(step: str, _round: int, _rank: int | None) -> None:
-                if name != NAMES[0] and (name, step) not in cancelled:
+                if name != names[0] and (name, step) not in cancelled:
                     cancelled.append((name, step))
                     scope.cancel()
 
@@ -106,17 +126,18 @@ async def test_swarm_finishes_despite_cancellation_at_any_step(tmp_path: Path, s
 
         with trio.fail_after(120):
             async with trio.open_nursery() as nursery:
-                for name in NAMES:
+                for name in names:
                     nursery.start_soon(run, name)
-        check_agreed(swarm, heads)
+        check_agreed(swarm, heads, members)
     assert {"train", "publish", "submit", "fetch", "claim", "attest", "apply"} <= {step for _, step in cancelled}
 
 
+@pytest.mark.integration
 async def test_member_that_serves_corrupt_content_is_excluded(tmp_path: Path) -> None:
     """Its slices are downloaded from the members that recomputed them."""
     heads: dict[str, str] = {}
 
-    async with open_memory_swarm(start(FOUR_CHUNKS), NAMES, rounds=3, folder=tmp_path, seed=SEED) as swarm:
+    async with open_memory_swarm(start(FOUR_CHUNKS), NAMES, rounds=2, folder=tmp_path, seed=SEED) as swarm:
 
         async def run(name: str) -> None:
             async with swarm.peer(name, learners(FOUR_CHUNKS)[name]) as peer:

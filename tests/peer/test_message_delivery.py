@@ -180,6 +180,7 @@ async def test_message_with_few_senders_is_gossiped_only_if_most_are_unreachable
     assert (len(others.told), len(others.gossip)) == (2 * MAX_PEERS_FOR_FULL_MESH, gossips)
 
 
+@pytest.mark.integration
 async def test_delivery_tracking_does_not_retain_message_bodies(
     nursery: trio.Nursery, autojump_clock: MockClock
 ) -> None:

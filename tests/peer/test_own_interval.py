@@ -30,6 +30,7 @@ async def alone(swarm: MemorySwarm, learner: Counting, sync_interval: Any) -> No
             pass
 
 
+@pytest.mark.integration
 async def test_interval_function_is_called_each_round_and_keeps_the_full_weight(tmp_path: Path) -> None:
     learner = Counting()
     async with open_memory_swarm({"mean": np.zeros(3, np.float32)}, ["alice"], rounds=3, folder=tmp_path) as swarm:
@@ -39,6 +40,7 @@ async def test_interval_function_is_called_each_round_and_keeps_the_full_weight(
     assert learner.calls == [10, 20, 30]
 
 
+@pytest.mark.integration
 async def test_adaptive_interval_follows_the_validation_metric(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:

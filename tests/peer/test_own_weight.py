@@ -25,6 +25,7 @@ async def weights_of(swarm: MemorySwarm, name: str, weight: Any) -> list[int]:
     return [record.weight for record in swarm.chain.evidence().records if isinstance(record, Updated)]
 
 
+@pytest.mark.integration
 async def test_weight_function_is_called_per_update_and_capped_by_the_invitation(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -36,6 +37,7 @@ async def test_weight_function_is_called_per_update_and_capped_by_the_invitation
     assert caplog.text.count("exceeds the maximum of 10 in this member's invitation") == 1
 
 
+@pytest.mark.integration
 async def test_invitation_with_a_higher_limit_is_redeemed_at_startup(tmp_path: Path) -> None:
     async with open_memory_swarm({"mean": np.zeros(3, np.float32)}, ["alice"], rounds=2, folder=tmp_path) as swarm:
         swarm.max_weight = 10
@@ -46,6 +48,7 @@ async def test_invitation_with_a_higher_limit_is_redeemed_at_startup(tmp_path: P
             assert (await weights_of(swarm, "alice", lambda: 70))[-1] == 70
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("wrong", [0, 2.5, None, "ten"])
 async def test_invalid_weight_function_result_stops_the_peer(tmp_path: Path, wrong: Any) -> None:
     with pytest.raises(LearnerFailed, match=r"The `weight` function failed\. Invalid value .*number of local samples"):

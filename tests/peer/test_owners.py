@@ -38,6 +38,8 @@ from tests.control.chain.swarm_on_chain import FAR, Wall, chain
 from tests.long_runs import long_cases
 from tests.peer.on_chain import KNOBS, Held, Peers, peers_of
 
+pytestmark = pytest.mark.integration
+
 MEMBERS = ("0", "1", "2", "3")
 STAKE, PER_ROUND = 50, 1000
 PAID_ROUNDS = 100

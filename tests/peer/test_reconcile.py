@@ -74,6 +74,7 @@ async def test_alternating_errors_warn_once_each(autojump_clock: MockClock, capl
     ]
 
 
+@pytest.mark.integration
 async def test_persistent_error_warns_periodically(autojump_clock: MockClock, caplog: pytest.LogCaptureFixture) -> None:
     """Otherwise the peer would appear to hang to a user who checks hours later."""
     assert len(await warnings_after_failures(ContentUnavailable("Nobody has it."), 2000, caplog)) == 7

@@ -12,6 +12,8 @@ from swarmp2p.core.errors import ConfigError
 from swarmp2p.ml.tabular import data_dictionary
 from swarmp2p.testing.memory_swarm import open_memory_swarm, run_all
 
+pytestmark = pytest.mark.integration
+
 COLUMNS = 'fields = [{ name = "age", constraints = { maximum = 120 } }]\n'
 
 

@@ -24,6 +24,8 @@ from swarmp2p.testing.local_swarm import LocalSwarm, local_swarm
 from swarmp2p.testing.memory_swarm import SECONDS_PER_YEAR, MemorySwarm, open_memory_swarm, run_all
 from tests.peer.swarm_support import Average
 
+pytestmark = pytest.mark.integration
+
 MEMBERS = ("alice", "bob")
 START = {"mean": np.zeros(3, np.float32)}
 

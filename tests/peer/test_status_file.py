@@ -16,6 +16,7 @@ from tests.peer.swarm_support import Average
 NAMES = ("alice", "bob")
 
 
+@pytest.mark.integration
 async def test_status_file_is_readable_during_and_after_a_run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(status, "STATUS_POLL_INTERVAL", 0.01)
     start, home = {"mean": np.zeros(3, np.float32)}, tmp_path / "alice"

@@ -45,6 +45,7 @@ def test_wait_message_is_empty_unless_waiting_for_others() -> None:
     assert describe_awaited_members(collecting(4, 0b10), CONFIG, b"x" * 20, frozenset()) == ""
 
 
+@pytest.mark.integration
 async def test_wait_message_repeats_with_backoff(
     caplog: pytest.LogCaptureFixture, autojump_clock: trio.testing.MockClock
 ) -> None:

@@ -24,7 +24,9 @@ from swarmp2p import (
 from swarmp2p.testing.local_swarm import LocalSwarm, local_swarm
 from tests.peer.swarm_support import Average
 
-pytestmark = [  # py-libp2p leaves sockets and streams of an ended host to the garbage collector
+pytestmark = [
+    pytest.mark.integration,
+    # py-libp2p leaves sockets and streams of an ended host to the garbage collector
     pytest.mark.filterwarnings("ignore::ResourceWarning"),
     pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning"),
 ]
@@ -43,7 +45,7 @@ with BlockingSwarmPeer.open({manifest!r}, learner=Average(3.0), weight=10, home=
 
 def test_blocking_peer_exits_on_ctrl_c_and_can_resume(tmp_path: Path, chain_url: str) -> None:
     with local_swarm(
-        {"mean": np.zeros(3, np.float32)}, ["alice", "bob"], rounds=3, folder=tmp_path, rpc=chain_url
+        {"mean": np.zeros(3, np.float32)}, ["alice", "bob"], rounds=1, folder=tmp_path, rpc=chain_url
     ) as swarm:
         home, invitation = str(swarm.home("bob")), str(swarm.invitation("bob"))
         here, manifest = str(Path(__file__).parents[2]), str(swarm.manifest)

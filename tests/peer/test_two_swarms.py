@@ -9,7 +9,9 @@ import trio
 from swarmp2p.testing.memory_swarm import MemorySwarm, open_memory_swarm, run_all
 from tests.peer.swarm_support import Average
 
-pytestmark = [  # py-libp2p leaves sockets and streams of an ended host to the garbage collector
+pytestmark = [
+    pytest.mark.integration,
+    # py-libp2p leaves sockets and streams of an ended host to the garbage collector
     pytest.mark.filterwarnings("ignore::ResourceWarning"),
     pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning"),
 ]

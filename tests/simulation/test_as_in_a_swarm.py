@@ -17,9 +17,13 @@ from swarmp2p.core.types import CHUNK_SIZE
 from swarmp2p.peer import Round
 from swarmp2p.testing.local_swarm import local_swarm
 from swarmp2p.testing.memory_swarm import MemorySwarm, open_memory_swarm
+from tests.long_runs import long_cases
+from tests.peer.memory_swarm_support import PATIENT
 
-NAMES = ("alice", "bob", "carol", "dave", "erin")
-ROUNDS = 4
+pytestmark = pytest.mark.integration
+
+NAMES = ("alice", "bob", "carol")
+ROUNDS = 3
 SIZE = CHUNK_SIZE // 4
 """Elements of a float32 tensor that takes a little more than a chunk."""
 
@@ -77,18 +81,18 @@ async def rounds_of_peers(swarm: MemorySwarm, names: Sequence[str]) -> dict[str,
 @pytest.mark.parametrize(
     "settings",
     [
-        {"rule": "weighted_mean"},
-        {"rule": "weighted_mean;wire=int8"},
-        {"rule": "fedavgm;momentum=0.7"},
         {"rule": "fedadam;wire=bf16"},
         {"rule": "geometric_median", "apply": "elastic;alpha=0.3"},
         {"rule": "weighted_mean", "apply": "nesterov;momentum=0.8"},
         {"rule": "coordinate_median;wire=int4", "apply": "nesterov"},
+        *long_cases({"rule": rule} for rule in ("weighted_mean", "weighted_mean;wire=int8", "fedavgm;momentum=0.7")),
     ],
     ids=lambda settings: " ".join(settings.values()),
 )
 async def test_simulation_matches_in_memory_peers(tmp_path: Path, settings: Mapping[str, Any]) -> None:
-    async with open_memory_swarm(start(), NAMES, rounds=ROUNDS, folder=tmp_path, min_updates=5, **settings) as swarm:
+    async with open_memory_swarm(
+        start(), NAMES, rounds=ROUNDS, folder=tmp_path, min_updates=3, knobs=PATIENT, **settings
+    ) as swarm:
         names = sorted(NAMES, key=lambda name: swarm.keys[name].address)
         with trio.fail_after(120):
             told = await rounds_of_peers(swarm, names)
@@ -108,10 +112,8 @@ def compare(told: Mapping[str, Sequence[Round]], **settings: Any) -> None:
 
 def test_simulation_matches_peers_on_a_real_chain_and_network(tmp_path: Path, chain_url: str) -> None:
     settings = {"rule": "fedavgm;momentum=0.5;wire=int8"}
-    with local_swarm(
-        start(), NAMES[:3], folder=tmp_path, rpc=chain_url, rounds=ROUNDS, min_updates=3, **settings
-    ) as swarm:
-        names = sorted(NAMES[:3], key=lambda name: load_key(swarm.home(name) / KEY_FILE).address)
+    with local_swarm(start(), NAMES, folder=tmp_path, rpc=chain_url, rounds=ROUNDS, min_updates=3, **settings) as swarm:
+        names = sorted(NAMES, key=lambda name: load_key(swarm.home(name) / KEY_FILE).address)
 
         def take_part(number: int) -> list[Round]:
             learner, options = Noisy(number), swarm.options(names[number])

@@ -22,6 +22,7 @@ def expected(members: int, size: int, rounds: int, inner_rounds: int, inner: Any
     return model
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("members", "size", "rounds"), [(10, 4, 3), (258, 129, 1), pytest.param(4096, 64, 2, marks=pytest.mark.long)]
 )

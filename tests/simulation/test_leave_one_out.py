@@ -32,6 +32,7 @@ class Prevalence:
         self.weights = weights
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("options", [{}, {"processes": 2, "compare": True}, {"keep_learners": False}])
 def test_each_site_tests_a_model_of_the_other_sites(options, caplog):
     history = simulate(Prevalence, OUTCOMES, partition=by_column(SITES), rounds=2, leave_one_out=True, **options)

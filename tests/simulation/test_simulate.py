@@ -166,6 +166,7 @@ def test_nan_update_is_excluded_from_the_merge(caplog: pytest.LogCaptureFixture)
         simulate(Diverging, NUMBERS, members=3)
 
 
+@pytest.mark.integration
 def test_history_exports_json_csv_a_table_and_a_plot(tmp_path: Path) -> None:
     history = simulate(Average, NUMBERS, members=2, rounds=2)
     told = json.loads(history.to_json(tmp_path / "history.json"))

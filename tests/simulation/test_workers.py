@@ -1,6 +1,7 @@
 """Simulations whose learners live in worker processes, one for each GPU. No real GPU is needed or used."""
 
 import os
+import sys
 import threading
 
 import numpy as np
@@ -22,6 +23,7 @@ def results_of(history):
     return rounds, history.alone, history.at_home, history.central, history.held_out
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("keep_learners", [True, pytest.param(False, marks=pytest.mark.long)])
 def test_workers_give_the_results_of_one_process(keep_learners):
     options = {"members": 3, "rounds": 3, "compare": True, "leave_one_out": True, "keep_learners": keep_learners}
@@ -30,7 +32,10 @@ def test_workers_give_the_results_of_one_process(keep_learners):
     assert results_of(there) == results_of(here)
 
 
-def test_members_take_the_gpus_in_turn_and_may_exchange_files(tmp_path):
+@pytest.mark.integration
+def test_members_take_the_gpus_in_turn_and_may_exchange_files(tmp_path, monkeypatch):
+    monkeypatch.delitem(sys.modules, "torch", raising=False)  # Otherwise, each worker takes seconds to import it.
+
     class InFiles(Average):
         def evaluate(self):
             return {"gpu": int(os.environ["CUDA_VISIBLE_DEVICES"]), "process": os.getpid()}

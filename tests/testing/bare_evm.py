@@ -1,4 +1,4 @@
-"""The compiled contract on py-evm, without blocks and transactions: a thousand calls take seconds."""
+"""The compiled contract on the embedded chain's interpreter, without blocks and transactions."""
 
 from typing import Any
 
@@ -11,6 +11,7 @@ from eth_abi.abi import encode
 
 from swarmp2p.common.identity import keccak256
 from swarmp2p.control.chain.abi_codec import decode_contract_state, load_compiled_contract, swarm_config_to_abi_tuple
+from swarmp2p.control.devchain.embedded.interpreter import FastEvmState
 from swarmp2p.core.chain_view import View
 from swarmp2p.core.config import Config
 from swarmp2p.core.eip712 import Domain, domain_separator
@@ -40,7 +41,7 @@ class ContractOnEvm:
     def __init__(self, config: Config, timestamp: int) -> None:
         class Chain(MiningChain):
             chain_id = CHAIN_ID
-            vm_configuration: Any = ((0, LondonVM),)
+            vm_configuration: Any = ((0, LondonVM.configure(_state_class=FastEvmState)),)
 
         chain = Chain.from_genesis(AtomicDB(), {"difficulty": 1, "gas_limit": GAS, "timestamp": timestamp - 1})
         self._state: Any = chain.get_vm().state

@@ -15,6 +15,8 @@ from swarmp2p.core.messages import Attestation, Invite, NodeKey, Vote
 from swarmp2p.core.types import CHUNK_SIZE, NO_ADDRESS, NO_DIGEST, Address, Phase, Status, VoteKind, iter_bits
 from tests.testing.bare_evm import CallReverted, ContractOnEvm
 
+pytestmark = pytest.mark.integration
+
 START = 1_800_000_000
 KEYS = [Key.from_seed(f"member {i}") for i in range(9)]
 NODE_KEYS = [Key.from_seed(f"node {i}") for i in range(6)]

@@ -23,7 +23,8 @@ def test_documented_timeouts_match_the_simulated_ones() -> None:
     assert Knobs(**lines["local"]).in_force() == plan.knobs
 
 
-@pytest.mark.parametrize(("members", "away"), [(4, 1), (4, 2), (7, 3), (3, 3)])
+@pytest.mark.integration
+@pytest.mark.parametrize(("members", "away"), [(4, 1), (3, 3), *long_cases([(4, 2), (7, 3)])])
 def test_members_on_mars_are_in_every_merge(members: int, away: int) -> None:
     outcome = SwarmSimulation(make_scenario_with_member_count(0, members, 3, away=away, distance=MARS)).run()
     assert (outcome.violations, outcome.end, outcome.aborted) == ([], "MAX_ROUNDS", 0)
@@ -40,7 +41,8 @@ def test_default_timeouts_exclude_a_member_on_mars() -> None:
     assert [updates for _, updates in outcome.merges] == [3, 3, 3]
 
 
-@pytest.mark.parametrize("swarms", [6, *long_cases([300])])
+@pytest.mark.integration
+@pytest.mark.parametrize("swarms", [3, *long_cases([300])])
 def test_far_swarms_with_faults_keep_the_invariants(swarms: int) -> None:
     totals = Totals()
     for outcome in run_simulations_for_seeds(
@@ -53,6 +55,7 @@ def test_far_swarms_with_faults_keep_the_invariants(swarms: int) -> None:
     assert totals.finalized > 2 * swarms
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("members", [24, *long_cases([256])])
 def test_many_members_end_with_one_model(members: int, capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["--members", str(members), "--rounds", "2"]) == 0

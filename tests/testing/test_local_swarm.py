@@ -16,6 +16,8 @@ from swarmp2p.ml.merge.tensors import write_weights
 from swarmp2p.testing.local_swarm import LOCAL_KNOBS, local_swarm
 from tests.control.terms.manifest_support import FOUNDER, MINIMAL
 
+pytestmark = pytest.mark.integration
+
 PROGRAM = "import os; print(os.environ.get('OMP_NUM_THREADS'))"
 
 

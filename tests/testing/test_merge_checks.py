@@ -19,6 +19,7 @@ EACH = [
 TOGETHER = [f"{name};wire={wire}" for name in sorted(BUILTIN_RULES) for wire in sorted(UPDATE_CODECS_BY_NAME)]
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("text", [*EACH, *long_cases(text for text in TOGETHER if text not in EACH)])
 def test_builtin_rules_pass_the_checks(text: str) -> None:
     check_merge_rule(rule_from_draft(text))

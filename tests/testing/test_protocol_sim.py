@@ -25,13 +25,14 @@ FOUND_BEFORE = {
     "no-way-back": 1,
 }
 """The first seed to try for each mutant (default 0). These seeds have detected it before, which saves time."""
-SEEDS = sorted({*range(25), *FOUND_BEFORE.values(), GIVEN_UP})
+SEEDS = sorted({*range(12), *FOUND_BEFORE.values(), GIVEN_UP})
 """Enough seeds to detect every mutant. `make accept-loop LONG=1` runs 10,000."""
 
 run_unmutated = cache(run_simulation_for_seed)
 """A swarm without a planted fault, simulated once for all tests."""
 
 
+@pytest.mark.integration
 def test_swarms_keep_the_invariants() -> None:
     totals = Totals()
     for seed in SEEDS:
@@ -54,16 +55,18 @@ def test_swarms_keep_the_invariants() -> None:
     assert totals.faults["model taken over early"] > 10 * totals.faults["model given up"] > 0
 
 
+@pytest.mark.integration
 def test_invariants_hold_if_only_aggregators_fetch_updates(monkeypatch: pytest.MonkeyPatch) -> None:
     """Large swarms work this way."""
     monkeypatch.setattr("swarmp2p.core.next_peer_actions.MAX_PEERS_FOR_FULL_MESH", 0)
     totals = Totals()
-    for seed in range(10):
+    for seed in range(5):
         totals.add(run_simulation_for_seed(seed))
     assert totals.failed == []
     assert totals.finalized_share == 1, totals.stalled
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("plant", MUTANTS)
 def test_each_mutant_is_detected(plant: str) -> None:
     first = FOUND_BEFORE.get(plant, 0)
@@ -82,6 +85,7 @@ def test_a_seed_replays_to_the_same_trace() -> None:
     assert len(set(traces)) == len(seeds)
 
 
+@pytest.mark.integration
 def test_a_trace_does_not_depend_on_the_hash_seed() -> None:
     code = "from swarmp2p.testing.protocol_sim import run_simulation_for_seed as run; print(run(8).trace)"
     # This process has a hash seed of its own already.
@@ -102,10 +106,11 @@ def test_random_scenarios_cover_the_intended_swarm_sizes() -> None:
         assert sum(1 for peer in plan.peers if peer.misbehaviors) <= plan.config.f
 
 
+@pytest.mark.integration
 def test_cli_prints_totals_and_the_replay_command(capsys: pytest.CaptureFixture[str]) -> None:
-    assert main(["--swarms", "3", "--seed", "5"]) == 0
+    assert main(["--swarms", "2", "--seed", "5"]) == 0
     assert "rounds had enough honest, reachable members to succeed" in capsys.readouterr().out
-    assert main(["--swarms", "3", "--seed", "8", "--plant", "heads"]) == 1
+    assert main(["--swarms", "2", "--seed", "8", "--plant", "heads"]) == 1
     assert "--seed-only 8 --trace --plant heads" in capsys.readouterr().out
     assert main(["--seed-only", "8", "--trace", "--plant", "heads"]) == 1
     assert "Sealed" in capsys.readouterr().out

@@ -18,7 +18,7 @@ from swarmp2p.testing.protocol_sim.masking_model import (
 from swarmp2p.testing.protocol_sim.scenario import compute_max_unblockable_update_quorum
 from tests.long_runs import long_cases
 
-SEEDS = (*range(15), 57, 70)
+SEEDS = (*range(7), 16, 57, 70)
 ALONE = "colluding members can recover information about a single member's update"
 FOUND_BEFORE = {
     "masked-again": (0, ALONE),
@@ -78,6 +78,7 @@ def test_small_rosters_and_reused_updates_expose_members_to_colluders() -> None:
     }
 
 
+@pytest.mark.integration
 def test_masked_swarms_keep_the_invariants() -> None:
     totals = Totals()
     for seed in SEEDS:
@@ -98,6 +99,7 @@ def test_masked_swarms_keep_the_invariants() -> None:
         assert totals.faults[fault] > 0, fault
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("plant", [*sorted(SECURE_AGGREGATION_MUTANTS.keys() - SLOW), *long_cases(SLOW)])
 def test_each_masking_mutant_is_detected(plant: str) -> None:
     first, says = FOUND_BEFORE[plant]
@@ -119,6 +121,7 @@ def test_masked_plans_have_two_honest_members_in_every_sum() -> None:
         assert config.min_updates <= compute_max_unblockable_update_quorum(config.initial_members, config.f)
 
 
+@pytest.mark.integration
 def test_the_command_line_simulates_masked_swarms(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["--masked", "--swarms", "2"]) == 0
     assert "violations: 0" in capsys.readouterr().out

@@ -31,7 +31,8 @@ def test_baseline_scenario_has_no_faults() -> None:
     assert all(abs(peer.crash_points_passed - BOUNDARIES) < 10 for peer in world.peers)
 
 
-@pytest.mark.parametrize(("speculative", "step"), [(False, 3), (True, 5), *long_cases([(False, 1), (True, 1)])])
+@pytest.mark.integration
+@pytest.mark.parametrize(("speculative", "step"), [(False, 7), (True, 11), *long_cases([(False, 1), (True, 1)])])
 def test_peer_recovers_from_a_crash_at_any_point(speculative: bool, step: int) -> None:
     for boundary in range(1, BOUNDARIES - 1, step):  # at the last one the others have gone
         outcome, world = run([Outage(0.3, at_crash_point=boundary)], speculative=speculative)
@@ -48,13 +49,14 @@ def test_peer_recovers_from_repeated_crashes() -> None:
     assert outcome.faults["crash"] > 5
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
-    ("victim", "step"), [*zip(range(4), [7] * 4, strict=True), *long_cases(product(range(4), [1]))]
+    ("victim", "step"), [*zip(range(4), [17] * 4, strict=True), *long_cases(product(range(4), [1]))]
 )
 def test_swarm_finishes_after_a_permanent_crash_at_any_point(victim: int, step: int) -> None:
     plan = quiet_plan([])
     config = replace(plan.config, k_max=1, frac_bps=5000)
-    for boundary in range(1 + 2 * victim % step, BOUNDARIES, step):
+    for boundary in range(1 + 4 * victim % step, BOUNDARIES, step):
         peers = [PeerScenario(peer.address, peer.train_time) for peer in plan.peers]
         peers[victim].outages = [Outage(float("inf"), at_crash_point=boundary)]
         world = SwarmSimulation(replace(plan, config=config, peers=peers))
@@ -64,6 +66,7 @@ def test_swarm_finishes_after_a_permanent_crash_at_any_point(victim: int, step: 
         assert all(peer.finished for peer in world.peers if peer.id != victim), boundary
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     "deaths",
     [

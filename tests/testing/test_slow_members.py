@@ -21,6 +21,7 @@ def test_final_model_reaches_a_member_with_a_slow_link() -> None:
     assert all(peer.finished and peer.store.applied == outcome.head for peer in world.peers)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(("slower", "merges"), [(1, ROUNDS), (5, ROUNDS), (20, ROUNDS * 2 // 3)])
 def test_slow_trainer_is_included_in_merges(slower: int, merges: int) -> None:
     """Its speed is unknown until its first interval ends, which may take `slower` rounds."""

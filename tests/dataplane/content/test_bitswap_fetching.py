@@ -21,6 +21,7 @@ WIDE = 180
 """More chunks than one DAG node can link to, so that the tree has three levels."""
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("size", [0, 1, CHUNK_SIZE, CHUNK_SIZE + 1, SIZE, WIDE * CHUNK_SIZE - 7])
 async def test_a_file_is_fetched_by_its_cid(memory: Memory, size: int, autojump_clock: trio.testing.MockClock) -> None:
     source, sink = memory(), memory()

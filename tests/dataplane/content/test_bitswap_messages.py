@@ -5,7 +5,7 @@ from contextlib import suppress
 import multiformats
 import pytest
 import trio.testing
-from hypothesis import given
+from hypothesis import given, settings
 from hypothesis import strategies as st
 from libp2p.bitswap.pb import bitswap_pb2
 
@@ -48,6 +48,8 @@ def body(message: Message) -> bytes:
     return data[at:]
 
 
+@pytest.mark.integration
+@settings(max_examples=50)
 @given(messages)
 def test_encoding_round_trips_through_the_reference_protobuf(message: Message) -> None:
     """The reference is the code that py-libp2p generates from the specification's .proto file."""
@@ -65,12 +67,15 @@ def test_encoding_round_trips_through_the_reference_protobuf(message: Message) -
     assert decode(twin.SerializeToString()) == message
 
 
+@pytest.mark.integration
 @given(st.binary(max_size=200))
 def test_decoding_arbitrary_bytes_raises_only_bad_message(data: bytes) -> None:
     with suppress(BadMessage):
         decode(data)
 
 
+@pytest.mark.integration
+@settings(max_examples=50)
 @given(messages, st.data())
 def test_decoding_a_corrupted_message_raises_only_bad_message(message: Message, data: st.DataObject) -> None:
     raw = bytearray(body(message))
@@ -152,6 +157,7 @@ def test_binary_cid_v0_and_v1_are_parsed() -> None:
         assert parse_binary_cid(other) is None
 
 
+@pytest.mark.integration
 @given(st.integers(0, 2**63 - 1))
 def test_varint_matches_multiformats(value: int) -> None:
     assert varint(value) == multiformats.varint.encode(value)

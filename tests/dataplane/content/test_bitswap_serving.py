@@ -109,6 +109,7 @@ async def test_non_member_gets_only_blocks_of_public_files(memory: Memory) -> No
         assert [data for _, data in heard.blocks] == [public[:CHUNK_SIZE]]
 
 
+@pytest.mark.integration
 async def test_kubo_sized_wantlist_is_read_completely(memory: Memory) -> None:
     store = memory()
     hashed = store.put(pattern(SIZE))

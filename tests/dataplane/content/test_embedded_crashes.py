@@ -56,6 +56,7 @@ def run_store_round(folder: Path) -> None:
     store.close()
 
 
+@pytest.mark.integration
 def test_store_is_consistent_and_resumes_after_a_crash_at_any_step(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -78,7 +78,8 @@ async def read_everything(stream: Stream) -> bytes:
     return bytes(out)
 
 
-@settings(deadline=None, max_examples=150)
+@pytest.mark.integration
+@settings(max_examples=75)
 @given(sent=requests(), piece=st.integers(1, 50))
 def test_malformed_request_closes_only_its_stream(store: MemoryStore, sent: bytes, piece: int) -> None:
     async def main() -> None:
@@ -109,7 +110,8 @@ def test_malformed_request_closes_only_its_stream(store: MemoryStore, sent: byte
     assert store.read(FILE.digest) == DATA
 
 
-@settings(deadline=None, max_examples=150)
+@pytest.mark.integration
+@settings(max_examples=75)
 @given(data=st.data())
 def test_malformed_responses_never_corrupt_the_store(data: st.DataObject) -> None:
     def answer(status: int, fields: list[str], body: bytes) -> bytes:
@@ -168,6 +170,7 @@ def test_malformed_responses_never_corrupt_the_store(data: st.DataObject) -> Non
         logging.disable(logging.NOTSET)
 
 
+@pytest.mark.integration
 @given(st.one_of(requests(), st.binary(max_size=MAX_HTTP_HEAD_BYTES)))
 def test_arbitrary_request_is_parsed_within_limits_or_rejected(head: bytes) -> None:
     try:

@@ -70,10 +70,12 @@ def withdraw_all(store: KuboStore) -> None:
         pass
 
 
+@pytest.mark.integration
 def test_fake_kubo_passes_the_contract_test(node: FakeKubo) -> None:
     check_kubo(node.multiaddr)
 
 
+@pytest.mark.integration
 def test_kubo_store_conforms_and_publishes_nothing_implicitly(node: FakeKubo, tmp_path: Path) -> None:
     count = iter(range(100))
     check_content_store(lambda: KuboStore(tmp_path / str(next(count)), node.multiaddr))
@@ -96,6 +98,7 @@ def test_node_holds_exactly_the_published_files(node: FakeKubo, open_store: Call
     assert {store.read(hashed.digest) for hashed in (model, update)} == {MODEL, UPDATE}
 
 
+@pytest.mark.integration
 def test_requests_fit_common_proxy_size_limits(node: FakeKubo, open_store: Callable[[], KuboStore]) -> None:
     store = open_store()
     model = store.put(b"".join(pattern(CHUNK_SIZE, seed) for seed in range(180)))

@@ -87,6 +87,7 @@ def test_publish_to_a_full_node_fails_and_can_be_retried(node: FakeKubo, open_st
     assert node.pins == {TEXT: "swarmp2p"}
 
 
+@pytest.mark.integration
 def test_transient_errors_are_retried(node: FakeKubo, open_store: OpenStore) -> None:
     """A proxy reports an unavailable node as 502, 503 or 504."""
     store = open_store(30.0)

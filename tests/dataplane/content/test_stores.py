@@ -7,11 +7,13 @@ from swarmp2p.testing.content_checks import check_content_store
 from swarmp2p.testing.memory_content import MemoryStore
 
 
+@pytest.mark.integration
 def test_embedded_store_passes_the_conformance_check(tmp_path: Path) -> None:
     count = iter(range(100))
     check_content_store(lambda: EmbeddedStore(tmp_path / str(next(count))))
 
 
+@pytest.mark.integration
 def test_memory_store_passes_the_conformance_check() -> None:
     check_content_store(MemoryStore)
 

@@ -21,6 +21,8 @@ from swarmp2p.dataplane.network.peer_ids import create_member_tls_certificate
 from tests.dataplane.content.tls import LOCAL, Join, Listener
 from tests.dataplane.content.wire import pattern
 
+pytestmark = pytest.mark.integration
+
 DATA = pattern(40 * CHUNK_SIZE + 1000)
 FILE = hash_bytes(DATA)
 CHUNKS = len(FILE.leaf_list) // 32

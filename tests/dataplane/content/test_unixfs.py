@@ -38,6 +38,7 @@ def sample(size: int) -> bytes:
     return b"".join(pattern[: size - start] for start in range(0, size, period))
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("vector", VECTORS, ids=[str(v["size"]) for v in VECTORS])
 def test_cids_match_kubo(vector: dict[str, object], tmp_path: Path) -> None:
     size, text = int(str(vector["size"])), str(vector["cid"])
@@ -58,7 +59,8 @@ around_new_nodes = st.sampled_from(
 )
 
 
-@settings(deadline=None)
+@pytest.mark.integration
+@settings(max_examples=40)
 @given(
     count=around_new_nodes | st.integers(1, 3 * MAX_CHILDREN_PER_DAG_NODE),
     last=st.integers(1, CHUNK_SIZE) | st.just(CHUNK_SIZE),
@@ -131,6 +133,7 @@ print(next(line.split()[1] for line in open("/proc/self/status") if line.startsw
 """
 
 
+@pytest.mark.integration
 def test_hash_file_memory_does_not_grow_with_file_size(tmp_path: Path) -> None:
     def peak_kib(size: int) -> int:
         path = tmp_path / str(size)

@@ -24,6 +24,7 @@ from swarmp2p.testing.network_checks import check_host
 from tests.dataplane.network.host_support import SEED, TOPIC, converse, echo, hosts, key
 
 
+@pytest.mark.integration
 async def test_libp2p_host_passes_the_conformance_check(autojump_clock: Clock) -> None:
     await check_host(open_host)
 
@@ -44,6 +45,7 @@ async def test_gossip_reaches_all_with_its_author(autojump_clock: Clock) -> None
             await a.publish(TOPIC, bytes(40_000))
 
 
+@pytest.mark.integration
 async def test_large_full_duplex_streams_arrive_intact(autojump_clock: Clock) -> None:
     print("seed", SEED)
     data = [random.Random(SEED + i).randbytes(4 << 20) for i in range(2)]

@@ -161,11 +161,8 @@ def test_unsupported_cbor_values_are_rejected(data: str) -> None:
                 decode(fields)
 
 
-values = st.recursive(
-    st.none() | st.booleans() | st.integers(-(2**63), 2**64 - 1) | st.binary(max_size=70) | st.text(max_size=8),
-    lambda inner: st.lists(inner, max_size=9),
-    max_leaves=20,
-)
+scalars = st.none() | st.booleans() | st.integers(-(2**63), 2**64 - 1) | st.binary(max_size=70) | st.text(max_size=8)
+values = scalars | st.lists(scalars | st.lists(scalars, max_size=3), max_size=9)
 
 
 @given(st.sampled_from(["claim", "attest", "object", "hint"]), st.lists(values, max_size=8))

@@ -266,6 +266,7 @@ async def test_failing_background_task_does_not_stop_the_service(autojump_clock:
             await second.wait()
 
 
+@pytest.mark.integration
 async def test_a_star_of_many_peers_loses_no_message(autojump_clock: Clock) -> None:
     async with hosts(14) as peers:
         hub, *leaves = peers

@@ -77,6 +77,7 @@ async def test_libp2p_and_content_are_tunnelled_as_tls_with_dns_left_to_the_prox
     assert not [each for each in asked if "hung up" in each], "something else than TLS"
 
 
+@pytest.mark.integration
 async def test_members_behind_proxies_connect_through_a_reachable_member(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

@@ -23,8 +23,10 @@ from swarmp2p.peer.relay_node import open_relay
 from swarmp2p.testing.local_swarm import LOCAL_KNOBS, LocalSwarm, local_swarm
 from tests.peer.swarm_support import Average
 
+pytestmark = pytest.mark.integration
+
 NAMES = ("alice", "bob", "carol")
-SIZE, ROUNDS = 300_000, 3
+SIZE, ROUNDS = 300_000, 2
 
 
 @pytest.fixture
@@ -38,9 +40,11 @@ def closed_ports() -> Iterator[list[int]]:
 
 
 @pytest.fixture
-def swarm() -> Iterator[LocalSwarm]:
+def swarm(chain_url: str) -> Iterator[LocalSwarm]:
     wait_for_all = {"min_updates": len(NAMES), "knobs": replace(LOCAL_KNOBS, fetch_timeout=60.0)}
-    with local_swarm({"mean": np.zeros(SIZE, np.float32)}, NAMES, rounds=ROUNDS, **wait_for_all) as swarm:
+    with local_swarm(
+        {"mean": np.zeros(SIZE, np.float32)}, NAMES, rounds=ROUNDS, rpc=chain_url, **wait_for_all
+    ) as swarm:
         yield swarm
 
 

@@ -190,6 +190,7 @@ async def test_removed_member_is_disconnected() -> None:
                 MEMBERS.add(ALICE.address)
 
 
+@pytest.mark.integration
 async def test_connections_are_limited_per_key(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(relay, "_MAX_MEMBER_CONNECTIONS", 1)
     monkeypatch.setattr(relay, "_MAX_NON_MEMBER_CONNECTIONS", 1)

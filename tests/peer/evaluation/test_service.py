@@ -30,6 +30,8 @@ from swarmp2p.testing.memory_swarm import SHORT_TIMEOUT_PEER_SETTINGS, MemorySwa
 from tests.peer.evaluation.made_up import pooled
 from tests.peer.swarm_support import Average
 
+pytestmark = pytest.mark.integration
+
 NAMES = ("alice", "bob", "carol", "dave")
 FIRST = {"mean": np.zeros(3, np.float32)}
 TABLE = {"tell": "table"}

@@ -132,6 +132,7 @@ async def check_leaving_speaker_is_replaced(them: Enrolled) -> None:
     await them.speak(2)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     "contract", [client.LEGACY_OUTER_MEMBERSHIP_CONTRACT_NAME, client.OUTER_MEMBERSHIP_CONTRACT_NAME]
 )
@@ -156,6 +157,7 @@ def test_the_released_delegate_never_changes() -> None:
     assert sha256(artifact).hexdigest() == "a917804fd16e3fa09bb5d2bfcaa3ef5a7908f4d55ade9de1463f521e323291dd"
 
 
+@pytest.mark.integration
 def test_colluders_cannot_keep_the_seat_by_naming_new_keys(tmp_path: Path, chain_url: str) -> None:
     """Members 0 and 1 collude. When the seat passes from the first to the second, the second names a new node key."""
     names = (*NAMES, "dan", "eve")
@@ -176,6 +178,7 @@ def test_colluders_cannot_keep_the_seat_by_naming_new_keys(tmp_path: Path, chain
         trio.run(play, swarms)
 
 
+@pytest.mark.integration
 async def test_without_a_faucet_a_member_pays_for_its_speakers_key(
     chain_url: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:

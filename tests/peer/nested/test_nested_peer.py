@@ -26,7 +26,9 @@ from swarmp2p.testing.local_swarms import LocalSwarms, local_swarms
 from tests.cli.in_process import swarmp2p
 from tests.peer.nested.swarms import Towards, past_of, start, swarms_with_delegate
 
-pytestmark = [  # py-libp2p leaves sockets and streams of an ended host to the garbage collector
+pytestmark = [
+    pytest.mark.integration,
+    # py-libp2p leaves sockets and streams of an ended host to the garbage collector
     pytest.mark.filterwarnings("ignore::ResourceWarning"),
     pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning"),
 ]

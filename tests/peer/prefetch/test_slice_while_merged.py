@@ -13,7 +13,9 @@ from swarmp2p.peer.chain_watcher import ChainWatcher
 from swarmp2p.peer.round.merge import ModelSliceMerger
 from tests.peer.prefetch.slice_while_merged_support import check_agreed
 
-pytestmark = [  # py-libp2p leaves sockets and streams of an ended host to the garbage collector
+pytestmark = [
+    pytest.mark.integration,
+    # py-libp2p leaves sockets and streams of an ended host to the garbage collector
     pytest.mark.filterwarnings("ignore::ResourceWarning"),
     pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning"),
 ]

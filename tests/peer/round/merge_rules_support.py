@@ -1,4 +1,4 @@
-"""A multi-chunk learner and a five-member swarm for tests of merge rules."""
+"""A multi-chunk learner and a swarm for tests of merge rules."""
 
 from collections.abc import Mapping
 from pathlib import Path
@@ -10,6 +10,7 @@ from multiformats import CID
 
 from swarmp2p.core.types import CHUNK_SIZE
 from swarmp2p.testing.memory_swarm import MemorySwarm, open_memory_swarm, run_all
+from tests.peer.memory_swarm_support import PATIENT
 
 SEED = 20_261_127
 NAMES = ("alice", "bob", "carol", "dave", "erin")
@@ -45,17 +46,18 @@ def start() -> dict[str, Any]:
     return {"mean": np.zeros(SIZE, np.float32), "seen": np.zeros(3, np.int64)}
 
 
-async def run(tmp_path: Path, rule: str, **settings: Any) -> tuple[MemorySwarm, dict[str, Drift]]:
+async def run(tmp_path: Path, rule: str, members: int = 3, **settings: Any) -> tuple[MemorySwarm, dict[str, Drift]]:
     """Run a swarm with this rule, and assert that all members finish with the contract's head."""
-    learners = {name: Drift(number) for number, name in enumerate(NAMES, 1)}
+    names = NAMES[:members]
+    learners = {name: Drift(number) for name, number in zip(names, np.linspace(1, 5, members), strict=True)}
     async with open_memory_swarm(
-        start(), NAMES, rounds=3, folder=tmp_path, seed=SEED, rule=rule, min_updates=5, **settings
+        start(), names, rounds=3, folder=tmp_path, seed=SEED, rule=rule, min_updates=members, knobs=PATIENT, **settings
     ) as swarm:
         with trio.fail_after(120):
             heads = await run_all(swarm, learners)
         head = swarm.chain.model.state().head
         assert {bytes(CID.decode(text).raw_digest) for text in heads.values()} == {head}
-        assert set(heads) == set(NAMES)
+        assert set(heads) == set(names)
         for store in swarm.stores.values():
             store.export(head, tmp_path / "head.safetensors")
         return swarm, learners

@@ -29,23 +29,24 @@ from swarmp2p.peer.round.bandwidth_receipts import (
 )
 from swarmp2p.testing.memory_swarm import open_memory_swarm, run_all
 from tests.core import builders
-from tests.peer.memory_swarm_support import FOUR_CHUNKS, NAMES, SEED, learners, start
+from tests.peer.memory_swarm_support import FOUR_CHUNKS, NAMES, PATIENT, SEED, THREE, learners, start
 from tests.peer.round.bandwidth_receipts_support import receipts_of
 
 ROUNDS = 3
 
 
+@pytest.mark.integration
 async def test_receipts_reach_all_members(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     # With the delay, all rounds could finish before any receipt is signed.
     monkeypatch.setattr("swarmp2p.peer.round.bandwidth_receipts.POST_ROUND_RECEIPT_SIGNING_DELAY", 0.0)
     async with open_memory_swarm(
-        start(FOUR_CHUNKS), NAMES, rounds=ROUNDS, folder=tmp_path, seed=SEED, grace=60
+        start(FOUR_CHUNKS), THREE, rounds=ROUNDS, folder=tmp_path, seed=SEED, grace=60, knobs=PATIENT
     ) as swarm:
         with trio.fail_after(60):
-            await run_all(swarm, learners(FOUR_CHUNKS))
-        addresses = {swarm.keys[name].address for name in NAMES}
-        known = {name: receipts_of(swarm, tmp_path, name) for name in NAMES}
-        for name in NAMES:
+            await run_all(swarm, learners(FOUR_CHUNKS, THREE))
+        addresses = {swarm.keys[name].address for name in THREE}
+        known = {name: receipts_of(swarm, tmp_path, name) for name in THREE}
+        for name in THREE:
             own = [each for each in known[name] if each.client == swarm.keys[name].address]
             # Each fetched the genesis or updates from somebody.
             assert own
@@ -59,23 +60,27 @@ async def test_receipts_reach_all_members(tmp_path: Path, monkeypatch: pytest.Mo
         assert all(each == early[0] for each in early)
         served = {body.server for body, _ in early[0]}
         assert served <= addresses
-        assert sum(body.size for body, _ in early[0]) >= (len(NAMES) - 1) * 4 * (CHUNK_SIZE - 1024)
+        assert sum(body.size for body, _ in early[0]) >= (len(THREE) - 1) * 4 * (CHUNK_SIZE - 1024)
 
 
+@pytest.mark.integration
 async def test_old_receipts_are_compacted_into_totals(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     for name, rounds in (("RECEIPT_COMPACTION_INTERVAL_ROUNDS", 2), ("MAX_RECEIPT_AGE_ROUNDS", 1)):
         monkeypatch.setattr(f"swarmp2p.peer.round.bandwidth_receipts.{name}", rounds)
     monkeypatch.setattr("swarmp2p.peer.round.bandwidth_receipts.POST_ROUND_RECEIPT_SIGNING_DELAY", 0.0)
-    async with open_memory_swarm(start(FOUR_CHUNKS), NAMES, rounds=6, folder=tmp_path, seed=SEED, grace=60) as swarm:
+    async with open_memory_swarm(
+        start(FOUR_CHUNKS), THREE, rounds=6, folder=tmp_path, seed=SEED, grace=60, knobs=PATIENT
+    ) as swarm:
         with trio.fail_after(60):
-            await run_all(swarm, learners(FOUR_CHUNKS))
+            await run_all(swarm, learners(FOUR_CHUNKS, THREE))
         members = {key.address for key in swarm.keys.values()}
-        for name in NAMES:
+        for name in THREE:
             assert {each.body.round for each in receipts_of(swarm, tmp_path, name)} <= {4, 5, 6}
             served = read_bytes_served(tmp_path / name / DOWNLOAD_RECEIPTS_DB_FILE, swarm.chain.domain, members)
             assert {round_ for round_, _ in served} >= {1, 2, 3, 4, 5}
 
 
+@pytest.mark.integration
 async def test_receipts_are_stored_again_after_a_full_disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     failed: list[str] = []
 
@@ -95,14 +100,15 @@ async def test_receipts_are_stored_again_after_a_full_disk(tmp_path: Path, monke
     monkeypatch.setattr("swarmp2p.peer.round.bandwidth_receipts.POST_ROUND_RECEIPT_SIGNING_DELAY", 0.0)
     monkeypatch.setattr("swarmp2p.peer.round.bandwidth_receipts.DISK_FULL_RETRY_DELAY", 0.0)
     async with open_memory_swarm(
-        start(FOUR_CHUNKS), NAMES, rounds=ROUNDS, folder=tmp_path, seed=SEED, grace=60
+        start(FOUR_CHUNKS), THREE, rounds=ROUNDS, folder=tmp_path, seed=SEED, grace=60, knobs=PATIENT
     ) as swarm:
         with trio.fail_after(60):
-            await run_all(swarm, learners(FOUR_CHUNKS))
+            await run_all(swarm, learners(FOUR_CHUNKS, THREE))
         assert failed == ["__init__", "add_all"]
-        assert all(receipts_of(swarm, tmp_path, name) for name in NAMES)
+        assert all(receipts_of(swarm, tmp_path, name) for name in THREE)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     "how", ["foreign key", "of another author", "too much", "long ago", "about oneself", "rubbish"]
 )

@@ -12,6 +12,8 @@ from swarmp2p.peer.round import merge
 from swarmp2p.testing.memory_swarm import open_memory_swarm
 from tests.peer.swarm_support import Average
 
+pytestmark = pytest.mark.integration
+
 
 async def test_a_round_of_a_small_model_allocates_small_buffers(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch

@@ -40,6 +40,7 @@ class FileLearner:
         save_file(load_file(weights), self.path)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("rule", ["weighted_mean", "fedavgm"])
 @pytest.mark.parametrize("apply", ["replace/1", "elastic/1;alpha=0.5"])
 async def test_file_learner_receives_files_with_only_its_own_tensors(tmp_path: Path, rule: str, apply: str) -> None:

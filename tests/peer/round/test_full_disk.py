@@ -20,6 +20,8 @@ from tests.peer.round.full_disk_support import (
     run_others,
 )
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.mark.parametrize("step", ["train", "publish", "fetch"])
 async def test_member_reports_a_full_disk_and_resumes_when_space_is_freed(

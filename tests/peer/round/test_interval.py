@@ -13,6 +13,7 @@ from tests.core.builders import GENESIS, HEAD
 from tests.peer.swarm_support import Counting
 
 
+@pytest.mark.integration
 async def test_fast_learner_gets_one_train_call_per_interval(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     learners = {"alice": Counting(), "bob": Counting()}
     async with open_memory_swarm(
@@ -24,6 +25,7 @@ async def test_fast_learner_gets_one_train_call_per_interval(tmp_path: Path, cap
     assert "ran out of time" not in caplog.text
 
 
+@pytest.mark.integration
 async def test_update_weight_is_scaled_by_the_fraction_of_batches_trained(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:

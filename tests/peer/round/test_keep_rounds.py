@@ -15,6 +15,8 @@ from swarmp2p.core.types import Digest
 from swarmp2p.testing.memory_swarm import SHORT_TIMEOUT_PEER_SETTINGS, MemorySwarm, open_memory_swarm
 from tests.peer.swarm_support import Average
 
+pytestmark = pytest.mark.integration
+
 ROUNDS = 8
 NAMES = ("alice", "bob")
 

@@ -37,6 +37,7 @@ from tests.peer.round.merge_rules_support import NAMES, SEED, Drift, run, start
 MASKED = "weighted_mean;range=8.0;top=10;wire=masked"
 
 
+@pytest.mark.integration
 async def test_masked_merge_matches_the_plain_merge(tmp_path: Path) -> None:
     results = {}
     for rule in ("weighted_mean", MASKED):
@@ -74,6 +75,7 @@ async def take_part(swarm: MemorySwarm, name: str, dies_at: str = "", dies_in: i
             pass
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("step", ["mask", "attest", *long_cases(["submit", "claim", "finalize"])])
 async def test_masked_swarm_survives_a_member_crash_at_any_step(tmp_path: Path, step: str) -> None:
     heads: dict[str, str] = {}
@@ -92,6 +94,7 @@ async def test_masked_swarm_survives_a_member_crash_at_any_step(tmp_path: Path, 
     assert len(set(heads.values())) == 1
 
 
+@pytest.mark.integration
 async def test_update_masked_before_a_restart_is_merged(tmp_path: Path) -> None:
     async with open_memory_swarm(
         start(), NAMES, rounds=1, folder=tmp_path, seed=SEED, rule=MASKED, min_updates=3, grace=30
@@ -164,6 +167,7 @@ async def run_with_bad_masks(
         return swarm.chain.model.state(), report
 
 
+@pytest.mark.integration
 async def test_wrong_masks_abort_a_round_and_the_swarm_recovers(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -172,6 +176,7 @@ async def test_wrong_masks_abort_a_round_and_the_swarm_recovers(
     assert view.merged_rounds == 2 < view.round / 2, "a round was aborted"
 
 
+@pytest.mark.integration
 async def test_wrong_masks_exclude_only_the_affected_group(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     rule = "coordinate_median;group=3;range=8.0;top=10;wire=masked"
     _, report = await run_with_bad_masks(tmp_path, monkeypatch, [*NAMES, "frank"], rule)
@@ -179,6 +184,7 @@ async def test_wrong_masks_exclude_only_the_affected_group(tmp_path: Path, monke
     assert (first.round, len(first.included)) == (2, 3), "the other group is merged at once"
 
 
+@pytest.mark.integration
 async def test_members_with_separate_node_keys_can_mask(tmp_path: Path) -> None:
     owners = {name: Key.from_seed(f"owner of {name}") for name in NAMES[1:]}
     async with open_memory_swarm(start(), NAMES, rounds=1, folder=tmp_path, rule=MASKED, min_updates=5) as swarm:

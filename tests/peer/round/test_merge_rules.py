@@ -22,10 +22,13 @@ from swarmp2p.testing.memory_content import MemoryStore
 from swarmp2p.testing.memory_swarm import MemorySwarm, open_memory_swarm, run_all
 from tests.long_runs import long_cases
 from tests.peer.exported_run import run_and_export
+from tests.peer.memory_swarm_support import PATIENT
 from tests.peer.round.merge_rules_support import NAMES, SEED, SIZE, Drift, run, start
 
-QUICK_RULES = ("fedadam", "krum", "norm_clipping", "weighted_mean")
-"""One of each kind: with a state, with one leader, robust, plain."""
+pytestmark = pytest.mark.integration
+
+QUICK_RULES = ("fedadam", "norm_clipping")
+"""A rule with a state and a robust one. Other tests in this module run `krum` and `weighted_mean`."""
 QUICK_WIRES = ("int4",)
 
 
@@ -42,7 +45,7 @@ def plain(tmp_path_factory: pytest.TempPathFactory) -> Plain:
 
 @pytest.mark.parametrize("name", [*QUICK_RULES, *long_cases(sorted({*BUILTIN_RULES} - {*QUICK_RULES}))])
 async def test_members_agree_on_the_model_with_each_builtin_rule(tmp_path: Path, name: str) -> None:
-    swarm, learners = await run(tmp_path, name)
+    swarm, learners = await run(tmp_path, name, members=3 if name in QUICK_RULES else 5)
     rule = rule_from_id(swarm.manifest.rule)
     assert swarm.manifest.k_max == rule.max_leaders
     head = load_file(tmp_path / "head.safetensors")
@@ -143,7 +146,7 @@ async def test_elastic_members_train_on_from_their_own_weights(tmp_path: Path, p
     assert swarm.manifest.apply == "elastic/1;alpha=0.5"
     head = load_file(tmp_path / "head.safetensors")["mean"]
     ends = [learner.weights["mean"][-1] for learner in learners.values()]
-    assert len({float(end) for end in ends}) == len(NAMES)
+    assert len({float(end) for end in ends}) == len(learners)
     assert min(ends) < head[-1] < max(ends)
     other, others, _ = plain
     assert len({float(learner.weights["mean"][-1]) for learner in others.values()}) == 1
@@ -269,11 +272,11 @@ class Liar(Drift):
     ("rule", "withstands"),
     [
         ("weighted_mean", False),
-        ("coordinate_median", True),
         ("krum", True),
         ("trimmed_mean;wire=int8", True),
         *long_cases(
             [
+                ("coordinate_median", True),
                 ("trimmed_mean", True),
                 ("geometric_median", True),
                 ("multi_krum", True),
@@ -287,7 +290,7 @@ async def test_only_robust_rules_withstand_one_byzantine_member_of_five(
 ) -> None:
     learners = {name: Drift(1.0 + number / 10) for number, name in enumerate(NAMES)} | {"erin": Liar(1.0)}
     async with open_memory_swarm(
-        start(), NAMES, rounds=3, folder=tmp_path, seed=SEED, rule=rule, min_updates=5
+        start(), NAMES, rounds=3, folder=tmp_path, seed=SEED, rule=rule, min_updates=5, knobs=PATIENT
     ) as swarm:
         with trio.fail_after(60):
             await run_all(swarm, learners)

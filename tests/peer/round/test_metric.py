@@ -73,6 +73,7 @@ class Undefined(Average):
         return math.nan
 
 
+@pytest.mark.integration
 async def test_peer_warns_once_about_a_nan_metric(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     async with open_memory_swarm({"mean": np.zeros(3, np.float32)}, ["alice"], rounds=3, folder=tmp_path) as swarm:
         await run_all(swarm, {"alice": Undefined()})

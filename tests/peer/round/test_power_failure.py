@@ -9,8 +9,10 @@ from swarmp2p.common.home import CONTENT_STORE_FOLDER
 from swarmp2p.core.types import Digest
 from swarmp2p.dataplane.content.embedded_store import EmbeddedStore
 from swarmp2p.testing.memory_swarm import open_memory_swarm, run_all
-from tests.peer.memory_swarm_support import FOUR_CHUNKS, NAMES, SEED, check_agreed, learners, start
+from tests.peer.memory_swarm_support import FOUR_CHUNKS, NAMES, PATIENT, SEED, THREE, check_agreed, learners, start
 from tests.peer.swarm_support import Average
+
+pytestmark = pytest.mark.integration
 
 VICTIM, OTHER = NAMES[:2]
 """The victim has the first model, and so can begin alone."""
@@ -36,7 +38,9 @@ def damage(path: Path, kind: str) -> None:
 async def test_corrupted_update_is_retrained_and_merged(tmp_path: Path, kind: str) -> None:
     folder = tmp_path / VICTIM / CONTENT_STORE_FOLDER
     learner = Counted(1.0, FOUR_CHUNKS)
-    async with open_memory_swarm(start(FOUR_CHUNKS), NAMES, rounds=2, folder=tmp_path, seed=SEED, grace=60) as swarm:
+    async with open_memory_swarm(
+        start(FOUR_CHUNKS), THREE, rounds=2, folder=tmp_path, seed=SEED, grace=60, knobs=PATIENT
+    ) as swarm:
         genesis = swarm.chain.model.config.genesis
         first = EmbeddedStore(folder)
         first.put(swarm.stores[VICTIM].read(genesis))
@@ -56,8 +60,8 @@ async def test_corrupted_update_is_retrained_and_merged(tmp_path: Path, kind: st
             damage(update, kind)
         swarm.stores[VICTIM] = EmbeddedStore(folder)
         with trio.fail_after(60):
-            heads = await run_all(swarm, learners(FOUR_CHUNKS) | {VICTIM: learner})
-        check_agreed(swarm, heads)
+            heads = await run_all(swarm, learners(FOUR_CHUNKS, THREE) | {VICTIM: learner})
+        check_agreed(swarm, heads, len(THREE))
         me = swarm.chain.model.state().member(swarm.keys[VICTIM].address)
         assert me is not None
         assert all(result.included >> me.index & 1 for result in swarm.chain.model.results.values())
@@ -67,12 +71,14 @@ async def test_corrupted_update_is_retrained_and_merged(tmp_path: Path, kind: st
 async def test_only_the_final_and_best_models_are_flushed(tmp_path: Path) -> None:
     """Most other models are deleted before the OS writes them. Attested data is flushed separately."""
     folder = tmp_path / OTHER / CONTENT_STORE_FOLDER
-    async with open_memory_swarm(start(FOUR_CHUNKS), NAMES, rounds=3, folder=tmp_path, seed=SEED, grace=60) as swarm:
+    async with open_memory_swarm(
+        start(FOUR_CHUNKS), THREE, rounds=3, folder=tmp_path, seed=SEED, grace=60, knobs=PATIENT
+    ) as swarm:
         swarm.stores[OTHER].close()
         swarm.stores[OTHER] = store = FlushRecordingStore(folder)
         with trio.fail_after(60):
-            heads = await run_all(swarm, learners(FOUR_CHUNKS))
-        check_agreed(swarm, heads)
+            heads = await run_all(swarm, learners(FOUR_CHUNKS, THREE))
+        check_agreed(swarm, heads, len(THREE))
         last = swarm.chain.model.state()
         assert sorted(store.flushed) == sorted({last.head, last.best})
         assert list((folder / "parts").iterdir()) == [], "a model that is not flushed has a second name there"

@@ -20,6 +20,7 @@ from swarmp2p.peer import prefetch
 from swarmp2p.peer.round.transactions import TransactionSender
 from swarmp2p.testing.local_swarm import local_draft
 from swarmp2p.testing.memory_swarm import open_memory_swarm
+from tests.long_runs import long_cases
 
 NAMES = ("alice", "bob", "carol", "dave")
 RULE, ROUNDS = "weighted_mean;wire=topk", 2
@@ -79,8 +80,9 @@ def uninterrupted_downloads(monkeypatch, no_hedged_requests):
     monkeypatch.setattr(prefetch, "DOWNLOAD_STALL_TIMEOUT", math.inf)
 
 
+@pytest.mark.integration
 @pytest.mark.usefixtures("uninterrupted_downloads")
-@pytest.mark.parametrize("leaders", [1, 16])
+@pytest.mark.parametrize("leaders", [16, *long_cases([1])])
 async def test_no_member_receives_more_than_four_percent_of_the_model(tmp_path: Path, leaders: int) -> None:
     learners, received = {name: RandomWalk(member) for member, name in enumerate(NAMES)}, dict[str, int]()
     async with open_memory_swarm(
@@ -121,6 +123,7 @@ async def test_no_member_receives_more_than_four_percent_of_the_model(tmp_path: 
     )
 
 
+@pytest.mark.integration
 @pytest.mark.usefixtures("no_hedged_requests")
 @pytest.mark.parametrize(("wire", "max_share"), [("topk", 0.04), ("int4", 0.14)])
 async def test_a_member_that_missed_the_merge_receives_only_the_difference(tmp_path, wire, max_share):

@@ -17,10 +17,11 @@ from swarmp2p.core.types import NO_ADDRESS, NO_DIGEST, Digest, ValidationReportF
 from swarmp2p.peer.round.train import CompressionResidualStore
 from swarmp2p.testing.fake_control_plane import InMemorySwarmContractClient
 from swarmp2p.testing.memory_swarm import SHORT_TIMEOUT_PEER_SETTINGS, MemorySwarm, open_memory_swarm
+from tests.long_runs import long_cases
 from tests.peer.swarm_support import Average
 
 SEED = 20_261_218
-NAMES = ("alice", "bob", "carol", "dave")
+NAMES = ("alice", "bob", "carol")
 ROUNDS = 4
 MEDDLED = 2
 """The round that is aborted or rolled back."""
@@ -149,7 +150,8 @@ def outcome(swarm: MemorySwarm, learners: dict[str, Counting], early: set[int]) 
     return Run(models, submissions, sum(learner.trained for learner in learners.values()), early)
 
 
-@pytest.mark.parametrize("rule", ["weighted_mean", "weighted_mean;wire=int4"])
+@pytest.mark.integration
+@pytest.mark.parametrize("rule", ["weighted_mean;wire=int4", *long_cases(["weighted_mean"])])
 async def test_the_next_interval_is_trained_before_the_round_is_over(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, rule: str
 ) -> None:
@@ -163,6 +165,7 @@ async def test_the_next_interval_is_trained_before_the_round_is_over(
     assert reported == {2, 3, 4}
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("meddle", [abort, roll_back])
 async def test_a_model_that_does_not_become_the_head_leaves_no_trace(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, meddle: Callable[[ContractModel], None]
@@ -175,6 +178,7 @@ async def test_a_model_that_does_not_become_the_head_leaves_no_trace(
     assert ahead.submissions == plain.submissions
 
 
+@pytest.mark.integration
 async def test_speculation_is_rejected_with_elastic_averaging(tmp_path: Path) -> None:
     start, apply = {"mean": np.zeros(3, np.float32)}, "elastic;alpha=0.5"
     async with open_memory_swarm(start, NAMES[:2], rounds=1, folder=tmp_path, knobs=SPECULATIVE, apply=apply) as swarm:

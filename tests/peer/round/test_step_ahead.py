@@ -16,6 +16,7 @@ from swarmp2p.ml.merge.top_k import decode_top_k
 from swarmp2p.peer.round.train import COMPRESSION_RESIDUAL_FILE
 from swarmp2p.testing.memory_swarm import open_memory_swarm
 from tests.cli.in_process import swarmp2p
+from tests.long_runs import long_cases
 
 RULE, ROUNDS, NAMES = "weighted_mean;wire=topk", 4, ("alice", "bob")
 INITIAL: dict[str, Any] = {"w": np.zeros(4096, np.float32)}
@@ -69,6 +70,7 @@ def simulated(rate: float = 0.3, **options: Any) -> list[Descent]:
     return learners
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(("speculative", "as_files"), [(False, False), (True, False), (False, True)])
 async def test_peers_train_as_simulated_and_evaluate_the_merged_model(
     tmp_path: Path, speculative: bool, as_files: bool
@@ -94,6 +96,7 @@ async def test_peers_train_as_simulated_and_evaluate_the_merged_model(
         np.testing.assert_array_equal([learner.values, twin.values], [expected[0].evaluated[-1]] * 2)
 
 
+@pytest.mark.integration
 def test_a_training_script_steps_ahead(tmp_path: Path) -> None:
     script = f"""
 from typing import Any
@@ -115,6 +118,7 @@ swarmp2p.take_part(Recording(0))
     np.testing.assert_array_equal(np.load(tmp_path / "project/simulated/1/starts.npy"), simulated()[1].starts)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("is_corrupted", [False, True])
 async def test_a_restarted_member_steps_ahead_if_its_residual_is_intact(tmp_path: Path, is_corrupted: bool) -> None:
     residual, restarted = tmp_path / "alice" / COMPRESSION_RESIDUAL_FILE, Descent(0)
@@ -148,12 +152,14 @@ def test_other_swarms_do_not_step_ahead(options: dict[str, Any]) -> None:
     np.testing.assert_array_equal(first.starts, second.starts)
 
 
-@pytest.mark.parametrize(("rate", "overlap"), [(0.1, False), (0.3, True)])
+@pytest.mark.integration
+@pytest.mark.parametrize(("rate", "overlap"), [(0.3, True), *long_cases([(0.1, False)])])
 def test_enlarged_changes_lead_near_the_optimum(rate: float, overlap: bool) -> None:
     first, second = simulated(rate, rounds=150, overlap=overlap)
     assert np.square(first.values - (first.target + second.target) / 2).mean() < 0.1
 
 
+@pytest.mark.integration
 def test_long_local_training_overshoots_less_than_with_plain_error_feedback(monkeypatch: pytest.MonkeyPatch) -> None:
     stepped = simulated(1.0, rounds=100)[0].evaluate()
     monkeypatch.setattr("swarmp2p.simulation.members.uses_step_ahead", lambda *_: False)

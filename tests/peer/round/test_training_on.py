@@ -17,6 +17,8 @@ from swarmp2p.testing.fake_control_plane import InMemorySwarmContractClient
 from swarmp2p.testing.memory_swarm import SHORT_TIMEOUT_PEER_SETTINGS, open_memory_swarm, run_all
 from tests.peer.round.training_on_support import INTERVAL, ROUNDS, Steady, start
 
+pytestmark = pytest.mark.integration
+
 SEED = 20_261_221
 NAMES = ("alice", "bob", "carol")
 OVERLAPPING = replace(SHORT_TIMEOUT_PEER_SETTINGS, overlap=True)

@@ -12,6 +12,8 @@ from safetensors.numpy import load_file
 from swarmp2p.ml.merge.tensors import write_weights
 from swarmp2p.testing.memory_swarm import open_memory_swarm
 
+pytestmark = pytest.mark.integration
+
 SIZE = 5000
 NAMES = ("alice", "bob", "carol")
 

@@ -20,7 +20,9 @@ from swarmp2p.testing.memory_swarm import open_memory_swarm, run_all
 from tests.dataplane.content.wire import pattern
 from tests.peer.swarm_support import Average
 
-pytestmark = [  # py-libp2p leaves sockets and streams of an ended host to the garbage collector
+pytestmark = [
+    pytest.mark.integration,
+    # py-libp2p leaves sockets and streams of an ended host to the garbage collector
     pytest.mark.filterwarnings("ignore::ResourceWarning"),
     pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning"),
 ]

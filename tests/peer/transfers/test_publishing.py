@@ -48,6 +48,7 @@ async def until(condition: Callable[[], bool]) -> None:
         await trio.sleep(PUBLISH_RETRY_DELAY)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("public", [True, None, False])
 async def test_only_merged_models_of_public_swarms_are_published(tmp_path: Path, public: bool | None) -> None:
     learners = {"alice": Average(1.0), "bob": Average(3.0)}

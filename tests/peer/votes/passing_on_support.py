@@ -1,6 +1,8 @@
 """A running in-memory swarm for tests of votes and invitations."""
 
-from collections.abc import Awaitable, Callable
+import threading
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -11,10 +13,23 @@ from swarmp2p import SwarmPeer
 from swarmp2p.common.tracebacks import unwrapped
 from swarmp2p.core.errors import NotAMember
 from swarmp2p.testing.memory_swarm import SHORT_TIMEOUT_PEER_SETTINGS, MemorySwarm, open_memory_swarm
-from tests.peer.memory_swarm_support import NAMES, SEED, SMALL, learners, start
+from tests.peer.memory_swarm_support import NAMES, SEED, SMALL, start
+from tests.peer.swarm_support import Average
 
 ROUNDS = 1000
 """More rounds than any test reaches."""
+
+
+class Pausable(Average):
+    """Trains only while `may_train` is set."""
+
+    def __init__(self, number: float, may_train: threading.Event) -> None:
+        super().__init__(number)
+        self._may_train = may_train
+
+    def train(self, interval: int) -> None:
+        self._may_train.wait()
+        super().train(interval)
 
 
 class Members:
@@ -25,6 +40,17 @@ class Members:
         self.peers: dict[str, SwarmPeer] = {}
         self.gone: dict[str, trio.Event] = {name: trio.Event() for name in NAMES}
         self._nursery = nursery
+        self._may_train = threading.Event()
+        self._may_train.set()
+
+    @contextmanager
+    def training_paused(self) -> Iterator[None]:
+        """Hold back new rounds, which would use a whole core while the test waits for something else."""
+        self._may_train.clear()
+        try:
+            yield
+        finally:
+            self._may_train.set()
 
     async def start(self, *names: str) -> None:
         async with trio.open_nursery() as nursery:
@@ -34,7 +60,7 @@ class Members:
     async def _run(self, name: str, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         try:
             with unwrapped():
-                async with self.swarm.peer(name, learners()[name]) as peer:
+                async with self.swarm.peer(name, Pausable(NAMES.index(name) + 1, self._may_train)) as peer:
                     self.peers[name] = peer
                     task_status.started()
                     async for _ in peer.rounds():

@@ -13,8 +13,11 @@ from swarmp2p.common.home import KEY_FILE
 from swarmp2p.common.identity import Key, save_key
 from swarmp2p.core.types import StopReason
 from swarmp2p.testing.memory_swarm import SHORT_TIMEOUT_PEER_SETTINGS, open_memory_swarm, run_all
+from tests.long_runs import long_cases
 from tests.peer.memory_swarm_support import FOUR_CHUNKS, check_agreed, start
 from tests.peer.swarm_support import Average
+
+pytestmark = pytest.mark.integration
 
 ROUNDS = 50
 LASTS = {"alice": 1, "bob": 3, "carol": 6}
@@ -52,8 +55,9 @@ def learners(size: int = 3, *, snapshot: bool = False) -> dict[str, Finite]:
 MASKED = {"rule": "weighted_mean;top=10;wire=masked", "min_updates": 3}
 
 
-@pytest.mark.parametrize("snapshot", [False, True])
-@pytest.mark.parametrize("size", [3, FOUR_CHUNKS])
+@pytest.mark.parametrize(
+    ("size", "snapshot"), [(3, True), (FOUR_CHUNKS, False), *long_cases([(3, False), (FOUR_CHUNKS, True)])]
+)
 async def test_a_swarm_stops_when_all_have_finished(tmp_path: Path, size: int, snapshot: bool) -> None:
     members = learners(size, snapshot=snapshot)
     # With a short grace period, a member could miss rounds on a busy machine, and the swarm would need more of them.

@@ -14,6 +14,8 @@ from swarmp2p.testing.memory_content import MemoryStore
 from tests.peer.memory_swarm_support import learners
 from tests.peer.votes.passing_on_support import Members, with_members
 
+pytestmark = pytest.mark.integration
+
 
 async def test_node_broadcasts_its_owners_signature(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(proposals, "PROPOSAL_DIRECTORY_POLL_INTERVAL", 0.1)

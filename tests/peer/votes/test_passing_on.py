@@ -22,9 +22,12 @@ from swarmp2p.dataplane.network.messages import encode_invitation_or_vote
 from swarmp2p.peer import proposals as papers_module
 from swarmp2p.peer.proposals import MAX_PROPOSAL_LIFETIME_SECONDS, MAX_PROPOSALS_PER_MEMBER
 from swarmp2p.testing.fake_control_plane import InMemorySwarmContractClient
+from tests.long_runs import long_cases
 from tests.peer.memory_swarm_support import NAMES
 from tests.peer.votes.passing_on_support import ROUNDS, Members, with_members
 from tests.peer.votes.proposals_support import another_signature
+
+pytestmark = pytest.mark.integration
 
 
 async def test_expelled_member_is_disconnected_while_training_continues(tmp_path: Path) -> None:
@@ -89,7 +92,7 @@ async def test_too_few_signatures_change_nothing(tmp_path: Path) -> None:
     await with_members(tmp_path, test)
 
 
-@pytest.mark.parametrize("rule", ["weighted_mean", "fedavgm"])
+@pytest.mark.parametrize("rule", ["fedavgm", *long_cases(["weighted_mean"])])
 async def test_votes_roll_back_stop_and_reopen_the_swarm(tmp_path: Path, rule: str) -> None:
     """With fedavgm, the next merge also reads the parent of the rollback target."""
 
@@ -176,7 +179,9 @@ async def test_invitations_are_not_cosigned_by_default_even_for_observers(tmp_pa
     await with_members(tmp_path, test, founders=3, k_invite=2)
 
 
-async def test_expired_member_is_disconnected_until_renewal(tmp_path: Path) -> None:
+async def test_expired_member_is_disconnected_until_renewal(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("swarmp2p.peer.chain_watcher.MEMBER_MULTIADDR_REFRESH_INTERVAL", 0.2)
+
     async def test(members: Members) -> None:
         swarm, dave = members.swarm, members.swarm.keys["dave"].address
         alice = swarm.network.hosts[swarm.keys["alice"].address]
@@ -186,8 +191,9 @@ async def test_expired_member_is_disconnected_until_renewal(tmp_path: Path) -> N
             paper = await members.peers["alice"].invite(dave, max_weight=10, days=days)
             await control.enrol(paper.invite, paper.signatures, (await control.addresses())[dave])
 
-        await renew(2 / 86_400)
-        await alice.wait_disconnected(dave)
+        with members.training_paused():
+            await renew(2 / 86_400)
+            await alice.wait_disconnected(dave)
         assert members.peers["dave"].status().trouble is not None
         merged = swarm.chain.model.merged_rounds
         await members.until(lambda: swarm.chain.model.merged_rounds > merged + 1)
@@ -214,11 +220,12 @@ async def test_proposal_flooding_does_not_prevent_expulsion(tmp_path: Path) -> N
             await host.publish(topic, encode_invitation_or_vote(vote, another_signature(dave, digest, nonce)))
             await trio.sleep(0.002)
 
-        for nonce in range(300):
-            await publish_vote(Vote(VoteKind.STOP, NO_ADDRESS, 0, swarm.chain.model.ballot, far), 7 + nonce)
-        for number in range(40):
-            deadline = far + number if number % 2 else 2 * far + MAX_PROPOSAL_LIFETIME_SECONDS
-            await publish_vote(Vote(VoteKind.STOP, NO_ADDRESS, 0, swarm.chain.model.ballot, deadline), 7)
+        with members.training_paused():
+            for nonce in range(300):
+                await publish_vote(Vote(VoteKind.STOP, NO_ADDRESS, 0, swarm.chain.model.ballot, far), 7 + nonce)
+            for number in range(40):
+                deadline = far + number if number % 2 else 2 * far + MAX_PROPOSAL_LIFETIME_SECONDS
+                await publish_vote(Vote(VoteKind.STOP, NO_ADDRESS, 0, swarm.chain.model.ballot, deadline), 7)
         await members.until(lambda: len(members.peers["bob"].papers()) == MAX_PROPOSALS_PER_MEMBER)
         ballot = await members.peers["alice"].propose(VoteKind.EXPEL, target=dave.address)
         for name in ("bob", "carol"):
@@ -261,13 +268,14 @@ async def test_vote_executes_after_temporary_disk_and_chain_errors(
 
     async def test(members: Members) -> None:
         monkeypatch.setattr(InMemorySwarmContractClient, "execute", flaky_execute)
-        monkeypatch.setattr(BallotAndInvitationStore, "documents", full)
-        await trio.sleep(0.3)
-        monkeypatch.setattr(BallotAndInvitationStore, "documents", papers)
-        ballot = await members.peers["alice"].propose(VoteKind.STOP)
-        monkeypatch.setattr(BallotAndInvitationStore, "add", full)
-        await trio.sleep(0.3)
-        monkeypatch.setattr(BallotAndInvitationStore, "add", add)
+        with members.training_paused():
+            monkeypatch.setattr(BallotAndInvitationStore, "documents", full)
+            await trio.sleep(0.3)
+            monkeypatch.setattr(BallotAndInvitationStore, "documents", papers)
+            ballot = await members.peers["alice"].propose(VoteKind.STOP)
+            monkeypatch.setattr(BallotAndInvitationStore, "add", full)
+            await trio.sleep(0.3)
+            monkeypatch.setattr(BallotAndInvitationStore, "add", add)
         for name in ("bob", "carol"):
             await members.until(lambda name=name: ballot.vote in bodies(members.peers[name]))  # type: ignore[misc]
             (id_,) = members.peers[name].papers()
