@@ -68,6 +68,7 @@ def repository(tmp_path):
     return Repository(tmp_path)
 
 
+@pytest.mark.integration
 def test_a_pass_is_valid_until_a_file_that_the_target_depends_on_changes(repository):
     tested = repository.git("rev-parse", "HEAD")[:8]
     assert repository.accept() == ["code", "manual"]
@@ -89,6 +90,7 @@ def test_files_that_programs_read_are_not_documentation(path):
     assert Target("code").depends_on(path)
 
 
+@pytest.mark.integration
 def test_a_failure_replaces_a_pass_and_stays_visible(repository):
     assert repository.accept("code") == ["code"]
     repository.write("ignored/code", "echo the cause >&2; exit 1")
@@ -99,17 +101,20 @@ def test_a_failure_replaces_a_pass_and_stays_visible(repository):
     assert "passed (earlier failures: 1)" in repository.table
 
 
+@pytest.mark.integration
 def test_a_short_run_does_not_replace_a_long_one(repository):
     repository.accept()
     assert repository.accept("--long") == ["code1"]
     assert "`code LONG=1`" in repository.table
 
 
+@pytest.mark.integration
 def test_an_unknown_target_is_refused(repository):
     assert repository.accept("code", "other", status=2) == []
     assert "Choose from: code, manual" in repository.messages
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("change", ["echo x > source.py", "touch new.py", "git checkout HEAD~"])
 def test_a_checkout_that_changes_during_a_run_gets_no_credit(repository, change):
     repository.commit("second.py")
@@ -121,12 +126,14 @@ def test_a_checkout_that_changes_during_a_run_gets_no_credit(repository, change)
     assert repository.accept("code", "--status", status=1) == []
 
 
+@pytest.mark.integration
 def test_uncommitted_changes_are_refused(repository):
     repository.write("source.py", "changed")
     assert repository.accept(status=1) == []
     assert "M source.py" in repository.messages
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("stop_signal", [signal.SIGINT, signal.SIGTERM])
 def test_an_interrupted_run_stops_detached_processes_and_resumes(repository, stop_signal):
     repository.write("ignored/manual", "(setsid sh -c 'echo $$ > ignored/pid; exec sleep 600' &)\nexec sleep 600")

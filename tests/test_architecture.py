@@ -12,12 +12,15 @@ from types import FrameType
 from typing import Any
 
 import numpy as np
+import pytest
 import trio
 
 import swarmp2p
 from swarmp2p import SwarmPeer
 from swarmp2p.testing.local_swarm import LocalSwarm, local_swarm
 from tests.peer.swarm_support import Average
+
+pytestmark = pytest.mark.integration
 
 PAGE = (Path(__file__).parents[1] / "docs/concepts/architecture.md").read_text(encoding="utf-8")
 PACKAGE = Path(swarmp2p.__file__).parent

@@ -4,6 +4,10 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
+pytestmark = pytest.mark.integration
+
 TOOL = Path(__file__).parent.parent / "tools" / "compare_syntax_trees.py"
 COMMAND = '@click.command("run")\ndef run():\n    "Help."\n'
 EQUIVALENT = {

@@ -4,6 +4,10 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
+pytestmark = pytest.mark.integration
+
 EXTRAS = {
     "torch": "swarmp2p/adapters/torch",
     "privacy": "swarmp2p/(adapters/torch_dp|ml/privacy/epsilon).py",

@@ -124,7 +124,7 @@ def test_troubleshooting_messages_exist_in_the_source() -> None:
     quoted = [text for row in rows for text in re.findall(r"`([^`]* [^`]*)`", row)]
     assert len(quoted) > 30
     for text in quoted:
-        pattern = "[^\n]*".join(map(re.escape, text.split("…")))
+        pattern = "[^\n]*".join(map(re.escape, text.strip("…").split("…")))
         assert re.search(pattern, said), f"nothing says {text!r}"
 
 

@@ -9,6 +9,8 @@ from dataclasses import fields
 from pathlib import Path
 from typing import Any
 
+import pytest
+
 from swarmp2p.core.config import Knobs
 
 ROOT = Path(__file__).parents[1]
@@ -37,6 +39,7 @@ def test_the_api_pages_show_exactly_the_public_names() -> None:
     assert sorted(re.findall(r"^::: (\S+)$", pages, re.MULTILINE)) == sorted(listed)
 
 
+@pytest.mark.integration
 def test_the_configuration_reference_is_up_to_date() -> None:
     command = [sys.executable, ROOT / "tools" / "docs" / "configuration.py", "--check"]
     result = subprocess.run(command, capture_output=True, text=True, check=False)

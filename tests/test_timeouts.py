@@ -33,6 +33,7 @@ def test_longest_round_trip_time_applies_until_its_context_exits() -> None:
     assert timeouts.longest_round_trip_time() == 0
 
 
+@pytest.mark.integration
 def test_every_network_timeout_is_scaled_for_latency() -> None:
     for path in Path(timeouts.__file__).parent.rglob("*.py"):
         source = path.read_text(encoding="utf-8")

@@ -12,6 +12,7 @@ for_uv: Callable[[dict[str, str], str], dict[str, str]] = TOOL["for_uv"]
 settings_of_pip: Callable[[], dict[str, str]] = TOOL["settings_of_pip"]
 
 
+@pytest.mark.integration
 def test_pip_config_and_environment_are_translated_for_uv(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     config = tmp_path / "pip.conf"
     config.write_text(

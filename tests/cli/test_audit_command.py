@@ -24,7 +24,9 @@ from swarmp2p.dataplane.content.unixfs import parse_cid
 from swarmp2p.testing.local_swarm import LOCAL_KNOBS, LocalSwarm, local_swarm
 from tests.peer.swarm_support import Average
 
-pytestmark = [  # py-libp2p leaves sockets and streams of an ended host to the garbage collector
+pytestmark = [
+    pytest.mark.integration,
+    # py-libp2p leaves sockets and streams of an ended host to the garbage collector
     pytest.mark.filterwarnings("ignore::ResourceWarning"),
     pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning"),
 ]

@@ -4,6 +4,7 @@ import json
 from pathlib import Path
 from typing import Any
 
+import pytest
 import trio
 from click.testing import CliRunner, Result
 
@@ -13,6 +14,8 @@ from swarmp2p.control.audit.history_checks import audit_on_chain_history
 from swarmp2p.control.terms.manifest_file import render
 from swarmp2p.core.types import VoteKind
 from tests.control.chain.paid_swarm import PaidSwarm, paid_swarm
+
+pytestmark = pytest.mark.integration
 
 
 def audit(*options: str) -> Result:

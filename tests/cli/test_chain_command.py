@@ -51,6 +51,7 @@ def test_network_options_require_validators(option: tuple[str, str], tmp_path: P
     assert "--fund requires --validators, and --rpc-nodes requires --validators" in result.output
 
 
+@pytest.mark.integration
 def test_chain_accepts_only_allowed_host_headers(tmp_path: Path) -> None:
     question = {"jsonrpc": "2.0", "id": 1, "method": "eth_chainId", "params": []}
     place = "--port", "0", "--home", str(tmp_path / "chain"), "--allow-host", "chain"

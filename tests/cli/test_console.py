@@ -33,6 +33,7 @@ def test_log_records_are_escaped():
     assert record.getMessage() == f"the node says {ESCAPED}"
 
 
+@pytest.mark.integration
 def test_an_unknown_key_cannot_control_the_terminal_or_forge_a_line(tmp_path):
     (tmp_path / "swarm.toml").write_text(f"{json.dumps(TITLE + chr(10) + 'ok')} = 1\n{render(TERMS)}")
     done = subprocess.run([sys.executable, "-m", "swarmp2p", "terms"], cwd=tmp_path, capture_output=True, check=False)

@@ -26,6 +26,8 @@ from swarmp2p.testing.local_swarm import local_swarm
 from tests.control.chain.paid_swarm import PaidSwarm, found_paid
 from tests.control.chain.swarm_on_chain import Wall
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.fixture(scope="module")
 def swarm(tmp_path_factory: pytest.TempPathFactory, chain_url: str) -> PaidSwarm:
@@ -178,9 +180,10 @@ import time
 import numpy as np
 
 class Slow:
-    weight = 10
+    weight, pause = 10, 0
     def train(self, interval):
-        time.sleep(0.1)
+        time.sleep(self.pause)
+        self.pause = 600  # The peer stays idle in its second round.
     def evaluate(self):
         return 0.5
     def get_weights(self):

@@ -42,6 +42,7 @@ def test_demo_rejects_the_folder_of_an_earlier_run(tmp_path: Path) -> None:
     assert "contains an earlier demo run" in result.output
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("options", "absent", "named"),
     [([], "sklearn", "swarmp2p[demo]"), (["--torch"], "torch", "swarmp2p[torch]")],
@@ -82,6 +83,7 @@ def test_masked_merges_take_two_rounds_and_members_train_in_the_first() -> None:
     assert DemoOptions(kill="leader", at="fetch", masked=True).kill_round == 2 * SIMULATED_CRASH_ROUND
 
 
+@pytest.mark.integration
 def test_digits_example_validates_the_demo_options() -> None:
     command = [sys.executable, "-m", "examples.digits", "--peers", "1"]
     refused = subprocess.run(command, capture_output=True, text=True, check=False)

@@ -22,6 +22,8 @@ from swarmp2p.dataplane.content.unixfs import cid, hash_file
 from tests.control.chain import signer
 from tests.control.terms.manifest_support import MINIMAL
 
+pytestmark = pytest.mark.integration
+
 TERMS = "Data never leaves a hospital.\n"
 NAMES = ("alice", "bob")
 

@@ -26,6 +26,7 @@ def run(*arguments: str | Path) -> Result:
     return CliRunner().invoke(cli, [str(argument) for argument in arguments])
 
 
+@pytest.mark.integration
 def test_join_validates_its_inputs_and_renews_while_the_home_is_in_use(tmp_path: Path, chain_url: str) -> None:
     weights = {"mean": np.zeros(3, np.float32)}
     with local_swarm(weights, ["alice", "bob"], folder=tmp_path, rpc=chain_url) as swarm:
@@ -60,6 +61,7 @@ def test_join_validates_its_inputs_and_renews_while_the_home_is_in_use(tmp_path:
         assert recorded_addresses(swarm.manifest, bob) == (ADDRESS,)
 
 
+@pytest.mark.integration
 def test_join_succeeds_despite_a_wrong_local_clock(
     tmp_path: Path, chain_url: str, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:

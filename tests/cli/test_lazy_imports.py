@@ -3,6 +3,10 @@
 import subprocess
 import sys
 
+import pytest
+
+pytestmark = pytest.mark.integration
+
 PROGRAM = """
 import sys
 from swarmp2p.cli.lazy_imports import install_lazy_modules

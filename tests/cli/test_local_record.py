@@ -29,7 +29,9 @@ from tests.cli.in_process import swarmp2p
 from tests.cli.local_record_support import find
 from tests.peer.swarm_support import Average
 
-pytestmark = [  # py-libp2p leaves the sockets of a closed host to the garbage collector.
+pytestmark = [
+    pytest.mark.integration,
+    # py-libp2p leaves the sockets of a closed host to the garbage collector.
     pytest.mark.filterwarnings("ignore::ResourceWarning"),
     pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning"),
 ]

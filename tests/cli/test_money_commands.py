@@ -29,6 +29,8 @@ from tests.control.chain.paid_swarm import PaidSwarm, found_paid, homes, paid_sw
 from tests.control.chain.swarm_on_chain import Wall
 from tests.peer.swarm_support import Average
 
+pytestmark = pytest.mark.integration
+
 UNITS = 10**18
 
 

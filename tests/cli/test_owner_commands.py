@@ -26,6 +26,8 @@ from tests.control.chain.multisig import Multisig, deploy_multisig
 from tests.control.chain.paid_swarm import found_paid
 from tests.control.chain.swarm_on_chain import Wall
 
+pytestmark = pytest.mark.integration
+
 SIGNER = f"{sys.executable} {Path(signer.__file__)}"
 STAKE = 50
 

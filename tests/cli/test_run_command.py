@@ -13,6 +13,8 @@ from swarmp2p.testing.local_swarm import local_swarm
 from tests.cli.in_process import swarmp2p
 from tests.cli.screen import on_a_terminal
 
+pytestmark = pytest.mark.integration
+
 BROKEN = """
 import numpy as np
 
@@ -29,10 +31,12 @@ class Broken:
 """
 
 
+# py-libp2p leaves sockets and streams of a closed host to the garbage collector.
+@pytest.mark.filterwarnings("ignore::ResourceWarning", "ignore::pytest.PytestUnraisableExceptionWarning")
 def test_new_member_gets_gas_and_sees_its_learners_traceback(
     tmp_path: Path, chain_url: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    (tmp_path / "learner.py").write_text(BROKEN)
+    (tmp_path / "broken.py").write_text(BROKEN)
     with local_swarm({"mean": np.zeros(3, np.float32)}, ["alice"], folder=tmp_path, rpc=chain_url) as swarm:
         assert swarmp2p(tmp_path, "key", "new", "--home", "carol") == 0
         capsys.readouterr()
@@ -43,12 +47,11 @@ def test_new_member_gets_gas_and_sees_its_learners_traceback(
         # The founder's peer is not running, but its home has the first model.
         (tmp_path / "carol" / "content").symlink_to(tmp_path / "alice" / "content")
         listen = ("--listen", "/ip4/127.0.0.1/tcp/0")
-        run = ("run", swarm.manifest, "learner:Broken", "--home", "carol", "--invitation", "carol.json", *listen)
-        command = [sys.executable, "-m", "swarmp2p", *map(str, run)]
-        failed = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False, timeout=600)
-    assert failed.returncode == 1
-    assert 'return {"mean": np.zeros(3, np.float32) [7]}' in failed.stderr
-    assert "Error: The learner raised" in failed.stderr
+        run = ("run", swarm.manifest, "broken:Broken", "--home", "carol", "--invitation", "carol.json", *listen)
+        assert swarmp2p(tmp_path, *run) == 1
+    error = capsys.readouterr().err
+    assert 'return {"mean": np.zeros(3, np.float32) [7]}' in error
+    assert "Error: The learner raised" in error
 
 
 LEARNER = """

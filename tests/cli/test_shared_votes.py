@@ -59,6 +59,7 @@ def test_a_short_vote_is_not_extended_and_an_expiring_one_is_renewed():
     ]
 
 
+@pytest.mark.integration
 def test_the_second_vote_to_stop_signs_the_first(tmp_path, chain_url, capsys):
     with local_swarm({"w": np.zeros(1, np.float32)}, ["a", "b"], folder=tmp_path, rpc=chain_url):
         for name in "ab":

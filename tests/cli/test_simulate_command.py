@@ -54,13 +54,17 @@ def simulate(folder: Path, *arguments: str) -> subprocess.CompletedProcess[str]:
     return subprocess.run(command, cwd=folder, capture_output=True, text=True, check=False, timeout=600)
 
 
-def test_simulate_prints_a_table_and_saves_a_plot_and_a_model(tmp_path: Path) -> None:
+@pytest.mark.integration
+def test_simulate_prints_a_table_and_saves_a_plot_and_a_model(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    (tmp_path / "averages.py").write_text(LEARNER)
     files = ("--plot", "curves.svg", "--export", "model.safetensors")
-    done = simulate(
-        tmp_path, "averages:Average", "--data", "averages:data", "--members", "4", "--rounds", "3", "--compare", *files
-    )
-    assert (done.returncode, done.stderr) == (0, "")
-    lines = [line.split() for line in done.stdout.splitlines()]
+    options = ("--data", "averages:data", "--members", "4", "--rounds", "3", "--compare")
+    code = swarmp2p(tmp_path, "simulate", "averages:Average", *options, *files)
+    output = capsys.readouterr()
+    assert (code, output.err) == (0, "")
+    lines = [line.split() for line in output.out.splitlines()]
     assert lines[0] == ["round", "error", "lowest", "highest", "seconds"]
     assert [line[:1] for line in lines[1:]] == [["1"], ["2"], ["3"], [], ["alone"], ["swarm"], ["central"]]
     assert lines[3][1] == "2.4375"  # the error halves in each round, for any partition
@@ -68,6 +72,7 @@ def test_simulate_prints_a_table_and_saves_a_plot_and_a_model(tmp_path: Path) ->
     assert "central" in (tmp_path / "curves.svg").read_text()
 
 
+@pytest.mark.integration
 def test_only_the_table_remains_on_the_terminal(tmp_path: Path) -> None:
     (tmp_path / "averages.py").write_text(LEARNER)
     command = [sys.executable, "-m", "swarmp2p", "simulate", "averages:Average", "--data=averages:data", "--rounds=2"]
@@ -75,6 +80,7 @@ def test_only_the_table_remains_on_the_terminal(tmp_path: Path) -> None:
     assert [line.split()[0] for line in shown if line] == ["round", "1", "2"]
 
 
+@pytest.mark.integration
 def test_ctrl_c_prints_the_completed_rounds(tmp_path: Path) -> None:
     done = simulate(tmp_path, "averages:Interrupted", "--data", "averages:data", "--json")
     assert done.returncode == 0

@@ -17,6 +17,8 @@ from swarmp2p.testing.local_swarm import local_swarm
 from tests.cli.in_process import swarmp2p
 from tests.sandbox.study_site import make_run, make_site
 
+pytestmark = pytest.mark.integration
+
 SCRIPT = """
 import numpy as np, swarmp2p
 
@@ -59,10 +61,10 @@ def start_run(stack, folder):
     return process
 
 
-@pytest.mark.parametrize("command", ["accept", "invite swarm.toml --ticket east", "vote program"])
-def test_the_sites_and_the_script_of_a_run_cannot_be_changed(folders, capsys, command):
-    assert swarmp2p(folders[0], *command.split()) == 1
-    assert f"run `swarmp2p study` in {StudyRunSettings.load(folders[0]).site}" in capsys.readouterr().err
+def test_the_sites_and_the_script_of_a_run_cannot_be_changed(folders, capsys):
+    for command in ("accept", "invite swarm.toml --ticket east", "vote program"):
+        assert swarmp2p(folders[0], *command.split()) == 1, command
+        assert f"run `swarmp2p study` in {StudyRunSettings.load(folders[0]).site}" in capsys.readouterr().err
 
 
 @pytest.mark.long

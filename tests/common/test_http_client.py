@@ -145,6 +145,7 @@ async def test_error_names_an_unusable_proxy_without_its_password(
     assert "hunter2" not in str(caught.value)
 
 
+@pytest.mark.integration
 async def test_private_ca_is_trusted_through_ssl_cert_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     authority, certificate = make_authority(tmp_path)
     with Server(certificate) as server:

@@ -45,6 +45,7 @@ trio.run(main, Path(sys.argv[1]))
 """
 
 
+@pytest.mark.integration
 def test_a_forked_worker_keeps_no_lock_or_port_of_a_killed_member(tmp_path):
     command = [sys.executable, "-c", MEMBER, tmp_path]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as member:
@@ -63,6 +64,7 @@ def test_a_forked_worker_keeps_no_lock_or_port_of_a_killed_member(tmp_path):
             socket.create_server(("127.0.0.1", port)).close()
 
 
+@pytest.mark.integration
 def test_a_forked_process_keeps_a_descriptor_that_reuses_the_number_of_a_lock(tmp_path):
     program = """
 import os, sys

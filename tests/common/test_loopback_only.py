@@ -6,6 +6,8 @@ import sys
 
 import pytest
 
+pytestmark = pytest.mark.integration
+
 CLIENT = """
 import socket, sys
 from swarmp2p.common.loopback_only import refuse_remote_connections

@@ -20,6 +20,7 @@ PYPROJECT = tomllib.loads((Path(__file__).parents[2] / "pyproject.toml").read_te
 AS_ON_WINDOWS = "import sys, click; sys.modules['fcntl'] = sys.modules['resource'] = None; sys.platform = 'win32'; "
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("code", ["from swarmp2p.cli import main; main()", "from swarmp2p import simulate"])
 def test_windows_users_are_sent_to_wsl(code):
     done = subprocess.run(

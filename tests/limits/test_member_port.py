@@ -30,6 +30,8 @@ from swarmp2p.project.ticket_server import MEMBERSHIP_OFFER_ROUTE
 from swarmp2p.testing.local_swarm import local_swarm
 from tests.limits.support import HOLDER, MEMBER, STRANGER, open_port, post, read_to_end, until
 
+pytestmark = pytest.mark.integration
+
 TICKET_REQUEST = b"POST /ticket/step HTTP/1.1\r\nHost: port\r\nContent-Length: 2\r\n\r\n{}"
 
 

@@ -60,6 +60,7 @@ async def test_idle_connections_do_not_block_the_dashboard(monkeypatch, caplog):
             assert (await client.get(url)).status_code == 200
 
 
+@pytest.mark.integration
 async def test_the_embedded_chain_limits_size_time_and_the_rate_of_other_machines(tmp_path, monkeypatch):
     monkeypatch.setattr(chain_server, "MAX_REQUESTS_PER_SECOND_PER_IP", 0.01)
     monkeypatch.setattr(chain_server, "MAX_REQUEST_BURST_PER_IP", 2)
@@ -83,6 +84,7 @@ async def test_the_embedded_chain_limits_size_time_and_the_rate_of_other_machine
         assert b"limit is 0.01 requests per second" in limited
 
 
+@pytest.mark.integration
 async def test_strangers_do_not_block_private_predictions(tmp_path, monkeypatch, caplog):
     caplog.set_level(logging.INFO, "swarmp2p")
     monkeypatch.setattr(server, "MAX_NOT_YET_AUTHORIZED_CONNECTIONS", 3)
@@ -102,6 +104,7 @@ def model(tmp_path):
     return model_of(tmp_path, network(2, 1), "values")
 
 
+@pytest.mark.integration
 async def test_private_predictions_pace_strangers_but_not_allowed_clients_or_members(tmp_path, model, monkeypatch):
     monkeypatch.setattr(server, "MAX_NEW_CONNECTION_BURST", 2)
     monkeypatch.setattr(server, "MAX_NEW_CONNECTIONS_PER_SECOND", 0.001)
@@ -123,6 +126,7 @@ async def test_private_predictions_pace_strangers_but_not_allowed_clients_or_mem
         assert waiting.cancelled_caught
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     "clients", [[ASKER] * 3, [ASKER, ASKER, HOLDER, HOLDER, MEMBER]], ids=["per client", "all clients"]
 )
@@ -146,6 +150,7 @@ async def test_a_question_beyond_the_limit_is_refused_at_once_until_another_one_
         await begin_question(clients[-1], "admitted")
 
 
+@pytest.mark.integration
 async def test_oversized_shares_are_refused_before_they_are_read(tmp_path, model):
     async with open_party(tmp_path, model) as party, await announce(party, 0) as channel:
         await channel.send_bytes((MAX_BULK_DATA_MESSAGE_BYTES + 1).to_bytes(4, "big"))
@@ -153,6 +158,7 @@ async def test_oversized_shares_are_refused_before_they_are_read(tmp_path, model
             await channel.receive()
 
 
+@pytest.mark.integration
 async def test_private_predictions_close_silent_connections(tmp_path, model, monkeypatch):
     monkeypatch.setattr(timeouts, "HANDSHAKE", 1.5)
     async with (

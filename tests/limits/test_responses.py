@@ -79,6 +79,7 @@ def many_values():
     return [OK + b"Content-Encoding: gzip\r\nContent-Length: %d\r\n\r\n" % len(body), body]
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("pieces", "timeout", "limit"),
     [

@@ -12,6 +12,8 @@ import pytest
 from swarmp2p.control.terms.invitation import Invitation
 from tests.mistakes.place import Place, check
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.mark.parametrize(
     ("line", "said"),

@@ -4,6 +4,8 @@ import pytest
 
 from tests.mistakes.place import Place
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.mark.parametrize(
     ("line", "said"),

@@ -14,6 +14,7 @@ from swarmp2p.ml.metrics import (
     pooled_site_metrics,
     wilson_interval,
 )
+from tests.long_runs import long_cases
 from tests.peer.evaluation.made_up import cases, pooled
 
 
@@ -96,7 +97,8 @@ def test_perfect_score_on_two_cases_has_a_wide_interval() -> None:
     assert cases(200, 200, skill=20).scores.estimates()["AUC"].low > 0.99
 
 
-@pytest.mark.parametrize("counts", [(3, 38), (40, 60)])
+@pytest.mark.integration
+@pytest.mark.parametrize("counts", [(3, 38), *long_cases([(40, 60)])])
 def test_auc_and_auc_difference_intervals_cover_the_true_value(counts: tuple[int, int]) -> None:
     """The two models have correlated errors. Scores are normally distributed, so the true AUC is known."""
     rng, truth, hits = np.random.default_rng(1), np.repeat([0, 1], counts), []
@@ -172,6 +174,7 @@ def test_numbers_that_spell_class_names_are_never_taken_for_positions() -> None:
             Cases(truth, said[:2], classes=classes)
 
 
+@pytest.mark.integration
 def test_the_auc_interval_of_many_small_sites_covers_the_truth() -> None:
     random, shift = np.random.default_rng(1), math.sqrt(2) * NormalDist().inv_cdf(0.95)
     covered = 0
@@ -184,6 +187,7 @@ def test_the_auc_interval_of_many_small_sites_covers_the_truth() -> None:
     assert 0.93 <= covered / 400 <= 0.99
 
 
+@pytest.mark.integration
 def test_the_balanced_accuracy_interval_of_many_small_classes_covers_the_truth() -> None:
     names, covered = tuple(map(str, range(20))), 0
     for right in np.random.default_rng(0).binomial(3, 0.9, (400, 20)).tolist():

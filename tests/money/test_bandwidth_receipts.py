@@ -98,6 +98,7 @@ def test_compaction_replaces_old_receipts_with_totals_per_swarm(store: TransferR
     assert read_bytes_served(tmp_path / "receipts.sqlite", ELSEWHERE, members) == {(1, ANN.address): 7}
 
 
+@pytest.mark.integration
 def test_compaction_does_not_hold_all_receipts_in_memory(store: TransferReceiptStore) -> None:
     clients = [Key.from_seed(f"client {index}") for index in range(40)]
     for round_ in range(1, 41):

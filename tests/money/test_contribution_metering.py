@@ -30,6 +30,7 @@ def measured(run: Run, *receipts: Any) -> Contributions:
     return tally_contributions(run.evidence.records, run.evidence.domain, sum_bytes_served(receipts))
 
 
+@pytest.mark.integration
 def test_contributions_match_the_audited_run(run: Run) -> None:
     report = run.audit()
     found = measured(run)

@@ -53,6 +53,7 @@ def test_proof_is_saved_once_and_round_trips(tmp_path: Path) -> None:
             MisconductProof.load(tmp_path / "bad.json", domain)
 
 
+@pytest.mark.integration
 async def test_peers_save_proof_when_a_member_equivocates(tmp_path: Path) -> None:
     """Dave runs an honest peer, while the test publishes conflicting claims with his key."""
     async with open_memory_swarm(start(SMALL), NAMES, rounds=1000, folder=tmp_path, seed=SEED) as swarm:
@@ -85,6 +86,7 @@ async def test_peers_save_proof_when_a_member_equivocates(tmp_path: Path) -> Non
         assert {MisconductProof.load(path, swarm.chain.domain).first.signer for path in found} == {dave.address}
 
 
+@pytest.mark.integration
 async def test_proof_slashes_the_stake_once(tmp_path: Path) -> None:
     with trio.fail_after(60):
         async with paid_swarm(tmp_path, 2, min_stake=50) as swarm:

@@ -15,6 +15,8 @@ from swarmp2p.money.payments import claim, open_money, read_meter, read_statemen
 from swarmp2p.money.settlement import UnpaidReason
 from tests.control.chain.paid_swarm import SUPPLY, PaidSwarm, paid_swarm
 
+pytestmark = pytest.mark.integration
+
 
 async def statement(swarm: PaidSwarm) -> PayStatement:
     """Read the statement, and check that its accounts add up to its totals."""

@@ -109,6 +109,7 @@ def test_conformance_check_names_the_violated_rule(policy: RewardPolicy, rule: s
         check_reward_policy(policy)
 
 
+@pytest.mark.integration
 async def test_deployed_policy_is_checked_against_its_python_version(tmp_path: Path) -> None:
     with trio.fail_after(120):
         async with paid_swarm(tmp_path, 1, policy="weight", f=0, min_updates=1) as swarm:

@@ -2,6 +2,7 @@
 
 from dataclasses import replace
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -154,6 +155,7 @@ def test_pending_settlements_skip_unmerged_rounds_in_bounded_steps() -> None:
     ]
 
 
+@pytest.mark.integration
 @given(
     st.lists(st.tuples(st.integers(1, 2 * MAX_ROUND_RANGE_PER_TRANSACTION), st.integers(1, 256)), max_size=60),
     st.integers(0, 3 * MAX_ROUND_RANGE_PER_TRANSACTION),

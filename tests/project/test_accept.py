@@ -21,6 +21,8 @@ from swarmp2p.project.invitation_ticket import InvitationTicket, current_unix_da
 from swarmp2p.project.ticket_server import MEMBERSHIP_OFFER_ROUTE, TicketStore
 from tests.project.inviter import Inviter, Offer
 
+pytestmark = pytest.mark.integration
+
 
 def replace_in_terms(old: str, new: str, when: Callable[[], object] = lambda: True) -> Callable[[Offer], None]:
     def alter(offer: Offer) -> None:

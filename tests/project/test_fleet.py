@@ -43,6 +43,7 @@ def redeem(ticket, device):
     return redeem_device_ticket(ticket, device / "swarm.toml", device / "home", print)
 
 
+@pytest.mark.integration
 def test_a_ticket_admits_one_key_once_and_devices_can_be_added(folder, tmp_path, chain_url, capsys):
     words = ["fleet", "--devices", "3", "--max-weight", "77", "--home", "home", "--listen", "127.0.0.1:0"]
     command = [sys.executable, "-m", "swarmp2p", *words, "--rpc", chain_url]

@@ -16,6 +16,8 @@ from swarmp2p.project.health_checks import CheckResult, estimate_peak_disk_bytes
 from swarmp2p.testing.local_swarm import LocalSwarm, local_swarm
 from tests.cli.in_process import swarmp2p
 
+pytestmark = pytest.mark.integration
+
 
 def check(swarm: LocalSwarm, name: str, *relays: str) -> dict[str, CheckResult]:
     findings: list[CheckResult] = []

@@ -49,6 +49,7 @@ def check_order(hub, folder, review, answer, has_signed):
     return text
 
 
+@pytest.mark.integration
 def test_accepting_a_ticket_fetches_models_after_approval_and_before_signing(inviter, hub, tmp_path, monkeypatch):
     monkeypatch.setattr(accept, "require_runnable_script", program_checks.require_runnable_script)
     (inviter.folder / f"program/{MODEL_LIST_FILE}").write_text(render_model_list([hub.model]))

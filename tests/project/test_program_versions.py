@@ -117,6 +117,7 @@ def test_sample_counts_are_rounded_to_two_significant_digits() -> None:
     assert [*map(round_to_two_significant_digits, (1, 99, 314, 996, 123_456))] == [1, 99, 310, 1000, 120_000]
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("said", [b"", b"[1]", b"{}", b'[["x"]]', pytest.param(b"[" * 1_000_000, id="deep"), b"\xff"])
 async def test_malformed_sync_response_does_not_crash_the_node(
     programs: TrainingScriptStore, said: bytes, monkeypatch: pytest.MonkeyPatch

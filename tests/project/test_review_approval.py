@@ -1,13 +1,12 @@
 """An approval covers exactly the bytes that were reviewed, for tickets and for program changes."""
 
 import hashlib
+import random
 import shutil
 from contextlib import contextmanager, nullcontext
 from dataclasses import replace
 
 import pytest
-from hypothesis import HealthCheck, given, settings
-from hypothesis import strategies as st
 
 from swarmp2p import ConfigError
 from swarmp2p.common.identity import Key
@@ -25,8 +24,14 @@ from tests.project.review_approval_support import DICTIONARY, SECOND, TERMS, Mem
 from tests.statistics import programs
 
 MARKER = "# nobody has read this line"
-EDITS = st.tuples(st.sampled_from(["replace", "insert", "delete"]), st.integers(0, 2**16), st.integers(1, 127))
-PROPERTY = settings(max_examples=25, derandomize=True, deadline=None, suppress_health_check=list(HealthCheck))
+
+
+def random_edits(refusals):
+    """Yield edits until six of them, with two refusals each, have passed the parsers and reached the review."""
+    rng = random.Random(0)
+    for kind in ("replace", "insert", "delete") * 10:
+        if refusals.count(ReviewDocumentChangedError) < 12:
+            yield kind, rng.randrange(2**16), rng.randrange(1, 128)
 
 
 def edited(data, edit):
@@ -39,7 +44,7 @@ def edited(data, edit):
 
 @contextmanager
 def restored(*folders):
-    """Put folders back afterwards, so that each example of a property starts from the same state."""
+    """Put folders back afterwards, so that each edit starts from the same state."""
     copies = [shutil.copytree(folder, folder.with_name(f"{folder.name}.copy")) for folder in folders]
     try:
         yield
@@ -71,13 +76,12 @@ def change_script(inviter):
     inviter.reopen()
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("target", ["train.py", "data.toml", "terms"])
 @pytest.mark.enforces("Only an approved training script")
 def test_no_changed_byte_of_a_ticket_is_approved(inviter, site, target):
     reviewed, refusals = (site / "REVIEW.md").read_bytes(), []
 
-    @PROPERTY
-    @given(EDITS)
     def check(edit):
         with restored(site, inviter.folder / "program"):
             if target == "terms":
@@ -93,7 +97,8 @@ def test_no_changed_byte_of_a_ticket_is_approved(inviter, site, target):
             assert not inviter.has_agreement()
             assert (site / "REVIEW.md").read_bytes() == reviewed
 
-    check()
+    for edit in random_edits(refusals):
+        check(edit)
     assert refusals.count(ReviewDocumentChangedError) >= 10, (
         "many edits have to be valid, or only the parsers were tested"
     )
@@ -103,11 +108,13 @@ def test_no_changed_byte_of_a_ticket_is_approved(inviter, site, target):
     assert inviter.has_agreement()
 
 
+@pytest.mark.integration
 def test_the_code_is_the_hash_of_the_text_below_it(site):
     below = (site / "REVIEW.md").read_bytes().split(b"\n", 2)[2]
     assert code_in(site / "REVIEW.md") == parse_approval_code(hashlib.sha256(below).hexdigest()[:25])
 
 
+@pytest.mark.integration
 def test_yes_without_a_code_approves_an_unchanged_review(inviter, site):
     append(site / "REVIEW.md", "Signed by the data protection officer.")
     inviter.accept(site, approving())
@@ -115,6 +122,7 @@ def test_yes_without_a_code_approves_an_unchanged_review(inviter, site):
     assert (site / "REVIEW.md").read_text().endswith("Signed by the data protection officer.\n")
 
 
+@pytest.mark.integration
 def test_a_change_shows_the_difference_and_needs_the_new_code(inviter, site):
     old, said = (site / "REVIEW.md").read_text(), []
     change_script(inviter)
@@ -133,6 +141,7 @@ def test_a_change_shows_the_difference_and_needs_the_new_code(inviter, site):
     assert old in [path.read_text() for path in site.glob("reviews/*/REVIEW.md")]
 
 
+@pytest.mark.integration
 def test_interactive_accept_fails_once_after_a_change_and_then_prompts(inviter, site):
     change_script(inviter)
     with pytest.raises(ReviewDocumentChangedError):
@@ -142,6 +151,7 @@ def test_interactive_accept_fails_once_after_a_change_and_then_prompts(inviter, 
     assert code_in(site / "REVIEW.md") in inviter.asked[0]
 
 
+@pytest.mark.integration
 def test_going_back_to_an_earlier_script_is_a_change_too(inviter, site):
     original = (inviter.folder / "program/train.py").read_text()
     change_script(inviter)
@@ -153,6 +163,7 @@ def test_going_back_to_an_earlier_script_is_a_change_too(inviter, site):
         inviter.accept(site, approving())
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("field", [{"days": 366.0}, {"max_weight": 1001}, {"you": "nord"}])
 def test_the_membership_is_part_of_the_review(inviter, site, field):
     inviter.alter = lambda offer: offer.update(field)
@@ -160,12 +171,14 @@ def test_the_membership_is_part_of_the_review(inviter, site, field):
         inviter.accept(site, approving())
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("setting", [{"sandboxed": False}, {"listen": ("0.0.0.0:4002",)}])
 def test_the_sites_settings_are_part_of_the_review(inviter, site, setting):
     with pytest.raises(ReviewDocumentChangedError):
         inviter.accept(site, approving(), **setting)
 
 
+@pytest.mark.integration
 def test_linking_data_keeps_yes_working_but_changes_the_code(inviter, site, tmp_path):
     code = code_in(site / "REVIEW.md")
     (tmp_path / "patients.csv").write_text("sick\n")
@@ -176,12 +189,14 @@ def test_linking_data_keeps_yes_working_but_changes_the_code(inviter, site, tmp_
     assert f"| `{tmp_path}/patients.csv` | read-only |" in (site / "REVIEW.md").read_text()
 
 
+@pytest.mark.integration
 def test_a_wrong_code_is_refused(inviter, site):
     with pytest.raises(ConfigError, match="does not match the review document"):
         inviter.accept(site, approving(parse_approval_code("0" * 25)))
     assert not inviter.has_agreement()
 
 
+@pytest.mark.integration
 def test_another_founder_may_arrive_but_not_be_replaced(inviter, tmp_path):
     tickets, site = TicketStore(inviter.home.path), tmp_path / "sued"
     for name, holder in (("nord", ""), ("west", Key.generate().address.hex())):
@@ -198,6 +213,7 @@ def test_another_founder_may_arrive_but_not_be_replaced(inviter, tmp_path):
         inviter.accept(site, declining())
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("is_changed", [False, True])
 def test_a_review_from_a_release_without_codes_counts(inviter, site, is_changed):
     shutil.rmtree(site / "reviews")
@@ -235,14 +251,13 @@ def member(tmp_path, monkeypatch):
     return member
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("target", ["train.py", "data.toml", "terms", "deadline"])
 @pytest.mark.enforces("Only an approved training script")
 def test_no_changed_byte_of_a_program_change_is_approved(member, target):
     review = member.path / "REVIEW-change-1.md"
     reviewed, refusals = review.read_bytes(), []
 
-    @PROPERTY
-    @given(EDITS)
     def check(edit):
         with restored(member.path):
             if target == "terms":
@@ -260,7 +275,8 @@ def test_no_changed_byte_of_a_program_change_is_approved(member, target):
             assert (member.signed, member.programs.read_state().accepted) == ([], set())
             assert review.read_bytes() == reviewed
 
-    check()
+    for edit in random_edits(refusals):
+        check(edit)
     assert refusals.count(ReviewDocumentChangedError) >= 10, (
         "many edits have to be valid, or only the parsers were tested"
     )
@@ -294,6 +310,7 @@ def test_the_next_change_after_an_approval_starts_afresh(member):
     assert code_in(member.path / "REVIEW-change-2.md") in asked[0]
 
 
+@pytest.mark.integration
 def test_a_changed_purpose_document_appears_in_the_difference(inviter, tmp_path):
     draft, site, said = inviter.folder / "draft.toml", tmp_path / "sued", []
     draft.write_text(draft.read_text().replace('purpose = "Trying', 'purpose_file = "purpose.md"\n# "Trying'))

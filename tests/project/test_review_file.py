@@ -1,8 +1,6 @@
 """What a review states, and what a partner refuses to take from a ticket's sender."""
 
 import logging
-import subprocess
-import sys
 from dataclasses import replace
 
 import click
@@ -26,6 +24,7 @@ from swarmp2p.project.security_review_privacy import privacy_guarantees_section
 from swarmp2p.project.ticket_server import MAX_SWARM_PURPOSE_FILE_BYTES, IssuedInvitationTicket, TicketStore
 from swarmp2p.sandbox.dry_run import TrainingScriptRunner
 from swarmp2p.testing.local_swarm import local_draft
+from tests.cli.in_process import swarmp2p
 from tests.control.terms.summary_support import DRAFT
 from tests.project.inviter import Declined, declining
 
@@ -54,6 +53,7 @@ def offer_nodes(inviter, key, address):
     inviter.alter = alter
 
 
+@pytest.mark.integration
 def test_review_lists_the_parties_with_their_text_escaped(inviter, review):
     parties = 'sued = { institution = "South | <b>Hospital</b>", contact = "[dpo](https://elsewhere.example)" }'
     (inviter.folder / "parties.toml").write_text(parties)
@@ -70,6 +70,7 @@ def test_an_invalid_list_of_parties_is_refused_with_an_example(tmp_path, text):
         read_member_contacts(tmp_path / "parties.toml")
 
 
+@pytest.mark.integration
 def test_a_privacy_budget_is_stated_as_agreed_and_not_enforced(inviter, review):
     with (inviter.folder / "draft.toml").open("a") as draft:
         draft.write("privacy.epsilon = 1\n")
@@ -81,6 +82,7 @@ def test_a_privacy_budget_is_stated_as_agreed_and_not_enforced(inviter, review):
     assert "The budget is not enforced" in described
 
 
+@pytest.mark.integration
 def test_ports_encryption_and_the_ledger_follow_the_settings(review, chain_url, tmp_path):
     text = review(listen=("127.0.0.1:4005",), sandboxed=False)
     assert "| `127.0.0.1:4005` | This machine only |" in text
@@ -90,6 +92,7 @@ def test_ports_encryption_and_the_ledger_follow_the_settings(review, chain_url, 
     assert load_peer_network_options(tmp_path / "sued/me")["listen"] == ["127.0.0.1:4005"]
 
 
+@pytest.mark.integration
 def test_the_node_listens_on_the_port_that_the_review_states(review, tmp_path):
     text, home = review(), tmp_path / "sued/me"
     (address,) = load_peer_network_options(home)["listen"]
@@ -97,6 +100,7 @@ def test_the_node_listens_on_the_port_that_the_review_states(review, tmp_path):
     assert load_peer_network_options(home, announce=["node.example:443"]) == {"announce": ["node.example:443"]}
 
 
+@pytest.mark.integration
 def test_settings_that_change_after_the_approval_are_pointed_out(inviter, tmp_path, caplog):
     site = ProjectDir(tmp_path / "sued")
     inviter.accept(site.path)
@@ -117,6 +121,7 @@ def test_settings_that_change_after_the_approval_are_pointed_out(inviter, tmp_pa
     )
 
 
+@pytest.mark.integration
 def test_the_key_is_encrypted_if_there_is_a_password(review, tmp_path, monkeypatch):
     # The cost of the real key derivation would be paid for each request of this test.
     from eth_account import Account
@@ -132,6 +137,7 @@ def test_the_key_is_encrypted_if_there_is_a_password(review, tmp_path, monkeypat
             key_of(home)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     "url",
     [
@@ -151,6 +157,7 @@ def test_the_sender_cannot_name_a_local_or_hidden_host(inviter, review, tmp_path
     )
 
 
+@pytest.mark.integration
 def test_other_hosts_that_the_sender_names_are_listed(inviter, review):
     offer_nodes(inviter, "rpc", "https://node.example/rpc")
     text = review()
@@ -158,6 +165,7 @@ def test_other_hosts_that_the_sender_names_are_listed(inviter, review):
     assert "The inviter chose `https://node.example`" in text
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("field", "value", "refusal"),
     [
@@ -180,6 +188,7 @@ def test_an_offer_beyond_a_limit_is_refused_before_any_download(inviter, tmp_pat
     assert sorted(path.name for path in (tmp_path / "sued").iterdir()) == ["data", "me"]
 
 
+@pytest.mark.integration
 def test_a_script_that_cannot_be_reviewed_is_refused(inviter, tmp_path):
     (inviter.folder / "program/train.py").write_bytes(b"x = 1  # a comment\rsend()\n")
     inviter.reopen()
@@ -188,6 +197,7 @@ def test_a_script_that_cannot_be_reviewed_is_refused(inviter, tmp_path):
     assert not (tmp_path / "sued/program").exists()
 
 
+@pytest.mark.integration
 def test_the_sender_cannot_choose_an_existing_folder(inviter, tmp_path, monkeypatch):
     (tmp_path / "site/heart/data").mkdir(parents=True)
     (tmp_path / "site/heart/data/another_study.csv").write_text("patients")
@@ -232,12 +242,13 @@ def test_an_incomplete_approval_is_a_usage_error(word, yes):
         _split_ticket_and_approval_code((word,), yes)
 
 
-def test_a_usage_error_of_accept_has_no_traceback(inviter, tmp_path):
-    command = [sys.executable, "-m", "swarmp2p", "accept", str(inviter.ticket), "--home", "other"]
-    done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
-    assert (done.returncode, done.stderr.count("\n")) == (2, 1)
+@pytest.mark.integration
+def test_a_usage_error_of_accept_has_no_traceback(inviter, tmp_path, capsys):
+    code = swarmp2p(tmp_path, "accept", inviter.ticket, "--home", "other")
+    assert (code, capsys.readouterr().err.count("\n")) == (2, 1)
 
 
+@pytest.mark.integration
 def test_disclosure_choices_are_reviewed_and_remembered(inviter, review, tmp_path):
     site = tmp_path / "sued"
     assert "by class (also by predicted risk and subgroup, if the script asks for that), and its package" in review()
@@ -261,6 +272,7 @@ def test_disclosure_choices_are_reviewed_and_remembered(inviter, review, tmp_pat
     assert "Only if this site passes `--tell`" in (site / "REVIEW.md").read_text()
 
 
+@pytest.mark.integration
 def test_the_folder_of_an_interrupted_accept_is_used_again(inviter, tmp_path, monkeypatch):
     (tmp_path / "site/heart/me").mkdir(parents=True)
     (tmp_path / "site/heart/me/accepted.json.tmp").write_text("{")

@@ -34,6 +34,7 @@ async def status_of(server, inviter, route, **request):
     return (await server.answer(HOLDER.address, route, body.encode()))[0]
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("for_devices", [False, True])
 async def test_malformed_request_is_answered_with_400(inviter, for_devices):
     home, draft = inviter.home, inviter.desk.current_draft()
@@ -49,6 +50,7 @@ async def test_malformed_request_is_answered_with_400(inviter, for_devices):
     assert await status_of(server, inviter, MEMBERSHIP_OFFER_ROUTE, field_of_a_later_release=1) == 200
 
 
+@pytest.mark.integration
 async def test_agreement_needs_the_ticket_holders_own_signature(inviter):
     await status_of(inviter.desk, inviter, MEMBERSHIP_OFFER_ROUTE)
     draft = inviter.desk.current_draft()
@@ -58,6 +60,7 @@ async def test_agreement_needs_the_ticket_holders_own_signature(inviter):
         assert (status, inviter.has_agreement()) == (expected, expected == 200)
 
 
+@pytest.mark.integration
 def test_malformed_offer_ends_accept_with_a_config_error(inviter, tmp_path):
     for name, value in product(OFFER_FIELDS, MALFORMED):
         inviter.alter = lambda offer, change={name: value}: offer.update(change)

@@ -45,6 +45,7 @@ def deprecated(name: str) -> Iterator[None]:
     assert {warning.filename for warning in caught} == {__file__}
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("version", [1, 2, 3])
 async def test_the_contract_client_reads_the_leaders(tmp_path, version):
     async with swarm(tmp_path, 3, contracts=version) as founded:
@@ -80,6 +81,7 @@ async def test_the_rpc_client_changes_nodes_on_request():
         assert await rpc.block_number() == 9
 
 
+@pytest.mark.integration
 async def test_a_token_takes_a_sender_or_a_custom_account(tmp_path):
     @dataclass
     class Custom(Account):
@@ -167,6 +169,7 @@ def test_a_draft_takes_the_cid_of_its_terms():
     assert (changed.purpose_cid, changed.purpose_file) == (cid(bytes(32), 10), None)
 
 
+@pytest.mark.integration
 async def test_a_chain_is_checked_against_the_given_clock(tmp_path):
     def ahead():
         return time.time() + 1000
@@ -176,6 +179,7 @@ async def test_a_chain_is_checked_against_the_given_clock(tmp_path):
             await check_chain(endpoint.url, endpoint.chain_id, clock=ahead)
 
 
+@pytest.mark.integration
 async def test_a_memory_swarm_renews_a_membership_and_names_leaders(tmp_path):
     async with open_memory_swarm(start(3), ["alice", "bob"], rounds=1, folder=tmp_path, founders=2) as founded:
         controls = {name: founded.chain.control(key.address) for name, key in founded.keys.items()}
@@ -201,6 +205,7 @@ def test_a_history_takes_the_positional_arguments_of_both_releases():
     assert (later.parts, later.final, later.interrupted) == (rows, weights, True)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("record", RECORDS, ids=lambda path: path.stem)
 async def test_a_swarm_trains_on_a_control_with_only_the_members_of_a_release(tmp_path, record):
     """The contract's model serves each member that the release's `Control` had, and nothing else."""

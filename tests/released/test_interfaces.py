@@ -17,6 +17,8 @@ from tests.released.interfaces import (
     parse_package,
 )
 
+pytestmark = pytest.mark.integration
+
 RECORDS = {
     path.stem.partition("_")[2]: json.loads(path.read_text(encoding="utf-8"))
     for path in sorted(Path(__file__).parent.glob("interfaces_*.json"))

@@ -59,6 +59,7 @@ def test_members_see_every_site_and_the_warning():
     assert [row[1][0] for row in tables["Subgroups: origin"].rows[-4:]] == [*"abcd"]
 
 
+@pytest.mark.integration
 def test_the_report_has_plots_a_checklist_and_a_file_for_each_table():
     files = report_of(board_with(site(400, 0), site(400, 1, scale=0.5)))
     page = files.pop("report.html")
@@ -120,6 +121,7 @@ def counts_that_follow_from(details, rows):
         yield from rest if any(rest := total - np.sum(cells, axis=0)) else ()
 
 
+@pytest.mark.integration
 def test_no_small_count_can_be_recovered_by_differencing(monkeypatch):
     for module in ("swarmp2p.ml.detail_summary", "swarmp2p.reporting.site_results"):
         monkeypatch.setattr(f"{module}.PUBLISHED_METRIC_DECIMALS", 12)
@@ -140,6 +142,7 @@ def test_no_small_count_can_be_recovered_by_differencing(monkeypatch):
     )
 
 
+@pytest.mark.integration
 def test_no_file_of_the_report_depends_on_a_small_count():
     def report(positives, in_rare_group):
         truth = [1] * positives + [0] * (41 - positives)

@@ -82,6 +82,7 @@ def test_public_rows_are_identical_for_every_small_class_count() -> None:
     assert (others["name"], others["classes"]) == ("together, without site 0", {"0": 62, "1": 130})
 
 
+@pytest.mark.integration
 def test_no_total_narrows_a_small_count_down() -> None:
     counts_by_total: dict[int, set[int]] = {}
     for small, other in product(range(10), range(1, 31)):

@@ -21,6 +21,7 @@ from swarmp2p.reporting.view_model import (
     downsample_indices,
 )
 from tests.control.audit.eventful_run import LEFT_BEHIND, LINEAGE, eventful_run
+from tests.long_runs import long_cases
 from tests.reporting.told_swarm import SECONDS, ToldSwarm, merging
 
 
@@ -33,6 +34,7 @@ def eventful() -> DashboardState:
     return DashboardState(run.manifest, names, past, run.evidence.view, run.evidence.domain)
 
 
+@pytest.mark.integration
 def test_models_page_shows_the_lineage_and_abandoned_branches(eventful: DashboardState) -> None:
     rows = build_models_page(eventful, None, 100)["rows"]
     assert [row["round"] for row in rows] == [9, 7, 6, 4, 3, 2, 1, 0]
@@ -47,6 +49,7 @@ def test_models_page_shows_the_lineage_and_abandoned_branches(eventful: Dashboar
     assert by_round[9]["head"]
 
 
+@pytest.mark.integration
 def test_models_page_lists_the_signers_of_each_slice(eventful: DashboardState) -> None:
     for row in build_models_page(eventful, None, 100)["rows"][:-1]:
         signed = [slice_ for each in row["merged_by"] for slice_ in each["slices"]]
@@ -54,6 +57,7 @@ def test_models_page_lists_the_signers_of_each_slice(eventful: DashboardState) -
         assert {each["name"] for each in row["merged_by"]} <= {"alice", "bob", "carol", "dave", "erin"}
 
 
+@pytest.mark.integration
 def test_events_page_lists_membership_changes_and_votes_in_order(eventful: DashboardState) -> None:
     rows = build_events_page(eventful, None, 100)["rows"][::-1]
     told = [(row["kind"], row["round"], row["name"]) for row in rows if row["kind"] != "joined"]
@@ -73,6 +77,7 @@ def test_events_page_lists_membership_changes_and_votes_in_order(eventful: Dashb
     ]
 
 
+@pytest.mark.integration
 def test_overview_shows_member_status_and_the_stop_reason(eventful: DashboardState) -> None:
     found = build_swarm_overview(eventful)
     assert found["ended"]["reason"] == "max_rounds"
@@ -145,14 +150,16 @@ def test_vote_only_swarm_shows_votes_but_no_metrics(tmp_path: Path) -> None:
         plot_rounds(board, tmp_path / "curves.svg")
 
 
-def test_responses_stay_small_with_a_hundred_thousand_events() -> None:
-    swarm = ToldSwarm(100, 1000, expels=300, idles=400, goes_back=700)
-    assert len(swarm.records) > 100_000
+@pytest.mark.integration
+@pytest.mark.parametrize("rounds", [260, *long_cases([1000])])
+def test_responses_stay_small_in_a_long_run_of_a_hundred_members(rounds: int) -> None:
+    swarm = ToldSwarm(100, rounds, expels=100, idles=150, goes_back=200)
+    assert len(swarm.records) > 100 * rounds
     board = swarm.board()
     found = build_metric_curves(board)
     assert len(found["rounds"]) == len(found["swarm"]) == MAX_CURVE_POINTS
     assert all(len(each["values"]) == MAX_CURVE_POINTS for each in found["members"])
-    assert not {698, 699} & set(found["rounds"]), "they were left behind"
+    assert not {198, 199} & set(found["rounds"]), "they were left behind"
     sizes = [
         len(json.dumps(each))
         for each in (

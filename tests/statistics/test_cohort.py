@@ -11,6 +11,7 @@ from tests.statistics.cohort_support import assert_all_groups_equal_pandas
 from tests.statistics.report_cases import describe, prepare_sites, read_heart
 
 
+@pytest.mark.integration
 def test_the_heart_data_equal_pandas_and_cause_no_warning():
     assert assert_all_groups_equal_pandas(read_heart(), "ill").warnings == ()
 

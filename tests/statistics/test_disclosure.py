@@ -28,6 +28,8 @@ from tests.statistics.report_outputs import (
     read_tables,
 )
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.fixture(scope="module")
 def rare():

@@ -42,6 +42,7 @@ def assert_equals_pooled(results, table):
     assert results.cohort.overall.columns["age"].mean == pytest.approx(table.age.mean(), rel=1e-12)
 
 
+@pytest.mark.integration
 def test_three_analyses_run_side_by_side_with_secure_aggregation(tmp_path):
     analysis = COHORT + REGRESSION + SURVIVAL
     learners = make_learners(PATIENTS, analysis) | {"Zürich 1": make_learner(PATIENTS, 1, analysis, min_count=25)}
@@ -75,6 +76,7 @@ def test_an_unfinished_analysis_is_reported_as_such():
     assert "max_rounds" in read_statistics(start()[1]).errors["regression"]
 
 
+@pytest.mark.integration
 def test_sites_that_restart_in_every_round_get_the_same_result(tmp_path):
     _, model = start(rounds=0)
     for _ in range(10):

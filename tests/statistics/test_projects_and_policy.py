@@ -58,6 +58,7 @@ def test_the_built_in_script_is_the_released_one():
     )
 
 
+@pytest.mark.integration
 def test_a_new_project_is_simulated_without_any_edit(tmp_path, monkeypatch):
     table = PATIENTS.assign(hospital=PATIENTS.site.map(dict(enumerate(["Bern", "Basel", "Chur"]))))
     table.loc[table.hospital == "Chur", "age"] *= 12
@@ -223,11 +224,13 @@ def test_the_policy_leaves_anything_else_to_a_person(store, additions, policy, r
     assert reason in summarize_study(study, None)
 
 
+@pytest.mark.integration
 def test_a_cohort_table_keeps_the_timeout_that_earlier_releases_pre_approve(store):
     plan, _ = draft(store)
     assert planned_terms(plan, 4).collect_timeout == 600
 
 
+@pytest.mark.integration
 def test_other_drafts_readmit_a_crashed_site_quickly_and_can_be_pre_approved(store):
     plan, program = draft(store, statistics="all")
     assert planned_terms(plan, 4).collect_timeout == 30

@@ -39,6 +39,7 @@ def test_an_archived_model_gives_the_pooled_results(version, tmp_path):
     assert results.survival.cox.coefficients[0].estimate.value == pytest.approx(cox.params[0])
 
 
+@pytest.mark.integration
 def test_the_current_format_has_the_archived_tensors_and_counts(tmp_path):
     folder, model, table = unpack(FORMAT_VERSION, tmp_path)
     analysis, dictionary = ((folder / name).read_text() for name in ("analysis.toml", "data.toml"))

@@ -16,6 +16,7 @@ def find_row(text, start):
     return next(" ".join(line.split()) for line in text.splitlines() if " ".join(line.split()).startswith(start))
 
 
+@pytest.mark.integration
 def test_text_from_other_sites_is_escaped_and_stale_tables_are_removed(tmp_path):
     name = "=<script>$x^$\x1b[2J"
     table = simulate_patients()[["site", "stage", "ill"]]

@@ -38,6 +38,7 @@ from swarmp2p.studies.state import list_studies
 from swarmp2p.studies.store import DocumentStore
 from swarmp2p.studies.study_file import terms_text
 from swarmp2p.testing.local_swarm import local_draft
+from tests.cli.in_process import swarmp2p
 
 UNIT = Path(__file__).parents[2] / "examples" / "node" / "swarmp2p-serve.service"
 MARKUP = "<script>alert(1)</script>"
@@ -118,10 +119,11 @@ def test_the_kind_of_value_is_the_preferred_one_that_most_runs_have():
     assert choose_value_kind([RunResult()]) is None
 
 
-def test_report_lists_incidents_and_writes_files(north):
+@pytest.mark.integration
+def test_report_lists_incidents_and_writes_files(north, capsys):
     north.finish_first_run_without_west_and_fail_second()
-    command = [sys.executable, "-m", "swarmp2p", "report", "--json", "--out", "out"]
-    (setting,) = json.loads(subprocess.check_output(command, cwd=north.study.directory))["settings"]
+    assert swarmp2p(north.study.directory, "report", "--json", "--out", "out") == 0
+    (setting,) = json.loads(capsys.readouterr().out)["settings"]
     assert (setting["finished"], setting["planned"], setting["mean"]) == (1, 2, None)
     assert setting["notes"][:2] == ["fold=0: continued without west after round 4", "fold=0: results not fetched yet"]
     assert setting["notes"][2].startswith("fold=1: failed at west")
@@ -171,6 +173,7 @@ def test_systemd_accepts_the_unit(tmp_path):
     assert UNIT.name.encode() not in result.stderr
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("password", ["", pytest.param("password", marks=pytest.mark.long)])
 def test_the_command_of_the_unit_serves_metrics_and_a_dashboard_without_a_chain(north, password):
     unit, (port, metrics_port) = configparser.ConfigParser(interpolation=None), free_ports(2)

@@ -173,6 +173,7 @@ def test_another_review_code_creates_no_keys(tmp_path):
     assert not pending_validators(stores[1]).home.exists()
 
 
+@pytest.mark.integration
 def test_a_child_runs_only_once_and_ends_with_its_killed_parent(tmp_path):
     async def start_another():
         async with run_exclusively(["true"], tmp_path / "lock", tmp_path / "log"):

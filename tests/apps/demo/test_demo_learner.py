@@ -8,6 +8,8 @@ from swarmp2p.apps.demo.data import DigitImageDataset, part_of, split
 from swarmp2p.apps.demo.learner import BATCH_SIZE, DigitsLearner, first_weights
 from swarmp2p.apps.demo.torch_learner import TorchLearner
 
+pytestmark = pytest.mark.integration
+
 DATA, HELD_OUT = split(1)
 
 

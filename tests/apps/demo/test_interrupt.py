@@ -6,6 +6,10 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
+pytestmark = pytest.mark.integration
+
 
 def running_in(folder: Path) -> set[str]:
     """Return the command lines of other processes that mention `folder`."""

@@ -9,6 +9,8 @@ from swarmp2p.apps.private_inference.secret_sharing import MAX_INPUT_MAGNITUDE
 from swarmp2p.core.errors import NoAnswer
 from tests.apps.private_inference.party import forward, markov, model_of, network, open_party, values_of
 
+pytestmark = pytest.mark.integration
+
 CLOSE = {"atol": 1e-6, "rtol": 1e-12}
 
 

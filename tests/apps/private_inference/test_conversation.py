@@ -24,6 +24,8 @@ from swarmp2p.core.errors import ConfigError, NoAnswer
 from tests.apps.private_inference.conversation_support import NAMES, announce
 from tests.apps.private_inference.party import KEYS, model_of, network, open_party, values_of
 
+pytestmark = pytest.mark.integration
+
 RECORD = [1.0, -2.0]
 
 

@@ -28,6 +28,8 @@ from swarmp2p.testing.local_swarm import LocalSwarm, local_swarm
 from tests.apps.private_inference.party import ASKER
 from tests.cli.in_process import swarmp2p
 
+pytestmark = pytest.mark.integration
+
 JOINED = ["alice", "bob", "carol"]
 MODEL = WeightsWithMetadata(
     {"weight": np.array([[0.5, -1.0]]), "bias": np.ones(1)}, columns=["age", "dose"], classes=["no", "yes"]

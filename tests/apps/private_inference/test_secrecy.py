@@ -32,6 +32,8 @@ from swarmp2p.apps.private_inference.secret_sharing import (
 from swarmp2p.common.identity import Key
 from tests.apps.private_inference.party import ASKER, KEYS, markov, model_of, network, open_party
 
+pytestmark = pytest.mark.integration
+
 COPIES = 32
 MODULI = (2**8, 2**64, 2**128, 2**256, FIELD_PRIME)
 """Numbers are compared in full and by their low bits."""

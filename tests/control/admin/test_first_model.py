@@ -52,6 +52,7 @@ def test_swarm_name_is_unicode_normalized(tmp_path: Path) -> None:
     assert len(cids) == 1
 
 
+@pytest.mark.integration
 async def test_deployment_uses_the_rule_version_that_founders_signed(tmp_path: Path, chain_url: str) -> None:
     """A draft without a version means the newest one, which a founder with an earlier release did not know."""
     model = tmp_path / "model.safetensors"
@@ -68,6 +69,7 @@ async def test_deployment_uses_the_rule_version_that_founders_signed(tmp_path: P
             assert store.has(signed.genesis)
 
 
+@pytest.mark.integration
 async def test_deployment_uses_the_contract_version_that_founders_signed(tmp_path: Path, chain_url: str) -> None:
     model = tmp_path / "model.safetensors"
     save_file({"bias": np.zeros(2, np.float32)}, model)

@@ -24,6 +24,8 @@ from tests.control.audit.eventful_run import eventful_run
 from tests.control.audit.eventful_support import OTHER, change, found, with_call, with_vote
 from tests.control.audit.honest_run import Run
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.fixture(scope="module")
 def run() -> Run:

@@ -27,6 +27,9 @@ from tests.control.audit.eventful_run import LEFT, LEFT_BEHIND, LINEAGE, NAMES
 from tests.control.audit.eventful_support import OTHER, change, found, with_call
 from tests.control.audit.eventful_support import run as run
 from tests.control.audit.honest_run import Chunks, Run
+from tests.long_runs import long_cases
+
+pytestmark = pytest.mark.integration
 
 MERGED_ROUNDS = sorted([*LINEAGE, *LEFT_BEHIND])
 
@@ -173,8 +176,14 @@ UNVERIFIED_FIELDS: dict[type, tuple[str, ...]] = {
 }
 
 
-def test_every_field_of_every_record_is_checked(run: Run) -> None:
+@pytest.mark.parametrize("stride", [4, *long_cases([1])])
+def test_every_field_of_every_record_is_checked(run: Run, stride: int) -> None:
+    """Of each type of record, the last one and every `stride`th one are tampered with."""
+    places_by_type: dict[type, list[int]] = {}
     for place, record in enumerate(run.evidence.records):
+        places_by_type.setdefault(type(record), []).append(place)
+    for place in {place for places in places_by_type.values() for place in (*places[::stride], places[-1])}:
+        record = run.evidence.records[place]
         for name in (field.name for field in fields(record)):
             if name in UNVERIFIED_FIELDS.get(type(record), ()) or (name == "call" and not getattr(record, name)):
                 continue

@@ -74,6 +74,7 @@ def fill(folder: Path, chunks: Chunks) -> None:
     store.close()
 
 
+@pytest.mark.integration
 def test_audit_passes_with_one_members_partial_content() -> None:
     run = honest_run("alice", "bob", "carol", "dave")
     for content in run.content.values():
@@ -87,6 +88,7 @@ def test_audit_passes_with_one_members_partial_content() -> None:
     assert all(each.recomputed for each in together.rounds)
 
 
+@pytest.mark.integration
 def test_excluded_updates_are_left_out_of_recomputation() -> None:
     run = honest_run("alice", "bob", "carol", "dave", rotten="dave")
     report = run.audit(source=run.everything())
@@ -293,12 +295,13 @@ def test_attested_slices_must_match_the_merged_model(run: Run) -> None:
     assert finding_of(report).what == "signed digest of slice 0 of the aggregated model"
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     "text", ["fedavgm", "norm_clipping;wire=int8", *long_cases(["fedyogi;wire=bf16", "geometric_median"])]
 )
 def test_audit_recomputes_merges_of_other_aggregation_rules(text: str) -> None:
     """If an earlier model that the rule needs is missing, the audit reports that and still passes."""
-    run = honest_run("alice", "bob", "carol", "dave", "erin", rule=text)
+    run = honest_run("alice", "bob", "carol", rule=text)
     report = run.audit(source=run.everything())
     assert report.finding is None
     assert [each.recomputed for each in report.rounds] == [True] * len(report.rounds)

@@ -3,6 +3,8 @@
 from dataclasses import dataclass, field, replace
 from typing import Any
 
+import pytest
+
 from swarmp2p.common.identity import Key, keccak256
 from swarmp2p.control.audit.history_checks import audit_on_chain_history
 from swarmp2p.control.audit.report import AuditedTrainingRound, AuditReport
@@ -19,6 +21,8 @@ from swarmp2p.testing.fake_control_plane import (
     MemoryChain,
 )
 from swarmp2p.testing.local_swarm import local_draft
+
+pytestmark = pytest.mark.integration
 
 FAR = 2**40 - 1
 

@@ -4,6 +4,7 @@
 
 import json
 import sys
+from types import SimpleNamespace
 from typing import Any
 
 from swarmp2p.common.identity import Key
@@ -17,7 +18,9 @@ FAULTS = {
 
 
 def signed(key: Key, method: str, params: list[Any]) -> object:
-    """The import takes a second, and most calls do without."""
+    """Sign with eth_account, without the BLS modules that only its keystores need and that are slow to import."""
+    unused: Any = SimpleNamespace(G2ProofOfPossession=None, curve_order=0)
+    sys.modules.update({"py_ecc.bls": unused, "py_ecc.bls12_381": unused})
     from eth_account import Account
     from eth_account.messages import encode_defunct, encode_typed_data
 

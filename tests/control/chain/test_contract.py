@@ -34,6 +34,7 @@ async def _enrolled(s: Swarm) -> list[SwarmContract]:
     return contracts
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("version", [1, 2])
 async def test_two_rounds_and_an_abort_with_real_signatures(tmp_path: Path, version: int) -> None:
     async with swarm(tmp_path, 4, contracts=version) as s:
@@ -71,12 +72,14 @@ async def test_two_rounds_and_an_abort_with_real_signatures(tmp_path: Path, vers
         assert (await contracts[0].state()).head_round == 2
 
 
+@pytest.mark.integration
 async def test_domain_separator_matches_the_python_implementation(tmp_path: Path) -> None:
     async with swarm(tmp_path) as s:
         view = await s.contract(0).state()
         assert s.domain == domain_separator(Domain(s.chain_id, s.address, view.salt), keccak256)
 
 
+@pytest.mark.integration
 async def test_deadlines_follow_the_wall_clock(tmp_path: Path) -> None:
     async with swarm(tmp_path, 3, min_updates=2, max_missed=1) as s:
         contracts = await _enrolled(s)
@@ -94,6 +97,7 @@ async def test_deadlines_follow_the_wall_clock(tmp_path: Path) -> None:
         assert view.block_timestamp == int(s.wall.now)
 
 
+@pytest.mark.integration
 async def test_abandoned_swarm_can_be_stopped_on_an_idle_chain(tmp_path: Path) -> None:
     """geth estimates gas at the latest block, which may predate the deadline."""
     async with swarm(tmp_path) as s:
@@ -108,6 +112,7 @@ async def test_abandoned_swarm_can_be_stopped_on_an_idle_chain(tmp_path: Path) -
         assert (await s.contract(0).state()).stop_reason is StopReason.ABANDONED
 
 
+@pytest.mark.integration
 async def test_rejected_calls_send_no_transaction_and_name_the_contract_error(tmp_path: Path) -> None:
     async with swarm(tmp_path) as s:
         contracts = await _enrolled(s)
@@ -130,6 +135,7 @@ async def test_rejected_calls_send_no_transaction_and_name_the_contract_error(tm
             await contracts[0].set_addresses(["/" + "x" * 256])
 
 
+@pytest.mark.integration
 async def test_insufficient_gas_funds_error_suggests_the_faucet(tmp_path: Path) -> None:
     async with swarm(tmp_path) as s:
         poor = Key.generate()
@@ -138,12 +144,14 @@ async def test_insufficient_gas_funds_error_suggests_the_faucet(tmp_path: Path) 
         assert "faucet" in caught.value.mend
 
 
+@pytest.mark.integration
 async def test_a_bad_configuration_is_refused_by_the_constructor(tmp_path: Path) -> None:
     async with swarm(tmp_path) as s:
         with pytest.raises(TransactionFailed, match="BadConfig"):
             await deploy_swarm_contract(s.rpc, s.keys[0].secret, config([s.keys[0].address], f=3))
 
 
+@pytest.mark.integration
 async def test_state_is_cached_until_it_changes(tmp_path: Path) -> None:
     async with swarm(tmp_path) as s:
         contract = s.contract(0)
@@ -165,6 +173,7 @@ async def test_state_is_cached_until_it_changes(tmp_path: Path) -> None:
         assert (await contract.wait_for_change(changed[0], 0.05)).members == changed[0].members
 
 
+@pytest.mark.integration
 async def test_wrong_chain_contract_or_manifest_is_rejected(tmp_path: Path) -> None:
     async with swarm(tmp_path) as s:
         with pytest.raises(WrongChain, match="No contract exists"):
@@ -181,6 +190,7 @@ async def test_wrong_chain_contract_or_manifest_is_rejected(tmp_path: Path) -> N
                 await SwarmContract(other, s.address, s.keys[0].secret).state()
 
 
+@pytest.mark.integration
 async def test_concurrent_transactions_get_distinct_nonces(tmp_path: Path) -> None:
     async with swarm(tmp_path) as s:
         contracts = await _enrolled(s)
@@ -191,6 +201,7 @@ async def test_concurrent_transactions_get_distinct_nonces(tmp_path: Path) -> No
         assert count == 14  # deployed, enrolled, twelve more
 
 
+@pytest.mark.integration
 async def test_unreachable_error_lists_all_nodes(tmp_path: Path) -> None:
     async with chain(tmp_path) as endpoint:
         url = endpoint.url
@@ -249,6 +260,7 @@ async def test_intents_of_votes_and_invitations_name_their_content(monkeypatch: 
     assert (intents[0], intents[3]) == (intents[2], intents[5])
 
 
+@pytest.mark.integration
 @pytest.mark.enforces("aggregation weight is capped")
 async def test_a_founder_cannot_raise_another_members_weight_cap(tmp_path: Path) -> None:
     async with swarm(tmp_path, 3) as s:
@@ -264,6 +276,7 @@ async def test_a_founder_cannot_raise_another_members_weight_cap(tmp_path: Path)
         await member.submit_update(1, b"\x07" * 32, 1001, 0, ValidationReportFlag(0))
 
 
+@pytest.mark.integration
 @pytest.mark.enforces("Every aggregated model is computed correctly")
 async def test_one_member_cannot_finalize_a_model_that_no_other_member_computed(tmp_path: Path) -> None:
     async with swarm(tmp_path, 2) as s:

@@ -25,6 +25,9 @@ from swarmp2p.dataplane.relay.rpc_proxy import (
 )
 from swarmp2p.testing.local_swarm import LocalSwarm, local_swarm
 from tests.control.chain.port_server import PortServer, port_server
+from tests.long_runs import long_cases
+
+pytestmark = pytest.mark.integration
 
 
 @asynccontextmanager
@@ -52,7 +55,7 @@ async def founders_port(swarm: LocalSwarm, *, lies: bool = False) -> AsyncIterat
             yield port
 
 
-@pytest.mark.parametrize("ports", [1, 3])
+@pytest.mark.parametrize("ports", [3, *long_cases([1])])
 def test_invitee_joins_through_rpc_proxies(
     ports: int, tmp_path: Path, chain_url: str, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -3,6 +3,7 @@
 from pathlib import Path
 from typing import Any
 
+import pytest
 import trio
 
 from swarmp2p.control.chain import history
@@ -11,6 +12,8 @@ from swarmp2p.control.chain.rpc import RpcClient
 from swarmp2p.core.contract_events import Merged, Updated
 from swarmp2p.core.types import ValidationReportFlag
 from tests.control.chain.swarm_on_chain import one_round, swarm
+
+pytestmark = pytest.mark.integration
 
 
 class ReorgNode:

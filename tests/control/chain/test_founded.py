@@ -19,6 +19,8 @@ from swarmp2p.core.treasury_types import TreasuryParameters
 from swarmp2p.core.types import NO_ADDRESS
 from tests.control.chain.paid_swarm import paid_swarm
 
+pytestmark = pytest.mark.integration
+
 
 async def test_mismatched_treasury_or_policy_is_rejected(tmp_path: Path) -> None:
     with trio.fail_after(60):

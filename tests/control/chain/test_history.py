@@ -15,6 +15,8 @@ from swarmp2p.core.errors import WrongChain
 from swarmp2p.core.types import ValidationReportFlag
 from tests.control.chain.swarm_on_chain import FAR, MERGED, NOW, SLICES, one_round, swarm
 
+pytestmark = pytest.mark.integration
+
 NO_REPORT = ValidationReportFlag(0)
 
 

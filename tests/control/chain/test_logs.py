@@ -11,6 +11,7 @@ from swarmp2p.control.chain.history import parse_block_range_limit, read_logs
 from swarmp2p.control.chain.json_rpc import JsonRpcResponseError
 from swarmp2p.control.chain.rpc import RpcClient
 from tests.control.chain.fake_node import node
+from tests.long_runs import long_cases
 
 LAST = 2_592_000
 REFUSALS = {
@@ -72,12 +73,13 @@ class Node:
             assert self.refused == tried
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("most", "message", "refusals"),
     [
         (10_000, "eth_getLogs is limited to a 10,000 range", 1),
         (5_000, "Requested range exceeds maximum RPC range limit", 6),
-        (800, "block range is too wide", 10),
+        *long_cases([(800, "block range is too wide", 10)]),
         (5_000, "query returned more than 10000 results", 6),
     ],
 )
@@ -95,6 +97,7 @@ async def test_range_shrinks_after_quicknode_http_413() -> None:
     await Node(10_000, refusal).read()
 
 
+@pytest.mark.integration
 async def test_misleading_limit_in_the_error_is_tolerated() -> None:
     provider = Node(7, JsonRpcResponseError("", -32000, "block range 99 is above 98, ask for 97 blocks", b""), 10_000)
     await provider.read()

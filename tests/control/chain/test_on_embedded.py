@@ -18,6 +18,8 @@ from swarmp2p.core.types import NO_DIGEST, Phase, ValidationReportFlag
 from tests.control.chain.fake_node import node
 from tests.control.chain.swarm_on_chain import Swarm, swarm
 
+pytestmark = pytest.mark.integration
+
 MODEL = b"\x07" * 32
 
 

@@ -25,6 +25,7 @@ pytestmark = [  # py-libp2p leaves sockets and streams of an ended host to the g
 ]
 
 
+@pytest.mark.integration
 async def test_state_uses_the_rollups_own_block_number(tmp_path: Path) -> None:
     with trio.fail_after(60):
         async with swarm(tmp_path) as made, RpcClient(made.rpc.urls, transport=Rollup(), poll_interval=0.05) as rpc:

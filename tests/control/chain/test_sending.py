@@ -51,6 +51,7 @@ async def _count(s: Swarm, member: int) -> int:
     return int(await s.rpc.call("eth_getTransactionCount", "0x" + s.keys[member].address.hex(), "latest"), 16)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("delivered", [False, True])
 async def test_a_lost_send_is_resumed_and_has_one_effect(
     tmp_path: Path, delivered: bool, monkeypatch: pytest.MonkeyPatch
@@ -84,6 +85,7 @@ async def test_a_lost_send_is_resumed_and_has_one_effect(
         assert len((await s.contract(1).state()).members) == 1
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("delivered", [False, True])
 async def test_a_restarted_peer_sends_the_same_bytes_again(tmp_path: Path, delivered: bool) -> None:
     async with swarm(tmp_path / "chain") as s:
@@ -104,6 +106,7 @@ async def test_a_restarted_peer_sends_the_same_bytes_again(tmp_path: Path, deliv
         journal.close()
 
 
+@pytest.mark.integration
 async def test_a_journaled_transaction_whose_nonce_is_taken_is_dropped(tmp_path: Path) -> None:
     async with swarm(tmp_path / "chain") as s:
         journal = CrashRecoveryJournal(tmp_path / "journal.sqlite")
@@ -119,6 +122,7 @@ async def test_a_journaled_transaction_whose_nonce_is_taken_is_dropped(tmp_path:
         journal.close()
 
 
+@pytest.mark.integration
 async def test_nonce_is_refetched_after_another_sender_used_it(tmp_path: Path) -> None:
     async with swarm(tmp_path) as s:
         first, second = s.contract(0), s.contract(0)
@@ -129,6 +133,7 @@ async def test_nonce_is_refetched_after_another_sender_used_it(tmp_path: Path) -
         assert await first.addresses() == {s.keys[0].address: ("/ip4/192.0.2.3/tcp/1",)}
 
 
+@pytest.mark.integration
 async def test_canceled_transaction_does_not_break_the_next_one(tmp_path: Path) -> None:
     async with swarm(tmp_path) as s:
         contract = s.contract(0)

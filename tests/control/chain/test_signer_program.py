@@ -16,6 +16,8 @@ from swarmp2p.core.messages import Vote
 from swarmp2p.core.types import NO_ADDRESS, VoteKind
 from tests.control.chain import signer
 
+pytestmark = pytest.mark.integration
+
 PROGRAM = f"{sys.executable} {Path(signer.__file__)}"
 KEY = Key.from_seed("in hardware")
 DOMAIN = Domain(1337, b"\xc0" * 20, b"\x05" * 32)
@@ -23,7 +25,7 @@ VOTE = Vote(VoteKind.STOP, NO_ADDRESS, 0, 3, 1_900_000_000)
 
 
 async def test_external_signer_signs_messages_and_transactions() -> None:
-    account = SignerProgram.open(f"{PROGRAM} 'in hardware'")
+    account = SignerProgram.open(f"{PROGRAM} 'in hardware' greets")
     assert account.address == KEY.address
     signature = await account.sign_message(VOTE, DOMAIN)
     assert (
@@ -34,12 +36,8 @@ async def test_external_signer_signs_messages_and_transactions() -> None:
         assert decode_transaction(await account.sign_transaction(transaction, 1337)) == transaction
 
 
-async def test_signer_output_before_the_response_is_tolerated() -> None:
-    account = SignerProgram.open(f"{PROGRAM} 'in hardware' greets")
-    signature = await account.sign_message(VOTE, DOMAIN)
-    assert (
-        recover_address(signing_digest(VOTE, domain_separator(DOMAIN, keccak256), keccak256), signature) == KEY.address
-    )
+def test_signer_output_before_the_response_is_tolerated() -> None:
+    assert SignerProgram.open(f"{PROGRAM} 'in hardware' greets").address == KEY.address
 
 
 @pytest.mark.parametrize(

@@ -52,6 +52,8 @@ from tests.control.chain.paid_swarm import SUPPLY, PaidSwarm, paid_swarm
 from tests.control.chain.quiet_node import Quiet
 from tests.money.ledger import Ledger
 
+pytestmark = pytest.mark.integration
+
 
 def bare(record: VoteOutcomeEvent | Left) -> SwarmContractEvent:
     """The event without its timestamp and call."""

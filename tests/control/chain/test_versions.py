@@ -125,6 +125,7 @@ async def deploy_version_stub(made: Swarm, version: int) -> bytes:
     return receipt.contract
 
 
+@pytest.mark.integration
 async def test_a_newer_version_asks_for_a_newer_release(tmp_path: Path) -> None:
     async with swarm(tmp_path) as made:
         secret = made.keys[0].secret
@@ -143,6 +144,7 @@ async def test_a_newer_version_asks_for_a_newer_release(tmp_path: Path) -> None:
                 await SwarmContract(made.rpc, await deploy_version_stub(made, version), secret).state()
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(("version", "calls"), [(1, 2), (2, 3), (3, 3)])
 async def test_contract_version_is_fetched_once(tmp_path: Path, version: int, calls: int) -> None:
     async with swarm(tmp_path, contracts=version) as made:
@@ -155,6 +157,7 @@ async def test_contract_version_is_fetched_once(tmp_path: Path, version: int, ca
         assert transport.counts == {"eth_getCode": 1, "eth_call": calls, "eth_blockNumber": 1}
 
 
+@pytest.mark.integration
 async def test_each_version_is_compared_with_its_own_code(tmp_path: Path) -> None:
     async with swarm(tmp_path) as made:
         secret = made.keys[0].secret
@@ -169,6 +172,7 @@ async def test_each_version_is_compared_with_its_own_code(tmp_path: Path) -> Non
                 await contract.check_creation(replace(config, grace=61), deployed.transaction)
 
 
+@pytest.mark.integration
 async def test_identical_configurations_get_distinct_salts(tmp_path: Path) -> None:
     """This must hold even within one second on a chain without block hashes."""
     async with swarm(tmp_path) as made:
@@ -184,6 +188,7 @@ async def test_identical_configurations_get_distinct_salts(tmp_path: Path) -> No
         assert first[:at] + first[at + 32 :] == second[:at] + second[at + 32 :]
 
 
+@pytest.mark.integration
 async def test_owner_registers_a_node_key(tmp_path: Path) -> None:
     async with swarm(tmp_path, contracts=2) as made:
         owner, node = made.keys[1], Key.from_seed("node")
@@ -203,6 +208,7 @@ async def test_owner_registers_a_node_key(tmp_path: Path) -> None:
         assert (await at_work.state()).owned_by(owner.address) == member
 
 
+@pytest.mark.integration
 async def test_version_1_does_not_support_node_keys(tmp_path: Path) -> None:
     async with swarm(tmp_path, contracts=1) as made:
         await made.enrol(0, made.contract(0))
@@ -212,6 +218,7 @@ async def test_version_1_does_not_support_node_keys(tmp_path: Path) -> None:
             await made.contract(0).name_key(b"\x01" * 20, bytes(65))
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("version", [1, 2, 3])
 async def test_treasury_accepts_funds_and_stakes_in_every_version(tmp_path: Path, version: int) -> None:
     async with swarm(tmp_path) as made:

@@ -14,6 +14,8 @@ from swarmp2p.control.devchain.embedded.evm import EmbeddedChain
 from swarmp2p.control.devchain.embedded.rpc_methods import find_logs, format_block, format_receipt
 from tests.control.devchain.sender import Sender
 
+pytestmark = pytest.mark.integration
+
 LOGGER = bytes.fromhex("6008600c60003960086000f3" + "60003560006000a1")
 """Creation code of a contract that logs the first word of its calldata as a topic."""
 KEPT, TOGETHER = 10, 4

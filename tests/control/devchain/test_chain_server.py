@@ -28,11 +28,13 @@ from tests.control.devchain.chain_server_support import chain
 CHAIN_ID = 31415
 
 
+@pytest.mark.integration
 async def test_embedded_chain_passes_the_conformance_check(tmp_path: Path) -> None:
     async with chain(tmp_path) as endpoint:
         await check_chain(endpoint.url, endpoint.chain_id)
 
 
+@pytest.mark.integration
 async def test_clock_follows_an_injected_wall_and_never_goes_back(tmp_path: Path) -> None:
     now = [1_800_000_000.5]
     async with chain(tmp_path, clock=lambda: now[0]) as endpoint, RpcClient([endpoint.url]) as rpc:
@@ -49,6 +51,7 @@ async def test_clock_follows_an_injected_wall_and_never_goes_back(tmp_path: Path
         assert await stamp() == 1_800_000_100
 
 
+@pytest.mark.integration
 async def test_pending_call_uses_the_next_blocks_timestamp(tmp_path: Path) -> None:
     # Runtime: return TIMESTAMP; eth_call sees the latest block's, "pending" the wall's.
     now = [1_800_000_000.0]
@@ -67,6 +70,7 @@ async def test_pending_call_uses_the_next_blocks_timestamp(tmp_path: Path) -> No
         assert int(await rpc.call("eth_call", {"to": contract}, "pending"), 16) == 1_800_000_020
 
 
+@pytest.mark.integration
 async def test_new_block_wakes_all_long_polls(tmp_path: Path) -> None:
     async with chain(tmp_path) as endpoint, RpcClient([endpoint.url]) as rpc:
         seen: list[int] = []
@@ -83,6 +87,7 @@ async def test_new_block_wakes_all_long_polls(tmp_path: Path) -> None:
         assert await rpc.wait_for_block(5, 0.05) == 1
 
 
+@pytest.mark.integration
 async def test_restart_keeps_blocks_balances_and_receipts(tmp_path: Path) -> None:
     key = Key.generate()
     async with chain(tmp_path) as endpoint, RpcClient([endpoint.url]) as rpc:
@@ -126,6 +131,7 @@ def _end(process: subprocess.Popen[str]) -> None:
     process.stdout.close()
 
 
+@pytest.mark.integration
 async def test_sigkill_under_load_loses_no_acknowledged_block(tmp_path: Path) -> None:
     process, url = await trio.to_thread.run_sync(_start_process, tmp_path)
     account = Account.create()
@@ -180,6 +186,7 @@ async def test_sigkill_under_load_loses_no_acknowledged_block(tmp_path: Path) ->
         _end(process)
 
 
+@pytest.mark.integration
 async def test_refuses_a_second_process_another_id_and_a_taken_port(tmp_path: Path) -> None:
     async with chain(tmp_path / "a") as endpoint:
         with pytest.raises(HomeLocked, match="Another process"):
@@ -195,6 +202,7 @@ async def test_refuses_a_second_process_another_id_and_a_taken_port(tmp_path: Pa
         await serve_chain(port=0, folder=tmp_path / "c")
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("content", "headers", "status"),
     [
@@ -220,6 +228,7 @@ async def test_invalid_http_requests_get_error_statuses(
         assert answer.json() == {"jsonrpc": "2.0", "id": 7, "result": hex(CHAIN_ID)}
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("head", "status"),
     [
@@ -238,6 +247,7 @@ async def test_invalid_headers_are_rejected_before_the_body(chain_url: str, head
     assert answer.startswith(f"HTTP/1.1 {status} ".encode())
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("method", "params", "code"),
     [
@@ -267,6 +277,7 @@ async def test_invalid_parameters_get_json_rpc_error_codes(
         assert caught.value.code == code
 
 
+@pytest.mark.integration
 async def test_batches_and_notifications(chain_url: str) -> None:
     async with httpx.AsyncClient(trust_env=False) as client:
 

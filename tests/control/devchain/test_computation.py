@@ -12,6 +12,7 @@ from eth.vm.forks.london.state import LondonState
 from eth.vm.message import Message
 
 from swarmp2p.control.devchain.embedded.interpreter import FastEvmState
+from tests.long_runs import long_cases
 
 CONTRACT, SENDER = b"\x01" * 20, b"\x02" * 20
 COMMON = [
@@ -62,7 +63,8 @@ def outcome(kind: type[Any], code: bytes, gas: int) -> dict[str, Any]:
     }  # fmt: skip
 
 
-@pytest.mark.parametrize("seed", range(8))
+@pytest.mark.integration
+@pytest.mark.parametrize("seed", [0, 1, *long_cases(range(2, 8))])
 def test_random_bytecode_matches_py_evm(seed: int) -> None:
     random_ = random.Random(seed)
     failed = 0

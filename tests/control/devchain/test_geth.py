@@ -206,6 +206,7 @@ async def test_unavailable_ports_are_reported(tmp_path: Path) -> None:
 # ---- the funding account
 
 
+@pytest.mark.integration
 async def test_native_transfer_works_on_the_embedded_chain(tmp_path: Path) -> None:
     payer, payee = Key.from_seed("payer"), Key.from_seed("payee")
     async with chain(tmp_path) as endpoint, RpcClient([endpoint.url], chain_id=endpoint.chain_id) as rpc:

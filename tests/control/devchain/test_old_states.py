@@ -12,6 +12,8 @@ from swarmp2p.control.devchain.embedded.blocks import ChainRequestRefusedError
 from swarmp2p.control.devchain.embedded.evm import EmbeddedChain, EthCallParameters
 from tests.control.devchain.sender import Sender
 
+pytestmark = pytest.mark.integration
+
 SETTER = bytes.fromhex("6009600c60003960096000f3" + "602035600035550000")
 """Creation code of a contract that writes the second word of its calldata to the slot that the first one names."""
 KEPT = 5

@@ -4,7 +4,11 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 from swarmp2p.control.devchain.embedded.process import chain_process
+
+pytestmark = pytest.mark.integration
 
 PROGRAM = """
 import sys, time

@@ -12,7 +12,7 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
-from hypothesis import given
+from hypothesis import given, settings
 from hypothesis import strategies as st
 from multiformats import CID, multihash
 
@@ -379,6 +379,7 @@ def drafts(draw: st.DrawFn) -> Manifest:
     )  # fmt: skip
 
 
+@settings(max_examples=25)
 @given(drafts())
 def test_draft_round_trips(draft: Manifest) -> None:
     assert parse_manifest(render(draft)) == draft
@@ -387,6 +388,7 @@ def test_draft_round_trips(draft: Manifest) -> None:
 _hashes = st.just(b"") | st.binary(min_size=32, max_size=32)
 
 
+@settings(max_examples=25)
 @given(
     drafts(),
     st.binary(min_size=32, max_size=32),

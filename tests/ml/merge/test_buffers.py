@@ -79,6 +79,7 @@ def merges(rule: Rule, folder: Path) -> Iterator[tuple[Any, Any]]:
 MEANS = ["fedavgm", "fedadam", "fedyogi", "fedavgm;wire=int8", "fedadam;wire=int8", "weighted_mean;wire=int8"]
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("text", [*MEANS, "norm_clipping", "coordinate_median;wire=int8", "multi_krum;wire=int8"])
 def test_running_variance_stays_positive_and_is_averaged_by_mean_rules(text: str, tmp_path: Path) -> None:
     for theirs, merged in merges(rule_from_draft(text), tmp_path):
@@ -143,6 +144,7 @@ class Norm:
         self.net = weights if self.file is None else load_file(weights)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("text", ["fedavgm;wire=int8", "fedadam", "weighted_mean", "fedavgm/1"])
 async def test_swarm_respects_and_exports_the_non_trainable_list_of_the_initial_model(
     text: str, tmp_path: Path

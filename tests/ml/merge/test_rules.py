@@ -6,6 +6,7 @@ import random
 import tracemalloc
 from collections.abc import Callable, Sequence
 from functools import cache
+from itertools import cycle
 from typing import Any
 
 import numpy as np
@@ -33,15 +34,17 @@ from tests.ml.merge import rule_reference, rule_vectors
 from tests.ml.merge.files import MIXED, begin, merge_file, source, weights_of
 from tests.ml.merge.noise_files import file_with, finite
 
-steady = settings(derandomize=True, deadline=None, max_examples=60)
 CASES = json.loads(rule_vectors.VECTORS.read_text())["cases"]
 WHOLE_VECTOR = {"geometric_median", "krum", "multi_krum", "norm_clipping"}
 EARLIER_IDS = [f"{rule.NAME}/{rule.VERSION};wire=int8" for rule in SUPERSEDED_MERGE_RULE_VERSIONS]
-IDS = [
-    f"{name};wire={wire}"
-    for name in sorted(BUILTIN_RULES)
-    for wire in ("plain", "bf16", "f16", "int8", "int4", "sparse", "topk")
-] + EARLIER_IDS
+WIRES = ("plain", "bf16", "f16", "int8", "int4", "sparse", "topk")
+IDS = [f"{name};wire={wire}" for name in sorted(BUILTIN_RULES) for wire in WIRES] + EARLIER_IDS
+COVERING_IDS = {
+    *(f"{name};wire={wire}" for name, wire in zip(sorted(BUILTIN_RULES), cycle(WIRES))),
+    *(f"weighted_mean;wire={wire}" for wire in WIRES),
+    *EARLIER_IDS,
+}
+"""Every rule with one wire format, and the default rule with all of them."""
 
 
 @pytest.mark.parametrize("case", CASES, ids=[f"{case['rule']}-{case['dtype']}-{case['name']}" for case in CASES])
@@ -56,6 +59,7 @@ def test_rules_match_the_recorded_vectors(case: dict[str, Any]) -> None:
     assert merged[len(model.head) :].hex() == case["expected"]
 
 
+@pytest.mark.long
 def test_recorded_vectors_match_the_reference() -> None:
     assert json.loads(rule_vectors.VECTORS.read_text()) == rule_vectors.vectors()
 
@@ -100,11 +104,13 @@ def rounds(draw: st.DrawFn, name: str) -> tuple[Rule, ModelFileSchema, list[byte
     return rule, model, [file(update) for _ in range(members)], weights, [file(model) for _ in range(rule.heads)]
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("name", [*sorted(BUILTIN_RULES), *(text.partition(";")[0] for text in EARLIER_IDS)])
-def test_rule_matches_the_exact_reference(name: str) -> None:
+@pytest.mark.parametrize("examples", [20, *long_cases([60])])
+def test_rule_matches_the_exact_reference(name: str, examples: int) -> None:
     """With -0, denormals and numbers up to 1e35, on every wire, for every dtype."""
 
-    @steady
+    @settings(derandomize=True, max_examples=examples)
     @given(rounds(name))
     def check(case: tuple[Rule, ModelFileSchema, list[bytes], list[int], list[bytes]]) -> None:
         rule, model, files, weights, heads = case
@@ -128,7 +134,8 @@ def test_adaptive_rules_match_the_reference_when_squares_overflow(name: str) -> 
 # ---- partitioning and order
 
 
-@pytest.mark.parametrize("text", IDS)
+@pytest.mark.integration
+@pytest.mark.parametrize("text", [*sorted(COVERING_IDS), *long_cases(sorted({*IDS} - COVERING_IDS))])
 def test_result_is_independent_of_chunk_order_and_leader_count(text: str) -> None:
     rule = rule_from_draft(text)
     model = rule.model_schema(canonical_model_file_schema(MIXED))

@@ -29,6 +29,7 @@ def update(dtype: str, *elements: bytes) -> tuple[ModelFileSchema, bytes]:
     return schema, schema.head + b"".join(elements)
 
 
+@pytest.mark.integration
 @steady
 @given(st.data(), st.sampled_from(sorted(FLOATS)), st.floats(min_value=1e-40, max_value=1e36) | st.just(1e30))
 def test_validation_matches_an_elementwise_check(data: st.DataObject, dtype: str, max_abs: float) -> None:

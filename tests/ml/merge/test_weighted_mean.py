@@ -50,6 +50,7 @@ def merges(draw: st.DrawFn) -> tuple[str, list[bytes], list[int]]:
     return dtype, [b"".join(elements) for elements in inputs], weights
 
 
+@pytest.mark.integration
 @steady
 @given(merges())
 def test_weighted_mean_matches_the_exact_reference(case: tuple[str, list[bytes], list[int]]) -> None:

@@ -23,6 +23,7 @@ def test_epsilon_is_slightly_below_the_rdp_bound() -> None:
     assert 0.85 * known.get_epsilon(delta) < found < known.get_epsilon(delta)
 
 
+@pytest.mark.usefixtures("coarse_accounting")
 def test_calibrated_noise_covers_the_planned_steps() -> None:
     noise = calibrate_noise(NOTHING, 0.1, 100, 3.0, 1e-3)
     assert noise is not None
@@ -33,6 +34,7 @@ def test_calibrated_noise_covers_the_planned_steps() -> None:
     assert calibrate_noise(NOTHING, 0.1, 1, 1000.0, 1e-3) == MIN_NOISE_MULTIPLIER
 
 
+@pytest.mark.usefixtures("coarse_accounting")
 def test_no_step_is_granted_from_a_nearly_exhausted_budget() -> None:
     budget = Budget(None, 3.0, steps=20)
     mine = PrivacyAccountant(budget, examples=100, rate=0.1, steps=0)
@@ -52,6 +54,7 @@ def test_insufficient_noise_is_distinguished_from_an_exhausted_budget(
 
 
 @pytest.mark.parametrize("rate", [0.01, 0.5, 1.0])
+@pytest.mark.usefixtures("coarse_accounting")
 def test_low_noise_shortcut_does_not_reject_an_affordable_step(rate: float) -> None:
     for noise in (0.3, 0.4, 0.6):
         one = compute_epsilon(frozenset({((noise, rate), 1)}), 1e-4)
@@ -68,6 +71,7 @@ def test_delta_too_large_for_the_dataset_logs_a_warning(caplog: pytest.LogCaptur
     )
 
 
+@pytest.mark.usefixtures("coarse_accounting")
 def test_fractional_planned_steps_are_accepted() -> None:
     budget = Budget(None, 3.0, steps=39 / 2)  # type: ignore[arg-type]
     assert PrivacyAccountant(budget, examples=100, rate=0.1, steps=0).spend(20) == 20

@@ -16,6 +16,8 @@ from swarmp2p.ml.privacy.budget import Budget
 from swarmp2p.ml.privacy.epsilon import compute_epsilon, max_affordable_steps
 from swarmp2p.ml.privacy.ledger import Ledger, LedgerEntry
 
+pytestmark = pytest.mark.usefixtures("coarse_accounting")
+
 NOISE, RATE, EXAMPLES, INTERVAL = 1.0, 0.1, 100, 7
 DELTA = 1 / (10 * EXAMPLES)
 

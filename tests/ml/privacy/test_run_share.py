@@ -13,6 +13,8 @@ from swarmp2p.sandbox.dry_run import dry_run_script_on_one_batch
 from swarmp2p.sandbox.proxy_learner import TrainingScriptProxyLearner
 from tests.sandbox.study_site import make_run, make_site, program_and_terms
 
+pytestmark = pytest.mark.integration
+
 DEMAND = PrivacyDemand("ward", 1.0, 1e-4, 0.05, None, None)
 SCRIPT = """
 import numpy as np, swarmp2p
@@ -43,6 +45,7 @@ def spend_everything(ledger):
         ledger.write(LedgerEntry(calibrate_noise(frozenset(), 0.05, 100, 1.0, 1e-4), 0.05, 100))
 
 
+@pytest.mark.usefixtures("coarse_accounting")
 def test_every_run_of_a_sweep_gets_its_steps_and_then_the_budget_is_spent(tmp_path, ledger):
     with ledger.open():
         for remaining in (3, 2, 1):
@@ -73,6 +76,7 @@ def test_a_fixed_noise_level_or_epsilon_must_fit_all_runs(ledger):
 
 
 @pytest.mark.parametrize("excess", [{"steps": 41}, {"noise": 1.0}, {"rate": 0.06}])
+@pytest.mark.usefixtures("coarse_accounting")
 def test_a_restarted_run_keeps_its_plan_and_cannot_exceed_it(tmp_path, ledger, excess):
     with ledger.open():
         share = RunShare(tmp_path / "run", SharedBudget(3, 100, None))
@@ -86,6 +90,7 @@ def test_a_restarted_run_keeps_its_plan_and_cannot_exceed_it(tmp_path, ledger, e
     assert [entry.steps for entry in ledger.entries] == [60, 40]
 
 
+@pytest.mark.usefixtures("coarse_accounting")
 def test_a_run_fails_if_other_training_spends_its_share(tmp_path, ledger):
     share = RunShare(tmp_path / "run", SharedBudget(3, 100, None))
     with ledger.open():

@@ -99,6 +99,7 @@ def test_total_may_be_an_ordinary_value(tmp_path):
     assert len(read(tmp_path, "resection,age\ntotal,50\npartial,60\ntotal,70\n", AGE)) == 3
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(("used", "odd"), [(3, "7"), (20_000, "7"), (300, "1 000")])
 def test_a_table_of_20000_columns_is_read(tmp_path, used, odd):
     names, numbers = [f"ENSG{index:011}" for index in range(20_000)], np.arange(60_000).reshape(3, -1) / 4
@@ -108,6 +109,7 @@ def test_a_table_of_20000_columns_is_read(tmp_path, used, odd):
     np.testing.assert_array_equal(frame, numbers[:, :used])
 
 
+@pytest.mark.integration
 def test_memory_follows_the_used_columns(tmp_path):
     with (tmp_path / "t.csv").open("w") as file:
         print(*(f"g{index}" for index in range(1000)), sep=",", file=file)

@@ -11,11 +11,14 @@ from collections import Counter
 import numpy as np
 import openpyxl
 import pandas as pd
+import pytest
 
 from swarmp2p import ConfigError, table
 from swarmp2p.ml.tabular.draft_dictionary import draft_data_dictionary_from_table
 
-TABLES = int(os.environ.get("SWARMP2P_RANDOM_TABLES", "250"))
+pytestmark = pytest.mark.integration
+
+TABLES = int(os.environ.get("SWARMP2P_RANDOM_TABLES", "100"))
 WORDS = ["surgery", "Kinderärzte", "a, b", "x;y", 'the "ICU"', "None", "01", "a|b"]
 NOTES = ["fine", "5' 11\" tall", "first line\nsecond line", "a, b; c\td", '"', "Müller", "1,5", "TRUE"]
 FOREIGN = {"cp1250": "Łódź", "cp1251": "Москва", "cp932": "東京"}

@@ -214,6 +214,7 @@ def test_a_draft_without_predictors_is_refused_with_the_reasons(tmp_path):
     assert drafted(tmp_path, "a,b,sick", rows)[2].b[0] == 8.105
 
 
+@pytest.mark.integration
 def test_a_wide_table_is_drafted(tmp_path):
     header = ",".join([*(f"gene{index}" for index in range(7500)), "ill"])
     _, _, frame = drafted(tmp_path, header, [[7.123456789012345 + at] * 7500 + [answer(at)] for at in range(4)])
