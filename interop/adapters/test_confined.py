@@ -28,6 +28,7 @@ from swarmp2p.sandbox.dry_run import (
     load_project_swarm_settings,
 )
 from swarmp2p.sandbox.proxy_learner import TrainingScriptProxyLearner
+from tests.long_runs import long_cases
 
 
 def find_processes(mark: str) -> list[str]:
@@ -84,7 +85,9 @@ def test_sandbox_hides_the_key_and_secret_environment_variables(
     )
 
 
-@pytest.mark.parametrize("place", ["program/train.py", "program/new.py", "data/new", "model.pt", "/usr/new"])
+@pytest.mark.parametrize(
+    "place", ["program/train.py", "data/new", "model.pt", *long_cases(["program/new.py", "/usr/new"])]
+)
 def test_write_to_a_read_only_location_fails_with_a_hint(folder: ProjectDir, place: str) -> None:
     with pytest.raises(
         LearnerFailed,

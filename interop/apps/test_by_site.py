@@ -15,6 +15,7 @@ import pytest
 from safetensors.numpy import load_file
 
 from interop.support.browser import needs_chromium, open_browser
+from interop.support.cli_runner import run_in_process
 from swarmp2p.dataplane.content.unixfs import cid_text, hash_file, parse_cid
 from swarmp2p.reporting.server import run_dashboard_process
 from swarmp2p.testing.local_swarm import LocalSwarm
@@ -35,9 +36,7 @@ def swarm(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalSwarm]:
 
 
 def call(swarm: LocalSwarm, member: str, name: str, *more: Any) -> str:
-    from examples.by_site.__main__ import run_command
-
-    return run_command(swarm, member, name, *more)
+    return run_in_process(swarm.folder, *name.split(), swarm.manifest, *more, "--home", swarm.home(member))
 
 
 @pytest.fixture(scope="module")

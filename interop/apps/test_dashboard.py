@@ -23,6 +23,7 @@ import pytest
 from interop.support.browser import Browser, needs_chromium, open_browser
 from swarmp2p.reporting.server import serve_dashboard
 from swarmp2p.reporting.state import DashboardState
+from tests.long_runs import long_cases
 from tests.reporting.told_swarm import ToldSwarm, merging
 
 pytestmark = needs_chromium
@@ -30,7 +31,7 @@ pytestmark = needs_chromium
 KILLED_IN = 3
 """The round in which `swarmp2p demo --kill` kills a peer."""
 EVIL = "<script>document.title='caught'</script><img src=x onerror=\"document.title='caught'\">"
-SIZES = [(width, dark) for width in (400, 1600) for dark in (False, True)]
+SIZES = [(400, True), (1600, False), *long_cases([(400, False), (1600, True)])]
 
 
 @pytest.fixture(scope="module")

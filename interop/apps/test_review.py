@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from interop.support.cli_runner import Site, edit, tickets_of
+from interop.support.cli_runner import Site, edit, run_in_process, tickets_of
 from swarmp2p.common.ports import free_ports
 
 RECORDER = Path(__file__).parents[1] / "support" / "recorded_connections.py"
@@ -100,7 +100,7 @@ def swarm(tmp_path_factory):
     with ExitStack() as stack:
         founder, partner = Site(stack, top / "founder"), Site(stack, top / "partner")
         partner.variables["HOSPITAL_SECRET"] = "marker"
-        founder("new", "heart", "--for", "numpy")
+        run_in_process(founder.folder, "new", "heart", "--for", "numpy")
         edit(founder.cd("heart") / "draft.toml", "max_rounds = 20", "max_rounds = 100000")
         script = founder.folder / "program/train.py"
         edit(script, "with SwarmCallback", f"{PROBE}\nwith SwarmCallback")

@@ -13,12 +13,13 @@ import numpy as np
 import pytest
 from safetensors.numpy import load_file
 
-from interop.support.cli_runner import LIMIT, Site, complete_draft, tickets_of
+from interop.support.cli_runner import LIMIT, Site, complete_draft, edit, run_in_process, tickets_of
 from swarmp2p import __version__
 from swarmp2p.common.ports import free_ports
 from swarmp2p.control.terms.manifest_file import load_manifest
 from swarmp2p.peer.status import read_status
 from swarmp2p.testing.local_swarm import local_swarm
+from tests.long_runs import long_cases
 from tools.revisions import ROOT, checkout, has_revision
 
 CURRENT = "current"
@@ -97,7 +98,7 @@ class MixedSwarm:
         assert len({file.read_bytes() for file in files}) == 1
         expected = (LOWEST_TARGET + (len(nodes) - 1) / 2) * (1 - 0.5**ROUNDS)
         np.testing.assert_allclose(load_file(files[0])["mean"], expected, rtol=tolerance)
-        rounds = json.loads(self.site(CURRENT)("audit", "swarm.toml", "--json"))["rounds"]
+        rounds = json.loads(run_in_process(self.folder, "audit", "swarm.toml", "--json"))["rounds"]
         assert [sum(update["included"] for update in round_["inputs"]) for round_ in rounds] == [len(nodes)] * ROUNDS
 
 
@@ -107,17 +108,20 @@ def swarm(tmp_path, find_code):
         yield MixedSwarm(stack, tmp_path, find_code)
 
 
-def test_status_and_check_show_the_other_members_version(swarm):
-    contract = swarm.found("0d4a8b6c", 2).contract
-    nodes = [swarm.start(index, release, pause_in_round=2) for index, release in enumerate(["0d4a8b6c", CURRENT])]
+@pytest.mark.parametrize(("earlier", "version"), [("0f84657a", "0.1.9"), *long_cases([("0d4a8b6c", "0.1.0")])])
+def test_status_and_check_show_the_other_members_version(swarm, find_code, earlier, version):
+    if earlier == "0f84657a":  # It already calls itself 0.2.0, and equal versions are not shown.
+        edit(find_code(earlier) / "swarmp2p/core/version.py", "0.2.0", version)
+    contract = swarm.found(earlier, 2).contract
+    nodes = [swarm.start(index, release, pause_in_round=2) for index, release in enumerate([earlier, CURRENT])]
     nodes[1].until("included 2")
     deadline = time.monotonic() + 60
     while len(read_status(swarm.folder / "member1", contract)["versions"]) < 2:  # A file has no event to wait for.
         assert time.monotonic() < deadline, "The node did not learn the other member's version."
         time.sleep(0.1)
-    site = swarm.site(CURRENT)
     for command in ("check", "status"):
-        assert f"{__version__} at this node; 0.1.0 at 0x" in site(command, "swarm.toml", "--home", "member1")
+        output = run_in_process(swarm.folder, command, "swarm.toml", "--home", "member1")
+        assert f"{__version__} at this node; {version} at 0x" in output
     (swarm.folder / "continue").touch()
     swarm.check_result(nodes)
 
@@ -131,7 +135,7 @@ def test_status_and_check_show_the_other_members_version(swarm):
         (THREE_RELEASES, 2, "weighted_mean;wire=masked"),
         (("232e26ef", CURRENT), 3, "weighted_mean/1"),
         ((CURRENT, "232e26ef"), 3, "weighted_mean;wire=int4"),
-        ((CURRENT, "232e26ef", "714c5f95", "d017e45a", "0d4a8b6c"), 3, "weighted_mean/1"),
+        ((CURRENT, "232e26ef", "714c5f95", "d017e45a", "0d4a8b6c", "0f84657a"), 3, "weighted_mean/1"),
     ],
     ids=lambda value: "+".join(value) if isinstance(value, tuple) else None,
 )

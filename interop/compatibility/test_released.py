@@ -37,9 +37,12 @@ from swarmp2p.core.config import LATEST_CONTRACT_VERSION
 from swarmp2p.core.contract_events import Updated
 from swarmp2p.core.errors import BallotRefused
 from swarmp2p.dataplane.content.unixfs import cid
+from tests.long_runs import long_cases
 
 ARCHIVES = sorted((Path(__file__).parents[1] / "released").glob("*.tar.xz"))
 assert ARCHIVES
+OLDER_CONTRACTS = [path for path in ARCHIVES if path.name.startswith(("51cb7b2", "bb232a8"))]
+"""One archive for each earlier version of the contracts."""
 KILLED = "c"
 """The member that was killed without a clean shutdown."""
 MEMBERS = ("a", "b", KILLED)
@@ -113,6 +116,7 @@ def test_members_resume_in_the_middle_of_a_round(disks: Path, members: list[Orga
     for update in first["inputs"]:
         assert update["cid"] == ready.get(update["address"], update["cid"]), "what was ready is not made again"
     check_pay(members, rounds)
+    check_founding_again(disks, members[0])
 
 
 def without_new_fields(now: Any, then: Any) -> Any:
@@ -191,6 +195,12 @@ def balance(member: Organisation) -> int:
     return int(json.loads(command("balance", *member_args(member), "--json"))["balance"])
 
 
+@pytest.mark.parametrize(
+    "disks",
+    [*OLDER_CONTRACTS, *long_cases(path for path in ARCHIVES if path not in OLDER_CONTRACTS)],
+    ids=lambda path: path.name.partition(".")[0],
+    indirect=True,
+)
 def test_new_swarm_with_latest_contracts_shares_a_chain_with_the_old_swarm(
     disks: Path, members: list[Organisation]
 ) -> None:
@@ -234,8 +244,8 @@ def found_new(members: list[Organisation], url: str) -> None:
         command("join", *member_args(member), "--invitation", paper)
 
 
-def test_archived_draft_and_agreements_can_found_a_new_swarm(disks: Path, members: list[Organisation]) -> None:
-    first = members[0]
+def check_founding_again(disks: Path, first: Organisation) -> None:
+    """Check that the archived draft and agreements can found a new swarm."""
     (url,) = load_manifest(first.manifest).rpc
     papers = [word for name in MEMBERS[1:] for word in ("--agreement", disks / "mail" / f"{name}.agreement.json")]
     again = disks / "again.toml"

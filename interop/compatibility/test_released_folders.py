@@ -24,7 +24,7 @@ assert ARCHIVES
 
 @pytest.mark.parametrize(
     "path",
-    [ARCHIVES[0], *(pytest.param(path, marks=pytest.mark.long) for path in ARCHIVES[1:])],
+    [pytest.param(path, marks=pytest.mark.long) if path.name.startswith("714c5f95") else path for path in ARCHIVES],
     ids=lambda path: path.name.partition(".")[0],
 )
 def test_folders_resume_admit_the_holder_of_a_ticket_and_finish(tmp_path, path):

@@ -1,11 +1,12 @@
 """The module paths, names and signatures of earlier releases and of the current reference still work."""
 
 import json
-import os
 import re
 import subprocess
 import sys
+from concurrent.futures import ProcessPoolExecutor
 from importlib.util import find_spec
+from multiprocessing import get_context
 from pathlib import Path
 
 import pytest
@@ -108,9 +109,36 @@ def test_every_module_path_of_a_release_resolves() -> None:
     assert run.returncode == 0, run.stderr
 
 
+@pytest.fixture(scope="module")
+def run_with_frameworks():
+    """A function that runs code with the given globals in one shared process, which imports each framework only once."""
+    with ProcessPoolExecutor(1, get_context("spawn")) as pool:
+
+        def run(code, **variables):
+            pool.submit(exec, code, {"__name__": "__main__", **variables}).result()
+
+        run("import os; os.environ['KERAS_BACKEND'] = 'torch'")
+        yield run
+
+
+IMPORT_NAMES = """
+import warnings
+with warnings.catch_warnings():
+    warnings.filterwarnings("error", category=DeprecationWarning, module="__main__")
+    for module, name in names:
+        exec(f"from {module} import {name}")
+"""
+
+
+def test_documented_names_import_without_deprecation_warnings(run_with_frameworks) -> None:
+    """This uses the shared process first, because an old path warns only once. JAX is not in the `dev` extra."""
+    without = set() if find_spec("jax") else {"swarmp2p.adapters.jax"}
+    run_with_frameworks(IMPORT_NAMES, names=sorted(pair for pair in supported() if pair[0] not in without))
+
+
 SAME_MEMBERS = """
-import importlib, json, sys, warnings
-for path, new_names in json.load(sys.stdin).items():
+import importlib, warnings
+for path, new_names in renamed.items():
     module = importlib.import_module(path)
     for old_name, new_name in new_names.items():
         with warnings.catch_warnings(record=True) as caught:
@@ -121,17 +149,12 @@ for path, new_names in json.load(sys.stdin).items():
 """
 
 
-def test_every_old_name_yields_the_renamed_member() -> None:
+def test_every_old_name_yields_the_renamed_member(run_with_frameworks) -> None:
     tested = {path: names for path, names in renamed_members().items() if not re.fullmatch(RUN_ON_IMPORT, path)}
     if not find_spec("jax"):
         tested.pop("swarmp2p.adapters.jax", None)
     assert len(tested) > 200
-    environment = os.environ | {"KERAS_BACKEND": "torch"}
-    command = [sys.executable, "-c", SAME_MEMBERS]
-    run = subprocess.run(
-        command, input=json.dumps(tested), env=environment, capture_output=True, text=True, check=False
-    )
-    assert run.returncode == 0, run.stderr
+    run_with_frameworks(SAME_MEMBERS, renamed=tested)
 
 
 @pytest.mark.parametrize("old_path", ["swarmp2p.testing.simulator", "benchmarks.merge", "interop.chaos"])
@@ -142,27 +165,22 @@ def test_old_paths_run_as_scripts(old_path: str) -> None:
     assert run.stdout.startswith("usage:")
 
 
-def test_documented_names_import_without_deprecation_warnings() -> None:
-    """This needs a subprocess, because Keras reads its backend only once. JAX is not in the `dev` extra."""
-    without = set() if find_spec("jax") else {"swarmp2p.adapters.jax"}
-    names = sorted((module, name) for module, name in supported() if module not in without)
-    program = "\n".join(f"from {module} import {name}" for module, name in names)
-    environment = os.environ | {"KERAS_BACKEND": "torch"}
-    command = [sys.executable, "-W", "error::DeprecationWarning:__main__", "-c", program]
-    done = subprocess.run(command, env=environment, capture_output=True, text=True, check=False)
-    assert done.returncode == 0, done.stderr
+DESCRIBE_NAMES = """
+import contextlib, io, json, sys
+from tests.released import signatures
+sys.stdin = io.StringIO(json.dumps(names))
+with output.open("w") as file, contextlib.redirect_stdout(file):
+    signatures.main()
+"""
 
 
 @pytest.fixture(scope="module")
-def current_signatures() -> dict[str, str]:
-    """Describe all recorded names as they are today, in a separate process that may import every framework."""
+def current_signatures(run_with_frameworks, tmp_path_factory) -> dict[str, str]:
+    """Describe all recorded names as they are today."""
     names = sorted({path for record in RECORDS.values() for path in record if "." not in path.partition(":")[2]})
-    command = [sys.executable, "-P", signatures.__file__]
-    done = subprocess.run(
-        command, input=json.dumps([*names, *FORWARDED.values()]), capture_output=True, text=True, check=False
-    )
-    assert done.returncode == 0, done.stderr
-    current = json.loads(done.stdout)
+    output = tmp_path_factory.mktemp("signatures") / "current.json"
+    run_with_frameworks(DESCRIBE_NAMES, names=[*names, *FORWARDED.values()], output=output)
+    current = json.loads(output.read_text())
     return current | {path: signatures.with_forwarded(current[path], current[to]) for path, to in FORWARDED.items()}
 
 

@@ -31,12 +31,18 @@ def test_the_results_are_read_without_a_service_or_a_chain(consortium, tmp_path)
     _, south = consortium.sites
     assert len(south.store.documents) == len([*(south.folder / "me" / "studies" / "documents").iterdir()])
     assert south.study("finished").status == "finished"
-    now, then = json.loads(south("report", "finished", "--json")), json.loads((tmp_path / "report.json").read_text())
+    now = json.loads(south("report", "finished", "--json"))
+    then = json.loads((tmp_path / "report.json").read_text())
     (row,), (earlier,) = now["settings"], then["settings"]
     assert (row["finished"], row["mean"], row["sd"]) == pytest.approx((2, earlier["mean"], earlier["sd"]))
 
 
-@pytest.mark.long
+@pytest.mark.parametrize(
+    "consortium",
+    [pytest.param(path, marks=pytest.mark.long) if path.name.startswith("e949ae84") else path for path in ARCHIVES],
+    ids=lambda path: path.name.partition(".")[0],
+    indirect=True,
+)
 def test_the_pending_proposal_is_approved_and_runs(consortium):
     north, south = consortium.sites
     for site in consortium.sites:

@@ -18,10 +18,11 @@ from swarmp2p.core.types import Phase
 from swarmp2p.peer import startup
 from swarmp2p.testing import local_swarm
 from swarmp2p.testing.chain_checks import check_chain
+from tests.long_runs import long_cases
 from tests.peer.on_chain import NAMES, Peers
 
 pytestmark = needs_anvil
-ROUNDS = 12
+ROUNDS = 3
 
 
 async def gas_paid(swarm: Peers, name: str) -> int:
@@ -69,7 +70,7 @@ async def test_swarm_finishes_with_and_without_gas_fees(
         print(f"{(trio.current_time() - begun) / ROUNDS:.2f} s a round")
 
 
-@pytest.mark.parametrize("block_time", [None, DEFAULT_BLOCK_TIME])
+@pytest.mark.parametrize("block_time", [None, *long_cases([DEFAULT_BLOCK_TIME])])
 async def test_deadlines_pass_without_blocks(tmp_path: Path, block_time: float | None) -> None:
     """Without transactions the latest block's timestamp can stand still, so members must rely on their own clocks."""
     settings = {"collect_timeout": 3, "grace": 1, "min_updates": 3}

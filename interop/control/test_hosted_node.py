@@ -25,12 +25,12 @@ PORTION = 500
 """The number of blocks to mine per request."""
 
 
-async def over_a_hosted_node(folder: Path, work: Callable[[HostedNode], Awaitable[None]]) -> None:
-    """Call `work` with a hosted node in front of an anvil that already has `BEFORE` blocks."""
+async def over_a_hosted_node(folder: Path, work: Callable[[HostedNode], Awaitable[None]], blocks: int = BEFORE) -> None:
+    """Call `work` with a hosted node in front of an anvil that already has this many `blocks`."""
     async with trio.open_nursery() as nursery:
         endpoint = await nursery.start(run_anvil)
         async with RpcClient([endpoint.url]) as rpc:
-            for _ in range(0, BEFORE, PORTION):
+            for _ in range(0, blocks, PORTION):
                 await rpc.call("anvil_mine", hex(PORTION), timeout=120)
         with hosted_node(endpoint.url, folder) as node:
             await work(node)
@@ -72,4 +72,4 @@ async def test_authentication_error_does_not_reveal_secrets(tmp_path: Path, monk
                 await rpc.block_number()
         assert not any(secret in str(caught.value) for secret in SECRETS)
 
-    await over_a_hosted_node(tmp_path, look)
+    await over_a_hosted_node(tmp_path, look, blocks=0)

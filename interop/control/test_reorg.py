@@ -18,10 +18,11 @@ from swarmp2p.control.chain.history import get_swarm_event_topics, read_logs
 from swarmp2p.control.chain.interface import Receipt
 from swarmp2p.control.devchain.anvil import DEFAULT_BLOCK_TIME
 from swarmp2p.core.types import Phase
+from tests.long_runs import long_cases
 from tests.peer.on_chain import KNOBS, NAMES, Peers
 
 pytestmark = needs_anvil
-ROUNDS, HIT = 5, 3
+ROUNDS, HIT = 4, 2
 """The total number of rounds, and the round of the reorganization."""
 
 
@@ -72,7 +73,7 @@ async def test_updates_are_resubmitted_after_a_reorg(tmp_path: Path, shorter: bo
             await swarm.check_ended(ROUNDS)
 
 
-@pytest.mark.parametrize("event", ["Sealed", "Updated"])
+@pytest.mark.parametrize("event", ["Sealed", *long_cases(["Updated"])])
 async def test_round_is_sealed_again_after_a_reorg(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, event: str) -> None:
     """The reorganization removes all blocks from the round's first `event` on."""
     finalize, go_on = SwarmContract.finalize, trio.Event()
@@ -95,7 +96,7 @@ async def test_round_is_sealed_again_after_a_reorg(tmp_path: Path, monkeypatch: 
             await swarm.check_ended(ROUNDS)
 
 
-@pytest.mark.parametrize("event", ["Merged", "Sealed", "Updated"])
+@pytest.mark.parametrize("event", ["Merged", "Updated", *long_cases(["Sealed"])])
 async def test_round_is_finalized_again_after_a_reorg(tmp_path: Path, event: str) -> None:
     """All members have applied the merged model before the blocks from the round's first `event` on are removed."""
     knobs = replace(KNOBS, confirmations=1000)

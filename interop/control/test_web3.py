@@ -27,8 +27,9 @@ from swarmp2p.control.terms.manifest_file import render
 from swarmp2p.core.types import Phase, StopReason
 from tests.control.chain.paid_swarm import PaidSwarm, found_paid
 from tests.control.chain.swarm_on_chain import Wall
+from tests.long_runs import long_cases
 
-CHAINS = ["embedded", pytest.param("anvil", marks=needs_anvil)]
+CHAINS = ["embedded", pytest.param("anvil", marks=[needs_anvil, pytest.mark.long])]
 MEMBERS = 5
 COMPILED = {"swarm": "Swarm", "treasury": "SwarmTreasury", "token": "SwarmToken"}
 WITH_PERMITS = {
@@ -182,7 +183,7 @@ async def read_typed(swarm: PaidSwarm, addresses: list[bytes], rounds: int) -> d
     return found
 
 
-@pytest.mark.parametrize("chain", ["embedded", pytest.param("anvil", marks=[needs_anvil, pytest.mark.long])])
+@pytest.mark.parametrize("chain", [pytest.param("anvil", marks=needs_anvil), *long_cases(["embedded"])])
 async def test_view_results_match_web3(tmp_path: Path, chain: str) -> None:
     with trio.fail_after(300):
         async with open_paid_swarm(chain, tmp_path, MEMBERS) as (swarm, later):
@@ -223,7 +224,9 @@ def check_creation(contract: Contract, kind: str, transaction: bytes, struct: di
 
 
 @pytest.mark.parametrize("chain", CHAINS)
-async def test_calldata_matches_web3_encoding(tmp_path: Path, chain: str, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_calldata_and_event_history_match_web3(
+    tmp_path: Path, chain: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     changing = {kind: functions(kind, views=False) for kind in COMPILED}
     calls = record_calls(monkeypatch, changing)
     with trio.fail_after(300):
@@ -238,6 +241,7 @@ async def test_calldata_matches_web3_encoding(tmp_path: Path, chain: str, monkey
             by = swarm.manifest.transaction, swarm.rewards.treasury_transaction
             await in_thread(check_creation, contracts["swarm"], "swarm", by[0], config)
             await in_thread(check_creation, contracts["treasury"], "treasury", by[1], terms)
+            assert await check_past(swarm, contracts) == (event_names("swarm") | event_names("treasury")) - NOT_RECORDED
     everything = {(kind, name) for kind, names in changing.items() for name in names}
     assert everything - {(call.contract, call.function) for call in calls} == WITH_PERMITS
 
@@ -289,15 +293,6 @@ async def check_past(swarm: PaidSwarm, contracts: dict[str, Contract]) -> set[st
 
 def event_names(kind: str) -> set[str]:
     return {each["name"] for each in load_compiled_contract(COMPILED[kind]).entries if each["type"] == "event"}
-
-
-@pytest.mark.parametrize("chain", CHAINS)
-async def test_event_history_matches_web3(tmp_path: Path, chain: str) -> None:
-    with trio.fail_after(300):
-        async with open_paid_swarm(chain, tmp_path, MEMBERS) as (swarm, later):
-            await whole_life(swarm, later)
-            told = await check_past(swarm, await in_thread(open_web3, swarm, tmp_path))
-            assert told == (event_names("swarm") | event_names("treasury")) - NOT_RECORDED
 
 
 # ---- A swarm without this library's client

@@ -28,9 +28,9 @@ FAR = "198.51.100.1"
 IN_A_NETWORK = "unshare --map-root-user --net sh -c"
 
 
-@pytest.fixture
-def node(tmp_path: Path) -> Iterator[KuboNode]:
-    with kubo_node(tmp_path / "repo") as running:
+@pytest.fixture(scope="module")
+def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[KuboNode]:
+    with kubo_node(tmp_path_factory.mktemp("kubo") / "repo") as running:
         yield running
 
 

@@ -15,6 +15,7 @@ from interop.support.cid_sizes import COUNT, files, sizes
 from interop.support.helia_node import HeliaNode, helia_node, needs_helia
 from swarmp2p.dataplane.content.embedded_store import EmbeddedStore
 from swarmp2p.dataplane.content.unixfs import cid, hash_bytes, hash_file
+from tests.long_runs import long_cases
 
 pytestmark = [
     needs_helia,  # py-libp2p leaves sockets and streams of an ended host to the garbage collector
@@ -35,18 +36,19 @@ async def ask(node: HeliaNode, command: str, **arguments: object) -> dict[str, A
         return await trio.to_thread.run_sync(lambda: node(command, **arguments), abandon_on_cancel=True)
 
 
-def test_cids_match_helia_for_random_file_sizes(node: HeliaNode, tmp_path: Path) -> None:
+@pytest.mark.parametrize("large", [1, *long_cases([12])])
+def test_cids_match_helia_for_random_file_sizes(node: HeliaNode, tmp_path: Path, large: int) -> None:
     seed = random.randrange(2**32)
     print(f"seed {seed}")
     whole = tmp_path / "whole"
     ours = []
-    for data in files(seed):
+    for data in files(seed, large):
         ours.append(str(cid(hash_bytes(data).digest, len(data))))
         longest = data
     whole.write_bytes(longest)
-    theirs = node("cids", path=str(whole), sizes=sizes(seed))["cids"]
+    theirs = node("cids", path=str(whole), sizes=sizes(seed, large))["cids"]
     assert len(theirs) == COUNT
-    differing = [size for size, one, other in zip(sizes(seed), ours, theirs, strict=True) if one != other]
+    differing = [size for size, one, other in zip(sizes(seed, large), ours, theirs, strict=True) if one != other]
     assert differing == [], f"seed {seed}"
 
 

@@ -21,6 +21,7 @@ from swarmp2p.dataplane.content.partial_files import HashedChunkRange, StoredFil
 from swarmp2p.dataplane.content.unixfs import cid, hash_bytes
 from tests.dataplane.content.fake_kubo import check_kubo
 from tests.dataplane.content.wire import pattern
+from tests.long_runs import long_cases
 
 pytestmark = needs_kubo
 
@@ -114,13 +115,14 @@ def test_content_added_by_an_earlier_release_is_withdrawn(node: KuboNode, tmp_pa
     assert len(node.raw("block", "get", left)) < 200, "what `ipfs add` leaves; it names the CID, as the chain does"
 
 
-def test_cids_match_kubo_for_random_file_sizes(node: KuboNode, tmp_path: Path) -> None:
+@pytest.mark.parametrize("large", [1, *long_cases([12])])
+def test_cids_match_kubo_for_random_file_sizes(node: KuboNode, tmp_path: Path, large: int) -> None:
     seed = random.randrange(2**32)
     print(f"seed {seed}")
     file = tmp_path / "file"
     count = 0
     with ipfshttpclient.Client(node.api, timeout=60) as client:
-        for data in files(seed):
+        for data in files(seed, large):
             file.write_bytes(data)
             made = client.add(file, only_hash=True, cid_version=1, raw_leaves=True, chunker="size-262144", pin=False)
             assert made["Hash"] == str(cid(hash_bytes(data).digest, len(data))), f"{len(data)} bytes, seed {seed}"
@@ -129,7 +131,7 @@ def test_cids_match_kubo_for_random_file_sizes(node: KuboNode, tmp_path: Path) -
     assert node("add", "--only-hash", *PROFILE, file) == str(cid(hash_bytes(data).digest, len(data)))
 
 
-@pytest.mark.parametrize("how", [signal.SIGTERM, signal.SIGKILL])
+@pytest.mark.parametrize("how", [signal.SIGKILL, *long_cases([signal.SIGTERM])])
 def test_publish_waits_for_a_restarting_node(tmp_path: Path, how: signal.Signals) -> None:
     with kubo_node(tmp_path / "repo") as own:
         store = KuboStore(tmp_path / "content", own.api, patience=60.0)
@@ -181,13 +183,14 @@ for seed in range({first}, {first} + 1000):
 """
 
 
-def test_killed_peer_leaves_no_untracked_blocks_in_kubo(node: KuboNode, tmp_path: Path) -> None:
+@pytest.mark.parametrize("kills", [2, *long_cases([5])])
+def test_killed_peer_leaves_no_untracked_blocks_in_kubo(node: KuboNode, tmp_path: Path, kills: int) -> None:
     seed = random.randrange(2**32)
     print(f"seed {seed}")
     chance = random.Random(seed)
     names = {"root": str(Path(__file__).parents[2]), "folder": str(tmp_path), "api": node.api}
     before = local_blocks(node)
-    for attempt in range(5):
+    for attempt in range(kills):
         code = WRITER.format(first=1000 * attempt, **names)
         writer = subprocess.Popen([sys.executable, "-c", code], stdout=subprocess.PIPE, text=True)
         assert writer.stdout is not None

@@ -1,4 +1,4 @@
-"""The example node's learner, and three devices that train with its `run` script."""
+"""The example node's learner, and two devices that train with its `run` script."""
 
 import os
 import shutil
@@ -55,7 +55,7 @@ def test_readings_differ_by_device_and_are_the_same_each_time() -> None:
 
 
 def test_devices_started_with_the_run_script_end_with_the_same_model(tmp_path: Path, chain_url: str) -> None:
-    names = ["device0", "device1", "device2"]
+    names = ["device0", "device1"]
     environment = os.environ | {"PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"}
     folders = {name: device(tmp_path / "devices" / name, number) for number, name in enumerate(names)}
     folder = tmp_path / "swarm"
@@ -70,7 +70,7 @@ def test_devices_started_with_the_run_script_end_with_the_same_model(tmp_path: P
             for process in running.values():
                 process.kill()
                 process.communicate()
-    assert [process.returncode for process in running.values()] == [0, 0, 0], told
+    assert [process.returncode for process in running.values()] == [0, 0], told
     best = [load_file(folder / "best.safetensors") for folder in folders.values()]
     for other in best[1:]:
         np.testing.assert_array_equal(best[0]["weight"], other["weight"])

@@ -17,6 +17,7 @@ from swarmp2p.control.devchain.anvil import ANVIL_CHAIN_ID
 from swarmp2p.testing.chain_checks import check_chain
 from swarmp2p.testing.reward_checks import check_policy_contract
 from tests.examples.own_layers_support import check_outcome
+from tests.long_runs import long_cases
 
 pytestmark = [
     needs_anvil,  # py-libp2p leaves sockets and streams of an ended host to the garbage collector
@@ -34,7 +35,7 @@ async def test_the_chain_and_the_policy_on_it_pass_the_public_checks(tmp_path: P
             await check_policy_contract(rpc, await deploy_policy(rpc, key.secret, compiled()), SquareRootShares())
 
 
-@pytest.mark.parametrize("network", ["libp2p", "memory"])
+@pytest.mark.parametrize("network", ["libp2p", *long_cases(["memory"])])
 async def test_swarm_trains_with_every_layer_replaced(tmp_path: Path, network: str) -> None:
     options = Options("anvil", "own", "own", network)
     with trio.fail_after(120):

@@ -13,6 +13,7 @@ import trio
 from swarmp2p.common.home import CONTENT_STORE_FOLDER
 from swarmp2p.dataplane.content.embedded_store import EmbeddedStore
 from swarmp2p.testing.memory_swarm import SHORT_TIMEOUT_PEER_SETTINGS, open_memory_swarm
+from tests.long_runs import long_cases
 from tests.peer.memory_swarm_support import FOUR_CHUNKS, NAMES, SEED, check_agreed, start
 from tests.peer.round.full_disk_support import GRACE, ROUNDS, VICTIM, Victim, check_clean, check_took_part, run_others
 
@@ -56,7 +57,7 @@ class RealDisk:
                     file.write(bytes(PIECE))
 
 
-@pytest.mark.parametrize("step", ["train", "publish", "fetch", "claim"])
+@pytest.mark.parametrize("step", ["publish", "claim", *long_cases(["train", "fetch"])])
 async def test_member_resumes_when_disk_space_is_freed(mounted: Path, tmp_path: Path, step: str) -> None:
     """Its key and journal are on that disk as well."""
     heads: dict[str, str] = {}

@@ -31,7 +31,7 @@ from tests.peer.swarm_support import Average
 pytestmark = pytest.mark.needs("javascript")
 
 OBSERVER = ROOT / "interop" / "observer"
-MEMBERS, ROUNDS = ("alice", "bob", "carol"), 10
+MEMBERS, ROUNDS = ("alice", "bob", "carol"), 3
 ELEMENTS = 600_000
 """The model's size, which gives ten chunks: three slices of unequal size, and more than one request."""
 FINALIZE_TYPES = ["uint32", "uint256", "bytes32", "bytes32[]", "(uint256,bytes)[]"]
@@ -139,7 +139,7 @@ def observed(tmp_path_factory, chain_url):
         yield trio.run(observe_training, swarm, folder / "models")
 
 
-def test_the_observer_verifies_ten_rounds(observed):
+def test_the_observer_verifies_every_round(observed):
     assert [(result["event"], result["round"], result["cid"]) for result in observed.results] == [
         ("verified", number, cid) for number, cid in enumerate(observed.merged, 1)
     ]

@@ -14,11 +14,11 @@ FULL = MAX_CHILDREN_PER_DAG_NODE * CHUNK_SIZE
 """The bytes covered by one full DAG node. A larger file needs another level."""
 
 
-def sizes(seed: int) -> list[int]:
-    """Return `COUNT` ascending sizes: random ones, and ones near the boundaries of chunks and DAG nodes."""
+def sizes(seed: int, large: int) -> list[int]:
+    """Return `COUNT` ascending sizes: random ones, ones near chunk boundaries, and `large` near DAG node boundaries."""
     chosen = random.Random(seed)
     found = {0, 1, CHUNK_SIZE, CHUNK_SIZE + 1, FULL, FULL + 1}
-    while len(found) < COUNT - 12:
+    while len(found) < COUNT - large:
         if chosen.random() < 0.7:
             found.add(int(SMALL ** chosen.random()))
         else:
@@ -28,8 +28,8 @@ def sizes(seed: int) -> list[int]:
     return sorted(found)
 
 
-def files(seed: int) -> Iterator[bytes]:
+def files(seed: int, large: int = 12) -> Iterator[bytes]:
     """A file of each size: the first bytes of one pattern."""
-    longest = pattern(sizes(seed)[-1], seed)
-    for size in sizes(seed):
+    longest = pattern(sizes(seed, large)[-1], seed)
+    for size in sizes(seed, large):
         yield longest[:size]

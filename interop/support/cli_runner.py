@@ -1,4 +1,4 @@
-"""Runs `swarmp2p` commands as subprocesses whose output can be read while they run."""
+"""Runs `swarmp2p` commands in this process, or as subprocesses whose output can be read while they run."""
 
 import os
 import re
@@ -8,8 +8,12 @@ import sys
 import tempfile
 import time
 from collections.abc import Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, chdir
 from pathlib import Path
+
+from click.testing import CliRunner
+
+from swarmp2p.cli import cli
 
 LIMIT = 600.0
 """The timeout in seconds."""
@@ -102,6 +106,14 @@ class Site:
     def cd(self, name: str) -> Path:
         self.folder /= name
         return self.folder
+
+
+def run_in_process(folder: Path, *words: object) -> str:
+    """Run a command that needs no host or environment of its own, and return its stdout. Exceptions propagate."""
+    with chdir(folder):
+        result = CliRunner().invoke(cli, [*map(str, words)], catch_exceptions=False)
+    assert result.exit_code == 0, result.output
+    return result.stdout
 
 
 def edit(path: Path, old: str, new: str) -> None:

@@ -60,7 +60,14 @@ class KuboNode:
         return os.environ | {"IPFS_PATH": str(self.repo), "IPFS_TELEMETRY": "off"}
 
     def configure(self, name: str, value: object) -> None:
-        self("config", "--json", name, json.dumps(value))
+        """Change a setting for the next start, without the cost of an `ipfs config` process."""
+        path = self.repo / "config"
+        section = config = json.loads(path.read_text())
+        *parents, key = name.split(".")
+        for parent in parents:
+            section = section.setdefault(parent, {})
+        section[key] = value
+        path.write_text(json.dumps(config))
 
     @property
     def api(self) -> str:

@@ -17,6 +17,7 @@ from swarmp2p import swarm_scaler
 from swarmp2p.adapters.torch_feature_scaler import ScalerLayer
 from swarmp2p.core.errors import ConfigError, SchemaMismatch
 from swarmp2p.testing.memory_swarm import open_memory_swarm
+from tests.long_runs import long_cases
 
 ROWS = {"alice": 31, "bob": 50, "carol": 8}
 OFFSETS = np.array([0.0, 54.0, 2020.0, 1.7e9, 1e-7, 0.0])
@@ -96,9 +97,20 @@ async def run(tmp_path: Path, kind: type[Any], **settings: Any) -> tuple[dict[st
     return learners, load_file(tmp_path / "head.safetensors")
 
 
-@pytest.mark.parametrize("kind", [ScaledNumpyLearner, ScaledTorchLearner])
 @pytest.mark.parametrize(
-    ("rounds", "rule"), [(1, "weighted_mean"), (6, "weighted_mean;wire=int8"), (6, "fedavgm;momentum=0.7")]
+    ("kind", "rounds", "rule"),
+    [
+        (ScaledTorchLearner, 1, "weighted_mean"),
+        (ScaledNumpyLearner, 6, "weighted_mean;wire=int8"),
+        (ScaledTorchLearner, 6, "fedavgm;momentum=0.7"),
+        *long_cases(
+            [
+                (ScaledNumpyLearner, 1, "weighted_mean"),
+                (ScaledTorchLearner, 6, "weighted_mean;wire=int8"),
+                (ScaledNumpyLearner, 6, "fedavgm;momentum=0.7"),
+            ]
+        ),
+    ],
 )
 async def test_members_scale_by_the_pooled_data(tmp_path: Path, kind: type[Any], rounds: int, rule: str) -> None:
     learners, _ = await run(tmp_path, kind, rounds=rounds, rule=rule)

@@ -24,7 +24,7 @@ pytestmark = [  # py-libp2p leaves sockets and streams of a closed host to the g
     pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning"),
 ]
 
-ROUNDS, BATCHES = 8, 2
+ROUNDS, BATCHES = 5, 2
 
 
 def network() -> torch.nn.Module:

@@ -9,7 +9,6 @@ from typing import Any
 import numpy as np
 import pandas
 import pytest
-import trio
 from scipy.sparse import coo_matrix
 from sklearn.base import clone
 from sklearn.cluster import MiniBatchKMeans
@@ -25,12 +24,12 @@ from sklearn.pipeline import make_pipeline
 from sklearn.preprocessing import StandardScaler
 from sklearn.svm import SVC, LinearSVC
 
-from swarmp2p import ConfigError, Learner, SchemaMismatch, SwarmPeer, simulate
+from swarmp2p import ConfigError, Learner, SchemaMismatch, simulate
 from swarmp2p.adapters.numpy import NumpyLearner
 from swarmp2p.adapters.sklearn import SklearnLearner, SwarmCallback
 from swarmp2p.adapters.sklearn_bayes import GaussianNBLearner
 from swarmp2p.simulation import by_column
-from swarmp2p.testing.local_swarm import LocalSwarm, local_swarm
+from swarmp2p.testing.memory_swarm import open_memory_swarm, run_all
 
 pytestmark = [  # py-libp2p leaves sockets and streams of a closed host to the garbage collector
     pytest.mark.filterwarnings("ignore::ResourceWarning"),
@@ -70,20 +69,7 @@ def with_numpy(member: int) -> Learner:
     return NumpyLearner({"coef_": np.zeros((1, 30)), "intercept_": np.zeros(1)}, step)
 
 
-async def take_part(swarm: LocalSwarm, learners: Mapping[str, Learner]) -> None:
-    async def run(name: str) -> None:
-        options = swarm.options(name)
-        async with SwarmPeer.open(swarm.manifest, learner=learners[name], weight=64, **options) as peer:
-            async for _ in peer.rounds():
-                pass
-
-    with trio.fail_after(120):
-        async with trio.open_nursery() as nursery:
-            for name in learners:
-                nursery.start_soon(run, name)
-
-
-def test_sklearn_swarm_matches_the_numpy_reference(tmp_path: Path, chain_url: str) -> None:
+async def test_sklearn_swarm_matches_the_numpy_reference(tmp_path: Path) -> None:
     merged = []
     for make in (with_sklearn, with_numpy):
         learners = {name: make(member) for member, name in enumerate(NAMES)}
@@ -91,8 +77,8 @@ def test_sklearn_swarm_matches_the_numpy_reference(tmp_path: Path, chain_url: st
         assert not any(array.any() for array in first.values())
         folder = tmp_path / make.__name__
         terms = {"rounds": 3, "sync_interval": 10, "grace": 300}  # No update is late, even on a slow machine.
-        with local_swarm(first, NAMES, folder=folder, rpc=chain_url, **terms) as swarm:
-            trio.run(take_part, swarm, learners)
+        async with open_memory_swarm(first, NAMES, folder=folder, **terms) as swarm:
+            await run_all(swarm, learners)
         all_have = [learner.get_weights() for learner in learners.values()]
         for name in first:
             assert (all_have[0][name] == all_have[1][name]).all()

@@ -121,10 +121,10 @@ def private_learner(folder: Path) -> TorchLearner:
     return TorchLearner(model, DataLoader(TensorDataset(x), batch_size=10), step, privacy=budget, optimizer=optimizer)
 
 
-def test_restart_without_the_privacy_ledger_is_rejected(tmp_path: Path) -> None:
+def test_restart_without_the_privacy_ledger_is_rejected(tmp_path: Path, chain_url: str) -> None:
     """This happens in a container without a volume."""
     first = {"weight": torch.zeros(1, 2), "bias": torch.zeros(1)}
-    with local_swarm(first, ["a"], rounds=6, sync_interval=2, epsilon=3) as swarm:
+    with local_swarm(first, ["a"], rounds=6, sync_interval=2, epsilon=3, rpc=chain_url) as swarm:
 
         def take_part(rounds: int) -> None:
             learner = private_learner(tmp_path)

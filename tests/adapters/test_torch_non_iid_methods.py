@@ -28,6 +28,7 @@ from swarmp2p.core.errors import ConfigError, SchemaMismatch
 from swarmp2p.simulation import History
 from swarmp2p.testing.local_swarm import local_swarm
 from swarmp2p.testing.memory_swarm import open_memory_swarm
+from tests.long_runs import long_cases
 
 RATE, STEPS, ROUNDS = 0.05, 3, 4
 MEMBERS = range(3)
@@ -251,7 +252,7 @@ def test_scaffold_converges_with_other_merge_settings(settings: dict[str, Any]) 
     assert float((history.final["weight"] - pooled_optimum([0, 1, 2])).norm()) < 2e-3
 
 
-@pytest.mark.parametrize("method", METHODS)
+@pytest.mark.parametrize("method", ["ditto;lambda=2", "fedbn", "fedprox;mu=2", *long_cases(["scaffold"])])
 async def test_peers_produce_the_same_models_as_a_simulation(tmp_path: Path, method: str) -> None:
     first, apply = tmp_path / "first.safetensors", "nesterov;momentum=0.5"
     save_first_model(normed(), first, method=method)
@@ -275,7 +276,7 @@ async def test_peers_produce_the_same_models_as_a_simulation(tmp_path: Path, met
         assert told[member] == [(each.merged, each.members[str(member)]) for each in history.rounds]
 
 
-@pytest.mark.parametrize("method", ["fedprox;mu=2", "scaffold", pytest.param("fedbn", marks=pytest.mark.long)])
+@pytest.mark.parametrize("method", ["scaffold", *long_cases(["fedprox;mu=2", "fedbn"])])
 def test_callback_produces_the_same_models_as_a_simulation(tmp_path: Path, chain_url: str, method: str) -> None:
     first = tmp_path / "first.safetensors"
     save_first_model(normed(), first, method=method)

@@ -10,6 +10,8 @@ import pytest
 
 from benchmarks.support.processes import Bystanders, Processes, cpu_seconds, descendants
 
+pytestmark = pytest.mark.integration
+
 ECHO = """
 import json, sys
 print(json.dumps({"ready": 1}), flush=True)

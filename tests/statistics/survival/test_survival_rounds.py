@@ -23,6 +23,7 @@ from swarmp2p.statistics.survival import CoxLearner, read_cox, read_kaplan_meier
 from swarmp2p.statistics.survival.fixed_point_sums import WIDE_RANGE_FIXED_POINT_FORMAT
 from swarmp2p.statistics.survival.newton import RISK_SET_SUM_FIXED_POINT_FORMAT
 from swarmp2p.testing.memory_swarm import open_memory_swarm
+from tests.long_runs import long_cases
 from tests.statistics.survival.survival_sites import (
     PATIENTS,
     SITES,
@@ -70,7 +71,7 @@ def test_codecs_momentum_and_restarts_give_bit_identical_coefficients(settings: 
     )
 
 
-@pytest.mark.parametrize(("sites", "top"), [(14, 5000), (20, 1)])
+@pytest.mark.parametrize(("sites", "top"), [(14, 5000), *long_cases([(20, 1)])])
 def test_secure_aggregation_with_many_sites_matches_the_pooled_fit(sites: int, top: int) -> None:
     def make(own: Any) -> CoxLearner:
         return CoxLearner(own[COLUMNS], own.months, own.died, sites=sites, times=MONTHS)
