@@ -36,7 +36,7 @@ class Broken:
 def test_new_member_gets_gas_and_sees_its_learners_traceback(
     tmp_path: Path, chain_url: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    (tmp_path / "broken.py").write_text(BROKEN)
+    (tmp_path / "bad_index.py").write_text(BROKEN)
     with local_swarm({"mean": np.zeros(3, np.float32)}, ["alice"], folder=tmp_path, rpc=chain_url) as swarm:
         assert swarmp2p(tmp_path, "key", "new", "--home", "carol") == 0
         capsys.readouterr()
@@ -47,7 +47,7 @@ def test_new_member_gets_gas_and_sees_its_learners_traceback(
         # The founder's peer is not running, but its home has the first model.
         (tmp_path / "carol" / "content").symlink_to(tmp_path / "alice" / "content")
         listen = ("--listen", "/ip4/127.0.0.1/tcp/0")
-        run = ("run", swarm.manifest, "broken:Broken", "--home", "carol", "--invitation", "carol.json", *listen)
+        run = ("run", swarm.manifest, "bad_index:Broken", "--home", "carol", "--invitation", "carol.json", *listen)
         assert swarmp2p(tmp_path, *run) == 1
     error = capsys.readouterr().err
     assert 'return {"mean": np.zeros(3, np.float32) [7]}' in error
