@@ -18,7 +18,7 @@ from swarmp2p.testing.protocol_sim.masking_model import (
 from swarmp2p.testing.protocol_sim.scenario import compute_max_unblockable_update_quorum
 from tests.long_runs import long_cases
 
-SEEDS = (*range(7), 16, 57, 70)
+SEEDS = (*range(15), 57, 70)
 ALONE = "colluding members can recover information about a single member's update"
 FOUND_BEFORE = {
     "masked-again": (0, ALONE),
