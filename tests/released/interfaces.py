@@ -156,8 +156,10 @@ def _class_fields(classes: list[ast.ClassDef], serialized: Collection[str] | Non
         selected |= derived
         models |= {each.name for each in derived}
     unknown = set(serialized or ())
-    for each in classes:
-        fields = {ast.unparse(node.target) for node in each.body if isinstance(node, ast.AnnAssign)}
+    own = {each: {ast.unparse(n.target) for n in each.body if isinstance(n, ast.AnnAssign)} for each in classes}
+    for each, fields in own.items():
+        if serialized is None:  # Some released fields may have moved to a base class.
+            yield from (fields | own[base] for base in classes if base.name in bases[each])
         labels = {f"{each.name}.{field}" for field in fields}
         unknown -= labels
         if serialized is None or each in selected or labels.intersection(serialized):
