@@ -301,7 +301,7 @@ def test_attested_slices_must_match_the_merged_model(run: Run) -> None:
 )
 def test_audit_recomputes_merges_of_other_aggregation_rules(text: str) -> None:
     """If an earlier model that the rule needs is missing, the audit reports that and still passes."""
-    run = honest_run("alice", "bob", "carol", rule=text)
+    run = honest_run("alice", "bob", "carol", "dave", "erin", rule=text)
     report = run.audit(source=run.everything())
     assert report.finding is None
     assert [each.recomputed for each in report.rounds] == [True] * len(report.rounds)
