@@ -58,6 +58,10 @@ INTERNAL = {
         ),
         "These requests between a peer and its own sandbox are now classes with the same keys.",
     ),
+    **dict.fromkeys(
+        ("events: eth_signTransaction", "events: eth_signTypedData"),
+        "These are unchanged requests to a signing program, which the scanner mistook for events.",
+    ),
     "objects: requirements.txt": "This was a table of the files of a new project.",
     "objects: draft.toml train.py two_members.py": "This was a table of the files of a new project.",
     "routes: /trainer": "This was a directory in a template.",
