@@ -1,8 +1,8 @@
 """The pooled baseline of a folder's training script that splits its own rows."""
 
+import subprocess
+import sys
 from pathlib import Path
-
-from interop.support.cli_runner import run_in_process
 
 SCRIPT = """
 import numpy as np
@@ -26,8 +26,9 @@ take_part(NumpyLearner(weights, memorize, evaluate=share_of_unseen_tests), weigh
 
 
 def test_the_pooled_model_has_seen_none_of_its_test_rows(tmp_path: Path) -> None:
-    folder = tmp_path / "study"
-    run_in_process(tmp_path, "new", folder, "--for", "numpy")
+    swarmp2p, folder = [sys.executable, "-m", "swarmp2p"], tmp_path / "study"
+    subprocess.run([*swarmp2p, "new", folder, "--for", "numpy"], check=True, capture_output=True)
     (folder / "program/train.py").write_text(SCRIPT)
-    shown = run_in_process(folder, "simulate", "--members", "2", "--rounds", "1", "--sync-interval", "1", "--compare")
-    assert ["central", "1.0000"] in [line.split() for line in shown.splitlines()], shown
+    command = [*swarmp2p, "simulate", "--members", "2", "--rounds", "1", "--sync-interval", "1", "--compare"]
+    shown = subprocess.run(command, cwd=folder, check=False, capture_output=True, text=True)
+    assert ["central", "1.0000"] in [line.split() for line in shown.stdout.splitlines()], shown.stdout + shown.stderr

@@ -1,6 +1,7 @@
 """The module paths, names and signatures of earlier releases and of the current reference still work."""
 
 import json
+import os
 import re
 import subprocess
 import sys
@@ -119,6 +120,7 @@ def run_with_frameworks():
 
         run("import os; os.environ['KERAS_BACKEND'] = 'torch'")
         yield run
+        pool.submit(os._exit, 0).exception()  # An orderly exit with all frameworks loaded is slow.
 
 
 IMPORT_NAMES = """
