@@ -4,6 +4,8 @@ import tempfile
 from collections.abc import Callable
 from pathlib import Path
 
+import numpy as np
+
 from swarmp2p.core.errors import ContentCorrupt, ContentUnavailable
 from swarmp2p.core.types import CHUNK_SIZE
 from swarmp2p.dataplane.content.interface import ContentStore, PartFinishesUnflushed, PartFlushesChunks
@@ -41,7 +43,8 @@ def check_content_store(maker: Callable[[], ContentStore]) -> None:
 
 
 def _sample_bytes(size: int) -> bytes:
-    return b"".join(bytes([i & 255, i >> 8 & 255, i >> 16 & 255]) for i in range(-(-size // 3)))[:size]
+    counters = np.arange(-(-size // 3), dtype="<u4")
+    return counters.view(np.uint8).reshape(-1, 4)[:, :3].tobytes()[:size]
 
 
 def _chunk_at(data: bytes, index: int) -> bytes:

@@ -42,7 +42,7 @@ def read_results(site, *options):
 
 def test_a_released_folder_is_served_and_its_record_outlives_the_founder(stack, tmp_path):
     require_tools()
-    with tarfile.open(ARCHIVES[0]) as archive:
+    with tarfile.open(ARCHIVES[0].with_name("232e26ef.tar.xz")) as archive:
         archive.extraction_filter = getattr(tarfile, "data_filter", None)
         archive.extractall(tmp_path)
     (clock := tmp_path / "clock").mkdir()
