@@ -98,7 +98,7 @@ def test_perfect_score_on_two_cases_has_a_wide_interval() -> None:
 
 
 @pytest.mark.integration
-@pytest.mark.parametrize("counts", [(3, 38), *long_cases([(40, 60)])])
+@pytest.mark.parametrize("counts", [(3, 38), *long_cases([((40, 60),)])])
 def test_auc_and_auc_difference_intervals_cover_the_true_value(counts: tuple[int, int]) -> None:
     """The two models have correlated errors. Scores are normally distributed, so the true AUC is known."""
     rng, truth, hits = np.random.default_rng(1), np.repeat([0, 1], counts), []
