@@ -7,7 +7,6 @@ model fits the site's rows, whereas a model that is aimed at a row does not. The
 import logging
 
 import numpy as np
-from scipy import special
 
 from swarmp2p.statistics.survival.fixed_point_sums import FloatArray
 from swarmp2p.statistics.survival.follow_up_data import SiteTimeToEventData
@@ -30,11 +29,12 @@ def regression_singles_out_rows(family: str, y: FloatArray, predictor: FloatArra
     if family == "linear":  # All rows have the same weight, so any coefficients yield the same cross-products.
         return False
     if family == "poisson":
-        log_shares, events = special.log_softmax(predictor), int(np.count_nonzero(y))
+        log_shares, events = _log_softmax(predictor), int(np.count_nonzero(y))
         loss = -events * (float(y @ log_shares / y.sum()) + np.log(len(y))) if events else 0.0
         return _is_concentrated(np.exp(log_shares), min_count, fits_poorly=_fits_poorly(loss, events))
-    risk, complement, events = special.expit(predictor), special.expit(-predictor), int(y.sum())
-    null_loss = len(y) * special.entr([y.mean(), 1 - y.mean()]).sum()
+    with np.errstate(over="ignore"):
+        risk, complement, events = 1 / (1 + np.exp(-predictor)), 1 / (1 + np.exp(predictor)), int(y.sum())
+    null_loss = sum(count * np.log(len(y) / count) for count in (events, len(y) - events) if count)
     with np.errstate(divide="ignore"):
         loss = -np.log(np.where(y, risk, complement)).sum() - null_loss
     fits_poorly = _fits_poorly(loss, min(events, len(y) - events))
@@ -62,7 +62,9 @@ def cox_singles_out_rows(cases: SiteTimeToEventData, log_risk: FloatArray, min_c
     if _is_concentrated(np.exp(log_expected[log_expected > -np.inf]), min_count, fits_poorly=fits_poorly):
         return True
     is_doubtful = fits_poorly or not has_events.any()
-    return pooled and is_doubtful and _is_concentrated(special.softmax(log_risk), min_count, fits_poorly=fits_poorly)
+    return (
+        pooled and is_doubtful and _is_concentrated(np.exp(_log_softmax(log_risk)), min_count, fits_poorly=fits_poorly)
+    )
 
 
 def warn_of_withheld_sums(min_count: int) -> None:
@@ -72,6 +74,11 @@ def warn_of_withheld_sums(min_count: int) -> None:
         "this recurs, a predictor has extreme values or separates the outcome, or another site is steering the fit.",
         min_count,
     )
+
+
+def _log_softmax(values: FloatArray) -> FloatArray:
+    shifted: FloatArray = values - values.max()
+    return shifted - float(np.log(np.exp(shifted).sum()))
 
 
 def _fits_poorly(loss: float, events: int) -> bool:

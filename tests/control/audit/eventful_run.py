@@ -26,13 +26,11 @@ from swarmp2p import SwarmPeer
 from swarmp2p.common.tracebacks import unwrapped
 from swarmp2p.core.contract_model import ContractModel
 from swarmp2p.core.errors import NotAMember
-from swarmp2p.core.types import CHUNK_SIZE, VoteKind
+from swarmp2p.core.types import VoteKind
 from swarmp2p.testing.memory_swarm import SHORT_TIMEOUT_PEER_SETTINGS, MemorySwarm, open_memory_swarm
-from tests.control.audit.honest_run import Run, ended
+from tests.control.audit.honest_run import SIZE, Run, ended
 from tests.peer.swarm_support import Average
 
-SIZE = CHUNK_SIZE // 4 + 64
-"""Elements of a float32 model that is just large enough for two slices."""
 NAMES = ("alice", "bob", "carol", "dave", "erin")
 LEFT = ("alice", "bob", "carol")
 LINEAGE = [1, 2, 9]

@@ -165,8 +165,10 @@ def _get_block(find: Callable[[Any], Block], block_id: object, full: bool) -> Js
         return None
 
 
-def _changes_chain(request: Json) -> bool:
-    return isinstance(request, dict) and request.get("method") in ("eth_sendRawTransaction", "swarm_faucet")
+def _is_unordered(batch: list[Json]) -> bool:
+    """Return whether a batch repeats one read method. In any other, a request may rely on those before it."""
+    methods = {str(request.get("method")) if isinstance(request, dict) else "" for request in batch}
+    return len(methods) == 1 and methods.isdisjoint({"eth_sendRawTransaction", "swarm_faucet"})
 
 
 def _format_gas_price(base_fee: int) -> str:
@@ -311,7 +313,7 @@ class RpcDispatcher:
         return [response for response in await self._dispatch_batch(request) if response is not None] or None
 
     async def _dispatch_batch(self, batch: list[Json]) -> list[Json]:
-        """Queue a batch's reads together, so that it does not time out on a busy chain. One with writes runs in order."""
+        """Queue independent requests together, so that their batch does not time out on a busy chain."""
         responses: list[Json] = [None] * len(batch)
         remaining = enumerate(batch)
 
@@ -320,7 +322,7 @@ class RpcDispatcher:
                 responses[index] = await self._dispatch_one(request)
 
         async with trio.open_nursery() as nursery:
-            for _ in range(1 if any(map(_changes_chain, batch)) else min(len(batch), _MAX_CONCURRENT_CALLS_PER_BATCH)):
+            for _ in range(min(len(batch), _MAX_CONCURRENT_CALLS_PER_BATCH) if _is_unordered(batch) else 1):
                 nursery.start_soon(dispatch_remaining)
         return responses
 
