@@ -16,6 +16,8 @@ from tests.studies.dishonest_site import DishonestSite, settle
 from tests.studies.removed_checks import REMOVED_CHECKS
 from tests.studies.site_folders import KEYS, make_sites
 
+pytestmark = pytest.mark.integration
+
 FIELDS = [(kind, field) for kind, body in BODY_TYPES.items() for field in body.model_fields if field != "kind"]
 FIELDS += [(None, field) for field in ("version", "consortium", "author", "time", "body")]
 
