@@ -114,8 +114,9 @@ def test_dashboard_shows_a_killed_aggregator_and_the_recovery(browser: Browser, 
             members = rows(browser, "#members-rows tr")
             assert [victim in row for row in members if "submitted" not in row] == [True]
             save_screenshot(browser, "killed")
+            for round_ in range(KILLED_IN + 1, 13):  # On a busy machine, these rounds do not fit in one timeout.
+                browser.until(lambda round_=round_: f"Round {round_}" in browser.text("#models-rows"))
             browser.until(lambda: "All planned rounds are complete." in browser.text("#ended"))
-            browser.until(lambda: "Round 12" in browser.text("#models-rows"))
             counts = {victim in row: int(row.split()[-1]) for row in rows(browser, "#members-rows tr")}
             assert counts[False] == 12 > counts[True], "rounds that its update is in"
             models = rows(browser, "#models-rows tr")
