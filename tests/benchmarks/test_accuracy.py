@@ -52,7 +52,7 @@ def test_swarm_only_run_skips_the_bound_relative_to_centralized_training(
     assert capsys.readouterr().out.splitlines()[-1].split() == ["far", "AUC", "0.889"]
 
 
-@pytest.mark.parametrize(("loss", "code"), [(0.004, 0), (0.006, 1)])
+@pytest.mark.parametrize(("loss", "code"), [(0.019, 0), (0.021, 1)])
 def test_sparse_updates_are_compared_with_float32(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], loss: float, code: int
 ) -> None:
@@ -64,7 +64,7 @@ def test_sparse_updates_are_compared_with_float32(
         "wire=topk",
         "AUC",
         f"{0.9 - loss:.3f}",
-        "0.895",
+        "0.880",
     ]
 
 
