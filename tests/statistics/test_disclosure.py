@@ -37,7 +37,6 @@ def rare():
     return table, analyze_rare_categories(table)
 
 
-@pytest.mark.long
 def test_no_small_count_of_the_heart_data_can_be_recovered():
     table = read_heart()
     assert recover(table, analyze(table, outcome="ill", regression=HEART_MODEL)) == []
