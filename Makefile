@@ -21,6 +21,8 @@ CORES := $(shell env -u OMP_NUM_THREADS nproc)
 WORKERS := $(shell expr $(CORES) + 1)
 # These tests start eight and ten members at once. In parallel with other tests, the members miss rounds or start too slowly.
 SERIAL_TESTS := interop/apps/test_consortium.py interop/manual/test_packages.py
+# The cases of this file share no fixture and never wait, so they are spread over all cores.
+DISHONEST_SITE_TEST := tests/studies/test_dishonest_site.py
 # Ray gives its own processes a fixed time to start, which they miss in parallel with other tests.
 RAY_TEST := interop/acceptance/deploy/accept_ray.py
 # These tests of the adapters and the sandbox need no ML framework and no sandbox.
@@ -137,7 +139,9 @@ unit: $(VENV) ## Run the fast Python tests, e.g. ARGS="tests/core -k slices"
 	@$(BIN)/python -m pytest -n $(CORES) --dist loadfile -m "not long and not integration" $(FRAMEWORK_TESTS:%=--ignore %) $(ARGS)
 
 integration: $(VENV) ## Run the tests that start swarms, chains and processes
-	@$(BIN)/python -m pytest -n $(WORKERS) --dist loadfile -m "integration and not long" $(FRAMEWORK_TESTS:%=--ignore %) $(ARGS)
+	@$(if $(ARGS),,$(BIN)/python -m pytest -n $(CORES) --dist worksteal $(DISHONEST_SITE_TEST))
+	@$(BIN)/python -m pytest -n $(WORKERS) --dist loadfile -m "integration and not long" $(FRAMEWORK_TESTS:%=--ignore %) \
+		$(or $(ARGS),--ignore $(DISHONEST_SITE_TEST))
 
 frameworks: $(VENV) ## Run the tests that import ML frameworks
 	$(if $(filter --skip-missing,$(ARGS)),,@tools/system-packages bubblewrap)

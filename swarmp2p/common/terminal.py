@@ -1,6 +1,7 @@
 """Safe terminal output: other parties' text cannot control the terminal, and concurrent lines do not run together."""
 
 import re
+import traceback
 from typing import TextIO
 
 _CONTROL_CHARACTERS = re.compile(
@@ -19,6 +20,11 @@ def escape_to_single_line(text: str) -> str:
     output.
     """
     return escape_control_characters(text).replace("\n", "\\n")
+
+
+def format_escaped_traceback() -> str:
+    """Format the exception that is being handled. Its message may quote another site's input, so it is escaped."""
+    return escape_control_characters(traceback.format_exc().rstrip())
 
 
 def print_lines(*lines: str, file: TextIO | None = None, flush: bool = True) -> None:

@@ -7,7 +7,7 @@ from typing import TypeVar
 
 import trio
 
-from swarmp2p.common.terminal import escape_control_characters
+from swarmp2p.common.terminal import escape_control_characters, format_escaped_traceback
 from swarmp2p.common.tracebacks import unwrapped
 from swarmp2p.core.errors import SwarmError
 from swarmp2p.studies.documents import Body, Document
@@ -60,7 +60,7 @@ class ServiceContext:
         except Exception as error:
             notice = f"{prefix}{error} (retrying)"
             if subject not in self.notices and not isinstance(error, SwarmError | OSError):
-                _log.exception("Unexpected error in %s", subject)
+                _log.error("Unexpected error in %s\n%s", subject, format_escaped_traceback())
         finally:
             self.set_notice(subject, notice)
 

@@ -25,6 +25,7 @@ from swarmp2p.common.connection_limits import (
 )
 from swarmp2p.common.http_proxies import open_proxy_tunnel
 from swarmp2p.common.identity import Key, address_from_public_key, public_key_from_multiaddr
+from swarmp2p.common.terminal import format_escaped_traceback
 from swarmp2p.core.config import Knobs
 from swarmp2p.core.errors import MessageRefused, PeerUnreachable, SwarmError
 from swarmp2p.dataplane.content.exchange.tls import PinnedCertificates, SecureSocket, SecureStream
@@ -253,7 +254,7 @@ class SiteNetwork:
         except (*CONNECTION_ERRORS, SwarmError) as error:
             _log.debug("A connection from %s ended: %r", source, error)
         except Exception:  # One request must not stop the service.
-            _log.exception("Unexpected error in a request from %s", source)
+            _log.error("Unexpected error in a request from %s\n%s", source, format_escaped_traceback())
 
     async def _dispatch(self, channel: Channel, source: str, scope: trio.CancelScope) -> None:
         try:

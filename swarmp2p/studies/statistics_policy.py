@@ -19,7 +19,7 @@ from swarmp2p.common.project_dir import (
     ProjectDir,
 )
 from swarmp2p.common.statistics_program import MIN_SITES_FOR_SECURE_AGGREGATION
-from swarmp2p.common.terminal import escape_to_single_line
+from swarmp2p.common.terminal import escape_to_single_line, format_escaped_traceback
 from swarmp2p.common.toml_output import toml_value
 from swarmp2p.control.terms.manifest import SECONDS_PER_DAY, Manifest
 from swarmp2p.control.terms.manifest_file import parse_manifest
@@ -66,7 +66,9 @@ async def approve_by_policy(ctx: ServiceContext, policy: StatisticsPolicy, sandb
                 apply_policy, ctx.site, study.id, policy, sandboxed, abandon_on_cancel=True
             )
         except Exception:  # One study's problem must not stop the service.
-            _log.exception("Could not apply the [statistics] policy to the study %s", study.name)
+            _log.error(
+                "Could not apply the [statistics] policy to the study %s\n%s", study.name, format_escaped_traceback()
+            )
             continue
         ctx.report(
             f"The study {study.directory.name} needs your review. It is not pre-approved, because {reason}."

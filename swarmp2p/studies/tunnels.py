@@ -14,6 +14,7 @@ import h11
 import trio
 
 from swarmp2p.common.http_server import HttpServerConnection
+from swarmp2p.common.terminal import format_escaped_traceback
 from swarmp2p.common.tracebacks import unwrapped
 from swarmp2p.control.chain.rpc import RpcClient, passing_on
 from swarmp2p.core.errors import MessageRefused, PeerUnreachable
@@ -50,7 +51,7 @@ async def serve_on_loopback(
         except (*CONNECTION_ERRORS, PeerUnreachable, MessageRefused, h11.ProtocolError) as error:
             _log.info("A tunnel to another site failed: %s", error)
         except Exception:
-            _log.exception("Unexpected error in a tunnel to another site")
+            _log.error("Unexpected error in a tunnel to another site\n%s", format_escaped_traceback())
 
     with unwrapped():
         async with trio.open_nursery() as nursery:

@@ -76,15 +76,18 @@ def test_promises_hold_when_documents_are_replayed_withheld_and_reordered(play, 
 @pytest.mark.enforces("Only the study's sites receive anything")
 @pytest.mark.enforces("After a withdrawal, this site sends no update")
 @pytest.mark.parametrize("attack", attacks.ATTACKS)
-def test_promises_hold_under_attack(play, attack):
+def test_promises_hold_under_attack(play, caplog, attack):
     play(attack)
+    assert "\x1b" not in caplog.text
+    assert "\ud800" not in caplog.text
 
 
 @pytest.mark.parametrize(
     ("attack", "function", "check", "replacement"),
     [(attack, *check) for attack, checks in REMOVED_CHECKS.items() for check in checks],
 )
-def test_an_attack_succeeds_when_one_check_is_removed(play, monkeypatch, attack, function, check, replacement):
+def test_an_attack_succeeds_when_one_check_is_removed(play, monkeypatch, caplog, attack, function, check, replacement):
+    caplog.set_level("CRITICAL")  # Without a check, the log may hold lone surrogates, which crash pytest-xdist.
     function = inspect.unwrap(function)
     source = textwrap.dedent(inspect.getsource(function))
     assert source.count(check) == 1
