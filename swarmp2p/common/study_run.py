@@ -1,6 +1,6 @@
 """The settings that mark a project directory as one run of a study, and the site that a study's directory belongs to."""
 
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Any, Self
 
@@ -23,6 +23,7 @@ class StudyRunSettings:
         remaining_runs: The number of runs, including this one, that share what is left of the privacy budget.
         round_log: The absolute path of the run's `RoundLog`. It is empty only in a folder that has not been set up to train.
         rounds_done: The number of rounds that the run's earlier swarms have merged.
+        sites: The IDs of the sites for which the swarm's founders act, in the order of the founders.
     """
 
     site: str
@@ -31,6 +32,7 @@ class StudyRunSettings:
     remaining_runs: int
     round_log: str = ""
     rounds_done: int = 0
+    sites: list[str] = field(default_factory=list)
 
     def __post_init__(self) -> None:
         if not Path(self.site).is_absolute() or self.remaining_runs < 1:
@@ -68,12 +70,14 @@ class RoundLog:
     Attributes:
         last_round: The latest round for which this site has made an update, counted from 1.
         repeats: The number of further updates that it has made for rounds that were interrupted.
-        masked_rounds: The number of rounds that it has seen merged with secure aggregation.
+        mask_group: The sorted IDs of the sites with which it masked its update for `last_round`, if it did.
+        abandoned_swarm: The name of the latest swarm that tried to repeat a round without one of those sites.
     """
 
     last_round: int = 0
     repeats: int = 0
-    masked_rounds: int = 0
+    mask_group: list[str] = field(default_factory=list)
+    abandoned_swarm: str = ""
 
     @classmethod
     def load(cls, path: Path) -> Self:

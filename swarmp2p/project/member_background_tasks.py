@@ -267,9 +267,7 @@ class MemberNodeServices:
         if self.study_run is None:
             self.start_services(ctx, nursery)
         elif self.study_run.round_log:
-            gate = RoundGate(ctx, Path(self.study_run.round_log), self.study_run.rounds_done)
-            ctx.on_step, ctx.waits_for_record = gate.on_step, True
-            nursery.start_soon(gate.record_masked_merges)
+            ctx.on_step, ctx.waits_for_record = RoundGate(ctx, self.study_run).on_step, True
 
     def start_services(self, ctx: Context, nursery: trio.Nursery) -> None:
         """Start serving invited sites that present an invitation ticket, and exchanging proposed training script

@@ -3,24 +3,20 @@
 from dataclasses import replace
 from pathlib import Path
 
-from swarmp2p.common.study_run import RoundLog, max_repeated_rounds
+from swarmp2p.common.study_run import RoundLog, StudyRunSettings, max_repeated_rounds
 from swarmp2p.core.errors import LearnerFailed
 from swarmp2p.peer.context import Context
+from swarmp2p.peer.round.masking import masking_group_public_keys
 
 
 class RoundGate:
-    """A guard that keeps a peer within the sites and rounds that its operator approved.
+    """A guard that keeps a peer within the sites and rounds that its operator approved."""
 
-    Args:
-        ctx: The peer's shared state.
-        log_file: The run's `RoundLog`.
-        rounds_done: The number of rounds that the run's earlier swarms have merged.
-    """
-
-    def __init__(self, ctx: Context, log_file: Path, rounds_done: int) -> None:
-        self._ctx, self._file, self._rounds_done = ctx, log_file, rounds_done
-        self._max_rounds = rounds_done + ctx.manifest.max_rounds
-        self._log = RoundLog.load(log_file)
+    def __init__(self, ctx: Context, run: StudyRunSettings) -> None:
+        self._ctx, self._file, self._rounds_done = ctx, Path(run.round_log), run.rounds_done
+        self._max_rounds = run.rounds_done + ctx.manifest.max_rounds
+        self._site_of = dict(zip(ctx.manifest.founders, run.sites, strict=True))
+        self._log = RoundLog.load(self._file)
         self._training_round = 0
 
     @property
@@ -36,7 +32,7 @@ class RoundGate:
         ctx = self._ctx
         if name not in ("train", "publish", "mask", "submit", "apply"):
             return
-        if not {member.address for member in ctx.view.members} <= {*ctx.manifest.founders}:
+        if not {member.address for member in ctx.view.members} <= self._site_of.keys():
             raise _refusal("the run's swarm has a member that is not one of the study's sites")
         if name == "train":
             self._training_round = self._merged_rounds + 1
@@ -56,14 +52,18 @@ class RoundGate:
         repeats = self._log.repeats + (round_ == self._log.last_round)
         if repeats > max_repeated_rounds(self._max_rounds):
             raise _refusal(f"the run has already repeated interrupted rounds {self._log.repeats:,} times")
-        self._save(replace(self._log, last_round=round_, repeats=repeats))
+        group = self._mask_group()
+        if round_ == self._log.last_round and group != self._log.mask_group:
+            # This site cannot know whether anyone has the first sum, so it adds to no other sum from the same model.
+            if {*group} < {*self._log.mask_group}:
+                self._save(replace(self._log, abandoned_swarm=self._ctx.manifest.name))
+            raise _refusal(f"repeating round {round_:,} with other sites could reveal one site's update")
+        self._save(replace(self._log, last_round=round_, repeats=repeats, mask_group=group))
 
-    async def record_masked_merges(self) -> None:
-        """Log each merge of masked updates as soon as the chain shows it, until cancelled."""
-        while self._ctx.manifest.masked:
-            if self._merged_rounds > self._log.masked_rounds:
-                self._save(replace(self._log, masked_rounds=self._merged_rounds))
-            await self._ctx.wait_for_new_view()
+    def _mask_group(self) -> list[str]:
+        ctx = self._ctx
+        members = masking_group_public_keys(ctx.view, ctx.config, ctx.store.me) if ctx.manifest.masked else {}
+        return sorted(self._site_of[address] for address in members)
 
     def _save(self, log: RoundLog) -> None:
         log.save(self._file)

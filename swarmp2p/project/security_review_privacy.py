@@ -204,7 +204,7 @@ def _privacy_guarantee_rows(
         if terms.f
         else "Each aggregation is computed by one member, and no other member verifies it.",
     )
-    yield _secure_aggregation_row(terms)
+    yield _secure_aggregation_row(terms, in_study)
     yield _differential_privacy_row(terms)
     if terms.public is False:
         yield (
@@ -224,19 +224,23 @@ def _privacy_guarantee_rows(
     )
 
 
-def _secure_aggregation_row(terms: Manifest) -> tuple[str, str, str]:
+def _secure_aggregation_row(terms: Manifest, in_study: bool) -> tuple[str, str, str]:
     promise = "Other members cannot see this site's own update (secure aggregation)."
     if not terms.masked:
         return promise, "Disabled", "Every member can read this site's update."
-    visible = f"sums of at least {min_updates_per_masked_sum(terms)} updates"
-    return (
-        promise,
-        _ENFORCED_GUARANTEE_LABEL,
-        f"The node masks each update. Members see only {visible}, unless more than {terms.f} of them collude."
-        + " **A round that is interrupted can be repeated without this site, and the difference between the two sums "
-        "can reveal its update.** The blockchain's operator can cause that. To rule it out, require the updates of "
-        "all members with `min_updates`." * (terms.min_updates < terms.initial_members),
+    explanation = (
+        f"The node masks each update. Members see only sums of at least {min_updates_per_masked_sum(terms)} updates, "
+        f"unless more than {terms.f} of them collude."
     )
+    if in_study:
+        explanation += " Each site repeats an interrupted round only with the same sites."
+    elif terms.min_updates < terms.initial_members:
+        explanation += (
+            " **A round that is interrupted can be repeated without this site, and the difference between the two sums "
+            "can reveal its update.** The blockchain's operator can cause that. To rule it out, require the updates of "
+            "all members with `min_updates`."
+        )
+    return promise, _ENFORCED_GUARANTEE_LABEL, explanation
 
 
 def _differential_privacy_row(terms: Manifest) -> tuple[str, str, str]:

@@ -40,6 +40,7 @@ from swarmp2p.studies.documents import (
     is_reserved_study_name,
     parse_document,
 )
+from swarmp2p.studies.gate import suspend_approvals_after_restore
 from swarmp2p.studies.privacy_budget import carry_over_spending, choose_ledger, require_allowed_epsilon
 from swarmp2p.studies.program_kinds import kind_of
 from swarmp2p.studies.review import build_study_review
@@ -325,6 +326,8 @@ def present_review(
 def approve_study(study: StudyState, prompter: ApprovalPrompter, *, dataset: str | None, sandboxed: bool) -> None:
     """Ask for the operator's consent, then install the script's packages and try one batch, and only then sign."""
     site, terms = study.store.site, study.terms.full
+    if notice := suspend_approvals_after_restore(study.store):
+        prompter.say(notice)
     if not study.needs_review:
         state = "already approved by this site" if study.status in ("proposed", "active") else study.status
         raise ConfigError(f"The study {study.directory.name} is {state}, so there is nothing to approve.")

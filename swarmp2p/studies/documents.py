@@ -364,7 +364,7 @@ class Join(AboutAttempt):
 
 
 class Abort(AboutAttempt):
-    """The author's refusal to join an attempt. The run is then attempted again."""
+    """The author's refusal to join or continue an attempt. The run is then attempted again."""
 
     kind: Literal["abort"] = "abort"
     reason: Reason

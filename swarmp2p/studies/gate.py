@@ -7,9 +7,11 @@ this site's own records can open it. `RoundGate` applies the checks that only th
 
 from collections.abc import Collection
 
+from swarmp2p.common.restore_detection import mark_as_original, was_restored
 from swarmp2p.common.study_run import RoundLog
 from swarmp2p.studies.documents import SiteId
-from swarmp2p.studies.state import Attempt, RunState, StudyState
+from swarmp2p.studies.state import Attempt, RunState, StudyState, list_studies
+from swarmp2p.studies.store import DocumentStore
 
 
 def objection_to_sending(study: StudyState, recipients: Collection[SiteId] = ()) -> str:
@@ -45,10 +47,24 @@ def objection_to_training(attempt: Attempt) -> str:
 
 
 def objection_to_continuing(run: RunState, sites: Collection[SiteId], rounds_done: int) -> str:
-    """Check that a new swarm of `sites`, which starts after `rounds_done` rounds, repeats no merged round."""
-    log, me = RoundLog.load(run.round_log_file), run.study.store.site.id
-    merged = log.last_round - 1
-    earlier = [attempt for attempt in run.attempts if attempt.deployment and me in attempt.keys]
-    if any({*attempt.start.sites} != {*sites} for attempt in earlier[-1:]):
-        merged = max(merged, log.masked_rounds)  # The difference between the two sums would be one site's update.
-    return f"Continuing now would repeat round {merged}, which was already merged." * (rounds_done < merged)
+    """Check that a new swarm of `sites`, which starts after `rounds_done` rounds, repeats no round unsafely."""
+    log = RoundLog.load(run.round_log_file)
+    if rounds_done < log.last_round - 1:
+        return f"Continuing now would repeat round {log.last_round - 1}, which was already merged."
+    if rounds_done < log.last_round and not {*log.mask_group} <= {*sites}:
+        return f"Continuing now would repeat round {log.last_round} with fewer sites, which could reveal an update."
+    return ""
+
+
+def suspend_approvals_after_restore(store: DocumentStore) -> str:
+    """Close the gate of all unfinished studies if the site's records are from a backup, and return a notice if so."""
+    site, names = store.site, list[str]()
+    for study in list_studies(store) if was_restored(site.state_dir) else ():
+        if study.is_approved_here and study.status in ("proposed", "active", "paused"):
+            site.suspend_approval(study.id)
+            names.append(study.name)
+    mark_as_original(site.state_dir)
+    return bool(names) * (
+        f"This site's folder was restored or copied, so it may lack later rounds, spent privacy budget and withdrawals. "
+        f"It sends nothing for {', '.join(names)} until you run `swarmp2p study approve` again."
+    )

@@ -12,6 +12,7 @@ import trio
 from swarmp2p.common.job_status import read_job_status
 from swarmp2p.common.ports import free_ports
 from swarmp2p.common.project_dir import BUILTIN_BLOCKCHAIN_DIR
+from swarmp2p.common.study_run import RoundLog
 from swarmp2p.common.tracebacks import unwrapped
 from swarmp2p.core.errors import (
     ChainUnreachable,
@@ -22,6 +23,7 @@ from swarmp2p.core.errors import (
     QuotaExceeded,
     SwarmError,
 )
+from swarmp2p.studies.attempt_manifest import deployed_manifest
 from swarmp2p.studies.context import ServiceContext
 from swarmp2p.studies.documents import MAX_REASON_LENGTH, Abort, Closure, Completion, Failure
 from swarmp2p.studies.founding import found_swarm, join_attempt
@@ -54,7 +56,7 @@ def fail_run(ctx: ServiceContext, run: RunState, error: Exception) -> None:
 
 
 def abort_attempt(ctx: ServiceContext, attempt: Attempt, reason: str) -> None:
-    """Refuse to join an attempt, after which the run is attempted again."""
+    """Refuse to join or continue an attempt, after which the run is attempted again."""
     ctx.publish(Abort(**attempt.reference, reason=reason[:MAX_REASON_LENGTH]))
 
 
@@ -126,12 +128,16 @@ async def _train(ctx: ServiceContext, attempt: Attempt, log: IO[bytes]) -> None:
         LearnerFailed: If the node fails repeatedly.
     """
     folder, sites, name, failures = RunFolder(attempt), attempt.start.sites, f"peer/{attempt.id}", 0
-    runner = await trio.to_thread.run_sync(configure_project, attempt.run, folder.path, attempt.start.rounds_done)
+    runner = await trio.to_thread.run_sync(configure_project, attempt.run, folder.path, attempt.start)
     gate = partial(objection_to_training, attempt)
     ctx.report(f"{attempt.run.title}: Training with {len(sites)} sites.")
     async with serve_on_loopback(partial(ctx.tunnels.proxy, name, sites, gate=gate)) as proxy_port:
         environment = environment_with_proxy(f"http://{LOOPBACK}:{proxy_port}")
         while True:
+            if RoundLog.load(attempt.run.round_log_file).abandoned_swarm == deployed_manifest(attempt).name:
+                abort_attempt(ctx, attempt, "The swarm would repeat a masked round with fewer sites.")
+                ctx.report(f"{attempt.run.title}: The interrupted round will be repeated with the same sites.")
+                await trio.sleep_forever()
             await wait_until_unlocked(folder.home)
             (port,) = free_ports(1)
             arguments = ["--listen", f"{LOOPBACK}:{port}", "--announce", peer_address(ctx.me), "--log", "plain"]

@@ -109,6 +109,7 @@ def build_study_review(
     sections["What an approval means"] += [
         f"* A run has at most {terms.max_rounds:,} rounds. A round that is interrupted before its merge is repeated, "
         f"at most {max_repeated_rounds(terms.max_rounds):,} times in the whole run.",
+        "* A backup lacks the later rounds, so a restored site asks for this approval again before it sends anything.",
         "",
         *format_table(["Guarantee", "Status", "Explanation"], rows),
     ]

@@ -35,7 +35,7 @@ from swarmp2p.reporting.member_names import names_file, with_names
 from swarmp2p.sandbox.dry_run import SCRATCH_DIR, TrainingScriptRunner, render_manifest_toml_for_script
 from swarmp2p.sandbox.file_trees import remove_tree
 from swarmp2p.studies.attempt_manifest import deployed_manifest
-from swarmp2p.studies.documents import SiteId
+from swarmp2p.studies.documents import SiteId, Start
 from swarmp2p.studies.privacy_budget import carry_over_spending, choose_ledger, require_allowed_epsilon
 from swarmp2p.studies.state import ATTEMPT_FILE, Attempt, RunState, read_attempt_note
 
@@ -58,7 +58,7 @@ def _write_project_files(run: RunState, path: Path) -> None:
     write_file_readable_by_others(path / DRAFT_MANIFEST_FILE, render_manifest_toml_for_script(study.terms.full))
 
 
-def configure_project(run: RunState, path: Path, rounds_done: int = 0) -> TrainingScriptRunner:
+def configure_project(run: RunState, path: Path, start: Start | None = None) -> TrainingScriptRunner:
     """Apply the site's approval to a run's project directory, and return its script runner."""
     site, approval = run.study.store.site, run.study.store.site.approval(run.study.id)
     if approval is None:
@@ -74,8 +74,12 @@ def configure_project(run: RunState, path: Path, rounds_done: int = 0) -> Traini
     ledger = choose_ledger(site, dataset, runner.ledger_name)  # An attempt that has begun keeps its ledger.
     require_allowed_epsilon(run.study.store, dataset, ledger, run.study.terms.full.epsilon)
     carry_over_spending(site, dataset, ledger)
-    params, round_log = dict(run.plan.params), str(run.round_log_file)
-    StudyRunSettings(str(site.path), params, ledger, remaining, round_log, rounds_done).save(path)
+    settings = StudyRunSettings(str(site.path), dict(run.plan.params), ledger, remaining)
+    if start is not None:
+        settings = replace(
+            settings, round_log=str(run.round_log_file), rounds_done=start.rounds_done, sites=[*start.sites]
+        )
+    settings.save(path)
     return runner
 
 

@@ -177,7 +177,7 @@ class Scheduler:
     # Attempts
 
     def _is_gone(self, run: RunState, site: SiteId) -> bool:
-        """Return whether a site was removed, or has been absent for so long that the others go on without it."""
+        """Return whether a site was removed, or has been absent for so long that the others continue without it."""
         is_removed = not self._ctx.network.is_in_roster(site)
         return is_removed or (self._ctx.links.absent_for(site) or 0) >= run.study.plan.continue_after
 
@@ -245,8 +245,8 @@ class Scheduler:
         return ""
 
     def _is_lost(self, attempt: Attempt) -> bool:
-        """Return whether an attempt cannot be expected to finish, because one of its sites is gone."""
-        if objection_to_training(attempt):
+        """Return whether an attempt cannot be expected to finish, because one of its sites is gone or has aborted it."""
+        if objection_to_training(attempt) or self._ctx.store.find(Abort, attempt.id):
             return True
         gone = [site for site in attempt.start.sites if self._is_gone(attempt.run, site)]
         if (
@@ -295,7 +295,7 @@ class Scheduler:
         offers = (offer for site in sites for offer in self._ctx.links.offers_of(site))
         rounds = [offer.rounds_done for offer in offers if (offer.study, offer.run) == (run.study.id, run.index)]
         if objection := objection_to_continuing(run, sites, max(0, own_rounds, *rounds)):
-            self._waiting[run.study.id] = f"{run.title}: {objection} The run waits for a site that has its model."
+            self._waiting[run.study.id] = f"{run.title}: {objection} The run waits for the absent sites."
         return not objection
 
     def _sites_for_next_attempt(self, run: RunState) -> tuple[SiteId, ...] | None:

@@ -27,6 +27,7 @@ from swarmp2p.reporting.server import run_dashboard_process
 from swarmp2p.studies.context import ServiceContext
 from swarmp2p.studies.documents import Study
 from swarmp2p.studies.first_swarm import run_first_swarm
+from swarmp2p.studies.gate import suspend_approvals_after_restore
 from swarmp2p.studies.links import LOCAL_FAILURE_PREFIX
 from swarmp2p.studies.metrics import serve_metrics
 from swarmp2p.studies.network import Endpoint
@@ -102,6 +103,8 @@ async def serve(
     with _lock_service(site), unwrapped(), ExitStack() as stack:
         dashboard_url = _start_monitoring(stack, site, metrics, dashboard, report)
         store = await trio.to_thread.run_sync(DocumentStore, site)
+        if notice := suspend_approvals_after_restore(store):
+            report(notice)
         async with trio.open_nursery() as nursery:
             ctx = ServiceContext(store, nursery, report)
             for endpoint in ports.listen:

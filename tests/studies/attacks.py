@@ -2,6 +2,7 @@
 
 import errno
 import os
+import shutil
 import time
 from contextlib import suppress
 
@@ -259,10 +260,8 @@ async def repeat_a_masked_round_with_fewer_sites(south):
     await south.propose(proposal(*IDS, continue_after=3, terms={str(n): settings(n, rule=MASKED) for n in (3, 4)}))
     first = await south.host(*IDS)
     await south.train()
-    for node in south.consortium.nodes.values():
-        node.show(1)
-    assert "can be repeated without this site" in south.reviews["north", south.study]
-    south.merged_rounds = 1
+    assert "only with the same sites" in south.reviews["north", south.study]
+    south.merged_rounds = 1  # South has the sum, but its chain does not show that.
     await lose(south, "east")
     await south.host(number=2, previous=first["attempt"])
     assert "would repeat round 1" in " ".join(south.services["north"].notices.values())
@@ -270,6 +269,44 @@ async def repeat_a_masked_round_with_fewer_sites(south):
     await south.host(number=3, previous=first["attempt"], rounds_done=1)
     await south.train()
     assert south.rounds["north"] == [1, 2]
+
+
+@attack
+async def drop_a_site_from_a_masked_round(south):
+    await south.consortium.start("east")
+    await south.propose(proposal(*IDS, terms={"4": settings(4, rule=MASKED)}))
+    first = await south.host(*IDS)
+    await south.train()
+    for node in south.consortium.nodes.values():
+        node.left_out = [IDS["east"]]
+    await south.train()
+    assert south.rounds["north"] == [1]
+    south.consortium.nodes["north"].exit_code = 1
+    await settle(6)
+    assert [(offer.number, len(offer.sites)) for offer in south.services["north"].links.offers_of(IDS["east"])] == [
+        (2, 4)
+    ]
+    await south.host(*IDS, number=2, previous=first["attempt"])
+    await south.train()
+    assert south.rounds["north"] == [1, 1]
+
+
+@attack
+async def repeat_rounds_after_a_restore(south):
+    await south.propose(proposal("north", "south"))
+    await south.host("north", "south")
+    folder = south.sites["north"].path
+    backup = shutil.copytree(folder, folder.with_name("backup"), symlinks=True)
+    for merged in range(2):
+        await south.train(merged)
+    await lose(south, "north")
+    shutil.rmtree(folder)
+    shutil.copytree(backup, folder, symlinks=True)
+    await south.consortium.start("north")
+    await settle(2)
+    await south.train()
+    assert south.rounds["north"] == [1, 2]
+    assert run_at(south, "north").study.needs_review
 
 
 @attack

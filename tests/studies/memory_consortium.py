@@ -19,7 +19,7 @@ import trio.testing
 from swarmp2p.common.study_run import StudyRunSettings
 from swarmp2p.control.audit.record import record_path
 from swarmp2p.control.terms.manifest_file import load_manifest
-from swarmp2p.core.errors import LearnerFailed, PeerUnreachable
+from swarmp2p.core.errors import PeerUnreachable, SwarmError
 from swarmp2p.dataplane.content.unixfs import hash_bytes
 from swarmp2p.project.member_background_tasks import MemberNodeServices
 from swarmp2p.project.node_settings import NodeSettings
@@ -63,7 +63,9 @@ class MemoryNode:
     def __init__(self, folder, proxy, nursery):
         self.folder, self.manifest = folder, load_manifest(folder / "swarm.toml")
         self.run, self.sharing = StudyRunSettings.load(folder), NodeSettings.load(folder / "me")
-        self.models, self.on_step, self._new_view = SimpleNamespace(), lambda *_: None, trio.Event()
+        self.models, self.on_step = SimpleNamespace(), lambda *_: None
+        self.store = SimpleNamespace(me=self.manifest.founders[self.run.sites.index(IDS[folder.parents[3].name])])
+        self.config, self.exit_code, self.left_out = self.manifest.config(), None, ()
         self._stream, remote = trio.testing.memory_stream_pair()
         self.show(0)
         services = SimpleNamespace(study_run=self.run, _learner=None, _folder=folder)
@@ -78,10 +80,13 @@ class MemoryNode:
 
     def show(self, merged_rounds, extra_members=()):
         """Change what the run's chain claims."""
-        members = [SimpleNamespace(address=address) for address in (*self.manifest.founders, *extra_members)]
-        self.view = SimpleNamespace(merged_rounds=merged_rounds, members=members)
-        self._new_view.set()
-        self._new_view = trio.Event()
+        addresses = [*self.manifest.founders, *extra_members]
+        members = [SimpleNamespace(address=item, index=index, mask_key=b"") for index, item in enumerate(addresses)]
+        self.view = SimpleNamespace(
+            merged_rounds=merged_rounds, members=members, seed=b"", member_at=members.__getitem__,
+            member=dict(zip(addresses, members, strict=True)).get,
+            wait_for=sum(1 << index for index, site in enumerate(self.run.sites) if site not in self.left_out),
+        )  # fmt: skip
 
     def record(self):
         path = record_path(self.folder / "me", self.manifest)
@@ -90,16 +95,13 @@ class MemoryNode:
 
     async def send_after(self, steps, message):
         """Take the steps of a round, and then send `message` unless one of them was refused."""
-        with suppress(LearnerFailed, *CONNECTION_ERRORS):
+        with suppress(SwarmError, *CONNECTION_ERRORS):
             for step in steps:
                 self.on_step(step, 0, None)
             await self._stream.send_all(json.dumps(message).encode() + b"\n")
 
-    async def wait_for_new_view(self):
-        await self._new_view.wait()
-
     def poll(self):
-        return None
+        return self.exit_code
 
     async def wait(self):
         await trio.sleep_forever()
@@ -192,3 +194,4 @@ class MemoryConsortium:
                 yield self.nodes[name]
             finally:
                 del self.nodes[name]
+            nursery.cancel_scope.cancel()

@@ -68,13 +68,15 @@ REMOVED_CHECKS = {
     attacks.repeat_rounds: [
         (RoundGate._record_update, "round_ < self._log.last_round", "False"),
         (RoundGate._record_update, "if repeats >", "if 0 >"),
-        (gate.objection_to_continuing, "log.last_round - 1", "0"),
+        (gate.objection_to_continuing, "< log.last_round - 1", "< 0"),
         (founding.join_attempt, "if objection and", "if False and"),
     ],
     attacks.repeat_a_masked_round_with_fewer_sites: [
-        (gate.objection_to_continuing, "log.masked_rounds", "0"),
+        (gate.objection_to_continuing, "log.mask_group", "()"),
         (Scheduler._make_offers, "not self._may_continue(run, sites, rounds_done)", "False"),
     ],
+    attacks.drop_a_site_from_a_masked_round: [(RoundGate._record_update, "group != self._log.mask_group", "False")],
+    attacks.repeat_rounds_after_a_restore: [(gate.suspend_approvals_after_restore, "site.suspend_approval", "")],
     attacks.admit_a_stranger: [(RoundGate.on_step, "ctx.view.members", "()")],
     attacks.restart_without_end: [(scheduler._has_too_many_attempts, "MAX_SWARMS_PER_RUN", "1000")],
     attacks.invent_a_finished_attempt: [(DocumentStore._check_on_arrival, "isinstance(body, Deployment)", "False")],

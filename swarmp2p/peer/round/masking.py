@@ -108,6 +108,8 @@ class SecureAggregationMasker:
         )
         if held is None or held is not self._held_draft or ctx.view.round != action.round:
             return
+        if roster != masking_group_public_keys(ctx.view, ctx.config, ctx.store.me):
+            return  # The step's hook must see the group with which the update is masked.
         weight = min(held.draft.weight, total_weight_of_other_members(ctx.view, roster, ctx.store.me))
         ctx.report_step("mask", action.round)
         self._held_draft = None  # Give up the draft before the first byte is written.
