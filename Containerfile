@@ -4,11 +4,20 @@
 
 # Any image of Debian 12 or later.
 ARG BASE=debian:bookworm-slim
+# Any image that has Go 1.25 or later in /usr/local/go.
+ARG GO=golang:1.26-bookworm
+
+FROM $GO AS go
 
 FROM $BASE AS runtime
 RUN apt-get update \
     && apt-get install --yes --no-install-recommends bubblewrap ca-certificates python3 tini \
     && rm -rf /var/lib/apt/lists/*
+
+FROM runtime AS validator
+COPY --from=go /usr/local/go /usr/local/go
+COPY LICENSE validator /source/
+RUN PATH=/usr/local/go/bin:$PATH python3 /source/build_wheel.py /wheels
 
 # The compiler builds swarmp2p's optional C extensions, and does not reach the final image.
 FROM runtime AS build
@@ -17,9 +26,10 @@ RUN python3 -m venv /opt/swarmp2p && /opt/swarmp2p/bin/pip install --no-cache-di
 WORKDIR /source
 COPY pyproject.toml constraints.txt README.md LICENSE ./
 COPY swarmp2p swarmp2p
+COPY --from=validator /wheels /wheels
 ARG EXTRAS=demo
 RUN /opt/swarmp2p/bin/uv pip install --python /opt/swarmp2p --no-cache --compile-bytecode \
-    --constraints constraints.txt ".[$EXTRAS]"
+    --constraints constraints.txt ".[$EXTRAS]" /wheels/*.whl
 
 FROM runtime
 COPY --from=build /opt/swarmp2p /opt/swarmp2p

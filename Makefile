@@ -40,6 +40,7 @@ VENV := .venv/installed
 DEMO := .venv/installed-demo
 PACKAGE := pyproject.toml constraints.txt swarmp2p/dataplane/content/_leaves.c swarmp2p/dataplane/content/_receiving.c swarmp2p/ml/merge/_steps.c
 NODE := contracts/node_modules/installed
+VALIDATOR := $(BIN)/swarmp2p-validator
 GETH := .tools/bin/geth
 GETH_DEV := .tools/bin/geth-dev
 EVMD := .tools/bin/evmd
@@ -58,7 +59,7 @@ SITE_TOOLS := .tools/docs/installed
 .PHONY: bench-list accept-list interop-programs $(shell awk -F : '/^[a-z.-]+:.* \043\043 /{print $$1}' Makefile $(LONG_RUNS))
 
 help: ## List the targets
-	@awk -F ':.*## ' '/^[a-z.-]+:.*## /{printf "  %-12s %s\n", $$1, $$2}' $(firstword $(MAKEFILE_LIST))
+	@awk -F ':.*## ' '/^[a-z.-]+:.*## /{printf "  %-17s %s\n", $$1, $$2}' $(firstword $(MAKEFILE_LIST))
 
 .venv: $(VENV) ## Install the development environment from pyproject.toml and constraints.txt
 
@@ -73,6 +74,11 @@ $(DEMO): $(PACKAGE)
 $(NODE): contracts/package.json contracts/package-lock.json
 	@tools/system-packages node
 	cd contracts && npm ci --no-audit --no-fund --loglevel=error
+	@touch $@
+
+$(VALIDATOR): $(wildcard validator/*.*) | $(DEMO)
+	@tools/system-packages go 25
+	wheel="$$($(BIN)/python validator/build_wheel.py dist)" && $(BIN)/python tools/uv pip install --quiet --reinstall "$$wheel"
 	@touch $@
 
 $(GETH): tools/geth
@@ -152,13 +158,24 @@ contracts: $(NODE) ## Test the contracts, and check their formatting and their c
 	cd contracts && npm run --silent check
 	cd contracts && npm run --silent test
 
+validator: $(VALIDATOR) ## Build the validator's wheel with Go, and install it into .venv
+
+validator-wheels: ## Build the validator's wheels for Linux and macOS in dist/
+	@tools/system-packages go 25
+	$(PYTHON) validator/build_wheel.py dist --all
+
+# With the same flags as build_wheel.py, the engines are compiled only once.
+validator-test: $(VALIDATOR) ## Run gofmt, go vet and the validator's Go tests
+	! gofmt -l validator interop/acceptance/validators | grep .
+	cd validator && CGO_ENABLED=0 go vet -trimpath && CGO_ENABLED=0 go test -trimpath -vet=off $(ARGS)
+
 kubo: $(KUBO) ## Install the Kubo IPFS node with micromamba, or else build it
 
 # The options in ARGS decide what `make interop` installs and runs. See interop/README.md.
 OWN_SERVICES := $(filter --kubo-api% --chain-rpc% --relay%,$(ARGS))
 SELECTION := $(filter-out --skip-missing --kubo-binary=%,$(ARGS))
 
-interop-programs: $(NODE) $(if $(filter --kubo-binary%,$(ARGS)),,$(KUBO)) $(JAVASCRIPT)
+interop-programs: $(NODE) $(if $(filter --kubo-binary%,$(ARGS)),,$(KUBO)) $(JAVASCRIPT) $(VALIDATOR)
 	@tools/system-packages nginx
 	@tools/system-packages chromium
 	@tools/system-packages network

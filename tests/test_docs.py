@@ -29,6 +29,7 @@ ELSEWHERE = {
     f"docs/{name}.md"
     for name in (
         "tutorials/manual-setup",
+        "tutorials/validators",
         "guides/operations/rewards",
         "guides/operations/membership",
         "guides/operations/monitoring",
@@ -36,7 +37,7 @@ ELSEWHERE = {
         "guides/operations/chains",
     )
 }
-"""Pages that need minutes, geth or evmd: interop/manual/test_docs.py follows them."""
+"""Pages that need minutes or the validator: interop/manual/test_docs.py and `make accept-validators` follow them."""
 UNTRIED = {
     "README.md": "`.ci/run` runs make, and `make accept-deploy` runs the installation in a minimal Debian",
     "docs/guides/operations/containers.md": "`make accept-deploy` installs Podman and runs the page's commands",
@@ -57,7 +58,7 @@ UNTRIED = {
     "docs/guides/training/migrate-from-hpe.md": "HPE's script is not ours to carry: "
     "tests/adapters/test_hpe_swarm_learning_arguments.py has the call",
     "docs/guides/operations/chains.md": "Besu is in no package registry, and interop/control/test_geth_dev.py "
-    "runs `geth --dev`",
+    "runs `geth --dev`. `make accept-validators` installs the wheel",
 }
 """The pages that have `untried` blocks, each with the reason."""
 

@@ -17,6 +17,9 @@ bench-folder: $(VENV) $(NODE) ## Compare a project folder's time, disk and memor
 bench-chain: $(VENV) ## Measure many members or rounds on the embedded chain, e.g. ARGS="--peers 3 --rounds 1000"
 	$(BIN)/python -m benchmarks.speed.many_rounds $(ARGS)
 
+bench-validators: $(VENV) $(VALIDATOR) ## Measure 1,000 rounds and ten idle minutes on four validators (has bounds)
+	$(BIN)/python -m benchmarks.speed.validators $(ARGS)
+
 bench-many: $(VENV) ## Measure swarms of 12 to 64 members, also on busy cores, in about 20 minutes
 	$(BIN)/python -m benchmarks.speed.many_members $(ARGS)
 
@@ -47,7 +50,7 @@ accept-tests: $(VENV) interop-programs $(GETH) $(GETH_DEV) $(EVMD) ## Run the te
 	@tools/system-packages bubblewrap
 	$(BIN)/python -m pytest tests interop -n auto --dist loadfile -m long $(or $(ARGS),$(addprefix --ignore=,$(MANUAL_TESTS) $(PACKAGING_TESTS)))
 
-accept-manual: $(VENV) $(NODE) $(GETH) $(EVMD) ## Run the code blocks of the manual, in about half an hour
+accept-manual: $(VENV) $(NODE) $(VALIDATOR) ## Run the code blocks of the manual, in about half an hour
 	$(BIN)/python -m pytest -rP $(MANUAL_TESTS) -n $(CORES) -m "long or not long" $(ARGS)
 
 accept-loop: $(VENV) $(NODE) ## Test the demo's accuracy and crash recovery, and simulate the protocol; LONG=1 takes hours
@@ -104,6 +107,10 @@ accept-studies: $(VENV) $(EVMD) ## Run studies with sweeps, lost machines and va
 	@tools/system-packages bubblewrap
 	$(BIN)/python -m pytest -rP -o faulthandler_timeout=3600 $(or $(ARGS),interop/acceptance/studies/accept_*.py)
 
+accept-validators: $(VENV) $(VALIDATOR) ## Kill, partition, restore, add and remove validators, in about 40 minutes; needs root and x86-64
+	@tools/system-packages bubblewrap
+	$(BIN)/python -m pytest -rP -o faulthandler_timeout=3600 $(or $(ARGS),interop/acceptance/validators/accept_*.py)
+
 accept-statistics: $(VENV) ## Compare the built-in statistics with statsmodels, pandas and R, and run them at four sites
 	@tools/system-packages bubblewrap
 	@tools/system-packages chromium
@@ -115,6 +122,7 @@ accept-deploy: $(VENV) $(RAY) $(DEBIAN_ROOT) ## Test installation without a comp
 	@tools/system-packages network
 	@tools/system-packages podman
 	@tools/system-packages slurm
+	@tools/system-packages go 25
 	@tools/apptainer
 	$(if $(ARGS),,$(BIN)/python -m pytest -rP $(RAY_TEST))
 	$(BIN)/python -m pytest -rP -n $(CORES) --dist loadfile -o faulthandler_timeout=3600 \

@@ -134,6 +134,13 @@ class Swarm:
         return [held(number, name, pid, self._folder / name) for name, pid in self.pids.items()]
 
 
+def start_peer(processes: Processes, swarm: LocalSwarm, name: str, rpc: str) -> None:
+    """Start a member with the tiny learner, which uses the blockchain node at `rpc`."""
+    command = ["env", f"SWARMP2P_RPC={rpc}", sys.executable, "-m", "swarmp2p", "run", str(swarm.manifest)]
+    options = ["--home", str(swarm.home(name)), "--invitation", str(swarm.invitation(name)), "--json"]
+    processes.start(name, [*command, "benchmarks.speed.many_rounds:Tiny", *options, "--listen", "/ip4/127.0.0.1/tcp/0"])
+
+
 @contextlib.contextmanager
 def running(peers: int, rounds: int) -> Iterator[Swarm]:
     """A swarm with so many peers, which stops after so many rounds."""
@@ -149,9 +156,7 @@ def running(peers: int, rounds: int) -> Iterator[Swarm]:
             local_swarm(Tiny().get_weights(), names, rounds=rounds, folder=folder, rpc=rpc, knobs=KNOBS, **TIMING)
         )
         for name in names:
-            options = ["--home", str(swarm.home(name)), "--invitation", str(swarm.invitation(name)), "--json"]
-            options += ["--listen", "/ip4/127.0.0.1/tcp/0"]
-            processes.start(name, [*program, "run", str(swarm.manifest), "benchmarks.speed.many_rounds:Tiny", *options])
+            start_peer(processes, swarm, name, rpc)
         yield Swarm(folder, processes, names)
 
 

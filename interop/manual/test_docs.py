@@ -1,4 +1,4 @@
-"""Runs the manual's pages that take minutes or need geth. tests/test_docs.py covers the others."""
+"""Runs the manual's pages that take minutes or need the validator. tests/test_docs.py covers the others."""
 
 from pathlib import Path
 
@@ -64,8 +64,7 @@ def test_monitoring_and_migration_guides_carry_over_the_model_and_pay_out_funds(
 
 
 @pytest.mark.long
-@pytest.mark.needs("geth")
-@pytest.mark.needs("evmd")
+@pytest.mark.needs("validator")
 def test_chains_guide_runs_as_written(tmp_path: Path) -> None:
     with reader_in(tmp_path) as reader:
         follow(reader, "guides/operations/chains")

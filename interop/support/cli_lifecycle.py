@@ -51,7 +51,7 @@ class Commands:
         return result.output
 
 
-async def found(run: Commands) -> Path:
+async def found(run: Commands, stake: int = 0) -> Path:
     """Found a swarm with rewards and two members, and return the path of its manifest."""
     keys = {name: Key.from_seed(f"commands {name}") for name in NAMES}
     for name, key in keys.items():
@@ -59,12 +59,18 @@ async def found(run: Commands) -> Path:
     save_file({"mean": np.zeros(10, np.float32)}, run.folder / "genesis.safetensors")
     token = (await run("token", "Credit", "CRE", "1000000", home="alice")).split()[0]
     draft, manifest = run.folder / "draft.toml", run.folder / "swarm.toml"
-    draft.write_text(DRAFT.format(founder=f"0x{keys['alice'].address.hex()}", token=token))
+    draft.write_text(
+        DRAFT.format(founder=f"0x{keys['alice'].address.hex()}", token=token).replace(
+            "[rewards]", f"[rewards]\nmin_stake = {stake}"
+        )
+    )
     await run("found", str(draft), home="alice")
     await run("fund", str(manifest), "10000", home="alice")
     for name, key in keys.items():
         paper, address = str(run.folder / f"{name}.json"), f"0x{key.address.hex()}"
         await run("invite", str(manifest), address, "--max-weight", "10", "--out", paper, home="alice")
+        if stake:
+            await run("transfer", str(manifest), address, str(stake), home="alice")
         await run("join", str(manifest), "--invitation", paper, home=name)
     return manifest
 
@@ -93,9 +99,9 @@ async def reopen(run: Commands, manifest: Path) -> None:
     await run("vote", "send", str(manifest), paper, home=NAMES[1])
 
 
-async def live(run: Commands) -> Path:
+async def live(run: Commands, stake: int = 0) -> Path:
     """Found a swarm, train two rounds, reopen it for a third, claim rewards and audit it."""
-    manifest = await found(run)
+    manifest = await found(run, stake)
     await train(run, manifest)
     await reopen(run, manifest)
     await train(run, manifest)

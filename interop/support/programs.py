@@ -13,6 +13,7 @@ from pathlib import Path
 from swarmp2p.control.devchain.anvil import find_anvil
 from swarmp2p.control.devchain.cometbft import find_evmd
 from swarmp2p.control.devchain.geth import find_geth
+from swarmp2p.control.validator.program import find_program
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.sandbox.bubblewrap import sandbox_unavailable_reason
 
@@ -48,6 +49,7 @@ PROGRAMS: dict[str, tuple[Callable[[], object], str]] = {
     ),
     "kubo": (lambda: shutil.which(find_kubo()), "tools/kubo"),
     "nginx": (find_nginx, "tools/system-packages nginx"),
+    "validator": (find_program, "make validator"),
 }
 """For each program, a function that finds it and the command that installs it."""
 

@@ -29,8 +29,16 @@ ResultT = TypeVar("ResultT")
 class Hospital(Site):
     """The terminal of one site. `address` is where it listens if it has an open port."""
 
-    def __init__(self, stack: ExitStack, folder: Path, name: str, address: str, host: Namespace | None) -> None:
-        super().__init__(stack, folder / name, sys.executable, host.within if host else ())
+    def __init__(
+        self,
+        stack: ExitStack,
+        folder: Path,
+        name: str,
+        address: str,
+        host: Namespace | None,
+        python: str = sys.executable,
+    ) -> None:
+        super().__init__(stack, folder / name, python, host.within if host else ())
         self.name, self.address, self.host = name, address, host
         self.service: Command | None = None
 
@@ -92,6 +100,7 @@ class Consortium:
         names: The sites' names.
         open_ports: The names of the sites that accept connections, besides the founder.
         namespaces: Whether each site has its own network namespace, with a firewall that drops all other connections.
+        python: The interpreter of the environment in which the sites have installed swarmp2p.
     """
 
     def __init__(
@@ -102,8 +111,9 @@ class Consortium:
         open_ports: Collection[str] = (),
         *,
         namespaces: bool,
+        python: str = sys.executable,
     ) -> None:
-        self._stack, self._folder, self._hosts = stack, folder, 0
+        self._stack, self._folder, self._hosts, self._python = stack, folder, 0, python
         self.switch = None
         if namespaces:
             require_tools()
@@ -125,16 +135,23 @@ class Consortium:
             self.switch(f"ip link set port{self._hosts} master bridge")
             host(f"ip address add 10.77.0.{self._hosts}/24 dev eth0")
             host("nft -f -", FIREWALL.format(f"tcp dport {PORT} accept;" * open_port))
-        self.sites.append(Hospital(self._stack, self._folder, name, address * open_port, host))
+        self.sites.append(Hospital(self._stack, self._folder, name, address * open_port, host, self._python))
         return self.sites[-1]
 
-    def found(self, *new: object, rounds: int = 1, prepare: Callable[[Hospital], None] = lambda site: None) -> Command:
+    def found(
+        self,
+        *new: object,
+        rounds: int = 1,
+        prepare: Callable[[Hospital], None] = lambda site: None,
+        options: Sequence[str] = (),
+    ) -> Command:
         """Found the first swarm, and return the founder's `open`, which goes on to train in it.
 
         Args:
             *new: The options of `swarmp2p new`. The default is the NumPy template with synthetic data.
             rounds: The number of rounds of the first swarm.
             prepare: Puts a site's data into its folder, before the site checks them.
+            options: Further options of `swarmp2p open`.
         """
         founder, *partners = self.sites
         founder("new", "heart", *(new or ("--for", "numpy")))
@@ -143,7 +160,7 @@ class Consortium:
         draft.write_text(re.sub("(?m)^purpose = .*", 'purpose = "Predict heart disease."', draft.read_text()))
         prepare(founder)
         names = [partner.name for partner in partners]
-        opened = founder.start("open", *names, "--name", founder.name, "--listen", founder.address)
+        opened = founder.start("open", *names, "--name", founder.name, "--listen", founder.address, *options)
         accepting = []
         for partner, ticket in zip(partners, tickets_of(opened, *names), strict=True):
             if new:

@@ -82,6 +82,12 @@ def _start_dashboard(stack: ExitStack, folder: ProjectDir, home: Path, command: 
     "blockchain on this machine]"
 )
 @click.option(
+    "--validators/--no-validators",
+    default=None,
+    help="Run the swarm's blockchain at all sites. From four sites on, the swarm then survives the loss of any one. "
+    "Every site needs the package swarmp2p-validator.",
+)
+@click.option(
     "--days",
     type=options.NumberRange(0.0, 36_500, min_open=True),
     help="Number of days until the memberships expire.  [default: 365]",

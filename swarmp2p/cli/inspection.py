@@ -142,7 +142,9 @@ def check_command(
     safe to run while your peer is running.
     """
     from swarmp2p.control.terms.manifest_file import load_manifest
+    from swarmp2p.control.validator.program import VALIDATOR_DIR
     from swarmp2p.project.health_checks import CheckResult, run_health_checks
+    from swarmp2p.project.node_settings import NodeSettings
 
     problems = list[CheckResult]()
 
@@ -157,6 +159,10 @@ def check_command(
         raise click.UsageError("--ranks and --launcher work only in a project folder, which has a training script.")
     if folder is None or manifest.exists():
         trio.run(run_health_checks, load_manifest(options.require_manifest(manifest)), home, report)
+    if manifest.exists() and ((home / VALIDATOR_DIR).exists() or NodeSettings.load(home).genesis):
+        from swarmp2p.cli.run_validator import check_validator
+
+        report(check_validator(manifest.parent))
     if folder is not None:
         from swarmp2p.cli.run import make_script_runner
         from swarmp2p.project.program_checks import check_project_training_script

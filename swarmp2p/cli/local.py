@@ -381,16 +381,21 @@ Python's default of 5 ms would be added to every request that is read or answere
     "--chain-id", type=options.IntegerRange(1), default=None, help="Chain ID to use when creating a new blockchain."
 )
 @click.option(
+    "--sites",
+    type=options.IntegerRange(1),
+    help="Run the validators of this many sites (for example, 4) instead of the embedded blockchain.",
+)
+@click.option(
     "--cometbft",
     type=options.IntegerRange(1),
     default=None,
-    help="Run a CometBFT network with this many validators (for example, 4) instead of the embedded blockchain.",
+    help="Deprecated. Run this many validators with evmd 0.3, which tools/evmd builds.",
 )
 @click.option(
     "--validators",
     type=options.IntegerRange(1),
     default=None,
-    help="Run a geth (Clique) network with this many validators instead of the embedded blockchain.",
+    help="Deprecated. Run this many Clique validators with geth 1.13, which tools/geth builds.",
 )
 @click.option(
     "--rpc-nodes",
@@ -418,6 +423,7 @@ Python's default of 5 ms would be added to every request that is read or answere
 @options.json_output_option
 def chain_command(
     home: Path,
+    sites: int | None,
     cometbft: int | None,
     validators: int | None,
     rpc_nodes: int,
@@ -435,15 +441,18 @@ def chain_command(
     By default, it is a single process that mines each transaction immediately and has a faucet for test ether. This is
     a single point of failure, so use a blockchain with several validators in production.
 
-    With --cometbft, it is a network of validators on this machine. They produce about one block per second while more
-    than two thirds of them are running. Blocks are final immediately, and gas is free. The nodes listen on consecutive
-    ports starting at --port, with the --rpc-nodes first. This requires evmd 0.3, which tools/evmd builds in a source
-    checkout.
-
-    With --validators, it is a network of geth nodes, which take turns to produce one block per second (Clique) while
-    more than half of them are running. There is no faucet, so fund accounts with --fund. This requires geth 1.13, which
-    tools/geth builds.
+    With --sites, it is a network of the validators that `swarmp2p open --validators` uses, all on this machine. Blocks
+    are final immediately, and gas is free. The nodes listen on consecutive ports of 127.0.0.1, starting at --port. This
+    requires the package swarmp2p-validator.
     """
+    if sites is not None:
+        from swarmp2p.cli.validator_networks import serve_sites
+
+        others = cometbft, validators, rpc_nodes, accounts, allowed_hosts, round_trip, server_options["chain_id"]
+        if any(others) or server_options["host"] != "127.0.0.1":
+            raise click.UsageError("--sites can be combined only with --home, --port and --json.")
+        serve_sites(home, sites, server_options["port"], as_json)
+        return
     if cometbft is None and validators is None:
         if rpc_nodes or accounts:
             raise click.UsageError("--fund requires --validators, and --rpc-nodes requires --validators or --cometbft.")

@@ -381,7 +381,15 @@ def execute_run_command(
         from swarmp2p.peer.relay_access import raise_open_file_limit
 
         raise_open_file_limit()
-        trio.run(open_peer_and_train_until_stopped, output, manifest, open_kwargs, export, keep_best, node)
+        train = partial(
+            open_peer_and_train_until_stopped, output, manifest, export=export, keep_best=keep_best, node=node
+        )
+        if node is not None and node.runs_validator:
+            from swarmp2p.cli.run_validator import train_behind_service
+
+            trio.run(train_behind_service, manifest.parent, train, open_kwargs, output.print_message)
+        else:
+            trio.run(train, open_kwargs)
 
 
 async def open_peer_and_train_until_stopped(

@@ -1,13 +1,16 @@
 """The `swarmp2p study validators` commands, with which the sites of a consortium set up a shared blockchain."""
 
 import os
+from collections.abc import Callable
+from functools import partial
+from pathlib import Path
 from typing import TYPE_CHECKING
 
 import click
 
 from swarmp2p.cli.console import echo
 from swarmp2p.cli.study_helpers import make_approval_prompter, open_store, warn_unless_serving
-from swarmp2p.core.errors import SwarmError
+from swarmp2p.core.errors import ConfigError, SwarmError
 
 if TYPE_CHECKING:
     from swarmp2p.studies.store import DocumentStore
@@ -16,47 +19,60 @@ if TYPE_CHECKING:
 def list_validators(store: "DocumentStore") -> list[str]:
     """Return the lines about validators for `swarmp2p study`, and write the review of a proposal that needs one."""
     from swarmp2p.project.review_approval import ApprovalPrompter
+    from swarmp2p.studies.chain_choice import list_chains, present_chain_review
     from swarmp2p.studies.validator_commands import present_validator_review
     from swarmp2p.studies.validators import established_validators, pending_validators
 
+    def describe(sites: int, proposer: str, summary: str, present: Callable[..., tuple[object, Path]] | None) -> str:
+        try:
+            summary += (
+                f": {os.path.relpath(present(ApprovalPrompter(lambda _: None, lambda _: None))[1])}" if present else ""
+            )
+        except SwarmError as error:
+            summary += f". {error}"
+        return f"Validators at {sites} site{'s' * (sites != 1)}   from {proposer}   {summary}"
+
     lines = []
-    for validators in filter(None, (established_validators(store), pending_validators(store))):
-        proposer, summary = store.names()[validators.document.author], validators.summary
-        if validators.needs_review:
-            try:
-                _, path = present_validator_review(validators, ApprovalPrompter(lambda _: None, lambda _: None))
-                summary += f": {os.path.relpath(path)}"
-            except SwarmError as error:
-                summary += f". {error}"
-        lines.append(f"Validators at {len(validators.sites)} sites   from {proposer}   {summary}")
+    for chain in list_chains(store):
+        present = partial(present_chain_review, chain) if chain.needs_review else None
+        lines.append(describe(len(chain.sites), chain.founder, chain.summary, present))
+    for evmd in filter(None, (established_validators(store), pending_validators(store))):
+        present = partial(present_validator_review, evmd) if evmd.needs_review else None
+        lines.append(describe(len(evmd.sites), store.names()[evmd.document.author], evmd.summary, present))
     return lines
 
 
 @click.group("validators")
 def validators_command() -> None:
-    """Set up a blockchain that four or more sites run together.
+    """Join or replace the blockchain that the sites run together.
 
-    A run of a study with `chain = "validators"` continues without a pause when its host fails. Each site needs the evmd
-    program, and can read the sample counts and metrics of all such studies.
+    Approving a study with `chain = "validators"` already sets up that blockchain. These commands are for a site that
+    takes no part in such a study, and for a blockchain that has stopped for good.
     """
 
 
 @validators_command.command("propose")
-def propose_command() -> None:
-    """Propose that every site runs a blockchain validator.
+@click.option("--replace", is_flag=True, help="Abandon the blockchain that this site runs, and any swarm on it.")
+def propose_command(replace: bool) -> None:
+    """Begin a new blockchain, and propose it to the other sites."""
+    from swarmp2p.studies.chain_choice import chain_of, propose_chain
+    from swarmp2p.studies.validator_commands import prefers_evmd, propose_validators
 
-    Once all sites approve, the new validators replace any earlier ones.
-    """
-    from swarmp2p.studies.validator_commands import propose_validators
-
-    proposal = propose_validators(store := open_store()).document.body
-    echo(
-        f"Proposed validators at {len(proposal.sites)} sites. Each will run the blockchain node software evmd "
-        f"{proposal.evmd_version}."
-    )
-    echo(
-        "Every site, including this one, must approve the proposed validators with `swarmp2p study validators approve`."
-    )
+    store = open_store()
+    if (own := chain_of(store, store.site.id)) and not replace:
+        raise ConfigError(
+            f"This site already runs the blockchain {own.genesis.id}, which follows changes of the sites by itself.",
+            "If it has stopped for good, pass --replace.",
+        )
+    if not own and prefers_evmd(store):
+        proposal = propose_validators(store).document.body
+        echo(
+            f"Proposed validators at {len(proposal.sites)} sites with evmd {proposal.evmd_version}, which is deprecated."
+        )
+        echo("Every site, including this one, must approve them with `swarmp2p study validators approve`.")
+    else:
+        echo(f"Began the blockchain {propose_chain(store).genesis.id}, which validators/REVIEW.md describes.")
+        echo("The other sites join it with `swarmp2p study validators approve`.")
     warn_unless_serving(store)
 
 
@@ -68,11 +84,17 @@ def propose_command() -> None:
     help="Approve without being prompted. CODE is on the first line of the review document.",
 )
 def approve_command(code: str | None) -> None:
-    """Approve the proposal that every site runs a blockchain validator, and create this site's validator keys."""
+    """Agree to run a node of the blockchain that another site has begun."""
+    from swarmp2p.studies.chain_choice import approve_chain, chain_of, offered_chain
     from swarmp2p.studies.validator_commands import approve_validators
 
-    approve_validators(store := open_store(), make_approval_prompter(code))
-    echo(
-        "Approved the validators. `swarmp2p serve` starts this site's blockchain validator when all sites have approved."
-    )
+    store, prompter = open_store(), make_approval_prompter(code)
+    if offered := offered_chain(store):
+        approve_chain(offered, prompter)
+        echo(f"Approved the blockchain {offered.genesis.id}. `swarmp2p serve` runs this site's node.")
+    elif own := chain_of(store, store.site.id):
+        echo(f"This site has already approved the blockchain {own.genesis.id}, and no other has been proposed.")
+    else:
+        approve_validators(store, prompter)
+        echo("Approved the validators. `swarmp2p serve` starts evmd when all sites have approved.")
     warn_unless_serving(store)

@@ -1,4 +1,4 @@
-"""The local validator networks behind `swarmp2p chain --cometbft` and `swarmp2p chain --validators`."""
+"""The local validator networks behind `swarmp2p chain`."""
 
 import signal
 import sys
@@ -15,7 +15,22 @@ from swarmp2p.common.tracebacks import unwrapped
 from swarmp2p.control.chain.faucet import TOP_UP_TARGET_BALANCE_WEI
 from swarmp2p.control.devchain.cometbft import CometNetwork, run_cometbft
 from swarmp2p.control.devchain.geth import GethNetwork, run_geth
+from swarmp2p.control.devchain.validators import ValidatorNetwork, run_validators
 from swarmp2p.core.types import Address
+
+
+def serve_sites(home: Path, sites: int, port: int, as_json: bool) -> None:
+    """Run a local network of swarmp2p's validators and print its endpoints, until the process is stopped."""
+
+    async def announce(network: ValidatorNetwork) -> None:
+        print_result(
+            as_json,
+            _network_to_json(network),
+            f"Running chain {network.chain_id} with {sites} sites (data in {home}). Press Ctrl-C to stop.",
+            *(f"  {node.url}  {network.names[site]}" for site, node in network.nodes.items()),
+        )
+
+    _serve_validator_network(partial(run_validators, home, sites, port), announce)
 
 
 def serve_cometbft(home: Path, as_json: bool, **options: Any) -> None:
@@ -110,7 +125,7 @@ async def _cancel_on_signal(
             scope.cancel()
 
 
-def _network_to_json(network: CometNetwork | GethNetwork) -> dict[str, Any]:
+def _network_to_json(network: ValidatorNetwork | CometNetwork | GethNetwork) -> dict[str, Any]:
     return {"url": network.urls[0], "urls": network.urls, "chain_id": network.chain_id}
 
 

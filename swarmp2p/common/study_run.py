@@ -71,12 +71,14 @@ class RoundLog:
         last_round: The latest round for which this site has made an update, counted from 1.
         repeats: The number of further updates that it has made for rounds that were interrupted.
         mask_group: The sorted IDs of the sites with which it masked its update for `last_round`, if it did.
+        model: The digest of the model from which it trained that update, in hexadecimal.
         abandoned_swarm: The name of the latest swarm that tried to repeat a round without one of those sites.
     """
 
     last_round: int = 0
     repeats: int = 0
     mask_group: list[str] = field(default_factory=list)
+    model: str = ""
     abandoned_swarm: str = ""
 
     @classmethod

@@ -267,9 +267,10 @@ class _SwarmJoinSession:
         invitation_file = self._home.path / INVITATION_FILE
         if invitation_file.exists():  # The invitation is already here, so only the chain is needed.
             terms = parse_manifest((self._folder / MANIFEST_FILE).read_text(encoding="utf-8"))
+            nodes = self._ticket.multiaddrs if self._network.settings.genesis else terms.rpc
             try:
                 return await self._join(
-                    replace(terms, rpc=(*dict.fromkeys([*self._rpc, *terms.rpc]),)), Invitation.load(invitation_file)
+                    replace(terms, rpc=(*dict.fromkeys([*self._rpc, *nodes]),)), Invitation.load(invitation_file)
                 )
             except InvitationRefused as refusal:
                 self._reviewer.say(f"{refusal.args[0]} Requesting a new invitation from the inviter.")
@@ -340,8 +341,7 @@ class _SwarmJoinSession:
         reviewer, history = self._reviewer, ReviewDocumentHistory(self._folder, self._home.path, MEMBERSHIP_REVIEW_KIND)
         reviewer.say(f"Contacting the inviter at {self._ticket.endpoints_text} …")
         proposal = await self._reader.read(await self._retry_until_reachable(self._inviter.step))
-        self._network.settings.sharing(proposal.terms)
-        self._network.settings.save(self._home.path)
+        self._adopt_settings(proposal)
         self._notices.about |= {"name": proposal.terms.name, "purpose": proposal.terms.purpose}
         if self._is_approved(proposal) and reviewer.code in (None, history.approved_code):
             return proposal.install(self._folder, self._home.path)
@@ -374,6 +374,13 @@ class _SwarmJoinSession:
         reviewer.say(f"Approved review {review.code}.")
         return proposal.install(self._folder, self._home.path)
 
+    def _adopt_settings(self, proposal: VerifiedMembershipProposal) -> None:
+        """Store this site's settings for a proposal, which its review describes."""
+        settings = self._network.settings.with_genesis(proposal.offer.genesis or "")
+        settings.sharing(proposal.terms)
+        settings.save(self._home.path)
+        self._network = replace(self._network, settings=settings)
+
     def _pending_founders(self, proposal: VerifiedMembershipProposal) -> set[int]:
         """Return the indices of the swarm's founders whose keys were not known yet when the summary for this site's
         approval (the review) was written.
@@ -390,6 +397,7 @@ class _SwarmJoinSession:
         offer, terms = proposal.offer, proposal.terms
         names = [proposal.names.get(founder) for founder in terms.founders]
         other_facts = json.dumps([names, offer.days, offer.max_weight, offer.files, terms.rpc, terms.bootstrap])
+        other_facts += offer.genesis or ""
         canonical_terms = proposal.terms_with_placeholders(self._pending_founders(proposal)).canonical()
         return hashlib.sha256(canonical_terms + other_facts.encode()).hexdigest()
 
@@ -428,7 +436,9 @@ class _SwarmJoinSession:
             "The inviter proposes the following swarm settings. The names and the purpose come from the inviter "
             "and are not verified.",
             *describe_terms(proposal.terms, proposal.names),
-            *filter(None, [proxied_chain_access_warning(proposal.terms.rpc)]),
+            *filter(
+                None, [_VALIDATOR_NOTE if proposal.offer.genesis else proxied_chain_access_warning(proposal.terms.rpc)]
+            ),
             describe_test_result_sharing(self._network.settings.sharing(proposal.terms)),
             f"\nVerify this key fingerprint with the inviter by phone: "
             f"{address_set_fingerprint(self._ticket.address, self._key.address)}",
@@ -450,6 +460,7 @@ class _SwarmJoinSession:
             nonlocal proposal
             proposal, own_invitation = await self._reader.read(await self._inviter.step(**request), proposal), None
             if not self._is_approved(proposal):
+                self._adopt_settings(proposal)
                 _, path = self._present_review(
                     proposal, ReviewDocumentHistory(self._folder, self._home.path, MEMBERSHIP_REVIEW_KIND)
                 )
@@ -547,6 +558,11 @@ class _SwarmJoinSession:
                 state.running = ballot_or_invitation_id(state.add(change.signed(self._key, tally.domain)))
         with_document = replace(terms, purpose_file=find_swarm_purpose_file(self._home.path))
         store_initial_model_and_terms_file(self._home, with_document, terms.digest, self._folder / INITIAL_MODEL_FILE)
+        if offer.genesis:  # From now on, this site believes only its own node.
+            bootstrap = (*dict.fromkeys([*self._ticket.multiaddrs, *terms.bootstrap]),)
+            terms = replace(
+                terms, rpc=(f"http://{self._network.settings.local_chain_address}",), bootstrap=bootstrap[:16]
+            )
         write_file_readable_by_others(self._folder / MANIFEST_FILE, render(terms))
         (self._folder / DRAFT_MANIFEST_FILE).unlink(missing_ok=True)
         with_names(names_file(self._folder / MANIFEST_FILE), {f"0x{k.hex()}": v for k, v in proposal.names.items()})
@@ -573,6 +589,7 @@ def _require_invitation_has_approved_terms(
         )
 
 
+_VALIDATOR_NOTE = "Every member, including this site, runs a node of the swarm's blockchain."
 _KEEP_COMMAND_RUNNING_HINT = "Leave this command running. If it is interrupted, run it again to resume."
 _AWAITING_FOUNDER_SIGNATURES_MESSAGE = (
     "The swarm has been created. Waiting for the other founders to sign the invitations.",

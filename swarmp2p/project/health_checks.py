@@ -62,7 +62,7 @@ class CheckResult:
     def __str__(self) -> str:
         hint_lines = "".join(f"\n  {hint}" for hint in self.mends)
         label = _CHECK_DISPLAY_NAMES.get(self.what, self.what)
-        return f"{'FAIL' if hint_lines else 'ok':<5}{label:<9}{self.said}{hint_lines}"
+        return f"{'FAIL' if hint_lines else 'ok':<5}{label:<8} {self.said}{hint_lines}"
 
 
 async def run_health_checks(manifest: Manifest, home: Path, on_result: Callable[[CheckResult], None]) -> None:

@@ -96,7 +96,8 @@ class TicketClient:
         """Send the inviter the signatures that this prospective member has made so far, and return the current offer to
         join the swarm.
         """
-        body = await self.ask(MEMBERSHIP_OFFER_ROUTE, **{"yes": False, "agreement": None, "invitations": []} | signed)
+        defaults: dict[str, Any] = {"yes": False, "agreement": None, "invitations": [], "can_validate": True}
+        body = await self.ask(MEMBERSHIP_OFFER_ROUTE, **defaults | signed)
         try:
             offer = parse_ticket_message(MembershipOffer, body)
             if not self._required_files <= offer.files.keys():

@@ -157,6 +157,7 @@ class MemberNodeServices:
         self._final_notices: list[StatusMessageWithHints] = []
         self._invitees: set[Address] = set()
         self._hosts_chain = False
+        self.runs_validator = bool(NodeSettings.load(runner.home).genesis)
         self.study_run = StudyRunSettings.load(runner.folder.path)
         """The settings of the run if the project directory belongs to a study, whose sites and script are fixed."""
 
@@ -298,7 +299,7 @@ class MemberNodeServices:
     async def on_stopped(self, peer: SwarmPeer) -> bool:
         """Export and report the best model after the swarm has stopped, and let the training script finish.
 
-        A member that hosts the swarm's blockchain itself (the embedded chain) then keeps running until the members
+        A member that hosts the embedded chain or a validator then keeps running until the members
         reopen the swarm for more training.
 
         Returns:
@@ -321,10 +322,11 @@ class MemberNodeServices:
             await trio.to_thread.run_sync(self._learner.stop_script)
         note = kind_in(self._folder.path).describe_saved_model(metric_summary)
         self._report(f"Saved the best model to {model_path}.{note}")
-        if not self._hosts_chain:
+        if not (self._hosts_chain or self.runs_validator):
             return False
         self._report(
-            "This machine hosts the swarm's blockchain, which stays available to the other members until you press Ctrl-C."
+            f"This machine hosts {'a node of ' * self.runs_validator}the swarm's blockchain, which stays available to "
+            f"the other members until you press Ctrl-C."
         )
         ctx = peer.context
         while ctx.view.phase is Phase.STOPPED:

@@ -50,6 +50,10 @@ class NodeSettings:
     """
     lend: bool = False
     """Whether this site shares its locally trained model, so that the other members can evaluate it."""
+    genesis: str = ""
+    """The `Genesis` of the swarm's chain if the members run it together, and otherwise an empty string."""
+    validator_port: int = 0
+    """The JSON-RPC port of this member's node of that chain."""
 
     @classmethod
     def load(cls, home: Path) -> "NodeSettings":
@@ -58,7 +62,21 @@ class NodeSettings:
 
     def save(self, home: Path) -> None:
         """Write the node's settings to its state directory `home`."""
-        save_command_state(home / NODE_SETTINGS_FILE, asdict(self))
+        state = asdict(self)
+        if not self.genesis:  # Earlier releases refuse these keys, which they should do only if they matter.
+            del state["genesis"], state["validator_port"]
+        save_command_state(home / NODE_SETTINGS_FILE, state)
+
+    def with_genesis(self, genesis: str) -> "NodeSettings":
+        """Return these settings for a chain that the members run together, or for another one if `genesis` is empty."""
+        return replace(
+            self, genesis=genesis, validator_port=(self.validator_port or free_ports(1)[0]) if genesis else 0
+        )
+
+    @property
+    def local_chain_address(self) -> str:
+        """The host and port of the embedded chain or the validator in this home, or an empty string."""
+        return f"127.0.0.1:{port}" if (port := self.validator_port or self.chain_port) else ""
 
     def with_addresses(self, listen: Sequence[str], announce: Sequence[str]) -> "NodeSettings":
         """Return these settings with the addresses from a command line. Empty arguments keep the stored addresses."""

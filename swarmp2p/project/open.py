@@ -44,9 +44,14 @@ from swarmp2p.dataplane.relay.server import ConnectionAndRpcRelay
 from swarmp2p.peer.chain_watcher import retry_until_chain_reachable
 from swarmp2p.peer.relay_access import enable_rpc_proxy
 from swarmp2p.peer.transfers import open_tls_connection_manager
+from swarmp2p.project.first_validator import choose_validators, run_first_validator
 from swarmp2p.project.invitation_ticket import address_set_fingerprint
 from swarmp2p.project.member_background_tasks import run_embedded_chain
-from swarmp2p.project.node_settings import DEFAULT_TEST_RESULT_SHARING_LEVEL, INVITATION_FILE, NodeSettings
+from swarmp2p.project.node_settings import (
+    DEFAULT_TEST_RESULT_SHARING_LEVEL,
+    INVITATION_FILE,
+    NodeSettings,
+)
 from swarmp2p.project.party_contacts import MEMBER_CONTACTS_FILE, MemberContactDetails, read_member_contacts
 from swarmp2p.project.program_checks import require_runnable_script
 from swarmp2p.project.program_versions import TrainingScriptStore
@@ -56,6 +61,7 @@ from swarmp2p.project.review_file import (
     write_founder_review,
 )
 from swarmp2p.project.security_review_network import NetworkSettings
+from swarmp2p.project.security_review_validators import offer_validators
 from swarmp2p.project.ticket_server import (
     MAX_SWARM_PURPOSE_FILE_BYTES,
     SWARM_PURPOSE_FILE_STEM,
@@ -77,7 +83,7 @@ PARTNER_JOIN_TIMEOUT = 60.0
 """Seconds for which the founder's port stays open for partners that are still joining."""
 EMBEDDED_CHAIN_WARNING = (
     "This swarm uses the embedded blockchain, a single process that the owner of this machine can stop or "
-    "rewrite. For production, pass --rpc with the URL of a blockchain that has several validators. See "
+    "rewrite. For production, use a blockchain that has several validators. See "
     "docs/guides/operations/chains.md."
 )
 
@@ -97,6 +103,8 @@ class SwarmFoundingCommandOptions:
     """The partners whose tickets are revoked and issued again."""
     tell: str | None = None
     lend: bool | None = None
+    validators: bool | None = None
+    """Whether the members run the swarm's blockchain together."""
 
 
 def found_swarm_and_invite_partners(
@@ -130,7 +138,7 @@ def found_swarm_and_invite_partners(
             settings.save(home.path)
             return
         if terms is None:
-            terms, settings = _prepare_swarm_manifest(runner, home, settings, report)
+            terms, settings = _prepare_swarm_manifest(runner, home, settings, options.validators, report)
         settings.save(home.path)
         _issue_invitation_tickets(TicketStore(home.path), settings, options.renew)
         with_names(names_file(folder / MANIFEST_FILE), {f"0x{home.key.address.hex()}": settings.name})
@@ -162,7 +170,8 @@ def _apply_cli_options_to_settings(
     founding_values = [
         (sorted(variant.partners), variant.rpc, variant.days, variant.max_weight) for variant in (stored, settings)
     ]
-    if founded and (founding_values[0] != founding_values[1] or options.renew or not stored.partners):
+    changes_chain = options.validators not in (None, bool(stored.genesis))
+    if founded and (founding_values[0] != founding_values[1] or changes_chain or options.renew or not stored.partners):
         raise ConfigError(
             f"The swarm in this folder has already been "
             f"created{(stored.partners and f' with {join_with_and(stored.partners)}') or ''}.",
@@ -187,7 +196,11 @@ def _apply_cli_options_to_settings(
 
 
 def _prepare_swarm_manifest(
-    runner: TrainingScriptRunner, home: Home, settings: NodeSettings, report: Callable[[str], None]
+    runner: TrainingScriptRunner,
+    home: Home,
+    settings: NodeSettings,
+    validators: bool | None,
+    report: Callable[[str], None],
 ) -> tuple[Manifest, NodeSettings]:
     """Check that the training script runs here, add the initial model to the new swarm's settings, and write a summary
     of them for this site's operator.
@@ -207,12 +220,15 @@ def _prepare_swarm_manifest(
             "Set `purpose` to describe what the members will train, on which data, and why. The purpose cannot "
             "be changed later.",
         )
-    if not (settings.rpc or draft.rpc):
-        settings = replace(settings, chain_port=settings.chain_port or free_ports(1)[0])
-        report(EMBEDDED_CHAIN_WARNING)
+    if validators or (validators is None and settings.genesis):
+        settings = choose_validators(runner, home, settings, draft, report)
+    elif settings.rpc or draft.rpc:
+        settings = replace(settings.with_genesis(""), chain_port=0)
     else:
-        settings = replace(settings, chain_port=0)
-    draft = replace(draft, rpc=(*(settings.rpc or draft.rpc or [f"http://127.0.0.1:{settings.chain_port}"]),))
+        settings = replace(settings.with_genesis(""), chain_port=settings.chain_port or free_ports(1)[0])
+        offer = offer_validators(len(draft.founders), "stop this command and run it again with --validators")
+        report(f"{EMBEDDED_CHAIN_WARNING}\n{offer}".strip())
+    draft = replace(draft, rpc=(*(settings.rpc or draft.rpc or [f"http://{settings.local_chain_address}"]),))
     program, model = TrainingScriptBundle.read(folder / TRAINING_SCRIPT_DIR), folder / INITIAL_MODEL_FILE
     reject_deceptive_source_files(program.files)
     _validate_purpose_and_contact_files(runner, draft, settings, report)
@@ -315,6 +331,7 @@ class _SwarmFoundingSession:
         secret, settings = self._home.key.secret, self._settings
         listen = settings.listen_addresses(str(self._home.key.peer_id))
         async with (
+            run_first_validator(self._home, settings),
             open_host(secret, listen, settings.announce) as host,
             open_tls_connection_manager(host, secret) as tls,
         ):

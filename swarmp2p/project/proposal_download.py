@@ -35,6 +35,7 @@ from swarmp2p.control.terms.program_bundle import (
     TrainingScriptBundle,
     TrainingScriptChangeProposal,
 )
+from swarmp2p.control.validator.program import Genesis, require_program
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.core.types import Address
 from swarmp2p.project.invitation_ticket import InvitationTicket
@@ -244,11 +245,13 @@ class MembershipProposalDownloader:
                 name: await self._download(offered, name, *offer.files[offered]) for name, offered in wanted.items()
             }
             program = await self._download_program(*offer.files[TRAINING_SCRIPT_DIR])
-        elif (previous.offer.terms, previous.offer.change) == (offer.terms, offer.change):
+        elif all(getattr(previous.offer, name) == getattr(offer, name) for name in ("terms", "change", "genesis")):
             return replace(previous, offer=offer, names=names)
         else:
             files, program = dict(previous.files), previous.program
         terms = await trio.to_thread.run_sync(self._verified_terms, offer, program, files)
+        if offer.genesis:
+            _require_runnable_chain(Genesis.parse(offer.genesis), terms)
         return VerifiedMembershipProposal(offer, terms, program, files, names, self._own_address, self._ticket.address)
 
     async def _download(self, offered: str, name: str, size: int, digest: str) -> Path:
@@ -378,3 +381,11 @@ def _find_swarm_purpose_document(files: Mapping[str, Path]) -> Path | None:
 
 def _file_changed_during_download_error(name: str) -> ConfigError:
     return ConfigError(f"The inviter's file {name} changed during the download.", "Run this command again.")
+
+
+def _require_runnable_chain(genesis: Genesis, terms: Manifest) -> None:
+    if genesis.founder not in terms.founders or (terms.founded and terms.chain_id != genesis.chain_id):
+        raise ConfigError(
+            "The swarm is not on the blockchain that the inviter asks this site to run.", CONTACT_INVITER_HINT
+        )
+    require_program()

@@ -121,7 +121,7 @@ def build_membership_review(
             terms, network, installs_packages=script_requires_packages(program), model_hub=contacted_model_hub(program)
         ),
         "Encryption": encryption_section(key_is_encrypted=is_encrypted),
-        "The blockchain": blockchain_section(terms, network),
+        "The blockchain": blockchain_section(terms, network, membership.names),
         "What the training script can access": [
             join_lines(sandbox_section(runner, program)) + data_links.removesuffix("\n")
         ],

@@ -52,13 +52,14 @@ class RoundGate:
         repeats = self._log.repeats + (round_ == self._log.last_round)
         if repeats > max_repeated_rounds(self._max_rounds):
             raise _refusal(f"the run has already repeated interrupted rounds {self._log.repeats:,} times")
-        group = self._mask_group()
-        if round_ == self._log.last_round and group != self._log.mask_group:
+        group, model = self._mask_group(), self._ctx.view.head.hex()
+        # The chain's host can invent a round number, but not a model.
+        if (round_ == self._log.last_round or model == self._log.model) and group != self._log.mask_group:
             # This site cannot know whether anyone has the first sum, so it adds to no other sum from the same model.
             if {*group} < {*self._log.mask_group}:
                 self._save(replace(self._log, abandoned_swarm=self._ctx.manifest.name))
             raise _refusal(f"repeating round {round_:,} with other sites could reveal one site's update")
-        self._save(replace(self._log, last_round=round_, repeats=repeats, mask_group=group))
+        self._save(replace(self._log, last_round=round_, repeats=repeats, mask_group=group, model=model))
 
     def _mask_group(self) -> list[str]:
         ctx = self._ctx

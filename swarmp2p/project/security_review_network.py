@@ -3,15 +3,18 @@
 The review calls the blockchain "the ledger".
 """
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from ipaddress import ip_address
 
 from swarmp2p.common.http_client import find_proxy_for_url
 from swarmp2p.common.urls import extract_host_port_string, is_loopback_url, redact_url
 from swarmp2p.control.terms.manifest import Manifest
+from swarmp2p.control.validator.program import Genesis
+from swarmp2p.core.types import Address
 from swarmp2p.project.markdown import code_span, format_table, join_paragraphs
 from swarmp2p.project.node_settings import NodeSettings
+from swarmp2p.project.security_review_validators import describe_validators
 
 LOOPBACK_ONLY = "This machine only"
 NODE_PORT_PURPOSE = "The node's port, for members and for invited partners"
@@ -46,10 +49,8 @@ def listening_port_rows(network: NetworkSettings) -> list[tuple[str, str, str]]:
         else:
             reach = LOOPBACK_ONLY if is_loopback_url(f"http://{address}") else "This interface only"
         rows.append((code_span(address), reach, NODE_PORT_PURPOSE))
-    if settings.chain_port:
-        rows.append(
-            (code_span(f"127.0.0.1:{settings.chain_port}"), LOOPBACK_ONLY, "The blockchain's JSON-RPC API (HTTP)")
-        )
+    if address := settings.local_chain_address:
+        rows.append((code_span(address), LOOPBACK_ONLY, "The blockchain's JSON-RPC API (HTTP)"))
     return rows
 
 
@@ -67,6 +68,10 @@ def network_section(
             "You can block incoming connections in your firewall, because the node also works with only outgoing ones."
             if network.inviter
             else "Partners have to be able to connect to the node's port.",
+            "For the swarm to survive the loss of any site, at least two sites must accept incoming connections. The "
+            "node's port also belongs to the site's service, which connects the validators, relays their traffic, and "
+            "receives proposals of studies. It runs none without a new approval, and uses further ports on 127.0.0.1."
+            * bool(network.settings.genesis),
             f"The other members are told to connect to {announced}." * bool(announced),
             "Anyone who reaches the node's port can complete a handshake and learn the node's public key. Only "
             "members can download models and updates. Anyone with an invitation ticket from this site can "
@@ -171,9 +176,13 @@ def encryption_section(*, key_is_encrypted: bool) -> list[str]:
     )
 
 
-def blockchain_section(terms: Manifest, network: NetworkSettings) -> list[str]:
+def blockchain_section(terms: Manifest, network: NetworkSettings, names: Mapping[Address, str]) -> list[str]:
     """Return the review's Markdown lines that explain what the blockchain is and who runs it."""
-    if network.settings.chain_port:
+    if network.settings.genesis:
+        genesis = Genesis.parse(network.settings.genesis)
+        founder = names.get(genesis.founder, f"0x{genesis.founder.hex()}")
+        operator = "\n".join(describe_validators(genesis, founder, len(terms.founders))).strip()
+    elif network.settings.chain_port:
         operator = (
             "**This site runs the blockchain** as a single process, with its data in `me/chain`. Whoever "
             "controls this machine can stop the blockchain or rewrite its history, so the partners have to trust this site."

@@ -8,6 +8,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import MISSING, dataclass, field, fields
 from typing import Any, TypeVar
 
+from swarmp2p.control.validator.program import GENESIS_PATTERN
 from swarmp2p.core.untrusted_json import parse_untrusted_json
 
 MEMBERSHIP_OFFER_ROUTE, FILE_DOWNLOAD_ROUTE = b"/ticket/step", b"/ticket/file"
@@ -37,6 +38,8 @@ class StepRequest:
     """The CID of the draft that the holder has signed as a founder, and the signature in hexadecimal."""
     invitations: list[str] = field(default_factory=list)
     """The founders' invitations that the holder has signed, as JSON."""
+    can_validate: bool = False
+    """Whether the holder's release understands the offer's `genesis`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -66,6 +69,8 @@ class MembershipOffer:
     """The names of the founders who have not signed the terms yet."""
     invitations: list[str] = field(default_factory=list)
     """The partner's own invitation as JSON. A founder receives the invitations of all founders."""
+    genesis: str | None = None
+    """The `Genesis` of the swarm's chain, if the members run it together."""
 
 
 MessageT = TypeVar("MessageT", FileRequest, StepRequest, MembershipOffer)
@@ -103,6 +108,7 @@ _FIELD_CHECKS: Mapping[str, _Check] = {
     "file": _TEXT,
     "at": lambda value: type(value) is int and value >= 0,
     "yes": _of_type(bool),
+    "can_validate": _of_type(bool),
     "declined": _of_type(bool),
     "agreement": _optional(_pair_of(_TEXT, _matching("[0-9a-f]{130}"))),
     "invitations": _list_of(_TEXT),
@@ -112,6 +118,7 @@ _FIELD_CHECKS: Mapping[str, _Check] = {
     "days": _of_type(int, float),
     "max_weight": _of_type(int),
     "files": _object_of(_pair_of(_of_type(int), _TEXT)),
+    "genesis": _optional(_matching(GENESIS_PATTERN)),
     "change": _optional(_TEXT),
     "waits_for": _list_of(_matching(MEMBER_NAME_PATTERN)),
 }

@@ -52,6 +52,7 @@ from swarmp2p.project.invitation_ticket import (
     address_set_fingerprint,
 )
 from swarmp2p.project.issued_tickets import TICKETS_DIR, IssuedTicket, find_presented_ticket, read_issued_tickets
+from swarmp2p.project.node_settings import NodeSettings
 from swarmp2p.project.party_contacts import MEMBER_CONTACTS_FILE
 from swarmp2p.project.program_versions import TrainingScriptStore
 from swarmp2p.project.ticket_messages import (
@@ -169,6 +170,7 @@ class TicketServer:
             BallotAndInvitationStore(home / INVITATIONS_AND_BALLOTS_FOLDER),
             TrainingScriptStore(home),
         )
+        self._genesis = NodeSettings.load(home).genesis or None
         self._contract: Control | None = None
         self._now: Callable[[], float] = float
         self._packed_program: tuple[Digest, bytes] = b"", b""
@@ -386,11 +388,14 @@ class TicketServer:
     ) -> MembershipOffer:
         """Store the signatures in a prospective member's request, and return the current offer to join the swarm."""
         issued = self._record_decline(issued, request)
+        if self._genesis and not request.can_validate:
+            raise _RequestRefused("The members of this swarm run its blockchain together.", "Upgrade swarmp2p.")
         names = {f"0x{item.hex()}": name for item, name in read_names(names_file(self._folder / MANIFEST_FILE)).items()}
         files, change = await trio.to_thread.run_sync(self._list_files), self._programs.read_state().active_change
         offer = MembershipOffer(
-            "", issued.name, names, issued.days, issued.max_weight, files, change.to_json() if change else None
-        )
+            "", issued.name, names, issued.days, issued.max_weight, files, change.to_json() if change else None,
+            genesis=self._genesis,
+        )  # fmt: skip
         shared_terms = replace(self._terms, rpc=(*filter(_is_for_all, self._terms.rpc),), knobs=Knobs())
         if self._terms.founded:
             invitations = await self._exchange_invitations(issued, caller, request.invitations) if request.yes else []

@@ -29,6 +29,7 @@ from swarmp2p.sandbox.dry_run import PACKAGE_CACHE_DIR, TrainingScriptRunner, lo
 from swarmp2p.sandbox.file_trees import remove_tree
 from swarmp2p.sandbox.requirements import ensure_script_packages_installed
 from swarmp2p.statistics.analyses.drafts import StatisticsScope, statistics_draft_text
+from swarmp2p.studies.chain_choice import begin_chain_if_needed, chain_for_study
 from swarmp2p.studies.documents import (
     MAX_CLOCK_DIFFERENCE,
     MAX_REASON_LENGTH,
@@ -64,7 +65,6 @@ from swarmp2p.studies.study_file import (
     short_draft_text,
 )
 from swarmp2p.studies.terms import StudyTerms, planned_terms
-from swarmp2p.studies.validators import require_validators_for
 
 PROPOSAL_ARRIVAL_TIMEOUT = 10.0
 _POLL_INTERVAL = 0.5
@@ -247,7 +247,8 @@ def propose_study(store: DocumentStore, path: Path, report: Callable[[str], None
     program = TrainingScriptBundle.read(folder / TRAINING_SCRIPT_DIR)
     reject_deceptive_source_files(program.files)
     draft = build_study(store, folder, program, model_size=0)  # Report invalid settings before the slow trial.
-    require_validators_for(store, draft)
+    begin_chain_if_needed(store, draft)
+    chain_for_study(store, draft, site.id)
     kind_of(program).require_suitable_study(draft, program, planned_terms(draft, len(draft.training_sites(0))))
     terms = StudyTerms.parse(draft).full
     _link_dataset(site, folder.path, draft.dataset)
@@ -331,11 +332,13 @@ def approve_study(study: StudyState, prompter: ApprovalPrompter, *, dataset: str
     if not study.needs_review:
         state = "already approved by this site" if study.status in ("proposed", "active") else study.status
         raise ConfigError(f"The study {study.directory.name} is {state}, so there is nothing to approve.")
-    require_validators_for(study.store, study.plan)
+    chain = chain_for_study(study.store, study.plan, study.proposer)
     review, path, runner = present_review(study, prompter, dataset=dataset, sandboxed=sandboxed)
     prompter.say(f"The review is in {os.path.relpath(path)}.")
     prompter.ask(f"Approve the review with the code {review.code}?")
     _try_study(study.store, study.plan, terms, runner, site.load_program(study.id, study.plan.program), prompter.say)
+    if chain is not None:
+        study.store.publish(chain.choice)
     _record_approval(study, runner, review)
 
 

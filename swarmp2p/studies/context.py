@@ -9,11 +9,13 @@ import trio
 
 from swarmp2p.common.terminal import escape_control_characters, format_escaped_traceback
 from swarmp2p.common.tracebacks import unwrapped
+from swarmp2p.control.validator.node import ValidatorNode
 from swarmp2p.core.errors import SwarmError
 from swarmp2p.studies.documents import Body, Document
 from swarmp2p.studies.file_transfer import FileTransfer
 from swarmp2p.studies.links import SiteLinks
 from swarmp2p.studies.network import SiteNetwork
+from swarmp2p.studies.status import ValidatorStatus
 from swarmp2p.studies.store import DocumentStore
 from swarmp2p.studies.tunnels import Tunnels
 
@@ -40,8 +42,10 @@ class ServiceContext:
         self.notices: dict[str, str] = {}
         self.network = SiteNetwork(store, nursery)
         self.links = SiteLinks(store, self.network, self.notify_change)
+        self.validator: ValidatorNode | None = None
+        self.validator_status: ValidatorStatus | None = None
         self.validator_url: str | None = None
-        """The JSON-RPC address of this site's validator, once it has caught up with the other validators."""
+        """The JSON-RPC address of this site's evmd, once it has caught up with the other validators."""
         self.tunnels = Tunnels(self.network)
         self.files = FileTransfer(store, self.network)
 

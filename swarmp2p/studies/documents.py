@@ -13,6 +13,7 @@ from pydantic import BaseModel, ConfigDict, Field, JsonValue, ValidationError, m
 
 from swarmp2p.common.identity import Key, keccak256, recover_address
 from swarmp2p.common.terminal import escape_to_single_line
+from swarmp2p.control.validator.program import GENESIS_PATTERN, MIN_VALIDATORS
 from swarmp2p.core.errors import MessageRefused
 from swarmp2p.core.untrusted_json import parse_untrusted_json
 
@@ -21,8 +22,7 @@ MAX_STUDY_BYTES, MAX_DOCUMENT_BYTES = 1 << 20, 1 << 16
 """The maximum sizes of a study proposal and of any other document."""
 MAX_SITES, MAX_RUNS, MAX_ATTEMPTS = 64, 200, 1000
 """The maximum numbers of sites in a roster, of runs in a study, and of attempts at one run."""
-MIN_VALIDATORS = 4
-"""The smallest number of validators that keeps producing blocks when one of them fails."""
+MAX_CHAINS = 1000
 MAX_REASON_LENGTH = 1000
 NAME_PATTERN = r"^[A-Za-z0-9][A-Za-z0-9_.=,+-]{0,79}$"
 """The pattern of study names, dataset names and run labels, all of which become directory names."""
@@ -138,7 +138,17 @@ class RosterChange(Body):
         return self.name.casefold()
 
 
-# Validators
+class ChainChoice(Body):
+    """The author's consent to run a node of one chain, which the first such document also proposes to the others."""
+
+    REPLACEABLE = True
+    kind: Literal["chain"] = "chain"
+    number: int = Field(ge=1, le=MAX_CHAINS)
+    """A chain that is meant to replace others has a higher number."""
+    genesis: Annotated[str, Field(pattern=GENESIS_PATTERN)]
+
+
+# Validators that run evmd, which are deprecated
 
 
 class ValidatorProposal(Body):
@@ -406,7 +416,7 @@ class Closure(AboutAttempt):
 BODY_TYPES: dict[str, type[Body]] = {
     body_type.model_fields["kind"].default: body_type
     for body_type in (
-        Roster, RosterChange, SiteAddress, ValidatorProposal, ValidatorKeys, ValidatorGenesis,
+        Roster, RosterChange, SiteAddress, ChainChoice, ValidatorProposal, ValidatorKeys, ValidatorGenesis,
         Study, Approval, Refusal, Resumption, Start, Join, Abort, ManifestSignature, Deployment,
         InvitationSignatures, Completion, Closure, Failure, Evaluation,
     )

@@ -12,6 +12,7 @@ from swarmp2p.common.ports import free_ports
 from swarmp2p.common.project_dir import BEST_MODEL_FILE, ProjectDir
 from swarmp2p.control.audit.record import load_record, record_path
 from swarmp2p.core.errors import SwarmError
+from swarmp2p.studies.chain_service import wait_for_first_swarms_chain
 from swarmp2p.studies.context import ServiceContext
 from swarmp2p.studies.processes import SHUTDOWN_TIMEOUT, last_error_line, run_command, wait_until_unlocked
 from swarmp2p.studies.run_folder import NODE_LOG_FILE
@@ -33,6 +34,7 @@ async def run_first_swarm(ctx: ServiceContext, announce: Sequence[str], *, sandb
     log_path, name = site.home / NODE_LOG_FILE, site.first_swarm.name
     while True:
         await _wait_for_home(ctx)
+        await wait_for_first_swarms_chain(ctx)
         (port,) = free_ports(1)
         arguments = ["--listen", f"{LOOPBACK}:{port}", "--log", "plain", *([] if sandboxed else ["--no-sandbox"])]
         arguments += [word for address in announce or [f"{LOOPBACK}:{port}"] for word in ("--announce", address)]

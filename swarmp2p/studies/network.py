@@ -164,6 +164,13 @@ class SiteNetwork:
             raise PeerUnreachable("it is not in the consortium's roster")
         return await self._request_over_any_route(site, request)
 
+    async def can_dial(self, site: SiteId) -> bool:
+        """Return whether a site's service answers at its own port."""
+        with suppress(*CONNECTION_ERRORS), trio.fail_after(timeouts.scale_for_latency(REQUEST_TIMEOUT)):
+            (await self._dialer.secure(await self._connect(site, site), site)).close()
+            return True
+        return False
+
     async def _request_over_any_route(self, site: SiteId, request: dict[str, Any]) -> tuple[Channel, dict[str, Any]]:
         me, linked, errors = self._store.site.id, self.linked_sites(), []
         ports = [site, *([me] if site in linked else []), *(other for other in linked if other != site)]

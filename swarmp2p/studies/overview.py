@@ -6,6 +6,7 @@ from typing import Any
 
 from swarmp2p.common.terminal import escape_to_single_line
 from swarmp2p.control.terms.summary import join_with_and
+from swarmp2p.studies.chain_choice import list_chains
 from swarmp2p.studies.documents import SiteAddress
 from swarmp2p.studies.roster import describe_roster_changes
 from swarmp2p.studies.state import StudyState, list_studies
@@ -36,7 +37,7 @@ def build_overview(store: DocumentStore) -> dict[str, Any]:
             for site in store.roster.sites
         ],
         "roster_changes": describe_roster_changes(store),
-        "validators": describe_validators(store),
+        "validators": [*(chain.to_json() for chain in list_chains(store)), *describe_validators(store)],
         "studies": [_describe_study(study, status) for study in list_studies(store)],
     }
 

@@ -23,6 +23,7 @@ from swarmp2p.project.security_review_script import (
     script_requires_packages,
 )
 from swarmp2p.sandbox.dry_run import TrainingScriptRunner
+from swarmp2p.studies.chain_choice import chain_for_study
 from swarmp2p.studies.documents import Study
 from swarmp2p.studies.privacy_budget import describe_budget
 from swarmp2p.studies.program_kinds import kind_of
@@ -69,6 +70,7 @@ def build_study_review(
     reject_deceptive_source_files(program.files)
     terms = replace(study.terms.weakest, initial_members=study.terms.full.initial_members)
     sharing = resolve_evaluation_disclosure(terms, plan.tell, plan.lend)
+    chain = chain_for_study(study.store, plan, study.proposer)
     data_links = join_lines(data_symlink_section(runner))
     sections = {
         "Purpose": [
@@ -86,6 +88,7 @@ def build_study_review(
             terms, sandboxed=runner.sandboxed, max_weight=NodeSettings().max_weight, in_study=True
         ),
         "Network access": _network_section(plan, program),
+        **({"The blockchain": chain.describe()} if chain else {}),
         "What the training script can access": [
             *join_paragraphs("Each run has these paths in its own directory under `runs/`."),
             join_lines(sandbox_section(runner, program)) + data_links.removesuffix("\n"),
@@ -109,7 +112,8 @@ def build_study_review(
     sections["What an approval means"] += [
         f"* A run has at most {terms.max_rounds:,} rounds. A round that is interrupted before its merge is repeated, "
         f"at most {max_repeated_rounds(terms.max_rounds):,} times in the whole run.",
-        "* A backup lacks the later rounds, so a restored site asks for this approval again before it sends anything.",
+        "* A backup lacks the later rounds, so a restored site asks for this approval again before it sends anything. "
+        "After a disk snapshot is rolled back, it does so only if its operator deletes `me/studies/original`.",
         "",
         *format_table(["Guarantee", "Status", "Explanation"], rows),
     ]

@@ -5,11 +5,15 @@ import re
 import time
 from pathlib import Path
 
+import trio
+
 from swarmp2p.common.project_dir import COMPLIANCE_REVIEW_FILE, ProjectDir
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.project.markdown import escape_plain_text, format_table, join_paragraphs
 from swarmp2p.project.review_approval import ApprovalPrompter, ReviewDocument, ReviewDocumentHistory
 from swarmp2p.project.review_file import render_document
+from swarmp2p.studies.chain_choice import chain_of
+from swarmp2p.studies.chain_service import hand_over_chain
 from swarmp2p.studies.documents import ROSTER_ITEM_PATTERN
 from swarmp2p.studies.review import format_time
 from swarmp2p.studies.roster import PendingRoster, key_fingerprint, pending_rosters, require_signable, sign_roster
@@ -76,6 +80,12 @@ def build_roster_review(pending: PendingRoster) -> ReviewDocument:
         "* A removed key can no longer connect to any site, and can never be added again. Its studies continue without "
         "it if enough sites remain. It keeps the results that it has, and its membership of the first swarm.",
     ] * bool(removed)
+    if chain_of(store, store.site.id):
+        consequences += [
+            "* The consortium's blockchain follows this change. A new site can read all of it. With four or more nodes, "
+            "every site validates, and otherwise one does. **If a single validator leaves, it must approve this change "
+            "first,** which hands over its role. Otherwise the blockchain stops for good."
+        ]
     sections = {
         "Sites": format_table(["Name", "Change", "Fingerprint", "Site key"], rows),
         "Consequences": consequences,
@@ -106,5 +116,7 @@ def approve_roster(pending: PendingRoster, prompter: ApprovalPrompter) -> None:
     review, path = present_roster_review(pending, prompter)
     prompter.say(f"The proposal is to {pending.description}. The review is in {os.path.relpath(path)}.")
     prompter.ask(f"Approve the review with the code {review.code}?")
+    if pending.store.site.id in pending.removed:
+        trio.run(hand_over_chain, pending.store, pending.body.sites)
     _review_history(pending).approve(review, COMPLIANCE_REVIEW_FILE)
     sign_roster(pending.store, pending.body)

@@ -24,6 +24,7 @@ from swarmp2p.dataplane.network.addresses import (
 )
 from swarmp2p.project.node_settings import NodeSettings
 from swarmp2p.reporting.server import run_dashboard_process
+from swarmp2p.studies.chain_service import run_chosen_chain
 from swarmp2p.studies.context import ServiceContext
 from swarmp2p.studies.documents import Study
 from swarmp2p.studies.first_swarm import run_first_swarm
@@ -64,7 +65,7 @@ class PortSettings:
                 default_port=node.default_port,
             )
         node = node.with_addresses((), announce or settings.announce or ())
-        if not node.listen and not node.announce:
+        if not (node.listen or node.announce or node.genesis):  # A validator uses the port in its review.
             return cls((), ())
         listening = [*map(parse_listen_address, node.with_default_port().listen_addresses(site.key.peer_id))]
         announced = [parse_announce_address(text, site.key.peer_id) for text in node.announce]
@@ -81,6 +82,7 @@ async def serve(
     sandboxed: bool = True,
     metrics: Endpoint | None = None,
     dashboard: bool = False,
+    first_swarm: bool = True,
     task_status: trio.TaskStatus[ServiceContext] = trio.TASK_STATUS_IGNORED,
 ) -> None:
     """Run a site's service until it is cancelled.
@@ -92,6 +94,7 @@ async def serve(
         sandboxed: Whether the first swarm's script runs in the sandbox. Each study's approval has its own choice.
         metrics: The address on which to serve Prometheus metrics, instead of the one in `site.toml`.
         dashboard: Whether to run the dashboard in a child process.
+        first_swarm: Whether to run the first swarm's node, unless `site.toml` says otherwise.
         task_status: Receives the service's shared state once the port is open.
 
     Raises:
@@ -115,11 +118,12 @@ async def serve(
             announce = [format_host_port(*endpoint) for endpoint in ports.announce]
             jobs: dict[str, Callable[[], Awaitable[None]]] = {
                 "links": ctx.links.run,
-                "validator": partial(run_validator, ctx),
+                "chain": partial(run_chosen_chain, ctx),
+                "evmd": partial(run_validator, ctx),
             }
             if settings.statistics is not None:
                 jobs["policy"] = partial(approve_by_policy, ctx, settings.statistics, sandboxed)
-            if settings.first_swarm:
+            if first_swarm and settings.first_swarm:
                 linger = settings.first_swarm_linger
                 jobs["first swarm"] = partial(run_first_swarm, ctx, announce, sandboxed=sandboxed, linger=linger)
             for name, job in jobs.items():
@@ -200,7 +204,7 @@ def _describe_service(ctx: ServiceContext, ports: PortSettings) -> str:
     port = f"This site accepts connections at {addresses}." if addresses else "This site accepts no connections."
     dependence = (
         f" Only {open_sites[0]} is known to have an open port, so all sites depend on it."
-        if len(open_sites) == 1
+        if len(open_sites) == 1 and not NodeSettings.load(ctx.site.home).genesis  # Validators test their routes.
         else ""
     )
     return f"Serving the consortium {ctx.site.first_swarm.name} of {sites}. {port}{dependence} See SERVICE.md."
@@ -227,4 +231,5 @@ def _build_status(ctx: ServiceContext, scheduler: Scheduler, endpoints: list[str
         slots=slots,
         busy_runs=[run.id for run in scheduler.busy_runs],
         relayed_bytes=ctx.network.relay.splicer.total_bytes_copied() >> 20 << 20,
+        validator=ctx.validator_status,
     )

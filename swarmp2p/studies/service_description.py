@@ -117,7 +117,7 @@ No process needs root privileges.
 * One `swarmp2p run` is the node of the first swarm, until that swarm has stopped.
 * One `swarmp2p run` is the node of each run in progress. The limit on runs that train at the same time is {slots}.
 * A node that hosts its swarm's built-in blockchain starts one process for it.
-* `evmd` is this site's validator, if all sites have approved validators. It listens only on `127.0.0.1`.
+* `swarmp2p-validator` or `evmd` is this site's blockchain node, if it has approved one. It listens only on `127.0.0.1`.
 * Each training script runs in a `bwrap` sandbox without network access, unless the operator has chosen `--no-sandbox`.
   The sandbox needs unprivileged user namespaces.
 * `swarmp2p dashboard` runs if the service was started with `--dashboard`.
@@ -131,6 +131,7 @@ The site's folder is {folder}.
 | `data/`, `datasets/` | The site's data, or links to it. |
 | `me/` | The site's key, and the first swarm's models, record and log. |
 | `me/studies/` | The signed proposals and approvals, and the approved training scripts. |
+| `me/validator/` | The key, blocks and log of the site's blockchain node. |
 | `program/`, `results/`, `reviews/` | The first swarm's training script, its output and its reviews. |
 | `studies/NAME/` | A study's training script and review. |
 | `studies/NAME/runs/LABEL/` | A run's key, models, record, evaluation tables and log. |
@@ -139,8 +140,8 @@ The site's folder is {folder}.
 ## What to back up
 
 * `me/key`, and its password if `SWARMP2P_PASSWORD` is set. Without it, this site loses its identity.
-* `swarm.toml`, `swarm.names.toml`, `site.toml`, `me/node.json` and `me/programs/`.
-* `me/studies/`, which shows who approved what. Exclude `me/studies/validators/`, because a validator that is restored
+* `swarm.toml`, `swarm.names.toml`, `site.toml`, `me/node.json`, `me/programs/` and `me/validator/*/config/`.
+* `me/studies/`, which shows who approved what. Exclude `me/studies/validators/`, because an evmd that is restored
   from a backup can sign conflicting blocks.
 * `me/record/`, and `studies/NAME/runs/` with each run's record, evaluation tables and best model. Exclude unfinished
   runs, because a node that is restored from a backup can sign conflicting messages.

@@ -13,6 +13,14 @@ from swarmp2p.studies.site import Site
 STATUS_FILE, SERVICE_LOCK_FILE = "status.json", "service.lock"
 
 
+class ValidatorStatus(BaseModel):
+    """The JSON-RPC address of a site's node, a sentence about the chain's validators, and the node's problems."""
+
+    url: str
+    summary: str
+    problems: list[str]
+
+
 class ServiceStatus(BaseModel):
     """A snapshot of a running service.
 
@@ -37,6 +45,7 @@ class ServiceStatus(BaseModel):
     slots: int
     busy_runs: list[str]
     relayed_bytes: int
+    validator: ValidatorStatus | None = None
 
     def save(self, site: Site) -> None:
         """Write the status."""

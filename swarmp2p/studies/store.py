@@ -10,6 +10,7 @@ from collections.abc import Iterable
 from typing import Any, TypeVar
 
 from swarmp2p.common.files import open_atomic_write
+from swarmp2p.control.validator.program import Genesis
 from swarmp2p.core.errors import MessageRefused
 from swarmp2p.studies.documents import (
     MAX_ROSTER_LIFETIME,
@@ -19,6 +20,7 @@ from swarmp2p.studies.documents import (
     AboutValidators,
     Approval,
     Body,
+    ChainChoice,
     Closure,
     Deployment,
     Document,
@@ -34,6 +36,7 @@ from swarmp2p.studies.documents import (
     ValidatorProposal,
     parse_document,
     sign_document,
+    site_id,
 )
 from swarmp2p.studies.quota import DocumentQuota
 from swarmp2p.studies.site import Site
@@ -280,6 +283,8 @@ class DocumentStore:
                 raise MessageRefused(
                     "A proposed study must list both the proposing site and the receiving site as participants."
                 )
+        elif isinstance(body, ChainChoice) and site_id(Genesis.parse(body.genesis).founder) not in known_sites:
+            raise MessageRefused("The blockchain was not begun by one of the consortium's sites.")
         elif isinstance(body, ValidatorProposal | AboutValidators):
             self._check_validator_document(author, body)
         elif isinstance(body, AboutStudy):

@@ -71,12 +71,13 @@ class Tunnels:
 
     def __init__(self, network: SiteNetwork) -> None:
         self._network = network
-        self._endpoints: dict[str, tuple[frozenset[SiteId], Callable[[Channel], Awaitable[None]]]] = {}
+        self._endpoints: dict[str, tuple[tuple[SiteId, ...] | None, Callable[[Channel], Awaitable[None]]]] = {}
         network.handlers["tunnel"] = self._accept
 
     async def _accept(self, channel: Channel, request: dict[str, Any]) -> None:
         sites, handler = self._endpoints.get(str(request.get("name")), ((), None))
-        if handler is None or channel.remote not in sites:  # A site outside the run cannot tell that it exists.
+        # A site outside the run cannot tell that it exists.
+        if handler is None or (sites is not None and channel.remote not in sites):
             raise MessageRefused(
                 "The contacted site does not currently offer the requested connection to a training run."
             )
@@ -87,9 +88,9 @@ class Tunnels:
 
     @asynccontextmanager
     async def _expose(
-        self, name: str, sites: tuple[SiteId, ...], handler: Callable[[Channel], Awaitable[None]]
+        self, name: str, sites: tuple[SiteId, ...] | None, handler: Callable[[Channel], Awaitable[None]]
     ) -> AsyncIterator[None]:
-        self._endpoints[name] = frozenset(sites), handler
+        self._endpoints[name] = sites, handler
         try:
             yield
         finally:
@@ -97,9 +98,9 @@ class Tunnels:
 
     @asynccontextmanager
     async def expose_port(
-        self, name: str, sites: tuple[SiteId, ...], port: int, gate: Gate = str
+        self, name: str, sites: tuple[SiteId, ...] | None, port: int, gate: Gate = str
     ) -> AsyncIterator[None]:
-        """Let `sites` connect to a loopback port under `name`, for the duration of the block."""
+        """Let `sites`, or all in the roster, connect to a loopback port under `name`, for the duration of the block."""
 
         async def join(channel: Channel) -> None:
             try:

@@ -1,17 +1,20 @@
-"""What an operator does with validators: proposing them, and reviewing and approving a proposal."""
+"""What an operator does with the deprecated evmd validators: proposing them, and reviewing and approving a proposal."""
 
 import os
+from contextlib import suppress
 from pathlib import Path
 
 import trio
 
 from swarmp2p.common.project_dir import COMPLIANCE_REVIEW_FILE, ProjectDir
+from swarmp2p.control.devchain.cometbft import find_evmd
+from swarmp2p.control.validator.program import MIN_VALIDATORS, find_program
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.project.markdown import escape_plain_text, format_table, join_paragraphs
 from swarmp2p.project.review_approval import ApprovalPrompter, ReviewDocument, ReviewDocumentHistory
 from swarmp2p.project.review_file import render_document
-from swarmp2p.studies.documents import MIN_VALIDATORS, ValidatorProposal
-from swarmp2p.studies.state import list_studies
+from swarmp2p.studies.chain_choice import require_unused_chain
+from swarmp2p.studies.documents import ValidatorProposal
 from swarmp2p.studies.store import DocumentStore
 from swarmp2p.studies.validator_genesis import create_validator_keys, find_site_evmd
 from swarmp2p.studies.validators import VALIDATORS_DIR, ValidatorSet, list_validator_sets, pending_validators
@@ -26,20 +29,19 @@ def propose_validators(store: DocumentStore) -> ValidatorSet:
             f"only {len(sites)} validators stops if one validator fails.",
             "Keep using the default embedded blockchain, which runs at one site and moves to another site after a failure.",
         )
-    _require_unused_chain(store)
+    require_unused_chain(store)
     _, version = trio.run(find_site_evmd, store.site)
     number = 1 + max((item.document.body.number for item in list_validator_sets(store)), default=0)
     return ValidatorSet(store, store.publish(ValidatorProposal(number=number, sites=sites, evmd_version=version)))
 
 
-def _require_unused_chain(store: DocumentStore) -> None:
-    for study in list_studies(store):
-        is_training = any(run.status in ("starting", "running") for run in study.runs)
-        if study.plan.chain == "validators" and (is_training or study.status in ("proposed", "active", "paused")):
-            raise ConfigError(
-                f"The validators cannot be replaced while the study {study.directory.name} uses their chain.",
-                f"Wait until it has finished, or end it with `swarmp2p study decline {study.directory.name}`.",
-            )
+def prefers_evmd(store: DocumentStore) -> bool:
+    """Return whether a new proposal is for evmd, because `site.toml` names it or no other validator is installed."""
+    if store.site.settings().evmd:
+        return True
+    with suppress(ConfigError):
+        return find_program() is None and bool(find_evmd())
+    return False
 
 
 def build_validator_review(validators: ValidatorSet) -> ReviewDocument:
@@ -102,7 +104,7 @@ def approve_validators(store: DocumentStore, prompter: ApprovalPrompter) -> Vali
             "No proposal to set up blockchain validators is waiting for this site's approval.",
             "Check with `swarmp2p study`, and keep `swarmp2p serve` running to receive proposals.",
         )
-    _require_unused_chain(store)
+    require_unused_chain(store)
     review, path = present_validator_review(validators, prompter)
     prompter.say(f"The review is in {os.path.relpath(path)}.")
     prompter.ask(f"Approve the review with the code {review.code}?")

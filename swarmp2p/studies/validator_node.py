@@ -1,4 +1,4 @@
-"""A site's validator: an `evmd` process on loopback, which reaches the other validators through the services' tunnels."""
+"""A site's deprecated `evmd` validator, a process on loopback that reaches the others through the services' tunnels."""
 
 import os
 import subprocess
@@ -19,6 +19,8 @@ from swarmp2p.control.devchain.cometbft import build_start_command
 from swarmp2p.control.devchain.processes import stop_process
 from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.core.errors import ChainUnreachable, HomeLocked, SwarmError
+from swarmp2p.studies.chain_choice import chain_of
+from swarmp2p.studies.chain_service import wait_for_nodes
 from swarmp2p.studies.context import ServiceContext
 from swarmp2p.studies.documents import SiteId, ValidatorGenesis
 from swarmp2p.studies.processes import last_error_line
@@ -60,7 +62,7 @@ async def run_validator(ctx: ServiceContext) -> None:
 
     def established() -> ValidatorSet | None:
         validators = established_validators(ctx.store)
-        return validators if validators and ctx.me in validators.sites else None
+        return validators if validators and ctx.me in validators.sites and not chain_of(ctx.store, ctx.me) else None
 
     async with trio.open_nursery() as nursery:
         nursery.start_soon(_keep_running, ctx, "validator review", awaiting_review, _announce_proposal)
@@ -219,6 +221,8 @@ async def _watch_blocks(
 
 async def wait_for_validator(ctx: ServiceContext, attempt: Attempt) -> str:
     """Return the JSON-RPC address of this site's validator, as soon as it has caught up."""
+    if chain_of(ctx.store, ctx.me):
+        return await wait_for_nodes(ctx, attempt.id, attempt.start.sites)
     if ctx.validator_url is None:
         ctx.set_notice(attempt.id, f"{attempt.run.title}: Waiting for this site's validator.")
     return await ctx.wait_for(lambda: ctx.validator_url)

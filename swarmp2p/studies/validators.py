@@ -1,4 +1,4 @@
-"""The state of the consortium's validators, as every site derives it from the signed documents."""
+"""The state of the consortium's deprecated evmd validators, as every site derives it from the signed documents."""
 
 from dataclasses import dataclass
 from pathlib import Path

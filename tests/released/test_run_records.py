@@ -13,7 +13,11 @@ ARCHIVE = Path(__file__).parents[2] / "interop/released/run_records/1"
 
 def test_round_log_keeps_its_counts():
     assert RoundLog.load(ARCHIVE / "rounds-0.json") == RoundLog(
-        last_round=4, repeats=1, mask_group=[f"0x{digit * 40}" for digit in "123"], abandoned_swarm="cad-a-1"
+        last_round=4,
+        repeats=1,
+        mask_group=[f"0x{digit * 40}" for digit in "123"],
+        model="ab" * 32,
+        abandoned_swarm="cad-a-1",
     )
 
 

@@ -61,6 +61,7 @@ async def send_every_kind(south):
         documents.RosterChange(name="new", add=f"0x{STRANGER.address.hex()}", remove=None, expires=expires)
     )
     await south.send(Roster(number=1, previous=roster.digest, sites={SOUTH: ""}, expires=expires))
+    await south.send(documents.ChainChoice(number=1, genesis=SOUTH[2:] + "1" * 64))
     chain = await south.send(documents.ValidatorProposal(number=1, sites=sorted(IDS.values()), evmd_version="1"))
     await south.send(documents.ValidatorKeys(
         proposal=chain, node_id="0" * 40, account=f"cosmos1{'q' * 38}", operator=f"cosmosvaloper1{'q' * 38}",
@@ -278,8 +279,9 @@ async def drop_a_site_from_a_masked_round(south):
     first = await south.host(*IDS)
     await south.train()
     for node in south.consortium.nodes.values():
-        node.left_out = [IDS["east"]]
+        node.left_out, node.head = [IDS["east"]], node.view.head
     await south.train()
+    await south.train(1, recorded=False)
     assert south.rounds["north"] == [1]
     south.consortium.nodes["north"].exit_code = 1
     await settle(6)

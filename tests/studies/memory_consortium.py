@@ -19,6 +19,7 @@ import trio.testing
 from swarmp2p.common.study_run import StudyRunSettings
 from swarmp2p.control.audit.record import record_path
 from swarmp2p.control.terms.manifest_file import load_manifest
+from swarmp2p.control.validator import program
 from swarmp2p.core.errors import PeerUnreachable, SwarmError
 from swarmp2p.dataplane.content.unixfs import hash_bytes
 from swarmp2p.project.member_background_tasks import MemberNodeServices
@@ -65,7 +66,7 @@ class MemoryNode:
         self.run, self.sharing = StudyRunSettings.load(folder), NodeSettings.load(folder / "me")
         self.models, self.on_step = SimpleNamespace(), lambda *_: None
         self.store = SimpleNamespace(me=self.manifest.founders[self.run.sites.index(IDS[folder.parents[3].name])])
-        self.config, self.exit_code, self.left_out = self.manifest.config(), None, ()
+        self.config, self.exit_code, self.left_out, self.head = self.manifest.config(), None, (), None
         self._stream, remote = trio.testing.memory_stream_pair()
         self.show(0)
         services = SimpleNamespace(study_run=self.run, _learner=None, _folder=folder)
@@ -83,7 +84,8 @@ class MemoryNode:
         addresses = [*self.manifest.founders, *extra_members]
         members = [SimpleNamespace(address=item, index=index, mask_key=b"") for index, item in enumerate(addresses)]
         self.view = SimpleNamespace(
-            merged_rounds=merged_rounds, members=members, seed=b"", member_at=members.__getitem__,
+            merged_rounds=merged_rounds, members=members, seed=b"",
+            head=self.head or bytes([self.run.rounds_done + merged_rounds]), member_at=members.__getitem__,
             member=dict(zip(addresses, members, strict=True)).get,
             wait_for=sum(1 << index for index, site in enumerate(self.run.sites) if site not in self.left_out),
         )  # fmt: skip
@@ -132,6 +134,7 @@ class MemoryConsortium:
         dialer = SimpleNamespace(pins=SimpleNamespace(wrap_socket=lambda stream, **_: stream))
         for owner, name, value in (
             (trio.to_thread, "run_sync", in_this_thread),
+            (program, "find_program", lambda: None),
             (os, "fsync", lambda _: None),
             (channel, "SecureStream", lambda secure: secure.stream),
             (network, "SiteDialer", lambda _: dialer),

@@ -75,7 +75,10 @@ REMOVED_CHECKS = {
         (gate.objection_to_continuing, "log.mask_group", "()"),
         (Scheduler._make_offers, "not self._may_continue(run, sites, rounds_done)", "False"),
     ],
-    attacks.drop_a_site_from_a_masked_round: [(RoundGate._record_update, "group != self._log.mask_group", "False")],
+    attacks.drop_a_site_from_a_masked_round: [
+        (RoundGate._record_update, "group != self._log.mask_group", "False"),
+        (RoundGate._record_update, " or model == self._log.model", ""),
+    ],
     attacks.repeat_rounds_after_a_restore: [(gate.suspend_approvals_after_restore, "site.suspend_approval", "")],
     attacks.admit_a_stranger: [(RoundGate.on_step, "ctx.view.members", "()")],
     attacks.restart_without_end: [(scheduler._has_too_many_attempts, "MAX_SWARMS_PER_RUN", "1000")],

@@ -38,6 +38,7 @@ def podman(tmp_path_factory):
 
 def build_image(podman):
     _, build, *options, _ = shlex.split(BUILD[0])
+    options += podman.import_go_image()
     podman(build, *options, "--layers=false", "--network=host", "--build-arg", f"BASE={BASE_IMAGE}", ROOT)
 
 
@@ -87,7 +88,8 @@ def test_the_image_has_no_compiler_and_no_root_user(podman):
     version = podman("run", "--rm", "swarmp2p", "--version")
     assert "swarmp2p, version" in version
     assert "C extensions" not in version
-    podman("run", "--rm", "--entrypoint", "sh", "swarmp2p", "-c", "! command -v gcc")
+    podman("run", "--rm", "--entrypoint", "sh", "swarmp2p", "-c", "! command -v gcc && ! test -e /usr/local/go")
+    assert "protocol" in podman("run", "--rm", "--entrypoint", "swarmp2p-validator", "swarmp2p", "version")
 
 
 def test_without_the_settings_the_error_names_the_guide(podman):

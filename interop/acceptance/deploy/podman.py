@@ -65,6 +65,22 @@ class Podman:
         self("import", *(f"--change=ENV {name}={value}" for name, value in settings.items()), "base.tar", BASE_IMAGE)
         (self.folder / "base.tar").unlink()
 
+    def import_go_image(self):
+        """Make an image of this machine's Go, and return the options with which a build uses it and its caches."""
+        subprocess.run(["go", "mod", "download"], cwd=ROOT / "validator", check=True)
+        root, modules, cache = subprocess.check_output(
+            ["go", "env", "GOROOT", "GOMODCACHE", "GOCACHE"], text=True
+        ).split()
+        subprocess.run(
+            ["tar", "-C", root, "--transform=s,^.,usr/local/go,", "-chf", self.folder / "go.tar", "."], check=True
+        )
+        self("import", "go.tar", "localhost/go")
+        return [
+            "--build-arg=GO=localhost/go",
+            f"--volume={modules}:/root/go/pkg/mod",
+            f"--volume={cache}:/root/.cache/go-build",
+        ]
+
 
 @contextmanager
 def open_podman(stack, folder):

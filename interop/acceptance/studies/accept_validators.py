@@ -1,4 +1,4 @@
-"""Four sites with two open ports run CometBFT validators through their services, and survive the loss of any site."""
+"""Four sites with two open ports run evmd validators through their services, and survive the loss of any site."""
 
 import re
 import time
@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 
 from interop.support.study_sites import Consortium
+from swarmp2p.control.devchain.cometbft import find_evmd
 from swarmp2p.studies.run_folder import RunFolder
 from swarmp2p.studies.validators import established_validators
 
@@ -37,7 +38,7 @@ def rounds_done(site):
 def test_rounds_continue_without_a_closed_site_and_without_the_host(stack, tmp_path):
     consortium = Consortium(stack, tmp_path, ["north", "south", "east", "west"], ["south"], namespaces=True)
     north, south, east, west = sites = consortium.sites
-    consortium.found_and_serve()
+    consortium.found_and_serve(settings=f'evmd = "{find_evmd()}"\n')
 
     def wait_for_rounds(site, count):
         consortium.wait(lambda: time.sleep(1) or rounds_done(site) >= count)

@@ -609,10 +609,10 @@ class SwarmContract(ContractClient):
         """Send a transaction that recurs in every training round.
 
         An external node is asked for a gas estimate each time, which also reveals whether the call would fail. The
-        library's built-in development chain would then execute the call twice while all members wait, and gas costs do
-        not matter there. It therefore gets a limit based on the previous call, unless that call failed.
+        library's own nodes would then execute the call twice while all members wait, and gas costs do not matter there.
+        They therefore get a limit based on the previous call, unless that call failed.
         """
-        previous_gas = self._gas_used.get(name) if self.rpc.is_embedded else None
+        previous_gas = self._gas_used.get(name) if self.rpc.has_swarm_methods else None
         try:
             receipt = await self._send(
                 intent, name, *arguments, gas=None if previous_gas is None else add_gas_margin(previous_gas)

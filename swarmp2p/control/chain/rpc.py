@@ -291,11 +291,14 @@ class RpcClient:
         return self._supports_long_poll is not False
 
     @property
-    def is_embedded(self) -> bool:
-        """Whether the RPC node is known to be the library's built-in development chain (the embedded chain), which is
-        the only one that supports long polling.
-        """
+    def has_swarm_methods(self) -> bool:
+        """Whether the node is known to be the embedded chain or swarmp2p's validator, which support long polling."""
         return self._supports_long_poll is True
+
+    @property
+    def is_embedded(self) -> bool:
+        """The earlier name of `has_swarm_methods`."""
+        return self.has_swarm_methods
 
     async def block_number(self) -> int:
         """Return the number of the latest block."""
@@ -355,7 +358,7 @@ class RpcClient:
         try:
             number = await self.number("swarm_waitForBlock", above, seconds, timeout=seconds + self._timeout)
         except JsonRpcResponseError:
-            # Only the embedded chain has this method, and other nodes reject it with different error codes.
+            # Other nodes reject this method with different error codes.
             self._supports_long_poll = False
             return None
         self._supports_long_poll = True
@@ -366,7 +369,7 @@ class RpcClient:
     ) -> Json:
         """Run a request as soon as there is a new block, combining `wait_for_block` and `call` in one round trip.
 
-        Only the library's built-in development chain (the embedded chain) supports this operation.
+        Only a node that `has_swarm_methods` supports this operation.
 
         Args:
             above: The last known block number.
@@ -378,10 +381,10 @@ class RpcClient:
 
         Returns:
             The request's result, or `None` if the node was busy or returned an error. The result is also `None`,
-            without any waiting, if the node is not known to be the embedded chain or if the client compares the
+            without any waiting, if the node is not known to support it or if the client compares the
             responses of several proxies.
         """
-        if not self.is_embedded or self._uses_quorum:
+        if not self.has_swarm_methods or self._uses_quorum:
             return None
         await self.nodes.fail_back()
         seconds = min(timeout, LONG_POLL_TIMEOUT)

@@ -1,4 +1,4 @@
-"""Local development chains: the embedded chain, anvil, and networks of CometBFT or geth validators.
+"""Local development chains: the embedded chain, anvil, and networks of validators.
 
 The exported names are imported lazily, because only the embedded chain needs the `chain` extra.
 """
@@ -7,13 +7,14 @@ from typing import TYPE_CHECKING
 
 from swarmp2p.common.lazy_exports import make_lazy_module_getattr_and_dir
 
-__all__ = ["run_anvil", "run_cometbft", "run_geth", "serve_chain"]
+__all__ = ["run_anvil", "run_cometbft", "run_geth", "run_validators", "serve_chain"]
 
 if TYPE_CHECKING:
     from swarmp2p.control.devchain.anvil import run_anvil
     from swarmp2p.control.devchain.cometbft import run_cometbft
     from swarmp2p.control.devchain.embedded.server import serve_chain
     from swarmp2p.control.devchain.geth import run_geth
+    from swarmp2p.control.devchain.validators import run_validators
 else:
     __getattr__, __dir__ = make_lazy_module_getattr_and_dir(
         __name__,
@@ -22,5 +23,6 @@ else:
             "cometbft": ["run_cometbft"],
             "embedded.server": ["serve_chain"],
             "geth": ["run_geth"],
+            "validators": ["run_validators"],
         },
     )

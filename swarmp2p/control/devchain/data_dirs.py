@@ -21,6 +21,7 @@ class ChainKind(NamedTuple):
 EMBEDDED_CHAIN_KIND = ChainKind("chain.sqlite", "an embedded chain", "swarmp2p chain")
 CLIQUE_CHAIN_KIND = ChainKind("network.json", "a network of geth nodes", "swarmp2p chain --validators N")
 COMETBFT_CHAIN_KIND = ChainKind("cometbft", "a network of CometBFT validators", "swarmp2p chain --cometbft N")
+VALIDATOR_CHAIN_KIND = ChainKind("genesis", "a network of swarmp2p's validators", "swarmp2p chain --sites N")
 
 
 def require_matching_chain_type(folder: Path, kind: ChainKind) -> None:
@@ -29,7 +30,8 @@ def require_matching_chain_type(folder: Path, kind: ChainKind) -> None:
 
     The built-in py-evm chain and the geth network may share a directory, for backward compatibility.
     """
-    for other in (EMBEDDED_CHAIN_KIND, CLIQUE_CHAIN_KIND) if kind is COMETBFT_CHAIN_KIND else (COMETBFT_CHAIN_KIND,):
+    may_share = (EMBEDDED_CHAIN_KIND, CLIQUE_CHAIN_KIND)
+    for other in (COMETBFT_CHAIN_KIND, VALIDATOR_CHAIN_KIND, *(() if kind in may_share else may_share)):
         if os.path.exists(folder / other.marker) and not os.path.exists(folder / kind.marker):
             raise ConfigError(
                 f"{folder} already contains {other.name}, not {kind.name}.",

@@ -1,0 +1,1 @@
+"""Acceptance runs of the chain that the sites run together."""

@@ -1,0 +1,101 @@
+"""The state of a site's node in words, with the cause of each problem that the node can see."""
+
+from collections.abc import Iterable, Iterator, Mapping
+from statistics import median
+
+from swarmp2p.control.terms.summary import join_with_and
+from swarmp2p.control.validator.messages import Account, NodeStatus
+from swarmp2p.control.validator.node import Peer, ValidatorNode
+from swarmp2p.control.validator.program import PROGRAM, PROTOCOL
+
+MAX_CLOCK_OFFSET = 8
+"""Seconds. Validators refuse a block whose time differs from theirs by more than 10."""
+
+
+def tolerated_failures(validators: int) -> int:
+    """Return how many validators can fail or cheat without stopping the chain."""
+    return (validators - 1) // 3
+
+
+def _join(sites: Iterable[Account], names: Mapping[Account, str]) -> str:
+    return join_with_and(sorted(names.get(site, site) for site in sites))
+
+
+def describe_chain(status: NodeStatus, names: Mapping[Account, str]) -> str:
+    """Say who validates, and which failures the chain survives."""
+    validators, spare = _join(status.validators, names), tolerated_failures(len(status.validators))
+    if len(status.validators) == 1:
+        return f"Only {validators} validates the blockchain, which stops without that site."
+    outlook = f"continues without any {spare} of them" if spare else "needs all of them"
+    return f"The blockchain's validators are {validators}. It {outlook}."
+
+
+def find_problems(node: ValidatorNode, names: Mapping[Account, str]) -> dict[str, str]:
+    """Return a message for each of a node's problems, by subject."""
+    if (status := node.status) is None:
+        return {"program": f"This site's validator is not running. {node.failure} (retrying)"} if node.failure else {}
+    peers = {site: peer for site, peer in node.peers.items() if peer.is_answering and site in node.sites}
+    return {
+        **dict(_find_clock_problems(peers, names)),
+        **dict(_find_version_problems(status, peers, names)),
+        **dict(_find_key_problems(node, status)),
+        **dict(_find_chain_problems(node, status, peers, names)),
+    }
+
+
+def _find_clock_problems(peers: Mapping[Account, Peer], names: Mapping[Account, str]) -> Iterator[tuple[str, str]]:
+    def describe(offset: float) -> str:
+        amount = f"about {abs(offset) / 60:,.0f} minutes" if abs(offset) >= 90 else f"more than {MAX_CLOCK_OFFSET} s"
+        return f"{amount} {'ahead of' if offset > 0 else 'behind'}"
+
+    hint = "Validators refuse blocks with a wrong time, so synchronize the clock with NTP."
+    offsets = {site: peer.clock_offset for site, peer in peers.items() if abs(peer.clock_offset) > MAX_CLOCK_OFFSET}
+    if 2 * len(offsets) > len(peers) > 1:
+        yield "clock", f"This machine's clock is {describe(-median(offsets.values()))} the other sites' clocks. {hint}"
+        return
+    for site, offset in offsets.items():
+        yield f"clock of {site}", f"The clock of {names.get(site, site)} is {describe(offset)} this machine's. {hint}"
+
+
+def _find_version_problems(
+    status: NodeStatus, peers: Mapping[Account, Peer], names: Mapping[Account, str]
+) -> Iterator[tuple[str, str]]:
+    for site, peer in peers.items():
+        if (peer.greeting.version, peer.greeting.protocol) != (status.version, PROTOCOL):
+            effect = "They work together" if peer.greeting.protocol == PROTOCOL else "They cannot work together"
+            versions = f"{PROGRAM} {peer.greeting.version}, and this site runs {status.version}"
+            yield f"version of {site}", f"{names.get(site, site)} runs {versions}. {effect}. Upgrade the older one."
+
+
+def _find_key_problems(node: ValidatorNode, status: NodeStatus) -> Iterator[tuple[str, str]]:
+    if status.recovering:
+        yield "key", (
+            "This site's validator was restored from a backup or has a running copy, so it signs nothing until it has "
+            "caught up with the other sites. Stop any copy."
+        )  # fmt: skip
+    elif status.validators == [node.account] and not status.syncing and not node.is_ready:
+        yield "key", (
+            f"The key of the blockchain's only validator is missing. Replace {node.directory} with a backup of it, or "
+            f"start a new blockchain."
+        )  # fmt: skip
+
+
+def _find_chain_problems(
+    node: ValidatorNode, status: NodeStatus, peers: Mapping[Account, Peer], names: Mapping[Account, str]
+) -> Iterator[tuple[str, str]]:
+    running = {node.account, *(site for site, peer in peers.items() if peer.greeting.protocol == PROTOCOL)}
+    if len(absent := {*status.validators} - running) > tolerated_failures(len(status.validators)):
+        yield "quorum", f"The blockchain is waiting for validators: cannot reach those of {_join(absent, names)}."
+    elif (status.syncing or status.recovering) and (absent := node.sites - running):
+        yield "quorum", f"This site's validator is catching up, and has not heard from {_join(absent, names)}."
+    if not status.syncing and (strangers := {site.account for site in status.sites} - node.sites):
+        yield "strangers", f"The blockchain lists sites that are not in the consortium: {_join(strangers, names)}."
+    if status.is_ahead_of_clock:
+        yield "future", "The latest block is from the future, so no training starts. Check the validators' clocks."
+    if status.signed_twice:
+        yield "evidence", f"The blockchain proves that {_join(status.signed_twice, names)} signed conflicting votes."
+    if status.over_quota:
+        yield (
+            "quota",
+            f"The transactions of {_join(status.over_quota, names)} are delayed, because they exceed the quota.",
+        )

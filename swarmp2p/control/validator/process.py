@@ -1,0 +1,84 @@
+"""One run of the validator program, with its log and the reason why it ended."""
+
+import os
+import re
+import shutil
+import subprocess
+from collections.abc import AsyncIterator, Sequence
+from contextlib import asynccontextmanager, suppress
+from pathlib import Path
+
+import trio
+
+from swarmp2p.common.child_environment import environment_without_node_secrets
+from swarmp2p.common.terminal import escape_to_single_line
+from swarmp2p.common.tracebacks import unwrapped
+from swarmp2p.core.errors import ChainUnreachable, QuotaExceeded
+
+LOG_FILE = "validator.log"
+MIN_FREE_BYTES = 50 * 10**6
+_MAX_LOG_BYTES = 10 * 10**6
+_SHUTDOWN_TIMEOUT = 5.0
+_ERROR_LINE = re.compile(rb"^(?:Error: |panic: )(.{1,300})", re.MULTILINE)
+
+
+def require_disk_space(directory: Path) -> None:
+    """Raise `QuotaExceeded` if the node's databases are about to run out of space."""
+    if (free := shutil.disk_usage(directory).free) < MIN_FREE_BYTES:
+        raise QuotaExceeded(
+            f"The disk of {directory} is full: {free // 10**6} MB are free, and {MIN_FREE_BYTES // 10**6} MB must be.",
+            "Free up disk space. The node then catches up by itself.",
+        )
+
+
+@asynccontextmanager
+async def run_program(command: Sequence[str], directory: Path) -> AsyncIterator[trio.Process]:
+    """Run the program for the duration of the block, and cancel the block if the program asks for a restart.
+
+    Raises:
+        QuotaExceeded: If the disk is full.
+        ChainUnreachable: If the program exits for any other reason.
+    """
+
+    async def watch() -> None:
+        problem = await _copy_to_log(process, directory / LOG_FILE)
+        if (code := await process.wait()) != os.EX_TEMPFAIL:
+            require_disk_space(directory)
+            problem = problem or (f"signal {-code}" if code < 0 else f"code {code}")
+            raise ChainUnreachable(f"The program has exited: {problem}.", f"See {directory / LOG_FILE}.")
+        nursery.cancel_scope.cancel()
+
+    require_disk_space(directory)
+    # In its own session, the program does not get the terminal's Ctrl-C. It exits when its standard input closes.
+    process = await trio.lowlevel.open_process(
+        command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, start_new_session=True,
+        env=environment_without_node_secrets(),
+    )  # fmt: skip
+    try:
+        with unwrapped():
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(watch)
+                yield process
+                nursery.cancel_scope.cancel()
+    finally:
+        with trio.CancelScope(shield=True):
+            process.terminate()
+            with trio.move_on_after(_SHUTDOWN_TIMEOUT):
+                await process.wait()
+            process.kill()
+            await process.wait()
+            assert process.stdio is not None
+            await process.stdio.aclose()
+
+
+async def _copy_to_log(process: trio.Process, log: Path) -> str:
+    """Return the program's last error, which a log on a full disk would lack."""
+    assert process.stdout is not None
+    problem = b""
+    async for output in process.stdout:
+        problem = (problem, *_ERROR_LINE.findall(output))[-1]
+        with suppress(OSError), log.open("ab") as file:
+            file.write(output)
+            if file.tell() > _MAX_LOG_BYTES:  # Another site can cause any number of messages.
+                log.replace(log.with_suffix(".old"))
+    return escape_to_single_line(problem.decode(errors="replace"))

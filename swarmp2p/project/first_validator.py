@@ -1,0 +1,76 @@
+"""The founder's side of `swarmp2p open --validators`, until the partners run their own nodes."""
+
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager
+from dataclasses import replace
+
+import trio
+
+from swarmp2p.common.home import Home
+from swarmp2p.common.project_dir import (
+    DRAFT_MANIFEST_FILE,
+    PEER_HOME_DIR,
+)
+from swarmp2p.common.restore_detection import was_restored
+from swarmp2p.control.terms.manifest import Manifest
+from swarmp2p.control.validator.diagnosis import find_problems
+from swarmp2p.control.validator.node import POLL_INTERVAL, ValidatorNode
+from swarmp2p.control.validator.program import MIN_VALIDATORS, Genesis, require_program
+from swarmp2p.core.errors import ChainUnreachable, ConfigError
+from swarmp2p.project.node_settings import (
+    NODE_SETTINGS_FILE,
+    NodeSettings,
+)
+from swarmp2p.sandbox.dry_run import (
+    TrainingScriptRunner,
+)
+
+
+def choose_validators(
+    runner: TrainingScriptRunner, home: Home, settings: NodeSettings, draft: Manifest, report: Callable[[str], None]
+) -> NodeSettings:
+    """Begin the chain that the members run together, unless an earlier call has, and say what it will survive."""
+    if settings.rpc or draft.rpc:
+        raise ConfigError(
+            "--validators starts a new blockchain, but the URL of an existing one is set.",
+            f"Omit --rpc, and remove `rpc` from {DRAFT_MANIFEST_FILE} and {home.path / NODE_SETTINGS_FILE}.",
+        )
+    if runner.home != (runner.folder / PEER_HOME_DIR).resolve():
+        raise ConfigError(f"--validators needs the project's own home directory, {PEER_HOME_DIR}/.", "Omit --home.")
+    require_program()
+    if (sites := len(draft.founders)) < MIN_VALIDATORS:
+        report(
+            f"With {sites} sites, only this one validates, and the others verify and keep every block. This protects the "
+            f"history, but the swarm stops without this site. From {MIN_VALIDATORS} sites on, it survives the loss of any."
+        )
+    elif max(draft.q, draft.min_updates) >= sites:
+        report(f"All {sites} sites will validate, but {DRAFT_MANIFEST_FILE} requires all of them for every round.")
+    else:
+        report(
+            f"All {sites} sites will validate. For the swarm to survive the loss of this site, at least one partner must "
+            f"accept connections from the others, for example with `swarmp2p accept --listen 0.0.0.0:4001`."
+        )
+    genesis = settings.genesis
+    if not genesis or was_restored(Genesis.parse(genesis).directory(home.path)):
+        genesis = str(Genesis.create(home.path, home.key.address))
+    return replace(settings.with_genesis(genesis), chain_port=0)
+
+
+@asynccontextmanager
+async def run_first_validator(home: Home, settings: NodeSettings) -> AsyncIterator[None]:
+    """Run the founder's node, if the members run the chain together. Their nodes join when they start to train."""
+    async with trio.open_nursery() as nursery:
+        if settings.genesis:
+            node = ValidatorNode(home.path, home.key, Genesis.parse(settings.genesis), None, settings.validator_port)
+            if was_restored(node.directory):
+                raise ConfigError(
+                    "This folder is a copy from the middle of the swarm's creation, so its validator could sign twice.",
+                    "Use the original folder or a later backup, or create a new project.",
+                )
+            nursery.start_soon(node.run)
+            while not node.is_ready:
+                if problem := node.failure or find_problems(node, {}).get("key"):
+                    raise ChainUnreachable(f"This site's validator did not start. {problem}")
+                await trio.sleep(POLL_INTERVAL / 4)
+        yield
+        nursery.cancel_scope.cancel()

@@ -1,0 +1,133 @@
+package main
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"math"
+	"os"
+	"slices"
+	"sync/atomic"
+	"time"
+
+	"github.com/cometbft/cometbft/consensus"
+	cmtnode "github.com/cometbft/cometbft/node"
+	"github.com/ethereum/go-ethereum/common"
+)
+
+const (
+	followerTimeout = 30 * time.Second
+	syncTimeout     = 90 * time.Second
+	allRounds       = math.MaxInt32
+)
+
+var errRestart = errors.New("the node must restart")
+
+// instruction is one line of standard input, with which the supervisor reports what the other sites have answered.
+type instruction struct {
+	Peers    []peer // The sites that have answered.
+	Others   int    // The number of other sites that may run a node.
+	Restored bool   // Whether the node's directory is known to be a copy.
+}
+
+// node decides when this site takes part in consensus. Until then, it only answers JSON-RPC requests.
+type node struct {
+	app          *app
+	comet        *cmtnode.Node
+	consensus    *consensus.State
+	signer       *signer
+	witness      witness
+	account      common.Address
+	identity     []byte
+	isStarted    atomic.Bool
+	waitingSince time.Time // For the start, and after it for a block.
+	waitingAt    *tip
+}
+
+func (n *node) isSyncing() bool {
+	last, hasSignature := n.signer.lastSigned()
+	hasLostBlocks := hasSignature && last.Height > n.app.tip.Load().header.Number.Int64()+1
+	return !n.isStarted.Load() || n.comet.ConsensusReactor().WaitSync() || hasLostBlocks
+}
+
+func (n *node) follow(ctx context.Context, in instruction) error {
+	proven, tip := n.signer.lastProven(n.comet.GenesisDoc().ChainID, in.Peers), n.app.tip.Load()
+	if last, _ := n.signer.lastSigned(); !n.signer.isRecovering && proven.isAfter(last) {
+		check(os.Remove(n.signer.stateFile))
+		return fmt.Errorf("%w, because its signing state is outdated", errRestart)
+	}
+	if n.app.peers.set(in.Peers); tip != n.waitingAt {
+		n.waitingAt, n.waitingSince = tip, time.Now()
+	}
+	switch waited := time.Since(n.waitingSince); {
+	case !n.isStarted.Load():
+		if len(in.Peers) >= answersNeeded(tip.sites, n.signer.publicKey(), in, waited) {
+			return n.start(ctx)
+		}
+	case n.comet.ConsensusReactor().WaitSync():
+		// A peer that claims blocks which do not exist can hold CometBFT for hours, but only for 30 s after a restart.
+		if waited > syncTimeout && len(in.Peers) > 0 {
+			return fmt.Errorf("%w, because it receives no blocks", errRestart)
+		}
+	case n.signer.isRecovering:
+		if height, round, ok := recoveryPoint(tip, proven, in); ok {
+			n.signer.resumeAfter(height, round)
+			return fmt.Errorf("%w, because it has recovered", errRestart)
+		}
+	}
+	return nil
+}
+
+// answersNeeded returns how many peers must have had the chance to show a later vote before the node starts. Several
+// validators need as many for a block anyway. A single one could fork the chain alone, so it waits for all if it can.
+func answersNeeded(sites []site, key common.Hash, in instruction, waited time.Duration) int {
+	validators := validatorKeys(sites)
+	hasFollowers := slices.ContainsFunc(sites, func(s site) bool { return !s.Validates && s.Key != common.Hash{} })
+	switch isSingle := slices.Equal(validators, []common.Hash{key}); {
+	case isSingle && (in.Restored || hasFollowers && waited < followerTimeout):
+		return in.Others
+	case isSingle && !hasFollowers:
+		return 0
+	}
+	return min(in.Others, max(1, 2*len(validators)/3))
+}
+
+// recoveryPoint returns the last round in which the key may have signed, once the node can tell.
+func recoveryPoint(tip *tip, proven position, in instruction) (height int64, round int32, ok bool) {
+	height, validators, peersAhead := tip.header.Number.Int64(), len(validatorKeys(tip.sites)), 0
+	for _, peer := range in.Peers {
+		if peer.Height > height {
+			peersAhead++
+		}
+	}
+	switch {
+	case proven.Height > height+1 || 3*peersAhead > len(in.Peers):
+		return 0, 0, false
+	case len(in.Peers) < in.Others: // An absent site may have later votes. Enough validators decide those blocks alone.
+		return height + 2, allRounds, validators >= 4 && len(in.Peers) >= 2*validators/3
+	case proven.Height <= height || validators > 1:
+		return max(height, proven.Height), allRounds, true
+	}
+	// A single validator died while it decided a block. It may abandon that block only if it had not committed to it.
+	return proven.Height, proven.Round + 1, proven.Step < 3
+}
+
+func (n *node) start(ctx context.Context) error {
+	last, hasSignature := n.signer.lastSigned()
+	if err := n.comet.Start(); err != nil {
+		return err
+	}
+	if !hasSignature && last.Height > 0 && last.Round != allRounds {
+		must(n.consensus.AddVote(n.signer.skipRound(n.comet.GenesisDoc().ChainID, last), ""))
+	}
+	n.isStarted.Store(true)
+	n.waitingSince = time.Now()
+	go n.keepConnected()
+	go n.offerWaiting()
+	go func() { // After a failure, CometBFT only stops its consensus, and the node would keep serving old data.
+		if n.consensus.Wait(); ctx.Err() == nil {
+			check(errors.New("consensus has stopped"))
+		}
+	}()
+	return nil
+}

@@ -1,0 +1,96 @@
+package main
+
+import (
+	"os"
+	"slices"
+	"testing"
+
+	abci "github.com/cometbft/cometbft/abci/types"
+	"github.com/cometbft/cometbft/p2p"
+	cmtproto "github.com/cometbft/cometbft/proto/tendermint/types"
+	"github.com/cometbft/cometbft/types"
+)
+
+func signPrevote(s *signer, chainID string, height int64) (peer, error) {
+	vote := (&types.Vote{Type: cmtproto.PrevoteType, Height: height, ValidatorAddress: s.key.PubKey().Address()}).ToProto()
+	err := s.forComet().SignVote(chainID, vote)
+	return peer{Vote: must(vote.Marshal())}, err
+}
+
+func TestOnlyItsOwnVoteProvesThatASigningStateIsOutdated(t *testing.T) {
+	own, other := openSigner(cometConfig(t.TempDir(), 0)), openSigner(cometConfig(t.TempDir(), 0))
+	backup := must(os.ReadFile(own.stateFile))
+	peers := []peer{must(signPrevote(own, "a", 5)), must(signPrevote(other, "a", 9)), {Vote: []byte{1}}, {}}
+	last, _ := own.lastSigned()
+	expect(t, "current", own.lastProven("a", peers), last)
+	expect(t, "another chain", own.lastProven("b", peers), position{})
+	check(os.WriteFile(own.stateFile, backup, 0o600))
+	last, _ = own.lastSigned()
+	expect(t, "restored", own.lastProven("a", peers).isAfter(last), true)
+}
+
+var (
+	alone  = []site{{Validates: true, Key: north.key()}}
+	single = append(alone, site{Key: south.key()})
+	four   = slices.Repeat(alone, 4)
+)
+
+func TestNodeStartsOnlyAfterEnoughAnswers(t *testing.T) {
+	usual, restored := instruction{Others: 3}, instruction{Others: 3, Restored: true}
+	expect(t, "founder", answersNeeded(alone, north.key(), usual, 0), 0)
+	expect(t, "restored founder", answersNeeded(alone, north.key(), restored, followerTimeout), 3)
+	expect(t, "single validator", answersNeeded(single, north.key(), usual, 0), 3)
+	expect(t, "single validator, later", answersNeeded(single, north.key(), usual, followerTimeout), 1)
+	expect(t, "follower", answersNeeded(single, south.key(), usual, 0), 1)
+	expect(t, "one of four", answersNeeded(four, north.key(), restored, 0), 2)
+}
+
+func TestRecoveryEndsAfterEverythingThatTheKeyMayHaveSigned(t *testing.T) {
+	header, current := newTestChain(t).mine(1).Header(), peer{Height: 1}
+	all := []peer{current, current, current}
+	for name, c := range map[string]struct {
+		sites        []site
+		peers        []peer
+		proven, want position
+	}{
+		"caught up":                {four, all, position{1, 0, 3}, position{1, allRounds, 0}},
+		"voted at the open height": {four, all, position{2, 0, 2}, position{2, allRounds, 0}},
+		"behind its own vote":      {four, all, position{3, 0, 2}, position{}},
+		"behind its peers":         {four, []peer{current, {Height: 2}, {Height: 2}}, position{}, position{}},
+		"one peer exaggerates":     {four, []peer{current, current, {Height: 9}}, position{}, position{1, allRounds, 0}},
+		"one peer is absent":       {four, all[1:], position{}, position{3, allRounds, 0}},
+		"single, a peer is absent": {single, all[1:], position{}, position{}},
+		"single, after a prevote":  {single, all, position{2, 0, 2}, position{2, 1, 0}},
+		"single, after its commit": {single, all, position{2, 0, 3}, position{}},
+	} {
+		height, round, ok := recoveryPoint(&tip{header: header, sites: c.sites}, c.proven, instruction{Peers: c.peers, Others: 3})
+		if expect(t, name, ok, c.want != position{}); ok {
+			expect(t, name, position{height, round, 0}, c.want)
+		}
+	}
+}
+
+func TestRecoveringNodeSignsOnlyLaterHeights(t *testing.T) {
+	cfg := cometConfig(t.TempDir(), 0)
+	check(os.Remove(openSigner(cfg).stateFile))
+	s := openSigner(cfg)
+	expect(t, "recovering with the real key", must(s.forComet().GetPubKey()).Equals(s.key.PubKey()), false)
+	s.resumeAfter(1, allRounds)
+	for height, maySign := range []bool{false, false, true} {
+		_, err := signPrevote(openSigner(cfg), "a", int64(height))
+		expect(t, "signs", err == nil, maySign)
+	}
+}
+
+func TestOnlyListedNodesMayConnect(t *testing.T) {
+	a, southKey, eastKey := new(app), &p2p.NodeKey{PrivKey: south.node}, &p2p.NodeKey{PrivKey: east.node}
+	a.peers.set([]peer{
+		{Site: south.account(), Identity: identity(southKey, south.account())},
+		{Site: west.account(), Identity: identity(eastKey, east.account())},
+		{Site: fifth.account()},
+	})
+	for key, isListed := range map[*p2p.NodeKey]bool{southKey: true, eastKey: false} {
+		answer := must(a.Query(t.Context(), &abci.RequestQuery{Path: "/p2p/filter/id/" + string(key.ID())}))
+		expect(t, "may connect", answer.IsOK(), isListed)
+	}
+}

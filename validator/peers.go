@@ -1,0 +1,111 @@
+package main
+
+import (
+	"context"
+	"math/rand/v2"
+	"net"
+	"slices"
+	"strings"
+	"sync/atomic"
+	"time"
+
+	abci "github.com/cometbft/cometbft/abci/types"
+	"github.com/cometbft/cometbft/crypto/ed25519"
+	"github.com/cometbft/cometbft/mempool"
+	"github.com/cometbft/cometbft/p2p"
+	protomempool "github.com/cometbft/cometbft/proto/tendermint/mempool"
+	"github.com/ethereum/go-ethereum/common"
+	"github.com/ethereum/go-ethereum/common/hexutil"
+)
+
+// peer is another site's node. The supervisor has authenticated the site, and tunnels a loopback port to it.
+type peer struct {
+	Site     common.Address
+	Port     uint16
+	Height   int64
+	Identity hexutil.Bytes // The result of identity.
+	Vote     hexutil.Bytes // The latest vote of this node's key that the peer has seen, if any.
+}
+
+func identityMessage(site common.Address) []byte {
+	return append([]byte("\x00swarmp2p node"), site[:]...)
+}
+
+// identity returns a node's public key and its signature of the site, so that no site can claim another's node.
+func identity(key *p2p.NodeKey, site common.Address) []byte {
+	return slices.Concat(key.PubKey().Bytes(), must(key.PrivKey.Sign(identityMessage(site))))
+}
+
+// peerList holds the only nodes that may connect.
+type peerList struct {
+	addresses atomic.Value
+}
+
+func (l *peerList) get() map[p2p.ID]*p2p.NetAddress {
+	addresses, _ := l.addresses.Load().(map[p2p.ID]*p2p.NetAddress)
+	return addresses
+}
+
+func (l *peerList) set(peers []peer) {
+	addresses := map[p2p.ID]*p2p.NetAddress{}
+	for _, peer := range peers {
+		if len(peer.Identity) != ed25519.PubKeySize+ed25519.SignatureSize {
+			continue
+		}
+		key, signature := ed25519.PubKey(peer.Identity[:ed25519.PubKeySize]), peer.Identity[ed25519.PubKeySize:]
+		if id := p2p.PubKeyToID(key); key.VerifySignature(identityMessage(peer.Site), signature) {
+			addresses[id] = &p2p.NetAddress{ID: id, IP: net.IPv4(127, 0, 0, 1), Port: peer.Port}
+		}
+	}
+	l.addresses.Store(addresses)
+}
+
+// Query answers CometBFT's question of whether a node may connect.
+func (a *app) Query(_ context.Context, req *abci.RequestQuery) (*abci.ResponseQuery, error) {
+	if id, isAboutID := strings.CutPrefix(req.Path, "/p2p/filter/id/"); isAboutID && a.peers.get()[p2p.ID(id)] == nil {
+		return &abci.ResponseQuery{Code: 1}, nil
+	}
+	return &abci.ResponseQuery{}, nil
+}
+
+// keepConnected dials the listed peers and drops all others. CometBFT's own dialing slows down and finally gives up.
+func (n *node) keepConnected() {
+	for network := n.comet.Switch(); ; time.Sleep(time.Second/2 + rand.N(time.Second)) {
+		listed := n.app.peers.get()
+		for _, connected := range network.Peers().Copy() {
+			if listed[connected.ID()] == nil {
+				network.StopPeerGracefully(connected)
+			}
+		}
+		for _, address := range listed {
+			if !network.IsDialingOrExistingAddress(address) {
+				go network.DialPeerWithAddress(address)
+			}
+		}
+	}
+}
+
+// offerWaiting hands CometBFT the transactions that have become runnable. While there is no new block, it also sends
+// them again: a peer drops gossip while it starts, and would then sleep although the others wait for its vote.
+func (n *node) offerWaiting() {
+	for {
+		isStalled := false
+		select {
+		case <-n.app.tip.Load().replaced:
+		case <-time.After(time.Second):
+			isStalled = true
+		}
+		entries, _ := n.app.pool.take(n.app.tip.Load().nextTime())
+		for _, e := range entries {
+			n.offer(e.encoded, isStalled)
+		}
+	}
+}
+
+func (n *node) offer(encoded []byte, broadcast bool) {
+	_ = n.comet.Mempool().CheckTx(encoded, nil, mempool.TxInfo{}) // It fails if the mempool has the transaction.
+	if broadcast {
+		message := &protomempool.Txs{Txs: [][]byte{encoded}}
+		n.comet.Switch().TryBroadcast(p2p.Envelope{ChannelID: mempool.MempoolChannel, Message: message})
+	}
+}
