@@ -97,8 +97,9 @@ func (a *app) CheckTx(_ context.Context, req *abci.RequestCheckTx) (*abci.Respon
 // votes, which may be days old.
 func (a *app) PrepareProposal(context.Context, *abci.RequestPrepareProposal) (*abci.ResponsePrepareProposal, error) {
 	parent := a.tip.Load()
-	// Ethereum's timestamps must grow by whole seconds. Without this pause they would run ahead of the clock.
-	time.Sleep(min(time.Until(time.Unix(int64(parent.header.Time+1), 0)), time.Second))
+	// Ethereum's timestamps must grow by whole seconds. Without this pause they would run ahead of the clock. It can
+	// exceed a second, to make up for a proposer that has skipped it.
+	time.Sleep(min(time.Until(time.Unix(int64(parent.header.Time+1), 0)), 1500*time.Millisecond))
 	blockTime := parent.nextTime()
 	entries, debts := a.pool.take(blockTime)
 	p, err := a.build(blockTime, entries, debts)

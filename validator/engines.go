@@ -4,6 +4,7 @@ import (
 	"errors"
 	"fmt"
 	"os"
+	"path/filepath"
 	"time"
 
 	"github.com/cometbft/cometbft/config"
@@ -45,14 +46,13 @@ func newEthereum(directory string, g genesis, rpcPort int) (*ethnode.Node, *eth.
 func cometConfig(home string, p2pPort int) *config.Config {
 	cfg := config.DefaultConfig().SetRoot(home)
 	cfg.Moniker, cfg.RPC.ListenAddress, cfg.TxIndex.Indexer = "node", "", "null"
-	cfg.PrivValidatorState = "config/priv_validator_state.json" // So that data/ can be deleted.
 	cfg.FilterPeers, cfg.Storage.DiscardABCIResponses = true, true
 	cfg.Mempool.Size, cfg.Mempool.MaxTxBytes = 64*maxWaitingPerSite, maxTransactionBytes+1024
 	network, timing := cfg.P2P, cfg.Consensus
 	network.ListenAddress, network.MaxNumInboundPeers = fmt.Sprintf("tcp://127.0.0.1:%d", p2pPort), 1024
 	network.PexReactor, network.AllowDuplicateIP, network.AddrBookStrict = false, true, false
 	timing.CreateEmptyBlocks, timing.TimeoutCommit = false, 0
-	timing.TimeoutPropose = 2 * time.Second // The proposer may pause for one second.
+	timing.TimeoutPropose = 2 * time.Second // The proposer may pause for 1.5 s.
 	timing.TimeoutPrevote, timing.TimeoutPrecommit = 300*time.Millisecond, 300*time.Millisecond
 	timing.PeerGossipSleepDuration = 25 * time.Millisecond
 	// Contracts never see CometBFT's block time. With this check, a node with a slow clock would crash on a decided block.
@@ -67,7 +67,7 @@ func newNode(cfg *config.Config, g genesis, account common.Address, backend *eth
 	n := &node{
 		app:      newApp(backend, storedDebts(cfg, backend.BlockChain().CurrentBlock().Number.Int64())),
 		signer:   signer,
-		witness:  witness{latest: map[string]*types.Vote{}, signedTwice: map[string]bool{}},
+		witness:  witness{latest: map[string]*types.Vote{}, signedTwice: map[string]int64{}},
 		account:  account,
 		identity: identity(nodeKey, account),
 	}
@@ -86,14 +86,23 @@ func newNode(cfg *config.Config, g genesis, account common.Address, backend *eth
 // markEndOfHeight completes CometBFT's log after a crash between storing a block and logging that. Without the mark, it
 // would not replay the next height after a second crash, and would lose votes that it must not sign again.
 func markEndOfHeight(cfg *config.Config, height int64) {
+	isMarked := false
+	withLog(cfg, func(wal *consensus.BaseWAL) {
+		reader, found, err := wal.SearchForEndHeight(height, &consensus.WALSearchOptions{IgnoreDataCorruptionErrors: true})
+		if isMarked = must(found, err); isMarked {
+			check(reader.Close())
+		}
+	})
+	if !isMarked { // Nothing in the old log can be replayed, and a torn record at its end would swallow the mark.
+		check(os.RemoveAll(filepath.Dir(cfg.Consensus.WalFile())))
+		withLog(cfg, func(wal *consensus.BaseWAL) { check(wal.WriteSync(consensus.EndHeightMessage{Height: height})) })
+	}
+}
+
+func withLog(cfg *config.Config, use func(*consensus.BaseWAL)) {
 	wal := must(consensus.NewWAL(cfg.Consensus.WalFile()))
 	check(wal.Start())
-	reader, found, err := wal.SearchForEndHeight(height, &consensus.WALSearchOptions{IgnoreDataCorruptionErrors: true})
-	if check(err); found {
-		check(reader.Close())
-	} else {
-		check(wal.WriteSync(consensus.EndHeightMessage{Height: height}))
-	}
+	use(wal)
 	check(wal.Stop())
 	wal.Wait()
 }

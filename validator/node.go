@@ -30,6 +30,10 @@ type instruction struct {
 	Restored bool   // Whether the node's directory is known to be a copy.
 }
 
+// witnessQuorum is the number of answers among which an honest site knows of every decided block, although this one has
+// forgotten its own votes. With up to four sites, those are all others.
+func (in instruction) witnessQuorum() int { return min(in.Others, 2*(in.Others+1)/3+1) }
+
 // node decides when this site takes part in consensus. Until then, it only answers JSON-RPC requests.
 type node struct {
 	app          *app
@@ -44,11 +48,7 @@ type node struct {
 	waitingAt    *tip
 }
 
-func (n *node) isSyncing() bool {
-	last, hasSignature := n.signer.lastSigned()
-	hasLostBlocks := hasSignature && last.Height > n.app.tip.Load().header.Number.Int64()+1
-	return !n.isStarted.Load() || n.comet.ConsensusReactor().WaitSync() || hasLostBlocks
-}
+func (n *node) isSyncing() bool { return !n.isStarted.Load() || n.comet.ConsensusReactor().WaitSync() }
 
 func (n *node) follow(ctx context.Context, in instruction) error {
 	proven, tip := n.signer.lastProven(n.comet.GenesisDoc().ChainID, in.Peers), n.app.tip.Load()
@@ -70,7 +70,8 @@ func (n *node) follow(ctx context.Context, in instruction) error {
 			return fmt.Errorf("%w, because it receives no blocks", errRestart)
 		}
 	case n.signer.isRecovering:
-		if height, round, ok := recoveryPoint(tip, proven, in); ok {
+		open := n.consensus.GetRoundState() // Its validators lag one block behind those of the contract.
+		if height, round, ok := recoveryPoint(open.Height-1, open.Validators.Size(), proven, in); ok {
 			n.signer.resumeAfter(height, round)
 			return fmt.Errorf("%w, because it has recovered", errRestart)
 		}
@@ -88,28 +89,28 @@ func answersNeeded(sites []site, key common.Hash, in instruction, waited time.Du
 		return in.Others
 	case isSingle && !hasFollowers:
 		return 0
+	case in.Restored:
+		return in.witnessQuorum()
 	}
 	return min(in.Others, max(1, 2*len(validators)/3))
 }
 
 // recoveryPoint returns the last round in which the key may have signed, once the node can tell.
-func recoveryPoint(tip *tip, proven position, in instruction) (height int64, round int32, ok bool) {
-	height, validators, peersAhead := tip.header.Number.Int64(), len(validatorKeys(tip.sites)), 0
+func recoveryPoint(height int64, validators int, proven proof, in instruction) (int64, int32, bool) {
+	peersAhead := 0
 	for _, peer := range in.Peers {
 		if peer.Height > height {
 			peersAhead++
 		}
 	}
 	switch {
-	case proven.Height > height+1 || 3*peersAhead > len(in.Peers):
+	case len(in.Peers) < in.witnessQuorum() || proven.Height > height+1 || 3*peersAhead > len(in.Peers):
 		return 0, 0, false
-	case len(in.Peers) < in.Others: // An absent site may have later votes. Enough validators decide those blocks alone.
-		return height + 2, allRounds, validators >= 4 && len(in.Peers) >= 2*validators/3
-	case proven.Height <= height || validators > 1:
-		return max(height, proven.Height), allRounds, true
+	case proven.Height <= height:
+		return height, allRounds, true
 	}
-	// A single validator died while it decided a block. It may abandon that block only if it had not committed to it.
-	return proven.Height, proven.Round + 1, proven.Step < 3
+	// The key has voted on the open block. Other validators decide it first. A single one may abandon it instead.
+	return proven.Height, proven.Round + 1, validators == 1 && !proven.commitsToBlock
 }
 
 func (n *node) start(ctx context.Context) error {

@@ -22,8 +22,8 @@ func TestOnlyItsOwnVoteProvesThatASigningStateIsOutdated(t *testing.T) {
 	backup := must(os.ReadFile(own.stateFile))
 	peers := []peer{must(signPrevote(own, "a", 5)), must(signPrevote(other, "a", 9)), {Vote: []byte{1}}, {}}
 	last, _ := own.lastSigned()
-	expect(t, "current", own.lastProven("a", peers), last)
-	expect(t, "another chain", own.lastProven("b", peers), position{})
+	expect(t, "current", own.lastProven("a", peers).position, last)
+	expect(t, "another chain", own.lastProven("b", peers), proof{})
 	check(os.WriteFile(own.stateFile, backup, 0o600))
 	last, _ = own.lastSigned()
 	expect(t, "restored", own.lastProven("a", peers).isAfter(last), true)
@@ -42,28 +42,29 @@ func TestNodeStartsOnlyAfterEnoughAnswers(t *testing.T) {
 	expect(t, "single validator", answersNeeded(single, north.key(), usual, 0), 3)
 	expect(t, "single validator, later", answersNeeded(single, north.key(), usual, followerTimeout), 1)
 	expect(t, "follower", answersNeeded(single, south.key(), usual, 0), 1)
-	expect(t, "one of four", answersNeeded(four, north.key(), restored, 0), 2)
+	expect(t, "one of four", answersNeeded(four, north.key(), usual, 0), 2)
+	expect(t, "one of four, restored", answersNeeded(four, north.key(), restored, 0), 3)
 }
 
 func TestRecoveryEndsAfterEverythingThatTheKeyMayHaveSigned(t *testing.T) {
-	header, current := newTestChain(t).mine(1).Header(), peer{Height: 1}
+	current := peer{Height: 1}
 	all := []peer{current, current, current}
 	for name, c := range map[string]struct {
-		sites        []site
-		peers        []peer
-		proven, want position
+		validators int
+		peers      []peer
+		proven     proof
+		want       position
 	}{
-		"caught up":                {four, all, position{1, 0, 3}, position{1, allRounds, 0}},
-		"voted at the open height": {four, all, position{2, 0, 2}, position{2, allRounds, 0}},
-		"behind its own vote":      {four, all, position{3, 0, 2}, position{}},
-		"behind its peers":         {four, []peer{current, {Height: 2}, {Height: 2}}, position{}, position{}},
-		"one peer exaggerates":     {four, []peer{current, current, {Height: 9}}, position{}, position{1, allRounds, 0}},
-		"one peer is absent":       {four, all[1:], position{}, position{3, allRounds, 0}},
-		"single, a peer is absent": {single, all[1:], position{}, position{}},
-		"single, after a prevote":  {single, all, position{2, 0, 2}, position{2, 1, 0}},
-		"single, after its commit": {single, all, position{2, 0, 3}, position{}},
+		"caught up":                 {4, all, proof{position{1, 0, 3}, true}, position{1, allRounds, 0}},
+		"voted at the open height":  {4, all, proof{position{2, 0, 2}, false}, position{}},
+		"behind its own vote":       {1, all, proof{position{3, 0, 2}, false}, position{}},
+		"behind its peers":          {4, []peer{current, {Height: 2}, {Height: 2}}, proof{}, position{}},
+		"one peer exaggerates":      {4, []peer{current, current, {Height: 9}}, proof{}, position{1, allRounds, 0}},
+		"one peer is absent":        {4, all[1:], proof{}, position{}},
+		"single, before its commit": {1, all, proof{position{2, 0, 3}, false}, position{2, 1, 0}},
+		"single, after its commit":  {1, all, proof{position{2, 0, 3}, true}, position{}},
 	} {
-		height, round, ok := recoveryPoint(&tip{header: header, sites: c.sites}, c.proven, instruction{Peers: c.peers, Others: 3})
+		height, round, ok := recoveryPoint(1, c.validators, c.proven, instruction{Peers: c.peers, Others: 3})
 		if expect(t, name, ok, c.want != position{}); ok {
 			expect(t, name, position{height, round, 0}, c.want)
 		}

@@ -83,22 +83,18 @@ func (api swarmAPI) WaitForBlock(ctx context.Context, above int64, seconds float
 func (api swarmAPI) Greeting(key common.Hash) map[string]any {
 	n := api.node
 	n.witness.update(n.comet.BlockStore(), n.consensus.GetRoundState())
-	vote, _ := n.witness.testify(key)
 	return map[string]any{
 		"version": version, "protocol": protocol, "time": time.Now().Unix(), "height": n.app.tip.Load().header.Number,
-		"identity": hexutil.Bytes(n.identity), "vote": hexutil.Bytes(vote),
+		"identity": hexutil.Bytes(n.identity), "vote": hexutil.Bytes(n.witness.latestVote(key)),
 	}
 }
 
 // Status describes the node for its supervisor.
 func (api swarmAPI) Status() map[string]any {
 	n, tip := api.node, api.node.app.tip.Load()
-	signedTwice, overQuota := []common.Address{}, []common.Address{}
+	overQuota := []common.Address{}
 	debts := newBudget(tip, tip.nextTime()).debts
 	for _, site := range tip.sites {
-		if _, isProven := n.witness.testify(site.Key); isProven {
-			signedTwice = append(signedTwice, site.Account)
-		}
 		if debts[site.Account] > quotaBurst-usableGas {
 			overQuota = append(overQuota, site.Account)
 		}
@@ -106,6 +102,6 @@ func (api swarmAPI) Status() map[string]any {
 	return map[string]any{
 		"version": version, "time": time.Now().Unix(), "key": n.signer.publicKey(), "height": tip.header.Number,
 		"block_time": tip.header.Time, "syncing": n.isSyncing(), "recovering": n.signer.isRecovering,
-		"sites": tip.sites, "signed_twice": signedTwice, "over_quota": overQuota,
+		"sites": tip.sites, "signed_twice": n.witness.doubleSigners(n.app), "over_quota": overQuota,
 	}
 }

@@ -28,6 +28,7 @@ type signer struct {
 func openSigner(cfg *config.Config) *signer {
 	s := &signer{keyFile: cfg.PrivValidatorKeyFile(), stateFile: cfg.PrivValidatorStateFile()}
 	check(os.MkdirAll(filepath.Dir(s.keyFile), 0o700))
+	check(os.MkdirAll(filepath.Dir(s.stateFile), 0o700))
 	if isMissing(s.keyFile) {
 		privval.GenFilePV(s.keyFile, s.stateFile).Save()
 	}
@@ -77,8 +78,14 @@ func (s *signer) skipRound(chainID string, at position) *types.Vote {
 	return vote
 }
 
+// proof describes a vote that a peer has shown.
+type proof struct {
+	position
+	commitsToBlock bool
+}
+
 // lastProven returns the latest of the peers' votes that this key has really signed, so no peer can silence the node.
-func (s *signer) lastProven(chainID string, peers []peer) (last position) {
+func (s *signer) lastProven(chainID string, peers []peer) (last proof) {
 	for _, peer := range peers {
 		var encoded cmtproto.Vote
 		if encoded.Unmarshal(peer.Vote) != nil {
@@ -86,8 +93,8 @@ func (s *signer) lastProven(chainID string, peers []peer) (last position) {
 		}
 		vote, err := types.VoteFromProto(&encoded)
 		if err == nil && vote.ValidateBasic() == nil && vote.Verify(chainID, s.key.PubKey()) == nil &&
-			positionOf(vote).isAfter(last) {
-			last = positionOf(vote)
+			positionOf(vote).isAfter(last.position) {
+			last = proof{positionOf(vote), vote.Type == cmtproto.PrecommitType && !vote.BlockID.IsZero()}
 		}
 	}
 	return last

@@ -32,7 +32,7 @@ type witness struct {
 	mutex       sync.Mutex
 	scanned     int64
 	latest      map[string]*types.Vote // By CometBFT address.
-	signedTwice map[string]bool
+	signedTwice map[string]int64       // The height at which an address signed conflicting votes.
 }
 
 func addressOf(key common.Hash) string { return string(ed25519.PubKey(key[:]).Address()) }
@@ -65,7 +65,7 @@ func (w *witness) noteBlock(blocks *store.BlockStore, height int64) {
 	}
 	if !slices.Equal(blocks.LoadBlockMeta(height).Header.EvidenceHash, types.EvidenceList{}.Hash()) {
 		for _, misbehavior := range blocks.LoadBlock(height).Evidence.Evidence.ToABCI() {
-			w.signedTwice[string(misbehavior.Validator.Address)] = true
+			w.signedTwice[string(misbehavior.Validator.Address)] = misbehavior.Height
 		}
 	}
 }
@@ -79,12 +79,28 @@ func (w *witness) note(vote *types.Vote) {
 	}
 }
 
-// testify returns a key's latest vote, if it has one, and whether a block proves that it signed conflicting votes.
-func (w *witness) testify(key common.Hash) (vote []byte, signedTwice bool) {
+// latestVote returns nothing if the key has never voted.
+func (w *witness) latestVote(key common.Hash) []byte {
 	w.mutex.Lock()
 	defer w.mutex.Unlock()
 	if latest := w.latest[addressOf(key)]; latest != nil {
-		vote = must(latest.ToProto().Marshal())
+		return must(latest.ToProto().Marshal())
 	}
-	return vote, w.signedTwice[addressOf(key)]
+	return nil
+}
+
+// doubleSigners returns the sites that have signed conflicting votes, even if they have another key by now.
+func (w *witness) doubleSigners(a *app) []common.Address {
+	w.mutex.Lock()
+	defer w.mutex.Unlock()
+	accounts := []common.Address{}
+	for address, height := range w.signedTwice {
+		elected := a.eth.BlockChain().GetHeaderByNumber(uint64(max(0, height-2)))
+		for _, site := range readSites(a.stateAt(elected)) {
+			if addressOf(site.Key) == address && !slices.Contains(accounts, site.Account) {
+				accounts = append(accounts, site.Account)
+			}
+		}
+	}
+	return accounts
 }

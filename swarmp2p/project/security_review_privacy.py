@@ -52,7 +52,11 @@ def data_disclosure_section(
         ),
         *format_table(
             ["Data", "When", "Who can read it", "Who keeps it"],
-            _data_disclosure_table_rows(terms, sharing, has_statistics, is_founder, in_study),
+            [
+                *_model_rows(terms, has_statistics, is_founder, in_study),
+                *_on_chain_rows(terms, in_study),
+                *_test_result_rows(terms, sharing, in_study),
+            ],
         ),
         *join_paragraphs(
             "**A malicious training script can leak records through the weights or the metric that it "
@@ -62,14 +66,9 @@ def data_disclosure_section(
     ]
 
 
-def _data_disclosure_table_rows(
-    terms: Manifest, sharing: EvaluationDisclosureSettings, has_statistics: bool, is_founder: bool, in_study: bool
-) -> Iterator[tuple[str, ...]]:
+def _model_rows(terms: Manifest, has_statistics: bool, is_founder: bool, in_study: bool) -> Iterator[tuple[str, ...]]:
     update_readers = "Members, only as part of a sum" if terms.masked else "All members"
     model_readers = {True: "Anyone", False: "Members", None: "Members, and anyone with whom a member shares it"}
-    metric = f"The aggregated model's metric ({escape_plain_text(terms.metric.name)}) on this site's test data"
-    if terms.only_votes:
-        metric = "Whether the aggregated model has improved, or reached its target, on this site's test data"
     if in_study:
         yield (
             "The initial model, with the means and standard deviations of this site's columns if the script scales them",
@@ -106,6 +105,12 @@ def _data_disclosure_table_rows(
         model_readers[terms.public],
         _RECIPIENT_DATA_RETENTION_TEXT,
     )
+
+
+def _on_chain_rows(terms: Manifest, in_study: bool) -> Iterator[tuple[str, ...]]:
+    metric = f"The aggregated model's metric ({escape_plain_text(terms.metric.name)}) on this site's test data"
+    if terms.only_votes:
+        metric = "Whether the aggregated model has improved, or reached its target, on this site's test data"
     yield (
         "The number of samples, rounded to two significant digits, and a hash of the weights",
         "Every round",
@@ -120,6 +125,11 @@ def _data_disclosure_table_rows(
     )
     if terms.rewards is not None:
         yield "This site's stake and the rewards that it earns", "Every round", *_ON_CHAIN_DATA_VISIBILITY_TEXTS
+
+
+def _test_result_rows(
+    terms: Manifest, sharing: EvaluationDisclosureSettings, in_study: bool
+) -> Iterator[tuple[str, ...]]:
     recipients = "Members and observers", _RECIPIENT_DATA_RETENTION_TEXT
     results = _RESULT_SHARING_DESCRIPTIONS[sharing.level or ("sums" if terms.sums_only else "table")].capitalize()
     when = "When training ends. Disable with `--tell nothing`" if sharing.level else "Only if this site passes `--tell`"

@@ -194,15 +194,19 @@ class TicketServer:
         previous_check = relay.check_invitation
 
         async def may_query_chain(address: Address, invitation: bytes | None) -> bool:
-            if any(
-                issued.address == address and _is_ticket_unused_and_unexpired(issued)
-                for issued in self._tickets.all().values()
-            ):
+            if self._holds_open_ticket(address):
                 self.last_request_times[address] = trio.current_time()
                 return True
             return previous_check is not None and await previous_check(address, invitation)
 
         relay.desk, relay.check_invitation = self.answer, may_query_chain
+        if self._genesis and relay.rpc_proxy is not None:  # A forwarded transaction counts toward this site's quota.
+            relay.rpc_proxy.may_transact = self._holds_open_ticket
+
+    def _holds_open_ticket(self, address: Address) -> bool:
+        return any(
+            item.address == address and _is_ticket_unused_and_unexpired(item) for item in self._tickets.all().values()
+        )
 
     def mark_joined(self, owners: Iterable[Address]) -> None:
         """Mark the invitation tickets of the accounts `owners`, which have joined the swarm, as used. They stay invalid

@@ -33,7 +33,7 @@ async def run_chosen_chain(ctx: ServiceContext) -> None:
         offered = offered_chain(ctx.store)
         review = "Review it with `swarmp2p study validators approve`."
         ctx.set_notice(
-            "chain offer", offered and f"{offered.founder} has begun a blockchain for the consortium. {review}"
+            "chain offer", f"{offered.founder} has begun a blockchain for the consortium. {review}" if offered else None
         )
         return chain.genesis if (chain := chain_of(ctx.store, ctx.me)) else None
 

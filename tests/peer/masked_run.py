@@ -48,7 +48,7 @@ COLLUDERS = ("dave", WITHHOLDS, AGAIN)
 SIZE = 4096
 """Elements of the model."""
 RULE = "weighted_mean;range=1.0;top=10;wire=masked"
-SETTINGS = {"f": 2, "min_updates": 4, "grace": 4, "collect_timeout": 6}
+SETTINGS = {"f": 2, "min_updates": 4, "grace": 10, "collect_timeout": 12}
 MADE_UP = (200, 201)
 
 

@@ -70,8 +70,8 @@ def _find_version_problems(
 def _find_key_problems(node: ValidatorNode, status: NodeStatus) -> Iterator[tuple[str, str]]:
     if status.recovering:
         yield "key", (
-            "This site's validator was restored from a backup or has a running copy, so it signs nothing until it has "
-            "caught up with the other sites. Stop any copy."
+            "This site's validator has lost its data, was restored from a backup or has a running copy. It signs nothing "
+            "until it has caught up with the other sites. Stop any copy."
         )  # fmt: skip
     elif status.validators == [node.account] and not status.syncing and not node.is_ready:
         yield "key", (
@@ -92,8 +92,8 @@ def _find_chain_problems(
         yield "strangers", f"The blockchain lists sites that are not in the consortium: {_join(strangers, names)}."
     if status.is_ahead_of_clock:
         yield "future", "The latest block is from the future, so no training starts. Check the validators' clocks."
-    if status.signed_twice:
-        yield "evidence", f"The blockchain proves that {_join(status.signed_twice, names)} signed conflicting votes."
+    if cheaters := node.sites.intersection(status.signed_twice):
+        yield "evidence", f"The blockchain proves that {_join(cheaters, names)} signed conflicting votes."
     if status.over_quota:
         yield (
             "quota",

@@ -90,9 +90,13 @@ class RpcProxy:
     Args:
         forward: Sends the permitted requests to a chain node.
         now: Returns the chain's Unix time for the `Date` header, because the client's clock may be wrong.
+
+    Attributes:
+        may_transact: Returns whether a caller may send transactions, and not only read.
     """
 
     def __init__(self, forward: ForwardRpcRequestFunction, now: Callable[[], float] = time.time) -> None:
+        self.may_transact: Callable[[Address], bool] = lambda caller: True
         self._forward = forward
         self._now = now
         self._members: dict[Address, _MemberQuotaUsage] = {}
@@ -108,13 +112,17 @@ class RpcProxy:
             request = _parse_body(body)
         except RequestRefusedError as error:
             return error.response
-        retry_after = self._rate.try_acquire(member, len(request) if isinstance(request, list) else 1)
+        requests = request if isinstance(request, list) else [request]
+        retry_after = self._rate.try_acquire(member, len(requests))
         if retry_after or usage.pending >= MAX_PENDING_REQUESTS:
             return too_many_requests_response(
                 f"each member may send at most {MEMBER_REQUESTS_PER_SECOND:.0f} requests each second and "
                 f"{MAX_PENDING_REQUESTS} at a time",
                 retry_after,
             )
+        methods = [item.get("method") for item in requests if isinstance(item, dict)]
+        if "eth_sendRawTransaction" in methods and not self.may_transact(member):
+            return error_response(403, "on this chain, each member must send transactions through its own node")
         usage.pending += 1
         try:
             status, response = await (
