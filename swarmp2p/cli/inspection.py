@@ -162,7 +162,8 @@ def check_command(
     if manifest.exists() and ((home / VALIDATOR_DIR).exists() or NodeSettings.load(home).genesis):
         from swarmp2p.cli.run_validator import check_validator
 
-        report(check_validator(manifest.parent))
+        if result := check_validator(manifest.parent):
+            report(result)
     if folder is not None:
         from swarmp2p.cli.run import make_script_runner
         from swarmp2p.project.program_checks import check_project_training_script

@@ -13,10 +13,13 @@ from swarmp2p.control.validator.program import require_program
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.dataplane.network.addresses import format_host_port
 from swarmp2p.project.health_checks import CheckResult
+from swarmp2p.project.node_settings import NodeSettings
+from swarmp2p.studies.chain_choice import chain_of
 from swarmp2p.studies.chain_service import wait_for_first_swarms_chain
 from swarmp2p.studies.service import PortSettings, serve
 from swarmp2p.studies.site import Site
 from swarmp2p.studies.status import read_service_status
+from swarmp2p.studies.store import DocumentStore
 from swarmp2p.studies.tunnels import LOOPBACK
 
 
@@ -42,11 +45,14 @@ async def train_behind_service(
         nursery.cancel_scope.cancel()
 
 
-def check_validator(folder: Path) -> CheckResult:
-    """Check a site's validator, as far as its running service has seen the other sites."""
+def check_validator(folder: Path) -> CheckResult | None:
+    """Check a site's validator if it has one, as far as its running service has seen the other sites."""
     try:
+        site = Site.open(folder)
+        if not (NodeSettings.load(site.home).genesis or chain_of(DocumentStore(site), site.id)):
+            return None
         require_program()
-        service = read_service_status(Site.open(folder))
+        service = read_service_status(site)
     except ConfigError as error:
         return CheckResult("validator", error.args[0], (error.hint,))
     if service is None or service.validator is None:

@@ -152,3 +152,16 @@ def test_single_validator_hands_over_its_role_when_it_leaves(stack, tmp_path, py
     consortium.propose(south, "after", study=f"{STUDY_LINE}\n")
     consortium.approve("after", [east])
     assert consortium.wait_for_results("after", [south, east]).runs[0].finished
+
+
+def test_later_partner_of_a_swarm_runs_a_node_and_trains(stack, tmp_path, python):
+    consortium = Consortium(stack, tmp_path, NAMES[:2], namespaces=True, python=python)
+    opened, (north, south) = consortium.found(rounds=10_000, options=["--validators"]), consortium.sites
+    (running := south.start("run")).until("merged")
+    east = consortium.add_site("east", open_port=False)
+    accepting = type_in(east, ACCEPT, re.search(r"swarmp2p accept (\S+)", north("invite", "--ticket", "east"))[1])
+    south("vote", "sign", running.until(r"vote sign (invite-\w+)")[1], given="y\n")
+    accepting.ends()
+    east.cd("heart")
+    east.start("run").until("Only north validates")
+    opened.until("included 3")
