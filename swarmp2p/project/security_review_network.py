@@ -69,9 +69,9 @@ def network_section(
             if network.inviter
             else "Partners have to be able to connect to the node's port.",
             "For the swarm to survive the loss of any site, at least two sites must accept incoming connections. The "
-            "node's port also belongs to the site's service, which connects the validators, relays their traffic, and "
-            "receives proposals of studies. It runs none without a new approval, and uses further ports on 127.0.0.1."
-            * bool(network.settings.genesis),
+            "node's port also belongs to the site's service, which connects the validators, always relays for other "
+            "sites, and receives proposals of studies. It runs none without a new approval, and uses further ports "
+            "on 127.0.0.1." * bool(network.settings.genesis),
             f"The other members are told to connect to {announced}." * bool(announced),
             "Anyone who reaches the node's port can complete a handshake and learn the node's public key. Only "
             "members can download models and updates. Anyone with an invitation ticket from this site can "

@@ -86,7 +86,8 @@ async def _report_state(ctx: ServiceContext, node: ValidatorNode, routes: ChainR
 
 def _find_route_problems(node: ValidatorNode, routes: ChainRoutes, names: dict[SiteId, str]) -> dict[str, str]:
     validators = node.sites.intersection(node.status.validators if node.status else ())
-    if len(validators) < MIN_VALIDATORS or not (found := find_indispensable_site(validators, routes.dials)):
+    running = validators & {node.account, *(site for site, peer in node.peers.items() if peer.is_answering)}
+    if len(validators) < MIN_VALIDATORS or not (found := find_indispensable_site(running, routes.dials)):
         return {}
     relay, first, second = (names[site] for site in found)
     return {

@@ -1,11 +1,13 @@
 """The loss of the machine that hosts a run, with one network namespace per site."""
 
 import re
+import time
 from contextlib import suppress
 from pathlib import Path
 
 from interop.support.cli_runner import tickets_of
 from interop.support.study_sites import Consortium
+from swarmp2p.common.study_run import RoundLog
 from swarmp2p.studies.run_folder import RunFolder
 
 ROUNDS = 12
@@ -110,3 +112,26 @@ def test_two_sites_wait_for_the_host_and_finish_on_the_same_contract(stack, tmp_
     assert len(RunFolder(run.finished).record().lineage) - 1 == ROUNDS
     assert len(best_models("first", [north, south])) == 1
     assert reason not in south("study")
+
+
+def test_interrupted_masked_round_is_repeated_only_with_the_same_sites(stack, tmp_path):
+    consortium = Consortium(stack, tmp_path, ["north", "south", "west", "east"], namespaces=False)
+    consortium.found_and_serve()
+    north, *partners, east = consortium.sites
+    north("study", "new", "masked")
+    (north.study_dir("masked") / "draft.toml").write_text(
+        'name = "masked"\npurpose = "A test."\nrounds = { sync_interval = 5, max_rounds = 3 }\n'
+        'timing = { interval = 5, grace = 20 }\nmerge.rule = "weighted_mean;wire=masked"\n'
+    )
+    north("study", "propose", "masked")
+    consortium.approve("masked", [*partners, east])
+    log = east.study("masked").runs[0].round_log_file
+    consortium.wait(log.exists)
+    while RoundLog.load(log).last_round < 2:  # East logs a round just before it masks its update.
+        time.sleep(0.002)
+    east.kill_service()
+    north.service.until("will be repeated with the same sites")
+    east.serve()
+    (run,) = consortium.wait_for_results("masked", consortium.sites).runs
+    assert (run.finished.start.rounds_done, len(run.finished.start.sites)) == (1, 4)
+    assert len(best_models("masked", consortium.sites)) == 1
