@@ -38,13 +38,13 @@ async def run_chosen_chain(ctx: ServiceContext) -> None:
         return chain.genesis if (chain := chain_of(ctx.store, ctx.me)) else None
 
     settings = NodeSettings.load(ctx.site.home)
+    offer = offer_validators(len(ctx.store.roster.sites), 'put `chain = "validators"` into a study\'s study.toml')
+    if offer and ctx.me in ctx.store.roster.sites and not (settings.genesis or ctx.store.find(ChainChoice)):
+        ctx.report(offer)
     await ctx.wait_for(lambda: ctx.me in ctx.store.roster.sites)
     if settings.genesis and not chain_of(ctx.store, ctx.me):  # The first swarm's review has covered it.
         ctx.store.add(ctx.store.sign(ChainChoice(number=1, genesis=settings.genesis), 0))  # Any other choice is later.
         ctx.notify_change()
-    offer = offer_validators(len(ctx.store.roster.sites), 'put `chain = "validators"` into a study\'s study.toml')
-    if offer and not ctx.store.find(ChainChoice):
-        ctx.report(offer)
     while True:
         genesis = await ctx.wait_for(chosen)
         async with trio.open_nursery() as nursery:
