@@ -107,7 +107,7 @@ accept-studies: $(VENV) $(EVMD) ## Run studies with sweeps, lost machines and va
 	@tools/system-packages bubblewrap
 	$(BIN)/python -m pytest -rP -o faulthandler_timeout=3600 $(or $(ARGS),interop/acceptance/studies/accept_*.py)
 
-accept-validators: $(VENV) $(VALIDATOR) ## Kill, partition, restore, add and remove validators, in about 40 minutes; needs root and x86-64
+accept-validators: $(VENV) $(VALIDATOR) ## Kill, partition, restore, add and remove validators, in about an hour; needs root and x86-64
 	@tools/system-packages bubblewrap
 	$(BIN)/python -m pytest -rP -o faulthandler_timeout=3600 $(or $(ARGS),interop/acceptance/validators/accept_*.py)
 
