@@ -27,6 +27,8 @@ MODULES = {
     "swarmp2p.apps.health_checks": "swarmp2p.project.health_checks",
     "swarmp2p.apps.migration": "swarmp2p.project.migration",
     "swarmp2p.apps.statistics": "swarmp2p.statistics.report",
+    "swarmp2p.apps.statistics.published_counts": "swarmp2p.statistics.report.disclosure",
+    "swarmp2p.apps.statistics.suppression": "swarmp2p.statistics.report.disclosure",
     "swarmp2p.apps.studies": "swarmp2p.studies",
     "swarmp2p.apps.templates": "swarmp2p.project.templates",
     "swarmp2p.adapters.hpe_arguments": "swarmp2p.adapters.hpe_swarm_learning_arguments",

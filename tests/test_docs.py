@@ -38,7 +38,8 @@ ELSEWHERE = {
 }
 """Pages that need minutes, geth or evmd: interop/manual/test_docs.py follows them."""
 UNTRIED = {
-    "README.md": "`.ci/run` runs make, and `make accept-deploy` runs the installation in a minimal Debian",
+    "README.md": "`.ci/run` runs make, `make accept-deploy` runs the installation in a minimal Debian, and "
+    "`make accept-statistics` analyzes the colon trial",
     "docs/guides/operations/containers.md": "`make accept-deploy` installs Podman and runs the page's commands",
     "docs/guides/advanced/simulate-at-scale.md": "`make accept-deploy` runs the commands in network namespaces",
     "examples/node/README.md": "it repeats the installation command of README.md",

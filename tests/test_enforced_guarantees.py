@@ -17,7 +17,7 @@ from swarmp2p.project.security_review_privacy import privacy_guarantees_section
 from swarmp2p.project.statistics_review import adapt_review_to_statistics
 from swarmp2p.studies.review import STUDY_GUARANTEES
 from swarmp2p.testing.local_swarm import local_draft
-from tests.statistics.programs import COHORT, DICTIONARY, REGRESSION, SURVIVAL
+from tests.statistics.programs import COHORT, DICTIONARY, NAMED_MODELS, REGRESSION, SURVIVAL
 
 ROOT = Path(__file__).parents[1]
 BOTH = (False, True)
@@ -39,7 +39,7 @@ def training_review_lines() -> Iterator[str]:
 def statistics_review_lines(folder: Path) -> Iterator[str]:
     (folder / "data").mkdir()
     analyses = (
-        COHORT + REGRESSION + "site_effects = true\n" + SURVIVAL + "stratified = true\n",
+        COHORT + REGRESSION + "site_effects = true\n" + SURVIVAL + NAMED_MODELS,
         COHORT + REGRESSION + "leave_one_site_out = true\n" + SURVIVAL + "stratified = false\n",
     )
     for sites, analysis, shares in product((2, 4), analyses, ("false", "true")):

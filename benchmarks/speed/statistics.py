@@ -23,7 +23,7 @@ from swarmp2p.statistics.analyses.analysis import AnalysisPlan, SiteData, run_in
 from swarmp2p.statistics.analyses.regression import RegressionAnalysis
 from swarmp2p.statistics.analyses.settings import AnalysisSettings
 
-MAX_TIME_RATIO = 3.0
+MAX_TIME_RATIO = 1.0
 SITES = 4
 FAMILIES = ("logistic", "linear", "poisson")
 
@@ -52,7 +52,7 @@ def compare(family: str, rows: int, columns: int) -> dict[str, float]:
         SiteData(pd.DataFrame(x[site::SITES, 1:], columns=names).assign(y=y[site::SITES]), site, 10, False)
         for site in range(SITES)
     ]
-    settings = AnalysisSettings.model_validate({"regression": {"family": family, "predictors": names}})
+    settings = AnalysisSettings.model_validate({"regression": {"family": family, "formula": " + ".join(names)}})
     plan = AnalysisPlan(settings, DataDictionary(tuple(map(ColumnDefinition, [*names, "y"])), "y"), SITES)
     start = time.process_time()
     result = run_in_process(RegressionAnalysis(plan), sites)

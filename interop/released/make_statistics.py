@@ -14,10 +14,14 @@ from swarmp2p.statistics.analyses.model_format import FORMAT_VERSION
 from swarmp2p.statistics.analyses.simulation import simulate_sites
 from swarmp2p.studies.statistics_study import POLICY_DECISION_FILE
 from tests.statistics.model_sites import simulate_patients
-from tests.statistics.programs import COHORT, COLUMNS, DICTIONARY, REGRESSION, SURVIVAL, make_learners
+from tests.statistics.programs import COHORT, COLUMNS, NAMED_MODELS, REGRESSION, SURVIVAL, WITH_PATIENTS, make_learners
 
 ARCHIVES = Path(__file__).parent / "statistics"
-ANALYSIS = f'{COHORT}\n{REGRESSION}subgroups = ["stage"]\nleave_one_site_out = true\n\n{SURVIVAL}groups = "stage"\n'
+ANALYSIS = (
+    f'repeated_patients = "first"\n\n{COHORT}by = "smoker"\n\n{REGRESSION}subgroups = ["stage"]\nleave_one_site_out = true\n'
+    'models.rate = { family = "poisson", formula = "event ~ rcs(age, [50, 60, 70]) + offset(log(time))" }\n\n'
+    f'{SURVIVAL}groups = "stage"\n{NAMED_MODELS}'
+)
 
 
 def example_details() -> DetailedResults:
@@ -38,10 +42,13 @@ def main() -> None:
     folder, table = ARCHIVES / str(FORMAT_VERSION), simulate_patients(rows=240).round({"age": 1, "time": 1})
     folder.mkdir(parents=True)
     (folder / "analysis.toml").write_text(ANALYSIS)
-    (folder / "data.toml").write_text(DICTIONARY)
-    table[["site", *COLUMNS]].to_csv(folder / "patients.csv", index=False)
+    (folder / "data.toml").write_text(WITH_PATIENTS)
+    table["patient"] = table.index
+    table[["site", "patient", *COLUMNS]].to_csv(folder / "patients.csv", index=False)
     with TemporaryDirectory() as directory:
-        simulate_sites(make_learners(table, ANALYSIS), 50).save(model := Path(directory, "model.safetensors"))
+        simulate_sites(make_learners(table, ANALYSIS, dictionary=WITH_PATIENTS), 50).save(
+            model := Path(directory, "model.safetensors")
+        )
         (folder / "model.safetensors.xz").write_bytes(lzma.compress(model.read_bytes()))
     write_small_formats(folder)
 

@@ -435,7 +435,8 @@ def dashboard_command(
             *(listen or DEFAULT_DASHBOARD_ADDRESS),
             allowed_hosts=allowed_hosts,
             fall_back_to_free_port=listen is None,
-            front_page=site_page,
+            front_page=site_page.render if site_page else None,
+            report_files=site_page.read_report_file if site_page else None,
         ) as url:
             print_result(as_json, {"kind": "dashboard", "url": url}, f"Dashboard for {state.manifest.name!r}: {url}")
             sys.stdout.flush()

@@ -21,6 +21,7 @@ from swarmp2p.cli.migration import NewProjectOptions, migration_options
 from swarmp2p.cli.program_kinds import kind_in, kind_to_draft
 from swarmp2p.cli.signing import print_result, to_externally_reachable_url
 from swarmp2p.cli.simulation import SimulationOptions, simulate_learner
+from swarmp2p.cli.statistics import exact_option, refuse_exact_option
 from swarmp2p.common.extras import require_package_extra_installed
 from swarmp2p.common.files import write_text
 from swarmp2p.common.home import KEY_FILE
@@ -318,9 +319,10 @@ def validate_demo_options(demo_options: DemoOptions) -> None:
 @options.sandbox_options
 @options.csv_output_option
 @options.json_output_option
+@exact_option
 def simulate_command(
     learner: str | None, data: str | None, figure: Path | None, export: Path | None, csv_file: Path | None, as_json: bool,
-    unconfined: bool, patience: float, **settings: Any,
+    unconfined: bool, patience: float, exact: bool, **settings: Any,
 ) -> None:  # fmt: skip
     """Simulate a swarm on this machine, without any networking.
 
@@ -351,10 +353,11 @@ def simulate_command(
             "--ray requires MODULE:LEARNER, because a project's data and sandbox exist only on this machine. See "
             "docs/guides/advanced/simulate-at-scale.md."
         )
-    request = SimulationOptions(settings, figure, export, csv_file, as_json, unconfined, patience)
+    request = SimulationOptions(settings, figure, export, csv_file, as_json, unconfined, patience, exact)
     if learner is None:
         kind_in(Path()).simulate(request)
     else:
+        refuse_exact_option(exact)
         simulate_learner(learner, data, request)
 
 

@@ -34,15 +34,23 @@ from swarmp2p.core.errors import ConfigError
     type=options.DIRECTORY_PATH_TYPE,
     help="Directory that holds your peer's key and state.  [default: me/ in the project folder]",
 )
+@click.option("--name", help="Named regression of the built-in analyses to apply, if there are several.")
 @options.sandbox_options
 def predict_command(
-    table: Path, out: Path, model: Path | None, own: Path | None, home: Path | None, unconfined: bool, patience: float
+    table: Path,
+    out: Path,
+    model: Path | None,
+    own: Path | None,
+    home: Path | None,
+    name: str | None,
+    unconfined: bool,
+    patience: float,
 ) -> None:
     """Apply the trained model to a table of new rows.
 
     Run this command in the project folder. It needs no network connection and no running node. The table must have the
     columns listed in data.toml, except for the label. The approved training script preprocesses the rows in the
-    sandbox, without training.
+    sandbox, without training. A built-in regression needs only its predictors, and runs no script.
 
     The output has one row for each input row, in the same order, with the prediction and the probability of each class.
     """
@@ -56,10 +64,11 @@ def predict_command(
         raise ConfigError(
             f"--out {out} would overwrite the input table, the model or one of your data files.", "Choose another file."
         )
-    if any(out.resolve().is_relative_to((folder / name).resolve()) for name in (DATA_DIR, TRAINING_SCRIPT_DIR)):
+    if any(out.resolve().is_relative_to((folder / each).resolve()) for each in (DATA_DIR, TRAINING_SCRIPT_DIR)):
         raise ConfigError(
             f"--out {out} is inside {DATA_DIR}/ or {TRAINING_SCRIPT_DIR}/, which the training script reads.",
             "Choose another directory.",
         )
-    predictions = trained.predict(table, own)
+    predictions = trained.predict(table, own, name=name)
+    predictions = predictions.astype(object).where(predictions.notna(), None)
     write_csv(format_csv(chain([predictions.columns], predictions.itertuples(index=False, name=None))), out)

@@ -11,6 +11,7 @@ from swarmp2p.cli.simulation import SimulationOptions, simulate_script
 from swarmp2p.cli.statistics import (
     build_statistics_project_files,
     find_statistics_run,
+    refuse_exact_option,
     report_statistics,
     simulate_statistics,
 )
@@ -37,14 +38,16 @@ class Script:
 
     def simulate(self, request: SimulationOptions) -> None:
         """Simulate the project in the current directory, and output the results."""
+        refuse_exact_option(request.exact)
         simulate_script(request)
 
     def find_run_to_report(self, study: Path) -> Path | None:
         """Return the folder of the run whose report stands for a study, or None if its runs are compared."""
         return None
 
-    def report(self, swarm: AuditedSwarm, out: Path) -> int:
+    def report(self, swarm: AuditedSwarm, out: Path, *, exact: bool = False) -> int:
         """Write a swarm's report to the directory `out`, and return the command's exit code."""
+        refuse_exact_option(exact)
         return report_training(swarm, out)
 
 
@@ -72,7 +75,7 @@ class Statistics(Script):
 
         if is_builtin_statistics(TrainingScriptBundle.read(Path(TRAINING_SCRIPT_DIR)).files):
             settings = {name: request.settings[name] for name in ("members", "partition", "seed", "rounds")}
-            simulate_statistics(request.export, **settings)
+            simulate_statistics(request.export, exact=request.exact, **settings)
         else:
             super().simulate(request)
 
@@ -80,12 +83,12 @@ class Statistics(Script):
         """Return the latest run with results."""
         return find_statistics_run(study)
 
-    def report(self, swarm: AuditedSwarm, out: Path) -> int:
+    def report(self, swarm: AuditedSwarm, out: Path, *, exact: bool = False) -> int:
         """Print and write the results, but only if the audit has passed."""
         if not swarm.audit.passed:
             echo(f"Audit failed: {swarm.audit.finding}. No report was written.", err=True)
             return EXIT_AUDIT_MISMATCH
-        return report_statistics(swarm.folder, swarm.state.manifest, swarm.history.view, out)
+        return report_statistics(swarm.folder, swarm.state.manifest, swarm.history.view, out, exact=exact)
 
 
 def kind_to_draft(request: NewProjectOptions) -> Script:

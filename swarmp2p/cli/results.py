@@ -18,6 +18,7 @@ from swarmp2p.cli.options import CommandT
 from swarmp2p.cli.program_kinds import kind_in
 from swarmp2p.cli.run import exit_for_restart_on_error
 from swarmp2p.cli.signing import check_optional_home_directory, format_utc, print_result, write_csv
+from swarmp2p.cli.statistics import exact_option
 from swarmp2p.cli.study_results import compare_runs_if_study
 from swarmp2p.cli.training_report import AuditedSwarm
 from swarmp2p.common.extras import require_package_extra_installed
@@ -105,9 +106,10 @@ def sites_command(manifest: Path, home: Path, as_json: bool, **display_args: Any
 @options.peer_home_option
 @member_name_options
 @click.option("--out", type=options.DIRECTORY_PATH_TYPE, default="report", help="Directory to write the report to.")
+@exact_option
 @offline_option
 @_with_builtin_blockchain_unless_offline
-def report_command(manifest: Path, home: Path, out: Path, offline: bool, **display_args: Any) -> int:
+def report_command(manifest: Path, home: Path, out: Path, offline: bool, exact: bool, **display_args: Any) -> int:
     """Write an HTML report on a swarm, or compare the runs of a study.
 
     The report covers the swarm's purpose, members, predictors, learning curves, per-site results with ROC and
@@ -121,7 +123,8 @@ def report_command(manifest: Path, home: Path, out: Path, offline: bool, **displ
     In a study's directory, or with a study's name as MANIFEST, the command instead prints a comparison of the study's
     runs from their local records. It writes the comparison as CSV and HTML only if you pass --out.
 
-    For built-in analyses (analysis.toml), the command prints their results, and writes their report with CSV files.
+    For built-in analyses (analysis.toml), the command prints their results, and writes their report with CSV and SVG
+    files. Small counts are redacted, and the others are rounded.
 
     If the audit finds an inconsistency, the report says so and the exit code is 3.
     """
@@ -140,7 +143,7 @@ def report_command(manifest: Path, home: Path, out: Path, offline: bool, **displ
         echo(f"Audit failed: {audit.finding}. No report was written.", err=True)
         return EXIT_AUDIT_MISMATCH
     swarm = AuditedSwarm(manifest.parent, home, state, audit, history, record)
-    return kind_in(manifest.parent).report(swarm, out)
+    return kind_in(manifest.parent).report(swarm, out, exact=exact)
 
 
 @click.command("observe")

@@ -40,6 +40,7 @@ class SimulationOptions:
     as_json: bool
     unconfined: bool
     patience: float
+    exact: bool = False
 
     @property
     def is_quiet(self) -> bool:

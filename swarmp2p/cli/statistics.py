@@ -29,8 +29,23 @@ if TYPE_CHECKING:
     from swarmp2p.core.chain_view import View
     from swarmp2p.statistics.analyses.results import StatisticsResults
 
-_SIMULATION_OPTIONS = ("members", "partition", "seed", "rounds", "export", "unconfined")
+EXACT_REPORT_DIR = "report-exact"
+
+_SIMULATION_OPTIONS = ("members", "partition", "seed", "rounds", "export", "unconfined", "exact")
 """The parameters of `swarmp2p simulate` that are accepted for built-in analyses."""
+
+
+exact_option = click.option(
+    "--exact",
+    is_flag=True,
+    help=f"For built-in analyses, show exact counts, and write a report that must not be published to {EXACT_REPORT_DIR}/.",
+)
+
+
+def refuse_exact_option(exact: bool) -> None:
+    """Raise `UsageError` if `--exact` was passed for anything but built-in analyses."""
+    if exact:
+        raise click.UsageError("--exact applies only to built-in analyses.")
 
 
 def build_statistics_project_files(
@@ -45,11 +60,11 @@ def build_statistics_project_files(
     from swarmp2p.ml.tabular.draft_dictionary import draft_data_dictionary_from_table
     from swarmp2p.statistics.analyses.drafts import draft_statistics_program, statistics_draft_text
 
-    drafted = draft_data_dictionary_from_table(data, label)
+    drafted = draft_data_dictionary_from_table(data, label, for_statistics=True)
     program = draft_statistics_program(drafted.text, "all")
     readme = resources.files("swarmp2p.project.templates").joinpath("README_statistics.md").read_text(encoding="utf-8")
     texts = {f"{TRAINING_SCRIPT_DIR}/{file}": text for file, text in program.items()}
-    texts[".gitignore"] = "*.safetensors\n"  # The models hold exact counts.
+    texts[".gitignore"] = f"*.safetensors\n{EXACT_REPORT_DIR}/\n"  # These hold exact counts.
     return texts | {DRAFT_MANIFEST_FILE: statistics_draft_text(name), "README.md": readme.replace("my-swarm", name)}, (
         *drafted.notes,
         f"The outcome is the column {drafted.label!r}. Choose the analyses in {TRAINING_SCRIPT_DIR}/{ANALYSIS_FILE}.",
@@ -59,7 +74,7 @@ def build_statistics_project_files(
 
 
 def simulate_statistics(
-    export: Path | None, *, members: int | None, partition: str | None, seed: int, rounds: int
+    export: Path | None, *, members: int | None, partition: str | None, seed: int, rounds: int, exact: bool
 ) -> None:
     """Run the current project's analyses on parts of its table, print the results and write their report."""
     context = click.get_current_context()
@@ -84,9 +99,9 @@ def simulate_statistics(
     terms, learners = load_project_swarm_settings(folder), create_simulated_sites(folder, members, partition, seed)
     history = simulate_sites(learners, rounds if any(item.name == "rounds" for item in given) else terms.max_rounds)
     echo(f"Simulated {len(learners)} site{'s' * (len(learners) > 1)} for {len(history.rounds)} rounds.\n")
-    remove_tree(out := folder / SIMULATED_RESULTS_DIR / "report")
+    remove_tree(out := folder / SIMULATED_RESULTS_DIR / (EXACT_REPORT_DIR if exact else "report"))
     results = replace(read_statistics(history.final), title=f"{terms.name} (simulated)", purpose=terms.purpose)
-    _show_results(results, out)
+    _show_results(results, out, exact)
     for name, learner in learners.items():
         for warning in describe_site_differences(learner):
             echo(f"Warning for {name}: {warning}", err=True)
@@ -113,7 +128,7 @@ def find_statistics_run(directory: Path) -> Path:
     return settled[-1]
 
 
-def report_statistics(folder: Path, manifest: "Manifest", view: "View", out: Path) -> int:
+def report_statistics(folder: Path, manifest: "Manifest", view: "View", out: Path, *, exact: bool = False) -> int:
     """Print the results of a swarm's analyses and write their report, and return the command's exit code.
 
     Args:
@@ -121,6 +136,7 @@ def report_statistics(folder: Path, manifest: "Manifest", view: "View", out: Pat
         manifest: The swarm's manifest.
         view: The audited state of the swarm, against which the stored model is verified.
         out: The directory for the report.
+        exact: Whether to show exact counts, which must not be published.
     """
     from swarmp2p.statistics.analyses.program import require_statistics_installed
 
@@ -136,17 +152,17 @@ def report_statistics(folder: Path, manifest: "Manifest", view: "View", out: Pat
         return EXIT_AUDIT_MISMATCH
     title = manifest.name if StudyRunSettings.load(folder) is None else folder.resolve().parents[1].name
     results = replace(read_statistics(model), title=title, purpose=manifest.purpose)
-    _show_results(results, out)
+    _show_results(results, out, exact)
     if warnings := read_site_warnings(folder):
         echo("\n".join(["Warnings about this site's own data:", *warnings]), err=True)
     return 1 if results.errors else 0
 
 
-def _show_results(results: "StatisticsResults", out: Path) -> None:
+def _show_results(results: "StatisticsResults", out: Path, exact: bool) -> None:
     from swarmp2p.statistics.report.report import write_report
     from swarmp2p.statistics.report.text import format_results
 
-    echo(format_results(results))
+    echo(format_results(results, exact=exact))
     out.mkdir(parents=True, exist_ok=True)
-    page = write_report(results, out)
-    echo(f"\nWrote the report to {os.path.relpath(page)}, with its CSV files in the same directory.")
+    page = write_report(results, out, exact=exact)
+    echo(f"\nWrote the report to {os.path.relpath(page)}, with its CSV and SVG files in the same directory.")

@@ -1,10 +1,9 @@
 """The parts of `swarmp2p report` and `swarmp2p dashboard` that apply to the studies of a consortium site."""
 
-from collections.abc import Callable
 from dataclasses import asdict
 from functools import wraps
 from pathlib import Path
-from typing import Any, cast
+from typing import TYPE_CHECKING, Any, cast
 
 import click
 from click.core import ParameterSource
@@ -14,9 +13,13 @@ from swarmp2p.cli.history_source import EXIT_AUDIT_MISMATCH
 from swarmp2p.cli.options import CommandT, require_manifest
 from swarmp2p.cli.program_kinds import kind_in
 from swarmp2p.cli.signing import print_result
+from swarmp2p.cli.statistics import EXACT_REPORT_DIR, refuse_exact_option
 from swarmp2p.common.project_dir import MANIFEST_FILE, PEER_HOME_DIR, write_file_readable_by_others
 from swarmp2p.common.study_run import STUDIES_DIR, find_study_site
 from swarmp2p.core.errors import ConfigError, SwarmError
+
+if TYPE_CHECKING:
+    from swarmp2p.studies.site_page import SitePage
 
 
 def compare_runs_if_study(command: CommandT) -> CommandT:
@@ -26,12 +29,15 @@ def compare_runs_if_study(command: CommandT) -> CommandT:
     def wrapper(*, manifest: Path, as_json: bool, **arguments: Any) -> Any:
         directory = _find_study_directory(manifest)
         is_default = click.get_current_context().get_parameter_source("out") is ParameterSource.DEFAULT
+        if is_default and arguments["exact"]:
+            arguments["out"] = Path(EXACT_REPORT_DIR)
         if directory is not None and (run := kind_in(directory).find_run_to_report(directory)) is not None:
             arguments["out"] = directory / arguments["out"] if is_default else arguments["out"]
             manifest, arguments["home"] = run / MANIFEST_FILE, run / PEER_HOME_DIR
             # Otherwise the home directory of the current folder would replace that of the run.
             click.get_current_context().set_parameter_source("home", ParameterSource.COMMANDLINE)
         elif directory is not None:
+            refuse_exact_option(arguments["exact"])
             return _report_on_study(directory, None if is_default else arguments["out"], as_json)
         require_manifest(manifest)
         if as_json:
@@ -84,7 +90,7 @@ def _report_on_study(directory: Path, out: Path | None, as_json: bool) -> int:
     return EXIT_AUDIT_MISMATCH if altered else 0
 
 
-def find_site_page(manifest: Path, home: Path) -> Callable[[], str] | None:
+def find_site_page(manifest: Path, home: Path) -> "SitePage | None":
     """Return the renderer of the dashboard's page about a site's studies, or None if `manifest` is not a site's."""
     folder = manifest.resolve().parent
     is_site = manifest.name == MANIFEST_FILE and home.resolve() == (folder / PEER_HOME_DIR).resolve()
@@ -94,7 +100,7 @@ def find_site_page(manifest: Path, home: Path) -> Callable[[], str] | None:
     from swarmp2p.studies.site_page import SitePage
 
     try:
-        return SitePage(Site.open(folder)).render
+        return SitePage(Site.open(folder))
     except SwarmError as error:
         echo(f"Warning: The dashboard cannot show this site's studies. {error}", err=True)
         return None

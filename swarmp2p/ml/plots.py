@@ -82,27 +82,42 @@ def plot_survival_curves(times: Any, groups: Mapping[str, tuple[Any, Any, Any, A
             and the number at risk.
         unit: The label of the time axis.
     """
+    ticks = [tick for tick in MaxNLocator(6).tick_values(0, times[-1]) if 0 <= tick <= times[-1]]
+    steps = []
+    for name, (*curves, at_risk) in groups.items():
+        levels = (np.r_[1, np.nan_to_num(curve[at_risk > 0])] for curve in curves)
+        steps.append((name, np.r_[0, times[at_risk > 0]], *levels, at_risk[np.searchsorted(times, ticks)]))
+    return plot_survival_steps(steps, ticks, unit)
+
+
+def plot_survival_steps(groups: Sequence[tuple[Any, ...]], ticks: Sequence[float], unit: str) -> Figure:
+    """Plot survival curves that each have their own times.
+
+    Args:
+        groups: Each group's name, times, survival, lower bounds, upper bounds, and numbers at risk at the `ticks`.
+        ticks: The labeled times.
+        unit: The label of the time axis.
+    """
     with matplotlib.rc_context({"font.size": 9}):
         height = 0.2 * len(groups)
         figure = NotebookFigure(figsize=(_FIGURE_WIDTH, _FIGURE_HEIGHT + height), layout="constrained")
         axes, risk_axes = figure.subplots(2, sharex=True, height_ratios=[_FIGURE_HEIGHT - 1, height])
-        ticks = [tick for tick in MaxNLocator(6).tick_values(0, times[-1]) if 0 <= tick <= times[-1]]
-        for row, (name, style, color) in enumerate(zip(groups, cycle(_LINE_STYLES), cycle(_LINE_COLORS))):
-            *curves, at_risk = groups[name]
-            steps = np.r_[0, times[at_risk > 0]]
-            survival, lower, upper = (np.r_[1, np.nan_to_num(curve[at_risk > 0])] for curve in curves)
+        for row, (group, style, color) in enumerate(zip(groups, cycle(_LINE_STYLES), cycle(_LINE_COLORS))):
+            name, steps, survival, lower, upper, at_risk = group
             axes.step(
                 steps, survival, where="post", label=_escape_mathtext(name), linestyle=style, color=color, linewidth=1.4
             )
             axes.fill_between(steps, lower, upper, step="post", color=color, alpha=0.15, linewidth=0)
-            for tick, count in zip(ticks, at_risk[np.searchsorted(times, ticks)], strict=True):
+            for tick, count in zip(ticks, at_risk, strict=True):
                 risk_axes.text(tick, row, str(count), ha="center", va="center", color=color)
         axes.set(xlabel=_escape_mathtext(unit), ylabel="survival", xticks=ticks, ylim=(0, 1.02))
         axes.tick_params(labelbottom=True)
         axes.spines[["top", "right"]].set_visible(False)
         axes.legend(frameon=False, fontsize=8)
         risk_axes.set(
-            yticks=range(len(groups)), yticklabels=[*map(_escape_mathtext, groups)], ylim=(len(groups) - 0.5, -0.5)
+            yticks=range(len(groups)),
+            yticklabels=[_escape_mathtext(name) for name, *_ in groups],
+            ylim=(len(groups) - 0.5, -0.5),
         )
         risk_axes.set_title("Number at risk", loc="left", fontsize=9)
         risk_axes.tick_params(length=0, labelbottom=False, pad=8)

@@ -1,17 +1,22 @@
 """How each kind of program is reviewed, and what a member's node tells the program and its operator."""
 
 from pathlib import Path
-from typing import Any, TypeAlias
+from typing import TYPE_CHECKING, Any, TypeAlias
 
 from swarmp2p.common.project_dir import ProjectDir
 from swarmp2p.common.statistics_program import is_builtin_statistics, is_statistics_project, runs_statistics
 from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.control.terms.program_bundle import TrainingScriptBundle
+from swarmp2p.core.errors import ConfigError
 from swarmp2p.peer.options import EvaluationDisclosureSettings
 from swarmp2p.project.security_review_privacy import describe_test_result_sharing
 from swarmp2p.project.statistics_review import adapt_review_to_statistics
 from swarmp2p.project.statistics_site import identify_site
 from swarmp2p.sandbox.dry_run import TrainingScriptRunner
+from swarmp2p.statistics.analyses.program import require_statistics_installed
+
+if TYPE_CHECKING:
+    from pandas import DataFrame
 
 Sections: TypeAlias = dict[str, list[str]]
 """The lines of a review, by heading."""
@@ -48,6 +53,14 @@ class Script:
         """Return the sentences that follow the path of the best model, with a leading space."""
         return metric_summary
 
+    def predict_without_script(
+        self, model: Path, name: str | None, table: Path, own: Path | None
+    ) -> "DataFrame | None":
+        """Return the predictions for a table, or None if only the script can make them."""
+        if name is not None:
+            raise ConfigError("Only built-in analyses have named models.", "Omit --name.")
+        return None
+
 
 class Statistics(Script):
     """A program that starts the built-in analyses. It may contain code of its own, so it is reviewed as a script."""
@@ -63,6 +76,14 @@ class Statistics(Script):
     def describe_saved_model(self, metric_summary: str) -> str:
         """Warn against publishing the model."""
         return " It holds exact counts, so do not publish it. Run `swarmp2p report` for the results."
+
+    def predict_without_script(self, model: Path, name: str | None, table: Path, own: Path | None) -> "DataFrame":
+        """Apply a built-in regression."""
+        require_statistics_installed()
+        from swarmp2p.statistics.analyses.learner import read_statistics
+        from swarmp2p.statistics.analyses.prediction import predict_table
+
+        return predict_table(read_statistics(model), name, table, own)
 
 
 class BuiltinStatistics(Statistics):

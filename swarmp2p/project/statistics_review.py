@@ -15,9 +15,12 @@ from swarmp2p.ml.tabular.data_dictionary import (
     SiteSettings,
 )
 from swarmp2p.project.markdown import code_span, join_paragraphs
+from swarmp2p.statistics.analyses.analysis import AnalysisPlan
 from swarmp2p.statistics.analyses.plan_file import AnalysisFiles
 from swarmp2p.statistics.analyses.program import read_table_settings
+from swarmp2p.statistics.analyses.settings import ModelSettings, RegressionSettings, SurvivalSettings
 from swarmp2p.statistics.analyses.swarm_settings import require_allowed_by_site, require_suitable_swarm_settings
+from swarmp2p.statistics.report.disclosure import ROUNDING_BASE
 
 _SUMMARY = (
     "This is a proposal for built-in statistical analyses. The sites add up sums over their rows, and get the results "
@@ -75,39 +78,84 @@ def _describe_analyses(files: AnalysisFiles) -> Iterator[str]:
     if settings.positive:
         outcome += f" (the event is any of {_names(settings.positive)})"
     if (cohort := settings.cohort) is not None:
+        by_outcome = (
+            f", and by the outcome {outcome} if that is categorical." if settings.outcome or dictionary.label else "."
+        )
         columns = [column.name for column in dictionary.fields if column.is_numeric or column.allowed_values]
         yield (
             f"**A cohort table** of {_names(columns if cohort.columns is None else cohort.columns) or 'the outcome'}. "
             "It has counts, missing values, means, standard deviations, quartiles and histograms for all rows"
-            + f", and by the outcome {outcome} if that is categorical" * bool(settings.outcome or dictionary.label)
-            + "."
-        )
-    if (regression := settings.regression) is not None:
-        yield (
-            f"**A {'Poisson' if regression.family == 'poisson' else regression.family} regression** of {outcome} on "
-            f"{_names(regression.predictors)}, with confidence intervals and measures of its performance."
-            + " Each site has its own intercept." * regression.site_effects
-            + f" The coefficients have a ridge penalty of {regression.ridge:g}." * bool(regression.ridge)
-            + (f" Performance is also reported by {_names(regression.subgroups)}." if regression.subgroups else "")
-            + " The model is also fitted without each site in turn, and tested at that site."
-            * regression.leave_one_site_out
+            + (f", and by {code_span(cohort.by)}." if cohort.by else by_outcome)
         )
     if (survival := settings.survival) is not None:
-        cox = f" A Cox model is fitted on {_names(survival.predictors)}" if survival.predictors else ""
+        values = f" (any of {_names(map(str, survival.event_value))})" if survival.event_value else ""
         yield (
-            f"**Kaplan-Meier curves** of the time {code_span(survival.time)} until the event {code_span(survival.event)}, "
-            f"in steps of {survival.interval:g} up to {survival.horizon:g}"
+            f"**Kaplan-Meier curves** of the time {code_span(survival.time)} until the event {code_span(survival.event)}"
+            f"{values}, in steps of {survival.interval:g} up to {survival.horizon:g}"
             + (f", compared by {code_span(survival.groups)}." if survival.groups else ".")
-            + (cox and cox + (", stratified by site." if survival.stratified else ", with one baseline for all sites."))
         )
+    for model in settings.list_models().values():
+        yield (
+            _describe_regression(model, files) if isinstance(model, RegressionSettings) else _describe_cox_model(model)
+        )
+    yield _describe_patients(files)
+
+
+def _describe_predictors(model: ModelSettings) -> str:
+    return (
+        f"with the formula {code_span(' '.join(model.formula.split()))}"
+        if model.formula
+        else f"on {_names(model.predictors)}"
+    )
+
+
+def _describe_regression(model: RegressionSettings, files: AnalysisFiles) -> str:
+    outcome, positive = code_span(files.settings.outcome or files.dictionary.label), files.settings.positive
+    if positive and not model.positive:
+        outcome += f" (the event is any of {_names(positive)})"
+    if "~" in (model.formula or ""):
+        outcome = f"the formula's outcome, or else of {outcome},"
+    return (
+        f"**A {model.family.replace('poisson', 'Poisson')} regression** of {outcome} {_describe_predictors(model)}, with "
+        "confidence intervals and measures of its performance."
+        + (f" The event is any of {_names(model.positive)}." if model.positive else "")
+        + " Each site has its own intercept." * model.site_effects
+        + f" The coefficients have a ridge penalty of {model.ridge:g}." * bool(model.ridge)
+        + (f" Performance is also reported by {_names(model.subgroups)}." if model.subgroups else "")
+        + " The model is also fitted without each site in turn, and tested at that site." * model.leave_one_site_out
+    )
+
+
+def _describe_cox_model(model: SurvivalSettings) -> str:
+    baseline = "stratified by site" if model.stratified else "with one baseline for all sites"
+    return f"**A Cox model** of that event {_describe_predictors(model)}, {baseline}."
+
+
+def _describe_patients(files: AnalysisFiles) -> str:
+    if not (column := files.dictionary.patient_id):
+        return (
+            "**Each row counts as one patient,** because `data.toml` has no `patientId`. If a patient has several rows "
+            "here, the results and the minimum counts are wrong."
+        )
+    treatment = {
+        "refuse": "The site refuses if a patient has several rows.",
+        "first": "Only each patient's first row is used.",
+        "cluster": "Models use all of a patient's rows, and the other analyses use the first.",
+    }[files.settings.repeated_patients]
+    return (
+        f"**Patients are counted** by the column {code_span(column)}, whose values never leave this site. {treatment}"
+    )
 
 
 def _disclosure_section(files: AnalysisFiles, own: SiteSettings) -> list[str]:
     minimum = max(own.min_count, files.settings.min_count)
     return join_paragraphs(
-        f"This site refuses to contribute if an analysis has fewer than {minimum:,} usable rows here, and reports "
-        f"suppress counts below {minimum:,} or a higher minimum of another site. That is the larger of this site's "
+        f"This site refuses to contribute if an analysis has fewer than {minimum:,} usable patients here, and reports "
+        f"redact counts below {minimum:,} or a higher minimum of another site. That is the larger of this site's "
         f"`{MIN_COUNT_SETTING_KEY}` ({own.min_count:,}) and the proposal's `min_count` ({files.settings.min_count:,}).",
+        f"Reports round the other counts to multiples of {ROUNDING_BASE}, and show zeros. Their estimates come from the "
+        "exact data, so a determined reader can narrow down or compute some counts. Every site can also write an exact "
+        "report, which is marked as not for publication.",
         f"This site {'agrees' if own.shares_site_statistics else 'does not agree'} to a description of its own rows in "
         f"a cohort table (`{SHARE_SITE_STATISTICS_SETTING_KEY}`).",
         f"This site {'allows' if own.allows_two_sites else 'refuses'} analyses of only two sites "
@@ -117,25 +165,41 @@ def _disclosure_section(files: AnalysisFiles, own: SiteSettings) -> list[str]:
     )
 
 
-def _fits_model(files: AnalysisFiles) -> bool:
-    settings = files.settings
-    return bool(settings.regression or (settings.survival and settings.survival.predictors))
+def _has_formula(files: AnalysisFiles) -> bool:
+    return any(model.formula for model in files.settings.list_models().values())
 
 
 def _describe_checks(files: AnalysisFiles, terms: Manifest) -> Iterator[str]:
     yield "The proposer cannot override this site's disclosure settings."
     yield "This site computes sums only for coefficients and histogram bins that follow from the previous totals."
-    if _fits_model(files):
+    if files.settings.list_models():
         yield (
             "This site withholds a model's sums if the coefficients put nearly all weight on fewer rows than its minimum "
-            "count, or than a quarter of its rows if that is less."
+            "count, or than a quarter of its rows if that is less. A patient's rows count as one."
         )
+    if _has_formula(files):
+        yield "A formula can use only a fixed list of functions, and is never run as code."
+        yield "This site refuses an interaction with a cell of fewer patients than its minimum count, unless it is empty."
     if files.settings.cohort is not None and terms.masked:
         yield "This site stops if the totals misstate whether it agrees to be described."
 
 
 def _describe_disclosures(files: AnalysisFiles, own: SiteSettings, terms: Manifest) -> Iterator[str]:
-    settings, sites = files.settings, len(terms.founders)
+    settings = files.settings
+    yield from _describe_totals(terms)
+    if settings.cohort is not None:
+        yield from _describe_cohort_sums(own)
+    if settings.regression is not None:
+        yield from _describe_regression_sums(settings.regression)
+    if settings.survival is not None:
+        yield from _describe_survival_sums(settings.survival)
+    if AnalysisPlan(settings, files.dictionary, len(terms.founders)).version > 1:
+        yield from _describe_counts_and_residuals(files)
+    yield from _describe_remaining_risks(files)
+
+
+def _describe_totals(terms: Manifest) -> Iterator[str]:
+    sites = len(terms.founders)
     if terms.masked:
         yield (
             f"In each of at most {terms.max_rounds:,} rounds, this site sends sums over its rows. Secure aggregation "
@@ -148,47 +212,91 @@ def _describe_disclosures(files: AnalysisFiles, own: SiteSettings, terms: Manife
             "includes small counts. Secure aggregation needs at least three sites."
         )
     yield (
-        "**Every site gets the exact totals, before small counts are suppressed.** They are in the model files, and no "
-        "noise is added. Suppression protects only the printed results and the report. A total over one or two rows, "
+        "**Every site gets the exact totals, before small counts are redacted.** They are in the model files, and no "
+        "noise is added. Redaction protects only the printed results and the report. A total over one or two rows, "
         "such as the sum of a column in a rare outcome group, reveals those rows' values."
     )
-    if settings.cohort is not None:
+
+
+def _describe_cohort_sums(own: SiteSettings) -> Iterator[str]:
+    yield (
+        "To find the quantiles, the sites add up fine histograms of each numeric column by group. These reveal "
+        "individual values, including approximate extremes, but not to which row or site they belong. The sites "
+        "also learn which of them agree to be described."
+    )
+    if own.shares_site_statistics:
         yield (
-            "To find the quantiles, the sites add up fine histograms of each numeric column by outcome. These reveal "
-            "individual values, including approximate extremes, but not to which row or site they belong. The sites "
-            "also learn which of them agree to be described."
+            "The cohort table can show this site's own counts, means and quartiles under its name, and whether they "
+            "suggest another unit or coding. The site withholds its small counts before sending."
         )
-        if own.shares_site_statistics:
-            yield (
-                "The cohort table can show this site's own counts, means and quartiles under its name, and whether they "
-                "suggest another unit or coding. The site withholds its small counts before sending."
-            )
-    if (regression := settings.regression) is not None:
+
+
+def _describe_regression_sums(regression: RegressionSettings) -> Iterator[str]:
+    yield (
+        "The regression's totals include the cross-products of all predictors and the outcome, and so the exact "
+        "table of any two categorical predictors. They also include the distribution of the predictions by outcome."
+    )
+    if regression.site_effects:
         yield (
-            "The regression's totals include the cross-products of all predictors and the outcome, and so the exact "
-            "table of any two categorical predictors. They also include the distribution of the predictions by outcome."
+            "**Site effects reveal this site's own sums:** its numbers of rows, patients and events, and the sum of each "
+            "predictor, which includes its count in each category."
         )
-        if regression.site_effects:
-            yield (
-                "**Site effects reveal this site's own sums:** its numbers of rows and events, and the sum of each "
-                "predictor, which includes its count in each category."
-            )
-        if regression.leave_one_site_out:
-            yield (
-                "**Leave-one-site-out validation reveals this site's own sums,** because they are the difference "
-                "between the totals with and without it. Secure aggregation then does not protect this site's "
-                "cross-products. The report shows the model's performance at this site under its name."
-            )
-    if (survival := settings.survival) is not None:
+    if regression.leave_one_site_out:
         yield (
-            "The survival totals reveal each row's group, its time on the grid and whether it had the event, but not "
-            "its site."
+            "**Leave-one-site-out validation reveals this site's own sums,** because they are the difference "
+            "between the totals with and without it. Secure aggregation then does not protect this site's "
+            "cross-products. The report shows the model's performance at this site under its name."
         )
-        if survival.predictors and not survival.stratified:
-            yield (
-                "**A Cox model that is not stratified reveals all predictors of any row that is the only one to leave "
-                "the risk set at its time.** With a fine time grid, that applies to most rows."
-            )
+
+
+def _describe_survival_sums(survival: SurvivalSettings) -> Iterator[str]:
+    yield (
+        "The survival totals reveal each row's group, its time on the grid and whether it had the event, but not "
+        "its site."
+    )
+    if not (survival.has_model or survival.models):
+        return
+    yield (
+        "A Cox model's totals include the sums of its predictors, their risk-weighted cross-products, the rows and "
+        "events in each category, and the numbers of concordant pairs."
+    )
+    if not survival.stratified:
+        yield (
+            "**A Cox model that is not stratified reveals all predictors of any row that is the only one to leave "
+            "the risk set at its time.** With a fine time grid, that applies to most rows."
+        )
+
+
+def _describe_counts_and_residuals(files: AnalysisFiles) -> Iterator[str]:
+    models = files.settings.list_models().values()
+    yield "The totals include the numbers of rows and patients that were read, excluded for each reason, and analyzed."
+    if models:
+        yield "They include each model's numbers of patients with and without an event, overall and in each category."
+    if _has_formula(files):
+        yield (
+            "Each term of a formula is a predictor in these sums, and an offset adds the total person-time. **With "
+            "interactions, the totals give the exact table of three or more columns,** with the outcome and the sums of "
+            "other predictors in its cells. A spline gives such sums for ranges of its column. This site refuses a term "
+            "that it finds to single out a few patients, but the products of different terms can still do that."
+        )
+    if models and files.settings.repeated_patients == "cluster":
+        yield (
+            "For clustered standard errors, this site sends the sum over its patients of the cross-products of their "
+            "residual-weighted predictors. It withholds that sum if a few patients make up nearly all of it."
+        )
+    elif any(isinstance(model, SurvivalSettings) for model in models):
+        yield (
+            "To test proportional hazards, this site also sends a Cox model's sums weighted by the events' times and "
+            "their squares. It withholds them if a few events make up nearly all of that weight."
+        )
+
+
+def _describe_remaining_risks(files: AnalysisFiles) -> Iterator[str]:
+    if len(files.settings.split()) > 1:
+        yield (
+            "**The analyses of this proposal can differ by a few rows,** because each excludes the rows that lack one of "
+            "its columns. The difference between their totals then reveals those rows' values."
+        )
     yield (
         "The sites learn each other's names, minimum counts and package versions, and whether a site's data changed "
         "during the analyses. The blockchain records keys, times and hashes, but no counts."
@@ -201,7 +309,7 @@ def _describe_disclosures(files: AnalysisFiles, own: SiteSettings, terms: Manife
         "**No site can verify another's sums.** With false sums, a dishonest site can falsify the results, and can still "
         "steer the coefficients or histogram bins for which the others compute their next sums."
     )
-    if _fits_model(files):
+    if files.settings.list_models():
         yield (
             "**A dishonest site may still learn the values of a row,** especially one with extreme values, in a rare "
             "category or at a site with few events. It can combine several rounds that each pass this site's checks, or "

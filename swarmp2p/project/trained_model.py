@@ -22,6 +22,7 @@ from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.control.terms.program_bundle import TrainingScriptBundle
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.ml.merge.tensors import read_schema, require_weights_match_schema
+from swarmp2p.project.program_kinds import kind_of
 from swarmp2p.project.program_versions import TrainingScriptStore
 from swarmp2p.sandbox.dry_run import SCRATCH_DIR, TrainingScriptRunner, load_project_swarm_settings
 from swarmp2p.sandbox.host_channel import ScratchDirectory
@@ -48,12 +49,13 @@ class TrainedModel:
     _terms: Manifest
     _program: TrainingScriptBundle
 
-    def predict(self, table: str | Path, own: str | Path | None = None) -> "DataFrame":
+    def predict(self, table: str | Path, own: str | Path | None = None, *, name: str | None = None) -> "DataFrame":
         """Predict for each row of a table. Each call starts the training script once, and trains nothing.
 
         Args:
             table: A CSV file or spreadsheet with the columns of `data.toml`. The label column may be absent.
             own: The `own.toml` that describes the table. By default it is the one beside the table, or else the site's.
+            name: The built-in regression to apply, if the analyses have several. It needs only its own predictors.
 
         Returns:
             One row for each row of the table, in order. The column `prediction` holds the most probable class or the
@@ -72,12 +74,13 @@ class TrainedModel:
         from swarmp2p.ml.tabular import dataframe_serialization, reader
 
         path, runner = Path(table).expanduser(), self._runner
+        settings = Path(own) if own else self._find_table_settings(path)
+        if (built_in := kind_of(self._program).predict_without_script(self.path, name, path, settings)) is not None:
+            return built_in
         with closing(ScratchDirectory(runner.home / SCRATCH_DIR)) as scratch:
             # The copy is the agreed dictionary even while program/ holds a proposed change.
             (scratch.path / DATA_DICTIONARY_FILE).write_bytes(self._program.files[DATA_DICTIONARY_FILE])
-            rows = reader.table(
-                path, scratch.path / DATA_DICTIONARY_FILE, own or self._find_table_settings(path), labeled=False
-            )
+            rows = reader.table(path, scratch.path / DATA_DICTIONARY_FILE, settings, labeled=False)
             dataframe_serialization.write_table_json(rows, scratch.path / PREDICTION_INPUT_FILE)
             with runner.trial(self._program, self._terms, approved=True) as make_learner:
                 learner = make_learner(keeps_output=False, new_rows=path.resolve())

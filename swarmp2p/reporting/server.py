@@ -54,6 +54,9 @@ MIN_BROWSER_PUSH_INTERVAL = 0.25
 """The shortest time in seconds between two messages to a browser, however often the state changes."""
 SWARM_PAGE_ROUTE = "/swarm"
 """The route at which the swarm's page is available even if another front page replaces it."""
+REPORTS_ROUTE = "/reports/"
+_REPORT_CONTENT_TYPES = {"html": "text/html", "csv": "text/csv", "svg": "image/svg+xml"}
+_REPORT_SECURITY_POLICY = "default-src 'none'; style-src 'unsafe-inline'; base-uri 'none'; frame-ancestors 'none'"
 _SCRIPTS = ("main", "dom", "chart", "lineage", "sections", "refresh")
 _STATIC_FILES = {
     "/": ("index.html", "text/html"),
@@ -82,6 +85,7 @@ class DashboardServer(ThreadingHTTPServer):
     daemon_threads = True
     request_queue_size = 64
     front_page: Callable[[], str] | None = None
+    report_files: Callable[[str], str | None] | None = None
 
     def __init__(self, state: DashboardState, host: str, port: int, allowed_hosts: Collection[str]) -> None:
         self.state, self.allowed_hosts = state, {"localhost", host.lower(), *map(str.lower, allowed_hosts)}
@@ -205,6 +209,8 @@ class _DashboardRequestHandler(BaseHTTPRequestHandler):
         url = urlsplit(self.path)
         if url.path == "/" and self.server.front_page is not None:
             self._send_front_page(self.server.front_page)
+        elif url.path.startswith(REPORTS_ROUTE) and self.server.report_files is not None:
+            self._send_report_file(self.server.report_files, url.path.removeprefix(REPORTS_ROUTE))
         elif url.path in _STATIC_FILES:
             name, content_type = _STATIC_FILES[url.path]
             self._send(_read_static_file(name), f"{content_type}; charset=utf-8")
@@ -237,14 +243,27 @@ class _DashboardRequestHandler(BaseHTTPRequestHandler):
         else:
             self._send(body, "text/html; charset=utf-8")
 
+    def _send_report_file(self, read: Callable[[str], str | None], path: str) -> None:
+        try:
+            text = read(path)
+        except Exception:
+            self._send_internal_error(REPORTS_ROUTE)
+            return
+        if text is None:
+            self.send_error(HTTPStatus.NOT_FOUND, "Page not found.")
+        else:
+            content_type = f"{_REPORT_CONTENT_TYPES[path.rpartition('.')[2]]}; charset=utf-8"
+            self._send(text.encode(), content_type, policy=_REPORT_SECURITY_POLICY)
+
     def _send_internal_error(self, route: str) -> None:
         _log.exception("Could not render the dashboard route %s", route)
         self.send_error(
             HTTPStatus.INTERNAL_SERVER_ERROR, "Internal error in swarmp2p. See the dashboard's log for details."
         )
 
-    def _send(self, body: bytes, content_type: str, status: HTTPStatus = HTTPStatus.OK) -> None:
-        self._send_headers(status, {"Content-Type": content_type, "Content-Length": str(len(body))})
+    def _send(self, body: bytes, content_type: str, status: HTTPStatus = HTTPStatus.OK, policy: str = "") -> None:
+        fields = {"Content-Type": content_type, "Content-Length": str(len(body))}
+        self._send_headers(status, fields | ({"Content-Security-Policy": policy} if policy else {}))
         if self.command != "HEAD":
             self.wfile.write(body)
 
@@ -329,6 +348,7 @@ def serve_dashboard(
     allowed_hosts: Collection[str] = (),
     fall_back_to_free_port: bool = False,
     front_page: Callable[[], str] | None = None,
+    report_files: Callable[[str], str | None] | None = None,
 ) -> Iterator[str]:
     """Serve the dashboard from a background thread for the duration of a `with` block.
 
@@ -339,6 +359,7 @@ def serve_dashboard(
         allowed_hosts: Host names that requests may use in addition to `host` and `localhost`.
         fall_back_to_free_port: Whether to choose a free port if `port` is taken.
         front_page: Renders the HTML to serve at `/` instead of the swarm's page. Several threads may call it at once.
+        report_files: Returns the text of the file with a path below `/reports/`, or None if there is no such file.
 
     Yields:
         The dashboard's URL.
@@ -348,7 +369,7 @@ def serve_dashboard(
         ConfigError: If `host` cannot be resolved.
     """
     server = _bind_server(state, host, port, allowed_hosts, fall_back_to_free_port)
-    server.front_page = front_page
+    server.front_page, server.report_files = front_page, report_files
     thread = threading.Thread(target=server.serve_forever, name="swarmp2p dashboard", kwargs={"poll_interval": 0.1})
     thread.start()
     try:

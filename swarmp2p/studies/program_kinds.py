@@ -24,6 +24,8 @@ class Script:
 
     policy_objections: tuple[str, ...] = ("its program is not exactly the built-in one",)
     """The reasons why no policy may approve such a study without a person."""
+    has_own_report = False
+    """Whether the study's result is one report, instead of a comparison of its runs."""
 
     def draft_text(self, name: str, program: TrainingScriptBundle, source: Manifest) -> str:
         """Return the `draft.toml` of a study that copies `program` from a swarm with the settings `source`."""
@@ -50,6 +52,8 @@ class Script:
 
 class Statistics(Script):
     """A program that starts the built-in analyses. It may contain code of its own, so it is reviewed as a script."""
+
+    has_own_report = True
 
     def require_suitable_study(self, plan: Study, program: TrainingScriptBundle, terms: Manifest) -> None:
         """Refuse invalid files, and settings that could expose a site."""

@@ -6,14 +6,16 @@ from html import escape
 from typing import Any
 
 from swarmp2p.common.terminal import escape_to_single_line
-from swarmp2p.reporting.server import SWARM_PAGE_ROUTE
+from swarmp2p.reporting.server import REPORTS_ROUTE, SWARM_PAGE_ROUTE
 from swarmp2p.reporting.tables import DisplayTable, make_table, render_table_html
 from swarmp2p.studies.comparison import compare_runs
 from swarmp2p.studies.comparison_output import runs_table, settings_table
 from swarmp2p.studies.overview import build_overview
+from swarmp2p.studies.program_kinds import kind_of
 from swarmp2p.studies.run_results import RunResultReader
 from swarmp2p.studies.site import Site
-from swarmp2p.studies.state import list_studies
+from swarmp2p.studies.state import StudyState, list_studies
+from swarmp2p.studies.statistics_reports import find_verified_model, render_study_report
 from swarmp2p.studies.store import DocumentStore
 
 
@@ -28,12 +30,11 @@ class SitePage:
         with self._lock:
             self._store.refresh()
             overview = build_overview(self._store)
-            tables = [*_overview_tables(overview)]
+            sections = [*map(render_table_html, _overview_tables(overview))]
             for study in reversed(list_studies(self._store)):
                 try:
                     if not study.missing_approvals and not study.rejection:
-                        comparison = compare_runs(study, self._reader)
-                        tables += [settings_table(comparison), runs_table(comparison)]
+                        sections.append(self._render_results(study))
                 except Exception as error:  # One study's problem must not hide the others.
                     overview["notices"].append(f"The results of the study {study.name} cannot be shown: {error}")
         stopped = [] if overview["serving"] else ["The service is not running. Start it with `swarmp2p serve`."]
@@ -47,9 +48,33 @@ class SitePage:
             f'<header><div><p class="kicker">Consortium</p><h1>{title}</h1></div>'
             f'<a href="{SWARM_PAGE_ROUTE.lstrip("/")}">First swarm</a></header>'
             '<p id="trouble" class="notice" role="alert" hidden>The dashboard does not answer, so this page may be '
-            f'out of date.</p><div id="content">{notices}<main>{"".join(map(render_table_html, tables))}</main></div>'
+            f'out of date.</p><div id="content">{notices}<main>{"".join(sections)}</main></div>'
             "</body></html>\n"
         )
+
+    def read_report_file(self, path: str) -> str | None:
+        """Return the file `STUDY_ID/NAME` of a study's publishable report, or None if there is none."""
+        study_id, _, name = path.partition("/")
+        with self._lock:
+            self._store.refresh()
+            study = next((study for study in list_studies(self._store) if study.id == study_id), None)
+            return render_study_report(study, self._reader).get(name) if study and _has_own_report(study) else None
+
+    def _render_results(self, study: StudyState) -> str:
+        if not _has_own_report(study):
+            comparison = compare_runs(study, self._reader)
+            return render_table_html(settings_table(comparison)) + render_table_html(runs_table(comparison))
+        body = "This site has no verified result of the analyses yet."
+        if find_verified_model(study, self._reader):
+            body = f'<a href="{REPORTS_ROUTE[1:]}{escape(study.id)}/report.html">Open the report</a>'
+        return f'<section class="card"><h2>Results of {_escape(study.name)}</h2><p>{body}</p></section>'
+
+
+def _has_own_report(study: StudyState) -> bool:
+    site = study.store.site
+    return (
+        site.program_file(study.id).exists() and kind_of(site.load_program(study.id, study.plan.program)).has_own_report
+    )
 
 
 def _escape(text: str) -> str:

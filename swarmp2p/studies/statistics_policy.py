@@ -226,7 +226,7 @@ def describe_policy(policy: StatisticsPolicy | None, names: Mapping[SiteId, str]
         f"{listed(policy.proposers)}, and the allowed datasets are {listed(policy.datasets)}. The totals must be over "
         f"exactly {listed(policy.sites)}, with secure aggregation and the `{DATA_DICTIONARY_FILE}` whose SHA-256 digest "
         f"is `{policy.dictionary}`. No code of the proposer runs. Every other study waits for a person.",
-        "**All of these sites get the exact totals, before small counts are suppressed.** The totals include fine "
+        "**All of these sites get the exact totals, before small counts are redacted.** The totals include fine "
         "histograms of each numeric column by outcome. If few rows change between two cohort tables, the difference "
         "between their totals reveals those rows. If a dataset's `own.toml` sets `shareSiteStatistics`, these tables "
         "also describe this site on its own. Each study's `REVIEW.md` lists what it disclosed.",

@@ -54,7 +54,7 @@ def draft_study_program(
     if source is not None and DATA_DICTIONARY_FILE in source.files:
         dictionary = source.files[DATA_DICTIONARY_FILE].decode(errors="replace")
     else:
-        drafted = draft_data_dictionary_from_table(find_project_table(folder))
+        drafted = draft_data_dictionary_from_table(find_project_table(folder), for_statistics=True)
         dictionary = drafted.text
         for note in (
             *drafted.notes,

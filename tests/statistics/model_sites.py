@@ -10,6 +10,9 @@ from swarmp2p.statistics.analyses.regression import RegressionAnalysis
 from swarmp2p.statistics.analyses.settings import AnalysisSettings
 from swarmp2p.statistics.analyses.survival import SurvivalAnalysis
 
+TOLERANCE = 1e-6
+"""The largest relative difference from a reference value."""
+
 
 def define(name, dtype):
     if isinstance(dtype, pd.CategoricalDtype):
@@ -61,3 +64,8 @@ def estimates(coefficients):
 
 def errors(coefficients):
     return np.array([item.standard_error for item in coefficients])
+
+
+def assert_agree(what, ours, theirs):
+    np.testing.assert_allclose(ours, theirs, rtol=TOLERANCE, atol=1e-12)
+    print(f"{what}: largest relative difference {np.nanmax(np.abs(np.divide(ours, theirs) - 1)):.0e}")

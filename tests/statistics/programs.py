@@ -21,11 +21,14 @@ COLUMNS = ["age", "stage", "smoker", "time", "event", "ill"]
 COHORT = '[cohort]\ncolumns = ["age", "stage"]\n'
 REGRESSION = '[regression]\nfamily = "logistic"\npredictors = ["age", "smoker"]\n'
 SURVIVAL = '[survival]\ntime = "time"\nevent = "event"\ninterval = 5\nhorizon = 40\npredictors = ["age"]\n'
+NAMED_MODELS = 'models.adjusted = "smoker * I(age / 10)"\n'
+WITH_PATIENTS = f'patientId = "patient"\n{DICTIONARY}'
+CLUSTERED = 'repeated_patients = "cluster"\n'
 
 
 def make_learner(table, index, analysis, min_count=10, dictionary=DICTIONARY, record=None, shares=False, colluders=1):
     """Return the learner of the rows whose column `site` is `index`."""
-    site = SiteData(table.loc[table.site == index, COLUMNS], index, min_count, shares, colluders)
+    site = SiteData(table[table.site == index].filter([*COLUMNS, "patient"]), index, min_count, shares, colluders)
     return StatisticsLearner(
         AnalysisFiles.parse(analysis, dictionary),
         site,

@@ -11,11 +11,10 @@ import swarmp2p
 from swarmp2p.ml.tabular.data_dictionary import DataDictionary
 from swarmp2p.statistics.analyses.analysis import AnalysisPlan, SiteData, run_in_process
 from swarmp2p.statistics.analyses.cohort import CohortAnalysis
-from swarmp2p.statistics.analyses.regression import RegressionAnalysis
+from swarmp2p.statistics.analyses.model_format import create_analyses
 from swarmp2p.statistics.analyses.results import StatisticsResults
 from swarmp2p.statistics.analyses.settings import AnalysisSettings
-from swarmp2p.statistics.analyses.survival import SurvivalAnalysis
-from tests.statistics.model_sites import define, simulate_patients
+from tests.statistics.model_sites import define
 
 HEART = Path(__file__).parents[2] / "examples" / "heart"
 HEART_MODEL = {
@@ -61,24 +60,15 @@ def simulate_rare_categories(seed, rows=400, missing=3):
     )
 
 
-def simulate_small_study(family, rows=120, missing=0, rare_stage=0, rare_site=False, outcome="ill"):
-    """Return a table and its results for a study whose groups are so small that an interval depends visibly on one row."""
-    table = simulate_patients(rows).drop(columns=["smoker", "time", "event"])
-    table["ill"] = (np.random.default_rng(1).random(rows) < expit(0.05 * (table["age"] - 60))) * 1.0
-    table["stage"] = table["stage"].cat.add_categories("IV").mask(table.index >= rows - rare_stage, "IV")
-    table.loc[table.index < missing, "age"] = np.nan
-    if rare_site:
-        table.loc[table.site == 2, "ill"] = (table.index[table.site == 2] < 12) * 1.0
-    model = {"family": family, "predictors": ("age",), "subgroups": ("stage",), "leave_one_site_out": True}
-    table = table[["site", "age", "stage", *dict.fromkeys(["ill", outcome])]]
-    return table, analyze(table, (0, 1, 2), outcome=outcome, regression=model)
-
-
 def prepare_sites(table, declining=(), **settings):
     """Return the plan and the sites for a table whose column `site` holds each row's site index."""
-    columns = tuple(define(name, dtype) for name, dtype in table.dtypes.items() if name != "site")
+    columns = tuple(define(name, dtype) for name, dtype in table.dtypes.items() if name not in ("site", "patient"))
     sites = [SiteData(rows, index, 10, index not in declining) for index, (_, rows) in enumerate(table.groupby("site"))]
-    return AnalysisPlan(AnalysisSettings(**{"cohort": {}} | settings), DataDictionary(columns), len(sites)), sites
+    return AnalysisPlan(
+        AnalysisSettings(**{"cohort": {}} | settings),
+        DataDictionary(columns, patient_id="patient" * ("patient" in table)),
+        len(sites),
+    ), sites
 
 
 def describe(table, declining=(), **settings):
@@ -88,26 +78,7 @@ def describe(table, declining=(), **settings):
 
 def analyze(table, declining=(), **settings):
     plan, sites = prepare_sites(table, declining, **settings)
-    kinds = {"cohort": CohortAnalysis, "regression": RegressionAnalysis, "survival": SurvivalAnalysis}
-    parts = {name: run_in_process(kind(plan), sites) for name, kind in kinds.items() if getattr(plan.settings, name)}
-    return StatisticsResults(
-        plan, tuple(f"site {site.index}" for site in sites), plan.settings.min_count, True, **parts
-    )
-
-
-def analyze_rare_categories(table, predictors=("age", "stage", "smoker"), groups="smoker", ridge=0.0):
-    model = {
-        "family": "logistic",
-        "predictors": predictors,
-        "subgroups": ("smoker", "stage"),
-        "leave_one_site_out": True,
-    }
-    survival = {
-        "time": "time",
-        "event": "event",
-        "interval": 1,
-        "horizon": 12,
-        "groups": groups,
-        "predictors": ("age",),
-    }
-    return analyze(table, outcome="ill", regression=model | {"ridge": ridge}, survival=survival)
+    parts = {key: run_in_process(analysis, sites) for key, analysis in create_analyses(plan).items()}
+    models = {key: parts.pop(key) for key in [*parts] if ":" in key}
+    names = tuple(f"site {site.index}" for site in sites)
+    return StatisticsResults(plan, names, plan.settings.min_count, True, models=models, **parts)

@@ -4,14 +4,11 @@ import csv
 import html
 import io
 import itertools
-import math
 import re
 
 import numpy as np
 
 from swarmp2p.reporting.tripod import TRIPOD_CREDIT
-from swarmp2p.statistics.report.content import Plot
-from swarmp2p.statistics.report.figures import render_plot
 
 
 def read_tables(files):
@@ -33,7 +30,7 @@ def assert_page_and_text_add_nothing(files, text):
             re.findall(r"<t[hd](?: [^>]*)?>(.*?)</t[hd]>", row) for row in re.findall(r"<tr.*?</tr>", body, re.DOTALL)
         ]
         assert [[html.unescape(re.sub("<.*?>", "", cell)) for cell in row] for row in rows] == tables[name]
-    exported = [row for table in tables.values() for row in table]
+    exported = [[*filter(None, row)] for table in tables.values() for row in table]
     assert all(re.split(r"  +", line.strip()) in exported for line in text.splitlines() if line.startswith("  "))
     for caption, body in re.findall(r'<figure role="img" aria-label="(.*?)">(.*?)</figure>', page, re.DOTALL):
         paths = [np.array(re.findall(r"[ML] (\S+) (\S+)", d), float) for d in re.findall(r'<path d="([^"C]*)"', body)]
@@ -41,12 +38,6 @@ def assert_page_and_text_add_nothing(files, text):
             _assert_drawn(paths, [np.array(tables["roc"][1:], float)])
         elif "calibration" in caption:
             _assert_drawn(paths, [np.array([row[3:5] for row in tables["calibration"][1:]], float)])
-        elif "Kaplan" in caption:
-            groups = itertools.groupby(tables["survival"][1:], lambda row: row[0])
-            points = [
-                [(0, 1), *((row[1].split()[-1], row[5].strip("≈").split()[0]) for row in rows)] for _, rows in groups
-            ]
-            _assert_drawn(paths, [np.array(curve, float) for curve in points])
         elif "distributions" in caption:
             columns = itertools.groupby(tables["histograms"][1:], lambda row: row[0])
             for svg, (_, rows) in zip(body.split("<svg")[1:], columns, strict=True):
@@ -75,39 +66,4 @@ def list_numbers_in_prose(files, text):
     lines = [line for line in text.splitlines() if not line.startswith("  ")]
     descriptions = re.findall(r'aria-label="(.*?)"', page)
     prose = html.unescape(" ".join([re.sub(r"<.*?>", " ", page), *descriptions, *lines])).replace(TRIPOD_CREDIT, "")
-    return {*re.findall(r"\d+(?:\.\d+)?", re.sub(r"swarmp2p \S+|site \d|subgroups_\d", "", prose))}
-
-
-def assert_figures_follow_from_exports(files):
-    """Check that the page has exactly the figures that the CSV files give, character for character."""
-    drawn = re.findall(r"<svg.*?</svg>", files["report.html"], re.DOTALL)
-    redrawn = [svg.strip() for plot in _list_plots(read_tables(files)) for svg in render_plot(plot)]
-    assert len(drawn) == len(redrawn) > 0
-    assert [svg in redrawn for svg in drawn] == [True] * len(drawn)
-
-
-def _read_estimate(text):
-    return (*map(float, re.findall(r"-?\d[\d.e+-]*", text)), math.nan, math.nan)[:3]
-
-
-def _list_plots(tables):
-    for name, (head, *rows) in tables.items():
-        groups = {key: [*group] for key, group in itertools.groupby(rows, lambda row: row[0])}
-        if name == "histograms":
-            bars = {key: [(row[1], int(row[2])) for row in group] for key, group in groups.items()}
-            yield Plot("histogram", "", bars)
-        elif name in ("roc", "calibration"):
-            points = [tuple(float(text.replace("*", "nan")) for text in row[-4:]) for row in rows]
-            yield Plot(name, "", {"all rows": points})
-        elif name == "survival":
-            start = (0.0, 1.0, 1.0, 1.0) if "CI" in head[-1] else (0.0, 1.0, math.nan, math.nan)
-            curves = {
-                key: [start, *((float(row[1].split()[-1]), *_read_estimate(row[5])) for row in group)]
-                for key, group in groups.items()
-            }
-            yield Plot("survival", "", curves, head[1])
-        elif name.endswith("coefficients"):
-            terms = {row[0]: [_read_estimate(row[1])] for row in rows if row[0] != "intercept" and row[1] not in "*–"}
-            if terms:
-                label = head[1].removesuffix(" (95% CI)")
-                yield Plot("ratios" if "ratio" in label else "differences", "", terms, label)
+    return {*re.findall(r"\d+(?:\.\d+)?", re.sub(r"swarmp2p \S+|site \d|\w+\.(csv|svg)", "", prose))}

@@ -14,7 +14,17 @@ from swarmp2p.statistics.survival.concentration import regression_singles_out_ro
 from swarmp2p.statistics.survival.fixed_point_sums import WIDE_RANGE_FIXED_POINT_FORMAT
 from swarmp2p.statistics.survival.state_record import STATE_RECORD_FILE, ForgedStateError, StateRecord
 from tests.statistics.model_sites import estimates, regress, simulate_patients
-from tests.statistics.programs import COHORT, REGRESSION, SURVIVAL, make_learner, make_learners, merge
+from tests.statistics.programs import (
+    CLUSTERED,
+    COHORT,
+    NAMED_MODELS,
+    REGRESSION,
+    SURVIVAL,
+    WITH_PATIENTS,
+    make_learner,
+    make_learners,
+    merge,
+)
 
 PATIENTS = simulate_patients()
 EVERYTHING = COHORT + REGRESSION + SURVIVAL
@@ -52,7 +62,7 @@ def make_cox(kind=StratifiedCoxLearner, **options):
 @pytest.mark.enforces("follow from the previous totals")
 @pytest.mark.parametrize("present", [3, 2], ids=["complete round", "repeated round"])
 def test_a_change_to_any_part_of_the_state_is_refused(present):
-    learners = three(EVERYTHING)
+    learners = three(COHORT + REGRESSION + NAMED_MODELS + SURVIVAL + NAMED_MODELS)
     model = play(learners, 2)
     merge(learners, model)
     own, *others = (learner.get_weights() for learner in learners[:present])
@@ -123,6 +133,42 @@ def test_a_cox_model_that_false_sums_have_made_steep_gets_no_sums(setting, key):
     learners = three(SURVIVAL + setting)
     add_to_sums(learners[0], "survival", {key: 3e3})
     assert merge(learners[1:2], play(learners, 2))["survival.sums.cox.overflows"].any()
+
+
+@pytest.mark.enforces("nearly all weight on fewer rows")
+@pytest.mark.parametrize(
+    ("analysis", "section", "changes", "key"),
+    [
+        (CLUSTERED + REGRESSION, "regression", {"derivatives": 3e3 * np.eye(14)[3]}, "score_products"),
+        (CLUSTERED + SURVIVAL, "survival", {"cox.gradient": 3e3 * np.eye(3)[2]}, "score_products"),
+        (SURVIVAL, "survival", {"cox.gradient": 3e3 * np.eye(3)[2]}, "time_information"),
+    ],
+)
+def test_a_steered_interaction_gets_noise_for_the_sums_of_its_residuals(analysis, section, changes, key):
+    table, section = PATIENTS.assign(patient=PATIENTS.index), f"{section}:adjusted"
+    learners = [*make_learners(table, analysis + NAMED_MODELS, dictionary=WITH_PATIENTS).values()]
+    add_to_sums(learners[0], section, changes)
+    assert merge(learners[1:2], play(learners, 2))[f"{section}.sums.{key}"][0].any()
+
+
+def test_the_rows_of_one_patient_do_not_hide_each_other():
+    predictor, patients = np.where(np.arange(600) < 30, 0.0, -40.0), np.arange(-29, 571).clip(0)
+    assert not regression_singles_out_rows("poisson", 1.0 * (predictor == 0), predictor, 10)
+    assert regression_singles_out_rows("poisson", 1.0 * (predictor == 0), predictor, 10, patients)
+    with pytest.raises(ConfigError, match="fewer than 10 patients"):
+        make_learner(PATIENTS.assign(patient=PATIENTS.index % 27), 0, CLUSTERED + REGRESSION, dictionary=WITH_PATIENTS)
+
+
+def test_clustered_sums_that_describe_one_patient_are_withheld():
+    table = PATIENTS.assign(patient=PATIENTS.index, time=PATIENTS.time.mask(PATIENTS.index == 1, 1e7))
+    learners = [
+        *make_learners(table, CLUSTERED + POISSON.replace("poisson", "linear"), dictionary=WITH_PATIENTS).values()
+    ]
+    play(learners, 3)
+    state, analysis = learners[1]._round.progress["regression"].state, learners[1]._format.analyses["regression"]
+    assert not np.ma.is_masked(analysis.local_sums(learners[1].site, state)["score_products"])
+    state["fits"][0, :3] = -table.time.mean() / table.time.std(), 0, 0  # This fits all rows but one.
+    assert analysis.local_sums(learners[1].site, state)["score_products"].mask.all()
 
 
 def test_a_held_out_site_does_not_validate_a_steep_model():

@@ -119,8 +119,8 @@ def test_a_model_of_another_plan_or_version_is_refused():
     learner, model = make_learner(PATIENTS, 0, COHORT), start(rounds=0)[1]
     with pytest.raises(SchemaMismatch, match=r"another analysis\.toml"):
         learner.set_weights(model)
-    later = json.dumps(json.loads(model["plan"].tobytes()) | {"version": 2}).encode()
-    with pytest.raises(SchemaMismatch, match="format version 2"):
+    later = json.dumps(json.loads(model["plan"].tobytes()) | {"version": 3}).encode()
+    with pytest.raises(SchemaMismatch, match="format version 3"):
         read_statistics(model | {"plan": np.frombuffer(later, np.uint8)})
     with pytest.raises(SchemaMismatch, match="does not contain built-in analyses"):
         read_statistics({"weight": np.zeros(3)})
@@ -136,8 +136,15 @@ def test_a_model_of_another_plan_or_version_is_refused():
         ('[regression]\npredictors = ["age"]', "lacks the required key `family`"),
         (REGRESSION.replace("logistic", "probit"), "Invalid value for `family`.*'logistic', 'linear' or 'poisson'"),
         ('[cohort]\ncolumns = "age"', "Invalid value for `columns`.*valid list"),
+        ('[regression]\nfamily = "linear"', "no model under"),
+        (REGRESSION + 'formula = "age"', "both `predictors` and `formula`"),
+        (REGRESSION + 'models."../x" = "age"', "invalid model name"),
+        (REGRESSION + 'models.x.formla = "age"', r"under \[regression.models.x\].*`formula`"),
+        (SURVIVAL + "event_value = 1.5", "Invalid value for `event_value`"),
+        ('repeated_patients = "first"\n[cohort]', "names no patient identifier"),
+        ('[cohort]\nrepeated_patients = "first"', "Move it to the top"),
         ("min_count = 2\n[cohort]", "Invalid value for `min_count`"),
-        ("version = 2\nnew = 1", "unsupported format version 2"),
+        ("version = 3\nnew = 1", "unsupported format version 3"),
     ],
 )
 def test_an_invalid_analysis_file_names_the_key(text, message):

@@ -33,7 +33,7 @@ from swarmp2p.studies.study_file import build_study
 from swarmp2p.studies.terms import planned_terms
 from swarmp2p.testing.local_swarm import local_draft
 from tests.statistics.model_sites import simulate_patients
-from tests.statistics.programs import COLUMNS, DICTIONARY, REGRESSION, SURVIVAL
+from tests.statistics.programs import CLUSTERED, COLUMNS, DICTIONARY, NAMED_MODELS, REGRESSION, SURVIVAL
 
 KEYS = {name: Key.from_seed(f"site {name}") for name in ("north", "south", "west", "east")}
 PATIENTS = simulate_patients(rows=300)
@@ -175,14 +175,34 @@ def test_a_site_neither_reviews_nor_runs_what_its_settings_rule_out(store, key, 
         dry_run_script_on_one_batch(runner, program, planned_terms(plan, len(plan.sites)), None)
 
 
+@pytest.mark.enforces("cannot override this site's disclosure settings")
+@pytest.mark.parametrize("model", ['formula = "age"', NAMED_MODELS])
+def test_a_formula_does_not_evade_the_refusal_of_unstratified_cox_models(store, model):
+    (store.site.path / "data" / "own.toml").write_text("allowUnstratifiedCox = false")
+    with pytest.raises(ConfigError, match="allowUnstratifiedCox = false"):
+        review(
+            store, {"program/analysis.toml": SURVIVAL.replace('predictors = ["age"]', model) + "\nstratified = false"}
+        )
+
+
+def test_the_review_describes_each_named_model_and_its_further_sums(store):
+    analysis = f'[cohort]\nby = "stage"\n{REGRESSION}{NAMED_MODELS}{SURVIVAL}{NAMED_MODELS}'
+    text = review(store, {"program/analysis.toml": ("[cohort]", analysis)})
+    assert text.count("with the formula `smoker * I(age / 10)`") == 2
+    for phrase in ("by `stage`", "excluded for each reason", "weighted by the events' times", "multiples of 5"):
+        assert phrase in text
+    clustered = {"program/analysis.toml": ("[cohort]", CLUSTERED + analysis), "program/data.toml": 'patientId = "mrn"'}
+    assert re.search(r"(?s)`mrn`, whose values never leave.*For clustered", review(store, clustered, name="visits"))
+
+
 def test_the_review_says_what_is_computed_and_disclosed(store):
     (store.site.path / "data" / "own.toml").write_text("minCount = 20")
     text = review(store, {"program/analysis.toml": REGRESSION + "leave_one_site_out = true"})
     for phrase in (
         "No code of the proposer runs",
         "**A logistic regression** of `ill` on `age` and `smoker`",
-        "fewer than 20 usable rows",
-        "exact totals, before small counts are suppressed",
+        "fewer than 20 usable patients",
+        "exact totals, before small counts are redacted",
         "Leave-one-site-out validation reveals this site's own sums",
     ):
         assert phrase in text
@@ -200,6 +220,7 @@ def test_the_review_says_what_is_computed_and_disclosed(store):
         ({"program/numpy.py": "\n"}, {}, "not exactly the built-in one"),
         ({"program/data.toml": "\n"}, {}, "not the approved data dictionary"),
         ({"program/analysis.toml": REGRESSION}, {}, "more than the standard cohort table"),
+        ({"program/analysis.toml": 'by = "stage"'}, {}, "more than the standard cohort table"),
         ({"program/analysis.toml": ("[cohort]", 'outcome = "stage"\n[cohort]')}, {}, "not the label"),
         (
             {"program/data.toml": BY_STAGE, "program/analysis.toml": ("[cohort]", 'positive = ["III"]\n[cohort]')},

@@ -186,7 +186,7 @@ def test_an_empty_category_has_no_coefficient_and_is_never_the_reference(table, 
     assert (empty.term.category, empty.estimate) == ("0", None)
     assert [item.term for item in others] == [item.term for item in expected[1:]]
     np.testing.assert_allclose(estimates([intercept, *others]), estimates(expected))
-    assert [(warning.column, warning.reveals_small_count) for warning in result.warnings] == [("stage", True)]
+    assert [warning.column for warning in result.warnings] == ["stage"]
 
 
 def test_a_site_without_events_is_pointed_out(table):

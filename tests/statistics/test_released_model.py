@@ -1,6 +1,7 @@
 """The models that earlier releases stored still give their results, and their sites can work with today's."""
 
 import lzma
+import re
 
 import numpy as np
 import pandas as pd
@@ -40,12 +41,14 @@ def test_an_archived_model_gives_the_pooled_results(version, tmp_path):
 
 
 @pytest.mark.integration
-def test_the_current_format_has_the_archived_tensors_and_counts(tmp_path):
-    folder, model, table = unpack(FORMAT_VERSION, tmp_path)
+@pytest.mark.parametrize("version", range(1, FORMAT_VERSION + 1))
+def test_a_plan_keeps_the_archived_tensors_and_counts(version, tmp_path):
+    folder, model, table = unpack(version, tmp_path)
     analysis, dictionary = ((folder / name).read_text() for name in ("analysis.toml", "data.toml"))
     now, then = simulate_sites(make_learners(table, analysis, dictionary=dictionary), 50).final, read_weights(model)
     assert {key: now[key].shape for key in now} == {key: then[key].shape for key in then}
-    for key in (key for key in then if key.endswith("counts")):
+    assert now["plan"].tobytes() == then["plan"].tobytes()
+    for key in (key for key in then if re.search(r"counts$|flow$|patients|categories", key)):
         assert np.abs(now[key] - then[key]).max() <= 2, key  # Masking leaves a residue of one unit in 1,024.
 
 

@@ -123,6 +123,12 @@ def test_ridge_gives_no_hazard_ratio_to_a_predictor_that_is_constant_within_site
     assert [warning.column for warning in result.warnings] == ["beds"]
 
 
-def test_the_reason_for_a_missing_cox_model_is_marked_if_it_reveals_an_empty_category(table):
+def test_a_cox_model_without_a_varying_predictor_is_explained(table):
     result = analyze_survival(table.assign(smoker=True), predictors=["smoker"], **GRID)
-    assert (result.cox, [warning.reveals_small_count for warning in result.warnings]) == (None, [True])
+    assert result.cox is None
+    assert "smoker=yes vs no is constant" in result.warnings[0].text
+
+
+def test_the_event_can_have_several_numeric_codes(table):
+    coded = table.assign(event=1 + table.event * (1 + table.smoker))
+    assert analyze_survival(coded, event_value=[2, 3], **GRID).kaplan_meier.events == table.event.sum()

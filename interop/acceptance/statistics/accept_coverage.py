@@ -13,10 +13,10 @@ from scipy.special import expit
 
 from swarmp2p.statistics.analyses import validation
 from swarmp2p.statistics.analyses.analysis import SiteData
-from swarmp2p.statistics.analyses.design import make_coefficient
+from swarmp2p.statistics.analyses.cox import estimate_concordance
+from swarmp2p.statistics.analyses.inference import make_coefficient
 from swarmp2p.statistics.analyses.regression import RegressionAnalysis
 from swarmp2p.statistics.analyses.regression_result import Term
-from swarmp2p.statistics.analyses.survival import estimate_concordance
 from swarmp2p.statistics.survival.concordance import concordance_sums
 from swarmp2p.statistics.survival.follow_up_data import SiteTimeToEventData, sum_over_risk_sets
 from swarmp2p.statistics.survival.kaplan_meier import SurvivalCurve

@@ -167,6 +167,6 @@ def test_a_regression_equals_statsmodels_although_a_service_is_killed(consortium
     printed = long_beach("report", "risk", "--out", "risk-report")
     print(printed)
     in_run_folder = hungary.inside("studies/risk/runs/main")("report", "--out", "risk-report")
-    assert in_run_folder[in_run_folder.index("Regression model") :] == printed[printed.index("Regression model") :]
+    assert in_run_folder[in_run_folder.index("Flow of rows") :] == printed[printed.index("Flow of rows") :]
     (run / "best_model.safetensors").write_bytes((zurich.folder / "best_model.safetensors").read_bytes())
     assert "is not the model that the swarm has recorded" in zurich("report", "risk", code=3)

@@ -13,11 +13,9 @@ from sklearn import linear_model, metrics
 from statsmodels.stats.proportion import proportion_confint
 
 import swarmp2p
-from tests.statistics.model_sites import analyze_survival, errors, estimates, regress
+from tests.statistics.model_sites import TOLERANCE, analyze_survival, assert_agree, errors, estimates, regress
 
 ROOT = Path(__file__).parents[3]
-TOLERANCE = 1e-6
-"""The largest relative difference from a reference value."""
 AUC_RESOLUTION = 1e-3
 RIDGE, THRESHOLD, INTERVAL, HORIZON = 5.0, 0.4, 30, 1000
 MODELS = [
@@ -63,11 +61,6 @@ def fit_pooled(family, x, y):
     if family == "linear":
         return sm.OLS(y, x).fit()
     return {"logistic": sm.Logit, "poisson": sm.Poisson}[family](y, x).fit(disp=0, tol=1e-12, maxiter=100)
-
-
-def assert_agree(what, ours, theirs):
-    np.testing.assert_allclose(ours, theirs, rtol=TOLERANCE, atol=1e-12)
-    print(f"{what}: largest relative difference {np.nanmax(np.abs(np.divide(ours, theirs) - 1)):.0e}")
 
 
 def assert_performance(family, performance, y, predicted, *, exact_auc):

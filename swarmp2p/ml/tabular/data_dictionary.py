@@ -61,7 +61,7 @@ _ALLOWED_VALUES_BY_SETTING = {
     "quoting": ("standard", "none"),
     "summaryRows": ("skip", "read"),
     "percent": ("points", "fraction"),
-    "unlabeledRows": ("skip", "refuse"),
+    "unlabeledRows": ("skip", "refuse", "keep"),
 }
 _TOML_TYPE_DESCRIPTIONS: dict[Any, str] = {
     list: "a list",
@@ -95,6 +95,8 @@ class ColumnDefinition:
     """Additional texts that stand for a missing value."""
     other_values: str = ""
     """The replacement for rare unlisted values: a category, or `UNLISTED_VALUES_AS_MISSING`. If empty, they are rejected."""
+    title: str = ""
+    """The name that reports show."""
 
     @property
     def is_numeric(self) -> bool:
@@ -118,6 +120,10 @@ class DataDictionary:
     """The name of the target column, for which every row must have a value."""
     skips_unlabeled: bool = False
     """Whether rows without the label are skipped with a warning instead of being refused."""
+    keeps_unlabeled: bool = False
+    """Whether rows without the label are read like any other."""
+    patient_id: str = ""
+    """The name of the column that identifies a patient. It is not among `fields`, so no model can use it."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -183,7 +189,9 @@ def parse_data_dictionary(content: Mapping[str, Any], path: Path) -> DataDiction
     """Build a data dictionary (the column definitions that all members share) from the parsed TOML `content` of the
     file at `path`, and raise `ConfigError` if it is invalid.
     """
-    values = _validate_and_fill_toml_table(content, str(path), label="", missingValues=[], fields=[], unlabeledRows="")
+    values = _validate_and_fill_toml_table(
+        content, str(path), label="", missingValues=[], fields=[], unlabeledRows="", patientId=""
+    )
     missing_values = _normalize_missing_values(values["missingValues"])
     fields: dict[str, ColumnDefinition] = {}
     for number, entry in enumerate(values["fields"], 1):
@@ -208,7 +216,13 @@ def parse_data_dictionary(content: Mapping[str, Any], path: Path) -> DataDiction
             "Set `label` to the name of the field that the model should predict.",
         )
     label = fields[normalize_text(label)].name if label else ""
-    return DataDictionary(tuple(fields.values()), label, values["unlabeledRows"] == "skip")
+    patient_id, unlabeled = values["patientId"], values["unlabeledRows"]
+    if patient_id and normalize_text(patient_id) in fields:
+        raise ConfigError(
+            f"{path}: the patient identifier {patient_id!r} is also listed in `fields`.",
+            "Remove it from `fields`, so that no analysis or model can use its values.",
+        )
+    return DataDictionary(tuple(fields.values()), label, unlabeled == "skip", unlabeled == "keep", patient_id)
 
 
 def read_site_settings(path: Path, dictionary: DataDictionary | None) -> SiteSettings:
@@ -224,6 +238,8 @@ def read_site_settings(path: Path, dictionary: DataDictionary | None) -> SiteSet
     )
     if dictionary is None:
         fields = dict.fromkeys(content.keys() - _SITE_SETTING_DEFAULTS.keys())
+    elif dictionary.patient_id:
+        fields[dictionary.patient_id] = ColumnDefinition(dictionary.patient_id, "string")
     # A column may have the same name as a file-wide setting. Column settings are recognized by being TOML tables.
     column_tables = {name: value for name, value in content.items() if name in fields and isinstance(value, dict)}
     others = {name: value for name, value in content.items() if name not in column_tables}
@@ -316,6 +332,7 @@ def _parse_column_definition(entry: dict[str, Any], where: str, missing_values: 
         if values["missingValues"]
         else missing_values,
         values["otherValues"],
+        values["title"],
     )
 
 

@@ -121,12 +121,15 @@ class _UnusableColumn(Exception):
     """
 
 
-def draft_data_dictionary_from_table(path: Path, label: str | None = None) -> DataDictionaryDraft:
+def draft_data_dictionary_from_table(
+    path: Path, label: str | None = None, *, for_statistics: bool = False
+) -> DataDictionaryDraft:
     """Draft a data dictionary (the column definitions that all members share) from the contents of the table at `path`.
 
     Args:
         path: A CSV file or spreadsheet. The site's settings in an `own.toml` beside it are respected.
         label: The column to be learned. By default it is the last one that is not an identifier, a date or the site.
+        for_statistics: Whether to keep the rows without a label, and to name the patient identifier.
 
     Raises:
         ConfigError: The table cannot be read, has no header, or has no usable label.
@@ -145,7 +148,10 @@ def draft_data_dictionary_from_table(path: Path, label: str | None = None) -> Da
                 " ".join(_format_drafting_notes(profiles)),
             )
         text = f"{_DRAFT_FILE_HEADER_COMMENT}label = {toml_string(target.name)}  # the column that the model predicts\n"
-        if unlabeled := int((target.codes < 0).sum()):
+        if for_statistics:
+            text += 'unlabeledRows = "keep"  # each analysis counts the rows that it excludes\n'
+            text += _draft_patient_id(profiles, notes)
+        elif unlabeled := int((target.codes < 0).sum()):
             text += 'unlabeledRows = "skip"\n'
             target.notes.append(
                 f"is the label and has no value in {unlabeled} rows, so these rows are skipped (see "
@@ -155,6 +161,28 @@ def draft_data_dictionary_from_table(path: Path, label: str | None = None) -> Da
         dictionary = parse_data_dictionary_text(text)
         read_table(path, dictionary, read_site_settings(settings, dictionary) if settings else SiteSettings())
     return DataDictionaryDraft(text, target.name, (*notes, *_format_drafting_notes(profiles)))
+
+
+def _draft_patient_id(profiles: list[_ColumnProfile], notes: list[str]) -> str:
+    """Return the line that names the patient identifier, and replace that column's profile with a note."""
+    excluded = {profile.name: profile for profile in profiles if profile.exclusion_reason and profile.codes.max() > 0}
+    if not (name := identifier_detection.find_patient_id_column(excluded)):
+        notes.append(
+            "No patient identifier was recognized, so each row counts as one patient. If that is wrong, set `patientId` "
+            "in data.toml."
+        )
+        return '# patientId = "COLUMN"\n'
+    codes = excluded[name].codes
+    profiles[:] = [profile for profile in profiles if profile.name != name]
+    notes.append(
+        f"Column {name!r} is the patient identifier (`patientId` in data.toml). Its values never leave a site."
+    )
+    if codes.max() + 1 < (codes >= 0).sum():
+        notes.append(
+            f"The {len(codes):,} rows belong to {codes.max() + 1:,} patients. Set `repeated_patients` in analysis.toml to "
+            f"say how to treat several rows of a patient."
+        )
+    return f"patientId = {toml_string(name)}  # only used to count patients, and never sent\n"
 
 
 def draft_dictionary(path: Path) -> tuple[str, str]:

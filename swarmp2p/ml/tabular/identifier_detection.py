@@ -23,6 +23,13 @@ _PERSON_ID_COLUMN_PATTERN = re.compile(
     rf"?{_ID_SYNONYMS_REGEX}|patient|subject|participant|person|id|pid|eid|u?subjid|mrn|ssn|nhs ?{_ID_SYNONYMS_REGEX}"
     r"|(first|last|full|family|given|sur|vor|nach)? ?name|nom|nombre"
 )
+_PATIENT_ID_PATTERNS = (
+    "usubjid",
+    rf"(?!case|fall|record|.*name){_PERSON_SYNONYMS_REGEX} ?{_ID_SYNONYMS_REGEX}",
+    f"subjid|mrn|pid|eid|nhs ?{_ID_SYNONYMS_REGEX}|patient|subject|participant|person",
+    rf"(?!.*name){_PERSON_SYNONYMS_REGEX} ?{_ID_SYNONYMS_REGEX}|id",
+)
+"""The names of patient numbers, from the most to the least certain. A case or a record may also be one visit."""
 _IDENTIFIER_COLUMN_NAME_PATTERN = re.compile(
     r"(.* )?(id|uid|uuid|identifier|pseudonym|initials|barcode|accession)|unnamed \d+|index|row( names?| number)?"
     r"|(.* )?(e ?mail|phone|telephone|address|street|zip|zip ?code|post(al)? ?code|plz)( number| no)?"
@@ -52,6 +59,15 @@ def is_person_id_column(name: str) -> bool:
         _PERSON_ID_COLUMN_PATTERN.fullmatch(_split_column_name(name))
         or _BIRTH_DATE_PATTERN.fullmatch(_split_column_name(name))
     )
+
+
+def find_patient_id_column(names: Iterable[str]) -> str:
+    """Return the column whose name most clearly means a patient's number, or an empty string.
+
+    Names and birth dates do not count, because patients can share them.
+    """
+    words = {name: _split_column_name(name) for name in names}
+    return next((name for pattern in _PATIENT_ID_PATTERNS for name in words if re.fullmatch(pattern, words[name])), "")
 
 
 def is_free_text_column(name: str) -> bool:

@@ -54,6 +54,14 @@ def table(
             ),
             site,
         )
+    warn_of_missing_booleans(data_dictionary, site, settings_path)
+    frame = read_table(path, data_dictionary, site)
+    loaded_data_dictionary_paths[text] = Path(dictionary).absolute()
+    return frame
+
+
+def warn_of_missing_booleans(data_dictionary: DataDictionary, site: SiteSettings, settings_path: Path | None) -> None:
+    """Warn if a site's code for missing values is also a value of its Boolean columns."""
     if clashing := site.missing_values & (TRUE_WORDS | FALSE_WORDS) and [
         definition.name for definition in data_dictionary.fields if definition.type == "boolean"
     ]:
@@ -62,9 +70,6 @@ def table(
             "Set it for individual columns instead, with COLUMN.missingValues = […]."
         )
         log.warning(message, settings_path, ", ".join(clashing))
-    frame = read_table(path, data_dictionary, site)
-    loaded_data_dictionary_paths[text] = Path(dictionary).absolute()
-    return frame
 
 
 def find_site_settings(path: Path) -> Path | None:
@@ -127,7 +132,11 @@ def read_table(path: Path, dictionary: DataDictionary, settings: SiteSettings) -
         )
     marks = {mark for column in collected.numeric for mark in column.mark_evidence}
     frame = _build_dataframe(columns, collected, ColumnConverter(path, collected.rows, marks, source.hides_formats))
-    if not dictionary.label or not (unlabeled := frame[dictionary.label].isna().to_numpy()).any():
+    if (
+        not dictionary.label
+        or dictionary.keeps_unlabeled
+        or not (unlabeled := frame[dictionary.label].isna().to_numpy()).any()
+    ):
         return frame
     problem = (
         f"{path}: the label column {dictionary.label!r} has no value in "

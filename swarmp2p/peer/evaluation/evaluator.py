@@ -258,8 +258,11 @@ class _FinalEvaluation:
         await self._fetch(digest, ctx.config.size)
         self._best_cases = await self._evaluate(self._best, ctx.content.path(digest))
         has_details = getattr(self._table.results.get(self._best.round), "details", None) is not None
-        if self._best_cases is None and (
-            self._disclosure_level == "sums" or (self._disclosure_level == "table" and not has_details)
+        has_metrics = self._best.round in self._table.results
+        if (
+            has_metrics
+            and self._best_cases is None
+            and (self._disclosure_level == "sums" or (self._disclosure_level == "table" and not has_details))
         ):
             _log.warning(
                 "evaluate() did not return a `Cases` object with per-sample predictions, so this member shares "

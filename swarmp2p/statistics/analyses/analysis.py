@@ -24,17 +24,24 @@ class AnalysisPlan:
     sites: int
     """The number of sites."""
 
+    @property
+    def version(self) -> int:
+        """The version of the sums' format. A plan that sites on version 1 can read keeps their format."""
+        return (
+            2 if self.settings.needs_version_2 or self.dictionary.patient_id or self.dictionary.keeps_unlabeled else 1
+        )
+
 
 @dataclass(frozen=True, slots=True, eq=False)
 class SiteData:
     """One site's data and its own disclosure settings."""
 
     table: pd.DataFrame
-    """The site's rows, as `swarmp2p.table()` returns them."""
+    """The site's rows, as `read_site_table` returns them."""
     index: int
     """The site's position among the sites, counted from 0."""
     min_count: int
-    """The number of usable rows below which the site refuses to contribute."""
+    """The number of usable patients below which the site refuses to contribute."""
     shares_by_site: bool
     """Whether the site agrees to a description of its own rows, beside that of all sites' rows."""
     colluders: int = 1
@@ -68,6 +75,10 @@ class Analysis(ABC, Generic[ResultT]):
     def initial_state(self) -> NamedArrays:
         """Return the state of the first round."""
         return {name: np.zeros(shape) for name, shape in self.state_shapes().items()}
+
+    def guarded_count(self, site: SiteData) -> int:
+        """Return the fewest patients on which a site's sums may concentrate. A site on its own sends them to nobody."""
+        return site.min_count if self.plan.sites > 1 else 1
 
     def check_totals(self, site: SiteData, state: NamedArrays, totals: NamedArrays) -> None:
         """Raise `ForgedStateError` if the totals for `state` contradict the site's sums in a way that would expose it."""

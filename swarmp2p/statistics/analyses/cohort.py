@@ -6,6 +6,7 @@ described add their own figures, and say whether these suggest another unit or c
 
 import math
 from collections.abc import Iterator, Mapping
+from dataclasses import replace
 
 import numpy as np
 from numpy.typing import NDArray
@@ -28,6 +29,7 @@ from swarmp2p.statistics.analyses.cohort_result import (
     ColumnSummary,
     GroupSummary,
 )
+from swarmp2p.statistics.analyses.design import find_categorical_column
 from swarmp2p.statistics.analyses.outcome import (
     category_codes,
     category_names,
@@ -35,6 +37,7 @@ from swarmp2p.statistics.analyses.outcome import (
     outcome_column,
     positive_categories,
 )
+from swarmp2p.statistics.analyses.row_selection import RowSelector
 from swarmp2p.statistics.survival.fixed_point_sums import (
     COUNT_FIXED_POINT_FORMAT,
     WIDE_RANGE_FIXED_POINT_FORMAT,
@@ -46,6 +49,7 @@ from swarmp2p.statistics.survival.state_record import ForgedStateError
 
 MAX_OUTCOME_GROUPS = 10
 """The number of categories above which the table is not split by outcome."""
+MAX_CHOSEN_GROUPS = 20
 MAX_FEW_VALUES = 5
 MIN_SITES_IN_REMAINDER = 3
 """The fewest sites that may decline to be described while others are. The total minus the described sites would reveal a
@@ -79,9 +83,8 @@ class CohortAnalysis(Analysis[CohortResult]):
                     f"The cohort table cannot describe the column {column.name!r}, because it holds free text.",
                     "List its `categories` in data.toml, or remove it from `cohort.columns` in analysis.toml.",
                 )
-        outcome, self._positive = outcome_column(plan), positive_categories(plan)
-        is_grouped = outcome and (self._positive or 1 < len(outcome.allowed_values) <= MAX_OUTCOME_GROUPS)
-        self._outcome = outcome if is_grouped else None
+        self._outcome, self._positive = _find_grouping(plan)
+        self._selector = RowSelector(plan, "cohort")
         if self._outcome:
             definitions = [self._outcome, *(column for column in definitions if column != self._outcome)]
         if not definitions:
@@ -116,6 +119,7 @@ class CohortAnalysis(Analysis[CohortResult]):
             "site_counts": ((sites, self._cell_count), count),
             "site_numbers": ((sites, numeric, 6), WIDE_RANGE_FIXED_POINT_FORMAT),
             "site_signs": ((sites, len(self._definitions), 2), count),
+            **self._selector.sum_layout(),
         }
 
     def state_shapes(self) -> Mapping[str, tuple[int, ...]]:
@@ -135,6 +139,7 @@ class CohortAnalysis(Analysis[CohortResult]):
                 f"This site has fewer than {site.min_count} rows, so it does not contribute to the cohort table.",
                 "Add rows to the site's table, or take part without this site.",
             )
+        self._selector.select(site)
         for column in self._definitions:
             if column.name not in site.table:
                 raise ConfigError(
@@ -149,6 +154,8 @@ class CohortAnalysis(Analysis[CohortResult]):
     def local_sums(self, site: SiteData, state: NamedArrays) -> NamedArrays:
         step, keys = round(state["step"][0]), np.rint(state["keys"])
         sums = {name: np.zeros(shape) for name, (shape, _) in self.sum_layout().items()}
+        selected = self._selector.select(site)
+        site, sums = replace(site, table=site.table[selected.mask]), sums | selected.sums
         sums["agreeing"][0] = site.shares_by_site
         groups = self._group_masks(site)
         for column in self._columns(state):
@@ -226,7 +233,7 @@ class CohortAnalysis(Analysis[CohortResult]):
             site: A site that contributed to `result`, whether or not it agreed to be described.
             result: The result of this analysis.
         """
-        warnings = []
+        site, warnings = replace(site, table=site.table[self._selector.select(site).mask]), []
         for column in result.columns:
             summary = result.overall.columns[column.definition.name]
             median = summary.quartiles[1] if summary.quartiles else 0.0
@@ -269,7 +276,7 @@ class CohortAnalysis(Analysis[CohortResult]):
             edges = round(low) and quantiles.choose_histogram_edges(
                 quantiles.from_key(low), quantiles.from_key(high), integers=integers
             )
-            yield CohortColumn(column, edges=edges or (), has_few_values=has_few_values)
+            yield CohortColumn(column, edges=edges or (), has_few_values=has_few_values, has_integers=integers)
 
     def _cell_codes(self, site: SiteData, column: CohortColumn) -> NDArray[np.int64]:
         cells = self._cells[column.definition.name]
@@ -356,9 +363,10 @@ class CohortAnalysis(Analysis[CohortResult]):
         return GroupSummary(rows, summaries)
 
     def _build_result(self, state: NamedArrays, totals: NamedArrays) -> CohortResult:
+        overall = self._summarize_group(state, totals, 0)
         return CohortResult(
             tuple(self._columns(state)),
-            self._summarize_group(state, totals, 0),
+            overall,
             self._outcome.name if self._outcome else None,
             tuple(self._summarize_group(state, totals, group) for group in range(1, self._groups)),
             {site: self._summarize_site(state, totals, site) for site in np.flatnonzero(totals["site_rows"]).tolist()},
@@ -369,7 +377,23 @@ class CohortAnalysis(Analysis[CohortResult]):
                 for column, (sign, ratio) in zip(self._definitions, signs, strict=True)
                 if sign
             ),
+            flow=self._selector.read_flow(totals, overall.rows),
         )
+
+
+def _find_grouping(plan: AnalysisPlan) -> tuple[ColumnDefinition | None, tuple[str, ...]]:
+    """Return the column by which the table is split, and any of its categories that form one group of events."""
+    if not (by := plan.settings.cohort and plan.settings.cohort.by):
+        outcome, positive = outcome_column(plan), positive_categories(plan)
+        is_grouped = outcome and (positive or 1 < len(outcome.allowed_values) <= MAX_OUTCOME_GROUPS)
+        return outcome if is_grouped else None, positive
+    column = find_categorical_column(plan, by, "cohort.by")
+    if len(column.allowed_values) > MAX_CHOSEN_GROUPS:
+        raise ConfigError(
+            f"The setting `cohort.by` names the column {by!r}, which has more than {MAX_CHOSEN_GROUPS} categories.",
+            "Combine categories in data.toml, or choose another column.",
+        )
+    return column, ()
 
 
 def _bins(column: CohortColumn) -> int:

@@ -1,9 +1,10 @@
-"""The result of the cohort analysis. Its values are not suppressed, so publish them only through `statistics.report`."""
+"""The result of the cohort analysis. Its values are not redacted, so publish them only through `statistics.report`."""
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 
 from swarmp2p.ml.tabular.data_dictionary import ColumnDefinition
+from swarmp2p.statistics.analyses.regression_result import RowFlow
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,6 +41,7 @@ class CohortColumn:
     """The edges between the bins of a numeric column. A bin includes its lower edge, and the outer bins are open."""
     has_few_values: bool = False
     """Whether a numeric column has so few distinct values that its mean and standard deviation could reveal counts."""
+    has_integers: bool = False
 
     @property
     def is_counted(self) -> bool:
@@ -72,3 +74,4 @@ class CohortResult:
     """The number of sites that agreed to be described. If one or two sites did not agree, `by_site` is still empty."""
     warnings: tuple[CodingWarning, ...] = ()
     """The warnings of the sites that agreed to be described."""
+    flow: RowFlow = field(kw_only=True)

@@ -1,14 +1,12 @@
-"""Bounds on the counts that a model's coefficients can reveal, although no site sends those counts.
+"""Lower bounds on the counts behind a numeric predictor with two values, such as 0 and 1, which no site sends.
 
 They follow from the columns' moments and from the information matrix, so they need no further sums.
 """
 
 import math
 from collections.abc import Mapping, Sequence
-from itertools import combinations
 
 import numpy as np
-from scipy import special
 
 from swarmp2p.statistics.analyses.regression_fit import Standardization
 from swarmp2p.statistics.analyses.regression_result import Term
@@ -44,7 +42,7 @@ def bound_cox_counts(
     return {
         term.column: _round_up(float(np.nan_to_num(information[index] - abs(scores[index]))))
         for index, term in enumerate(terms)
-        if term.category is None and count_two_values(rows, moments[:, index])
+        if _is_numeric(term) and count_two_values(rows, moments[:, index])
     }
 
 
@@ -54,10 +52,9 @@ def bound_regression_counts(
     terms: Sequence[Term],
     moments: FloatArray,
     scales: Standardization,
-    coefficients: FloatArray,
     likelihood: LogLikelihoodWithDerivatives,
-) -> tuple[dict[str, int], dict[tuple[str, str], int]]:
-    """Return the attributes `two_valued` and `smallest_cells` of a `RegressionResult`.
+) -> dict[str, int]:
+    """Return the attribute `two_valued` of a `RegressionResult`.
 
     Args:
         family: "logistic", "linear" or "poisson".
@@ -65,45 +62,35 @@ def bound_regression_counts(
         terms: The columns of the design matrix, beginning with the intercept.
         moments: The sums of those columns and of their squares, with the outcome last.
         scales: The columns' centers and scales.
-        coefficients: The coefficients of the standardized columns.
-        likelihood: The likelihood at those coefficients, without a penalty.
+        likelihood: The likelihood of the standardized columns at the estimates, without a penalty.
     """
-    rows, identity = round(moments[0, 0]), np.eye(len(terms))
-    # Each row of `originals` expresses an original column by the standardized ones, and so does each level's indicator.
-    originals = np.diag(scales.scale) + np.outer(scales.center, identity[0])
+    rows, identity, two_valued = round(moments[0, 0]), np.eye(len(terms)), {}
     unit = scales.outcome_scale if family == "poisson" else 1.0
-    information, gradient, slopes = (
-        unit * likelihood.information,
-        unit * likelihood.gradient,
-        coefficients / scales.scale,
-    )
-    intercept = float(coefficients[0] - slopes @ scales.center + math.log(unit))
-    two_valued, indicators, effects = {}, {}, {}
+    information, gradient = unit * likelihood.information, unit * likelihood.gradient
     if outcomes := count_two_values(rows, moments[:, -1]):
         two_valued[outcome] = min(outcomes[1], rows - outcomes[1])
-    for name in dict.fromkeys(term.column for term in terms[1:]):
-        indices = [index for index, term in enumerate(terms) if index and term.column == name]
-        is_numeric = bool(name) and terms[indices[0]].category is None
-        values = count_two_values(rows, moments[:, indices[0]]) if is_numeric else (0, 0)
-        if values is None:
-            continue
-        low, count = values
-        others = originals[indices] - low * identity[0]
-        indicators[name] = np.vstack([identity[0] - others.sum(0), others])
-        effects[name] = np.r_[0.0, slopes[indices]] + low * slopes[indices[0]]
-        if is_numeric:
-            two_valued[name] = min(
+    for index, term in enumerate(terms):
+        if _is_numeric(term) and (values := count_two_values(rows, moments[:, index])):
+            low, count = values
+            # The indicator of the higher value, as a combination of the standardized columns.
+            high = scales.scale[index] * identity[index] + (scales.center[index] - low) * identity[0]
+            two_valued[term.column] = min(
                 _bound_events(family, size, float(level @ information @ level), float(level @ gradient))
-                for size, level in zip((rows - count, count), indicators[name], strict=True)
+                for size, level in ((rows - count, identity[0] - high), (count, high))
             )
-    if len(indicators) < len({term.column for term in terms[1:]}):
-        return two_valued, {}
-    cells = {}
-    for first, second in combinations(indicators, 2):
-        weights = indicators[first] @ information @ indicators[second].T
-        sizes = weights / _find_largest_weights(family, intercept, effects, first, second)
-        cells[first, second] = _round_up(float(sizes[weights > _TOLERANCE].min(initial=rows)))
-    return two_valued, cells
+    return two_valued
+
+
+def limit_support(terms: Sequence[Term], support: Sequence[int], two_valued: Mapping[str, int]) -> list[int]:
+    """Lower each term's `support` to the bounds of its two-valued columns."""
+    return [
+        min(count, *(two_valued.get(part.column, count) for part in term.parts or [term]))
+        for term, count in zip(terms, support, strict=True)
+    ]
+
+
+def _is_numeric(term: Term) -> bool:
+    return bool(term.column) and term.category is None and not term.parts
 
 
 def _bound_events(family: str, rows: int, weight: float, score: float) -> int:
@@ -114,19 +101,6 @@ def _bound_events(family: str, rows: int, weight: float, score: float) -> int:
         return min(rows, round(weight + score))
     # The sum of p(1 - p) is largest if all risks are equal, which limits how few events or non-events are expected.
     return _round_up(rows / 2 - math.sqrt(max(0.0, rows**2 / 4 - weight * rows)) - abs(score))
-
-
-def _find_largest_weights(
-    family: str, intercept: float, effects: Mapping[str, FloatArray], first: str, second: str
-) -> FloatArray:
-    """Return the largest weight that a row can have in the information matrix, for each cell of two predictors' table."""
-    base = intercept + np.add.outer(effects[first], effects[second])
-    others = [values for name, values in effects.items() if name not in (first, second)]
-    lowest, highest = base + sum(values.min() for values in others), base + sum(values.max() for values in others)
-    if family == "logistic":
-        nearest = np.clip(0.0, lowest, highest)
-        return np.asarray(special.expit(nearest) * special.expit(-nearest))
-    return np.asarray(np.exp(highest) if family == "poisson" else np.ones_like(base))
 
 
 def _round_up(bound: float) -> int:

@@ -1,23 +1,24 @@
-"""The predictors of a model: their design matrix, the complete rows, and the sizes of their categories."""
+"""The predictors of a model: their design matrix and the sizes of their categories."""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
+from functools import reduce
+from itertools import product
 from typing import TypeAlias
 
 import numpy as np
 import pandas as pd
-from numpy.typing import NDArray
-from scipy import special
 
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.ml.tabular.data_dictionary import ColumnDefinition
-from swarmp2p.statistics.analyses.analysis import AnalysisPlan, SiteData
-from swarmp2p.statistics.analyses.outcome import category_codes, category_names, find_column
-from swarmp2p.statistics.analyses.regression_result import Coefficient, Estimate, GroupSize, ModelWarning, Term
+from swarmp2p.statistics.analyses.analysis import AnalysisPlan
+from swarmp2p.statistics.analyses.factors import Categorical, Effect, name_effect
+from swarmp2p.statistics.analyses.formula import Formula
+from swarmp2p.statistics.analyses.outcome import BoolArray, category_names, find_column, read_values
+from swarmp2p.statistics.analyses.regression_result import Coefficient, GroupSize, ModelWarning, Term
 from swarmp2p.statistics.survival.fixed_point_sums import WIDE_RANGE_FIXED_POINT_FORMAT, FixedPointFormat, FloatArray
 from swarmp2p.statistics.survival.learner import NamedArrays, TensorShapesAndFormats
 
-BoolArray: TypeAlias = NDArray[np.bool_]
 CategorySizes: TypeAlias = Mapping[str, Mapping[str, GroupSize]]
 
 MIN_ROWS_PER_PARAMETER = 3
@@ -32,66 +33,75 @@ class Design:
     """The terms of a model's predictors, without an intercept or site effects.
 
     Args:
-        plan: The plan whose data dictionary defines the columns.
-        predictors: The names of the predictors.
-        section: The section of `analysis.toml` that lists them, for error messages.
+        formula: The model's effects and offset.
+        section: The model's table in `analysis.toml`, for error messages.
         outcomes: The names of the columns that the model predicts.
 
     Raises:
-        ConfigError: If a column cannot be a predictor.
+        ConfigError: If the model repeats a predictor, or uses an outcome as one.
     """
 
-    def __init__(self, plan: AnalysisPlan, predictors: Sequence[str], section: str, outcomes: Sequence[str]) -> None:
-        setting = f"{section}.predictors"
-        self.columns = [find_column(plan, name, setting) for name in predictors]
+    def __init__(self, formula: Formula, section: str, outcomes: Sequence[str]) -> None:
+        factors = [effect[0] for effect in formula.effects if len(effect) == 1] + (
+            [formula.offset] if formula.offset else []
+        )
+        names = [factor.name for factor in factors]
+        for factor in factors:
+            if factor.column.name in outcomes or names.count(factor.name) > 1:
+                raise ConfigError(
+                    f"A model under [{section}] in analysis.toml lists the column {factor.column.name!r}, which the "
+                    f"model already uses.",
+                    "Write each predictor in only one way, and do not list the outcome.",
+                )
+        self.formula, self.columns = formula, [*dict.fromkeys(factor.column for factor in factors)]
+        self._categorical = [factor for factor in factors if isinstance(factor, Categorical)]
         self.terms: list[Term] = []
-        for column in self.columns:
-            categories = category_names(column)
-            if column.name in outcomes or predictors.count(column.name) > 1:
-                raise ConfigError(
-                    f"The setting `{setting}` in analysis.toml lists the column {column.name!r}, which the model "
-                    f"already uses.",
-                    "List each predictor once, and do not list the outcome.",
-                )
-            if not column.is_numeric and len(categories) < 2:
-                raise ConfigError(
-                    f"The predictor {column.name!r} is neither numeric nor has two or more categories.",
-                    f"List its categories in data.toml, or remove it from `{setting}` in analysis.toml.",
-                )
-            indicators = [Term(column.name, category, categories[0]) for category in categories[1:]]
-            self.terms += indicators or [Term(column.name)]
-        self._categorical = [column for column in self.columns if category_names(column)]
+        self.effect_by_term: list[Effect] = []
+        for effect in formula.effects:
+            for parts in product(*(factor.terms() for factor in effect)):
+                self.terms.append(Term(":".join(part.column for part in parts), parts=parts) if parts[1:] else parts[0])
+                self.effect_by_term.append(effect)
 
     def matrix(self, table: pd.DataFrame, complete: BoolArray, leading_columns: int = 0) -> FloatArray:
         """Return the design matrix of the `complete` rows, preceded by `leading_columns` columns of zeros."""
-        x, position = np.zeros((complete.sum(), leading_columns + len(self.terms)), order="F"), leading_columns
-        for column in self.columns:
-            values, categories = read_values(table, column)[complete, None], len(category_names(column))
-            block = values == np.arange(1, categories) if categories else values
-            x[:, position : position + block.shape[1]] = block
-            position += block.shape[1]
+        x = np.zeros((complete.sum(), leading_columns + len(self.terms)), order="F")
+        blocks = ([factor.evaluate(table, complete).T for factor in effect] for effect in self.formula.effects)
+        for position, parts in enumerate((parts for block in blocks for parts in product(*block)), leading_columns):
+            x[:, position] = reduce(np.multiply, parts)
         return x
+
+    def offset(self, table: pd.DataFrame, complete: BoolArray) -> FloatArray:
+        """Return the part of the `complete` rows' linear predictor that has no coefficient."""
+        return self.formula.offset.evaluate(table, complete)[:, 0] if self.formula.offset else np.zeros(complete.sum())
+
+    def group_by_effect(self, coefficients: Sequence[Coefficient]) -> dict[str, list[int]]:
+        """Return the positions of the coefficients that have an estimate, by the name of their effect."""
+        positions: dict[str, list[int]] = {}
+        for index, (effect, coefficient) in enumerate(zip(self.effect_by_term, coefficients, strict=True)):
+            if coefficient.estimate:
+                positions.setdefault(name_effect(effect), []).append(index)
+        return positions
 
     def sum_layout(self) -> TensorShapesAndFormats:
         """Return the layout of the sums that `count_categories` returns."""
         return {
-            f"categories.{index}": ((2, len(category_names(column))), GROUP_SIZE_FORMAT)
-            for index, column in enumerate(self._categorical)
+            f"categories.{index}": ((2, len(factor.categories)), GROUP_SIZE_FORMAT)
+            for index, factor in enumerate(self._categorical)
         }
 
     def count_categories(self, table: pd.DataFrame, complete: BoolArray, events: FloatArray) -> NamedArrays:
         """Return the numbers of rows and events in each category, given the `events` of each of the `complete` rows."""
         sums = {}
-        for (name, (shape, _)), column in zip(self.sum_layout().items(), self._categorical, strict=True):
-            codes = category_codes(table, column)[complete].astype(np.intp)
+        for (name, (shape, _)), factor in zip(self.sum_layout().items(), self._categorical, strict=True):
+            codes = factor.codes(table, complete)
             sums[name] = np.array([np.bincount(codes, weights, shape[1]) for weights in (None, events)], np.float64)
         return sums
 
     def category_sizes(self, totals: NamedArrays, *, has_events: bool = True) -> CategorySizes:
         """Return the size of each category, given the totals of all sites' `count_categories`."""
         return {
-            column.name: dict(zip(category_names(column), read_sizes(totals[name], has_events=has_events), strict=True))
-            for name, column in zip(self.sum_layout(), self._categorical, strict=True)
+            factor.name: dict(zip(factor.categories, read_sizes(totals[name], has_events=has_events), strict=True))
+            for name, factor in zip(self.sum_layout(), self._categorical, strict=True)
         }
 
     def resolve_empty_categories(self, sizes: CategorySizes) -> tuple[list[Term], BoolArray, list[ModelWarning]]:
@@ -117,13 +127,8 @@ class Design:
                     f"No complete row has the category {category!r} of the column {term.column!r}, so that category has "
                     f"no coefficient. The reference category is {reference!r}."
                 )
-                warnings.append(ModelWarning(text, column=term.column, reveals_small_count=True))
+                warnings.append(ModelWarning(text, column=term.column))
         return terms, np.array(used), warnings
-
-
-def read_values(table: pd.DataFrame, column: ColumnDefinition) -> FloatArray:
-    """Return a column's numbers or category codes, with NaN for a missing value."""
-    return category_codes(table, column) if category_names(column) else np.asarray(table[column.name], np.float64)
 
 
 def read_events(table: pd.DataFrame, column: ColumnDefinition, positive: Sequence[str], rows: BoolArray) -> FloatArray:
@@ -154,26 +159,9 @@ def find_categorical_column(plan: AnalysisPlan, name: str, setting: str) -> Colu
     if not category_names(column):
         raise ConfigError(
             f"The setting `{setting}` in analysis.toml names the column {name!r}, which has no categories.",
-            "Choose a categorical or Boolean column, or list the column's categories in data.toml.",
+            'Choose a categorical or Boolean column, or give this one type = "string" and `categories` in data.toml.',
         )
     return column
-
-
-def find_complete_rows(site: SiteData, columns: Sequence[ColumnDefinition], section: str) -> BoolArray:
-    """Return which rows have a value in all `columns`, or raise `ConfigError` if they are too few to contribute."""
-    present = {column.name: ~np.isnan(read_values(site.table, column)) for column in columns}
-    complete: BoolArray = np.logical_and.reduce([*present.values()])
-    if complete.sum() >= max(1, site.min_count):
-        return complete
-    problem = f"This site has fewer than {site.min_count} complete rows for [{section}], so it does not contribute."
-    if complete.all():
-        raise ConfigError(problem, "Add rows, or run the analysis without this site.")
-    sparsest = min(present, key=lambda name: int(present[name].sum()))
-    raise ConfigError(
-        f"{problem} The column {sparsest!r} has {'the most missing' if present[sparsest].any() else 'no'} values here.",
-        "If the site's table has the column under another name, map it in own.toml. Otherwise, run the analysis "
-        "without this site or without that column.",
-    )
 
 
 def sum_moments(x: FloatArray, names: Sequence[str]) -> FloatArray:
@@ -194,7 +182,7 @@ def require_enough_rows(rows: float, parameters: int, whose: str) -> None:
     if rows < MIN_ROWS_PER_PARAMETER * parameters:
         raise ConfigError(
             f"A model with {parameters} parameters needs at least {MIN_ROWS_PER_PARAMETER * parameters} complete rows "
-            f"{whose}, but there are fewer.",
+            f"{whose}, but there are fewer. A patient's rows count as one.",
             "Use fewer predictors, or combine categories in data.toml.",
         )
 
@@ -229,7 +217,7 @@ def warn_of_collinear_term(term: Term) -> ModelWarning:
     return ModelWarning(text, column=term.column or None)
 
 
-def warn_of_few_events(events: int, parameters: int, min_count: int) -> list[ModelWarning]:
+def warn_of_few_events(events: int, parameters: int) -> list[ModelWarning]:
     """Return a warning if the events are too few for reliable estimates of the parameters."""
     if events >= MIN_EVENTS_PER_PARAMETER * parameters:
         return []
@@ -237,24 +225,4 @@ def warn_of_few_events(events: int, parameters: int, min_count: int) -> list[Mod
         f"The model has fewer than {MIN_EVENTS_PER_PARAMETER} events (or, if those are rarer, non-events) per "
         f"coefficient, so its estimates may be biased and its apparent performance too optimistic."
     )
-    return [ModelWarning(text, reveals_small_count=events < min_count)]
-
-
-def make_coefficient(term: Term, value: float, error: float | None, degrees: int | None = None) -> Coefficient:
-    """Return a coefficient with its Wald interval and test.
-
-    Args:
-        term: The coefficient's term.
-        value: The estimate, or NaN if there is none.
-        error: The standard error, or None if no interval is valid.
-        degrees: The degrees of freedom of Student's t distribution, or None for the normal distribution.
-    """
-    if np.isnan(value):
-        return Coefficient(term, None)
-    if not error:
-        return Coefficient(term, Estimate(value))
-    statistic = -abs(value / error)
-    quantile = special.ndtri(0.975) if degrees is None else special.stdtrit(degrees, 0.975)
-    tail = special.ndtr(statistic) if degrees is None else special.stdtr(degrees, statistic)
-    half_width = float(quantile) * error
-    return Coefficient(term, Estimate(value, value - half_width, value + half_width), error, 2 * float(tail))
+    return [ModelWarning(text)]

@@ -7,7 +7,7 @@ from swarmp2p.common.statistics_program import ANALYSIS_FILE, BUILTIN_SCRIPT
 from swarmp2p.common.toml_output import toml_string
 from swarmp2p.control.terms.summary import SWARM_PURPOSE_PLACEHOLDER_PREFIX
 from swarmp2p.ml.tabular.data_dictionary import DataDictionary, parse_data_dictionary_text
-from swarmp2p.statistics.analyses.settings import obvious_event
+from swarmp2p.statistics.analyses.settings import obvious_event, suggests_censoring
 
 StatisticsScope: TypeAlias = Literal["cohort", "all"]
 DEFAULT_MAX_ROUNDS = 200
@@ -30,13 +30,19 @@ timing.collect_timeout = 30
 _COHORT = """\
 # The analyses that all sites compute together. Delete a [section] to skip that analysis.
 # See docs/guides/results/statistics.md for all keys. The columns are defined in data.toml.
-{outcome}
+{version}{outcome}
 # The smallest count that the report shows. Each site can require more with minCount in its own.toml.
 min_count = 10
-
+{patients}
 # Counts, missing values, means, quartiles and histograms ("Table 1").
 [cohort]
 # columns = {columns}
+# The column by which the table is split. The default is the outcome.
+# by = "treatment"
+"""
+_PATIENTS = """\
+# If patients have several rows, use each one's "first" row, or "cluster" the models' standard errors by patient.
+# repeated_patients = "first"
 """
 _REGRESSION = """\
 [regression]
@@ -44,6 +50,9 @@ _REGRESSION = """\
 family = "{family}"
 # Rows that lack the outcome or any of these columns are left out.
 predictors = {predictors}
+# Instead of `predictors`, you can write one `formula`, or several named ones:
+# models.unadjusted = "treatment"
+# models.adjusted = "C(treatment, ref='placebo') * sex + I(age / 10) + log(crp) + rcs(bmi, [20, 25, 30])"
 # The next two settings reveal each site's own sums to the other sites.
 site_effects = false
 leave_one_site_out = false
@@ -52,11 +61,12 @@ _SURVIVAL = """\
 # Kaplan-Meier curves and a Cox model. Times are rounded up to multiples of `interval`, and censored at `horizon`.
 # [survival]
 # time = "months"
-# event = "died"
+# event = "died"  # Unless it is 1 or yes for an event, and 0 or no otherwise, also set `event_value`.
 # interval = 1
 # horizon = 60
 # groups = "treatment"
-# predictors = ["age", "treatment"]
+# models.unadjusted = "treatment"
+# models.adjusted = "treatment + I(age / 10)"
 """
 
 
@@ -89,10 +99,13 @@ def _draft_analysis(dictionary: DataDictionary, scope: StatisticsScope) -> str:
     outcome = f"outcome = {toml_string(label.name)}" if label else '# outcome = "COLUMN"'
     if len(categories) > 1:
         # Only a person can tell which of several categories are events.
-        event = obvious_event(categories)
+        event = None if suggests_censoring(dictionary.label) else obvious_event(categories)
         setting = f"positive = {_list([event])}" if event else f"# positive = {_list([*categories[1:]])}"
         outcome += f"\n# The categories that count as the event.\n{setting}"
-    text = _COHORT.format(outcome=outcome, columns=_list(usable))
+    version = "version = 2\n" * (scope == "all")  # A cohort table alone stays open to sites that read only version 1.
+    text = _COHORT.format(
+        version=version, patients=_PATIENTS * bool(dictionary.patient_id), outcome=outcome, columns=_list(usable)
+    )
     if scope == "cohort":
         return text
     predictors = [name for name in usable if name != dictionary.label]

@@ -67,7 +67,9 @@ class StatisticsLearner:
             )
         for analysis in self._format.analyses.values():
             analysis.check_site(site)
-        self._facts = SiteFacts(name, site.min_count, _fingerprint(site, secret))
+        ordered = files.settings.repeated_patients != "refuse"
+        hashed = site if ordered else replace(site, table=site.table.drop(columns=files.dictionary.patient_id or []))
+        self._facts = SiteFacts(name, site.min_count, _fingerprint(hashed, secret, ordered=ordered))
         self._record = record
         self._weights: Mapping[str, Any] = self._format.blank_model()
         self._round, self._is_update_due, self._last_warning = self._format.decode_model(self._weights), False, ""
@@ -147,7 +149,7 @@ class StatisticsLearner:
 def read_statistics(model: WeightsOrPath) -> StatisticsResults:
     """Read the results of built-in analyses from a swarm's last model. This needs no site's data.
 
-    The results are exact, and small counts are not suppressed. Publish only the output of `swarmp2p report`.
+    The results are exact, and small counts are not redacted. Publish only the output of `swarmp2p report`.
 
     Args:
         model: The model's tensors, or the path of its file, such as `best_model.safetensors`.
@@ -188,12 +190,14 @@ def _collect_results(model_format: StatisticsModelFormat, merged: MergedRound) -
         max(plan.settings.min_count, *(site.min_count for site in merged.sites)),
         plan.sites >= MIN_SITES_FOR_SECURE_AGGREGATION,
         errors=errors,
-        **results,
+        models={key: result for key, result in results.items() if ":" in key},
+        **{key: result for key, result in results.items() if ":" not in key},
     )
 
 
-def _fingerprint(site: SiteData, secret: bytes) -> int:
-    """Hash a site's rows, in any order, and its disclosure settings."""
-    rows = np.sort(pd.util.hash_pandas_object(site.table, index=False).to_numpy())
+def _fingerprint(site: SiteData, secret: bytes, *, ordered: bool) -> int:
+    """Hash a site's rows and disclosure settings. Their order matters only if it decides a patient's first row."""
+    rows = pd.util.hash_pandas_object(site.table, index=False).to_numpy()
+    rows = rows if ordered else np.sort(rows)
     settings = f"{site.min_count} {site.shares_by_site} ".encode()
     return int.from_bytes(hashlib.sha256(secret + settings + rows.tobytes()).digest()) % (1 << FINGERPRINT_BITS)

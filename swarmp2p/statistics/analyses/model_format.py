@@ -8,6 +8,8 @@
 | `SECTION.state.NAME`, `SECTION.sums.NAME` | An analysis's state, and the sums that were computed for it |
 | `check` | A checksum of all tensors except `plan` |
 
+The section of a named model is `regression:NAME` or `survival:NAME`.
+
 All numbers are fixed-point digits, so that their totals can be recovered exactly from the mean that a swarm computes.
 """
 
@@ -25,6 +27,8 @@ from swarmp2p.core.untrusted_json import parse_untrusted_json
 from swarmp2p.ml.merge.mean_kernels import MAX_MERGE_INPUTS
 from swarmp2p.statistics.analyses.analysis import Analysis, AnalysisPlan
 from swarmp2p.statistics.analyses.cohort import CohortAnalysis
+from swarmp2p.statistics.analyses.cox import CoxAnalysis
+from swarmp2p.statistics.analyses.formula import read_formula, require_few_transformations
 from swarmp2p.statistics.analyses.plan_file import AnalysisFiles
 from swarmp2p.statistics.analyses.regression import RegressionAnalysis
 from swarmp2p.statistics.analyses.survival import SurvivalAnalysis
@@ -42,7 +46,7 @@ from swarmp2p.statistics.survival.fixed_point_sums import (
 )
 from swarmp2p.statistics.survival.learner import MAX_MODEL_UPDATE_BYTES, AnalysisProgress, NamedArrays
 
-FORMAT_NAME, FORMAT_VERSION = "statistics", 1
+FORMAT_NAME, FORMAT_VERSION = "statistics", 2
 MAX_SITE_NAME_BYTES = 160
 FINGERPRINT_BITS = 30
 _BYTE_FORMAT = FixedPointFormat(1, 0)
@@ -96,7 +100,7 @@ class StatisticsModelFormat:
         if not (isinstance(sites, int) and 1 <= sites <= MAX_MERGE_INPUTS):
             raise ConfigError(f"Invalid number of sites: {sites!r:.60}.", f"Use 1 to {MAX_MERGE_INPUTS} sites.")
         self.files, self.plan = files, AnalysisPlan(files.settings, files.dictionary, sites)
-        self.analyses = {section: _ANALYSIS_BY_SECTION[section](self.plan) for section in files.sections}
+        self.analyses = create_analyses(self.plan)
         self._layout: dict[str, tuple[tuple[int, ...], FixedPointFormat]] = {
             "sites.facts": ((sites, 3), COUNT_FIXED_POINT_FORMAT),
             "sites.names": ((sites, MAX_SITE_NAME_BYTES), _BYTE_FORMAT),
@@ -114,7 +118,7 @@ class StatisticsModelFormat:
                 f"Each site would send {size / 2**30:.1f} GiB per round, which exceeds the size limit.",
                 "Use fewer columns, categories or time points in analysis.toml.",
             )
-        fields = {"format": FORMAT_NAME, "version": FORMAT_VERSION, "sites": sites}
+        fields = {"format": FORMAT_NAME, "version": self.plan.version, "sites": sites}
         text = json.dumps(fields | {"analysis": files.analysis_text, "dictionary": files.dictionary_text}).encode()
         self._plan_tensor = np.frombuffer(text, np.uint8)
 
@@ -254,7 +258,12 @@ class StatisticsModelFormat:
 
     def _require_same_plan(self, weights: Mapping[str, Any]) -> None:
         theirs, own = _read_plan_fields(weights), _read_plan_fields({"plan": self._plan_tensor})
-        subjects = {"sites": "number of sites", "analysis": "analysis.toml", "dictionary": "data.toml"}
+        subjects = {
+            "sites": "number of sites",
+            "analysis": "analysis.toml",
+            "dictionary": "data.toml",
+            "version": "format version",
+        }
         if different := [subject for key, subject in subjects.items() if theirs[key] != own[key]]:
             raise SchemaMismatch(
                 f"The swarm's model was created with another {different[0]} than this site uses.",
@@ -263,13 +272,24 @@ class StatisticsModelFormat:
         require_matching_shapes(self.blank_model(), weights)
 
 
+def create_analyses(plan: AnalysisPlan) -> dict[str, Analysis[Any]]:
+    """Return a plan's analyses by section, or raise `ConfigError` if its settings do not suit its data dictionary."""
+    models = plan.settings.list_models().items()
+    require_few_transformations(read_formula(plan, model, key.partition(":")[0]) for key, model in models)
+    analyses = {}
+    for key, settings in plan.settings.split().items():
+        kind = CoxAnalysis if key.startswith("survival:") else _ANALYSIS_BY_SECTION[key.partition(":")[0]]
+        analyses[key] = kind(replace(plan, settings=settings))
+    return analyses
+
+
 def _read_plan_fields(weights: Mapping[str, Any]) -> dict[str, Any]:
     try:
         fields = parse_untrusted_json(np.asarray(weights["plan"]).tobytes())
     except (KeyError, ValueError):
         fields = None
     if isinstance(fields, dict) and fields.get("format") == FORMAT_NAME:
-        if fields.get("version") != FORMAT_VERSION:
+        if fields.get("version") not in range(1, FORMAT_VERSION + 1):
             raise SchemaMismatch(
                 f"This model of built-in analyses has the unsupported format version {fields.get('version')!r:.20}.",
                 "Install the release of swarmp2p that the other sites use.",

@@ -1,15 +1,19 @@
 """The outcome column of an analysis, and lookups of columns in the data dictionary."""
 
 import difflib
+from typing import TypeAlias
 
 import numpy as np
 import pandas as pd
+from numpy.typing import NDArray
 
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.ml.tabular.data_dictionary import ColumnDefinition
 from swarmp2p.statistics.analyses.analysis import AnalysisPlan
 from swarmp2p.statistics.analyses.settings import obvious_event
 from swarmp2p.statistics.survival.fixed_point_sums import FloatArray
+
+BoolArray: TypeAlias = NDArray[np.bool_]
 
 
 def find_column(plan: AnalysisPlan, name: str, setting: str) -> ColumnDefinition:
@@ -55,3 +59,21 @@ def category_codes(table: pd.DataFrame, column: ColumnDefinition) -> FloatArray:
 def category_names(column: ColumnDefinition) -> tuple[str, ...]:
     """Return the categories of a categorical or Boolean column, beginning with the reference category."""
     return ("no", "yes") if column.type == "boolean" else column.categories
+
+
+def find_category(column: ColumnDefinition, value: str | int, setting: str) -> str:
+    """Return the category that `setting` names, or raise `ConfigError`. A Boolean's may also be written as 0 and 1."""
+    categories, name = category_names(column), str(value)
+    if column.type == "boolean":
+        name = {"0": "no", "false": "no", "1": "yes", "true": "yes"}.get(name.lower(), name)
+    if name not in categories:
+        raise ConfigError(
+            f"`{setting}` is {value!r:.60}, which is not a category of the column {column.name!r}.",
+            f"Choose from: {', '.join(categories):.300}." if categories else "List its `categories` in data.toml.",
+        )
+    return name
+
+
+def read_values(table: pd.DataFrame, column: ColumnDefinition) -> FloatArray:
+    """Return a column's numbers or category codes, with NaN for a missing value."""
+    return category_codes(table, column) if category_names(column) else np.asarray(table[column.name], np.float64)

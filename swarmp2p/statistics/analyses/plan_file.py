@@ -3,6 +3,7 @@
 import difflib
 from collections.abc import Mapping
 from dataclasses import dataclass
+from itertools import takewhile
 from pathlib import Path
 from typing import Self, get_args
 
@@ -14,7 +15,7 @@ from swarmp2p.common.statistics_program import ANALYSIS_FILE
 from swarmp2p.common.terminal import escape_to_single_line
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.ml.tabular.data_dictionary import DataDictionary, parse_data_dictionary
-from swarmp2p.statistics.analyses.settings import AnalysisSettings
+from swarmp2p.statistics.analyses.settings import AnalysisSettings, NamedRegression
 
 SECTIONS = ("cohort", "regression", "survival")
 """The tables of `analysis.toml` that each request one analysis."""
@@ -40,7 +41,13 @@ class AnalysisFiles:
         """
         content = parse_toml(dictionary_text, DATA_DICTIONARY_FILE, _SYNTAX_HINT)
         dictionary = parse_data_dictionary(content, Path(DATA_DICTIONARY_FILE))
-        return cls(analysis_text, dictionary_text, _parse_settings(analysis_text), dictionary)
+        settings = _parse_settings(analysis_text)
+        if settings.repeated_patients != "refuse" and not dictionary.patient_id:
+            raise ConfigError(
+                f"{ANALYSIS_FILE} sets `repeated_patients`, but {DATA_DICTIONARY_FILE} names no patient identifier.",
+                f'Add patientId = "COLUMN" at the top of {DATA_DICTIONARY_FILE}.',
+            )
+        return cls(analysis_text, dictionary_text, settings, dictionary)
 
     @classmethod
     def from_program(cls, files: Mapping[str, bytes]) -> Self:
@@ -69,7 +76,7 @@ class AnalysisFiles:
 
 def _parse_settings(text: str) -> AnalysisSettings:
     content = parse_toml(text, ANALYSIS_FILE, _SYNTAX_HINT)
-    if content.get("version", 1) != 1:
+    if content.get("version", 1) not in (1, 2):
         raise ConfigError(
             f"{ANALYSIS_FILE} has the unsupported format version {content['version']!r:.20}.",
             "Install the release of swarmp2p that its author uses.",
@@ -82,20 +89,37 @@ def _parse_settings(text: str) -> AnalysisSettings:
         raise ConfigError(
             f"{ANALYSIS_FILE} requests no analysis.", "Add at least one of [cohort], [regression] and [survival]."
         )
+    if settings.regression and not (settings.regression.has_model or settings.regression.models):
+        raise ConfigError(
+            f"{ANALYSIS_FILE} has no model under [regression].", "Set `formula`, `predictors` or `models`."
+        )
+    for name, table in (("regression", settings.regression), ("survival", settings.survival)):
+        if table and table.predictors and table.formula:
+            raise ConfigError(
+                f"{ANALYSIS_FILE} has both `predictors` and `formula` under [{name}].", "Remove one of them."
+            )
     return settings
 
 
 def _explain_invalid_settings(error: ValidationError) -> ConfigError:
     # A misspelled key also makes a required key appear to be missing, so it is reported first.
     first = min(error.errors(), key=lambda item: item["type"] != "extra_forbidden")
-    *tables, key = (escape_to_single_line(part)[:80] for part in first["loc"] if isinstance(part, str))
-    setting = f"`{key}`" + (f" under [{tables[0]}]" if tables else "")
+    location = takewhile(lambda part: isinstance(part, str), first["loc"])
+    *tables, key = (escape_to_single_line(str(part))[:80] for part in location)
+    if key == "[key]":
+        return ConfigError(
+            f"{ANALYSIS_FILE} has the invalid model name {tables[-1]!r}.",
+            "Use up to 30 lowercase letters, digits and underscores, beginning with a letter.",
+        )
+    setting = f"`{key}`" + (f" under [{'.'.join(tables)}]" if tables else "")
     if first["type"] == "extra_forbidden":
         model: type[BaseModel] = AnalysisSettings
         if tables:
-            model = get_args(model.model_fields[tables[0]].annotation)[0]
+            model = NamedRegression if tables[1:] else get_args(model.model_fields[tables[0]].annotation)[0]
         similar = difflib.get_close_matches(key, model.model_fields, n=1)
         hint = f"Did you mean `{similar[0]}`?" if similar else f"Valid keys: {', '.join(model.model_fields)}."
+        if key in AnalysisSettings.model_fields:
+            hint = "Move it to the top of the file, above the first [table]."
         return ConfigError(f"{ANALYSIS_FILE} has the unknown key {setting}.", hint)
     if first["type"] == "missing":
         return ConfigError(f"{ANALYSIS_FILE} lacks the required key {setting}.", _DOCUMENTATION_HINT)

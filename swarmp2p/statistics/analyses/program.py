@@ -5,13 +5,18 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from swarmp2p.common.extras import require_package_extra_installed
-from swarmp2p.common.project_dir import RESULTS_DIR, TRAINING_SCRIPT_DIR
+from swarmp2p.common.project_dir import DATA_DICTIONARY_FILE, RESULTS_DIR, TRAINING_SCRIPT_DIR
 from swarmp2p.common.statistics_program import SITE_WARNINGS_FILE
 from swarmp2p.common.tracebacks import simplify_user_facing_errors
 from swarmp2p.core.errors import ConfigError
-from swarmp2p.ml.tabular.data_dictionary import DataDictionary, SiteSettings, read_site_settings
+from swarmp2p.ml.tabular.data_dictionary import (
+    DataDictionary,
+    SiteSettings,
+    loaded_data_dictionary_paths,
+    read_site_settings,
+)
 from swarmp2p.sandbox.script_api import get_script_context, take_part
-from swarmp2p.sandbox.script_data import find_project_table, table
+from swarmp2p.sandbox.script_data import find_project_table
 from swarmp2p.statistics.analyses.plan_file import AnalysisFiles
 from swarmp2p.statistics.analyses.swarm_settings import require_allowed_by_site, require_suitable_swarm_settings
 
@@ -58,6 +63,7 @@ def run_statistics() -> None:
     require_statistics_installed()
     from swarmp2p.statistics.analyses.analysis import SiteData
     from swarmp2p.statistics.analyses.learner import StatisticsLearner
+    from swarmp2p.statistics.analyses.site_table import read_site_table, split_site_table
 
     context = get_script_context()
     if context is None or not context.peer_settings:
@@ -66,10 +72,16 @@ def run_statistics() -> None:
             "To analyze only this site's table, run `swarmp2p simulate --members 1` in the project folder.",
         )
     files, path = AnalysisFiles.read(context.folder / TRAINING_SCRIPT_DIR), find_project_table(context.folder)
-    rows, own = table(path), read_table_settings(path, files.dictionary)
+    own = read_table_settings(path, files.dictionary)
     if part := context.peer_settings.get("part"):
+        if part["member"] is None:
+            rows = read_site_table(path, files.dictionary, own)
+        else:
+            parts = split_site_table(path, files.dictionary, own, part["members"], part["partition"], part["seed"])
+            rows, context.parts = [*parts.values()][part["member"]], len(parts)
         index, sites, name, secret = part["member"] or 0, context.parts or 1, f"site {(part['member'] or 0) + 1}", b""
     else:
+        rows = read_site_table(path, files.dictionary, own)
         require_suitable_swarm_settings(context.terms)
         # A trial, which sends nothing, has no position among the sites.
         identity = context.peer_settings.get("site") or {"index": 0, "name": "", "secret": ""}
@@ -78,6 +90,8 @@ def run_statistics() -> None:
         require_allowed_by_site(files.settings, sites, own)
     site = SiteData(rows, index, own.min_count, own.shares_site_statistics, context.terms.f)
     learner = StatisticsLearner(files, site, sites=sites, name=name, secret=secret)
+    dictionary = context.folder / TRAINING_SCRIPT_DIR / DATA_DICTIONARY_FILE
+    loaded_data_dictionary_paths[dictionary.read_bytes()] = dictionary  # As `table()` does, which `take_part` checks.
     take_part(learner)
     if learner.finished:
         warnings = describe_site_differences(learner)

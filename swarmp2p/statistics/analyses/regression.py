@@ -5,8 +5,8 @@ standardized columns, for the model of all sites and for each model that leaves 
 sites also validate the models, and that round yields the result.
 """
 
-from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, replace
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import replace
 
 import numpy as np
 from scipy import special
@@ -16,15 +16,35 @@ from swarmp2p.core.errors import ConfigError, SwarmError
 from swarmp2p.ml.tabular.data_dictionary import ColumnDefinition
 from swarmp2p.statistics.analyses import count_bounds, design
 from swarmp2p.statistics.analyses.analysis import Analysis, AnalysisPlan, SiteData
-from swarmp2p.statistics.analyses.outcome import category_names, outcome_column, positive_categories
-from swarmp2p.statistics.analyses.regression_fit import Fit, Standardization, find_varying_columns, sum_likelihood
-from swarmp2p.statistics.analyses.regression_result import Coefficient, GroupSize, ModelWarning, Term
+from swarmp2p.statistics.analyses.formula import Formula, read_formula
+from swarmp2p.statistics.analyses.inference import make_coefficient, run_wald_tests
+from swarmp2p.statistics.analyses.outcome import (
+    BoolArray,
+    category_names,
+    outcome_column,
+    positive_categories,
+    read_values,
+)
+from swarmp2p.statistics.analyses.patient_counts import PatientCounts, require_no_isolating_term
+from swarmp2p.statistics.analyses.regression_fit import (
+    Fit,
+    SiteRows,
+    Standardization,
+    find_varying_columns,
+    sum_likelihood,
+    sum_scores_by_patient,
+)
+from swarmp2p.statistics.analyses.regression_result import GroupSize, ModelWarning, Term
 from swarmp2p.statistics.analyses.regression_result import RegressionResult as RegressionResult
 from swarmp2p.statistics.analyses.regression_validation import RegressionValidation
+from swarmp2p.statistics.analyses.row_selection import RowSelector, SelectedRows
+from swarmp2p.statistics.analyses.settings import RegressionSettings, obvious_event
 from swarmp2p.statistics.survival.concentration import (
     WITHHELD_SUMS_HINT,
     regression_singles_out_rows,
+    sum_by_patient,
     warn_of_withheld_sums,
+    weights_single_out_rows,
 )
 from swarmp2p.statistics.survival.fixed_point_sums import (
     WIDE_RANGE_FIXED_POINT_FORMAT,
@@ -50,16 +70,6 @@ MAX_ACCEPTABLE_DISPERSION = 1.2
 """The largest dispersion of a Poisson model that causes no warning, however significant it is."""
 
 
-@dataclass(frozen=True, slots=True, eq=False)
-class _SiteRows:
-    """One site's complete rows, and its sums that are the same in every round."""
-
-    complete: design.BoolArray
-    x: FloatArray
-    y: FloatArray
-    constant_sums: NamedArrays
-
-
 class RegressionAnalysis(Analysis[RegressionResult]):
     """The `[regression]` analysis, whose estimates equal those of the pooled complete rows.
 
@@ -80,15 +90,21 @@ class RegressionAnalysis(Analysis[RegressionResult]):
         if settings.leave_one_site_out and plan.sites < 2:
             raise ConfigError("`leave_one_site_out` needs at least two sites.", "Add a site, or remove the setting.")
         self._settings, self._family = settings, settings.family
-        self._outcome, self._positive = _find_outcome(plan, settings.family)
-        self._design = design.Design(plan, settings.predictors, "regression", [self._outcome.name])
+        formula = read_formula(plan, settings, "regression")
+        self._outcome, self._positive = _find_outcome(plan, settings, formula)
+        self._design = design.Design(formula, "regression", [self._outcome.name])
+        self._exposure = formula.offset.column if formula.offset else None
+        self._selector = RowSelector(
+            plan, "regression", [self._outcome, *self._design.columns], can_cluster=True, exposure=self._exposure
+        )
+        self._patients = PatientCounts(self._design, self._family, plan.version)
         self._validation = RegressionValidation(plan, settings)
         # Site effects precede the predictors, so that a predictor that is constant within sites is the one to be dropped.
         self._leading_terms = [Term(), *(Term(site=site) for site in range(1, plan.sites) if settings.site_effects)]
         self._terms = self._leading_terms + self._design.terms
         self._fit_count = 1 + plan.sites * settings.leave_one_site_out
         self._sums_by_site = settings.site_effects or settings.leave_one_site_out
-        self._rows: dict[SiteData, _SiteRows] = {}
+        self._rows: dict[SiteData, SiteRows] = {}
 
     def sum_layout(self) -> TensorShapesAndFormats:
         """Return the shape and fixed-point format of each array that is summed over the sites.
@@ -96,9 +112,16 @@ class RegressionAnalysis(Analysis[RegressionResult]):
         `counts` holds the complete rows, the excluded rows, and the sites without events. `moments` holds the sums of the
         columns and of their squares, with the outcome last. For each fit, `objective` holds the log-likelihood, the sum
         of the squared centered linear predictors, and the number of sites that have withheld their sums.
-        `derivatives` holds the gradient and the upper triangle of the information matrix.
+        `derivatives` holds the gradient and the upper triangle of the information matrix. `score_products` holds the
+        outer products of the patients' gradients, for clustered standard errors.
         """
-        columns = len(self._terms)
+        columns, optional = len(self._terms), dict[str, tuple[int, ...]]()
+        if self._exposure:
+            optional["person_time"] = ()
+        if self._selector.is_clustered and not self._settings.ridge:
+            optional["score_products"] = (columns, columns)
+        if self._settings.site_effects and self.plan.version > 1:
+            optional["site_patients"] = (self._patients.kinds, self.plan.sites)
         return {
             "counts": ((3,), design.GROUP_SIZE_FORMAT),
             "moments": ((2, columns + 1), WIDE_RANGE_FIXED_POINT_FORMAT),
@@ -107,6 +130,9 @@ class RegressionAnalysis(Analysis[RegressionResult]):
             **({"sites": ((2, self.plan.sites), design.GROUP_SIZE_FORMAT)} if self._sums_by_site else {}),
             **self._design.sum_layout(),
             **self._validation.sum_layout(),
+            **self._selector.sum_layout(),
+            **self._patients.sum_layout(),
+            **{name: (shape, WIDE_RANGE_FIXED_POINT_FORMAT) for name, shape in optional.items()},
         }
 
     def state_shapes(self) -> Mapping[str, tuple[int, ...]]:
@@ -123,13 +149,14 @@ class RegressionAnalysis(Analysis[RegressionResult]):
         """Raise `ConfigError` if the site's values are invalid, or its complete rows are too few to contribute."""
         self._read_rows(site)
 
-    def _read_rows(self, site: SiteData) -> _SiteRows:
+    def _read_rows(self, site: SiteData) -> SiteRows:
         if site in self._rows:
             return self._rows[site]
-        complete = design.find_complete_rows(site, [self._outcome, *self._design.columns], "regression")
+        selected = self._selector.select(site)
+        complete = selected.mask
         if self._settings.leave_one_site_out or self.plan.sites < MIN_SITES_FOR_SECURE_AGGREGATION:
             whose = "at each site if the others can see its sums (with `leave_one_site_out`, or below three sites)"
-            design.require_enough_rows(complete.sum(), 1 + len(self._design.terms), whose)
+            design.require_enough_rows(selected.patient_count, 1 + len(self._design.terms), whose)
         y = self._read_outcome(site, complete)
         x = self._design.matrix(site.table, complete, len(self._leading_terms))
         x[:, : len(self._leading_terms)] = [term.site in (None, site.index) for term in self._leading_terms]
@@ -138,20 +165,40 @@ class RegressionAnalysis(Analysis[RegressionResult]):
             design.sum_moments(x, [term.column for term in self._terms]),
             design.sum_moments(y[:, None], [self._outcome.name]),
         )
+        require_no_isolating_term(
+            self._design, site.table, selected, x[:, len(self._leading_terms) :], self.guarded_count(site)
+        )
+        offset = self._read_offset(site, selected)
         sums = {
             "counts": np.array([len(y), len(complete) - len(y), self._family != "linear" and not y.any()], np.float64),
             "moments": np.hstack(moments),
             **self._design.count_categories(site.table, complete, events),
+            **self._patients.local_sums(site.table, selected, events),
+            **selected.sums,
+            **({"person_time": np.exp(offset).sum()} if self._exposure else {}),
         }
         if self._sums_by_site:
             sums["sites"] = np.outer([len(y), events.sum()], np.arange(self.plan.sites) == site.index)
-        self._rows[site] = _SiteRows(complete, x, y, sums)
+        if "site_patients" in self.sum_layout():
+            sums["site_patients"] = np.outer(sums["patients.0"], np.arange(self.plan.sites) == site.index)
+        self._rows[site] = SiteRows(selected, x, y, offset, sums)
         return self._rows[site]
 
-    def _read_outcome(self, site: SiteData, complete: design.BoolArray) -> FloatArray:
-        if self._family == "logistic":
+    def _read_offset(self, site: SiteData, selected: SelectedRows) -> FloatArray:
+        offset = self._design.offset(site.table, selected.mask)
+        if self._exposure and weights_single_out_rows(
+            sum_by_patient(np.exp(offset), selected.patients), self.guarded_count(site)
+        ):
+            raise ConfigError(
+                f"Fewer than {site.min_count} patients have nearly all of this site's person-time.",
+                f"Check the column {self._exposure.name!r} for extreme values.",
+            )
+        return offset
+
+    def _read_outcome(self, site: SiteData, complete: BoolArray) -> FloatArray:
+        if self._positive:
             return design.read_events(site.table, self._outcome, self._positive, complete)
-        y = design.read_values(site.table, self._outcome)[complete]
+        y = read_values(site.table, self._outcome)[complete]
         if self._family == "poisson" and not (
             (y == np.abs(y).round()).all() and design.GROUP_SIZE_FORMAT.can_represent(y.sum())
         ):
@@ -181,31 +228,38 @@ class RegressionAnalysis(Analysis[RegressionResult]):
         y, layout = (rows.y - standardization.outcome_center) / standardization.outcome_scale, self.sum_layout()
         objective, derivatives = np.ma.zeros(layout["objective"][0]), np.ma.zeros(layout["derivatives"][0])
         triangle, validates = np.triu_indices(len(self._terms)), state["validate"] > 0.5
+        clustered = {"score_products": np.zeros(layout["score_products"][0])} if "score_products" in layout else {}
         for index, fit in enumerate(fits):
             is_held_out = index == 1 + site.index
             if (index and fit.failed) or (is_held_out and not validates):
                 continue
             if is_held_out:
-                predictor, is_encodable = standardization.predict(rows.x, fit.coefficients), True
+                predictor, is_encodable = standardization.predict(rows, fit.coefficients), True
             else:
-                likelihood, predictor = sum_likelihood(self._family, rows.x, y, standardization, fit.coefficients)
+                likelihood, predictor = sum_likelihood(self._family, rows, y, standardization, fit.coefficients)
                 objective[index, :2] = likelihood.log, np.square(predictor - fit.coefficients[0]).sum()
                 derivatives[index] = np.concatenate([likelihood.gradient, likelihood.information[triangle]])
                 is_encodable = DERIVATIVE_FORMAT.can_represent(derivatives[index])
                 is_encodable &= WIDE_RANGE_FIXED_POINT_FORMAT.can_represent(objective[index])
-            if self.plan.sites > 1 and regression_singles_out_rows(self._family, y, predictor, site.min_count):
+            min_count = self.guarded_count(site)
+            singles_out = regression_singles_out_rows(self._family, y, predictor, min_count, rows.selected.patients)
+            if clustered and validates and is_encodable and not index:
+                scores = sum_scores_by_patient(self._family, rows, y, standardization, predictor)
+                clustered["score_products"] = scores.T @ scores
+                singles_out |= weights_single_out_rows(np.square(scores).sum(axis=1), min_count)
+            if singles_out:
                 warn_of_withheld_sums(site.min_count)
             elif is_encodable:
                 continue
             objective[index] = 0, 0, 1
             objective[index, 0] = derivatives[index] = np.ma.masked
         if objective[:, 2].any():
-            sums = {name: withheld_sums(shape) for name, (shape, _) in self._validation.sum_layout().items()}
+            sums = {name: withheld_sums(layout[name][0]) for name in (*self._validation.sum_layout(), *clustered)}
             return {**rows.constant_sums, **sums, "objective": objective, "derivatives": derivatives}
-        sums = {**rows.constant_sums, "objective": objective.data, "derivatives": derivatives.data}
+        sums = {**rows.constant_sums, **clustered, "objective": objective.data, "derivatives": derivatives.data}
         if validates:
             spread, mean = float(state["spread"]), float(state["means"][0, -1])
-            sums |= self._validation.local_sums(site, rows.complete, rows.x, y, standardization, fits, spread, mean)
+            sums |= self._validation.local_sums(site, rows, y, standardization, fits, spread, mean)
         return sums
 
     def advance(self, state: NamedArrays, totals: NamedArrays) -> AnalysisProgress[RegressionResult]:
@@ -230,7 +284,8 @@ class RegressionAnalysis(Analysis[RegressionResult]):
     def _start(self, totals: NamedArrays) -> NamedArrays:
         """Check what the first round's counts can show, and return the state of a model with only an intercept."""
         size, sizes, is_binary = self._size(totals), self._category_sizes(totals), self._family == "logistic"
-        design.require_enough_rows(size.rows, len(self._terms), "at all sites together")
+        design.require_enough_rows(self._patients.overall(totals, size)[0], len(self._terms), "at all sites together")
+        self._patients.require_occupied_interactions(totals)
         means = totals["moments"] / size.rows
         mean, square = means[:, -1]
         is_constant = self._family == "linear" and square - mean**2 <= 1e-14 * square
@@ -252,6 +307,8 @@ class RegressionAnalysis(Analysis[RegressionResult]):
         start = np.zeros(len(self._terms))
         if self._family != "linear":
             start[0] = special.logit(mean) if is_binary else np.log(min(1.0, mean))
+        if self._exposure:
+            start[0] -= np.log(totals["person_time"] / size.rows)
         fits = np.tile(Fit(start, start, 0.0, kept).to_vector(), (self._fit_count, 1))
         return {"round": np.ones(()), "validate": np.zeros(()), "spread": np.zeros(()), "means": means, "fits": fits}
 
@@ -320,33 +377,26 @@ class RegressionAnalysis(Analysis[RegressionResult]):
         terms, leading = self._leading_terms + predictor_terms, len(self._leading_terms)
         dropped = np.flatnonzero(np.r_[np.ones(leading, bool), used] & ~fit.kept)
         warnings += [design.warn_of_collinear_term(terms[index]) for index in dropped]
-        degrees, deviance, dispersion = size.rows - int(fit.kept.sum()), -2 * float(totals["objective"][0, 0]), None
-        if self._family == "linear":
-            deviance *= unit**2
-            dispersion = deviance / degrees
-        else:
-            events = _count_effective_events(size, is_binary=self._family == "logistic")
-            warnings += design.warn_of_few_events(events, int(fit.kept[1:].sum()), self.plan.settings.min_count)
-        if self._family == "poisson":
-            pearson, deviance = (unit * totals["pearson_and_deviance"]).tolist()
-            dispersion = pearson / degrees
-            if dispersion > MAX_ACCEPTABLE_DISPERSION and special.chdtrc(degrees, pearson) < 0.001:
-                text = (
-                    f"The counts are overdispersed: they vary {dispersion:.1f} times as much as a Poisson model assumes. "
-                    f"The confidence intervals are therefore too narrow, and the p-values too small."
-                )
-                warnings.append(ModelWarning(text, column=self._outcome.name))
-        if totals["counts"][2]:
-            text = "At least one site has no events in its complete rows. Check that all sites code the outcome alike."
-            warnings.append(ModelWarning(text, column=self._outcome.name, reveals_small_count=True))
-        coefficients = self._read_coefficients(totals, scales, fit, terms, degrees)
+        degrees, patients = size.rows - int(fit.kept.sum()), self._patients.overall(totals, size)
+        deviance, dispersion = self._read_deviance(totals, unit, degrees)
+        warnings += self._warn_of_outcome(totals, patients, degrees, dispersion)
         performance, subgroups, apparent_warnings = self._validation.read_apparent(totals, unit)
         held_out, held_out_warnings = self._validation.read_held_out(totals, unit, fits, terms)
         likelihood = self._likelihood(totals, 0)
         assert likelihood is not None
-        two_valued, smallest_cells = count_bounds.bound_regression_counts(
-            self._family, self._outcome.name, self._terms, totals["moments"], scales, fit.best, likelihood
+        two_valued = count_bounds.bound_regression_counts(
+            self._family, self._outcome.name, self._terms, totals["moments"], scales, likelihood
         )
+        values, covariance = self._read_estimates(totals, scales, fit, likelihood)
+        t_degrees = degrees if self._family == "linear" and not self._selector.is_clustered else None
+        support = count_bounds.limit_support(terms, self._find_support(totals, predictor_terms), two_valued)
+        coefficients = [
+            replace(make_coefficient(term, value, error, t_degrees), support=count)
+            for term, value, error, count in zip(
+                terms, values.tolist(), np.sqrt(np.diag(covariance)).tolist(), support, strict=True
+            )
+        ]
+        effects = self._design.group_by_effect(coefficients[leading:])
         return RegressionResult(
             family=self._family,
             outcome=self._outcome.name,
@@ -365,13 +415,57 @@ class RegressionAnalysis(Analysis[RegressionResult]):
             held_out=held_out,
             warnings=(*warnings, *apparent_warnings, *held_out_warnings),
             two_valued=two_valued,
-            smallest_cells=smallest_cells,
+            flow=self._selector.read_flow(totals, size.rows, round(totals["counts"][1])),
+            patients=tuple(patients),
+            joint_tests=run_wald_tests(effects, coefficients[leading:], covariance[leading:, leading:], t_degrees),
+            person_time=float(totals["person_time"]) if self._exposure else None,
         )
 
-    def _read_coefficients(
-        self, totals: NamedArrays, scales: Standardization, fit: Fit, terms: Sequence[Term], degrees: int
-    ) -> list[Coefficient]:
-        """Convert the coefficients of the standardized columns and their covariance to the original units."""
+    def _read_deviance(self, totals: NamedArrays, unit: float, degrees: int) -> tuple[float, float | None]:
+        """Return the deviance and the dispersion."""
+        if self._family == "poisson":
+            pearson, deviance = (unit * totals["pearson_and_deviance"]).tolist()
+            return deviance, pearson / degrees
+        deviance = -2 * float(totals["objective"][0, 0]) * unit**2
+        return deviance, deviance / degrees if self._family == "linear" else None
+
+    def _warn_of_outcome(
+        self, totals: NamedArrays, patients: Sequence[int], degrees: int, dispersion: float | None
+    ) -> Iterator[ModelWarning]:
+        if self._family == "linear":
+            return
+        size, is_clustered = self._size(totals), self._selector.is_clustered
+        events = min(patients) if is_clustered else _count_effective_events(size, is_binary=self._family == "logistic")
+        yield from design.warn_of_few_events(events, size.rows - degrees - 1)
+        # Clustered errors allow for overdispersion, and Pearson's statistic does not measure it for a binary outcome.
+        is_relevant = not is_clustered and totals["moments"][0, -1] != totals["moments"][1, -1]
+        if (
+            is_relevant
+            and dispersion
+            and dispersion > MAX_ACCEPTABLE_DISPERSION
+            and special.chdtrc(degrees, dispersion * degrees) < 0.001
+        ):
+            text = (
+                f"The counts are overdispersed: they vary {dispersion:.1f} times as much as a Poisson model assumes. "
+                f"The confidence intervals are therefore too narrow, and the p-values too small."
+            )
+            yield ModelWarning(text, column=self._outcome.name)
+        if totals["counts"][2]:
+            text = "At least one site has no events in its complete rows. Check that all sites code the outcome alike."
+            yield ModelWarning(text, column=self._outcome.name)
+
+    def _find_support(self, totals: NamedArrays, predictor_terms: Sequence[Term]) -> list[int]:
+        intercept, *predictors = self._patients.find_support(totals, self._size(totals), predictor_terms)
+        if not self._settings.site_effects:
+            return [intercept, *predictors]
+        counts = totals.get("site_patients", self._patients.from_sizes(self._site_sizes(totals)))
+        first, *others = map(round, counts.min(axis=0).tolist())
+        return [*(min(first, count) for count in (intercept, *others)), *predictors]
+
+    def _read_estimates(
+        self, totals: NamedArrays, scales: Standardization, fit: Fit, likelihood: LogLikelihoodWithDerivatives
+    ) -> tuple[FloatArray, FloatArray]:
+        """Return the coefficients and their covariance in the original units. A penalized model's covariance is 0."""
         transform = np.diag(1 / scales.scale)
         transform[0] -= scales.center / scales.scale
         transform, is_linear = transform[:, fit.kept], self._family == "linear"
@@ -380,34 +474,50 @@ class RegressionAnalysis(Analysis[RegressionResult]):
             values *= scales.outcome_scale
         values[0] += scales.outcome_center if is_linear else np.log(scales.outcome_scale)
         values[~fit.kept] = np.nan
-        errors, likelihood = [None] * len(terms), self._likelihood(totals, 0)
-        if likelihood is not None and not self._settings.ridge:
-            covariance = np.linalg.inv(likelihood.information[np.ix_(fit.kept, fit.kept)])
-            factor = -2 * likelihood.log * scales.outcome_scale**2 / degrees if is_linear else 1 / scales.outcome_scale
-            errors = np.sqrt(factor * (transform @ covariance * transform).sum(axis=1)).tolist()
-        return [
-            design.make_coefficient(term, value, error, degrees if is_linear else None)
-            for term, value, error in zip(terms, values.tolist(), errors, strict=True)
-        ]
+        if self._settings.ridge:
+            return values, np.zeros((len(values),) * 2)
+        size, block = self._size(totals), np.ix_(fit.kept, fit.kept)
+        covariance, degrees = np.linalg.inv(likelihood.information[block]), size.rows - fit.kept.sum()
+        if self._selector.is_clustered:
+            patients = self._patients.overall(totals, size)[0]
+            correction = patients / max(patients - 1, 1) * (size.rows - 1) / degrees
+            covariance = correction * covariance @ totals["score_products"][block] @ covariance
+        else:
+            covariance *= -2 * likelihood.log / degrees if is_linear else 1 / scales.outcome_scale
+        return values, transform @ covariance @ transform.T * (scales.outcome_scale**2 if is_linear else 1)
 
 
-def _find_outcome(plan: AnalysisPlan, family: str) -> tuple[ColumnDefinition, tuple[str, ...]]:
+def _find_outcome(
+    plan: AnalysisPlan, settings: RegressionSettings, formula: Formula
+) -> tuple[ColumnDefinition, tuple[str, ...]]:
     """Return the outcome column and its values that count as the event, or raise `ConfigError` if it is unsuitable."""
+    family, shared = settings.family, plan.settings.outcome or plan.dictionary.label
+    if formula.offset and family != "poisson":
+        raise ConfigError(f"A {family} regression cannot have an offset.", 'Set `family = "poisson"` to model rates.')
+    name = formula.outcome or shared
+    chosen = settings.positive or (plan.settings.positive if name == shared else ())
+    plan = replace(plan, settings=plan.settings.model_copy(update={"outcome": name, "positive": chosen}))
     column = outcome_column(plan)
     if column is None:
         raise ConfigError("The regression has no outcome.", "Set `outcome` in analysis.toml, or `label` in data.toml.")
     positive = positive_categories(plan)
     if column.is_numeric and not category_names(column):
         return column, ("1",) if family == "logistic" else ()
-    if family != "logistic":
+    if family != "logistic" and not formula.offset:
         raise ConfigError(
             f"The outcome {column.name!r} of a {family} regression must be numeric.",
-            'Choose a numeric outcome, or set `family = "logistic"` in analysis.toml.',
+            'Choose a numeric outcome, or set `family = "logistic"` in analysis.toml.'
+            + " For the rate of an event, add offset(log(TIME)) to the formula." * (family == "poisson"),
         )
     if not positive:
         raise ConfigError(
-            f"The outcome {column.name!r} of a logistic regression must be binary.",
+            f"The outcome {column.name!r} of this regression must be binary.",
             "List the categories that count as the event in the setting `positive` in analysis.toml.",
+        )
+    if settings.formula and not (chosen or obvious_event(column.allowed_values)):
+        raise ConfigError(
+            f"It is unclear which category of the outcome {column.name!r} is the event.",
+            f"Set `positive` in analysis.toml to a list with one of: {', '.join(column.allowed_values)}.",
         )
     return column, positive
 

@@ -7,8 +7,11 @@ from typing import NamedTuple
 import numpy as np
 from scipy import special
 
-from swarmp2p.statistics.analyses.design import BoolArray
+from swarmp2p.statistics.analyses.outcome import BoolArray
+from swarmp2p.statistics.analyses.row_selection import SelectedRows
+from swarmp2p.statistics.survival.concentration import sum_by_patient
 from swarmp2p.statistics.survival.fixed_point_sums import FloatArray
+from swarmp2p.statistics.survival.learner import NamedArrays
 from swarmp2p.statistics.survival.newton_step import (
     CONVERGENCE_TOLERANCE,
     SINGULARITY_TOLERANCE,
@@ -20,6 +23,17 @@ MIN_RELATIVE_INFORMATION = 1e-10
 """The eigenvalue of the information matrix, per event, at which the data no longer determine the coefficients."""
 _BLOCK_ROWS = 4096
 """The number of rows that are standardized and multiplied at once, so that they stay in the processor's cache."""
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class SiteRows:
+    """One site's analyzed rows, and its sums that are the same in every round. The first column of `x` is the intercept."""
+
+    selected: SelectedRows
+    x: FloatArray
+    y: FloatArray
+    offset: FloatArray
+    constant_sums: NamedArrays
 
 
 class Standardization(NamedTuple):
@@ -38,28 +52,28 @@ class Standardization(NamedTuple):
             z /= self.scale
             yield rows, z
 
-    def predict(self, x: FloatArray, coefficients: FloatArray) -> FloatArray:
+    def predict(self, site: SiteRows, coefficients: FloatArray) -> FloatArray:
         """Return the linear predictor of each row, given the coefficients of the standardized columns."""
-        return np.concatenate([z @ coefficients for _, z in self.blocks(x)])
+        return np.concatenate([z @ coefficients for _, z in self.blocks(site.x)]) + site.offset
 
 
 def sum_likelihood(
-    family: str, x: FloatArray, y: FloatArray, standardization: Standardization, coefficients: FloatArray
+    family: str, site: SiteRows, y: FloatArray, standardization: Standardization, coefficients: FloatArray
 ) -> tuple[LogLikelihoodWithDerivatives, FloatArray]:
     """Return one site's log-likelihood, up to a constant, and each row's linear predictor.
 
     Args:
         family: "logistic", "linear" or "poisson".
-        x: The design matrix, whose first column is the intercept.
+        site: The site's rows.
         y: The standardized outcome.
-        standardization: The centers and scales for `x`.
+        standardization: The centers and scales of the design matrix.
         coefficients: The coefficients of the standardized columns.
     """
-    predictors = np.empty(len(x))
+    x, predictors = site.x, np.empty(len(y))
     log, gradient, information = 0.0, np.zeros(x.shape[1]), np.zeros((x.shape[1],) * 2)
     with np.errstate(over="ignore", invalid="ignore"):
         for rows, z in standardization.blocks(x):
-            predictor, outcome = z @ coefficients, y[rows]
+            predictor, outcome = z @ coefficients + site.offset[rows], y[rows]
             if family == "logistic":
                 sign = 2 * outcome - 1
                 miss = special.expit(-sign * predictor)
@@ -76,6 +90,14 @@ def sum_likelihood(
             z *= np.sqrt(weight)[:, None]
             information += z.T @ z
     return LogLikelihoodWithDerivatives(log, gradient, information), predictors
+
+
+def sum_scores_by_patient(
+    family: str, site: SiteRows, y: FloatArray, scales: Standardization, predictor: FloatArray
+) -> FloatArray:
+    """Return each patient's part of the gradient, given the standardized outcome and the linear predictor."""
+    mean = special.expit(predictor) if family == "logistic" else np.exp(predictor) if family == "poisson" else predictor
+    return sum_by_patient((site.x - scales.center) / scales.scale * (y - mean)[:, None], site.selected.patients)
 
 
 def find_varying_columns(information: FloatArray, leading: int, events: float) -> BoolArray:

@@ -1,4 +1,4 @@
-"""The result of a regression and its parts. All values are exact, and small counts are not suppressed."""
+"""The result of a regression and its parts. All values are exact, and small counts are not redacted."""
 
 from collections.abc import Mapping
 from dataclasses import dataclass
@@ -26,12 +26,18 @@ class Term:
         category: The category that the term indicates, or None unless the predictor is categorical or Boolean.
         reference: The category with which `category` is compared.
         site: The index of the site that the term compares with site 0, or None unless the term is a site effect.
+        expression: The name of a transformed column, such as `log(nodes)`.
+        contrast: What the coefficient of a transformed column compares, such as "per 10 years".
+        parts: The terms whose product an interaction is. Its `column` joins their names with colons.
     """
 
     column: str = ""
     category: str | None = None
     reference: str | None = None
     site: int | None = None
+    expression: str = ""
+    contrast: str = ""
+    parts: tuple["Term", ...] = ()
 
     @property
     def is_intercept(self) -> bool:
@@ -39,11 +45,13 @@ class Term:
         return not self.column and self.site is None
 
     def __str__(self) -> str:
+        if self.parts:
+            return " × ".join(map(str, self.parts))
         if self.site is not None:
             return f"site {self.site} vs site 0"
         if self.category is not None:
             return f"{self.column}={self.category} vs {self.reference}"
-        return self.column or "intercept"
+        return self.expression or self.column or "intercept"
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,12 +63,14 @@ class Coefficient:
         estimate: The coefficient, or None if it cannot be estimated. A ridge estimate has no interval.
         standard_error: The standard error, or None if there is no interval.
         p_value: The two-sided p-value of the test that the coefficient is 0, or None if there is no interval.
+        support: The smallest count of patients, or of patients with or without an event, on which the estimate rests.
     """
 
     term: Term
     estimate: Estimate | None
     standard_error: float | None = None
     p_value: float | None = None
+    support: int = 0
 
     @property
     def ratio(self) -> Estimate | None:
@@ -72,6 +82,30 @@ class Coefficient:
             if low is None or high is None:
                 return Estimate(float(np.exp(value)))
             return Estimate(*np.exp([value, low, high]).tolist())
+
+
+class HypothesisTest(NamedTuple):
+    """A test of one or more coefficients, with the smallest `support` among them."""
+
+    statistic: float
+    degrees_of_freedom: int
+    p_value: float
+    support: int
+
+
+class Count(NamedTuple):
+    """A number of rows, and the number of patients to whom they belong."""
+
+    rows: int
+    patients: int
+
+
+class RowFlow(NamedTuple):
+    """The way from the rows read to the rows analyzed. Each excluded row counts toward one reason."""
+
+    read: Count
+    excluded: Mapping[str, Count]
+    analyzed: Count
 
 
 class GroupSize(NamedTuple):
@@ -124,6 +158,12 @@ class Performance:
     calibration: CalibrationTotals | None = None
     risks: RiskHistogram | None = None
 
+    @property
+    def support(self) -> int:
+        """The smallest count of rows, events or non-events on which the metrics rest."""
+        rows, events = self.size
+        return rows if events is None else min(events, rows - events if self.confusion else rows)
+
 
 class ModelWarning(NamedTuple):
     """A warning about a model. Its text contains no count.
@@ -132,13 +172,13 @@ class ModelWarning(NamedTuple):
         text: One or more complete sentences. If `site` is set, the text calls it "this site", so put its name first.
         site: The index of the site that the warning is about.
         column: The column that the warning is about.
-        reveals_small_count: Whether the text implies that a count is zero or small, as that of an empty category does.
+        support: The smallest count on which the warning rests, if it describes the outcomes of a subgroup or a site.
     """
 
     text: str
     site: int | None = None
     column: str | None = None
-    reveals_small_count: bool = False
+    support: int | None = None
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -148,9 +188,9 @@ class RegressionResult:
     Attributes:
         family: The kind of model.
         outcome: The name of the outcome column.
-        positive: The outcome's categories that count as the event in a logistic model.
+        positive: The outcome's categories that count as the event, unless it is a count or a measurement.
         size: The numbers of complete rows and of events.
-        excluded_rows: The number of rows that lack the outcome or a predictor.
+        excluded_rows: The number of rows that were not analyzed.
         coefficients: The intercept, then the predictors' terms in the order of the settings, then any site effects.
         category_sizes: The size of every category, including the reference, by categorical or Boolean predictor. A
             category's coefficient discloses something about both the category and its reference.
@@ -168,8 +208,11 @@ class RegressionResult:
         warnings: The warnings that a reader of the model needs.
         two_valued: The numeric columns that hold two consecutive integers, such as 0 and 1. A predictor has a lower
             bound on the rows, events and non-events of either value. The outcome has the count of its rarer value.
-        smallest_cells: For each pair of predictors, a lower bound on the rows in the smallest occupied cell of their
-            table. The site effects have the name "". It is empty if a predictor is continuous.
+        flow: The rows that were read, excluded and analyzed.
+        patients: The numbers of analyzed patients, of those with an event (unless the model is linear), and of those
+            with a row without the event (if it is logistic).
+        joint_tests: The Wald test of each effect that has several coefficients.
+        person_time: The total person-time in the offset's unit, or None without an offset.
     """
 
     family: Literal["logistic", "linear", "poisson"]
@@ -189,7 +232,10 @@ class RegressionResult:
     held_out: tuple[Performance | None, ...]
     warnings: tuple[ModelWarning, ...]
     two_valued: Mapping[str, int]
-    smallest_cells: Mapping[tuple[str, str], int]
+    flow: RowFlow
+    patients: tuple[int, ...]
+    joint_tests: Mapping[str, HypothesisTest]
+    person_time: float | None
 
     @property
     def ratio_name(self) -> str | None:

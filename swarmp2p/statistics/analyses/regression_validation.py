@@ -7,9 +7,9 @@ from scipy import special
 
 from swarmp2p.statistics.analyses import validation
 from swarmp2p.statistics.analyses.analysis import AnalysisPlan, SiteData
-from swarmp2p.statistics.analyses.design import BoolArray, find_categorical_column, has_one_outcome
+from swarmp2p.statistics.analyses.design import find_categorical_column, has_one_outcome
 from swarmp2p.statistics.analyses.outcome import category_codes, category_names
-from swarmp2p.statistics.analyses.regression_fit import Fit, Standardization
+from swarmp2p.statistics.analyses.regression_fit import Fit, SiteRows, Standardization
 from swarmp2p.statistics.analyses.regression_result import ModelWarning, Performance, Term
 from swarmp2p.statistics.analyses.settings import RegressionSettings
 from swarmp2p.statistics.survival.fixed_point_sums import WIDE_RANGE_FIXED_POINT_FORMAT, FloatArray
@@ -51,30 +51,30 @@ class RegressionValidation:
     def local_sums(
         self,
         site: SiteData,
-        complete: BoolArray,
-        x: FloatArray,
+        rows: SiteRows,
         y: FloatArray,
         standardization: Standardization,
         fits: Sequence[Fit],
         spread: float,
         mean_outcome: float,
     ) -> NamedArrays:
-        """Return one site's sums.
+        """Return one site's sums. Performance is measured on one row per patient, so that its counts are patients.
 
         Args:
             site: The site.
-            complete: Which of the site's rows are analyzed.
-            x: The design matrix of those rows.
+            rows: Its analyzed rows.
             y: Their standardized outcomes.
-            standardization: The centers and scales for `x`.
+            standardization: The centers and scales of the design matrix.
             fits: The fit to all sites, followed by any fits without one site.
             spread: The standard deviation of the first fit's linear predictor over all sites.
             mean_outcome: The mean of the outcome over all sites.
         """
         sums = {name: np.zeros(shape) for name, (shape, _) in self.sum_layout().items()}
-        predictor, selections = standardization.predict(x, fits[0].coefficients), [np.ones(len(y), bool)]
+        first = rows.selected.first_of_each_patient()
+        predictor, selections = standardization.predict(rows, fits[0].coefficients), [first]
         for column in self._columns:
-            selections += [*(category_codes(site.table, column)[complete] == np.c_[: len(category_names(column))])]
+            codes = category_codes(site.table, column)[rows.selected.mask]
+            selections += [first & (codes == code) for code in range(len(category_names(column)))]
         for row, selected in enumerate(selections):
             sums["performance"][row] = self._sum_performance(y[selected], predictor[selected], with_auc=False)
             if self._family == "logistic":
@@ -84,8 +84,10 @@ class RegressionValidation:
             rate = np.exp(predictor.clip(-MAX_LOG_RATE, MAX_LOG_RATE))
             sums["pearson_and_deviance"][:] = ((y - rate) ** 2 / rate).sum(), 2 * special.kl_div(y, rate).sum()
         if self._settings.leave_one_site_out and not (fit := fits[1 + site.index]).failed:
-            held_out = standardization.predict(x, fit.coefficients)
-            sums["performance"][self._first_site_row + site.index] = self._sum_performance(y, held_out, with_auc=True)
+            held_out = standardization.predict(rows, fit.coefficients)[first]
+            sums["performance"][self._first_site_row + site.index] = self._sum_performance(
+                y[first], held_out, with_auc=True
+            )
         return sums
 
     def _sum_performance(self, y: FloatArray, predictor: FloatArray, *, with_auc: bool) -> FloatArray:
@@ -128,10 +130,10 @@ class RegressionValidation:
                     f"The term {str(terms[index])!r} cannot be estimated without this site, so the model that is "
                     f"validated on this site omits it."
                 )
-                warnings.append(ModelWarning(text, site, terms[index].column, reveals_small_count=True))
+                warnings.append(ModelWarning(text, site, terms[index].column))
             if self._family == "logistic" and has_one_outcome(performance.size, is_binary=True):
                 text = "This site has no AUC, because all its complete rows have the same outcome."
-                warnings.append(ModelWarning(text, site, reveals_small_count=True))
+                warnings.append(ModelWarning(text, site))
             context = " This applies to this site when the model is fitted to the other sites."
             warnings += self._warn_of_miscalibration(totals, self._first_site_row + site, performance, context, site)
         return tuple(results), warnings
@@ -153,5 +155,4 @@ class RegressionValidation:
         column: str | None = None,
     ) -> list[ModelWarning]:
         text = validation.describe_miscalibration(totals["performance"][row], self._family)
-        is_small = performance.size.rows < self._plan.settings.min_count
-        return [ModelWarning(text + context, site, column, is_small)] if text else []
+        return [ModelWarning(text + context, site, column, performance.support)] if text else []

@@ -9,12 +9,12 @@ from swarmp2p.statistics.analyses.analysis import AnalysisPlan
 if TYPE_CHECKING:
     from swarmp2p.statistics.analyses.cohort_result import CohortResult
     from swarmp2p.statistics.analyses.regression import RegressionResult
-    from swarmp2p.statistics.analyses.survival import SurvivalResult
+    from swarmp2p.statistics.analyses.survival_result import CoxResult, SurvivalResult
 
 
 @dataclass(frozen=True, slots=True, eq=False)
 class StatisticsResults:
-    """The exact results of the built-in analyses. Small counts are not suppressed, so do not publish this object.
+    """The exact results of the built-in analyses. Small counts are not redacted, so do not publish this object.
 
     Attributes:
         plan: The settings, the data dictionary and the number of sites.
@@ -22,11 +22,13 @@ class StatisticsResults:
         min_count: The smallest count that an output may show. It is the largest of the plan's and the sites' minimums.
         masked: Whether the sites' sums were added with secure aggregation.
         cohort: The cohort table, if it was requested and has a result.
-        regression: The regression model, if it was requested and has a result.
+        regression: The unnamed regression model, if it was requested and has a result.
         survival: The survival analysis, if it was requested and has a result.
-        errors: The reason for each requested analysis that has no result, by its section in `analysis.toml`.
+        errors: The reason for each requested analysis that has no result, by its section in `analysis.toml` or its
+            key in `models`.
         title: The name of the study or swarm.
         purpose: The purpose that the sites have approved.
+        models: The named models that have a result, under keys such as `regression:adjusted` and `survival:adjusted`.
     """
 
     plan: AnalysisPlan
@@ -39,3 +41,13 @@ class StatisticsResults:
     errors: Mapping[str, str] = field(default_factory=dict)
     title: str = ""
     purpose: str = ""
+    models: Mapping[str, "RegressionResult | CoxResult"] = field(default_factory=dict)
+
+    @property
+    def all_models(self) -> dict[str, "RegressionResult | CoxResult"]:
+        """The named models, together with the unnamed ones under the keys `regression` and `survival`."""
+        unnamed: dict[str, RegressionResult | CoxResult | None] = {
+            "regression": self.regression,
+            "survival": self.survival.cox if self.survival else None,
+        }
+        return {key: model for key, model in {**unnamed, **self.models}.items() if model}

@@ -1,17 +1,16 @@
 """A simulation of built-in analyses on one project's table. It needs no sandbox, because the program has no code."""
 
-from swarmp2p.common.project_dir import DATA_DICTIONARY_FILE, TRAINING_SCRIPT_DIR, ProjectDir
+from swarmp2p.common.project_dir import TRAINING_SCRIPT_DIR, ProjectDir
 from swarmp2p.common.statistics_program import MIN_SITES_FOR_SECURE_AGGREGATION, statistics_merge_rule
 from swarmp2p.core.errors import ConfigError
-from swarmp2p.ml.tabular import reader
-from swarmp2p.sandbox.script_data import add_column_for_member_partitioning, find_project_table
+from swarmp2p.sandbox.script_data import find_project_table
 from swarmp2p.simulation import History, simulate
-from swarmp2p.simulation.partitions import partition_data
 from swarmp2p.statistics.analyses.analysis import SiteData
 from swarmp2p.statistics.analyses.learner import StatisticsLearner
 from swarmp2p.statistics.analyses.model_format import StatisticsModelFormat
 from swarmp2p.statistics.analyses.plan_file import AnalysisFiles
 from swarmp2p.statistics.analyses.program import read_table_settings
+from swarmp2p.statistics.analyses.site_table import split_site_table
 
 
 def create_simulated_sites(
@@ -29,17 +28,15 @@ def create_simulated_sites(
         ConfigError: If the program, the table or the partition is invalid, or a part has too few rows.
     """
     files, path = AnalysisFiles.read(folder / TRAINING_SCRIPT_DIR), find_project_table(folder)
-    dictionary, label = folder / TRAINING_SCRIPT_DIR / DATA_DICTIONARY_FILE, files.dictionary.label
-    rows, own = reader.table(path, dictionary), read_table_settings(path, files.dictionary)
-    split = add_column_for_member_partitioning(rows, partition, path, dictionary, None)
+    own = read_table_settings(path, files.dictionary)
     is_named = (partition or "").startswith("by_column")
     members = members or (None if is_named else MIN_SITES_FOR_SECURE_AGGREGATION)
-    parts = partition_data((split, rows[label]) if label else split, members, partition, seed)
+    parts = split_site_table(path, files.dictionary, own, members, partition, seed)
     StatisticsModelFormat(files, len(parts))  # A mistake in the plan is not the fault of one site.
     learners = {}
-    for index, (value, positions) in enumerate(parts.items()):
+    for index, (value, rows) in enumerate(parts.items()):
         name = value if is_named else f"site {index + 1}"
-        site = SiteData(rows.iloc[positions].reset_index(drop=True), index, own.min_count, own.shares_site_statistics)
+        site = SiteData(rows, index, own.min_count, own.shares_site_statistics)
         try:
             learners[name] = StatisticsLearner(files, site, sites=len(parts), name=name)
         except ConfigError as error:

@@ -1,9 +1,16 @@
-"""The result of a built-in survival analysis. All values are exact, and small counts are not suppressed."""
+"""The result of a built-in survival analysis. All values are exact, and small counts are not redacted."""
 
 from collections.abc import Mapping
 from dataclasses import dataclass
 
-from swarmp2p.statistics.analyses.regression_result import Coefficient, Estimate, GroupSize, ModelWarning
+from swarmp2p.statistics.analyses.regression_result import (
+    Coefficient,
+    Estimate,
+    GroupSize,
+    HypothesisTest,
+    ModelWarning,
+    RowFlow,
+)
 from swarmp2p.statistics.survival.kaplan_meier import KaplanMeier, LogRankTestResult
 
 
@@ -13,7 +20,7 @@ class CoxResult:
 
     Attributes:
         size: The numbers of complete rows and of events up to the horizon.
-        excluded_rows: The number of rows that lack the time, the event or a predictor.
+        excluded_rows: The number of rows that were not analyzed.
         coefficients: The predictors' terms in the order of the settings. `Coefficient.ratio` is the hazard ratio.
         category_sizes: The size of every category, including the reference, by categorical or Boolean predictor.
         stratified: Whether each site has its own baseline hazard.
@@ -23,6 +30,12 @@ class CoxResult:
         concordance: Harrell's C-index over the pairs of rows within each site, or None if no pair is comparable.
         two_valued: A lower bound on the events of either value, for each numeric predictor that holds two consecutive
             integers, such as 0 and 1.
+        flow: The rows that were read, excluded and analyzed.
+        patients: The numbers of analyzed patients and of those with an event.
+        joint_tests: The Wald test of each effect that has several coefficients.
+        proportional_hazards: The test of each effect, and of "all terms". It is empty for a penalized or clustered
+            model, and in version 1.
+        warnings: The warnings that a reader of the model needs.
     """
 
     size: GroupSize
@@ -35,6 +48,11 @@ class CoxResult:
     log_likelihood: float
     concordance: Estimate | None
     two_valued: Mapping[str, int]
+    flow: RowFlow
+    patients: tuple[int, ...]
+    joint_tests: Mapping[str, HypothesisTest]
+    proportional_hazards: Mapping[str, HypothesisTest]
+    warnings: tuple[ModelWarning, ...]
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -46,10 +64,12 @@ class SurvivalResult:
             curve. The curves hold exact counts for each point of the time grid, and their steps reveal those counts.
             `kaplan_meier.log_rank` is the unstratified log-rank test.
         groups: The name of the column by which the curves are compared, if any.
-        excluded_rows: The number of rows that are in no curve, because they lack the time, the event or the group.
+        excluded_rows: The number of rows that are in no curve.
         stratified_log_rank: The log-rank test stratified by site, or None if no site has groups to compare.
         cox: The Cox model, or None if the settings name no predictors or a warning says why it cannot be fitted.
         warnings: The warnings that a reader of the analysis needs.
+        flow: The rows that were read, excluded and included in the curves.
+        event_values: The values of the event column that count as an event.
     """
 
     kaplan_meier: KaplanMeier
@@ -58,3 +78,5 @@ class SurvivalResult:
     stratified_log_rank: LogRankTestResult | None
     cox: CoxResult | None
     warnings: tuple[ModelWarning, ...]
+    flow: RowFlow
+    event_values: tuple[str, ...]

@@ -23,7 +23,12 @@ def require_allowed_by_site(settings: AnalysisSettings, sites: int, own: SiteSet
             "The proposer must add a third site.",
         )
     survival = settings.survival
-    if survival and survival.predictors and not survival.stratified and not own.allows_unstratified_cox:
+    if (
+        survival
+        and (survival.has_model or survival.models)
+        and not survival.stratified
+        and not own.allows_unstratified_cox
+    ):
         raise ConfigError(
             f"This site refuses Cox models that are not stratified (`{ALLOW_UNSTRATIFIED_COX_SETTING_KEY} = false` in "
             f"own.toml), because their sums reveal individual rows.",

@@ -1,13 +1,20 @@
-"""The tables, curves and text of a publication. They hold only values that may be published, already rounded."""
+"""The tables, curves and text of a publication. Their counts are already redacted and rounded."""
 
+import math
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Literal, TypeAlias
 
 from swarmp2p.ml.tabular.data_dictionary import ColumnDefinition
 from swarmp2p.statistics.analyses.regression_result import Estimate
+from swarmp2p.statistics.report.disclosure import REDACTED
 
-SUPPRESSED, UNDEFINED = "*", "–"
+UNDEFINED = "–"
+NOT_FOR_PUBLICATION = "NOT FOR PUBLICATION"
+MAX_FIXED_DIGITS = 10
+
+Record: TypeAlias = Mapping[str, str | float | None]
+"""A row of a tidy table. None stands for a redacted or undefined value."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -23,22 +30,25 @@ class Table:
     """The number of leading columns that name a row."""
     is_plot_data: bool = False
     """Whether the table only holds the values of a plot, so that it is exported but not displayed."""
+    tidy: Sequence[Record] = ()
+    """The same content as numbers, which is exported as `name`_tidy.csv."""
 
 
 @dataclass(frozen=True, slots=True)
 class Plot:
-    """A figure. Each series is a sequence of points, whose parts depend on the kind.
+    """A figure, which is also exported as `name`.svg. Each series is a sequence of points, whose parts depend on the kind.
 
     A histogram has (label, count). A forest plot has one (value, low, high) in each series. An ROC curve has (x, y). A
-    calibration or survival curve has (x, y, low, high). A bound that is not published is NaN.
+    calibration or survival curve has (x, y, low, high). A bound that does not exist is NaN.
     """
 
     kind: Literal["histogram", "ratios", "differences", "roc", "calibration", "survival"]
+    name: str
     caption: str
     series: Mapping[str, Sequence[tuple[float | str, ...]]]
     axis_label: str = ""
-    source: str = ""
-    """The name of the table with the plotted values, if that table is not displayed."""
+    at_risk: Mapping[str, Mapping[float, int | None]] = field(default_factory=dict)
+    """Each survival curve's numbers at risk, by time."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,29 +73,46 @@ class Publication:
     """The sections that only the report has."""
 
 
-def explain_marks(rows: Sequence[Sequence[str]], min_count: int) -> str:
-    """Return the sentences that explain the marks of suppression in a table. They are empty if it has none."""
-    texts, sentences = [text for row in rows for text in row], []
-    if SUPPRESSED in texts:
-        sentences.append(f"{SUPPRESSED} marks a value that is suppressed to protect a count below {min_count}.")
-    if any(text.startswith("≈") for text in texts):
-        sentences.append("≈ marks a rate that is rounded coarsely, because its counts are suppressed.")
-    return " ".join(sentences)
+def format_count(count: int | None) -> str:
+    """Format a count, or the mark of a redacted one for None."""
+    return REDACTED if count is None else str(count)
 
 
-def format_count(count: float | None) -> str:
-    """Format a count, or the mark of a suppressed one for None."""
-    return SUPPRESSED if count is None else str(round(count))
-
-
-def format_estimate(estimate: Estimate | None, style: str = ".2f") -> str:
-    """Format an estimate with its interval, if it has one."""
+def format_estimate(estimate: Estimate | None, min_decimals: int = 0) -> str:
+    """Format an estimate and its interval with as many decimals as give the interval's width two significant digits."""
     if estimate is None:
         return UNDEFINED
-    value, low, high = (
-        None if number is None else format(number, "z" + style).removesuffix(".") for number in estimate
-    )
-    return f"{value} ({low} to {high})" if low and high else str(value)
+    value, low, high = estimate
+    if low is None or high is None or not 0 < high - low < math.inf:
+        return f"{value:z.{min_decimals}f}" if min_decimals else f"{value:z#.3g}".removesuffix(".")
+    decimals, magnitude = _count_decimals(high - low), math.floor(math.log10(max(-low, high)))
+    style = f"z.{max(decimals, min_decimals)}f"
+    if max(decimals, magnitude) > MAX_FIXED_DIGITS:
+        style = f"z.{max(1, decimals + magnitude)}e"
+    return f"{value:{style}} ({low:{style}} to {high:{style}})"
+
+
+def is_readable_ratio(log_ratio: Estimate) -> bool:
+    """Return whether a ratio and its bounds can be told apart, and from 0 and 1, with a moderate number of digits."""
+    return 1e-9 < max(abs(number or 0) for number in log_ratio) < 14
+
+
+def format_ratio(log_ratio: Estimate) -> str:
+    """Format the odds, rate or hazard ratio of a coefficient. An extreme one is written as exp(…)."""
+    if not is_readable_ratio(log_ratio):
+        return f"exp({format_estimate(log_ratio)})"
+    ratios = [math.exp(number) for number in log_ratio if number is not None]
+    smallest = min(ratios) if ratios[1:] else min(ratios[0], abs(ratios[0] - 1))
+    return format_estimate(Estimate(*ratios), max(1 if min(ratios) >= 10 else 2, _count_decimals(smallest)))
+
+
+def _count_decimals(number: float) -> int:
+    return 1 - math.floor(math.log10(number))
+
+
+def tidy_estimate(estimate: Estimate | None) -> Record:
+    """Return an estimate under the column names of R's broom package."""
+    return dict(zip(("estimate", "conf.low", "conf.high"), estimate or [None] * 3, strict=True))
 
 
 def format_p_value(p_value: float | None) -> str:
@@ -96,5 +123,5 @@ def format_p_value(p_value: float | None) -> str:
 
 
 def label_with_unit(column: ColumnDefinition) -> str:
-    """Return a column's name, followed by its unit if it has one."""
-    return f"{column.name} ({column.unit})" if column.unit else column.name
+    """Return a column's title or name, followed by its unit if it has one."""
+    return (column.title or column.name) + f" ({column.unit})" * bool(column.unit)

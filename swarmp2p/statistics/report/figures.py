@@ -2,7 +2,6 @@
 
 import textwrap
 from collections.abc import Sequence
-from itertools import cycle
 from typing import Any
 
 import matplotlib.style
@@ -11,8 +10,8 @@ from matplotlib.figure import Figure
 from matplotlib.ticker import FormatStrFormatter, LogLocator, MaxNLocator, NullFormatter
 
 from swarmp2p.common.terminal import escape_to_single_line
-from swarmp2p.ml.plots import plot_calibration_curves, plot_roc_curves, render_inline_svg
-from swarmp2p.statistics.report.content import Plot
+from swarmp2p.ml.plots import plot_calibration_curves, plot_roc_curves, plot_survival_steps, render_inline_svg
+from swarmp2p.statistics.report.content import NOT_FOR_PUBLICATION, Plot, format_count
 
 _WIDTH, _COLOR = 6.3, "#0072b2"
 _STYLE: list[str | dict[str, Any]] = [
@@ -21,22 +20,42 @@ _STYLE: list[str | dict[str, Any]] = [
 ]
 
 
-def render_plot(plot: Plot) -> list[str]:
-    """Return a plot as `<svg>` elements. A histogram has one for each column, and every other plot has one."""
+def render_plot(plot: Plot, *, exact: bool = False) -> dict[str, str]:
+    """Return a plot as `<svg>` elements by file name. A histogram has one for each column, and other plots have one."""
+    with matplotlib.style.context(_STYLE):
+        figures = _draw(plot, exact)
+        for figure in figures if exact else ():
+            figure.supxlabel(NOT_FOR_PUBLICATION, color="#b00020", fontsize=9, fontweight="bold")
+        return {
+            f"{plot.name}{f'_{number}' * (plot.kind == 'histogram')}.svg": render_inline_svg(figure)
+            for number, figure in enumerate(figures, 1)
+        }
+
+
+def _draw(plot: Plot, exact: bool) -> list[Figure]:
     columns = {name: tuple(map(np.array, zip(*points, strict=True))) for name, points in plot.series.items()}
     if plot.kind == "roc":
-        return [render_inline_svg(plot_roc_curves({name: (x, y) for name, (x, y) in columns.items()}))]
+        return [plot_roc_curves({name: (x, y) for name, (x, y) in columns.items()})]
     if plot.kind == "calibration":
-        curves = {name: (x, y, low, high) for name, (x, y, low, high) in columns.items()}
-        return [render_inline_svg(plot_calibration_curves(curves))]
-    with matplotlib.style.context(_STYLE):
-        if plot.kind == "histogram":
-            figures = [
-                _plot_histogram(name, labels.tolist(), counts.tolist()) for name, (labels, counts) in columns.items()
-            ]
-        else:
-            figures = [_plot_survival(plot) if plot.kind == "survival" else _plot_forest(plot)]
-        return [render_inline_svg(figure) for figure in figures]
+        return [plot_calibration_curves({name: (x, y, low, high) for name, (x, y, low, high) in columns.items()})]
+    if plot.kind == "histogram":
+        return [_plot_histogram(name, labels.tolist(), counts.tolist()) for name, (labels, counts) in columns.items()]
+    if plot.kind != "survival":
+        return [_plot_forest(plot)]
+    # The events of a combined step happen before it, so its band reaches down to the next level's bound.
+    curves = [
+        (
+            _label(name, 24),
+            times,
+            survival,
+            low if exact else np.r_[low[1:], low[-1]],
+            high,
+            [*map(format_count, plot.at_risk[name].values())],
+        )
+        for name, (times, survival, low, high) in columns.items()
+    ]
+    with matplotlib.rc_context({"text.parse_math": True}):  # That function escapes its labels itself.
+        return [plot_survival_steps(curves, [*next(iter(plot.at_risk.values()))], _label(plot.axis_label))]
 
 
 def _label(text: str, width: int = 40) -> str:
@@ -65,23 +84,12 @@ def _plot_forest(plot: Plot) -> Figure:
         axes.set_xscale("log")
         decades = np.ptp(np.log10(axes.get_xlim()))
         axes.xaxis.set_major_locator(
-            LogLocator(subs=(1,) if decades > 3 else (1, 2, 5)) if decades > 1 else MaxNLocator(6)
+            LogLocator(subs=(1,) if decades > 3 else (1, 2, 5))
+            if decades > 0.7
+            else MaxNLocator(6, steps=[1, 2, 5, 10])
         )
-        axes.xaxis.set_major_formatter(FormatStrFormatter("%g"))
+        axes.xaxis.set_major_formatter(FormatStrFormatter("%.10g"))
         axes.xaxis.set_minor_formatter(NullFormatter())
     axes.set_yticks(positions, [*map(_label, plot.series)])
     axes.set(xlabel=plot.axis_label, ylim=(len(values) - 0.5, -0.5))
-    return figure
-
-
-def _plot_survival(plot: Plot) -> Figure:
-    # The estimates between the published times are suppressed. Steps would wrongly show them as constant.
-    figure = Figure(figsize=(_WIDTH, 3.6), layout="constrained")
-    axes = figure.add_subplot()
-    for (name, points), style in zip(plot.series.items(), cycle(("-", "--", ":", "-."))):
-        times, survival, low, high = np.array(points, np.float64).T
-        (line,) = axes.plot(times, survival, linestyle=style, marker="o", markersize=3, label=_label(name))
-        axes.fill_between(times, low, high, color=line.get_color(), alpha=0.15, linewidth=0)
-    axes.set(xlabel=_label(plot.axis_label), ylabel="survival", xlim=(0, None), ylim=(0, 1.02))
-    axes.legend(frameon=False, fontsize=8)
     return figure

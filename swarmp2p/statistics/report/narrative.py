@@ -4,12 +4,17 @@ from collections.abc import Collection, Iterator
 
 from swarmp2p.core.version import VERSION
 from swarmp2p.reporting.tripod import TRIPOD_CREDIT, build_tripod_checklist
+from swarmp2p.statistics.analyses.regression_result import RegressionResult
 from swarmp2p.statistics.analyses.results import StatisticsResults
+from swarmp2p.statistics.analyses.survival_result import CoxResult
 from swarmp2p.statistics.report.content import Table
+from swarmp2p.statistics.report.disclosure import Disclosure
 
+FLOW = "Flow of rows"
 COHORT, REGRESSION, PERFORMANCE = "Participants", "Regression model", "Performance"
 VALIDATION, SURVIVAL, COX, METHODS = "Leave-one-site-out validation", "Survival", "Cox model", "Methods"
 _ITEMS_BY_SECTION = {
+    FLOW: ("20a",),
     COHORT: ("20b",),
     COX: ("12b", "21"),
     REGRESSION: ("12b", "21", "22"),
@@ -18,38 +23,39 @@ _ITEMS_BY_SECTION = {
 }
 
 
-def write_methods(results: StatisticsResults) -> str:
+def title_model(key: str, title: str = "") -> str:
+    """Return the title of a section about the model with this key, such as "Cox model: adjusted"."""
+    section, _, name = key.partition(":")
+    return (title or (COX if section == "survival" else REGRESSION)) + f": {name}" * bool(name)
+
+
+def write_methods(results: StatisticsResults, rules: Disclosure) -> str:
     """Return a paragraph for the methods section of a paper."""
-    return " ".join(_list_method_sentences(results))
+    return " ".join(dict.fromkeys([*_list_method_sentences(results), rules.describe()]))
 
 
 def _list_method_sentences(results: StatisticsResults) -> Iterator[str]:
     settings = results.plan.settings
     yield (
-        f"The data of {results.plan.sites} sites were analyzed with swarmp2p {VERSION}, without "
-        "pooling individual records. Each site computed sums over its own rows, and these sums were added "
+        f"The data of {results.plan.sites} site{'s' * (results.plan.sites > 1)} were analyzed with swarmp2p {VERSION}, "
+        "without pooling individual records. Each site computed sums over its own rows, and these sums were added "
         f"{'with' if results.masked else 'without'} secure aggregation."
     )
+    if settings.repeated_patients == "first":
+        yield "Only the first row of each patient was used."
+    elif settings.repeated_patients == "cluster":
+        yield (
+            "Models were fitted to all rows of each patient, with sandwich standard errors clustered by patient. "
+            "Descriptions, survival curves and the performance of regressions used one row per patient."
+        )
     if results.cohort:
         yield (
             "Numeric variables are described by their mean, standard deviation and quartiles (inverse of the empirical "
             "distribution function, to four significant digits), and categorical variables by counts and percentages."
         )
-    if model := results.regression:
-        family = model.family.replace("poisson", "Poisson")
-        fit = f"with a ridge penalty of {model.ridge:g}" if model.ridge else "without a penalty"
-        effects = (
-            " and a fixed effect for each site" if settings.regression and settings.regression.site_effects else ""
-        )
-        yield f"A {family} regression of {model.outcome} was fitted to the complete cases, {fit}{effects}."
-        if not model.ridge:
-            tests = "t" if model.family == "linear" else "Wald"
-            yield f"Its coefficients have 95% {tests} intervals and two-sided p-values, from model-based standard errors."
-        yield f"Its apparent performance was measured by {', '.join(model.performance.metrics)}."
-        if model.family == "logistic":
-            yield f"A predicted risk of at least {model.threshold:g} counted as positive."
-        if model.held_out:
-            yield "For internal-external validation, each site in turn was left out of the fit and used for evaluation."
+    for model in results.all_models.values():
+        if isinstance(model, RegressionResult):
+            yield from _describe_regression(model, is_clustered=settings.repeated_patients == "cluster")
     if results.survival and settings.survival:
         yield (
             f"Survival was estimated by the Kaplan-Meier method on a time grid spaced by {settings.survival.interval:g}, "
@@ -57,21 +63,43 @@ def _list_method_sentences(results: StatisticsResults) -> Iterator[str]:
         )
         if results.survival.kaplan_meier.log_rank:
             yield "Groups were compared by the log-rank test, with and without stratification by site."
-        if cox := results.survival.cox:
-            yield (
-                f"A Cox proportional hazards model{', stratified by site,' * cox.stratified} was fitted to the "
-                f"complete cases, with {cox.ties.title()}'s method for ties"
-                f"{f' and a ridge penalty of {cox.ridge:g}' * bool(cox.ridge)}. "
-                "Its discrimination was measured by Harrell's C-index within sites."
-            )
-    yield f"Counts from 1 to {results.min_count - 1}, and values from which they would follow, were suppressed or merged."
+    for model in results.all_models.values():
+        if isinstance(model, CoxResult):
+            yield from _describe_cox_model(model)
 
 
-def list_disclosures(results: StatisticsResults) -> Iterator[str]:
+def _describe_regression(model: RegressionResult, *, is_clustered: bool) -> Iterator[str]:
+    family = model.family.replace("poisson", "Poisson")
+    fit = f"with a ridge penalty of {model.ridge:g}" if model.ridge else "without a penalty"
+    fit += ", with a fixed effect for each site" * any(each.term.site for each in model.coefficients)
+    fit += ", with the logarithm of person-time as an offset" * bool(model.person_time)
+    yield f"A {family} regression of {model.outcome} was fitted to the complete cases, {fit}."
+    if not model.ridge:
+        tests = "t" if model.family == "linear" and not is_clustered else "Wald"
+        errors = "clustered" if is_clustered else "model-based"
+        yield f"The {family} coefficients have 95% {tests} intervals and two-sided p-values, from {errors} standard errors."
+    yield f"Apparent performance was measured by {', '.join(model.performance.metrics)}."
+    if model.family == "logistic":
+        yield f"A predicted risk of at least {model.threshold:g} counted as positive."
+    if model.held_out:
+        yield "For internal-external validation, each site in turn was left out of the fit and used for evaluation."
+
+
+def _describe_cox_model(cox: CoxResult) -> Iterator[str]:
+    yield (
+        f"Cox regression{', stratified by site,' * cox.stratified} used the complete cases, with {cox.ties.title()}'s "
+        f"method for ties{f' and a ridge penalty of {cox.ridge:g}' * bool(cox.ridge)}. "
+        "Discrimination was measured by Harrell's C-index within sites."
+    )
+    if cox.proportional_hazards:
+        yield "Proportional hazards were tested with Grambsch and Therneau's score test against untransformed time."
+
+
+def list_disclosures(results: StatisticsResults, rules: Disclosure) -> Iterator[str]:
     """Yield paragraphs on what the participants of the analysis, and the readers of the report, could learn."""
     yield (
-        "No individual record was transmitted. Every participant received the exact totals over all sites, including the "
-        "small counts that this report suppresses. A total over very few rows can reveal the values of those rows."
+        "No individual record was transmitted. Every participant received the exact totals over all sites, including "
+        "small counts. A total over very few rows can reveal the values of those rows."
     )
     if results.masked:
         yield (
@@ -90,29 +118,34 @@ def list_disclosures(results: StatisticsResults) -> Iterator[str]:
                 "The described sites sent their own figures, without their small counts. Participants can compute such "
                 "a count from the exact totals if no other site has withheld the same cell."
             )
-    if results.regression and results.regression.held_out:
+    models = results.all_models.values()
+    if len(models) > 1:
+        yield "If two models differ by a few rows, participants could subtract their totals to get the sums of those rows."
+    if any(isinstance(model, RegressionResult) and model.held_out for model in models):
         yield (
             "The leave-one-site-out validation revealed all of each site's regression sums to the participants, as the "
             "difference between the totals with and without that site."
         )
-    if results.regression and results.regression.site_sizes:
+    if any(isinstance(model, RegressionResult) and model.site_sizes for model in models):
         yield "Participants learned each site's exact numbers of analyzed rows and events, and any results for that site."
     if results.survival:
         yield "Participants learned the exact numbers of events and censored rows at every point of the time grid."
-        if results.survival.cox and not results.survival.cox.stratified:
+        if any(isinstance(model, CoxResult) and not model.stratified for model in models):
             yield (
                 "The Cox model is not stratified by site, so participants could compute the predictors of any row that "
                 "was the only one to leave the risk set at its time."
             )
-    yield (
-        f"This report protects counts from 1 to {results.min_count - 1} against readers who see only this report and its "
-        "files. Zeros are shown unless they would reveal such a count. The report is not differentially private, and a "
-        "second report on overlapping rows can reveal small counts by subtraction."
-    )
+    if not rules.is_exact:
+        yield (
+            f"This report prints no count of 1 to {rules.min_count - 1} patients, and its rounding blurs the differences "
+            "between counts. Zeros are shown. The estimates come from the exact data, so a determined reader can narrow "
+            "down or compute some counts from them. The report is not differentially private."
+        )
 
 
 def build_checklist(sections: Collection[str]) -> Table:
     """Return the TRIPOD+AI checklist for a report that has the given sections."""
+    sections = {title.partition(":")[0] for title in sections}
     covered = {item: title for title, items in _ITEMS_BY_SECTION.items() if title in sections for item in items}
     if REGRESSION in sections or COX in sections:
         covered |= dict.fromkeys(("11", "12c", "12e"), METHODS)

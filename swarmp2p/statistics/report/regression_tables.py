@@ -1,344 +1,194 @@
-"""The publishable tables and curves of a regression."""
+"""The sections about a regression: the model, its performance, and its validation by site."""
 
-import math
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 
-import numpy as np
-
-from swarmp2p.ml.small_counts import list_cuts, select_publishable_parts
-from swarmp2p.statistics.analyses.outcome import category_names, find_column
-from swarmp2p.statistics.analyses.regression_result import Estimate, GroupSize, Performance, RegressionResult, Term
-from swarmp2p.statistics.analyses.results import StatisticsResults
-from swarmp2p.statistics.report.coefficient_tables import describe_coefficients, describe_predictors, describe_warnings
+from swarmp2p.ml.calibration import find_cuts_between_large_bins
+from swarmp2p.ml.detailed_results import estimate_decision_metrics
+from swarmp2p.ml.metrics import wilson_interval
+from swarmp2p.ml.small_counts import list_cuts
+from swarmp2p.statistics.analyses.regression_result import Estimate, Performance, RegressionResult
+from swarmp2p.statistics.report.coefficient_tables import ModelTables, describe_warnings
 from swarmp2p.statistics.report.content import (
-    SUPPRESSED,
     UNDEFINED,
     Block,
     Notice,
     Plot,
+    Record,
     Table,
-    explain_marks,
     format_count,
     format_estimate,
+    tidy_estimate,
 )
-from swarmp2p.statistics.report.published_counts import (
-    ALL_ROWS,
-    MISSING,
-    OTHER_SITES,
-    SITE,
-    Cell,
-    PublishedCounts,
-    cell,
-)
-from swarmp2p.statistics.report.suppression import has_small, round_coarsely, select_cuts
+from swarmp2p.statistics.report.disclosure import REDACTED
 
-THRESHOLD_METRICS = ("sensitivity", "specificity", "PPV", "NPV")
-MAX_SOLVABLE_PREDICTORS = 3
-"""The most categorical predictors for which a model has as many standard errors as their tables have unknown cells."""
-_METRIC_STYLES = {"Brier": ".3f", "RMSE": "#.3g", "MAE": "#.3g"}
+_CELLS_BY_THRESHOLD_METRIC = {"sensitivity": (0, 2), "specificity": (1, 3), "PPV": (0, 1), "NPV": (2, 3)}
+"""The positions in `ConfusionCounts` of the counts on which each metric rests."""
 
 
-@dataclass(slots=True)
-class RegressionTables:
-    """The sections about a regression. Call `describe_model` first, because it decides which counts are shown."""
+@dataclass(frozen=True, slots=True)
+class RegressionTables(ModelTables):
+    """The tables and curves of one regression."""
 
-    results: StatisticsResults
     model: RegressionResult
-    published: PublishedCounts
-    shows_counts: bool = False
-    hides_decisions: bool = False
-    """Whether the model's decisions and curves are sums of the cells of a table that has a suppressed cell."""
-    hides_parts: bool = False
-    """Whether the performance in a subgroup or at a site could be solved for that part's table of the outcome."""
-    hides_performance: bool = True
 
     @property
-    def _predictors(self) -> tuple[str, ...]:
-        return tuple(dict.fromkeys(each.term.column for each in self.model.coefficients if each.term.column))
+    def _is_shown(self) -> bool:
+        return self.rules.allows(
+            *self.model.patients, self.model.two_valued.get(self.model.outcome, self.model.size.rows)
+        )
+
+    def _name_file(self, subject: str) -> str:
+        return f"{self.name}_{subject}" if ":" in self.key else subject
 
     def describe_model(self) -> Iterator[Block]:
         """Yield the model's size, warnings, predictors and coefficients."""
-        model, published, min_count = self.model, self.published, self.results.min_count
-        penalty = " Its ridge penalty shrinks the coefficients, so they have no intervals." * bool(model.ridge)
-        offset = " It has no offset, so it ignores differences in follow-up time." * (model.family == "poisson")
-        event = f" The event is {model.outcome} = {', '.join(model.positive)}." if model.positive else ""
+        model, time = self.model, self.model.person_time
+        offset = " It has no offset, so it ignores differences in follow-up time." * (
+            model.family == "poisson" and not time
+        )
+        event = f" The event is {model.outcome} = {' or '.join(model.positive)}." if model.positive else ""
         yield (
             f"A {model.family.replace('poisson', 'Poisson')} regression of {model.outcome} was fitted to the rows that "
-            f"have the outcome and all predictors.{event}{offset}{penalty}"
+            f"have the outcome and all predictors.{event}{offset}"
         )
-        yield from describe_warnings(self.results, model.warnings)
-        is_rare = model.two_valued.get(model.outcome, min_count) < min_count or published.has_rare_value(model.outcome)
-        if is_rare or not self._is_large(model.size):
-            yield Notice(f"The model is suppressed, because a value of its outcome has fewer than {min_count} rows.")
-            return
-        self.shows_counts = not has_small(model.excluded_rows, min_count) and self._admit({ALL_ROWS: model.size})
-        counts = {"analyzed rows": model.size.rows, "excluded rows": model.excluded_rows}
-        counts |= {"events": model.size.events or 0} if model.family == "logistic" else {}
-        row = [format_count(count if self.shows_counts else None) for count in counts.values()]
-        note = "" if self.shows_counts else "The counts are suppressed, because they would reveal a small count."
-        yield Table("regression_counts", "Analyzed rows", [*counts], [row], note, 0)
-        yield describe_predictors(self.results, "regression", self._predictors)
-        # A t interval divided by its standard error gives the degrees of freedom, and so the number of rows.
-        shows_errors, withheld = self.shows_counts or model.family != "linear", self._choose_withheld_terms()
-        yield from describe_coefficients(
-            self.results, "regression", model.coefficients, model.ratio_name, withheld, shows_errors=shows_errors
+        yield from describe_warnings(self.results, model.warnings, self.rules)
+        if time and not self.rules.is_exact:
+            time = float(f"{time:.3g}")
+        yield (
+            self.describe_size({"person-time": f"{time:.10g}"}, {"person.time": time})
+            if time
+            else self.describe_size({}, {})
         )
-        if self.hides_performance:
-            yield (
-                "The coefficients and the performance are suppressed. Without a continuous predictor, a reader could "
-                "solve them for the table of the predictors and the outcome, which may have a small count."
+        yield self.describe_predictors()
+        if self._is_shown:
+            yield from self.describe_coefficients()
+        else:
+            yield Notice(
+                f"The estimates are redacted, because a value of the outcome has fewer than {self.rules.min_count} patients."
             )
-
-    def _choose_withheld_terms(self) -> set[Term]:
-        model, published, min_count = self.model, self.published, self.results.min_count
-        rare = {
-            (column, category)
-            for column, sizes in model.category_sizes.items()
-            for category, size in sizes.items()
-            if not self._is_large(size)
-        }
-        columns = {
-            column
-            for column in self._predictors
-            if published.has_rare_value(column) or model.two_valued.get(column, min_count) < min_count
-        }
-        rare_sites = {site for site, size in enumerate(model.site_sizes) if not self._is_large(size)}
-        has_site_effects = any(each.term.site is not None for each in model.coefficients)
-        # Without a continuous predictor, the coefficients and their standard errors are functions of a table's cells.
-        if {*self._predictors} <= {*model.category_sizes, *model.two_valued, *published.few_valued}:
-            columns |= {column for column, _ in rare} | {*filter(published.hides_part_of, self._predictors)}
-            if has_site_effects and (rare_sites or published.hides_part_of(model.outcome, by_site=True)):
-                rare_sites.add(0)
-            factors = len(self._predictors) + has_site_effects
-            if factors <= MAX_SOLVABLE_PREDICTORS:
-                columns |= self._find_revealing_predictors(columns)
-                rare_sites |= {0} if SITE in columns else set()
-                self.hides_parts = model.outcome in model.two_valued
-            self.hides_decisions = bool(columns) or (has_site_effects and 0 in rare_sites) or not self.shows_counts
-            # The sums for these models do not show whether each cell has enough events.
-            self.hides_decisions |= self.hides_parts and factors > 1
-        # A linear model does not count events, but the RMSE and R² of a part give the variance of its outcome.
-        self.hides_parts |= model.family == "linear" and model.outcome in model.two_valued
-        self.hides_performance = {*self._predictors} <= columns and self.hides_decisions
-        terms = [each.term for each in model.coefficients]
-        without_reference = {
-            term
-            for term in terms
-            if term.column in columns or (term.column, term.reference) in rare or (term.site and 0 in rare_sites)
-        }
-        withheld = {term for term in terms if (term.column, term.category) in rare or term.site in rare_sites}
-        if self.hides_performance:
-            return {*terms}
-        return withheld | without_reference | {term for term in terms if term.is_intercept and without_reference}
-
-    def _find_revealing_predictors(self, withheld: set[str]) -> set[str]:
-        """Return the predictors whose coefficients reveal a small count, in a model that can be solved for its table."""
-        model, min_count = self.model, self.results.min_count
-        # The model gives its number of rows, which a reader could subtract from that of another analysis.
-        reveals_rows = not self.shows_counts and (self.results.cohort or self.results.survival)
-        # These models do not count the events or non-events behind some coefficients.
-        lacks_counts = model.outcome in model.two_valued and (
-            model.family == "linear" or (model.family == "poisson" and {*self._predictors} & {*model.two_valued})
-        )
-        if reveals_rows or lacks_counts:
-            return {*self._predictors}
-        columns = {
-            column
-            for column, sizes in model.category_sizes.items()
-            if column not in withheld
-            and not self._admit({cell(column, position): size for position, size in enumerate(sizes.values())})
-        }
-        for pair, rows in model.smallest_cells.items():
-            if rows < min_count and withheld.isdisjoint(pair):
-                columns.update(pair)
-        return columns
 
     def describe_performance(self) -> Iterator[Block]:
         """Yield the apparent performance, its curves, and the performance in subgroups."""
-        if self.hides_performance:
+        if not self._is_shown:
             return
-        model, min_count = self.model, self.results.min_count
-        overall = model.performance
-        yield (
-            "The performance in this section is apparent: it was measured on the rows to which the model was fitted."
-            + " The fit forces observed/expected to be 1 over all rows, so that is no evidence of good calibration."
-            * (model.family != "linear")
+        overall, text = (
+            self.model.performance,
+            "The performance in this section is apparent: it was measured on the rows to which the model was fitted.",
         )
-        confusion = None if self.hides_decisions or has_small(overall.confusion or 0, min_count) else overall.confusion
-        texts = self._format_metrics(overall, [*overall.metrics], exact=self.shows_counts, decisions=bool(confusion))
-        rows = [[name, text] for name, text in zip(overall.metrics, texts, strict=True)]
-        if overall.confusion:
+        if self.is_clustered:
+            text += " Only each patient's first analyzed row counts."
+        elif self.model.family != "linear":
+            text += (
+                " The fit forces observed/expected to be 1 over all rows, so that is no evidence of good calibration."
+            )
+        yield text
+        metrics = self._select_metrics(overall)
+        rows = [[name, _format_metric(estimate)] for name, estimate in metrics.items()]
+        if overall.confusion and self.rules.allows(overall.support):
             rows += [
-                [name.replace("_", " "), format_count(count if confusion and self.shows_counts else None)]
+                [name.replace("_", " "), format_count(self.rules.count(count))]
                 for name, count in overall.confusion._asdict().items()
             ]
+        tidy = [{"metric": name, **tidy_estimate(estimate)} for name, estimate in metrics.items()]
         yield Table(
-            "performance", "All rows", ["metric", "value (95% CI)"], rows, self._note(rows, exact=self.shows_counts)
+            self._name_file("performance"), "All rows", ["metric", "value (95% CI)"], rows, self._note(), tidy=tidy
         )
-        if not self.hides_decisions:
-            yield from self._describe_curves(
-                [(confusion.false_negatives, confusion.true_negatives)] if confusion else []
-            )
-        if self.hides_parts and (model.subgroups or model.held_out):
-            yield (
-                "The performance by subgroup and by site is suppressed, because a reader could solve it for small counts "
-                "of this model's binary outcome."
-            )
-            return
-        for number, (column, parts) in enumerate(model.subgroups.items(), 1):
-            yield self._describe_subgroups(f"subgroups_{number}", column, parts, decisions=bool(confusion))
-
-    def _describe_curves(self, threshold_cuts: list[tuple[int, int]]) -> Iterator[Block]:
-        overall, min_count = self.model.performance, self.results.min_count
-        if overall.calibration is None or overall.risks is None:
-            return
-        totals = overall.calibration
-        cuts = list_cuts(totals.events, np.subtract(totals.cases, totals.events).tolist())
-        kept: list[tuple[int, ...]] = [cuts[0], cuts[-1], *threshold_cuts]
-        # A calibration bin may end at the threshold, whose cut is already kept.
-        inner = {*select_cuts(cuts, kept, min_count)} | {cuts.index(cut) for cut in threshold_cuts if cut in cuts}
-        points = totals.merge_bins(sorted({0, *inner, len(cuts) - 1})).curve()
-        select_cuts(list_cuts(*overall.risks), kept, min_count)
-
-        def round_rate(count: int, total: int) -> float:
-            return round(count / total, 3) if self.shows_counts else round_coarsely(count / total, total)
-
-        events, non_events = cuts[-1]
-        roc = [
-            (round_rate(non_events - rejected, non_events), round_rate(events - missed, events))
-            for missed, rejected in sorted({*kept}, reverse=True)
-        ]
-        caption = f"The ROC curve. Its points are at least {min_count} cases apart, so it is coarser than the AUC."
-        yield Plot("roc", caption, {"all rows": roc}, source="roc")
-        yield Table("roc", "ROC", ["1 - specificity", "sensitivity"], [[*map(str, x)] for x in roc], is_plot_data=True)
-        curve, rows = [], []
-        for point in points:
-            observed, sizes = (round_rate(point.events, point.cases), math.nan, math.nan), [SUPPRESSED] * 2
-            if self.shows_counts:
-                observed = (observed[0], round(point.observed[1], 3), round(point.observed[2], 3))
-                sizes = [str(point.cases), str(point.events)]
-            curve.append((round(point.predicted, 2), *observed))
-            rows.append(
-                [
-                    f"{point.risk_from:g} to {point.risk_to:g}",
-                    *sizes,
-                    *(str(x).replace("nan", SUPPRESSED) for x in curve[-1]),
-                ]
-            )
-        caption = (
-            "The calibration curve: the observed proportion of events in bins of predicted risk. Small bins are merged."
-        )
-        yield Plot("calibration", caption, {"all rows": curve}, source="calibration")
-        head = ["risk", "rows", "events", "predicted", "observed", "low", "high"]
-        yield Table("calibration", "Calibration", head, rows, is_plot_data=True)
-
-    def _describe_subgroups(
-        self, name: str, column: str, parts: Mapping[str, Performance], *, decisions: bool
-    ) -> Table:
-        overall, min_count = self.model.performance, self.results.min_count
-        names = category_names(find_column(self.results.plan, column, "subgroups"))
-        sizes = {cell(column, names.index(category)): part.size for category, part in parts.items()}
-        # The rows whose subgroup is missing follow by subtraction.
-        sizes[cell(column, MISSING)] = GroupSize(
-            overall.size.rows - sum(size.rows for size in sizes.values()),
-            (overall.size.events or 0) - sum(size.events or 0 for size in sizes.values()),
-        )
-        exact = self.shows_counts and self._admit(sizes)
-        with_decisions: list[str | None] = []
-        if decisions and overall.confusion:
-            cells: dict[str | None, np.ndarray] = {
-                category: np.array(part.confusion) for category, part in parts.items()
-            }
-            cells[None] = np.array(overall.confusion) - sum(cells.values())
-            with_decisions = select_publishable_parts(
-                [category for category in cells if cells[category].any()],
-                lambda chosen: bool(np.sum([cells[category] for category in chosen], 0).min() >= min_count),
-                lambda category: int(cells[category].sum()),
-            )
-        rows = [
-            self._format_part(category, parts.get(category), exact=exact, decisions=category in with_decisions)
-            for category in names
-        ]
-        return Table(name, f"By {column}", [column, *self._part_headings()], rows, self._note(rows, exact=exact))
+        yield from self._describe_roc_curve()
+        yield from self._describe_calibration()
+        for number, (column, parts) in enumerate(self.model.subgroups.items(), 1):
+            yield self._describe_parts(f"subgroups_{number}", f"By {column}", column, parts.items())
 
     def describe_held_out_sites(self) -> Iterator[Block]:
         """Yield the performance at each site of the model that was fitted to all other sites."""
-        model, min_count = self.model, self.results.min_count
-        if self.hides_performance or self.hides_parts or not model.held_out:
+        if self._is_shown and self.model.held_out:
+            yield "Each row shows the performance at one site of a model that was fitted to all other sites."
+            parts = zip(self.results.site_names, self.model.held_out, strict=True)
+            yield self._describe_parts("leave_one_site_out", "By held-out site", "site", parts)
+
+    def _select_metrics(self, part: Performance) -> dict[str, Estimate | None]:
+        """Return the metrics as they are shown, with None for a redacted one."""
+        # A linear model does not count events, but the RMSE and R² of a part would give those of a binary outcome.
+        gives_events = self.model.family == "linear" and self.model.outcome in self.model.two_valued
+        if not self.rules.allows(0 if gives_events and part is not self.model.performance else part.support):
+            return dict.fromkeys(part.metrics)
+        metrics: dict[str, Estimate | None] = {**part.metrics}
+        if part.confusion:
+            cells = [*map(self.rules.count, part.confusion)]
+            rounded = estimate_decision_metrics(*(cell or 0 for cell in cells))
+            for name in metrics.keys() & _CELLS_BY_THRESHOLD_METRIC:
+                is_redacted = any(cells[index] is None for index in _CELLS_BY_THRESHOLD_METRIC[name])
+                metrics[name] = None if is_redacted else Estimate(*rounded[name])
+        return metrics
+
+    def _describe_roc_curve(self) -> Iterator[Block]:
+        risks, name = self.model.performance.risks, self._name_file("roc")
+        if (
+            not risks
+            or not (edges := find_cuts_between_large_bins(*risks, self.rules.min_count))
+            or not self.model.performance.support
+        ):
             return
-        yield "Each row shows the performance at one site of a model that was fitted to all other sites."
-        sizes = {cell(SITE, site): size for site, size in enumerate(model.site_sizes)}
-        if others := [size for rows, size in sizes.items() if rows not in self.published.shown]:
-            sizes[cell(SITE, OTHER_SITES)] = GroupSize(*np.sum([(x.rows, x.events or 0) for x in others], 0).tolist())
-        exact = self.shows_counts and self._admit(sizes)
-        rows = []
-        for name, part, size in zip(self.results.site_names, model.held_out, model.site_sizes, strict=True):
-            decisions = not self.hides_decisions and part is not None and min(part.confusion or [0]) >= min_count
-            rows.append(self._format_part(name, part, exact=exact, decisions=decisions))
-            if part is None and self._is_large(size):
-                rows[-1][1:] = [UNDEFINED] * (len(rows[-1]) - 1)
+        exact = list_cuts(*risks)
+        cuts = [[self.rules.count(count) or 0 for count in exact[edge]] for edge in reversed(edges)]
+        points = [
+            *dict.fromkeys(
+                (round(1 - rejected / cuts[0][1], 4), round(1 - missed / cuts[0][0], 4)) for missed, rejected in cuts
+            )
+        ]
+        yield Plot(
+            "roc",
+            name,
+            "The ROC curve. It joins bins of risk, so it can be coarser than the AUC.",
+            {"all rows": points},
+        )
         yield Table(
-            "leave_one_site_out",
-            "By held-out site",
-            ["site", *self._part_headings()],
-            rows,
-            self._note(rows, exact=exact),
+            name, "ROC", ["1 - specificity", "sensitivity"], [[*map(str, point)] for point in points], is_plot_data=True
         )
 
-    def _part_metrics(self) -> list[str]:
-        return [name for name in self.model.performance.metrics if name not in ("PPV", "NPV")]
+    def _describe_calibration(self) -> Iterator[Block]:
+        totals, name = self.model.performance.calibration, self._name_file("calibration")
+        if not totals or not (totals := totals.merge_small_bins(self.rules.min_count)):
+            return
+        curve, rows = [], []
+        for point in totals.curve():
+            cases, events = (self.rules.count(count) or 0 for count in (point.cases, point.events))
+            curve.append(tuple(round(value, 3) for value in (point.predicted, *wilson_interval(events / cases, cases))))
+            rows.append([f"{point.risk_from:g} to {point.risk_to:g}", *map(str, (cases, events, *curve[-1]))])
+        caption = "The calibration curve: the observed proportion of events in bins of predicted risk."
+        yield Plot("calibration", name, caption, {"all rows": curve})
+        yield Table(
+            name,
+            "Calibration",
+            ["risk", "rows", "events", "predicted", "observed", "low", "high"],
+            rows,
+            is_plot_data=True,
+        )
 
-    def _part_headings(self) -> list[str]:
-        return ["rows", *["events"] * (self.model.family == "logistic"), *self._part_metrics()]
+    def _describe_parts(
+        self, subject: str, title: str, heading: str, parts: Iterable[tuple[str, Performance | None]]
+    ) -> Table:
+        names = [name for name in self.model.performance.metrics if name not in ("PPV", "NPV")]
+        head, rows, tidy = ["rows", *["events"] * (self.model.family == "logistic")], [], list[Record]()
+        for label, part in parts:
+            if part is None:
+                rows.append([label, *[UNDEFINED] * (len(head) + len(names))])
+                continue
+            metrics, is_large = self._select_metrics(part), self.rules.allows(part.size.rows)
+            counts = [self.rules.count(count) if is_large else None for count in part.size[: len(head)]]
+            texts = (
+                UNDEFINED if is_large and name not in metrics else _format_metric(metrics.get(name)) for name in names
+            )
+            rows.append([label, *map(format_count, counts), *texts])
+            sizes = dict(zip(("nobs", "nevent"), counts, strict=False))
+            tidy += [{"group": label, **sizes, "metric": name, **tidy_estimate(metrics.get(name))} for name in names]
+        return Table(self._name_file(subject), title, [heading, *head, *names], rows, self._note(), tidy=tidy)
 
-    def _format_part(self, label: str, part: Performance | None, *, exact: bool, decisions: bool) -> list[str]:
-        if part is None or not self._is_large(part.size):
-            return [label, *[SUPPRESSED] * len(self._part_headings())]
-        counts = part.size if self.model.family == "logistic" else [part.size.rows]
-        metrics = self._format_metrics(part, self._part_metrics(), exact=exact, decisions=decisions)
-        return [label, *(format_count(count if exact else None) for count in counts), *metrics]
+    def _note(self) -> str:
+        return f"A predicted risk of {self.model.threshold:g} or more counts as positive." * (
+            self.model.family == "logistic"
+        )
 
-    def _format_metrics(self, part: Performance, names: Sequence[str], *, exact: bool, decisions: bool) -> list[str]:
-        texts = []
-        for name in names:
-            estimate = part.metrics.get(name)
-            if name in THRESHOLD_METRICS and not (decisions and (exact or name in THRESHOLD_METRICS[:2])):
-                texts.append(SUPPRESSED)
-            elif name in THRESHOLD_METRICS and not exact and estimate:
-                events = part.size.events or 0
-                texts.append(
-                    f"≈{round_coarsely(estimate.value, events if name == 'sensitivity' else part.size.rows - events):.2f}"
-                )
-            else:
-                # The width of an interval gives the numbers of rows and events behind it.
-                shown = estimate if exact or estimate is None else Estimate(estimate.value)
-                texts.append(format_estimate(shown, _METRIC_STYLES.get(name, ".2f")))
-        return texts
 
-    def _note(self, rows: Sequence[Sequence[str]], *, exact: bool) -> str:
-        threshold = f"A predicted risk of {self.model.threshold:g} or more counts as positive. "
-        intervals = "Confidence intervals are omitted, because they would reveal suppressed counts. "
-        family, marks = self.model.family, explain_marks(rows, self.results.min_count)
-        return (threshold * (family == "logistic") + intervals * (not exact and family != "linear") + marks).strip()
-
-    def _has_binary_outcome(self, size: GroupSize) -> bool:
-        is_binary = self.model.family == "logistic" or self.model.outcome in self.model.two_valued
-        return is_binary and size.events is not None and size.events <= size.rows
-
-    def _is_large(self, size: GroupSize) -> bool:
-        counts = [size.rows] if size.events is None else [size.rows, size.events]
-        if self._has_binary_outcome(size):
-            counts.append(size.rows - (size.events or 0))
-        return min(counts) >= self.results.min_count
-
-    def _admit(self, sizes: Mapping[Cell, GroupSize]) -> bool:
-        counts = {rows: size.rows for rows, size in sizes.items()}
-        # A Poisson model prints no events, but the interval of observed/expected gives them.
-        if has_small([size.events or 0 for size in sizes.values()], self.results.min_count):
-            return False
-        if self._has_binary_outcome(self.model.size):
-            for rows, size in sizes.items():
-                counts[rows | cell(self.model.outcome, 1)] = size.events or 0
-                counts[rows | cell(self.model.outcome, 0)] = size.rows - (size.events or 0)
-        return self.published.admit(counts, (self.model.outcome, *self._predictors))
+def _format_metric(estimate: Estimate | None) -> str:
+    return format_estimate(estimate) if estimate else REDACTED

@@ -7,10 +7,10 @@ from swarmp2p.statistics.report.content import Notice, Table
 from swarmp2p.statistics.report.publication import prepare_publication
 
 
-def format_results(results: StatisticsResults) -> str:
-    """Return the result tables and warnings as text. Small counts are suppressed exactly as in the report."""
+def format_results(results: StatisticsResults, *, exact: bool = False) -> str:
+    """Return the result tables and warnings as text. Counts are redacted and rounded, unless `exact` is set."""
     paragraphs = []
-    for title, blocks in prepare_publication(results).results.items():
+    for title, blocks in prepare_publication(results, exact=exact).results.items():
         paragraphs.append(f"{title}\n{'=' * len(title)}")
         for block in blocks:
             if isinstance(block, Table) and not block.is_plot_data:

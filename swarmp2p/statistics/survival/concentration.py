@@ -5,11 +5,16 @@ model fits the site's rows, whereas a model that is aimed at a row does not. The
 """
 
 import logging
+from typing import TypeAlias
 
 import numpy as np
+from numpy.typing import NDArray
 
 from swarmp2p.statistics.survival.fixed_point_sums import FloatArray
 from swarmp2p.statistics.survival.follow_up_data import SiteTimeToEventData
+
+Patients: TypeAlias = NDArray[np.intp] | None
+"""Each row's patient, numbered from 0, or None if each row is another patient. A patient's rows count as one."""
 
 MIN_SHARE_OF_OTHER_ROWS = 1e-6
 """The share of the weight that must lie outside the heaviest rows, however well the model fits."""
@@ -24,14 +29,18 @@ WITHHELD_SUMS_HINT = (
 _log = logging.getLogger(__name__)
 
 
-def regression_singles_out_rows(family: str, y: FloatArray, predictor: FloatArray, min_count: int) -> bool:
+def regression_singles_out_rows(
+    family: str, y: FloatArray, predictor: FloatArray, min_count: int, patients: Patients = None
+) -> bool:
     """Return whether a regression's sums at the linear `predictor` would concentrate on fewer than `min_count` rows."""
     if family == "linear":  # All rows have the same weight, so any coefficients yield the same cross-products.
         return False
     if family == "poisson":
         log_shares, events = _log_softmax(predictor), int(np.count_nonzero(y))
         loss = -events * (float(y @ log_shares / y.sum()) + np.log(len(y))) if events else 0.0
-        return _is_concentrated(np.exp(log_shares), min_count, fits_poorly=_fits_poorly(loss, events))
+        return _is_concentrated(
+            sum_by_patient(np.exp(log_shares), patients), min_count, fits_poorly=_fits_poorly(loss, events)
+        )
     with np.errstate(over="ignore"):
         risk, complement, events = 1 / (1 + np.exp(-predictor)), 1 / (1 + np.exp(predictor)), int(y.sum())
     null_loss = sum(count * np.log(len(y) / count) for count in (events, len(y) - events) if count)
@@ -40,12 +49,14 @@ def regression_singles_out_rows(family: str, y: FloatArray, predictor: FloatArra
     fits_poorly = _fits_poorly(loss, min(events, len(y) - events))
     # The outcomes' part of the gradient is the same in every round, so the residuals add the sums weighted by the risks.
     return any(
-        _is_concentrated(weights, min_count, fits_poorly=fits_poorly)
+        _is_concentrated(sum_by_patient(weights, patients), min_count, fits_poorly=fits_poorly)
         for weights in (risk * complement, risk, complement)
     )
 
 
-def cox_singles_out_rows(cases: SiteTimeToEventData, log_risk: FloatArray, min_count: int, *, pooled: bool) -> bool:
+def cox_singles_out_rows(
+    cases: SiteTimeToEventData, log_risk: FloatArray, min_count: int, *, pooled: bool, patients: Patients = None
+) -> bool:
     """Return whether a Cox model's sums at `log_risk` would concentrate on fewer than `min_count` rows.
 
     A row's weight is its expected number of events at this site. A `pooled` model also sums the risks themselves.
@@ -59,12 +70,37 @@ def cox_singles_out_rows(cases: SiteTimeToEventData, log_risk: FloatArray, min_c
     log_hazard = np.full(len(events), -np.inf)
     log_hazard[has_events] = np.log(events[has_events]) - log_sums
     log_expected = log_risk + np.logaddexp.accumulate(log_hazard)[cases.time_index]
-    if _is_concentrated(np.exp(log_expected[log_expected > -np.inf]), min_count, fits_poorly=fits_poorly):
+    is_at_risk = sum_by_patient(1.0 * (log_expected > -np.inf), patients) > 0
+    if _is_concentrated(sum_by_patient(np.exp(log_expected), patients)[is_at_risk], min_count, fits_poorly=fits_poorly):
         return True
     is_doubtful = fits_poorly or not has_events.any()
     return (
         pooled and is_doubtful and _is_concentrated(np.exp(_log_softmax(log_risk)), min_count, fits_poorly=fits_poorly)
     )
+
+
+def weights_single_out_rows(weights: FloatArray, min_count: int) -> bool:
+    """Return whether a sum in which the patients have these `weights` describes fewer than `min_count` of them."""
+    return bool(weights.any()) and _is_concentrated(weights, min_count, fits_poorly=False)
+
+
+def columns_single_out_rows(x: FloatArray, min_count: int, patients: Patients) -> bool:
+    """Return whether a combination of the columns and a constant is almost 0 outside the rows of highest leverage."""
+    centered = np.c_[np.ones(len(x)), x - x.mean(axis=0)]
+    norms = np.linalg.norm(centered, axis=0)
+    vectors, values, _ = np.linalg.svd(centered[:, norms > 0] / norms[norms > 0], full_matrices=False)
+    basis = vectors[:, values > 1e-13 * values[0]]
+    leverage = sum_by_patient(np.square(basis).sum(axis=1), patients)
+    heaviest = np.argsort(-leverage)[: min(min_count - 1, len(leverage) // 4)]
+    rows = basis[heaviest if patients is None else np.isin(patients, heaviest)]
+    return bool(len(rows) and np.linalg.norm(rows, 2) ** 2 > 1 - MIN_SHARE_OF_OTHER_ROWS)
+
+
+def sum_by_patient(values: FloatArray, patients: Patients) -> FloatArray:
+    """Add up each patient's rows of a vector or matrix."""
+    if patients is None:
+        return values
+    return np.asarray(np.apply_along_axis(lambda column: np.bincount(patients, column), 0, values), np.float64)
 
 
 def warn_of_withheld_sums(min_count: int) -> None:

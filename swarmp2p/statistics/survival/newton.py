@@ -14,7 +14,12 @@ from numpy.typing import NDArray
 
 from swarmp2p.core.errors import ConfigError, SwarmError
 from swarmp2p.ml.metrics import MIN_CLASS_SIZE_TO_DISCLOSE
-from swarmp2p.statistics.survival.concentration import WITHHELD_SUMS_HINT, cox_singles_out_rows, warn_of_withheld_sums
+from swarmp2p.statistics.survival.concentration import (
+    WITHHELD_SUMS_HINT,
+    Patients,
+    cox_singles_out_rows,
+    warn_of_withheld_sums,
+)
 from swarmp2p.statistics.survival.cox_model import CoxModel
 from swarmp2p.statistics.survival.fixed_point_sums import (
     COUNT_FIXED_POINT_FORMAT,
@@ -85,7 +90,12 @@ class NewtonCoxAnalysis(FederatedStatisticalAnalysis[CoxModel]):
         return {"cohort": (), "log": (), **vectors}
 
     def step_sums(
-        self, cases: SiteTimeToEventData, x: FloatArray, state: NamedArrays, min_count: int = MIN_CLASS_SIZE_TO_DISCLOSE
+        self,
+        cases: SiteTimeToEventData,
+        x: FloatArray,
+        state: NamedArrays,
+        min_count: int = MIN_CLASS_SIZE_TO_DISCLOSE,
+        patients: Patients = None,
     ) -> NamedArrays:
         """Compute one site's sums for the Newton step at `state`, from its design matrix `x`.
 
@@ -97,7 +107,9 @@ class NewtonCoxAnalysis(FederatedStatisticalAnalysis[CoxModel]):
         with np.errstate(all="ignore"):
             z, coefficients = (x - state["centre"]) / state["scale"], state["coefficients"]
             sums = self._sum_derivatives(cases, z, coefficients)
-            if cox_singles_out_rows(cases, z @ coefficients, min_count, pooled=bool(self.plan.times)):
+            if cox_singles_out_rows(
+                cases, z @ coefficients, min_count, pooled=bool(self.plan.times), patients=patients
+            ):
                 warn_of_withheld_sums(min_count)
             elif all(self.layout[name][1].can_represent(values) for name, values in sums.items()):
                 return sums
@@ -269,10 +281,18 @@ class PooledCoxAnalysis(NewtonCoxAnalysis):
         return sums
 
     def _likelihood(self, state: NamedArrays, sums: NamedArrays) -> LogLikelihoodWithDerivatives | None:
+        return self.weighted_likelihood(state, sums, None)
+
+    def weighted_likelihood(
+        self, state: NamedArrays, sums: NamedArrays, time_weights: FloatArray | None
+    ) -> LogLikelihoodWithDerivatives | None:
+        """Return the likelihood with derivatives that are weighted by time. `of_events` must be weighted alike."""
         columns, leaving, tied = len(self.plan.names), sums["leaving"], sums.get("tied")
         first_order, second_order = slice(columns + 1), slice(columns + 1, None)
         with np.errstate(divide="ignore", invalid="ignore"):
-            risk_sets = RiskSets(sums["events"], leaving[first_order], None if tied is None else tied[first_order])
+            risk_sets = RiskSets(
+                sums["events"], leaving[first_order], None if tied is None else tied[first_order], time_weights
+            )
         if risk_sets.risks.min() < MIN_RISK_SET_HAZARD_SUM:
             return None
         squares = leaving[second_order] @ risk_sets.hazard - (

@@ -24,13 +24,16 @@ class RiskSets:
         tied: The corresponding sums over the subjects with an event. Efron's method removes k / d of them from the risk
             set of the k-th of d tied events, counting from 0. With `None`, Breslow's method uses the full risk set for
             all tied events.
+        time_weights: Per time, a factor for its events' part of the gradient and the information matrix.
 
     Attributes:
         hazard: Per time, the weight of a subject's r z z' in the information matrix.
         tie_correction: Per time, the amount by which that weight is reduced if the subject had the event.
     """
 
-    def __init__(self, events: FloatArray, leaving: FloatArray, tied: FloatArray | None) -> None:
+    def __init__(
+        self, events: FloatArray, leaving: FloatArray, tied: FloatArray | None, time_weights: FloatArray | None = None
+    ) -> None:
         counts, at_risk = events.astype(np.int64), sum_over_risk_sets(leaving)
         time = np.repeat(np.arange(len(counts)), counts)
         removed_fraction = (np.arange(len(time)) - (np.cumsum(counts) - counts)[time]) / counts[time]
@@ -38,8 +41,22 @@ class RiskSets:
             removed_fraction, tied = np.zeros_like(removed_fraction), np.zeros_like(leaving)
         risk_set_sums = at_risk[:, time] - removed_fraction * tied[:, time]
         self.risks, self._means = risk_set_sums[0], risk_set_sums[1:] / risk_set_sums[0]
-        self.hazard = np.cumsum(np.bincount(time, 1 / self.risks, len(counts)))
-        self.tie_correction = np.bincount(time, removed_fraction / self.risks, len(counts))
+        self._time, self._removed_fraction = time, removed_fraction
+        self._weights = np.ones(len(time)) if time_weights is None else time_weights[time]
+        self.hazard = np.cumsum(np.bincount(time, self._weights / self.risks, len(counts)))
+        self.tie_correction = np.bincount(time, self._weights * removed_fraction / self.risks, len(counts))
+
+    def score_residuals(self, cases: SiteTimeToEventData, z: FloatArray, risk: FloatArray) -> FloatArray:
+        """Return each subject's part of the gradient, given the subjects from which the risk sets were summed."""
+
+        def sum_means(weights: FloatArray) -> FloatArray:
+            return np.array([np.bincount(self._time, mean * weights, len(self.hazard)) for mean in self._means]).T
+
+        time, event = cases.time_index, cases.event[:, None]
+        observed = z - sum_means(1 / np.bincount(self._time)[self._time])[time]
+        expected = z * self.hazard[time, None] - sum_means(1 / self.risks).cumsum(axis=0)[time]
+        removed = z * self.tie_correction[time, None] - sum_means(self._removed_fraction / self.risks)[time]
+        return np.asarray(event * observed - risk[:, None] * (expected - event * removed))
 
     def likelihood(
         self, event_log_risk: float, event_covariates: FloatArray, squares: FloatArray
@@ -53,8 +70,9 @@ class RiskSets:
             squares: The sum of r z z' over all subjects, weighted by `hazard` and `tie_correction`.
         """
         log = event_log_risk - float(np.log(self.risks).sum())
+        weighted = self._means * self._weights
         return LogLikelihoodWithDerivatives(
-            log, event_covariates - self._means.sum(axis=1), squares - self._means @ self._means.T
+            log, event_covariates - weighted.sum(axis=1), squares - weighted @ self._means.T
         )
 
 
@@ -83,22 +101,39 @@ def symmetric_from_triangle(triangle: FloatArray, columns: int) -> FloatArray:
 
 
 def single_site_cox_likelihood(
-    cases: SiteTimeToEventData, z: FloatArray, coefficients: FloatArray, *, efron: bool
+    cases: SiteTimeToEventData,
+    z: FloatArray,
+    coefficients: FloatArray,
+    *,
+    efron: bool,
+    time_weights: FloatArray | None = None,
 ) -> LogLikelihoodWithDerivatives:
     """Compute one site's Cox partial likelihood directly from its subjects, without summing outer products of the
     covariates for each time point.
     """
+    log_risk, risk_sets = _build_risk_sets(cases, z, coefficients, efron, time_weights)
+    case_weights = np.exp(log_risk) * (
+        risk_sets.hazard[cases.time_index] - cases.event * risk_sets.tie_correction[cases.time_index]
+    )
+    event_weights = cases.event * (1.0 if time_weights is None else time_weights[cases.time_index])
+    return risk_sets.likelihood(float(log_risk[cases.event].sum()), event_weights @ z, (z.T * case_weights) @ z)
+
+
+def score_residuals(cases: SiteTimeToEventData, z: FloatArray, coefficients: FloatArray, *, efron: bool) -> FloatArray:
+    """Return each subject's part of the gradient of one site's Cox partial likelihood."""
+    log_risk, risk_sets = _build_risk_sets(cases, z, coefficients, efron, None)
+    return risk_sets.score_residuals(cases, z, np.exp(log_risk))
+
+
+def _build_risk_sets(
+    cases: SiteTimeToEventData, z: FloatArray, coefficients: FloatArray, efron: bool, time_weights: FloatArray | None
+) -> tuple[FloatArray, RiskSets]:
     log_risk = z @ coefficients
     log_risk -= log_risk.max()  # This shift does not change the likelihood, and it keeps the risks finite.
     risk = np.exp(log_risk)
     tied = sum_risk_weighted_covariates(cases, z, risk * cases.event) if efron else None
-    risk_sets = RiskSets(cases.sum_by_time(cases.event), sum_risk_weighted_covariates(cases, z, risk), tied)
-    case_weights = risk * (
-        risk_sets.hazard[cases.time_index] - cases.event * risk_sets.tie_correction[cases.time_index]
-    )
-    return risk_sets.likelihood(
-        float(log_risk[cases.event].sum()), z[cases.event].sum(axis=0), (z.T * case_weights) @ z
-    )
+    leaving = sum_risk_weighted_covariates(cases, z, risk)
+    return log_risk, RiskSets(cases.sum_by_time(cases.event), leaving, tied, time_weights)
 
 
 def cumulative_hazard(events: FloatArray, leaving: FloatArray) -> FloatArray:

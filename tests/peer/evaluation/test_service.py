@@ -241,6 +241,18 @@ async def test_masked_metric_sum_needs_more_than_two_members(tmp_path: Path, cap
     assert "left out of the securely aggregated metrics" in caplog.text
 
 
+async def test_a_learner_without_metrics_gets_no_warning_about_cases(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    class WithoutMetrics(Site):
+        def evaluate(self) -> None:
+            return None
+
+    async with open_memory_swarm(FIRST, NAMES[:2], rounds=1, folder=tmp_path) as swarm:
+        await run(swarm, {"alice": WithoutMetrics(1), "bob": WithoutMetrics(2)}, alice=TABLE, bob=TABLE)
+    assert "`Cases`" not in caplog.text
+
+
 async def test_final_evaluation_errors_do_not_stop_a_peer(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     class FailsOnOneModel(Site):
         def evaluate(self) -> Any:

@@ -1,0 +1,318 @@
+"""A Cox model for the columns of a data dictionary."""
+
+from collections.abc import Mapping
+from dataclasses import dataclass, replace
+from typing import TypeVar
+
+import numpy as np
+from scipy import special
+
+from swarmp2p.common.statistics_program import MIN_SITES_FOR_SECURE_AGGREGATION
+from swarmp2p.core.errors import ConfigError, SwarmError
+from swarmp2p.ml.metrics import Z_SCORE_95_PERCENT_CONFIDENCE
+from swarmp2p.statistics.analyses import count_bounds, design
+from swarmp2p.statistics.analyses.analysis import Analysis, AnalysisPlan, SiteData
+from swarmp2p.statistics.analyses.follow_up import FollowUp
+from swarmp2p.statistics.analyses.formula import read_formula
+from swarmp2p.statistics.analyses.inference import make_coefficient, run_score_tests, run_wald_tests
+from swarmp2p.statistics.analyses.patient_counts import PatientCounts, require_no_isolating_term
+from swarmp2p.statistics.analyses.regression_result import Estimate, GroupSize, ModelWarning
+from swarmp2p.statistics.analyses.row_selection import RowSelector, SelectedRows
+from swarmp2p.statistics.analyses.survival_result import CoxResult
+from swarmp2p.statistics.survival.concentration import sum_by_patient, weights_single_out_rows
+from swarmp2p.statistics.survival.concordance import CONCORDANCE_SUMS_SHAPE, concordance_index, concordance_sums
+from swarmp2p.statistics.survival.cox_model import CoxModel
+from swarmp2p.statistics.survival.fixed_point_sums import WIDE_RANGE_FIXED_POINT_FORMAT, FloatArray, withheld_sums
+from swarmp2p.statistics.survival.follow_up_data import SiteTimeToEventData, SurvivalAnalysisSampleSizes
+from swarmp2p.statistics.survival.learner import (
+    AnalysisProgress,
+    NamedArrays,
+    SharedAnalysisSettings,
+    TensorShapesAndFormats,
+)
+from swarmp2p.statistics.survival.newton import PooledCoxAnalysis, StratifiedCoxAnalysis
+from swarmp2p.statistics.survival.newton_step import SINGULARITY_TOLERANCE
+from swarmp2p.statistics.survival.partial_likelihood import score_residuals, single_site_cox_likelihood
+
+_COX_PREFIX = "cox."
+_ValueT = TypeVar("_ValueT")
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class _SiteRows:
+    selected: SelectedRows
+    exact: SiteTimeToEventData
+    cases: SiteTimeToEventData
+    """The follow-up to which the model is fitted."""
+    x: FloatArray
+    constant_sums: NamedArrays
+
+
+class CoxAnalysis(Analysis[CoxResult]):
+    """One Cox model of `[survival]`. It takes one more round after it has converged, for its covariance and tests.
+
+    Raises:
+        ConfigError: If the settings do not suit the data dictionary.
+    """
+
+    def __init__(self, plan: AnalysisPlan) -> None:
+        super().__init__(plan)
+        self._follow_up = follow_up = FollowUp(plan)
+        self._settings = settings = follow_up.settings
+        formula = read_formula(plan, settings, "survival")
+        if formula.outcome or formula.offset:
+            raise ConfigError(
+                "A formula under [survival] can have neither an outcome nor an offset.", "Write only the predictors."
+            )
+        self._design = design.Design(formula, "survival", [settings.time, settings.event])
+        self._selector = RowSelector(
+            plan, "survival", [follow_up.time, follow_up.event, *self._design.columns], can_cluster=True
+        )
+        if self._selector.is_clustered and not settings.stratified:
+            raise ConfigError(
+                "Clustered standard errors need a Cox model that is stratified by site.",
+                'Remove `stratified = false`, or set repeated_patients = "first".',
+            )
+        self._patients = PatientCounts(self._design, "cox", plan.version)
+        kind, times = (
+            (StratifiedCoxAnalysis, ()) if settings.stratified else (PooledCoxAnalysis, (*follow_up.grid.tolist(),))
+        )
+        terms = tuple(map(str, self._design.terms))
+        self._newton = kind(SharedAnalysisSettings(kind.NAME, plan.sites, terms, times, settings.ties, settings.ridge))
+        self._rows: dict[SiteData, _SiteRows] = {}
+
+    def sum_layout(self) -> TensorShapesAndFormats:
+        """Return the layout of all sums. `withheld` counts the sites that have sent noise for their residuals' sums."""
+        residuals = self._residual_shapes()
+        shapes = {"concordance": CONCORDANCE_SUMS_SHAPE, **residuals, **({"withheld": ()} if residuals else {})}
+        return {
+            **_add_prefix({**self._newton.layout, **self._selector.sum_layout()}),
+            **self._design.sum_layout(),
+            **self._patients.sum_layout(),
+            **{name: (shape, WIDE_RANGE_FIXED_POINT_FORMAT) for name, shape in shapes.items()},
+        }
+
+    def _residual_shapes(self) -> dict[str, tuple[int, ...]]:
+        """Return the shapes of the sums for clustered errors, or else for the test of proportional hazards.
+
+        The test weights the score by time, and the information by time and its square. A model that is not stratified
+        has all sums by time already, except for the events' covariates.
+        """
+        columns = len(self._design.terms)
+        if self.plan.version == 1 or self._settings.ridge:
+            return {}
+        if self._selector.is_clustered:
+            return {"score_products": (columns, columns)}
+        return {
+            "time_score": (columns,),
+            **({"time_information": (2, columns, columns)} if self._settings.stratified else {}),
+        }
+
+    def state_shapes(self) -> Mapping[str, tuple[int, ...]]:
+        """Return the shapes of the fit's state, of which terms it uses, and of whether it has converged."""
+        fit = {name: initial.shape for name, initial in self._newton.initial_state.items()}
+        return {**_add_prefix(fit), "used": (len(self._design.terms),), "converged": ()}
+
+    def check_site(self, site: SiteData) -> None:
+        """Raise `ConfigError` if the site's values are invalid, or its patients are too few to contribute."""
+        self._read_rows(site)
+
+    def _read_rows(self, site: SiteData) -> _SiteRows:
+        if site in self._rows:
+            return self._rows[site]
+        selected, terms = self._selector.select(site), self._design.terms
+        on_grid, exact = self._follow_up.read(site.table, selected.mask)
+        if self.plan.sites < MIN_SITES_FOR_SECURE_AGGREGATION:
+            design.require_enough_rows(
+                selected.patient_count, len(terms), "at each site if there are fewer than three sites"
+            )
+        x, events = self._design.matrix(site.table, selected.mask), exact.event.astype(np.float64)
+        moments = design.sum_moments(x, [term.column for term in terms])
+        require_no_isolating_term(self._design, site.table, selected, x, self.guarded_count(site))
+        sums = {
+            **_add_prefix({"counts": on_grid.counts, "moments": moments, **selected.sums}),
+            **self._design.count_categories(site.table, selected.mask, events),
+            **self._patients.local_sums(site.table, selected, events),
+        }
+        self._rows[site] = _SiteRows(selected, exact, exact if self._settings.stratified else on_grid, x, sums)
+        return self._rows[site]
+
+    def local_sums(self, site: SiteData, state: NamedArrays) -> NamedArrays:
+        """Return one site's sums for `state`."""
+        rows, fit, min_count = self._read_rows(site), _read_cox_state(state), self.guarded_count(site)
+        x = np.where(state["used"] > 0.5, rows.x, fit["centre"])  # A constant column gets no coefficient.
+        step = self._newton.step_sums(rows.cases, x, fit, min_count, rows.selected.patients)
+        sums = {**rows.constant_sums, **_add_prefix(step)}
+        noise = {name: withheld_sums(shape) for name, shape in self._residual_shapes().items()}
+        if "overflows" in step:
+            return sums | noise | {"concordance": withheld_sums(CONCORDANCE_SUMS_SHAPE)}
+        if state["converged"] > 0.5:
+            z, coefficients = (x - fit["centre"]) / fit["scale"], fit["coefficients"]
+            # Rounding keeps identical rows tied.
+            sums["concordance"] = concordance_sums(rows.exact, (z @ coefficients).round(10))
+            if noise:
+                residuals, weights = self._sum_residuals(rows, z, coefficients)
+                sums |= noise | {"withheld": np.ones(())} if weights_single_out_rows(weights, min_count) else residuals
+        return sums
+
+    def _sum_residuals(
+        self, rows: _SiteRows, z: FloatArray, coefficients: FloatArray
+    ) -> tuple[NamedArrays, FloatArray]:
+        """Return the sums of `_residual_shapes`, and the weight that each contributing patient has in them."""
+        cases, efron = rows.cases, self._settings.ties == "efron"
+        if self._selector.is_clustered:
+            scores = sum_by_patient(score_residuals(cases, z, coefficients, efron=efron), rows.selected.patients)
+            return {"score_products": scores.T @ scores}, np.square(scores).sum(axis=1)
+        times = cases.times / self._settings.horizon
+        event_times = times[cases.time_index[cases.event]]
+        if not self._settings.stratified:
+            return {"time_score": event_times @ z[cases.event]}, event_times**2
+        first, second = (
+            single_site_cox_likelihood(cases, z, coefficients, efron=efron, time_weights=times**power)
+            for power in (1, 2)
+        )
+        return {
+            "time_score": first.gradient,
+            "time_information": np.array([first.information, second.information]),
+        }, event_times**2
+
+    def advance(self, state: NamedArrays, totals: NamedArrays) -> AnalysisProgress[CoxResult]:
+        """Return the result, a permanent error, or the next state."""
+        try:
+            return self._step(state, totals)
+        except ConfigError as error:
+            return AnalysisProgress(error)
+
+    def _step(self, state: NamedArrays, totals: NamedArrays) -> AnalysisProgress[CoxResult]:
+        sums, fit = _remove_prefix(totals), _read_cox_state(state)
+        counted = SurvivalAnalysisSampleSizes(self.plan.sites, *map(round, sums["counts"].tolist()))
+        self._require_estimable(GroupSize(counted.cases, counted.events), totals)
+        progress = self._newton.advance(fit, sums, counted, 0)
+        if isinstance(model := progress.outcome, CoxModel):
+            if state["converged"] > 0.5:
+                return AnalysisProgress(self._read_result(model, fit, totals))
+            fit["coefficients"] = np.nan_to_num(model.coefficients) * fit["scale"]
+        elif progress.state is None:
+            hint = "Remove that predictor, combine its rare categories in data.toml, or set `ridge = 1` in [survival]."
+            raise ConfigError(model.args[0], hint)
+        used = self._design.resolve_empty_categories(self._design.category_sizes(totals))[1].astype(np.float64)
+        return AnalysisProgress(
+            SwarmError("The Cox model has not converged yet.", "Allow more rounds. Most fits need fewer than 10."),
+            {**_add_prefix(progress.state or fit), "used": used, "converged": np.array(float(progress.state is None))},
+        )
+
+    def _require_estimable(self, size: GroupSize, totals: NamedArrays) -> None:
+        if not size.events:
+            raise ConfigError(
+                f"No complete row has an event in the column {self._settings.event!r} up to the horizon.",
+                "Check the settings `event_value` and `horizon`.",
+            )
+        design.require_enough_rows(
+            self._patients.overall(totals, size)[0], len(self._design.terms), "at all sites together"
+        )
+        self._patients.require_occupied_interactions(totals)
+        if not self._settings.ridge:
+            design.require_no_separating_category(self._design.category_sizes(totals), "survival", is_binary=False)
+
+    def _read_result(self, model: CoxModel, fit: NamedArrays, totals: NamedArrays) -> CoxResult:
+        size, sizes, scale = GroupSize(model.cases, model.events), self._design.category_sizes(totals), fit["scale"]
+        terms, used, warnings = self._design.resolve_empty_categories(sizes)
+        # A ridge penalty gives a constant term the coefficient 0, which would look like evidence of no effect.
+        ridge = model.penalty * model.cases / (model.cases - 1)
+        information = (model.standard_errors * scale) ** -2 - ridge
+        is_constant = (information <= SINGULARITY_TOLERANCE * model.events) & bool(ridge)
+        values = np.where(used & ~is_constant, model.coefficients, np.nan)
+        patients, covariance = self._patients.overall(totals, size), self._read_covariance(model, scale, totals)
+        warnings += [design.warn_of_collinear_term(terms[index]) for index in np.flatnonzero(used & np.isnan(values))]
+        warnings += design.warn_of_few_events(patients[1], int(np.isfinite(values).sum()))
+        if totals.get("withheld"):
+            warnings.append(
+                ModelWarning("Proportional hazards were not tested, because a few late events dominate at one site.")
+            )
+        two_valued = count_bounds.bound_cox_counts(
+            terms,
+            model.cases,
+            totals[_COX_PREFIX + "moments"],
+            information * scale**2,
+            ridge * model.coefficients * scale**2,
+        )
+        support = count_bounds.limit_support(terms, self._patients.find_support(totals, size, terms)[1:], two_valued)
+        coefficients = tuple(
+            replace(make_coefficient(term, value, None if ridge else error), support=count)
+            for term, value, error, count in zip(
+                terms, values.tolist(), np.sqrt(np.diag(covariance)).tolist(), support, strict=True
+            )
+        )
+        # In version 1, the model shares its totals with the curves, which count all rows.
+        excluded = round(totals["rows"][0]) - model.cases if self.plan.version == 1 else 0
+        flow, concordance = (
+            self._selector.read_flow(_remove_prefix(totals), model.cases, excluded),
+            estimate_concordance(totals["concordance"]),
+        )
+        effects, trend = self._design.group_by_effect(coefficients), self._read_time_trend(fit, totals)
+        return CoxResult(
+            size=size,
+            excluded_rows=flow.read.rows - model.cases,
+            coefficients=coefficients,
+            category_sizes=sizes,
+            stratified=model.stratified,
+            ties=model.ties,
+            ridge=model.penalty,
+            log_likelihood=model.log_likelihood,
+            concordance=Estimate(concordance.value) if concordance and self._selector.is_clustered else concordance,
+            two_valued=two_valued,
+            flow=flow,
+            patients=tuple(patients),
+            joint_tests={} if ridge else run_wald_tests(effects, coefficients, covariance),
+            proportional_hazards=run_score_tests(effects, coefficients, *trend) if trend else {},
+            warnings=tuple(warnings),
+        )
+
+    def _read_covariance(self, model: CoxModel, scale: FloatArray, totals: NamedArrays) -> FloatArray:
+        if "score_products" not in totals:
+            return model.covariance
+        if totals["withheld"]:
+            raise ConfigError(
+                "A site has withheld the sums for clustered standard errors, because they would single out a few patients.",
+                'Check the predictors for extreme values, or set repeated_patients = "first".',
+            )
+        bread = np.nan_to_num(model.covariance) * scale
+        return np.asarray(bread @ totals["score_products"] @ bread.T)
+
+    def _read_time_trend(self, fit: NamedArrays, totals: NamedArrays) -> tuple[FloatArray, list[FloatArray]] | None:
+        """Return the score that is weighted by time, and the information weighted by the powers 0, 1 and 2 of time."""
+        if "time_score" not in totals or totals["withheld"]:
+            return None
+        if not isinstance(self._newton, PooledCoxAnalysis):
+            return totals["time_score"], [totals[_COX_PREFIX + "information"], *totals["time_information"]]
+        sums, times = (
+            _remove_prefix(totals) | {"of_events": totals["time_score"]},
+            self._follow_up.grid / self._settings.horizon,
+        )
+        weighted = [each for power in range(3) if (each := self._newton.weighted_likelihood(fit, sums, times**power))]
+        return weighted[1].gradient, [each.information for each in weighted]
+
+
+def estimate_concordance(sums: FloatArray) -> Estimate | None:
+    """Return the C-index with a Wald interval on the logit scale, given the total of the sites' `concordance_sums`."""
+    if (found := concordance_index(sums)) is None:
+        return None
+    index, error = found
+    if not (error and 0 < index < 1):
+        return Estimate(index)
+    half_width = Z_SCORE_95_PERCENT_CONFIDENCE * error / (index * (1 - index))
+    return Estimate(index, *special.expit(special.logit(index) + np.array([-half_width, half_width])).tolist())
+
+
+def _add_prefix(arrays: Mapping[str, _ValueT]) -> dict[str, _ValueT]:
+    return {_COX_PREFIX + name: value for name, value in arrays.items()}
+
+
+def _remove_prefix(arrays: NamedArrays) -> dict[str, FloatArray]:
+    return {name.removeprefix(_COX_PREFIX): value for name, value in arrays.items() if name.startswith(_COX_PREFIX)}
+
+
+def _read_cox_state(state: NamedArrays) -> dict[str, FloatArray]:
+    """Return the Cox model's state, whose rounds are counted from 1."""
+    cox = _remove_prefix(state)
+    return cox | {"step": np.maximum(1.0, cox["step"].round())}

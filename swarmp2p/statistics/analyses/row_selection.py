@@ -1,0 +1,135 @@
+"""The choice of an analysis's rows at a site, and the counts that account for all other rows."""
+
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+
+import numpy as np
+import pandas as pd
+
+from swarmp2p.core.errors import ConfigError
+from swarmp2p.ml.tabular.data_dictionary import ColumnDefinition
+from swarmp2p.statistics.analyses.analysis import AnalysisPlan, SiteData
+from swarmp2p.statistics.analyses.outcome import BoolArray, read_values
+from swarmp2p.statistics.analyses.regression_result import Count, RowFlow
+from swarmp2p.statistics.survival.concentration import Patients
+from swarmp2p.statistics.survival.fixed_point_sums import COUNT_FIXED_POINT_FORMAT
+from swarmp2p.statistics.survival.learner import NamedArrays, TensorShapesAndFormats
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class SelectedRows:
+    """The rows of one site that an analysis uses."""
+
+    mask: BoolArray
+    patients: Patients
+    """The patient of each selected row."""
+    patient_count: int
+    sums: NamedArrays
+
+    def first_of_each_patient(self) -> BoolArray:
+        """Return which of the selected rows are their patient's first."""
+        return np.ones(self.patient_count, bool) if self.patients is None else ~_find_repeats(self.patients)
+
+
+class RowSelector:
+    """The reasons for which an analysis excludes rows. A row counts toward the first reason that applies.
+
+    Args:
+        plan: The plan, which says how to treat a patient's further rows.
+        section: The analysis's table in `analysis.toml`, for error messages.
+        columns: The columns in which a row needs a value.
+        can_cluster: Whether the analysis can use several rows of a patient.
+        exposure: The column of person-time, which must not be 0.
+    """
+
+    def __init__(
+        self,
+        plan: AnalysisPlan,
+        section: str,
+        columns: Sequence[ColumnDefinition] = (),
+        *,
+        can_cluster: bool = False,
+        exposure: ColumnDefinition | None = None,
+    ) -> None:
+        self._plan, self._section, self._columns, self._exposure = plan, section, [*dict.fromkeys(columns)], exposure
+        self.is_clustered = can_cluster and plan.settings.repeated_patients == "cluster"
+        self._drops_repeats = plan.settings.repeated_patients != "refuse" and not self.is_clustered
+        self._reasons = [
+            *["not the patient's first row"] * self._drops_repeats,
+            *(f"missing {column.name}" for column in self._columns),
+            *([f"no person-time in {exposure.name}"] if exposure else []),
+        ]
+
+    def sum_layout(self) -> TensorShapesAndFormats:
+        """Return the layout of `flow`: the rows and patients that were read, excluded for each reason, and analyzed."""
+        return {"flow": ((len(self._reasons) + 2, 2), COUNT_FIXED_POINT_FORMAT)} if self._plan.version > 1 else {}
+
+    def select(self, site: SiteData) -> SelectedRows:
+        """Return the rows to analyze, or raise `ConfigError` if they belong to too few patients."""
+        patients, kept = self._read_patients(site), np.ones(len(site.table), bool)
+        flow = [_count(kept, patients)]
+        for excluded in self._find_exclusions(site.table, patients):
+            flow.append(_count(kept & excluded, patients))
+            kept &= ~excluded
+        flow.append(analyzed := _count(kept, patients))
+        if analyzed.patients < max(1, site.min_count):
+            raise self._explain_too_few(site)
+        clusters = pd.factorize(patients[kept])[0] if self.is_clustered and patients is not None else None
+        return SelectedRows(
+            kept, clusters, analyzed.patients, dict.fromkeys(self.sum_layout(), np.array(flow, np.float64))
+        )
+
+    def read_flow(self, totals: NamedArrays, analyzed: int, excluded: int = 0) -> RowFlow:
+        """Return the flow of all sites' rows. Version 1 has only the numbers of `analyzed` and `excluded` rows."""
+        if self._plan.version == 1:
+            reason = f"missing {' or '.join(column.name for column in self._columns)}"
+            reasons = {reason: Count(excluded, excluded)} if self._columns else {}
+            return RowFlow(Count(analyzed + excluded, analyzed + excluded), reasons, Count(analyzed, analyzed))
+        read, *counts, kept = (Count(*map(round, pair)) for pair in totals["flow"].tolist())
+        if kept.rows != analyzed or read.rows != analyzed + sum(count.rows for count in counts):
+            raise ConfigError(
+                "The sites' counts of rows do not add up.", "A site has sent false sums. Tell your partners."
+            )
+        return RowFlow(read, dict(zip(self._reasons, counts, strict=True)), kept)
+
+    def _read_patients(self, site: SiteData) -> Patients:
+        if not (name := self._plan.dictionary.patient_id):
+            return None
+        patients, distinct = pd.factorize(site.table[name])
+        if len(distinct) < len(patients) and self._plan.settings.repeated_patients == "refuse":
+            raise ConfigError(
+                f"Some patients have several rows, because the identifier {name!r} repeats.",
+                'At the top of analysis.toml, set repeated_patients = "first" to use each patient\'s first row, or '
+                '"cluster" to fit models to all rows with standard errors clustered by patient.',
+            )
+        return np.asarray(patients)
+
+    def _find_exclusions(self, table: pd.DataFrame, patients: Patients) -> Iterator[BoolArray]:
+        if self._drops_repeats:
+            yield _find_repeats(patients)
+        yield from (np.isnan(read_values(table, column)) for column in self._columns)
+        if self._exposure:
+            yield read_values(table, self._exposure) == 0
+
+    def _explain_too_few(self, site: SiteData) -> ConfigError:
+        unit = "patients with complete rows" if self._plan.dictionary.patient_id else "complete rows"
+        problem = f"This site has fewer than {site.min_count} {unit} for [{self._section}], so it does not contribute."
+        missing = {column.name: int(np.isnan(read_values(site.table, column)).sum()) for column in self._columns}
+        if not any(missing.values()):
+            return ConfigError(problem, "Add patients, or run the analysis without this site.")
+        sparsest = max(missing, key=missing.__getitem__)
+        amount = "no" if missing[sparsest] == len(site.table) else "the most missing"
+        return ConfigError(
+            f"{problem} The column {sparsest!r} has {amount} values here.",
+            "If the site's table has the column under another name, map it in own.toml. Otherwise, run the analysis "
+            "without this site or without that column.",
+        )
+
+
+def _find_repeats(patients: Patients) -> BoolArray:
+    return np.asarray(pd.Index(patients).duplicated())
+
+
+def _count(rows: BoolArray, patients: Patients) -> Count:
+    count = int(np.count_nonzero(rows))
+    return Count(count, count if patients is None else len(pd.unique(patients[rows])))

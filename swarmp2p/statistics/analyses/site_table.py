@@ -1,0 +1,75 @@
+"""A site's table as the built-in analyses need it: with all rows, and with a number for each patient."""
+
+import logging
+from contextlib import suppress
+from dataclasses import replace
+from pathlib import Path
+
+import numpy as np
+import pandas as pd
+
+from swarmp2p.common.toml_output import toml_key, toml_string
+from swarmp2p.core.errors import ConfigError
+from swarmp2p.ml.tabular import reader
+from swarmp2p.ml.tabular.data_dictionary import ColumnDefinition, DataDictionary, SiteSettings, normalize_text
+from swarmp2p.ml.tabular.identifier_detection import find_patient_id_column
+from swarmp2p.simulation.partitions import partition_data
+
+_log = logging.getLogger(__name__)
+
+
+def read_site_table(path: Path, dictionary: DataDictionary, own: SiteSettings) -> pd.DataFrame:
+    """Read a table without skipping any row, and replace the patients' identifiers with serial numbers.
+
+    Raises:
+        ConfigError: If the table does not fit the dictionary, or a row has no identifier.
+    """
+    reader.warn_of_missing_booleans(dictionary, own, reader.find_site_settings(path))
+    rows = _read_with_column(path, dictionary, own, name := dictionary.patient_id)
+    if not name:
+        _warn_of_undeclared_repeats(path, own)
+        return rows
+    if name in own.columns and own.columns[name].column == "":
+        return rows.assign(**{name: np.arange(len(rows))})
+    if missing := int(rows[name].isna().sum()):
+        raise ConfigError(
+            f"{path}: the patient identifier {name!r} has no value in {missing:,} of the rows.",
+            f'Fill it in. If each row is another patient, you can instead set {toml_key(name)}.column = "" in own.toml.',
+        )
+    return rows.assign(**{name: pd.factorize(rows[name])[0]})
+
+
+def split_site_table(
+    path: Path, dictionary: DataDictionary, own: SiteSettings, members: int | None, partition: str | None, seed: int
+) -> dict[str, pd.DataFrame]:
+    """Split a table among simulated sites. The rows keep their order, and a patient's rows follow the first of them."""
+    keys = rows = read_site_table(path, dictionary, own)
+    patients = rows[dictionary.patient_id] if dictionary.patient_id else rows.index.to_series()
+    if column := (partition or "").partition("by_column;column=")[2]:
+        known = [name for name in rows if normalize_text(name) == normalize_text(column)]
+        values = rows[known[0]] if known else _read_with_column(path, dictionary, own, column)[column]
+        keys = rows.assign(**{column: values})
+        if dictionary.patient_id:  # Sites number their patients independently.
+            patients = keys.groupby([column, dictionary.patient_id], sort=False, dropna=False, observed=True).ngroup()
+    firsts = keys[~patients.duplicated()].reset_index(drop=True)
+    data = (firsts, pd.factorize(firsts[dictionary.label], sort=True)[0]) if dictionary.label else firsts
+    parts = partition_data(data, members, partition, seed)
+    return {name: rows[patients.isin(numbers)].reset_index(drop=True) for name, numbers in parts.items()}
+
+
+def _read_with_column(path: Path, dictionary: DataDictionary, own: SiteSettings, name: str) -> pd.DataFrame:
+    fields = (*dictionary.fields, ColumnDefinition(name, "string")) if name else dictionary.fields
+    keeps_unlabeled = dictionary.keeps_unlabeled or dictionary.skips_unlabeled
+    return reader.read_table(path, replace(dictionary, fields=fields, keeps_unlabeled=keeps_unlabeled), own)
+
+
+def _warn_of_undeclared_repeats(path: Path, own: SiteSettings) -> None:
+    with suppress(ConfigError):  # A column that the analyses do not use must not stop them.
+        name = find_patient_id_column(reader.open_table(path, None, own).header.positions)
+        if name and _read_with_column(path, DataDictionary(()), own, name)[name].dropna().duplicated().any():
+            _log.warning(
+                "The column %r has repeated values, but each row counts as one patient. If it identifies patients, the "
+                "results and the minimum counts are wrong. Ask the proposer to add patientId = %s to data.toml.",
+                name,
+                toml_string(name),
+            )
