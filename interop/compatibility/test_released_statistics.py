@@ -27,6 +27,7 @@ def test_the_project_and_its_study_give_the_same_estimates(folder):
     then = {path.name: pd.read_csv(path) for path in folder.glob("report/*.csv")}
     run_in_process(folder, "report", "--offline")
     now = {name: pd.read_csv(folder / "report" / name) for name in then}
+    assert [name for name in then if not {*then[name]} <= {*now[name]}] == []
     for name in ("regression_coefficients.csv", "cox_coefficients.csv"):
         columns = ["term", "coefficient", "standard error", "p"]
         pd.testing.assert_frame_equal(now[name][columns], then[name][columns])

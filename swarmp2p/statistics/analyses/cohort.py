@@ -155,7 +155,8 @@ class CohortAnalysis(Analysis[CohortResult]):
         step, keys = round(state["step"][0]), np.rint(state["keys"])
         sums = {name: np.zeros(shape) for name, (shape, _) in self.sum_layout().items()}
         selected = self._selector.select(site)
-        site, sums = replace(site, table=site.table[selected.mask]), sums | selected.sums
+        site = replace(site, table=site.table[selected.mask])
+        sums.update(selected.sums)
         sums["agreeing"][0] = site.shares_by_site
         groups = self._group_masks(site)
         for column in self._columns(state):

@@ -73,7 +73,7 @@ class Numeric:
             return [Term(self.name)]
         contrast = f"per unit of {self.name}"
         if not self.function:
-            contrast = f"per {self.step:,.10g} {self.column.unit}".strip()
+            contrast = f"per {self.step:,.10g} {self.column.unit or 'unit' + 's' * (self.step != 1)}"
             contrast += f", centered at {-self.shift:.10g}" * bool(self.shift)
         elif not self.shift:
             contrast = {"log2": "per doubling", "log10": "per tenfold increase"}.get(self.function, contrast)

@@ -213,9 +213,9 @@ class _CallReader:
         if isinstance(node, ast.BinOp) and isinstance(node.op, ast.Div | ast.Mult):
             if (number := self._number(node.right)) < 1 / MAX_CONSTANT:
                 raise self._unsupported
-            node, step = node.left, number if isinstance(node.op, ast.Div) else 1 / number
+            step, node = number if isinstance(node.op, ast.Div) else 1 / number, node.left
         if isinstance(node, ast.BinOp) and isinstance(node.op, ast.Add | ast.Sub):
-            node, shift = node.left, self._number(node.right) * (1 if isinstance(node.op, ast.Add) else -1)
+            shift, node = self._number(node.right) * (1 if isinstance(node.op, ast.Add) else -1), node.left
         return Numeric(self._numeric_column(node), self._text, shift, step)
 
     def _knots(self, node: ast.expr) -> tuple[float, ...]:

@@ -2,7 +2,6 @@
 
 import math
 from collections.abc import Sequence
-from itertools import product
 
 import numpy as np
 import pandas as pd
@@ -83,7 +82,7 @@ class PatientCounts:
                         ]
                         for factor in factors
                     ]
-                    counts += [round(table[:, *cell].min()) for cell in product(*positions)]
+                    counts.append(round(table.min(axis=0)[np.ix_(*positions)].min()))
             support.append(min(counts))
         return support
 

@@ -104,6 +104,7 @@ class ModelTables:
         for factor, *others in read_formula(self.results.plan, settings, self.key).effects:
             if isinstance(factor, Categorical):
                 coding = f"categories: {', '.join(factor.categories)}"
+                references |= {} if settings.formula else {factor.name: factor.reference}
             elif isinstance(factor, Spline):
                 coding = f"restricted cubic spline, knots at {', '.join(f'{knot:.10g}' for knot in factor.knots)}"
             else:
@@ -119,7 +120,8 @@ class ModelTables:
                     ]
                 )
         note = f"Formula: {' '.join(settings.formula.split())}" if settings.formula else ""
-        return Table(f"{self.name}_predictors", "Predictors", ["predictor", "coding", "unit", "reference"], rows, note)
+        head = ["predictor", "coding", "unit", "reference" if settings.formula else "reference in data.toml"]
+        return Table(f"{self.name}_predictors", "Predictors", head, rows, note)
 
     def describe_coefficients(self) -> Iterator[Block]:
         """Yield the coefficient table, its forest plot, and the joint tests."""
@@ -143,8 +145,10 @@ class ModelTables:
         if series:
             caption = f"The {ratio_name or 'coefficient'} of each term, with its 95% confidence interval if it has one."
             yield Plot("ratios" if ratio_name else "differences", name, caption, series, ratio_name or "coefficient")
-        note = "Wald tests that all coefficients of a term are 0." + " The p-values are those of F tests." * (
-            not ratio_name and not self.is_clustered
+        note = "Wald tests that all coefficients of a term are 0."
+        note += " The p-values are those of F tests." * (not ratio_name and not self.is_clustered)
+        note += " A main effect's test does not include its interactions." * any(
+            each.term.parts for each in coefficients
         )
         yield from describe_tests(
             f"{self.name}_joint_tests", "Joint tests", "term", self.model.joint_tests, self.rules, note

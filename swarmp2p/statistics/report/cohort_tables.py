@@ -78,7 +78,7 @@ def _build_table(
                 for (label, _), (*_, record) in zip(groups, cells, strict=True)
                 if record
             ]
-    note = "Percentages refer to n, which includes missing values."
+    note = f"{rules.describe()} The denominator n includes missing values."
     if len(compared) > 1:
         pairs = ", averaged over all pairs of groups" * (len(compared) > 2)
         note += f" SMD is the absolute standardized mean difference{pairs}."
