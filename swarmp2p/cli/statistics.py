@@ -38,7 +38,7 @@ _SIMULATION_OPTIONS = ("members", "partition", "seed", "rounds", "export", "unco
 exact_option = click.option(
     "--exact",
     is_flag=True,
-    help=f"For built-in analyses, show exact counts, and write a report that must not be published to {EXACT_REPORT_DIR}/.",
+    help=f"For built-in analyses, write a report with exact counts to {EXACT_REPORT_DIR}/. It must not be published.",
 )
 
 

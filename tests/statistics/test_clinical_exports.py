@@ -86,6 +86,7 @@ def test_a_site_maps_its_identifier_and_hears_of_gaps_and_undeclared_repeats(tmp
         simulate_project(project)
     (project / "data/own.toml").write_text('record_id.column = ""')
     assert "rows n 1440 " in simulate_project(project)
+    caplog.clear()
     (project / "data/own.toml").unlink()
     edit(project / "program/data.toml", "patientId", "# patientId")
     assert "each row counts as one patient" in simulate_project(project)

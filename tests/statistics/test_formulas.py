@@ -173,6 +173,13 @@ def test_any_text_gives_a_model_or_an_explanation(pieces):
         assert create_analyses(plan)["regression"].sum_layout()["moments"][0][1] >= 3
 
 
+def test_a_rate_of_a_censoring_indicator_needs_the_value_of_the_event():
+    formula, table = "CNSR ~ age + offset(log(time))", PATIENTS.assign(CNSR=~PATIENTS.event)
+    with pytest.raises(ConfigError, match="which category of the outcome 'CNSR'"):
+        fit(formula, table, "poisson")
+    assert fit(formula, table, "poisson", positive=["no"]).size.events == table.event.sum()
+
+
 def test_an_interaction_with_an_empty_cell_has_no_result():
     with pytest.raises(ConfigError, match="'stage:smoker' has a category or combination without"):
         fit("stage * smoker", PATIENTS[(PATIENTS.stage != "I") | PATIENTS.smoker])

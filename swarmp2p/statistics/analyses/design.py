@@ -14,7 +14,7 @@ from swarmp2p.ml.tabular.data_dictionary import ColumnDefinition
 from swarmp2p.statistics.analyses.analysis import AnalysisPlan
 from swarmp2p.statistics.analyses.factors import Categorical, Effect, name_effect
 from swarmp2p.statistics.analyses.formula import Formula
-from swarmp2p.statistics.analyses.outcome import BoolArray, category_names, find_column, read_values
+from swarmp2p.statistics.analyses.outcome import DECLARE_CODES_HINT, BoolArray, category_names, find_column, read_values
 from swarmp2p.statistics.analyses.regression_result import Coefficient, GroupSize, ModelWarning, Term
 from swarmp2p.statistics.survival.fixed_point_sums import WIDE_RANGE_FIXED_POINT_FORMAT, FixedPointFormat, FloatArray
 from swarmp2p.statistics.survival.learner import NamedArrays, TensorShapesAndFormats
@@ -159,7 +159,7 @@ def find_categorical_column(plan: AnalysisPlan, name: str, setting: str) -> Colu
     if not category_names(column):
         raise ConfigError(
             f"The setting `{setting}` in analysis.toml names the column {name!r}, which has no categories.",
-            'Choose a categorical or Boolean column, or give this one type = "string" and `categories` in data.toml.',
+            DECLARE_CODES_HINT,
         )
     return column
 

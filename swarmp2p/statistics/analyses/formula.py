@@ -27,7 +27,7 @@ from swarmp2p.statistics.analyses.factors import (
     name_effect,
     plain_factor,
 )
-from swarmp2p.statistics.analyses.outcome import find_category, find_column
+from swarmp2p.statistics.analyses.outcome import DECLARE_CODES_HINT, find_category, find_column
 from swarmp2p.statistics.analyses.settings import ModelSettings
 
 MAX_EFFECTS, MAX_COEFFICIENTS, MAX_INTERACTION_ORDER = 200, 500, 3
@@ -196,10 +196,7 @@ class _CallReader:
 
     def _categorical(self, node: ast.expr) -> Categorical:
         if not isinstance(factor := plain_factor(self._column(node)), Categorical):
-            raise ConfigError(
-                f"The column {factor.name!r} has no categories.",
-                'In data.toml, give it type = "string" and list its `categories`.',
-            )
+            raise ConfigError(f"The column {factor.name!r} has no categories.", DECLARE_CODES_HINT)
         return factor
 
     def _numeric_column(self, node: ast.expr) -> ColumnDefinition:

@@ -15,6 +15,8 @@ from swarmp2p.statistics.survival.fixed_point_sums import FloatArray
 
 BoolArray: TypeAlias = NDArray[np.bool_]
 
+DECLARE_CODES_HINT = 'If it holds codes, list them in its line of data.toml: type = "string", categories = [1, 2].'
+
 
 def find_column(plan: AnalysisPlan, name: str, setting: str) -> ColumnDefinition:
     """Return the definition of the column that `setting` names, or raise `ConfigError` if there is none."""

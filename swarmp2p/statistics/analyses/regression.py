@@ -38,7 +38,7 @@ from swarmp2p.statistics.analyses.regression_result import GroupSize, ModelWarni
 from swarmp2p.statistics.analyses.regression_result import RegressionResult as RegressionResult
 from swarmp2p.statistics.analyses.regression_validation import RegressionValidation
 from swarmp2p.statistics.analyses.row_selection import RowSelector, SelectedRows
-from swarmp2p.statistics.analyses.settings import RegressionSettings, obvious_event
+from swarmp2p.statistics.analyses.settings import RegressionSettings, obvious_event, suggests_censoring
 from swarmp2p.statistics.survival.concentration import (
     WITHHELD_SUMS_HINT,
     regression_singles_out_rows,
@@ -514,7 +514,7 @@ def _find_outcome(
             f"The outcome {column.name!r} of this regression must be binary.",
             "List the categories that count as the event in the setting `positive` in analysis.toml.",
         )
-    if settings.formula and not (chosen or obvious_event(column.allowed_values)):
+    if settings.formula and not chosen and (suggests_censoring(name) or not obvious_event(column.allowed_values)):
         raise ConfigError(
             f"It is unclear which category of the outcome {column.name!r} is the event.",
             f"Set `positive` in analysis.toml to a list with one of: {', '.join(column.allowed_values)}.",

@@ -26,10 +26,11 @@ def read_site_table(path: Path, dictionary: DataDictionary, own: SiteSettings) -
     """
     reader.warn_of_missing_booleans(dictionary, own, reader.find_site_settings(path))
     rows = _read_with_column(path, dictionary, own, name := dictionary.patient_id)
+    local_name = own.columns[name].column if name in own.columns else None
+    _warn_of_undeclared_repeats(path, own, name if local_name is None else local_name)
     if not name:
-        _warn_of_undeclared_repeats(path, own)
         return rows
-    if name in own.columns and own.columns[name].column == "":
+    if local_name == "":
         return rows.assign(**{name: np.arange(len(rows))})
     if missing := int(rows[name].isna().sum()):
         raise ConfigError(
@@ -63,13 +64,15 @@ def _read_with_column(path: Path, dictionary: DataDictionary, own: SiteSettings,
     return reader.read_table(path, replace(dictionary, fields=fields, keeps_unlabeled=keeps_unlabeled), own)
 
 
-def _warn_of_undeclared_repeats(path: Path, own: SiteSettings) -> None:
+def _warn_of_undeclared_repeats(path: Path, own: SiteSettings, declared: str) -> None:
     with suppress(ConfigError):  # A column that the analyses do not use must not stop them.
         name = find_patient_id_column(reader.open_table(path, None, own).header.positions)
-        if name and _read_with_column(path, DataDictionary(()), own, name)[name].dropna().duplicated().any():
+        if normalize_text(name) in ("", normalize_text(declared)):
+            return
+        if _read_with_column(path, DataDictionary(()), own, name)[name].dropna().duplicated().any():
             _log.warning(
-                "The column %r has repeated values, but each row counts as one patient. If it identifies patients, the "
-                "results and the minimum counts are wrong. Ask the proposer to add patientId = %s to data.toml.",
+                "The column %r has repeated values, but patients are not counted by it. If it identifies patients, the "
+                "results and the minimum counts are wrong. Ask the proposer to set patientId = %s in data.toml.",
                 name,
                 toml_string(name),
             )
