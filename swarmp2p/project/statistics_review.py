@@ -15,7 +15,6 @@ from swarmp2p.ml.tabular.data_dictionary import (
     SiteSettings,
 )
 from swarmp2p.project.markdown import code_span, join_paragraphs
-from swarmp2p.statistics.analyses.analysis import AnalysisPlan
 from swarmp2p.statistics.analyses.plan_file import AnalysisFiles
 from swarmp2p.statistics.analyses.program import read_table_settings
 from swarmp2p.statistics.analyses.settings import ModelSettings, RegressionSettings, SurvivalSettings
@@ -185,6 +184,8 @@ def _describe_checks(files: AnalysisFiles, terms: Manifest) -> Iterator[str]:
 
 
 def _describe_disclosures(files: AnalysisFiles, own: SiteSettings, terms: Manifest) -> Iterator[str]:
+    from swarmp2p.statistics.analyses.analysis import AnalysisPlan  # It needs pandas, which is optional.
+
     settings = files.settings
     yield from _describe_totals(terms)
     if settings.cohort is not None:
