@@ -177,7 +177,7 @@ def test_exit_codes_distinguish_permanent_from_temporary_failures(
         code, _, shown = place.call(run.format(home="alice"))
     assert (code, shown.startswith("Error: ")) == (75, True)
 
-    async def fail(*_: object) -> NoReturn:
+    async def fail(*_: object, **__: object) -> NoReturn:
         raise RuntimeError("a fault")
 
     monkeypatch.setattr("swarmp2p.cli.run.open_peer_and_train_until_stopped", fail)
