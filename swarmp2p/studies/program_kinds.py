@@ -3,8 +3,9 @@
 from collections.abc import Sequence
 
 from swarmp2p.common.statistics_program import is_builtin_statistics, runs_statistics
-from swarmp2p.control.terms.manifest import Manifest
+from swarmp2p.control.terms.manifest import Manifest, secure_aggregation_group_size
 from swarmp2p.control.terms.program_bundle import TrainingScriptBundle
+from swarmp2p.core.errors import ConfigError
 from swarmp2p.project.program_kinds import Sections
 from swarmp2p.sandbox.dry_run import TrainingScriptRunner
 from swarmp2p.statistics.analyses.drafts import statistics_draft_text
@@ -37,6 +38,12 @@ class Script:
 
     def require_suitable_study(self, plan: Study, program: TrainingScriptBundle, terms: Manifest) -> None:
         """Raise `ConfigError` if a study has a setting that this kind cannot honor."""
+        if 1 < secure_aggregation_group_size(terms.rule) <= terms.initial_members // 2:
+            raise ConfigError(
+                "A study cannot use secure aggregation in several groups. An interrupted round would be repeated in "
+                "other groups, and comparing their sums could reveal one site's update.",
+                'The proposer must mask all sites together, with `rule = "weighted_mean;wire=masked"` in draft.toml.',
+            )
 
     def adapt_review(
         self,
@@ -57,6 +64,7 @@ class Statistics(Script):
 
     def require_suitable_study(self, plan: Study, program: TrainingScriptBundle, terms: Manifest) -> None:
         """Refuse invalid files, and settings that could expose a site."""
+        super().require_suitable_study(plan, program, terms)
         require_suitable_study(plan, program, terms)
 
 

@@ -20,6 +20,7 @@ from swarmp2p.studies.terms import StudyTerms
 from tests.cli.in_process import swarmp2p
 from tests.sandbox.study_site import DRAFT
 from tests.studies.site_folders import (
+    KEYS,
     MASKED,
     PROGRAM,
     approve_at_all_sites,
@@ -79,6 +80,19 @@ def test_a_stored_proposal_that_breaks_the_rules_is_listed_as_refused_and_sends_
         approve_study(study, YES, dataset=None, sandboxed=True)
     assert swarmp2p(store.site.path, "study") == 0
     assert f"refused by this site: {study.rejection}" in capsys.readouterr().out
+
+
+def test_a_study_with_several_masking_groups_cannot_be_approved(tmp_path):
+    store = DocumentStore(make_sites(tmp_path, KEYS)["north"])
+
+    def masked_in_groups_of(size):
+        terms = {"4": settings(4, f=0, rule=f"weighted_mean/1;group={size};wire=masked")}
+        return receive(store, proposal(*KEYS, nonce=size, terms=terms))
+
+    assert "only as part of a sum" in review_of(masked_in_groups_of(3))
+    with pytest.raises(ConfigError, match="secure aggregation in several groups"):
+        approve_study(study := masked_in_groups_of(2), YES, dataset=None, sandboxed=True)
+    assert not study.is_approved_here
 
 
 def test_a_script_that_cannot_be_reviewed_does_not_hide_other_proposals(store, capsys):
