@@ -9,8 +9,8 @@ from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.control.terms.program_bundle import TrainingScriptBundle
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.peer.options import EvaluationDisclosureSettings
-from swarmp2p.project.security_review_privacy import describe_test_result_sharing
-from swarmp2p.project.statistics_review import adapt_review_to_statistics
+from swarmp2p.project.security_review_privacy import describe_test_result_sharing, summarize_training_disclosure
+from swarmp2p.project.statistics_review import adapt_review_to_statistics, summarize_statistics_disclosure
 from swarmp2p.project.statistics_site import identify_site
 from swarmp2p.sandbox.dry_run import TrainingScriptRunner
 from swarmp2p.statistics.analyses.program import require_statistics_installed
@@ -24,6 +24,12 @@ Sections: TypeAlias = dict[str, list[str]]
 
 class Script:
     """A training script, including one that runs a migrated app."""
+
+    def summarize_disclosure(
+        self, terms: Manifest, sharing: EvaluationDisclosureSettings, *, has_statistics: bool
+    ) -> dict[str, str]:
+        """Return what a review's summary says about the information that leaves the site, by topic."""
+        return summarize_training_disclosure(terms, sharing, has_statistics=has_statistics)
 
     def adapt_review(
         self, summary: list[str], sections: Sections, folder: ProjectDir, program: TrainingScriptBundle, terms: Manifest
@@ -88,6 +94,12 @@ class Statistics(Script):
 
 class BuiltinStatistics(Statistics):
     """Exactly the built-in program. Only its review may state what is computed and disclosed."""
+
+    def summarize_disclosure(
+        self, terms: Manifest, sharing: EvaluationDisclosureSettings, *, has_statistics: bool
+    ) -> dict[str, str]:
+        """Describe sums instead of weights."""
+        return summarize_statistics_disclosure(terms)
 
     def adapt_review(
         self, summary: list[str], sections: Sections, folder: ProjectDir, program: TrainingScriptBundle, terms: Manifest

@@ -5,6 +5,7 @@ It therefore contains no date, and nothing that depends on the progress of the o
 """
 
 import logging
+import re
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
@@ -29,6 +30,7 @@ from swarmp2p.project.markdown import code_block, code_span, escape_plain_text, 
 from swarmp2p.project.party_contacts import MEMBER_CONTACTS_FILE, MemberContactDetails, read_member_contacts
 from swarmp2p.project.program_kinds import kind_of
 from swarmp2p.project.review_approval import APPROVAL_CODE_HEX_DIGITS, ReviewDocument, ReviewDocumentHistory
+from swarmp2p.project.review_summary import summary_section
 from swarmp2p.project.security_review_network import (
     LOOPBACK_ONLY,
     NODE_PORT_PURPOSE,
@@ -59,6 +61,8 @@ _log = logging.getLogger(__name__)
 MAX_QUOTED_SWARM_PURPOSE_BYTES = 100_000
 MEMBERSHIP_REVIEW_KIND, SCRIPT_CHANGE_REVIEW_KIND = "membership", "program change"
 """The two subjects of a `ReviewDocumentHistory`: joining a swarm, and changing its training script."""
+_QUOTED_FILES_HEADING = re.compile(r"\n## (?:Appendix A: t|T)he swarm settings\n")
+"""The heading, in any release's review, below which the founder's files are quoted."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -106,6 +110,7 @@ def build_membership_review(
     is_encrypted = (runner.home / KEY_FILE).read_bytes().lstrip().startswith(b"{")
     data_links = join_lines(data_symlink_section(runner))
     sections = {
+        "Summary": _summary_section(runner, membership, network),
         "Purpose": _swarm_purpose_section(membership),
         "Parties": _member_institutions_section(membership),
         "Data that leaves this site": data_disclosure_section(
@@ -117,24 +122,26 @@ def build_membership_review(
         "Enforced and unenforced guarantees": privacy_guarantees_section(
             terms, sandboxed=runner.sandboxed, max_weight=membership.max_weight
         ),
+        "The blockchain": blockchain_section(terms, network, membership.names),
+        "Leaving the swarm": _HOW_TO_LEAVE_SECTION,
+        "Approval": approval_section("swarmp2p accept"),
+    }
+    appendix = {
         "Network access": network_section(
             terms, network, installs_packages=script_requires_packages(program), model_hub=contacted_model_hub(program)
         ),
         "Encryption": encryption_section(key_is_encrypted=is_encrypted),
-        "The blockchain": blockchain_section(terms, network, membership.names),
         "What the training script can access": [
             join_lines(sandbox_section(runner, program)) + data_links.removesuffix("\n")
         ],
         "The training script": script_file_list_section(program),
-        "Leaving the swarm": _HOW_TO_LEAVE_SECTION,
-        "Approval": approval_section("swarmp2p accept"),
-        "Appendix A: the swarm settings": _swarm_configuration_section(membership),
-        "Appendix B: the source code": source_code_appendix(program),
+        "The swarm settings": _swarm_configuration_section(membership),
+        "The source code": source_code_appendix(program),
     }
     documents = {path.name: path.read_bytes() for path in filter(None, [membership.purpose_file])}
-    summary = _summary_section(membership)
+    summary = _introduction(membership)
     summary, sections = kind_of(program).adapt_review(summary, sections, runner.folder, program, terms)
-    body = render_document(f"Review of the swarm “{escape_plain_text(terms.name)}”", summary, sections)
+    body = render_document(f"Review of the swarm “{escape_plain_text(terms.name)}”", summary, sections, appendix)
     return ReviewDocument(body, script_files_by_review_path(program) | documents, data_links)
 
 
@@ -214,7 +221,7 @@ def warn_of_unapproved_ports_and_paths(
         *data_symlink_section(runner),
     ]
     approved = _parse_path_and_network_address_rows(
-        [*membership.partition("\n## Appendix")[0].split("\n"), *(change or "").split("\n")]
+        [*_QUOTED_FILES_HEADING.split(membership)[0].split("\n"), *(change or "").split("\n")]
     )
     if added := [
         f"{name} ({access.lower()})"
@@ -240,13 +247,30 @@ def join_lines(lines: list[str]) -> str:
     return "\n".join(lines).strip("\n") + "\n\n" if lines else ""
 
 
-def render_document(title: str, summary: list[str], sections: Mapping[str, list[str]]) -> str:
-    """Render a review as Markdown, given the lines of its summary and of each section."""
+def render_document(
+    title: str, summary: list[str], sections: Mapping[str, list[str]], appendix: Mapping[str, list[str]] | None = None
+) -> str:
+    """Render a review as Markdown, given the lines below its title and those of each section."""
     parts = [[f"# {title}", "", *summary], *([f"## {heading}", "", *lines] for heading, lines in sections.items())]
+    if appendix:
+        parts.append(["# Appendix for IT and code review"])
+        parts += ([f"## {heading}", "", *lines] for heading, lines in appendix.items())
     return "".join(map(join_lines, parts)).removesuffix("\n")
 
 
-def _summary_section(membership: MembershipConditions) -> list[str]:
+def _summary_section(
+    runner: TrainingScriptRunner, membership: MembershipConditions, network: NetworkSettings
+) -> list[str]:
+    terms = membership.terms
+    disclosure = kind_of(membership.program).summarize_disclosure(
+        terms, network.settings.sharing(terms), has_statistics=model_contains_feature_scaler(membership.model)
+    )
+    parties = sorted(membership.names.get(address, "unnamed") for address in {*terms.founders, *membership.names})
+    scope = f"Membership for {membership.days:g} days, with the data in `data/`. More members can be invited later."
+    return summary_section(terms, parties, scope, disclosure, sandboxed=runner.sandboxed)
+
+
+def _introduction(membership: MembershipConditions) -> list[str]:
     name = escape_plain_text(membership.names[membership.address])
     return join_paragraphs(
         f"This site, “{name}”, would take part in federated learning for {membership.days:g} days. The members of a *swarm*"

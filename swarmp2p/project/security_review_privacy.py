@@ -26,9 +26,38 @@ def describe_test_result_sharing(sharing: EvaluationDisclosureSettings) -> str:
         )
     lent = " They can also evaluate this site's local model." * sharing.shares_model
     return (
-        f"When training ends, the other members receive {_RESULT_SHARING_DESCRIPTIONS[sharing.level]}.{lent} To "
+        f"The other members receive {_RESULT_SHARING_DESCRIPTIONS[sharing.level]}.{lent} To "
         f"share no results, pass `--tell nothing`."
     )
+
+
+def summarize_training_disclosure(
+    terms: Manifest, sharing: EvaluationDisclosureSettings, *, has_statistics: bool
+) -> dict[str, str]:
+    """Condense `data_disclosure_section` and `privacy_guarantees_section` for the review's summary, by topic."""
+    sent = ["model weights in every round"]
+    sent += ["the means, spreads and shares of missing values of scaled columns"] * has_statistics
+    sent += [_RESULT_SHARING_DESCRIPTIONS[sharing.level]] if sharing.level else []
+    sent += ["this site's local model"] * sharing.shares_model
+    model_readers = {True: "is public", False: "is meant for the members only", None: "may be passed on by any member"}
+    return {
+        "What is sent": f"The node sends no data files. It sends {'; '.join(sent)}.",
+        "Who sees it": (
+            "Secure aggregation shows the members only sums of several sites' weights, within the limits stated below."
+            if terms.masked
+            else "Every member can read this site's weights, because secure aggregation is off."
+        )
+        + f" The trained model {model_readers[terms.public]}.",
+        "Permanent record": "A blockchain keeps this site's identifiers, times of activity, rounded number of samples and "
+        + ("votes on each model." if terms.only_votes else "test metric for each model."),
+        "Main risks": "Weights can reveal information about individual records. "
+        + (
+            "Differential privacy is off."
+            if terms.epsilon is None
+            else f"Differential privacy (epsilon {terms.epsilon:g}) is agreed, but the node cannot verify it."
+        )
+        + " A malicious training script could hide records in what it sends, so have its code reviewed.",
+    }
 
 
 def data_disclosure_section(
@@ -132,7 +161,11 @@ def _test_result_rows(
 ) -> Iterator[tuple[str, ...]]:
     recipients = "Members and observers", _RECIPIENT_DATA_RETENTION_TEXT
     results = _RESULT_SHARING_DESCRIPTIONS[sharing.level or ("sums" if terms.sums_only else "table")].capitalize()
-    when = "When training ends. Disable with `--tell nothing`" if sharing.level else "Only if this site passes `--tell`"
+    when = (
+        "During and after training. Disable with `--tell nothing`"
+        if sharing.level
+        else "Only if this site passes `--tell`"
+    )
     if in_study:
         when = "During and after each run" if sharing.level else "Never in this study"
     yield f"{results}, and its package versions", when, *recipients

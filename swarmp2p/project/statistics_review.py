@@ -63,6 +63,22 @@ def adapt_review_to_statistics(
     return [_SUMMARY, *summary[1:]], adapted
 
 
+def summarize_statistics_disclosure(terms: Manifest) -> dict[str, str]:
+    """Condense the section “What the other sites can learn” for the review's summary, by topic."""
+    return {
+        "What is sent": "Counts, histograms and other sums over this site's rows, but no data files.",
+        "Who sees it": "Every site gets the exact totals, including small counts. "
+        + (
+            "Secure aggregation hides this site's share, unless an analysis has results by site or the others collude."
+            if terms.masked
+            else "The other site can compute this site's own sums from them."
+        ),
+        "Permanent record": "A blockchain keeps this site's identifiers and times of activity, but no counts.",
+        "Main risks": "A total over a few patients, or the difference between two analyses, can reveal a patient's "
+        "values. Some analyses reveal more, so read the bold statements under “What the other sites can learn”.",
+    }
+
+
 def _bullets(texts: Iterable[str]) -> list[str]:
     return [f"* {text}" for text in texts]
 

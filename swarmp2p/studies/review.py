@@ -10,10 +10,12 @@ from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.control.terms.program_bundle import TrainingScriptBundle
 from swarmp2p.control.terms.script_source_display import reject_deceptive_source_files, render_source_lines_for_review
 from swarmp2p.peer.options import resolve_evaluation_disclosure
+from swarmp2p.project import program_kinds
 from swarmp2p.project.markdown import code_block, code_span, escape_plain_text, format_table, join_paragraphs
 from swarmp2p.project.node_settings import NodeSettings
 from swarmp2p.project.review_approval import ReviewDocument
 from swarmp2p.project.review_file import approval_section, join_lines, render_document, source_code_appendix
+from swarmp2p.project.review_summary import summary_section
 from swarmp2p.project.security_review_privacy import data_disclosure_section, privacy_guarantees_section
 from swarmp2p.project.security_review_sandbox import data_symlink_section, sandbox_section
 from swarmp2p.project.security_review_script import (
@@ -72,7 +74,10 @@ def build_study_review(
     sharing = resolve_evaluation_disclosure(terms, plan.tell, plan.lend)
     chain = chain_for_study(study.store, plan, study.proposer)
     data_links = join_lines(data_symlink_section(runner))
+    disclosure = program_kinds.kind_of(program).summarize_disclosure(terms, sharing, has_statistics=True)
+    parties = [study.store.names()[site] for site in plan.sites]
     sections = {
+        "Summary": summary_section(terms, parties, _describe_scope(plan), disclosure, sandboxed=runner.sandboxed),
         "Purpose": [
             *join_paragraphs("The proposer states this purpose:"),
             *(f"> {escape_plain_text(line)}".rstrip() for line in terms.purpose.splitlines()),
@@ -89,14 +94,16 @@ def build_study_review(
         ),
         "Network access": _network_section(plan, program),
         **({"The blockchain": chain.describe()} if chain else {}),
+        "Approval": approval_section(f"swarmp2p study approve {study.directory.name}"),
+    }
+    appendix = {
         "What the training script can access": [
             *join_paragraphs("Each run has these paths in its own directory under `runs/`."),
             join_lines(sandbox_section(runner, program)) + data_links.removesuffix("\n"),
         ],
         "The training script": [*script_file_list_section(program), "", *_difference_section(study, program)],
-        "Approval": approval_section(f"swarmp2p study approve {study.directory.name}"),
-        "Appendix A: the swarm settings": _settings_appendix(study.terms.full),
-        "Appendix B: the source code": source_code_appendix(program),
+        "The swarm settings": _settings_appendix(study.terms.full),
+        "The source code": source_code_appendix(program),
     }
     summary = join_paragraphs(
         f"The site “{escape_plain_text(study.store.names()[study.proposer])}” proposes a federated learning study. In "
@@ -117,8 +124,13 @@ def build_study_review(
         "",
         *format_table(["Guarantee", "Status", "Explanation"], rows),
     ]
-    body = render_document(f"Review of the study “{escape_plain_text(plan.name)}”", summary, sections)
+    body = render_document(f"Review of the study “{escape_plain_text(plan.name)}”", summary, sections, appendix)
     return ReviewDocument(body, script_files_by_review_path(program), data_links)
+
+
+def _describe_scope(plan: Study) -> str:
+    runs = f"{len(plan.runs)} run{'s' * (len(plan.runs) > 1)}"
+    return f"{runs} on the dataset {code_span(plan.dataset)}, starting no later than {format_time(plan.expires)}."
 
 
 def _sites_section(study: StudyState) -> list[str]:

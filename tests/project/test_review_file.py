@@ -12,6 +12,7 @@ from swarmp2p.common.home import Home, key_of
 from swarmp2p.common.project_dir import ProjectDir
 from swarmp2p.control.terms.program_bundle import MAX_SERIALIZED_BUNDLE_BYTES, TrainingScriptBundle
 from swarmp2p.control.terms.summary import describe_privacy_budget
+from swarmp2p.peer.options import resolve_evaluation_disclosure
 from swarmp2p.project import accept
 from swarmp2p.project.invitation_ticket import current_unix_day
 from swarmp2p.project.node_settings import NodeSettings, load_peer_network_options
@@ -19,8 +20,9 @@ from swarmp2p.project.open import _issue_invitation_tickets
 from swarmp2p.project.party_contacts import MAX_MEMBER_CONTACTS_FILE_BYTES, read_member_contacts
 from swarmp2p.project.review_approval import ReviewDocumentChangedError
 from swarmp2p.project.review_file import warn_of_unapproved_ports_and_paths
+from swarmp2p.project.review_summary import summary_section
 from swarmp2p.project.security_review_network import NetworkSettings
-from swarmp2p.project.security_review_privacy import privacy_guarantees_section
+from swarmp2p.project.security_review_privacy import privacy_guarantees_section, summarize_training_disclosure
 from swarmp2p.project.ticket_server import MAX_SWARM_PURPOSE_FILE_BYTES, IssuedInvitationTicket, TicketStore
 from swarmp2p.sandbox.dry_run import TrainingScriptRunner
 from swarmp2p.testing.local_swarm import local_draft
@@ -61,6 +63,25 @@ def test_review_lists_the_parties_with_their_text_escaped(inviter, review):
         r"| sued | founder, **this site** | South \| \<b\>Hospital\</b\> | \[dpo\](https://elsewhere.example) |"
         in review()
     )
+
+
+@pytest.mark.integration
+def test_review_opens_with_one_page_and_ends_with_the_technical_lists(review):
+    body, appendix = review().split("\n# Appendix")
+    first_page = body.partition("\n## Purpose")[0]
+    assert len(first_page.split()) < 400
+    assert all(text in first_page for text in ("sued", "exact sample counts", "secure aggregation is off"))
+    assert all(text in appendix and text not in body for text in ("`ptrace`", "| `/usr` |", "Listening ports"))
+
+
+def test_summary_follows_the_settings_and_bounds_foreign_text():
+    terms = replace(DRAFT, purpose="a\n# <b>" * 500, epsilon=2.0, public=True, rule="weighted_mean/1;wire=masked")
+    sharing = resolve_evaluation_disclosure(terms, None, False)
+    disclosure = summarize_training_disclosure(terms, sharing, has_statistics=False)
+    text = "\n".join(summary_section(terms, ["<b>"] * 200, "", disclosure, sandboxed=False))
+    assert all(part in text for part in ("190 more", "continued", "only sums", "is public", "epsilon 2", "no sandbox"))
+    assert not any(part in text for part in ("<b>", "\n#", "sample counts"))
+    assert len(text.split()) < 400
 
 
 @pytest.mark.parametrize("text", ['sued = "South"', "sued = { phone = '1' }", "sued = { contact = 1 }", "#" * 70_000])
@@ -252,7 +273,7 @@ def test_a_usage_error_of_accept_has_no_traceback(inviter, tmp_path, capsys):
 def test_disclosure_choices_are_reviewed_and_remembered(inviter, review, tmp_path):
     site = tmp_path / "sued"
     assert "by class (also by predicted risk and subgroup, if the script asks for that), and its package" in review()
-    assert "and its package versions | When training ends." in review()
+    assert "and its package versions | During and after training." in review()
     for choice, stored in [
         ({"lend": True}, ("table", True)),
         ({}, ("table", True)),
