@@ -29,6 +29,7 @@ class AuditedSwarm:
 
 def report_training(swarm: AuditedSwarm, out: Path) -> int:
     """Write the report to the directory `out`, and return the command's exit code."""
+    from swarmp2p.core.round_rules import best_model
     from swarmp2p.project.script_change_log import TrainingScriptChangeLog
     from swarmp2p.reporting.html_report import REPORT_PAGE_FILE, render_report
     from swarmp2p.reporting.model_description import ModelDescription
@@ -39,7 +40,8 @@ def report_training(swarm: AuditedSwarm, out: Path) -> int:
     home, state, audit, history = swarm.home, swarm.state, swarm.audit, swarm.history
     state.set_history(history, swarm.record)
     deviations = describe_run_deviations(swarm.folder)
-    model = ModelDescription.read(state.manifest, home, swarm.folder, [history.view.head, state.manifest.genesis])
+    best = best_model(history.view, state.manifest.contracts)
+    model = ModelDescription.read(state.manifest, home, swarm.folder, [history.view.head, state.manifest.genesis], best)
     files = render_report(state, audit, TrainingScriptChangeLog(home).changes(state.domain), deviations, model)
     out.mkdir(parents=True, exist_ok=True)
     if (page := out / REPORT_PAGE_FILE).exists():

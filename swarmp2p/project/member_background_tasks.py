@@ -31,7 +31,6 @@ from swarmp2p.common.project_dir import (
     command_terminated_message,
     format_status_message_with_hints,
     read_saved_command_state,
-    save_command_state,
 )
 from swarmp2p.common.study_run import StudyRunSettings
 from swarmp2p.control.devchain.embedded.process import chain_process
@@ -40,7 +39,7 @@ from swarmp2p.control.terms.invitation import Invitation
 from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.control.terms.program_bundle import TrainingScriptBundle, TrainingScriptChangeProposal
 from swarmp2p.control.terms.summary import join_with_and
-from swarmp2p.core.errors import PortInUse, QuotaExceeded, SwarmError
+from swarmp2p.core.errors import PortInUse, SwarmError
 from swarmp2p.core.types import Address, Phase
 from swarmp2p.peer import Round, SwarmPeer
 from swarmp2p.peer.context import Context
@@ -58,6 +57,7 @@ from swarmp2p.project.round_gate import RoundGate
 from swarmp2p.project.script_change_log import TrainingScriptChangeLog
 from swarmp2p.project.security_review_network import NetworkSettings
 from swarmp2p.project.ticket_server import TicketServer
+from swarmp2p.reporting.local_metrics import read_local_metrics, save_local_metrics
 from swarmp2p.reporting.member_names import names_file, read_names
 from swarmp2p.sandbox.dry_run import SCRATCH_DIR, TrainingScriptRunner
 from swarmp2p.sandbox.proxy_learner import ScriptStarter, TrainingScriptProxyLearner
@@ -65,8 +65,6 @@ from swarmp2p.sandbox.script_info import read_swarm_progress
 
 _log = logging.getLogger(__name__)
 
-MODEL_METRICS_FILE = "metrics.json"
-"""A file in a home directory with this member's metric of the best and the latest models, by their CIDs."""
 SCRIPT_CHANGE_POLL_INTERVAL = 2.0
 """Seconds between polls for training script changes. Each poll goes to a different member."""
 CHAIN_PORT_RELEASE_TIMEOUT = 5.0
@@ -150,8 +148,7 @@ class MemberNodeServices:
             TrainingScriptChangeLog(runner.home),
             BallotAndInvitationStore(runner.home / INVITATIONS_AND_BALLOTS_FOLDER),
         )
-        self._metrics: dict[CID, float] = {}
-        """This member's metric for the best model so far and for the latest models, by CID."""
+        self._metrics: dict[str, float] = {}
         self._switching_to = self._peer_id = ""
         self._reported_notices: set[StatusMessageWithHints] = set()
         self._final_notices: list[StatusMessageWithHints] = []
@@ -190,11 +187,7 @@ class MemberNodeServices:
         # Fail before starting the script if another node uses this home.
         with Home.open(self._home, create=False) as home:
             self._peer_id = str(home.key.peer_id)
-        with suppress(SwarmError, ValueError):  # The file is only for the closing message.
-            self._metrics = {
-                CID.decode(cid): metric
-                for cid, metric in read_saved_command_state(self._home / MODEL_METRICS_FILE).items()
-            }
+        self._metrics = read_local_metrics(self._home)
         if (disk_finding := check_disk_space(self._manifest, self._home)).mends:
             _log.warning("Low disk space: %s. %s", disk_finding.said, *disk_finding.mends)
         if not self._runner.sandboxed:
@@ -283,16 +276,10 @@ class MemberNodeServices:
 
     def on_merged(self, round_: Round, best: CID) -> None:
         """Record this member's metric and notify the training script after the peer has loaded a merged model."""
-        self._final_notices, kept = [], {best, *[*self._metrics][-3:]}
-        self._metrics = {model: metric for model, metric in self._metrics.items() if model in kept}
+        self._final_notices = []
         if round_.metric is not None:
-            self._metrics[round_.merged] = round_.metric
-            with suppress(OSError, QuotaExceeded):
-                save_command_state(
-                    self._home / MODEL_METRICS_FILE,
-                    {str(cid): metric_value for cid, metric_value in self._metrics.items()},
-                    flush=False,
-                )
+            metrics = self._metrics | {str(round_.merged): round_.metric}
+            self._metrics = save_local_metrics(self._home, metrics, str(best))
         if self._learner is not None:
             self._learner.queue_round(round_)
 
@@ -307,8 +294,8 @@ class MemberNodeServices:
         """
         await peer.export(self._folder / BEST_MODEL_FILE)
         model_path, name = os.path.relpath(self._folder / BEST_MODEL_FILE), self._manifest.metric.name
-        model_label = "its" if peer.best in self._metrics else "the last model's"
-        metric = self._metrics.get(peer.best, self._metrics.get(peer.head))
+        model_label = "its" if str(peer.best) in self._metrics else "the last model's"
+        metric = self._metrics.get(str(peer.best), self._metrics.get(str(peer.head)))
         baseline_metric = read_saved_command_state(self._home / BASELINE_METRICS_FILE).get("metrics", {}).get(name)
         metric_summary = "" if metric is None else f" On your test data, {model_label} {name} is {metric:.3g}"
         metric_summary += (

@@ -8,7 +8,7 @@ This module needs the `report` extra.
 import json
 import time
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from importlib.resources import files
 from typing import Any
 
@@ -37,6 +37,7 @@ from swarmp2p.reporting.model_provenance import (
 from swarmp2p.reporting.rounds_table import rounds_json
 from swarmp2p.reporting.site_results import (
     REDACTED_SMALL_COUNT_LABEL,
+    latest_site_result_tables,
     results_by_site,
     sites_with_rare_test_class,
 )
@@ -83,7 +84,11 @@ def render_report(
         build_site_tables(sites, state.manifest.metric.name, PUBLISHED_METRIC_DECIMALS),
         model.predictor_table(),
     )
-    table_files = dict(report_evaluation.export_tables([*grids, *filter(None, [predictors])]))
+    if changes:  # The founders' script may not be the one that trained the model.
+        model = replace(model, script=b"")
+    tables = [*grids, *filter(None, [predictors, model.coefficient_table()])]
+    table_files = dict(report_evaluation.export_tables(tables))
+    tables_with_files = [*zip(tables, table_files, strict=True)]
     plots, plot_files = report_evaluation.render_curves(details)
     checklist = report_evaluation.build_report_checklist(
         sites, predictors, bool(model.dictionary and model.dictionary.label)
@@ -117,9 +122,10 @@ def render_report(
         _overview_template_variables(state, rounds),
         members=members,
         curves=_render_curves_svg(state, rounds, plotted_members),
-        grids=[*zip(grids, table_files, strict=False)],
-        model=[*model.sentences()],
-        predictors=predictors and (predictors, [*table_files][-1]),
+        grids=tables_with_files[: len(grids)],
+        model=model,
+        performance=report_evaluation.summarize_performance(sites, state.manifest.metric.name),
+        model_tables=tables_with_files[len(grids) :],
         plots={name: Markup(svg) for name, svg in plots.items()},  # Matplotlib has already escaped the names.
         calibration_warnings=describe_bad_calibration(details),
         checklist=checklist,
@@ -217,7 +223,8 @@ def _training_round_rows(state: DashboardState) -> tuple[list[JsonObject], list[
     reported = {
         owner for reports in state.past.reports.values() for owner, entry in reports.items() if entry.metric is not None
     }
-    plotted_members = sorted(reported - small_sites, key=state.display_name)
+    local = _local_member_with_shared_metrics(state) if state.manifest.only_votes else None
+    plotted_members = sorted(({local} if local else reported) - small_sites, key=state.display_name)
 
     def mean(round_: int) -> float | None:
         """Return the weighted mean metric. A single small site is left out, because the other sites' curves would
@@ -244,7 +251,9 @@ def _training_round_rows(state: DashboardState) -> tuple[list[JsonObject], list[
             "updates": len(entry["updates"]) - len(entry["excluded"]),
             "swarm": _round_metric_for_plot(mean(entry["round"])),
             **{
-                _member_column_name(state, owner): _round_metric_for_plot(entry["metrics"].get(to_hex(owner)))
+                _member_column_name(state, owner): _round_metric_for_plot(
+                    state.own_metrics.get(entry["model"]) if local else entry["metrics"].get(to_hex(owner))
+                )
                 for owner in plotted_members
             },
         }
@@ -252,6 +261,15 @@ def _training_round_rows(state: DashboardState) -> tuple[list[JsonObject], list[
         if entry["model"]
     ]
     return rows, plotted_members
+
+
+def _local_member_with_shared_metrics(state: DashboardState) -> Address | None:
+    """Return this member, unless it keeps its test metrics from the others. Then it would not publish them either."""
+    if state.own is None or not state.own_metrics:
+        return None
+    owner = state.past.owner_of(from_hex(state.own["address"]))
+    table = latest_site_result_tables(state).get(owner)
+    return owner if table is not None and table.says.results else None
 
 
 def _member_column_name(state: DashboardState, owner: Address) -> str:
@@ -270,10 +288,11 @@ def _round_metric_for_plot(value: float | None) -> float | None:
 
 
 def _render_curves_svg(
-    state: DashboardState, rounds: Sequence[JsonObject], plotted_members: Iterable[Address]
+    state: DashboardState, rounds: Sequence[JsonObject], plotted_members: Sequence[Address]
 ) -> Markup | None:
-    rows = [row for row in rounds if not row["left behind"] and row["swarm"] is not None]
-    rows = [rows[index] for index in downsample_indices([row["swarm"] for row in rows], MAX_CURVE_POINTS)]
+    main = _member_column_name(state, plotted_members[0]) if state.manifest.only_votes and plotted_members else "swarm"
+    rows = [row for row in rounds if not row["left behind"] and row[main] is not None]
+    rows = [rows[index] for index in downsample_indices([row[main] for row in rows], MAX_CURVE_POINTS)]
     if len(rows) < 2:
         return None
     members = [

@@ -1,13 +1,22 @@
 """The report's description of a model and its predictors, from the model's header and the agreed data dictionary."""
 
 import math
-from collections.abc import Iterable, Iterator
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
+import numpy as np
+
 from swarmp2p.common.home import CONTENT_STORE_FOLDER
-from swarmp2p.common.project_dir import DATA_DICTIONARY_FILE, TRAINING_SCRIPT_DIR, TRAINING_SCRIPT_VERSIONS_DIR
+from swarmp2p.common.project_dir import (
+    BEST_MODEL_FILE,
+    DATA_DICTIONARY_FILE,
+    TRAINING_SCRIPT_DIR,
+    TRAINING_SCRIPT_FILE,
+    TRAINING_SCRIPT_VERSIONS_DIR,
+)
 from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.control.terms.program_bundle import TrainingScriptBundle, compute_data_dictionary_bundle_cid
 from swarmp2p.control.terms.summary import join_with_and
@@ -15,14 +24,18 @@ from swarmp2p.core.errors import SwarmError
 from swarmp2p.core.tensor_schema import ModelFileSchema, parse_header_length, parse_schema
 from swarmp2p.core.types import CHUNK_SIZE, Digest
 from swarmp2p.dataplane.content.read_only_store import StoreDirectoryReader
+from swarmp2p.dataplane.content.unixfs import hash_file
 from swarmp2p.ml.merge.buffers import parse_json_string_list
 from swarmp2p.ml.merge.tensors import CLASS_NAMES_METADATA_KEY, COLUMN_NAMES_METADATA_KEY
-from swarmp2p.ml.tabular.data_dictionary import DataDictionary, parse_data_dictionary_text
+from swarmp2p.ml.tabular.data_dictionary import ColumnDefinition, DataDictionary, parse_data_dictionary_text
+from swarmp2p.reporting.model_kind import UNKNOWN_MODEL_KIND, describe_model_kind
 from swarmp2p.reporting.site_tables import EMPTY_CELL
 from swarmp2p.reporting.tables import DisplayTable
 
 MAX_LISTED_NAMES = 12
 """The number of tensors, classes or categories above which only their number is given."""
+MAX_LISTED_COEFFICIENTS = 200
+_FLOAT_DTYPES = {"F32": "<f4", "F64": "<f8"}
 
 
 @dataclass(frozen=True, slots=True)
@@ -31,9 +44,15 @@ class ModelDescription:
 
     schema: ModelFileSchema | None = None
     dictionary: DataDictionary | None = None
+    script: bytes = b""
+    """The training script that the founders signed."""
+    coefficients: Sequence[Sequence[float]] = ()
+    """For each output of the best model, if that is linear and may be shown, the intercept and the coefficients."""
 
     @classmethod
-    def read(cls, manifest: Manifest, home: Path, project: Path, models: Iterable[Digest]) -> "ModelDescription":
+    def read(
+        cls, manifest: Manifest, home: Path, project: Path, models: Iterable[Digest], best: Digest | None = None
+    ) -> "ModelDescription":
         """Read the description from a member's files.
 
         Args:
@@ -41,37 +60,107 @@ class ModelDescription:
             home: The member's home directory.
             project: The directory that contains the manifest.
             models: The digests of merged models, which all have the same header. The first that the home holds is read.
+            best: The digest of the best model.
         """
-        return cls(_read_model_header(manifest, home, models), _read_agreed_dictionary(manifest, home, project))
+        files, content = _read_agreed_files(manifest, home, project), _read_small_model(manifest, home, project, best)
+        schema, dictionary = _read_model_header(manifest, home, models), None
+        coefficients: Sequence[Sequence[float]] = ()
+        with suppress(SwarmError):
+            if content:
+                schema = parse_schema(content[: parse_header_length(content[:8], manifest.size)], manifest.size)
+                coefficients = () if manifest.public is False else _parse_coefficients(schema, content)
+        with suppress(SwarmError, ValueError):
+            if text := files.get(DATA_DICTIONARY_FILE):
+                dictionary = parse_data_dictionary_text(text.decode("utf-8-sig"))
+        return cls(schema, dictionary, files.get(TRAINING_SCRIPT_FILE, b""), coefficients)
+
+    def headline(self) -> dict[str, str]:
+        """Return the kind of model, its outcome and its predictors by topic, as far as they are known."""
+        classes, outcome = self._names(CLASS_NAMES_METADATA_KEY), ""
+        if self.dictionary is not None and (label := self._fields().get(self.dictionary.label)):
+            outcome, classes = label.title or label.name, classes or [*label.allowed_values]
+        listed = _list_or_count(classes, "classes")
+        facts = {
+            "Model": describe_model_kind(self.schema, len(classes), self.script) if self.schema else UNKNOWN_MODEL_KIND,
+            "Outcome": f"{outcome} ({listed})" if outcome and listed else outcome or listed,
+            "Predictors" if self._names(COLUMN_NAMES_METADATA_KEY) else "Candidate predictors": _list_or_count(
+                (field.title or field.name for field in self._predictors()), "columns"
+            ),
+        }
+        return {topic: text for topic, text in facts.items() if text}
 
     def sentences(self) -> Iterator[str]:
-        """Yield the sentences on the model's size and its outcome."""
-        if self.schema is not None:
-            values = sum(math.prod(tensor.shape) for tensor in self.schema.tensors)
-            tensors = [f"{tensor.name} {list(tensor.shape)}" for tensor in self.schema.tensors]
-            yield f"The members shared {values:,} values in these tensors: {_list_or_count(tensors, 'tensors')}."
+        """Yield the sentences on the model's outcome."""
         if self.dictionary is not None and self.dictionary.label:
             yield f"The outcome is the column “{self.dictionary.label}”."
         if classes := self._names(CLASS_NAMES_METADATA_KEY):
             yield f"The model predicts these classes: {_list_or_count(classes, 'classes')}."
 
+    def describe_tensors(self) -> str:
+        """Describe the model's size and tensors, or return an empty string if they are unknown."""
+        if self.schema is None:
+            return ""
+        values = sum(math.prod(tensor.shape) for tensor in self.schema.tensors)
+        tensors = [f"{tensor.name} {list(tensor.shape)}" for tensor in self.schema.tensors]
+        return f"{values:,} values in {_list_or_count(tensors, 'tensors')}"
+
     def predictor_table(self) -> DisplayTable | None:
         """Return the table of predictors, or None if neither the model nor a data dictionary names any."""
-        label = "" if self.dictionary is None else self.dictionary.label
-        fields = {} if self.dictionary is None else {field.name: field for field in self.dictionary.fields}
-        columns = self._names(COLUMN_NAMES_METADATA_KEY)
         rows = []
-        for name in columns or [name for name in fields if name != label]:
-            field = fields.get(name)
-            texts = (field.type, field.unit, _list_or_count(field.categories, "categories")) if field else ("", "", "")
-            rows.append([(name, ""), *((text, "") if text else EMPTY_CELL for text in texts)])
+        for field in self._predictors():
+            texts = field.type, field.unit, _list_or_count(field.categories, "categories")
+            rows.append([(field.name, field.title), *((text, "") if text else EMPTY_CELL for text in texts)])
         note = (
             "The model's file names these columns as its inputs."
-            if columns
+            if self._names(COLUMN_NAMES_METADATA_KEY)
             else "These are the columns of the data dictionary. The training script may not use all of them."
         )
-        note += " The definitions are those that the members agreed on when they created the swarm." * bool(fields)
+        if self.dictionary is not None:
+            note += " The definitions are those that the members agreed on when they created the swarm."
         return DisplayTable("Predictors", note, ["column", "type", "unit", "categories"], rows) if rows else None
+
+    def coefficient_table(self) -> DisplayTable | None:
+        """Return the coefficients of the best model, or None unless its inputs and outputs all have names."""
+        terms, classes = ["intercept", *(term for term, _ in self._inputs())], self._names(CLASS_NAMES_METADATA_KEY)
+        head = [f"coefficient for “{name}”" for name in (classes[1:] if len(classes) == 2 else classes)] or [
+            "coefficient"
+        ]
+        if [*map(len, self.coefficients)] != [len(terms)] * len(head):
+            return None
+        rows = [
+            [(term, ""), *((f"{value:.3g}".replace("-", "−"), "") for value in values)]
+            for term, *values in zip(terms, *self.coefficients, strict=True)
+        ]
+        note = (
+            "The coefficients apply after the training script's preprocessing, so a standardized predictor or outcome is "
+            "in standard deviations. Compare a category with the others of its column. The values come from gradient "
+            "descent and may be penalized, so they do not estimate effects."
+        )
+        return DisplayTable("Coefficients", note, ["term", *head], rows)
+
+    def _fields(self) -> dict[str, ColumnDefinition]:
+        return {} if self.dictionary is None else {field.name: field for field in self.dictionary.fields}
+
+    def _predictors(self) -> list[ColumnDefinition]:
+        if (inputs := self._inputs()) or self.dictionary is None:
+            return [*{field.name: field for _, field in inputs}.values()]
+        return [field for field in self.dictionary.fields if field.name != self.dictionary.label]
+
+    def _inputs(self) -> list[tuple[str, ColumnDefinition]]:
+        """Return a readable name and the column for each input, which scikit-learn names `STEP__COLUMN_CATEGORY`.
+
+        An input that matches no column of the dictionary, or several, keeps its name and has no definition.
+        """
+        known = defaultdict[str, list[tuple[str, ColumnDefinition]]](list)
+        for name, field in self._fields().items():
+            known[name].append((name, field))
+            for value in field.allowed_values:
+                known[f"{name}_{value}"].append((f"{name} = {value}", field))
+        inputs = []
+        for name in self._names(COLUMN_NAMES_METADATA_KEY):
+            matches = known[name] or known[name.partition("__")[2]]
+            inputs.append(matches[0] if len(matches) == 1 else (name, ColumnDefinition(name, "")))
+        return inputs
 
     def _names(self, key: str) -> list[str]:
         return [] if self.schema is None else parse_json_string_list(self.schema.metadata.get(key, "")) or []
@@ -92,21 +181,43 @@ def _read_model_header(manifest: Manifest, home: Path, models: Iterable[Digest])
     return None
 
 
-def _read_agreed_dictionary(manifest: Manifest, home: Path, project: Path) -> DataDictionary | None:
-    """Return the data dictionary that the founders signed. A local file that differs from it is ignored."""
+def _read_small_model(manifest: Manifest, home: Path, project: Path, digest: Digest | None) -> bytes:
+    """Return a model of one chunk, or no bytes. A study's finished run has only the exported file."""
+    if digest is None or manifest.size > CHUNK_SIZE:
+        return b""
+    with suppress(SwarmError, OSError):
+        return StoreDirectoryReader(home / CONTENT_STORE_FOLDER).read_chunk(digest, 0)
+    with suppress(SwarmError, OSError):
+        if hash_file(project / BEST_MODEL_FILE).digest == digest:
+            return (project / BEST_MODEL_FILE).read_bytes()
+    return b""
+
+
+def _parse_coefficients(schema: ModelFileSchema, content: bytes) -> list[list[float]]:
+    arrays = {
+        tensor.name: np.frombuffer(content[tensor.start : tensor.stop], _FLOAT_DTYPES[tensor.dtype])
+        for tensor in schema.tensors
+        if tensor.dtype in _FLOAT_DTYPES
+    }
+    try:
+        intercepts = arrays["intercept_"]
+        rows = np.column_stack([intercepts, arrays["coef_"].reshape(len(intercepts), -1)])
+    except (KeyError, ValueError):
+        return []
+    return [*rows.tolist()] if rows.size <= MAX_LISTED_COEFFICIENTS else []
+
+
+def _read_agreed_files(manifest: Manifest, home: Path, project: Path) -> Mapping[str, bytes]:
+    """Return the program's files as the founders signed them. Local files that differ are ignored."""
     if manifest.program is None:
-        return None
-    digest, text = bytes(manifest.program.raw_digest), None
+        return {}
+    digest = bytes(manifest.program.raw_digest)
     for folder in (home / TRAINING_SCRIPT_VERSIONS_DIR / digest.hex(), project / TRAINING_SCRIPT_DIR):
         with suppress(SwarmError, OSError):
             if (bundle := TrainingScriptBundle.read(folder, digest)).digest == digest:
-                text = bundle.files.get(DATA_DICTIONARY_FILE)
+                return bundle.files
     with suppress(OSError):
-        if (
-            compute_data_dictionary_bundle_cid(alone := (project / DATA_DICTIONARY_FILE).read_bytes())
-            == manifest.program
-        ):
-            text = alone
-    with suppress(SwarmError, ValueError):
-        return parse_data_dictionary_text(text.decode("utf-8-sig")) if text else None
-    return None
+        dictionary = (project / DATA_DICTIONARY_FILE).read_bytes()
+        if compute_data_dictionary_bundle_cid(dictionary) == manifest.program:
+            return {DATA_DICTIONARY_FILE: dictionary}
+    return {}

@@ -4,7 +4,7 @@ import re
 from collections.abc import Iterable, Iterator, Sequence
 
 from swarmp2p.common.csv_output import format_csv
-from swarmp2p.ml.detail_summary import summarize_details
+from swarmp2p.ml.detail_summary import PUBLISHED_METRIC_DECIMALS, summarize_details
 from swarmp2p.ml.plots import plot_calibration_curves, plot_roc_curves, render_inline_svg
 from swarmp2p.reporting.site_tables import JsonObject
 from swarmp2p.reporting.tables import DisplayTable
@@ -18,6 +18,23 @@ MIN_PLOTTED_POINTS = 2
 def best_model_details(by_site: JsonObject) -> JsonObject:
     """Return the best model's detailed results from the output of `results_by_site`. Their rows may be empty."""
     return next((model["details"] for model in by_site["models"] if model["best"]), summarize_details([]))
+
+
+def summarize_performance(by_site: JsonObject, metric: str) -> list[str]:
+    """Describe the best model's main metrics in one line for each combination of sites, or else for each site."""
+    best: JsonObject = next((model for model in by_site["models"] if model["best"]), {"sites": [], "together": []})
+    lines = []
+    for row in best["together"] or best["sites"]:
+        names = [name for name in dict.fromkeys(["AUC", "accuracy", metric]) if name in row["metrics"]]
+        if figures := ", ".join(f"{name} {_format_figure(row['metrics'][name])}" for name in names):
+            cases = f", {row['cases']:,} test cases" if isinstance(row["cases"], int) else ""
+            lines.append(f"{figures} ({row['name']}{cases})")
+    return lines
+
+
+def _format_figure(figure: JsonObject) -> str:
+    value, low, high = (f"{figure[key] or 0:.{PUBLISHED_METRIC_DECIMALS}f}" for key in ("value", "low", "high"))
+    return value if figure["low"] is None else f"{value} [95% CI {low} to {high}]"
 
 
 def export_tables(tables: Iterable[DisplayTable]) -> Iterator[tuple[str, str]]:

@@ -215,12 +215,14 @@ class _TableFormatter:
                 for name in metrics:
                     rows[-1] += [self.format_estimate(row["metrics"].get(name)) for row in (local_row, swarm_row)]
                     rows[-1].append(self.format_estimate(local_row["gain"].get(name), "+"))
-        head = [f"{name}: {column}" for name in metrics for column in ("local", "swarm", "gain")]
+        head = ["local model", *(f"{name}: {column}" for name in metrics for column in ("local", "swarm", "gain"))]
+        filled = [index for index in range(len(head)) if any(row[index] != EMPTY_CELL for row in rows)]
+        head, rows = [head[index] for index in filled], [[row[index] for index in filled] for row in rows]
         note = (
             "Both models are evaluated on the site's own test data. If the confidence interval of the gain "
             "includes 0, the data does not show which model is better."
         )
-        return DisplayTable("Swarm model compared with each site's local model", note, ["local model", *head], rows)
+        return DisplayTable("Swarm model compared with each site's local model", note, head, rows)
 
     def matrix_table(
         self, title: str, note: str, models: Sequence[JsonObject], sites: Mapping[str, str], metric: str

@@ -32,6 +32,7 @@ from swarmp2p.money.earnings import PayStatement
 from swarmp2p.peer.evaluation.signed_results import EvaluationStatementStore, Statement
 from swarmp2p.peer.status import read_status
 from swarmp2p.reporting.history import SwarmHistory
+from swarmp2p.reporting.local_metrics import read_local_metrics
 from swarmp2p.reporting.member_names import read_names
 
 
@@ -71,6 +72,8 @@ class DashboardState:
     record: Record | None = None
     """The local record from which the history was read, or None if it came from the chain."""
     lock: threading.Lock = field(default_factory=threading.Lock)
+    own_metrics: Mapping[str, float] = field(default_factory=dict)
+    """The metric that the local peer has measured, by the model's CID."""
 
     @contextmanager
     def writing(self) -> Iterator[None]:
@@ -90,7 +93,7 @@ class DashboardState:
         """Read the local peer's status and the members' signed test results from the peer's directory `home`."""
         own, store = read_status(home, self.manifest.contract), EvaluationStatementStore(home, self.manifest)
         with self.writing():
-            self.own, self.statements = own, store.statements()
+            self.own, self.statements, self.own_metrics = own, store.statements(), read_local_metrics(home)
 
     def member_name(self, address: Address) -> str | None:
         """Return the name by which this site knows the member with this account address, or None if it has none.
@@ -269,6 +272,7 @@ async def poll_local_peer_files(state: DashboardState, home: Path, names: Path |
         manifest, notices = state.manifest, read_dashboard_status_messages(home)
         updates: dict[str, Any] = {"own": read_status(home, manifest.contract), "notices": notices.get("notices", [])}
         if manifest.founded:
+            updates["own_metrics"] = read_local_metrics(home)
             updates["statements"] = stores.setdefault(
                 manifest.contract, EvaluationStatementStore(home, manifest)
             ).statements()

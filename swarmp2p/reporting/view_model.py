@@ -330,7 +330,7 @@ def build_metric_curves(state: DashboardState, max_points: int = MAX_CURVE_POINT
     """Return the metric curves over the ancestors of the current global model, and the durations of the rounds.
 
     There is one curve for the swarm, which is the weighted mean, and one for each member, with None where that member
-    did not report. Each has at most `max_points` points.
+    did not report. If the members only vote, `own` has the local peer's curve. Each has at most `max_points` points.
     """
     history = state.past
     lineage = history.lineage()
@@ -358,12 +358,26 @@ def build_metric_curves(state: DashboardState, max_points: int = MAX_CURVE_POINT
             }
             for owner in members
         ],
+        "own": _local_curve(state, max_points),
         "times": {
             "rounds": [round_ for round_, _, _ in durations],
             "collecting": [collecting for _, collecting, _ in durations],
             "merging": [merging for _, _, merging in durations],
         },
     }  # fmt: skip
+
+
+def _local_curve(state: DashboardState, max_points: int) -> JsonObject:
+    points = [
+        (round_, state.own_metrics[model])
+        for round_ in sorted(state.past.lineage() if state.own_metrics and state.manifest.only_votes else ())
+        if (model := cid_text(state.past.rounds[round_].merged, state.manifest.size)) in state.own_metrics
+    ]
+    points = [points[index] for index in downsample_indices([value for _, value in points], max_points)]
+    return {
+        "rounds": [round_ for round_, _ in points],
+        "values": [_round_to_display_precision(value) for _, value in points],
+    }
 
 
 def downsample_indices(values: Sequence[float], max_points: int) -> list[int]:

@@ -219,6 +219,6 @@ def test_predictors_come_from_the_model_and_only_from_the_agreed_dictionary(tmp_
         ["age", "number", "years", "–"],
         ["dose", "–", "–", "–"],
     ]
-    assert "6 values" in " ".join(description.sentences())
+    assert "6 values" in description.describe_tensors()
     (tmp_path / "data.toml").write_bytes(text.replace(b"years", b"months"))
     assert ModelDescription.read(manifest, tmp_path, tmp_path, []) == ModelDescription()

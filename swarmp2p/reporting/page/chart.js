@@ -11,13 +11,15 @@ let picked = new Set();
 let at = null; // The index of the round that the tooltip shows.
 
 export function drawCurves(found, about) {
-  data = found;
+  // If the members only vote, this site's own curve takes the place of the swarm's.
+  data = about.only_votes ? { rounds: found.own.rounds, swarm: found.own.values, members: [] } : found;
   metric = about;
   if (at !== null && at >= data.rounds.length) at = null;
   redraw();
   drawTable();
 }
 
+const mainName = () => (metric.only_votes ? "You" : "Swarm");
 const styled = () => data.members.length <= MOST_STYLES ? data.members : data.members.filter((each) => picked.has(each.id)).slice(0, MOST_STYLES);
 const styleOf = (member) => `s${styled().indexOf(member)}`;
 
@@ -33,7 +35,7 @@ function ticks(low, high, most) {
 function extent() {
   const values = data.members.flatMap((each) => each.values).filter((value) => value !== null).sort((a, b) => a - b);
   const rare = Math.floor(values.length * (data.members.length > MOST_STYLES ? 0.1 : 0.02));
-  let from = Math.min(...data.swarm, values[rare]), to = Math.max(...data.swarm, values.at(-1 - rare));
+  let from = Math.min(...data.swarm, values[rare] ?? Infinity), to = Math.max(...data.swarm, values.at(-1 - rare) ?? -Infinity);
   const span = to - from;
   for (const level of [metric.target, metric.alone]) if (level !== null && level - to < span && from - level < span) { from = Math.min(from, level); to = Math.max(to, level); }
   const room = (to - from || Math.abs(to) || 1) * 0.06;
@@ -73,7 +75,7 @@ export function redraw() {
   const width = Math.round(box.clientWidth);
   fill(byId("key"), [data.members.map((each) => [each.id, each.name, each.values.at(-1)]), [...picked], width < 700], () => key(width));
   fill(box, [data, metric, width, [...picked]], () => {
-    if (metric.only_votes) return el("p", { class: "quiet" }, "Members of this swarm do not share their metrics. They only disclose which global models they vote for.");
+    if (metric.only_votes && !data.rounds.length) return el("p", { class: "quiet" }, "The blockchain records only the members' votes on each model. A member with a project folder sees its own curve here after the first round.");
     if (!data.rounds.length) return el("p", { class: "quiet" }, "Members report a global model's metric when they submit their next update. The first reports arrive during the second round.");
     return [curves(width), el("div", { class: "readout", hidden: true })];
   });
@@ -85,7 +87,7 @@ const sample = (style) => svg("svg", { class: "sample", viewBox: "0 0 30 10", "a
 function key(width) {
   const few = data.members.length <= MOST_STYLES;
   if (few && width >= 700) return []; // The curves are labeled directly.
-  return [few ? el("span", {}, sample("swarm"), "Swarm") : el("p", { class: "quiet" }, `The band covers the middle 80% of members. Select up to ${MOST_STYLES} members to see their curves:`), data.members.map((member) =>
+  return [few ? el("span", {}, sample("swarm"), mainName()) : el("p", { class: "quiet" }, `The band covers the middle 80% of members. Select up to ${MOST_STYLES} members to see their curves:`), data.members.map((member) =>
     el("button", { type: "button", "data-key": member.id, "aria-pressed": String(picked.has(member.id)), onclick: () => pick(member.id) },
       styled().includes(member) ? sample(styleOf(member)) : null,
       el("span", {}, nameOf(member)), el("span", { class: "quiet" }, figure(member.values.findLast((value) => value !== null)))))];
@@ -135,7 +137,7 @@ function curves(width) {
   const best = data.rounds.indexOf(metric.best);
   if (best >= 0) drawing.append(svg("circle", { class: "best-dot", r: 6, cx: s.x(best), cy: s.y(data.swarm[best]) }), svg("text", { class: "best-dot", x: s.x(best), y: s.y(data.swarm[best]) + 22, "text-anchor": best > last * 0.9 ? "end" : "middle" }, "best"));
   if (width >= 700) {
-    const ends = [{ name: "Swarm", kind: "swarm", values: data.swarm }, ...styled().map((each) => ({ name: nameOf(each), kind: styleOf(each), values: each.values }))];
+    const ends = [{ name: mainName(), kind: "swarm", values: data.swarm }, ...styled().map((each) => ({ name: nameOf(each), kind: styleOf(each), values: each.values }))];
     const labels = ends.map((each) => ({ ...each, y: s.y(each.values.findLast((value) => value !== null)) }));
     for (const label of apart(labels, 17, TOP + 4, height - BOTTOM)) {
       drawing.append(svg("path", { class: `curve ${label.kind}`, d: `M${edge + 8} ${label.y}h20` }), svg("text", { class: `end ${label.kind === "swarm" ? "swarm" : ""}`, x: edge + 34, y: label.y + 4.5 }, clipped(label.name, 24)));
@@ -177,7 +179,7 @@ function point(place) {
   dot.setAttribute("cx", x);
   dot.setAttribute("cy", s.y(data.swarm[place]));
   const shown = (styled().length ? styled() : []).filter((each) => each.values[place] !== null);
-  const rows = [["Swarm", data.swarm[place]], ...shown.map((each) => [nameOf(each), each.values[place]])];
+  const rows = [[mainName(), data.swarm[place]], ...shown.map((each) => [nameOf(each), each.values[place]])];
   readout.replaceChildren(el("strong", {}, `Round ${data.rounds[place]}`), el("table", { role: "presentation" }, rows.map(([name, value]) => el("tr", {}, el("td", {}, name), el("td", { class: "number" }, figure(value))))));
   readout.style.left = x > width / 2 ? "auto" : `${x + 12}px`;
   readout.style.right = x > width / 2 ? `${width - x + 12}px` : "auto";
@@ -191,7 +193,7 @@ const MOST_COLUMNS = 12;
 function drawTable() {
   const members = data.members.length <= MOST_COLUMNS ? data.members : styled();
   fill(byId("curves-table"), [data, members.map((each) => each.id)], () => [
-    el("thead", {}, el("tr", {}, el("th", { scope: "col" }, "Round"), el("th", { scope: "col", class: "number" }, "Swarm"), members.map((each) => el("th", { scope: "col", class: "number" }, nameOf(each))))),
+    el("thead", {}, el("tr", {}, el("th", { scope: "col" }, "Round"), el("th", { scope: "col", class: "number" }, mainName()), members.map((each) => el("th", { scope: "col", class: "number" }, nameOf(each))))),
     el("tbody", {}, data.rounds.map((round, i) => el("tr", {}, el("th", { scope: "row" }, round), el("td", { class: "number" }, figure(data.swarm[i])), members.map((each) => el("td", { class: "number" }, figure(each.values[i]))))).reverse()),
   ]);
 }

@@ -68,7 +68,7 @@ function members() {
 async function loadCurves() {
   state.curves = await read("curves.json");
   const { metric } = state.summary.swarm;
-  byId("learning-note").textContent = `${capital(metric.name)}, as measured by each member on its own data. ${metric.maximize ? "Higher" : "Lower"} is better.`;
+  byId("learning-note").textContent = `${capital(metric.name)}, as measured ${metric.only_votes ? "on your test data" : "by each member on its own data"}. ${metric.maximize ? "Higher" : "Lower"} is better.`;
   drawCurves(state.curves, { ...metric, best: state.summary.best?.round });
   drawTimes(state.curves.times);
   const { collecting, merging } = state.summary.seconds ?? {};

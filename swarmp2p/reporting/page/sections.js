@@ -37,7 +37,7 @@ export function drawEnd(summary, curves) {
   byId("ended-title").textContent = summary.ended.explanation ?? "The swarm has stopped.";
   const { metric } = summary.swarm, found = curves?.swarm[curves.rounds.indexOf(summary.best.round)];
   fill(byId("ended-text"), [summary.ended, summary.best, summary.merged_rounds, found], () => [
-    `${several(summary.merged_rounds, "round")} completed. The best model is `, summary.best.round ? `from round ${summary.best.round}: ` : "the initial model: ", el("code", {}, summary.best.cid), found === undefined || found === null ? "" : `, with ${metric.name} ${inWords(metric, found)}`, ". Training stopped ", since(summary.ended.at), "."]);
+    `${several(summary.merged_rounds, "round")} completed. The best model is `, summary.best.round ? `from round ${summary.best.round}` : "the initial model", found === undefined || found === null ? "" : `, with ${metric.name} ${inWords(metric, found)}`, ". Training stopped ", since(summary.ended.at), "."]);
 }
 
 /** Formats a metric value. Accuracy is shown as a percentage. */
@@ -50,7 +50,7 @@ function tile(title, big, small, ...more) {
 /** Compares the latest metric with the first one, or with the viewer's local-only baseline if there is one. The baseline was
  * measured on the viewer's data, so it is compared with `own`, the local member's metric. */
 function compared(metric, curves, own) {
-  if (metric.only_votes) return "members do not share metrics";
+  if (metric.only_votes) return "the blockchain records only votes";
   if (!curves?.rounds.length) return "no reports yet";
   const alone = metric.alone !== null, here = alone && own !== undefined;
   const before = alone ? metric.alone : curves.swarm[0], now = here ? own : curves.swarm.at(-1), better = metric.maximize ? now - before : before - now;
@@ -150,7 +150,7 @@ export function drawOwn({ own, members, swarm }) {
     ["Relayed for others", bytes(own.relayed)],
     ...(own.running ? own.trying.map((each) => ["Unreachable", named(each)]) : []),
     own.trouble ? ["Error", named(own.trouble)] : null,
-    own.balance !== null ? ["Balance for fees", `${figure(Number(own.balance) / 1e18)} ETH${swarm.play_money ? " (test currency)" : ""}`] : null,
+    own.balance !== null && !(swarm.play_money && Number(own.balance) >= 1e17) ? ["Balance for fees", `${figure(Number(own.balance) / 1e18)} ETH${swarm.play_money ? " (test currency)" : ""}`] : null,
   ].filter(Boolean);
   fill(byId("own-facts"), facts, () => facts.map(([name, value]) => [el("dt", {}, name), el("dd", {}, value)]));
 }
