@@ -30,6 +30,7 @@ EXTRAS = {
     "plot": "swarmp2p/ml/plots.py",
     "report": "swarmp2p/reporting/html_report.py",
     "tables": "swarmp2p/ml/tabular/",
+    "formats": "swarmp2p/ml/tabular/(parquet|readstat_files).py",
     "statistics": "swarmp2p/statistics/(analyses|report)/",
 }
 """The part of the package that each extra is for. No other part may import the extra's dependencies."""

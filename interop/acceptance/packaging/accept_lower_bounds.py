@@ -46,7 +46,7 @@ def run_tests(programs, *paths):
 
 
 def test_readme_and_unit_tests_pass_with_the_oldest_dependencies(install_lowest, tmp_path):
-    programs = install_lowest("demo", "statistics")
+    programs = install_lowest("demo", "statistics", "formats")
     (tmp_path / "reader").mkdir()
     follow_readme(programs, tmp_path / "reader")
     done(programs / "swarmp2p", "report", "--offline", folder=tmp_path / "reader" / "heart")

@@ -1,3 +1,1 @@
-"""Reading of CSV files and spreadsheets, validated against the swarm's data dictionary
-(docs/guides/training/tabular-data.md).
-"""
+"""Reading of table files, validated against the swarm's data dictionary (docs/guides/training/tabular-data.md)."""

@@ -27,12 +27,13 @@ from swarmp2p.ml.tabular.number_parsing import (
     Percentage,
     UnreadableCell,
     cell_text,
+    parse_limit,
     parse_number,
 )
-from swarmp2p.ml.tabular.reader_interface import ReadRequest, RowBatch, TableSource
+from swarmp2p.ml.tabular.reader_interface import ColumnMetadata, ReadRequest, RowBatch, TableSource
 
 FloatArray = NDArray[np.float64]
-_DEFAULT_COLUMN_SETTINGS = SiteColumnSettings()
+_DEFAULT_COLUMN_SETTINGS, _NO_METADATA = SiteColumnSettings(), ColumnMetadata()
 _COMMON_MISSING_VALUE_SPELLINGS = frozenset(
     {"", "NA", "NaN", "nan", "N/A", "n/a", "#N/A", "NULL", "null", "None", "<NA>"}
 )
@@ -53,6 +54,9 @@ class ColumnReadState:
         unknown: The first row number and the count of each cell of a numeric column that is not a number.
         words: The code of each distinct cell of a text column.
         codes: The codes of a text column's cells.
+        limits: The limit in each distinct laboratory result such as ">90".
+        beyond_limits: The indices of these results.
+        metadata: What the file declares about the column.
     """
 
     definition: ColumnDefinition
@@ -65,6 +69,9 @@ class ColumnReadState:
     unknown: dict[Any, tuple[int, int]] = field(default_factory=dict)
     words: dict[Any, int] = field(default_factory=dict)
     codes: list[NDArray[np.int32]] = field(default_factory=list)
+    limits: dict[str, float] = field(default_factory=dict)
+    beyond_limits: list[NDArray[np.intp]] = field(default_factory=list)
+    metadata: ColumnMetadata = _NO_METADATA
 
     @classmethod
     def from_settings(cls, definition: ColumnDefinition, site: SiteSettings) -> "ColumnReadState":
@@ -111,6 +118,10 @@ class ColumnReadState:
             self.add_ambiguous(mark, np.array([number.ambiguous_mark == mark for number in numbers])[codes], offset)
         if any(percents := [number.is_percent for number in numbers]):
             self.percents.append(np.flatnonzero(np.array(percents)[codes]) + offset)
+        if self.limits:
+            self.beyond_limits.append(
+                np.flatnonzero(np.array([cell in self.limits for cell in distinct], bool)[codes]) + offset
+            )
         values: FloatArray = np.array([number.value for number in numbers], float)[codes]
         return values
 
@@ -130,8 +141,18 @@ class ColumnReadState:
             return ParsedNumber(number.value) if (number := parse_number(meaning)) else None
         if isinstance(cell, Percentage):
             return ParsedNumber(cell.points, is_percent=True)
+        if self.definition.accepts_limits and isinstance(cell, str) and (limit := parse_limit(text)):
+            self.limits[cell] = limit.value
+            return limit
         number = None if isinstance(cell, UnreadableCell) else parse_number(text)
         return ParsedNumber(number.value) if number and type(cell) is float else number
+
+    def labeled_text(self, text: str) -> str:
+        """Return the file's label for the code `text`, unless it has none or the site's settings refer to the code."""
+        label = self.metadata.value_labels.get(text)
+        if label is None or self.mapped_value(text) or normalize_text(text) in self.settings.missing_values:
+            return text
+        return label
 
     def mapped_value(self, text: str) -> str | None:
         """Return the agreed value to which the site's `words` setting, a table of its local spellings, maps the cell
@@ -172,7 +193,7 @@ def _missing_value_spellings(missing_values: frozenset[str]) -> frozenset[str]:
 
 @dataclass(slots=True)
 class CollectedColumnCells:
-    """The cells that were read from a whole CSV file or spreadsheet, for the requested columns.
+    """The cells that were read from a whole table file, for the requested columns.
 
     Attributes:
         rows: The row numbers.
@@ -193,6 +214,8 @@ def read_column_cells(
     attributes: the distinct texts in `words`, and an integer code per row in `codes`.
     """
     positions = source.header.positions
+    for column in columns:
+        column.metadata = source.metadata.get(positions[column.definition.name], _NO_METADATA)
     numeric = [column for column in columns if column.definition.is_numeric]
     texts = {positions[column.definition.name] for column in columns if _must_read_column_as_text(column, source.mark)}
     used = {positions[column.definition.name]: column for column in columns}
@@ -257,12 +280,13 @@ def _record_decimal_mark_evidence(piece: RowBatch, columns: Sequence[ColumnReadS
     """Record on each column whether the numbers that the parser has converted in the row batch `piece` imply a decimal
     point or a decimal comma.
     """
-    assert piece.decimal_places is not None
     mark = piece.mark
     for row, index in np.argwhere(np.isinf(piece.values)).tolist() if np.isinf(piece.values).any() else ():
         cell = str(piece.values[row, index])
         first, previous_count = columns[index].unknown.get(cell, (int(piece.rows[row]), 0))
         columns[index].unknown[cell] = first, previous_count + 1
+    if piece.decimal_places is None:
+        return
     undecided = [
         index for index, column in enumerate(columns) if mark not in column.mark_evidence and not column.decimal
     ]

@@ -97,6 +97,10 @@ class ColumnDefinition:
     """The replacement for rare unlisted values: a category, or `UNLISTED_VALUES_AS_MISSING`. If empty, they are rejected."""
     title: str = ""
     """The name that reports show."""
+    codes: tuple[tuple[str, str], ...] = ()
+    """Pairs of a normalized code and the allowed value for which it stands in a file without value labels."""
+    accepts_limits: bool = False
+    """Whether a laboratory result such as ">90" is read as its limit."""
 
     @property
     def is_numeric(self) -> bool:
@@ -294,7 +298,7 @@ def _parse_column_settings(
 
 
 def _parse_column_definition(entry: dict[str, Any], where: str, missing_values: frozenset[str]) -> ColumnDefinition:
-    defaults = {"title": "", "description": "", "unit": "", "type": "number"}
+    defaults = {"title": "", "description": "", "unit": "", "type": "number", "codes": {}, "acceptLimits": False}
     values = _validate_and_fill_toml_table(
         entry, where, name="", categories=[], missingValues=[], constraints={}, otherValues="", **defaults
     )
@@ -321,7 +325,7 @@ def _parse_column_definition(entry: dict[str, Any], where: str, missing_values: 
         raise ConfigError(
             f"{where}: invalid value for `otherValues`: {values['otherValues']!r}.", f"Choose from {choices}."
         )
-    return ColumnDefinition(
+    definition = ColumnDefinition(
         values["name"],
         values["type"],
         values["unit"],
@@ -333,7 +337,23 @@ def _parse_column_definition(entry: dict[str, Any], where: str, missing_values: 
         else missing_values,
         values["otherValues"],
         values["title"],
+        tuple((normalize_text(code), value) for code, value in values["codes"].items()),
+        values["acceptLimits"],
     )
+    _check_codes_and_limits(definition, where)
+    return definition
+
+
+def _check_codes_and_limits(definition: ColumnDefinition, where: str) -> None:
+    allowed = {*definition.allowed_values}
+    for code, value in definition.codes:
+        if not isinstance(value, str) or value not in allowed:
+            raise ConfigError(
+                f"{where}: `codes` maps {code!r} to {value!r}, which is not an allowed value for this column.",
+                f"Allowed values: {', '.join(definition.allowed_values) or 'none'}.",
+            )
+    if definition.accepts_limits and not definition.is_numeric:
+        raise ConfigError(f"{where} has `acceptLimits`, but its type is {definition.type}.", "Remove `acceptLimits`.")
 
 
 def _normalize_missing_values(texts: list[Any]) -> frozenset[str]:

@@ -2,6 +2,7 @@
 
 import csv
 import io
+import logging
 import re
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
@@ -22,7 +23,9 @@ from swarmp2p.ml.tabular.data_dictionary import CSV_SEPARATORS, SiteSettings, no
 from swarmp2p.ml.tabular.encodings import utf8_chunks
 from swarmp2p.ml.tabular.header_detection import FOOTER_SEARCH_ROWS, HEADER_SEARCH_ROWS, Row
 from swarmp2p.ml.tabular.number_parsing import parse_number
-from swarmp2p.ml.tabular.reader_interface import ReadRequest, RowBatch
+from swarmp2p.ml.tabular.reader_interface import ColumnMetadata, ReadRequest, RowBatch, require_memory
+
+log = logging.getLogger(__name__)
 
 MAX_ROWS_PER_BATCH = 200_000
 """The maximum number of rows that are converted at a time."""
@@ -50,10 +53,11 @@ class CsvFile:
 
     def __init__(self, path: Path, names: Mapping[str, str] | None, settings: SiteSettings) -> None:
         self._path, self._settings, self._quoting = path, settings, settings.quoting != "none"
+        self.metadata: Mapping[int, ColumnMetadata] = {}
         head = self._read_head()
         self._separator = settings.separator or self._detect_separator(head, names)
         records = CsvBlockRowIndex(head, self._separator, quoting=self._quoting)
-        rows = self._first_rows(records)
+        rows, self._estimated_rows = self._first_rows(records), len(records) * path.stat().st_size / len(head)
         if not rows and head.strip():
             raise self._stray_quote_error(1)
         self.header = header_detection.find_header_and_column_positions(rows, names, path)
@@ -135,17 +139,21 @@ class CsvFile:
                 yield records, rows_before, False
                 rows_before += len(records)
             parts.append(chunk)
-        data = b"".join([*parts, b"" if parts and parts[-1].endswith(b"\n") else b"\n"])
+        ends_line = bool(parts) and parts[-1].endswith(b"\n")
+        data = b"".join([*parts, b"" if ends_line else b"\n"])
         del parts
         self._require_text(data, rows_before)
         records = CsvBlockRowIndex(data, self._separator, quoting=self._quoting)
         if records.size < len(data):
             raise self._stray_quote_error(rows_before + len(records) + 1)
+        if not ends_line and len(records) > 2 and 1 < records.widths[-1] < records.widths[-10:-1].min():
+            log.warning("%s ends in the middle of a row. Check that the file was copied completely.", self._path)
         yield records, rows_before, True
 
     def read_batches(self, request: ReadRequest) -> Iterator[RowBatch]:
         """Yield all rows below the header in batches, and raise `ConfigError` for a row that does not fit the header."""
         used = np.array(sorted(request.missing_spellings), np.intp)
+        require_memory(self._path, self._estimated_rows * (8 + 8 * len(request.numbers) + 4 * len(request.texts)))
         blocks = self._checked_blocks(request, READ_BLOCK_BYTES * min(4, 1 + len(used) // 8))
         if len(used) * 4 >= self.header.width:
             yield from starmap(partial(self._convert, request=request), blocks)

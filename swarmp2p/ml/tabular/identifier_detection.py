@@ -21,22 +21,24 @@ _ID_SYNONYMS_REGEX = r"(id|nr|no|num|number|nummer|code|key|name)"
 _PERSON_ID_COLUMN_PATTERN = re.compile(
     rf"{_PERSON_SYNONYMS_REGEX} "
     rf"?{_ID_SYNONYMS_REGEX}|patient|subject|participant|person|id|pid|eid|u?subjid|mrn|ssn|nhs ?{_ID_SYNONYMS_REGEX}"
-    r"|(first|last|full|family|given|sur|vor|nach)? ?name|nom|nombre"
+    r"|(first|last|full|family|given|sur|vor|nach)? ?name|nom|nombre|person source value"
 )
 _PATIENT_ID_PATTERNS = (
     "usubjid",
     rf"(?!case|fall|record|.*name){_PERSON_SYNONYMS_REGEX} ?{_ID_SYNONYMS_REGEX}",
-    f"subjid|mrn|pid|eid|nhs ?{_ID_SYNONYMS_REGEX}|patient|subject|participant|person",
+    f"subjid|mrn|pid|eid|nhs ?{_ID_SYNONYMS_REGEX}|patient|subject|participant|person( source value)?",
     rf"(?!.*name){_PERSON_SYNONYMS_REGEX} ?{_ID_SYNONYMS_REGEX}|id",
 )
 """The names of patient numbers, from the most to the least certain. A case or a record may also be one visit."""
 _IDENTIFIER_COLUMN_NAME_PATTERN = re.compile(
-    r"(.* )?(id|uid|uuid|identifier|pseudonym|initials|barcode|accession)|unnamed \d+|index|row( names?| number)?"
+    r"(.* )?(id|uid|uuid|identifier|pseudonym|initials|barcode|accession)|unnamed \d+"
+    r"|index( level \d+)?|row ?(names?|number)?|(month|day) of birth"
+    r"|(visit|provider|care site|location) source value"
     r"|(.* )?(e ?mail|phone|telephone|address|street|zip|zip ?code|post(al)? ?code|plz)( number| no)?"
     r"|(.* )?(doctor|physician|surgeon|nurse|arzt)( name)?"
 )
 _SERIAL_NUMBER_COLUMN_PATTERN = re.compile(r"(.* )?(nr|no|number|nummer)")
-_BIRTH_DATE_PATTERN = re.compile(r"dob|born|birth ?(date|day)|date of birth|geburts(datum|tag)")
+_BIRTH_DATE_PATTERN = re.compile(r"dob|born|birth ?(date|datetime|day)|date of birth|geburts(datum|tag)")
 _STUDY_SITE_COLUMN_PATTERN = re.compile(
     r"((study|source|recruiting|treating) )?(hospital|site|cent(er|re|ro)|clinic|institution|facility|klinik|klinikum"
     r"|krankenhaus|zentrum|standort|hôpital|dataset|data access group)( ?(id|name|code|no|nr|number))?"
@@ -49,15 +51,16 @@ _ID_NUMBER_OR_EMAIL_PATTERN = re.compile(r"\d{4}|[^\W\d][-_ ]?\d{3}|@")
 _FULL_NAME_PATTERN = re.compile(r"[^\W\d]+[-'.]?[^\W\d]*(,? [^\W\d][-'.\w]*){1,3}")
 
 
-def _split_column_name(name: str) -> str:
+def split_column_name(name: str) -> str:
+    """Return the words of a column's name in lower case, separated by spaces."""
     return " ".join(re.findall(r"[^\W_]+", re.sub(r"(?<=[a-z])(?=[A-Z])", " ", name))).lower()
 
 
 def is_person_id_column(name: str) -> bool:
     """Return whether a column's name suggests that it distinguishes people, as an ID, a name or a birth date does."""
     return bool(
-        _PERSON_ID_COLUMN_PATTERN.fullmatch(_split_column_name(name))
-        or _BIRTH_DATE_PATTERN.fullmatch(_split_column_name(name))
+        _PERSON_ID_COLUMN_PATTERN.fullmatch(split_column_name(name))
+        or _BIRTH_DATE_PATTERN.fullmatch(split_column_name(name))
     )
 
 
@@ -66,14 +69,14 @@ def find_patient_id_column(names: Iterable[str]) -> str:
 
     Names and birth dates do not count, because patients can share them.
     """
-    words = {name: _split_column_name(name) for name in names}
+    words = {name: split_column_name(name) for name in names}
     return next((name for pattern in _PATIENT_ID_PATTERNS for name in words if re.fullmatch(pattern, words[name])), "")
 
 
 def is_free_text_column(name: str) -> bool:
     """Return whether a column's name suggests that it holds free text."""
     return bool(
-        re.fullmatch(r"(.* )?(remarks?|comments?|notes?|bemerkung(en)?|kommentar|free text)", _split_column_name(name))
+        re.fullmatch(r"(.* )?(remarks?|comments?|notes?|bemerkung(en)?|kommentar|free text)", split_column_name(name))
     )
 
 
@@ -85,18 +88,31 @@ def are_equal_values_consecutive(codes: FactorizedColumnCodes) -> bool:
 
 def is_site_column(name: str) -> bool:
     """Return whether a column's name suggests that it holds the hospital or study site."""
-    return bool(_STUDY_SITE_COLUMN_PATTERN.fullmatch(_split_column_name(name)))
+    return bool(_STUDY_SITE_COLUMN_PATTERN.fullmatch(split_column_name(name)))
+
+
+def is_concept_column(name: str) -> bool:
+    """Return whether a column holds the numbers of OMOP concepts, which are categories."""
+    return split_column_name(name).endswith("concept id")
+
+
+def find_standard_concept_column(name: str, names: Iterable[str]) -> str:
+    """Return the OMOP column that has the standard form of the source column `name`, or an empty string."""
+    standard, is_source = re.subn(r" source (value|concept id)$", " concept id", split_column_name(name))
+    return next((other for other in names if split_column_name(other) == standard), "") if is_source else ""
 
 
 def is_identifier_column(name: str) -> bool:
     """Return whether a column's name suggests that it holds identifiers or contact details."""
-    return is_person_id_column(name) or bool(_IDENTIFIER_COLUMN_NAME_PATTERN.fullmatch(_split_column_name(name)))
+    if is_concept_column(name):
+        return False
+    return is_person_id_column(name) or bool(_IDENTIFIER_COLUMN_NAME_PATTERN.fullmatch(split_column_name(name)))
 
 
 def is_serial_number_column(name: str, values: NDArray[np.float64]) -> bool:
     """Return whether a numeric column seems to be a serial number."""
     if len(values) < 10 or not (
-        _SERIAL_NUMBER_COLUMN_PATTERN.fullmatch(_split_column_name(name)) or name in ("X", "#", "...1")
+        _SERIAL_NUMBER_COLUMN_PATTERN.fullmatch(split_column_name(name)) or name in ("X", "#", "...1")
     ):
         return False
     return bool((values == np.round(values)).all()) and (len(np.unique(values)) == len(values) or values.min() >= 1000)

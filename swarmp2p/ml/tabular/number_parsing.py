@@ -65,6 +65,11 @@ def parse_number(text: str) -> ParsedNumber | None:
     return None
 
 
+def parse_limit(text: str) -> ParsedNumber | None:
+    """Return the limit in a laboratory result such as ">90" or "< 0,5", or None for any other text."""
+    return parse_number(match[1]) if (match := re.fullmatch(r"(?:[<>]=?|[≤≥])\s*+(.+)", text)) else None
+
+
 def is_number(text: str) -> bool:
     """Return whether `text` spells a number."""
     return parse_number(text) is not None

@@ -4,16 +4,18 @@ Nothing is guessed: a cell that may mean two things is an error that names the r
 """
 
 import logging
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 import pandas as pd
 
+from swarmp2p.common.extras import require_package_extra_installed
 from swarmp2p.common.toml_output import toml_key
 from swarmp2p.core.errors import ConfigError
-from swarmp2p.ml.tabular import spreadsheets
+from swarmp2p.ml.tabular import spreadsheets, typed_files
 from swarmp2p.ml.tabular.columns import CollectedColumnCells, ColumnReadState, read_column_cells
 from swarmp2p.ml.tabular.data_dictionary import (
     DataDictionary,
@@ -107,18 +109,57 @@ def find_site_settings(path: Path) -> Path | None:
 
 
 def open_table(path: Path, names: Mapping[str, str] | None, settings: SiteSettings) -> TableSource:
-    """Open a CSV file or spreadsheet and find its header. `names` gives each field's column name, or is None for all."""
+    """Open a table file and find its header. `names` gives each field's column name, or is None for all."""
     if not path.is_file():
         raise ConfigError(
-            f"The table file {path} was not found.", "Check the path. It must point to a CSV file or a spreadsheet."
+            f"The table file {path} was not found.",
+            "Check the path. It must point to one CSV, spreadsheet, Parquet, SPSS, Stata or SAS file.",
         )
+    if file_format := typed_files.detect_typed_format(path):
+        return _import_typed_reader(path, file_format)(path, file_format, names, settings)
     if path.suffix.lower() in spreadsheets.SPREADSHEET_SUFFIXES:
         return spreadsheets.Spreadsheet(path, names, settings)
     return CsvFile(path, names, settings)
 
 
+def _import_typed_reader(path: Path, file_format: str) -> type[typed_files.TypedFile]:
+    is_parquet = file_format == typed_files.PARQUET
+    try:
+        require_package_extra_installed("formats", "pyarrow" if is_parquet else "pyreadstat")
+    except ConfigError as error:
+        raise ConfigError(f"Reading the {file_format} file {path} needs the `formats` extra.", error.hint) from None
+    if is_parquet:
+        from swarmp2p.ml.tabular.parquet import ParquetFile
+
+        return ParquetFile
+    from swarmp2p.ml.tabular.readstat_files import ReadStatFile
+
+    return ReadStatFile
+
+
+@contextmanager
+def silence_table_read_warnings() -> Iterator[None]:
+    """Silence the reader's warnings about values and skipped rows, where they would repeat what the user was told."""
+    loggers = [logging.getLogger(f"{__package__}.{module}") for module in ("value_conversion", "reader")]
+    was_disabled = [logger.disabled for logger in loggers]
+    for logger in loggers:
+        logger.disabled = True
+    try:
+        yield
+    finally:
+        for logger, disabled in zip(loggers, was_disabled, strict=True):
+            logger.disabled = disabled
+
+
 def read_table(path: Path, dictionary: DataDictionary, settings: SiteSettings) -> pd.DataFrame:
     """Read a table file into a DataFrame, using a data dictionary and site settings that are already loaded."""
+    frame = read_numbered_rows(path, dictionary, settings)
+    frame.index = pd.RangeIndex(len(frame))
+    return frame
+
+
+def read_numbered_rows(path: Path, dictionary: DataDictionary, settings: SiteSettings) -> pd.DataFrame:
+    """Read a table like `read_table`, with the file's row numbers as the index."""
     columns = [ColumnReadState.from_settings(definition, settings) for definition in dictionary.fields]
     present = [column for column in columns if column.settings.column != ""]
     source = open_table(
@@ -132,6 +173,7 @@ def read_table(path: Path, dictionary: DataDictionary, settings: SiteSettings) -
         )
     marks = {mark for column in collected.numeric for mark in column.mark_evidence}
     frame = _build_dataframe(columns, collected, ColumnConverter(path, collected.rows, marks, source.hides_formats))
+    frame.index = collected.rows
     if (
         not dictionary.label
         or dictionary.keeps_unlabeled
@@ -148,7 +190,7 @@ def read_table(path: Path, dictionary: DataDictionary, settings: SiteSettings) -
             "Fill in the missing values, or delete these rows. To read unlabeled rows for prediction, pass labeled=False.",
         )
     log.warning("%s These rows are skipped, as configured by `unlabeledRows` in data.toml.", problem)
-    return frame[~unlabeled].reset_index(drop=True)
+    return frame[~unlabeled].copy()
 
 
 def _build_dataframe(

@@ -1,12 +1,15 @@
 """The interface between the readers of file formats and the code that interprets cells."""
 
+import os
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
+from pathlib import Path
 from typing import Any, Protocol
 
 import numpy as np
 from numpy.typing import NDArray
 
+from swarmp2p.core.errors import ConfigError
 from swarmp2p.ml.tabular.header_detection import Header, Row
 
 
@@ -42,8 +45,7 @@ class RowBatch:
         values: The numbers that the parser has converted, with shape (rows, columns).
         mark: The decimal mark that the parser assumed.
         decimal_places: A function that counts the digits after that mark in some columns, as
-            `CsvBlockRowIndex.decimal_places`
-            does.
+            `CsvBlockRowIndex.decimal_places` does. It is None if the file stores numbers in binary.
         integer_columns: The converted columns that are known to have no decimal mark.
     """
 
@@ -56,6 +58,17 @@ class RowBatch:
     integer_columns: Collection[int] = ()
 
 
+@dataclass(frozen=True, slots=True)
+class ColumnMetadata:
+    """What an SPSS, Stata or SAS file declares about a column."""
+
+    title: str = ""
+    value_labels: Mapping[str, str] = field(default_factory=dict)
+    """The label of each code that is not a missing value, in the order of the codes."""
+    missing_values: tuple[str, ...] = ()
+    """The codes for a missing value, and their labels."""
+
+
 class TableSource(Protocol):
     """A table file whose header has been found.
 
@@ -64,6 +77,7 @@ class TableSource(Protocol):
         mark: The decimal mark with which numbers are converted directly.
         hides_formats: Whether the file may have percentages that cannot be told from plain numbers.
         chosen_sheet: The sheet that was chosen among several with content, if the site has named none.
+        metadata: What the file declares about its columns, by position.
     """
 
     header: Header
@@ -71,6 +85,17 @@ class TableSource(Protocol):
     mark: str
     hides_formats: bool
     chosen_sheet: str
+    metadata: Mapping[int, ColumnMetadata]
 
     def read_batches(self, request: ReadRequest) -> Iterator[RowBatch]:
         """Yield all rows below the header, in batches."""
+
+
+def require_memory(path: Path, needed_bytes: float) -> None:
+    """Raise `ConfigError` if reading a table would take more memory than this machine has."""
+    if needed_bytes > (memory := os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")):
+        raise ConfigError(
+            f"The table {path} is too large: reading it needs about {needed_bytes / 2**30:,.1f} GiB of memory, and this "
+            f"machine has {memory / 2**30:,.1f} GiB.",
+            "Export fewer rows or columns. If the table should be small, the file is damaged, so export it again.",
+        )

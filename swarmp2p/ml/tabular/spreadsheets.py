@@ -1,6 +1,7 @@
 """Reads a sheet of a workbook as a spreadsheet application displays it."""
 
 import logging
+import zipfile
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
@@ -20,7 +21,7 @@ from swarmp2p.ml.tabular.cell_formats import (
 from swarmp2p.ml.tabular.data_dictionary import SiteSettings, normalize_text
 from swarmp2p.ml.tabular.header_detection import FOOTER_SEARCH_ROWS, HEADER_SEARCH_ROWS, Row
 from swarmp2p.ml.tabular.number_parsing import UnreadableCell, cell_text
-from swarmp2p.ml.tabular.reader_interface import ReadRequest, RowBatch
+from swarmp2p.ml.tabular.reader_interface import ColumnMetadata, ReadRequest, RowBatch, require_memory
 
 log = logging.getLogger(__name__)
 
@@ -35,7 +36,11 @@ class Spreadsheet:
 
     def __init__(self, path: Path, names: Mapping[str, str] | None, settings: SiteSettings) -> None:
         self._path, self._settings = path, settings
+        self.metadata: Mapping[int, ColumnMetadata] = {}
         try:
+            if path.suffix.lower() != ".xls" and zipfile.is_zipfile(path):
+                with zipfile.ZipFile(path) as archive:
+                    require_memory(path, sum(entry.file_size for entry in archive.infolist()))
             with CalamineWorkbook.from_path(path) as book:
                 sheet = self._choose_sheet(book, names)
                 self._rows: list[list[Any]] = sheet.to_python(skip_empty_area=False)

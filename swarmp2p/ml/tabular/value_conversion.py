@@ -14,7 +14,15 @@ from swarmp2p.core.errors import ConfigError
 from swarmp2p.ml.tabular.columns import ColumnReadState, FloatArray, match_known_cell_value
 from swarmp2p.ml.tabular.data_dictionary import normalize_text
 from swarmp2p.ml.tabular.encodings import ENCODING_HINT, decode_cell_text, has_undecoded_bytes, require_western_encoding
-from swarmp2p.ml.tabular.number_parsing import OPPOSITE_DECIMAL_MARK, UnreadableCell, cell_text, parse_number
+from swarmp2p.ml.tabular.number_parsing import (
+    OPPOSITE_DECIMAL_MARK,
+    UnreadableCell,
+    cell_text,
+    is_number,
+    parse_limit,
+    parse_number,
+)
+from swarmp2p.ml.tabular.suspicious_numbers import find_missing_codes
 
 log = logging.getLogger(__name__)
 
@@ -58,6 +66,7 @@ class ColumnConverter:
         self.resolve_marks(column, values)
         if column.percents or self._hides_formats:
             self._resolve_percents(column, values)
+        self._warn_of_limits_and_codes(column, values)
         is_scaled = settings.factor != 1 or settings.offset != 0
         if (
             not is_scaled
@@ -75,6 +84,27 @@ class ColumnConverter:
         if invalid.any():
             raise self._out_of_range_error(column, values, result, invalid)
         values[:] = result
+
+    def _warn_of_limits_and_codes(self, column: ColumnReadState, values: FloatArray) -> None:
+        definition = column.definition
+        if column.limits:
+            log.warning(
+                "%s, %s: %d results beyond a laboratory limit (%.100s) are read as that limit, as configured by "
+                "`acceptLimits` in data.toml.",
+                self._path,
+                definition.name,
+                sum(map(len, column.beyond_limits)),
+                ", ".join(map(repr, column.limits)),
+            )
+        for code in find_missing_codes(values):
+            if np.isinf(definition.minimum if code < 0 else definition.maximum) and code not in column.limits.values():
+                log.warning(
+                    "%s, %s: %s is far from all other values. It is read as a measurement, so %s.",
+                    self._path,
+                    definition.name,
+                    cell_text(code),
+                    _missing_value_hint(column, cell_text(code)),
+                )
 
     def resolve_marks(self, column: ColumnReadState, values: FloatArray) -> None:
         """Correct the parsed `values` in place for the column's actual decimal mark (point or comma), and for the
@@ -99,7 +129,10 @@ class ColumnConverter:
             ):
                 values[indices] = np.round(values[indices] * 1000)
         if missing_codes:
-            values[np.isin(values, missing_codes)] = np.nan
+            is_missing = np.isin(values, missing_codes)
+            for beyond in column.beyond_limits:  # ">999" is a result even where 999 is none.
+                is_missing[beyond] = False
+            values[is_missing] = np.nan
 
     def _infer_decimal_mark(
         self, column: ColumnReadState, values: FloatArray, indices: Any, ambiguous_mark: str, missing_codes: list[float]
@@ -210,9 +243,9 @@ class ColumnConverter:
         """Return a column of strings, categories or booleans, and raise `ConfigError` for a cell that does not fit the
         field.
         """
-        definition, codes, cells = column.definition, np.concatenate(column.codes), [*column.words]
-        known = {normalize_text(word): float(index) for index, word in enumerate(definition.categories)}
-        known = _BOOLEAN_NUMBER_BY_WORD if definition.type == "boolean" else known
+        definition, codes = column.definition, np.concatenate(column.codes)
+        known = _number_allowed_words(column)
+        cells = _apply_value_labels(column, known)
         missing_codes = [missing_code for missing_code in column.missing_values if parse_number(missing_code)]
         values: list[Any] = []
         unknown = []
@@ -259,13 +292,15 @@ class ColumnConverter:
         """
         definition, counts = column.definition, [count for _, count in cells.values()]
         shown = [decode_cell_text(cell_text(cell)) for cell in cells]
+        limits_hint = format_limits_hint(definition.name, shown) if definition.is_numeric else ""
         if definition.other_values and are_unknown_categories_rare(counts, known_count + sum(counts)):
             words = ", ".join(map(repr, shown[:6])) + (", …" if shown[6:] else "")
             message = (
                 "%s, %s: %d cells contain unexpected values and are treated as %r, as configured by "
-                "`otherValues` in data.toml. The values are: %s."
+                "`otherValues` in data.toml. The values are: %s.%s"
             )
-            log.warning(message, self._path, definition.name, sum(counts), definition.other_values, words)
+            hint = f" {limits_hint}" if limits_hint else ""
+            log.warning(message, self._path, definition.name, sum(counts), definition.other_values, words, hint)
             return
         (first, (row, _)), missing_hint = next(iter(cells.items())), _missing_value_hint(column, shown[0])
         problem, hint = "is not a number", f"Correct the cell. Alternatively, {missing_hint}."
@@ -280,11 +315,8 @@ class ColumnConverter:
                 f"allowed ones, set {toml_key(definition.name)}.words = {{ {words} }} in own.toml. "
                 f"Alternatively, {missing_hint}."
             )
-        elif shown[0].startswith(("<", ">", "≤", "≥")):
-            hint = (
-                f"To replace it with a number, set {toml_key(definition.name)}.words = {{ "
-                f"{toml_string(shown[0])} = … }} in own.toml. Alternatively, {missing_hint}."
-            )
+        elif parse_limit(shown[0]):
+            hint = f"{limits_hint} Leaving out real results biases the column, but {missing_hint}."
         others = f". Other invalid values in this column: {', '.join(map(repr, shown[1:6]))}" if shown[1:] else ""
         encoding = f" The cell is not encoded in UTF-8. {ENCODING_HINT}" if has_undecoded_bytes(str(first)) else ""
         too_many = (
@@ -292,6 +324,49 @@ class ColumnConverter:
             f"{known_count + sum(counts):,} cells are affected. They may be a different spelling of an allowed value."
         ) * bool(definition.other_values)
         raise ConfigError(f"{self._location(column, row)}: {shown[0]!r} {problem}{others}.{encoding}{too_many}", hint)
+
+
+def _number_allowed_words(column: ColumnReadState) -> dict[str, float]:
+    """Return the category index or the Boolean value for each normalized word or code that a column allows."""
+    definition = column.definition
+    known = {normalize_text(word): float(index) for index, word in enumerate(definition.categories)}
+    if definition.type == "boolean":  # Where 1 is no and 2 is yes, a 0 reveals another coding.
+        known = {
+            word: value for word, value in _BOOLEAN_NUMBER_BY_WORD.items() if not (definition.codes and is_number(word))
+        }
+    return {code: known[normalize_text(value)] for code, value in definition.codes} | known
+
+
+def _apply_value_labels(column: ColumnReadState, known: Mapping[str, float]) -> list[Any]:
+    """Return a text column's distinct cells, with the file's labels unless the dictionary lists just its bare codes.
+
+    Labels take precedence, because two sites may number the same categories differently.
+    """
+    labels = {normalize_text(code): label for code, label in column.metadata.value_labels.items()}
+    meanings = {code: normalize_text(column.mapped_value(label) or label) for code, label in labels.items()}
+    lists_codes = not column.definition.codes and all(
+        known[word] == known.get(code) for code, word in meanings.items() if word in known
+    )
+    if not labels:
+        return [*column.words]
+    return [
+        text
+        if (lists_codes and normalize_text(text) in known)
+        or (column.is_missing(text) and meanings.get(normalize_text(text)) not in known)
+        else column.labeled_text(text)
+        for text in map(cell_text, column.words)
+    ]
+
+
+def format_limits_hint(name: str, texts: Collection[str]) -> str:
+    """Return the advice on how to read those `texts` that are laboratory limits, or an empty string if none is."""
+    words = [
+        f"{toml_string(text)} = {'…' if limit.ambiguous_mark else cell_text(limit.value)}"
+        for text in texts
+        if (limit := parse_limit(text))
+    ]
+    line = f"{toml_key(name)}.words = {{ {', '.join(words[:6])} }}"
+    return f"To choose the number for a result beyond a laboratory limit, set {line} in own.toml." if words else ""
 
 
 def _missing_value_hint(column: ColumnReadState, text: str) -> str:

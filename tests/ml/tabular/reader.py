@@ -1,6 +1,31 @@
 """Writes a table with its dictionary and site settings, and reads it."""
 
+import tomllib
+
 from swarmp2p import table
+from swarmp2p.ml.tabular.draft_dictionary import draft_data_dictionary_from_table
+
+SUFFIXES = ("csv", "xlsx", "parquet", "sav", "dta", "xpt")
+
+
+def save(frame, path, **options):
+    """Write a DataFrame in the format that the suffix names, and return the path."""
+    if write := {".csv": frame.to_csv, ".xlsx": frame.to_excel, ".parquet": frame.to_parquet}.get(path.suffix):
+        write(path, index=False, **options)
+    else:
+        import pyreadstat
+
+        writers = {".sav": pyreadstat.write_sav, ".dta": pyreadstat.write_dta, ".xpt": pyreadstat.write_xport}
+        writers[path.suffix](frame, path, **options)
+    return path
+
+
+def draft_fields(path):
+    """Write a drafted data.toml beside a table. Return its fields by name, its notes, and the table as it reads it."""
+    draft = draft_data_dictionary_from_table(path)
+    (dictionary := path.with_name("data.toml")).write_text(draft.text, encoding="utf-8")
+    fields = {each.pop("name"): each for each in tomllib.loads(draft.text)["fields"]}
+    return fields, "\n".join(draft.notes), table(path, dictionary)
 
 
 def read(folder, content, fields, own="", *, name="t.csv", head="", **options):

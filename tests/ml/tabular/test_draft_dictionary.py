@@ -27,6 +27,7 @@ def test_draft_omits_value_ranges_and_rare_categories(tmp_path: Path) -> None:
     text, label = draft_dictionary(patients(tmp_path, "leprosy"))
     assert tomllib.loads(text) == {
         "label": label,
+        "unlabeledRows": "skip",
         "fields": [
             {"name": "age", "unit": ""},
             {"name": "chol", "unit": ""},
@@ -146,7 +147,7 @@ def test_one_odd_word_does_not_decide_a_columns_type(tmp_path):
         for at in range(60)
     ]  # fmt: skip
     draft, fields, frame = drafted(tmp_path, "age,crp,pain,sex,late,test,sick", rows)
-    assert frame.isna().sum().to_list() == [1, 1, 0, 0, 55, 0, 0]
+    assert frame.isna().sum().to_list() == [1, 0, 0, 0, 55, 0, 0]
     assert (fields["pain"]["categories"], fields["sex"]["categories"]) == (["Mild", "None", "Severe"], ["F", "M"])
     assert frame[["age", "crp", "late"]].max().to_list() == [69, 59, 59]
     assert "<5" not in draft.text

@@ -1,0 +1,106 @@
+"""Drafting from columns whose numbers are codes, limits, dates or record numbers."""
+
+from pathlib import Path
+
+import numpy as np
+import pandas as pd
+import pytest
+
+from swarmp2p import table
+from swarmp2p.ml.tabular.suspicious_numbers import find_missing_codes
+from tests.ml.tabular.reader import draft_fields, read, save, values
+
+ROWS = 300
+WEIGHTS = np.random.default_rng(0).normal(80, 14, ROWS).round()
+
+
+def draft(folder, **columns):
+    rows = {name: np.resize(cells, ROWS) for name, cells in ({"weight": WEIGHTS} | columns | {"ill": [0, 1]}).items()}
+    return draft_fields(save(pd.DataFrame(rows), folder / "t.csv"))
+
+
+@pytest.mark.parametrize(
+    ("real", "codes"),
+    [
+        (WEIGHTS, [999]),
+        (WEIGHTS, [-99, 998, 999]),
+        ([0, 1] * 20, [9]),
+        ([1, 2, 3, 4] * 10, [8, 9] * 3),
+        (range(40, 85), [99] * 5),
+        (range(300), [-9] * 3),
+        (range(100), [999]),
+        ([*range(40, 90), 99], []),
+        ([*range(10)] * 5, []),
+        ([-1, 0, 1] * 20, []),
+        ([-1, 1] * 20, []),
+        ([0, 1, 2, 3] * 20 + [9], []),
+        ([*range(50, 700, 7), 999], []),
+    ],
+)
+def test_only_isolated_codes_count_as_missing(real, codes):
+    assert find_missing_codes(np.array([*real, *codes, np.nan])) == sorted({*codes})
+
+
+def test_category_codes_and_999_are_not_drafted_as_measurements(tmp_path):
+    fields, notes, frame = draft(tmp_path, race=[3, 1, 2, 4], weight=[*WEIGHTS[15:], *[999] * 15], smokes=[0, 1, 9])
+    assert fields["race"]["categories"] == ["1", "2", "3", "4"]
+    assert fields["smokes"] == {"type": "boolean", "missingValues": ["9"]}
+    assert frame.weight.mean() == pytest.approx(WEIGHTS[15:].mean())
+    assert all(line in notes for line in ('{ name = "race" }', 'missingValues = ["999"]'))
+
+
+def test_doubtful_numbers_stay_measurements_and_get_the_line_that_changes_that(tmp_path):
+    fields, notes, _ = draft(tmp_path, births=[0, 1, 2], lipase=[*range(50, 2000, 21), *[999] * 9])
+    assert fields["births"] == fields["lipase"] == {"unit": ""}
+    assert all(line in notes for line in ('categories = ["0", "1", "2"]', 'missingValues = ["999"]'))
+    assert "weight" not in notes
+
+
+def test_a_code_that_only_a_partner_uses_gets_a_warning(tmp_path, caplog):
+    read(tmp_path, "\n".join(map(str, ["a", *WEIGHTS, 999])), '{ name = "a" }')
+    assert 'a.missingValues = ["999"]' in caplog.text
+
+
+def test_laboratory_limits_are_kept_at_all_sites(tmp_path, caplog):
+    fields, notes, frame = draft(tmp_path, egfr=[">90", ">90", "55"], band=["<40", "40-60", ">60"])
+    assert (values(frame.egfr[:3]), fields["band"]["type"]) == ([90, 90, 55], "string")
+    assert 'egfr.words = { ">90" = 90 }' in notes
+    (partner := tmp_path / "partner.csv").write_text("weight;band;ill;egfr\n1;;0;≥ 120\n1;;0;<7,5\n1;;0;>90", "utf-8")
+    (tmp_path / "own.toml").write_text('egfr.words = { ">90" = 100 }')
+    assert values(table(partner, tmp_path / "data.toml").egfr) == [120, 7.5, 100]
+    assert "'≥ 120', '<7,5'" in caplog.text
+
+
+def test_a_stored_dictionary_with_codes_and_limits_is_read():
+    folder = Path(__file__).parents[3] / "interop/released/dictionaries/codes-and-limits"
+    frame = table(folder / "table.csv", folder / "data.toml")
+    assert (values(frame.ferritin), values(frame.sex)) == ([999, None, 40], ["male", "female", "female"])
+
+
+@pytest.mark.parametrize(
+    ("name", "cells"),
+    [
+        ("admitted", [20190314, 20201101, 0]),
+        ("admitted", [14032019, 1112020]),
+        ("admitted", [43538, 44136]),
+        ("admitted", [1552521600, 1604188800]),
+        ("RANDDT", [21622, 22220]),
+        ("chart", np.arange(ROWS) * 3 + 5000),
+    ],
+)
+def test_dates_and_record_numbers_are_left_out(tmp_path, name, cells):
+    fields, notes, _ = draft(tmp_path, **{name: cells}, platelets=WEIGHTS * 3000, days_to_date=WEIGHTS * 50)
+    assert [*fields] == ["weight", "platelets", "days_to_date", "ill"]
+    assert f'add {{ name = "{name}" }}' in notes
+
+
+def test_omop_concepts_are_categories_and_source_columns_are_left_out(tmp_path):
+    fields, _, frame = draft(
+        tmp_path,
+        person_source_value=np.arange(ROWS) * 977,
+        gender_concept_id=[8507, 8532, 0],
+        gender_source_value=["M", "F", ""],
+        day_of_birth=range(1, 29),
+    )
+    assert [*fields] == ["weight", "gender_concept_id", "ill"]
+    assert values(frame.gender_concept_id[:3]) == ["8507", "8532", None]
