@@ -25,7 +25,7 @@ def site_at(stack: ExitStack, folder: Path, python: Path) -> Site:
 
 def check_other_commands(site: Site) -> None:
     """Every command loads, and those that need more than the README's installation name their extra."""
-    names = re.findall(r"^  ([a-z]+)  ", site("--help").partition("Getting started:")[2], re.MULTILINE)
+    names = re.findall(r"^  ([a-z]+)  ", site("--help-all").partition("Getting started:")[2], re.MULTILINE)
     assert sorted(names) == cli.list_commands(None)
     commands = f"from swarmp2p.cli import cli\nfor name in {names}: cli.main([name, '--help'], standalone_mode=False)"
     assert site("python", "-c", commands).count("Usage:") == len(names)

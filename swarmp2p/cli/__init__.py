@@ -17,6 +17,8 @@ from swarmp2p.common.tracebacks import strip_library_frames, unwrapped
 from swarmp2p.core.errors import LearnerFailed, SwarmError
 from swarmp2p.core.version import VERSION
 
+_HELP_ALL_KEY = "swarmp2p.help_all"
+
 
 class _LazyCommandGroup(click.Group):
     """A click group that imports a command's module only when the command is used.
@@ -56,7 +58,14 @@ class _LazyCommandGroup(click.Group):
         "Auditing": "audit meter prove",
         "Developer tools": "abi cid bench",
     }
-    """The space-separated command names under each heading of `--help`, with the most commonly needed first."""
+    """The space-separated command names under each heading of `--help-all`, with the most commonly needed first."""
+    EVERYDAY_HELP_SECTIONS: Mapping[str, str] = {
+        "Getting started": "new simulate open accept run",
+        "Results": "predict report dashboard",
+        "Operating a swarm": "check status invite leave",
+        "Many studies": "serve study",
+    }
+    """The same for `--help`."""
 
     def list_commands(self, ctx: click.Context) -> list[str]:
         return sorted(" ".join(self.COMMANDS_BY_MODULE.values()).split())
@@ -69,13 +78,16 @@ class _LazyCommandGroup(click.Group):
         return None
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        help_width = formatter.width - 14
-        for title, names in self.HELP_SECTIONS.items():
+        help_width, shows_all = formatter.width - 14, ctx.meta.get(_HELP_ALL_KEY)
+        for title, names in (self.HELP_SECTIONS if shows_all else self.EVERYDAY_HELP_SECTIONS).items():
             commands = [(name, self.get_command(ctx, name)) for name in names.split()]
             with formatter.section(title):
                 formatter.write_dl(
                     [(name, command.get_short_help_str(help_width)) for name, command in commands if command]
                 )
+        if not shows_all:
+            formatter.write_paragraph()
+            formatter.write_text("`swarmp2p --help-all` lists all commands.")
 
     def resolve_command(self, ctx: click.Context, args: list[str]) -> Any:
         try:
@@ -95,6 +107,13 @@ def _show_version(context: click.Context, _: click.Parameter, is_given: bool) ->
         context.exit()
 
 
+def _show_all_commands(context: click.Context, _: click.Parameter, is_given: bool) -> None:
+    if is_given:
+        context.meta[_HELP_ALL_KEY] = True
+        echo(context.get_help())
+        context.exit()
+
+
 @click.group(cls=_LazyCommandGroup, context_settings=_CLICK_CONTEXT_SETTINGS)
 @click.option(
     "--version",
@@ -110,6 +129,14 @@ def _show_version(context: click.Context, _: click.Parameter, is_given: bool) ->
     count=True,
     show_default=False,
     help="Print more log messages to standard error: -v for info, -vv for debug.",
+)
+@click.option(
+    "--help-all",
+    is_flag=True,
+    is_eager=True,
+    expose_value=False,
+    callback=_show_all_commands,
+    help="List all commands and exit.",
 )
 def cli(verbose: int) -> None:
     """Train one model together without a central server and without sharing data.
