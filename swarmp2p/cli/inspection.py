@@ -6,7 +6,8 @@ import os
 import re
 import sys
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from contextlib import ExitStack
 from dataclasses import asdict
 from functools import partial
 from pathlib import Path
@@ -22,6 +23,7 @@ from swarmp2p.cli.history_source import EXIT_AUDIT_MISMATCH, HistorySource, offl
 from swarmp2p.cli.signing import check_optional_home_directory, print_result, print_table, read_ipfs_auth
 from swarmp2p.cli.study_results import find_site_page
 from swarmp2p.common.extras import require_package_extra_installed
+from swarmp2p.common.files import expand_user
 from swarmp2p.common.job_status import read_job_status
 from swarmp2p.common.platform_support import describe_missing_c_extensions
 from swarmp2p.common.project_dir import ProjectDir, read_dashboard_status_messages
@@ -33,6 +35,7 @@ if TYPE_CHECKING:
     from swarmp2p.control.terms.manifest import Manifest
     from swarmp2p.core.chain_view import View
     from swarmp2p.core.contract_events import SwarmContractEvent
+    from swarmp2p.project.health_checks import CheckResult
     from swarmp2p.reporting.state import DashboardState
 
 STATE_REFRESH_INTERVAL = 30.0
@@ -121,16 +124,14 @@ def status_command(manifest: "Manifest", home: Path, as_json: bool, **wait_optio
 @options.sandbox_options
 @options.ranks_option
 @options.launcher_option
+@click.option(
+    "--bundle",
+    type=options.OUTPUT_FILE_TYPE,
+    help="Also write versions, check results, status and recent events to a text file that you can send to whoever "
+    "helps you. It has no secrets, data values or output of the training script.",
+)
 @options.json_output_option
-def check_command(
-    manifest: Path,
-    home: Path,
-    unconfined: bool,
-    patience: float,
-    ranks: int | None,
-    launcher: str | None,
-    as_json: bool,
-) -> int:
+def check_command(manifest: Path, home: Path, bundle: Path | None, as_json: bool, **script_options: Any) -> int:
     """Check that this machine is ready to run as a member.
 
     The command checks disk space, the clock, the blockchain connection, your key, your balance for gas, and
@@ -141,16 +142,36 @@ def check_command(
     Each failed check is followed by a hint. The exit code is 1 if any check fails. The command changes nothing, and is
     safe to run while your peer is running.
     """
+    results: list[CheckResult] = []
+
+    def report(result: "CheckResult") -> None:
+        results.append(result)
+        if as_json or not result.is_routine:
+            print_result(as_json, asdict(result), str(result))
+
+    with ExitStack() as stack:
+        if bundle is not None:
+            from swarmp2p.cli.support_bundle import write_bundle_afterward
+
+            stack.enter_context(write_bundle_afterward(bundle, manifest.parent, expand_user(home), results))
+        _run_checks(manifest, home, report, **script_options)
+    return int(any(result.mends for result in results))
+
+
+def _run_checks(
+    manifest: Path,
+    home: Path,
+    report: Callable[["CheckResult"], None],
+    *,
+    unconfined: bool,
+    patience: float,
+    ranks: int | None,
+    launcher: str | None,
+) -> None:
     from swarmp2p.control.terms.manifest_file import load_manifest
     from swarmp2p.control.validator.program import VALIDATOR_DIR
     from swarmp2p.project.health_checks import CheckResult, run_health_checks
     from swarmp2p.project.node_settings import NodeSettings
-
-    problems = list[CheckResult]()
-
-    def report(finding: CheckResult) -> None:
-        problems.extend([finding] if finding.mends else [])
-        print_result(as_json, asdict(finding), str(finding))
 
     if note := describe_missing_c_extensions():
         report(CheckResult("install", note))
@@ -176,7 +197,6 @@ def check_command(
             load_project_swarm_settings(folder),
         ):
             report(finding)
-    return int(bool(problems))
 
 
 async def _wait_for_contract_state(

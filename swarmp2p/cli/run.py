@@ -38,6 +38,7 @@ from swarmp2p.common.project_dir import (
 from swarmp2p.common.tracebacks import unwrapped
 from swarmp2p.core.config import Knobs
 from swarmp2p.core.errors import ChainUnreachable, ConfigError, ContentUnavailable, PortInUse, QuotaExceeded, SwarmError
+from swarmp2p.project.event_log import record_command, record_peer_events
 
 if TYPE_CHECKING:
     from swarmp2p.peer import BestModel, SwarmPeer
@@ -346,6 +347,7 @@ def execute_run_command(
     from swarmp2p.control.terms.manifest_file import load_manifest
 
     with create_run_output(log, as_json=as_json, manifest=manifest) as output, unwrapped(), ExitStack() as stack:
+        stack.enter_context(record_command(expand_user(home)))
         terms = load_manifest(manifest)  # Report manifest errors before a learner spends minutes loading its data.
         open_kwargs, node = (
             {name: value for name, value in (peer_options | {"weight": weight}).items() if value not in (None, ())},
@@ -367,6 +369,7 @@ def execute_run_command(
                 MemberNodeServices(trainer, terms, output.print_message, output.on_script_output)
             )
             open_kwargs, output.runs_script = node.peer_options(open_kwargs), True
+            output.shows_hashes = log == "plain"
         if max_gas_price is not None:
             open_kwargs["knobs"] = with_max_gas_price(terms, max_gas_price).knobs
         if ipfs is not None:
@@ -422,6 +425,7 @@ async def open_peer_and_train_until_stopped(
     async with peer_class.open(manifest, **open_kwargs) as peer, trio.open_nursery() as nursery:
         if node is not None:
             node.attach(peer, nursery)
+            nursery.start_soon(record_peer_events, peer.context.home.path, peer.events())
         output.attach(peer)
         nursery.start_soon(output.follow_peer)
         nursery.start_soon(announce_pending_votes, peer, manifest, output.print_message)

@@ -345,6 +345,7 @@ SWARM_STOP_REASON_MESSAGES = {
     "abandoned": "the swarm has stopped: it was abandoned, because too few members were active",
 }
 """The message for each reason why a swarm stops, keyed by the reason's lowercase name in `core.types`."""
+_FIELDS_WITHOUT_HASHES = {"merged": "merged,", "address": "", "head": "", "best": "", "model": ""}
 ANSI_DIM, ANSI_YELLOW, ANSI_GREEN = "2", "33", "32"
 
 
@@ -358,6 +359,8 @@ class PlainTextRunOutput:
     """Whether the learner is a project's training script. If so, human-readable output marks the metric names that the
     script chose.
     """
+    shows_hashes = True
+    """Whether text output has CIDs and this member's address. A project's members work with files and names instead."""
 
     def __enter__(self) -> Self:
         return self
@@ -367,7 +370,10 @@ class PlainTextRunOutput:
 
     def emit(self, kind: str, **data: Any) -> None:
         """Output a machine-readable event of the given kind with its fields."""
-        fields = (f"{name} {value}" for name, value in data.items() if value is not None)
+        replaced = {} if self.shows_hashes else _FIELDS_WITHOUT_HASHES
+        fields = filter(
+            None, (replaced.get(name, f"{name} {value}") for name, value in data.items() if value is not None)
+        )
         print_lines(escape_control_characters(" ".join([kind, *fields])))
 
     def print_message(self, text: str) -> None:
@@ -492,7 +498,7 @@ class LiveTerminalOutput(PlainTextRunOutput):
                 own_name = abbreviate_addresses(data["address"], self._names)
                 text = f"{name}: running as {own_name}. Press Ctrl-C to stop, and run the same command to resume."
             case "stopped":
-                text = f"{SWARM_STOP_REASON_MESSAGES[data['reason']]}\nbest model {data['best']}"
+                text = SWARM_STOP_REASON_MESSAGES[data["reason"]] + f"\nbest model {data['best']}" * self.shows_hashes
             case "best":  # The message for each round already mentions a new best model.
                 return
             case "dashboard":

@@ -37,6 +37,7 @@ from swarmp2p.peer.connectivity import explain_unreachable_members, explain_why_
 from swarmp2p.peer.member_versions import describe_version_differences
 from swarmp2p.peer.round_log import describe_membership_expiry
 from swarmp2p.peer.status import read_fresh_status
+from swarmp2p.reporting.view_model import DEV_CHAIN_IDS
 
 CONNECT_TIMEOUT = 5.0
 """Seconds to wait for each port to accept a connection."""
@@ -44,6 +45,8 @@ APPROX_GAS_PER_ROUND = 100_000
 """The approximate amount of gas that a member pays for in one round."""
 OTHER_FILES_BYTES = 50 * 10**6
 """The disk space to allow for a node's journal, its record of the chain and the bytecode of its training script."""
+_FREE_TRANSACTIONS = "transactions are free on this blockchain"
+_FEES_IN_TEST_CURRENCY = "test currency covers the transaction fees of all rounds"
 _CHECK_DISPLAY_NAMES = {"confined": "sandbox", "program": "script"}
 """The terminal labels of the checks whose names in the JSON output are frozen."""
 
@@ -59,10 +62,18 @@ class CheckResult:
     mends: tuple[str, ...] = ()
     """The hints for fixing the problem. Empty if the check passed."""
 
+    @property
+    def heading(self) -> str:
+        """The verdict and the subject, padded to a column."""
+        return f"{'FAIL' if self.mends else 'ok':<5}{_CHECK_DISPLAY_NAMES.get(self.what, self.what):<8}"
+
+    @property
+    def is_routine(self) -> bool:
+        """Whether the result only says that nobody needs to think about fees."""
+        return self.said in (_FREE_TRANSACTIONS, _FEES_IN_TEST_CURRENCY)
+
     def __str__(self) -> str:
-        hint_lines = "".join(f"\n  {hint}" for hint in self.mends)
-        label = _CHECK_DISPLAY_NAMES.get(self.what, self.what)
-        return f"{'FAIL' if hint_lines else 'ok':<5}{label:<8} {self.said}{hint_lines}"
+        return "\n  ".join([f"{self.heading} {self.said}", *self.mends])
 
 
 async def run_health_checks(manifest: Manifest, home: Path, on_result: Callable[[CheckResult], None]) -> None:
@@ -87,7 +98,7 @@ async def run_health_checks(manifest: Manifest, home: Path, on_result: Callable[
             on_result(CheckResult("chain", f"the blockchain node is reachable; the swarm is in round {view.round}"))
             if own_address is not None:
                 on_result(await _check_membership(contract, own_address))
-                on_result(await _check_gas_balance(contract, own_address))
+                on_result(await _check_gas_balance(manifest, contract, own_address))
             peer_status = await read_fresh_status(home, manifest.contract) or {}
             if peer_status.get("running"):
                 on_result(_check_own_port_reachable(peer_status))
@@ -165,19 +176,21 @@ async def _check_membership(contract: SwarmContract, own_address: Address) -> Ch
         return CheckResult(
             "member", describe_membership_expiry(member), ("Ask the other members for a new invitation.",)
         )
-    return CheckResult("member", f"{name} is a member until {format_timestamp(member.expires)}")
+    return CheckResult("member", f"this site is a member until {format_timestamp(member.expires)}")
 
 
-async def _check_gas_balance(contract: SwarmContract, own_address: Address) -> CheckResult:
+async def _check_gas_balance(manifest: Manifest, contract: SwarmContract, own_address: Address) -> CheckResult:
     account = f"0x{own_address.hex()}"
     try:
         fees = await FeeOracle(contract.rpc, own_address).fees()
     except TransactionFailed as error:
         return CheckResult("gas", error.args[0], (error.hint,))
     if fees.is_free:
-        return CheckResult("gas", "transactions are free on this blockchain")
+        return CheckResult("gas", _FREE_TRANSACTIONS)
     price = fees.cap or fees.price or 1
     rounds = await contract.rpc.number("eth_getBalance", account, "latest") // (price * APPROX_GAS_PER_ROUND)
+    if manifest.chain_id in DEV_CHAIN_IDS and rounds >= manifest.max_rounds:
+        return CheckResult("gas", _FEES_IN_TEST_CURRENCY)
     return CheckResult(
         "gas",
         f"the account balance covers the transaction fees of {rounds:,} rounds",

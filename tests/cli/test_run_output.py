@@ -92,6 +92,14 @@ async def test_connectivity_problem_comes_first_in_the_status_line(
     ]
 
 
+def test_project_progress_has_no_hashes(capsys: pytest.CaptureFixture[str]) -> None:
+    output = PlainTextRunOutput()
+    output.shows_hashes = False
+    output.on_merged(merged(3, 0.5))
+    output.emit("stopped", reason="vote", head="bafk", best="bafk")
+    assert capsys.readouterr().out == "round number 3 merged, included 2 metric 0.5\nstopped reason vote\n"
+
+
 def test_machine_readable_round_output_is_stable(capsys: pytest.CaptureFixture[str]) -> None:
     round_ = merged(3, 0.5, auc=0.9)
     PlainTextRunOutput().on_merged(round_)

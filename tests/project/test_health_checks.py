@@ -41,6 +41,7 @@ def test_checks_report_membership_and_connectivity_problems_with_hints(
     with local_swarm({"w": np.zeros(3, np.float32)}, ["alice", "bob"], folder=tmp_path, rpc=chain_url) as swarm:
         before = check(swarm, "alice")
         assert list(before) == ["disk", "clock", "chain", "member", "gas", "members"]
+        assert [what for what, result in before.items() if result.is_routine] == ["gas"]
         assert failed_checks(before) == ["member"]
         assert "swarmp2p join" in before["member"].mends[0]
         assert failed_checks(check(swarm, "nobody")) == ["key"]
