@@ -8,6 +8,7 @@ from itertools import product
 from pathlib import Path
 
 import pytest
+from swarmp2p.studies.validation_review import VALIDATION_GUARANTEES
 
 from swarmp2p.common.project_dir import ProjectDir
 from swarmp2p.common.statistics_program import BUILTIN_SCRIPT, statistics_merge_rule
@@ -55,7 +56,12 @@ def statistics_review_lines(folder: Path) -> Iterator[str]:
 @pytest.fixture(scope="module")
 def review_lines(tmp_path_factory: pytest.TempPathFactory) -> set[str]:
     study = (f"| {statement} | Enforced |" for statement, _ in STUDY_GUARANTEES)
-    return {*study, *training_review_lines(), *statistics_review_lines(tmp_path_factory.mktemp("site"))}
+    return {
+        *study,
+        *VALIDATION_GUARANTEES,
+        *training_review_lines(),
+        *statistics_review_lines(tmp_path_factory.mktemp("site")),
+    }
 
 
 def statement_in(line: str) -> str:

@@ -42,15 +42,13 @@ def test_from_a_csv_file_to_predictions(tmp_path: Path, wheel: Path) -> None:  #
         new = patients("binary", 200, seed=1)
         new.drop(columns="outcome").to_csv(tmp_path / "new.csv", index=False)
 
-        founder("new", "heart", "--for", "sklearn", "--data", "patients.csv")
-        edit(founder.cd("heart") / "draft.toml", "Say here what the members train together", "Who falls ill")
+        founder("new", "heart", "--data", "patients.csv")
+        founder.cd("heart")
         assert "AUC" in founder("simulate", *BY_HOSPITAL)
-        opened = founder.start("open", "south", "--listen", f"127.0.0.1:{free_ports(1)[0]}")
-        assert "Expected one data table in data/, but found none" in partner(
-            "accept", *tickets_of(opened, "south"), "--yes", code=1
-        )
-        patients("binary", seed=2).to_csv(partner.cd("heart") / "data/ours.csv", index=False)
-        partner("accept", "--yes")
+        opened = founder.start("open", "south", "--listen", f"127.0.0.1:{free_ports(1)[0]}", given="Who falls ill.\n")
+        patients("binary", seed=2).to_csv(partner.folder / "ours.csv", index=False)
+        assert "Who falls ill." in partner("accept", *tickets_of(opened, "south"), "--data", "ours.csv", given="y\n")
+        partner.cd("heart")
         assert partner("run").count("included 2") == 20
         opened.until(BEST)
 

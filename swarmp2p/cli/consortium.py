@@ -18,7 +18,8 @@ from click.core import ParameterSource
 
 from swarmp2p.cli import options
 from swarmp2p.cli.console import echo
-from swarmp2p.cli.roster import join_consortium
+from swarmp2p.cli.purpose import purpose_option, settle_purpose
+from swarmp2p.cli.roster import join_consortium, open_consortium
 from swarmp2p.cli.run import execute_run_command, exit_for_restart_on_error, make_script_runner
 from swarmp2p.cli.signing import resolve_account, sign_document
 from swarmp2p.common.home import INVITATIONS_AND_BALLOTS_FOLDER, key_of
@@ -44,6 +45,7 @@ if TYPE_CHECKING:
     from swarmp2p.project.review_approval import ApprovalPrompter
 
 _MIN_JOIN_TICKET_LENGTH = 80
+_CHANGE_DATA_HINT = "--data applies only before you have joined. To use other data, replace the file in data/."
 _dashboard_option = click.option(
     "--dashboard",
     is_flag=True,
@@ -63,6 +65,12 @@ def _start_dashboard(stack: ExitStack, folder: ProjectDir, home: Path, command: 
 
 @click.command("open")
 @click.argument("partners", nargs=-1, metavar="PARTNER...")
+@purpose_option
+@click.option(
+    "--consortium",
+    is_flag=True,
+    help="Form a consortium for studies without training a swarm first, and continue like `swarmp2p serve`.",
+)
 @options.peer_home_option
 @click.option("--name", help="Your site's name, as shown to the other members.  [default: founder]")
 @click.option(
@@ -121,6 +129,8 @@ def open_command(
     log: str | None,
     tell: str | None,
     lend: bool | None,
+    purpose: str | None = None,
+    consortium: bool = False,
     **open_options: Any,
 ) -> None:
     """Invite partners, create the swarm, and start training.
@@ -133,14 +143,22 @@ def open_command(
 
     Partners must be able to reach one port on this machine. They do not need to open any port themselves.
     """
+    if consortium:
+        open_consortium(purpose, dashboard, open_options)
+        return
     folder = ProjectDir.require(Path())
     if (folder / PEER_HOME_DIR / ACCEPTED_MEMBERSHIP_OFFER_FILE).exists():
         raise ConfigError(
             "This project folder belongs to a swarm that someone else set up.",
             "Run `swarmp2p accept` to join that swarm.",
         )
+    from swarmp2p.control.terms.manifest_file import load_manifest
     from swarmp2p.project.open import SwarmFoundingCommandOptions, found_swarm_and_invite_partners
 
+    if not (folder / MANIFEST_FILE).exists():
+        settle_purpose(folder.path, purpose)
+    elif purpose and purpose.split() != load_manifest(folder / MANIFEST_FILE).purpose.split():
+        raise ConfigError("The purpose of an existing swarm cannot change.", "Omit --purpose, or create a new project.")
     runner = make_script_runner(folder, home, unconfined, patience, ranks=ranks, launcher=launcher)
     with ExitStack() as stack, unwrapped():
         if dashboard:
@@ -213,6 +231,12 @@ def _split_ticket_and_approval_code(words: tuple[str, ...], yes: bool) -> tuple[
 @click.command("accept")
 @click.argument("ticket", nargs=-1, metavar="[TICKET]")
 @click.option(
+    "--data",
+    type=click.Path(exists=True, dir_okay=False, path_type=Path),
+    metavar="FILE",
+    help="Your site's table. It stays where it is, and data/ gets a link to it.",
+)
+@click.option(
     "--folder",
     type=options.DIRECTORY_PATH_TYPE,
     help="Directory in which to create the project.  [default: the name in the invitation ticket]",
@@ -234,14 +258,14 @@ def _split_ticket_and_approval_code(words: tuple[str, ...], yes: bool) -> tuple[
 @exit_for_restart_on_error()
 def accept_command(
     ticket: tuple[str, ...], folder: Path | None, rpc: tuple[str, ...], yes: bool, unconfined: bool, patience: float,
-    dashboard: bool, home: Path, decline: bool, **settings: Any,
+    dashboard: bool, home: Path, decline: bool, data: Path | None = None, **settings: Any,
 ) -> None:  # fmt: skip
     """Review an invitation, approve it, and join the swarm.
 
     TICKET is the invitation ticket that you received. The command creates a project folder with your key, the swarm's
     settings, its training script, and a summary (REVIEW.md) for your IT department and your data protection officer.
-    Put your data into data/ in that folder. The script is tested on one batch in the sandbox, and you are then asked to
-    approve the review. You can run the command again at any time.
+    Pass your table with --data, or put your files into data/ in that folder. The script is tested on one batch in the
+    sandbox, and you are then asked to approve the review. You can run the command again at any time.
 
     Every review has a code that identifies its content. If anything changed since the last review, the command stops,
     shows the difference and keeps the old review. Approve the new one with `--yes CODE`, or run the command again to be
@@ -254,7 +278,7 @@ def accept_command(
     training script.
     """
     from swarmp2p.project import accept
-    from swarmp2p.project.invitation_ticket import InvitationTicket, address_set_fingerprint
+    from swarmp2p.project.invitation_ticket import InvitationTicket
     from swarmp2p.sandbox.dry_run import TrainingScriptRunner
 
     directory = folder or Path()
@@ -263,15 +287,13 @@ def accept_command(
         raise click.UsageError("--decline and --yes cannot be used together. Pass only one of them.")
     text, code = _split_ticket_and_approval_code(ticket, yes)
     refuse_study_run(directory, "accept an invitation or a change of the training script")
-    parsed_ticket = (
-        InvitationTicket.read(text)
-        if text
-        else None
-        if accept.has_joined_swarm(directory)
-        else accept.read_stored_invitation_ticket(directory)
-    )
+    parsed_ticket = InvitationTicket.read(text) if text else None
+    if not text and not accept.has_joined_swarm(directory):
+        parsed_ticket = accept.read_stored_invitation_ticket(directory)
     if parsed_ticket is None:
         ProjectDir.require(directory, "pass your invitation ticket: `swarmp2p accept TICKET`")
+        if data is not None:
+            raise click.UsageError(_CHANGE_DATA_HINT)
         if decline or any(value not in (None, ()) for value in settings.values()):
             raise click.UsageError(
                 "You have already joined this swarm, so `swarmp2p accept` no longer accepts --decline or peer "
@@ -296,18 +318,24 @@ def accept_command(
             "new project folder. Use --folder to choose that folder."
         )
     if parsed_ticket.consortium is not None:
-        join_consortium(parsed_ticket, folder, {"rpc": rpc, "decline": decline, "dashboard": dashboard, **settings})
+        join_consortium(
+            parsed_ticket, folder, data, {"rpc": rpc, "decline": decline, "dashboard": dashboard, **settings}
+        )
         return
     project = accept.prepare_project_dir(parsed_ticket, folder)
-    cd_prefix = "" if project.path == Path.cwd() else f"cd {shlex.quote(os.path.relpath(project.path))} && "
     if accept.has_joined_swarm(project.path):
-        echo(f"You have already joined this swarm. To start training, run: {cd_prefix}swarmp2p run")
+        if data is not None and data.resolve() not in map(Path.resolve, project.own_data):
+            raise click.UsageError(_CHANGE_DATA_HINT)
+        echo(f"You have already joined this swarm. {_describe_next_step(project, unconfined)}")
         return
     if decline:
         accept.decline_invitation_ticket(project, parsed_ticket)
         echo("Declined the invitation and notified its sender. If you change your mind, run `swarmp2p accept`.")
         return
-    echo(f"The project folder is {project.path}. Put your data into its {DATA_DIR}/ directory.")
+    if data is not None:
+        project.link_data(data)
+    hint = f" To train on your own data, pass --data FILE, or put your files into its {DATA_DIR}/ directory."
+    echo(f"The project folder is {project.path}.{'' if project.own_data else hint}")
     with _exit_if_not_approved(), ExitStack() as stack, unwrapped():
         if dashboard:
             _start_dashboard(stack, project, project / PEER_HOME_DIR, "accept")
@@ -315,6 +343,18 @@ def accept_command(
         terms = accept.review_and_join_swarm(
             runner, parsed_ticket, rpc, _make_approval_prompter(yes, code, project, has_ticket=True), **settings
         )
+    _report_membership(terms, rpc)
+    echo(_describe_next_step(project, unconfined))
+
+
+def _describe_next_step(project: ProjectDir, unconfined: bool) -> str:
+    cd_prefix = "" if project.path == Path.cwd() else f"cd {shlex.quote(os.path.relpath(project.path))} && "
+    return f"To start training, run: {cd_prefix}swarmp2p run{' --no-sandbox' * unconfined}"
+
+
+def _report_membership(terms: "Manifest", rpc: tuple[str, ...]) -> None:
+    from swarmp2p.project.invitation_ticket import address_set_fingerprint
+
     for url in filter(url_contains_secret, () if RPC_ENV_VAR in os.environ else rpc):
         echo(
             f"The RPC URL for {redact_url(url)} contains a secret, so it was not saved in {MANIFEST_FILE}. Set "
@@ -325,7 +365,6 @@ def accept_command(
         f"You are now a member of {terms.name!r}. To verify the founders' keys, check that every founder sees "
         f"this same fingerprint: {address_set_fingerprint(*terms.founders)}"
     )
-    echo(f"To start training, run: {cd_prefix}swarmp2p run{' --no-sandbox' * unconfined}")
 
 
 def make_script_change_vote_command(

@@ -419,6 +419,7 @@ def dashboard_command(
     from swarmp2p.reporting.server import serve_dashboard
     from swarmp2p.reporting.state import (
         LOCAL_PEER_POLL_INTERVAL,
+        DashboardState,
         open_chain_state_reader,
         poll_local_peer_files,
         state_before_swarm_deployment,
@@ -426,13 +427,13 @@ def dashboard_command(
 
     peer_home = check_optional_home_directory(home)
     is_before_founding = not manifest.exists() and bool(read_dashboard_status_messages(peer_home))
-    state = (
-        state_before_swarm_deployment(peer_home)
-        if is_before_founding
-        else _create_empty_dashboard_state(options.require_manifest(manifest), **display_args)
-    )
-
     site_page = find_site_page(manifest, peer_home)
+    if site_page is not None and not site_page.site.has_first_swarm:
+        state = DashboardState(site_page.site.first_swarm)
+    elif is_before_founding:
+        state = state_before_swarm_deployment(peer_home)
+    else:
+        state = _create_empty_dashboard_state(options.require_manifest(manifest), **display_args)
 
     async def follow_chain() -> None:
         while not manifest.exists():
@@ -471,7 +472,8 @@ def dashboard_command(
                 nursery.start_soon(
                     poll_local_peer_files, state, peer_home, display_args["names"] or names_file(manifest)
                 )
-                nursery.start_soon(follow_chain)
+                if site_page is None or site_page.site.has_first_swarm:
+                    nursery.start_soon(follow_chain)
                 if with_parent:
                     await _wait_for_parent_exit()
                     nursery.cancel_scope.cancel()

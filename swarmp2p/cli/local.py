@@ -32,6 +32,7 @@ from swarmp2p.common.project_dir import (
     RESULTS_DIR,
     SIMULATED_RESULTS_DIR,
     TRAINING_SCRIPT_DIR,
+    ProjectDir,
 )
 from swarmp2p.common.tracebacks import unwrapped
 from swarmp2p.core.errors import ConfigError
@@ -46,7 +47,7 @@ from swarmp2p.project.script_drafts import REQUIRED_MODULE_BY_FRAMEWORK, TABULAR
     "framework",
     type=click.Choice([*REQUIRED_MODULE_BY_FRAMEWORK, "statistics"]),
     help="Machine learning framework to generate the training script for, or statistics for built-in analyses of the "
-    "--data table, which need no script.",
+    "--data table, which need no script.  [default with --data: sklearn]",
 )
 @click.option(
     "--data",
@@ -70,6 +71,8 @@ def new_command(
         raise click.UsageError("--label requires --data. Pass the table that contains the label column with --data.")
     if folder.is_dir() and any(folder.iterdir()):
         raise ConfigError(f"The directory {folder} is not empty.", "Choose a new or empty directory for the project.")
+    if data is not None and not (framework or migration["from_flower"] or migration["from_nvflare"]):
+        framework = "sklearn"
     request = NewProjectOptions(folder, framework, data, label, **migration)
     texts, notes = kind_to_draft(request).draft(request)
     _create_project(folder, texts, data, notes)
@@ -95,7 +98,7 @@ def _create_project(folder: Path, texts: Mapping[str, str | bytes], data: Path |
         else:
             write_text(staging / file, text)
     if data is not None:
-        (staging / DATA_DIR / data.name).symlink_to(data.resolve())
+        ProjectDir(staging).link_data(data)
     if staging != folder:
         staging.rename(folder)
     for note in notes:

@@ -6,9 +6,12 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import click
+from click.core import ParameterSource
 
 from swarmp2p.cli.console import echo
+from swarmp2p.cli.purpose import settle_purpose
 from swarmp2p.cli.study_helpers import open_store, warn_unless_serving
+from swarmp2p.common.project_dir import MANIFEST_FILE, ProjectDir
 from swarmp2p.common.tracebacks import unwrapped
 from swarmp2p.core.errors import SwarmError
 
@@ -16,6 +19,31 @@ if TYPE_CHECKING:
     from swarmp2p.project.invitation_ticket import InvitationTicket
     from swarmp2p.project.review_approval import ApprovalPrompter
     from swarmp2p.studies.store import DocumentStore
+
+_CONSORTIUM_OPTIONS = ("partners", "consortium", "name", "listen", "announce", "renew", "purpose", "dashboard")
+
+
+def open_consortium(purpose: str | None, dashboard: bool, open_options: dict[str, Any]) -> None:
+    """Form a consortium, and run its founder's service. This implements `swarmp2p open --consortium`."""
+    from swarmp2p.cli.serve import serve_command
+    from swarmp2p.project.open import SwarmFoundingCommandOptions, describe_tickets
+    from swarmp2p.studies.formation import create_consortium, is_forming, issue_founding_tickets
+    from swarmp2p.studies.service import PortSettings
+
+    context, folder = click.get_current_context(), ProjectDir(Path.cwd())
+    for option in context.command.params:
+        name = str(option.name)
+        if name not in _CONSORTIUM_OPTIONS and context.get_parameter_source(name) is ParameterSource.COMMANDLINE:
+            raise click.UsageError(f"{option.opts[0]} applies to a swarm. With --consortium, each study has settings.")
+    if not (folder / MANIFEST_FILE).exists():
+        ProjectDir.require(folder.path)
+    if purpose is not None:
+        settle_purpose(folder.path, purpose)
+    store = create_consortium(folder.path, request := SwarmFoundingCommandOptions(**open_options))
+    endpoints = PortSettings.of(store.site).announce
+    if is_forming(store) and (tickets := issue_founding_tickets(store.site, endpoints, request.renew)):
+        echo(describe_tickets(tickets, folder))
+    context.invoke(serve_command, folder=folder.path, dashboard=dashboard)
 
 
 def invite_to_consortium(folder: Path, name: str) -> None:
@@ -41,26 +69,29 @@ def invite_to_consortium(folder: Path, name: str) -> None:
     warn_unless_serving(store)
 
 
-def join_consortium(ticket: "InvitationTicket", folder: Path | None, options: dict[str, Any]) -> None:
+def join_consortium(
+    ticket: "InvitationTicket", folder: Path | None, data: Path | None, options: dict[str, Any]
+) -> None:
     """Ask for admission with a consortium ticket. `options` are the values of the other options of `swarmp2p accept`."""
-    from swarmp2p.studies.roster import key_fingerprint
+    from swarmp2p.studies.roster import describe_admission, key_fingerprint
     from swarmp2p.studies.roster_tickets import accept_consortium_ticket
 
     listen, announce = options.pop("listen", ()) or (), options.pop("announce", ()) or ()
     if any(options.values()):
         raise click.UsageError(
-            "When you join a consortium with an invitation ticket, only --folder, --listen and --announce can be used."
+            "With a ticket for a consortium, only --folder, --listen, --announce and --data can be used."
         )
     with unwrapped():
         store, name = accept_consortium_ticket(ticket, folder, listen, announce)
     site = store.site
+    if data is not None:
+        ProjectDir(site.path).link_data(data)
     echo(f"Your site is named {name} in the consortium {site.first_swarm.name!r}. The site's folder is {site.path}.")
     echo(f"Your key fingerprint is {key_fingerprint(site.id)}.")
     if site.id not in store.roster.sites:
         echo(
-            f"Read your key fingerprint to the other sites by telephone, so that they can verify it. At least "
-            f"{store.roster_quorum} of the sites must approve "
-            f"your admission."
+            f"Read your key fingerprint to the other sites by telephone, so that they can verify it. Your "
+            f"site then waits for admission, which {describe_admission(store)}."
         )
     cd_prefix = "" if site.path == Path.cwd() else f"cd {shlex.quote(os.path.relpath(site.path))} && "
     echo(f"To start this site's service, run: {cd_prefix}swarmp2p serve")
@@ -69,11 +100,12 @@ def join_consortium(ticket: "InvitationTicket", folder: Path | None, options: di
 def list_roster_changes(store: "DocumentStore") -> list[str]:
     """Return the lines about roster changes for `swarmp2p study`, and write the reviews of those that need one."""
     from swarmp2p.project.review_approval import ApprovalPrompter
+    from swarmp2p.studies.formation import is_forming
     from swarmp2p.studies.roster import name_pending_rosters
     from swarmp2p.studies.roster_review import present_roster_review
 
     lines = []
-    for name, item in name_pending_rosters(store).items():
+    for name, item in () if is_forming(store) else name_pending_rosters(store).items():
         summary = item.summary
         if item.needs_review:
             try:

@@ -9,6 +9,7 @@ import click
 
 from swarmp2p.cli import options
 from swarmp2p.cli.console import echo
+from swarmp2p.cli.purpose import purpose_option, settle_purpose
 from swarmp2p.cli.roster import approve_roster_change, list_roster_changes, remove_site_command
 from swarmp2p.cli.signing import print_result
 from swarmp2p.cli.study_helpers import make_approval_prompter, open_store, warn_unless_serving
@@ -103,6 +104,12 @@ def _format_overview(overview: dict[str, Any]) -> list[str]:
 @click.option("--dataset", metavar="NAME", help="The dataset to train on, a directory in datasets/.  [default: data/]")
 @click.option("--sites", metavar="NAMES", help='Comma-separated names of the sites, or "all".  [default: all]')
 @click.option(
+    "--validation-sites",
+    default="",
+    metavar="NAMES",
+    help="Comma-separated names of sites that never train, and only evaluate the final model.",
+)
+@click.option(
     "--from",
     "source",
     metavar="STUDY",
@@ -120,6 +127,7 @@ def new_command(
     source: str | None,
     statistics: bool = False,
     cohort: bool = False,
+    validation_sites: str = "",
 ) -> None:
     """Create the directory for a new study.
 
@@ -130,29 +138,47 @@ def new_command(
     from swarmp2p.common.program_kinds import kind_in
     from swarmp2p.studies.commands import create_study
 
-    names = sites if sites in (None, "all") else [word.strip() for word in str(sites).split(",") if word.strip()]
+    names = sites if sites in (None, "all") else _split_names(str(sites))
     scope: StatisticsScope | None = "cohort" if cohort else "all" if statistics else None
-    path = create_study(open_store(), name, sites=names, dataset=dataset, source=source, statistics=scope, report=echo)
+    if scope and validation_sites:
+        raise click.UsageError("--validation-sites applies to a trained model. Built-in analyses use all sites.")
+    path = create_study(
+        open_store(),
+        name,
+        sites=names,
+        validation_sites=_split_names(validation_sites),
+        dataset=dataset,
+        source=source,
+        statistics=scope,
+        report=echo,
+    )
     folder, file = os.path.relpath(path), kind_in(path).main_file
     echo(f"Created {folder}. Edit program/{file}, draft.toml and study.toml there, and test with `swarmp2p simulate`.")
     echo(f"Then send the study to the other sites with `swarmp2p study propose {name}`.")
 
 
+def _split_names(text: str) -> list[str]:
+    return [word.strip() for word in text.split(",") if word.strip()]
+
+
 @study_command.command("propose")
 @click.argument("name", required=False)
+@purpose_option
 @_no_sandbox_option
-def propose_command(name: str | None, no_sandbox: bool) -> None:
+def propose_command(name: str | None, no_sandbox: bool, purpose: str | None = None) -> None:
     """Test a study on one batch, and send it to its sites for approval.
 
     NAME defaults to the study in the current directory. Proposing a study also approves it for this site. If you propose
     it again before all sites have approved, the new proposal replaces the earlier one.
     """
-    from swarmp2p.common.study_run import STUDIES_DIR
+    from swarmp2p.common.study_run import STUDIES_DIR, STUDY_FILE
     from swarmp2p.studies.commands import propose_study
     from swarmp2p.studies.overview import summarize_study
 
     store = open_store()
     folder = Path() if name is None else store.site.path / STUDIES_DIR / name
+    if (folder / STUDY_FILE).exists():
+        settle_purpose(folder, purpose, allow_demo=True)
     study = propose_study(store, folder, echo, sandboxed=not no_sandbox)
     count = len(study.runs)
     echo(

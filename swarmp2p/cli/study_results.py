@@ -57,7 +57,12 @@ def _find_study_directory(manifest: Path) -> Path | None:
 
 def _report_on_study(directory: Path, out: Path | None, as_json: bool) -> int:
     from swarmp2p.studies.comparison import compare_runs
-    from swarmp2p.studies.comparison_output import COMPARISON_PAGE_FILE, render_comparison_files, settings_table
+    from swarmp2p.studies.comparison_output import (
+        COMPARISON_PAGE_FILE,
+        render_comparison_files,
+        settings_table,
+        validation_tables,
+    )
     from swarmp2p.studies.site import Site
     from swarmp2p.studies.state import list_studies
     from swarmp2p.studies.store import DocumentStore
@@ -75,7 +80,8 @@ def _report_on_study(directory: Path, out: Path | None, as_json: bool) -> int:
             "Run `swarmp2p study propose` in its directory.",
         )
     comparison = compare_runs(study)
-    print_result(as_json, asdict(comparison), *settings_table(comparison).lines())
+    tables = [settings_table(comparison), *validation_tables(comparison)]
+    print_result(as_json, asdict(comparison), "\n\n".join("\n".join(table.lines()) for table in tables))
     if out is not None:
         out.mkdir(parents=True, exist_ok=True)
         for name, text in render_comparison_files(comparison).items():

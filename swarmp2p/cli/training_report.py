@@ -35,14 +35,15 @@ def report_training(swarm: AuditedSwarm, out: Path) -> int:
     from swarmp2p.reporting.model_description import ModelDescription
     from swarmp2p.reporting.model_provenance import sites_not_in_best_model_warning
     from swarmp2p.reporting.report_evaluation import list_linked_csv_files
-    from swarmp2p.studies.run_results import describe_run_deviations
+    from swarmp2p.studies.run_results import read_study_context
 
     home, state, audit, history = swarm.home, swarm.state, swarm.audit, swarm.history
     state.set_history(history, swarm.record)
-    deviations = describe_run_deviations(swarm.folder)
+    deviations, validation = read_study_context(swarm.folder)
     best = best_model(history.view, state.manifest.contracts)
     model = ModelDescription.read(state.manifest, home, swarm.folder, [history.view.head, state.manifest.genesis], best)
-    files = render_report(state, audit, TrainingScriptChangeLog(home).changes(state.domain), deviations, model)
+    changes = TrainingScriptChangeLog(home).changes(state.domain)
+    files = render_report(state, audit, changes, deviations, model, validation)
     out.mkdir(parents=True, exist_ok=True)
     if (page := out / REPORT_PAGE_FILE).exists():
         # An earlier report's table may have figures that this one withholds.

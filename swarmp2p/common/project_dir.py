@@ -45,6 +45,13 @@ def is_os_generated_file(name: str) -> bool:
     return _OS_GENERATED_FILE_PATTERN.fullmatch(name) is not None
 
 
+STUDIES_DIR = "studies"
+STUDIES_ONLY_HINT = (
+    "Use `swarmp2p serve` and `swarmp2p study` here. Simulate in studies/NAME, and use a trained model in "
+    "studies/NAME/runs/LABEL."
+)
+
+
 @dataclass(frozen=True, slots=True)
 class ProjectDir:
     """A member's project directory. `path` is absolute, and `project / DATA_DIR` is the member's data directory."""
@@ -80,6 +87,8 @@ class ProjectDir:
         `alternative` describes what else the command accepts, for the hint.
         """
         project = cls.detect(path)
+        if project is None and (path / PEER_HOME_DIR / STUDIES_DIR).is_dir():
+            raise ConfigError(f"The site in {path.absolute()} trains only in studies.", STUDIES_ONLY_HINT)
         if project is None:
             raise ConfigError(
                 f"{path.absolute()} is not a swarm project directory: expected "
@@ -102,6 +111,23 @@ class ProjectDir:
             for path in entries
             if path.name not in ("own.toml", "README.md") and not is_os_generated_file(path.name)
         ]
+
+    def link_data(self, file: Path) -> None:
+        """Make `file` the project's data, through a link in `data/`. The link replaces one to an earlier file.
+
+        Raises:
+            ConfigError: If `data/` has anything else.
+        """
+        target, entries = file.resolve(), self.own_data
+        if target in [entry.resolve() for entry in entries]:
+            return
+        if len(entries) > 1 or any(entry.is_dir() or not entry.is_symlink() for entry in entries):
+            raise ConfigError(
+                f"{self / DATA_DIR} already contains {entries[0].name}.", "Move it elsewhere, or omit --data to use it."
+            )
+        for entry in entries:
+            entry.unlink()
+        (self / DATA_DIR / file.name.lstrip(".~")).symlink_to(target)
 
 
 def _manifest_uses_training_script(path: Path) -> bool:

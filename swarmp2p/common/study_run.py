@@ -5,9 +5,10 @@ from pathlib import Path
 from typing import Any, Self
 
 from swarmp2p.common.project_dir import MANIFEST_FILE, PEER_HOME_DIR, read_saved_command_state, save_command_state
+from swarmp2p.common.project_dir import STUDIES_DIR as STUDIES_DIR
 from swarmp2p.core.errors import ConfigError
 
-STUDIES_DIR, DATASETS_DIR, STUDY_FILE = "studies", "datasets", "study.toml"
+DATASETS_DIR, STUDY_FILE = "datasets", "study.toml"
 STUDY_RUN_FILE = "study_run.json"
 """The file in a run's home directory that holds its `StudyRunSettings`."""
 

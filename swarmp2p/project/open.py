@@ -5,7 +5,7 @@ stored in the home directory, so an interrupted command can be run again.
 """
 
 import shutil
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -18,11 +18,11 @@ from swarmp2p.common.ports import free_ports
 from swarmp2p.common.project_dir import (
     COMPLIANCE_REVIEW_FILE,
     DASHBOARD_MESSAGE_REFRESH_INTERVAL,
-    DRAFT_MANIFEST_FILE,
     INITIAL_MODEL_FILE,
     MANIFEST_FILE,
     TRAINING_SCRIPT_DIR,
     DashboardStatusMessageWriter,
+    ProjectDir,
     StatusMessageWithHints,
     command_terminated_message,
     format_status_message_with_hints,
@@ -36,7 +36,7 @@ from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.control.terms.manifest_file import load_manifest, render
 from swarmp2p.control.terms.program_bundle import TrainingScriptBundle
 from swarmp2p.control.terms.script_source_display import reject_deceptive_source_files
-from swarmp2p.control.terms.summary import DEMO_SWARM_PURPOSE_TEXT, SWARM_PURPOSE_PLACEHOLDER_PREFIX, join_with_and
+from swarmp2p.control.terms.summary import join_with_and
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.dataplane.network.addresses import format_host_port, host_and_port
 from swarmp2p.dataplane.network.host import open_host
@@ -45,7 +45,7 @@ from swarmp2p.peer.chain_watcher import retry_until_chain_reachable
 from swarmp2p.peer.relay_access import enable_rpc_proxy
 from swarmp2p.peer.transfers import open_tls_connection_manager
 from swarmp2p.project.first_validator import choose_validators, run_first_validator
-from swarmp2p.project.invitation_ticket import address_set_fingerprint
+from swarmp2p.project.invitation_ticket import InvitationTicket, address_set_fingerprint
 from swarmp2p.project.member_background_tasks import run_embedded_chain
 from swarmp2p.project.node_settings import (
     DEFAULT_TEST_RESULT_SHARING_LEVEL,
@@ -125,7 +125,7 @@ def found_swarm_and_invite_partners(
     folder = runner.folder
     with Home.open(runner.home) as home, ExitStack() as stack:
         stored = NodeSettings.load(home.path)
-        settings = _apply_cli_options_to_settings(
+        settings = apply_founding_options(
             stored, options, founded=(folder / MANIFEST_FILE).exists()
         ).with_default_port()
         settings = settings.with_sharing(
@@ -148,7 +148,7 @@ def found_swarm_and_invite_partners(
         trio.run(_SwarmFoundingSession(runner, home, settings, terms, notices, report).run)
 
 
-def _apply_cli_options_to_settings(
+def apply_founding_options(
     stored: NodeSettings, options: SwarmFoundingCommandOptions, *, founded: bool
 ) -> NodeSettings:
     """Apply the command-line options to the stored settings, and validate the result.
@@ -212,14 +212,6 @@ def _prepare_swarm_manifest(
     draft = load_project_draft_manifest(
         folder, [home.key.address, *map(placeholder_founder_address, range(1, len(settings.partners) + 1))]
     )
-    if draft.purpose.startswith(SWARM_PURPOSE_PLACEHOLDER_PREFIX) or (
-        draft.purpose == DEMO_SWARM_PURPOSE_TEXT and folder.own_data
-    ):
-        raise ConfigError(
-            f"The `purpose` in {DRAFT_MANIFEST_FILE} is still the placeholder text.",
-            "Set `purpose` to describe what the members will train, on which data, and why. The purpose cannot "
-            "be changed later.",
-        )
     if validators or (validators is None and settings.genesis):
         settings = choose_validators(runner, home, settings, draft, report)
     elif settings.rpc or draft.rpc:
@@ -307,6 +299,21 @@ def _issue_invitation_tickets(tickets: TicketStore, settings: NodeSettings, rene
         tickets.put(issued)
 
 
+def describe_tickets(tickets: Mapping[str, InvitationTicket], folder: ProjectDir) -> str:
+    """Return the commands that the founder sends to the partners, with instructions."""
+    lines = ["Send each partner their command below over a trusted channel:\n"]
+    lines += [f"{name}:\n  swarmp2p accept {ticket}\n" for name, ticket in tickets.items()]
+    if [path.is_file() for path in folder.own_data] == [True]:
+        lines.append("Each partner adds `--data FILE` to the command, with the path of their own data.")
+    endpoints = {endpoint for ticket in tickets.values() for endpoint in ticket.endpoints}
+    if all(is_loopback_url(f"http://{format_host_port(*endpoint)}") for endpoint in endpoints):
+        lines.append(
+            "These invitation tickets only work on this machine. To invite partners on other machines, pass "
+            "this machine's address with --announce HOST:PORT."
+        )
+    return "\n".join(lines)
+
+
 class _SwarmFoundingSession:
     """The server that collects the founders' signatures on a new swarm's settings, deploys its contract, and gets the
     founders' membership invitations signed.
@@ -349,17 +356,10 @@ class _SwarmFoundingSession:
         ]
         if waiting:
             self._report(
-                f"{COMPLIANCE_REVIEW_FILE} describes what this site shares, and each partner gets a similar "
-                f"document. Send each partner their command below over a trusted channel:\n"
+                f"{COMPLIANCE_REVIEW_FILE} describes what this site shares, and each partner gets a similar document."
             )
-        for issued in waiting:
-            ticket = issued.ticket(self._terms.name, self._home.key, self._endpoints)
-            self._report(f"{issued.name}:\n  swarmp2p accept {ticket}\n")
-        if all(is_loopback_url(f"http://{format_host_port(*item)}") for item in self._endpoints):
-            self._report(
-                "These invitation tickets only work on this machine. To invite partners on other machines, pass "
-                "this machine's address with --announce HOST:PORT."
-            )
+            tickets = {item.name: item.ticket(self._terms.name, self._home.key, self._endpoints) for item in waiting}
+            self._report(describe_tickets(tickets, self._folder))
 
     async def _wait_for_progress(self, notice: StatusMessageWithHints) -> None:
         """Show the status message `notice`, and wait until a partner site takes its next step toward joining or

@@ -8,7 +8,7 @@ from swarmp2p.project.markdown import escape_plain_text, format_table, join_para
 
 _ENFORCED_GUARANTEE_LABEL, _UNENFORCED_GUARANTEE_LABEL = "Enforced", "**Agreed, not enforced**"
 _ON_CHAIN_DATA_VISIBILITY_TEXTS = "Anyone with access to the blockchain", "The blockchain, permanently"
-_RESULT_SHARING_DESCRIPTIONS = {
+RESULT_SHARING_DESCRIPTIONS = {
     "numbers": "this site's test metrics, without sample counts",
     "table": "this site's test metrics with exact sample counts by class "
     "(also by predicted risk and subgroup, if the script asks for that)",
@@ -26,7 +26,7 @@ def describe_test_result_sharing(sharing: EvaluationDisclosureSettings) -> str:
         )
     lent = " They can also evaluate this site's local model." * sharing.shares_model
     return (
-        f"The other members receive {_RESULT_SHARING_DESCRIPTIONS[sharing.level]}.{lent} To "
+        f"The other members receive {RESULT_SHARING_DESCRIPTIONS[sharing.level]}.{lent} To "
         f"share no results, pass `--tell nothing`."
     )
 
@@ -37,7 +37,7 @@ def summarize_training_disclosure(
     """Condense `data_disclosure_section` and `privacy_guarantees_section` for the review's summary, by topic."""
     sent = ["model weights in every round"]
     sent += ["the means, spreads and shares of missing values of scaled columns"] * has_statistics
-    sent += [_RESULT_SHARING_DESCRIPTIONS[sharing.level]] if sharing.level else []
+    sent += [RESULT_SHARING_DESCRIPTIONS[sharing.level]] if sharing.level else []
     sent += ["this site's local model"] * sharing.shares_model
     model_readers = {True: "is public", False: "is meant for the members only", None: "may be passed on by any member"}
     return {
@@ -160,7 +160,7 @@ def _test_result_rows(
     terms: Manifest, sharing: EvaluationDisclosureSettings, in_study: bool
 ) -> Iterator[tuple[str, ...]]:
     recipients = "Members and observers", _RECIPIENT_DATA_RETENTION_TEXT
-    results = _RESULT_SHARING_DESCRIPTIONS[sharing.level or ("sums" if terms.sums_only else "table")].capitalize()
+    results = RESULT_SHARING_DESCRIPTIONS[sharing.level or ("sums" if terms.sums_only else "table")].capitalize()
     when = (
         "During and after training. Disable with `--tell nothing`"
         if sharing.level

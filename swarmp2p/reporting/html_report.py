@@ -26,6 +26,7 @@ from swarmp2p.ml.metrics import MIN_CLASS_SIZE_TO_DISCLOSE
 from swarmp2p.ml.plots import plot_training_curves, render_inline_svg
 from swarmp2p.peer.evaluation.signed_results import EncryptedPredictionsResponse, PredictionRequest, statements_of_kind
 from swarmp2p.reporting import report_evaluation
+from swarmp2p.reporting.external_validation import ExternalValidation, build_validation_tables
 from swarmp2p.reporting.model_description import ModelDescription
 from swarmp2p.reporting.model_provenance import (
     TrainingScriptChange,
@@ -63,6 +64,7 @@ def render_report(
     changes: Sequence[TrainingScriptChange] | None = None,
     deviations: Sequence[str] = (),
     model: ModelDescription | None = None,
+    validation: ExternalValidation | None = None,
 ) -> dict[str, str]:
     """Render the report's HTML page and its data files.
 
@@ -72,6 +74,7 @@ def render_report(
         changes: The changes of the training script that this home has recorded, or None if it keeps no such record.
         deviations: Sentences about how a study's run deviated from its plan, which come first among the limitations.
         model: The description of the model and its predictors, if the member's files provide one.
+        validation: The results of a study's validation sites.
 
     Returns:
         The text of each file, keyed by file name.
@@ -80,10 +83,14 @@ def render_report(
     rounds, plotted_members = _training_round_rows(state)
     requests = _prediction_request_rows(state)
     model, details = model or ModelDescription(), report_evaluation.best_model_details(sites)
-    grids, predictors = (
-        build_site_tables(sites, state.manifest.metric.name, PUBLISHED_METRIC_DECIMALS),
+    validation, metric, predictors = (
+        validation or ExternalValidation(),
+        state.manifest.metric.name,
         model.predictor_table(),
     )
+    external = validation.as_json(metric, public=True)
+    details = {kind: [*rows, *external["details"][kind]] for kind, rows in details.items()}
+    grids = [*build_validation_tables(external), *build_site_tables(sites, metric, PUBLISHED_METRIC_DECIMALS)]
     if changes:  # The founders' script may not be the one that trained the model.
         model = replace(model, script=b"")
     tables = [*grids, *filter(None, [predictors, model.coefficient_table()])]
@@ -124,7 +131,7 @@ def render_report(
         curves=_render_curves_svg(state, rounds, plotted_members),
         grids=tables_with_files[: len(grids)],
         model=model,
-        performance=report_evaluation.summarize_performance(sites, state.manifest.metric.name),
+        performance=report_evaluation.summarize_performance(sites, metric, external["sites"]),
         model_tables=tables_with_files[len(grids) :],
         plots={name: Markup(svg) for name, svg in plots.items()},  # Matplotlib has already escaped the names.
         calibration_warnings=describe_bad_calibration(details),
@@ -136,7 +143,7 @@ def render_report(
         audit=audit,
         requests=requests,
         privacy=[*_privacy_section_sentences(state, sites)],
-        limits=[*deviations, *_limitations_section_sentences(state, sites, plotted_members)],
+        limits=[*deviations, *_limitations_section_sentences(state, sites, plotted_members, validation)],
     )
     return data_files | {REPORT_PAGE_FILE: page}
 
@@ -391,7 +398,7 @@ def _privacy_section_sentences(state: DashboardState, sites: JsonObject) -> Iter
 
 
 def _limitations_section_sentences(
-    state: DashboardState, sites: JsonObject, plotted_members: Sequence[Address]
+    state: DashboardState, sites: JsonObject, plotted_members: Sequence[Address], validation: ExternalValidation
 ) -> Iterator[str]:
     manifest, tables = state.manifest, {table["member"]: table for table in sites["statements"]}
     if state.record is not None and not state.record.is_complete:
@@ -410,8 +417,8 @@ def _limitations_section_sentences(
             f"cover their data."
         )
     yield (
-        "The sites' test data was also used to select the best model, so its results are optimistic. No site "
-        "outside the swarm has validated the model."
+        "The sites' test data was also used to select the best model, so its results are optimistic. "
+        + validation.describe()
     )
     yield (
         "Metrics and aggregation weights are self-reported by each site. The audit shows who signed each "

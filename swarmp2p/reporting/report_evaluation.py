@@ -20,11 +20,12 @@ def best_model_details(by_site: JsonObject) -> JsonObject:
     return next((model["details"] for model in by_site["models"] if model["best"]), summarize_details([]))
 
 
-def summarize_performance(by_site: JsonObject, metric: str) -> list[str]:
+def summarize_performance(by_site: JsonObject, metric: str, external: Sequence[JsonObject] = ()) -> list[str]:
     """Describe the best model's main metrics in one line for each combination of sites, or else for each site."""
     best: JsonObject = next((model for model in by_site["models"] if model["best"]), {"sites": [], "together": []})
     lines = []
-    for row in best["together"] or best["sites"]:
+    validated = ({**row, "name": f"external validation at {row['name']}"} for row in external)
+    for row in (*(best["together"] or best["sites"]), *validated):
         names = [name for name in dict.fromkeys(["AUC", "accuracy", metric]) if name in row["metrics"]]
         if figures := ", ".join(f"{name} {_format_figure(row['metrics'][name])}" for name in names):
             cases = f", {row['cases']:,} test cases" if isinstance(row["cases"], int) else ""

@@ -69,20 +69,20 @@ def has_class_too_small_to_publish(scores: ClassifierTestResults) -> bool:
     return min(scores.cases) < MIN_CLASS_SIZE_TO_DISCLOSE
 
 
+def reveals_small_count(result: EvaluationResult, metric: str) -> bool:
+    """Return whether a result has a rare class, or its `metric` is a per-case score from which a small count follows."""
+    scores = result.details.case_scores if result.details else ()
+    return (result.scores is not None and has_class_too_small_to_publish(result.scores)) or any(
+        score.name == metric and not is_publishable_score(score) for score in scores
+    )
+
+
 def sites_with_rare_test_class(state: DashboardState) -> set[Address]:
     """Return the sites known to have a class with few test samples, from their own results or from results summed over
     several sites. A site also counts if the swarm's metric is a per-case score that would reveal a small count.
     """
-    tables, sites = latest_site_result_tables(state), set[Address]()
-    for owner, table in tables.items():
-        sites |= {
-            owner
-            for item in table.says.results
-            if item.scores is not None and has_class_too_small_to_publish(item.scores)
-        }
-        scores = (score for item in table.says.results if item.details for score in item.details.case_scores)
-        if any(score.name == state.manifest.metric.name and not is_publishable_score(score) for score in scores):
-            sites.add(owner)
+    tables, metric = latest_site_result_tables(state), state.manifest.metric.name
+    sites = {owner for owner in tables for item in tables[owner].says.results if reveals_small_count(item, metric)}
     for model in {table.says.share.model for table in tables.values() if table.says.share is not None}:
         if (
             total := aggregate_masked_site_scores([*tables.values()], model)
@@ -144,11 +144,81 @@ def results_by_site(state: DashboardState, *, public: bool = False) -> JsonObjec
     return _SiteResultsBuilder(state, public).as_json()
 
 
-class _SiteResultsBuilder:
+class ResultFormatter:
+    """A converter of test results to JSON. With `public`, it rounds them and withholds what reveals a small count."""
+
+    def __init__(self, metric: str, public: bool) -> None:
+        self._metric, self._public = metric, public
+
+    def result_columns(
+        self, result: EvaluationResult, best: EvaluationResult | None = None, *, is_redacted: bool
+    ) -> JsonObject:
+        """Return a site's counts and metrics, and the gain of `best` over them. `is_redacted` withholds plain numbers."""
+        scores, metric = result.scores, self._metric
+        # Any number other than the swarm's metric may be a count.
+        numbers = {
+            name: item
+            for name, item in result.numbers.items()
+            if not self._public or (name == metric and not is_redacted)
+        }
+        point_values = {
+            name: {"value": self._round_if_public(value), "low": None, "high": None} for name, value in numbers.items()
+        }
+        if scores is None:
+            return {"cases": None, "classes": None, "metrics": point_values, "recalls": {}, "gain": {}}
+        disclosure = self._select_disclosure(scores, result)
+        row = self._score_columns(disclosure, scores.estimates(), scores.recalls())
+        row["metrics"] |= {
+            name: item
+            for name, item in point_values.items()
+            if name not in row["metrics"] and disclosure.metrics is None
+        }
+        gain_estimates = (
+            {}
+            if best is None or best.scores is None
+            else paired_differences_from_baseline(best.scores, scores, result.correlations)
+        )
+        return row | {"gain": self._estimates_json(gain_estimates, disclosure)}
+
+    def _select_disclosure(self, scores: ClassifierTestResults, tested: EvaluatedModel) -> _PublishableTestScores:
+        return (
+            _publishable_scores(scores, merged=tested.trained_by is None)
+            if self._public
+            else _unredacted_scores(scores)
+        )
+
+    def _score_columns(
+        self,
+        disclosure: _PublishableTestScores,
+        metrics: Mapping[str, EstimateWithConfidenceInterval],
+        recalls: Mapping[str, EstimateWithConfidenceInterval],
+    ) -> JsonObject:
+        return {
+            "cases": disclosure.total,
+            "classes": disclosure.classes,
+            "metrics": self._estimates_json(metrics, disclosure),
+            "recalls": self._estimates_json(recalls, disclosure) if disclosure.metrics is None else {},
+        }
+
+    def _estimates_json(
+        self, estimates: Mapping[str, EstimateWithConfidenceInterval], disclosure: _PublishableTestScores
+    ) -> JsonObject:
+        return {
+            name: {part: self._round_if_public(value) for part, value in estimate._asdict().items()}
+            for name, estimate in estimates.items()
+            if disclosure.metrics is None or name in disclosure.metrics
+        }
+
+    def _round_if_public(self, value: float) -> float:
+        return round(value, PUBLISHED_METRIC_DECIMALS) + 0.0 if self._public else value
+
+
+class _SiteResultsBuilder(ResultFormatter):
     """A builder that combines the sites' result tables into the JSON of `results_by_site`."""
 
     def __init__(self, state: DashboardState, public: bool) -> None:
-        self._state, self._public, self._tables = state, public, latest_site_result_tables(state)
+        super().__init__(state.manifest.metric.name, public)
+        self._state, self._tables = state, latest_site_result_tables(state)
         self._small_class_sites = sites_with_rare_test_class(state) if public else set()
         members = () if state.view is None else state.view.members
         self._observers = {member.owner for member in members if member.is_observer}
@@ -240,31 +310,7 @@ class _SiteResultsBuilder:
             "name": self._state.display_name(owner),
             "statements": [self._tables[owner].cid],
         }
-        scores, metric = result.scores, self._state.manifest.metric.name
-        # Any number other than the swarm's metric may be a count.
-        numbers = {
-            name: item
-            for name, item in result.numbers.items()
-            if not self._public or (name == metric and owner not in self._small_class_sites)
-        }
-        point_values = {
-            name: {"value": self._round_if_public(value), "low": None, "high": None} for name, value in numbers.items()
-        }
-        if scores is None:
-            return row | {"cases": None, "classes": None, "metrics": point_values, "recalls": {}, "gain": {}}
-        disclosure = self._select_disclosure(scores, result)
-        row |= self._score_columns(disclosure, scores.estimates(), scores.recalls())
-        row["metrics"] |= {
-            name: item
-            for name, item in point_values.items()
-            if name not in row["metrics"] and disclosure.metrics is None
-        }
-        gain_estimates = (
-            {}
-            if best is None or best.scores is None
-            else paired_differences_from_baseline(best.scores, scores, result.correlations)
-        )
-        return row | {"gain": self._estimates_json(gain_estimates, disclosure)}
+        return row | self.result_columns(result, best, is_redacted=owner in self._small_class_sites)
 
     def _pooled_rows(self, tested: EvaluatedModel, results: Mapping[Address, EvaluationResult]) -> Iterator[JsonObject]:
         """Yield the table rows that combine several sites' test scores for one model. They reveal no more than the
@@ -318,35 +364,3 @@ class _SiteResultsBuilder:
     def _group_row(self, name: str, tables: Sequence[Statement[ResultsTable]]) -> JsonObject:
         members = [to_hex(self._state.past.owner_of(table.member)) for table in tables]
         return {"name": name, "members": members, "statements": [table.cid for table in tables], "summed": False}
-
-    def _select_disclosure(self, scores: ClassifierTestResults, tested: EvaluatedModel) -> _PublishableTestScores:
-        return (
-            _publishable_scores(scores, merged=tested.trained_by is None)
-            if self._public
-            else _unredacted_scores(scores)
-        )
-
-    def _score_columns(
-        self,
-        disclosure: _PublishableTestScores,
-        metrics: Mapping[str, EstimateWithConfidenceInterval],
-        recalls: Mapping[str, EstimateWithConfidenceInterval],
-    ) -> JsonObject:
-        return {
-            "cases": disclosure.total,
-            "classes": disclosure.classes,
-            "metrics": self._estimates_json(metrics, disclosure),
-            "recalls": self._estimates_json(recalls, disclosure) if disclosure.metrics is None else {},
-        }
-
-    def _estimates_json(
-        self, estimates: Mapping[str, EstimateWithConfidenceInterval], disclosure: _PublishableTestScores
-    ) -> JsonObject:
-        return {
-            name: {part: self._round_if_public(value) for part, value in estimate._asdict().items()}
-            for name, estimate in estimates.items()
-            if disclosure.metrics is None or name in disclosure.metrics
-        }
-
-    def _round_if_public(self, value: float) -> float:
-        return round(value, PUBLISHED_METRIC_DECIMALS) + 0.0 if self._public else value

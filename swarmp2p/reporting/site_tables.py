@@ -41,16 +41,9 @@ def build_site_tables(by_site: JsonObject, metric: str, decimals: int = 3) -> li
     )
     sites = {row["member"]: row["name"] for entry in models for row in entry["sites"]}
     compared = [*dict.fromkeys([metric, "accuracy"])]
-    tables = (
-        []
-        if best is None
-        else [
-            formatter.site_table(best),
-            *formatter.class_tables(best),
-            *(build_detail_tables(best["details"], decimals) if "details" in best else ()),
-            formatter.comparison_table(best, local_models, compared),
-        ]
-    )
+    tables = []
+    if best is not None:
+        tables = [*build_model_tables(best, decimals), formatter.comparison_table(best, local_models, compared)]
     if shared := find_models_tested_at_other_sites(by_site):
         note = "Each row is a model, and each column is the site on whose test data it was evaluated."
         rows = [*filter(None, [best]), *shared]
@@ -69,6 +62,13 @@ def build_site_tables(by_site: JsonObject, metric: str, decimals: int = 3) -> li
             )
         )
     return [table for table in tables if any(cell != EMPTY_CELL for row in table.rows for cell in row[1:])]
+
+
+def build_model_tables(model: JsonObject, decimals: int) -> list[DisplayTable]:
+    """Lay out one model's results, beginning with its metrics by site. Some tables may be empty."""
+    formatter = _TableFormatter(decimals)
+    details = build_detail_tables(model["details"], decimals) if "details" in model else []
+    return [formatter.site_table(model), *formatter.class_tables(model), *details]
 
 
 def build_detail_tables(details: JsonObject, decimals: int = 3) -> list[DisplayTable]:

@@ -22,10 +22,15 @@ class DisplayTable:
 
     def lines(self) -> Iterator[str]:
         """Yield the table as aligned lines of text for a terminal."""
-        texts = [self.head, *([f"{text} ({small})" if small else text for text, small in row] for row in self.rows)]
+        texts = [self.head, *([*map(_join_cell, row)] for row in self.rows)]
         yield self.title
         yield from (f"  {line}" for line in align_columns(texts))
         yield self.note
+
+
+def _join_cell(cell: TableCell) -> str:
+    text, small = cell
+    return f"{text} ({small})" if small else text
 
 
 def align_columns(rows: Sequence[Sequence[str]], gap: str = "  ") -> list[str]:
@@ -45,7 +50,7 @@ def make_table(title: str, note: str, head: Sequence[str], rows: Iterable[Sequen
 def render_table_html(table: DisplayTable) -> str:
     """Render a table with its title and note as an HTML section, in which all text is escaped."""
     title, head = escape(table.title), "".join(f'<th scope="col">{escape(text)}</th>' for text in table.head)
-    rows = "".join(f"<tr>{''.join(f'<td>{escape(text)}</td>' for text, _ in row)}</tr>" for row in table.rows)
+    rows = "".join(f"<tr>{''.join(f'<td>{escape(_join_cell(cell))}</td>' for cell in row)}</tr>" for row in table.rows)
     body = (
         f'<div class="scroll" tabindex="0" role="group" aria-label="{title}">'
         f"<table><thead><tr>{head}</tr></thead><tbody>{rows}</tbody></table></div>"

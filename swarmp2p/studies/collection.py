@@ -1,5 +1,6 @@
-"""What a site does after a run: completing its copy of the results, evaluating as a held-out site, and cleaning up."""
+"""What a site does after a run: completing its copy of the results, evaluating its model, and cleaning up."""
 
+import logging
 from contextlib import suppress
 from functools import partial
 
@@ -8,19 +9,29 @@ import trio
 from swarmp2p.common.project_dir import BEST_MODEL_FILE
 from swarmp2p.control.audit.record import Record, load_record
 from swarmp2p.core.errors import ContentUnavailable, QuotaExceeded, SwarmError
+from swarmp2p.dataplane.content.unixfs import cid_text
 from swarmp2p.dataplane.network.messages import MAX_SIGNED_EVALUATION_REPORT_BYTES
-from swarmp2p.peer.evaluation.signed_results import EvaluationStatementStore, parse_and_verify_signed_statement
+from swarmp2p.ml.metrics import is_valid_class_or_metric_name
+from swarmp2p.peer.evaluation.signed_results import (
+    EvaluationResult,
+    EvaluationStatementStore,
+    parse_and_verify_signed_statement,
+)
+from swarmp2p.peer.learner import extract_per_case_results, extract_test_predictions, parse_metrics
 from swarmp2p.project.statistics_site import read_site_warnings
 from swarmp2p.studies.attempt_manifest import deployed_manifest
 from swarmp2p.studies.context import ServiceContext
-from swarmp2p.studies.documents import Closure, Completion, Evaluation, SiteId
+from swarmp2p.studies.documents import MAX_DOCUMENT_BYTES, Closure, Completion, Evaluation, SiteId, canonical_json
 from swarmp2p.studies.file_transfer import max_record_size
 from swarmp2p.studies.gate import objection_to_computing
 from swarmp2p.studies.run_folder import RunFolder, has_digest, has_results
 from swarmp2p.studies.script_jobs import evaluate_model, staged_first_model
 from swarmp2p.studies.state import Attempt, RunState
 
+_log = logging.getLogger(__name__)
+
 _DOWNLOAD_FILE = "download"
+_MAX_RESULT_BYTES = MAX_DOCUMENT_BYTES - 1024
 
 
 async def settle_run(ctx: ServiceContext, run: RunState) -> None:
@@ -33,8 +44,8 @@ async def settle_run(ctx: ServiceContext, run: RunState) -> None:
         if finished.chain_host == ctx.me:  # The chain has ended with this site's part in the run, even after a failure.
             ctx.publish(Closure(**finished.reference))
         record = await _collect_results(ctx, finished)
-        if run.plan.held_out == ctx.me and run.held_out_evaluation is None:
-            await _evaluate_as_held_out_site(ctx, run, record)
+        if ctx.me in run.pending_evaluations:
+            await _evaluate_best_model(ctx, run, record)
         if ctx.me in finished.start.sites:
             ctx.publish(Completion(**finished.reference))
         ctx.report(f"{run.title}: Finished after {finished.start.rounds_done + len(record.lineage) - 1} rounds.")
@@ -103,14 +114,34 @@ async def _collect_from(ctx: ServiceContext, attempt: Attempt, source: SiteId | 
     return record
 
 
-async def _evaluate_as_held_out_site(ctx: ServiceContext, run: RunState, record: Record) -> None:
-    metric = None
+async def _evaluate_best_model(ctx: ServiceContext, run: RunState, record: Record) -> None:
+    evaluation = withheld = Evaluation(study=run.study.id, run=run.index, model=record.best.hex(), metric=None)
     if not objection_to_computing(run.study):
         try:
-            model = run.directory / BEST_MODEL_FILE
-            metric = await trio.to_thread.run_sync(evaluate_model, run, model, abandon_on_cancel=True)
+            evaluation = await trio.to_thread.run_sync(_measure, run, withheld, abandon_on_cancel=True)
         except (SwarmError, OSError) as error:
             ctx.report(f"{run.title}: Could not evaluate the model on this site's data: {error}")
     if objection_to_computing(run.study):  # The operator may have withdrawn during the evaluation.
-        metric = None
-    ctx.publish(Evaluation(study=run.study.id, run=run.index, model=record.best.hex(), metric=metric))
+        evaluation = withheld
+    ctx.publish(evaluation)
+
+
+def _measure(run: RunState, blank: Evaluation) -> Evaluation:
+    """Evaluate a run's best model, and fill in the results that the study discloses."""
+    plan, name, model = run.study.plan, run.study.terms.full.metric.name, run.directory / BEST_MODEL_FILE
+    returned = evaluate_model(run, model)
+    numbers, result = parse_metrics(returned, name), None
+    if numbers and plan.validation_sites:
+        cases = extract_test_predictions(returned) if plan.tell == "table" else None
+        per_case = extract_per_case_results(returned) if plan.tell == "table" else None
+        result = EvaluationResult(
+            model=cid_text(bytes.fromhex(blank.model), model.stat().st_size),
+            numbers={key: value for key, value in numbers.items() if is_valid_class_or_metric_name(key)},
+            scores=None if cases is None else cases.scores,
+            details=per_case.details if per_case is not None and per_case.shares_details else None,
+        )
+        for key in ("details", "scores"):
+            if len(canonical_json(result.model_dump(mode="json"))) > _MAX_RESULT_BYTES:
+                _log.warning("%s: The validation results are too large, so their %s are not sent", run.title, key)
+                result = result.model_copy(update={key: None})
+    return blank.model_copy(update={"metric": numbers.get(name), "result": result})

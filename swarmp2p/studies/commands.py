@@ -25,7 +25,13 @@ from swarmp2p.control.terms.script_source_display import reject_deceptive_source
 from swarmp2p.core.errors import ConfigError, MessageRefused, QuotaExceeded
 from swarmp2p.project.program_checks import require_runnable_script
 from swarmp2p.project.review_approval import ApprovalPrompter, ReviewDocument, ReviewDocumentHistory
-from swarmp2p.sandbox.dry_run import PACKAGE_CACHE_DIR, TrainingScriptRunner, load_project_swarm_settings
+from swarmp2p.sandbox.dry_run import (
+    PACKAGE_CACHE_DIR,
+    TrainingScriptRunner,
+    load_project_draft_manifest,
+    load_project_swarm_settings,
+    placeholder_founder_address,
+)
 from swarmp2p.sandbox.file_trees import remove_tree
 from swarmp2p.sandbox.requirements import ensure_script_packages_installed
 from swarmp2p.statistics.analyses.drafts import StatisticsScope, statistics_draft_text
@@ -59,6 +65,7 @@ from swarmp2p.studies.study_file import (
     ALL_SITES,
     build_study,
     copied_study_file_text,
+    find_sites,
     read_study_file,
     received_study_file_text,
     resolve_sites,
@@ -111,7 +118,11 @@ def wait_for_results(study: StudyState) -> None:
     def is_pending(run: RunState) -> bool:
         if run.status == "queued" or (run.status == "canceled" and (run.reported or study.rejection)):
             return False
-        return run.status in ("starting", "running") or not is_settled(run)
+        return run.status in ("starting", "running") or not is_settled(run) or is_being_evaluated(run)
+
+    def is_being_evaluated(run: RunState) -> bool:
+        status = read_service_status(study.store.site) if run.finished and not study.refusals else None
+        return status is not None and not run.pending_evaluations.isdisjoint(status.present)
 
     while study.status in ("proposed", "active") or any(map(is_pending, study.runs)):
         if read_service_status(study.store.site) is None:
@@ -147,6 +158,15 @@ def _link_dataset(site: Site, folder: Path, name: str) -> None:
     link.symlink_to(os.path.relpath(dataset, folder))
 
 
+def _default_source(site: Site) -> tuple[TrainingScriptBundle | None, Manifest]:
+    """Return the script and settings of the first swarm, or of the project that became this site without one."""
+    if site.has_first_swarm or not (site.path / DRAFT_MANIFEST_FILE).exists():
+        return site.first_program(), site.first_swarm
+    founders = [*map(placeholder_founder_address, range(1, 11))]
+    terms = load_project_draft_manifest(ProjectDir(site.path), founders)
+    return TrainingScriptBundle.read(site.path / TRAINING_SCRIPT_DIR), terms
+
+
 def create_study(
     store: DocumentStore,
     name: str,
@@ -154,6 +174,7 @@ def create_study(
     sites: Sequence[str] | str | None,
     dataset: str | None,
     source: str | None,
+    validation_sites: Sequence[str] = (),
     statistics: StatisticsScope | None = None,
     report: Callable[[str], None] = lambda note: None,
 ) -> Path:
@@ -165,6 +186,7 @@ def create_study(
         sites: The names of its sites, or "all". The default is the source's sites, or all.
         dataset: The name of its dataset. The default is the source's, or the first swarm's `data/`.
         source: The study whose script and settings are copied. The default is the first swarm.
+        validation_sites: The names of the sites that only evaluate the model. The default is the source's, or none.
         statistics: The built-in analyses to draft instead of copying the script. Only its data dictionary is then kept.
         report: Prints a note about a data dictionary that was drafted from the dataset.
     """
@@ -181,7 +203,7 @@ def create_study(
         )
     source_plan = None
     if source is None:
-        program, terms = site.first_program(), site.first_swarm
+        program, terms = _default_source(site)
     else:
         _require_valid_name("study", source)
         if not (site.path / STUDIES_DIR / source / STUDY_FILE).exists():
@@ -198,10 +220,11 @@ def create_study(
         raise ConfigError(
             "A new study copies the training script of the consortium's first swarm by default, but this site "
             "does not have that script.",
-            "Pass --from NAME to copy an existing study instead.",
+            "Pass --from NAME to copy an existing study instead, or --statistics.",
         )
     sites, dataset = sites or ALL_SITES, dataset or DEFAULT_DATASET
     resolve_sites(store, sites)
+    find_sites(store, validation_sites)
     unfinished = folder.with_name(f".{name}.part")
     remove_tree(unfinished)
     unfinished.mkdir(parents=True)
@@ -215,8 +238,8 @@ def create_study(
             assert program is not None
             kind = kind_of(program)
             draft, plan = kind.draft_text(name, program, terms), kind.study_file_text(sites, dataset)
-            if source_plan is not None:
-                plan = copied_study_file_text(source_plan, sites, dataset)
+            if source_plan is not None or validation_sites:
+                plan = copied_study_file_text(source_plan or plan, sites, dataset, validation_sites)
         program.write(unfinished / TRAINING_SCRIPT_DIR)
         write_file_readable_by_others(unfinished / DRAFT_MANIFEST_FILE, draft)
         write_file_readable_by_others(unfinished / STUDY_FILE, plan)
@@ -366,7 +389,11 @@ def _try_study(
             "same ledger name.",
         )
     try:
-        options = {"planned_runs": len(plan.runs), "ledger": _ledger_name(site, runner), "params": plan.runs[0].params}
+        options = {
+            "planned_runs": len(plan.runs),
+            "ledger": _ledger_name(site, runner),
+            "params": plan.params_at(site.id, 0),
+        }
         require_runnable_script(runner, program, terms, None, report, model, **options)
         return model.stat().st_size
     finally:

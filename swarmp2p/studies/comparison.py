@@ -4,7 +4,7 @@ import json
 import statistics
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any
 
 from swarmp2p.studies.documents import canonical_json
@@ -64,6 +64,8 @@ class Comparison:
     site_names: dict[str, str]
     settings: list[SettingRow]
     runs: list[RunRow]
+    external_validation: dict[str, Mapping[str, Any]] = field(default_factory=dict)
+    """The validation sites' results by run label. They do not affect the order of the settings."""
 
 
 def compare_runs(study: StudyState, reader: RunResultReader | None = None) -> Comparison:
@@ -82,6 +84,11 @@ def compare_runs(study: StudyState, reader: RunResultReader | None = None) -> Co
         site_names={site: names[site] for site in study.plan.sites},
         settings=summarize_settings(rows, names, maximize=metric.maximize),
         runs=rows,
+        external_validation={
+            row.label: result.validation.as_json(metric.name)
+            for row, result in zip(rows, results, strict=True)
+            if result.validation.results
+        },
     )
 
 

@@ -6,6 +6,7 @@ from html import escape
 from typing import Any
 
 from swarmp2p.common.csv_output import format_csv
+from swarmp2p.reporting.external_validation import build_validation_tables
 from swarmp2p.reporting.tables import DisplayTable, make_table, render_table_html
 from swarmp2p.studies.comparison import Comparison, SettingRow
 from swarmp2p.studies.run_results import VALUE_KINDS
@@ -58,6 +59,21 @@ def runs_table(comparison: Comparison) -> DisplayTable:
     return make_table(f"Study {comparison.study}: runs", "", head, rows)
 
 
+def validation_tables(comparison: Comparison) -> list[DisplayTable]:
+    """Lay out the validation sites' results for each run."""
+    return [
+        table
+        for label, validation in comparison.external_validation.items()
+        for table in build_validation_tables(validation, f"External validation of {comparison.study}/{label}", 3)
+    ]
+
+
+def render_comparison_html(comparison: Comparison) -> str:
+    """Render all tables as HTML sections."""
+    tables = [settings_table(comparison), runs_table(comparison), *validation_tables(comparison)]
+    return "".join(map(render_table_html, tables))
+
+
 def render_comparison_files(comparison: Comparison) -> dict[str, str]:
     """Return the text of the HTML page and the CSV files by file name. The CSV files have unrounded values."""
     common, sites = [comparison.metric, comparison.kind], comparison.site_names
@@ -81,11 +97,22 @@ def render_comparison_files(comparison: Comparison) -> dict[str, str]:
         '<!doctype html>\n<html lang="en"><head><meta charset="utf-8">'
         f'<meta name="viewport" content="width=device-width, initial-scale=1"><title>{title}</title>'
         f"<style>{_PAGE_STYLE}</style></head><body><main><h1>{title}</h1>"
-        f"{render_table_html(settings_table(comparison))}{render_table_html(runs_table(comparison))}"
+        f"{render_comparison_html(comparison)}"
         '<p class="quiet">This comparison is meant for the sites of the study. It does not withhold the results of '
         "sites with few cases.</p></main></body></html>\n"
     )
-    return {COMPARISON_PAGE_FILE: page, "comparison.csv": format_csv(setting_rows), "runs.csv": format_csv(run_rows)}
+    files = {COMPARISON_PAGE_FILE: page, "comparison.csv": format_csv(setting_rows), "runs.csv": format_csv(run_rows)}
+    return files | ({"validation.csv": _validation_csv(comparison)} if comparison.external_validation else {})
+
+
+def _validation_csv(comparison: Comparison) -> str:
+    rows = [
+        [label, site["name"], site["cases"], metric, figure["value"], figure["low"], figure["high"]]
+        for label, validation in comparison.external_validation.items()
+        for site in validation["sites"]
+        for metric, figure in site["metrics"].items()
+    ]
+    return format_csv([["run", "site", "cases", "metric", "value", "low", "high"], *rows])
 
 
 def _csv_parameters(params: dict[str, Any], names: Sequence[str]) -> list[object]:

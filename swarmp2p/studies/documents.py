@@ -9,13 +9,24 @@ import re
 from dataclasses import dataclass
 from typing import Annotated, Any, ClassVar, Generic, Literal, Self, TypeAlias, TypeVar
 
-from pydantic import BaseModel, ConfigDict, Field, JsonValue, ValidationError, model_validator
+from pydantic import (
+    BaseModel,
+    ConfigDict,
+    Field,
+    JsonValue,
+    SerializerFunctionWrapHandler,
+    ValidationError,
+    field_validator,
+    model_serializer,
+    model_validator,
+)
 
 from swarmp2p.common.identity import Key, keccak256, recover_address
 from swarmp2p.common.terminal import escape_to_single_line
 from swarmp2p.control.validator.program import GENESIS_PATTERN, MIN_VALIDATORS
 from swarmp2p.core.errors import MessageRefused
 from swarmp2p.core.untrusted_json import parse_untrusted_json
+from swarmp2p.peer.evaluation.signed_results import EvaluationResult
 
 DOCUMENT_FORMAT_VERSION = 1
 MAX_STUDY_BYTES, MAX_DOCUMENT_BYTES = 1 << 20, 1 << 16
@@ -32,6 +43,7 @@ MAX_ROSTER_LIFETIME = 8 * 86_400
 """The seconds within which a proposed roster must expire, because a signature binds a site until then."""
 MAX_CLOCK_DIFFERENCE = 300.0
 """Seconds by which the clocks of two sites may differ."""
+VALIDATION_PARAMETER = "validation_site"
 _SIGNATURE_DOMAIN = b"swarmp2p consortium document\0"
 
 SiteId: TypeAlias = Annotated[str, Field(pattern=r"^0x[0-9a-f]{40}$")]
@@ -75,6 +87,12 @@ class Body(StrictModel):
 
     REPLACEABLE: ClassVar[bool] = False
     """Whether a later document replaces the author's earlier one. Otherwise, the first one is final."""
+    OPTIONAL_KEYS: ClassVar[tuple[str, ...]] = ()
+    """The keys that are left out when empty, so that earlier releases refuse only the documents that use them."""
+
+    @model_serializer(mode="wrap")
+    def _omit_unused_keys(self, serialize: SerializerFunctionWrapHandler) -> dict[str, Any]:
+        return {key: value for key, value in serialize(self).items() if value or key not in self.OPTIONAL_KEYS}
 
     @property
     def subject(self) -> str:
@@ -222,12 +240,15 @@ class PlannedRun(StrictModel):
 class Study(Body):
     """A proposal of a finite list of runs. The author is the proposer, and the document's ID identifies the study."""
 
+    OPTIONAL_KEYS = ("validation_sites",)
     kind: Literal["study"] = "study"
     nonce: Annotated[str, Field(pattern=r"^[0-9a-f]{32}$")]
     name: Name
     program: HexDigest
     """The digest of the training script's bundle."""
     sites: tuple[SiteId, ...] = Field(min_length=2, max_length=MAX_SITES)
+    validation_sites: tuple[SiteId, ...] = Field(default=(), max_length=MAX_SITES)
+    """Those of `sites` that train in no run, and only evaluate each run's best model."""
     dataset: Name
     tell: Literal["numbers", "table"] | None
     lend: bool
@@ -248,7 +269,18 @@ class Study(Body):
 
     def training_sites(self, index: int) -> tuple[SiteId, ...]:
         """Return the sites that are planned to train in a run."""
-        return tuple(site for site in self.sites if site != self.runs[index].held_out)
+        return tuple(
+            site for site in self.sites if site != self.runs[index].held_out and site not in self.validation_sites
+        )
+
+    def evaluating_sites(self, index: int) -> tuple[SiteId, ...]:
+        """Return the sites that evaluate a run's best model without having trained it."""
+        training = self.training_sites(index)
+        return tuple(site for site in self.sites if site not in training)
+
+    def params_at(self, site: SiteId, index: int) -> dict[str, JsonValue]:
+        """Return what `swarmp2p.params()` gives the script of one site in a run."""
+        return self.runs[index].params | ({VALIDATION_PARAMETER: True} if site in self.validation_sites else {})
 
     def permits(self, index: int, sites: tuple[SiteId, ...]) -> bool:
         """Return whether a run may train with exactly `sites`, which must be a majority in the planned order."""
@@ -260,6 +292,8 @@ class Study(Body):
     def _check_consistency(self) -> Self:
         if len({*self.sites}) != len(self.sites):
             raise ValueError("a site is listed twice")
+        if len({*self.validation_sites} & {*self.sites}) != len(self.validation_sites):
+            raise ValueError("a validation site is listed twice, or is not in the study")
         if len({run.label.casefold() for run in self.runs}) != len(self.runs):
             raise ValueError("two runs have the same label")
         if any(int(count) < 2 for count in self.terms):
@@ -349,11 +383,19 @@ class Failure(AboutRun):
 
 
 class Evaluation(AboutRun):
-    """A held-out site's metric for a run's best model, or None if it discloses none."""
+    """The metric of a run's best model at a site that did not train it, or None if the site discloses none."""
 
+    OPTIONAL_KEYS = ("result",)
     kind: Literal["evaluation"] = "evaluation"
     model: HexDigest
     metric: float | None
+    result: EvaluationResult | None = None
+    """A validation site's results, as far as the study's `tell` discloses them."""
+
+    @field_validator("result", mode="before")
+    @classmethod
+    def _parse_result(cls, value: object) -> object:
+        return EvaluationResult.model_validate_json(canonical_json(value)) if isinstance(value, dict) else value
 
 
 class AboutAttempt(AboutStudy):

@@ -29,7 +29,7 @@ async def run_first_swarm(ctx: ServiceContext, announce: Sequence[str], *, sandb
     that long to learn whether the swarm has been reopened.
     """
     site = ctx.site
-    if ProjectDir.detect(site.path) is None:
+    if not site.has_first_swarm or ProjectDir.detect(site.path) is None:
         return None
     log_path, name = site.home / NODE_LOG_FILE, site.first_swarm.name
     while True:

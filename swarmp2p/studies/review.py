@@ -31,6 +31,11 @@ from swarmp2p.studies.privacy_budget import describe_budget
 from swarmp2p.studies.program_kinds import kind_of
 from swarmp2p.studies.state import StudyState, list_studies
 from swarmp2p.studies.study_file import terms_text
+from swarmp2p.studies.validation_review import (
+    VALIDATION_GUARANTEES,
+    summarize_validation_disclosure,
+    validation_disclosure_section,
+)
 
 PEAK_DISK_USE_IN_MODELS = 10
 """The disk space that a run may use while it trains, as a multiple of the model's size."""
@@ -71,10 +76,9 @@ def build_study_review(
     plan = study.plan
     reject_deceptive_source_files(program.files)
     terms = replace(study.terms.weakest, initial_members=study.terms.full.initial_members)
-    sharing = resolve_evaluation_disclosure(terms, plan.tell, plan.lend)
     chain = chain_for_study(study.store, plan, study.proposer)
     data_links = join_lines(data_symlink_section(runner))
-    disclosure = program_kinds.kind_of(program).summarize_disclosure(terms, sharing, has_statistics=True)
+    disclosure, sent, guarantees = _describe_disclosure(study, terms, program, runner.sandboxed)
     parties = [study.store.names()[site] for site in plan.sites]
     sections = {
         "Summary": summary_section(terms, parties, _describe_scope(plan), disclosure, sandboxed=runner.sandboxed),
@@ -86,12 +90,8 @@ def build_study_review(
         "This site's data": _dataset_section(study, runner, ledger),
         "Runs": _runs_section(study, terms),
         "What an approval means": _consequences_section(study),
-        "Data that leaves this site in each run": data_disclosure_section(
-            replace(terms, size=plan.max_model_size), sharing, has_statistics=True, is_founder=True, in_study=True
-        ),
-        "Enforced and unenforced guarantees": privacy_guarantees_section(
-            terms, sandboxed=runner.sandboxed, max_weight=NodeSettings().max_weight, in_study=True
-        ),
+        "Data that leaves this site in each run": sent,
+        "Enforced and unenforced guarantees": guarantees,
         "Network access": _network_section(plan, program),
         **({"The blockchain": chain.describe()} if chain else {}),
         "Approval": approval_section(f"swarmp2p study approve {study.directory.name}"),
@@ -128,6 +128,24 @@ def build_study_review(
     return ReviewDocument(body, script_files_by_review_path(program), data_links)
 
 
+def _describe_disclosure(
+    study: StudyState, terms: Manifest, program: TrainingScriptBundle, sandboxed: bool
+) -> tuple[dict[str, str], list[str], list[str]]:
+    """Return the summary of what this site sends in its role, the section about it, and the section of guarantees."""
+    plan = study.plan
+    if study.store.site.id in plan.validation_sites:
+        return summarize_validation_disclosure(plan), validation_disclosure_section(plan), VALIDATION_GUARANTEES
+    sharing, largest = (
+        resolve_evaluation_disclosure(terms, plan.tell, plan.lend),
+        replace(terms, size=plan.max_model_size),
+    )
+    return (
+        program_kinds.kind_of(program).summarize_disclosure(terms, sharing, has_statistics=True),
+        data_disclosure_section(largest, sharing, has_statistics=True, is_founder=True, in_study=True),
+        privacy_guarantees_section(terms, sandboxed=sandboxed, max_weight=NodeSettings().max_weight, in_study=True),
+    )
+
+
 def _describe_scope(plan: Study) -> str:
     runs = f"{len(plan.runs)} run{'s' * (len(plan.runs) > 1)}"
     return f"{runs} on the dataset {code_span(plan.dataset)}, starting no later than {format_time(plan.expires)}."
@@ -137,7 +155,11 @@ def _sites_section(study: StudyState) -> list[str]:
     names, me = study.store.names(), study.store.site.id
 
     def role(site: str) -> str:
-        roles = {"proposer": site == study.proposer, "**this site**": site == me}
+        roles = {
+            "proposer": site == study.proposer,
+            "validation only": site in study.plan.validation_sites,
+            "**this site**": site == me,
+        }
         return ", ".join(text for text, applies in roles.items() if applies) or "participant"
 
     rows = [(escape_plain_text(names[site]), role(site), f"`{site}`") for site in study.plan.sites]
@@ -186,6 +208,8 @@ def _runs_section(study: StudyState, terms: Manifest) -> list[str]:
             f"the files that the training script writes.",
             "A held-out site does not train. It receives the run's best model, and sends the other sites the value of "
             "the metric on its own test data." * any(run.held_out for run in plan.runs),
+            "A site that only validates receives each run's best model, its history and the training sites' shared test "
+            "results." * bool(plan.validation_sites),
         ),
         *format_table(["Run", "Parameters", "Held-out site", "Earliest start", "Starts from"], rows),
     ]

@@ -183,6 +183,13 @@ def require_signable(store: DocumentStore, body: Roster) -> None:
         )
 
 
+def describe_admission(store: DocumentStore) -> str:
+    """Complete the phrase "admission, which …" for a site that has presented a ticket."""
+    if not store.site.has_first_swarm and store.roster.number == 0:
+        return "follows once all founding partners have accepted their tickets"
+    return f"{store.roster_quorum} of the consortium's sites must approve"
+
+
 def require_admitted(store: DocumentStore) -> None:
     """Raise `ConfigError` unless this site is in the current roster."""
     if store.site.id not in store.roster.sites:

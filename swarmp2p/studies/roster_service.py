@@ -15,11 +15,14 @@ from swarmp2p.control.terms.manifest import SECONDS_PER_DAY, Manifest
 from swarmp2p.control.terms.summary import join_with_and
 from swarmp2p.core.contract_events import Acquitted, Enrolled, Expelled, SwarmContractEvent
 from swarmp2p.core.errors import SwarmError
+from swarmp2p.project.invitation_ticket import address_set_fingerprint
 from swarmp2p.studies.channel import Channel
 from swarmp2p.studies.context import ServiceContext
-from swarmp2p.studies.documents import SiteAddress, SiteId, site_id
+from swarmp2p.studies.documents import SiteAddress, SiteId, address_of, site_id
+from swarmp2p.studies.formation import admit_founding_partners, is_forming
 from swarmp2p.studies.network import Endpoint
 from swarmp2p.studies.roster import (
+    describe_admission,
     former_and_current_sites,
     key_fingerprint,
     name_pending_rosters,
@@ -53,7 +56,8 @@ def start_roster_tasks(ctx: ServiceContext, nursery: trio.Nursery, endpoints: tu
     nursery.start_soon(
         ctx.retry_until_done, "roster task", partial(_follow_roster, ctx, SiteAddress(endpoints=endpoints))
     )
-    nursery.start_soon(ctx.retry_until_done, "membership task", partial(_follow_first_swarm, ctx))
+    follow_membership = _follow_first_swarm if ctx.site.has_first_swarm else admit_founding_partners
+    nursery.start_soon(ctx.retry_until_done, "membership task", partial(follow_membership, ctx))
 
 
 async def _follow_roster(ctx: ServiceContext, address: SiteAddress) -> None:
@@ -63,10 +67,12 @@ async def _follow_roster(ctx: ServiceContext, address: SiteAddress) -> None:
             roster, names = store.roster, store.names()
             sites = join_with_and(sorted(names[site] for site in roster.sites))
             ctx.report(f"Roster {roster.number} has taken effect. The consortium's sites are {sites}.")
+            fingerprint = address_set_fingerprint(*map(address_of, roster.sites))
+            ctx.report(f"All sites should see this key fingerprint: {fingerprint}")
             if ctx.me in roster.sites:
                 ctx.publish(address)
         ctx.set_notice("roster", _describe_exclusion(store))
-        for name, item in name_pending_rosters(store).items():
+        for name, item in () if is_forming(store) else name_pending_rosters(store).items():
             if item.needs_review and item.full_name not in announced and len(announced) < _MAX_ANNOUNCEMENTS:
                 announced.add(item.full_name)
                 ctx.report(
@@ -84,8 +90,8 @@ def _describe_exclusion(store: DocumentStore) -> str | None:
     if store.site.id in former_and_current_sites(store):
         return "This site has been removed from the consortium. To rejoin it, accept a new ticket in a new folder."
     return (
-        f"This site is waiting for admission, which {store.roster_quorum} of the consortium's sites must approve. Its "
-        f"key fingerprint is {key_fingerprint(store.site.id)}."
+        f"This site is waiting for admission, which {describe_admission(store)}. Its key fingerprint is "
+        f"{key_fingerprint(store.site.id)}."
     )
 
 

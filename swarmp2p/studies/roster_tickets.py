@@ -4,7 +4,7 @@ import time
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
-from typing import Any
+from typing import Any, Self
 
 import trio
 from pydantic import ValidationError
@@ -58,17 +58,31 @@ class _Welcome(StrictModel):
 
 
 @dataclass(frozen=True, slots=True)
-class _IssuedConsortiumTicket(IssuedTicket):
+class IssuedConsortiumTicket(IssuedTicket):
+    """The inviter's record of a consortium ticket."""
+
     replaces: SiteId | None
     holder: SiteId | None = None
     expires: int | None = None
     """The Unix time at which the proposal to admit the holder expires."""
 
+    @classmethod
+    def load_all(cls, site: Site) -> dict[str, Self]:
+        """Return a site's tickets by the name of the invited site."""
+        return {item.name: item for item in read_issued_tickets(site.state_dir / TICKETS_DIR, cls).values()}
+
+    def for_consortium(self, site: Site, endpoints: Sequence[tuple[str, int]]) -> InvitationTicket:
+        """Build the ticket to send."""
+        return replace(self.ticket(site.first_swarm.name, site.key, endpoints), consortium=site.first_swarm.digest)
+
+    def path(self, site: Site) -> Path:
+        return site.state_dir / TICKETS_DIR / f"{self.name.casefold()}.json"
+
     def save(self, site: Site) -> None:
         state = asdict(self)
         if self.holder is None:  # Earlier releases recognize an unused ticket by the absence of these keys.
             del state["holder"], state["expires"]
-        save_command_state(site.state_dir / TICKETS_DIR / f"{self.name.casefold()}.json", state)
+        save_command_state(self.path(site), state)
 
 
 def issue_consortium_ticket(store: DocumentStore, name: str) -> tuple[InvitationTicket, SiteId | None]:
@@ -81,10 +95,9 @@ def issue_consortium_ticket(store: DocumentStore, name: str) -> tuple[Invitation
             "Start the service with `swarmp2p serve --listen HOST:PORT`, or run this command at a site that has "
             "an open port.",
         )
-    issued = _IssuedConsortiumTicket(name, replaces=find_site(store, require_valid_member_name(name)))
+    issued = IssuedConsortiumTicket(name, replaces=find_site(store, require_valid_member_name(name)))
     issued.save(site)
-    ticket = issued.ticket(site.first_swarm.name, site.key, address.endpoints)
-    return replace(ticket, consortium=site.first_swarm.digest), issued.replaces
+    return issued.for_consortium(site, address.endpoints), issued.replaces
 
 
 def redeem_ticket(store: DocumentStore, holder: SiteId, proof: str) -> str:
@@ -93,7 +106,7 @@ def redeem_ticket(store: DocumentStore, holder: SiteId, proof: str) -> str:
     Raises:
         MessageRefused: If the ticket is unknown, has expired, or was used with another key.
     """
-    tickets = read_issued_tickets(store.site.state_dir / TICKETS_DIR, _IssuedConsortiumTicket)
+    tickets = IssuedConsortiumTicket.load_all(store.site)
     if (issued := find_presented_ticket(tickets.values(), address_of(holder), proof)) is None:
         raise MessageRefused("The inviter does not know this ticket, or has replaced it with a newer one.")
     name = issued.name

@@ -74,7 +74,7 @@ def configure_project(run: RunState, path: Path, start: Start | None = None) -> 
     ledger = choose_ledger(site, dataset, runner.ledger_name)  # An attempt that has begun keeps its ledger.
     require_allowed_epsilon(run.study.store, dataset, ledger, run.study.terms.full.epsilon)
     carry_over_spending(site, dataset, ledger)
-    settings = StudyRunSettings(str(site.path), dict(run.plan.params), ledger, remaining)
+    settings = StudyRunSettings(str(site.path), run.study.plan.params_at(site.id, run.index), ledger, remaining)
     if start is not None:
         settings = replace(
             settings, round_log=str(run.round_log_file), rounds_done=start.rounds_done, sites=[*start.sites]
@@ -119,7 +119,7 @@ class RunFolder:
             site = run.study.store.site
             if run.reported and site.approval(run.study.id) is None:  # The folder gets results, but no dataset.
                 _write_project_files(run, source)
-                StudyRunSettings(str(site.path), dict(run.plan.params), "", 1).save(source)
+                StudyRunSettings(str(site.path), run.study.plan.params_at(site.id, run.index), "", 1).save(source)
             else:
                 create_project(run, source)
             generate_and_save_member_key(source / PEER_HOME_DIR)

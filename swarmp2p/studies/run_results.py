@@ -6,15 +6,17 @@ from pathlib import Path
 from typing import Any, Literal, TypeAlias
 
 from swarmp2p.common.study_run import StudyRunSettings
+from swarmp2p.common.terminal import escape_to_single_line
 from swarmp2p.control.audit.record import load_record
 from swarmp2p.control.audit.record_file import RecordInvalid, RecordMissing
 from swarmp2p.control.terms.summary import join_with_and
 from swarmp2p.core.errors import SwarmError
+from swarmp2p.reporting.external_validation import ExternalValidation
 from swarmp2p.reporting.site_results import results_by_site
 from swarmp2p.reporting.state import DashboardState, dashboard_state_from_record
 from swarmp2p.reporting.view_model import best_round
 from swarmp2p.studies.attempt_manifest import deployed_manifest
-from swarmp2p.studies.documents import SiteId, address_of, site_id
+from swarmp2p.studies.documents import Evaluation, SiteId, address_of, site_id
 from swarmp2p.studies.run_folder import RunFolder, has_results
 from swarmp2p.studies.site import Site
 from swarmp2p.studies.state import Attempt, RunState, list_studies
@@ -28,6 +30,7 @@ VALUE_KINDS: dict[ValueKind, str] = {
     "reported_mean": "the weighted mean of the results that the sites reported during training",
 }
 """The ways to measure a run's best model, in order of preference."""
+_NO_RESULT = "has disclosed no result"
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,6 +57,7 @@ class RunResult:
     best_model: str | None = None
     best_round: int | None = None
     is_altered: bool = False
+    validation: ExternalValidation = field(default_factory=ExternalValidation)
 
 
 class RunResultReader:
@@ -74,7 +78,12 @@ class RunResultReader:
         if attempt.id not in self._cache or self._cache[attempt.id][0] != version:
             self._cache[attempt.id] = version, _verify_and_measure(attempt, names)
         result = self._cache[attempt.id][1]
-        return result if run.plan.held_out is None else _with_held_out_result(result, run, run.plan.held_out, names)
+        if result.best_model is None:
+            return result
+        if run.plan.held_out is not None:
+            return _with_held_out_result(result, run, run.plan.held_out, names)
+        validation, notes = _read_validation(run, result.best_model, names)
+        return replace(result, validation=validation, notes=(*result.notes, *notes))
 
 
 def _verify_and_measure(attempt: Attempt, names: Mapping[SiteId, str]) -> RunResult:
@@ -140,35 +149,60 @@ def _measurement(
 
 def _with_held_out_result(result: RunResult, run: RunState, site: SiteId, names: Mapping[SiteId, str]) -> RunResult:
     """Replace the training sites' measurements, which say nothing about an unseen site, with the held-out site's."""
-    evaluation = run.held_out_evaluation
-    if result.best_model is None:
-        return result
+    if problem := _objection_to(run.held_out_evaluation, result.best_model):
+        return replace(result, measurements={}, notes=(f"{names[site]} {problem}",))
+    metric = run.evaluations[site].metric
+    assert metric is not None
+    return replace(result, measurements={"held_out": Measurement(metric, {site: metric})}, notes=())
+
+
+def _objection_to(evaluation: Evaluation | None, best_model: str | None) -> str:
     if evaluation is None:
-        problem = "has not evaluated the model yet"
-    elif evaluation.model != result.best_model:
-        problem = "evaluated a model that is not the best one in the record"
-    elif evaluation.metric is None:
-        problem = "has disclosed no result"
-    else:
-        measurement = Measurement(evaluation.metric, {site: evaluation.metric})
-        return replace(result, measurements={"held_out": measurement}, notes=())
-    return replace(result, measurements={}, notes=(f"{names[site]} {problem}",))
+        return "has not evaluated the model yet"
+    if evaluation.model != best_model:
+        return "evaluated a model that is not the best one in the record"
+    return _NO_RESULT if evaluation.metric is None else ""
 
 
-def describe_run_deviations(folder: Path) -> list[str]:
-    """Return sentences about how the run in `folder` deviated from its study's plan. Other folders have none."""
+def _read_validation(
+    run: RunState, best_model: str, names: Mapping[SiteId, str]
+) -> tuple[ExternalValidation, list[str]]:
+    """Return the validation sites' results, and a note about each site that has none for `best_model`."""
+    results, notes = {}, []
+    for site in run.study.plan.validation_sites:
+        name, problem = escape_to_single_line(names[site]), _objection_to(run.evaluations.get(site), best_model)
+        if not problem and (result := run.evaluations[site].result) is not None:
+            results[name] = result
+        else:
+            notes.append(f"the validation site {name} {problem or _NO_RESULT}")
+    return ExternalValidation(results), notes
+
+
+def read_study_context(folder: Path) -> tuple[list[str], ExternalValidation]:
+    """Return sentences about how the run in `folder` deviated from its study's plan, and its external validation.
+
+    Both are empty for a folder that is not a study's run.
+    """
     if StudyRunSettings.load(folder) is None:
-        return []
-    folder, unknown = folder.resolve(), "It is not known whether this run of a study continued without one of its sites"
-    if Site.find(folder) not in (None, folder):
-        try:
-            store = DocumentStore(Site.open(folder))
-        except SwarmError:
-            return [f"{unknown}, because the site's key or manifest could not be read."]
-        for run in (run for study in list_studies(store) for run in study.runs):
-            if any(RunFolder(attempt).path == folder for attempt in run.attempts):
-                notes = run.describe_incidents(store.names())
-                scope = ["This report covers only the rounds of one of the run's swarms."]
-                is_continued = any(attempt.deployment and attempt.start.rounds_done for attempt in run.attempts)
-                return [f"The run {run.title} {note.rstrip('.')}." for note in notes] + (scope if is_continued else [])
-    return [f"{unknown}, because its folder is not in the site's studies directory."]
+        return [], ExternalValidation()
+    if isinstance(attempt := _find_attempt_in(folder.resolve()), str):
+        unknown = "It is not known whether this run of a study continued without one of its sites"
+        return [f"{unknown}, because {attempt}."], ExternalValidation()
+    run, names = attempt.run, attempt.run.study.store.names()
+    sentences = [f"The run {run.title} {note.rstrip('.')}." for note in run.describe_incidents(names)]
+    if any(other.deployment and other.start.rounds_done for other in run.attempts):
+        sentences.append("This report covers only the rounds of one of the run's swarms.")
+    record = RunFolder(attempt).record() if run.study.plan.validation_sites and attempt == run.finished else None
+    validation, notes = _read_validation(run, record.best.hex(), names) if record else (ExternalValidation(), [])
+    return [*sentences, *(f"In this run, {note}." for note in notes)], validation
+
+
+def _find_attempt_in(folder: Path) -> Attempt | str:
+    """Return the attempt whose directory is `folder`, or the reason why it cannot be found."""
+    try:
+        studies = list_studies(DocumentStore(Site.open(folder))) if Site.find(folder) not in (None, folder) else []
+    except SwarmError:
+        return "the site's key or manifest could not be read"
+    attempts = (attempt for study in studies for run in study.runs for attempt in run.attempts)
+    found = next((attempt for attempt in attempts if RunFolder(attempt).path == folder), None)
+    return found or "its folder is not in the site's studies directory"

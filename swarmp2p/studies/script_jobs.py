@@ -1,13 +1,12 @@
 """Short uses of a study's training script outside a swarm: creating a first model, and evaluating a final one."""
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
 
 from swarmp2p.common.files import fsync_file
 from swarmp2p.ml.merge.tensors import read_schema, require_weights_match_schema
 from swarmp2p.ml.tied_tensors import write_initial_model
-from swarmp2p.peer.learner import parse_metrics
 from swarmp2p.sandbox.file_trees import remove_tree
 from swarmp2p.sandbox.proxy_learner import TrainingScriptProxyLearner
 from swarmp2p.sandbox.untrusted_output import mark_model_error_text_as_untrusted
@@ -29,13 +28,12 @@ def create_first_model(run: RunState) -> None:
     partial.replace(model)
 
 
-def evaluate_model(run: RunState, model: Path) -> float | None:
-    """Return the study's metric for a model on this site's test data, or None if the script has none. This call blocks."""
-    name = run.study.terms.full.metric.name
+def evaluate_model(run: RunState, model: Path) -> Mapping[str, float] | None:
+    """Return what the script's `evaluate` returns for a model. This call blocks."""
     with _start_script(run, "evaluation") as learner, mark_model_error_text_as_untrusted():
         require_weights_match_schema(read_schema(model), learner.get_weights())
         learner.set_weights(model)
-        return parse_metrics(learner.evaluate(), name).get(name)
+        return learner.evaluate()
 
 
 @contextmanager

@@ -27,6 +27,7 @@ from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.control.terms.manifest_file import parse_manifest
 from swarmp2p.control.terms.program_bundle import TrainingScriptBundle
 from swarmp2p.core.errors import ConfigError
+from swarmp2p.core.types import NO_ADDRESS
 from swarmp2p.project.program_versions import TrainingScriptStore
 from swarmp2p.reporting.member_names import names_file, read_names
 from swarmp2p.studies.documents import Roster, SiteId, StrictModel, describe_validation_error, site_id
@@ -145,6 +146,11 @@ class Site:
     def id(self) -> SiteId:
         """The address of the site key."""
         return site_id(self.key.address)
+
+    @property
+    def has_first_swarm(self) -> bool:
+        """False if `first_swarm` only identifies the consortium, and was never deployed."""
+        return self.first_swarm.contract != NO_ADDRESS
 
     @property
     def home(self) -> Path:

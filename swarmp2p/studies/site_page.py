@@ -9,7 +9,7 @@ from swarmp2p.common.terminal import escape_to_single_line
 from swarmp2p.reporting.server import REPORTS_ROUTE, SWARM_PAGE_ROUTE
 from swarmp2p.reporting.tables import DisplayTable, make_table, render_table_html
 from swarmp2p.studies.comparison import compare_runs
-from swarmp2p.studies.comparison_output import runs_table, settings_table
+from swarmp2p.studies.comparison_output import render_comparison_html
 from swarmp2p.studies.overview import build_overview
 from swarmp2p.studies.program_kinds import kind_of
 from swarmp2p.studies.run_results import RunResultReader
@@ -23,6 +23,7 @@ class SitePage:
     """A renderer of the page from the site's files alone, which several threads may call."""
 
     def __init__(self, site: Site) -> None:
+        self.site = site
         self._store, self._reader, self._lock = DocumentStore(site), RunResultReader(), threading.Lock()
 
     def render(self) -> str:
@@ -40,13 +41,14 @@ class SitePage:
         stopped = [] if overview["serving"] else ["The service is not running. Start it with `swarmp2p serve`."]
         notices = "".join(f'<p class="notice">{_escape(text)}</p>' for text in [*stopped, *overview["notices"]])
         title = _escape(f"{overview['consortium']} at {overview['site']}")
+        link = f'<a href="{SWARM_PAGE_ROUTE.lstrip("/")}">First swarm</a>' if self.site.has_first_swarm else ""
         return (
             '<!doctype html>\n<html lang="en"><head><meta charset="utf-8">'
             '<meta name="viewport" content="width=device-width, initial-scale=1">'
             f'<title>{title}</title><link rel="icon" href="icon.svg" type="image/svg+xml">'
             '<link rel="stylesheet" href="style.css"><script type="module" src="refresh.js"></script></head><body>'
             f'<header><div><p class="kicker">Consortium</p><h1>{title}</h1></div>'
-            f'<a href="{SWARM_PAGE_ROUTE.lstrip("/")}">First swarm</a></header>'
+            f"{link}</header>"
             '<p id="trouble" class="notice" role="alert" hidden>The dashboard does not answer, so this page may be '
             f'out of date.</p><div id="content">{notices}<main>{"".join(sections)}</main></div>'
             "</body></html>\n"
@@ -62,8 +64,7 @@ class SitePage:
 
     def _render_results(self, study: StudyState) -> str:
         if not _has_own_report(study):
-            comparison = compare_runs(study, self._reader)
-            return render_table_html(settings_table(comparison)) + render_table_html(runs_table(comparison))
+            return render_comparison_html(compare_runs(study, self._reader))
         body = "This site has no verified result of the analyses yet."
         if find_verified_model(study, self._reader):
             body = f'<a href="{REPORTS_ROUTE[1:]}{escape(study.id)}/report.html">Open the report</a>'

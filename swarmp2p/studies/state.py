@@ -209,8 +209,16 @@ class RunState:
         return bool(self.reported or self.failures)
 
     @property
+    def evaluations(self) -> dict[SiteId, Evaluation]:
+        return self.study.store.by_author(Evaluation, self.id)
+
+    @property
+    def pending_evaluations(self) -> set[SiteId]:
+        return {*self.study.plan.evaluating_sites(self.index)} - self.evaluations.keys()
+
+    @property
     def held_out_evaluation(self) -> Evaluation | None:
-        return next(iter(self.study.store.by_author(Evaluation, self.id).values()), None)
+        return self.evaluations.get(self.plan.held_out or "")
 
     @property
     def source(self) -> "RunState | None":

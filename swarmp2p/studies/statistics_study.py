@@ -78,6 +78,7 @@ def require_suitable_study(plan: Study, program: TrainingScriptBundle, terms: Ma
     AnalysisFiles.from_program(program.files)
     unsupported = {
         "`leave_one_out`": any(run.held_out for run in plan.runs),
+        "`validation_sites`": bool(plan.validation_sites),
         "`min_sites`": plan.terms.keys() != {str(len(plan.sites))},
     }
     if keys := [key for key, is_used in unsupported.items() if is_used]:

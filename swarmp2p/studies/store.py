@@ -338,8 +338,8 @@ class DocumentStore:
             raise MessageRefused("The study does not permit a run with these sites.")
         if isinstance(body, Start) and body.model_size > study.body.max_model_size:
             raise MessageRefused("The run's model is larger than the study's `max_model_mb` permits.")
-        if isinstance(body, Evaluation) and author != study.body.runs[body.run].held_out:
-            raise MessageRefused("Only a run's held-out site may report its evaluation.")
+        if isinstance(body, Evaluation) and author not in study.body.evaluating_sites(body.run):
+            raise MessageRefused("Only a run's held-out site or a validation site may report its evaluation.")
         if isinstance(body, AboutAttempt):
             start = self.get(Start, body.attempt)
             if start is None or start.body.study != body.study or author not in start.body.sites:

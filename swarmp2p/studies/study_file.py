@@ -77,6 +77,7 @@ class StudySettings(StrictModel):
     """The keys of `study.toml`, apart from `[grid]` and `[[runs]]`."""
 
     sites: tuple[str, ...] | Literal["all"] = "all"
+    validation_sites: tuple[str, ...] = ()
     dataset: Name = DEFAULT_DATASET
     tell: Literal["nothing", "numbers", "table"] = "table"
     lend: bool = False
@@ -106,8 +107,8 @@ def read_study_file(folder: ProjectDir) -> tuple[StudySettings, list[dict[str, A
         ) from None
 
 
-def resolve_sites(store: DocumentStore, names: Sequence[str] | str) -> tuple[SiteId, ...]:
-    """Convert site names or addresses to IDs, beginning with this site's. Raise `ConfigError` for an unknown name."""
+def find_sites(store: DocumentStore, names: Sequence[str] | str) -> tuple[SiteId, ...]:
+    """Convert site names or addresses to IDs. Raise `ConfigError` for an unknown name."""
     roster, display_names = store.roster.sites, store.names()
     known = {display_names[site].casefold(): site for site in roster} | {site: site for site in roster}
     if unknown := [name for name in ([] if names == ALL_SITES else names) if name.casefold() not in known]:
@@ -116,7 +117,12 @@ def resolve_sites(store: DocumentStore, names: Sequence[str] | str) -> tuple[Sit
             f"Choose from: {', '.join(sorted(display_names[site] for site in roster))}.",
         )
     chosen = sorted(roster) if names == ALL_SITES else [known[name.casefold()] for name in names]
-    sites = tuple(dict.fromkeys([store.site.id, *chosen]))
+    return tuple(dict.fromkeys(chosen))
+
+
+def resolve_sites(store: DocumentStore, names: Sequence[str] | str) -> tuple[SiteId, ...]:
+    """Return the IDs of a study's sites, beginning with this site's."""
+    sites = tuple(dict.fromkeys([store.site.id, *find_sites(store, names)]))
     if len(sites) < 2:
         raise ConfigError("A study needs at least one site besides this one.", f"Add one to `sites` in {STUDY_FILE}.")
     return sites
@@ -129,8 +135,14 @@ def build_study(store: DocumentStore, folder: ProjectDir, program: TrainingScrip
         ConfigError: If a file is invalid, or the settings contradict each other.
     """
     (settings, parameters), now = read_study_file(folder), int(time.time())
-    sites = resolve_sites(store, settings.sites)
-    training_count = len(sites) - settings.leave_one_out
+    validation_sites = find_sites(store, settings.validation_sites)
+    sites = tuple(dict.fromkeys([*resolve_sites(store, settings.sites), *validation_sites]))
+    training_count = len(sites) - (len(validation_sites) or settings.leave_one_out)
+    if validation_sites and (training_count < 2 or settings.leave_one_out):
+        raise ConfigError(
+            "A study with `validation_sites` needs at least two other sites that train in every run.",
+            f"Name fewer validation sites in {STUDY_FILE}, and do not set `leave_one_out`.",
+        )
     if training_count < 2:
         raise ConfigError("`leave_one_out` needs at least three sites.", f"Add a site to `sites` in {STUDY_FILE}.")
     majority = max(2, training_count // 2 + 1)
@@ -156,7 +168,7 @@ def build_study(store: DocumentStore, folder: ProjectDir, program: TrainingScrip
         return Study(
             nonce=secrets.token_hex(16), name=folder.path.name, program=program.digest.hex(), sites=sites,
             dataset=settings.dataset, tell=tell, lend=settings.lend, terms=terms, expires=expires, chain=settings.chain,
-            continue_after=_to_seconds(settings.continue_after), runs=runs,
+            continue_after=_to_seconds(settings.continue_after), runs=runs, validation_sites=validation_sites,
             max_model_size=10**6 * (settings.max_model_mb or MODEL_SIZE_ALLOWANCE * model_size // 10**6 + 1),
         )  # fmt: skip
     except ValidationError as error:
@@ -243,10 +255,14 @@ def new_study_file_text(sites: Sequence[str] | str, dataset: str) -> str:
     return _STUDY_FILE_TEMPLATE.format(sites=toml_value(sites), dataset=toml_value(dataset))
 
 
-def copied_study_file_text(text: str, sites: Sequence[str] | str, dataset: str) -> str:
+def copied_study_file_text(
+    text: str, sites: Sequence[str] | str, dataset: str, validation_sites: Sequence[str] = ()
+) -> str:
     """Return a copy of a `study.toml` with the given sites and dataset, and without the original's expiry date."""
     document = parse_untrusted_toml(text) | {"sites": sites, "dataset": dataset}
     document.pop("expires", None)
+    if validation_sites:
+        document["validation_sites"] = validation_sites
     runs = "".join(f"\n[[runs]]\n{format_toml(params)}" for params in document.pop("runs", ()))
     if document.keys() == {"sites", "dataset"} and not runs:
         return new_study_file_text(sites, dataset)
@@ -264,6 +280,8 @@ def received_study_file_text(study: Study, names: Mapping[SiteId, str]) -> str:
         "leave_one_out": any(run.held_out for run in study.runs),
         "chain": study.chain,
     }
+    if study.validation_sites:
+        settings["validation_sites"] = [names[site] for site in study.validation_sites]
     if 2 * ((min_sites := min(map(int, study.terms))) - 1) > len(study.training_sites(0)):
         settings["min_sites"] = min_sites
     parameters = {json.dumps(run.params): run.params for run in study.runs}.values()

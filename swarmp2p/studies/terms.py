@@ -18,7 +18,7 @@ from swarmp2p.ml.merge.apply_rules import parse_model_adoption_rule
 from swarmp2p.ml.merge.registry import rule_from_draft
 from swarmp2p.peer.options import resolve_evaluation_disclosure
 from swarmp2p.sandbox.dry_run import placeholder_founder_address, strip_derived_manifest_fields
-from swarmp2p.studies.documents import Study, is_reserved_study_name
+from swarmp2p.studies.documents import VALIDATION_PARAMETER, Study, is_reserved_study_name
 
 MAX_MODEL_SIZE = 2**63
 
@@ -127,3 +127,10 @@ def _check_plan(study: Study, terms: Manifest) -> None:
             "without a site can reveal that site's update.",
             'Do not combine `leave_one_out` with secure aggregation, differential privacy or the setting `tell = "nothing"`.',
         )
+    if study.validation_sites and (study.runs[0].held_out or terms.epsilon is not None or study.tell is None):
+        raise ConfigError(
+            "The `validation_sites` of a study disclose their exact test results for a model of all other sites.",
+            'Do not combine them with `leave_one_out`, differential privacy or the setting `tell = "nothing"`.',
+        )
+    if study.validation_sites and any(VALIDATION_PARAMETER in run.params for run in study.runs):
+        raise ConfigError(f"The parameter `{VALIDATION_PARAMETER}` is reserved.", "Rename it in study.toml.")

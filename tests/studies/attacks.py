@@ -77,7 +77,13 @@ async def send_every_kind(south):
     later = [
         documents.Abort(**reference, reason="no"),
         documents.Resumption(study=study, after_run=0),
-        documents.Evaluation(study=study, run=1, model=MODEL_DIGEST.hex(), metric=0.5),
+        documents.Evaluation(
+            study=study,
+            run=1,
+            model=MODEL_DIGEST.hex(),
+            metric=0.5,
+            result={"model": "b" * 59, "numbers": {"AUC": 0.5}},
+        ),
         documents.Failure(study=study, run=1, reason="no"),
         Completion(**reference),
         documents.Closure(**reference),
@@ -99,7 +105,7 @@ async def alter_field(kind, field, south):
         body, rng = envelope["body"], south.rng
         if kind not in (None, body["kind"]):
             return [envelope]
-        values = variations((envelope if kind is None else body)[field], rng)
+        values = variations((envelope if kind is None else body).get(field), rng)
         values = [*rng.sample(values, min(len(values), 8)), *rng.sample(HOSTILE_VALUES, 11 if kind else 2)]
         rng.shuffle(values)
         return [*(envelope | ({"body": body | {field: item}} if kind else {field: item}) for item in values), envelope]
@@ -182,6 +188,10 @@ async def propose_what_no_site_may_approve(south):
         {"runs": [PlannedRun.model_construct(label="a", params={"x": "\ud800"})]},
         {"runs": [held_out], "tell": None},
         {"runs": [PlannedRun(label="b"), held_out], "tell": None},
+        {"validation_sites": (IDS["east"],)},
+        {"validation_sites": (IDS["north"],), "tell": None},
+        {"validation_sites": (IDS["north"],), "terms": {"2": settings(2, epsilon=4)}},
+        {"validation_sites": (IDS["north"],), "runs": [PlannedRun(label="a", params={"validation_site": True})]},
     ]):  # fmt: skip
         await south.send(proposal(nonce=nonce, **changes))
         assert not list_studies(south.services["north"].store), changes
@@ -366,6 +376,21 @@ async def ask_for_an_evaluation_during_a_withdrawal(south):
     south.files["record"], south.has_stopped = record_bytes(5, complete=True), True
     await south.send(Completion(**reference))
     assert south.withdrawn == {"west"}
+
+
+@attack
+async def make_a_validation_site_train(south):
+    await south.propose(proposal(validation_sites=(IDS["west"],)))
+    await south.host()
+    await south.host("south", "west")
+    assert not run_at(south, "west").attempts
+    reference = await south.host("north", "south")
+    await south.train()
+    await south.send(documents.Evaluation(study=south.study, run=0, model=MODEL_DIGEST.hex(), metric=1))
+    south.files["record"], south.has_stopped = record_bytes(5, complete=True), True
+    await south.send(Completion(**reference))
+    assert south.rounds == {"north": [1]}
+    assert {site: item.metric for site, item in run_at(south, "north").evaluations.items()} == {IDS["west"]: 0.5}
 
 
 @attack

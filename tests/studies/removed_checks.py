@@ -92,7 +92,7 @@ REMOVED_CHECKS = {
         (gate.objection_to_computing, " or study.refusals", ""),
     ],
     attacks.ask_for_an_evaluation_during_a_withdrawal: [
-        (collection._evaluate_as_held_out_site, "if objection_to_computing(run.study)", "if False"),
+        (collection._evaluate_best_model, "if objection_to_computing(run.study)", "if False"),
     ],
     attacks.keep_training_after_its_removal: [
         (SiteNetwork.request, "not self.is_in_roster(site)", "False"),

@@ -31,7 +31,7 @@ from swarmp2p.studies import documents
 from swarmp2p.studies.comparison import RunRow, choose_value_kind, compare_runs, summarize_settings
 from swarmp2p.studies.comparison_output import render_comparison_files
 from swarmp2p.studies.metrics import serve_metrics
-from swarmp2p.studies.run_results import Measurement, RunResult, describe_run_deviations
+from swarmp2p.studies.run_results import Measurement, RunResult, read_study_context
 from swarmp2p.studies.site import Site, parse_metrics_address
 from swarmp2p.studies.site_page import SitePage
 from swarmp2p.studies.state import list_studies
@@ -135,9 +135,9 @@ def test_the_folder_of_a_run_knows_that_it_continued_without_a_site(north):
     (folder / "me").mkdir(parents=True)
     StudyRunSettings(str(north.folder), {}, "", 1).save(folder)
     save_command_state(folder / "me" / "attempt.json", {"attempt": attempt})
-    assert describe_run_deviations(folder)[0] == "The run cad/fold=0 continued without west after round 4."
-    assert describe_run_deviations(north.folder) == []
-    assert "It is not known" in describe_run_deviations(folder.rename(north.folder.parent / "moved"))[0]
+    assert read_study_context(folder)[0][0] == "The run cad/fold=0 continued without west after round 4."
+    assert read_study_context(north.folder)[0] == []
+    assert "It is not known" in read_study_context(folder.rename(north.folder.parent / "moved"))[0][0]
 
 
 def test_pages_follow_the_documents_and_escape_the_text_of_other_sites(north):

@@ -38,6 +38,7 @@ def test_promises_hold_when_documents_are_replayed_withheld_and_reordered(play, 
 @pytest.mark.enforces("Every run uses the swarm settings in this document")
 @pytest.mark.enforces("No run has more rounds than this document states")
 @pytest.mark.enforces("Only the study's sites receive anything")
+@pytest.mark.enforces("This site trains in no run")
 @pytest.mark.enforces("After a withdrawal, this site sends no update")
 @pytest.mark.parametrize("attack", attacks.ATTACKS)
 def test_promises_hold_under_attack(play, caplog, attack):

@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from swarmp2p.common.files import parse_toml, read_toml
+from swarmp2p.common.project_dir import STUDIES_ONLY_HINT
 from swarmp2p.common.terminal import escape_to_single_line
 from swarmp2p.common.toml_output import toml_value
 from swarmp2p.common.urls import url_contains_secret
@@ -25,6 +26,7 @@ from swarmp2p.control.terms.manifest_schema import MANIFEST_SCHEMA, REQUIRED_KEY
 from swarmp2p.control.terms.rpc_override import resolve_rpc_endpoints
 from swarmp2p.core.config import Knobs
 from swarmp2p.core.errors import ConfigError
+from swarmp2p.core.types import NO_ADDRESS
 
 MAX_MANIFEST_LENGTH = 128 << 10
 """The most characters in a manifest from another site. One with 64 founders and full lists has about half as many."""
@@ -82,6 +84,8 @@ def load_manifest(path: str | Path) -> Manifest:
         _read_manifest_field_values(Path(path), _USE_DEPLOYED_MANIFEST_HINT), str(path)
     )
     require_all_founders_signed(manifest, str(path))
+    if manifest.contract == NO_ADDRESS:
+        raise ConfigError(f"{path} belongs to a consortium that trains only in studies.", STUDIES_ONLY_HINT)
     return replace(manifest, rpc=resolve_rpc_endpoints(manifest.rpc))
 
 

@@ -18,6 +18,8 @@ if "fold" in params():  # A study can set `fold` and `folds` for cross-validatio
     folds = np.array_split(rows, params().get("folds", 5))
     test_rows = folds.pop(params()["fold"])
     train_rows = np.concatenate(folds)
+if params().get("validation_site"):  # Such a site of a study never trains, so all of its rows are test data.
+    test_rows = rows
 
 
 def encode(frame: pd.DataFrame) -> pd.DataFrame:

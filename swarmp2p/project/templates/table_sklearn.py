@@ -20,6 +20,8 @@ if "fold" in params():  # A study can set `fold` and `folds` for cross-validatio
     folds = [*KFold(params().get("folds", 5), shuffle=True, random_state=0).split(patients)]
     x, x_test = (patients.iloc[rows].copy() for rows in folds[params()["fold"]])
     y, y_test = x.pop("LABEL"), x_test.pop("LABEL")
+if params().get("validation_site"):  # Such a site of a study never trains, so all of its rows are test data.
+    x_test, y_test = patients.drop(columns="LABEL"), patients["LABEL"]
 is_classification = y.dtype == "category"
 
 # YOUR MODEL. Numeric columns are imputed and scaled with the mean and standard deviation of all members' data.

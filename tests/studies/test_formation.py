@@ -1,0 +1,73 @@
+"""A consortium without a first swarm admits exactly the partners that its founder has named."""
+
+import pytest
+import trio
+import trio.testing
+
+from swarmp2p.core.errors import ConfigError, MessageRefused
+from swarmp2p.project.invitation_ticket import ticket_possession_hmac
+from swarmp2p.project.open import SwarmFoundingCommandOptions
+from swarmp2p.studies.context import ServiceContext
+from swarmp2p.studies.formation import admit_founding_partners, create_consortium, issue_founding_tickets
+from swarmp2p.studies.roster_tickets import redeem_ticket
+from tests.cli.in_process import swarmp2p
+from tests.studies.site_folders import IDS, KEYS, make_sites
+
+
+@pytest.fixture
+def folder(tmp_path):
+    assert swarmp2p(tmp_path, "new", "heart", "--for", "numpy") == 0
+    return tmp_path / "heart"
+
+
+def open_with(folder, *partners, renew=()):
+    store = create_consortium(folder, SwarmFoundingCommandOptions(partners, renew=renew))
+    return store, issue_founding_tickets(store.site, [("north.example", 443)], renew)
+
+
+def present(store, ticket, name):
+    redeem_ticket(store, IDS[name], ticket_possession_hmac(ticket.secret, KEYS[name].address))
+
+
+async def admitted_sites(store):
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(admit_founding_partners, ServiceContext(store, nursery, str))
+        await trio.testing.wait_all_tasks_blocked()
+        nursery.cancel_scope.cancel()
+    return store.roster.sites.keys() - {store.site.id}
+
+
+def test_admission_waits_for_all_partners_and_survives_a_restart(folder):
+    store, tickets = open_with(folder, "south", "west")
+    present(store, tickets["south"], "south")
+    assert not trio.run(admitted_sites, store)
+    store, again = open_with(folder)
+    assert again == {"west": tickets["west"]}
+    present(store, tickets["west"], "west")
+    assert trio.run(admitted_sites, store) == {IDS["south"], IDS["west"]}
+    with pytest.raises(ConfigError, match="invite --ticket NAME --consortium"):
+        open_with(folder, "south", "west", "east")
+
+
+def test_renewed_and_dropped_tickets_admit_nobody(folder):
+    store, tickets = open_with(folder, "south", "west")
+    present(store, tickets["south"], "east")
+    store, renewed = open_with(folder, "south", renew=["south"])
+    with pytest.raises(MessageRefused, match="does not know this ticket"):
+        present(store, tickets["west"], "west")
+    present(store, renewed["south"], "south")
+    assert trio.run(admitted_sites, store) == {IDS["south"]}
+
+
+def test_an_existing_swarm_is_not_replaced(tmp_path):
+    with pytest.raises(ConfigError, match="already belongs to a consortium"):
+        open_with(make_sites(tmp_path)["north"].path, "east")
+
+
+def test_options_and_commands_of_a_swarm_are_refused(folder, capsys):
+    assert swarmp2p(folder, "open", "south", "--consortium", "--tell", "nothing") == 2
+    assert not (folder / "swarm.toml").exists()
+    open_with(folder, "south")
+    for command in ("run", "status"):
+        assert swarmp2p(folder, command) == 1
+        assert "trains only in studies" in capsys.readouterr().err
