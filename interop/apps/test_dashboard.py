@@ -21,6 +21,7 @@ from urllib.parse import urlsplit
 import pytest
 
 from interop.support.browser import Browser, needs_chromium, open_browser
+from swarmp2p.dataplane.content.unixfs import cid_text
 from swarmp2p.reporting.server import serve_dashboard
 from swarmp2p.reporting.state import DashboardState
 from tests.long_runs import long_cases
@@ -212,6 +213,19 @@ def test_learning_curves_are_keyboard_accessible(browser: Browser, told: ToldSwa
         assert len(rows(browser, "#curves-table tbody tr")) == len(told.board().past.lineage()) - 1, (
             "the newest has no report"
         )
+
+
+def test_local_curve_is_drawn_if_members_only_vote(browser: Browser) -> None:
+    told = ToldSwarm(2, 9, stops=True, only_votes=True)
+    metrics = {cid_text(told.model(round_), told.manifest.size): told.metric(round_, 0) for round_ in range(1, 10)}
+    with serve_dashboard(replace(told.board(), own=told.own(0), own_metrics=metrics, balance=10**19)) as url:
+        browser.look(1600)
+        browser.open(url)
+        browser.until(lambda: browser.run("return document.querySelector('#curves svg')"))
+        assert "on your test data" in browser.text("#learning-note")
+        assert "ETH" not in browser.text("#own")
+        save_screenshot(browser, "votes")
+    assert [each for each in browser.complaints() if "ERR_" not in each] == []
 
 
 def test_page_reports_an_unreachable_chain_and_recovers(browser: Browser, told: ToldSwarm) -> None:

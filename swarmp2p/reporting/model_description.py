@@ -128,13 +128,14 @@ class ModelDescription:
         if [*map(len, self.coefficients)] != [len(terms)] * len(head):
             return None
         rows = [
-            [(term, ""), *((f"{value:.3g}".replace("-", "−"), "") for value in values)]
+            [(term, ""), *((_format_coefficient(term, value), "") for value in values)]
             for term, *values in zip(terms, *self.coefficients, strict=True)
         ]
         note = (
             "The coefficients apply after the training script's preprocessing, so a standardized predictor or outcome is "
             "in standard deviations. Compare a category with the others of its column. The values come from gradient "
-            "descent and may be penalized, so they do not estimate effects."
+            "descent and may be penalized, so they do not estimate effects. A rare category's coefficient can "
+            "hint at the outcomes of its few cases, so check for such categories before you publish this table."
         )
         return DisplayTable("Coefficients", note, ["term", *head], rows)
 
@@ -164,6 +165,11 @@ class ModelDescription:
 
     def _names(self, key: str) -> list[str]:
         return [] if self.schema is None else parse_json_string_list(self.schema.metadata.get(key, "")) or []
+
+
+def _format_coefficient(term: str, value: float) -> str:
+    """Give a category only two decimals, because an exact zero would show that no site has a case of it."""
+    return format(value, "z.2f" if " = " in term else "z.3g").replace("-", "−")
 
 
 def _list_or_count(names: Iterable[str], plural: str) -> str:

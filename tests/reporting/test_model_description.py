@@ -35,7 +35,7 @@ def describe(folder, *, is_best=True, **terms):
     (folder / "program/train.py").write_bytes(SCRIPT)
     (folder / "program/data.toml").write_text(DICTIONARY)
     weights = WeightsWithMetadata(
-        {"coef_": np.array([[0.5, -0.25, 0.75]]), "intercept_": np.array([2.0])},
+        {"coef_": np.array([[0.5, -0.25, 0.001]]), "intercept_": np.array([2.0])},
         columns=["pipeline__age", "onehotencoder__sex_F", "onehotencoder__sex_M"],
         classes=["no", "yes"],
     )
@@ -57,7 +57,7 @@ def test_pipeline_inputs_are_described_as_in_the_dictionary(tmp_path):
         "intercept": "2",
         "age": "0.5",
         "sex = F": "−0.25",
-        "sex = M": "0.75",
+        "sex = M": "0.00",
     }
 
 
