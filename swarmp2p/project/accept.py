@@ -51,8 +51,10 @@ from swarmp2p.control.terms.summary import review as describe_terms
 from swarmp2p.core.errors import ChainUnreachable, ConfigError, InvitationRefused, PeerUnreachable
 from swarmp2p.core.types import Address
 from swarmp2p.dataplane.relay.rpc_proxy import MEMBERS_ONLY_ERROR_TEXT
+from swarmp2p.project.event_log import record_command, record_event
 from swarmp2p.project.invitation_ticket import InvitationTicket, address_set_fingerprint
 from swarmp2p.project.invitation_ticket_client import TicketClient
+from swarmp2p.project.known_messages import find_known_phrases
 from swarmp2p.project.node_settings import DEFAULT_TEST_RESULT_SHARING_LEVEL, INVITATION_FILE, NodeSettings
 from swarmp2p.project.offered_terms import CONTACT_INVITER_HINT
 from swarmp2p.project.party_contacts import MEMBER_CONTACTS_FILE
@@ -187,7 +189,7 @@ def review_and_join_swarm(
         ReviewChanged: If what the inviter proposes differs from what was reviewed.
         SwarmError: If a check fails, or the review is not approved.
     """
-    with Home.open(runner.home) as home:
+    with Home.open(runner.home) as home, record_command(home.path):
         settings = NodeSettings.load(home.path)
         is_new = not settings.default_port and not (runner.folder / COMPLIANCE_REVIEW_FILE).exists()
         settings = settings.with_addresses(listen, announce).with_sharing(
@@ -300,6 +302,7 @@ class _SwarmJoinSession:
 
     async def _show_notice_and_sleep(self, notice: StatusMessageWithHints) -> None:
         if self._notices.show(notice):
+            record_event(self._home.path, "joining", details=find_known_phrases(*notice))
             self._reviewer.say(format_status_message_with_hints(notice))
             self._poll_interval = INITIAL_POLL_INTERVAL
         await trio.sleep(self._poll_interval)

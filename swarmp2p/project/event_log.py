@@ -24,6 +24,7 @@ _DESCRIPTIONS = {
     "ended": "the command ended",
     "interrupted": "the command was interrupted",
     "failed": "the command failed",
+    "joining": "waiting to join",
     "train": "started training",
     "submitted": "submitted an update",
     "applied": "loaded the merged model",

@@ -52,6 +52,8 @@ KNOWN_PHRASES = (
     "You have approved",
     "You have not joined",
     # This machine
+    "Could not find the swarm manifest",
+    "is not ready for training",
     "is password-protected",
     "is in use",
     "Free up disk space",
