@@ -56,6 +56,9 @@ def test_from_a_csv_file_to_predictions(tmp_path: Path, wheel: Path) -> None:  #
         assert re.search(r"(?s)AUC.*south", founder("sites"))
         founder("report")
         assert "AUC" in next((founder.folder / "report").glob("*.html")).read_text()
+        page = (founder.folder / "report/report.html").read_text()
+        assert all(text in page for text in ("Logistic regression", "Coefficients", "loss by round"))
+        assert "__" not in (founder.folder / "report/table-predictors.csv").read_text()
         check_other_commands(founder)
         assert "Traceback" not in opened.interrupt()
 

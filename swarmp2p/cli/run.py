@@ -347,7 +347,6 @@ def execute_run_command(
     from swarmp2p.control.terms.manifest_file import load_manifest
 
     with create_run_output(log, as_json=as_json, manifest=manifest) as output, unwrapped(), ExitStack() as stack:
-        stack.enter_context(record_command(expand_user(home)))
         terms = load_manifest(manifest)  # Report manifest errors before a learner spends minutes loading its data.
         open_kwargs, node = (
             {name: value for name, value in (peer_options | {"weight": weight}).items() if value not in (None, ())},
@@ -365,6 +364,7 @@ def execute_run_command(
         elif trainer is not None:
             from swarmp2p.project.member_background_tasks import MemberNodeServices
 
+            stack.enter_context(record_command(expand_user(home)))
             node = stack.enter_context(
                 MemberNodeServices(trainer, terms, output.print_message, output.on_script_output)
             )

@@ -12,8 +12,10 @@ from swarmp2p.common.home import Home, key_of
 from swarmp2p.common.project_dir import ProjectDir
 from swarmp2p.control.terms.program_bundle import MAX_SERIALIZED_BUNDLE_BYTES, TrainingScriptBundle
 from swarmp2p.control.terms.summary import describe_privacy_budget
+from swarmp2p.core.errors import PeerUnreachable
 from swarmp2p.peer.options import resolve_evaluation_disclosure
 from swarmp2p.project import accept
+from swarmp2p.project.event_log import describe_recent_events
 from swarmp2p.project.invitation_ticket import current_unix_day
 from swarmp2p.project.node_settings import NodeSettings, load_peer_network_options
 from swarmp2p.project.open import _issue_invitation_tickets
@@ -306,3 +308,19 @@ def test_secure_aggregation_is_described_by_its_smallest_possible_sum(group, sma
     terms = replace(local_draft((bytes(20),), 16, 1, ()), f=1, min_updates=4, rule=f"weighted_mean{group};wire=masked")
     table = "\n".join(privacy_guarantees_section(terms, sandboxed=True, max_weight=1))
     assert f"sums of at least {smallest} updates" in table
+
+
+@pytest.mark.integration
+def test_event_log_says_why_a_partner_could_not_join(inviter, tmp_path, monkeypatch):
+    failures = iter([PeerUnreachable("Could not reach the inviter."), Declined("No.")])
+
+    async def ask(*_, **__):
+        raise next(failures)
+
+    monkeypatch.setattr(accept.TicketClient, "ask", ask)
+    monkeypatch.setattr(accept, "MAX_POLL_INTERVAL", 0.0)
+    with pytest.raises(Declined):
+        inviter.accept(tmp_path / "sued")
+    _, waiting, failed = describe_recent_events(tmp_path / "sued/me")
+    assert waiting.endswith("waiting to join; Could not reach the inviter")
+    assert "the command failed" in failed
