@@ -2,6 +2,7 @@
 
 Each reading runs in a fresh process that has already imported both libraries. The two take turns, and the best of several
 repetitions counts. Both results are compared with each other, so that neither side can win by reading less.
+The first table is also read as Parquet, which must not take longer than reading it as CSV.
 """
 
 import argparse
@@ -33,6 +34,7 @@ class Case:
     used: int
     separator: str = ","
     decimal: str = "."
+    parquet: bool = False
 
     @property
     def numbers(self) -> list[str]:
@@ -41,7 +43,7 @@ class Case:
 
 
 CASES = (
-    Case("1,000,000 rows, 21 columns", 1_000_000, 20, 20),
+    Case("1,000,000 rows, 21 columns", 1_000_000, 20, 20, parquet=True),
     Case("the same with decimal commas", 1_000_000, 20, 20, ";", ","),
     Case("200 rows, 20,000 columns", 200, 19_999, 19_999),
     Case("20,000 rows, 5 of 1,000 columns", 20_000, 999, 4),
@@ -61,6 +63,8 @@ def write(case: Case, folder: Path) -> None:
     with (folder / "table.csv").open("w", encoding="utf-8") as file:
         print(*(f"c{index}" for index in range(case.columns)), "ward", sep=case.separator, file=file)
         file.writelines(f"{lines[index % rows]}\n" for index in range(case.rows))
+    if case.parquet:
+        pd.read_csv(folder / "table.csv").to_parquet(folder / "table.parquet")
     fields = "".join(f'{{ name = "{name}" }},\n' for name in case.numbers)
     label = f'{{ name = "ward", type = "string", categories = {json.dumps(WARDS)} }}'
     (folder / "data.toml").write_text(f'label = "ward"\nfields = [\n{fields}{label}]\n', encoding="utf-8")
@@ -74,8 +78,8 @@ def peak_mib() -> float:
 def measure(reader: str, case: Case, folder: Path) -> tuple[float, float, float, float]:
     """Read the table. Returns CPU seconds, peak MiB, the part of it that reading added, and a checksum of the result."""
     before, start = peak_mib(), time.process_time()
-    if reader == "table":
-        frame = table(folder / "table.csv", folder / "data.toml")
+    if reader != "pandas":
+        frame = table(folder / ("table.parquet" if reader == "parquet" else "table.csv"), folder / "data.toml")
     else:
         frame = pd.read_csv(
             folder / "table.csv",
@@ -91,13 +95,15 @@ def measure(reader: str, case: Case, folder: Path) -> tuple[float, float, float,
 
 def compare(case: Case, repetitions: int) -> dict[str, dict[str, float]]:
     """Return the lowest figures of each reader."""
-    runs: dict[str, list[tuple[float, ...]]] = {"table": [], "pandas": []}
+    runs: dict[str, list[tuple[float, ...]]] = {
+        reader: [] for reader in ["table", "pandas", *["parquet"] * case.parquet]
+    }
     with tempfile.TemporaryDirectory() as folder:
         write(case, Path(folder))
         for reader in [*runs] * repetitions:
             with multiprocessing.get_context("spawn").Pool(1) as pool:
                 runs[reader].append(pool.apply(measure, (reader, case, Path(folder))))
-    np.testing.assert_allclose(runs["table"][0][3], runs["pandas"][0][3], rtol=1e-12)
+    np.testing.assert_allclose([each[0][3] for each in runs.values()], runs["pandas"][0][3], rtol=1e-12)
     names = ("seconds", "peak_mib", "added_mib")
     return {reader: dict(zip(names, np.min(each, axis=0)[:3].tolist(), strict=True)) for reader, each in runs.items()}
 
@@ -120,6 +126,11 @@ def main() -> int:
             f"reading added {ours['added_mib']:.0f} and {theirs['added_mib']:.0f} MiB{' ABOVE THE BOUND' * exceeds}",
             flush=True,
         )
+        if parquet := result.get("parquet"):
+            failed |= (exceeds := parquet["seconds"] > ours["seconds"])
+            print(
+                f"as Parquet: {parquet['seconds']:.2f} s, {parquet['peak_mib']:.0f} MiB{' ABOVE THE BOUND' * exceeds}"
+            )
     if options.json:
         options.json.write_text(json.dumps(results, indent=2), encoding="utf-8")
     return int(failed)

@@ -56,7 +56,7 @@ def test_a_new_folder_learns_its_table(case: str, stack: ExitStack, tmp_path: Pa
     assert (last["included"], next(iter(last["metrics"]))) == (3, metric["name"])
     predicted = load_model(site.folder).predict(tmp_path / "new.csv")
     if task == "regression":  # The noise alone gives 300, and the mean 1,150.
-        assert [*predicted] == ["prediction"]
+        assert [*predicted] == ["prediction", "warning"]
         assert max(last["metrics"]["RMSE"], np.sqrt(np.mean((predicted.prediction - truth) ** 2))) < 400
         return
     assert last["metrics"]["AUC"] > 0.9
@@ -88,9 +88,9 @@ def test_the_released_sklearn_template_predicts(stack: ExitStack, tmp_path: Path
     (site.folder / "program/train.py").write_text(RELEASED_TEMPLATE.read_text())
     site("simulate", "--members", "1", "--rounds", "2", "--export", "best_model.safetensors")
     (site.folder / "data/own.toml").write_text('pressure = { column = "kPa", factor = 7.5 }')
-    (tmp_path / "new.csv").write_text("ward,kPa,age,smokes\nsurgery,20,71,yes\n,,,\ngeneral,,40,no\n")
+    (tmp_path / "new.csv").write_text("ward,kPa,age,smokes,id\nsurgery,20,71,yes,3\n,,,,1\ngeneral,,4,no,2\n")
     (site.folder / "results/kept").write_text("unchanged")
-    site("predict", tmp_path / "new.csv", "--out", "out.csv")
+    said = site("predict", tmp_path / "new.csv", "--out", "out.csv")
     written = pd.read_csv(site.folder / "out.csv")
 
     # This repeats the template's preprocessing from the raw data, without the library.
@@ -98,11 +98,14 @@ def test_the_released_sklearn_template_predicts(stack: ExitStack, tmp_path: Path
 
     train = train_test_split(pd.read_csv(site.folder / "program/made_up.csv"), random_state=0)[0]
     numbers = train.assign(smokes=train.smokes.map({"no": 0, "yes": 1}))[["age", "pressure", "smokes"]].to_numpy(float)
-    scaled = (np.array([[71, 150, 1], [np.nan] * 3, [40, np.nan, 0]]) - np.nanmean(numbers, 0)) / np.nanstd(numbers, 0)
+    scaled = (np.array([[71, 150, 1], [np.nan] * 3, [4, np.nan, 0]]) - np.nanmean(numbers, 0)) / np.nanstd(numbers, 0)
     x = np.hstack([np.nan_to_num(scaled), [[0, 0, 1], [0, 0, 0], [0, 1, 0]]])
     weights = load_file(site.folder / "best_model.safetensors")
     risks = 1 / (1 + np.exp(-x @ weights["coef_"][0] - weights["intercept_"]))
-    assert [*written] == ["prediction", "probability_no", "probability_yes"]
+    assert [*written] == ["prediction", "probability_no", "probability_yes", "id", "warning"]
+    assert [*written.id] == [3, 1, 2]
+    assert [*written.warning.fillna("")] == ["", "all predictors are empty", "age is far below the training data"]
+    assert said.count("WARNING") == 1, said
     np.testing.assert_allclose(written.probability_yes, risks, rtol=1e-9)
     assert [*written.prediction] == ["yes" if risk > 0.5 else "no" for risk in risks]
     assert [path.name for path in (site.folder / "results").iterdir()] == ["kept"]
@@ -149,7 +152,10 @@ def test_a_callback_predicts_in_the_sandbox(stack: ExitStack, tmp_path: Path, mo
     monkeypatch.chdir(folder := with_function(stack, tmp_path, function))
     (tmp_path / "new.csv").rename("data/new.csv")  # The script must not take it for a second training table.
     CliRunner().invoke(predict_command, ["data/new.csv", "--out", "out.csv"], catch_exceptions=False)
-    assert Path("out.csv").read_text() == "prediction,probability_=1+1,probability_b\n" + "'=1+1,0.75,0.25\n" * 200
+    assert (
+        Path("out.csv").read_text()
+        == "prediction,probability_=1+1,probability_b,warning\n" + "'=1+1,0.75,0.25,\n" * 200
+    )
     assert not any(folder.rglob("planted"))
     for out in ("../patients.csv", "best_model.safetensors", "data/out.csv"):
         with pytest.raises(ConfigError, match="Choose another"):

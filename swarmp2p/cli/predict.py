@@ -35,6 +35,12 @@ from swarmp2p.core.errors import ConfigError
     help="Directory that holds your peer's key and state.  [default: me/ in the project folder]",
 )
 @click.option("--name", help="Named regression of the built-in analyses to apply, if there are several.")
+@click.option(
+    "--keep",
+    metavar="COLUMN",
+    multiple=True,
+    help="Input column to copy to the output. Can be repeated.  [default: the patient and record identifiers]",
+)
 @options.sandbox_options
 def predict_command(
     table: Path,
@@ -43,6 +49,7 @@ def predict_command(
     own: Path | None,
     home: Path | None,
     name: str | None,
+    keep: tuple[str, ...],
     unconfined: bool,
     patience: float,
 ) -> None:
@@ -53,6 +60,7 @@ def predict_command(
     sandbox, without training. A built-in regression needs only its predictors, and runs no script.
 
     The output has one row for each input row, in the same order, with the prediction and the probability of each class.
+    The row's identifier follows, and a warning if the row is empty or far from this site's training data.
     """
     from swarmp2p.project.trained_model import load_model
 
@@ -69,6 +77,6 @@ def predict_command(
             f"--out {out} is inside {DATA_DIR}/ or {TRAINING_SCRIPT_DIR}/, which the training script reads.",
             "Choose another directory.",
         )
-    predictions = trained.predict(table, own, name=name)
+    predictions = trained.predict(table, own, name=name, keep=keep)
     predictions = predictions.astype(object).where(predictions.notna(), None)
     write_csv(format_csv(chain([predictions.columns], predictions.itertuples(index=False, name=None))), out)

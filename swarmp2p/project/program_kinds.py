@@ -16,7 +16,7 @@ from swarmp2p.sandbox.dry_run import TrainingScriptRunner
 from swarmp2p.statistics.analyses.program import require_statistics_installed
 
 if TYPE_CHECKING:
-    from pandas import DataFrame
+    from swarmp2p.statistics.analyses.prediction import RegressionPredictor
 
 Sections: TypeAlias = dict[str, list[str]]
 """The lines of a review, by heading."""
@@ -59,10 +59,8 @@ class Script:
         """Return the sentences that follow the path of the best model, with a leading space."""
         return metric_summary
 
-    def predict_without_script(
-        self, model: Path, name: str | None, table: Path, own: Path | None
-    ) -> "DataFrame | None":
-        """Return the predictions for a table, or None if only the script can make them."""
+    def load_builtin_model(self, model: Path, name: str | None) -> "RegressionPredictor | None":
+        """Return a model that predicts without the script, or None if only the script can predict."""
         if name is not None:
             raise ConfigError("Only built-in analyses have named models.", "Omit --name.")
         return None
@@ -83,13 +81,13 @@ class Statistics(Script):
         """Warn against publishing the model."""
         return " It holds exact counts, so do not publish it. Run `swarmp2p report` for the results."
 
-    def predict_without_script(self, model: Path, name: str | None, table: Path, own: Path | None) -> "DataFrame":
-        """Apply a built-in regression."""
+    def load_builtin_model(self, model: Path, name: str | None) -> "RegressionPredictor":
+        """Return the regression `name`, or the only one."""
         require_statistics_installed()
         from swarmp2p.statistics.analyses.learner import read_statistics
-        from swarmp2p.statistics.analyses.prediction import predict_table
+        from swarmp2p.statistics.analyses.prediction import RegressionPredictor
 
-        return predict_table(read_statistics(model), name, table, own)
+        return RegressionPredictor(read_statistics(model), name)
 
 
 class BuiltinStatistics(Statistics):

@@ -2,11 +2,14 @@
 
 import logging
 import os
-from contextlib import closing
+from collections.abc import Sequence
+from contextlib import closing, suppress
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
+
+from numpy.typing import NDArray
 
 from swarmp2p.common.extras import require_package_extra_installed
 from swarmp2p.common.project_dir import (
@@ -22,13 +25,15 @@ from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.control.terms.program_bundle import TrainingScriptBundle
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.ml.merge.tensors import read_schema, require_weights_match_schema
+from swarmp2p.ml.tabular.data_dictionary import DataDictionary, SiteSettings, read_data_dictionary, read_site_settings
 from swarmp2p.project.program_kinds import kind_of
 from swarmp2p.project.program_versions import TrainingScriptStore
 from swarmp2p.sandbox.dry_run import SCRATCH_DIR, TrainingScriptRunner, load_project_swarm_settings
 from swarmp2p.sandbox.host_channel import ScratchDirectory
 from swarmp2p.sandbox.ipc import PREDICTION_INPUT_FILE
-from swarmp2p.sandbox.prediction import MISSING_PREDICT_FUNCTION_HINT, read_predictions
+from swarmp2p.sandbox.prediction import MISSING_PREDICT_FUNCTION_HINT, read_predictions_and_verdicts
 from swarmp2p.sandbox.proxy_learner import SCRIPT_RESPONSE_TIMEOUT
+from swarmp2p.sandbox.script_data import find_project_table
 from swarmp2p.sandbox.untrusted_output import mark_model_error_text_as_untrusted
 
 if TYPE_CHECKING:
@@ -49,17 +54,21 @@ class TrainedModel:
     _terms: Manifest
     _program: TrainingScriptBundle
 
-    def predict(self, table: str | Path, own: str | Path | None = None, *, name: str | None = None) -> "DataFrame":
+    def predict(
+        self, table: str | Path, own: str | Path | None = None, *, name: str | None = None, keep: Sequence[str] = ()
+    ) -> "DataFrame":
         """Predict for each row of a table. Each call starts the training script once, and trains nothing.
 
         Args:
-            table: A CSV file or spreadsheet with the columns of `data.toml`. The label column may be absent.
+            table: A table file with the columns of `data.toml`. The label column may be absent.
             own: The `own.toml` that describes the table. By default it is the one beside the table, or else the site's.
             name: The built-in regression to apply, if the analyses have several. It needs only its own predictors.
+            keep: The columns to copy to the output. By default these are the patient and record identifiers.
 
         Returns:
             One row for each row of the table, in order. The column `prediction` holds the most probable class or the
-            predicted value. A classifier also has a column `probability_CLASS` for each class.
+            predicted value. A classifier also has a column `probability_CLASS` for each class. The kept columns follow.
+            The last column, `warning`, marks rows that are empty or far from this site's training data.
 
         Raises:
             ConfigError: The table does not fit the data dictionary, or the script offers no prediction.
@@ -69,33 +78,60 @@ class TrainedModel:
         if not isinstance(table, str | os.PathLike):
             raise ConfigError(
                 f"Invalid type for `table`: expected a path, got {type(table).__name__}.",
-                "Pass the path of a CSV file or spreadsheet.",
+                "Pass the path of a table file.",
             )
-        from swarmp2p.ml.tabular import dataframe_serialization, reader
+        from swarmp2p.ml.tabular.prediction_table import read_prediction_table
+        from swarmp2p.ml.tabular.training_ranges import compare_with_training
 
-        path, runner = Path(table).expanduser(), self._runner
+        path = Path(table).expanduser()
+        dictionary = self._read_dictionary()
         settings = Path(own) if own else self._find_table_settings(path)
-        if (built_in := kind_of(self._program).predict_without_script(self.path, name, path, settings)) is not None:
-            return built_in
-        with closing(ScratchDirectory(runner.home / SCRATCH_DIR)) as scratch:
-            # The copy is the agreed dictionary even while program/ holds a proposed change.
+        read = partial(read_prediction_table, path, dictionary, settings, [keep] if isinstance(keep, str) else keep)
+        if built_in := kind_of(self._program).load_builtin_model(self.path, name):
+            new = read(built_in.columns)
+            verdicts = compare_with_training(new.rows, self._read_analyzed_tables(dictionary, path))
+            return new.annotate(built_in.predict(new.rows), verdicts)
+        new = read([field for field in dictionary.fields if field.name != dictionary.label])
+        return new.annotate(*self._predict_in_script(new.rows, path))
+
+    def _read_dictionary(self) -> DataDictionary:
+        """Return the agreed dictionary, even while program/ holds a proposed change."""
+        with closing(ScratchDirectory(self._runner.home / SCRATCH_DIR)) as scratch:
             (scratch.path / DATA_DICTIONARY_FILE).write_bytes(self._program.files[DATA_DICTIONARY_FILE])
-            rows = reader.table(path, scratch.path / DATA_DICTIONARY_FILE, settings, labeled=False)
-            dataframe_serialization.write_table_json(rows, scratch.path / PREDICTION_INPUT_FILE)
-            with runner.trial(self._program, self._terms, approved=True) as make_learner:
+            return read_data_dictionary(scratch.path / DATA_DICTIONARY_FILE)
+
+    def _read_analyzed_tables(self, dictionary: DataDictionary, new: Path) -> list["DataFrame"]:
+        """Return the site's table, if it is still readable. A built-in model can predict without it."""
+        from swarmp2p.ml.tabular import reader
+
+        folder = self._runner.folder
+        with suppress(ConfigError), reader.silence_table_read_warnings():
+            path = find_project_table(
+                folder, [each.name for each in folder.own_data if each.resolve() == new.resolve()]
+            )
+            site = read_site_settings(own, dictionary) if (own := reader.find_site_settings(path)) else SiteSettings()
+            return [reader.read_table(path, DataDictionary(dictionary.fields), site)]
+        return []
+
+    def _predict_in_script(self, rows: "DataFrame", path: Path) -> tuple["DataFrame", NDArray[Any]]:
+        from swarmp2p.ml.tabular.dataframe_serialization import write_table_json
+
+        with closing(ScratchDirectory(self._runner.home / SCRATCH_DIR)) as scratch:
+            write_table_json(rows, scratch.path / PREDICTION_INPUT_FILE)
+            with self._runner.trial(self._program, self._terms, approved=True) as make_learner:
                 learner = make_learner(keeps_output=False, new_rows=path.resolve())
                 schema, weights = read_schema(self.path), learner.get_weights()
                 with mark_model_error_text_as_untrusted():
                     require_weights_match_schema(schema, weights)
                 learner.set_weights(self.path)
                 predictions = learner.predict(
-                    scratch.path / PREDICTION_INPUT_FILE, partial(read_predictions, count=len(rows))
+                    scratch.path / PREDICTION_INPUT_FILE, partial(read_predictions_and_verdicts, rows=rows)
                 )
         if predictions is None:
             raise ConfigError(
                 "The training script does not provide a prediction function.", MISSING_PREDICT_FUNCTION_HINT
             )
-        return rows[[]].assign(**predictions)
+        return predictions
 
     def _find_table_settings(self, table: Path) -> Path | None:
         """Return the site-specific data settings file (`own.toml`) next to the data file `table`, or else the one in

@@ -27,6 +27,7 @@ PredictFunction: TypeAlias = Callable[[Any], Any]
 
 PREDICTION_COLUMN, PROBABILITY_COLUMN_PREFIX = "prediction", "probability_"
 """The name of the first output column, and the prefix of the others."""
+_VERDICTS_TENSOR = "verdicts"
 MISSING_PREDICT_FUNCTION_HINT = (
     "Pass predict=FUNCTION to take_part() or to the callback. See docs/guides/results/export-and-publish.md."
 )
@@ -52,8 +53,10 @@ def handle_prediction_request(
     if predict is None:
         return Predictions()
     from swarmp2p.ml.tabular.dataframe_serialization import read_table_json
+    from swarmp2p.ml.tabular.training_ranges import compare_with_training
 
     table = read_table_json(rows)
+    verdicts = compare_with_training(table, tables)  # The script's function may change the table.
     result = predict(table)
     values = np.asarray(result.detach().cpu().double() if hasattr(result, "detach") else result)
     is_column = values.shape[1:] == (1,)
@@ -72,7 +75,7 @@ def handle_prediction_request(
     elif values.dtype.kind != "f":
         names, values = np.unique(values.astype(str), return_inverse=True)
         classes = names.tolist()
-    write_weights({PREDICTION_COLUMN: values.astype(np.float64)}, output)
+    write_weights({PREDICTION_COLUMN: values.astype(np.float64), _VERDICTS_TENSOR: verdicts}, output)
     return Predictions(classes)
 
 
@@ -131,6 +134,19 @@ def read_predictions(classes: list[str] | None, file: Path, count: int) -> dict[
         )
     probabilities = {PROBABILITY_COLUMN_PREFIX + name: values[:, index] for index, name in enumerate(classes)}
     return {PREDICTION_COLUMN: names[values.argmax(axis=1)], **probabilities}
+
+
+def read_predictions_and_verdicts(
+    classes: list[str] | None, file: Path, rows: "DataFrame"
+) -> tuple["DataFrame", NDArray[Any]]:
+    """Validate a script's output like `read_predictions`, and also return its result of `compare_with_training`."""
+    from swarmp2p.ml.tabular.training_ranges import UNCHECKED, VERDICTS
+
+    predictions = rows[[]].assign(**read_predictions(classes, file, len(rows)))
+    verdicts = np.array(read_weights(file).get(_VERDICTS_TENSOR, np.full(rows.shape, UNCHECKED)))
+    if verdicts.shape != rows.shape or not np.isin(verdicts, VERDICTS).all():
+        raise ValueError("the comparison of the rows with the training data is invalid")
+    return predictions, verdicts
 
 
 def _are_valid_class_label_names(names: list[str]) -> bool:

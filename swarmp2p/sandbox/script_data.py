@@ -43,8 +43,8 @@ def table(
     rows.
 
     Args:
-        path: A CSV file in any dialect, or a spreadsheet. Defaults to the only table in the project's `data/`
-            directory.
+        path: A CSV, spreadsheet, Parquet, SPSS, Stata or SAS file. Defaults to the only table in the project's
+            `data/` directory.
         dictionary: The data dictionary that all members share. Defaults to the training script's `data.toml`, or the
             one in the current directory.
         own: The file that describes how this table differs from the dictionary. Defaults to `own.toml` beside the
@@ -67,9 +67,11 @@ def table(
         or (DATA_DICTIONARY_FILE if context is None else context.folder / TRAINING_SCRIPT_DIR / DATA_DICTIONARY_FILE)
     )
     path = _find_sole_data_table_file() if path is None else Path(path)
-    frame = reader.table(path, dictionary_path, own, labeled=labeled)
     if labeled and context is not None and "new_rows" in context.peer_settings:
-        context.tables.append(frame.copy())
+        with reader.silence_table_read_warnings():  # They would seem to concern the rows to predict for.
+            context.tables.append(reader.table(path, dictionary_path, own))
+        return context.tables[-1].copy()
+    frame = reader.table(path, dictionary_path, own, labeled=labeled)
     if not labeled or context is None or not context.peer_settings.get("part"):
         return frame
     label = read_data_dictionary(dictionary_path).label
@@ -122,7 +124,7 @@ def find_project_table(folder: ProjectDir, ignored: Collection[str] = ()) -> Pat
         description = f"{len(tables)} files: {', '.join(path.name for path in tables):.200}" if tables else "none"
         raise ConfigError(
             f"Expected one data table in {DATA_DIR}/, but found {description}.",
-            "Keep exactly one CSV file or spreadsheet in that directory, or pass a file path to table().",
+            "Keep exactly one table file in that directory, or pass a file path to table().",
         )
     return Path(DATA_DIR, tables[0].name) if folder.path == Path.cwd() else tables[0]
 

@@ -11,7 +11,11 @@ from swarmp2p.common.extras import install_command
 from swarmp2p.common.files import require_safe_output_path
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.ml.detail_summary import describe_bad_calibration
-from swarmp2p.ml.merge.tensors import write_weights_with_framework_metadata
+from swarmp2p.ml.merge.tensors import (
+    MODEL_DESCRIPTION_METADATA_KEYS,
+    WeightsWithMetadata,
+    write_weights_with_framework_metadata,
+)
 from swarmp2p.ml.merge.training_methods import PERSONALIZED_MODEL_METRIC_PREFIX
 from swarmp2p.simulation.data import Metrics
 
@@ -124,6 +128,8 @@ class History:
     """With `leave_one_out`, each member's own metrics for the last model of a swarm that trained without that member."""
     held_out_details: Mapping[str, Any] = field(default_factory=dict)
     """With `leave_one_out`, the detailed results at the held-out members, in the same form as `details`."""
+    model_metadata: Mapping[str, str] = field(default_factory=dict)
+    """The model's header metadata. `save` keeps the entries that describe it, such as its columns and classes."""
 
     def __post_init__(self) -> None:
         # This supports older callers that pass `final` and `interrupted` positionally, without `parts`.
@@ -144,7 +150,11 @@ class History:
         Raises:
             ConfigError: If `path` is not writable, or it holds a key or a manifest.
         """
-        write_weights_with_framework_metadata(self.final, path)
+        weights = WeightsWithMetadata(self.final)
+        weights.metadata |= {
+            key: text for key, text in self.model_metadata.items() if key in MODEL_DESCRIPTION_METADATA_KEYS
+        }
+        write_weights_with_framework_metadata(weights, path)
 
     def to_json(self, path: str | Path | None = None) -> str:
         """Serialize the metrics of the rounds and baselines as JSON. The weights are not included.

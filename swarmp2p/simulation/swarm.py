@@ -679,6 +679,7 @@ def simulate(
                 history.rounds.append(round_)
                 history.final = read_weights(models.head, kind, swarm.terms.weights_schema.by_name())
                 history.final = with_aliases(history.final, swarm.terms.weights_schema)
+                history.model_metadata = swarm.terms.weights_schema.metadata
                 if on_round is not None:
                     on_round(round_)
             if compare:

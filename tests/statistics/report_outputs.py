@@ -12,9 +12,9 @@ from swarmp2p.reporting.tripod import TRIPOD_CREDIT
 
 
 def read_tables(files):
-    """Return the CSV files' cells, without the apostrophes that keep a spreadsheet from reading them as formulas."""
+    """Return the CSV files' cells, with hyphens for minus signs, as on the page."""
     return {
-        name[:-4]: [[cell.removeprefix("'") for cell in row] for row in csv.reader(io.StringIO(text))]
+        name[:-4]: [[cell.replace("\N{MINUS SIGN}", "-") for cell in row] for row in csv.reader(io.StringIO(text))]
         for name, text in files.items()
         if name.endswith(".csv")
     }

@@ -121,8 +121,11 @@ def test_predict_applies_a_named_regression_and_leaves_incomplete_rows_empty(tmp
     run_in_process(*command, "--name", "risk")
     risks = smf.logit("ill ~ stage * np.log(age)", table).fit(disp=0).predict(new)
     np.testing.assert_allclose(pd.read_csv(project / "out.csv").probability_1, risks, rtol=1e-6)
-    assert (project / "out.csv").read_text().splitlines()[2] == ",,"
+    assert (project / "out.csv").read_text().splitlines()[2] == ",,,"
     assert "1 of 3 rows have no prediction" in caplog.text
     run_in_process(*command, "--name", "rate")
     rates = smf.poisson("visits ~ age", table, exposure=table.time).fit(disp=0).predict(new)
     np.testing.assert_allclose(pd.read_csv(project / "out.csv").prediction, rates * new.time, rtol=1e-6)
+    new.assign(age=[50, 999, 70]).to_csv(project / "new.csv", index=False)
+    run_in_process(*command, "--name", "risk")
+    assert [*pd.read_csv(project / "out.csv").warning.fillna("")] == ["", "age is far above the training data", ""]

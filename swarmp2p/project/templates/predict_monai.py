@@ -8,7 +8,9 @@ import numpy as np
 from monai import transforms
 from monai.data import MetaTensor
 from safetensors.torch import load_file
-from train import PREPARE, make_model, predict_probabilities
+from train import PREPARE, check_volume, make_model, predict_probabilities
+
+from swarmp2p import ConfigError
 
 parser = argparse.ArgumentParser(description="Segment a NIfTI volume with the trained model.")
 parser.add_argument("image", type=Path, help="the volume to segment")
@@ -20,6 +22,10 @@ for path in (arguments.image, arguments.model):
         parser.error(f"{path} does not exist.")
 if arguments.out.exists() or not arguments.out.name.endswith((".nii", ".nii.gz")):
     parser.error(f"{arguments.out} must be a new file whose name ends in .nii or .nii.gz.")
+try:
+    check_volume(arguments.image)
+except ConfigError as error:
+    parser.error(str(error))
 
 model = make_model()
 model.load_state_dict(load_file(arguments.model))

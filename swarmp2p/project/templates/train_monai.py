@@ -62,6 +62,21 @@ def write_synthetic_volumes(folder: Path) -> None:
             nibabel.save(nibabel.Nifti1Image(volume, np.diag([*SPACING, 1])), folder / name / f"{number}.nii")
 
 
+def check_volume(path: Path) -> None:
+    """Refuse an image that the model would silently segment as all background."""
+    image = nibabel.load(path)
+    spacing, unit = nibabel.affines.voxel_sizes(image.affine), image.header.get_xyzt_units()[0]
+    if unit not in ("mm", "unknown") or not all(1 / 20 <= ratio <= 20 for ratio in spacing / SPACING):
+        raise ConfigError(
+            f"{path} has the voxel size {spacing} (unit: {unit}), but the model works at {SPACING} mm.",
+            "Correct its header, which must give the size in millimeters.",
+        )
+    if invalid := np.count_nonzero(~np.isfinite(image.dataobj)):
+        raise ConfigError(
+            f"{path} has a NaN or infinite value in {invalid} of its voxels.", "Set them to the background's intensity."
+        )
+
+
 def list_cases(folder: Path) -> list[dict[str, Path]]:
     """Return the paths of each image and its label map, after checking that the two belong together."""
     images = sorted(path for path in folder.glob("imagesTr/[!.]*") if path.name.endswith((".nii", ".nii.gz")))
@@ -71,6 +86,7 @@ def list_cases(folder: Path) -> list[dict[str, Path]]:
     for case in cases:
         if not case["label"].exists():
             raise ConfigError(f"{case['label']} is missing.", "Give each image a label map with the same file name.")
+        check_volume(case["image"])
         image, label = nibabel.load(case["image"]), nibabel.load(case["label"])
         if image.shape[:3] != label.shape[:3] or not np.allclose(image.affine, label.affine, atol=0.01):
             raise ConfigError(f"{case['label']} is not aligned with its image.", "Resample it to the image's voxels.")

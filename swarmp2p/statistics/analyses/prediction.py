@@ -1,15 +1,12 @@
 """Predictions of a built-in regression for new rows."""
 
 import logging
-from pathlib import Path
 
 import numpy as np
 import pandas as pd
 from scipy import special
 
 from swarmp2p.core.errors import ConfigError
-from swarmp2p.ml.tabular.data_dictionary import DataDictionary, SiteSettings, read_site_settings
-from swarmp2p.ml.tabular.reader import read_table
 from swarmp2p.statistics.analyses.design import Design
 from swarmp2p.statistics.analyses.formula import read_formula
 from swarmp2p.statistics.analyses.outcome import category_names, find_column, read_values
@@ -21,31 +18,41 @@ from swarmp2p.statistics.survival.fixed_point_sums import FloatArray
 _log = logging.getLogger(__name__)
 
 
-def predict_table(results: StatisticsResults, name: str | None, table: Path, own: Path | None) -> pd.DataFrame:
-    """Apply the regression `name`, or the only one, to a table that needs only the model's predictors.
+class RegressionPredictor:
+    """The regression `name`, or the only one, which needs just its own `columns` to predict.
 
     Raises:
-        ConfigError: If there is no such regression, it has site effects, or the table does not fit the dictionary.
+        ConfigError: If there is no such regression, or it has site effects.
     """
-    model, settings = _choose_regression(results, name)
-    design = Design(read_formula(results.plan, settings, "regression"), "regression", ())
-    site = read_site_settings(own, results.plan.dictionary) if own else SiteSettings()
-    predictor = _compute_linear_predictor(model, design, read_table(table, DataDictionary((*design.columns,)), site))
-    if (gaps := np.isnan(predictor)).any():
-        _log.warning(
-            "%d of %d rows have no prediction, because they lack a predictor or person-time, or have a category that no "
-            "analyzed row had. The first is data row %d.",
-            gaps.sum(),
-            len(gaps),
-            gaps.argmax() + 1,
+
+    def __init__(self, results: StatisticsResults, name: str | None) -> None:
+        self._model, settings = _choose_regression(results, name)
+        self._plan = results.plan
+        self._design = Design(read_formula(results.plan, settings, "regression"), "regression", ())
+        self.columns = [*self._design.columns]
+
+    def predict(self, rows: pd.DataFrame) -> pd.DataFrame:
+        """Return one row of predictions for each of `rows`."""
+        model = self._model
+        predictor = _compute_linear_predictor(model, self._design, rows)
+        if (gaps := np.isnan(predictor)).any():
+            _log.warning(
+                "%d of %d rows have no prediction, because they lack a predictor or person-time, or have a "
+                "category that no analyzed row had. The first is data row %d.",
+                gaps.sum(),
+                len(gaps),
+                gaps.argmax() + 1,
+            )
+        if model.family != "logistic":
+            return pd.DataFrame({"prediction": np.exp(predictor) if model.family == "poisson" else predictor})
+        categories = category_names(find_column(self._plan, model.outcome, "outcome")) or ("0", "1")
+        event, other = (
+            "_or_".join(model.positive),
+            "_or_".join(each for each in categories if each not in model.positive),
         )
-    if model.family != "logistic":
-        return pd.DataFrame({"prediction": np.exp(predictor) if model.family == "poisson" else predictor})
-    categories = category_names(find_column(results.plan, model.outcome, "outcome")) or ("0", "1")
-    event, other = "_or_".join(model.positive), "_or_".join(each for each in categories if each not in model.positive)
-    risk = special.expit(predictor)
-    classes = pd.Series(np.where(risk >= model.threshold, event, other)).mask(gaps)
-    return pd.DataFrame({"prediction": classes, f"probability_{other}": 1 - risk, f"probability_{event}": risk})
+        risk = special.expit(predictor)
+        classes = pd.Series(np.where(risk >= model.threshold, event, other)).mask(gaps)
+        return pd.DataFrame({"prediction": classes, f"probability_{other}": 1 - risk, f"probability_{event}": risk})
 
 
 def _choose_regression(results: StatisticsResults, name: str | None) -> tuple[RegressionResult, RegressionSettings]:

@@ -74,11 +74,16 @@ def write_report(results: StatisticsResults, directory: str | Path, *, exact: bo
 
 
 def _export_table(table: Table) -> dict[str, str]:
-    texts = {f"{table.name}.csv": format_csv([table.head, *table.rows])}
+    texts = {f"{table.name}.csv": format_csv([table.head, *(map(_use_minus_signs, row) for row in table.rows)])}
     if head := [*dict.fromkeys(key for record in table.tidy for key in record)]:
         rows = ([_format_tidy_value(record.get(key)) for key in head] for record in table.tidy)
         texts[f"{table.name}_tidy.csv"] = format_csv([head, *rows])
     return texts
+
+
+def _use_minus_signs(cell: str) -> str:
+    """Keep a spreadsheet from taking "-1.2 (-2.0 to -0.4)" for a formula, without a visible apostrophe."""
+    return re.sub(r"(?<!\w)-(?=\d)", "\N{MINUS SIGN}", cell) if re.match(r"-\d\S* ", cell) else cell
 
 
 def _format_tidy_value(value: str | float | None) -> str | float | None:

@@ -1,0 +1,90 @@
+"""Identifiers and warnings in the output of `predict`."""
+
+import numpy as np
+import pandas as pd
+import pytest
+
+from swarmp2p import ConfigError
+from swarmp2p.ml.tabular.data_dictionary import ColumnDefinition, DataDictionary
+from swarmp2p.ml.tabular.prediction_table import read_prediction_table
+from swarmp2p.ml.tabular.training_ranges import PLAUSIBLE, TOO_HIGH, TOO_LOW, compare_with_training
+from tests.ml.tabular.reader import SUFFIXES, save
+
+
+def patients(count, seed):
+    rng = np.random.default_rng(seed)
+    return pd.DataFrame(
+        {
+            "age": rng.uniform(40, 85, count).round(),
+            "creatinine": rng.lognormal(0, 0.3, count),
+            "cholesterol": rng.normal(240, 50, count) * (rng.random(count) > 0.1),
+            "weight": rng.normal(80, 14, count),
+            "crp": rng.lognormal(1, 1, count).round(1),
+            "rare": (rng.random(count) < 0.002) * 1.0,
+        }
+    )
+
+
+TRAINING = patients(600, 0)
+
+
+def test_hardly_any_patient_of_the_same_population_is_flagged():
+    assert (compare_with_training(patients(10_000, 1), [TRAINING]) != PLAUSIBLE).any(axis=1).mean() < 0.002
+
+
+@pytest.mark.parametrize(
+    ("name", "cells", "verdict"),
+    [
+        ("creatinine", [70], TOO_HIGH),
+        ("cholesterol", [5.2], TOO_LOW),
+        ("age", [999], TOO_HIGH),
+        ("crp", [-9], TOO_LOW),
+        ("weight", [150, 160, 170, 180, 190], TOO_HIGH),
+        ("weight", [150], PLAUSIBLE),
+        ("age", [30, 95, np.nan], PLAUSIBLE),
+    ],
+)
+def test_other_units_and_codes_are_far_from_the_training_data(name, cells, verdict):
+    assert (compare_with_training(pd.DataFrame({name: cells}, dtype=float), [TRAINING]) == verdict).all()
+
+
+def predict(path, keep=(), own=None, tables=(TRAINING,)):
+    dictionary = DataDictionary((ColumnDefinition("age"), ColumnDefinition("creatinine")))
+    new = read_prediction_table(path, dictionary, own, keep, dictionary.fields)
+    assert [*new.rows] == ["age", "creatinine"]
+    return new.annotate(pd.DataFrame({"prediction": new.rows.age}), compare_with_training(new.rows, tables))
+
+
+@pytest.mark.parametrize("suffix", SUFFIXES)
+def test_output_has_identifiers_in_order_with_warnings_and_one_summary(tmp_path, suffix, caplog):
+    rows = {"name": [*"ABC"], "MRN": ["999", "007", "1"], "age": [50, 60, 999], "creatinine": [1, 70, None]}
+    (own := tmp_path / "own.toml").write_text('missingValues = ["999"]')
+    output = predict(save(pd.DataFrame(rows), tmp_path / f"t.{suffix}"), own=own)
+    assert output.to_csv(index=False).splitlines() == [
+        "prediction,MRN,warning",
+        "50.0,999,",
+        "60.0,007,creatinine is far above the training data",
+        ",1,all predictors are empty",
+    ]
+    [summary] = caplog.messages
+    assert "2 of 3 predictions" in summary
+
+
+def test_any_column_can_be_kept(tmp_path, caplog):
+    (path := tmp_path / "t.csv").write_text("bed,age,creatinine,warning\n4b,50,1,\n")
+    assert [*predict(path, ["bed", "age"]).iloc[0]] == [50, "4b", "50", ""]
+    assert not caplog.messages
+    for name, problem in (("room", "no column 'room'"), ("warning", "already has a column")):
+        with pytest.raises(ConfigError, match=problem):
+            predict(path, [name])
+
+
+def test_rows_are_numbered_if_blank_lines_would_misalign_them(tmp_path):
+    (path := tmp_path / "t.csv").write_text("age,creatinine\n50,1\n\n60,1\n")
+    assert [*predict(path).row] == [2, 4]
+
+
+def test_columns_without_training_values_are_reported_as_unchecked(tmp_path, caplog):
+    (path := tmp_path / "t.csv").write_text("age,creatinine\n50,70\n")
+    assert [*predict(path, tables=[TRAINING.assign(creatinine=np.nan)]).warning] == [""]
+    assert "Check the units of creatinine yourself" in caplog.text
