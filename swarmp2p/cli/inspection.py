@@ -24,9 +24,10 @@ from swarmp2p.cli.signing import check_optional_home_directory, print_result, pr
 from swarmp2p.cli.study_results import find_site_page
 from swarmp2p.common.extras import require_package_extra_installed
 from swarmp2p.common.files import expand_user
+from swarmp2p.common.home import RECORD_FOLDER
 from swarmp2p.common.job_status import read_job_status
 from swarmp2p.common.platform_support import describe_missing_c_extensions
-from swarmp2p.common.project_dir import ProjectDir, read_dashboard_status_messages
+from swarmp2p.common.project_dir import STUDIES_DIR, ProjectDir, read_dashboard_status_messages
 from swarmp2p.core.errors import ChainUnreachable, ConfigError, SwarmError, SwarmWaiting
 from swarmp2p.dataplane.content.unixfs import cid, hash_file
 
@@ -178,7 +179,13 @@ def _run_checks(
     folder = ProjectDir.detect(manifest.parent)
     if folder is None and (ranks, launcher) != (None, None):
         raise click.UsageError("--ranks and --launcher work only in a project folder, which has a training script.")
-    if folder is None or manifest.exists():
+    if folder is None and (home / STUDIES_DIR).is_dir() and not (home / RECORD_FOLDER).is_dir():
+        from swarmp2p.studies.site import Site
+        from swarmp2p.studies.site_checks import check_site
+
+        for finding in check_site(Site.open(manifest.parent), sandboxed=not unconfined):
+            report(finding)
+    elif folder is None or manifest.exists():
         trio.run(run_health_checks, load_manifest(options.require_manifest(manifest)), home, report)
     if manifest.exists() and ((home / VALIDATOR_DIR).exists() or NodeSettings.load(home).genesis):
         from swarmp2p.cli.run_validator import check_validator

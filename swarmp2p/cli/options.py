@@ -18,6 +18,7 @@ from swarmp2p.common.project_dir import (
     ACCEPTED_MEMBERSHIP_OFFER_FILE,
     MANIFEST_FILE,
     PEER_HOME_DIR,
+    STUDIES_DIR,
     TRAINING_SCRIPT_DIR,
     TRAINING_SCRIPT_FILE,
     ProjectDir,
@@ -218,6 +219,7 @@ def _choose_peer_home_dir(home: Path) -> Path:
     directory = Path(ctx.params.get("manifest") or MANIFEST_FILE).parent
     is_project = (
         ProjectDir.detect(directory) is not None
+        or (directory / PEER_HOME_DIR / STUDIES_DIR).is_dir()
         or (directory / PEER_HOME_DIR / ACCEPTED_MEMBERSHIP_OFFER_FILE).exists()
     )  # `accept` may not have reached anyone yet.
     source = ctx.get_parameter_source("home")

@@ -71,3 +71,10 @@ def test_options_and_commands_of_a_swarm_are_refused(folder, capsys):
     for command in ("run", "status"):
         assert swarmp2p(folder, command) == 1
         assert "trains only in studies" in capsys.readouterr().err
+
+
+def test_check_asks_for_the_service_instead_of_a_blockchain(folder, capsys):
+    open_with(folder, "south")
+    assert swarmp2p(folder, "check", "--no-sandbox", "--bundle", "help.txt") == 1
+    assert "Start it with `swarmp2p serve`" in capsys.readouterr().out
+    assert "FAIL service" in (folder / "help.txt").read_text()
