@@ -251,7 +251,7 @@ def wait_command(name: str) -> None:
     from swarmp2p.studies.commands import wait_for_proposal, wait_for_results
     from swarmp2p.studies.overview import summarize_study
 
-    wait_for_results(study := wait_for_proposal(open_store(), name))
+    wait_for_results(study := wait_for_proposal(open_store(), name), lambda text: echo(f"{name}: {text}", err=True))
     echo(f"{name}: {summarize_study(study, None)}")
     if not all(run.finished for run in study.runs):
         click.get_current_context().exit(1)

@@ -6,7 +6,7 @@ from swarmp2p.project.markdown import escape_plain_text, join_paragraphs
 
 def offer_validators(sites: int, how: str) -> str:
     """Suggest validators to a group of `sites` if the program is installed. `how` says what to do."""
-    if find_program() is None:
+    if sites < 2 or find_program() is None:
         return ""
     if sites >= MIN_VALIDATORS:
         return f"Recommended: {how}, so that all {sites} sites run the blockchain and it survives the loss of any one."

@@ -48,6 +48,7 @@ from swarmp2p.studies.documents import (
     parse_document,
 )
 from swarmp2p.studies.gate import suspend_approvals_after_restore
+from swarmp2p.studies.overview import summarize_study
 from swarmp2p.studies.privacy_budget import carry_over_spending, choose_ledger, require_allowed_epsilon
 from swarmp2p.studies.program_kinds import kind_of
 from swarmp2p.studies.review import build_study_review
@@ -108,7 +109,7 @@ def wait_for_proposal(store: DocumentStore, name: str) -> StudyState:
     return find_study(store, name)
 
 
-def wait_for_results(study: StudyState) -> None:
+def wait_for_results(study: StudyState, report: Callable[[str], None] = lambda progress: None) -> None:
     """Block until no run of a study can start any more, and this site has stored the results of the finished ones.
 
     Raises:
@@ -124,9 +125,13 @@ def wait_for_results(study: StudyState) -> None:
         status = read_service_status(study.store.site) if run.finished and not study.refusals else None
         return status is not None and not run.pending_evaluations.isdisjoint(status.present)
 
+    shown = ""
     while study.status in ("proposed", "active") or any(map(is_pending, study.runs)):
-        if read_service_status(study.store.site) is None:
+        if (service := read_service_status(study.store.site)) is None:
             raise ConfigError("This site's service is not running.", "Start it with `swarmp2p serve`.")
+        progress = "collecting the results" if study.status == "finished" else summarize_study(study, service)
+        if progress != shown:
+            report(shown := progress)
         time.sleep(_POLL_INTERVAL)
         study.store.refresh()
 
