@@ -155,9 +155,10 @@ def check_signed_zeros(rule: Rule) -> None:
 
     files = [zeros(update, member) for member in range(TEST_MEMBER_COUNT)]
     merged = _merge_updates_to_bytes(rule, model, files, [zeros(model, number) for number in range(rule.heads)])
-    assert merged == model.head + bytes(model.size - len(model.head)), (
-        "Merging positive and negative zeros must produce +0"
-    )
+    weights = rule.weights_schema(model).by_name()
+    for tensor in model.tensors:
+        if tensor.dtype in FLOATS or tensor.name in weights:  # A rule may count its steps in an integer tensor.
+            assert not any(merged[tensor.start : tensor.stop]), "Merging positive and negative zeros must produce +0"
 
 
 def _periodic_noise_file(schema: ModelFileSchema, member: int) -> bytes:

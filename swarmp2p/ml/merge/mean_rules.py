@@ -187,6 +187,14 @@ class AdaptiveServerOptimizer(Rule):
         overwritten.
         """
 
+    def initial_second_moment(self) -> float:
+        """Return the value of v in the initial model."""
+        return self.number("tau") * self.number("tau")
+
+    def step_size(self, merge: RoundMerge) -> float:
+        """Return the learning rate for one merge."""
+        return self.number("rate")
+
     # Model tensors
 
     def model_schema(self, weights: ModelFileSchema) -> ModelFileSchema:
@@ -210,8 +218,7 @@ class AdaptiveServerOptimizer(Rule):
         # A model that was merged by an adaptive rule already contains its moments.
         if not role or tensor.name in tensors_by_name(weights):
             return False
-        tau = self.number("tau")
-        value = 0.0 if role == FIRST_MOMENT_TENSOR_SUFFIX else tau * tau
+        value = 0.0 if role == FIRST_MOMENT_TENSOR_SUFFIX else self.initial_second_moment()
         for piece in element_block_slices((tensor.stop - tensor.start) // ITEM_SIZE_BY_DTYPE[tensor.dtype]):
             out.write(np.full(piece.stop - piece.start, value, MEAN_KERNELS_BY_DTYPE[tensor.dtype][0]).data)
         return True
@@ -239,11 +246,11 @@ class AdaptiveServerOptimizer(Rule):
         if run.dtype not in FLOATS:
             super().run(merge, run, out)
             return
-        position = 0
+        position, rate = 0, self.step_size(merge)
         for part in (
             piece for run_part in run.parts for piece in self._split_at_chunk_boundaries(merge.inputs.schema, run_part)
         ):
-            self._merge_part(merge, part, out[position : position + part.count])
+            self._merge_part(merge, part, rate, out[position : position + part.count])
             position += part.count
 
     def _split_at_chunk_boundaries(
@@ -265,7 +272,7 @@ class AdaptiveServerOptimizer(Rule):
         for start, stop in pairwise(sorted({0, part.count, *(end for end in ends if end < part.count)})):
             yield TensorElementRange(part.tensor, part.first + start, stop - start)
 
-    def _merge_part(self, merge: RoundMerge, part: TensorElementRange, out: TensorElementArray) -> None:
+    def _merge_part(self, merge: RoundMerge, part: TensorElementRange, rate: float, out: TensorElementArray) -> None:
         tensors, (name, role) = tensors_by_name(merge.inputs.schema), _split_moment_suffix(part.tensor.name)
         weights = tensors[name]
         first, second = (
@@ -278,7 +285,7 @@ class AdaptiveServerOptimizer(Rule):
             FedAdam.update_second_moment,
             FedYogi.update_second_moment,
         ):
-            beta1, beta2, rate, tau = map(self.number, ("beta1", "beta2", "rate", "tau"))
+            beta1, beta2, tau = map(self.number, ("beta1", "beta2", "tau"))
             rates = beta1, 1.0 - beta1, beta2, 1.0 - beta2, rate, tau, LIMITS["F32"], MAX_SECOND_MOMENT
             role_index, yogi = (
                 ("", FIRST_MOMENT_TENSOR_SUFFIX, SECOND_MOMENT_TENSOR_SUFFIX).index(role),
@@ -289,11 +296,11 @@ class AdaptiveServerOptimizer(Rule):
             )
             return
         for block, piece in merge.blocks(weights.dtype, updates, heads):
-            result = self._compute_step(block, first[piece], second[piece], role)
+            result = self._compute_step(block, first[piece], second[piece], role, rate)
             narrow(part.tensor.dtype, result, out[piece])
 
     def _compute_step(
-        self, block: Block, first: TensorElementArray, second: TensorElementArray, role: str
+        self, block: Block, first: TensorElementArray, second: TensorElementArray, role: str, rate: float
     ) -> TensorElementArray:
         """Compute one optimizer step for a block of elements, and return the output that `role` selects.
 
@@ -315,7 +322,7 @@ class AdaptiveServerOptimizer(Rule):
             return block.out
         np.sqrt(block.out, out=block.out)
         np.add(block.out, scalar_type(get_parameter("tau")), out=block.out)
-        np.multiply(moment, scalar_type(get_parameter("rate")), out=moment)
+        np.multiply(moment, scalar_type(rate), out=moment)
         np.divide(moment, block.out, out=moment)
         np.add(head, moment, out=block.out)
         limit(block.dtype, block.out)

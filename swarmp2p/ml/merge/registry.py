@@ -12,6 +12,7 @@ from importlib.metadata import EntryPoint, entry_points
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.ml.merge.apply_rules import MODEL_ADOPTION_RULES_BY_NAME as APPLY_RULES
 from swarmp2p.ml.merge.codecs import UPDATE_CODECS_BY_NAME, TopKCodec, latest_codec_version
+from swarmp2p.ml.merge.flower_rules import FlowerFedAdam, FlowerFedYogi
 from swarmp2p.ml.merge.mean_rules import (
     FedAdam,
     FedAdamV1,
@@ -38,6 +39,8 @@ BUILTIN_RULES: Mapping[str, type[Rule]] = {
         FedAvgM,
         FedAdam,
         FedYogi,
+        FlowerFedAdam,
+        FlowerFedYogi,
     )
 }
 """The newest version of each built-in merge rule, by name."""

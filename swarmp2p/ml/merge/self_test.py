@@ -84,6 +84,8 @@ EXPECTED_DIGESTS_WITH_NON_TRAINABLES: dict[str, str] = {
     "weighted_mean/1;down=int8;wire=int8.3": "b2dd47b95ff83ad2e50f09cced322e78",
     "weighted_mean/1;wire=sparse.2": "70c41b6596901287cd40ae7b351cc225",
     "weighted_mean/1;down=sparse;wire=topk": "d0a0cff9aafe45dd0072930971684420",
+    "flower_fedadam/1;beta1=0.9;beta2=0.9999999999;rate=0.01;tau=0.001": "96825ba9bdccd34255099510a2cb471f",
+    "flower_fedyogi/1;beta1=0.9;beta2=0.99;rate=0.01;tau=0.001": "92b7a6973289e8b63a91f1a49e412045",
 }
 """The expected digests, as in `EXPECTED_DIGEST_BY_RULE`, for rules and codecs that treat trainable tensors specially.
 

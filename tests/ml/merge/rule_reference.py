@@ -241,7 +241,7 @@ def merge_others(rule: Rule, dtype: str, inputs: Sequence[bytes], weights: Seque
         return weighted_mean(dtype, inputs[:chosen], [1] * chosen)
     if name == "geometric_median":
         weights = [min(1 + int(share * 2**31), 2**32 - 1) for share in _equal_pulls(weights, parameters)]
-    elif name not in ("weighted_mean", "norm_clipping", "fedavgm", "fedadam", "fedyogi"):
+    elif name.removeprefix("flower_") not in ("weighted_mean", "norm_clipping", "fedavgm", "fedadam", "fedyogi"):
         raise AssertionError(f"Say here what {name} makes of integers.")
     return weighted_mean(dtype, inputs, weights)
 
@@ -250,15 +250,37 @@ def _equal_pulls(weights: Sequence[int], parameters: dict[str, Any]) -> list[flo
     return geometric_shares(Arithmetic("F64"), [[Fraction(0)]] * len(weights), weights, **parameters)
 
 
+def steps_of(model: ModelFileSchema, head: bytes) -> int:
+    return sorted([0, int.from_bytes(tensor_bytes(model, head, ":steps"), "little", signed=True), 2**32])[1]
+
+
+def corrected_rate(steps: int, beta1: float, beta2: float, rate: float, **_: float) -> float:
+    a = Arithmetic("F64")
+
+    def power(base: float, exponent: int) -> Fraction:
+        half = power(base, exponent // 2) if exponent > 1 else Fraction(1)
+        return a.mul(a.mul(half, half), base if exponent % 2 else 1.0)
+
+    first, second = (a.sub(Fraction(1), power(beta, steps + 2)) for beta in (beta1, beta2))
+    return float(a.div(a.mul(a.sqrt(second), rate), first))
+
+
 def merge_with_moments(
-    rule: Rule, dtype: str, inputs: Sequence[bytes], weights: Sequence[int], head: tuple[bytes, bytes, bytes]
+    rule: Rule,
+    dtype: str,
+    inputs: Sequence[bytes],
+    weights: Sequence[int],
+    head: tuple[bytes, bytes, bytes],
+    steps: int | None = None,
 ) -> tuple[bytes, bytes, bytes]:
     """The weights and moments of a model of one float tensor, by FedAdam or FedYogi."""
     a = Arithmetic(dtype)
     before = decode(dtype, head[0]), decode(a.computed, head[1]), decode(a.computed, head[2])
     vectors = [decode(dtype, data) for data in inputs]
-    yogi = rule.id.startswith("fedyogi")
-    made = adaptive(a, vectors, weights, before, yogi, **rule_parameters(rule))
+    parameters = rule_parameters(rule)
+    if steps is not None:
+        parameters["rate"] = corrected_rate(steps, **parameters)
+    made = adaptive(a, vectors, weights, before, "fedyogi" in rule.NAME, **parameters)
     return (
         encode(dtype, [nearest(value, dtype) for value in made[0]]),
         encode(a.computed, made[1]),
@@ -306,6 +328,8 @@ def expected(
     made: dict[str, bytes] = {}
     for tensor in rule.weights_schema(model).tensors:
         made |= _expected_tensor(rule, model, tensor.name, files, weights, heads)
+    if rule.NAME == "flower_fedadam":
+        made[":steps"] = (steps_of(model, heads[0]) + 1).to_bytes(8, "little")
     if "down=" in rule.id:
         made = as_steps(
             rule, model, made, {each.name: tensor_bytes(model, heads[0], each.name) for each in model.tensors}
@@ -336,12 +360,13 @@ def _expected_tensor(
     if dtype not in FORMATS:
         return {name: merge_others(rule, dtype, data, weights)}
     kind = rule.id.partition(";")[0]
-    if kind in ("fedavgm/2", "fedadam/2", "fedyogi/2") and not trained:
+    if kind in ("fedavgm/2", "fedadam/2", "fedyogi/2", "flower_fedadam/1", "flower_fedyogi/1") and not trained:
         return {name: weighted_mean(dtype, data, weights)}
-    if kind.startswith(("fedadam", "fedyogi")):
+    if rule.NAME.endswith(("fedadam", "fedyogi")):
+        steps = steps_of(model, heads[0]) if rule.NAME == "flower_fedadam" else None
         names = (name, f"{name}:m", f"{name}:v")
         weights_and_moments = tuple(tensor_bytes(model, heads[0], each) for each in names)
-        made = merge_with_moments(rule, dtype, data, weights, weights_and_moments)  # type: ignore[arg-type]
+        made = merge_with_moments(rule, dtype, data, weights, weights_and_moments, steps)  # type: ignore[arg-type]
         return dict(zip(names, made, strict=True))
     reads = 2 if kind.startswith("fedavgm") else 1 if kind.startswith("norm_clipping") else 0
     return {name: merge_floats(rule, dtype, data, weights, [tensor_bytes(model, head, name) for head in heads[:reads]])}

@@ -100,9 +100,6 @@ def vectors() -> dict[str, Any]:
             seeds = [seed, seed + 10, seed + 20]
             cases.append(_case(rule_from_draft(text), "in steps", dtype, [1, 2, 3], seeds, shapes=shapes))
             seed += 100
-    for name in BUILTIN_RULES:
-        if name not in FIRST:
-            cases += _plain(name, 100 * len(cases))
     for text in (
         "weighted_mean/1;down=int4;wire=int4.2",
         "fedadam/2;down=int8;wire=int8.3",
@@ -114,6 +111,9 @@ def vectors() -> dict[str, Any]:
             shapes, seed = {"b": [3], "w": [2, 150], "x": [1, 5]}, 100 * len(cases)
             seeds = [seed, seed + 10, seed + 20]
             cases.append(_case(rule_from_draft(text), "one section", dtype, [1, 2, 3], seeds, shapes=shapes))
+    for name in BUILTIN_RULES:
+        if name not in FIRST:
+            cases += _plain(name, 100 * len(cases))
     return {
         "about": "Merge rules of docs/reference/protocol.md, section 8. Models have one tensor w of `count` "
         "elements, or those of "

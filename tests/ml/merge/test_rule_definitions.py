@@ -108,7 +108,7 @@ def test_fedavgm_matches_its_definition() -> None:
         models.append(made)
 
 
-@pytest.mark.parametrize("name", ["fedadam", "fedyogi"])
+@pytest.mark.parametrize("name", ["fedadam", "fedyogi", "flower_fedadam", "flower_fedyogi"])
 def test_fedadam_and_fedyogi_match_their_definitions(name: str) -> None:
     """Only the global model holds the moments. Learners and updates have just the weights."""
     rng = np.random.default_rng(8)
@@ -116,7 +116,8 @@ def test_fedadam_and_fedyogi_match_their_definitions(name: str) -> None:
     weights = canonical_model_file_schema([("a", "F32", (9,)), ("n", "I64", (2,)), ("z", "F64", (4,))])
     model = rule.model_schema(weights)
     assert rule.weights_schema(model) == rule.update_schema(model) == weights
-    assert [tensor.name for tensor in model.tensors] == ["n", "z", "z:m", "z:v", "a", "a:m", "a:v"]
+    counter = [":steps"] * (name == "flower_fedadam")
+    assert [tensor.name for tensor in model.tensors] == [*counter, "n", "z", "z:m", "z:v", "a", "a:m", "a:v"]
     state: dict[str, Any] = {"a": np.zeros(9), "z": np.ones(4)}
     genesis = io.BytesIO()
     genesis.write(model.head)
@@ -126,8 +127,10 @@ def test_fedadam_and_fedyogi_match_their_definitions(name: str) -> None:
                 np.asarray(state.get(tensor.name, np.zeros(2)), MEAN_KERNELS_BY_DTYPE[tensor.dtype][0]).tobytes()
             )
     head = genesis.getvalue()
-    moments = {key: (np.zeros_like(value), np.full_like(value, 1e-4)) for key, value in state.items()}
-    for _ in range(5):
+    second = 0 if name.startswith("flower") else 1e-4
+    moments = {key: (np.zeros_like(value), np.full_like(value, second)) for key, value in state.items()}
+    for round_ in range(1, 6):
+        rate = 0.1 * np.sqrt(1 - 0.9 ** (round_ + 1)) / (1 - 0.7 ** (round_ + 1)) if counter else 0.1
         updates = []
         for _ in range(3):
             sent = {key: value + rng.normal(size=value.shape) for key, value in state.items()} | {"n": np.ones(2)}
@@ -140,9 +143,9 @@ def test_fedadam_and_fedyogi_match_their_definitions(name: str) -> None:
             d = np.average([u[key] for u in updates], axis=0, weights=[1, 1, 2]) - value
             m, v = moments[key]
             m = 0.7 * m + 0.3 * d
-            v = 0.9 * v + 0.1 * d**2 if name == "fedadam" else v - 0.1 * d**2 * np.sign(v - d**2)
+            v = 0.9 * v + 0.1 * d**2 if name.endswith("fedadam") else v - 0.1 * d**2 * np.sign(v - d**2)
             moments[key] = m, v
-            state[key] = value + 0.1 * m / (np.sqrt(v) + 0.01)
+            state[key] = value + rate * m / (np.sqrt(v) + 0.01)
             tensor = model.by_name()[key]
             made = np.frombuffer(head[tensor.start : tensor.stop], MEAN_KERNELS_BY_DTYPE[tensor.dtype][0])
             np.testing.assert_allclose(made, state[key], rtol=1e-4, atol=1e-4)

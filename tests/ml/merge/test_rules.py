@@ -205,8 +205,7 @@ def test_negative_zero_and_numpy_errstate_do_not_affect_the_result(name: str) ->
     def minus(schema: ModelFileSchema, member: int) -> bytes:
         parts = [schema.head]
         for tensor in schema.tensors:
-            item, count = ITEM_SIZE_BY_DTYPE[tensor.dtype], 300
-            data = bytearray(item * count)
+            item, data = ITEM_SIZE_BY_DTYPE[tensor.dtype], bytearray(tensor.stop - tensor.start)
             if not tensor.name.endswith(":v"):
                 data[item - 1 :: item * (1 + member)] = b"\x80" * len(data[item - 1 :: item * (1 + member)])
             parts.append(bytes(data))
@@ -216,7 +215,8 @@ def test_negative_zero_and_numpy_errstate_do_not_affect_the_result(name: str) ->
     heads = [minus(model, number) for number in range(rule.heads)]
     with np.errstate(all="raise"):
         merged = merge_file(rule, model, files, [1, 2, 3, 4], heads)
-    assert merged == model.head + bytes(model.size - len(model.head))
+    step_count = b"\x01" * (name == "flower_fedadam")
+    assert merged == (model.head + step_count).ljust(model.size, b"\0")
 
 
 # ---- limits and invalid input
@@ -231,7 +231,7 @@ def test_updates_at_the_limit_give_finite_models(text: str) -> None:
     def full(schema: ModelFileSchema, sign: float) -> bytes:
         parts = [schema.head]
         for tensor in schema.tensors:
-            top = {"F16": 65504, "I8": 127}.get(tensor.dtype, 9e35)
+            top = {"F16": 65504, "I8": 127, "I64": 2**62}.get(tensor.dtype, 9e35)
             value = np.full((tensor.stop - tensor.start) // ITEM_SIZE_BY_DTYPE[tensor.dtype], sign * top)
             if tensor.dtype == "U8":  # two steps of 7, or of -7
                 parts.append(bytes([0x77 if sign > 0 else 0x99]) * value.size)
