@@ -36,7 +36,7 @@ _OPTIONS = (
     click.option(
         "--ignore-sampling",
         is_flag=True,
-        help="Accept an app that samples its clients, although all members of a swarm take part in each round.",
+        help="Accept an NVIDIA FLARE job that samples its clients, although all members take part in each round.",
     ),
 )
 

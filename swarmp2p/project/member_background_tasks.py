@@ -61,6 +61,7 @@ from swarmp2p.reporting.local_metrics import read_local_metrics, save_local_metr
 from swarmp2p.reporting.member_names import names_file, read_names
 from swarmp2p.sandbox.dry_run import SCRATCH_DIR, TrainingScriptRunner
 from swarmp2p.sandbox.proxy_learner import ScriptStarter, TrainingScriptProxyLearner
+from swarmp2p.sandbox.proxy_learner import round_to_two_significant_digits as round_to_two_significant_digits
 from swarmp2p.sandbox.script_info import read_swarm_progress
 
 _log = logging.getLogger(__name__)
@@ -107,15 +108,6 @@ def run_embedded_chain(home: Path, timeout: float = CHAIN_PORT_RELEASE_TIMEOUT) 
             time.sleep(0.1)
     with chain_process(home / BUILTIN_BLOCKCHAIN_DIR, port):
         yield True
-
-
-def round_to_two_significant_digits(number: int) -> int:
-    """Round a sample count to two significant digits.
-
-    The count is the aggregation weight of a member's update, which the blockchain stores forever. It should not reveal
-    individual records.
-    """
-    return round(number, min(0, 2 - len(str(number))))
 
 
 class MemberNodeServices:
@@ -209,7 +201,7 @@ class MemberNodeServices:
         line.
         """
         learner, baseline_model = self._learner, self._folder / BASELINE_MODEL_FILE
-        weight = learner and (lambda: round_to_two_significant_digits(learner.weight()))
+        weight = learner and learner.weight
         script_options: dict[str, Any] = {
             name: value
             for name, value in {

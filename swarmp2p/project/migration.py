@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Any
 
 from swarmp2p.adapters.migration.settings import AppDescription
+from swarmp2p.adapters.migration.site_files import NODE_CONFIG_FILE
 from swarmp2p.common.child_environment import environment_without_node_secrets
 from swarmp2p.common.extras import require_package_extra_installed
 from swarmp2p.common.project_dir import DATA_DIR, DRAFT_MANIFEST_FILE, TRAINING_SCRIPT_DIR, TRAINING_SCRIPT_FILE
@@ -28,6 +29,16 @@ APP_DIR = f"{TRAINING_SCRIPT_DIR}/app"
 COPIED_SUFFIXES = (".py", ".toml", ".yaml", ".yml", ".md")
 """The kinds of files that are copied. Partners receive all of them, so files that may hold data are left out."""
 ROUND_SECONDS = 60
+HINT_BY_STARTUP_ERROR = {
+    r"(named|from|module) 'flwr[.']": "The installed Flower no longer has that name. Import its replacement instead.",
+    r"ModuleNotFoundError": "Install that package in the same environment as swarmp2p.",
+    r"ImportError": "Install the version of that package that the app was written for.",
+    r"(?s)node_config\[.*KeyError": "Set that key in data/node_config.toml, both in the app's directory and at each site.",
+    r"FileNotFoundError|Connect\w*Error|URLError|OfflineMode": (
+        "The app loads data before it trains. Provide that data on this machine, and later in data/ at every site."
+    ),
+    "": "Check that the app runs on this machine, in the same environment as swarmp2p.",
+}
 
 _DESCRIBE_PROGRAM = """
 import json, pathlib, sys
@@ -46,16 +57,18 @@ class MigratedProject:
     notes: tuple[str, ...]
 
 
-def migrate_flower_app(folder: Path, app: Path, run_config: str, *, ignore_sampling: bool) -> MigratedProject:
+def migrate_flower_app(folder: Path, app: Path, run_config: str, *, ignore_sampling: bool = False) -> MigratedProject:
     """Return the project `folder` for the Flower app in `app`. `run_config` has pairs such as `rounds=5 mode="fast"`.
+
+    `ignore_sampling` has no effect, because sampling only causes a notice.
 
     Raises:
         ConfigError: If Flower is missing, or a swarm cannot run the app.
     """
     require_package_extra_installed("flower", "flwr")
     app, overrides = app.resolve(), parse_run_config(run_config)
-    description = _describe("flower.app", "describe_flower_app", app, [str(app), overrides, ignore_sampling])
-    options = {"run_config": overrides, "ignore_sampling": ignore_sampling}
+    description = _describe("flower.app", "describe_flower_app", app, [str(app), overrides])
+    options = {"run_config": overrides, "compare_instructions": True}
     script = _training_script("flower", "run_flower_app", "Flower app", ["app"], options)
     return _build_project(folder, app, description, script, "flower")
 
@@ -122,7 +135,7 @@ def _describe(module: str, function: str, app: Path, arguments: Sequence[Any]) -
             output = "\n".join(done.stdout.decode(errors="replace").splitlines()[-15:])
             raise ConfigError(
                 f"The app in {app} failed before it started to train:\n{output}\n",
-                "Install its packages in the same environment as swarmp2p, and check that it runs on this machine.",
+                suggest_startup_fix(output),
             )
         document = json.loads(file.read_text(encoding="utf-8"))
     if "problem" in document:
@@ -130,13 +143,19 @@ def _describe(module: str, function: str, app: Path, arguments: Sequence[Any]) -
     return AppDescription(**document)
 
 
+def suggest_startup_fix(output: str) -> str:
+    """Return the hint for the last lines that an app printed before it failed."""
+    return next(hint for pattern, hint in HINT_BY_STARTUP_ERROR.items() if re.search(pattern, output))
+
+
 def _training_script(package: str, function: str, kind: str, path: Sequence[str], options: Mapping[str, Any]) -> str:
     arguments = [" / ".join(["Path(__file__).parent", *map(toml_string, path)])]
     arguments += [f"{name}={value!r}" for name, value in options.items() if value]
+    comment = "# Each update includes a hash of the strategy's training instructions, which the members compare.\n"
     return (
         f'"""Runs the {kind} in app/. It reads data/, writes to results/, and has no network access."""\n\n'
         f"from pathlib import Path\n\nfrom swarmp2p.adapters.{package} import {function}\n\n"
-        f"{function}({', '.join(arguments)})\n"
+        f"{comment if options.get('compare_instructions') else ''}{function}({', '.join(arguments)})\n"
     )
 
 
@@ -200,6 +219,8 @@ def list_app_files(app: Path) -> Iterator[Path]:
 
 
 def _is_copied(path: Path) -> bool:
+    if path == Path(DATA_DIR, NODE_CONFIG_FILE):
+        return False
     return path.suffix in COPIED_SUFFIXES or path.name in ("LICENSE", "NOTICE")
 
 

@@ -389,7 +389,7 @@ def dry_run_script_on_one_batch(
                 "The training script finished without training on any batch.",
                 "Check that the local dataset has enough samples for at least one batch.",
             )
-        samples, trained = learner.weight(), learner.get_weights()
+        samples, trained = learner.exact_weight(), learner.get_weights()
         _require_dp_training_if_promised(learner, terms.epsilon)
         if planned_runs and (demand := learner.privacy_demand) is not None:
             _shared_budget(terms, planned_runs).require_fit(demand, ledger or runner.ledger_name)

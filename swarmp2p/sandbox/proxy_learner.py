@@ -77,6 +77,15 @@ ScriptStarter = Callable[[Path, PrivacyLedgerService, ModelExporter], TrainingSc
 """A function that starts a training script, given a directory for its channel, and returns the channel."""
 
 
+def round_to_two_significant_digits(number: int) -> int:
+    """Round a sample count to two significant digits.
+
+    The count is the aggregation weight of a member's update, which the blockchain stores forever. It should not reveal
+    individual records.
+    """
+    return round(number, min(0, 2 - len(str(number))))
+
+
 class _ScriptCrashError(Exception):
     """An exception for a script that has stopped answering. Its argument is the `ScriptFailure`."""
 
@@ -154,6 +163,10 @@ class TrainingScriptProxyLearner:
         return PartialTrainingResult(trained)
 
     def weight(self) -> int:
+        """Return the aggregation weight of the script's update, which is rounded in swarms and simulations alike."""
+        return round_to_two_significant_digits(self.exact_weight())
+
+    def exact_weight(self) -> int:
         """Ask the training script how much its model update should count in the weighted average, usually its number of
         samples.
         """

@@ -23,7 +23,8 @@ class SwarmInfo:
             `max_rounds + 1`.
         max_rounds: The number of merges after which the swarm stops.
         member: This member's index, counted from 0. In a real swarm, the contract assigns it when the member joins.
-        members: The number of members. It is 1 if the script trains alone.
+        members: The number of members. It is 1 if the script trains alone. Until the first merge, it is at least the
+            number of founders.
         simulated: Whether the script runs under `swarmp2p simulate`, where all members share one `data/` directory.
         address: The address of the swarm's contract, or `None` in a simulation or a test run.
         sync_interval: The number of batches in a round.
@@ -90,6 +91,7 @@ def read_swarm_progress(ctx: "Context") -> SwarmProgress:
     """Return the progress that a real member's node reports to its training script."""
     view, loaded = ctx.view, ctx.learner.loaded_model
     me = view.member(ctx.store.me)
+    expected = 1 if view.merged_rounds else len(ctx.manifest.founders)  # Founders enroll when their nodes start.
     return SwarmProgress(
         view.round,
         view.merged_rounds,
@@ -97,6 +99,6 @@ def read_swarm_progress(ctx: "Context") -> SwarmProgress:
         ctx.interval,
         model_round=None if loaded is None or loaded[0] == view.head else loaded[1],
         member=0 if me is None else me.index,
-        members=max(1, sum(member.status.enrolled for member in view.members)),
+        members=max(1, expected, sum(member.status.enrolled for member in view.members)),
         swarm=f"0x{ctx.manifest.contract.hex()}",
     )

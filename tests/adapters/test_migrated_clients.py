@@ -1,4 +1,4 @@
-"""Migrated clients keep their privacy. Stubs stand in for the frameworks, which `make accept-migration` uses."""
+"""The privacy, arguments and results of migrated clients. Stubs stand in for the frameworks."""
 
 import json
 import os
@@ -19,7 +19,7 @@ from swarmp2p.adapters.migration.rng import private_randomness, seed_from_entrop
 from swarmp2p.simulation.rng import IsolatedRng
 
 CLIENT_SCRIPT = """
-import random, numpy, torch
+import random, sys, numpy, torch
 from nvflare.fuel.data_event.data_bus import DataBus
 
 flare, rounds = DataBus().put_data.call_args.args[1], []
@@ -28,6 +28,7 @@ while flare.is_running():
     rounds.append(task.current_round)
     task.params["model"] += 1
     task.meta = {"rounds": [*rounds], "noise": [random.random(), numpy.random.rand(), torch.rand(4).tolist()]}
+    task.meta["arguments"] = sys.argv[1:]
     flare.send(task)
     flare.log("round", task.current_round, None)
 """
@@ -60,7 +61,7 @@ def run_nvflare_script(monkeypatch, tmp_path):
     for name in ("argv", "path"):
         monkeypatch.setattr(sys, name, [*getattr(sys, name)])
     (tmp_path / "client.py").write_text(CLIENT_SCRIPT)
-    plan = SimpleNamespace(name="job", script=tmp_path / "client.py", arguments=[])
+    plan = SimpleNamespace(name="job", script=tmp_path / "client.py", arguments=["{JOB_ID}/{SITE_NAME}.csv"])
 
     def run(rounds):
         with IsolatedRng(42).activate():
@@ -77,12 +78,12 @@ def run_nvflare_script(monkeypatch, tmp_path):
 
 def test_a_server_apps_seed_does_not_determine_the_client_apps_noise(monkeypatch, tmp_path):
     monkeypatch.setattr("swarmp2p.swarm_info", MagicMock())
-    module = load_with_stubs(monkeypatch, "flower/client.py", ["flwr.app", "flwr.serverapp"], Grid=object)
+    module = load_with_stubs(monkeypatch, "flower/client.py", ["flwr.app", "flwr.common.constant"])
     client = module["LocalClient"](lambda *_: SimpleNamespace(noise=draw(), has_error=lambda: False), {}, {})
 
     def train():
-        with IsolatedRng(42).activate(), client.step(StateSnapshots(tmp_path), 1):
-            return client(None).noise
+        with IsolatedRng(42).activate():
+            return client.call(None, StateSnapshots(tmp_path), 1).noise
 
     assert_all_differ(train(), train())
 
@@ -125,3 +126,25 @@ def test_a_client_script_always_starts_with_round_0(run_nvflare_script, rounds, 
 def test_a_replayed_round_0_reaches_neither_the_model_nor_the_log(run_nvflare_script):
     assert run_nvflare_script([2])[0].params["model"] == 1
     assert json.loads(Path("metrics.jsonl").read_text())["value"] == 2
+
+
+def test_placeholders_in_a_client_scripts_arguments_are_expanded(run_nvflare_script):
+    assert run_nvflare_script([0])[0].meta["arguments"] == ["job/site-1.csv"]
+
+
+@pytest.mark.parametrize(("steps", "weight"), [(37.6, 38), (0.3, 1), (float("inf"), 1), (None, 1), (-2, 1), (7, 7)])
+@pytest.mark.parametrize(("kind", "trained"), [("DIFF", 4), ("FULL", 3)])
+def test_nvflare_results_may_be_partial_with_any_step_count(monkeypatch, caplog, steps, weight, kind, trained):
+    monkeypatch.setattr("swarmp2p.swarm_info", MagicMock())
+    result = SimpleNamespace(params={"a": np.full(1, 3.0)}, params_type=kind, meta={"steps": steps}, metrics={})
+    own = [f"swarmp2p.adapters.nvflare.{name}" for name in ("client_api", "recipes")]
+    module = load_with_stubs(
+        monkeypatch, "nvflare/learner.py", ["nvflare.app_common.abstract.fl_model", *own],
+        ClientScript=lambda *_: SimpleNamespace(train=lambda _: result), ParamsType=SimpleNamespace(DIFF="DIFF"),
+        MetaKey=SimpleNamespace(NUM_STEPS_CURRENT_ROUND="steps"),
+    )  # fmt: skip
+    plan = MagicMock(initial_model={"a": np.ones(1), "b": np.ones(1)}, sends_differences=kind == "FULL", meta={})
+    learner = module["NVFlareLearner"](plan, None)
+    learner.train(1)
+    assert (learner.get_weights(), learner.weight) == ({"a": trained, "b": 1}, weight)
+    assert ("multiply it by 100" in caplog.text) == (steps == 0.3)

@@ -6,13 +6,15 @@ from pathlib import Path
 
 import numpy as np
 import pytest
+from safetensors.numpy import load_file
 
 from swarmp2p import ConfigError
+from swarmp2p.adapters.flower.instructions import HASH_TENSOR, describe_difference, hash_settings
 from swarmp2p.adapters.flower.state import StateSnapshots
 from swarmp2p.adapters.migration.arrays import ModelLayout
 from swarmp2p.adapters.migration.settings import parse_aggregation_weight, require_tested_version, select_metrics
 from swarmp2p.adapters.migration.site_files import link_directory_tree, read_node_config
-from swarmp2p.project.migration import guess_metric, list_app_files, parse_run_config
+from swarmp2p.project.migration import guess_metric, list_app_files, parse_run_config, suggest_startup_fix
 from tests.cli.in_process import swarmp2p
 from tests.docs_support import supported
 
@@ -95,6 +97,35 @@ def test_only_scalars_are_selected_as_metrics():
 def test_an_untested_version_is_refused():
     with pytest.raises(ConfigError, match=r"supports numpy 0\.1 to 0\.9, but version"):
         require_tested_version("numpy", "flower", (0, 1), (0, 9))
+
+
+def test_only_a_newer_version_can_be_allowed_with_a_warning():
+    assert "is tested with numpy 0.9" in require_tested_version("numpy", "flower", (0, 9), (0, 9), allow_newer=True)
+    with pytest.raises(ConfigError, match="supports numpy"):
+        require_tested_version("numpy", "flower", (99, 0), (99, 0), allow_newer=True)
+
+
+def test_the_released_hash_of_instructions_matches_only_the_same_settings():
+    released = load_file(ROOT / "interop/released/flower-instructions/1.safetensors")[HASH_TENSOR]
+    settings = {"config.rate": 0.1 + 0.2, "config.other": [1, True, "text", b"bytes"]}
+    assert np.array_equal(hash_settings(settings), released)
+    assert describe_difference(settings, released + 100) is None
+    assert describe_difference(settings | {"config.rate": 0.31}, released) == "config.rate (here 0.31)"
+    assert describe_difference({"config.rate": 0.3}, released) == "a setting that this member does not have"
+
+
+@pytest.mark.parametrize(
+    ("output", "hint"),
+    [
+        ("ModuleNotFoundError: No module named 'flwr.gone'", "Flower no longer has"),
+        ("ModuleNotFoundError: No module named 'flwr_datasets'", "Install that package"),
+        ("path = context.node_config[name]\nKeyError: 'scans'", "node_config.toml"),
+        ("FileNotFoundError: 'test.csv'", "loads data"),
+        ("ZeroDivisionError", "Check that the app runs"),
+    ],
+)
+def test_the_hint_for_a_failed_start_fits_its_cause(output, hint):
+    assert hint in suggest_startup_fix(output)
 
 
 def test_a_linked_cache_takes_new_files_and_locks(tmp_path):

@@ -1,6 +1,7 @@
 """Flower apps give the same models in a swarm as in Flower's own simulator, or are refused."""
 
 import json
+import re
 import shutil
 from functools import cache
 from pathlib import Path
@@ -8,13 +9,15 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from interop.acceptance.migration.support import APPS, assert_same_model, offline_host, train_with_a_killed_member
+from interop.acceptance.migration.support import APPS, ROOT, assert_same_model, offline_host, train_with_a_killed_member
 from interop.support.cli_runner import edit
 
 APIS = ("message_api", "numpy_client")
 CLIENTS_AND_OPTIONS = {
     "FedAvg": (3, {}),
     "FedAvgM": (3, {"server_momentum": 0.6, "server_learning_rate": 0.9}),
+    "FedAdam": (3, {"tau": 0.001}),
+    "FedYogi": (3, {"eta": 0.1}),
     "FedMedian": (3, {}),
     "FedTrimmedAvg": (4, {"beta": 0.25}),
     "Krum": (4, {}),
@@ -54,11 +57,11 @@ def copy_app(directory, api="message_api"):
     return app
 
 
-def create_project(site, api="message_api", strategy="FedAvg", options=None, *flags, code=0):
+def create_project(site, api="message_api", strategy="FedAvg", options=None, *, code=0):
     options = CLIENTS_AND_OPTIONS[strategy][1] if options is None else options
     app = site.folder / "app" if (site.folder / "app").exists() else copy_app(site.folder, api)
     run_config = f"strategy='{strategy}' options='{json.dumps(options)}'"
-    output = site("new", "project", "--from-flower", app, "--run-config", run_config, *flags, code=code)
+    output = site("new", "project", "--from-flower", app, "--run-config", run_config, code=code)
     if code:
         assert not (site.folder / "project").exists()
     else:
@@ -80,7 +83,7 @@ def test_a_simulation_matches_flower(terminal, tmp_path, flower_result, api, str
     assert_same_rounds(site.folder / "simulated/1", flower_result(api, strategy))
 
 
-@pytest.mark.parametrize("strategy", ["FedAvg", "FedAvgM", "FedMedian"])
+@pytest.mark.parametrize("strategy", ["FedAvg", "FedAvgM", "FedAdam", "FedYogi", "FedMedian"])
 @pytest.mark.parametrize("api", APIS)
 def test_a_swarm_with_a_killed_member_matches_flower(terminal, tmp_path, flower_result, api, strategy):
     expected = flower_result(api, strategy)
@@ -89,34 +92,49 @@ def test_a_swarm_with_a_killed_member_matches_flower(terminal, tmp_path, flower_
     train_with_a_killed_member(founder, partners, [f"partition-id = {i}\nnum-partitions = 3" for i in range(3)])
     assert_same_rounds(founder.folder / "results", expected)
     assert_same_rounds(partners[-1].folder / "results", expected, [4, "final"])
+    if api == "message_api":
+        assert_same_rounds(founder.folder / "results", expected, [f"logged-{round_}" for round_ in (1, 2, 3, 4)])
+
+
+def test_the_guides_recipe_for_old_scripts_matches_start_server(terminal, tmp_path):
+    scripts = shutil.copytree(APPS / "flower_scripts", tmp_path / "scripts")
+    flower = terminal(shutil.copytree(scripts, tmp_path / "flower"))
+    server = flower.start("python", "server.py")
+    server.until("Requesting initial parameters")
+    for command in [*(flower.start("python", "client.py", index) for index in range(3)), server]:
+        command.ends()
+    founder, *partners = (terminal(tmp_path / name) for name in "abc")
+    assert "server.py calls start_server" in founder("new", "project", "--from-flower", scripts, code=1)
+    guide = (ROOT / "docs/guides/training/migrate-from-flower.md").read_text()
+    for name, text in re.findall(r"(?s)```\w+ file=(\S+) in=scripts\n(.*?)```", guide):
+        (scripts / name).write_text(text)
+    founder("new", "project", "--from-flower", scripts)
+    founder.cd("project")
+    train_with_a_killed_member(founder, partners, [f"partition-id = {i}" for i in range(3)])
+    assert_same_rounds(founder.folder / "results", flower.folder, [1, 2, 3, 4])
 
 
 @pytest.mark.parametrize(
     ("api", "strategy", "options", "message"),
     [
-        ("message_api", "FedAdam", {}, "Flower's FedAdam. Unlike the rule fedadam"),
-        ("numpy_client", "FedYogi", {}, "Flower's FedYogi. Unlike the rule fedyogi"),
         ("message_api", "Bulyan", {}, "the same model as Flower's Bulyan"),
         ("message_api", "FedXgbBagging", {}, "the same model as Flower's FedXgbBagging"),
         ("message_api", "MultiKrum", {"num_nodes_to_select": 2}, "Flower's MultiKrum"),
         ("numpy_client", "Krum", {"num_clients_to_keep": 2}, "Flower's MultiKrum"),
         ("message_api", "FedAvgM", {"server_momentum": 1.0}, "FedAvgM(server_momentum=1.0)"),
-        ("message_api", "FedAvg", {"fraction_train": 0.5}, "selects clients with fraction_train=0.5"),
-        ("numpy_client", "FedAvg", {"min_available_clients": 5}, "selects clients with min_available_clients=5"),
     ],
 )
 def test_new_refuses_a_strategy_by_name(terminal, tmp_path, api, strategy, options, message):
     assert message in create_project(terminal(tmp_path), api, strategy, options, code=1)
 
 
-CONFIGURE = "            return super().configure_train(server_round, arrays, config, grid)\n"
-OWN_AGGREGATION = "\n        def aggregate_train(self, server_round, replies):\n            return None, None\n"
+AGGREGATION = "super().aggregate_train(server_round, replies)"
 
 
 @pytest.mark.parametrize(
     ("old", "new", "message"),
     [
-        (CONFIGURE, CONFIGURE + OWN_AGGREGATION, "The strategy Decaying overrides FedAvg.aggregate_train"),
+        (AGGREGATION, "None, None", "Decaying.aggregate_train replaces the built-in aggregation"),
         ("    result = ", "    grid.push_messages([])\n    result = ", "The ServerApp has its own workflow"),
         ("import task", "import missing_package", "No module named 'missing_package'"),
     ],
@@ -134,7 +152,7 @@ def test_new_refuses_an_app_with_its_own_server_logic(terminal, tmp_path, old, n
         ("draft.toml", "", "", ["--apply", "nesterov"], 'the swarm has apply = "nesterov"'),
         ("draft.toml", "", "", ["--sync-interval", "20"], "sync_interval must be 1, not 20"),
         ("draft.toml", '"eval_loss"', '"RMSE"', [], "the app reports only 'eval_loss'"),
-        ("program/app/message_api.py", CONFIGURE, CONFIGURE + OWN_AGGREGATION, [], "overrides FedAvgM.aggregate_train"),
+        ("program/app/message_api.py", "replies)\n", "replies[1:])\n", [], "Decaying.aggregate_train drops or adds"),
         ("program/app/message_api.py", "config, grid)\n", "config, grid)[:1]\n", [], "selects clients in its own way"),
         ("program/app/task.py", "[weight, bias, *(", "[weight.T, bias, *(", [], "The array '0' is of shape (4, 2)"),
     ],
@@ -146,10 +164,10 @@ def test_a_project_that_no_longer_matches_its_app_is_refused(terminal, tmp_path,
     assert message in site("simulate", "--members", 2, *options, code=1)
 
 
-def test_all_members_train_if_sampling_is_ignored(terminal, tmp_path, flower_result):
+def test_all_members_train_despite_sampling(terminal, tmp_path, flower_result):
     site = terminal(tmp_path)
     options = {"fraction_train": 0.1, "fraction_evaluate": 0.5, "min_available_nodes": 50}
-    create_project(site, "message_api", "FedAvg", options, "--ignore-sampling")
+    assert "every member that is online takes part" in create_project(site, "message_api", "FedAvg", options)
     site("simulate", "--members", 3)
     assert_same_rounds(site.folder / "simulated/0", flower_result("message_api", "FedAvg"))
 

@@ -66,6 +66,16 @@ def test_a_swarm_with_a_killed_member_matches_nvflare(terminal, tmp_path, nvflar
         assert_same_model(load_file(site.folder / "results/global_model.safetensors"), expected)
 
 
+def test_a_simulation_expands_site_names_and_rounds_weights_like_a_swarm(terminal, tmp_path):
+    site, app = terminal(tmp_path), shutil.copytree(APPS / "nvflare", tmp_path / "app")
+    edit(app / "job.py", "train_args=args.kind", 'train_args="{SITE_NAME}.csv"')
+    edit(app / "numpy_client.py", "received + change", 'received * 0 + (sys.argv[1] == "site-2.csv")')
+    edit(app / "numpy_client.py", ": len(x)}", ': {"site-1.csv": 104.2, "site-2.csv": 100}[sys.argv[1]]}')
+    create_project(site, "numpy")
+    site("simulate", "--members", 2, "--rounds", 1)
+    assert load_file(site.folder / "simulated/0/global_model.safetensors")["numpy_key"].tolist() == [0.5] * 4
+
+
 FILTER = """from nvflare.app_common.filters import ExcludeVars
 recipe.add_client_output_filter(ExcludeVars("bias"), ["train"])
 recipe.execute("""
@@ -81,6 +91,7 @@ recipe.execute("""
         ("recipe.execute(", CROSS_SITE, "The job adds CrossSiteModelEval to its recipe"),
         ("train_args=args.kind", 'aggregation_weights={"site-1": 2}', "the argument aggregation_weights"),
         ("train_args=args.kind", 'stop_cond="loss < 1"', "the argument stop_cond"),
+        ("train_args=args.kind", 'train_args="{WORKSPACE}/x"', "the placeholder {WORKSPACE}"),
         ("num_clients=args.clients", "num_clients=5", "The job samples min_clients=2 of 5 clients"),
         ("recipe = NumpyFedAvgRecipe(", 'recipe = type("Own", (NumpyFedAvgRecipe,), {})(', "the recipe Own"),
         ("recipe.execute(", "print(", "job.py does not execute a recipe"),

@@ -1,7 +1,7 @@
 """Runs an unchanged Flower app as a member of a swarm (docs/guides/training/migrate-from-flower.md).
 
-Every member runs both the ServerApp and the ClientApp. When the ServerApp starts its strategy, the swarm's rounds take
-the place of Flower's loop. The strategy still configures each round, but the swarm aggregates the models.
+Every member runs both the ServerApp and the ClientApp. The app's strategy runs as it does in Flower, except that its
+built-in aggregation method waits for the model that the swarm has merged.
 """
 
 from swarmp2p.adapters.flower.app import run_flower_app

@@ -1,18 +1,18 @@
-"""The member's ClientApp, and the `Grid` through which the ServerApp reaches it."""
+"""The member's ClientApp."""
 
 import copy
-from collections.abc import Iterable, Iterator, Mapping
-from contextlib import contextmanager
-from types import SimpleNamespace
-from typing import Any, NoReturn
+import logging
+from collections.abc import Mapping
+from typing import Any
 
-from flwr.app import Array, ArrayRecord, ConfigRecord, Context, Message, MetricRecord, RecordDict
-from flwr.serverapp import Grid
+from flwr.app import Array, ArrayRecord, ConfigRecord, Context, Error, Message, MetricRecord, RecordDict
+from flwr.common.constant import ErrorCode
 
 from swarmp2p import ConfigError, swarm_info
 from swarmp2p.adapters.flower.state import Records, StateSnapshots
 from swarmp2p.adapters.migration.rng import private_randomness
 
+_log = logging.getLogger(__name__)
 RUN_ID, SERVER_NODE_ID, FIRST_CLIENT_NODE_ID = 1, 1, 2
 
 
@@ -21,36 +21,43 @@ class LocalClient:
 
     def __init__(self, app: Any, run_config: Mapping[str, Any], node_config: Mapping[str, Any]) -> None:
         self._app, self._run_config, self._site_config = app, run_config, node_config
-        self._context: Context | None = None
+        self._logged_failures = set[str]()
 
-    @contextmanager
-    def step(self, snapshots: StateSnapshots, number: int) -> Iterator[None]:
-        """Allow calls of the ClientApp, which start from the state before step `number`, and save the state afterward."""
-        info, before = swarm_info(), snapshots.load_before(number)
+    def call(self, message: Message, snapshots: StateSnapshots, step: int) -> Message:
+        """Return the ClientApp's reply, starting from the state before `step`, and save the state afterward."""
+        info, before = swarm_info(), snapshots.load_before(step)
         # Simulated members share one dataset. A real member uses all of its data, unless it configures a partition.
         if info.simulated:
             node_config = {**self._site_config, "partition-id": info.member, "num-partitions": info.members}
         else:
             node_config = {"partition-id": 0, "num-partitions": 1, **self._site_config}
-        context = self._context = Context(
-            RUN_ID, FIRST_CLIENT_NODE_ID + info.member, node_config, decode_state(before), dict(self._run_config)
-        )
-        try:
-            yield
-        finally:
-            self._context = None
-        after = encode_state(context.state)
-        snapshots.save(number, None if after == before else after)
-
-    def __call__(self, message: Message) -> Message:
-        """Return the ClientApp's reply to a copy of `message`."""
-        if self._context is None:
-            refuse_own_workflow()
+        context = Context(RUN_ID, own_node_id(), node_config, decode_state(before), dict(self._run_config))
         with private_randomness():
-            reply = self._app(copy.deepcopy(message), self._context)
+            reply = self._app(copy.deepcopy(message), context)
         if reply.has_error():
             raise RuntimeError(f"The ClientApp replied with an error: {reply.error.reason}")
+        after = encode_state(context.state)
+        snapshots.save(step, None if after == before else after)
         return reply
+
+    def evaluate(self, message: Message, snapshots: StateSnapshots, step: int) -> Message:
+        """Call the ClientApp. As in Flower, a failure becomes an error reply and leaves the state unchanged."""
+        try:
+            return self.call(message, snapshots, step)
+        except ConfigError:
+            raise
+        except Exception as error:
+            if (reason := f"{type(error).__name__}: {error}") not in self._logged_failures:
+                self._logged_failures.add(reason)
+                _log.warning(
+                    "The ClientApp's evaluation failed. Training continues without its metrics.", exc_info=True
+                )
+            return Message(Error(ErrorCode.CLIENT_APP_RAISED_EXCEPTION, reason), reply_to=message)
+
+
+def own_node_id() -> int:
+    """Return the ID of this member's node."""
+    return FIRST_CLIENT_NODE_ID + swarm_info().member
 
 
 def encode_state(state: RecordDict) -> Records:
@@ -78,43 +85,12 @@ def decode_state(records: Records) -> RecordDict:
     return state
 
 
-def refuse_own_workflow() -> NoReturn:
-    """Raise the error for a ServerApp that does not train with a strategy."""
-    raise ConfigError(
+def own_workflow_error() -> ConfigError:
+    """Return the error for a ServerApp that does not train with a strategy."""
+    return ConfigError(
         "The ServerApp has its own workflow, such as queries, SecAgg+ or its own training loop. A swarm can run only a "
         "ServerApp that trains with one built-in strategy.",
         "Call strategy.start() once, or return the strategy from server_fn. For secure aggregation, add wire=masked "
-        "to merge.rule in draft.toml instead.",
+        "to merge.rule in draft.toml instead. For survival curves and regressions, "
+        "see `swarmp2p new --for statistics`.",
     )
-
-
-class SwarmGrid(Grid):  # type: ignore[misc]
-    """A grid whose nodes all stand for this member's ClientApp."""
-
-    run = SimpleNamespace(run_id=RUN_ID)
-
-    def __init__(self, client: LocalClient) -> None:
-        self.client = client
-        self.node_count: int | None = None
-        """The number of nodes, or `None` until the ServerApp has started a strategy."""
-
-    def get_node_ids(self) -> Iterable[int]:
-        # A ServerApp may wait for a certain number of nodes before it starts its strategy.
-        return [*range(FIRST_CLIENT_NODE_ID, FIRST_CLIENT_NODE_ID + (self.node_count or 1000))]
-
-    def send_and_receive(self, messages: Iterable[Message], *, timeout: float | None = None) -> Iterable[Message]:
-        return [self.client(message) for message in messages]
-
-    def create_message(
-        self, content: RecordDict, message_type: str, dst_node_id: int, group_id: str, ttl: float | None = None
-    ) -> Message:
-        return Message(content, dst_node_id, message_type, ttl=ttl, group_id=group_id)
-
-    def set_run(self, run: Any) -> None:
-        refuse_own_workflow()
-
-    def push_messages(self, messages: Iterable[Message]) -> Iterable[str]:
-        refuse_own_workflow()
-
-    def pull_messages(self, message_ids: Iterable[str]) -> Iterable[Message]:
-        refuse_own_workflow()

@@ -46,7 +46,12 @@ class Aggregation:
                 f"The app aggregates with {self.source}, but the swarm's aggregation rule is {used}.",
                 f'Set merge.rule = "{self.setting}" in draft.toml, or change the app to match the rule.',
             )
-        if info.rule_parameters["group"] != 1 and self.rule not in ("weighted_mean", "fedavgm"):
+        if info.rule_parameters["group"] != 1 and self.rule not in (
+            "weighted_mean",
+            "fedavgm",
+            "flower_fedadam",
+            "flower_fedyogi",
+        ):
             raise ConfigError(
                 f"{self.source} compares single updates, but the swarm's aggregation rule compares masked groups.",
                 f'Set merge.rule = "{self.setting}" in draft.toml.',
@@ -96,10 +101,15 @@ def write_description(describe: Callable[[], AppDescription], file: Path) -> Non
     file.write_text(json.dumps(document), encoding="utf-8")
 
 
-def require_tested_version(package: str, extra: str, lowest: tuple[int, int], highest: tuple[int, int]) -> None:
+def require_tested_version(
+    package: str, extra: str, lowest: tuple[int, int], highest: tuple[int, int], *, allow_newer: bool = False
+) -> str | None:
     """Check that a framework is installed in a minor version from `lowest` to `highest`.
 
     The adapters rely on the frameworks' aggregation formulas and on some internal names, which any release can change.
+
+    Returns:
+        A warning if `allow_newer` has admitted a version above `highest`.
 
     Raises:
         ConfigError: If the package is missing or has another version.
@@ -109,9 +119,13 @@ def require_tested_version(package: str, extra: str, lowest: tuple[int, int], hi
         version = metadata.version(package)
     except metadata.PackageNotFoundError:
         raise ConfigError(f"The package {package} is not installed.", hint) from None
-    if not lowest <= tuple(map(int, re.findall(r"\d+", version)[:2])) <= highest:
-        supported = " to ".join(f"{major}.{minor}" for major, minor in sorted({lowest, highest}))
+    installed = tuple(map(int, re.findall(r"\d+", version)[:2]))
+    supported = " to ".join(f"{major}.{minor}" for major, minor in sorted({lowest, highest}))
+    if allow_newer and installed > highest:
+        return f"swarmp2p is tested with {package} {supported}, but version {version} is installed."
+    if not lowest <= installed <= highest:
         raise ConfigError(f"swarmp2p supports {package} {supported}, but version {version} is installed.", hint)
+    return None
 
 
 def select_metrics(reported: Mapping[str, Any], name: str) -> dict[str, float] | None:

@@ -94,6 +94,9 @@ class ClientScript:
 
     def __init__(self, plan: JobPlan, site_name: str) -> None:
         self._plan, self._has_trained = plan, False
+        self._arguments = [
+            word.replace("{SITE_NAME}", site_name).replace("{JOB_ID}", plan.name) for word in plan.arguments
+        ]
         self._results = queue.SimpleQueue[FLModel | BaseException | None]()
         """The script's results, followed by its exception or by `None` when it has ended."""
         self._api = SwarmClientAPI(plan, site_name, self._results.put)
@@ -103,7 +106,7 @@ class ClientScript:
 
     def _run(self) -> None:
         script = self._plan.script
-        sys.argv = [str(script), *self._plan.arguments]
+        sys.argv = [str(script), *self._arguments]
         sys.path.insert(0, str(script.parent))
         try:
             runpy.run_path(str(script), run_name="__main__")

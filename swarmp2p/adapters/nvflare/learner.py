@@ -1,8 +1,11 @@
 """The learner whose interval is one round of an NVIDIA FLARE client script."""
 
 import importlib
+import logging
+import math
 from collections.abc import Mapping
 from dataclasses import dataclass
+from functools import cache
 from typing import Any
 
 import numpy as np
@@ -10,9 +13,11 @@ from nvflare.app_common.abstract.fl_model import FLModel, MetaKey, ParamsType
 
 from swarmp2p import swarm_info
 from swarmp2p.adapters.migration.arrays import Arrays, ModelLayout
-from swarmp2p.adapters.migration.settings import parse_aggregation_weight, select_metrics
+from swarmp2p.adapters.migration.settings import select_metrics
 from swarmp2p.adapters.nvflare.client_api import ClientScript
 from swarmp2p.adapters.nvflare.recipes import JobPlan
+
+_log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,6 +47,7 @@ class NVFlareLearner:
         self._script: ClientScript | None = None
         self._last: _RoundResult | None = None
         self._is_trained = False
+        self._warn_once = cache(_log.warning)
         self.weight = 1
 
     def _run_round(self) -> _RoundResult:
@@ -69,14 +75,39 @@ class NVFlareLearner:
             meta=dict(self._plan.meta),
         )
         result = self._script.train(task)
-        trained = result.params
-        if result.params_type == ParamsType.DIFF:
-            changes = self._layout.to_swarm({name: np.zeros_like(array) for name, array in start.items()} | trained)
-            trained = {name: np.asarray(start[name] + change) for name, change in changes.items()}
-        steps = result.meta.get(MetaKey.NUM_STEPS_CURRENT_ROUND)
-        weight = 1 if steps is None else parse_aggregation_weight(steps, MetaKey.NUM_STEPS_CURRENT_ROUND)
-        self._last = _RoundResult(info.round, start, self._layout.to_swarm(trained), weight, result.metrics or {})
+        weight = self._read_weight(result.meta.get(MetaKey.NUM_STEPS_CURRENT_ROUND))
+        self._last = _RoundResult(info.round, start, self._read_model(result), weight, result.metrics or {})
         return self._last
+
+    def _read_model(self, result: FLModel) -> Arrays:
+        start, sent, is_difference = self._weights, result.params, result.params_type == ParamsType.DIFF
+        if not (is_difference or self._plan.sends_differences):
+            return self._layout.to_swarm(sent)
+        if start.keys() - sent.keys():
+            self._warn_once(
+                "The client script sends only some tensors, and the others count as unchanged. This matches NVIDIA "
+                "FLARE only if all sites send the same tensors."
+            )
+        if not is_difference:
+            return self._layout.to_swarm(start | sent)
+        changes = self._layout.to_swarm({name: np.zeros_like(array) for name, array in start.items()} | sent)
+        return {name: np.asarray(start[name] + change) for name, change in changes.items()}
+
+    def _read_weight(self, reported: Any) -> int:
+        """Return the weight for a number of steps. As in NVIDIA FLARE, it is 1 unless that is positive and finite."""
+        try:
+            steps = float(reported)
+        except (TypeError, ValueError, OverflowError):
+            return 1
+        if not 0 < steps < math.inf:
+            return 1
+        weight = max(1, round(steps))
+        if steps < 10 and weight != steps:  # Larger weights are rounded to two digits anyway.
+            self._warn_once(
+                f"NUM_STEPS_CURRENT_ROUND = {steps:g} becomes the aggregation weight {weight}, which must be an "
+                f"integer. To keep the sites' proportions, multiply it by 100 in the client script."
+            )
+        return weight
 
     def train(self, interval: int) -> None:
         result = self._run_round()

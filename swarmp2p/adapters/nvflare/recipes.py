@@ -1,5 +1,6 @@
 """Reads the recipe of an NVIDIA FLARE job, and refuses everything in it that a swarm cannot do."""
 
+import re
 import runpy
 import shlex
 import sys
@@ -60,6 +61,8 @@ class JobPlan:
     metric: str | None
     maximize: bool
     notes: tuple[str, ...]
+    sends_differences: bool = False
+    """Whether the Client API turns models into differences, so that a script may leave out tensors."""
 
 
 class _RecipeFound(BaseException):
@@ -116,14 +119,25 @@ def read_job(job: Path, arguments: Sequence[str], *, ignore_sampling: bool) -> J
         aggregation=Aggregation(f"NVIDIA FLARE's {name}"),
         rounds=recipe.num_rounds,
         script=script,
-        arguments=shlex.split(recipe.train_args),
+        arguments=_split_train_arguments(recipe.train_args),
         initial_model=_read_initial_model(recipe.model, uses_torch),
         uses_torch=uses_torch,
         meta={} if mu is None else {AlgorithmConstants.FEDPROX_MU: mu},
         metric=recipe.key_metric or None,
         maximize=recipe.key_metric_mode != "min",
         notes=notes,
+        sends_differences=recipe.params_transfer_type == "DIFF",
     )
+
+
+def _split_train_arguments(text: str) -> list[str]:
+    for name in re.findall(r"(?<!{){([A-Za-z_][\w:]*)}", text):
+        if name not in ("SITE_NAME", "JOB_ID"):
+            raise ConfigError(
+                f"A swarm cannot fill in the placeholder {{{name}}} in train_args.",
+                "Use only {SITE_NAME} and {JOB_ID}, and name files by relative paths.",
+            )
+    return shlex.split(text)
 
 
 def _check_arguments(recipe: Any) -> None:

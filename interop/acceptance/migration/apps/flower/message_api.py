@@ -35,11 +35,16 @@ def main(grid, context):
             config["rate"] *= 0.8  # The schedule is right only if each round is configured exactly once.
             return super().configure_train(server_round, arrays, config, grid)
 
+        def aggregate_train(self, server_round, replies):
+            arrays, metrics = super().aggregate_train(server_round, replies)
+            task.save(f"logged-{server_round}", arrays.to_numpy_ndarrays())
+            return arrays, metrics
+
     result = Decaying(**json.loads(context.run_config["options"])).start(
         grid,
         ArrayRecord(task.initial_model()),
         num_rounds=context.run_config["rounds"],
-        train_config=ConfigRecord({"rate": 0.1}),
+        train_config=ConfigRecord({"rate": 0.3 / len([*grid.get_node_ids()])}),
         evaluate_fn=lambda round_, arrays: task.save(round_, arrays.to_numpy_ndarrays()),
     )
     task.save("final", result.arrays.to_numpy_ndarrays())
