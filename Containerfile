@@ -10,8 +10,10 @@ ARG GO=golang:1.26-bookworm
 FROM $GO AS go
 
 FROM $BASE AS runtime
+# Further Debian packages, such as "gcc libc6-dev python3-dev" for torch.compile.
+ARG PACKAGES=
 RUN apt-get update \
-    && apt-get install --yes --no-install-recommends bubblewrap ca-certificates python3 tini \
+    && apt-get install --yes --no-install-recommends bubblewrap ca-certificates python3 tini $PACKAGES \
     && rm -rf /var/lib/apt/lists/*
 
 FROM runtime AS validator
@@ -28,6 +30,8 @@ COPY pyproject.toml constraints.txt README.md LICENSE ./
 COPY swarmp2p swarmp2p
 COPY --from=validator /wheels /wheels
 ARG EXTRAS=demo
+# Flower needs other versions of these packages than the other extras are tested with.
+RUN case "$EXTRAS" in *flower*) sed -i -E '/^(fastapi|packaging|ray|rich|starlette|typer|uvicorn)==/d' constraints.txt; esac
 RUN /opt/swarmp2p/bin/uv pip install --python /opt/swarmp2p --no-cache --compile-bytecode \
     --constraints constraints.txt ".[$EXTRAS]" /wheels/*.whl
 

@@ -1,6 +1,8 @@
 """Helpers for PyTorch jobs of several processes (ranks): sharded tensors, a roll call, and checks of what is supported."""
 
+import gc
 import logging
+import sys
 import time
 from typing import Any
 
@@ -84,6 +86,18 @@ def is_sharded(module: torch.nn.Module) -> bool:
     return bool(_class_names(*module.modules(), *module.parameters()) & {"FSDPModule", "DTensor"})
 
 
+def _is_trained_by_deepspeed(module: torch.nn.Module) -> bool:
+    """DeepSpeed's optimizers keep their own copy of the weights, with which they would overwrite the merged ones."""
+    parameters = {*module.parameters()}
+    if "DeepSpeedEngine" in _class_names(*module.modules()) or any(hasattr(each, "ds_id") for each in parameters):
+        return True
+    if (engine_class := getattr(sys.modules.get("deepspeed"), "DeepSpeedEngine", None)) is None:
+        return False
+    # In some configurations, an engine leaves no mark on the module that it wraps.
+    engines = (each for each in gc.get_objects() if issubclass(type(each), engine_class))
+    return any(not parameters.isdisjoint(engine.parameters()) for engine in engines)
+
+
 def require_supported_parallelism(module: torch.nn.Module, *, allow_sharded: bool) -> None:
     """Raise ConfigError if merged weights could not be read from or loaded into `module`.
 
@@ -91,13 +105,7 @@ def require_supported_parallelism(module: torch.nn.Module, *, allow_sharded: boo
         module: The module, with any wrappers.
         allow_sharded: Whether the caller runs on all ranks, and can therefore gather a model that `is_sharded`.
     """
-    names = _class_names(*module.modules())
-    # DeepSpeed's optimizers keep their own copy of the weights, which would overwrite the merged ones.
-    if (
-        "FullyShardedDataParallel" in names
-        or ("DeepSpeedEngine" in names and world_size() > 1)
-        or any(hasattr(parameter, "ds_id") for parameter in module.parameters())
-    ):
+    if "FullyShardedDataParallel" in _class_names(*module.modules()) or _is_trained_by_deepspeed(module):
         raise ConfigError(
             "Models wrapped by FullyShardedDataParallel (FSDP1) or DeepSpeed are not supported.",
             f"Use FSDP2 (torch.distributed.fsdp.fully_shard) or DistributedDataParallel. See {MULTI_GPU_GUIDE}.",

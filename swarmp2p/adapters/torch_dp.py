@@ -5,7 +5,7 @@ Opacus clips each example's gradient, and each optimizer step adds noise to thei
 
 import hashlib
 import warnings
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
 import numpy as np
@@ -76,14 +76,23 @@ def fingerprint_dataset(dataset: Any) -> frozenset[str]:
     """
     count, hashes = len(dataset), set[str]()
     for index in range(0, count, -(-count // DATASET_FINGERPRINT_SAMPLE_SIZE)):
-        digest = hashlib.blake2b(digest_size=16)
         with torch.random.fork_rng(devices=[]):  # Random transforms must not change the training script's random state.
             torch.manual_seed(0)
             parts = dataset[index]
-        for part in parts if isinstance(parts, tuple | list) else (parts,):
-            digest.update(np.asarray(part).tobytes())
-        hashes.add(digest.hexdigest())
+        content = b"".join(map(_value_bytes, parts if isinstance(parts, tuple | list) else (parts,)))
+        hashes.add(hashlib.blake2b(content, digest_size=16).hexdigest())
     return frozenset(sorted(hashes)[:MAX_DATASET_FINGERPRINT_HASHES])
+
+
+def _value_bytes(part: Any) -> bytes:
+    """Return the values in a part of an example, on any device. Ledgers store their hashes, so they must not change."""
+    if isinstance(part, torch.Tensor):
+        part = (part.float() if part.dtype == torch.bfloat16 else part).numpy(force=True)
+    elif isinstance(part, Mapping):
+        return b"".join(_value_bytes(part[key]) for key in sorted(part, key=str))
+    elif isinstance(part, tuple | list) and any(isinstance(each, torch.Tensor | Mapping) for each in part):
+        return b"".join(map(_value_bytes, part))
+    return np.asarray(part).tobytes()
 
 
 def require_dp_compatible(model: torch.nn.Module) -> None:

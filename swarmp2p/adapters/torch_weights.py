@@ -212,6 +212,7 @@ class TorchModel:
         Raises:
             SchemaMismatch: If their names differ from those of the shared tensors.
         """
+        require_supported_parallelism(self._module, allow_sharded=True)  # DeepSpeed may have wrapped it since.
         names = {shared_name: name for shared_name, name in self._shared_names.items() if shared_name in weights}
         required = self._shared_names.keys() - self._statistics.names - self._aliases.keys()
         if mismatched := sorted(weights.keys() ^ (names.keys() | required | self.by_method.extra_names)):

@@ -11,7 +11,7 @@ import shutil
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 
-from swarmp2p.sandbox import bubblewrap, host_paths
+from swarmp2p.sandbox import bubblewrap, host_paths, host_restrictions
 from swarmp2p.sandbox.data_symlinks import DataDirectoryScanResult
 from swarmp2p.sandbox.launch_plan import SANDBOX_HOSTNAME, SandboxPlan
 from swarmp2p.sandbox.limits import EffectiveResourceLimits
@@ -24,9 +24,11 @@ _PATHS_THAT_APPTAINER_PROVIDES = ("/dev", "/dev/shm", "/proc")
 
 
 def unavailable_reason() -> tuple[str, str] | None:
-    """Return the reason why this machine cannot run Apptainer, with a hint, or None if it is installed."""
+    """Return the reason why this machine cannot run Apptainer, with a hint, or None if none is known."""
     if shutil.which("apptainer") is None:
         return "apptainer is not on the PATH", "Load or install Apptainer before you start swarmp2p."
+    if host_restrictions.are_network_namespaces_disabled():
+        return "network namespaces are disabled", host_restrictions.NETWORK_NAMESPACES_HINT
     return None
 
 

@@ -1,5 +1,6 @@
 """Translation of a sandbox plan into a bubblewrap command, and a check that this machine can run it."""
 
+import logging
 import os
 import platform
 import shutil
@@ -18,6 +19,7 @@ from swarmp2p.sandbox.data_symlinks import (
     CREDENTIAL_FILE_NAMES,
     DataDirectoryScanResult,
 )
+from swarmp2p.sandbox.host_restrictions import suggest_host_fix
 from swarmp2p.sandbox.launch_plan import (
     FIXED_ENV_VARS,
     GPU_DEVICE_PATTERNS,
@@ -86,7 +88,7 @@ def sandbox_unavailable_reason() -> tuple[str, str] | None:
         hint = (
             f"{APPARMOR_USERNS_RESTRICTION_HINT}." if APPARMOR_USERNS_SYSCTL_PATH.read_text().strip() == "1" else hint
         )
-    return f"bubblewrap cannot run on this machine ({error_line})", hint
+    return f"bubblewrap cannot run on this machine ({error_line})", suggest_host_fix(error_line) or hint
 
 
 def _run_empty_sandbox(*options: str) -> "subprocess.CompletedProcess[str]":
@@ -130,7 +132,18 @@ def gpu_devices() -> list[str]:
         for options in missing:
             with suppress(OSError, subprocess.TimeoutExpired):
                 subprocess.run([tool, *options], capture_output=True, timeout=60, check=False)
-    return sorted(device for pattern in GPU_DEVICE_PATTERNS for device in glob(pattern))
+    devices = sorted(device for pattern in GPU_DEVICE_PATTERNS for device in glob(pattern))
+    if NVIDIA_DRIVER_PROC_PATH.exists() and "/dev/nvidia-uvm" not in devices:
+        _warn_of_missing_cuda_device()
+    return devices
+
+
+@cache
+def _warn_of_missing_cuda_device() -> None:
+    logging.getLogger(__name__).warning(
+        "The NVIDIA driver is loaded, but /dev/nvidia-uvm is missing, so the training script cannot use CUDA. Run "
+        "`nvidia-modprobe -u -c=0` as root before swarmp2p starts, or add the GPU to the container."
+    )
 
 
 def etc_identity_file_contents() -> dict[str, str]:

@@ -9,7 +9,7 @@ import subprocess
 import sys
 import threading
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -60,6 +60,17 @@ class JobLauncher:
     report: Callable[[str], None]
     status_home: Path | None = None
     has_worked: bool = False
+
+
+def describe_enclosing_slurm_job(command: Sequence[str], variables: Mapping[str, str]) -> str | None:
+    """Return a warning if `command` would run inside the node's own Slurm job without saying so."""
+    job = variables.get("SLURM_JOB_ID")
+    if not job or Path(command[0]).name != "srun" or any(word.startswith("--jobid") for word in command):
+        return None
+    return (
+        f"Warning: swarmp2p runs inside a Slurm job, so srun starts a step of job {job}, with that job's GPUs and time "
+        f"limit. To submit new jobs, start swarmp2p outside a job, or unset the job's SLURM_* variables."
+    )
 
 
 class ScriptJob(ReportingScriptChannel):
@@ -132,6 +143,8 @@ class ScriptJob(ReportingScriptChannel):
         self._cleanup.callback(guard.kill)
         words = self._launcher.command
         variables = environment_without_node_secrets()  # The scheduler stores the job's environment.
+        if notice := describe_enclosing_slurm_job(words, variables):
+            self._announce(notice)
         try:
             process = subprocess.Popen(
                 [*words, sys.executable, "-P", "-m", "swarmp2p.sandbox.job_agent"], env=variables,

@@ -13,6 +13,9 @@ from swarmp2p.simulation.parent_process import follow_parent
 from swarmp2p.simulation.remote_members import WorkerConnection
 from swarmp2p.simulation.worker import handle_in_this_process
 
+KEEP_WORKERS = {"LOKY_MAX_MEMORY_LEAK_SIZE": "1e18"}
+"""Without this, loky replaces a worker that has grown by 300 MB, as CUDA makes it, and its learners are lost."""
+
 
 @contextmanager
 def open_gpu_workers(gpus: Sequence[str], count: int) -> Iterator[list[WorkerConnection]]:
@@ -22,7 +25,7 @@ def open_gpu_workers(gpus: Sequence[str], count: int) -> Iterator[list[WorkerCon
         for number in range(count):
             # CUDA does not survive a fork. Unlike multiprocessing, loky starts a new Python without rerunning the script.
             pool = ProcessPoolExecutor(
-                1, initializer=follow_parent, initargs=(os.getpid(),), env=gpu_variables(gpus, number)
+                1, initializer=follow_parent, initargs=(os.getpid(),), env=gpu_variables(gpus, number) | KEEP_WORKERS
             )
             stack.callback(pool.shutdown, kill_workers=True)
             workers.append(WorkerConnection(partial(_send, pool, gpus[number % len(gpus)])))

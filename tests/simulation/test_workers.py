@@ -38,6 +38,7 @@ def test_members_take_the_gpus_in_turn_and_may_exchange_files(tmp_path, monkeypa
 
     class InFiles(Average):
         def evaluate(self):
+            assert sys.modules["loky.process_executor"]._MAX_MEMORY_LEAK_SIZE > 1e15, "loky must keep a grown worker"
             return {"gpu": int(os.environ["CUDA_VISIBLE_DEVICES"]), "process": os.getpid()}
 
         def get_weights(self):

@@ -36,8 +36,8 @@ def podman(tmp_path_factory):
         yield opened
 
 
-def build_image(podman):
-    _, build, *options, _ = shlex.split(BUILD[0])
+def build_image(podman, command=BUILD[0]):
+    _, build, *options, _ = shlex.split(command)
     options += podman.import_go_image()
     podman(build, *options, "--layers=false", "--network=host", "--build-arg", f"BASE={BASE_IMAGE}", ROOT)
 
@@ -79,6 +79,13 @@ def signal_processes(pids, number):
     for pid in pids:
         with suppress(ProcessLookupError):
             os.kill(pid, number)
+
+
+def test_the_image_builds_with_the_flower_extra(tmp_path_factory):
+    with ExitStack() as stack, open_podman(stack, tmp_path_factory.mktemp("flower")) as podman:
+        build_image(podman, BUILD[0].replace("--tag", "--build-arg EXTRAS=chain,flower --tag"))
+        program = "import swarmp2p.adapters.flower.learner"
+        podman("run", "--rm", "--network=none", "--entrypoint=python", "swarmp2p", "-c", program)
 
 
 def test_the_image_has_no_compiler_and_no_root_user(podman):

@@ -164,6 +164,17 @@ def test_a_project_that_no_longer_matches_its_app_is_refused(terminal, tmp_path,
     assert message in site("simulate", "--members", 2, *options, code=1)
 
 
+@pytest.mark.parametrize("wire", ["masked", "topk"])
+def test_a_schedule_that_follows_local_metrics_stops_the_members(terminal, tmp_path, wire):
+    site, saving = terminal(tmp_path), '            task.save(f"logged'
+    app = copy_app(tmp_path) / "message_api.py"
+    edit(app, saving, f'            self.seen = replies[0].content["metrics"]["num-examples"]\n{saving}')
+    edit(app, "*= 0.8", "*= 0.8 if server_round < 3 else 1 / self.seen")
+    create_project(site)
+    output = site("simulate", "--members", 2, "--rule", f"weighted_mean;wire={wire}", code=1)
+    assert "different instructions in round 3: config.rate" in output
+
+
 def test_all_members_train_despite_sampling(terminal, tmp_path, flower_result):
     site = terminal(tmp_path)
     options = {"fraction_train": 0.1, "fraction_evaluate": 0.5, "min_available_nodes": 50}

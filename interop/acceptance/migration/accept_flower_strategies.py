@@ -257,6 +257,8 @@ def test_code_that_changes_the_training_is_refused_by_name(start, kind, old, new
         ("message", "@client.evaluate()", ""),
         ("message", "loss = ", "loss = 1 / 0 + "),
         ("numpy", "def evaluate(self, parameters", "def unused(self, parameters"),
+        ("message", '5, "loss"', '0, "loss"'),
+        ("numpy", "loss, 5", "loss, 0"),
         ("numpy", "loss = ", "loss = 1 / 0 + "),
     ],
 )

@@ -48,6 +48,12 @@ class MessageApi:
             return None
         return self.strategy.train_metrics_aggr_fn([result.content], self.strategy.weighted_by_key)
 
+    def is_empty_evaluation(self, reply: Message) -> bool:
+        """Return whether a client has evaluated no examples, so that a mean over its reply alone is undefined."""
+        records = () if reply.has_error() else reply.content.metric_records.values()
+        key = getattr(self.strategy, "weighted_by_key", "num_examples")
+        return self.read_evaluation(reply) is not None and any(record.get(key) == 0 for record in records)
+
     def read_evaluation(self, reply: Message) -> Mapping[str, Any] | None:
         """Return the metrics in a client's reply, or `None` if its evaluation failed."""
         if reply.has_error():

@@ -122,9 +122,10 @@ class FlowerLearner:
         if (instructions := self._instructions.get(position)) is None:
             return {}
         reply = self._runtime.client.evaluate(instructions.to_message(model), self._snapshots(), 2 * round_)
+        is_empty = rounds.api.is_empty_evaluation(reply)
         if is_awaited:
-            self._resume(reply)
-        if (reported := rounds.api.read_evaluation(reply)) is None:
+            self._resume(None if is_empty else reply)
+        if is_empty or (reported := rounds.api.read_evaluation(reply)) is None:
             return None
         if is_awaited and round_ in rounds.client_metrics:
             return {**reported, **rounds.client_metrics[round_]}

@@ -1,0 +1,33 @@
+"""DeepSpeed engines and datasets of GPU tensors, with stand-ins that need neither DeepSpeed nor a GPU."""
+
+import sys
+from types import SimpleNamespace
+
+import pytest
+import torch
+
+from swarmp2p import ConfigError
+from swarmp2p.adapters.torch_dp import fingerprint_dataset
+from swarmp2p.adapters.torch_weights import TorchModel
+
+
+class DeepSpeedEngine(torch.nn.Sequential):
+    pass
+
+
+def test_a_model_that_deepspeed_trains_is_refused_however_it_is_passed(monkeypatch):
+    monkeypatch.setitem(sys.modules, "deepspeed", SimpleNamespace(DeepSpeedEngine=DeepSpeedEngine))
+    earlier = TorchModel(inner := torch.nn.Linear(2, 1))
+    engine, weights = DeepSpeedEngine(inner), earlier.get_weights()
+    for use in (lambda: TorchModel(engine), lambda: TorchModel(inner), lambda: earlier.set_weights(weights)):
+        with pytest.raises(ConfigError, match="DeepSpeed are not supported"):
+            use()
+    TorchModel(torch.nn.Linear(2, 1)).set_weights(weights)
+
+
+def test_dataset_fingerprints_depend_only_on_the_values():
+    rows = torch.arange(6.0).reshape(3, 2)
+    expected = fingerprint_dataset([(row.numpy(), 1) for row in rows])
+    assert len(expected) == 3
+    assert fingerprint_dataset([(row.bfloat16().requires_grad_(), 1) for row in rows]) == expected
+    assert fingerprint_dataset([{"y": 1, "x": row} for row in rows]) == expected
