@@ -106,8 +106,9 @@ class NumPyClientApi(MessageApi):
         return self.builtin.aggregate_evaluate(self.strategy, round_, results, [])
 
     def to_metrics(self, evaluation: Any) -> Mapping[str, Any]:
-        loss, metrics = evaluation or (None, {})
-        return {} if loss is None else {"loss": loss, **metrics}
+        if evaluation is None or evaluation[0] is None:
+            return {}
+        return {"loss": evaluation[0], **evaluation[1]}
 
 
 def call_numpy_clients(
