@@ -117,6 +117,14 @@ def make(x, y):
 """,
 }
 """Code that turns a template's imports and data into a module for `simulate MODULE:LEARNER`."""
+ROUNDED_WEIGHT = """
+def rounded(x, y):
+    learner = make(x, y)
+    weight = int(float(f"{learner.weight:.2g}"))
+    learner.__class__ = type("Rounded", (type(learner),), {"weight": property(lambda _: weight)})
+    return learner
+"""
+"""A script's aggregation weight has two significant digits, in a simulation as in a swarm."""
 
 
 @pytest.mark.parametrize("framework", ["numpy", *long_cases(["torch", "sklearn"])])
@@ -127,9 +135,9 @@ def test_script_and_learner_simulations_produce_identical_models(
     beginning = re.split(
         r"^(?:test_rows, train_rows|patients) =", (site.folder / "program/train.py").read_text(), flags=re.MULTILINE
     )[0]
-    (site.folder / "learners.py").write_text(beginning + AS_LEARNER[framework])
+    (site.folder / "learners.py").write_text(beginning + AS_LEARNER[framework] + ROUNDED_WEIGHT)
     same = "--members", "3", "--rounds", "3", "--partition", "by_label;alpha=2", "--seed", "5", "--json"
-    both = site("simulate", *same), site("simulate", "learners:make", "--data", "learners:DATA", *same)
+    both = site("simulate", *same), site("simulate", "learners:rounded", "--data", "learners:DATA", *same)
     programs, learners = ([each["merged"] for each in json.loads(said[said.index("{") :])["rounds"]] for said in both)
     assert programs == learners
     assert len({*programs}) == 3
