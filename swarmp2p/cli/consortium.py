@@ -45,7 +45,6 @@ if TYPE_CHECKING:
     from swarmp2p.project.review_approval import ApprovalPrompter
 
 _MIN_JOIN_TICKET_LENGTH = 80
-_CHANGE_DATA_HINT = "--data applies only before you have joined. To use other data, replace the file in data/."
 _dashboard_option = click.option(
     "--dashboard",
     is_flag=True,
@@ -293,7 +292,7 @@ def accept_command(
     if parsed_ticket is None:
         ProjectDir.require(directory, "pass your invitation ticket: `swarmp2p accept TICKET`")
         if data is not None:
-            raise click.UsageError(_CHANGE_DATA_HINT)
+            raise click.UsageError("--data applies only before you have joined. Replace the file in data/ instead.")
         if decline or any(value not in (None, ()) for value in settings.values()):
             raise click.UsageError(
                 "You have already joined this swarm, so `swarmp2p accept` no longer accepts --decline or peer "
@@ -323,17 +322,15 @@ def accept_command(
         )
         return
     project = accept.prepare_project_dir(parsed_ticket, folder)
+    if data is not None:
+        project.link_data(data, may_replace=not accept.has_joined_swarm(project.path))
     if accept.has_joined_swarm(project.path):
-        if data is not None and data.resolve() not in map(Path.resolve, project.own_data):
-            raise click.UsageError(_CHANGE_DATA_HINT)
         echo(f"You have already joined this swarm. {_describe_next_step(project, unconfined)}")
         return
     if decline:
         accept.decline_invitation_ticket(project, parsed_ticket)
         echo("Declined the invitation and notified its sender. If you change your mind, run `swarmp2p accept`.")
         return
-    if data is not None:
-        project.link_data(data)
     hint = f" To train on your own data, pass --data FILE, or put your files into its {DATA_DIR}/ directory."
     echo(f"The project folder is {project.path}.{'' if project.own_data else hint}")
     with _exit_if_not_approved(), ExitStack() as stack, unwrapped():

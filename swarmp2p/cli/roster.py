@@ -27,7 +27,8 @@ def open_consortium(purpose: str | None, dashboard: bool, open_options: dict[str
     """Form a consortium, and run its founder's service. This implements `swarmp2p open --consortium`."""
     from swarmp2p.cli.serve import serve_command
     from swarmp2p.project.open import SwarmFoundingCommandOptions, describe_tickets
-    from swarmp2p.studies.formation import create_consortium, is_forming, issue_founding_tickets
+    from swarmp2p.studies.formation import create_consortium, issue_founding_tickets
+    from swarmp2p.studies.roster import is_forming
     from swarmp2p.studies.service import PortSettings
 
     context, folder = click.get_current_context(), ProjectDir(Path.cwd())
@@ -85,7 +86,7 @@ def join_consortium(
         store, name = accept_consortium_ticket(ticket, folder, listen, announce)
     site = store.site
     if data is not None:
-        ProjectDir(site.path).link_data(data)
+        ProjectDir(site.path).link_data(data, may_replace=not site.approvals())
     echo(f"Your site is named {name} in the consortium {site.first_swarm.name!r}. The site's folder is {site.path}.")
     echo(f"Your key fingerprint is {key_fingerprint(site.id)}.")
     if site.id not in store.roster.sites:
@@ -100,12 +101,11 @@ def join_consortium(
 def list_roster_changes(store: "DocumentStore") -> list[str]:
     """Return the lines about roster changes for `swarmp2p study`, and write the reviews of those that need one."""
     from swarmp2p.project.review_approval import ApprovalPrompter
-    from swarmp2p.studies.formation import is_forming
     from swarmp2p.studies.roster import name_pending_rosters
     from swarmp2p.studies.roster_review import present_roster_review
 
     lines = []
-    for name, item in () if is_forming(store) else name_pending_rosters(store).items():
+    for name, item in name_pending_rosters(store).items():
         summary = item.summary
         if item.needs_review:
             try:

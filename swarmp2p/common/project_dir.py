@@ -112,8 +112,8 @@ class ProjectDir:
             if path.name not in ("own.toml", "README.md") and not is_os_generated_file(path.name)
         ]
 
-    def link_data(self, file: Path) -> None:
-        """Make `file` the project's data, through a link in `data/`. The link replaces one to an earlier file.
+    def link_data(self, file: Path, *, may_replace: bool = True) -> None:
+        """Make `file` the project's data, through a link in `data/`. It `may_replace` a link to an earlier file.
 
         Raises:
             ConfigError: If `data/` has anything else.
@@ -121,7 +121,7 @@ class ProjectDir:
         target, entries = file.resolve(), self.own_data
         if target in [entry.resolve() for entry in entries]:
             return
-        if len(entries) > 1 or any(entry.is_dir() or not entry.is_symlink() for entry in entries):
+        if len(entries) > int(may_replace) or any(entry.is_dir() or not entry.is_symlink() for entry in entries):
             raise ConfigError(
                 f"{self / DATA_DIR} already contains {entries[0].name}.", "Move it elsewhere, or omit --data to use it."
             )

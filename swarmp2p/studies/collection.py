@@ -3,6 +3,7 @@
 import logging
 from contextlib import suppress
 from functools import partial
+from itertools import islice
 
 import trio
 
@@ -13,6 +14,7 @@ from swarmp2p.dataplane.content.unixfs import cid_text
 from swarmp2p.dataplane.network.messages import MAX_SIGNED_EVALUATION_REPORT_BYTES
 from swarmp2p.ml.metrics import is_valid_class_or_metric_name
 from swarmp2p.peer.evaluation.signed_results import (
+    MAX_METRICS_PER_RESULT,
     EvaluationResult,
     EvaluationStatementStore,
     parse_and_verify_signed_statement,
@@ -119,7 +121,7 @@ async def _evaluate_best_model(ctx: ServiceContext, run: RunState, record: Recor
     if not objection_to_computing(run.study):
         try:
             evaluation = await trio.to_thread.run_sync(_measure, run, withheld, abandon_on_cancel=True)
-        except (SwarmError, OSError) as error:
+        except (SwarmError, OSError, ValueError) as error:
             ctx.report(f"{run.title}: Could not evaluate the model on this site's data: {error}")
     if objection_to_computing(run.study):  # The operator may have withdrawn during the evaluation.
         evaluation = withheld
@@ -136,7 +138,10 @@ def _measure(run: RunState, blank: Evaluation) -> Evaluation:
         per_case = extract_per_case_results(returned) if plan.tell == "table" else None
         result = EvaluationResult(
             model=cid_text(bytes.fromhex(blank.model), model.stat().st_size),
-            numbers={key: value for key, value in numbers.items() if is_valid_class_or_metric_name(key)},
+            numbers={
+                key: numbers[key]
+                for key in islice(filter(is_valid_class_or_metric_name, numbers), MAX_METRICS_PER_RESULT)
+            },
             scores=None if cases is None else cases.scores,
             details=per_case.details if per_case is not None and per_case.shares_details else None,
         )

@@ -22,15 +22,13 @@ from swarmp2p.common.study_run import DATASETS_DIR, STUDIES_DIR, STUDY_FILE
 from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.control.terms.program_bundle import TrainingScriptBundle
 from swarmp2p.control.terms.script_source_display import reject_deceptive_source_files
+from swarmp2p.control.terms.summary import join_with_and
 from swarmp2p.core.errors import ConfigError, MessageRefused, QuotaExceeded
 from swarmp2p.project.program_checks import require_runnable_script
 from swarmp2p.project.review_approval import ApprovalPrompter, ReviewDocument, ReviewDocumentHistory
 from swarmp2p.sandbox.dry_run import (
     PACKAGE_CACHE_DIR,
     TrainingScriptRunner,
-    load_project_draft_manifest,
-    load_project_swarm_settings,
-    placeholder_founder_address,
 )
 from swarmp2p.sandbox.file_trees import remove_tree
 from swarmp2p.sandbox.requirements import ensure_script_packages_installed
@@ -119,11 +117,7 @@ def wait_for_results(study: StudyState, report: Callable[[str], None] = lambda p
     def is_pending(run: RunState) -> bool:
         if run.status == "queued" or (run.status == "canceled" and (run.reported or study.rejection)):
             return False
-        return run.status in ("starting", "running") or not is_settled(run) or is_being_evaluated(run)
-
-    def is_being_evaluated(run: RunState) -> bool:
-        status = read_service_status(study.store.site) if run.finished and not study.refusals else None
-        return status is not None and not run.pending_evaluations.isdisjoint(status.present)
+        return run.status in ("starting", "running") or not is_settled(run)
 
     shown = ""
     while study.status in ("proposed", "active") or any(map(is_pending, study.runs)):
@@ -132,6 +126,22 @@ def wait_for_results(study: StudyState, report: Callable[[str], None] = lambda p
         progress = "collecting the results" if study.status == "finished" else summarize_study(study, service)
         if progress != shown:
             report(shown := progress)
+        time.sleep(_POLL_INTERVAL)
+        study.store.refresh()
+    _wait_for_evaluations(study, report)
+
+
+def _wait_for_evaluations(study: StudyState, report: Callable[[str], None]) -> None:
+    """Wait for the connected sites that only evaluate, but no longer than a run waits for an absent site."""
+    deadline, shown = time.monotonic() + study.plan.continue_after, set[str]()
+    while time.monotonic() < deadline and not study.refusals and (service := read_service_status(study.store.site)):
+        pending = {site for run in study.runs if run.finished for site in run.pending_evaluations} & {*service.present}
+        if not pending:
+            return
+        if shown != (shown := pending):
+            report(
+                f"waiting for the evaluation at {join_with_and(sorted(study.store.names()[site] for site in pending))}"
+            )
         time.sleep(_POLL_INTERVAL)
         study.store.refresh()
 
@@ -163,13 +173,16 @@ def _link_dataset(site: Site, folder: Path, name: str) -> None:
     link.symlink_to(os.path.relpath(dataset, folder))
 
 
-def _default_source(site: Site) -> tuple[TrainingScriptBundle | None, Manifest]:
-    """Return the script and settings of the first swarm, or of the project that became this site without one."""
-    if site.has_first_swarm or not (site.path / DRAFT_MANIFEST_FILE).exists():
-        return site.first_program(), site.first_swarm
-    founders = [*map(placeholder_founder_address, range(1, 11))]
-    terms = load_project_draft_manifest(ProjectDir(site.path), founders)
-    return TrainingScriptBundle.read(site.path / TRAINING_SCRIPT_DIR), terms
+def _find_source(store: DocumentStore, name: str | None) -> ProjectDir | None:
+    """Return the directory that a new study copies, or None if it copies the first swarm."""
+    site = store.site
+    if name is None:
+        is_project = not site.has_first_swarm and (site.path / DRAFT_MANIFEST_FILE).exists()
+        return ProjectDir(site.path) if is_project else None
+    _require_valid_name("study", name)
+    if not (site.path / STUDIES_DIR / name / STUDY_FILE).exists():
+        write_received_study(find_study(store, name))
+    return ProjectDir(site.path / STUDIES_DIR / name)
 
 
 def create_study(
@@ -206,15 +219,9 @@ def create_study(
         raise ConfigError(
             f"The directory {os.path.relpath(folder)} already exists.", "Choose another name for the study."
         )
-    source_plan = None
-    if source is None:
-        program, terms = _default_source(site)
-    else:
-        _require_valid_name("study", source)
-        if not (site.path / STUDIES_DIR / source / STUDY_FILE).exists():
-            write_received_study(find_study(store, source))
-        origin = ProjectDir(site.path / STUDIES_DIR / source)
-        program, terms = TrainingScriptBundle.read(origin / TRAINING_SCRIPT_DIR), load_project_swarm_settings(origin)
+    origin, source_plan = _find_source(store, source), None
+    program = TrainingScriptBundle.read(origin / TRAINING_SCRIPT_DIR) if origin else site.first_program()
+    if origin and source:
         settings, _ = read_study_file(origin)
         sites, dataset = sites or settings.sites, dataset or settings.dataset
         source_plan = read_text(origin / STUDY_FILE)
@@ -242,7 +249,12 @@ def create_study(
         else:
             assert program is not None
             kind = kind_of(program)
-            draft, plan = kind.draft_text(name, program, terms), kind.study_file_text(sites, dataset)
+            draft = (
+                kind.copied_draft_text(name, program, origin)
+                if origin
+                else kind.draft_text(name, program, site.first_swarm)
+            )
+            plan = kind.study_file_text(sites, dataset)
             if source_plan is not None or validation_sites:
                 plan = copied_study_file_text(source_plan or plan, sites, dataset, validation_sites)
         program.write(unfinished / TRAINING_SCRIPT_DIR)

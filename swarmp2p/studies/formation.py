@@ -23,9 +23,9 @@ from swarmp2p.project.open import SwarmFoundingCommandOptions, apply_founding_op
 from swarmp2p.reporting.member_names import names_file, with_names
 from swarmp2p.sandbox.dry_run import load_project_swarm_settings
 from swarmp2p.studies.context import ServiceContext
-from swarmp2p.studies.documents import MAX_SITES
+from swarmp2p.studies.documents import MAX_SITES, site_id
 from swarmp2p.studies.network import Endpoint
-from swarmp2p.studies.roster import PROPOSAL_LIFETIME, key_fingerprint, next_roster, sign_roster
+from swarmp2p.studies.roster import PROPOSAL_LIFETIME, is_forming, key_fingerprint, next_roster, sign_roster
 from swarmp2p.studies.roster_tickets import IssuedConsortiumTicket
 from swarmp2p.studies.site import Site
 from swarmp2p.studies.store import DocumentStore
@@ -39,11 +39,15 @@ def create_consortium(folder: Path, options: SwarmFoundingCommandOptions) -> Doc
         settings.listen_addresses(str(home.key.peer_id))  # An invalid address is refused before it is stored.
         if len(settings.partners) >= MAX_SITES:
             raise ConfigError(f"A consortium can have at most {MAX_SITES} sites.", "Name fewer partners.")
-        if not (folder / MANIFEST_FILE).exists():
+        if Site.find(folder) is None:
             _write_manifest(ProjectDir(folder), home)
         store = DocumentStore(Site.open(folder))
         is_changed = {*settings.partners} != {*stored.partners} or options.renew
-        if store.site.has_first_swarm or (is_changed and not is_forming(store)):
+        if (
+            store.site.has_first_swarm
+            or store.site.id != site_id(home.key.address)
+            or (is_changed and not is_forming(store))
+        ):
             raise ConfigError(
                 "This folder already belongs to a consortium.",
                 "Run `swarmp2p serve`, and add a site with `swarmp2p invite --ticket NAME --consortium`.",
@@ -61,11 +65,6 @@ def _write_manifest(folder: ProjectDir, home: Home) -> None:
     signed = manifest_with_founder_signatures(terms, [agree(terms, home.key)]).with_contract(1, NO_ADDRESS)
     header = "# This file identifies the consortium. Do not edit it. Each study has its own settings.\n"
     write_file_readable_by_others(folder / MANIFEST_FILE, header + render(signed))
-
-
-def is_forming(store: DocumentStore) -> bool:
-    """Return whether this site is the founder of a consortium that has not admitted any partner yet."""
-    return not store.site.has_first_swarm and store.roster.number == 0 and store.site.id in store.roster.sites
 
 
 def issue_founding_tickets(
@@ -90,7 +89,8 @@ async def admit_founding_partners(ctx: ServiceContext) -> None:
         holders = {item.holder: item.name for item in tickets if item.holder and item.name in partners}
         for holder in holders.keys() - reported:
             ctx.report(
-                f"{holders[holder]} has connected. Verify this key fingerprint by phone: {key_fingerprint(holder)}"
+                f"{holders[holder]} has connected. Verify this key fingerprint by phone: {key_fingerprint(holder)}. "
+                "If it differs, somebody else has the ticket: approve no study, and start again in a new project."
             )
         reported |= holders.keys()
         if absent := [name for name in partners if name not in holders.values()]:

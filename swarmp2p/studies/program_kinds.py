@@ -1,13 +1,16 @@
 """How a study is drafted, checked and reviewed for each kind of program."""
 
+import re
 from collections.abc import Sequence
 
+from swarmp2p.common.files import read_text
+from swarmp2p.common.project_dir import DRAFT_MANIFEST_FILE, ProjectDir
 from swarmp2p.common.statistics_program import is_builtin_statistics, runs_statistics
 from swarmp2p.control.terms.manifest import Manifest, secure_aggregation_group_size
 from swarmp2p.control.terms.program_bundle import TrainingScriptBundle
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.project.program_kinds import Sections
-from swarmp2p.sandbox.dry_run import TrainingScriptRunner
+from swarmp2p.sandbox.dry_run import TrainingScriptRunner, load_project_draft_manifest, placeholder_founder_address
 from swarmp2p.statistics.analyses.drafts import statistics_draft_text
 from swarmp2p.studies.documents import Study
 from swarmp2p.studies.state import StudyState
@@ -31,6 +34,12 @@ class Script:
     def draft_text(self, name: str, program: TrainingScriptBundle, source: Manifest) -> str:
         """Return the `draft.toml` of a study that copies `program` from a swarm with the settings `source`."""
         return short_draft_text(source, name)
+
+    def copied_draft_text(self, name: str, program: TrainingScriptBundle, source: ProjectDir) -> str:
+        """Copy a draft as it is written, because a value that is the default for some sites is not for others."""
+        text = read_text(source / DRAFT_MANIFEST_FILE)
+        top, separator, tables = text.partition("\n[")
+        return re.sub(r'(?m)^name = "[^"\n]*"$', f'name = "{name:.64}"', top, count=1) + separator + tables
 
     def study_file_text(self, sites: Sequence[str] | str, dataset: str) -> str:
         """Return the `study.toml` of a new study."""
@@ -76,6 +85,11 @@ class BuiltinStatistics(Statistics):
     def draft_text(self, name: str, program: TrainingScriptBundle, source: Manifest) -> str:
         """Copy only the purpose and the number of rounds."""
         return statistics_draft_text(name, source.purpose, source.max_rounds, quick_rejoin=not is_cohort_table(program))
+
+    def copied_draft_text(self, name: str, program: TrainingScriptBundle, source: ProjectDir) -> str:
+        """Leave the other settings to the analyses, which choose them by the number of sites."""
+        founders = [*map(placeholder_founder_address, range(1, 11))]
+        return self.draft_text(name, program, load_project_draft_manifest(source, founders))
 
     def study_file_text(self, sites: Sequence[str] | str, dataset: str) -> str:
         """Leave out the settings for training."""

@@ -183,6 +183,11 @@ def require_signable(store: DocumentStore, body: Roster) -> None:
         )
 
 
+def is_forming(store: DocumentStore) -> bool:
+    """Return whether this site is the founder of a consortium that has not admitted any partner yet."""
+    return not store.site.has_first_swarm and store.roster.number == 0 and store.site.id in store.roster.sites
+
+
 def describe_admission(store: DocumentStore) -> str:
     """Complete the phrase "admission, which …" for a site that has presented a ticket."""
     if not store.site.has_first_swarm and store.roster.number == 0:

@@ -19,7 +19,7 @@ from swarmp2p.project.invitation_ticket import address_set_fingerprint
 from swarmp2p.studies.channel import Channel
 from swarmp2p.studies.context import ServiceContext
 from swarmp2p.studies.documents import SiteAddress, SiteId, address_of, site_id
-from swarmp2p.studies.formation import admit_founding_partners, is_forming
+from swarmp2p.studies.formation import admit_founding_partners
 from swarmp2p.studies.network import Endpoint
 from swarmp2p.studies.roster import (
     describe_admission,
@@ -72,7 +72,7 @@ async def _follow_roster(ctx: ServiceContext, address: SiteAddress) -> None:
             if ctx.me in roster.sites:
                 ctx.publish(address)
         ctx.set_notice("roster", _describe_exclusion(store))
-        for name, item in () if is_forming(store) else name_pending_rosters(store).items():
+        for name, item in name_pending_rosters(store).items():
             if item.needs_review and item.full_name not in announced and len(announced) < _MAX_ANNOUNCEMENTS:
                 announced.add(item.full_name)
                 ctx.report(

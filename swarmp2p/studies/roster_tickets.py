@@ -35,7 +35,7 @@ from swarmp2p.reporting.member_names import names_file, with_names
 from swarmp2p.studies.channel import CONNECTION_ERRORS, Channel
 from swarmp2p.studies.documents import Roster, RosterChange, SiteAddress, SiteId, StrictModel, address_of, site_id
 from swarmp2p.studies.network import REQUEST_TIMEOUT, SiteDialer
-from swarmp2p.studies.roster import PROPOSAL_LIFETIME, find_site, next_roster, require_admitted
+from swarmp2p.studies.roster import PROPOSAL_LIFETIME, find_site, is_forming, next_roster, require_admitted
 from swarmp2p.studies.site import Site
 from swarmp2p.studies.store import DocumentStore
 
@@ -88,6 +88,11 @@ class IssuedConsortiumTicket(IssuedTicket):
 def issue_consortium_ticket(store: DocumentStore, name: str) -> tuple[InvitationTicket, SiteId | None]:
     """Create a ticket, which voids any earlier one for `name`. Return it with the key that it replaces, if any."""
     require_admitted(store)
+    if is_forming(store):
+        raise ConfigError(
+            "The consortium is still waiting for its founding partners.",
+            "Stop the service, and run `swarmp2p open --consortium` with the names of all partners.",
+        )
     site, address = store.site, store.by_author(SiteAddress).get(store.site.id)
     if address is None or not address.endpoints:
         raise ConfigError(
@@ -123,7 +128,8 @@ def redeem_ticket(store: DocumentStore, holder: SiteId, proof: str) -> str:
             "rejoin, or the consortium's sites have changed since the ticket was issued."
         )
     replace(issued, holder=holder, expires=expires).save(store.site)
-    store.publish(RosterChange(name=name, add=holder, remove=issued.replaces, expires=expires))
+    if not is_forming(store):
+        store.publish(RosterChange(name=name, add=holder, remove=issued.replaces, expires=expires))
     return name
 
 

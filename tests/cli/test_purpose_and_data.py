@@ -48,6 +48,8 @@ def test_data_replaces_an_earlier_link_but_never_a_file(tmp_path):
         file.touch()
         project.link_data(file)
         assert [path.resolve() for path in project.own_data] == [file]
+    with pytest.raises(ConfigError, match="already contains"):
+        project.link_data(first, may_replace=False)
     first.replace(tmp_path / "data/b.csv")
     with pytest.raises(ConfigError, match=r"already contains b\.csv"):
         project.link_data(second)

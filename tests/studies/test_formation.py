@@ -4,12 +4,16 @@ import pytest
 import trio
 import trio.testing
 
+from swarmp2p.common.project_dir import ProjectDir
+from swarmp2p.control.terms.manifest_file import parse_manifest
 from swarmp2p.core.errors import ConfigError, MessageRefused
 from swarmp2p.project.invitation_ticket import ticket_possession_hmac
 from swarmp2p.project.open import SwarmFoundingCommandOptions
 from swarmp2p.studies.context import ServiceContext
 from swarmp2p.studies.formation import admit_founding_partners, create_consortium, issue_founding_tickets
+from swarmp2p.studies.roster import pending_rosters
 from swarmp2p.studies.roster_tickets import redeem_ticket
+from swarmp2p.studies.study_file import proposed_terms_text
 from tests.cli.in_process import swarmp2p
 from tests.studies.site_folders import IDS, KEYS, make_sites
 
@@ -52,11 +56,28 @@ def test_admission_waits_for_all_partners_and_survives_a_restart(folder):
 def test_renewed_and_dropped_tickets_admit_nobody(folder):
     store, tickets = open_with(folder, "south", "west")
     present(store, tickets["south"], "east")
+    present(store, tickets["west"], "west")
     store, renewed = open_with(folder, "south", renew=["south"])
     with pytest.raises(MessageRefused, match="does not know this ticket"):
         present(store, tickets["west"], "west")
     present(store, renewed["south"], "south")
     assert trio.run(admitted_sites, store) == {IDS["south"]}
+    assert not pending_rosters(store)
+
+
+def test_new_studies_keep_the_thresholds_of_the_draft_that_they_copy(folder):
+    with (folder / "draft.toml").open("a") as draft:
+        draft.write("members.colluders = 2\n")
+    store, tickets = open_with(folder, *KEYS)
+    for name, ticket in tickets.items():
+        present(store, ticket, name)
+    trio.run(admitted_sites, store)
+    assert swarmp2p(folder, "study", "new", "first") == swarmp2p(folder, "study", "new", "copy", "--from", "first") == 0
+    terms = parse_manifest(proposed_terms_text(copy := ProjectDir(folder / "studies/copy"), 5))
+    assert (terms.name, terms.f) == ("copy", 2)
+    with pytest.raises(ConfigError, match="already belongs to a consortium"):
+        open_with(copy.path, "south")
+    assert not (copy / "swarm.toml").exists()
 
 
 def test_an_existing_swarm_is_not_replaced(tmp_path):

@@ -32,12 +32,12 @@ def sites(tmp_path):
 
 @pytest.fixture
 def evaluate(sites, monkeypatch):
-    def evaluate_at_west(events=40, subgroups=None, **changes):
+    def evaluate_at_west(events=40, subgroups=None, metrics=None, **changes):
         (run,) = study_at(sites["west"], **changes).runs
         run.directory.mkdir(parents=True)
         (run.directory / "best_model.safetensors").write_bytes(b"model")
         cases = Cases(np.arange(200) >= 200 - events, np.linspace(0, 1, 200), calibration=True, groups=subgroups)
-        monkeypatch.setattr(collection, "evaluate_model", lambda *_: cases)
+        monkeypatch.setattr(collection, "evaluate_model", lambda *_: metrics or cases)
         blank = Evaluation(study=run.study.id, run=0, model=BEST, metric=None)
         return run, run.study.store.publish(collection._measure(run, blank)).body.result
 
@@ -57,6 +57,11 @@ def test_each_review_describes_its_own_sites_role(sites):
 def test_tell_numbers_sends_no_counts(evaluate):
     _, result = evaluate(tell="numbers")
     assert (result.numbers["accuracy"], result.scores, result.details) == (0.7, None, None)
+
+
+def test_metrics_beyond_the_limit_are_left_out(evaluate):
+    _, result = evaluate(metrics={"accuracy": 0.5} | {f"Dice {index}": 1.0 for index in range(104)})
+    assert (len(result.numbers), result.numbers["accuracy"]) == (100, 0.5)
 
 
 def test_oversized_details_are_left_out_with_a_warning(evaluate, caplog):
