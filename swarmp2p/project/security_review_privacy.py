@@ -44,6 +44,7 @@ def summarize_training_disclosure(
         "What is sent": f"The node sends no data files. It sends {'; '.join(sent)}.",
         "Who sees it": (
             "Secure aggregation shows the members only sums of several sites' weights, within the limits stated below."
+            + " The site that creates the initial model reveals its own means and spreads with it." * has_statistics
             if terms.masked
             else "Every member can read this site's weights, because secure aggregation is off."
         )

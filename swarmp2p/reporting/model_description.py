@@ -48,6 +48,7 @@ class ModelDescription:
     """The training script that the founders signed."""
     coefficients: Sequence[Sequence[float]] = ()
     """For each output of the best model, if that is linear and may be shown, the intercept and the coefficients."""
+    is_public: bool = False
 
     @classmethod
     def read(
@@ -72,7 +73,7 @@ class ModelDescription:
         with suppress(SwarmError, ValueError):
             if text := files.get(DATA_DICTIONARY_FILE):
                 dictionary = parse_data_dictionary_text(text.decode("utf-8-sig"))
-        return cls(schema, dictionary, files.get(TRAINING_SCRIPT_FILE, b""), coefficients)
+        return cls(schema, dictionary, files.get(TRAINING_SCRIPT_FILE, b""), coefficients, bool(manifest.public))
 
     def headline(self) -> dict[str, str]:
         """Return the kind of model, its outcome and its predictors by topic, as far as they are known."""
@@ -127,15 +128,19 @@ class ModelDescription:
         ]
         if [*map(len, self.coefficients)] != [len(terms)] * len(head):
             return None
+        withheld = {term for term, field in self._inputs() if not (field.is_numeric or self.is_public)}
         rows = [
-            [(term, ""), *((_format_coefficient(term, value), "") for value in values)]
+            [
+                (term, ""),
+                *(("withheld" if term in withheld else f"{value:z.3g}".replace("-", "−"), "") for value in values),
+            ]
             for term, *values in zip(terms, *self.coefficients, strict=True)
         ]
         note = (
             "The coefficients apply after the training script's preprocessing, so a standardized predictor or outcome is "
-            "in standard deviations. Compare a category with the others of its column. The values come from gradient "
-            "descent and may be penalized, so they do not estimate effects. A rare category's coefficient can "
-            "hint at the outcomes of its few cases, so check for such categories before you publish this table."
+            "in standard deviations. The values come from gradient descent and may be penalized, so they do not estimate "
+            "effects. Those of categories are withheld unless the model is public, because a rare category's coefficient "
+            "reveals the outcomes of its few cases."
         )
         return DisplayTable("Coefficients", note, ["term", *head], rows)
 
@@ -165,11 +170,6 @@ class ModelDescription:
 
     def _names(self, key: str) -> list[str]:
         return [] if self.schema is None else parse_json_string_list(self.schema.metadata.get(key, "")) or []
-
-
-def _format_coefficient(term: str, value: float) -> str:
-    """Give a category only two decimals, because an exact zero would show that no site has a case of it."""
-    return format(value, "z.2f" if " = " in term else "z.3g").replace("-", "−")
 
 
 def _list_or_count(names: Iterable[str], plural: str) -> str:

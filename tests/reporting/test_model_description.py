@@ -49,7 +49,7 @@ def texts(table):
 
 
 def test_pipeline_inputs_are_described_as_in_the_dictionary(tmp_path):
-    model = describe(tmp_path)
+    model = describe(tmp_path, public=True)
     assert [*model.headline().values()] == ["Logistic regression", "died (no and yes)", "age and sex"]
     assert texts(model.predictor_table()) == [["age", "number", "years", "–"], ["sex", "string", "–", "F and M"]]
     assert model.coefficient_table().head == ["term", "coefficient for “yes”"]
@@ -57,8 +57,12 @@ def test_pipeline_inputs_are_described_as_in_the_dictionary(tmp_path):
         "intercept": "2",
         "age": "0.5",
         "sex = F": "−0.25",
-        "sex = M": "0.00",
+        "sex = M": "0.001",
     }
+
+
+def test_coefficients_of_categories_are_withheld_by_default(tmp_path):
+    assert [value for _, value in texts(describe(tmp_path).coefficient_table())] == ["2", "0.5", "withheld", "withheld"]
 
 
 @pytest.mark.parametrize("options", [{"public": False}, {"is_best": False}])
