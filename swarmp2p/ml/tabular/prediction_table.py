@@ -35,6 +35,7 @@ log = logging.getLogger(__name__)
 WARNING_COLUMN, ROW_NUMBER_COLUMN = "warning", "row"
 _RECORD_ID_PATTERN = re.compile(r"(.* )?(id|uid|uuid|identifier|pseudonym)")
 _MAX_PROBLEMS_IN_SUMMARY = 10
+_MIN_ROWS_OF_EMPTY_COLUMN = 10
 
 
 @dataclass(frozen=True, slots=True)
@@ -84,6 +85,10 @@ class PredictionTable:
             )
         if np.isin(verdicts, (TOO_LOW, TOO_HIGH)).any():
             yield "For another unit or a missing-value code, set the column's `factor` or `missingValues` in own.toml."
+        if len(self.rows) >= _MIN_ROWS_OF_EMPTY_COLUMN and (
+            empty := ", ".join(self.rows.columns[self.rows.isna().all()])
+        ):
+            yield f"No row has a value for {empty:.300}."
         if unchecked := ", ".join(self.rows.columns[(verdicts == UNCHECKED).any(axis=0)]):
             yield (
                 f"Check the units of {unchecked:.300} yourself, because fewer than {MIN_TRAINING_VALUES} training values "

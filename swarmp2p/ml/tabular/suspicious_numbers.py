@@ -102,4 +102,9 @@ def are_dates(name: str, values: FloatArray) -> bool:
 def are_record_numbers(values: FloatArray) -> bool:
     """Return whether no integer repeats, although measurements in the same range would have at least 20 ties."""
     count = len(values)
-    return count >= 100 and _are_integers(values) and count**2 > 40 * np.ptp(values) and len(np.unique(values)) == count
+    return (
+        count >= 100
+        and _are_integers(values)
+        and count**2 > 40 * float(np.ptp(values))
+        and len(np.unique(values)) == count
+    )

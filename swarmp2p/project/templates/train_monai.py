@@ -65,7 +65,7 @@ def write_synthetic_volumes(folder: Path) -> None:
 def check_volume(path: Path) -> None:
     """Refuse an image that the model would silently segment as all background."""
     image = nibabel.load(path)
-    spacing, unit = nibabel.affines.voxel_sizes(image.affine), image.header.get_xyzt_units()[0]
+    spacing, unit = np.linalg.norm(image.affine[:3, :3], axis=0), image.header.get_xyzt_units()[0]
     if unit not in ("mm", "unknown") or not all(1 / 20 <= ratio <= 20 for ratio in spacing / SPACING):
         raise ConfigError(
             f"{path} has the voxel size {spacing} (unit: {unit}), but the model works at {SPACING} mm.",

@@ -84,6 +84,12 @@ def test_rows_are_numbered_if_blank_lines_would_misalign_them(tmp_path):
     assert [*predict(path).row] == [2, 4]
 
 
+def test_an_empty_column_is_reported(tmp_path, caplog):
+    (path := tmp_path / "t.csv").write_text("age,creatinine\n" + "50,\n" * 10)
+    predict(path)
+    assert caplog.messages == ["No row has a value for creatinine."]
+
+
 def test_columns_without_training_values_are_reported_as_unchecked(tmp_path, caplog):
     (path := tmp_path / "t.csv").write_text("age,creatinine\n50,70\n")
     assert [*predict(path, tables=[TRAINING.assign(creatinine=np.nan)]).warning] == [""]
