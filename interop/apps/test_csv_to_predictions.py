@@ -54,6 +54,7 @@ def test_from_a_csv_file_to_predictions(tmp_path: Path, wheel: Path) -> None:  #
 
         assert re.search(r"^ +20 ", partner("rounds"), re.MULTILINE)
         assert re.search(r"(?s)AUC.*south", founder("sites"))
+        assert "training has ended" in founder("check")
         founder("report")
         assert "AUC" in next((founder.folder / "report").glob("*.html")).read_text()
         page = (founder.folder / "report/report.html").read_text()

@@ -145,17 +145,16 @@ def cli(verbose: int) -> None:
 
     \b
     To start a swarm:
-      swarmp2p new heart --for sklearn   Create a project, then edit program/train.py
-      swarmp2p simulate                  Simulate ten members on this machine
-      swarmp2p open south north          Invite two partners, then start training
+      swarmp2p new heart --data FILE       Create a project from your table
+      swarmp2p simulate                    Simulate ten members on this machine
+      swarmp2p open south north            Invite two partners, then start training
 
     \b
     To join a swarm:
-      swarmp2p accept TICKET             Review and accept an invitation ticket
-      swarmp2p run                       Start training
+      swarmp2p accept TICKET --data FILE   Review and accept an invitation ticket
+      swarmp2p run                         Start training
 
-    MANIFEST is a swarm's configuration file, and defaults to swarm.toml in the current directory. Your home directory
-    (--home) holds your key and the state of your peer, the process that trains on your behalf.
+    Some commands take a MANIFEST, the swarm's configuration file, which defaults to swarm.toml in the current directory.
     """
     level = {0: logging.WARNING, 1: logging.INFO}.get(verbose, logging.DEBUG)
     configure_logging(level)

@@ -25,7 +25,7 @@ from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.control.terms.signed_document import format_timestamp
 from swarmp2p.core.chain_view import View
 from swarmp2p.core.errors import ConfigError, SwarmError, TransactionFailed
-from swarmp2p.core.types import Address
+from swarmp2p.core.types import Address, Phase
 from swarmp2p.dataplane.content.exchange.tls import ALPN_HTTP, PinnedCertificates
 from swarmp2p.dataplane.network.addresses import host_and_port
 from swarmp2p.dataplane.network.interface import NetworkStatus, Target
@@ -100,6 +100,9 @@ async def run_health_checks(manifest: Manifest, home: Path, on_result: Callable[
                 on_result(await _check_membership(contract, own_address))
                 on_result(await _check_gas_balance(manifest, contract, own_address))
             peer_status = await read_fresh_status(home, manifest.contract) or {}
+            if view.phase is Phase.STOPPED and not (peer_status.get("running") and peer_status["connected"]):
+                on_result(CheckResult("members", "training has ended, so the other members may be offline"))
+                return
             if peer_status.get("running"):
                 on_result(_check_own_port_reachable(peer_status))
                 if note := describe_version_differences(peer_status.get("versions", {}), peer_status.get("address")):

@@ -57,7 +57,7 @@ class Script:
 
     def describe_saved_model(self, metric_summary: str) -> str:
         """Return the sentences that follow the path of the best model, with a leading space."""
-        return metric_summary
+        return f"{metric_summary}\nRun `swarmp2p report` for the model's performance at each site."
 
     def load_builtin_model(self, model: Path, name: str | None) -> "RegressionPredictor | None":
         """Return a model that predicts without the script, or None if only the script can predict."""

@@ -36,7 +36,7 @@ def summarize_training_disclosure(
 ) -> dict[str, str]:
     """Condense `data_disclosure_section` and `privacy_guarantees_section` for the review's summary, by topic."""
     sent = ["model weights in every round"]
-    sent += ["the means, spreads and shares of missing values of scaled columns"] * has_statistics
+    sent += ["each scaled column's mean, spread and share of missing values"] * has_statistics
     sent += [RESULT_SHARING_DESCRIPTIONS[sharing.level]] if sharing.level else []
     sent += ["this site's local model"] * sharing.shares_model
     model_readers = {True: "is public", False: "is meant for the members only", None: "may be passed on by any member"}

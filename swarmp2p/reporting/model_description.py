@@ -139,8 +139,8 @@ class ModelDescription:
         note = (
             "The coefficients apply after the training script's preprocessing, so a standardized predictor or outcome is "
             "in standard deviations. The values come from gradient descent and may be penalized, so they do not estimate "
-            "effects. Those of categories are withheld unless the model is public, because a rare category's coefficient "
-            "reveals the outcomes of its few cases."
+            "effects. Those of categories are withheld unless the swarm has public = true, because a rare category's "
+            "coefficient would reveal the outcomes of its few cases. The model's file has them all."
         )
         return DisplayTable("Coefficients", note, ["term", *head], rows)
 

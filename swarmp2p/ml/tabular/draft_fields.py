@@ -238,7 +238,9 @@ def _draft_codes(profile: ColumnProfile, allowed: Mapping[str, str]) -> list[str
     # With labels such as "0", "1" and "2 or more", a number in another site's file could be a code or a label.
     if not pairs or any(is_number(label) and label != code for code, label in labels.items()):
         return []
-    profile.notes.append("is read by its value labels. A site whose file has none must use the `codes` in data.toml")
+    profile.notes.append(
+        "is read by its value labels. Partners' files may have these labels, or the same `codes` as yours"
+    )
     return [f"codes = {{ {', '.join(pairs)} }}"]
 
 

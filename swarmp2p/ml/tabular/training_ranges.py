@@ -11,6 +11,7 @@ import pandas as pd
 from numpy.typing import NDArray
 
 from swarmp2p.ml.tabular.scaling import FloatArray
+from swarmp2p.ml.tabular.suspicious_numbers import find_missing_codes
 
 UNCHECKED, PLAUSIBLE, TOO_LOW, TOO_HIGH = VERDICTS = range(4)
 MIN_TRAINING_VALUES = 20
@@ -28,6 +29,7 @@ def compare_with_training(rows: pd.DataFrame, tables: Sequence[pd.DataFrame]) ->
 
 
 def _compare_column(values: FloatArray, seen: FloatArray) -> NDArray[np.int_] | int:
+    seen = seen[~np.isin(seen, find_missing_codes(seen))]  # An undeclared 999 would make everything plausible.
     if len(seen) < MIN_TRAINING_VALUES:
         return UNCHECKED
     lowest, highest = _find_plausible_range(seen)
@@ -52,4 +54,4 @@ def _find_plausible_range(seen: FloatArray) -> tuple[float, float]:
     positive = seen[seen > 0]  # A 0 often stands for a measurement that was not taken.
     low, median = np.quantile(positive, (0.005, 0.5))
     is_apart_from_zero = low > median / 10 and len(np.unique(positive)) > 10
-    return max(lowest, low * min(0.5, low / median) if is_apart_from_zero else 0), highest
+    return max(lowest, min(positive.min() / 2, low**2 / median) if is_apart_from_zero else 0), highest

@@ -99,11 +99,14 @@ class ColumnConverter:
         for code in find_missing_codes(values):
             if np.isinf(definition.minimum if code < 0 else definition.maximum) and code not in column.limits.values():
                 log.warning(
-                    "%s, %s: %s is far from all other values. It is read as a measurement, so %s.",
+                    "%s, %s: %s is far from all other values. Its %d cells are read as measurements, which can make the "
+                    "column useless at all sites. If they are missing values, add this line to %s before you train: %s",
                     self._path,
                     definition.name,
                     cell_text(code),
-                    _missing_value_hint(column, cell_text(code)),
+                    np.count_nonzero(values == code),
+                    "data/own.toml" if self._path.parent.name == "data" else "the file own.toml next to the table",
+                    f"{toml_key(definition.name)}.missingValues = [{toml_string(cell_text(code))}]",
                 )
 
     def resolve_marks(self, column: ColumnReadState, values: FloatArray) -> None:

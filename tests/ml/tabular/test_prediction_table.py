@@ -94,3 +94,9 @@ def test_columns_without_training_values_are_reported_as_unchecked(tmp_path, cap
     (path := tmp_path / "t.csv").write_text("age,creatinine\n50,70\n")
     assert [*predict(path, tables=[TRAINING.assign(creatinine=np.nan)]).warning] == [""]
     assert "Check the units of creatinine yourself" in caplog.text
+
+
+def test_undeclared_code_does_not_widen_the_range_and_a_rare_low_value_does():
+    training = pd.DataFrame({"creatinine": [*np.linspace(0.6, 2, 1000), 0.05, *[999] * 6]})
+    verdicts = compare_with_training(pd.DataFrame({"creatinine": [97.2, 999, 0.04, 0.01]}), [training])
+    assert verdicts[:, 0].tolist() == [TOO_HIGH, TOO_HIGH, PLAUSIBLE, TOO_LOW]
