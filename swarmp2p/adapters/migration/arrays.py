@@ -45,7 +45,8 @@ class ModelLayout:
                 before, after = ("missing" if shape is None else f"of shape {shape}" for shape in (expected, actual))
                 raise ConfigError(
                     f"The array {name!r} is {before} in the initial model, but {after} after training.",
-                    "A swarm needs the same arrays in every round. Make the app return all arrays that it receives.",
+                    "A swarm needs the same arrays in every round. Return all arrays from the client, or leave those "
+                    "that stay local out of the initial model.",
                 )
         return {
             name: np.array(arrays[name], dtype if dtype.kind == "f" else np.float64, order="C")
