@@ -43,14 +43,19 @@ def main() -> int:
     parser = argparse.ArgumentParser(description="Merge on other NumPys and processors, and compare the bytes.")
     parser.add_argument("--child", action="store_true", help="run here, and print the digests as JSON")
     parser.add_argument("--need", action="store_true", help="an environment that cannot be had is a failure")
+    parser.add_argument("--rules", default="", metavar="PREFIX", help="merge only with rules whose names begin so")
     options = parser.parse_args()
     if options.child:
-        print(json.dumps(run_here()))
+        print(json.dumps(run_here(options.rules)))
         return 0
     results, missing = {}, 0
     for name, command, settings in environments():
         made = subprocess.run(
-            [*command, __file__, "--child"], env={**os.environ, **settings}, capture_output=True, text=True, check=False
+            [*command, __file__, "--child", f"--rules={options.rules}"],
+            env={**os.environ, **settings},
+            capture_output=True,
+            text=True,
+            check=False,
         )
         if made.returncode:
             print(f"{name}: could not be run\n{made.stderr[-2000:]}", flush=True)
@@ -143,7 +148,7 @@ def pythons() -> Iterator[tuple[str, str]]:
 # ---- code that runs in each environment
 
 
-def run_here() -> dict[str, Any]:
+def run_here(prefix: str) -> dict[str, Any]:
     """Digests of everything, and the vectors that came out wrong."""
     # Importing the real package would need network and chain dependencies that these environments lack.
     for package in ("swarmp2p", "tests"):
@@ -164,8 +169,8 @@ def run_here() -> dict[str, Any]:
         quantization._steps = importlib.util.module_from_spec(spec)
         spec.loader.exec_module(quantization._steps)
     verify_merge_kernels()
-    digests, wrong = vectors()
-    digests |= dict(models()) | dict(masked()) | dict(sparse_encodings())
+    digests, wrong = vectors(prefix)
+    digests |= dict(models(prefix)) | dict(masked(prefix)) | dict(() if prefix else sparse_encodings())
     try:
         from numpy._core import _multiarray_umath as core
     except ImportError:
@@ -181,7 +186,7 @@ def run_here() -> dict[str, Any]:
     return {"about": about, "digests": digests, "wrong": wrong}
 
 
-def vectors() -> tuple[dict[str, str], list[str]]:
+def vectors(prefix: str) -> tuple[dict[str, str], list[str]]:
     """Return the digests of the merged test vectors, and the names of those with unexpected results."""
     from swarmp2p.ml.merge.registry import rule_from_id
     from tests.ml.merge.files import merge_file, weights_of
@@ -191,6 +196,8 @@ def vectors() -> tuple[dict[str, str], list[str]]:
         content = json.loads((ROOT / "interop" / "vectors" / file).read_text())
         for number, case in enumerate(content["cases"]):
             rule = rule_from_id(case.get("rule") or content["rule"])
+            if not rule.id.startswith(prefix):
+                continue
             item = {"64": 8, "32": 4, "16": 2}.get(case["dtype"][-2:], 1)
             model = rule.model_schema(weights_of({"count": len(case["expected"]) // 2 // item, **case}))
             update = rule.update_schema(model)
@@ -204,13 +211,22 @@ def vectors() -> tuple[dict[str, str], list[str]]:
     return digests, wrong
 
 
-def models() -> Iterator[tuple[str, str]]:
+def rule_classes(prefix: str) -> list[Any]:
+    from swarmp2p.ml.merge.registry import BUILTIN_RULES, SUPERSEDED_MERGE_RULE_VERSIONS
+
+    kinds = [
+        kind for kind in (*SUPERSEDED_MERGE_RULE_VERSIONS, *BUILTIN_RULES.values()) if kind.NAME.startswith(prefix)
+    ]
+    assert kinds, f"No rule's name begins with {prefix!r}."
+    return kinds
+
+
+def models(prefix: str) -> Iterator[tuple[str, str]]:
     """Yield digests for every dtype, rule version, update codec and download codec."""
     from swarmp2p.core.tensor_schema import canonical_model_file_schema
     from swarmp2p.ml.merge.codecs import UPDATE_CODECS_BY_NAME
     from swarmp2p.ml.merge.mean_kernels import MEAN_KERNELS_BY_DTYPE
     from swarmp2p.ml.merge.quantization import MERGED_MODEL_BITS_BY_CODEC
-    from swarmp2p.ml.merge.registry import BUILTIN_RULES, SUPERSEDED_MERGE_RULE_VERSIONS
     from tests.ml.merge.files import merge_file
     from tests.ml.merge.noise_files import file_with
 
@@ -224,7 +240,7 @@ def models() -> Iterator[tuple[str, str]]:
         ("topk", "sparse"),
         ("plain", "sparse"),
     ]
-    for kind in (*SUPERSEDED_MERGE_RULE_VERSIONS, *BUILTIN_RULES.values()):
+    for kind in rule_classes(prefix):
         for wire, down in ways:
             rule = kind(wire=wire, down=down)
             model = rule.model_schema(weights)
@@ -261,20 +277,19 @@ def sparse_encodings() -> Iterator[tuple[str, str]]:
     yield f"{rule.id}, transmitted model", hashlib.sha256(deltas).hexdigest()
 
 
-def masked() -> Iterator[tuple[str, str]]:
+def masked(prefix: str) -> Iterator[tuple[str, str]]:
     """Yield digests of masked updates of every dtype, and of their merge by each rule.
 
     Rules that compare updates get two group sums instead of one.
     """
     from swarmp2p.core.tensor_schema import canonical_model_file_schema
     from swarmp2p.ml.merge.mean_kernels import MEAN_KERNELS_BY_DTYPE
-    from swarmp2p.ml.merge.registry import BUILTIN_RULES, SUPERSEDED_MERGE_RULE_VERSIONS
     from tests.ml.merge.files import merge_file
     from tests.ml.merge.noise_files import file_with
 
     weights = canonical_model_file_schema([(dtype, dtype, (ELEMENTS + 13,)) for dtype in MEAN_KERNELS_BY_DTYPE])
     counts = [3_000_000_019, 7, 903, 12]
-    for kind in (*SUPERSEDED_MERGE_RULE_VERSIONS, *BUILTIN_RULES.values()):
+    for kind in rule_classes(prefix):
         groups = [[0, 1, 2, 3]] if kind.OF_THE_MEAN else [[0, 3], [1, 2]]
         rule = kind(wire="masked", top=1000, group=1 if kind.OF_THE_MEAN else 2)
         model = rule.model_schema(weights)

@@ -112,9 +112,7 @@ def test_two_members_train(podman, tmp_path):
     complete_draft(north.project, rounds=8)
     opened = north.start(FOUND[1].replace("HOST:4001", address))
     (ticket,) = tickets_of(opened, "south")
-    accept = JOIN[0].replace("TICKET", ticket)
-    assert "data/" in south.run_to_end(accept, "y\n").until(r"(?s)FAIL.*")[0]
-    south.start("ln -s /data/patients.csv site/project/data/").ends()
+    accept = JOIN[0].replace("TICKET", f"{ticket} --data /data/patients.csv")
     south.run_to_end(accept, "y\n").until("To start training")
 
     # While the founder is suspended, the swarm cannot finish, and its blockchain does not answer.

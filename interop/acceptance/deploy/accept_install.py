@@ -11,7 +11,7 @@ from interop.acceptance.deploy.podman import BASE_IMAGE, ROOT, open_podman
 from interop.support.cli_runner import tickets_of
 from tests.reader.blocks import blocks_of
 
-INSTALLATION, SIMULATE, OPEN, JOIN = [b.body for b in blocks_of(ROOT / "README.md") if b.language == "bash"][:4]
+INSTALLATION, _, NEW, SIMULATE, OPEN, JOIN, *_ = (b.body for b in blocks_of(ROOT / "README.md") if b.language == "bash")
 SYSTEM_PACKAGES, _, USER_STEPS = INSTALLATION.partition("\n")
 ACTIVATE = ". ~/swarm/bin/activate\n"
 
@@ -53,7 +53,7 @@ def test_installation_and_the_five_commands(source, shell):
     version = shell(source, ACTIVATE + "swarmp2p --version").ends()
     assert ("optional C extensions" in version) == (source == "git"), version
 
-    shell(source, ACTIVATE + SIMULATE).ends()
+    shell(source, ACTIVATE + NEW + SIMULATE).ends()
     listen = "swarmp2p open --listen 127.0.0.1:0"
     opened = shell(source, f"{ACTIVATE}cd heart\n{OPEN.replace('swarmp2p open', listen)}")
     (ticket,) = tickets_of(opened, "south")
