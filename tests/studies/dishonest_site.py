@@ -202,7 +202,7 @@ class DishonestSite:
         name, body = NAME_OF[envelope["author"]], envelope["body"]
         if name != "south" and body["kind"] == "evaluation" and body["metric"] is not None:
             self._check_consent(name, body["study"])
-            assert "Never in this study" not in self._row(name, "package versions")
+            assert "test metrics" in self._row(name, "What is sent")
             assert "Disabled" in self._row(name, "(secure aggregation)")
         if name != "south" and body["kind"] == "join":
             attempt = find_attempt(self.services["north"].store, body["attempt"])
