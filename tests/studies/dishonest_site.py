@@ -203,7 +203,7 @@ class DishonestSite:
         if name != "south" and body["kind"] == "evaluation" and body["metric"] is not None:
             self._check_consent(name, body["study"])
             assert "test metrics" in self._row(name, "What is sent")
-            assert "Disabled" in self._row(name, "(secure aggregation)")
+            assert re.search("secure aggregation is off|neither masked", self._row(name, "Who sees it"))
         if name != "south" and body["kind"] == "join":
             attempt = find_attempt(self.services["north"].store, body["attempt"])
             start, plan = attempt.start, attempt.run.study.plan

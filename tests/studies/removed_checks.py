@@ -47,7 +47,8 @@ REMOVED_CHECKS = {
         (terms._check_plan, "expand_parameters", ""),
         (terms._check_plan, "resolve_evaluation_disclosure", ""),
         (terms._check_plan, "}) > 1", "}) > 2"),
-        (terms._check_plan, " or study.tell is None", ""),
+        (terms._check_plan, "sums_only or study.tell is None", "sums_only"),
+        (terms._check_plan, "is not None or study.tell is None", "is not None"),
         (expand_parameters, "ensure_ascii=False", "ensure_ascii=True"),
     ],
     attacks.take_the_name_of_another_study: [
