@@ -204,6 +204,9 @@ class DishonestSite:
             self._check_consent(name, body["study"])
             assert "test metrics" in self._row(name, "What is sent")
             assert re.search("secure aggregation is off|neither masked", self._row(name, "Who sees it"))
+            if "validation only, **this site**" not in self.reviews[name, self.study]:
+                assert "Never in this study" not in self._row(name, "package versions")
+                assert "Disabled" in self._row(name, "(secure aggregation)")
         if name != "south" and body["kind"] == "join":
             attempt = find_attempt(self.services["north"].store, body["attempt"])
             start, plan = attempt.start, attempt.run.study.plan
