@@ -27,6 +27,7 @@ from swarmp2p.peer.learner_capabilities import StreamingLearner as StreamingLear
 if TYPE_CHECKING:
     from swarmp2p.ml.case_scores import CaseScores
     from swarmp2p.ml.cases import Cases
+    from swarmp2p.ml.detailed_results import DetailedResults
 
 _log = logging.getLogger(__name__)
 
@@ -415,6 +416,12 @@ def extract_per_case_results(returned: Any) -> "Cases | CaseScores | None":
         if isinstance(returned, CaseScores):
             return returned
     return extract_test_predictions(returned)
+
+
+def extract_shared_details(returned: Any) -> "DetailedResults | None":
+    """Return the detailed results of a learner's `evaluate` if the learner has chosen to share them."""
+    per_case = extract_per_case_results(returned)
+    return per_case.details if per_case is not None and per_case.shares_details else None
 
 
 COMMON_ML_PACKAGE_NAMES = (

@@ -3,7 +3,6 @@
 import logging
 from contextlib import suppress
 from functools import partial
-from itertools import islice
 
 import trio
 
@@ -12,14 +11,13 @@ from swarmp2p.control.audit.record import Record, load_record
 from swarmp2p.core.errors import ContentUnavailable, QuotaExceeded, SwarmError
 from swarmp2p.dataplane.content.unixfs import cid_text
 from swarmp2p.dataplane.network.messages import MAX_SIGNED_EVALUATION_REPORT_BYTES
-from swarmp2p.ml.metrics import is_valid_class_or_metric_name
 from swarmp2p.peer.evaluation.signed_results import (
-    MAX_METRICS_PER_RESULT,
     EvaluationResult,
     EvaluationStatementStore,
     parse_and_verify_signed_statement,
+    select_reportable_metrics,
 )
-from swarmp2p.peer.learner import extract_per_case_results, extract_test_predictions, parse_metrics
+from swarmp2p.peer.learner import extract_shared_details, extract_test_predictions, parse_metrics
 from swarmp2p.project.statistics_site import read_site_warnings
 from swarmp2p.studies.attempt_manifest import deployed_manifest
 from swarmp2p.studies.context import ServiceContext
@@ -135,15 +133,11 @@ def _measure(run: RunState, blank: Evaluation) -> Evaluation:
     numbers, result = parse_metrics(returned, name), None
     if numbers and plan.validation_sites:
         cases = extract_test_predictions(returned) if plan.tell == "table" else None
-        per_case = extract_per_case_results(returned) if plan.tell == "table" else None
         result = EvaluationResult(
             model=cid_text(bytes.fromhex(blank.model), model.stat().st_size),
-            numbers={
-                key: numbers[key]
-                for key in islice(filter(is_valid_class_or_metric_name, numbers), MAX_METRICS_PER_RESULT)
-            },
+            numbers=select_reportable_metrics(numbers),
             scores=None if cases is None else cases.scores,
-            details=per_case.details if per_case is not None and per_case.shares_details else None,
+            details=extract_shared_details(returned) if plan.tell == "table" else None,
         )
         for key in ("details", "scores"):
             if len(canonical_json(result.model_dump(mode="json"))) > _MAX_RESULT_BYTES:

@@ -139,9 +139,8 @@ def _wait_for_evaluations(study: StudyState, report: Callable[[str], None]) -> N
         if not pending:
             return
         if shown != (shown := pending):
-            report(
-                f"waiting for the evaluation at {join_with_and(sorted(study.store.names()[site] for site in pending))}"
-            )
+            names = study.store.names()
+            report(f"waiting for the evaluation at {join_with_and(sorted(names[site] for site in pending))}")
         time.sleep(_POLL_INTERVAL)
         study.store.refresh()
 

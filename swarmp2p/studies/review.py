@@ -79,7 +79,8 @@ def build_study_review(
     chain = chain_for_study(study.store, plan, study.proposer)
     data_links = join_lines(data_symlink_section(runner))
     disclosure, sent, guarantees = _describe_disclosure(study, terms, program, runner.sandboxed)
-    parties = [study.store.names()[site] for site in plan.sites]
+    names = study.store.names()
+    parties = [names[site] for site in plan.sites]
     sections = {
         "Summary": summary_section(terms, parties, _describe_scope(plan), disclosure, sandboxed=runner.sandboxed),
         "Purpose": [
@@ -106,7 +107,7 @@ def build_study_review(
         "The source code": source_code_appendix(program),
     }
     summary = join_paragraphs(
-        f"The site “{escape_plain_text(study.store.names()[study.proposer])}” proposes a federated learning study. In "
+        f"The site “{escape_plain_text(names[study.proposer])}” proposes a federated learning study. In "
         f"each of its runs, the sites train one model together without sharing their data. If this site approves, its "
         f"service takes part in all of these runs without asking again.",
         f"The study's ID is `{study.id}`. It is a hash of the whole proposal, so any change makes a new study. This "

@@ -44,7 +44,7 @@ from swarmp2p.peer.evaluation.signed_results import (
     statements_of_kind,
 )
 from swarmp2p.peer.evaluation.statement_sync import EVALUATION_SYNC_POLL_INTERVAL, EvaluationResultsExchange
-from swarmp2p.peer.learner import Learner, extract_per_case_results, extract_test_predictions, parse_metrics
+from swarmp2p.peer.learner import Learner, extract_shared_details, extract_test_predictions, parse_metrics
 from swarmp2p.peer.model_files import ScratchFiles, save_learner_weights
 
 _log = logging.getLogger(__name__)
@@ -292,11 +292,10 @@ class _FinalEvaluation:
                     learner.set_weights(
                         load_model_as_arrays_or_file(template, previous_weights, schema, scratch.new_path)
                     )
-            per_case = extract_per_case_results(returned) if tested.trained_by is None else None
             return (
                 parse_metrics(returned, ctx.manifest.metric.name, ctx.learner.warn),
                 extract_test_predictions(returned),
-                per_case.details if per_case is not None and per_case.shares_details else None,
+                extract_shared_details(returned) if tested.trained_by is None else None,
             )
 
         numbers, cases, details = await ctx.learner.call(evaluate_in_thread)

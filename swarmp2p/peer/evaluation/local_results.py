@@ -11,15 +11,14 @@ from swarmp2p.core.config import large_swarm_extra_peer_delay_factor
 from swarmp2p.core.errors import SwarmError
 from swarmp2p.ml.cases import Cases
 from swarmp2p.ml.detailed_results import DetailedResults
-from swarmp2p.ml.metrics import is_valid_class_or_metric_name
 from swarmp2p.peer.context import Context
 from swarmp2p.peer.evaluation.signed_results import (
-    MAX_METRICS_PER_RESULT,
     RECENT_ROUNDS_IN_RESULTS_TABLE,
     EvaluatedModel,
     EvaluationResult,
     ResultsTable,
     SecureSumContribution,
+    select_reportable_metrics,
     statements_of_kind,
 )
 from swarmp2p.peer.evaluation.statement_sync import EvaluationResultsExchange
@@ -82,10 +81,9 @@ class LocalEvaluationResults:
         earlier = self.results.get(tested.trained_by or tested.round)
         if details is None and earlier is not None and earlier.model == tested.model:
             details = earlier.details
-        valid_numbers = [(name, value) for name, value in numbers.items() if is_valid_class_or_metric_name(name)]
         self.results[tested.trained_by or tested.round] = EvaluationResult(
             **tested.model_dump(),
-            numbers=dict(valid_numbers[:MAX_METRICS_PER_RESULT]),
+            numbers=select_reportable_metrics(numbers),
             scores=None if cases is None else cases.scores,
             correlations={} if cases is None or best is None else best.correlations(cases),
             details=details,

@@ -7,7 +7,7 @@ import json
 import logging
 import threading
 import time
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Annotated, Any, Generic, Literal, TypeAlias, TypeVar
@@ -97,6 +97,12 @@ class EvaluationResult(EvaluatedModel):
     """The correlation of this model's errors with those of the best merged model, by metric."""
     details: DetailedResults | None = None
     """Calibration, subgroups and per-case scores, for the best merged model only. Earlier releases ignore this key."""
+
+
+def select_reportable_metrics(numbers: Mapping[str, float]) -> dict[str, float]:
+    """Return the metrics with valid names, up to the number that an `EvaluationResult` can hold."""
+    valid = [(name, value) for name, value in numbers.items() if is_valid_class_or_metric_name(name)]
+    return dict(valid[:MAX_METRICS_PER_RESULT])
 
 
 class SecureSumContribution(EvaluationStatementBaseModel):
