@@ -128,8 +128,8 @@ def status_command(manifest: "Manifest", home: Path, as_json: bool, **wait_optio
 @click.option(
     "--bundle",
     type=options.OUTPUT_FILE_TYPE,
-    help="Also write versions, check results, status and recent events to a text file that you can send to whoever "
-    "helps you. It has no secrets, data values or output of the training script.",
+    help="Also write versions, check results, status and recent events to a text file that you can send to your "
+    "coordinator. It has no secrets, data values or output of the training script.",
 )
 @options.json_output_option
 def check_command(manifest: Path, home: Path, bundle: Path | None, as_json: bool, **script_options: Any) -> int:

@@ -22,7 +22,7 @@ _PURPOSE_LINE = re.compile(r"""^purpose[ \t]*=[ \t]*("(?!"")(\\.|[^"\\\n])*"|'(?
 def settle_purpose(folder: Path, purpose: str | None, *, allow_demo: bool = False) -> None:
     """Write `purpose` into a project's draft. Without one, ask for it if the draft still has a template's text.
 
-    `allow_demo` accepts the text about made-up data even if the project has data of its own.
+    `allow_demo` accepts the text about synthetic data even if the project has data of its own.
     """
     from swarmp2p.control.terms.summary import DEMO_SWARM_PURPOSE_TEXT, SWARM_PURPOSE_PLACEHOLDER_PREFIX
 

@@ -1,4 +1,4 @@
-"""The file that `swarmp2p check --bundle` writes for a site to send to whoever helps it.
+"""The file that `swarmp2p check --bundle` writes for a site to send to its coordinator.
 
 Every line consists of fixed words, numbers, or identifiers of a fixed form. Never copy a message, a name, a path or the
 value of a setting into it. `find_known_phrases` gives what may be said about a message.
@@ -60,7 +60,7 @@ def write_bundle_afterward(path: Path, folder: Path, home: Path, checks: Sequenc
             yield
     finally:
         write_file_readable_by_others(path, _render_bundle(folder, home, checks, sys.exception()))
-        echo(f"Wrote the support bundle {path}. Read it, and then send it to whoever helps you.", err=True)
+        echo(f"Wrote the support bundle {path}. Read it, and then send it to your coordinator.", err=True)
 
 
 def _require_replaceable(path: Path) -> None:

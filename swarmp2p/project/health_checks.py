@@ -69,7 +69,7 @@ class CheckResult:
 
     @property
     def is_routine(self) -> bool:
-        """Whether the result only says that nobody needs to think about fees."""
+        """True if this result only reports that transactions are free or paid in test currency."""
         return self.said in (_FREE_TRANSACTIONS, _FEES_IN_TEST_CURRENCY)
 
     def __str__(self) -> str:

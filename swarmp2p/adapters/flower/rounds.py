@@ -93,7 +93,7 @@ class StrategyRounds:
 
     @property
     def has_ended(self) -> bool:
-        """Whether the strategy's loop has returned."""
+        """True once the Flower strategy has run its last round."""
         return self._position == LOOP_END
 
     def intercept_aggregation(self, stack: ExitStack) -> None:

@@ -88,7 +88,7 @@ def draft_data_dictionary_from_table(
             text += 'unlabeledRows = "keep"  # each analysis counts the rows that it excludes\n'
             text += _draft_patient_id(profiles, notes)
         else:
-            text += 'unlabeledRows = "skip"  # each site is told how many of its rows lack the label\n'
+            text += 'unlabeledRows = "skip"  # each site sees how many of its rows lack the label\n'
         if not for_statistics and (unlabeled := int((target.codes < 0).sum())):
             target.notes.append(
                 f"is the label and has no value in {unlabeled} rows, so these rows are skipped (see "

@@ -60,7 +60,7 @@ class RowBatch:
 
 @dataclass(frozen=True, slots=True)
 class ColumnMetadata:
-    """What an SPSS, Stata or SAS file declares about a column."""
+    """The metadata of a column in an SPSS, Stata or SAS file."""
 
     title: str = ""
     value_labels: Mapping[str, str] = field(default_factory=dict)
