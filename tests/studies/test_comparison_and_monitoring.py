@@ -3,9 +3,9 @@
 interop/apps/test_study_report.py compares the records of real runs.
 """
 
-import configparser
 import json
 import os
+import re
 import shlex
 import shutil
 import socket
@@ -176,12 +176,13 @@ def test_systemd_accepts_the_unit(tmp_path):
 @pytest.mark.integration
 @pytest.mark.parametrize("password", ["", pytest.param("password", marks=pytest.mark.long)])
 def test_the_command_of_the_unit_serves_metrics_and_a_dashboard_without_a_chain(north, password):
-    unit, (port, metrics_port) = configparser.ConfigParser(interpolation=None), free_ports(2)
-    unit.read_string(installed_unit(north.folder))
+    port, metrics_port = free_ports(2)
+    section = installed_unit(north.folder).split("\n[Service]\n")[1].split("\n[")[0]
+    (exec_start,) = re.findall(r"(?m)^ExecStart=(.*)", section)
     (north.folder / "site.toml").write_text(f'listen = ["127.0.0.1:{port}"]\nmetrics = {metrics_port}\nslots = 2\n')
     save_key(north.keys["north"], north.folder / "me" / "new-key", password or None)
     (north.folder / "me" / "new-key").replace(north.folder / "me" / "key")
-    command = [*shlex.split(unit["Service"]["ExecStart"]), "--dashboard"]
+    command = [*shlex.split(exec_start), "--dashboard"]
     environment = os.environ | {"SWARMP2P_PASSWORD": password}
     with subprocess.Popen(command, cwd="/", env=environment, stdout=subprocess.PIPE, text=True) as service:
         try:
