@@ -26,6 +26,7 @@ def form(consortium, tables):
         run_in_process(site.folder, "accept", ticket, "--data", tables / f"{site.name}.csv")
         site.cd("heart")
         site.serve()
+    north("study", "approve", "roster-1", given="y\n")
     consortium.wait(lambda: all(len(site.store.roster.sites) == 3 for site in consortium.sites))
 
 

@@ -128,7 +128,18 @@ def load_project_swarm_settings(folder: ProjectDir) -> Manifest:
     """
     if (folder / MANIFEST_FILE).exists():
         return load_manifest(folder / MANIFEST_FILE)
-    return load_project_draft_manifest(folder, [placeholder_founder_address(number) for number in range(1, 11)])
+    return load_draft_for_unknown_founders(folder)
+
+
+def load_draft_for_unknown_founders(folder: ProjectDir) -> Manifest:
+    """Load a project's draft for a number of placeholder founders that its thresholds allow, preferably ten."""
+    errors = []
+    for count in (*range(10, 0, -1), *range(11, 65)):
+        try:
+            return load_project_draft_manifest(folder, [*map(placeholder_founder_address, range(1, count + 1))])
+        except ConfigError as error:
+            errors.append(error)
+    raise errors[0]
 
 
 def strip_derived_manifest_fields(terms: Manifest) -> Manifest:

@@ -1,11 +1,10 @@
 """The formation of a consortium without a first swarm.
 
 The founder signs a manifest that is never deployed, and is the only site in roster 0. Once each of its partners has
-presented a ticket, it admits them all with roster 1.
+presented a ticket, it compares their fingerprints and approves roster 1, which admits them all.
 """
 
 import secrets
-import time
 from collections.abc import Collection, Sequence
 from dataclasses import replace
 from pathlib import Path
@@ -24,9 +23,9 @@ from swarmp2p.reporting.member_names import names_file, with_names
 from swarmp2p.sandbox.dry_run import load_project_swarm_settings
 from swarmp2p.studies.context import ServiceContext
 from swarmp2p.studies.documents import MAX_SITES, site_id
+from swarmp2p.studies.issued_tickets import IssuedConsortiumTicket
 from swarmp2p.studies.network import Endpoint
-from swarmp2p.studies.roster import PROPOSAL_LIFETIME, is_forming, key_fingerprint, next_roster, sign_roster
-from swarmp2p.studies.roster_tickets import IssuedConsortiumTicket
+from swarmp2p.studies.roster import is_forming, key_fingerprint
 from swarmp2p.studies.site import Site
 from swarmp2p.studies.store import DocumentStore
 
@@ -81,24 +80,21 @@ def issue_founding_tickets(
     return {name: tickets[name].for_consortium(site, endpoints) for name in partners if not tickets[name].holder}
 
 
-async def admit_founding_partners(ctx: ServiceContext) -> None:
-    """Sign roster 1 once all partners have presented their tickets. Admission gives a site no access to any data."""
-    partners, reported = NodeSettings.load(ctx.site.home).partners, set[str]()
-    while partners and is_forming(ctx.store):
-        tickets = IssuedConsortiumTicket.load_all(ctx.site).values()
-        holders = {item.holder: item.name for item in tickets if item.holder and item.name in partners}
+async def report_formation(ctx: ServiceContext) -> None:
+    """Tell the founder which partners have connected, and when it can admit them."""
+    reported = set[str]()
+    while is_forming(ctx.store):
+        tickets = IssuedConsortiumTicket.load_all(ctx.site)
+        holders = {item.holder: name for name, item in tickets.items() if item.holder}
         for holder in holders.keys() - reported:
             ctx.report(
                 f"{holders[holder]} has connected. Verify this key fingerprint by phone: {key_fingerprint(holder)}. "
-                "If it differs, somebody else has the ticket: approve no study, and start again in a new project."
+                f"If it differs, stop this command and run `swarmp2p open --consortium --renew {holders[holder]}`."
             )
         reported |= holders.keys()
-        if absent := [name for name in partners if name not in holders.values()]:
+        if absent := sorted(tickets.keys() - holders.values()):
             ctx.set_notice("formation", f"Waiting for {join_with_and(absent)} to run `swarmp2p accept`.")
-            await ctx.changed.wait()
         else:
-            roster = next_roster(ctx.store, holders, None, int(time.time()) + PROPOSAL_LIFETIME)
-            assert roster is not None
-            sign_roster(ctx.store, roster)
-            ctx.notify_change()
+            ctx.set_notice("formation", "To admit the partners, run `swarmp2p study approve roster-1` in this folder.")
+        await ctx.changed.wait()
     ctx.set_notice("formation", None)

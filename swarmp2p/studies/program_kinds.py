@@ -10,7 +10,10 @@ from swarmp2p.control.terms.manifest import Manifest, secure_aggregation_group_s
 from swarmp2p.control.terms.program_bundle import TrainingScriptBundle
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.project.program_kinds import Sections
-from swarmp2p.sandbox.dry_run import TrainingScriptRunner, load_project_draft_manifest, placeholder_founder_address
+from swarmp2p.sandbox.dry_run import (
+    TrainingScriptRunner,
+    load_draft_for_unknown_founders,
+)
 from swarmp2p.statistics.analyses.drafts import statistics_draft_text
 from swarmp2p.studies.documents import Study
 from swarmp2p.studies.state import StudyState
@@ -88,8 +91,7 @@ class BuiltinStatistics(Statistics):
 
     def copied_draft_text(self, name: str, program: TrainingScriptBundle, source: ProjectDir) -> str:
         """Leave the other settings to the analyses, which choose them by the number of sites."""
-        founders = [*map(placeholder_founder_address, range(1, 11))]
-        return self.draft_text(name, program, load_project_draft_manifest(source, founders))
+        return self.draft_text(name, program, load_draft_for_unknown_founders(source))
 
     def study_file_text(self, sites: Sequence[str] | str, dataset: str) -> str:
         """Leave out the settings for training."""

@@ -12,6 +12,7 @@ from swarmp2p.control.terms.summary import join_with_and
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.project.invitation_ticket import address_set_fingerprint
 from swarmp2p.studies.documents import MAX_ROSTER_LIFETIME, MAX_SITES, Roster, RosterChange, SiteId, address_of
+from swarmp2p.studies.issued_tickets import IssuedConsortiumTicket
 from swarmp2p.studies.review import format_time
 from swarmp2p.studies.store import DocumentStore
 
@@ -120,8 +121,19 @@ def next_roster(store: DocumentStore, add: dict[SiteId, str], remove: SiteId | N
     return Roster(number=current.number + 1, previous=current.digest, sites=sites, expires=expires)
 
 
+def _founding_candidates(store: DocumentStore) -> list[PendingRoster]:
+    """Return the roster that admits all founding partners, once each has presented its ticket."""
+    tickets = IssuedConsortiumTicket.load_all(store.site)
+    holders = {item.holder: name for name, item in tickets.items() if item.holder}
+    today = int(time.time()) // SECONDS_PER_DAY * SECONDS_PER_DAY  # The review's code stays the same for a day.
+    body = next_roster(store, holders, None, today + PROPOSAL_LIFETIME)
+    return [PendingRoster(store, body, store.site.id)] if body and len(holders) == len(tickets) else []
+
+
 def pending_rosters(store: DocumentStore) -> list[PendingRoster]:
     """Return the candidates for the next roster. A change that lost to another is applied to the new roster."""
+    if is_forming(store):
+        return _founding_candidates(store)
     current, now, proposers = store.roster, time.time(), dict[str, tuple[Roster, SiteId]]()
     for proposal in sorted(store.find(RosterChange), key=lambda item: item.sort_key):
         change = proposal.body
@@ -191,7 +203,7 @@ def is_forming(store: DocumentStore) -> bool:
 def describe_admission(store: DocumentStore) -> str:
     """Complete the phrase "admission, which …" for a site that has presented a ticket."""
     if not store.site.has_first_swarm and store.roster.number == 0:
-        return "follows once all founding partners have accepted their tickets"
+        return "the founder approves once all partners have accepted their tickets"
     return f"{store.roster_quorum} of the consortium's sites must approve"
 
 

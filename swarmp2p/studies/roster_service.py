@@ -19,7 +19,7 @@ from swarmp2p.project.invitation_ticket import address_set_fingerprint
 from swarmp2p.studies.channel import Channel
 from swarmp2p.studies.context import ServiceContext
 from swarmp2p.studies.documents import SiteAddress, SiteId, address_of, site_id
-from swarmp2p.studies.formation import admit_founding_partners
+from swarmp2p.studies.formation import report_formation
 from swarmp2p.studies.network import Endpoint
 from swarmp2p.studies.roster import (
     describe_admission,
@@ -56,7 +56,7 @@ def start_roster_tasks(ctx: ServiceContext, nursery: trio.Nursery, endpoints: tu
     nursery.start_soon(
         ctx.retry_until_done, "roster task", partial(_follow_roster, ctx, SiteAddress(endpoints=endpoints))
     )
-    follow_membership = _follow_first_swarm if ctx.site.has_first_swarm else admit_founding_partners
+    follow_membership = _follow_first_swarm if ctx.site.has_first_swarm else report_formation
     nursery.start_soon(ctx.retry_until_done, "membership task", partial(follow_membership, ctx))
 
 

@@ -2,9 +2,9 @@
 
 import time
 from collections.abc import Sequence
-from dataclasses import asdict, dataclass, replace
+from dataclasses import replace
 from pathlib import Path
-from typing import Any, Self
+from typing import Any
 
 import trio
 from pydantic import ValidationError
@@ -28,12 +28,13 @@ from swarmp2p.project.invitation_ticket import (
     InvitationTicket,
     ticket_possession_hmac,
 )
-from swarmp2p.project.issued_tickets import TICKETS_DIR, IssuedTicket, find_presented_ticket, read_issued_tickets
+from swarmp2p.project.issued_tickets import find_presented_ticket
 from swarmp2p.project.node_settings import NodeSettings
 from swarmp2p.project.ticket_server import require_valid_member_name
 from swarmp2p.reporting.member_names import names_file, with_names
 from swarmp2p.studies.channel import CONNECTION_ERRORS, Channel
 from swarmp2p.studies.documents import Roster, RosterChange, SiteAddress, SiteId, StrictModel, address_of, site_id
+from swarmp2p.studies.issued_tickets import IssuedConsortiumTicket
 from swarmp2p.studies.network import REQUEST_TIMEOUT, SiteDialer
 from swarmp2p.studies.roster import PROPOSAL_LIFETIME, find_site, is_forming, next_roster, require_admitted
 from swarmp2p.studies.site import Site
@@ -55,34 +56,6 @@ class _Welcome(StrictModel):
 
 
 # The inviter
-
-
-@dataclass(frozen=True, slots=True)
-class IssuedConsortiumTicket(IssuedTicket):
-    """The inviter's record of a consortium ticket."""
-
-    replaces: SiteId | None
-    holder: SiteId | None = None
-    expires: int | None = None
-    """The Unix time at which the proposal to admit the holder expires."""
-
-    @classmethod
-    def load_all(cls, site: Site) -> dict[str, Self]:
-        """Return a site's tickets by the name of the invited site."""
-        return {item.name: item for item in read_issued_tickets(site.state_dir / TICKETS_DIR, cls).values()}
-
-    def for_consortium(self, site: Site, endpoints: Sequence[tuple[str, int]]) -> InvitationTicket:
-        """Build the ticket to send."""
-        return replace(self.ticket(site.first_swarm.name, site.key, endpoints), consortium=site.first_swarm.digest)
-
-    def path(self, site: Site) -> Path:
-        return site.state_dir / TICKETS_DIR / f"{self.name.casefold()}.json"
-
-    def save(self, site: Site) -> None:
-        state = asdict(self)
-        if self.holder is None:  # Earlier releases recognize an unused ticket by the absence of these keys.
-            del state["holder"], state["expires"]
-        save_command_state(self.path(site), state)
 
 
 def issue_consortium_ticket(store: DocumentStore, name: str) -> tuple[InvitationTicket, SiteId | None]:

@@ -27,7 +27,7 @@ def write_service_description(
     site, names, addresses = store.site, store.names(), store.by_author(SiteAddress)
     ports = [
         f"* TCP {_format_endpoints(listen)} accepts the other sites, which reach it at {_format_endpoints(announce)}. "
-        "It also serves the members of the first swarm."
+        + "It also serves the members of the first swarm." * site.has_first_swarm
         if listen
         else "* No port accepts connections from other sites, so the firewall needs no inbound rule.",
         f"* TCP {_format_endpoints([metrics])} serves Prometheus metrics over HTTP, without authentication."
@@ -102,7 +102,7 @@ Connections between sites are encrypted and authenticated with the sites' keys. 
 it is set. The following addresses were known when the service started, and a site can announce a new one at any time.
 
 {destinations}
-* Until the first swarm has stopped, its node also connects to the addresses that its members have registered.
+* While a first swarm runs, its node also connects to the addresses that its members have registered.
 * The configured Python package index, if a training script that you approve needs packages that are not installed.
 
 ## Relaying
@@ -114,7 +114,7 @@ it is set. The following addresses were known when the service started, and a si
 No process needs root privileges.
 
 * `swarmp2p serve` is the service, which starts and stops all other processes.
-* One `swarmp2p run` is the node of the first swarm, until that swarm has stopped.
+* One `swarmp2p run` is the node of the first swarm, if there is one and it has not stopped.
 * One `swarmp2p run` is the node of each run in progress. The limit on runs that train at the same time is {slots}.
 * A node that hosts its swarm's built-in blockchain starts one process for it.
 * `swarmp2p-validator` or `evmd` is this site's blockchain node, if it has approved one. It listens only on `127.0.0.1`.

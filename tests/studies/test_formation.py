@@ -9,9 +9,11 @@ from swarmp2p.control.terms.manifest_file import parse_manifest
 from swarmp2p.core.errors import ConfigError, MessageRefused
 from swarmp2p.project.invitation_ticket import ticket_possession_hmac
 from swarmp2p.project.open import SwarmFoundingCommandOptions
+from swarmp2p.sandbox.dry_run import load_project_swarm_settings
 from swarmp2p.studies.context import ServiceContext
-from swarmp2p.studies.formation import admit_founding_partners, create_consortium, issue_founding_tickets
-from swarmp2p.studies.roster import pending_rosters
+from swarmp2p.studies.formation import create_consortium, issue_founding_tickets, report_formation
+from swarmp2p.studies.roster import key_fingerprint, pending_rosters
+from swarmp2p.studies.roster_review import build_roster_review
 from swarmp2p.studies.roster_tickets import redeem_ticket
 from swarmp2p.studies.study_file import proposed_terms_text
 from tests.cli.in_process import swarmp2p
@@ -33,22 +35,52 @@ def present(store, ticket, name):
     redeem_ticket(store, IDS[name], ticket_possession_hmac(ticket.secret, KEYS[name].address))
 
 
-async def admitted_sites(store):
+async def serve(store):
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(admit_founding_partners, ServiceContext(store, nursery, str))
+        nursery.start_soon(report_formation, ServiceContext(store, nursery, print))
         await trio.testing.wait_all_tasks_blocked()
         nursery.cancel_scope.cancel()
+
+
+def admit(store):
+    for pending in pending_rosters(store):
+        assert (
+            swarmp2p(store.site.path, "study", "approve", "roster-1", "--yes", build_roster_review(pending).code) == 0
+        )
+    store.refresh()
     return store.roster.sites.keys() - {store.site.id}
+
+
+def test_a_stolen_ticket_admits_nobody_before_the_founder_has_seen_its_fingerprint(folder, capsys):
+    store, tickets = open_with(folder, "south")
+    present(store, tickets["south"], "east")
+    trio.run(serve, store)
+    assert store.roster.sites.keys() == {store.site.id}
+    assert "study approve roster-1" in capsys.readouterr().out
+    (pending,) = pending_rosters(store)
+    assert key_fingerprint(IDS["east"]) in pending.description
+    store, renewed = open_with(folder, renew=["south"])
+    assert not admit(store)
+    present(store, renewed["south"], "south")
+    assert admit(store) == {IDS["south"]}
+
+
+@pytest.mark.parametrize("sites", [2, 12])
+def test_a_draft_may_require_the_updates_of_all_sites(folder, sites):
+    draft = folder / "draft.toml"
+    draft.write_text(draft.read_text().replace("rounds = {", f"rounds = {{ min_updates = {sites},"))
+    assert load_project_swarm_settings(ProjectDir(folder)).min_updates == sites
+    assert len(open_with(folder, *(f"site{number}" for number in range(1, sites)))[1]) == sites - 1
 
 
 def test_admission_waits_for_all_partners_and_survives_a_restart(folder):
     store, tickets = open_with(folder, "south", "west")
     present(store, tickets["south"], "south")
-    assert not trio.run(admitted_sites, store)
+    assert not admit(store)
     store, again = open_with(folder)
     assert again == {"west": tickets["west"]}
     present(store, tickets["west"], "west")
-    assert trio.run(admitted_sites, store) == {IDS["south"], IDS["west"]}
+    assert admit(store) == {IDS["south"], IDS["west"]}
     with pytest.raises(ConfigError, match="invite --ticket NAME --consortium"):
         open_with(folder, "south", "west", "east")
 
@@ -61,7 +93,7 @@ def test_renewed_and_dropped_tickets_admit_nobody(folder):
     with pytest.raises(MessageRefused, match="does not know this ticket"):
         present(store, tickets["west"], "west")
     present(store, renewed["south"], "south")
-    assert trio.run(admitted_sites, store) == {IDS["south"]}
+    assert admit(store) == {IDS["south"]}
     assert not pending_rosters(store)
 
 
@@ -71,7 +103,7 @@ def test_new_studies_keep_the_thresholds_of_the_draft_that_they_copy(folder):
     store, tickets = open_with(folder, *KEYS)
     for name, ticket in tickets.items():
         present(store, ticket, name)
-    trio.run(admitted_sites, store)
+    admit(store)
     assert swarmp2p(folder, "study", "new", "first") == swarmp2p(folder, "study", "new", "copy", "--from", "first") == 0
     terms = parse_manifest(proposed_terms_text(copy := ProjectDir(folder / "studies/copy"), 5))
     assert (terms.name, terms.f) == ("copy", 2)
