@@ -46,6 +46,11 @@ class SwarmInfo:
     rule_parameters: Mapping[str, float | str]
     apply: str
 
+    @property
+    def rule_needs_only_mean(self) -> bool:
+        """Whether the aggregation rule uses only the weighted mean of the updates, and does not compare them."""
+        return rule_from_draft(self.rule).OF_THE_MEAN
+
 
 def swarm_info() -> SwarmInfo:
     """Return the current round, this member's position and the swarm's settings, in a project's training script.

@@ -8,11 +8,16 @@ import numpy as np
 import pytest
 from safetensors.numpy import load_file
 
-from swarmp2p import ConfigError
+from swarmp2p import ConfigError, SwarmInfo
 from swarmp2p.adapters.flower.instructions import HASH_TENSOR, describe_difference, hash_settings
 from swarmp2p.adapters.flower.state import StateSnapshots
 from swarmp2p.adapters.migration.arrays import ModelLayout
-from swarmp2p.adapters.migration.settings import parse_aggregation_weight, require_tested_version, select_metrics
+from swarmp2p.adapters.migration.settings import (
+    Aggregation,
+    parse_aggregation_weight,
+    require_tested_version,
+    select_metrics,
+)
 from swarmp2p.adapters.migration.site_files import link_directory_tree, read_node_config
 from swarmp2p.project.migration import guess_metric, list_app_files, parse_run_config, suggest_startup_fix
 from tests.cli.in_process import swarmp2p
@@ -37,6 +42,18 @@ def test_the_adapters_import_only_public_names():
     }
     assert ("swarmp2p", "swarm_info") in imported
     assert imported <= supported() | {("swarmp2p.core.untrusted_toml", "parse_untrusted_toml")}
+
+
+def test_masked_groups_are_refused_only_for_rules_that_compare_updates():
+    def check(rule):
+        info = SwarmInfo(1, 3, 0, 8, True, None, 1, "loss", rule, {"group": 2}, "replace")
+        Aggregation("The strategy", rule).require_swarm_matches(info)
+
+    for rule in ("weighted_mean", "fedavgm", "flower_fedadam", "flower_fedyogi"):
+        check(rule)
+    for rule in ("coordinate_median", "trimmed_mean", "krum"):
+        with pytest.raises(ConfigError, match="compares masked groups"):
+            check(rule)
 
 
 def test_a_repeated_round_starts_from_the_state_before_it(tmp_path):

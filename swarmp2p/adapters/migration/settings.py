@@ -46,12 +46,7 @@ class Aggregation:
                 f"The app aggregates with {self.source}, but the swarm's aggregation rule is {used}.",
                 f'Set merge.rule = "{self.setting}" in draft.toml, or change the app to match the rule.',
             )
-        if info.rule_parameters["group"] != 1 and self.rule not in (
-            "weighted_mean",
-            "fedavgm",
-            "flower_fedadam",
-            "flower_fedyogi",
-        ):
+        if info.rule_parameters["group"] != 1 and not info.rule_needs_only_mean:
             raise ConfigError(
                 f"{self.source} compares single updates, but the swarm's aggregation rule compares masked groups.",
                 f'Set merge.rule = "{self.setting}" in draft.toml.',
