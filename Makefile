@@ -26,7 +26,7 @@ DISHONEST_SITE_TEST := tests/studies/test_dishonest_site.py
 # Ray gives its own processes a fixed time to start, which they miss in parallel with other tests.
 RAY_TEST := interop/acceptance/deploy/accept_ray.py
 # These tests of the adapters and the sandbox need no ML framework and no sandbox.
-PLAIN_TESTS := $(addprefix tests/adapters/test_,migration.py reported.py web3_nodes.py) \
+PLAIN_TESTS := $(addprefix tests/adapters/test_,flower_comparisons.py migration.py reported.py web3_nodes.py) \
 	$(addprefix tests/sandbox/test_,launch_plan.py output_directory.py site_settings.py)
 # PyTorch and scikit-learn take seconds to import. Only these tests import them at module level.
 FRAMEWORK_TESTS := $(filter-out $(PLAIN_TESTS),$(wildcard tests/adapters/test_*.py tests/sandbox/test_*.py)) \

@@ -218,6 +218,7 @@ def test_added_rounds_restart_the_script(start):
         member.learner.train(1)
 
 
+OUTLIER_FILTER = "replies = [r for r in replies if {0} <= 2 * np.median([{0} for r in replies])]"
 SWALLOWED = "try: super().aggregate_train(server_round, [])\n        except Exception: pass"
 
 
@@ -225,11 +226,19 @@ SWALLOWED = "try: super().aggregate_train(server_round, [])\n        except Exce
     ("kind", "old", "new", "message"),
     [
         ("message", "# before", "replies = replies[:2]", "Own.aggregate_train drops or adds replies"),
+        ("message", "# before", OUTLIER_FILTER.format("value(r.content['arrays'])"), "Own.aggregate_train lets a"),
+        ("numpy", "# before", OUTLIER_FILTER.format("value(r[1].parameters)"), "Own.aggregate_fit lets a value"),
+        (
+            "loop",
+            "train(n, grid.send_and_receive(sent))",
+            "train(n, inliers(grid.send_and_receive(sent)))",
+            "Own.start",
+        ),
         ("message", "# before", SWALLOWED, "drops or adds replies"),
         ("message", "# before", "replies[2].content['m']['num-examples'] = 1", "aggregation weights of replies"),
-        ("message", "# before", "return replies[0].content['arrays'], None", "does not pass the replies"),
+        ("message", "# before", "for r in replies: return r.content['arrays'], None", "does not pass the replies"),
         ("message", "# before", "FedAvg().aggregate_train(1, replies)", "with another strategy"),
-        ("message", "# after", "model['0'] = replies[0].content['arrays']['0']", "changes or discards"),
+        ("message", "# after", "for r in replies: model['0'] = r.content['arrays']['0']", "changes or discards"),
         ("message", "# loop", "def _check_and_log_replies(self): ...", "Own._check_and_log_replies replaces"),
         ("message", "# loop", "def configure_train(self, *_): return []", "exactly once in each round"),
         ("message", "import numpy", "import flwr; flwr.server.start_server(no_such_option=1); import numpy", "Wrap"),

@@ -17,6 +17,7 @@ from flwr.serverapp.strategy import FedAvg, Result, Strategy
 from swarmp2p import ConfigError
 from swarmp2p.adapters.flower.apis import MessageApi, NumPyClientApi, call_numpy_clients
 from swarmp2p.adapters.flower.client import own_workflow_error
+from swarmp2p.adapters.flower.comparisons import require_no_client_comparison
 from swarmp2p.adapters.flower.grid import SwarmGrid
 from swarmp2p.adapters.flower.rounds import StrategyRounds, SwarmStopped
 from swarmp2p.adapters.flower.server_thread import LOOP_START, ServerThread
@@ -121,6 +122,8 @@ class FlowerHooks:
         try:
             api = NumPyClientApi(owner.strategy) if isinstance(owner, Server) else MessageApi(owner)
             rounds = self._grid.rounds = StrategyRounds(api, arguments["num_rounds"], self._thread)
+            for checked in (owner, api.strategy) if isinstance(owner, Server) else (owner,):
+                require_no_client_comparison(checked, api.AGGREGATE)
         except ConfigError as error:
             self._thread.fail(error)
         arguments["num_rounds"] = self._thread.pause(LOOP_START, rounds)

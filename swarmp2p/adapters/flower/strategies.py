@@ -73,7 +73,7 @@ def changed_aggregation_error(culprit: str, behavior: str, method: str) -> Confi
     return ConfigError(
         f"{culprit} {behavior}, which a swarm cannot honor, because the members aggregate without a server.",
         f"Pass all replies unchanged to super().{method}(), and return its model. Code that only logs, saves or "
-        f"evaluates can stay.",
+        f"evaluates can stay. To resist outliers, use FedMedian, FedTrimmedAvg or Krum.",
     )
 
 
@@ -180,7 +180,7 @@ def describe_differences(strategy: Any) -> tuple[str, ...]:
     for method in AGGREGATION_METHODS:
         if override := find_override(strategy, method):
             notices.append(
-                f"{override} receives a copy of the local reply for each member, so any code in it that compares "
-                f"clients, such as a filter for outliers, has no effect."
+                f"{override} receives a copy of the local reply for each member, so what it computes from the "
+                f"replies describes only this member, and a comparison of clients finds no difference."
             )
     return tuple(notices)
