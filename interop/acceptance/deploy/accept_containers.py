@@ -84,8 +84,8 @@ def signal_processes(pids, number):
 def test_the_image_builds_with_the_flower_extra(tmp_path_factory):
     with ExitStack() as stack, open_podman(stack, tmp_path_factory.mktemp("flower")) as podman:
         build_image(podman, BUILD[0].replace("--tag", "--build-arg EXTRAS=chain,flower --tag"))
-        program = "import swarmp2p.adapters.flower.learner"
-        podman("run", "--rm", "--network=none", "--entrypoint=python", "swarmp2p", "-c", program)
+        program = "import flwr, swarmp2p.adapters.flower.learner; print('flwr', flwr.__version__)"
+        print(podman("run", "--rm", "--network=none", "--entrypoint=python", "swarmp2p", "-c", program))
 
 
 def test_the_image_has_no_compiler_and_no_root_user(podman):
