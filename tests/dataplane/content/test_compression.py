@@ -2,10 +2,10 @@
 
 import numpy as np
 import pytest
-from backports import zstd
 
 from swarmp2p.core.types import CHUNK_SIZE
 from swarmp2p.dataplane.content.exchange import Fetcher, LiveObject, compression, messages
+from swarmp2p.dataplane.content.exchange.compression import zstd
 from swarmp2p.dataplane.content.exchange.delta import DeltaBaseRef, DeltaEncodingBaseFile
 from swarmp2p.dataplane.content.exchange.io import BadMessage
 from tests.dataplane.content.delta_support import NEW, OLD, SCHEMA, STEPS

@@ -5,11 +5,15 @@ Compression removes the zeros that pad an update. It also saves a sixth of 4-bit
 """
 
 import re
-
-from backports import zstd
+import sys
 
 from swarmp2p.core.types import CHUNK_SIZE
 from swarmp2p.dataplane.content.exchange.io import BadMessage
+
+if sys.version_info >= (3, 14):
+    from compression import zstd
+else:
+    from backports import zstd
 
 ZSTD_ENCODING = "zstd"
 ZSTD_ZEROS_ONLY_ENCODING = f"{ZSTD_ENCODING};q=0.5"
