@@ -141,6 +141,10 @@ lint: $(VENV) ## Check style, types and the direction of imports
 	$(BIN)/mypy
 	$(BIN)/lint-imports
 
+lint-workflows: ## Check the GitHub Actions workflow with actionlint, which needs Go
+	@tools/system-packages go 25
+	go run github.com/rhysd/actionlint/cmd/actionlint@v1.7.12
+
 unit: $(VENV) ## Run the fast Python tests, e.g. ARGS="tests/core -k slices"
 	@$(BIN)/python -m pytest -n $(CORES) --dist loadfile -m "not long and not integration" $(FRAMEWORK_TESTS:%=--ignore %) $(ARGS)
 
@@ -163,6 +167,10 @@ validator: $(VALIDATOR) ## Build the validator's wheel with Go, and install it i
 validator-wheels: ## Build the validator's wheels for Linux and macOS in dist/
 	@tools/system-packages go 25
 	$(PYTHON) validator/build_wheel.py dist --all
+
+dist: $(DEMO) ## Build the source distribution and all wheels in dist/VERSION/, with checksums and a bill of materials
+	@tools/system-packages go 25
+	$(BIN)/python tools/build_release.py dist
 
 # With the same flags as build_wheel.py, the engines are compiled only once.
 validator-test: $(VALIDATOR) ## Run gofmt, go vet and the validator's Go tests

@@ -128,7 +128,8 @@ accept-deploy: $(VENV) $(RAY) $(DEBIAN_ROOT) ## Test installation without a comp
 	$(BIN)/python -m pytest -rP -n $(CORES) --dist loadfile -o faulthandler_timeout=3600 \
 		$(or $(ARGS),$(filter-out $(RAY_TEST),$(wildcard interop/acceptance/deploy/accept_*.py)))
 
-accept-packaging: $(VENV) ## Install the wheel, the sdist and a Git URL on Python 3.11 and 3.13, and test the dependencies' lower bounds
+accept-packaging: $(VENV) ## Build a release, install the wheel, the sdist and a Git URL on Python 3.11 and 3.13, and test the dependencies' lower bounds
+	@tools/system-packages go 25
 	@tools/system-packages bubblewrap
 	$(BIN)/python -m pytest -rP -m "long or not long" $(PACKAGING_TESTS) interop/acceptance/packaging/accept_*.py $(ARGS)
 

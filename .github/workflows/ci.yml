@@ -1,0 +1,47 @@
+# Runs the project's own commands, and publishes nothing. Check changes to this file with `make lint-workflows`.
+name: CI
+
+on:
+  push:
+    branches: [main]
+  pull_request:
+  workflow_dispatch:
+
+permissions:
+  contents: read
+
+concurrency:
+  group: ${{ github.workflow }}-${{ github.ref }}
+  cancel-in-progress: true
+
+jobs:
+  check:
+    name: ${{ matrix.command }}
+    runs-on: ubuntu-24.04
+    timeout-minutes: 120
+    strategy:
+      fail-fast: false
+      matrix:
+        command: [.ci/run, make lint-workflows dist]
+    env:
+      TORCH_INDEX_URL: https://download.pytorch.org/whl/cpu # The default build would fill the runner's disk.
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          fetch-depth: 0 # The compatibility tests run earlier releases from the history.
+          persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.11"
+      - uses: actions/setup-go@v6
+        with:
+          go-version: "1.26"
+          cache: false
+      - name: Allow the sandbox to create user namespaces
+        run: sudo sysctl kernel.apparmor_restrict_unprivileged_userns=0
+      # The targets install system packages and create network namespaces, so they run as root, in a copy that root owns.
+      - name: Run ${{ matrix.command }}
+        run: |
+          sudo cp -R . /srv/swarmp2p
+          cd /srv/swarmp2p
+          sudo env "PATH=$PATH" "TORCH_INDEX_URL=$TORCH_INDEX_URL" ${{ matrix.command }}

@@ -1,0 +1,126 @@
+"""Build the distributions of the current commit, with a CycloneDX bill of materials and checksums: `make dist`.
+
+The build uses an export of the commit, so that no uncommitted file reaches a distribution. Nothing is uploaded.
+"""
+
+import argparse
+import hashlib
+import json
+import os
+import re
+import shutil
+import subprocess
+import sys
+import tempfile
+import zipfile
+from pathlib import Path
+from typing import Any
+from urllib.parse import quote
+
+from revisions import ROOT, checkout
+
+UV = sys.executable, ROOT / "tools/uv"
+Package = tuple[str, str, str]
+"""The ecosystem, name and version of a package, as in its package URL."""
+
+
+def run(*command: str | Path, directory: Path = ROOT) -> str:
+    return subprocess.check_output(command, cwd=directory, text=True).strip()
+
+
+def sha256(path: Path) -> str:
+    return hashlib.sha256(path.read_bytes()).hexdigest()
+
+
+def resolve_python_packages(source: Path) -> list[Package]:
+    """Return the tested versions of what `swarmp2p[demo]` installs."""
+    options = "--quiet", "--extra=demo", "--constraints=constraints.txt", "--python-version=3.11"
+    pins = run(*UV, "pip", "compile", "pyproject.toml", *options, directory=source)
+    return [("pypi", name, version) for name, version in re.findall(r"(?m)^([\w.-]+)==(\S+)", pins)]
+
+
+def read_contract_libraries(source: Path) -> list[Package]:
+    """Return the libraries that are compiled into the package's contracts."""
+    pins = json.loads((source / "contracts/package.json").read_text())["dependencies"]
+    return [("npm", name, version) for name, version in pins.items()]
+
+
+def read_linked_modules(wheel: Path) -> list[Package]:
+    """Return the Go modules that the linker has recorded in a wheel's validator."""
+    with zipfile.ZipFile(wheel) as archive, tempfile.TemporaryDirectory() as directory:
+        (program,) = (name for name in archive.namelist() if "/scripts/" in name)
+        info = json.loads(run("go", "version", "-m", "-json", archive.extract(program, directory)))
+    modules = [module.get("Replace") or module for module in info["Deps"]]
+    standard_library = "golang", "stdlib", info["GoVersion"].removeprefix("go")
+    return [standard_library, *(("golang", module["Path"], module["Version"]) for module in modules)]
+
+
+def package_url(package: Package) -> str:
+    return "pkg:{}/{}@{}".format(*map(quote, package))
+
+
+def describe_package(package: Package) -> dict[str, str]:
+    url, (_, name, version) = package_url(package), package
+    return {"type": "library", "bom-ref": url, "purl": url, "name": name, "version": version}
+
+
+def describe_file(path: Path) -> dict[str, Any]:
+    hashes = [{"alg": "SHA-256", "content": sha256(path)}]
+    return {"type": "file", "bom-ref": path.name, "name": path.name, "hashes": hashes}
+
+
+def bill_of_materials(version: str, commit: str, contents: dict[Path, list[Package]]) -> dict[str, Any]:
+    packages = sorted({package for listed in contents.values() for package in listed})
+    return {
+        "bomFormat": "CycloneDX",
+        "specVersion": "1.6",
+        "version": 1,
+        "metadata": {
+            "component": {"type": "library", "bom-ref": "swarmp2p", "name": "swarmp2p", "version": version},
+            "properties": [{"name": "swarmp2p:commit", "value": commit}],
+        },
+        "components": [*map(describe_file, contents), *map(describe_package, packages)],
+        "dependencies": [
+            {"ref": "swarmp2p", "dependsOn": [path.name for path in contents]},
+            *({"ref": path.name, "dependsOn": [*map(package_url, listed)]} for path, listed in contents.items()),
+        ],
+    }
+
+
+def build(commit: str, source: Path, output: Path) -> str:
+    """Build all files from the exported `source` into `output`, and return the version."""
+    run(*UV, "build", "--quiet", "--no-create-gitignore", "--out-dir", output, directory=source)
+    (wheel,) = output.glob("*.whl")
+    with zipfile.ZipFile(wheel) as archive:
+        suffixes = [Path(name).suffix for name in archive.namelist()]
+    if suffixes.count(".so") != suffixes.count(".c"):  # They are optional, so setuptools ignores a failure.
+        sys.exit("error: The C extensions were not built. Install a C compiler and Python's headers.")
+    contents = dict.fromkeys(
+        sorted(output.iterdir()), resolve_python_packages(source) + read_contract_libraries(source)
+    )
+    for line in run(sys.executable, source / "validator/build_wheel.py", output, "--all").splitlines():
+        contents[Path(line)] = read_linked_modules(Path(line))
+    version = wheel.name.split("-")[1]
+    document = bill_of_materials(version, commit, contents)
+    (output / f"swarmp2p-{version}.cdx.json").write_text(json.dumps(document, indent=2) + "\n")
+    (output / "SHA256SUMS").write_text("".join(f"{sha256(path)}  {path.name}\n" for path in sorted(output.iterdir())))
+    return version
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("directory", type=Path, help="the directory whose subdirectory VERSION is created or replaced")
+    directory = parser.parse_args().directory
+    commit, os.environ["SOURCE_DATE_EPOCH"] = run("git", "log", "-1", "--no-show-signature", "--format=%H %ct").split()
+    if run("git", "status", "--porcelain"):
+        print("warning: Uncommitted changes are not included.", file=sys.stderr)
+    with checkout(commit) as source:
+        output = source / "dist"
+        target = directory / build(commit, source, output)
+        shutil.rmtree(target, ignore_errors=True)
+        shutil.copytree(output, target)
+    print(*sorted(target.iterdir()), sep="\n")
+
+
+if __name__ == "__main__":
+    main()
