@@ -6,6 +6,7 @@ import platform
 import re
 import subprocess
 import sys
+import tempfile
 import threading
 import time
 from collections.abc import Callable, Mapping, Sequence
@@ -171,8 +172,7 @@ class Sandbox(OutputSupervisor):
         with ExitStack() as stack:
 
             def pass_data(data: bytes) -> int:
-                passed.append(descriptor := os.memfd_create("sandbox"))
-                stack.callback(os.close, descriptor)
+                passed.append(descriptor := stack.enter_context(tempfile.TemporaryFile()).fileno())
                 os.pwrite(descriptor, data, 0)
                 return descriptor
 
