@@ -1,4 +1,4 @@
-"""A whole study, from a CSV file to predictions, in an environment that has only the README's installation."""
+"""A whole study, from a CSV file to predictions, also in an environment that has only the README's installation."""
 
 import re
 from contextlib import ExitStack
@@ -6,14 +6,16 @@ from pathlib import Path
 
 import pandas as pd
 import pytest
+from safetensors.numpy import load_file
 
 from interop.apps.afternoon_support import BEST, wheel  # noqa: F401 - `wheel` is a fixture
 from interop.apps.predict_support import BY_HOSPITAL, patients
-from interop.support.cli_runner import Site, edit, tickets_of
+from interop.support.cli_runner import Site, edit, run_in_process, tickets_of
 from swarmp2p.cli import cli
 from swarmp2p.common.ports import free_ports
+from swarmp2p.ml.tabular.scaling import column_means
+from tests.ml.tabular.reader import save
 
-pytestmark = pytest.mark.long
 INSTALL_HINT = r"Install with: .*swarmp2p\[\w+\]"
 
 
@@ -35,6 +37,7 @@ def check_other_commands(site: Site) -> None:
         assert re.search(INSTALL_HINT, site(*words, code=1))
 
 
+@pytest.mark.long
 def test_from_a_csv_file_to_predictions(tmp_path: Path, wheel: Path) -> None:  # noqa: F811
     with ExitStack() as stack:
         founder, partner = site_at(stack, tmp_path / "a", wheel), site_at(stack, tmp_path / "b", wheel)
@@ -73,3 +76,28 @@ def test_from_a_csv_file_to_predictions(tmp_path: Path, wheel: Path) -> None:  #
         assert "differs from the training script that the members approved" in partner(
             "predict", tmp_path / "new.csv", "--out", "-", code=1
         )
+
+
+def test_a_partners_own_codes_limits_and_patients_need_no_edited_file(tmp_path: Path) -> None:
+    ours, theirs = patients("binary"), patients("binary", seed=2).eval("pressure = pressure + 60")
+    theirs.drop(columns="outcome").to_csv(tmp_path / "new.csv", index=False)
+    export = theirs.fillna({"pressure": 999}).assign(age=theirs.age.astype(object).mask(theirs.age > 80, ">80"))
+    with ExitStack() as stack:
+        founder, partner = Site(stack, tmp_path / "a"), Site(stack, tmp_path / "b")
+        run_in_process(founder.folder, "new", "heart", "--data", save(ours, tmp_path / "ours.sav"))
+        run_in_process(founder.cd("heart"), "simulate", "--members", 1, "--rounds", 1)
+        opened = founder.start("open", "south", "--listen", f"127.0.0.1:{free_ports(1)[0]}", given="Who falls ill.\n")
+        said = partner("accept", *tickets_of(opened, "south"), "--data", save(export, tmp_path / "t.csv"), given="y\n")
+        assert 'pressure.missingValues = ["999"]' in said
+        assert 'age.words = { ">80" = 80 }' in said
+        partner.cd("heart")
+        assert re.search(r"its AUC is 0\.9\d* and its loss is 0\.\d+\.\n", partner("run"))
+        opened.until(BEST)
+        run_in_process(founder.folder, "predict", tmp_path / "new.csv", "--out", tmp_path / "out.csv")
+
+    weights = load_file(founder.folder / "best_model.safetensors")
+    means = column_means({name.removeprefix("scaler."): value for name, value in weights.items()})
+    assert [*means] == pytest.approx([60, 160], abs=3)
+    predicted = pd.read_csv(tmp_path / "out.csv")
+    assert predicted.warning.isna().all()
+    assert (predicted.prediction == theirs.outcome).mean() > 0.85

@@ -104,7 +104,11 @@ def test_the_released_sklearn_template_predicts(stack: ExitStack, tmp_path: Path
     risks = 1 / (1 + np.exp(-x @ weights["coef_"][0] - weights["intercept_"]))
     assert [*written] == ["prediction", "probability_no", "probability_yes", "id", "warning"]
     assert [*written.id] == [3, 1, 2]
-    assert [*written.warning.fillna("")] == ["", "all predictors are empty", "age is far below the training data"]
+    assert [*written.warning.fillna("")] == [
+        "",
+        "all predictors are empty",
+        "age is far below this site's training data",
+    ]
     assert said.count("WARNING") == 1, said
     np.testing.assert_allclose(written.probability_yes, risks, rtol=1e-9)
     assert [*written.prediction] == ["yes" if risk > 0.5 else "no" for risk in risks]

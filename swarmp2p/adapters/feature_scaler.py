@@ -12,9 +12,11 @@ from numpy.typing import NDArray
 from swarmp2p.core.errors import ConfigError, SchemaMismatch
 from swarmp2p.ml.tabular.scaling import (
     FloatArray,
+    ScaledColumn,
     column_means,
     compute_standardization_divisors,
     divide_or_zero,
+    live_scalers,
     power_of_two_scaled_std_devs,
 )
 
@@ -63,6 +65,14 @@ class SwarmScaler:
             "first": np.ones(1, np.bool_),
         }
         self._use_local_statistics(np.ones(len(exponent), np.bool_))
+        self._has_names = hasattr(x, "columns")
+        live_scalers.add(self)
+
+    def describe_columns(self) -> list[ScaledColumn]:
+        """Return the current statistics of the input columns."""
+        keys: Sequence[str | int] = self._column_names if self._has_names else range(self._mean.size)
+        deviations = np.ldexp(power_of_two_scaled_std_devs(self._statistics), self._statistics["exponent"])
+        return [*map(ScaledColumn, keys, self._mean, self.mean_, deviations)]
 
     @property
     def numbers(self) -> Mapping[str, NDArray[Any]]:

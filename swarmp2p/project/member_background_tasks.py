@@ -141,6 +141,7 @@ class MemberNodeServices:
             BallotAndInvitationStore(runner.home / INVITATIONS_AND_BALLOTS_FOLDER),
         )
         self._metrics: dict[str, float] = {}
+        self._aucs: dict[str, float | None] = {}
         self._switching_to = self._peer_id = ""
         self._reported_notices: set[StatusMessageWithHints] = set()
         self._final_notices: list[StatusMessageWithHints] = []
@@ -272,8 +273,23 @@ class MemberNodeServices:
         if round_.metric is not None:
             metrics = self._metrics | {str(round_.merged): round_.metric}
             self._metrics = save_local_metrics(self._home, metrics, str(best))
+            self._aucs = {model: self._aucs.get(model) for model in self._metrics}
+            self._aucs[str(round_.merged)] = round_.metrics.get("AUC")
         if self._learner is not None:
             self._learner.queue_round(round_)
+
+    def _summarize_metrics(self, peer: SwarmPeer) -> str:
+        model, whose = (
+            (str(peer.best), "its") if str(peer.best) in self._metrics else (str(peer.head), "the last model's")
+        )
+        if model not in self._metrics:
+            return ""
+        name, auc = self._manifest.metric.name, self._aucs.get(model)
+        baseline = read_saved_command_state(self._home / BASELINE_METRICS_FILE).get("metrics", {}).get(name)
+        # A loss chooses the best classifier, but tells a reader little.
+        lead = f"AUC is {auc:.3g} and its " if name == "loss" and auc is not None else ""
+        comparison = "" if baseline is None else f", compared with {baseline:.3g} when training on your data alone"
+        return f" On your test data, {whose} {lead}{name} is {self._metrics[model]:.3g}{comparison}."
 
     async def on_stopped(self, peer: SwarmPeer) -> bool:
         """Export and report the best model after the swarm has stopped, and let the training script finish.
@@ -285,16 +301,7 @@ class MemberNodeServices:
             Whether the swarm was reopened, so that there are more rounds to take part in.
         """
         await peer.export(self._folder / BEST_MODEL_FILE)
-        model_path, name = os.path.relpath(self._folder / BEST_MODEL_FILE), self._manifest.metric.name
-        model_label = "its" if str(peer.best) in self._metrics else "the last model's"
-        metric = self._metrics.get(str(peer.best), self._metrics.get(str(peer.head)))
-        baseline_metric = read_saved_command_state(self._home / BASELINE_METRICS_FILE).get("metrics", {}).get(name)
-        metric_summary = "" if metric is None else f" On your test data, {model_label} {name} is {metric:.3g}"
-        metric_summary += (
-            f", compared with {baseline_metric:.3g} when training on your data alone."
-            if metric_summary and baseline_metric is not None
-            else "." * bool(metric_summary)
-        )
+        model_path, metric_summary = os.path.relpath(self._folder / BEST_MODEL_FILE), self._summarize_metrics(peer)
         self._final_notices = [(f"Saved the best model to {self._folder / BEST_MODEL_FILE}.",)]
         if self._learner is not None:
             await trio.to_thread.run_sync(self._learner.notify_swarm_stopped, peer.result, abandon_on_cancel=True)

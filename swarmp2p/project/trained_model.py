@@ -81,7 +81,7 @@ class TrainedModel:
                 "Pass the path of a table file.",
             )
         from swarmp2p.ml.tabular.prediction_table import read_prediction_table
-        from swarmp2p.ml.tabular.training_ranges import compare_with_training
+        from swarmp2p.ml.tabular.training_ranges import compare_with_training, without_missing_codes
 
         path = Path(table).expanduser()
         dictionary = self._read_dictionary()
@@ -90,7 +90,7 @@ class TrainedModel:
         if built_in := kind_of(self._program).load_builtin_model(self.path, name):
             new = read(built_in.columns)
             verdicts = compare_with_training(new.rows, self._read_analyzed_tables(dictionary, path))
-            return new.annotate(built_in.predict(new.rows), verdicts)
+            return new.annotate(built_in.predict(without_missing_codes(new.rows, verdicts)), verdicts)
         new = read([field for field in dictionary.fields if field.name != dictionary.label])
         return new.annotate(*self._predict_in_script(new.rows, path))
 

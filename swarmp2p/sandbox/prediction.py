@@ -15,6 +15,7 @@ from swarmp2p.core.errors import ConfigError, SwarmError
 from swarmp2p.ml.cases import PROBABILITY_SUM_TOLERANCE
 from swarmp2p.ml.merge.tensors import CLASS_NAMES_METADATA_KEY, infer_weights_schema, read_weights, write_weights
 from swarmp2p.ml.metrics import MAX_CLASSES, is_valid_class_or_metric_name
+from swarmp2p.ml.tabular.scaling import live_scalers
 from swarmp2p.peer.learner import Learner
 from swarmp2p.peer.learner_capabilities import LearnerCapabilities
 from swarmp2p.sandbox.messages import Predictions
@@ -53,11 +54,12 @@ def handle_prediction_request(
     if predict is None:
         return Predictions()
     from swarmp2p.ml.tabular.dataframe_serialization import read_table_json
-    from swarmp2p.ml.tabular.training_ranges import compare_with_training
+    from swarmp2p.ml.tabular.training_ranges import compare_with_training, without_missing_codes
 
     table = read_table_json(rows)
-    verdicts = compare_with_training(table, tables)  # The script's function may change the table.
-    result = predict(table)
+    scaled = [column for scaler in live_scalers for column in scaler.describe_columns()]
+    verdicts = compare_with_training(table, tables, scaled)
+    result = predict(without_missing_codes(table, verdicts))
     values = np.asarray(result.detach().cpu().double() if hasattr(result, "detach") else result)
     is_column = values.shape[1:] == (1,)
     values = values[:, 0] if is_column else values

@@ -128,4 +128,8 @@ def test_predict_applies_a_named_regression_and_leaves_incomplete_rows_empty(tmp
     np.testing.assert_allclose(pd.read_csv(project / "out.csv").prediction, rates * new.time, rtol=1e-6)
     new.assign(age=[50, 999, 70]).to_csv(project / "new.csv", index=False)
     run_in_process(*command, "--name", "risk")
-    assert [*pd.read_csv(project / "out.csv").warning.fillna("")] == ["", "age is far above the training data", ""]
+    assert [*pd.read_csv(project / "out.csv").warning.fillna("")] == [
+        "",
+        "age is far above this site's training data",
+        "",
+    ]

@@ -195,9 +195,7 @@ def _read_column_profiles(
     names = source.header.positions
     # "None" is a usual category, so it is kept as written.
     fields = [
-        ColumnDefinition(name, accepts_limits=True)
-        if name in numeric
-        else ColumnDefinition(name, "string", categories=("None",))
+        ColumnDefinition(name) if name in numeric else ColumnDefinition(name, "string", categories=("None",))
         for name in names
     ]
     profiles = {

@@ -99,8 +99,10 @@ class ColumnDefinition:
     """The name that reports show."""
     codes: tuple[tuple[str, str], ...] = ()
     """Pairs of a normalized code and the allowed value for which it stands in a file without value labels."""
-    accepts_limits: bool = False
-    """Whether a laboratory result such as ">90" is read as its limit."""
+    accepts_limits: bool = True
+    """Whether a laboratory result such as ">90" in a numeric column is read as its limit."""
+    infers_missing_codes: bool = True
+    """Whether an undeclared code such as 999 that lies far from all other values is read as missing."""
 
     @property
     def is_numeric(self) -> bool:
@@ -298,7 +300,7 @@ def _parse_column_settings(
 
 
 def _parse_column_definition(entry: dict[str, Any], where: str, missing_values: frozenset[str]) -> ColumnDefinition:
-    defaults = {"title": "", "description": "", "unit": "", "type": "number", "codes": {}, "acceptLimits": False}
+    defaults = {"title": "", "description": "", "unit": "", "type": "number", "codes": {}, "acceptLimits": True}
     values = _validate_and_fill_toml_table(
         entry, where, name="", categories=[], missingValues=[], constraints={}, otherValues="", **defaults
     )
@@ -340,11 +342,13 @@ def _parse_column_definition(entry: dict[str, Any], where: str, missing_values: 
         tuple((normalize_text(code), value) for code, value in values["codes"].items()),
         values["acceptLimits"],
     )
-    _check_codes_and_limits(definition, where)
+    if entry.get("acceptLimits") and not definition.is_numeric:
+        raise ConfigError(f"{where} has `acceptLimits`, but its type is {definition.type}.", "Remove `acceptLimits`.")
+    _check_codes(definition, where)
     return definition
 
 
-def _check_codes_and_limits(definition: ColumnDefinition, where: str) -> None:
+def _check_codes(definition: ColumnDefinition, where: str) -> None:
     allowed = {*definition.allowed_values}
     for code, value in definition.codes:
         if not isinstance(value, str) or value not in allowed:
@@ -352,8 +356,6 @@ def _check_codes_and_limits(definition: ColumnDefinition, where: str) -> None:
                 f"{where}: `codes` maps {code!r} to {value!r}, which is not an allowed value for this column.",
                 f"Allowed values: {', '.join(definition.allowed_values) or 'none'}.",
             )
-    if definition.accepts_limits and not definition.is_numeric:
-        raise ConfigError(f"{where} has `acceptLimits`, but its type is {definition.type}.", "Remove `acceptLimits`.")
 
 
 def _normalize_missing_values(texts: list[Any]) -> frozenset[str]:

@@ -97,8 +97,8 @@ def remove_missing_codes(profile: ColumnProfile) -> None:
         profile.mark_missing(codes)
         profile.notes.append(
             f"contains {', '.join(profile.missing_codes)}, which looks like a code for a missing value and is treated "
-            f"as one at all sites: missingValues = {_toml_array(profile.missing_codes)}. If it is a real value, remove "
-            f"it from data.toml"
+            f"as one at all sites: missingValues = {_toml_array(profile.missing_codes)}. If it is a real value, replace "
+            f"that setting in data.toml with `constraints` that allow the value"
         )
 
 
@@ -121,10 +121,10 @@ def _draft_numeric_column_toml_lines(
             f"value (see `otherValues` in data.toml)"
         )
     if column.limits:
-        other.append("acceptLimits = true")
+        other.append("acceptLimits = true")  # A release that would misread them refuses this key.
         profile.notes.append(
-            f"has results such as {_format_word_list(column.limits)}. They are read as the limit itself (`acceptLimits` "
-            f"in data.toml), which understates the column's spread. "
+            f"has results such as {_format_word_list(column.limits)}. They are read as the limit itself, "
+            f"which understates the column's spread. "
             f"{format_limits_hint(profile.name, [*map(decode_cell_text, column.limits)]).removesuffix('.')}"
         )
     elif not column.percents and not profile.unit:

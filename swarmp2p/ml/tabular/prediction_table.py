@@ -28,7 +28,7 @@ from swarmp2p.ml.tabular.identifier_detection import (
     is_concept_column,
     split_column_name,
 )
-from swarmp2p.ml.tabular.training_ranges import MIN_TRAINING_VALUES, TOO_HIGH, TOO_LOW, UNCHECKED
+from swarmp2p.ml.tabular.training_ranges import MIN_TRAINING_VALUES, MISSING_CODE, TOO_HIGH, TOO_LOW, UNCHECKED
 
 log = logging.getLogger(__name__)
 
@@ -69,8 +69,9 @@ class PredictionTable:
     def _find_problems(self, verdicts: NDArray[Any]) -> Iterator[tuple[str, NDArray[np.bool_]]]:
         yield "all predictors are empty", self.rows.isna().all(axis=1).to_numpy() & (not self.rows.empty)
         for position, name in enumerate(self.rows):
-            yield f"{name} is far below the training data", verdicts[:, position] == TOO_LOW
-            yield f"{name} is far above the training data", verdicts[:, position] == TOO_HIGH
+            yield f"{name} is far below this site's training data", verdicts[:, position] == TOO_LOW
+            yield f"{name} is far above this site's training data", verdicts[:, position] == TOO_HIGH
+            yield f"{name} looks like a code and is read as missing", verdicts[:, position] == MISSING_CODE
 
     def _summarize(self, problems: dict[str, NDArray[np.bool_]], verdicts: NDArray[Any]) -> Iterator[str]:
         if problems:
@@ -80,10 +81,12 @@ class PredictionTable:
                 for text, found in [*problems.items()][:_MAX_PROBLEMS_IN_SUMMARY]
             ]
             yield (
-                f"Do not rely on {np.any([*problems.values()], axis=0).sum():,} of {len(self.rows):,} predictions: "
+                f"Check the input for {np.any([*problems.values()], axis=0).sum():,} of {len(self.rows):,} predictions: "
                 f"{'; '.join(details)}. The column `{WARNING_COLUMN}` marks them all."
             )
         if np.isin(verdicts, (TOO_LOW, TOO_HIGH)).any():
+            yield "Such values may be real, and may occur at other sites, whose ranges are not shared."
+        if np.isin(verdicts, (TOO_LOW, TOO_HIGH, MISSING_CODE)).any():
             yield "For another unit or a missing-value code, set the column's `factor` or `missingValues` in own.toml."
         if len(self.rows) >= _MIN_ROWS_OF_EMPTY_COLUMN and (
             empty := ", ".join(self.rows.columns[self.rows.isna().all()])
@@ -111,7 +114,11 @@ def read_prediction_table(
         raise ConfigError(f"{path} has no column {absent[0]!r} to keep.", f"Choose from: {', '.join(header):.500}.")
     kept = {f"{name} (kept)": name for name in keep or _find_identifiers(header, dictionary, site)}
     # The site's codes for a missing value apply only to predictors, so that patient 999 keeps that number.
-    definitions = [replace(field, missing_values=field.missing_values | site.missing_values) for field in fields]
+    # Undeclared codes are left to `compare_with_training`, which finds them even in a single row.
+    definitions = [
+        replace(field, missing_values=field.missing_values | site.missing_values, infers_missing_codes=False)
+        for field in fields
+    ]
     definitions += [ColumnDefinition(key, "string") for key in kept]
     columns = {**site.columns, **{key: SiteColumnSettings(name) for key, name in kept.items()}}
     frame = reader.read_numbered_rows(

@@ -1,6 +1,6 @@
 """Reads a member's table as the data dictionary defines it.
 
-Nothing is guessed: a cell that may mean two things is an error that names the row, the column, the value and the fix.
+Nothing is guessed silently: a cell that may mean two things causes an error or a warning that names the fix.
 """
 
 import logging

@@ -5,7 +5,9 @@ The statistics are arrays with one value per column, in units of 2 ** `exponent`
 """
 
 from collections.abc import Mapping
-from typing import Any
+from dataclasses import dataclass
+from typing import Any, Protocol
+from weakref import WeakSet
 
 import numpy as np
 from numpy.typing import NDArray
@@ -14,6 +16,28 @@ FloatArray = NDArray[np.float64]
 
 ZERO_VARIANCE_TOLERANCE = 1e-12
 """The fraction of the mean square below which a variance is treated as the rounding error of a constant column."""
+
+
+@dataclass(frozen=True, slots=True)
+class ScaledColumn:
+    """A scaler's input column, with its mean at this site and its statistics in the loaded model."""
+
+    key: str | int
+    """The column's name, or its position in an array without names."""
+    local_mean: float
+    mean: float
+    deviation: float
+
+
+class ColumnScaler(Protocol):
+    """A scaler whose statistics are part of the model."""
+
+    def describe_columns(self) -> list[ScaledColumn]:
+        """Return the current statistics of the input columns."""
+
+
+live_scalers = WeakSet[ColumnScaler]()
+"""The scalers of this process, through which `predict` learns about the other sites' data."""
 
 
 def column_means(statistics: Mapping[str, NDArray[Any]]) -> FloatArray:

@@ -54,7 +54,9 @@ def _is_isolated(code: float, count: int, rest: FloatArray) -> bool:
         return False
     # A single 9 or 99 is often the true maximum of a skewed column.
     is_far = gap > span * (1 if count > 2 or not -10 < code < 100 else 3)
-    return bool(is_far or (count >= 5 and gap > span / 4) or (count > 2 and code < 0 <= rest[0]))
+    return bool(
+        is_far or (count >= 5 and (gap > span / 4 or code in _NINES[1:])) or (count > 2 and code < 0 <= rest[0])
+    )
 
 
 def find_spikes(values: FloatArray) -> list[float]:

@@ -1,7 +1,8 @@
 """Finds new values that are far from a site's training table, as values in another unit are.
 
 Ranges are used instead of standard deviations, which raise false alarms for skewed laboratory values and miss a unit
-that makes all values nearly 0.
+that makes all values nearly 0. The other sites' ranges are unknown, so the pooled means and standard deviations in the
+model stand in for them.
 """
 
 from collections.abc import Sequence
@@ -10,26 +11,37 @@ import numpy as np
 import pandas as pd
 from numpy.typing import NDArray
 
-from swarmp2p.ml.tabular.scaling import FloatArray
-from swarmp2p.ml.tabular.suspicious_numbers import find_missing_codes
+from swarmp2p.ml.tabular.scaling import FloatArray, ScaledColumn
+from swarmp2p.ml.tabular.suspicious_numbers import USUAL_MISSING_CODES, find_missing_codes
 
-UNCHECKED, PLAUSIBLE, TOO_LOW, TOO_HIGH = VERDICTS = range(4)
+UNCHECKED, PLAUSIBLE, TOO_LOW, TOO_HIGH, MISSING_CODE = VERDICTS = range(5)
 MIN_TRAINING_VALUES = 20
 _MIN_SHIFTED_ROWS = 5
+_ORDINARY_DEVIATIONS = 3
 
 
-def compare_with_training(rows: pd.DataFrame, tables: Sequence[pd.DataFrame]) -> NDArray[np.int8]:
+def compare_with_training(
+    rows: pd.DataFrame, tables: Sequence[pd.DataFrame], scaled: Sequence[ScaledColumn] = ()
+) -> NDArray[np.int8]:
     """Return one of `VERDICTS` for each cell of `rows`. Missing values and categories are `PLAUSIBLE`."""
     verdicts = np.full(rows.shape, PLAUSIBLE, np.int8)
-    for position, (name, column) in enumerate(rows.items()):
-        if column.dtype.kind == "f" and column.notna().any():
-            seen = [table[name].dropna() for table in tables if name in table and table[name].dtype.kind == "f"]
-            verdicts[:, position] = _compare_column(column.to_numpy(), np.concatenate([[], *seen]))
+    numeric = [(position, name) for position, name in enumerate(rows) if rows[name].dtype.kind == "f"]
+    for index, (position, name) in enumerate(numeric):
+        if rows[name].notna().any():
+            seen = [table[name] for table in tables if name in table and table[name].dtype.kind == "f"]
+            pooled = [column for column in scaled if column.key in (name, index)]
+            verdicts[:, position] = _compare_column(rows[name].to_numpy(), np.concatenate([[], *seen]), pooled)
     return verdicts
 
 
-def _compare_column(values: FloatArray, seen: FloatArray) -> NDArray[np.int_] | int:
-    seen = seen[~np.isin(seen, find_missing_codes(seen))]  # An undeclared 999 would make everything plausible.
+def without_missing_codes(rows: pd.DataFrame, verdicts: NDArray[np.int8]) -> pd.DataFrame:
+    """Return `rows` with NaN for each `MISSING_CODE`."""
+    return rows.mask(verdicts == MISSING_CODE)
+
+
+def _compare_column(values: FloatArray, seen: FloatArray, pooled: Sequence[ScaledColumn]) -> NDArray[np.int_] | int:
+    may_be_missing = np.isnan(seen).any()  # Otherwise, the model may be unable to handle a missing value.
+    seen = seen[np.isfinite(seen) & ~np.isin(seen, find_missing_codes(seen))]  # A 999 would make everything plausible.
     if len(seen) < MIN_TRAINING_VALUES:
         return UNCHECKED
     lowest, highest = _find_plausible_range(seen)
@@ -38,9 +50,23 @@ def _compare_column(values: FloatArray, seen: FloatArray) -> NDArray[np.int_] | 
     if len(np.unique(seen)) > 2:
         lowest = seen.min() if (values < seen.min()).sum() >= most else lowest
         highest = seen.max() if (values > seen.max()).sum() >= most else highest
-    return np.select(
-        [np.isin(values, seen), values < lowest, values > highest], [PLAUSIBLE, TOO_LOW, TOO_HIGH], PLAUSIBLE
-    )
+    for column in pooled:
+        # A script may have transformed or reordered its columns before it scaled them.
+        if np.isclose(column.local_mean, seen.mean(), atol=seen.std() / 2):
+            low, high = _find_ordinary_range(column, is_signed=seen.min() < 0)
+            lowest, highest = min(lowest, low), max(highest, high)
+    is_far = ((values < lowest) | (values > highest)) & ~np.isin(values, seen)
+    is_code = may_be_missing & np.isin(values, [*USUAL_MISSING_CODES])
+    return np.select([~is_far, is_code, values < lowest], [PLAUSIBLE, MISSING_CODE, TOO_LOW], TOO_HIGH)
+
+
+def _find_ordinary_range(column: ScaledColumn, *, is_signed: bool) -> tuple[float, float]:
+    """Return the range of most pooled values. A positive quantity gets a log-normal lower end, which stays above 0."""
+    low, high = (column.mean + sign * _ORDINARY_DEVIATIONS * column.deviation for sign in (-1, 1))
+    if not is_signed and column.mean > 0:
+        log_variance = np.log1p((column.deviation / column.mean) ** 2)
+        low = column.mean * np.exp(-_ORDINARY_DEVIATIONS * np.sqrt(log_variance) - log_variance / 2)
+    return low, high
 
 
 def _find_plausible_range(seen: FloatArray) -> tuple[float, float]:

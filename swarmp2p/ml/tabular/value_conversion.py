@@ -66,7 +66,10 @@ class ColumnConverter:
         self.resolve_marks(column, values)
         if column.percents or self._hides_formats:
             self._resolve_percents(column, values)
-        self._warn_of_limits_and_codes(column, values)
+        if column.limits:
+            self._warn_of_limits(column)
+        if definition.infers_missing_codes:
+            self._remove_undeclared_codes(column, values)
         is_scaled = settings.factor != 1 or settings.offset != 0
         if (
             not is_scaled
@@ -85,29 +88,40 @@ class ColumnConverter:
             raise self._out_of_range_error(column, values, result, invalid)
         values[:] = result
 
-    def _warn_of_limits_and_codes(self, column: ColumnReadState, values: FloatArray) -> None:
-        definition = column.definition
-        if column.limits:
-            log.warning(
-                "%s, %s: %d results beyond a laboratory limit (%.100s) are read as that limit, as configured by "
-                "`acceptLimits` in data.toml.",
-                self._path,
-                definition.name,
-                sum(map(len, column.beyond_limits)),
-                ", ".join(map(repr, column.limits)),
-            )
-        for code in find_missing_codes(values):
-            if np.isinf(definition.minimum if code < 0 else definition.maximum) and code not in column.limits.values():
-                log.warning(
-                    "%s, %s: %s is far from all other values. Its %d cells are read as measurements, which can make the "
-                    "column useless at all sites. If they are missing values, add this line to %s before you train: %s",
-                    self._path,
-                    definition.name,
-                    cell_text(code),
-                    np.count_nonzero(values == code),
-                    "data/own.toml" if self._path.parent.name == "data" else "the file own.toml next to the table",
-                    f"{toml_key(definition.name)}.missingValues = [{toml_string(cell_text(code))}]",
-                )
+    def _warn_of_limits(self, column: ColumnReadState) -> None:
+        log.warning(
+            "%s, %s: %d results beyond a laboratory limit (%.100s) are read as that limit. %s",
+            self._path,
+            column.definition.name,
+            sum(map(len, column.beyond_limits)),
+            ", ".join(map(repr, column.limits)),
+            format_limits_hint(column.definition.name, [*map(decode_cell_text, column.limits)]),
+        )
+
+    def _remove_undeclared_codes(self, column: ColumnReadState, values: FloatArray) -> None:
+        """Replace isolated codes such as 999 with NaN, unless `constraints` or the site's `words` decide about them."""
+        definition, name = column.definition, toml_key(column.definition.name)
+        measured = {*column.limits.values(), *map(float, column.settings.words.values())}
+        codes = [
+            code
+            for code in find_missing_codes(values)
+            if np.isinf(definition.minimum if code < 0 else definition.maximum) and code not in measured
+        ]
+        if not codes:
+            return
+        is_code, texts = np.isin(values, codes), [*map(cell_text, codes)]
+        values[is_code] = np.nan
+        log.warning(
+            "%s, %s: %s is far from all other values, and is read as missing in %d of the rows. To confirm this, set %s "
+            "in %s. If it is a real value, set %s instead.",
+            self._path,
+            definition.name,
+            " or ".join(texts),
+            is_code.sum(),
+            f"{name}.missingValues = [{', '.join(map(toml_string, texts))}]",
+            "data/own.toml" if self._path.parent.name == "data" else "the file own.toml next to the table",
+            f"{name}.words = {{ {', '.join(f'{toml_string(text)} = {text}' for text in texts)} }}",
+        )
 
     def resolve_marks(self, column: ColumnReadState, values: FloatArray) -> None:
         """Correct the parsed `values` in place for the column's actual decimal mark (point or comma), and for the
@@ -217,6 +231,10 @@ class ColumnConverter:
     ) -> ConfigError:
         definition, index = column.definition, np.flatnonzero(invalid)[0]
         shown = f"{cells[index]:.15g}"
+        if any(index in beyond for beyond in column.beyond_limits):
+            shown = next(
+                (decode_cell_text(text) for text, limit in column.limits.items() if limit == cells[index]), shown
+            )
         unit = f" {definition.unit}".rstrip()
         if definition.maximum == np.inf:
             limits = f"(at least {definition.minimum:g}{unit})"

@@ -72,7 +72,7 @@ def test_the_other_columns_mark_is_borrowed_only_if_the_column_agrees(tmp_path, 
 
 def test_a_value_below_the_detection_limit_can_be_given_a_number(tmp_path):
     with pytest.raises(ConfigError, match=r'a\.words = \{ "<5" = 5 \}'):
-        read(tmp_path, "a,b\n<5,1\n7,2\n", AB)
+        read(tmp_path, "a,b\n<5,1\n7,2\n", '{ name = "a", acceptLimits = false }')
     assert values(read(tmp_path, None, AB, 'a.words = { "<5" = 2.5 }').a) == [2.5, 7]
 
 

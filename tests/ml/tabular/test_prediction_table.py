@@ -4,10 +4,16 @@ import numpy as np
 import pandas as pd
 import pytest
 
-from swarmp2p import ConfigError
+from swarmp2p import ConfigError, swarm_scaler
 from swarmp2p.ml.tabular.data_dictionary import ColumnDefinition, DataDictionary
 from swarmp2p.ml.tabular.prediction_table import read_prediction_table
-from swarmp2p.ml.tabular.training_ranges import PLAUSIBLE, TOO_HIGH, TOO_LOW, compare_with_training
+from swarmp2p.ml.tabular.training_ranges import (
+    PLAUSIBLE,
+    TOO_HIGH,
+    TOO_LOW,
+    compare_with_training,
+    without_missing_codes,
+)
 from tests.ml.tabular.reader import SUFFIXES, save
 
 
@@ -45,14 +51,37 @@ def test_hardly_any_patient_of_the_same_population_is_flagged():
     ],
 )
 def test_other_units_and_codes_are_far_from_the_training_data(name, cells, verdict):
-    assert (compare_with_training(pd.DataFrame({name: cells}, dtype=float), [TRAINING]) == verdict).all()
+    for scaled in ((), scale_with(TRAINING, patients(600, 2))):
+        assert (compare_with_training(pd.DataFrame({name: cells}, dtype=float), [TRAINING], scaled) == verdict).all()
+
+
+def scale_with(own, other, prepare=pd.DataFrame):
+    scaler, pooled = swarm_scaler(prepare(own)), swarm_scaler(prepare(pd.concat([own, other])))
+    pooled.used()
+    scaler.set_weights(pooled.get_weights())
+    return scaler.describe_columns()
+
+
+@pytest.mark.parametrize("prepare", [pd.DataFrame, np.asarray])
+def test_patients_who_are_ordinary_at_another_site_are_not_flagged(prepare):
+    other = TRAINING.assign(age=TRAINING.age / 2, creatinine=TRAINING.creatinine + 5)
+    assert (compare_with_training(other, [TRAINING]) != PLAUSIBLE).any(axis=1).all()
+    scaled = scale_with(TRAINING, other, prepare)
+    assert (compare_with_training(other, [TRAINING], scaled) == PLAUSIBLE).all()
+    assert (compare_with_training(other.assign(creatinine=70.0), [TRAINING], scaled)[:, 1] == TOO_HIGH).all()
+
+
+def test_statistics_of_a_transformed_column_do_not_widen_the_range():
+    scaled = scale_with(TRAINING, TRAINING, lambda frame: frame * 88)
+    assert compare_with_training(pd.DataFrame({"creatinine": [70.0]}), [TRAINING], scaled) == TOO_HIGH
 
 
 def predict(path, keep=(), own=None, tables=(TRAINING,)):
     dictionary = DataDictionary((ColumnDefinition("age"), ColumnDefinition("creatinine")))
     new = read_prediction_table(path, dictionary, own, keep, dictionary.fields)
     assert [*new.rows] == ["age", "creatinine"]
-    return new.annotate(pd.DataFrame({"prediction": new.rows.age}), compare_with_training(new.rows, tables))
+    verdicts = compare_with_training(new.rows, tables)
+    return new.annotate(pd.DataFrame({"prediction": without_missing_codes(new.rows, verdicts).age}), verdicts)
 
 
 @pytest.mark.parametrize("suffix", SUFFIXES)
@@ -63,7 +92,7 @@ def test_output_has_identifiers_in_order_with_warnings_and_one_summary(tmp_path,
     assert output.to_csv(index=False).splitlines() == [
         "prediction,MRN,warning",
         "50.0,999,",
-        "60.0,007,creatinine is far above the training data",
+        "60.0,007,creatinine is far above this site's training data",
         ",1,all predictors are empty",
     ]
     [summary] = caplog.messages
@@ -100,3 +129,11 @@ def test_undeclared_code_does_not_widen_the_range_and_a_rare_low_value_does():
     training = pd.DataFrame({"creatinine": [*np.linspace(0.6, 2, 1000), 0.05, *[999] * 6]})
     verdicts = compare_with_training(pd.DataFrame({"creatinine": [97.2, 999, 0.04, 0.01]}), [training])
     assert verdicts[:, 0].tolist() == [TOO_HIGH, TOO_HIGH, PLAUSIBLE, TOO_LOW]
+
+
+@pytest.mark.parametrize("ages", [[], [*range(40, 80)]])
+def test_undeclared_code_is_marked_and_predicted_as_missing(tmp_path, ages):
+    path = save(pd.DataFrame({"age": [999, *ages], "creatinine": 1}), tmp_path / "t.csv")
+    output = predict(path, tables=[TRAINING.shift()])
+    np.testing.assert_equal([*output.prediction], [np.nan, *ages])
+    assert [*output.warning] == ["age looks like a code and is read as missing", *[""] * len(ages)]

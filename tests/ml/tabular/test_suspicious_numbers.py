@@ -1,14 +1,15 @@
 """Drafting from columns whose numbers are codes, limits, dates or record numbers."""
 
+import re
 from pathlib import Path
 
 import numpy as np
 import pandas as pd
 import pytest
 
-from swarmp2p import table
+from swarmp2p import ConfigError, table
 from swarmp2p.ml.tabular.suspicious_numbers import find_missing_codes
-from tests.ml.tabular.reader import draft_fields, read, save, values
+from tests.ml.tabular.reader import SUFFIXES, draft_fields, read, save, values
 
 ROWS = 300
 WEIGHTS = np.random.default_rng(0).normal(80, 14, ROWS).round()
@@ -35,6 +36,7 @@ def draft(folder, **columns):
         ([-1, 1] * 20, []),
         ([0, 1, 2, 3] * 20 + [9], []),
         ([*range(50, 700, 7), 999], []),
+        (range(50, 900, 7), [999] * 5),
     ],
 )
 def test_only_isolated_codes_count_as_missing(real, codes):
@@ -56,9 +58,32 @@ def test_doubtful_numbers_stay_measurements_and_get_the_line_that_changes_that(t
     assert "weight" not in notes
 
 
-def test_a_code_that_only_a_partner_uses_gets_a_warning(tmp_path, caplog):
-    read(tmp_path, "\n".join(map(str, ["a", *WEIGHTS, 999])), '{ name = "a" }')
-    assert 'a.missingValues = ["999"]' in caplog.text
+@pytest.mark.parametrize("suffix", SUFFIXES)
+def test_codes_that_only_a_partner_uses_are_read_as_missing(tmp_path, caplog, suffix):
+    draft(tmp_path)
+    partner = save(pd.DataFrame({"weight": [*WEIGHTS, -99, 999], "ill": 1}), tmp_path / f"partner.{suffix}")
+    assert values(table(partner, tmp_path / "data.toml").weight) == [*WEIGHTS, None, None]
+    confirm, keep = re.findall(r"set (weight.*?[]}])", caplog.text)
+    caplog.clear()
+    for line, expected in ((confirm, [None, None]), (keep, [-99, 999])):
+        (tmp_path / "own.toml").write_text(line)
+        assert values(table(partner, tmp_path / "data.toml").weight) == [*WEIGHTS, *expected]
+    assert not caplog.messages
+
+
+def test_constraints_decide_about_a_code(tmp_path):
+    content = "\n".join(map(str, ["a", *WEIGHTS, 999]))
+    assert read(tmp_path, content, '{ name = "a", constraints = { maximum = 1000 } }').a.max() == 999
+    with pytest.raises(ConfigError, match="999 is outside"):
+        read(tmp_path, content, '{ name = "a", constraints = { maximum = 300 } }')
+
+
+@pytest.mark.parametrize("cells", [WEIGHTS, [*WEIGHTS[1:], "hemolyzed"]])
+def test_a_limit_that_only_a_partner_has_is_read_as_in_a_draft(tmp_path, caplog, cells):
+    draft(tmp_path, egfr=cells)
+    (partner := tmp_path / "partner.csv").write_text("weight,egfr,ill\n80,>90,0\n70,55,1\n")
+    assert values(table(partner, tmp_path / "data.toml").egfr) == [90, 55]
+    assert 'egfr.words = { ">90" = 90 }' in caplog.text
 
 
 def test_laboratory_limits_are_kept_at_all_sites(tmp_path, caplog):
