@@ -77,7 +77,7 @@ class MixedSwarm:
 
     def found(self, release, members, **settings):
         """Start the chain and deploy the contracts with `release`, and return the manifest."""
-        settings |= {"rounds": ROUNDS, "min_updates": members, "collect_timeout": int(LIMIT)}
+        settings = {"rounds": ROUNDS, "min_updates": members, "collect_timeout": int(LIMIT)} | settings
         script = FOUNDING_SCRIPT.format(names=[f"member{index}" for index in range(members)], settings=settings)
         self.site(release).start("python", "-c", script).until("founded")
         return load_manifest(self.folder / "swarm.toml")
@@ -154,6 +154,24 @@ def test_members_upgrade_one_at_a_time(swarm):
         node.kill()
         nodes[index] = swarm.start(index, CURRENT)
     swarm.check_result(nodes)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("releases", "collect_timeout"),
+    [((CURRENT,) * 3, 600), ((CURRENT, CURRENT, "0f84657a"), 10), (("0f84657a", CURRENT, CURRENT), 10)],
+)
+def test_masked_swarm_resumes_after_a_needed_member_loses_its_draft(swarm, releases, collect_timeout):
+    swarm.found(CURRENT, 3, rule="weighted_mean;wire=masked", collect_timeout=collect_timeout, grace=10)
+    nodes = [swarm.start(index, release, pause_in_round=2 * (index == 1)) for index, release in enumerate(releases)]
+    nodes[0].until("Round 3 is still waiting for 1 of 3")
+    nodes[0].kill()
+    (swarm.folder / "continue").touch()
+    nodes[0], restarted = swarm.start(0, releases[0]), time.monotonic()
+    swarm.check_result(nodes, tolerance=0.01)
+    assert "round number 6 merged" in nodes[1].said
+    assert "round number 4 merged" not in nodes[1].said
+    assert time.monotonic() - restarted < 300
 
 
 @pytest.mark.long

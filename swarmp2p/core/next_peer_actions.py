@@ -13,6 +13,7 @@ any         always                                      Keep                    
 COLLECTING  no update was trained from the head         Train; IDLE members: SendReady          4
             the update is not submitted yet             SendUpdate                              4
 (closed)    awaited, and the draft is not masked yet    MaskDraft                               11
+            needed, but the draft is lost               SendUpdate                              11
 MERGING     this member is in the roster                see decide_merging                      5, 6, 7
             no update from the model to train from      Train                                   5
             IDLE, and too late for this round           SendReady                               4
@@ -45,7 +46,12 @@ from swarmp2p.core.model_slices import (
     shuffle_members,
 )
 from swarmp2p.core.pacing import failover_timer_start, slow_member_aggregation_delay
-from swarmp2p.core.round_rules import count_consecutive_missed_rounds, min_updates_in_merge, next_round_transition_time
+from swarmp2p.core.round_rules import (
+    count_consecutive_missed_rounds,
+    min_updates_in_merge,
+    next_round_transition_time,
+    should_avoid_suspension,
+)
 from swarmp2p.core.types import (
     NO_DIGEST,
     Bitmap,
@@ -59,6 +65,8 @@ from swarmp2p.core.types import (
     iter_bits,
 )
 
+LOST_UPDATE_DIGEST = b"swarmp2p lost update".ljust(32, b"\0")
+"""The digest of no file, with which a member that has lost its draft completes a closed round."""
 MIN_TIMER_INTERVAL = 1e-3
 """The shortest timer interval in seconds. Shorter ones are lost in the resolution of Unix time as a float."""
 
@@ -234,9 +242,25 @@ class _AggregationActionPlanner:
 
     def attest_abort(self) -> list[Action]:
         """Return the action that signs this member's request to abort the round, because too few updates can be merged."""
-        if any(isinstance(m.body, Attestation) and m.body.excluded == self.failed for m in self.own_messages.values()):
+        suspended = 0 if self.may_abort_without_suspension() else self.failed
+        if any(isinstance(m.body, Attestation) and m.body.excluded == suspended for m in self.own_messages.values()):
             return []
-        return [act.Sign(Attestation(self.view.round, self.view.inputs, self.failed, NO_DIGEST, (), 0))]
+        return [act.Sign(Attestation(self.view.round, self.view.inputs, suspended, NO_DIGEST, (), 0))]
+
+    def may_abort_without_suspension(self) -> bool:
+        """Return whether the failed updates are merely unavailable, and come from members that the swarm needs."""
+        current = self.current
+        # The journal refuses an abort with the same exclusions as a merge that this peer has signed or is signing.
+        has_merged = any(not excluded for excluded, _ in current.roots) or any(
+            merged != NO_DIGEST and self.store.me in signers for (merged, _), signers in current.attestations(0).items()
+        )
+        # The quorum may need a member that asks for the suspension, so the others follow it.
+        insisting = current.attestations(self.failed).get((NO_DIGEST, ()), {})
+        return (
+            should_avoid_suspension(self.view, self.config, self.failed, self.me)
+            and not (current.invalid or current.blamed or has_merged)
+            and not insisting
+        )
 
     def agreed_digest(self, slice_: int) -> Digest | None:
         """Return the digest of a slice of the merged model: this peer's own result, or else one that a quorum has
@@ -584,15 +608,23 @@ def _decide_secure_aggregation_round(view: View, store: LocalState, config: Conf
     """Return the action for a closed round: a secure aggregation round whose participants are already fixed.
 
     The member submits its masked update, or first masks the trained weights (the draft) with which it joined the round.
-    A member that is not in the round, or no longer has its draft, trains for the next round.
+    If it has lost the draft and the swarm needs it, it submits a placeholder, so that the others can abort the round
+    without suspending it. Otherwise, it trains for the next round.
     """
-    update, draft = store.update, store.draft
+    update = store.update
     if view.wait_for >> me.index & 1:
         if update is not None and update.round == view.round:
             return [act.SendUpdate(view.round, update.digest, update.weight, 0, ValidationReportFlag(0))]
-        if draft is not None and (draft.base, draft.key) == (view.head, me.mask_key):
+        if _holds_joined_draft(view, store, me):
             return [act.MaskDraft(view.round)]
+        if should_avoid_suspension(view, config, view.wait_for & ~view.submitted, me):
+            weight = min(me.weight, me.max_weight)
+            return [act.SendUpdate(view.round, LOST_UPDATE_DIGEST, weight, 0, ValidationReportFlag(0))]
     return _decide_training(view, store, config, me, view.head)
+
+
+def _holds_joined_draft(view: View, store: LocalState, me: Member) -> bool:
+    return store.draft is not None and (store.draft.base, store.draft.key) == (view.head, me.mask_key)
 
 
 def _decide_idle_member_reactivation(view: View, store: LocalState, me: Member) -> list[Action]:
@@ -701,6 +733,11 @@ def _decide_round_advance(
     due: float | None = next_round_transition_time(view, config)
     if due is None:
         return []
+    if view.phase is Phase.COLLECTING and should_avoid_suspension(view, config, view.wait_for & ~view.submitted, me):
+        if not _holds_joined_draft(view, store, me):
+            return []
+        # This member is slow, or it refuses the roster, which only a new round can change.
+        due = max(due, view.opened_at + config.collect_timeout)
     due -= store.unix_offset
     current = store.round
     if view.phase is Phase.MERGING and current is not None and current.inputs == view.inputs and current.covers:

@@ -5,7 +5,7 @@ Peers use them to predict the contract's behavior, and the contract model (`core
 
 from swarmp2p.core.chain_view import Member, View
 from swarmp2p.core.config import Config
-from swarmp2p.core.types import Digest, Phase
+from swarmp2p.core.types import Bitmap, Digest, Phase
 
 
 def min_updates_to_start_straggler_wait(config: Config, round_: int, waited_for: int) -> int:
@@ -42,6 +42,26 @@ def min_updates_in_merge(roster_size: int) -> int:
     colluding members cannot exclude all the other members.
     """
     return max(1, -(-roster_size // 2))
+
+
+MAX_RETRIES_WITHOUT_SUSPENSION = 3
+"""The number of failed attempts at one masked merge after which even a needed member is suspended.
+
+This limits how fast a faulty member can make the others spend gas and privacy budget, and mask new updates.
+"""
+
+
+def should_avoid_suspension(view: View, config: Config, absent: Bitmap, me: Member) -> bool:
+    """Return whether a closed round should end without suspending `absent`, because the next one needs them.
+
+    The contract would delay up to eight merges by `collect_timeout` each (docs/reference/protocol.md, section 11).
+    """
+    available = view.active if me.is_observer else view.active | 1 << me.index
+    return (
+        view.closed
+        and (available & ~absent).bit_count() < config.min_updates
+        and view.round - view.head_round <= 2 * MAX_RETRIES_WITHOUT_SUSPENSION
+    )
 
 
 def count_consecutive_missed_rounds(view: View, member: Member) -> int:

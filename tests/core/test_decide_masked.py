@@ -4,12 +4,15 @@ from collections.abc import Callable
 from dataclasses import replace
 from hashlib import sha256
 
+import pytest
+
 from swarmp2p.core.actions import Action, Keep, MaskDraft, SendAdvance, SendFinalize, SendUpdate, Train, Wake
 from swarmp2p.core.chain_view import View
 from swarmp2p.core.local_state import PublishedModelUpdate, WeightsAwaitingMasking
 from swarmp2p.core.local_state_updates import excluded_updates_bitmap
 from swarmp2p.core.mask_groups import partition_into_masking_groups
 from swarmp2p.core.messages import Attestation, Objection
+from swarmp2p.core.next_peer_actions import LOST_UPDATE_DIGEST
 from swarmp2p.core.types import NO_DIGEST, UpdateObjectionReason, bitmap_of
 from tests.core.builders import (
     CONFIG,
@@ -169,3 +172,51 @@ def test_merge_that_splits_a_group_is_not_finalized() -> None:
 def test_mask_keys_are_not_kept_as_files() -> None:
     (keep,) = of(Keep, wanted(collecting(submitted=0b1110), a_store(draft=DRAFT), config=MASKED))
     assert not keep.digests & {update_of(i) for i in range(4)}
+
+
+NEEDS_ALL = replace(MASKED, min_updates=4)
+
+
+def test_needed_member_submits_a_placeholder_for_a_lost_draft() -> None:
+    for draft in (None, replace(DRAFT, key=b"n" * 32)):
+        actions = wanted(closed(0b1110), a_store(draft=draft), T0 + 3600, NEEDS_ALL)
+        assert [each.digest for each in of(SendUpdate, actions)] == [LOST_UPDATE_DIGEST]
+        assert not of(MaskDraft, actions) + of(SendAdvance, actions)
+    assert not of(SendUpdate, wanted(closed(0b1110), a_store(), config=MASKED))
+
+
+@pytest.mark.parametrize(
+    ("view", "draft", "ends"),
+    [
+        pytest.param(closed(0b0111), None, False, id="needed"),
+        pytest.param(closed(0b0111, round=8), None, False, id="third failure"),
+        pytest.param(closed(0b0111, round=10), None, True, id="fourth failure"),
+        pytest.param(closed(0b0111, active=0b11111), None, True, id="replaceable"),
+        pytest.param(closed(0b01110, active=0b11110, wait_for=0b11110), None, True, id="replaceable by an idle peer"),
+        pytest.param(closed(0b0110), DRAFT, True, id="unable to mask"),
+    ],
+)
+def test_closed_round_outlasts_the_grace_only_for_a_needed_member(view, draft, ends) -> None:
+    assert bool(of(SendAdvance, wanted(view, a_store(draft=draft), T0 + 3600, NEEDS_ALL))) == ends
+
+
+@pytest.mark.parametrize(
+    ("messages", "blamed", "suspended"),
+    [
+        pytest.param([], 0, 0, id="unavailable"),
+        pytest.param([], 0b1000, 0b1000, id="corrupt sum"),
+        pytest.param([attestation(1, 0, merged=NO_DIGEST, excluded=0b1000)], 0, 0b1000, id="another member insists"),
+        pytest.param([attestation(0, 0b11)], 0, 0b1000, id="merge already signed"),
+    ],
+)
+def test_abort_spares_a_needed_member_whose_update_is_only_unavailable(messages, blamed, suspended) -> None:
+    view, store = merging(closed=True), a_store()
+    current = in_round(view, store, config=NEEDS_ALL)
+    current.blamed = blamed
+    for message in (*messages, *(objection(by, 3, UpdateObjectionReason.UNAVAILABLE) for by in (1, 2))):
+        current.add(message)
+    assert attested_results(wanted(view, store, config=NEEDS_ALL)) == [(NO_DIGEST, suspended)]
+
+
+def test_needed_member_may_take_the_collect_timeout_to_mask() -> None:
+    assert not of(SendAdvance, wanted(closed(0b1110), a_store(draft=DRAFT), T0 + MASKED.collect_timeout, NEEDS_ALL))

@@ -1,5 +1,6 @@
 """Secure aggregation in the protocol simulator: privacy invariants and mutation tests."""
 
+from dataclasses import replace
 from functools import cache, partial
 
 import pytest
@@ -15,7 +16,11 @@ from swarmp2p.testing.protocol_sim.masking_model import (
     members_exposed_to_colluders,
     modular_sum,
 )
-from swarmp2p.testing.protocol_sim.scenario import compute_max_unblockable_update_quorum
+from swarmp2p.testing.protocol_sim.scenario import (
+    Outage,
+    compute_max_unblockable_update_quorum,
+    make_scenario_with_member_count,
+)
 from tests.long_runs import long_cases
 
 SEEDS = (*range(15), 57, 70)
@@ -130,3 +135,20 @@ def test_the_command_line_simulates_masked_swarms(capsys: pytest.CaptureFixture[
     with pytest.raises(SystemExit):
         main(["--plant", "few"])
     assert "unknown fault for --plant: few (choose from claims-only" in capsys.readouterr().err
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize(("crashed", "downtime"), [(1, 10), (1, 900), (3, 100)])
+def test_swarm_that_needs_everyone_resumes_soon_after_a_crash(crashed: int, downtime: int) -> None:
+    def scenario(crash_point: int):
+        plan = make_scenario_with_member_count(0, members=3, rounds=2)
+        plan.config = replace(plan.config, mask_group=1, min_updates=3, k_max=2)
+        for peer in plan.peers[-crashed:]:
+            peer.outages = [Outage(downtime, at_crash_point=crash_point)]
+        return plan
+
+    outcomes = [run_simulation_for_seed(point, masked=True, make_scenario=scenario) for point in range(10, 35, 3)]
+    assert any(outcome.aborted for outcome in outcomes)
+    for outcome in outcomes:
+        assert (outcome.violations, [included for _, included in outcome.merges]) == ([], [3, 3])
+        assert outcome.merges[-1][0] < crashed * downtime + 60

@@ -129,7 +129,7 @@ def test_a_regression_equals_statsmodels_although_a_service_is_killed(consortium
     run = zurich.study_dir("risk") / "runs" / "main"
     log = run / "me" / "node.log"
 
-    # Zurich first crashes between joining a round and masking its update, for which the contract suspends it.
+    # Zurich first crashes between joining a round and masking its update, so the round is repeated.
     long_beach.service.until("risk/main: Training")
     long_beach.kill_service()
     consortium.wait(lambda: log.exists() and "Round 1 is still waiting" in log.read_text())
@@ -137,7 +137,8 @@ def test_a_regression_equals_statsmodels_although_a_service_is_killed(consortium
     zurich.serve()
     long_beach.serve()
     consortium.wait(lambda: re.search(r"round number \d+ merged", log.read_text()))
-    assert "suspended after a failed secure aggregation" in log.read_text()
+    assert "Round 2 was aborted" in log.read_text()
+    assert "suspended after a failed secure aggregation" not in log.read_text()
 
     zurich.kill_service()
     assert not (run / "best_model.safetensors").exists(), "The service was killed too late."

@@ -17,6 +17,7 @@ from swarmp2p.core.mask_groups import (
     partition_into_masking_groups,
 )
 from swarmp2p.core.model_slices import round_seed
+from swarmp2p.core.next_peer_actions import LOST_UPDATE_DIGEST
 from swarmp2p.core.types import Address, Bitmap, Digest, Phase, bitmap_of, iter_bits
 from swarmp2p.testing.protocol_sim import actions
 from swarmp2p.testing.protocol_sim.content import whole_file_piece_id
@@ -49,6 +50,10 @@ class MaskingInvariantChecker(InvariantChecker):
         """
         if not (len(self._groups) > 1 and self._world.chain.model.closed and now >= record.opened + self._config.grace):
             super()._check_waiting(record, now)
+
+    def _check_base(self, account: Address, digest: Digest, metric: int, flags: int) -> None:
+        if digest != LOST_UPDATE_DIGEST or flags:
+            super()._check_base(account, digest, metric, flags)
 
     def _expected_wait_set(self) -> set[Address]:
         """Return the members whose updates the round that is starting should wait for.
@@ -101,7 +106,10 @@ class MaskingInvariantChecker(InvariantChecker):
         )
 
     def _masks_cancel(self, record: ObservedRoundRecord, members: Iterable[int]) -> bool:
-        files = [self._world.content_facts.masked[record.updates[index]] for index in members]
+        digests = [record.updates[index] for index in members]
+        if LOST_UPDATE_DIGEST in digests:
+            return False
+        files = [self._world.content_facts.masked[digest] for digest in digests]
         return modular_sum(file.numbers for file in files) == modular_sum(file.update.numbers for file in files)
 
     def _is_eligible(self, record: ObservedRoundRecord) -> bool:
