@@ -4,6 +4,7 @@ The functions take a column's values without NaN, unless they say otherwise.
 """
 
 import re
+from collections.abc import Iterable
 
 import numpy as np
 
@@ -46,6 +47,11 @@ def find_missing_codes(values: FloatArray) -> list[float]:
         ):
             return [*distinct[:start].tolist(), *distinct[end:].tolist()]
     return []
+
+
+def has_customary_code(codes: Iterable[float]) -> bool:
+    """Return whether `codes` show a coding scheme. A number such as -4 or 88 is seldom a column's only code."""
+    return any(code in (-9, -1, 9) or abs(code) >= 99 for code in codes)
 
 
 def _is_isolated(code: float, count: int, rest: FloatArray) -> bool:

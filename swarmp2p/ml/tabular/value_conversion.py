@@ -22,7 +22,7 @@ from swarmp2p.ml.tabular.number_parsing import (
     parse_limit,
     parse_number,
 )
-from swarmp2p.ml.tabular.suspicious_numbers import find_missing_codes
+from swarmp2p.ml.tabular.suspicious_numbers import find_missing_codes, has_customary_code
 
 log = logging.getLogger(__name__)
 
@@ -110,13 +110,15 @@ class ColumnConverter:
         if not codes:
             return
         is_code, texts = np.isin(values, codes), [*map(cell_text, codes)]
-        values[is_code] = np.nan
+        if are_missing := has_customary_code(codes):
+            values[is_code] = np.nan
         log.warning(
-            "%s, %s: %s is far from all other values, and is read as missing in %d of the rows. To confirm this, set %s "
-            "in %s. If it is a real value, set %s instead.",
+            "%s, %s: %s is far from all other values, and is read as %s in %d of the rows. If it marks a missing "
+            "value, set %s in %s. If it is a real value, set %s instead.",
             self._path,
             definition.name,
             " or ".join(texts),
+            "missing" if are_missing else "a measurement",
             is_code.sum(),
             f"{name}.missingValues = [{', '.join(map(toml_string, texts))}]",
             "data/own.toml" if self._path.parent.name == "data" else "the file own.toml next to the table",

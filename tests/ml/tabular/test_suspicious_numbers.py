@@ -71,6 +71,11 @@ def test_codes_that_only_a_partner_uses_are_read_as_missing(tmp_path, caplog, su
     assert not caplog.messages
 
 
+def test_an_unusual_code_alone_is_kept_with_a_warning(tmp_path, caplog):
+    assert read(tmp_path, "\n".join(map(str, ["a", *WEIGHTS, *[-4] * 4])), '{ name = "a" }').a.min() == -4
+    assert "-4 is far from all other values, and is read as a measurement" in caplog.text
+
+
 def test_constraints_decide_about_a_code(tmp_path):
     content = "\n".join(map(str, ["a", *WEIGHTS, 999]))
     assert read(tmp_path, content, '{ name = "a", constraints = { maximum = 1000 } }').a.max() == 999
