@@ -6,6 +6,12 @@ import signal
 import pytest
 from hypothesis import settings
 
+from swarmp2p import timeouts
+from swarmp2p.cpu_load import LoadMeter
+
+# Timeouts in the tests' own process must not depend on the machine's load. Its child processes still measure it.
+timeouts._load_meter = LoadMeter(lambda: (0.0, 0.0))
+
 # The duration of an example depends on the machine's load. Finding slow code is left to the benchmarks.
 settings.register_profile("swarmp2p", deadline=None)
 settings.load_profile("swarmp2p")

@@ -4,8 +4,8 @@ The time that a round waits for its members is not set here. It is agreed in the
 peer (`swarmp2p.Knobs`).
 
 All timeouts for other machines, both here and in constants elsewhere, assume round trips of up to `NEAR`. If
-`round_trip` is set under `[local]`, `scale_for_latency` lengthens them in proportion
-(docs/guides/operations/scale-and-latency.md).
+`round_trip` is set under `[local]`, `scale_for_latency` lengthens them in proportion. Most also grow while the process is
+short of CPU time (docs/guides/operations/scale-and-latency.md).
 
 Example:
     ```python
@@ -18,10 +18,13 @@ Example:
 from collections.abc import Iterator
 from contextlib import contextmanager
 
+from swarmp2p.cpu_load import LoadMeter
+
 NEAR = 0.25
 """The longest round-trip time, in seconds, for which timeouts are not lengthened."""
 
 _assumed_round_trip_times: list[float] = []
+_load_meter = LoadMeter()
 
 
 @contextmanager
@@ -54,6 +57,21 @@ def scale_for_latency(seconds: float, round_trip: float | None = None) -> float:
         The scaled timeout in seconds. It is never shorter than `seconds`.
     """
     return seconds * max(1.0, (longest_round_trip_time() if round_trip is None else round_trip) / NEAR)
+
+
+def load_factor() -> float:
+    """Return 1, or up to 16 while this process is short of CPU time."""
+    return _load_meter.factor()
+
+
+def scale_for_load(seconds: float) -> float:
+    """Lengthen a delay or the interval of periodic work while this process is short of CPU time."""
+    return seconds * load_factor()
+
+
+def adapt(seconds: float) -> float:
+    """Lengthen a network timeout for the round-trip time or for the current load, whichever needs more."""
+    return max(scale_for_latency(seconds), scale_for_load(seconds))
 
 
 # Other members

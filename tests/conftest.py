@@ -2,10 +2,12 @@
 
 import gc
 from collections.abc import Iterator
+from types import SimpleNamespace
 
 import pytest
 
 from swarmp2p.cli.gc_tuning import reduce_gc_frequency
+from swarmp2p.common import retries
 from swarmp2p.control.devchain.embedded.process import chain_process
 from tests.limits.cap import capped  # noqa: F401 (a fixture)
 
@@ -42,3 +44,9 @@ def chain_url(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
     """An embedded chain that is shared by all tests that only found a swarm on it, because starting one takes a second."""
     with chain_process(tmp_path_factory.mktemp("chain")) as url:
         yield url
+
+
+@pytest.fixture
+def no_jitter(monkeypatch):
+    """Make every retry wait for its longest delay."""
+    monkeypatch.setattr(retries, "random", SimpleNamespace(uniform=max))

@@ -41,7 +41,7 @@ def test_every_network_timeout_is_scaled_for_latency() -> None:
         calls = [
             node
             for node in nodes
-            if isinstance(node, ast.Call) and ast.unparse(node.func) == "timeouts.scale_for_latency"
+            if isinstance(node, ast.Call) and ast.unparse(node.func) in ("timeouts.scale_for_latency", "timeouts.adapt")
         ]
         within = {each for call in calls for each in ast.walk(call)}
         for node in nodes:

@@ -28,6 +28,8 @@ SLOWER = {24: 4}
 """Times that a round of so many members may take at most of one of `BASE`."""
 BUSY = 3
 """Times as long that these may take beside a program that computes on all cores."""
+MAX_CPU_RATIO = 1.5
+"""The most CPU time that the same work may take on busy cores, relative to free ones."""
 
 
 @dataclass(frozen=True)
@@ -52,6 +54,11 @@ class Measured:
     others: float
     """Cores that other programs took."""
 
+    @property
+    def total_cpu(self) -> float:
+        """The CPU seconds of a round, for all members and the chain."""
+        return self.members * self.cpu + self.chain_cpu
+
 
 def sent() -> tuple[int, int]:
     """Messages and bytes in this network so far."""
@@ -73,14 +80,18 @@ def connections(pids: list[int]) -> int:
 
 
 @contextlib.contextmanager
-def cores_taken(count: int) -> Iterator[list[int]]:
-    """By one other program with as many processes, whose PID it gives. It has a session of its own, so Linux gives it half of
-    each core, however many members there are."""
+def cores_taken(count: int, *, own_session: bool = True) -> Iterator[list[int]]:
+    """Run a program with `count` busy processes, and yield its PID.
+
+    In its own session, Linux gives it half of each core. Otherwise each of its processes gets as much as a member.
+    """
     if not count:
         yield []
         return
     program = f"import os\nany(os.fork() == 0 for _ in range({count - 1}))\nwhile True: pass"
-    with subprocess.Popen([sys.executable, "-c", program], start_new_session=True) as taker:
+    with subprocess.Popen(
+        [sys.executable, "-c", program], start_new_session=own_session, process_group=None if own_session else 0
+    ) as taker:
         try:
             yield [taker.pid]
         finally:
@@ -131,10 +142,11 @@ def bounds(found: Mapping[tuple[int, bool], Measured]) -> Iterator[tuple[str, fl
     """What is bounded, as far as it was measured: its name, what it is, and what it may be."""
     base = found.get((BASE, False))
     for (members, busy), swarm in found.items():
-        if members > max(SLOWER):  # Larger swarms overload two cores, so they are measured but not checked.
-            continue
         which = f"{members} members{' on taken cores' * busy}"
         yield f"{which}, aborted rounds", swarm.aborted, 0
+        yield f"{which}, updates left out of a merge", members - swarm.updates, 0
+        if busy and (calm := found.get((members, False))) is not None:
+            yield f"{which}, CPU time relative to free ones", swarm.total_cpu / calm.total_cpu, MAX_CPU_RATIO
         if base is not None and members in SLOWER:
             yield f"{which}, a round by one of {BASE}", swarm.seconds / base.seconds, SLOWER[members] * BUSY**busy
         if busy and members in SLOWER and (calm := found.get((members, False))) is not None:
@@ -161,7 +173,7 @@ def main() -> int:
         print(json.dumps(asdict(swarm)) if args.json else row, flush=True)
     held = [*bounds(found)]
     for what, value, most in held:
-        print(f"{'passed' if value <= most else 'FAILED'}  {what}: {value:.2g}, at most {most:g}", file=sys.stderr)
+        print(f"{'passed' if value <= most else 'FAILED'}  {what}: {value:.3g}, at most {most:g}", file=sys.stderr)
     return int(any(value > most for _, value, most in held))
 
 

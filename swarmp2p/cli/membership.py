@@ -644,13 +644,16 @@ async def join_command(
     the swarm, but does not use the faucet.
     """
     from swarmp2p.control.admin.founding import join
+    from swarmp2p.control.chain.failover import retry_while_overloaded
     from swarmp2p.control.terms.document_store import ballot_or_invitation_id
     from swarmp2p.control.terms.invitation import Invitation
     from swarmp2p.control.terms.summary import founder_takeover_warning
 
     manifest, loaded_invitation = call.manifest, Invitation.load(invitation)
     command = call.make_idempotent_command("enrol", ballot_or_invitation_id(loaded_invitation))
-    index = await join(manifest, call.account, loaded_invitation, addresses, genesis, command)
+    index = await retry_while_overloaded(
+        lambda: join(manifest, call.account, loaded_invitation, addresses, genesis, command)
+    )
     call.print_outcome(
         "join",
         *filter(None, [founder_takeover_warning(manifest)]),

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 
 import trio
 
+from swarmp2p import timeouts
 from swarmp2p.core.errors import ConfigError, InvitationRefused
 from swarmp2p.core.types import Address, Phase
 from swarmp2p.reporting.member_names import names_file, read_names
@@ -61,7 +62,7 @@ async def announce_pending_votes(peer: "SwarmPeer", manifest: Path, report: Call
         for key in pending.keys() - announced:
             report(pending[key])
         announced = {*pending}
-        await trio.sleep(POLL_INTERVAL)
+        await trio.sleep(timeouts.scale_for_load(POLL_INTERVAL))
 
 
 def _iter_documents_to_sign(peer: "SwarmPeer", manifest: Path) -> Iterator[tuple[str, str, str]]:

@@ -8,25 +8,12 @@ from typing import TypeVar
 
 import trio
 
+from swarmp2p import timeouts
+
 AttemptResultT = TypeVar("AttemptResultT")
 
 CONNECTION_ATTEMPT_DELAY = 0.25
 """The seconds for which an attempt runs before the next one starts in parallel."""
-MIN_EVENT_LOOP_TURNS_TO_CONNECT = 25
-"""The number of turns of trio's event loop that it takes to establish a connection over an idle link."""
-
-
-async def wait_allowing_for_cpu_starvation(event: trio.Event, seconds: float) -> None:
-    """Wait up to `seconds` for `event`, or longer if this process is starved of CPU time.
-
-    The wait spans at least `MIN_EVENT_LOOP_TURNS_TO_CONNECT` turns of the event loop, because the awaited task is
-    starved too.
-    """
-    deadline = trio.current_time() + seconds
-    for remaining in reversed(range(MIN_EVENT_LOOP_TURNS_TO_CONNECT if seconds else 1)):
-        with trio.move_on_at(deadline - seconds * remaining / MIN_EVENT_LOOP_TURNS_TO_CONNECT):
-            await event.wait()
-            return
 
 
 async def race_connection_attempts(
@@ -58,7 +45,8 @@ async def race_connection_attempts(
             for attempt in attempts:
                 finished = trio.Event()
                 nursery.start_soon(run_attempt, attempt, finished)
-                await wait_allowing_for_cpu_starvation(finished, stagger_delay)
+                with trio.move_on_after(timeouts.scale_for_load(stagger_delay)):
+                    await finished.wait()
     except BaseException:
         for unused in results:
             discard(unused)

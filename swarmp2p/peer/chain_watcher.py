@@ -6,14 +6,16 @@ verify who invited each member.
 
 import logging
 import math
-from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 from typing import Any, TypeVar
 
 import trio
 
 from swarmp2p import timeouts
+from swarmp2p.common.retries import Backoff, retry
 from swarmp2p.control.audit.invitation_chain import find_signature_proven_member_accounts, require_all_members_invited
 from swarmp2p.control.chain.accounts import build_not_a_member_error
+from swarmp2p.control.chain.contract import SwarmContract
 from swarmp2p.control.chain.enrollment import trim_multiaddrs_to_contract_limit
 from swarmp2p.control.chain.interface import Control
 from swarmp2p.core.chain_view import View
@@ -27,8 +29,8 @@ from swarmp2p.peer.relay_access import raise_open_file_limit
 ResultT = TypeVar("ResultT")
 _log = logging.getLogger(__name__)
 
-CHAIN_RETRY_DELAY = 1.0
-"""Seconds between attempts to reach an unresponsive chain."""
+CHAIN_RETRY_DELAY, MAX_CHAIN_RETRY_DELAY = 1.0, 4.0
+"""The range of seconds between attempts to reach an unresponsive chain."""
 CONTRACT_STATE_REFRESH_INTERVAL = 30.0
 """Seconds after which the contract's state is read again even if nothing appears to have changed."""
 OWN_MEMBERSHIP_MISSING_GRACE_PERIOD = 60.0
@@ -67,7 +69,7 @@ class ChainWatcher:
 
     async def _watch_chain(self) -> None:
         """Apply each change of the contract's state, retrying while the chain is unreachable."""
-        ctx, last_warning = self._ctx, ""
+        ctx, last_warning, backoff = self._ctx, "", Backoff(CHAIN_RETRY_DELAY, MAX_CHAIN_RETRY_DELAY)
         while True:
             try:
                 view = await ctx.contract.wait_for_change(ctx.view, CONTRACT_STATE_REFRESH_INTERVAL)
@@ -83,9 +85,10 @@ class ChainWatcher:
                     last_warning = str(error)
                     _log.warning("%s (retrying)", last_warning)
                 ctx.emit("chain_unreachable", ctx.view.round, error=str(error))
-                await trio.sleep(CHAIN_RETRY_DELAY)
+                await trio.sleep(backoff.next_delay())
             else:
                 last_warning = ""
+                backoff.reset()
                 if removal_error is not None:
                     raise removal_error
                 if view != ctx.view:
@@ -143,35 +146,33 @@ class ChainWatcher:
             update_network_allowlist(ctx)
 
     async def _find_members(self) -> None:
-        """Dial the members' network addresses, as recorded in the swarm contract, whenever some members are not
-        connected.
-        """
-        ctx = self._ctx
+        """Dial the members' addresses in the contract. Read each once, and again while its member is not connected."""
+        ctx, read_at = self._ctx, dict[Address, float]()
         while True:
-            others = {m.address for m in ctx.view.members} - {ctx.store.me}
-            if others - ctx.host.connected():
+            members, interval = ctx.view.members, timeouts.scale_for_load(MEMBER_MULTIADDR_REFRESH_INTERVAL)
+            read_at = {m.address: read_at.get(m.address, -math.inf) for m in members if m.address != ctx.store.me}
+            missing, now = read_at.keys() - ctx.host.connected(), trio.current_time()
+            due = [m for m, at in read_at.items() if at == -math.inf or (m in missing and now >= at + interval / 2)]
+            if missing and due:
                 try:
-                    for multiaddrs in (await ctx.contract.addresses()).values():
+                    for multiaddrs in (await read_multiaddrs(ctx.contract, due)).values():
                         dial_registered_multiaddrs(ctx, multiaddrs)
+                    read_at |= dict.fromkeys(due, trio.current_time())
                 except SwarmError as error:
                     _log.info("Could not read the members' network addresses from the swarm contract: %s", error)
-            with trio.move_on_after(MEMBER_MULTIADDR_REFRESH_INTERVAL):
-                members = ctx.view.members
+            with trio.move_on_after(interval):
                 while [m.address for m in members] == [m.address for m in ctx.view.members]:
                     await ctx.wait_for_new_view()
 
 
+async def read_multiaddrs(contract: Control, members: Sequence[Address]) -> Mapping[Address, Sequence[str]]:
+    """Read the multiaddrs of `members`. A custom control layer returns those of all members."""
+    return await (contract.addresses_of(members) if isinstance(contract, SwarmContract) else contract.addresses())
+
+
 async def retry_until_chain_reachable(step: Callable[[], Awaitable[ResultT]]) -> ResultT:
     """Run `step` and return its result, retrying for as long as the chain is unreachable."""
-    last_warning = ""
-    while True:
-        try:
-            return await step()
-        except ChainUnreachable as error:
-            if str(error) != last_warning:
-                last_warning = str(error)
-                _log.warning("%s (retrying)", last_warning)
-        await trio.sleep(CHAIN_RETRY_DELAY)
+    return await retry(step, ChainUnreachable, Backoff(CHAIN_RETRY_DELAY, MAX_CHAIN_RETRY_DELAY), _log)
 
 
 def update_network_allowlist(context: Context) -> None:
@@ -217,7 +218,10 @@ async def publish_own_multiaddr_changes(
         missing = {*members()} - {contract.account} - host.connected()
         if missing and addresses == before:
             try:
-                if (await contract.addresses()).get(contract.account) not in (None, tuple(addresses)):
+                if (await read_multiaddrs(contract, [contract.account])).get(contract.account) not in (
+                    None,
+                    tuple(addresses),
+                ):
                     await contract.set_addresses(addresses)
                     _log.info(
                         "Published this peer's new network addresses in the swarm contract: %s", " ".join(addresses)

@@ -111,11 +111,13 @@ class IsolationMonitor:
     def check(self, now: float) -> bool:
         """Check the connections at the trio time `now`, log a warning if one is due, and return whether isolated."""
         ctx = self._ctx
-        network = ctx.host.status()
-        self._was_connected = self._was_connected or bool(network.connected)
-        reasons = explain_why_no_member_is_connected(
-            network, ctx.view, ctx.store.me, ctx.clock(), earlier=self._was_connected
-        )
+        reasons: tuple[str, ...] = ()
+        if ctx.host.connected():
+            self._was_connected = True
+        else:
+            reasons = explain_why_no_member_is_connected(
+                ctx.host.status(), ctx.view, ctx.store.me, ctx.clock(), earlier=self._was_connected
+            )
         elapsed = self._reminder.check(bool(reasons) or None, now)
         self.reasons = reasons if self.reasons or elapsed is not None else ()
         if elapsed is not None:

@@ -338,9 +338,7 @@ class Context:
         The wait has a timeout, because a reorg can remove the block, and a chain that produces no empty blocks may
         never reach that height again.
         """
-        await self.wait_for_view(
-            lambda: self.view.block_number >= block, timeouts.scale_for_latency(CHAIN_STATE_SYNC_TIMEOUT)
-        )
+        await self.wait_for_view(lambda: self.view.block_number >= block, timeouts.adapt(CHAIN_STATE_SYNC_TIMEOUT))
 
     def delta_base(self, head: Digest, first_chunk: int) -> DeltaEncodingBaseFile | None:
         """Return the reference data with which the chunks of a new merged model, from `first_chunk` on, can be received
@@ -392,7 +390,9 @@ class Context:
     @property
     def stall_timeout(self) -> float:
         """Seconds without a new chunk after which a transfer counts as stalled."""
-        return FAST_LINK_STALL_TIMEOUT if self.transfers.links_fast else SLOW_LINK_STALL_TIMEOUT
+        return timeouts.scale_for_load(
+            FAST_LINK_STALL_TIMEOUT if self.transfers.links_fast else SLOW_LINK_STALL_TIMEOUT
+        )
 
     def transfer_turn(
         self, index: int | None, chunks: int, roster: Bitmap | None = None, *, low_priority: bool = False

@@ -96,7 +96,9 @@ class HistoryRecorder:
                 delay = RECORD_INTERVAL
                 ctx.notify_change()  # The previous model is no longer pinned, so it may be deleted.
                 # All members may share one chain node, so those of a large swarm read less often.
-                interval = delay * large_swarm_extra_peer_delay_factor(len(ctx.view.members) - 1)
+                interval = timeouts.scale_for_load(delay) * large_swarm_extra_peer_delay_factor(
+                    len(ctx.view.members) - 1
+                )
                 # The stop and the final reports are recorded at once, because the chain's host may exit soon after.
                 await ctx.wait_for_view(
                     lambda: self._is_stopped() or ctx.is_waiting_for_record or self._pins_large_outdated_model(),
@@ -119,7 +121,7 @@ class HistoryRecorder:
     async def _try_to_complete(self, writer: RecordWriter) -> None:
         ctx, reason, is_recorded = self._ctx, "the blockchain node is too slow", False
         try:
-            with trio.move_on_after(timeouts.scale_for_latency(COMPLETION_TIMEOUT)):
+            with trio.move_on_after(timeouts.adapt(COMPLETION_TIMEOUT)):
                 async with self._lock:
                     if not _is_same_state(ctx.view, self._recorded):
                         await self._record_current_state(writer)

@@ -9,6 +9,8 @@ from typing import Any
 
 import trio
 
+from swarmp2p import timeouts
+from swarmp2p.common.retries import add_jitter
 from swarmp2p.common.tracebacks import unwrapped
 from swarmp2p.core import actions as act
 from swarmp2p.core.actions import Action
@@ -19,6 +21,7 @@ from swarmp2p.peer.chain_watcher import ChainWatcher, keep_verifying_invitations
 from swarmp2p.peer.completion import TrainingCompletionTracker
 from swarmp2p.peer.context import CLOCK_JUMP_THRESHOLD_SECONDS, Context
 from swarmp2p.peer.history_recorder import HistoryRecorder
+from swarmp2p.peer.load_timers import lengthen_round_timers
 from swarmp2p.peer.message_delivery import MessageDelivery
 from swarmp2p.peer.model_files import MergedChunkSourceTracker
 from swarmp2p.peer.prefetch import ModelSliceStreamer, ModelUpdatePrefetcher
@@ -64,6 +67,9 @@ class TrioActionTaskManager(ActionTaskReconciler):
         self._execute = execute
         self._on_settled = on_settled
         self._fatal = fatal
+
+    def adapt_delay(self, seconds: float) -> float:
+        return add_jitter(timeouts.scale_for_load(seconds))
 
     def start_action(self, action: Action) -> Callable[[], None]:
         scope = trio.CancelScope()
@@ -142,6 +148,8 @@ class PeerMainLoop:
             act.Finish: self._finish,
         }
         """The handler for each action type, in the order of a round. A handler returns when its action is complete."""
+        self._load_factor, self._load_phase = 1.0, (-1, ctx.view.phase)
+        """The load at the start of a round's phase. Timers stay fixed within a phase, so that no duty is revoked."""
         self.finished = trio.Event()
         self.reconciler: TrioActionTaskManager | None = None
 
@@ -189,7 +197,7 @@ class PeerMainLoop:
         then miss their deadlines.
         """
         while True:
-            await trio.sleep(CLOCK_JUMP_CHECK_INTERVAL)
+            await trio.sleep(timeouts.scale_for_load(CLOCK_JUMP_CHECK_INTERVAL))
             if abs(self._ctx.clock.unix_offset - self._ctx.store.unix_offset) >= CLOCK_JUMP_THRESHOLD_SECONDS:
                 update_network_allowlist(self._ctx)
                 self._ctx.notify_change()
@@ -202,7 +210,10 @@ class PeerMainLoop:
             ctx.clock.unix_offset,
             ctx.monotonic_time() - ctx.live.idle_time(),
         )
-        wanted = update_state_and_decide_actions(ctx, self._messages.inbox)
+        if self._load_phase != (phase := (ctx.view.round, ctx.view.phase)):
+            self._load_factor, self._load_phase = timeouts.load_factor(), phase
+        knobs = lengthen_round_timers(ctx.knobs, self._load_factor, len(ctx.view.members), ctx.config.merge_timeout)
+        wanted = update_state_and_decide_actions(ctx, self._messages.inbox, knobs=knobs)
         if not ctx.trains:
             wanted = tuple(action for action in wanted if not isinstance(action, act.TRAINING_ACTIONS))
         if self._retention.has_large_unpinned_model():

@@ -17,7 +17,7 @@ from hashlib import sha256
 import trio
 
 from swarmp2p import timeouts
-from swarmp2p.core.config import MAX_PEERS_FOR_FULL_MESH, large_swarm_extra_peer_delay_factor
+from swarmp2p.core.config import MAX_PEERS_FOR_FULL_MESH
 from swarmp2p.core.types import Address
 from swarmp2p.dataplane.content.exchange import MemberMessageHandler
 from swarmp2p.dataplane.network.interface import Validator, topic_name
@@ -167,7 +167,7 @@ class MessageDelivery:
         others, progress = self._other_members(), message.progress
         is_large_swarm, timeout = (
             len(others) > MAX_PEERS_FOR_FULL_MESH,
-            timeouts.scale_for_latency(timeouts.MESSAGE) * large_swarm_extra_peer_delay_factor(len(others)),
+            timeouts.adapt(timeouts.MESSAGE),
         )
         directly = self._ctx.tls is not None and (message.few_senders or not is_large_swarm)
         tolerated_misses = len(others) // 2 if is_large_swarm and directly else 0
@@ -201,9 +201,7 @@ class MessageDelivery:
         tls, progress = self._ctx.tls, message.progress
         if tls is None:
             return
-        timeout = timeouts.scale_for_latency(DIRECT_SEND_TIMEOUT) * large_swarm_extra_peer_delay_factor(
-            len(self._ctx.view.members) - 1
-        )
+        timeout = timeouts.adapt(DIRECT_SEND_TIMEOUT)
         try:
             accepted = await tls.links.send_message(member, message.topic, message.data, timeout)
         finally:

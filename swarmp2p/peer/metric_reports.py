@@ -66,7 +66,7 @@ class ValidationMetricCollector:
     async def read_final_reports(self) -> None:
         """Read the validation metrics that members reported for the final model at the end of training."""
         if self._last_read_state[0]:
-            with trio.move_on_after(timeouts.scale_for_latency(FINAL_METRICS_READ_TIMEOUT)):
+            with trio.move_on_after(timeouts.adapt(FINAL_METRICS_READ_TIMEOUT)):
                 await self._read()
 
     async def _read(self) -> None:

@@ -359,7 +359,7 @@ class ProposalService:
                     await self._advance_proposal(id_)
                 except _RECOVERABLE_ERRORS as error:
                     self._warn_once(f"Could not process proposal {id_}: {error}")
-            with trio.move_on_after(PROPOSAL_DIRECTORY_POLL_INTERVAL):
+            with trio.move_on_after(timeouts.scale_for_load(PROPOSAL_DIRECTORY_POLL_INTERVAL)):
                 await self._wakeup.wait()
 
     def _warn_once(self, message: str) -> None:
@@ -396,7 +396,7 @@ class ProposalService:
         """
         proposal = entry.document
         for signature, signer in zip(proposal.signatures, self._pool.signers(proposal), strict=True):
-            due = entry.sent_at.get(signature, -math.inf) + timeouts.scale_for_latency(SIGNATURE_RESEND_INTERVAL)
+            due = entry.sent_at.get(signature, -math.inf) + timeouts.adapt(SIGNATURE_RESEND_INTERVAL)
             if signer == self._pool.me and len(signature) == ECDSA_SIGNATURE_BYTES and trio.current_time() >= due:
                 entry.sent_at[signature] = trio.current_time()
                 await self._ctx.host.publish(self._topic, encode_invitation_or_vote(proposal.body, signature))

@@ -62,6 +62,7 @@ from swarmp2p.ml.merge.registry import rule_from_id
 from swarmp2p.ml.merge.self_test import verify_merge_kernels
 from swarmp2p.peer.chain_watcher import (
     dial_registered_multiaddrs,
+    read_multiaddrs,
     retry_until_chain_reachable,
     update_network_allowlist,
 )
@@ -94,7 +95,9 @@ async def open_peer_context(manifest: str | Path, options: PeerOptions) -> Async
             config = await retry_until_chain_reachable(
                 lambda: verify_deployed_swarm_contracts(rpc, loaded_manifest, contract)
             )
-            recorded_addresses = (await retry_until_chain_reachable(contract.addresses)).get(key.address, ())
+            recorded_addresses = (await retry_until_chain_reachable(lambda: contract.addresses_of([key.address])))[
+                key.address
+            ]
             if options.network is None:
                 await _check_key_not_in_use(home, recorded_addresses)
 
@@ -340,7 +343,7 @@ async def _ensure_enrolled(
             "Pass a smaller `weight`, or ask for an invitation with a larger --max-weight.",
         )
     if me is not None and is_member and weight <= me.max_weight:
-        if (await contract.addresses()).get(contract.account) == tuple(addresses):
+        if (await read_multiaddrs(contract, [contract.account])).get(contract.account) == tuple(addresses):
             return view
         await contract.set_addresses(addresses)
         return await contract.state()

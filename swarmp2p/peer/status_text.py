@@ -5,6 +5,7 @@ from collections.abc import Callable, Mapping
 
 import trio
 
+from swarmp2p import timeouts
 from swarmp2p.core.chain_view import View
 from swarmp2p.core.config import Config
 from swarmp2p.core.types import Address, Bitmap, Phase, iter_bits
@@ -134,7 +135,7 @@ async def log_long_waits(
         elapsed = schedule.check(round_ if awaited else None, now)
         if not check_isolation(now) and elapsed is not None:
             _log.warning("Round %d is still waiting for %s (%s so far)", round_, awaited, format_duration(elapsed))
-        await trio.sleep(FIRST_WAIT_REMINDER_DELAY / 4)
+        await trio.sleep(timeouts.scale_for_load(FIRST_WAIT_REMINDER_DELAY / 4))
 
 
 def format_duration(seconds: float) -> str:

@@ -367,9 +367,7 @@ class SwarmPeer:
 
     def _describe_wait(self) -> tuple[int, str]:
         ctx = self._ctx
-        return ctx.view.round, describe_awaited_members(
-            ctx.view, ctx.config, ctx.store.me, frozenset(ctx.host.status().connected)
-        )
+        return ctx.view.round, describe_awaited_members(ctx.view, ctx.config, ctx.store.me, ctx.host.connected())
 
     def _on_applied(self, number: int, merged: Digest, metric: float | None) -> None:
         self._evaluation.on_head_applied(number, merged)

@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterable
 from swarmp2p.common.identity import keccak256
 from swarmp2p.control.chain.fees import FEE_TOO_HIGH_ERROR
 from swarmp2p.core.actions import Action, Announce, Keep, SendAdvance, SendStop, Sync, Wake
+from swarmp2p.core.config import Knobs
 from swarmp2p.core.errors import ContentUnavailable, SwarmError
 from swarmp2p.core.local_state_updates import update_state_from_contract
 from swarmp2p.core.next_peer_actions import decide_peer_actions
@@ -44,7 +45,7 @@ that a slow attempt is not cut short by the next.
 
 
 def update_state_and_decide_actions(
-    peer: PeerState, inbox: RoundMessageInbox, keccak: Keccak = keccak256
+    peer: PeerState, inbox: RoundMessageInbox, keccak: Keccak = keccak256, knobs: Knobs | None = None
 ) -> tuple[Action, ...]:
     """Update the peer's local state from the contract's latest state and the received messages, and return the protocol
     actions (such as training or merging) that it should run now.
@@ -53,7 +54,7 @@ def update_state_and_decide_actions(
     update_state_from_contract(peer.view, peer.store, peer.config, now)
     if inbox.catch_up():
         update_state_from_contract(peer.view, peer.store, peer.config, now)
-    return decide_peer_actions(peer.view, peer.store, peer.config, peer.knobs, now, keccak)
+    return decide_peer_actions(peer.view, peer.store, peer.config, knobs or peer.knobs, now, keccak)
 
 
 class ActionTaskReconciler(ABC):
@@ -149,7 +150,7 @@ class ActionTaskReconciler(ABC):
     def _record_failure(self, action: Action, error: SwarmError) -> None:
         count = self._backoff.get(action, (0, 0.0))[0] + 1
         delay = min(MAX_RETRY_DELAY, INITIAL_RETRY_DELAY * 2 ** min(count - 1, 10))
-        self._backoff[action] = (count, self._now() + delay)
+        self._backoff[action] = (count, self._now() + self.adapt_delay(delay))
         self.last_error = error
         # Errors from the member's own IPFS node do not count as transient.
         transient = type(error) is ContentUnavailable and count < FAILURES_BEFORE_WARNING
@@ -161,6 +162,10 @@ class ActionTaskReconciler(ABC):
         if repeat_warning or (not transient and warning_key not in self._warned):
             self._warned.add(warning_key)
             self.warn(f"Error while {ACTION_DESCRIPTIONS[type(action).__name__]}: {error} (retrying)")
+
+    def adapt_delay(self, seconds: float) -> float:
+        """Return the actual delay before a retry. A simulation uses the nominal one, so that it is reproducible."""
+        return seconds
 
     def warn(self, text: str) -> None:
         """Log a warning about a failed action."""

@@ -152,7 +152,7 @@ class TlsConnectionManager:
 
     async def _exchange_greetings(self, peer: Address) -> Endpoint | None:
         try:
-            with trio.fail_after(timeouts.scale_for_latency(timeouts.HANDSHAKE)):
+            with trio.fail_after(timeouts.adapt(timeouts.HANDSHAKE)):
                 protocol = TLS_HOSTNAMES_PROTOCOL_ID
                 try:
                     stream = await self.host.open_stream(peer, protocol)
@@ -170,7 +170,7 @@ class TlsConnectionManager:
         return Endpoint(certificate, addresses)
 
     async def _handle_greeting(self, protocol: str, stream: Stream, peer: Address) -> None:
-        with trio.fail_after(timeouts.scale_for_latency(timeouts.HANDSHAKE)):
+        with trio.fail_after(timeouts.adapt(timeouts.HANDSHAKE)):
             try:
                 certificate, addresses = await receive_tls_endpoint_info(stream, peer)
             except MessageRefused as refusal:

@@ -34,9 +34,11 @@ from swarmp2p.common.project_dir import (
     save_command_state,
     write_file_readable_by_others,
 )
+from swarmp2p.common.retries import add_jitter
 from swarmp2p.control.admin.founding import join, store_initial_model_and_terms_file
 from swarmp2p.control.chain.contract import SwarmContract
 from swarmp2p.control.chain.enrollment import verify_deployed_swarm_contracts
+from swarmp2p.control.chain.failover import ChainOverloaded
 from swarmp2p.control.chain.idempotency import CommandAlreadyDoneError, IdempotentCommandInvocation
 from swarmp2p.control.chain.rpc import RpcClient
 from swarmp2p.control.terms.document_store import ballot_or_invitation_id
@@ -305,7 +307,7 @@ class _SwarmJoinSession:
             record_event(self._home.path, "joining", details=find_known_phrases(*notice))
             self._reviewer.say(format_status_message_with_hints(notice))
             self._poll_interval = INITIAL_POLL_INTERVAL
-        await trio.sleep(self._poll_interval)
+        await trio.sleep(add_jitter(self._poll_interval))
         self._poll_interval = min(MAX_POLL_INTERVAL, 1.1 * self._poll_interval)
 
     async def _retry_until_reachable(self, step: Callable[[], Awaitable[ResultT]]) -> ResultT:
@@ -317,6 +319,10 @@ class _SwarmJoinSession:
         while True:
             try:
                 return await step()
+            except ChainOverloaded as error:
+                await self._show_notice_and_sleep(
+                    (error.args[0], "The node seems to be overloaded. Leave this command running.")
+                )
             except (PeerUnreachable, ChainUnreachable) as error:
                 if trio.current_time() < started_at + MAX_POLL_INTERVAL:
                     await trio.sleep(INITIAL_POLL_INTERVAL)

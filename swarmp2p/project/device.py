@@ -16,6 +16,7 @@ from swarmp2p.common.files import read_text, write_atomically
 from swarmp2p.common.home import KEY_FILE, Home, generate_and_save_member_key
 from swarmp2p.common.identity import Key
 from swarmp2p.common.project_dir import read_saved_command_state, save_command_state, write_file_readable_by_others
+from swarmp2p.common.retries import Backoff
 from swarmp2p.control.terms.founder_agreement import require_all_founders_signed
 from swarmp2p.control.terms.invitation import Invitation
 from swarmp2p.control.terms.manifest import Manifest
@@ -109,7 +110,7 @@ def _other_swarm_error(manifest: Path) -> ConfigError:
 
 
 async def _request_offer(ticket: InvitationTicket, key: Key, report: Callable[[str], None]) -> MembershipOffer:
-    delay, reported = INITIAL_RETRY_DELAY, ""
+    backoff, reported = Backoff(INITIAL_RETRY_DELAY, MAX_RETRY_DELAY), ""
     async with AsyncExitStack() as stack:
         founder = TicketClient(ticket, key, stack)
         while True:
@@ -120,8 +121,7 @@ async def _request_offer(ticket: InvitationTicket, key: Key, report: Callable[[s
                     reported = error.args[0]
                     hint = error.hint or "Check that `swarmp2p fleet` is running there, and that its port is open."
                     report(f"{reported} {hint} Retrying.")
-            await trio.sleep(delay)
-            delay = min(MAX_RETRY_DELAY, 1.5 * delay)
+            await trio.sleep(backoff.next_delay())
 
 
 def _verify_offer(offer: MembershipOffer, ticket: InvitationTicket, key: Key) -> tuple[Manifest, Invitation]:

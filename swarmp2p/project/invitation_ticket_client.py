@@ -6,13 +6,16 @@ from dataclasses import replace
 from typing import Any
 
 import httpx
+import trio
 
 from swarmp2p.common.http_client import UnusableProxyError, describe_network_error
 from swarmp2p.common.http_proxies import proxy_failure_hint
 from swarmp2p.common.http_responses import Response, ResponseTooLargeError, send_request
 from swarmp2p.common.identity import Key
 from swarmp2p.common.project_dir import TRAINING_SCRIPT_DIR
+from swarmp2p.common.retries import RetryPolicy
 from swarmp2p.control.chain.endpoint import MemberRpcProxyTransport, RpcProxyClientCredentials
+from swarmp2p.control.chain.json_rpc import parse_retry_after
 from swarmp2p.control.terms.summary import join_with_and
 from swarmp2p.core.errors import ConfigError, PeerUnreachable
 from swarmp2p.core.untrusted_json import parse_untrusted_json
@@ -39,6 +42,7 @@ class TicketClient:
     def __init__(self, ticket: InvitationTicket, key: Key, stack: AsyncExitStack) -> None:
         self._proof = ticket_possession_hmac(ticket.secret, key.address)
         self._required_files = set() if ticket.for_device else {"model", TRAINING_SCRIPT_DIR}
+        self._policy = RetryPolicy()
         self._ports = [
             MemberRpcProxyTransport(multiaddr, RpcProxyClientCredentials(key)) for multiaddr in ticket.multiaddrs
         ]
@@ -53,6 +57,7 @@ class TicketClient:
             PeerUnreachable: If no address answered, and a later retry may help. Its hint is set if the cause is known.
             ConfigError: If the inviter refused the request, or a retry cannot help.
         """
+        await trio.sleep_until(self._policy.ready_at)
         failures, hints, is_permanent = [], [], True
         for port in [*self._ports]:
             server = httpx.URL(port.url).netloc.decode()
@@ -70,6 +75,7 @@ class TicketClient:
                 is_permanent = False
                 cause = "the inviter's node is not accepting invitation tickets at the moment"
                 if response.status == 429:
+                    self._policy.pause(parse_retry_after(response.headers, None))
                     cause = "rate limited by the inviter's node"
                     hints.append("Leave this command running. It retries automatically.")
             cause = re.sub(r"all (connection )?attempts[^,]*", "no connection", cause, flags=re.IGNORECASE)
@@ -78,19 +84,25 @@ class TicketClient:
         raise error_class(f"Could not reach the inviter at {join_with_and(failures)}.", next(filter(None, hints), ""))
 
     async def _post(self, port: MemberRpcProxyTransport, target: bytes, fields: dict[str, Any]) -> Response:
+        started_at, timeout = trio.current_time(), self._policy.timeout(READ_TIMEOUT)
         request = httpx.Request(
             "POST",
             port.url.rstrip("/") + target.decode(),
             json=fields | {"proof": self._proof},
-            extensions={"timeout": httpx.Timeout(READ_TIMEOUT, connect=READ_TIMEOUT / 4).as_dict()},
+            extensions={"timeout": httpx.Timeout(timeout, connect=timeout / 4).as_dict()},
         )
         try:
-            return await send_request(port, request, MAX_RESPONSE_BYTES)
+            response = await send_request(port, request, MAX_RESPONSE_BYTES)
+        except httpx.ReadTimeout:
+            self._policy.record_timeout(timeout)
+            raise
         except ResponseTooLargeError as error:
             raise ConfigError(
                 f"The inviter's node sent too much data: {error}.",
                 "Report this to the person who sent you the invitation ticket.",
             ) from None
+        self._policy.record_response(trio.current_time() - started_at)
+        return response
 
     async def step(self, **signed: Any) -> MembershipOffer:
         """Send the inviter the signatures that this prospective member has made so far, and return the current offer to

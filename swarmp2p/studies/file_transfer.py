@@ -69,7 +69,7 @@ class FileTransfer:
                     destination, temporary=destination.with_name(f".{destination.name}.part")
                 ) as file:
                     for offset in range(0, size, _BLOCK_BYTES):
-                        with trio.fail_after(timeouts.scale_for_latency(TRANSFER_STALL_TIMEOUT)):
+                        with trio.fail_after(timeouts.adapt(TRANSFER_STALL_TIMEOUT)):
                             file.write(await channel.receive_exactly(min(_BLOCK_BYTES, size - offset)))
         except (*CONNECTION_ERRORS, PeerUnreachable, MessageRefused) as error:
             if getattr(error, "filename", None):  # This site's own disk has failed, and not the connection.
@@ -95,7 +95,7 @@ class FileTransfer:
             for offset in range(0, size, _BLOCK_BYTES):
                 if not may_send():
                     return
-                with trio.fail_after(timeouts.scale_for_latency(TRANSFER_STALL_TIMEOUT)):
+                with trio.fail_after(timeouts.adapt(TRANSFER_STALL_TIMEOUT)):
                     await channel.stream.send_all(file.read(min(_BLOCK_BYTES, size - offset)))
 
     def _find(self, study: str, request: dict[str, Any]) -> Path | None:

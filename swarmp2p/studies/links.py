@@ -11,6 +11,7 @@ import trio
 from pydantic import Field, TypeAdapter, ValidationError
 
 from swarmp2p import timeouts
+from swarmp2p.common.retries import Backoff
 from swarmp2p.common.terminal import escape_to_single_line
 from swarmp2p.core.errors import MessageRefused, PeerUnreachable, QuotaExceeded, SwarmError
 from swarmp2p.studies.channel import CONNECTION_ERRORS, Channel
@@ -127,11 +128,11 @@ class SiteLinks:
         self._routes_changed = trio.Event()
 
     async def _keep_linked(self, site: SiteId) -> None:
-        delay = MIN_RECONNECT_DELAY
+        backoff = Backoff(MIN_RECONNECT_DELAY, MAX_RECONNECT_DELAY)
         while True:
             changed = self._routes_changed
             if self._links.get(site) or site not in self._store.roster.sites:
-                delay = MIN_RECONNECT_DELAY
+                backoff.reset()
                 await changed.wait()
                 continue
             try:
@@ -142,9 +143,8 @@ class SiteLinks:
                 async with channel:
                     await self._run_link(channel)
             await trio.sleep(MIN_RECONNECT_DELAY)
-            with trio.move_on_after(delay - MIN_RECONNECT_DELAY):
+            with trio.move_on_after(max(0.0, backoff.next_delay() - MIN_RECONNECT_DELAY)):
                 await changed.wait()
-            delay = min(2 * delay, MAX_RECONNECT_DELAY)
 
     def _note_error(self, site: SiteId, error: Exception) -> None:
         self.errors[site] = escape_to_single_line(str(error)[:500]) or "the site stopped responding"
@@ -230,7 +230,7 @@ class SiteLinks:
     async def _receive(self, link: _Link, nursery: trio.Nursery) -> None:
         site = link.channel.remote
         while True:
-            with trio.fail_after(timeouts.scale_for_latency(LINK_TIMEOUT)):
+            with trio.fail_after(timeouts.adapt(LINK_TIMEOUT)):
                 message = await link.channel.receive(MAX_LINK_MESSAGE_BYTES)
             match message:
                 case {"have": list(ids)}:

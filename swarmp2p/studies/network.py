@@ -73,7 +73,7 @@ class SiteDialer:
                 errors.append(f"{host} is not a valid host name")
                 continue
             if proxy:
-                tunnel = partial(open_proxy_tunnel, proxy, host, port, timeouts.scale_for_latency(timeouts.DIAL))
+                tunnel = partial(open_proxy_tunnel, proxy, host, port, timeouts.adapt(timeouts.DIAL))
                 routes.insert(0, partial(trio.to_thread.run_sync, tunnel, abandon_on_cancel=True))
             for route in routes:
                 try:
@@ -166,7 +166,7 @@ class SiteNetwork:
 
     async def can_dial(self, site: SiteId) -> bool:
         """Return whether a site's service answers at its own port."""
-        with suppress(*CONNECTION_ERRORS), trio.fail_after(timeouts.scale_for_latency(REQUEST_TIMEOUT)):
+        with suppress(*CONNECTION_ERRORS), trio.fail_after(timeouts.adapt(REQUEST_TIMEOUT)):
             (await self._dialer.secure(await self._connect(site, site), site)).close()
             return True
         return False
@@ -177,7 +177,7 @@ class SiteNetwork:
         ports = [owner for owner in ports if self.endpoints_of(owner)]
         for owner in sorted(ports, key=lambda owner: owner != self._working_routes.get(site)):
             try:
-                with trio.fail_after(timeouts.scale_for_latency(REQUEST_TIMEOUT)):
+                with trio.fail_after(timeouts.adapt(REQUEST_TIMEOUT)):
                     answer = await self._dialer.request(await self._connect(site, owner), site, **request)
             except (*CONNECTION_ERRORS, PeerUnreachable, h11.ProtocolError) as error:
                 errors.append(str(error) or "the connection timed out")
@@ -208,7 +208,7 @@ class SiteNetwork:
     async def answer_call(self, relay: SiteId, token: str) -> None:
         """Connect to a relay that has announced a connection for this site, and serve that connection."""
         try:
-            with trio.fail_after(timeouts.scale_for_latency(REQUEST_TIMEOUT)):
+            with trio.fail_after(timeouts.adapt(REQUEST_TIMEOUT)):
                 raw = await self._connect_via_relay(relay, token)
         except (*CONNECTION_ERRORS, PeerUnreachable, h11.ProtocolError) as error:
             _log.info("Could not accept a connection through the relay at %s: %s", relay, error)
@@ -220,7 +220,7 @@ class SiteNetwork:
         source, greeting = get_remote_ip_for_rate_limiting(stream.socket), b""
         with (
             suppress(*CONNECTION_ERRORS),
-            trio.move_on_after(timeouts.scale_for_latency(REQUEST_TIMEOUT)) as scope,
+            trio.move_on_after(timeouts.adapt(REQUEST_TIMEOUT)) as scope,
             self._unauthenticated.hold(source, scope.cancel),
         ):
             await self._connection_rate.wait(source)
@@ -238,7 +238,7 @@ class SiteNetwork:
     async def _serve(self, raw: socket.socket, source: str) -> None:
         def handshake() -> tuple[SecureSocket, bytes | None]:
             try:
-                timeout = timeouts.scale_for_latency(timeouts.HANDSHAKE)
+                timeout = timeouts.adapt(timeouts.HANDSHAKE)
                 secure = self._dialer.pins.wrap_socket(raw, server=True, timeout=timeout)
             except OSError:
                 raw.close()
@@ -247,7 +247,7 @@ class SiteNetwork:
 
         try:
             with (
-                trio.move_on_after(timeouts.scale_for_latency(REQUEST_TIMEOUT)) as scope,
+                trio.move_on_after(timeouts.adapt(REQUEST_TIMEOUT)) as scope,
                 self._unauthenticated.hold(source, scope.cancel),
             ):
                 secure, address = await trio.to_thread.run_sync(handshake, abandon_on_cancel=True)
@@ -280,7 +280,7 @@ class SiteNetwork:
                 )
             await handler(channel, request)
         except MessageRefused as refusal:
-            with trio.move_on_after(timeouts.scale_for_latency(timeouts.MESSAGE)):
+            with trio.move_on_after(timeouts.adapt(timeouts.MESSAGE)):
                 await channel.send(error=str(refusal))
                 while await channel.stream.receive_some():  # Closing with unread data could discard the refusal.
                     pass

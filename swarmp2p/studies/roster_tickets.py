@@ -177,7 +177,7 @@ async def _request_admission(ticket: InvitationTicket, key: Key) -> _Welcome:
     dialer, proof = SiteDialer(key), ticket_possession_hmac(ticket.secret, key.address)
     request: dict[str, Any] = {"type": ADMISSION_REQUEST, "proof": proof}
     try:
-        with trio.fail_after(timeouts.scale_for_latency(2 * REQUEST_TIMEOUT)):
+        with trio.fail_after(timeouts.adapt(2 * REQUEST_TIMEOUT)):
             channel, _ = await dialer.request(await dialer.dial(ticket.endpoints), site_id(ticket.address), **request)
             async with channel:
                 return _Welcome.model_validate(await channel.receive(MAX_WELCOME_BYTES))

@@ -186,7 +186,10 @@ def test_no_diagnosis_if_connected_alone_stopped_or_expired() -> None:
 
 def test_isolation_warning_repeats_with_exponential_backoff(caplog: pytest.LogCaptureFixture) -> None:
     now = [network(target(1, "refused"))]
-    host, store = SimpleNamespace(status=lambda: now[0]), SimpleNamespace(me=address(0))
+    host, store = (
+        SimpleNamespace(status=lambda: now[0], connected=lambda: now[0].connected),
+        SimpleNamespace(me=address(0)),
+    )
     alone = IsolationMonitor(
         cast("Context", SimpleNamespace(host=host, store=store, view=collecting(2), clock=lambda: T0))
     )

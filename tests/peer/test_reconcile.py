@@ -89,6 +89,7 @@ async def test_storage_errors_warn_immediately(
     ]
 
 
+@pytest.mark.usefixtures("no_jitter")
 async def test_backoff_grows_even_if_another_action_succeeds_between_failures(
     autojump_clock: MockClock, caplog: pytest.LogCaptureFixture
 ) -> None:

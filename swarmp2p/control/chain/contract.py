@@ -6,6 +6,7 @@ from typing import Any
 
 import trio
 
+from swarmp2p import timeouts
 from swarmp2p.common.deprecation import warn_deprecated
 from swarmp2p.common.identity import keccak256
 from swarmp2p.control.chain.abi_codec import decode_contract_state, load_compiled_contract, swarm_config_to_abi_tuple
@@ -266,7 +267,10 @@ class SwarmContract(ContractClient):
             self._grace = (await self.config()).grace
         events = (await self._artifact()).events
         # A member that is training must learn in time when the others will continue without it.
-        lag = min(len(last.members) * MAX_STATE_LAG_SECONDS_PER_MEMBER, self._grace * DEADLINE_MARGIN_FRACTION_OF_GRACE)
+        lag = min(
+            timeouts.scale_for_load(len(last.members) * MAX_STATE_LAG_SECONDS_PER_MEMBER),
+            self._grace * DEADLINE_MARGIN_FRACTION_OF_GRACE,
+        )
         return _StateRefreshPolicy([events[name].topic for name in EVENTS_FORCING_STATE_REFRESH if name in events], lag)
 
     async def _wait_until_refresh_due(self, policy: _StateRefreshPolicy, seen_block: int, timeout: float) -> None:
@@ -339,7 +343,17 @@ class SwarmContract(ContractClient):
         """Return the multiaddrs of every member that has a slot in the contract's member list, for bootstrapping
         connections. They are not validated here.
         """
-        members = [member.address for member in (await self.state()).members]
+        return await self.addresses_of([member.address for member in (await self.state()).members])
+
+    async def addresses_of(self, members: Sequence[Address]) -> dict[Address, tuple[str, ...]]:
+        """Read the multiaddrs of some members, which costs the node one call each.
+
+        Args:
+            members: The members' accounts.
+
+        Returns:
+            The multiaddrs by account. They are not validated here.
+        """
         texts = await self._read_batch("addressesOf", members)
         return {
             member: tuple(line for line in text.decode("utf-8", "replace").split("\n") if line)

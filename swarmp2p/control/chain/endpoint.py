@@ -4,7 +4,6 @@ import base64
 import itertools
 import json
 import logging
-import random
 import ssl
 import statistics
 import tempfile
@@ -22,11 +21,13 @@ from swarmp2p.common.home import load_default_key
 from swarmp2p.common.http_client import ProxyAwareTransport, describe_network_error
 from swarmp2p.common.http_responses import send_request
 from swarmp2p.common.identity import Key, address_from_public_key, public_key_from_multiaddr
+from swarmp2p.common.retries import RetryPolicy
 from swarmp2p.common.urls import redact_url
 from swarmp2p.control.chain.json_rpc import (
     ChainMismatchError,
     Json,
     NodeBusyError,
+    NodeTimeoutError,
     NoResponseError,
     is_hex_quantity,
     parse_response,
@@ -108,10 +109,6 @@ MAX_JSON_VALUES_PER_RESPONSE = 2_000_000
 
 Parsing turns three bytes such as `{},` into about 70 bytes of objects, so the size limit alone does not bound memory.
 """
-INITIAL_BUSY_NODE_BACKOFF_SECONDS, MAX_BUSY_NODE_BACKOFF_SECONDS = 0.5, 16.0
-"""The initial and maximum backoff in seconds for a busy node that names no delay. The backoff doubles each time."""
-MAX_RETRY_AFTER_SECONDS = 60.0
-"""The longest time in seconds for which a busy node is not queried, whatever delay it asks for."""
 
 
 class _NonGeneratorRequestBodyStream(httpx.AsyncByteStream):
@@ -144,6 +141,7 @@ class RpcEndpoint:
             different node may then be responding.
         timeout: The default request timeout in seconds.
         clock: The clock to update with the times that the node reports.
+        adaptive: Whether `timeout` is only a minimum, which grows while the node or this process is slow.
     """
 
     _ids = itertools.count(1)
@@ -155,6 +153,8 @@ class RpcEndpoint:
         chain_id: int | None,
         timeout: float,
         clock: SkewCorrectedClock | None = None,
+        *,
+        adaptive: bool = False,
     ) -> None:
         self.url = url
         self._transport = transport
@@ -162,11 +162,20 @@ class RpcEndpoint:
         self._timeout = timeout
         self._clock = clock or SkewCorrectedClock()
         self._chain_id_verified = chain_id is None
-        self._backoff = INITIAL_BUSY_NODE_BACKOFF_SECONDS
-        self.backoff_until = 0.0
-        """The time on trio's clock before which the node is not queried."""
+        self._adaptive = adaptive
+        self._policy = RetryPolicy()
         self.busy_reason = ""
         """The error message with which the node last reported being busy."""
+
+    @property
+    def backoff_until(self) -> float:
+        """The time on trio's clock before which the node is not queried."""
+        return self._policy.ready_at
+
+    @property
+    def timeout(self) -> float:
+        """The current default timeout in seconds."""
+        return self._policy.timeout(self._timeout) if self._adaptive else self._timeout
 
     async def query(
         self, body: Json, timeout: float | None = None, usable: Callable[[Json], bool] | None = None
@@ -176,31 +185,44 @@ class RpcEndpoint:
         Raises:
             NoResponseError: If the node fails or is busy, or if `usable` rejects the result.
         """
+        if timeout:  # A long poll would block the window, and a probe must not wait for it.
+            return await self._query(body, timeout, usable)
+        window = self._policy.window
+        try:
+            window.acquire_nowait()
+        except trio.WouldBlock:
+            with trio.move_on_after(self.timeout) as scope:
+                await window.acquire()
+            if scope.cancelled_caught:
+                raise NodeTimeoutError("no answer to earlier requests") from None
+        try:
+            return await self._query(body, None, usable)
+        finally:
+            window.release()
+
+    async def _query(self, body: Json, timeout: float | None, usable: Callable[[Json], bool] | None) -> Json:
         if trio.current_time() < self.backoff_until:
             raise NodeBusyError(self.busy_reason)
+        started_at, default_timeout = trio.current_time(), self.timeout
         try:
             await self._verify_chain_id()
-            response = await self._post(body, timeout or self._timeout)
+            response = await self._post(body, timeout or default_timeout)
         except NodeBusyError as error:
             self.busy_reason = str(error)
-            self._back_off(error.seconds)
+            self._policy.pause(error.seconds)
             raise
-        except NoResponseError:
+        except NoResponseError as error:
             self._chain_id_verified = self._chain_id is None
+            if isinstance(error, NodeTimeoutError):
+                self.busy_reason = str(error)
+                self._policy.record_timeout(min(timeout or default_timeout, default_timeout))
             raise
-        self._backoff = INITIAL_BUSY_NODE_BACKOFF_SECONDS
+        self._policy.record_response(None if timeout else trio.current_time() - started_at)
         if usable is not None and response.get("error") is None and not usable(response.get("result")):
             raise NoResponseError(
                 f"the node returned the invalid result {str(response.get('result'))[:100]!r} for {body['method']}"
             )
         return response
-
-    def _back_off(self, seconds: float | None) -> None:
-        if not seconds:
-            # Add jitter, so that members that share a rate limit do not all retry at once.
-            seconds = random.uniform(self._backoff / 2, self._backoff)
-            self._backoff = min(MAX_BUSY_NODE_BACKOFF_SECONDS, 2 * self._backoff)
-        self.backoff_until = trio.current_time() + min(seconds, MAX_RETRY_AFTER_SECONDS)
 
     async def block_number(self, timeout: float) -> int:
         """Return the number of the node's latest block, or raise `NoResponseError`."""
@@ -212,7 +234,7 @@ class RpcEndpoint:
         if self._chain_id_verified:
             return
         actual_id = int(
-            _require_hex_quantity_result(await self._post(build_json_rpc_request("eth_chainId", ()), self._timeout)), 16
+            _require_hex_quantity_result(await self._post(build_json_rpc_request("eth_chainId", ()), self.timeout)), 16
         )
         if actual_id != self._chain_id:
             raise ChainMismatchError(
@@ -246,8 +268,9 @@ class RpcEndpoint:
             status, headers, content = await send_request(
                 self._transport, self._build_http_request(body, timeout), MAX_RESPONSE_BYTES
             )
-        except httpx.TimeoutException:
-            raise NoResponseError(f"no answer within {timeout:.0f} seconds") from None
+        except httpx.TimeoutException as error:
+            error_type = NodeTimeoutError if isinstance(error, httpx.ReadTimeout) else NoResponseError
+            raise error_type(f"no answer within {timeout:.0f} seconds") from None
         except httpx.InvalidURL:  # The original message repeats parts of the URL, which may be secret.
             raise NoResponseError("invalid URL") from None
         except (httpx.HTTPError, httpx.StreamError) as error:

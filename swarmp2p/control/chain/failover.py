@@ -3,12 +3,13 @@
 import contextlib
 import logging
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 
 import trio
 
 from swarmp2p import timeouts
 from swarmp2p.common.http_proxies import proxy_failure_hint
+from swarmp2p.common.retries import INITIAL_PAUSE, MAX_PAUSE, Backoff, ResultT, retry
 from swarmp2p.common.urls import redact_secrets, redact_url
 from swarmp2p.control.chain.endpoint import (
     TLS_CLIENT_AUTH_REQUIRED_MESSAGE,
@@ -18,6 +19,7 @@ from swarmp2p.control.chain.json_rpc import (
     ChainMismatchError,
     Json,
     NodeBusyError,
+    NodeTimeoutError,
     NoResponseError,
     RetryLaterError,
 )
@@ -51,6 +53,15 @@ _SLOW_NODE_WARNING_SECONDS = 1.0
 _log = logging.getLogger(__name__)
 
 
+class ChainOverloaded(ChainUnreachable):
+    """A node accepts connections, but is too busy to answer."""
+
+
+async def retry_while_overloaded(step: Callable[[], Awaitable[ResultT]]) -> ResultT:
+    """Run an idempotent `step` until the chain has time for it. A node that is down still raises an error."""
+    return await retry(step, ChainOverloaded, Backoff(INITIAL_PAUSE, MAX_PAUSE), _log)
+
+
 class FailoverNodeGroup:
     """A group of nodes in order of preference. Requests stay with one node until it fails or is busy."""
 
@@ -77,7 +88,8 @@ class FailoverNodeGroup:
             ready_at = max(node.backoff_until, not_before[index])
             if ready_at > now:
                 waiting_since = min(waiting_since, now)
-                if ready_at > waiting_since + timeouts.scale_for_latency(timeouts.BUSY_NODE):
+                if ready_at > waiting_since + timeouts.adapt(timeouts.BUSY_NODE):
+                    problems.setdefault(node.url, NodeBusyError(node.busy_reason))
                     break
                 self._warn_once(node, problems.get(node.url), ready_at - waiting_since)
                 await trio.sleep_until(ready_at)
@@ -161,9 +173,9 @@ class FailoverNodeGroup:
 
         async def probe(index: int, node: RpcEndpoint) -> None:
             with contextlib.suppress(NoResponseError):
-                numbers[index] = await node.block_number(timeouts.scale_for_latency(NODE_HEIGHT_PROBE_TIMEOUT))
+                numbers[index] = await node.block_number(timeouts.adapt(NODE_HEIGHT_PROBE_TIMEOUT))
 
-        with trio.move_on_after(timeouts.scale_for_latency(NODE_HEIGHT_PROBE_TIMEOUT)):
+        with trio.move_on_after(timeouts.adapt(NODE_HEIGHT_PROBE_TIMEOUT)):
             async with trio.open_nursery() as nursery:
                 for index, node in enumerate(self._nodes):
                     nursery.start_soon(probe, index, node)
@@ -193,4 +205,10 @@ def all_nodes_unreachable_error(problems: dict[str, NoResponseError]) -> ChainUn
         default_hint,
     )
     hint = next((hint for error_text, hint in _HINTS_BY_ERROR_TEXT.items() if error_text in details), default_hint)
-    return ChainUnreachable(f"Cannot reach any blockchain node ({details}).", hint)
+    is_overloaded = any(isinstance(problem, NodeBusyError | NodeTimeoutError) for problem in problems.values())
+    message = f"Cannot reach any blockchain node ({details})."
+    return (
+        ChainOverloaded(message, f"The node may be overloaded. {hint}")
+        if is_overloaded
+        else ChainUnreachable(message, hint)
+    )

@@ -114,7 +114,7 @@ class FeeOracle:
         """
         if self._cached_fees is None or trio.current_time() >= self._expires_at:
             self._cached_fees = await self._query_fees()
-            self._expires_at = trio.current_time() + timeouts.scale_for_latency(_FEE_CACHE_TTL)
+            self._expires_at = trio.current_time() + timeouts.adapt(_FEE_CACHE_TTL)
         return self._cached_fees
 
     async def _query_fees(self) -> GasFeeOffer:

@@ -111,6 +111,10 @@ class NoResponseError(Exception):
     """A node's failure to give a usable response. Another node may still succeed."""
 
 
+class NodeTimeoutError(NoResponseError):
+    """The error for a node that accepted a request and did not answer it in time."""
+
+
 class ChainMismatchError(NoResponseError):
     """The error for a node that serves a different chain."""
 

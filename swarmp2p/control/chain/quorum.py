@@ -98,9 +98,7 @@ class _QuorumQuery:
                 waiting, unqueried, start_count = waiting | set(unqueried[:start_count]), unqueried[start_count:], 1
                 hedge_scope = trio.CancelScope()
                 if waiting and (self.responses or not request_method_is_one_of(self.body, WAIT_FOR_BLOCK_METHOD)):
-                    hedge_scope.deadline = trio.current_time() + timeouts.scale_for_latency(
-                        _HEDGED_REQUEST_DELAY_SECONDS
-                    )
+                    hedge_scope.deadline = trio.current_time() + timeouts.adapt(_HEDGED_REQUEST_DELAY_SECONDS)
                 if waiting:
                     with hedge_scope:
                         node, response = await receive.receive()
@@ -145,7 +143,7 @@ class QuorumNodeGroup:
         """Return the response to a request or a batch on which a quorum agrees. The errors are those of
         `FailoverNodeGroup.ask`.
         """
-        deadline = trio.current_time() + timeouts.scale_for_latency(timeouts.NODE_ANSWER) + (timeout or 0.0)
+        deadline = trio.current_time() + timeouts.adapt(timeouts.NODE_ANSWER) + (timeout or 0.0)
         failures, delay = 0, INITIAL_LAGGING_NODE_RETRY_DELAY
         while True:
             query = _QuorumQuery(body, timeout, usable)
@@ -158,9 +156,9 @@ class QuorumNodeGroup:
             if len(self._nodes) - len(problems) + len(retryable_nodes) < self._quorum:
                 failures += 1
             now = trio.current_time()
-            if failures == MAX_ATTEMPTS_PER_NODE or now > deadline + timeouts.scale_for_latency(
-                timeouts.BUSY_NODE
-            ) * bool(retryable_nodes):
+            if failures == MAX_ATTEMPTS_PER_NODE or now > deadline + timeouts.adapt(timeouts.BUSY_NODE) * bool(
+                retryable_nodes
+            ):
                 raise all_nodes_unreachable_error(problems) if problems else self._no_quorum_error()
             await trio.sleep(max([delay, *(node.backoff_until - now for node in retryable_nodes)]))
             if retryable_nodes and isinstance(body, list):
@@ -264,8 +262,8 @@ class QuorumNodeGroup:
             self._nodes.remove(node)
             self._nodes.append(node)
             try:
-                lags = await node.block_number(timeouts.scale_for_latency(NODE_HEIGHT_PROBE_TIMEOUT)) < self._height
-                second_response = await node.query(query.body, timeouts.scale_for_latency(NODE_HEIGHT_PROBE_TIMEOUT))
+                lags = await node.block_number(timeouts.adapt(NODE_HEIGHT_PROBE_TIMEOUT)) < self._height
+                second_response = await node.query(query.body, timeouts.adapt(NODE_HEIGHT_PROBE_TIMEOUT))
             except NoResponseError:
                 continue
             has_result = isinstance(second_response, list) or second_response.get("result") is not None

@@ -67,7 +67,8 @@ class RpcClient:
             (see `agree`).
         chain_id: The expected chain ID, if any. Each node is checked before its first use, and a node of another chain
             counts as failed.
-        timeout: Seconds to wait for a node's response. Defaults to `timeouts.NODE_ANSWER`.
+        timeout: Seconds to wait for a node's response. The default starts at `timeouts.NODE_ANSWER`, and grows while
+            the node or this process is slow.
         poll_interval: Seconds between polls for a new block if the node does not support long polling. The interval
             grows to twice this value while no block arrives. A poll costs the node less than a millisecond, and gossip
             from other members triggers one immediately. A subscription would need a second connection, and polling as
@@ -123,7 +124,7 @@ class RpcClient:
         """The highest price in wei per gas for transactions sent through this client, or `None` for
         `DEFAULT_MAX_GAS_PRICE`.
         """
-        self._timeout = timeouts.scale_for_latency(timeouts.NODE_ANSWER, round_trip) if timeout is None else timeout
+        seconds = timeouts.scale_for_latency(timeouts.NODE_ANSWER, round_trip) if timeout is None else timeout
         self._round_trip, self._latency_scope = round_trip, contextlib.ExitStack()
         self._poll_interval = poll_interval
         identity, http_transport = RpcProxyClientCredentials(key, invitation), transport or ProxyAwareTransport()
@@ -133,8 +134,10 @@ class RpcClient:
         self._uses_quorum = None not in proxies and len(proxies) >= 2 * agree - 1 > 1
         clocks = [SkewCorrectedClock() for _ in urls] if self._uses_quorum else len(urls) * [SkewCorrectedClock()]
         self._clock = MedianNodeTimeClock(clocks) if self._uses_quorum else clocks[0]
-        nodes = [
-            RpcEndpoint(proxy or http_transport, proxy.url if proxy else url, chain_id, self._timeout, clock)
+        nodes = self._endpoints = [
+            RpcEndpoint(
+                proxy or http_transport, proxy.url if proxy else url, chain_id, seconds, clock, adaptive=timeout is None
+            )
             for url, proxy, clock in zip(urls, proxies, clocks, strict=True)
         ]
         self.own_nodes: Sequence[RpcEndpoint] = [
@@ -162,6 +165,11 @@ class RpcClient:
         """
         options.setdefault("round_trip", manifest.knobs.round_trip)
         return cls(manifest.rpc, chain_id=manifest.chain_id, agree=manifest.q, **options)
+
+    @property
+    def _timeout(self) -> float:
+        """The time that a long poll may take beyond its duration. A node that is down does not lengthen it."""
+        return min(node.timeout for node in self._endpoints)
 
     def now(self) -> float:
         """Return the current Unix time, corrected by the nodes' clocks if the local clock is far off."""

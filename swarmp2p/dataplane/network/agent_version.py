@@ -35,7 +35,7 @@ async def request_version(host: Host, member: Address) -> str | None:
     The result is safe to print. It cannot be verified, so no decision may depend on it.
     """
     try:
-        with trio.fail_after(timeouts.scale_for_latency(timeouts.STREAM)):
+        with trio.fail_after(timeouts.adapt(timeouts.STREAM)):
             async with aclosing(await host.open_stream(member, IDENTIFY_PROTOCOL_ID)) as stream:
                 response = await receive_until_eof(stream, MAX_IDENTIFY_BYTES)
         return _parse_version(response)

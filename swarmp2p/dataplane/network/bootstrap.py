@@ -6,7 +6,6 @@ would be retried. Each member therefore runs only a few at a time, and gives a s
 
 import logging
 import os
-import random
 from collections.abc import AsyncIterator, Callable, Iterable, Sequence
 from contextlib import asynccontextmanager
 from functools import partial
@@ -19,7 +18,8 @@ from libp2p.peer.id import ID
 from multiaddr import Multiaddr
 
 from swarmp2p import timeouts
-from swarmp2p.common.happy_eyeballs import race_connection_attempts, wait_allowing_for_cpu_starvation
+from swarmp2p.common.happy_eyeballs import race_connection_attempts
+from swarmp2p.common.retries import Backoff
 from swarmp2p.core.config import large_swarm_extra_peer_delay_factor
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.core.types import Address
@@ -46,7 +46,7 @@ seconds.
 UNANSWERED_DIAL_SLOT_TIMEOUT = 0.5
 """Seconds after which a node that has not accepted a connection stops occupying a dial slot."""
 MIN_DIAL_SLOT_HANDSHAKE_SECONDS, MAX_DIAL_SLOT_HANDSHAKE_SECONDS = 2.0, 30.0
-"""Seconds for which a handshake occupies a dial slot, in a small and in a large swarm.
+"""Seconds for which a handshake occupies a dial slot, in a small swarm and in a large or overloaded one.
 
 The time is limited because a frozen process also accepts TCP connections.
 """
@@ -90,7 +90,9 @@ class Bootstrap:
         async with trio.open_nursery() as self._nursery:
             task_status.started()
             try:
-                await trio.sleep_forever()
+                while True:  # py-libp2p does not report every disconnection.
+                    await trio.sleep(timeouts.scale_for_load(MAX_REDIAL_DELAY))
+                    self._wake_disconnected(target for target in self._targets.values() if not target.attempts)
             finally:
                 self._nursery = None  # The nursery is closing, but addresses may still be added.
 
@@ -112,10 +114,14 @@ class Bootstrap:
 
     def connection_changed(self) -> None:
         """Wake the dial tasks and other waiters after a connection has opened or closed."""
-        for target in self._targets.values():
-            target.wake.set()
+        self._wake_disconnected(self._targets.values())
         self.changed.set()
         self.changed = trio.Event()
+
+    def _wake_disconnected(self, targets: Iterable["_DialState"]) -> None:
+        for target in targets:
+            if target.attempts or not self._is_connected(target.peer_id):
+                target.wake.set()
 
     def targets(self) -> tuple[Target, ...]:
         """Return the dial status of every known node."""
@@ -147,27 +153,28 @@ class Bootstrap:
 
     def forget(self, address: Address) -> None:
         """Stop dialing a member. An attempt that is in progress still finishes."""
-        self._targets.pop(address, None)
+        if (target := self._targets.pop(address, None)) is not None:
+            target.wake.set()
 
     async def _keep_connected(self, target: "_DialState") -> None:
+        backoff = Backoff(MIN_REDIAL_DELAY, MAX_REDIAL_DELAY)
         while self._targets.get(target.address) is target:
             target.wake = trio.Event()
             if self._is_connected(target.peer_id) or not self._admits(target.peer_id):
                 target.attempts, target.problem, target.tried = 0, "", ()
-                with trio.move_on_after(MAX_REDIAL_DELAY):
-                    await target.wake.wait()
+                backoff.reset()
+                await target.wake.wait()
                 continue
+            # Nothing has been measured of a node before its first handshake, which a large swarm keeps busy with others.
+            factor = max(timeouts.load_factor(), large_swarm_extra_peer_delay_factor(len(self._targets)) ** 2)
             handshake_time = timeouts.scale_for_latency(
-                min(
-                    MAX_DIAL_SLOT_HANDSHAKE_SECONDS,
-                    MIN_DIAL_SLOT_HANDSHAKE_SECONDS * large_swarm_extra_peer_delay_factor(len(self._targets)) ** 2,
-                )
+                min(MAX_DIAL_SLOT_HANDSHAKE_SECONDS, factor * MIN_DIAL_SLOT_HANDSHAKE_SECONDS)
             )
             async with self._dial_queue.slot(target, handshake_time):
-                failed = self._admits(target.peer_id) and not await self._dial(target, handshake_time)
+                is_needed = self._admits(target.peer_id) and not self._is_connected(target.peer_id)
+                failed = is_needed and not await self._dial(target, handshake_time)
             if failed:
-                delay = min(MAX_REDIAL_DELAY, MIN_REDIAL_DELAY * 2 ** min(target.attempts - 1, 10))
-                with trio.move_on_after(delay * random.uniform(0.5, 1.0)):
+                with trio.move_on_after(backoff.next_delay()):
                     await target.wake.wait()
 
     def _describe_route(self, route: Multiaddr) -> str:
@@ -202,7 +209,7 @@ class Bootstrap:
             ON_CONNECTED_CALLBACK_CONTEXTVAR.set(on_connected)
             began = trio.current_time()
             try:
-                with trio.fail_after(timeouts.scale_for_latency(timeouts.DIAL)) as timeout_scope:
+                with trio.fail_after(timeouts.adapt(timeouts.DIAL)) as timeout_scope:
                     await self._network.dial_addr(route, target.peer_id)
             except trio.TooSlowError:
                 errors[route] = f"no answer within {timeout_scope.deadline - began:.0f} seconds"
@@ -265,9 +272,7 @@ class _DialQueue:
 
         async def hold_slot() -> None:
             try:
-                await wait_allowing_for_cpu_starvation(
-                    trio.Event(), timeouts.scale_for_latency(UNANSWERED_DIAL_SLOT_TIMEOUT)
-                )
+                await trio.sleep(timeouts.adapt(UNANSWERED_DIAL_SLOT_TIMEOUT))
                 await target.wait_for_handshakes(handshake_time)
             finally:
                 self._free_slots += 1

@@ -56,8 +56,9 @@ class _GossipRouter(GossipSub):
             )
 
     def _periodic_security_cleanup(self) -> None:
-        """Also drop the timestamps that only adaptive gossip reads and prunes. This runs with each heartbeat."""
+        """With each heartbeat, also adapt its interval, and drop the timestamps that only adaptive gossip prunes."""
         super()._periodic_security_cleanup()
+        self.heartbeat_interval = int(timeouts.scale_for_load(HEARTBEAT_INTERVAL))
         self.recent_message_deliveries.clear()
         self.recent_peer_connections.clear()
         self.recent_peer_disconnections.clear()

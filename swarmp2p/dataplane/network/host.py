@@ -51,9 +51,11 @@ from swarmp2p.dataplane.network.interface import Messages, NetworkStatus, Stream
 from swarmp2p.dataplane.network.libp2p_patches import (
     ConnectionGate,
     disable_auto_connect,
+    disable_auto_identify,
     end_inbound_tasks_on_close,
     make_yamux_cancel_and_deadlock_safe,
     patch_yamux_to_batch_window_updates,
+    ping_only_from_dialing_side,
     reset_streams_on_handler_errors,
     run_service_isolating_task_errors,
     scale_libp2p_timeouts,
@@ -192,7 +194,7 @@ class Libp2pNonMemberConnections:
 
 async def _open_stream(host: IHost, peer_id: ID, protocol: str, display_name: str) -> Stream:
     try:
-        with trio.fail_after(timeouts.scale_for_latency(timeouts.STREAM)):
+        with trio.fail_after(timeouts.adapt(timeouts.STREAM)):
             return Libp2pStream(await host.new_stream(peer_id, [TProtocol(protocol)]))  # type: ignore[arg-type]
     except (BaseLibp2pError, OSError, trio.TooSlowError, EOFError, RuntimeError) as error:
         raise PeerUnreachable(f"Could not open a {protocol} stream to {display_name}: {error!r}.") from error
@@ -464,6 +466,7 @@ async def open_host(
     patch_yamux_to_batch_window_updates()
     make_yamux_cancel_and_deadlock_safe()
     limit_protocol_negotiation_size()
+    ping_only_from_dialing_side()
     announce_own_version()
     addresses = [parse_listen_address(text) for text in listen]
     keys = libp2p_key_pair_from_secret(secret)
@@ -500,6 +503,7 @@ async def open_host(
     reset_streams_on_handler_errors(host)
     end_inbound_tasks_on_close(network)
     disable_auto_connect(network)
+    disable_auto_identify(host)
     scale_libp2p_timeouts(host)
     failure: Exception | None = None
     async with _listen(host, addresses), trio.open_nursery() as nursery:

@@ -4,6 +4,7 @@ They override private methods, which is why `pyproject.toml` pins the version.
 """
 
 import logging
+import math
 import weakref
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
@@ -231,12 +232,12 @@ def make_yamux_cancel_and_deadlock_safe() -> None:
             queued_replies.clear()
             if not frames:
                 return
-            with trio.move_on_after(timeouts.scale_for_latency(FRAME_WRITE_TIMEOUT), shield=True) as scope:
+            with trio.move_on_after(timeouts.adapt(FRAME_WRITE_TIMEOUT), shield=True) as scope:
                 await self.secured_conn.write(frames)
             if scope.cancelled_caught:
                 await self.secured_conn.close()  # Part of a frame was sent, so nothing after it could be parsed.
                 raise MuxedStreamError(
-                    f"could not write to the connection for {timeouts.scale_for_latency(FRAME_WRITE_TIMEOUT):.0f} seconds"
+                    f"could not write to the connection for {timeouts.adapt(FRAME_WRITE_TIMEOUT):.0f} seconds"
                 )
 
     async def flush_replies(self: Any) -> None:
@@ -306,7 +307,25 @@ def scale_libp2p_timeouts(host: Any) -> None:
     host.negotiate_timeout = upgrader.muxer_multistream.negotiate_timeout = negotiation
     security = upgrader.security_multistream._selector
     security.select = partial(security.select, negotiate_timeout=negotiation)
-    yamux._yamux_data_read_timeout = lambda: timeouts.scale_for_latency(_default_frame_read_timeout())
+    yamux._yamux_data_read_timeout = lambda: timeouts.adapt(_default_frame_read_timeout())
+
+
+def disable_auto_identify(host: Any) -> None:
+    """Stop asking each new connection for its protocols and addresses, which nothing uses. The host still answers."""
+    host._schedule_identify = lambda peer_id, *, reason: None
+
+
+_ping_periodically = Yamux._measure_rtt_loop
+
+
+def ping_only_from_dialing_side() -> None:
+    """Halve the idle traffic of the process's connections. The accepting side measures the round-trip time only once."""
+
+    async def ping(self: Yamux) -> None:
+        with trio.move_on_after(math.inf if self.is_initiator_value else yamux.RTT_MEASURE_INTERVAL):
+            await _ping_periodically(self)
+
+    Yamux._measure_rtt_loop = ping  # type: ignore[method-assign]
 
 
 def disable_auto_connect(network: Any) -> None:
@@ -384,6 +403,7 @@ class MembersOnlyPubsub(Pubsub):
     def __init__(self, *args: Any, is_member: Callable[[ID], bool], **kwargs: Any) -> None:
         self._is_member = is_member
         self._in_flight: set[bytes] = set()
+        self._opening_locks: weakref.WeakValueDictionary[ID, trio.Lock] = weakref.WeakValueDictionary()
         self._write_locks: weakref.WeakKeyDictionary[INetStream, trio.Lock] = weakref.WeakKeyDictionary()
         super().__init__(*args, **kwargs)
         _omit_peer_records(self.host)
@@ -391,7 +411,9 @@ class MembersOnlyPubsub(Pubsub):
     async def _handle_new_peer(self, peer_id: ID) -> None:
         """Open a pubsub stream to a new peer if it is a member. Non-members receive no gossip."""
         if self._is_member(peer_id):
-            await super()._handle_new_peer(peer_id)
+            # py-libp2p would open another stream for each notification that arrives while the first is negotiated.
+            async with self._opening_locks.setdefault(peer_id, trio.Lock()):
+                await super()._handle_new_peer(peer_id)
 
     async def stream_handler(self, stream: INetStream) -> None:
         """Read a member's pubsub stream. Streams of non-members are reset, even if they forward members' messages."""

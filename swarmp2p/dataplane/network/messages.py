@@ -453,7 +453,7 @@ _MIN_BYTES_PER_TIMEOUT_PERIOD = 1 << 16
 async def send_with_eof(stream: Stream, data: bytes) -> None:
     """Send `data` followed by EOF. Raise `trio.TooSlowError` if the remote side stops reading."""
     for offset in range(0, len(data), _MIN_BYTES_PER_TIMEOUT_PERIOD):
-        with trio.fail_after(timeouts.scale_for_latency(STREAM_IDLE_TIMEOUT)):
+        with trio.fail_after(timeouts.adapt(STREAM_IDLE_TIMEOUT)):
             await stream.send_all(data[offset : offset + _MIN_BYTES_PER_TIMEOUT_PERIOD])
     await stream.send_eof()
 
@@ -468,7 +468,7 @@ async def receive_until_eof(stream: Stream, max_bytes: int) -> bytes:
     data, started = bytearray(), trio.current_time()
     while len(data) <= max_bytes:
         with trio.fail_at(
-            started + timeouts.scale_for_latency(STREAM_IDLE_TIMEOUT) * (1 + len(data) // _MIN_BYTES_PER_TIMEOUT_PERIOD)
+            started + timeouts.adapt(STREAM_IDLE_TIMEOUT) * (1 + len(data) // _MIN_BYTES_PER_TIMEOUT_PERIOD)
         ):
             piece = await stream.receive_some()
         if not piece:
@@ -488,7 +488,7 @@ async def send_request_and_read_response(
         ValueError: The response is longer than `max_bytes`.
         trio.TooSlowError: The member is too slow.
     """
-    with trio.fail_after(timeouts.scale_for_latency(STREAM_IDLE_TIMEOUT)):
+    with trio.fail_after(timeouts.adapt(STREAM_IDLE_TIMEOUT)):
         stream = await host.open_stream(member, protocol)
     try:
         await send_with_eof(stream, request)

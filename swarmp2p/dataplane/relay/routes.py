@@ -250,7 +250,7 @@ class ProxyAndRelayRouter:
             if await trio.to_thread.run_sync(account_from_certificate, secure.certificate or b"") != relay:
                 raise ConnectionError("the peer at the relay's network address is not the expected relay")
             try:
-                with trio.fail_after(timeouts.scale_for_latency(_RELAY_CONNECT_TIMEOUT)):
+                with trio.fail_after(timeouts.adapt(_RELAY_CONNECT_TIMEOUT)):
                     await send_connect_request(stream, target)
                     return await stream.unwrap()
             except trio.TooSlowError:
@@ -262,7 +262,7 @@ class ProxyAndRelayRouter:
         """Handle a relay's notification that another member wants to connect, by connecting back with its token."""
         relay = account_address_from_peer_id(ID.from_base58(caller))
         token = bytearray()
-        with trio.fail_after(timeouts.scale_for_latency(timeouts.STREAM)):
+        with trio.fail_after(timeouts.adapt(timeouts.STREAM)):
             while len(token) < REVERSE_DIAL_TOKEN_LENGTH and (
                 data := await stream.receive_some(REVERSE_DIAL_TOKEN_LENGTH - len(token))
             ):
@@ -288,7 +288,7 @@ class ProxyAndRelayRouter:
             proxy,
             host,
             port,
-            timeouts.scale_for_latency(timeouts.DIAL),
+            timeouts.adapt(timeouts.DIAL),
             limiter=self._threads,
             abandon_on_cancel=True,
         )
@@ -315,7 +315,7 @@ def start_tls(pins: PinnedCertificates, raw: socket.socket, protocol: bytes, hos
     """
     name = "" if _is_ip_address(host) else host
     secure = pins.wrap_socket(
-        raw, server=False, timeout=timeouts.scale_for_latency(timeouts.HANDSHAKE), protocol=protocol, name=name
+        raw, server=False, timeout=timeouts.adapt(timeouts.HANDSHAKE), protocol=protocol, name=name
     )
     if interception := describe_tls_interception(secure.certificate or b""):
         secure.close()

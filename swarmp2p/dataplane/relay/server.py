@@ -137,7 +137,7 @@ class ConnectionAndRpcRelay:
         """
         stream = await self._await_callee(member)
         try:
-            with trio.fail_after(timeouts.scale_for_latency(self._limits.call_timeout)):
+            with trio.fail_after(timeouts.adapt(self._limits.call_timeout)):
                 await _send_connect_ok_response(stream)
                 return await stream.unwrap()
         except (trio.BrokenResourceError, trio.TooSlowError) as error:
@@ -319,7 +319,7 @@ class ConnectionAndRpcRelay:
                 await _send_connect_ok_response(stream)
                 sockets.append(await stream.unwrap())
 
-        with trio.move_on_after(timeouts.scale_for_latency(self._limits.call_timeout)):
+        with trio.move_on_after(timeouts.adapt(self._limits.call_timeout)):
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(detach, session.stream)
                 nursery.start_soon(detach, callee_stream)
@@ -336,7 +336,7 @@ class ConnectionAndRpcRelay:
         send_channel, receive_channel = trio.open_memory_channel[SecureStream](1)
         self._pending_calls[token] = member, send_channel
         try:
-            with trio.move_on_after(timeouts.scale_for_latency(self._limits.call_timeout)):
+            with trio.move_on_after(timeouts.adapt(self._limits.call_timeout)):
                 await self._notify_callee(member, token)
                 return await receive_channel.receive()
         finally:

@@ -138,7 +138,7 @@ class SocketPairForwarder:
         canceled.
         """
         while True:
-            await trio.sleep(_MEMBERSHIP_POLL_INTERVAL)
+            await trio.sleep(timeouts.scale_for_load(_MEMBERSHIP_POLL_INTERVAL))
             for pair in self._pairs:
                 if not self._serves(pair.member):
                     pair.scope.cancel()

@@ -115,7 +115,9 @@ class EvaluationResultsExchange:
                 if self.statements or self.probes_members:
                     self._offer_all(nursery)
                 with trio.move_on_after(
-                    EVALUATION_SYNC_POLL_INTERVAL if self.statements else EVALUATION_SYNC_IDLE_POLL_INTERVAL
+                    timeouts.scale_for_load(
+                        EVALUATION_SYNC_POLL_INTERVAL if self.statements else EVALUATION_SYNC_IDLE_POLL_INTERVAL
+                    )
                 ):
                     await self._wakeup.wait()
 

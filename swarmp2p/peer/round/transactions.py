@@ -5,7 +5,6 @@ from collections.abc import Awaitable, Callable
 from swarmp2p import timeouts
 from swarmp2p.control.chain.interface import Receipt
 from swarmp2p.core.actions import SendAdvance, SendFinalize, SendReady, SendReport, SendStop, SendUpdate
-from swarmp2p.core.config import large_swarm_extra_peer_delay_factor
 from swarmp2p.core.errors import TransactionFailed
 from swarmp2p.core.types import Digest
 from swarmp2p.peer.context import Context
@@ -85,9 +84,7 @@ class TransactionSender:
             receipt = await sending
         except TransactionFailed:
             ctx.contract.look()
-            timeout = timeouts.scale_for_latency(COMPETING_TRANSACTION_TIMEOUT) * large_swarm_extra_peer_delay_factor(
-                len(ctx.view.members) - 1
-            )
+            timeout = timeouts.adapt(COMPETING_TRANSACTION_TIMEOUT)
             if await ctx.wait_for_view(lambda: self._round_state() != before, timeout):
                 return
             raise

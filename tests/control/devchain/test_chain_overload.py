@@ -1,6 +1,7 @@
 """Tests of the embedded chain when requests arrive faster than it can execute them."""
 
 import json
+import re
 import threading
 from contextlib import asynccontextmanager, closing
 
@@ -191,3 +192,19 @@ async def test_waiting_readers_share_a_result_although_a_transaction_is_mined_ne
     assert [response["result"] for response in responses].count("0x" + b"state".hex()) == 3
     await request(read)
     assert chain.executed == ["state", "state"], "A read that arrives after the block must see the new state."
+
+
+@pytest.mark.parametrize("is_full", [False, True])
+async def test_reads_are_told_when_to_come_back_if_the_queue_is_slow_or_full(chain, mock_clock, monkeypatch, is_full):
+    async with overloaded(chain) as send:
+        await send("eth_call", labeled("queued"))
+        if is_full:
+            monkeypatch.setattr(rpc_methods, "MAX_QUEUED_READS", 1)
+        else:
+            mock_clock.jump(6)
+        async with await send("eth_call", labeled("refused")) as client:
+            response = await client.receive_some()
+        await send("eth_estimateGas", labeled("finalize"))
+    assert response.startswith(b"HTTP/1.1 503")
+    assert 5 <= int(re.search(rb"retry-after: (\d+)", response)[1]) <= 12
+    assert sorted(chain.executed) == ["finalize", "queued", "running"]

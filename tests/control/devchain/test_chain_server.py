@@ -308,6 +308,9 @@ class Clients:
         await self.lets_go.wait()
         return request
 
+    def retry_after(self, request):
+        return 0
+
     def connect(self) -> trio.StapledStream[Any, Any]:
         client, server_end = trio.testing.memory_stream_pair()
         self._nursery.start_soon(self._server.serve, server_end)

@@ -381,3 +381,19 @@ async def test_source_is_not_banned_for_disk_corruption_after_verification(make:
     fetcher = Fetcher(mine, Memory(nursery, {OTHER: ContentServer(rotten).serve, ORIGIN: serve}), limits=QUICK)
     await fetcher.fetch_file(file.digest, file.size)
     assert mine.read(file.digest) == DATA
+
+
+@pytest.mark.parametrize(("delay", "durations"), [(8, [5, 8, 8, 8, 8]), (1000, [5, 10, 20, 30, 30])])
+async def test_a_slow_source_gets_more_time_up_to_a_limit(make, nursery, autojump_clock, delay, durations):
+    origin = make("origin")
+
+    async def slowly(stream, peer):
+        await trio.sleep(delay)
+        await ContentServer(origin, offload=run_in_trio_thread).serve(stream, peer)
+
+    fetcher = Fetcher(make("mine"), Memory(nursery, {ORIGIN: slowly}), offload=run_in_trio_thread)
+    for number, expected in enumerate(durations):
+        file, started_at = origin.put(bytes([number])), trio.current_time()
+        with contextlib.nullcontext() if expected == delay else pytest.raises(ContentUnavailable):
+            await fetcher.fetch_file(file.digest, file.size, prefer=[ORIGIN])
+        assert trio.current_time() - started_at == pytest.approx(expected, abs=0.1)

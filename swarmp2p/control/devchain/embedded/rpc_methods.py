@@ -11,6 +11,7 @@ from typing import Any, TypeVar, cast
 import trio
 from eth_bloom.bloom import BloomFilter
 
+from swarmp2p import timeouts
 from swarmp2p.control.chain.json_rpc import Json, from_hex, to_hex
 from swarmp2p.control.devchain.embedded import evm
 from swarmp2p.control.devchain.embedded.blocks import Block, BlockHistory, ChainRequestRefusedError, MinedTransaction
@@ -213,6 +214,9 @@ _MAX_TOPIC_AND_SENDER_ACTIVITY_ENTRIES = 4096
 _MAX_RECENT_BLOCKS = 100
 _MAX_CONCURRENT_CALLS_PER_BATCH = 16
 """The number of a batch's calls that queue for the chain together. It bounds how long one batch delays other clients."""
+MAX_READ_DELAY, MAX_QUEUED_READS = 5.0, 2048
+"""The age of the oldest queued read, in seconds, and the number of queued reads from which new ones are refused."""
+_SHEDDABLE_METHODS = ("eth_call", "eth_getLogs")
 
 _log = logging.getLogger(__name__)
 ResultT = TypeVar("ResultT")
@@ -230,6 +234,7 @@ class _PendingRead:
     cache_key: Hashable
     scope: trio.CancelScope
     """The scope in which the read waits for the chain. It is canceled only after `result` has been set."""
+    queued_at: float
     result: Json = None
 
 
@@ -301,6 +306,18 @@ class RpcDispatcher:
             "eth_getLogs": self._logs,
             "swarm_faucet": self._faucet,
         }
+
+    def retry_after(self, request: Json) -> float:
+        """Return the seconds after which the client should send a request again, or 0 if it can be queued now.
+
+        Transactions and long polls are never refused, because they end the round that the other clients wait for.
+        """
+        first = request[0] if isinstance(request, list) and request else request
+        if not (self._pending_reads and isinstance(first, dict) and first.get("method") in _SHEDDABLE_METHODS):
+            return 0.0
+        delay = trio.current_time() - min(read.queued_at for read in self._pending_reads)
+        is_full = len(self._pending_reads) >= MAX_QUEUED_READS or delay > timeouts.scale_for_load(MAX_READ_DELAY)
+        return max(delay, MAX_READ_DELAY) if is_full else 0.0
 
     async def dispatch(self, request: Json) -> Json:
         """Return the response to a parsed JSON-RPC request or batch, or `None` if it consists only of notifications."""
@@ -407,7 +424,7 @@ class RpcDispatcher:
         """
         if cache_key in self._result_cache:
             return cast(ResultT, self._result_cache[cache_key])
-        read = _PendingRead(cache_key, trio.CancelScope())
+        read = _PendingRead(cache_key, trio.CancelScope(), trio.current_time())
         self._pending_reads.add(read)
         try:
             with read.scope:

@@ -5,6 +5,7 @@ input.
 import gzip
 import json
 import logging
+import math
 import os
 import socket
 import time
@@ -21,11 +22,12 @@ from swarmp2p import timeouts
 from swarmp2p.common.connection_limits import RateLimiter, get_remote_ip_for_rate_limiting
 from swarmp2p.common.http_server import HttpServerConnection
 from swarmp2p.common.locks import exclude_descriptor_from_forks
+from swarmp2p.common.retries import add_jitter
 from swarmp2p.control.devchain.embedded.endpoint import ChainEndpoint, is_allowed_http_host_header
 from swarmp2p.control.devchain.embedded.evm import DEFAULT_CHAIN_ID as DEFAULT_CHAIN_ID
 from swarmp2p.control.devchain.embedded.evm import EmbeddedChain
 from swarmp2p.control.devchain.embedded.rpc_encoding import PARSE_ERROR, RpcError
-from swarmp2p.control.devchain.embedded.rpc_methods import RpcDispatcher
+from swarmp2p.control.devchain.embedded.rpc_methods import MAX_READ_DELAY, RpcDispatcher
 from swarmp2p.core.errors import PortInUse, SwarmError
 
 MAX_HEADER_BYTES = 16 * 1024
@@ -58,11 +60,11 @@ _log = logging.getLogger(__name__)
 
 
 class _BadRequestError(Exception):
-    """An invalid request, which is answered with an HTTP error before the connection is closed."""
+    """An invalid or refused request, which is answered with an HTTP error before the connection is closed."""
 
-    def __init__(self, status: int, reason: str) -> None:
+    def __init__(self, status: int, reason: str, retry_after: float = 0.0) -> None:
         super().__init__(reason)
-        self.status = status
+        self.status, self.retry_after = status, retry_after
 
 
 async def serve_chain(
@@ -179,6 +181,7 @@ class _JsonRpcHttpServer:
                     HttpServerConnection(stream, MAX_HEADER_BYTES),
                     503,
                     f"the server has reached its limit of {MAX_CONNECTIONS} concurrent connections",
+                    MAX_READ_DELAY,
                 )
             finally:
                 self._active_rejections -= 1
@@ -198,11 +201,13 @@ class _JsonRpcHttpServer:
                 request = await self._read_request_head(requests)
                 if request is None:
                     return
-                if source not in _LOOPBACK_SOURCE_ADDRESSES and self._rate_limiter.try_acquire(source):
+                if source not in _LOOPBACK_SOURCE_ADDRESSES and (delay := self._rate_limiter.try_acquire(source)):
                     raise _BadRequestError(
-                        429, f"the limit is {MAX_REQUESTS_PER_SECOND_PER_IP:g} requests per second from one address"
+                        429,
+                        f"the limit is {MAX_REQUESTS_PER_SECOND_PER_IP:g} requests per second from one address",
+                        delay,
                     )
-                with trio.move_on_after(timeouts.scale_for_latency(REQUEST_TIMEOUT)) as scope:
+                with trio.move_on_after(timeouts.adapt(REQUEST_TIMEOUT)) as scope:
                     self._validate_request(request)
                     body = await requests.receive_body(MAX_BODY_BYTES)
                 if scope.cancelled_caught:
@@ -214,9 +219,9 @@ class _JsonRpcHttpServer:
                 await _send_error_and_drain(stream, requests, error.error_status_hint or 400, str(error))
                 return
             except _BadRequestError as error:
-                await _send_error_and_drain(stream, requests, error.status, str(error))
+                await _send_error_and_drain(stream, requests, error.status, str(error), error.retry_after)
                 return
-            with trio.move_on_after(timeouts.scale_for_latency(REQUEST_TIMEOUT)) as scope:
+            with trio.move_on_after(timeouts.adapt(REQUEST_TIMEOUT)) as scope:
                 await requests.send_response(200 if response else 204, *_encode_response(request, response))
             if scope.cancelled_caught:
                 raise trio.BrokenResourceError("timed out sending the response to the client")
@@ -258,6 +263,8 @@ class _JsonRpcHttpServer:
         if request is None:
             error = RpcError(PARSE_ERROR, "parse error")
             raise _BadRequestError(400, json.dumps({"jsonrpc": "2.0", "id": None, "error": error.to_json()}))
+        if delay := self._methods.retry_after(request):
+            raise _BadRequestError(503, "the chain is overloaded", delay)
         response = await requests.run_while_connected(
             lambda: self._methods.dispatch(request), grace=ABANDONED_REQUEST_GRACE_SECONDS, allow_half_close=True
         )
@@ -279,13 +286,16 @@ def _encode_response(request: h11.Request, body: bytes) -> tuple[dict[str, str],
 
 
 async def _send_error_and_drain(
-    stream: HalfCloseableStream, requests: HttpServerConnection, status: int, reason: str
+    stream: HalfCloseableStream, requests: HttpServerConnection, status: int, reason: str, retry_after: float = 0.0
 ) -> None:
     if requests.http.our_state not in (h11.IDLE, h11.SEND_RESPONSE):
         return
     body = (reason if reason.startswith("{") else json.dumps({"error": reason})).encode()
-    with trio.move_on_after(_DRAIN_BEFORE_CLOSE_TIMEOUT):
-        await requests.send_response(status, {**_response_headers(body), "connection": "close"}, body)
+    headers = {**_response_headers(body), "connection": "close"}
+    if retry_after:
+        headers["retry-after"] = str(math.ceil(add_jitter(2 * retry_after)))
+    with trio.move_on_after(timeouts.scale_for_load(_DRAIN_BEFORE_CLOSE_TIMEOUT)):
+        await requests.send_response(status, headers, body)
         await stream.send_eof()
         # Closing with unread data would reset the connection, and the client would never see the error.
         for _ in range(2 * MAX_BODY_BYTES // _RECEIVE_CHUNK_BYTES):

@@ -5,14 +5,17 @@ import random
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import contextmanager
+from dataclasses import replace
 from functools import partial
 from typing import TypeAlias, TypeVar
 from weakref import WeakValueDictionary
 
 import trio
 
+from swarmp2p import timeouts
+from swarmp2p.common.retries import RetryPolicy
 from swarmp2p.common.tracebacks import unwrapped
-from swarmp2p.core.config import MAX_PEERS_FOR_FULL_MESH, large_swarm_extra_peer_delay_factor
+from swarmp2p.core.config import MAX_PEERS_FOR_FULL_MESH
 from swarmp2p.core.errors import ContentCorrupt, ContentUnavailable, NobodyAnswers, PeerUnreachable, SwarmError
 from swarmp2p.core.types import CHUNK_SIZE, Address, Digest
 from swarmp2p.dataplane.content.exchange.client import (
@@ -131,6 +134,7 @@ class Fetcher:
         self._in_flight: dict[tuple[Digest, int], trio.Event] = {}
         self._banned_until: dict[Address, float] = {}
         self._stalled: set[Address] = set()
+        self._policies: defaultdict[Address, RetryPolicy] = defaultdict(RetryPolicy)
         self._speeds = DownloadRatesBySource()
         self.arrivals = ArrivalTracker()
         """The tracker that is notified of each received chunk, also from worker threads."""
@@ -295,16 +299,14 @@ class Fetcher:
             write_chunks(first, data)
             next_index = first + chunk_count(len(data))
 
-        async def receive(connection: ContentExchangeConnection) -> tuple[int, bool]:
+        async def receive(connection: ContentExchangeConnection, timeout: float) -> tuple[int, bool]:
             stream = partial(
                 receive_chunks_as_produced,
                 delta_base=delta_base,
                 accept_encoding=self._accept_encoding(delta_base),
                 count_bytes=self.arrivals.count_bytes,
             )
-            reached = await connection.run(
-                lambda pipe: stream(pipe, name, total, write_and_advance, wanted, self._limits.stall_timeout)
-            )
+            reached = await connection.run(lambda pipe: stream(pipe, name, total, write_and_advance, wanted, timeout))
             return reached, reached == wanted.stop
 
         await self._with_connection(peer, receive, direct=True)
@@ -314,7 +316,8 @@ class Fetcher:
 
     def _rank_sources(self, prefer: Sequence[Address]) -> list[Address]:
         """List the preferred and then the reachable peers, with stalled peers last and banned peers omitted."""
-        banned, others = self.banned_peers(), self._carrier.reachable()
+        banned, now = self.banned_peers(), trio.current_time()
+        others = [peer for peer in self._carrier.reachable() if self._policies[peer].ready_at <= now]
         if len(others) > MAX_PEERS_FOR_FULL_MESH:
             others = random.sample(others, MAX_FALLBACK_SOURCES if prefer else MAX_PEERS_FOR_FULL_MESH)
         order = [peer for peer in dict.fromkeys((*prefer, *others)) if peer not in banned]
@@ -325,12 +328,8 @@ class Fetcher:
 
         The wait is longer in a large swarm, where most members lack the content and have no content connection yet.
         """
-        peer_count = len(self._carrier.reachable())
-        return (
-            small_swarm_delay
-            if peer_count <= MAX_PEERS_FOR_FULL_MESH
-            else self._limits.stall_timeout * large_swarm_extra_peer_delay_factor(peer_count)
-        )
+        is_small_swarm = len(self._carrier.reachable()) <= MAX_PEERS_FOR_FULL_MESH
+        return timeouts.scale_for_load(small_swarm_delay if is_small_swarm else self._limits.stall_timeout)
 
     async def _connect(self, peer: Address, *, direct: bool) -> ContentExchangeConnection:
         """Connect to a member over TLS if possible, or else over a libp2p stream unless `direct` is set.
@@ -347,20 +346,27 @@ class Fetcher:
     async def _with_connection(
         self,
         peer: Address,
-        use: Callable[[ContentExchangeConnection], Awaitable[tuple[_ResultT, bool]]],
+        use: Callable[[ContentExchangeConnection, float], Awaitable[tuple[_ResultT, bool]]],
         *,
         direct: bool = False,
+        is_preferred: bool = False,
     ) -> _ResultT | str:
         """Connect to `peer` and return the result of `use`, or a string that describes how the peer failed.
 
-        `use` returns its result and whether the connection can be reused.
+        `use` receives the stall timeout, and returns its result and whether the connection can be reused. Only a
+        preferred source gets more time for being slow, so that a frozen bystander does not prolong every pass.
         """
+        policy, minimum = self._policies[peer], self._limits.stall_timeout
+        timeout = policy.timeout(minimum) if is_preferred else timeouts.scale_for_load(minimum)
+        started_at, received_before = trio.current_time(), self.received.get(peer, 0)
         connection: ContentExchangeConnection | None = None
         reusable = False
         try:
-            with trio.fail_after(self._limits.stall_timeout):
+            with trio.fail_after(timeout):
                 connection = await self._connect(peer, direct=direct)
-            result, reusable = await use(connection)
+            result, reusable = await use(connection, timeout)
+            chunks = max(1, (self.received.get(peer, 0) - received_before) // CHUNK_SIZE)
+            policy.record_response((trio.current_time() - started_at) / chunks if is_preferred else None)
             self._stalled.discard(peer)
             return result
         except (BadMessage, ContentCorrupt) as error:
@@ -371,7 +377,8 @@ class Fetcher:
             return f"{_SOURCE_CORRUPT_LABEL} ({error})"
         except (trio.TooSlowError, TimeoutError):
             self._stalled.add(peer)
-            return f"no answer within {self._limits.stall_timeout:g} s"
+            policy.record_timeout(timeout)
+            return f"no answer within {timeout:.3g} s"
         except (PeerUnreachable, *CONNECTION_ERRORS) as error:
             return str(error) or type(error).__name__
         finally:
@@ -388,14 +395,12 @@ class Fetcher:
         results: list[bytes] = []
         outcomes: dict[Address, str] = {}
 
-        async def read(connection: ContentExchangeConnection) -> tuple[bytes | None, bool]:
-            return await connection.run(
-                lambda pipe: request_chunk_hashes(pipe, name, chunks, digest_of, self._limits.stall_timeout)
-            ), True
+        async def read(connection: ContentExchangeConnection, timeout: float) -> tuple[bytes | None, bool]:
+            return await connection.run(lambda pipe: request_chunk_hashes(pipe, name, chunks, digest_of, timeout)), True
 
         async def try_source(peer: Address, done: trio.Event, scope: trio.CancelScope) -> None:
             outcomes[peer] = "the request was still pending"
-            result = await self._with_connection(peer, read)
+            result = await self._with_connection(peer, read, is_preferred=peer in prefer)
             if isinstance(result, bytes):
                 results.append(result)
                 scope.cancel()
@@ -503,7 +508,9 @@ class Fetcher:
         """
         while True:
             before = self.received[peer]
-            result = await self._with_connection(peer, partial(self._run_downloader, scheduler, peer, available))
+            result = await self._with_connection(
+                peer, partial(self._run_downloader, scheduler, peer, available), is_preferred=available is not None
+            )
             if not isinstance(result, str) or self.received[peer] == before or scheduler.finished:
                 return result
             if peer in self.banned_peers() or peer in self._stalled:
@@ -515,9 +522,13 @@ class Fetcher:
         peer: Address,
         available: Iterable[int] | None,
         connection: ContentExchangeConnection,
+        timeout: float,
     ) -> tuple[bool, bool]:
+        limits = replace(
+            self._limits, stall_timeout=timeout, hedge_delay=timeouts.scale_for_load(self._limits.hedge_delay)
+        )
         downloader, started = (
-            SingleSourceDownloader(scheduler, self._limits, self.arrivals, available),
+            SingleSourceDownloader(scheduler, limits, self.arrivals, available),
             scheduler.clock(),
         )
         try:

@@ -508,17 +508,12 @@ class PinnedCertificates:
     def pin(self, member: Address, certificate: bytes) -> None:
         """Trust a DER certificate as belonging to `member`, replacing any earlier one."""
         with self._lock:
-            if self._pinned.get(member) != certificate:
-                self._pinned[member] = certificate
-                self._contexts.clear()
+            self._pinned[member] = certificate
 
     def retain(self, members: Collection[Address]) -> None:
         """Forget the certificates of everyone who is not in `members`."""
         with self._lock:
-            removed = self._pinned.keys() - set(members)
-            if removed:
-                self._pinned = {member: pin for member, pin in self._pinned.items() if member not in removed}
-                self._contexts.clear()
+            self._pinned = {member: pin for member, pin in self._pinned.items() if member in members}
 
     def member_of(self, certificate: bytes | None) -> Address | None:
         """Return the member that a certificate belongs to, or None if it is not pinned."""
@@ -554,7 +549,7 @@ class PinnedCertificates:
             context.set_alpn_protos([protocol])
             context.set_verify(SSL.VERIFY_NONE)
         else:
-            context.set_verify(SSL.VERIFY_PEER | SSL.VERIFY_FAIL_IF_NO_PEER_CERT)
+            context.set_verify(SSL.VERIFY_PEER | SSL.VERIFY_FAIL_IF_NO_PEER_CERT, self._is_pinned)
         if server:
             context.set_alpn_select_callback(partial(_select_alpn, self._unpinned_protocols))
         # Every message states its length, so truncation is detected anyway.
@@ -564,14 +559,11 @@ class PinnedCertificates:
         context.clear_mode(Binding.lib.SSL_MODE_ENABLE_PARTIAL_WRITE)
         context.use_certificate(self._certificate)
         context.use_privatekey(self._key)
-        store = context.get_cert_store()
-        assert store is not None  # A newly created context always has a certificate store.
-        # Trust each pinned certificate directly. Without this flag, OpenSSL looks up the issuer by name. All
-        # certificates have the same issuer name, so only the first would be accepted.
-        store.set_flags(crypto.X509StoreFlags.PARTIAL_CHAIN)
-        for certificate in self._pinned.values():
-            store.add_cert(crypto.X509.from_cryptography(x509.load_der_x509_certificate(certificate)))
         return context
+
+    def _is_pinned(self, _: SSL.Connection, certificate: crypto.X509, _error: int, depth: int, _ok: int) -> bool:
+        """Replace OpenSSL's verdict on a certificate. The handshake still proves possession of its key."""
+        return depth == 0 and self.member_of(crypto.dump_certificate(crypto.FILETYPE_ASN1, certificate)) is not None
 
 
 def _select_alpn(protocols: Sequence[bytes], connection: SSL.Connection, offered: Sequence[bytes]) -> Any:

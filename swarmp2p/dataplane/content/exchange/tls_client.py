@@ -8,7 +8,7 @@ import threading
 import time
 from collections import Counter, defaultdict
 from collections.abc import Awaitable, Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 from typing import TypeAlias, TypeVar
 
@@ -16,7 +16,7 @@ import trio
 
 from swarmp2p import timeouts
 from swarmp2p.common.happy_eyeballs import CONNECTION_ATTEMPT_DELAY, race_connection_attempts
-from swarmp2p.core.config import large_swarm_extra_peer_delay_factor
+from swarmp2p.common.retries import Backoff
 from swarmp2p.core.types import Address
 from swarmp2p.dataplane.content.exchange.client import post_message
 from swarmp2p.dataplane.content.exchange.io import (
@@ -55,7 +55,7 @@ def direct_tcp_dialers(_: Address, addresses: Sequence[tuple[str, int]]) -> Sequ
 
 async def dial(host: str, port: int) -> socket.socket:
     """Open a TCP connection. Raise `OSError` if that fails or times out."""
-    with trio.move_on_after(timeouts.scale_for_latency(timeouts.CONNECT)):
+    with trio.move_on_after(timeouts.adapt(timeouts.CONNECT)):
         resolved = await trio.socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)
         if len(resolved) == 1:  # Most hosts have one address, and `trio.open_tcp_stream` takes three times as long.
             family, kind, protocol, _, address = resolved[0]
@@ -67,9 +67,7 @@ async def dial(host: str, port: int) -> socket.socket:
                 return socket.socket(fileno=sock.detach())
         stream = await trio.open_tcp_stream(host, port)
         return socket.socket(fileno=stream.socket.detach())
-    raise TimeoutError(
-        f"no answer from {host} port {port} within {timeouts.scale_for_latency(timeouts.CONNECT):g} seconds"
-    )
+    raise TimeoutError(f"no answer from {host} port {port} within {timeouts.adapt(timeouts.CONNECT):g} seconds")
 
 
 async def connect_tls(
@@ -77,20 +75,12 @@ async def connect_tls(
     peer: Address,
     pins: PinnedCertificates,
     threads: trio.CapacityLimiter,
-    peer_count: int = 0,
 ) -> SecureSocket | None:
-    """Open a TLS connection to a member over the first route that succeeds, or return None if none does.
-
-    `peer_count` is the number of other members. The more there are, the longer a route waits for an earlier route's
-    handshake.
-    """
+    """Open a TLS connection to a member over the first route that succeeds, or return None if none does."""
     handshakes: list[trio.Event] = []
 
     async def try_route(route: SocketDialer) -> SecureSocket | None:
-        with trio.move_on_after(
-            timeouts.scale_for_latency(HANDSHAKE_WAIT_BEFORE_NEXT_DIAL)
-            * large_swarm_extra_peer_delay_factor(peer_count) ** 2
-        ):
+        with trio.move_on_after(timeouts.adapt(HANDSHAKE_WAIT_BEFORE_NEXT_DIAL)):
             for handshake in list(handshakes):
                 await handshake.wait()
         done = trio.Event()
@@ -122,7 +112,7 @@ async def _client_handshake(
             raise ConnectionError("the connection attempt was canceled before the TLS handshake")
         try:
             tune_socket(raw)
-            secure = pins.wrap_socket(raw, server=False, timeout=timeouts.scale_for_latency(timeouts.HANDSHAKE))
+            secure = pins.wrap_socket(raw, server=False, timeout=timeouts.adapt(timeouts.HANDSHAKE))
             if pins.member_of(secure.certificate) != peer:
                 raise ConnectionError("the peer at this network address is not the expected member")
             return secure
@@ -230,7 +220,7 @@ class TlsConnection:
 class _DialBackoff:
     """The backoff state of a member that could not be dialed since its last working connection."""
 
-    delay: float = MIN_REDIAL_DELAY / 2
+    delays: Backoff = field(default_factory=lambda: Backoff(MIN_REDIAL_DELAY, MAX_REDIAL_DELAY))
     until: float = -math.inf
     """The time, on the pool's clock, at which the member may be dialed again."""
     took_long: bool = False
@@ -288,8 +278,6 @@ class TlsConnectionPool:
         """The number of connections to each member that are currently sending a message."""
         self._waiters: defaultdict[Address, trio.lowlevel.ParkingLot] = defaultdict(trio.lowlevel.ParkingLot)
         """The tasks that wait for a connection to each member. They wake when one becomes idle or a dial attempt ends."""
-        self._peer_count = 0
-        """The number of members other than this peer."""
         self._closed = False
 
     async def connect(self, peer: Address, *, for_message: bool = False) -> TlsConnection | None:
@@ -306,7 +294,7 @@ class TlsConnectionPool:
                 if (
                     for_message and self._messages_in_flight[peer]
                 ):  # Waiting for another message to finish is faster than dialing.
-                    deadline = deadline or trio.current_time() + timeouts.scale_for_latency(CONNECTION_ATTEMPT_DELAY)
+                    deadline = deadline or trio.current_time() + timeouts.adapt(CONNECTION_ATTEMPT_DELAY)
                     if trio.current_time() < deadline:
                         with trio.move_on_at(deadline):
                             await self._waiters[peer].park()
@@ -354,9 +342,7 @@ class TlsConnectionPool:
             connection.fresh_until = self._clock() + timeouts.scale_for_latency(NEW_CONNECTION_ASSUMED_OK_SECONDS)
             self._add_idle(connection)
         elif not attempt.scope.cancel_called:
-            self._back_off(
-                peer, took_long=self._clock() - started > timeouts.scale_for_latency(SLOW_DIAL_FAILURE_SECONDS)
-            )
+            self._back_off(peer, took_long=self._clock() - started > timeouts.adapt(SLOW_DIAL_FAILURE_SECONDS))
         self._waiters[peer].unpark_all()
 
     async def _resolve_and_dial(self, peer: Address) -> SecureSocket | None:
@@ -372,9 +358,7 @@ class TlsConnectionPool:
         return sock
 
     async def _dial(self, peer: Address, endpoint: Endpoint) -> SecureSocket | None:
-        sock = await connect_tls(
-            self._find_routes(peer, endpoint.addresses), peer, self._pins, self.threads, self._peer_count
-        )
+        sock = await connect_tls(self._find_routes(peer, endpoint.addresses), peer, self._pins, self.threads)
         # Keep the endpoint if the member has announced a new one in the meantime.
         if sock is None and self._endpoints.get(peer) == endpoint:
             del self._endpoints[peer]
@@ -383,8 +367,7 @@ class TlsConnectionPool:
     def _back_off(self, peer: Address, *, took_long: bool = False) -> None:
         now, backoff = self._clock(), self._backoffs.setdefault(peer, _DialBackoff())
         if backoff.until <= now:  # Attempts that fail at the same time count only once.
-            backoff.delay = min(MAX_REDIAL_DELAY, 2 * backoff.delay)
-            backoff.until = now + backoff.delay
+            backoff.until = now + backoff.delays.next_delay()
             backoff.took_long = took_long
 
     async def send_message(self, peer: Address, topic: str, message: bytes, timeout: float) -> bool | None:
@@ -456,7 +439,6 @@ class TlsConnectionPool:
 
     def retain(self, members: frozenset[Address]) -> None:
         """Cancel dial attempts, close idle connections and forget endpoints for everyone who is not in `members`."""
-        self._peer_count = len(members) - 1
         for peer in (self._idle.keys() | self._endpoints.keys() | self._attempts.keys()) - members:
             for attempt in self._attempts.get(peer, []):
                 attempt.scope.cancel()

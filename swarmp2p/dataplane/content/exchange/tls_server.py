@@ -178,7 +178,7 @@ class TlsServer:
         handed_off = False
         try:
             tune_socket(raw)
-            secure = self._pins.wrap_socket(raw, server=True, timeout=timeouts.scale_for_latency(timeouts.HANDSHAKE))
+            secure = self._pins.wrap_socket(raw, server=True, timeout=timeouts.adapt(timeouts.HANDSHAKE))
             self._handshakes.release(evict)
             if secure.protocol and self.on_other_protocol is not None:
                 handed_off = True
