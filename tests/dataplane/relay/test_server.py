@@ -78,8 +78,9 @@ class RelayHarness:
         async def serve() -> None:
             self.relay.handle_connection(await secure(there, RELAY, True))
 
-        self.nursery.start_soon(serve)
-        return SecureStream(await secure(here, key, False))
+        async with trio.open_nursery() as nursery:  # The relay gets its connections in the order of the calls.
+            nursery.start_soon(serve)
+            return SecureStream(await secure(here, key, False))
 
     async def call(self, key: Key, target: str) -> socket.socket:
         """Request a connection to `target`. Raises PeerUnreachable with the relay's message."""
