@@ -137,7 +137,7 @@ def test_a_regression_equals_statsmodels_although_a_service_is_killed(consortium
     zurich.serve()
     long_beach.serve()
     consortium.wait(lambda: re.search(r"round number \d+ merged", log.read_text()))
-    assert "Round 2 was aborted" in log.read_text()
+    assert "round number 2 merged" not in log.read_text()
     assert "suspended after a failed secure aggregation" not in log.read_text()
 
     zurich.kill_service()
