@@ -33,6 +33,8 @@ FRAMEWORK_TESTS := $(filter-out $(PLAIN_TESTS),$(wildcard tests/adapters/test_*.
 	$(wildcard tests/statistics/survival/test_*.py tests/apps/demo/test_demo_*.py) \
 	tests/benchmarks/test_accuracy.py tests/benchmarks/test_privacy.py \
 	$(addprefix tests/ml/merge/test_,denormals.py described.py tensors.py codecs.py)
+MIGRATION_TESTS := $(addprefix interop/acceptance/migration/,accept_flower_strategies.py \
+	accept_nvflare.py::test_a_simulation_expands_site_names_and_rounds_weights_like_a_swarm)
 QUICK_TESTS := tests/control/audit tests/core tests/ml/merge tests/dataplane/network tests/money tests/control/terms
 MANUAL_TESTS := tests/test_docs.py interop/manual/test_docs.py interop/manual/test_pages.py
 PACKAGING_TESTS := interop/manual/test_packages.py
@@ -156,6 +158,10 @@ integration: $(VENV) ## Run the tests that start swarms, chains and processes
 frameworks: $(VENV) ## Run the tests that import ML frameworks
 	$(if $(filter --skip-missing,$(ARGS)),,@tools/system-packages bubblewrap)
 	@$(BIN)/python -m pytest $(FRAMEWORK_TESTS) $(ARGS)
+
+migration-test: $(VENV) $(MIGRATION) ## Run the short tests that need Flower or NVIDIA FLARE
+	@tools/system-packages bubblewrap
+	@$(BIN)/python -m pytest $(MIGRATION_TESTS) $(ARGS)
 
 contracts: $(NODE) ## Test the contracts, and check their formatting and their compiled copies in the package
 	cd contracts && npm run --silent fmt

@@ -20,8 +20,11 @@ bench-chain: $(VENV) ## Measure many members or rounds on the embedded chain, e.
 bench-validators: $(VENV) $(VALIDATOR) ## Measure 1,000 rounds and ten idle minutes on four validators (has bounds)
 	$(BIN)/python -m benchmarks.speed.validators $(ARGS)
 
-bench-many: $(VENV) ## Measure swarms of 12 to 64 members, also on busy cores, in about 20 minutes
+bench-many: $(VENV) ## Measure swarms of 12 to 64 members, also on busy cores, in about 30 minutes
 	$(BIN)/python -m benchmarks.speed.many_members $(ARGS)
+
+bench-busy-demo: $(VENV) ## Compare the demo's CPU time with 16 members on free cores and beside 30 busy processes (has bounds)
+	$(BIN)/python -m benchmarks.speed.busy_demo $(ARGS)
 
 bench-simulate: $(VENV) ## Measure the overhead of a simulation, e.g. ARGS="--members 100"
 	@tools/system-packages fashion-mnist
