@@ -181,7 +181,8 @@ def signed_candidate(store: DocumentStore) -> Roster | None:
 def require_signable(store: DocumentStore, body: Roster) -> None:
     """Raise `ConfigError` unless this site may sign `body`. It signs only one unexpired roster per number."""
     require_admitted(store)
-    if body.previous != store.roster.digest or body.expires <= time.time():
+    is_revoked = is_forming(store) and all(body.sites != item.body.sites for item in _founding_candidates(store))
+    if is_revoked or body.previous != store.roster.digest or body.expires <= time.time():
         raise ConfigError(
             "The proposal has expired or the roster has changed in the meantime, so nothing was signed.",
             "List the current proposals with `swarmp2p study`.",

@@ -100,7 +100,8 @@ def redeem_ticket(store: DocumentStore, holder: SiteId, proof: str) -> str:
             "This ticket cannot be used. Either the joining site's key has been in the roster before and cannot "
             "rejoin, or the consortium's sites have changed since the ticket was issued."
         )
-    replace(issued, holder=holder, expires=expires).save(store.site)
+    # A founding partner waits for the others, however long they take.
+    replace(issued, holder=holder, expires=None if is_forming(store) else expires).save(store.site)
     if not is_forming(store):
         store.publish(RosterChange(name=name, add=holder, remove=issued.replaces, expires=expires))
     return name

@@ -12,7 +12,7 @@ from swarmp2p.project.open import SwarmFoundingCommandOptions
 from swarmp2p.sandbox.dry_run import load_project_swarm_settings
 from swarmp2p.studies.context import ServiceContext
 from swarmp2p.studies.formation import create_consortium, issue_founding_tickets, report_formation
-from swarmp2p.studies.roster import key_fingerprint, pending_rosters
+from swarmp2p.studies.roster import key_fingerprint, pending_rosters, sign_roster
 from swarmp2p.studies.roster_review import build_roster_review
 from swarmp2p.studies.roster_tickets import redeem_ticket
 from swarmp2p.studies.study_file import proposed_terms_text
@@ -62,6 +62,8 @@ def test_a_stolen_ticket_admits_nobody_before_the_founder_has_seen_its_fingerpri
     store, renewed = open_with(folder, renew=["south"])
     assert not admit(store)
     present(store, renewed["south"], "south")
+    with pytest.raises(ConfigError, match="nothing was signed"):  # The first prompt is still open.
+        sign_roster(store, pending.body)
     assert admit(store) == {IDS["south"]}
 
 
