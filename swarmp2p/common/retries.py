@@ -45,14 +45,20 @@ class Backoff:
 
 
 async def retry(
-    step: Callable[[], Awaitable[ResultT]], on: type[Exception], backoff: Backoff, log: logging.Logger
+    step: Callable[[], Awaitable[ResultT]],
+    on: type[Exception],
+    backoff: Backoff,
+    log: logging.Logger,
+    limit: float = math.inf,
 ) -> ResultT:
-    """Run `step` until it no longer raises `on`, with a warning whenever the error changes."""
-    last_warning = ""
+    """Run `step` until it no longer raises `on`, for up to `limit` seconds. Warn whenever the error changes."""
+    last_warning, deadline = "", trio.current_time() + limit
     while True:
         try:
             return await step()
         except on as error:
+            if trio.current_time() >= deadline:
+                raise
             if str(error) != last_warning:
                 last_warning = str(error)
                 log.warning("%s (retrying)", last_warning)
@@ -89,7 +95,9 @@ class RetryPolicy:
                 self.window.total_tokens = min(MAX_WINDOW, self.window.total_tokens + 1)
             self._deviation += (abs(seconds - self._mean) - self._deviation) / 4
             self._mean += (seconds - self._mean) / 8
-            self._after_timeout = 0.0
+            self._after_timeout = min(
+                self._after_timeout, 2 * seconds
+            )  # The averages need several samples to catch up.
 
     def record_timeout(self, seconds: float) -> None:
         """Record that a request got no response within `seconds`. The next one gets twice as long."""

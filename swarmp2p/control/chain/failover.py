@@ -33,6 +33,8 @@ NODE_HEIGHT_PROBE_TIMEOUT = 2.0
 MAX_ATTEMPTS_PER_NODE = 2
 """The number of attempts at an unresponsive node before `ChainUnreachable` is raised. Callers decide on further retries."""
 _RETRY_DELAY = 0.2
+MAX_OVERLOAD_SECONDS = 1800.0
+"""How long a command waits for an overloaded node, which looks the same as a frozen one or a spent quota."""
 INITIAL_LAGGING_NODE_RETRY_DELAY, MAX_LAGGING_NODE_RETRY_DELAY = 0.1, 1.0
 """The initial and maximum delay in seconds before asking a node again for data that it does not have yet."""
 _WHERE_TO_SET_RPC_URL_TEXT = (
@@ -58,8 +60,8 @@ class ChainOverloaded(ChainUnreachable):
 
 
 async def retry_while_overloaded(step: Callable[[], Awaitable[ResultT]]) -> ResultT:
-    """Run an idempotent `step` until the chain has time for it. A node that is down still raises an error."""
-    return await retry(step, ChainOverloaded, Backoff(INITIAL_PAUSE, MAX_PAUSE), _log)
+    """Run an idempotent `step` until the chain has time for it. A refused connection fails at once."""
+    return await retry(step, ChainOverloaded, Backoff(INITIAL_PAUSE, MAX_PAUSE), _log, MAX_OVERLOAD_SECONDS)
 
 
 class FailoverNodeGroup:
@@ -93,7 +95,7 @@ class FailoverNodeGroup:
                     break
                 self._warn_once(node, problems.get(node.url), ready_at - waiting_since)
                 await trio.sleep_until(ready_at)
-                if isinstance(body, list):
+                if isinstance(body, list) and not failures[index]:
                     raise RetryLaterError
             elif failures[index] and failures[index] == max(failures):
                 await trio.sleep(_RETRY_DELAY)

@@ -17,6 +17,7 @@ from swarmp2p import timeouts
 from swarmp2p.common.deprecation import warn_deprecated
 from swarmp2p.common.http_client import ProxyAwareTransport
 from swarmp2p.common.identity import Key
+from swarmp2p.common.retries import RetryPolicy
 from swarmp2p.common.urls import redact_url
 from swarmp2p.control.chain.endpoint import (
     MedianNodeTimeClock,
@@ -420,20 +421,25 @@ def passing_on(rpc: RpcClient) -> ForwardRpcRequestFunction | None:
     """
     if not rpc.own_nodes:
         return None
-    nodes = FailoverNodeGroup(rpc.own_nodes)
+    nodes, policy = FailoverNodeGroup(rpc.own_nodes), RetryPolicy()
 
     async def forward(body: bytes) -> tuple[int, bytes]:
         request_body = json.loads(body)
-        timeout = timeouts.scale_for_latency(timeouts.NODE_ANSWER) + _long_poll_duration(request_body)
+        started_at, long_poll = trio.current_time(), _long_poll_duration(request_body)
+        timeout = policy.timeout(timeouts.scale_for_latency(timeouts.NODE_ANSWER)) + long_poll
         status, reason = 503, "the blockchain nodes behind this RPC proxy are busy"
-        with trio.move_on_after(timeout - timeouts.scale_for_latency(_PROXY_TIMEOUT_MARGIN)):
+        with trio.move_on_after(timeout - timeouts.scale_for_latency(_PROXY_TIMEOUT_MARGIN)) as scope:
             try:
                 await nodes.fail_back()
-                return 200, json.dumps(await nodes.ask(request_body, timeout), separators=(",", ":")).encode()
+                answer = await nodes.ask(request_body, timeout)
+                policy.record_response(None if long_poll else trio.current_time() - started_at)
+                return 200, json.dumps(answer, separators=(",", ":")).encode()
             except RetryLaterError:
                 pass
             except SwarmError:  # The error message reveals the nodes' addresses, which are private.
                 status, reason = 502, "the blockchain nodes behind this RPC proxy are not responding"
+        if scope.cancelled_caught:
+            policy.record_timeout(timeout - long_poll)
         _, _, response = error_response(status, reason)
         return status, response
 

@@ -10,7 +10,7 @@ import trio.testing
 
 from swarmp2p.common.retries import RetryPolicy
 from swarmp2p.control.chain.failover import retry_while_overloaded
-from swarmp2p.control.chain.rpc import RpcClient
+from swarmp2p.control.chain.rpc import RpcClient, passing_on
 from swarmp2p.core.errors import ChainUnreachable
 
 CLIENTS, INTERVAL, CAPACITY = 10, 4, 4.0
@@ -87,3 +87,20 @@ async def test_waiting_outlasts_an_overloaded_node_but_not_a_stopped_one(autojum
     await trio.sleep(200)
     with pytest.raises(ChainUnreachable, match="connection refused"):
         await retry_while_overloaded(rpc.block_number)
+
+
+async def test_waiting_for_a_node_that_stays_busy_ends(autojump_clock):
+    rpc = RpcClient(["http://node.test"], transport=httpx.MockTransport(lambda _: httpx.Response(503)))
+    with pytest.raises(ChainUnreachable, match="may be overloaded"):
+        await retry_while_overloaded(rpc.block_number)
+    assert 1800 <= trio.current_time() < 2000
+
+
+async def test_a_members_proxy_learns_to_wait_for_a_slow_node(autojump_clock):
+    async def respond(request):
+        await trio.sleep(9)
+        return httpx.Response(200, json={"id": 1, "result": "0x7"})
+
+    forward = passing_on(RpcClient(["http://node.test"], transport=httpx.MockTransport(respond)))
+    request = b'{"id": 1, "method": "eth_blockNumber", "params": []}'
+    assert [(await forward(request))[0] for _ in range(20)] == [503] + [200] * 19
