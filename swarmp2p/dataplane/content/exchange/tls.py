@@ -431,6 +431,7 @@ def tune_socket(sock: socket.socket) -> None:
     # These options exist only on Linux, and only if the kernel supports them.
     with contextlib.suppress(AttributeError, OSError):
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, 0)  # trio's streams limit unsent data to 16 KiB.
+    with contextlib.suppress(AttributeError, OSError):  # conda's Python has this option, but not the one above.
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_CONGESTION, b"cubic")
         if timeouts.longest_round_trip_time() > timeouts.NEAR:
             sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_CONGESTION, b"bbr")
