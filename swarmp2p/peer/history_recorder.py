@@ -10,6 +10,7 @@ from dataclasses import replace
 import trio
 
 from swarmp2p import timeouts
+from swarmp2p.common.retries import Backoff
 from swarmp2p.control.audit.record import record_path
 from swarmp2p.control.audit.record_file import MALFORMED_DATA_ERRORS
 from swarmp2p.control.audit.record_writer import RecordWriter
@@ -77,7 +78,8 @@ class HistoryRecorder:
 
     async def run(self) -> None:
         """Append new history to the record, until cancelled."""
-        ctx, writer, delay = self._ctx, self._writer, RECORD_INTERVAL
+        ctx, writer = self._ctx, self._writer
+        backoff, is_retry = Backoff(2 * RECORD_INTERVAL, MAX_RETRY_DELAY), False
         while writer is not None:
             while not self._is_scan_due():
                 await ctx.wait_for_new_view()
@@ -88,15 +90,16 @@ class HistoryRecorder:
                 async with self._lock:
                     await self._record_current_state(writer)
             except _RECORDING_ERRORS as error:
-                delay = min(2 * delay, MAX_RETRY_DELAY)
-                level = logging.WARNING if isinstance(error, OSError) and delay <= 2 * RECORD_INTERVAL else logging.INFO
+                level = logging.WARNING if isinstance(error, OSError) and not is_retry else logging.INFO
                 _log.log(level, "Could not update the local record of the swarm's history: %s (retrying)", error)
-                await trio.sleep(delay)
+                is_retry = True
+                await trio.sleep(backoff.next_delay())
             else:
-                delay = RECORD_INTERVAL
+                is_retry = False
+                backoff.reset()
                 ctx.notify_change()  # The previous model is no longer pinned, so it may be deleted.
                 # All members may share one chain node, so those of a large swarm read less often.
-                interval = timeouts.scale_for_load(delay) * large_swarm_extra_peer_delay_factor(
+                interval = timeouts.scale_for_load(RECORD_INTERVAL) * large_swarm_extra_peer_delay_factor(
                     len(ctx.view.members) - 1
                 )
                 # The stop and the final reports are recorded at once, because the chain's host may exit soon after.

@@ -7,6 +7,7 @@ from typing import TypeVar
 
 import trio
 
+from swarmp2p.common.retries import Backoff
 from swarmp2p.common.terminal import escape_control_characters, format_escaped_traceback
 from swarmp2p.common.tracebacks import unwrapped
 from swarmp2p.control.validator.node import ValidatorNode
@@ -70,13 +71,12 @@ class ServiceContext:
 
     async def retry_until_done(self, subject: str, job: Callable[[], Awaitable[object]]) -> None:
         """Run a background task of the service, and start it again after any error."""
-        delay = TASK_RETRY_DELAY
+        backoff = Backoff(TASK_RETRY_DELAY, MAX_TASK_RETRY_DELAY)
         while True:
             with self.contain_errors(subject):
                 await job()
                 return
-            await trio.sleep(delay)
-            delay = min(2 * delay, MAX_TASK_RETRY_DELAY)
+            await trio.sleep(backoff.next_delay())
             self.set_notice(subject, None)
 
     def notify_change(self) -> None:

@@ -12,6 +12,7 @@ import trio
 from swarmp2p.common.child_environment import environment_without_node_secrets
 from swarmp2p.common.locks import open_locked
 from swarmp2p.common.ports import free_ports
+from swarmp2p.common.retries import Backoff
 from swarmp2p.common.tracebacks import unwrapped
 from swarmp2p.control.chain.json_rpc import JsonRpcResponseError
 from swarmp2p.control.chain.rpc import RpcClient
@@ -79,15 +80,14 @@ async def _keep_running(
     """Run `job` for the validators that `select` returns. Retry it after errors, and cancel it when they change."""
 
     async def retry(validators: ValidatorSet) -> None:
-        delay = MIN_RETRY_DELAY
+        backoff = Backoff(MIN_RETRY_DELAY, MAX_RETRY_DELAY)
         while True:
             try:
                 with unwrapped():
                     return await job(ctx, validators)
             except (SwarmError, OSError) as error:
                 ctx.set_notice(subject, f"This site's validator is not running: {error} (retrying)")
-            await trio.sleep(delay)
-            delay = min(2 * delay, MAX_RETRY_DELAY)
+            await trio.sleep(backoff.next_delay())
 
     def differs_from(validators: ValidatorSet) -> bool:
         return select() != validators
@@ -114,7 +114,8 @@ async def _publish_genesis(ctx: ServiceContext, validators: ValidatorSet) -> Non
 
 async def _serve_chain(ctx: ServiceContext, validators: ValidatorSet) -> None:
     """Open the tunnels and run evmd. Its JSON-RPC address stays the same across restarts, because runs use it."""
-    name, log, delay = f"validator/{validators.id}", validators.state_dir / _LOG_FILE, MIN_RETRY_DELAY
+    name, log = f"validator/{validators.id}", validators.state_dir / _LOG_FILE
+    backoff = Backoff(MIN_RETRY_DELAY, MAX_RETRY_DELAY)
 
     async def connect(site: SiteId, local: trio.SocketStream) -> None:
         if site in ctx.links.present():
@@ -144,9 +145,9 @@ async def _serve_chain(ctx: ServiceContext, validators: ValidatorSet) -> None:
                         await _watch_blocks(ctx, validators, process, f"http://{LOOPBACK}:{ports[0]}", log)
             except (SwarmError, OSError) as error:
                 ctx.set_notice("validator", f"This site's validator is not running: {error} (retrying)")
-            delay = MIN_RETRY_DELAY if trio.current_time() > started_at + MAX_RETRY_DELAY else delay
-            await trio.sleep(delay)
-            delay = min(2 * delay, MAX_RETRY_DELAY)
+            if trio.current_time() > started_at + MAX_RETRY_DELAY:
+                backoff.reset()
+            await trio.sleep(backoff.next_delay())
 
 
 @asynccontextmanager

@@ -28,6 +28,7 @@ from swarmp2p.common.files import write_atomically
 from swarmp2p.common.http_client import configure_requests_session, describe_network_error
 from swarmp2p.common.http_proxies import ProxyConfigError, find_proxy_error_hint_template
 from swarmp2p.common.http_responses import ResponseTooLargeError, ResponseTooSlowError
+from swarmp2p.common.retries import Backoff
 from swarmp2p.core.errors import ConfigError, ContentCorrupt, ContentUnavailable, QuotaExceeded, StoreUnreachable
 from swarmp2p.core.types import CHUNK_SIZE, Digest
 from swarmp2p.dataplane.content.embedded_store import EmbeddedStore
@@ -192,7 +193,7 @@ class KuboApi:
     def _call(self, command: str, work: Callable[[Any], _ResultT], retry_timeout: float | None = None) -> _ResultT:
         """Run `work` with the HTTP client, retrying with backoff while the node does not respond."""
         deadline = time.monotonic() + (self._retry_timeout if retry_timeout is None else retry_timeout)
-        delay = MIN_RETRY_DELAY
+        backoff = Backoff(MIN_RETRY_DELAY, MAX_RETRY_DELAY)
         while True:
             try:
                 return work(self._client)
@@ -212,6 +213,7 @@ class KuboApi:
                 ):
                     raise self._refusal_error(command, error) from error
                 last_error = error
+            delay = backoff.next_delay()
             if self._closed.is_set() or time.monotonic() + delay > deadline:
                 raise StoreUnreachable(
                     f"The IPFS node at {self._api} is not responding ({_summarize_error(last_error)}).",
@@ -223,7 +225,6 @@ class KuboApi:
                 _summarize_error(last_error),
             )
             self._closed.wait(delay)
-            delay = min(2 * delay, MAX_RETRY_DELAY)
 
     def _refusal_error(self, command: str, error: exceptions.StatusError) -> StoreUnreachable | QuotaExceeded:
         detail = _summarize_error(error)
