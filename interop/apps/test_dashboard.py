@@ -186,7 +186,7 @@ def test_improvement_is_relative_to_round_one_unless_a_local_baseline_exists(bro
             browser.until(lambda: "er by" in browser.text("#figures"))
             said.append(browser.text("#figures dd.quiet"))
     assert said[0] == said[1]
-    assert re.fullmatch(r"▲ better by [\d.]+ since round 1", said[0])
+    assert re.fullmatch(r"▲ better by [\d.]+ points since round 1", said[0])
     assert said[2].endswith("than your local model, on your data")
 
 

@@ -55,7 +55,8 @@ function compared(metric, curves, own) {
   const alone = metric.alone !== null, here = alone && own !== undefined;
   const before = alone ? metric.alone : curves.swarm[0], now = here ? own : curves.swarm.at(-1), better = metric.maximize ? now - before : before - now;
   if (!alone && curves.rounds.length < 2) return `after round ${curves.rounds.at(-1)}`;
-  return [el("span", { class: better >= 0 ? "up" : "down" }, `${better >= 0 ? "▲ better" : "▼ worse"} by ${figure(Math.abs(better))}`), alone ? ` than your local model${here ? ", on your data" : ""}` : ` since round ${curves.rounds[0]}`];
+  const gap = inWords(metric, curves.swarm.at(-1)).endsWith("%") ? `${figure(100 * Math.abs(better))} points` : figure(Math.abs(better));
+  return [el("span", { class: better >= 0 ? "up" : "down" }, `${better >= 0 ? "▲ better" : "▼ worse"} by ${gap}`), alone ? ` than your local model${here ? ", on your data" : ""}` : ` since round ${curves.rounds[0]}`];
 }
 
 export function drawFigures(summary, curves) {
