@@ -207,6 +207,10 @@ docs: $(DEMO) $(SITE_TOOLS) ## Build the documentation in site/, and fail on any
 	$(BIN)/python tools/docs/configuration.py --check
 	PYTHONPATH=.tools/docs $(BIN)/python tools/docs/build.py
 
+screenshots: $(VENV) ## Regenerate the manual's screenshot
+	@tools/system-packages chromium
+	$(BIN)/python -m tools.docs.screenshots
+
 bench: bench-$(or $(SELECTED),round) ## Run a benchmark, e.g. NAME=tables; NAME=list lists them
 
 # interop/acceptance/targets.toml lists the targets that this one runs without a NAME.

@@ -76,9 +76,9 @@ class Browser:
             "Emulation.setEmulatedMedia", features=[{"name": name, "value": value} for name, value in features.items()]
         )
 
-    def picture(self, path: Path) -> None:
-        """Save a PNG screenshot of the whole page."""
-        found = self.devtools("Page.captureScreenshot", captureBeyondViewport=True)
+    def picture(self, path: Path, *, whole_page: bool = True) -> None:
+        """Save a PNG screenshot of the whole page, or of the viewport."""
+        found = self.devtools("Page.captureScreenshot", captureBeyondViewport=whole_page)
         path.write_bytes(base64.b64decode(found["data"]))
 
     def complaints(self) -> list[str]:
