@@ -2,11 +2,13 @@
 
 import shutil
 import signal
+import time
 from collections.abc import Callable, Iterator, Sequence
 from random import Random
 
 from interop.acceptance.chaos.hosts import FAST
-from interop.acceptance.chaos.swarm import ChaosSwarm
+from interop.acceptance.chaos.preloaded import TICK
+from interop.acceptance.chaos.swarm import ROUNDS, ChaosSwarm
 
 Members = Sequence[int]
 Mishap = Callable[[ChaosSwarm, Members, Random], Iterator[None]]
@@ -89,6 +91,7 @@ def restored(swarm: ChaosSwarm, members: Members, chance: Random) -> Iterator[No
     """Delete a member's home except for its key, and restore it as docs/guides/operations/run-a-node.md describes."""
     member = members[0]
     swarm.kill(member)
+    had_final_model = any(event["number"] == ROUNDS for event in swarm.said(member, "round"))
     home = swarm.homes[member]
     lost = home.rename(home.with_name("lost"))
     home.mkdir(mode=0o700)
@@ -97,6 +100,13 @@ def restored(swarm: ChaosSwarm, members: Members, chance: Random) -> Iterator[No
     yield
     swarm.command("status", "swarm.toml", "--wait-merged", "+1", seconds=ROUND_OVER)
     swarm.start(member)
+    # Nobody waits for a member that has had the final model, so its warning asks for another member to be started again.
+    deadline = time.monotonic() + ROUND_OVER
+    while had_final_model and (codes := swarm.codes())[member] is None and time.monotonic() < deadline:
+        if codes.count(0) == len(codes) - 1:
+            swarm.start(codes.index(0))
+            return
+        time.sleep(TICK)
 
 
 def disk_full(swarm: ChaosSwarm, members: Members, chance: Random) -> Iterator[None]:
