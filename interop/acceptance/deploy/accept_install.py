@@ -11,8 +11,9 @@ from interop.acceptance.deploy.podman import BASE_IMAGE, ROOT, open_podman
 from interop.support.cli_runner import tickets_of
 from tests.reader.blocks import blocks_of
 
-INSTALLATION, _, NEW, SIMULATE, OPEN, JOIN, *_ = (b.body for b in blocks_of(ROOT / "README.md") if b.language == "bash")
-SYSTEM_PACKAGES, _, USER_STEPS = INSTALLATION.partition("\n")
+INSTALLATION, NEW_AND_SIMULATE, OPEN, JOIN, *_ = (b.body for b in blocks_of(ROOT / "README.md") if b.language == "bash")
+SYSTEM_PACKAGES, _, FROM_CHECKOUT = INSTALLATION.partition("\n")
+(FROM_SOURCE,) = (block.body for block in blocks_of(ROOT / "docs/install.md"))
 ACTIVATE = ". ~/swarm/bin/activate\n"
 
 
@@ -33,9 +34,11 @@ def shell(podman, tmp_path_factory):
     )
     options = "--network=host", "--security-opt=unmask=/proc/*", "--volume", f"{sources}:/sources"
     podman("run", "--detach", "--name", "machine", *options, BASE_IMAGE, "sleep", "infinity")
-    setup = f"apt-get update && yes | {SYSTEM_PACKAGES.removeprefix('sudo ')}"
+    setup = f"apt-get update && yes | {SYSTEM_PACKAGES.removeprefix('sudo ')} git"
     podman("exec", "--env", "DEBIAN_FRONTEND=noninteractive", "machine", "bash", "-c", setup)
-    podman("exec", "machine", "bash", "-c", "useradd -m wheel && useradd -m git && chown -R git /sources/*.git")
+    podman("exec", "machine", "git", "clone", "/sources/swarmp2p.git", "/etc/skel/swarmp2p-checkout")
+    users = "useradd -m checkout && useradd -m wheel && useradd -m git && chown -R git /sources/*.git"
+    podman("exec", "machine", "bash", "-c", users)
     assert podman("exec", "machine", "bash", "-c", "command -v gcc cc clang || echo none").strip() == "none"
 
     def start(user, script, given=""):
@@ -46,14 +49,19 @@ def shell(podman, tmp_path_factory):
     return start
 
 
-@pytest.mark.parametrize("source", ["wheel", "git"])
+@pytest.mark.parametrize("source", ["checkout", "wheel", "git"])
 def test_installation_and_the_five_commands(source, shell):
-    location = {"wheel": f"/sources/{shell.wheel}", "git": "git+file:///sources/swarmp2p.git"}[source]
-    shell(source, USER_STEPS.replace("SOURCE", location)).ends()
+    installation = {
+        "checkout": f"cd swarmp2p-checkout\n{FROM_CHECKOUT}\ntools/install demo,formats\npython -c 'import pyreadstat'",
+        "wheel": FROM_SOURCE.replace("SOURCE", f"/sources/{shell.wheel}"),
+        "git": FROM_SOURCE.replace("SOURCE", "git+file:///sources/swarmp2p.git"),
+    }
+    shell(source, installation[source]).ends()
+    shell(source, "rm -rf swarmp2p-checkout").ends()
     version = shell(source, ACTIVATE + "swarmp2p --version").ends()
-    assert ("optional C extensions" in version) == (source == "git"), version
+    assert ("optional C extensions" in version) == (source != "wheel"), version
 
-    shell(source, ACTIVATE + NEW + SIMULATE).ends()
+    shell(source, ACTIVATE + NEW_AND_SIMULATE).ends()
     listen = "swarmp2p open --listen 127.0.0.1:0"
     opened = shell(source, f"{ACTIVATE}cd heart\n{OPEN.replace('swarmp2p open', listen)}")
     (ticket,) = tickets_of(opened, "south")
