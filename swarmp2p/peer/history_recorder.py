@@ -99,9 +99,8 @@ class HistoryRecorder:
                 backoff.reset()
                 ctx.notify_change()  # The previous model is no longer pinned, so it may be deleted.
                 # All members may share one chain node, so those of a large swarm read less often.
-                interval = timeouts.scale_for_load(RECORD_INTERVAL) * large_swarm_extra_peer_delay_factor(
-                    len(ctx.view.members) - 1
-                )
+                size_factor = large_swarm_extra_peer_delay_factor(len(ctx.view.members) - 1)
+                interval = RECORD_INTERVAL * max(timeouts.load_factor(), size_factor)
                 # The stop and the final reports are recorded at once, because the chain's host may exit soon after.
                 await ctx.wait_for_view(
                     lambda: self._is_stopped() or ctx.is_waiting_for_record or self._pins_large_outdated_model(),

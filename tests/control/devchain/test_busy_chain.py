@@ -160,6 +160,7 @@ async def test_internal_mining_error_is_reported_to_senders(chain: Counting, mon
 async def test_long_log_scan_does_not_block_other_requests(chain: Counting, monkeypatch: pytest.MonkeyPatch) -> None:
     """Training must continue while a dashboard reads the swarm's whole history."""
     monkeypatch.setattr(methods_module, "BLOCKS_PER_LOG_SCAN_BATCH", 2)
+    monkeypatch.setattr(methods_module, "_MAX_RECENT_ENTRIES", 2)
     methods, begun, others_wait = RpcDispatcher(chain), trio.Event(), threading.Event()
     account = funded(chain, 1)[0]
     for nonce in range(6):

@@ -149,7 +149,7 @@ def emit_log(account, nonce):
 
 
 async def test_recent_blocks_are_read_without_the_lock_and_equal_the_stored_ones(chain, monkeypatch):
-    monkeypatch.setattr(rpc_methods, "_MAX_RECENT_BLOCKS", 2)
+    monkeypatch.setattr(rpc_methods, "_MAX_RECENT_ENTRIES", 2)
     accounts, dispatcher = funded(chain, 2), RpcDispatcher(chain)
     for nonce in range(3):
         await together(dispatcher, [emit_log(account, nonce) for account in accounts])
@@ -173,6 +173,27 @@ async def test_recent_blocks_are_read_without_the_lock_and_equal_the_stored_ones
     assert await together(dispatcher, recent + others) == stored
     monkeypatch.delattr(dispatcher, "_chain_lock")
     assert await together(dispatcher, recent) == stored[: len(recent)]
+
+
+async def test_a_member_that_reads_several_rounds_late_does_not_queue_for_the_chain(chain, monkeypatch):
+    monkeypatch.setattr(rpc_methods, "_RECENT_ENTRIES_PER_SENDER", 3)
+    monkeypatch.setattr(rpc_methods, "BLOCKS_PER_LOG_SCAN_BATCH", 1)
+    accounts, dispatcher, lookups = funded(chain, 4), RpcDispatcher(chain), []
+    chain.pop_newly_mined()
+    for nonce in range(7):
+        sent = await together(dispatcher, [emit_log(account, nonce) for account in accounts])
+        lookups += [("eth_getTransactionByHash", [response["result"]]) for response in sent]
+        first_block = chain.blocks.head.block_number - min(nonce, 2)
+        reads = [*lookups[-12:], ("eth_getLogs", [{"fromBlock": hex(first_block)}])]
+        stored = await together(RpcDispatcher(chain), reads)
+        assert all(response["result"] for response in stored)
+        with monkeypatch.context() as patch:
+            patch.delattr(dispatcher, "_chain_lock")
+            assert await together(dispatcher, reads) == stored
+    assert len(dispatcher._recent_transactions) == 12
+
+    await together(dispatcher, [deployment(accounts[0], 7, code="0x" + "00" * 20_000)])
+    assert len(dispatcher._recent_transactions) == len(dispatcher._recent_blocks) == 3
 
 
 async def test_waiting_readers_share_a_result_although_a_transaction_is_mined_next(chain):

@@ -5,7 +5,7 @@ import logging
 from collections.abc import AsyncIterator, Awaitable, Callable, Hashable, Iterator, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
-from functools import partial
+from functools import cached_property, partial
 from typing import Any, TypeVar, cast
 
 import trio
@@ -209,9 +209,15 @@ MAX_BATCH_SIZE = 100
 MAX_LONG_POLL_SECONDS = 30.0
 """The longest time in seconds for which `swarm_waitForBlock` waits."""
 _MAX_CACHE_ENTRIES = 300
-"""The size limit of each cache of results, transactions and nonces, which serve requests without the EVM."""
+"""The size limit of each cache of results and nonces, which serve requests without the EVM."""
 _MAX_TOPIC_AND_SENDER_ACTIVITY_ENTRIES = 4096
-_MAX_RECENT_BLOCKS = 100
+_RECENT_ENTRIES_PER_SENDER, _MAX_RECENT_ENTRIES = 32, 1024
+"""How many of the latest blocks and transactions are served without the chain's lock.
+
+Every member reads every other member's transactions for its local record, and a busy member does so several rounds late.
+"""
+_LARGE_TRANSACTION_BYTES = 16 * 1024
+"""The size of input and logs above which a transaction shrinks those caches, so that few large ones stay in memory."""
 _MAX_CONCURRENT_CALLS_PER_BATCH = 16
 """The number of a batch's calls that queue for the chain together. It bounds how long one batch delays other clients."""
 MAX_READ_DELAY, MAX_QUEUED_READS = 5.0, 2048
@@ -246,6 +252,15 @@ class _RecentBlock:
     logs: list[dict[str, Json]]
 
 
+@dataclass(frozen=True)
+class _FoundTransaction:
+    mined: MinedTransaction
+
+    @cached_property
+    def formatted(self) -> dict[str, Json]:
+        return format_transaction(self.mined.block, self.mined.transaction, self.mined.index)
+
+
 class RpcDispatcher:
     """The JSON-RPC request handler of the built-in development chain. The EVM runs in a worker thread, and cached
     results bypass it.
@@ -276,7 +291,7 @@ class RpcDispatcher:
         self._pending_reads: set[_PendingRead] = set()
         self._queued: list[_QueuedTransaction] = []
         """The transactions that are waiting to be mined."""
-        self._recent_transactions: dict[bytes, MinedTransaction] = {}
+        self._recent_transactions: dict[bytes, _FoundTransaction] = {}
         """The most recently mined transactions, by hash."""
         self._recent_blocks: dict[int, _RecentBlock] = {}
         """The most recently mined blocks, by number. They never change, so reading them needs no lock."""
@@ -399,7 +414,7 @@ class RpcDispatcher:
             return None if block is None else block.summary
         if method == "eth_getLogs":
             criteria = _parse_log_criteria(params[0])
-            if params[0].get("blockHash") is not None or _log_scan_needs_several_batches(params[0], self._head):
+            if params[0].get("blockHash") is not None:
                 return None
             numbers = _numbered_block_range(params[0], self._head)
             if all(number in recent for number in numbers):
@@ -408,12 +423,18 @@ class RpcDispatcher:
                     return [log for log in logs if _log_matches(log, criteria)]
         return None
 
-    def _add_to_recent_blocks(self, mined: MinedTransaction) -> None:
-        block = mined.block
+    def _add_to_recent(self, mined: MinedTransaction) -> None:
+        block, transaction = mined.block, mined.transaction
         if block.number not in self._recent_blocks:
             self._recent_blocks[block.number] = _RecentBlock(format_block(block, full=False), [])
-            self._recent_blocks.pop(block.number - _MAX_RECENT_BLOCKS, None)
         self._recent_blocks[block.number].logs.extend(format_logs(mined))
+        self._recent_transactions[bytes(transaction.hash)] = _FoundTransaction(mined)
+        self._nonces[bytes(transaction.sender)] = transaction.nonce + 1
+        _evict_oldest(self._nonces, _MAX_CACHE_ENTRIES)
+        size = len(transaction.data) + sum(256 + len(log.data) for log in mined.receipt.logs)
+        senders = 1 if size > _LARGE_TRANSACTION_BYTES else len(self._nonces)
+        for cache in (self._recent_blocks, self._recent_transactions):
+            _evict_oldest(cache, min(_RECENT_ENTRIES_PER_SENDER * senders, _MAX_RECENT_ENTRIES))
 
     async def _run_locked(self, function: Callable[[], ResultT], cache_key: Hashable = None) -> ResultT:
         """Run a function on the chain in a worker thread, holding the lock.
@@ -504,19 +525,20 @@ class RpcDispatcher:
             lambda: to_hex(self._chain.call(call, number, pending=pending)), call if latest else None
         )
 
-    async def _find_transaction(self, transaction: Json) -> MinedTransaction | None:
+    async def _find_transaction(self, transaction: Json) -> _FoundTransaction | None:
         hash_ = parse_hash(transaction)
-        return self._recent_transactions.get(hash_) or await self._run_locked(
-            lambda: self._chain.blocks.find_transaction(hash_)
-        )
+        if hash_ in self._recent_transactions:
+            return self._recent_transactions[hash_]
+        mined = await self._run_locked(lambda: self._chain.blocks.find_transaction(hash_))
+        return None if mined is None else _FoundTransaction(mined)
 
     async def _transaction(self, transaction: Json, _: Json) -> Json:
-        mined = await self._find_transaction(transaction)
-        return None if mined is None else format_transaction(mined.block, mined.transaction, mined.index)
+        found = await self._find_transaction(transaction)
+        return None if found is None else found.formatted
 
     async def _receipt(self, transaction: Json, _: Json) -> Json:
-        mined = await self._find_transaction(transaction)
-        return None if mined is None else format_receipt(mined)
+        found = await self._find_transaction(transaction)
+        return None if found is None else format_receipt(found.mined)
 
     async def _logs(self, filter_: Json, _: Json) -> Json:
         if not _log_scan_needs_several_batches(filter_, self._head):
@@ -573,19 +595,19 @@ class RpcDispatcher:
             if len(self._last_activity) >= _MAX_TOPIC_AND_SENDER_ACTIVITY_ENTRIES:
                 self._last_activity, self._activity_since = {}, self._head
             for mined in newly_mined:
-                self._add_to_recent_blocks(mined)
+                self._add_to_recent(mined)
                 topics = [log.topics[0].to_bytes(32, "big") for log in mined.receipt.logs if log.topics]
                 self._last_activity |= dict.fromkeys([bytes(mined.transaction.sender), *topics], head)
             self._head = head
             self._result_cache.clear()
-            for cache in (self._recent_transactions, self._nonces):
-                if len(cache) >= _MAX_CACHE_ENTRIES:
-                    cache.clear()
-            self._recent_transactions |= {bytes(mined.transaction.hash): mined for mined in newly_mined}
-            self._nonces |= {bytes(mined.transaction.sender): mined.transaction.nonce + 1 for mined in newly_mined}
             self._new_block.set()
             self._new_block = trio.Event()
         return result
+
+
+def _evict_oldest(cache: dict[Any, Any], size: int) -> None:
+    while len(cache) > size:
+        del cache[next(iter(cache))]
 
 
 async def _run_in_thread(function: Callable[[], ResultT]) -> ResultT:
