@@ -331,8 +331,9 @@ class EvaluationStatementStore:
         if verified is not None:
             with self._lock:
                 self._cache[added] = _without_ciphertext(verified)
-        current_cids = {statement.cid for statement in self.statements()}
-        with self._lock:
+        self.statements()  # This adds other processes' files to the cache.
+        with self._lock:  # Choose and delete in one step, because another thread may have added a statement.
+            current_cids = {statement.cid for statement in _newest_statements(filter(None, self._cache.values()))}
             for path, cached in self._cache.items():
                 if cached is not None and cached.cid not in current_cids:
                     path.unlink(missing_ok=True)

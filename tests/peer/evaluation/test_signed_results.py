@@ -181,3 +181,26 @@ def test_the_signature_of_a_new_statement_is_recovered_once(tmp_path: Path, monk
     made = box.sign_and_add(TABLE, KEYS[0])
     assert box.statements() == [made]
     assert recover.call_count == 1
+
+
+@pytest.mark.parametrize("switch_at", [1, 2, 3])
+def test_a_statement_that_arrives_while_another_is_added_is_kept(tmp_path, switch_at):
+    source, store = (EvaluationStatementStore(tmp_path / name, MANIFEST) for name in ("source", "target"))
+    first, second = (source.sign_and_add(ResultsTable(tells="table"), key) for key in KEYS[:2])
+
+    class SwitchingLock:
+        """Does a second thread's work when the first one releases the lock."""
+
+        releases = 0
+
+        def __enter__(self):
+            pass
+
+        def __exit__(self, *_):
+            self.releases += 1
+            if self.releases == switch_at:
+                store.add(source.path(second.cid).read_bytes(), second)
+
+    store._lock = SwitchingLock()
+    store.add(source.path(first.cid).read_bytes(), first)
+    assert {statement.cid for statement in store.statements()} == {first.cid, second.cid}
