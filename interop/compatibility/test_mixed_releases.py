@@ -14,6 +14,7 @@ import pytest
 from safetensors.numpy import load_file
 
 from interop.support.cli_runner import LIMIT, Site, complete_draft, edit, run_in_process, tickets_of
+from interop.support.study_sites import Consortium
 from swarmp2p import __version__
 from swarmp2p.common.ports import free_ports
 from swarmp2p.control.terms.manifest_file import load_manifest
@@ -194,11 +195,13 @@ def test_232e26ef_joins_a_swarm_with_tied_weights(swarm, founder_share, member_s
             assert f"final weights: {[2.0 * ROUNDS] * 2}" in node.ends()
 
 
-@pytest.mark.long
 @pytest.mark.needs("sandbox")
-@pytest.mark.parametrize("releases", [("232e26ef", CURRENT), (CURRENT, "232e26ef")], ids="+".join)
-def test_releases_train_in_project_folders(swarm, releases):
-    founder, partner = map(swarm.site, releases)
+@pytest.mark.parametrize(
+    ("founder_release", "partner_release"),
+    [(CURRENT, "0f84657a"), *long_cases([("0f84657a", CURRENT), ("232e26ef", CURRENT), (CURRENT, "232e26ef")])],
+)
+def test_releases_train_in_project_folders(swarm, founder_release, partner_release):
+    founder, partner = swarm.site(founder_release), swarm.site(partner_release)
     founder("new", "north", "--for", "numpy")
     complete_draft(founder.cd("north"), ROUNDS)
     node = founder.start("open", "south", "--listen", f"127.0.0.1:{free_ports(1)[0]}")
@@ -209,3 +212,19 @@ def test_releases_train_in_project_folders(swarm, releases):
     assert len({(site.folder / "best_model.safetensors").read_bytes() for site in (founder, partner)}) == 1
     rounds = json.loads(founder("audit", "--json"))["rounds"]
     assert [sum(update["included"] for update in round_["inputs"]) for round_ in rounds] == [2] * ROUNDS
+
+
+@pytest.mark.long
+@pytest.mark.needs("sandbox")
+def test_releases_run_each_others_studies(tmp_path, find_code):
+    with ExitStack() as stack:
+        consortium = Consortium(stack, tmp_path, ["north", "south"], namespaces=False)
+        north, south = sites = consortium.sites
+        south.variables["PYTHONPATH"] = str(find_code("0f84657a"))
+        consortium.found_and_serve()
+        for study, proposer, partner in [("newer", north, south), ("older", south, north)]:
+            consortium.propose(proposer, study)
+            consortium.approve(study, [partner])
+            assert [run.status for run in consortium.wait_for_results(study, sites).runs] == ["finished"]
+            models = {(site.study_dir(study) / "runs/main/best_model.safetensors").read_bytes() for site in sites}
+            assert len(models) == 1

@@ -3,9 +3,10 @@
 The schema is a plain table, because importing pydantic would cost a small device too much memory.
 """
 
+import json
 import re
 from collections.abc import Callable, Mapping
-from dataclasses import MISSING, dataclass, field, fields
+from dataclasses import MISSING, asdict, dataclass, field, fields
 from typing import Any, TypeVar
 
 from swarmp2p.control.validator.program import GENESIS_PATTERN
@@ -71,6 +72,10 @@ class MembershipOffer:
     """The partner's own invitation as JSON. A founder receives the invitations of all founders."""
     genesis: str | None = None
     """The `Genesis` of the swarm's chain, if the members run it together."""
+
+    def encode(self) -> bytes:
+        """Return the offer as JSON. Earlier releases refuse unknown keys, so `genesis` is left out unless it is set."""
+        return json.dumps({key: value for key, value in asdict(self).items() if value or key != "genesis"}).encode()
 
 
 MessageT = TypeVar("MessageT", FileRequest, StepRequest, MembershipOffer)

@@ -314,7 +314,7 @@ class TicketServer:
                 issued = self._authenticate(caller, request.proof)
                 self.last_request_times[caller] = trio.current_time()
                 if isinstance(request, StepRequest):
-                    return 200, {}, json.dumps(asdict(await self._handle_step(issued, caller, request))).encode()
+                    return 200, {}, (await self._handle_step(issued, caller, request)).encode()
                 # Listing the files leaves reference cycles, which would keep the result of the same thread call alive.
                 files = await trio.to_thread.run_sync(self._list_files)
                 if request.file not in files or request.at > files[request.file][0]:
