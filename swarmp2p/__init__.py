@@ -1,4 +1,4 @@
-"""Peer-to-peer swarm learning: train one model together, without a server and without data leaving its owner.
+"""Peer-to-peer swarm learning: train one model together, without an aggregation server and without data leaving its owner.
 
 Use `SwarmPeer` under asyncio or trio, and `BlockingSwarmPeer` elsewhere. `SwarmCallback` integrates with PyTorch loops,
 `SwarmTrainerCallback` with the Hugging Face Trainer, and `SwarmLightningCallback` with Lightning. `NestedPeer` is for a

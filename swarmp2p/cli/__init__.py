@@ -139,7 +139,7 @@ def _show_all_commands(context: click.Context, _: click.Parameter, is_given: boo
     help="List all commands and exit.",
 )
 def cli(verbose: int) -> None:
-    """Train one model together without a central server and without sharing data.
+    """Train one model together without an aggregation server and without sharing data.
 
     swarmp2p runs decentralized federated learning. A swarm is a group of members that train one model.
 

@@ -274,9 +274,9 @@ def _introduction(membership: MembershipConditions) -> list[str]:
     name = escape_plain_text(membership.names[membership.address])
     return join_paragraphs(
         f"This site, “{name}”, would take part in federated learning for {membership.days:g} days. The members of a *swarm*"
-        " train one machine learning model together, without a central server and without sharing their data. Each member"
-        " runs the same *training script* on its own data. A second process, the member's *node*, sends the resulting model"
-        " parameters (*weights*) to the other members, and merges them into a common model.",
+        " train one machine learning model together, without an aggregation server and without sharing their data. Each"
+        " member runs the same *training script* on its own data. A second process, the member's *node*, sends the resulting"
+        " model parameters (*weights*) to the other members, and merges them into a common model.",
         "The swarmp2p installation at this site generated this document from the proposed swarm settings and "
         "from the local settings with which the node will run. Names, quotations and code come from the swarm's "
         "founder, and are not verified.",
