@@ -63,6 +63,12 @@ def find_code():
         yield cache(lambda release: ROOT if release == CURRENT else stack.enter_context(checkout(release)))
 
 
+def use_code(site, code):
+    """Make a site run the package in the directory `code`, and check that it does."""
+    site.variables["PYTHONPATH"] = str(code)
+    assert str(code) in site("python", "-c", "import swarmp2p; print(swarmp2p.__file__)")
+
+
 class MixedSwarm:
     """A swarm in which every round needs every member. Member `index` trains toward `LOWEST_TARGET + index`."""
 
@@ -71,9 +77,8 @@ class MixedSwarm:
         shutil.copy(ROOT / "interop" / "support" / "mean_learner.py", folder)
 
     def site(self, release):
-        site, code = Site(self._stack, self.folder), self._find_code(release)
-        site.variables["PYTHONPATH"] = str(code)
-        assert str(code) in site("python", "-c", "import swarmp2p; print(swarmp2p.__file__)")
+        site = Site(self._stack, self.folder)
+        use_code(site, self._find_code(release))
         return site
 
     def found(self, release, members, **settings):
@@ -220,7 +225,7 @@ def test_releases_run_each_others_studies(tmp_path, find_code):
     with ExitStack() as stack:
         consortium = Consortium(stack, tmp_path, ["north", "south"], namespaces=False)
         north, south = sites = consortium.sites
-        south.variables["PYTHONPATH"] = str(find_code("0f84657a"))
+        use_code(south, find_code("0f84657a"))
         consortium.found_and_serve()
         for study, proposer, partner in [("newer", north, south), ("older", south, north)]:
             consortium.propose(proposer, study)
