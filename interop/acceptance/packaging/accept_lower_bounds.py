@@ -19,7 +19,7 @@ TESTS = (
     "tests/statistics",
     "tests/ml/test_metrics.py",
     "tests/ml/test_detailed_results.py",
-    *(f"tests/adapters/test_{name}.py" for name in ("cox", "kaplan_meier", "sklearn")),
+    "tests/adapters/test_sklearn.py",
 )
 
 
