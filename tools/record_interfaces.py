@@ -35,6 +35,12 @@ class and one of its fields, because class names are not unique.
 """
 SERIALIZED_CLASSES["d017e45a"] = SERIALIZED_CLASSES["714c5f95"] + " CalibrationPoint.risk_from"
 SERIALIZED_CLASSES["0f84657a"] = SERIALIZED_CLASSES["0d4a8b6c"] = SERIALIZED_CLASSES["d017e45a"]
+SERIALIZED_CLASSES["9d4248ac"] = (  # 0.2.0
+    SERIALIZED_CLASSES["0f84657a"].replace(
+        "IssuedInvitationTicket.secret", "IssuedTicket.secret IssuedInvitationTicket.days"
+    )
+    + " IssuedConsortiumTicket.replaces RoundLog.repeats TrainingScriptChange.cid ConfusionCounts.true_positives"
+)
 
 
 def record(commit: str) -> Path:
