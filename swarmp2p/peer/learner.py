@@ -21,6 +21,7 @@ from swarmp2p.common.tracebacks import strip_library_frames
 from swarmp2p.core.errors import ConfigError, LearnerFailed, SwarmError
 from swarmp2p.core.types import Digest
 from swarmp2p.ml.privacy.budget import Budget, resolve_privacy_budget
+from swarmp2p.peer.abandoned_calls import run_abandonable
 from swarmp2p.peer.learner_capabilities import LearnerCapabilities
 from swarmp2p.peer.learner_capabilities import StreamingLearner as StreamingLearner
 
@@ -340,7 +341,7 @@ class LearnerThread:
                 return method(self._learner)
 
         try:
-            return await trio.to_thread.run_sync(call_locked, abandon_on_cancel=True, limiter=self._limiter)
+            return await run_abandonable(call_locked, self._limiter)
         except SwarmError:
             raise
         except Exception as error:
