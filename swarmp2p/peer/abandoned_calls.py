@@ -24,7 +24,7 @@ class _ProgramExit(SystemExit):
 
 
 class _Call(Generic[ResultT]):
-    """One call in a worker thread."""
+    """A function that runs in a worker thread, with the state needed to interrupt it and wait for it at exit."""
 
     def __init__(self, function: Callable[[], ResultT]) -> None:
         self._function = function
