@@ -4,12 +4,14 @@ The archive holds the folders of a founder and a partner that were stopped durin
 """
 
 import json
+import os
 import shutil
 import signal
 import sys
 import tarfile
 import tempfile
 import time
+from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from pathlib import Path
 
@@ -58,10 +60,14 @@ def train(founder: Site, partner: Site, mail: Path) -> None:
 
 
 def remove_paths(disks: Path, paths: dict[str, str]) -> None:
-    """Delete the caches, and replace the machine's `paths` in the files that only people read."""
+    """Delete the caches, make links to data relative, and replace the machine's `paths` in the files that only people read."""
     for folder in disks.glob("*/heart"):
         for name in CACHES:
             shutil.rmtree(folder / "me" / name, ignore_errors=True)
+        for link in filter(Path.is_symlink, [*folder.glob("data/*")]):
+            target = os.path.relpath(link.resolve(), link.parent)
+            link.unlink()
+            link.symlink_to(target)
         for file in (*folder.glob("**/REVIEW.md"), *folder.glob("me/notices.json"), *folder.glob("me/reviews.json")):
             text = file.read_text()
             for path, neutral in paths.items():
@@ -78,7 +84,10 @@ def without_owner(entry: tarfile.TarInfo) -> tarfile.TarInfo:
     return entry
 
 
-def main(commit: str) -> None:
+def write_archive(
+    commit: str, archives: Path, run: Callable[[Site, Site, Path], None], patterns: Sequence[str]
+) -> None:
+    """Call `run` for a founder and a partner that use the code of `commit`, and archive the paths that match `patterns`."""
     require_tools()
     signal.signal(signal.SIGINT, signal.default_int_handler)  # The nodes of a background job would ignore Ctrl-C.
     with tempfile.TemporaryDirectory() as temporary, checkout(commit) as code:
@@ -89,16 +98,17 @@ def main(commit: str) -> None:
             for site in (founder, partner):
                 site.variables["PYTHONPATH"] = str(code)
             assert str(code) in founder("python", "-c", "import swarmp2p; print(swarmp2p.__file__)")
-            train(founder, partner, disks / "mail")
+            run(founder, partner, disks / "mail")
         paths = {str(disks): "/home", str(code): "/opt/swarmp2p", sys.prefix: "/opt/venv", sys.base_prefix: "/usr"}
         paths |= {str(ROOT): "/opt/swarmp2p", temporary: "/tmp"}
         remove_paths(disks, {path: neutral for path, neutral in paths.items() if path != neutral})
-        target = Path(__file__).parent / "folders" / f"{commit}.tar.xz"
+        archives.mkdir(exist_ok=True)
+        target = archives / f"{commit}.tar.xz"
         with tarfile.open(target, "w:xz") as archive:
-            for name in ("founder/heart", "partner/heart", "mail"):
-                archive.add(disks / name, name, filter=without_owner)
+            for path in sorted(path for pattern in patterns for path in disks.glob(pattern)):
+                archive.add(path, path.relative_to(disks), filter=without_owner)
     print(target)
 
 
 if __name__ == "__main__":
-    main(sys.argv[1])
+    write_archive(sys.argv[1], Path(__file__).parent / "folders", train, ("*/heart", "mail"))
