@@ -60,7 +60,7 @@ def train(founder: Site, partner: Site, mail: Path) -> None:
 
 
 def remove_paths(disks: Path, paths: dict[str, str]) -> None:
-    """Delete the caches, make links to data relative, and replace the machine's `paths` in the files that only people read."""
+    """Delete caches, make links to data relative, and replace the machine's `paths` in files that only people read."""
     for folder in disks.glob("*/heart"):
         for name in CACHES:
             shutil.rmtree(folder / "me" / name, ignore_errors=True)
