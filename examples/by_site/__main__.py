@@ -17,7 +17,7 @@ from pathlib import Path
 from examples.by_site.hospital import learner
 from swarmp2p import simulate
 from swarmp2p.common.home import key_of
-from swarmp2p.reporting.member_names import names_file, with_names
+from swarmp2p.common.member_names import names_file, with_names
 from swarmp2p.testing.local_swarm import LocalSwarm, local_swarm
 
 HOSPITALS = ["Cleveland", "Hungary", "Switzerland", "VA Long Beach"]

@@ -8,7 +8,7 @@ import pytest
 
 from swarmp2p.control.chain.rpc import RpcClient
 from swarmp2p.control.devchain import run_validators
-from swarmp2p.project.node_settings import NodeSettings
+from swarmp2p.peer.hosting.node_settings import NodeSettings
 from swarmp2p.studies.documents import parse_document
 
 ARCHIVES = sorted((Path(__file__).parents[1] / "released/validators").glob("*.tar.xz"))

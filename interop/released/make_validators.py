@@ -11,7 +11,7 @@ from swarmp2p.common.home import key_of
 from swarmp2p.control.chain.rpc import RpcClient
 from swarmp2p.control.devchain import run_validators
 from swarmp2p.control.validator.program import PROTOCOL
-from swarmp2p.project.node_settings import NodeSettings
+from swarmp2p.peer.hosting.node_settings import NodeSettings
 from swarmp2p.studies.documents import ChainChoice, sign_document
 
 

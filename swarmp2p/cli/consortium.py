@@ -276,8 +276,8 @@ def accept_command(
     If you have already joined, run the command in your project folder without TICKET to review a proposed change to the
     training script.
     """
+    from swarmp2p.peer.hosting.invitation_ticket import InvitationTicket
     from swarmp2p.project import accept
-    from swarmp2p.project.invitation_ticket import InvitationTicket
     from swarmp2p.sandbox.dry_run import TrainingScriptRunner
 
     directory = folder or Path()
@@ -350,7 +350,7 @@ def _describe_next_step(project: ProjectDir, unconfined: bool) -> str:
 
 
 def _report_membership(terms: "Manifest", rpc: tuple[str, ...]) -> None:
-    from swarmp2p.project.invitation_ticket import address_set_fingerprint
+    from swarmp2p.peer.hosting.invitation_ticket import address_set_fingerprint
 
     for url in filter(url_contains_secret, () if RPC_ENV_VAR in os.environ else rpc):
         echo(
@@ -427,8 +427,8 @@ def issue_join_ticket(manifest: "Manifest", home: Path, name: str, days: float, 
     from swarmp2p.control.terms.document_store import BallotAndInvitationStore
     from swarmp2p.control.terms.invitation import Invitation
     from swarmp2p.dataplane.network.addresses import host_and_port
-    from swarmp2p.project.node_settings import NodeSettings
-    from swarmp2p.project.ticket_server import IssuedInvitationTicket, TicketStore, require_valid_member_name
+    from swarmp2p.peer.hosting.node_settings import NodeSettings
+    from swarmp2p.peer.hosting.ticket_server import IssuedInvitationTicket, TicketStore, require_valid_member_name
 
     folder = ProjectDir.require(
         click.get_current_context().params["manifest"].parent, "invite the partner by ADDRESS instead of with --ticket"

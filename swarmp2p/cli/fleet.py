@@ -74,10 +74,10 @@ def fleet_command(
     can stop it at any time, and run it again to resume. To add devices, run it with more names or a higher number, also
     while the node is running.
     """
+    from swarmp2p.peer.hosting.node_settings import load_peer_network_options
     from swarmp2p.peer.relay_access import raise_open_file_limit
     from swarmp2p.project.fleet import FleetNodeOptions, add_tickets_to_running_fleet, open_fleet
     from swarmp2p.project.fleet_tickets import TicketRequest
-    from swarmp2p.project.node_settings import load_peer_network_options
 
     folder, manifest, home = Path(), Path(MANIFEST_FILE), home.expanduser()
     request = TicketRequest([*names, *(f"device-{number + 1}" for number in range(devices or 0))], **ticket_options)

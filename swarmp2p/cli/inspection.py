@@ -73,11 +73,11 @@ def status_command(manifest: "Manifest", home: Path, as_json: bool, **wait_optio
 
     The --wait-* options, which are meant for scripts, first wait for a condition. The exit code is 1 if it is not met.
     """
+    from swarmp2p.common.member_names import names_file, read_names
     from swarmp2p.control.terms.signed_document import format_timestamp
     from swarmp2p.control.terms.summary import describe_privacy_budget, describe_update_visibility
     from swarmp2p.peer.member_versions import describe_version_differences
     from swarmp2p.peer.status import read_fresh_status
-    from swarmp2p.reporting.member_names import names_file, read_names
 
     if click.get_current_context().get_parameter_source("home") is ParameterSource.COMMANDLINE:
         check_optional_home_directory(home)
@@ -171,8 +171,8 @@ def _run_checks(
 ) -> None:
     from swarmp2p.control.terms.manifest_file import load_manifest
     from swarmp2p.control.validator.program import VALIDATOR_DIR
+    from swarmp2p.peer.hosting.node_settings import NodeSettings
     from swarmp2p.project.health_checks import CheckResult, run_health_checks
-    from swarmp2p.project.node_settings import NodeSettings
 
     if note := describe_missing_c_extensions():
         report(CheckResult("install", note))
@@ -339,8 +339,8 @@ def _create_empty_dashboard_state(
     manifest: Path, given: tuple[tuple[str, str], ...] = (), names: Path | None = None, alone: float | None = None
 ) -> "DashboardState":
     """Create an empty dashboard state from the manifest file and the values of `dashboard_display_options`."""
+    from swarmp2p.common.member_names import names_file, with_names
     from swarmp2p.control.terms.manifest_file import load_manifest
-    from swarmp2p.reporting.member_names import names_file, with_names
     from swarmp2p.reporting.state import DashboardState
 
     return DashboardState(load_manifest(manifest), with_names(names or names_file(manifest), dict(given)), alone=alone)
@@ -421,8 +421,8 @@ def dashboard_command(
     By default, only this machine can open the dashboard. If you set --listen to another address, anyone who can reach
     that address can view it. Prometheus metrics are served at /metrics.
     """
+    from swarmp2p.common.member_names import names_file
     from swarmp2p.common.tracebacks import unwrapped
-    from swarmp2p.reporting.member_names import names_file
     from swarmp2p.reporting.server import serve_dashboard
     from swarmp2p.reporting.state import (
         LOCAL_PEER_POLL_INTERVAL,

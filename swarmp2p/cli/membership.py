@@ -521,7 +521,7 @@ def invite_command(
     sign`. A founder's peer signs automatically if `sign_invitations` is enabled in the [local] section of its
     swarm.toml. Use --wait to collect these signatures in the file.
     """
-    from swarmp2p.reporting.member_names import names_file, with_names
+    from swarmp2p.common.member_names import names_file, with_names
 
     if consortium:
         from swarmp2p.cli.roster import invite_to_consortium

@@ -9,9 +9,9 @@ from typing import TYPE_CHECKING
 import trio
 
 from swarmp2p import timeouts
+from swarmp2p.common.member_names import names_file, read_names
 from swarmp2p.core.errors import ConfigError, InvitationRefused
 from swarmp2p.core.types import Address, Phase
-from swarmp2p.reporting.member_names import names_file, read_names
 
 if TYPE_CHECKING:
     from swarmp2p.peer import SwarmPeer

@@ -49,7 +49,7 @@ def _with_builtin_blockchain(command: CommandT, *, is_read_only: bool = False) -
     def wrapper(*args: Any, home: Path, **kwargs: Any) -> Any:
         with ExitStack() as stack:
             if (home / BUILTIN_BLOCKCHAIN_DIR).is_dir() and not (is_read_only and kwargs.get("offline")):
-                from swarmp2p.project.member_background_tasks import run_embedded_chain
+                from swarmp2p.peer.hosting.local_chain import run_embedded_chain
 
                 with suppress(PortInUse):
                     stack.enter_context(run_embedded_chain(home, timeout=0.0))
@@ -164,8 +164,8 @@ def observe_command(manifest: Path, home: Path, **overrides: Any) -> None:
     requests and their responses with other members.
     """
     from swarmp2p.peer import SwarmPeer
-    from swarmp2p.project.member_background_tasks import run_embedded_chain
-    from swarmp2p.project.node_settings import load_peer_network_options
+    from swarmp2p.peer.hosting.local_chain import run_embedded_chain
+    from swarmp2p.peer.hosting.node_settings import load_peer_network_options
 
     key_of(home)
     peer_options = load_peer_network_options(home) | {name: value for name, value in overrides.items() if value}
@@ -437,9 +437,9 @@ def _deliver_prediction_response(manifest: Path, home: Path, answer_cid: str, re
     """
     from swarmp2p.peer.chain_watcher import ChainWatcher
     from swarmp2p.peer.evaluation.statement_sync import EVALUATION_SYNC_POLL_INTERVAL, EvaluationResultsExchange
+    from swarmp2p.peer.hosting.node_settings import load_peer_network_options
     from swarmp2p.peer.options import PeerOptions
     from swarmp2p.peer.startup import open_peer_context
-    from swarmp2p.project.node_settings import load_peer_network_options
 
     async def deliver() -> None:
         opened = open_peer_context(manifest, PeerOptions(learner=None, home=home, **load_peer_network_options(home)))

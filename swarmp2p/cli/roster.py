@@ -16,7 +16,7 @@ from swarmp2p.common.tracebacks import unwrapped
 from swarmp2p.core.errors import SwarmError
 
 if TYPE_CHECKING:
-    from swarmp2p.project.invitation_ticket import InvitationTicket
+    from swarmp2p.peer.hosting.invitation_ticket import InvitationTicket
     from swarmp2p.project.review_approval import ApprovalPrompter
     from swarmp2p.studies.store import DocumentStore
 
@@ -49,7 +49,7 @@ def open_consortium(purpose: str | None, dashboard: bool, open_options: dict[str
 
 def invite_to_consortium(folder: Path, name: str) -> None:
     """Print a consortium ticket. This implements `swarmp2p invite --ticket NAME --consortium`."""
-    from swarmp2p.project.invitation_ticket import TICKET_VALIDITY_DAYS
+    from swarmp2p.peer.hosting.invitation_ticket import TICKET_VALIDITY_DAYS
     from swarmp2p.studies.roster_tickets import issue_consortium_ticket
     from swarmp2p.studies.site import Site
     from swarmp2p.studies.store import DocumentStore

@@ -15,11 +15,11 @@ from typing import TYPE_CHECKING, Any, Self, TextIO, cast
 
 import trio
 
+from swarmp2p.common.member_names import names_file, read_names
 from swarmp2p.common.terminal import escape_control_characters, print_lines
 from swarmp2p.core.errors import ConfigError, SwarmError
 from swarmp2p.peer import Status
 from swarmp2p.peer.status_text import ACTION_DESCRIPTIONS, format_duration
-from swarmp2p.reporting.member_names import names_file, read_names
 from swarmp2p.sandbox.untrusted_output import prefix_script_metric_names
 
 if TYPE_CHECKING:

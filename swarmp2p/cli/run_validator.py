@@ -12,15 +12,15 @@ from swarmp2p.common.ports import free_ports
 from swarmp2p.control.validator.program import require_program
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.dataplane.network.addresses import format_host_port
+from swarmp2p.dataplane.relay.loopback import LOOPBACK
+from swarmp2p.peer.hosting.node_settings import NodeSettings
 from swarmp2p.project.health_checks import CheckResult
-from swarmp2p.project.node_settings import NodeSettings
 from swarmp2p.studies.chain_choice import chain_of
 from swarmp2p.studies.chain_service import wait_for_first_swarms_chain
 from swarmp2p.studies.service import PortSettings, serve
 from swarmp2p.studies.site import Site
 from swarmp2p.studies.status import read_service_status
 from swarmp2p.studies.store import DocumentStore
-from swarmp2p.studies.tunnels import LOOPBACK
 
 
 async def train_behind_service(

@@ -15,6 +15,7 @@ from typing import Any, TypeVar
 import trio
 
 from swarmp2p.common.home import KEY_FILE, Home, generate_and_save_member_key
+from swarmp2p.common.member_names import names_file, with_names
 from swarmp2p.common.project_dir import (
     ACCEPTED_MEMBERSHIP_OFFER_FILE,
     COMPLIANCE_REVIEW_FILE,
@@ -53,12 +54,14 @@ from swarmp2p.control.terms.summary import review as describe_terms
 from swarmp2p.core.errors import ChainUnreachable, ConfigError, InvitationRefused, PeerUnreachable
 from swarmp2p.core.types import Address
 from swarmp2p.dataplane.relay.rpc_proxy import MEMBERS_ONLY_ERROR_TEXT
+from swarmp2p.peer.hosting.invitation_ticket import InvitationTicket, address_set_fingerprint
+from swarmp2p.peer.hosting.invitation_ticket_client import TicketClient
+from swarmp2p.peer.hosting.node_settings import DEFAULT_TEST_RESULT_SHARING_LEVEL, INVITATION_FILE, NodeSettings
+from swarmp2p.peer.hosting.offered_terms import CONTACT_INVITER_HINT
+from swarmp2p.peer.hosting.ticket_messages import FILE_DOWNLOAD_ROUTE, MembershipOffer
 from swarmp2p.project.event_log import record_command, record_event
-from swarmp2p.project.invitation_ticket import InvitationTicket, address_set_fingerprint
-from swarmp2p.project.invitation_ticket_client import TicketClient
 from swarmp2p.project.known_messages import find_known_phrases
-from swarmp2p.project.node_settings import DEFAULT_TEST_RESULT_SHARING_LEVEL, INVITATION_FILE, NodeSettings
-from swarmp2p.project.offered_terms import CONTACT_INVITER_HINT
+from swarmp2p.project.partner_ticket_server import SWARM_PURPOSE_FILE_STEM, find_swarm_purpose_file
 from swarmp2p.project.party_contacts import MEMBER_CONTACTS_FILE
 from swarmp2p.project.program_checks import can_check_before_approval, require_runnable_script
 from swarmp2p.project.program_versions import ScriptChangeSignatureTally, TrainingScriptStore
@@ -72,9 +75,6 @@ from swarmp2p.project.review_approval import (
 from swarmp2p.project.review_file import MEMBERSHIP_REVIEW_KIND, build_membership_review
 from swarmp2p.project.security_review_network import NetworkSettings, proxied_chain_access_warning
 from swarmp2p.project.security_review_privacy import describe_test_result_sharing
-from swarmp2p.project.ticket_messages import FILE_DOWNLOAD_ROUTE, MembershipOffer
-from swarmp2p.project.ticket_server import SWARM_PURPOSE_FILE_STEM, find_swarm_purpose_file
-from swarmp2p.reporting.member_names import names_file, with_names
 from swarmp2p.sandbox.dry_run import TrainingScriptRunner
 
 ResultT = TypeVar("ResultT")

@@ -22,11 +22,11 @@ from swarmp2p.control.terms.invitation import Invitation
 from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.control.terms.manifest_file import load_manifest, render
 from swarmp2p.core.errors import ConfigError, PeerUnreachable
-from swarmp2p.project.invitation_ticket import InvitationTicket
-from swarmp2p.project.invitation_ticket_client import TicketClient
-from swarmp2p.project.node_settings import INVITATION_FILE
-from swarmp2p.project.offered_terms import CONTACT_INVITER_HINT, OFFERED_TERMS_NAME, OfferedTermsParser
-from swarmp2p.project.ticket_messages import MembershipOffer
+from swarmp2p.peer.hosting.invitation_ticket import InvitationTicket
+from swarmp2p.peer.hosting.invitation_ticket_client import TicketClient
+from swarmp2p.peer.hosting.node_settings import INVITATION_FILE
+from swarmp2p.peer.hosting.offered_terms import CONTACT_INVITER_HINT, OFFERED_TERMS_NAME, OfferedTermsParser
+from swarmp2p.peer.hosting.ticket_messages import MembershipOffer
 
 DEVICE_STATE_FILE = "device.json"
 """A file in a device's home directory, whose key `ticket` holds the SHA-256 digest of the secret that the device used."""

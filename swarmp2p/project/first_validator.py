@@ -2,7 +2,6 @@
 
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
-from dataclasses import replace
 
 import trio
 
@@ -17,7 +16,8 @@ from swarmp2p.control.validator.diagnosis import find_problems
 from swarmp2p.control.validator.node import POLL_INTERVAL, ValidatorNode
 from swarmp2p.control.validator.program import MIN_VALIDATORS, Genesis, require_program
 from swarmp2p.core.errors import ChainUnreachable, ConfigError
-from swarmp2p.project.node_settings import (
+from swarmp2p.peer.hosting.local_chain import begin_validator_chain
+from swarmp2p.peer.hosting.node_settings import (
     NODE_SETTINGS_FILE,
     NodeSettings,
 )
@@ -50,10 +50,7 @@ def choose_validators(
             f"All {sites} sites will validate. For the swarm to survive the loss of this site, at least one partner must "
             f"accept connections from the others, for example with `swarmp2p accept --listen 0.0.0.0:4001`."
         )
-    genesis = settings.genesis
-    if not genesis or was_restored(Genesis.parse(genesis).directory(home.path)):
-        genesis = str(Genesis.create(home.path, home.key.address))
-    return replace(settings.with_genesis(genesis), chain_port=0)
+    return begin_validator_chain(home, settings)
 
 
 @asynccontextmanager

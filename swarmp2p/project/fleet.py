@@ -16,6 +16,7 @@ from multiformats import CID
 from swarmp2p.common.files import read_toml, write_atomically
 from swarmp2p.common.home import KEY_FILE, Home, generate_and_save_member_key, key_of
 from swarmp2p.common.identity import Key
+from swarmp2p.common.member_names import names_file, with_names
 from swarmp2p.common.ports import free_ports
 from swarmp2p.common.project_dir import (
     BEST_MODEL_FILE,
@@ -33,13 +34,12 @@ from swarmp2p.core.types import Phase
 from swarmp2p.peer import Round, SwarmPeer
 from swarmp2p.peer.chain_watcher import retry_until_chain_reachable
 from swarmp2p.peer.context import Context
+from swarmp2p.peer.hosting.local_chain import run_embedded_chain
+from swarmp2p.peer.hosting.node_settings import INVITATION_FILE, NODE_SETTINGS_FILE, NodeSettings
+from swarmp2p.peer.hosting.ticket_server import TicketServer
 from swarmp2p.project.fleet_tickets import FleetTickets, TicketRequest
-from swarmp2p.project.member_background_tasks import run_embedded_chain
-from swarmp2p.project.node_settings import INVITATION_FILE, NODE_SETTINGS_FILE, NodeSettings
 from swarmp2p.project.open import DEFAULT_LISTEN_ADDRESSES, EMBEDDED_CHAIN_WARNING
 from swarmp2p.project.proposal_download import MAX_MEMBERSHIP_DAYS
-from swarmp2p.project.ticket_server import TicketServer
-from swarmp2p.reporting.member_names import names_file, with_names
 
 _log = logging.getLogger(__name__)
 
@@ -217,9 +217,7 @@ class FleetNodeServices:
         """Start answering tickets, and write their files. Call this as soon as the peer is open."""
         ctx = peer.context
         assert ctx.tls is not None
-        server = TicketServer(
-            ProjectDir(self._folder), self._home, ctx.key, self._terms, self._report, for_devices=True
-        )
+        server = TicketServer(self._folder / MANIFEST_FILE, self._home, ctx.key, self._terms, self._report)
         server.set_founded(self._terms, ctx.contract, ctx.clock)
         server.attach(ctx.tls.relay)
         server.mark_joined(member.owner for member in ctx.view.members)

@@ -12,9 +12,9 @@ from swarmp2p.common.urls import is_loopback_url
 from swarmp2p.control.terms.summary import join_with_and
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.dataplane.network.addresses import format_host_port, host_and_port
-from swarmp2p.project.invitation_ticket import TICKET_VALIDITY_DAYS, current_unix_day
-from swarmp2p.project.node_settings import NodeSettings
-from swarmp2p.project.ticket_server import IssuedInvitationTicket, TicketStore, require_valid_member_name
+from swarmp2p.peer.hosting.invitation_ticket import TICKET_VALIDITY_DAYS, current_unix_day
+from swarmp2p.peer.hosting.node_settings import NodeSettings
+from swarmp2p.peer.hosting.ticket_server import IssuedInvitationTicket, TicketStore, require_valid_member_name
 
 TICKET_FILES_DIR = "tickets"
 """The directory next to `swarm.toml` that holds the file `NAME.ticket` for each device that has not joined yet."""

@@ -7,23 +7,20 @@ if this member hosts it.
 import itertools
 import logging
 import os
-import time
-from collections.abc import Callable, Iterable, Iterator, Mapping
-from contextlib import ExitStack, contextmanager, suppress
+from collections.abc import Callable, Iterable, Mapping
+from contextlib import ExitStack, suppress
 from dataclasses import replace
-from pathlib import Path
 from typing import Any
 
 import trio
 from multiformats import CID
 
 from swarmp2p.common.home import CONTENT_STORE_FOLDER, INVITATIONS_AND_BALLOTS_FOLDER, Home
-from swarmp2p.common.ports import require_free_ports
+from swarmp2p.common.member_names import names_file, read_names
 from swarmp2p.common.project_dir import (
     BASELINE_METRICS_FILE,
     BASELINE_MODEL_FILE,
     BEST_MODEL_FILE,
-    BUILTIN_BLOCKCHAIN_DIR,
     INITIAL_MODEL_FILE,
     MANIFEST_FILE,
     DashboardStatusMessageWriter,
@@ -33,19 +30,21 @@ from swarmp2p.common.project_dir import (
     read_saved_command_state,
 )
 from swarmp2p.common.study_run import StudyRunSettings
-from swarmp2p.control.devchain.embedded.process import chain_process
 from swarmp2p.control.terms.document_store import BallotAndInvitationStore, ballot_or_invitation_id
 from swarmp2p.control.terms.invitation import Invitation
 from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.control.terms.program_bundle import TrainingScriptBundle, TrainingScriptChangeProposal
 from swarmp2p.control.terms.summary import join_with_and
-from swarmp2p.core.errors import PortInUse, SwarmError
+from swarmp2p.core.errors import SwarmError
 from swarmp2p.core.types import Address, Phase
 from swarmp2p.peer import Round, SwarmPeer
 from swarmp2p.peer.context import Context
+from swarmp2p.peer.hosting.local_chain import run_embedded_chain
+from swarmp2p.peer.hosting.node_settings import NodeSettings, load_peer_network_options
+from swarmp2p.peer.hosting.ticket_server import TicketServer
 from swarmp2p.project.health_checks import check_disk_space
 from swarmp2p.project.member_name_sync import MemberNameExchangeService
-from swarmp2p.project.node_settings import NodeSettings, load_peer_network_options
+from swarmp2p.project.partner_ticket_server import PartnerTicketServer
 from swarmp2p.project.program_kinds import kind_in, kind_of
 from swarmp2p.project.program_versions import (
     ScriptChangeSignatureTally,
@@ -56,9 +55,7 @@ from swarmp2p.project.review_file import warn_of_unapproved_ports_and_paths
 from swarmp2p.project.round_gate import RoundGate
 from swarmp2p.project.script_change_log import TrainingScriptChangeLog
 from swarmp2p.project.security_review_network import NetworkSettings
-from swarmp2p.project.ticket_server import TicketServer
 from swarmp2p.reporting.local_metrics import read_local_metrics, save_local_metrics
-from swarmp2p.reporting.member_names import names_file, read_names
 from swarmp2p.sandbox.dry_run import SCRATCH_DIR, TrainingScriptRunner
 from swarmp2p.sandbox.proxy_learner import ScriptStarter, TrainingScriptProxyLearner
 from swarmp2p.sandbox.proxy_learner import round_to_two_significant_digits as round_to_two_significant_digits
@@ -68,46 +65,10 @@ _log = logging.getLogger(__name__)
 
 SCRIPT_CHANGE_POLL_INTERVAL = 2.0
 """Seconds between polls for training script changes. Each poll goes to a different member."""
-CHAIN_PORT_RELEASE_TIMEOUT = 5.0
-"""Seconds to wait for the embedded chain of a killed node to exit and release its port."""
 _UNSANDBOXED_SCRIPT_WARNING = (
     "The training script is running without a sandbox, so it can read your private key and files and access the network.",
     "Install bubblewrap, then run `swarmp2p run` without `--no-sandbox`.",
 )
-
-
-@contextmanager
-def run_embedded_chain(home: Path, timeout: float = CHAIN_PORT_RELEASE_TIMEOUT) -> Iterator[bool]:
-    """Run the local blockchain that this member hosts for the swarm (the embedded chain), if there is one, for the
-    duration of a `with` block.
-
-    Args:
-        home: The directory with the member's key and state.
-        timeout: Seconds to wait for the chain's port to become free.
-
-    Yields:
-        Whether the member hosts an embedded chain.
-
-    Raises:
-        PortInUse: If the port is still in use after `timeout`.
-    """
-    port, deadline = NodeSettings.load(home).chain_port, time.monotonic() + timeout
-    if not port:
-        yield False
-        return
-    while True:
-        try:
-            require_free_ports([port], "127.0.0.1")
-            break
-        except PortInUse:
-            if time.monotonic() >= deadline:
-                raise PortInUse(
-                    f"Cannot start the swarm's embedded blockchain: port {port} is already in use.",
-                    "Stop the process that is using the port.",
-                ) from None
-            time.sleep(0.1)
-    with chain_process(home / BUILTIN_BLOCKCHAIN_DIR, port):
-        yield True
 
 
 class MemberNodeServices:
@@ -260,7 +221,7 @@ class MemberNodeServices:
         """Start serving invited sites that present an invitation ticket, and exchanging proposed training script
         changes with other members.
         """
-        ticket_server = TicketServer(self._folder, self._home, ctx.key, self._manifest, self._report)
+        ticket_server = PartnerTicketServer(self._folder, self._home, ctx.key, self._manifest, self._report)
         ticket_server.set_founded(self._manifest, ctx.contract, ctx.clock)
         if ctx.tls is not None:
             ticket_server.attach(ctx.tls.relay)

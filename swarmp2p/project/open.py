@@ -14,6 +14,7 @@ import trio
 from multiaddr import Multiaddr
 
 from swarmp2p.common.home import Home
+from swarmp2p.common.member_names import names_file, with_names
 from swarmp2p.common.ports import free_ports
 from swarmp2p.common.project_dir import (
     COMPLIANCE_REVIEW_FILE,
@@ -42,15 +43,26 @@ from swarmp2p.dataplane.network.addresses import format_host_port, host_and_port
 from swarmp2p.dataplane.network.host import open_host
 from swarmp2p.dataplane.relay.server import ConnectionAndRpcRelay
 from swarmp2p.peer.chain_watcher import retry_until_chain_reachable
-from swarmp2p.peer.relay_access import enable_rpc_proxy
-from swarmp2p.peer.transfers import open_tls_connection_manager
-from swarmp2p.project.first_validator import choose_validators, run_first_validator
-from swarmp2p.project.invitation_ticket import InvitationTicket, address_set_fingerprint
-from swarmp2p.project.member_background_tasks import run_embedded_chain
-from swarmp2p.project.node_settings import (
+from swarmp2p.peer.hosting.invitation_ticket import InvitationTicket, address_set_fingerprint
+from swarmp2p.peer.hosting.local_chain import run_embedded_chain
+from swarmp2p.peer.hosting.node_settings import (
     DEFAULT_TEST_RESULT_SHARING_LEVEL,
     INVITATION_FILE,
     NodeSettings,
+)
+from swarmp2p.peer.hosting.ticket_server import (
+    IssuedInvitationTicket,
+    TicketStore,
+    require_valid_member_name,
+)
+from swarmp2p.peer.relay_access import enable_rpc_proxy
+from swarmp2p.peer.transfers import open_tls_connection_manager
+from swarmp2p.project.first_validator import choose_validators, run_first_validator
+from swarmp2p.project.partner_ticket_server import (
+    MAX_SWARM_PURPOSE_FILE_BYTES,
+    SWARM_PURPOSE_FILE_STEM,
+    PartnerTicketServer,
+    find_swarm_purpose_file,
 )
 from swarmp2p.project.party_contacts import MEMBER_CONTACTS_FILE, MemberContactDetails, read_member_contacts
 from swarmp2p.project.program_checks import require_runnable_script
@@ -62,16 +74,6 @@ from swarmp2p.project.review_file import (
 )
 from swarmp2p.project.security_review_network import NetworkSettings
 from swarmp2p.project.security_review_validators import offer_validators
-from swarmp2p.project.ticket_server import (
-    MAX_SWARM_PURPOSE_FILE_BYTES,
-    SWARM_PURPOSE_FILE_STEM,
-    IssuedInvitationTicket,
-    TicketServer,
-    TicketStore,
-    find_swarm_purpose_file,
-    require_valid_member_name,
-)
-from swarmp2p.reporting.member_names import names_file, with_names
 from swarmp2p.sandbox.dry_run import (
     TrainingScriptRunner,
     load_project_draft_manifest,
@@ -331,7 +333,7 @@ class _SwarmFoundingSession:
         self._folder, self._home, self._settings, self._terms = runner.folder, home, settings, terms
         self._notices, self._report = notices, report
         self._tickets = TicketStore(home.path)
-        self._ticket_server = TicketServer(runner.folder, home.path, home.key, terms, report, settings.partners)
+        self._ticket_server = PartnerTicketServer(runner.folder, home.path, home.key, terms, report, settings.partners)
         self._endpoints: list[tuple[str, int]] = []
 
     async def run(self) -> None:

@@ -14,6 +14,7 @@ import trio
 from swarmp2p import timeouts
 from swarmp2p.common.home import Home
 from swarmp2p.common.identity import Key
+from swarmp2p.common.member_names import names_file, read_names
 from swarmp2p.common.project_dir import (
     COMPLIANCE_REVIEW_FILE,
     INITIAL_MODEL_FILE,
@@ -44,7 +45,6 @@ from swarmp2p.project.program_versions import (
 )
 from swarmp2p.project.review_approval import ApprovalPrompter, ReviewDocument, ReviewDocumentHistory
 from swarmp2p.project.review_file import SCRIPT_CHANGE_REVIEW_KIND, build_script_change_review
-from swarmp2p.reporting.member_names import names_file, read_names
 from swarmp2p.sandbox.dry_run import TrainingScriptRunner
 
 SCRIPT_PROPOSAL_ARRIVAL_TIMEOUT = 20.0

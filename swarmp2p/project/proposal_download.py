@@ -12,6 +12,7 @@ import trio
 
 from swarmp2p.common.files import open_atomic_write
 from swarmp2p.common.identity import parse_address
+from swarmp2p.common.member_names import MAX_NAME_LENGTH
 from swarmp2p.common.project_dir import (
     COMPLIANCE_REVIEW_ARCHIVE_DIR,
     DRAFT_MANIFEST_FILE,
@@ -38,14 +39,13 @@ from swarmp2p.control.terms.program_bundle import (
 from swarmp2p.control.validator.program import Genesis, require_program
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.core.types import Address
-from swarmp2p.project.invitation_ticket import InvitationTicket
-from swarmp2p.project.offered_terms import CONTACT_INVITER_HINT, OFFERED_TERMS_NAME, OfferedTermsParser
+from swarmp2p.peer.hosting.invitation_ticket import InvitationTicket
+from swarmp2p.peer.hosting.offered_terms import CONTACT_INVITER_HINT, OFFERED_TERMS_NAME, OfferedTermsParser
+from swarmp2p.peer.hosting.ticket_messages import MembershipOffer
+from swarmp2p.project.partner_ticket_server import MAX_SWARM_PURPOSE_FILE_BYTES, SWARM_PURPOSE_FILE_STEM, file_digest
 from swarmp2p.project.party_contacts import MAX_MEMBER_CONTACTS_FILE_BYTES, MEMBER_CONTACTS_FILE
 from swarmp2p.project.program_versions import TrainingScriptStore, back_up_edited_training_script
 from swarmp2p.project.review_file import MembershipConditions
-from swarmp2p.project.ticket_messages import MembershipOffer
-from swarmp2p.project.ticket_server import MAX_SWARM_PURPOSE_FILE_BYTES, SWARM_PURPOSE_FILE_STEM, file_digest
-from swarmp2p.reporting.member_names import MAX_NAME_LENGTH
 from swarmp2p.sandbox.dry_run import placeholder_founder_address, strip_derived_manifest_fields
 
 INITIAL_MODEL_FILE_KEY = "model"

@@ -12,8 +12,8 @@ from swarmp2p.common.urls import extract_host_port_string, is_loopback_url, reda
 from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.control.validator.program import Genesis
 from swarmp2p.core.types import Address
+from swarmp2p.peer.hosting.node_settings import NodeSettings
 from swarmp2p.project.markdown import code_span, format_table, join_paragraphs
-from swarmp2p.project.node_settings import NodeSettings
 from swarmp2p.project.security_review_validators import describe_validators
 
 LOOPBACK_ONLY = "This machine only"

@@ -5,11 +5,11 @@ from pathlib import Path
 from typing import Any
 
 from swarmp2p.common.home import key_of
+from swarmp2p.common.member_names import names_file, read_names
 from swarmp2p.common.project_dir import MANIFEST_FILE, RESULTS_DIR
 from swarmp2p.common.statistics_program import SITE_WARNINGS_FILE
 from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.core.errors import ConfigError
-from swarmp2p.reporting.member_names import names_file, read_names
 from swarmp2p.sandbox.dry_run import TrainingScriptRunner
 from swarmp2p.sandbox.untrusted_output import prefixed_script_output_lines
 

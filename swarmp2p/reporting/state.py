@@ -11,6 +11,7 @@ from typing import Any
 import trio
 
 from swarmp2p.common.identity import Key
+from swarmp2p.common.member_names import read_names
 from swarmp2p.common.project_dir import (
     BASELINE_METRICS_FILE,
     StatusMessageWithHints,
@@ -33,7 +34,6 @@ from swarmp2p.peer.evaluation.signed_results import EvaluationStatementStore, St
 from swarmp2p.peer.status import read_status
 from swarmp2p.reporting.history import SwarmHistory
 from swarmp2p.reporting.local_metrics import read_local_metrics
-from swarmp2p.reporting.member_names import read_names
 
 
 @dataclass

@@ -6,23 +6,21 @@ import trio
 
 from swarmp2p.control.chain.rpc import RpcClient
 from swarmp2p.control.terms.summary import join_with_and
-from swarmp2p.control.validator.diagnosis import describe_chain, find_problems
+from swarmp2p.control.validator.diagnosis import NOTICE_DELAY, ProblemMonitor, describe_chain
 from swarmp2p.control.validator.membership import update_membership
 from swarmp2p.control.validator.messages import NodeStatus
 from swarmp2p.control.validator.node import POLL_INTERVAL, ValidatorNode
 from swarmp2p.control.validator.program import MIN_VALIDATORS, Genesis
 from swarmp2p.core.errors import ChainUnreachable, ConfigError
-from swarmp2p.project.node_settings import NodeSettings
+from swarmp2p.peer.hosting.node_settings import NodeSettings
 from swarmp2p.project.security_review_validators import offer_validators
 from swarmp2p.studies.chain_choice import chain_of, offered_chain
-from swarmp2p.studies.chain_routes import ChainRoutes, find_indispensable_site
+from swarmp2p.studies.chain_routes import ChainRoutes
 from swarmp2p.studies.context import ServiceContext
 from swarmp2p.studies.documents import ChainChoice, SiteId, site_id
 from swarmp2p.studies.status import ValidatorStatus, read_service_status
 from swarmp2p.studies.store import DocumentStore
 
-NOTICE_DELAY = 10.0
-"""Seconds for which a wait must last before it is reported, because every start and every vote involves one."""
 HANDOVER_TIMEOUT = 60.0
 
 
@@ -62,15 +60,12 @@ async def run_chosen_chain(ctx: ServiceContext) -> None:
 
 
 async def _report_state(ctx: ServiceContext, node: ValidatorNode, routes: ChainRoutes) -> None:
-    summary, shown, since = "", dict[str, str](), dict[str, float]()
+    monitor = ProblemMonitor(node, routes)
+    summary, shown = "", dict[str, str]()
     try:
         while True:
             names = ctx.store.names()
-            problems = find_problems(node, names) | _find_route_problems(node, routes, names)
-            since = {subject: since.get(subject, trio.current_time()) for subject in problems}
-            for subject in problems.keys() & {"quorum", "strangers"}:
-                if trio.current_time() < since[subject] + NOTICE_DELAY:
-                    del problems[subject]
+            problems = monitor.find_lasting_problems(names)
             for subject in shown.keys() | problems.keys():
                 ctx.set_notice(f"validator {subject}", problems.get(subject))
             if node.status and node.is_ready and summary != (summary := describe_chain(node.status, names)):
@@ -84,23 +79,6 @@ async def _report_state(ctx: ServiceContext, node: ValidatorNode, routes: ChainR
             ctx.set_notice(f"validator {subject}", None)
 
 
-def _find_route_problems(node: ValidatorNode, routes: ChainRoutes, names: dict[SiteId, str]) -> dict[str, str]:
-    validators = node.sites.intersection(node.status.validators if node.status else ())
-    running = validators & {node.account, *(site for site, peer in node.peers.items() if peer.is_answering)}
-    if len(validators) < MIN_VALIDATORS or not (found := find_indispensable_site(running, routes.dials)):
-        return {}
-    relay, first, second = (names[site] for site in found)
-    return {
-        "routes": f"Training would not survive the loss of {relay}, because {first} and {second} reach each other only "
-        f"through that site. Open the port of a second site in its firewall, or pass --announce there."
-    }
-
-
-def _is_sound(status: NodeStatus, roster: set[SiteId]) -> bool:
-    """While it validated alone, the founder could have advanced the time, or added accounts that later outvote all."""
-    return {site.account for site in status.sites} <= roster and not status.is_ahead_of_clock
-
-
 async def wait_for_nodes(ctx: ServiceContext, subject: str, sites: Collection[SiteId]) -> str:
     """Wait until this site's node is ready, and all of `sites` or enough validators run theirs. Return the node's URL.
 
@@ -109,7 +87,7 @@ async def wait_for_nodes(ctx: ServiceContext, subject: str, sites: Collection[Si
     notice_at = trio.current_time() + NOTICE_DELAY
     while True:
         node, missing, names = ctx.validator, {ctx.me}, ctx.store.names()
-        if node and node.status and node.is_ready and _is_sound(node.status, node.sites):
+        if node and node.status and node.is_ready and node.status.is_sound(node.sites):
             missing = node.sites.intersection(sites) - node.status.keys.keys()
             if not missing or len(node.status.validators) >= MIN_VALIDATORS:
                 ctx.set_notice(subject, None)

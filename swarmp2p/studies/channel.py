@@ -1,8 +1,6 @@
 """Length-prefixed messages on an authenticated TLS connection between two sites' services."""
 
 import json
-from collections.abc import Callable
-from contextlib import suppress
 from typing import Any
 
 import trio
@@ -15,9 +13,6 @@ from swarmp2p.studies.documents import SiteId
 
 MAX_REQUEST_BYTES = 1 << 14
 _LENGTH_BYTES = 4
-
-CONNECTION_ERRORS = (OSError, trio.BrokenResourceError, trio.ClosedResourceError, trio.TooSlowError)
-"""The exceptions with which a connection can fail."""
 
 
 class Channel:
@@ -77,19 +72,3 @@ class Channel:
     async def __aexit__(self, *_: object) -> None:
         if self._secure is not None:
             await trio.aclose_forcefully(self.stream)
-
-
-async def copy_both_ways(
-    first: trio.abc.Stream, second: trio.abc.Stream, is_allowed: Callable[[], bool] = lambda: True
-) -> None:
-    """Forward bytes between two streams until either of them ends, or a block of bytes is no longer allowed."""
-
-    async def copy(source: trio.abc.Stream, sink: trio.abc.Stream) -> None:
-        with suppress(*CONNECTION_ERRORS):
-            while (data := await source.receive_some()) and is_allowed():
-                await sink.send_all(data)
-        nursery.cancel_scope.cancel()
-
-    async with trio.open_nursery() as nursery:
-        nursery.start_soon(copy, first, second)
-        nursery.start_soon(copy, second, first)

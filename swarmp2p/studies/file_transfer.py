@@ -11,9 +11,10 @@ import trio
 from swarmp2p import timeouts
 from swarmp2p.common.files import open_atomic_write
 from swarmp2p.core.errors import ContentUnavailable, MessageRefused, PeerUnreachable, QuotaExceeded
+from swarmp2p.dataplane.relay.loopback import CONNECTION_ERRORS
 from swarmp2p.peer.evaluation.signed_results import EvaluationStatementStore, ResultsTable
 from swarmp2p.studies.attempt_manifest import deployed_manifest
-from swarmp2p.studies.channel import CONNECTION_ERRORS, Channel
+from swarmp2p.studies.channel import Channel
 from swarmp2p.studies.documents import SiteId, Study
 from swarmp2p.studies.gate import objection_to_sending
 from swarmp2p.studies.network import SiteNetwork

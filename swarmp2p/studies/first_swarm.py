@@ -12,11 +12,11 @@ from swarmp2p.common.ports import free_ports
 from swarmp2p.common.project_dir import BEST_MODEL_FILE, ProjectDir
 from swarmp2p.control.audit.record import load_record, record_path
 from swarmp2p.core.errors import SwarmError
+from swarmp2p.dataplane.relay.loopback import LOOPBACK
 from swarmp2p.studies.chain_service import wait_for_first_swarms_chain
 from swarmp2p.studies.context import ServiceContext
 from swarmp2p.studies.processes import SHUTDOWN_TIMEOUT, last_error_line, run_command, wait_until_unlocked
 from swarmp2p.studies.run_folder import NODE_LOG_FILE
-from swarmp2p.studies.tunnels import LOOPBACK
 
 RESTART_DELAY = 5.0
 _POLL_INTERVAL = 2.0

@@ -13,8 +13,8 @@ from swarmp2p.control.terms.invitation import new_invitation
 from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.control.terms.manifest_file import render
 from swarmp2p.core.errors import ConfigError, MessageRefused, QuotaExceeded, WrongChain
+from swarmp2p.peer.hosting.node_settings import INVITATION_FILE, NodeSettings
 from swarmp2p.project.health_checks import check_disk_space
-from swarmp2p.project.node_settings import INVITATION_FILE, NodeSettings
 from swarmp2p.studies.attempt_manifest import deployed_manifest, draft_for_attempt
 from swarmp2p.studies.context import ServiceContext
 from swarmp2p.studies.documents import (

@@ -6,8 +6,8 @@ from pathlib import Path
 from typing import Self
 
 from swarmp2p.common.project_dir import save_command_state
-from swarmp2p.project.invitation_ticket import InvitationTicket
-from swarmp2p.project.issued_tickets import TICKETS_DIR, IssuedTicket, read_issued_tickets
+from swarmp2p.peer.hosting.invitation_ticket import InvitationTicket
+from swarmp2p.peer.hosting.issued_tickets import TICKETS_DIR, IssuedTicket, read_issued_tickets
 from swarmp2p.studies.documents import SiteId
 from swarmp2p.studies.site import Site
 

@@ -14,7 +14,8 @@ from swarmp2p import timeouts
 from swarmp2p.common.retries import Backoff
 from swarmp2p.common.terminal import escape_to_single_line
 from swarmp2p.core.errors import MessageRefused, PeerUnreachable, QuotaExceeded, SwarmError
-from swarmp2p.studies.channel import CONNECTION_ERRORS, Channel
+from swarmp2p.dataplane.relay.loopback import CONNECTION_ERRORS
+from swarmp2p.studies.channel import Channel
 from swarmp2p.studies.documents import MAX_SITES, MAX_STUDY_BYTES, HexDigest, RunIndex, SiteId, StrictModel
 from swarmp2p.studies.network import SiteNetwork
 from swarmp2p.studies.store import DocumentStore

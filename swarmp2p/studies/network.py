@@ -33,10 +33,11 @@ from swarmp2p.dataplane.content.exchange.tls_client import dial
 from swarmp2p.dataplane.network.addresses import host_and_port, parse_dial_address
 from swarmp2p.dataplane.network.peer_ids import account_from_certificate, create_member_tls_certificate
 from swarmp2p.dataplane.network.tcp import TLS_FIRST_BYTE, enable_keepalive
+from swarmp2p.dataplane.relay.loopback import CONNECTION_ERRORS, copy_both_ways
 from swarmp2p.dataplane.relay.routes import proxy_url_for, send_connect_request, start_tls
 from swarmp2p.dataplane.relay.server import ConnectionAndRpcRelay
 from swarmp2p.peer.relay_access import compute_relay_limits_for_bandwidth
-from swarmp2p.studies.channel import CONNECTION_ERRORS, Channel, copy_both_ways
+from swarmp2p.studies.channel import Channel
 from swarmp2p.studies.documents import SiteAddress, SiteId, address_of, site_id
 from swarmp2p.studies.store import DocumentStore
 

@@ -23,6 +23,7 @@ from swarmp2p.core.errors import (
     QuotaExceeded,
     SwarmError,
 )
+from swarmp2p.dataplane.relay.loopback import LOOPBACK, serve_on_loopback
 from swarmp2p.studies.attempt_manifest import deployed_manifest
 from swarmp2p.studies.context import ServiceContext
 from swarmp2p.studies.documents import MAX_REASON_LENGTH, Abort, Closure, Completion, Failure
@@ -37,7 +38,7 @@ from swarmp2p.studies.processes import (
 )
 from swarmp2p.studies.run_folder import NODE_LOG_FILE, RunFolder, configure_project
 from swarmp2p.studies.state import Attempt, RunState
-from swarmp2p.studies.tunnels import LOOPBACK, forward_to_loopback, peer_address, serve_on_loopback
+from swarmp2p.studies.tunnels import forward_to_loopback, peer_address
 from swarmp2p.studies.validator_node import wait_for_validator
 
 RETRY_DELAY = 2.0

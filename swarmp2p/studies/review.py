@@ -9,10 +9,10 @@ from swarmp2p.common.study_run import max_repeated_rounds
 from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.control.terms.program_bundle import TrainingScriptBundle
 from swarmp2p.control.terms.script_source_display import reject_deceptive_source_files, render_source_lines_for_review
+from swarmp2p.peer.hosting.node_settings import NodeSettings
 from swarmp2p.peer.options import resolve_evaluation_disclosure
 from swarmp2p.project import program_kinds
 from swarmp2p.project.markdown import code_block, code_span, escape_plain_text, format_table, join_paragraphs
-from swarmp2p.project.node_settings import NodeSettings
 from swarmp2p.project.review_approval import ReviewDocument
 from swarmp2p.project.review_file import approval_section, join_lines, render_document, source_code_appendix
 from swarmp2p.project.review_summary import summary_section

@@ -10,7 +10,7 @@ from swarmp2p.common.terminal import escape_to_single_line
 from swarmp2p.control.terms.manifest import SECONDS_PER_DAY
 from swarmp2p.control.terms.summary import join_with_and
 from swarmp2p.core.errors import ConfigError
-from swarmp2p.project.invitation_ticket import address_set_fingerprint
+from swarmp2p.peer.hosting.invitation_ticket import address_set_fingerprint
 from swarmp2p.studies.documents import MAX_ROSTER_LIFETIME, MAX_SITES, Roster, RosterChange, SiteId, address_of
 from swarmp2p.studies.issued_tickets import IssuedConsortiumTicket
 from swarmp2p.studies.review import format_time

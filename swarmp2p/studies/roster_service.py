@@ -15,7 +15,7 @@ from swarmp2p.control.terms.manifest import SECONDS_PER_DAY, Manifest
 from swarmp2p.control.terms.summary import join_with_and
 from swarmp2p.core.contract_events import Acquitted, Enrolled, Expelled, SwarmContractEvent
 from swarmp2p.core.errors import SwarmError
-from swarmp2p.project.invitation_ticket import address_set_fingerprint
+from swarmp2p.peer.hosting.invitation_ticket import address_set_fingerprint
 from swarmp2p.studies.channel import Channel
 from swarmp2p.studies.context import ServiceContext
 from swarmp2p.studies.documents import SiteAddress, SiteId, address_of, site_id

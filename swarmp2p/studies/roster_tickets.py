@@ -12,6 +12,7 @@ from pydantic import ValidationError
 from swarmp2p import timeouts
 from swarmp2p.common.home import KEY_FILE, generate_and_save_member_key, key_of
 from swarmp2p.common.identity import Key
+from swarmp2p.common.member_names import names_file, with_names
 from swarmp2p.common.project_dir import (
     DATA_DIR,
     MANIFEST_FILE,
@@ -24,15 +25,15 @@ from swarmp2p.control.terms.founder_agreement import require_all_founders_signed
 from swarmp2p.control.terms.manifest_file import parse_manifest, render
 from swarmp2p.core.config import Knobs
 from swarmp2p.core.errors import ConfigError, MessageRefused, PeerUnreachable
-from swarmp2p.project.invitation_ticket import (
+from swarmp2p.dataplane.relay.loopback import CONNECTION_ERRORS
+from swarmp2p.peer.hosting.invitation_ticket import (
     InvitationTicket,
     ticket_possession_hmac,
 )
-from swarmp2p.project.issued_tickets import find_presented_ticket
-from swarmp2p.project.node_settings import NodeSettings
-from swarmp2p.project.ticket_server import require_valid_member_name
-from swarmp2p.reporting.member_names import names_file, with_names
-from swarmp2p.studies.channel import CONNECTION_ERRORS, Channel
+from swarmp2p.peer.hosting.issued_tickets import find_presented_ticket
+from swarmp2p.peer.hosting.node_settings import NodeSettings
+from swarmp2p.peer.hosting.ticket_server import require_valid_member_name
+from swarmp2p.studies.channel import Channel
 from swarmp2p.studies.documents import Roster, RosterChange, SiteAddress, SiteId, StrictModel, address_of, site_id
 from swarmp2p.studies.issued_tickets import IssuedConsortiumTicket
 from swarmp2p.studies.network import REQUEST_TIMEOUT, SiteDialer

@@ -7,6 +7,7 @@ from pathlib import Path
 
 from swarmp2p.common.files import copy_and_fsync, fsync_directory, fsync_file
 from swarmp2p.common.home import CONTENT_STORE_FOLDER, LOCAL_MODEL_FILE, RECORD_FOLDER, generate_and_save_member_key
+from swarmp2p.common.member_names import names_file, with_names
 from swarmp2p.common.project_dir import (
     BEST_MODEL_FILE,
     BUILTIN_BLOCKCHAIN_DIR,
@@ -30,8 +31,7 @@ from swarmp2p.dataplane.content.unixfs import hash_file
 from swarmp2p.ml.merge.registry import rule_from_id
 from swarmp2p.ml.merge.tensors import read_schema
 from swarmp2p.ml.tied_tensors import copy_with_aliases, omitted_aliases
-from swarmp2p.project.node_settings import NodeSettings
-from swarmp2p.reporting.member_names import names_file, with_names
+from swarmp2p.peer.hosting.node_settings import NodeSettings
 from swarmp2p.sandbox.dry_run import SCRATCH_DIR, TrainingScriptRunner, render_manifest_toml_for_script
 from swarmp2p.sandbox.file_trees import remove_tree
 from swarmp2p.studies.attempt_manifest import deployed_manifest

@@ -22,7 +22,7 @@ from swarmp2p.dataplane.network.addresses import (
     parse_announce_address,
     parse_listen_address,
 )
-from swarmp2p.project.node_settings import NodeSettings
+from swarmp2p.peer.hosting.node_settings import NodeSettings
 from swarmp2p.reporting.server import run_dashboard_process
 from swarmp2p.studies.chain_service import run_chosen_chain
 from swarmp2p.studies.context import ServiceContext

@@ -13,6 +13,7 @@ from swarmp2p.common.files import read_text, read_toml, write_atomically
 from swarmp2p.common.home import key_of
 from swarmp2p.common.identity import Key
 from swarmp2p.common.locks import open_locked
+from swarmp2p.common.member_names import names_file, read_names
 from swarmp2p.common.project_dir import (
     DATA_DIR,
     MANIFEST_FILE,
@@ -29,7 +30,6 @@ from swarmp2p.control.terms.program_bundle import TrainingScriptBundle
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.core.types import NO_ADDRESS
 from swarmp2p.project.program_versions import TrainingScriptStore
-from swarmp2p.reporting.member_names import names_file, read_names
 from swarmp2p.studies.documents import Roster, SiteId, StrictModel, describe_validation_error, site_id
 
 SITE_SETTINGS_FILE, RUNS_DIR = "site.toml", "runs"

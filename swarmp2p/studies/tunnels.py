@@ -4,29 +4,24 @@ A peer announces a name that does not resolve, and dials the others through this
 opens a connection to the other site's service, which joins it to the loopback port of its own peer.
 """
 
-import logging
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, suppress
-from functools import partial
 from typing import Any, TypeAlias
 
 import h11
 import trio
 
 from swarmp2p.common.http_server import HttpServerConnection
-from swarmp2p.common.terminal import format_escaped_traceback
 from swarmp2p.common.tracebacks import unwrapped
 from swarmp2p.control.chain.rpc import RpcClient, passing_on
 from swarmp2p.core.errors import MessageRefused, PeerUnreachable
+from swarmp2p.dataplane.relay.loopback import LOOPBACK, copy_both_ways
 from swarmp2p.dataplane.relay.rpc_proxy import RpcProxy
 from swarmp2p.dataplane.relay.server import ConnectionAndRpcRelay
-from swarmp2p.studies.channel import CONNECTION_ERRORS, Channel, copy_both_ways
+from swarmp2p.studies.channel import Channel
 from swarmp2p.studies.documents import SiteId, address_of
 from swarmp2p.studies.network import REQUEST_TIMEOUT, SiteNetwork
 
-_log = logging.getLogger(__name__)
-
-LOOPBACK = "127.0.0.1"
 PEER_DOMAIN, PEER_PORT = "swarmp2p.invalid", 443
 _MAX_CONNECT_REQUEST_BYTES = 8192
 
@@ -37,27 +32,6 @@ Gate: TypeAlias = Callable[[], str]
 def peer_address(site: SiteId) -> str:
     """Return the address that a site's peer announces in every run."""
     return f"{site[2:]}.{PEER_DOMAIN}:{PEER_PORT}"
-
-
-@asynccontextmanager
-async def serve_on_loopback(
-    handler: Callable[[trio.SocketStream], Awaitable[None]], port: int = 0
-) -> AsyncIterator[int]:
-    """Serve a loopback port for the duration of the block, and yield its number."""
-
-    async def handle(stream: trio.SocketStream) -> None:
-        try:
-            await handler(stream)
-        except (*CONNECTION_ERRORS, PeerUnreachable, MessageRefused, h11.ProtocolError) as error:
-            _log.info("A tunnel to another site failed: %s", error)
-        except Exception:
-            _log.error("Unexpected error in a tunnel to another site\n%s", format_escaped_traceback())
-
-    with unwrapped():
-        async with trio.open_nursery() as nursery:
-            (listener,) = await nursery.start(partial(trio.serve_tcp, handle, port, host=LOOPBACK))
-            yield listener.socket.getsockname()[1]
-            nursery.cancel_scope.cancel()
 
 
 async def forward_to_loopback(port: int, local: trio.abc.Stream, gate: Gate) -> None:

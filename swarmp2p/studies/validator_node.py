@@ -20,13 +20,13 @@ from swarmp2p.control.devchain.cometbft import build_start_command
 from swarmp2p.control.devchain.processes import stop_process
 from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.core.errors import ChainUnreachable, HomeLocked, SwarmError
+from swarmp2p.dataplane.relay.loopback import LOOPBACK, serve_on_loopback
 from swarmp2p.studies.chain_choice import chain_of
 from swarmp2p.studies.chain_service import wait_for_nodes
 from swarmp2p.studies.context import ServiceContext
 from swarmp2p.studies.documents import SiteId, ValidatorGenesis
 from swarmp2p.studies.processes import last_error_line
 from swarmp2p.studies.state import Attempt
-from swarmp2p.studies.tunnels import LOOPBACK, serve_on_loopback
 from swarmp2p.studies.validator_genesis import (
     derive_genesis,
     find_site_evmd,

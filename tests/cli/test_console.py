@@ -14,7 +14,7 @@ from swarmp2p.cli.run_output import PlainTextRunOutput
 from swarmp2p.common.http_responses import Response
 from swarmp2p.control.terms.manifest_file import render
 from swarmp2p.control.terms.summary import review
-from swarmp2p.project.invitation_ticket_client import _raise_if_server_refused
+from swarmp2p.peer.hosting.invitation_ticket_client import _raise_if_server_refused
 from swarmp2p.testing.local_swarm import local_draft
 
 TITLE, ESCAPED = "\x1b]0;MARKER\x07\x9b\u202e\r", r"\x1b]0;MARKER\x07\x9b\u202e\r"

@@ -18,10 +18,10 @@ import trio
 from click.testing import CliRunner
 
 from swarmp2p.cli import cli
+from swarmp2p.common.member_names import read_names
 from swarmp2p.control.chain.rpc import RpcClient
 from swarmp2p.control.terms.manifest_file import render
 from swarmp2p.core.errors import ConfigError
-from swarmp2p.reporting.member_names import read_names
 from swarmp2p.testing.local_swarm import local_swarm
 from tests.control.chain.paid_swarm import PaidSwarm, found_paid
 from tests.control.chain.swarm_on_chain import Wall

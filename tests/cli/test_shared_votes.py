@@ -7,11 +7,11 @@ import numpy as np
 import pytest
 
 from swarmp2p.common.home import key_of
+from swarmp2p.common.member_names import with_names
 from swarmp2p.control.terms.ballot import Ballot, rounded_vote_deadline, select_ballots_to_sign_for_proposal
 from swarmp2p.control.terms.manifest import SECONDS_PER_DAY
 from swarmp2p.core.messages import Vote
 from swarmp2p.core.types import NO_ADDRESS, VoteKind
-from swarmp2p.reporting.member_names import with_names
 from swarmp2p.testing.local_swarm import local_swarm
 from tests.cli.in_process import swarmp2p
 

@@ -26,7 +26,7 @@ from swarmp2p.dataplane.network.host import open_host
 from swarmp2p.dataplane.relay import server
 from swarmp2p.dataplane.relay.rpc_proxy import MAX_REQUEST_BYTES, MEMBER_INVITATION_HTTP_HEADER
 from swarmp2p.peer import relay_access
-from swarmp2p.project.ticket_server import MEMBERSHIP_OFFER_ROUTE
+from swarmp2p.peer.hosting.ticket_server import MEMBERSHIP_OFFER_ROUTE
 from swarmp2p.testing.local_swarm import local_swarm
 from tests.limits.support import HOLDER, MEMBER, STRANGER, open_port, post, read_to_end, until
 

@@ -28,8 +28,8 @@ from swarmp2p.control.terms.program_bundle import MAX_BUNDLE_BYTES, MAX_BUNDLE_F
 from swarmp2p.core.errors import ConfigError, PeerUnreachable, StoreUnreachable
 from swarmp2p.dataplane.content.kubo import KuboApi
 from swarmp2p.dataplane.relay.routes import send_connect_request
-from swarmp2p.project import invitation_ticket_client
-from swarmp2p.project.ticket_server import (
+from swarmp2p.peer.hosting import invitation_ticket_client
+from swarmp2p.peer.hosting.ticket_server import (
     FILE_DOWNLOAD_CHUNK_BYTES,
     FILE_DOWNLOAD_ROUTE,
     MEMBERSHIP_OFFER_ROUTE,

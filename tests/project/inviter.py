@@ -19,16 +19,16 @@ from swarmp2p.control.terms.document_store import BallotAndInvitationStore
 from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.control.terms.program_bundle import TrainingScriptBundle
 from swarmp2p.ml.merge.tensors import write_weights
-from swarmp2p.project import accept as accepting
-from swarmp2p.project.invitation_ticket import InvitationTicket, ticket_possession_hmac
-from swarmp2p.project.program_versions import TrainingScriptStore
-from swarmp2p.project.review_approval import ApprovalPrompter
-from swarmp2p.project.ticket_server import (
+from swarmp2p.peer.hosting.invitation_ticket import InvitationTicket, ticket_possession_hmac
+from swarmp2p.peer.hosting.ticket_server import (
     MEMBERSHIP_OFFER_ROUTE,
     IssuedInvitationTicket,
-    TicketServer,
     TicketStore,
 )
+from swarmp2p.project import accept as accepting
+from swarmp2p.project.partner_ticket_server import PartnerTicketServer
+from swarmp2p.project.program_versions import TrainingScriptStore
+from swarmp2p.project.review_approval import ApprovalPrompter
 from swarmp2p.sandbox.dry_run import (
     TrainingScriptRunner,
     load_project_draft_manifest,
@@ -85,7 +85,7 @@ class Inviter:
         draft = complete_draft_manifest(
             replace(load_project_draft_manifest(self.folder, founders), rpc=(self._rpc,)), self._model
         )
-        self.desk = TicketServer(self.folder, self.home.path, self.home.key, draft, print, partners)
+        self.desk = PartnerTicketServer(self.folder, self.home.path, self.home.key, draft, print, partners)
 
     async def answer(self, who: bytes, target: bytes, asked: dict[str, Any]) -> bytes:
         if self._founded is None and all(agreements := [*self.desk.agreements().values()]):

@@ -15,10 +15,10 @@ from swarmp2p import BlockingSwarmPeer, ConfigError
 from swarmp2p.common.identity import Key
 from swarmp2p.control.terms.invitation import Invitation
 from swarmp2p.control.terms.manifest_file import load_manifest
+from swarmp2p.peer.hosting.invitation_ticket import InvitationTicket, current_unix_day
+from swarmp2p.peer.hosting.ticket_server import TicketStore
 from swarmp2p.project.device import redeem_device_ticket
 from swarmp2p.project.fleet_tickets import FleetTickets, TicketRequest
-from swarmp2p.project.invitation_ticket import InvitationTicket, current_unix_day
-from swarmp2p.project.ticket_server import TicketStore
 from tests.cli.in_process import swarmp2p
 from tests.project.inviter import TICKET
 

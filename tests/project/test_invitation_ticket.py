@@ -6,7 +6,7 @@ import pytest
 
 from swarmp2p import ConfigError
 from swarmp2p.common.identity import Key
-from swarmp2p.project.invitation_ticket import (
+from swarmp2p.peer.hosting.invitation_ticket import (
     InvitationTicket,
     address_set_fingerprint,
     slugify_swarm_name,

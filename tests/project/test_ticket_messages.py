@@ -16,11 +16,11 @@ from swarmp2p.control.terms.manifest_file import load_manifest, render
 from swarmp2p.core.config import Knobs
 from swarmp2p.core.errors import ConfigError, SwarmError
 from swarmp2p.core.messages import Invite
+from swarmp2p.peer.hosting.invitation_ticket import InvitationTicket, ticket_possession_hmac
+from swarmp2p.peer.hosting.invitation_ticket_client import TicketClient
+from swarmp2p.peer.hosting.ticket_messages import FILE_DOWNLOAD_ROUTE, MEMBERSHIP_OFFER_ROUTE, MembershipOffer
+from swarmp2p.peer.hosting.ticket_server import TicketServer, TicketStore
 from swarmp2p.project.device import redeem_device_ticket
-from swarmp2p.project.invitation_ticket import InvitationTicket, ticket_possession_hmac
-from swarmp2p.project.invitation_ticket_client import TicketClient
-from swarmp2p.project.ticket_messages import FILE_DOWNLOAD_ROUTE, MEMBERSHIP_OFFER_ROUTE, MembershipOffer
-from swarmp2p.project.ticket_server import TicketServer, TicketStore
 from swarmp2p.testing.local_swarm import local_draft
 from tests.project.inviter import declining
 
@@ -38,7 +38,9 @@ async def status_of(server, inviter, route, **request):
 @pytest.mark.parametrize("for_devices", [False, True])
 async def test_malformed_request_is_answered_with_400(inviter, for_devices):
     home, draft = inviter.home, inviter.desk.current_draft()
-    server = TicketServer(inviter.folder, home.path, home.key, draft, print, ["sued"], for_devices=for_devices)
+    server = (
+        TicketServer(inviter.folder / "swarm.toml", home.path, home.key, draft, print) if for_devices else inviter.desk
+    )
     for name, value in product(["proof", "yes", "declined", "agreement", "invitations"], MALFORMED):
         assert await status_of(server, inviter, MEMBERSHIP_OFFER_ROUTE, **{name: value}) == 400
     assert await status_of(server, inviter, b"/ticket/other") == 400

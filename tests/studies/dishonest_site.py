@@ -19,10 +19,10 @@ from swarmp2p.control.terms.founder_agreement import agree
 from swarmp2p.control.terms.manifest_file import render
 from swarmp2p.core.config import Knobs
 from swarmp2p.core.errors import SwarmError
+from swarmp2p.dataplane.relay.loopback import CONNECTION_ERRORS
 from swarmp2p.project.review_approval import ApprovalPrompter
 from swarmp2p.studies import documents, quota
 from swarmp2p.studies.attempt_manifest import draft_for_attempt
-from swarmp2p.studies.channel import CONNECTION_ERRORS
 from swarmp2p.studies.commands import approve_study, decline_study, find_study
 from swarmp2p.studies.documents import AboutAttempt, AboutRun, Approval, Deployment, Join, ManifestSignature, Start
 from swarmp2p.studies.overview import build_overview

@@ -22,8 +22,9 @@ from swarmp2p.control.terms.manifest_file import load_manifest
 from swarmp2p.control.validator import program
 from swarmp2p.core.errors import PeerUnreachable, SwarmError
 from swarmp2p.dataplane.content.unixfs import hash_bytes
+from swarmp2p.dataplane.relay.loopback import CONNECTION_ERRORS
+from swarmp2p.peer.hosting.node_settings import NodeSettings
 from swarmp2p.project.member_background_tasks import MemberNodeServices
-from swarmp2p.project.node_settings import NodeSettings
 from swarmp2p.studies import (
     channel,
     collection,
@@ -37,7 +38,7 @@ from swarmp2p.studies import (
     service,
     start_model,
 )
-from swarmp2p.studies.channel import CONNECTION_ERRORS, Channel
+from swarmp2p.studies.channel import Channel
 from swarmp2p.studies.documents import address_of
 from swarmp2p.studies.script_jobs import staged_first_model
 from swarmp2p.studies.tunnels import peer_address

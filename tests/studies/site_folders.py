@@ -5,10 +5,10 @@ from dataclasses import replace
 from functools import cache
 
 from swarmp2p.common.identity import Key, save_key
+from swarmp2p.common.member_names import names_file, with_names
 from swarmp2p.control.terms.founder_agreement import agree, manifest_with_founder_signatures
 from swarmp2p.control.terms.manifest_file import render
 from swarmp2p.control.terms.program_bundle import TrainingScriptBundle
-from swarmp2p.reporting.member_names import names_file, with_names
 from swarmp2p.sandbox.dry_run import placeholder_founder_address
 from swarmp2p.studies.documents import Approval, PlannedRun, Study, parse_document, sign_document, site_id
 from swarmp2p.studies.site import LocalApproval, Site

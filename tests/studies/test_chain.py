@@ -6,11 +6,11 @@ import pytest
 import trio
 
 from swarmp2p.control.validator.program import Genesis
+from swarmp2p.control.validator.routes import find_indispensable_site
 from swarmp2p.core.errors import ConfigError, MessageRefused
 from swarmp2p.project.review_approval import ApprovalPrompter
 from swarmp2p.studies import chain_choice
 from swarmp2p.studies.chain_choice import approve_chain, begin_chain_if_needed, chain_for_study, chain_of, offered_chain
-from swarmp2p.studies.chain_routes import find_indispensable_site
 from swarmp2p.studies.chain_service import wait_for_nodes
 from swarmp2p.studies.documents import ChainChoice
 from swarmp2p.studies.store import DocumentStore

@@ -7,7 +7,7 @@ import trio.testing
 from swarmp2p.common.project_dir import ProjectDir
 from swarmp2p.control.terms.manifest_file import parse_manifest
 from swarmp2p.core.errors import ConfigError, MessageRefused
-from swarmp2p.project.invitation_ticket import ticket_possession_hmac
+from swarmp2p.peer.hosting.invitation_ticket import ticket_possession_hmac
 from swarmp2p.project.open import SwarmFoundingCommandOptions
 from swarmp2p.sandbox.dry_run import load_project_swarm_settings
 from swarmp2p.studies.context import ServiceContext

@@ -8,14 +8,14 @@ import pytest
 import trio
 
 from swarmp2p.common.identity import Key
+from swarmp2p.common.member_names import names_file, with_names
 from swarmp2p.common.ports import free_ports
 from swarmp2p.control.terms.founder_agreement import agree, manifest_with_founder_signatures
 from swarmp2p.control.terms.manifest_file import parse_manifest
 from swarmp2p.core.contract_events import Acquitted, Enrolled, Expelled
 from swarmp2p.core.errors import ConfigError, MessageRefused, PeerUnreachable
-from swarmp2p.project.invitation_ticket import InvitationTicket, ticket_possession_hmac
+from swarmp2p.peer.hosting.invitation_ticket import InvitationTicket, ticket_possession_hmac
 from swarmp2p.project.review_approval import ApprovalPrompter
-from swarmp2p.reporting.member_names import names_file, with_names
 from swarmp2p.studies import service
 from swarmp2p.studies.documents import Roster, SiteAddress, site_id
 from swarmp2p.studies.roster import (

@@ -10,6 +10,7 @@ import trio
 from swarmp2p.common.ports import free_ports
 from swarmp2p.common.project_dir import ProjectDir
 from swarmp2p.core.errors import HomeLocked, MessageRefused
+from swarmp2p.dataplane.relay.loopback import serve_on_loopback
 from swarmp2p.studies.commands import create_study, decline_study
 from swarmp2p.studies.documents import (
     MAX_STUDY_BYTES,
@@ -30,7 +31,6 @@ from swarmp2p.studies.service import PortSettings, serve
 from swarmp2p.studies.state import find_attempt, list_studies
 from swarmp2p.studies.store import MAX_PENDING_PROPOSALS_PER_SITE, DocumentStore
 from swarmp2p.studies.study_file import build_study
-from swarmp2p.studies.tunnels import serve_on_loopback
 from tests.studies.site_folders import (
     IDS,
     KEYS,

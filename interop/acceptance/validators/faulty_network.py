@@ -20,7 +20,8 @@ from swarmp2p.control.devchain.validators import ValidatorNetwork
 from swarmp2p.control.validator.diagnosis import find_problems
 from swarmp2p.control.validator.process import LOG_FILE
 from swarmp2p.core.errors import PeerUnreachable, SwarmError
-from swarmp2p.studies.tunnels import forward_to_loopback, serve_on_loopback
+from swarmp2p.dataplane.relay.loopback import serve_on_loopback
+from swarmp2p.studies.tunnels import forward_to_loopback
 
 TIMEOUT = 180
 STORE_AND_LOG = bytes.fromhex("4260005560006000a0")

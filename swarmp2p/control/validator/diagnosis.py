@@ -3,11 +3,16 @@
 from collections.abc import Iterable, Iterator, Mapping
 from statistics import median
 
+import trio
+
 from swarmp2p.control.terms.summary import join_with_and
 from swarmp2p.control.validator.messages import Account, NodeStatus
 from swarmp2p.control.validator.node import Peer, ValidatorNode
-from swarmp2p.control.validator.program import PROGRAM, PROTOCOL
+from swarmp2p.control.validator.program import MIN_VALIDATORS, PROGRAM, PROTOCOL
+from swarmp2p.control.validator.routes import TunnelRoutes, find_indispensable_site
 
+NOTICE_DELAY = 10.0
+"""Seconds for which a wait must last before it is reported, because every start and every vote involves one."""
 MAX_CLOCK_OFFSET = 8
 """Seconds. Validators refuse a block whose time differs from theirs by more than 10."""
 
@@ -40,6 +45,36 @@ def find_problems(node: ValidatorNode, names: Mapping[Account, str]) -> dict[str
         **dict(_find_version_problems(status, peers, names)),
         **dict(_find_key_problems(node, status)),
         **dict(_find_chain_problems(node, status, peers, names)),
+    }
+
+
+class ProblemMonitor:
+    """A finder of the problems of a node and its routes, which leaves out short waits."""
+
+    def __init__(self, node: ValidatorNode, routes: TunnelRoutes) -> None:
+        self._node = node
+        self._routes = routes
+        self._since: dict[str, float] = {}
+
+    def find_lasting_problems(self, names: Mapping[Account, str]) -> dict[str, str]:
+        """Return a message for each problem, by subject. Call this regularly."""
+        problems = find_problems(self._node, names) | _find_route_problems(self._node, self._routes, names)
+        self._since = {subject: self._since.get(subject, trio.current_time()) for subject in problems}
+        for subject in problems.keys() & {"quorum", "strangers"}:
+            if trio.current_time() < self._since[subject] + NOTICE_DELAY:
+                del problems[subject]
+        return problems
+
+
+def _find_route_problems(node: ValidatorNode, routes: TunnelRoutes, names: Mapping[Account, str]) -> dict[str, str]:
+    validators = node.sites.intersection(node.status.validators if node.status else ())
+    running = validators & {node.account, *(site for site, peer in node.peers.items() if peer.is_answering)}
+    if len(validators) < MIN_VALIDATORS or not (found := find_indispensable_site(running, routes.dials)):
+        return {}
+    relay, first, second = (names.get(site, site) for site in found)
+    return {
+        "routes": f"Training would not survive the loss of {relay}, because {first} and {second} reach each other only "
+        f"through that site. Open the port of a second site in its firewall, or pass --announce there."
     }
 
 

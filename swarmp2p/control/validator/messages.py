@@ -45,6 +45,10 @@ class NodeStatus(BaseModel):
         """Whether the latest block is from the future, which a single validator can cause."""
         return self.block_time > self.time + 60
 
+    def is_sound(self, sites: set[Account]) -> bool:
+        """While it validated alone, the founder could have advanced the time, or added accounts that later outvote all."""
+        return {site.account for site in self.sites} <= sites and not self.is_ahead_of_clock
+
     def is_ready(self, account: Account) -> bool:
         """Return whether the node has caught up and can send transactions for the site `account`."""
         return self.keys.get(account) == self.key and not self.syncing and not self.recovering

@@ -16,47 +16,37 @@ The order of requests does not matter, and all progress is stored in the home di
 any time.
 """
 
-import hashlib
 import json
 import logging
 from collections.abc import Callable, Iterable
-from contextlib import suppress
 from dataclasses import KW_ONLY, asdict, dataclass, replace
-from functools import cached_property
 from pathlib import Path
 
 import trio
 
 from swarmp2p.common.home import INVITATIONS_AND_BALLOTS_FOLDER
 from swarmp2p.common.identity import Key
+from swarmp2p.common.member_names import names_file, read_names, with_names
 from swarmp2p.common.project_dir import (
-    INITIAL_MODEL_FILE,
-    MANIFEST_FILE,
-    TRAINING_SCRIPT_DIR,
-    ProjectDir,
     save_command_state,
 )
 from swarmp2p.common.urls import is_loopback_url, url_contains_secret
 from swarmp2p.control.chain.interface import Control
 from swarmp2p.control.terms.document_store import BallotAndInvitationStore
-from swarmp2p.control.terms.founder_agreement import Agreement, founders_yet_to_sign, manifest_with_founder_signatures
-from swarmp2p.control.terms.invitation import Invitation, new_invitation, require_enough_inviter_signatures
+from swarmp2p.control.terms.invitation import Invitation, new_invitation
 from swarmp2p.control.terms.manifest import SECONDS_PER_DAY, Manifest
 from swarmp2p.control.terms.manifest_file import render
 from swarmp2p.core.config import Knobs
 from swarmp2p.core.errors import AgreementMissing, ConfigError, InvitationRefused
-from swarmp2p.core.types import Address, Digest, Status
+from swarmp2p.core.types import Address, Status
 from swarmp2p.dataplane.relay.rpc_proxy import HttpResponse
 from swarmp2p.dataplane.relay.server import ConnectionAndRpcRelay
-from swarmp2p.project.invitation_ticket import (
-    address_set_fingerprint,
+from swarmp2p.peer.hosting.issued_tickets import TICKETS_DIR, IssuedTicket, find_presented_ticket, read_issued_tickets
+from swarmp2p.peer.hosting.node_settings import NodeSettings
+from swarmp2p.peer.hosting.ticket_messages import (
+    FILE_DOWNLOAD_CHUNK_BYTES as FILE_DOWNLOAD_CHUNK_BYTES,
 )
-from swarmp2p.project.issued_tickets import TICKETS_DIR, IssuedTicket, find_presented_ticket, read_issued_tickets
-from swarmp2p.project.node_settings import NodeSettings
-from swarmp2p.project.party_contacts import MEMBER_CONTACTS_FILE
-from swarmp2p.project.program_versions import TrainingScriptStore
-from swarmp2p.project.ticket_messages import (
-    FILE_DOWNLOAD_CHUNK_BYTES,
+from swarmp2p.peer.hosting.ticket_messages import (
     FILE_DOWNLOAD_ROUTE,
     MEMBER_NAME_PATTERN,
     MEMBERSHIP_OFFER_ROUTE,
@@ -65,15 +55,8 @@ from swarmp2p.project.ticket_messages import (
     StepRequest,
     parse_ticket_message,
 )
-from swarmp2p.reporting.member_names import names_file, read_names, with_names
-from swarmp2p.sandbox.dry_run import placeholder_founder_address, strip_derived_manifest_fields
 
 _log = logging.getLogger(__name__)
-
-SWARM_PURPOSE_FILE_STEM = "purpose"
-"""The stem of the swarm's optional purpose document in a home directory."""
-MAX_SWARM_PURPOSE_FILE_BYTES = 32 * 2**20
-"""The size limit for the document that states a swarm's purpose."""
 
 
 def require_valid_member_name(name: str) -> str:
@@ -142,38 +125,27 @@ class TicketServer:
     invitations.
 
     Args:
-        folder: The project directory.
+        manifest: The path of the member's `swarm.toml`, next to which the holders' names are stored.
         home: The member's home directory.
         key: The member's key.
-        terms: The manifest of a founded swarm, or a completed draft of it whose founders are `key` and placeholders for
-            `founders`.
+        terms: The swarm's manifest.
         report: Prints a progress message.
-        founders: The names of the other founders, if the swarm is not founded yet.
-        for_devices: Whether the tickets are for the devices of a fleet, which download no files.
     """
 
-    def __init__(
-        self,
-        folder: ProjectDir,
-        home: Path,
-        key: Key,
-        terms: Manifest,
-        report: Callable[[str], None],
-        founders: Iterable[str] = (),
-        *,
-        for_devices: bool = False,
-    ) -> None:
-        self._folder, self._home, self._key, self._terms, self._report = folder, home, key, terms, report
-        self._founders, self._for_devices = [*founders], for_devices
-        self._tickets, self._documents, self._programs = (
-            TicketStore(home),
-            BallotAndInvitationStore(home / INVITATIONS_AND_BALLOTS_FOLDER),
-            TrainingScriptStore(home),
-        )
+    _SECOND_KEY_HINT = "Each member needs its own ticket. If you have not used this one before, notify the founder."
+    _SHARED_KEY_HINT = "Use a separate home directory for each member, so that each has its own key."
+
+    def __init__(self, manifest: Path, home: Path, key: Key, terms: Manifest, report: Callable[[str], None]) -> None:
+        self._names_file = names_file(manifest)
+        self._home = home
+        self._key = key
+        self._terms = terms
+        self._report = report
+        self._tickets = TicketStore(home)
+        self._documents = BallotAndInvitationStore(home / INVITATIONS_AND_BALLOTS_FOLDER)
         self._genesis = NodeSettings.load(home).genesis or None
         self._contract: Control | None = None
         self._now: Callable[[], float] = float
-        self._packed_program: tuple[Digest, bytes] = b"", b""
         self._lock = trio.Lock()
         self.last_request_times: dict[Address, float] = {}
         """The time of each ticket holder's latest request, on trio's clock."""
@@ -200,8 +172,6 @@ class TicketServer:
             return previous_check is not None and await previous_check(address, invitation)
 
         relay.desk, relay.check_invitation = self.answer, may_query_chain
-        if self._genesis and relay.rpc_proxy is not None:  # A forwarded transaction counts toward this site's quota.
-            relay.rpc_proxy.may_transact = self._holds_open_ticket
 
     def _holds_open_ticket(self, address: Address) -> bool:
         return any(
@@ -217,30 +187,6 @@ class TicketServer:
             if not issued.used and issued.address in members:
                 self._tickets.put(replace(issued, used=True))
                 self._report(f"{issued.name} has joined the swarm.")
-
-    # Before the founding
-
-    def current_draft(self) -> Manifest:
-        """Return the draft of the swarm's manifest, with the address of each founder who has contacted this server and
-        placeholders for the rest.
-        """
-        tickets = self._tickets.all()
-        others = [
-            tickets[name].address or placeholder_founder_address(position)
-            for position, name in enumerate(self._founders, 1)
-        ]
-        return replace(self._terms, founders=(self._key.address, *others))
-
-    def agreements(self) -> dict[str, Agreement | None]:
-        """Return each other founder's signature on the current draft of the swarm's manifest, by name, or None for one
-        who has not signed it.
-        """
-        tickets, cid = self._tickets.all(), str(self.current_draft().cid)
-        signed = {name: tickets[name].agreement or ("", "") for name in self._founders}
-        return {
-            name: Agreement(cid, bytes.fromhex(agreement[1])) if agreement[0] == cid else None
-            for name, agreement in signed.items()
-        }
 
     # Invitations
 
@@ -266,19 +212,6 @@ class TicketServer:
         new = new.signed(self._key, await self._contract.domain())
         await trio.to_thread.run_sync(self._documents.add, new)
         return new
-
-    async def own_invitation(self, days: float, max_weight: int) -> Invitation | None:
-        """Return the invitation of the founder who runs this server, or None until enough founders have signed it."""
-        assert self._contract is not None
-        domain, view = await self._contract.domain(), await self._contract.state()
-        async with self._lock:
-            invitation = await self._get_or_create_invitation(self._key.address, days, max_weight)
-        with suppress(InvitationRefused):
-            if invitation is not None and require_enough_inviter_signatures(
-                invitation, domain, self._terms.config(), view, self._now()
-            ):
-                return invitation
-        return None
 
     async def _exchange_invitations(
         self, issued: IssuedInvitationTicket, holder: Address, signed: list[str]
@@ -346,10 +279,7 @@ class TicketServer:
             )
             raise _RequestRefused(
                 "This invitation ticket has already been used with a different key.",
-                "Each device needs its own ticket. If none of your devices has used this one, notify the founder."
-                if self._for_devices
-                else "Run the command in the folder where you first used the ticket. If nobody at your site has used "
-                "it, notify the inviter.",
+                self._SECOND_KEY_HINT,
             )
         if not _is_ticket_unused_and_unexpired(issued):
             raise _RequestRefused(
@@ -360,18 +290,16 @@ class TicketServer:
             if caller == self._key.address or any(ticket.address == caller for ticket in tickets):
                 raise _RequestRefused(
                     "Your key already belongs to another member or invited partner of this swarm.",
-                    "Use a separate project folder for each member, so that each has its own key.",
+                    self._SHARED_KEY_HINT,
                 )
-            with_names(names_file(self._folder / MANIFEST_FILE), {f"0x{caller.hex()}": issued.name})
+            with_names(self._names_file, {f"0x{caller.hex()}": issued.name})
             issued = self._tickets.put(replace(issued, holder=caller.hex()))
-            self._report(
-                f"{issued.name} has presented its ticket with the key 0x{caller.hex()}."
-                if self._for_devices
-                else f"{issued.name} has connected with their invitation ticket. Verify this key fingerprint with "
-                f"them by phone: {address_set_fingerprint(self._key.address, caller)}"
-            )
+            self._report(self._describe_arrival(issued.name, caller))
             self.changed.set()
         return issued
+
+    def _describe_arrival(self, name: str, holder: Address) -> str:
+        return f"{name} has presented its ticket with the key 0x{holder.hex()}."
 
     def _record_decline(self, issued: IssuedInvitationTicket, request: StepRequest) -> IssuedInvitationTicket:
         """Record that an invitee declines to join, which also withdraws its signature on the draft manifest, or that it
@@ -394,72 +322,28 @@ class TicketServer:
         issued = self._record_decline(issued, request)
         if self._genesis and not request.can_validate:
             raise _RequestRefused("The members of this swarm run its blockchain together.", "Upgrade swarmp2p.")
-        names = {f"0x{item.hex()}": name for item, name in read_names(names_file(self._folder / MANIFEST_FILE)).items()}
-        files, change = await trio.to_thread.run_sync(self._list_files), self._programs.read_state().active_change
-        offer = MembershipOffer(
-            "", issued.name, names, issued.days, issued.max_weight, files, change.to_json() if change else None,
-            genesis=self._genesis,
-        )  # fmt: skip
-        shared_terms = replace(self._terms, rpc=(*filter(_is_for_all, self._terms.rpc),), knobs=Knobs())
-        if self._terms.founded:
-            invitations = await self._exchange_invitations(issued, caller, request.invitations) if request.yes else []
-            return replace(offer, terms=render(shared_terms), invitations=[item.to_json() for item in invitations])
-        draft = self.current_draft()
-        cid, signature = request.agreement or ("", "")
-        if cid == str(draft.cid) and issued.name in self._founders and self.agreements()[issued.name] is None:
-            signed_draft = manifest_with_founder_signatures(draft, [Agreement(cid, bytes.fromhex(signature))])
-            if caller in founders_yet_to_sign(signed_draft):
-                raise ValueError("`agreement` is signed by another founder")
-            self._tickets.put(replace(issued, agreement=(cid, signature)))
-            self._report(f"{issued.name} has approved the swarm settings.")
-            self.changed.set()
-        names |= {f"0x{item.hex()}": name for item, name in zip(draft.founders[1:], self._founders, strict=True)}
-        pending_names = [name for name, signed in self.agreements().items() if signed is None]
-        return replace(
-            offer,
-            terms=render(strip_derived_manifest_fields(replace(shared_terms, founders=draft.founders))),
-            waits_for=pending_names,
-        )
+        names = {f"0x{item.hex()}": name for item, name in read_names(self._names_file).items()}
+        files = await trio.to_thread.run_sync(self._list_files)
+        offer = MembershipOffer("", issued.name, names, issued.days, issued.max_weight, files, genesis=self._genesis)
+        return await self._complete_offer(offer, issued, caller, request)
+
+    async def _complete_offer(
+        self, offer: MembershipOffer, issued: IssuedInvitationTicket, caller: Address, request: StepRequest
+    ) -> MembershipOffer:
+        """Add the swarm's terms to an offer, and the invitations if the holder has approved."""
+        invitations = await self._exchange_invitations(issued, caller, request.invitations) if request.yes else []
+        return replace(offer, terms=render(self._shared_terms()), invitations=[item.to_json() for item in invitations])
+
+    def _shared_terms(self) -> Manifest:
+        return replace(self._terms, rpc=(*filter(_is_for_all, self._terms.rpc),), knobs=Knobs())
 
     def _list_files(self) -> dict[str, tuple[int, str]]:
-        if self._for_devices:
-            return {}
-        digest = self._programs.active_digest(self._terms)
-        if self._packed_program[0] != digest:
-            program = self._programs.get(digest)
-            if program is None:
-                raise ConfigError(
-                    f"The stored training script in {self._programs.path(digest)} is missing or corrupted.",
-                    "Restart the node to restore it from the project folder.",
-                )
-            self._packed_program = digest, program.to_bytes()
-        files = {"program": (len(self._packed_program[1]), digest.hex()), **self._static_files}
-        if (
-            parties := self._folder / MEMBER_CONTACTS_FILE
-        ).is_file():  # It may be edited at any time, to add a later partner.
-            files[MEMBER_CONTACTS_FILE] = parties.stat().st_size, file_digest(parties)
-        return files
-
-    @cached_property
-    def _static_files(self) -> dict[str, tuple[int, str]]:
-        """The size and digest, by name, of each file that invitees can download and that never changes."""
-        documents = {
-            f"{SWARM_PURPOSE_FILE_STEM}{path.suffix}": path for path in self._home.glob(f"{SWARM_PURPOSE_FILE_STEM}*")
-        }
-        paths = {"model": self._folder / INITIAL_MODEL_FILE} | documents
-        return {name: (path.stat().st_size, file_digest(path)) for name, path in paths.items()}
+        """Return the size and digest of each file that ticket holders can download. This runs in a worker thread."""
+        return {}
 
     def _read_piece(self, name: str, offset: int) -> bytes:
-        """Read a piece of a file. The caller must have checked that `_list_files` includes `name`."""
-        if name == TRAINING_SCRIPT_DIR:
-            return self._packed_program[1][offset : offset + FILE_DOWNLOAD_CHUNK_BYTES]
-        in_folder = {
-            "model": self._folder / INITIAL_MODEL_FILE,
-            MEMBER_CONTACTS_FILE: self._folder / MEMBER_CONTACTS_FILE,
-        }
-        with in_folder.get(name, self._home / name).open("rb") as file:
-            file.seek(offset)
-            return file.read(FILE_DOWNLOAD_CHUNK_BYTES)
+        """Read a piece of a file that `_list_files` includes. This runs in a worker thread."""
+        raise ValueError("the offer has no such file")
 
 
 def _parse_request(target: bytes, body: bytes) -> FileRequest | StepRequest:
@@ -478,14 +362,3 @@ def _is_ticket_unused_and_unexpired(issued: IssuedInvitationTicket) -> bool:
 def _is_for_all(url: str) -> bool:
     """Return whether an RPC URL may be given to partners, because it has no secret and is not a loopback address."""
     return not url_contains_secret(url) and not is_loopback_url(url)
-
-
-def find_swarm_purpose_file(home: Path) -> str | None:
-    """Return the path of the swarm's purpose document in a home directory, or None if there is none."""
-    return next(map(str, home.glob(f"{SWARM_PURPOSE_FILE_STEM}*")), None)
-
-
-def file_digest(path: Path) -> str:
-    """Return the SHA-256 digest of a file in hexadecimal."""
-    with path.open("rb") as file:
-        return hashlib.file_digest(file, "sha256").hexdigest()

@@ -19,8 +19,8 @@ from swarmp2p.control.chain.json_rpc import parse_retry_after
 from swarmp2p.control.terms.summary import join_with_and
 from swarmp2p.core.errors import ConfigError, PeerUnreachable
 from swarmp2p.core.untrusted_json import parse_untrusted_json
-from swarmp2p.project.invitation_ticket import InvitationTicket, ticket_possession_hmac
-from swarmp2p.project.ticket_messages import (
+from swarmp2p.peer.hosting.invitation_ticket import InvitationTicket, ticket_possession_hmac
+from swarmp2p.peer.hosting.ticket_messages import (
     FILE_DOWNLOAD_CHUNK_BYTES,
     MEMBERSHIP_OFFER_ROUTE,
     MembershipOffer,

@@ -8,7 +8,7 @@ from swarmp2p.common.urls import is_localhost_link_local_or_multicast, redact_ur
 from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.control.terms.manifest_file import parse_manifest
 from swarmp2p.core.config import Knobs
-from swarmp2p.project.invitation_ticket import InvitationTicket
+from swarmp2p.peer.hosting.invitation_ticket import InvitationTicket
 
 _log = logging.getLogger(__name__)
 

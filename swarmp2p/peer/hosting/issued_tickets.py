@@ -10,7 +10,7 @@ from typing import TypeVar
 from swarmp2p.common.identity import Key
 from swarmp2p.common.project_dir import read_saved_command_state
 from swarmp2p.core.types import Address
-from swarmp2p.project.invitation_ticket import (
+from swarmp2p.peer.hosting.invitation_ticket import (
     TICKET_SECRET_LENGTH_BYTES,
     TICKET_VALIDITY_DAYS,
     InvitationTicket,
