@@ -13,7 +13,7 @@ import numpy as np
 import pytest
 from safetensors.numpy import load_file
 
-from interop.support.cli_runner import LIMIT, Site, complete_draft, edit, run_in_process, tickets_of
+from interop.support.cli_runner import LIMIT, Site, complete_draft, edit, run_in_process, tickets_of, use_code
 from interop.support.study_sites import Consortium
 from swarmp2p import __version__
 from swarmp2p.common.ports import free_ports
@@ -61,12 +61,6 @@ def find_code():
         pytest.skip("This checkout lacks the project's history.")
     with ExitStack() as stack:
         yield cache(lambda release: ROOT if release == CURRENT else stack.enter_context(checkout(release)))
-
-
-def use_code(site, code):
-    """Make a site run the package in the directory `code`, and check that it does."""
-    site.variables["PYTHONPATH"] = str(code)
-    assert str(code) in site("python", "-c", "import swarmp2p; print(swarmp2p.__file__)")
 
 
 class MixedSwarm:

@@ -1,13 +1,12 @@
 """The documents, approvals and records that an earlier release stored at a consortium's sites remain usable."""
 
 import json
-import tarfile
 from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
 
-from interop.released.make_studies import NAMES, NEUTRAL_HOME, replace_paths
+from interop.released.make_studies import NAMES, extract_archive
 from interop.support.study_sites import Consortium
 
 ARCHIVES = sorted((Path(__file__).parents[1] / "released" / "studies").glob("*.tar.xz"))
@@ -16,10 +15,7 @@ assert ARCHIVES
 
 @pytest.fixture(params=ARCHIVES, ids=lambda path: path.name.partition(".")[0])
 def consortium(request, tmp_path):
-    with tarfile.open(request.param) as archive:
-        archive.extraction_filter = getattr(tarfile, "tar_filter", None)  # The runs have absolute links to their data.
-        archive.extractall(tmp_path)
-    replace_paths(tmp_path, {f"{NEUTRAL_HOME}/{name}": str(tmp_path / name) for name in NAMES})
+    extract_archive(request.param, tmp_path)
     with ExitStack() as stack:
         sites = Consortium(stack, tmp_path, NAMES, namespaces=True)
         for site in sites.sites:

@@ -108,6 +108,12 @@ class Site:
         return self.folder
 
 
+def use_code(site: Site, code: Path) -> None:
+    """Make a site run the package in the directory `code`, and check that it does."""
+    site.variables["PYTHONPATH"] = str(code)
+    assert str(code) in site("python", "-c", "import swarmp2p; print(swarmp2p.__file__)")
+
+
 def run_in_process(folder: Path, *words: object) -> str:
     """Run a command that needs no host or environment of its own, and return its stdout. Exceptions propagate."""
     with chdir(folder):
