@@ -14,13 +14,15 @@ from swarmp2p.core.errors import ConfigError, SwarmError
 from swarmp2p.core.types import Digest
 from swarmp2p.dataplane.content.bitswap import BitswapFetcher, open_bitswap
 from swarmp2p.dataplane.content.bitswap_messages import BITSWAP_PROTOCOL
-from swarmp2p.dataplane.content.interface import ContentStore, Publishes
+from swarmp2p.dataplane.content.interface import ContentStore, OpenStore, Publishes
 from swarmp2p.dataplane.network.interface import HasNeighbours, Host
 
 _log = logging.getLogger(__name__)
 
 PUBLISH_RETRY_DELAY = 30.0
 """Seconds to wait before publishing again after the IPFS node has failed."""
+REQUEST_RETRY_TIMEOUT = 1.0
+"""Seconds for which one request to the IPFS node is retried. This is short, because a closing peer waits for it."""
 
 
 FetchFromIpfs: TypeAlias = Callable[[str | CID, str], Awaitable[Digest]]
@@ -65,14 +67,15 @@ async def run_bitswap_service(
         yield fetch
 
 
-def are_models_public(manifest: Manifest, visitors: int) -> bool:
+def are_models_public(manifest: Manifest, visitors: int, ipfs: str | None = None) -> bool:
     """Return whether anyone may fetch the swarm's merged models over IPFS.
 
     The swarm's shared configuration (`manifest`) decides. If it leaves this open, the member decides through
     `visitors`, the number of non-member IPFS nodes that it lets connect.
 
     Raises:
-        ConfigError: If the manifest keeps the models private and `visitors` is not 0.
+        ConfigError: If the manifest keeps the models private and `visitors` is not 0, or if `ipfs` names a node
+            for models that are not public.
     """
     if manifest.public is False and visitors:
         raise ConfigError(
@@ -80,12 +83,29 @@ def are_models_public(manifest: Manifest, visitors: int) -> bool:
             "(public = false).",
             "Omit `visitors` (--visitors), or set it to 0.",
         )
-    return manifest.public or visitors > 0
+    public = manifest.public or visitors > 0
+    if ipfs is not None and not public:
+        raise ConfigError(
+            "Cannot publish to the node in `ipfs`, because this swarm's models are not public, and an IPFS node gives "
+            "its files to anyone.",
+            "Omit `ipfs`, or create a swarm with public = true under [model].",
+        )
+    return public
+
+
+def kubo_store_factory(api: str) -> OpenStore:
+    """Return a function that opens a store which publishes to the Kubo node at `api`, even if that node is down now."""
+    from swarmp2p.dataplane.content.kubo import KuboStore  # Its HTTP client is slow to import.
+
+    return partial(KuboStore, api=api, patience=REQUEST_RETRY_TIMEOUT, lazy=True)
 
 
 @asynccontextmanager
 async def keep_publishing_files_to_ipfs(
-    store: ContentStore, files: Callable[[], Collection[Digest]] | None, next_change: Callable[[], trio.Event]
+    store: ContentStore,
+    files: Callable[[], Collection[Digest]] | None,
+    next_change: Callable[[], trio.Event],
+    has_stopped: Callable[[], bool] = lambda: False,
 ) -> AsyncIterator[None]:
     """Publish files as they arrive in the store, during the block and once more at its end.
 
@@ -95,6 +115,8 @@ async def keep_publishing_files_to_ipfs(
         store: The content store.
         files: A function that returns the digests to publish, or None if nothing may ever be published.
         next_change: A function that returns an event that is set when the files may have changed.
+        has_stopped: A function that returns whether the swarm has stopped. Its final files are published even if the
+            block is cancelled, which is how the blocking and asyncio interfaces close a peer.
     """
     if not isinstance(store, Publishes):
         yield
@@ -131,13 +153,19 @@ async def keep_publishing_files_to_ipfs(
                 _log.warning("%s", error)
                 await trio.sleep(PUBLISH_RETRY_DELAY)
 
-    async with trio.open_nursery() as nursery:
-        nursery.start_soon(keep_published)
-        yield
-        nursery.cancel_scope.cancel()
+    completed = False
     try:
-        await publish()  # This also makes up for an attempt that failed or was cancelled above.
-    except (SwarmError, OSError) as error:
-        _log.warning(
-            "Could not publish the latest models to IPFS. Run the peer again to retry. The error was: %s", error
-        )
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(keep_published)
+            yield
+            nursery.cancel_scope.cancel()
+        completed = True
+    finally:
+        if completed or has_stopped():
+            try:
+                with trio.CancelScope(shield=True):
+                    await publish()  # This also makes up for an attempt that failed or was cancelled above.
+            except (SwarmError, OSError) as error:
+                _log.warning(
+                    "Could not publish the latest models to IPFS. Run the peer again to retry. The error was: %s", error
+                )

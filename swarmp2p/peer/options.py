@@ -4,7 +4,7 @@ import inspect
 import logging
 import operator
 from collections.abc import Callable, Iterable, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from functools import partial
 from numbers import Real
 from os import PathLike
@@ -157,6 +157,7 @@ class PeerOptions:
     tell: Literal["votes", "numbers", "table"] | None = None
     lend: bool = False
     own_model: str | Path | None = None
+    ipfs: str | None = field(default=None, repr=False)  # A URL can hold a password.
 
     def __post_init__(self) -> None:
         if self.learner is not None:
@@ -190,6 +191,15 @@ class PeerOptions:
                 f"Invalid value for `visitors`: {self.visitors!r:.60}.",
                 "Pass the number of outside IPFS nodes that may connect, or 0 for none.",
             )
+        if self.ipfs is not None:
+            from swarmp2p.dataplane.content.kubo import parse_api_address  # Its HTTP client is slow to import.
+
+            parse_api_address(self.ipfs)
+            if self.content is not None:
+                raise ConfigError(
+                    "`ipfs` cannot be combined with `content`, because it publishes from the default content store.",
+                    "Omit one of them.",
+                )
         for name in ("listen", "announce"):
             value = getattr(self, name)
             addresses = (value,) if isinstance(value, str) or not isinstance(value, Iterable) else tuple(value)

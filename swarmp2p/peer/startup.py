@@ -44,7 +44,7 @@ from swarmp2p.core.errors import (
     WrongChain,
 )
 from swarmp2p.core.local_state import LocalState
-from swarmp2p.core.types import Digest
+from swarmp2p.core.types import Digest, Phase
 from swarmp2p.dataplane.content.embedded_store import EmbeddedStore
 from swarmp2p.dataplane.content.exchange import CONTENT_PROTOCOL, ContentServer, Fetcher
 from swarmp2p.dataplane.content.interface import (
@@ -67,7 +67,7 @@ from swarmp2p.peer.chain_watcher import (
     update_network_allowlist,
 )
 from swarmp2p.peer.context import ChainCorrectedClock, Context
-from swarmp2p.peer.ipfs import are_models_public, keep_publishing_files_to_ipfs, run_bitswap_service
+from swarmp2p.peer.ipfs import are_models_public, keep_publishing_files_to_ipfs, kubo_store_factory, run_bitswap_service
 from swarmp2p.peer.learner import LearnerThread, enforce_privacy_budget, is_subprocess_learner
 from swarmp2p.peer.options import AggregationWeightProvider, BatchesPerRoundProvider, PeerOptions
 from swarmp2p.peer.relay_access import compute_relay_limits_for_bandwidth, enable_rpc_proxy
@@ -230,12 +230,13 @@ async def _open_context_from_resources(layers: OpenedPeerResources, options: Pee
     disclosure = options.disclosure(manifest)
     if options.learner is not None and not is_subprocess_learner(options.learner):
         await trio.to_thread.run_sync(require_table_read_with_agreed_schema, manifest)
-    public = are_models_public(manifest, options.visitors)
+    public = are_models_public(manifest, options.visitors, options.ipfs)
+    content = options.content if options.ipfs is None else kubo_store_factory(options.ipfs)
     await retry_until_chain_reachable(contract.resend_pending)
     invitation = options.read_invitation()
     declared_weight = getattr(options.weight, "declared", None) if callable(options.weight) else options.weight
     # Open the store first, so that a failure here does not waste a transaction.
-    async with open_content_store(options.content, home) as store:
+    async with open_content_store(content, home) as store:
         view = await retry_until_chain_reachable(
             lambda: retry_until_gas_affordable(
                 lambda: _ensure_enrolled(layers, invitation, declared_weight, layers.now())
@@ -276,7 +277,9 @@ async def _open_context_from_resources(layers: OpenedPeerResources, options: Pee
             host, store, visitors=options.visitors, public=context.public_digests
         ) as context.fetch_from_ipfs:
             files = (lambda: {*context.public_digests(), config.purpose}) if public else None
-            async with keep_publishing_files_to_ipfs(store, files, context.next_change_event):
+            async with keep_publishing_files_to_ipfs(
+                store, files, context.next_change_event, lambda: context.view.phase is Phase.STOPPED
+            ):
                 yield context
 
 

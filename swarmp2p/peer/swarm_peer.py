@@ -233,6 +233,7 @@ class SwarmPeer:
         tell: Literal["votes", "numbers", "table"] | None = None,
         lend: bool = False,
         own_model: str | Path | None = None,
+        ipfs: str | None = None,
     ) -> AsyncIterator["SwarmPeer"]:
         """Take part in a swarm for the duration of an `async with` block.
 
@@ -276,6 +277,8 @@ class SwarmPeer:
             lend: Whether to share this member's local model at the end, so that the members that disclose results can
                 evaluate it. This requires `tell="numbers"` or `tell="table"`.
             own_model: The file of the local model that is evaluated at the end. Defaults to the last update.
+            ipfs: The API address of a Kubo node to which a public swarm's merged models are published, such as
+                "http://127.0.0.1:5001" or "/ip4/127.0.0.1/tcp/5001". Training continues while that node is down.
 
         Yields:
             The running peer.
@@ -293,7 +296,7 @@ class SwarmPeer:
         options = PeerOptions(
             learner=learner, weight=weight, home=home, listen=listen, invitation=invitation, sync_interval=sync_interval,
             knobs=knobs, on_step=on_step, content=content, network=network, visitors=visitors, announce=announce,
-            tell=tell, lend=lend, own_model=own_model,
+            tell=tell, lend=lend, own_model=own_model, ipfs=ipfs,
         )  # fmt: skip
         if bridge is not None:
             options = replace(options, on_step=bridge.wrap_step_hook(on_step))

@@ -16,12 +16,14 @@ from itertools import pairwise
 from os import PathLike
 from pathlib import Path
 from typing import Any, TypeVar
+from urllib.parse import unquote, urlsplit
 
 import httpx
 import ipfshttpclient
 import requests
 import urllib3
 from ipfshttpclient import exceptions, multipart
+from ipfshttpclient.http_common import multiaddr_to_url_data
 
 from swarmp2p import timeouts
 from swarmp2p.common.files import write_atomically
@@ -29,6 +31,7 @@ from swarmp2p.common.http_client import configure_requests_session, describe_net
 from swarmp2p.common.http_proxies import ProxyConfigError, find_proxy_error_hint_template
 from swarmp2p.common.http_responses import ResponseTooLargeError, ResponseTooSlowError
 from swarmp2p.common.retries import Backoff
+from swarmp2p.common.urls import redact_url
 from swarmp2p.core.errors import ConfigError, ContentCorrupt, ContentUnavailable, QuotaExceeded, StoreUnreachable
 from swarmp2p.core.types import CHUNK_SIZE, Digest
 from swarmp2p.dataplane.content.embedded_store import EmbeddedStore
@@ -38,6 +41,7 @@ from swarmp2p.dataplane.content.unixfs import HASH_SIZE, cid_text, leaf_at, root
 _log = logging.getLogger(__name__)
 _ResultT = TypeVar("_ResultT")
 
+API_BASE_PATH = "/api/v0"
 MIN_KUBO_VERSION = (0, 37)
 """The oldest Kubo version that this module was tested with."""
 OWN_IPFS_PIN_NAME = "swarmp2p"
@@ -73,33 +77,54 @@ _NOT_FOUND_ERROR_PATTERN = re.compile(r"not found|could not find", re.IGNORECASE
 _DISK_FULL_ERROR_PATTERN = re.compile(r"no space left|quota|storage limit", re.IGNORECASE)
 
 
+def parse_api_address(api: str) -> tuple[str, str, tuple[str, str] | None]:
+    """Split the multiaddr or URL of a Kubo node's RPC API into a multiaddr, a base path and any credentials.
+
+    Raises:
+        ConfigError: `api` is neither.
+    """
+    text = multiaddr = str(api)
+    base_path = API_BASE_PATH
+    auth = None
+    try:
+        url = urlsplit(text)
+        if url.scheme in ("http", "https") and url.hostname and not (url.query or url.fragment or "@" in url.path):
+            port = url.port or (443 if url.scheme == "https" else 80)
+            protocol = "ip6" if ":" in url.hostname else "ip4" if re.fullmatch(r"[\d.]+", url.hostname) else "dns"
+            multiaddr = f"/{protocol}/{url.hostname}/tcp/{port}/{url.scheme}"
+            base_path = url.path.rstrip("/").removesuffix(API_BASE_PATH) + API_BASE_PATH
+            if url.username is not None:
+                auth = (unquote(url.username), unquote(url.password or ""))
+        multiaddr_to_url_data(multiaddr, base_path)
+    except (exceptions.AddressError, ValueError):
+        raise ConfigError(
+            f"Invalid IPFS API address: {text if text.startswith('/') else redact_url(text)!r}.",
+            "Use a multiaddr such as /ip4/127.0.0.1/tcp/5001, which `ipfs config Addresses.API` prints for your node, "
+            "or a URL such as http://127.0.0.1:5001.",
+        ) from None  # The cause would repeat a password.
+    return multiaddr, base_path, auth
+
+
 class KuboApi:
     """A client for the RPC API of a Kubo IPFS node.
 
     Its methods raise `StoreUnreachable` if the node refuses a request, or still does not respond after `retry_timeout`.
 
     Args:
-        api: The multiaddr of the RPC API, as in the node's `Addresses.API`, such as `/ip4/127.0.0.1/tcp/5001`.
+        api: The URL or multiaddr of the RPC API, such as `/ip4/127.0.0.1/tcp/5001`.
         auth: The user name and password, if `API.Authorizations` requires them.
         retry_timeout: Seconds for which requests to an unresponsive node are retried.
 
     Raises:
-        ConfigError: `api` is not the multiaddr of an HTTP API.
+        ConfigError: `api` is not the address of an HTTP API.
     """
 
     def __init__(self, api: str, *, auth: tuple[str, str] | None = None, retry_timeout: float = 30.0) -> None:
-        self._api = api
-        self._auth = auth
+        self._api, self._base_path, url_auth = parse_api_address(api)
+        self._auth = auth or url_auth
         self._retry_timeout = retry_timeout
         self._closed = threading.Event()
-        try:
-            self._client = self._new_client()
-        except (exceptions.AddressError, ValueError) as error:
-            raise ConfigError(
-                f"Invalid IPFS API address: {api!r}.",
-                "Use a multiaddr such as /ip4/127.0.0.1/tcp/5001, which `ipfs config Addresses.API` prints for "
-                "your node.",
-            ) from error
+        self._client = self._new_client()
 
     def check_version(self, retry_timeout: float | None = None) -> str:
         """Return the node's version. Raise `StoreUnreachable` if the node is too old or does not respond."""
@@ -181,7 +206,11 @@ class KuboApi:
 
     def _new_client(self) -> ipfshttpclient.Client:
         client = ipfshttpclient.Client(
-            self._api, session=True, auth=self._auth, timeout=(timeouts.IPFS_CONNECT, timeouts.IPFS_ANSWER)
+            self._api,
+            self._base_path,
+            session=True,
+            auth=self._auth,
+            timeout=(timeouts.IPFS_CONNECT, timeouts.IPFS_ANSWER),
         )
         connection = client._client  # ipfshttpclient has no public way to choose a proxy.
         configure_requests_session(connection._session, connection._base_url)
@@ -314,15 +343,16 @@ class KuboStore(EmbeddedStore):
     Args:
         folder: The store's directory, used by one process at a time. It may be that of an `EmbeddedStore`. Files that
             earlier releases moved into the node, including members' updates, are copied back.
-        api: The multiaddr of the node's RPC API, such as `/ip4/127.0.0.1/tcp/5001`.
+        api: The URL or multiaddr of the node's RPC API, such as `/ip4/127.0.0.1/tcp/5001`.
         quota: The maximum size of the content in bytes, or None to use as much as the disk allows.
         auth: The user name and password, if the node requires them.
         patience: Seconds for which requests to an unresponsive node are retried, for example while it restarts. After
             that, operations that need the node raise `StoreUnreachable`.
+        lazy: Whether to contact the node only when there is something to publish, so that the store opens without it.
 
     Raises:
         StoreUnreachable: The node does not respond, refuses the request, or is too old.
-        ConfigError: `api` is not a multiaddr.
+        ConfigError: `api` is neither a URL nor a multiaddr.
         QuotaExceeded: There is no space for the files that have to be copied back.
     """
 
@@ -334,6 +364,7 @@ class KuboStore(EmbeddedStore):
         quota: int | None = None,
         auth: tuple[str, str] | None = None,
         patience: float = 30.0,
+        lazy: bool = False,
     ) -> None:
         self._records_dir = Path(folder) / UPLOADED_FILE_METADATA_DIR
         self._node_lock = threading.Lock()
@@ -341,10 +372,10 @@ class KuboStore(EmbeddedStore):
         blocks.
         """
         self._warned_slow_removal = False
+        self._is_connected = False
         self._api = KuboApi(api, auth=auth, retry_timeout=patience)
         with contextlib.ExitStack() as undo:
             undo.callback(self._api.close)
-            self._api.check_version(min(patience, INITIAL_CONNECT_TIMEOUT))
             super().__init__(folder, quota=quota)
             undo.callback(super().close)
             self._records_dir.mkdir(exist_ok=True, mode=0o700)
@@ -352,8 +383,15 @@ class KuboStore(EmbeddedStore):
             """The records that existed at startup. They may come from an earlier release, which also uploaded members'
             updates.
             """
-            self._restore_from_node()
+            if not lazy:
+                self._connect(min(patience, INITIAL_CONNECT_TIMEOUT))
             undo.pop_all()
+
+    def _connect(self, retry_timeout: float | None = None) -> None:
+        if not self._is_connected:
+            self._api.check_version(retry_timeout)
+            self._restore_from_node()
+            self._is_connected = True
 
     def _restore_from_node(self) -> None:
         """Copy into the local store the files that earlier releases of this library kept only in the IPFS node."""
@@ -361,7 +399,7 @@ class KuboStore(EmbeddedStore):
         for path in sorted(self._initial_records):
             record = StoredFileMetadata.read(path)
             if record is None:
-                path.unlink()
+                path.unlink(missing_ok=True)
             elif path.suffix != PENDING_UNPIN_FILE_SUFFIX and not self.has(record.spans[0].name):
                 self._restore_file(record)
 
@@ -391,6 +429,7 @@ class KuboStore(EmbeddedStore):
             StoreUnreachable: The node does not respond or refuses the request.
             QuotaExceeded: The node's disk is full.
         """
+        self._connect()
         for digest in filter(self.has, files):
             try:
                 self._publish_file(digest)

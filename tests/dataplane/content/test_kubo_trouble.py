@@ -3,13 +3,14 @@
 import socket
 import threading
 from collections.abc import Callable, Iterator
+from contextlib import closing
 from pathlib import Path
 
 import pytest
 
 from swarmp2p.core.errors import ConfigError, QuotaExceeded, StoreUnreachable
 from swarmp2p.core.types import CHUNK_SIZE
-from swarmp2p.dataplane.content.kubo import KuboApi, KuboStore
+from swarmp2p.dataplane.content.kubo import KuboApi, KuboStore, parse_api_address
 from swarmp2p.dataplane.content.unixfs import cid_text, hash_bytes
 from tests.dataplane.content.fake_kubo import FakeKubo, failure, fake_kubo
 from tests.dataplane.content.wire import pattern
@@ -44,6 +45,39 @@ def test_invalid_api_multiaddr_is_rejected(tmp_path: Path) -> None:
     for text in ("localhost:5001", "/ip4/127.0.0.1/udp/5001", "/ip4/127.0.0.1"):
         with pytest.raises(ConfigError, match=r"ipfs config Addresses\.API"):
             KuboStore(tmp_path, text)
+
+
+@pytest.mark.parametrize(
+    ("address", "parts"),
+    [
+        ("/ip4/127.0.0.1/tcp/5001", ("/ip4/127.0.0.1/tcp/5001", "/api/v0", None)),
+        ("http://127.0.0.1:5001/", ("/ip4/127.0.0.1/tcp/5001/http", "/api/v0", None)),
+        ("http://[::1]:5001/api/v0", ("/ip6/::1/tcp/5001/http", "/api/v0", None)),
+        ("https://ann:p%40ss@a.example/kubo", ("/dns/a.example/tcp/443/https", "/kubo/api/v0", ("ann", "p@ss"))),
+    ],
+)
+def test_api_address_is_a_multiaddr_or_a_url(address, parts) -> None:
+    assert parse_api_address(address) == parts
+
+
+@pytest.mark.parametrize(
+    "address", ["", True, "http://", "ftp://a:secret@b", "http://a:secret@b:x", "http://a:1/secret@b"]
+)
+def test_invalid_api_url_is_rejected_without_its_password(address) -> None:
+    with pytest.raises(ConfigError, match="IPFS API address") as caught:
+        parse_api_address(address)
+    assert "secret" not in str(caught.value)
+
+
+def test_lazy_store_checks_the_node_when_it_first_publishes(node: FakeKubo, tmp_path: Path) -> None:
+    node.troubles["version"] = [(200, {"Version": "0.36.0"})]
+    with closing(KuboStore(tmp_path, node.multiaddr, lazy=True)) as store:
+        store.put(DATA)
+        assert not node.asked
+        with pytest.raises(StoreUnreachable, match="Update Kubo"):
+            store.publish({HASHED.digest})
+        store.publish({HASHED.digest})
+    assert node.pins == {TEXT: "swarmp2p"}
 
 
 def test_unreachable_node_error_suggests_starting_the_daemon(tmp_path: Path) -> None:

@@ -19,6 +19,7 @@ from swarmp2p.peer.ipfs import PUBLISH_RETRY_DELAY, are_models_public, keep_publ
 from swarmp2p.testing.memory_content import MemoryStore
 from swarmp2p.testing.memory_swarm import open_memory_swarm, run_all
 from tests.control.terms.manifest_support import MINIMAL
+from tests.dataplane.content.fake_kubo import fake_kubo
 from tests.limits import support
 from tests.peer.swarm_support import Average
 
@@ -65,6 +66,30 @@ async def test_only_merged_models_of_public_swarms_are_published(tmp_path: Path,
         assert head in store.told[-1], "the last model is there when the peer has ended"
     else:
         assert told == set()
+
+
+@pytest.mark.parametrize(
+    ("public", "content", "cause"),
+    [(None, None, "not public"), (False, None, "not public"), (True, MemoryStore, "`content`")],
+)
+async def test_ipfs_option_is_refused_before_the_member_enrolls(tmp_path, public, content, cause) -> None:
+    async with open_memory_swarm({"mean": np.zeros(3)}, ["alice"], rounds=1, folder=tmp_path, public=public) as swarm:
+        with fake_kubo() as node, pytest.RaisesGroup(pytest.RaisesExc(ConfigError, match=cause), allow_unwrapped=True):
+            async with swarm.peer("alice", None, content=content, ipfs=node.multiaddr):
+                pass
+        assert not node.asked
+        assert not swarm.chain.model.member_of(swarm.keys["alice"].address).status.enrolled
+
+
+@pytest.mark.parametrize("has_stopped", [True, False])
+async def test_a_cancelled_peer_publishes_only_the_final_model(has_stopped) -> None:
+    with closing(Publisher()) as store:
+        head = store.put(b"a model").digest
+        with trio.CancelScope() as scope:
+            async with keep_publishing_files_to_ipfs(store, lambda: {head}, trio.Event, lambda: has_stopped):
+                scope.cancel()
+                await trio.sleep_forever()
+        assert store.told == [{head}] * has_stopped
 
 
 def test_manifest_public_setting_takes_precedence_over_visitors() -> None:
