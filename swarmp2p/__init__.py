@@ -1,6 +1,9 @@
 """Peer-to-peer swarm learning: train one model together, without an aggregation server and without data leaving its owner.
 
-Use `SwarmPeer` under asyncio or trio, and `BlockingSwarmPeer` elsewhere. `SwarmCallback` integrates with PyTorch loops,
+Use `SwarmPeer` under asyncio or trio, and `BlockingSwarmPeer` elsewhere. Their `create` starts a swarm, `ticket`
+invites a member and `join` takes that ticket. `load_weights` reads a merged model without a network.
+
+`SwarmCallback` integrates with PyTorch loops,
 `SwarmTrainerCallback` with the Hugging Face Trainer, and `SwarmLightningCallback` with Lightning. `NestedPeer` is for a
 member whose swarm is itself a member of another swarm.
 
@@ -14,6 +17,7 @@ All errors derive from `SwarmError`. Each of these names is imported on first us
 
 import importlib
 import sys
+from importlib.util import find_spec
 from typing import TYPE_CHECKING, Any
 
 if sys.version_info < (3, 11):  # noqa: UP036  # A source checkout can be run with any Python version.
@@ -31,11 +35,13 @@ if TYPE_CHECKING:
     from swarmp2p.adapters.lightning import SwarmLightningCallback
     from swarmp2p.adapters.swarm_scaler import swarm_scaler
     from swarmp2p.adapters.torch import SwarmCallback, save_first_model
+    from swarmp2p.adapters.torch_learner import TorchLearner
     from swarmp2p.adapters.transformers import SwarmTrainerCallback
     from swarmp2p.core.config import Knobs
     from swarmp2p.core.errors import (
         ChainUnreachable,
         ConfigError,
+        ContentUnavailable,
         HomeLocked,
         InvitationRefused,
         LearnerFailed,
@@ -51,7 +57,10 @@ if TYPE_CHECKING:
     from swarmp2p.ml.cases import Cases
     from swarmp2p.ml.privacy.budget import Budget
     from swarmp2p.peer import BlockingSwarmPeer, Event, Learner, Result, Round, Status, SwarmPeer
+    from swarmp2p.peer.events import MergedModel
+    from swarmp2p.peer.hosting.keywords import Terms
     from swarmp2p.peer.nested import BlockingNestedPeer, NestedPeer, Outer
+    from swarmp2p.peer.saved_models import load_weights
     from swarmp2p.project.trained_model import load_model
     from swarmp2p.sandbox.script_api import keep_state, take_part
     from swarmp2p.sandbox.script_data import params, part, table
@@ -69,12 +78,14 @@ __all__ = [
     "Cases",
     "ChainUnreachable",
     "ConfigError",
+    "ContentUnavailable",
     "Event",
     "HomeLocked",
     "InvitationRefused",
     "Knobs",
     "Learner",
     "LearnerFailed",
+    "MergedModel",
     "NestedPeer",
     "NotAMember",
     "Outer",
@@ -91,9 +102,12 @@ __all__ = [
     "SwarmPeer",
     "SwarmTrainerCallback",
     "SwarmWaiting",
+    "Terms",
+    "TorchLearner",
     "WrongChain",
     "keep_state",
     "load_model",
+    "load_weights",
     "params",
     "part",
     "run_statistics",
@@ -111,10 +125,14 @@ _MODULE_BY_EXPORTED_NAME = (
         "CaseScores": "swarmp2p.ml.case_scores",
         "Cases": "swarmp2p.ml.cases",
         "Knobs": "swarmp2p.core.config",
+        "MergedModel": "swarmp2p.peer.events",
         "SwarmLightningCallback": "swarmp2p.adapters.lightning",
         "SwarmTrainerCallback": "swarmp2p.adapters.transformers",
+        "Terms": "swarmp2p.peer.hosting.keywords",
+        "TorchLearner": "swarmp2p.adapters.torch_learner",
         "keep_state": "swarmp2p.sandbox.script_api",
         "load_model": "swarmp2p.project.trained_model",
+        "load_weights": "swarmp2p.peer.saved_models",
         "run_statistics": "swarmp2p.statistics.analyses.program",
         "simulate": "swarmp2p.simulation",
         "swarm_scaler": "swarmp2p.adapters.swarm_scaler",
@@ -132,13 +150,19 @@ _MODULE_BY_EXPORTED_NAME = (
 _REQUIRED_EXTRA_BY_EXPORTED_NAME = {
     "SwarmLightningCallback": ("Lightning", "lightning"),
     "SwarmTrainerCallback": ("Hugging Face Transformers", "transformers"),
-}
-"""The framework that each of these exports needs, and the extra that installs it. Others need at most PyTorch."""
+} | dict.fromkeys(("SwarmCallback", "TorchLearner", "save_first_model"), ("PyTorch", "torch"))
+"""The framework that each of these exports needs, and the name of both its package and the extra that installs it."""
 
 old_paths.redirect(old_paths.MODULES)
 
 
-def __getattr__(name: str) -> Any:
+def __dir__() -> list[str]:
+    # `help` and `inspect` read every listed name, so those of missing frameworks are left out.
+    missing = {name for name, (_, package) in _REQUIRED_EXTRA_BY_EXPORTED_NAME.items() if not find_spec(package)}
+    return [*({*__all__} - missing), *(name for name in globals() if name.startswith("__"))]
+
+
+def _import_export(name: str) -> Any:
     if name not in __all__:
         raise AttributeError(f"module 'swarmp2p' has no attribute {name!r}")
     try:
@@ -154,3 +178,7 @@ def __getattr__(name: str) -> Any:
         needed, extra = _REQUIRED_EXTRA_BY_EXPORTED_NAME.get(name, ("PyTorch", "torch"))
         message = f"{name} requires {needed}. Install it with: {install_command(extra)}"
         raise ModuleNotFoundError(message, name=error.name) from None
+
+
+if not TYPE_CHECKING:  # A type checker that saw this would accept any name.
+    __getattr__ = _import_export

@@ -19,6 +19,7 @@ from types import CodeType, ModuleType
 from typing import Any
 
 MODULES = {
+    "swarmp2p.project.device": "swarmp2p.peer.hosting.joining",
     "swarmp2p.project.invitation_ticket": "swarmp2p.peer.hosting.invitation_ticket",
     "swarmp2p.project.invitation_ticket_client": "swarmp2p.peer.hosting.invitation_ticket_client",
     "swarmp2p.project.issued_tickets": "swarmp2p.peer.hosting.issued_tickets",

@@ -1,6 +1,6 @@
 """The `swarmp2p fleet` command, which founds a swarm for edge devices and issues their tickets."""
 
-from contextlib import ExitStack
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -42,6 +42,20 @@ from swarmp2p.core.errors import ConfigError, HomeLocked
     "blockchain on this machine]"
 )
 @click.option(
+    "--validators",
+    is_flag=True,
+    help="Run the blockchain on this machine and on the devices with a --seat, so that the fleet survives the loss of "
+    "any one of four or more.",
+)
+@click.option(
+    "--seat",
+    "seats",
+    multiple=True,
+    metavar="DEVICE",
+    help="For new tickets: this device runs a validator. May be repeated.  [default: the first three devices of a new "
+    "fleet with --validators]",
+)
+@click.option(
     "--days",
     type=options.NumberRange(0.0, 36_500, min_open=True),
     help="For new tickets: number of days until the device's membership expires.  [default: 365]",
@@ -62,7 +76,7 @@ from swarmp2p.core.errors import ConfigError, HomeLocked
 @exit_for_restart_on_error()
 def fleet_command(
     names: tuple[str, ...], devices: int | None, home: Path, listen: tuple[str, ...], announce: tuple[str, ...],
-    rpc: tuple[str, ...], **ticket_options: Any,
+    rpc: tuple[str, ...], validators: bool, **ticket_options: Any,
 ) -> None:  # fmt: skip
     """Create a swarm for edge devices, and issue their tickets.
 
@@ -74,18 +88,17 @@ def fleet_command(
     can stop it at any time, and run it again to resume. To add devices, run it with more names or a higher number, also
     while the node is running.
     """
-    from swarmp2p.peer.hosting.node_settings import load_peer_network_options
+    from swarmp2p.peer import SwarmPeer
     from swarmp2p.peer.relay_access import raise_open_file_limit
-    from swarmp2p.project.fleet import FleetNodeOptions, add_tickets_to_running_fleet, open_fleet
+    from swarmp2p.project.fleet import FleetNodeOptions, add_tickets_to_running_fleet, plan_fleet
     from swarmp2p.project.fleet_tickets import TicketRequest
 
     folder, manifest, home = Path(), Path(MANIFEST_FILE), home.expanduser()
     request = TicketRequest([*names, *(f"device-{number + 1}" for number in range(devices or 0))], **ticket_options)
-    with create_run_output("plain", as_json=False, manifest=manifest) as output, unwrapped(), ExitStack() as stack:
+    with create_run_output("plain", as_json=False, manifest=manifest) as output, unwrapped():
         try:
-            node = stack.enter_context(
-                open_fleet(folder, home, request, FleetNodeOptions(listen, announce, rpc), output.print_message)
-            )
+            node_options = FleetNodeOptions(listen, announce, rpc, validators)
+            arguments, node = plan_fleet(folder, home, request, node_options, output.print_message)
         except HomeLocked:
             if not (request.names or request.renew):
                 raise
@@ -93,12 +106,12 @@ def fleet_command(
             add_tickets_to_running_fleet(folder, home, request, output.print_message)
             return
         raise_open_file_limit()
-        peer_options = load_peer_network_options(home) | {"home": home, "learner": None}
-        trio.run(open_peer_and_train_until_stopped, output, manifest, peer_options, None, None, node)
+        create = partial(SwarmPeer.create, learner=None)
+        trio.run(open_peer_and_train_until_stopped, output, manifest, arguments, None, None, node, create)
 
 
 def _refuse_node_options() -> None:
-    for name in ("listen", "announce", "rpc"):
+    for name in ("listen", "announce", "rpc", "validators"):
         if click.get_current_context().get_parameter_source(name) is ParameterSource.COMMANDLINE:
             raise ConfigError(
                 f"--{name} cannot be applied, because the fleet's node is already running.",

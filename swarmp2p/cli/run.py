@@ -5,7 +5,7 @@ import os
 import sys
 import traceback
 from collections.abc import AsyncIterator, Callable, Iterator, Mapping
-from contextlib import ExitStack, contextmanager, nullcontext
+from contextlib import AbstractAsyncContextManager, ExitStack, contextmanager, nullcontext
 from dataclasses import asdict
 from functools import partial
 from pathlib import Path
@@ -42,6 +42,7 @@ from swarmp2p.project.event_log import record_command, record_peer_events
 
 if TYPE_CHECKING:
     from swarmp2p.peer import BestModel, SwarmPeer
+    from swarmp2p.peer.hosting.invitation_ticket import InvitationTicket
     from swarmp2p.peer.nested import Outer
     from swarmp2p.project.fleet import FleetNodeServices
     from swarmp2p.project.member_background_tasks import MemberNodeServices
@@ -279,12 +280,11 @@ def _run_learner_or_script(
         raise click.UsageError(
             f"--{min(overrides)} works only with a project folder's training script, not with MODULE:LEARNER."
         )
-    if (ticket := kwargs.pop("ticket")) is not None:
-        from swarmp2p.project.device import redeem_device_ticket
-
+    if kwargs["ticket"] is not None:
         if learner is None or alone or kwargs["invitation"] is not None:
             raise click.UsageError("--ticket requires MODULE:LEARNER, and cannot be used with --invitation or --alone.")
-        kwargs["invitation"] = redeem_device_ticket(ticket, manifest, home.expanduser(), partial(echo, err=True))
+        execute_run_command(manifest, home, learner, **kwargs)
+        return
     if learner is not None or folder is None:
         options.require_manifest(manifest)
         if alone or learner is None:
@@ -326,6 +326,7 @@ def execute_run_command(
     home: Path,
     trainer: "str | TrainingScriptRunner | None",
     *,
+    ticket: Path | None = None,
     weight: int | None = None,
     ipfs: str | None = None,
     export: Path | None = None,
@@ -342,12 +343,17 @@ def execute_run_command(
     `trainer` is a `MODULE:LEARNER` reference to the user's training object, or the settings for running the project's
     training script. All other parameters are the command's options.
     """
-    key_of(home)  # Require an existing key, because a new one could not belong to a member.
+    if ticket is None:
+        key_of(home)  # Require an existing key, because a new one could not belong to a member.
 
     from swarmp2p.control.terms.manifest_file import load_manifest
+    from swarmp2p.peer.hosting.joining import read_unused_ticket
 
     with create_run_output(log, as_json=as_json, manifest=manifest) as output, unwrapped(), ExitStack() as stack:
-        terms = load_manifest(manifest)  # Report manifest errors before a learner spends minutes loading its data.
+        # Report errors in the ticket or the manifest before a learner spends minutes loading its data.
+        unused_ticket = read_unused_ticket(ticket, manifest, expand_user(home)) if ticket else None
+        if unused_ticket is None:
+            terms = load_manifest(manifest)
         open_kwargs, node = (
             {name: value for name, value in (peer_options | {"weight": weight}).items() if value not in (None, ())},
             None,
@@ -361,6 +367,9 @@ def execute_run_command(
                 "learner": learner,
                 "weight": get_learner_sample_count(trainer, learner) if weight is None else weight,
             }
+            if unused_ticket is not None:  # The options below need the manifest before the peer opens.
+                _redeem_ticket(unused_ticket, manifest, open_kwargs)
+                terms = load_manifest(manifest)
         elif trainer is not None:
             from swarmp2p.project.member_background_tasks import MemberNodeServices
 
@@ -381,6 +390,8 @@ def execute_run_command(
 
             output.emit("dashboard", url=stack.enter_context(run_dashboard_process(manifest, home)))
 
+        from swarmp2p.peer import SwarmPeer
+        from swarmp2p.peer.hosting.node_settings import INVITATION_FILE
         from swarmp2p.peer.relay_access import raise_open_file_limit
 
         raise_open_file_limit()
@@ -391,8 +402,22 @@ def execute_run_command(
             from swarmp2p.cli.run_validator import train_behind_service
 
             trio.run(train_behind_service, manifest.parent, train, open_kwargs, output.print_message)
-        else:
+        elif ticket is None:
             trio.run(train, open_kwargs)
+        elif "outer" in open_kwargs:
+            trio.run(train, open_kwargs | {"invitation": expand_user(home) / INVITATION_FILE})
+        else:
+            join = partial(SwarmPeer.join, ticket, manifest=manifest, on_message=output.print_message)
+            trio.run(partial(train, open_peer=join), open_kwargs)
+
+
+def _redeem_ticket(ticket: "InvitationTicket", manifest: Path, open_kwargs: Mapping[str, Any]) -> None:
+    from swarmp2p.peer.hosting.hosted_member import MemberSetup
+    from swarmp2p.peer.hosting.joining import redeem_ticket
+    from swarmp2p.peer.options import PeerOptions
+
+    peer_options = PeerOptions(**{name: value for name, value in open_kwargs.items() if name != "outer"})
+    trio.run(redeem_ticket, ticket, MemberSetup(peer_options, manifest, partial(echo, err=True)))
 
 
 async def open_peer_and_train_until_stopped(
@@ -402,6 +427,7 @@ async def open_peer_and_train_until_stopped(
     export: Path | None,
     keep_best: Path | None,
     node: "MemberNodeServices | FleetNodeServices | None" = None,
+    open_peer: "Callable[..., AbstractAsyncContextManager[SwarmPeer]] | None" = None,
 ) -> None:
     """Open a peer, train until the swarm has stopped, and report the progress to `output`.
 
@@ -412,6 +438,7 @@ async def open_peer_and_train_until_stopped(
         export: The file to which the best model is written at the end, if any.
         keep_best: The file that is kept up to date with the best model so far, if any.
         node: The services of a member with a project folder or of a fleet's founder, if there are any.
+        open_peer: The function that takes `open_kwargs` in place of `open`, such as `SwarmPeer.join`.
     """
     from swarmp2p.peer import SwarmPeer
     from swarmp2p.peer.nested import NestedPeer
@@ -422,7 +449,8 @@ async def open_peer_and_train_until_stopped(
         trio.socket.set_custom_hostname_resolver(InvalidHostnameResolver())
         refuse_remote_connections()  # A member that announces a real address must not get around that service.
     peer_class = NestedPeer if "outer" in open_kwargs else SwarmPeer
-    async with peer_class.open(manifest, **open_kwargs) as peer, trio.open_nursery() as nursery:
+    opening = open_peer(**open_kwargs) if open_peer else peer_class.open(manifest, **open_kwargs)
+    async with opening as peer, trio.open_nursery() as nursery:
         if node is not None:
             node.attach(peer, nursery)
             nursery.start_soon(record_peer_events, peer.context.home.path, peer.events())

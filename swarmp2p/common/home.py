@@ -1,7 +1,7 @@
 """A peer's home directory, which only one process may use at a time.
 
 It holds `key`, `lock`, `journal.sqlite`, `sent.sqlite`, `content/`, `papers/`, `evidence/`, `sites/`, `record/`,
-`receipts.sqlite`, `residual.safetensors`, `status.json`, `status.asked` and `answered.sqlite`.
+`models/`, `receipts.sqlite`, `residual.safetensors`, `status.json`, `status.asked` and `answered.sqlite`.
 docs/reference/files-and-environment.md describes them.
 """
 
@@ -23,6 +23,8 @@ _log = logging.getLogger(__name__)
 KEY_FILE = "key"
 """The name of the key file in a home directory."""
 CONTENT_STORE_FOLDER = "content"
+SAVED_MODELS_FOLDER = "models"
+"""The directory with the latest and the best merged model, which can be read without a peer."""
 EQUIVOCATION_EVIDENCE_FOLDER = "evidence"
 """The directory for proofs of contradictory signatures, with one file per member and round."""
 INVITATIONS_AND_BALLOTS_FOLDER = "papers"

@@ -37,7 +37,7 @@ class BridgedPeer(Protocol):
     def status(self) -> Status: ...
     def papers(self) -> dict[str, BallotOrInvitation]: ...
     def events(self) -> trio.MemoryReceiveChannel[Event]: ...
-    async def _complete_record(self) -> None: ...
+    async def _prepare_to_close(self) -> None: ...
 
 
 PeerT = TypeVar("PeerT", bound=BridgedPeer)
@@ -133,7 +133,7 @@ class AsyncioBridge:
                 with self._cancel_task_if_peer_ends():
                     yield peer
                 with contextlib.suppress(Exception):  # An error that ended the peer is raised below.
-                    await self.call(peer._complete_record)
+                    await self.call(peer._prepare_to_close)
             finally:
                 thread.request_close()
                 try:

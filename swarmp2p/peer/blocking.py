@@ -3,25 +3,32 @@
 The trio event loop runs in its own thread, so training never stalls the network.
 """
 
+import atexit
 import contextlib
 import logging
 import math
+import os
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping
 from concurrent.futures import Future, wait
+from contextlib import AbstractAsyncContextManager
 from pathlib import Path
-from typing import Any, ClassVar, Self, TypeVar
+from typing import Any, ClassVar, Literal, NotRequired, Self, TypedDict, TypeVar, Unpack
 
 from multiformats import CID
 
+from swarmp2p.common.files import expand_user
 from swarmp2p.common.tracebacks import simplify_user_facing_errors
 from swarmp2p.control.terms.ballot import Ballot
 from swarmp2p.control.terms.invitation import Invitation
 from swarmp2p.core.errors import NotAMember, SwarmError, SwarmWaiting
 from swarmp2p.core.types import Address, VoteKind
-from swarmp2p.peer.events import BestModel, Event, Result, Round, Status
+from swarmp2p.ml.merge.tensors import ArrayFramework
+from swarmp2p.peer.events import BestModel, Event, MergedModel, Result, Round, Status
 from swarmp2p.peer.executor_cancellation import raise_if_awaiting_task_cancelled
+from swarmp2p.peer.hosting.keywords import CreateKeywords, JoinKeywords, TicketKeywords
 from swarmp2p.peer.learner import Learner
+from swarmp2p.peer.options import DEFAULT_PEER_DATA_DIR, LearnerAndOpenKeywords, OpenKeywords
 from swarmp2p.peer.peer_thread import CallAbandonedError, PeerThread, future_result
 from swarmp2p.peer.swarm_peer import SwarmPeer
 
@@ -33,6 +40,28 @@ _SWARM_STOPPED_WARNING = (
 
 OS_SIGNAL_POLL_INTERVAL = 0.2
 """Seconds between the wakeups that let a waiting thread handle signals."""
+
+_started_peers: dict[tuple[str, Path], "BlockingSwarmPeer"] = {}
+"""The open peers from `start`, by the method that made them and their home."""
+os.register_at_fork(after_in_child=_started_peers.clear)
+
+
+@atexit.register
+def _close_started_peers() -> None:
+    for peer in [*_started_peers.values()]:
+        with contextlib.suppress(SwarmError):
+            peer.close()
+
+
+class _ProposeKeywords(TypedDict, total=False):
+    target: Address | str
+    arg: int
+    days: float
+
+
+class _InviteKeywords(TypedDict):
+    max_weight: int
+    days: NotRequired[float]
 
 
 class BlockingSwarmPeer:
@@ -54,7 +83,7 @@ class BlockingSwarmPeer:
 
     Example:
         ```python
-        with BlockingSwarmPeer.open("swarm.toml", learner=learner, weight=1000, home="home") as peer:
+        with BlockingSwarmPeer.join(ticket, home="state", learner=learner) as peer:
             peer.run()
             peer.export("best.safetensors")
         ```
@@ -62,14 +91,75 @@ class BlockingSwarmPeer:
 
     _PEER_CLASS: ClassVar[type[SwarmPeer]] = SwarmPeer
 
-    def __init__(self, manifest: str | Path, *, timeout: float | None = None, **options: Any) -> None:
+    def __init__(
+        self, manifest: str | Path, *, timeout: float | None = None, **options: Unpack[LearnerAndOpenKeywords]
+    ) -> None:
+        self._configure("open", lambda: self._PEER_CLASS.open(manifest, **options), timeout, options)
+
+    def _configure(
+        self,
+        call: str,
+        opening: Callable[[], AbstractAsyncContextManager[SwarmPeer]],
+        timeout: float | None,
+        options: Mapping[str, Any],
+    ) -> Self:
+        self._call = call
         self._timeout = timeout
         self._options = options
-        self._thread = PeerThread(lambda: self._PEER_CLASS.open(manifest, **options))
+        self._thread = PeerThread(opening)
         self._left_swarm = False
+        self._is_closed = False
+        return self
 
     @classmethod
-    def open(cls, manifest: str | Path, *, learner: Learner | None, **options: Any) -> Self:
+    def create(
+        cls, *, learner: Learner | None, timeout: float | None = None, **options: Unpack[CreateKeywords]
+    ) -> Self:
+        """Return a founder's peer, which creates or resumes its swarm when it starts. See `SwarmPeer.create`.
+
+        Args:
+            learner: The model to train, whose current weights become the initial model, or None.
+            timeout: Seconds after which starting raises `SwarmWaiting`. None waits indefinitely.
+            **options: The swarm's settings and the peer's options. A new swarm needs `members`.
+
+        Returns:
+            A peer that starts in a `with` block, or with `start`.
+        """
+        opening = cls._PEER_CLASS.create(learner=learner, **options)
+        return cls.__new__(cls)._configure("create", lambda: opening, timeout, {**options, "learner": learner})
+
+    @classmethod
+    def join(
+        cls,
+        ticket: str | Path | None = None,
+        *,
+        learner: Learner | None,
+        timeout: float | None = None,
+        **options: Unpack[JoinKeywords],
+    ) -> Self:
+        """Return a peer that joins a swarm, or resumes in it, when it starts. See `SwarmPeer.join`.
+
+        Args:
+            ticket: The ticket's text, or the `Path` of its file. A home that has joined needs none.
+            learner: The model to train, or None to follow the swarm without training.
+            timeout: Seconds after which starting raises `SwarmWaiting`. None waits indefinitely.
+            **options: The peer's options, and `approve`.
+
+        Returns:
+            A peer that starts in a `with` block, or with `start`.
+        """
+        opening = cls._PEER_CLASS.join(ticket, learner=learner, **options)
+        return cls.__new__(cls)._configure("join", lambda: opening, timeout, {**options, "learner": learner})
+
+    @classmethod
+    def open(
+        cls,
+        manifest: str | Path,
+        *,
+        learner: Learner | None,
+        timeout: float | None = None,
+        **options: Unpack[OpenKeywords],
+    ) -> Self:
         """Create a peer that starts when its `with` block is entered.
 
         Entering the block waits for a chain that is down, and raises `SwarmWaiting` if that takes more than `timeout`
@@ -78,12 +168,50 @@ class BlockingSwarmPeer:
         Args:
             manifest: The path of the swarm's `swarm.toml`.
             learner: The model to train, or None to follow the swarm without training.
-            **options: Keyword arguments for `SwarmPeer.open`, and optionally `timeout` in seconds.
+            timeout: Seconds to wait for the peer to open. None waits indefinitely.
+            **options: Keyword arguments for `SwarmPeer.open`.
 
         Returns:
             A peer that has not been started yet.
         """
-        return cls(manifest, learner=learner, **options)
+        return cls(manifest, learner=learner, timeout=timeout, **options)
+
+    def start(self) -> Self:
+        """Start the peer without a `with` block, as in a notebook. It trains in the background until `close`.
+
+        A notebook cell can be run again: an earlier peer that was made by the same method and started with the same
+        home is closed first. Peers that are still open when the program exits are closed too.
+
+        Returns:
+            The running peer.
+        """
+        key = self._call, expand_user(str(self._options.get("home", DEFAULT_PEER_DATA_DIR))).resolve()
+        if (earlier := _started_peers.get(key)) is not None and not self._thread.has_started:
+            _log.warning("Closing the peer that was started earlier with the home directory %s", key[1])
+            earlier._close()
+        _started_peers[key] = self.__enter__()
+        return self
+
+    def close(self) -> None:
+        """Stop the peer, as leaving its `with` block does. Calling this again does nothing.
+
+        Raises:
+            SwarmError: The error that had ended the peer, if any.
+        """
+        if self._thread.has_started and not self._is_closed:
+            self.__exit__(None)
+
+    def ticket(self, name: str, **options: Unpack[TicketKeywords]) -> str:
+        """Return the ticket with which one member can `join`. See `SwarmPeer.ticket`.
+
+        Args:
+            name: A name for the member.
+            **options: `seat`, `max_weight`, `days`, `ticket_days` and `renew`.
+
+        Returns:
+            One line of text, which is a secret until it has been used.
+        """
+        return self._query_peer(lambda peer: peer.ticket(name, **options))
 
     @simplify_user_facing_errors()
     def __enter__(self) -> Self:
@@ -106,9 +234,7 @@ class BlockingSwarmPeer:
     @property
     def _peer(self) -> SwarmPeer:
         if not self._thread.opened.done():
-            raise SwarmError(
-                "This peer is not open yet.", "Open it in a `with` block: `with BlockingSwarmPeer.open(…) as peer:`."
-            )
+            raise SwarmError("This peer is not open yet.", "Open it in a `with` block, or call its start() method.")
         return future_result(self._thread.opened)
 
     def __exit__(self, exc_type: type[BaseException] | None, *_: object) -> None:
@@ -116,7 +242,7 @@ class BlockingSwarmPeer:
         try:
             if exc_type is None and not ended.done():
                 with contextlib.suppress(Exception):  # An error that ended the peer is raised below.
-                    self._run_in_trio(self._peer._complete_record)
+                    self._run_in_trio(self._peer._prepare_to_close)
         finally:
             self._close()
         if exc_type is None and not (self._left_swarm and isinstance(ended.exception(), NotAMember)):
@@ -125,6 +251,10 @@ class BlockingSwarmPeer:
     def _close(self) -> None:
         self._thread.request_close()
         self._thread.join()
+        self._is_closed = True
+        for key, peer in [*_started_peers.items()]:
+            if peer is self:
+                _started_peers.pop(key, None)
 
     def _run_in_trio(self, function: Callable[[], Awaitable[ResultT]], *, cancellable: bool = False) -> ResultT:
         """Run an async function in the trio thread, and block until it returns. See `_wait_for_future`."""
@@ -147,6 +277,20 @@ class BlockingSwarmPeer:
             A blocking iterator that yields each round once its merged model has been applied.
         """
         return self._iterate_blocking(self._peer.rounds())
+
+    def models(
+        self, which: Literal["latest", "best"] = "latest", *, framework: ArrayFramework | None = None
+    ) -> Iterator[MergedModel]:
+        """Iterate over the current merged model and each later one, until the swarm stops. See `SwarmPeer.models`.
+
+        Args:
+            which: "latest" or "best".
+            framework: "numpy" or "torch". The default is the learner's kind of array.
+
+        Returns:
+            A blocking iterator of models with their weights. A slow reader gets the newest model next.
+        """
+        return self._iterate_blocking(self._peer.models(which, framework=framework))
 
     def watch_best(self, path: str | Path) -> Iterator[BestModel]:
         """Iterate over the current best merged model and each later improvement. See `SwarmPeer.watch_best`.
@@ -182,15 +326,7 @@ class BlockingSwarmPeer:
             LearnerFailed: If the learner raises an exception.
             SchemaMismatch: If the learner's tensors do not match the swarm's model.
         """
-        peer = self._peer
-
-        async def consume_rounds() -> None:
-            async for round_ in peer.rounds():
-                if on_round is not None:
-                    on_round(round_)
-
-        self._run_in_trio(consume_rounds, cancellable=True)
-        return peer.result
+        return self._run_in_trio(lambda: self._peer.run(on_round), cancellable=True)
 
     def wait_for_round(self, after: int) -> None:
         """Block until this peer has loaded the merged model of a training round later than `after`, or the swarm has
@@ -257,7 +393,7 @@ class BlockingSwarmPeer:
         """
         return self._query_peer(SwarmPeer.papers)
 
-    def propose(self, kind: VoteKind, **options: Any) -> Ballot:
+    def propose(self, kind: VoteKind, **options: Unpack[_ProposeKeywords]) -> Ballot:
         """Start a vote, for example to expel a member or stop the swarm, by signing a ballot (the proposed decision)
         and sending it to the other members. See `SwarmPeer.propose`.
 
@@ -275,7 +411,7 @@ class BlockingSwarmPeer:
         """
         return self._run_in_trio(lambda: self._peer.propose(kind, **options))
 
-    def invite(self, invitee: Address | str, **options: Any) -> Invitation:
+    def invite(self, invitee: Address | str, **options: Unpack[_InviteKeywords]) -> Invitation:
         """Sign an invitation and send it to the other members for their signatures. See `SwarmPeer.invite`.
 
         Args:
@@ -351,7 +487,7 @@ class BlockingSwarmPeer:
 
         Args:
             path: The destination file.
-            which: The model to write, `"best"` or `"head"`.
+            which: The model to write, `"best"` or `"latest"`.
 
         Returns:
             The path of the written file.

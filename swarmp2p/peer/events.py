@@ -71,6 +71,20 @@ class BestModel(_CidReprMixin):
 
 
 @dataclass(frozen=True, slots=True, repr=False)
+class MergedModel(_CidReprMixin):
+    """A merged model in memory."""
+
+    cid: CID
+    round: int
+    """The number of the round that merged the model."""
+    weights: dict[str, Any] = field(compare=False)
+    """NumPy arrays or PyTorch tensors by name, which the caller may keep and change."""
+
+    def __repr__(self) -> str:
+        return f"MergedModel(cid={self.cid}, round={self.round})"
+
+
+@dataclass(frozen=True, slots=True, repr=False)
 class Result(_CidReprMixin):
     """The outcome of a stopped swarm: why it stopped, its final and best models, and its number of rounds."""
 

@@ -1,5 +1,6 @@
 """The options for opening a peer, such as its addresses, training interval, update weight and disclosed results."""
 
+import difflib
 import inspect
 import logging
 import operator
@@ -9,7 +10,7 @@ from functools import partial
 from numbers import Real
 from os import PathLike
 from pathlib import Path
-from typing import Any, Literal, TypeAlias
+from typing import Any, Literal, TypeAlias, TypedDict
 
 from swarmp2p.common.files import expand_user
 from swarmp2p.control.terms.invitation import Invitation
@@ -132,6 +133,46 @@ def resolve_evaluation_disclosure(
     return EvaluationDisclosureSettings("sums" if level and sums_only else level, lend, None, sums_only)
 
 
+class MemberKeywords(TypedDict, total=False):
+    """The optional arguments of `SwarmPeer.open` that `create` and `join` take too."""
+
+    weight: AggregationWeightOption | None
+    home: str | Path
+    listen: Sequence[str]
+    announce: Sequence[str]
+    sync_interval: SyncIntervalOption
+    knobs: Knobs | None
+    on_step: StepHook | None
+    content: ContentStore | OpenStore | None
+    visitors: int
+    tell: Literal["votes", "numbers", "table"] | None
+    lend: bool
+    own_model: str | Path | None
+    ipfs: str | None
+
+
+class OpenKeywords(MemberKeywords, total=False):
+    """The optional arguments of `SwarmPeer.open`."""
+
+    invitation: str | Path | None
+    network: OpenHost | None
+
+
+class LearnerAndOpenKeywords(OpenKeywords):
+    """All keyword arguments of `SwarmPeer.open`."""
+
+    learner: Learner | None
+
+
+def require_known_keywords(function: str, given: Iterable[str], declared: type) -> None:
+    """Raise the `TypeError` of an ordinary signature for a keyword that the `TypedDict` `declared` lacks."""
+    for name in given:
+        if name not in declared.__annotations__:
+            close = difflib.get_close_matches(name, declared.__annotations__, n=1)
+            hint = f" Did you mean {close[0]!r}?" if close else ""
+            raise TypeError(f"{function}() got an unexpected keyword argument {name!r}.{hint}")
+
+
 @dataclass(frozen=True, kw_only=True, slots=True)
 class PeerOptions:
     """The validated keyword arguments of `SwarmPeer.open`, which documents them.
@@ -162,6 +203,8 @@ class PeerOptions:
     def __post_init__(self) -> None:
         if self.learner is not None:
             validate_learner(self.learner, "learner")
+            if self.weight is None:
+                object.__setattr__(self, "weight", _default_weight(self.learner))
         if not callable(self.weight) and self.learner is not None:
             object.__setattr__(self, "weight", parse_integer_option("weight", self.weight))
         adaptive = isinstance(self.sync_interval, str) and self.sync_interval == "adaptive"
@@ -238,6 +281,19 @@ class PeerOptions:
         if self.invitation is None or isinstance(self.invitation, Invitation):
             return self.invitation
         return Invitation.load(Path(self.invitation).expanduser())
+
+
+def _default_weight(learner: Learner) -> Callable[[], int]:
+    """Return a function that reads `learner.weight`, which may grow with the learner's data."""
+    capabilities = LearnerCapabilities(learner)
+    if (declared := capabilities.declared_weight) is None:
+        raise ConfigError(
+            "`weight` is missing, and the learner has no attribute of that name.",
+            "Set either one to a positive integer (the number of local samples).",
+        )
+    if not callable(declared):
+        parse_integer_option("weight", declared)
+    return capabilities.read_weight
 
 
 def _call_integer_option_function(function: Callable[[], int], name: str, source: str) -> int:

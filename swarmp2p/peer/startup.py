@@ -3,17 +3,17 @@
 import logging
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
-from contextlib import asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeAlias
 
 import trio
 
 from swarmp2p import timeouts
 from swarmp2p.common.home import MODEL_TO_CROSS_EVALUATE_DIGEST_FILE, Home, shared_evaluations_folder
-from swarmp2p.common.identity import Key, address_from_public_key, public_key_from_multiaddr
+from swarmp2p.common.identity import address_from_public_key, public_key_from_multiaddr
 from swarmp2p.control.chain.accounts import build_not_a_member_error
 from swarmp2p.control.chain.contract import SwarmContract
 from swarmp2p.control.chain.enrollment import (
@@ -60,6 +60,7 @@ from swarmp2p.dataplane.network.interface import Host
 from swarmp2p.ml.merge.apply_rules import check_training_during_merge_allowed, parse_model_adoption_rule
 from swarmp2p.ml.merge.registry import rule_from_id
 from swarmp2p.ml.merge.self_test import verify_merge_kernels
+from swarmp2p.ml.privacy.budget import resolve_privacy_budget
 from swarmp2p.peer.chain_watcher import (
     dial_registered_multiaddrs,
     read_multiaddrs,
@@ -69,6 +70,7 @@ from swarmp2p.peer.chain_watcher import (
 from swarmp2p.peer.context import ChainCorrectedClock, Context
 from swarmp2p.peer.ipfs import are_models_public, keep_publishing_files_to_ipfs, kubo_store_factory, run_bitswap_service
 from swarmp2p.peer.learner import LearnerThread, enforce_privacy_budget, is_subprocess_learner
+from swarmp2p.peer.learner_capabilities import LearnerCapabilities
 from swarmp2p.peer.options import AggregationWeightProvider, BatchesPerRoundProvider, PeerOptions
 from swarmp2p.peer.relay_access import compute_relay_limits_for_bandwidth, enable_rpc_proxy
 from swarmp2p.peer.round.train import COMPRESSION_RESIDUAL_FILE
@@ -77,6 +79,8 @@ from swarmp2p.peer.transfers import FileTransferHostAdapter, TlsConnectionManage
 
 _log = logging.getLogger(__name__)
 
+PeerNetwork: TypeAlias = tuple[Host, TlsConnectionManager | None]
+
 
 @asynccontextmanager
 async def open_peer_context(manifest: str | Path, options: PeerOptions) -> AsyncIterator[Context]:
@@ -84,36 +88,50 @@ async def open_peer_context(manifest: str | Path, options: PeerOptions) -> Async
     configures, and yield the peer's shared state. See `SwarmPeer.open`.
     """
     loaded_manifest = load_manifest(Path(manifest).expanduser())
-    await trio.to_thread.run_sync(verify_merge_kernels)
     invitation = await trio.to_thread.run_sync(options.read_invitation)
+    options = replace(options, invitation=invitation)
     with Home.open(options.home, create=invitation is None) as home:  # A newly created key cannot have been invited.
-        key, knobs = home.key, options.knobs or loaded_manifest.knobs
-        rpc = RpcClient.of(loaded_manifest, key=key, invitation=invitation, round_trip=knobs.round_trip)
-        rpc.max_gas_price = gwei_to_wei(knobs.max_gas_price)
-        async with rpc:
-            contract = SwarmContract(rpc, loaded_manifest.contract, key.secret, home.journal)
-            config = await retry_until_chain_reachable(
-                lambda: verify_deployed_swarm_contracts(rpc, loaded_manifest, contract)
-            )
-            recorded_addresses = (await retry_until_chain_reachable(lambda: contract.addresses_of([key.address])))[
-                key.address
-            ]
-            if options.network is None:
-                await _check_key_not_in_use(home, recorded_addresses)
+        async with (
+            open_resources(home, loaded_manifest, options) as resources,
+            open_context_from_resources(resources, options) as context,
+        ):
+            yield context
 
-            async def prepare_to_enroll() -> None:
-                if invitation is not None:
-                    await fund(rpc, key.address)
-                    await top_up_stake(rpc, loaded_manifest, key, invitation.invite.stake, home.journal)
 
-            async with _open_p2p_host_and_tls_server(key, options, recorded_addresses, knobs) as (host, tls):
-                if tls is not None:
-                    enable_rpc_proxy(tls.relay, rpc, contract, loaded_manifest, config)
-                layers = OpenedPeerResources(
-                    loaded_manifest, config, home, contract, host, tls, rpc.now, prepare_to_enroll
-                )
-                async with _open_context_from_resources(layers, replace(options, invitation=invitation)) as context:
-                    yield context
+@asynccontextmanager
+async def open_resources(
+    home: Home,
+    manifest: Manifest,
+    options: PeerOptions,
+    network: PeerNetwork | None = None,
+    fallbacks: Sequence[str] = (),
+) -> AsyncIterator["OpenedPeerResources"]:
+    """Connect to a swarm's chain and verify its contracts, and then open the network unless `network` is given.
+
+    `fallbacks` are the multiaddrs of members through which the chain is reached if the manifest's nodes fail.
+    """
+    await trio.to_thread.run_sync(verify_merge_kernels)
+    invitation = options.read_invitation()
+    key, knobs = home.key, options.knobs or manifest.knobs
+    rpc = RpcClient.of(manifest, key=key, invitation=invitation, round_trip=knobs.round_trip)
+    rpc.max_gas_price = gwei_to_wei(knobs.max_gas_price)
+    rpc.fall_back_to(fallbacks)
+
+    async def prepare_to_enroll() -> None:
+        if invitation is not None:
+            await fund(rpc, key.address)
+            await top_up_stake(rpc, manifest, key, invitation.invite.stake, home.journal)
+
+    async with rpc, AsyncExitStack() as stack:
+        contract = SwarmContract(rpc, manifest.contract, key.secret, home.journal)
+        config = await retry_until_chain_reachable(lambda: verify_deployed_swarm_contracts(rpc, manifest, contract))
+        if network is None:
+            recorded = await retry_until_chain_reachable(lambda: contract.addresses_of([key.address]))
+            network = await stack.enter_async_context(open_network(home, manifest, options, recorded[key.address]))
+        host, tls = network
+        if tls is not None:
+            enable_rpc_proxy(tls.relay, rpc, contract, manifest, config)
+        yield OpenedPeerResources(manifest, config, home, contract, host, tls, rpc.now, prepare_to_enroll)
 
 
 async def _check_key_not_in_use(home: Home, recorded_addresses: Sequence[str]) -> None:
@@ -130,18 +148,21 @@ async def _check_key_not_in_use(home: Home, recorded_addresses: Sequence[str]) -
 
 
 @asynccontextmanager
-async def _open_p2p_host_and_tls_server(
-    key: Key, options: PeerOptions, recorded_addresses: Sequence[str], knobs: Knobs
-) -> AsyncIterator[tuple[Host, TlsConnectionManager | None]]:
+async def open_network(
+    home: Home, manifest: Manifest | None, options: PeerOptions, recorded_addresses: Sequence[str]
+) -> AsyncIterator[PeerNetwork]:
     """Open the peer's network host, and a TLS server that shares its port. A custom network gets no TLS, because it may
     not be based on IP.
 
     The port recorded in the contract is preferred, so that the record stays valid without a transaction.
     """
+    key = home.key
     if options.network is not None:
         async with options.network(key.secret) as host:
             yield host, None
         return
+    await _check_key_not_in_use(home, recorded_addresses)
+    knobs = options.knobs or (manifest.knobs if manifest else Knobs())
     port = choose_stable_listen_port(recorded_addresses)
     async with (
         open_host(key.secret, options.listen, options.announce, port=port) as libp2p,
@@ -203,14 +224,15 @@ async def open_on(
     """
     peer_options = PeerOptions(**options)
     with timeouts.assume_round_trip_time((peer_options.knobs or manifest.knobs).round_trip):
-        async with _open_context_from_resources(
+        async with open_context_from_resources(
             OpenedPeerResources(manifest, config, home, contract, host, tls), peer_options
         ) as context:
             yield context
 
 
 @asynccontextmanager
-async def _open_context_from_resources(layers: OpenedPeerResources, options: PeerOptions) -> AsyncIterator[Context]:
+async def open_context_from_resources(layers: OpenedPeerResources, options: PeerOptions) -> AsyncIterator[Context]:
+    """Enroll if necessary, open the content store, and yield the peer's shared state."""
     manifest, config, home = layers.manifest, layers.config, layers.home
     contract, host, tls = layers.contract, layers.host, layers.tls
     clock, rule, knobs = (
@@ -218,9 +240,7 @@ async def _open_context_from_resources(layers: OpenedPeerResources, options: Pee
         rule_from_id(manifest.rule),
         (options.knobs or manifest.knobs).in_force(),
     )
-    check_training_during_merge_allowed(
-        parse_model_adoption_rule(manifest.apply), speculative=knobs.speculative, overlap=bool(knobs.overlap)
-    )
+    require_options_fit_terms(options, manifest)
     if timeout_warning := describe_timeouts_too_short_for_rtt(manifest, knobs.round_trip):
         _log.warning(
             "Members with high network latency may miss rounds because this swarm's timeouts are too short: %s",
@@ -232,16 +252,9 @@ async def _open_context_from_resources(layers: OpenedPeerResources, options: Pee
         await trio.to_thread.run_sync(require_table_read_with_agreed_schema, manifest)
     public = are_models_public(manifest, options.visitors, options.ipfs)
     content = options.content if options.ipfs is None else kubo_store_factory(options.ipfs)
-    await retry_until_chain_reachable(contract.resend_pending)
-    invitation = options.read_invitation()
-    declared_weight = getattr(options.weight, "declared", None) if callable(options.weight) else options.weight
     # Open the store first, so that a failure here does not waste a transaction.
     async with open_content_store(content, home) as store:
-        view = await retry_until_chain_reachable(
-            lambda: retry_until_gas_affordable(
-                lambda: _ensure_enrolled(layers, invitation, declared_weight, layers.now())
-            )
-        )
+        view = await enroll(layers, options)
         context = Context(
             home=home,
             manifest=manifest,
@@ -254,7 +267,7 @@ async def _open_context_from_resources(layers: OpenedPeerResources, options: Pee
             content=store_with_fallback_methods(store),
             fetcher=Fetcher(store, FileTransferHostAdapter(host), direct=None if tls is None else tls.links),
             learner=LearnerThread(options.learner),
-            store=LocalState(me=contract.account, weight=declared_weight or 1, started_at=clock()),
+            store=LocalState(me=contract.account, weight=_declared_weight(options) or 1, started_at=clock()),
             view=view,
             weight=AggregationWeightProvider(options.weight or 1),
             trains=options.learner is not None,
@@ -281,6 +294,34 @@ async def _open_context_from_resources(layers: OpenedPeerResources, options: Pee
                 store, files, context.next_change_event, lambda: context.view.phase is Phase.STOPPED
             ):
                 yield context
+
+
+def require_options_fit_terms(options: PeerOptions, manifest: Manifest) -> None:
+    """Raise `ConfigError` if a member with these options could not take part in a swarm. This needs no chain."""
+    knobs = (options.knobs or manifest.knobs).in_force()
+    check_training_during_merge_allowed(
+        parse_model_adoption_rule(manifest.apply), speculative=knobs.speculative, overlap=bool(knobs.overlap)
+    )
+    options.disclosure(manifest)
+    are_models_public(manifest, options.visitors, options.ipfs)
+    capabilities = LearnerCapabilities(options.learner)
+    if manifest.epsilon is not None and capabilities.supports_privacy_budget:
+        resolve_privacy_budget(capabilities.privacy_budget, manifest.epsilon)
+
+
+def _declared_weight(options: PeerOptions) -> int | None:
+    return getattr(options.weight, "declared", None) if callable(options.weight) else options.weight
+
+
+async def enroll(layers: OpenedPeerResources, options: PeerOptions) -> View:
+    """Finish any interrupted transaction, become a member if necessary, and return the contract's state."""
+    await retry_until_chain_reachable(layers.contract.resend_pending)
+    invitation = options.read_invitation()
+    return await retry_until_chain_reachable(
+        lambda: retry_until_gas_affordable(
+            lambda: _ensure_enrolled(layers, invitation, _declared_weight(options), layers.now())
+        )
+    )
 
 
 async def _dial_bootstrap_addresses(context: Context) -> None:

@@ -1,11 +1,12 @@
 """`SwarmPeer`, the class that an application embeds to take part in a swarm."""
 
 import asyncio
-from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
-from contextlib import asynccontextmanager
+from collections.abc import AsyncIterator, Callable, Sequence
+from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
-from typing import Literal, cast
+from typing import Any, Literal, TypeVar, Unpack, cast
 
 import trio
 from multiformats import CID
@@ -22,15 +23,12 @@ from swarmp2p.control.terms.ballot import (
 from swarmp2p.control.terms.invitation import Invitation, new_invitation
 from swarmp2p.control.terms.manifest import SECONDS_PER_DAY
 from swarmp2p.core.config import Knobs
-from swarmp2p.core.errors import BallotRefused, ConfigError, ContentUnavailable, SwarmError
-from swarmp2p.core.round_rules import best_model, round_of_best_model
+from swarmp2p.core.errors import BallotRefused, ConfigError, SwarmError
 from swarmp2p.core.types import NO_ADDRESS, Address, Digest, Phase, VoteKind
 from swarmp2p.dataplane.content.interface import ContentStore, OpenStore
 from swarmp2p.dataplane.content.unixfs import cid
 from swarmp2p.dataplane.network.interface import OpenHost
-from swarmp2p.ml.merge.rule import Rule
-from swarmp2p.ml.merge.tensors import read_schema, validate_model_output_path
-from swarmp2p.ml.tied_tensors import copy_with_aliases, omitted_aliases
+from swarmp2p.ml.merge.tensors import ArrayFramework, validate_model_output_path
 from swarmp2p.peer.asyncio_bridge import (
     AsyncioBridge,
     BridgedIterator,
@@ -42,148 +40,35 @@ from swarmp2p.peer.chain_watcher import publish_own_multiaddr_changes
 from swarmp2p.peer.connectivity import IsolationMonitor
 from swarmp2p.peer.context import Context
 from swarmp2p.peer.evaluation.service import EvaluationService
-from swarmp2p.peer.events import BestModel, Event, Result, Round, Status, StepHook
+from swarmp2p.peer.events import BestModel, Event, MergedModel, Result, Round, Status, StepHook
+from swarmp2p.peer.hosting.hosted_member import HostedMember, MemberSetup
+from swarmp2p.peer.hosting.keywords import CreateKeywords, JoinKeywords, TicketKeywords
 from swarmp2p.peer.learner import Learner
 from swarmp2p.peer.main_loop import PeerMainLoop
+from swarmp2p.peer.merged_models import MergedModels, ModelIterator
 from swarmp2p.peer.metric_reports import ValidationMetricCollector
-from swarmp2p.peer.options import DEFAULT_LISTEN_ADDRESSES, DEFAULT_PEER_DATA_DIR, PeerOptions
+from swarmp2p.peer.options import (
+    DEFAULT_LISTEN_ADDRESSES,
+    DEFAULT_PEER_DATA_DIR,
+    MemberKeywords,
+    PeerOptions,
+    require_known_keywords,
+)
 from swarmp2p.peer.proposals import MAX_PROPOSAL_LIFETIME_SECONDS
+from swarmp2p.peer.round_stream import CompletedRoundIterator, CompletedRoundStream
+from swarmp2p.peer.saved_models import parse_model_kind, require_array_framework
 from swarmp2p.peer.startup import open_peer_context
-from swarmp2p.peer.status import best_global_model_cid, build_status, latest_global_model_cid, maintain_status_file
+from swarmp2p.peer.status import build_status, maintain_status_file
 from swarmp2p.peer.status_text import describe_awaited_members, log_long_waits
 
-
-class _RoundLinkedListNode:
-    """A node in a linked list of rounds. Nodes that all iterators have passed are garbage collected."""
-
-    def __init__(self) -> None:
-        self.filled = trio.Event()
-        self.round: Round | None = None
-        self.next: _RoundLinkedListNode | None = None
-
-
-class CompletedRoundStream:
-    """A stream of the rounds whose merged model this peer has loaded, which any number of iterators can read.
-
-    Each iterator gets all rounds from its creation on, and also those that no iterator has read yet. No round is
-    therefore lost before the first iterator or between two iterators.
-    """
-
-    def __init__(self) -> None:
-        self._tail = self.first_unread = _RoundLinkedListNode()
-
-    def add(self, round_: Round) -> None:
-        """Append a round. After `end`, this starts a new list, because the earlier iterators have finished."""
-        if self._tail.filled.is_set():
-            self._tail = self.first_unread = _RoundLinkedListNode()
-        node, self._tail = self._tail, _RoundLinkedListNode()
-        node.round, node.next = round_, self._tail
-        node.filled.set()
-
-    def end(self) -> None:
-        """End all current iterators, because no more rounds are expected."""
-        self._tail.filled.set()
-
-
-class CompletedRoundIterator(AsyncIterator[Round]):
-    """An async iterator over the rounds whose merged model this peer has loaded. It can be abandoned at any time.
-
-    `wait_for_event` waits in the caller's event loop. A round is consumed only afterward, so a cancellation loses none.
-    """
-
-    def __init__(self, rounds: CompletedRoundStream, wait_for_event: Callable[[trio.Event], Awaitable[None]]) -> None:
-        self._rounds, self._wait_for_event = rounds, wait_for_event
-        self._node = rounds.first_unread
-
-    async def __anext__(self) -> Round:
-        node = self._node
-        await self._wait_for_event(node.filled)
-        if node.round is None or node.next is None:
-            raise StopAsyncIteration
-        self._node = node.next
-        if self._rounds.first_unread is node:
-            self._rounds.first_unread = node.next
-        return node.round
-
-    async def aclose(self) -> None:
-        """Do nothing. This exists for callers that close their iterators."""
-
-
-async def fetch_and_export_model(ctx: Context, digest: Digest, destination: Path) -> None:
-    """Write a model to a file without the aggregation algorithm's state tensors (such as server momentum), fetching the
-    model first if necessary.
-
-    The file is replaced atomically.
-    """
-    if not await trio.to_thread.run_sync(ctx.content.has, digest):
-        await ctx.fetcher.fetch_file(digest, ctx.config.size)
-    await trio.to_thread.run_sync(export_stored_model, ctx, digest, destination)
-
-
-def export_stored_model(ctx: Context, digest: Digest, destination: Path, rule: Rule | None = None) -> None:
-    """Write a locally stored model to a file without the aggregation algorithm's state tensors (such as server
-    momentum), and with tied tensors under all their names.
-
-    This call blocks, and also works after the peer is closed. Pass the merge rule as `rule` for a model of another
-    swarm.
-    """
-    path = ctx.content.path(digest)
-    schema = read_schema(path)
-    weights = (rule or ctx.rule).weights_schema(schema)
-    if weights.head == schema.head and not omitted_aliases(schema):
-        ctx.content.export(digest, destination)
-    else:
-        copy_with_aliases(path, destination, weights)
-
-
-class BestModelIterator(AsyncIterator[BestModel]):
-    """An async iterator that writes the best merged model, and each later improvement, to a file.
-
-    A slow consumer skips models and gets the newest one next. The iteration ends when the swarm has stopped and this
-    peer is done.
-    """
-
-    def __init__(self, context: Context, path: Path, ended: Callable[[], bool]) -> None:
-        self._ctx = context
-        self._path = path
-        self._ended = ended
-        self._last_yielded: Digest | None = None
-
-    async def __anext__(self) -> BestModel:
-        ctx = self._ctx
-        while True:
-            changed, ended = ctx.next_change_event(), self._ended()
-            model = await self._write_if_newer()
-            if model is not None:
-                return model
-            if ended:
-                raise StopAsyncIteration
-            await changed.wait()
-
-    async def _write_if_newer(self) -> BestModel | None:
-        ctx, view = self._ctx, self._ctx.view
-        best = best_model(view, ctx.config.contracts)
-        round_ = round_of_best_model(view, ctx.config.contracts)
-        if best == self._last_yielded or not round_:
-            return None
-        try:
-            await fetch_and_export_model(ctx, best, self._path)
-        except ContentUnavailable:
-            if best == best_model(ctx.view, ctx.config.contracts):
-                raise
-            return None  # A better model has appeared in the meantime.
-        self._last_yielded = best
-        return BestModel(cid(best, ctx.config.size), round_, self._path)
-
-    async def aclose(self) -> None:
-        """Do nothing. This exists for callers that close their iterators."""
+ItemT = TypeVar("ItemT")
 
 
 class SwarmPeer:
     """A running member of a swarm, which trains a learner and merges its weights with the other members'.
 
-    Create one with `open` under asyncio or trio, and call its methods from that event loop. Programs without an event
-    loop can use `BlockingSwarmPeer` instead.
+    Get one from `create`, `join` or `open` under asyncio or trio, and call its methods from that event loop. Programs
+    without an event loop can use `BlockingSwarmPeer` instead.
 
     Args:
         context: The peer's opened resources and shared state, which `open` creates.
@@ -191,7 +76,7 @@ class SwarmPeer:
     Example:
         ```python
         async def main():
-            async with SwarmPeer.open("swarm.toml", learner=learner, weight=1000, home="home") as peer:
+            async with SwarmPeer.join(ticket, home="state", learner=learner) as peer:
                 async for round_ in peer.rounds():
                     print(round_)
                 await peer.export("best.safetensors")
@@ -209,6 +94,8 @@ class SwarmPeer:
         self._evaluation = EvaluationService(context)
         self._applied_at, self._trained_before = trio.current_time(), 0.0
         self._last_round = 0
+        self._models = MergedModels(context, self._is_over)
+        self._hosted: HostedMember | None = None
         self._bridge: AsyncioBridge | None = None
         """The link to the asyncio event loop that opened this peer, or None under trio."""
 
@@ -249,7 +136,7 @@ class SwarmPeer:
                 chain. It names the chain, which can be any Ethereum node (docs/guides/advanced/custom-backends.md).
             learner: The model to train (see `Learner`), or None to follow the swarm without training.
             weight: This member's weight in the merge, usually its number of samples, up to the limit in its invitation.
-                It is required if there is a learner. It can also be a function without arguments, so that the data may
+                The default is `learner.weight`. It can also be a function without arguments, so that the data may
                 grow. The function is called in a worker thread after the training for each update, and its result
                 is capped at the limit.
             home: The directory for the key, journal and content. It is created if it is missing, unless an invitation
@@ -308,8 +195,118 @@ class SwarmPeer:
     @classmethod
     @asynccontextmanager
     async def _open_in_trio(cls, manifest: str | Path, options: PeerOptions) -> AsyncIterator["SwarmPeer"]:
-        async with open_peer_context(manifest, options) as context, cls.running(context) as peer:
+        async with open_peer_context(manifest, options) as context, cls.running(context) as peer, peer._saving_models():
             yield peer
+
+    @classmethod
+    def create(
+        cls, *, learner: Learner | None, **options: Unpack[CreateKeywords]
+    ) -> AbstractAsyncContextManager["SwarmPeer"]:
+        """Create a swarm, and take part in it as its founder for the duration of an `async with` block.
+
+        This makes the key, the initial model, the blockchain and the contract, and admits the holders of a `ticket` on
+        one port, by default 4001. Calling it again with the same `home` resumes that swarm, also after a crash. Settings
+        that are then omitted keep their stored values.
+
+        Args:
+            learner: The model to train, whose current weights become the initial model. With None, the founder only
+                follows the swarm, and needs `initial_model`.
+            **options: The swarm's settings, of which only `members` is required, and the options of `open` other than
+                `invitation` and `network`. docs/guides/training/embedding.md lists them all.
+
+        Returns:
+            A context manager that yields the running peer.
+
+        Raises:
+            ConfigError: If an argument is invalid or contradicts the stored swarm, or a package is missing.
+            HomeLocked: If another peer is using the home.
+            PortInUse: If the port is taken.
+            SchemaMismatch: If the learner's tensors do not match the swarm's model.
+
+        Example:
+            ```python
+            async with SwarmPeer.create(home="state", learner=learner, members=3, rounds=20) as peer:
+                print(peer.ticket("south"), peer.ticket("east"))
+                await peer.run()
+            ```
+        """
+        from swarmp2p.peer.hosting.creating import create_swarm
+
+        require_known_keywords("create", options, CreateKeywords)
+        return cls._host(learner, options, lambda setup: create_swarm(setup, options))
+
+    @classmethod
+    def join(
+        cls, ticket: str | Path | None = None, *, learner: Learner | None, **options: Unpack[JoinKeywords]
+    ) -> AbstractAsyncContextManager["SwarmPeer"]:
+        """Join a swarm with a ticket, and take part in it for the duration of an `async with` block.
+
+        The member needs no open port, and runs no code from the founder. It waits for a founder that cannot be reached.
+        Calling this again with the same `home` resumes, also after a crash.
+
+        Args:
+            ticket: The text that the founder's `ticket` returned, or the `Path` of a file that holds it. A home that
+                has joined needs none.
+            learner: The model to train. With None, the member joins as an observer, for which no round waits.
+            **options: The options of `open` other than `invitation` and `network`, and `approve`. That function gets
+                the swarm's `Terms` in a worker thread before the member first enrolls, and returns True to accept them.
+
+        Returns:
+            A context manager that yields the running peer.
+
+        Raises:
+            ConfigError: If the ticket is used, expired, damaged or for another swarm, or an argument is invalid.
+            InvitationRefused: If `approve` has refused the terms.
+            SchemaMismatch: If the learner's tensors do not match the swarm's model. The ticket then stays valid.
+
+        Example:
+            ```python
+            async with SwarmPeer.join(ticket, home="state", learner=learner) as peer:
+                async for merged in peer.models():
+                    serving.load_state_dict(merged.weights)
+            ```
+        """
+        from swarmp2p.peer.hosting.joining import join_swarm
+
+        require_known_keywords("join", options, JoinKeywords)
+        return cls._host(learner, options, lambda setup: join_swarm(ticket, setup, options.get("approve")))
+
+    @classmethod
+    @asynccontextmanager
+    async def _host(
+        cls,
+        learner: Learner | None,
+        arguments: CreateKeywords | JoinKeywords,
+        open_member: Callable[[MemberSetup], AbstractAsyncContextManager[HostedMember]],
+    ) -> AsyncIterator["SwarmPeer"]:
+        bridge = bridge_for_running_loop("SwarmPeer")
+        shared: dict[str, Any] = {
+            name: value for name, value in arguments.items() if name in MemberKeywords.__annotations__
+        }
+        options = PeerOptions(learner=learner, **shared)
+        if bridge is not None:
+            options = replace(options, on_step=bridge.wrap_step_hook(options.on_step))
+
+        @asynccontextmanager
+        async def open_in_trio() -> AsyncIterator[SwarmPeer]:
+            async with (
+                open_member(MemberSetup.of(options, arguments)) as member,
+                cls.running(member.context) as peer,
+                peer._saving_models(),
+            ):
+                peer._hosted = member
+                yield peer
+
+        with simplify_user_facing_errors():
+            async with open_in_trio() if bridge is None else bridge.run(open_in_trio()) as peer:
+                yield peer
+
+    @asynccontextmanager
+    async def _saving_models(self) -> AsyncIterator[None]:
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._models.keep_saving)
+            yield
+            nursery.cancel_scope.cancel()
 
     @classmethod
     @asynccontextmanager
@@ -332,17 +329,17 @@ class SwarmPeer:
             nursery.start_soon(maintain_status_file, context, peer.status)
             try:
                 yield peer
-                await peer._complete_record()
+                await peer._prepare_to_close()
             finally:
                 nursery.cancel_scope.cancel()
                 context.broadcast.close()
 
-    async def _complete_record(self) -> None:
-        """Record the end of a stopped swarm, for a caller that closes the peer without waiting for the last round.
-
-        This returns at once if the swarm has not stopped.
-        """
+    async def _prepare_to_close(self) -> None:
+        """Save the newest models. If the swarm has stopped, record its end, and give the others time to do so."""
+        await self._models.save()
         await self._driver.recorder.complete()
+        if self._hosted is not None:
+            await self._hosted.linger()
 
     async def _drive(self) -> None:
         async with trio.open_nursery() as nursery:
@@ -353,6 +350,8 @@ class SwarmPeer:
                 await self._driver.finished.wait()
                 await self._reports.read_final_reports()
                 await self._evaluation.finish()
+                await self._models.save_best()
+                await self._models.save()
                 await self._driver.recorder.complete()
                 if not self._driver.finished.is_set():  # The swarm was reopened in the meantime.
                     continue
@@ -398,6 +397,41 @@ class SwarmPeer:
             )
         )
         ctx.notify_change()
+
+    def ticket(self, name: str, **options: Unpack[TicketKeywords]) -> str:
+        """Return the ticket with which one member can `join`. It is a secret until it has been used.
+
+        The same name gives the same ticket, so a script can be run again. One that has expired unused is replaced.
+
+        Args:
+            name: A name for the member, of up to 40 letters, digits, underscores, dots and dashes.
+            **options: `seat` says whether the member runs a validator, which is the default with `validators=True`.
+                `max_weight` (1,000,000) limits its weight, `days` (365) a membership without a seat, and `ticket_days`
+                (30) the time to join. `renew=True` revokes an unused ticket and issues another.
+
+        Returns:
+            One line of text with the founder's key and addresses.
+
+        Raises:
+            ConfigError: If this peer is not from `create`, or an argument is invalid or contradicts the earlier ticket.
+        """
+        if self._hosted is None or self._hosted.tickets is None:
+            raise ConfigError("Only a swarm's founder can issue tickets.", "Call ticket() on the peer from create().")
+        return self._hosted.tickets.issue(name, self.multiaddrs, **options)
+
+    async def run(self, on_round: Callable[[Round], object] | None = None) -> Result:
+        """Wait until the swarm stops.
+
+        Args:
+            on_round: A function that is called with each merged round.
+
+        Returns:
+            The final result of the swarm.
+        """
+        async for round_ in self.rounds():
+            if on_round is not None:
+                on_round(round_)
+        return self.result
 
     def rounds(self) -> AsyncIterator[Round]:
         """Iterate over the completed rounds as this peer loads their merged models.
@@ -449,14 +483,14 @@ class SwarmPeer:
     @property
     def head(self) -> CID:
         """The CID of the latest merged model, or of the initial model if there is none."""
-        return latest_global_model_cid(self._ctx)
+        return self._models.cid(self._models.current("latest"))
 
     @property
     def best(self) -> CID:
         """The CID of the best merged model according to the members' validation reports, or of the latest one if there
         were no reports.
         """
-        return best_global_model_cid(self._ctx)
+        return self._models.cid(self._models.current("best"))
 
     @property
     def address(self) -> str:
@@ -620,9 +654,12 @@ class SwarmPeer:
         An update that was already submitted stays in its round. A loop over `rounds()` then ends with `NotAMember`.
 
         Raises:
-            ConfigError: If this peer's key belongs to a separate owner account, which must leave instead.
+            ConfigError: If this peer's key belongs to a separate owner account, which must leave instead, or the
+                swarm's blockchain would stop without this peer.
         """
         self._require_owner("leave")
+        if self._hosted is not None:
+            self._hosted.require_chain_survives_leaving()
         await self._ctx.contract.leave()
         self._ctx.contract.look()
 
@@ -676,7 +713,7 @@ class SwarmPeer:
 
         Args:
             path: The destination file, which is replaced atomically.
-            which: The model to write, `"best"` or `"head"` (the latest).
+            which: The model to write, `"best"` or `"latest"`.
 
         Returns:
             The path of the written file.
@@ -691,8 +728,10 @@ class SwarmPeer:
 
     @runs_in_peer_thread
     async def _fetch_and_export(self, path: str | Path, which: str) -> Path:
-        digest, destination = self._resolve_export(path, which)
-        await fetch_and_export_model(self._ctx, digest, destination)
+        model = self._models.current(parse_model_kind(which))
+        destination = validate_model_output_path(path)
+        await self._models.fetch(model)
+        await trio.to_thread.run_sync(self._models.export, destination, model)
         return destination
 
     def export_held(self, path: str | Path, which: str = "best") -> Path:
@@ -700,7 +739,7 @@ class SwarmPeer:
 
         Args:
             path: The destination file, which is replaced atomically.
-            which: The model to write, `"best"` or `"head"` (the latest merged model).
+            which: The model to write, `"best"` or `"latest"`.
 
         Returns:
             The path of the written file.
@@ -709,19 +748,31 @@ class SwarmPeer:
             ConfigError: If `which` is invalid, or `path` is not writable or holds a key or a manifest.
             ContentUnavailable: If the model is not stored locally.
         """
-        digest, destination = self._resolve_export(path, which)
-        export_stored_model(self._ctx, digest, destination)
-        return destination
+        model = self._models.current(parse_model_kind(which))
+        return self._models.export(validate_model_output_path(path), model).path
 
-    def _resolve_export(self, path: str | Path, which: str) -> tuple[Digest, Path]:
-        if which not in ("best", "head"):
-            raise ConfigError(
-                f'Invalid value for `which`: "{which}".',
-                'Pass "best" for the best model or "head" for the latest global model.',
-            )
-        view = self._ctx.view
-        digest = best_model(view, self._ctx.config.contracts) if which == "best" else view.head
-        return digest, validate_model_output_path(path)
+    def models(
+        self, which: Literal["latest", "best"] = "latest", *, framework: ArrayFramework | None = None
+    ) -> AsyncIterator[MergedModel]:
+        """Iterate over the current merged model and each later one, also on a member that does not train.
+
+        A slow reader gets the newest model next, and never holds up a round. The iteration ends when that of `rounds`
+        does.
+
+        Args:
+            which: "latest" for every merged model, or "best" for those that the members found to be an improvement.
+            framework: "numpy" or "torch". The default is the learner's kind of array, or else as in `load_weights`.
+
+        Returns:
+            An async iterator of models with their weights, which the caller may keep and change.
+
+        Raises:
+            ConfigError: If an argument is invalid.
+            ContentUnavailable: During iteration, if the best model cannot be fetched.
+        """
+        require_array_framework(framework)
+        read = partial(self._models.read, framework)
+        return self._adapt_iterator(ModelIterator(self._models, parse_model_kind(which), read))
 
     def watch_best(self, path: str | Path) -> AsyncIterator[BestModel]:
         """Iterate over the current best merged model and each later improvement.
@@ -739,9 +790,10 @@ class SwarmPeer:
             ConfigError: If `path` is not writable, or it holds a key or a manifest.
             ContentUnavailable: During iteration, if the best model cannot be fetched.
         """
-        return self._adapt_iterator(BestModelIterator(self._ctx, validate_model_output_path(path), self._is_over))
+        export = partial(self._models.export, validate_model_output_path(path))
+        return self._adapt_iterator(ModelIterator(self._models, "best", export))
 
-    def _adapt_iterator(self, models: AsyncIterator[BestModel]) -> AsyncIterator[BestModel]:
+    def _adapt_iterator(self, models: AsyncIterator[ItemT]) -> AsyncIterator[ItemT]:
         """Make an iterator that waits in trio usable from the caller's event loop."""
         bridge = bridge_for_caller(self)
         return models if bridge is None else BridgedIterator(bridge, models)

@@ -1,7 +1,7 @@
 """The tickets of a fleet: the founder's records of them, and the files that go to the devices."""
 
-from collections.abc import Callable, Iterable, Sequence
-from dataclasses import dataclass, replace
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
 from pathlib import Path
 
 from multiaddr import Multiaddr
@@ -12,9 +12,10 @@ from swarmp2p.common.urls import is_loopback_url
 from swarmp2p.control.terms.summary import join_with_and
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.dataplane.network.addresses import format_host_port, host_and_port
-from swarmp2p.peer.hosting.invitation_ticket import TICKET_VALIDITY_DAYS, current_unix_day
+from swarmp2p.peer.hosting.admission import format_ticket, plan_ticket
+from swarmp2p.peer.hosting.invitation_ticket import current_unix_day
 from swarmp2p.peer.hosting.node_settings import NodeSettings
-from swarmp2p.peer.hosting.ticket_server import IssuedInvitationTicket, TicketStore, require_valid_member_name
+from swarmp2p.peer.hosting.ticket_server import IssuedInvitationTicket, TicketStore
 
 TICKET_FILES_DIR = "tickets"
 """The directory next to `swarm.toml` that holds the file `NAME.ticket` for each device that has not joined yet."""
@@ -34,6 +35,8 @@ class TicketRequest:
     days: float | None = None
     max_weight: int | None = None
     ticket_days: int | None = None
+    seats: Sequence[str] = ()
+    """The devices that run a validator."""
 
 
 class FleetTickets:
@@ -42,7 +45,7 @@ class FleetTickets:
     def __init__(self, folder: Path, home: Path, report: Callable[[str], None]) -> None:
         self._files, self._store, self._report = folder / TICKET_FILES_DIR, TicketStore(home), report
 
-    def plan(self, request: TicketRequest) -> dict[str, IssuedInvitationTicket]:
+    def plan(self, request: TicketRequest, *, has_validators: bool = False) -> dict[str, IssuedInvitationTicket]:
         """Return all of the fleet's tickets as they will be after `request`, by device name, without storing them.
 
         Raises:
@@ -56,25 +59,29 @@ class FleetTickets:
                     f"{'that device has already joined' if name in tickets else 'no device has that name'}.",
                     "To add or replace a device, pass a new name without --renew.",
                 )
-        days, max_weight = request.days or defaults.days, request.max_weight or defaults.max_weight
-        last_day = current_unix_day() + (request.ticket_days or TICKET_VALIDITY_DAYS)
-        for name in map(require_valid_member_name, request.names):
-            tickets.setdefault(name, IssuedInvitationTicket(name, days, max_weight, last_day=last_day))
-        for name in request.renew:
-            old = tickets[name]
-            tickets[name] = IssuedInvitationTicket(
-                name, request.days or old.days, request.max_weight or old.max_weight, last_day=last_day
+        names = {*tickets, *request.names}
+        if len({name.casefold() for name in (defaults.name, *names)}) <= len(names):
+            raise ConfigError(
+                f"Device names must be unique, ignoring case, and none can be {defaults.name!r}.",
+                "Use a different name for each device.",
             )
+        for name in dict.fromkeys([*(name for name in request.names if name not in tickets), *request.renew]):
+            seat = name in request.seats or (name in tickets and tickets[name].seat)
+            tickets[name] = plan_ticket(
+                tickets, name, has_validators, seat=seat, days=None if seat else request.days,
+                max_weight=request.max_weight, ticket_days=request.ticket_days,
+            )  # fmt: skip
+        for name in request.seats:
+            if name not in tickets or not tickets[name].seat:
+                raise ConfigError(
+                    f"--seat {name} applies only to a new ticket, and this command issues none for that name.",
+                    "List the name as a DEVICE too, or replace its unused ticket with --renew NAME.",
+                )
         _require_limits_apply(request, [tickets[name] for name in (*request.names, *request.renew)])
         if not 0 < len(tickets) <= MAX_FLEET_DEVICES:
             raise ConfigError(
                 f"A fleet needs 1 to {MAX_FLEET_DEVICES} devices, but this one would have {len(tickets)}.",
                 "Pass their number, as in `swarmp2p fleet --devices 8`, or their names.",
-            )
-        if len({name.casefold() for name in (defaults.name, *tickets)}) <= len(tickets):
-            raise ConfigError(
-                f"Device names must be unique, ignoring case, and none can be {defaults.name!r}.",
-                "Use a different name for each device.",
             )
         return tickets
 
@@ -85,7 +92,7 @@ class FleetTickets:
             if name not in existing or existing[name].secret != issued.secret:
                 self._store.put(issued)
 
-    def write_files(self, swarm_name: str, founder: Key, multiaddrs: Iterable[str]) -> None:
+    def write_files(self, swarm_name: str, founder: Key, multiaddrs: Sequence[str]) -> None:
         """Write a file for each ticket that can still be used, delete those of the others, and report the result.
 
         Only the owner can read the files. `multiaddrs` are the addresses at which devices reach the founder.
@@ -98,7 +105,7 @@ class FleetTickets:
         self._files.mkdir(mode=0o700, exist_ok=True)
         for name, issued in tickets.items():
             if name in usable:
-                ticket = replace(issued.ticket(swarm_name, founder, endpoints), for_device=True)
+                ticket = format_ticket(issued, swarm_name, founder, multiaddrs)
                 write_atomically(self._files / f"{name}.ticket", f"{ticket}\n".encode())
             else:
                 (self._files / f"{name}.ticket").unlink(missing_ok=True)
@@ -131,8 +138,9 @@ def _require_limits_apply(request: TicketRequest, named: Sequence[IssuedInvitati
         ("--ticket-days", request.ticket_days, [request.ticket_days for _ in named]),  # Only the last day is stored.
     ):
         if wanted is not None and wanted not in actual:
+            kind = "new tickets without a seat" if option == "--days" else "new tickets"
             raise ConfigError(
-                f"{option} applies only to new tickets, and this command issues none.",
+                f"{option} applies only to {kind}, and this command issues none.",
                 f"Omit {option}, or replace an unused ticket with --renew NAME.",
             )
 

@@ -46,6 +46,7 @@ from swarmp2p.peer.chain_watcher import retry_until_chain_reachable
 from swarmp2p.peer.hosting.invitation_ticket import InvitationTicket, address_set_fingerprint
 from swarmp2p.peer.hosting.local_chain import run_embedded_chain
 from swarmp2p.peer.hosting.node_settings import (
+    DEFAULT_LISTEN_ADDRESSES,
     DEFAULT_TEST_RESULT_SHARING_LEVEL,
     INVITATION_FILE,
     NodeSettings,
@@ -80,7 +81,6 @@ from swarmp2p.sandbox.dry_run import (
     placeholder_founder_address,
 )
 
-DEFAULT_LISTEN_ADDRESSES = ("0.0.0.0:4001",)
 PARTNER_JOIN_TIMEOUT = 60.0
 """Seconds for which the founder's port stays open for partners that are still joining."""
 EMBEDDED_CHAIN_WARNING = (

@@ -40,8 +40,13 @@ from swarmp2p.control.validator.program import Genesis, require_program
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.core.types import Address
 from swarmp2p.peer.hosting.invitation_ticket import InvitationTicket
-from swarmp2p.peer.hosting.offered_terms import CONTACT_INVITER_HINT, OFFERED_TERMS_NAME, OfferedTermsParser
-from swarmp2p.peer.hosting.ticket_messages import MembershipOffer
+from swarmp2p.peer.hosting.offered_terms import (
+    CONTACT_INVITER_HINT,
+    OFFERED_TERMS_NAME,
+    OfferedTermsParser,
+    require_swarm_on_chain,
+)
+from swarmp2p.peer.hosting.ticket_messages import MAX_MEMBER_AGGREGATION_WEIGHT, MAX_MEMBERSHIP_DAYS, MembershipOffer
 from swarmp2p.project.partner_ticket_server import MAX_SWARM_PURPOSE_FILE_BYTES, SWARM_PURPOSE_FILE_STEM, file_digest
 from swarmp2p.project.party_contacts import MAX_MEMBER_CONTACTS_FILE_BYTES, MEMBER_CONTACTS_FILE
 from swarmp2p.project.program_versions import TrainingScriptStore, back_up_edited_training_script
@@ -50,7 +55,7 @@ from swarmp2p.sandbox.dry_run import placeholder_founder_address, strip_derived_
 
 INITIAL_MODEL_FILE_KEY = "model"
 """The name of the first model in `MembershipOffer.files`."""
-MAX_MEMBERSHIP_DAYS, MAX_MEMBER_AGGREGATION_WEIGHT, MAX_NAMED_MEMBERS_PER_OFFER = 36_500, 2**32 - 1, 1024
+MAX_NAMED_MEMBERS_PER_OFFER = 1024
 _SWARM_PURPOSE_FILE_NAME_PATTERN = re.compile(rf"{SWARM_PURPOSE_FILE_STEM}(\.\w{{1,8}})?")
 _DOWNLOAD_STAGING_DIR = Path(COMPLIANCE_REVIEW_ARCHIVE_DIR, ".download")
 
@@ -251,7 +256,8 @@ class MembershipProposalDownloader:
             files, program = dict(previous.files), previous.program
         terms = await trio.to_thread.run_sync(self._verified_terms, offer, program, files)
         if offer.genesis:
-            _require_runnable_chain(Genesis.parse(offer.genesis), terms)
+            require_swarm_on_chain(terms, Genesis.parse(offer.genesis))
+            require_program()
         return VerifiedMembershipProposal(offer, terms, program, files, names, self._own_address, self._ticket.address)
 
     async def _download(self, offered: str, name: str, size: int, digest: str) -> Path:
@@ -381,11 +387,3 @@ def _find_swarm_purpose_document(files: Mapping[str, Path]) -> Path | None:
 
 def _file_changed_during_download_error(name: str) -> ConfigError:
     return ConfigError(f"The inviter's file {name} changed during the download.", "Run this command again.")
-
-
-def _require_runnable_chain(genesis: Genesis, terms: Manifest) -> None:
-    if genesis.founder not in terms.founders or (terms.founded and terms.chain_id != genesis.chain_id):
-        raise ConfigError(
-            "The swarm is not on the blockchain that the inviter asks this site to run.", CONTACT_INVITER_HINT
-        )
-    require_program()

@@ -6,7 +6,13 @@ from functools import lru_cache
 from pathlib import Path
 
 from swarmp2p.common.files import copy_and_fsync, fsync_directory, fsync_file
-from swarmp2p.common.home import CONTENT_STORE_FOLDER, LOCAL_MODEL_FILE, RECORD_FOLDER, generate_and_save_member_key
+from swarmp2p.common.home import (
+    CONTENT_STORE_FOLDER,
+    LOCAL_MODEL_FILE,
+    RECORD_FOLDER,
+    SAVED_MODELS_FOLDER,
+    generate_and_save_member_key,
+)
 from swarmp2p.common.member_names import names_file, with_names
 from swarmp2p.common.project_dir import (
     BEST_MODEL_FILE,
@@ -196,7 +202,9 @@ class RunFolder:
 
     def discard_working_files(self) -> None:
         """Delete the updates, the intermediate models and the chain."""
-        for name in (CONTENT_STORE_FOLDER, BUILTIN_BLOCKCHAIN_DIR, SCRATCH_DIR) if self.exists else ():
+        for name in (
+            (CONTENT_STORE_FOLDER, SAVED_MODELS_FOLDER, BUILTIN_BLOCKCHAIN_DIR, SCRATCH_DIR) if self.exists else ()
+        ):
             remove_tree(self.home / name)
 
     def settle(self, *, verified: bool) -> None:

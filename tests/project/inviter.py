@@ -4,9 +4,11 @@ import json
 from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import numpy as np
+import trio
 
 from swarmp2p import ConfigError
 from swarmp2p.common.home import Home
@@ -19,12 +21,15 @@ from swarmp2p.control.terms.document_store import BallotAndInvitationStore
 from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.control.terms.program_bundle import TrainingScriptBundle
 from swarmp2p.ml.merge.tensors import write_weights
+from swarmp2p.peer.hosting.hosted_member import MemberSetup
 from swarmp2p.peer.hosting.invitation_ticket import InvitationTicket, ticket_possession_hmac
+from swarmp2p.peer.hosting.joining import read_unused_ticket, redeem_ticket
 from swarmp2p.peer.hosting.ticket_server import (
     MEMBERSHIP_OFFER_ROUTE,
     IssuedInvitationTicket,
     TicketStore,
 )
+from swarmp2p.peer.options import PeerOptions
 from swarmp2p.project import accept as accepting
 from swarmp2p.project.partner_ticket_server import PartnerTicketServer
 from swarmp2p.project.program_versions import TrainingScriptStore
@@ -119,3 +124,11 @@ class Inviter:
 
     def signatures(self) -> list[int]:
         return [len(paper.signatures) for paper in BallotAndInvitationStore(self.home.papers).documents().values()]
+
+
+def redeem_ticket_file(file, manifest, home, weights):
+    """Do what `SwarmPeer.join` does before it opens a peer with these weights, and return the invitation's path."""
+    learner = SimpleNamespace(train=id, evaluate=id, set_weights=id, get_weights=lambda: weights, weight=1)
+    if ticket := read_unused_ticket(file, manifest, home):
+        trio.run(redeem_ticket, ticket, MemberSetup(PeerOptions(learner=learner, home=home), manifest, print))
+    return home / "invitation.json"

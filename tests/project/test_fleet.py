@@ -17,10 +17,9 @@ from swarmp2p.control.terms.invitation import Invitation
 from swarmp2p.control.terms.manifest_file import load_manifest
 from swarmp2p.peer.hosting.invitation_ticket import InvitationTicket, current_unix_day
 from swarmp2p.peer.hosting.ticket_server import TicketStore
-from swarmp2p.project.device import redeem_device_ticket
 from swarmp2p.project.fleet_tickets import FleetTickets, TicketRequest
 from tests.cli.in_process import swarmp2p
-from tests.project.inviter import TICKET
+from tests.project.inviter import TICKET, redeem_ticket_file
 
 pytestmark = [  # py-libp2p leaves sockets and streams of a closed host to the garbage collector
     pytest.mark.filterwarnings("ignore::ResourceWarning"),
@@ -40,11 +39,11 @@ def folder(tmp_path):
 
 def redeem(ticket, device):
     device.mkdir(exist_ok=True)
-    return redeem_device_ticket(ticket, device / "swarm.toml", device / "home", print)
+    return redeem_ticket_file(ticket, device / "swarm.toml", device / "home", first_model())
 
 
 @pytest.mark.integration
-def test_a_ticket_admits_one_key_once_and_devices_can_be_added(folder, tmp_path, chain_url, capsys):
+def test_a_ticket_admits_one_key_once_and_devices_can_be_added(folder, tmp_path, chain_url, capsys, caplog):
     words = ["fleet", "--devices", "3", "--max-weight", "77", "--home", "home", "--listen", "127.0.0.1:0"]
     command = [sys.executable, "-m", "swarmp2p", *words, "--rpc", chain_url]
     with subprocess.Popen(command, cwd=folder, stdout=subprocess.PIPE, text=True) as node:
@@ -76,7 +75,7 @@ def test_a_ticket_admits_one_key_once_and_devices_can_be_added(folder, tmp_path,
             redeem(second, tmp_path / "two")
             (folder / "tickets" / "press.ticket").chmod(0o644)
             redeem(folder / "tickets" / "press.ticket", tmp_path / "press")
-            assert "Other users can read the ticket" in capsys.readouterr().out
+            assert "Other users can read the ticket" in caplog.text
 
             (tmp_path / "foreign").write_text(str(replace(TICKET, for_device=True)))
             with pytest.raises(ConfigError, match="The ticket is not for the swarm in"):

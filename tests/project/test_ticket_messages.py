@@ -20,9 +20,8 @@ from swarmp2p.peer.hosting.invitation_ticket import InvitationTicket, ticket_pos
 from swarmp2p.peer.hosting.invitation_ticket_client import TicketClient
 from swarmp2p.peer.hosting.ticket_messages import FILE_DOWNLOAD_ROUTE, MEMBERSHIP_OFFER_ROUTE, MembershipOffer
 from swarmp2p.peer.hosting.ticket_server import TicketServer, TicketStore
-from swarmp2p.project.device import redeem_device_ticket
 from swarmp2p.testing.local_swarm import local_draft
-from tests.project.inviter import declining
+from tests.project.inviter import declining, redeem_ticket_file
 
 HOLDER, FOUNDER = Key.from_seed("holder"), Key.from_seed("founder")
 MALFORMED = [float("inf"), float("nan"), -1, 10**99, 10**400, "\ud800", "é", [1], [[], []], ["\ud800"], {"model": 1}]
@@ -87,7 +86,7 @@ def redeem(tmp_path, monkeypatch):
         body = json.dumps(offer | {"invitations": [invitation.to_json()]} | changes).encode()
         monkeypatch.setattr(TicketClient, "ask", AsyncMock(return_value=body))
         (tmp_path / "swarm.toml").unlink(missing_ok=True)
-        redeem_device_ticket(tmp_path / "ticket", tmp_path / "swarm.toml", tmp_path / "me", print)
+        redeem_ticket_file(tmp_path / "ticket", tmp_path / "swarm.toml", tmp_path / "me", {})
         return load_manifest(tmp_path / "swarm.toml")
 
     return run

@@ -293,6 +293,7 @@ def _require_hex_quantity_result(response: Json) -> str:
     return str(value)
 
 
+WRONG_PEER_MESSAGE = "the server's TLS certificate does not match the peer ID in the address"
 TLS_CLIENT_AUTH_REQUIRED_MESSAGE = "the RPC proxy requires a key for authentication"
 
 
@@ -409,10 +410,7 @@ class MemberRpcProxyTransport(httpx.AsyncBaseTransport):
             from swarmp2p.dataplane.network.peer_ids import account_from_certificate, describe_tls_interception
 
             if account_from_certificate(certificate) != self._owner:
-                raise httpx.ConnectError(
-                    describe_tls_interception(certificate)
-                    or "the server's TLS certificate does not match the peer ID in the address"
-                )
+                raise httpx.ConnectError(describe_tls_interception(certificate) or WRONG_PEER_MESSAGE)
             self._verified_certificate = certificate
 
     async def aclose(self) -> None:

@@ -146,6 +146,9 @@ class RpcClient:
         ]
         """The nodes that are reached directly rather than through the RPC proxy of a member or a relay."""
         self.nodes = QuorumNodeGroup(nodes, agree) if self._uses_quorum else FailoverNodeGroup(nodes)
+        self._identity = identity
+        self._fallback_clock = clocks[0]
+        self._fallbacks: list[str] = []
         self._batch_size = MAX_BATCH_SIZE
         self._rejected_batch_size = MAX_BATCH_SIZE + 1
         self._supports_long_poll: bool | None = None
@@ -166,6 +169,25 @@ class RpcClient:
         """
         options.setdefault("round_trip", manifest.knobs.round_trip)
         return cls(manifest.rpc, chain_id=manifest.chain_id, agree=manifest.q, **options)
+
+    def fall_back_to(self, multiaddrs: Sequence[str]) -> None:
+        """Use further members' RPC proxies when the configured nodes fail, in place of those of an earlier call.
+
+        Any of them may be behind a firewall, so no quorum is required, and each is trusted like a node.
+
+        Args:
+            multiaddrs: The members' addresses, each ending in a peer ID.
+        """
+        fallbacks = [address for address in multiaddrs if address not in self.urls]
+        if fallbacks == self._fallbacks:
+            return
+        proxies = [MemberRpcProxyTransport(address, self._identity) for address in fallbacks]
+        self._fallbacks = fallbacks
+        self._transports += proxies
+        self._uses_quorum = False
+        self._clock = clock = self._fallback_clock
+        added = [RpcEndpoint(proxy, proxy.url, self.chain_id, self._timeout, clock, adaptive=True) for proxy in proxies]
+        self.nodes = FailoverNodeGroup([*self._endpoints, *added])
 
     @property
     def _timeout(self) -> float:

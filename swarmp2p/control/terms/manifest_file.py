@@ -52,13 +52,17 @@ def load_draft(path: Path, instead: Mapping[str, Any] | None = None) -> Manifest
         ConfigError: The file is invalid, or belongs to a swarm that is already founded. The error names the key and
             gives a hint.
     """
-    manifest = _build_draft_manifest(
-        _read_manifest_field_values(path, _MISSING_DRAFT_MANIFEST_HINT, instead), str(path)
-    )
+    document = read_toml(Path(path), "a swarm.toml", _MISSING_DRAFT_MANIFEST_HINT)
+    return build_draft({**document, **(instead or {})}, str(path), Path(path).parent)
+
+
+def build_draft(document: Mapping[str, Any], name: str, directory: Path) -> Manifest:
+    """Do what `load_draft` does for a parsed TOML document, which errors call `name` and whose paths start at `directory`."""
+    manifest = _build_draft_manifest(_parse_manifest_field_values(document, name), name)
     manifest = replace(manifest, rpc=resolve_rpc_endpoints(manifest.rpc))
 
     def resolve_path(file: str | None) -> str | None:
-        return None if file is None else str(path.parent / file)
+        return None if file is None else str(directory / file)
 
     path_fields = ("purpose_file", "data_file", "program_folder")
     paths: dict[str, Any] = {name: resolve_path(getattr(manifest, name)) for name in path_fields}
@@ -80,9 +84,8 @@ def load_manifest(path: str | Path) -> Manifest:
         ConfigError: The file is invalid or is still a draft. The error names the key and gives a hint.
         AgreementMissing: Not all founders have signed the manifest.
     """
-    manifest = _build_deployed_swarm_manifest(
-        _read_manifest_field_values(Path(path), _USE_DEPLOYED_MANIFEST_HINT), str(path)
-    )
+    document = read_toml(Path(path), "a swarm.toml", _USE_DEPLOYED_MANIFEST_HINT)
+    manifest = _build_deployed_swarm_manifest(_parse_manifest_field_values(document, str(path)), str(path))
     require_all_founders_signed(manifest, str(path))
     if manifest.contract == NO_ADDRESS:
         raise ConfigError(f"{path} belongs to a consortium that trains only in studies.", STUDIES_ONLY_HINT)
@@ -134,15 +137,6 @@ def template_text(founder: bytes, others: Sequence[str] = ()) -> str:
 
 
 # Reading: from text to values, keyed by the manifest's field names
-
-
-def _read_manifest_field_values(
-    path: Path, missing_hint: str, overrides: Mapping[str, Any] | None = None
-) -> dict[str, Any]:
-    """Read a file and return its values by manifest field. `missing_hint` is shown if the file is absent."""
-    return _parse_manifest_field_values(
-        {**read_toml(path, "a swarm.toml", missing_hint), **(overrides or {})}, str(path)
-    )
 
 
 def _parse_manifest_field_values(document: Mapping[str, Any], name: str) -> dict[str, Any]:

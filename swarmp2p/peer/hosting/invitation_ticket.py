@@ -7,7 +7,7 @@ import re
 import struct
 import time
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from unicodedata import category, normalize
 
@@ -63,7 +63,7 @@ class InvitationTicket:
 
     folder: str
     """The default name of the partner's project directory."""
-    secret: bytes
+    secret: bytes = field(repr=False)
     inviter: bytes
     """The inviter's public key. The server at the ticket's endpoints must prove that it holds this key."""
     last_day: int
@@ -73,7 +73,7 @@ class InvitationTicket:
     consortium: bytes | None = None
     """The ID of the consortium to whose roster the ticket invites, or None if it invites to a swarm."""
     for_device: bool = False
-    """Whether the ticket is for a device of a fleet, which runs its own learner and reviews nothing."""
+    """Whether the ticket is for a member that runs its own learner, such as an app or a device of a fleet."""
 
     def __str__(self) -> str:
         swarm_version = DEVICE_TICKET_FORMAT_VERSION if self.for_device else TICKET_FORMAT_VERSION
@@ -103,7 +103,7 @@ class InvitationTicket:
             or checksum != _checksum(folder, body)
         ):
             raise ConfigError(
-                f"Invalid invitation ticket: {text.strip()[:24]}… is incomplete, mistyped or not a ticket.",
+                "Invalid invitation ticket: the text is incomplete, mistyped or not a ticket.",
                 _DAMAGED_TICKET_HINT,
             )
         version, secret, inviter, last_day = _HEADER_STRUCT.unpack_from(body)

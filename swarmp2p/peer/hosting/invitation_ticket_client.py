@@ -14,7 +14,7 @@ from swarmp2p.common.http_responses import Response, ResponseTooLargeError, send
 from swarmp2p.common.identity import Key
 from swarmp2p.common.project_dir import TRAINING_SCRIPT_DIR
 from swarmp2p.common.retries import RetryPolicy
-from swarmp2p.control.chain.endpoint import MemberRpcProxyTransport, RpcProxyClientCredentials
+from swarmp2p.control.chain.endpoint import WRONG_PEER_MESSAGE, MemberRpcProxyTransport, RpcProxyClientCredentials
 from swarmp2p.control.chain.json_rpc import parse_retry_after
 from swarmp2p.control.terms.summary import join_with_and
 from swarmp2p.core.errors import ConfigError, PeerUnreachable
@@ -80,6 +80,11 @@ class TicketClient:
                     hints.append("Leave this command running. It retries automatically.")
             cause = re.sub(r"all (connection )?attempts[^,]*", "no connection", cause, flags=re.IGNORECASE)
             failures.append(f"{server} ({cause})")
+        if failures and all(WRONG_PEER_MESSAGE in failure for failure in failures):
+            raise ConfigError(
+                f"The ticket is for another swarm than the one at {join_with_and(failures)}.",
+                "Ask the inviter for a new ticket. Tickets stop working if the inviter's home directory is replaced.",
+            )
         error_class = ConfigError if is_permanent else PeerUnreachable
         raise error_class(f"Could not reach the inviter at {join_with_and(failures)}.", next(filter(None, hints), ""))
 

@@ -28,7 +28,7 @@ class IssuedTicket:
 
     name: str
     _: KW_ONLY
-    secret: str = field(default_factory=lambda: secrets.token_hex(TICKET_SECRET_LENGTH_BYTES))
+    secret: str = field(default_factory=lambda: secrets.token_hex(TICKET_SECRET_LENGTH_BYTES), repr=False)
     last_day: int = field(default_factory=lambda: current_unix_day() + TICKET_VALIDITY_DAYS)
     """The last day on which the ticket is valid, in days since the Unix epoch."""
 

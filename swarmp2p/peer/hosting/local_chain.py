@@ -16,7 +16,6 @@ from swarmp2p.control.devchain.embedded.process import chain_process
 from swarmp2p.control.validator.program import Genesis
 from swarmp2p.core.errors import PortInUse
 from swarmp2p.peer.hosting.node_settings import NodeSettings
-from swarmp2p.sandbox.proxy_learner import round_to_two_significant_digits as round_to_two_significant_digits
 
 CHAIN_PORT_RELEASE_TIMEOUT = 5.0
 """Seconds to wait for the embedded chain of a killed node to exit and release its port."""

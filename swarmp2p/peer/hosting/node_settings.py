@@ -1,10 +1,13 @@
-"""The settings that `swarmp2p open` and `swarmp2p accept` store in a home directory for later commands."""
+"""The settings that are stored in a home directory when its member creates or joins a swarm."""
 
+import os
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
+from swarmp2p.common.files import expand_user
+from swarmp2p.common.home import KEY_FILE, Home, generate_and_save_member_key
 from swarmp2p.common.ports import free_ports
 from swarmp2p.common.project_dir import read_saved_command_state, save_command_state
 from swarmp2p.control.terms.manifest import Manifest
@@ -18,6 +21,8 @@ from swarmp2p.peer.options import EvaluationDisclosureSettings, resolve_evaluati
 
 NODE_SETTINGS_FILE, INVITATION_FILE = "node.json", "invitation.json"
 """The names of the files in a home directory that hold the node's settings and its invitation."""
+DEFAULT_LISTEN_ADDRESSES = ("0.0.0.0:4001",)
+"""The default of a founder, whose port must be known in advance to open it in a firewall."""
 SHARE_NO_TEST_RESULTS_OPTION = "nothing"
 """The value of `--tell` that withdraws a stored choice."""
 DEFAULT_TEST_RESULT_SHARING_LEVEL = "table"
@@ -53,7 +58,7 @@ class NodeSettings:
     genesis: str = ""
     """The `Genesis` of the swarm's chain if the members run it together, and otherwise an empty string."""
     validator_port: int = 0
-    """The JSON-RPC port of this member's node of that chain."""
+    """The JSON-RPC port of this member's node of that chain, or 0 if it runs none."""
 
     @classmethod
     def load(cls, home: Path) -> "NodeSettings":
@@ -120,3 +125,10 @@ def load_peer_network_options(home: Path, listen: Sequence[str] = (), announce: 
     addresses = settings.listen_addresses("") if settings.default_port and not settings.announce else settings.listen
     options = {"listen": addresses, "announce": settings.announce, "invitation": invitation.exists() and invitation}
     return {name: value for name, value in options.items() if value}
+
+
+def open_or_create_home(path: str | Path) -> Home:
+    """Open a home like `Home.open`, but without its warning about a new key, which is expected here."""
+    if not os.path.exists(expand_user(path) / KEY_FILE):
+        generate_and_save_member_key(expand_user(path))
+    return Home.open(path)

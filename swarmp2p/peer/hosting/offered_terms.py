@@ -7,7 +7,9 @@ from swarmp2p.common.terminal import escape_to_single_line
 from swarmp2p.common.urls import is_localhost_link_local_or_multicast, redact_url, url_contains_secret
 from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.control.terms.manifest_file import parse_manifest
+from swarmp2p.control.validator.program import Genesis
 from swarmp2p.core.config import Knobs
+from swarmp2p.core.errors import ConfigError
 from swarmp2p.peer.hosting.invitation_ticket import InvitationTicket
 
 _log = logging.getLogger(__name__)
@@ -61,3 +63,11 @@ class OfferedTermsParser:
                 escape_to_single_line(redact_url(address)[:200]),
             )
         return False
+
+
+def require_swarm_on_chain(terms: Manifest, genesis: Genesis) -> None:
+    """Raise `ConfigError` unless an offered swarm and the offered chain with validators belong together."""
+    if genesis.founder not in terms.founders or (terms.founded and terms.chain_id != genesis.chain_id):
+        raise ConfigError(
+            "The swarm is not on the blockchain that the inviter asks this site to run.", CONTACT_INVITER_HINT
+        )

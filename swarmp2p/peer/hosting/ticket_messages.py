@@ -15,6 +15,10 @@ from swarmp2p.core.untrusted_json import parse_untrusted_json
 MEMBERSHIP_OFFER_ROUTE, FILE_DOWNLOAD_ROUTE = b"/ticket/step", b"/ticket/file"
 FILE_DOWNLOAD_CHUNK_BYTES = 4 * 2**20
 """The largest number of bytes of a file that one response contains."""
+MODEL_HEADER_FILE = "header"
+"""The name under which a member with its own learner is offered the safetensors header of the swarm's model."""
+MAX_MEMBERSHIP_DAYS = 36_500
+MAX_MEMBER_AGGREGATION_WEIGHT = 2**32 - 1
 MEMBER_NAME_PATTERN = re.compile(r"\w[\w.-]{0,39}")
 """The pattern of a valid member name, which has at most 40 characters."""
 
@@ -41,6 +45,10 @@ class StepRequest:
     """The founders' invitations that the holder has signed, as JSON."""
     can_validate: bool = False
     """Whether the holder's release understands the offer's `genesis`."""
+    can_hold_seat: bool = False
+    """Whether the holder's release understands the offer's `seat`."""
+    observer: bool = False
+    """Whether the holder asks to join without training, so that no round waits for it."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,7 +70,7 @@ class MembershipOffer:
     files: dict[str, tuple[int, str]]
     """The size and digest of "program" and "model", and optionally of "parties.toml" and a document such as "purpose.pdf".
 
-    A device is offered no files.
+    A member with its own learner is offered only "header".
     """
     change: str | None = None
     """The signed change, as JSON, that made the offered training script current. It is None for the original script."""
@@ -72,10 +80,15 @@ class MembershipOffer:
     """The partner's own invitation as JSON. A founder receives the invitations of all founders."""
     genesis: str | None = None
     """The `Genesis` of the swarm's chain, if the members run it together."""
+    seat: bool = False
+    """Whether the holder, which has its own learner, is to run a validator of that chain."""
+    seats: str = ""
+    """The `SeatList` of that chain, if the members have their own learners."""
 
     def encode(self) -> bytes:
-        """Return the offer as JSON. Earlier releases refuse unknown keys, so `genesis` is left out unless it is set."""
-        return json.dumps({key: value for key, value in asdict(self).items() if value or key != "genesis"}).encode()
+        """Return the offer as JSON. Earlier releases refuse unknown keys, so the later ones are left out unless set."""
+        later = "genesis", "seat", "seats"
+        return json.dumps({key: value for key, value in asdict(self).items() if value or key not in later}).encode()
 
 
 MessageT = TypeVar("MessageT", FileRequest, StepRequest, MembershipOffer)
@@ -114,6 +127,10 @@ _FIELD_CHECKS: Mapping[str, _Check] = {
     "at": lambda value: type(value) is int and value >= 0,
     "yes": _of_type(bool),
     "can_validate": _of_type(bool),
+    "can_hold_seat": _of_type(bool),
+    "observer": _of_type(bool),
+    "seat": _of_type(bool),
+    "seats": _matching("[0-9a-f]*"),
     "declined": _of_type(bool),
     "agreement": _optional(_pair_of(_TEXT, _matching("[0-9a-f]{130}"))),
     "invitations": _list_of(_TEXT),

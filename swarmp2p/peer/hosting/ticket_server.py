@@ -10,8 +10,6 @@ take part.
 `/ticket/file` takes `{"file": "program", "at": 0}` and returns the next bytes of the packed training script, the first
 model, the purpose document or the list of parties.
 
-The holder of a device ticket sends one step with `"yes": true`, and is offered no files.
-
 The order of requests does not matter, and all progress is stored in the home directory, so either side may be killed at
 any time.
 """
@@ -61,7 +59,7 @@ _log = logging.getLogger(__name__)
 
 def require_valid_member_name(name: str) -> str:
     """Return `name`, or raise `ConfigError` if it is not a valid member name."""
-    if not MEMBER_NAME_PATTERN.fullmatch(name):
+    if not isinstance(name, str) or not MEMBER_NAME_PATTERN.fullmatch(name):
         raise ConfigError(
             f"Invalid member name: {name!r}.",
             "Use 1 to 40 letters, digits, underscores, dots or dashes, and do not start with a dot or a dash.",
@@ -87,6 +85,8 @@ class IssuedInvitationTicket(IssuedTicket):
     """Whether the holder has become a member."""
     declined: bool = False
     """Whether its holder has said that it will not take part. A later approval withdraws that."""
+    seat: bool = False
+    """Whether its holder runs a validator, in a swarm whose founder chooses them."""
 
     @property
     def address(self) -> Address | None:
@@ -108,7 +108,10 @@ class TicketStore:
 
     def put(self, issued: IssuedInvitationTicket) -> IssuedInvitationTicket:
         """Store an invitation ticket, replacing any for the same invitee name, and return it."""
-        save_command_state(self._folder / f"{require_valid_member_name(issued.name)}.json", asdict(issued))
+        record = asdict(issued)
+        if not issued.seat:  # Earlier releases refuse this key, which they should do only if it matters.
+            del record["seat"]
+        save_command_state(self._folder / f"{require_valid_member_name(issued.name)}.json", record)
         return issued
 
     def remove(self, name: str) -> None:
@@ -116,7 +119,7 @@ class TicketStore:
         (self._folder / f"{name}.json").unlink(missing_ok=True)
 
 
-class _RequestRefused(Exception):
+class TicketRefusal(Exception):
     """An error that refuses a partner's request. Its two arguments, the problem and a hint, are sent to the partner."""
 
 
@@ -135,7 +138,7 @@ class TicketServer:
     _SECOND_KEY_HINT = "Each member needs its own ticket. If you have not used this one before, notify the founder."
     _SHARED_KEY_HINT = "Use a separate home directory for each member, so that each has its own key."
 
-    def __init__(self, manifest: Path, home: Path, key: Key, terms: Manifest, report: Callable[[str], None]) -> None:
+    def __init__(self, manifest: Path, home: Path, key: Key, terms: Manifest, report: Callable[[str], object]) -> None:
         self._names_file = names_file(manifest)
         self._home = home
         self._key = key
@@ -253,7 +256,7 @@ class TicketServer:
                 if request.file not in files or request.at > files[request.file][0]:
                     raise ValueError("the offer has no such file or offset")
                 return 200, {}, await trio.to_thread.run_sync(self._read_piece, request.file, request.at)
-        except _RequestRefused as refusal:
+        except TicketRefusal as refusal:
             return 403, {}, json.dumps(refusal.args).encode()
         except (ValueError, InvitationRefused, AgreementMissing) as error:
             hint = "Check that you and the inviter use the same version of swarmp2p."
@@ -269,7 +272,7 @@ class TicketServer:
         tickets = self._tickets.all().values()
         issued = find_presented_ticket(tickets, caller, presented_proof)
         if issued is None:
-            raise _RequestRefused(
+            raise TicketRefusal(
                 "This invitation ticket is unknown to the inviter or has been revoked.",
                 "Ask the inviter for a new ticket.",
             )
@@ -277,18 +280,18 @@ class TicketServer:
             self._report(
                 f"Rejected an attempt to use the invitation ticket for {issued.name} with a second key, 0x{caller.hex()}."
             )
-            raise _RequestRefused(
+            raise TicketRefusal(
                 "This invitation ticket has already been used with a different key.",
                 self._SECOND_KEY_HINT,
             )
         if not _is_ticket_unused_and_unexpired(issued):
-            raise _RequestRefused(
+            raise TicketRefusal(
                 f"This invitation ticket has {'already been used' if issued.used else 'expired'}.",
                 "Ask the inviter for a new ticket.",
             )
         if issued.address is None:
             if caller == self._key.address or any(ticket.address == caller for ticket in tickets):
-                raise _RequestRefused(
+                raise TicketRefusal(
                     "Your key already belongs to another member or invited partner of this swarm.",
                     self._SHARED_KEY_HINT,
                 )
@@ -321,7 +324,7 @@ class TicketServer:
         """Store the signatures in a prospective member's request, and return the current offer to join the swarm."""
         issued = self._record_decline(issued, request)
         if self._genesis and not request.can_validate:
-            raise _RequestRefused("The members of this swarm run its blockchain together.", "Upgrade swarmp2p.")
+            raise TicketRefusal("The members of this swarm run its blockchain together.", "Upgrade swarmp2p.")
         names = {f"0x{item.hex()}": name for item, name in read_names(self._names_file).items()}
         files = await trio.to_thread.run_sync(self._list_files)
         offer = MembershipOffer("", issued.name, names, issued.days, issued.max_weight, files, genesis=self._genesis)

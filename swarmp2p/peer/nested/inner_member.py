@@ -198,6 +198,10 @@ class NestedSwarmCoordinator:
         self._changed.set()
         self._changed = trio.Event()
 
+    def next_change_event(self) -> trio.Event:
+        """Return the event that the next call of `notify_change` will set."""
+        return self._changed
+
     async def forward_changes(self, context: Context) -> None:
         """Wake the tasks in `wait_until` whenever the peer of `context` changes, until cancelled."""
         while True:

@@ -4,10 +4,9 @@ from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager
 from dataclasses import replace
 from pathlib import Path
-from typing import Any, cast
+from typing import TYPE_CHECKING, Any, NoReturn, Self, Unpack, cast
 
 import trio
-from multiformats import CID
 
 from swarmp2p.common.files import expand_user
 from swarmp2p.common.tracebacks import simplify_user_facing_errors
@@ -17,22 +16,24 @@ from swarmp2p.control.terms.invitation import Invitation
 from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.control.terms.manifest_file import load_manifest
 from swarmp2p.core.errors import ConfigError, InvitationRefused, SwarmError
-from swarmp2p.core.types import Digest, Phase
+from swarmp2p.core.types import Phase
 from swarmp2p.dataplane.content.unixfs import cid
-from swarmp2p.ml.merge.tensors import validate_model_output_path
 from swarmp2p.peer.asyncio_bridge import bridge_for_running_loop, runs_in_peer_thread
 from swarmp2p.peer.blocking import BlockingSwarmPeer
 from swarmp2p.peer.chain_watcher import retry_until_chain_reachable
 from swarmp2p.peer.context import Context
-from swarmp2p.peer.events import BestModel, Result, Round
+from swarmp2p.peer.events import Result, Round
+from swarmp2p.peer.merged_models import MergedModels, ModelVersion
 from swarmp2p.peer.nested.delegate_contract import OuterMembershipContractClient
 from swarmp2p.peer.nested.inner_member import NestedSwarmCoordinator
 from swarmp2p.peer.nested.outer_representative import OuterSwarmRepresentative, verified_invitation_signatures
 from swarmp2p.peer.nested.outer_swarm import Outer, reject_speculative_training_options, require_nestable_swarms
 from swarmp2p.peer.nested.speaker_state import OuterSwarmModelInfo
-from swarmp2p.peer.options import PeerOptions
+from swarmp2p.peer.options import LearnerAndOpenKeywords, PeerOptions
+from swarmp2p.peer.round_stream import CompletedRoundIterator, CompletedRoundStream
+from swarmp2p.peer.saved_models import ModelKind
 from swarmp2p.peer.startup import open_peer_context
-from swarmp2p.peer.swarm_peer import CompletedRoundIterator, CompletedRoundStream, SwarmPeer, export_stored_model
+from swarmp2p.peer.swarm_peer import SwarmPeer
 
 
 class NestedPeer(SwarmPeer):
@@ -64,7 +65,7 @@ class NestedPeer(SwarmPeer):
     @classmethod
     @asynccontextmanager
     async def open(  # type: ignore[override]
-        cls, manifest: str | Path, *, outer: Outer, **options: Any
+        cls, manifest: str | Path, *, outer: Outer, **options: Unpack[LearnerAndOpenKeywords]
     ) -> AsyncIterator["NestedPeer"]:
         """Take part in an inner swarm, and through it in an outer swarm, for the duration of an `async with` block.
 
@@ -120,6 +121,8 @@ class NestedPeer(SwarmPeer):
             async with cls.running(context) as running, trio.open_nursery() as nursery:
                 peer = cast("NestedPeer", running)
                 peer._inner_member = inner_member
+                peer._models = _OuterModels(inner_member)
+                nursery.start_soon(peer._models.keep_saving)
                 nursery.start_soon(inner_member.run, peer._driver.delivery, peer._on_outer_model_applied)
                 nursery.start_soon(OuterSwarmRepresentative(inner_member, outer).run)
                 nursery.start_soon(peer._end_rounds)
@@ -127,6 +130,10 @@ class NestedPeer(SwarmPeer):
                     yield peer
                 finally:
                     nursery.cancel_scope.cancel()
+
+    @classmethod
+    def _host(cls, *_: Any, **__: Any) -> NoReturn:
+        raise ConfigError("A nested swarm cannot be created or joined with one call.", "Use NestedPeer.open().")
 
     def _on_outer_model_applied(self, model: OuterSwarmModelInfo, metrics: Mapping[str, float]) -> None:
         if model.round <= self._last_outer_round:
@@ -143,7 +150,7 @@ class NestedPeer(SwarmPeer):
                 number=model.round,
                 phase=Phase.STOPPED if model.is_final else Phase.COLLECTING,
                 leaders=(),
-                merged=self._cid(model.digest),
+                merged=cid(model.digest, self._inner_member.outer.size),
                 included=model.included,
                 metric=metrics.get(ctx.manifest.metric.name),
                 metrics=metrics,
@@ -161,13 +168,6 @@ class NestedPeer(SwarmPeer):
             self._outer_rounds.end()
             self._rounds.end()
             await inner_member.wait_until(lambda: not inner_member.finished)
-
-    def _cid(self, digest: Digest) -> CID:
-        return cid(digest, self._inner_member.outer.size)
-
-    def _outer_model(self, which: str) -> Digest:
-        model = self._inner_member.model
-        return self._inner_member.outer.genesis if model is None else model.best if which == "best" else model.digest
 
     def rounds(self) -> AsyncIterator[Round]:
         """Iterate over the rounds of the outer swarm, in which this member's whole swarm is one member, as this member
@@ -205,20 +205,6 @@ class NestedPeer(SwarmPeer):
         return f"0x{self._inner_member.seat.speaker.hex()}"
 
     @property
-    def head(self) -> CID:
-        """The CID (IPFS content identifier) of the model of the higher-level (outer) swarm from which this member's
-        swarm trains, or of the outer swarm's final model.
-        """
-        return self._cid(self._outer_model("head"))
-
-    @property
-    def best(self) -> CID:
-        """The CID (IPFS content identifier) of the best model of the higher-level (outer) swarm, according to the
-        validation results that its members had reported when the current model arrived.
-        """
-        return self._cid(self._outer_model("best"))
-
-    @property
     def result(self) -> Result:
         """The outcome of training in the higher-level (outer) swarm: why it stopped, its final and best models, and its
         number of rounds.
@@ -233,88 +219,29 @@ class NestedPeer(SwarmPeer):
             )
         return Result(final_state.stop_reason.name.lower(), self.head, self.best, final_state.merged_rounds)
 
-    async def export(self, path: str | Path, which: str = "best") -> Path:
-        """Write a model of the outer swarm to a safetensors file. See `SwarmPeer.export`.
 
-        Args:
-            path: The destination file.
-            which: The model to write, `"best"` or `"head"`.
+class _OuterModels(MergedModels):
+    """The models of the outer swarm, as the members of the inner swarm receive them."""
 
-        Returns:
-            The path of the written file.
+    def __init__(self, member: NestedSwarmCoordinator) -> None:
+        super().__init__(member.ctx, lambda: member.finished)
+        self._member = member
+        self._manifest = member.outer
+        self._rule = member.rule
 
-        Raises:
-            ConfigError: If `which` is invalid.
-            ContentUnavailable: If no member of the inner swarm can provide the model.
-        """
-        return await super().export(path, which)
+    def current(self, kind: ModelKind) -> ModelVersion:
+        if (model := self._member.model) is None:
+            return ModelVersion(self._manifest.genesis, 0)
+        return ModelVersion(model.best, model.best_round) if kind == "best" else ModelVersion(model.digest, model.round)
 
-    @runs_in_peer_thread
-    async def _fetch_and_export(self, path: str | Path, which: str) -> Path:
-        _, destination = self._resolve_export(path, which)
-        await self._write_outer_model(self._outer_model(which), destination)
-        return destination
+    def has_arrived(self, model: ModelVersion) -> bool:
+        return self._member.has_applied_newest()
 
-    async def _write_outer_model(self, model: Digest, destination: Path) -> None:
-        await self._inner_member.fetch(model)
-        await trio.to_thread.run_sync(export_stored_model, self._ctx, model, destination, self._inner_member.rule)
+    def next_change_event(self) -> trio.Event:
+        return self._member.next_change_event()
 
-    def export_held(self, path: str | Path, which: str = "best") -> Path:
-        """Write a locally stored model of the outer swarm to a safetensors file. See `SwarmPeer.export_held`.
-
-        Args:
-            path: The destination file.
-            which: The model to write, `"best"` or `"head"`.
-
-        Returns:
-            The path of the written file.
-
-        Raises:
-            ConfigError: If `which` is invalid.
-            ContentUnavailable: If the model is not stored locally.
-        """
-        _, destination = self._resolve_export(path, which)
-        export_stored_model(self._ctx, self._outer_model(which), destination, self._inner_member.rule)
-        return destination
-
-    def watch_best(self, path: str | Path) -> AsyncIterator[BestModel]:
-        """Iterate over the current best outer model and each later improvement. See `SwarmPeer.watch_best`.
-
-        Args:
-            path: The safetensors file to which each model is written.
-
-        Returns:
-            An async iterator that yields a description of each model that was written.
-        """
-        return self._adapt_iterator(_BestOuterModelIterator(self, validate_model_output_path(path)))
-
-
-class _BestOuterModelIterator(AsyncIterator[BestModel]):
-    def __init__(self, peer: NestedPeer, path: Path) -> None:
-        self._peer, self._inner_member, self._path = peer, peer._inner_member, path
-        self._last_yielded: Digest | None = None
-
-    def _model_with_new_best(self) -> OuterSwarmModelInfo | None:
-        model = self._inner_member.model
-        is_new = (
-            model is not None
-            and model.best_round
-            and model.best != self._last_yielded
-            and self._inner_member.has_applied_newest()
-        )
-        return model if is_new else None
-
-    async def __anext__(self) -> BestModel:
-        await self._inner_member.wait_until(lambda: self._model_with_new_best() or self._inner_member.finished)
-        model = self._model_with_new_best()
-        if model is None:
-            raise StopAsyncIteration
-        await self._peer._write_outer_model(model.best, self._path)
-        self._last_yielded = model.best
-        return BestModel(self._peer._cid(model.best), model.best_round, self._path)
-
-    async def aclose(self) -> None:
-        """Do nothing. This exists for callers that close their iterators."""
+    async def fetch(self, model: ModelVersion) -> None:
+        await self._member.fetch(model.digest)
 
 
 def _load_outer_invitation(outer: Manifest, path: Path) -> Invitation:
@@ -370,6 +297,18 @@ class BlockingNestedPeer(BlockingSwarmPeer):
     """
 
     _PEER_CLASS = NestedPeer
+
+    if TYPE_CHECKING:
+
+        @classmethod
+        def open(  # type: ignore[override]
+            cls,
+            manifest: str | Path,
+            *,
+            outer: Outer,
+            timeout: float | None = None,
+            **options: Unpack[LearnerAndOpenKeywords],
+        ) -> Self: ...
 
     @property
     def speaker(self) -> str:

@@ -12,6 +12,11 @@ from swarmp2p.common.extras import require_package_extra_installed
 from swarmp2p.core.errors import ChainUnreachable, SwarmError
 
 
+def require_chain_extra() -> None:
+    """Raise `ConfigError` if a package that the embedded chain needs is missing."""
+    require_package_extra_installed("chain", "eth", "eth_bloom", "eth_keys")
+
+
 @contextmanager
 def run_cli_server_subprocess(*arguments: str, startup_error: SwarmError, **options: Any) -> Iterator[str]:
     """Run a `swarmp2p` server command for the duration of the `with` block, and yield its URL.
@@ -53,7 +58,7 @@ def chain_process(folder: Path, port: int = 0) -> Iterator[str]:
             print(url)
         ```
     """
-    require_package_extra_installed("chain", "eth", "eth_bloom", "eth_keys")
+    require_chain_extra()
     startup_error = ChainUnreachable("The embedded chain did not start.", "See its error output above.")
     arguments = "chain", "--port", str(port), "--home", str(folder), "--watch-stdin"
     # A chain on a fixed port may be used by others, so it runs in its own session. It then stops after the peer rather

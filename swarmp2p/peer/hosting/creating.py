@@ -1,0 +1,205 @@
+"""The founder's side of `SwarmPeer.create`. Each step is stored or safe to repeat, so it resumes after any crash.
+
+The swarm exists from the moment when its manifest is written. Before that, nobody has a ticket that works, so the
+arguments may still change.
+"""
+
+import shutil
+from collections.abc import AsyncIterator
+from contextlib import ExitStack, asynccontextmanager
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+
+import trio
+
+from swarmp2p.common.files import open_atomic_write, write_atomically
+from swarmp2p.common.home import Home
+from swarmp2p.common.member_names import names_file, with_names
+from swarmp2p.common.ports import free_ports
+from swarmp2p.common.project_dir import INITIAL_MODEL_FILE, write_file_readable_by_others
+from swarmp2p.control.admin.founding import Founded, complete_draft_manifest, deploy_swarm, invite
+from swarmp2p.control.devchain.embedded.process import require_chain_extra
+from swarmp2p.control.terms.invitation import Invitation
+from swarmp2p.control.terms.manifest import Manifest
+from swarmp2p.control.terms.manifest_file import load_manifest, render
+from swarmp2p.control.validator.program import Genesis
+from swarmp2p.core.errors import ConfigError
+from swarmp2p.dataplane.network.addresses import check_can_listen, parse_listen_address
+from swarmp2p.ml.merge.registry import rule_from_draft
+from swarmp2p.ml.merge.tensors import read_schema
+from swarmp2p.ml.tied_tensors import write_initial_model
+from swarmp2p.peer.chain_watcher import retry_until_chain_reachable
+from swarmp2p.peer.hosting.admission import MemberTicketServer
+from swarmp2p.peer.hosting.hosted_member import HostedMember, MemberSetup, open_hosted_member, require_learner_fits
+from swarmp2p.peer.hosting.keywords import CreateKeywords
+from swarmp2p.peer.hosting.local_chain import begin_validator_chain, run_embedded_chain
+from swarmp2p.peer.hosting.node_settings import (
+    DEFAULT_LISTEN_ADDRESSES,
+    INVITATION_FILE,
+    NODE_SETTINGS_FILE,
+    NodeSettings,
+    open_or_create_home,
+)
+from swarmp2p.peer.hosting.seats import Seats
+from swarmp2p.peer.hosting.swarm_draft import SwarmDraft
+from swarmp2p.peer.hosting.ticket_messages import MAX_MEMBER_AGGREGATION_WEIGHT, MAX_MEMBERSHIP_DAYS
+from swarmp2p.peer.learner import Learner, LearnerThread
+from swarmp2p.peer.learner_capabilities import LearnerCapabilities
+from swarmp2p.peer.startup import open_content_store, require_options_fit_terms
+
+
+@asynccontextmanager
+async def create_swarm(setup: MemberSetup, arguments: CreateKeywords) -> AsyncIterator[HostedMember]:
+    """Found a swarm unless the home already has it, and open its founder's peer, chain and ticket server."""
+    stated = SwarmDraft(arguments)
+    with open_or_create_home(setup.options.home) as home:
+        stored = load_own_swarm(setup.manifest, home.path, home.key.address)
+        settings = NodeSettings.load(home.path)
+        listen = setup.options.listen if "listen" in arguments else ()
+        settings = settings.with_addresses(
+            listen or settings.listen or DEFAULT_LISTEN_ADDRESSES, setup.options.announce
+        )
+        settings = settings.with_default_port()
+        listen = settings.listen_addresses(str(home.key.peer_id))
+        for address in listen:
+            check_can_listen(parse_listen_address(address))
+        draft = stated.build(home.key.address, stored)
+        knobs = setup.options.knobs or (draft.knobs if stated.states("local") else None)
+        setup = replace(setup, options=replace(setup.options, listen=listen, announce=settings.announce, knobs=knobs))
+        if stored is not None:
+            await _require_same_swarm(home, setup, stored, stated, draft, arguments.get("validators"))
+        else:
+            await _prepare_initial_model(home, setup, draft, stated.initial_model)
+            settings = await trio.to_thread.run_sync(_choose_chain, home, settings, draft, arguments.get("validators"))
+            draft = replace(draft, rpc=draft.rpc or (f"http://{settings.local_chain_address}",))
+        settings.save(home.path)
+        found = partial(_found_and_invite_founder, home, setup, None if stored else draft)
+        async with (
+            _embedded_chain(home.path),
+            open_hosted_member(home, setup, found) as member,
+            trio.open_nursery() as nursery,
+        ):
+            member.context.models.first_model_file = home.path / INITIAL_MODEL_FILE
+            member.tickets = MemberTicketServer(member.context, setup.manifest, member.seats, setup.report)
+            await nursery.start(member.tickets.run)
+            yield member
+            nursery.cancel_scope.cancel()
+
+
+def load_own_swarm(manifest: Path, home: Path, founder: bytes) -> Manifest | None:
+    """Return the swarm that was created with a home, or None. Raise `ConfigError` if either path has another use."""
+    if not manifest.exists():
+        if (home / INVITATION_FILE).exists():
+            raise ConfigError(
+                f"The home directory {home} belongs to a swarm whose manifest is not at {manifest}.",
+                "Resume that swarm where it was created, or use a new home directory.",
+            )
+        return None
+    terms = load_manifest(manifest)
+    if not (home / NODE_SETTINGS_FILE).exists() or terms.founders != (founder,):
+        raise ConfigError(
+            f"The swarm in {manifest} was not created with the home directory {home}.",
+            "A member that has joined resumes by joining again. To create a swarm, use a new directory.",
+        )
+    return terms
+
+
+async def _require_same_swarm(
+    home: Home, setup: MemberSetup, stored: Manifest, stated: SwarmDraft, draft: Manifest, validators: bool | None
+) -> None:
+    settings = NodeSettings.load(home.path)
+    model = home.path / INITIAL_MODEL_FILE
+    differences = await trio.to_thread.run_sync(lambda: [*stated.differences_from(stored, model)])
+    if validators not in (None, bool(settings.genesis)):
+        differences.append(f"`validators` is {validators}, but the swarm has {bool(settings.genesis)}")
+    if stated.states("chain") and draft.rpc not in (stored.rpc, tuple(settings.rpc)):
+        differences.append(f"`rpc` differs from the nodes in {setup.manifest}, where you can edit them")
+    invitation = home.path / INVITATION_FILE
+    if setup.options.learner is not None and invitation.exists() and not Invitation.load(invitation).invite.max_weight:
+        differences.append("`learner` is set, but the founder joined the swarm without training")
+    if differences:
+        raise ConfigError(
+            f"{home.path} already holds the swarm {stored.name!r}, with other settings: {'; '.join(differences)}.",
+            "Nothing was changed. Pass the original values to resume it, or use a new home directory for a new swarm.",
+        )
+    if model.exists():
+        await require_learner_fits(
+            setup.options.learner, rule_from_draft(stored.rule).weights_schema(read_schema(model))
+        )
+
+
+async def _prepare_initial_model(home: Home, setup: MemberSetup, draft: Manifest, source: Path | None) -> None:
+    """Store the initial model, and refuse whatever would leave the founder with a swarm in which it cannot take part."""
+    learner = setup.options.learner
+    model = home.path / INITIAL_MODEL_FILE
+
+    def save_weights(own: Learner) -> None:
+        untrained = LearnerCapabilities(own).untrained
+        write_initial_model(own.get_weights(), model, untrained() if untrained else None)
+
+    def copy(source: Path) -> None:
+        with source.open("rb") as original, open_atomic_write(model) as file:
+            shutil.copyfileobj(original, file)
+
+    if source is None and learner is None:
+        raise ConfigError(
+            "A founder without a learner needs an initial model.",
+            "Pass its safetensors file as `initial_model`, or set `file` in the [model] section of the draft.",
+        )
+    if source is None:
+        await LearnerThread(learner).call(save_weights)
+    terms = await trio.to_thread.run_sync(complete_draft_manifest, draft, source or model)
+    if source is not None:
+        await require_learner_fits(learner, rule_from_draft(terms.rule).weights_schema(read_schema(source)))
+        await trio.to_thread.run_sync(copy, source)
+    require_options_fit_terms(setup.options, terms)
+
+
+def _choose_chain(home: Home, settings: NodeSettings, draft: Manifest, validators: bool | None) -> NodeSettings:
+    if validators and draft.rpc:
+        raise ConfigError(
+            "`validators` starts a new blockchain, but the URL of an existing one is set.",
+            "Omit `rpc`, also in the draft and in the environment variable SWARMP2P_RPC.",
+        )
+    settings = replace(settings, rpc=[*draft.rpc])
+    if validators:
+        settings = begin_validator_chain(home, settings)
+        Seats(home.path, Genesis.parse(settings.genesis)).grant(home.key.address, home.key)
+        return settings
+    if draft.rpc:
+        return replace(settings.with_genesis(""), chain_port=0)
+    require_chain_extra()
+    return replace(settings.with_genesis(""), chain_port=settings.chain_port or free_ports(1)[0])
+
+
+@asynccontextmanager
+async def _embedded_chain(home: Path) -> AsyncIterator[None]:
+    stack = ExitStack()
+    try:
+        await trio.to_thread.run_sync(stack.enter_context, run_embedded_chain(home))
+        yield
+    finally:
+        with trio.CancelScope(shield=True):
+            await trio.to_thread.run_sync(stack.close)
+
+
+async def _found_and_invite_founder(home: Home, setup: MemberSetup, draft: Manifest | None) -> None:
+    """Deploy the swarm if there is a `draft`, and make sure that the founder has an invitation."""
+
+    def write(founded: Founded) -> None:
+        write_file_readable_by_others(setup.manifest, render(founded.manifest))
+
+    if draft is not None:
+        model = home.path / INITIAL_MODEL_FILE
+        async with open_content_store(setup.options.content, home) as store:
+            await retry_until_chain_reachable(lambda: deploy_swarm(draft, home, model, content=store, write=write))
+    if not (home.path / INVITATION_FILE).exists():
+        terms = load_manifest(setup.manifest)
+        with_names(names_file(setup.manifest), {f"0x{home.key.address.hex()}": NodeSettings().name})
+        max_weight = 0 if setup.options.learner is None else MAX_MEMBER_AGGREGATION_WEIGHT
+        # The members depend on this node, so its membership must outlast theirs.
+        invitation = await retry_until_chain_reachable(
+            lambda: invite(terms, home.key, home.key.address, max_weight=max_weight, days=MAX_MEMBERSHIP_DAYS)
+        )
+        write_atomically(home.path / INVITATION_FILE, invitation.to_json().encode())

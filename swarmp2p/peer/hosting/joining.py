@@ -1,0 +1,258 @@
+"""The member's side of `SwarmPeer.join`, which exchanges a ticket for a manifest and an invitation.
+
+The member runs its own learner, so it downloads no code. It trusts the key that its ticket names. This module stays in
+the memory of a small device, so it must import little.
+"""
+
+import hashlib
+import inspect
+import logging
+import os
+import re
+import stat
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from dataclasses import replace
+from functools import partial
+from os import PathLike
+from pathlib import Path
+from typing import TypeVar
+
+import trio
+
+from swarmp2p.common.files import expand_user, read_text, write_atomically
+from swarmp2p.common.home import Home
+from swarmp2p.common.identity import Key
+from swarmp2p.common.member_names import names_file, with_names
+from swarmp2p.common.project_dir import read_saved_command_state, save_command_state, write_file_readable_by_others
+from swarmp2p.common.retries import Backoff
+from swarmp2p.control.terms.founder_agreement import require_all_founders_signed
+from swarmp2p.control.terms.invitation import Invitation
+from swarmp2p.control.terms.manifest import Manifest
+from swarmp2p.control.terms.manifest_file import load_manifest, render
+from swarmp2p.control.validator.program import Genesis, require_program
+from swarmp2p.core.errors import ConfigError, InvitationRefused, PeerUnreachable
+from swarmp2p.core.tensor_schema import MAX_SAFETENSORS_HEADER_BYTES, ModelFileSchema, parse_schema
+from swarmp2p.ml.merge.registry import rule_from_id
+from swarmp2p.peer.hosting.hosted_member import HostedMember, MemberSetup, open_hosted_member, require_learner_fits
+from swarmp2p.peer.hosting.invitation_ticket import InvitationTicket, current_unix_day
+from swarmp2p.peer.hosting.invitation_ticket_client import TicketClient
+from swarmp2p.peer.hosting.keywords import Terms
+from swarmp2p.peer.hosting.node_settings import INVITATION_FILE, NodeSettings, open_or_create_home
+from swarmp2p.peer.hosting.offered_terms import (
+    CONTACT_INVITER_HINT,
+    OFFERED_TERMS_NAME,
+    OfferedTermsParser,
+    require_swarm_on_chain,
+)
+from swarmp2p.peer.hosting.seats import SeatList, Seats
+from swarmp2p.peer.hosting.ticket_messages import (
+    FILE_DOWNLOAD_CHUNK_BYTES,
+    FILE_DOWNLOAD_ROUTE,
+    MODEL_HEADER_FILE,
+    MembershipOffer,
+)
+from swarmp2p.peer.startup import require_options_fit_terms
+
+_log = logging.getLogger(__name__)
+ResultT = TypeVar("ResultT")
+
+DEVICE_STATE_FILE = "device.json"
+"""A file in a member's home directory, whose key `ticket` holds the SHA-256 digest of the secret that it used."""
+INITIAL_RETRY_DELAY, MAX_RETRY_DELAY = 0.5, 10.0
+"""The first and the longest delay in seconds between attempts to reach the founder."""
+
+
+@asynccontextmanager
+async def join_swarm(
+    ticket: str | Path | None, setup: MemberSetup, approve: Callable[[Terms], bool] | None
+) -> AsyncIterator[HostedMember]:
+    """Redeem a ticket unless an earlier call has done so, and open the member's peer."""
+    if approve is not None and (not callable(approve) or inspect.iscoroutinefunction(approve)):
+        raise ConfigError("`approve` must be a function that returns True or False.", "Define it with `def`.")
+    if unused := read_unused_ticket(ticket, setup.manifest, expand_user(setup.options.home)):
+        await redeem_ticket(unused, setup, approve)
+    with Home.open(setup.options.home, create=False) as home:
+        if setup.options.learner is not None and not Invitation.load(home.path / INVITATION_FILE).invite.max_weight:
+            raise ConfigError(
+                f"The member in {home.path} joined with learner=None, so it cannot train.",
+                "Ask the founder for a new ticket, and use it with a new home directory.",
+            )
+        async with open_hosted_member(home, setup) as member:
+            yield member
+
+
+def read_unused_ticket(ticket: str | Path | None, manifest: Path, home: Path) -> InvitationTicket | None:
+    """Parse a ticket or its file, or return None if the member has joined and has no other ticket.
+
+    Raises:
+        ConfigError: If the ticket is missing, damaged, or for another swarm than that in `manifest`.
+    """
+    used = read_saved_command_state(home / DEVICE_STATE_FILE).get("ticket")
+    has_joined = used is not None and manifest.exists() and (home / INVITATION_FILE).exists()
+    if has_joined and (ticket is None or (isinstance(ticket, PathLike) and not os.path.exists(ticket))):
+        return None
+    if not isinstance(ticket, str | PathLike):
+        raise ConfigError(
+            f"{home} has not joined a swarm yet, so it needs a ticket, not {type(ticket).__name__}.",
+            "Pass the text that the founder's ticket() returned, or the pathlib.Path of a file that holds it.",
+        )
+    parsed = InvitationTicket.read(ticket if isinstance(ticket, str) else _read_ticket_file(ticket))
+    if not parsed.for_device:
+        raise ConfigError(
+            "The ticket is for a partner site, which reviews a training script before it joins.",
+            "Use it with `swarmp2p accept`, or ask for a ticket from SwarmPeer.ticket() or `swarmp2p fleet`.",
+        )
+    if manifest.exists() and parsed.address not in load_manifest(manifest).founders:
+        raise _other_swarm_error(manifest)
+    if has_joined and used == hashlib.sha256(parsed.secret).hexdigest():
+        return None
+    if isinstance(ticket, PathLike) and ticket.stat().st_mode & (stat.S_IRGRP | stat.S_IROTH):
+        _log.warning("Other users can read the ticket in %s. Protect it with `chmod 600` until it is used.", ticket)
+    return parsed
+
+
+def _read_ticket_file(path: Path) -> str:
+    try:
+        return read_text(path)
+    except (OSError, UnicodeError) as error:
+        if re.search("-[a-z2-7]{26}", path.name):  # Even a truncated ticket holds the secret.
+            raise ConfigError(
+                "--ticket takes a file and not the ticket itself, because other users can see a command's arguments.",
+                "Save the ticket in a file that only you can read. In Python, you can also pass it as a string.",
+            ) from None
+        reason = error.strerror if isinstance(error, OSError) else "it is not a text file"
+        raise ConfigError(
+            f"Cannot read the ticket file {path}: {reason}.",
+            "Get this member's ticket from the founder. `swarmp2p fleet` writes the files to tickets/.",
+        ) from None
+
+
+def _other_swarm_error(manifest: Path) -> ConfigError:
+    return ConfigError(
+        f"The ticket is not for the swarm in {manifest}.",
+        "To join another swarm, use a new home directory, and remove that file unless it is in the old one.",
+    )
+
+
+async def redeem_ticket(
+    ticket: InvitationTicket, setup: MemberSetup, approve: Callable[[Terms], bool] | None = None
+) -> None:
+    """Store the swarm's manifest and this member's invitation, if the swarm suits the member and it approves.
+
+    The call waits for a founder that cannot be reached, and can be interrupted at any time.
+
+    Raises:
+        ConfigError: If the founder refuses the ticket, or the options do not suit the swarm.
+        SchemaMismatch: If the learner has another model than the swarm.
+        InvitationRefused: If `approve` does not return True.
+    """
+    with open_or_create_home(setup.options.home) as home:
+        if home.key.address == ticket.address:
+            raise ConfigError(f"{home.path} is the founder's home directory.", "Give each member its own.")
+        async with AsyncExitStack() as stack:
+            founder = TicketClient(ticket, home.key, stack)
+            parser = OfferedTermsParser(ticket)
+            step = partial(founder.step, can_hold_seat=True, observer=setup.options.learner is None)
+            offer = await _retry(ticket, step)
+            terms = _verify_terms(offer, parser.parse(offer.terms), ticket)
+            await _require_suitable_terms(terms, setup)
+            if MODEL_HEADER_FILE in offer.files:  # A founder on release 0.2.0 does not offer it.
+                schema = await _retry(ticket, partial(_download_schema, founder, offer, terms.manifest))
+                await require_learner_fits(setup.options.learner, schema)
+            if approve is not None and not await trio.to_thread.run_sync(approve, terms, abandon_on_cancel=True):
+                with suppress(PeerUnreachable):
+                    await step(declined=True)
+                raise InvitationRefused(
+                    f"`approve` has refused the terms of the swarm {terms.manifest.name!r}, so nothing was signed.",
+                    "The ticket stays valid for this home directory.",
+                )
+            offer = await _retry(ticket, partial(step, yes=True))
+        if _verify_terms(offer, parser.parse(offer.terms), ticket) != terms:
+            raise ConfigError("The founder changed the terms while this member was joining.", CONTACT_INVITER_HINT)
+        invitation = _find_invitation(offer, home.key)
+        # The files must survive a power cut, because the ticket stops working when the member enrolls.
+        if offer.genesis:
+            _store_seats(home, offer, Genesis.parse(offer.genesis))
+        with suppress(ConfigError):  # The names are only for display.
+            with_names(names_file(setup.manifest), offer.names)
+        write_file_readable_by_others(setup.manifest, render(terms.manifest))
+        write_atomically(home.path / INVITATION_FILE, invitation.to_json().encode())
+        save_command_state(home.path / DEVICE_STATE_FILE, {"ticket": hashlib.sha256(ticket.secret).hexdigest()})
+    setup.report(f"Joining the swarm {terms.manifest.name!r} as {offer.you}. Its settings are in {setup.manifest}.")
+
+
+async def _retry(ticket: InvitationTicket, request: Callable[[], Awaitable[ResultT]]) -> ResultT:
+    backoff = Backoff(INITIAL_RETRY_DELAY, MAX_RETRY_DELAY)
+    reported = ""
+    while True:
+        try:
+            return await request()
+        except PeerUnreachable as error:
+            if current_unix_day() > ticket.last_day:  # A founder that answers decides, since this clock may be wrong.
+                raise ConfigError(
+                    "The ticket has expired according to this machine's clock, and the founder does not answer.",
+                    "Ask the founder for a new ticket.",
+                ) from None
+            if error.args[0] != reported:
+                reported = error.args[0]
+                hint = error.hint or "Check that the founder is running there, and that its port is open."
+                _log.warning("%s %s Retrying.", reported, hint)
+        await trio.sleep(backoff.next_delay())
+
+
+def _verify_terms(offer: MembershipOffer, manifest: Manifest, ticket: InvitationTicket) -> Terms:
+    """Check the founder's signature. The peer checks the manifest against the contract before it enrolls."""
+    if not manifest.founded or ticket.address not in manifest.founders:
+        raise ConfigError("The sender of the ticket has not founded the swarm that it offers.", CONTACT_INVITER_HINT)
+    require_all_founders_signed(manifest, OFFERED_TERMS_NAME)
+    if offer.genesis:
+        require_swarm_on_chain(manifest, Genesis.parse(offer.genesis))
+    return Terms(manifest, offer.you, offer.days, offer.max_weight, offer.seat)
+
+
+async def _require_suitable_terms(terms: Terms, setup: MemberSetup) -> None:
+    if setup.manifest.exists():
+        previous = load_manifest(setup.manifest)
+        if (previous.chain_id, previous.contract) != (terms.manifest.chain_id, terms.manifest.contract):
+            raise _other_swarm_error(setup.manifest)
+    if isinstance(weight := setup.options.weight, int) and weight > terms.max_weight > 0:
+        raise ConfigError(
+            f"The weight {weight} exceeds the ticket's maximum of {terms.max_weight}.",
+            "Pass a smaller `weight`, or ask the founder to renew the ticket with a larger `max_weight`.",
+        )
+    require_options_fit_terms(setup.options, terms.manifest)
+    if terms.seat:
+        await trio.to_thread.run_sync(require_program)
+
+
+async def _download_schema(founder: TicketClient, offer: MembershipOffer, manifest: Manifest) -> ModelFileSchema:
+    header = b""
+    size = min(offer.files[MODEL_HEADER_FILE][0], MAX_SAFETENSORS_HEADER_BYTES)
+    for offset in range(0, size, FILE_DOWNLOAD_CHUNK_BYTES):
+        header += await founder.ask(FILE_DOWNLOAD_ROUTE, file=MODEL_HEADER_FILE, at=offset)
+    if hashlib.sha256(header).digest() != manifest.schema:
+        raise ConfigError("The founder's model does not match the swarm's manifest.", CONTACT_INVITER_HINT)
+    return rule_from_id(manifest.rule).weights_schema(parse_schema(header))
+
+
+def _find_invitation(offer: MembershipOffer, key: Key) -> Invitation:
+    invitations = [item for item in map(Invitation.from_json, offer.invitations) if item.invite.invitee == key.address]
+    if not invitations:
+        raise ConfigError(
+            f"The founder sent no invitation, because the key 0x{key.address.hex()} is or was a member of the swarm.",
+            "Ask the founder for a new ticket, and use it with a new home directory.",
+        )
+    if invitations[0].invite.stake:
+        raise ConfigError("The swarm asks for a stake, which is never paid with a ticket.", CONTACT_INVITER_HINT)
+    if invitations[0].invite.max_weight != offer.max_weight:
+        raise ConfigError("The invitation has another weight than the founder offered.", CONTACT_INVITER_HINT)
+    return invitations[0]
+
+
+def _store_seats(home: Home, offer: MembershipOffer, genesis: Genesis) -> None:
+    if offer.seat and home.key.address not in SeatList.parse(offer.seats, genesis).holders:
+        raise ConfigError("The ticket carries a seat, but the founder has not granted it.", CONTACT_INVITER_HINT)
+    Seats(home.path, genesis).adopt(offer.seats)
+    settings = NodeSettings.load(home.path).with_genesis(str(genesis))
+    replace(settings, validator_port=settings.validator_port if offer.seat else 0).save(home.path)

@@ -1,0 +1,79 @@
+"""The keyword arguments of `SwarmPeer.create` and `SwarmPeer.join`, for type checkers and editors."""
+
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, TypedDict
+
+from swarmp2p.control.terms.manifest import Manifest
+from swarmp2p.control.terms.summary import review
+from swarmp2p.peer.options import MemberKeywords
+
+
+@dataclass(frozen=True, slots=True)
+class Terms:
+    """The conditions on which a ticket admits its holder. `str` describes them in plain language.
+
+    Attributes:
+        manifest: The settings that the founder has signed, such as `purpose`, `max_rounds`, `rule` and `epsilon`.
+        name: The name on the ticket.
+        days: The duration of the membership.
+        max_weight: The largest weight that the member may give its updates.
+        seat: Whether the member will run one of the blockchain's validators.
+    """
+
+    manifest: Manifest
+    name: str
+    days: float
+    max_weight: int
+    seat: bool
+
+    def __str__(self) -> str:
+        own = f"You join as {self.name} for {self.days:g} days, with a weight of at most {self.max_weight:,}."
+        return "\n".join([*review(self.manifest), own + " This machine runs a validator." * self.seat])
+
+
+class _HostingKeywords(MemberKeywords, total=False):
+    manifest: str | Path
+    on_message: Callable[[str], object]
+
+
+class JoinKeywords(_HostingKeywords, total=False):
+    """The optional arguments of `SwarmPeer.join`."""
+
+    approve: Callable[[Terms], bool]
+
+
+class CreateKeywords(_HostingKeywords, total=False):
+    """The optional arguments of `SwarmPeer.create`."""
+
+    members: int
+    rounds: int
+    name: str
+    purpose: str
+    metric: str
+    maximize: bool
+    target: float
+    patience: int
+    rule: str
+    apply: str
+    leaders: int
+    colluders: int
+    min_updates: int
+    grace: int
+    public: bool
+    epsilon: float
+    initial_model: str | Path
+    draft: str | Path | Mapping[str, Any]
+    validators: bool
+    rpc: str | Sequence[str]
+
+
+class TicketKeywords(TypedDict, total=False):
+    """The optional arguments of `SwarmPeer.ticket`."""
+
+    seat: bool | None
+    max_weight: int | None
+    days: float | None
+    ticket_days: int | None
+    renew: bool

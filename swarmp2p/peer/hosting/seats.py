@@ -1,0 +1,189 @@
+"""The members that hold a validator's seat, in a swarm that was created with `validators=True`.
+
+The founder signs the list of seats, which only grows, and their holders pass it on. A seat counts for as long as its
+holder is a member. Every member stores the holders' addresses, because it needs them before it can read the chain.
+"""
+
+import logging
+import re
+from collections.abc import Callable
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Self
+
+import httpx
+import trio
+from multiaddr import Multiaddr
+from multiaddr.exceptions import Error as MultiaddrError
+
+from swarmp2p import timeouts
+from swarmp2p.common.identity import (
+    Key,
+    address_from_public_key,
+    keccak256,
+    public_key_from_multiaddr,
+    recover_address,
+)
+from swarmp2p.common.project_dir import read_saved_command_state, save_command_state
+from swarmp2p.control.chain.interface import Control
+from swarmp2p.control.terms.manifest_schema import RPC_ENDPOINT_FORMAT
+from swarmp2p.control.validator.program import Genesis
+from swarmp2p.core.chain_view import View
+from swarmp2p.core.errors import MessageRefused, SwarmError
+from swarmp2p.core.types import Address
+from swarmp2p.dataplane.network.addresses import format_host_port, host_and_port
+from swarmp2p.dataplane.network.interface import PREFIX, Host, Stream
+from swarmp2p.dataplane.network.messages import receive_until_eof, send_request_and_read_response, send_with_eof
+from swarmp2p.dataplane.relay.loopback import CONNECTION_ERRORS
+from swarmp2p.peer.chain_watcher import read_multiaddrs
+from swarmp2p.peer.context import Context
+
+_log = logging.getLogger(__name__)
+
+SEATS_FILE = "seats.json"
+SEATS_PROTOCOL_ID = f"{PREFIX}/seats"
+"""The libp2p protocol on which a seat's holder sends a `SeatList` as text. The response is `ok`."""
+MAX_SEATS = 64
+"""The limit of validator/Validators.sol, including the founder's seat."""
+_SIGNATURE_BYTES = 65
+_ADDRESS_BYTES = 20
+_CHECK_INTERVAL = 1.0
+"""Seconds between checks for new connections, of which a host gives no notice. A check causes no traffic."""
+_MAX_RESEND_DELAY = 600.0
+
+
+@dataclass(frozen=True, slots=True)
+class SeatList:
+    """The accounts to which the founder has given a seat, beginning with its own."""
+
+    holders: tuple[Address, ...]
+    signature: bytes
+
+    @classmethod
+    def sign(cls, holders: tuple[Address, ...], genesis: Genesis, founder: Key) -> Self:
+        return cls(holders, founder.sign(_digest(holders, genesis)))
+
+    @classmethod
+    def parse(cls, text: str, genesis: Genesis) -> Self:
+        """Read the result of `str`. Raise `MessageRefused` unless the founder has signed it for this chain."""
+        if re.fullmatch(f"[0-9a-f]{{130}}([0-9a-f]{{40}}){{1,{MAX_SEATS}}}", text):
+            data = bytes.fromhex(text)
+            starts = range(_SIGNATURE_BYTES, len(data), _ADDRESS_BYTES)
+            seats = cls(tuple(data[start : start + _ADDRESS_BYTES] for start in starts), data[:_SIGNATURE_BYTES])
+            if recover_address(_digest(seats.holders, genesis), seats.signature) == genesis.founder:
+                return seats
+        raise MessageRefused("The list of the swarm's validators is not signed by its founder.")
+
+    def __str__(self) -> str:
+        return b"".join([self.signature, *self.holders]).hex()
+
+
+def _digest(holders: tuple[Address, ...], genesis: Genesis) -> bytes:
+    return keccak256(b"".join([b"swarmp2p seats 1", genesis.founder, genesis.key, *holders]))
+
+
+class Seats:
+    """One member's knowledge of the seats, which is stored in its home.
+
+    Attributes:
+        occupied: The multiaddrs of each holder that was a member when the chain was last read.
+    """
+
+    def __init__(self, home: Path, genesis: Genesis) -> None:
+        self.genesis = genesis
+        self._file = home / SEATS_FILE
+        state = read_saved_command_state(self._file)
+        self.signed = SeatList((), b"")
+        self.occupied: dict[Address, list[str]] = {genesis.founder: []}
+        if state.get("genesis") == str(genesis):
+            self.signed = SeatList.parse(state["seats"], genesis)
+            self.occupied = {bytes.fromhex(holder): addresses for holder, addresses in state["occupied"].items()}
+
+    def _save(self, signed: SeatList, occupied: dict[Address, list[str]]) -> None:
+        addresses = {holder.hex(): multiaddrs for holder, multiaddrs in occupied.items()}
+        save_command_state(self._file, {"genesis": str(self.genesis), "seats": str(signed), "occupied": addresses})
+        self.signed = signed
+        self.occupied = occupied
+
+    def grant(self, holder: Address, founder: Key) -> None:
+        """Give an account a seat. Raise `ValueError` if none is left."""
+        if holder not in self.signed.holders:
+            if len(self.signed.holders) >= MAX_SEATS:
+                raise ValueError(f"all {MAX_SEATS} seats have been given out")
+            self._save(SeatList.sign((*self.signed.holders, holder), self.genesis, founder), self.occupied)
+
+    def adopt(self, text: str) -> None:
+        """Keep another member's list if it is newer. Raise `MessageRefused` if it is invalid."""
+        received = SeatList.parse(text, self.genesis)
+        if len(received.holders) > len(self.signed.holders):
+            self._save(received, self.occupied)
+
+    def _members_with_seat(self, view: View) -> list[Address]:
+        return [item.address for item in view.members if item.status.enrolled and item.address in self.signed.holders]
+
+    async def refresh(self, contract: Control, view: View) -> None:
+        """Read from the chain which holders are members, and where they listen."""
+        holders = self._members_with_seat(view)
+        recorded = await read_multiaddrs(contract, holders)
+        occupied = {
+            holder: [address for address in recorded.get(holder, ()) if _leads_to(address, holder)]
+            for holder in holders
+        }
+        if occupied != self.occupied:
+            self._save(self.signed, occupied)
+
+    @property
+    def multiaddrs(self) -> list[str]:
+        """The addresses of all occupied seats."""
+        return [address for addresses in self.occupied.values() for address in addresses]
+
+    async def keep_current(self, ctx: Context, on_refreshed: Callable[[], object]) -> None:
+        """Follow the seats and their addresses, and as a holder, tell the other members. This runs until cancelled."""
+        ctx.host.handle(SEATS_PROTOCOL_ID, self._receive)
+        informed: set[Address] = set()
+        refreshed = None
+        async with trio.open_nursery() as nursery:
+            while True:
+                connected = ctx.host.connected()
+                if ctx.key.address in self.signed.holders:
+                    for member in connected - informed:
+                        informed.add(member)
+                        nursery.start_soon(self._keep_informed, ctx.host, member, informed.remove)
+                # A holder that has moved connects first, and records its address before its next update.
+                state = self._members_with_seat(ctx.view), connected & self.occupied.keys(), ctx.view.round
+                if state != refreshed:
+                    try:
+                        await self.refresh(ctx.contract, ctx.view)
+                        on_refreshed()
+                        refreshed = state
+                    except (SwarmError, OSError) as error:
+                        _log.info("Could not update the addresses of the validators: %s", error)
+                await trio.sleep(_CHECK_INTERVAL)
+
+    async def _receive(self, stream: Stream, _: Address) -> None:
+        self.adopt((await receive_until_eof(stream, 2 * (_SIGNATURE_BYTES + MAX_SEATS * _ADDRESS_BYTES))).decode())
+        await send_with_eof(stream, b"ok")
+
+    async def _keep_informed(self, host: Host, member: Address, on_disconnected: Callable[[Address], None]) -> None:
+        delivered = None
+        delay = _CHECK_INTERVAL
+        while member in host.connected():
+            if (signed := self.signed) != delivered:
+                try:
+                    if await send_request_and_read_response(host, member, SEATS_PROTOCOL_ID, str(signed).encode(), 2):
+                        delivered = signed
+                except (SwarmError, ValueError, *CONNECTION_ERRORS) as error:  # It is starting, or runs release 0.2.0.
+                    _log.debug("Could not send the list of validators to 0x%s: %r", member.hex(), error)
+            await trio.sleep(timeouts.scale_for_load(delay))
+            delay = _CHECK_INTERVAL if delivered == signed else min(2 * delay, _MAX_RESEND_DELAY)
+        on_disconnected(member)
+
+
+def _leads_to(multiaddr: str, holder: Address) -> bool:
+    """Return whether an untrusted address has the holder's peer ID, and can serve as the URL of its RPC proxy."""
+    try:
+        key = public_key_from_multiaddr(RPC_ENDPOINT_FORMAT.read(multiaddr))
+        httpx.URL(f"https://{format_host_port(*host_and_port(Multiaddr(multiaddr)))}")
+    except (ValueError, MultiaddrError, httpx.InvalidURL):
+        return False
+    return key is not None and address_from_public_key(key) == holder

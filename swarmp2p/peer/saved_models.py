@@ -1,0 +1,157 @@
+"""The latest and the best merged model in a home, which `load_weights` reads without a peer or a network.
+
+Each model is a hard link into the content store, named `KIND-SEQUENCE-DIGEST`, so saving one writes no data. Flushing
+every round to disk would slow down short rounds. An earlier, flushed model stays for the case of a power cut instead.
+"""
+
+import logging
+import math
+import os
+import re
+import time
+from contextlib import suppress
+from importlib.util import find_spec
+from pathlib import Path
+from typing import Any, Literal, TypeAlias
+
+from swarmp2p.common.files import copy_and_fsync, expand_user, fsync_directory, fsync_file
+from swarmp2p.common.home import SAVED_MODELS_FOLDER
+from swarmp2p.common.project_dir import read_saved_command_state, save_command_state
+from swarmp2p.common.tracebacks import simplify_user_facing_errors
+from swarmp2p.core.errors import ConfigError, ContentCorrupt, ContentUnavailable
+from swarmp2p.core.types import Digest
+from swarmp2p.dataplane.content.unixfs import hash_file
+from swarmp2p.ml.merge.registry import rule_from_id
+from swarmp2p.ml.merge.rule import Rule
+from swarmp2p.ml.merge.tensors import FRAMEWORK_METADATA_KEY, ArrayFramework, read_schema, read_weights
+from swarmp2p.ml.tied_tensors import with_aliases
+
+_log = logging.getLogger(__name__)
+
+ModelKind: TypeAlias = Literal["latest", "best"]
+MODEL_KINDS: tuple[ModelKind, ...] = ("latest", "best")
+FLUSH_INTERVAL = 30.0
+"""The shortest time in seconds between two flushes of a kind of model."""
+_SWARM_FILE = "swarm.json"
+
+
+def parse_model_kind(which: str) -> ModelKind:
+    """Validate the argument `which`, for which "head" means "latest"."""
+    if which not in (*MODEL_KINDS, "head"):
+        raise ConfigError(
+            f'Invalid value for `which`: "{which}".', 'Pass "best" for the best model or "latest" for the latest one.'
+        )
+    return "best" if which == "best" else "latest"
+
+
+def require_array_framework(framework: object) -> None:
+    """Validate the argument `framework`."""
+    if framework not in (None, "numpy", "torch"):
+        raise ConfigError(f"Invalid value for `framework`: {framework!r:.60}.", 'Pass "numpy" or "torch".')
+
+
+def read_model(path: Path, rule: Rule, framework: ArrayFramework | None) -> dict[str, Any]:
+    """Read a swarm's model into memory, without the merge rule's state, and with tied tensors under all their names."""
+    schema = read_schema(path)
+    if framework is None:
+        framework = "torch" if schema.metadata.get(FRAMEWORK_METADATA_KEY) == "pt" and find_spec("torch") else "numpy"
+    mapped: dict[str, Any] = read_weights(path, framework, rule.weights_schema(schema).by_name())
+    # A mapped array would hold on to its file and a descriptor for as long as the caller keeps it.
+    copies = {name: array.clone() if framework == "torch" else array.copy() for name, array in mapped.items()}
+    return with_aliases(copies, schema)
+
+
+def _list_newest_first(folder: Path, kind: ModelKind) -> list[Path]:
+    paths = (path for path in folder.glob(f"{kind}-*") if re.fullmatch(r"\w+-\d{12}-[0-9a-f]{64}", path.name))
+    return sorted(paths, reverse=True)
+
+
+@simplify_user_facing_errors()
+def load_weights(
+    home: str | Path, which: Literal["latest", "best"] = "latest", *, framework: ArrayFramework | None = None
+) -> dict[str, Any]:
+    """Read a merged model from a member's home directory, without a network. A peer may be running there.
+
+    Args:
+        home: The member's home directory.
+        which: The "latest" model that the member has received, or the "best" one by the members' reports.
+        framework: "numpy" or "torch". By default, a PyTorch model gives CPU tensors if PyTorch is installed, and any
+            other model gives NumPy arrays.
+
+    Returns:
+        The weights by name, which the caller may keep and change.
+
+    Raises:
+        ContentUnavailable: If the member has not received a merged model yet.
+        ContentCorrupt: If the stored model is damaged, and no earlier one is left.
+        ConfigError: If an argument is invalid.
+
+    Example:
+        ```python
+        model.load_state_dict(swarmp2p.load_weights("state", "best"))
+        ```
+    """
+    kind = parse_model_kind(which)
+    require_array_framework(framework)
+    folder = expand_user(home) / SAVED_MODELS_FOLDER
+    swarm = read_saved_command_state(folder / _SWARM_FILE) if folder.is_dir() else {}
+    tried = None
+    while swarm and tried != (paths := _list_newest_first(folder, kind)):
+        tried = paths
+        for path in paths:
+            try:
+                if path.name.endswith(hash_file(path).digest.hex()):
+                    return read_model(path, rule_from_id(swarm["rule"]), framework)
+            except (OSError, RuntimeError):  # PyTorch reports a missing file as a RuntimeError.
+                if path.exists():
+                    raise
+                break  # A running peer has replaced it.
+            _log.warning("Skipping the damaged model %s", path)
+    if tried:
+        raise ContentCorrupt(f"The {kind} model in {folder} is damaged.", "Start the peer, which fetches it again.")
+    raise ContentUnavailable(
+        f"There is no merged model in {folder.parent}.",
+        "Check the path, or run a peer with this home directory until it has received one.",
+    )
+
+
+class SavedModels:
+    """The writer of a home's saved models. Its methods block. It drops those of any other swarm than `contract`."""
+
+    def __init__(self, home: Path, contract: bytes, rule: Rule, *, keeps_fallback: bool) -> None:
+        self._folder = home / SAVED_MODELS_FOLDER
+        self._keeps_fallback = keeps_fallback
+        self._flushed: dict[ModelKind, tuple[Path | None, float]] = {}
+        swarm = {"contract": f"0x{contract.hex()}", "rule": rule.id}
+        with suppress(ConfigError):  # A damaged file is replaced.
+            if read_saved_command_state(self._folder / _SWARM_FILE) == swarm:
+                return
+        for kind in MODEL_KINDS:
+            self.remove(kind)
+        save_command_state(self._folder / _SWARM_FILE, swarm)
+
+    def save(self, kind: ModelKind, digest: Digest, source: Path) -> None:
+        """Make the stored file `source` the model of this kind."""
+        older = _list_newest_first(self._folder, kind)
+        sequence = int(older[0].name.split("-")[1]) + 1 if older else 0
+        path = self._folder / f"{kind}-{sequence:012}-{digest.hex()}"
+        try:
+            os.link(source, path)
+        except OSError:  # The file system has no hard links, or the store is on another one.
+            copy_and_fsync(source, self._folder / "copy.part")
+            (self._folder / "copy.part").replace(path)
+        fallback, flushed_at = self._flushed.get(kind, (None, -math.inf))
+        if self._keeps_fallback and time.monotonic() >= flushed_at + FLUSH_INTERVAL:
+            fsync_file(path)
+            fsync_directory(self._folder)
+            self._flushed[kind] = path, time.monotonic()
+            fallback = None
+        for outdated in older:
+            if outdated != fallback:
+                outdated.unlink(missing_ok=True)
+
+    def remove(self, kind: ModelKind) -> None:
+        """Delete all models of this kind."""
+        self._flushed.pop(kind, None)
+        for path in _list_newest_first(self._folder, kind):
+            path.unlink(missing_ok=True)

@@ -1,0 +1,58 @@
+"""The signed list of seats. interop/acceptance/embedding/accept_create.py runs the validators."""
+
+from types import SimpleNamespace
+from unittest.mock import AsyncMock
+
+import pytest
+
+from swarmp2p.common.identity import Key
+from swarmp2p.control.validator.program import Genesis
+from swarmp2p.core.errors import ConfigError, MessageRefused
+from swarmp2p.core.types import Status
+from swarmp2p.peer.hosting.admission import plan_ticket
+from swarmp2p.peer.hosting.seats import MAX_SEATS, SeatList, Seats
+
+FOUNDER, SOUTH, EAST, DEVICE = map(Key.from_seed, ["founder", "south", "east", "device"])
+GENESIS = Genesis(FOUNDER.address, bytes(32))
+HOLDERS = FOUNDER.address, SOUTH.address, EAST.address
+
+
+def test_only_a_newer_list_of_the_founder_is_adopted(tmp_path):
+    seats = Seats(tmp_path, GENESIS)
+    valid = SeatList.sign(HOLDERS, GENESIS, FOUNDER)
+    other_chain = SeatList.sign(HOLDERS, Genesis(FOUNDER.address, b"x" * 32), FOUNDER)
+    for forged in (
+        SeatList.sign(HOLDERS, GENESIS, SOUTH),
+        other_chain,
+        f"{valid}{DEVICE.address.hex()}",
+        "",
+        "0" * 170,
+    ):
+        with pytest.raises(MessageRefused):
+            seats.adopt(str(forged))
+    seats.adopt(str(valid))
+    seats.adopt(str(SeatList.sign(HOLDERS[:2], GENESIS, FOUNDER)))
+    assert Seats(tmp_path, GENESIS).signed == valid
+
+
+async def test_a_seat_needs_a_membership_and_lists_only_its_holders_addresses(tmp_path):
+    seats = Seats(tmp_path, GENESIS)
+    for holder in HOLDERS:
+        seats.grant(holder, FOUNDER)
+    own, other = (f"/ip4/192.0.2.1/tcp/1/p2p/{key.peer_id}" for key in (SOUTH, DEVICE))
+    recorded = {SOUTH.address: [own, other, "nonsense", f"/ip4/[/tcp/x/p2p/{SOUTH.peer_id}"]}
+    members = [SimpleNamespace(address=key.address, status=Status.ACTIVE) for key in (SOUTH, DEVICE)]
+    await seats.refresh(SimpleNamespace(addresses=AsyncMock(return_value=recorded)), SimpleNamespace(members=members))
+    assert Seats(tmp_path, GENESIS).occupied == {SOUTH.address: [own]}
+
+
+def test_tickets_carry_a_seat_by_default_until_none_is_left():
+    tickets = {}
+    for number in range(MAX_SEATS - 1):
+        tickets[str(number)] = plan_ticket(tickets, str(number), True)
+    assert all(ticket.seat for ticket in tickets.values())
+    with pytest.raises(ConfigError, match="seats"):
+        plan_ticket(tickets, "late", True)
+    with pytest.raises(ConfigError, match="`days`"):
+        plan_ticket({}, "brief", True, days=1)
+    assert plan_ticket(tickets, "late", True, seat=False).days == 365
