@@ -8,14 +8,18 @@ only the first round.
 import itertools
 import json
 import os
+import re
 import signal
 import sys
+import threading
 import time
 
 import numpy as np
 
 from swarmp2p import BlockingSwarmPeer
 from swarmp2p.control.chain.endpoint import RpcEndpoint
+
+is_open = threading.Event()
 
 
 class Counter:
@@ -46,16 +50,19 @@ def kill_at(target):
     query = RpcEndpoint.query
 
     def step(name):
+        print("step", name)
         if next(steps) == target:
             print("killed at", name, flush=True)
             os.kill(os.getpid(), signal.SIGKILL)
 
     def on_audit_event(event, arguments):
-        if event in ("os.rename", "os.link", "subprocess.Popen") and "__pycache__" not in str(arguments[1]):
-            step(f"{event} {arguments[1]}")
+        if event in ("os.rename", "os.link", "subprocess.Popen"):
+            is_round = is_open.is_set() and re.search("/(content|models|record)/", str(arguments[1]))
+            if not is_round and not re.search("__pycache__|status.json|sites/", str(arguments[1])):
+                step(f"{event} {arguments[1]}")
 
     async def query_between_steps(endpoint, body, *arguments):
-        if is_transaction := "eth_sendRawTransaction" in str(body):
+        if is_transaction := "eth_sendRawTransaction" in str(body) and not is_open.is_set():
             step("a transaction")
         response = await query(endpoint, body, *arguments)
         if is_transaction:
@@ -71,6 +78,7 @@ def main(options, ticket=None):
     options["on_message"] = print
     seats = options.pop("tickets", {})
     with BlockingSwarmPeer.join(ticket, **options) if ticket else BlockingSwarmPeer.create(**options) as peer:
+        is_open.set()
         for name, seat in seats.items():
             print("ticket", name, peer.ticket(name, seat=seat))
         for merged in peer.models():

@@ -288,7 +288,7 @@ def _default_weight(learner: Learner) -> Callable[[], int]:
     capabilities = LearnerCapabilities(learner)
     if (declared := capabilities.declared_weight) is None:
         raise ConfigError(
-            "`weight` is missing, and the learner has no attribute of that name.",
+            "Invalid value for `weight`: it is missing, and the learner has no attribute of that name.",
             "Set either one to a positive integer (the number of local samples).",
         )
     if not callable(declared):

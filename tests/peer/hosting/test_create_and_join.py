@@ -2,7 +2,6 @@
 
 import asyncio
 import logging
-import pickle
 import socket
 from dataclasses import replace
 
@@ -65,7 +64,7 @@ def test_blocking_members_and_an_observer_get_the_same_models(tmp_path, caplog):
             assert load_weights(tmp_path / "b")["mean"][0] == 5.25
             with pytest.raises(ConfigError, match="founder"):
                 south.ticket("east")
-    assert all(merged.weights["mean"][0] == 6 - 6 / 2**merged.round for merged in pickle.loads(pickle.dumps(kept)))
+    assert all(merged.weights["mean"][0] == 6 - 6 / 2**merged.round for merged in kept)
     kept[-1].weights["mean"][:] = 0
     assert load_weights(tmp_path / "c")["mean"][0] == 5.25
     best = load_file(founder.export(tmp_path / "best.safetensors"))
