@@ -6,7 +6,7 @@ from dataclasses import dataclass
 import torch
 from torch.nn.functional import cross_entropy
 
-from swarmp2p.adapters.torch_learner import TorchLearner
+from swarmp2p import TorchLearner
 
 torch.set_num_threads(1)  # A small model is no faster on several threads.
 

@@ -40,7 +40,8 @@ ELSEWHERE = {
 """Pages that need minutes or the validator: interop/manual/test_docs.py and `make accept-validators` follow them."""
 UNTRIED = {
     "README.md": "`make accept-deploy` runs the installation in a minimal Debian, and "
-    "`make accept-statistics` analyzes the colon trial",
+    "`make accept-embedding` runs the Python example on three hosts",
+    "docs/guides/results/statistics.md": "`make accept-statistics` analyzes the colon trial",
     "docs/guides/operations/containers.md": "`make accept-deploy` installs Podman and runs the page's commands",
     "docs/guides/advanced/simulate-at-scale.md": "`make accept-deploy` runs the commands in network namespaces",
     "examples/node/README.md": "it repeats the installation commands of docs/install.md",

@@ -147,7 +147,10 @@ accept-migration: $(VENV) $(MIGRATION) ## Compare Flower apps and NVIDIA FLARE j
 	@tools/system-packages bubblewrap
 	$(BIN)/python -m pytest -rP $(or $(ARGS),interop/acceptance/migration/accept_*.py)
 
-accept-embedding: $(VENV) ## Test the FastAPI example, and fleets of example nodes
+bench-first-merge: $(VENV) ## Time three processes from their start to their first merged model
+	$(BIN)/python -m benchmarks.speed.first_merge $(ARGS)
+
+accept-embedding: $(VENV) $(VALIDATOR) ## Test apps that create and join swarms, the FastAPI example, and fleets
 	$(BIN)/python -m pytest -rP $(or $(ARGS),interop/acceptance/embedding/accept_*.py)
 
 accept-tracking: $(VENV) $(TRACKING) ## Run the manual's recipes for MLflow and Weights & Biases without a network

@@ -40,8 +40,8 @@ class MachineState:
     After a header line, each line holds six sensor values and the state (0 for normal, 1 for worn, 2 for broken).
     """
 
-    def __init__(self) -> None:
-        path = os.environ.get("READINGS", "readings.csv")
+    def __init__(self, path: str | os.PathLike[str] = "") -> None:
+        path = path or os.environ.get("READINGS", "readings.csv")
         # A spreadsheet error such as #DIV/0! must not be read as a comment.
         table = np.loadtxt(path, delimiter=",", skiprows=1, ndmin=2, comments=None)
         readings, states = table[:, :NUM_SENSORS].astype(np.float32), table[:, NUM_SENSORS].astype(np.int64)

@@ -7,21 +7,31 @@ import asyncio
 import logging
 import os
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from dataclasses import dataclass, field
-from pathlib import Path
 from typing import Annotated, Any
 
 import numpy as np
 from fastapi import FastAPI, HTTPException
 from pydantic import BaseModel, Field, FiniteFloat
-from safetensors.numpy import load_file
 
 from examples.node.learner import NUM_SENSORS, FloatArray, MachineState, first_model, predict_probabilities
-from swarmp2p import SwarmPeer
+from swarmp2p import SwarmError, SwarmPeer, load_weights
 
 STATES = ("normal", "worn", "broken")
+HOME = os.environ.get("SWARMP2P_HOME", "home")
 _log = logging.getLogger(__name__)
+
+
+def open_peer(learner: MachineState) -> AbstractAsyncContextManager[SwarmPeer]:
+    """Join with a ticket, or with the files of a swarm that was set up manually."""
+    listen = os.environ.get("LISTEN", "0.0.0.0:4801")
+    manifest = os.environ.get("MANIFEST", "swarm.toml")
+    if "TICKET" not in os.environ and os.path.exists(manifest):
+        return SwarmPeer.open(
+            manifest, invitation=os.environ.get("INVITATION"), home=HOME, learner=learner, listen=listen
+        )
+    return SwarmPeer.join(os.environ.get("TICKET"), home=HOME, learner=learner, listen=listen)
 
 
 @dataclass
@@ -30,25 +40,18 @@ class Service:
 
     weights: dict[str, FloatArray] = field(default_factory=first_model)
     """The model that answers requests. The learner has its own weights, which change during training."""
-    round: int = 0
-    """The round that merged the served model, or 0 for the untrained model."""
+    round: int | None = 0
+    """The round that merged the served model, 0 for the untrained model, or None for the one from the last run."""
     peer: SwarmPeer | None = None
     error: str | None = None
 
     async def train(self) -> None:
         """Take part in the swarm, and serve each new best model. After an error, the last model stays in service."""
         try:
-            learner, home = await asyncio.to_thread(MachineState), Path(os.environ.get("SWARMP2P_HOME", "home"))
-            async with SwarmPeer.open(
-                os.environ.get("MANIFEST", "swarm.toml"),
-                learner=learner,
-                weight=learner.weight,
-                home=home,
-                invitation=os.environ.get("INVITATION"),
-                listen=[os.environ.get("LISTEN", "0.0.0.0:4801")],
-            ) as self.peer:
-                async for best in self.peer.watch_best(home / "served.safetensors"):
-                    self.weights, self.round = await asyncio.to_thread(load_file, best.path), best.round
+            async with open_peer(await asyncio.to_thread(MachineState)) as self.peer:
+                async for merged in self.peer.models("best"):
+                    self.weights = merged.weights
+                    self.round = merged.round
         except Exception as error:
             _log.exception("Training has failed")
             self.error = str(error)
@@ -60,6 +63,11 @@ service = Service()
 @asynccontextmanager
 async def lifespan(_: FastAPI) -> AsyncIterator[None]:
     """Train in a background task, so that the service also starts while the swarm cannot be reached."""
+    try:
+        service.weights = load_weights(HOME, "best")
+        service.round = None
+    except SwarmError as error:
+        _log.warning("Serving the untrained model. %s", error)
     async with asyncio.TaskGroup() as tasks:
         training = tasks.create_task(service.train())
         yield

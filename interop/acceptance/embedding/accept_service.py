@@ -9,11 +9,14 @@ from contextlib import ExitStack
 import httpx
 import numpy as np
 
+from examples.node.learner import predict_probabilities
 from examples.node.simulate_readings import readings
-from examples.service.__main__ import CHECKOUT, trial_swarm
+from examples.service.__main__ import trial_swarm
 from examples.service.app import STATES
 from interop.support.cli_runner import LIMIT, Command
+from swarmp2p import load_weights
 from swarmp2p.common.ports import free_ports
+from tools.revisions import ROOT
 
 ROUNDS = 20
 MAX_SHUTDOWN_SECONDS = 3.0
@@ -26,7 +29,7 @@ READINGS = np.loadtxt(readings(2), delimiter=",")
 def start_service(stack, settings):
     (port,) = free_ports(1)
     words = [sys.executable, "-m", "uvicorn", "examples.service.app:app", "--port", str(port), "--no-access-log"]
-    service = Command(words, CHECKOUT, "", os.environ | settings)
+    service = Command(words, ROOT, "", os.environ | settings)
     stack.callback(service.kill)
     service.until("Uvicorn running on")
     return service, stack.enter_context(
@@ -63,8 +66,8 @@ def terminate(service):
     return seconds
 
 
-def test_the_service_answers_throughout_twenty_rounds_stops_on_sigterm_and_resumes():
-    with trial_swarm(rounds=1000) as settings, ExitStack() as stack:
+def test_the_service_answers_throughout_twenty_rounds_stops_on_sigterm_and_resumes(tmp_path):
+    with trial_swarm(tmp_path, rounds=1000) as settings, ExitStack() as stack:
         service, http = start_service(stack, settings)
         seconds, merged = serve_until(http, ROUNDS + 1)
         answers = [predict(http, row) for row in READINGS[:50]]
@@ -82,6 +85,21 @@ def test_the_service_answers_throughout_twenty_rounds_stops_on_sigterm_and_resum
     assert all(answer["round"] > 0 for answer in answers)
     states = [STATES.index(max(STATES, key=answer["probabilities"].get)) for answer in answers]
     assert np.mean(states == READINGS[:50, -1]) > 0.5, "the untrained model is right for one reading in twenty"
+
+
+def test_the_service_answers_with_its_stored_model_while_the_swarm_is_unreachable(tmp_path):
+    with ExitStack() as stack:
+        with trial_swarm(tmp_path, rounds=2) as settings:
+            service, http = start_service(stack, settings)
+            while not predict(http, READINGS[0])["round"]:
+                time.sleep(0.05)
+            service.kill()
+        (expected,) = predict_probabilities(load_weights(settings["SWARMP2P_HOME"], "best"), READINGS[:1, :-1])
+        del settings["TICKET"]
+        _, http = start_service(stack, settings)
+        answer = [*predict(http, READINGS[0])["probabilities"].values()]
+    np.testing.assert_allclose(answer, expected, rtol=1e-4)
+    assert len(set(answer)) == 3
 
 
 def test_the_service_keeps_answering_after_training_has_failed(tmp_path):

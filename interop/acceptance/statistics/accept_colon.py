@@ -1,4 +1,4 @@
-"""Three sites analyze the colon trial of R's survival package as the README describes, each in its own processes."""
+"""Three sites analyze the colon trial of R's survival package as the guide describes, each in its own processes."""
 
 import re
 import subprocess
@@ -21,7 +21,9 @@ def test_the_report_has_all_sizes_and_intervals_and_the_pooled_curves(tmp_path):
     export = "write.csv(subset(survival::colon, etype == 2, -c(study, etype)), 'colon.csv', row.names = FALSE)"
     subprocess.run([ROOT / ".tools/bin/Rscript", "-e", export], cwd=tmp_path, check=True)
     table = pd.read_csv(tmp_path / "colon.csv")
-    analysis = re.search(r"(?s)```toml[^\n]*\n(\[cohort\].*?)```", (ROOT / "README.md").read_text())[1]
+    analysis = re.search(
+        r"(?s)```toml[^\n]*\n(\[cohort\].*?)```", (ROOT / "docs/guides/results/statistics.md").read_text()
+    )[1]
 
     def write_table(site, path):
         table[table.id % 3 == NAMES.index(site.name)].to_csv(path, index=False)
