@@ -27,10 +27,13 @@ elements, layer, rng = int({mib} * 2**18), 2 * 2**20, np.random.default_rng()
 sizes = [min(layer, elements - start) for start in range(0, elements, layer)]
 weights = {{f"layer{{index:03d}}": rng.standard_normal(size, dtype=np.float32) for index, size in enumerate(sizes)}}
 gate, number = Path("data/last_round"), 0
+evaluated = set()
 
 
 def evaluate():
-    print("loaded", number, time.monotonic(), flush=True)
+    if (model := weights["layer000"][:64].tobytes()) not in evaluated:  # The best model is sometimes evaluated again.
+        evaluated.add(model)
+        print("loaded", number, time.monotonic(), flush=True)
     return 1.0  # The first model stays the best one, so each member must keep it as well as the latest one.
 
 

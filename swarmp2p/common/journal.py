@@ -74,14 +74,14 @@ class CrashRecoveryJournal(SqliteStoreBase):
         self._swarm_suffix = ""
 
     def open_swarm(self, salt: bytes) -> None:
-        """Select the swarm to which the stored model update, validation result and best metric refer from now on.
+        """Select the swarm to which the stored model update and validation result refer from now on.
 
         `salt` is the value in the swarm's contract that identifies it. One peer directory may serve several swarms in
         succession. Earlier releases stored only one of each entry, and those entries are assigned to this swarm.
         """
         self._swarm_suffix = _make_per_swarm_db_key_suffix(salt)
         with self._transaction() as db:
-            names = [(name + self._swarm_suffix, name) for name in ("update", "report", "best")]
+            names = [(name + self._swarm_suffix, name) for name in ("update", "report")]
             db.executemany("UPDATE OR IGNORE own SET name = ? WHERE name = ?", names)
 
     def check_consistent(self, body: RoundMessage) -> None:
@@ -145,15 +145,6 @@ class CrashRecoveryJournal(SqliteStoreBase):
         """
         row = self._get_row("report")
         return ModelValidationReport(head=row[0], metric=row[2], flags=ValidationReportFlag(row[3])) if row else None
-
-    def set_best_metric(self, metric: int) -> None:
-        """Record this peer's best metric so far (fixed-point, 6 decimals), with which the next one is compared."""
-        self._set_row("best", b"", b"", metric, 0)
-
-    def best_metric(self) -> int | None:
-        """Return this peer's best metric so far (fixed-point, 6 decimals), or None if there is none."""
-        row = self._get_row("best")
-        return row[2] if row else None
 
     def set_retained_files(self, files: Iterable[Digest], manifest_digest: Digest | None = None) -> None:
         """Record the files that a swarm requires, so that they are not deleted while this peer's directory is used for

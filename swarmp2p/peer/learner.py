@@ -62,6 +62,10 @@ class Learner(Protocol):
     `get_weights` is submitted unchanged so that the other members can keep training. That result is either the last
     trained weights or the merged weights that the learner was given. The swarm stops when all members have finished.
 
+    If the validation data may have changed, the swarm's best model is loaded and evaluated again before a new one. A
+    learner can announce such a change with an attribute or property `data_version`, such as a counter. It can decline
+    these evaluations with `has_stateful_evaluation = True`.
+
     A learner may have a method `privacy_spent`, which can be called from any thread. It returns the budget information
     that `swarmp2p status` shows, or None. If the swarm has a privacy budget and the learner lacks this method, the peer
     warns that compliance cannot be verified.

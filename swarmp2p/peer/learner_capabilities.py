@@ -173,6 +173,16 @@ class LearnerCapabilities:
         weight = self.declared_weight
         return weight() if callable(weight) else weight
 
+    @property
+    def has_stateful_evaluation(self) -> bool:
+        """Whether `evaluate` affects later training, so that the learner must not evaluate an earlier model again."""
+        return getattr(self._learner, "has_stateful_evaluation", None) is True
+
+    def data_version(self) -> object:
+        """Return the learner's `data_version`, or its result if it is a method."""
+        version = getattr(self._learner, "data_version", None)
+        return version() if callable(version) else version
+
     def has_finished(self) -> bool:
         """Return the learner's `finished`. A method is called, because the method object would always be true."""
         finished = getattr(self._learner, "finished", False)

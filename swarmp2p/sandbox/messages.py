@@ -47,6 +47,7 @@ class Hello(NamedTuple):
     """In a simulation, the number of parts into which it has split its data."""
     budget: DeclaredBudget | Absent | None = Absent.KEY
     """None if the learner supports a budget but has none."""
+    has_stateful_evaluation: bool | Absent = Absent.KEY
 
 
 @dataclass(frozen=True, slots=True)

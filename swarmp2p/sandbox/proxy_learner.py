@@ -166,6 +166,11 @@ class TrainingScriptProxyLearner:
         """Return the aggregation weight of the script's update, which is rounded in swarms and simulations alike."""
         return round_to_two_significant_digits(self.exact_weight())
 
+    @property
+    def data_version(self) -> int:
+        """The number of times that a script has started, and so has read its data, including a scheduled start."""
+        return self._start_count + (self._pending_change is not None)
+
     def exact_weight(self) -> int:
         """Ask the training script how much its model update should count in the weighted average, usually its number of
         samples.
@@ -431,6 +436,7 @@ class TrainingScriptProxyLearner:
         self._packages = dict(
             package for package in packages if all(re.fullmatch(r"[\w.+!-]{1,80}", word) for word in package)
         )
+        self.has_stateful_evaluation = hello.has_stateful_evaluation is True
         self.parts = None if hello.parts is None else _require_int_in_range(hello.parts, 1, MAX_MERGE_INPUTS)
         if (budget := hello.budget) is not messages.Absent.KEY:
             try:

@@ -298,6 +298,8 @@ class ScriptSidePeerProxy:
             budget = self._capabilities.privacy_budget
             declared = None if budget is None else messages.DeclaredBudget(budget.data, budget.epsilon)
             hello = hello._replace(budget=declared)
+        if self._capabilities.has_stateful_evaluation:
+            hello = hello._replace(has_stateful_evaluation=True)
         self._context.has_joined = True
         try:
             self._context.connection.incoming.send(encode_message(hello))

@@ -77,10 +77,9 @@ def test_contradictions_are_rejected_but_a_wider_attestation_mask_is_allowed(tmp
 
 def test_update_report_and_pending_transactions_persist_across_a_restart(tmp_path: Path) -> None:
     journal = CrashRecoveryJournal(tmp_path / "j")
-    assert (journal.update(), journal.report(), journal.best_metric(), journal.pending()) == (None, None, None, [])
+    assert (journal.update(), journal.report(), journal.pending()) == (None, None, [])
     journal.set_update(PublishedModelUpdate(A, B, 5))
     journal.set_report(ModelValidationReport(A, -3, ValidationReportFlag.HAS_REPORT | ValidationReportFlag.IMPROVED))
-    journal.set_best_metric(910_000)
     journal.save("submit 3", 7, b"raw")
     journal.save("submit 3", 7, b"raw with a higher fee")
     journal.save("finalize 3", 6, b"other")
@@ -92,7 +91,6 @@ def test_update_report_and_pending_transactions_persist_across_a_restart(tmp_pat
     assert journal.report() == ModelValidationReport(
         A, -3, ValidationReportFlag.HAS_REPORT | ValidationReportFlag.IMPROVED
     )
-    assert journal.best_metric() == 910_000
     assert [(t.intent, t.nonce, t.raw) for t in journal.pending()] == [
         ("finalize 3", 6, b"other"),
         ("submit 3", 7, b"raw"),  # either may get into a block
@@ -135,12 +133,11 @@ def test_records_are_kept_separately_per_swarm(tmp_path: Path) -> None:
     path = tmp_path / "journal.sqlite"
     journal = CrashRecoveryJournal(path)
     journal.set_update(PublishedModelUpdate(A, B, 5))
-    journal.set_best_metric(7)
     for _ in range(2):
         journal.open_swarm(b"\1" * 32)
-        assert (journal.update(), journal.best_metric()) == (PublishedModelUpdate(A, B, 5), 7)
+        assert journal.update() == PublishedModelUpdate(A, B, 5)
         journal.open_swarm(b"\2" * 32)
-        assert (journal.update(), journal.report(), journal.best_metric()) == (None, None, None)
+        assert (journal.update(), journal.report()) == (None, None)
         journal.close()
         journal = CrashRecoveryJournal(path)
     journal.close()

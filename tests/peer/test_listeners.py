@@ -31,6 +31,8 @@ ROUNDS = 6
 class ScriptedMetrics(Average):
     """A learner that reports the given metrics in order."""
 
+    has_stateful_evaluation = True
+
     def __init__(self, metrics: list[float]) -> None:
         super().__init__(1.0)
         self.metrics = iter(metrics)

@@ -16,6 +16,8 @@ from tests.peer.swarm_support import Counting
 class ScriptedMetrics(Counting):
     """A learner that reports the given metrics in order."""
 
+    has_stateful_evaluation = True
+
     def __init__(self, metrics: list[float | None]) -> None:
         super().__init__()
         self.metrics = iter(metrics)

@@ -32,6 +32,9 @@ class FlowerLearner:
         local_settings: The keys of the instructions that may differ between members, or `None` to compare nothing.
     """
 
+    has_stateful_evaluation = True
+    """An evaluation advances the ServerApp and may change `context.state`."""
+
     def __init__(self, runtime: FlowerRuntime, state_directory: Path, local_settings: Sequence[str] | None) -> None:
         self._runtime, self._local_settings = runtime, local_settings
         self._state_directory, self._test_state_directory = state_directory, TemporaryDirectory()

@@ -40,6 +40,8 @@ class NVFlareLearner:
         site_name: The name that a real member has chosen for itself, if any.
     """
 
+    has_stateful_evaluation = True
+
     def __init__(self, plan: JobPlan, site_name: str | None) -> None:
         self._plan, self._site_name = plan, site_name
         self._layout = ModelLayout(plan.initial_model)

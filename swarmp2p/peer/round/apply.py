@@ -7,6 +7,7 @@ import logging
 import os
 import shutil
 from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import TypeAlias
@@ -15,10 +16,10 @@ import trio
 
 from swarmp2p.common.files import translate_disk_full_errors
 from swarmp2p.common.home import LOCAL_MODEL_FILE, shared_evaluations_folder
-from swarmp2p.control.terms.manifest import METRIC_FIXED_POINT_SCALE, Metric
+from swarmp2p.control.terms.manifest import Metric
 from swarmp2p.core import peer_action_outcomes
 from swarmp2p.core.actions import Apply, TrainOn
-from swarmp2p.core.errors import QuotaExceeded
+from swarmp2p.core.errors import QuotaExceeded, SwarmError
 from swarmp2p.core.local_state import ModelValidationReport
 from swarmp2p.core.tensor_schema import ModelFileSchema
 from swarmp2p.core.types import Digest, Phase, ValidationReportFlag
@@ -37,6 +38,7 @@ from swarmp2p.peer.learner import (
     parse_metrics,
 )
 from swarmp2p.peer.model_files import ScratchFiles, save_learner_weights
+from swarmp2p.peer.round.best_score import BestScore, to_millionths
 
 MAX_TRAINING_PROGRESS_DURING_MERGE = 0.5
 """The fraction of an interval that may be trained before the merged model is known.
@@ -45,6 +47,14 @@ With more, members that see different data drift apart.
 """
 MAX_MODEL_LOAD_DELAY_SECONDS = 1.0
 """Seconds for which a merged model may wait for running batches, unless a single batch takes longer."""
+
+
+def _link_or_copy(source: Path, destination: Path) -> None:
+    try:
+        os.link(source, destination)
+    except OSError:  # Some file systems do not support hard links.
+        with translate_disk_full_errors(destination.parent):
+            shutil.copyfile(source, destination)
 
 
 class DuringMergeTrainer:
@@ -101,11 +111,7 @@ class DuringMergeTrainer:
         self.close()
         if weights is not None:
             saved = self._ctx.content.scratch()
-            try:
-                os.link(weights, saved)
-            except OSError:  # Some file systems do not support hard links.
-                with translate_disk_full_errors(saved.parent):
-                    shutil.copyfile(weights, saved)
+            _link_or_copy(weights, saved)
             self._update_weights = saved
 
     def rebase_rule(self, learner: Learner) -> LocalTrainingDeltaRebaser | None:
@@ -136,8 +142,6 @@ class DuringMergeTrainer:
 
 _log = logging.getLogger(__name__)
 
-MAX_METRIC_IN_MILLIONTHS = 2**63 - 1
-"""The largest metric value in millionths, because the contract stores it as an int64."""
 MERGES_BEFORE_LOCAL_MODEL_EVALUATION = 10
 """The number of merges after which the learner's local model is validated once, for comparison.
 
@@ -177,6 +181,9 @@ class ModelLoader:
         """This member's validation metric for the loaded model."""
         self._merge_count = 0
         """The number of merged models that were loaded after training."""
+        self._best_score = BestScore(context.manifest.metric)
+        self._applied_round = 0
+        self._requested_best: Digest | None = None
 
     async def apply(self, action: Apply) -> None:
         """Load a stored model into the learner and validate it, unless the learner already has it.
@@ -186,6 +193,9 @@ class ModelLoader:
         """
         ctx, store = self._ctx, self._ctx.store
         if store.loaded != action.digest:
+            if action.round < self._applied_round:  # A rollback or reopening has discarded the later models.
+                self._best_score.reset()
+            await self._fetch_best(action.digest)
             ctx.report_step("apply", action.round)
             # A model can be loaded before the contract accepts it, or be outdated by the time that it is loaded.
             ahead = (action.round > ctx.view.head_round) - (action.round < ctx.view.head_round)
@@ -199,9 +209,30 @@ class ModelLoader:
             needs_report = action.round > 0 and (store.report is None or store.report.head != action.digest)
             report = await self._make_report(action.digest, self._metric) if needs_report else None
             ctx.record_outcome(peer_action_outcomes.record_global_model_applied, ctx.store, action.digest, report)
+            self._applied_round = action.round
             ctx.emit("applied", action.round, metric=self._metric)
             self._applied(action.round, action.digest, self._metric)
         ctx.record_outcome(peer_action_outcomes.record_model_loaded, ctx.store, action.digest)
+
+    def _best_to_compare(self, model: Digest) -> Digest | None:
+        """Return the swarm's best model, if a vote on `model` is due and the learner could score both."""
+        ctx = self._ctx
+        view = ctx.view
+        has_voted = ctx.store.report is not None and ctx.store.report.head == model
+        is_nested = ctx.action_wrapper is not None
+        if has_voted or is_nested or not ctx.trains or ctx.learner.capabilities.has_stateful_evaluation:
+            return None
+        return view.best if view.judged_round and view.best_round and view.best != model else None
+
+    async def _fetch_best(self, model: Digest) -> None:
+        """Try once to download a best model that was merged while this member was away."""
+        ctx = self._ctx
+        best = self._best_to_compare(model)
+        if best is None or best == self._requested_best or best in ctx.store.held:
+            return
+        with suppress(SwarmError), trio.move_on_after(ctx.config.merge_timeout):
+            await ctx.fetcher.fetch_file(best, ctx.config.size)
+        self._requested_best = best
 
     async def _load(self, digest: Digest, *, validate: bool) -> float | None:
         """Load a stored model into the learner, and return its metric if there is one."""
@@ -219,7 +250,7 @@ class ModelLoader:
         with ScratchFiles(ctx.content.scratch) as scratch:
 
             def load_in_thread(learner: Learner) -> float | None:
-                head, rebase = ctx.content.path(digest), self._overlap_trainer.rebase_rule(learner)
+                rebase = self._overlap_trainer.rebase_rule(learner)
                 mixes: list[WeightMixingStep] = [] if previous_head is None else [(self._apply_rule.mix, previous_head)]
                 if rebase is not None:
                     mixes.append((rebase.mix, None))
@@ -239,7 +270,7 @@ class ModelLoader:
                         if compare
                         else None
                     )
-                    metric = self._load_and_evaluate(learner, head, schema, scratch, mixes, validate=validate)
+                    metric = self._load_and_evaluate(learner, digest, schema, scratch, mixes, validate=validate)
                     _warn_if_merged_model_much_worse(local_metric, metric, metric_spec)
                     if rebase is not None:
                         # The batches since the last update are now on top of this model.
@@ -285,20 +316,21 @@ class ModelLoader:
     def _load_and_evaluate(
         self,
         learner: Learner,
-        head: Path,
+        digest: Digest,
         schema: ModelFileSchema,
         scratch: ScratchFiles,
         mixes: Sequence[WeightMixingStep],
         *,
         validate: bool,
     ) -> float | None:
-        """Load the global model file `head` into the learner and return its validation metric. Call this in the
+        """Load the global model `digest` into the learner and return its validation metric. Call this in the
         learner's thread.
 
         Training then continues from the result of applying `mixes`, each of which blends in other weights, to that
         model in order.
         """
         state = self._ctx.learner
+        head = self._ctx.content.path(digest)
         state.unpublished_base = None
         if state.weights_template is None and (streaming := state.capabilities.streaming) is not None:
             streaming.require_matching_model(schema)
@@ -309,17 +341,61 @@ class ModelLoader:
         local_weights = scratch.new_path()
         if any(other is None for _, other in mixes):
             save_learner_weights(learner, local_weights, schema)
-        # The reported metric is that of the head itself, regardless of the weights from which training continues.
-        learner.set_weights(load_model_as_arrays_or_file(state.weights_template, head, schema, scratch.new_path))
+        template = state.weights_template
         reported = self._ctx.manifest.metric.name
-        returned = learner.evaluate() if validate else None
-        state.metrics, state.cases = parse_metrics(returned, reported, state.warn), extract_test_predictions(returned)
+
+        def load(model: Path) -> None:
+            learner.set_weights(load_model_as_arrays_or_file(template, model, schema, scratch.new_path))
+
+        def score(model: Path) -> float | None:
+            load(model)
+            returned = learner.evaluate() if validate else None
+            state.metrics = parse_metrics(returned, reported, state.warn)
+            state.cases = extract_test_predictions(returned)
+            return state.metrics.get(reported)
+
+        # The reported metric is that of the head itself, regardless of the weights from which training continues.
+        metric = self._score_for_vote(digest, head, score, scratch) if validate else score(head)
         for mix, other in mixes:
             mix(other or local_weights, head, mixed := scratch.new_path())
             head = mixed
         if mixes:
-            learner.set_weights(load_model_as_arrays_or_file(state.weights_template, head, schema, scratch.new_path))
-        return state.metrics.get(reported)
+            load(head)
+        return metric
+
+    def _score_for_vote(
+        self, model: Digest, path: Path, score: Callable[[Path], float | None], scratch: ScratchFiles
+    ) -> float | None:
+        """Score `model`, and also the swarm's best model if the validation data may have changed.
+
+        `model` comes last, because trainers and scripts keep the results of their latest evaluation.
+        """
+        ctx = self._ctx
+        view = ctx.view
+        best = self._best_to_compare(model)
+        is_last = view.phase is Phase.STOPPED or view.merged_rounds + (model != view.head) >= view.max_rounds
+        is_decisive = is_last or 0 < ctx.config.patience <= view.stale + 1
+
+        def rescore_best(metric: float | None) -> bool:
+            weight = ctx.store.weight if ctx.action_wrapper is None else None  # An inner swarm's varies with turnout.
+            # Members reopen a swarm, which raises its round limit, when they have new data.
+            self._best_score.set_data_version((weight, view.max_rounds, ctx.learner.capabilities.data_version()))
+            if best is None or not self._best_score.needs_rescoring(metric, is_decisive=is_decisive):
+                return False
+            try:  # The link keeps the file if another model becomes the best in the meantime.
+                _link_or_copy(ctx.content.path(best), link := scratch.new_path())
+            except (SwarmError, OSError) as error:
+                _log.info("Cannot score the best model on the current data: %s", error)
+                return False
+            self._best_score.record_rescoring(best, score(link))
+            return True
+
+        # A learner that reports no metric, such as a statistical analysis, must never receive an earlier model.
+        has_rescored = self._metric is not None and rescore_best(None)
+        metric = score(path)
+        if metric is not None and not has_rescored and rescore_best(metric):
+            metric = score(path)
+        return metric
 
     async def _make_report(self, head: Digest, metric: float | None) -> ModelValidationReport:
         """Compare the validation metric of the global model `head` with the best so far and with the target value, and
@@ -328,23 +404,14 @@ class ModelLoader:
         if metric is None:
             return ModelValidationReport(head, 0, ValidationReportFlag(0))
         journal, metric_spec = self._ctx.home.journal, self._ctx.manifest.metric
-        # A model that a Byzantine member has corrupted can have a loss that exceeds an int64, so the value is clamped.
-        micros = max(-MAX_METRIC_IN_MILLIONTHS, min(MAX_METRIC_IN_MILLIONTHS, round(metric * METRIC_FIXED_POINT_SCALE)))
-        best = await trio.to_thread.run_sync(journal.best_metric)
         sign = 1 if metric_spec.maximize else -1
-        improved = best is None or sign * (micros - best) > metric_spec.min_delta * METRIC_FIXED_POINT_SCALE
+        improved = self._best_score.vote(head, metric, self._ctx.view.best)
         reached = metric_spec.target is not None and sign * (metric - metric_spec.target) >= 0
         flags = ValidationReportFlag.HAS_REPORT
         flags |= ValidationReportFlag.IMPROVED if improved else ValidationReportFlag(0)
         flags |= ValidationReportFlag.REACHED if reached else ValidationReportFlag(0)
-        report = ModelValidationReport(head, 0 if self._ctx.manifest.only_votes else micros, flags)
-
-        def write() -> None:
-            journal.set_report(report)
-            if improved:
-                journal.set_best_metric(micros)
-
-        await trio.to_thread.run_sync(write)
+        report = ModelValidationReport(head, 0 if self._ctx.manifest.only_votes else to_millionths(metric), flags)
+        await trio.to_thread.run_sync(journal.set_report, report)
         return report
 
 

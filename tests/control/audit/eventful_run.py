@@ -41,6 +41,8 @@ LEFT_BEHIND = {3: 1, 4: 1, 6: 3, 7: 3}
 class GatedLearner(Average):
     """Trains only up to `last_round`. Its metric improves while `pleased` is true."""
 
+    has_stateful_evaluation = True
+
     def __init__(self, number: float, model: ContractModel) -> None:
         super().__init__(number, SIZE)
         self._model = model

@@ -26,6 +26,7 @@ class Descent:
     """A learner that moves toward its own target, and records the weights that it trains from and evaluates."""
 
     weight = 1
+    has_stateful_evaluation = True
 
     def __init__(self, member: int, rate: float = 0.3) -> None:
         shared, own = (np.random.default_rng(seed).standard_normal(4096, np.float32) for seed in (99, member))

@@ -1,0 +1,124 @@
+"""Votes on the best model compare scores that were measured on the same data."""
+
+import pytest
+import trio
+from safetensors.numpy import load_file
+
+from swarmp2p.control.terms.manifest import Metric
+from swarmp2p.core.types import VoteKind
+from swarmp2p.peer.round.best_score import MAX_METRIC_IN_MILLIONTHS, BestScore, to_millionths
+from swarmp2p.testing.memory_swarm import open_memory_swarm
+from tests.peer.memory_swarm_support import PATIENT
+from tests.peer.swarm_support import START, Average
+
+LOSS = Metric("loss", False, None, 0.0)
+
+
+class Stepping(Average):
+    """The model of round n holds n. The loss is its distance from `optimum`, plus the data's `noise`."""
+
+    def __init__(self, optimum, noise=0, later=None):
+        super().__init__(0)
+        self.optimum = optimum
+        self.noise = noise
+        self.later = later or {}
+        """The attributes to set in round 4."""
+        self.rows = 10
+        self.evaluated = []
+
+    def train(self, interval):
+        self.mean = self.mean + 1
+        if self.mean[0] == 4:
+            vars(self).update(self.later)
+
+    def evaluate(self):
+        self.evaluated.append(int(self.mean[0]))
+        return abs(self.mean[0] - self.optimum) + self.noise
+
+
+def swarm_of(folder, rounds, names=("alice",), **settings):
+    return open_memory_swarm(
+        START, names, rounds=rounds, folder=folder, knobs=PATIENT, metric=LOSS, sync_interval=1, **settings
+    )
+
+
+async def best_after_training(swarm, learner, name="alice"):
+    async with swarm.peer(name, learner, weight=lambda: learner.rows) as peer:
+        served = [best async for best in peer.watch_best(swarm.folder / f"{name}.served")]
+        exported = await peer.export(swarm.folder / f"{name}.exported")
+    assert exported.read_bytes() == served[-1].path.read_bytes()
+    return load_file(exported)["mean"][0]
+
+
+@pytest.mark.parametrize("sign", [{"rows": 20}, {"data_version": 2}])
+@pytest.mark.parametrize(("new_data", "best"), [({"optimum": 4, "noise": 99}, 4), ({"noise": 0}, 3)])
+async def test_announced_data_counts_at_once_whether_it_is_harder_or_easier(tmp_path, sign, new_data, best):
+    learner = Stepping(optimum=3, noise=50, later=new_data | sign)
+    async with swarm_of(tmp_path, 5) as swarm:
+        assert await best_after_training(swarm, learner) == best
+    assert learner.evaluated[:5] == [1, 2, 3, 3, 4]
+
+
+@pytest.mark.parametrize(("rounds", "patience", "best"), [(9, 0, 7), (9, 1, 7), (9, 2, 7), (4, 0, 4)])
+async def test_unannounced_data_neither_freezes_the_best_model_nor_stops_the_swarm(tmp_path, rounds, patience, best):
+    async with swarm_of(tmp_path, rounds, patience=patience) as swarm:
+        assert await best_after_training(swarm, Stepping(optimum=3, later={"optimum": 7, "noise": 50})) == best
+
+
+@pytest.mark.parametrize(("optimum", "extra"), [(9, 0), (1, 3)])
+async def test_fixed_data_is_rarely_evaluated_twice(tmp_path, optimum, extra):
+    learner = Stepping(optimum)
+    async with swarm_of(tmp_path, 9) as swarm:
+        assert await best_after_training(swarm, learner) == optimum
+    assert len(learner.evaluated) == 9 + extra
+    assert learner.evaluated[-1] == learner.mean[0] == 9
+
+
+async def test_a_stateful_evaluation_never_sees_an_earlier_model(tmp_path):
+    learner = Stepping(optimum=1, later={"optimum": 5, "noise": 50, "rows": 20})
+    learner.has_stateful_evaluation = True
+    async with swarm_of(tmp_path, 6) as swarm:
+        assert await best_after_training(swarm, learner) == 5
+    assert learner.evaluated == [1, 2, 3, 4, 5, 6]
+
+
+@pytest.mark.parametrize(("optimum", "noise"), [(1, 0), (8, 50)])
+async def test_a_restarted_member_scores_the_best_model_again(tmp_path, optimum, noise):
+    async with swarm_of(tmp_path, 9) as swarm:
+        async with swarm.peer("alice", Stepping(optimum=1)) as peer:
+            await peer.wait_for_round(3)
+        assert await best_after_training(swarm, Stepping(optimum, noise)) == optimum
+
+
+async def test_a_swarm_that_is_reopened_for_new_data_exports_the_new_model(tmp_path):
+    async with swarm_of(tmp_path, 3) as swarm:
+        assert await best_after_training(swarm, Stepping(optimum=2)) == 2
+        async with swarm.peer("alice", None) as peer:
+            await peer.propose(VoteKind.REOPEN, arg=6)
+            await peer.context.wait_for_view(lambda: peer.context.view.max_rounds == 6, 30)
+        assert await best_after_training(swarm, Stepping(optimum=3, noise=50)) == 3
+
+
+async def test_a_member_without_the_best_model_fetches_it(tmp_path):
+    async with swarm_of(tmp_path, 7, ("alice", "bob")) as swarm, trio.open_nursery() as nursery:
+        nursery.start_soon(best_after_training, swarm, Stepping(optimum=1))
+        async with swarm.peer("bob", Stepping(optimum=1)) as peer:
+            await peer.wait_for_round(3)
+        store = swarm.stores["bob"]
+        store.collect(store.digests() - {swarm.chain.model.best}, set())
+        async with swarm.peer("bob", learner := Stepping(optimum=1)) as peer:
+            async for _ in peer.rounds():
+                pass
+    assert 1 in learner.evaluated[:2]
+
+
+def test_a_check_that_finds_the_same_data_keeps_the_members_own_record():
+    score = BestScore(LOSS)
+    assert score.vote(b"1", 5.0, swarm_best=b"1")
+    assert score.vote(b"2", 3.0, swarm_best=b"1")  # The other members disagree.
+    score.record_rescoring(b"1", 5.0)
+    assert not score.vote(b"3", 4.0, swarm_best=b"1")
+
+
+def test_a_huge_loss_is_clamped():
+    assert to_millionths(1e308) == MAX_METRIC_IN_MILLIONTHS
