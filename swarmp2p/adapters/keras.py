@@ -3,13 +3,17 @@
 import logging
 import re
 import threading
-from collections.abc import Callable, Iterator, Mapping
+import zlib
+from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 import keras
+import ml_dtypes
+import numpy as np
 
+from swarmp2p.adapters.frozen_tensors import FINGERPRINT_SAMPLE_SIZE, FrozenTensorCheck, TensorFingerprint
 from swarmp2p.adapters.hpe_swarm_learning_arguments import (
     accepted_callback_keyword_names,
     choose_default_post_training_mode,
@@ -23,7 +27,12 @@ from swarmp2p.adapters.tensor_selection import (
     require_matching_shapes,
     select_shared_tensor_names,
 )
-from swarmp2p.adapters.training_loop import TrainingLoop, copy_metric_to_main_metric_name, warn_if_maximizing_loss
+from swarmp2p.adapters.training_loop import (
+    TrainingLoop,
+    UnstartedLoop,
+    copy_metric_to_main_metric_name,
+    warn_if_maximizing_loss,
+)
 from swarmp2p.common.tracebacks import simplify_user_facing_errors
 from swarmp2p.core.errors import ConfigError, SwarmError, SwarmWaiting
 from swarmp2p.ml.merge.tensors import WeightsWithMetadata, write_weights
@@ -68,10 +77,36 @@ class KerasModel:
         )
         shared_names = self._statistics.names.union(select_shared_tensor_names(variables, trainable, share))
         self.variables = {name: variable for name, variable in variables.items() if name in shared_names}
+        self._frozen = {
+            name: variable
+            for name, variable in variables.items()
+            if name not in shared_names and not variable.trainable and id(variable) not in statistic_ids
+        }
+        self._frozen_check = FrozenTensorCheck(
+            self._fingerprint_tensors, required=self._frozen if share == "trainable" else (), expected=self._frozen
+        )
+        self._finalized_weights: list[bytes] = []
+
+    def _fingerprint_tensors(self, names: Collection[str]) -> dict[str, TensorFingerprint]:
+        fingerprints = {}
+        for name, variable in self._frozen.items():
+            if name in names and "float" in variable.dtype and all(variable.shape):
+                values = np.ravel(keras.ops.convert_to_numpy(variable))
+                sample = values[:: len(values) // FINGERPRINT_SAMPLE_SIZE | 1].astype(np.float32)
+                epsilon = float(ml_dtypes.finfo(values.dtype).eps)  # type: ignore[no-untyped-call]
+                fingerprints[name] = TensorFingerprint(
+                    zlib.crc32(values.view(np.uint8).data), sample, epsilon, variable.trainable
+                )
+        return fingerprints
 
     def get_weights(self) -> dict[str, Any]:
-        """Return copies of the shared variables as NumPy arrays, by name."""
+        """Return copies of the shared variables as NumPy arrays, by name.
+
+        Raises:
+            LearnerFailed: If a variable that was left out as frozen has changed.
+        """
         self._model()
+        self._frozen_check.check()
         weights = {name: keras.ops.convert_to_numpy(variable) for name, variable in self.variables.items()}
         return WeightsWithMetadata(weights, optional=self._statistics.names)
 
@@ -91,6 +126,23 @@ class KerasModel:
         self._statistics.warn_if_missing(missing)
         for name, variable in variables.items():
             variable.assign(weights[name])
+        self._refresh_derived_state()
+        self._frozen_check.start()
+
+    def _refresh_derived_state(self) -> None:
+        """Update layers such as `Normalization`, which compute with constants that they derive from their weights."""
+        layers = self._model()._flatten_layers()
+        adapted = [layer for layer in layers if hasattr(layer, "finalize_state") and layer.weights]
+        weights = [array.tobytes() for layer in adapted for array in layer.get_weights()]
+        if weights == self._finalized_weights:
+            return
+        self._finalized_weights = weights
+        for layer in adapted:
+            layer.finalize_state()
+        for layer in layers:  # Compiled functions contain the old constants.
+            for function in ("train_function", "test_function", "predict_function"):
+                if getattr(layer, function, None) is not None:
+                    getattr(layer, f"make_{function}")(force=True)
 
     def untrained(self) -> list[str]:
         """Return the names of the shared variables that are not trainable, such as moving averages."""
@@ -157,7 +209,7 @@ class SwarmCallback(keras.callbacks.Callback):  # type: ignore[misc]  # Keras ha
         ```
     """
 
-    loop: TrainingLoop
+    loop: TrainingLoop = cast(TrainingLoop, UnstartedLoop())
     """The `TrainingLoop` that `fit` opened, which provides `history`, `result`, `progress` and `save`."""
 
     @simplify_user_facing_errors()
@@ -236,14 +288,33 @@ class SwarmCallback(keras.callbacks.Callback):  # type: ignore[misc]  # Keras ha
                 "Did not receive the swarm's final model, so the local model keeps its locally trained weights. Reason: %s",
                 waiting,
             )
+        self._load_final_model_last()
+
+    def _load_final_model_last(self) -> None:
+        """Load the final model again after later callbacks, such as `EarlyStopping`, have restored local weights.
+
+        Keras has no hook after `on_train_end`, but it appends a `History` to the callbacks of each `fit` call.
+        """
+        history = getattr(self.model, "history", None)
+        if history is None or history.params is not self.params:
+            return
+
+        def on_train_end(logs: Any = None) -> None:
+            del history.on_train_end
+            history.on_train_end(logs)
+            if history.params is self.params:
+                self.loop._load_final_model()
+
+        history.on_train_end = on_train_end
 
 
 def _moving_statistics_variables(model: keras.Model) -> Iterator[Any]:
-    """Yield the Keras variables with normalization layers' moving statistics that training updates. Unlike PyTorch,
-    Keras does not update those of a frozen layer.
+    """Yield the Keras variables with normalization layers' statistics of the local data. Unlike PyTorch,
+    Keras does not update the moving statistics of a frozen layer.
     """
     for layer in model._flatten_layers():
-        if isinstance(layer, keras.layers.BatchNormalization) and layer.trainable:
+        is_updated = isinstance(layer, keras.layers.BatchNormalization) and layer.trainable
+        if is_updated or isinstance(layer, keras.layers.Normalization):
             yield from layer.non_trainable_weights
 
 

@@ -5,6 +5,8 @@ from pathlib import Path
 from typing import Any
 
 from lightning.pytorch import Callback, LightningModule, Trainer
+from torch.nn import Module
+from torch.optim.swa_utils import AveragedModel
 
 from swarmp2p.adapters.hpe_swarm_learning_arguments import explain_missing_callback_arguments
 from swarmp2p.adapters.tensor_selection import SharedTensorSelector
@@ -68,6 +70,10 @@ class SwarmLightningCallback(BaseTrainerSwarmCallback, Callback):
             return
         if SHARDING_STRATEGIES & {base.__name__ for base in type(trainer.strategy).__mro__}:
             raise sharded_training_unsupported_error()
+        if _averaged_models(trainer):
+            _log.warning(
+                "Weight averaging sees only this site's weights, so the swarm's final model will replace its result."
+            )
         dataset = getattr(trainer.train_dataloader, "dataset", None)
         # Lightning catches SIGTERM and exits only after the batch, which may be waiting for other members.
         trainer.should_stop = self._join_swarm(
@@ -78,27 +84,47 @@ class SwarmLightningCallback(BaseTrainerSwarmCallback, Callback):
     @simplify_user_facing_errors()
     def on_train_batch_end(self, trainer: Trainer, *_: Any) -> None:
         """Count an optimizer step, and merge with the swarm if the sync interval is complete."""
-        if (
-            self._last_global_step is None or trainer.global_step == self._last_global_step
-        ):  # Gradients are still being accumulated.
+        if self._last_global_step is None:
             return
+        has_stepped = trainer.global_step != self._last_global_step  # Gradients may still be accumulating.
         self._last_global_step = trainer.global_step
-        if self._after_optimizer_step():
+        if has_stepped and self._after_optimizer_step():
             trainer.should_stop = True
         # Finish here, before `on_train_end`, so that the last validation and the last checkpoint use the final model.
         elif _is_final_training_step(trainer):
             self._finish_training()
+        self._replace_averaged_models(trainer)
 
     @simplify_user_facing_errors()
     def on_train_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Take part in the remaining rounds until the swarm stops."""
         self._finish_training()
+        self._replace_averaged_models(trainer)
+
+    @simplify_user_facing_errors()
+    def on_fit_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
+        """Load the swarm's final model after the `on_train_end` hooks of the module and of all other callbacks."""
+        if self._last_global_step is not None:
+            self._last_global_step = None
+            self._load_final_model()
+
+    def _replace_averaged_models(self, trainer: Trainer) -> None:
+        """Give the final model to weight averaging callbacks, which validate and save their own copies."""
+        if self.loop.stopped:
+            for averaged in _averaged_models(trainer):
+                averaged.load_state_dict(trainer.lightning_module.state_dict(), strict=False)
 
     def on_exception(self, trainer: Trainer, pl_module: LightningModule, exception: BaseException) -> None:
         """Close the peer, and remove Lightning's frames from the traceback of a `SwarmError`."""
         self.close()
         if isinstance(exception, SwarmError):  # The message is enough, and Lightning's many frames add nothing.
             exception.__traceback__ = strip_library_frames(exception.__traceback__, LIGHTNING_PACKAGE_NAMES)
+
+
+def _averaged_models(trainer: Trainer) -> list[Module]:
+    """Return the copies of the module that `WeightAveraging` and `StochasticWeightAveraging` callbacks keep."""
+    copies = (getattr(callback, "_average_model", None) for callback in trainer.callbacks)  # type: ignore[attr-defined]
+    return [copy.module if isinstance(copy, AveragedModel) else copy for copy in copies if isinstance(copy, Module)]
 
 
 def _is_final_training_step(trainer: Trainer) -> bool:

@@ -1,7 +1,8 @@
 """A learner built from a PyTorch module, its batches and a training step."""
 
+import inspect
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager, contextmanager, suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
@@ -32,8 +33,8 @@ class TorchLearner(TorchModel):
         step: A function that trains the model on one batch. A batch that is a tuple or a list is unpacked into
             arguments.
         evaluate: A function that returns the metric on validation data. It runs in evaluation mode and without
-            gradients. With `None`, no metrics are reported.
-        weight: This member's weight in the merge. Defaults to the length of the `DataLoader`'s dataset.
+            gradients, and may take the model as its argument. With `None`, no metrics are reported.
+        weight: This member's weight in the merge. Defaults to the current length of the `DataLoader`'s dataset.
         share: The tensors to share with the swarm, by default all.
         privacy: A differential privacy budget with `epsilon`, and with `noise` or `steps` (rounds times batches per
             round). It requires `batches` to be a `DataLoader`. The learner is finished once the budget is spent.
@@ -63,7 +64,7 @@ class TorchLearner(TorchModel):
         batches: Iterable[Any],
         step: Callable[..., object],
         *,
-        evaluate: Callable[[], Any] | None = None,
+        evaluate: Callable[..., Any] | None = None,
         weight: int | None = None,
         share: SharedTensorSelector = None,
         privacy: Budget | None = None,
@@ -75,7 +76,10 @@ class TorchLearner(TorchModel):
         require_budget_or_none(privacy)
         super().__init__(model, share, keeps_buffers=privacy is not None)
         self.model, self._description = model, WeightsWithMetadata({}, **{"classes": get_class_labels(model)} | names)
-        self.weight = _count_samples(batches) if weight is None else weight
+        self._counted_batches = batches
+        self._fixed_weight = weight
+        if weight is None:
+            _count_samples(batches)
         self._remaining_batches = 0
         """The number of batches left in the current interval."""
         self._private_training: DifferentialPrivacyHooks | None = None
@@ -84,10 +88,19 @@ class TorchLearner(TorchModel):
             batches = self._make_private(privacy, optimizer, batches)
         self._batches = _cycle_batches(batches)
         self._step = step
-        self._evaluate = require_callable("evaluate", evaluate)
+        self._evaluate = _bind_model_if_required(require_callable("evaluate", evaluate), model)
         self._optimizer = optimizer
         if not parse_training_method(method).is_plain:
             self.use_method(method)
+
+    @property
+    def weight(self) -> int:
+        """This member's weight in the merge. Unless it was set, it grows with the dataset."""
+        return _count_samples(self._counted_batches) if self._fixed_weight is None else self._fixed_weight
+
+    @weight.setter
+    def weight(self, weight: int) -> None:
+        self._fixed_weight = weight
 
     def use_method(self, method: str) -> None:
         """Switch to another local training method before any training. `simulate` calls this.
@@ -220,6 +233,17 @@ class TorchLearner(TorchModel):
         with super().evaluating(), torch.no_grad():
             self.model.eval()
             yield
+
+
+def _bind_model_if_required(evaluate: Callable[..., Any] | None, model: torch.nn.Module) -> Callable[[], Any] | None:
+    if evaluate is None:
+        return None
+    try:
+        with suppress(ValueError):  # Some built-in functions have no signature.
+            inspect.signature(evaluate).bind()
+    except TypeError:
+        return partial(evaluate, model)
+    return evaluate
 
 
 def _count_samples(batches: Any) -> int:

@@ -4,7 +4,7 @@ import logging
 import threading
 from collections.abc import Callable, Mapping, Sized
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 import torch
 
@@ -20,6 +20,7 @@ from swarmp2p.adapters.torch_weights import TorchModel
 from swarmp2p.adapters.training_loop import (
     LoopModel,
     TrainingLoop,
+    UnstartedLoop,
     copy_metric_to_main_metric_name,
     warn_if_maximizing_loss,
 )
@@ -75,6 +76,7 @@ class BaseTrainerSwarmCallback:
         self._manifest, self._share = manifest, share
         self._metric, self._swarm_metric = metric, terms.metric
         self._loop: TrainingLoop | None = None
+        self._unstarted_loop = UnstartedLoop()
         self._replicas: DataParallelReplicaGroup | None = None
         """The replica group, if several processes train the model together."""
 
@@ -82,15 +84,9 @@ class BaseTrainerSwarmCallback:
     def loop(self) -> TrainingLoop:
         """The `TrainingLoop`, which provides `history`, `result`, `progress` and `save` during and after training.
 
-        Raises:
-            SwarmError: If training has not started, or this process is not rank 0.
+        Before training, and on ranks other than 0, it has only `progress` and `stopped`.
         """
-        if self._loop is None:
-            raise SwarmError(
-                "The callback's `loop` is not available, because swarm training has not started in this process.",
-                "Start the trainer first. In distributed training, only rank 0 joins the swarm.",
-            )
-        return self._loop
+        return self._loop or cast(TrainingLoop, self._unstarted_loop)
 
     def _join_swarm(
         self,
@@ -158,7 +154,13 @@ class BaseTrainerSwarmCallback:
         """Run a swarm operation on rank 0 while any other data-parallel ranks execute the commands that it broadcasts,
         and return its result on all ranks.
         """
-        return operation() if self._replicas is None else self._replicas.run(operation)
+        if self._replicas is None:
+            return operation()
+        mirror = self._unstarted_loop  # All ranks need the same progress, or their learning rates would differ.
+        result, mirror.progress, mirror.stopped = self._replicas.run(
+            lambda: (operation(), self.loop.progress, self.loop.stopped)
+        )
+        return result
 
     def _finish_training(self) -> None:
         """End local training and close the underlying `TrainingLoop`. Further calls do nothing."""
@@ -177,6 +179,15 @@ class BaseTrainerSwarmCallback:
         if getattr(_active_callback_thread_local, "open", None) is self:
             _active_callback_thread_local.open = None
             self._run_on_rank_zero(leave)
+
+    def _load_final_model(self, *, best: bool = False) -> None:
+        """Load the swarm's final model on all ranks, after the trainer and its other callbacks have written weights."""
+
+        def load() -> bool:
+            self.loop._load_final_model(best=best)
+            return True
+
+        self._run_on_rank_zero(load)
 
     def close(self) -> None:
         """Stop the peer after an interrupted training run. The next run in this thread does this automatically."""

@@ -3,13 +3,17 @@
 import hashlib
 import json
 import logging
+import re
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import torch
+from torch.nn.modules.loss import _Loss
 
+from swarmp2p.adapters.frozen_tensors import FINGERPRINT_SAMPLE_SIZE, FrozenTensorCheck, TensorFingerprint
 from swarmp2p.adapters.tensor_selection import (
     NormalizationRunningStatistics,
     SharedTensorSelector,
@@ -24,11 +28,12 @@ from swarmp2p.adapters.torch_distributed import (
     shard_like,
     wait_for_all_ranks,
 )
+from swarmp2p.adapters.torch_feature_scaler import ScalerLayer
 from swarmp2p.adapters.torch_non_iid_methods import TRAINING_METHOD_CLASSES, FedAvg, unshared_tensor_name_prefixes
 from swarmp2p.core.errors import ConfigError, SchemaMismatch
 from swarmp2p.ml.merge.tensors import WeightsWithMetadata
 from swarmp2p.ml.merge.training_methods import parse_training_method
-from swarmp2p.ml.tied_tensors import TIED_TENSORS_METADATA_KEY, write_initial_model
+from swarmp2p.ml.tied_tensors import LOCAL_TENSORS_METADATA_KEY, TIED_TENSORS_METADATA_KEY, write_initial_model
 
 _log = logging.getLogger(__name__)
 
@@ -37,6 +42,8 @@ TORCH_COMPILE_NAME_PREFIX = "_orig_mod."
 CHECKPOINT_WRAPPER_NAME_PREFIX = "_checkpoint_wrapped_module."
 """The prefix that activation checkpointing adds to the names of parameters, but not to the keys of the state dict."""
 SAMPLED_VALUES_PER_PARAMETER = 256
+CHECKSUM_DTYPE_BY_ITEM_SIZE = {1: torch.int8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
+CLASS_WEIGHTS_NAME = re.compile(r"(class|pos|loss)_?weights?$")
 
 
 class TorchModel:
@@ -83,6 +90,8 @@ class TorchModel:
             )
         self._module = inner = unwrap_module(module)
         self._keeps_buffers = keeps_buffers
+        if isinstance(share, Iterable) and not isinstance(share, str):
+            share = list(share)
         # A module's get_extra_state can add values to the state dict that are not tensors.
         tensors = {
             _strip_torch_compile_prefix(name): name
@@ -97,6 +106,14 @@ class TorchModel:
         self._selected_names = {shared_name: name for shared_name, name in tensors.items() if shared_name in selected}
         """The module's name for each tensor that `share` selects, keyed by its name among the weights."""
         self._omits_aliases = share is None or share == "trainable"  # Patterns and functions are taken literally.
+        self._shares_trainable = share == "trainable"
+        unnamed = selected.difference(share if isinstance(share, list) else ())
+        self._loss_buffers = set() if callable(share) else _loss_buffer_names(inner) & unnamed
+        """The buffers that stay local, unless the swarm's model has them."""
+        self._unchecked_settings = (_loss_buffer_names(inner) | {*filter(CLASS_WEIGHTS_NAME.search, tensors)}) & (
+            unnamed - trainable
+        )
+        """The tensors that seem to hold this site's settings, until a model has been loaded."""
         self._set_method(method)
 
     def _set_method(self, text: str) -> None:
@@ -129,6 +146,27 @@ class TorchModel:
         self._received_buffers: dict[str, torch.Tensor] = {}
         """The values of the frozen buffers as they were received from the swarm."""
         self._base_digest = self._compute_base_digest()
+        self._frozen_check = self._create_frozen_check(local_prefixes)
+
+    def _create_frozen_check(self, personal_prefixes: tuple[str, ...]) -> FrozenTensorCheck:
+        tensors = _tensors_by_shared_name(self._module)
+        exempt = {id(tensors[name]) for name in {*self._shared_names, *_loss_buffer_names(self._module)} & {*tensors}}
+        # An embedding with `max_norm` rescales its rows on use, with the same result at every site.
+        exempt |= {
+            id(getattr(layer, "weight", None))
+            for layer in self._module.modules()
+            if getattr(layer, "max_norm", None) is not None
+        }
+        unshared = {
+            name
+            for name, tensor in tensors.items()
+            if not (tensor.requires_grad or id(tensor) in exempt or name.startswith(personal_prefixes))
+        }
+        parameters = {name for name in unshared if isinstance(tensors[name], torch.nn.Parameter)}
+        fingerprint = partial(_fingerprint_tensors, self._module)
+        if self._shares_trainable:
+            return FrozenTensorCheck(fingerprint, required=parameters, expected=unshared)
+        return FrozenTensorCheck(fingerprint, expected=parameters)
 
     def _compute_base_digest(self) -> str | None:
         """Return a digest of the frozen parameters that are not shared, such as the base model under LoRA adapters.
@@ -159,14 +197,19 @@ class TorchModel:
         return self.describe_weights(dict(self.gather_tensors()))
 
     def gather_tensors(self) -> Iterator[tuple[str, torch.Tensor]]:
-        """Yield each shared tensor with its name, on its device. Sharded tensors are gathered one at a time."""
+        """Yield each shared tensor with its name, on its device. Sharded tensors are gathered one at a time.
+
+        Raises:
+            LearnerFailed: If a parameter that was left out as frozen has changed.
+        """
+        self._frozen_check.check()
         state = self._module.state_dict()
         for shared_name, name in self._shared_names.items():
             yield shared_name, gather_tensor(state[name])
 
     def describe_weights(self, tensors: dict[str, torch.Tensor]) -> dict[str, torch.Tensor]:
         """Return copies of the shared `tensors` as an update, with metadata and the training method's own tensors."""
-        optional = {*self._statistics.names, *self._aliases}.intersection(tensors)
+        optional = {*self._statistics.names, *self._aliases, *self._loss_buffers}.intersection(tensors)
         weights = WeightsWithMetadata(
             tensors | self._received_buffers | self.by_method.get_extra_tensors(),
             base=self._base_digest,
@@ -174,6 +217,8 @@ class TorchModel:
         )
         if self._aliases and self._omits_aliases:
             weights.metadata[TIED_TENSORS_METADATA_KEY] = json.dumps(self._aliases, sort_keys=True)
+        if self._loss_buffers:
+            weights.metadata[LOCAL_TENSORS_METADATA_KEY] = json.dumps(sorted(self._loss_buffers))
         return weights
 
     def shard_tensors(self, tensors: Iterable[tuple[str, Any]]) -> dict[str, Any]:
@@ -214,7 +259,7 @@ class TorchModel:
         """
         require_supported_parallelism(self._module, allow_sharded=True)  # DeepSpeed may have wrapped it since.
         names = {shared_name: name for shared_name, name in self._shared_names.items() if shared_name in weights}
-        required = self._shared_names.keys() - self._statistics.names - self._aliases.keys()
+        required = self._shared_names.keys() - self._statistics.names - self._aliases.keys() - self._loss_buffers
         if mismatched := sorted(weights.keys() ^ (names.keys() | required | self.by_method.extra_names)):
             raise SchemaMismatch(
                 f"The swarm's model contains the tensor {mismatched[0]}, which is not among the local model's shared tensors."
@@ -222,13 +267,28 @@ class TorchModel:
                 else f"The local model shares the tensor {mismatched[0]}, but the swarm's model does not contain it.",
                 "Use the same model, `share` and `method` at every site.",
             )
-        self._statistics.warn_if_missing(self._shared_names.keys() - names.keys() - self._aliases.keys())
+        self._statistics.warn_if_missing((self._shared_names.keys() - names.keys()) & self._statistics.names)
+        self._warn_if_settings_are_replaced(weights)
         loaded = self.shard_tensors((shared_name, weights[shared_name]) for shared_name in names)
         self._module.load_state_dict({names[shared_name]: value for shared_name, value in loaded.items()}, strict=False)
+        torch.clear_autocast_cache()  # Inside an autocast block, it holds casts of the previous weights.
+        self._frozen_check.start()
         self.by_method.on_weights_loaded(weights)
         self._received_buffers = {
             name: torch.as_tensor(weights[name]).clone() for name in self._frozen_buffer_names & names.keys()
         }
+
+    def _warn_if_settings_are_replaced(self, weights: Mapping[str, Any]) -> None:
+        for name in sorted(self._unchecked_settings & weights.keys()):
+            own = self._module.state_dict()[self._shared_names[name]]
+            if not (is_sharded_tensor(own) or torch.equal(own, torch.as_tensor(weights[name]).to(own))):
+                _log.warning(
+                    "The swarm's model contains the buffer %s, so it replaces this site's values, such as class "
+                    'weights. To keep them, compute the loss outside the model, or create a swarm with share="!%s".',
+                    name,
+                    name,
+                )
+        self._unchecked_settings = set()
 
     @contextmanager
     def evaluating(self) -> Iterator[None]:
@@ -283,7 +343,7 @@ def save_first_model(
     The file holds the shared tensors of the model's `state_dict` and lists its buffers, such as the running statistics
     of batch normalization. Buffers are not trained, so merge rules with momentum only average them, and compression
     leaves them unchanged. A parameter with several names (tied weights) is stored once, unless `share` is a pattern or a
-    function.
+    function. The buffers of a loss, such as class weights, are left out.
 
     If the model is sharded with FSDP2, every rank must call this function, and rank 0 writes the file.
 
@@ -344,12 +404,47 @@ def _find_tied_parameters(module: torch.nn.Module, shared_names: Collection[str]
     return {alias: name for alias, name in names.items() if alias != name}
 
 
+def _tensors_by_shared_name(module: torch.nn.Module) -> dict[str, torch.Tensor]:
+    tensors = (*module.named_parameters(remove_duplicate=False), *module.named_buffers(remove_duplicate=False))
+    return {_strip_torch_compile_prefix(name): tensor for name, tensor in tensors}
+
+
+def _fingerprint_tensors(module: torch.nn.Module, names: Collection[str]) -> dict[str, TensorFingerprint]:
+    trainable = {name for name, tensor in _tensors_by_shared_name(module).items() if tensor.requires_grad}
+    fingerprints = {}
+    for key, value in module.state_dict().items():
+        if (name := _strip_torch_compile_prefix(key)) not in names:
+            continue
+        tensor = value.to_local() if is_sharded_tensor(value) else value
+        is_plain = type(tensor) is torch.Tensor and tensor.layout is torch.strided and not tensor.is_meta
+        if is_plain and tensor.is_floating_point() and tensor.numel():
+            values = tensor.contiguous().view(-1)
+            bits = values.view(CHECKSUM_DTYPE_BY_ITEM_SIZE[values.element_size()])
+            sample = values[:: len(values) // FINGERPRINT_SAMPLE_SIZE | 1].to("cpu", torch.float32, copy=True)
+            checksum = int(bits.sum(dtype=bits.dtype))  # A wider dtype would need a copy of the tensor.
+            fingerprints[name] = TensorFingerprint(
+                checksum, sample.numpy(), torch.finfo(tensor.dtype).eps, name in trainable
+            )
+    return fingerprints
+
+
+def _loss_buffer_names(module: torch.nn.Module) -> set[str]:
+    """Return the names of the buffers of loss functions. A layer with parameters, such as `NetWithLoss`, is a model."""
+    return {
+        _strip_torch_compile_prefix(name)
+        for prefix, layer in module.named_modules(remove_duplicate=False)
+        if isinstance(layer, _Loss) or type(layer).__name__.endswith(("Loss", "Criterion"))
+        if prefix and next(layer.parameters(), None) is None
+        for name, _ in layer.named_buffers(prefix, recurse=False)
+    }
+
+
 def _normalization_buffer_names(module: torch.nn.Module) -> set[str]:
     """Return the names of the buffers that normalization layers update in training mode, even if they are frozen."""
     return {
         _strip_torch_compile_prefix(name)
         for prefix, layer in module.named_modules(remove_duplicate=False)
-        if getattr(layer, "track_running_stats", False)
+        if getattr(layer, "track_running_stats", False) or isinstance(layer, ScalerLayer)
         for name, _ in layer.named_buffers(prefix, recurse=False)
     }
 

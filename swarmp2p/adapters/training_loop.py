@@ -639,9 +639,18 @@ class TrainingLoop:
     def _finish(self) -> None:
         if not self._learner.ended:
             self._follow_remaining_rounds(self._end_mode or self._default_at_end)
-        # Load the final model again, because another callback may have replaced it, such as with an earlier epoch's
-        # weights.
-        self._load_merged_model("best" if self._restore_best else "head")
+        self._load_final_model()
+
+    def _load_final_model(self, *, best: bool = False) -> None:
+        """Load the swarm's final model again, in case another callback has replaced it, such as with averaged weights.
+
+        This also works after the `with` block has ended. It does nothing if the swarm has not stopped.
+
+        Args:
+            best: Whether to load the best model even without `restore_best_weights`.
+        """
+        if self.result is not None:
+            self._load_merged_model("best" if best or self._restore_best else "head")
 
     def _follow_remaining_rounds(self, end_mode: PostTrainingParticipationMode) -> None:
         """Stop submitting newly trained weights, even if the user's loop continues, and answer the local peer's
@@ -740,6 +749,21 @@ class TrainingLoop:
             self._learner.notify_peer_ended(None)
         except BaseException as error:
             self._learner.notify_peer_ended(error)
+
+
+class UnstartedLoop:
+    """The `loop` of a trainer's callback until training starts, when learning rate schedules already read `progress`."""
+
+    progress = 0.0
+    stopped = False
+
+    def __getattr__(self, name: str) -> Any:
+        if name.startswith("_"):
+            raise AttributeError(name)
+        raise SwarmError(
+            f"The callback's `loop.{name}` is not available, because swarm training has not started in this process.",
+            "Start the trainer first. In distributed training, only rank 0 joins the swarm.",
+        )
 
 
 def _create_peer(

@@ -128,8 +128,9 @@ class SwarmTrainerCallback(BaseTrainerSwarmCallback, TrainerCallback):
 
     @simplify_user_facing_errors()
     def on_train_end(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **at: Any) -> None:
-        """Take part in the remaining rounds until the swarm stops."""
+        """Take part in the remaining rounds until the swarm stops, and leave the swarm's model in the trainer."""
         self._finish_training()
+        self._load_final_model(best=args.load_best_model_at_end)
 
     def _run_evaluation(self) -> dict[str, float]:
         """Run `Trainer.evaluate` without notifying other callbacks, and return its metrics.

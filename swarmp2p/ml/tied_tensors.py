@@ -16,9 +16,11 @@ from swarmp2p.core.tensor_schema import (
     canonical_model_file_schema,
 )
 from swarmp2p.core.untrusted_json import parse_untrusted_json
+from swarmp2p.ml.merge.buffers import NON_TRAINABLE_METADATA_KEY, non_trainable_tensor_names, parse_json_string_list
 from swarmp2p.ml.merge.tensors import (
     COPY_BUFFER_BYTES,
     FRAMEWORK_METADATA_KEY,
+    OPTIONAL_TENSORS_METADATA_KEY,
     Array,
     Weights,
     WeightsWithMetadata,
@@ -33,6 +35,12 @@ from swarmp2p.ml.merge.tensors import (
 
 TIED_TENSORS_METADATA_KEY = "swarmp2p.tied"
 """The metadata key of a JSON object that maps each alias to the name under which the tensor is stored."""
+LOCAL_TENSORS_METADATA_KEY = "swarmp2p.local"
+"""The metadata key under which a learner lists other optional tensors that a new swarm omits, such as class weights."""
+
+
+def _listed_names(schema: ModelFileSchema, key: str) -> list[str]:
+    return parse_json_string_list(schema.metadata.get(key, "")) or []
 
 
 def _parse_aliases(schema: ModelFileSchema) -> dict[str, str]:
@@ -62,24 +70,34 @@ def with_aliases(weights: Mapping[str, Array], schema: ModelFileSchema) -> dict[
     return {**weights, **{alias: weights[name] for alias, name in omitted_aliases(schema).items()}}
 
 
-def write_initial_model(weights: Weights, path: str | Path, untrained: Iterable[str] | None = None) -> None:
-    """Write a swarm's initial model like `write_weights_with_framework_metadata`, but store each tied tensor only once."""
+def write_initial_model(
+    weights: Weights, path: str | Path, untrained: Iterable[str] | None = None, *, keeps_aliases: bool = False
+) -> None:
+    """Write a swarm's initial model like `write_weights_with_framework_metadata`, but omit the tensors that are marked
+    as local, and store each tied tensor only once unless `keeps_aliases` is set.
+    """
     schema = infer_weights_schema(weights)
     original = read_schema(weights) if isinstance(weights, Path) else schema
-    if not (aliases := _parse_aliases(original)):
+    aliases = {} if keeps_aliases else _parse_aliases(original)
+    if not (omitted := {*aliases, *_listed_names(original, LOCAL_TENSORS_METADATA_KEY)}):
         write_weights_with_framework_metadata(weights, path, untrained)
         return
-    metadata = {**schema.metadata, TIED_TENSORS_METADATA_KEY: original.metadata[TIED_TENSORS_METADATA_KEY]}
+    metadata = {key: text for key, text in schema.metadata.items() if key != LOCAL_TENSORS_METADATA_KEY}
+    if aliases:
+        metadata[TIED_TENSORS_METADATA_KEY] = original.metadata[TIED_TENSORS_METADATA_KEY]
+    if untrained is None and NON_TRAINABLE_METADATA_KEY in metadata:
+        untrained = non_trainable_tensor_names(schema)
+    untrained = None if untrained is None else set(untrained) - omitted
     if original.metadata.get(FRAMEWORK_METADATA_KEY) == "pt" or detect_array_framework(weights) == "torch":
         metadata[FRAMEWORK_METADATA_KEY] = "pt"
-    entries = ((tensor.name, tensor.dtype, tensor.shape) for tensor in schema.tensors if tensor.name not in aliases)
+    entries = ((tensor.name, tensor.dtype, tensor.shape) for tensor in schema.tensors if tensor.name not in omitted)
     write_weights(weights, path, canonical_model_file_schema(entries, metadata), untrained)
 
 
 def copy_without_aliases(source: Path, path: Path, schema: ModelFileSchema) -> None:
-    """Copy a model file to the swarm's `schema` like `write_weights`, and drop any aliases that the swarm omits."""
-    aliases = omitted_aliases(schema)
-    write_weights(WeightsWithMetadata(read_weights(source), optional=aliases) if aliases else source, path, schema)
+    """Copy a model file to the swarm's `schema` like `write_weights`, without aliases and local tensors that it omits."""
+    omitted = [*omitted_aliases(schema), *_listed_names(schema, OPTIONAL_TENSORS_METADATA_KEY)]
+    write_weights(WeightsWithMetadata(read_weights(source), optional=omitted) if omitted else source, path, schema)
 
 
 def copy_with_aliases(source: Path, path: Path, schema: ModelFileSchema) -> None:

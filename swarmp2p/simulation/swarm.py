@@ -36,11 +36,10 @@ from swarmp2p.ml.merge.tensors import (
     infer_weights_schema,
     read_weights,
     write_weights,
-    write_weights_with_framework_metadata,
 )
 from swarmp2p.ml.merge.training_methods import PERSONALIZED_MODEL_METRIC_PREFIX, TrainingMethod, parse_training_method
 from swarmp2p.ml.merge.validate import DEFAULT_MAX_WEIGHT_MAGNITUDE
-from swarmp2p.ml.tied_tensors import with_aliases
+from swarmp2p.ml.tied_tensors import with_aliases, write_initial_model
 from swarmp2p.peer.learner import is_subprocess_learner
 from swarmp2p.peer.learner_capabilities import LearnerCapabilities
 from swarmp2p.peer.nested.outer_swarm import reject_speculative_training_options
@@ -806,7 +805,7 @@ def _create_swarm(
         )
         if untrained and first_model is not None:  # The first model may lack optional tensors.
             untrained = first_model.keys() & untrained
-        write_weights_with_framework_metadata(first_weights, model, untrained=untrained)
+        write_initial_model(first_weights, model, untrained, keeps_aliases=True)
     genesis = stack.enter_context(initial_model_file(rule, model))
     schema = validated_initial_model_schema(genesis, rule, DEFAULT_MAX_WEIGHT_MAGNITUDE)
     terms = ModelMergeSettings(rule, apply_rule, DEFAULT_MAX_WEIGHT_MAGNITUDE, schema)

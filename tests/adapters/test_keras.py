@@ -70,6 +70,9 @@ class Loop:
     def __exit__(self, *error: object) -> None:
         self.open = False
 
+    def _load_final_model(self) -> None:
+        pass
+
     def on_batch_end(self) -> bool:
         assert not self.stopped
         self.batches += 1
@@ -343,3 +346,15 @@ def test_members_with_different_epochs_end_with_one_model(
 def test_generic_save_first_model_warns_about_a_keras_model(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     swarmp2p.save_first_model(model(), tmp_path / "first")
     assert "use swarmp2p.adapters.keras.save_first_model()" in caplog.text
+
+
+def test_a_layer_that_was_left_out_as_frozen_must_not_train() -> None:
+    network = model()
+    network.layers[0].trainable = False
+    adapter = KerasModel(lambda: network, "trainable")
+    adapter.set_weights(adapter.get_weights())
+    network.trainable = True
+    adapter.get_weights()
+    network.train_on_batch(X, Y)
+    with pytest.raises(LearnerFailed, match=r"000\.dense\.kernel"):
+        adapter.get_weights()

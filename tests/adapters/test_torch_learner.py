@@ -137,3 +137,12 @@ def test_restart_without_the_privacy_ledger_is_rejected(tmp_path: Path, chain_ur
         (tmp_path / "ward-3.jsonl").unlink()
         with pytest.raises(ConfigError, match=r"the privacy ledgers in .* record the privacy cost of only 0"):
             take_part(1)
+
+
+def test_the_weight_grows_with_the_dataset_and_evaluate_may_take_the_model() -> None:
+    rows = [torch.zeros(1)] * 3
+    loader = torch.utils.data.DataLoader(rows)
+    learner = TorchLearner(torch.nn.Linear(1, 7), loader, print, evaluate=lambda model: model.out_features)
+    rows.append(torch.ones(1))
+    assert learner.weight == 4
+    assert learner.evaluate() == 7

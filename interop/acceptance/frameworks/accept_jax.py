@@ -13,7 +13,8 @@ from tests.reader.following import reader_in
 
 
 def test_jax_adapter_tests_pass() -> None:
-    subprocess.run([OTHERS, "-m", "pytest", "-q", "tests/adapters/test_jax.py"], cwd=ROOT, check=True)
+    files = ["tests/adapters/test_jax.py", "tests/adapters/test_conformance.py"]
+    subprocess.run([OTHERS, "-m", "pytest", "-q", *files, "-k", "jax"], cwd=ROOT, check=True)
 
 
 def test_jax_guide_runs_as_written(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

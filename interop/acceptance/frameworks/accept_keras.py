@@ -38,10 +38,12 @@ def start(backend: str, *arguments: str, folder: Path = ROOT) -> subprocess.Pope
 
 @pytest.mark.parametrize("backend", ["tensorflow", "jax"])
 def test_keras_adapter_tests_pass_on_every_backend(backend: str) -> None:
-    tests = start(backend, "-m", "pytest", "-q", "tests/adapters/test_keras.py", "tests/adapters/test_keras_learner.py")
+    files = [f"tests/adapters/test_{name}.py" for name in ("keras", "keras_learner", "conformance")]
+    tests = start(backend, "-m", "pytest", "-q", *files, "-k", "keras")
     said, _ = tests.communicate()
     assert tests.returncode == 0, said
     assert " passed" in said
+    print(said)
 
 
 def test_the_guides_script_trains_in_three_processes(tmp_path: Path) -> None:
