@@ -114,6 +114,10 @@ accept-validators: $(VENV) $(VALIDATOR) ## Kill, partition, restore, add and rem
 	@tools/system-packages bubblewrap
 	$(BIN)/python -m pytest -rP -o faulthandler_timeout=3600 $(or $(ARGS),interop/acceptance/validators/accept_*.py)
 
+accept-tables: $(VENV) $(RDATASETS) ## Draft dictionaries for twenty public clinical tables, and check them at three sites
+	@tools/system-packages bubblewrap
+	$(BIN)/python -m pytest -rP --show-capture=stdout interop/acceptance/accept_tables.py $(ARGS)
+
 accept-statistics: $(VENV) ## Compare the built-in statistics with statsmodels, pandas and R, and run them at four sites
 	@tools/system-packages bubblewrap
 	@tools/system-packages chromium

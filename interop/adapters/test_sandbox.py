@@ -190,11 +190,11 @@ WRITE = "[Path(f'{}/{{n}}').write_bytes(bytes({})) for n in range({})]"
     [
         ("memory", '"300 MiB"', "kept = b'x' * (400 << 20); time.sleep(60)"),
         ("processes", "40", "[subprocess.Popen(['sleep', '60']) for _ in range(50)]; time.sleep(60)"),
-        ("fileSize", '"1 MiB"', WRITE.format("results", 2 << 20, 1)),
+        ("file_size", '"1 MiB"', WRITE.format("results", 2 << 20, 1)),
         ("tmp", '"4 MiB"', WRITE.format("/tmp", 1 << 20, 8) + "; time.sleep(60)"),
-        ("sharedMemory", '"4 MiB"', WRITE.format("/dev/shm", 1 << 20, 8) + "; time.sleep(60)"),
+        ("shared_memory", '"4 MiB"', WRITE.format("/dev/shm", 1 << 20, 8) + "; time.sleep(60)"),
         ("output", '"4 MiB"', WRITE.format("results", 1 << 20, 8)),
-        ("outputFiles", "50", WRITE.format("results", 0, 100) + "; time.sleep(60)"),
+        ("output_files", "50", WRITE.format("results", 0, 100) + "; time.sleep(60)"),
         ("printed", '"64 KiB"', "[print('x' * 100) for _ in range(10_000)]; time.sleep(60)"),
         *(
             pytest.param(*case, marks=pytest.mark.long)
@@ -222,7 +222,7 @@ def test_each_limit_stops_a_script_quickly_and_is_named(
     (folder / "data/own.toml").write_text(f"sandboxLimits.{key} = {value}")
     cap = "import resource; resource.setrlimit(resource.RLIMIT_AS, (4 << 30, 4 << 30))"
     shown = value.strip('"')
-    with pytest.raises(LearnerFailed, match=rf"reached the sandbox limit .*\({shown}\).*sandboxLimits\.{key} = "):
+    with pytest.raises(LearnerFailed, match=rf"reached the sandbox limit .*\({shown}\).*sandbox_limits\.{key} = "):
         tried(folder, f"{cap}\n{lines}", patience=30)
     assert not any((folder / "results").iterdir())
 

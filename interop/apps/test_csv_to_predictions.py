@@ -78,7 +78,7 @@ def test_from_a_csv_file_to_predictions(tmp_path: Path, wheel: Path) -> None:  #
         )
 
 
-def test_a_partners_own_codes_limits_and_patients_need_no_edited_file(tmp_path: Path) -> None:
+def test_a_partners_own_codes_limits_and_patients_need_only_the_printed_line(tmp_path: Path) -> None:
     ours, theirs = patients("binary"), patients("binary", seed=2).eval("pressure = pressure + 60")
     theirs.drop(columns="outcome").to_csv(tmp_path / "new.csv", index=False)
     export = theirs.fillna({"pressure": 999}).assign(age=theirs.age.astype(object).mask(theirs.age > 80, ">80"))
@@ -88,9 +88,9 @@ def test_a_partners_own_codes_limits_and_patients_need_no_edited_file(tmp_path: 
         run_in_process(founder.cd("heart"), "simulate", "--members", 1, "--rounds", 1)
         opened = founder.start("open", "south", "--listen", f"127.0.0.1:{free_ports(1)[0]}", given="Who falls ill.\n")
         said = partner("accept", *tickets_of(opened, "south"), "--data", save(export, tmp_path / "t.csv"), given="y\n")
-        assert 'pressure.missingValues = ["999"]' in said
-        assert 'age.words = { ">80" = 80 }' in said
-        partner.cd("heart")
+        assert 'pressure.missing_values = ["999"]' in said
+        assert 'age.value_map = { ">80" = 80 }' in said
+        (partner.cd("heart") / "data/own.toml").write_text('pressure.missing_values = ["999"]')
         assert re.search(r"its AUC is 0\.9\d* and its loss is 0\.\d+\.\n", partner("run"))
         opened.until(BEST)
         run_in_process(founder.folder, "predict", tmp_path / "new.csv", "--out", tmp_path / "out.csv")

@@ -1,5 +1,6 @@
 """A table project of an earlier release keeps its reading of the table, and its predictions."""
 
+import shutil
 import tarfile
 
 import pandas as pd
@@ -7,7 +8,9 @@ import pytest
 
 from interop.released.make_table_project import ARCHIVES
 from interop.support.cli_runner import run_in_process
-from swarmp2p import table
+from swarmp2p import load_model, table
+from swarmp2p.common.project_dir import ProjectDir
+from swarmp2p.sandbox.table_codes import find_undecided_codes, migrate_guessed_codes
 
 
 @pytest.fixture
@@ -18,11 +21,26 @@ def disks(tmp_path):
     return tmp_path
 
 
-@pytest.mark.parametrize("name", ["founder", "partner"])
-def test_a_site_reads_and_predicts_as_before(disks, name):
+@pytest.mark.parametrize(("name", "guesses"), [("founder", 0), ("partner", 2)])
+def test_a_site_reads_and_predicts_as_before(disks, caplog, name, guesses):
     site = disks / name
     run_in_process(site / "heart", "predict", "../new.csv", "--out", "../now.csv")
     now, then = (pd.read_csv(site / file).drop(columns="warning") for file in ("now.csv", "predictions.csv"))
     pd.testing.assert_frame_equal(now, then)
     rows = table(site / "heart/data/patients.csv", site / "heart/program/data.toml")
     assert rows.to_csv(index=False) == (site / "read.csv").read_text()
+    assert caplog.text.count("Release 0.2.0 guessed") == guesses
+
+
+def test_a_migrated_code_is_also_missing_in_a_prediction(disks):
+    (new := disks / "new.csv").write_text("age,grade,kg,chol\n60,9,80,6\n60,,80,6\n60,8,80,6\n60,x,80,6\n")
+    coded, empty, extreme, invalid = load_model(disks / "partner/heart").predict(new).probability_yes
+    assert coded == empty < extreme
+    assert pd.isna(invalid)
+
+
+def test_a_recorded_migration_is_not_repeated(disks):
+    folder = ProjectDir(disks / "partner/heart")
+    shutil.copy(ARCHIVES / "table_codes.json", folder / "me")
+    migrate_guessed_codes(folder, folder / "me")
+    assert [suspicion.column for _, suspicion in find_undecided_codes(folder)] == ["grade", "weight"]

@@ -22,6 +22,7 @@ from swarmp2p.cli.purpose import purpose_option, settle_purpose
 from swarmp2p.cli.roster import join_consortium, open_consortium
 from swarmp2p.cli.run import execute_run_command, exit_for_restart_on_error, make_script_runner
 from swarmp2p.cli.signing import resolve_account, sign_document
+from swarmp2p.cli.table_codes import ask_about_codes
 from swarmp2p.common.home import INVITATIONS_AND_BALLOTS_FOLDER, key_of
 from swarmp2p.common.identity import Key
 from swarmp2p.common.project_dir import (
@@ -189,6 +190,8 @@ def _make_approval_prompter(
 
     def ask(question: str) -> None:
         try:
+            if has_ticket and not yes:
+                ask_about_codes(folder)
             if yes or click.confirm(question):
                 return
         except click.Abort:

@@ -22,6 +22,7 @@ from swarmp2p.cli.program_kinds import kind_in, kind_to_draft
 from swarmp2p.cli.signing import print_result, to_externally_reachable_url
 from swarmp2p.cli.simulation import SimulationOptions, simulate_learner
 from swarmp2p.cli.statistics import exact_option, refuse_exact_option
+from swarmp2p.cli.table_codes import ask_about_codes
 from swarmp2p.common.extras import require_package_extra_installed
 from swarmp2p.common.files import write_text
 from swarmp2p.common.home import KEY_FILE
@@ -103,6 +104,7 @@ def _create_project(folder: Path, texts: Mapping[str, str | bytes], data: Path |
         staging.rename(folder)
     for note in notes:
         echo(note)
+    ask_about_codes(ProjectDir(folder.resolve()))
     echo(f"Created the project {folder}. To try it, run: cd {folder} && swarmp2p simulate")
 
 

@@ -60,7 +60,8 @@ def predict_command(
     sandbox, without training. A built-in regression needs only its predictors, and runs no script.
 
     The output has one row for each input row, in the same order, with the prediction and the probability of each class.
-    The row's identifier follows, and a warning if the row is empty or far from this site's training data.
+    The row's identifier follows, and a warning if the row is empty or far from this site's training data. A row with a
+    value that data.toml does not allow gets a warning and no prediction.
     """
     from swarmp2p.project.trained_model import load_model
 

@@ -75,7 +75,7 @@ def _explain_unseen_gpus(host_files: Sequence[str], seen: ScriptDevices) -> Iter
         else:
             hint = (
                 f"Check that the GPU driver supports the installed build of {framework.name}. If the driver's "
-                f"libraries are outside the system directories, list them under sandboxPaths in data/own.toml."
+                f"libraries are outside the system directories, list them under sandbox_paths in data/own.toml."
             )
         yield (
             f"This machine has {_count_gpus(count)}, but {framework.name} sees {len(framework.gpus) or 'none'} in the "

@@ -6,6 +6,7 @@ from collections.abc import Iterable, Iterator
 
 from swarmp2p.common.project_dir import DATA_DIR, PEER_HOME_DIR, RESULTS_DIR
 from swarmp2p.control.terms.program_bundle import TrainingScriptBundle
+from swarmp2p.ml.tabular.site_schema import APPTAINER
 from swarmp2p.project.markdown import code_span
 from swarmp2p.sandbox import launch_plan, seccomp
 from swarmp2p.sandbox.data_symlinks import is_within_directories
@@ -13,7 +14,6 @@ from swarmp2p.sandbox.dry_run import TrainingScriptRunner
 from swarmp2p.sandbox.limits import RESOURCE_LIMIT_DEFINITIONS
 from swarmp2p.sandbox.pretrained_models import read_model_list
 from swarmp2p.sandbox.requirements import CPU_REQUIREMENTS_FILE, REQUIREMENTS_FILE, read_pinned_requirements
-from swarmp2p.sandbox.site_settings import APPTAINER
 
 MAX_SYMLINK_TABLE_ROWS = 40
 _PATH_TABLE_HEADER = ("| Path | Access | Description |", "|---|---|---|")

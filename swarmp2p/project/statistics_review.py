@@ -8,10 +8,6 @@ from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.control.terms.program_bundle import TrainingScriptBundle
 from swarmp2p.control.terms.summary import describe_tolerated_colluders, join_with_and
 from swarmp2p.ml.tabular.data_dictionary import (
-    ALLOW_TWO_SITES_SETTING_KEY,
-    ALLOW_UNSTRATIFIED_COX_SETTING_KEY,
-    MIN_COUNT_SETTING_KEY,
-    SHARE_SITE_STATISTICS_SETTING_KEY,
     SiteSettings,
 )
 from swarmp2p.project.markdown import code_span, join_paragraphs
@@ -167,15 +163,15 @@ def _disclosure_section(files: AnalysisFiles, own: SiteSettings) -> list[str]:
     return join_paragraphs(
         f"This site refuses to contribute if an analysis has fewer than {minimum:,} usable patients here, and reports "
         f"redact counts below {minimum:,} or a higher minimum of another site. That is the larger of this site's "
-        f"`{MIN_COUNT_SETTING_KEY}` ({own.min_count:,}) and the proposal's `min_count` ({files.settings.min_count:,}).",
+        f"`min_count` ({own.min_count:,}) and the proposal's `min_count` ({files.settings.min_count:,}).",
         f"Reports round the other counts to multiples of {ROUNDING_BASE}, and show zeros. Their estimates come from the "
         "exact data, so a determined reader can narrow down or compute some counts. Every site can also write an exact "
         "report, which is marked as not for publication.",
         f"This site {'agrees' if own.shares_site_statistics else 'does not agree'} to a description of its own rows in "
-        f"a cohort table (`{SHARE_SITE_STATISTICS_SETTING_KEY}`).",
+        f"a cohort table (`share_site_statistics`).",
         f"This site {'allows' if own.allows_two_sites else 'refuses'} analyses of only two sites "
-        f"(`{ALLOW_TWO_SITES_SETTING_KEY}`), and {'allows' if own.allows_unstratified_cox else 'refuses'} Cox models that "
-        f"are not stratified (`{ALLOW_UNSTRATIFIED_COX_SETTING_KEY}`).",
+        f"(`allow_two_sites`), and {'allows' if own.allows_unstratified_cox else 'refuses'} Cox models that "
+        f"are not stratified (`allow_unstratified_cox`).",
         "These settings are in the `own.toml` beside this site's table, which the proposer cannot change.",
     )
 

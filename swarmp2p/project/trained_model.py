@@ -26,6 +26,7 @@ from swarmp2p.control.terms.program_bundle import TrainingScriptBundle
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.ml.merge.tensors import read_schema, require_weights_match_schema
 from swarmp2p.ml.tabular.data_dictionary import DataDictionary, SiteSettings, read_data_dictionary, read_site_settings
+from swarmp2p.ml.tabular.site_schema import SITE_SETTINGS_FILENAME
 from swarmp2p.project.program_kinds import kind_of
 from swarmp2p.project.program_versions import TrainingScriptStore
 from swarmp2p.sandbox.dry_run import SCRATCH_DIR, TrainingScriptRunner, load_project_swarm_settings
@@ -34,6 +35,7 @@ from swarmp2p.sandbox.ipc import PREDICTION_INPUT_FILE
 from swarmp2p.sandbox.prediction import MISSING_PREDICT_FUNCTION_HINT, read_predictions_and_verdicts
 from swarmp2p.sandbox.proxy_learner import SCRIPT_RESPONSE_TIMEOUT
 from swarmp2p.sandbox.script_data import find_project_table
+from swarmp2p.sandbox.table_codes import migrate_guessed_codes
 from swarmp2p.sandbox.untrusted_output import mark_model_error_text_as_untrusted
 
 if TYPE_CHECKING:
@@ -68,7 +70,8 @@ class TrainedModel:
         Returns:
             One row for each row of the table, in order. The column `prediction` holds the most probable class or the
             predicted value. A classifier also has a column `probability_CLASS` for each class. The kept columns follow.
-            The last column, `warning`, marks rows that are empty or far from this site's training data.
+            The last column, `warning`, marks rows that are empty or far from this site's training data. A row with a
+            cell that the data dictionary does not allow is marked too, and has no prediction.
 
         Raises:
             ConfigError: The table does not fit the data dictionary, or the script offers no prediction.
@@ -81,16 +84,17 @@ class TrainedModel:
                 "Pass the path of a table file.",
             )
         from swarmp2p.ml.tabular.prediction_table import read_prediction_table
-        from swarmp2p.ml.tabular.training_ranges import compare_with_training, without_missing_codes
+        from swarmp2p.ml.tabular.training_ranges import compare_with_training
 
         path = Path(table).expanduser()
+        migrate_guessed_codes(self._runner.folder, self._runner.home)
         dictionary = self._read_dictionary()
         settings = Path(own) if own else self._find_table_settings(path)
         read = partial(read_prediction_table, path, dictionary, settings, [keep] if isinstance(keep, str) else keep)
         if built_in := kind_of(self._program).load_builtin_model(self.path, name):
             new = read(built_in.columns)
             verdicts = compare_with_training(new.rows, self._read_analyzed_tables(dictionary, path))
-            return new.annotate(built_in.predict(without_missing_codes(new.rows, verdicts)), verdicts)
+            return new.annotate(built_in.predict(new.rows), verdicts)
         new = read([field for field in dictionary.fields if field.name != dictionary.label])
         return new.annotate(*self._predict_in_script(new.rows, path))
 
@@ -139,7 +143,7 @@ class TrainedModel:
 
         Log a warning if both exist and differ.
         """
-        from swarmp2p.ml.tabular.reader import SITE_SETTINGS_FILENAME, find_site_settings
+        from swarmp2p.ml.tabular.reader import find_site_settings
 
         folder = self._runner.folder
         site_file, adjacent_file = (

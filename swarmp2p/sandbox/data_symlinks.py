@@ -16,7 +16,7 @@ from pathlib import Path
 from swarmp2p.common.project_dir import DATA_DIR, PEER_HOME_DIR, RESULTS_DIR, TRAINING_SCRIPT_DIR, ProjectDir
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.core.file_detection import detect_file_kind
-from swarmp2p.ml.tabular.data_dictionary import SANDBOX_PATHS_SETTING_KEY
+from swarmp2p.sandbox.site_settings import find_linked_settings
 from swarmp2p.sandbox.study_isolation import StudyIsolation
 
 MAX_SYMLINK_TARGET_MOUNTS = 1000
@@ -159,10 +159,8 @@ def scan_data_directories(
         scanner.follow(data)
     elif os.path.isdir(data):
         scanner.pending.append(data)
-    # `table()` also reads the own.toml beside the real file of a linked table.
-    linked = (path for path in folder.own_data if path.is_symlink() and os.path.isfile(path))
-    for settings in filter(os.path.isfile, {str(path.resolve().with_name("own.toml")) for path in linked}):
-        scanner.follow(settings)
+    for settings in find_linked_settings(folder):
+        scanner.follow(str(settings))
     scanner.search(follow_links=True)
     visible = {
         *mounted,
@@ -292,7 +290,7 @@ def _collapse_mounts_into_parent_dirs(entries: set[str], widened: set[str], fold
                 f"The symbolic links in {DATA_DIR}/ point to {len(entries):,} locations, but the sandbox can "
                 f"mount at most {MAX_SYMLINK_TARGET_MOUNTS:,}.",
                 f"Move the linked files into one directory, or add their common parent directory to the "
-                f"{SANDBOX_PATHS_SETTING_KEY} setting in {DATA_DIR}/own.toml.",
+                f"sandbox_paths setting in {DATA_DIR}/own.toml.",
             )
         if complete := [parent for parent in parents if _directory_contains_only(parent, children[parent])]:
             widened |= {parent for parent in complete if children[parent] & widened}

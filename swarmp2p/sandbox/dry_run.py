@@ -47,6 +47,7 @@ from swarmp2p.ml.merge.tensors import read_schema, require_weights_match_schema
 from swarmp2p.ml.merge.validate import validate_model_update_file
 from swarmp2p.ml.privacy.run_share import RunShare, SharedBudget
 from swarmp2p.ml.tabular.data_dictionary import PRIVACY_LEDGER_SETTING_KEY
+from swarmp2p.ml.tabular.site_schema import read_site_file
 from swarmp2p.ml.tied_tensors import write_initial_model
 from swarmp2p.peer.events import Result, Round
 from swarmp2p.peer.learner import enforce_privacy_budget
@@ -72,8 +73,9 @@ from swarmp2p.sandbox.process import (
 )
 from swarmp2p.sandbox.proxy_learner import SCRIPT_RESPONSE_TIMEOUT, ScriptStarter, TrainingScriptProxyLearner
 from swarmp2p.sandbox.requirements import ensure_script_packages_installed
-from swarmp2p.sandbox.site_settings import read_local_sandbox_settings
+from swarmp2p.sandbox.site_settings import read_local_sandbox_settings, validate_site_settings
 from swarmp2p.sandbox.study_isolation import StudyIsolation
+from swarmp2p.sandbox.table_codes import migrate_guessed_codes
 from swarmp2p.sandbox.untrusted_output import mark_model_error_text_as_untrusted, prefix_script_metric_names
 from swarmp2p.simulation.gpus import gpu_variables, select_gpus, visible_gpus
 from swarmp2p.simulation.history import History, SimulatedRound
@@ -231,6 +233,8 @@ class TrainingScriptRunner:
             ConfigError: If this machine cannot run a sandbox, the packages cannot be installed, or the script's
                 pretrained models have not been fetched.
         """
+        validate_site_settings(self.folder)
+        migrate_guessed_codes(self.folder, self.home)
         if self.sandboxed:
             bubblewrap.require_sandbox(self.sandbox_unavailable_reason())
         options["models"] = find_model_cache(program.files, self.folder, self.home)
@@ -315,7 +319,7 @@ class TrainingScriptRunner:
         run, file = StudyRunSettings.load(self.folder.path), self.folder / DATA_DIR / "own.toml"
         if run is not None and run.ledger:
             return run.ledger
-        name: str = read_toml(file, "an own.toml", "").get(PRIVACY_LEDGER_SETTING_KEY, "") if file.exists() else ""
+        name: str = read_site_file(file).settings.get(PRIVACY_LEDGER_SETTING_KEY, "") if file.exists() else ""
         return name
 
     def privacy_share(self, terms: Manifest) -> RunShare | None:

@@ -10,7 +10,6 @@ from pathlib import Path
 
 from swarmp2p.common.project_dir import DATA_DIR, PEER_HOME_DIR, RESULTS_DIR, TRAINING_SCRIPT_DIR, ProjectDir
 from swarmp2p.core.errors import ConfigError
-from swarmp2p.ml.tabular.data_dictionary import SANDBOX_DEVICES_SETTING_KEY, SANDBOX_PATHS_SETTING_KEY
 from swarmp2p.sandbox import host_paths, seccomp
 from swarmp2p.sandbox.data_symlinks import (
     DataDirectoryScanResult,
@@ -135,14 +134,13 @@ def plan_sandbox(folder: ProjectDir, home: Path, *, has_models: bool = False) ->
     for path in site.paths:
         if is_sandbox_reserved_path(real := str(path.resolve())) or is_within_directories(real, homes):
             raise ConfigError(
-                f"{DATA_DIR}/own.toml: The setting {SANDBOX_PATHS_SETTING_KEY} lists {path}, which cannot be "
-                f"mounted in the sandbox.",
+                f"{DATA_DIR}/own.toml: The setting sandbox_paths lists {path}, which cannot be mounted in the sandbox.",
                 f"List a more specific path outside {PEER_HOME_DIR}/. If the path is a device, list it in "
-                f"{SANDBOX_DEVICES_SETTING_KEY} instead.",
+                f"sandbox_devices instead.",
             )
         if study is not None and study.hides(real):
             raise ConfigError(
-                f"{DATA_DIR}/own.toml: {SANDBOX_PATHS_SETTING_KEY} lists {path}, which holds this site's keys, "
+                f"{DATA_DIR}/own.toml: sandbox_paths lists {path}, which holds this site's keys, "
                 f"files of its research studies, or another dataset. The training script must not have access "
                 f"to those files.",
                 "Remove that entry, or copy the files that the training script needs into this study's dataset.",

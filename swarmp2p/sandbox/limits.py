@@ -5,7 +5,7 @@ import re
 from collections.abc import Mapping
 from dataclasses import dataclass
 
-from swarmp2p.ml.tabular.data_dictionary import SANDBOX_LIMITS_SETTING_KEY
+from swarmp2p.ml.tabular.toml_keys import snake_case
 
 _BYTES_PER_SIZE_UNIT = {"B": 1, "KiB": 1 << 10, "MiB": 1 << 20, "GiB": 1 << 30, "TiB": 1 << 40}
 _BYTES_PER_SIZE_UNIT |= {"kB": 10**3, "MB": 10**6, "GB": 10**9, "TB": 10**12}
@@ -20,7 +20,7 @@ class Limit:
     Counts are integers, and sizes are text such as "8 GiB" or "50%" (of the machine's memory).
 
     Attributes:
-        key: The limit's name in `data/own.toml`.
+        key: The limit's name, which `data/own.toml` also accepts in snake_case.
         subject: A description of the limited resource, for error messages.
         dry_run_default: The default for a script that the site has not approved yet.
         training_default: The default for an approved script.
@@ -100,5 +100,5 @@ class EffectiveResourceLimits:
             f"The training script reached the sandbox limit on the {RESOURCE_LIMIT_DEFINITIONS[key].subject} "
             f"({self.describe(key)}).",
             f"If the script needs more, raise the limit in data/own.toml, for example: "
-            f"{SANDBOX_LIMITS_SETTING_KEY}.{key} = {example}",
+            f"sandbox_limits.{snake_case(key)} = {example}",
         )

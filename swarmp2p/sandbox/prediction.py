@@ -54,12 +54,12 @@ def handle_prediction_request(
     if predict is None:
         return Predictions()
     from swarmp2p.ml.tabular.dataframe_serialization import read_table_json
-    from swarmp2p.ml.tabular.training_ranges import compare_with_training, without_missing_codes
+    from swarmp2p.ml.tabular.training_ranges import compare_with_training
 
     table = read_table_json(rows)
     scaled = [column for scaler in live_scalers for column in scaler.describe_columns()]
     verdicts = compare_with_training(table, tables, scaled)
-    result = predict(without_missing_codes(table, verdicts))
+    result = predict(table)
     values = np.asarray(result.detach().cpu().double() if hasattr(result, "detach") else result)
     is_column = values.shape[1:] == (1,)
     values = values[:, 0] if is_column else values

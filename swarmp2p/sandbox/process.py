@@ -18,6 +18,7 @@ from typing import IO, Any
 
 from swarmp2p.common.project_dir import DATA_DIR, PEER_HOME_DIR, RESULTS_DIR, TRAINING_SCRIPT_DIR, ProjectDir
 from swarmp2p.common.terminal import print_lines
+from swarmp2p.ml.tabular.site_schema import APPTAINER
 from swarmp2p.sandbox import apptainer, bubblewrap, host_paths, launch_plan
 from swarmp2p.sandbox.bytecode_cache import use_bytecode_cache
 from swarmp2p.sandbox.host_channel import (
@@ -29,7 +30,7 @@ from swarmp2p.sandbox.host_channel import (
 )
 from swarmp2p.sandbox.ipc import PEER_CONNECTION_ENV_VAR, ChannelClosedError
 from swarmp2p.sandbox.output_directory import SyncedResultsDirectoryCopy, recover_script_output_after_crash
-from swarmp2p.sandbox.site_settings import APPTAINER, read_local_sandbox_settings
+from swarmp2p.sandbox.site_settings import read_local_sandbox_settings
 from swarmp2p.sandbox.supervisor import LimitViolation, Sandbox
 from swarmp2p.sandbox.untrusted_output import SCRIPT_OUTPUT_PREFIX, prefixed_script_output_lines, sanitize_line
 

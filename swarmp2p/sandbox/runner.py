@@ -112,7 +112,7 @@ def explain_training_script_error(error: Exception, *, sandboxed: bool) -> Scrip
         hint = "Install the package in the same environment as swarmp2p, or add it to program/requirements.txt."
         if sandboxed:
             hint += (
-                " A directory on PYTHONPATH is visible in the sandbox only if sandboxPaths in data/own.toml lists it."
+                " A directory on PYTHONPATH is visible in the sandbox only if sandbox_paths in data/own.toml lists it."
             )
         return ScriptFailure(
             f"The training script imports a package that is not installed: {str(error).rstrip('.')}.", hint, False

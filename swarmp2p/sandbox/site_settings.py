@@ -1,7 +1,7 @@
 """The sandbox settings that a site writes in `data/own.toml`. No file from the founder is read here."""
 
-import difflib
 import logging
+import os
 import re
 import shlex
 from collections.abc import Mapping
@@ -10,7 +10,7 @@ from functools import cache
 from pathlib import Path
 from typing import Any
 
-from swarmp2p.common.files import expand_user, read_toml
+from swarmp2p.common.files import expand_user
 from swarmp2p.common.project_dir import (
     DATA_DIR,
     PEER_HOME_DIR,
@@ -20,29 +20,17 @@ from swarmp2p.common.project_dir import (
     ProjectDir,
 )
 from swarmp2p.core.errors import ConfigError
-from swarmp2p.ml.tabular.data_dictionary import (
-    LAUNCHER_SETTING_KEY,
-    RANKS_SETTING_KEY,
-    SANDBOX_DEVICES_SETTING_KEY,
-    SANDBOX_ENGINE_SETTING_KEY,
-    SANDBOX_ENV_VARS_SETTING_KEY,
-    SANDBOX_LIMITS_SETTING_KEY,
-    SANDBOX_PATHS_SETTING_KEY,
+from swarmp2p.ml.tabular.site_schema import (
+    BUBBLEWRAP,
+    SANDBOX_KEYS,
+    SCRIPT_KEYS,
+    SITE_SETTINGS_FILENAME,
+    read_site_file,
 )
+from swarmp2p.ml.tabular.toml_keys import Key, snake_case, validate_table, with_defaults
 from swarmp2p.sandbox.limits import RESOURCE_LIMIT_DEFINITIONS
 
 _log = logging.getLogger(__name__)
-
-_SANDBOX_SETTING_NAMES = (
-    SANDBOX_PATHS_SETTING_KEY,
-    SANDBOX_DEVICES_SETTING_KEY,
-    SANDBOX_ENV_VARS_SETTING_KEY,
-    SANDBOX_LIMITS_SETTING_KEY,
-)
-_SCALAR_SETTING_NAMES = (RANKS_SETTING_KEY, LAUNCHER_SETTING_KEY, SANDBOX_ENGINE_SETTING_KEY)
-"""Settings that are never TOML tables. A table under one of these names describes a column of the site's data."""
-MAX_RANKS = 1024
-BUBBLEWRAP, APPTAINER = "bubblewrap", "apptainer"
 
 
 @dataclass(frozen=True, slots=True)
@@ -70,15 +58,10 @@ def read_local_sandbox_settings(folder: ProjectDir) -> LocalSandboxSettings:
         ConfigError: A value is invalid, or the file is a link to one that the swarm's founder or the training script
             controls.
     """
-    file = folder / DATA_DIR / "own.toml"
+    file = folder / DATA_DIR / SITE_SETTINGS_FILENAME
     if not file.exists():
         return LocalSandboxSettings()
-    table = read_toml(file, "an own.toml", "Make the file readable.")
-    for key, value in table.items():
-        if not isinstance(value, dict) or key.lower().startswith("sandbox"):  # Other tables describe columns.
-            _warn_once_if_misspelled(key, file)
-    settings = {key: table[key] for key in _SANDBOX_SETTING_NAMES if key in table}
-    settings |= {key: table[key] for key in _SCALAR_SETTING_NAMES if not isinstance(table.get(key, {}), dict)}
+    settings = {key: value for key, value in read_site_file(file).settings.items() if key in SANDBOX_KEYS}
     for name in (TRAINING_SCRIPT_DIR, RESULTS_DIR, SIMULATED_RESULTS_DIR, PEER_HOME_DIR) if settings else ():
         if file.resolve().is_relative_to((folder / name).resolve()):
             raise ConfigError(
@@ -86,51 +69,51 @@ def read_local_sandbox_settings(folder: ProjectDir) -> LocalSandboxSettings:
                 f"Other members or the training script can supply the files in that directory.",
                 "Replace the link with a regular file that you control.",
             )
-    variables = _parse_string_list_setting(settings, SANDBOX_ENV_VARS_SETTING_KEY, file)
+    settings = with_defaults(settings, SANDBOX_KEYS)
+    variables = _parse_string_list_setting(settings, "sandbox_variables", file)
     for name in variables:
         if not re.fullmatch(r"[A-Za-z_]\w*\*?", name, re.ASCII) or name.startswith("SWARMP2P_"):
             raise ConfigError(
-                f"{file}: {SANDBOX_ENV_VARS_SETTING_KEY} lists {name!r}, which cannot be passed to the training script.",
+                f"{file}: sandbox_variables lists {name!r}, which cannot be passed to the training script.",
                 'List environment variable names or prefixes without values, such as "SLURM_*". Variables that start with '
                 "SWARMP2P_ are never passed.",
             )
-    devices = _parse_path_list_setting(settings, SANDBOX_DEVICES_SETTING_KEY, file)
+    devices = _parse_path_list_setting(settings, "sandbox_devices", file)
     for device in devices:
         if Path("/dev") not in device.resolve().parents:
             raise ConfigError(
-                f"{file}: {SANDBOX_DEVICES_SETTING_KEY} lists {device}, which is not a device path.",
+                f"{file}: sandbox_devices lists {device}, which is not a device path.",
                 "List only paths under /dev.",
             )
-    ranks = settings.get(RANKS_SETTING_KEY, 1)
-    if type(ranks) is not int or not 1 <= ranks <= MAX_RANKS:
-        raise ConfigError(
-            f"{file}: Invalid value for {RANKS_SETTING_KEY}: {ranks!r}.",
-            f"Set it to an integer from 1 to {MAX_RANKS}, usually the number of GPUs.",
-        )
-    engine = settings.get(SANDBOX_ENGINE_SETTING_KEY, BUBBLEWRAP)
-    if engine not in (BUBBLEWRAP, APPTAINER):
-        raise ConfigError(
-            f"{file}: Invalid value for {SANDBOX_ENGINE_SETTING_KEY}: {engine!r}.",
-            f'Set it to "{BUBBLEWRAP}" or "{APPTAINER}".',
-        )
     return LocalSandboxSettings(
-        _parse_path_list_setting(settings, SANDBOX_PATHS_SETTING_KEY, file),
+        _parse_path_list_setting(settings, "sandbox_paths", file),
         devices,
         variables,
         _parse_resource_limit_settings(settings, file),
-        ranks,
-        parse_launcher(settings.get(LAUNCHER_SETTING_KEY, ""), f"{file}: {LAUNCHER_SETTING_KEY}"),
-        engine,
+        settings["ranks"],
+        parse_launcher(settings["launcher"], f"{file}: launcher"),
+        settings["sandbox_engine"],
     )
 
 
+def validate_site_settings(folder: ProjectDir) -> None:
+    """Raise `ConfigError` if a project's `data/own.toml` is invalid, or else the one beside a linked table."""
+    read_local_sandbox_settings(folder)
+    if not (folder / DATA_DIR / SITE_SETTINGS_FILENAME).exists():
+        for file in find_linked_settings(folder):
+            for key in sorted(read_site_file(file).settings.keys() & SCRIPT_KEYS.keys()):
+                _warn_once_of_misplaced_key(file, key)
+
+
+def find_linked_settings(folder: ProjectDir) -> list[Path]:
+    """Return each `own.toml` that lies beside the target of a linked file in `data/`, where `table` also looks."""
+    linked = (path for path in folder.own_data if path.is_symlink() and os.path.isfile(path))
+    return sorted(filter(os.path.isfile, {path.resolve().with_name(SITE_SETTINGS_FILENAME) for path in linked}))
+
+
 @cache
-def _warn_once_if_misspelled(key: str, file: Path) -> None:
-    """Warn about a key that resembles a sandbox setting. Other keys belong to the table reader, which checks them."""
-    names = {name.lower(): name for name in (*_SANDBOX_SETTING_NAMES, *_SCALAR_SETTING_NAMES)}
-    matches = difflib.get_close_matches(key.lower(), names, n=1, cutoff=0.8)
-    if matches and key not in names.values():
-        _log.warning("%s has the unknown key %r, which has no effect. Did you mean %r?", file, key, names[matches[0]])
+def _warn_once_of_misplaced_key(file: Path, key: str) -> None:
+    _log.warning("`%s` has no effect in %s. Move that file into the project's %s/ directory.", key, file, DATA_DIR)
 
 
 def parse_launcher(text: object, source: str) -> tuple[str, ...]:
@@ -155,8 +138,8 @@ def parse_launcher(text: object, source: str) -> tuple[str, ...]:
 
 
 def _parse_string_list_setting(settings: Mapping[str, Any], key: str, file: Path) -> tuple[str, ...]:
-    values = settings.get(key, [])
-    if not isinstance(values, list) or not all(isinstance(value, str) and "\0" not in value for value in values):
+    values = settings[key]
+    if not all(isinstance(value, str) and "\0" not in value for value in values):
         raise ConfigError(f"{file}: {key} is not a list of strings.", f'Write {key} = ["…", "…"].')
     return tuple(values)
 
@@ -173,24 +156,16 @@ def _parse_path_list_setting(settings: Mapping[str, Any], key: str, file: Path) 
 
 
 def _parse_resource_limit_settings(settings: Mapping[str, Any], file: Path) -> dict[str, str | int]:
-    limits = settings.get(SANDBOX_LIMITS_SETTING_KEY, {})
-    if not isinstance(limits, dict):
-        raise ConfigError(
-            f"{file}: {SANDBOX_LIMITS_SETTING_KEY} is not a TOML table.",
-            f'Set each limit as a key, for example: {SANDBOX_LIMITS_SETTING_KEY}.memory = "64 GiB".',
-        )
+    keys = {snake_case(key): Key(limit.dry_run_default, alias=key) for key, limit in RESOURCE_LIMIT_DEFINITIONS.items()}
+    given = validate_table(settings["sandbox_limits"], f"{file}, sandbox_limits", keys)
+    limits = {keys[name].alias: value for name, value in given.items()}
     for key, value in limits.items():
-        if key not in RESOURCE_LIMIT_DEFINITIONS:
-            raise ConfigError(
-                f"{file}: Unknown limit {key!r} in {SANDBOX_LIMITS_SETTING_KEY}.",
-                f"Choose from {', '.join(RESOURCE_LIMIT_DEFINITIONS)}.",
-            )
         if RESOURCE_LIMIT_DEFINITIONS[key].parse_amount(value) is None:
             is_count = isinstance(RESOURCE_LIMIT_DEFINITIONS[key].dry_run_default, int)
             expected = (
                 "a positive integer" if is_count else 'a size such as "64 GiB", or a share of memory such as "50%"'
             )
             raise ConfigError(
-                f"{file}: Invalid value for {SANDBOX_LIMITS_SETTING_KEY}.{key}: {value!r}.", f"Set it to {expected}."
+                f"{file}: Invalid value for sandbox_limits.{snake_case(key)}: {value!r}.", f"Set it to {expected}."
             )
     return limits

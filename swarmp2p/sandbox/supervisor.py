@@ -15,12 +15,12 @@ from pathlib import Path
 from typing import Any
 
 from swarmp2p.common.project_dir import RESULTS_DIR
+from swarmp2p.ml.tabular.site_schema import APPTAINER
 from swarmp2p.sandbox import apptainer, bubblewrap, launcher, seccomp
 from swarmp2p.sandbox.data_symlinks import DataDirectoryScanResult
 from swarmp2p.sandbox.launch_plan import SANDBOX_PYTHON_PACKAGES_DIR, MountSource, SandboxPlan
 from swarmp2p.sandbox.limits import EffectiveResourceLimits
 from swarmp2p.sandbox.output_directory import SyncedResultsDirectoryCopy
-from swarmp2p.sandbox.site_settings import APPTAINER
 from swarmp2p.sandbox.watchdog import ResourceLimitWatchdog
 
 PROCESS_USAGE_POLL_INTERVAL = 0.1

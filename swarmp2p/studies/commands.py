@@ -32,6 +32,7 @@ from swarmp2p.sandbox.dry_run import (
 )
 from swarmp2p.sandbox.file_trees import remove_tree
 from swarmp2p.sandbox.requirements import ensure_script_packages_installed
+from swarmp2p.sandbox.table_codes import find_undecided_codes, migrate_guessed_codes
 from swarmp2p.statistics.analyses.drafts import StatisticsScope, statistics_draft_text
 from swarmp2p.studies.chain_choice import begin_chain_if_needed, chain_for_study
 from swarmp2p.studies.documents import (
@@ -358,13 +359,19 @@ def present_review(
     if dataset is not None or not (folder / DATA_DIR).is_dir():
         _link_dataset(site, folder.path, dataset or study.plan.dataset)
     runner = TrainingScriptRunner(folder, folder / PEER_HOME_DIR, sandboxed)
+    migrate_guessed_codes(folder, runner.home)
     _check_privacy_budget(study.store, runner, study.terms.full)
     review = build_study_review(study, runner, program, _ledger_name(site, runner))
     return review, _review_history(study).present(review, COMPLIANCE_REVIEW_FILE, prompter), runner
 
 
-def approve_study(study: StudyState, prompter: ApprovalPrompter, *, dataset: str | None, sandboxed: bool) -> None:
-    """Ask for the operator's consent, then install the script's packages and try one batch, and only then sign."""
+def approve_study(
+    study: StudyState, prompter: ApprovalPrompter, *, dataset: str | None, sandboxed: bool, by_policy: bool = False
+) -> None:
+    """Ask for the operator's consent, then install the script's packages and try one batch, and only then sign.
+
+    Nobody reads the warnings of an approval `by_policy`, so an undecided code in the table prevents it.
+    """
     site, terms = study.store.site, study.terms.full
     if notice := suspend_approvals_after_restore(study.store):
         prompter.say(notice)
@@ -374,6 +381,10 @@ def approve_study(study: StudyState, prompter: ApprovalPrompter, *, dataset: str
     chain = chain_for_study(study.store, study.plan, study.proposer)
     review, path, runner = present_review(study, prompter, dataset=dataset, sandboxed=sandboxed)
     prompter.say(f"The review is in {os.path.relpath(path)}.")
+    for file, suspicion in find_undecided_codes(runner.folder):  # A run may start right after the approval.
+        if by_policy:
+            raise ConfigError(f"The column {suspicion.column!r} has a value that may be a missing-value code.")
+        prompter.say(f"Before you approve, check the column {suspicion.describe(file.resolve())}")
     prompter.ask(f"Approve the review with the code {review.code}?")
     _try_study(study.store, study.plan, terms, runner, site.load_program(study.id, study.plan.program), prompter.say)
     if chain is not None:
@@ -401,7 +412,7 @@ def _try_study(
         raise ConfigError(
             "The study uses differential privacy, but this site has not named a privacy ledger (the record of "
             "the privacy budget spent on data/). Without a fixed ledger, the training script could bypass the budget.",
-            'Add `privacyLedger = "NAME"` to data/own.toml. If you have trained on these data before, use the '
+            'Add `privacy_ledger = "NAME"` to data/own.toml. If you have trained on these data before, use the '
             "same ledger name.",
         )
     try:

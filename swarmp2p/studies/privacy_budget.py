@@ -28,7 +28,7 @@ def _approved_ledgers(site: Site, dataset: Path) -> list[str]:
 
 
 def choose_ledger(site: Site, dataset: Path, own_choice: str) -> str:
-    """Return the name of a dataset's ledger. `own_choice` is its `privacyLedger`, which `data/` needs to have a ledger."""
+    """Return the name of a dataset's ledger. `own_choice` is its `privacy_ledger`, which `data/` needs to have a ledger."""
     name = next(iter(_dataset_names(site, dataset)), dataset.name)
     default = "" if name == DEFAULT_DATASET else f"dataset-{name}"
     return own_choice or next(iter(_approved_ledgers(site, dataset)), default)

@@ -180,7 +180,7 @@ def _dataset_section(study: StudyState, runner: TrainingScriptRunner, ledger: st
         f"Training with differential privacy is charged to the privacy ledger {code_span(ledger)}."
         if ledger
         else "The training script chooses the ledger to which it charges any differential privacy budget. To "
-        "prevent that, set `privacyLedger` in the dataset's `own.toml`.",
+        "prevent that, set `privacy_ledger` in the dataset's `own.toml`.",
         describe_budget(study.store, (runner.folder / DATA_DIR).resolve(), ledger, study.terms.full.epsilon),
     )
 

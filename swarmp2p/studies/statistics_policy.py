@@ -91,7 +91,7 @@ def apply_policy(site: Site, study_id: str, policy: StatisticsPolicy, sandboxed:
         if not (reason := next(_find_objections(study, policy), "")):
             save_policy_decision(study, approved=time.time())  # It counts toward the limit even after a crash.
             prompter = ApprovalPrompter(messages.append, lambda question: None, unattended=True)
-            approve_study(study, prompter, dataset=study.plan.dataset, sandboxed=sandboxed)
+            approve_study(study, prompter, dataset=study.plan.dataset, sandboxed=sandboxed, by_policy=True)
             return ""
     except SwarmError as error:
         # The program is the built-in one by the time it runs, so its output is this library's own message.
@@ -228,7 +228,7 @@ def describe_policy(policy: StatisticsPolicy | None, names: Mapping[SiteId, str]
         f"is `{policy.dictionary}`. No code of the proposer runs. Every other study waits for a person.",
         "**All of these sites get the exact totals, before small counts are redacted.** The totals include fine "
         "histograms of each numeric column by outcome. If few rows change between two cohort tables, the difference "
-        "between their totals reveals those rows. If a dataset's `own.toml` sets `shareSiteStatistics`, these tables "
+        "between their totals reveals those rows. If a dataset's `own.toml` sets `share_site_statistics`, these tables "
         "also describe this site on its own. Each study's `REVIEW.md` lists what it disclosed.",
     ]
     return "\n\n".join(textwrap.fill(text, 120, break_long_words=False, break_on_hyphens=False) for text in paragraphs)

@@ -26,6 +26,8 @@ RECORDS = {
 """The record of each release, as written by `tools/record_interfaces.py`."""
 INTERNAL = {
     "objects: alpha": "This was an argument of the parser of rule IDs.",
+    "objects: acceptLimits codes description title type unit": "These were the defaults of keys in data.toml.",
+    "objects: description title type unit": "These were the defaults of keys in data.toml.",
     "objects: attest claim object": "This was a table of message lengths.",
     "objects: attestation claim objection": "This was a table of step names.",
     "objects: before count": "These were the parsed query parameters of the dashboard.",

@@ -9,6 +9,7 @@ from swarmp2p import ConfigError
 from swarmp2p.common.project_dir import ProjectDir
 from swarmp2p.control.terms.program_bundle import TrainingScriptBundle
 from swarmp2p.ml.tabular.data_dictionary import DataDictionary, read_site_settings
+from swarmp2p.ml.tabular.toml_keys import snake_case
 from swarmp2p.project.security_review_sandbox import (
     MAX_SYMLINK_TABLE_ROWS,
     data_symlink_section,
@@ -78,17 +79,17 @@ def test_the_site_can_extend_the_sandbox(running: TrainingScriptRunner, tmp_path
 @pytest.mark.parametrize(
     ("line", "problem"),
     [
-        ('sandboxPaths = "/opt"', "not a list of strings"),
+        ('sandboxPaths = "/opt"', "a list"),
         ('sandboxPaths = ["data"]', "not an existing absolute path"),
         ('sandboxPaths = ["/"]', "cannot be mounted in the sandbox"),
         ('sandboxDevices = ["/usr"]', "only paths under /dev"),
         ('sandboxVariables = ["A=1"]', "without values"),
         ('sandboxVariables = ["SWARMP2P_PASSWORD"]', "never passed"),
-        ("sandboxLimits = 3", "not a TOML table"),
-        ("sandboxLimits.cpu = 3", "Unknown limit 'cpu'"),
-        ("sandboxLimits.memory = 3", "a size such as"),
+        ("sandboxLimits = 3", "a TOML table"),
+        ("sandboxLimits.cpu = 3", "unknown key 'cpu'"),
+        ("sandboxLimits.memory = 3", "`memory`"),
         ('sandboxLimits.memory = "0 GiB"', "a size such as"),
-        ("sandboxLimits.processes = true", "a positive integer"),
+        ("sandboxLimits.processes = true", "an integer"),
     ],
 )
 def test_invalid_settings_are_explained(running: TrainingScriptRunner, line: str, problem: str) -> None:
@@ -144,7 +145,7 @@ def test_links_never_widen_to_the_directory_around_the_folder(
 ) -> None:
     monkeypatch.setattr(data_symlinks, "MAX_SYMLINK_TARGET_MOUNTS", 5)
     link_all(running, [tmp_path / f"{number}.png" for number in range(10)])
-    with pytest.raises(ConfigError, match=r"point to 10 locations.*sandboxPaths"):
+    with pytest.raises(ConfigError, match=r"point to 10 locations.*sandbox_paths"):
         scan(running)
     (running.folder / "data/own.toml").write_text(f'sandboxPaths = ["{tmp_path}"]')
     assert scan(running).targets == set()
@@ -168,7 +169,7 @@ def test_the_manual_has_the_defaults() -> None:
         trial, training = (
             f"{each:,}" if isinstance(each, int) else each for each in (limit.dry_run_default, limit.training_default)
         )
-        assert re.search(rf"\| `{key}` \|[^|]+\| {trial} \| {training} \|", page), key
+        assert re.search(rf"\| `{snake_case(key)}` \|[^|]+\| {trial} \| {training} \|", page), key
 
 
 def test_a_padded_line_cannot_wrap_into_an_unmarked_one(monkeypatch: pytest.MonkeyPatch) -> None:

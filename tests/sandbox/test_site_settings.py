@@ -4,6 +4,7 @@ from swarmp2p.common.project_dir import ProjectDir
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.ml.tabular.data_dictionary import read_site_settings
 from swarmp2p.sandbox.dry_run import TrainingScriptRunner
+from swarmp2p.sandbox.site_settings import read_local_sandbox_settings, validate_site_settings
 
 
 def make_runner(folder, settings, **options):
@@ -27,7 +28,7 @@ def test_the_table_reader_accepts_the_ranks_setting(tmp_path):
 
 @pytest.mark.parametrize("value", ["0", "true", '"2"', "1.5"])
 def test_an_invalid_number_of_ranks_is_refused(tmp_path, value):
-    with pytest.raises(ConfigError, match="Invalid value for ranks"):
+    with pytest.raises(ConfigError, match="`ranks`"):
         _ = make_runner(tmp_path, f"ranks = {value}").rank_count
 
 
@@ -39,10 +40,10 @@ def test_the_launcher_comes_from_the_option_and_then_from_the_site_settings(tmp_
 @pytest.mark.parametrize(
     ("settings", "error"),
     [
-        ('launcher = ["srun"]', "launcher is not a string"),
+        ('launcher = ["srun"]', "`launcher`"),
         ('launcher = "srun \'"', "no closing quotation"),
         ('launcher = "sbatch --wait"', "Use srun"),
-        ('sandboxEngine = "docker"', "Invalid value for sandboxEngine"),
+        ('sandboxEngine = "docker"', "`sandboxEngine`"),
     ],
 )
 def test_invalid_cluster_settings_are_refused(tmp_path, settings, error):
@@ -54,16 +55,41 @@ def test_invalid_cluster_settings_are_refused(tmp_path, settings, error):
     ("settings", "suggestion"),
     [
         ('launchr = "srun"', "launcher"),
-        ('sandbox_engine = "apptainer"', "sandboxEngine"),
+        ('privacy_leger = "ward-3"', "privacy_ledger"),
         ("rank = 4", "ranks"),
-        ('sandboxlimits.memory = "1 GiB"', "sandboxLimits"),
-        ('rank.column = "Rank"\ndecimal = ","\nranks = 1', None),
+        ('sandboxlimits.memory = "1 GiB"', "sandbox_limits"),
+        ('sandbox_limits.filesize = "1 GiB"', "file_size"),
+        ("chol.factr = 2", "factor"),
+        ("minCount = 20\nmin_count = 5", "min_count"),
     ],
 )
-def test_a_misspelled_setting_is_reported_once(tmp_path, caplog, settings, suggestion):
+def test_a_misspelled_or_repeated_setting_is_refused_before_a_script_starts(tmp_path, settings, suggestion):
+    with pytest.raises(ConfigError) as caught:
+        make_runner(tmp_path, settings, sandboxed=False).starter(None, tmp_path, None)
+    assert suggestion in caught.value.hint
+
+
+@pytest.mark.parametrize(
+    "settings",
+    [
+        'privacyLedger = "ward-3"\nminCount = 20\nsandboxLimits.fileSize = "1 GiB"\na.words = { x = 1 }',
+        'privacy_ledger = "ward-3"\nmin_count = 20\nsandbox_limits.file_size = "1 GiB"\na.value_map = { x = 1 }',
+    ],
+)
+def test_both_spellings_take_effect(tmp_path, settings):
     runner = make_runner(tmp_path, settings)
-    assert (runner.rank_count, runner.launcher_command) == (1, ())
-    assert [message.split("Did you mean ")[1] for message in caplog.messages] == [f"{suggestion!r}?"] * bool(suggestion)
+    site = read_site_settings(tmp_path / "data/own.toml", None)
+    assert (runner.ledger_name, site.min_count, site.columns["a"].words) == ("ward-3", 20, {"x": "1"})
+    assert read_local_sandbox_settings(runner.folder).limits == {"fileSize": "1 GiB"}
+
+
+def test_a_ledger_beside_a_linked_table_is_reported_as_ineffective(tmp_path, caplog):
+    (tmp_path / "data").mkdir()
+    (tmp_path / "t.csv").touch()
+    (tmp_path / "own.toml").write_text('privacy_ledger = "ward-3"')
+    ProjectDir(tmp_path).link_data(tmp_path / "t.csv")
+    validate_site_settings(ProjectDir(tmp_path))
+    assert "`privacy_ledger` has no effect" in caplog.text
 
 
 def test_the_founders_files_cannot_choose_the_launcher(tmp_path):

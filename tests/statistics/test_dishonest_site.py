@@ -218,7 +218,7 @@ def test_a_miscount_of_the_agreeing_sites_stops_the_round_that_describes_them(ag
     learners = [make_learner(simulate_patients(sites=4), index, COHORT, shares=index < 3) for index in range(4)]
     add_to_sums(learners[0], "cohort", {"agreeing": agreeing, "site_rows": np.array(choices)})
     model = play(learners, 4)
-    with pytest.raises(ForgedStateError, match="shareSiteStatistics"):
+    with pytest.raises(ForgedStateError, match="share_site_statistics"):
         merge(learners[1:], model)
 
 

@@ -133,7 +133,10 @@ def test_a_formula_cannot_run_code(template, tmp_path):
     [
         ("agee", "'agee', which data.toml does not define"),
         ("age / 10", r"operator '/'.*I\(x / 10\)"),
-        ("age - 1", "operator '-'"),
+        ("age - 1", "intercept"),
+        ("age + 0", "intercept"),
+        ("age - stage", "operator '-'"),
+        ("log(time) ~ age", "transformed outcome"),
         ("(age + time) ** 99999", r"operator '\*\*'"),
         ("*".join(f"x{n}" for n in range(60)), "more than 200 terms"),
         ("log(" + "-" * 1900 + "age)", "Invalid formula"),

@@ -5,6 +5,7 @@ import re
 import time
 from dataclasses import replace
 
+import pandas as pd
 import pytest
 from click.testing import CliRunner
 
@@ -20,6 +21,7 @@ from swarmp2p.control.terms.program_bundle import TrainingScriptBundle
 from swarmp2p.core.errors import ConfigError, SwarmError
 from swarmp2p.sandbox.dry_run import TrainingScriptRunner, dry_run_script_on_one_batch
 from swarmp2p.statistics.analyses import read_statistics
+from swarmp2p.statistics.analyses.plan_file import AnalysisFiles
 from swarmp2p.studies.commands import create_study
 from swarmp2p.studies.documents import site_id
 from swarmp2p.studies.overview import summarize_study
@@ -77,7 +79,7 @@ def test_a_new_project_is_simulated_without_any_edit(tmp_path, monkeypatch):
     for setting, message in {
         "minCount = 101": r"'site 1' refuses.*100 rows",
         "minCount = 2": "at least 3",
-        'shareSiteStatistics = "yes"': "true or false",
+        'share_site_statistics = "yes"': "true or false",
     }.items():
         (tmp_path / "study/data/own.toml").write_text(setting)
         with pytest.raises(ConfigError, match=message):
@@ -160,8 +162,8 @@ def test_a_site_refuses_to_review_an_unsafe_study(store, additions, message):
 @pytest.mark.parametrize(
     ("key", "options"),
     [
-        ("allowTwoSites", {"sites": ["south"]}),
-        ("allowUnstratifiedCox", {"additions": {"program/analysis.toml": SURVIVAL + "stratified = false"}}),
+        ("allow_two_sites", {"sites": ["south"]}),
+        ("allow_unstratified_cox", {"additions": {"program/analysis.toml": SURVIVAL + "stratified = false"}}),
     ],
 )
 def test_a_site_neither_reviews_nor_runs_what_its_settings_rule_out(store, key, options):
@@ -178,8 +180,8 @@ def test_a_site_neither_reviews_nor_runs_what_its_settings_rule_out(store, key, 
 @pytest.mark.enforces("cannot override this site's disclosure settings")
 @pytest.mark.parametrize("model", ['formula = "age"', NAMED_MODELS])
 def test_a_formula_does_not_evade_the_refusal_of_unstratified_cox_models(store, model):
-    (store.site.path / "data" / "own.toml").write_text("allowUnstratifiedCox = false")
-    with pytest.raises(ConfigError, match="allowUnstratifiedCox = false"):
+    (store.site.path / "data" / "own.toml").write_text("allow_unstratified_cox = false")
+    with pytest.raises(ConfigError, match="allow_unstratified_cox = false"):
         review(
             store, {"program/analysis.toml": SURVIVAL.replace('predictors = ["age"]', model) + "\nstratified = false"}
         )
@@ -274,3 +276,16 @@ def test_a_site_below_its_minimum_does_not_approve(store):
     assert "300 rows, and does not contribute with fewer than 301" in apply_policy(store.site, study.id, POLICY, False)
     store.refresh()
     assert study.needs_review
+
+
+def test_the_policy_leaves_an_undecided_code_to_a_person(store):
+    (path,) = (store.site.path / "data").glob("*.csv")
+    rows = pd.read_csv(path)
+    rows.loc[:4, "age"] = 999
+    rows.to_csv(path, index=False)
+    assert "'age'" in apply_policy(store.site, receive(store, *draft(store)).id, POLICY, False)
+
+
+def test_a_version_in_quotation_marks_is_explained():
+    with pytest.raises(ConfigError, match="without quotation marks"):
+        AnalysisFiles.from_program({"analysis.toml": b'version = "2"', "data.toml": b'fields = [{ name = "a" }]'})

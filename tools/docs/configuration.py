@@ -1,8 +1,8 @@
-"""Generate docs/reference/configuration.md: `python tools/docs/configuration.py [--check]`.
+"""Generate the references of `swarm.toml` and `own.toml`: `python tools/docs/configuration.py [--check]`.
 
 The keys, their defaults and their allowed values come from `MANIFEST_SCHEMA`, which takes the defaults of `[local]` from
-`Knobs`. The descriptions come from configuration.toml in this directory. With `--check`, nothing is written, and the
-script fails if the page is out of date.
+`Knobs`, and from `site_schema`. The descriptions come from the TOML files in this directory. With `--check`, nothing is
+written, and the script fails if a page is out of date.
 """
 
 import argparse
@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Any
 
 from swarmp2p.control.terms.manifest_schema import MANIFEST_SCHEMA, REQUIRED_KEY_SENTINEL, TomlKeySpec
+from swarmp2p.ml.tabular import site_schema
 
 DESCRIPTIONS = Path(__file__).with_suffix(".toml")
 PAGE = Path(__file__).resolve().parents[2] / "docs" / "reference" / "configuration.md"
@@ -69,16 +70,33 @@ def render(descriptions: dict[str, Any]) -> str:
     return "\n\n".join(blocks) + "\n"
 
 
+def render_site_settings(descriptions: dict[str, Any]) -> str:
+    """Return the text of the page about `own.toml`."""
+    notice = NOTICE.replace(DESCRIPTIONS.name, "site-settings.toml")
+    blocks = ["# Site settings reference", notice, wrap(descriptions.pop("introduction"))]
+    for group, described in descriptions.items():
+        rows = ["| Key | Description | Value | Default | Also accepted |", "|---|---|---|---|---|"]
+        for name, key in getattr(site_schema, group).items():
+            default = "" if key.default in ("", [], {}) else f"`{json.dumps(key.default)}`"
+            values = key.requirement.partition(" in ")[0].replace("|", "&#124;")
+            rows.append(
+                f"| `{name}` | {described['keys'][name]} | {values} | {default} | {key.alias and f'`{key.alias}`'} |"
+            )
+        blocks += [f"## {described['title']}", wrap(described["text"]), "\n".join(rows)]
+    return "\n\n".join(blocks) + "\n"
+
+
 def main() -> None:
-    """Write or check the page."""
+    """Write or check the pages."""
     parser = argparse.ArgumentParser(description="Generate the configuration reference.")
     parser.add_argument("--check", action="store_true", help="fail if the page is out of date, and write nothing")
     check = parser.parse_args().check
-    page = render(tomllib.loads(DESCRIPTIONS.read_text(encoding="utf-8")))
-    if not check:
-        PAGE.write_text(page, encoding="utf-8")
-    elif page != PAGE.read_text(encoding="utf-8"):
-        sys.exit(f"{PAGE.name} is out of date. Run: .venv/bin/python tools/docs/configuration.py")
+    for path, render_page in ((PAGE, render), (PAGE.with_stem("site-settings"), render_site_settings)):
+        page = render_page(tomllib.loads(DESCRIPTIONS.with_stem(path.stem).read_text(encoding="utf-8")))
+        if not check:
+            path.write_text(page, encoding="utf-8")
+        elif page != path.read_text(encoding="utf-8"):
+            sys.exit(f"{path.name} is out of date. Run: .venv/bin/python tools/docs/configuration.py")
 
 
 if __name__ == "__main__":

@@ -21,7 +21,7 @@ from swarmp2p.ml.tabular.data_dictionary import (
 )
 from swarmp2p.ml.tabular.encodings import decode_cell_text, require_western_encoding
 from swarmp2p.ml.tabular.identifier_detection import FactorizedColumnCodes
-from swarmp2p.ml.tabular.number_parsing import cell_text, is_number, parse_limit
+from swarmp2p.ml.tabular.number_parsing import cell_text, is_number, parse_limit, parse_number
 from swarmp2p.ml.tabular.reader import open_table, parse_measurement_unit_cell
 from swarmp2p.ml.tabular.reader_interface import TableSource
 from swarmp2p.ml.tabular.value_conversion import FALSE_WORDS, TRUE_WORDS, ColumnConverter
@@ -46,9 +46,11 @@ STANDARD_BINARY_CATEGORY_PAIRS = (
     ("no", "yes"),
     ("false", "true"),
     ("N", "Y"),
+    ("0_no", "1_yes"),
     ("negative", "positive"),
 )
 """Pairs of categories that the draft may list however few people have them, because it always lists both."""
+_MAX_GROUPS = 7
 _AMBIGUOUS_DECIMAL_MARK_REASON = (
     "the point or comma in numbers such as 1.012 could be a decimal separator or a thousands separator. To include "
     'the column, set decimal = "." or decimal = "," in the file own.toml next to the table, and run the command '
@@ -69,6 +71,8 @@ class ColumnProfile:
     missing_values: list[str] = field(default_factory=list)
     missing_codes: list[str] = field(default_factory=list)
     """Further missing values, which have a note of their own."""
+    is_shared: bool = False
+    """Whether the words are known to describe many patients each, however they are spelled."""
     exclusion_reason: str = ""
     error: str = ""
     notes: list[str] = field(default_factory=list)
@@ -146,7 +150,7 @@ def _looks_numeric(cells: Sequence[str]) -> bool:
 
 
 def _is_mostly_numeric(profile: ColumnProfile) -> bool:
-    if _has_labeled_categories(profile):
+    if _has_labeled_categories(profile) or _has_groups_like_limits(profile):
         return False
     if profile.numbers is not None:
         non_numeric_counts = [
@@ -160,6 +164,19 @@ def _is_mostly_numeric(profile: ColumnProfile) -> bool:
     return bool(np.dot([*map(_rate_as_number, profile.words)], counts) > 0)
 
 
+def _has_groups_like_limits(profile: ColumnProfile) -> bool:
+    """Return whether a column has a few groups such as "<7", "7" and ">7", which would merge if read as limits."""
+    column = profile.column
+    texts = profile.words
+    if profile.numbers is not None and column.limits:
+        plain = np.unique(np.delete(profile.numbers, np.concatenate(column.beyond_limits)))
+        texts = [*{*map(normalize_text, column.limits)}, *map(cell_text, plain[np.isfinite(plain)].tolist())]
+    if len(texts) > min(_MAX_GROUPS, len(profile.indices if profile.numbers is None else profile.numbers) / 5):
+        return False
+    values = [number.value for text in texts if (number := parse_number(text) or parse_limit(text))]
+    return any(map(parse_limit, texts)) and len({*values}) < len(values) and all(value.is_integer() for value in values)
+
+
 def _rate_as_number(text: str) -> int:
     """Return 1 for a number and -1 for a word. "<40" gets 0, since it may be a laboratory result or an age group."""
     return (
@@ -169,7 +186,7 @@ def _rate_as_number(text: str) -> int:
 
 def _has_labeled_categories(profile: ColumnProfile) -> bool:
     """Return whether nearly all numbers have value labels. A scale with labels only at its ends is a measurement."""
-    if not (labels := profile.column.metadata.value_labels):
+    if not (labels := profile.column.metadata.value_labels.keys() - profile.column.label_values.keys()):
         return False
     distinct, counts = np.unique(profile.values, return_counts=True)
     is_labeled = np.array([cell_text(value) in labels for value in distinct.tolist()], bool)
@@ -220,7 +237,9 @@ def _read_column_profiles(
     ]
     marks = {mark for column in collected.numeric for mark in column.mark_evidence}
     is_evident = any(column.mark_evidence for column in kept)
-    converter = ColumnConverter(path, collected.rows, marks if is_evident else (), source.hides_formats)
+    converter = ColumnConverter(
+        path, collected.rows, marks if is_evident else (), source.hides_formats, site.missing_values
+    )
     for profile in profiles.values():
         try:
             if profile.numbers is None:

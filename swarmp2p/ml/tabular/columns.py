@@ -31,6 +31,7 @@ from swarmp2p.ml.tabular.number_parsing import (
     parse_number,
 )
 from swarmp2p.ml.tabular.reader_interface import ColumnMetadata, ReadRequest, RowBatch, TableSource
+from swarmp2p.ml.tabular.value_labels import interpret_labels
 
 FloatArray = NDArray[np.float64]
 _DEFAULT_COLUMN_SETTINGS, _NO_METADATA = SiteColumnSettings(), ColumnMetadata()
@@ -56,6 +57,8 @@ class ColumnReadState:
         codes: The codes of a text column's cells.
         limits: The limit in each distinct laboratory result such as ">90".
         beyond_limits: The indices of these results.
+        unknown_indices: The indices of the cells in `unknown`.
+        label_values: The number that a code stands for according to its label, in a numeric column.
         metadata: What the file declares about the column.
     """
 
@@ -71,16 +74,19 @@ class ColumnReadState:
     codes: list[NDArray[np.int32]] = field(default_factory=list)
     limits: dict[str, float] = field(default_factory=dict)
     beyond_limits: list[NDArray[np.intp]] = field(default_factory=list)
+    unknown_indices: list[NDArray[np.intp]] = field(default_factory=list)
+    label_values: dict[str, float] = field(default_factory=dict)
     metadata: ColumnMetadata = _NO_METADATA
 
     @classmethod
     def from_settings(cls, definition: ColumnDefinition, site: SiteSettings) -> "ColumnReadState":
         """Create a column by combining its dictionary definition with the site's table-wide and per-column settings."""
         column_settings = site.columns.get(definition.name, _DEFAULT_COLUMN_SETTINGS)
+        site_wide = frozenset[str]() if definition.is_identifier else site.missing_values
         return cls(
             definition,
             column_settings,
-            _cached_set_union(definition.missing_values, site.missing_values, column_settings.missing_values),
+            _cached_set_union(definition.missing_values, site_wide, column_settings.missing_values),
             column_settings.decimal or site.decimal,
         )
 
@@ -118,6 +124,9 @@ class ColumnReadState:
             self.add_ambiguous(mark, np.array([number.ambiguous_mark == mark for number in numbers])[codes], offset)
         if any(percents := [number.is_percent for number in numbers]):
             self.percents.append(np.flatnonzero(np.array(percents)[codes]) + offset)
+        if self.unknown:
+            is_unknown = np.array([cell in self.unknown for cell in distinct], bool)
+            self.unknown_indices.append(np.flatnonzero(is_unknown[codes]) + offset)
         if self.limits:
             self.beyond_limits.append(
                 np.flatnonzero(np.array([cell in self.limits for cell in distinct], bool)[codes]) + offset
@@ -132,13 +141,15 @@ class ColumnReadState:
         self.ambiguous.setdefault(mark, []).append((np.flatnonzero(is_ambiguous) + offset).astype(np.int32))
 
     def _parse_cell(self, cell: Any) -> ParsedNumber | None:
-        if type(cell) is float and np.isfinite(cell) and not self.settings.words:
+        if type(cell) is float and np.isfinite(cell) and not (self.settings.words or self.label_values):
             return ParsedNumber(cell)
         text = decode_cell_text(cell_text(cell))
         if self.is_missing(text):
             return ParsedNumber(np.nan)
         if self.settings.words and (meaning := self.mapped_value(text)) is not None:
             return ParsedNumber(number.value) if (number := parse_number(meaning)) else None
+        if text in self.label_values:
+            return ParsedNumber(self.label_values[text])
         if isinstance(cell, Percentage):
             return ParsedNumber(cell.points, is_percent=True)
         if self.definition.accepts_limits and isinstance(cell, str) and (limit := parse_limit(text)):
@@ -155,7 +166,7 @@ class ColumnReadState:
         return label
 
     def mapped_value(self, text: str) -> str | None:
-        """Return the agreed value to which the site's `words` setting, a table of its local spellings, maps the cell
+        """Return the agreed value to which the site's `value_map` setting, a table of its local spellings, maps the cell
         text `text`, or None.
 
         A code such as 1 also matches 1.0, which is how pandas writes it.
@@ -217,6 +228,8 @@ def read_column_cells(
     for column in columns:
         column.metadata = source.metadata.get(positions[column.definition.name], _NO_METADATA)
     numeric = [column for column in columns if column.definition.is_numeric]
+    for column in numeric:
+        column.label_values = interpret_labels(column.metadata.value_labels, column.missing_values)
     texts = {positions[column.definition.name] for column in columns if _must_read_column_as_text(column, source.mark)}
     used = {positions[column.definition.name]: column for column in columns}
     meaningful = {
@@ -256,7 +269,9 @@ def read_column_cells(
 
 def _must_read_column_as_text(column: ColumnReadState, mark: str) -> bool:
     return (
-        not column.definition.is_numeric or bool(column.settings.words) or column.decimal == OPPOSITE_DECIMAL_MARK[mark]
+        not column.definition.is_numeric
+        or bool(column.settings.words or column.label_values)
+        or column.decimal == OPPOSITE_DECIMAL_MARK[mark]
     )
 
 

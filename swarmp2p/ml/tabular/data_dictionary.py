@@ -1,8 +1,7 @@
 """The data dictionary `data.toml`, which defines the shared columns, and a site's table settings in `own.toml`."""
 
-import codecs
-import difflib
 import math
+from collections import Counter
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -15,62 +14,38 @@ from swarmp2p.common.toml_output import toml_string
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.core.untrusted_toml import parse_untrusted_toml
 from swarmp2p.ml.metrics import MIN_CLASS_SIZE_TO_DISCLOSE
+from swarmp2p.ml.tabular.site_schema import COLUMN_KEYS, FILE_KEYS, read_site_file
+from swarmp2p.ml.tabular.toml_keys import Key, validate_table, with_defaults
 
 SUPPORTED_COLUMN_TYPES = ("number", "integer", "boolean", "string")
 DEFAULT_MISSING_VALUES = frozenset({"", "na", "n/a", "#n/a", "nan", "null", "none", "<na>"})
 """The texts that software commonly writes for a missing value, in the form that `normalize_text` returns."""
 loaded_data_dictionary_paths: dict[bytes, Path] = {}
 """The path of each data dictionary with which this process has successfully read a table, by its content."""
-PRIVACY_LEDGER_SETTING_KEY = "privacyLedger"
-"""The key in `own.toml` for the dataset name under which this member's privacy budget is counted."""
-SANDBOX_PATHS_SETTING_KEY, SANDBOX_DEVICES_SETTING_KEY = "sandboxPaths", "sandboxDevices"
-SANDBOX_ENV_VARS_SETTING_KEY, SANDBOX_LIMITS_SETTING_KEY = "sandboxVariables", "sandboxLimits"
-"""The keys in `own.toml` with which a site adjusts the sandbox of the training script."""
-RANKS_SETTING_KEY = "ranks"
-"""The key in `own.toml` for the number of processes that run the training script together."""
-LAUNCHER_SETTING_KEY, SANDBOX_ENGINE_SETTING_KEY = "launcher", "sandboxEngine"
-"""The keys in `own.toml` for the command that runs the script as a cluster job, and the program that sandboxes it."""
-_SITE_SETTING_DEFAULTS: dict[str, Any] = {
-    "missingValues": [],
-    "decimal": "",
-    "sheet": "",
-    PRIVACY_LEDGER_SETTING_KEY: "",
-}
-_SITE_SETTING_DEFAULTS |= {
-    SANDBOX_PATHS_SETTING_KEY: [],
-    SANDBOX_DEVICES_SETTING_KEY: [],
-    SANDBOX_ENV_VARS_SETTING_KEY: [],
-    SANDBOX_LIMITS_SETTING_KEY: {},
-    RANKS_SETTING_KEY: 1,
-    LAUNCHER_SETTING_KEY: "",
-    SANDBOX_ENGINE_SETTING_KEY: "",
-}
-CSV_SEPARATORS = (",", ";", "\t", "|")
+PRIVACY_LEDGER_SETTING_KEY = "privacy_ledger"
 UNLISTED_VALUES_AS_MISSING = "missing"
 """The value of `otherValues` that turns unlisted values into missing ones."""
-ALLOW_TWO_SITES_SETTING_KEY, ALLOW_UNSTRATIFIED_COX_SETTING_KEY = "allowTwoSites", "allowUnstratifiedCox"
-MIN_COUNT_SETTING_KEY, SHARE_SITE_STATISTICS_SETTING_KEY = "minCount", "shareSiteStatistics"
-"""The keys in `own.toml` with which a site limits what built-in analyses disclose."""
-LOWEST_MIN_COUNT = 3
-_SITE_SETTING_DEFAULTS |= {MIN_COUNT_SETTING_KEY: MIN_CLASS_SIZE_TO_DISCLOSE, SHARE_SITE_STATISTICS_SETTING_KEY: False}
-_SITE_SETTING_DEFAULTS |= {ALLOW_TWO_SITES_SETTING_KEY: True, ALLOW_UNSTRATIFIED_COX_SETTING_KEY: True}
-_SITE_SETTING_DEFAULTS |= {"encoding": "", "separator": "", "quoting": "", "summaryRows": ""}
-_ALLOWED_VALUES_BY_SETTING = {
-    "decimal": (".", ","),
-    "separator": CSV_SEPARATORS,
-    "quoting": ("standard", "none"),
-    "summaryRows": ("skip", "read"),
-    "percent": ("points", "fraction"),
-    "unlabeledRows": ("skip", "refuse", "keep"),
+_DICTIONARY_KEYS = {
+    "label": Key(""),
+    "missingValues": Key([]),
+    "fields": Key([]),
+    "unlabeledRows": Key("", ("skip", "refuse", "keep")),
+    "patientId": Key(""),
 }
-_TOML_TYPE_DESCRIPTIONS: dict[Any, str] = {
-    list: "a list",
-    dict: "a TOML table in braces, { … }",
-    str: 'text in quotation marks, "…"',
-    float: "a number",
-    int: "an integer",
-    bool: "true or false",
+_FIELD_KEYS = {
+    "name": Key(""),
+    "title": Key(""),
+    "description": Key(""),
+    "unit": Key(""),
+    "otherValues": Key(""),
+    "categories": Key([]),
+    "missingValues": Key([]),
+    "constraints": Key({}),
+    "codes": Key({}),
+    "type": Key("number"),
+    "acceptLimits": Key(True),
 }
+_CONSTRAINT_KEYS = {"minimum": Key(-math.inf), "maximum": Key(math.inf)}
 
 
 def normalize_text(text: str) -> str:
@@ -101,8 +76,8 @@ class ColumnDefinition:
     """Pairs of a normalized code and the allowed value for which it stands in a file without value labels."""
     accepts_limits: bool = True
     """Whether a laboratory result such as ">90" in a numeric column is read as its limit."""
-    infers_missing_codes: bool = True
-    """Whether an undeclared code such as 999 that lies far from all other values is read as missing."""
+    is_identifier: bool = False
+    """Whether the site's missing-value codes for all columns are ignored, so that patient 999 keeps that number."""
 
     @property
     def is_numeric(self) -> bool:
@@ -173,6 +148,12 @@ class SiteSettings:
     """Whether a cohort table may describe this site's rows on their own."""
     allows_two_sites: bool = True
     allows_unstratified_cox: bool = True
+    path: Path | None = None
+
+    def local_name(self, name: str) -> str:
+        """Return the name that a field has in the site's table, or an empty string if the site lacks it."""
+        column = self.columns[name].column if name in self.columns else None
+        return name if column is None else column
 
 
 def read_data_dictionary(path: Path) -> DataDictionary:
@@ -195,9 +176,7 @@ def parse_data_dictionary(content: Mapping[str, Any], path: Path) -> DataDiction
     """Build a data dictionary (the column definitions that all members share) from the parsed TOML `content` of the
     file at `path`, and raise `ConfigError` if it is invalid.
     """
-    values = _validate_and_fill_toml_table(
-        content, str(path), label="", missingValues=[], fields=[], unlabeledRows="", patientId=""
-    )
+    values = _read_keys(content, str(path), _DICTIONARY_KEYS)
     missing_values = _normalize_missing_values(values["missingValues"])
     fields: dict[str, ColumnDefinition] = {}
     for number, entry in enumerate(values["fields"], 1):
@@ -232,81 +211,65 @@ def parse_data_dictionary(content: Mapping[str, Any], path: Path) -> DataDiction
 
 
 def read_site_settings(path: Path, dictionary: DataDictionary | None) -> SiteSettings:
-    """Read `own.toml`, the file that describes how one site's table differs from the data dictionary (the shared column
-    definitions). Without a dictionary, settings for any column are accepted.
+    """Read the table settings in an `own.toml`. They may describe columns that `dictionary` does not have.
 
     Raises:
-        ConfigError: The file is unreadable or has an invalid key.
+        ConfigError: The file is unreadable or invalid.
     """
-    content = read_toml(path, "an own.toml", "Check the path of your site's settings file, own.toml.")
-    fields: dict[str, ColumnDefinition | None] = (
-        {definition.name: definition for definition in dictionary.fields} if dictionary else {}
-    )
-    if dictionary is None:
-        fields = dict.fromkeys(content.keys() - _SITE_SETTING_DEFAULTS.keys())
-    elif dictionary.patient_id:
-        fields[dictionary.patient_id] = ColumnDefinition(dictionary.patient_id, "string")
-    # A column may have the same name as a file-wide setting. Column settings are recognized by being TOML tables.
-    column_tables = {name: value for name, value in content.items() if name in fields and isinstance(value, dict)}
-    others = {name: value for name, value in content.items() if name not in column_tables}
-    values = _validate_and_fill_toml_table(
-        others, str(path), **({name: {} for name in fields} | _SITE_SETTING_DEFAULTS)
-    )
-    try:
-        "".encode(codecs.lookup(values["encoding"] or "utf-8").name)
-    except (LookupError, ValueError):
-        hint = 'Set `encoding` to the name of a text encoding, such as "cp1250".'
-        raise ConfigError(f"{path}: unknown encoding {values['encoding']!r}.", hint) from None
-    if values[MIN_COUNT_SETTING_KEY] < LOWEST_MIN_COUNT:
-        raise ConfigError(
-            f"{path}: invalid value for `{MIN_COUNT_SETTING_KEY}`: {values[MIN_COUNT_SETTING_KEY]}.",
-            f"Use an integer of at least {LOWEST_MIN_COUNT}.",
+    file = read_site_file(path)
+    fields = (*dictionary.fields, ColumnDefinition(dictionary.patient_id, "string")) if dictionary else ()
+    definitions = {normalize_text(definition.name): definition for definition in fields}
+    spellings = Counter(map(normalize_text, file.columns))
+    columns: dict[str, SiteColumnSettings] = {}
+    for written, table in file.columns.items():
+        definition = definitions.get(normalize_text(written))
+        if spellings[normalize_text(written)] > 1:
+            raise ConfigError(f"{path} has the column {written!r} in two spellings.", "Combine their settings.")
+        columns[definition.name if definition else written] = _parse_column_settings(
+            table, definition, f"{path}, {written}"
         )
+    values = with_defaults(file.settings, FILE_KEYS)
     return SiteSettings(
-        {name: _parse_column_settings(table, fields[name], f"{path}, {name}") for name, table in column_tables.items()},
-        _normalize_missing_values(values["missingValues"]),
-        *(values[name] for name in ("decimal", "sheet", "encoding", "separator", "quoting", "summaryRows")),
-        *(values[name] for name in (MIN_COUNT_SETTING_KEY, SHARE_SITE_STATISTICS_SETTING_KEY)),
-        *(values[name] for name in (ALLOW_TWO_SITES_SETTING_KEY, ALLOW_UNSTRATIFIED_COX_SETTING_KEY)),
+        columns,
+        _normalize_missing_values(values["missing_values"]),
+        **{name: values[name] for name in ("decimal", "sheet", "encoding", "separator", "quoting", "summary_rows")},
+        min_count=values["min_count"],
+        shares_site_statistics=values["share_site_statistics"],
+        allows_two_sites=values["allow_two_sites"],
+        allows_unstratified_cox=values["allow_unstratified_cox"],
+        path=path,
     )
 
 
 def _parse_column_settings(
     table: Mapping[str, Any], definition: ColumnDefinition | None, where: str
 ) -> SiteColumnSettings:
-    values = _validate_and_fill_toml_table(
-        table, where, column="", factor=1.0, offset=0.0, words={}, missingValues=[], decimal="", percent=""
-    )
-    for word, mapped in values["words"].items():
+    values = with_defaults(table, COLUMN_KEYS)
+    for word, mapped in values["value_map"].items():
         if definition and definition.is_numeric and (type(mapped) not in (int, float) or not math.isfinite(mapped)):
             raise ConfigError(
-                f"{where}: `words` maps {word!r} to {mapped!r}, but this column holds numbers.",
+                f"{where}: `value_map` maps {word!r} to {mapped!r}, but this column holds numbers.",
                 "Map the word to a number, without quotation marks.",
             )
         if definition and not definition.is_numeric and mapped not in definition.allowed_values:
             raise ConfigError(
-                f"{where}: `words` maps {word!r} to {mapped!r}, which is not an allowed value for this column.",
+                f"{where}: `value_map` maps {word!r} to {mapped!r}, which is not an allowed value for this column.",
                 f"Allowed values: {', '.join(definition.allowed_values) or 'none'}.",
             )
     return SiteColumnSettings(
-        values["column"] if "column" in table else None,
+        table.get("column"),
         values["factor"],
         values["offset"],
-        {normalize_text(word): str(mapped) for word, mapped in values["words"].items()},
-        _normalize_missing_values(values["missingValues"]),
+        {normalize_text(word): str(mapped) for word, mapped in values["value_map"].items()},
+        _normalize_missing_values(values["missing_values"]),
         values["decimal"],
         values["percent"],
     )
 
 
 def _parse_column_definition(entry: dict[str, Any], where: str, missing_values: frozenset[str]) -> ColumnDefinition:
-    defaults = {"title": "", "description": "", "unit": "", "type": "number", "codes": {}, "acceptLimits": True}
-    values = _validate_and_fill_toml_table(
-        entry, where, name="", categories=[], missingValues=[], constraints={}, otherValues="", **defaults
-    )
-    limits = _validate_and_fill_toml_table(
-        values["constraints"], f"{where}, constraints", minimum=float("-inf"), maximum=float("inf")
-    )
+    values = _read_keys(entry, where, _FIELD_KEYS)
+    limits = _read_keys(values["constraints"], f"{where}, constraints", _CONSTRAINT_KEYS)
     if values["type"] not in SUPPORTED_COLUMN_TYPES:
         raise ConfigError(
             f"{where}: unknown type {values['type']!r}.", f"Choose from {', '.join(SUPPORTED_COLUMN_TYPES)}."
@@ -362,26 +325,5 @@ def _normalize_missing_values(texts: list[Any]) -> frozenset[str]:
     return frozenset(normalize_text(str(text)) for text in texts)
 
 
-def _validate_and_fill_toml_table(table: Mapping[str, Any], where: str, /, **defaults: Any) -> dict[str, Any]:
-    """Return `table` with defaults for absent keys, after checking that each key is known and has its default's type."""
-    for name, value in table.items():
-        if name not in defaults:
-            suggestions = difflib.get_close_matches(name, defaults, n=1)
-            hint = f"Did you mean {suggestions[0]!r}?" if suggestions else f"Valid keys: {', '.join(defaults)}."
-            raise ConfigError(f"{where} has the unknown key {name!r}.", hint)
-        expected_types = (int, float) if isinstance(defaults[name], float) else type(defaults[name])
-        if not isinstance(value, expected_types) or isinstance(value, bool) != isinstance(defaults[name], bool):
-            raise ConfigError(
-                f"{where}: invalid value for `{name}`: {value!r}.",
-                f"The value must be {_TOML_TYPE_DESCRIPTIONS[type(defaults[name])]}.",
-            )
-        if (
-            name in _ALLOWED_VALUES_BY_SETTING
-            and isinstance(value, str)
-            and value not in ("", *_ALLOWED_VALUES_BY_SETTING[name])
-        ):
-            raise ConfigError(
-                f"{where}: invalid value for `{name}`: {value!r}.",
-                f"Use {' or '.join(map(toml_string, _ALLOWED_VALUES_BY_SETTING[name]))}.",
-            )
-    return {**defaults, **table}
+def _read_keys(table: Mapping[str, Any], where: str, keys: Mapping[str, Key]) -> dict[str, Any]:
+    return with_defaults(validate_table(table, where, keys), keys)

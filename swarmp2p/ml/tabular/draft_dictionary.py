@@ -23,10 +23,11 @@ from swarmp2p.ml.tabular.data_dictionary import (
     parse_data_dictionary_text,
     read_site_settings,
 )
-from swarmp2p.ml.tabular.draft_fields import MIN_PERSONS_PER_CATEGORY, format_column_toml, remove_missing_codes
+from swarmp2p.ml.tabular.draft_fields import MIN_PERSONS_PER_CATEGORY, format_column_toml, format_restoring_hint
 from swarmp2p.ml.tabular.draft_fields import MIN_PERSONS_PER_CLASS as MIN_PERSONS_PER_CLASS  # It was released here.
 from swarmp2p.ml.tabular.identifier_detection import FactorizedColumnCodes
 from swarmp2p.ml.tabular.reader import find_site_settings, read_table, silence_table_read_warnings
+from swarmp2p.ml.tabular.suspicions import suspect_undeclared_codes
 
 _DRAFT_FILE_HEADER_COMMENT = """\
 # This data dictionary describes the table columns that all sites use. It was generated from your table, so review it:
@@ -71,10 +72,12 @@ def draft_data_dictionary_from_table(
         person_keys = _exclude_identifiers(profiles, label)
         for profile in profiles:
             if not profile.exclusion_reason:
-                remove_missing_codes(profile)
+                if profile.numbers is not None and identifier_detection.is_concept_column(profile.name):
+                    profile.mark_missing([0.0])  # This is OMOP's "No matching concept".
                 if normalize_text(profile.name) != normalize_text(label or ""):
                     profile.exclusion_reason = _find_reason_to_omit(profile, profiles)
         target = _choose_label_column(profiles, label, path)
+        code_notes = [*_describe_suspicious_codes(profiles, settings)]
         lines = [
             line for profile in profiles if (line := format_column_toml(profile, person_keys, profile is target, path))
         ]
@@ -97,7 +100,14 @@ def draft_data_dictionary_from_table(
         text += "fields = [\n" + "".join(f"  {{ {line} }},\n" for line in lines) + "]\n"
         dictionary = parse_data_dictionary_text(text)
         read_table(path, dictionary, read_site_settings(settings, dictionary) if settings else SiteSettings())
-    return DataDictionaryDraft(text, target.name, (*notes, *_format_drafting_notes(profiles)))
+    return DataDictionaryDraft(text, target.name, (*notes, *_format_drafting_notes(profiles), *code_notes))
+
+
+def _describe_suspicious_codes(profiles: Sequence[ColumnProfile], settings: Path | None) -> Iterator[str]:
+    """Yield notes only, because one site's codes do not belong in the shared dictionary."""
+    for profile in profiles:
+        if not profile.exclusion_reason and (suspicion := suspect_undeclared_codes(profile.column, profile.values)):
+            yield f"Check the column {suspicion.describe(settings)}"
 
 
 def _draft_patient_id(profiles: list[ColumnProfile], notes: list[str]) -> str:
@@ -151,13 +161,16 @@ def _exclude_identifiers(profiles: Sequence[ColumnProfile], label: str | None) -
     """
     named: list[FactorizedColumnCodes] = []
     inferred: list[FactorizedColumnCodes] = []
-    others = [column.codes for column in profiles[:50]]
+    patients = [each.codes for each in profiles if identifier_detection.is_certain_patient_id_column(each.name)]
     last = normalize_text(label or profiles[-1].name)
     for profile in profiles:
         name, is_label = profile.name, normalize_text(profile.name) == last
         is_flag = len(profile.words) <= 2 and (profile.numbers is None or profile.codes.max() < 2) and is_label
-        has_classes = is_label and (label is not None or len(profile.words) <= 5)  # "Heart Failure" looks like a name.
-        if identifier_detection.is_site_column(name) and not (is_label and label):
+        if is_label and label:
+            profile.is_shared = True
+            if len(profile.words) > 2 and identifier_detection.is_person_id_column(name):
+                named.append(profile.codes)  # Not even a label may list patients' names.
+        elif identifier_detection.is_site_column(name):
             profile.exclusion_reason = (
                 "it identifies the hospital or site, which does not help to predict outcomes at other sites"
             )
@@ -171,21 +184,54 @@ def _exclude_identifiers(profiles: Sequence[ColumnProfile], label: str | None) -
                 profile is profiles[0] and identifier_detection.are_equal_values_consecutive(profile.codes)
             ):
                 inferred.append(profile.codes)
-        elif identifier_detection.is_free_text_column(name) and not (is_label and label):
+        elif identifier_detection.is_free_text_column(name):
             profile.exclusion_reason = "its name suggests that it contains free text"
-        elif (kind := identifier_detection.detect_identifier_kind(profile.words[:1000])) and not (
-            has_classes and kind == "names"
-        ):
+        elif kind := _detect_identifying_words(profile, profiles, patients, is_label):
             profile.exclusion_reason = f"it seems to contain {kind}, which must not be shared with other sites"
-            inferred += [profile.codes] * (kind != "dates")
-        elif not is_label and identifier_detection.behaves_like_repeated_person_id(profile.codes, others):
-            profile.exclusion_reason = "its values repeat across rows in the way that patient names or IDs would"
-            inferred.append(profile.codes)
+            if kind != "dates":
+                profile.exclusion_reason += f". {format_restoring_hint(profile)}"
+                inferred.append(profile.codes)
     keys = [codes for codes in named if codes.max() > 0]
     if any(codes.max() + 1 <= len(codes) / 2 for codes in keys):
         return keys
     repeating = [codes for codes in inferred if MIN_PERSONS_PER_CATEGORY <= codes.max() + 1 <= len(codes) / 2]
     return keys + sorted(repeating, key=np.max)[-1:]
+
+
+def _detect_identifying_words(
+    profile: ColumnProfile, profiles: Sequence[ColumnProfile], patients: Sequence[FactorizedColumnCodes], is_label: bool
+) -> str:
+    """Return the kind of identifiers in a text column, or an empty string. This also sets `profile.is_shared`.
+
+    The number of patients who share a value counts for more than its spelling or the order of the rows.
+    """
+    count = len(profile.words)
+    kind = identifier_detection.detect_identifier_kind(profile.words[:1000])
+    if kind == "dates" or not count:
+        return kind
+    are_levels = identifier_detection.are_levels(profile.words)
+    if kind and not are_levels:  # The note appears only if the column is kept.
+        profile.notes.append(f"is kept, although its values resemble {kind}. If they are, delete its line in data.toml")
+    attributes = (other.codes for other in profiles[:50] if _may_describe_a_person(other))
+    has_attributes = count >= (3 if kind and not are_levels else 5) and identifier_detection.determines_another_column(
+        profile.codes, attributes
+    )
+    if patients:
+        profile.is_shared = (
+            identifier_detection.count_persons_by_value(profile.codes, patients).max() >= MIN_PERSONS_PER_CLASS
+        )
+    if profile.is_shared or (is_label and (not kind or (kind == "names" and count <= 5))):
+        return ""
+    is_sorted = count >= (3 if kind else 5) and identifier_detection.are_equal_values_consecutive(profile.codes)
+    if has_attributes or (is_sorted and not are_levels):
+        return kind or "names or IDs that repeat across rows"
+    # A table hardly ever has so few patients, in no order and without any constant attribute.
+    return "" if are_levels or (kind == "names" and count < MIN_PERSONS_PER_CATEGORY) else kind
+
+
+def _may_describe_a_person(profile: ColumnProfile) -> bool:
+    """Return False for a column of small integers, which may just number another column's categories."""
+    return profile.numbers is None or not np.isin(profile.values, range(12)).all()
 
 
 def _find_reason_to_omit(profile: ColumnProfile, profiles: Sequence[ColumnProfile]) -> str:
@@ -195,9 +241,10 @@ def _find_reason_to_omit(profile: ColumnProfile, profiles: Sequence[ColumnProfil
     if profile.numbers is None or identifier_detection.is_concept_column(profile.name):
         return ""
     remedy = f"If they are measurements, add {{ name = {toml_string(profile.name)} }} to `fields`"
-    if suspicious_numbers.are_dates(profile.name, profile.values):
+    values = profile.values[~np.isin(profile.values, suspicious_numbers.find_missing_codes(profile.values))]
+    if suspicious_numbers.are_dates(profile.name, values):
         return f"its numbers seem to be dates. {remedy}"
-    if suspicious_numbers.are_record_numbers(profile.values):
+    if suspicious_numbers.are_record_numbers(values):
         return f"its numbers never repeat, so they seem to be record numbers. {remedy}"
     return ""
 

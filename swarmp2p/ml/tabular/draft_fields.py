@@ -1,5 +1,6 @@
 """Drafts the definition of one column for a data dictionary, and notes each choice that the member should check."""
 
+import re
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
@@ -22,7 +23,7 @@ from swarmp2p.ml.tabular.data_dictionary import (
 )
 from swarmp2p.ml.tabular.encodings import decode_cell_text, require_western_encoding
 from swarmp2p.ml.tabular.identifier_detection import MAX_CATEGORIES_PER_COLUMN, FactorizedColumnCodes
-from swarmp2p.ml.tabular.number_parsing import UnreadableCell, cell_text, is_number, parse_number
+from swarmp2p.ml.tabular.number_parsing import UnreadableCell, cell_text, is_number, parse_limit, parse_number
 from swarmp2p.ml.tabular.value_conversion import (
     FALSE_WORDS,
     TRUE_WORDS,
@@ -36,6 +37,8 @@ table.
 
 The lower threshold applies to a label that needs its rare classes.
 """
+_FORM_OPTION_PATTERN = re.compile(r"yes|no|\d(_(?!.*(@|\d{4})).{1,40})?")
+"""Answers that a form offers anyway, such as "2" or "2_fair". The draft lists them however few people have them."""
 
 
 class _UnusableColumn(Exception):
@@ -57,7 +60,7 @@ def format_column_toml(
         settings = describe(profile, person_keys, is_label)
     except _UnusableColumn as reason:
         if is_label:
-            hint = "Correct that column, or move the column that the model should predict to the end of the table."
+            hint = "Correct that column, or choose the column that the model should predict with --label."
             raise ConfigError(
                 f"{path}: the column {profile.name!r} cannot be used as the prediction target, because {reason}.",
                 hint,
@@ -75,37 +78,21 @@ def _draft_missing_values(profile: ColumnProfile) -> list[str]:
         profile.notes.append(f"contains {_format_word_list(words)}, which is treated as a missing value")
     if metadata.missing_values:
         profile.notes.append("has missing values that the file declares, which are listed in its `missingValues`")
-    coded = [code for code, label in metadata.value_labels.items() if label in words]
+    coded = [
+        code
+        for code, label in metadata.value_labels.items()
+        if label in words and code not in profile.column.label_values
+    ]
     missing = sorted({*words, *coded, *profile.missing_codes, *metadata.missing_values})
     return [f"missingValues = {_toml_array(missing)}"] if missing else []
-
-
-def remove_missing_codes(profile: ColumnProfile) -> None:
-    """Treat the numbers of a column that evidently stand for a missing value as missing."""
-    if profile.numbers is None:
-        return
-    if identifier_detection.is_concept_column(profile.name):
-        profile.mark_missing([0.0])  # This is OMOP's "No matching concept".
-        return
-    labeled = {
-        number.value
-        for code, label in profile.column.metadata.value_labels.items()
-        if normalize_text(label) in NUMERIC_MISSING_VALUE_WORDS and (number := parse_number(code))
-    }
-    isolated = {*suspicious_numbers.find_missing_codes(profile.numbers)} - {*profile.column.limits.values()}
-    if codes := sorted(labeled | isolated):
-        profile.mark_missing(codes)
-        profile.notes.append(
-            f"contains {', '.join(profile.missing_codes)}, which looks like a code for a missing value and is treated "
-            f"as one at all sites: missingValues = {_toml_array(profile.missing_codes)}. If it is a real value, replace "
-            f"that setting in data.toml with `constraints` that allow the value"
-        )
 
 
 def _draft_numeric_column_toml_lines(
     profile: ColumnProfile, person_keys: Sequence[FactorizedColumnCodes], is_label: bool
 ) -> list[str]:
     values, column = profile.values, profile.column
+    labels = column.metadata.value_labels
+    profile.missing_values += [labels[code] for code, value in column.label_values.items() if np.isnan(value)]
     non_numeric = Counter[str]()
     for cell, (_, count) in column.unknown.items():
         if normalize_text(text := decode_cell_text(cell_text(cell))) in NUMERIC_MISSING_VALUE_WORDS:
@@ -151,9 +138,7 @@ def _draft_coded_column(
             "seems to hold codes, which are treated as categories. If they are measurements, replace its line in "
             f"data.toml with {{ name = {toml_string(profile.name)} }}"
         )
-    categories, other = _choose_categories(profile, person_keys, is_label, profile.words)
-    # Another site may have a rare code that this one lacks.
-    return _format_categories(profile, categories, other or ("" if is_label else UNLISTED_VALUES_AS_MISSING))
+    return _format_categories(profile, *_choose_categories(profile, person_keys, is_label, profile.words))
 
 
 def _note_doubtful_numbers(profile: ColumnProfile) -> None:
@@ -168,20 +153,14 @@ def _note_doubtful_numbers(profile: ColumnProfile) -> None:
             'has few different integers, which are read as a measurement. If they are codes, replace unit = "" in '
             f'data.toml with type = "string", categories = {_toml_array([*map(cell_text, distinct.tolist())])}'
         )
-    spikes = {*suspicious_numbers.find_spikes(values)} - {*profile.column.limits.values()}
-    if codes := [*map(cell_text, sorted(spikes))]:
-        profile.notes.append(
-            f"has the value {', '.join(codes)} unusually often, which is read as a measurement. If it marks a missing "
-            f"value, set missingValues = {_toml_array(codes)} for the column in data.toml"
-        )
     if labels := [
         f"{code} = {label}"
         for code, label in profile.column.metadata.value_labels.items()
-        if code not in profile.missing_codes
+        if code not in profile.column.label_values
     ]:
         profile.notes.append(
             f"is read as a measurement, because only some values have labels: {_format_word_list(labels)}. Add any "
-            f"that marks a missing value to its `missingValues` in data.toml"
+            f"that marks a missing value to its `missing_values` in own.toml"
         )
 
 
@@ -211,7 +190,8 @@ def _draft_text_column_toml_lines(
     if unreadable := next((cell for cell in profile.column.words if _is_unreadable_cell(cell, profile.column)), None):
         raise _UnusableColumn(f"{unreadable.text!r} {unreadable.reason}")
     known = spelled.keys() - {"none"}
-    if known and known <= TRUE_WORDS | FALSE_WORDS and known != {"f"} and not is_label:
+    is_female = known == {"f"} and re.search("sex|gender|geschl|geslacht|sesso", profile.name, re.IGNORECASE)
+    if known and known <= TRUE_WORDS | FALSE_WORDS and not is_female and not is_label:
         answers = dict.fromkeys(TRUE_WORDS, "yes") | dict.fromkeys(FALSE_WORDS, "no")
         return ['type = "boolean"', *_draft_codes(profile, answers)]
     if pair := next(
@@ -252,8 +232,11 @@ def _choose_categories(
     `codes` are words that identify nobody, although they are numbers. They keep their order, as value labels do.
     """
     words, spelled = profile.words, {normalize_text(word): word for word in profile.words}
-    labels = profile.column.metadata.value_labels.values()
-    order = {word: position for position, word in enumerate(codes or labels)}
+    labels = [
+        label for code, label in profile.column.metadata.value_labels.items() if code not in profile.column.label_values
+    ]
+    ordered = codes or labels or profile.column.metadata.category_order or _sort_numeric_groups(words)
+    order = {word: position for position, word in enumerate(ordered)}
     if len(words) == 1:
         raise _UnusableColumn("it has the same value in every row, which may be the name of your site")
     persons = identifier_detection.count_persons_by_value(profile.indices, person_keys)
@@ -269,7 +252,11 @@ def _choose_categories(
         )
     is_listed = persons >= needed
     for index in np.flatnonzero(is_listed):
-        is_listed[index] = bool(codes) or not identifier_detection.looks_like_identifying_text(words[index])
+        is_listed[index] = bool(codes) or not identifier_detection.looks_like_identifying_text(
+            words[index], is_shared=profile.is_shared
+        )
+    if is_listed.any():
+        is_listed |= [bool(_FORM_OPTION_PATTERN.fullmatch(normalize_text(word))) for word in words]
     common = sorted(word for word, listed in zip(words, is_listed, strict=True) if listed)
     common.sort(key=lambda word: order.get(word, len(order)))
     rare = {
@@ -281,11 +268,13 @@ def _choose_categories(
         rare and not are_unknown_categories_rare(rare.values(), int(rows[is_listed].sum()) + sum(rare.values()))
     ):
         raise _UnusableColumn(
-            f"too many of its values occur in fewer than {needed} patients each, so it may contain names or notes"
+            f"too many of its values occur in fewer than {needed} patients each, so it may contain names or notes. "
+            f"{format_restoring_hint(profile)}"
         )
     if len(common) > MAX_CATEGORIES_PER_COLUMN and not is_label:
         raise _UnusableColumn(
-            f"it has more than {MAX_CATEGORIES_PER_COLUMN} different text values, which may identify patients"
+            f"it has more than {MAX_CATEGORIES_PER_COLUMN} different text values, which may identify patients. "
+            f"{format_restoring_hint(profile)}"
         )
     require_western_encoding(
         (text for text in profile.column.words if isinstance(text, str)), f"The column {profile.name}"
@@ -300,8 +289,8 @@ def _choose_categories(
             label for label in labels if normalize_text(label) not in spelled and label not in profile.missing_values
         )
         rare |= dict.fromkeys(unused, 0)
-    if not rare:
-        return common, ""
+    if not rare:  # Another site may have a rare value that this one lacks.
+        return common, "" if is_label else spelled.get("other", UNLISTED_VALUES_AS_MISSING)
     other = next((word for word in common if normalize_text(word) == "other"), "other")
     profile.notes.append(
         f"has rare values that occur in fewer than {needed} patients: {_format_word_list(rare)}. To protect "
@@ -309,6 +298,23 @@ def _choose_categories(
         f"value, you can add it to the column's `categories`"
     )
     return [*dict.fromkeys([*common, other])], other
+
+
+def format_restoring_hint(profile: ColumnProfile) -> str:
+    """Return the advice on how to use a text column that the draft leaves out."""
+    words = _toml_array(sorted(profile.words)) if len(profile.words) <= MAX_CATEGORIES_PER_COLUMN else "[…]"
+    line = f'{{ name = {toml_string(profile.name)}, type = "string", categories = {words} }}'
+    return f"If these are categories that all sites may see, add {line} to `fields`"
+
+
+def _sort_numeric_groups(words: Sequence[str]) -> list[str]:
+    """Return groups such as "<7", "7" and ">7" in order, or nothing if any word is of another kind."""
+    keys = {
+        word: (number.value, (word[0] in ">≥") - (word[0] in "<≤"))
+        for word in words
+        if (number := parse_number(word) or parse_limit(word))
+    }
+    return sorted(words, key=keys.__getitem__) if len(keys) == len(words) else []
 
 
 def _is_unreadable_cell(cell: object, column: ColumnReadState) -> bool:

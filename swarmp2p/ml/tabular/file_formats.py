@@ -19,11 +19,12 @@ import pandas as pd
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.ml.tabular import header_detection
 from swarmp2p.ml.tabular.csv_tokenizer import CsvBlockRowIndex, IndexArray
-from swarmp2p.ml.tabular.data_dictionary import CSV_SEPARATORS, SiteSettings, normalize_text
+from swarmp2p.ml.tabular.data_dictionary import SiteSettings, normalize_text
 from swarmp2p.ml.tabular.encodings import utf8_chunks
 from swarmp2p.ml.tabular.header_detection import FOOTER_SEARCH_ROWS, HEADER_SEARCH_ROWS, Row
 from swarmp2p.ml.tabular.number_parsing import parse_number
 from swarmp2p.ml.tabular.reader_interface import ColumnMetadata, ReadRequest, RowBatch, require_memory
+from swarmp2p.ml.tabular.site_schema import CSV_SEPARATORS
 
 log = logging.getLogger(__name__)
 

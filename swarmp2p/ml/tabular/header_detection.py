@@ -163,7 +163,7 @@ def find_summary_rows(tail: Mapping[int, Row], is_value: Callable[[str], bool]) 
 
 
 def summary_rows_to_skip(numbers: Sequence[int], policy: str, path: Path) -> Sequence[int]:
-    """Return the rows of totals or averages to leave out of a table, according to the site's `summaryRows` setting,
+    """Return the rows of totals or averages to leave out of a table, according to the site's `summary_rows` setting,
     which is passed as `policy`.
 
     Raises:
@@ -172,8 +172,8 @@ def summary_rows_to_skip(numbers: Sequence[int], policy: str, path: Path) -> Seq
     if numbers and not policy:
         raise ConfigError(
             f"{path}, row {numbers[0]} seems to be a total or an average of other rows.",
-            'Delete the row, or set summaryRows = "skip" in the file own.toml next to the table. If the row is '
-            'a real record, set summaryRows = "read".',
+            'Delete the row, or set summary_rows = "skip" in the file own.toml next to the table. If the row is '
+            'a real record, set summary_rows = "read".',
         )
     return numbers if policy == "skip" else ()
 

@@ -4,6 +4,7 @@ These are heuristics that prefer leaving out a useful column to disclosing a nam
 """
 
 import re
+from collections import Counter
 from collections.abc import Iterable, Sequence
 
 import numpy as np
@@ -20,13 +21,13 @@ _PERSON_SYNONYMS_REGEX = (
 _ID_SYNONYMS_REGEX = r"(id|nr|no|num|number|nummer|code|key|name)"
 _PERSON_ID_COLUMN_PATTERN = re.compile(
     rf"{_PERSON_SYNONYMS_REGEX} "
-    rf"?{_ID_SYNONYMS_REGEX}|patient|subject|participant|person|id|pid|eid|u?subjid|mrn|ssn|nhs ?{_ID_SYNONYMS_REGEX}"
+    rf"?{_ID_SYNONYMS_REGEX}|patient|subject|participant|person|id|pid(num)?|eid|u?subjid|mrn|ssn|nhs ?{_ID_SYNONYMS_REGEX}"
     r"|(first|last|full|family|given|sur|vor|nach)? ?name|nom|nombre|person source value"
 )
 _PATIENT_ID_PATTERNS = (
     "usubjid",
     rf"(?!case|fall|record|.*name){_PERSON_SYNONYMS_REGEX} ?{_ID_SYNONYMS_REGEX}",
-    f"subjid|mrn|pid|eid|nhs ?{_ID_SYNONYMS_REGEX}|patient|subject|participant|person( source value)?",
+    f"subjid|mrn|pid(num)?|eid|nhs ?{_ID_SYNONYMS_REGEX}|patient|subject|participant|person( source value)?",
     rf"(?!.*name){_PERSON_SYNONYMS_REGEX} ?{_ID_SYNONYMS_REGEX}|id",
 )
 """The names of patient numbers, from the most to the least certain. A case or a record may also be one visit."""
@@ -35,19 +36,22 @@ _IDENTIFIER_COLUMN_NAME_PATTERN = re.compile(
     r"|index( level \d+)?|row ?(names?|number)?|(month|day) of birth"
     r"|(visit|provider|care site|location) source value"
     r"|(.* )?(e ?mail|phone|telephone|address|street|zip|zip ?code|post(al)? ?code|plz)( number| no)?"
-    r"|(.* )?(doctor|physician|surgeon|nurse|arzt)( name)?"
+    r"|(.* )?(doctor|physician|surgeon|nurse|attending|consultant|clinician|arzt)( name)?"
 )
 _SERIAL_NUMBER_COLUMN_PATTERN = re.compile(r"(.* )?(nr|no|number|nummer)")
 _BIRTH_DATE_PATTERN = re.compile(r"dob|born|birth ?(date|datetime|day)|date of birth|geburts(datum|tag)")
 _STUDY_SITE_COLUMN_PATTERN = re.compile(
-    r"((study|source|recruiting|treating) )?(hospital|site|cent(er|re|ro)|clinic|institution|facility|klinik|klinikum"
+    r"((study|source|recruiting|treating) )?(hospital|site|cent(er|re|ro)|clinic|inst(itution)?|facility|klinik|klinikum"
     r"|krankenhaus|zentrum|standort|hôpital|dataset|data access group)( ?(id|name|code|no|nr|number))?"
     r"|redcap data access group"
 )
 _DATE_PATTERN = re.compile(
     r"\d{1,4}([-./])\d{1,2}\1\d{2,4}|\d{1,2}[-. ]*[^\W\d]{3,}[-., ]*\d{2,4}$|[^\W\d]{3,} \d{1,2}, \d{4}"
 )
-_ID_NUMBER_OR_EMAIL_PATTERN = re.compile(r"\d{4}|[^\W\d][-_ ]?\d{3}|@")
+_CASE_NUMBER_PATTERN = re.compile(r"\d{4}|[^\W\d][-_ ]?\d{3}")
+_QUANTITY_PATTERN = re.compile(r"^\d+ ?[-–] ?\d+$|[<>≤≥]=? ?\d+|\d+ ?(\+|%|([mµuk]?g|mcg|m[lLm]|mmHg|I[UE]|Gy|days)\b)")
+_PERSON_WORD_PATTERN = re.compile(rf"{_PERSON_SYNONYMS_REGEX}|id|p|s|dr|prof|mr|ms|herr|frau")
+_MAX_LEVELS = 11
 _FULL_NAME_PATTERN = re.compile(r"[^\W\d]+[-'.]?[^\W\d]*(,? [^\W\d][-'.\w]*){1,3}")
 
 
@@ -123,11 +127,10 @@ def is_date(text: str) -> bool:
     return bool(_DATE_PATTERN.match(text))
 
 
-def looks_like_identifying_text(text: str) -> bool:
-    """Return whether `text` looks like a date, a case number or an email address. A range such as 1000-2000 does not."""
-    return is_date(text) or bool(
-        _ID_NUMBER_OR_EMAIL_PATTERN.search(text) and not re.fullmatch(r"[<>≤≥]=? ?\d+|\d+ ?[-–] ?\d+|\d+\+", text)
-    )
+def looks_like_identifying_text(text: str, *, is_shared: bool = False) -> bool:
+    """Return whether `text` looks like a date, an email address or, unless many patients share it, a case number."""
+    rest = _QUANTITY_PATTERN.sub("", text)
+    return is_date(text) or "@" in text or (not is_shared and bool(_CASE_NUMBER_PATTERN.search(rest)))
 
 
 def _is_full_name(text: str) -> bool:
@@ -144,17 +147,23 @@ def detect_identifier_kind(words: Sequence[str]) -> str:
     return "names" if len(words) > 2 and sum(map(_is_full_name, words)) >= 0.8 * len(words) else ""
 
 
-def behaves_like_repeated_person_id(codes: FactorizedColumnCodes, others: Iterable[FactorizedColumnCodes]) -> bool:
-    """Return whether a column's values behave like person IDs in a table with several rows per person.
-
-    They do if each value has one run of consecutive rows, or if it determines another column with many values, as a
-    patient determines the age.
-    """
-    count = int(codes.max(initial=-1)) + 1
-    if count < 5:
+def are_levels(words: Sequence[str]) -> bool:
+    """Return whether a few values have a word in common, as "Stage I" to "Stage IV" or "mRS 0" to "mRS 6" do."""
+    if len(words) > _MAX_LEVELS or any(map(looks_like_identifying_text, words)):
         return False
-    if are_equal_values_consecutive(codes):
-        return True
+    counts = Counter(part for word in words for part in {*re.findall(r"[^\W\d_]+", word.lower())})
+    common = [part for part, count in counts.items() if count > max(1, len(words) / 2)]
+    return bool(common) and not any(map(_PERSON_WORD_PATTERN.fullmatch, common))
+
+
+def is_certain_patient_id_column(name: str) -> bool:
+    """Return whether a column's name means a patient's number, and cannot mean that of a row or a visit."""
+    return any(re.fullmatch(pattern, split_column_name(name)) for pattern in _PATIENT_ID_PATTERNS[:-1])
+
+
+def determines_another_column(codes: FactorizedColumnCodes, others: Iterable[FactorizedColumnCodes]) -> bool:
+    """Return whether a column's values determine another column with many values, as a patient determines the age."""
+    count = int(codes.max(initial=-1)) + 1
     for other in others:
         both = (codes >= 0) & (other >= 0)
         if other is not codes and count / 2 <= other.max() + 1 and both.sum() > 2 * count:

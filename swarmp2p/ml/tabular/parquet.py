@@ -11,7 +11,7 @@ from pyarrow import parquet
 
 from swarmp2p.ml.tabular.header_detection import Row
 from swarmp2p.ml.tabular.number_parsing import UnreadableCell
-from swarmp2p.ml.tabular.reader_interface import require_memory
+from swarmp2p.ml.tabular.reader_interface import ColumnMetadata, require_memory
 from swarmp2p.ml.tabular.typed_files import Columns, TypedFile, widen_float32
 
 _CELLS_PER_BATCH = 1 << 20
@@ -41,9 +41,16 @@ class ParquetFile(TypedFile):
         with self._open() as file:
             for batch in file.iter_batches(size, columns=[*names.values()], use_threads=False):
                 count += len(batch)
+                if sample_rows:
+                    self.metadata = {position: _describe(batch[name]) for position, name in names.items()}
                 yield {position: _convert(batch[name], position in texts) for position, name in names.items()}
         if count != self._footer.num_rows:
             raise ValueError(f"it has {count:,} rows instead of {self._footer.num_rows:,}")
+
+
+def _describe(column: Any) -> ColumnMetadata:
+    is_ordered = pa.types.is_dictionary(column.type) and column.type.ordered
+    return ColumnMetadata(category_order=tuple(map(str, column.dictionary.to_pylist())) if is_ordered else ())
 
 
 def _convert(column: Any, as_text: bool) -> NDArray[Any]:

@@ -1,11 +1,13 @@
 """Reads a member's table as the data dictionary defines it.
 
-Nothing is guessed silently: a cell that may mean two things causes an error or a warning that names the fix.
+A cell's meaning follows from the file's notation and labels, the dictionary and the site's settings. The other rows'
+values can cause a warning or an error that names the fix, but never change that meaning.
 """
 
 import logging
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
@@ -19,6 +21,7 @@ from swarmp2p.ml.tabular import spreadsheets, typed_files
 from swarmp2p.ml.tabular.columns import CollectedColumnCells, ColumnReadState, read_column_cells
 from swarmp2p.ml.tabular.data_dictionary import (
     DataDictionary,
+    SiteColumnSettings,
     SiteSettings,
     loaded_data_dictionary_paths,
     normalize_text,
@@ -28,12 +31,23 @@ from swarmp2p.ml.tabular.data_dictionary import (
 from swarmp2p.ml.tabular.encodings import decode_cell_text
 from swarmp2p.ml.tabular.file_formats import CsvFile
 from swarmp2p.ml.tabular.reader_interface import TableSource
-from swarmp2p.ml.tabular.value_conversion import FALSE_WORDS, TRUE_WORDS, ColumnConverter
+from swarmp2p.ml.tabular.site_schema import SITE_SETTINGS_FILENAME
+from swarmp2p.ml.tabular.suspicions import Suspicion
+from swarmp2p.ml.tabular.toml_keys import suggest_key
+from swarmp2p.ml.tabular.value_conversion import FALSE_WORDS, TRUE_WORDS, ColumnConverter, UnexpectedCells
 
 log = logging.getLogger(__name__)
 
-SITE_SETTINGS_FILENAME = "own.toml"
 MAX_REPORTED_COLUMN_ERRORS = 50
+
+
+@dataclass(frozen=True, slots=True)
+class TableReading:
+    """All rows of a table, indexed by the file's row numbers, and what was noticed in them."""
+
+    frame: pd.DataFrame
+    unexpected: list[UnexpectedCells]
+    suspicions: list[Suspicion]
 
 
 def table(
@@ -48,6 +62,7 @@ def table(
     data_dictionary, text = read_data_dictionary(Path(dictionary)), Path(dictionary).read_bytes()
     settings_path = Path(own) if own else find_site_settings(path)
     site = read_site_settings(settings_path, data_dictionary) if settings_path else SiteSettings()
+    check_unused_settings(path, data_dictionary, site, is_whole_dataset=labeled)
     if not labeled:
         return read_table(
             path,
@@ -62,14 +77,53 @@ def table(
     return frame
 
 
+def check_unused_settings(
+    path: Path, dictionary: DataDictionary, site: SiteSettings, *, is_whole_dataset: bool = True
+) -> None:
+    """Distinguish typing errors in `own.toml` from settings for columns that only other studies use.
+
+    Unless the table `is_whole_dataset`, it may lack such columns.
+
+    Raises:
+        ConfigError: A name resembles a field, and is no column of the dataset.
+    """
+    fields = [definition.name for definition in dictionary.fields]
+    if not (unused := sorted(filter(site.local_name, site.columns.keys() - {*fields, dictionary.patient_id}))):
+        return
+    used = {normalize_text(site.local_name(name)): name for name in fields}
+    header = {*map(normalize_text, read_header(path, [name for name in fields if name != dictionary.label], site))}
+    for name in unused:
+        column = normalize_text(site.local_name(name))
+        if column in used and _has_conversion(site, name) and not _has_conversion(site, used[column]):
+            message = "%s: the settings under %r are ignored, because data.toml calls that column %r. Copy them."
+            log.warning(message, site.path, name, used[column])
+        elif column not in header:
+            problem = f"{site.path} has the unknown key {name!r}, which is no column of data.toml or {path}."
+            suggestion = suggest_key(name, fields)
+            if suggestion and is_whole_dataset:
+                raise ConfigError(problem, suggestion)
+            if suggestion or is_whole_dataset:
+                log.warning("%s %s", problem, suggestion or "Correct or remove it.")
+
+
+def _has_conversion(site: SiteSettings, name: str) -> bool:
+    return name in site.columns and replace(site.columns[name], column=None) != SiteColumnSettings()
+
+
+def read_header(path: Path, fields: Sequence[str], site: SiteSettings) -> list[str]:
+    """Return the names of all columns of a table that has the given fields."""
+    names = {name: column for name in fields if (column := site.local_name(name))}
+    return [*map(decode_cell_text, open_table(path, names, site).header.cells)]
+
+
 def warn_of_missing_booleans(data_dictionary: DataDictionary, site: SiteSettings, settings_path: Path | None) -> None:
     """Warn if a site's code for missing values is also a value of its Boolean columns."""
     if clashing := site.missing_values & (TRUE_WORDS | FALSE_WORDS) and [
         definition.name for definition in data_dictionary.fields if definition.type == "boolean"
     ]:
         message = (
-            "%s: `missingValues` applies to all columns, so valid yes/no values in %s are treated as missing. "
-            "Set it for individual columns instead, with COLUMN.missingValues = […]."
+            "%s: `missing_values` applies to all columns, so valid yes/no values in %s are treated as missing. "
+            "Set it for individual columns instead, with COLUMN.missing_values = […]."
         )
         log.warning(message, settings_path, ", ".join(clashing))
 
@@ -110,6 +164,12 @@ def find_site_settings(path: Path) -> Path | None:
 
 def open_table(path: Path, names: Mapping[str, str] | None, settings: SiteSettings) -> TableSource:
     """Open a table file and find its header. `names` gives each field's column name, or is None for all."""
+    if path.is_dir():
+        raise ConfigError(
+            f"{path} is a directory, and partitioned tables are not supported.", "Combine its parts into one file."
+        )
+    if path.suffix.lower() == ".por":
+        raise ConfigError(f"{path} is an SPSS portable file, which is not supported.", "Save it as .sav.")
     if not path.is_file():
         raise ConfigError(
             f"The table file {path} was not found.",
@@ -153,13 +213,15 @@ def silence_table_read_warnings() -> Iterator[None]:
 
 def read_table(path: Path, dictionary: DataDictionary, settings: SiteSettings) -> pd.DataFrame:
     """Read a table file into a DataFrame, using a data dictionary and site settings that are already loaded."""
-    frame = read_numbered_rows(path, dictionary, settings)
+    reading = read_cells(path, dictionary, settings)
+    raise_column_errors([cells.error for cells in reading.unexpected])
+    frame = _without_unlabeled_rows(reading.frame, dictionary, path)
     frame.index = pd.RangeIndex(len(frame))
     return frame
 
 
-def read_numbered_rows(path: Path, dictionary: DataDictionary, settings: SiteSettings) -> pd.DataFrame:
-    """Read a table like `read_table`, with the file's row numbers as the index."""
+def read_cells(path: Path, dictionary: DataDictionary, settings: SiteSettings) -> TableReading:
+    """Read a table for any purpose, and warn of each suspicion. The caller must handle the unexpected cells."""
     columns = [ColumnReadState.from_settings(definition, settings) for definition in dictionary.fields]
     present = [column for column in columns if column.settings.column != ""]
     source = open_table(
@@ -172,8 +234,24 @@ def read_numbered_rows(path: Path, dictionary: DataDictionary, settings: SiteSet
             f"The table {path} has no data rows.", "Use a table that has at least one row below the column names."
         )
     marks = {mark for column in collected.numeric for mark in column.mark_evidence}
-    frame = _build_dataframe(columns, collected, ColumnConverter(path, collected.rows, marks, source.hides_formats))
+    converter = ColumnConverter(path, collected.rows, marks, source.hides_formats, settings.missing_values)
+    frame = _build_dataframe(columns, collected, converter)
     frame.index = collected.rows
+    settings_file = settings.path or (path.with_name(SITE_SETTINGS_FILENAME) if path.parent.name == "data" else None)
+    for suspicion in converter.suspicions:
+        log.warning("%s, %s", path, suspicion.describe(settings_file))
+    return TableReading(frame, converter.unexpected, converter.suspicions)
+
+
+def raise_column_errors(errors: Sequence[ConfigError | None]) -> None:
+    """Raise one `ConfigError` with a line for each error, if any, so that the user can correct them all at once."""
+    if lines := [str(error) for error in errors if error]:
+        if more := lines[MAX_REPORTED_COLUMN_ERRORS:]:
+            lines[MAX_REPORTED_COLUMN_ERRORS:] = [f"{len(more):,} more columns have errors."]
+        raise ConfigError("\n".join(lines))
+
+
+def _without_unlabeled_rows(frame: pd.DataFrame, dictionary: DataDictionary, path: Path) -> pd.DataFrame:
     if (
         not dictionary.label
         or dictionary.keeps_unlabeled
@@ -182,7 +260,7 @@ def read_numbered_rows(path: Path, dictionary: DataDictionary, settings: SiteSet
         return frame
     problem = (
         f"{path}: the label column {dictionary.label!r} has no value in "
-        f"{unlabeled.sum()} of the rows. The first is row {collected.rows[unlabeled][0]}."
+        f"{unlabeled.sum()} of the rows. The first is row {frame.index[unlabeled][0]}."
     )
     if not dictionary.skips_unlabeled or unlabeled.all():
         raise ConfigError(
@@ -213,14 +291,9 @@ def _build_dataframe(
                 other_columns[definition.name] = converter.convert_texts(column)
                 column.codes.clear()
         except ConfigError as error:
-            errors.append(str(error))
-    if errors:  # One line for each column lets the user correct them all at once.
-        more = (
-            [f"{len(errors) - MAX_REPORTED_COLUMN_ERRORS:,} more columns have errors."]
-            if errors[MAX_REPORTED_COLUMN_ERRORS:]
-            else []
-        )
-        raise ConfigError("\n".join(errors[:MAX_REPORTED_COLUMN_ERRORS] + more))
+            errors.append(error)
+    if errors:
+        raise_column_errors([*(cells.error for cells in converter.unexpected), *errors])
     frame = pd.DataFrame(
         collected.values.T, columns=[column.definition.name for column in collected.numeric], copy=False
     )

@@ -60,13 +60,14 @@ class RowBatch:
 
 @dataclass(frozen=True, slots=True)
 class ColumnMetadata:
-    """The metadata of a column in an SPSS, Stata or SAS file."""
+    """The metadata of a column in a Parquet, SPSS, Stata or SAS file."""
 
     title: str = ""
     value_labels: Mapping[str, str] = field(default_factory=dict)
     """The label of each code that is not a missing value, in the order of the codes."""
     missing_values: tuple[str, ...] = ()
     """The codes for a missing value, and their labels."""
+    category_order: tuple[str, ...] = ()
 
 
 class TableSource(Protocol):

@@ -11,7 +11,7 @@ from numpy.typing import NDArray
 
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.ml.tabular.header_detection import Row
-from swarmp2p.ml.tabular.number_parsing import cell_text
+from swarmp2p.ml.tabular.number_parsing import UnreadableCell, cell_text
 from swarmp2p.ml.tabular.reader_interface import ColumnMetadata, require_memory
 from swarmp2p.ml.tabular.suspicious_numbers import USUAL_MISSING_CODES
 from swarmp2p.ml.tabular.typed_files import SAS, SAS_TRANSPORT, SPSS, STATA, Columns, TypedFile, widen_float32
@@ -87,8 +87,19 @@ class ReadStatFile(TypedFile):
 
     def _read_columns(self, used: Sequence[int], texts: Collection[int], sample_rows: int = 0) -> Iterator[Columns]:
         names = {position: self.header.cells[position] for position in used}
-        columns = self._read(usecols=[*names.values()], row_limit=sample_rows)[0]
-        yield {position: self._convert(name, columns.pop(name)) for position, name in names.items()}
+        columns = self._read_named([*names.values()], sample_rows)
+        yield {position: columns[name] for position, name in names.items()}
+
+    def _read_named(self, names: list[str], sample_rows: int) -> dict[str, NDArray[Any]]:
+        try:
+            columns = self._read(usecols=names, row_limit=sample_rows)[0]
+        except OverflowError:  # pyreadstat does not say which column has a date that Python cannot represent.
+            if half := len(names) // 2:
+                return self._read_named(names[:half], sample_rows) | self._read_named(names[half:], sample_rows)
+            cells = self._read(usecols=names, row_limit=sample_rows, disable_datetime_conversion=True)[0][names[0]]
+            cell = UnreadableCell(names[0], "has a date outside the years 1 to 9999", "Correct that date")
+            return {names[0]: np.full(len(cells), cell, object)}
+        return {name: self._convert(name, columns.pop(name)) for name in names}
 
     def _convert(self, name: str, cells: Sequence[Any]) -> NDArray[Any]:
         if _are_numbers((labels := self._value_labels(name)).values()):

@@ -128,7 +128,7 @@ class Spreadsheet:
 
     def read_batches(self, request: ReadRequest) -> Iterator[RowBatch]:
         """Yield all rows below the header as one batch. Raise `ConfigError` for a row of totals, unless the site's
-        `summaryRows` setting says how to treat such rows.
+        `summary_rows` setting says how to treat such rows.
         """
         first = min(self.sample) + 1 if request.skip_units else self.header.row + 2
         filled = [number for number in range(first, len(self._rows) + 1) if _has_nonempty_cells(self._rows[number - 1])]

@@ -7,6 +7,7 @@ import re
 from collections.abc import Iterable
 
 import numpy as np
+from numpy.typing import NDArray
 
 from swarmp2p.ml.tabular.identifier_detection import split_column_name
 from swarmp2p.ml.tabular.scaling import FloatArray
@@ -17,6 +18,8 @@ _HIGH_CODES = {8.0, 9.0, 99.9, 99.99, 999.9, 999.99, 9999.9} | {
 }
 _LOW_CODES = {-code for code in (*_HIGH_CODES, *map(float, range(1, 8)))}
 USUAL_MISSING_CODES = frozenset(_HIGH_CODES | _LOW_CODES)
+_CUSTOMARY_CODES = np.sort([-1, -9, 9, *_NINES, *np.negative(_NINES)])
+_MAX_SAMPLED_VALUES = 20_000
 _MIN_VALUES, _MAX_CATEGORY_CODES = 20, 10
 _CATEGORY_NAME_PATTERN = re.compile(
     r"(.* )?(race|ethnic(ity)?|sex|gender|geschlecht|marital|religion|region|country|language|insurance|occupation|ward"
@@ -65,17 +68,42 @@ def _is_isolated(code: float, count: int, rest: FloatArray) -> bool:
     )
 
 
-def find_spikes(values: FloatArray) -> list[float]:
-    """Return the values such as 99 or -1 that are much more frequent than their neighbors, but may still be real."""
-    distinct, counts = np.unique(values, return_counts=True)
-    if len(distinct) <= _MAX_CATEGORY_CODES:
+def find_possible_codes(values: FloatArray) -> list[float]:
+    """Return numbers such as 9, 999 or -1 that are too rare or too close to the other `values` for `find_missing_codes`.
+
+    `values` may include NaN. A long column is sampled, because this runs on each read.
+    """
+    values = values[:: 1 + len(values) // _MAX_SAMPLED_VALUES]
+    found = values[_CUSTOMARY_CODES.take(_CUSTOMARY_CODES.searchsorted(values), mode="clip") == values]
+    if not len(found) or (
+        len(found) < 5 and np.fmin.reduce(values) < found.min() and found.max() < np.fmax.reduce(values)
+    ):
         return []
-    return [
-        float(distinct[index])
-        for index in np.flatnonzero(np.isin(np.abs(distinct), _NINES) | np.isin(distinct, (-1, -9)))
-        if counts[index] > 5 * np.sort(counts[max(0, index - 3) : index + 4])[-2]
-        or (counts[index] >= 5 and distinct[index] < 0 <= distinct[1])
-    ]
+    distinct, counts = np.unique(values[np.isfinite(values)], return_counts=True)
+    indices = distinct.searchsorted(np.unique(found)) if len(distinct) > 2 else ()
+    return [float(distinct[index]) for index in indices if _stands_out(distinct, counts, index)]
+
+
+def _stands_out(distinct: FloatArray, counts: NDArray[np.intp], index: int) -> bool:
+    code = distinct[index]
+    if len(distinct) > _MAX_CATEGORY_CODES and (
+        counts[index] > 5 * np.sort(counts[max(0, index - 3) : index + 4])[-2]
+        or (counts[index] >= 5 and code < 0 <= distinct[1])
+    ):
+        return True
+    if index != (0 if code < 0 else len(distinct) - 1):
+        return False
+    rest = np.delete(distinct, index)
+    gap = np.abs(rest - code).min()
+    # A count thins out toward its maximum, whereas the last level of a scale is still common.
+    ends_abruptly = counts[1 if code < 0 else -2] >= max(5, counts.sum() / 20)
+    return bool(gap > 3 * np.ptp(rest) or (ends_abruptly and gap >= 3 * np.median(np.diff(rest))))
+
+
+def is_ordinary(code: float, values: FloatArray) -> bool:
+    """Return whether a number has measurements on both sides. `values` may include NaN."""
+    measured = values[~np.isin(values, find_missing_codes(values))]
+    return bool((measured < code).any() and (measured > code).any())
 
 
 def _are_integers(values: FloatArray) -> bool:

@@ -12,9 +12,9 @@ import pandas as pd
 from numpy.typing import NDArray
 
 from swarmp2p.ml.tabular.scaling import FloatArray, ScaledColumn
-from swarmp2p.ml.tabular.suspicious_numbers import USUAL_MISSING_CODES, find_missing_codes
+from swarmp2p.ml.tabular.suspicious_numbers import find_missing_codes
 
-UNCHECKED, PLAUSIBLE, TOO_LOW, TOO_HIGH, MISSING_CODE = VERDICTS = range(5)
+UNCHECKED, PLAUSIBLE, TOO_LOW, TOO_HIGH = VERDICTS = range(4)
 MIN_TRAINING_VALUES = 20
 _MIN_SHIFTED_ROWS = 5
 _ORDINARY_DEVIATIONS = 3
@@ -34,13 +34,7 @@ def compare_with_training(
     return verdicts
 
 
-def without_missing_codes(rows: pd.DataFrame, verdicts: NDArray[np.int8]) -> pd.DataFrame:
-    """Return `rows` with NaN for each `MISSING_CODE`."""
-    return rows.mask(verdicts == MISSING_CODE)
-
-
 def _compare_column(values: FloatArray, seen: FloatArray, pooled: Sequence[ScaledColumn]) -> NDArray[np.int_] | int:
-    may_be_missing = np.isnan(seen).any()  # Otherwise, the model may be unable to handle a missing value.
     seen = seen[np.isfinite(seen) & ~np.isin(seen, find_missing_codes(seen))]  # A 999 would make everything plausible.
     if len(seen) < MIN_TRAINING_VALUES:
         return UNCHECKED
@@ -56,8 +50,7 @@ def _compare_column(values: FloatArray, seen: FloatArray, pooled: Sequence[Scale
             low, high = _find_ordinary_range(column, is_signed=seen.min() < 0)
             lowest, highest = min(lowest, low), max(highest, high)
     is_far = ((values < lowest) | (values > highest)) & ~np.isin(values, seen)
-    is_code = may_be_missing & np.isin(values, [*USUAL_MISSING_CODES])
-    return np.select([~is_far, is_code, values < lowest], [PLAUSIBLE, MISSING_CODE, TOO_LOW], TOO_HIGH)
+    return np.select([~is_far, values < lowest], [PLAUSIBLE, TOO_LOW], TOO_HIGH)
 
 
 def _find_ordinary_range(column: ScaledColumn, *, is_signed: bool) -> tuple[float, float]:

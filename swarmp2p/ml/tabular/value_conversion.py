@@ -2,6 +2,7 @@
 
 import logging
 from collections.abc import Collection, Mapping
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
@@ -22,7 +23,8 @@ from swarmp2p.ml.tabular.number_parsing import (
     parse_limit,
     parse_number,
 )
-from swarmp2p.ml.tabular.suspicious_numbers import find_missing_codes, has_customary_code
+from swarmp2p.ml.tabular.suspicions import Suspicion, suspect_shared_codes, suspect_undeclared_codes
+from swarmp2p.ml.tabular.value_labels import contradicts_code
 
 log = logging.getLogger(__name__)
 
@@ -40,36 +42,71 @@ def are_unknown_categories_rare(counts: Collection[int], total: int) -> bool:
     return sum(counts) < 10 or (sum(counts) <= total / 4 and max(counts) <= max(9, total / 10))
 
 
+@dataclass(frozen=True, slots=True)
+class UnexpectedCells:
+    """The cells of one column that the data dictionary does not allow.
+
+    Attributes:
+        column: The field's name.
+        mask: Which rows have such a cell.
+        error: Why the table cannot be trained on, or None if it can.
+        replacement: The field's `otherValues`, if the cells are read as that.
+    """
+
+    column: str
+    mask: NDArray[np.bool_]
+    error: ConfigError | None
+    replacement: str = ""
+
+
 class ColumnConverter:
     """A converter from the raw columns of one table file to the types and units of the data dictionary.
+
+    It collects `unexpected` cells and `suspicions`, and leaves their consequences to the caller.
 
     Args:
         path: The file, for messages.
         rows: The row numbers.
         marks: The decimal marks that any of the file's used columns require.
         hides_formats: Whether percentages cannot be distinguished from plain numbers in this file.
+        site_missing_values: The site's missing values for all columns.
     """
 
-    def __init__(self, path: Path, rows: NDArray[np.intp], marks: Collection[str], hides_formats: bool) -> None:
+    def __init__(
+        self,
+        path: Path,
+        rows: NDArray[np.intp],
+        marks: Collection[str],
+        hides_formats: bool,
+        site_missing_values: frozenset[str],
+    ) -> None:
         self._path, self._rows, self._marks, self._hides_formats = path, rows, marks, hides_formats
+        self._site_missing_values = site_missing_values
         self._warned_about_inferred_mark = False
+        self.unexpected: list[UnexpectedCells] = []
+        self.suspicions: list[Suspicion] = []
 
     def _location(self, column: ColumnReadState, row: int) -> str:
         return f"{self._path}, row {row}, {column.definition.name}"
 
     def convert_numbers(self, column: ColumnReadState, values: FloatArray) -> None:
-        """Convert `values` in place to the agreed unit, and raise `ConfigError` for a cell that does not fit the field."""
+        """Convert `values` in place to the agreed unit, and raise `ConfigError` if their notation is ambiguous."""
         definition, settings = column.definition, column.settings
         if column.unknown:
-            values[np.isinf(values)] = np.nan
-            self._check_unlisted_values(column, column.unknown, int(np.isfinite(values).sum()))
+            is_unknown = np.isinf(values)
+            for indices in column.unknown_indices:
+                is_unknown[indices] = True
+            values[is_unknown] = np.nan
+            error = self._check_unlisted_values(column, column.unknown, int(np.isfinite(values).sum()))
+            self.unexpected.append(UnexpectedCells(definition.name, is_unknown, error, definition.other_values))
         self.resolve_marks(column, values)
         if column.percents or self._hides_formats:
             self._resolve_percents(column, values)
         if column.limits:
             self._warn_of_limits(column)
-        if definition.infers_missing_codes:
-            self._remove_undeclared_codes(column, values)
+        self._warn_of_contradicting_labels(column, values)
+        if suspicion := suspect_undeclared_codes(column, values):
+            self.suspicions.append(suspicion)
         is_scaled = settings.factor != 1 or settings.offset != 0
         if (
             not is_scaled
@@ -85,7 +122,8 @@ class ColumnConverter:
         if definition.type == "integer":
             invalid |= np.isfinite(result) & (result != np.round(result))
         if invalid.any():
-            raise self._out_of_range_error(column, values, result, invalid)
+            error = self._out_of_range_error(column, values, result, invalid)
+            self.unexpected.append(UnexpectedCells(definition.name, invalid, error))
         values[:] = result
 
     def _warn_of_limits(self, column: ColumnReadState) -> None:
@@ -98,32 +136,23 @@ class ColumnConverter:
             format_limits_hint(column.definition.name, [*map(decode_cell_text, column.limits)]),
         )
 
-    def _remove_undeclared_codes(self, column: ColumnReadState, values: FloatArray) -> None:
-        """Replace isolated codes such as 999 with NaN, unless `constraints` or the site's `words` decide about them."""
-        definition, name = column.definition, toml_key(column.definition.name)
-        measured = {*column.limits.values(), *map(float, column.settings.words.values())}
-        codes = [
-            code
-            for code in find_missing_codes(values)
-            if np.isinf(definition.minimum if code < 0 else definition.maximum) and code not in measured
-        ]
-        if not codes:
-            return
-        is_code, texts = np.isin(values, codes), [*map(cell_text, codes)]
-        if are_missing := has_customary_code(codes):
-            values[is_code] = np.nan
-        log.warning(
-            "%s, %s: %s is far from all other values, and is read as %s in %d of the rows. If it marks a missing "
-            "value, set %s in %s. If it is a real value, set %s instead.",
-            self._path,
-            definition.name,
-            " or ".join(texts),
-            "missing" if are_missing else "a measurement",
-            is_code.sum(),
-            f"{name}.missingValues = [{', '.join(map(toml_string, texts))}]",
-            "data/own.toml" if self._path.parent.name == "data" else "the file own.toml next to the table",
-            f"{name}.words = {{ {', '.join(f'{toml_string(text)} = {text}' for text in texts)} }}",
-        )
+    def _warn_of_contradicting_labels(self, column: ColumnReadState, values: FloatArray) -> None:
+        for code, label in column.metadata.value_labels.items():
+            is_decided = code in column.label_values or column.mapped_value(code) is not None
+            number = parse_number(code)
+            if number and not is_decided and contradicts_code(label, number.value) and number.value in values:
+                log.warning(
+                    "%s, %s: the code %s has the label %r, but is read as %s, because not all labels are numbers. Give "
+                    "the number for each code with %s.value_map = { %s = … } in own.toml.",
+                    self._path,
+                    column.definition.name,
+                    code,
+                    label,
+                    code,
+                    toml_key(column.definition.name),
+                    toml_string(code),
+                )
+                return
 
     def resolve_marks(self, column: ColumnReadState, values: FloatArray) -> None:
         """Correct the parsed `values` in place for the column's actual decimal mark (point or comma), and for the
@@ -137,7 +166,7 @@ class ColumnConverter:
                 f"{self._location(column, row)}: {text!r} does not match the decimal separator {mark!r}, which {reason}.",
                 f"Correct the cell. Alternatively, {_missing_value_hint(column, text)}.",
             )
-        missing_codes = _missing_value_codes(column, mark)
+        missing_codes = _missing_value_codes(column, column.missing_values, mark)
         for ambiguous_mark, parts in column.ambiguous.items():
             indices = np.concatenate(parts)
             uncoded = indices[~np.isin(values[indices], missing_codes)]
@@ -151,7 +180,11 @@ class ColumnConverter:
             is_missing = np.isin(values, missing_codes)
             for beyond in column.beyond_limits:  # ">999" is a result even where 999 is none.
                 is_missing[beyond] = False
+            confirmed = _missing_value_codes(column, column.settings.missing_values | self._site_missing_values, mark)
+            removed = np.setdiff1d(values[is_missing], confirmed).tolist()
             values[is_missing] = np.nan
+            if suspicion := suspect_shared_codes(column, values, removed):
+                self.suspicions.append(suspicion)
 
     def _infer_decimal_mark(
         self, column: ColumnReadState, values: FloatArray, indices: Any, ambiguous_mark: str, missing_codes: list[float]
@@ -263,9 +296,7 @@ class ColumnConverter:
         )
 
     def convert_texts(self, column: ColumnReadState) -> Any:
-        """Return a column of strings, categories or booleans, and raise `ConfigError` for a cell that does not fit the
-        field.
-        """
+        """Return a column of strings, categories or booleans."""
         definition, codes = column.definition, np.concatenate(column.codes)
         known = _number_allowed_words(column)
         cells = _apply_value_labels(column, known)
@@ -297,7 +328,13 @@ class ColumnConverter:
             unknown_cells = {cells[code]: (int(self._rows[first_indices[code]]), int(counts[code])) for code in unknown}
             listed = np.array([value is not None for value in values])
             listed[unknown] = False
-            self._check_unlisted_values(column, unknown_cells, int(counts[listed].sum()))
+            seen = {value for value, is_listed in zip(values, listed, strict=True) if is_listed}
+            other = known.get(normalize_text(definition.other_values))
+            has_all = other is not None and len(seen - {other}) > 1 and seen | {other} == {*known.values()}
+            error = self._check_unlisted_values(column, unknown_cells, int(counts[listed].sum()), has_all)
+            self.unexpected.append(
+                UnexpectedCells(definition.name, np.isin(codes, unknown), error, definition.other_values)
+            )
         if not known:
             kept = (cell for cell, value in zip(cells, values, strict=True) if value and isinstance(cell, str))
             require_western_encoding(kept, f"{self._path}, {definition.name}")
@@ -308,15 +345,23 @@ class ColumnConverter:
         return pd.Categorical.from_codes(indices[codes], [*definition.categories])
 
     def _check_unlisted_values(
-        self, column: ColumnReadState, cells: Mapping[Any, tuple[int, int]], known_count: int
-    ) -> None:
+        self,
+        column: ColumnReadState,
+        cells: Mapping[Any, tuple[int, int]],
+        known_count: int,
+        has_all_categories: bool = False,
+    ) -> ConfigError | None:
         """Handle cell values that the data dictionary does not list for a column: warn if the dictionary's fallback
-        setting `otherValues` covers them, and raise `ConfigError` if it does not.
+        setting `otherValues` covers them, and return an error if it does not.
+
+        A site that `has_all_categories`, of at least two, spells them as agreed. A minority of further values then only
+        gets the warning, because a draft from a small table omits even common categories.
         """
         definition, counts = column.definition, [count for _, count in cells.values()]
         shown = [decode_cell_text(cell_text(cell)) for cell in cells]
         limits_hint = format_limits_hint(definition.name, shown) if definition.is_numeric else ""
-        if definition.other_values and are_unknown_categories_rare(counts, known_count + sum(counts)):
+        are_others = has_all_categories and sum(counts) < known_count
+        if definition.other_values and (are_others or are_unknown_categories_rare(counts, known_count + sum(counts))):
             words = ", ".join(map(repr, shown[:6])) + (", …" if shown[6:] else "")
             message = (
                 "%s, %s: %d cells contain unexpected values and are treated as %r, as configured by "
@@ -324,7 +369,7 @@ class ColumnConverter:
             )
             hint = f" {limits_hint}" if limits_hint else ""
             log.warning(message, self._path, definition.name, sum(counts), definition.other_values, words, hint)
-            return
+            return None
         (first, (row, _)), missing_hint = next(iter(cells.items())), _missing_value_hint(column, shown[0])
         problem, hint = "is not a number", f"Correct the cell. Alternatively, {missing_hint}."
         if isinstance(first, UnreadableCell):
@@ -335,7 +380,7 @@ class ColumnConverter:
             problem = "is not an allowed value for this column"
             hint = (
                 f"Allowed values: {', '.join(definition.allowed_values)}.{new} To translate your values into "
-                f"allowed ones, set {toml_key(definition.name)}.words = {{ {words} }} in own.toml. "
+                f"allowed ones, set {toml_key(definition.name)}.value_map = {{ {words} }} in own.toml. "
                 f"Alternatively, {missing_hint}."
             )
         elif parse_limit(shown[0]):
@@ -346,7 +391,7 @@ class ColumnConverter:
             f" The `otherValues` setting in data.toml covers only rare values, but {sum(counts):,} of "
             f"{known_count + sum(counts):,} cells are affected. They may be a different spelling of an allowed value."
         ) * bool(definition.other_values)
-        raise ConfigError(f"{self._location(column, row)}: {shown[0]!r} {problem}{others}.{encoding}{too_many}", hint)
+        return ConfigError(f"{self._location(column, row)}: {shown[0]!r} {problem}{others}.{encoding}{too_many}", hint)
 
 
 def _number_allowed_words(column: ColumnReadState) -> dict[str, float]:
@@ -388,20 +433,27 @@ def format_limits_hint(name: str, texts: Collection[str]) -> str:
         for text in texts
         if (limit := parse_limit(text))
     ]
-    line = f"{toml_key(name)}.words = {{ {', '.join(words[:6])} }}"
+    line = f"{toml_key(name)}.value_map = {{ {', '.join(words[:6])} }}"
     return f"To choose the number for a result beyond a laboratory limit, set {line} in own.toml." if words else ""
 
 
 def _missing_value_hint(column: ColumnReadState, text: str) -> str:
     return (
-        f"if {text!r} marks a missing value, set {toml_key(column.definition.name)}.missingValues = "
+        f"if {text!r} marks a missing value, set {toml_key(column.definition.name)}.missing_values = "
         f"[{toml_string(text)}] in the file own.toml next to the table"
     )
 
 
-def _missing_value_codes(column: ColumnReadState, mark: str) -> list[float]:
-    """Return the numbers that stand for a missing value. Text cells have been compared by their spelling already."""
-    numbers = filter(None, map(parse_number, column.missing_values))
+def _missing_value_codes(column: ColumnReadState, texts: Collection[str], mark: str) -> list[float]:
+    """Return the numbers among the missing values `texts`, except those that the site declares real by mapping them to
+    themselves. Text cells have been compared by their spelling already.
+    """
+    codes = (
+        text
+        for text in texts
+        if text in column.settings.missing_values or not match_known_cell_value(text, [column.mapped_value(text) or ""])
+    )
+    numbers = filter(None, map(parse_number, codes))
     return [
         round(number.value * 1000) if number.ambiguous_mark == "," and mark == "." else number.value
         for number in numbers

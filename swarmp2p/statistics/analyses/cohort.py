@@ -12,7 +12,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from swarmp2p.core.errors import ConfigError, SwarmError
-from swarmp2p.ml.tabular.data_dictionary import SHARE_SITE_STATISTICS_SETTING_KEY, ColumnDefinition
+from swarmp2p.ml.tabular.data_dictionary import ColumnDefinition
 from swarmp2p.statistics.analyses import cohort_quantiles as quantiles
 from swarmp2p.statistics.analyses.analysis import Analysis, AnalysisPlan, SiteData
 from swarmp2p.statistics.analyses.cohort_coding import (
@@ -201,8 +201,7 @@ class CohortAnalysis(Analysis[CohortResult]):
         is_count_possible = (choices == _AGREES).sum() <= totals["agreeing"][0] <= (choices != _DECLINES).sum()
         if not is_count_possible or choices[site.index] != (_AGREES if site.shares_by_site else _DECLINES):
             raise ForgedStateError(
-                f"The totals misstate which sites have set `{SHARE_SITE_STATISTICS_SETTING_KEY}`, so this site sends no "
-                f"more sums.",
+                "The totals misstate which sites have set `share_site_statistics`, so this site sends no more sums.",
                 "If you have just changed that setting, repeat the analysis in a new swarm or study. Otherwise, another "
                 "site has sent false sums. Tell your partners.",
             )

@@ -58,11 +58,11 @@ def describe_sign(sign: Sign, ratio: float) -> str:
         Sign.ORIGIN: "The values lie far from those of the other sites, which suggests another scale. If so, set "
         "`offset` and `factor` for this column in the site's own.toml.",
         Sign.ZEROS: "Many values are 0, far from all other values, so 0 may stand for a missing value. If so, set "
-        "`missingValues` for this column in the site's own.toml.",
+        "`missing_values` for this column in the site's own.toml.",
         Sign.SWAPPED: "Two categories have about the opposite shares of those at the other sites, so their codes may be "
-        "swapped. If so, set `words` for this column in the site's own.toml.",
+        "swapped. If so, set `value_map` for this column in the site's own.toml.",
         Sign.SHIFTED: "The site uses a code that the other sites do not use, and lacks one that they use often, so its "
-        "codes may be shifted. If so, set `words` or `offset` for this column in the site's own.toml.",
+        "codes may be shifted. If so, set `value_map` or `offset` for this column in the site's own.toml.",
     }[sign]
 
 

@@ -31,7 +31,7 @@ _COHORT = """\
 # The analyses that all sites compute together. Delete a [section] to skip that analysis.
 # See docs/guides/results/statistics.md for all keys. The columns are defined in data.toml.
 {version}{outcome}
-# The smallest count that the report shows. Each site can require more with minCount in its own.toml.
+# The smallest count that the report shows. Each site can require more with min_count in its own.toml.
 min_count = 10
 {patients}
 # Counts, missing values, means, quartiles and histograms ("Table 1").

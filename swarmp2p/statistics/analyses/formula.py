@@ -82,7 +82,9 @@ def _parse(plan: AnalysisPlan, text: str) -> Formula:
     if left and (len(left) > 1 or len(left[0]) > 1 or left[0][0].eval_method.value != "lookup"):
         raise ConfigError(
             "Only one column may precede `~`.",
-            "For a Cox model, write only the predictors, and set `time` and `event`.",
+            "For a Cox model, write only the predictors, and set `time` and `event`."
+            if "surv(" in text.lower()
+            else "To model a transformed outcome, add it as a column to each site's table.",
         )
     effects, offsets = list[Effect](), list[Numeric]()
     for parts in sorted(right, key=len):
@@ -121,6 +123,8 @@ def _count_terms(node: Any) -> int:
     if not hasattr(node, "operator"):
         return 1
     symbol, counts = node.operator.symbol, [*map(_count_terms, node.args)]
+    if symbol == "-" and str(node.args[-1]) == "1":  # formulaic also rewrites `+ 0` to this.
+        raise ConfigError("The intercept cannot be removed.", "Delete `+ 0` or `- 1` from the formula.")
     if symbol not in ("~", "+", "*", ":"):
         raise ConfigError(f"The operator {symbol!r} is not supported between terms.", _SYNTAX_HINT)
     return (0 if symbol == ":" else sum(counts)) + (math.prod(counts) if symbol in "*:" else 0)

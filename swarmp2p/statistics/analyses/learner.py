@@ -11,7 +11,6 @@ import pandas as pd
 
 from swarmp2p.common.statistics_program import MIN_SITES_FOR_SECURE_AGGREGATION
 from swarmp2p.core.errors import ConfigError, SwarmError
-from swarmp2p.ml.tabular.data_dictionary import MIN_COUNT_SETTING_KEY
 from swarmp2p.statistics.analyses.analysis import SiteData
 from swarmp2p.statistics.analyses.model_format import FINGERPRINT_BITS, MergedRound, SiteFacts, StatisticsModelFormat
 from swarmp2p.statistics.analyses.plan_file import AnalysisFiles
@@ -62,8 +61,7 @@ class StatisticsLearner:
         if len(site.table) < site.min_count:
             raise ConfigError(
                 f"This site has {len(site.table):,} rows, and does not contribute with fewer than {site.min_count:,}.",
-                f"The minimum is the larger of `{MIN_COUNT_SETTING_KEY}` in the dataset's own.toml and `min_count` in "
-                f"analysis.toml.",
+                "The minimum is the larger of `min_count` in the dataset's own.toml and `min_count` in analysis.toml.",
             )
         for analysis in self._format.analyses.values():
             analysis.check_site(site)

@@ -76,6 +76,8 @@ class AnalysisFiles:
 
 def _parse_settings(text: str) -> AnalysisSettings:
     content = parse_toml(text, ANALYSIS_FILE, _SYNTAX_HINT)
+    if type(content.get("version", 1)) is str:
+        raise ConfigError(f"`version` in {ANALYSIS_FILE} is text.", "Write the number without quotation marks.")
     if content.get("version", 1) not in (1, 2):
         raise ConfigError(
             f"{ANALYSIS_FILE} has the unsupported format version {content['version']!r:.20}.",

@@ -1,9 +1,10 @@
 """A simulation of built-in analyses on one project's table. It needs no sandbox, because the program has no code."""
 
-from swarmp2p.common.project_dir import TRAINING_SCRIPT_DIR, ProjectDir
+from swarmp2p.common.project_dir import PEER_HOME_DIR, TRAINING_SCRIPT_DIR, ProjectDir
 from swarmp2p.common.statistics_program import MIN_SITES_FOR_SECURE_AGGREGATION, statistics_merge_rule
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.sandbox.script_data import find_project_table
+from swarmp2p.sandbox.table_codes import migrate_guessed_codes
 from swarmp2p.simulation import History, simulate
 from swarmp2p.statistics.analyses.analysis import SiteData
 from swarmp2p.statistics.analyses.learner import StatisticsLearner
@@ -28,6 +29,7 @@ def create_simulated_sites(
         ConfigError: If the program, the table or the partition is invalid, or a part has too few rows.
     """
     files, path = AnalysisFiles.read(folder / TRAINING_SCRIPT_DIR), find_project_table(folder)
+    migrate_guessed_codes(folder, folder / PEER_HOME_DIR)
     own = read_table_settings(path, files.dictionary)
     is_named = (partition or "").startswith("by_column")
     members = members or (None if is_named else MIN_SITES_FOR_SECURE_AGGREGATION)

@@ -24,13 +24,13 @@ def read_site_table(path: Path, dictionary: DataDictionary, own: SiteSettings) -
     Raises:
         ConfigError: If the table does not fit the dictionary, or a row has no identifier.
     """
-    reader.warn_of_missing_booleans(dictionary, own, reader.find_site_settings(path))
+    reader.warn_of_missing_booleans(dictionary, own, own.path)
+    reader.check_unused_settings(path, dictionary, own)
     rows = _read_with_column(path, dictionary, own, name := dictionary.patient_id)
-    local_name = own.columns[name].column if name in own.columns else None
-    _warn_of_undeclared_repeats(path, own, name if local_name is None else local_name)
+    _warn_of_undeclared_repeats(path, own, own.local_name(name))
     if not name:
         return rows
-    if local_name == "":
+    if not own.local_name(name):
         return rows.assign(**{name: np.arange(len(rows))})
     if missing := int(rows[name].isna().sum()):
         raise ConfigError(

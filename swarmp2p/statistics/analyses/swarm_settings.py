@@ -7,8 +7,6 @@ from swarmp2p.core.errors import ConfigError
 from swarmp2p.ml.merge.apply_rules import parse_model_adoption_rule
 from swarmp2p.ml.merge.registry import rule_from_draft
 from swarmp2p.ml.tabular.data_dictionary import (
-    ALLOW_TWO_SITES_SETTING_KEY,
-    ALLOW_UNSTRATIFIED_COX_SETTING_KEY,
     SiteSettings,
 )
 from swarmp2p.statistics.analyses.settings import AnalysisSettings
@@ -18,8 +16,8 @@ def require_allowed_by_site(settings: AnalysisSettings, sites: int, own: SiteSet
     """Raise `ConfigError` if a site's `own.toml` rules out these analyses among `sites` sites."""
     if sites == 2 and not own.allows_two_sites:
         raise ConfigError(
-            f"This site refuses analyses of only two sites (`{ALLOW_TWO_SITES_SETTING_KEY} = false` in own.toml), because "
-            f"each would learn the other's exact sums.",
+            "This site refuses analyses of only two sites (`allow_two_sites = false` in own.toml), because "
+            "each would learn the other's exact sums.",
             "The proposer must add a third site.",
         )
     survival = settings.survival
@@ -30,8 +28,8 @@ def require_allowed_by_site(settings: AnalysisSettings, sites: int, own: SiteSet
         and not own.allows_unstratified_cox
     ):
         raise ConfigError(
-            f"This site refuses Cox models that are not stratified (`{ALLOW_UNSTRATIFIED_COX_SETTING_KEY} = false` in "
-            f"own.toml), because their sums reveal individual rows.",
+            "This site refuses Cox models that are not stratified (`allow_unstratified_cox = false` in "
+            "own.toml), because their sums reveal individual rows.",
             "The proposer must remove `stratified = false` from analysis.toml.",
         )
 

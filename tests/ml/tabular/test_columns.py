@@ -17,7 +17,7 @@ def test_the_advised_missing_value_code_affects_only_its_column(tmp_path, caplog
     )
     with pytest.raises(ConfigError) as refused:
         read(tmp_path, content, fields)
-    advice = re.search(r"\S+missingValues = \[.*?\]", str(refused.value))[0]
+    advice = re.search(r"\S+missing_values = \[.*?\]", str(refused.value))[0]
     assert read(tmp_path, content, fields, advice).isna().sum().to_list() == [1, 0, 0]
     assert not caplog.text
     assert read(tmp_path, content, fields, 'missingValues = ["0"]').isna().sum().to_list() == [1, 2, 2]
@@ -71,9 +71,9 @@ def test_the_other_columns_mark_is_borrowed_only_if_the_column_agrees(tmp_path, 
 
 
 def test_a_value_below_the_detection_limit_can_be_given_a_number(tmp_path):
-    with pytest.raises(ConfigError, match=r'a\.words = \{ "<5" = 5 \}'):
+    with pytest.raises(ConfigError, match=r'a\.value_map = \{ "<5" = 5 \}'):
         read(tmp_path, "a,b\n<5,1\n7,2\n", '{ name = "a", acceptLimits = false }')
-    assert values(read(tmp_path, None, AB, 'a.words = { "<5" = 2.5 }').a) == [2.5, 7]
+    assert values(read(tmp_path, None, AB, 'a.value_map = { "<5" = 2.5 }').a) == [2.5, 7]
 
 
 @pytest.mark.parametrize("cell", ["inf", "-Infinity", "1e999", "0x10", "1_000", "2024-01-02", "1.2.3"])
@@ -143,11 +143,38 @@ def test_misnamed_or_unreachable_settings_are_not_ignored(tmp_path):
     ("own", "hint"),
     [
         ('encoding = "hex"', "Set `encoding` to"),
-        ('quoting = "x"', 'Use "standard" or "none"'),
-        ('a.decimal = ";"', r'Use "\." or ","'),
+        ('quoting = "x"', 'must be "standard" or "none"'),
+        ('a.decimal = ";"', r'must be "\." or ","'),
         ('a.words = { x = "1" }', "Map the word to a number"),
     ],
 )
 def test_invalid_settings_are_named(tmp_path, own, hint):
     with pytest.raises(ConfigError, match=rf"own\.toml.* {hint}"):
         read(tmp_path, "a,b\n5,1\n", AB, own)
+
+
+@pytest.mark.parametrize(
+    ("own", "age", "warning"),
+    [
+        ('chol.factor = 38.67\nldl.column = ""', 50, ""),
+        ("AGE.factor = 2", 100, ""),
+        ("weight.factor = 2", 50, "'weight'"),
+        ('years = { column = "age", factor = 2 }', 50, "'years'"),
+    ],
+)
+def test_settings_may_describe_columns_that_the_dictionary_omits(tmp_path, caplog, own, age, warning):
+    assert values(read(tmp_path, "age,chol\n50,5\n", '{ name = "age" }', own).age) == [age]
+    assert [warning in message for message in caplog.messages] == [True] * bool(warning)
+
+
+def test_a_misspelled_column_in_the_settings_is_refused(tmp_path):
+    with pytest.raises(ConfigError, match="Did you mean 'chol'"):
+        read(tmp_path, "age,chol\n50,5\n", '{ name = "chol" }', "chl.factor = 38.67")
+
+
+def test_a_frequent_other_value_is_accepted_only_beside_all_agreed_categories(tmp_path, caplog):
+    fields = '{ name = "cell", type = "string", categories = ["adeno", "small", "other"], otherValues = "other" }'
+    assert values(read(tmp_path, "cell\n" + "adeno\nsmall\nlarge\n" * 12, fields).cell)[2] == "other"
+    assert "'large'" in caplog.text
+    with pytest.raises(ConfigError, match="'klein'"):
+        read(tmp_path, "cell\n" + "adeno\nadeno\nklein\n" * 12, fields)

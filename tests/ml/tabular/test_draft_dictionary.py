@@ -231,3 +231,39 @@ def test_new_prints_the_notes_and_the_sandbox_gets_the_settings_beside_the_table
     assert all(part in result.output for part in ("'name' is left out", "'leprosy'", "own.toml"))
     assert table(folder / "data/mine.csv", folder / "program/data.toml").chol[1] == 60
     assert scan_data_directories(ProjectDir(folder), (), (), ()).targets == {str(path), str(tmp_path / "own.toml")}
+
+
+CATEGORIES = [
+    ["Stage I", "Stage II", "Stage III", "Stage IV"],
+    ["Current Smoker", "Former Smoker", "Never Smoker"],
+    ["Aspirin 100 mg", "Aspirin 300 mg", "Placebo"],
+    [f"mRS {score}" for score in range(7)],
+    ["1_sens_0-8", "2_mod_8-99", "3_resist_100+"],
+]
+
+
+@pytest.mark.parametrize("is_sorted", [True, False])
+@pytest.mark.parametrize("key", ["patient_id", "days"])
+@pytest.mark.parametrize("words", CATEGORIES)
+def test_values_that_many_patients_share_are_categories(tmp_path, words, key, is_sorted):
+    levels = [at * len(words) // 84 if is_sorted else at % len(words) for at in range(84)]
+    rows = [(at, words[level], level, answer(at // 5)) for at, level in enumerate(levels)]
+    assert drafted(tmp_path, f"{key},x,score,sick", rows)[1]["x"]["categories"] == words
+
+
+@pytest.mark.parametrize("name", ["x", "diagnosis_id", "hospital"])
+def test_the_chosen_label_wins(tmp_path, name):
+    drafted(tmp_path, f"{name},age,sick", [(f"C50{at % 6}", at, answer(at)) for at in range(90)])
+    assert '"C505"' in draft_data_dictionary_from_table(tmp_path / "mine.csv", name).text
+
+
+def test_a_partner_may_have_a_rare_value_that_the_founder_lacks(tmp_path, caplog):
+    drafted(tmp_path, "pituitary,sex,ward,sick", [("f", "f", "ab"[at % 2], answer(at)) for at in range(40)])
+    (partner := tmp_path / "partner.csv").write_text("pituitary,sex,ward,sick\nt,m,c,no")
+    assert table(partner, tmp_path / "data.toml").to_csv(index=False, header=False) == "1.0,M,,no\n"
+    assert "'c'" in caplog.text
+
+
+def test_rare_numbered_answers_are_not_merged_with_other_rare_values(tmp_path):
+    rows = [(word, answer(at)) for at, word in enumerate(["0_no"] * 30 + ["1_yes", "ask Meier", "2_77012"])]
+    assert drafted(tmp_path, "aspirin,sick", rows)[1]["aspirin"]["categories"] == ["0_no", "1_yes", "other"]

@@ -12,7 +12,6 @@ from swarmp2p.ml.tabular.training_ranges import (
     TOO_HIGH,
     TOO_LOW,
     compare_with_training,
-    without_missing_codes,
 )
 from tests.ml.tabular.reader import SUFFIXES, save
 
@@ -81,7 +80,7 @@ def predict(path, keep=(), own=None, tables=(TRAINING,)):
     new = read_prediction_table(path, dictionary, own, keep, dictionary.fields)
     assert [*new.rows] == ["age", "creatinine"]
     verdicts = compare_with_training(new.rows, tables)
-    return new.annotate(pd.DataFrame({"prediction": without_missing_codes(new.rows, verdicts).age}), verdicts)
+    return new.annotate(pd.DataFrame({"prediction": new.rows.age}), verdicts)
 
 
 @pytest.mark.parametrize("suffix", SUFFIXES)
@@ -132,8 +131,28 @@ def test_undeclared_code_does_not_widen_the_range_and_a_rare_low_value_does():
 
 
 @pytest.mark.parametrize("ages", [[], [*range(40, 80)]])
-def test_undeclared_code_is_marked_and_predicted_as_missing(tmp_path, ages):
+def test_an_extreme_value_is_marked_and_never_replaced(tmp_path, ages):
     path = save(pd.DataFrame({"age": [999, *ages], "creatinine": 1}), tmp_path / "t.csv")
     output = predict(path, tables=[TRAINING.shift()])
-    np.testing.assert_equal([*output.prediction], [np.nan, *ages])
-    assert [*output.warning] == ["age looks like a code and is read as missing", *[""] * len(ages)]
+    assert [*output.prediction] == [999, *ages]
+    assert [*output.warning] == ["age is far above this site's training data", *[""] * len(ages)]
+
+
+def test_a_row_with_an_unexpected_value_does_not_stop_the_others(tmp_path):
+    fields = (
+        ColumnDefinition("age", maximum=500),
+        ColumnDefinition("ward", "string", categories=("a",)),
+        ColumnDefinition("drug", "string", categories=("x", "other"), other_values="other"),
+    )
+    (path := tmp_path / "t.csv").write_text(
+        "id,age,ward,drug\n1,50,b,x\n2,400,a,x\n3,old,a,x\n4,600,a,x\n5,60,a,y\n6,70,a,x"
+    )
+    new = read_prediction_table(path, DataDictionary(fields), None, (), fields)
+    output = new.annotate(pd.DataFrame({"prediction": new.rows.age}), compare_with_training(new.rows, [TRAINING]))
+    np.testing.assert_equal([*output.prediction], [np.nan, 400, np.nan, np.nan, 60, 70])
+    assert [*output.id] == [*"123456"]
+    assert [text.partition(" ")[0] for text in output.warning] == ["ward", "age", "age", "age", "drug", ""]
+
+    path.write_text("age,ward,drug\n480,a,x\n600,a,x\n720,a,x")
+    with pytest.raises(ConfigError, match=r"age\.factor"):
+        read_prediction_table(path, DataDictionary(fields), None, (), fields)

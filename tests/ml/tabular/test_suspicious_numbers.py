@@ -43,26 +43,67 @@ def test_only_isolated_codes_count_as_missing(real, codes):
     assert find_missing_codes(np.array([*real, *codes, np.nan])) == sorted({*codes})
 
 
-def test_category_codes_and_999_are_not_drafted_as_measurements(tmp_path):
+def test_the_founders_codes_are_decided_in_its_own_settings(tmp_path):
     fields, notes, frame = draft(tmp_path, race=[3, 1, 2, 4], weight=[*WEIGHTS[15:], *[999] * 15], smokes=[0, 1, 9])
     assert fields["race"]["categories"] == ["1", "2", "3", "4"]
-    assert fields["smokes"] == {"type": "boolean", "missingValues": ["9"]}
+    assert '{ name = "race" }' in notes
+    assert (frame.weight.max(), frame.smokes.max()) == (999, 9)
+    (tmp_path / "own.toml").write_text("\n".join(re.findall(r"\S+missing_values = .*?]", notes)))
+    fields, notes, frame = draft_fields(tmp_path / "t.csv")
+    assert (fields["smokes"], fields["weight"]) == ({"type": "boolean"}, {"unit": ""})
     assert frame.weight.mean() == pytest.approx(WEIGHTS[15:].mean())
-    assert all(line in notes for line in ('{ name = "race" }', 'missingValues = ["999"]'))
+    assert "999" not in notes
+
+
+def test_the_founders_outlier_does_not_erase_a_partners_values(tmp_path):
+    draft(tmp_path, nodes=[*[0, 0, 1, 2, 3, 4, 5] * 7, 8])
+    partner = save(pd.DataFrame({"weight": 80, "nodes": range(16), "ill": 1}), tmp_path / "partner.csv")
+    assert values(table(partner, tmp_path / "data.toml").nodes) == [*range(16)]
+
+
+def test_a_site_can_overrule_a_shared_code_that_is_ordinary_there(tmp_path, caplog):
+    field = '{ name = "a", missingValues = ["8"] }'
+    assert values(read(tmp_path, "a\n7\n8\n10", field).a) == [7, None, 10]
+    confirm, keep = re.findall(r"set (a.*?[]}])", caplog.text)
+    caplog.clear()
+    assert values(read(tmp_path, None, field, confirm).a) == [7, None, 10]
+    assert values(read(tmp_path, None, field, keep).a) == [7, 8, 10]
+    assert not caplog.messages
+
+
+@pytest.mark.parametrize(
+    ("cells", "is_suspicious"),
+    [
+        *(([*range(1, 7)] * 20 + [9] * count, True) for count in (1, 4, 5)),
+        ([70, 80, 999], True),
+        ([*range(18, 92)] * 3 + [99] * 30, True),
+        ([0] * 50 + [1] * 20 + [2, 2, 3, 5, 9], False),
+        ([*range(90, 100)] * 9, False),
+    ],
+)
+def test_near_misses_are_read_alike_and_reported(tmp_path, caplog, cells, is_suspicious):
+    assert values(read(tmp_path, "\n".join(map(str, ["a", *cells])), '{ name = "a" }').a) == cells
+    assert ("a.missing_values" in caplog.text) == is_suspicious
+
+
+def test_groups_that_look_like_limits_stay_distinct(tmp_path):
+    fields, _, _ = draft(tmp_path, gleason=["7", ">7", "<7"], crp=["<5", *range(5, 30)])
+    assert fields["gleason"]["categories"] == ["<7", "7", ">7"]
+    assert "categories" not in fields["crp"]
 
 
 def test_doubtful_numbers_stay_measurements_and_get_the_line_that_changes_that(tmp_path):
     fields, notes, _ = draft(tmp_path, births=[0, 1, 2], lipase=[*range(50, 2000, 21), *[999] * 9])
     assert fields["births"] == fields["lipase"] == {"unit": ""}
-    assert all(line in notes for line in ('categories = ["0", "1", "2"]', 'missingValues = ["999"]'))
+    assert all(line in notes for line in ('categories = ["0", "1", "2"]', 'missing_values = ["999"]'))
     assert "weight" not in notes
 
 
 @pytest.mark.parametrize("suffix", SUFFIXES)
-def test_codes_that_only_a_partner_uses_are_read_as_missing(tmp_path, caplog, suffix):
+def test_codes_that_only_a_partner_uses_are_reported_until_it_decides(tmp_path, caplog, suffix):
     draft(tmp_path)
     partner = save(pd.DataFrame({"weight": [*WEIGHTS, -99, 999], "ill": 1}), tmp_path / f"partner.{suffix}")
-    assert values(table(partner, tmp_path / "data.toml").weight) == [*WEIGHTS, None, None]
+    assert values(table(partner, tmp_path / "data.toml").weight) == [*WEIGHTS, -99, 999]
     confirm, keep = re.findall(r"set (weight.*?[]}])", caplog.text)
     caplog.clear()
     for line, expected in ((confirm, [None, None]), (keep, [-99, 999])):
@@ -73,7 +114,7 @@ def test_codes_that_only_a_partner_uses_are_read_as_missing(tmp_path, caplog, su
 
 def test_an_unusual_code_alone_is_kept_with_a_warning(tmp_path, caplog):
     assert read(tmp_path, "\n".join(map(str, ["a", *WEIGHTS, *[-4] * 4])), '{ name = "a" }').a.min() == -4
-    assert "-4 is far from all other values, and is read as a measurement" in caplog.text
+    assert "-4 looks like a code, but is read as a measurement" in caplog.text
 
 
 def test_constraints_decide_about_a_code(tmp_path):
@@ -88,13 +129,13 @@ def test_a_limit_that_only_a_partner_has_is_read_as_in_a_draft(tmp_path, caplog,
     draft(tmp_path, egfr=cells)
     (partner := tmp_path / "partner.csv").write_text("weight,egfr,ill\n80,>90,0\n70,55,1\n")
     assert values(table(partner, tmp_path / "data.toml").egfr) == [90, 55]
-    assert 'egfr.words = { ">90" = 90 }' in caplog.text
+    assert 'egfr.value_map = { ">90" = 90 }' in caplog.text
 
 
 def test_laboratory_limits_are_kept_at_all_sites(tmp_path, caplog):
     fields, notes, frame = draft(tmp_path, egfr=[">90", ">90", "55"], band=["<40", "40-60", ">60"])
     assert (values(frame.egfr[:3]), fields["band"]["type"]) == ([90, 90, 55], "string")
-    assert 'egfr.words = { ">90" = 90 }' in notes
+    assert 'egfr.value_map = { ">90" = 90 }' in notes
     (partner := tmp_path / "partner.csv").write_text("weight;band;ill;egfr\n1;;0;≥ 120\n1;;0;<7,5\n1;;0;>90", "utf-8")
     (tmp_path / "own.toml").write_text('egfr.words = { ">90" = 100 }')
     assert values(table(partner, tmp_path / "data.toml").egfr) == [120, 7.5, 100]

@@ -107,14 +107,14 @@ def test_a_long_file_is_read_in_pieces(dictionary: Path, monkeypatch: pytest.Mon
 
 
 REFUSED = {
-    "a word": (changed(ward="kardio"), "row 2, ward: 'kardio' is not an allowed value", 'words = { "kardio" ='),
+    "a word": (changed(ward="kardio"), "row 2, ward: 'kardio' is not an allowed value", 'value_map = { "kardio" ='),
     "another unit": (
         text([[*row[:3], "5.2", *row[4:]] for row in ROWS]),
         "row 2, chol: 5.2 is outside the allowed range of 50 to 2000 mg/dl. 100%",
         "factor",
     ),
     "one wrong value": (changed(age="630"), "row 2, age: 630 is outside the allowed range of 0 to "
-    "120", 'missingValues = ["630"]'),
+    "120", 'missing_values = ["630"]'),
     "half a year": (changed(age="6.5"), "row 2, age: 6.5 is not a whole number", "Correct the cell"),
     "only half years": (
         text([[row[0], "6.5", *row[2:]] for row in ROWS]),
@@ -284,7 +284,7 @@ def test_corrupt_gzip_file_is_rejected(dictionary: Path) -> None:
         path.write_bytes(content)
         with pytest.raises(ConfigError, match=says):
             table(path, dictionary)
-    with pytest.raises(ConfigError, match=r"The table file .* was not found"):
+    with pytest.raises(ConfigError, match="is a directory"):
         table(path.parent, dictionary)
 
 
@@ -296,7 +296,7 @@ def test_hints_are_valid_toml_for_names_with_special_characters(dictionary: Path
     with pytest.raises(ConfigError) as refused:
         table(path, dictionary)
     mend = str(refused.value).split("allowed ones, set ")[1].split(" in own.toml")[0]
-    assert tomllib.loads(mend) == {"Raucher/in": {"words": {'"ja"': "…", "nein": "…"}}}
+    assert tomllib.loads(mend) == {"Raucher/in": {"value_map": {'"ja"': "…", "nein": "…"}}}
 
 
 def test_tsv_preserves_non_ascii_names_and_no_break_spaces(dictionary: Path) -> None:

@@ -102,6 +102,7 @@ def test_labels_and_declared_missing_codes_are_drafted_and_fit_a_partners_bare_c
         "type": "string",
         "categories": ["never", "former", "daily"],
         "codes": {"1": "never", "2": "former", "3": "daily"},
+        "otherValues": "missing",
         "missingValues": ["9", "refused"],
     }
     assert fields["pain"] == {"unit": "", "missingValues": ["97", "98", "99"]}
@@ -140,7 +141,7 @@ def test_a_files_own_labels_decide_what_its_codes_mean(tmp_path, labels, field, 
 
 
 def test_unknown_labels_are_not_replaced_by_another_sites_codes(tmp_path):
-    with pytest.raises(ConfigError, match=r"row 1, a: 'w' is not an allowed value.*a\.words"):
+    with pytest.raises(ConfigError, match=r"row 1, a: 'w' is not an allowed value.*a\.value_map"):
         read_labeled(tmp_path, ["w", "m"], SEX)
 
 
@@ -164,3 +165,48 @@ def test_parquet_rows_are_numbered_across_batches(tmp_path, monkeypatch):
     save(pd.DataFrame({"a": [1.0] * 2500 + [np.inf]}), tmp_path / "t.parquet", row_group_size=700)
     with pytest.raises(ConfigError, match="row 2501, a: 'inf' is not a number"):
         read(tmp_path, None, '{ name = "a" }', name="t.parquet")
+
+
+@pytest.mark.parametrize(
+    ("labels", "declared", "expected", "warns"),
+    [
+        ({99: "Unknown", 1: "None"}, [], [1, 2, None], False),
+        ({99: "Inconnu"}, [], [1, 2, 99], True),
+        ({1: "0", 2: "5", 99: "lost"}, [99], [0, 5, None], False),
+        ({1: "0,5", 2: "99", 99: "unknown"}, [], [0.5, 99, None], False),
+        ({1: "0", 2: "1 or more"}, [99], [1, 2, None], True),
+    ],
+)
+def test_labels_apply_to_a_numeric_column(tmp_path, caplog, labels, declared, expected, warns):
+    options = {"variable_value_labels": {"a": labels}, "missing_ranges": {"a": declared}}
+    save(pd.DataFrame({"a": [1.0, 2, 99]}), tmp_path / "t.sav", **options)
+    assert values(read(tmp_path, None, '{ name = "a" }', name="t.sav").a) == expected
+    assert ("a.value_map" in caplog.text) == warns
+
+
+def test_a_code_that_the_founder_labels_unknown_stays_out_of_the_dictionary(tmp_path):
+    rows = pd.DataFrame({"age": [50.0, 61, 99] * 20, "smokes": [0.0, 1, 99] * 20, "ill": [0, 1] * 30})
+    labels = {name: {99: "Unknown"} for name in ("age", "smokes")}
+    fields, _, frame = draft_fields(save(rows, tmp_path / "t.sav", variable_value_labels=labels))
+    assert values(frame.iloc[2]) == [None, None, "0"]
+    assert "99" not in str(fields)
+
+
+def test_an_impossible_date_affects_only_its_column(tmp_path):
+    rows = pd.DataFrame({"admitted": [1.37e10] * 59 + [5.8e11], "age": range(60), "ill": [0, 1] * 30})
+    fields, notes, _ = draft_fields(save(rows, tmp_path / "t.sav", variable_format={"admitted": "DATE11"}))
+    assert [*fields] == ["age", "ill"]
+    assert "'admitted' has a date" in notes
+
+
+def test_ordered_parquet_categories_keep_their_order(tmp_path):
+    levels = ["low", "medium", "high"]
+    rows = pd.DataFrame(
+        {"risk": pd.Categorical(["medium"] * 60 + levels * 10, levels, ordered=True), "ill": [0, 1] * 45}
+    )
+    assert draft_fields(save(rows, tmp_path / "t.parquet"))[0]["risk"]["categories"] == levels
+
+
+def test_an_spss_portable_file_is_named_as_unsupported(tmp_path):
+    with pytest.raises(ConfigError, match="portable"):
+        read(tmp_path, "SPSS PORT FILE", '{ name = "a" }', name="t.por")
