@@ -116,6 +116,10 @@ def _draft_numeric_column_toml_lines(
         )
     elif not column.percents and not profile.unit:
         if not is_label and values.min() >= 0 and values.max() <= 1 and (values == np.round(values)).all():
+            profile.notes.append(
+                "has only 0 and 1, and is read as no and yes. For a count or a score that may be higher at another site, "
+                'remove type = "boolean" in data.toml'
+            )
             return ['type = "boolean"', *other]
         if is_label and (classes := _numeric_label_classes(profile, person_keys)):
             return ['type = "string"', f"categories = {_toml_array(classes)}", *other]
@@ -197,7 +201,8 @@ def _draft_text_column_toml_lines(
     if pair := next(
         (pair for pair in STANDARD_BINARY_CATEGORY_PAIRS if known and known <= {*map(normalize_text, pair)}), None
     ):
-        return _format_categories(profile, [spelled.get(normalize_text(word), word) for word in pair], "")
+        categories = [spelled.get(normalize_text(word), word) for word in pair]
+        return _format_categories(profile, categories, "" if is_label else UNLISTED_VALUES_AS_MISSING)
     return _format_categories(profile, *_choose_categories(profile, person_keys, is_label))
 
 
@@ -255,7 +260,7 @@ def _choose_categories(
         is_listed[index] = bool(codes) or not identifier_detection.looks_like_identifying_text(
             words[index], is_shared=profile.is_shared
         )
-    if is_listed.any():
+    if persons.max() >= MIN_PERSONS_PER_CLASS:
         is_listed |= [bool(_FORM_OPTION_PATTERN.fullmatch(normalize_text(word))) for word in words]
     common = sorted(word for word, listed in zip(words, is_listed, strict=True) if listed)
     common.sort(key=lambda word: order.get(word, len(order)))

@@ -377,6 +377,10 @@ class ColumnConverter:
         elif definition.allowed_values:
             words = ", ".join(f'{toml_string(text)} = "…"' for text in shown[:6])
             new = " A new category must be added to data.toml for all sites." if definition.categories else ""
+            if definition.type == "boolean" and is_number(shown[0]):
+                new = (
+                    ' If the column is a count or a score, type = "boolean" must be removed in data.toml for all sites.'
+                )
             problem = "is not an allowed value for this column"
             hint = (
                 f"Allowed values: {', '.join(definition.allowed_values)}.{new} To translate your values into "
