@@ -82,11 +82,11 @@ class MixedSwarm:
         self.site(release).start("python", "-c", script).until("founded")
         return load_manifest(self.folder / "swarm.toml")
 
-    def start(self, index, release, pause_in_round=0):
+    def start(self, index, release, pause_in_round=0, manifest="swarm.toml"):
         site, name = self.site(release), f"member{index}"
         site.variables |= {"DATUM": str(LOWEST_TARGET + index), "WAIT_IN": str(pause_in_round), "WAIT_FOR": "continue"}
         return site.start(
-            "run", "swarm.toml", "mean_learner:MeanLearner", "--home", name, "--invitation", f"{name}.invitation.json",
+            "run", manifest, "mean_learner:MeanLearner", "--home", name, "--invitation", f"{name}.invitation.json",
             "--listen", "127.0.0.1:0", "--export", f"{name}.safetensors",
         )  # fmt: skip
 
@@ -143,6 +143,16 @@ def test_releases_train_in_a_swarm_that_the_first_one_founded(swarm, releases, c
     assert swarm.found(releases[0], len(releases), rule=rule).contracts == contracts
     nodes = [swarm.start(index, release) for index, release in enumerate(releases)]
     swarm.check_result(nodes, tolerance=0.01 if "wire=" in rule else 1e-6)
+
+
+@pytest.mark.long
+def test_gossip_does_not_disturb_a_member_of_f080f565(swarm):
+    swarm.found("f080f565", 3)
+    shutil.copy(swarm.folder / "swarm.toml", swarm.folder / "gossip.toml")
+    edit(swarm.folder / "gossip.toml", "\n[local]\n", "\n[local]\ngossip = true\n")
+    nodes = [swarm.start(0, "f080f565"), swarm.start(1, CURRENT), swarm.start(2, CURRENT, manifest="gossip.toml")]
+    swarm.check_result(nodes)
+    assert not [word for word in ("gossip", "topic", "Traceback", "invalid") if word in nodes[0].said]
 
 
 @pytest.mark.long

@@ -121,6 +121,7 @@ class Knobs:
         relay_rate: The relay bandwidth in Mbit/s for each member that others cannot dial.
         sign_invitations: The largest weight in an invitation that a founder's peer co-signs automatically.
         round_trip: The round-trip time to the farthest member or chain node.
+        gossip: Whether to send round messages over the GossipSub mesh instead of directly to each member.
     """
 
     leader_timeout: float = 10.0
@@ -168,6 +169,8 @@ class Knobs:
 
     All timeouts for remote parties are lengthened to allow for it (docs/guides/operations/scale-and-latency.md).
     """
+    gossip: bool = field(default=False, kw_only=True)
+    """Whether to send round messages over the GossipSub mesh instead of directly to each member, which is faster."""
 
     def in_force(self) -> "Knobs":
         """Return the effective settings, with each time lengthened to suit `round_trip`.

@@ -23,6 +23,7 @@ from swarmp2p.peer.context import CLOCK_JUMP_THRESHOLD_SECONDS, Context
 from swarmp2p.peer.history_recorder import HistoryRecorder
 from swarmp2p.peer.load_timers import lengthen_round_timers
 from swarmp2p.peer.message_delivery import MessageDelivery
+from swarmp2p.peer.model_announcements import ModelAnnouncer
 from swarmp2p.peer.model_files import MergedChunkSourceTracker
 from swarmp2p.peer.prefetch import ModelSliceStreamer, ModelUpdatePrefetcher
 from swarmp2p.peer.proposals import ProposalService
@@ -179,6 +180,7 @@ class PeerMainLoop:
             nursery.start_soon(self._prefetcher.run)
             nursery.start_soon(self._slice_streamer.run)
             nursery.start_soon(TransferReceiptExchange(self._ctx, self._delivery).run)
+            nursery.start_soon(ModelAnnouncer(self._ctx, self._delivery).run)
             self.reconciler = TrioActionTaskManager(
                 nursery, self._execute, self._ctx.notify_change, FATAL_ERRORS, self._ctx.monotonic_time
             )

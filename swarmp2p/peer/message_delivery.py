@@ -2,7 +2,8 @@
 
 Gossip takes tens of milliseconds per hop, costs each peer several milliseconds of CPU time, and occasionally loses a
 message. A message over a content exchange connection either arrives at once or is known to have failed. Gossip is still
-used when many members each send a message to all others, because it needs no additional connections.
+used when many members each send a message to all others, because it needs no additional connections. With the local
+setting `gossip`, it carries every message that is meant for all members.
 
 When CPU time is scarce, delivery slows down, and duplicate work makes that worse. A slow dial or send is therefore not
 abandoned. Instead, the message is also gossiped once.
@@ -51,6 +52,7 @@ class _OutgoingMessage:
     data: bytes
     progress: _DeliveryProgress
     gossip: bool = True
+    """Whether gossip is the fallback if direct delivery misses a member."""
     stays_valid: bool = True
     """Whether the message remains valid later, so that a member who refuses it now may accept it then."""
     priority_recipients: frozenset[Address] = frozenset()
@@ -100,7 +102,9 @@ class MessageDelivery:
         self._send.send_nowait(_OutgoingMessage(topic, data, _DeliveryProgress(), stays_valid=False, few_senders=True))
 
     def send_direct(self, topic: str, data: bytes, recipients: Iterable[Address] | None = None) -> None:
-        """Queue a transient message for those `recipients` (by default all members) that can be dialed, without gossip."""
+        """Queue a transient message for those `recipients` (by default all members) that can be dialed, without
+        gossip as a fallback.
+        """
         recipient_set = None if recipients is None else frozenset(recipients)
         self._send.send_nowait(
             _OutgoingMessage(
@@ -114,6 +118,10 @@ class MessageDelivery:
             )
         )
 
+    async def gossip(self, topic: str, data: bytes) -> None:
+        """Publish a message on the gossip mesh only."""
+        await self._ctx.host.publish(self._gossip_topic(topic), data)
+
     async def subscribe(self, topic: str, is_valid: Validator, on_message: Callable[[Address, bytes], None]) -> None:
         """Pass each valid direct or gossiped message on `topic` to `on_message` until cancelled.
 
@@ -126,16 +134,9 @@ class MessageDelivery:
                 on_message(author, data)
             return valid
 
-        self.set_direct_handler(topic, handle_direct)
+        self._handlers[topic] = handle_direct
         async for author, data in self._ctx.host.subscribe(self._gossip_topic(topic), is_valid):
             on_message(author, data)
-
-    def set_direct_handler(self, topic: str, handler: Validator) -> None:
-        """Register the handler for direct messages on `topic`.
-
-        The handler is called in the trio thread and returns whether it accepted the message.
-        """
-        self._handlers[topic] = handler
 
     async def run(self) -> None:
         """Send queued messages and dispatch incoming direct messages until cancelled."""
@@ -169,7 +170,8 @@ class MessageDelivery:
             len(others) > MAX_PEERS_FOR_FULL_MESH,
             timeouts.adapt(timeouts.MESSAGE),
         )
-        directly = self._ctx.tls is not None and (message.few_senders or not is_large_swarm)
+        only_gossip = self._ctx.knobs.gossip and message.recipients is None
+        directly = self._ctx.tls is not None and not only_gossip and (message.few_senders or not is_large_swarm)
         tolerated_misses = len(others) // 2 if is_large_swarm and directly else 0
         if message.recipients is not None:
             others &= message.recipients
@@ -185,11 +187,11 @@ class MessageDelivery:
                 if message.priority_recipients and message.priority_recipients <= progress.reached:
                     return
         missed = others - progress.reached - progress.refused - (progress.in_flight if tolerated_misses else set())
-        if message.gossip and len(missed) > tolerated_misses:
+        if (message.gossip or only_gossip) and len(missed) > tolerated_misses:
             progress.incomplete_sends += 1
             # Gossip is rarely lost, so after the first time it is enough to gossip on the 2nd, 4th, 8th, ... send.
             if not (directly or is_large_swarm) or progress.incomplete_sends.bit_count() == 1:
-                await self._ctx.host.publish(self._gossip_topic(message.topic), message.data)
+                await self.gossip(message.topic, message.data)
 
     async def _send_to_members(self, members: Set[Address], message: _OutgoingMessage, done: trio.Event) -> None:
         async with trio.open_nursery() as nursery:

@@ -243,8 +243,13 @@ class ModelUpdatePrefetcher:
 
     async def run(self) -> None:
         """Prefetch each newly submitted or announced update until cancelled."""
-        self._delivery.set_direct_handler(MODEL_UPDATE_ANNOUNCEMENT_TOPIC, self._on_announcement)
         async with trio.open_nursery() as self._nursery:
+            self._nursery.start_soon(
+                self._delivery.subscribe,
+                MODEL_UPDATE_ANNOUNCEMENT_TOPIC,
+                self._is_valid_announcement,
+                self._on_announcement,
+            )
             try:
                 while True:
                     changed = self._ctx.next_change_event()
@@ -294,18 +299,19 @@ class ModelUpdatePrefetcher:
         recipients = self._ctx.workers(self._expected_roster()) if self._ctx.is_large_swarm else None
         self._delivery.send_direct(MODEL_UPDATE_ANNOUNCEMENT_TOPIC, encode_change_notification(hint), recipients)
 
-    def _on_announcement(self, author: Address, data: bytes) -> bool:
+    def _is_valid_announcement(self, author: Address, data: bytes) -> bool:
         try:
             hint = decode_change_notification(data)
         except MessageRefused:
             return False
-        if hint.round != self._ctx.view.round or self._ctx.view.member(author) is None:
-            return False
+        return hint.round == self._ctx.view.round and self._ctx.view.member(author) is not None
+
+    def _on_announcement(self, author: Address, data: bytes) -> None:
+        hint = decode_change_notification(data)
         # Earlier releases also send an announcement without a digest when they start writing an update.
         if hint.digest != NO_DIGEST:
             self._ctx.announcements[author] = hint
             self._start_new_fetches()  # Only the prefetcher needs to react, so no other task is woken.
-        return True
 
     async def get_leaf_list(self, member: Address, digest: Digest) -> bytes:
         """Return the unverified leaf list (the file's chunk hashes) of a member's model update, taken from the member's

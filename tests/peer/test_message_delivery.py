@@ -12,6 +12,7 @@ from trio.testing import MockClock
 
 from swarmp2p import timeouts
 from swarmp2p.common.identity import Key
+from swarmp2p.core.config import Knobs
 from swarmp2p.core.types import Address
 from swarmp2p.dataplane.network.interface import topic_name
 from swarmp2p.peer.context import Context
@@ -30,7 +31,7 @@ Answer = bool | None | str
 class FakeMembers:
     """Members with scripted responses. Records direct and gossiped messages."""
 
-    def __init__(self, *answers: Answer) -> None:
+    def __init__(self, *answers: Answer, gossip: bool = False) -> None:
         self.keys = [Key.from_seed(f"member {number}") for number in range(len(answers) + 1)]
         self.answers = {key.address: answer for key, answer in zip(self.keys[1:], answers, strict=True)}
         self.told: list[tuple[Address, str, bytes]] = []
@@ -41,7 +42,7 @@ class FakeMembers:
         context = SimpleNamespace(
             view=replace(builders.collecting(), members=members), store=SimpleNamespace(me=self.keys[0].address),
             clock=lambda: 0.0, host=SimpleNamespace(publish=self._publish, subscribe=lambda *_: incoming), tls=self.tls,
-            manifest=SimpleNamespace(chain_id=1, contract=bytes(20)),
+            manifest=SimpleNamespace(chain_id=1, contract=bytes(20)), knobs=Knobs(gossip=gossip),
         )  # fmt: skip
         self.delivery = MessageDelivery(cast(Context, context))
 
@@ -60,6 +61,19 @@ async def settled() -> None:
     await trio.testing.wait_all_tasks_blocked()
     await trio.sleep(timeouts.MESSAGE)
     await trio.testing.wait_all_tasks_blocked()
+
+
+async def test_the_gossip_setting_leaves_only_addressed_messages_direct(nursery, autojump_clock) -> None:
+    others = FakeMembers(True, True, gossip=True)
+    recipient = others.keys[1].address
+    nursery.start_soon(others.delivery.run)
+    others.delivery.send("round", b"attestation", [recipient], few_senders=True)
+    others.delivery.send_transient("round", b"hint")
+    others.delivery.send_direct("updates", b"update")
+    others.delivery.send_direct("receipts", b"receipt", [recipient])
+    await settled()
+    assert sorted(data for _, data in others.gossip) == [b"attestation", b"hint", b"update"]
+    assert others.told == [(recipient, "receipts", b"receipt")]
 
 
 async def test_no_gossip_if_all_members_accept_direct_delivery(

@@ -532,6 +532,8 @@ lets those founders admit anyone with your signature. With 0, you must sign each
             """\
 The round-trip time in seconds to the farthest member or blockchain node. Set it if it exceeds 0.25.
 See docs/guides/operations/scale-and-latency.md.""", newer=True),
+        "gossip": _make_local_setting_toml_key_spec(BOOL_FORMAT, "gossip",
+            "Whether to send round messages over the GossipSub mesh instead of directly to each member.", newer=True),
     },
 }
 # fmt: on

@@ -4,6 +4,7 @@ This covers gossip, the sync exchange, the greeting that announces a member's TL
 request and response.
 """
 
+import re
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
@@ -248,6 +249,19 @@ def decode_change_notification(data: bytes) -> Hint:
             "update is missing."
         )
     return hint
+
+
+def encode_model_announcement(round_: int, cid: str) -> bytes:
+    """Encode the announcement that a round has merged the model with this CID."""
+    return encode_cbor_list(["model", round_, cid])
+
+
+def decode_model_announcement(data: bytes) -> tuple[int, str]:
+    """Return the round and the CID in the announcement of a merged model. Raise `MessageRefused` for any other data."""
+    match decode_cbor_list(data):
+        case ["model", round_, str(cid)] if re.fullmatch("b[a-z2-7]{58}", cid):
+            return _ROUND_NUMBER_CODEC.read(round_), cid
+    raise MessageRefused("The peer's message is not a valid announcement of a merged model.")
 
 
 def encode_invitation_or_vote(body: Invite | Vote, signature: bytes) -> bytes:

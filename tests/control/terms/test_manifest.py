@@ -85,6 +85,7 @@ max_gas_price = 9
 relay_rate = 10
 sign_invitations = 11
 round_trip = 12
+gossip = true
 """
 
 MASKED = '[merge]\nrule = "weighted_mean;top=10;wire=masked"\n'

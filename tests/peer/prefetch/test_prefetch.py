@@ -3,6 +3,7 @@
 from dataclasses import replace
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 import trio
@@ -70,7 +71,7 @@ class Peer:
             is_large_swarm=False,
         )
         self.context = context
-        delivery: Any = SimpleNamespace(set_direct_handler=lambda *_: None)
+        delivery: Any = SimpleNamespace(subscribe=AsyncMock())
         self.keeping = ContentGarbageCollector(context, lambda: None)
         self.prefetch = ModelUpdatePrefetcher(context, delivery)
 
