@@ -29,6 +29,7 @@ def audit_finished_swarm(site, disks):
     return rounds
 
 
+@pytest.mark.long
 @each_archive("fleets")
 def test_a_fleet_resumes_and_admits_the_holder_of_its_unused_ticket(tmp_path, path):
     extract_archive(path, tmp_path)
