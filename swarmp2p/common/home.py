@@ -64,7 +64,7 @@ def shared_evaluations_folder(home: Path, contract: bytes) -> Path:
     return home / "sites" / f"0x{contract.hex()}"
 
 
-def key_of(home: Path) -> Key:
+def key_of(home: str | Path) -> Key:
     """Load the key from a home directory without locking it, so a peer may be running there.
 
     An encrypted key is opened with the password in the variable `SWARMP2P_PASSWORD`.
@@ -78,6 +78,7 @@ def key_of(home: Path) -> Key:
     Raises:
         ConfigError: The key is missing or cannot be read.
     """
+    home = expand_user(home)
     return load_key(home / KEY_FILE, os.environ.get("SWARMP2P_PASSWORD"))
 
 

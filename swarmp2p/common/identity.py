@@ -12,7 +12,7 @@ from string import hexdigits
 from coincurve import PrivateKey, PublicKey
 from Crypto.Hash import keccak as _keccak
 
-from swarmp2p.common.files import read_text, rename_no_replace, translate_disk_full_errors
+from swarmp2p.common.files import expand_user, read_text, rename_no_replace, translate_disk_full_errors
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.core.types import Address
 
@@ -218,7 +218,7 @@ def recover_vote_or_invite_signer(digest: bytes, signature: bytes) -> Address | 
     return recover_address(digest, signature) if len(signature) <= 65 else signature[:20]
 
 
-def save_key(key: Key, path: Path, password: str | None = None) -> None:
+def save_key(key: Key, path: str | Path, password: str | None = None) -> None:
     """Write a key to a new file with mode 0600. An existing file is never overwritten.
 
     Args:
@@ -231,6 +231,7 @@ def save_key(key: Key, path: Path, password: str | None = None) -> None:
         ConfigError: The file already exists or cannot be written.
         QuotaExceeded: There is not enough disk space.
     """
+    path = expand_user(path)
     if password is None:
         text = key.secret.hex() + "\n"
     else:
@@ -270,7 +271,7 @@ def _write_new_private_file(path: Path, text: str) -> None:
             temporary.unlink()
 
 
-def load_key(path: Path, password: str | None = None) -> Key:
+def load_key(path: str | Path, password: str | None = None) -> Key:
     """Read a key file that `save_key` or any Ethereum wallet (Web3 secret storage) wrote.
 
     Args:
@@ -284,6 +285,7 @@ def load_key(path: Path, password: str | None = None) -> Key:
         ConfigError: The file is missing, is not a key, or is unencrypted and accessible to other users, or the password
             is missing or wrong.
     """
+    path = expand_user(path)
     try:
         text = read_text(path).strip()
         mode = path.stat().st_mode

@@ -26,6 +26,10 @@ class SwarmError(Exception):
     def mend(self, hint: str) -> None:
         self.hint = hint
 
+    def __reduce__(self) -> tuple[object, ...]:
+        # By default, unpickling passes `args` to the constructor, but some subclasses take other arguments.
+        return Exception.__new__, (type(self), *self.args), self.__dict__
+
     def __str__(self) -> str:
         problem = super().__str__()
         separator = "" if problem.endswith("\n") else " "

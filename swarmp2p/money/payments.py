@@ -10,6 +10,7 @@ from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
+from swarmp2p.common.event_loops import require_trio
 from swarmp2p.common.identity import Key, parse_address
 from swarmp2p.control.chain.accounts import Account, ByHand
 from swarmp2p.control.chain.contract import SwarmContract
@@ -257,6 +258,7 @@ async def open_money(
             print(money.unit.show(paid.amount))
         ```
     """
+    require_trio("open_money")
     rewards = rewards_of(manifest)
     payer = key or Key.generate()
     async with RpcClient.of(manifest) as rpc:

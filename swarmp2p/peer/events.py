@@ -1,8 +1,9 @@
 """The records through which a peer reports progress: rounds, results, status, events and step hooks."""
 
+import json
 import math
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, field, fields
+from dataclasses import asdict, dataclass, field, fields
 from pathlib import Path
 from typing import Any
 
@@ -10,6 +11,15 @@ import trio
 from multiformats import CID
 
 from swarmp2p.core.types import Phase
+from swarmp2p.peer.cid_serialization import SerializableCID
+
+
+class _JsonMixin:
+    __slots__ = ()
+
+    def to_dict(self) -> dict[str, Any]:
+        """Return the fields as values that `json.dumps` accepts, with CIDs and paths as strings."""
+        return dict(json.loads(json.dumps(asdict(self), default=str)))  # type: ignore[call-overload]
 
 
 class _CidReprMixin:
@@ -24,7 +34,7 @@ class _CidReprMixin:
 
 
 @dataclass(frozen=True, slots=True, repr=False)
-class Round(_CidReprMixin):
+class Round(_CidReprMixin, _JsonMixin):
     """The summary of a completed training round whose merged model this peer has loaded."""
 
     number: int
@@ -33,7 +43,7 @@ class Round(_CidReprMixin):
     """The phase of the swarm at the time this peer applied the merge."""
     leaders: tuple[str, ...]
     """The Ethereum address of each slice's leader (the worker of rank 0)."""
-    merged: CID
+    merged: SerializableCID
     """The CID of the merged model."""
     included: int
     """The number of updates that were merged."""
@@ -61,10 +71,10 @@ class Round(_CidReprMixin):
 
 
 @dataclass(frozen=True, slots=True, repr=False)
-class BestModel(_CidReprMixin):
+class BestModel(_CidReprMixin, _JsonMixin):
     """The merged model that most members found best, and the file to which it was written."""
 
-    cid: CID
+    cid: SerializableCID
     round: int
     """The number of the round that merged the model."""
     path: Path
@@ -85,28 +95,28 @@ class MergedModel(_CidReprMixin):
 
 
 @dataclass(frozen=True, slots=True, repr=False)
-class Result(_CidReprMixin):
+class Result(_CidReprMixin, _JsonMixin):
     """The outcome of a stopped swarm: why it stopped, its final and best models, and its number of rounds."""
 
     reason: str
     """The reason for the stop: "target", "patience" (early stopping), "max_rounds", "vote" or "abandoned"."""
-    head: CID
+    head: SerializableCID
     """The CID of the final merged model."""
-    best: CID
+    best: SerializableCID
     """The CID of the best merged model by the members' reports."""
     rounds: int
     """The number of merged rounds."""
 
 
 @dataclass(frozen=True, slots=True, repr=False)
-class Status(_CidReprMixin):
+class Status(_CidReprMixin, _JsonMixin):
     """A snapshot of what a peer is doing and which members it is waiting for."""
 
     round: int
     phase: str
     """The phase of the round: "collecting", "merging" or "stopped"."""
-    head: CID
-    best: CID
+    head: SerializableCID
+    best: SerializableCID
     waits_for: tuple[str, ...]
     """Addresses of the members that the round waits for."""
     doing: tuple[str, ...]
@@ -141,7 +151,7 @@ class Status(_CidReprMixin):
 
 
 @dataclass(frozen=True, slots=True)
-class Event:
+class Event(_JsonMixin):
     """A notification of something that happened in a peer. `data` holds only JSON-serializable values."""
 
     kind: str

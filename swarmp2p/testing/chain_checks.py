@@ -9,6 +9,7 @@ from eth_account import Account
 from eth_utils.address import to_checksum_address
 
 from swarmp2p.common.deprecation import warn_deprecated
+from swarmp2p.common.event_loops import require_trio
 from swarmp2p.common.identity import Key, keccak256
 from swarmp2p.control.chain.faucet import fund
 from swarmp2p.control.chain.fees import FeeOracle
@@ -49,6 +50,7 @@ async def check_chain(
     Raises:
         AssertionError: At the first check that fails.
     """
+    require_trio("check_chain")
     if clock is not None:
         warn_deprecated("check_chain(clock=...)", "Omit it to compare block times with the system clock.")
     key = Key.generate()

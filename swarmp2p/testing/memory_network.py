@@ -11,6 +11,7 @@ import trio
 import trio.testing
 
 from swarmp2p.common.deprecation import warn_deprecated
+from swarmp2p.common.event_loops import require_trio
 from swarmp2p.common.identity import Key
 from swarmp2p.core.errors import ConfigError, PeerUnreachable
 from swarmp2p.core.types import Address
@@ -380,6 +381,7 @@ async def open_memory_network(seed: int = 0) -> AsyncIterator[MemoryNetwork]:
             await check_host(network.open_host)
         ```
     """
+    require_trio("open_memory_network")
     async with trio.open_nursery() as nursery:
         yield MemoryNetwork(nursery, seed)
         nursery.cancel_scope.cancel()

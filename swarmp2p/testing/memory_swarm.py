@@ -14,6 +14,8 @@ from typing import Any
 import trio
 
 from swarmp2p.common.deprecation import warn_deprecated
+from swarmp2p.common.event_loops import require_trio
+from swarmp2p.common.files import expand_user
 from swarmp2p.common.home import KEY_FILE, Home
 from swarmp2p.common.identity import Key, save_key
 from swarmp2p.control.admin.founding import complete_draft_manifest, store_initial_model_and_terms_file
@@ -165,7 +167,7 @@ async def open_memory_swarm(
     members: Sequence[str],
     *,
     rounds: int,
-    folder: Path,
+    folder: str | Path,
     seed: int = 0,
     knobs: Knobs | None = None,
     real_layers: bool = False,
@@ -197,6 +199,8 @@ async def open_memory_swarm(
             heads = await run_all(swarm, {"ann": ann_learner, "bob": bob_learner})
         ```
     """
+    require_trio("open_memory_swarm")
+    folder = expand_user(folder)
     keys = {name: Key.from_seed(f"memory swarm {seed} {name}") for name in members}
     for name, key in keys.items():
         if not (folder / name / KEY_FILE).exists():

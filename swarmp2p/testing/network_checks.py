@@ -6,6 +6,7 @@ from typing import TypeVar
 
 import trio
 
+from swarmp2p.common.event_loops import require_trio
 from swarmp2p.common.identity import Key
 from swarmp2p.core.errors import ConfigError, PeerUnreachable
 from swarmp2p.core.types import Address
@@ -29,6 +30,7 @@ async def check_host(make: OpenHost) -> None:
         AssertionError: At the first check that fails.
         trio.TooSlowError: If a check takes longer than `CHECK_TIMEOUT` seconds.
     """
+    require_trio("check_host")
     for check in (
         _check_gossip,
         _check_gossip_queue_overflow,

@@ -7,6 +7,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from random import Random
 
+from swarmp2p.common.event_loops import require_trio
 from swarmp2p.control.chain.abi_codec import load_compiled_contract
 from swarmp2p.control.chain.json_rpc import JsonRpcResponseError
 from swarmp2p.control.chain.rpc import RpcClient
@@ -108,6 +109,7 @@ async def check_policy_contract(rpc: RpcClient, address: Address, twin: RewardPo
     Raises:
         AssertionError: If the shares differ for a test case, or the contract reverts.
     """
+    require_trio("check_policy_contract")
     for round_, pot, included in reward_test_cases():
         label = (
             f"Reward policy {twin.name} (round {round_}, round reward {pot}, weights "

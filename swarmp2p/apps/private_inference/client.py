@@ -48,6 +48,7 @@ from swarmp2p.apps.private_inference.server_list import (
     parse_member_endpoints,
     read_training_member_node_addresses,
 )
+from swarmp2p.common.event_loops import require_trio
 from swarmp2p.common.files import expand_user
 from swarmp2p.common.home import key_of, load_default_key
 from swarmp2p.common.identity import Key
@@ -127,6 +128,7 @@ async def ask_async(
         NotAMember: If a listed address is not a member of the swarm.
         ChainUnreachable: If no node of the chain responds.
     """
+    require_trio("ask_async")
     if (manifest is None) == (f is None):
         raise ConfigError(
             "Private inference requires either the swarm manifest or the number of tolerated colluding members "

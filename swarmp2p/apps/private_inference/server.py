@@ -43,6 +43,7 @@ from swarmp2p.common.connection_limits import (
     UnauthenticatedConnectionLimiter,
     get_remote_ip_for_rate_limiting,
 )
+from swarmp2p.common.event_loops import require_trio
 from swarmp2p.common.extras import require_package_extra_installed
 from swarmp2p.common.files import expand_user
 from swarmp2p.common.home import key_of
@@ -344,6 +345,7 @@ async def open_answerer(
             await trio.sleep_forever()
         ```
     """
+    require_trio("open_answerer")
     require_package_extra_installed("inference", "mpyc")
     loaded_manifest, key = load_manifest(manifest), key_of(expand_user(home))
     endpoints = parse_member_endpoints(members, collusion_threshold(loaded_manifest))

@@ -8,6 +8,8 @@ from unicodedata import normalize
 import trio
 from multiformats import CID
 
+from swarmp2p.common.event_loops import require_trio
+from swarmp2p.common.files import expand_user
 from swarmp2p.common.home import Home
 from swarmp2p.common.identity import Key, parse_address
 from swarmp2p.control.audit.invitation_chain import require_all_members_invited
@@ -81,9 +83,9 @@ class Founded:
 
 
 async def found(
-    draft: Path,
+    draft: str | Path,
     home: Home,
-    genesis: Path | None = None,
+    genesis: str | Path | None = None,
     rpc_urls: tuple[str, ...] = (),
     agreements: Sequence[Agreement] = (),
     write: Callable[[Founded], None] | None = None,
@@ -117,6 +119,9 @@ async def found(
         print(founded.manifest.contract.hex())
         ```
     """
+    require_trio("found", "SwarmPeer.create")
+    draft = expand_user(draft)
+    genesis = None if genesis is None else expand_user(genesis)
     manifest = load_draft(draft)
     if rpc_urls:
         manifest = replace(manifest, rpc=rpc_urls)
@@ -200,7 +205,7 @@ def terms_of_participation_cid(document: Path) -> CID:
 async def deploy_swarm(
     manifest: Manifest,
     home: Home,
-    model: Path,
+    model: str | Path,
     agreements: Sequence[Agreement] = (),
     content: ContentStore | None = None,
     *,
@@ -232,6 +237,8 @@ async def deploy_swarm(
         ChainUnreachable: If no node responds.
         TransactionFailed: If a deployment fails.
     """
+    require_trio("deploy_swarm", "SwarmPeer.create")
+    model = expand_user(model)
     if home.key.address not in manifest.founders:
         raise ConfigError(
             f"The account 0x{home.key.address.hex()} is not a founder of the swarm {manifest.name!r}.",
@@ -396,6 +403,7 @@ async def invite(
         await join(manifest, partner_key, invitation)
         ```
     """
+    require_trio("invite", "SwarmPeer.invite")
     unsigned = await invitation_to(
         manifest, key.address, invitee, max_weight=max_weight, days=days, deadline_days=deadline_days
     )
@@ -466,7 +474,7 @@ async def join(
     key: Account,
     invitation: Invitation,
     addresses: tuple[str, ...] = (),
-    genesis: Path | None = None,
+    genesis: str | Path | None = None,
     command: IdempotentCommandInvocation | None = None,
 ) -> int:
     """Enroll in a swarm with an invitation, or renew a membership.
@@ -495,6 +503,8 @@ async def join(
         TransactionFailed: If a transaction is rejected.
         DoneEarlier: If an interrupted run of `command` has already enrolled the account.
     """
+    require_trio("join", "SwarmPeer.open")
+    genesis = None if genesis is None else expand_user(genesis)
     if genesis is not None:
         await trio.to_thread.run_sync(check_genesis_model_file, manifest, genesis)
     local_key = key if isinstance(key, Key) else None

@@ -6,6 +6,7 @@ a funding account.
 
 import trio
 
+from swarmp2p.common.event_loops import require_trio
 from swarmp2p.common.identity import Key
 from swarmp2p.control.chain.accounts import Transaction
 from swarmp2p.control.chain.fees import FeeOracle
@@ -38,6 +39,7 @@ async def fund(rpc: RpcClient, address: Address, purse: Key | None = None) -> bo
         TransactionFailed: If the account needs money but the chain has no faucet and no funding account is given, or if
             the transfer fails.
     """
+    require_trio("fund")
     account = "0x" + address.hex()
     balance = int(await rpc.call("eth_getBalance", account, "latest"), 16)
     if balance >= TOP_UP_TARGET_BALANCE_WEI // 2:

@@ -15,6 +15,7 @@ import trio
 
 from swarmp2p import timeouts
 from swarmp2p.common.deprecation import warn_deprecated
+from swarmp2p.common.event_loops import require_trio
 from swarmp2p.common.http_client import ProxyAwareTransport
 from swarmp2p.common.identity import Key
 from swarmp2p.common.retries import RetryPolicy
@@ -212,6 +213,7 @@ class RpcClient:
         return await self.nodes.move_to_highest()
 
     async def __aenter__(self) -> "RpcClient":
+        require_trio("RpcClient")
         self._latency_scope.enter_context(timeouts.assume_round_trip_time(self._round_trip))
         return self
 

@@ -5,6 +5,7 @@ from dataclasses import astuple, dataclass, replace
 from typing import Any
 
 from swarmp2p.common.deprecation import warn_deprecated
+from swarmp2p.common.event_loops import require_trio
 from swarmp2p.control.chain.abi_codec import Artefact, load_compiled_contract, to_abi_struct
 from swarmp2p.control.chain.accounts import PrivateKeyOrSigningAccount
 from swarmp2p.control.chain.contract_client import ContractClient
@@ -384,6 +385,7 @@ async def deploy_policy(
         ConfigError: If the contract has no matching `shares` function.
         TransactionFailed: If the constructor reverts.
     """
+    require_trio("deploy_policy")
     expected = load_compiled_contract("EqualShares").functions["shares"]
     actual = compiled.functions.get("shares")
     if actual is None or (actual.selector, actual.outputs) != (expected.selector, expected.outputs):

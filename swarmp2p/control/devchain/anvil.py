@@ -10,6 +10,7 @@ import trio
 from trio import TaskStatus  # type: ignore[attr-defined,unused-ignore]
 
 from swarmp2p.common.child_environment import environment_without_node_secrets
+from swarmp2p.common.event_loops import require_trio
 from swarmp2p.common.ports import free_ports, require_free_ports
 from swarmp2p.control.devchain.embedded.endpoint import ChainEndpoint
 from swarmp2p.control.devchain.processes import read_log_tail, stop_process, wait_until_responsive
@@ -79,6 +80,7 @@ async def run_anvil(
             nursery.cancel_scope.cancel()
         ```
     """
+    require_trio("run_anvil")
     port = port or free_ports(1, host)[0]
     require_free_ports([port], host)
     command = [

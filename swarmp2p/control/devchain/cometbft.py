@@ -21,7 +21,8 @@ import trio
 from trio import TaskStatus  # type: ignore[attr-defined,unused-ignore]
 
 from swarmp2p.common.child_environment import environment_without_node_secrets
-from swarmp2p.common.files import fsync_directory, fsync_file
+from swarmp2p.common.event_loops import require_trio
+from swarmp2p.common.files import expand_user, fsync_directory, fsync_file
 from swarmp2p.common.tracebacks import unwrapped
 from swarmp2p.control.devchain.data_dirs import COMETBFT_CHAIN_KIND, lock_data_dir, require_matching_chain_type
 from swarmp2p.control.devchain.processes import (
@@ -331,7 +332,7 @@ class CometNetwork:
 
 
 async def run_cometbft(
-    folder: Path,
+    folder: str | Path,
     *,
     validators: int = 4,
     rpc_nodes: int = 0,
@@ -362,6 +363,8 @@ async def run_cometbft(
         ChainUnreachable: If a node does not start, or if a node exits other than through `kill` and at least a third of
             the validators are then down.
     """
+    require_trio("run_cometbft")
+    folder = expand_user(folder)
     if not 1 <= validators <= MAX_VALIDATORS or rpc_nodes < 0:
         raise ConfigError(
             f"Invalid network size: {validators} validators and {rpc_nodes} RPC nodes.",

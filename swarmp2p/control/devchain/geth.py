@@ -22,7 +22,8 @@ from eth_account import Account
 from trio import TaskStatus  # type: ignore[attr-defined,unused-ignore]
 
 from swarmp2p.common.child_environment import environment_without_node_secrets
-from swarmp2p.common.files import write_atomically
+from swarmp2p.common.event_loops import require_trio
+from swarmp2p.common.files import expand_user, write_atomically
 from swarmp2p.common.identity import Key, load_key, save_key
 from swarmp2p.common.tracebacks import unwrapped
 from swarmp2p.control.chain.faucet import fund
@@ -610,7 +611,7 @@ class GethNetwork:
 
 
 async def run_geth(
-    folder: Path,
+    folder: str | Path,
     *,
     validators: int = 4,
     rpc_nodes: int = 0,
@@ -641,6 +642,8 @@ async def run_geth(
         PortInUse: If a port is taken.
         ChainUnreachable: If a node does not start, or exits by itself.
     """
+    require_trio("run_geth")
+    folder = expand_user(folder)
     geth = await trio.to_thread.run_sync(find_geth, binary)
     network_folder = await trio.to_thread.run_sync(
         partial(

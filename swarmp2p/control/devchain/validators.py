@@ -8,7 +8,8 @@ from typing import Any
 
 import trio
 
-from swarmp2p.common.files import write_atomically
+from swarmp2p.common.event_loops import require_trio
+from swarmp2p.common.files import expand_user, write_atomically
 from swarmp2p.common.home import KEY_FILE, generate_and_save_member_key, key_of
 from swarmp2p.common.tracebacks import unwrapped
 from swarmp2p.control.devchain.data_dirs import VALIDATOR_CHAIN_KIND, lock_data_dir, require_matching_chain_type
@@ -86,7 +87,7 @@ class ValidatorNetwork:
 
 
 async def run_validators(
-    folder: Path,
+    folder: str | Path,
     sites: int = 4,
     port: int = 0,
     *,
@@ -106,6 +107,8 @@ async def run_validators(
         PortInUse: If one of the ports is taken.
         ChainUnreachable: If the nodes do not start.
     """
+    require_trio("run_validators", "SwarmPeer.create")
+    folder = expand_user(folder)
     if not 1 <= sites <= MAX_VALIDATORS:
         raise ConfigError(f"A local network cannot have {sites} sites.", f"Choose from 1 to {MAX_VALIDATORS}.")
     require_program()

@@ -9,7 +9,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any, ClassVar, Generic, Self, TypeVar
 
-from swarmp2p.common.files import describe_json_error, open_atomic_write, read_file_prefix
+from swarmp2p.common.files import describe_json_error, expand_user, open_atomic_write, read_file_prefix
 from swarmp2p.common.identity import Key, keccak256, recover_vote_or_invite_signer
 from swarmp2p.control.terms.manifest_schema import (
     ADDRESS_FORMAT,
@@ -157,7 +157,7 @@ class SignedDocument(Generic[SignedMessageBodyT]):
         }
         return json.dumps(document, indent=2) + "\n"
 
-    def save(self, path: Path) -> None:
+    def save(self, path: str | Path) -> None:
         """Write the document atomically as JSON.
 
         Args:
@@ -167,6 +167,7 @@ class SignedDocument(Generic[SignedMessageBodyT]):
             SwarmError: The file cannot be written. The error is of the class `REFUSED`, or `QuotaExceeded` for a full
                 disk.
         """
+        path = expand_user(path)
         try:
             with open_atomic_write(path, flush=False, mode=0o666) as file:
                 file.write(self.to_json().encode())
@@ -176,7 +177,7 @@ class SignedDocument(Generic[SignedMessageBodyT]):
             ) from None
 
     @classmethod
-    def load(cls, path: Path) -> Self:
+    def load(cls, path: str | Path) -> Self:
         """Read a document from a file.
 
         Args:
@@ -188,6 +189,7 @@ class SignedDocument(Generic[SignedMessageBodyT]):
         Raises:
             SwarmError: The file is unreadable or is not a document of this type. The error is of the class `REFUSED`.
         """
+        path = expand_user(path)
         try:
             data = read_file_prefix(path)
         except OSError as error:

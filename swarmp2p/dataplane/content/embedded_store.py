@@ -15,6 +15,7 @@ from pathlib import Path
 from swarmp2p.common.deprecation import warn_deprecated
 from swarmp2p.common.files import (
     copy_and_fsync,
+    expand_user,
     fsync_directory,
     fsync_file,
     link_or_move,
@@ -591,7 +592,7 @@ class EmbeddedStore(StoredFileIndex):
         finally:
             copy.unlink(missing_ok=True)
 
-    def put_unflushed(self, path: Path, hashed: Hashed | None = None) -> Hashed:
+    def put_unflushed(self, path: str | Path, hashed: Hashed | None = None) -> Hashed:
         """Move a file into the store without waiting for the disk.
 
         Args:
@@ -604,6 +605,7 @@ class EmbeddedStore(StoredFileIndex):
         Raises:
             QuotaExceeded: There is no space.
         """
+        path = expand_user(path)
         return self._move_into_store(path, hashed or hash_file(path), original=path, flush=False)
 
     def flush(self, digest: Digest) -> None:

@@ -21,7 +21,7 @@ from numpy.typing import NDArray
 from safetensors import safe_open
 
 from swarmp2p.common.extras import install_command
-from swarmp2p.common.files import open_atomic_write, require_safe_output_path, translate_disk_full_errors
+from swarmp2p.common.files import expand_user, open_atomic_write, require_safe_output_path, translate_disk_full_errors
 from swarmp2p.core.errors import ConfigError, MalformedModel, SchemaMismatch, SwarmError
 from swarmp2p.core.tensor_schema import (
     HEADER_LENGTH_PREFIX_BYTES,
@@ -351,7 +351,10 @@ def infer_schema_without_local_only_tensors(weights: Weights, swarm: ModelFileSc
 
 
 def write_weights(
-    weights: Weights, path: str | Path, schema: ModelFileSchema | None = None, untrained: Iterable[str] | None = None
+    weights: Weights | str,
+    path: str | Path,
+    schema: ModelFileSchema | None = None,
+    untrained: Iterable[str] | None = None,
 ) -> ModelFileSchema:
     """Write weights atomically as a safetensors file.
 
@@ -375,6 +378,8 @@ def write_weights(
         ConfigError: `path` is not writable, or it holds a key or a manifest.
         QuotaExceeded: There is not enough disk space.
     """
+    if isinstance(weights, str):
+        weights = expand_user(weights)
     target, path = _validate_or_infer_schema(weights, schema), validate_model_output_path(path)
     if untrained is not None:
         target = mark_tensors_non_trainable(target, untrained)

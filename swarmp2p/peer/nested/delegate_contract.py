@@ -12,6 +12,7 @@ from importlib import resources
 from pathlib import Path
 from typing import Any
 
+from swarmp2p.common.event_loops import require_trio
 from swarmp2p.common.files import expand_user
 from swarmp2p.common.home import key_of
 from swarmp2p.control.chain.abi_codec import Artefact, parse_artefact
@@ -219,6 +220,7 @@ async def create_delegate(inner: str | Path, outer: str | Path, home: str | Path
         ChainUnreachable: If the chain does not respond.
         TransactionFailed: If the deployment fails.
     """
+    require_trio("create_delegate")
     inner_manifest, outer_manifest = load_manifest(expand_user(inner)), load_manifest(expand_user(outer))
     rounds = (
         compute_inner_rounds_per_outer_round(inner_manifest, outer_manifest)

@@ -20,6 +20,7 @@ from trio.abc import HalfCloseableStream
 
 from swarmp2p import timeouts
 from swarmp2p.common.connection_limits import RateLimiter, get_remote_ip_for_rate_limiting
+from swarmp2p.common.event_loops import require_trio
 from swarmp2p.common.http_server import HttpServerConnection
 from swarmp2p.common.locks import exclude_descriptor_from_forks
 from swarmp2p.common.retries import add_jitter
@@ -104,6 +105,7 @@ async def serve_chain(
             nursery.cancel_scope.cancel()
         ```
     """
+    require_trio("serve_chain", "SwarmPeer.create")
     listeners = await _open_tcp_listeners(host, port)
     try:
         chain = await trio.to_thread.run_sync(lambda: EmbeddedChain(Path(folder), chain_id, clock))
