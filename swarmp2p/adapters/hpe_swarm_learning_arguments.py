@@ -9,6 +9,8 @@ from collections.abc import Callable, Collection, Mapping
 from pathlib import Path
 from typing import Any, Literal, TypeVar, cast
 
+from swarmp2p.adapters.keywords import NewSwarm
+from swarmp2p.adapters.swarm_access import has_ticket_or_create
 from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.ml.merge.rule import parse_rule_id
@@ -50,7 +52,8 @@ UNSUPPORTED_HPE_ARGUMENT_HINTS = {
 ARGUMENTS_FIXED_BY_MANIFEST = ("minPeers", "mergeMethod", "trainingContract")
 """The HPE arguments whose values the manifest fixes for all members, so that one member cannot choose them."""
 MISSING_CALLBACK_ARGUMENT_HINTS = {
-    "manifest": 'Pass the swarm manifest as the first argument: SwarmCallback("swarm.toml", …).',
+    "manifest": 'Pass the swarm manifest as the first argument: SwarmCallback("swarm.toml", …). '
+    "Alternatively, pass `ticket` to join a swarm, or `create` to start one.",
     "weight": "Pass the number of local training samples: weight=len(x).",
 }
 """A hint for each argument that swarmp2p requires and HPE's callback does not."""
@@ -91,6 +94,8 @@ def translate_hpe_arguments(
                 name, [*known, *HPE_TO_SWARMP2P_ARGUMENT_NAMES, *ARGUMENTS_FIXED_BY_MANIFEST, "useAdaptiveSync"], n=1
             )
             hint = f"Did you mean `{matches[0]}`?" if matches else f"Valid arguments are {', '.join(known)}."
+            if name in NewSwarm.__annotations__:
+                hint = f'Pass the settings of a new swarm in a dict: create={{"{name}": …}}.'
             problems.append((f"Unknown callback argument `{name}`.", hint))
     if replacements := {
         name: UNSUPPORTED_HPE_ARGUMENT_HINTS[name] for name in unknown if name in UNSUPPORTED_HPE_ARGUMENT_HINTS
@@ -101,9 +106,15 @@ def translate_hpe_arguments(
                 " ".join(dict.fromkeys(replacements.values())),
             )
         )
-    if load_manifest is not None and (
-        manifest_arguments := {name: unknown[name] for name in ARGUMENTS_FIXED_BY_MANIFEST if name in unknown}
-    ):
+    manifest_arguments = {name: unknown[name] for name in ARGUMENTS_FIXED_BY_MANIFEST if name in unknown}
+    if manifest_arguments and has_ticket_or_create(arguments):
+        problems.append(
+            (
+                f"{', '.join(manifest_arguments)} cannot be used without a manifest.",
+                "The founder passes the swarm's settings in `create`, such as `min_updates` and `rule`.",
+            )
+        )
+    elif manifest_arguments and load_manifest is not None:
         problems += _find_manifest_conflicts(manifest_arguments, load_manifest())
     translated = {name: value for name, value in arguments.items() if name in known}
     for name, native_name in HPE_TO_SWARMP2P_ARGUMENT_NAMES.items():
@@ -206,7 +217,7 @@ def explain_missing_callback_arguments(*required: str) -> Callable[[ConstructorT
     def decorate(init: ConstructorT) -> ConstructorT:
         @functools.wraps(init)
         def checked_init(self: object, *args: Any, **kwargs: Any) -> None:
-            if not args and "manifest" not in kwargs and get_script_context() is None:
+            if not (args or "manifest" in kwargs or has_ticket_or_create(kwargs)) and get_script_context() is None:
                 known = kwargs.keys() - {
                     *HPE_TO_SWARMP2P_ARGUMENT_NAMES,
                     *ARGUMENTS_FIXED_BY_MANIFEST,

@@ -2,11 +2,12 @@
 
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any, TypeVar, Unpack
 
 import jax
 import numpy as np
 
+from swarmp2p.adapters.keywords import LoopKeywords
 from swarmp2p.adapters.tensor_selection import require_callable, require_matching_shapes
 from swarmp2p.adapters.training_loop import LoopModel, TrainingLoop
 from swarmp2p.ml.merge.tensors import WeightsWithMetadata, write_weights
@@ -76,13 +77,13 @@ class SwarmCallback:
     Each method takes the current weights and returns the weights with which to continue.
 
     Args:
-        manifest: The swarm's manifest file. Omit it in a project's training script.
+        manifest: The swarm's manifest file. Omit it with `ticket` or `create`, and in a project's training script.
         evaluate: A function that takes merged weights and returns the manifest's metric, or several metrics by name.
         **options: Arguments of `TrainingLoop`, such as `weight`, and of `SwarmPeer.open`.
 
     Example:
         ```python
-        callback = SwarmCallback("swarm.toml", home="alice", weight=len(x))
+        callback = SwarmCallback(ticket=ticket, home="state", weight=len(x))
         params = callback.on_train_begin(params)
         for batch in batches:
             if callback.loop.stopped:
@@ -93,13 +94,18 @@ class SwarmCallback:
     """
 
     def __init__(
-        self, manifest: str | Path | None = None, *, evaluate: Callable[[Any], Any] | None = None, **options: Any
+        self,
+        manifest: str | Path | None = None,
+        *,
+        evaluate: Callable[[Any], Any] | None = None,
+        **options: Unpack[LoopKeywords],
     ) -> None:
         self._model = JaxModel()
         require_callable("evaluate", evaluate)
+        arguments: dict[str, Any] = {**options}
         if evaluate is not None:
-            options["evaluate"] = lambda: evaluate(self._model.weights)
-        self.loop = TrainingLoop(manifest, self._model, **options)
+            arguments["evaluate"] = lambda: evaluate(self._model.weights)
+        self.loop = TrainingLoop(manifest, self._model, **arguments)
         """The underlying `TrainingLoop`, which provides `stopped`, `history`, `result`, `progress` and `save`."""
 
     def on_train_begin(self, weights: Tree) -> Tree:

@@ -6,8 +6,9 @@ import threading
 import zlib
 from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager, suppress
+from functools import cached_property
 from pathlib import Path
-from typing import Any, cast
+from typing import Any, Unpack, cast
 
 import keras
 import ml_dtypes
@@ -21,6 +22,8 @@ from swarmp2p.adapters.hpe_swarm_learning_arguments import (
     find_missing_callback_arguments,
     translate_hpe_arguments,
 )
+from swarmp2p.adapters.keywords import CallbackKeywords
+from swarmp2p.adapters.swarm_access import SwarmAccess
 from swarmp2p.adapters.tensor_selection import (
     NormalizationRunningStatistics,
     SharedTensorSelector,
@@ -34,9 +37,9 @@ from swarmp2p.adapters.training_loop import (
     warn_if_maximizing_loss,
 )
 from swarmp2p.common.tracebacks import simplify_user_facing_errors
+from swarmp2p.control.terms.manifest import Metric
 from swarmp2p.core.errors import ConfigError, SwarmError, SwarmWaiting
 from swarmp2p.ml.merge.tensors import WeightsWithMetadata, write_weights
-from swarmp2p.sandbox.script_api import load_swarm_manifest_for_script
 
 _log = logging.getLogger(__name__)
 _active_fit_thread_local = threading.local()
@@ -191,20 +194,20 @@ class SwarmCallback(keras.callbacks.Callback):  # type: ignore[misc]  # Keras ha
     """A Keras callback that merges the model with the swarm during `fit`, and ends `fit` when the swarm stops.
 
     Args:
-        manifest: The swarm's manifest file. Omit it in a project's training script.
+        manifest: The swarm's manifest file. Omit it with `ticket` or `create`, and in a project's training script.
         validation_data: The data on which each merged model is evaluated, in a form that `fit` accepts.
         metric: The evaluation result to report as the swarm's metric, such as `"loss"`. Defaults to the result that has
             the name of the swarm's metric.
         share: The tensors to share, as in `save_first_model`.
-        **options: Arguments of `TrainingLoop` (`weight`, `evaluate`, `sync_interval`, `timeout`, `on_train_end`,
-            `restore_best_weights`, `on_round`) and of `SwarmPeer.open`. Here, `on_train_end` defaults to `"inactive"`.
+        **options: Arguments of `TrainingLoop`, such as `ticket`, `create`, `weight`, `evaluate` and `on_round`, and
+            of `SwarmPeer.open`, such as `home`. Here, `on_train_end` defaults to `"inactive"`.
 
     Raises:
         ConfigError: If an argument is missing or unknown, or `metric` is given without `validation_data`.
 
     Example:
         ```python
-        swarm = SwarmCallback("swarm.toml", home="alice", weight=len(x), validation_data=(x_val, y_val))
+        swarm = SwarmCallback(ticket=ticket, home="state", weight=len(x), validation_data=(x_val, y_val))
         model.fit(x, y, epochs=100, callbacks=[swarm])
         ```
     """
@@ -221,23 +224,29 @@ class SwarmCallback(keras.callbacks.Callback):  # type: ignore[misc]  # Keras ha
         validation_data: Any = None,
         metric: str | None = None,
         share: SharedTensorSelector = None,
-        **options: Any,
+        **options: Unpack[CallbackKeywords],
     ) -> None:
         super().__init__()
         self._manifest, self._share, self._validation_data, self._metric = manifest, share, validation_data, metric
+        self._access = SwarmAccess(manifest, options)
         known = accepted_callback_keyword_names(type(self), TrainingLoop)
         self._options = {"on_train_end": choose_default_post_training_mode(options)} | translate_hpe_arguments(
             options,
             known,
-            lambda: load_swarm_manifest_for_script(manifest),
+            self._access.terms,
             find_missing_callback_arguments(options, "weight"),
         )
         if validation_data is not None:
             self._options.setdefault("evaluate", self._evaluate)
+            self._options["create"] = self._access.create_with_defaults(metric=metric or "loss")
         elif metric is not None:
             raise ConfigError(
                 "`metric` was passed without `validation_data` to compute it on.", "Pass `validation_data` as well."
             )
+
+    @cached_property
+    def _swarm_metric(self) -> Metric:
+        return self._access.terms().metric
 
     def _evaluate(self) -> Any:
         x, y, sample_weight = keras.utils.unpack_x_y_sample_weight(self._validation_data)
@@ -249,13 +258,12 @@ class SwarmCallback(keras.callbacks.Callback):  # type: ignore[misc]  # Keras ha
         """Start the peer and load the swarm's current model."""
         if (interrupted_loop := getattr(_active_fit_thread_local, "loop", None)) is not None:
             interrupted_loop.__exit__(None, SwarmError("Training was interrupted."), None)
-        if self._validation_data is not None:
-            self._swarm_metric = load_swarm_manifest_for_script(self._manifest).metric
-            warn_if_maximizing_loss(self._metric or self._swarm_metric.name, self._swarm_metric)
         # During an epoch, the JAX backend keeps the weights outside the variables. Reading `self.model` copies them
         # back, which takes time.
         model = KerasModel(lambda: self.model, self._share)
         self.loop = _active_fit_thread_local.loop = TrainingLoop(self._manifest, model, **self._options).__enter__()
+        if self._validation_data is not None:
+            warn_if_maximizing_loss(self._metric or self._swarm_metric.name, self._swarm_metric)
         self.model.stop_training = self.loop.stopped
         self._batches_per_call = self.model.steps_per_execution
 

@@ -2,13 +2,14 @@
 
 import logging
 from pathlib import Path
-from typing import Any
+from typing import Any, Unpack
 
 from lightning.pytorch import Callback, LightningModule, Trainer
 from torch.nn import Module
 from torch.optim.swa_utils import AveragedModel
 
 from swarmp2p.adapters.hpe_swarm_learning_arguments import explain_missing_callback_arguments
+from swarmp2p.adapters.keywords import CallbackKeywords
 from swarmp2p.adapters.tensor_selection import SharedTensorSelector
 from swarmp2p.adapters.torch_trainer import BaseTrainerSwarmCallback, sharded_training_unsupported_error
 from swarmp2p.common.tracebacks import simplify_user_facing_errors, strip_library_frames
@@ -28,12 +29,12 @@ class SwarmLightningCallback(BaseTrainerSwarmCallback, Callback):
     During and after training, the `loop` attribute is a `TrainingLoop` that provides `history`, `result` and `save`.
 
     Args:
-        manifest: The swarm's manifest file. Omit it in a project's training script.
+        manifest: The swarm's manifest file. Omit it with `ticket` or `create`, and in a project's training script.
         metric: The logged validation value to report as the swarm's metric, such as `"val_loss"`. With `None`, no
             metrics are reported unless `evaluate` is given.
         share: The tensors to share with the swarm, as in `SwarmCallback`.
-        **options: Arguments of `TrainingLoop` (`weight`, `evaluate`, `sync_interval`, `timeout`, `on_train_end`,
-            `restore_best_weights`, `on_round`) and of `SwarmPeer.open`. Here, `weight` defaults to the number of
+        **options: Arguments of `TrainingLoop`, such as `ticket`, `create`, `weight`, `evaluate` and `on_round`, and
+            of `SwarmPeer.open`, such as `home`. Here, `weight` defaults to the number of
             training samples and `on_train_end` to `"inactive"`.
 
     Raises:
@@ -42,7 +43,7 @@ class SwarmLightningCallback(BaseTrainerSwarmCallback, Callback):
 
     Example:
         ```python
-        swarm = SwarmLightningCallback("swarm.toml", home="alice", metric="val_loss")
+        swarm = SwarmLightningCallback(ticket=ticket, home="state", metric="val_loss")
         Trainer(max_epochs=100, callbacks=[swarm]).fit(module, train_loader, val_loader)
         ```
     """
@@ -55,7 +56,7 @@ class SwarmLightningCallback(BaseTrainerSwarmCallback, Callback):
         *,
         metric: str | None = None,
         share: SharedTensorSelector = None,
-        **options: Any,
+        **options: Unpack[CallbackKeywords],
     ) -> None:
         super().__init__(manifest, metric, share, options)
         self._last_global_step: int | None = None

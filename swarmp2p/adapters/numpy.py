@@ -4,11 +4,12 @@ import logging
 import zlib
 from collections.abc import Callable, Mapping, MutableMapping
 from pathlib import Path
-from typing import Any
+from typing import Any, Unpack
 
 import numpy as np
 from numpy.typing import NDArray
 
+from swarmp2p.adapters.keywords import CallbackKeywords
 from swarmp2p.adapters.tensor_selection import require_callable, require_callback_argument, require_matching_shapes
 from swarmp2p.adapters.training_loop import LoopModel, TrainingLoop
 from swarmp2p.core.errors import ConfigError, SchemaMismatch
@@ -97,7 +98,7 @@ class SwarmCallback(TrainingLoop):
     """A callback that merges a dict of NumPy arrays with the swarm every `sync_interval` batches.
 
     Args:
-        manifest: The swarm's manifest file. Omit it in a project's training script.
+        manifest: The swarm's manifest file. Omit it with `ticket` or `create`, and in a project's training script.
         weights: The model's arrays by name. Merged values are written in place, so other references to the arrays see
             them too. A value that cannot be written in place, such as a number, is replaced in the dict.
         **options: Arguments of `TrainingLoop`, such as `weight` and `evaluate`, and of `SwarmPeer.open`.
@@ -108,7 +109,7 @@ class SwarmCallback(TrainingLoop):
     Example:
         ```python
         weights = {"w": np.zeros(x.shape[1])}
-        with SwarmCallback("swarm.toml", weights, home="alice", weight=len(x)) as swarm:
+        with SwarmCallback(weights=weights, ticket=ticket, home="state", weight=len(x)) as swarm:
             while not swarm.stopped:
                 weights["w"] -= 0.1 * x.T @ (x @ weights["w"] - y) / len(x)
                 swarm.on_batch_end()
@@ -116,10 +117,13 @@ class SwarmCallback(TrainingLoop):
     """
 
     def __init__(
-        self, manifest: str | Path | None = None, weights: MutableMapping[str, Any] | None = None, **options: Any
+        self,
+        manifest: str | Path | None = None,
+        weights: MutableMapping[str, Any] | None = None,
+        **options: Unpack[CallbackKeywords],
     ) -> None:
         self._arrays = ArrayDictModel(require_callback_argument(weights, "weights"))
-        super().__init__(manifest, self._arrays, **options)
+        super().__init__(manifest, self._arrays, **dict[str, Any](options))
 
     def on_batch_end(self, timeout: float | None = None) -> bool:
         """Count one training step, and merge the weights with the other members' after every `sync_interval` steps.

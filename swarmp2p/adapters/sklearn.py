@@ -3,7 +3,7 @@
 import warnings
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from pathlib import Path
-from typing import Any
+from typing import Any, Unpack
 
 import numpy as np
 from numpy.typing import NDArray
@@ -13,6 +13,7 @@ from sklearn.neural_network import MLPRegressor
 from sklearn.pipeline import Pipeline
 from sklearn.utils import check_random_state, gen_batches, indexable, shuffle
 
+from swarmp2p.adapters.keywords import CallbackKeywords
 from swarmp2p.adapters.sklearn_pipeline import (
     FederatedPreprocessingSteps,
     SharedTargetScaler,
@@ -173,7 +174,7 @@ class SwarmCallback(TrainingLoop):
     """A callback that merges an estimator with the swarm every `sync_interval` calls of `partial_fit`.
 
     Args:
-        manifest: The swarm's manifest file. Omit it in a project's training script.
+        manifest: The swarm's manifest file. Omit it with `ticket` or `create`, and in a project's training script.
         estimator: An estimator that `SklearnLearner` supports, but not a pipeline. It must have been fitted on one
             batch, so that it knows its columns.
         **options: Arguments of `TrainingLoop`, such as `weight` and `evaluate`, and of `SwarmPeer.open`.
@@ -184,14 +185,16 @@ class SwarmCallback(TrainingLoop):
     Example:
         ```python
         model = SGDClassifier().partial_fit(x[:32], y[:32], classes=[0, 1])
-        with SwarmCallback("swarm.toml", model, home="alice", weight=len(x)) as swarm:
+        with SwarmCallback(estimator=model, ticket=ticket, home="state", weight=len(x)) as swarm:
             while not swarm.stopped:
                 model.partial_fit(x, y)
                 swarm.on_batch_end()
         ```
     """
 
-    def __init__(self, manifest: str | Path | None = None, estimator: Any = None, **options: Any) -> None:
+    def __init__(
+        self, manifest: str | Path | None = None, estimator: Any = None, **options: Unpack[CallbackKeywords]
+    ) -> None:
         require_averageable_estimator(require_callback_argument(estimator, "estimator"))
         if not hasattr(estimator, "n_features_in_"):
             raise ConfigError(
@@ -200,7 +203,7 @@ class SwarmCallback(TrainingLoop):
             )
         attributes = {"columns": "feature_names_in_", "classes": "classes_"}
         defaults: dict[str, Any] = {name: getattr(estimator, attribute, None) for name, attribute in attributes.items()}
-        super().__init__(manifest, FittedEstimatorAdapter(estimator), **defaults | options)
+        super().__init__(manifest, FittedEstimatorAdapter(estimator), **defaults | dict[str, Any](options))
 
 
 class SklearnLearner(FittedEstimatorAdapter):

@@ -4,12 +4,14 @@ import logging
 import tempfile
 from collections.abc import Mapping
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Self
+from typing import TYPE_CHECKING, Any, Self, Unpack
 
 import torch
 from torch.utils.data import DataLoader
 
 from swarmp2p.adapters.hpe_swarm_learning_arguments import explain_missing_callback_arguments
+from swarmp2p.adapters.keywords import CallbackKeywords
+from swarmp2p.adapters.swarm_access import has_ticket_or_create
 from swarmp2p.adapters.tensor_selection import SharedTensorSelector, require_callback_argument
 from swarmp2p.adapters.torch_distributed import MULTI_GPU_GUIDE, wait_for_all_ranks, world_size
 from swarmp2p.adapters.torch_rank_loop import MultiRankTrainingLoop
@@ -39,7 +41,7 @@ class SwarmCallback(MultiRankTrainingLoop):
     (see docs/guides/training/multi-gpu.md).
 
     Args:
-        manifest: The swarm's manifest file. Omit it in a project's training script.
+        manifest: The swarm's manifest file. Omit it with `ticket` or `create`, and in a project's training script.
         model: The module, optionally compiled, wrapped for data parallelism or sharded with `fully_shard`. Its shared
             tensors must have the names, shapes and dtypes of the swarm's initial model (see `save_first_model`).
         share: The tensors to share, by default all. Pass `"trainable"` for a model with frozen parts or LoRA adapters,
@@ -48,15 +50,15 @@ class SwarmCallback(MultiRankTrainingLoop):
         method: The local training method, such as `"fedprox;mu=0.1"`, `"scaffold"` or `"fedbn"` (see
             docs/guides/training/non-iid-data.md).
         optimizer: The loop's optimizer. FedProx and SCAFFOLD need it to correct the gradients before each step.
-        **options: Arguments of `TrainingLoop` (`weight`, `evaluate`, `sync_interval`, `timeout`, `on_train_end`,
-            `restore_best_weights`, `on_round`) and of `SwarmPeer.open`.
+        **options: Arguments of `TrainingLoop`, such as `ticket`, `create`, `weight`, `evaluate` and `on_round`, and
+            of `SwarmPeer.open`, such as `home`.
 
     Raises:
         ConfigError: If an argument is missing or invalid, or not all ranks of a distributed job create the callback.
 
     Example:
         ```python
-        with SwarmCallback("swarm.toml", model, home="alice", weight=len(loader.dataset)) as swarm:
+        with SwarmCallback(model=model, ticket=ticket, home="state", weight=len(loader.dataset)) as swarm:
             while not swarm.stopped:
                 for x, y in loader:
                     optimizer.zero_grad()
@@ -79,11 +81,16 @@ class SwarmCallback(MultiRankTrainingLoop):
         privacy: Budget | None = None,
         method: str = "fedavg",
         optimizer: torch.optim.Optimizer | None = None,
-        **options: Any,
+        **options: Unpack[CallbackKeywords],
     ) -> None:
         require_budget_or_none(privacy)
         self._has_budget, self._budget = privacy is not None, privacy
         if privacy is not None and privacy.epsilon is None:
+            if has_ticket_or_create(options):
+                raise ConfigError(
+                    "With `ticket` or `create`, the privacy budget needs its own epsilon.",
+                    'Set one, for example: Budget("patients", epsilon=8).',
+                )
             self._budget = privacy = resolve_privacy_budget(privacy, load_swarm_manifest_for_script(manifest).epsilon)
         self._private_training: DifferentialPrivacyHooks | None = None
         self._ledger_owner = "", "", 0

@@ -13,6 +13,7 @@ from swarmp2p.adapters.hpe_swarm_learning_arguments import (
     choose_default_post_training_mode,
     translate_hpe_arguments,
 )
+from swarmp2p.adapters.swarm_access import SwarmAccess
 from swarmp2p.adapters.tensor_selection import SharedTensorSelector
 from swarmp2p.adapters.torch_distributed import wait_for_all_ranks, world_size
 from swarmp2p.adapters.torch_replicas import DataParallelReplicaGroup
@@ -25,7 +26,6 @@ from swarmp2p.adapters.training_loop import (
     warn_if_maximizing_loss,
 )
 from swarmp2p.core.errors import ConfigError, SwarmError, SwarmWaiting
-from swarmp2p.sandbox.script_api import load_swarm_manifest_for_script
 
 _log = logging.getLogger(__name__)
 _active_callback_thread_local = threading.local()
@@ -46,7 +46,7 @@ class BaseTrainerSwarmCallback:
     """The base class of the swarm callbacks for Lightning and the Hugging Face `Trainer`.
 
     Args:
-        manifest: The swarm's manifest file, or `None` in a project's training script.
+        manifest: The swarm's manifest file, or `None` with `ticket` or `create` and in a project's training script.
         metric: The trainer's name for the swarm's metric. With `None`, the trainer does not evaluate merged models.
         share: The tensors to share with the swarm, as in `SwarmCallback`.
         options: Arguments of `TrainingLoop` and `SwarmPeer.open`. Their names are checked immediately.
@@ -59,22 +59,25 @@ class BaseTrainerSwarmCallback:
     def __init__(
         self, manifest: str | Path | None, metric: str | None, share: SharedTensorSelector, options: Mapping[str, Any]
     ) -> None:
-        terms = load_swarm_manifest_for_script(manifest)
-        if terms.epsilon is not None or options.get("privacy") is not None:
+        self._access = SwarmAccess(manifest, options)
+        self._terms = terms = None if self._access.uses_tickets else self._access.terms()
+        if (terms and terms.epsilon is not None) or options.get("privacy") is not None:
             raise ConfigError(
                 "The Lightning and Hugging Face callbacks do not support a privacy budget, because the trainer "
                 "controls batch sampling.",
                 "Use your own training loop with SwarmCallback(…, privacy=Budget(…)). See docs/guides/training/pytorch.md.",
             )
         self._options = {"on_train_end": choose_default_post_training_mode(options)} | translate_hpe_arguments(
-            options, accepted_callback_keyword_names(type(self), TrainingLoop), lambda: terms
+            options, accepted_callback_keyword_names(type(self), TrainingLoop), self._access.terms
         )
         if metric is not None and options.get("evaluate") is not None:
             raise ConfigError("`metric` and `evaluate` cannot be used together.", "Pass only one of them.")
         if metric is not None:
-            warn_if_maximizing_loss(metric, terms.metric)
+            self._options["create"] = self._access.create_with_defaults(metric=metric)
+            if terms is not None:
+                warn_if_maximizing_loss(metric, terms.metric)
         self._manifest, self._share = manifest, share
-        self._metric, self._swarm_metric = metric, terms.metric
+        self._metric = metric
         self._loop: TrainingLoop | None = None
         self._unstarted_loop = UnstartedLoop()
         self._replicas: DataParallelReplicaGroup | None = None
@@ -130,6 +133,8 @@ class BaseTrainerSwarmCallback:
         def enter() -> bool:
             self._loop = TrainingLoop(self._manifest, loop_model, **options)
             self._loop.end_when(shutdown_requested)
+            if self._access.uses_tickets:  # The peer then refuses a swarm that requires a budget, before it enrolls.
+                self._loop._learner.privacy_budget = None
             return self._loop.__enter__().stopped
 
         stopped = self._run_on_rank_zero(enter)
@@ -197,6 +202,10 @@ class BaseTrainerSwarmCallback:
                 self._loop.__exit__(None, SwarmError("Training was interrupted."), None)
 
     def _metrics_to_report(self, metrics: Mapping[str, Any] | None, metric: str) -> dict[str, Any] | None:
-        if metrics is None:
+        # Only rank 0 is sure to have the manifest of a swarm that it has created or joined.
+        if metrics is None or (self._terms is None and self._loop is None):
             return None
-        return copy_metric_to_main_metric_name(metrics, metric, self._swarm_metric)
+        if self._terms is None:
+            self._terms = self._access.terms()
+            warn_if_maximizing_loss(metric, self._terms.metric)
+        return copy_metric_to_main_metric_name(metrics, metric, self._terms.metric)

@@ -7,14 +7,17 @@ import queue
 import tempfile
 import threading
 import time
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from concurrent.futures import Future
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from pathlib import Path
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Literal, Protocol, Self, TypeAlias, TypeVar, get_args
 
 from swarmp2p.adapters.hpe_swarm_learning_arguments import accepts_hpe_arguments
+from swarmp2p.adapters.keywords import NewSwarm
+from swarmp2p.adapters.keywords import PostTrainingParticipationMode as PostTrainingParticipationMode
+from swarmp2p.adapters.swarm_access import SwarmAccess
 from swarmp2p.adapters.tensor_selection import require_callable
 from swarmp2p.common.tracebacks import simplify_user_facing_errors
 from swarmp2p.control.terms.manifest import Metric, is_lower_better_for_metric
@@ -22,6 +25,7 @@ from swarmp2p.core.errors import ConfigError, LearnerFailed, SwarmError, SwarmWa
 from swarmp2p.ml.merge.tensors import WeightsWithMetadata, read_weights
 from swarmp2p.ml.privacy.budget import Budget
 from swarmp2p.peer.events import Result, Round
+from swarmp2p.peer.hosting.keywords import Terms
 from swarmp2p.peer.learner import PartialTrainingResult
 from swarmp2p.peer.options import parse_integer_option
 from swarmp2p.sandbox.prediction import PredictFunction
@@ -36,8 +40,6 @@ SHUTDOWN_POLL_INTERVAL = 1.0
 """Seconds between a waiting thread's checks of whether the process was asked to terminate."""
 
 EvaluateFunction: TypeAlias = Callable[[], float | Mapping[str, float] | None]
-PostTrainingParticipationMode: TypeAlias = Literal["active", "snapshot", "inactive"]
-"""The ways in which a member can contribute to the remaining rounds after its own training has ended."""
 
 
 class LoopModel(Protocol):
@@ -86,6 +88,7 @@ class TrainingThreadProxyLearner:
         self._has_loaded_weights = False
         self._final_weights: Mapping[str, Any] | None = None
         """The last locally trained weights, which are saved when local training ends."""
+        self._starting_weights: Mapping[str, Any] | None = None
         self._end_mode: PostTrainingParticipationMode | None = None
         self.interval = self.longest_interval = 1
         """The number of batches that the peer is currently asking for.
@@ -273,7 +276,18 @@ class TrainingThreadProxyLearner:
 
     def get_weights(self) -> Mapping[str, Any]:
         """Return the weights to submit, which are the saved final weights if there are any, or else the model's."""
+        if (weights := self._starting_weights) is not None:
+            return weights
         return self._call_in_training_thread(self._read_update_weights)
+
+    @contextmanager
+    def serving_copy_of_weights(self) -> Iterator[None]:
+        """Answer `get_weights` with a copy, while the training thread waits for the swarm to be created or joined."""
+        self._starting_weights = self._read_update_weights()
+        try:
+            yield
+        finally:
+            self._starting_weights = None
 
     def read_weights_in_place(self, read: Callable[[Mapping[str, Any]], None]) -> None:
         """Call `read` with the weights that `get_weights` would return, but without copying them if the model allows it.
@@ -338,10 +352,14 @@ class TrainingLoop:
     so no lock is needed. Optimizer state is preserved.
 
     Args:
-        manifest: The swarm's manifest file, or `None` in a project's training script (see
-            docs/guides/training/training-script.md).
+        manifest: The swarm's manifest file. It is `None` with `ticket` or `create`, and in a project's training script
+            (see docs/guides/training/training-script.md).
         model: The adapter for the framework's model.
         weight: This member's weight in the merge, usually its number of samples. A function is called for each update.
+        ticket: The ticket with which to join a swarm or resume in it, or the `Path` of its file.
+        create: The swarm to create or resume if there is no `ticket`, as a `NewSwarm` dict. Its tickets are handed out
+            when the loop starts.
+        approve: A function that accepts or refuses the terms of `ticket`, as in `SwarmPeer.join`.
         evaluate: A function that returns the manifest's metric on local validation data, or several metrics by name.
             With `None`, no metrics are reported.
         predict: In a project's training script, a function that applies the model to a table of unlabeled rows for
@@ -352,8 +370,8 @@ class TrainingLoop:
             limit.
         on_train_end: How this member contributes to the remaining rounds after its own training ends. `"snapshot"`
             submits its final weights in every round. `"active"` submits each round's merged model. `"inactive"` does so
-            with the minimum weight. With `None`, the member disconnects when the block ends and may come back later. In
-            a project's training script, and in `on_train_end()`, `None` means `"inactive"`.
+            with the minimum weight. With `None`, the member disconnects when the block ends and may come back later.
+            Without a `manifest`, and in `on_train_end()`, `None` means `"inactive"`.
         restore_best_weights: Whether to end with the best merged weights instead of the last ones.
         on_round: A function that is called with each `Round`, in the training thread.
         columns: The names of the data's columns, as in `save_first_model`. A member is refused if its columns, classes
@@ -394,6 +412,9 @@ class TrainingLoop:
         model: LoopModel,
         *,
         weight: int | Callable[[], int],
+        ticket: str | Path | None = None,
+        create: NewSwarm | None = None,
+        approve: Callable[[Terms], bool] | None = None,
         evaluate: EvaluateFunction | None = None,
         predict: PredictFunction | None = None,
         sync_interval: Any = None,
@@ -416,7 +437,7 @@ class TrainingLoop:
             raise ConfigError(f"Invalid value for `after_end`: {after_end!r}.", 'Pass "load" or None.')
         self._model = model
         self._timeout = timeout
-        # A project's training script stays to the end, because it would be restarted if it exited.
+        # A project's training script would be restarted if it exited early, and a founder may host the chain.
         self._end_mode = on_train_end or (None if manifest else self._default_at_end)
         self._restore_best = restore_best_weights
         self._on_round = require_callable("on_round", on_round)
@@ -431,10 +452,12 @@ class TrainingLoop:
         names = {"columns": columns, "classes": classes, "vocabulary": vocabulary}
         self._learner = TrainingThreadProxyLearner(model, require_callable("evaluate", evaluate), names)
         loop_weight = AggregationWeightProvider(weight, lambda: self._learner.has_no_contribution(self._may_end_early))
+        self._access = SwarmAccess(manifest, options | {"ticket": ticket, "create": create, "approve": approve})
         self._peer = self._create_peer(
-            manifest, self._learner, loop_weight, timeout, predict, sync_interval=sync_interval, **options
+            self._access, self._learner, loop_weight, timeout, predict, sync_interval=sync_interval, **options
         )
-        self._run_key, self._after_end = (Path(manifest or "").resolve(), str(options.get("home"))), after_end
+        self._run_key = Path(self._access.manifest or "").resolve(), str(options.get("home"))
+        self._after_end = after_end
         self._peer_thread: threading.Thread | None = None
         self._used_as_context_manager = True
         self.history: list[Round] = []
@@ -457,10 +480,13 @@ class TrainingLoop:
     @simplify_user_facing_errors()
     def __enter__(self) -> Self:
         self._close_interrupted_loop()
-        self._peer.__enter__()
+        with self._learner.serving_copy_of_weights() if self._access.uses_tickets else nullcontext():
+            self._peer.__enter__()
         self._peer_thread = threading.Thread(target=self._run_peer, name="swarmp2p-loop", daemon=True)
         self._peer_thread.start()
         try:
+            if not isinstance(self._peer, ScriptSidePeerProxy):
+                self._access.issue_tickets(self._peer)
             self._learner.serve_requests(self._timeout)  # The model loads the head before the first batch.
             self._learner.pop_new_weights_flag()
             status = self._peer.status()
@@ -523,6 +549,11 @@ class TrainingLoop:
         self.__enter__()
         self._used_as_context_manager, _active_training_loop_thread_local.open = False, self
         atexit.register(self._warn_on_early_exit)
+
+    def start(self) -> Self:
+        """Call `on_train_begin`, and return this callback."""
+        self.on_train_begin()
+        return self
 
     @property
     def stopped(self) -> bool:
@@ -767,17 +798,15 @@ class UnstartedLoop:
 
 
 def _create_peer(
-    manifest: str | Path | None,
+    access: SwarmAccess,
     loop_learner: TrainingThreadProxyLearner,
     weight: "AggregationWeightProvider",
     timeout: float | None,
     predict: PredictFunction | None,
     **options: Any,
 ) -> "BlockingSwarmPeer | ScriptSidePeerProxy":
-    if manifest is not None:
-        from swarmp2p.peer import BlockingSwarmPeer  # This imports libp2p, which a sandboxed script cannot do.
-
-        return BlockingSwarmPeer.open(manifest, learner=loop_learner, weight=weight, timeout=timeout, **options)
+    if access.manifest is not None:
+        return access.make_peer(learner=loop_learner, weight=weight, timeout=timeout, **options)
     peer = ScriptSidePeerProxy(loop_learner, weight, predict and loop_learner.wrap_predict(predict))
     if given_options := [name for name, value in options.items() if value is not None]:
         raise ConfigError(

@@ -3,13 +3,14 @@
 import json
 import logging
 from pathlib import Path
-from typing import Any
+from typing import Any, Unpack
 
 from transformers import Trainer, TrainerCallback, TrainerControl, TrainerState, TrainingArguments
 from transformers.trainer import TRAINER_STATE_NAME
 from transformers.trainer_utils import PREFIX_CHECKPOINT_DIR, IntervalStrategy, SaveStrategy
 
 from swarmp2p.adapters.hpe_swarm_learning_arguments import explain_missing_callback_arguments
+from swarmp2p.adapters.keywords import CallbackKeywords
 from swarmp2p.adapters.tensor_selection import SharedTensorSelector
 from swarmp2p.adapters.torch_trainer import BaseTrainerSwarmCallback, sharded_training_unsupported_error
 from swarmp2p.adapters.torch_weights import get_class_labels
@@ -32,14 +33,14 @@ class SwarmTrainerCallback(BaseTrainerSwarmCallback, TrainerCallback):
     `close()` stops the peer of an interrupted run, which the next run also does automatically.
 
     Args:
-        manifest: The swarm's manifest file. Omit it in a project's training script.
+        manifest: The swarm's manifest file. Omit it with `ticket` or `create`, and in a project's training script.
         trainer: The `Trainer` whose model takes part.
         metric: The result of `trainer.evaluate()` to report as the swarm's metric, such as `"eval_loss"`. With `None`,
             no metrics are reported unless `evaluate` is given.
         share: The tensors to share, as in `SwarmCallback`. Defaults to all tensors, or to the trainable ones for a
             model with PEFT adapters.
-        **options: Arguments of `TrainingLoop` (`weight`, `evaluate`, `sync_interval`, `timeout`, `on_train_end`,
-            `restore_best_weights`, `on_round`) and of `SwarmPeer.open`. Here, `weight` defaults to the number of
+        **options: Arguments of `TrainingLoop`, such as `ticket`, `create`, `weight`, `evaluate` and `on_round`, and
+            of `SwarmPeer.open`, such as `home`. Here, `weight` defaults to the number of
             training samples and `on_train_end` to `"inactive"`.
 
     Raises:
@@ -47,7 +48,7 @@ class SwarmTrainerCallback(BaseTrainerSwarmCallback, TrainerCallback):
 
     Example:
         ```python
-        trainer.add_callback(SwarmTrainerCallback("swarm.toml", trainer, home="alice", metric="eval_loss"))
+        trainer.add_callback(SwarmTrainerCallback(trainer=trainer, ticket=ticket, home="state", metric="eval_loss"))
         trainer.train()
         ```
     """
@@ -61,7 +62,7 @@ class SwarmTrainerCallback(BaseTrainerSwarmCallback, TrainerCallback):
         *,
         metric: str | None = None,
         share: SharedTensorSelector = None,
-        **options: Any,
+        **options: Unpack[CallbackKeywords],
     ) -> None:
         if not isinstance(trainer, Trainer):
             raise ConfigError(

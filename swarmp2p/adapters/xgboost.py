@@ -15,11 +15,13 @@ import math
 from collections.abc import Callable, Mapping, Sequence
 from itertools import pairwise
 from pathlib import Path
-from typing import Any
+from typing import Any, Unpack
 
 import numpy as np
 import xgboost
 
+from swarmp2p.adapters.keywords import LoopKeywords
+from swarmp2p.adapters.swarm_access import SwarmAccess
 from swarmp2p.adapters.tensor_selection import require_callable, require_matching_shapes
 from swarmp2p.adapters.training_loop import LoopModel, TrainingLoop
 from swarmp2p.core.errors import ConfigError, SchemaMismatch
@@ -48,7 +50,7 @@ _log = logging.getLogger(__name__)
 
 
 def swarm_train(
-    manifest: str | Path,
+    manifest: str | Path | None,
     params: Any,
     data: xgboost.DMatrix,
     num_boost_round: int = 100,
@@ -56,12 +58,12 @@ def swarm_train(
     place: int,
     members: int,
     evaluate: Callable[[xgboost.Booster], Any] | None = None,
-    **options: Any,
+    **options: Unpack[LoopKeywords],
 ) -> xgboost.Booster:
     """Train an XGBoost model together with the members of a swarm, as a replacement for `xgboost.train`.
 
     Args:
-        manifest: The swarm's manifest file.
+        manifest: The swarm's manifest file, or `None` with `ticket` or `create`.
         params: The booster parameters, which must be the same for all members (see `TreeLearner`).
         data: This member's training data.
         num_boost_round: The number of boosting steps that each member can add.
@@ -83,7 +85,11 @@ def swarm_train(
         ```
     """
     learner = TreeLearner(params, data, place=place, members=members, trees=num_boost_round, evaluate=evaluate)
-    with TrainingLoop(manifest, learner, weight=learner.weight, evaluate=learner.evaluate, **options) as loop:
+    arguments: dict[str, Any] = {**options}
+    arguments["create"] = SwarmAccess(manifest, options).create_with_defaults(
+        rounds=num_boost_round, sync_interval=options.get("sync_interval") or 1
+    )
+    with TrainingLoop(manifest, learner, weight=learner.weight, evaluate=learner.evaluate, **arguments) as loop:
         while not loop.stopped:
             learner.train(1)
             loop.on_batch_end()

@@ -211,7 +211,7 @@ def _require_script_context() -> TrainingScriptContext:
         raise ConfigError(
             "No swarm manifest (swarm.toml) was passed, and this script is not the training script of a swarmp2p project.",
             'Pass the manifest, as in SwarmCallback("swarm.toml", …), or save the script as program/train.py in '
-            "a project created with `swarmp2p new`.",
+            "a project created with `swarmp2p new`. A callback can also take `ticket` or `create`.",
         )
     return context
 

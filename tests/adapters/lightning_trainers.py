@@ -126,6 +126,7 @@ def take_part_as_one(swarm: LocalSwarm, name: str, rank: int, port: int) -> dict
     data = DataLoader(sums(0, 64), BATCH // 2, sampler=DistributedSampler(sums(0, 64), 2, rank, shuffle=False))
     trainer.fit(model, data, data)
     assert trainer.global_step == 12
+    assert callback.loop.progress == 1
     return numbers(model)
 
 

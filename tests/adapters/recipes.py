@@ -9,13 +9,9 @@ import os
 import numpy as np
 from safetensors.numpy import load_file
 
-from swarmp2p import BlockingSwarmPeer
-from swarmp2p.ml.merge import write_weights
+from swarmp2p.adapters.swarm_access import SwarmAccess
 
 os.environ.setdefault("KERAS_BACKEND", "torch")
-
-ROUNDS = 3
-SYNC_INTERVAL = 4
 
 
 class Recipe:
@@ -35,11 +31,10 @@ class Recipe:
 
 
 class LearnerRecipe(Recipe):
-    def save_initial_model(self, path):
-        write_weights(self.learner.get_weights(), path)
-
-    def train(self, export, **options):
-        with BlockingSwarmPeer.open(learner=self.learner, weight=self.learner.weight, **options) as peer:
+    def train(self, export, ticket, create, **options):
+        access = SwarmAccess(None, {"ticket": ticket, "create": create | {"metric": "loss"}, **options})
+        with access.make_peer(learner=self.learner, **options) as peer:
+            access.issue_tickets(peer)
             rounds = list(peer.rounds())
             export(peer.export)
         return rounds
@@ -88,9 +83,6 @@ class XGBoost(LearnerRecipe):
 class NumPy(Recipe):
     def build(self):
         self.weights = {"w": np.zeros((4, 1), np.float32)}
-
-    def save_initial_model(self, path):
-        write_weights(self.weights, path)
 
     def train(self, export, **options):
         from swarmp2p.adapters.numpy import SwarmCallback
@@ -159,11 +151,6 @@ class Torch(Recipe):
 
     def wrap(self, layers):
         return layers
-
-    def save_initial_model(self, path):
-        from swarmp2p import save_first_model
-
-        save_first_model(self.model, path, "trainable")
 
     def step(self, x, y):
         import torch
@@ -276,8 +263,6 @@ class Transformers(Recipe):
         self.model = get_peft_model(BertForSequenceClassification(config), LoraConfig(task_type="SEQ_CLS", r=2))
         self.tokenize = lambda x: torch.tensor(x + 10).long().clamp(0, 19)
 
-    save_initial_model = Torch.save_initial_model
-
     def train(self, export, **options):
         from transformers import Trainer, TrainingArguments
 
@@ -319,11 +304,6 @@ class Keras(Recipe):
         self.model = keras.Sequential([keras.Input((4,)), scale, frozen, layers.BatchNormalization(), layers.Dense(1)])
         self.model.compile(keras.optimizers.SGD(0.02, use_ema=True), "mse")
 
-    def save_initial_model(self, path):
-        from swarmp2p.adapters.keras import save_first_model
-
-        save_first_model(self.model, path, "trainable")
-
     def train(self, export, **options):
         from keras.callbacks import EarlyStopping
 
@@ -353,14 +333,15 @@ class KerasAsLearner(Keras):
         return LearnerRecipe.train(self, export, **options)
 
 
-def save_initial_model(recipe, path):
-    recipe(0).save_initial_model(path)
-
-
-def train_and_compare(recipe, site, options):
-    """Train as a member, compare the result with a third site's model that loads the export, and return the model's CID."""
+def train_and_compare(recipe, site, folder, rpc, pipe):
+    """Create or join a swarm, compare the result with a third site's model that loads the export, and return its CID."""
     member = recipe(site)
     fresh = recipe(2)
+    create = {"invite": ["partner"], "on_ticket": lambda _, ticket: pipe.send(ticket), "rpc": rpc}
+    create |= {"rounds": 3, "sync_interval": 4, "grace": 300}
+    assert site == 0 or pipe.poll(120)
+    ticket = pipe.recv() if site else None
+    options = {"home": folder / str(site), "listen": "127.0.0.1:0", "timeout": 120, "create": create, "ticket": ticket}
     path = f"{options['home']}.safetensors"
     last_round = member.train(lambda save, which="head": save(path, which), **options)[-1]
     fresh.load(path)

@@ -4,10 +4,10 @@
 """
 
 from concurrent.futures import ThreadPoolExecutor
+from multiprocessing import Pipe
 
 import pytest
 
-from swarmp2p.testing.local_swarm import local_swarm
 from tests.adapters import recipes
 from tests.adapters.processes import in_processes
 
@@ -23,19 +23,14 @@ RECIPES = [
 ]  # fmt: skip
 
 
-def in_parallel(function, recipe, *members):
-    if recipe.needs_process:
-        return in_processes(recipes.__name__, function.__name__, *((recipe, *member) for member in members))
-    with ThreadPoolExecutor() as pool:
-        return list(pool.map(lambda member: function(recipe, *member), members))
-
-
 @pytest.mark.parametrize("recipe", RECIPES)
 def test_the_exported_model_has_each_members_predictions_and_metric(recipe, tmp_path, chain_url):
     if recipe is recipes.Jax:
         pytest.importorskip("jax")
-    in_parallel(recipes.save_initial_model, recipe, (initial := tmp_path / "initial.safetensors",))
-    settings = {"rounds": recipes.ROUNDS, "sync_interval": recipes.SYNC_INTERVAL, "metric": "loss", "grace": 300}
-    with local_swarm(initial, ["0", "1"], folder=tmp_path, rpc=chain_url, **settings) as swarm:
-        members = [(site, swarm.options(str(site)) | {"manifest": swarm.manifest, "timeout": 120}) for site in (0, 1)]
-        assert len(set(in_parallel(recipes.train_and_compare, recipe, *members))) == 1
+    members = [(recipe, site, tmp_path, chain_url, pipe) for site, pipe in enumerate(Pipe())]
+    if recipe.needs_process:
+        founder, partner = in_processes(recipes.__name__, "train_and_compare", *members)
+    else:
+        with ThreadPoolExecutor() as pool:
+            founder, partner = pool.map(lambda member: recipes.train_and_compare(*member), members)
+    assert founder == partner

@@ -92,7 +92,7 @@ def loops(monkeypatch: pytest.MonkeyPatch) -> list[Loop]:
     monkeypatch.setattr(Loop, "made", [])
     monkeypatch.setattr("swarmp2p.adapters.keras.TrainingLoop", Loop)
     terms = local_draft((bytes(20),), 1, 1, (), metric=Metric("error", False, None, 0.0))
-    monkeypatch.setattr("swarmp2p.adapters.keras.load_swarm_manifest_for_script", lambda _: terms)
+    monkeypatch.setattr("swarmp2p.adapters.swarm_access.load_swarm_manifest_for_script", lambda _: terms)
     return Loop.made
 
 

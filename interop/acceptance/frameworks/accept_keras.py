@@ -5,6 +5,7 @@ import re
 import subprocess
 import sys
 from collections.abc import Mapping
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -17,6 +18,7 @@ from interop.acceptance.frameworks.task import INTERVAL, ROUNDS, ByHand, first_m
 from swarmp2p.testing.local_swarm import local_swarm
 from swarmp2p.testing.memory_swarm import open_memory_swarm, run_all
 from tests.reader.blocks import blocks_of
+from tests.reader.following import reader_in
 
 PYTHONS = {"torch": Path(sys.executable), "tensorflow": OTHERS, "jax": OTHERS}
 """The interpreter for each backend."""
@@ -24,7 +26,7 @@ SETTINGS: Mapping[str, Any] = {"rounds": ROUNDS, "sync_interval": INTERVAL, "gra
 """The long grace period lets every member finish its interval, however long its first batch takes to compile."""
 
 
-def start(backend: str, *arguments: str, folder: Path = ROOT) -> subprocess.Popen[str]:
+def start(backend: str, *arguments: str) -> subprocess.Popen[str]:
     environment = {
         "KERAS_BACKEND": backend,
         "PYTHONPATH": str(ROOT),
@@ -32,7 +34,7 @@ def start(backend: str, *arguments: str, folder: Path = ROOT) -> subprocess.Pope
         "TF_CPP_MIN_LOG_LEVEL": "3",
     }
     return subprocess.Popen(
-        [PYTHONS[backend], *arguments], cwd=folder, env=os.environ | environment, stdout=subprocess.PIPE, text=True
+        [PYTHONS[backend], *arguments], cwd=ROOT, env=os.environ | environment, stdout=subprocess.PIPE, text=True
     )
 
 
@@ -48,21 +50,16 @@ def test_keras_adapter_tests_pass_on_every_backend(backend: str) -> None:
 
 def test_the_guides_script_trains_in_three_processes(tmp_path: Path) -> None:
     """The script gets the guide's patch, and each process uses a different backend."""
-    for block in blocks_of(ROOT / "docs/guides/training/keras.md"):
-        if block.file:
-            (tmp_path / block.file).write_text(block.body, encoding="utf-8")
-    subprocess.run(["patch", "-i", "member.diff"], cwd=tmp_path, check=True)
-    first = (
-        "from train import *; from swarmp2p.adapters.keras import *; save_first_model(build(), 'genesis.safetensors')"
-    )
-    start("torch", "-c", first, folder=tmp_path).communicate()
-    genesis, names = tmp_path / "genesis.safetensors", ["0", "1", "2"]
-    with local_swarm(genesis, names, folder=tmp_path, rounds=20, sync_interval=8, grace=300):
-        train = [
-            start(backend, "-c", f"from train import *; train('{name}')", folder=tmp_path)
-            for backend, name in zip(PYTHONS, names, strict=True)
-        ]
-        said = [member.communicate()[0] for member in train]
+    blocks = blocks_of(ROOT / "docs/guides/training/keras.md")
+    (commands,) = (block for block in blocks if "TICKET=" in block.body)
+    body = commands.body
+    for backend, python in PYTHONS.items():
+        body = body.replace(" python train.py", f" KERAS_BACKEND={backend} {python} train.py > {backend}.txt", 1)
+    with reader_in(tmp_path) as reader:
+        reader.follow(
+            [*(block for block in blocks if block.file), replace(commands, body=f"patch < member.diff\n{body}")]
+        )
+    said = [(tmp_path / f"{backend}.txt").read_text() for backend in PYTHONS]
     print(*said)
     known = [int(re.fullmatch(r"\d knows (\d+)% of all digits\n", each)[1]) for each in said]  # type: ignore[index]
     assert min(known) > 70  # Training alone reaches at most 40%.

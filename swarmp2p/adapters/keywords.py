@@ -1,0 +1,58 @@
+"""The keyword arguments that all callbacks accept, for type checkers and editors. `TrainingLoop` documents them."""
+
+from collections.abc import Callable, Collection, Mapping, Sequence
+from pathlib import Path
+from typing import Any, Literal, Required, TypeAlias, TypedDict
+
+from swarmp2p.peer.events import Round
+from swarmp2p.peer.hosting.keywords import CreateKeywords, Terms, TicketKeywords
+from swarmp2p.peer.options import OpenKeywords
+from swarmp2p.sandbox.prediction import PredictFunction
+
+PostTrainingParticipationMode: TypeAlias = Literal["active", "snapshot", "inactive"]
+"""The ways in which a member can contribute to the remaining rounds after its own training has ended."""
+
+
+class NewSwarm(CreateKeywords, total=False):
+    """A callback's `create` argument: the keywords of `SwarmPeer.create`, and the tickets to issue.
+
+    Attributes:
+        invite: The names of the other members, or each one's keywords of `SwarmPeer.ticket` by name.
+        on_ticket: A function that receives each name and ticket. By default, they go to `HOME/tickets/NAME.ticket`.
+    """
+
+    invite: Required[Sequence[str] | Mapping[str, TicketKeywords]]
+    on_ticket: Callable[[str, str], object]
+
+
+class _HpeKeywords(TypedDict, total=False):
+    syncFrequency: int
+    nodeWeightage: int
+    checkinModelOnTrainEnd: str
+    useAdaptiveSync: bool
+    minPeers: int
+    mergeMethod: str
+    trainingContract: str
+
+
+class LoopKeywords(OpenKeywords, _HpeKeywords, total=False):
+    """The keyword arguments of `TrainingLoop` other than `evaluate`, whose parameters depend on the framework."""
+
+    ticket: str | Path | None
+    create: NewSwarm | None
+    approve: Callable[[Terms], bool] | None
+    predict: PredictFunction | None
+    timeout: float | None
+    on_train_end: PostTrainingParticipationMode | None
+    restore_best_weights: bool
+    on_round: Callable[[Round], object] | None
+    columns: Collection[Any] | None
+    classes: Collection[Any] | None
+    vocabulary: Any
+    after_end: Literal["load"] | None
+
+
+class CallbackKeywords(LoopKeywords, total=False):
+    """All keyword arguments of `TrainingLoop`."""
+
+    evaluate: Callable[[], Any] | None

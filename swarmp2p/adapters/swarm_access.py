@@ -1,0 +1,113 @@
+"""How a callback reaches its swarm: through a manifest, with a ticket, by creating it, or as a project's script."""
+
+import sys
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from swarmp2p.adapters.keywords import NewSwarm
+from swarmp2p.adapters.tensor_selection import require_callable
+from swarmp2p.common.files import expand_user, write_atomically
+from swarmp2p.common.project_dir import MANIFEST_FILE
+from swarmp2p.control.terms.manifest import Manifest
+from swarmp2p.core.errors import ConfigError
+from swarmp2p.peer.options import DEFAULT_PEER_DATA_DIR, require_known_keywords
+from swarmp2p.sandbox.script_api import get_script_context, load_swarm_manifest_for_script
+
+if TYPE_CHECKING:
+    from swarmp2p.peer import BlockingSwarmPeer
+
+
+def has_ticket_or_create(options: Mapping[str, Any]) -> bool:
+    """Return whether a callback's keyword arguments make it join or create its swarm."""
+    return options.get("ticket") is not None or options.get("create") is not None
+
+
+class SwarmAccess:
+    """The swarm that a callback's arguments select.
+
+    Args:
+        manifest: The callback's first argument.
+        options: Its keyword arguments, such as `ticket`, `create` and `home`.
+
+    Raises:
+        ConfigError: If the arguments contradict each other, or `create` is invalid.
+    """
+
+    def __init__(self, manifest: str | Path | None, options: Mapping[str, Any]) -> None:
+        self._ticket = options.get("ticket")
+        self._approve = options.get("approve")
+        self.uses_tickets = has_ticket_or_create(options)
+        """Whether the member creates or joins its swarm, so that the manifest exists only once the peer has started."""
+        self.manifest = manifest
+        """The manifest's path, or None in a project's training script."""
+        self._create: dict[str, Any] = {}
+        if not self.uses_tickets:
+            if self._approve is not None:
+                raise ConfigError("`approve` applies only to a ticket.", "Pass `ticket` as well, or omit `approve`.")
+            return
+        has_manual_setup = any(value is not None for value in (manifest, *map(options.get, ("invitation", "network"))))
+        if has_manual_setup or get_script_context() is not None:
+            raise ConfigError(
+                "`ticket` and `create` cannot be used with a manifest, `invitation` or `network`, or in a project's script.",
+                "The first positional argument is the manifest, so use names, as in SwarmCallback(model=model, ticket=…).",
+            )
+        if (create := options.get("create")) is not None:
+            _require_valid_new_swarm(create)
+            self._create = dict(create) if self._ticket is None else {}
+        self._home = expand_user(self._create.get("home") or options.get("home") or DEFAULT_PEER_DATA_DIR)
+        self.manifest = self._create.get("manifest") or self._home / MANIFEST_FILE
+
+    def terms(self) -> Manifest:
+        """Read the swarm's manifest."""
+        return load_swarm_manifest_for_script(self.manifest)
+
+    def create_with_defaults(self, **defaults: Any) -> dict[str, Any] | None:
+        """Return a founder's `create` argument with `defaults`, unless a draft or the stored swarm has its own."""
+        if not self._create:
+            return None
+        has_settings = "draft" in self._create or expand_user(str(self.manifest)).exists()
+        return ({} if has_settings else defaults) | self._create
+
+    def make_peer(self, **options: Any) -> "BlockingSwarmPeer":
+        """Return a peer that has not been started, given the keyword arguments of `BlockingSwarmPeer.open`."""
+        from swarmp2p.peer import BlockingSwarmPeer  # This imports libp2p, which a sandboxed script cannot do.
+
+        if self._ticket is not None:
+            return BlockingSwarmPeer.join(self._ticket, **options | {"approve": self._approve})
+        if settings := self.create_with_defaults(members=1 + len(self._create.get("invite", ()))):
+            del settings["invite"]
+            settings.pop("on_ticket", None)
+            return BlockingSwarmPeer.create(**options | settings)
+        assert self.manifest is not None
+        return BlockingSwarmPeer.open(self.manifest, **options)
+
+    def issue_tickets(self, peer: "BlockingSwarmPeer") -> None:
+        """Hand out a founder's tickets. A resumed founder hands out the same ones."""
+        invite = self._create.get("invite", ())
+        deliver = self._create.get("on_ticket") or self._save_ticket
+        for name in invite:
+            deliver(name, peer.ticket(name, **invite[name] if isinstance(invite, Mapping) else {}))
+
+    def _save_ticket(self, name: str, ticket: str) -> None:
+        """Write a ticket to a private file, because a training job's output often ends up in shared logs."""
+        path = self._home / "tickets" / f"{name}.ticket"
+        path.parent.mkdir(mode=0o700, exist_ok=True)
+        write_atomically(path, f"{ticket}\n".encode())
+        sys.stderr.write(f"The ticket for {name} is in {path}\n")
+
+
+def _require_valid_new_swarm(create: Any) -> None:
+    invite = create.get("invite") if isinstance(create, Mapping) else None
+    if isinstance(invite, str) or not isinstance(invite, Sequence | Mapping) or len({*map(str, invite)}) < len(invite):
+        raise ConfigError(
+            "`create` must be a dict whose key `invite` lists each of the other members once.",
+            'For example, pass create={"invite": ["south", "east"], "rounds": 20}.',
+        )
+    try:
+        require_known_keywords("create", create, NewSwarm)
+    except TypeError as error:
+        raise ConfigError(
+            str(error), "`create` takes `invite`, `on_ticket` and the keywords of SwarmPeer.create."
+        ) from None
+    require_callable("on_ticket", create.get("on_ticket"))
