@@ -11,7 +11,7 @@ import pytest
 
 import swarmp2p
 from swarmp2p import old_paths
-from swarmp2p.control.terms.manifest_schema import MANIFEST_SCHEMA
+from swarmp2p.control.terms.manifest_schema import DEFAULT_TIMEOUTS, MANIFEST_SCHEMA
 from swarmp2p.core import eip712
 from swarmp2p.core.config import Knobs
 from tests.docs_support import ON_EACH_CHANGE, blocks_to_follow, follow, rows, supported
@@ -188,7 +188,7 @@ def test_protocol_page_defaults_match_the_code() -> None:
         for name, key in keys.items()
         if not callable(key.default)
     }
-    defaults |= {field.name: field.default for field in fields(Knobs)}
+    defaults |= DEFAULT_TIMEOUTS | {field.name: field.default for field in fields(Knobs)}
     checked = set()
     for row in rows("reference/protocol.md", "## 2. Configuration"):
         (key, default) = row[1:3] if len(row) == 4 else row[:2]

@@ -15,10 +15,9 @@ import numpy as np
 from fastapi import FastAPI, HTTPException
 from pydantic import BaseModel, Field, FiniteFloat
 
-from examples.node.learner import NUM_SENSORS, FloatArray, MachineState, first_model, predict_probabilities
+from examples.node.learner import NUM_SENSORS, STATES, FloatArray, MachineState, first_model, predict_probabilities
 from swarmp2p import SwarmError, SwarmPeer, load_weights
 
-STATES = ("normal", "worn", "broken")
 HOME = os.environ.get("SWARMP2P_HOME", "home")
 _log = logging.getLogger(__name__)
 

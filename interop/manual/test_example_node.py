@@ -11,7 +11,9 @@ import pytest
 from safetensors.numpy import load_file
 
 from examples.node import learner, simulate_readings
+from swarmp2p import BlockingSwarmPeer
 from swarmp2p.testing.local_swarm import local_swarm
+from tests.reader.blocks import ROOT, blocks_of
 
 NODE = Path(learner.__file__).parent
 
@@ -40,6 +42,36 @@ def test_training_improves_the_metric_and_is_deterministic(machine: learner.Mach
     for name, value in machine.get_weights().items():
         assert value.dtype == np.float32
         np.testing.assert_array_equal(value, twin.get_weights()[name])
+
+
+def test_only_new_complete_lines_end_the_sitting_out(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    def append(text: str) -> int:
+        with path.open("a") as file:
+            file.write(text)
+        return node.weight
+
+    (path := tmp_path / "readings.csv").touch()
+    node = learner.NewReadings(path)
+    assert (node.weight, node.evaluate()) == (0, None)
+    first = append("\r\n".join([simulate_readings.CSV_HEADER, *simulate_readings.readings(1), "0.512,-1.0"]))
+    assert 200 < first < 300
+    node.train(1)
+    assert (append("4"), caplog.text) == (0, "")
+    assert append("\n".join(["\0\0", "1,2,3,4,5,nan,1", "1,2,3,4,5,6,7", "1,2,3,#DIV/0!,5,6,1", ""])) == first
+    assert "not valid readings" in caplog.text
+    assert first < append("\n".join(20 * simulate_readings.readings(2))) < 2500
+
+
+def test_the_guides_script_adds_a_class_to_the_old_weights(tmp_path: Path, chain_url: str, machine) -> None:
+    settings = {"members": 1, "rounds": 1, "rpc": chain_url, "listen": "127.0.0.1:0"}
+    with BlockingSwarmPeer.create(home=tmp_path / "founder", learner=machine, **settings) as peer:
+        peer.run()
+    (script,) = (block for block in blocks_of(ROOT / "docs/guides/training/continual-learning.md") if block.file)
+    subprocess.run([sys.executable, "-c", script.body], cwd=tmp_path, check=True)
+    settings["initial_model"] = tmp_path / "four-classes.safetensors"
+    with BlockingSwarmPeer.create(home=tmp_path / "new", learner=None, **settings) as peer:
+        weight = load_file(peer.export(tmp_path / "start.safetensors"))["weight"]
+    np.testing.assert_array_equal(weight[:, :-1], machine.get_weights()["weight"])
 
 
 def test_set_weights_copies_its_input(machine: learner.MachineState) -> None:
@@ -83,4 +115,4 @@ def configure(folder: Path, manifest: Path, invitation: Path, home: Path) -> Non
     shutil.copy(invitation, folder / "invitation.json")
     shutil.copytree(home, folder / "home")
     conf = folder / "node.conf"
-    conf.write_text(conf.read_text().replace("0.0.0.0:4801", "127.0.0.1:0"))
+    conf.write_text(conf.read_text().replace("0.0.0.0:4801", "127.0.0.1:0").replace("NewReadings", "MachineState"))

@@ -830,7 +830,7 @@ class AggregationWeightProvider:
 
     def __call__(self) -> int:
         weight = self._weight() if callable(self._weight) else self._weight
-        return 1 if self._has_no_contribution() else parse_integer_option("weight", weight)
+        return 1 if self._has_no_contribution() else parse_integer_option("weight", weight, minimum=0)
 
 
 def warn_if_maximizing_loss(name: str, metric: Metric) -> None:

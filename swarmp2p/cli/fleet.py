@@ -9,6 +9,7 @@ import trio
 from click.core import ParameterSource
 
 from swarmp2p.cli import options
+from swarmp2p.cli.console import echo
 from swarmp2p.cli.run import exit_for_restart_on_error, open_peer_and_train_until_stopped
 from swarmp2p.cli.run_output import create_run_output
 from swarmp2p.common.project_dir import MANIFEST_FILE
@@ -73,10 +74,21 @@ from swarmp2p.core.errors import ConfigError, HomeLocked
 @click.option(
     "--renew", multiple=True, metavar="DEVICE", help="Revoke this device's unused ticket and issue a new one."
 )
+@click.option(
+    "--revoke", multiple=True, metavar="DEVICE", help="Make the other devices disconnect from this one and expel it."
+)
+@click.option(
+    "--extend",
+    type=options.NumberRange(0.0, 36_500, min_open=True),
+    metavar="DAYS",
+    help="Renew the devices' memberships, so that they last for at least this many days from now.",
+)
+@click.option("--stop", is_flag=True, help="Make the devices end the training.")
 @exit_for_restart_on_error()
 def fleet_command(
     names: tuple[str, ...], devices: int | None, home: Path, listen: tuple[str, ...], announce: tuple[str, ...],
-    rpc: tuple[str, ...], validators: bool, **ticket_options: Any,
+    rpc: tuple[str, ...], validators: bool, revoke: tuple[str, ...], extend: float | None, stop: bool,
+    **ticket_options: Any,
 ) -> None:  # fmt: skip
     """Create a swarm for edge devices, and issue their tickets.
 
@@ -86,15 +98,22 @@ def fleet_command(
 
     The command keeps running as the founder's node, which admits the devices and connects them, but does not train. You
     can stop it at any time, and run it again to resume. To add devices, run it with more names or a higher number, also
-    while the node is running.
+    while the node is running. --revoke, --extend and --stop give an order to the running node, and wait for its effect.
     """
     from swarmp2p.peer import SwarmPeer
     from swarmp2p.peer.relay_access import raise_open_file_limit
     from swarmp2p.project.fleet import FleetNodeOptions, add_tickets_to_running_fleet, plan_fleet
+    from swarmp2p.project.fleet_orders import give_orders
     from swarmp2p.project.fleet_tickets import TicketRequest
 
     folder, manifest, home = Path(), Path(MANIFEST_FILE), home.expanduser()
     request = TicketRequest([*names, *(f"device-{number + 1}" for number in range(devices or 0))], **ticket_options)
+    if revoke or extend or stop:
+        if request.names or listen or announce or rpc or validators or any(ticket_options.values()):
+            raise click.UsageError("--revoke, --extend and --stop cannot be combined with devices or other options.")
+        with unwrapped():
+            give_orders(manifest, home, revoke, extend, stop, echo)
+        return
     with create_run_output("plain", as_json=False, manifest=manifest) as output, unwrapped():
         try:
             node_options = FleetNodeOptions(listen, announce, rpc, validators)

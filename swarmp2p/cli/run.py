@@ -362,11 +362,9 @@ def execute_run_command(
             if open_kwargs.get("tell") == "nothing":
                 del open_kwargs["tell"]
             learner = load_learner(trainer)
-            open_kwargs |= {
-                "home": home,
-                "learner": learner,
-                "weight": get_learner_sample_count(trainer, learner) if weight is None else weight,
-            }
+            if weight is None:
+                get_learner_sample_count(trainer, learner)  # The peer reads it again for each update.
+            open_kwargs |= {"home": home, "learner": learner}
             if unused_ticket is not None:  # The options below need the manifest before the peer opens.
                 _redeem_ticket(unused_ticket, manifest, open_kwargs)
                 terms = load_manifest(manifest)

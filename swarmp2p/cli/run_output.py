@@ -17,6 +17,7 @@ import trio
 
 from swarmp2p.common.member_names import names_file, read_names
 from swarmp2p.common.terminal import escape_control_characters, print_lines
+from swarmp2p.core.config import UNLIMITED_ROUNDS
 from swarmp2p.core.errors import ConfigError, SwarmError
 from swarmp2p.peer import Status
 from swarmp2p.peer.status_text import ACTION_DESCRIPTIONS, format_duration
@@ -101,11 +102,12 @@ def format_round_progress(status: Status) -> str:
     """Format the current training round and the total number of rounds. Rounds that produce no merged model do not
     count toward the total.
     """
-    rounds = f"{status.merged_rounds}/{status.max_rounds} merged"
+    limit = "" if status.max_rounds == UNLIMITED_ROUNDS else f"/{status.max_rounds}"
+    rounds = f"{status.merged_rounds}{limit} merged"
     if status.phase == "stopped":
         return rounds
     if status.round == status.merged_rounds + 1:
-        return f"round {status.round}/{status.max_rounds}"
+        return f"round {status.round}{limit}"
     return f"round {status.round}, {rounds}"
 
 

@@ -5,6 +5,8 @@ from typing import Any
 
 from swarmp2p.core.types import CHUNK_SIZE, Address, Digest
 
+UNLIMITED_ROUNDS = 2**32 - 1
+"""The round limit of a swarm that trains until its members stop it. It is the largest one that the contract stores."""
 LATEST_CONTRACT_VERSION = 3
 """The contract version with which new swarms are founded (docs/reference/protocol.md, section 12)."""
 

@@ -327,6 +327,10 @@ class LocalState:
     outpaced: SlowAggregationRecord | None = None
     head_round: int | None = None
     """The round that produced the most recently observed head."""
+    pace: int = 0
+    """The agreed seconds from a merge to the next round's training. The contract does not know them."""
+    sits_out_until: float | None = None
+    """The time on the monotonic clock at which to look for new data again, or None if the learner last had some."""
 
     def sealed_round(self, number: int) -> RoundMergeState:
         """Return what this peer knows about the aggregation of round `number`, which is closed to further updates.

@@ -11,6 +11,7 @@ any         always                                      Keep                    
             the model to train from is not stored       FetchFile; later Merge, BuildRoot       6
             it is stored but not loaded                 Apply                                   4, 5
 COLLECTING  no update was trained from the head         Train; IDLE members: SendReady          4
+            the swarm pauses, or there is no new data   Wake instead of Train                   4
             the update is not submitted yet             SendUpdate                              4
 (closed)    awaited, and the draft is not masked yet    MaskDraft                               11
             needed, but the draft is lost               SendUpdate                              11
@@ -547,7 +548,28 @@ def decide_peer_actions(
     actions += _decide_stop_abandoned_swarm(view, store, config, knobs, me, now, keccak)
     if me.is_observer:
         actions = [action for action in actions if not isinstance(action, act.TRAINING_ACTIONS)]
-    return tuple(dict.fromkeys(actions))
+    return tuple(dict.fromkeys(_postpone_training(actions, view, store, now)))
+
+
+def _postpone_training(actions: list[Action], view: View, store: LocalState, now: float) -> list[Action]:
+    """Hold back the training until the swarm's pause is over and it is time to look for new data.
+
+    With a pace, waiting for a member costs little, so one that sits out stays ACTIVE and keeps its vote. Without one,
+    it lets itself become IDLE.
+    """
+    if not store.pace and store.sits_out_until is None:
+        return actions
+    skipped: tuple[type[Action], ...] = (act.TrainOn,) if store.pace else (act.TrainOn, act.SendReady)
+    start = now if store.sits_out_until is None else store.sits_out_until
+    if store.pace and view.merged_rounds:
+        start = max(start, view.quiet_since + store.pace - store.unix_offset)
+    if store.pace and (view.phase is not Phase.COLLECTING or view.closed):  # The new data would go into no merge.
+        skipped += (act.Train,)
+    return [
+        act.Wake(start) if isinstance(action, act.Train) and now < start else action
+        for action in actions
+        if not isinstance(action, skipped)
+    ]
 
 
 def _decide_file_retention(view: View, store: LocalState, config: Config, knobs: Knobs, model: Digest) -> act.Keep:

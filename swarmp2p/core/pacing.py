@@ -103,8 +103,13 @@ def prorated_update_weight(weight: int, trained: int, interval: int) -> int:
     return max(1, weight * min(trained, interval) // interval)
 
 
+def training_start_time(view: View, store: LocalState) -> float:
+    """Return the Unix time from which members train for the current round. A repeated round does not pause again."""
+    return max(view.opened_at, view.quiet_since + store.pace) if store.pace and view.merged_rounds else view.opened_at
+
+
 def _round_start_on_local_clock(view: View, store: LocalState) -> float:
-    return view.opened_at - store.unix_offset
+    return training_start_time(view, store) - store.unix_offset
 
 
 FAILOVER_MARGIN = 1.5

@@ -213,6 +213,26 @@ class BlockingSwarmPeer:
         """
         return self._query_peer(lambda peer: peer.ticket(name, **options))
 
+    def revoke(self, name: str) -> None:
+        """Make the other members disconnect from one of them and vote to expel it. See `SwarmPeer.revoke`.
+
+        Args:
+            name: The name on the member's ticket.
+        """
+        self._query_peer(lambda peer: peer.revoke(name))
+
+    def extend_memberships(self, days: float) -> None:
+        """Make the present members renew their memberships. See `SwarmPeer.extend_memberships`.
+
+        Args:
+            days: The number of days from now for which every membership should last at least.
+        """
+        self._query_peer(lambda peer: peer.extend_memberships(days))
+
+    def stop_swarm(self) -> None:
+        """Make the members vote to end the training. See `SwarmPeer.stop_swarm`."""
+        self._query_peer(SwarmPeer.stop_swarm)
+
     @simplify_user_facing_errors()
     def __enter__(self) -> Self:
         if self._thread.has_started:

@@ -180,7 +180,9 @@ def update_network_allowlist(context: Context) -> None:
     expired.
     """
     now = context.clock()
-    members = frozenset(m.address for m in context.view.members if m.is_authorized(now))
+    members = frozenset(
+        m.address for m in context.view.members if m.is_authorized(now) and m.owner not in context.revoked
+    )
     if len(members) > MAX_MEMBERS_AT_DEFAULT_FD_LIMIT:
         raise_open_file_limit()
     context.host.set_members(members)

@@ -16,7 +16,7 @@ from swarmp2p.control.terms.ballot import Ballot, create_vote_proposal, votes_ne
 from swarmp2p.control.terms.document_store import ballot_or_invitation_id
 from swarmp2p.core.errors import MessageRefused, SwarmError
 from swarmp2p.core.messages import Hint
-from swarmp2p.core.pacing import enough_trainers_submitted, members_still_training
+from swarmp2p.core.pacing import enough_trainers_submitted, members_still_training, training_start_time
 from swarmp2p.core.types import NO_DIGEST, Address, Bitmap, Phase, ValidationReportFlag, VoteKind, bitmap_of, iter_bits
 from swarmp2p.dataplane.network.messages import decode_change_notification, encode_change_notification
 from swarmp2p.peer.context import Context
@@ -168,7 +168,7 @@ class TrainingCompletionTracker:
             open_ballots = [proposal for proposal in self._proposals.pending.values() if isinstance(proposal, Ballot)]
             ballots = [ballot for ballot in open_ballots if ballot.vote.kind is VoteKind.STOP]
             if not ballots:
-                deadline = (ctx.view.opened_at // SECONDS_PER_HOUR + 2) * SECONDS_PER_HOUR
+                deadline = (int(ctx.clock()) // SECONDS_PER_HOUR + 2) * SECONDS_PER_HOUR
                 vote = create_vote_proposal(ctx.view, VoteKind.STOP, deadline, contracts=ctx.config.contracts)
                 ballots = [Ballot(ctx.manifest.chain_id, ctx.manifest.contract, vote)]
             for ballot in ballots:
@@ -200,7 +200,7 @@ class TrainingCompletionTracker:
         ctx, training = self._ctx, self._members_in_training()
         if not training:
             return waited < timeouts.scale_for_latency(VOTE_TO_STOP_TRAINING_TIMEOUT) and self._can_vote()
-        since_opened = ctx.clock() - ctx.view.opened_at
+        since_opened = ctx.clock() - training_start_time(ctx.view, ctx.store)
         if since_opened >= ctx.manifest.interval_seconds:
             connected = ctx.host.connected()
             disconnected = [

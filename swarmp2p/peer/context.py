@@ -207,6 +207,8 @@ class Context:
     """A lock that blocks garbage collection from when this peer's update is stored until `store.update` names it."""
     invited: Mapping[Address, Address] = field(default_factory=dict)
     """The owners of the accounts whose invitation signatures have been verified so far, by account."""
+    revoked: frozenset[Address] = frozenset()
+    """The owners with whom this peer does not connect, because the founder has asked for their expulsion."""
     last_gc_head: Digest | None = None
     """The latest head that was stored locally during a garbage collection. Its merge inputs have been deleted."""
     action_wrapper: Callable[[Action, Callable[[], Awaitable[None]]], Awaitable[None]] | None = None

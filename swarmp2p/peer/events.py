@@ -10,6 +10,7 @@ from typing import Any
 import trio
 from multiformats import CID
 
+from swarmp2p.core.config import UNLIMITED_ROUNDS
 from swarmp2p.core.types import Phase
 from swarmp2p.peer.cid_serialization import SerializableCID
 
@@ -67,7 +68,8 @@ class Round(_CidReprMixin, _JsonMixin):
 
     def __str__(self) -> str:
         metrics_text = "".join(f", {name} {value:.3g}" for name, value in self.metrics.items())
-        return f"merged model {self.merged_rounds} of {self.max_rounds}, from {self.included} updates{metrics_text}"
+        limit = "" if self.max_rounds == UNLIMITED_ROUNDS else f" of {self.max_rounds}"
+        return f"merged model {self.merged_rounds}{limit}, from {self.included} updates{metrics_text}"
 
 
 @dataclass(frozen=True, slots=True, repr=False)

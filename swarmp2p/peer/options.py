@@ -46,20 +46,20 @@ _INTEGER_OPTION_DESCRIPTIONS = {
 """A description of each option that is a count, for error messages."""
 
 
-def parse_integer_option(name: str, value: Any) -> int:
+def parse_integer_option(name: str, value: Any, minimum: int = 1) -> int:
     """Convert the value of the count option `name` from any numeric type to an `int`.
 
     Raises:
-        ConfigError: If the value is not an integer of at least 1.
+        ConfigError: If the value is not an integer of at least `minimum`.
     """
     try:
         number = operator.index(value)
     except TypeError:
         try:
-            number = int(value) if float(value).is_integer() else 0
+            number = int(value) if float(value).is_integer() else -1
         except (TypeError, ValueError, RuntimeError):
-            number = 0
-    if number < 1:
+            number = -1
+    if number < minimum:
         raise ConfigError(
             f"Invalid value for `{name}`: {value!r:.60}.",
             f"Use a positive integer ({_INTEGER_OPTION_DESCRIPTIONS[name]}).",
@@ -204,7 +204,7 @@ class PeerOptions:
         if self.learner is not None:
             validate_learner(self.learner, "learner")
             if self.weight is None:
-                object.__setattr__(self, "weight", _default_weight(self.learner))
+                object.__setattr__(self, "weight", _LearnerWeight(self.learner))
         if not callable(self.weight) and self.learner is not None:
             object.__setattr__(self, "weight", parse_integer_option("weight", self.weight))
         adaptive = isinstance(self.sync_interval, str) and self.sync_interval == "adaptive"
@@ -283,23 +283,27 @@ class PeerOptions:
         return Invitation.load(Path(self.invitation).expanduser())
 
 
-def _default_weight(learner: Learner) -> Callable[[], int]:
-    """Return a function that reads `learner.weight`, which may grow with the learner's data."""
-    capabilities = LearnerCapabilities(learner)
-    if (declared := capabilities.declared_weight) is None:
-        raise ConfigError(
-            "Invalid value for `weight`: it is missing, and the learner has no attribute of that name.",
-            "Set either one to a positive integer (the number of local samples).",
-        )
-    if not callable(declared):
-        parse_integer_option("weight", declared)
-    return capabilities.read_weight
+class _LearnerWeight:
+    """The default weight function, which reads `learner.weight`."""
+
+    def __init__(self, learner: Learner) -> None:
+        self._capabilities = LearnerCapabilities(learner)
+        if (declared := self._capabilities.declared_weight) is None:
+            raise ConfigError(
+                "Invalid value for `weight`: it is missing, and the learner has no attribute of that name.",
+                "Set either one to a positive integer (the number of local samples).",
+            )
+        if not callable(declared):
+            parse_integer_option("weight", declared, minimum=0)
+
+    def __call__(self) -> Any:
+        return self._capabilities.read_weight()
 
 
-def _call_integer_option_function(function: Callable[[], int], name: str, source: str) -> int:
+def _call_integer_option_function(function: Callable[[], int], name: str, source: str, minimum: int = 1) -> int:
     """Call a user's function for the count option `name`. Raise `LearnerFailed` if it fails or returns no count."""
     try:
-        return parse_integer_option(name, function())
+        return parse_integer_option(name, function(), minimum)
     except ConfigError as error:
         raise LearnerFailed(f"{source} failed. {error.args[0]}", error.hint) from None
     except Exception as error:
@@ -354,22 +358,42 @@ class AggregationWeightProvider:
     samples. It wraps a constant or a function, and is queried once per update.
     """
 
-    def __init__(self, option: AggregationWeightOption) -> None:
+    def __init__(self, option: AggregationWeightOption, *, is_paced: bool = False) -> None:
         self._option = option
         self._warned = False
+        self.is_read_first = callable(option) and (is_paced or isinstance(option, _LearnerWeight))
+        """Whether the weight is read before the training, which may empty a buffer.
+
+        Released programs expect one call of their function after it, so that changes only once it has returned 0.
+        """
+        self._before_training = 0
+
+    def _read(self) -> int:
+        assert callable(self._option)
+        weight = _call_integer_option_function(self._option, "weight", "The `weight` function", minimum=0)
+        self.is_read_first |= weight == 0
+        return weight
+
+    def has_new_data(self) -> bool:
+        """Read the weight for the next update, and return whether it is positive. Call this in the learner's thread."""
+        self._before_training = self._read()
+        return self._before_training > 0
 
     def next_weight(self, max_weight: int) -> int:
         """Return the aggregation weight, usually the number of samples, of the model update that is being created. Call
         this in the thread that runs the user's training code.
 
-        A function's result is capped at `max_weight`, the limit in the member's invitation, with a single warning.
+        A function's result is capped at `max_weight`, the limit in the member's invitation, with a single warning. It
+        is 0 if the member has no data.
 
         Raises:
-            LearnerFailed: If the user's function fails or does not return a positive integer.
+            LearnerFailed: If the user's function fails or does not return a count.
         """
         if not callable(self._option):
             return self._option
-        weight = _call_integer_option_function(self._option, "weight", "The `weight` function")
+        weight = self._before_training
+        if not weight or hasattr(self._option, "declared"):  # A training loop's weight depends on what it has trained.
+            weight = self._read() or weight
         if weight > max_weight and not self._warned:
             self._warned = True
             _log.warning(

@@ -163,8 +163,9 @@ class RoundSummarizer:
         if view.head_round > self._last_reported_round:
             self._last_reported_round, me = view.head_round, view.member(store.me)
             is_included = me is not None and bool(view.included >> me.index & 1)
-            self._lapses += self._was_included and not is_included
-            self.should_warn = self._was_included and not is_included and self._lapses.bit_count() == 1
+            is_lapse = self._was_included and not is_included and store.sits_out_until is None
+            self._lapses += is_lapse
+            self.should_warn = is_lapse and self._lapses.bit_count() == 1
             self._was_included = is_included
             return _describe_merged_round(view, store, current, error)
         if current is not None and self._last_reported_round < current.round < view.round:
@@ -212,7 +213,9 @@ def _explain_update_exclusion(
 
 
 def _explain_skipped_submission(view: View, store: LocalState) -> str:
-    """Explain why this member deliberately submits no update under secure aggregation, or return "" if it submits."""
+    """Explain why this member deliberately submits no update, or return "" if it submits."""
+    if store.sits_out_until is not None:
+        return "this member has no new data"
     me = view.member(store.me)
     if me is not None and view.out >> me.index & 1:
         return "this member is suspended for a few rounds because secure aggregation failed in an earlier round"

@@ -267,9 +267,11 @@ async def open_context_from_resources(layers: OpenedPeerResources, options: Peer
             content=store_with_fallback_methods(store),
             fetcher=Fetcher(store, FileTransferHostAdapter(host), direct=None if tls is None else tls.links),
             learner=LearnerThread(options.learner),
-            store=LocalState(me=contract.account, weight=_declared_weight(options) or 1, started_at=clock()),
+            store=LocalState(
+                me=contract.account, weight=_declared_weight(options) or 1, started_at=clock(), pace=manifest.every or 0
+            ),
             view=view,
-            weight=AggregationWeightProvider(options.weight or 1),
+            weight=AggregationWeightProvider(options.weight or 1, is_paced=manifest.every is not None),
             trains=options.learner is not None,
             local_interval=BatchesPerRoundProvider(options.sync_interval, manifest.sync_interval),
             interval=manifest.sync_interval,

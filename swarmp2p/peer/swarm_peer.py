@@ -6,7 +6,7 @@ from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import Any, Literal, TypeVar, Unpack, cast
+from typing import TYPE_CHECKING, Any, Literal, TypeVar, Unpack, cast
 
 import trio
 from multiformats import CID
@@ -24,6 +24,7 @@ from swarmp2p.control.terms.invitation import Invitation, new_invitation
 from swarmp2p.control.terms.manifest import SECONDS_PER_DAY
 from swarmp2p.core.config import Knobs
 from swarmp2p.core.errors import BallotRefused, ConfigError, SwarmError
+from swarmp2p.core.pacing import training_start_time
 from swarmp2p.core.types import NO_ADDRESS, Address, Digest, Phase, VoteKind
 from swarmp2p.dataplane.content.interface import ContentStore, OpenStore
 from swarmp2p.dataplane.content.unixfs import cid
@@ -43,6 +44,7 @@ from swarmp2p.peer.evaluation.service import EvaluationService
 from swarmp2p.peer.events import BestModel, Event, MergedModel, Result, Round, Status, StepHook
 from swarmp2p.peer.hosting.hosted_member import HostedMember, MemberSetup
 from swarmp2p.peer.hosting.keywords import CreateKeywords, JoinKeywords, TicketKeywords
+from swarmp2p.peer.hosting.orders import Orders, OrderService
 from swarmp2p.peer.learner import Learner
 from swarmp2p.peer.main_loop import PeerMainLoop
 from swarmp2p.peer.merged_models import MergedModels, ModelIterator
@@ -60,6 +62,9 @@ from swarmp2p.peer.saved_models import parse_model_kind, require_array_framework
 from swarmp2p.peer.startup import open_peer_context
 from swarmp2p.peer.status import build_status, maintain_status_file
 from swarmp2p.peer.status_text import describe_awaited_members, log_long_waits
+
+if TYPE_CHECKING:
+    from swarmp2p.peer.hosting.admission import MemberTicketServer
 
 ItemT = TypeVar("ItemT")
 
@@ -137,8 +142,8 @@ class SwarmPeer:
             learner: The model to train (see `Learner`), or None to follow the swarm without training.
             weight: This member's weight in the merge, usually its number of samples, up to the limit in its invitation.
                 The default is `learner.weight`. It can also be a function without arguments, so that the data may
-                grow. The function is called in a worker thread after the training for each update, and its result
-                is capped at the limit.
+                grow. The function is called in a worker thread after the training for each update, or before it in a
+                swarm with a pace, and its result is capped at the limit. While it returns 0, the member sits out.
             home: The directory for the key, journal and content. It is created if it is missing, unless an invitation
                 is given, because an invitation is for an existing key.
             listen: The addresses to listen on, such as "0.0.0.0:4001" or "/ip4/0.0.0.0/tcp/4001".
@@ -293,9 +298,14 @@ class SwarmPeer:
                 open_member(MemberSetup.of(options, arguments)) as member,
                 cls.running(member.context) as peer,
                 peer._saving_models(),
+                trio.open_nursery() as nursery,
             ):
                 peer._hosted = member
+                nursery.start_soon(
+                    OrderService(member.context, lambda kind, target: peer.propose(kind, target=target)).run
+                )
                 yield peer
+                nursery.cancel_scope.cancel()
 
         with simplify_user_facing_errors():
             async with open_in_trio() if bridge is None else bridge.run(open_in_trio()) as peer:
@@ -369,6 +379,8 @@ class SwarmPeer:
 
     def _describe_wait(self) -> tuple[int, str]:
         ctx = self._ctx
+        if ctx.store.pace and ctx.clock() < training_start_time(ctx.view, ctx.store) + ctx.store.pace:
+            return ctx.view.round, ""  # Members that are off or have no new data are normal in such a swarm.
         return ctx.view.round, describe_awaited_members(ctx.view, ctx.config, ctx.store.me, ctx.host.connected())
 
     def _on_applied(self, number: int, merged: Digest, metric: float | None) -> None:
@@ -415,9 +427,35 @@ class SwarmPeer:
         Raises:
             ConfigError: If this peer is not from `create`, or an argument is invalid or contradicts the earlier ticket.
         """
+        return self._require_founder("ticket").issue(name, self.multiaddrs, **options)
+
+    def revoke(self, name: str) -> None:
+        """Make the other members disconnect from one of them and vote to expel it. Only the founder can call this.
+
+        The call returns at once. The order is stored, and reaches each member when it is connected to the founder.
+
+        Args:
+            name: The name on the member's ticket.
+        """
+        self._require_founder("revoke").revoke(name)
+
+    def extend_memberships(self, days: float) -> None:
+        """Make the present members renew their memberships. Only the founder can call this, and it works as `revoke` does.
+
+        Args:
+            days: The number of days from now for which every membership should last at least.
+        """
+        self._require_founder("extend_memberships").extend_memberships(days)
+
+    def stop_swarm(self) -> None:
+        """Make the members vote to end the training. Only the founder can call this, and it works as `revoke` does."""
+        self._require_founder("stop_swarm")
+        Orders.update(self._ctx.home.path, lambda old: replace(old, stop=True))
+
+    def _require_founder(self, method: str) -> "MemberTicketServer":
         if self._hosted is None or self._hosted.tickets is None:
-            raise ConfigError("Only a swarm's founder can issue tickets.", "Call ticket() on the peer from create().")
-        return self._hosted.tickets.issue(name, self.multiaddrs, **options)
+            raise ConfigError(f"Only a swarm's founder can call {method}().", "Call it on the peer from create().")
+        return self._hosted.tickets
 
     async def run(self, on_round: Callable[[Round], object] | None = None) -> Result:
         """Wait until the swarm stops.

@@ -21,7 +21,7 @@ from swarmp2p.common.urls import redact_url
 from swarmp2p.control.chain.contract import SwarmContract
 from swarmp2p.control.chain.fees import FeeOracle
 from swarmp2p.control.chain.idempotency import open_verified_contract_client
-from swarmp2p.control.terms.manifest import Manifest
+from swarmp2p.control.terms.manifest import SECONDS_PER_DAY, Manifest
 from swarmp2p.control.terms.signed_document import format_timestamp
 from swarmp2p.core.chain_view import View
 from swarmp2p.core.errors import ConfigError, SwarmError, TransactionFailed
@@ -41,6 +41,7 @@ from swarmp2p.reporting.view_model import DEV_CHAIN_IDS
 
 CONNECT_TIMEOUT = 5.0
 """Seconds to wait for each port to accept a connection."""
+EXPIRY_WARNING_DAYS = 60
 APPROX_GAS_PER_ROUND = 100_000
 """The approximate amount of gas that a member pays for in one round."""
 OTHER_FILES_BYTES = 50 * 10**6
@@ -65,7 +66,8 @@ class CheckResult:
     @property
     def heading(self) -> str:
         """The verdict and the subject, padded to a column."""
-        return f"{'FAIL' if self.mends else 'ok':<5}{_CHECK_DISPLAY_NAMES.get(self.what, self.what):<8}"
+        verdict = "FAIL" if self.mends else "warn" if self.what == "expiry" else "ok"
+        return f"{verdict:<5}{_CHECK_DISPLAY_NAMES.get(self.what, self.what):<8}"
 
     @property
     def is_routine(self) -> bool:
@@ -99,6 +101,8 @@ async def run_health_checks(manifest: Manifest, home: Path, on_result: Callable[
             if own_address is not None:
                 on_result(await _check_membership(contract, own_address))
                 on_result(await _check_gas_balance(manifest, contract, own_address))
+            if expiring := _find_expiring_memberships(view, contract.rpc.now()):
+                on_result(expiring)
             peer_status = await read_fresh_status(home, manifest.contract) or {}
             if view.phase is Phase.STOPPED and not (peer_status.get("running") and peer_status["connected"]):
                 on_result(CheckResult("members", "training has ended, so the other members may be offline"))
@@ -180,6 +184,24 @@ async def _check_membership(contract: SwarmContract, own_address: Address) -> Ch
             "member", describe_membership_expiry(member), ("Ask the other members for a new invitation.",)
         )
     return CheckResult("member", f"this site is a member until {format_timestamp(member.expires)}")
+
+
+def _find_expiring_memberships(view: View, now: float) -> CheckResult | None:
+    """Warn of memberships that end soon. This is no failure, because a short one may be intended."""
+    expiring = [
+        item
+        for item in view.members
+        if item.is_authorized(now) and item.expires < now + EXPIRY_WARNING_DAYS * SECONDS_PER_DAY
+    ]
+    if not expiring or view.phase is Phase.STOPPED:
+        return None
+    first = min(expiring, key=lambda item: item.expires)
+    others = f", and {len(expiring) - 1} more within {EXPIRY_WARNING_DAYS} days" * (len(expiring) > 1)
+    return CheckResult(
+        "expiry",
+        f"the membership of 0x{first.address.hex()} expires at {format_timestamp(first.expires)}{others}. Renew with "
+        f"new invitations, or in a fleet with `swarmp2p fleet --extend DAYS`",
+    )
 
 
 async def _check_gas_balance(manifest: Manifest, contract: SwarmContract, own_address: Address) -> CheckResult:

@@ -49,7 +49,7 @@ async def test_invitation_with_a_higher_limit_is_redeemed_at_startup(tmp_path: P
 
 
 @pytest.mark.integration
-@pytest.mark.parametrize("wrong", [0, 2.5, None, "ten"])
+@pytest.mark.parametrize("wrong", [-1, 2.5, None, "ten"])
 async def test_invalid_weight_function_result_stops_the_peer(tmp_path: Path, wrong: Any) -> None:
     with pytest.raises(LearnerFailed, match=r"The `weight` function failed\. Invalid value .*number of local samples"):
         AggregationWeightProvider(lambda: wrong).next_weight(10)

@@ -21,7 +21,8 @@ def prepare_founder(stack, folder, *, rounds, initial=None):
     shutil.copytree(ROOT / "examples" / "node", folder)
     founder = Site(stack, folder)
     founder("python", "learner.py", "genesis.safetensors")
-    edit(folder / "draft.toml", "max_rounds = 5", f"max_rounds = {rounds}")
+    edit(folder / "draft.toml", '"unlimited"', str(rounds))
+    edit(folder / "draft.toml", "every = 300", "grace = 10")
     if initial is not None:
         edit(folder / "draft.toml", "[rounds]", f"[members]\ninitial = {initial}\n\n[rounds]")
     return founder
@@ -31,6 +32,8 @@ def prepare_device(folder, number, ticket=None, tree=ROOT):
     shutil.copytree(tree / "examples" / "node", folder)
     (folder / "readings.csv").write_text("\n".join([CSV_HEADER, *readings(number)]))
     edit(folder / "node.conf", "0.0.0.0:4801", "127.0.0.1:0")
+    if tree == ROOT:
+        edit(folder / "node.conf", "=learner:NewReadings", "=learner:MachineState")
     if ticket is not None:
         shutil.copy(ticket, folder / "device.ticket")
     return folder

@@ -200,6 +200,8 @@ class Manifest:
     """The directory of the training script that all members run. Only a draft has it."""
     program: CID | None = None
     """The CID of the list of files that all members train with, or None (see `swarmp2p.control.terms.program_bundle`)."""
+    every: int | None = None
+    """The shortest time in seconds from a merge to the next round's training, or None for rounds without a pause."""
 
     @property
     def min_stake(self) -> int:
@@ -539,6 +541,9 @@ def validate_manifest(manifest: Manifest, name: str = "swarm.toml") -> None:
     elif manifest.abandon_after <= manifest.collect_timeout + manifest.merge_timeout:
         problem = f"abandon_after = {manifest.abandon_after} s must exceed collect_timeout + merge_timeout"
         hint = "Raise [timing] abandon_after, so that a slow round does not make the swarm count as abandoned."
+    elif manifest.abandon_after <= (manifest.every or 0) + manifest.collect_timeout + manifest.merge_timeout:
+        problem = f"abandon_after = {manifest.abandon_after} s must exceed every + collect_timeout + merge_timeout"
+        hint = "Raise [timing] abandon_after, so that the swarm does not count as abandoned between two rounds."
     elif manifest.rewards is not None and manifest.rewards.attester_share != round(manifest.rewards.attester_share, 4):
         problem = (
             f"attester_share = {manifest.rewards.attester_share} has more than the 4 decimal places that the "

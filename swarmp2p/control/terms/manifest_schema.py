@@ -3,6 +3,7 @@
 `manifest_file` uses it to read and write the file, and `Manifest.canonical` to select the values that founders sign.
 """
 
+import math
 import re
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
@@ -10,7 +11,7 @@ from operator import attrgetter
 from typing import Any, TypeAlias
 
 from swarmp2p.common.identity import public_key_from_multiaddr
-from swarmp2p.core.config import LATEST_CONTRACT_VERSION, Knobs
+from swarmp2p.core.config import LATEST_CONTRACT_VERSION, UNLIMITED_ROUNDS, Knobs
 
 SECONDS_PER_DAY = 86_400
 METRIC_FIXED_POINT_SCALE = 1_000_000
@@ -194,6 +195,37 @@ def _parse_cid(value: Any) -> Any:
     if len(cid.raw_digest) != 32:
         raise ValueError("must be a CID with a complete sha2-256 hash")
     return cid
+
+
+def _parse_round_limit(value: Any) -> Any:
+    try:
+        return make_integer_value_format(1, UNLIMITED_ROUNDS).read(UNLIMITED_ROUNDS if value == "unlimited" else value)
+    except ValueError as error:
+        raise ValueError(f'{error}, or "unlimited"') from None
+
+
+DEFAULT_TIMEOUTS = {"collect_timeout": 600, "grace": 60, "merge_timeout": 600, "abandon_after": 30 * SECONDS_PER_DAY}
+"""The timeouts in seconds of a swarm with limited rounds and no pace."""
+
+
+def _derive_grace(manifest: Any) -> int:
+    """With a pace, some members are usually off or without data, so most rounds wait for this long."""
+    if manifest.every is None:
+        return DEFAULT_TIMEOUTS["grace"]
+    return int(max(5, min(60, manifest.every // 10), math.ceil(manifest.interval_seconds)))
+
+
+def _derive_collect_timeout(manifest: Any) -> int:
+    if manifest.every is None:
+        return DEFAULT_TIMEOUTS["collect_timeout"]
+    return int(max(10, min(600, manifest.every // 5), math.ceil(3 * manifest.interval_seconds)))
+
+
+def _derive_abandon_after(manifest: Any) -> int:
+    """An unlimited swarm must outlast a season without data, unless it holds funds that only its end returns."""
+    is_endless = manifest.max_rounds == UNLIMITED_ROUNDS and getattr(manifest, "rewards.token", None) is None
+    shortest = 3650 * SECONDS_PER_DAY if is_endless else DEFAULT_TIMEOUTS["abandon_after"]
+    return int(max(shortest, 10 * (manifest.every or 0)))
 
 
 def _parse_token_amount(value: Any) -> int:
@@ -412,7 +444,7 @@ admit anyone and therefore controls the swarm, which is suitable only for trials
         "fraction": TomlKeySpec(ZERO_TO_ONE_FRACTION_FORMAT, "fraction", 0.5, signed="fraction_bps"),
         "max_missed": TomlKeySpec(make_integer_value_format(1, 255), "max_missed", 3,
             "The number of consecutive aggregations a member can miss before rounds stop waiting for it.", signed=True),
-        "max_rounds": TomlKeySpec(make_integer_value_format(1, _MAX_UINT32), "max_rounds", 100,
+        "max_rounds": TomlKeySpec(ManifestValueFormat(_parse_round_limit), "max_rounds", 100,
             "Stop after max_rounds aggregations, or after `patience` aggregations without improvement (0 "
             "disables early stopping).", signed=True),
         "patience": TomlKeySpec(make_integer_value_format(0, _MAX_UINT32), "patience", 0, signed=True),
@@ -421,10 +453,12 @@ admit anyone and therefore controls the swarm, which is suitable only for trials
         "interval": TomlKeySpec(make_float_value_format(0, 1e9), "interval_seconds", comment="""\
 Times are in seconds. `interval` is the time that a slow member needs to train sync_interval batches.
 collect_timeout, the time that a round waits for updates, must be at least three times as long."""),
-        "collect_timeout": TomlKeySpec(_SECONDS_FORMAT, "collect_timeout", 600, signed=True),
-        "grace": TomlKeySpec(_SECONDS_FORMAT, "grace", 60, signed=True),
-        "merge_timeout": TomlKeySpec(_SECONDS_FORMAT, "merge_timeout", 600, signed=True),
-        "abandon_after": TomlKeySpec(_SECONDS_FORMAT, "abandon_after", 30 * SECONDS_PER_DAY,
+        "every": TomlKeySpec(make_integer_value_format(1, 366 * SECONDS_PER_DAY), "every", None, signed=True,
+            omit_default=True),
+        "collect_timeout": TomlKeySpec(_SECONDS_FORMAT, "collect_timeout", _derive_collect_timeout, signed=True),
+        "grace": TomlKeySpec(_SECONDS_FORMAT, "grace", _derive_grace, signed=True),
+        "merge_timeout": TomlKeySpec(_SECONDS_FORMAT, "merge_timeout", DEFAULT_TIMEOUTS["merge_timeout"], signed=True),
+        "abandon_after": TomlKeySpec(_SECONDS_FORMAT, "abandon_after", _derive_abandon_after,
             "After this long without an aggregation, anyone may stop the swarm so that funds can be refunded.", signed=True),
     },
     "metric": {

@@ -13,7 +13,7 @@ from swarmp2p.control.terms.manifest import (
     min_updates_per_masked_sum,
     secure_aggregation_group_size,
 )
-from swarmp2p.core.config import MIN_SWARM_WIDE_TIMEOUTS_IN_RTTS
+from swarmp2p.core.config import MIN_SWARM_WIDE_TIMEOUTS_IN_RTTS, UNLIMITED_ROUNDS
 from swarmp2p.core.pacing import MERGE_TIMEOUT_SHARE_FOR_TRANSFERS
 from swarmp2p.core.types import Address
 
@@ -80,7 +80,8 @@ def _describe_agreed_swarm_settings(manifest: Manifest, names: Mapping[Address, 
     )
     yield from _indent_notes(
         f"A round needs at least {_pluralize(manifest.min_updates, 'update')}, and updates from"
-        f" {manifest.fraction:.0%} of the members."
+        f" {manifest.fraction:.0%} of the members.",
+        f"Members pause for {_format_duration(manifest.every)} after each aggregation." if manifest.every else "",
     )
     yield (
         f"  timeouts    {_format_duration(manifest.collect_timeout)} to collect updates, "
@@ -262,7 +263,8 @@ def _format_duration(seconds: int) -> str:
 
 
 def _describe_stop_conditions(manifest: Manifest) -> str:
-    conditions = [f"after {manifest.max_rounds} completed rounds"]
+    is_unlimited = manifest.max_rounds == UNLIMITED_ROUNDS
+    conditions = ["when the members vote to stop" if is_unlimited else f"after {manifest.max_rounds} completed rounds"]
     if manifest.patience:
         conditions.append(
             f"after {_pluralize(manifest.patience, 'round')} without an improvement in {manifest.metric.name}"

@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import TypedDict
 
+from swarmp2p.core.config import UNLIMITED_ROUNDS
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.ml.privacy import ledger
 from swarmp2p.ml.privacy.budget import BUDGET_EXHAUSTED_AT_SPENT_FRACTION, Budget
@@ -103,6 +104,11 @@ class PrivacyAccountant:
 
     def _calibrate_noise(self, steps: int) -> float:
         """Return the smallest noise multiplier with which the planned steps fit the budget."""
+        if steps > UNLIMITED_ROUNDS // 2:
+            raise ConfigError(
+                "The privacy budget cannot last until the end of a swarm with unlimited rounds.",
+                'State for how many optimizer steps it should last, as in Budget("patients", epsilon=8, steps=50_000).',
+            )
         budget, delta = self._epsilon, self._delta
         nothing_left = compute_epsilon(self._step_history(), delta) > BUDGET_EXHAUSTED_AT_SPENT_FRACTION * budget
         noise = None if nothing_left else calibrate_noise(self._step_history(), self._rate, steps, budget, delta)

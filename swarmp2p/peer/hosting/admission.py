@@ -1,6 +1,7 @@
 """The founder's side of the tickets for members that bring their own learner: issuing them and answering them."""
 
 import logging
+import time
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import replace
 from numbers import Integral, Real
@@ -11,6 +12,7 @@ import trio
 from multiaddr import Multiaddr
 
 from swarmp2p.common.identity import Key
+from swarmp2p.control.terms.manifest import SECONDS_PER_DAY
 from swarmp2p.core.errors import ConfigError, SwarmError
 from swarmp2p.core.types import Address
 from swarmp2p.dataplane.network.addresses import host_and_port
@@ -18,6 +20,7 @@ from swarmp2p.peer.context import Context
 from swarmp2p.peer.hosting.invitation_ticket import TICKET_VALIDITY_DAYS, current_unix_day
 from swarmp2p.peer.hosting.keywords import TicketKeywords
 from swarmp2p.peer.hosting.node_settings import NodeSettings
+from swarmp2p.peer.hosting.orders import Orders
 from swarmp2p.peer.hosting.seats import MAX_SEATS, Seats
 from swarmp2p.peer.hosting.ticket_messages import (
     FILE_DOWNLOAD_CHUNK_BYTES,
@@ -31,6 +34,7 @@ from swarmp2p.peer.hosting.ticket_server import (
     IssuedInvitationTicket,
     TicketRefusal,
     TicketServer,
+    TicketStore,
     require_valid_member_name,
 )
 from swarmp2p.peer.options import require_known_keywords
@@ -105,6 +109,38 @@ def format_ticket(issued: IssuedInvitationTicket, swarm_name: str, founder: Key,
     return str(replace(issued.ticket(swarm_name, founder, endpoints), for_device=True))
 
 
+def order_revocation(home: Path, names: Iterable[str]) -> tuple[Address, ...]:
+    """Order the members to drop and expel the holders of tickets, and return their addresses.
+
+    Raises:
+        ConfigError: If a name has no ticket, or nobody has presented it.
+    """
+    tickets = TicketStore(home).all()
+    holders = []
+    for name in names:
+        if name not in tickets:
+            raise ConfigError(f"Cannot revoke {name!r}: no ticket has that name.", "Check the member's name.")
+        if (holder := tickets[name].address) is None:
+            raise ConfigError(
+                f"Cannot revoke {name}: nobody has used its ticket yet.",
+                f"To void the ticket, renew it with renew=True (--renew {name}).",
+            )
+        holders.append(holder)
+    Orders.update(home, lambda old: replace(old, revoked=tuple(dict.fromkeys([*old.revoked, *holders]))))
+    return tuple(holders)
+
+
+def order_extension(home: Path, days: float) -> None:
+    """Order the present members to renew their memberships, so that they last for at least `days` from now."""
+    if not (isinstance(days, int | float) and 0 < days <= MAX_MEMBERSHIP_DAYS):
+        raise ConfigError(
+            f"Invalid value for `days`: {days!r:.60}.", f"Pass a number of at most {MAX_MEMBERSHIP_DAYS:,}."
+        )
+    until = int(time.time() + days * SECONDS_PER_DAY)
+    holders = {issued.address for issued in TicketStore(home).all().values() if issued.address}
+    Orders.update(home, lambda old: replace(old, members_until=until, extended=tuple(sorted(holders - {*old.revoked}))))
+
+
 class MemberTicketServer(TicketServer):
     """The ticket server of a running founder. It offers no code, and of the model only the header."""
 
@@ -129,6 +165,12 @@ class MemberTicketServer(TicketServer):
                 )
         return format_ticket(issued, self._terms.name, self._key, multiaddrs)
 
+    def revoke(self, name: str) -> None:
+        order_revocation(self._home, [name])
+
+    def extend_memberships(self, days: float) -> None:
+        order_extension(self._home, days)
+
     async def run(self, *, task_status: trio.TaskStatus[None]) -> None:
         """Answer ticket holders on the peer's port, and record which of them have joined, until cancelled."""
         ctx = self._ctx
@@ -149,6 +191,8 @@ class MemberTicketServer(TicketServer):
     async def _complete_offer(
         self, offer: MembershipOffer, issued: IssuedInvitationTicket, caller: Address, request: StepRequest
     ) -> MembershipOffer:
+        if caller in self._ctx.revoked:
+            raise TicketRefusal("This key has been revoked.", "Ask for a new ticket, and use a new home directory.")
         if issued.seat and not request.can_hold_seat:
             raise TicketRefusal("The holder of this ticket runs one of the swarm's validators.", "Upgrade swarmp2p.")
         if request.observer:

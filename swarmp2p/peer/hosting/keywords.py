@@ -2,12 +2,15 @@
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
+from datetime import timedelta
 from pathlib import Path
 from typing import Any, TypedDict
 
 from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.control.terms.summary import review
 from swarmp2p.peer.options import MemberKeywords
+
+_ORDERS_TEXT = "At the founder's request, your peer renews its membership, and votes to expel a member or to stop."
 
 
 @dataclass(frozen=True, slots=True)
@@ -30,7 +33,7 @@ class Terms:
 
     def __str__(self) -> str:
         own = f"You join as {self.name} for {self.days:g} days, with a weight of at most {self.max_weight:,}."
-        return "\n".join([*review(self.manifest), own + " This machine runs a validator." * self.seat])
+        return "\n".join([*review(self.manifest), own + " This machine runs a validator." * self.seat, _ORDERS_TEXT])
 
 
 class _HostingKeywords(MemberKeywords, total=False):
@@ -48,7 +51,8 @@ class CreateKeywords(_HostingKeywords, total=False):
     """The optional arguments of `SwarmPeer.create`."""
 
     members: int
-    rounds: int
+    rounds: int | None
+    every: float | timedelta | None
     name: str
     purpose: str
     metric: str

@@ -16,7 +16,6 @@ import trio
 from multiaddr import Multiaddr
 from multiaddr.exceptions import Error as MultiaddrError
 
-from swarmp2p import timeouts
 from swarmp2p.common.identity import (
     Key,
     address_from_public_key,
@@ -32,11 +31,11 @@ from swarmp2p.core.chain_view import View
 from swarmp2p.core.errors import MessageRefused, SwarmError
 from swarmp2p.core.types import Address
 from swarmp2p.dataplane.network.addresses import format_host_port, host_and_port
-from swarmp2p.dataplane.network.interface import PREFIX, Host, Stream
-from swarmp2p.dataplane.network.messages import receive_until_eof, send_request_and_read_response, send_with_eof
-from swarmp2p.dataplane.relay.loopback import CONNECTION_ERRORS
+from swarmp2p.dataplane.network.interface import PREFIX, Stream
+from swarmp2p.dataplane.network.messages import receive_until_eof, send_with_eof
 from swarmp2p.peer.chain_watcher import read_multiaddrs
 from swarmp2p.peer.context import Context
+from swarmp2p.peer.hosting.member_updates import ACKNOWLEDGMENT, CHECK_INTERVAL, keep_members_informed
 
 _log = logging.getLogger(__name__)
 
@@ -47,9 +46,6 @@ MAX_SEATS = 64
 """The limit of validator/Validators.sol, including the founder's seat."""
 _SIGNATURE_BYTES = 65
 _ADDRESS_BYTES = 20
-_CHECK_INTERVAL = 1.0
-"""Seconds between checks for new connections, of which a host gives no notice. A check causes no traffic."""
-_MAX_RESEND_DELAY = 600.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -140,17 +136,15 @@ class Seats:
     async def keep_current(self, ctx: Context, on_refreshed: Callable[[], object]) -> None:
         """Follow the seats and their addresses, and as a holder, tell the other members. This runs until cancelled."""
         ctx.host.handle(SEATS_PROTOCOL_ID, self._receive)
-        informed: set[Address] = set()
         refreshed = None
         async with trio.open_nursery() as nursery:
+            if ctx.key.address in self.signed.holders:
+                nursery.start_soon(
+                    keep_members_informed, ctx.host, SEATS_PROTOCOL_ID, lambda _: str(self.signed).encode()
+                )
             while True:
-                connected = ctx.host.connected()
-                if ctx.key.address in self.signed.holders:
-                    for member in connected - informed:
-                        informed.add(member)
-                        nursery.start_soon(self._keep_informed, ctx.host, member, informed.remove)
                 # A holder that has moved connects first, and records its address before its next update.
-                state = self._members_with_seat(ctx.view), connected & self.occupied.keys(), ctx.view.round
+                state = self._members_with_seat(ctx.view), ctx.host.connected() & self.occupied.keys(), ctx.view.round
                 if state != refreshed:
                     try:
                         await self.refresh(ctx.contract, ctx.view)
@@ -158,25 +152,11 @@ class Seats:
                         refreshed = state
                     except (SwarmError, OSError) as error:
                         _log.info("Could not update the addresses of the validators: %s", error)
-                await trio.sleep(_CHECK_INTERVAL)
+                await trio.sleep(CHECK_INTERVAL)
 
     async def _receive(self, stream: Stream, _: Address) -> None:
         self.adopt((await receive_until_eof(stream, 2 * (_SIGNATURE_BYTES + MAX_SEATS * _ADDRESS_BYTES))).decode())
-        await send_with_eof(stream, b"ok")
-
-    async def _keep_informed(self, host: Host, member: Address, on_disconnected: Callable[[Address], None]) -> None:
-        delivered = None
-        delay = _CHECK_INTERVAL
-        while member in host.connected():
-            if (signed := self.signed) != delivered:
-                try:
-                    if await send_request_and_read_response(host, member, SEATS_PROTOCOL_ID, str(signed).encode(), 2):
-                        delivered = signed
-                except (SwarmError, ValueError, *CONNECTION_ERRORS) as error:  # It is starting, or runs release 0.2.0.
-                    _log.debug("Could not send the list of validators to 0x%s: %r", member.hex(), error)
-            await trio.sleep(timeouts.scale_for_load(delay))
-            delay = _CHECK_INTERVAL if delivered == signed else min(2 * delay, _MAX_RESEND_DELAY)
-        on_disconnected(member)
+        await send_with_eof(stream, ACKNOWLEDGMENT)
 
 
 def _leads_to(multiaddr: str, holder: Address) -> bool:

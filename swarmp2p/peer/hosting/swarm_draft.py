@@ -1,7 +1,9 @@
 """The draft manifest that the arguments of `SwarmPeer.create` describe, and its comparison with a stored swarm."""
 
+import math
 from collections.abc import Iterator, Mapping
 from dataclasses import replace
+from datetime import timedelta
 from numbers import Integral, Real
 from os import PathLike
 from pathlib import Path
@@ -29,6 +31,7 @@ _KEY_BY_ARGUMENT = {
     "leaders": ("rounds", "leaders"),
     "min_updates": ("rounds", "min_updates"),
     "patience": ("rounds", "patience"),
+    "every": ("timing", "every"),
     "grace": ("timing", "grace"),
     "metric": ("metric", "name"),
     "maximize": ("metric", "direction"),
@@ -77,7 +80,11 @@ class SwarmDraft:
         self._labels = {key: f"`{'.'.join(filter(None, key))}` in the draft" for key in self._stated}
         for argument, value in arguments.items():
             is_own_schedule = argument == "sync_interval" and not isinstance(value, Integral)
-            if (key := _KEY_BY_ARGUMENT.get(argument)) and not is_own_schedule:
+            if (
+                (key := _KEY_BY_ARGUMENT.get(argument))
+                and not is_own_schedule
+                and not (argument == "every" and value is None)
+            ):
                 self._stated[key] = _to_toml_value(argument, value)
                 self._labels[key] = f"`{argument}`"
         if ("members", "founders") in self._stated:
@@ -148,6 +155,12 @@ class SwarmDraft:
 def _to_toml_value(argument: str, value: Any) -> Any:
     if argument == "maximize" and isinstance(value, bool):
         value = "maximize" if value else "minimize"
+    elif argument == "rounds" and value is None:
+        value = "unlimited"
+    elif argument == "every" and isinstance(value, timedelta):
+        value = math.ceil(value.total_seconds())
+    elif argument == "every" and isinstance(value, float) and math.isfinite(value):
+        value = math.ceil(value)
     elif argument == "rpc" and isinstance(value, str | tuple):
         value = [value] if isinstance(value, str) else [*value]
     elif argument == "initial_model" and isinstance(value, str | Path):

@@ -101,7 +101,9 @@ class DuringMergeTrainer:
             )
             return min(part_limit, max(0, max_batches - trained))
 
-        await learner.train_in_parts(action.update, next_part_size)
+        weight = self._ctx.weight
+        if not weight.is_read_first or await learner.call(lambda _: weight.has_new_data()):
+            await learner.train_in_parts(action.update, next_part_size)
         await trio.sleep_forever()
 
     def set_update_weights(self, weights: Path | None) -> None:

@@ -42,7 +42,7 @@ from swarmp2p.ml.merge.tensors import (
 )
 from swarmp2p.ml.merge.validate import validate_model_update_chunk
 from swarmp2p.peer.context import Context, PeerState
-from swarmp2p.peer.learner import Learner
+from swarmp2p.peer.learner import Learner, has_finished_training
 from swarmp2p.peer.learner_capabilities import StreamingLearner
 from swarmp2p.peer.model_files import ScratchFiles
 from swarmp2p.peer.round.apply import DuringMergeTrainer
@@ -50,6 +50,8 @@ from swarmp2p.peer.round.masking import SecureAggregationMasker
 
 _log = logging.getLogger(__name__)
 
+NEW_DATA_POLL_INTERVAL = 1.0
+"""Seconds between reads of the weight of a member that sits out, or a sixtieth of the swarm's pace if that is longer."""
 LONG_TRAINING_INTERVAL_SECONDS = 10.0
 """The declared interval duration from which the first interval starts with a single timed batch.
 
@@ -290,16 +292,24 @@ class LocalUpdateTrainer:
         ctx = self._ctx
         # The update is for the next round if its base model has yet to become the head.
         round_ = ctx.view.round + (action.base != ctx.view.head)
+        if not await self._has_data_for(action.base):
+            self._sit_out()
+            return
+        if ctx.store.sits_out_until is not None:
+            ctx.store.sits_out_until = None
+            ctx.notify_change()
         ctx.report_step("train", round_)
         trained = await self._train_interval(action.base, round_)
         write = await self._make_update_writer(action.base, trained=trained > 0)
         with ScratchFiles(ctx.content.scratch) as scratch:
             max_weight = self._max_weight()
 
-            def write_in_thread(learner: Learner) -> tuple[_UnpublishedUpdateFile | IO[bytes], int]:
+            def write_in_thread(learner: Learner) -> tuple[_UnpublishedUpdateFile | IO[bytes] | None, int]:
+                # A finished learner passes the model on, so that the members can agree to stop.
+                if not (weight := ctx.weight.next_weight(max_weight) or int(not trained)):
+                    return None, ctx.store.weight
                 if note_update := ctx.learner.capabilities.note_update:
                     note_update(round_)
-                weight = ctx.weight.next_weight(max_weight)
                 source: Weights | StreamingLearner | None = ctx.learner.capabilities.streaming
                 if source is None:
                     source = ctx.learner.weights_template = learner.get_weights()
@@ -310,10 +320,27 @@ class LocalUpdateTrainer:
 
             with self._discard_if_invalid():
                 written, ctx.store.weight = await ctx.learner.call(write_in_thread)
+            if written is None:
+                self._sit_out()
+                return
             ctx.learner.has_trained_weights = trained > 0
             ctx.report_step("publish", round_)
             weight = prorated_update_weight(ctx.store.weight, trained or ctx.interval, ctx.interval)
             await self._publish(written, PublishedModelUpdate(action.base, b"", weight, trained > 0))
+
+    async def _has_data_for(self, base: Digest) -> bool:
+        ctx = self._ctx
+        is_under_way = ctx.store.sits_out_until is None and ctx.learner.unpublished_base == base
+        if not ctx.weight.is_read_first or is_under_way:
+            return True
+        return await ctx.learner.call(lambda learner: ctx.weight.has_new_data() or has_finished_training(learner))
+
+    def _sit_out(self) -> None:
+        ctx = self._ctx
+        if ctx.store.sits_out_until is None:
+            _log.info("This member has no new data, so it sits out until its weight is positive")
+        ctx.learner.unpublished_base = None
+        ctx.store.sits_out_until = ctx.monotonic_time() + max(NEW_DATA_POLL_INTERVAL, ctx.store.pace / 60)
 
     async def step_ahead_residual(self) -> Path | None:
         """Return the path of the next update's residual if training should start from a share of it, or else None."""

@@ -67,6 +67,7 @@ export function drawFigures(summary, curves) {
   fill(byId("figures"), [summary.ended, summary.merged_rounds, summary.max_rounds, active, summary.members.length, seconds, last, own, here, metric, curves?.rounds.at(-1)], () => [
     metric.only_votes && here !== undefined ? tile(`${capital(metric.name)} on your data`, inWords(metric, here), metric.alone === null ? "for the latest global model" : `your local model: ${inWords(metric, metric.alone)}`)
       : tile(`${capital(metric.name)} of the swarm`, inWords(metric, last), change),
+    summary.max_rounds === 2 ** 32 - 1 ? tile("Rounds completed", whole(summary.merged_rounds), summary.ended ? "finished" : "until the members stop") :
     tile("Rounds completed", [whole(summary.merged_rounds), el("small", {}, ` of ${whole(summary.max_rounds)}`)], summary.ended ? "finished" : `${several(Math.max(0, summary.max_rounds - summary.merged_rounds), "round")} to go${both >= 1 ? `, about ${duration(both * (summary.max_rounds - summary.merged_rounds))}` : ""}`, el("dd", {}, el("progress", { max: summary.max_rounds, value: summary.merged_rounds, "aria-label": "Rounds completed" }))),
     tile("Active members", [whole(active), el("small", {}, ` of ${whole(summary.members.length)}`)], summary.ended ? "at the end" : "rounds wait for active members"),
     tile("Round duration", both ? duration(both) : seconds.collecting === null ? "–" : "under 1 s", seconds.collecting === null ? "no completed rounds yet" : `${duration(seconds.collecting)} training, ${duration(seconds.merging)} merging`),

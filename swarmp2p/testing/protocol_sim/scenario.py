@@ -10,7 +10,12 @@ from dataclasses import dataclass, field, replace
 from enum import Enum
 from random import Random
 
-from swarmp2p.control.terms.manifest_schema import MANIFEST_SCHEMA, colluders_by_default, default_min_updates_to_merge
+from swarmp2p.control.terms.manifest_schema import (
+    DEFAULT_TIMEOUTS,
+    MANIFEST_SCHEMA,
+    colluders_by_default,
+    default_min_updates_to_merge,
+)
 from swarmp2p.core.config import MIN_SWARM_WIDE_TIMEOUTS_IN_RTTS, Config, Knobs
 from swarmp2p.core.next_peer_actions import MIN_FINAL_MODEL_DOWNLOAD_RATE
 from swarmp2p.core.types import CHUNK_SIZE, NO_ADDRESS, Address, Digest
@@ -239,7 +244,7 @@ def make_scenario_with_member_count(
     """
     rng, f, round_trip = Random(seed), colluders_by_default(members), 2 * distance
     addresses = [fake_digest("peer", seed, i)[:20] for i in range(members)]
-    defaults = {name: key.default for section in ("rounds", "timing") for name, key in MANIFEST_SCHEMA[section].items()}
+    defaults = {name: key.default for name, key in MANIFEST_SCHEMA["rounds"].items()} | DEFAULT_TIMEOUTS
     timing = {
         name: max(defaults[name], math.ceil(trips * round_trip))
         for name, trips in MIN_SWARM_WIDE_TIMEOUTS_IN_RTTS.items()

@@ -48,6 +48,7 @@ collect_timeout = 500
 grace = 50
 merge_timeout = 400
 abandon_after = 1000
+every = 7
 [metric]
 name = "loss"
 direction = "minimize"
@@ -199,7 +200,7 @@ def test_digest_covers_agreed_terms_but_not_local_settings() -> None:
     for change in (
         {"name": "x"}, {"purpose": "x"}, {"founders": (b"\x01" * 20,)}, {"fraction": 0.6}, {"grace": 61}, {"rule": "x"},
         {"max_abs": 1e29}, {"metric": replace(m.metric, target=0.9)}, {"sync_interval": 21}, {"genesis": b"\x05" * 32},
-        {"abandon_after": 10**6}, {"rewards": PAYS}, {"metric": replace(m.metric, maximize=False)},
+        {"abandon_after": 10**6}, {"every": 60}, {"rewards": PAYS}, {"metric": replace(m.metric, maximize=False)},
         {"metric": replace(m.metric, min_delta=0.001)}, {"apply": "elastic/1;alpha=0.5"},
         {"public": True}, {"public": False}, {"epsilon": 8.0}, {"metric": replace(m.metric, report="votes")},
         {"update_size": 9_000, "update_schema": b"\x06" * 32}, {"program": _raw_cid("program")},
@@ -266,7 +267,7 @@ RELEASED = {
     "model": "file public genesis size schema update_size update_schema",
     "members": "founders initial colluders invite_signatures",
     "rounds": "sync_interval leaders min_updates fraction max_missed max_rounds patience",
-    "timing": "interval collect_timeout grace merge_timeout abandon_after",
+    "timing": "interval every collect_timeout grace merge_timeout abandon_after",
     "metric": "name direction target min_delta report",
     "merge": "rule apply max_abs",
     "privacy": "epsilon",

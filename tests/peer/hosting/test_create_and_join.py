@@ -3,6 +3,7 @@
 import asyncio
 import logging
 import socket
+from contextlib import ExitStack
 from dataclasses import replace
 
 import numpy as np
@@ -26,6 +27,7 @@ from swarmp2p.common.identity import Key
 from swarmp2p.control.validator import program
 from swarmp2p.peer.hosting.invitation_ticket import InvitationTicket
 from swarmp2p.peer.hosting.ticket_server import TicketStore
+from tests.cli.in_process import swarmp2p
 from tests.peer.swarm_support import Average
 
 pytestmark = [  # py-libp2p leaves sockets and streams of a closed host to the garbage collector
@@ -190,3 +192,27 @@ def test_a_failed_creation_names_its_cause_and_founds_nothing(tmp_path, monkeypa
             with pytest.raises(error, match=message):
                 BlockingSwarmPeer.create(**member(tmp_path) | {"members": 2} | options).start()
     assert not (tmp_path / "swarm.toml").exists()
+
+
+def test_the_founder_renews_revokes_and_stops_between_rounds(tmp_path, chain_url, capsys):
+    def command(*words):
+        code = swarmp2p(tmp_path / "a", *words, "--home", ".")
+        return code, "".join(capsys.readouterr())
+
+    with ExitStack() as stack:
+        settings = {"members": 3, "rounds": None, "every": 3600, "rpc": chain_url}
+        founder = stack.enter_context(BlockingSwarmPeer.create(**member(tmp_path / "a"), **settings))
+        south = stack.enter_context(BlockingSwarmPeer.join(founder.ticket("south", days=9), **member(tmp_path / "b")))
+        stolen = BlockingSwarmPeer.join(founder.ticket("east"), **member(tmp_path / "c")).start()
+        stack.callback(stolen._close)
+        assert str(next(south.rounds())).startswith("merged model 1, from 3 updates")
+        assert f"warn expiry   the membership of {south.address}" in command("check")[1]
+        assert command("fleet", "--extend", "100")[0] == 0
+        assert "warn" not in command("check")[1]
+        assert "no ticket has that name" in command("fleet", "--revoke", "west")[1]
+        assert command("fleet", "--revoke", "east") == (0, "Waiting for the devices.\nRevoked east.\n")
+        with pytest.raises(ConfigError, match="founder"):
+            south.stop_swarm()
+        founder.stop_swarm()
+        assert (south.run().reason, south.result.rounds) == ("vote", 1)
+        assert south.status().connected == (founder.address,)

@@ -1,0 +1,199 @@
+"""Swarms with a pace, and members that sit out. Whole peers run on a virtual clock."""
+
+import logging
+import math
+import time
+from contextlib import AsyncExitStack
+from datetime import timedelta
+from itertools import pairwise
+
+import numpy as np
+import pytest
+import trio
+
+from swarmp2p import Knobs
+from swarmp2p.core.config import UNLIMITED_ROUNDS
+from swarmp2p.core.contract_events import Merged
+from swarmp2p.core.types import Phase
+from swarmp2p.peer import startup
+from swarmp2p.peer.context import ChainCorrectedClock
+from swarmp2p.peer.hosting.swarm_draft import SwarmDraft
+from swarmp2p.testing.memory_swarm import open_memory_swarm
+
+HOUR, DAY = 3600, 86_400
+LOCAL_TIMERS = [
+    "proposals.PROPOSAL_DIRECTORY_POLL_INTERVAL",
+    "status.STATUS_POLL_INTERVAL",
+    "status_text.FIRST_WAIT_REMINDER_DELAY",
+    "round_log.LOG_MESSAGE_POLL_INTERVAL",
+    "main_loop.CLOCK_JUMP_CHECK_INTERVAL",
+    "evaluation.statement_sync.EVALUATION_FILE_SCAN_INTERVAL",
+]
+"""The timers with which a peer looks at its own files, clock and log. They play no part in a round."""
+
+
+@pytest.fixture
+def virtual_time(autojump_clock, monkeypatch):
+    run_sync = trio.to_thread.run_sync
+    busy_threads = 0
+
+    async def run_with_stopped_clock(*arguments, **options):
+        nonlocal busy_threads
+        busy_threads += 1
+        autojump_clock.autojump_threshold = math.inf
+        try:
+            return await run_sync(*arguments, **options)
+        finally:
+            busy_threads -= 1
+            if not busy_threads:
+                autojump_clock.autojump_threshold = 0
+
+    def now():
+        return 1_800_000_000 + autojump_clock.current_time()
+
+    monkeypatch.setattr(trio.to_thread, "run_sync", run_with_stopped_clock)
+    monkeypatch.setattr(time, "time", now)
+    monkeypatch.setattr(startup, "ChainCorrectedClock", lambda _: ChainCorrectedClock(now, now))
+    for timer in LOCAL_TIMERS:
+        monkeypatch.setattr(f"swarmp2p.peer.{timer}", HOUR)
+
+
+class Buffered:
+    """Estimates the mean of the values in a buffer, which training empties."""
+
+    finished = False
+
+    def __init__(self, *values):
+        self.buffer = [*values]
+        self.data_version = 0.0
+        self.mean = np.zeros(1, np.float32)
+
+    @property
+    def weight(self):
+        return len(self.buffer)
+
+    def train(self, interval):
+        self.mean = np.float32([sum(self.buffer) / len(self.buffer)])
+        self.data_version = self.buffer[-1]
+        self.buffer = []
+
+    def evaluate(self):
+        return -abs(self.data_version - float(self.mean[0]))
+
+    def get_weights(self):
+        return {"mean": self.mean}
+
+    def set_weights(self, weights):
+        self.mean = weights["mean"]
+
+
+def draft_of(**arguments):
+    return SwarmDraft({"members": 3, **arguments}).build(b"f" * 20)
+
+
+def open_swarm(folder, names, every=HOUR, **settings):
+    draft = draft_of(every=every, rounds=None)
+    settings |= {key: getattr(draft, key) for key in ("every", "grace", "collect_timeout", "abandon_after")}
+    return open_memory_swarm(
+        Buffered().get_weights(), names, rounds=draft.max_rounds, folder=folder, knobs=Knobs(), **settings
+    )
+
+
+def merges_of(swarm):
+    return [record for record in swarm.chain.records if isinstance(record, Merged)]
+
+
+def test_the_timeouts_follow_from_the_pace():
+    def timeouts(**arguments):
+        draft = draft_of(**arguments)
+        return draft.every, draft.grace, draft.collect_timeout, draft.abandon_after // DAY
+
+    assert timeouts(every=None) == (None, 60, 600, 30)
+    assert timeouts(every=timedelta(minutes=5), rounds=None) == (300, 30, 60, 3650)
+    assert timeouts(every=0.5, draft={"timing": {"interval": 20}}) == (1, 20, 60, 30)
+    assert timeouts(every=30 * DAY, grace=7) == (30 * DAY, 7, 600, 300)
+    assert draft_of(rounds=None).max_rounds == UNLIMITED_ROUNDS
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize(
+    ("settings", "minimum"), [({}, 2), ({"every": None}, 2), ({"rule": "weighted_mean;wire=masked"}, 3)]
+)
+async def test_a_round_needs_enough_members_with_data_and_the_others_get_its_model(
+    tmp_path, virtual_time, settings, minimum
+):
+    learners = [Buffered(1) for _ in "abcd"]
+    pause = 2 * HOUR if "every" not in settings else 200
+    async with open_swarm(tmp_path, "abcd", **settings) as swarm, AsyncExitStack() as stack:
+        for name, learner in zip("abcd", learners, strict=True):
+            await stack.enter_async_context(swarm.peer(name, learner, weight=None))
+        await trio.sleep(100)
+        for number in range(1, 6):
+            for learner in learners[1:minimum]:
+                learner.buffer = [number]
+            await trio.sleep(pause)
+            assert len(merges_of(swarm)) == number
+            learners[0].buffer = [number + 2] * (minimum - 1)
+            await trio.sleep(200)
+            assert merges_of(swarm)[number].included.bit_count() == minimum
+            assert [learner.mean[0] for learner in learners] == pytest.approx([number + 1] * 4, abs=1e-3)
+        assert swarm.chain.model.state().voters.bit_count() == (2 if "every" in settings else 4)
+
+
+@pytest.mark.integration
+async def test_an_unlimited_daily_swarm_stops_when_every_budget_is_spent(tmp_path, virtual_time, monkeypatch):
+    learners = [Buffered(1), Buffered(2)]
+    async with open_swarm(tmp_path, "ab", every=DAY) as swarm, AsyncExitStack() as stack:
+        for name, learner in zip("ab", learners, strict=True):
+            await stack.enter_async_context(swarm.peer(name, learner, weight=None))
+        await trio.sleep(DAY - 2 * HOUR)
+        for learner in learners:
+            learner.finished = True
+        await trio.sleep(4 * HOUR)
+        assert swarm.chain.model.state().phase is Phase.STOPPED
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("days", [2, pytest.param(30, marks=pytest.mark.long)])
+async def test_five_members_follow_drifting_data_unattended(tmp_path, virtual_time, caplog, days):
+    """The true mean rises by 1 each hour. Two members are off at night, and all restart and lack data at random."""
+    served = {"latest": [], "best": []}
+
+    def hour():
+        return trio.current_time() / HOUR
+
+    async def serve(peer, which):
+        async for merged in peer.models(which):
+            served[which].append((hour(), merged.weights["mean"][0]))
+
+    async def live(name):
+        rng = np.random.default_rng(ord(name))
+        while hour() < 24 * days:
+            learner = Buffered(hour())
+            async with swarm.peer(name, learner, weight=None) as peer, trio.open_nursery() as nursery:
+                for which in served if name == "a" else ():
+                    nursery.start_soon(serve, peer, which)
+                while hour() < 24 * days and rng.random() > 0.03 and not (name in "de" and hour() % 24 > 16):
+                    await trio.sleep(rng.uniform(0.3, 0.7) * HOUR)
+                    if rng.random() < 0.6:
+                        learner.buffer.append(hour() + rng.normal(scale=0.1))
+                nursery.cancel_scope.cancel()
+            await trio.sleep((24.01 - hour() % 24) * HOUR if name in "de" and hour() % 24 > 16 else 30)
+
+    async with open_swarm(tmp_path, "abcde") as swarm, trio.open_nursery() as nursery:
+        for name in "abcde":
+            nursery.start_soon(live, name)
+    merges = merges_of(swarm)
+    gaps = [(later.block_timestamp - earlier.block_timestamp) / HOUR for earlier, later in pairwise(merges)]
+    lags = {
+        which: [until - mean for (_, mean), (until, _) in pairwise([*models, (24 * days, 0)])]
+        for which, models in served.items()
+    }
+    print(f"{len(merges)} merges, at most {max(gaps):.1f} h apart. Longest lags: {[max(lag) for lag in lags.values()]}")
+    assert min(gaps) >= 1
+    assert len(merges) > 20 * days
+    assert {merge.included.bit_count() for merge in merges} == {2, 3, 4, 5}
+    assert max(lags["latest"]) < 5
+    assert max(lags["best"]) < 8
+    assert swarm.chain.model.state().phase is not Phase.STOPPED
+    assert not [record for record in caplog.records if record.levelno > logging.WARNING]
