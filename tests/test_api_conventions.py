@@ -91,3 +91,7 @@ def test_a_swarm_is_founded_from_asyncio_as_the_hint_says_with_strings_as_paths(
         write_weights(str(other.folder / "genesis.safetensors"), "first.safetensors")
         Path("draft.toml").write_text(DRAFT.format(other.rpc, home.key.address.hex()))
         asyncio.run(asyncio.to_thread(trio.run, main))
+
+
+def test_dir_lists_the_public_names():
+    assert {"SwarmPeer", "load_weights", *swarmp2p.__all__} <= set(dir(swarmp2p))

@@ -225,6 +225,11 @@ def _train_local_baseline(runner: "TrainingScriptRunner") -> None:
     type=options.IntegerRange(0),
     help="Maximum number of non-member IPFS nodes that may be connected at once to download aggregated models.",
 )
+@click.option(
+    "--max-storage-mb",
+    type=options.IntegerRange(1),
+    help="Keep the home directory below this size, by ending the local record of the swarm's history in time.",
+)
 @click.option("--export", type=options.OUTPUT_FILE_TYPE, help="Write the best model to this file when training ends.")
 @click.option(
     "--keep-best",

@@ -219,6 +219,7 @@ class Context:
     """The latest model in the local record and the one about to be recorded. They stay in case the chain is lost."""
     recorded_rounds: int | None = None
     """The number of merged rounds that the local record is known to have, or None if the peer keeps no record."""
+    max_storage_mb: int | None = None
     waits_for_record: bool = False
     """Whether the peer uses a merged model only once it is in the local record, from which a study's run continues."""
     disclosure: EvaluationDisclosureSettings = field(default_factory=EvaluationDisclosureSettings)

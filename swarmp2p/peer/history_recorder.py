@@ -22,6 +22,7 @@ from swarmp2p.core.types import Phase
 from swarmp2p.dataplane.relay.rpc_proxy import MEMBER_REQUEST_BURST_SIZE, MEMBER_REQUESTS_PER_SECOND
 from swarmp2p.peer.context import Context
 from swarmp2p.peer.round.retention import LARGE_MODEL_BYTES
+from swarmp2p.peer.storage_limit import bytes_for_rounds, has_room_for_history
 
 RECORD_INTERVAL = 2.0
 """The shortest time in seconds between two reads of the chain while the swarm is running."""
@@ -78,9 +79,9 @@ class HistoryRecorder:
 
     async def run(self) -> None:
         """Append new history to the record, until cancelled."""
-        ctx, writer = self._ctx, self._writer
+        ctx = self._ctx
         backoff, is_retry = Backoff(2 * RECORD_INTERVAL, MAX_RETRY_DELAY), False
-        while writer is not None:
+        while (writer := self._writer) is not None:
             while not self._is_scan_due():
                 await ctx.wait_for_new_view()
             with trio.move_on_after(HEAD_DOWNLOAD_WAIT):
@@ -112,12 +113,12 @@ class HistoryRecorder:
 
     async def complete(self) -> None:
         """Record the stop and the final reports that have arrived, waiting at most `COMPLETION_TIMEOUT`."""
-        if self._writer is None or not self._is_stopped():
+        if (writer := self._writer) is None or not self._is_stopped():
             return
         async with self._completion_lock:  # A second caller waits, because its return may cancel the first one.
             view = self._ctx.view
             if self._is_stopped() and not _is_same_state(view, self._completed):
-                await self._try_to_complete(self._writer)
+                await self._try_to_complete(writer)
                 self._completed = view
 
     async def _try_to_complete(self, writer: RecordWriter) -> None:
@@ -161,6 +162,9 @@ class HistoryRecorder:
             entries = await writer.read_new_logs(target.block_number)
             self._count_requests(writer.scan_requests)
             for logs in entries:
+                if not has_room_for_history(ctx):
+                    self._stop_recording(writer)
+                    return
                 await self._wait_for_request_budget()
                 self._count_requests(await writer.append(logs, confirmed=is_confirmed))
             if not writer.has_more_blocks:
@@ -170,6 +174,17 @@ class HistoryRecorder:
             writer.forget_scanned_blocks()
             raise ChainUnreachable("The blockchain node has not returned the latest events yet.")
         self._recorded, ctx.recorded_rounds = target, target.merged_rounds
+
+    def _stop_recording(self, writer: RecordWriter) -> None:
+        ctx = self._ctx
+        self._writer = ctx.recorded_rounds = None
+        ctx.recorded_heads = frozenset({writer.head})
+        _log.warning(
+            "The local record of the swarm's history ends here, because the home is limited to %d MB and the rounds may "
+            "need %.0f MB. Training continues. With a higher max_storage_mb, the record catches up at the next start",
+            ctx.max_storage_mb,
+            bytes_for_rounds(ctx) / 1e6,
+        )
 
     async def _wait_for_request_budget(self) -> None:
         await trio.sleep_until(self._requests_paid_at - REQUEST_BURST_SIZE / self._rate)

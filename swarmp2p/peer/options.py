@@ -42,6 +42,7 @@ _INTEGER_OPTION_DESCRIPTIONS = {
     "swarm_size": "the number of members per inner swarm",
     "inner_rounds": "the number of inner rounds per outer round",
     "processes": "the number of training processes",
+    "max_storage_mb": "the largest size of the home directory in megabytes",
 }
 """A description of each option that is a count, for error messages."""
 
@@ -149,6 +150,7 @@ class MemberKeywords(TypedDict, total=False):
     lend: bool
     own_model: str | Path | None
     ipfs: str | None
+    max_storage_mb: int | None
 
 
 class OpenKeywords(MemberKeywords, total=False):
@@ -199,6 +201,7 @@ class PeerOptions:
     lend: bool = False
     own_model: str | Path | None = None
     ipfs: str | None = field(default=None, repr=False)  # A URL can hold a password.
+    max_storage_mb: int | None = None
 
     def __post_init__(self) -> None:
         if self.learner is not None:
@@ -234,6 +237,8 @@ class PeerOptions:
                 f"Invalid value for `visitors`: {self.visitors!r:.60}.",
                 "Pass the number of outside IPFS nodes that may connect, or 0 for none.",
             )
+        if self.max_storage_mb is not None:
+            object.__setattr__(self, "max_storage_mb", parse_integer_option("max_storage_mb", self.max_storage_mb))
         if self.ipfs is not None:
             from swarmp2p.dataplane.content.kubo import parse_api_address  # Its HTTP client is slow to import.
 

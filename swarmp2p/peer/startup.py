@@ -279,6 +279,7 @@ async def open_context_from_resources(layers: OpenedPeerResources, options: Peer
             on_step=options.on_step,
             tls=tls,
             disclosure=disclosure,
+            max_storage_mb=options.max_storage_mb,
         )
         await restore_local_state(context)
         await sync_learner_privacy_ledger(context)

@@ -126,6 +126,7 @@ class SwarmPeer:
         lend: bool = False,
         own_model: str | Path | None = None,
         ipfs: str | None = None,
+        max_storage_mb: int | None = None,
     ) -> AsyncIterator["SwarmPeer"]:
         """Take part in a swarm for the duration of an `async with` block.
 
@@ -171,6 +172,8 @@ class SwarmPeer:
             own_model: The file of the local model that is evaluated at the end. Defaults to the last update.
             ipfs: The API address of a Kubo node to which a public swarm's merged models are published, such as
                 "http://127.0.0.1:5001" or "/ip4/127.0.0.1/tcp/5001". Training continues while that node is down.
+            max_storage_mb: The size in megabytes that the home should not exceed. The local record of the swarm's
+                history ends when it has used up its share, and training continues. By default, there is no limit.
 
         Yields:
             The running peer.
@@ -188,7 +191,7 @@ class SwarmPeer:
         options = PeerOptions(
             learner=learner, weight=weight, home=home, listen=listen, invitation=invitation, sync_interval=sync_interval,
             knobs=knobs, on_step=on_step, content=content, network=network, visitors=visitors, announce=announce,
-            tell=tell, lend=lend, own_model=own_model, ipfs=ipfs,
+            tell=tell, lend=lend, own_model=own_model, ipfs=ipfs, max_storage_mb=max_storage_mb,
         )  # fmt: skip
         if bridge is not None:
             options = replace(options, on_step=bridge.wrap_step_hook(on_step))

@@ -206,7 +206,7 @@ def callback_not_open(place: Place) -> None:
         (
             not_open,
             SwarmError,
-            "This peer is not open yet. Open it in a `with` block: `with BlockingSwarmPeer.open(…) as peer:`.",
+            "This peer is not open yet. Open it in a `with` block, or call its start() method.",
         ),
         (without_event_loop, ConfigError, "requires a running asyncio or trio event loop. Use BlockingSwarmPeer"),
         (partial(blocking, on_step=asyncio.sleep), ConfigError, "`on_step` must not be an async function. Define it"),

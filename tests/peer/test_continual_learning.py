@@ -27,7 +27,7 @@ LOCAL_TIMERS = [
     "status_text.FIRST_WAIT_REMINDER_DELAY",
     "round_log.LOG_MESSAGE_POLL_INTERVAL",
     "main_loop.CLOCK_JUMP_CHECK_INTERVAL",
-    "evaluation.statement_sync.EVALUATION_FILE_SCAN_INTERVAL",
+    "evaluation.statement_sync.EVALUATION_SYNC_IDLE_POLL_INTERVAL",
 ]
 """The timers with which a peer looks at its own files, clock and log. They play no part in a round."""
 
@@ -56,6 +56,7 @@ def virtual_time(autojump_clock, monkeypatch):
     monkeypatch.setattr(startup, "ChainCorrectedClock", lambda _: ChainCorrectedClock(now, now))
     for timer in LOCAL_TIMERS:
         monkeypatch.setattr(f"swarmp2p.peer.{timer}", HOUR)
+    return autojump_clock
 
 
 class Buffered:

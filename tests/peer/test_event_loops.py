@@ -298,4 +298,7 @@ def test_every_public_coroutine_can_be_awaited_from_asyncio():
     for cls in (SwarmPeer, NestedPeer):
         coroutines = {name: value for name, value in vars(cls).items() if inspect.iscoroutinefunction(value)}
         undecorated = {name for name, value in coroutines.items() if not hasattr(value, "__wrapped__")}
-        assert {name for name in undecorated if not name.startswith("_")} == {"export"}  # It calls one that is.
+        assert {name for name in undecorated if not name.startswith("_")} == {
+            "export",
+            "run",
+        }  # They call ones that are.

@@ -7,6 +7,7 @@ from dp_accounting import GaussianDpEvent, PoissonSampledDpEvent, SelfComposedDp
 from dp_accounting.rdp import RdpAccountant
 
 from swarmp2p import Budget, ConfigError
+from swarmp2p.core.config import UNLIMITED_ROUNDS
 from swarmp2p.ml.privacy.accountant import PrivacyAccountant
 from swarmp2p.ml.privacy.epsilon import MIN_NOISE_MULTIPLIER, calibrate_noise, compute_epsilon, max_affordable_steps
 
@@ -97,3 +98,12 @@ def test_fractional_planned_steps_are_accepted() -> None:
 def test_invalid_budget_arguments_are_rejected(arguments: dict[str, object], said: str) -> None:
     with pytest.raises(ConfigError, match=said):
         Budget(**({"data": "ward-3", "epsilon": 8} | arguments))  # type: ignore[arg-type]
+
+
+def test_a_budget_in_an_unlimited_swarm_states_its_steps_and_runs_out(tmp_path):
+    with pytest.raises(ConfigError, match="unlimited rounds"):
+        PrivacyAccountant(Budget("ward", 2.0, folder=tmp_path), examples=200, rate=0.1, steps=UNLIMITED_ROUNDS - 7)
+    budget = Budget("ward", 2.0, steps=20, folder=tmp_path)
+    accountant = PrivacyAccountant(budget, examples=200, rate=0.1, steps=UNLIMITED_ROUNDS)
+    assert 20 <= accountant.spend(1000) < 25
+    assert accountant.spend(1) == 0

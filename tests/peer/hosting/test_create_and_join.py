@@ -2,6 +2,7 @@
 
 import asyncio
 import logging
+import pickle
 import socket
 from contextlib import ExitStack
 from dataclasses import replace
@@ -60,7 +61,7 @@ def test_blocking_members_and_an_observer_get_the_same_models(tmp_path, caplog):
             BlockingSwarmPeer.join(tickets[1], **member(tmp_path / "c") | {"learner": None}) as observer,
             BlockingSwarmPeer.join(tickets[0], **member(tmp_path / "b", 8, weight=3)) as south,
         ):
-            kept = [*observer.models()]
+            kept = pickle.loads(pickle.dumps([*observer.models()]))
             assert south.run().head == founder.run().head == kept[-1].cid
             assert [merged.round for merged in slow] == [3]
             assert load_weights(tmp_path / "b")["mean"][0] == 5.25
