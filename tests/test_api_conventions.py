@@ -11,6 +11,7 @@ import numpy as np
 import pytest
 import trio
 
+import swarmp2p
 from swarmp2p import ConfigError
 from swarmp2p.common import Home, Key, load_key, save_key
 from swarmp2p.control.admin import found, invite, join

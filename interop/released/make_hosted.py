@@ -1,6 +1,6 @@
 """Archive a fleet, or a consortium with validators, that the code of a commit stopped during training.
 
-python -m interop.released.make_hosted fleets|consortia COMMIT
+python -m interop.released.make_hosted fleets|paced_fleets|consortia COMMIT
 """
 
 import json
@@ -9,6 +9,7 @@ import signal
 import sys
 import tempfile
 from contextlib import ExitStack
+from functools import partial
 from pathlib import Path
 
 from safetensors.numpy import save_file
@@ -34,11 +35,15 @@ rounds.max_rounds = {ROUNDS}
 timing.interval = 1
 {ABANDON_AFTER}
 """
+PACE = "timing.every = 1\ntiming.grace = 60\ntiming.collect_timeout = 600\n"
+SEATS = ("--validators", "--seat", "press", "--seat", "spare")
 OPEN_PORTS = NAMES[:2]
 
 
-def start_fleet(founder: Hospital) -> Command:
-    return founder.start("fleet", *FLEET[1:], "--listen", founder.address, "--days", DAYS, "--ticket-days", DAYS)
+def start_fleet(founder: Hospital, *options: str) -> Command:
+    return founder.start(
+        "fleet", *FLEET[1:], "--listen", founder.address, "--days", DAYS, "--ticket-days", DAYS, *options
+    )
 
 
 def start_device(device: Hospital, pause_in_interval: int = 0) -> Command:
@@ -64,13 +69,13 @@ def save_status(site: Site, disks: Path) -> None:
     (disks / "status.json").write_text(status)
 
 
-def train_fleet(stack: ExitStack, disks: Path, code: Path) -> list[str]:
+def train_fleet(stack: ExitStack, disks: Path, code: Path, *, paced: bool = False) -> list[str]:
     founder, *devices = sites = Consortium(stack, disks, FLEET, namespaces=True).sites
     for site in sites:
         use_code(site, code)
-    (founder.folder / "draft.toml").write_text(FLEET_DRAFT)
+    (founder.folder / "draft.toml").write_text(FLEET_DRAFT + PACE * paced)
     save_file(mean_learner.genesis(), founder.folder / "genesis.safetensors")
-    node = start_fleet(founder)
+    node = start_fleet(founder, *SEATS * paced)
     node.until("are in tickets/")
     for device in devices:
         shutil.copy(mean_learner.__file__, device.folder)
@@ -79,6 +84,8 @@ def train_fleet(stack: ExitStack, disks: Path, code: Path) -> list[str]:
     lathe = start_device(devices[1], pause_in_interval=3)
     for command in (node, press, lathe):
         command.until("round number 2 ")
+    if paced:
+        founder("fleet", "--extend", DAYS + 1)
     save_status(founder, disks)
     lathe.kill()
     press.interrupt()
@@ -107,7 +114,9 @@ def train_consortium(stack: ExitStack, disks: Path, code: Path) -> list[str]:
 
 
 def main(kind: str, commit: str) -> None:
-    train = {"fleets": train_fleet, "consortia": train_consortium}[kind]
+    train = {"fleets": train_fleet, "paced_fleets": partial(train_fleet, paced=True), "consortia": train_consortium}[
+        kind
+    ]
     signal.signal(signal.SIGINT, signal.default_int_handler)  # The nodes of a background job would ignore Ctrl-C.
     with tempfile.TemporaryDirectory() as temporary, checkout(commit) as code:
         disks = Path(temporary)
