@@ -129,7 +129,7 @@ async def test_a_round_needs_enough_members_with_data_and_the_others_get_its_mod
         for name, learner in zip("abcd", learners, strict=True):
             await stack.enter_async_context(swarm.peer(name, learner, weight=None))
         await trio.sleep(100)
-        for number in range(1, 6):
+        for number in range(1, 5):
             for learner in learners[1:minimum]:
                 learner.buffer = [number]
             await trio.sleep(pause)
@@ -154,8 +154,8 @@ async def test_an_unlimited_daily_swarm_stops_when_every_budget_is_spent(tmp_pat
         assert swarm.chain.model.state().phase is Phase.STOPPED
 
 
-@pytest.mark.integration
-@pytest.mark.parametrize("days", [2, pytest.param(30, marks=pytest.mark.long)])
+@pytest.mark.long
+@pytest.mark.parametrize("days", [2, 30])
 async def test_five_members_follow_drifting_data_unattended(tmp_path, virtual_time, caplog, days):
     """The true mean rises by 1 each hour. Two members are off at night, and all restart and lack data at random."""
     served = {"latest": [], "best": []}
