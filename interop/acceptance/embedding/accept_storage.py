@@ -39,7 +39,7 @@ def test_a_home_stays_within_its_limit_and_the_founder_audits_every_round(tmp_pa
         assert peak <= LIMIT_MB
         assert device.said.count("local record of the swarm's history ends") == 1
         node.until("Saved the best model")
-        audit = founder("audit", "swarm.toml", "--offline")
+        audit = founder("audit", "--offline")
         print(audit[-1500:])
-        assert f"{ROUNDS} " in audit.replace(",", "")
+        assert f"through {ROUNDS} aggregations" in audit.replace(",", "")
         founder("audit", "swarm.toml", "--offline", "--home", small / "home")
