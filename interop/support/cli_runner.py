@@ -88,14 +88,14 @@ class Site:
         self, stack: ExitStack, folder: Path, python: Path | str = sys.executable, within: Sequence[str] = ()
     ) -> None:
         folder.mkdir(parents=True, exist_ok=True)
-        self.folder, self.python, self._stack, self._within = folder, str(python), stack, within
+        self.folder, self.python, self._stack, self.within = folder, str(python), stack, within
         self.variables = {name: value for name, value in os.environ.items() if not name.lower().endswith("_proxy")}
         self.variables |= {"HOME": str(folder), "XDG_DATA_HOME": str(folder / ".data")}
 
     def start(self, *words: object, given: str = "") -> Command:
         """Start a swarmp2p command, or Python if the first word is "python"."""
         program = [self.python, *words[1:]] if words[0] == "python" else [self.python, "-m", "swarmp2p", *words]
-        command = Command([*self._within, *map(str, program)], self.folder, given, self.variables)
+        command = Command([*self.within, *map(str, program)], self.folder, given, self.variables)
         self._stack.callback(command.kill)
         return command
 

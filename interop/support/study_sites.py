@@ -79,7 +79,7 @@ class Hospital(Site):
 
     def inside(self, path: str) -> Site:
         """Return a terminal on the same host, in a directory below the site's folder."""
-        terminal = Site(self._stack, self.folder / path, self.python, self._within)
+        terminal = Site(self._stack, self.folder / path, self.python, self.within)
         terminal.variables = self.variables
         return terminal
 

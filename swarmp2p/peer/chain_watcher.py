@@ -15,7 +15,7 @@ from swarmp2p import timeouts
 from swarmp2p.common.retries import Backoff, retry
 from swarmp2p.control.audit.invitation_chain import find_signature_proven_member_accounts, require_all_members_invited
 from swarmp2p.control.chain.accounts import build_not_a_member_error
-from swarmp2p.control.chain.contract import SwarmContract
+from swarmp2p.control.chain.contract import SwarmContract, states_equal_ignoring_block
 from swarmp2p.control.chain.enrollment import trim_multiaddrs_to_contract_limit
 from swarmp2p.control.chain.interface import Control
 from swarmp2p.core.chain_view import View
@@ -33,6 +33,8 @@ CHAIN_RETRY_DELAY, MAX_CHAIN_RETRY_DELAY = 1.0, 4.0
 """The range of seconds between attempts to reach an unresponsive chain."""
 CONTRACT_STATE_REFRESH_INTERVAL = 30.0
 """Seconds after which the contract's state is read again even if nothing appears to have changed."""
+IDLE_STATE_REFRESH_INTERVAL = 900.0
+"""The same while the peer is idle."""
 OWN_MEMBERSHIP_MISSING_GRACE_PERIOD = 60.0
 """Seconds for which a chain view without this member is tolerated.
 
@@ -72,7 +74,7 @@ class ChainWatcher:
         ctx, last_warning, backoff = self._ctx, "", Backoff(CHAIN_RETRY_DELAY, MAX_CHAIN_RETRY_DELAY)
         while True:
             try:
-                view = await ctx.contract.wait_for_change(ctx.view, CONTRACT_STATE_REFRESH_INTERVAL)
+                view = await self._next_view()
                 removal_error = (
                     await build_not_a_member_error(ctx.contract, ctx.store.me)
                     if await self._was_removed(view)
@@ -84,6 +86,7 @@ class ChainWatcher:
                 if str(error) != last_warning:
                     last_warning = str(error)
                     _log.warning("%s (retrying)", last_warning)
+                ctx.activity.wake()
                 ctx.emit("chain_unreachable", ctx.view.round, error=str(error))
                 await trio.sleep(backoff.next_delay())
             else:
@@ -93,6 +96,16 @@ class ChainWatcher:
                     raise removal_error
                 if view != ctx.view:
                     self.apply_view(view)
+
+    async def _next_view(self) -> View:
+        ctx = self._ctx
+        if not (ctx.activity.is_idle and isinstance(ctx.contract, SwarmContract)):
+            return await ctx.contract.wait_for_change(ctx.view, CONTRACT_STATE_REFRESH_INTERVAL)
+        refresh_at = trio.current_time() + IDLE_STATE_REFRESH_INTERVAL
+        await ctx.contract.rpc.wait_while_idle(
+            ctx.view.block_number, lambda: ctx.activity.is_idle and trio.current_time() < refresh_at
+        )
+        return await ctx.contract.state()
 
     async def _was_removed(self, view: View) -> bool:
         """Return whether this member has left the swarm, was expelled, or has replaced this peer's signing key with
@@ -121,6 +134,11 @@ class ChainWatcher:
             )
         before = ctx.view
         ctx.set_view(view)
+        if not states_equal_ignoring_block(view, before):
+            ctx.activity.wake()
+            for member in {*view.members} - {*before.members}:
+                if (view.submitted | view.active & ~before.active) >> member.index & 1:
+                    ctx.activity.record_present(member.address)
         if before.members != view.members:
             update_network_allowlist(ctx)
         if (before.round, before.phase) != (view.round, view.phase):
@@ -148,16 +166,19 @@ class ChainWatcher:
     async def _find_members(self) -> None:
         """Dial the members' addresses in the contract. Read each once, and again while its member is not connected."""
         ctx, read_at = self._ctx, dict[Address, float]()
+        read_in_block = -1
         while True:
             members, interval = ctx.view.members, timeouts.scale_for_load(MEMBER_MULTIADDR_REFRESH_INTERVAL)
             read_at = {m.address: read_at.get(m.address, -math.inf) for m in members if m.address != ctx.store.me}
             missing, now = read_at.keys() - ctx.host.connected(), trio.current_time()
             due = [m for m, at in read_at.items() if at == -math.inf or (m in missing and now >= at + interval / 2)]
-            if missing and due:
+            block = ctx.view.block_number
+            if missing and due and not (ctx.activity.is_idle and block == read_in_block):
                 try:
                     for multiaddrs in (await read_multiaddrs(ctx.contract, due)).values():
                         dial_registered_multiaddrs(ctx, multiaddrs)
                     read_at |= dict.fromkeys(due, trio.current_time())
+                    read_in_block = block
                 except SwarmError as error:
                     _log.info("Could not read the members' network addresses from the swarm contract: %s", error)
             with trio.move_on_after(interval):
@@ -214,11 +235,12 @@ async def publish_own_multiaddr_changes(
     The connected members do not need the record, because this host has dialed them itself.
     """
     before = trim_multiaddrs_to_contract_limit(host.multiaddrs())
+    recorded = None
     while True:
         await trio.sleep(OWN_MULTIADDR_CHECK_INTERVAL)
         addresses = trim_multiaddrs_to_contract_limit(host.multiaddrs())
         missing = {*members()} - {contract.account} - host.connected()
-        if missing and addresses == before:
+        if missing and addresses == before != recorded:
             try:
                 if (await read_multiaddrs(contract, [contract.account])).get(contract.account) not in (
                     None,
@@ -228,6 +250,9 @@ async def publish_own_multiaddr_changes(
                     _log.info(
                         "Published this peer's new network addresses in the swarm contract: %s", " ".join(addresses)
                     )
+                    recorded = None
+                else:
+                    recorded = addresses
             except SwarmError as error:
                 _log.info("Could not publish this peer's new network addresses in the swarm contract: %s", error)
         before = addresses

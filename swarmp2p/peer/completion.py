@@ -27,7 +27,7 @@ from swarmp2p.peer.round.masking import min_masking_group_size
 TRAINING_FINISHED_TOPIC = "finished"
 SECONDS_PER_HOUR = 3600
 FINISHED_MESSAGE_RESEND_INTERVAL = 5.0
-"""Seconds after which a "finished" message is sent again to the members that have not received it."""
+"""Seconds after which a "finished" message is sent again to the members that lack it, unless the peer is idle."""
 DEADLINE_CHECK_INTERVAL = 1.0
 """Seconds between checks of whether a waiting period has expired."""
 EXIT_GRACE_PERIOD = 1.0
@@ -58,7 +58,9 @@ class TrainingCompletionTracker:
         """
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._watch)
-            await self._delivery.subscribe(TRAINING_FINISHED_TOPIC, self._is_valid, self._on_finished_message)
+            await self._delivery.subscribe(
+                TRAINING_FINISHED_TOPIC, self._is_valid, self._on_finished_message, wakes=False
+            )
 
     def _is_valid(self, author: Address, data: bytes) -> bool:
         try:
@@ -146,9 +148,8 @@ class TrainingCompletionTracker:
 
     def _announce_finished(self, round_: int) -> None:
         now = trio.current_time()
-        if self._finished_rounds.get(
-            self._ctx.store.me
-        ) != round_ or now >= self._announced_at + timeouts.scale_for_latency(FINISHED_MESSAGE_RESEND_INTERVAL):
+        is_due = now >= self._announced_at + timeouts.scale_for_latency(FINISHED_MESSAGE_RESEND_INTERVAL)
+        if self._finished_rounds.get(self._ctx.store.me) != round_ or (is_due and not self._ctx.activity.is_idle):
             self._finished_rounds[self._ctx.store.me], self._announced_at = round_, now
             self._delivery.send(TRAINING_FINISHED_TOPIC, encode_change_notification(Hint(round_)))
 

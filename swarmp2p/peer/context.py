@@ -36,6 +36,7 @@ from swarmp2p.dataplane.content.exchange.delta import DeltaBaseRef, DeltaEncodin
 from swarmp2p.dataplane.content.exchange.server import LiveRegistry
 from swarmp2p.dataplane.content.interface import StoreWithOptionalMethods
 from swarmp2p.dataplane.content.unixfs import cid_text
+from swarmp2p.dataplane.network.activity import Activity
 from swarmp2p.dataplane.network.interface import Host
 from swarmp2p.ml.merge.rule import Rule
 from swarmp2p.peer.events import Event, EventBroadcaster, StepHook
@@ -209,6 +210,7 @@ class Context:
     """The owners of the accounts whose invitation signatures have been verified so far, by account."""
     revoked: frozenset[Address] = frozenset()
     """The owners with whom this peer does not connect, because the founder has asked for their expulsion."""
+    activity: Activity = field(default_factory=Activity)
     last_gc_head: Digest | None = None
     """The latest head that was stored locally during a garbage collection. Its merge inputs have been deleted."""
     action_wrapper: Callable[[Action, Callable[[], Awaitable[None]]], Awaitable[None]] | None = None

@@ -21,6 +21,7 @@ from swarmp2p.peer.chain_watcher import ChainWatcher, keep_verifying_invitations
 from swarmp2p.peer.completion import TrainingCompletionTracker
 from swarmp2p.peer.context import CLOCK_JUMP_THRESHOLD_SECONDS, Context
 from swarmp2p.peer.history_recorder import HistoryRecorder
+from swarmp2p.peer.idling import idle_between_rounds
 from swarmp2p.peer.load_timers import lengthen_round_timers
 from swarmp2p.peer.message_delivery import MessageDelivery
 from swarmp2p.peer.model_announcements import ModelAnnouncer
@@ -169,6 +170,7 @@ class PeerMainLoop:
         await self.recorder.open()
         async with trio.open_nursery() as nursery:
             nursery.start_soon(ChainWatcher(self._ctx).run)
+            nursery.start_soon(idle_between_rounds, self._ctx)
             nursery.start_soon(self.recorder.run)
             nursery.start_soon(keep_verifying_invitations, self._ctx)
             nursery.start_soon(self._watch_clock_jumps)
@@ -202,6 +204,7 @@ class PeerMainLoop:
             await trio.sleep(timeouts.scale_for_load(CLOCK_JUMP_CHECK_INTERVAL))
             if abs(self._ctx.clock.unix_offset - self._ctx.store.unix_offset) >= CLOCK_JUMP_THRESHOLD_SECONDS:
                 update_network_allowlist(self._ctx)
+                self._ctx.activity.wake()
                 self._ctx.notify_change()
 
     async def _reconcile_once(self, tasks: TrioActionTaskManager) -> None:

@@ -122,21 +122,28 @@ class MessageDelivery:
         """Publish a message on the gossip mesh only."""
         await self._ctx.host.publish(self._gossip_topic(topic), data)
 
-    async def subscribe(self, topic: str, is_valid: Validator, on_message: Callable[[Address, bytes], None]) -> None:
+    async def subscribe(
+        self, topic: str, is_valid: Validator, on_message: Callable[[Address, bytes], None], *, wakes: bool = True
+    ) -> None:
         """Pass each valid direct or gossiped message on `topic` to `on_message` until cancelled.
 
-        Gossip forwards only the messages that `is_valid` accepts.
+        Gossip forwards only the messages that `is_valid` accepts. With `wakes`, a message ends the peer's idle state.
         """
+
+        def receive(author: Address, data: bytes) -> None:
+            if wakes:
+                self._ctx.activity.wake()
+            on_message(author, data)
 
         def handle_direct(author: Address, data: bytes) -> bool:
             valid = is_valid(author, data)
             if valid:
-                on_message(author, data)
+                receive(author, data)
             return valid
 
         self._handlers[topic] = handle_direct
         async for author, data in self._ctx.host.subscribe(self._gossip_topic(topic), is_valid):
-            on_message(author, data)
+            receive(author, data)
 
     async def run(self) -> None:
         """Send queued messages and dispatch incoming direct messages until cancelled."""

@@ -244,6 +244,7 @@ class ProposalPool:
 
 PROPOSAL_DIRECTORY_POLL_INTERVAL = 1.0
 """Seconds between scans of the proposals directory, to which another process may add a proposal."""
+IDLE_SIGNATURE_RESEND_INTERVAL = 600.0
 SIGNATURE_RESEND_INTERVAL = 10.0
 """Seconds after which this member's signatures are gossiped again, for members that were offline."""
 
@@ -381,6 +382,7 @@ class ProposalService:
             return
         if not entry.event_emitted:
             entry.event_emitted = True
+            self._ctx.activity.wake()
             description = describe_ballot_or_invitation(entry.document, self._ctx.manifest.min_stake)
             self._ctx.emit("proposal", self._ctx.view.round, id=id_, proposal=description)
         await self._gossip_own_signatures(entry)
@@ -395,8 +397,9 @@ class ProposalService:
         A gossip message carries only what its author signed. Signatures by contract wallets are exchanged as files.
         """
         proposal = entry.document
+        interval = IDLE_SIGNATURE_RESEND_INTERVAL if self._ctx.activity.is_idle else SIGNATURE_RESEND_INTERVAL
         for signature, signer in zip(proposal.signatures, self._pool.signers(proposal), strict=True):
-            due = entry.sent_at.get(signature, -math.inf) + timeouts.adapt(SIGNATURE_RESEND_INTERVAL)
+            due = entry.sent_at.get(signature, -math.inf) + timeouts.adapt(interval)
             if signer == self._pool.me and len(signature) == ECDSA_SIGNATURE_BYTES and trio.current_time() >= due:
                 entry.sent_at[signature] = trio.current_time()
                 await self._ctx.host.publish(self._topic, encode_invitation_or_vote(proposal.body, signature))

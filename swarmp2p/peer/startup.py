@@ -54,8 +54,9 @@ from swarmp2p.dataplane.content.interface import (
     store_with_fallback_methods,
 )
 from swarmp2p.dataplane.content.unixfs import HASH_SIZE
+from swarmp2p.dataplane.network.activity import Activity
 from swarmp2p.dataplane.network.addresses import choose_stable_listen_port
-from swarmp2p.dataplane.network.host import find_host_using_same_key, open_host
+from swarmp2p.dataplane.network.host import Libp2pHost, find_host_using_same_key, open_host
 from swarmp2p.dataplane.network.interface import Host
 from swarmp2p.ml.merge.apply_rules import check_training_during_merge_allowed, parse_model_adoption_rule
 from swarmp2p.ml.merge.registry import rule_from_id
@@ -264,6 +265,7 @@ async def open_context_from_resources(layers: OpenedPeerResources, options: Peer
             domain=await contract.domain(),
             contract=contract,
             host=host,
+            activity=host.activity if isinstance(host, Libp2pHost) else Activity(),
             content=store_with_fallback_methods(store),
             fetcher=Fetcher(store, FileTransferHostAdapter(host), direct=None if tls is None else tls.links),
             learner=LearnerThread(options.learner),

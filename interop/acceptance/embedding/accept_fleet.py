@@ -39,10 +39,10 @@ def prepare_device(folder, number, ticket=None, tree=ROOT):
     return folder
 
 
-def start_device(stack, folder, tree=ROOT):
+def start_device(stack, folder, tree=ROOT, within=()):
     variables = Site(stack, folder).variables
     variables |= {"PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}", "PYTHONPATH": str(tree)}
-    device = Command([str(folder / "run")], folder, "", variables)
+    device = Command([*within, str(folder / "run")], folder, "", variables)
     stack.callback(device.kill)
     return device
 

@@ -232,7 +232,7 @@ class SwarmContract(ContractClient):
             view = await self.state()
         while (
             seen is not None
-            and _states_equal_ignoring_block(view, seen)
+            and states_equal_ignoring_block(view, seen)
             and (remaining := deadline - trio.current_time()) > 0
         ):
             view = await self._next_state(view, remaining)
@@ -671,7 +671,7 @@ async def deploy_swarm_contract(
     )
 
 
-def _states_equal_ignoring_block(view: View, seen: View) -> bool:
+def states_equal_ignoring_block(view: View, seen: View) -> bool:
     return replace(view, block_number=seen.block_number, block_timestamp=seen.block_timestamp) == seen
 
 

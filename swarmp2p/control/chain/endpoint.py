@@ -309,6 +309,8 @@ class RpcProxyClientCredentials:
         self._lock = trio.Lock()
         self._context: ssl.SSLContext | None = None
         self._invitation = invitation
+        self.omits_invitation = False
+        """Whether the client knows that it is a member. The invitation is most of a small request."""
 
     async def ssl_context(self) -> ssl.SSLContext:
         """Return a TLS context that presents a client certificate for this object's key and accepts any server
@@ -379,7 +381,8 @@ class MemberRpcProxyTransport(httpx.AsyncBaseTransport):
                     f"{TLS_CLIENT_AUTH_REQUIRED_MESSAGE}: {error.args[0]}"
                 ) from None  # Another node may not require a key.
             self._transport = self._transport or ProxyAwareTransport(context)
-        request.headers.update(self._identity.headers)
+        if not self._identity.omits_invitation:
+            request.headers.update(self._identity.headers)
         certificate = b""
 
         async def note_certificate(event: str, info: dict[str, Any]) -> None:

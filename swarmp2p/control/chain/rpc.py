@@ -48,7 +48,11 @@ from swarmp2p.core.errors import ConfigError, SwarmError
 from swarmp2p.dataplane.relay.rpc_proxy import ForwardRpcRequestFunction, error_response
 
 LONG_POLL_TIMEOUT = 20.0
-"""The duration of one `swarm_waitForBlock` request in seconds. The embedded chain accepts up to 30."""
+"""The duration of one `swarm_waitForBlock` request in seconds."""
+MAX_LONG_POLL_SECONDS = 30.0
+"""The longest duration that the embedded chain and the RPC proxies of every release accept."""
+IDLE_POLL_INTERVAL = 60.0
+"""Seconds between an idle peer's polls of a node without long polling. Other members' messages trigger one at once."""
 MAX_BATCH_SIZE = 50
 """The maximum number of requests in a batch. Smaller batches are used if a node rejects this size."""
 
@@ -370,6 +374,23 @@ class RpcClient:
             if number != above or trio.current_time() >= deadline:
                 return number
 
+    async def wait_while_idle(self, above: int, is_idle: Callable[[], bool]) -> None:
+        """Wait with as little traffic as possible until the chain may have changed. Only a member may call this.
+
+        Args:
+            above: The last known block number.
+            is_idle: Returns whether to keep waiting after a long poll without a new block.
+        """
+        if not self.long_polls:
+            await self._sleep_until_poll(IDLE_POLL_INTERVAL)
+            return
+        self._identity.omits_invitation = True
+        try:
+            while is_idle() and await self._long_poll_for_block(above, MAX_LONG_POLL_SECONDS) == above:
+                pass
+        finally:
+            self._identity.omits_invitation = False
+
     def look(self) -> None:
         """Interrupt the delay between polls in `wait_for_block`, so that the chain is checked immediately."""
         self._poll_requested.set()
@@ -434,7 +455,6 @@ class RpcClient:
 
 _PROXY_TIMEOUT_MARGIN = 2.0
 """Seconds by which the proxy times out before its client does, so that the client learns the reason."""
-_MAX_PROXIED_LONG_POLL_SECONDS = 30.0
 
 
 def passing_on(rpc: RpcClient) -> ForwardRpcRequestFunction | None:
@@ -478,7 +498,7 @@ def _long_poll_duration(body: Json) -> float:
         if request_method_is_one_of(item, WAIT_FOR_BLOCK_METHOD)
     )
     durations = [
-        min(seconds, _MAX_PROXIED_LONG_POLL_SECONDS)
+        min(seconds, MAX_LONG_POLL_SECONDS)
         for params in timeout_params
         for seconds in params
         if isinstance(seconds, int | float)

@@ -23,6 +23,7 @@ from swarmp2p.common.retries import Backoff
 from swarmp2p.core.config import large_swarm_extra_peer_delay_factor
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.core.types import Address
+from swarmp2p.dataplane.network.activity import Activity
 from swarmp2p.dataplane.network.addresses import (
     format_host_port,
     host_and_port,
@@ -37,6 +38,11 @@ _log = logging.getLogger(__name__)
 
 MIN_REDIAL_DELAY, MAX_REDIAL_DELAY = 0.2, 5.0
 """The range of seconds between two dial attempts. The delay doubles after each failure."""
+MIN_IDLE_REDIAL_DELAY = 240.0
+MAX_IDLE_REDIAL_DELAY = 900.0
+"""The range while this peer is idle and has a connection, through which a returning member can reach it."""
+QUICK_REDIALS = 4
+"""The number of failures before that range applies."""
 MAX_ADDRESSES_PER_MEMBER = 8
 """The number of addresses that are kept per member. The newest are kept."""
 MAX_CONCURRENT_DIALS = 2
@@ -74,12 +80,13 @@ class Bootstrap:
     that node to connect.
     """
 
-    def __init__(self, host: IHost, admits: Callable[[ID], bool]) -> None:
+    def __init__(self, host: IHost, admits: Callable[[ID], bool], activity: Activity) -> None:
         self.fallback_router: IndirectRouteProvider | None = None
         """The provider of routes for nodes that do not respond at their own addresses."""
         self._host = host
         self._network: Any = host.get_network()
         self._admits = admits
+        self._activity = activity
         self._targets: dict[Address, _DialState] = {}
         self._nursery: trio.Nursery | None = None
         self.changed = trio.Event()
@@ -91,8 +98,10 @@ class Bootstrap:
             task_status.started()
             try:
                 while True:  # py-libp2p does not report every disconnection.
-                    await trio.sleep(timeouts.scale_for_load(MAX_REDIAL_DELAY))
-                    self._wake_disconnected(target for target in self._targets.values() if not target.attempts)
+                    check_due = self._activity.check_due
+                    with trio.move_on_after(timeouts.scale_for_load(MAX_REDIAL_DELAY)):
+                        await check_due.wait()
+                    self._wake_disconnected(t for t in self._targets.values() if check_due.is_set() or not t.attempts)
             finally:
                 self._nursery = None  # The nursery is closing, but addresses may still be added.
 
@@ -158,11 +167,13 @@ class Bootstrap:
 
     async def _keep_connected(self, target: "_DialState") -> None:
         backoff = Backoff(MIN_REDIAL_DELAY, MAX_REDIAL_DELAY)
+        idle_backoff = Backoff(MIN_IDLE_REDIAL_DELAY, MAX_IDLE_REDIAL_DELAY)
         while self._targets.get(target.address) is target:
             target.wake = trio.Event()
             if self._is_connected(target.peer_id) or not self._admits(target.peer_id):
                 target.attempts, target.problem, target.tried = 0, "", ()
                 backoff.reset()
+                idle_backoff.reset()
                 await target.wake.wait()
                 continue
             # Nothing has been measured of a node before its first handshake, which a large swarm keeps busy with others.
@@ -174,7 +185,12 @@ class Bootstrap:
                 is_needed = self._admits(target.peer_id) and not self._is_connected(target.peer_id)
                 failed = is_needed and not await self._dial(target, handshake_time)
             if failed:
-                with trio.move_on_after(backoff.next_delay()):
+                can_wait = (
+                    self._activity.is_idle
+                    and target.attempts >= QUICK_REDIALS
+                    and any(self._is_connected(other.peer_id) for other in self._targets.values())
+                )
+                with trio.move_on_after((idle_backoff if can_wait else backoff).next_delay()):
                     await target.wake.wait()
 
     def _describe_route(self, route: Multiaddr) -> str:

@@ -55,7 +55,7 @@ from swarmp2p.dataplane.network.libp2p_patches import (
     end_inbound_tasks_on_close,
     make_yamux_cancel_and_deadlock_safe,
     patch_yamux_to_batch_window_updates,
-    ping_only_from_dialing_side,
+    ping_according_to_activity,
     reset_streams_on_handler_errors,
     run_service_isolating_task_errors,
     scale_libp2p_timeouts,
@@ -231,6 +231,8 @@ def silence_libp2p_logging() -> None:
     swarm_connection.logging = logger  # type: ignore[assignment, attr-defined]
 
 
+NOT_CONNECTED_TEXT = "is not connected"
+"""Relays pass this text on, and their clients match on it."""
 MAX_CONNECTIONS = 900
 """The connection limit. It allows for two libp2p connections and one arriving TLS connection for each of 256 members.
 
@@ -250,7 +252,8 @@ class Libp2pHost:
         self._nursery = nursery
         self._gate = gate
         self._gossip = GossipTopicService(host, self.is_member, gate.is_member)
-        self.bootstrap = Bootstrap(host, gate.admits)
+        self.activity = gate.activity
+        self.bootstrap = Bootstrap(host, gate.admits, self.activity)
         self.neighbours = Libp2pNonMemberConnections(host, gate)
         address = account_address_from_peer_id(host.get_id())
         if address is None:
@@ -333,6 +336,9 @@ class Libp2pHost:
         """
         if self._network.get_connections(peer_id):
             self._gate.mark_connected(peer_id)
+            address = account_address_from_peer_id(peer_id)
+            if address is not None and (self.is_member(address) or peer_id in self._gate.guests):
+                self.activity.record_connection(address)
         if not self._gate.admits(peer_id) and self._network.get_connections(peer_id):
             self._nursery.start_soon(self._disconnect, peer_id)
         self.bootstrap.connection_changed()
@@ -394,7 +400,9 @@ class Libp2pHost:
             if connections and self.is_member(address) and account_address_from_peer_id(peer_id) == address:
                 break
         else:
-            raise PeerUnreachable(f"0x{address.hex()} is not connected.", "The connection is retried automatically.")
+            raise PeerUnreachable(
+                f"0x{address.hex()} {NOT_CONNECTED_TEXT}.", "The connection is retried automatically."
+            )
         return await _open_stream(self._host, peer_id, protocol, f"0x{address.hex()}")
 
     def handle(self, protocol: str, handler: StreamHandler) -> None:
@@ -466,7 +474,7 @@ async def open_host(
     patch_yamux_to_batch_window_updates()
     make_yamux_cancel_and_deadlock_safe()
     limit_protocol_negotiation_size()
-    ping_only_from_dialing_side()
+    ping_according_to_activity()
     announce_own_version()
     addresses = [parse_listen_address(text) for text in listen]
     keys = libp2p_key_pair_from_secret(secret)

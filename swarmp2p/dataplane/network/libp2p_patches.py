@@ -5,9 +5,10 @@ They override private methods, which is why `pyproject.toml` pins the version.
 
 import logging
 import math
+import struct
 import weakref
 from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from functools import partial
 from itertools import product
 from typing import Any
@@ -29,11 +30,13 @@ from libp2p.transport.exceptions import SecurityUpgradeFailure
 from swarmp2p import timeouts
 from swarmp2p.common.connection_limits import MAX_NEW_CONNECTION_BURST, MAX_NEW_CONNECTIONS_PER_SECOND, RateLimiter
 from swarmp2p.core.types import Address
+from swarmp2p.dataplane.network.activity import Activity
 from swarmp2p.dataplane.network.peer_ids import account_address_from_peer_id
-from swarmp2p.dataplane.network.tcp import enable_keepalive
+from swarmp2p.dataplane.network.tcp import IDLE_PING_INTERVAL, enable_keepalive
 
 _log = logging.getLogger(__name__)
 
+FIRST_PING_DELAY = 0.5
 _MALFORMED_FRAME_ERRORS = (
     BaseLibp2pError,
     OSError,
@@ -85,6 +88,7 @@ class ConnectionGate:
         self.max_visitors = 0
         """The maximum number of non-members that may connect on their own initiative."""
         self.is_connected: Callable[[ID], bool] = lambda peer_id: False
+        self.activity = Activity()
         self.refused = 0
         self.connection_rate = RateLimiter(MAX_NEW_CONNECTIONS_PER_SECOND, MAX_NEW_CONNECTION_BURST)
         """Paces inbound connections by source address. A connection is refunded once it proves to be a member's."""
@@ -155,6 +159,8 @@ class ConnectionGate:
                     known for known in self.inbound_peers if self.is_member(known) or self.is_connected(known)
                 }
                 self.inbound_peers.add(remote)
+            if hasattr(stream, "setsockopt"):
+                secured.keepalive = self.activity, stream  # type: ignore[attr-defined]
             return secured
 
         upgrader.upgrade_security = upgrade_security
@@ -315,17 +321,31 @@ def disable_auto_identify(host: Any) -> None:
     host._schedule_identify = lambda peer_id, *, reason: None
 
 
-_ping_periodically = Yamux._measure_rtt_loop
+def ping_according_to_activity() -> None:
+    """Replace the pings of the process's Yamux connections, which both sides would send every 30 seconds."""
+    Yamux._measure_rtt_loop = keep_connection_alive  # type: ignore[method-assign, assignment]
 
 
-def ping_only_from_dialing_side() -> None:
-    """Halve the idle traffic of the process's connections. The accepting side measures the round-trip time only once."""
+async def keep_connection_alive(muxer: Any) -> None:
+    """Ping periodically from the dialing side, and from either side when a check is due, until the connection ends.
 
-    async def ping(self: Yamux) -> None:
-        with trio.move_on_after(math.inf if self.is_initiator_value else yamux.RTT_MEASURE_INTERVAL):
-            await _ping_periodically(self)
-
-    Yamux._measure_rtt_loop = ping  # type: ignore[method-assign]
+    The kernel closes a connection on which a ping stays unacknowledged.
+    """
+    activity, stream = getattr(muxer.secured_conn, "keepalive", (Activity(), None))
+    await trio.sleep(FIRST_PING_DELAY)
+    with suppress(Exception):  # Each layer of a closed connection raises its own errors.
+        while not muxer.event_shutting_down.is_set():
+            check_due = activity.check_due
+            muxer._ping_id += 1
+            await muxer._write_frame(
+                struct.pack(yamux.YAMUX_HEADER_FORMAT, 0, yamux.TYPE_PING, yamux.FLAG_SYN, 0, muxer._ping_id)
+            )
+            muxer._ping_sent_time = trio.current_time()
+            if stream is not None:
+                enable_keepalive(stream, idle=activity.is_idle)
+            interval = IDLE_PING_INTERVAL if activity.is_idle else yamux.RTT_MEASURE_INTERVAL
+            with trio.move_on_after(interval if muxer.is_initiator_value else math.inf):
+                await check_due.wait()
 
 
 def disable_auto_connect(network: Any) -> None:

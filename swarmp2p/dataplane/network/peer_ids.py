@@ -1,6 +1,6 @@
 """Conversions between a member's key, its libp2p PeerID and its TLS certificate."""
 
-from datetime import datetime
+from datetime import UTC, datetime
 from functools import lru_cache
 
 from cryptography import x509
@@ -63,8 +63,8 @@ def libp2p_key_pair_from_secret(secret: bytes) -> KeyPair:
 
 
 _CERTIFICATE_NAME = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, "libp2p")])
-_CERTIFICATE_VALIDITY_PERIOD = datetime(2000, 1, 1), datetime(2999, 12, 31)
-"""A validity period that never expires. A certificate lasts only as long as its process, and clocks may differ by days."""
+_CERTIFICATE_VALIDITY_PERIOD = datetime(1970, 1, 1), datetime(2999, 12, 31)
+"""A validity period that suits any clock, including an unset one. A certificate lasts only as long as its process."""
 
 
 def create_member_tls_certificate(secret: bytes) -> tuple[bytes, bytes]:
@@ -99,13 +99,17 @@ def describe_tls_interception(der: bytes) -> str | None:
     intercepted.
 
     Returns:
-        A message that names the certificate's issuer, or None if `account_from_certificate` accepts the certificate.
-        Whether its account is a member of the swarm is not checked.
+        A message that names the certificate's issuer or this machine's clock, or None if `account_from_certificate`
+        accepts the certificate. Whether its account is a member of the swarm is not checked.
     """
     if account_from_certificate(der) is not None:
         return None
     try:
-        issuer = x509.load_der_x509_certificate(der).issuer
+        certificate = x509.load_der_x509_certificate(der)
+        issuer = certificate.issuer
+        now = datetime.now(UTC)
+        if issuer == _CERTIFICATE_NAME and now < certificate.not_valid_before_utc:  # Release 0.2.0 starts in 2000.
+            return f"this machine's clock shows {now:%Y-%m-%d}, when the certificate is not valid yet: set the clock"
         names = issuer.get_attributes_for_oid(NameOID.COMMON_NAME)
         name = str(names[0].value) if names else issuer.rfc4514_string()
     except (ValueError, TypeError, x509.InvalidVersion):

@@ -27,6 +27,10 @@ KEEPALIVE_OPTIONS = {"TCP_KEEPIDLE": 10, "TCP_KEEPINTVL": 5, "TCP_KEEPCNT": 3, "
 
 Times are in seconds, except for `TCP_USER_TIMEOUT`, which is in milliseconds.
 """
+IDLE_PING_INTERVAL = 110
+"""Seconds between the pings of an idle peer. Some NAT gateways forget a silent connection after a few minutes."""
+IDLE_KEEPALIVE_OPTIONS = KEEPALIVE_OPTIONS | {"TCP_KEEPIDLE": IDLE_PING_INTERVAL + 10}
+"""The options with which the kernel sends a probe only when a ping is overdue."""
 MAX_KEEPALIVE_OPTION_VALUES = {
     "TCP_KEEPIDLE": 32_767,
     "TCP_KEEPINTVL": 32_767,
@@ -110,10 +114,10 @@ def share_libp2p_port_with_tls(upgrader: Any, transport: TcpTransport) -> None:
     upgrader.upgrade_security = upgrade_or_hand_off
 
 
-def enable_keepalive(sock: Any) -> None:
+def enable_keepalive(sock: Any, *, idle: bool = False) -> None:
     """Enable TCP keepalive, so that the kernel closes the connection if the remote side disappears."""
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-    for name, value in KEEPALIVE_OPTIONS.items():
+    for name, value in (IDLE_KEEPALIVE_OPTIONS if idle else KEEPALIVE_OPTIONS).items():
         if hasattr(socket, name):  # Each platform supports a different subset of these options.
             sock.setsockopt(
                 socket.IPPROTO_TCP,

@@ -32,7 +32,7 @@ from swarmp2p.dataplane.content.exchange.tls import (
 )
 from swarmp2p.dataplane.content.exchange.tls_client import SocketDialer, dial, direct_tcp_dialers
 from swarmp2p.dataplane.network.addresses import format_host_port, host_and_port, is_relayed_multiaddr
-from swarmp2p.dataplane.network.host import Libp2pHost
+from swarmp2p.dataplane.network.host import NOT_CONNECTED_TEXT, Libp2pHost
 from swarmp2p.dataplane.network.interface import Stream
 from swarmp2p.dataplane.network.peer_ids import (
     account_address_from_peer_id,
@@ -66,10 +66,7 @@ INDIRECT_ROUTE_PREFERENCE_SECONDS = 60.0
 _MAX_INBOUND_RELAYED_CONNECTIONS = 64
 """The maximum number of relayed calls that this member answers at the same time."""
 _OFFLINE_MEMBER_RETRY_DELAY = 15.0
-"""Seconds before a relay is asked again for a member that it could not reach.
-
-A member that connects to the relay calls the others itself.
-"""
+"""Seconds before a relay is asked again for a member that it could not reach, unless `Activity.is_absent`."""
 _RELAY_CONNECT_TIMEOUT = 15.0
 """Seconds to wait for a relay's response to CONNECT. The relay gives up sooner if the other member does not connect."""
 MAX_RELAY_REFUSAL_BYTES = 4096
@@ -153,7 +150,7 @@ class ProxyAndRelayRouter:
                         "no relayed connection is needed, because the remote member is already connected"
                     )
             until, message = self._offline.get((relay, member), (-math.inf, ""))
-            if trio.current_time() < until:
+            if trio.current_time() < until or self._host.activity.is_absent(member, relay):
                 raise PeerUnreachable(message)
             try:
                 raw = await self.connect_via_relay(relay, f"0x{member.hex()}")
@@ -162,6 +159,8 @@ class ProxyAndRelayRouter:
                     trio.current_time() + timeouts.scale_for_latency(_OFFLINE_MEMBER_RETRY_DELAY),
                     str(error),
                 )
+                if NOT_CONNECTED_TEXT in str(error) and member not in self._host.connected():
+                    self._host.activity.record_absent(member, relay)
                 raise
         else:
             raw = await self._connect_via_proxy(*host_and_port(route))
@@ -183,7 +182,8 @@ class ProxyAndRelayRouter:
         Direct routes come first, unless an indirect one was needed recently.
         """
         proxied = [partial(self._connect_via_proxy, *address) for address in addresses if proxy_url_for(*address)]
-        calls = [partial(self.connect_via_relay, relay, f"0x{peer.hex()}") for relay in self._relays_to(peer)]
+        relays = [relay for relay in self._relays_to(peer) if not self._host.activity.is_absent(peer, relay)]
+        calls = [partial(self.connect_via_relay, relay, f"0x{peer.hex()}") for relay in relays]
         if self._host.can_dial_us(peer):
             calls.insert(0, partial(self._relay.reverse_dial, peer))
         indirect = [partial(self._dial_and_remember, peer, route) for route in (*proxied, *calls)]

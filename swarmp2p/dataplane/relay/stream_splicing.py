@@ -28,6 +28,10 @@ _MAX_SPARE_PIPES = 16
 """The number of empty pipes that are kept for reuse. The OS limits the total capacity of a user's pipes."""
 _MEMBERSHIP_POLL_INTERVAL = 1.0
 """Seconds between checks for connections whose member is no longer served."""
+IDLE_AFTER_SILENCE = 35.0
+"""Seconds of silence after which a connection gets fewer keepalive probes. A peer that is not idle pings every 30."""
+MAX_PING_BYTES = 128
+"""A bound on the size of an encrypted ping together with a reply. Anything larger restores the probes."""
 _BANDWIDTH_BURST_SECONDS = 0.125
 """Seconds' worth of a member's bandwidth that may be sent at once. Tiny transfers would occupy a whole CPU core."""
 
@@ -164,8 +168,17 @@ class SocketPairForwarder:
             source.setblocking(False)
             enable_keepalive(source)
             count = 1
+            is_idle = False
             while count:
-                await trio.lowlevel.wait_readable(source)
+                if is_idle and count > MAX_PING_BYTES:
+                    is_idle = False
+                    enable_keepalive(source)
+                with trio.move_on_after(math.inf if is_idle else IDLE_AFTER_SILENCE) as silence:
+                    await trio.lowlevel.wait_readable(source)
+                if silence.cancelled_caught:
+                    is_idle = True
+                    enable_keepalive(source, idle=True)
+                    await trio.lowlevel.wait_readable(source)
                 await self._throttle(pair.traffic)
                 pipe = self._spare_pipes.pop() if self._spare_pipes else make_transfer_buffer()
                 with contextlib.suppress(BlockingIOError):  # The socket may have no data after all.

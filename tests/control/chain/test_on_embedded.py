@@ -143,3 +143,15 @@ async def test_call_at_next_block_is_skipped_on_other_nodes() -> None:
     async with RpcClient(["http://a"], transport=node(lambda host, body: "0x7")) as rpc:
         assert await rpc.call_at_next_block(5, 1, "eth_call") is None
         assert not rpc.is_embedded
+
+
+async def test_idle_client_only_waits_for_the_next_block(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("swarmp2p.control.chain.rpc.MAX_LONG_POLL_SECONDS", 0.01)
+    async with recorded_swarm(tmp_path) as (s, transport):
+        block = await s.rpc.block_number()
+        transport.asked.clear()
+        await s.rpc.wait_while_idle(block, lambda: len(transport.asked) < 3)
+        assert transport.asked == 3 * [["swarm_waitForBlock"]]
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(s.rpc.wait_while_idle, block, lambda: True)
+            await s.contract(1).submit_update(1, MODEL, 1, 0, ValidationReportFlag(0))

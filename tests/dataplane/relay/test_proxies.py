@@ -54,8 +54,8 @@ async def test_libp2p_and_content_are_tunnelled_as_tls_with_dns_left_to_the_prox
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     port, closed = free_ports(2)
-    watched: list[object] = []
-    monkeypatch.setattr(libp2p_patches, "enable_keepalive", watched.append)
+    watched: set[object] = set()
+    monkeypatch.setattr(libp2p_patches, "enable_keepalive", lambda stream, **_: watched.add(stream))
     async with (
         behind_proxy(port, monkeypatch) as asked,
         peer(OPEN, port, f"{NAME}:{port}") as (outside, _),

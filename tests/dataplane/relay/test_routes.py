@@ -1,5 +1,6 @@
 """Routing through relays that are unresponsive, outdated or not ready."""
 
+import socket
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import Any
@@ -76,3 +77,31 @@ async def test_relay_is_not_asked_again_at_once_for_an_offline_member(monkeypatc
             with pytest.raises(PeerUnreachable, match=r"the relay says 0x.* is not connected"):
                 await router.dial(router._circuit_address(RELAY.address, peer_id_of(OTHER.public)))
         assert len(asked) == 1
+
+
+async def test_absent_member_costs_one_request_and_calls_through_the_relay_when_it_returns(monkeypatch) -> None:
+    monkeypatch.setattr(routes, "_OFFLINE_MEMBER_RETRY_DELAY", 0)
+    asked: list[SecureSocket] = []
+    async with connected() as (router, relay):
+        here = router._host
+        relay.host.set_members(frozenset(key.address for key in (MEMBER, RELAY, OTHER)))
+        take = relay.relay.handle_connection
+        monkeypatch.setattr(relay.relay, "handle_connection", lambda secure: [asked.append(secure), take(secure)])
+        for _ in range(3):
+            with pytest.raises(PeerUnreachable, match="is not connected"):
+                await router.dial(router._circuit_address(RELAY.address, peer_id_of(OTHER.public)))
+        assert len(asked) == 1
+        assert not router.content_routes(OTHER.address, [])
+
+        here.activity.become_idle()
+        woken = here.activity.woken
+        async with open_host(OTHER.secret) as other, open_tls_connection_manager(other, OTHER.secret):
+            with socket.socket() as closed:
+                closed.bind(("127.0.0.1", 0))
+                unreachable = f"/ip4/127.0.0.1/tcp/{closed.getsockname()[1]}/p2p/{here.peer_id}"
+                other.know([*relay.host.multiaddrs(), unreachable])
+                await woken.wait()
+            assert OTHER.address in here.connected()
+            assert router.content_routes(OTHER.address, [])
+            for connection in here._network.get_connections():
+                assert connection.muxed_conn.secured_conn.keepalive[0] is here.activity

@@ -183,3 +183,18 @@ async def test_pairs_of_a_removed_member_are_closed(nursery: trio.Nursery, mock_
     mock_clock.jump(1)
     assert await other.receive_some() == b""
     nursery.cancel_scope.cancel()
+
+
+async def test_silent_connection_is_probed_less_until_it_carries_more_than_pings(nursery, mock_clock, monkeypatch):
+    changes = []
+    monkeypatch.setattr(stream_splicing, "enable_keepalive", lambda _, idle=False: changes.append(idle))
+    first, second = joined(nursery, SocketPairForwarder(RelayLimits(), everybody))
+    await trio.testing.wait_all_tasks_blocked()
+    changes.clear()
+    mock_clock.jump(stream_splicing.IDLE_AFTER_SILENCE)
+    await trio.testing.wait_all_tasks_blocked()
+    async with first, second:
+        for size, expected in [(52, [True, True]), (500, [True, True, False])]:
+            await first.send_all(bytes(size))
+            assert await read(second, size) == bytes(size)
+            assert changes == expected

@@ -46,6 +46,8 @@ REJECTED_PEER_LINGER_SECONDS = 1.0
 _MAX_PLAINTEXT_RECORD_BYTES = 16_384
 _MAX_WIRE_RECORD_BYTES = _MAX_PLAINTEXT_RECORD_BYTES + 256 + 5
 """The maximum size of an encrypted TLS record (RFC 8446, section 5.2)."""
+_CLOSE_TIMEOUT = 10.0
+"""Seconds for which the kernel retransmits on a closed connection. It would call a dead machine for many minutes."""
 _TCP_CORK: int | None = getattr(socket, "TCP_CORK", None)
 """The `TCP_CORK` socket option of Linux, or None where it is not available."""
 
@@ -220,6 +222,9 @@ class SecureSocket:
 
     def close(self) -> None:
         """Close the connection. This is idempotent, and safe while another thread is sending or receiving."""
+        with contextlib.suppress(AttributeError, OSError):  # The option exists only on Linux.
+            milliseconds = int(min(1000 * timeouts.adapt(_CLOSE_TIMEOUT), 2**31 - 1))
+            self._raw.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, milliseconds)
         with contextlib.suppress(OSError):
             self._raw.shutdown(socket.SHUT_RDWR)
         with self._lock:  # Without the lock, another thread might continue on a new socket that reuses the descriptor.

@@ -1,0 +1,46 @@
+"""The decision when a peer is idle: in the pause between paced rounds, and when a round is long overdue."""
+
+import math
+
+import trio
+
+from swarmp2p import timeouts
+from swarmp2p.core.pacing import training_start_time
+from swarmp2p.core.types import Phase
+from swarmp2p.peer.context import Context
+
+IDLE_DELAY_IN_PAUSE = 15.0
+"""Seconds without an event after which a peer becomes idle during a pause."""
+IDLE_DELAY = 60.0
+"""The same outside a pause, in addition to twice the expected training time."""
+CONNECTION_CHECK_LEAD = 35.0
+"""Seconds before the end of a pause at which the connections are checked. It takes 25 s to give up a dead one."""
+
+
+async def idle_between_rounds(ctx: Context) -> None:
+    """Make the peer idle whenever nothing happens, and wake it for the next paced round, until cancelled."""
+    activity = ctx.activity
+
+    def pause_left() -> float:
+        return training_start_time(ctx.view, ctx.store) - ctx.clock() if ctx.store.pace else 0.0
+
+    async def is_woken_within(seconds: float) -> bool:
+        with trio.move_on_after(max(0.0, seconds)):
+            await woken.wait()
+        return woken.is_set()
+
+    while True:
+        woken = activity.woken
+        lead = timeouts.scale_for_latency(CONNECTION_CHECK_LEAD)
+        delay = timeouts.scale_for_latency(IDLE_DELAY_IN_PAUSE)
+        in_pause = pause_left() > delay + lead
+        if await is_woken_within(delay if in_pause else timeouts.adapt(IDLE_DELAY) + 2 * ctx.manifest.interval_seconds):
+            continue
+        if ctx.view.phase in (Phase.MERGING, Phase.STOPPED) or (ctx.view.submitted and not ctx.store.pace):
+            continue
+        activity.become_idle()
+        if not await is_woken_within(pause_left() - lead if in_pause else math.inf):
+            activity.check_connections()
+            await is_woken_within(pause_left())
+        activity.wake()
+        ctx.contract.look()
