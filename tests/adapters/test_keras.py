@@ -353,7 +353,7 @@ def test_a_layer_that_was_left_out_as_frozen_must_not_train() -> None:
     network.layers[0].trainable = False
     adapter = KerasModel(lambda: network, "trainable")
     adapter.set_weights(adapter.get_weights())
-    network.trainable = True
+    network.layers[0].trainable = True
     adapter.get_weights()
     network.train_on_batch(X, Y)
     with pytest.raises(LearnerFailed, match=r"000\.dense\.kernel"):

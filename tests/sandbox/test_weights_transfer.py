@@ -42,6 +42,7 @@ from swarmp2p.sandbox import script_api
 connection = script_api.get_script_context().connection
 
 class Learner:
+    has_stateful_evaluation = True
     weight, weights = 1, {{"w": np.zeros({SIZE}, np.float32), "b": np.zeros(3, np.float32)}}
     def train(self, interval):
         self.weights = {{name: values + 1 for name, values in self.weights.items()}}
@@ -264,3 +265,14 @@ async def test_a_swarm_keeps_the_last_update_as_the_local_model_without_asking_f
     (local_model,) = homes.rglob(LOCAL_MODEL_FILE)
     assert len(transfers) == 2
     assert np.allclose(load_file(local_model)["w"], 3, atol=0.02)
+
+
+def test_the_node_knows_when_the_script_reads_its_data_again_and_how_it_evaluates(start_site):
+    site = start_site()
+    version = site.learner.data_version
+    site.train()
+    assert site.learner.data_version == version
+    site.learner.stop_script()
+    site.train()
+    assert site.learner.data_version != version
+    assert site.learner.has_stateful_evaluation

@@ -50,7 +50,7 @@ def test_keras_adapter_tests_pass_on_every_backend(backend: str) -> None:
 
 def test_the_guides_script_trains_in_three_processes(tmp_path: Path) -> None:
     """The script gets the guide's patch, and each process uses a different backend."""
-    blocks = blocks_of(ROOT / "docs/guides/training/keras.md")
+    blocks = list(blocks_of(ROOT / "docs/guides/training/keras.md"))
     (commands,) = (block for block in blocks if "TICKET=" in block.body)
     body = commands.body
     for backend, python in PYTHONS.items():
