@@ -115,7 +115,13 @@ def _draft_numeric_column_toml_lines(
             f"{format_limits_hint(profile.name, [*map(decode_cell_text, column.limits)]).removesuffix('.')}"
         )
     elif not column.percents and not profile.unit:
-        if not is_label and values.min() >= 0 and values.max() <= 1 and (values == np.round(values)).all():
+        is_sparse = len(values) < min(20, len(profile.codes) / 2)  # So few values do not rule out a count.
+        if (
+            not (is_label or is_sparse)
+            and values.min() >= 0
+            and values.max() <= 1
+            and (values == np.round(values)).all()
+        ):
             profile.notes.append(
                 "has only 0 and 1, and is read as no and yes. For a count or a score that may be higher at another site, "
                 'remove type = "boolean" in data.toml'

@@ -175,3 +175,7 @@ def test_omop_concepts_are_categories_and_source_columns_are_left_out(tmp_path):
     )
     assert [*fields] == ["weight", "gender_concept_id", "ill"]
     assert values(frame.gender_concept_id[:3]) == ["8507", "8532", None]
+
+
+def test_a_nearly_empty_count_is_not_drafted_as_a_boolean(tmp_path):
+    assert draft(tmp_path, drinks=[0, 1, *[np.nan] * 98])[0]["drinks"] == {"unit": ""}
