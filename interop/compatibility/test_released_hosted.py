@@ -6,10 +6,12 @@ from pathlib import Path
 
 import pytest
 
-from interop.released.make_hosted import FLEET, OPEN_PORTS, ROUNDS, start_device, start_fleet, start_site
+from interop.released.make_hosted import FLEET, OPEN_PORTS, ROUNDS, SEATS, start_device, start_fleet, start_site
 from interop.released.make_studies import extract_archive
 from interop.support.study_sites import Consortium
 from interop.support.validator_sites import ALL_VALIDATE, NAMES
+from swarmp2p import load_weights
+from swarmp2p.peer.hosting.orders import Orders
 
 
 def each_archive(kind):
@@ -30,14 +32,29 @@ def audit_finished_swarm(site, disks):
 
 
 @pytest.mark.long
+@pytest.mark.needs("validator")
+@each_archive("paced_fleets")
+def test_a_paced_fleet_opens_with_its_models_seats_and_orders(tmp_path, path):
+    extract_archive(path, tmp_path)
+    assert load_weights(tmp_path / "lathe" / "home")["mean"].any()
+    assert Orders.load(tmp_path / "founder" / ".swarmp2p") != Orders()
+    finish_fleet(tmp_path, *SEATS)
+
+
+@pytest.mark.long
 @each_archive("fleets")
 def test_a_fleet_resumes_and_admits_the_holder_of_its_unused_ticket(tmp_path, path):
     extract_archive(path, tmp_path)
+    finish_fleet(tmp_path)
+
+
+def finish_fleet(tmp_path, *options):
     with ExitStack() as stack:
         founder, *devices = Consortium(stack, tmp_path, FLEET, namespaces=True).sites
-        node = start_fleet(founder)
+        node = start_fleet(founder, *options)
+        runs = [start_device(devices[0], pause_in_interval=1)]  # A restored validator waits for the other seats.
         node.until("2 of 3 devices have joined")
-        runs = [start_device(device, pause_in_interval=1) for device in devices]
+        runs += [start_device(device, pause_in_interval=1) for device in devices[1:]]
         for run in runs:
             run.until("started address")
         (tmp_path / "continue").touch()
