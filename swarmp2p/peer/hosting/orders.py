@@ -40,7 +40,7 @@ _MAX_MESSAGE_BYTES = 1 << 16
 
 @dataclass(frozen=True, slots=True)
 class Orders:
-    """What a founder wants of its members. Commands change it in the founder's home, where the running peer reads it."""
+    """The stored orders. Commands change them in the founder's home, where the running peer reads them."""
 
     revoked: tuple[Address, ...] = ()
     members_until: int = 0
@@ -168,11 +168,8 @@ class OrderService:
         if self._renewal is None or (me := ctx.view.member(ctx.store.me)) is None or not me.status.enrolled:
             return
         invite = self._renewal.invite
-        if invite.expires > me.expires and (invite.term, invite.max_weight, invite.stake) == (
-            me.term,
-            me.max_weight,
-            0,
-        ):
+        keeps_terms = invite.term == me.term and invite.max_weight == me.max_weight and not invite.stake
+        if keeps_terms and invite.expires > me.expires:
             addresses = trim_multiaddrs_to_contract_limit(ctx.host.multiaddrs())
             await enroll_as_swarm_member(ctx.contract, ctx.manifest, ctx.config, self._renewal, addresses, ctx.clock())
             _log.info("Renewed this peer's membership with an invitation from the founder")
