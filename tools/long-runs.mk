@@ -20,7 +20,7 @@ bench-chain: $(VENV) ## Measure many members or rounds on the embedded chain, e.
 bench-validators: $(VENV) $(VALIDATOR) ## Measure 1,000 rounds and ten idle minutes on four validators (has bounds)
 	$(BIN)/python -m benchmarks.speed.validators $(ARGS)
 
-bench-devices: $(VENV) ## Measure five devices with a round every five minutes, in about 22 minutes; needs root (has bounds)
+bench-devices: $(VENV) ## Measure five devices with a round every five minutes, in about 24 minutes; needs root (has bounds)
 	$(BIN)/python -m interop.acceptance.embedding.device_costs $(ARGS)
 
 bench-many: $(VENV) ## Measure swarms of 12 to 64 members, also on busy cores, in about 30 minutes

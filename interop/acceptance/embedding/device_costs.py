@@ -55,9 +55,12 @@ def measure(devices, feed, every, rounds):
     for _ in range(rounds):
         time.sleep(AFTER_MERGE)
         feed()
-        idle -= sample()
+        before = sample()
         time.sleep(every - AFTER_MERGE - BEFORE_TRAINING)
-        idle += sample()
+        pause = sample() - before
+        idle += pause
+        rates = ", ".join(f"{traffic / seconds * 3600 / 1e6:.3f}" for seconds, traffic, *_ in pause)
+        print(f"Idle traffic of each device in this pause: {rates} MB per hour", flush=True)
         included = wait_for_merge(devices[NAMES[0]])
         assert included == len(devices), f"Only {included} of {len(devices)} devices took part in a round."
     return idle, sample() - start
