@@ -120,7 +120,8 @@ class BlockingSwarmPeer:
         Args:
             learner: The model to train, whose current weights become the initial model, or None.
             timeout: Seconds after which starting raises `SwarmWaiting`. None waits indefinitely.
-            **options: The swarm's settings and the peer's options. A new swarm needs `members`.
+            **options: The swarm's settings, such as `members` (required), `rounds`, `every` and `validators`, and the
+                peer's options, such as `home`, `listen` and `announce`.
 
         Returns:
             A peer that starts in a `with` block, or with `start`.
@@ -140,10 +141,10 @@ class BlockingSwarmPeer:
         """Return a peer that joins a swarm, or resumes in it, when it starts. See `SwarmPeer.join`.
 
         Args:
-            ticket: The ticket's text, or the `Path` of its file. A home that has joined needs none.
+            ticket: The ticket's text, or the path of its file. A home that has joined needs none.
             learner: The model to train, or None to follow the swarm without training.
             timeout: Seconds after which starting raises `SwarmWaiting`. None waits indefinitely.
-            **options: The peer's options, and `approve`.
+            **options: `approve`, and the peer's options, such as `home`.
 
         Returns:
             A peer that starts in a `with` block, or with `start`.
@@ -537,5 +538,6 @@ def _wait_for_future(future: Future[ResultT], timeout: float | None = None, *, c
         if time.monotonic() >= deadline:
             raise SwarmWaiting(
                 f"The peer did not start within the timeout of {timeout} s.",
-                "See the earlier warnings in the log for the cause of the delay.",
+                "See the earlier warnings in the log for the cause of the delay. Usually, the blockchain or the founder "
+                "is unreachable. load_weights() reads the last model without them.",
             )

@@ -219,8 +219,9 @@ class SwarmPeer:
         Args:
             learner: The model to train, whose current weights become the initial model. With None, the founder only
                 follows the swarm, and needs `initial_model`.
-            **options: The swarm's settings, of which only `members` is required, and the options of `open` other than
-                `invitation` and `network`. docs/guides/training/embedding.md lists them all.
+            **options: The swarm's settings, such as `members` (required), `rounds`, `every` and `validators`, and the
+                options of `open` other than `invitation` and `network`, such as `home` and `listen`.
+                docs/guides/training/embedding.md lists them all.
 
         Returns:
             A context manager that yields the running peer.

@@ -199,9 +199,8 @@ def all_nodes_unreachable_error(problems: dict[str, NoResponseError]) -> ChainUn
     # The URLs of members' RPC proxies have this form.
     if all(url.startswith("https://") and url.endswith("/") for url in problems):
         default_hint = (
-            "A member's port is closed for a moment while its training script starts, as right after the founding. "
-            "Check that the node is running (`swarmp2p run`, if the URL points to another member) and that its URL "
-            f"is correct in {_WHERE_TO_SET_RPC_URL_TEXT}."
+            "If that is the address of the founder or another member, its program (or `swarmp2p run`) is stopped or "
+            f"still starting. {default_hint}"
         )
     default_hint = next(
         filter(None, (proxy_failure_hint(str(problem), redact_url(url)) for url, problem in problems.items())),

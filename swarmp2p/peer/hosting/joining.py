@@ -6,6 +6,7 @@ the memory of a small device, so it must import little.
 
 import hashlib
 import inspect
+import json
 import logging
 import os
 import re
@@ -53,6 +54,7 @@ from swarmp2p.peer.hosting.ticket_messages import (
     MembershipOffer,
 )
 from swarmp2p.peer.startup import require_options_fit_terms
+from swarmp2p.peer.status import STATUS_FILE
 
 _log = logging.getLogger(__name__)
 ResultT = TypeVar("ResultT")
@@ -78,8 +80,19 @@ async def join_swarm(
                 f"The member in {home.path} joined with learner=None, so it cannot train.",
                 "Ask the founder for a new ticket, and use it with a new home directory.",
             )
+        _warn_if_swarm_had_stopped(home.path)
         async with open_hosted_member(home, setup) as member:
             yield member
+
+
+def _warn_if_swarm_had_stopped(home: Path) -> None:
+    with suppress(OSError, ValueError):
+        if json.loads((home / STATUS_FILE).read_bytes()).get("phase") == "stopped":
+            _log.warning(
+                "This swarm has already finished, and load_weights(%r) reads its model. The peer waits for the "
+                "blockchain, usually at the founder, in case the members have reopened the swarm",
+                str(home),
+            )
 
 
 def read_unused_ticket(ticket: str | Path | None, manifest: Path, home: Path) -> InvitationTicket | None:
@@ -88,6 +101,8 @@ def read_unused_ticket(ticket: str | Path | None, manifest: Path, home: Path) ->
     Raises:
         ConfigError: If the ticket is missing, damaged, or for another swarm than that in `manifest`.
     """
+    if isinstance(ticket, str) and (ticket.endswith((".ticket", ".txt")) or os.path.isfile(ticket)):
+        ticket = Path(ticket)
     used = read_saved_command_state(home / DEVICE_STATE_FILE).get("ticket")
     has_joined = used is not None and manifest.exists() and (home / INVITATION_FILE).exists()
     if has_joined and (ticket is None or (isinstance(ticket, PathLike) and not os.path.exists(ticket))):

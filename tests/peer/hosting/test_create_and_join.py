@@ -57,9 +57,10 @@ def test_blocking_members_and_an_observer_get_the_same_models(tmp_path, caplog):
         with pytest.raises(ConfigError, match="blockchain would stop"):
             founder.leave()
         slow = founder.models()
+        (tmp_path / "ticket.txt").write_text(tickets[1])
         with (
-            BlockingSwarmPeer.join(tickets[1], **member(tmp_path / "c") | {"learner": None}) as observer,
-            BlockingSwarmPeer.join(tickets[0], **member(tmp_path / "b", 8, weight=3)) as south,
+            BlockingSwarmPeer.join(f"{tmp_path}/ticket.txt", **member(tmp_path / "c") | {"learner": None}) as observer,
+            BlockingSwarmPeer.join(tickets[0], **member(tmp_path / "b", 8, weight=3), max_storage_mb=1) as south,
         ):
             kept = pickle.loads(pickle.dumps([*observer.models()]))
             assert south.run().head == founder.run().head == kept[-1].cid
@@ -68,6 +69,11 @@ def test_blocking_members_and_an_observer_get_the_same_models(tmp_path, caplog):
             with pytest.raises(ConfigError, match="founder"):
                 south.ticket("east")
     assert all(merged.weights["mean"][0] == 6 - 6 / 2**merged.round for merged in kept)
+    assert [len([*tmp_path.glob(f"{name}/record/*")]) for name in "ab"] == [1, 0]
+    assert "the home is limited to 1 MB" in caplog.text
+    with pytest.raises(SwarmError, match="founder is unreachable"):
+        BlockingSwarmPeer.join(**member(tmp_path / "b"), timeout=2).start()
+    assert "already finished" in caplog.text
     kept[-1].weights["mean"][:] = 0
     assert load_weights(tmp_path / "c")["mean"][0] == 5.25
     best = load_file(founder.export(tmp_path / "best.safetensors"))
