@@ -158,7 +158,7 @@ bench-first-merge: $(VENV) ## Time three processes from their start to their fir
 	$(BIN)/python -m benchmarks.speed.first_merge $(ARGS)
 
 accept-embedding: $(VENV) $(VALIDATOR) ## Test apps that create and join swarms, the FastAPI example, and fleets
-	$(BIN)/python -m pytest -rP $(or $(ARGS),interop/acceptance/embedding/accept_*.py)
+	$(BIN)/python -m pytest -rP -o faulthandler_timeout=3600 $(or $(ARGS),interop/acceptance/embedding/accept_*.py)
 
 accept-tracking: $(VENV) $(TRACKING) ## Run the manual's recipes for MLflow and Weights & Biases without a network
 	$(BIN)/python -m pytest interop/acceptance/tracking.py $(ARGS)

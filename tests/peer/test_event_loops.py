@@ -298,7 +298,5 @@ def test_every_public_coroutine_can_be_awaited_from_asyncio():
     for cls in (SwarmPeer, NestedPeer):
         coroutines = {name: value for name, value in vars(cls).items() if inspect.iscoroutinefunction(value)}
         undecorated = {name for name, value in coroutines.items() if not hasattr(value, "__wrapped__")}
-        assert {name for name in undecorated if not name.startswith("_")} == {
-            "export",
-            "run",
-        }  # They call ones that are.
+        delegating = {"export", "run"} if cls is SwarmPeer else set()  # These call decorated ones.
+        assert {name for name in undecorated if not name.startswith("_")} == delegating
