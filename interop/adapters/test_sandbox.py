@@ -312,7 +312,8 @@ def test_a_trial_leaves_nothing_behind(folder: ProjectDir, tmp_path: Path, monke
             os.makedirs(f"{place}/locked"); Path(f"{place}/locked/copy").touch(); os.chmod(f"{place}/locked", 0)
     """
     tried(folder, lines)
-    assert {*(folder / "me").rglob("*"), *(folder / "results").iterdir()} - before == {folder / "me/scratch"}
+    written_by_node = {folder / "me/scratch", folder / "me/table_codes.json"}
+    assert {*(folder / "me").rglob("*"), *(folder / "results").iterdir()} - before == written_by_node
 
 
 @pytest.mark.long

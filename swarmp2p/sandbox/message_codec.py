@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from dataclasses import is_dataclass
 from enum import IntEnum
 from types import NoneType, UnionType
-from typing import Any, Literal, TypeVar, Union, cast, get_args, get_origin
+from typing import Annotated, Any, Literal, TypeVar, Union, cast, get_args, get_origin
 
 from multiformats import CID
 
@@ -75,6 +75,8 @@ def _decode_value(kind: Any, value: Any, field: str) -> Any:
     if kind is Any or type(value) in _JSON_TYPES.get(kind, ()):
         return value
     origin, arguments = get_origin(kind), get_args(kind)
+    if origin is Annotated:
+        return _decode_value(arguments[0], value, field)
     if origin in (Union, UnionType):
         (present,) = {*arguments} - {NoneType, Absent}
         return None if value is None and NoneType in arguments else _decode_value(present, value, field)

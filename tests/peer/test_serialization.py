@@ -10,8 +10,10 @@ import trio
 from fastapi import FastAPI, encoders
 from multiformats import CID
 
+from swarmp2p import Result
 from swarmp2p.control.chain.json_rpc import JsonRpcResponseError
 from swarmp2p.core.errors import ConfigError, InvalidUpdate, TransactionFailed
+from swarmp2p.sandbox.message_codec import decode_message, encode_message
 from swarmp2p.testing.memory_swarm import open_memory_swarm
 from tests.peer.swarm_support import Average
 
@@ -70,3 +72,9 @@ async def test_fastapi_routes_return_records(records, has_response_model, monkey
 def test_errors_are_pickled_with_their_attributes(error):
     restored = pickle.loads(pickle.dumps(error))
     assert (type(restored), str(restored), vars(restored)) == (type(error), str(error), vars(error))
+
+
+def test_a_result_reaches_a_sandboxed_script():
+    model = CID.decode("bafkreigwxmk6hgbisdmmkslj3r7bgtjb3lb4ojvwffrs3wy64g3lsxnaym")
+    result = Result("vote", model, model, 3)
+    assert decode_message(Result, encode_message(result)) == result
