@@ -380,6 +380,11 @@ def write_weights(
     """
     if isinstance(weights, str):
         weights = expand_user(weights)
+        if not weights.is_file():
+            raise SchemaMismatch(
+                f"The weights must be a mapping, not str, unless they name a file. There is no file {weights}.",
+                "Pass the tensors by name, or the path of a safetensors file.",
+            )
     target, path = _validate_or_infer_schema(weights, schema), validate_model_output_path(path)
     if untrained is not None:
         target = mark_tensors_non_trainable(target, untrained)
