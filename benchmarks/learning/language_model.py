@@ -21,9 +21,16 @@ from swarmp2p.adapters.torch_learner import TorchLearner
 from swarmp2p.simulation import History, by_column
 
 MEMBERS = 4
-VOCABULARY, CONTEXT, WIDTH, HEADS, LAYERS = 128, 64, 64, 4, 2
-BATCH_SIZE, SYNC_INTERVAL, ROUNDS = 8, 8, 150
-PEAK_LEARNING_RATE, WARMUP_STEPS = 5e-3, 50
+VOCABULARY = 128
+CONTEXT = 64
+WIDTH = 64
+HEADS = 4
+LAYERS = 2
+BATCH_SIZE = 8
+SYNC_INTERVAL = 8
+ROUNDS = 150
+PEAK_LEARNING_RATE = 5e-3
+WARMUP_STEPS = 50
 MAX_LOSS_RATIO = 1.04
 """The largest allowed ratio of a codec's held-out loss to that of float32."""
 
@@ -36,12 +43,12 @@ class TransformerBlock(nn.Module):
 
     def __init__(self) -> None:
         super().__init__()
-        self.attention_norm, self.feed_forward_norm = nn.LayerNorm(WIDTH, bias=False), nn.LayerNorm(WIDTH, bias=False)
-        self.attention_in, self.attention_out = (
-            nn.Linear(WIDTH, 3 * WIDTH, bias=False),
-            nn.Linear(WIDTH, WIDTH, bias=False),
-        )
-        self.expand, self.contract = nn.Linear(WIDTH, 4 * WIDTH, bias=False), nn.Linear(4 * WIDTH, WIDTH, bias=False)
+        self.attention_norm = nn.LayerNorm(WIDTH, bias=False)
+        self.feed_forward_norm = nn.LayerNorm(WIDTH, bias=False)
+        self.attention_in = nn.Linear(WIDTH, 3 * WIDTH, bias=False)
+        self.attention_out = nn.Linear(WIDTH, WIDTH, bias=False)
+        self.expand = nn.Linear(WIDTH, 4 * WIDTH, bias=False)
+        self.contract = nn.Linear(4 * WIDTH, WIDTH, bias=False)
 
     def forward(self, x: torch.Tensor) -> torch.Tensor:
         query, key, value = (
@@ -123,7 +130,8 @@ def trigram_loss(train: torch.Tensor, held_out: torch.Tensor) -> float:
 def train(wire: str, seed: int, apply: str) -> History:
     """Simulate the swarm with the update codec `wire`. The metric is the held-out loss in nats per byte."""
     text, held_out = load_text()
-    windows, evaluations = held_out.unfold(0, CONTEXT + 1, CONTEXT), iter(range(sys.maxsize))
+    windows = held_out.unfold(0, CONTEXT + 1, CONTEXT)
+    evaluations = iter(range(sys.maxsize))
 
     def evaluate(learner: TorchLearner) -> dict[str, float]:
         with torch.no_grad():  # Only the last rounds need the whole held-out text.
@@ -146,7 +154,8 @@ def main() -> int:
     parser.add_argument("--seed", type=int, default=0)
     options = parser.parse_args()
     torch.set_num_threads(1)
-    baseline, losses = trigram_loss(*load_text()), {}
+    baseline = trigram_loss(*load_text())
+    losses = {}
     weights = sum(map(torch.numel, LanguageModel().parameters()))
     print(f"{weights:,} weights, {len(load_text()[0]):,} bytes of text")
     print(f"trigram table  loss {baseline:.4f}", flush=True)

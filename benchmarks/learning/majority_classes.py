@@ -1,6 +1,6 @@
-"""All of Fashion-MNIST, among members that each have many images of three or four kinds and few of all others.
+"""Trains on all of Fashion-MNIST, with members that each have three or four majority classes and few other images.
 
-One seed. Prints a cell for each number of members and of epochs: how much of the test set the last merged model tells.
+Prints the merged model's test accuracy for each number of members and epochs, from one seed.
 """
 
 import argparse
@@ -15,54 +15,56 @@ from examples.fashion.__main__ import load, make_learner
 from examples.network import ClassifierLearner
 from swarmp2p import simulate
 
-MEMBERS, EPOCHS = (6, 12), (2, 5, 10)
-MAJORITY = 0.8
-"""Of a kind's images: so many are with members that have it as one of theirs, the others with all alike."""
-BATCH, INTERVAL = 50, 10
-"""Images in a batch, and batches between two merges."""
-KINDS = 10
+MEMBERS = (6, 12)
+EPOCHS = (2, 5, 10)
+MAJORITY_FRACTION = 0.8
+"""The fraction of a class that goes to the members whose majority class it is. The rest is split evenly among all."""
+BATCH_SIZE = 50
+SYNC_INTERVAL = 10
+"""The number of batches between two merges."""
+CLASSES = 10
 
 
-def majorities(members: int) -> list[list[int]]:
-    """Three or four kinds for each member, so that each kind is that of as many members, or one more."""
+def assign_majority_classes(members: int) -> list[list[int]]:
+    """Assign three or four classes to each member, covering all classes as evenly as possible."""
     sizes = [3 + member % 2 for member in range(members)]
     ends = np.cumsum(sizes)
-    return [[(end - back) % KINDS for back in range(size, 0, -1)] for end, size in zip(ends, sizes, strict=True)]
+    return [[(end - back) % CLASSES for back in range(size, 0, -1)] for end, size in zip(ends, sizes, strict=True)]
 
 
-def deal(labels: np.ndarray, _: object, members: int, chance: np.random.Generator) -> Sequence[np.ndarray]:
-    """The rows of each member."""
-    theirs: list[list[np.ndarray]] = [[] for _ in range(members)]
-    owners = majorities(members)
-    for kind in range(KINDS):
-        rows = chance.permutation(np.flatnonzero(labels == kind))
-        most = int(len(rows) * MAJORITY)
-        having = [member for member in range(members) if kind in owners[member]]
-        for member, part in zip(having, np.array_split(rows[:most], len(having)), strict=True):
-            theirs[member].append(part)
-        for member, part in enumerate(np.array_split(rows[most:], members)):
-            theirs[member].append(part)
-    return [np.concatenate(parts) for parts in theirs]
+def partition_rows(labels: np.ndarray, _: object, members: int, rng: np.random.Generator) -> Sequence[np.ndarray]:
+    """Return the row indices of each member."""
+    parts_by_member: list[list[np.ndarray]] = [[] for _ in range(members)]
+    majority_classes = assign_majority_classes(members)
+    for label in range(CLASSES):
+        rows = rng.permutation(np.flatnonzero(labels == label))
+        majority_count = int(len(rows) * MAJORITY_FRACTION)
+        holders = [member for member in range(members) if label in majority_classes[member]]
+        for member, part in zip(holders, np.array_split(rows[:majority_count], len(holders)), strict=True):
+            parts_by_member[member].append(part)
+        for member, part in enumerate(np.array_split(rows[majority_count:], members)):
+            parts_by_member[member].append(part)
+    return [np.concatenate(parts) for parts in parts_by_member]
 
 
-def accuracies(members: int, rule: str, apply: str) -> list[float]:
-    """Of the models that were merged after so many epochs each. The last swarm has been through the others."""
+def measure_accuracies(members: int, rule: str, apply: str) -> list[float]:
+    """Return the test accuracy after each number of epochs in `EPOCHS`, all from a single run."""
     images, labels = load("train")
-    seen, kinds = load("t10k")
-    test = [(seen[at : at + 500], kinds[at : at + 500]) for at in range(0, len(kinds), 500)]
+    test_images, test_labels = load("t10k")
+    test = [(test_images[at : at + 500], test_labels[at : at + 500]) for at in range(0, len(test_labels), 500)]
 
-    rounds = [epochs * len(labels) // (members * BATCH * INTERVAL) for epochs in EPOCHS]
+    rounds = [epochs * len(labels) // (members * BATCH_SIZE * SYNC_INTERVAL) for epochs in EPOCHS]
     merges = count(1)
 
-    def judge(learner: ClassifierLearner) -> float | None:
+    def evaluate(learner: ClassifierLearner) -> float | None:
         if next(merges) not in (1, *rounds):
             return None
         return float(np.mean([float((learner.predict(x).argmax(1) == y).float().mean()) for x, y in test]))
 
     history = simulate(
-        partial(make_learner, batch_size=BATCH), (images, labels), members=members,
-        partition=partial(deal, labels.numpy()), rule=rule, apply=apply, rounds=rounds[-1], sync_interval=INTERVAL,
-        evaluate=judge,
+        partial(make_learner, batch_size=BATCH_SIZE), (images, labels), members=members,
+        partition=partial(partition_rows, labels.numpy()), rule=rule, apply=apply, rounds=rounds[-1],
+        sync_interval=SYNC_INTERVAL, evaluate=evaluate,
     )  # fmt: skip
     return [float(history.rounds[each - 1].metrics["metric"]) for each in rounds]
 
@@ -75,8 +77,8 @@ def main() -> None:
     torch.manual_seed(0)
     print("members  " + "  ".join(f"{epochs:2} epochs" for epochs in EPOCHS), flush=True)
     for members in MEMBERS:
-        found = accuracies(members, options.rule, options.apply)
-        print(f"{members:7}", *(f"{each:9.3f}" for each in found), sep="  ", flush=True)
+        scores = measure_accuracies(members, options.rule, options.apply)
+        print(f"{members:7}", *(f"{each:9.3f}" for each in scores), sep="  ", flush=True)
 
 
 if __name__ == "__main__":

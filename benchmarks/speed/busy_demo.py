@@ -6,14 +6,15 @@ import subprocess
 import sys
 import time
 
-from benchmarks.speed.many_members import MAX_CPU_RATIO, cores_taken
+from benchmarks.speed.many_members import MAX_CPU_RATIO, busy_cores
 
 
 def measure(members: int, rounds: int, busy: int) -> float:
     """Run the demo beside `busy` processes, and return the CPU seconds of all its processes."""
     command = [sys.executable, "-m", "swarmp2p", "demo", "--swarm-only", f"--peers={members}", f"--rounds={rounds}"]
-    with cores_taken(busy, own_session=False):
-        started_at, before = time.monotonic(), os.times()
+    with busy_cores(busy, own_session=False):
+        started_at = time.monotonic()
+        before = os.times()
         subprocess.run(command, check=True, stdin=subprocess.DEVNULL, stdout=sys.stderr)
         after = os.times()
     cpu = after.children_user + after.children_system - before.children_user - before.children_system

@@ -16,7 +16,7 @@ from functools import partial
 from pathlib import Path
 
 from benchmarks.support.peers import BLOCK_TIME, WARM_UP, Setting, on_anvil, running_peers
-from benchmarks.support.processes import Bystanders, wait_until_quiet
+from benchmarks.support.processes import BackgroundLoad, wait_until_quiet
 from benchmarks.support.project_swarm import Node, Usage, measure_usage, running_folders
 
 MAX_TIME_RATIO = 1.25
@@ -53,10 +53,8 @@ def time_folder_round(nodes: Sequence[Node], number: int, rounds: Rounds) -> Non
 
 def print_usage(label: str, usages: Sequence[Usage], model_bytes: float) -> None:
     """Print the mean usage per member and round."""
-    cpu, written = (
-        statistics.mean(item.cpu_seconds for item in usages),
-        statistics.mean(item.written for item in usages),
-    )
+    cpu = statistics.mean(item.cpu_seconds for item in usages)
+    written = statistics.mean(item.written for item in usages)
     print(f"  {label:24s} {cpu:6.2f} CPU seconds, {written / 1e6:8.1f} MB written ({written / model_bytes:.2f} models)")
 
 
@@ -69,7 +67,9 @@ def check_bound(label: str, value: float, bound: float) -> bool:
 
 def run(mib: float, count: int, rpc: str) -> bool:
     """Measure `count` rounds of each swarm, print the results, and return whether all of them are within their bounds."""
-    paused, engine, folder = WARM_UP + count, Rounds(), Rounds()
+    paused = WARM_UP + count
+    engine = Rounds()
+    folder = Rounds()
     with (
         tempfile.TemporaryDirectory(prefix="swarmp2p-bench-") as parent,
         running_folders(Path(parent), mib, paused + UNPAUSED_ROUNDS) as (nodes, needed),
@@ -80,7 +80,9 @@ def run(mib: float, count: int, rpc: str) -> bool:
                 node.time_of("ready", 1)
             for number in range(1, paused + 1):
                 if number in (1, WARM_UP + 1):
-                    engine, folder, bystanders = Rounds(), Rounds(), Bystanders()
+                    engine = Rounds()
+                    folder = Rounds()
+                    background_load = BackgroundLoad()
                 wait_until_quiet([*peers.pids, *(node.pid for node in nodes)])
                 before = {pid: measure_usage({pid}) for pid in peers.pids}
                 engine.seconds.append(peers.round(number).seconds)
@@ -90,7 +92,7 @@ def run(mib: float, count: int, rpc: str) -> bool:
                 print(
                     f"round {number}: engine {engine.seconds[-1]:.2f} s, folder {folder.seconds[-1]:.2f} s", flush=True
                 )
-            others = bystanders.share()
+            others = background_load.share()
         start = time.monotonic()
         for node in nodes:
             node.allow_rounds(paused + UNPAUSED_ROUNDS)
@@ -109,7 +111,8 @@ def run(mib: float, count: int, rpc: str) -> bool:
     ratio = statistics.median(folder.seconds) / statistics.median(engine.seconds)
     results = [check_bound("round time of the folder over that of the engine", ratio, MAX_TIME_RATIO)]
     for node in nodes:
-        name, total = node.folder.name, node.peak_disk
+        name = node.folder.name
+        total = node.peak_disk
         results.append(
             check_bound(
                 f"{name}: peak of all files, in models",

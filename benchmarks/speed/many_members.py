@@ -1,7 +1,8 @@
-"""Swarms of more and more members on this machine, one after the other: how long a round takes, and what it costs a member.
+"""Measures the round time and each member's costs in swarms of increasing size on this machine.
 
-They are those of `many_rounds`, in a network of their own, where the system counts all that is sent: among members, and to
-and from the chain. A message is one write to a connection: a request, an answer, a part of a handshake.
+The swarms are those of `many_rounds`. They run in their own network namespace, where the kernel counts all traffic,
+including that of the blockchain. A message is one write to a connection, such as a request, a response or a part of a
+handshake.
 """
 
 import argparse
@@ -18,33 +19,33 @@ from dataclasses import asdict, dataclass
 from itertools import pairwise
 from pathlib import Path
 
-from benchmarks.speed.many_rounds import CHAIN, SPARE, WARM_UP, Swarm, running
+from benchmarks.speed.many_rounds import CHAIN, SPARE_ROUNDS, WARM_UP, Swarm, running_swarm
 from benchmarks.support.links import enter_network, run
-from benchmarks.support.processes import Bystanders, cpu_seconds
+from benchmarks.support.processes import BackgroundLoad, cpu_seconds
 
-BASE = 12
-"""Members of the swarm that the others are held against."""
-SLOWER = {24: 4}
-"""Times that a round of so many members may take at most of one of `BASE`."""
-BUSY = 3
-"""Times as long that these may take beside a program that computes on all cores."""
+BASELINE_MEMBERS = 12
+"""The size of the swarm with which the others are compared."""
+MAX_SLOWDOWN = {24: 4}
+"""The largest allowed round time relative to the baseline swarm, by number of members."""
+MAX_BUSY_SLOWDOWN = 3
+"""The further slowdown allowed while another program keeps all cores busy."""
 MAX_CPU_RATIO = 1.5
 """The most CPU time that the same work may take on busy cores, relative to free ones."""
 
 
 @dataclass(frozen=True)
-class Measured:
-    """One swarm. What a round costs is the mean of members and rounds."""
+class Measurement:
+    """The measurements of one swarm. Costs are means per member and round, except that `chain_cpu` is per round."""
 
     members: int
     busy: bool
-    """Beside a program that computes on all cores."""
+    """True if another program kept all cores busy."""
     start: float
-    """Seconds from the founding until all have the first merge."""
+    """Seconds from the founding until all members had the first merged model."""
     seconds: float
-    """Of a round, the median."""
+    """The median round time."""
     updates: float
-    """In a merge."""
+    """The mean number of updates in a merge."""
     aborted: int
     cpu: float
     chain_cpu: float
@@ -52,7 +53,7 @@ class Measured:
     messages: float
     kilobytes: float
     others: float
-    """Cores that other programs took."""
+    """The number of cores that other programs used."""
 
     @property
     def total_cpu(self) -> float:
@@ -60,15 +61,15 @@ class Measured:
         return self.members * self.cpu + self.chain_cpu
 
 
-def sent() -> tuple[int, int]:
-    """Messages and bytes in this network so far."""
+def read_traffic() -> tuple[int, int]:
+    """Return the numbers of messages and bytes sent in this network namespace so far."""
     names, counts = (line.split() for line in Path("/proc/net/netstat").read_text().splitlines()[:2])
     (loopback,) = (line for line in Path("/proc/net/dev").read_text().splitlines() if line.split()[0] == "lo:")
     return int(counts[names.index("TCPOrigDataSent")]), int(loopback.split()[1])
 
 
 def connections(pids: list[int]) -> int:
-    """Those of TCP that these processes have, each counted at both its ends."""
+    """Count the established TCP sockets of `pids`. A connection between two of them counts twice."""
     established = {
         line.split()[9] for line in Path("/proc/net/tcp").read_text().splitlines() if line.split()[3] == "01"
     }
@@ -80,7 +81,7 @@ def connections(pids: list[int]) -> int:
 
 
 @contextlib.contextmanager
-def cores_taken(count: int, *, own_session: bool = True) -> Iterator[list[int]]:
+def busy_cores(count: int, *, own_session: bool = True) -> Iterator[list[int]]:
     """Run a program with `count` busy processes, and yield its PID.
 
     In its own session, Linux gives it half of each core. Otherwise each of its processes gets as much as a member.
@@ -91,90 +92,102 @@ def cores_taken(count: int, *, own_session: bool = True) -> Iterator[list[int]]:
     program = f"import os\nany(os.fork() == 0 for _ in range({count - 1}))\nwhile True: pass"
     with subprocess.Popen(
         [sys.executable, "-c", program], start_new_session=own_session, process_group=None if own_session else 0
-    ) as taker:
+    ) as process:
         try:
-            yield [taker.pid]
+            yield [process.pid]
         finally:
-            os.killpg(taker.pid, signal.SIGKILL)
+            os.killpg(process.pid, signal.SIGKILL)
 
 
-def measure(members: int, rounds: int) -> Iterator[Measured]:
-    """Run a swarm from its start: so many rounds on free cores, and as many on taken ones."""
-    with running(members, 2 * rounds + WARM_UP + SPARE) as swarm:
-        begun = time.monotonic()
+def measure(members: int, rounds: int) -> Iterator[Measurement]:
+    """Start a swarm, and measure `rounds` rounds on free cores and then as many on busy cores."""
+    with running_swarm(members, 2 * rounds + WARM_UP + SPARE_ROUNDS) as swarm:
+        started_at = time.monotonic()
         swarm.wait(1)
-        start = time.monotonic() - begun
+        start = time.monotonic() - started_at
         swarm.wait(WARM_UP)
         for busy in (False, True):
             first = WARM_UP + 1 + rounds * busy
-            with cores_taken(len(os.sched_getaffinity(0)) * busy) as takers:
-                yield _measured(swarm, range(first, first + rounds), takers, start)
+            with busy_cores(len(os.sched_getaffinity(0)) * busy) as busy_pids:
+                yield _measure_rounds(swarm, range(first, first + rounds), busy_pids, start)
 
 
-def _measured(swarm: Swarm, rounds: range, takers: list[int], start: float) -> Measured:
+def _measure_rounds(swarm: Swarm, rounds: range, busy_pids: list[int], start: float) -> Measurement:
     pids = [pid for name, pid in swarm.pids.items() if name != CHAIN]
-    bystanders, before, times, members = Bystanders(), _totals(swarm, pids), [time.monotonic()], len(pids)
+    background_load = BackgroundLoad()
+    before = _totals(swarm, pids)
+    times = [time.monotonic()]
+    members = len(pids)
     for number in rounds:
         swarm.wait(number)
         times.append(time.monotonic())
     cpu, chain_cpu, messages, size = ((b - a) / len(rounds) for a, b in zip(before, _totals(swarm, pids), strict=True))
-    others, linked = bystanders.share() + cpu_seconds(takers) / (times[-1] - times[0]), connections(pids)
-    seconds, merged = statistics.median(b - a for a, b in pairwise(times)), swarm.merged(rounds)
-    return Measured(
-        members, bool(takers), start, seconds, statistics.mean(merged), merged.count(0), cpu / members, chain_cpu,
-        linked / members, messages / members, size / members / 1000, others,
+    others = background_load.share() + cpu_seconds(busy_pids) / (times[-1] - times[0])
+    sockets = connections(pids)
+    seconds = statistics.median(b - a for a, b in pairwise(times))
+    merged = swarm.merged(rounds)
+    return Measurement(
+        members, bool(busy_pids), start, seconds, statistics.mean(merged), merged.count(0), cpu / members, chain_cpu,
+        sockets / members, messages / members, size / members / 1000, others,
     )  # fmt: skip
 
 
 def _totals(swarm: Swarm, pids: list[int]) -> tuple[float, ...]:
-    return cpu_seconds(pids), cpu_seconds([swarm.pids[CHAIN]]), *sent()
+    return cpu_seconds(pids), cpu_seconds([swarm.pids[CHAIN]]), *read_traffic()
 
 
 _COLUMNS = {
-    "members": "{0.members}", "cores taken": "{0.busy}", "first merge s": "{0.start:.0f}", "round s": "{0.seconds:.2f}",
-    "updates": "{0.updates:.1f}", "CPU s": "{0.cpu:.3f}", "chain's": "{0.chain_cpu:.2f}",
+    "members": "{0.members}", "busy cores": "{0.busy}", "first merge s": "{0.start:.0f}", "round s": "{0.seconds:.2f}",
+    "updates": "{0.updates:.1f}", "CPU s": "{0.cpu:.3f}", "chain CPU s": "{0.chain_cpu:.2f}",
     "connections": "{0.connections:.0f}", "messages": "{0.messages:.0f}", "   kB": "{0.kilobytes:.0f}",
-    "others' cores": "{0.others:.2f}",
+    "other load": "{0.others:.2f}",
 }  # fmt: skip
 
 
-def bounds(found: Mapping[tuple[int, bool], Measured]) -> Iterator[tuple[str, float, float]]:
-    """What is bounded, as far as it was measured: its name, what it is, and what it may be."""
-    base = found.get((BASE, False))
-    for (members, busy), swarm in found.items():
-        which = f"{members} members{' on taken cores' * busy}"
-        yield f"{which}, aborted rounds", swarm.aborted, 0
-        yield f"{which}, updates left out of a merge", members - swarm.updates, 0
-        if busy and (calm := found.get((members, False))) is not None:
-            yield f"{which}, CPU time relative to free ones", swarm.total_cpu / calm.total_cpu, MAX_CPU_RATIO
-        if base is not None and members in SLOWER:
-            yield f"{which}, a round by one of {BASE}", swarm.seconds / base.seconds, SLOWER[members] * BUSY**busy
-        if busy and members in SLOWER and (calm := found.get((members, False))) is not None:
-            yield f"{which}, a round by one on free ones", swarm.seconds / calm.seconds, BUSY
+def bounds(results: Mapping[tuple[int, bool], Measurement]) -> Iterator[tuple[str, float, float]]:
+    """Yield the description, measured value and upper bound of each check that applies to `results`."""
+    base = results.get((BASELINE_MEMBERS, False))
+    for (members, busy), swarm in results.items():
+        label = f"{members} members{' on busy cores' * busy}"
+        yield f"{label}, aborted rounds", swarm.aborted, 0
+        yield f"{label}, updates left out of a merge", members - swarm.updates, 0
+        if busy and (unloaded := results.get((members, False))) is not None:
+            yield f"{label}, CPU time relative to free ones", swarm.total_cpu / unloaded.total_cpu, MAX_CPU_RATIO
+        if base is not None and members in MAX_SLOWDOWN:
+            yield (
+                f"{label}, round time relative to {BASELINE_MEMBERS} members",
+                swarm.seconds / base.seconds,
+                MAX_SLOWDOWN[members] * MAX_BUSY_SLOWDOWN**busy,
+            )
+        if busy and members in MAX_SLOWDOWN and (unloaded := results.get((members, False))) is not None:
+            yield f"{label}, round time relative to free ones", swarm.seconds / unloaded.seconds, MAX_BUSY_SLOWDOWN
 
 
 def main() -> int:
-    """The exit code is 1 if something is above its bound."""
+    """Print the measurements, and return 1 if one exceeds its bound."""
     parser = argparse.ArgumentParser(prog="python -m benchmarks.speed.many_members", description=__doc__)
     parser.add_argument("--members", type=int, nargs="+", default=[12, 24, 48, 64])
     parser.add_argument(
-        "--rounds", type=int, default=5, help=f"that count on free cores, and on taken ones, after {WARM_UP} to warm up"
+        "--rounds", type=int, default=5, help=f"timed rounds on free and on busy cores, after {WARM_UP} to warm up"
     )
     parser.add_argument("--json", action="store_true")
     args = parser.parse_args()
     enter_network()
     run("ip", "link", "set", "lo", "up")
-    found: dict[tuple[int, bool], Measured] = {}
+    results: dict[tuple[int, bool], Measurement] = {}
     if not args.json:
         print("  ".join(_COLUMNS))
     for swarm in (swarm for members in args.members for swarm in measure(members, args.rounds)):
-        found[swarm.members, swarm.busy] = swarm
+        results[swarm.members, swarm.busy] = swarm
         row = "  ".join(form.format(swarm).rjust(len(title)) for title, form in _COLUMNS.items())
         print(json.dumps(asdict(swarm)) if args.json else row, flush=True)
-    held = [*bounds(found)]
-    for what, value, most in held:
-        print(f"{'passed' if value <= most else 'FAILED'}  {what}: {value:.3g}, at most {most:g}", file=sys.stderr)
-    return int(any(value > most for _, value, most in held))
+    checks = [*bounds(results)]
+    for description, value, limit in checks:
+        print(
+            f"{'passed' if value <= limit else 'FAILED'}  {description}: {value:.3g}, at most {limit:g}",
+            file=sys.stderr,
+        )
+    return int(any(value > limit for _, value, limit in checks))
 
 
 if __name__ == "__main__":

@@ -1,7 +1,7 @@
-"""How fast merge rules are: megabytes of updates for each second of one core, and beside the plain weighted mean.
+"""Measures each aggregation rule's throughput on one core, in MB of updates per second and relative to FedAvg.
 
-All rules take turns on updates of the same weights, which are in memory and checked: what is timed is the rule alone, with
-its further looks at the updates if it takes any. With --learning: what rules do to learning, instead.
+The rules take turns on the same weights, which are already in memory and validated. Only the rule is timed, including
+any extra passes over the updates. With --learning, the benchmark measures the rules' accuracy instead.
 """
 
 import argparse
@@ -16,22 +16,22 @@ import numpy as np
 from safetensors.numpy import save_file
 
 from benchmarks.learning import merge_rules
-from benchmarks.learning.merge_rules import RULES, published, source
-from benchmarks.support.round_peer import tensors
+from benchmarks.learning.merge_rules import RULES, chunk_reader, encode_update
+from benchmarks.support.round_peer import random_model
 from swarmp2p.core.tensor_schema import ModelFileSchema
 from swarmp2p.ml.merge.genesis import initial_model_file
 from swarmp2p.ml.merge.registry import rule_from_draft
 from swarmp2p.ml.merge.rule import RoundInputs, Rule
 from swarmp2p.ml.merge.tensors import read_schema, write_weights
 
-PLAIN = "weighted_mean"
+BASELINE_RULE = "weighted_mean"
 
 
 @dataclass
-class Timed:
-    """A rule with all that it needs for a merge, and how long each took."""
+class MergeCase:
+    """A rule, its inputs, and the duration of each merge."""
 
-    text: str
+    spec: str
     rule: Rule
     model: ModelFileSchema
     updates: list[bytes]
@@ -40,13 +40,14 @@ class Timed:
 
     @property
     def speed(self) -> float:
-        """MB/s of updates, counted as the float32 that they stand for."""
+        """The throughput in MB/s, counting updates at their uncompressed float32 size."""
         return len(self.updates) * self.rule.weights_schema(self.model).size / statistics.median(self.seconds) / 1e6
 
     def merge(self) -> None:
-        """All chunks of the merged model, one after the other."""
-        heads, weights = [source(self.head)] * self.rule.heads, list(range(1, len(self.updates) + 1))
-        inputs = RoundInputs(self.model, list(map(source, self.updates)), weights, heads)
+        """Compute every chunk of the merged model, and record the duration."""
+        heads = [chunk_reader(self.head)] * self.rule.heads
+        weights = list(range(1, len(self.updates) + 1))
+        inputs = RoundInputs(self.model, list(map(chunk_reader, self.updates)), weights, heads)
         start = time.perf_counter()
         with np.errstate(all="ignore"):
             merge = self.rule.begin(inputs)
@@ -55,60 +56,66 @@ class Timed:
         self.seconds.append(time.perf_counter() - start)
 
 
-def prepared(text: str, members: int, mib: float, folder: Path) -> Timed:
-    """A rule with the updates of so many members."""
-    rule, own, head = rule_from_draft(text), folder / "own", folder / "head"
-    save_file(tensors(mib, 0), own)
-    with initial_model_file(rule, own) as genesis:
+def prepare_case(spec: str, members: int, mib: float, folder: Path) -> MergeCase:
+    """Create the rule `spec` and encode `members` random updates for it."""
+    rule = rule_from_draft(spec)
+    local = folder / "own"
+    head = folder / "head"
+    save_file(random_model(mib, 0), local)
+    with initial_model_file(rule, local) as genesis:
         head.write_bytes(genesis.read_bytes())
     model = read_schema(head)
     updates = []
     for member in range(members):
-        write_weights(tensors(mib, member + 1), own, rule.weights_schema(model))
-        updates.append(published(rule, own, head, folder / f"residual {member}"))
-    return Timed(text, rule, model, updates, head.read_bytes())
+        write_weights(random_model(mib, member + 1), local, rule.weights_schema(model))
+        updates.append(encode_update(rule, local, head, folder / f"residual {member}"))
+    return MergeCase(spec, rule, model, updates, head.read_bytes())
 
 
-def measure(members: int, mib: float, turns: int) -> list[Timed]:
-    """Each rule once a turn, after one that does not count."""
+def measure(members: int, mib: float, turns: int) -> list[MergeCase]:
+    """Time each rule `turns` times, after one warm-up turn."""
     with tempfile.TemporaryDirectory(prefix="swarmp2p-bench-") as folder:
         rules = []
-        for number, text in enumerate(RULES):
-            place = Path(folder, str(number))
-            place.mkdir()
-            rules.append(prepared(text, members, mib, place))
+        for number, spec in enumerate(RULES):
+            directory = Path(folder, str(number))
+            directory.mkdir()
+            rules.append(prepare_case(spec, members, mib, directory))
     for _ in range(turns + 1):
-        for each in rules:
-            each.merge()
-    for each in rules:
-        del each.seconds[0]
+        for case in rules:
+            case.merge()
+    for case in rules:
+        del case.seconds[0]
     return rules
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(prog="swarmp2p bench merge", description=__doc__)
-    parser.add_argument("--members", type=int, default=7, help="updates that are merged")
+    parser.add_argument("--members", type=int, default=7, help="the number of updates to merge")
     parser.add_argument("--mib", type=float, default=8, help="size of the float32 weights")
     parser.add_argument("--turns", type=int, default=5)
     parser.add_argument(
-        "--learning", action="store_true", help="accuracy with each rule instead, with and without a liar"
+        "--learning", action="store_true", help="measure each rule's accuracy instead, with and without an attacker"
     )
     parser.add_argument("--json", action="store_true")
     args = parser.parse_args()
     if args.learning:
-        merge_rules.show(args.json)
+        merge_rules.print_results(args.json)
         return
     rules = measure(args.members, args.mib, args.turns)
-    plain = next(each.speed for each in rules if each.text == PLAIN)
+    plain = next(case.speed for case in rules if case.spec == BASELINE_RULE)
     if args.json:
-        told = {each.text: {"MB/s": each.speed, "ratio": each.speed / plain, "seconds": each.seconds} for each in rules}
-        print(json.dumps({**vars(args), "rules": told}))
+        results = {
+            case.spec: {"MB/s": case.speed, "ratio": case.speed / plain, "seconds": case.seconds} for case in rules
+        }
+        print(json.dumps({**vars(args), "rules": results}))
         return
-    print(f"{args.members} updates of {args.mib:g} MiB of float32 weights, median of {args.turns}; MB/s are of these:")
-    for each in rules:
-        milliseconds = statistics.median(each.seconds) * 1e3
+    print(
+        f"{args.members} updates of {args.mib:g} MiB of float32 weights, median of {args.turns}; MB/s before compression:"
+    )
+    for case in rules:
+        milliseconds = statistics.median(case.seconds) * 1e3
         print(
-            f"  {each.text:24s} {each.speed:6.0f} MB/s, {each.speed / plain:5.2f} of the plain mean; {milliseconds:6.0f} ms"
+            f"  {case.spec:24s} {case.speed:6.0f} MB/s, {case.speed / plain:5.2f} of the plain mean; {milliseconds:6.0f} ms"
         )
 
 

@@ -1,6 +1,6 @@
-"""What a round is made of, each alone on one core, and the time that a round cannot be shorter than on that account.
+"""The single-core speed of a round's basic operations, and the resulting lower bound on the round time.
 
-docs/reference/benchmarks.md has the formula.
+docs/reference/benchmarks.md explains the formula.
 """
 
 import os
@@ -21,37 +21,40 @@ from swarmp2p.dataplane.content.exchange.tls import tune_socket
 from swarmp2p.dataplane.content.unixfs import CHUNKS_PER_HASH_BATCH, leaf_hashes
 from swarmp2p.dataplane.network.peer_ids import create_member_tls_certificate
 
-AMOUNT = 64 * 2**20
-"""Bytes for each measurement: about a tenth of a second."""
+SAMPLE_BYTES = 64 * 2**20
+"""The amount of data per measurement, which takes about a tenth of a second."""
 TURNS = 3
-"""The best of so many counts: what is wanted is a bound."""
-PATIENCE = 30.0
-"""Seconds after which a socket is given up."""
+"""The number of repetitions. The fastest counts, because the result is used for a lower bound."""
+SOCKET_TIMEOUT = 30.0
+"""The timeout of socket operations, in seconds."""
 
 
 @dataclass(frozen=True)
 class Primitives:
-    """Megabytes (10^6 bytes) for each second of one core."""
+    """Throughputs in MB (10^6 bytes) per CPU second."""
 
     sha256: float
-    """Of as many chunks at once as this processor hashes best."""
+    """Hashing, in batches of the size that suits this processor."""
     tls: float
-    """Moved from one process to another over TLS 1.3 on loopback, the work of both sides together."""
+    """Transfer over TLS 1.3 on the loopback interface, counting the CPU time of both ends."""
     write: float
-    """Written over what a file holds, in the page cache."""
+    """Overwriting a file in the page cache."""
     mean: float
-    """Of input, to a mean of four float32 files."""
+    """Averaging four float32 arrays, counting the input bytes."""
 
 
 def measure() -> Primitives:
-    """Each on chunks of 256 KiB in a buffer that is used again and again."""
+    """Measure each operation on 256 KiB chunks in a reused buffer."""
     chunk = os.urandom(CHUNK_SIZE)
-    return Primitives(_hashed(chunk * CHUNKS_PER_HASH_BATCH), _tls(chunk), _written(chunk), _mean())
+    return Primitives(
+        _measure_hashing(chunk * CHUNKS_PER_HASH_BATCH), _measure_tls(chunk), _measure_writing(chunk), _measure_mean()
+    )
 
 
 def bound(setting: Setting, speed: Primitives, cores: int) -> float:
-    """Seconds of a k-way round whose peers share these cores and leave none idle."""
-    q, n = setting.f + 1, setting.peers
+    """Return the minimum seconds of a round in which every peer leads a slice and all `cores` are fully used."""
+    q = setting.f + 1
+    n = setting.peers
     arriving = setting.models_in * (1 / speed.tls + 1 / speed.sha256 + 1 / speed.write)
     publishing = 1 / speed.sha256 + 1 / speed.write
     merging = q / speed.mean + q / n * (1 / speed.sha256 + 1 / speed.write)
@@ -59,52 +62,53 @@ def bound(setting: Setting, speed: Primitives, cores: int) -> float:
 
 
 def show_bound(setting: Setting, seconds: float, speed: Primitives) -> None:
-    """Print the speeds, and what a round of these seconds is beside the bound."""
+    """Print the throughputs, and compare a round time of `seconds` with the lower bound."""
     cores = len(os.sched_getaffinity(0))
-    least = bound(setting, speed, cores)
+    minimum = bound(setting, speed, cores)
     print(
         f"on one core: sha256 {speed.sha256:.0f} MB/s, TLS (both sides) {speed.tls:.0f}, write {speed.write:.0f},",
         end=" ",
     )
-    print(f"mean of 4 {speed.mean:.0f}; a round of nothing else on {cores} cores: {least:.2f} s,", end=" ")
-    print(f"this is {seconds / least:.1f} times that", flush=True)
+    print(f"mean of 4 {speed.mean:.0f}; lower bound on {cores} cores: {minimum:.2f} s,", end=" ")
+    print(f"the round takes {seconds / minimum:.1f} times that", flush=True)
 
 
-def _best(work: Callable[[], int]) -> float:
-    """Megabytes for each second that this process computed, in the best of some turns."""
+def _best_throughput(work: Callable[[], int]) -> float:
+    """Return the highest throughput of `TURNS` calls in MB per CPU second. `work` returns the bytes it processed."""
     speeds = []
     for _ in range(TURNS):
         start = time.process_time()
-        moved = work()
-        speeds.append(moved / (time.process_time() - start) / 1e6)
+        processed = work()
+        speeds.append(processed / (time.process_time() - start) / 1e6)
     return max(speeds)
 
 
 def _repeat(once: Callable[[], object], size: int = CHUNK_SIZE) -> int:
-    for _ in range(AMOUNT // size):
+    for _ in range(SAMPLE_BYTES // size):
         once()
-    return AMOUNT
+    return SAMPLE_BYTES
 
 
-def _hashed(chunks: bytes) -> float:
-    return _best(lambda: _repeat(lambda: leaf_hashes(chunks), len(chunks)))
+def _measure_hashing(chunks: bytes) -> float:
+    return _best_throughput(lambda: _repeat(lambda: leaf_hashes(chunks), len(chunks)))
 
 
-def _written(chunk: bytes) -> float:
+def _measure_writing(chunk: bytes) -> float:
     with tempfile.TemporaryFile(prefix="swarmp2p-bench-") as file:
 
-        def over() -> int:
-            for at in range(0, AMOUNT, CHUNK_SIZE):
+        def overwrite() -> int:
+            for at in range(0, SAMPLE_BYTES, CHUNK_SIZE):
                 os.pwrite(file.fileno(), chunk, at)
-            return AMOUNT
+            return SAMPLE_BYTES
 
-        over()
-        return _best(over)
+        overwrite()
+        return _best_throughput(overwrite)
 
 
-def _mean() -> float:
+def _measure_mean() -> float:
     files = [np.random.default_rng(seed).standard_normal(CHUNK_SIZE // 4, dtype=np.float32) for seed in range(4)]
-    total, quarter = np.empty_like(files[0]), np.float32(0.25)
+    total = np.empty_like(files[0])
+    quarter = np.float32(0.25)
 
     def once() -> None:
         np.add(files[0], files[1], out=total)
@@ -112,11 +116,11 @@ def _mean() -> float:
         np.add(total, files[3], out=total)
         np.multiply(total, quarter, out=total)
 
-    return _best(lambda: 4 * _repeat(once))
+    return _best_throughput(lambda: 4 * _repeat(once))
 
 
-def _tls(chunk: bytes) -> float:
-    """Both ends in threads of this process, which count together; the work is OpenSSL's, without the interpreter's lock."""
+def _measure_tls(chunk: bytes) -> float:
+    """Measure TLS between two threads of this process. OpenSSL does the work without holding the GIL."""
     key = Key.from_seed("primitives of the benchmark")
     certificate, chain = create_member_tls_certificate(key.secret)
     pins = PinnedCertificates(chain)
@@ -126,14 +130,14 @@ def _tls(chunk: bytes) -> float:
         thread.start()
         raw = socket.create_connection(server.getsockname())
         tune_socket(raw)
-        with pins.wrap_socket(raw, server=False, timeout=PATIENCE) as secure:
+        with pins.wrap_socket(raw, server=False, timeout=SOCKET_TIMEOUT) as secure:
             buffer = memoryview(bytearray(CHUNK_SIZE))
 
             def receive() -> int:
-                secure.send_all(b"+", PATIENCE)
-                return sum(secure.fill(buffer, PATIENCE) for _ in range(AMOUNT // CHUNK_SIZE))
+                secure.send_all(b"+", SOCKET_TIMEOUT)
+                return sum(secure.fill(buffer, SOCKET_TIMEOUT) for _ in range(SAMPLE_BYTES // CHUNK_SIZE))
 
-            best = _best(receive)
+            best = _best_throughput(receive)
         thread.join()
     return best
 
@@ -141,6 +145,6 @@ def _tls(chunk: bytes) -> float:
 def _send(server: socket.socket, pins: PinnedCertificates, chunk: bytes) -> None:
     raw, _ = server.accept()
     tune_socket(raw)
-    with pins.wrap_socket(raw, server=True, timeout=PATIENCE) as secure:
-        while secure.receive(PATIENCE):
-            _repeat(lambda: secure.send_all(chunk, PATIENCE))
+    with pins.wrap_socket(raw, server=True, timeout=SOCKET_TIMEOUT) as secure:
+        while secure.receive(SOCKET_TIMEOUT):
+            _repeat(lambda: secure.send_all(chunk, SOCKET_TIMEOUT))

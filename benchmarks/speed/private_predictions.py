@@ -1,8 +1,8 @@
-"""Error and seconds of private predictions, for each kind of model: `python -m benchmarks.speed.private_predictions`.
+"""Measures the error and latency of private inference: `python -m benchmarks.speed.private_predictions`.
 
-Each member of a swarm on this machine runs `swarmp2p answer`. This process asks, and compares with what scikit-learn
-predicts; for the hidden Markov model, which is made up, with the forward algorithm in NumPy. Seconds are those of a whole
-call of `ask`, with the look at the chain and the start of the members' workers.
+Each member of a local swarm runs `swarmp2p answer`, and this process is the client. It compares the answers with
+scikit-learn's predictions, or with the forward algorithm in NumPy for the synthetic hidden Markov model. Times cover a
+whole call of `ask`, including reading the blockchain and starting the members' workers.
 """
 
 import argparse
@@ -46,7 +46,7 @@ RECORDS = 10
 
 @dataclass(frozen=True)
 class Case:
-    """A model, how `answer` is told to read it, records, and what it says of them itself: by the fields of an `Answer`."""
+    """A model, its options for `swarmp2p answer`, the records to query, and the expected fields of the `Answer`."""
 
     weights: Any
     options: Sequence[str]
@@ -54,26 +54,30 @@ class Case:
     expected: dict[str, Any]
 
 
-def trained(estimator: Any, data: Callable[..., Any]) -> Case:
-    """Behind the swarm's scaler, on all rows but the ones that are asked for."""
+def sklearn_case(estimator: Any, data: Callable[..., Any]) -> Case:
+    """Train `estimator` after a scaler, on all rows except those that will be queried."""
     x, y = data(return_X_y=True)
     model = make_pipeline(StandardScaler(), estimator)
     learner = SklearnLearner(model, x[RECORDS:], y[RECORDS:], classes=np.unique(y))
     learner.train(300)
     if is_classifier(estimator):
-        output, expected = "probabilities", model.predict_proba(x[:RECORDS])
+        output = "probabilities"
+        expected = model.predict_proba(x[:RECORDS])
     else:
-        output, expected = "values", model.predict(x[:RECORDS])[:, None]
+        output = "values"
+        expected = model.predict(x[:RECORDS])[:, None]
     return Case(learner.get_weights(), ["--output", output, "--activation", "relu"], x[:RECORDS], {output: expected})
 
 
-def markov(states: int = 5, symbols: int = 8, steps: int = 100) -> Case:
-    chance = np.random.default_rng(0)
-    start, *transition = chance.dirichlet(np.ones(states), 1 + states)
-    emission, sequences = chance.dirichlet(np.ones(symbols), states), chance.integers(symbols, size=(RECORDS, steps))
-    likelihood, state = np.zeros(RECORDS), start
-    for step, shown in enumerate(sequences.T):
-        state = (state @ transition if step else state) * emission.T[shown]
+def markov_case(states: int = 5, symbols: int = 8, steps: int = 100) -> Case:
+    rng = np.random.default_rng(0)
+    start, *transition = rng.dirichlet(np.ones(states), 1 + states)
+    emission = rng.dirichlet(np.ones(symbols), states)
+    sequences = rng.integers(symbols, size=(RECORDS, steps))
+    likelihood = np.zeros(RECORDS)
+    state = start
+    for step, observed in enumerate(sequences.T):
+        state = (state @ transition if step else state) * emission.T[observed]
         likelihood += np.log(state.sum(axis=1))
         state /= state.sum(axis=1, keepdims=True)
     weights = {"start": start, "transition": np.array(transition), "emission": emission}
@@ -83,19 +87,21 @@ def markov(states: int = 5, symbols: int = 8, steps: int = 100) -> Case:
 
 
 KINDS: dict[str, Callable[[], Case]] = {
-    "linear": lambda: trained(SGDRegressor(random_state=0), datasets.load_diabetes),
-    "logistic": lambda: trained(SGDClassifier(loss="log_loss", alpha=0.1, random_state=0), datasets.load_breast_cancer),
-    "network": lambda: trained(MLPClassifier((64,), random_state=0), datasets.load_digits),
-    "markov": markov,
+    "linear": lambda: sklearn_case(SGDRegressor(random_state=0), datasets.load_diabetes),
+    "logistic": lambda: sklearn_case(
+        SGDClassifier(loss="log_loss", alpha=0.1, random_state=0), datasets.load_breast_cancer
+    ),
+    "network": lambda: sklearn_case(MLPClassifier((64,), random_state=0), datasets.load_digits),
+    "markov": markov_case,
 }
 
 
 @contextmanager
-def answering(swarm: LocalSwarm, ports: dict[str, int], case: Case, asker: Key) -> Iterator[list[int]]:
-    """Each member's process, for the time of the block; their ids."""
+def running_servers(swarm: LocalSwarm, ports: dict[str, int], case: Case, client: Key) -> Iterator[list[int]]:
+    """Run `swarmp2p answer` for each member, and yield the process IDs."""
     write_weights(case.weights, swarm.folder / "model.safetensors")
     command = [sys.executable, "-m", "swarmp2p", "answer", "--model", "model.safetensors", *case.options]
-    command += ["--allow", f"0x{asker.address.hex()}:1000000", "--patience", "600"]
+    command += ["--allow", f"0x{client.address.hex()}:1000000", "--patience", "600"]
     with ExitStack() as stack:
         processes = []
         for name, port in ports.items():
@@ -107,33 +113,33 @@ def answering(swarm: LocalSwarm, ports: dict[str, int], case: Case, asker: Key) 
         yield [process.pid for process in processes]
 
 
-async def delay(port: int, seconds: float, near: trio.SocketStream) -> None:
-    """Pass a connection on to a port, with so many seconds for each way."""
+async def delay_connection(port: int, seconds: float, near: trio.SocketStream) -> None:
+    """Forward a connection to `port`, with a delay of `seconds` in each direction."""
 
-    async def way(source: trio.SocketStream, target: trio.SocketStream) -> None:
-        put, take = trio.open_memory_channel[tuple[float, bytes]](math.inf)
+    async def forward(source: trio.SocketStream, target: trio.SocketStream) -> None:
+        sender, receiver = trio.open_memory_channel[tuple[float, bytes]](math.inf)
 
         async def read() -> None:
-            with put, suppress(trio.BrokenResourceError):
+            with sender, suppress(trio.BrokenResourceError):
                 async for data in source:
-                    put.send_nowait((trio.current_time() + seconds, bytes(data)))
+                    sender.send_nowait((trio.current_time() + seconds, bytes(data)))
 
         nursery.start_soon(read)
         with suppress(trio.BrokenResourceError):
-            async for due, data in take:
+            async for due, data in receiver:
                 await trio.sleep_until(due)
                 await target.send_all(data)
         nursery.cancel_scope.cancel()
 
     async with await trio.open_tcp_stream(HOST, port) as far, trio.open_nursery() as nursery:
-        nursery.start_soon(way, near, far)
-        nursery.start_soon(way, far, near)
+        nursery.start_soon(forward, near, far)
+        nursery.start_soon(forward, far, near)
 
 
 async def cpu_seconds(processes: Sequence[int]) -> float:
-    """Of these and of their workers, once those have ended."""
+    """Wait until the workers of `processes` have exited, and return the CPU time of both."""
     while True:
-        with suppress(OSError):  # a thread has ended meanwhile
+        with suppress(OSError):  # A thread has exited since it was listed.
             if not any(file.read_text() for pid in processes for file in Path(f"/proc/{pid}").glob("task/*/children")):
                 break
         await trio.sleep(0.01)
@@ -142,57 +148,67 @@ async def cpu_seconds(processes: Sequence[int]) -> float:
 
 
 async def measure(swarm: LocalSwarm, case: Case, processes: Sequence[int], repeats: int) -> dict[str, float]:
-    """The median for one record, one question with all of them, and the largest error of that."""
+    """Measure the median latency for one record, and the latency and largest error for all records in one query."""
     ask = partial(
         ask_async, swarm.folder / "members.toml", manifest=swarm.manifest, home=swarm.home("asker"), timeout=600
     )
-    seconds, before = [], await cpu_seconds(processes)
+    seconds = []
+    before = await cpu_seconds(processes)
     for records in [case.records[:1]] * repeats:
-        began = time.perf_counter()
+        started_at = time.perf_counter()
         await ask(records)
-        seconds.append(time.perf_counter() - began)
-    cpu, began = await cpu_seconds(processes) - before, time.perf_counter()
+        seconds.append(time.perf_counter() - started_at)
+    cpu = await cpu_seconds(processes) - before
+    started_at = time.perf_counter()
     answer = await ask(case.records)
     return {
         "seconds": statistics.median(seconds),
         "cpu_seconds_of_a_member": cpu / repeats / len(processes),
-        f"seconds_for_{RECORDS}": time.perf_counter() - began,
+        f"seconds_for_{RECORDS}": time.perf_counter() - started_at,
         "error": max(float(np.abs(getattr(answer, name) - own).max()) for name, own in case.expected.items()),
     }
 
 
-async def run(swarm: LocalSwarm, names: Sequence[str], said: argparse.Namespace) -> None:
-    asker, free = Key.generate(), free_ports(2 * len(names))
-    save_key(asker, swarm.home("asker") / KEY_FILE)
-    ports, lines = dict(zip(names, free, strict=False)), []
+async def run(swarm: LocalSwarm, names: Sequence[str], args: argparse.Namespace) -> None:
+    client = Key.generate()
+    free = free_ports(2 * len(names))
+    save_key(client, swarm.home("asker") / KEY_FILE)
+    ports = dict(zip(names, free, strict=False))
+    lines = []
     async with trio.open_nursery() as nursery:
-        for name, front in zip(names, free[len(names) :], strict=True):
+        for name, proxy_port in zip(names, free[len(names) :], strict=True):
             key = key_of(swarm.home(name))
             await join(load_manifest(swarm.manifest), key, Invitation.load(swarm.invitation(name)))
-            lines.append(f'0x{key.address.hex()} = "{HOST}:{front if said.round_trip else ports[name]}"\n')
+            lines.append(f'0x{key.address.hex()} = "{HOST}:{proxy_port if args.round_trip else ports[name]}"\n')
             await nursery.start(
-                partial(trio.serve_tcp, partial(delay, ports[name], said.round_trip / 2), front, host=HOST)
+                partial(
+                    trio.serve_tcp, partial(delay_connection, ports[name], args.round_trip / 2), proxy_port, host=HOST
+                )
             )
         (swarm.folder / "members.toml").write_text("".join(lines), encoding="utf-8")
-        for kind in said.kinds:
-            with answering(swarm, ports, case := KINDS[kind](), asker) as processes:
-                found = await measure(swarm, case, processes, said.repeats)
-            words = ", ".join(f"{name.replace('_', ' ')} {value:.3g}" for name, value in found.items())
-            print(json.dumps({"kind": kind} | found) if said.json else f"{kind}: {words}", flush=True)
+        for kind in args.kinds:
+            with running_servers(swarm, ports, case := KINDS[kind](), client) as processes:
+                results = await measure(swarm, case, processes, args.repeats)
+            summary = ", ".join(f"{name.replace('_', ' ')} {value:.3g}" for name, value in results.items())
+            print(json.dumps({"kind": kind} | results) if args.json else f"{kind}: {summary}", flush=True)
         nursery.cancel_scope.cancel()
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--kinds", nargs="+", choices=list(KINDS), default=list(KINDS))
-    parser.add_argument("--f", type=int, default=1, help="2f + 1 members answer")
-    parser.add_argument("--round-trip", type=float, default=0.0, help="seconds that are added between any two")
-    parser.add_argument("--repeats", type=int, default=3, help="questions with one record")
-    parser.add_argument("--json", action="store_true", help="a line of JSON for each kind")
-    said = parser.parse_args()
-    names = [f"member-{number}" for number in range(2 * said.f + 1)]
-    with local_swarm({"unused": np.zeros(1, np.float32)}, names, f=said.f) as swarm:
-        trio.run(run, swarm, names, said)
+    parser.add_argument(
+        "--f", type=int, default=1, help="the number of colluding members tolerated; 2f + 1 members answer"
+    )
+    parser.add_argument(
+        "--round-trip", type=float, default=0.0, help="the added round-trip time between any two parties, in seconds"
+    )
+    parser.add_argument("--repeats", type=int, default=3, help="the number of single-record queries")
+    parser.add_argument("--json", action="store_true", help="print a line of JSON for each kind of model")
+    args = parser.parse_args()
+    names = [f"member-{number}" for number in range(2 * args.f + 1)]
+    with local_swarm({"unused": np.zeros(1, np.float32)}, names, f=args.f) as swarm:
+        trio.run(run, swarm, names, args)
 
 
 if __name__ == "__main__":

@@ -1,7 +1,7 @@
-"""Files between members that nobody can dial, through a relay, beside files between members that can be: a process each.
+"""Compares file transfers through a relay with direct transfers. Each member is a separate process.
 
-Two that can be dialled take turns with two that cannot. Then all of the latter fetch at once, each from the next one, and the
-relay says how much it computed for it.
+A pair of reachable members takes turns with a pair that cannot be dialed. Then all unreachable members download at
+once, each from the next one, and the relay reports its CPU time.
 """
 
 import argparse
@@ -25,7 +25,8 @@ from swarmp2p.dataplane.content.exchange import Fetcher, FetchLimits, LiveRegist
 from swarmp2p.dataplane.network.host import Libp2pHost, open_host
 from swarmp2p.peer.transfers import FileTransferHostAdapter, TlsConnectionManager, open_tls_connection_manager
 
-HERE, NOWHERE = "127.0.0.1", "127.0.0.1:9"
+LOCALHOST = "127.0.0.1"
+CLOSED_ADDRESS = "127.0.0.1:9"
 
 
 def key(name: str) -> Key:
@@ -33,22 +34,22 @@ def key(name: str) -> Key:
 
 
 @asynccontextmanager
-async def opened(name: str, *, closed: bool = False) -> AsyncIterator[tuple[Libp2pHost, TlsConnectionManager]]:
-    """A peer's port; with `closed`, others are told of one that refuses."""
-    listen = [f"{HERE}:{free_ports(1)[0]}"]
+async def open_peer(name: str, *, closed: bool = False) -> AsyncIterator[tuple[Libp2pHost, TlsConnectionManager]]:
+    """Open a peer's host. With `closed`, it advertises an address that refuses connections."""
+    listen = [f"{LOCALHOST}:{free_ports(1)[0]}"]
     secret = key(name).secret
     async with (
-        open_host(secret, listen, [NOWHERE] if closed else []) as host,
+        open_host(secret, listen, [CLOSED_ADDRESS] if closed else []) as host,
         open_tls_connection_manager(host, secret) as tls,
     ):
         yield host, tls
 
 
-def relay(members: list[str], pipe: Connection) -> None:
-    """Relays for these, and says what it has computed so far whenever it is asked."""
+def run_relay(members: list[str], pipe: Connection) -> None:
+    """Run a relay for `members`, and answer each request on `pipe` with the CPU time used so far."""
 
     async def run() -> None:
-        async with opened("relay") as (host, _):
+        async with open_peer("relay") as (host, _):
             host.set_members(frozenset(key(name).address for name in members))
             pipe.send(host.multiaddrs())
             while await trio.to_thread.run_sync(pipe.recv):
@@ -58,31 +59,33 @@ def relay(members: list[str], pipe: Connection) -> None:
     trio.run(run)
 
 
-def member(name: str, closed: bool, relay_at: list[str], size: int, pipe: Connection) -> None:
-    """Serves one file, and fetches those of others when it is told to."""
+def run_member(name: str, closed: bool, relay_addresses: list[str], size: int, pipe: Connection) -> None:
+    """Serve one file, and download other members' files as requested on `pipe`."""
 
     async def run() -> None:
         with tempfile.TemporaryDirectory(prefix="swarmp2p-bench-") as folder:
             store = EmbeddedStore(folder)
             file = store.put(os.urandom(size))
-            async with opened(name, closed=closed) as (host, tls):
-                host.know(relay_at)
+            async with open_peer(name, closed=closed) as (host, tls):
+                host.know(relay_addresses)
                 tls.serve(store, LiveRegistry())
                 pipe.send((host.multiaddrs(), file.digest))
-                while (order := await trio.to_thread.run_sync(pipe.recv)) is not None:
-                    pipe.send(await fetch(host, tls, store, size, *order))
+                while (request := await trio.to_thread.run_sync(pipe.recv)) is not None:
+                    pipe.send(await fetch(host, tls, store, size, *request))
             store.close()
 
-    async def fetch(host: Libp2pHost, tls: TlsConnectionManager, store: EmbeddedStore, size: int, *order: Any) -> float:
-        source, multiaddrs, digest = order
+    async def fetch(
+        host: Libp2pHost, tls: TlsConnectionManager, store: EmbeddedStore, size: int, *request: Any
+    ) -> float:
+        source, multiaddrs, digest = request
         host.know(multiaddrs)
         await host.wait_connected([source])
         fetcher = Fetcher(store, FileTransferHostAdapter(host), direct=tls.links, limits=FetchLimits(max_sources=1))
-        leaf_list = await fetcher.fetch_leaf_list(digest, size, prefer=[source])  # connects
+        leaf_list = await fetcher.fetch_leaf_list(digest, size, prefer=[source])  # This opens the connection.
         part = store.begin(digest, size, leaf_list)
-        begun = time.perf_counter()
+        started_at = time.perf_counter()
         await fetcher.fetch_chunks(part.target(0, leaf_list, digest), prefer=[source])
-        seconds = time.perf_counter() - begun
+        seconds = time.perf_counter() - started_at
         part.discard()
         return seconds
 
@@ -92,7 +95,7 @@ def member(name: str, closed: bool, relay_at: list[str], size: int, pipe: Connec
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--mib", type=int, default=100)
-    parser.add_argument("--members", type=int, default=12, help="that nobody can dial")
+    parser.add_argument("--members", type=int, default=12, help="the number of members that cannot be dialed")
     parser.add_argument("--turns", type=int, default=5)
     parser.add_argument("--json", action="store_true")
     options = parser.parse_args()
@@ -107,44 +110,49 @@ def main() -> None:
         return ours
 
     names = ["open 0", "open 1", *(f"closed {number}" for number in range(options.members))]
-    between = start(relay, names)
-    relay_at = between.recv()
+    relay_pipe = start(run_relay, names)
+    relay_addresses = relay_pipe.recv()
 
-    def computed() -> float:
-        between.send("how much?")
-        return float(between.recv())
+    def relay_cpu_seconds() -> float:
+        relay_pipe.send("how much?")
+        return float(relay_pipe.recv())
 
-    pipes = [start(member, name, name.startswith("closed"), relay_at, size) for name in names]
-    told = [pipe.recv() for pipe in pipes]
+    pipes = [start(run_member, name, name.startswith("closed"), relay_addresses, size) for name in names]
+    sources = [pipe.recv() for pipe in pipes]
 
-    def order(at: int, source: int) -> None:
-        pipes[at].send((key(names[source]).address, *told[source]))
+    def request(index: int, source: int) -> None:
+        pipes[index].send((key(names[source]).address, *sources[source]))
 
     direct: list[float] = []
     relayed: list[float] = []
     for turn in range(options.turns + 1):
-        for seconds, at in ((direct, 0), (relayed, 2)):
-            order(at, at + 1)
-            took = pipes[at].recv()
-            if turn:  # the first one finds the way
-                seconds.append(took)
-    before, closed = computed(), range(2, len(names))
-    for at in closed:
-        order(at, 2 + (at - 1) % options.members)
-    for at in closed:
-        pipes[at].recv()
-    each = (computed() - before) / options.members * 100 / options.mib
-    for pipe in (*pipes, between):
+        for seconds, index in ((direct, 0), (relayed, 2)):
+            request(index, index + 1)
+            duration = pipes[index].recv()
+            if turn:  # The first turn establishes the route.
+                seconds.append(duration)
+    before = relay_cpu_seconds()
+    closed = range(2, len(names))
+    for index in closed:
+        request(index, 2 + (index - 1) % options.members)
+    for index in closed:
+        pipes[index].recv()
+    cpu_per_100_mib = (relay_cpu_seconds() - before) / options.members * 100 / options.mib
+    for pipe in (*pipes, relay_pipe):
         pipe.send(None)
     for process in processes:
         process.join(10)
     ratio = statistics.median(a / b for a, b in zip(direct, relayed, strict=True))
     if options.json:
-        print(json.dumps({**vars(options), "direct": direct, "relayed": relayed, "ratio": ratio, "computed": each}))
+        print(
+            json.dumps(
+                {**vars(options), "direct": direct, "relayed": relayed, "ratio": ratio, "computed": cpu_per_100_mib}
+            )
+        )
         return
     print(f"directly:        {options.mib / statistics.median(direct):5.0f} MiB/s")
-    print(f"through a relay: {options.mib / statistics.median(relayed):5.0f} MiB/s, {ratio:.2f} of it")
-    print(f"{options.members} members at once: the relay computes {each:.3f} s for each 100 MiB")
+    print(f"through a relay: {options.mib / statistics.median(relayed):5.0f} MiB/s, {ratio:.2f} times the direct rate")
+    print(f"{options.members} members at once: the relay uses {cpu_per_100_mib:.3f} CPU seconds per 100 MiB")
 
 
 if __name__ == "__main__":

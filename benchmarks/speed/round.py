@@ -1,7 +1,7 @@
-"""A whole round among real peers: from "all tensors ready" to "all hold the merged model", publishing included.
+"""Times a round among real peers, from "all tensors are ready" to "all peers have the merged model".
 
-Each peer is a process with everything that `swarmp2p run` has: libp2p, TLS, a contract on anvil, all checks. The first
-rounds are not counted: connections are made in them.
+Each peer is a process that does everything `swarmp2p run` does, including publishing, libp2p, TLS, a contract on anvil
+and all checks. The first rounds are not counted, because peers connect during them.
 """
 
 import argparse
@@ -22,138 +22,142 @@ from benchmarks.support.peers import (
     TOLERANCE,
     WARM_UP,
     Peers,
+    RoundTiming,
     Setting,
-    Timed,
     chain_host,
     on_anvil,
     running_peers,
 )
-from benchmarks.support.processes import Bystanders
+from benchmarks.support.processes import BackgroundLoad
 
-HIDING = ("neither", "speculative", "overlap", "speculative and overlap")
+LATENCY_MODES = ("neither", "speculative", "overlap", "speculative and overlap")
 
 
-def measure(setting: Setting, rounds: int, links: Links | None, rpc: str) -> tuple[list[Timed], float]:
-    """Timed rounds, the warm-up left out; and the share of a core that other programs computed meanwhile."""
+def measure(setting: Setting, rounds: int, links: Links | None, rpc: str) -> tuple[list[RoundTiming], float]:
+    """Return the rounds after the warm-up, and the fraction of a core that other programs used."""
     total = rounds + WARM_UP
     with running_peers(setting, total, rpc, links) as peers:
-        bystanders = Bystanders()
-        timed = [peers.round(number + 1) for number in range(total)]
-        return timed[WARM_UP:], bystanders.share()
+        background_load = BackgroundLoad()
+        timings = [peers.round(number + 1) for number in range(total)]
+        return timings[WARM_UP:], background_load.share()
 
 
-def waiting(setting: Setting, rounds: int, blocks: bool, links: Links | None, rpc: str) -> dict[str, list[float]]:
-    """Seconds from merge to merge where learners take their time, by what the peers do to hide the waiting."""
-    found = {}
-    for way in HIDING:
-        hiding = replace(setting, speculative="speculative" in way, overlap="overlap" in way)
-        with running_peers(hiding, rounds + WARM_UP + 3, rpc, links) as peers, _blocks(rpc, peers, blocks):
-            found[way] = peers.periods(rounds + WARM_UP + 1)[WARM_UP:]
-    return found
+def measure_periods(
+    setting: Setting, rounds: int, blocks: bool, links: Links | None, rpc: str
+) -> dict[str, list[float]]:
+    """Return the seconds between merges with simulated training time, for each mode of hiding latency."""
+    results = {}
+    for mode in LATENCY_MODES:
+        variant = replace(setting, speculative="speculative" in mode, overlap="overlap" in mode)
+        with running_peers(variant, rounds + WARM_UP + 3, rpc, links) as peers, _interval_mining(rpc, peers, blocks):
+            results[mode] = peers.periods(rounds + WARM_UP + 1)[WARM_UP:]
+    return results
 
 
 @contextmanager
-def _blocks(rpc: str, peers: Peers, waited_for: bool) -> Iterator[None]:
-    """From when all have joined, transactions wait for anvil's next block, if that is asked for."""
+def _interval_mining(rpc: str, peers: Peers, enabled: bool) -> Iterator[None]:
+    """If `enabled`, make transactions wait for anvil's next periodic block once all peers have joined."""
 
-    def at_once(mined: bool) -> None:
-        call = ("evm_setAutomine", [True]) if mined else ("evm_setIntervalMining", [round(BLOCK_TIME)])
-        asked = {"jsonrpc": "2.0", "id": 1, "method": call[0], "params": call[1]}
-        if "error" in (answer := httpx.post(rpc, json=asked, trust_env=False).json()):
+    def set_automine(automine: bool) -> None:
+        call = ("evm_setAutomine", [True]) if automine else ("evm_setIntervalMining", [round(BLOCK_TIME)])
+        request = {"jsonrpc": "2.0", "id": 1, "method": call[0], "params": call[1]}
+        if "error" in (answer := httpx.post(rpc, json=request, trust_env=False).json()):
             raise SystemExit(f"error: anvil has refused {call[0]}: {answer['error']}")
 
-    if waited_for:
-        peers.wait_for("the start", peers.told(), ready=0)
-        at_once(False)
+    if enabled:
+        peers.wait_for("the start", peers.messages(), ready=0)
+        set_automine(False)
     yield
-    if waited_for:
-        at_once(True)
+    if enabled:
+        set_automine(True)
 
 
-def show_waiting(found: dict[str, list[float]], train: float) -> None:
-    print(f"from one merge to the next, where an interval takes {train:g} s:")
-    for way, periods in found.items():
+def show_periods(results: dict[str, list[float]], train: float) -> None:
+    print(f"time between merges, with {train:g} s of training per round:")
+    for mode, periods in results.items():
         seconds = statistics.median(periods)
-        print(f"  {way:25s} {seconds:.2f} s, {seconds / statistics.median(found[HIDING[0]]):.2f} of the first")
+        print(
+            f"  {mode:25s} {seconds:.2f} s, {seconds / statistics.median(results[LATENCY_MODES[0]]):.2f} of the first"
+        )
 
 
-def show(setting: Setting, timed: list[Timed]) -> None:
-    seconds = sorted(each.seconds for each in timed)
-    what = f"{setting.peers} peers, {setting.mib:g} MiB, {setting.wire}, f = {setting.f}"
-    print(f"{what}: median {statistics.median(seconds):.2f} s", end=" ")
+def show(setting: Setting, timings: list[RoundTiming]) -> None:
+    seconds = sorted(each.seconds for each in timings)
+    label = f"{setting.peers} peers, {setting.mib:g} MiB, {setting.wire}, f = {setting.f}"
+    print(f"{label}: median {statistics.median(seconds):.2f} s", end=" ")
     print(f"({seconds[0]:.2f} to {seconds[-1]:.2f} in {len(seconds)} rounds)")
-    print(f"computing of all peers together: {statistics.median(each.cpu for each in timed):.2f} s")
-    print(
-        "steps of the last round, in seconds from the start: first and last peer, and the median of what they computed:"
-    )
-    for kind, at in sorted(timed[-1].steps.items(), key=lambda item: min(item[1])):
-        cpu = timed[-1].cpu_steps.get(kind)
+    print(f"total CPU time of all peers: {statistics.median(each.cpu for each in timings):.2f} s")
+    print("steps of the last round, in seconds from the start: first and last peer, and the median CPU time:")
+    for kind, at in sorted(timings[-1].steps.items(), key=lambda item: min(item[1])):
+        cpu = timings[-1].cpu_steps.get(kind)
         print(f"  {kind:20s} {min(at):7.3f} {max(at):7.3f}", f"{statistics.median(cpu):7.3f}" if cpu else "")
 
 
-def show_links(setting: Setting, mbit: float, timed: list[Timed]) -> None:
-    """Bytes and seconds beside what the links allow."""
+def show_links(setting: Setting, mbit: float, timings: list[RoundTiming]) -> None:
+    """Compare the received bytes and the round time with their theoretical minimums."""
     model = setting.mib * 2**20
-    models = [sorted(moved / model for moved in each.bytes_in) for each in timed]
+    models = [sorted(received / model for received in each.bytes_in) for each in timings]
     median = statistics.median(each for one in models for each in one)
     print(
         f"each on a link of {mbit:g} Mbit/s both ways, the chain's traffic included; in models of {setting.mib:g} MiB:"
     )
     print(f"  bytes in: median {median:.3f} ({min(one[0] for one in models):.3f} to", end=" ")
     print(
-        f"{max(one[-1] for one in models):.3f}), to be {setting.models_in:.3f}: {median / setting.models_in:.3f} of it"
+        f"{max(one[-1] for one in models):.3f}), minimum {setting.models_in:.3f}, ratio {median / setting.models_in:.3f}"
     )
-    chain = statistics.median(each.from_chain for each in timed) / setting.peers
+    chain = statistics.median(each.from_chain for each in timings) / setting.peers
     print(f"  of which from the chain: {chain / model:.3f} ({chain / 1024:.0f} KiB)")
     bound = setting.models_in * model * 8 / (mbit * 1e6)
-    seconds = statistics.median(each.seconds for each in timed)
-    print(f"  the links alone take {bound:.2f} s: the round takes {seconds / bound:.2f} of it", flush=True)
+    seconds = statistics.median(each.seconds for each in timings)
+    print(f"  the links alone take {bound:.2f} s: the round takes {seconds / bound:.2f} times that", flush=True)
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(prog="swarmp2p bench round", description=__doc__)
     parser.add_argument("--peers", type=int, default=4)
     parser.add_argument("--mib", type=float, default=100, help="size of the float32 model")
-    parser.add_argument("--leaders", type=int, default=16, help="slices at most (1: star)")
-    parser.add_argument("--f", type=int, default=0, help="colluders withstood")
-    parser.add_argument(
-        "--speculative", action="store_true", help="peers take merged models over before they are final"
-    )
+    parser.add_argument("--leaders", type=int, default=16, help="the maximum number of slices; 1 gives a star topology")
+    parser.add_argument("--f", type=int, default=0, help="the number of colluding members tolerated")
+    parser.add_argument("--speculative", action="store_true", help="load merged models before they are final")
     parser.add_argument("--wire", default="plain", choices=TOLERANCE)
-    parser.add_argument("--rounds", type=int, default=5, help=f"that count, after {WARM_UP} to warm up")
+    parser.add_argument("--rounds", type=int, default=5, help=f"timed rounds, after {WARM_UP} to warm up")
     parser.add_argument(
-        "--block-time", type=float, default=BLOCK_TIME, help="of anvil, which mines each transaction at once besides"
+        "--block-time",
+        type=float,
+        default=BLOCK_TIME,
+        help="seconds between anvil's periodic blocks; it also mines each transaction immediately",
     )
     add_options(parser)
     parser.add_argument(
         "--train",
         type=float,
         metavar="SECONDS",
-        help="instead: what `speculative` and `overlap` hide, where an interval takes so long",
+        help="measure the time that `speculative` and `overlap` save instead, with this training time per round",
     )
-    parser.add_argument(
-        "--blocks", action="store_true", help="with --train: transactions wait for a block, each second"
-    )
+    parser.add_argument("--blocks", action="store_true", help="with --train: mine transactions only once per second")
     parser.add_argument("--json", action="store_true")
     args = parser.parse_args()
     setting = Setting(args.peers, args.mib, args.leaders, args.f, args.speculative, args.wire, 2 * args.delay / 1000)
     with links_for(args, args.peers) as links:
         if args.train is not None:
-            work = partial(waiting, replace(setting, train=args.train), args.rounds, args.blocks, links)
-            found = on_anvil(args.block_time, work, chain_host(links))
-            print(json.dumps({**vars(args), "periods": found})) if args.json else show_waiting(found, args.train)
+            work = partial(measure_periods, replace(setting, train=args.train), args.rounds, args.blocks, links)
+            results = on_anvil(args.block_time, work, chain_host(links))
+            print(json.dumps({**vars(args), "periods": results})) if args.json else show_periods(results, args.train)
             return
-        timed, others = on_anvil(args.block_time, partial(measure, setting, args.rounds, links), chain_host(links))
+        timings, others = on_anvil(args.block_time, partial(measure, setting, args.rounds, links), chain_host(links))
     speed = primitives.measure()
     if args.json:
-        told = {"primitives": asdict(speed), "bound": primitives.bound(setting, speed, len(os.sched_getaffinity(0)))}
-        print(json.dumps({**vars(args), "rounds": [asdict(each) for each in timed], "others": others, **told}))
+        baseline = {
+            "primitives": asdict(speed),
+            "bound": primitives.bound(setting, speed, len(os.sched_getaffinity(0))),
+        }
+        print(json.dumps({**vars(args), "rounds": [asdict(each) for each in timings], "others": others, **baseline}))
         return
-    show(setting, timed)
+    show(setting, timings)
     print(f"other programs meanwhile: {others:.0%} of a core")
-    primitives.show_bound(setting, statistics.median(each.seconds for each in timed), speed)
+    primitives.show_bound(setting, statistics.median(each.seconds for each in timings), speed)
     if args.rate:
-        show_links(setting, args.rate, timed)
+        show_links(setting, args.rate, timings)
 
 
 if __name__ == "__main__":

@@ -30,7 +30,8 @@ FAMILIES = ("logistic", "linear", "poisson")
 
 def compare(family: str, rows: int, columns: int) -> dict[str, float]:
     """Fit one model in both ways, and return the CPU seconds of each."""
-    rng, names = np.random.default_rng(0), [f"x{index}" for index in range(columns)]
+    rng = np.random.default_rng(0)
+    names = [f"x{index}" for index in range(columns)]
     x = rng.normal(size=(rows, 1 + columns))
     x[:, 0] = 1
     score = x @ rng.normal(0, columns**-0.5, 1 + columns)
@@ -68,7 +69,8 @@ def main() -> int:
     parser.add_argument("--rows", type=int, default=1_000_000, help="the number of rows at all sites together")
     parser.add_argument("--columns", type=int, default=50, help="the number of predictors")
     parser.add_argument("--json", type=Path, metavar="FILE", help="write the figures")
-    options, results = parser.parse_args(), {}
+    options = parser.parse_args()
+    results = {}
     for family in FAMILIES:
         results[family] = result = compare(family, options.rows, options.columns)
         print(

@@ -20,7 +20,8 @@ import pandas as pd
 
 from swarmp2p.ml.tabular.reader import table
 
-MAX_TIME_RATIO, MAX_MEMORY_RATIO = 3.0, 1.5
+MAX_TIME_RATIO = 3.0
+MAX_MEMORY_RATIO = 1.5
 WARDS = ["cardiology", "surgery", "urology"]
 
 
@@ -52,7 +53,8 @@ CASES = (
 
 def write(case: Case, folder: Path) -> None:
     """Write the table and its dictionary. Numbers have 0 to 4 decimals, and 2% of every third column is missing."""
-    rng, rows = np.random.default_rng(0), min(case.rows, 2_000_000 // case.columns)
+    rng = np.random.default_rng(0)
+    rows = min(case.rows, 2_000_000 // case.columns)
     scales = 10.0 ** (np.arange(case.columns) % 5)
     values = np.round(rng.normal(100, 30, (rows, case.columns)) * scales) / scales
     values[:, ::3][rng.random(values[:, ::3].shape) < 0.02] = np.nan
@@ -77,7 +79,8 @@ def peak_mib() -> float:
 
 def measure(reader: str, case: Case, folder: Path) -> tuple[float, float, float, float]:
     """Read the table. Returns CPU seconds, peak MiB, the part of it that reading added, and a checksum of the result."""
-    before, start = peak_mib(), time.process_time()
+    before = peak_mib()
+    start = time.process_time()
     if reader != "pandas":
         frame = table(folder / ("table.parquet" if reader == "parquet" else "table.csv"), folder / "data.toml")
     else:
@@ -88,7 +91,8 @@ def measure(reader: str, case: Case, folder: Path) -> tuple[float, float, float,
             usecols=[*case.numbers, "ward"] if case.used < case.columns else None,
         )
         frame["ward"] = frame["ward"].astype(pd.CategoricalDtype(WARDS))  # The dtype option is slower for wide tables.
-    seconds, peak = time.process_time() - start, peak_mib()
+    seconds = time.process_time() - start
+    peak = peak_mib()
     checksum = np.nansum(frame[case.numbers].to_numpy(float)) + frame["ward"].cat.codes.to_numpy(int).sum()
     return seconds, peak, peak - before, float(checksum)
 
@@ -113,10 +117,13 @@ def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--repetitions", type=int, default=3, help="how often each reader reads each table")
     parser.add_argument("--json", type=Path, metavar="FILE", help="write the figures")
-    options, results, failed = parser.parse_args(), {}, False
+    options = parser.parse_args()
+    results = {}
+    failed = False
     for case in CASES:
         results[case.name] = result = compare(case, options.repetitions)
-        ours, theirs = result["table"], result["pandas"]
+        ours = result["table"]
+        theirs = result["pandas"]
         time_ratio, memory_ratio = (ours[name] / theirs[name] for name in ("seconds", "peak_mib"))
         exceeds = time_ratio > MAX_TIME_RATIO or memory_ratio > MAX_MEMORY_RATIO
         failed |= exceeds

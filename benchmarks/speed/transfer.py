@@ -1,7 +1,7 @@
-"""One peer gets a file from others over TLS, every chunk verified and written to disk; beside it, what plain TLS does.
+"""Compares a peer's download, which verifies and stores every chunk, with plain TLS.
 
-Plain TLS is the standard library's, and beside it this library's socket with nothing around it. Sources are processes of
-their own; with `--rate`, each is on a link of its own. All ways use the same certificates and tuned TCP, and take turns.
+The baselines are the standard library's TLS socket and swarmp2p's bare TLS socket. Each source is a separate process,
+which --rate puts behind its own link. All methods take turns, and use the same certificates and TCP settings.
 """
 
 import argparse
@@ -24,7 +24,7 @@ from typing import Any
 import trio
 from multiaddr import Multiaddr
 
-from benchmarks.speed.primitives import PATIENCE
+from benchmarks.speed.primitives import SOCKET_TIMEOUT
 from benchmarks.support.links import Links, enter_network
 from swarmp2p.common.identity import Key
 from swarmp2p.core.types import CHUNK_SIZE, Address
@@ -44,15 +44,15 @@ from swarmp2p.dataplane.network.host import open_host
 from swarmp2p.dataplane.network.peer_ids import create_member_tls_certificate
 
 CLIENT = Key.from_seed("client of the benchmark")
-Ends = tuple[Callable[[memoryview], object], Callable[[memoryview], int]]
-"""Sends all of a view; receives into one, and says how much."""
-Secured = Callable[[socket.socket, bool], AbstractContextManager[Ends]]
-"""TLS over a connection, as its server or not, until the block ends."""
+SendAndReceive = tuple[Callable[[memoryview], object], Callable[[memoryview], int]]
+"""A function that sends a whole buffer, and one that receives into a buffer and returns the number of bytes."""
+TlsWrapper = Callable[[socket.socket, bool], AbstractContextManager[SendAndReceive]]
+"""A context manager that wraps a socket in TLS. Its second argument is True on the server side."""
 
 
 @contextmanager
-def standard_tls(chain: bytes, raw: socket.socket, server: bool) -> Iterator[Ends]:
-    """The standard library's sockets, with the same certificates, but for trusting any."""
+def standard_tls(chain: bytes, raw: socket.socket, server: bool) -> Iterator[SendAndReceive]:
+    """Wrap `raw` with the standard library's TLS, without verifying the other side's certificate."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER if server else ssl.PROTOCOL_TLS_CLIENT)
     context.minimum_version = ssl.TLSVersion.TLSv1_3
     context.check_hostname = False
@@ -66,43 +66,43 @@ def standard_tls(chain: bytes, raw: socket.socket, server: bool) -> Iterator[End
 
 
 @contextmanager
-def own_tls(pins: PinnedCertificates, raw: socket.socket, server: bool) -> Iterator[Ends]:
-    """The library's sockets."""
-    with pins.wrap_socket(raw, server=server, timeout=PATIENCE) as secure:
-        yield partial(secure.send_all, timeout=PATIENCE), partial(secure.fill, timeout=PATIENCE)
+def swarm_tls(pins: PinnedCertificates, raw: socket.socket, server: bool) -> Iterator[SendAndReceive]:
+    """Wrap `raw` with swarmp2p's TLS."""
+    with pins.wrap_socket(raw, server=server, timeout=SOCKET_TIMEOUT) as secure:
+        yield partial(secure.send_all, timeout=SOCKET_TIMEOUT), partial(secure.fill, timeout=SOCKET_TIMEOUT)
 
 
-def serve_plain(listening: socket.socket, view: memoryview, secured: Secured) -> None:
-    """Send these bytes to each who connects."""
+def serve_plain(listening: socket.socket, view: memoryview, wrap_tls: TlsWrapper) -> None:
+    """Send `view` to every client that connects."""
     while True:
         raw, _ = listening.accept()
         tune_socket(raw)
-        with secured(raw, True) as (send, _):
+        with wrap_tls(raw, True) as (send, _):
             for at in range(0, len(view), CHUNK_SIZE):
                 send(view[at : at + CHUNK_SIZE])
 
 
-def over_plain_tls(secured: Secured, address: tuple[str, int], size: int) -> float:
-    """MB/s of one stream into one buffer."""
+def measure_plain_tls(wrap_tls: TlsWrapper, address: tuple[str, int], size: int) -> float:
+    """Receive one stream into a reused buffer, and return the throughput in MB/s."""
     raw = socket.create_connection(address)
     tune_socket(raw)
     buffer = memoryview(bytearray(CHUNK_SIZE))
-    with secured(raw, False) as (_, receive):
-        start, got = time.perf_counter(), 0
-        while got < size:
-            got += receive(buffer[: size - got])
+    with wrap_tls(raw, False) as (_, receive):
+        start = time.perf_counter()
+        received = 0
+        while received < size:
+            received += receive(buffer[: size - received])
     return size / (time.perf_counter() - start) / 1e6
 
 
-def source(number: int, size: int, certificate: bytes, pipe: Connection, links: Links | None) -> None:
-    """A process that serves one file of `size` bytes, and on two more ports the same bytes without any protocol: over the
-    standard library's TLS, and over the library's."""
+def run_source(number: int, size: int, certificate: bytes, pipe: Connection, links: Links | None) -> None:
+    """Serve a file of `size` bytes. Two more ports serve the same bytes over the two kinds of plain TLS."""
     host = "127.0.0.1"
     if links is not None:
         links.enter(number)
         host = links.address(number)
     key = Key.from_seed(f"source {number} of the benchmark")
-    own, chain = create_member_tls_certificate(key.secret)
+    source_certificate, chain = create_member_tls_certificate(key.secret)
     pins = PinnedCertificates(chain)
     pins.pin(CLIENT.address, certificate)
     data = os.urandom(CHUNK_SIZE) * (size // CHUNK_SIZE + 1)
@@ -113,16 +113,16 @@ def source(number: int, size: int, certificate: bytes, pipe: Connection, links: 
         server.start(store)
         view = memoryview(data)[:size]
         plain = []
-        for secured in (partial(standard_tls, chain), partial(own_tls, pins)):
+        for wrap_tls in (partial(standard_tls, chain), partial(swarm_tls, pins)):
             listening = socket.create_server((host, 0))
             plain.append(listening.getsockname())
-            threading.Thread(target=serve_plain, args=(listening, view, secured), daemon=True).start()
+            threading.Thread(target=serve_plain, args=(listening, view, wrap_tls), daemon=True).start()
 
         async def listen() -> None:
             async with open_host(key.secret, [f"{host}:0"]) as network:
                 network.set_tls_handler(server.handle_connection)
                 port = host_and_port(Multiaddr(network.multiaddrs()[0]))[1]
-                pipe.send((key.address, own, (host, port), plain, file))
+                pipe.send((key.address, source_certificate, (host, port), plain, file))
                 await trio.to_thread.run_sync(pipe.recv)
 
         trio.run(listen)
@@ -131,7 +131,7 @@ def source(number: int, size: int, certificate: bytes, pipe: Connection, links: 
 
 
 class NoStreams:
-    """A carrier that reaches nobody: all comes over TLS."""
+    """A transport that refuses libp2p streams, so that all data arrives over direct TLS connections."""
 
     def __init__(self, peers: list[Address]) -> None:
         self._peers = peers
@@ -143,8 +143,8 @@ class NoStreams:
         return self._peers
 
 
-async def fetched(pins: PinnedCertificates, endpoints: dict[Address, Endpoint], files: list[Hashed]) -> float:
-    """MB/s of one fetch of each file at once, from a source of its own."""
+async def measure_download(pins: PinnedCertificates, endpoints: dict[Address, Endpoint], files: list[Hashed]) -> float:
+    """Download all `files` concurrently, each from its own source, and return the total throughput in MB/s."""
 
     async def greet(peer: Address) -> Endpoint:
         return endpoints[peer]
@@ -157,7 +157,7 @@ async def fetched(pins: PinnedCertificates, endpoints: dict[Address, Endpoint], 
             for peer in list(endpoints)[: len(files)]
         ]
         for fetcher, file in zip(fetchers, files, strict=True):
-            await fetcher.fetch_leaf_list(file.digest, file.size)  # connects
+            await fetcher.fetch_leaf_list(file.digest, file.size)  # This opens the connection.
         start = time.perf_counter()
         async with trio.open_nursery() as nursery:
             for fetcher, file in zip(fetchers, files, strict=True):
@@ -174,7 +174,7 @@ def main() -> None:
     parser.add_argument("--mib", type=int, default=200)
     parser.add_argument("--sources", type=int, default=4)
     parser.add_argument("--turns", type=int, default=5)
-    parser.add_argument("--rate", type=float, metavar="MBIT", help="each source on a link of so many Mbit/s both ways")
+    parser.add_argument("--rate", type=float, metavar="MBIT", help="limit each source's link to this rate in Mbit/s")
     parser.add_argument("--json", action="store_true")
     args = parser.parse_args()
     if args.rate:
@@ -184,28 +184,32 @@ def main() -> None:
 
 
 def measure(args: argparse.Namespace, links: Links | None) -> None:
-    """Let all ways take turns, and show what they did."""
+    """Run all methods in turns, and print their throughputs."""
     size = args.mib << 20
     certificate, chain = create_member_tls_certificate(CLIENT.secret)
     pins = PinnedCertificates(chain)
-    running, told = [], []
+    running = []
+    sources = []
     for number in range(args.sources):
         ours, theirs = mp.Pipe()
-        process = mp.Process(target=source, args=(number, size, certificate, theirs, links))
+        process = mp.Process(target=run_source, args=(number, size, certificate, theirs, links))
         process.start()
         running.append((process, ours))
     for _, pipe in running:
-        told.append(pipe.recv())
+        sources.append(pipe.recv())
     endpoints = {}
-    for member, own, address, _, _ in told:
-        pins.pin(member, own)
-        endpoints[member] = Endpoint(own, (address,))
-    plain, bare, one, several = [], [], [], []
+    for member, source_certificate, address, _, _ in sources:
+        pins.pin(member, source_certificate)
+        endpoints[member] = Endpoint(source_certificate, (address,))
+    plain = []
+    bare = []
+    one = []
+    several = []
     for _ in range(args.turns):
-        plain.append(over_plain_tls(partial(standard_tls, chain), told[0][3][0], size))
-        bare.append(over_plain_tls(partial(own_tls, pins), told[0][3][1], size))
-        one.append(trio.run(fetched, pins, endpoints, [told[0][4]]))
-        several.append(trio.run(fetched, pins, endpoints, [each[4] for each in told]))
+        plain.append(measure_plain_tls(partial(standard_tls, chain), sources[0][3][0], size))
+        bare.append(measure_plain_tls(partial(swarm_tls, pins), sources[0][3][1], size))
+        one.append(trio.run(measure_download, pins, endpoints, [sources[0][4]]))
+        several.append(trio.run(measure_download, pins, endpoints, [each[4] for each in sources]))
     for process, pipe in running:
         pipe.send("done")
         process.join()
@@ -214,8 +218,8 @@ def measure(args: argparse.Namespace, links: Links | None) -> None:
         print(json.dumps({**vars(args), "plain": plain, "bare": bare, "one": one, "several": several, "ratio": ratio}))
         return
     print(f"plain TLS, one stream:              {statistics.median(plain):6.0f} MB/s")
-    print(f"the library's TLS and nothing else: {statistics.median(bare):6.0f} MB/s")
-    print(f"verified and stored, one stream:    {statistics.median(one):6.0f} MB/s, {ratio:.2f} of it")
+    print(f"swarmp2p's bare TLS, one stream:    {statistics.median(bare):6.0f} MB/s")
+    print(f"verified and stored, one stream:    {statistics.median(one):6.0f} MB/s, {ratio:.2f} times plain TLS")
     together = statistics.median(several)
     times = together / statistics.median(one)
     print(f"the same from {args.sources} sources at once:   {together:6.0f} MB/s, {times:.2f} times as much")

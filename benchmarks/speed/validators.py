@@ -19,7 +19,7 @@ import psutil
 import trio
 
 from benchmarks.speed.many_rounds import CHAIN, KNOBS, TIMING, WARM_UP, Swarm, Tiny, start_peer
-from benchmarks.support.processes import Bystanders, Processes, cpu_seconds
+from benchmarks.support.processes import BackgroundLoad, Processes, cpu_seconds
 from swarmp2p.control.chain.rpc import RpcClient
 from swarmp2p.testing.local_swarm import local_swarm
 
@@ -46,7 +46,8 @@ async def read_height(url: str) -> int:
 
 def time_rounds(swarm: Swarm, rounds: int) -> dict[str, float]:
     swarm.wait(WARM_UP)
-    bystanders, ends = Bystanders(), [time.monotonic()]
+    background_load = BackgroundLoad()
+    ends = [time.monotonic()]
     for number in range(WARM_UP + 1, rounds):
         swarm.wait(number)
         ends.append(time.monotonic())
@@ -54,7 +55,7 @@ def time_rounds(swarm: Swarm, rounds: int) -> dict[str, float]:
     return {
         "median round (s)": statistics.median(seconds),
         "p90 round (s)": seconds[len(seconds) * 9 // 10],
-        "cores used by other programs": bystanders.share(),
+        "cores used by other programs": background_load.share(),
     }
 
 
@@ -64,8 +65,9 @@ def measure(rounds: int, idle_seconds: float) -> dict[str, float]:
         processes = stack.enter_context(closing(Processes()))
         options = ["--sites", str(len(MEMBERS)), "--port", "0", "--home", str(folder / CHAIN), "--json"]
         processes.start(CHAIN, [sys.executable, "-m", "swarmp2p", "chain", *options])
-        processes.wait("the chain", lambda: processes.told_any(CHAIN))
-        urls, pids = processes.last(CHAIN)["urls"], [node.pid for node in psutil.Process(processes.pids[0]).children()]
+        processes.wait("the chain", lambda: processes.has_messages(CHAIN))
+        urls = processes.last(CHAIN)["urls"]
+        pids = [node.pid for node in psutil.Process(processes.pids[0]).children()]
         swarm = stack.enter_context(
             local_swarm(Tiny().get_weights(), MEMBERS, rounds=rounds, folder=folder, rpc=urls[0], knobs=KNOBS, **TIMING)
         )
@@ -73,7 +75,8 @@ def measure(rounds: int, idle_seconds: float) -> dict[str, float]:
             start_peer(processes, swarm, name, url)
         figures = time_rounds(Swarm(folder, processes, MEMBERS), rounds)
         time.sleep(SETTLING_TIME)
-        height, cpu = trio.run(read_height, urls[0]), cpu_seconds(pids)
+        height = trio.run(read_height, urls[0])
+        cpu = cpu_seconds(pids)
         time.sleep(idle_seconds)
         return figures | {
             "blocks": height,

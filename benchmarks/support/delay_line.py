@@ -1,7 +1,7 @@
-"""Cables that delay and lose packets, for kernels without `tc netem` too: each is two TAP devices, and a process copies
-what one is given to the other. All above it is real: TCP's handshakes, windows and retransmissions.
+"""Virtual cables that delay and drop packets, even on kernels without `tc netem`.
 
-`python -m benchmarks.support.delay_line` is that process; `DelayLine` starts it.
+Each cable is a pair of TAP devices, between which a process copies frames. TCP's handshakes, windows and
+retransmissions are therefore real. `DelayLine` starts that process by running this file.
 """
 
 import contextlib
@@ -19,103 +19,117 @@ from collections.abc import Collection, Sequence
 from dataclasses import asdict, dataclass
 from random import Random
 
-TUNSETIFF, TAP = 0x400454CA, 0x0002 | 0x1000
-"""Of linux/if_tun.h: Ethernet frames, with nothing before them."""
-FRAME = 2048
-"""Bytes that none is longer than."""
-AT_ONCE = 64
-"""Frames that are read of one device before the others have their turn."""
-TYPE, IPV4, ENDS = slice(12, 14), b"\x08\x00", slice(26, 34)
-"""Where a frame says what it is, and where one of IPv4 has its source and its destination."""
+TUNSETIFF = 0x400454CA
+TAP_FLAGS = 0x0002 | 0x1000
+"""IFF_TAP | IFF_NO_PI from linux/if_tun.h, which select Ethernet frames without a prefix."""
+MAX_FRAME_BYTES = 2048
+MAX_FRAMES_PER_READ = 64
+"""The number of frames read from one device before the other devices are served."""
+ETHERTYPE = slice(12, 14)
+IPV4 = b"\x08\x00"
+IP_ADDRESSES = slice(26, 34)
+"""The position of the source and destination addresses in an IPv4 frame."""
 
 
 def open_tap(name: str) -> int:
-    """A new device, which is there for as long as this descriptor is open."""
+    """Create a TAP device, which exists for as long as the returned descriptor is open."""
     try:
         device = os.open("/dev/net/tun", os.O_RDWR | os.O_NONBLOCK)
-        fcntl.ioctl(device, TUNSETIFF, struct.pack("16sH22x", name.encode(), TAP))
+        fcntl.ioctl(device, TUNSETIFF, struct.pack("16sH22x", name.encode(), TAP_FLAGS))
     except OSError as error:
         raise SystemExit(f"error: links with a delay need /dev/net/tun: {error.strerror}. Run it as root.") from None
     return device
 
 
 @dataclass(frozen=True)
-class Way:
+class Direction:
     """One direction of a cable, between the descriptors of two devices."""
 
     source: int
     target: int
     far: Collection[tuple[str, str]]
-    """Sources and destinations of the packets that are delayed or lost. Others pass at once, and so does ARP, which only asks
-    the next router."""
+    """The source and destination addresses of the packets to delay or drop.
+
+    Other packets pass immediately. So does ARP, which in a real network reaches only the next router.
+    """
 
 
 class DelayLine:
-    """The process. It takes the descriptors over, and ends with this one at the latest.
+    """The process that forwards frames. It takes ownership of the descriptors, and never outlives its parent.
 
     Args:
-        delay: seconds, one way.
-        loss: share of the packets.
+        directions: Both directions of every cable.
+        delay: The one-way delay in seconds.
+        loss: The fraction of packets to drop.
     """
 
-    def __init__(self, ways: Sequence[Way], delay: float, loss: float) -> None:
-        devices = {way.source for way in ways}
-        told = json.dumps({"ways": [asdict(way) for way in ways], "delay": delay, "loss": loss})
+    def __init__(self, directions: Sequence[Direction], delay: float, loss: float) -> None:
+        devices = {direction.source for direction in directions}
+        config = json.dumps(
+            {"directions": [asdict(direction) for direction in directions], "delay": delay, "loss": loss}
+        )
         self._process = subprocess.Popen(
             [sys.executable, __file__], stdin=subprocess.PIPE, stdout=subprocess.PIPE, pass_fds=devices, text=True
         )
         for device in devices:
             os.close(device)
-        print(told, file=self._process.stdin, flush=True)
+        print(config, file=self._process.stdin, flush=True)
         assert self._process.stdout is not None
         if not self._process.stdout.readline():
             raise SystemExit("error: the process that delays packets has ended.")
 
     def close(self) -> tuple[int, int]:
-        """End it. How many packets it has delayed, and how many it has lost."""
+        """Stop the process, and return the numbers of delayed and dropped packets."""
         delayed, lost = map(int, self._process.communicate()[0].split() or (0, 0))
         return delayed, lost
 
 
-def carry(ways: Sequence[Way], delay: float, loss: float) -> tuple[int, int]:
-    """Copy frames until the input ends. Returns as `DelayLine.close`."""
-    far = {way.source: {socket.inet_aton(a) + socket.inet_aton(b) for a, b in way.far} for way in ways}
-    targets = {way.source: way.target for way in ways}
-    under_way: deque[tuple[float, int, bytes]] = deque()
-    """All take equally long, so they are in the order in which they arrive."""
-    random, delayed, lost = Random(0), 0, 0
+def forward_frames(directions: Sequence[Direction], delay: float, loss: float) -> tuple[int, int]:
+    """Copy frames until standard input closes, and return the numbers of delayed and dropped packets."""
+    far = {
+        direction.source: {socket.inet_aton(a) + socket.inet_aton(b) for a, b in direction.far}
+        for direction in directions
+    }
+    targets = {direction.source: direction.target for direction in directions}
+    in_flight: deque[tuple[float, int, bytes]] = deque()
+    """All frames have the same delay, so the queue is sorted by delivery time."""
+    rng = Random(0)
+    delayed = 0
+    lost = 0
     while True:
-        pause = max(0.0, under_way[0][0] - time.monotonic()) if under_way else None
+        pause = max(0.0, in_flight[0][0] - time.monotonic()) if in_flight else None
         for source in select.select([0, *targets], [], [], pause)[0]:
             if source == 0:
                 return delayed, lost
-            for frame in _waiting(source):
-                if frame[TYPE] != IPV4 or frame[ENDS] not in far[source]:
-                    _give(targets[source], frame)
-                elif random.random() < loss:
+            for frame in _read_frames(source):
+                if frame[ETHERTYPE] != IPV4 or frame[IP_ADDRESSES] not in far[source]:
+                    _write_frame(targets[source], frame)
+                elif rng.random() < loss:
                     lost += 1
                 else:
                     delayed += 1
-                    under_way.append((time.monotonic() + delay, targets[source], frame))
+                    in_flight.append((time.monotonic() + delay, targets[source], frame))
         now = time.monotonic()
-        while under_way and under_way[0][0] <= now:
-            _give(*under_way.popleft()[1:])
+        while in_flight and in_flight[0][0] <= now:
+            _write_frame(*in_flight.popleft()[1:])
 
 
-def _waiting(device: int) -> list[bytes]:
+def _read_frames(device: int) -> list[bytes]:
     frames: list[bytes] = []
     with contextlib.suppress(BlockingIOError):
-        while len(frames) < AT_ONCE:
-            frames.append(os.read(device, FRAME))
+        while len(frames) < MAX_FRAMES_PER_READ:
+            frames.append(os.read(device, MAX_FRAME_BYTES))
     return frames
 
 
-def _give(device: int, frame: bytes) -> None:
-    with contextlib.suppress(OSError):  # it is down
+def _write_frame(device: int, frame: bytes) -> None:
+    with contextlib.suppress(OSError):  # The device is down.
         os.write(device, frame)
 
 
 if __name__ == "__main__":
-    given = json.loads(sys.stdin.readline())
+    config = json.loads(sys.stdin.readline())
     print(flush=True)
-    print(*carry([Way(**way) for way in given["ways"]], given["delay"], given["loss"]))
+    print(
+        *forward_frames([Direction(**direction) for direction in config["directions"]], config["delay"], config["loss"])
+    )

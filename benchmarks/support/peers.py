@@ -1,4 +1,4 @@
-"""Real peers for benchmarks, a process each, whose rounds are begun one by one."""
+"""Real peers in separate processes, whose rounds the benchmark starts one at a time."""
 
 import contextlib
 import json
@@ -21,7 +21,7 @@ import trio
 
 from benchmarks.support.links import BRIDGE_ADDRESS, Links, on_host
 from benchmarks.support.processes import Processes
-from benchmarks.support.round_peer import tensors
+from benchmarks.support.round_peer import random_model
 from swarmp2p.control.devchain.anvil import run_anvil
 from swarmp2p.core.config import MIN_SWARM_WIDE_TIMEOUTS_IN_RTTS, Knobs
 from swarmp2p.core.tensor_schema import canonical_model_file_schema
@@ -29,7 +29,7 @@ from swarmp2p.ml.merge.registry import rule_from_draft, rule_from_id
 from swarmp2p.testing.local_swarm import LocalSwarm, local_swarm
 
 WARM_UP = 2
-"""Rounds before those that count: connections are made in them."""
+"""The number of initial rounds that are not measured, because peers connect during them."""
 TOLERANCE = {
     "plain": 1e-4,
     "f16": 0.03,
@@ -40,11 +40,11 @@ TOLERANCE = {
     "topk": 10.0,
     "masked": 1e-4,
 }
-"""How far a value may be from the mean that was computed otherwise: the values are normally distributed, and rounded."""
+"""The largest allowed error of a merged value, by codec. The values follow a standard normal distribution."""
 BATCHES = 20
-"""Of an interval, where learners sleep."""
+"""The number of batches per round when learners sleep to simulate training."""
 BLOCK_TIME = 1.0
-"""Seconds between anvil's blocks; it mines each transaction at once besides."""
+"""Seconds between anvil's periodic blocks. It also mines each transaction immediately."""
 KNOBS = Knobs(leader_timeout=20.0, fetch_timeout=10.0, slack=2.0, stagger=0.5, announce_interval=1.0, linger=1.0)
 
 T = TypeVar("T")
@@ -52,70 +52,69 @@ T = TypeVar("T")
 
 @dataclass(frozen=True)
 class Setting:
-    """What is run."""
+    """The configuration of a benchmarked swarm."""
 
     peers: int = 4
     mib: float = 100
     """Size of the float32 model."""
     leaders: int = 16
-    """Slices at most; 1: star."""
+    """The maximum number of slices. With 1, a single leader aggregates the whole model."""
     f: int = 0
-    """Colluders withstood."""
+    """The number of colluding members tolerated."""
     speculative: bool = False
-    """Peers take a merged model over when q members claim each slice of it, before it is final."""
+    """If set, peers load a merged model before it is final, once f + 1 members claim each slice."""
     wire: str = "plain"
-    """How updates travel; where that saves bytes, merged models travel in steps."""
+    """The update codec. Merged models are sent as quantized differences if that saves bytes."""
     round_trip: float = 0.0
-    """Seconds, of the links."""
+    """The round-trip time of the links, in seconds."""
     train: float | None = None
-    """Seconds of an interval, for which learners sleep: then one round follows the other by itself."""
+    """The seconds that learners sleep per round. If set, rounds run without waiting for the benchmark."""
     overlap: bool = False
-    """Peers train on while a round merges."""
+    """If set, peers keep training during a merge."""
 
     @property
     def rule(self) -> str:
         """The merge rule's id."""
-        top = ";top=1" if self.wire == "masked" else ""  # all have the weight 1
+        top = ";top=1" if self.wire == "masked" else ""  # Every peer has the weight 1.
         return rule_from_draft(f"weighted_mean;wire={self.wire}{top}").id
 
     @property
     def models_in(self) -> float:
-        """Models that a peer must receive in a k-way round with a leader for each peer.
+        """The data that a peer must receive per round if every peer leads a slice, in units of the model's size.
 
-        It computes q = f + 1 of N slices, for each of which it needs the others' updates; and of the merged model it needs
-        what it has not computed.
+        A peer computes q = f + 1 of the n slices, and needs the other peers' updates for each. It then downloads the
+        remaining slices of the merged model.
         """
-        q, n = self.f + 1, self.peers
-        rule, model = rule_from_id(self.rule), canonical_model_file_schema([("w", "F32", (2**21,))])
-        up, steps = rule.wire.sent(rule.update_schema(model)) / model.size, rule.steps(model)
+        q = self.f + 1
+        n = self.peers
+        rule = rule_from_id(self.rule)
+        model = canonical_model_file_schema([("w", "F32", (2**21,))])
+        up = rule.wire.sent(rule.update_schema(model)) / model.size
+        steps = rule.steps(model)
         down = 1.0 if steps is None else steps.length(1) / steps.size(1)
         return q * (n - 1) / n * up + (n - q) / n * down
 
 
 @dataclass
-class Timed:
-    """One round, in seconds from when all peers were told to go on."""
+class RoundTiming:
+    """The measurements of one round. Times are in seconds since the peers were released."""
 
     seconds: float
-    """Until the last of them held the merged model."""
+    """The time until the last peer had loaded the merged model."""
     cpu: float
-    """Computed by all peers together until they held it."""
+    """The total CPU time of all peers until they had loaded the merged model."""
     steps: dict[str, list[float]] = field(default_factory=dict)
-    """When each peer came to each step."""
+    """The time at which each peer reached each step."""
     cpu_steps: dict[str, list[float]] = field(default_factory=dict)
-    """What each had computed until then."""
+    """The CPU time that each peer had used at each step."""
     bytes_in: list[int] = field(default_factory=list)
-    """What each peer received, on links of their own: updates, slices, gossip, answers of the chain, and their headers."""
+    """The bytes that each peer received on its emulated link: updates, slices, gossip, RPC responses and headers."""
     from_chain: int = 0
-    """How much of that, of all together, came from the chain."""
+    """The part of the sum of `bytes_in` that came from the blockchain."""
 
 
 class Peers(Processes):
-    """The processes of the peers.
-
-    Args:
-        links: hosts to run them on; None: all on this one.
-    """
+    """The peers' processes. They run on the hosts of `links`, or else directly on this machine."""
 
     def __init__(self, swarm: LocalSwarm, names: list[str], setting: Setting, links: Links | None = None) -> None:
         super().__init__()
@@ -135,18 +134,18 @@ class Peers(Processes):
             }
             self.start(name, [*within, sys.executable, "-m", "benchmarks.support.round_peer", json.dumps(options)])
 
-    def round(self, number: int) -> Timed:
-        """Let all go on at once, and wait until all hold the merge of this round, in tensors of their own."""
+    def round(self, number: int) -> RoundTiming:
+        """Start round `number`, and wait until every peer has copied the merged model into its own tensors."""
         self.wait_until_ready(number)
-        before = {name: said[-1]["cpu"] for name, said in self.told_of("ready").items()}
-        moved = self._bytes_in()
-        start = self.go()
+        before = {name: messages[-1]["cpu"] for name, messages in self.messages_with("ready").items()}
+        received = self._bytes_in()
+        start = self.release()
         self.wait_until_ready(number + 1)
-        moved = [after - earlier for after, earlier in zip(self._bytes_in(), moved, strict=True)]
+        received = [after - earlier for after, earlier in zip(self._bytes_in(), received, strict=True)]
         ends = {name: self.first(name, event="loaded") or {} for name in before}
         steps: dict[str, list[float]] = defaultdict(list)
         cpu_steps: dict[str, list[float]] = defaultdict(list)
-        for name, events in self.told_of("event").items():
+        for name, events in self.messages_with("event").items():
             for event in events:
                 kind = f"{event['event']} {event['phase']}" if "phase" in event else event["event"]
                 steps[kind].append(round(event["at"] - start, 4))
@@ -154,39 +153,39 @@ class Peers(Processes):
                     cpu_steps[kind].append(round(event["cpu"] - before[name], 4))
         cpu = sum(end["cpu"] - before[name] for name, end in ends.items())
         seconds = max(end["at"] for end in ends.values()) - start
-        return Timed(seconds, cpu, dict(steps), dict(cpu_steps), moved[:-1], sum(moved[-1:]))
+        return RoundTiming(seconds, cpu, dict(steps), dict(cpu_steps), received[:-1], sum(received[-1:]))
 
     def periods(self, rounds: int) -> list[float]:
-        """Seconds from each merge to the next, where learners sleep, as the first peer has taken them over."""
-        name = next(iter(self.told()))
+        """Return the seconds between consecutive merges, as the first peer loads them. This needs `Setting.train`."""
+        name = next(iter(self.messages()))
         self.wait_for(f"round {rounds}", [name], event="applied", round=rounds)
-        merged = [each["at"] for each in self.told()[name] if each.get("event") == "applied" and each["round"]]
+        merged = [each["at"] for each in self.messages()[name] if each.get("event") == "applied" and each["round"]]
         return [later - earlier for earlier, later in pairwise(merged[:rounds])]
 
     def check(self, number: int) -> None:
-        """One more round, after which each compares the merged model with the mean; ends the benchmark if it is not."""
+        """Run one more round, and exit with an error if any peer's merged model differs from the expected mean."""
         self.wait_until_ready(number)
-        self.go("check")
-        self.wait_for(f"round {number}", self.told(), event="checked")
-        for name in self.told():
+        self.release("check")
+        self.wait_for(f"round {number}", self.messages(), event="checked")
+        for name in self.messages():
             error = (self.first(name, event="checked") or {})["error"]
             if not error < self._tolerance:
                 raise SystemExit(f"error: {name} has a value that is {error:.2g} from the mean")
 
     def _bytes_in(self) -> list[int]:
-        """What each peer has received so far, and last what all have received from the chain."""
+        """Return the bytes that each peer has received, followed by the total that came from the blockchain."""
         return [*self._links.bytes_in(), self._links.from_bridge()] if self._links else []
 
-    def told_of(self, key: str) -> dict[str, list[dict[str, Any]]]:
-        """All that was told with this key, by name."""
-        return {name: [each for each in said if key in each] for name, said in self.told().items()}
+    def messages_with(self, key: str) -> dict[str, list[dict[str, Any]]]:
+        """Return the messages that contain `key`, by peer name."""
+        return {name: [each for each in messages if key in each] for name, messages in self.messages().items()}
 
 
 @contextlib.contextmanager
 def running_peers(setting: Setting, rounds: int, rpc: str, links: Links | None = None) -> Iterator[Peers]:
-    """Found a swarm on this chain, and run its peers; it stops after so many rounds."""
+    """Deploy a swarm on the blockchain at `rpc`, and start peers that can run `rounds` timed rounds."""
     names = [f"peer{index}" for index in range(setting.peers)]
-    zeros = {name: np.zeros(value.shape, value.dtype) for name, value in tensors(setting.mib, 0).items()}
+    zeros = {name: np.zeros(value.shape, value.dtype) for name, value in random_model(setting.mib, 0).items()}
     with (
         tempfile.TemporaryDirectory(prefix="swarmp2p-bench-") as folder,
         local_swarm(
@@ -202,14 +201,14 @@ def running_peers(setting: Setting, rounds: int, rpc: str, links: Links | None =
 
 
 def chain_host(links: Links | None) -> str:
-    """Where peers on these links reach a chain."""
+    """Return the address at which peers on `links` reach the blockchain."""
     return "127.0.0.1" if links is None else BRIDGE_ADDRESS
 
 
 def on_anvil(block_time: float | None, work: Callable[[str], T], host: str = "127.0.0.1") -> T:
-    """Do this work with the URL of an anvil of its own, which listens on this address.
+    """Start anvil on `host`, and call `work` with its URL.
 
-    The anvil is another thread's: an interrupt, or SIGTERM, ends the work where it is, and what it has begun is closed.
+    A separate thread manages anvil, so that Ctrl-C or SIGTERM interrupts `work` and lets it clean up.
     """
     started: queue.Queue[tuple[str, Callable[[], None]] | BaseException] = queue.Queue()
 
@@ -217,18 +216,19 @@ def on_anvil(block_time: float | None, work: Callable[[str], T], host: str = "12
         try:
             async with trio.open_nursery() as nursery:
                 endpoint = await nursery.start(partial(run_anvil, block_time=block_time, host=host))
-                stop, token = nursery.cancel_scope.cancel, trio.lowlevel.current_trio_token()
+                stop = nursery.cancel_scope.cancel
+                token = trio.lowlevel.current_trio_token()
                 started.put((endpoint.url, lambda: token.run_sync_soon(stop)))
-        except BaseExceptionGroup as several:
-            started.put(several.exceptions[0])
+        except BaseExceptionGroup as group:
+            started.put(group.exceptions[0])
 
     signal.signal(signal.SIGTERM, lambda number, _: sys.exit(128 + number))
     thread = threading.Thread(target=trio.run, args=(run,))
     thread.start()
-    found = started.get()
-    if isinstance(found, BaseException):
-        raise found
-    url, stop = found
+    outcome = started.get()
+    if isinstance(outcome, BaseException):
+        raise outcome
+    url, stop = outcome
     try:
         return work(url)
     finally:

@@ -1,4 +1,4 @@
-"""Processes that tell what they do in JSON lines, and wait for a line to go on."""
+"""Child processes that report their progress as JSON lines, and wait for a line of input before each round."""
 
 import contextlib
 import json
@@ -11,25 +11,27 @@ from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
 from typing import Any
 
-PATIENCE = 600
-"""Seconds without which nothing that is waited for may take."""
+WAIT_TIMEOUT = 600
+"""The longest wait for any one event, in seconds."""
 
 
 class Processes:
-    """Named processes that run the same program, and what they have told since the last `forget`."""
+    """Named child processes, and the messages that they have printed since the last call of `release`."""
 
     def __init__(self) -> None:
         self._changed = threading.Condition()
         self._ready: dict[str, int] = {}
-        self._told: dict[str, list[dict[str, Any]]] = {}
+        self._messages: dict[str, list[dict[str, Any]]] = {}
         self._dead: list[str] = []
         self._processes: dict[str, subprocess.Popen[str]] = {}
         self._readers: list[threading.Thread] = []
 
     def start(self, name: str, command: list[str]) -> None:
-        """Run a program; it tells on its standard output, and shows the rest on ours for errors."""
+        """Start `command`. Its standard output must be JSON lines, and its standard error is inherited."""
         process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
-        self._ready[name], self._told[name], self._processes[name] = 0, [], process
+        self._ready[name] = 0
+        self._messages[name] = []
+        self._processes[name] = process
         reader = threading.Thread(target=self._read, args=(name, process), daemon=True)
         self._readers.append(reader)
         reader.start()
@@ -41,56 +43,58 @@ class Processes:
     def _read(self, name: str, process: "subprocess.Popen[str]") -> None:
         assert process.stdout is not None
         for line in process.stdout:
-            said = json.loads(line)
+            message = json.loads(line)
             with self._changed:
-                self._ready[name] = said.get("ready", self._ready[name])
-                self._told[name].append(said)
+                self._ready[name] = message.get("ready", self._ready[name])
+                self._messages[name].append(message)
                 self._changed.notify_all()
         with self._changed:
             self._dead.append(f"{name} (exit code {process.wait()})")
             self._changed.notify_all()
 
-    def wait(self, what: str, done: Callable[[], bool]) -> None:
-        """Until it is done; ends the benchmark when a process ends or nothing comes."""
+    def wait(self, description: str, done: Callable[[], bool]) -> None:
+        """Wait until `done` returns True. Exit with an error if a process exits or `WAIT_TIMEOUT` passes."""
         with self._changed:
-            if not self._changed.wait_for(lambda: done() or bool(self._dead), timeout=PATIENCE) or self._dead:
-                raise SystemExit(f"{what}: {', '.join(self._dead) or 'nobody'} ended early")
+            if not self._changed.wait_for(lambda: done() or bool(self._dead), timeout=WAIT_TIMEOUT) or self._dead:
+                raise SystemExit(
+                    f"{description}: {', '.join(self._dead) or 'timed out, although no process'} ended early"
+                )
 
     def wait_until_ready(self, number: int) -> None:
-        """Until all wait for the line that begins this round, counted from 1."""
+        """Wait until every process is ready for round `number`, counting from 1."""
         self.wait(f"before round {number}", lambda: all(ready >= number for ready in self._ready.values()))
 
-    def wait_for(self, what: str, names: Iterable[str], **fields: Any) -> None:
-        """Until each of these has told something with these fields."""
+    def wait_for(self, description: str, names: Iterable[str], **fields: Any) -> None:
+        """Wait until each process in `names` has printed a message that contains `fields`."""
         names = list(names)
-        self.wait(what, lambda: all(self.first(name, **fields) is not None for name in names))
+        self.wait(description, lambda: all(self.first(name, **fields) is not None for name in names))
 
     def first(self, name: str, **fields: Any) -> dict[str, Any] | None:
-        """The first that a process has told with these fields."""
+        """Return the first message of process `name` that contains `fields`, if any."""
         with self._changed:
-            for said in self._told[name]:
-                if fields.items() <= said.items():
-                    return said
+            for message in self._messages[name]:
+                if fields.items() <= message.items():
+                    return message
         return None
 
     def last(self, name: str) -> dict[str, Any]:
-        """The last that a process has told; nothing if it has not."""
+        """Return the latest message of process `name`, or an empty dictionary."""
         with self._changed:
-            return self._told[name][-1] if self._told[name] else {}
+            return self._messages[name][-1] if self._messages[name] else {}
 
-    def told_any(self, name: str) -> bool:
-        return bool(self.told()[name])
+    def has_messages(self, name: str) -> bool:
+        return bool(self.messages()[name])
 
-    def told(self) -> Mapping[str, list[dict[str, Any]]]:
-        """All that was told, by name."""
+    def messages(self) -> Mapping[str, list[dict[str, Any]]]:
+        """Return a copy of the messages, by process name."""
         with self._changed:
-            return {name: list(said) for name, said in self._told.items()}
+            return {name: list(messages) for name, messages in self._messages.items()}
 
-    def go(self, line: str = "") -> float:
-        """Forget what was told, and let all go on at once with this line; gives the time of it on the monotonic clock."""
+    def release(self, line: str = "") -> float:
+        """Discard the messages, send `line` to every process, and return the monotonic time just before sending."""
         with self._changed:
-            for said in self._told.values():
-                said.clear()
+            for messages in self._messages.values():
+                messages.clear()
         start = time.monotonic()
         for process in self._processes.values():
             assert process.stdin is not None
@@ -99,19 +103,19 @@ class Processes:
         return start
 
     def end_input(self) -> None:
-        """There will be no line any more."""
+        """Close the standard input of every process."""
         for process in self._processes.values():
             assert process.stdin is not None
             process.stdin.close()
 
     def wait_for_end(self, timeout: float) -> None:
-        """Until all have ended by themselves. Raises subprocess.TimeoutExpired after so many seconds."""
+        """Wait until all processes exit. Raise `subprocess.TimeoutExpired` after `timeout` seconds."""
         end = time.monotonic() + timeout
         for process in self._processes.values():
             process.wait(max(0.0, end - time.monotonic()))
 
     def close(self) -> None:
-        """End the processes and what they have started."""
+        """Kill the processes and their descendants."""
         for pid in descendants(self.pids) - set(self.pids):
             with contextlib.suppress(ProcessLookupError):
                 os.kill(pid, signal.SIGKILL)
@@ -121,12 +125,12 @@ class Processes:
             reader.join()
         for process in self._processes.values():
             with process:
-                pass  # closes its pipes
+                pass  # Leaving the block closes the pipes.
 
 
 def descendants(pids: Iterable[int]) -> set[int]:
-    """These processes, their children, and so on."""
-    parents = {pid: parent for pid, (parent, _) in _table().items()}
+    """Return `pids` together with the IDs of all their descendants."""
+    parents = {pid: parent for pid, (parent, _) in _read_process_table().items()}
     found = set(pids)
     while more := {pid for pid, parent in parents.items() if parent in found} - found:
         found |= more
@@ -134,19 +138,20 @@ def descendants(pids: Iterable[int]) -> set[int]:
 
 
 def cpu_seconds(pids: Iterable[int]) -> float:
-    """What these and their descendants have computed so far, those that have ended and were waited for included."""
-    table = _table()
+    """Return the CPU time of `pids` and their descendants, including children that have exited and been reaped."""
+    table = _read_process_table()
     return sum(table[pid][1] for pid in descendants(pids) if pid in table)
 
 
-class Bystanders:
-    """What programs other than this one and its descendants compute, from when this is made: figures are worth less then."""
+class BackgroundLoad:
+    """The CPU use of unrelated programs since this object was created. A high load makes timings unreliable."""
 
     def __init__(self) -> None:
-        self._start, self._before = time.monotonic(), self._seconds()
+        self._start = time.monotonic()
+        self._before = self._seconds()
 
     def share(self) -> float:
-        """Of one core, until now; descendants that have ended must have been waited for."""
+        """Return the mean number of cores used. Reap exited descendants before calling this."""
         return max(0.0, self._seconds() - self._before) / (time.monotonic() - self._start)
 
     def _seconds(self) -> float:
@@ -154,20 +159,24 @@ class Bystanders:
         return (user + nice + system + irq + softirq + stolen) / os.sysconf("SC_CLK_TCK") - cpu_seconds([os.getpid()])
 
 
-def wait_until_quiet(pids: Iterable[int], share: float = 0.2, patience: float = 10.0) -> None:
-    """Until these compute less than that share of a core for a quarter of a second."""
-    pids, end = list(pids), time.monotonic() + patience
-    before, then = cpu_seconds(pids), time.monotonic()
+def wait_until_quiet(pids: Iterable[int], share: float = 0.2, timeout: float = 10.0) -> None:
+    """Wait until `pids` use less than `share` of a core for a quarter of a second, or for `timeout` seconds."""
+    pids = list(pids)
+    end = time.monotonic() + timeout
+    previous_cpu = cpu_seconds(pids)
+    previous_time = time.monotonic()
     while time.monotonic() < end:
         time.sleep(0.25)
-        now, at = cpu_seconds(pids), time.monotonic()
-        if now - before < share * (at - then):
+        cpu = cpu_seconds(pids)
+        sampled_at = time.monotonic()
+        if cpu - previous_cpu < share * (sampled_at - previous_time):
             return
-        before, then = now, at
+        previous_cpu = cpu
+        previous_time = sampled_at
 
 
-def _table() -> dict[int, tuple[int, float]]:
-    """Parent and computed seconds of every process."""
+def _read_process_table() -> dict[int, tuple[int, float]]:
+    """Return the parent ID and CPU seconds of every process, by process ID."""
     tick = os.sysconf("SC_CLK_TCK")
     found = {}
     for folder in Path("/proc").iterdir():
@@ -175,6 +184,6 @@ def _table() -> dict[int, tuple[int, float]]:
             try:
                 fields = (folder / "stat").read_text().rpartition(")")[2].split()
             except OSError:
-                continue  # it has ended meanwhile
+                continue  # The process has exited.
             found[int(folder.name)] = (int(fields[1]), sum(map(int, fields[11:15])) / tick)
     return found

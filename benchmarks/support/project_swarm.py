@@ -11,7 +11,7 @@ from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 
-from benchmarks.support.processes import PATIENCE, descendants
+from benchmarks.support.processes import WAIT_TIMEOUT, descendants
 from swarmp2p.common.ports import free_ports
 
 SAMPLE_INTERVAL = 0.05
@@ -98,17 +98,21 @@ def list_files(folder: Path) -> list[tuple[Path, os.stat_result]]:
 class Node:
     """A member's running command, with the peaks of its memory and of its folder's size."""
 
-    def __init__(self, folder: Path, words: list[str], model_bytes: float) -> None:
-        self.folder, self._model_bytes = folder, model_bytes
+    def __init__(self, folder: Path, arguments: list[str], model_bytes: float) -> None:
+        self.folder = folder
+        self._model_bytes = model_bytes
         self.peak_memory = self.peak_disk = 0
         """The largest anonymous memory, and the largest disk space of all files together, in bytes."""
         self.files_at_peak: list[str] = []
-        self._output, self._has_ended, self._changed = "", False, threading.Condition()
+        self._output = ""
+        self._has_ended = False
+        self._changed = threading.Condition()
         self._process = subprocess.Popen(
-            [sys.executable, "-m", "swarmp2p", *words, "--log", "plain"],
+            [sys.executable, "-m", "swarmp2p", *arguments, "--log", "plain"],
             cwd=folder, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True,
         )  # fmt: skip
-        self.pid, self._closed = self._process.pid, threading.Event()
+        self.pid = self._process.pid
+        self._closed = threading.Event()
         self._threads = [threading.Thread(target=target, daemon=True) for target in (self._read, self._sample)]
         for thread in self._threads:
             thread.start()
@@ -143,7 +147,7 @@ class Node:
     def wait_for(self, pattern: str) -> str:
         """Wait until the command has printed `pattern`, and return the pattern's last group or else the whole match."""
         with self._changed:
-            self._changed.wait_for(lambda: self._has_ended or re.search(pattern, self._output), PATIENCE)
+            self._changed.wait_for(lambda: self._has_ended or re.search(pattern, self._output), WAIT_TIMEOUT)
             if (match := re.search(pattern, self._output)) is None:
                 raise SystemExit(f"error: the node in {self.folder} has not printed {pattern!r}:\n{self._output}")
             return match[match.lastindex or 0]
@@ -159,7 +163,8 @@ class Node:
 
     def usage(self) -> tuple[Usage, Usage]:
         """Return the usage of the node, including any blockchain that it hosts, and that of the sandbox."""
-        pids, sandbox = descendants([self._process.pid]), set()
+        pids = descendants([self._process.pid])
+        sandbox = set()
         for pid in pids:
             with suppress(OSError):
                 sandbox |= {pid} if b"sandbox.runner" in Path(f"/proc/{pid}/cmdline").read_bytes() else set()
@@ -179,19 +184,20 @@ class Node:
             pass
 
 
-def _run_command(*words: object) -> str:
+def _run_command(*arguments: object) -> str:
     done = subprocess.run(
-        [sys.executable, "-m", "swarmp2p", *map(str, words)], capture_output=True, text=True, check=False
+        [sys.executable, "-m", "swarmp2p", *map(str, arguments)], capture_output=True, text=True, check=False
     )
     if done.returncode:
-        raise SystemExit(f"error: `swarmp2p {words[0]}` has failed:\n{done.stdout}{done.stderr}")
+        raise SystemExit(f"error: `swarmp2p {arguments[0]}` has failed:\n{done.stdout}{done.stderr}")
     return done.stdout
 
 
 @contextmanager
 def running_folders(parent: Path, mib: float, rounds: int) -> Iterator[tuple[list[Node], int]]:
     """Yield the founder's and the partner's nodes, and the bytes of disk space that `accept` has asked for."""
-    founder, partner = parent / "founder", parent / "partner"
+    founder = parent / "founder"
+    partner = parent / "partner"
     _run_command("new", founder, "--for", "numpy")
     (founder / "program/train.py").write_text(SCRIPT.format(mib=mib))
     (founder / "draft.toml").write_text(DRAFT.format(rounds=rounds))

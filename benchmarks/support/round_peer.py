@@ -1,10 +1,9 @@
-"""One peer of `benchmarks.speed.round`: its learner holds tensors of a given size, and waits at each interval to be
-told to go on.
+"""One peer of `benchmarks.speed.round`, whose learner holds random tensors and waits for a signal before each round.
 
-Talks to its parent in JSON lines: {"ready": n} before each round, to be answered by a line; and just before it what has
-happened since the last one, {"event": kind, "at": seconds}, since telling takes time too. Both say with "cpu" how many
-seconds the process has computed so far. Where the line is "check", it tells how far any value of the merged model is from
-the mean: {"event": "checked", "error": difference}.
+The peer reports to its parent in JSON lines. Before each round, it prints {"ready": n} and waits for a line of input.
+Events such as {"event": kind, "at": seconds} are buffered until then, so that printing does not distort the timing. In
+both messages, "cpu" is the process's CPU time so far. If the input line is "check", the peer also reports the merged
+model's largest difference from the mean as {"event": "checked", "error": difference}.
 """
 
 import json
@@ -19,23 +18,23 @@ import trio
 
 from swarmp2p import SwarmPeer
 
-_noted: deque[dict[str, Any]] = deque()
+_buffered: deque[dict[str, Any]] = deque()
 
 
-def note(**what: Any) -> None:
-    """To be said with what is said next."""
-    _noted.append(what)
+def buffer_message(**fields: Any) -> None:
+    """Buffer a message until the next call of `send_message`."""
+    _buffered.append(fields)
 
 
-def say(**what: Any) -> None:
-    note(**what)
-    lines = [json.dumps(_noted.popleft()) + "\n" for _ in range(len(_noted))]
+def send_message(**fields: Any) -> None:
+    buffer_message(**fields)
+    lines = [json.dumps(_buffered.popleft()) + "\n" for _ in range(len(_buffered))]
     sys.stdout.write("".join(lines))
     sys.stdout.flush()
 
 
-def tensors(mib: float, seed: int) -> dict[str, np.ndarray]:
-    """A float32 model of this size, in layers of 8 MiB at most."""
+def random_model(mib: float, seed: int) -> dict[str, np.ndarray]:
+    """Return a random float32 model of `mib` MiB, in layers of at most 8 MiB."""
     elements = int(mib * 2**18)
     layer = 2 * 2**20
     rng = np.random.default_rng(seed)
@@ -43,29 +42,34 @@ def tensors(mib: float, seed: int) -> dict[str, np.ndarray]:
     return {f"layer{i:03d}": rng.standard_normal(size, dtype=np.float32) for i, size in enumerate(sizes)}
 
 
-class HeldTensors:
-    """Trains nothing: what is timed is the swarm. With `batch` it sleeps so many seconds for each, and waits for nobody."""
+class SyntheticLearner:
+    """A learner that does not train, so that only the swarm is timed.
+
+    With `batch`, it sleeps for that many seconds per batch instead of waiting for the parent's signal.
+    """
 
     def __init__(self, mib: float, seed: int, peers: int, batch: float | None = None) -> None:
-        self._mib, self._peers, self._batch = mib, peers, batch
-        self._weights = tensors(mib, seed)
+        self._mib = mib
+        self._peers = peers
+        self._batch = batch
+        self._weights = random_model(mib, seed)
         self._model = {name: np.zeros_like(value) for name, value in self._weights.items()}
-        """Where the merged model goes, as with torch's load_state_dict."""
+        """The tensors into which the merged model is copied, as PyTorch's `load_state_dict` would do."""
         self._rounds = 0
         self._check = False
 
     def train(self, interval: int) -> None:
         if self._batch is not None:
-            say(ready=0)
+            send_message(ready=0)
             time.sleep(interval * self._batch)
             return
-        self._move()
-        say(ready=self._rounds, cpu=time.process_time())
+        self._perturb()
+        send_message(ready=self._rounds, cpu=time.process_time())
         self._check = sys.stdin.readline().strip() == "check"
 
-    def _move(self) -> None:
+    def _perturb(self) -> None:
         self._rounds += 1
-        # Else the merge would be the model that it began from. It differs by noise, which is as hard to compress as any.
+        # Make each merged model differ from the previous one by noise, which is the worst case for compression.
         self._weights["layer000"] = np.roll(self._weights["layer000"], 1)
 
     def evaluate(self) -> float | None:
@@ -73,20 +77,20 @@ class HeldTensors:
 
     def get_weights(self) -> Mapping[str, Any]:
         if self._batch is not None:
-            self._move()
+            self._perturb()
         return self._weights
 
     def set_weights(self, weights: Mapping[str, Any]) -> None:
         for name, value in weights.items():
             np.copyto(self._model[name], value)
-        note(event="loaded", at=time.monotonic(), cpu=time.process_time())
+        buffer_message(event="loaded", at=time.monotonic(), cpu=time.process_time())
         if self._check:
-            say(event="checked", error=self._error(self._model), at=time.monotonic())
+            send_message(event="checked", error=self._error(self._model), at=time.monotonic())
 
     def _error(self, merged: Mapping[str, Any]) -> float:
         mean = {name: np.zeros_like(value) for name, value in self._weights.items()}
         for seed in range(1, self._peers + 1):
-            for name, value in tensors(self._mib, seed).items():
+            for name, value in random_model(self._mib, seed).items():
                 mean[name] += value / np.float32(self._peers)
         mean["layer000"] = np.roll(mean["layer000"], self._rounds)
         return max(float(np.abs(mean[name] - np.asarray(value)).max()) for name, value in merged.items())
@@ -94,7 +98,7 @@ class HeldTensors:
 
 async def main() -> None:
     options = json.loads(sys.argv[1])
-    learner = HeldTensors(options["mib"], options["seed"], options["peers"], options["batch"])
+    learner = SyntheticLearner(options["mib"], options["seed"], options["peers"], options["batch"])
     async with SwarmPeer.open(
         options["manifest"],
         learner=learner,
@@ -105,19 +109,21 @@ async def main() -> None:
     ) as peer:
         offset = time.monotonic() - time.time()
 
-        async def tell() -> None:
+        async def record_events() -> None:
             async for event in peer.events():
                 at = event.time + offset
-                note(event=event.kind, round=event.round, at=at, cpu=time.process_time(), **_short(event.data))
+                buffer_message(
+                    event=event.kind, round=event.round, at=at, cpu=time.process_time(), **_select_fields(event.data)
+                )
 
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(tell)
+            nursery.start_soon(record_events)
             async for _ in peer.rounds():
                 pass
             nursery.cancel_scope.cancel()
 
 
-def _short(data: Mapping[str, Any]) -> dict[str, Any]:
+def _select_fields(data: Mapping[str, Any]) -> dict[str, Any]:
     return {key: data[key] for key in ("phase", "cid", "slice") if key in data}
 
 

@@ -26,7 +26,7 @@ def fake_task(swarm: float, loss_with_top_k: float = 0.0) -> Task:
             return History([merged])
         return History([merged], alone={"a": {"AUC": 0.5}, "b": {"AUC": 0.7}}, central=[{"AUC": CENTRAL}])
 
-    return Task(train, behind=0.01)
+    return Task(train, max_gap=0.01)
 
 
 def test_a_missed_bound_is_an_error(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
@@ -70,18 +70,18 @@ def test_sparse_updates_are_compared_with_float32(
 
 def test_task_bound_is_optional() -> None:
     assert Task(accuracy.digits).bound(CENTRAL) is None
-    assert Task(accuracy.digits, least=0.95).bound(CENTRAL) == 0.95
+    assert Task(accuracy.digits, min_score=0.95).bound(CENTRAL) == 0.95
 
 
 def test_methods_are_compared_on_the_same_task() -> None:
-    found = methods.measure(methods.TASKS["heart"], methods.Way("fedavg"), seed=0)
+    found = methods.measure(methods.TASKS["heart"], methods.Variant("fedavg"), seed=0)
     assert found["all"] == pytest.approx(heart.train(0, compare=False).metric)
 
 
 def test_held_out_samples_are_weighted_by_the_members_label_distribution() -> None:
     held = torch.tensor([0, 0, 0, 1, 2])
     split = methods.Split((held, held), (held, held), equal())
-    assert split.shares("0", torch.tensor([0, 0, 0, 1, 1, 1])).tolist() == [1, 1, 1, 3, 0]
+    assert split.sample_weights("0", torch.tensor([0, 0, 0, 1, 1, 1])).tolist() == [1, 1, 1, 3, 0]
 
 
 def test_method_comparison_reuses_saved_runs(

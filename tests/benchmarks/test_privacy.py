@@ -8,9 +8,9 @@ import torch
 from torch.nn import Linear, Sequential
 
 from benchmarks.learning.privacy import __main__ as program
-from benchmarks.learning.privacy.gradients import as_rows, gradients
+from benchmarks.learning.privacy.gradients import as_rows, per_sample_gradients
 from benchmarks.learning.privacy.images import Interval, measure
-from benchmarks.learning.privacy.membership import exposure, suspicion
+from benchmarks.learning.privacy.membership import exposure, membership_scores
 from benchmarks.learning.privacy.noise import NoisyNetwork, highest_auc, noise_for
 from benchmarks.learning.privacy.tasks import TASKS
 from examples.network import ClassifierLearner
@@ -21,8 +21,8 @@ FEATURES = 40
 
 def random_data(records: int, seed: int = 0) -> tuple[torch.Tensor, torch.Tensor]:
     """Return random features with unrelated labels, which a model can only memorize."""
-    chance = np.random.default_rng(seed)
-    x, y = chance.normal(size=(records, FEATURES)), chance.integers(0, 2, records)
+    rng = np.random.default_rng(seed)
+    x, y = rng.normal(size=(records, FEATURES)), rng.integers(0, 2, records)
     return torch.tensor(x, dtype=torch.float32), torch.from_numpy(y)
 
 
@@ -56,8 +56,8 @@ def test_noise_defeats_membership_inference() -> None:
 
 
 def test_suspicion_is_highest_for_records_in_the_gradient_sum() -> None:
-    of_each = torch.randn((20, 50), generator=torch.Generator().manual_seed(0))
-    found = suspicion(of_each, -0.1 * of_each[:5].sum(0))
+    sample_gradients = torch.randn((20, 50), generator=torch.Generator().manual_seed(0))
+    found = membership_scores(sample_gradients, -0.1 * sample_gradients[:5].sum(0))
     assert found[:5].min() > found[5:].max()
 
 
@@ -66,7 +66,7 @@ def test_exposure_rejects_unsupported_inputs() -> None:
         exposure(learns_by_heart, random_data(40), rounds=1)
     with pytest.raises(ConfigError, match="fewer than 4 records"):
         exposure(learns_by_heart, random_data(30), members=10)
-    with pytest.raises(ConfigError, match="no pair"):
+    with pytest.raises(ConfigError, match="not a pair"):
         exposure(learns_by_heart, random_data(40)[0])  # type: ignore[arg-type]
     with pytest.raises(ConfigError, match="Use a TorchLearner"):
         exposure(lambda x, y: SimpleNamespace(train=print), random_data(40), members=2)
@@ -89,9 +89,12 @@ def test_gradients_of_each_record_add_up_to_the_batch() -> None:
     model = Sequential(Linear(FEATURES, 3), torch.nn.ReLU(), Linear(3, 2))
     torch.nn.functional.cross_entropy(model(x), y, reduction="sum").backward()
     together = torch.cat([weight.grad.flatten() for weight in model.parameters() if weight.grad is not None])
-    of_each = as_rows(gradients(model, torch.nn.functional.cross_entropy, x, y))
-    assert torch.allclose(of_each.sum(0), together, atol=1e-5)
-    assert as_rows(gradients(model, torch.nn.functional.cross_entropy, x[:0], y[:0])).shape == (0, together.numel())
+    sample_gradients = as_rows(per_sample_gradients(model, torch.nn.functional.cross_entropy, x, y))
+    assert torch.allclose(sample_gradients.sum(0), together, atol=1e-5)
+    assert as_rows(per_sample_gradients(model, torch.nn.functional.cross_entropy, x[:0], y[:0])).shape == (
+        0,
+        together.numel(),
+    )
 
 
 def test_no_record_moves_the_model_further_than_the_clip() -> None:
@@ -105,10 +108,10 @@ def test_no_record_moves_the_model_further_than_the_clip() -> None:
 
 def test_more_privacy_takes_more_noise() -> None:
     pytest.importorskip("dp_accounting")
-    usual = noise_for(3, delta=1e-3, sampled=0.1, steps=100)
-    assert noise_for(1, delta=1e-3, sampled=0.1, steps=100) > usual
-    assert noise_for(3, delta=1e-3, sampled=0.1, steps=400) > usual
-    assert noise_for(3, delta=1e-3, sampled=0.5, steps=100) > usual
+    usual = noise_for(3, delta=1e-3, sample_rate=0.1, steps=100)
+    assert noise_for(1, delta=1e-3, sample_rate=0.1, steps=100) > usual
+    assert noise_for(3, delta=1e-3, sample_rate=0.1, steps=400) > usual
+    assert noise_for(3, delta=1e-3, sample_rate=0.5, steps=100) > usual
 
 
 def test_highest_auc_follows_from_epsilon() -> None:
@@ -126,7 +129,7 @@ def test_command_accepts_a_custom_learner_and_data(
          "--rounds", "2", "--sync-interval", "3", "--runs", "2"],
     )  # fmt: skip
     assert program.main() == 0
-    assert capsys.readouterr().out.startswith("its update    merged models\n0.")
+    assert capsys.readouterr().out.startswith("one update    merged models\n0.")
 
 
 def own_data() -> tuple[torch.Tensor, torch.Tensor]:

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from benchmarks.support.processes import Bystanders, Processes, cpu_seconds, descendants
+from benchmarks.support.processes import BackgroundLoad, Processes, cpu_seconds, descendants
 
 pytestmark = pytest.mark.integration
 
@@ -33,13 +33,13 @@ def processes() -> Iterator[Processes]:
         running.close()
 
 
-def test_go_discards_earlier_events(processes: Processes) -> None:
+def test_release_discards_earlier_events(processes: Processes) -> None:
     processes.start("echo", [sys.executable, "-c", ECHO])
     processes.wait_until_ready(1)
     assert processes.first("echo", ready=1)
-    processes.go("check")
+    processes.release("check")
     processes.wait_for("echo", ["echo"], event="heard")
-    assert processes.told() == {"echo": [{"event": "heard", "line": "check"}]}
+    assert processes.messages() == {"echo": [{"event": "heard", "line": "check"}]}
 
 
 def test_early_exit_aborts_the_benchmark_and_names_the_process(processes: Processes) -> None:
@@ -49,7 +49,7 @@ def test_early_exit_aborts_the_benchmark_and_names_the_process(processes: Proces
 
 
 def test_cpu_time_of_children_is_counted_and_is_not_background_load() -> None:
-    bystanders, start = Bystanders(), time.monotonic()
+    background_load, start = BackgroundLoad(), time.monotonic()
     command = [sys.executable, "-c", PARENT, COMPUTE]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as parent:
         assert parent.stdout is not None
@@ -58,7 +58,7 @@ def test_cpu_time_of_children_is_counted_and_is_not_background_load() -> None:
         assert 0.25 < cpu_seconds([parent.pid]) < 2
         assert parent.pid in descendants([os.getpid()])
         cores = len(os.sched_getaffinity(0))
-        assert bystanders.share() < cores - 0.2 / (time.monotonic() - start)
+        assert background_load.share() < cores - 0.2 / (time.monotonic() - start)
         parent.communicate(b"\n")
 
 

@@ -1,4 +1,4 @@
-"""What members' updates tell of their data, and what noise costs: `python -m benchmarks.learning.privacy`.
+"""Privacy attacks on updates, and the accuracy cost of differential privacy: `python -m benchmarks.learning.privacy`.
 
-`benchmarks.learning.privacy.membership.exposure` measures a model of your own.
+To attack your own model, call `benchmarks.learning.privacy.membership.exposure`.
 """

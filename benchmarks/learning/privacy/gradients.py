@@ -1,4 +1,4 @@
-"""The gradient of each record by itself."""
+"""Per-sample gradients."""
 
 from collections.abc import Callable
 from typing import Any, TypeAlias
@@ -7,27 +7,29 @@ import torch
 from torch.func import functional_call, grad, vmap
 
 Loss: TypeAlias = Callable[[torch.Tensor, torch.Tensor], torch.Tensor]
-"""Of the model's output and the labels, such as `torch.nn.functional.cross_entropy`."""
+"""A function of the model's output and the labels, such as `torch.nn.functional.cross_entropy`."""
 
 
-def gradients(model: torch.nn.Module, loss: Loss, x: torch.Tensor, y: torch.Tensor) -> dict[str, torch.Tensor]:
-    """By the names of the weights that are trained, with a row for each record."""
-    trained = {name: weight.detach() for name, weight in model.named_parameters() if weight.requires_grad}
+def per_sample_gradients(
+    model: torch.nn.Module, loss: Loss, x: torch.Tensor, y: torch.Tensor
+) -> dict[str, torch.Tensor]:
+    """Return the gradients of the trainable parameters by name, with one row per record."""
+    trainable = {name: weight.detach() for name, weight in model.named_parameters() if weight.requires_grad}
     if not len(y):
-        return {name: weight.new_zeros((0, *weight.shape)) for name, weight in trained.items()}
+        return {name: weight.new_zeros((0, *weight.shape)) for name, weight in trainable.items()}
 
-    def loss_of_one(weights: dict[str, torch.Tensor], x: torch.Tensor, y: torch.Tensor) -> torch.Tensor:
+    def sample_loss(weights: dict[str, torch.Tensor], x: torch.Tensor, y: torch.Tensor) -> torch.Tensor:
         return loss(functional_call(model, weights, (x[None],)), y[None])
 
-    of_each: dict[str, torch.Tensor] = vmap(grad(loss_of_one), in_dims=(None, 0, 0))(trained, x, y)
-    return of_each
+    sample_gradients: dict[str, torch.Tensor] = vmap(grad(sample_loss), in_dims=(None, 0, 0))(trainable, x, y)
+    return sample_gradients
 
 
-def as_rows(of_each: dict[str, torch.Tensor]) -> torch.Tensor:
-    """One long row for each record."""
-    return torch.cat([part.flatten(1) for part in of_each.values()], dim=1)
+def as_rows(sample_gradients: dict[str, torch.Tensor]) -> torch.Tensor:
+    """Flatten and concatenate the gradients into one row per record."""
+    return torch.cat([part.flatten(1) for part in sample_gradients.values()], dim=1)
 
 
-def weights_of(model: torch.nn.Module) -> Any:
-    """What is trained of the model, as one long copy in the order of `as_rows`."""
+def flatten_weights(model: torch.nn.Module) -> Any:
+    """Return a flat copy of the trainable parameters, in the order of `as_rows`."""
     return torch.cat([weight.detach().flatten() for weight in model.parameters() if weight.requires_grad]).clone()

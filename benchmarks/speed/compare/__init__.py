@@ -1,1 +1,1 @@
-"""Our round beside other systems' all-reduce, in one run on one machine."""
+"""Comparisons of swarmp2p with other systems, measured in the same run on one machine."""

@@ -1,12 +1,12 @@
-"""Our round beside hivemind's all-reduce: both in one run, in turns, on models of equal size.
+"""Compares a swarmp2p round with hivemind's all-reduce, in alternating turns on models of equal size.
 
-Both are timed from "all tensors ready" to "all hold the result", on warm connections, both encrypted. With --rate each
-peer is on a host of its own, one of ours and one of hivemind's on each. Ours includes publishing under a CID, the chain,
-and with f > 0 that every slice is computed by f others too; hivemind's includes finding the group, which is shown by itself
-as well. While one runs, the other's processes wait.
+Both are timed from "all tensors are ready" to "all peers have the result", on established, encrypted connections. With
+--rate, each emulated host runs one peer of each system. swarmp2p's time includes publishing under a CID, the
+blockchain, and the recomputation of every slice by f other members. hivemind's time includes matchmaking, and is also
+shown without it. While one system runs, the other's processes are idle.
 
-With --against, the benchmark instead compares whole deployments of swarmp2p, Flower and NVIDIA FLARE on limited links. It
-measures their round time, their memory, and their recovery when the coordinating host is killed.
+With --against, the benchmark instead compares whole deployments of swarmp2p, Flower and NVIDIA FLARE on limited links.
+It measures their round time, their memory, and their recovery when the coordinating host is killed.
 """
 
 import argparse
@@ -21,44 +21,53 @@ from typing import Any
 
 from benchmarks.speed.compare.averagers import (
     COMPRESSION,
-    MATCHMAKING,
+    MATCHMAKING_SECONDS,
     PYTHON,
     THREADS,
+    AllReduceTiming,
     Hivemind,
-    Reduced,
     running_hivemind,
 )
 from benchmarks.speed.compare.deployments import report
 from benchmarks.speed.primitives import Primitives, measure, show_bound
 from benchmarks.speed.round import show_links
 from benchmarks.support.links import Links, add_options, links_for
-from benchmarks.support.peers import BLOCK_TIME, WARM_UP, Peers, Setting, Timed, chain_host, on_anvil, running_peers
-from benchmarks.support.processes import Bystanders, cpu_seconds, wait_until_quiet
+from benchmarks.support.peers import (
+    BLOCK_TIME,
+    WARM_UP,
+    Peers,
+    RoundTiming,
+    Setting,
+    chain_host,
+    on_anvil,
+    running_peers,
+)
+from benchmarks.support.processes import BackgroundLoad, cpu_seconds, wait_until_quiet
 
 CASES = (Setting(mib=100, f=0), Setting(mib=100, f=1), Setting(mib=10, f=0))
 LINKED_CASES = (*(Setting(mib=25, wire=wire) for wire in ("plain", "int8", "int4")), Setting(mib=25, f=1, wire="int4"))
 INT4_GOALS_AND_BOUNDS = {0: (0.5, 0.6), 1: (0.6, 0.7)}
 """By f, the ratio to hivemind's time that int4 aims for at 100 Mbit/s, and the ratio above which --check fails."""
 TURNS = 7
-IDLE = 4.0
-"""Seconds for which all wait, at the end, to see what waiting costs."""
+IDLE_SECONDS = 4.0
+"""The duration of the final measurement of idle CPU use."""
 
 
 @dataclass
-class Compared:
-    """A case, with what was measured of it."""
+class Comparison:
+    """The measurements of both systems in one setting."""
 
     setting: Setting
-    ours: list[Timed]
-    theirs: list[Reduced]
-    """Without those that went wrong."""
+    ours: list[RoundTiming]
+    theirs: list[AllReduceTiming]
+    """hivemind's successful rounds."""
     faults: list[str]
-    """What went wrong at hivemind's."""
+    """The errors of hivemind's failed rounds."""
     speed: Primitives
     idle: dict[str, float]
-    """Shares of a core that are computed while all wait."""
+    """The fraction of a core that each group of processes uses while idle."""
     others: float
-    """Share of a core that other programs computed meanwhile."""
+    """The fraction of a core that other programs used during the measurement."""
 
     @property
     def ratio(self) -> float:
@@ -69,60 +78,61 @@ def _median(rounds: list[Any]) -> float:
     return statistics.median(each.seconds for each in rounds) if rounds else float("nan")
 
 
-def compare(setting: Setting, turns: int, early: bool, links: Links | None, rpc: str) -> Compared:
-    """Warm both up, then let them take turns; who begins changes each time."""
+def compare(setting: Setting, turns: int, early: bool, links: Links | None, rpc: str) -> Comparison:
+    """Warm up both systems, and then time them in turns, alternating which one goes first."""
     total = turns + WARM_UP
     with running_hivemind(setting, early, links) as theirs, running_peers(setting, total + 1, rpc, links) as ours:
-        bystanders = Bystanders()
-        pairs = [_turn(ours, theirs, number + 1) for number in range(total)][WARM_UP:]
+        background_load = BackgroundLoad()
+        pairs = [_time_both(ours, theirs, number + 1) for number in range(total)][WARM_UP:]
         ours.wait_until_ready(total + 1)
         theirs.wait_until_ready(total + 1)
-        others = bystanders.share()
+        others = background_load.share()
         wait_until_quiet([os.getpid()])
-        idle = _idle(ours, theirs)
+        idle = _measure_idle_cpu(ours, theirs)
         ours.check(total + 1)
     done = [reduced for _, reduced in pairs]
     speed = measure()
     good = [each for each in done if each.fault is None]
     faults = [each.fault for each in done if each.fault]
-    return Compared(setting, [timed for timed, _ in pairs], good, faults, speed, idle, others)
+    return Comparison(setting, [timed for timed, _ in pairs], good, faults, speed, idle, others)
 
 
-def _turn(ours: Peers, theirs: Hivemind, number: int) -> tuple[Timed, Reduced]:
-    found: dict[str, Any] = {}
+def _time_both(ours: Peers, theirs: Hivemind, number: int) -> tuple[RoundTiming, AllReduceTiming]:
+    results: dict[str, Any] = {}
     both: list[tuple[str, Peers | Hivemind]] = [("ours", ours), ("theirs", theirs)]
     for name, peers in both if number % 2 else reversed(both):
-        ours.wait_until_ready(number + ("ours" in found))
-        theirs.wait_until_ready(number + ("theirs" in found))
+        ours.wait_until_ready(number + ("ours" in results))
+        theirs.wait_until_ready(number + ("theirs" in results))
         wait_until_quiet([os.getpid()])
-        found[name] = peers.round(number)
-    return found["ours"], found["theirs"]
+        results[name] = peers.round(number)
+    return results["ours"], results["theirs"]
 
 
-def _idle(ours: Peers, theirs: Hivemind) -> dict[str, float]:
+def _measure_idle_cpu(ours: Peers, theirs: Hivemind) -> dict[str, float]:
     groups = {"ours": ours.pids, "theirs": theirs.pids, "all, chain and benchmark included": [os.getpid()]}
     before = {name: cpu_seconds(pids) for name, pids in groups.items()}
-    time.sleep(IDLE)
-    return {name: (cpu_seconds(pids) - before[name]) / IDLE for name, pids in groups.items()}
+    time.sleep(IDLE_SECONDS)
+    return {name: (cpu_seconds(pids) - before[name]) / IDLE_SECONDS for name, pids in groups.items()}
 
 
-def show(case: Compared, mbit: float | None) -> None:
+def show(case: Comparison, mbit: float | None) -> None:
     setting = case.setting
     print(f"{setting.peers} peers, {setting.mib:g} MiB, {setting.wire}, f = {setting.f}")
     for name, rounds in (("ours", case.ours), ("hivemind", case.theirs)):
         if not rounds:
-            print(f"  {name:9s} no round that is right")
+            print(f"  {name:9s} no round gave a correct result")
             continue
         seconds = sorted(each.seconds for each in rounds)
         cpu = statistics.median(each.cpu for each in rounds)
         spread = f"{seconds[0]:.2f} to {seconds[-1]:.2f} in {len(seconds)}"
-        print(f"  {name:9s} median {statistics.median(seconds):.2f} s ({spread}), computing {cpu:.2f} s")
+        print(f"  {name:9s} median {statistics.median(seconds):.2f} s ({spread}), CPU time {cpu:.2f} s")
     if case.theirs:
-        alone = statistics.median(each.seconds - each.grouped for each in case.theirs)
+        all_reduce_seconds = statistics.median(each.seconds - each.grouped for each in case.theirs)
         print(
-            f"  ours / hivemind {case.ratio:.2f}; hivemind's all-reduce without finding the group {alone:.2f} s", end=""
+            f"  ours / hivemind {case.ratio:.2f}; hivemind's all-reduce without matchmaking {all_reduce_seconds:.2f} s",
+            end="",
         )
-        print(f", ours / that {_median(case.ours) / alone:.2f}")
+        print(f", ours / that {_median(case.ours) / all_reduce_seconds:.2f}")
     if mbit is None:
         show_bound(setting, _median(case.ours), case.speed)
     else:
@@ -131,7 +141,7 @@ def show(case: Compared, mbit: float | None) -> None:
         print(f"  hivemind's result was wrong, and is not counted: {fault}")
     idle = ", ".join(f"{name} {share:.0%}" for name, share in case.idle.items())
     print(
-        f"  computed while all wait, of one core: {idle}; by other programs in all the time: {case.others:.0%}",
+        f"  idle CPU use, as a share of one core: {idle}; other programs during the run: {case.others:.0%}",
         flush=True,
     )
 
@@ -147,31 +157,32 @@ def check_int4_ratio(f: int, ratio: float) -> bool:
 
 
 def _settings(args: argparse.Namespace) -> list[Setting]:
-    """Those that are named; of what is not, the usual ones, which are others on links."""
-    usual = CASES if args.rate is None else LINKED_CASES
+    """Return the default cases, which differ with --rate, overridden by the options in `args`."""
+    defaults = CASES if args.rate is None else LINKED_CASES
     if args.rate is None and args.mib is not None:
-        usual = (Setting(),)
-    named = {key: getattr(args, key) for key in ("peers", "mib", "f", "wire") if getattr(args, key) is not None}
+        defaults = (Setting(),)
+    overrides = {key: getattr(args, key) for key in ("peers", "mib", "f", "wire") if getattr(args, key) is not None}
     return [
         *dict.fromkeys(
-            replace(case, **named, speculative=args.speculative, round_trip=2 * args.delay / 1000) for case in usual
+            replace(case, **overrides, speculative=args.speculative, round_trip=2 * args.delay / 1000)
+            for case in defaults
         )
     ]
 
 
-def _learning(args: argparse.Namespace) -> None:
-    from benchmarks.speed.compare import learning  # PyTorch takes seconds to import
+def _compare_learning(args: argparse.Namespace) -> None:
+    from benchmarks.speed.compare import learning  # PyTorch takes seconds to import.
 
-    if unknown := set(args.learning) - learning.WAYS.keys():
-        sys.exit(f"error: there is no way {min(unknown)!r}. There are: {', '.join(learning.WAYS)}.")
-    found = {}
+    if unknown := set(args.learning) - learning.CONFIGURATIONS.keys():
+        sys.exit(f"error: unknown configuration {min(unknown)!r}. Choose from: {', '.join(learning.CONFIGURATIONS)}.")
+    results = {}
     with links_for(args, learning.MEMBERS) as links:
-        for name in args.learning or learning.USUAL:
-            found[name] = learning.measure(name, links, args.seed, args.patience)
+        for name in args.learning or learning.DEFAULT_CONFIGURATIONS:
+            results[name] = learning.measure(name, links, args.seed, args.patience)
             if not args.json:
-                print(learning.shown(name, found[name], args.patience), flush=True)
+                print(learning.format_result(name, results[name], args.patience), flush=True)
     if args.json:
-        print(json.dumps({**vars(args), "ways": {name: asdict(learnt) for name, learnt in found.items()}}))
+        print(json.dumps({**vars(args), "ways": {name: asdict(result) for name, result in results.items()}}))
 
 
 def main() -> None:
@@ -180,32 +191,34 @@ def main() -> None:
     parser.add_argument(
         "--mib", type=float, help="size of the float32 model; default: 100 with f = 0 and 1, and 10; with --rate 25"
     )
-    parser.add_argument("--f", type=int, help="colluders that ours withstands")
-    parser.add_argument("--speculative", action="store_true", help="ours take merged models over before they are final")
+    parser.add_argument("--f", type=int, help="the number of colluding members that swarmp2p tolerates")
+    parser.add_argument(
+        "--speculative", action="store_true", help="let swarmp2p load merged models before they are final"
+    )
     parser.add_argument(
         "--wire",
         choices=COMPRESSION,
-        help="of ours; default: plain, and with --rate also int8 and int4. hivemind compresses to as few bits as it can, 8",
+        help="swarmp2p's codec; default: plain, and with --rate also int8 and int4. hivemind's minimum is 8 bits",
     )
     parser.add_argument(
         "--turns",
         type=int,
         help=f"timed rounds; default: {TURNS} after {WARM_UP} to warm up, or {report.DEFAULT_ROUNDS} with --against",
     )
-    parser.add_argument("--early", action="store_true", help="let hivemind find its groups before the time begins")
+    parser.add_argument("--early", action="store_true", help="exclude hivemind's matchmaking from the timing")
     add_options(parser)
     parser.add_argument(
-        "--learning", nargs="*", metavar="WAY", help="instead: seconds until ten members have a good model of clothes, by"
-        " these ways: advised, plain, hivemind (the default), checked, overlap",
+        "--learning", nargs="*", metavar="NAME", help="measure ten members' time to accuracy on Fashion-MNIST"
+        " instead, in these configurations: advised, plain, hivemind (the three defaults), checked, overlap",
     )  # fmt: skip
     parser.add_argument(
-        "--seed", type=int, default=0, help="with --learning: of the members' parts and the first model"
+        "--seed", type=int, default=0, help="with --learning: the seed of the partition and the initial model"
     )
     parser.add_argument(
         "--patience",
         type=float,
         default=600,
-        help="time limit in seconds for each way of --learning, or each step of --against",
+        help="time limit in seconds for each configuration of --learning, or each step of --against",
     )
     parser.add_argument(
         "--against", nargs="+", choices=report.BASELINES,
@@ -228,21 +241,21 @@ def main() -> None:
         parser.error("--only and --server-rate need --against.")
     args.turns = TURNS if args.turns is None else args.turns
     if not PYTHON.exists():
-        sys.exit("error: hivemind is not here. Install it with: tools/hivemind python3")
+        sys.exit("error: hivemind is not installed. Install it with: tools/hivemind python3")
     if args.learning is not None:
-        _learning(args)
+        _compare_learning(args)
         return
-    found = []
+    results = []
     with links_for(args, args.peers) as links:
         for setting in _settings(args):
             work = partial(compare, setting, args.turns, args.early, links)
-            found.append(on_anvil(BLOCK_TIME, work, chain_host(links)))
+            results.append(on_anvil(BLOCK_TIME, work, chain_host(links)))
             if not args.json:
-                show(found[-1], args.rate)
+                show(results[-1], args.rate)
     if args.json:
-        told = [{**asdict(case), "ratio": case.ratio} for case in found]
-        print(json.dumps({**vars(args), "matchmaking": MATCHMAKING, "threads": THREADS, "cases": told}))
-    if args.check and False in [check_int4_ratio(case.setting.f, case.ratio) for case in found]:
+        cases = [{**asdict(case), "ratio": case.ratio} for case in results]
+        print(json.dumps({**vars(args), "matchmaking": MATCHMAKING_SECONDS, "threads": THREADS, "cases": cases}))
+    if args.check and False in [check_int4_ratio(case.setting.f, case.ratio) for case in results]:
         sys.exit(1)
 
 

@@ -1,4 +1,4 @@
-"""hivemind's peers, seen from the benchmark: processes in hivemind's own environment."""
+"""Control of hivemind's peers, which run as processes in their own Python environment."""
 
 import contextlib
 import json
@@ -14,36 +14,39 @@ from benchmarks.support.processes import Processes, cpu_seconds
 
 PYTHON = Path(__file__).parents[3] / ".tools/hivemind/bin/python"
 PROGRAM = Path(__file__).with_name("hivemind_peer.py")
-MATCHMAKING = 1.0
-"""Seconds of min_matchmaking_time; half of it is request_timeout. A full group starts at once, so this bounds only how long
-a peer waits in vain: with less, two that ask each other at once give up and begin anew more often than they gain."""
-TRIPS = 8
-"""Round trips that come on top of it."""
+MATCHMAKING_SECONDS = 1.0
+"""hivemind's `min_matchmaking_time`. Its `request_timeout` is half of this.
+
+A full group starts immediately, so this limits only unsuccessful waits. A lower value is slower, because two peers that
+contact each other simultaneously time out and retry more often.
+"""
+MATCHMAKING_ROUND_TRIPS = 8
+"""The number of round trips added to `MATCHMAKING_SECONDS`."""
 PART_SIZE = 2**19
-"""Bytes of a part of a tensor: hivemind's default."""
+"""The size of a tensor part in bytes, which is hivemind's default."""
 COMPRESSION = {
     "plain": "NoCompression", "f16": "Float16Compression", "bf16": "Float16Compression",
     "int8": "Uniform8BitQuantization", "int4": "Uniform8BitQuantization", "sparse": "Uniform8BitQuantization",
 }  # fmt: skip
-"""hivemind's, beside each of our wires. 8 bits are the fewest that it has."""
-FAREWELL = 10.0
-"""Seconds in which they may end."""
+"""hivemind's closest equivalent of each swarmp2p codec. It has none below 8 bits."""
+SHUTDOWN_TIMEOUT = 10.0
+"""The seconds that peers get to exit cleanly."""
 THREADS = 1
-"""Of PyTorch, in each process: faster than its default where all peers share one machine."""
+"""PyTorch threads per process. One is faster than the default when all peers share a machine."""
 
 
 @dataclass
-class Reduced:
-    """One all-reduce, in seconds from when all peers were told to go on."""
+class AllReduceTiming:
+    """The measurements of one all-reduce. Times are in seconds since the peers were released."""
 
     seconds: float
-    """Until the last of them held the mean."""
+    """The time until the last peer had the mean."""
     grouped: float
-    """Until the last of them had its group: what matchmaking took."""
+    """The time until the last peer had finished matchmaking."""
     cpu: float
-    """Computed by all peers, their DHT nodes and daemons until then."""
+    """The total CPU time of all peers, including their DHT nodes and daemons."""
     fault: str | None = None
-    """What was wrong with it: somebody did not get the mean of all."""
+    """A description of the error, if any peer did not get the mean of all peers."""
 
 
 class Hivemind(Processes):
@@ -53,55 +56,58 @@ class Hivemind(Processes):
         super().__init__()
         self._links = links
         self._group = setting.peers
-        self._tolerance = 1e-4 if setting.wire == "plain" else 3.0  # 8 bits end at three standard deviations
+        self._tolerance = 1e-4 if setting.wire == "plain" else 3.0  # 8 bits clip at three standard deviations.
         self._options = {
             "peers": setting.peers,
             "mib": setting.mib,
             "early": early,
             "threads": THREADS,
-            "matchmaking": MATCHMAKING + TRIPS * setting.round_trip,
+            "matchmaking": MATCHMAKING_SECONDS + MATCHMAKING_ROUND_TRIPS * setting.round_trip,
             "part": PART_SIZE,
             "compression": COMPRESSION[setting.wire],
         }
 
     def start_all(self) -> None:
-        """Start the peers one by one; each is told where the first of them is."""
+        """Start the peers one at a time, with the first as the bootstrap peer of the others."""
         initial: list[str] = []
         for seed in range(1, self._group + 1):
             within, address = on_host(self._links, seed - 1)
-            name, own = f"hivemind{seed}", {**self._options, "seed": seed, "initial": initial, "address": address}
-            self.start(name, [*within, str(PYTHON), "-W", "ignore", str(PROGRAM), json.dumps(own)])
-            self.wait("start of hivemind", partial(self.told_any, name))
-            initial = initial or self.told()[name][0]["address"]
+            name = f"hivemind{seed}"
+            options = {**self._options, "seed": seed, "initial": initial, "address": address}
+            self.start(name, [*within, str(PYTHON), "-W", "ignore", str(PROGRAM), json.dumps(options)])
+            self.wait("start of hivemind", partial(self.has_messages, name))
+            initial = initial or self.messages()[name][0]["address"]
 
-    def round(self, number: int) -> Reduced:
-        """Let all go on at once, and wait until all hold the mean and have checked it."""
+    def round(self, number: int) -> AllReduceTiming:
+        """Start an all-reduce, and wait until every peer has the mean and has verified it."""
         self.wait_until_ready(number)
         before = cpu_seconds(self.pids)
-        start = self.go()
-        what, names = f"hivemind's round {number}", list(self.told())
-        self.wait_for(what, names, event="over")
+        start = self.release()
+        description = f"hivemind's round {number}"
+        names = list(self.messages())
+        self.wait_for(description, names, event="over")
         cpu = cpu_seconds(self.pids) - before
-        self.wait_for(what, names, event="checked")
+        self.wait_for(description, names, event="checked")
         over = [self.first(name, event="over") or {} for name in names]
         groups = [self.first(name, event="group") or {"at": start} for name in names]
-        return Reduced(
+        return AllReduceTiming(
             max(each["at"] for each in over) - start,
             max(each["at"] for each in groups) - start,
             cpu,
-            self._fault(names),
+            self._find_error(names),
         )
 
     def close(self) -> None:
-        """Let them end by themselves first: killed, they leave their tensors in shared memory, which stays taken."""
+        """Let the peers exit cleanly first, because killed peers leak their tensors in shared memory."""
         self.end_input()
         with contextlib.suppress(subprocess.TimeoutExpired):
-            self.wait_for_end(FAREWELL)
+            self.wait_for_end(SHUTDOWN_TIMEOUT)
         super().close()
 
-    def _fault(self, names: list[str]) -> str | None:
+    def _find_error(self, names: list[str]) -> str | None:
         for name in names:
-            over, checked = self.first(name, event="over") or {}, self.first(name, event="checked") or {}
+            over = self.first(name, event="over") or {}
+            checked = self.first(name, event="checked") or {}
             if over["failed"]:
                 return f"{name}: {over['failed']}"
             if over["size"] != self._group:
@@ -113,7 +119,7 @@ class Hivemind(Processes):
 
 @contextlib.contextmanager
 def running_hivemind(setting: Setting, early: bool, links: Links | None = None) -> Iterator[Hivemind]:
-    """Start peers that know each other."""
+    """Start hivemind peers that are connected to each other."""
     with contextlib.closing(Hivemind(setting, early, links)) as peers:
         peers.start_all()
         yield peers

@@ -1,9 +1,9 @@
 """One hivemind peer of `benchmarks.speed.compare`: a DHT node and an averager that holds tensors of a given size.
 
-Runs in hivemind's own environment (`tools/hivemind`), so it imports nothing of ours; PyTorch and hivemind are its only
-needs. Talks to its parent in JSON lines as `benchmarks.support.round_peer` does: {"ready": n} before each all-reduce, to be
-answered by a line; then {"event": kind, "at": seconds} for "group" (matchmaking has ended), "over" (the mean is in the
-tensors, or it failed), and "checked": the largest difference from the mean that it computed by itself from all peers' seeds.
+It runs in hivemind's own environment (`tools/hivemind`), so it cannot import swarmp2p. Like
+`benchmarks.support.round_peer`, it prints {"ready": n} before each all-reduce and waits for a line of input. It then
+prints {"event": kind, "at": seconds} for three events: "group" when matchmaking ends, "over" when the all-reduce
+succeeds or fails, and "checked" with the largest difference from the mean, which it recomputes from all peers' seeds.
 """
 
 import json
@@ -16,92 +16,94 @@ import torch
 from hivemind.averaging import DecentralizedAverager  # type: ignore[import-not-found]
 from hivemind.averaging.control import AveragingStage, StepControl  # type: ignore[import-not-found]
 
-LAYER = 2 * 2**20
-"""Elements of a tensor at most, as in our peers' models."""
-POLL = 0.002
-"""Seconds between two looks at how far an all-reduce is: its stage is a byte in shared memory, and nothing tells of it."""
+LAYER_ELEMENTS = 2 * 2**20
+"""The maximum size of a tensor, as in the models of the swarmp2p peers."""
+POLL_INTERVAL = 0.002
+"""Seconds between two checks of an all-reduce's stage, which is a byte in shared memory without notifications."""
 
 
-def say(**what: Any) -> None:
-    sys.stdout.write(json.dumps(what) + "\n")
+def send_message(**fields: Any) -> None:
+    sys.stdout.write(json.dumps(fields) + "\n")
     sys.stdout.flush()
 
 
-def tensors(mib: float, seed: int) -> list[torch.Tensor]:
-    """A float32 model of this size."""
+def random_model(mib: float, seed: int) -> list[torch.Tensor]:
+    """Return a random float32 model of `mib` MiB."""
     elements = int(mib * 2**18)
-    chance = torch.Generator().manual_seed(seed)
-    return [torch.randn(min(LAYER, elements - at), generator=chance) for at in range(0, elements, LAYER)]
+    rng = torch.Generator().manual_seed(seed)
+    return [torch.randn(min(LAYER_ELEMENTS, elements - at), generator=rng) for at in range(0, elements, LAYER_ELEMENTS)]
 
 
-def mean(mib: float, peers: int) -> list[torch.Tensor]:
-    """What the all-reduce of all peers' tensors must give."""
-    total = tensors(mib, 1)
+def expected_mean(mib: float, peers: int) -> list[torch.Tensor]:
+    """Return the correct result of the all-reduce."""
+    total = random_model(mib, 1)
     for seed in range(2, peers + 1):
-        for whole, part in zip(total, tensors(mib, seed), strict=True):
-            whole += part
+        for running_sum, part in zip(total, random_model(mib, seed), strict=True):
+            running_sum += part
     return [each / peers for each in total]
 
 
-def begin(averager: DecentralizedAverager) -> StepControl:
-    """Look for the group; the all-reduce waits to be triggered."""
+def start_matchmaking(averager: DecentralizedAverager) -> StepControl:
+    """Start matchmaking for an all-reduce that waits for a trigger."""
     step = averager.step(require_trigger=True, wait=False, timeout=60)
     assert isinstance(step, StepControl)
     return step
 
 
-def watch(step: StepControl) -> None:
-    """Tell when the group was found, and when the step was over."""
+def report_progress(step: StepControl) -> None:
+    """Report the end of matchmaking and the end of the all-reduce."""
     grouped = False
     while not step.done():
         if not grouped and step.stage is AveragingStage.RUNNING_ALLREDUCE:
             grouped = True
-            say(event="group", at=time.monotonic())
-        time.sleep(POLL)
-    over, failed = time.monotonic(), step.exception()
+            send_message(event="group", at=time.monotonic())
+        time.sleep(POLL_INTERVAL)
+    over = time.monotonic()
+    failed = step.exception()
     size = 0 if failed else len(step.result() or ())
-    say(event="over", at=over, size=size, failed=repr(failed) if failed else None)
+    send_message(event="over", at=over, size=size, failed=repr(failed) if failed else None)
 
 
 def serve(averager: DecentralizedAverager, options: dict[str, Any]) -> None:
-    own, expected = tensors(options["mib"], options["seed"]), mean(options["mib"], options["peers"])
+    own = random_model(options["mib"], options["seed"])
+    expected = expected_mean(options["mib"], options["peers"])
     number = 0
     while True:
-        with averager.get_tensors() as held:
-            for value, mine in zip(held, own, strict=True):
+        with averager.get_tensors() as buffers:
+            for value, mine in zip(buffers, own, strict=True):
                 value.copy_(mine)
         number += 1
-        # With the group found beforehand, what is timed is the all-reduce alone.
-        early = begin(averager) if options["early"] else None
+        # If matchmaking finishes beforehand, only the all-reduce is timed.
+        early = start_matchmaking(averager) if options["early"] else None
         while early is not None and early.stage is AveragingStage.LOOKING_FOR_GROUP:
-            time.sleep(POLL)
-        say(ready=number)
+            time.sleep(POLL_INTERVAL)
+        send_message(ready=number)
         if not sys.stdin.readline():
             return
-        step = early or begin(averager)
+        step = early or start_matchmaking(averager)
         step.allow_allreduce()
-        watch(step)
-        with averager.get_tensors() as held:
-            error = max(float((value - right).abs().max()) for value, right in zip(held, expected, strict=True))
-        say(event="checked", error=error, at=time.monotonic())
+        report_progress(step)
+        with averager.get_tensors() as buffers:
+            error = max(float((value - correct).abs().max()) for value, correct in zip(buffers, expected, strict=True))
+        send_message(event="checked", error=error, at=time.monotonic())
 
 
-def joined(options: dict[str, Any]) -> Any:
-    """A node of the DHT, which has told where it is."""
+def start_dht(options: dict[str, Any]) -> Any:
+    """Start a DHT node, and report its addresses to the parent."""
     dht = hivemind.DHT(
         initial_peers=options["initial"], host_maddrs=[f"/ip4/{options['address']}/tcp/0"], start=True, auto_nat=False,
         nat_port_map=False, use_relay=False,
     )  # fmt: skip
-    say(address=[str(each) for each in dht.get_visible_maddrs()])
+    send_message(address=[str(each) for each in dht.get_visible_maddrs()])
     return dht
 
 
 def main() -> None:
     options = json.loads(sys.argv[1])
     torch.set_num_threads(options["threads"])
-    dht = joined(options)
+    dht = start_dht(options)
     averager = DecentralizedAverager(
-        tensors(options["mib"], options["seed"]),
+        random_model(options["mib"], options["seed"]),
         dht,
         start=True,
         prefix="benchmark",

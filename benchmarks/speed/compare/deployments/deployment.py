@@ -70,8 +70,13 @@ class Deployment(ABC):
     """The settings that the benchmark gives the system, for its output."""
 
     def __init__(self, links: Links, scenario: Scenario, workload: Workload, codec: str, durable: bool) -> None:
-        self.links, self.scenario, self.workload, self.codec, self.durable = links, scenario, workload, codec, durable
-        self.coordinator, self.timeout = scenario.coordinator, scenario.timeout
+        self.links = links
+        self.scenario = scenario
+        self.workload = workload
+        self.codec = codec
+        self.durable = durable
+        self.coordinator = scenario.coordinator
+        self.timeout = scenario.timeout
         self.directory = Path(workload.directory)
         self.address = links.address(self.coordinator)
         self.hosts = range(len(scenario.rates))

@@ -45,7 +45,8 @@ class Flower(Deployment):
     )
 
     def configure(self) -> None:
-        app, home = self.directory / "app", self.directory / "administrator"
+        app = self.directory / "app"
+        home = self.directory / "administrator"
         self.variables |= {
             "FLWR_TELEMETRY_ENABLED": "0",
             "FLWR_DISABLE_UPDATE_CHECK": "1",
@@ -53,7 +54,8 @@ class Flower(Deployment):
             "FLWR_HOME": str(home),
             "PATH": f"{PROGRAMS}{os.pathsep}{os.environ['PATH']}",
         }
-        self._certificate, self._key = self.directory / "server.pem", self.directory / "server.key"
+        self._certificate = self.directory / "server.pem"
+        self._key = self.directory / "server.key"
         self.call(
             "openssl", "req", "-x509", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-nodes", "-days", "2",
             "-subj", "/CN=SuperLink", "-addext", f"subjectAltName=IP:{self.address},IP:127.0.0.1,DNS:localhost",

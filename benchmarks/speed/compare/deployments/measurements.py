@@ -11,7 +11,7 @@ from itertools import pairwise
 from benchmarks.speed.compare.deployments.apps.workload import Workload
 from benchmarks.speed.compare.deployments.deployment import Deployment, DeploymentError, Scenario
 from benchmarks.support.links import Links
-from benchmarks.support.processes import Bystanders
+from benchmarks.support.processes import BackgroundLoad
 
 SETUP_MBIT = 10_000
 """The rate of the links until the timing begins."""
@@ -58,11 +58,14 @@ def measure_rounds(system: type[Deployment], codec: str, scenario: Scenario, lin
     """Time consecutive rounds. A round ends when the last member's training code has the round's model."""
     with _running(system, codec, scenario, links, scenario.rounds, durable=False) as deployment:
         _limit_links(scenario, links)
-        bystanders, before, times = Bystanders(), links.bytes_in(), [time.monotonic()]
+        background_load = BackgroundLoad()
+        before = links.bytes_in()
+        times = [time.monotonic()]
         deployment.workload.resume(0)
         times += [_wait_for_round(deployment, number + 1) for number in range(scenario.rounds)]
         received = max(after - earlier for after, earlier in zip(links.bytes_in(), before, strict=True))
-        peak_memory, other_load = deployment.peak_memory, bystanders.share()
+        peak_memory = deployment.peak_memory
+        other_load = background_load.share()
         seconds = [end - start for start, end in pairwise(times)]
         models = received / scenario.rounds / (scenario.mib * 2**20)
         return Rounds(system.name, codec, seconds, peak_memory, models, _verify(deployment), other_load)
@@ -79,7 +82,8 @@ def measure_restart(system: type[Deployment], scenario: Scenario, links: Links) 
         deployment.workload.resume(0)
         _wait_for_round(deployment, 1)
         _limit_links(scenario, links)
-        bystanders, killed_at = Bystanders(), time.monotonic()
+        background_load = BackgroundLoad()
+        killed_at = time.monotonic()
         deployment.kill_host(scenario.coordinator)
         deployment.workload.resume(1)
         deployment.restart_coordinating_host()
@@ -87,7 +91,7 @@ def measure_restart(system: type[Deployment], scenario: Scenario, links: Links) 
         if failure is not None:
             deployment.submit()
         seconds = _wait_for_round(deployment, 2) - killed_at - (0 if failure is None else waited)
-        other_load = bystanders.share()
+        other_load = background_load.share()
         _verify(deployment)
         return Restart(system.name, seconds, failure, other_load)
 
@@ -100,7 +104,8 @@ def _wait_for_outcome(deployment: Deployment) -> tuple[str | None, float]:
     def has_ended() -> bool:
         nonlocal failure, asked_at
         if failure is None and time.monotonic() - asked_at > STATUS_INTERVAL:
-            failure, asked_at = deployment.failure(), time.monotonic()
+            failure = deployment.failure()
+            asked_at = time.monotonic()
         return failure is not None or deployment.workload.is_saved()
 
     deployment.wait("the end of the job", has_ended)

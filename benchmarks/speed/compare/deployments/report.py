@@ -19,7 +19,9 @@ from benchmarks.support.links import links_for
 from swarmp2p.control.terms.manifest_schema import colluders_by_default
 
 BASELINES: dict[str, type[Deployment]] = {"flower": Flower, "nvflare": NVFlare}
-DEFAULT_MIB, DEFAULT_MBIT, DEFAULT_ROUNDS = 100, 100, 3
+DEFAULT_MIB = 100
+DEFAULT_MBIT = 100
+DEFAULT_ROUNDS = 3
 MAX_RATIO = 0.5
 """The bound on swarmp2p's round time over a baseline's, for four members and the default size, rate and f."""
 MAX_OTHER_LOAD = 0.1
@@ -66,7 +68,8 @@ def run(args: argparse.Namespace) -> None:
             log("Time to finish the last round after the coordinating host is killed and restarted (float32):")
             for system in systems:
                 attempt(system.name, partial(measure_restart, system, scenario, links), _describe_restart, restarts)
-    ratios, has_bound = round_time_ratios(rounds), _has_bound(scenario) and not args.loss
+    ratios = round_time_ratios(rounds)
+    has_bound = _has_bound(scenario) and not args.loss
     for label, ratio in ratios.items():
         verdict = f", so the bound of {MAX_RATIO} {'holds' if ratio <= MAX_RATIO else 'is missed'}" if has_bound else ""
         log(f"{label}: {ratio:.2f}{verdict}")
@@ -107,7 +110,8 @@ def _read_scenario(args: argparse.Namespace) -> Scenario:
     if args.wire == "sparse":
         sys.exit("error: sparse updates do not give the mean that this benchmark verifies. Choose another --wire.")
     args.rate = DEFAULT_MBIT if args.rate is None else args.rate
-    mib, rounds = DEFAULT_MIB if args.mib is None else args.mib, DEFAULT_ROUNDS if args.turns is None else args.turns
+    mib = DEFAULT_MIB if args.mib is None else args.mib
+    rounds = DEFAULT_ROUNDS if args.turns is None else args.turns
     for option, value, minimum in (
         ("--peers", args.peers, 2), ("--mib", mib, 0.1), ("--turns", rounds, 1), ("--server-rate", args.server_rate, 1),
     ):  # fmt: skip

@@ -10,7 +10,8 @@ from swarmp2p.testing.local_swarm import local_swarm
 
 COMMAND = (sys.executable, "-m", "swarmp2p")
 LEARNER = "benchmarks.speed.compare.deployments.apps.swarm_learner:Learner"
-CHAIN_PORT, PEER_PORT = 8545, 4001
+CHAIN_PORT = 8545
+PEER_PORT = 4001
 
 
 class Swarm(Deployment):
@@ -32,7 +33,8 @@ class Swarm(Deployment):
             self._found()
 
     def _found(self) -> None:
-        workload, rule = self.workload, Setting(wire="plain" if self.codec == "float32" else self.codec).rule
+        workload = self.workload
+        rule = Setting(wire="plain" if self.codec == "float32" else self.codec).rule
         with local_swarm(
             workload.initial_model(), [f"member{member}" for member in range(workload.members)], rounds=workload.rounds + 1,
             folder=self.directory, rpc=f"http://{self.address}:{CHAIN_PORT}", f=self.scenario.f, rule=rule,
@@ -41,7 +43,8 @@ class Swarm(Deployment):
             pass
 
     def start_member(self, member: int) -> None:
-        name, listen = f"member{member}", f"/ip4/{self.links.address(member)}/tcp/{PEER_PORT}"
+        name = f"member{member}"
+        listen = f"/ip4/{self.links.address(member)}/tcp/{PEER_PORT}"
         options = ["--home", str(self._swarm.home(name)), "--invitation", str(self._swarm.invitation(name))]
         self.spawn(name, member, *COMMAND, "run", self._swarm.manifest, LEARNER, *options, "--listen", listen)
 

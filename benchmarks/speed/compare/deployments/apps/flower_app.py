@@ -34,7 +34,8 @@ def train(message: Message, context: Context) -> Message:
 
 def coordinate(grid: Grid, context: Context) -> None:
     """Run FedAvg until the benchmark ends. With the setting `checkpoint`, save each model and resume from the last one."""
-    workload, checkpoint = Workload.from_environment(), str(context.run_config["checkpoint"])
+    workload = Workload.from_environment()
+    checkpoint = str(context.run_config["checkpoint"])
     resumes = checkpoint and Path(checkpoint).exists()
     arrays = to_record(np.load(checkpoint) if resumes else workload.initial_model(), context)
     strategy = FedAvg(fraction_evaluate=0.0, min_train_nodes=workload.members, min_available_nodes=workload.members)

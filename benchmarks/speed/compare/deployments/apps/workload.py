@@ -108,7 +108,8 @@ class Workload:
                 missing update even if the noise of quantization is as large as that update's share of the mean.
         """
         keys = [(member, number) for member in range(self.members) for number in range(self.rounds)]
-        squares, products = np.zeros(self.members), np.zeros((self.members, len(keys)))
+        squares = np.zeros(self.members)
+        products = np.zeros((self.members, len(keys)))
         for name in self._layers():
             steps = np.stack([self._step(member, number, name) for member, number in keys])
             expected = steps.sum(axis=0) / self.members
