@@ -77,6 +77,7 @@ func newNode(cfg *config.Config, g genesis, account common.Address, backend *eth
 		cmtlog.NewFilter(cmtlog.NewTMLogger(cmtlog.NewSyncWriter(os.Stderr)), cmtlog.AllowError()),
 	))
 	n.consensus = must(n.comet.ConfigureRPC()).ConsensusState.(*consensus.State)
+	n.skipAbsentProposers()
 	n.app.seenHeight = n.app.tip.Load().header.Number.Int64() + 1
 	markEndOfHeight(cfg, n.app.seenHeight-1)
 	n.witness.update(n.comet.BlockStore(), n.consensus.GetRoundState())

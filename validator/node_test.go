@@ -6,9 +6,11 @@ import (
 	"testing"
 
 	abci "github.com/cometbft/cometbft/abci/types"
+	cstypes "github.com/cometbft/cometbft/consensus/types"
 	"github.com/cometbft/cometbft/p2p"
 	cmtproto "github.com/cometbft/cometbft/proto/tendermint/types"
 	"github.com/cometbft/cometbft/types"
+	"github.com/ethereum/go-ethereum/common"
 )
 
 func signPrevote(s *signer, chainID string, height int64) (peer, error) {
@@ -94,4 +96,18 @@ func TestOnlyListedNodesMayConnect(t *testing.T) {
 		answer := must(a.Query(t.Context(), &abci.RequestQuery{Path: "/p2p/filter/id/" + string(key.ID())}))
 		expect(t, "may connect", answer.IsOK(), isListed)
 	}
+}
+
+func TestOnlyTheFirstTurnOfAnAbsentProposerIsCutShort(t *testing.T) {
+	open := &cstypes.RoundState{Validators: types.NewValidatorSet([]*types.Validator{types.NewValidator(north.node.PubKey(), 1)})}
+	sites := []site{{north.account(), true, north.key()}, {south.account(), false, south.key()}}
+	isCut := func(absent actor, round int32, step cstypes.RoundStepType) bool {
+		isPresent := func(account common.Address, _ int64) bool { return account != absent.account() }
+		return shorten(timeout{Duration: 1, Round: round, Step: step}, open, sites, isPresent).Duration == 0
+	}
+	expect(t, "its proposal", isCut(north, 0, cstypes.RoundStepPropose), true)
+	expect(t, "the last votes", isCut(north, 0, cstypes.RoundStepPrecommitWait), true)
+	expect(t, "another step", isCut(north, 0, cstypes.RoundStepNewHeight), false)
+	expect(t, "its second turn", isCut(north, 1, cstypes.RoundStepPropose), false)
+	expect(t, "another site is absent", isCut(south, 0, cstypes.RoundStepPropose), false)
 }

@@ -25,6 +25,11 @@ type peer struct {
 	Height   int64
 	Identity hexutil.Bytes // The result of identity.
 	Vote     hexutil.Bytes // The latest vote of this node's key that the peer has seen, if any.
+	Silent   bool          // Whether it has stopped answering, or says that it signs nothing.
+}
+
+func (p peer) address(id p2p.ID) *p2p.NetAddress {
+	return &p2p.NetAddress{ID: id, IP: net.IPv4(127, 0, 0, 1), Port: p.Port}
 }
 
 func identityMessage(site common.Address) []byte {
@@ -38,26 +43,26 @@ func identity(key *p2p.NodeKey, site common.Address) []byte {
 
 // peerList holds the only nodes that may connect.
 type peerList struct {
-	addresses atomic.Value
+	byID atomic.Value
 }
 
-func (l *peerList) get() map[p2p.ID]*p2p.NetAddress {
-	addresses, _ := l.addresses.Load().(map[p2p.ID]*p2p.NetAddress)
-	return addresses
+func (l *peerList) get() map[p2p.ID]*peer {
+	byID, _ := l.byID.Load().(map[p2p.ID]*peer)
+	return byID
 }
 
 func (l *peerList) set(peers []peer) {
-	addresses := map[p2p.ID]*p2p.NetAddress{}
+	byID := map[p2p.ID]*peer{}
 	for _, peer := range peers {
 		if len(peer.Identity) != ed25519.PubKeySize+ed25519.SignatureSize {
 			continue
 		}
 		key, signature := ed25519.PubKey(peer.Identity[:ed25519.PubKeySize]), peer.Identity[ed25519.PubKeySize:]
 		if id := p2p.PubKeyToID(key); key.VerifySignature(identityMessage(peer.Site), signature) {
-			addresses[id] = &p2p.NetAddress{ID: id, IP: net.IPv4(127, 0, 0, 1), Port: peer.Port}
+			byID[id] = &peer
 		}
 	}
-	l.addresses.Store(addresses)
+	l.byID.Store(byID)
 }
 
 // Query answers CometBFT's question of whether a node may connect.
@@ -77,8 +82,8 @@ func (n *node) keepConnected() {
 				network.StopPeerGracefully(connected)
 			}
 		}
-		for _, address := range listed {
-			if !network.IsDialingOrExistingAddress(address) {
+		for id, peer := range listed {
+			if address := peer.address(id); !network.IsDialingOrExistingAddress(address) {
 				go network.DialPeerWithAddress(address)
 			}
 		}
