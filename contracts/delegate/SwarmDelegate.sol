@@ -8,34 +8,38 @@ import {BitmapLib} from "src/libraries/BitmapLib.sol";
 import {SignatureLib} from "src/libraries/SignatureLib.sol";
 import {StopLib} from "src/libraries/StopLib.sol";
 
-/// @title An inner swarm as one member of an outer one (section 13 of docs/protocol.md).
-/// @notice It is the owner that the outer swarm invites. One inner member at a time, the speaker, names its node key there.
-/// @dev Nothing is immutable, so that all delegates have the same code, which members compare.
+/// @title SwarmDelegate
+/// @notice Represents an inner swarm as one member of an outer swarm, which invites this contract as an owner. One
+/// inner member at a time, the speaker, holds the seat and names the node key that acts in the outer swarm.
+/// @dev See section 13 of docs/reference/protocol.md. There are no immutables, so all deployments have the same runtime
+/// code, which members verify.
+///
+/// WARNING: Colluding members can keep the seat by naming new node keys. Deploy {SwarmDelegateV2} instead.
 contract SwarmDelegate is IERC1271 {
     using BitmapLib for uint256;
 
-    /// @notice All that an inner member has to know of the outer swarm.
+    /// @notice The state that an inner member needs to follow the outer swarm.
     struct Seat {
         address inner;
         address outer;
-        // Inner merges between two outer ones.
+        // The number of inner merges per outer round.
         uint32 rounds;
-        // How often the speaker was replaced.
+        // The number of times that the speaker has been replaced.
         uint32 term;
-        // Its node key in the inner swarm; 0: that has no members.
+        // The speaker's node key in the inner swarm, or zero if no member is eligible.
         address speaker;
-        // The outer model that the inner swarm trains from; 0: none yet.
+        // The outer model from which the inner swarm trains, or zero before the first call of {begin}.
         bytes32 model;
-        // Of the outer swarm when that was its head.
+        // The outer swarm's state at the last call of {begin}.
         uint32 headRound;
         uint32 mergedRounds;
         uint32 maxRounds;
         uint16 included;
         bytes32 best;
         uint32 bestRound;
-        // The inner swarm's merged rounds then.
+        // The inner swarm's number of merged rounds at the last call of {begin}.
         uint32 begunAt;
-        // The outer swarm now, and the delegate in it.
+        // The outer swarm's current state, and the delegate's membership in it.
         uint32 round;
         ISwarmTypes.Phase phase;
         address key;
@@ -45,15 +49,24 @@ contract SwarmDelegate is IERC1271 {
         uint32 lastRound;
     }
 
+    /// @notice Emitted when `member` votes to replace the speaker of `term`.
     event Doubted(uint32 indexed term, address indexed member);
+    /// @notice Emitted when `speaker` takes the seat and starts `term`.
     event Replaced(uint32 indexed term, address indexed speaker);
+    /// @notice Emitted when the inner swarm starts training from the outer model `model`.
     event Begun(uint32 indexed headRound, bytes32 model, uint32 begunAt);
 
+    /// @notice The number of inner merges per outer round is zero.
     error NoRounds();
+    /// @notice `account` is not the node key of an enrolled, unexpired inner member that may train.
     error NotAMember(address account);
+    /// @notice Only the current speaker, `speaker`, may call this function.
     error NotTheSpeaker(address speaker);
+    /// @notice The call is not for the current term, `term`.
     error WrongTerm(uint32 term);
+    /// @notice `owner` has already voted against the speaker of this term.
     error DoubtedAlready(address owner);
+    /// @notice The outer head is unchanged, or the inner swarm has not finished its rounds.
     error NothingDue();
 
     ISwarm private _inner;
@@ -64,7 +77,7 @@ contract SwarmDelegate is IERC1271 {
     address private _speaker;
     uint32 private _term;
     uint16 private _doubts;
-    /// @dev By owner: one more than the last term whose speaker it doubted.
+    /// @dev One plus the last term in which each owner voted against the speaker, or zero if it never has.
     mapping(address => uint32) private _doubted;
 
     bytes32 private _model;
@@ -88,18 +101,22 @@ contract SwarmDelegate is IERC1271 {
         _;
     }
 
-    /// @notice By the speaker: join the outer swarm, or renew the terms there.
+    /// @notice Enrolls the delegate in the outer swarm, or renews its membership. Only the speaker may call this.
     function enrol(ISwarmTypes.Invite calldata invite, bytes[] calldata signatures) external onlySpeaker {
         _outer.enrol(invite, signatures, "");
     }
 
-    /// @notice By the speaker: this new key signs in the outer swarm from now on, and the former one nothing any more.
+    /// @notice Makes `key` the delegate's node key in the outer swarm, and revokes the previous key. Only the speaker
+    /// may call this.
     function speak(address key, bytes calldata consent) external onlySpeaker {
         _outer.nameKey(key, consent);
     }
 
-    /// @notice By the speaker: the inner swarm trains from the outer head, when that is a new one and the inner swarm has had its
-    /// rounds on the last, or has stopped; or has merged nothing of the last, which may be gone with a speaker.
+    /// @notice Makes the outer swarm's head the model from which the inner swarm trains. Only the speaker may call
+    /// this.
+    /// @dev The head must differ from the current model. After the first call, the inner swarm must also have completed
+    /// its rounds on the current model, have stopped, or have merged nothing from it. The last case lets it skip a
+    /// model that was lost with a previous speaker.
     function begin() external onlySpeaker {
         ISwarmTypes.View memory inner = _inner.state();
         ISwarmTypes.View memory outer = _outer.state();
@@ -112,8 +129,8 @@ contract SwarmDelegate is IERC1271 {
         emit Begun(outer.headRound, outer.head, inner.mergedRounds);
     }
 
-    /// @notice By an inner member's node key: the speaker of this term is gone, or does not do its part. When f + 1 owners have
-    /// said so, of whom one is honest, the next member is the speaker.
+    /// @notice Votes to replace the speaker of `term`. The caller must be an inner member's node key.
+    /// @dev Each owner has one vote per term. A replacement takes f + 1 votes, so at least one is honest.
     function doubt(uint32 term) external {
         ISwarmTypes.MemberView memory m = _inner.memberOf(msg.sender);
         if (m.account != msg.sender || !_takesPart(m)) revert NotAMember(msg.sender);
@@ -126,13 +143,14 @@ contract SwarmDelegate is IERC1271 {
         emit Replaced(term + 1, _speaker);
     }
 
-    /// @notice Whether an inner owner has doubted the speaker of this term, or a later one.
+    /// @notice Returns whether `owner` has voted against the speaker of `term` or of a later term.
     function hasDoubted(address owner, uint32 term) public view returns (bool) {
         return _doubted[owner] > term;
     }
 
-    /// @notice The delegate signs what the inner swarm could decide: so it votes and invites in the outer one.
-    /// @param signatures of the same hash by more than half of the inner voters' owners, and f + 1 at least; 65 bytes each.
+    /// @notice Accepts `hash` (ERC-1271) if the owners of more than half of the inner voters, and at least f + 1,
+    /// signed it. This lets the inner swarm vote and invite in the outer swarm.
+    /// @param signatures The owners' concatenated 65-byte signatures of `hash`.
     function isValidSignature(bytes32 hash, bytes calldata signatures) external view returns (bytes4) {
         uint256 signed;
         for (uint256 at; at + 65 <= signatures.length; at += 65) {
@@ -145,7 +163,7 @@ contract SwarmDelegate is IERC1271 {
         return count > _f && StopLib.majority(count, voters.count()) ? this.isValidSignature.selector : bytes4(0);
     }
 
-    /// @notice Who speaks, what is trained from, and how the outer swarm stands.
+    /// @notice Returns the speaker, the model being trained, and the state of the outer swarm.
     function seat() external view returns (Seat memory s) {
         (s.inner, s.outer, s.rounds) = (address(_inner), address(_outer), _rounds);
         (s.term, s.speaker, s.model, s.begunAt) = (_term, _currentSpeaker(), _model, _begunAt);
@@ -157,15 +175,15 @@ contract SwarmDelegate is IERC1271 {
         s.lastRound = m.lastRound;
     }
 
-    /// @dev One that has left, was expelled, is past its time or has another node key is none any more.
+    /// @dev Returns the stored speaker, or its successor if it has left, been expelled, expired or named another node
+    /// key.
     function _currentSpeaker() private view returns (address) {
         address speaker = _speaker;
         ISwarmTypes.MemberView memory m = _inner.memberOf(speaker);
         return m.account == speaker && _takesPart(m) ? speaker : _after(speaker);
     }
 
-    /// @return next the member after this one by their indexes, in a ring. Those that the inner swarm has given up waiting for
-    /// come only if there is no other.
+    /// @dev Returns the next voter after `former` in cyclic index order, or any eligible member if there is none.
     function _after(address former) private view returns (address next) {
         ISwarmTypes.View memory v = _inner.state();
         uint256 count = v.members.length;
@@ -181,6 +199,7 @@ contract SwarmDelegate is IERC1271 {
         }
     }
 
+    /// @dev Returns whether `m` is enrolled, unexpired and not an observer.
     function _takesPart(ISwarmTypes.MemberView memory m) private view returns (bool) {
         bool enrolled = m.status == ISwarmTypes.Status.IDLE || m.status == ISwarmTypes.Status.ACTIVE;
         return enrolled && m.maxWeight != 0 && block.timestamp <= m.expires;

@@ -13,15 +13,19 @@ import {SignatureLib} from "./libraries/SignatureLib.sol";
 import {StopLib} from "./libraries/StopLib.sol";
 import {TypedLib} from "./libraries/TypedLib.sol";
 
-/// @title One swarm: its rounds (sections 4 and 5 of docs/protocol.md). ISwarm says what each function promises.
-/// @dev No loop over members outside of views: an update costs the same in a swarm of 4 and of 256.
+/// @title Swarm
+/// @notice Coordinates the training rounds of one swarm. Start with {ISwarm} for an overview and the terminology.
+/// @dev Implements {ISwarmRounds}, and delegates all other calls to {SwarmCouncil}. Submitting an update does not
+/// iterate over the members, so its gas cost does not grow with the swarm. See sections 4 and 5 of the protocol.
 contract Swarm is SwarmRounds, ISwarmRounds {
     using BitmapLib for uint256;
 
-    /// @dev Code for all other functions of ISwarm, made with this swarm and never changed.
+    /// @dev The implementation of {ISwarmCouncil}. The constructor deploys it, and it cannot be replaced.
     address private immutable COUNCIL;
 
-    /// @param random any number that was not used before: some chains give 0 for the hash of a block.
+    /// @dev Validates `c`, deploys the council and opens round 1. Founders must be distinct and nonzero.
+    /// @param random A value that was never used before. It keeps the salt unique on chains whose `blockhash` returns
+    /// zero.
     constructor(Config memory c, bytes32 random)
         SwarmConfig(c, keccak256(abi.encode(c.genesis, random, block.timestamp, blockhash(block.number - 1))))
     {
@@ -39,7 +43,7 @@ contract Swarm is SwarmRounds, ISwarmRounds {
         _open(r, 0, c.initialMembers, false);
     }
 
-    /// @dev Runs the council's code on this contract's storage, for the same sender.
+    /// @dev Delegates the call to the council, and returns or reverts with its output.
     fallback() external {
         address council = COUNCIL;
         assembly ("memory-safe") {
@@ -122,6 +126,7 @@ contract Swarm is SwarmRounds, ISwarmRounds {
         if (r.phase != Phase.MERGING) revert WrongPhase(r.phase);
         if (r.number != round) revert WrongRound(r.number);
         uint256 submitted = ~_missing;
+        // Only submitted updates can be excluded, and every banned update must be.
         if (!submitted.covers(excluded)) revert NotOnRoster(excluded & ~submitted);
         uint256 banned = _bannedNow(_tally);
         if (!excluded.covers(banned)) revert BannedIncluded(banned & ~excluded);
@@ -132,8 +137,10 @@ contract Swarm is SwarmRounds, ISwarmRounds {
             _abort(r, excluded & ~banned);
             return;
         }
+        // Invariant: f + 1 members attest to every slice, so at least one honest member has recomputed it.
         uint256 covered = CoverageLib.covered(levels, r.k);
         if (covered != CoverageLib.all(r.k)) revert NotCovered(CoverageLib.all(r.k) & ~covered);
+        // Invariant: a merge includes at least half of the updates that are not banned.
         uint16 included = (submitted & ~excluded).count();
         uint16 floor = StopLib.floorOfIncluded(r.count - banned.count());
         if (included < floor) revert TooFewIncluded(included, floor);
@@ -168,14 +175,16 @@ contract Swarm is SwarmRounds, ISwarmRounds {
 
     /* INTERNAL */
 
-    /// @dev Where updates are masked: a closed round is for its roster only, and who spoilt one may come to an open round only if
-    /// the others do not suffice.
+    /// @dev Enforces who may submit under secure aggregation. A closed round accepts only its roster. An open round
+    /// accepts a suspended member only after `COLLECT_TIMEOUT`, so that it joins only if the others have not sufficed.
     function _checkTurn(Round memory r, uint8 index, bool closed) private view {
         bool sitsOut =
             closed ? !_waitFor.has(index) : _out.has(index) && block.timestamp < uint256(r.openedAt) + COLLECT_TIMEOUT;
         if (sitsOut) revert SitsOut(msg.sender);
     }
 
+    /// @dev Records the result and makes it the head. Then opens the next round, or stops after `maxRounds` merges.
+    /// Either step leaves the MERGING phase, so a round has at most one result.
     function _accept(Round memory r, uint256 included, uint256 excluded, bytes32 merged, uint256 signers) private {
         Lineage memory l = _lineage;
         Result storage result = _results[r.number];
@@ -193,19 +202,22 @@ contract Swarm is SwarmRounds, ISwarmRounds {
         ++l.mergedRounds;
         _lineage = l;
         _quietSince = uint40(block.timestamp);
+        // Excluded members become IDLE, but remain voters.
         if (excluded != 0) _active &= ~excluded;
         if (l.mergedRounds < l.maxRounds) {
             _openNext(r);
         } else {
-            // The reports were on the old head; the roster stays what it was.
+            // Discard the reports, which were about the previous head. Keep the fields that determine the roster.
             _tally = Tally(_tally.threshold, _tally.banned, 0, 0, 0, 0, 0, _tally.closed);
             _stop(r, StopReason.MAX_ROUNDS);
             _round = r;
         }
     }
 
-    /// @return levels for each number of signers up to f + 1, the slices that so many attested.
-    /// @return signers as a set.
+    /// @dev Verifies that each signature is from a different authorized member, and covers this result and the stored
+    /// inputs.
+    /// @return levels Element i is the bitmap of slices that more than i signers attested to.
+    /// @return signers The bitmap of the signers' indexes.
     function _checkAttestations(
         uint32 round,
         uint256 excluded,
@@ -224,16 +236,18 @@ contract Swarm is SwarmRounds, ISwarmRounds {
             Member memory m = _members[signer];
             if (!_isAuthorised(m)) revert NotAuthorised(signer);
             if (signers.has(m.index)) revert DuplicateSigner(signer);
-            // Whoever signs for a merge may be paid for it.
+            // Attesters can earn a bonus, so each must attest to at least one slice.
             if (merged != 0 && mask & CoverageLib.all(uint8(slices.length)) == 0) revert AttestsNothing(signer);
             signers |= BitmapLib.single(m.index);
             CoverageLib.add(levels, mask);
         }
     }
 
-    /// @return changed whether anybody became IDLE.
+    /// @dev Makes the listed voters IDLE and removes their votes if they have expired or missed `MAX_MISSED`
+    /// consecutive sealed rounds. A suspended member is removed only if it has expired.
+    /// @return changed Whether any voter was removed.
     function _idle(Round memory r, uint8[] calldata indexes) private returns (bool changed) {
-        uint256 voters = _voters; // All ACTIVE ones are.
+        uint256 voters = _voters; // Every ACTIVE member is a voter.
         uint256 sitOut = MASK_GROUP == 0 ? 0 : _out;
         uint256 idle;
         for (uint256 i; i < indexes.length; ++i) {
@@ -252,8 +266,8 @@ contract Swarm is SwarmRounds, ISwarmRounds {
         return true;
     }
 
-    /// @dev Adds a report to `t`; the caller stores it.
-    /// @return whether the flags hold a report.
+    /// @dev Adds the validation report in `metric` and `flags` to `t`, which the caller must store. Returns false if
+    /// `flags` is zero, which means that there is no report.
     function _tallied(Tally memory t, Member memory m, int64 metric, uint8 flags) private pure returns (bool) {
         if (flags == 0) return false;
         if (flags & 4 == 0 || flags > 7) revert BadFlags(flags);

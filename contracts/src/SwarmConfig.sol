@@ -5,8 +5,9 @@ import {ISwarmTypes} from "./interfaces/ISwarmTypes.sol";
 import {SliceLib} from "./libraries/SliceLib.sol";
 import {TypedLib} from "./libraries/TypedLib.sol";
 
-/// @title The immutable part of a swarm: what its code goes by of its configuration (section 2), and its salt.
-/// @dev Both contracts of a swarm are built in one transaction, so both have the same.
+/// @title SwarmConfig
+/// @dev Holds the salt and the fields of {ISwarmTypes-Config} that the code reads, as immutables. {Swarm} passes its
+/// own configuration and salt to the {SwarmCouncil} that it deploys, so both contracts have the same values.
 abstract contract SwarmConfig is ISwarmTypes {
     bytes32 internal immutable GENESIS;
     bytes32 internal immutable PURPOSE;
@@ -25,8 +26,9 @@ abstract contract SwarmConfig is ISwarmTypes {
     uint128 internal immutable MIN_STAKE;
     uint8 internal immutable MASK_GROUP;
 
-    /// @dev Makes signatures and seeds of this deployment its own, even on a chain started anew with the same addresses.
+    /// @dev Binds signatures and seeds to this deployment, even if a reset chain reuses the chain ID and address.
     bytes32 internal immutable SALT;
+    /// @dev The number of chunks in the model file.
     uint64 internal immutable CHUNKS;
 
     constructor(Config memory c, bytes32 salt_) {
@@ -50,7 +52,8 @@ abstract contract SwarmConfig is ISwarmTypes {
         SALT = salt_;
     }
 
-    /// @return the EIP-712 domain separator.
+    /// @dev Returns the EIP-712 domain separator. It uses the current chain ID, so signatures are not valid on a fork
+    /// with another ID.
     function _domain() internal view returns (bytes32) {
         return TypedLib.domain(block.chainid, address(this), SALT);
     }

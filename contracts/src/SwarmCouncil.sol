@@ -6,10 +6,13 @@ import {SwarmViews} from "./SwarmViews.sol";
 import {SwarmVotes} from "./SwarmVotes.sol";
 import {ConfigLib} from "./libraries/ConfigLib.sol";
 
-/// @title Everything of a swarm but the rounds: members, votes, and what anyone may read.
-/// @dev Code only: a swarm runs it on its own storage. One contract cannot hold it all. What is called here directly moves
-/// nothing but this contract's own, empty storage.
+/// @title SwarmCouncil
+/// @notice Implements a swarm's membership, votes and views. Call these functions at the address of the {Swarm}.
+/// @dev This code is separate because of the contract size limit (EIP-170). The swarm runs it by `delegatecall`, and
+/// both inherit their storage layout from {SwarmStorage}. A direct call affects only this contract's own, unused
+/// storage.
 contract SwarmCouncil is SwarmVotes, SwarmViews {
-    /// @param words the swarm's configuration: see ConfigLib.
+    /// @param words The swarm's configuration, as returned by {ConfigLib-toWords}.
+    /// @param salt_ The swarm's salt.
     constructor(uint256[25] memory words, bytes32 salt_) SwarmConfig(ConfigLib.fromWords(words), salt_) {}
 }

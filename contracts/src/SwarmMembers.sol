@@ -10,8 +10,11 @@ import {SignatureLib} from "./libraries/SignatureLib.sol";
 import {StopLib} from "./libraries/StopLib.sol";
 import {TypedLib} from "./libraries/TypedLib.sol";
 
-/// @title Who takes part: invitations, keys, addresses, leaving, coming back (section 4).
-/// @dev An owner is known by its account, a member by its node key. Most have one for both.
+/// @title SwarmMembers
+/// @dev Manages enrollment, node keys, network addresses and departures. See section 4 of the protocol.
+///
+/// Member records are stored by node key, and expulsions by owner. The two are the same address until the owner calls
+/// {nameKey}.
 abstract contract SwarmMembers is SwarmRounds, ISwarmCouncil {
     using BitmapLib for uint256;
 
@@ -28,9 +31,10 @@ abstract contract SwarmMembers is SwarmRounds, ISwarmCouncil {
             m.index = _take(account, m);
             m.standing = Status.IDLE;
         } else if (invite.maxWeight == 0 && m.maxWeight != 0) {
-            // The others may be waiting for its update: it leaves first.
+            // The round may be waiting for this member's update, so it must leave before it becomes an observer.
             revert BadWeight(0, m.maxWeight);
         }
+        // Advancing the term prevents a replay of the invitation.
         m.term = invite.term + 1;
         m.maxWeight = invite.maxWeight;
         m.expires = invite.expires;
@@ -49,6 +53,7 @@ abstract contract SwarmMembers is SwarmRounds, ISwarmCouncil {
     function nameKey(address key, bytes calldata consent) external {
         address former = _ownAccount();
         Member memory k = _members[key];
+        // Invariant: a node key has one owner forever, and was never a member or the owner of another key.
         if (k.term != 0 || k.owned || k.standing != Status.NONE || _keyOf[key] != address(0) || key == msg.sender) {
             revert KeyTaken(key);
         }
@@ -56,7 +61,7 @@ abstract contract SwarmMembers is SwarmRounds, ISwarmCouncil {
         if (key == address(0) || SignatureLib.keyOf(hash, consent) != key) revert NoConsent(key);
         Member memory m = _members[former];
         if (m.standing == Status.IDLE) {
-            // Its report is the member's, and counted at one index.
+            // The report marker moves to the new key with `m`, so that the report appears at only one index.
             (_members[former].standing, _members[former].reported) = (Status.NONE, 0);
             _handOver(m, key);
         }
@@ -97,19 +102,20 @@ abstract contract SwarmMembers is SwarmRounds, ISwarmCouncil {
 
     /* SHARED */
 
-    /// @return the owner of an account; itself, if it has no other.
+    /// @dev Returns the owner that named `account` as its node key, or else `account` itself.
     function _owner(address account) internal view returns (address) {
         return _members[account].owned ? _ownerOf[account] : account;
     }
 
-    /// @return the node key of an owner; itself, if it named no other.
+    /// @dev Returns the current node key of `owner`, or `owner` itself if it has named none.
     function _accountOf(address owner) internal view returns (address) {
         address key = _keyOf[owner];
         return key == address(0) ? owner : key;
     }
 
-    /// @return signed the voters among the owners that signed `hash`, as a set.
-    /// @return founders the founders among them, by their position; an expelled one is none any more.
+    /// @dev Identifies the owners that signed `hash`. Invalid signatures are ignored, and duplicates count once.
+    /// @return signed The bitmap of authorized voters whose owners signed.
+    /// @return founders The bitmap of founders that signed and are not expelled, by position in the list of founders.
     function _signers(bytes32 hash, bytes[] calldata signatures)
         internal
         view
@@ -118,7 +124,8 @@ abstract contract SwarmMembers is SwarmRounds, ISwarmCouncil {
         for (uint256 i; i < signatures.length; ++i) {
             address signer = SignatureLib.accountOf(hash, signatures[i]);
             Member memory m = _members[signer];
-            // A node key signs for rounds only, also a founder's: a vote to expel it would be one on its owner.
+            // A named node key cannot vote or invite, even if it is a founder. An expulsion applies to the key's owner,
+            // so it could not revoke the key's rights as a founder.
             if (m.owned) continue;
             uint256 position = _founderPosition[signer];
             if (position != 0 && _expulsions[signer].round == 0) founders |= 1 << (position - 1);
@@ -128,22 +135,26 @@ abstract contract SwarmMembers is SwarmRounds, ISwarmCouncil {
         signed &= _voters;
     }
 
-    /// @dev More than half of the voters, and f + 1 at least: when others leave, expire or are late, f colluders may become the
-    /// majority of those that are left, and still decide nothing.
+    /// @dev Returns whether `signed` is more than half of `voters` and at least f + 1.
+    ///
+    /// Invariant: f colluding members decide nothing, even if they become the majority because others leave, expire or
+    /// are marked idle.
     function _decides(uint16 signed, uint16 voters) internal view returns (bool) {
         return signed > F && StopLib.majority(signed, voters);
     }
 
     /* INTERNAL */
 
-    /// @return the node key of the sender, which is an owner.
+    /// @dev Returns the caller's node key. Reverts if the caller is itself the node key of another owner.
     function _ownAccount() private view returns (address) {
         if (_members[msg.sender].owned) revert NotAnOwner(msg.sender);
         return _accountOf(msg.sender);
     }
 
-    /// @dev What was submitted in this round belongs to the index, so that it stays as it is until the next one, and the new key
-    /// gets another index. So it does where others mask for the former key. Changes `m`; the caller stores it.
+    /// @dev Transfers an enrolled member to `key`. Modifies `m`, which the caller must store.
+    ///
+    /// The key normally inherits the member's index. If that index has submitted in this round or is on a closed
+    /// round's roster, it must keep identifying the former key until the next round, so the new key gets a new index.
     function _handOver(Member memory m, address key) private {
         bool closed = _tally.closed;
         if (_missing.has(m.index) && !(closed && _waitFor.has(m.index))) {
@@ -152,7 +163,8 @@ abstract contract SwarmMembers is SwarmRounds, ISwarmCouncil {
         }
         uint256 was = BitmapLib.single(m.index);
         (bool active, bool votes) = (_active & was != 0, _voters & was != 0);
-        // Its masked update will not come, or may be noise: with another key nobody spoils one closed round after the other.
+        // The former key's masked update is missing or may be garbage. Suspend the new key, and carry over any earlier
+        // suspension, so that a member cannot disrupt one closed round after another by changing keys.
         bool out = closed || _out & was != 0;
         _release(m.index);
         m.index = _free(key);
@@ -161,7 +173,7 @@ abstract contract SwarmMembers is SwarmRounds, ISwarmCouncil {
         if (out) _sitOut(BitmapLib.single(m.index));
     }
 
-    /// @return index for a new member; its old one if it left in this very round.
+    /// @dev Assigns an index to an enrolling member. A member that left during the current round gets its index back.
     function _take(address account, Member memory m) private returns (uint8 index) {
         if (m.term != 0 && _freed.has(m.index) && _accountAt[m.index] == account) {
             _freed &= ~BitmapLib.single(m.index);
@@ -170,7 +182,7 @@ abstract contract SwarmMembers is SwarmRounds, ISwarmCouncil {
         return _free(account);
     }
 
-    /// @return index that was nobody's.
+    /// @dev Assigns the lowest unused index to `account`. Reverts if all 256 are held.
     function _free(address account) private returns (uint8 index) {
         if (_held == type(uint256).max) revert SwarmFull();
         index = _held.lowestMissing();
@@ -178,6 +190,7 @@ abstract contract SwarmMembers is SwarmRounds, ISwarmCouncil {
         _accountAt[index] = account;
     }
 
+    /// @dev Reverts unless `invite` names the caller, its current `term` and this swarm's purpose, and has not expired.
     function _checkInvite(Invite calldata invite, uint24 term) private view {
         if (invite.invitee != msg.sender) revert NotInvitee(invite.invitee);
         if (invite.term != term) revert WrongTerm(term);
@@ -186,6 +199,7 @@ abstract contract SwarmMembers is SwarmRounds, ISwarmCouncil {
         if (invite.purpose != PURPOSE) revert WrongPurpose(invite.purpose);
     }
 
+    /// @dev Reverts unless `K_INVITE` founders, or enough voters to satisfy {_decides}, signed `invite`.
     function _checkInviters(Invite calldata invite, bytes[] calldata signatures) private view {
         bytes32 hash = MessageHashUtils.toTypedDataHash(_domain(), TypedLib.invite(invite));
         (uint256 signed, uint256 founders) = _signers(hash, signatures);
@@ -195,6 +209,7 @@ abstract contract SwarmMembers is SwarmRounds, ISwarmCouncil {
         }
     }
 
+    /// @dev Reverts unless the caller's stake covers both `asked` and `MIN_STAKE`.
     function _checkStake(uint128 asked) private view {
         uint128 needed = asked > MIN_STAKE ? asked : MIN_STAKE;
         if (needed == 0) return;

@@ -4,13 +4,15 @@ pragma solidity 0.8.38;
 import {SwarmConfig} from "./SwarmConfig.sol";
 import {BitmapLib} from "./libraries/BitmapLib.sol";
 
-/// @title What a swarm stores (section 3), and what all parts of it ask of that.
+/// @title SwarmStorage
+/// @dev The storage layout and accessors that {Swarm} and {SwarmCouncil} share. Both run on the swarm's storage, so all
+/// of its variables must be declared here. See section 3 of the protocol, and {ISwarmTypes-View} for most fields.
 abstract contract SwarmStorage is SwarmConfig {
     using BitmapLib for uint256;
 
     /* TYPES */
 
-    /// @dev The current round; one slot.
+    /// @dev The current round, packed into one slot.
     struct Round {
         uint32 number;
         Phase phase;
@@ -23,8 +25,8 @@ abstract contract SwarmStorage is SwarmConfig {
         uint32 sealedRounds;
     }
 
-    /// @dev Reports on the head, beside the threshold that they are measured by, the number of updates that are forced out, and
-    /// whether the round is for masked updates of a fixed roster; one slot, never zero. 40 bits hold the sum of 256 weights.
+    /// @dev The round's counters and the validation reports on the head, packed into one slot that is never zero.
+    /// `banned` is the number of banned updates. The 40 bits of `metricWeight` hold the sum of 256 weights.
     struct Tally {
         uint16 threshold;
         uint16 banned;
@@ -36,7 +38,8 @@ abstract contract SwarmStorage is SwarmConfig {
         bool closed;
     }
 
-    /// @dev Which models count; one slot. `judged`: whether there were ever enough reports for a verdict.
+    /// @dev The state that persists across rounds, packed into one slot. `judged` is true once any head has been
+    /// judged.
     struct Lineage {
         uint32 headRound;
         uint32 mergedRounds;
@@ -49,10 +52,10 @@ abstract contract SwarmStorage is SwarmConfig {
         bool judged;
     }
 
-    /// @dev By node key; one slot. `standing` is IDLE for every enrolled member: who of them is ACTIVE, `_active` alone says.
-    /// `owned`: its owner is another account. `submittedAs`: the index of its latest update, which a former key may have held.
+    /// @dev The record of a node key, packed into one slot. See {ISwarmTypes-MemberView} for the public fields.
     struct Member {
         uint8 index;
+        // IDLE for every enrolled member. Only `_active` records which of them are ACTIVE.
         Status standing;
         uint32 lastRound;
         uint32 seq;
@@ -60,19 +63,23 @@ abstract contract SwarmStorage is SwarmConfig {
         uint32 maxWeight;
         uint40 expires;
         uint24 term;
+        // The {_reportKey} of the member's latest validation report.
         uint32 reported;
+        // True if another account named this key and is its owner.
         bool owned;
+        // The index under which the latest update was submitted, possibly by a former key.
         uint8 submittedAs;
     }
 
-    /// @dev By owner. `round` 0: not expelled. `since`: when its stake was forfeit.
+    /// @dev An owner's expulsion. `round` is its first unpaid round, or zero if it is not expelled. `since` is the time
+    /// of the vote to slash its stake.
     struct Expulsion {
         uint32 round;
         bool slash;
         uint40 since;
     }
 
-    /// @dev By a key that signed rounds for an owner and was replaced.
+    /// @dev The round and the time at which a node key was replaced.
     struct Replacement {
         uint32 round;
         uint40 time;
@@ -83,32 +90,35 @@ abstract contract SwarmStorage is SwarmConfig {
     Round internal _round;
     Tally internal _tally;
     Lineage internal _lineage;
+    /// @dev The running hash of this round's updates. See {TypedLib-nextInputs}.
     bytes32 internal _inputs;
-    /// @dev The complement of `submitted`: so the first update of a round does not pay for a slot that was zero.
+    /// @dev The indexes that have not submitted in this round. Storing the complement spares the first update the cost
+    /// of writing to a zero slot.
     uint256 internal _missing;
     uint256 internal _waitFor;
     uint256 internal _active;
-    /// @dev Who decides: the ACTIVE members, and those that are IDLE only because a merge left them out. A merge needs f + 1
-    /// signatures and no reason for whom it excludes, so it must not take a vote away.
+    /// @dev The ACTIVE members, and those that are IDLE only because a merge excluded them. Any f + 1 attesters can
+    /// exclude an update without a reason, so exclusion must not remove a vote.
     uint256 internal _voters;
-    /// @dev Submitted updates that a vote forces out; of this round only while `_tally.banned` is not 0.
+    /// @dev The updates that expulsions have removed. The value may be stale, so read it through {_bannedNow}.
     uint256 internal _banned;
-    /// @dev Indexes that belong to somebody.
+    /// @dev The indexes in use.
     uint256 internal _held;
-    /// @dev Of these, the ones that are free when the next round opens.
+    /// @dev The subset of `_held` that becomes available when the next round opens.
     uint256 internal _freed;
-    /// @dev Members that spoilt a closed round.
+    /// @dev The members suspended for disrupting a closed round.
     uint256 internal _out;
-    /// @dev Since the last merge, rollback or opening; of a stopped swarm, since it stopped.
+    /// @dev The time of the deployment or of the latest merge, rollback, reopening or stop.
     uint40 internal _quietSince;
+    /// @dev The first round after each reopening, in ascending order.
     uint32[] internal _reopenings;
-    /// @dev The whole configuration, ABI-encoded. What the code goes by itself is in immutables besides.
+    /// @dev The ABI-encoded configuration, which only the `config` view reads. See {SwarmConfig} for the immutables.
     bytes internal _config;
-    /// @dev Position in the list of founders plus one; 0: not a founder.
+    /// @dev A founder's position in the list of founders plus one, or zero for any other account.
     mapping(address account => uint256 position) internal _founderPosition;
-    /// @dev Of those that named a key of its own, the latest one.
+    /// @dev The latest node key that each owner has named, or zero if it has named none.
     mapping(address owner => address key) internal _keyOf;
-    /// @dev Of such a key, also of a former one.
+    /// @dev The owner of every key that was ever named.
     mapping(address key => address owner) internal _ownerOf;
     mapping(address key => Replacement) internal _replacements;
     mapping(uint256 index => address account) internal _accountAt;
@@ -121,32 +131,33 @@ abstract contract SwarmStorage is SwarmConfig {
 
     /* SHARED */
 
-    /// @dev Signatures that decide something have to be in a transaction's own calldata, where an audit finds them; else
-    /// anybody could pass a valid set on through a contract and so hide them for good.
+    /// @dev Requires a direct call from an account without code, so that the signatures are in the transaction's
+    /// calldata, where an audit can find them. An intermediary contract could hide them. `tx.origin` grants no
+    /// authority here.
     modifier direct() {
         // slither-disable-next-line tx-origin
         if (msg.sender != tx.origin || msg.sender.code.length != 0) revert NotDirect(msg.sender);
         _;
     }
 
-    /// @dev The sender, IDLE until now.
+    /// @dev Makes the caller, which holds `index`, an ACTIVE member and a voter.
     function _activate(uint8 index, uint32 round) internal {
         _active |= BitmapLib.single(index);
         _voters |= BitmapLib.single(index);
         emit Activated(msg.sender, round);
     }
 
-    /// @return whether what it signs counts.
+    /// @dev Returns whether `m` is enrolled, unexpired and not an observer.
     function _isAuthorised(Member memory m) internal view returns (bool) {
         return m.standing == Status.IDLE && block.timestamp <= m.expires && m.maxWeight != 0;
     }
 
-    /// @return the model that a round merged; the genesis for round 0.
+    /// @dev Returns the model that `round` merged, or the genesis for round 0.
     function _modelOf(uint32 round) internal view returns (bytes32) {
         return round == 0 ? GENESIS : _results[round].merged;
     }
 
-    /// @return m the member, which is enrolled, not expired, and no observer.
+    /// @dev Returns the record of `account`. Reverts unless it is enrolled, unexpired and not an observer.
     function _authorised(address account) internal view returns (Member memory m) {
         m = _members[account];
         if (m.standing != Status.IDLE) revert NotAMember(account);
@@ -154,23 +165,24 @@ abstract contract SwarmStorage is SwarmConfig {
         if (m.maxWeight == 0) revert OnlyObserves(account);
     }
 
-    /// @return the round that merged the best model; the last one, as long as there were never enough reports to judge any.
+    /// @dev Returns the round that merged the best model. Until a head has been judged, the best model is the head.
     function _bestRound(Lineage memory l) internal pure returns (uint32) {
         return l.judged ? l.bestRound : l.headRound;
     }
 
-    /// @return the updates of this round that a vote forces out.
+    /// @dev Returns the bitmap of the current round's banned updates.
     function _bannedNow(Tally memory t) internal view returns (uint256) {
         return t.banned == 0 ? 0 : _banned;
     }
 
-    /// @return the number of sealed rounds from which missed ones count: a round that is still collecting is no miss.
+    /// @dev Returns the value of `sealedRounds` after which a member that acts now starts to miss rounds. A round that
+    /// is still collecting does not count as missed.
     function _countedFrom(Round memory r) internal pure returns (uint32) {
         return r.phase == Phase.COLLECTING ? r.sealedRounds + 1 : r.sealedRounds;
     }
 
-    /// @return what a member that reported on the head is marked with: the round is not enough, since after the last merge
-    /// of a swarm the head is another one while the round is the same.
+    /// @dev Returns the marker that prevents a second report on the same head in one round. It includes `merged`,
+    /// because the swarm's final merge changes the head without opening a new round.
     function _reportKey(uint32 round, bool merged) internal pure returns (uint32) {
         return 2 * round + (merged ? 1 : 0);
     }

@@ -4,9 +4,10 @@ pragma solidity 0.8.38;
 import {ERC20} from "@openzeppelin/contracts/token/ERC20/ERC20.sol";
 import {ERC20Permit} from "@openzeppelin/contracts/token/ERC20/extensions/ERC20Permit.sol";
 
-/// @title A token for swarms that have no other: a fixed supply, with ERC-2612 permits. Nobody can mint.
+/// @title SwarmToken
+/// @notice An ERC-20 token with a fixed supply, 18 decimals and ERC-2612 permits, for swarms that have no other token.
 contract SwarmToken is ERC20Permit {
-    /// @param supply in the smallest unit, all of it to `holder`; 18 decimals.
+    /// @dev Mints the whole `supply`, given in the token's smallest unit, to `holder`.
     constructor(string memory name_, string memory symbol_, uint256 supply, address holder)
         ERC20(name_, symbol_)
         ERC20Permit(name_)

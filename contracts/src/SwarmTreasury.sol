@@ -8,10 +8,12 @@ import {ISwarm} from "./interfaces/ISwarm.sol";
 import {ISwarmTypes} from "./interfaces/ISwarmTypes.sol";
 import {ISwarmTreasury} from "./interfaces/ISwarmTreasury.sol";
 
-/// @title The money of one swarm. ISwarmTreasury says what each function promises.
-/// @dev Deployed before its swarm, whose configuration names it; `bind` closes the circle. The swarm knows nothing of it but
-/// `stakeOf`, so a fault here cannot stop a round.
+/// @title SwarmTreasury
+/// @notice Holds the rewards and stakes of one swarm. See {ISwarmTreasury}.
+/// @dev The treasury is deployed first, so that the swarm's configuration can name it, and is then linked with {bind}.
+/// The swarm calls only {stakeOf}, during enrollment, so a failure here cannot make a round's transactions revert.
 contract SwarmTreasury is TreasuryStakes, TreasuryRewards {
+    /// @dev The account that may call {bind}. It has no other privilege.
     address private immutable DEPLOYER;
 
     constructor(Terms memory t) TreasuryStorage(t) {

@@ -6,14 +6,15 @@ import {ISwarmCouncil} from "./interfaces/ISwarmCouncil.sol";
 import {BitmapLib} from "./libraries/BitmapLib.sol";
 import {ElectionLib} from "./libraries/ElectionLib.sol";
 
-/// @title What anyone may read, without gas: loops over members are only here.
+/// @title SwarmViews
+/// @dev The swarm's read-only functions. The gas cost of {state} and {leaders} grows with the number of members.
 abstract contract SwarmViews is SwarmMembers {
     using BitmapLib for uint256;
 
     /// @inheritdoc ISwarmCouncil
     function config() external view returns (Config memory) {
         bytes memory encoded = _config;
-        // It was encoded as it is returned.
+        // The stored bytes are already the ABI encoding of the return value.
         assembly ("memory-safe") {
             return(add(encoded, 32), mload(encoded))
         }
@@ -119,7 +120,7 @@ abstract contract SwarmViews is SwarmMembers {
 
     /* INTERNAL */
 
-    /// @param account a node key.
+    /// @dev Returns the public view of the node key `account`.
     function _memberView(address account) private view returns (MemberView memory v) {
         Member memory m = _members[account];
         v.index = m.index;
@@ -131,7 +132,8 @@ abstract contract SwarmViews is SwarmMembers {
         v.maxWeight = m.maxWeight;
         v.expires = m.expires;
         v.lastRound = m.lastRound;
-        // Before the seal of a round that it is in, a member counts from one further.
+        // The stored `seq` includes a round that is still collecting. Cap it, so that `sealedRounds - seq` is never
+        // negative.
         uint32 sealedRounds = _round.sealedRounds;
         v.seq = m.seq < sealedRounds ? m.seq : sealedRounds;
         v.term = m.term;

@@ -7,7 +7,8 @@ import {ISwarmCouncil} from "./interfaces/ISwarmCouncil.sol";
 import {BitmapLib} from "./libraries/BitmapLib.sol";
 import {TypedLib} from "./libraries/TypedLib.sol";
 
-/// @title What the members decide together, and how a swarm ends without them (section 4, execute and stopAbandoned).
+/// @title SwarmVotes
+/// @dev Executes the members' votes, and stops abandoned swarms. See section 4 of the protocol.
 abstract contract SwarmVotes is SwarmMembers {
     using BitmapLib for uint256;
 
@@ -17,6 +18,7 @@ abstract contract SwarmVotes is SwarmMembers {
         if (block.timestamp > vote.deadline) revert VoteExpired(vote.deadline);
         if (vote.kind == 0 || vote.kind > uint8(type(VoteKind).max)) revert BadVote(vote.kind, vote.arg);
         _checkVotes(vote, signatures);
+        // Consuming the ballot number prevents a replay, and invalidates other votes that were signed with it.
         ++_lineage.ballot;
         VoteKind kind = VoteKind(vote.kind);
         Round memory r = _round;
@@ -37,7 +39,8 @@ abstract contract SwarmVotes is SwarmMembers {
 
     /* INTERNAL */
 
-    /// @dev The target of an expulsion is one of the voters that more than half is of, but its signature does not count.
+    /// @dev Reverts unless enough voters signed `vote`. A target that is a voter counts toward the total, but its
+    /// signature is ignored.
     function _checkVotes(Vote calldata vote, bytes[] calldata signatures) private view {
         bytes32 hash = MessageHashUtils.toTypedDataHash(_domain(), TypedLib.vote(vote));
         (uint256 signed,) = _signers(hash, signatures);
@@ -47,16 +50,17 @@ abstract contract SwarmVotes is SwarmMembers {
         if (!_decides(signed.count(), voters)) revert TooFewVotes(signed.count(), voters);
     }
 
+    /// @dev Bars the owner of `target`, and bans its update if the round is still collecting and is not closed.
     function _expel(Round memory r, address target, bool slash) private {
         address owner = _owner(target);
         address account = _accountOf(owner);
         Member memory m = _members[account];
         Expulsion memory e = _expulsions[owner];
-        // Whoever left, or was only expelled, can still be kept from its stake. Who never was a member has done nothing that a
-        // stake answers for, and is only kept from joining, and a founder from inviting.
+        // A former or already expelled member can still be slashed. An account that never enrolled cannot: expelling it
+        // only keeps it from enrolling and, if it is a founder, from inviting.
         if (m.term == 0 && (slash || target == address(0))) revert NotAMember(target);
         if (e.round != 0 && (e.slash || !slash)) revert MemberBarred(target);
-        // A round that is merged already is paid.
+        // An expulsion never cancels the reward for a round that has already merged.
         if (e.round == 0) e.round = r.phase == Phase.STOPPED ? r.number + 1 : r.number;
         e.slash = slash;
         if (slash) e.since = uint40(block.timestamp);
@@ -67,11 +71,11 @@ abstract contract SwarmVotes is SwarmMembers {
             m.standing = Status.BARRED;
             _members[account] = m;
             Tally memory t = _tally;
-            // Not from a closed round: the others' masks would be left over.
+            // An update cannot be banned from a closed round, because the remaining masks would not cancel.
             if (r.phase == Phase.COLLECTING && !t.closed && m.lastRound == r.number) {
                 banned = true;
                 uint256 forced = _bannedNow(t);
-                // One that was acquitted and is expelled again is out already.
+                // Count the ban once, even if the member is expelled, acquitted and expelled again in one round.
                 if (!forced.has(m.submittedAs)) ++t.banned;
                 _banned = forced | BitmapLib.single(m.submittedAs);
                 _tally = t;
@@ -83,6 +87,7 @@ abstract contract SwarmVotes is SwarmMembers {
         emit Expelled(account, e.round, slash, banned);
     }
 
+    /// @dev Lifts an expulsion and any pending slashing. The account needs a new invitation to enroll.
     function _acquit(Round memory r, address target) private {
         address owner = _owner(target);
         address account = _accountOf(owner);
@@ -92,6 +97,8 @@ abstract contract SwarmVotes is SwarmMembers {
         emit Acquitted(account, r.number);
     }
 
+    /// @dev Makes the model of `toRound`, which must be a strict ancestor of the head, the head again, and opens a new
+    /// round.
     function _rollBack(Round memory r, uint32 toRound) private {
         if (r.phase == Phase.STOPPED) revert WrongPhase(r.phase);
         Lineage memory l = _lineage;
@@ -100,7 +107,7 @@ abstract contract SwarmVotes is SwarmMembers {
         while (at > toRound) at = _results[at].parentRound;
         if (at != toRound) revert NotAnAncestor(toRound);
         l.headRound = toRound;
-        // A model that is taken back is no best one either, and an older one that was passed is not judged again.
+        // A discarded model cannot remain the best one, and the restored head is not judged again.
         if (l.bestRound > toRound) l.bestRound = toRound;
         l.judgedRound = toRound;
         l.stale = 0;
@@ -110,6 +117,7 @@ abstract contract SwarmVotes is SwarmMembers {
         _openNext(r);
     }
 
+    /// @dev Restarts a stopped swarm from its best model. `maxRounds` includes the rounds that have already merged.
     function _reopen(Round memory r, uint32 maxRounds) private {
         if (r.phase != Phase.STOPPED) revert WrongPhase(r.phase);
         Lineage memory l = _lineage;
@@ -127,6 +135,7 @@ abstract contract SwarmVotes is SwarmMembers {
         _openNext(r);
     }
 
+    /// @dev Stops the swarm, and discards the round in progress.
     function _stopNow(Round memory r, StopReason reason) private {
         if (r.phase == Phase.STOPPED) revert WrongPhase(r.phase);
         r.k = 0;

@@ -11,14 +11,16 @@ import {ElectionLib} from "./libraries/ElectionLib.sol";
 import {PoolLib} from "./libraries/PoolLib.sol";
 import {TypedLib} from "./libraries/TypedLib.sol";
 
-/// @title The pool: money in, rounds settled, money out.
+/// @title TreasuryRewards
+/// @dev Manages the reward pool: funding, the settlement of rounds, claims and refunds.
 abstract contract TreasuryRewards is TreasuryStorage {
     using BitmapLib for uint256;
 
-    /// @dev Enough for any sound policy to share a round of 256 members: with less it may fail for want of gas alone.
+    /// @dev The gas that must be available before a policy's failure is accepted. It exceeds the 4 million gas that
+    /// {IRewardPolicy-shares} may use.
     uint256 private constant POLICY_GAS = 5_000_000;
 
-    /// @dev Of the swarm; they cannot change.
+    /// @dev The swarm's genesis and salt, which are copied once when the treasury is bound.
     bytes32 internal _genesis;
     bytes32 internal _salt;
 
@@ -67,7 +69,7 @@ abstract contract TreasuryRewards is TreasuryStorage {
             if (phase != ISwarmTypes.Phase.STOPPED || _mergedBetween(t.settledRound, current) != 0) {
                 revert NotRefundable();
             }
-            // A reopened swarm goes on with the round after it.
+            // This cannot skip a later merge, because a reopened swarm continues with the next round.
             t.settledRound = current;
             t.pool -= amount;
         }
@@ -86,6 +88,7 @@ abstract contract TreasuryRewards is TreasuryStorage {
     {
         amounts = IRewardPolicy(POLICY).shares(round, pot, payees);
         if (amounts.length != payees.length) revert BadShares(round);
+        // Invariant: the shares add up to at most `pot`, whatever the policy returns.
         for (uint256 i; i < amounts.length; ++i) {
             if (amounts[i] > pot) revert BadShares(round);
             pot -= amounts[i];
@@ -94,11 +97,12 @@ abstract contract TreasuryRewards is TreasuryStorage {
 
     /* INTERNAL */
 
-    /// @return what is left of what the account paid in.
+    /// @dev Returns the unspent part of an account's funding.
     function _refundable(Holding storage h) internal view returns (uint128) {
         return uint128(PoolLib.worth(h.funded, h.since, _levels[h.reopenings]));
     }
 
+    /// @dev Transfers `amount` from the caller into the current pool.
     function _fund(uint128 amount) private {
         if (_stopped()) revert SwarmStopped();
         Totals memory t = _totals;
@@ -108,7 +112,7 @@ abstract contract TreasuryRewards is TreasuryStorage {
         Holding storage h = _holdings[msg.sender];
         uint128 left = _refundable(h);
         if (h.reopenings < t.reopenings) {
-            // What was for earlier rounds is not spent on later ones, unless it is paid in again.
+            // Funds from before a reopening never pay for later rounds. The remainder becomes claimable instead.
             t.returning -= left;
             t.owed += left;
             h.owed += left;
@@ -122,9 +126,9 @@ abstract contract TreasuryRewards is TreasuryStorage {
         emit Funded(msg.sender, arrived);
     }
 
-    /// @dev Begins a new pool for each time that the swarm was reopened, once the rounds before it are settled. Changes `t`; the
-    /// caller stores it.
-    /// @return unsettled a merged round that has to be settled first; 0: none.
+    /// @dev Starts a new pool for each reopening whose preceding rounds are settled. Modifies `t`, which the caller
+    /// must store.
+    /// @return unsettled A merged round that must be settled first, or zero if there is none.
     function _catchUp(Totals memory t) private returns (uint32 unsettled) {
         uint32 next = _swarm.reopening(t.reopenings);
         if (next == 0) return 0;
@@ -134,8 +138,9 @@ abstract contract TreasuryRewards is TreasuryStorage {
         return _catchUp(t);
     }
 
-    /// @param round the rounds before it are settled.
-    /// @return next the round that the swarm was reopened with after it; 0: it was not.
+    /// @dev For each reopening up to `round`, sets the pool aside for refunds and starts an empty one. All merged
+    /// rounds before `round` must be settled. Modifies `t`, which the caller must store.
+    /// @return next The first round of the next reopening after `round`, or zero if there is none.
     function _passReopenings(Totals memory t, uint32 round) private returns (uint32 next) {
         next = _swarm.reopening(t.reopenings);
         while (next != 0 && next <= round) {
@@ -147,6 +152,8 @@ abstract contract TreasuryRewards is TreasuryStorage {
         }
     }
 
+    /// @dev Invariant: merged rounds are settled in order and at most once, because `settledRound` never decreases and
+    /// never skips a merged round.
     function _settleAll(Settlement[] calldata settlements) private {
         if (settlements.length == 0) return;
         (uint32 current, ISwarmTypes.Phase phase) = _swarm.progress();
@@ -160,11 +167,11 @@ abstract contract TreasuryRewards is TreasuryStorage {
             bool ended = _passReopenings(t, s.round) != 0 || phase == ISwarmTypes.Phase.STOPPED;
             ISwarmTypes.Result memory result = _swarm.result(s.round);
             if (result.merged != 0) {
-                // Else anybody could settle for nothing what somebody is about to pay in for.
+                // Otherwise, anyone could settle a round against an empty pool just before it is funded.
                 if (!ended && t.pool < PER_ROUND) revert PoolTooSmall(s.round, t.pool);
                 _settle(s, result, t, ended);
             } else {
-                // The current round may still merge, but for a swarm that stopped: if reopened, it goes on with the next.
+                // The current round may still merge, unless the swarm has stopped. A reopening starts a new round.
                 if (s.round == current && phase != ISwarmTypes.Phase.STOPPED) revert WrongSettlement(current);
                 if (s.entries.length != 0) revert WrongEntries(s.round);
             }
@@ -173,7 +180,8 @@ abstract contract TreasuryRewards is TreasuryStorage {
         _totals = t;
     }
 
-    /// @dev Changes `t`; the caller stores it.
+    /// @dev Moves one round's rewards from `t.pool` to `t.owed`. The caller must store `t`.
+    /// @param ended Whether the swarm has stopped since the round, so that this pool can receive no more funds.
     function _settle(Settlement calldata s, ISwarmTypes.Result memory result, Totals memory t, bool ended) private {
         _checkEntries(s, result);
         uint256 pot = Math.min(PER_ROUND, t.pool);
@@ -187,8 +195,8 @@ abstract contract TreasuryRewards is TreasuryStorage {
         emit Settled(s.round, pot, paid);
     }
 
-    /// @dev The swarm keeps one hash over the updates of a round; it starts from the round's seed, and that is of the head
-    /// that the round was opened on.
+    /// @dev Authenticates the caller's entries by recomputing the round's `inputs` hash. The hash starts from the
+    /// round's seed, which depends on the head at the time that the round opened.
     function _checkEntries(Settlement calldata s, ISwarmTypes.Result memory result) private view {
         bytes32 head = result.parentRound == 0 ? _genesis : _swarm.result(result.parentRound).merged;
         bytes32 inputs = ElectionLib.seed(_salt, s.round, head);
@@ -199,7 +207,8 @@ abstract contract TreasuryRewards is TreasuryStorage {
         if (inputs != result.inputs) revert WrongEntries(s.round);
     }
 
-    /// @return payees the included updates, less those of members that were expelled by then; each with its owner for the account.
+    /// @dev Returns the included updates, except those of members expelled in this round or earlier. Each entry's node
+    /// key is replaced by its owner.
     function _payees(Settlement calldata s, uint256 included)
         private
         view
@@ -214,15 +223,16 @@ abstract contract TreasuryRewards is TreasuryStorage {
             payees[n] = s.entries[i];
             payees[n++].account = _swarm.ownerOf(s.entries[i].account);
         }
+        // Shrink the array to the entries that were written.
         assembly ("memory-safe") {
             mstore(payees, n)
         }
     }
 
-    /// @return among for each payee, how many of them handed in the same update. Were the first paid alone, who copies it fast
-    /// would have its author's pay.
+    /// @dev Returns, for each payee, the number of payees that submitted the same digest. Their rewards are divided by
+    /// this number. If only the first were paid, a member could take another's reward by front-running its update.
     function _sameUpdates(IRewardPolicy.Entry[] memory payees) private pure returns (uint256[] memory among) {
-        // An open hash table, at most half full: comparing all with all would cost a swarm of 256 millions of gas.
+        // Use a hash table that is at most half full. Comparing all pairs of 256 members would cost millions of gas.
         bytes32[] memory digests = new bytes32[](2 * payees.length + 1);
         uint256[] memory counts = new uint256[](digests.length);
         for (uint256 i; i < payees.length; ++i) {
@@ -236,7 +246,8 @@ abstract contract TreasuryRewards is TreasuryStorage {
         }
     }
 
-    /// @return place where the digest is, or goes.
+    /// @dev Finds the slot of `digest` by linear probing. Zero marks an empty slot, and the swarm rejects a zero
+    /// digest.
     function _place(bytes32[] memory digests, bytes32 digest) private pure returns (uint256 place) {
         place = uint256(digest) % digests.length;
         while (digests[place] != 0 && digests[place] != digest) {
@@ -244,7 +255,9 @@ abstract contract TreasuryRewards is TreasuryStorage {
         }
     }
 
-    /// @return paid what of the pot is owed to the payees now.
+    /// @dev Credits each payee with its share and its attester bonus.
+    /// @return paid The total credited. It is at most `pot`, because the bonuses are reserved first and all divisions
+    /// round down.
     function _pay(uint32 round, uint256 pot, IRewardPolicy.Entry[] memory payees, uint256 attesters, bool ended)
         private
         returns (uint256 paid)
@@ -264,8 +277,10 @@ abstract contract TreasuryRewards is TreasuryStorage {
         }
     }
 
-    /// @dev Where money can come back, no policy keeps it from doing so: not even by what it returns, which a call of our own reads.
-    /// @return amounts none if the policy fails.
+    /// @dev Calls the policy for a round after which the swarm has stopped. Invariant: a faulty policy cannot block
+    /// refunds. The call goes through `this`, so that malformed return data and invalid shares are caught as well as
+    /// reverts.
+    /// @return amounts The shares, or an empty array if the policy failed.
     function _sharesAtTheEnd(uint32 round, uint256 pot, IRewardPolicy.Entry[] memory payees)
         private
         view
@@ -275,12 +290,12 @@ abstract contract TreasuryRewards is TreasuryStorage {
         try this.sharesOf(round, pot, payees) returns (uint256[] memory given) {
             amounts = given;
         } catch {
-            // Else anybody could have a sound one fail, and cancel the pay.
+            // Otherwise, a caller could cancel the rewards by making a correct policy run out of gas.
             if (gas < POLICY_GAS) revert TooLittleGas(POLICY_GAS);
         }
     }
 
-    /// @return what each of the payees that attested gets for it. With none of them all of the pot is shared by the policy.
+    /// @dev Returns the bonus per payee that attested to the merge. If it is zero, the policy divides the whole pot.
     function _bonus(uint256 pot, IRewardPolicy.Entry[] memory payees, uint256 attesters)
         private
         view
@@ -293,7 +308,7 @@ abstract contract TreasuryRewards is TreasuryStorage {
         return n == 0 ? 0 : pot * ATTESTER_BPS / 10_000 / n;
     }
 
-    /// @return the first round after `settled`, up to `last`, that merged something; 0: none.
+    /// @dev Returns the first merged round in the range (`settled`, `last`], or zero if there is none.
     function _mergedBetween(uint32 settled, uint32 last) private view returns (uint32) {
         for (uint32 round = settled + 1; round <= last; ++round) {
             if (_swarm.result(round).merged != 0) return round;

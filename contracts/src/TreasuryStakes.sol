@@ -6,7 +6,8 @@ import {ISwarmTypes} from "./interfaces/ISwarmTypes.sol";
 import {ISwarmTreasury} from "./interfaces/ISwarmTreasury.sol";
 import {ContradictionLib} from "./libraries/ContradictionLib.sol";
 
-/// @title Stakes, and how they are lost.
+/// @title TreasuryStakes
+/// @dev Manages deposits, withdrawals and the slashing of stakes.
 abstract contract TreasuryStakes is TreasuryStorage {
     /// @inheritdoc ISwarmTreasury
     function stake(uint128 amount) external nonReentrant bound {
@@ -28,7 +29,7 @@ abstract contract TreasuryStakes is TreasuryStorage {
         Holding storage h = _holdings[msg.sender];
         if (h.stake == 0) revert NothingToWithdraw();
         if (_isMember(msg.sender)) revert StillAMember(msg.sender);
-        // Asking again does not start the delay again.
+        // A repeated request does not restart the delay.
         if (h.unstakeAt == 0) h.unstakeAt = uint40(block.timestamp) + UNSTAKE_DELAY;
         emit UnstakeRequested(msg.sender, h.unstakeAt);
     }
@@ -45,7 +46,7 @@ abstract contract TreasuryStakes is TreasuryStorage {
         }
         if (time == 0) revert NothingToWithdraw();
         if (block.timestamp < time) revert TooEarly(time);
-        // Of a stopped swarm too: it may be reopened, and its members have stakes then.
+        // Invariant: a member cannot withdraw its stake. This holds in a stopped swarm too, which may be reopened.
         if (_isMember(msg.sender)) revert StillAMember(msg.sender);
         uint128 amount = _takeStake(h);
         emit Unstaked(msg.sender, amount);
@@ -81,6 +82,7 @@ abstract contract TreasuryStakes is TreasuryStorage {
 
     /* INTERNAL */
 
+    /// @dev Adds to the caller's stake, and cancels any request to withdraw it.
     function _stake(uint128 amount) private {
         if (_forfeit(msg.sender)) revert StakeForfeit(msg.sender);
         uint128 arrived = _pull(amount);
@@ -91,6 +93,7 @@ abstract contract TreasuryStakes is TreasuryStorage {
         emit Staked(msg.sender, arrived);
     }
 
+    /// @dev Moves the whole stake to `taken`. Invariant: slashed funds are never paid out, so voters cannot earn them.
     function _slash(address account, bool proven) private {
         uint128 amount = _takeStake(_holdings[account]);
         if (amount == 0) revert NothingToSlash(account);
@@ -105,13 +108,13 @@ abstract contract TreasuryStakes is TreasuryStorage {
         _totals.staked -= amount;
     }
 
-    /// @return whether a stake of this account is lost, be it that nobody has taken it yet.
+    /// @dev Returns whether the stake of `account` is forfeited, even if {slash} has not been called yet.
     function _forfeit(address account) private view returns (bool) {
         (, bool slashed,) = _swarm.expulsionOf(account);
         return slashed || _holdings[account].forfeit;
     }
 
-    /// @return whether the account can sign things that count.
+    /// @dev Returns whether `account` is enrolled and unexpired. This includes observers.
     function _isMember(address account) private view returns (bool) {
         ISwarmTypes.MemberView memory m = _swarm.memberOf(account);
         bool enrolled = m.status == ISwarmTypes.Status.IDLE || m.status == ISwarmTypes.Status.ACTIVE;

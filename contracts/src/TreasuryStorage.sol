@@ -11,13 +11,15 @@ import {ISwarmTypes} from "./interfaces/ISwarmTypes.sol";
 import {ISwarmTreasury} from "./interfaces/ISwarmTreasury.sol";
 import {PoolLib} from "./libraries/PoolLib.sol";
 
-/// @title What a treasury stores, and how money comes in and goes out.
+/// @title TreasuryStorage
+/// @dev The treasury's storage and token transfers.
 abstract contract TreasuryStorage is ISwarmTreasury, ReentrancyGuard {
     using SafeERC20 for IERC20;
 
     /* TYPES */
 
-    /// @dev By owner. `owed` and `stake` share a slot; settling touches no other. `reopenings`: those before `funded` was paid.
+    /// @dev An owner's balances. `owed` and `stake` share the only slot that a settlement writes here. `reopenings`
+    /// identifies the pool into which `funded` was paid.
     struct Holding {
         uint128 owed;
         uint128 stake;
@@ -25,7 +27,7 @@ abstract contract TreasuryStorage is ISwarmTreasury, ReentrancyGuard {
         uint40 unstakeAt;
         bool forfeit;
         uint32 reopenings;
-        // The pool's level when `funded` was last brought up to date.
+        // The pool's level when `funded` was last updated.
         PoolLib.Level since;
     }
 
@@ -40,11 +42,12 @@ abstract contract TreasuryStorage is ISwarmTreasury, ReentrancyGuard {
 
     ISwarm internal _swarm;
     Totals internal _totals;
-    /// @dev By how often the swarm was reopened: each time the pool begins anew.
+    /// @dev The level of each pool. Every reopening of the swarm starts a new pool.
     mapping(uint32 reopenings => PoolLib.Level) internal _levels;
     mapping(address account => Holding) internal _holdings;
 
-    /// @dev What no treasury can work with. A stake that comes back after more than a year would never be given.
+    /// @dev Validates and stores the terms. Delays are limited to a year, so that they cannot lock a stake
+    /// indefinitely.
     constructor(Terms memory t) {
         if (t.token.code.length == 0) revert BadTerms("token");
         if (t.perRound != 0 && t.policy.code.length == 0) revert BadTerms("policy");
@@ -62,13 +65,14 @@ abstract contract TreasuryStorage is ISwarmTreasury, ReentrancyGuard {
 
     /* SHARED */
 
-    /// @dev Before it, money could come in that no way leads out of.
+    /// @dev Requires that the treasury is bound to a swarm. Without one, deposits could not be withdrawn.
     modifier bound() {
         if (address(_swarm) == address(0)) revert NotBound();
         _;
     }
 
-    /// @return arrived less than `amount` if the token takes a fee.
+    /// @dev Transfers `amount` from the caller. Callers must be `nonReentrant`, and must credit only `arrived`.
+    /// @return arrived The increase of the treasury's balance, which is less than `amount` if the token charges a fee.
     function _pull(uint128 amount) internal returns (uint128 arrived) {
         uint256 before = TOKEN.balanceOf(address(this));
         TOKEN.safeTransferFrom(msg.sender, address(this), amount);
@@ -76,12 +80,13 @@ abstract contract TreasuryStorage is ISwarmTreasury, ReentrancyGuard {
         if (arrived == 0) revert NoAmount();
     }
 
-    /// @dev The last thing that a function does.
+    /// @dev Transfers `amount` to `to`. Call this after all state changes (checks-effects-interactions).
     function _push(address to, uint128 amount) internal {
         TOKEN.safeTransfer(to, amount);
     }
 
-    /// @dev A permit that somebody else has brought to the token already is no failure: the approval is there.
+    /// @dev Submits an ERC-2612 permit. A failure is ignored, because anyone can front-run a permit. If the allowance
+    /// is missing, the following transfer reverts.
     function _permit(uint128 amount, uint256 deadline, uint8 v, bytes32 r, bytes32 s) internal {
         try IERC20Permit(address(TOKEN)).permit(msg.sender, address(this), amount, deadline, v, r, s) {} catch {}
     }

@@ -1,11 +1,13 @@
 // SPDX-License-Identifier: Apache-2.0
 pragma solidity 0.8.38;
 
-/// @title How a round's money is shared among those whose updates were merged. A treasury has one, for good.
-/// @notice Contribution cannot be proven: whatever a policy goes by is as good as what members declare.
+/// @title IRewardPolicy
+/// @notice Divides a round's reward among the members whose updates were merged. A treasury's policy cannot be
+/// replaced.
+/// @dev Contributions cannot be verified on chain, so a policy relies on values that members declare.
 interface IRewardPolicy {
-    /// @dev An update of a round, as the chain recorded it: what the hash over a round's inputs is made of. `digest` is the
-    /// sha2-256 of the root of the update's CID; `weight` is as declared, capped by the member's invitation.
+    /// @dev A submitted update, with the fields that enter the round's `inputs` hash. `digest` is the SHA-256 digest in
+    /// the update's CID. `weight` is declared by the member, up to the limit in its invitation.
     struct Entry {
         address account;
         uint8 index;
@@ -13,13 +15,14 @@ interface IRewardPolicy {
         uint32 weight;
     }
 
-    /// @notice The shares of one round, from nothing but the arguments: the same for whoever settles, whenever.
-    /// @dev Must not revert, nor take more than 4 million gas: a round that cannot be settled holds up all later ones until the
-    /// swarm ends, and pays nothing then.
-    /// @param round the round that was merged.
-    /// @param pot what there is to share, in the token's smallest unit.
-    /// @param included the updates to pay, in the order of submission; not empty.
-    /// @return amounts one an entry; together at most `pot`. What is left of it stays in the treasury.
+    /// @notice Returns the shares of one round. The result must depend only on the arguments.
+    /// @dev Must not revert or use more than 4 million gas. A round that cannot be settled blocks all later rounds
+    /// until the swarm stops, and then pays nothing.
+    /// @param round The merged round.
+    /// @param pot The amount to divide, in the token's smallest unit.
+    /// @param included The updates to pay, in order of submission, with owners as their accounts. Never empty in a
+    /// settlement.
+    /// @return amounts One amount per entry, with a sum of at most `pot`. The remainder stays in the pool.
     function shares(uint32 round, uint256 pot, Entry[] calldata included)
         external
         view

@@ -3,31 +3,48 @@ pragma solidity 0.8.38;
 
 import {ISwarmTypes} from "./ISwarmTypes.sol";
 
-/// @title What moves a round.
+/// @title ISwarmRounds
+/// @notice The functions that advance a swarm's rounds.
 interface ISwarmRounds is ISwarmTypes {
-    /// @notice The sender's update of this round, once. Makes an IDLE sender ACTIVE; seals the round if it completes it.
-    /// @dev An update that comes after sealAt but before the seal is in. Where updates are masked, an open round takes the key
-    /// that the sender will mask with, and the closed one after it the masked update.
-    /// @param round the one that collects.
-    /// @param digest sha2-256 of the root of the update's CID; or the X25519 key.
-    /// @param weight 1 to the invitation's maxWeight.
-    /// @param metric validation metric on the head, fixed-point with 6 decimals; only for display.
-    /// @param flags 1 target reached, 2 improved, 4 has report.
+    /// @notice Submits the caller's update, with an optional validation report on the head. Makes an IDLE caller
+    /// ACTIVE, and seals the round if that is due.
+    /// @dev An update is accepted until the seal, even after `sealAt`. Emits {Updated}.
+    ///
+    /// Requirements:
+    /// - The caller is the node key of an authorized member that has not submitted in this round.
+    /// - In a closed round, the member is on the roster.
+    /// - In an open round, a suspended member has waited for `collectTimeout`.
+    /// @param round The current round, which must be COLLECTING.
+    /// @param digest The SHA-256 digest in the update's CID, or the X25519 mask key in an open round. Must not be zero.
+    /// @param weight The update's weight in the merge, from 1 to the invitation's `maxWeight`.
+    /// @param metric The head's validation metric, with 6 decimals. It is only displayed, and decides nothing.
+    /// @param flags Zero for no report. Otherwise 4, plus 1 if the head reached the target, plus 2 if it is an
+    /// improvement.
     function submitUpdate(uint32 round, bytes32 digest, uint32 weight, int64 metric, uint8 flags) external;
 
-    /// @notice Anyone: make members IDLE that missed maxMissed sealed rounds in a row or expired, then the due transition:
-    /// seal at sealAt, extension at extendAt, abort at sealedAt + mergeTimeout. A closed round ends at openedAt + grace: where
-    /// there are groups, it merges what came; else it is aborted.
-    /// @param idle indexes; those that are not due are ignored.
+    /// @notice Marks absent members as idle, and then performs the transition that is due. Anyone may call this.
+    /// @dev A round is sealed at `sealAt`, extended at `extendAt`, and aborted at `sealedAt + mergeTimeout`. A closed
+    /// round ends at `openedAt + grace`: it starts merging if it has several masking groups and enough updates, and is
+    /// aborted otherwise. Reverts with {NothingDue} if nothing changes.
+    /// @param idle The indexes of voters that have expired or missed `maxMissed` consecutive sealed rounds. Others are
+    /// ignored.
     function advance(uint8[] calldata idle) external;
 
-    /// @notice Anyone: the merged model of the round, with signatures that cover every slice f + 1 times; with merged = 0
-    /// and f + 1 signatures the round is aborted. First valid one wins, whoever leads and whenever.
-    /// @param round the one that merges.
-    /// @param excluded roster members whose updates are left out; they become IDLE.
-    /// @param merged sha2-256 of the root of the merged model's CID; 0 aborts.
-    /// @param slices digests of slices 0 to k - 1; empty for an abort.
-    /// @param signatures attestations of different members over exactly this content, each with its own mask.
+    /// @notice Records the round's merged model, or aborts the round. Anyone may submit the attestations, and the first
+    /// valid call wins.
+    /// @dev Emits {Merged} or {Aborted}.
+    ///
+    /// Requirements:
+    /// - The caller is the transaction's origin, and has no code.
+    /// - `excluded` contains only submitted updates, and all banned ones.
+    /// - A merge has f + 1 attestations for every slice, and includes at least half of the roster.
+    /// - An abort has f + 1 attestations.
+    /// @param round The current round, which must be MERGING.
+    /// @param excluded The bitmap of members whose updates are left out. A merge makes them IDLE. Under secure
+    /// aggregation, an abort suspends them.
+    /// @param merged The SHA-256 digest in the merged model's CID, or zero to abort.
+    /// @param slices The digests of all k slices, or an empty array to abort.
+    /// @param signatures Attestations to exactly this result, from distinct authorized members.
     function finalize(
         uint32 round,
         uint256 excluded,
@@ -36,13 +53,14 @@ interface ISwarmRounds is ISwarmTypes {
         Signed[] calldata signatures
     ) external;
 
-    /// @notice After STOPPED: a report on the last head, once. When as many reports as the threshold have come, they decide
-    /// whether that head is the best, unless it was judged before.
+    /// @notice Reports on the final head of a stopped swarm. Each authorized member may report once. When the reports
+    /// reach the threshold, they decide whether the head is the best model, unless it has already been judged.
+    /// @dev The parameters are as for {submitUpdate}, but `flags` must not be zero. Emits {Reported}.
     function report(int64 metric, uint8 flags) external;
 
-    /// @notice Which of the project's contracts this is. The first one has no such function.
+    /// @notice Returns the contract's version. Version 1 does not have this function.
     function version() external pure returns (uint256);
 
-    /// @notice Round and phase alone, cheaper than `state()`.
+    /// @notice Returns the current round and phase, at a lower cost than {ISwarmCouncil-state}.
     function progress() external view returns (uint32 round, Phase phase);
 }

@@ -1,15 +1,17 @@
 // SPDX-License-Identifier: Apache-2.0
 pragma solidity 0.8.38;
 
-/// @title What the functions of a swarm take and give, what it tells, and why it refuses.
-/// @notice The protocol is docs/protocol.md; section numbers below refer to it.
+/// @title ISwarmTypes
+/// @notice The types, events and errors of a swarm. {ISwarm} defines the terminology.
 interface ISwarmTypes {
+    /// @dev A round is COLLECTING until it is sealed, and then MERGING. Only a vote can restart a STOPPED swarm.
     enum Phase {
         COLLECTING,
         MERGING,
         STOPPED
     }
 
+    /// @dev IDLE and ACTIVE members are enrolled, but new rounds wait only for ACTIVE ones. BARRED means expelled.
     enum Status {
         NONE,
         IDLE,
@@ -26,6 +28,7 @@ interface ISwarmTypes {
         ABANDONED
     }
 
+    /// @dev See {ISwarmCouncil-execute}.
     enum VoteKind {
         NONE,
         EXPEL,
@@ -36,7 +39,8 @@ interface ISwarmTypes {
         ACQUIT
     }
 
-    /// @dev Immutable configuration (section 2). Times in seconds, sizes in bytes, digests sha2-256.
+    /// @dev The immutable configuration (section 2 of the protocol). Durations are in seconds, sizes in bytes, and
+    /// digests are SHA-256.
     struct Config {
         bytes32 genesis;
         uint64 size;
@@ -46,67 +50,89 @@ interface ISwarmTypes {
         bytes32 rule;
         bytes32 purpose;
         bytes32 manifest;
+        // The threshold of round 1.
         uint16 initialMembers;
+        // The number of colluding members tolerated.
         uint8 f;
+        // The maximum number of slices.
         uint8 kMax;
+        // The minimum number of updates with which a round is sealed.
         uint16 minUpdates;
+        // The threshold of later rounds, in basis points of the awaited members.
         uint16 fracBps;
+        // The interval at which a round below its threshold can be extended.
         uint32 collectTimeout;
+        // The wait for stragglers once the threshold is reached, and the duration of a closed round.
         uint32 grace;
+        // The time after the seal from which anyone can abort the round.
         uint32 mergeTimeout;
+        // The number of consecutive missed rounds after which a member can be marked idle.
         uint8 maxMissed;
+        // The number of merges after which the swarm stops.
         uint32 maxRounds;
+        // The number of heads without improvement after which the swarm stops, or zero to disable early stopping.
         uint32 patience;
+        // The time without progress after which anyone can stop the swarm.
         uint32 abandonAfter;
+        // The number of founders that can sign an invitation without the voters.
         uint8 kInvite;
-        // Escrow of stakes and rewards, an ISwarmTreasury; 0: none.
+        // The {ISwarmTreasury} that holds stakes and rewards, or zero if there is none.
         address treasury;
-        // What every member has to have staked, whatever its invitation asks.
+        // The minimum stake for enrollment, even if an invitation asks for less.
         uint128 minStake;
-        // 0: updates are plain. Else they are masked (section 11): 1 for all that joined together, more in groups of at least
-        // so many, of which one may fail.
+        // Zero disables secure aggregation (section 11 of the protocol), and 1 puts all members in one masking group. A
+        // larger value is the minimum size of a group. The other groups can then merge even if one fails.
         uint8 maskGroup;
         address[] founders;
     }
 
-    /// @dev A member that holds an index, as `state()` returns it. `account` is the node key, which signs rounds and
-    /// connections; `owner` is who was invited, votes and is paid: the same address, unless the owner named another key.
-    /// `sealedRounds - seq` is how many sealed rounds in a row it missed; `term` is what its next invitation must carry; it is
-    /// authorised up to and including `expires`. One that left (NONE), was expelled (BARRED) or got another key (NONE) after it
-    /// submitted holds its index until the next round opens. `maskKey` is what it joined the last open round with.
+    /// @dev The public record of a member. A key that has left or been expelled, or was replaced after submitting,
+    /// holds its index until the next round opens.
     struct MemberView {
         uint8 index;
+        // The node key.
         address account;
         Status status;
+        // The weight of the latest update.
         uint32 weight;
         uint32 maxWeight;
+        // The last timestamp at which the membership is valid.
         uint40 expires;
+        // The last round in which the member submitted.
         uint32 lastRound;
+        // The member has missed `sealedRounds - seq` consecutive sealed rounds.
         uint32 seq;
+        // The nonce that the member's next invitation must have.
         uint24 term;
+        // The digest of the latest update.
         bytes32 digest;
         address owner;
+        // The X25519 key with which the member last joined an open round.
         bytes32 maskKey;
     }
 
-    /// @dev All that a peer's `decide` needs (sections 1 and 3). Times are 0 when not set. `roster` and `k` are 0 until the
-    /// seal, and when the swarm stopped at one. `submitted`, `count` and `inputs` of the last round stay after STOPPED; the
-    /// reports are those on the head. `banned` are this round's updates that a vote forces out; `roster` is without them.
-    /// `best` is the last head as long as there were never enough reports to judge one.
+    /// @dev A snapshot of the swarm (section 3 of the protocol). Unset times are zero. A stopped swarm keeps its last
+    /// round's `submitted`, `count` and `inputs`.
     struct View {
         bytes32 salt;
         uint32 round;
         Phase phase;
         uint40 openedAt;
+        // The end of the grace period, from which the round can be sealed without the missing updates.
         uint40 sealAt;
         uint40 sealedAt;
+        // The number of submitted updates, including banned ones.
         uint16 count;
+        // The number of updates that starts the grace period, and of reports needed to judge the head.
         uint16 threshold;
+        // The number of slices. It is zero before the seal, and if the swarm stopped without merging this round.
         uint8 k;
+        // The running hash of the round's updates, which starts from `seed`.
         bytes32 inputs;
         bytes32 seed;
         uint256 submitted;
         uint256 waitFor;
+        // `submitted` without `banned`, or zero while `k` is zero.
         uint256 roster;
         uint256 active;
         uint256 banned;
@@ -114,40 +140,47 @@ interface ISwarmTypes {
         bytes32 head;
         uint32 headRound;
         uint32 mergedRounds;
+        // The best model according to the reports. Until a head has been judged, this is the head.
         bytes32 best;
         uint32 bestRound;
+        // The head is not judged while this equals `headRound`.
         uint32 judgedRound;
+        // The number of heads judged to be no improvement since the last improvement, rollback or reopening.
         uint32 stale;
+        // The nonce that the next vote must have.
         uint32 ballot;
         uint32 maxRounds;
         StopReason stopReason;
+        // The number of reports on the head, and how many of them say that it reached the target or improved.
         uint16 reports;
         uint16 reached;
         uint16 improved;
+        // The weighted sum of the reported metrics, and the sum of their weights.
         int128 metricSum;
         uint64 metricWeight;
-        // Members that reported on the head: with this round's submitUpdate or, after STOPPED, with report().
+        // The members that reported on the head, with this round's update or after the swarm stopped.
         uint256 reported;
-        // Members whose updates the head was merged from (results[headRound].included); 0 for the genesis.
+        // The members whose updates were merged into the head, or zero for the genesis.
         uint256 included;
         MemberView[] members;
         uint64 blockNumber;
         uint40 blockTimestamp;
-        // From this time on `advance` lowers the threshold to what is there: the first multiple of collectTimeout after
-        // minUpdates were in. 0: fewer are in, or the threshold is reached.
+        // The time from which `advance` lowers the threshold to the number of updates received. It is zero if fewer
+        // than `minUpdates` have arrived, or if the threshold has been reached.
         uint40 extendAt;
-        // Since when nothing was merged: the last merge, rollback or opening. After abandonAfter anyone may stop the swarm.
+        // See {ISwarmCouncil-quietSince}.
         uint40 quietSince;
-        // Who decides with the others: the ACTIVE members, and those that are IDLE only because a merge left them out.
+        // The ACTIVE members, and those that are IDLE only because a merge excluded them.
         uint256 voters;
-        // A round for masked updates of exactly those in waitFor.
+        // True if the round accepts only masked updates from the members in `waitFor`.
         bool closed;
-        // Members that spoilt a closed round: nobody waits for them, and they may join only after collectTimeout.
+        // The suspended members. They are not awaited, and may join an open round only after `collectTimeout`.
         uint256 out;
     }
 
-    /// @dev What a round merged; all 0 for a round that did not. `parentRound` merged the model that it was trained from (0:
-    /// the genesis). `inputs` and `attesters`, whose signatures finalized it, are kept only for a treasury to pay by.
+    /// @dev The result of a round, or all zeros if it has not merged. `parentRound` merged the model from which this
+    /// one was trained, and is zero for the genesis. `inputs` and `attesters` are stored only if the swarm has a
+    /// treasury.
     struct Result {
         bytes32 merged;
         uint256 included;
@@ -158,9 +191,9 @@ interface ISwarmTypes {
         uint256 attesters;
     }
 
-    /// @dev A decision of more than half of the voters, and of f + 1 at least; EIP-712 type in section 7. `kind` is a
-    /// VoteKind. `arg` is the round to go back to for ROLLBACK (0: the genesis), the new maxRounds for REOPEN, else 0;
-    /// `target` is 0 but for the expulsions and ACQUIT: an owner, or its node key.
+    /// @dev The EIP-712 message that voters sign. `kind` is a {VoteKind}. `target` is the owner or node key to expel or
+    /// acquit, and should otherwise be zero. `arg` is the round to restore for ROLLBACK (zero for the genesis), the new
+    /// `maxRounds` for REOPEN, and otherwise zero.
     struct Vote {
         uint8 kind;
         address target;
@@ -169,8 +202,8 @@ interface ISwarmTypes {
         uint40 deadline;
     }
 
-    /// @dev Leave to enrol; EIP-712 type in section 7. With maxWeight 0 its member only observes: nobody waits for it, and neither
-    /// updates nor signatures of it count.
+    /// @dev The EIP-712 message that lets `invitee` enroll until `deadline`, for a membership that lasts until
+    /// `expires`. A `maxWeight` of zero makes it an observer, which is not awaited and cannot submit, attest or vote.
     struct Invite {
         address invitee;
         uint24 term;
@@ -181,37 +214,41 @@ interface ISwarmTypes {
         uint40 deadline;
     }
 
-    /// @dev A member's attestation: which slices it recomputed, and its 65-byte signature (r, s, v).
+    /// @dev An attestation: the bitmap of slices that a member recomputed, and its node key's 65-byte signature (r, s,
+    /// v).
     struct Signed {
         uint256 mask;
         bytes signature;
     }
 
-    /// @notice A member enrolled, or renewed its membership; `term` is the invitation's.
+    /// @notice Emitted when a member enrolls or renews its membership with the invitation for `term`.
     event Enrolled(address indexed account, uint8 index, uint24 term, uint32 maxWeight, uint40 expires);
-    /// @notice An owner named the key that signs for it from now on, in the place of `former` (the owner itself at first).
+    /// @notice Emitted when `owner` replaces its node key `former`, which is initially the owner itself, with `key`.
     event KeyNamed(address indexed owner, address indexed key, address indexed former);
-    /// @notice A member's multiaddrs.
+    /// @notice Emitted when a member sets its multiaddrs.
     event Addressed(address indexed account, bytes addresses);
-    /// @notice IDLE to ACTIVE, in this round.
+    /// @notice Emitted when an IDLE member becomes ACTIVE by submitting an update or calling `ready`.
     event Activated(address indexed account, uint32 round);
-    /// @notice A member left, in this round.
+    /// @notice Emitted when a member leaves.
     event Left(address indexed account, uint32 round);
-    /// @notice A member was barred for good by a vote, in this round; whether its stake is forfeit; whether its update of
-    /// this round is forced out.
+    /// @notice Emitted when a vote expels `account`.
+    /// @param round The first round for which it is not paid.
+    /// @param slash Whether its stake is forfeited.
+    /// @param banned Whether its update was removed from the current round.
     event Expelled(address indexed account, uint32 round, bool slash, bool banned);
-    /// @notice What a vote had taken from this member is given back: it can be invited again, and its stake is its own.
+    /// @notice Emitted when a vote lifts the expulsion of `account`, which can then be invited again.
     event Acquitted(address indexed account, uint32 round);
-    /// @notice The head is an older one again: that of `toRound` (0: the genesis). `round` ended without a merge.
+    /// @notice Emitted when a vote ends `round` without a merge, and restores the model of `toRound` (zero for the
+    /// genesis).
     event RolledBack(uint32 indexed round, uint32 toRound, bytes32 head);
-    /// @notice A stopped swarm trains on from its best model.
+    /// @notice Emitted when a vote restarts a stopped swarm from its best model.
     event Reopened(uint32 indexed round, bytes32 head, uint32 maxRounds);
-    /// @notice To IDLE by `advance`, without a vote. (Members that a merge excludes become IDLE too, and keep theirs: Merged
-    /// names them.)
+    /// @notice Emitted when `advance` marks a member as idle and removes its vote. A member that a merge excludes also
+    /// becomes IDLE, but keeps its vote and appears only in {Merged}.
     event Idled(address indexed account, uint32 round);
-    /// @notice A round collects updates trained from `head`.
+    /// @notice Emitted when `round` starts to collect updates trained from `head`.
     event Opened(uint32 indexed round, bytes32 head, uint256 waitFor, uint16 threshold);
-    /// @notice An update, and the report on the head that rode along.
+    /// @notice Emitted when a member submits an update or a mask key, with its optional report on the head.
     event Updated(
         uint32 indexed round,
         address indexed account,
@@ -221,109 +258,112 @@ interface ISwarmTypes {
         int64 metric,
         uint8 flags
     );
-    /// @notice The roster of a masked merge is fixed: the next round is for updates of exactly these members.
+    /// @notice Emitted when an open round ends. The following closed round accepts updates only from `roster`.
     event Joined(uint32 indexed round, uint256 roster);
-    /// @notice A closed round is over without the updates of these members.
+    /// @notice Emitted when a closed round times out without the updates of `members`.
     event Failed(uint32 indexed round, uint256 members);
-    /// @notice The inputs of a round are fixed; it merges.
+    /// @notice Emitted when a round's inputs are fixed and merging starts.
     event Sealed(uint32 indexed round, bytes32 inputs, uint256 roster, uint8 k);
-    /// @notice A round has its merged model, the new head.
+    /// @notice Emitted when `merged` is accepted as the round's result and becomes the head.
     event Merged(uint32 indexed round, bytes32 merged, uint256 included, uint256 excluded, uint32 parentRound);
-    /// @notice A round ended without a merge; the head stays.
+    /// @notice Emitted when a round is aborted. The head does not change.
     event Aborted(uint32 indexed round);
-    /// @notice A multiple of collectTimeout passed below the threshold; the threshold from now on.
+    /// @notice Emitted when a round that timed out below its threshold lowers it to `threshold`.
     event Extended(uint32 indexed round, uint16 threshold);
-    /// @notice The swarm stopped.
+    /// @notice Emitted when the swarm stops.
     event Stopped(uint32 indexed round, StopReason reason, bytes32 head, bytes32 best);
-    /// @notice A report on the last head, after STOPPED.
+    /// @notice Emitted when a member reports on the final head of a stopped swarm.
     event Reported(bytes32 indexed head, address indexed account, int64 metric, uint8 flags);
 
-    /// @notice The configuration cannot work; names the field.
+    /// @notice The value of `field` in the configuration is invalid.
     error BadConfig(string field);
-    /// @notice Not in this phase.
+    /// @notice The call is not allowed in the current phase, `phase`.
     error WrongPhase(Phase phase);
-    /// @notice The round is another one by now.
+    /// @notice The call is not for the current round, `round`.
     error WrongRound(uint32 round);
-    /// @notice This address is not enrolled.
+    /// @notice `account` is not enrolled.
     error NotAMember(address account);
-    /// @notice The member only observes, by its invitation.
+    /// @notice `account` was invited only as an observer.
     error OnlyObserves(address account);
-    /// @notice The member's authorised time has passed; a new invitation renews it.
+    /// @notice The membership has expired. A new invitation can renew it.
     error MemberExpired(address account, uint40 expires);
-    /// @notice This key is or was a member's already: each is named once.
+    /// @notice `key` is the caller, is barred, or is or was a member, a node key or the owner of one.
     error KeyTaken(address key);
-    /// @notice This address is the node key of a member: only its owner can do that.
+    /// @notice The caller is a node key, but only its owner may call this function.
     error NotAnOwner(address key);
-    /// @notice The key did not sign that it signs for this owner.
+    /// @notice The consent is not a valid signature by `key` for this owner.
     error NoConsent(address key);
-    /// @notice Not on the roster of this closed round; or it failed in one, and may join only later.
+    /// @notice `account` is not on this closed round's roster, or is suspended and may not join yet.
     error SitsOut(address account);
-    /// @notice The member is ACTIVE already.
+    /// @notice The member is already ACTIVE.
     error AlreadyActive(address account);
-    /// @notice One update a member and round.
+    /// @notice The member has already submitted an update in this round.
     error AlreadySubmitted(address account, uint32 round);
-    /// @notice One report a member and head.
+    /// @notice The member has already reported on this head.
     error AlreadyReported(address account);
-    /// @notice An update needs a digest.
+    /// @notice The update's digest is zero.
     error NoDigest();
-    /// @notice Weights are 1 to maxWeight, by the member's invitation. Who trains leaves before it comes back as an observer.
+    /// @notice The weight is not between 1 and `maxWeight`, or a member tried to become an observer without leaving
+    /// first.
     error BadWeight(uint32 weight, uint32 maxWeight);
-    /// @notice Flags are 0, or 4 together with any of 1 and 2; `report` needs 4.
+    /// @notice The flags are not between 4 and 7. Zero is also valid, but only with an update.
     error BadFlags(uint8 flags);
-    /// @notice Multiaddrs are at most 256 bytes.
+    /// @notice The multiaddrs exceed 256 bytes.
     error AddressesTooLong(uint256 length);
-    /// @notice Nobody to make IDLE, no deadline passed.
+    /// @notice No deadline has passed, and no listed member can be marked idle.
     error NothingDue();
-    /// @notice The invitation is for somebody else.
+    /// @notice The invitation is for `invitee`, which is not the caller.
     error NotInvitee(address invitee);
-    /// @notice The invitation was used, or comes too early: this is the term it must carry.
+    /// @notice The invitation is already used or not yet valid. It must have the term `term`.
     error WrongTerm(uint24 term);
-    /// @notice The invitation's deadline, or the membership that it gives, has passed.
+    /// @notice The invitation, or the membership that it grants, expired at `until`.
     error InvitationExpired(uint40 until);
-    /// @notice The signers agreed to another purpose than this swarm's.
+    /// @notice The invitation's `purpose` differs from the swarm's.
     error WrongPurpose(bytes32 purpose);
-    /// @notice The invitation asks for a stake, and this swarm has no treasury to hold one.
+    /// @notice The invitation requires a stake, but the swarm has no treasury.
     error StakeNotAccepted(uint128 stake);
-    /// @notice The invitation or the swarm's terms ask for a larger stake than the invitee has in the treasury.
+    /// @notice The invitee's `stake` is below the amount that the invitation or the configuration requires.
     error StakeMissing(uint256 stake, uint128 needed);
-    /// @notice The members expelled this address, for good.
+    /// @notice `account` has been expelled.
     error MemberBarred(address account);
-    /// @notice Nobody expelled this address.
+    /// @notice `account` cannot be acquitted, because it is not expelled.
     error NotExpelled(address account);
-    /// @notice No such kind of vote, or an argument that it cannot have.
+    /// @notice The kind of vote is unknown, or `arg` is invalid for it.
     error BadVote(uint8 kind, uint32 arg);
-    /// @notice The vote is for another ballot: each number is used once.
+    /// @notice The vote does not have the current ballot number, `ballot`.
     error WrongBallot(uint32 ballot);
     /// @notice The vote's deadline has passed.
     error VoteExpired(uint40 deadline);
-    /// @notice A vote needs more than half of the voters, and f + 1; the target does not count among the signers.
+    /// @notice The signers, not counting the target, are at most half of the voters or fewer than f + 1.
     error TooFewVotes(uint16 signed, uint16 voters);
-    /// @notice The round to go back to is not one that the head descends from.
+    /// @notice The model of `round` is not a strict ancestor of the head.
     error NotAnAncestor(uint32 round);
-    /// @notice Not yet: the last merge, rollback or opening is less than abandonAfter ago.
+    /// @notice The swarm does not count as abandoned before `until`.
     error NotAbandoned(uint40 until);
-    /// @notice Sent through a contract: signatures have to be in the transaction itself, for those who audit.
+    /// @notice The caller has code or is not the transaction's origin. Audits need the signatures in the transaction's
+    /// calldata.
     error NotDirect(address sender);
-    /// @notice Updates that a vote forced out have to be excluded.
+    /// @notice The updates in `banned` were removed by a vote, and must be excluded.
     error BannedIncluded(uint256 banned);
-    /// @notice Neither kInvite founders nor more than half of the voters (f + 1 at least) signed.
+    /// @notice The invitation needs signatures from `kInvite` founders, or from more than half of the voters and at
+    /// least f + 1.
     error TooFewInviters(uint16 founders, uint16 members);
-    /// @notice All 256 indexes are held.
+    /// @notice All 256 member indexes are in use.
     error SwarmFull();
-    /// @notice `excluded` names a member that is not on the roster.
+    /// @notice The excluded members in `strangers` submitted no update in this round.
     error NotOnRoster(uint256 strangers);
-    /// @notice At least half of the round's updates must be included; those that a vote forced out are none of them.
+    /// @notice The merge includes fewer than half of the updates that are not banned.
     error TooFewIncluded(uint16 included, uint16 floor);
-    /// @notice One digest a slice; none for an abort.
+    /// @notice A merge needs exactly `k` slice digests, and an abort needs none.
     error WrongSliceCount(uint256 slices, uint8 k);
-    /// @notice A signature that does not recover to an enrolled, unexpired member for exactly this content.
+    /// @notice An attestation is not an authorized member's signature of exactly this result.
     error NotAuthorised(address signer);
-    /// @notice Two signatures by one member.
+    /// @notice `signer` appears in more than one attestation.
     error DuplicateSigner(address signer);
-    /// @notice A signature for a merge whose mask has none of its slices.
+    /// @notice The mask in the attestation of `signer` contains none of the round's slices.
     error AttestsNothing(address signer);
-    /// @notice Fewer signers than an abort needs.
+    /// @notice The abort has fewer than f + 1 attestations.
     error TooFewSigners(uint256 signers, uint8 needed);
-    /// @notice Slices that fewer than f + 1 signers attested.
+    /// @notice The slices in the bitmap `slices` have fewer than f + 1 attestations.
     error NotCovered(uint256 slices);
 }

@@ -3,11 +3,12 @@ pragma solidity 0.8.38;
 
 import {ISwarmTypes} from "../interfaces/ISwarmTypes.sol";
 
-/// @title What no swarm can work with, or could be taken over with. `found` refuses more.
+/// @title ConfigLib
+/// @dev Rejects configurations that cannot work or would allow a takeover. `swarmp2p found` applies further checks.
 library ConfigLib {
-    /// @notice Refuse a configuration by its first fault.
+    /// @dev Reverts with {ISwarmTypes-BadConfig} and the name of the first invalid field, if there is one.
     function check(ISwarmTypes.Config memory c) internal pure {
-        // As words, and with one place that reverts: a swarm's creation has a limit, and texts would take many bytes of it.
+        // Names are `bytes32` values with a single revert, because strings would use too much of the limited initcode.
         bytes32 field = _wrong(c);
         if (field == 0) return;
         bytes memory text = abi.encodePacked(field);
@@ -19,31 +20,35 @@ library ConfigLib {
         revert ISwarmTypes.BadConfig(string(text));
     }
 
-    /// @return words the configuration as it lies in memory, for a contract that is made with it and need not decode it again.
+    /// @dev Reinterprets the 25 fields of `c` as an array, so that the council's constructor needs no code to decode
+    /// the struct.
     function toWords(ISwarmTypes.Config memory c) internal pure returns (uint256[25] memory words) {
         assembly ("memory-safe") {
             words := c
         }
     }
 
-    /// @return c all of it but the founders, which are last, and elsewhere.
+    /// @dev Reverses {toWords}.
+    ///
+    /// WARNING: Do not read `founders` from the result. It is a pointer into the memory of the contract that called
+    /// {toWords}.
     function fromWords(uint256[25] memory words) internal pure returns (ISwarmTypes.Config memory c) {
         assembly ("memory-safe") {
             c := words
         }
     }
 
-    /// @return the field that is wrong; 0: none.
+    /// @dev Returns the name of the first invalid field, or zero if all are valid.
     function _wrong(ISwarmTypes.Config memory c) private pure returns (bytes32) {
         if (c.kInvite == 0 || c.kInvite > c.founders.length) return "kInvite";
-        // Else f founders could let in as many accounts of their own as they like. One founder alone can in any case, and says so.
+        // Otherwise, f founders could admit any number of their own accounts. A sole founder is trusted not to.
         if (c.founders.length > 1 && c.kInvite <= c.f) return "kInvite";
-        // The code that deploys a swarm has a limit too (EIP-3860), and the list is part of it.
+        // The list is part of the initcode, whose size is limited (EIP-3860).
         if (c.founders.length > 128) return "founders";
         if (c.minStake != 0 && c.treasury == address(0)) return "minStake";
-        // Of a sum of f + 2 updates, f colluders cannot tell one.
+        // A sum of f + 2 updates contains two honest ones, so f colluding members cannot isolate either.
         if (c.maskGroup != 0 && c.minUpdates < uint256(c.f) + 2) return "minUpdates";
-        // Else anybody may end a closed round as soon as it opens.
+        // Otherwise, anyone could end a closed round as soon as it opens.
         if (c.maskGroup != 0 && c.grace == 0) return "grace";
         if (c.maskGroup > 1 && c.maskGroup < uint256(c.f) + 2) return "maskGroup";
         if (c.genesis == 0) return "genesis";

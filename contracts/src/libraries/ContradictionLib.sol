@@ -6,13 +6,19 @@ import {MessageHashUtils} from "@openzeppelin/contracts/utils/cryptography/Messa
 import {ISwarmTreasury} from "../interfaces/ISwarmTreasury.sol";
 import {TypedLib} from "./TypedLib.sol";
 
-/// @title Two signatures of which one must be over something false (section 7).
-/// @dev What is stated follows from (round, inputs, excluded) alone, so an honest member states one thing only. An abort
-/// states nothing of the model, and a wider mask over the same digests is no other statement.
+/// @title ContradictionLib
+/// @dev Detects two signed statements that cannot both be true.
+///
+/// Merging is deterministic, so an honest member signs only one result for a given round, inputs and exclusions. An
+/// abort states nothing about the model, and attestations that differ only in their masks are consistent.
+///
+/// WARNING: An honest member can contradict itself by using one key on two machines, by restoring an old journal, or in
+/// rare chain reorganizations. See "Contradictions" in section 7 of the protocol.
 library ContradictionLib {
-    /// @param domain of the swarm that the statements are about.
-    /// @param slice the one on which they differ; any, when they differ in what the same slices make up.
-    /// @return signer who signed both; 0: they do not contradict each other, or are not of one signer.
+    /// @dev Returns the key that signed both statements if they contradict each other, and otherwise zero.
+    /// @param domain The swarm's EIP-712 domain separator.
+    /// @param slice The slice whose digests differ. It is irrelevant if the statements derive different models from
+    /// identical slices.
     function liar(bytes32 domain, ISwarmTreasury.Statement calldata a, ISwarmTreasury.Statement calldata b, uint8 slice)
         internal
         pure
@@ -24,6 +30,7 @@ library ContradictionLib {
         if (signer != _signer(domain, b)) return address(0);
     }
 
+    /// @dev Returns whether both statements vouch for `slice`, but with different digests.
     function _differOn(ISwarmTreasury.Statement calldata a, ISwarmTreasury.Statement calldata b, uint8 slice)
         private
         pure
@@ -32,6 +39,7 @@ library ContradictionLib {
         return _states(a, slice) && _states(b, slice) && _digest(a, slice) != _digest(b, slice);
     }
 
+    /// @dev Returns whether two attestations derive different merged models from identical slices.
     function _differInRoot(ISwarmTreasury.Statement calldata a, ISwarmTreasury.Statement calldata b)
         private
         pure
@@ -43,7 +51,7 @@ library ContradictionLib {
         return _packed(a) == _packed(b);
     }
 
-    /// @return whether the signer says that it computed this slice.
+    /// @dev Returns whether the signer of `s` states that it computed `slice`.
     function _states(ISwarmTreasury.Statement calldata s, uint8 slice) private pure returns (bool) {
         if (!s.attestation) return s.slice == slice;
         return s.merged != 0 && slice < s.slices.length && (s.mask >> slice) & 1 == 1;
@@ -57,6 +65,7 @@ library ContradictionLib {
         return keccak256(abi.encodePacked(s.slices));
     }
 
+    /// @dev Returns the signer of `s`, or zero if the signature is malformed.
     function _signer(bytes32 domain, ISwarmTreasury.Statement calldata s) private pure returns (address signer) {
         if (s.signature.length != 65) return address(0);
         bytes32 body = s.attestation

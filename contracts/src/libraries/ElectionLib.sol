@@ -3,15 +3,18 @@ pragma solidity 0.8.38;
 
 import {BitmapLib} from "./BitmapLib.sol";
 
-/// @title Who works on which slice first (section 5).
-/// @dev Twin of swarmp2p/core/slices.py. Only views use it: safety never depends on an election.
+/// @title ElectionLib
+/// @dev Assigns slices to members (section 5 of the protocol). Mirrors swarmp2p/core/model_slices.py.
+///
+/// The assignment is predictable. It only schedules work: no state-changing function uses {permutation} or {worker}.
 library ElectionLib {
-    /// @return the seed of a round, known when it opens.
+    /// @dev Returns a round's seed, which is known when the round opens. It is also the initial value of the `inputs`
+    /// hash.
     function seed(bytes32 salt, uint32 round, bytes32 head) internal pure returns (bytes32) {
         return keccak256(abi.encode(salt, round, head));
     }
 
-    /// @return order the roster's indexes, sorted by keccak(seed, index).
+    /// @dev Returns the indexes in `roster`, sorted by the hash of `roundSeed` and the index.
     function permutation(bytes32 roundSeed, uint256 roster) internal pure returns (uint8[] memory order) {
         order = BitmapLib.toIndexes(roster);
         bytes32[] memory keys = new bytes32[](order.length);
@@ -28,8 +31,8 @@ library ElectionLib {
         }
     }
 
-    /// @param order the permutation of a non-empty roster.
-    /// @return the index of the worker of slice j of k at a rank; the leader is rank 0.
+    /// @dev Returns the index of the member at `rank` for slice `j` of `k`. Rank 0 is the slice's leader.
+    /// @param order The {permutation} of a nonempty roster.
     function worker(uint8[] memory order, uint256 j, uint256 k, uint256 rank) internal pure returns (uint8) {
         return order[(j * order.length / k + rank) % order.length];
     }

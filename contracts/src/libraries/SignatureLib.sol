@@ -4,24 +4,28 @@ pragma solidity 0.8.38;
 import {IERC1271} from "@openzeppelin/contracts/interfaces/IERC1271.sol";
 import {ECDSA} from "@openzeppelin/contracts/utils/cryptography/ECDSA.sol";
 
-/// @title Who signed.
+/// @title SignatureLib
+/// @dev Identifies the signers of ECDSA and ERC-1271 signatures.
 library SignatureLib {
-    /// @param signature 65 bytes (r, s, v).
-    /// @return signer 0 for a malformed one.
+    /// @dev Recovers the signer of a 65-byte signature (r, s, v). Returns zero if the signature is malformed or has a
+    /// high s.
     function keyOf(bytes32 hash, bytes calldata signature) internal pure returns (address signer) {
         if (signature.length != 65) return address(0);
         (signer,,) = ECDSA.tryRecover(hash, uint8(signature[64]), bytes32(signature[:32]), bytes32(signature[32:64]));
     }
 
-    /// @param signature the same of a key; of a contract its address and what its isValidSignature takes (EIP-1271).
-    /// @return signer 0 for a malformed one, or one that the contract does not stand by.
+    /// @dev Returns the key or contract that signed `hash`, or zero if the signature is malformed or the contract
+    /// rejects it.
+    /// @param signature A contract's address followed by its ERC-1271 signature. Exactly 65 bytes are always read as
+    /// ECDSA.
     function accountOf(bytes32 hash, bytes calldata signature) internal view returns (address signer) {
         if (signature.length == 65 || signature.length < 20) return keyOf(hash, signature);
         signer = address(bytes20(signature[:20]));
         if (!_standsBy(signer, hash, signature[20:])) signer = address(0);
     }
 
-    /// @dev Whatever a contract does with the question, the caller only learns less than that it agrees.
+    /// @dev Returns whether `signer` accepts the signature under ERC-1271. The static call cannot change state, and a
+    /// revert or malformed response counts as a rejection.
     function _standsBy(address signer, bytes32 hash, bytes calldata signature) private view returns (bool) {
         (bool done, bytes memory answer) =
             signer.staticcall(abi.encodeCall(IERC1271.isValidSignature, (hash, signature)));

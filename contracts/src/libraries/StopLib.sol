@@ -3,20 +3,25 @@ pragma solidity 0.8.38;
 
 import {ISwarmTypes} from "../interfaces/ISwarmTypes.sol";
 
-/// @title Thresholds, the seal, and the vote on a head (section 4).
-/// @dev Twin of swarmp2p/core/round_rules.py. Stopping counts votes; the mean metric is for display, so one liar moves nothing.
+/// @title StopLib
+/// @dev The rules for thresholds, sealing and early stopping (section 4 of the protocol). Mirrors
+/// swarmp2p/core/round_rules.py and swarmp2p/core/contract_model.py.
+///
+/// Stopping depends on counts of reports and never on the mean metric, which a single member could skew.
 library StopLib {
     uint256 internal constant BPS = 10_000;
 
-    /// @return updates that start a merge: max(minUpdates, ceil(fracBps of the members waited for)).
+    /// @dev Returns the number of updates that starts the grace period: `fracBps` of `waitedFor`, rounded up, and at
+    /// least `minUpdates`.
     function threshold(uint16 waitedFor, uint16 minUpdates, uint16 fracBps) internal pure returns (uint16) {
         uint256 part = (uint256(waitedFor) * fracBps + BPS - 1) / BPS;
         return part > minUpdates ? uint16(part) : minUpdates;
     }
 
-    /// @param sealAt 0: the threshold has not been reached.
-    /// @param complete whether all that are waited for have submitted.
-    /// @return whether a collecting round seals now.
+    /// @dev Returns whether a collecting round can be sealed at `time`. Either it has `needed` updates and its grace
+    /// period is over, or it is complete and has `minUpdates` updates. Round 1 always requires `needed`.
+    /// @param sealAt The end of the grace period, or zero if it has not started.
+    /// @param complete Whether all awaited members have submitted.
     function sealable(
         uint32 round,
         uint16 count,
@@ -30,17 +35,17 @@ library StopLib {
         return complete && count >= (round == 1 ? needed : minUpdates);
     }
 
-    /// @return whether the votes are a strict majority of the reports.
+    /// @dev Returns whether `votes` is more than half of `reports`.
     function majority(uint16 votes, uint16 reports) internal pure returns (bool) {
         return uint256(votes) * 2 > reports;
     }
 
-    /// @notice The vote on a head that has enough reports and was not judged before.
-    /// @param stale heads in a row that were judged no better, so far.
-    /// @param patience that many of them stop the swarm; 0: off.
-    /// @return best whether the head is the best one now.
-    /// @return staleNow the new `stale`.
-    /// @return reason why to stop; NONE: go on.
+    /// @dev Judges a head by the majority of its reports.
+    /// @param stale The number of consecutive heads without improvement so far.
+    /// @param patience The value of `stale` at which the swarm stops, or zero to disable early stopping.
+    /// @return best Whether the head is the new best model.
+    /// @return staleNow The new value of `stale`.
+    /// @return reason The reason to stop, or NONE.
     function judge(uint16 reports, uint16 reached, uint16 improved, uint32 stale, uint32 patience)
         internal
         pure
@@ -52,7 +57,7 @@ library StopLib {
         if (patience != 0 && staleNow >= patience) reason = ISwarmTypes.StopReason.PATIENCE;
     }
 
-    /// @return smallest number of updates that a merge of `count` submitted ones must include.
+    /// @dev Returns how many of `count` updates a merge must include: half, rounded up, and at least one.
     function floorOfIncluded(uint16 count) internal pure returns (uint16) {
         return count < 2 ? 1 : (count + 1) / 2;
     }

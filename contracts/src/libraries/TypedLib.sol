@@ -3,9 +3,10 @@ pragma solidity 0.8.38;
 
 import {ISwarmTypes} from "../interfaces/ISwarmTypes.sol";
 
-/// @title EIP-712 hashes of the messages that the contract reads (section 7).
-/// @dev Twin of swarmp2p/core/typed.py. The domain's salt keeps a message of one deployment from being valid in another,
-/// even at the same address of a chain that was started anew.
+/// @title TypedLib
+/// @dev EIP-712 hashes of the signed messages (section 7 of the protocol). Mirrors swarmp2p/core/eip712.py.
+///
+/// The domain's salt prevents replays between deployments, even at the same address on a chain that was reset.
 library TypedLib {
     bytes32 internal constant DOMAIN_TYPE =
         keccak256("EIP712Domain(string name,string version,uint256 chainId,address verifyingContract,bytes32 salt)");
@@ -21,13 +22,13 @@ library TypedLib {
         keccak256("Vote(uint8 kind,address target,uint32 arg,uint32 ballot,uint40 deadline)");
     bytes32 internal constant NODE_KEY_TYPE = keccak256("NodeKey(address owner)");
 
-    /// @return the domain separator (swarmp2p, 1, chain id, contract, salt).
+    /// @dev Returns the domain separator of a swarm.
     function domain(uint256 chainId, address swarm, bytes32 salt) internal pure returns (bytes32) {
         return keccak256(abi.encode(DOMAIN_TYPE, keccak256("swarmp2p"), keccak256("1"), chainId, swarm, salt));
     }
 
-    /// @notice The running hash of a round's inputs (section 3), after one more update.
-    /// @dev It names the account beside the index: who held an index in a past round stays provable when it is another's.
+    /// @dev Returns the running hash `inputs` after one more update. The hash covers the account as well as the index,
+    /// so an update's author can still be proven after the index is reassigned.
     function nextInputs(bytes32 inputs, address account, uint8 index, bytes32 digest, uint32 weight)
         internal
         pure
@@ -37,8 +38,8 @@ library TypedLib {
         return keccak256(abi.encode(inputs, member, digest, uint256(weight)));
     }
 
-    /// @param slices keccak256 of the packed slice digests.
-    /// @return the struct hash of an attestation.
+    /// @dev Returns the struct hash of an attestation.
+    /// @param slices The keccak256 hash of the concatenated slice digests.
     function attestation(uint32 round, bytes32 inputs, uint256 excluded, bytes32 merged, bytes32 slices, uint256 mask)
         internal
         pure
@@ -47,7 +48,7 @@ library TypedLib {
         return keccak256(abi.encode(ATTESTATION_TYPE, round, inputs, excluded, merged, slices, mask));
     }
 
-    /// @return the struct hash of a claim.
+    /// @dev Returns the struct hash of a claim.
     function claim(uint32 round, bytes32 inputs, uint256 excluded, uint8 slice, bytes32 digest)
         internal
         pure
@@ -56,7 +57,7 @@ library TypedLib {
         return keccak256(abi.encode(CLAIM_TYPE, round, inputs, excluded, slice, digest));
     }
 
-    /// @return the struct hash of an invitation.
+    /// @dev Returns the struct hash of an invitation.
     function invite(ISwarmTypes.Invite memory i) internal pure returns (bytes32) {
         return
             keccak256(
@@ -64,12 +65,12 @@ library TypedLib {
             );
     }
 
-    /// @return the struct hash of what a key signs to become the node key of this owner.
+    /// @dev Returns the struct hash of a key's consent to become the node key of `owner`.
     function nodeKey(address owner) internal pure returns (bytes32) {
         return keccak256(abi.encode(NODE_KEY_TYPE, owner));
     }
 
-    /// @return the struct hash of a vote.
+    /// @dev Returns the struct hash of a vote.
     function vote(ISwarmTypes.Vote memory v) internal pure returns (bytes32) {
         return keccak256(abi.encode(VOTE_TYPE, v.kind, v.target, v.arg, v.ballot, v.deadline));
     }

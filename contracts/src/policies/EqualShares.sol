@@ -3,7 +3,8 @@ pragma solidity 0.8.38;
 
 import {IRewardPolicy} from "../interfaces/IRewardPolicy.sol";
 
-/// @title The same for everybody whose update was merged.
+/// @title EqualShares
+/// @notice A reward policy that pays the same amount, rounded down, for every merged update.
 contract EqualShares is IRewardPolicy {
     /// @inheritdoc IRewardPolicy
     function shares(uint32, uint256 pot, Entry[] calldata included) external pure returns (uint256[] memory amounts) {
