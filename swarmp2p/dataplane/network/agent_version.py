@@ -23,7 +23,10 @@ _AGENT_PATTERN = re.compile(r"swarmp2p/([0-9][0-9a-z.+]{0,31})")
 
 
 def announce_own_version() -> None:
-    """Make this process's libp2p hosts identify as `swarmp2p/VERSION`. py-libp2p has no such setting for one host."""
+    """Make this process's libp2p hosts identify as `swarmp2p/VERSION`. py-libp2p has no such setting for one host.
+
+    Remove this patch when `new_host` accepts an agent version.
+    """
     from libp2p.identity.identify import identify
 
     identify.AGENT_VERSION = f"swarmp2p/{VERSION}"

@@ -39,7 +39,11 @@ MIN_SECONDS_BETWEEN_PUBLISHES = 0.002
 
 
 class _GossipRouter(GossipSub):
-    """A GossipSub router that sends each peer only its own control messages, and disables score-based mesh changes."""
+    """A GossipSub router that sends each peer only its own control messages, and disables score-based mesh changes.
+
+    Remove `_emit_control_msgs` when py-libp2p keeps the peers' control messages apart, and the clearing of timestamps
+    when it always prunes them. The other overrides can go when it has settings for the same behavior.
+    """
 
     async def _emit_control_msgs(
         self,

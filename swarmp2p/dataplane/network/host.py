@@ -102,7 +102,7 @@ class Libp2pStream:
         """Wait without a timeout until the send window is open, and return its size in bytes.
 
         py-libp2p itself resets a stream whose reader pauses for 5 seconds, which an honest reader may do because of a
-        full disk or a long computation.
+        full disk or a long computation. Remove this workaround when that timeout can be disabled.
         """
         muxed: Any = self._stream.muxed_stream
         while muxed.send_window <= 0 and not muxed.send_closed and not muxed.closed and not self._closed:
@@ -548,7 +548,10 @@ async def _listen(host: IHost, addresses: list[Multiaddr]) -> AsyncIterator[None
 
 
 async def _close_connections_and_listeners(network: Any) -> None:
-    """Close all connections and listeners. py-libp2p's listeners are process-wide tasks that outlive a canceled host."""
+    """Close all connections and listeners. py-libp2p's listeners are process-wide tasks that outlive a canceled host.
+
+    Remove this workaround when py-libp2p ends them with their host.
+    """
     with trio.CancelScope(shield=True), trio.move_on_after(CONNECTION_SHUTDOWN_TIMEOUT):
         async with trio.open_nursery() as nursery:
             for closable in [*network.listeners.values(), *network.get_connections()]:

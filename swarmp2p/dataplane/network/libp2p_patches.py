@@ -1,6 +1,7 @@
-"""Patches for py-libp2p 0.8.1 that prevent anything a remote peer sends from crashing the host.
+"""Patches for py-libp2p 0.8.1 that protect the host from remote peers, and reduce its traffic and CPU use.
 
-They override private methods, which is why `pyproject.toml` pins the version.
+They override private methods, which is why `pyproject.toml` pins the version. Each patch states when it can be removed.
+Before an upgrade, also check those in `limits`, `tcp`, `gossip`, `host` and `agent_version`.
 """
 
 import logging
@@ -139,6 +140,9 @@ class ConnectionGate:
 
         This also enables TCP keepalive, because a machine that loses power or its network does not close its
         connections. Such a dead connection would be preferred to the new one that the machine opens when it returns.
+
+        py-libp2p's own gate filters only by IP address. Remove this patch when it has hooks for an authenticated PeerID
+        and for socket options.
         """
         upgrade = upgrader.upgrade_security
 
@@ -167,7 +171,10 @@ class ConnectionGate:
 
 
 def reset_streams_on_handler_errors(host: IHost) -> None:
-    """Make an exception in any stream handler reset its stream instead of propagating."""
+    """Make an exception in any stream handler reset its stream instead of propagating.
+
+    Remove this patch when py-libp2p itself catches every handler's exceptions and resets the stream.
+    """
     network: Any = host.get_network()
     handle = network.common_stream_handler
 
@@ -188,7 +195,8 @@ def patch_yamux_to_batch_window_updates() -> None:
     """Patch Yamux to send a window update after each quarter window instead of after every read.
 
     With small messages, every other frame was an update for a few bytes, which took a tenth of a peer's CPU time. The
-    patch applies to the whole process, once.
+    patch applies to the whole process, once. Remove it when py-libp2p's defaults no longer send an update for each
+    small read.
     """
     send_update = YamuxStream._auto_tune_and_send_window_update
     if getattr(send_update, "calm", False):
@@ -213,7 +221,8 @@ def make_yamux_cancel_and_deadlock_safe() -> None:
     In addition, the reader task itself writes the replies to pings and new streams. When both sides had filled the
     connection, each reader waited for a writer that waited for the other side's reader, until the connection timed out.
 
-    The patch applies to the whole process, once.
+    The patch applies to the whole process, once. Remove it when py-libp2p fixes all three problems. The write lock from
+    https://github.com/libp2p/py-libp2p/pull/1269 only keeps concurrent frames from interleaving.
     """
     open_stream, read = Yamux.open_stream, Yamux.handle_incoming
     if getattr(open_stream, "whole", False):
@@ -273,7 +282,8 @@ def end_inbound_tasks_on_close(network: Any) -> None:
     """End the task of each inbound connection when that connection closes.
 
     py-libp2p keeps the task, and one of its 250 permits, until the host stops. A long-running host would eventually
-    refuse every connection.
+    refuse every connection. Remove this patch when `_handle_inbound_connection` returns as soon as its connection
+    closes.
     """
     handle = network._handle_inbound_connection
 
@@ -300,7 +310,11 @@ def end_inbound_tasks_on_close(network: Any) -> None:
 
 
 def scale_libp2p_timeouts(host: Any) -> None:
-    """Scale py-libp2p's own timeouts for network latency. The Yamux frame read timeout applies to the whole process."""
+    """Scale py-libp2p's own timeouts for network latency. The Yamux frame read timeout applies to the whole process.
+
+    The defaults are too short for distant members. Remove this patch when `new_host` accepts all of these timeouts, and
+    the frame read timeout can follow the machine's load.
+    """
     network = host.get_network()
     limits, upgrader = network.connection_config, network.upgrader
     for direction, step in product(("inbound", "outbound"), ("upgrade", "stream_protocol_negotiation")):
@@ -317,12 +331,19 @@ def scale_libp2p_timeouts(host: Any) -> None:
 
 
 def disable_auto_identify(host: Any) -> None:
-    """Stop asking each new connection for its protocols and addresses, which nothing uses. The host still answers."""
+    """Stop asking each new connection for its protocols and addresses, which nothing uses. The host still answers.
+
+    Remove this patch when py-libp2p has a setting that turns these requests off.
+    """
     host._schedule_identify = lambda peer_id, *, reason: None
 
 
 def ping_according_to_activity() -> None:
-    """Replace the pings of the process's Yamux connections, which both sides would send every 30 seconds."""
+    """Replace the pings of the process's Yamux connections, which both sides would send every 30 seconds.
+
+    That traffic would continue between rounds. Remove this patch when py-libp2p lets a caller change each connection's
+    ping interval and request a ping.
+    """
     Yamux._measure_rtt_loop = keep_connection_alive  # type: ignore[method-assign, assignment]
 
 
@@ -351,12 +372,19 @@ async def keep_connection_alive(muxer: Any) -> None:
 def disable_auto_connect(network: Any) -> None:
     """Stop py-libp2p from dialing addresses that other peers advertise, so that only this library's own dialer
     (`Bootstrap`) opens connections.
+
+    Remove this patch when py-libp2p has a switch for its automatic connector.
     """
     network.auto_connector.maybe_connect = trio.lowlevel.checkpoint
 
 
 class _FaultIsolatingServiceManager(TrioManager):
-    """A manager for a py-libp2p service in which a failing background task does not affect the others."""
+    """A manager for a py-libp2p service in which a failing background task does not affect the others.
+
+    py-libp2p stops a whole service when one task raises, and has fixed such crashes one at a time. For examples, see
+    https://github.com/libp2p/py-libp2p/issues/910 and https://github.com/libp2p/py-libp2p/issues/1120. Remove this
+    class when its services survive the failure of any task that handles remote input.
+    """
 
     def run_task(
         self, async_fn: Any, *args: Any, daemon: bool = False, name: str | None = None, _internal: bool = False
@@ -409,7 +437,7 @@ def _omit_peer_records(host: IHost) -> None:
     """Stop attaching the host's signed peer record to every gossip frame.
 
     Each receiver verifies it twice, which is a third of gossip's CPU time. Members get each other's addresses from the
-    contract.
+    contract. Remove this patch when py-libp2p makes the record optional.
     """
     _HOSTS_WITHOUT_PEER_RECORDS.add(host)
     gossipsub.env_to_send_in_RPC = (  # type: ignore[attr-defined]
@@ -418,7 +446,12 @@ def _omit_peer_records(host: IHost) -> None:
 
 
 class MembersOnlyPubsub(Pubsub):
-    """A members-only `Pubsub` that writes frames atomically and confines errors to the message that caused them."""
+    """A members-only `Pubsub` that writes frames atomically and confines errors to the message that caused them.
+
+    The membership checks are needed until `Pubsub` accepts an allowlist. Remove each other workaround when py-libp2p
+    does the same itself: open one stream per peer, validate concurrent copies of a message once, survive an error in
+    one message, and write large frames atomically.
+    """
 
     def __init__(self, *args: Any, is_member: Callable[[ID], bool], **kwargs: Any) -> None:
         self._is_member = is_member

@@ -44,7 +44,8 @@ NON_MEMBER_IDLE_TIMEOUT = 120.0
 def limit_protocol_negotiation_size() -> None:
     """Refuse long protocol negotiation messages in the whole process.
 
-    py-libp2p allocates whatever length the other side announces, before any authentication.
+    py-libp2p allocates whatever length the other side announces, before any authentication. Remove this patch when its
+    `read_delim` enforces a similar limit.
     """
     multiselect_communicator.read_delim = _read_negotiation_message  # type: ignore[attr-defined]
 
@@ -66,7 +67,11 @@ async def _read_negotiation_message(reader: Reader) -> bytes:
 
 
 def limit_inbound_handshakes(upgrader: Any, gate: ConnectionGate) -> None:
-    """Limit the number and the rate of inbound handshakes. Call this after everything else has wrapped the handshake."""
+    """Limit the number and the rate of inbound handshakes. Call this after everything else has wrapped the handshake.
+
+    Otherwise, strangers could occupy all inbound slots. Remove this patch when py-libp2p can limit pending handshakes
+    by source, and exempt members from its rate limit.
+    """
     upgrade, pending = upgrader.upgrade_security, UnauthenticatedConnectionLimiter(MAX_PENDING_HANDSHAKES)
 
     async def upgrade_security(raw_conn: Any, is_initiator: bool, peer_id: ID | None = None) -> ISecureConn:
@@ -97,7 +102,8 @@ def limit_inbound_handshakes(upgrader: Any, gate: ConnectionGate) -> None:
 def limit_non_member_connections(upgrader: Any, gate: ConnectionGate) -> None:
     """Limit the streams, buffers, rate, and idle time of connections with non-members.
 
-    py-libp2p accepts any number of streams, and buffers data that a sender had no window for.
+    py-libp2p accepts any number of streams, and buffers data that a sender had no window for. Remove this patch when it
+    enforces the window, and these limits can be set for each peer.
     """
     upgrade = upgrader.upgrade_connection
 

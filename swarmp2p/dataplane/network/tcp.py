@@ -49,7 +49,8 @@ ON_CONNECTED_CALLBACK_CONTEXTVAR: ContextVar[Callable[[], None]] = ContextVar("a
 class TcpTransport(TCP):
     """A TCP transport that resolves names through the operating system, including `/etc/hosts` and search domains.
 
-    py-libp2p's own transport queries name servers directly, and only for the full name.
+    py-libp2p's own transport queries name servers directly, and only for the full name. Remove the resolution here when
+    it uses the system's resolver. The class is also needed for proxies and relays.
     """
 
     def __init__(self) -> None:
@@ -93,7 +94,8 @@ async def resolve_hosts(addresses: Iterable[tuple[str, int]]) -> list[tuple[str,
 def share_libp2p_port_with_tls(upgrader: Any, transport: TcpTransport) -> None:
     """Pass inbound connections that start with TLS to the transport's TLS handler, before anything is sent on them.
 
-    Until then they count as pending libp2p handshakes, whose number and duration are limited.
+    Until then they count as pending libp2p handshakes, whose number and duration are limited. Remove this patch when
+    py-libp2p's listener can hand connections to another protocol.
     """
     upgrade = upgrader.upgrade_security
 
