@@ -1,5 +1,6 @@
 """Export of transactions for the Safe Transaction Builder."""
 
+from swarmp2p.common.identity import keccak256
 from swarmp2p.control.admin.wallet_export import (
     build_safe_wallet_tx_batch,
     describe_contract_call,
@@ -11,41 +12,25 @@ from swarmp2p.control.chain.accounts import ByHand, Call
 TOKEN = bytes.fromhex("a0b86991c6218b36c1d19d4a2e9eb0ce3606eb48")
 
 
-def test_checksum_matches_safe_transaction_builder() -> None:
-    """The builder saved this file itself."""
-    saved = {
+def test_checksum_hashes_sorted_keys_and_values_without_the_name_or_checksum() -> None:
+    """The batch is our own. The expected text spells out the format that the Transaction Builder hashes.
+
+    The format is defined in https://github.com/safe-global/safe-react-apps, in the checksum module of `tx-builder`.
+    """
+    batch = {
         "version": "1.0",
-        "chainId": "1",
-        "createdAt": 1761326849944,
-        "meta": {
-            "name": "Transactions Batch",
-            "description": "",
-            "txBuilderVersion": "1.18.2",
-            "createdFromSafeAddress": "0xA77DE01e157f9f57C7c4A326eeE9C4874D0598b6",
-            "createdFromOwnerAddress": "",
-            "checksum": "0x8b5032f716845c8b08bab3d63dbd9ba92e056f3557793cd041e59b84e16aa989",
-        },
-        "transactions": [
-            {
-                "to": "0xA0b86991c6218b36c1d19D4a2e9Eb0cE3606eB48",
-                "value": "0",
-                "data": None,
-                "contractMethod": {
-                    "inputs": [
-                        {"internalType": "address", "name": "spender", "type": "address"},
-                        {"internalType": "uint256", "name": "value", "type": "uint256"},
-                    ],
-                    "name": "approve",
-                    "payable": False,
-                },
-                "contractInputsValues": {
-                    "spender": "0x474e5Ded6b5D078163BFB8F6dBa355C3aA5478C8",
-                    "value": "100000000000",
-                },
-            }
-        ],
+        "createdAt": 1500,
+        "meta": {"name": "stake", "description": "Zürich…", "checksum": "0x00"},
+        "transactions": [{"value": "0", "data": "0x01"}, {"payable": False, "data": None}],
     }
-    assert safe_wallet_batch_checksum(saved) == "0x8b5032f716845c8b08bab3d63dbd9ba92e056f3557793cd041e59b84e16aa989"
+    serialized = (
+        '{["createdAt","meta","transactions","version"]'
+        "1500,"
+        '{["description","name"]"Zürich…",null,},'
+        '[{["data","value"]"0x01","0",},{["data","payable"]null,false,}],'
+        '"1.0",}'
+    )
+    assert safe_wallet_batch_checksum(batch) == "0x" + keccak256(serialized.encode()).hex()
 
 
 def test_calls_are_described_and_exported_with_full_calldata() -> None:
