@@ -1,4 +1,4 @@
-"""The actions that `decide` asks the peer's round driver to perform.
+"""The actions that `decide_peer_actions` asks the peer's round driver to perform.
 
 The driver starts the requested actions that are not running yet, and cancels those that are no longer requested. Every
 action can be repeated, and can be derived again after a crash (docs/reference/protocol.md, section 1).
@@ -240,7 +240,7 @@ class Finish:
 
 @dataclass(frozen=True, slots=True)
 class Wake:
-    """A request to run the peer's planning function `decide` again at the time `at`, or earlier if something changes."""
+    """A request to run `decide_peer_actions` again at the time `at`, or earlier if something changes."""
 
     at: float
 

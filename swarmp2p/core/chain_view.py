@@ -1,4 +1,4 @@
-"""A snapshot of the contract's state as returned by `state()`. It is all that `decide` knows about the chain."""
+"""A snapshot of the contract's state from `state()`. It is all that `decide_peer_actions` knows about the chain."""
 
 from bisect import bisect_left
 from collections.abc import Sequence

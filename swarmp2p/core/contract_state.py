@@ -202,7 +202,7 @@ class ContractState:
         return cloned
 
     def state(self) -> View:
-        """Return a snapshot (`View`) of the contract's state, from which `decide` plans a peer's actions.
+        """Return a snapshot (`View`) of the contract's state, from which `decide_peer_actions` plans a peer's actions.
 
         Returns:
             The view. The same object is returned until the state or the block changes.

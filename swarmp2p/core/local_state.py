@@ -1,7 +1,7 @@
-"""A peer's in-memory protocol state, which is the second argument of `decide`.
+"""A peer's in-memory protocol state, which is the second argument of `decide_peer_actions`.
 
-`core.peer_action_outcomes` writes the results of actions here, and `decide` only reads. Everything that must survive a
-crash is in the journal instead: the peer's signatures, its update and its validation reports
+`core.peer_action_outcomes` writes the results of actions here, and `decide_peer_actions` only reads. Everything that
+must survive a crash is in the journal instead: the peer's signatures, its update and its validation reports
 (docs/reference/protocol.md, section 10).
 """
 

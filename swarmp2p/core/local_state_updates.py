@@ -17,7 +17,7 @@ from swarmp2p.core.types import NO_DIGEST, Address, Bitmap, Digest, Phase, Updat
 
 
 def update_state_from_contract(view: View, store: LocalState, config: Config, now: float) -> None:
-    """Update the derived facts in `store` from the contract's state. Call this idempotent function before `decide`."""
+    """Update the derived facts in `store` from the contract's state, idempotently. Call it before `decide_peer_actions`."""
     if view.phase is Phase.STOPPED and store.stop_seen_at is None:
         store.stop_seen_at = now
     if view.phase is not Phase.STOPPED:

@@ -58,7 +58,7 @@ def shuffle_members(members: Bitmap, seed: Digest, keccak: Keccak) -> tuple[int,
     """Return the member indices in the pseudorandom order that `seed` determines.
 
     Indices are sorted by `keccak256(abi.encode(seed, uint256 index))` as a big-endian number. Recent results are
-    cached, because `decide` asks for the same order repeatedly.
+    cached, because `decide_peer_actions` asks for the same order repeatedly.
     """
     return tuple(sorted(iter_bits(members), key=lambda index: keccak(seed + abi_word(index))))
 

@@ -1,4 +1,4 @@
-"""The function that decides a peer's next actions: `decide(view, store, now) -> actions`.
+"""The function that decides a peer's next actions: `decide_peer_actions(view, store, now) -> actions`.
 
 `decide_peer_actions` is pure and level-triggered (docs/reference/protocol.md, sections 1, 4 and 9). It returns the
 actions that are wanted
@@ -15,7 +15,7 @@ COLLECTING  no update was trained from the head         Train; IDLE members: Sen
             the update is not submitted yet             SendUpdate                              4
 (closed)    awaited, and the draft is not masked yet    MaskDraft                               11
             needed, but the draft is lost               SendUpdate                              11
-MERGING     this member is in the roster                see decide_merging                      5, 6, 7
+MERGING     this member is in the roster                see decide_aggregation_actions          5, 6, 7
             no update from the model to train from      Train                                   5
             IDLE, and too late for this round           SendReady                               4
 both        a contract deadline has passed              SendAdvance                             4
@@ -512,8 +512,8 @@ def decide_peer_actions(
 ) -> tuple[Action, ...]:
     """Return the actions that a peer should be performing now.
 
-    `observe` must have been called with the same state first. A contract deadline counts as passed only `knobs.slack`
-    seconds later, and is never compared with the latest block's time (section 4).
+    `update_state_from_contract` must have been called with the same state first. A contract deadline counts as passed
+    only `knobs.slack` seconds later, and is never compared with the latest block's time (section 4).
 
     Args:
         view: The contract's current state.

@@ -1,7 +1,8 @@
 """Functions that record the outcomes of actions in a peer's local state.
 
 The real peer and the simulated peer both call these functions as their actions produce results. The local state is also
-changed by `observe`, for facts that follow from the contract's state, and by `RoundMergeState.add`, for messages.
+changed by `update_state_from_contract`, for facts that follow from the contract's state, and by `RoundMergeState.add`,
+for messages.
 """
 
 from swarmp2p.core.actions import Merge

@@ -155,14 +155,10 @@ class PeerState(Protocol):
     view: View
 
     def monotonic_time(self) -> float:
-        """Return the seconds on the peer's monotonic clock, by which `decide`, the function that chooses the peer's
-        next actions, measures time.
-        """
+        """Return the seconds on the peer's monotonic clock, by which `decide_peer_actions` measures time."""
 
     def notify_change(self) -> None:
-        """Signal that the peer's state has changed, so that `decide`, the function that chooses its next actions, must
-        run again.
-        """
+        """Signal that the peer's state has changed, so that `decide_peer_actions` must run again."""
 
 
 @dataclass
@@ -277,9 +273,7 @@ class Context:
         return {self.view.head, self.view.best, self.config.genesis}
 
     def monotonic_time(self) -> float:
-        """Return the seconds on the peer's monotonic clock, by which `decide`, the function that chooses the peer's
-        next actions, measures time.
-        """
+        """Return the seconds on the peer's monotonic clock, by which `decide_peer_actions` measures time."""
         return self.clock.monotonic()
 
     async def run_in_thread(self, work: Callable[[], ResultT]) -> ResultT:
@@ -460,7 +454,7 @@ class Context:
         me = self.view.member(self.store.me)
         if self.view.phase is not Phase.MERGING or me is None or not self.view.roster >> me.index & 1:
             return None
-        return self.worker_order().index(me.index)  # `worker_at_rank(order, 0, r, k)` equals `order[r]`.
+        return self.worker_order().index(me.index)  # For slice 0, the aggregator at rank r is `order[r]`.
 
     def report_step(self, name: str, round_: int) -> None:
         """Report a named step of the training round just before it takes effect: log it, call the user's `on_step`

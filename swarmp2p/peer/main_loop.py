@@ -1,4 +1,4 @@
-"""The main loop of a peer, which runs the actions that `decide` requests.
+"""The main loop of a peer, which runs the actions that `decide_peer_actions` requests.
 
 Each action has a handler. An action that is no longer requested is canceled.
 """

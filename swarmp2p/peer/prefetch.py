@@ -1,6 +1,6 @@
 """Prefetching of updates and merged slices before the round needs them.
 
-This module only improves speed. `decide` does not know about it, and a round completes without it.
+This module only improves speed. `decide_peer_actions` does not know about it, and a round completes without it.
 """
 
 import logging

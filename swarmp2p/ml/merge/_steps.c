@@ -2,7 +2,7 @@
  * each, of which 256 share a scale; their weighted mean; and the step of FedAdam and FedYogi.
  *
  * Each of NumPy's operations goes once through memory and the interpreter; here a block is done with while it is in the
- * processor's first cache. steps.py and mean_rules.py have the same in NumPy, with the same bits, for where this was not
+ * processor's first cache. quantization.py and mean_rules.py compute the same bits in NumPy if this was not
  * compiled.
  *
  * Compile without fused multiply-adds (-ffp-contract=off): they would round once instead of twice.
@@ -180,7 +180,7 @@ typedef struct {
 
 enum { WEIGHTS, FIRST, SECOND };
 
-/* One of the three that `Adaptive` in mean_rules.py makes. */
+/* One of the three that `AdaptiveServerOptimizer` in mean_rules.py makes. */
 KERNEL void
 adaptive(const Float *head, size_t count, size_t members, const Py_buffer *updates, const Float *shares, const Float *first,
          const Float *second, Rates r, int yogi, int role, Float *restrict out)

@@ -121,7 +121,7 @@ class ContentGarbageCollector:
 
     def _extra_digests(self) -> set[Digest]:
         """Return the digests of the files that this peer must keep in addition to those that the protocol logic
-        (`decide`) asks for.
+        (`decide_peer_actions`) asks for.
         """
         ctx = self._ctx
         digests = {ctx.config.purpose}  # The swarm's terms, if they are a document that this home has.

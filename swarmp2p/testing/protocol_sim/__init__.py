@@ -1,6 +1,6 @@
-"""A seeded protocol simulator that runs the real `decide` in a simulated environment and checks invariants.
+"""A seeded protocol simulator that runs the real `decide_peer_actions` in a simulated environment and checks invariants.
 
-`run_seed(seed)` simulates one swarm, and `python -m swarmp2p.testing.protocol_sim` simulates thousands.
+`run_simulation_for_seed(seed)` simulates one swarm, and `python -m swarmp2p.testing.protocol_sim` simulates thousands.
 """
 
 from swarmp2p.testing.protocol_sim.scenario import Outcome, Scenario, make_scenario_with_member_count, random_scenario

@@ -1,4 +1,4 @@
-"""A simulated peer that runs the real `observe`, `decide`, reconciler, journal and inbox.
+"""A simulated peer that runs the real `update_state_from_contract`, `decide_peer_actions`, reconciler, journal and inbox.
 
 The effects of its actions are simulated (see `actions`), and it may crash at any step. Dishonest peers are in
 `byzantine`.
@@ -497,9 +497,7 @@ class SimPeer:
     # Deciding
 
     def notify_change(self) -> None:
-        """Schedule a run of the protocol logic (`decide`), which chooses the peer's next actions once for all state
-        changes until then.
-        """
+        """Schedule one run of `decide_peer_actions` for all state changes until then."""
         if self.up and not self._decision_scheduled:
             self._decision_scheduled = True
             self.world.loop.call_later(self.rng.uniform(0.01, 0.08), self._decide, self.store)
