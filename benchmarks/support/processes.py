@@ -56,9 +56,8 @@ class Processes:
         """Wait until `done` returns True. Exit with an error if a process exits or `WAIT_TIMEOUT` passes."""
         with self._changed:
             if not self._changed.wait_for(lambda: done() or bool(self._dead), timeout=WAIT_TIMEOUT) or self._dead:
-                raise SystemExit(
-                    f"{description}: {', '.join(self._dead) or 'timed out, although no process'} ended early"
-                )
+                problem = f"{', '.join(self._dead)} ended early" if self._dead else f"timed out after {WAIT_TIMEOUT} s"
+                raise SystemExit(f"{description}: {problem}")
 
     def wait_until_ready(self, number: int) -> None:
         """Wait until every process is ready for round `number`, counting from 1."""
