@@ -1,6 +1,6 @@
 """Compares the built-in regressions across four sites with statsmodels on the pooled table, and fails above the bound.
 
-The CPU time of the built-in regression includes all sites' work from their data frames on: checks, design matrices, the
+The CPU time of the built-in regression includes all sites' work from their data frames on: the gate, design matrices, the
 sums of every round with their fixed-point encoding, and the validation. statsmodels gets a ready design matrix. The results
 are compared with each other, so that neither side can win by computing less.
 
@@ -20,6 +20,7 @@ from scipy.special import expit
 
 from swarmp2p.ml.tabular.data_dictionary import ColumnDefinition, DataDictionary
 from swarmp2p.statistics.analyses.analysis import AnalysisPlan, SiteData, run_in_process
+from swarmp2p.statistics.analyses.disclosure_gate import DisclosureGate
 from swarmp2p.statistics.analyses.regression import RegressionAnalysis
 from swarmp2p.statistics.analyses.settings import AnalysisSettings
 
@@ -56,7 +57,9 @@ def compare(family: str, rows: int, columns: int) -> dict[str, float]:
     settings = AnalysisSettings.model_validate({"regression": {"family": family, "formula": " + ".join(names)}})
     plan = AnalysisPlan(settings, DataDictionary(tuple(map(ColumnDefinition, [*names, "y"])), "y"), SITES)
     start = time.process_time()
-    result = run_in_process(RegressionAnalysis(plan), sites)
+    analysis = RegressionAnalysis(plan)
+    withheld = run_in_process(DisclosureGate(plan, {"regression": analysis}), sites)
+    result = run_in_process(analysis.without(withheld["regression"]), sites)
     seconds = time.process_time() - start
     found = [(item.estimate.value, item.standard_error) for item in result.coefficients if item.estimate]
     np.testing.assert_allclose(np.array(found, float), expected, rtol=1e-6)

@@ -18,6 +18,7 @@ from tests.statistics.programs import COHORT, COLUMNS, NAMED_MODELS, REGRESSION,
 
 ARCHIVES = Path(__file__).parent / "statistics"
 ANALYSIS = (
+    f"version = {FORMAT_VERSION}\ncomplete_cases = true\n"
     f'repeated_patients = "first"\n\n{COHORT}by = "smoker"\n\n{REGRESSION}subgroups = ["stage"]\nleave_one_site_out = true\n'
     'models.rate = { family = "poisson", formula = "event ~ rcs(age, [50, 60, 70]) + offset(log(time))" }\n\n'
     f'{SURVIVAL}groups = "stage"\n{NAMED_MODELS}'
@@ -46,7 +47,7 @@ def main() -> None:
     table["patient"] = table.index
     table[["site", "patient", *COLUMNS]].to_csv(folder / "patients.csv", index=False)
     with TemporaryDirectory() as directory:
-        simulate_sites(make_learners(table, ANALYSIS, dictionary=WITH_PATIENTS), 50).save(
+        simulate_sites(make_learners(table, ANALYSIS, dictionary=WITH_PATIENTS, consents=True), 50).save(
             model := Path(directory, "model.safetensors")
         )
         (folder / "model.safetensors.xz").write_bytes(lzma.compress(model.read_bytes()))

@@ -105,6 +105,12 @@ def simulate_statistics(
     for name, learner in learners.items():
         for warning in describe_site_differences(learner):
             echo(f"Warning for {name}: {warning}", err=True)
+    if small := [name for name, learner in learners.items() if learner.has_small_groups()]:
+        echo(
+            f"These simulated sites have small groups: {', '.join(small)}. A real site sends those only with its "
+            "operator's consent. To analyze your table without this protection, pass --members 1.",
+            err=True,
+        )
     if export is not None:
         history.save(export)
     context.exit(1 if results.errors else 0)

@@ -67,6 +67,7 @@ from swarmp2p.project.partner_ticket_server import (
 )
 from swarmp2p.project.party_contacts import MEMBER_CONTACTS_FILE, MemberContactDetails, read_member_contacts
 from swarmp2p.project.program_checks import require_runnable_script
+from swarmp2p.project.program_kinds import kind_in
 from swarmp2p.project.program_versions import TrainingScriptStore
 from swarmp2p.project.review_file import (
     MembershipConditions,
@@ -223,6 +224,7 @@ def _prepare_swarm_manifest(
         offer = offer_validators(len(draft.founders), "stop this command and run it again with --validators")
         report(f"{EMBEDDED_CHAIN_WARNING}\n{offer}".strip())
     draft = replace(draft, rpc=(*(settings.rpc or draft.rpc or [f"http://{settings.local_chain_address}"]),))
+    kind_in(folder.path).prepare_proposal(folder.path, report)
     program, model = TrainingScriptBundle.read(folder / TRAINING_SCRIPT_DIR), folder / INITIAL_MODEL_FILE
     reject_deceptive_source_files(program.files)
     _validate_purpose_and_contact_files(runner, draft, settings, report)

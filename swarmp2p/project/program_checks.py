@@ -11,6 +11,7 @@ from swarmp2p.control.terms.summary import DEMO_SWARM_PURPOSE_TEXT
 from swarmp2p.core.errors import ConfigError, SwarmError
 from swarmp2p.project.device_check import check_script_devices
 from swarmp2p.project.health_checks import CheckResult, check_disk_space
+from swarmp2p.project.program_kinds import kind_of
 from swarmp2p.project.program_versions import TrainingScriptStore
 from swarmp2p.sandbox import bubblewrap
 from swarmp2p.sandbox.devices import ScriptDevices
@@ -166,6 +167,8 @@ def require_runnable_script(
     Raises:
         ConfigError: If a model cannot be fetched, and after the first check that fails.
     """
+    for notice in kind_of(program).data_notices(runner.folder, program, terms):
+        report(notice)
     fetch_models(read_model_list(program.files), runner.folder, runner.home, report)
     for group in (
         [check_disk_space(terms, runner.home)] if terms.size else [],

@@ -1,5 +1,6 @@
 """How each kind of program is reviewed, and what a member's node tells the program and its operator."""
 
+from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeAlias
 
@@ -11,8 +12,14 @@ from swarmp2p.core.errors import ConfigError
 from swarmp2p.peer.options import EvaluationDisclosureSettings
 from swarmp2p.project.security_review_privacy import describe_test_result_sharing, summarize_training_disclosure
 from swarmp2p.project.statistics_review import adapt_review_to_statistics, summarize_statistics_disclosure
-from swarmp2p.project.statistics_site import identify_site
+from swarmp2p.project.statistics_site import (
+    identify_site,
+    pin_format_version,
+    read_small_groups,
+    summarize_small_groups,
+)
 from swarmp2p.sandbox.dry_run import TrainingScriptRunner
+from swarmp2p.statistics.analyses.plan_file import AnalysisFiles
 from swarmp2p.statistics.analyses.program import require_statistics_installed
 
 if TYPE_CHECKING:
@@ -43,6 +50,13 @@ class Script:
         """Return the sections of the review of a change to `program`, given those that describe arbitrary code."""
         return sections
 
+    def prepare_proposal(self, folder: Path, report: Callable[[str], None]) -> None:
+        """Complete the program in a project directory before it is proposed to other sites."""
+
+    def data_notices(self, folder: ProjectDir, program: TrainingScriptBundle, terms: Manifest) -> list[str]:
+        """Return what the operator must decide about the site's data, or raise `ConfigError` if the site refuses."""
+        return []
+
     def replacement_warning(self, new: TrainingScriptBundle) -> str:
         """Return a warning about the guarantees that end if `new` replaces the program, or an empty string."""
         return ""
@@ -72,6 +86,15 @@ class Statistics(Script):
     def site_identity(self, runner: TrainingScriptRunner, manifest: Manifest) -> dict[str, Any]:
         """Identify the site among the founders."""
         return identify_site(runner, manifest)
+
+    def prepare_proposal(self, folder: Path, report: Callable[[str], None]) -> None:
+        """State the format's version."""
+        pin_format_version(folder, report)
+
+    def data_notices(self, folder: ProjectDir, program: TrainingScriptBundle, terms: Manifest) -> list[str]:
+        """Name the analyses that small groups affect. The trial run explains a missing table."""
+        files = AnalysisFiles.from_program(program.files)
+        return [*summarize_small_groups(read_small_groups(folder, files, terms))] if folder.own_data else []
 
     def sharing_notice(self, sharing: EvaluationDisclosureSettings) -> str:
         """Return nothing, because analyses have no test results."""

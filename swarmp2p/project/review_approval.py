@@ -38,6 +38,7 @@ APPROVAL_CODE_HEX_DIGITS = 25
 """Hexadecimal digits of a review code, which is the first 100 bits of a SHA-256 hash."""
 MAX_PRINTED_DIFF_LINES = 200
 REVIEW_HISTORY_FILE, REVIEW_DIFF_FILE = "reviews.json", "changes.diff"
+SMALL_GROUPS_HEADING = "Small groups at this site"
 _REVIEW_HEADER_TEMPLATE = "Review code: `{}`\n\n"
 
 
@@ -87,10 +88,9 @@ class ReviewDocument:
 
     @cached_property
     def digest_without_data(self) -> str:
-        """A hash of the document without its list of symbolic links in `data/`, so it stays the same when the site
-        links its data there.
-        """
-        return _sha256(self.body.replace(self.data_links, "", 1))
+        """A hash without the links in `data/` and the small groups, which stays the same when the site adds its data."""
+        section = rf"(?ms)^## {SMALL_GROUPS_HEADING}$.*?(?=^## )"
+        return _sha256(re.sub(section, "", self.body.replace(self.data_links, "", 1), count=1))
 
     @property
     def code(self) -> str:

@@ -7,10 +7,13 @@ from swarmp2p.common.project_dir import DATA_DIR, ProjectDir
 from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.control.terms.program_bundle import TrainingScriptBundle
 from swarmp2p.control.terms.summary import describe_tolerated_colluders, join_with_and
+from swarmp2p.core.errors import ConfigError
 from swarmp2p.ml.tabular.data_dictionary import (
     SiteSettings,
 )
 from swarmp2p.project.markdown import code_span, join_paragraphs
+from swarmp2p.project.review_approval import SMALL_GROUPS_HEADING
+from swarmp2p.project.statistics_site import read_small_groups
 from swarmp2p.statistics.analyses.plan_file import AnalysisFiles
 from swarmp2p.statistics.analyses.program import read_table_settings
 from swarmp2p.statistics.analyses.settings import ModelSettings, RegressionSettings, SurvivalSettings
@@ -49,6 +52,7 @@ def adapt_review_to_statistics(
         if heading.startswith("Data that leaves this site"):
             adapted["What is computed"] = _bullets(_describe_analyses(files))
             adapted["This site's disclosure settings"] = _disclosure_section(files, own)
+            adapted[SMALL_GROUPS_HEADING] = _small_groups_section(folder, files, terms)
         elif heading == "Enforced and unenforced guarantees":
             adapted["What this site enforces"] = _bullets(
                 f"Enforced: {text}" for text in _describe_checks(files, terms)
@@ -70,8 +74,8 @@ def summarize_statistics_disclosure(terms: Manifest) -> dict[str, str]:
             else "The other site can compute this site's own sums from them."
         ),
         "Permanent record": "A blockchain keeps this site's identifiers and times of activity, but no counts.",
-        "Main risks": "A total over a few patients, or the difference between two analyses, can reveal a patient's "
-        "values. Some analyses reveal more, so read the bold statements under “What the other sites can learn”.",
+        "Main risks": "Small groups, histograms, false sums and the difference between two studies can reveal a "
+        f"patient's values. Read “{SMALL_GROUPS_HEADING}” and “What the other sites can learn”.",
     }
 
 
@@ -109,6 +113,11 @@ def _describe_analyses(files: AnalysisFiles) -> Iterator[str]:
         yield (
             _describe_regression(model, files) if isinstance(model, RegressionSettings) else _describe_cox_model(model)
         )
+    if required := settings.complete_cases:
+        names = "every column of a model, curve or grouping" if isinstance(required, bool) else _names(required)
+        yield f"**All analyses use only the rows** that have {names}."
+    if recoded := [column.name for column in dictionary.fields if column.codes or column.missing_values]:
+        yield f"**The proposer recodes values** of {_names(recoded)}, or treats them as missing. See `data.toml` below."
     yield _describe_patients(files)
 
 
@@ -172,8 +181,39 @@ def _disclosure_section(files: AnalysisFiles, own: SiteSettings) -> list[str]:
         f"This site {'allows' if own.allows_two_sites else 'refuses'} analyses of only two sites "
         f"(`allow_two_sites`), and {'allows' if own.allows_unstratified_cox else 'refuses'} Cox models that "
         f"are not stratified (`allow_unstratified_cox`).",
+        f"No analysis can read {_names(own.private_columns)} (`private_columns`)." if own.private_columns else "",
         "These settings are in the `own.toml` beside this site's table, which the proposer cannot change.",
     )
+
+
+def _small_groups_section(folder: ProjectDir, files: AnalysisFiles, terms: Manifest) -> list[str]:
+    try:
+        groups = read_small_groups(folder, files, terms)
+    except ConfigError:  # The review must also be readable before the site has prepared its table.
+        return ["This site cannot take part with its current data. The command that approves gives the reason."]
+    lists = {
+        "This site withholds these analyses, with or without consent:": groups.refused,
+        "With consent, these groups go into masked totals if the other sites report enough patients to hide them. **A "
+        "site that lies about its counts can then learn these patients' values:**": groups.counted,
+        "With consent, these intersections are sent **whatever the other sites have.** Their sums can reveal the values "
+        "of their patients:": groups.uncounted,
+    }
+    if not any(lists.values()):
+        return ["This site's table has no small group for these analyses. The node checks again before it sends sums."]
+    lines = [
+        "The numbers in parentheses count this site's patients, so **do not give this section to other sites.** "
+        "A group is listed once, but later analyses can use it or parts of it."
+    ]
+    for text, items in lists.items():
+        lines += ["", text, "", *_bullets(map(code_span, items))] if items else []
+    if groups.needing_consent:
+        lines += [
+            "",
+            f"**This site has {'' if groups.has_consent else 'not '}consented.** Consent is the line "
+            f"{code_span(groups.consent_line)} at the top of `own.toml`. It applies to exactly this `analysis.toml` and "
+            f"`data.toml`, also if the table changes. Without it, no site gets {_names(groups.needing_consent)}.",
+        ]
+    return lines
 
 
 def _has_formula(files: AnalysisFiles) -> bool:
@@ -182,6 +222,10 @@ def _has_formula(files: AnalysisFiles) -> bool:
 
 def _describe_checks(files: AnalysisFiles, terms: Manifest) -> Iterator[str]:
     yield "The proposer cannot override this site's disclosure settings."
+    yield (
+        "Without its consent, this site sends no sums if a group, or the difference between two groups, has fewer "
+        "patients here than its minimum count. The bins of histograms and curves do not count as groups."
+    )
     yield "This site computes sums only for coefficients and histogram bins that follow from the previous totals."
     if files.settings.list_models():
         yield (
@@ -190,7 +234,6 @@ def _describe_checks(files: AnalysisFiles, terms: Manifest) -> Iterator[str]:
         )
     if _has_formula(files):
         yield "A formula can use only a fixed list of functions, and is never run as code."
-        yield "This site refuses an interaction with a cell of fewer patients than its minimum count, unless it is empty."
     if files.settings.cohort is not None and terms.masked:
         yield "This site stops if the totals misstate whether it agrees to be described."
 
@@ -226,15 +269,16 @@ def _describe_totals(terms: Manifest) -> Iterator[str]:
         )
     yield (
         "**Every site gets the exact totals, before small counts are redacted.** They are in the model files, and no "
-        "noise is added. Redaction protects only the printed results and the report. A total over one or two rows, "
-        "such as the sum of a column in a rare outcome group, reveals those rows' values."
+        "noise is added. Redaction protects only the printed results and the report. If all patients of a group "
+        "have the same value, the totals show that."
     )
 
 
 def _describe_cohort_sums(own: SiteSettings) -> Iterator[str]:
     yield (
         "To find the quantiles, the sites add up fine histograms of each numeric column by group. These reveal "
-        "individual values, including approximate extremes, but not to which row or site they belong. The sites "
+        "individual values, including approximate extremes. **Whoever knows that a patient has a rare or missing value "
+        "can learn that patient's group.** The sites "
         "also learn which of them agree to be described."
     )
     if own.shares_site_statistics:
@@ -247,7 +291,8 @@ def _describe_cohort_sums(own: SiteSettings) -> Iterator[str]:
 def _describe_regression_sums(regression: RegressionSettings) -> Iterator[str]:
     yield (
         "The regression's totals include the cross-products of all predictors and the outcome, and so the exact "
-        "table of any two categorical predictors. They also include the distribution of the predictions by outcome."
+        "table of any two categorical predictors. They also include the distribution of the predictions by outcome. "
+        "**In a logistic model, whoever knows a patient's predictors can often learn the outcome from it.**"
     )
     if regression.site_effects:
         yield (
@@ -265,7 +310,7 @@ def _describe_regression_sums(regression: RegressionSettings) -> Iterator[str]:
 def _describe_survival_sums(survival: SurvivalSettings) -> Iterator[str]:
     yield (
         "The survival totals reveal each row's group, its time on the grid and whether it had the event, but not "
-        "its site."
+        "its site. **Whoever knows a patient's time can often learn the group and the event.**"
     )
     if not (survival.has_model or survival.models):
         return
@@ -289,8 +334,7 @@ def _describe_counts_and_residuals(files: AnalysisFiles) -> Iterator[str]:
         yield (
             "Each term of a formula is a predictor in these sums, and an offset adds the total person-time. **With "
             "interactions, the totals give the exact table of three or more columns,** with the outcome and the sums of "
-            "other predictors in its cells. A spline gives such sums for ranges of its column. This site refuses a term "
-            "that it finds to single out a few patients, but the products of different terms can still do that."
+            "other predictors in its cells. A spline gives such sums for ranges of its column."
         )
     if models and files.settings.repeated_patients == "cluster":
         yield (
@@ -305,18 +349,17 @@ def _describe_counts_and_residuals(files: AnalysisFiles) -> Iterator[str]:
 
 
 def _describe_remaining_risks(files: AnalysisFiles) -> Iterator[str]:
-    if len(files.settings.split()) > 1:
-        yield (
-            "**The analyses of this proposal can differ by a few rows,** because each excludes the rows that lack one of "
-            "its columns. The difference between their totals then reveals those rows' values."
-        )
+    yield (
+        "The sites learn for which columns some site has a small group, and the totals of the counts that are needed to "
+        "judge it. A refusal can itself show that a patient with certain values exists."
+    )
     yield (
         "The sites learn each other's names, minimum counts and package versions, and whether a site's data changed "
         "during the analyses. The blockchain records keys, times and hashes, but no counts."
     )
     yield (
-        "**Comparing two analyses reveals their difference.** If their sets of sites differ by one site, or their data "
-        "by a few rows, the totals reveal that site or those rows. Consider what this site has approved before."
+        "**Comparing two studies or runs reveals their difference.** If their sets of sites differ by one site, or "
+        "their data by a few rows, the totals reveal that site or those rows. Consider what this site has approved before."
     )
     yield (
         "**No site can verify another's sums.** With false sums, a dishonest site can falsify the results, and can still "

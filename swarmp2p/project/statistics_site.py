@@ -1,17 +1,31 @@
 """What a node tells the built-in analyses about its site, and the warnings that they leave for the site's operator."""
 
 import hmac
+import os
+from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from swarmp2p.common.home import key_of
 from swarmp2p.common.member_names import names_file, read_names
-from swarmp2p.common.project_dir import MANIFEST_FILE, RESULTS_DIR
-from swarmp2p.common.statistics_program import SITE_WARNINGS_FILE
+from swarmp2p.common.project_dir import (
+    MANIFEST_FILE,
+    RESULTS_DIR,
+    TRAINING_SCRIPT_DIR,
+    ProjectDir,
+    write_file_readable_by_others,
+)
+from swarmp2p.common.statistics_program import ANALYSIS_FILE, SITE_WARNINGS_FILE
 from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.sandbox.dry_run import TrainingScriptRunner
+from swarmp2p.sandbox.script_data import find_project_table
 from swarmp2p.sandbox.untrusted_output import prefixed_script_output_lines
+from swarmp2p.statistics.analyses.plan_file import AnalysisFiles
+from swarmp2p.statistics.analyses.program import require_statistics_installed
+
+if TYPE_CHECKING:
+    from swarmp2p.statistics.analyses.small_groups import SmallGroups
 
 MAX_SITE_WARNINGS_BYTES = 1 << 16
 
@@ -32,6 +46,36 @@ def identify_site(runner: TrainingScriptRunner, manifest: Manifest) -> dict[str,
     name = read_names(names_file(runner.folder / MANIFEST_FILE)).get(key.address, f"site {index + 1}")
     secret = hmac.digest(key.secret, b"swarmp2p data fingerprint " + manifest.digest, "sha256")
     return {"index": index, "name": name, "secret": secret.hex()}
+
+
+def pin_format_version(folder: Path, report: Callable[[str], None]) -> None:
+    """Write the current `version` into an `analysis.toml` without one, so that older sites ask for an upgrade in time."""
+    files = AnalysisFiles.read(folder / TRAINING_SCRIPT_DIR)
+    if (pinned := files.with_version()) is not files:
+        write_file_readable_by_others(folder / TRAINING_SCRIPT_DIR / ANALYSIS_FILE, pinned.analysis_text)
+        report(f"Added `version = {pinned.settings.version}` to {ANALYSIS_FILE}. Sites need a release after 0.2.0.")
+
+
+def read_small_groups(folder: ProjectDir, files: AnalysisFiles, terms: Manifest) -> "SmallGroups":
+    """Judge the table in a project directory. Raise `ConfigError` if it is missing or the site refuses the whole plan."""
+    require_statistics_installed()
+    from swarmp2p.statistics.analyses.small_groups import find_small_groups
+
+    return find_small_groups(files, find_project_table(folder), len(terms.founders))
+
+
+def summarize_small_groups(groups: "SmallGroups") -> Iterator[str]:
+    """Yield what the operator must know about the site's small groups before the site signs."""
+    yield from (f"This site will withhold, for too few patients, {line}" for line in groups.refused)
+    titles = ", ".join(groups.needing_consent)
+    if titles and groups.has_consent:
+        yield f"This site has consented to sending its small groups for: {titles}."
+    elif titles:
+        yield (
+            f"This site has small groups, which its review lists. Without your consent, no site gets: {titles}.\n"
+            f"To consent, put this line at the top of {os.path.relpath(groups.settings_file)} before the analyses "
+            f"start:\n  {groups.consent_line}"
+        )
 
 
 def read_site_warnings(folder: Path) -> list[str]:

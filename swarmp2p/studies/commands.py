@@ -24,6 +24,7 @@ from swarmp2p.control.terms.program_bundle import TrainingScriptBundle
 from swarmp2p.control.terms.script_source_display import reject_deceptive_source_files
 from swarmp2p.control.terms.summary import join_with_and
 from swarmp2p.core.errors import ConfigError, MessageRefused, QuotaExceeded
+from swarmp2p.project import program_kinds
 from swarmp2p.project.program_checks import require_runnable_script
 from swarmp2p.project.review_approval import ApprovalPrompter, ReviewDocument, ReviewDocumentHistory
 from swarmp2p.sandbox.dry_run import (
@@ -284,6 +285,7 @@ def propose_study(store: DocumentStore, path: Path, report: Callable[[str], None
             f"and cannot be changed.",
             f"Create a copy with `swarmp2p study new NEW_NAME --from {folder.path.name}`, and propose the copy.",
         )
+    program_kinds.kind_in(folder.path).prepare_proposal(folder.path, report)
     program = TrainingScriptBundle.read(folder / TRAINING_SCRIPT_DIR)
     reject_deceptive_source_files(program.files)
     draft = build_study(store, folder, program, model_size=0)  # Report invalid settings before the slow trial.
@@ -370,7 +372,7 @@ def approve_study(
 ) -> None:
     """Ask for the operator's consent, then install the script's packages and try one batch, and only then sign.
 
-    Nobody reads the warnings of an approval `by_policy`, so an undecided code in the table prevents it.
+    Nobody reads the warnings of an approval `by_policy`, so an undecided code or a small group prevents it.
     """
     site, terms = study.store.site, study.terms.full
     if notice := suspend_approvals_after_restore(study.store):
@@ -385,8 +387,16 @@ def approve_study(
         if by_policy:
             raise ConfigError(f"The column {suspicion.column!r} has a value that may be a missing-value code.")
         prompter.say(f"Before you approve, check the column {suspicion.describe(file.resolve())}")
+    program = site.load_program(study.id, study.plan.program)
+    notices = program_kinds.kind_of(program).data_notices(runner.folder, program, terms)
+    if notices and by_policy:
+        raise ConfigError("This site has small groups, about which only a person can decide.")
+    for notice in notices:
+        prompter.say(notice)
     prompter.ask(f"Approve the review with the code {review.code}?")
-    _try_study(study.store, study.plan, terms, runner, site.load_program(study.id, study.plan.program), prompter.say)
+    _try_study(
+        study.store, study.plan, terms, runner, program, lambda line: None if line in notices else prompter.say(line)
+    )
     if chain is not None:
         study.store.publish(chain.choice)
     _record_approval(study, runner, review)

@@ -124,6 +124,8 @@ def _find_objections(study: StudyState, policy: StatisticsPolicy) -> Iterator[st
     cohort = files.settings.cohort
     if cohort is None or files.sections != ["cohort"] or cohort != CohortSettings(columns=cohort.columns):
         yield "it asks for more than the standard cohort table"
+    if files.settings.complete_cases:
+        yield "it selects rows with `complete_cases`"
     if files.settings.outcome not in (None, files.dictionary.label):
         yield "its outcome is not the label of the data dictionary"
     label = next((column for column in files.dictionary.fields if column.name == files.dictionary.label), None)

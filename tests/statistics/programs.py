@@ -26,9 +26,13 @@ WITH_PATIENTS = f'patientId = "patient"\n{DICTIONARY}'
 CLUSTERED = 'repeated_patients = "cluster"\n'
 
 
-def make_learner(table, index, analysis, min_count=10, dictionary=DICTIONARY, record=None, shares=False, colluders=1):
+def make_learner(
+    table, index, analysis, min_count=10, dictionary=DICTIONARY, record=None, shares=False, colluders=1, consents=False
+):
     """Return the learner of the rows whose column `site` is `index`."""
-    site = SiteData(table[table.site == index].filter([*COLUMNS, "patient"]), index, min_count, shares, colluders)
+    site = SiteData(
+        table[table.site == index].filter([*COLUMNS, "patient"]), index, min_count, shares, colluders, consents
+    )
     return StatisticsLearner(
         AnalysisFiles.parse(analysis, dictionary),
         site,
@@ -49,3 +53,18 @@ def merge(learners, model):
 
 def make_learners(table, analysis, **options):
     return {f"Zürich {index}": make_learner(table, index, analysis, **options) for index in range(table.site.nunique())}
+
+
+def play(learners, rounds, model=None):
+    model = model or learners[0].get_weights()
+    for _ in range(rounds):
+        model = merge(learners, model)
+    return model
+
+
+def add_to_sums(learner, section, changes):
+    """Make a site dishonest. It adds `changes` to its sums, and does not check the totals."""
+    analysis = learner._format.analyses[section]
+    honest = analysis.local_sums
+    analysis.local_sums = lambda *both: {key: value + changes.get(key, 0) for key, value in honest(*both).items()}
+    analysis.check_totals = lambda *_: None

@@ -1,5 +1,7 @@
 """Tables as hospitals export them, from `swarmp2p new` to the report and to predictions."""
 
+from contextlib import nullcontext
+
 import numpy as np
 import pandas as pd
 import pytest
@@ -8,8 +10,11 @@ from statsmodels.duration.survfunc import SurvfuncRight
 
 from interop.support.cli_runner import edit, run_in_process
 from swarmp2p.core.errors import ConfigError
+from swarmp2p.ml.tabular.data_dictionary import parse_data_dictionary_text
 from swarmp2p.ml.tabular.identifier_detection import find_patient_id_column
 from swarmp2p.statistics.analyses import read_statistics
+from swarmp2p.statistics.analyses.program import read_table_settings
+from swarmp2p.statistics.analyses.site_table import read_site_table
 from tests.statistics.model_sites import simulate_patients
 from tests.statistics.projects import create_project, simulate_project, write_analysis
 
@@ -23,7 +28,7 @@ CURVES = '[survival]\ntime = "time"\nevent = "event"\ninterval = 1\nhorizon = 20
 @pytest.mark.parametrize("setting", ["keep", "skip"])
 def test_rows_without_the_label_are_counted_and_stay_in_the_curves(tmp_path, setting):
     table = PATIENTS[["age", "time", "event"]].assign(ill=(PATIENTS.ill * 1).mask(PATIENTS.index < 137))
-    project, _ = create_project(tmp_path, table, "ill", LOGISTIC + CURVES)
+    project, _ = create_project(tmp_path, table, "ill", "version = 1\n" + LOGISTIC + CURVES)
     edit(project / "program/data.toml", '"keep"', f'"{setting}"')
     text = simulate_project(project)
     assert text.startswith("Flow of rows", text.index("rounds.") + 8)
@@ -133,3 +138,26 @@ def test_predict_applies_a_named_regression_and_leaves_incomplete_rows_empty(tmp
         "age is far above this site's training data",
         "",
     ]
+
+
+@pytest.mark.parametrize(
+    ("identifier", "field", "own", "problem"),
+    [
+        ("record_id", "MRN", 'record_id.column = "MRN"', "is the patient identifier"),
+        ("", "m r n", 'private_columns = ["MRN"]', "is in `private_columns`"),
+        ("", "record_id", 'private_columns = ["MRN"]\nrecord_id.column = "MRN"', "is in `private_columns`"),
+        ("MRN", "time", 'private_columns = ["MRN"]', "counts patients by"),
+        ("", "time", 'private_columns = ["MNR"]', "no column of"),
+        ("", "time", 'age.column = "time"', "the same column"),
+        ("record_id", "time", 'private_columns = ["MRN"]\nrecord_id.column = "MRN"', ""),
+        ("", "time", "pressure.factor = 7.5", ""),
+    ],
+)
+def test_the_site_decides_which_columns_a_dictionary_can_read(identifier, field, own, problem, tmp_path):
+    PATIENTS.assign(MRN=PATIENTS.index).to_csv(path := tmp_path / "patients.csv", index=False)
+    (tmp_path / "own.toml").write_text(own)
+    dictionary = parse_data_dictionary_text(
+        f'patientId = "{identifier}"\nfields = [{{name = "age"}}, {{name = "{field}"}}]'
+    )
+    with pytest.raises(ConfigError, match=problem) if problem else nullcontext():
+        assert len(read_site_table(path, dictionary, read_table_settings(path, dictionary))) == len(PATIENTS)

@@ -70,7 +70,7 @@ def test_only_the_site_with_another_unit_or_coding_is_pointed_out(column, change
 
 def test_a_small_site_refuses_and_unusable_columns_are_named():
     table = read_heart()
-    with pytest.raises(ConfigError, match="fewer than 10 rows"):
+    with pytest.raises(ConfigError, match="fewer than 10 complete rows"):
         describe(table[:309])
     with pytest.raises(ConfigError, match="'age' has a value"):
         describe(table.assign(age=np.inf))

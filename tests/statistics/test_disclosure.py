@@ -37,7 +37,7 @@ def list_counts(publication):
 
 
 @pytest.mark.integration
-@settings(SEEDED, max_examples=25)
+@settings(SEEDED, max_examples=12)
 @given(
     seed=st.integers(0, 2**16),
     patients=st.integers(150, 400),

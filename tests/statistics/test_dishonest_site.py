@@ -9,6 +9,7 @@ from statsmodels.discrete.discrete_model import Logit
 
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.statistics.analyses import read_statistics
+from swarmp2p.statistics.analyses.disclosure_gate import DisclosureGate
 from swarmp2p.statistics.survival import CoxLearner, StratifiedCoxLearner, state_record
 from swarmp2p.statistics.survival.concentration import regression_singles_out_rows
 from swarmp2p.statistics.survival.fixed_point_sums import WIDE_RANGE_FIXED_POINT_FORMAT
@@ -21,9 +22,11 @@ from tests.statistics.programs import (
     REGRESSION,
     SURVIVAL,
     WITH_PATIENTS,
+    add_to_sums,
     make_learner,
     make_learners,
     merge,
+    play,
 )
 
 PATIENTS = simulate_patients()
@@ -31,23 +34,8 @@ EVERYTHING = COHORT + REGRESSION + SURVIVAL
 POISSON = 'outcome = "time"\n' + REGRESSION.replace("logistic", "poisson")
 
 
-def play(learners, rounds, model=None):
-    model = model or learners[0].get_weights()
-    for _ in range(rounds):
-        model = merge(learners, model)
-    return model
-
-
 def three(analysis):
     return [*make_learners(PATIENTS, analysis).values()]
-
-
-def add_to_sums(learner, section, changes):
-    """Make a site dishonest. It adds `changes` to its sums, and does not check the totals."""
-    analysis = learner._format.analyses[section]
-    honest = analysis.local_sums
-    analysis.local_sums = lambda *both: {key: value + changes.get(key, 0) for key, value in honest(*both).items()}
-    analysis.check_totals = lambda *_: None
 
 
 def shift(model, key):
@@ -130,9 +118,9 @@ def test_a_regression_that_false_sums_have_made_steep_gets_no_sums(analysis, gra
 @pytest.mark.enforces("nearly all weight on fewer rows")
 @pytest.mark.parametrize(("setting", "key"), [("", "cox.gradient"), ("stratified = false", "cox.of_events")])
 def test_a_cox_model_that_false_sums_have_made_steep_gets_no_sums(setting, key):
-    learners = three(SURVIVAL + setting)
+    learners = [*make_learners(PATIENTS, f"version = 3\n{SURVIVAL}{setting}", consents=True).values()]
     add_to_sums(learners[0], "survival", {key: 3e3})
-    assert merge(learners[1:2], play(learners, 2))["survival.sums.cox.overflows"].any()
+    assert merge(learners[1:2], play(learners, 3))["survival.sums.cox.overflows"].any()
 
 
 @pytest.mark.enforces("nearly all weight on fewer rows")
@@ -159,7 +147,8 @@ def test_the_rows_of_one_patient_do_not_hide_each_other():
         make_learner(PATIENTS.assign(patient=PATIENTS.index % 27), 0, CLUSTERED + REGRESSION, dictionary=WITH_PATIENTS)
 
 
-def test_clustered_sums_that_describe_one_patient_are_withheld():
+def test_clustered_sums_that_describe_one_patient_are_withheld(monkeypatch):
+    monkeypatch.setattr(DisclosureGate, "check_site", lambda *_: None)  # It would refuse the outlier first.
     table = PATIENTS.assign(patient=PATIENTS.index, time=PATIENTS.time.mask(PATIENTS.index == 1, 1e7))
     learners = [
         *make_learners(table, CLUSTERED + POISSON.replace("poisson", "linear"), dictionary=WITH_PATIENTS).values()

@@ -188,31 +188,10 @@ def test_an_interaction_with_an_empty_cell_has_no_result():
         fit("stage * smoker", PATIENTS[(PATIENTS.stage != "I") | PATIENTS.smoker])
 
 
-@pytest.mark.enforces("refuses an interaction with a cell of fewer patients")
-@pytest.mark.parametrize(
-    "formula", ["smoker * rare", "age * rare", "age * dose", "rcs(age, [198, 199, 200])", "I(huge ** 2)"]
-)
-@pytest.mark.parametrize("section", ["regression", "survival"])
-def test_a_term_that_singles_out_a_patient_with_many_rows_is_refused(formula, section):
-    rare = (PATIENTS.index < 60) & (PATIENTS.site == 0)
-    table = PATIENTS.assign(patient=np.where(rare, 0, PATIENTS.index), rare=rare, dose=rare * 2.5)
-    table = table.assign(age=table.age.mask(rare, 200), huge=table.age.mask(rare, 1e5))
-    model = {"family": "logistic"} if section == "regression" else {"time": "time", "event": "event", **GRID}
-    with pytest.raises(ConfigError, match="would single out fewer than 10 patients"):
-        analyze(
-            table, outcome="ill", cohort=None, repeated_patients="cluster", **{section: model | {"formula": formula}}
-        )
-
-
 def test_models_cannot_isolate_a_patient_between_their_knots():
     models = {"one": "rcs(age, [50, 60, 70])", "two": "rcs(age, [50, 60.1, 70])"}
     with pytest.raises(ConfigError, match="same knots in all models"):
         analyze(PATIENTS, outcome="ill", regression={"family": "logistic", "models": models})
-
-
-def test_an_offset_cannot_put_all_weight_on_one_patient():
-    with pytest.raises(ConfigError, match="nearly all of this site's person-time"):
-        fit("age + offset(log(time))", PATIENTS.assign(time=PATIENTS.time.mask(PATIENTS.index == 0, 1e12)), "poisson")
 
 
 def test_time_weighted_sums_are_withheld_if_one_event_dominates():

@@ -119,8 +119,8 @@ def test_a_model_of_another_plan_or_version_is_refused():
     learner, model = make_learner(PATIENTS, 0, COHORT), start(rounds=0)[1]
     with pytest.raises(SchemaMismatch, match=r"another analysis\.toml"):
         learner.set_weights(model)
-    later = json.dumps(json.loads(model["plan"].tobytes()) | {"version": 3}).encode()
-    with pytest.raises(SchemaMismatch, match="format version 3"):
+    later = json.dumps(json.loads(model["plan"].tobytes()) | {"version": 4}).encode()
+    with pytest.raises(SchemaMismatch, match="format version 4"):
         read_statistics(model | {"plan": np.frombuffer(later, np.uint8)})
     with pytest.raises(SchemaMismatch, match="does not contain built-in analyses"):
         read_statistics({"weight": np.zeros(3)})
@@ -144,7 +144,7 @@ def test_a_model_of_another_plan_or_version_is_refused():
         ('repeated_patients = "first"\n[cohort]', "names no patient identifier"),
         ('[cohort]\nrepeated_patients = "first"', "Move it to the top"),
         ("min_count = 2\n[cohort]", "Invalid value for `min_count`"),
-        ("version = 3\nnew = 1", "unsupported format version 3"),
+        ("version = 4\nnew = 1", "unsupported format version 4"),
     ],
 )
 def test_an_invalid_analysis_file_names_the_key(text, message):

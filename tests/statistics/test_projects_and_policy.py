@@ -2,6 +2,7 @@
 
 import hashlib
 import re
+import sys
 import time
 from dataclasses import replace
 
@@ -19,10 +20,12 @@ from swarmp2p.control.terms.founder_agreement import agree, manifest_with_founde
 from swarmp2p.control.terms.manifest_file import render
 from swarmp2p.control.terms.program_bundle import TrainingScriptBundle
 from swarmp2p.core.errors import ConfigError, SwarmError
+from swarmp2p.project.review_approval import ApprovalPrompter
+from swarmp2p.project.statistics_site import pin_format_version
 from swarmp2p.sandbox.dry_run import TrainingScriptRunner, dry_run_script_on_one_batch
 from swarmp2p.statistics.analyses import read_statistics
 from swarmp2p.statistics.analyses.plan_file import AnalysisFiles
-from swarmp2p.studies.commands import create_study
+from swarmp2p.studies.commands import approve_study, create_study
 from swarmp2p.studies.documents import site_id
 from swarmp2p.studies.overview import summarize_study
 from swarmp2p.studies.review import build_study_review
@@ -289,3 +292,30 @@ def test_the_policy_leaves_an_undecided_code_to_a_person(store):
 def test_a_version_in_quotation_marks_is_explained():
     with pytest.raises(ConfigError, match="without quotation marks"):
         AnalysisFiles.from_program({"analysis.toml": b'version = "2"', "data.toml": b'fields = [{ name = "a" }]'})
+
+
+def test_only_a_person_decides_about_small_groups_and_hears_of_them_before_the_question(store):
+    PATIENTS[COLUMNS].assign(ill=PATIENTS.index < 4).to_csv(store.site.path / "data/patients.csv", index=False)
+    study = receive(store, *draft(store, {"program/analysis.toml": ("[cohort]", "version = 3\n[cohort]")}))
+
+    def read_until_asked():
+        lines = []
+        with pytest.raises(SystemExit, match="Approve the review"):
+            approve_study(study, ApprovalPrompter(lines.append, sys.exit), dataset=None, sandboxed=False)
+        return lines[-1]
+
+    notice = read_until_asked()
+    assert "no site gets: cohort (groups)" in notice
+    assert re.search(r"(?s)by 'ill' \(yes: 4\).*has not consented", (study.directory / "REVIEW.md").read_text())
+    (store.site.path / "data/own.toml").write_text(notice.splitlines()[-1])
+    assert "has consented" in read_until_asked()
+    assert "only a person" in apply_policy(store.site, study.id, POLICY, False)
+    study = receive(store, *draft(store, {"program/analysis.toml": ("[cohort]", "version=3\n[cohort]")}, name="other"))
+    assert "Without your consent" in read_until_asked()
+
+
+@pytest.mark.parametrize(("text", "version"), [("[cohort]", 3), ("version = 2\n[cohort]", 2)])
+def test_a_proposal_states_its_version(text, version, tmp_path):
+    TrainingScriptBundle({"analysis.toml": text.encode(), "data.toml": DICTIONARY.encode()}).write(tmp_path / "program")
+    pin_format_version(tmp_path, print)
+    assert (tmp_path / "program/analysis.toml").read_text() == f"version = {version}\n[cohort]"

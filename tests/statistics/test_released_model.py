@@ -45,10 +45,13 @@ def test_an_archived_model_gives_the_pooled_results(version, tmp_path):
 def test_a_plan_keeps_the_archived_tensors_and_counts(version, tmp_path):
     folder, model, table = unpack(version, tmp_path)
     analysis, dictionary = ((folder / name).read_text() for name in ("analysis.toml", "data.toml"))
-    now, then = simulate_sites(make_learners(table, analysis, dictionary=dictionary), 50).final, read_weights(model)
+    now, then = (
+        simulate_sites(make_learners(table, analysis, dictionary=dictionary, consents=version > 2), 50).final,
+        read_weights(model),
+    )
     assert {key: now[key].shape for key in now} == {key: then[key].shape for key in then}
     assert now["plan"].tobytes() == then["plan"].tobytes()
-    for key in (key for key in then if re.search(r"counts$|flow$|patients|categories", key)):
+    for key in (key for key in then if re.search(r"counts$|flow$|gate.state.status|patients|categories", key)):
         assert np.abs(now[key] - then[key]).max() <= 2, key  # Masking leaves a residue of one unit in 1,024.
 
 

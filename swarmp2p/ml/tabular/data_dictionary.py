@@ -149,6 +149,10 @@ class SiteSettings:
     allows_two_sites: bool = True
     allows_unstratified_cox: bool = True
     path: Path | None = None
+    small_group_consents: tuple[str, ...] = ()
+    """The codes of the built-in analyses for which the site sends sums over its small groups."""
+    private_columns: tuple[str, ...] = ()
+    """The names in the site's table of the columns that no data dictionary may list."""
 
     def local_name(self, name: str) -> str:
         """Return the name that a field has in the site's table, or an empty string if the site lacks it."""
@@ -229,7 +233,7 @@ def read_site_settings(path: Path, dictionary: DataDictionary | None) -> SiteSet
             table, definition, f"{path}, {written}"
         )
     values = with_defaults(file.settings, FILE_KEYS)
-    return SiteSettings(
+    settings = SiteSettings(
         columns,
         _normalize_missing_values(values["missing_values"]),
         **{name: values[name] for name in ("decimal", "sheet", "encoding", "separator", "quoting", "summary_rows")},
@@ -238,7 +242,30 @@ def read_site_settings(path: Path, dictionary: DataDictionary | None) -> SiteSet
         allows_two_sites=values["allow_two_sites"],
         allows_unstratified_cox=values["allow_unstratified_cox"],
         path=path,
+        small_group_consents=tuple(map(str, values["send_small_groups"])),
+        private_columns=tuple(map(str, values["private_columns"])),
     )
+    if dictionary:
+        _require_no_protected_column(settings, dictionary)
+    return settings
+
+
+def _require_no_protected_column(settings: SiteSettings, dictionary: DataDictionary) -> None:
+    identifier = settings.local_name(dictionary.patient_id)
+    private = dict.fromkeys(map(normalize_text, settings.private_columns), "is in `private_columns`")
+    protected = {normalize_text(identifier): "is the patient identifier"} | private
+    for name in (definition.name for definition in dictionary.fields):
+        if (column := settings.local_name(name)) and (reason := protected.get(normalize_text(column))):
+            raise ConfigError(
+                f"The field {name!r} of data.toml would read the column {column!r}, which {reason} in {settings.path}.",
+                f'Ask the proposer to remove the field, or set {toml_key(name)}.column = "" to leave it empty here.',
+            )
+    is_confirmed = settings.columns.get(dictionary.patient_id, SiteColumnSettings()).column
+    if identifier and normalize_text(identifier) in private and not is_confirmed:
+        raise ConfigError(
+            f"data.toml counts patients by the column {identifier!r}, which is in `private_columns` in {settings.path}.",
+            f"If it does identify patients, allow that with {toml_key(identifier)}.column = {toml_string(identifier)}.",
+        )
 
 
 def _parse_column_settings(

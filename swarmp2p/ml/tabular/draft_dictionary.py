@@ -70,7 +70,10 @@ def draft_data_dictionary_from_table(
     with silence_table_read_warnings():
         profiles, notes = profile_table(path, settings)
         person_keys = _exclude_identifiers(profiles, label)
+        private = {*map(normalize_text, read_site_settings(settings, None).private_columns)} if settings else set()
         for profile in profiles:
+            if normalize_text(profile.name) in private:
+                profile.exclusion_reason = "own.toml lists it in `private_columns`"
             if not profile.exclusion_reason:
                 if profile.numbers is not None and identifier_detection.is_concept_column(profile.name):
                     profile.mark_missing([0.0])  # This is OMOP's "No matching concept".

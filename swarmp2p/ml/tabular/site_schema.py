@@ -39,6 +39,8 @@ STATISTICS_KEYS = {
     "share_site_statistics": Key(False, alias="shareSiteStatistics"),
     "allow_two_sites": Key(True, alias="allowTwoSites"),
     "allow_unstratified_cox": Key(True, alias="allowUnstratifiedCox"),
+    "send_small_groups": Key([]),
+    "private_columns": Key([]),
 }
 SANDBOX_KEYS = {
     "ranks": Key(1, minimum=1, maximum=1024),

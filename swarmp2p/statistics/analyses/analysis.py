@@ -2,17 +2,26 @@
 
 from abc import ABC, abstractmethod
 from collections.abc import Mapping, Sequence
+from copy import copy
 from dataclasses import dataclass
-from typing import Generic, TypeVar
+from typing import TYPE_CHECKING, Generic, Self, TypeVar
 
 import numpy as np
 import pandas as pd
 
+from swarmp2p.core.errors import ConfigError
 from swarmp2p.ml.tabular.data_dictionary import DataDictionary
 from swarmp2p.statistics.analyses.settings import AnalysisSettings
 from swarmp2p.statistics.survival.learner import AnalysisProgress, NamedArrays, TensorShapesAndFormats
 
+if TYPE_CHECKING:
+    from swarmp2p.statistics.analyses.patient_sets import Release
+
 ResultT = TypeVar("ResultT")
+
+
+class TooFewPatientsError(ConfigError):
+    """The error raised when a site has too few patients for one analysis."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -27,9 +36,13 @@ class AnalysisPlan:
     @property
     def version(self) -> int:
         """The version of the sums' format. A plan that sites on version 1 can read keeps their format."""
-        return (
-            2 if self.settings.needs_version_2 or self.dictionary.patient_id or self.dictionary.keeps_unlabeled else 1
-        )
+        needs_version_2 = self.settings.needs_version_2 or self.dictionary.patient_id or self.dictionary.keeps_unlabeled
+        return max(self.settings.version, 2 if needs_version_2 else 1)
+
+    @property
+    def has_gate_rounds(self) -> bool:
+        """Whether the sites can count small groups together, and withhold single analyses."""
+        return self.version >= 3
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -46,6 +59,10 @@ class SiteData:
     """Whether the site agrees to a description of its own rows, beside that of all sites' rows."""
     colluders: int = 1
     """The number of colluding sites that the swarm tolerates."""
+    sends_small_groups: bool = False
+    """Whether the site's operator has consented to sums over groups that are small at this site."""
+    fingerprint: int = 0
+    """A number that changes with the site's data and settings."""
 
 
 class Analysis(ABC, Generic[ResultT]):
@@ -60,6 +77,25 @@ class Analysis(ABC, Generic[ResultT]):
 
     def __init__(self, plan: AnalysisPlan) -> None:
         self.plan = plan
+        self.withheld: Mapping[str, str] = {}
+        """The reason for each release that no site sends, by its name."""
+
+    def without(self, withheld: Mapping[str, str]) -> Self:
+        """Return a copy that neither sends nor reads the `withheld` releases."""
+        analysis = copy(self)
+        analysis.withheld = withheld
+        return analysis
+
+    def describe_withheld(self) -> list[str]:
+        """Return one warning for each reason why parts of the result are missing."""
+        names: dict[str, list[str]] = {}
+        for name, reason in self.withheld.items():
+            names.setdefault(reason, []).append(name)
+        return [f"Withheld: {', '.join(own)}. {reason}" for reason, own in names.items()]
+
+    @abstractmethod
+    def releases(self) -> "list[Release]":
+        """Declare the sets of patients that the sums cover."""
 
     @abstractmethod
     def sum_layout(self) -> TensorShapesAndFormats:
@@ -97,7 +133,7 @@ class Analysis(ABC, Generic[ResultT]):
 
 
 def run_in_process(analysis: Analysis[ResultT], sites: Sequence[SiteData]) -> ResultT:
-    """Run an analysis on several sites' data in this process, with the same rounding as in a swarm.
+    """Run an analysis on several sites' data in this process, with the same rounding as in a swarm but no gate.
 
     Raises:
         SwarmError: If the analysis has no result.

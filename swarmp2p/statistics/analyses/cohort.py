@@ -7,6 +7,7 @@ described add their own figures, and say whether these suggest another unit or c
 import math
 from collections.abc import Iterator, Mapping
 from dataclasses import replace
+from functools import partial
 
 import numpy as np
 from numpy.typing import NDArray
@@ -31,12 +32,15 @@ from swarmp2p.statistics.analyses.cohort_result import (
 )
 from swarmp2p.statistics.analyses.design import find_categorical_column
 from swarmp2p.statistics.analyses.outcome import (
+    BoolArray,
     category_codes,
     category_names,
     find_column,
     outcome_column,
     positive_categories,
+    read_values,
 )
+from swarmp2p.statistics.analyses.patient_sets import Release, Split
 from swarmp2p.statistics.analyses.row_selection import RowSelector
 from swarmp2p.statistics.survival.fixed_point_sums import (
     COUNT_FIXED_POINT_FORMAT,
@@ -59,6 +63,7 @@ MIN_VALUES_FOR_QUARTILES = 5
 _MOMENTS_STEP, _LAST_STEP = quantiles.ZOOM_ROUNDS, quantiles.ZOOM_ROUNDS + 1
 _DECLINES, _AGREES = 1, 2
 """A site's entry of `site_rows` in the round before the last. A site on an earlier release leaves 0 there."""
+_GROUPS = "groups"
 _VALUE_HASH_BITS = 6
 _ZOOM_FORMAT = FixedPointFormat(3, 0)
 
@@ -133,12 +138,32 @@ class CohortAnalysis(Analysis[CohortResult]):
             "mean_and_sd": (numeric, 2),
         }
 
+    def releases(self) -> list[Release]:
+        """Declare each column overall and by group, so that a sparse column or a small group costs only its own part."""
+
+        def select(column: ColumnDefinition | None, site: SiteData) -> BoolArray:
+            rows = self._selector.select(site).mask
+            return rows & ~np.isnan(read_values(site.table, column)) if column else rows
+
+        releases = [everyone := Release("", frozenset(), partial(select, None))]
+        if by := self._outcome:
+            labels = (*self._categories(by), "missing")
+            groupings = [(Split(by.name, labels, lambda site, rows: self._category_codes(site, by)[rows]),)]
+            releases.append(replace(everyone, name=_GROUPS, groupings=groupings))
+        for column in self._definitions:
+            release = Release(repr(column.name), frozenset([column.name]), partial(select, column), requires="")
+            releases.append(replace(release, is_by_site=lambda site: site.shares_by_site))
+            if by and column != by:
+                releases.append(replace(release, name=_name_by_group(column), groupings=groupings, requires=_GROUPS))
+        return releases
+
+    def _count_sent_groups(self, column: ColumnDefinition) -> int:
+        """Return for how many groups a column is described: none, only that of all rows, or all."""
+        if repr(column.name) in self.withheld:
+            return 0
+        return 1 if self.withheld.keys() & {_GROUPS, _name_by_group(column)} else self._groups
+
     def check_site(self, site: SiteData) -> None:
-        if len(site.table) < site.min_count:
-            raise ConfigError(
-                f"This site has fewer than {site.min_count} rows, so it does not contribute to the cohort table.",
-                "Add rows to the site's table, or take part without this site.",
-            )
         self._selector.select(site)
         for column in self._definitions:
             if column.name not in site.table:
@@ -158,11 +183,14 @@ class CohortAnalysis(Analysis[CohortResult]):
         site = replace(site, table=site.table[selected.mask])
         sums.update(selected.sums)
         sums["agreeing"][0] = site.shares_by_site
-        groups = self._group_masks(site)
+        masks = self._group_masks(site)
         for column in self._columns(state):
+            groups = masks[: self._count_sent_groups(column.definition)]
             cells = self._cells[column.definition.name]
             codes = self._cell_codes(site, column)
-            sums["counts"][:, cells] = [np.bincount(codes[rows], minlength=cells.stop - cells.start) for rows in groups]
+            sums["counts"][: len(groups), cells] = [
+                np.bincount(codes[rows], minlength=cells.stop - cells.start) for rows in groups
+            ]
             if not column.definition.is_numeric:
                 continue
             index, values = self._numeric.index(column.definition.name), _numbers(site, column.definition)
@@ -208,6 +236,8 @@ class CohortAnalysis(Analysis[CohortResult]):
 
     def advance(self, state: NamedArrays, totals: NamedArrays) -> AnalysisProgress[CohortResult]:
         step = round(state["step"][0])
+        if not any(map(self._count_sent_groups, self._definitions)):
+            return AnalysisProgress(SwarmError(" ".join(self.describe_withheld())))
         if step == _LAST_STEP:
             return AnalysisProgress(self._build_result(state, totals))
         following = {name: np.rint(values) for name, values in state.items()}
@@ -220,7 +250,8 @@ class CohortAnalysis(Analysis[CohortResult]):
             overall = self._summarize_group(state, totals, 0).columns
             following["counts"] = totals["counts"][0]
             for index, name in enumerate(self._numeric):
-                following["mean_and_sd"][index] = overall[name].mean or 0, overall[name].sd or 0
+                if name in overall:
+                    following["mean_and_sd"][index] = overall[name].mean or 0, overall[name].sd or 0
         elif self._numeric:
             observed = np.array([totals["counts"][:, self._cells[name]][:, :-1].sum(-1) for name in self._numeric])
             following["keys"] = quantiles.extend_prefixes(following["keys"], totals["zoom"], observed)
@@ -265,7 +296,7 @@ class CohortAnalysis(Analysis[CohortResult]):
 
     def _columns(self, state: NamedArrays) -> Iterator[CohortColumn]:
         """Yield the described columns. A numeric column has a single bin until its quantiles are known."""
-        for column in self._definitions:
+        for column in filter(self._count_sent_groups, self._definitions):
             if not column.is_numeric or round(state["step"][0]) < _MOMENTS_STEP:
                 yield CohortColumn(column, self._categories(column))
                 continue
@@ -297,7 +328,8 @@ class CohortAnalysis(Analysis[CohortResult]):
         return compare_numbers(values[~np.isnan(values)], pooled)
 
     def _add_signs(self, site: SiteData, state: NamedArrays, sums: NamedArrays) -> None:
-        for position, column in enumerate(self._columns(state)):
+        for column in self._columns(state):
+            position = self._definitions.index(column.definition)
             counts = np.rint(state["counts"][self._cells[column.definition.name]][:-1])
             pooled = PooledColumn(counts.sum(), 0, 0, 0)
             if column.definition.is_numeric:
@@ -331,8 +363,12 @@ class CohortAnalysis(Analysis[CohortResult]):
 
     def _summarize_group(self, state: NamedArrays, totals: NamedArrays, group: int) -> GroupSummary:
         summaries = {}
+        rows = 0
         for column in self._columns(state):
             name = column.definition.name
+            if group >= self._count_sent_groups(column.definition):
+                summaries[name] = ColumnSummary((None,) * _bins(column), None, None)
+                continue
             *counts, missing = map(round, totals["counts"][group, self._cells[name]].tolist())
             observed, mean, sd, quartiles = sum(counts), None, None, None
             if column.definition.is_numeric and observed:
@@ -342,7 +378,8 @@ class CohortAnalysis(Analysis[CohortResult]):
                 mean = quartiles[1] + total / observed
                 sd = math.sqrt(max(squares - total**2 / observed, 0) / (observed - 1)) if observed > 1 else None
             summaries[name] = ColumnSummary(tuple(counts[: _bins(column)]), observed, missing, mean, sd, quartiles)
-        return GroupSummary(observed + missing, summaries)
+            rows = observed + missing
+        return GroupSummary(rows, summaries)
 
     def _summarize_site(self, state: NamedArrays, totals: NamedArrays, site: int) -> GroupSummary:
         rows, summaries = round(totals["site_rows"][site]), {}
@@ -364,11 +401,12 @@ class CohortAnalysis(Analysis[CohortResult]):
 
     def _build_result(self, state: NamedArrays, totals: NamedArrays) -> CohortResult:
         overall = self._summarize_group(state, totals, 0)
+        groups = self._count_sent_groups(self._outcome) if self._outcome else 1
         return CohortResult(
             tuple(self._columns(state)),
             overall,
-            self._outcome.name if self._outcome else None,
-            tuple(self._summarize_group(state, totals, group) for group in range(1, self._groups)),
+            self._outcome.name if self._outcome and groups > 1 else None,
+            tuple(self._summarize_group(state, totals, group) for group in range(1, groups)),
             {site: self._summarize_site(state, totals, site) for site in np.flatnonzero(totals["site_rows"]).tolist()},
             round(totals["agreeing"][0]),
             tuple(
@@ -378,6 +416,7 @@ class CohortAnalysis(Analysis[CohortResult]):
                 if sign
             ),
             flow=self._selector.read_flow(totals, overall.rows),
+            withheld=tuple(self.describe_withheld()),
         )
 
 
@@ -394,6 +433,10 @@ def _find_grouping(plan: AnalysisPlan) -> tuple[ColumnDefinition | None, tuple[s
             "Combine categories in data.toml, or choose another column.",
         )
     return column, ()
+
+
+def _name_by_group(column: ColumnDefinition) -> str:
+    return f"{column.name!r} by group"
 
 
 def _bins(column: CohortColumn) -> int:

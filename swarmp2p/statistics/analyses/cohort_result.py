@@ -75,3 +75,5 @@ class CohortResult:
     warnings: tuple[CodingWarning, ...] = ()
     """The warnings of the sites that agreed to be described."""
     flow: RowFlow = field(kw_only=True)
+    withheld: tuple[str, ...] = ()
+    """The explanations of the columns and groups that the sites did not send."""

@@ -10,12 +10,13 @@ from scipy import special
 from swarmp2p.common.statistics_program import MIN_SITES_FOR_SECURE_AGGREGATION
 from swarmp2p.core.errors import ConfigError, SwarmError
 from swarmp2p.ml.metrics import Z_SCORE_95_PERCENT_CONFIDENCE
-from swarmp2p.statistics.analyses import count_bounds, design
+from swarmp2p.statistics.analyses import count_bounds, design, patient_sets
 from swarmp2p.statistics.analyses.analysis import Analysis, AnalysisPlan, SiteData
 from swarmp2p.statistics.analyses.follow_up import FollowUp
 from swarmp2p.statistics.analyses.formula import read_formula
 from swarmp2p.statistics.analyses.inference import make_coefficient, run_score_tests, run_wald_tests
-from swarmp2p.statistics.analyses.patient_counts import PatientCounts, require_no_isolating_term
+from swarmp2p.statistics.analyses.patient_counts import PatientCounts
+from swarmp2p.statistics.analyses.patient_sets import Release
 from swarmp2p.statistics.analyses.regression_result import Estimate, GroupSize, ModelWarning
 from swarmp2p.statistics.analyses.row_selection import RowSelector, SelectedRows
 from swarmp2p.statistics.analyses.survival_result import CoxResult
@@ -113,6 +114,23 @@ class CoxAnalysis(Analysis[CoxResult]):
         fit = {name: initial.shape for name, initial in self._newton.initial_state.items()}
         return {**_add_prefix(fit), "used": (len(self._design.terms),), "converged": ()}
 
+    def releases(self) -> list[Release]:
+        """Declare the model. Unless it is stratified, it has sums for each point of the grid."""
+        event = (self._follow_up.split_by_event(),)
+        has_weights = self._selector.is_clustered or not self._settings.stratified
+        overlaps = [*patient_sets.list_overlaps(self._design, [event], has_weights=has_weights)]
+        if not self._settings.stratified:
+            overlaps.append((self._follow_up.split_by_time(), replace(event[0], is_recoded=False)))
+        release = Release(
+            "",
+            frozenset([self._settings.time, self._settings.event, *(column.name for column in self._design.columns)]),
+            lambda site: self._read_rows(site).selected.mask,
+            [event, *patient_sets.list_groupings(self._design)],
+            overlaps,
+            patient_sets.list_terms(self._design, lambda site: self._read_rows(site).x),
+        )
+        return [release]
+
     def check_site(self, site: SiteData) -> None:
         """Raise `ConfigError` if the site's values are invalid, or its patients are too few to contribute."""
         self._read_rows(site)
@@ -128,7 +146,6 @@ class CoxAnalysis(Analysis[CoxResult]):
             )
         x, events = self._design.matrix(site.table, selected.mask), exact.event.astype(np.float64)
         moments = design.sum_moments(x, [term.column for term in terms])
-        require_no_isolating_term(self._design, site.table, selected, x, self.guarded_count(site))
         sums = {
             **_add_prefix({"counts": on_grid.counts, "moments": moments, **selected.sums}),
             **self._design.count_categories(site.table, selected.mask, events),

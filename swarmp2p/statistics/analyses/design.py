@@ -11,7 +11,7 @@ import pandas as pd
 
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.ml.tabular.data_dictionary import ColumnDefinition
-from swarmp2p.statistics.analyses.analysis import AnalysisPlan
+from swarmp2p.statistics.analyses.analysis import AnalysisPlan, TooFewPatientsError
 from swarmp2p.statistics.analyses.factors import Categorical, Effect, name_effect
 from swarmp2p.statistics.analyses.formula import Formula
 from swarmp2p.statistics.analyses.outcome import DECLARE_CODES_HINT, BoolArray, category_names, find_column, read_values
@@ -180,7 +180,7 @@ def sum_moments(x: FloatArray, names: Sequence[str]) -> FloatArray:
 def require_enough_rows(rows: float, parameters: int, whose: str) -> None:
     """Raise `ConfigError` if a model has too many parameters for its rows. `whose` says whose rows they are."""
     if rows < MIN_ROWS_PER_PARAMETER * parameters:
-        raise ConfigError(
+        raise TooFewPatientsError(
             f"A model with {parameters} parameters needs at least {MIN_ROWS_PER_PARAMETER * parameters} complete rows "
             f"{whose}, but there are fewer. A patient's rows count as one.",
             "Use fewer predictors, or combine categories in data.toml.",

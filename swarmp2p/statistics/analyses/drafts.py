@@ -30,15 +30,21 @@ timing.collect_timeout = 30
 _COHORT = """\
 # The analyses that all sites compute together. Delete a [section] to skip that analysis.
 # See docs/guides/results/statistics.md for all keys. The columns are defined in data.toml.
-{version}{outcome}
+version = 3
+{outcome}
 # The smallest count that the report shows. Each site can require more with min_count in its own.toml.
 min_count = 10
-{patients}
+{complete_cases}{patients}
 # Counts, missing values, means, quartiles and histograms ("Table 1").
 [cohort]
 # columns = {columns}
 # The column by which the table is split. The default is the outcome.
 # by = "treatment"
+"""
+_COMPLETE_CASES = """\
+# All analyses leave out the rows that lack a column of any model or grouping. Otherwise, two analyses can differ by a
+# few patients, and the later one is then withheld. You can also list columns, or delete this line.
+complete_cases = true
 """
 _PATIENTS = """\
 # If patients have several rows, use each one's "first" row, or "cluster" the models' standard errors by patient.
@@ -102,9 +108,11 @@ def _draft_analysis(dictionary: DataDictionary, scope: StatisticsScope) -> str:
         event = None if suggests_censoring(dictionary.label) else obvious_event(categories)
         setting = f"positive = {_list([event])}" if event else f"# positive = {_list([*categories[1:]])}"
         outcome += f"\n# The categories that count as the event.\n{setting}"
-    version = "version = 2\n" * (scope == "all")  # A cohort table alone stays open to sites that read only version 1.
     text = _COHORT.format(
-        version=version, patients=_PATIENTS * bool(dictionary.patient_id), outcome=outcome, columns=_list(usable)
+        complete_cases=_COMPLETE_CASES * (scope == "all"),
+        patients=_PATIENTS * bool(dictionary.patient_id),
+        outcome=outcome,
+        columns=_list(usable),
     )
     if scope == "cohort":
         return text

@@ -1,6 +1,7 @@
 """The time and event columns of the `[survival]` analyses."""
 
 import math
+from dataclasses import replace
 
 import numpy as np
 import pandas as pd
@@ -17,6 +18,7 @@ from swarmp2p.statistics.analyses.outcome import (
     positive_categories,
     read_values,
 )
+from swarmp2p.statistics.analyses.patient_sets import Split, split_by_event
 from swarmp2p.statistics.analyses.settings import obvious_event, suggests_censoring
 from swarmp2p.statistics.survival.fixed_point_sums import FloatArray
 from swarmp2p.statistics.survival.follow_up_data import TIME_GRID_TOLERANCE, SiteTimeToEventData
@@ -56,6 +58,21 @@ class FollowUp:
             )
         on_grid = SiteTimeToEventData(time, self._read_events(table, rows), self.grid)
         return on_grid, SiteTimeToEventData(np.minimum(time, self.grid[-1]), on_grid.event, None)
+
+    def split_by_event(self) -> Split:
+        """Return the split by whether a row has an event up to the horizon."""
+        split = split_by_event(self.event, lambda site, rows: 1.0 * self.read(site.table, rows)[0].event)
+        return replace(split, is_recoded=split.is_recoded or len(self.event_values) > 1)
+
+    def split_by_event_value(self) -> Split:
+        """Return the split that ignores the horizon, beyond which rows hide no censored row's time."""
+        labels = ("censored", "event at any time")
+        return Split(self.event.name, labels, lambda site, rows: self._read_events(site.table, rows), is_recoded=True)
+
+    def split_by_time(self) -> Split:
+        """Return the split by the point of the grid at which follow-up ends."""
+        labels = tuple(f"{time:g}" for time in self.grid)
+        return Split(self.time.name, labels, lambda site, rows: 1.0 * self.read(site.table, rows)[0].time_index)
 
     def _read_events(self, table: pd.DataFrame, rows: BoolArray) -> FloatArray:
         if self.settings.event_value:

@@ -12,10 +12,17 @@ import pandas as pd
 from swarmp2p.common.statistics_program import MIN_SITES_FOR_SECURE_AGGREGATION
 from swarmp2p.core.errors import ConfigError, SwarmError
 from swarmp2p.statistics.analyses.analysis import SiteData
-from swarmp2p.statistics.analyses.model_format import FINGERPRINT_BITS, MergedRound, SiteFacts, StatisticsModelFormat
+from swarmp2p.statistics.analyses.model_format import (
+    FINGERPRINT_BITS,
+    GATE_SECTION,
+    MergedRound,
+    SiteFacts,
+    StatisticsModelFormat,
+)
 from swarmp2p.statistics.analyses.plan_file import AnalysisFiles
 from swarmp2p.statistics.analyses.results import StatisticsResults
-from swarmp2p.statistics.survival.learner import WeightsOrPath, load_weights
+from swarmp2p.statistics.survival.fixed_point_sums import withheld_sums
+from swarmp2p.statistics.survival.learner import NamedArrays, WeightsOrPath, load_weights
 from swarmp2p.statistics.survival.state_record import StateRecord, open_project_record
 
 _log = logging.getLogger(__name__)
@@ -56,18 +63,13 @@ class StatisticsLearner:
         self._format = StatisticsModelFormat(files, sites)
         if not 0 <= site.index < sites:
             raise ConfigError(f"Invalid site index: {site.index}.", f"Number the sites from 0 to {sites - 1}.")
-        self.site = site = replace(site, min_count=max(site.min_count, files.settings.min_count))
-        """This site's data, with the minimum count that applies to it."""
-        if len(site.table) < site.min_count:
-            raise ConfigError(
-                f"This site has {len(site.table):,} rows, and does not contribute with fewer than {site.min_count:,}.",
-                "The minimum is the larger of `min_count` in the dataset's own.toml and `min_count` in analysis.toml.",
-            )
-        for analysis in self._format.analyses.values():
-            analysis.check_site(site)
+        site = replace(site, min_count=max(site.min_count, files.settings.min_count))
         ordered = files.settings.repeated_patients != "refuse"
         hashed = site if ordered else replace(site, table=site.table.drop(columns=files.dictionary.patient_id or []))
         self._facts = SiteFacts(name, site.min_count, _fingerprint(hashed, secret, ordered=ordered))
+        self.site = replace(site, fingerprint=self._facts.fingerprint)
+        """This site's data, with the minimum count that applies to it."""
+        self._format.check_site(self.site)
         self._record = record
         self._weights: Mapping[str, Any] = self._format.blank_model()
         self._round, self._is_update_due, self._last_warning = self._format.decode_model(self._weights), False, ""
@@ -95,14 +97,35 @@ class StatisticsLearner:
         After all analyses have ended, this returns the merged model.
         """
         if self._is_update_due:
-            sums = {
-                section: self._format.analyses[section].local_sums(self.site, progress.state)
-                for section, progress in self._round.progress.items()
-                if progress.state is not None
-            }
+            sums = self._compute_sums()
             self._weights = self._format.encode_update(self.site.index, self._facts, self._round, self._weights, sums)
             self._is_update_due = False
         return dict(self._weights)
+
+    def has_small_groups(self) -> bool:
+        """Return whether the site has a small group, or raise `ConfigError` if it must refuse the whole plan for one."""
+        self._format.gate.check_site(self.site)
+        return bool(self._format.gate.assess(self.site).findings)
+
+    def _compute_sums(self) -> dict[str, NamedArrays]:
+        """Return the sums that the gate lets through. No sum leaves the site in any other way."""
+        gate = self._format.gate
+        analyses = self._format.analyses
+        states = {key: each.state for key, each in self._round.progress.items() if each.state is not None}
+        gate.check_site(self.site)
+        if progress := self._round.progress.get(GATE_SECTION):
+            verdict = progress.state or progress.merged_state
+            assert verdict is not None
+            if gate.is_outdated(self.site, verdict):  # The new fingerprint makes all sites start over.
+                return {
+                    key: {name: withheld_sums(shape) for name, (shape, _) in analyses[key].sum_layout().items()}
+                    for key in states
+                }
+            gate.require_refusals_kept(self.site, verdict)
+            cleared = gate.withheld_in(verdict) if gate.is_open(verdict) else {}
+            analyses = {key: analyses[key].without(names) for key, names in cleared.items() if "" not in names}
+            analyses[GATE_SECTION] = gate
+        return {key: analyses[key].local_sums(self.site, states[key]) if key in analyses else {} for key in states}
 
     def set_weights(self, weights: Mapping[str, Any]) -> None:
         """Load a merged model, and take each analysis's next step.
@@ -176,6 +199,8 @@ def _collect_results(model_format: StatisticsModelFormat, merged: MergedRound) -
         raise SwarmError(f"The analyses have no result. {reason.args[0]}", reason.hint)
     results, errors, plan = {}, {}, model_format.plan
     for section, progress in merged.progress.items():
+        if section == GATE_SECTION:
+            continue
         if progress.state is not None:
             errors[section] = "The swarm stopped before the analysis had ended. Raise `max_rounds` in draft.toml."
         elif isinstance(progress.outcome, SwarmError):
@@ -197,5 +222,5 @@ def _fingerprint(site: SiteData, secret: bytes, *, ordered: bool) -> int:
     """Hash a site's rows and disclosure settings. Their order matters only if it decides a patient's first row."""
     rows = pd.util.hash_pandas_object(site.table, index=False).to_numpy()
     rows = rows if ordered else np.sort(rows)
-    settings = f"{site.min_count} {site.shares_by_site} ".encode()
+    settings = f"{site.min_count} {site.shares_by_site} ".encode() + b"small groups " * site.sends_small_groups
     return int.from_bytes(hashlib.sha256(secret + settings + rows.tobytes()).digest()) % (1 << FINGERPRINT_BITS)

@@ -8,14 +8,16 @@
 | `SECTION.state.NAME`, `SECTION.sums.NAME` | An analysis's state, and the sums that were computed for it |
 | `check` | A checksum of all tensors except `plan` |
 
-The section of a named model is `regression:NAME` or `survival:NAME`.
+The section of a named model is `regression:NAME` or `survival:NAME`. From version 3 on, the section `gate` runs first.
 
 All numbers are fixed-point digits, so that their totals can be recovered exactly from the mean that a swarm computes.
 """
 
 import json
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from dataclasses import dataclass, replace
+from functools import cached_property
 from math import prod
 from typing import Any, Self
 
@@ -25,11 +27,12 @@ from swarmp2p.adapters.tensor_selection import require_matching_shapes
 from swarmp2p.core.errors import ConfigError, SchemaMismatch, SwarmError
 from swarmp2p.core.untrusted_json import parse_untrusted_json
 from swarmp2p.ml.merge.mean_kernels import MAX_MERGE_INPUTS
-from swarmp2p.statistics.analyses.analysis import Analysis, AnalysisPlan
+from swarmp2p.statistics.analyses.analysis import Analysis, AnalysisPlan, SiteData, TooFewPatientsError
 from swarmp2p.statistics.analyses.cohort import CohortAnalysis
 from swarmp2p.statistics.analyses.cox import CoxAnalysis
+from swarmp2p.statistics.analyses.disclosure_gate import DisclosureGate
 from swarmp2p.statistics.analyses.formula import read_formula, require_few_transformations
-from swarmp2p.statistics.analyses.plan_file import AnalysisFiles
+from swarmp2p.statistics.analyses.plan_file import FORMAT_VERSION, AnalysisFiles
 from swarmp2p.statistics.analyses.regression import RegressionAnalysis
 from swarmp2p.statistics.analyses.survival import SurvivalAnalysis
 from swarmp2p.statistics.survival.fixed_point_sums import (
@@ -46,7 +49,8 @@ from swarmp2p.statistics.survival.fixed_point_sums import (
 )
 from swarmp2p.statistics.survival.learner import MAX_MODEL_UPDATE_BYTES, AnalysisProgress, NamedArrays
 
-FORMAT_NAME, FORMAT_VERSION = "statistics", 2
+FORMAT_NAME = "statistics"
+GATE_SECTION = "gate"
 MAX_SITE_NAME_BYTES = 160
 FINGERPRINT_BITS = 30
 _BYTE_FORMAT = FixedPointFormat(1, 0)
@@ -101,6 +105,8 @@ class StatisticsModelFormat:
             raise ConfigError(f"Invalid number of sites: {sites!r:.60}.", f"Use 1 to {MAX_MERGE_INPUTS} sites.")
         self.files, self.plan = files, AnalysisPlan(files.settings, files.dictionary, sites)
         self.analyses = create_analyses(self.plan)
+        if self.plan.has_gate_rounds:
+            self.analyses = {GATE_SECTION: self.gate, **self.analyses}
         self._layout: dict[str, tuple[tuple[int, ...], FixedPointFormat]] = {
             "sites.facts": ((sites, 3), COUNT_FIXED_POINT_FORMAT),
             "sites.names": ((sites, MAX_SITE_NAME_BYTES), _BYTE_FORMAT),
@@ -127,6 +133,22 @@ class StatisticsModelFormat:
         """Return the format that a model describes. Raise `SchemaMismatch` if this release cannot read it."""
         fields = _read_plan_fields(weights)
         return cls(AnalysisFiles.parse(fields["analysis"], fields["dictionary"]), fields["sites"])
+
+    @cached_property
+    def gate(self) -> DisclosureGate:
+        """The gate of the analyses. Reading stored results of an earlier version does not need it."""
+        return DisclosureGate(self.plan, self.analyses)
+
+    def check_site(self, site: SiteData) -> None:
+        """Raise `ConfigError` if a site's rows are invalid, or too few for it to take part at all."""
+        if len(site.table) < site.min_count:
+            raise ConfigError(
+                f"This site has {len(site.table):,} rows, and does not contribute with fewer than {site.min_count:,}.",
+                "The minimum is the larger of `min_count` in the dataset's own.toml and `min_count` in analysis.toml.",
+            )
+        for analysis in reversed(self.analyses.values()):
+            with suppress(*[TooFewPatientsError] * self.plan.has_gate_rounds):
+                analysis.check_site(site)
 
     def blank_model(self) -> dict[str, Any]:
         """Return the initial model, which holds the plan and zeros."""
@@ -208,7 +230,7 @@ class StatisticsModelFormat:
             return self._start(changed, is_problem=True)
         names = (_decode_name(row) for row in self._total(weights, "sites.names"))
         return MergedRound(
-            {section: self._advance(weights, section) for section in self.analyses},
+            self._advance_all(weights),
             fingerprint,
             tuple(SiteFacts(name, int(row[1]), int(row[2])) for name, row in zip(names, facts, strict=True)),
         )
@@ -223,10 +245,20 @@ class StatisticsModelFormat:
         }
         return MergedRound(progress, problem=reason if is_problem else None)
 
-    def _advance(self, weights: Mapping[str, Any], section: str) -> AnalysisProgress[Any]:
+    def _advance_all(self, weights: Mapping[str, Any]) -> dict[str, AnalysisProgress[Any]]:
+        if not self.plan.has_gate_rounds:
+            return {section: self._advance(weights, section, {}) for section in self.analyses}
+        gate = self._advance(weights, GATE_SECTION, {})
+        if isinstance(gate.outcome, SwarmError):
+            return {**self._start(gate.outcome).progress, GATE_SECTION: gate}
+        return {GATE_SECTION: gate} | {key: self._advance(weights, key, names) for key, names in gate.outcome.items()}
+
+    def _advance(self, weights: Mapping[str, Any], section: str, withheld: Mapping[str, str]) -> AnalysisProgress[Any]:
+        if "" in withheld:
+            return AnalysisProgress(SwarmError(withheld[""]))
         state = self._state(weights, section, self.plan.sites)
         try:
-            progress = self.analyses[section].advance(state, self.read_totals(weights, section))
+            progress = self.analyses[section].without(withheld).advance(state, self.read_totals(weights, section))
         except SwarmError as error:
             progress = AnalysisProgress(error)
         if not all(map(WIDE_RANGE_FIXED_POINT_FORMAT.can_represent, (progress.state or {}).values())):
@@ -280,7 +312,15 @@ def create_analyses(plan: AnalysisPlan) -> dict[str, Analysis[Any]]:
     for key, settings in plan.settings.split().items():
         kind = CoxAnalysis if key.startswith("survival:") else _ANALYSIS_BY_SECTION[key.partition(":")[0]]
         analyses[key] = kind(replace(plan, settings=settings))
-    return analyses
+    if plan.settings.complete_cases is not True:
+        return analyses
+    used: set[str] = set()
+    for key, analysis in analyses.items():
+        for release in analysis.releases():
+            used |= {split.column for grouping in release.groupings for split in grouping}
+            used |= set() if key == "cohort" else release.columns
+    names = tuple(column.name for column in plan.dictionary.fields if column.name in used)
+    return create_analyses(replace(plan, settings=plan.settings.model_copy(update={"complete_cases": names})))
 
 
 def _read_plan_fields(weights: Mapping[str, Any]) -> dict[str, Any]:

@@ -1,4 +1,4 @@
-"""The numbers of patients behind a model's terms. They decide what a site sends, and what a report shows."""
+"""The numbers of patients behind a model's terms. They decide what a report shows."""
 
 import math
 from collections.abc import Sequence
@@ -8,10 +8,9 @@ import pandas as pd
 
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.statistics.analyses.design import GROUP_SIZE_FORMAT, Design
-from swarmp2p.statistics.analyses.factors import Categorical, Effect, is_nonlinear, name_effect
+from swarmp2p.statistics.analyses.factors import Categorical, Effect, name_effect
 from swarmp2p.statistics.analyses.regression_result import GroupSize, Term
 from swarmp2p.statistics.analyses.row_selection import SelectedRows
-from swarmp2p.statistics.survival.concentration import columns_single_out_rows
 from swarmp2p.statistics.survival.fixed_point_sums import FloatArray
 from swarmp2p.statistics.survival.learner import NamedArrays, TensorShapesAndFormats
 
@@ -89,28 +88,6 @@ class PatientCounts:
     def _find_table(self, effect: Effect) -> str:
         wanted = {*_categorical(effect)}
         return next(name for name, factors in self._tables.items() if {*factors} == wanted)
-
-
-def require_no_isolating_term(
-    design: Design, table: pd.DataFrame, rows: SelectedRows, x: FloatArray, min_count: int
-) -> None:
-    """Raise `ConfigError` if an interaction or a nonlinear term in the design matrix `x` describes only a few patients.
-
-    The proposer chooses these terms, and their sums would reveal those patients' values at any coefficients.
-    """
-    for effect in design.formula.effects:
-        if len(effect) == 1 and not is_nonlinear(effect[0]):
-            continue
-        counts = _count_patients(table, rows, _categorical(effect), np.ones(len(x), bool))
-        columns = {factor.column for factor in effect}
-        related = [all(factor.column in columns for factor in other) for other in design.effect_by_term]
-        if ((counts > 0) & (counts < min_count)).any() or columns_single_out_rows(
-            x[:, related], min_count, rows.patients
-        ):
-            raise ConfigError(
-                f"The term {name_effect(effect)!r} would single out fewer than {min_count} patients at this site.",
-                "Combine rare categories in data.toml, move a spline's knots toward the median, or remove the term.",
-            )
 
 
 def _categorical(effect: Effect) -> tuple[Categorical, ...]:

@@ -1,6 +1,8 @@
 """The files `analysis.toml` and `data.toml` of a program. Reading them needs neither pandas nor SciPy."""
 
 import difflib
+import hashlib
+import json
 from collections.abc import Mapping
 from dataclasses import dataclass
 from itertools import takewhile
@@ -17,6 +19,7 @@ from swarmp2p.core.errors import ConfigError
 from swarmp2p.ml.tabular.data_dictionary import DataDictionary, parse_data_dictionary
 from swarmp2p.statistics.analyses.settings import AnalysisSettings, NamedRegression
 
+FORMAT_VERSION = 3
 SECTIONS = ("cohort", "regression", "survival")
 """The tables of `analysis.toml` that each request one analysis."""
 _DOCUMENTATION_HINT = "See docs/guides/results/statistics.md for all settings."
@@ -68,6 +71,20 @@ class AnalysisFiles:
         paths = (Path(directory, name) for name in (ANALYSIS_FILE, DATA_DICTIONARY_FILE))
         return cls.from_program({path.name: path.read_bytes() for path in paths if path.is_file()})
 
+    def with_version(self) -> Self:
+        """Return the files with the current `version`, unless `analysis.toml` states one.
+
+        Earlier releases take a file without that key for one of theirs, so a new proposal must state it.
+        """
+        if "version" in parse_toml(self.analysis_text, ANALYSIS_FILE, _SYNTAX_HINT):
+            return self
+        return self.parse(f"version = {FORMAT_VERSION}\n{self.analysis_text}", self.dictionary_text)
+
+    @property
+    def consent_code(self) -> str:
+        """The hash of both files, with which a site consents to sending their small groups."""
+        return hashlib.sha256(json.dumps([self.analysis_text, self.dictionary_text]).encode()).hexdigest()[:32]
+
     @property
     def sections(self) -> list[str]:
         """The names of the requested analyses."""
@@ -78,7 +95,7 @@ def _parse_settings(text: str) -> AnalysisSettings:
     content = parse_toml(text, ANALYSIS_FILE, _SYNTAX_HINT)
     if type(content.get("version", 1)) is str:
         raise ConfigError(f"`version` in {ANALYSIS_FILE} is text.", "Write the number without quotation marks.")
-    if content.get("version", 1) not in (1, 2):
+    if content.get("version", 1) not in range(1, FORMAT_VERSION + 1):
         raise ConfigError(
             f"{ANALYSIS_FILE} has the unsupported format version {content['version']!r:.20}.",
             "Install the release of swarmp2p that its author uses.",
@@ -87,6 +104,10 @@ def _parse_settings(text: str) -> AnalysisSettings:
         settings = AnalysisSettings.model_validate(content)
     except ValidationError as error:
         raise _explain_invalid_settings(error) from None
+    if settings.complete_cases and settings.version < 3:
+        if "version" in content:
+            raise ConfigError(f"`complete_cases` in {ANALYSIS_FILE} needs a later version.", "Set `version = 3`.")
+        settings = settings.model_copy(update={"version": 3})
     if all(getattr(settings, name) is None for name in SECTIONS):
         raise ConfigError(
             f"{ANALYSIS_FILE} requests no analysis.", "Add at least one of [cohort], [regression] and [survival]."
@@ -108,6 +129,8 @@ def _explain_invalid_settings(error: ValidationError) -> ConfigError:
     first = min(error.errors(), key=lambda item: item["type"] != "extra_forbidden")
     location = takewhile(lambda part: isinstance(part, str), first["loc"])
     *tables, key = (escape_to_single_line(str(part))[:80] for part in location)
+    if tables == ["complete_cases"]:
+        return ConfigError(f"Invalid value for `complete_cases` in {ANALYSIS_FILE}.", "Use true or a list of columns.")
     if key == "[key]":
         return ConfigError(
             f"{ANALYSIS_FILE} has the invalid model name {tables[-1]!r}.",

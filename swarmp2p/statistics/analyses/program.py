@@ -74,6 +74,7 @@ def run_statistics() -> None:
     files, path = AnalysisFiles.read(context.folder / TRAINING_SCRIPT_DIR), find_project_table(context.folder)
     own = read_table_settings(path, files.dictionary)
     if part := context.peer_settings.get("part"):
+        files = files.with_version()
         if part["member"] is None:
             rows = read_site_table(path, files.dictionary, own)
         else:
@@ -88,7 +89,8 @@ def run_statistics() -> None:
         index, name, secret = identity["index"], identity["name"], bytes.fromhex(identity["secret"])
         sites = len(context.terms.founders)
         require_allowed_by_site(files.settings, sites, own)
-    site = SiteData(rows, index, own.min_count, own.shares_site_statistics, context.terms.f)
+    consents = bool(part) or files.consent_code in own.small_group_consents
+    site = SiteData(rows, index, own.min_count, own.shares_site_statistics, context.terms.f, consents)
     learner = StatisticsLearner(files, site, sites=sites, name=name, secret=secret)
     dictionary = context.folder / TRAINING_SCRIPT_DIR / DATA_DICTIONARY_FILE
     loaded_data_dictionary_paths[dictionary.read_bytes()] = dictionary  # As `table()` does, which `take_part` checks.

@@ -14,7 +14,7 @@ from scipy import special
 from swarmp2p.common.statistics_program import MIN_SITES_FOR_SECURE_AGGREGATION
 from swarmp2p.core.errors import ConfigError, SwarmError
 from swarmp2p.ml.tabular.data_dictionary import ColumnDefinition
-from swarmp2p.statistics.analyses import count_bounds, design
+from swarmp2p.statistics.analyses import count_bounds, design, patient_sets
 from swarmp2p.statistics.analyses.analysis import Analysis, AnalysisPlan, SiteData
 from swarmp2p.statistics.analyses.formula import Formula, read_formula
 from swarmp2p.statistics.analyses.inference import make_coefficient, run_wald_tests
@@ -25,7 +25,8 @@ from swarmp2p.statistics.analyses.outcome import (
     positive_categories,
     read_values,
 )
-from swarmp2p.statistics.analyses.patient_counts import PatientCounts, require_no_isolating_term
+from swarmp2p.statistics.analyses.patient_counts import PatientCounts
+from swarmp2p.statistics.analyses.patient_sets import Release
 from swarmp2p.statistics.analyses.regression_fit import (
     Fit,
     SiteRows,
@@ -37,12 +38,11 @@ from swarmp2p.statistics.analyses.regression_fit import (
 from swarmp2p.statistics.analyses.regression_result import GroupSize, ModelWarning, Term
 from swarmp2p.statistics.analyses.regression_result import RegressionResult as RegressionResult
 from swarmp2p.statistics.analyses.regression_validation import RegressionValidation
-from swarmp2p.statistics.analyses.row_selection import RowSelector, SelectedRows
+from swarmp2p.statistics.analyses.row_selection import RowSelector
 from swarmp2p.statistics.analyses.settings import RegressionSettings, obvious_event, suggests_censoring
 from swarmp2p.statistics.survival.concentration import (
     WITHHELD_SUMS_HINT,
     regression_singles_out_rows,
-    sum_by_patient,
     warn_of_withheld_sums,
     weights_single_out_rows,
 )
@@ -68,6 +68,7 @@ VALIDATION_TOLERANCE = 1e-4
 """The step after which the next round also validates. Newton's method squares the error, which leaves about 1e-8."""
 MAX_ACCEPTABLE_DISPERSION = 1.2
 """The largest dispersion of a Poisson model that causes no warning, however significant it is."""
+_HELD_OUT = "leave_one_site_out"
 
 
 class RegressionAnalysis(Analysis[RegressionResult]):
@@ -145,6 +146,54 @@ class RegressionAnalysis(Analysis[RegressionResult]):
         shapes = {"means": (2, columns + 1), "fits": (self._fit_count, 3 * columns + 2)}
         return {"round": (), "validate": (), "spread": (), **shapes}
 
+    def releases(self) -> list[Release]:
+        """Declare the model, and the validations that can be withheld without it."""
+        event = [(patient_sets.split_by_event(self._outcome, self._read_outcome),)] if self._positive else []
+        terms = patient_sets.list_terms(
+            self._design, lambda site: self._read_rows(site).x[:, len(self._leading_terms) :]
+        )
+        products = {name: read for name, read in terms.items() if ":" in name}
+        if not event:
+            terms[self._outcome.name] = lambda site, _: self._read_rows(site).y[:, None]
+        if offset := self._design.formula.offset:
+            terms[offset.name] = lambda site, _: np.exp(self._read_rows(site).offset)[:, None]
+        has_weights = self._family != "linear" or self._selector.is_clustered
+        groupings = patient_sets.list_groupings(self._design)
+        columns = frozenset(column.name for column in (self._outcome, *self._design.columns))
+        overlaps = [*patient_sets.list_overlaps(self._design, event, has_weights=has_weights)]
+        model = Release(
+            "", columns, lambda site: self._read_rows(site).selected.mask, event + groupings, overlaps, terms
+        )
+        releases = [model]
+        if self._settings.site_effects:
+            cells = patient_sets.list_groupings(self._design, only_interactions=True)
+            by_site = Release("site_effects", columns, model.rows, cells, groupings * has_weights, products)
+            releases = [replace(by_site, is_by_site=lambda site: True), replace(model, requires=by_site.name)]
+        performance = Release("performance", columns, self._select_first_rows, event, requires="")
+        if self._selector.is_clustered:
+            releases = [
+                replace(performance, requires=None),
+                replace(releases[0], requires="performance"),
+                *releases[1:],
+            ]
+        for name, column in self._validation.subgroup_columns.items():
+            split = patient_sets.split_by(column, with_missing=True)
+            by_event = [(split, *each) for each in event]
+            releases.append(replace(performance, name=name, groupings=[(split,)], overlaps=by_event))
+        if self._settings.leave_one_site_out:
+            releases.append(replace(model, name=_HELD_OUT, requires="", is_by_site=lambda site: True))
+        return releases
+
+    def _select_first_rows(self, site: SiteData) -> BoolArray:
+        selected = self._read_rows(site).selected
+        rows = selected.mask.copy()
+        rows[selected.mask] = selected.first_of_each_patient()
+        return rows
+
+    def _read_fits(self, state: NamedArrays) -> list[Fit]:
+        first, *held_out = map(Fit.from_vector, state["fits"])
+        return [first, *(replace(fit, failed=fit.failed or _HELD_OUT in self.withheld) for fit in held_out)]
+
     def check_site(self, site: SiteData) -> None:
         """Raise `ConfigError` if the site's values are invalid, or its complete rows are too few to contribute."""
         self._read_rows(site)
@@ -165,10 +214,7 @@ class RegressionAnalysis(Analysis[RegressionResult]):
             design.sum_moments(x, [term.column for term in self._terms]),
             design.sum_moments(y[:, None], [self._outcome.name]),
         )
-        require_no_isolating_term(
-            self._design, site.table, selected, x[:, len(self._leading_terms) :], self.guarded_count(site)
-        )
-        offset = self._read_offset(site, selected)
+        offset = self._design.offset(site.table, complete)
         sums = {
             "counts": np.array([len(y), len(complete) - len(y), self._family != "linear" and not y.any()], np.float64),
             "moments": np.hstack(moments),
@@ -183,17 +229,6 @@ class RegressionAnalysis(Analysis[RegressionResult]):
             sums["site_patients"] = np.outer(sums["patients.0"], np.arange(self.plan.sites) == site.index)
         self._rows[site] = SiteRows(selected, x, y, offset, sums)
         return self._rows[site]
-
-    def _read_offset(self, site: SiteData, selected: SelectedRows) -> FloatArray:
-        offset = self._design.offset(site.table, selected.mask)
-        if self._exposure and weights_single_out_rows(
-            sum_by_patient(np.exp(offset), selected.patients), self.guarded_count(site)
-        ):
-            raise ConfigError(
-                f"Fewer than {site.min_count} patients have nearly all of this site's person-time.",
-                f"Check the column {self._exposure.name!r} for extreme values.",
-            )
-        return offset
 
     def _read_outcome(self, site: SiteData, complete: BoolArray) -> FloatArray:
         if self._positive:
@@ -224,7 +259,7 @@ class RegressionAnalysis(Analysis[RegressionResult]):
         rows = self._read_rows(site)
         if not round(float(state["round"])):
             return rows.constant_sums
-        standardization, fits = self._standardize(state["means"]), [*map(Fit.from_vector, state["fits"])]
+        standardization, fits = self._standardize(state["means"]), self._read_fits(state)
         y, layout = (rows.y - standardization.outcome_center) / standardization.outcome_scale, self.sum_layout()
         objective, derivatives = np.ma.zeros(layout["objective"][0]), np.ma.zeros(layout["derivatives"][0])
         triangle, validates = np.triu_indices(len(self._terms)), state["validate"] > 0.5
@@ -259,7 +294,7 @@ class RegressionAnalysis(Analysis[RegressionResult]):
         sums = {**rows.constant_sums, **clustered, "objective": objective.data, "derivatives": derivatives.data}
         if validates:
             spread, mean = float(state["spread"]), float(state["means"][0, -1])
-            sums |= self._validation.local_sums(site, rows, y, standardization, fits, spread, mean)
+            sums |= self._validation.local_sums(site, rows, y, standardization, fits, spread, mean, self.withheld)
         return sums
 
     def advance(self, state: NamedArrays, totals: NamedArrays) -> AnalysisProgress[RegressionResult]:
@@ -325,7 +360,7 @@ class RegressionAnalysis(Analysis[RegressionResult]):
         events = _count_effective_events(size, is_binary=self._family == "logistic") / unit
         # As in a Cox model, the penalty applies to columns that are scaled by their sample standard deviation.
         ridge, leading = self._settings.ridge / unit * size.rows / (size.rows - 1), len(self._leading_terms)
-        fits, distance, is_linear = [*map(Fit.from_vector, state["fits"])], 0.0, self._family == "linear"
+        fits, distance, is_linear = self._read_fits(state), 0.0, self._family == "linear"
         for index, fit in enumerate(fits):
             if fit.failed:
                 continue
@@ -381,7 +416,9 @@ class RegressionAnalysis(Analysis[RegressionResult]):
         deviance, dispersion = self._read_deviance(totals, unit, degrees)
         warnings += self._warn_of_outcome(totals, patients, degrees, dispersion)
         performance, subgroups, apparent_warnings = self._validation.read_apparent(totals, unit)
-        held_out, held_out_warnings = self._validation.read_held_out(totals, unit, fits, terms)
+        warnings += map(ModelWarning, self.describe_withheld())
+        sent = fits[:1] if _HELD_OUT in self.withheld else fits
+        held_out, held_out_warnings = self._validation.read_held_out(totals, unit, sent, terms)
         likelihood = self._likelihood(totals, 0)
         assert likelihood is not None
         two_valued = count_bounds.bound_regression_counts(
@@ -411,7 +448,7 @@ class RegressionAnalysis(Analysis[RegressionResult]):
             deviance=deviance,
             dispersion=dispersion,
             performance=performance,
-            subgroups=subgroups,
+            subgroups={name: parts for name, parts in subgroups.items() if parts or not self.withheld},
             held_out=held_out,
             warnings=(*warnings, *apparent_warnings, *held_out_warnings),
             two_valued=two_valued,

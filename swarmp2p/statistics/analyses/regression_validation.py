@@ -1,6 +1,6 @@
 """The validation of a fitted regression: on all rows, by subgroup, and on each site that was left out of a fit."""
 
-from collections.abc import Sequence
+from collections.abc import Container, Sequence
 
 import numpy as np
 from scipy import special
@@ -33,6 +33,8 @@ class RegressionValidation:
         self._columns = [
             find_categorical_column(plan, name, "regression.subgroups") for name in dict.fromkeys(settings.subgroups)
         ]
+        self.subgroup_columns = {f"performance by {column.name!r}": column for column in self._columns}
+        """The columns by the names of their releases."""
         self._subgroups = [(column.name, category) for column in self._columns for category in category_names(column)]
         self._first_site_row = 1 + len(self._subgroups)
 
@@ -57,6 +59,7 @@ class RegressionValidation:
         fits: Sequence[Fit],
         spread: float,
         mean_outcome: float,
+        withheld: Container[str],
     ) -> NamedArrays:
         """Return one site's sums. Performance is measured on one row per patient, so that its counts are patients.
 
@@ -68,13 +71,15 @@ class RegressionValidation:
             fits: The fit to all sites, followed by any fits without one site.
             spread: The standard deviation of the first fit's linear predictor over all sites.
             mean_outcome: The mean of the outcome over all sites.
+            withheld: The names of the releases that are not sent.
         """
         sums = {name: np.zeros(shape) for name, (shape, _) in self.sum_layout().items()}
         first = rows.selected.first_of_each_patient()
         predictor, selections = standardization.predict(rows, fits[0].coefficients), [first]
-        for column in self._columns:
+        for name, column in self.subgroup_columns.items():
+            sent = first & (name not in withheld)
             codes = category_codes(site.table, column)[rows.selected.mask]
-            selections += [first & (codes == code) for code in range(len(category_names(column)))]
+            selections += [sent & (codes == code) for code in range(len(category_names(column)))]
         for row, selected in enumerate(selections):
             sums["performance"][row] = self._sum_performance(y[selected], predictor[selected], with_auc=False)
             if self._family == "logistic":

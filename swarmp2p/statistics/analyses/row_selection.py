@@ -8,8 +8,8 @@ import pandas as pd
 
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.ml.tabular.data_dictionary import ColumnDefinition
-from swarmp2p.statistics.analyses.analysis import AnalysisPlan, SiteData
-from swarmp2p.statistics.analyses.outcome import BoolArray, read_values
+from swarmp2p.statistics.analyses.analysis import AnalysisPlan, SiteData, TooFewPatientsError
+from swarmp2p.statistics.analyses.outcome import BoolArray, find_column, read_values
 from swarmp2p.statistics.analyses.regression_result import Count, RowFlow
 from swarmp2p.statistics.survival.concentration import Patients
 from swarmp2p.statistics.survival.fixed_point_sums import COUNT_FIXED_POINT_FORMAT
@@ -51,7 +51,11 @@ class RowSelector:
         can_cluster: bool = False,
         exposure: ColumnDefinition | None = None,
     ) -> None:
-        self._plan, self._section, self._columns, self._exposure = plan, section, [*dict.fromkeys(columns)], exposure
+        shared = () if isinstance(names := plan.settings.complete_cases, bool) else names
+        self._plan = plan
+        self._section = section
+        self._columns = [*dict.fromkeys([*(find_column(plan, name, "complete_cases") for name in shared), *columns])]
+        self._exposure = exposure
         self.is_clustered = can_cluster and plan.settings.repeated_patients == "cluster"
         self._drops_repeats = plan.settings.repeated_patients != "refuse" and not self.is_clustered
         self._reasons = [
@@ -116,10 +120,10 @@ class RowSelector:
         problem = f"This site has fewer than {site.min_count} {unit} for [{self._section}], so it does not contribute."
         missing = {column.name: int(np.isnan(read_values(site.table, column)).sum()) for column in self._columns}
         if not any(missing.values()):
-            return ConfigError(problem, "Add patients, or run the analysis without this site.")
+            return TooFewPatientsError(problem, "Add patients, or run the analysis without this site.")
         sparsest = max(missing, key=missing.__getitem__)
         amount = "no" if missing[sparsest] == len(site.table) else "the most missing"
-        return ConfigError(
+        return TooFewPatientsError(
             f"{problem} The column {sparsest!r} has {amount} values here.",
             "If the site's table has the column under another name, map it in own.toml. Otherwise, run the analysis "
             "without this site or without that column.",

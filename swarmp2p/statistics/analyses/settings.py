@@ -98,7 +98,7 @@ class SurvivalSettings(ModelSettings):
 class AnalysisSettings(_Section):
     """The contents of `analysis.toml`."""
 
-    version: Literal[1, 2] = 1
+    version: Literal[1, 2, 3] = 1
     outcome: str | None = None
     """The outcome column. The default is the data dictionary's label."""
     positive: tuple[str, ...] = ()
@@ -106,6 +106,8 @@ class AnalysisSettings(_Section):
     min_count: Annotated[int, Field(ge=3)] = MIN_CLASS_SIZE_TO_DISCLOSE
     """The smallest count that any output shows."""
     repeated_patients: Literal["refuse", "first", "cluster"] = "refuse"
+    complete_cases: bool | tuple[str, ...] = False
+    """The columns that a row needs for any analysis. True stands for all that a model, curve or grouping uses."""
     cohort: CohortSettings | None = None
     regression: RegressionSettings | None = None
     survival: SurvivalSettings | None = None
@@ -133,7 +135,12 @@ class AnalysisSettings(_Section):
             tables["survival"] = survival
             for name, formula in survival.models.items():
                 tables[f"survival:{name}"] = survival.model_copy(update={"predictors": (), "formula": formula})
-        shared = {"version": 1 + self.needs_version_2, "cohort": None, "regression": None, "survival": None}
+        shared = {
+            "version": max(self.version, 1 + self.needs_version_2),
+            "cohort": None,
+            "regression": None,
+            "survival": None,
+        }
         return {key: self.model_copy(update={**shared, key.partition(":")[0]: table}) for key, table in tables.items()}
 
     def list_models(self) -> dict[str, RegressionSettings | SurvivalSettings]:

@@ -17,7 +17,9 @@ from swarmp2p.statistics.analyses.site_table import split_site_table
 def create_simulated_sites(
     folder: ProjectDir, members: int | None, partition: str | None, seed: int
 ) -> dict[str, StatisticsLearner]:
-    """Split a project's table, and return a learner for each part by its name. All parts use the table's `own.toml`.
+    """Split a project's table, and return a learner for each part by its name.
+
+    All parts use the table's `own.toml`, and consent to sending small groups.
 
     Args:
         folder: The project directory.
@@ -28,7 +30,8 @@ def create_simulated_sites(
     Raises:
         ConfigError: If the program, the table or the partition is invalid, or a part has too few rows.
     """
-    files, path = AnalysisFiles.read(folder / TRAINING_SCRIPT_DIR), find_project_table(folder)
+    files = AnalysisFiles.read(folder / TRAINING_SCRIPT_DIR).with_version()
+    path = find_project_table(folder)
     migrate_guessed_codes(folder, folder / PEER_HOME_DIR)
     own = read_table_settings(path, files.dictionary)
     is_named = (partition or "").startswith("by_column")
@@ -38,9 +41,10 @@ def create_simulated_sites(
     learners = {}
     for index, (value, rows) in enumerate(parts.items()):
         name = value if is_named else f"site {index + 1}"
-        site = SiteData(rows, index, own.min_count, own.shares_site_statistics)
+        site = SiteData(rows, index, own.min_count, own.shares_site_statistics, sends_small_groups=True)
         try:
             learners[name] = StatisticsLearner(files, site, sites=len(parts), name=name)
+            learners[name].has_small_groups()
         except ConfigError as error:
             raise ConfigError(f"The simulated site {name!r} refuses. {error.args[0]}", error.hint) from None
     return learners

@@ -26,6 +26,7 @@ def read_site_table(path: Path, dictionary: DataDictionary, own: SiteSettings) -
     """
     reader.warn_of_missing_booleans(dictionary, own, own.path)
     reader.check_unused_settings(path, dictionary, own)
+    _require_unambiguous_columns(path, dictionary, own)
     rows = _read_with_column(path, dictionary, own, name := dictionary.patient_id)
     _warn_of_undeclared_repeats(path, own, own.local_name(name))
     if not name:
@@ -56,6 +57,24 @@ def split_site_table(
     data = (firsts, pd.factorize(firsts[dictionary.label], sort=True)[0]) if dictionary.label else firsts
     parts = partition_data(data, members, partition, seed)
     return {name: rows[patients.isin(numbers)].reset_index(drop=True) for name, numbers in parts.items()}
+
+
+def _require_unambiguous_columns(path: Path, dictionary: DataDictionary, own: SiteSettings) -> None:
+    """Refuse a misspelled private column, and a second name for a column, under which the gate would not recognize it."""
+    fields = [column.name for column in dictionary.fields]
+    renamed = {normalize_text(own.local_name(name)): name for name in fields if own.local_name(name) != name}
+    for name in fields:
+        if name not in own.columns and (other := renamed.get(normalize_text(name))):
+            raise ConfigError(
+                f"The fields {other!r} and {name!r} of data.toml would both read the same column of {path}.",
+                f"Ask the proposer to remove one, or set {toml_key(name)}.column in own.toml.",
+            )
+    header = {*map(normalize_text, reader.read_header(path, fields, own))} if own.private_columns else set()
+    if unknown := [name for name in own.private_columns if normalize_text(name) not in header]:
+        raise ConfigError(
+            f"`private_columns` in {own.path} lists {unknown[0]!r}, which is no column of {path}.",
+            "Use the names in the table's header.",
+        )
 
 
 def _read_with_column(path: Path, dictionary: DataDictionary, own: SiteSettings, name: str) -> pd.DataFrame:

@@ -10,6 +10,7 @@ from swarmp2p.statistics.analyses.analysis import Analysis, AnalysisPlan, SiteDa
 from swarmp2p.statistics.analyses.cox import CoxAnalysis
 from swarmp2p.statistics.analyses.follow_up import FollowUp
 from swarmp2p.statistics.analyses.outcome import category_names, read_values
+from swarmp2p.statistics.analyses.patient_sets import Release, split_by
 from swarmp2p.statistics.analyses.regression_result import ModelWarning
 from swarmp2p.statistics.analyses.row_selection import RowSelector
 from swarmp2p.statistics.analyses.survival_result import CoxResult
@@ -32,6 +33,8 @@ from swarmp2p.statistics.survival.learner import (
     TensorShapesAndFormats,
 )
 from swarmp2p.statistics.survival.log_rank import log_rank_sums, log_rank_test
+
+_COX = "Cox model"
 
 
 class SurvivalAnalysis(Analysis[SurvivalResult]):
@@ -72,6 +75,22 @@ class SurvivalAnalysis(Analysis[SurvivalResult]):
         """Return the shapes of the Cox model's state. The curves need none."""
         return self._cox.state_shapes() if self._cox else {}
 
+    def releases(self) -> list[Release]:
+        """Declare the curves, and the Cox model, which can be withheld without them."""
+        event = self._follow_up.split_by_event()
+        groups = [split_by(self._groups)] if self._groups else []
+        curves = Release(
+            "",
+            frozenset([self._settings.time, event.column, *(split.column for split in groups)]),
+            lambda site: self._selector.select(site).mask,
+            [(split,) for split in (event, *groups)],
+            [(self._follow_up.split_by_event_value(),), *((split, event) for split in groups)],
+        )
+        return [
+            curves,
+            *(replace(each, name=_COX, requires="") for each in (self._cox.releases() if self._cox else ())),
+        ]
+
     def check_site(self, site: SiteData) -> None:
         """Raise `ConfigError` if the site's values are invalid, or its complete rows are too few to contribute."""
         self.local_sums(site, self.initial_state())
@@ -92,12 +111,14 @@ class SurvivalAnalysis(Analysis[SurvivalResult]):
             sums["log_rank"] = log_rank_sums(
                 sum_over_risk_sets(counts["events"] + counts["censored"]), counts["events"]
             )
-        return {**sums, **selected.sums, **(self._cox.local_sums(site, state) if self._cox else {})}
+        if self._cox and _COX not in self.withheld:
+            sums |= self._cox.local_sums(site, state)
+        return {**sums, **selected.sums}
 
     def advance(self, state: NamedArrays, totals: NamedArrays) -> AnalysisProgress[SurvivalResult]:
         """Return the result or the next state. A Cox model that cannot be fitted leaves a warning beside the curves."""
-        if self._cox is None:
-            return AnalysisProgress(self._read_result(totals, None, []))
+        if self._cox is None or _COX in self.withheld:
+            return AnalysisProgress(self._read_result(totals, None, [*map(ModelWarning, self.describe_withheld())]))
         progress = self._cox.advance(state, totals)
         if isinstance(outcome := progress.outcome, CoxResult):
             return AnalysisProgress(self._read_result(totals, outcome, [*outcome.warnings]))

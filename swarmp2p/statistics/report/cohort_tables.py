@@ -26,6 +26,7 @@ MISSING_LABEL = "missing"
 
 def describe_cohort(results: StatisticsResults, cohort: CohortResult, rules: Disclosure) -> Iterator[Block]:
     """Yield the coding warnings, the cohort tables and the histograms."""
+    yield from map(Notice, cohort.withheld)
     for warning in cohort.warnings:
         yield Notice(f"{results.site_names[warning.site]}, column {warning.column}: {warning.message}")
     names = [*cohort.columns[0].categories, MISSING_LABEL]

@@ -84,18 +84,6 @@ def weights_single_out_rows(weights: FloatArray, min_count: int) -> bool:
     return bool(weights.any()) and _is_concentrated(weights, min_count, fits_poorly=False)
 
 
-def columns_single_out_rows(x: FloatArray, min_count: int, patients: Patients) -> bool:
-    """Return whether a combination of the columns and a constant is almost 0 outside the rows of highest leverage."""
-    centered = np.c_[np.ones(len(x)), x - x.mean(axis=0)]
-    norms = np.linalg.norm(centered, axis=0)
-    vectors, values, _ = np.linalg.svd(centered[:, norms > 0] / norms[norms > 0], full_matrices=False)
-    basis = vectors[:, values > 1e-13 * values[0]]
-    leverage = sum_by_patient(np.square(basis).sum(axis=1), patients)
-    heaviest = np.argsort(-leverage)[: min(min_count - 1, len(leverage) // 4)]
-    rows = basis[heaviest if patients is None else np.isin(patients, heaviest)]
-    return bool(len(rows) and np.linalg.norm(rows, 2) ** 2 > 1 - MIN_SHARE_OF_OTHER_ROWS)
-
-
 def sum_by_patient(values: FloatArray, patients: Patients) -> FloatArray:
     """Add up each patient's rows of a vector or matrix."""
     if patients is None:

@@ -1,0 +1,387 @@
+"""The gate that decides which sums the sites send (docs/concepts/security-model.md).
+
+All sites derive the same list of checks from the plan. In the first round, each says which checks it refuses, and for
+which it has a small share that it agrees to send. Further rounds add up capped counts for the latter. They go from
+coarse groups to fine ones, because counting the parts of a small group would reveal its patients' categories.
+"""
+
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass, field
+from enum import IntEnum
+from itertools import accumulate, combinations, pairwise, product
+from typing import Any, Literal, NamedTuple, TypeAlias
+
+import numpy as np
+
+from swarmp2p.common.statistics_program import MIN_SITES_FOR_SECURE_AGGREGATION
+from swarmp2p.core.errors import ConfigError, SwarmError
+from swarmp2p.statistics.analyses.analysis import Analysis, AnalysisPlan, SiteData, TooFewPatientsError
+from swarmp2p.statistics.analyses.patient_counter import PatientCounter, RowSet
+from swarmp2p.statistics.analyses.patient_sets import Grouping, Release, count_groups
+from swarmp2p.statistics.survival.fixed_point_sums import COUNT_FIXED_POINT_FORMAT, FloatArray
+from swarmp2p.statistics.survival.learner import AnalysisProgress, NamedArrays, TensorShapesAndFormats
+from swarmp2p.statistics.survival.state_record import ForgedStateError
+
+Withheld: TypeAlias = dict[str, dict[str, str]]
+"""The reason for each withheld release, by its analysis's section and its name."""
+
+MIN_PATIENTS_IN_OVERLAP = 3
+"""The minimum count for an overlap. Most adjusted models have two categories that share fewer than ten patients."""
+MAX_CHECKED_SETS = 2_000_000
+_DIFFERENCE_STEP = 7
+"""The step that follows the finest groups, which are the overlaps of two three-way interactions."""
+_OPEN_STEP = 8
+_COMBINE_HINT = "Combine rare categories with `codes` in data.toml, or use another column."
+_ALIGN_HINT = "If a few rows lack a value, set `complete_cases = true` at the top of analysis.toml."
+
+
+class Status(IntEnum):
+    """The outcome of a check. The numbers are transmitted, so they must not change."""
+
+    CLEAR = 0
+    NEEDS_COUNTS = 1
+    NO_CONSENT = 2
+    REFUSED = 3
+    TOO_FEW_IN_TOTAL = 4
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class Check:
+    """Sets of patients that must each be empty or large for `release` to be sent."""
+
+    kind: Literal["rows", "groups", "overlap", "term", "difference", "combination"]
+    release: Release
+    size: int = 0
+    """The number of sets that the sites can count together."""
+    step: int = 1
+    grouping: Grouping = ()
+    term: str = ""
+    other: Release | None = None
+    """The same or an earlier release, whose sums could be subtracted."""
+
+
+class Finding(NamedTuple):
+    """A check for which a site has a small set. `details` has counts, so it must stay at the site."""
+
+    check: Check
+    status: Status
+    details: str
+    rows: RowSet = 0
+
+
+@dataclass(slots=True)
+class Assessment:
+    """A site's own judgment of a plan, which no other site can influence."""
+
+    counter: PatientCounter
+    findings: list[Finding] = field(default_factory=list)
+    refused: set[Release] = field(default_factory=set)
+
+
+class DisclosureGate(Analysis[Withheld]):
+    """The judge of all sets of patients that a plan's analyses declare. It runs before them.
+
+    Raises:
+        ConfigError: If the analyses have too many sets.
+    """
+
+    def __init__(self, plan: AnalysisPlan, analyses: Mapping[str, Analysis[Any]]) -> None:
+        super().__init__(plan)
+        self._sections = {release: key for key, analysis in analyses.items() for release in analysis.releases()}
+        by_name = {(section, release.name): release for release, section in self._sections.items()}
+        self._required = {
+            release: by_name[section, release.requires]
+            for release, section in self._sections.items()
+            if release.requires is not None
+        }
+        self._checks = [*_list_checks([*self._sections])]
+        if sum(max(check.size, count_groups(check.grouping)) for check in self._checks) > MAX_CHECKED_SETS:
+            raise ConfigError("The analyses have too many groups to check.", "Use fewer models or categories.")
+        ends = accumulate((check.size for check in self._checks), initial=0)
+        self._cells = [slice(*bounds) for bounds in pairwise(ends)]
+        self._assessments: dict[SiteData, Assessment] = {}
+
+    # One site's own judgment
+
+    def assess(self, site: SiteData) -> Assessment:
+        """Find a site's small sets, and the releases that it refuses because of them. This sends nothing."""
+        if site not in self._assessments:
+            own = Assessment(PatientCounter(self.plan, site))
+            for check in self._checks:
+                if self._required.get(check.release) in own.refused:
+                    own.refused.add(check.release)
+                is_relevant = self.plan.sites > 1 or check.kind == "rows"
+                if is_relevant and not {check.release, check.other} & own.refused and (found := self._run(check, own)):
+                    own.findings.append(found)
+                    if found.status > Status.NEEDS_COUNTS:
+                        own.refused.add(check.release)
+            self._assessments[site] = own
+        return self._assessments[site]
+
+    def check_site(self, site: SiteData) -> None:
+        """Raise `ConfigError` if the site refuses a release, but the plan's format cannot withhold one."""
+        if (findings := self.assess(site).findings) and not self.plan.has_gate_rounds:
+            check = findings[0].check
+            raise ConfigError(
+                f"{self.title(check.release)}: this site has too few patients in {self.describe(check)}.",
+                "The proposer must set `version = 3` in analysis.toml, which needs a release after 0.2.0 at every site. "
+                "Sites can then consent to small groups, and a refusal affects only the analysis concerned.",
+            )
+
+    def _run(self, check: Check, own: Assessment) -> Finding | None:
+        counter = own.counter
+        site = counter.site
+        if check.kind == "rows":
+            try:
+                counter.rows(check.release)
+            except TooFewPatientsError as error:
+                return Finding(check, Status.REFUSED, error.args[0])
+            return None
+        if check.kind == "combination":
+            return Finding(check, Status.REFUSED, "") if self._can_isolate(check.release, own) else None
+        minimum = _limit_minimum(check, site.min_count)
+        status = Status.NEEDS_COUNTS if check.size else Status.CLEAR
+        if check.size and self._is_unmasked(check, site):
+            status = Status.REFUSED
+        elif not site.sends_small_groups:
+            status = Status.NO_CONSENT
+        if check.kind == "term":
+            support = counter.support(check.release, check.term, minimum)
+            found = Finding(check, Status.REFUSED if support.has_outliers else status, str(support.patients))
+            return found if support.is_minority and support.patients < minimum else None
+        small = {}
+        affected = 0
+        for index, rows in enumerate(_list_sets(check, counter)):
+            if 0 < (count := counter.count(rows, minimum)) < minimum:
+                small[index] = count
+                affected |= rows
+        return Finding(check, status, _describe_counts(check, small), affected) if small else None
+
+    def _is_unmasked(self, check: Check, site: SiteData) -> bool:
+        is_by_site = all(release.is_by_site(site) for release in (check.release, check.other) if release)
+        return is_by_site or self.plan.sites < MIN_SITES_FOR_SECURE_AGGREGATION
+
+    def _can_isolate(self, release: Release, own: Assessment) -> bool:
+        """Return whether any number of sums over one column combine to a few patients whom no other check has found."""
+        counter = own.counter
+        minimum = counter.site.min_count
+        releases = [*self._sections]
+        sent = [other for other in releases[: releases.index(release) + 1] if other not in own.refused]
+        for sharing in {tuple(other for other in sent if column in other.columns) for column in release.columns}:
+            sets = {rows for other in sharing for rows in counter.all_groups(other)}
+            known = 0
+            for finding in own.findings:
+                known |= finding.rows if finding.check.release in sharing and finding.check.kind != "overlap" else 0
+            for rows in (rows for other in sharing for rows in counter.indicator_groups(other)):
+                sets.add(rows)
+                known |= rows if counter.count(rows, minimum) < minimum else 0
+            isolated = counter.find_isolated(sets) if len(sets) > 1 else ()
+            if any(rows & ~known and counter.count(rows, minimum) < minimum for rows in isolated):
+                return True
+        return False
+
+    # The rounds
+
+    def releases(self) -> list[Release]:
+        """Return nothing, because the gate sends no values."""
+        return []
+
+    def sum_layout(self) -> TensorShapesAndFormats:
+        """Return the layout of the sums.
+
+        `sites` has each site's minimum count, tolerated colluders and fingerprint. `findings` counts the sites by status.
+        `counts` has the number of sites with a small share of a set, and the sums of the capped counts and their squares.
+        """
+        shapes = {
+            "sites": (self.plan.sites, 3),
+            "findings": (Status.REFUSED.value, len(self._checks)),
+            "counts": (3, self._cells[-1].stop),
+        }
+        return {name: (shape, COUNT_FIXED_POINT_FORMAT) for name, shape in shapes.items()}
+
+    def state_shapes(self) -> Mapping[str, tuple[int, ...]]:
+        """Return the shapes of the step, of the first round's `sites`, and of each check's status."""
+        return {"step": (), "sites": (self.plan.sites, 3), "status": (len(self._checks),)}
+
+    def is_open(self, state: NamedArrays) -> bool:
+        """Return whether all checks have ended, so that the releases that are not withheld may be sent."""
+        return round(float(state["step"])) == _OPEN_STEP
+
+    def is_outdated(self, site: SiteData, state: NamedArrays) -> bool:
+        """Return whether the checks began with other data or settings than the site has now."""
+        return bool(state["step"].round()) and state["sites"][site.index].round().tolist() != _list_facts(site)
+
+    def require_refusals_kept(self, site: SiteData, state: NamedArrays) -> None:
+        """Raise `ForgedStateError` if false sums have canceled one of the site's refusals."""
+        if state["step"].round() and not self.assess(site).refused <= self._find_reasons(state["status"]).keys():
+            raise ForgedStateError(
+                "The totals omit this site's refusal of an analysis, so it sends no more sums.",
+                "Another site has sent false sums. Tell your partners.",
+            )
+
+    def local_sums(self, site: SiteData, state: NamedArrays) -> NamedArrays:
+        """Return the site's findings in the first round, and then its counts for the step's checks."""
+        own = self.assess(site)
+        sums = {name: np.zeros(shape) for name, (shape, _) in self.sum_layout().items()}
+        statuses = {finding.check: finding.status for finding in own.findings}
+        if not (step := round(float(state["step"]))):
+            sums["sites"][site.index] = _list_facts(site)
+            for index, check in enumerate(self._checks):
+                if status := statuses.get(check):
+                    sums["findings"][status - 1, index] = 1
+        for index in self._list_pending(state["status"]).get(step, ()):
+            check = self._checks[index]
+            if self._is_unmasked(check, site):  # These rows can be subtracted, so they hide nobody.
+                continue
+            cap = _limit_minimum(check, round(state["sites"][:, 0].max()))
+            minimum = _limit_minimum(check, site.min_count)
+            if check.kind == "term":
+                support = own.counter.support(check.release, check.term, cap)
+                counts = np.array([support.patients * support.has_full_rank])
+                is_small = np.array([check in statuses])
+            else:
+                counts = np.array([own.counter.count(rows, cap) for rows in _list_sets(check, own.counter)])
+                is_small = (counts > 0) & (counts < minimum)
+            # Another site must not get exact counts by choosing a high minimum.
+            counts = np.where(counts < cap, counts.clip(max=minimum), cap)
+            sums["counts"][:, self._cells[index]] = is_small, counts, counts**2
+        return sums
+
+    def advance(self, state: NamedArrays, totals: NamedArrays) -> AnalysisProgress[Withheld]:
+        """Judge the step's checks, and go on to the next step that has any."""
+        if self.is_open(state):
+            return AnalysisProgress(self.withheld_in(state))
+        step = round(float(state["step"]))
+        sites = state["sites"].round() if step else totals["sites"]
+        status = state["status"].round()
+        for found, counts in enumerate(() if step else totals["findings"], 1):
+            status[counts != 0] = found
+        for index in self._list_pending(status).get(step, ()):
+            small, total, squares = totals["counts"][:, self._cells[index]]
+            minimum = _limit_minimum(self._checks[index], round(sites[:, 0].max()))
+            colluders = np.clip(sites[:, 1].max(), 1, len(sites))
+            known = np.minimum(colluders * minimum, _bound_largest_shares(total, squares, len(sites), colluders))
+            status[index] = Status.TOO_FEW_IN_TOTAL if small[total - known < minimum].any() else Status.CLEAR
+        following = np.array(min(self._list_pending(status), default=_OPEN_STEP), np.float64)
+        waiting = SwarmError("The sites have not finished counting their groups.", "Run more rounds.")
+        return AnalysisProgress(waiting, {"step": following, "sites": sites, "status": status})
+
+    def withheld_in(self, state: NamedArrays) -> Withheld:
+        """Return the releases that no site sends. The reasons name neither a site nor a category."""
+        withheld: Withheld = {section: {} for section in self._sections.values()}
+        for release, reason in self._find_reasons(state["status"]).items():
+            withheld[self._sections[release]][release.name] = reason
+        return withheld
+
+    def _list_pending(self, status: FloatArray) -> dict[int, list[int]]:
+        """Return the positions of the checks that still need counts, by step."""
+        withheld = self._find_reasons(status).keys()
+        pending: dict[int, list[int]] = {}
+        for index in np.flatnonzero(status.round() == Status.NEEDS_COUNTS).tolist():
+            if (check := self._checks[index]).size and not {check.release, check.other} & withheld:
+                pending.setdefault(check.step, []).append(index)
+        return pending
+
+    def _find_reasons(self, statuses: FloatArray) -> dict[Release, str]:
+        reasons: dict[Release, str] = {}
+        for check, status in zip(self._checks, statuses.round().tolist(), strict=True):
+            if (required := self._required.get(check.release)) and required in reasons:
+                reasons[check.release] = reasons[required]
+            is_moot = check.release in reasons or (status == Status.TOO_FEW_IN_TOTAL and check.other in reasons)
+            if status > Status.NEEDS_COUNTS and not is_moot:
+                reasons[check.release] = self._explain(check, status)
+        return reasons
+
+    # Explanations
+
+    def title(self, release: Release) -> str:
+        """Name a release as in `analysis.toml`."""
+        return self._sections[release].replace(":", ".models.") + f" ({release.name})" * bool(release.name)
+
+    def describe(self, check: Check) -> str:
+        """Name the sets of a check."""
+        if check.other is check.release:
+            return "the difference between two of its groups"
+        if check.other:
+            return f"the difference from {self.title(check.other)}"
+        if check.grouping:
+            return "a group by " + " and ".join(repr(split.column) for split in check.grouping)
+        if check.term:
+            return f"the rows that determine the term {check.term!r}"
+        return "a combination of several groups" if check.kind == "combination" else "the rows with values"
+
+    def suggest_change(self, check: Check) -> str:
+        """Say how the proposer can pass a check."""
+        if check.release.name in ("site_effects", "leave_one_site_out") and check.kind != "rows":
+            return f"Remove `{check.release.name}`, which reveals each site's own sums."
+        if check.term:
+            return "Check the column for extreme values, move a spline's knots toward the median, or remove the term."
+        if check.grouping:
+            return _COMBINE_HINT + f" {_ALIGN_HINT}" * (check.grouping[0].labels[-1] == "missing")
+        if check.kind in ("rows", "groups"):
+            return "Use fewer columns, especially of those with many missing values."
+        similar = "Remove one of any two columns that divide the patients almost alike."
+        return similar if check.other is check.release else f"{_ALIGN_HINT} {similar}"
+
+    def _explain(self, check: Check, status: float) -> str:
+        problem = f"A site has too few patients in {self.describe(check)}"
+        if status == Status.TOO_FEW_IN_TOTAL:
+            problem += ", and the other sites have too few to hide them"
+        hint = self.suggest_change(check)
+        if status == Status.NO_CONSENT:
+            problem += ", and has not consented to small groups"
+            hint += " Alternatively, ask the sites to set `send_small_groups` as their reviews describe."
+        elif check.size and self.plan.sites < MIN_SITES_FOR_SECURE_AGGREGATION:
+            hint += " With a third site, small groups could be hidden in the totals."
+        return f"{problem}. {hint}"
+
+
+def _list_checks(releases: list[Release]) -> Iterator[Check]:
+    """Yield the checks of each release in turn. Their order and sizes are part of the model's format."""
+    for position, release in enumerate(releases):
+        yield Check("rows", release)
+        depth = int(release.requires is not None)
+        for grouping in ((), *release.groupings):
+            yield Check("groups", release, count_groups(grouping), max(1, depth + len(grouping)), grouping)
+        for term in release.terms:
+            yield Check("term", release, 1, _DIFFERENCE_STEP, term=term)
+        for grouping in release.overlaps:
+            size = count_groups(grouping) * any(split.is_recoded for split in grouping)
+            yield Check("overlap", release, size, len(grouping), grouping)
+        groups = count_groups((), *release.groupings)
+        if release.groupings[1:]:
+            yield Check("difference", release, groups * (groups - 1) // 2, _DIFFERENCE_STEP, other=release)
+        for other in (other for other in releases[:position] if other.columns & release.columns):
+            yield Check(
+                "difference", release, groups * count_groups((), *other.groupings), _DIFFERENCE_STEP, other=other
+            )
+        yield Check("combination", release)
+
+
+def _list_sets(check: Check, counter: PatientCounter) -> Iterator[RowSet]:
+    if check.other is None:
+        return iter(counter.groups(check.release, check.grouping))
+    own = counter.all_groups(check.release)
+    pairs = combinations(own, 2) if check.other is check.release else product(own, counter.all_groups(check.other))
+    return (first ^ second for first, second in pairs)
+
+
+def _describe_counts(check: Check, counts: Mapping[int, int]) -> str:
+    if not check.grouping:
+        return str(min(counts.values()))
+    labels = [*product(*(split.labels for split in check.grouping))]
+    return ", ".join(f"{' and '.join(labels[index])}: {count}" for index, count in counts.items())
+
+
+def _limit_minimum(check: Check, minimum: int) -> int:
+    return MIN_PATIENTS_IN_OVERLAP if check.kind == "overlap" else minimum
+
+
+def _list_facts(site: SiteData) -> list[int]:
+    return [site.min_count, site.colluders, site.fingerprint]
+
+
+def _bound_largest_shares(total: FloatArray, squares: FloatArray, sites: int, largest: float) -> FloatArray:
+    """Bound the sum of the `largest` of the sites' counts, by the generalization of Samuelson's inequality."""
+    spread = np.sqrt(largest * (sites - largest) * np.maximum(0, sites * squares - total**2))
+    return np.asarray((largest * total + spread) // sites)

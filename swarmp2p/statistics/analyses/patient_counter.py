@@ -1,0 +1,126 @@
+"""Counts of one site's patients in the sets that the analyses declare."""
+
+from bisect import bisect_left
+from collections.abc import Iterable, Iterator
+from typing import NamedTuple, TypeAlias
+
+import numpy as np
+import pandas as pd
+
+from swarmp2p.statistics.analyses.analysis import AnalysisPlan, SiteData
+from swarmp2p.statistics.analyses.outcome import BoolArray
+from swarmp2p.statistics.analyses.patient_sets import Grouping, Release, Split
+from swarmp2p.statistics.survival.concentration import MIN_SHARE_OF_OTHER_ROWS, sum_by_patient, weights_single_out_rows
+from swarmp2p.statistics.survival.fixed_point_sums import FloatArray
+
+RowSet: TypeAlias = int
+"""One bit for each row of the site's table. This makes it cheap to compare all pairs of sets."""
+
+
+class TermSupport(NamedTuple):
+    """The fewest patients outside of whom a combination of a term's columns is almost constant."""
+
+    patients: int
+    has_full_rank: bool
+    """If not, some combination is constant at this site, whose patients then hide nobody at another site."""
+    is_minority: bool = False
+    """Whether the count says more than that the site is small."""
+    has_outliers: bool = False
+    """Whether a few values are so large that they would also dominate the total over all sites."""
+
+
+class PatientCounter:
+    """One site's sets of rows, and the numbers of patients in them."""
+
+    def __init__(self, plan: AnalysisPlan, site: SiteData) -> None:
+        self.site = site
+        is_clustered = plan.settings.repeated_patients == "cluster"
+        self._patients = pd.factorize(site.table[plan.dictionary.patient_id])[0] if is_clustered else None
+        self._max_rows_per_patient = 1 if self._patients is None else int(np.bincount(self._patients).max())
+        self._rows: dict[Release, BoolArray] = {}
+        self._categories: dict[tuple[Release, Split], list[RowSet]] = {}
+
+    def rows(self, release: Release) -> BoolArray:
+        """Return the rows of a release, or raise `TooFewPatientsError`."""
+        if release not in self._rows:
+            self._rows[release] = release.rows(self.site)
+        return self._rows[release]
+
+    def groups(self, release: Release, grouping: Grouping) -> list[RowSet]:
+        """Return the groups in the order of `itertools.product`."""
+        groups = [_pack(rows := self.rows(release))]
+        for split in grouping:
+            if (release, split) not in self._categories:
+                codes = np.full(len(rows), -1)
+                codes[rows] = np.nan_to_num(split.read(self.site, rows), nan=len(split.labels) - 1)
+                self._categories[release, split] = [_pack(codes == code) for code in range(len(split.labels))]
+            groups = [group & category for group in groups for category in self._categories[release, split]]
+        return groups
+
+    def all_groups(self, release: Release) -> list[RowSet]:
+        """Return every set for which a release has sums."""
+        return [group for grouping in ((), *release.groupings) for group in self.groups(release, grouping)]
+
+    def indicator_groups(self, release: Release) -> Iterator[RowSet]:
+        """Yield the two groups of each numeric term that has only two values here."""
+        rows = self.rows(release)
+        for read in release.terms.values():
+            for values in read(self.site, rows).T:
+                if len(np.unique(values[:100])) <= 2 == len(pd.unique(values)):
+                    group = rows.copy()
+                    group[rows] = values == values[0]
+                    yield from (_pack(group), _pack(rows & ~group))
+
+    def count(self, rows: RowSet, cap: int) -> int:
+        """Return the number of patients with a row in the set, or `cap` if there are more."""
+        count = rows.bit_count()
+        if self._patients is not None and 1 < count < cap * self._max_rows_per_patient:
+            count = len(pd.unique(self._patients[self._unpack(rows)]))
+        return min(count, cap)
+
+    def find_isolated(self, sets: Iterable[RowSet]) -> Iterator[RowSet]:
+        """Yield each class of rows that are in the same sets, if a linear combination of the sets equals that class."""
+        members = np.array([self._unpack(rows) for rows in {*sets}])
+        packed = np.ascontiguousarray(np.packbits(members, axis=0).T)
+        _, firsts, classes = np.unique(packed.view(f"V{packed.shape[1]}")[:, 0], return_index=True, return_inverse=True)
+        leverage = np.square(_orthonormalize(members[:, firsts].T.astype(np.float64))).sum(axis=1)
+        return (_pack(classes == index) for index in np.flatnonzero(leverage > 1 - MIN_SHARE_OF_OTHER_ROWS))
+
+    def support(self, release: Release, term: str, cap: int) -> TermSupport:
+        """Search the patients of highest leverage for the support of a term, up to `cap`."""
+        x = release.terms[term](self.site, rows := self.rows(release))
+        centered = x - x.mean(axis=0)
+        norms = np.sqrt(np.einsum("ij,ij->j", centered, centered))
+        ranges = np.ptp(x, axis=0)
+        if len(norms) == 1 and 8 * cap * self._max_rows_per_patient * ranges[0] ** 2 < norms[0] ** 2:
+            return TermSupport(cap, True)
+        varies = ranges * norms > 0
+        basis = _orthonormalize(np.c_[np.full(len(x), len(x) ** -0.5), centered[:, varies] / norms[varies]])
+        patients = None if self._patients is None else pd.factorize(self._patients[rows])[0]
+        order = np.argsort(-sum_by_patient(np.square(basis).sum(axis=1), patients))
+
+        def suffices(count: int) -> bool:
+            own = basis[order[:count] if patients is None else np.isin(patients, order[:count])]
+            return bool(np.linalg.norm(own, 2) ** 2 > 1 - MIN_SHARE_OF_OTHER_ROWS)
+
+        count = 1 + bisect_left(range(1, min(cap, len(order))), True, key=suffices)
+        squares = sum_by_patient(np.square(x), patients).T
+        return TermSupport(
+            count,
+            basis.shape[1] > len(norms),
+            count <= len(order) // (2 if len(norms) == 1 else 4),
+            any(np.count_nonzero(own) >= 2 * cap and weights_single_out_rows(own, cap) for own in squares),
+        )
+
+    def _unpack(self, rows: RowSet) -> BoolArray:
+        size = len(self.site.table)
+        return np.unpackbits(np.frombuffer(rows.to_bytes((size + 7) // 8), np.uint8), count=size).view(bool)
+
+
+def _pack(rows: BoolArray) -> RowSet:
+    return int.from_bytes(np.packbits(rows).tobytes())
+
+
+def _orthonormalize(columns: FloatArray) -> FloatArray:
+    vectors, values, _ = np.linalg.svd(columns, full_matrices=False)
+    return np.asarray(vectors[:, values > 1e-13 * values[0]])

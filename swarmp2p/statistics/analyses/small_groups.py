@@ -1,0 +1,81 @@
+"""What a site's operator is told about the site's own small groups before approving. None of it is sent."""
+
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass, replace
+from pathlib import Path
+
+from swarmp2p.common.terminal import escape_to_single_line
+from swarmp2p.ml.tabular.reader import silence_table_read_warnings
+from swarmp2p.ml.tabular.site_schema import SITE_SETTINGS_FILENAME
+from swarmp2p.statistics.analyses.analysis import SiteData
+from swarmp2p.statistics.analyses.disclosure_gate import Finding, Status
+from swarmp2p.statistics.analyses.model_format import StatisticsModelFormat
+from swarmp2p.statistics.analyses.plan_file import AnalysisFiles
+from swarmp2p.statistics.analyses.program import read_table_settings
+from swarmp2p.statistics.analyses.site_table import read_site_table
+
+
+@dataclass(frozen=True, slots=True)
+class SmallGroups:
+    """A site's small groups, as lines of plain text with their numbers of patients."""
+
+    refused: list[str]
+    """The groups that are never sent, each with the change that would help."""
+    counted: list[str]
+    """The groups that are sent with consent, if the other sites report enough patients."""
+    uncounted: list[str]
+    """The groups that are sent with consent, whatever the other sites have."""
+    needing_consent: list[str]
+    """The titles of the analyses that are withheld without consent."""
+    has_consent: bool
+    consent_line: str
+    settings_file: Path
+
+
+def find_small_groups(files: AnalysisFiles, table: Path, sites: int) -> SmallGroups:
+    """Judge a site's table as its node will.
+
+    Raises:
+        ConfigError: If the table does not suit the plan, or the site must refuse the whole plan.
+    """
+    own = read_table_settings(table, files.dictionary)
+    with silence_table_read_warnings():
+        rows = read_site_table(table, files.dictionary, own)
+    model_format = StatisticsModelFormat(files, sites)
+    site = SiteData(rows, 0, max(own.min_count, files.settings.min_count), own.shares_site_statistics)
+    model_format.check_site(site)
+    gate = model_format.gate
+    gate.check_site(site)
+    consenting = gate.assess(replace(site, sends_small_groups=True))
+
+    def describe(finding: Finding) -> str:
+        check, status, details, _ = finding
+        text = f"{gate.title(check.release)}: {gate.describe(check)}" + f" ({details})" * bool(details)
+        return escape_to_single_line(text + f". {gate.suggest_change(check)}" * (status == Status.REFUSED))
+
+    sent = [each for each in consenting.findings if each.check.release not in consenting.refused]
+    codes = ", ".join(f'"{code}"' for code in dict.fromkeys([*own.small_group_consents, files.consent_code]))
+    return SmallGroups(
+        [describe(each) for each in consenting.findings if each.status == Status.REFUSED],
+        [*map(describe, _drop_repeats(each for each in sent if each.status == Status.NEEDS_COUNTS))],
+        [*map(describe, _drop_repeats(each for each in sent if each.status == Status.CLEAR))],
+        [
+            escape_to_single_line(gate.title(each.check.release))
+            for each in gate.assess(site).findings
+            if each.check.release not in consenting.refused
+        ],
+        files.consent_code in own.small_group_consents,
+        f"send_small_groups = [{codes}]",
+        own.path or table.with_name(SITE_SETTINGS_FILENAME),
+    )
+
+
+def _drop_repeats(findings: Iterable[Finding]) -> Iterator[Finding]:
+    """Leave out a group that an earlier analysis has too, and a difference that lies within the listed groups."""
+    listed: set[int] = set()
+    covered = 0
+    for finding in findings:
+        if finding.check.term or (finding.rows & ~covered if finding.check.other else finding.rows not in listed):
+            listed.add(finding.rows)
+            covered |= finding.rows
+            yield finding

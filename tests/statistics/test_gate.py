@@ -1,0 +1,211 @@
+"""The disclosure gate withholds the sums of a few patients, and nothing else."""
+
+from dataclasses import replace
+
+import numpy as np
+import pandas as pd
+import pytest
+import statsmodels.formula.api as smf
+from hypothesis import Phase, given, settings
+from hypothesis import strategies as st
+
+from swarmp2p.core.errors import ConfigError
+from swarmp2p.statistics.analyses import read_statistics
+from swarmp2p.statistics.analyses.analysis import run_in_process
+from swarmp2p.statistics.analyses.disclosure_gate import DisclosureGate
+from swarmp2p.statistics.analyses.model_format import create_analyses
+from swarmp2p.statistics.report.text import format_results
+from swarmp2p.statistics.survival.state_record import ForgedStateError
+from tests.statistics.model_sites import estimates, simulate_patients
+from tests.statistics.planted_patient import ANALYSES, PROPOSALS, is_recovered
+from tests.statistics.programs import (
+    COHORT,
+    REGRESSION,
+    SURVIVAL,
+    add_to_sums,
+    make_learner,
+    make_learners,
+    merge,
+    play,
+)
+from tests.statistics.report_cases import prepare_sites
+
+PATIENTS = simulate_patients()
+GATED = "version = 3\n"
+CURVES = {"time": "time", "event": "event", "interval": 1, "horizon": 40}
+
+
+def check_property(folder, keys, examples):
+    @settings(derandomize=True, database=None, deadline=None, max_examples=examples, phases=[Phase.generate])
+    @given(st.sampled_from(keys), PROPOSALS)
+    def the_marker_stays_secret(key, proposal):
+        assert not is_recovered(folder, key, **proposal), "recovered"
+
+    the_marker_stays_secret()
+
+
+@pytest.mark.enforces("the difference between two groups, has fewer patients")
+@pytest.mark.parametrize(
+    "keys", [[*ANALYSES], *(pytest.param([key], marks=pytest.mark.long, id=key) for key in ANALYSES)]
+)
+def test_a_planted_value_is_recovered_only_without_the_gate(keys, tmp_path, monkeypatch):
+    check_property(tmp_path, keys, 20)
+    monkeypatch.setattr(DisclosureGate, "_run", lambda *_: None)
+    with pytest.raises(AssertionError, match="recovered"):
+        check_property(tmp_path, keys, 30)
+
+
+def judge(table, own=None, **analyses):
+    """Return the reason for each withheld release. All sites consent, unless `own` changes their settings."""
+    plan, sites = prepare_sites(table, range(9), **{"version": 3, "outcome": "ill", "cohort": None} | analyses)
+    sites = [replace(site, **{"sends_small_groups": True} | (own or {}).get(site.index, {})) for site in sites]
+    withheld = run_in_process(DisclosureGate(plan, create_analyses(plan)), sites)
+    return {f"{section} {name}".strip(): reason for section in withheld for name, reason in withheld[section].items()}
+
+
+def with_smokers(*counts):
+    table = simulate_patients(200 * len(counts), len(counts))
+    return table.assign(smoker=table.groupby("site").cumcount() < np.array(counts)[table.site])
+
+
+def linear(**models):
+    return {"family": "linear", "models": {name: f"pressure ~ {terms}" for name, terms in models.items()}}
+
+
+@pytest.mark.parametrize(
+    ("counts", "own", "reason"),
+    [
+        ((10, 0, 0), {0: {"sends_small_groups": False}}, ""),
+        ((1, 50, 9), {}, ""),
+        ((5, 5, 5), {}, ""),
+        ((1, 50, 8), {}, "too few to hide"),
+        ((1, 50, 50), {0: {"sends_small_groups": False}}, "not consented"),
+        ((1, 50, 50), {0: {"min_count": 50}}, ""),
+        ((1, 50, 30), {0: {"min_count": 50}}, "too few to hide"),
+        ((1, 50, 50, 0), {0: {"colluders": 2}}, "too few to hide"),
+        ((1, 50, 50, 9), {0: {"colluders": 2}}, ""),
+        ((9, 50), {}, "third site"),
+        ((1,), {}, ""),
+    ],
+)
+def test_a_small_share_needs_consent_and_enough_patients_outside_any_site(counts, own, reason):
+    withheld = judge(with_smokers(*counts), own, regression=linear(rare="smoker", plain="age"))
+    assert [*withheld] == ["regression:rare"] * bool(reason)
+    assert reason in withheld.get("regression:rare", "")
+
+
+@pytest.mark.parametrize(
+    "formula", ["smoker * rare", "age * rare", "age * dose", "dose", "rcs(age, [198, 199, 200])", "I(huge ** 2)"]
+)
+@pytest.mark.parametrize("section", ["regression", "survival"])
+def test_a_term_that_singles_out_a_patient_with_many_rows_is_withheld(formula, section):
+    rare = (PATIENTS.index < 60) & (PATIENTS.site == 0)
+    table = PATIENTS.assign(patient=np.where(rare, 0, PATIENTS.index), rare=rare, dose=rare * 2.5)
+    table = table.assign(age=table.age.mask(rare, 200), huge=table.age.mask(rare, 1e5))
+    model = ({"family": "logistic"} if section == "regression" else CURVES) | {"models": {"aimed": formula}}
+    reason = judge(table, repeated_patients="cluster", **{section: model})[f"{section}:aimed"]
+    assert "'rare'" in reason or "the term" in reason
+
+
+def test_an_offset_cannot_put_all_weight_on_one_patient():
+    table = PATIENTS.assign(time=PATIENTS.time.mask(PATIENTS.index == 0, 1e12))
+    assert (
+        "offset" in judge(table, regression={"family": "poisson", "formula": "age + offset(log(time))"})["regression"]
+    )
+
+
+@pytest.mark.parametrize("kind", [bool, float])
+def test_three_large_groups_cannot_combine_to_one_patient(kind):
+    part = PATIENTS.index // 3 % 5
+    table = PATIENTS.assign(a=part == 0, b=part == 1, c=((part < 2) & (PATIENTS.index != 1)).astype(kind))
+    assert [*judge(table, regression=linear(a="a", b="b", c="c"))] == ["regression:c"]
+
+
+def test_a_few_missing_values_cost_the_later_model_unless_the_rows_are_aligned():
+    table = PATIENTS.assign(age=PATIENTS.age.mask(PATIENTS.index < 4))
+    analyses = {"cohort": {}, "regression": linear(plain="smoker", adjusted="smoker + age")}
+    assert "complete_cases" in judge(table, **analyses).pop("regression:adjusted")
+    for setting in True, ["age"]:
+        assert judge(table, complete_cases=setting, **analyses) == {}
+    assert judge(table, regression=linear(adjusted="smoker + age")) == {}
+
+
+def test_results_by_site_get_no_small_share_and_hide_none():
+    table = with_smokers(4, 50, 50)
+    models = linear(main="smoker + age", product="smoker * age") | {"site_effects": True}
+    assert {*judge(table, regression=models)} == {"regression:product", "regression:product site_effects"}
+    sparse = table[["site", "ill"]].assign(age=table.age.where(table.smoker))
+    assert judge(sparse, cohort={}) == {}
+    assert "cohort 'age'" in judge(sparse, {1: {"shares_by_site": True}}, cohort={})
+
+
+def test_a_site_without_a_column_withholds_only_the_model_that_needs_it():
+    table = PATIENTS.assign(age=PATIENTS.age.mask(PATIENTS.site == 0))
+    learners = make_learners(table, GATED + COHORT + REGRESSION + 'models.plain = "smoker"')
+    assert [*read_statistics(play([*learners.values()], 8)).errors] == ["regression"]
+
+
+def test_an_interaction_with_a_small_cell_at_one_site_equals_the_pooled_fit():
+    table = with_smokers(9, 90, 90).astype({"ill": float})
+    analysis = GATED + '[regression]\nfamily = "logistic"\nformula = "smoker * stage"\nleave_one_site_out = true'
+    model = read_statistics(play([*make_learners(table, analysis, consents=True).values()], 11)).regression
+    pooled = smf.logit("ill ~ smoker * stage", table).fit(disp=0)
+    np.testing.assert_allclose(estimates(model.coefficients), pooled.params, rtol=1e-6)
+    assert model.held_out == ()
+    assert "Remove `leave_one_site_out`" in model.warnings[0].text
+
+
+def test_withheld_parts_have_no_sums_and_leave_the_other_results():
+    table = with_smokers(1, 0, 0)
+    analysis = GATED + COHORT + 'by = "smoker"\n' + REGRESSION + SURVIVAL.replace('"age"', '"smoker"')
+    learners = [*make_learners(table, analysis, consents=True).values()]
+    model = learners[0].get_weights()
+    for _ in range(8):
+        learners[2].set_weights(model)
+        merge(learners, merge(learners[:2], model))  # A repeated round must not open the gate either.
+        repeated = learners[0].get_weights()
+        model = merge(learners, model)
+        for update in repeated, model:
+            assert not any(
+                update[key].any() for key in update if key.startswith(("regression.sums", "survival.sums.cox"))
+            )
+            assert not update["cohort.sums.counts"][:, 1:].any()
+    results = read_statistics(model)
+    assert results.cohort.overall.columns["age"].mean == pytest.approx(table.age.mean())
+    assert results.survival.kaplan_meier.cases == len(table)
+    assert format_results(results).count("a group by 'smoker'") == 3
+
+
+def test_a_sparse_column_loses_only_its_own_figures():
+    table = PATIENTS.assign(
+        age=PATIENTS.age.where(PATIENTS.ill | (PATIENTS.index == PATIENTS.ill.idxmin())),
+        time=PATIENTS.time.where(PATIENTS.index == 0),
+    )
+    results = read_statistics(play([*make_learners(table, GATED + "[cohort]", shares=True).values()], 6))
+    assert "time" not in results.cohort.overall.columns
+    assert [group.columns["age"].mean for group in results.cohort.by_outcome] == [None] * 3
+    assert results.cohort.by_outcome[1].columns["stage"].counts == (*pd.crosstab(table.ill, table.stage).loc[True],)
+    assert "Withheld: 'age' by group" in format_results(results)
+
+
+@pytest.mark.enforces("the difference between two groups, has fewer patients")
+def test_false_sums_cannot_cancel_a_refusal():
+    learners = [*make_learners(with_smokers(0, 1, 0), GATED + REGRESSION).values()]
+    gate = learners[1]._format.gate
+    add_to_sums(learners[0], "gate", {"findings": -gate.local_sums(learners[1].site, gate.initial_state())["findings"]})
+    with pytest.raises(ForgedStateError, match="refusal"):
+        play(learners, 2)
+
+
+def test_changed_data_are_judged_before_any_of_their_sums_is_sent():
+    learners = [*make_learners(with_smokers(0, 50, 0), GATED + REGRESSION, consents=True).values()]
+    model = play(learners, 2)
+    learners[1] = make_learner(with_smokers(0, 1, 0), 1, GATED + REGRESSION, record=learners[1]._record, consents=True)
+    learners[1].set_weights(model)
+    assert all(sums.mask.all() for sums in learners[1]._compute_sums()["regression"].values())
+    assert "too few to hide" in read_statistics(play(learners, 5, model)).errors["regression"]
+
+
+def test_an_earlier_format_does_not_avoid_the_gate():
+    with pytest.raises(ConfigError, match=r"'smoker'.*version = 3"):
+        play([*make_learners(with_smokers(1, 50, 50), REGRESSION, consents=True).values()], 1)
