@@ -142,6 +142,8 @@ class ProxyAndRelayRouter:
             relay, member = [account_address_from_peer_id(ID.from_base58(peer_id)) for peer_id in ids]
             assert relay is not None
             assert member is not None
+            if self._host.activity.is_idle:  # Each request costs a TLS handshake. A returning member calls by itself.
+                raise PeerUnreachable("not asked before the next round")
             if self._host.address > member:
                 # Let the member with the lower address call first. Otherwise both would call at the same moment.
                 await trio.sleep(CONNECTION_ATTEMPT_DELAY)
