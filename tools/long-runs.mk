@@ -23,6 +23,11 @@ bench-validators: $(VENV) $(VALIDATOR) ## Measure 1,000 rounds and ten idle minu
 bench-devices: $(VENV) ## Measure five devices with a round every five minutes, in about 24 minutes; needs root (has bounds)
 	$(BIN)/python -m interop.acceptance.embedding.device_costs $(ARGS)
 
+bench-lost-site: $(VENV) $(VALIDATOR) ## Measure the rounds after one of five sites is killed; needs root (has bounds)
+	@tools/system-packages bubblewrap
+	@tools/system-packages network
+	$(BIN)/python -m interop.acceptance.lost_site $(ARGS)
+
 bench-many: $(VENV) ## Measure swarms of 12 to 64 members, also on busy cores, in about 30 minutes
 	$(BIN)/python -m benchmarks.speed.many_members $(ARGS)
 

@@ -320,6 +320,12 @@ class LocalState:
     """The time on the peer's monotonic clock at which another peer last downloaded content from it."""
     connected: frozenset[Address] = frozenset()
     """The members that are currently connected. This is updated only after the swarm has stopped."""
+    offline: frozenset[Address] = frozenset()
+    """The members to which this peer has had no connection for some seconds."""
+    max_submission_delay: int = 0
+    """The part of the agreed grace period, in seconds, that members grant by delaying their submissions."""
+    ready_rounds: dict[Address, int] = field(default_factory=dict)
+    """The latest round for which each member has announced that its update is ready."""
     head_missing: tuple[Digest, float] | None = None
     """The digest of the head if it is not stored, and the time on the monotonic clock since which it has been missing."""
     others_ready: SubmissionQuorumReachedTime | None = None

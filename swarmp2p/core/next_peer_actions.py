@@ -18,6 +18,7 @@ COLLECTING  no update was trained from the head         Train; IDLE members: Sen
 MERGING     this member is in the roster                see decide_aggregation_actions          5, 6, 7
             no update from the model to train from      Train                                   5
             IDLE, and too late for this round           SendReady                               4
+            an offline member has missed enough rounds  SendAdvance                             4
 both        a contract deadline has passed              SendAdvance                             4
 COLLECTING  nothing was merged for abandonAfter         SendStop                                4
 both        this member's update is in the round        TrainOn, if overlap is enabled          5
@@ -27,6 +28,7 @@ STOPPED     no report on the final head was sent        SendReport              
 """
 
 from dataclasses import dataclass
+from functools import partial
 
 from swarmp2p.core import actions as act
 from swarmp2p.core.actions import Action
@@ -46,7 +48,7 @@ from swarmp2p.core.model_slices import (
     member_rank_among_slice_aggregators,
     shuffle_members,
 )
-from swarmp2p.core.pacing import failover_timer_start, slow_member_aggregation_delay
+from swarmp2p.core.pacing import failover_timer_start, offline_members, slow_member_aggregation_delay
 from swarmp2p.core.round_rules import (
     count_consecutive_missed_rounds,
     min_updates_in_merge,
@@ -150,6 +152,7 @@ class _AggregationActionPlanner:
         """The leader timeout, scaled for large swarms. Many updates take longer to arrive, especially as more members
         fetch them.
         """
+        self.skipped = _skipped_members(view, self.store)
         self.own_messages = current.signed.get(self.store.me, {})
         self.with_leaf_list = bitmap_of(current.leaf_lists)
         """The members whose update's leaf list this peer holds."""
@@ -345,7 +348,10 @@ class _AggregationActionPlanner:
         return False, next_doubling_at
 
     def rank(self, slice_: int) -> int:
-        return member_rank_among_slice_aggregators(self.position, slice_, self.view.k, len(self.order))
+        """Return this member's place in the line for a slice, in which offline members do not count."""
+        rank_at = partial(member_rank_among_slice_aggregators, slice_=slice_, k=self.view.k, members=len(self.order))
+        own = rank_at(self.position)
+        return own - sum(rank_at(self.order.index(index)) < own for index in iter_bits(self.skipped & self.view.roster))
 
     def attest(self) -> list[Action]:
         """Return the action that computes the merged model's root digest or signs it (an attestation), if either is
@@ -401,11 +407,26 @@ class _AggregationActionPlanner:
         """
         wanted: list[Action] = []
         for excluded, cover in sorted(self.current.covers.items(), key=lambda item: item[0]):
-            start = self.current.covered_at[excluded] + _finalization_delay(self.position, self.view, self.knobs)
+            turn = _turn_of(self.me, self.order, self.skipped)
+            start = self.current.covered_at[excluded] + _finalization_delay(turn, self.view, self.knobs)
             if self.now >= start:
                 return [act.SendFinalize(self.view.round, excluded, cover.merged, cover.slices, cover.signatures)]
             wanted.append(act.Wake(start))
         return wanted
+
+
+def _skipped_members(view: View, store: LocalState) -> Bitmap:
+    """Return the members whose turns this peer does not wait for.
+
+    In a large swarm, a missing connection more often means overload, which duplicated work would make worse.
+    """
+    return offline_members(view, store) if len(view.members) <= MAX_PEERS_FOR_FULL_MESH + 1 else 0
+
+
+def _turn_of(me: Member, order: tuple[int, ...], skipped: Bitmap) -> int:
+    """Return the number of members whose turn comes before this one's."""
+    ahead = order[: order.index(me.index)] if me.index in order else order
+    return (bitmap_of(ahead) & ~skipped).bit_count()
 
 
 _MAX_FINALIZATION_STAGGER_FACTOR = 16
@@ -543,6 +564,7 @@ def decide_peer_actions(
             actions += decide_aggregation_actions(view, store, config, knobs, me, now, keccak)
             actions += _decide_training(view, store, config, me, model)
             actions += _decide_idle_member_reactivation(view, store, me)
+            actions += _decide_idling_of_offline_members(view, store, config, knobs, me, now, keccak)
         actions += _decide_training_during_merge(view, store, knobs, me, model)
     actions += _decide_round_advance(view, store, config, knobs, me, now, keccak)
     actions += _decide_stop_abandoned_swarm(view, store, config, knobs, me, now, keccak)
@@ -659,6 +681,26 @@ def _decide_idle_member_reactivation(view: View, store: LocalState, me: Member) 
     return [act.SendReady(view.round)] if late else []
 
 
+def _decide_idling_of_offline_members(
+    view: View, store: LocalState, config: Config, knobs: Knobs, me: Member, now: float, keccak: Keccak
+) -> list[Action]:
+    """Return the action that marks offline members as IDLE during a merge, so that the next round does not await them.
+
+    Only the first member in line tries, because the next round's `advance` would mark them anyway.
+    """
+    skipped = _skipped_members(view, store)
+    idle = tuple(
+        member.index
+        for member in view.members
+        if (skipped & view.active & ~view.out) >> member.index & 1
+        and count_consecutive_missed_rounds(view, member) >= config.max_missed
+    )
+    could_abort = now + store.unix_offset + knobs.slack >= view.sealed_at + config.merge_timeout / 2
+    if not idle or could_abort or _turn_of(me, shuffle_members(view.roster, view.seed, keccak), skipped):
+        return []
+    return [act.SendAdvance(view.round, idle, 0)]
+
+
 def _decide_training(view: View, store: LocalState, config: Config, me: Member, model: Digest) -> list[Action]:
     """Return the action that trains from `model`, unless a usable update from it already exists.
 
@@ -766,7 +808,7 @@ def _decide_round_advance(
         # A round that can be finalized is not aborted until every member has had a turn to finalize it.
         turns = _finalization_delay(view.roster.bit_count() + 1, view, knobs)
         due = max(due, min(current.covered_at.values()) + turns + knobs.leader_timeout)
-    start = due + _transaction_stagger_delay(view, knobs, me, keccak)
+    start = due + _transaction_stagger_delay(view, store, knobs, me, keccak)
     if now < start:
         return [act.Wake(start)]
     attempt, retry_at = current_backoff_attempt(start, max(knobs.slack, knobs.stagger, 0.1), now)
@@ -794,21 +836,20 @@ def _decide_stop_abandoned_swarm(
     startup_grace_end = store.started_at + config.collect_timeout + config.merge_timeout
     start = max(
         view.quiet_since + config.abandon_after - store.unix_offset, startup_grace_end
-    ) + _transaction_stagger_delay(view, knobs, me, keccak)
+    ) + _transaction_stagger_delay(view, store, knobs, me, keccak)
     if now < start:
         return [act.Wake(start)]
     attempt, retry_at = current_backoff_attempt(start, max(knobs.slack, knobs.stagger, 0.1), now)
     return [act.SendStop(view.round, attempt), act.Wake(retry_at)]
 
 
-def _transaction_stagger_delay(view: View, knobs: Knobs, me: Member, keccak: Keccak) -> float:
+def _transaction_stagger_delay(view: View, store: LocalState, knobs: Knobs, me: Member, keccak: Keccak) -> float:
     """Return how many seconds after a contract deadline this member sends a transaction that any member may send.
 
     The delays differ so that members take turns.
     """
     order = shuffle_members(view.roster or view.active, view.seed, keccak)
-    position = order.index(me.index) if me.index in order else len(order)
-    return knobs.slack + position * knobs.stagger
+    return knobs.slack + _turn_of(me, order, _skipped_members(view, store)) * knobs.stagger
 
 
 def _decide_after_swarm_stopped(

@@ -23,8 +23,31 @@ MERGE_TIMEOUT_SHARE_FOR_TRANSFERS = 0.5
 """The fraction of `merge_timeout`, counted from the seal, during which an update may arrive however slowly (section 6)."""
 
 
+def offline_members(view: View, store: LocalState) -> Bitmap:
+    """Return the members that this peer cannot reach."""
+    return bitmap_of(member.index for member in view.members if member.address in store.offline)
+
+
+def ready_members(view: View, store: LocalState) -> Bitmap:
+    """Return the members that have submitted to the current round, or have announced that they could."""
+    announced = (member.index for member in view.members if store.ready_rounds.get(member.address) == view.round)
+    return view.submitted | bitmap_of(announced)
+
+
+def is_waiting_for_straggler(view: View, store: LocalState) -> bool:
+    """Return whether a submission could start the contract's grace period while a connected member still trains."""
+    if view.seal_at or view.threshold >= view.wait_for.bit_count():
+        return False
+    return bool(view.wait_for & ~ready_members(view, store) & ~offline_members(view, store))
+
+
+def straggler_grace(store: LocalState, config: Config) -> int:
+    """Return the seconds for which a round with enough updates waits for a connected member."""
+    return config.grace + store.max_submission_delay
+
+
 def record_submission_quorum_time(view: View, store: LocalState, config: Config, now: float) -> None:
-    """Record the time at which enough other members have submitted for the round to proceed without this one."""
+    """Record the time at which enough other members are ready for the round to proceed without this one."""
     me = view.member(store.me)
     known = store.others_ready is not None and store.others_ready.round == view.round
     if me is None or known or view.closed or view.phase is Phase.STOPPED:
@@ -33,7 +56,7 @@ def record_submission_quorum_time(view: View, store: LocalState, config: Config,
     waited_for = (view.wait_for & ~own_bit).bit_count()
     # Use the threshold of later rounds. Round 1 waits for every member, which says nothing about their usual speed.
     enough = min(min_updates_to_start_straggler_wait(config, 2, waited_for + 1), waited_for)
-    if enough and (view.submitted & ~own_bit).bit_count() >= enough:
+    if enough and (ready_members(view, store) & ~own_bit).bit_count() >= enough:
         at = min(now, view.sealed_at - store.unix_offset) if view.sealed_at else now
         store.others_ready = SubmissionQuorumReachedTime(
             view.round, at, max(0.0, at - _round_start_on_local_clock(view, store))
@@ -61,14 +84,14 @@ def deadline_for_submitting_update(
     others_duration = declared_interval_time if store.others_ready is None else store.others_ready.elapsed
     # This member was too late for the round, or is early for the next one.
     if view.phase is not Phase.COLLECTING or view.closed:
-        return now + max(others_duration, declared_interval_time) + config.grace
+        return now + max(others_duration, declared_interval_time) + straggler_grace(store, config)
     if view.seal_at:
         return view.seal_at - store.unix_offset
     opened = _round_start_on_local_clock(view, store)
     ready = max(now, opened + others_duration)
     if store.others_ready is not None and store.others_ready.round == view.round:
         ready = store.others_ready.at
-    return max(ready, opened + declared_interval_time) + config.grace
+    return max(ready, opened + declared_interval_time) + straggler_grace(store, config)
 
 
 def batches_until_next_deadline_check(

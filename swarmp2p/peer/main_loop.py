@@ -39,6 +39,7 @@ from swarmp2p.peer.round.retention import ContentGarbageCollector
 from swarmp2p.peer.round.train import LocalUpdateTrainer
 from swarmp2p.peer.round.transactions import TransactionSender
 from swarmp2p.peer.round_log import log_round_outcomes
+from swarmp2p.peer.stragglers import StragglerTracker
 from swarmp2p.peer.task_reconciler import ActionTaskReconciler, update_state_and_decide_actions
 
 
@@ -126,6 +127,7 @@ class PeerMainLoop:
         self.recorder = HistoryRecorder(ctx, self._retention.collect_unpinned_models)
         self.proposals = ProposalService(ctx)
         self._completion = TrainingCompletionTracker(ctx, self._delivery, self.proposals)
+        self._stragglers = StragglerTracker(ctx, self._delivery)
         self._handlers: dict[type[Action], Callable[[Any], Awaitable[None]]] = {
             act.Train: self._training.train,
             act.TrainOn: self._overlap_trainer.train,
@@ -179,6 +181,7 @@ class PeerMainLoop:
             nursery.start_soon(self._messages.run)
             nursery.start_soon(self.proposals.run)
             nursery.start_soon(self._completion.run)
+            nursery.start_soon(self._stragglers.run)
             nursery.start_soon(self._prefetcher.run)
             nursery.start_soon(self._slice_streamer.run)
             nursery.start_soon(TransferReceiptExchange(self._ctx, self._delivery).run)
@@ -218,6 +221,7 @@ class PeerMainLoop:
         if self._load_phase != (phase := (ctx.view.round, ctx.view.phase)):
             self._load_factor, self._load_phase = timeouts.load_factor(), phase
         knobs = lengthen_round_timers(ctx.knobs, self._load_factor, len(ctx.view.members), ctx.config.merge_timeout)
+        self._stragglers.check_connections()
         wanted = update_state_and_decide_actions(ctx, self._messages.inbox, knobs=knobs)
         if not ctx.trains:
             wanted = tuple(action for action in wanted if not isinstance(action, act.TRAINING_ACTIONS))
@@ -238,6 +242,7 @@ class PeerMainLoop:
 
     async def _submit(self, action: act.SendUpdate) -> None:
         if not self._ctx.view.closed:
+            await self._stragglers.delay_submission()
             await self._completion.wait_for_training_members()
         await self._transactions.submit(action)
 

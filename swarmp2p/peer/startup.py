@@ -270,7 +270,11 @@ async def open_context_from_resources(layers: OpenedPeerResources, options: Peer
             fetcher=Fetcher(store, FileTransferHostAdapter(host), direct=None if tls is None else tls.links),
             learner=LearnerThread(options.learner),
             store=LocalState(
-                me=contract.account, weight=_declared_weight(options) or 1, started_at=clock(), pace=manifest.every or 0
+                me=contract.account,
+                weight=_declared_weight(options) or 1,
+                started_at=clock(),
+                pace=manifest.every or 0,
+                max_submission_delay=manifest.grace - manifest.contract_grace,
             ),
             view=view,
             weight=AggregationWeightProvider(options.weight or 1, is_paced=manifest.every is not None),

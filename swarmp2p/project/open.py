@@ -213,17 +213,19 @@ def _prepare_swarm_manifest(
     """
     folder = runner.folder
     draft = load_project_draft_manifest(
-        folder, [home.key.address, *map(placeholder_founder_address, range(1, len(settings.partners) + 1))]
+        folder,
+        [home.key.address, *map(placeholder_founder_address, range(1, len(settings.partners) + 1))],
+        settings.rpc,
     )
     if validators or (validators is None and settings.genesis):
         settings = choose_validators(runner, home, settings, draft, report)
-    elif settings.rpc or draft.rpc:
+    elif draft.rpc:
         settings = replace(settings.with_genesis(""), chain_port=0)
     else:
         settings = replace(settings.with_genesis(""), chain_port=settings.chain_port or free_ports(1)[0])
         offer = offer_validators(len(draft.founders), "stop this command and run it again with --validators")
         report(f"{EMBEDDED_CHAIN_WARNING}\n{offer}".strip())
-    draft = replace(draft, rpc=(*(settings.rpc or draft.rpc or [f"http://{settings.local_chain_address}"]),))
+    draft = replace(draft, rpc=draft.rpc or (f"http://{settings.local_chain_address}",))
     kind_in(folder.path).prepare_proposal(folder.path, report)
     program, model = TrainingScriptBundle.read(folder / TRAINING_SCRIPT_DIR), folder / INITIAL_MODEL_FILE
     reject_deceptive_source_files(program.files)

@@ -95,9 +95,9 @@ def placeholder_founder_address(number: int) -> Address:
     return number.to_bytes(20)
 
 
-def load_project_draft_manifest(folder: ProjectDir, founders: Sequence[Address]) -> Manifest:
+def load_project_draft_manifest(folder: ProjectDir, founders: Sequence[Address], rpc: Sequence[str] = ()) -> Manifest:
     """Load the configuration (the draft manifest) of a swarm that is not founded yet, and fill in its training script,
-    its initial model and `founders`.
+    its initial model, `founders` and any `rpc`.
 
     Raises:
         ConfigError: If the draft is missing or invalid.
@@ -117,6 +117,8 @@ def load_project_draft_manifest(folder: ProjectDir, founders: Sequence[Address])
         "model": section("model", file=INITIAL_MODEL_FILE),
         "program": section("program", folder=TRAINING_SCRIPT_DIR),
     }
+    if rpc:
+        overrides["chain"] = section("chain", rpc=[*rpc])
     for name, values in kind_in(folder.path).manifest_defaults(len(founders)).items():
         overrides[name] = values | stated if isinstance(stated := document.get(name, {}), dict) else stated
     return load_draft(folder / DRAFT_MANIFEST_FILE, overrides)

@@ -403,3 +403,15 @@ def test_failover_waits_while_the_updates_for_own_slices_arrive(own, last_arriva
     assert [merge.slice for merge in of(Merge, before)] == [0]
     assert Wake(T0 + failover) in before
     assert [merge.slice for merge in of(Merge, wanted(view, store, T0 + failover))] == [0, 1]
+
+
+@pytest.mark.parametrize("lost", range(4))
+def test_each_slice_gets_a_quorum_at_once_without_an_offline_leader(lost):
+    view = merging()
+    slices = []
+    for me in set(range(4)) - {lost}:
+        store = a_store(me)
+        in_round(view, store)
+        store.offline = frozenset([view.member_at(lost).address])
+        slices += [action.slice for action in of(Merge, wanted(view, store))]
+    assert sorted(slices) == sorted([*range(view.k)] * CONFIG.q)

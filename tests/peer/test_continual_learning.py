@@ -1,8 +1,6 @@
 """Swarms with a pace, and members that sit out. Whole peers run on a virtual clock."""
 
 import logging
-import math
-import time
 from contextlib import AsyncExitStack
 from datetime import timedelta
 from itertools import pairwise
@@ -13,83 +11,11 @@ import trio
 
 from swarmp2p import Knobs
 from swarmp2p.core.config import UNLIMITED_ROUNDS
-from swarmp2p.core.contract_events import Merged
 from swarmp2p.core.types import Phase
-from swarmp2p.peer import startup
-from swarmp2p.peer.context import ChainCorrectedClock
-from swarmp2p.peer.hosting.swarm_draft import SwarmDraft
 from swarmp2p.testing.memory_swarm import open_memory_swarm
+from tests.peer.virtual_swarm import Buffered, draft_of, merges_of
 
 HOUR, DAY = 3600, 86_400
-LOCAL_TIMERS = [
-    "proposals.PROPOSAL_DIRECTORY_POLL_INTERVAL",
-    "status.STATUS_POLL_INTERVAL",
-    "status_text.FIRST_WAIT_REMINDER_DELAY",
-    "round_log.LOG_MESSAGE_POLL_INTERVAL",
-    "main_loop.CLOCK_JUMP_CHECK_INTERVAL",
-    "evaluation.statement_sync.EVALUATION_SYNC_IDLE_POLL_INTERVAL",
-]
-"""The timers with which a peer looks at its own files, clock and log. They play no part in a round."""
-
-
-@pytest.fixture
-def virtual_time(autojump_clock, monkeypatch):
-    run_sync = trio.to_thread.run_sync
-    busy_threads = 0
-
-    async def run_with_stopped_clock(*arguments, **options):
-        nonlocal busy_threads
-        busy_threads += 1
-        autojump_clock.autojump_threshold = math.inf
-        try:
-            return await run_sync(*arguments, **options)
-        finally:
-            busy_threads -= 1
-            if not busy_threads:
-                autojump_clock.autojump_threshold = 0
-
-    def now():
-        return 1_800_000_000 + autojump_clock.current_time()
-
-    monkeypatch.setattr(trio.to_thread, "run_sync", run_with_stopped_clock)
-    monkeypatch.setattr(time, "time", now)
-    monkeypatch.setattr(startup, "ChainCorrectedClock", lambda _: ChainCorrectedClock(now, now))
-    for timer in LOCAL_TIMERS:
-        monkeypatch.setattr(f"swarmp2p.peer.{timer}", HOUR)
-    return autojump_clock
-
-
-class Buffered:
-    """Estimates the mean of the values in a buffer, which training empties."""
-
-    finished = False
-
-    def __init__(self, *values):
-        self.buffer = [*values]
-        self.data_version = 0.0
-        self.mean = np.zeros(1, np.float32)
-
-    @property
-    def weight(self):
-        return len(self.buffer)
-
-    def train(self, interval):
-        self.mean = np.float32([sum(self.buffer) / len(self.buffer)])
-        self.data_version = self.buffer[-1]
-        self.buffer = []
-
-    def evaluate(self):
-        return -abs(self.data_version - float(self.mean[0]))
-
-    def get_weights(self):
-        return {"mean": self.mean}
-
-    def set_weights(self, weights):
-        self.mean = weights["mean"]
-
-
-def draft_of(**arguments):
-    return SwarmDraft({"members": 3, **arguments}).build(b"f" * 20)
 
 
 def open_swarm(folder, names, every=HOUR, **settings):
@@ -98,10 +24,6 @@ def open_swarm(folder, names, every=HOUR, **settings):
     return open_memory_swarm(
         Buffered().get_weights(), names, rounds=draft.max_rounds, folder=folder, knobs=Knobs(), **settings
     )
-
-
-def merges_of(swarm):
-    return [record for record in swarm.chain.records if isinstance(record, Merged)]
 
 
 def test_the_timeouts_follow_from_the_pace():

@@ -20,7 +20,7 @@ from swarmp2p.control.terms.manifest_schema import METRIC_FIXED_POINT_SCALE as M
 from swarmp2p.control.terms.manifest_schema import SECONDS_PER_DAY as SECONDS_PER_DAY
 from swarmp2p.control.terms.manifest_schema import colluders_by_default as colluders_by_default
 from swarmp2p.control.terms.manifest_schema import default_min_updates_to_merge as default_min_updates_to_merge
-from swarmp2p.core.config import LATEST_CONTRACT_VERSION, Config, Knobs
+from swarmp2p.core.config import LATEST_CONTRACT_VERSION, MAX_PEERS_FOR_FULL_MESH, Config, Knobs
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.core.types import CHUNK_SIZE, NO_ADDRESS, Address, Digest
 
@@ -202,6 +202,19 @@ class Manifest:
     """The CID of the list of files that all members train with, or None (see `swarmp2p.control.terms.program_bundle`)."""
     every: int | None = None
     """The shortest time in seconds from a merge to the next round's training, or None for rounds without a pause."""
+    offline_grace: int | None = None
+    """The seconds that replace `grace` if all missing members are offline, or None to wait equally long for them."""
+
+    @property
+    def contract_grace(self) -> int:
+        """The grace period that the contract enforces. Members grant the rest of `grace` themselves.
+
+        It stays whole with secure aggregation, where it is also the time for masking, and in a large swarm, whose
+        submissions take long to process.
+        """
+        if secure_aggregation_group_size(self.rule) or self.initial_members > MAX_PEERS_FOR_FULL_MESH + 1:
+            return self.grace
+        return min(self.grace, self.offline_grace or self.grace)
 
     @property
     def min_stake(self) -> int:
@@ -339,6 +352,7 @@ class Manifest:
             "rule": hashlib.sha256(self.rule.encode()).digest(),
             "purpose": self.purpose_digest,
             "manifest": self.digest,
+            "grace": self.contract_grace,
             "frac_bps": round(self.fraction * 10_000),
             "treasury": NO_ADDRESS if self.rewards is None else self.rewards.treasury,
             "min_stake": self.min_stake if self.contracts > 1 else 0,

@@ -11,7 +11,7 @@ from operator import attrgetter
 from typing import Any, TypeAlias
 
 from swarmp2p.common.identity import public_key_from_multiaddr
-from swarmp2p.core.config import LATEST_CONTRACT_VERSION, UNLIMITED_ROUNDS, Knobs
+from swarmp2p.core.config import LATEST_CONTRACT_VERSION, MIN_SWARM_WIDE_TIMEOUTS_IN_RTTS, UNLIMITED_ROUNDS, Knobs
 
 SECONDS_PER_DAY = 86_400
 METRIC_FIXED_POINT_SCALE = 1_000_000
@@ -213,6 +213,20 @@ def _derive_grace(manifest: Any) -> int:
     if manifest.every is None:
         return DEFAULT_TIMEOUTS["grace"]
     return int(max(5, min(60, manifest.every // 10), math.ceil(manifest.interval_seconds)))
+
+
+def _parse_offline_grace(value: Any) -> Any:
+    try:
+        return _derive_offline_grace if value == "auto" else _SECONDS_FORMAT.read(value)
+    except ValueError as error:
+        raise ValueError(f'{error}, or "auto"') from None
+
+
+def _derive_offline_grace(manifest: Any) -> int | None:
+    """All delayed submissions must get into a block within this time, which an external chain may not manage."""
+    round_trips = MIN_SWARM_WIDE_TIMEOUTS_IN_RTTS["grace"] * getattr(manifest, "knobs.round_trip")
+    seconds: int = math.ceil(max(8, manifest.interval_seconds / 2, round_trips))
+    return None if manifest.every or manifest.rpc or seconds >= manifest.grace else seconds
 
 
 def _derive_collect_timeout(manifest: Any) -> int:
@@ -457,6 +471,8 @@ collect_timeout, the time that a round waits for updates, must be at least three
             omit_default=True),
         "collect_timeout": TomlKeySpec(_SECONDS_FORMAT, "collect_timeout", _derive_collect_timeout, signed=True),
         "grace": TomlKeySpec(_SECONDS_FORMAT, "grace", _derive_grace, signed=True),
+        "offline_grace": TomlKeySpec(ManifestValueFormat(_parse_offline_grace), "offline_grace", None, signed=True,
+            omit_default=True),
         "merge_timeout": TomlKeySpec(_SECONDS_FORMAT, "merge_timeout", DEFAULT_TIMEOUTS["merge_timeout"], signed=True),
         "abandon_after": TomlKeySpec(_SECONDS_FORMAT, "abandon_after", _derive_abandon_after,
             "After this long without an aggregation, anyone may stop the swarm so that funds can be refunded.", signed=True),

@@ -88,7 +88,10 @@ def _describe_agreed_swarm_settings(manifest: Manifest, names: Mapping[Address, 
         f"{_format_duration(manifest.grace)} more for stragglers, {_format_duration(manifest.merge_timeout)} to aggregate"
     )
     yield from _indent_notes(
-        f"Anyone may stop the swarm after {_format_duration(manifest.abandon_after)} without an aggregation."
+        f"A round waits only {_format_duration(manifest.contract_grace)} for members that are offline."
+        if manifest.contract_grace < manifest.grace
+        else "",
+        f"Anyone may stop the swarm after {_format_duration(manifest.abandon_after)} without an aggregation.",
     )
     yield f"  metric      {manifest.metric.name}: {'higher' if manifest.metric.maximize else 'lower'} is better"
     yield from _indent_notes(

@@ -193,7 +193,7 @@ class MemberTicketServer(TicketServer):
     ) -> MembershipOffer:
         if caller in self._ctx.revoked:
             raise TicketRefusal("This key has been revoked.", "Ask for a new ticket, and use a new home directory.")
-        if issued.seat and not request.can_hold_seat:
+        if issued.seat and not request.revision:
             raise TicketRefusal("The holder of this ticket runs one of the swarm's validators.", "Upgrade swarmp2p.")
         if request.observer:
             issued = replace(issued, max_weight=0)

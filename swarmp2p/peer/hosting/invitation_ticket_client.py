@@ -23,6 +23,7 @@ from swarmp2p.peer.hosting.invitation_ticket import InvitationTicket, ticket_pos
 from swarmp2p.peer.hosting.ticket_messages import (
     FILE_DOWNLOAD_CHUNK_BYTES,
     MEMBERSHIP_OFFER_ROUTE,
+    TICKET_PROTOCOL_REVISION,
     MembershipOffer,
     parse_ticket_message,
 )
@@ -113,7 +114,13 @@ class TicketClient:
         """Send the inviter the signatures that this prospective member has made so far, and return the current offer to
         join the swarm.
         """
-        defaults: dict[str, Any] = {"yes": False, "agreement": None, "invitations": [], "can_validate": True}
+        defaults: dict[str, Any] = {
+            "yes": False,
+            "agreement": None,
+            "invitations": [],
+            "can_validate": True,
+            "revision": TICKET_PROTOCOL_REVISION,
+        }
         body = await self.ask(MEMBERSHIP_OFFER_ROUTE, **defaults | signed)
         try:
             offer = parse_ticket_message(MembershipOffer, body)

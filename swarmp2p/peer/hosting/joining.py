@@ -168,7 +168,7 @@ async def redeem_ticket(
         async with AsyncExitStack() as stack:
             founder = TicketClient(ticket, home.key, stack)
             parser = OfferedTermsParser(ticket)
-            step = partial(founder.step, can_hold_seat=True, observer=setup.options.learner is None)
+            step = partial(founder.step, observer=setup.options.learner is None)
             offer = await _retry(ticket, step)
             terms = _verify_terms(offer, parser.parse(offer.terms), ticket)
             await _require_suitable_terms(terms, setup)

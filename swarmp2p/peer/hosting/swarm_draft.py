@@ -112,6 +112,7 @@ class SwarmDraft:
             ("members", "founders"): [f"0x{founder.hex()}"],
             ("rounds", "sync_interval"): DEFAULT_SYNC_INTERVAL,
             ("timing", "interval"): 1,
+            ("timing", "offline_grace"): "auto",
             ("metric", "direction"): "minimize" if is_lower_better_for_metric(metric) else "maximize",
         }
         if ("", "purpose_file") not in self._stated:

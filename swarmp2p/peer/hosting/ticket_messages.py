@@ -21,6 +21,8 @@ MAX_MEMBERSHIP_DAYS = 36_500
 MAX_MEMBER_AGGREGATION_WEIGHT = 2**32 - 1
 MEMBER_NAME_PATTERN = re.compile(r"\w[\w.-]{0,39}")
 """The pattern of a valid member name, which has at most 40 characters."""
+TICKET_PROTOCOL_REVISION = 1
+"""Revision 1 adds the offer's `seat`, and the settings `every` and `offline_grace`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,8 +47,8 @@ class StepRequest:
     """The founders' invitations that the holder has signed, as JSON."""
     can_validate: bool = False
     """Whether the holder's release understands the offer's `genesis`."""
-    can_hold_seat: bool = False
-    """Whether the holder's release understands the offer's `seat`."""
+    revision: int = 0
+    """The holder's `TICKET_PROTOCOL_REVISION`. Release 0.2.0 and earlier ones send none."""
     observer: bool = False
     """Whether the holder asks to join without training, so that no round waits for it."""
 
@@ -127,7 +129,7 @@ _FIELD_CHECKS: Mapping[str, _Check] = {
     "at": lambda value: type(value) is int and value >= 0,
     "yes": _of_type(bool),
     "can_validate": _of_type(bool),
-    "can_hold_seat": _of_type(bool),
+    "revision": _of_type(int),
     "observer": _of_type(bool),
     "seat": _of_type(bool),
     "seats": _matching("[0-9a-f]*"),

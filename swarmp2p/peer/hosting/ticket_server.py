@@ -325,6 +325,9 @@ class TicketServer:
         issued = self._record_decline(issued, request)
         if self._genesis and not request.can_validate:
             raise TicketRefusal("The members of this swarm run its blockchain together.", "Upgrade swarmp2p.")
+        if (self._terms.every or self._terms.offline_grace) and not request.revision:
+            self._report(f"{issued.name} must upgrade swarmp2p to join.")
+            raise TicketRefusal("This swarm's settings need swarmp2p 0.3 or later.", "Upgrade swarmp2p.")
         names = {f"0x{item.hex()}": name for item, name in read_names(self._names_file).items()}
         files = await trio.to_thread.run_sync(self._list_files)
         offer = MembershipOffer("", issued.name, names, issued.days, issued.max_weight, files, genesis=self._genesis)

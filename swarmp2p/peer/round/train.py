@@ -27,6 +27,7 @@ from swarmp2p.core.pacing import (
     batches_until_next_deadline_check,
     deadline_for_submitting_update,
     prorated_update_weight,
+    straggler_grace,
 )
 from swarmp2p.core.tensor_schema import ModelFileSchema
 from swarmp2p.core.types import CHUNK_SIZE, Digest
@@ -92,7 +93,7 @@ class TrainingIntervalPlanner:
         now = peer.monotonic_time()
         deadline = deadline_for_submitting_update(peer.view, peer.store, peer.config, self._declared_seconds, now)
         count = batches_until_next_deadline_check(
-            remaining, trained, seconds_per_batch, deadline, peer.config.grace, now
+            remaining, trained, seconds_per_batch, deadline, straggler_grace(peer.store, peer.config), now
         )
         self.was_cut = not count
         return count

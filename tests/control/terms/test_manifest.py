@@ -200,7 +200,8 @@ def test_digest_covers_agreed_terms_but_not_local_settings() -> None:
     for change in (
         {"name": "x"}, {"purpose": "x"}, {"founders": (b"\x01" * 20,)}, {"fraction": 0.6}, {"grace": 61}, {"rule": "x"},
         {"max_abs": 1e29}, {"metric": replace(m.metric, target=0.9)}, {"sync_interval": 21}, {"genesis": b"\x05" * 32},
-        {"abandon_after": 10**6}, {"every": 60}, {"rewards": PAYS}, {"metric": replace(m.metric, maximize=False)},
+        {"abandon_after": 10**6}, {"every": 60}, {"offline_grace": 1},
+        {"rewards": PAYS}, {"metric": replace(m.metric, maximize=False)},
         {"metric": replace(m.metric, min_delta=0.001)}, {"apply": "elastic/1;alpha=0.5"},
         {"public": True}, {"public": False}, {"epsilon": 8.0}, {"metric": replace(m.metric, report="votes")},
         {"update_size": 9_000, "update_schema": b"\x06" * 32}, {"program": _raw_cid("program")},
