@@ -7,6 +7,7 @@ import codecs
 import contextlib
 import ctypes
 import errno
+import fcntl
 import json
 import mmap
 import os
@@ -19,7 +20,6 @@ import unicodedata
 import uuid
 from collections.abc import Iterator
 from contextlib import contextmanager
-from functools import partial
 from pathlib import Path
 from typing import IO, Any
 
@@ -145,26 +145,49 @@ def open_atomic_write(
         flush: Whether to wait for the disk. Otherwise, a power failure soon afterward may leave an empty or damaged
             file.
         mode: The file's permissions, subject to the umask.
-        temporary: The file's name while it is written. With a fixed name, leftovers of a killed process are
-            overwritten.
+        temporary: The file's name while it is written, unless another writer is using that name. With a fixed name,
+            leftovers of a killed process are overwritten.
 
     Raises:
         QuotaExceeded: The disk is full. Any other `OSError` propagates.
     """
-    temporary = temporary or path.with_name(f".{path.name}.{uuid.uuid4().hex}.part")
     with translate_disk_full_errors(path.parent):
-        try:
-            with open(temporary, "wb", opener=partial(os.open, mode=mode)) as file:
+        with _open_temporary_file(path, temporary, mode) as file:  # Its lock must last until it has been renamed.
+            try:
                 yield file
                 file.flush()
                 if flush:
                     os.fsync(file.fileno())
-            os.replace(temporary, path)
-        except BaseException:
-            temporary.unlink(missing_ok=True)
-            raise
+                os.replace(file.name, path)
+            except BaseException:
+                Path(file.name).unlink(missing_ok=True)
+                raise
         if flush:
             fsync_directory(path.parent)
+
+
+def _open_temporary_file(path: Path, preferred: Path | None, mode: int) -> IO[bytes]:
+    """Open an empty file that no other writer uses: `preferred` if it can be locked, or else a new one beside `path`."""
+
+    def open_untruncated(name: str, flags: int) -> int:
+        return os.open(name, flags & ~os.O_TRUNC, mode)
+
+    if preferred is not None:
+        file = open(preferred, "wb", opener=open_untruncated)  # noqa: SIM115
+        with contextlib.suppress(OSError):
+            try:
+                fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            except BlockingIOError:
+                raise
+            except OSError:  # The file system has no locks, so nobody uses this name.
+                preferred.unlink()
+            status = os.fstat(file.fileno())
+            if os.path.samestat(status, preferred.stat()):  # Its previous writer may just have renamed it.
+                if status.st_size:
+                    file.truncate()
+                return file
+        file.close()
+    return open(path.with_name(f".{path.name}.{uuid.uuid4().hex}.part"), "xb", opener=open_untruncated)
 
 
 def write_atomically(path: Path, data: bytes, *, flush: bool = True) -> None:
@@ -198,6 +221,16 @@ def copy_and_fsync(source: Path, destination: Path) -> None:
         except BaseException:
             destination.unlink(missing_ok=True)
             raise
+
+
+def link_or_copy(source: Path, path: Path, *, flush: bool = False) -> None:
+    """Create `path` as a hard link to `source`, or else as an atomic copy, which `flush` writes to disk."""
+    try:
+        os.link(source, path)
+    except OSError:  # The file system has no hard links, or the source is on another one.
+        temporary = path.with_name(".copy.part")
+        with source.open("rb") as original, open_atomic_write(path, flush=flush, temporary=temporary) as copy:
+            shutil.copyfileobj(original, copy)
 
 
 def link_or_move(source: Path, path: Path, temporary: Path) -> None:

@@ -8,7 +8,8 @@ such a child never calls `exec`.
 import fcntl
 import os
 import threading
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from swarmp2p.core.errors import ConfigError
@@ -48,6 +49,19 @@ def open_locked(path: Path, *, wait: bool = True, directory: bool = False, share
             "Use a directory on a local disk, or mount the network share with locking enabled.",
         ) from None
     return descriptor
+
+
+@contextmanager
+def locked(path: Path) -> Iterator[None]:
+    """Hold the exclusive lock of a directory or lock file, to read, change and rewrite files that others also update.
+
+    A file that is replaced atomically cannot carry its own lock, so lock its directory. The lock is not reentrant.
+    """
+    descriptor = open_locked(path, directory=path.is_dir())
+    try:
+        yield
+    finally:
+        os.close(descriptor)
 
 
 def exclude_descriptor_from_forks(descriptor: int) -> None:

@@ -3,7 +3,9 @@
 from collections.abc import Mapping
 from pathlib import Path
 
-from swarmp2p.common.files import read_toml, write_text
+from swarmp2p.common.files import read_toml
+from swarmp2p.common.locks import locked
+from swarmp2p.common.project_dir import write_file_readable_by_others
 from swarmp2p.common.toml_output import toml_string
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.core.types import Address
@@ -59,9 +61,14 @@ def with_names(path: Path, given: Mapping[str, str]) -> dict[Address, str]:
     names = read_names(path)
     if new_names.items() <= names.items():
         return names
-    names |= new_names
-    lines = (f'"0x{address.hex()}" = {toml_string(name)}\n' for address, name in names.items())
-    write_text(path, _FILE_HEADER + "".join(lines), "Use --names to choose another file for the member names.")
+    try:
+        with locked(path.resolve().parent):
+            names = read_names(path) | new_names
+            lines = (f'"0x{address.hex()}" = {toml_string(name)}\n' for address, name in names.items())
+            write_file_readable_by_others(path.resolve(), _FILE_HEADER + "".join(lines))
+    except OSError as error:
+        hint = "Use --names to choose another file for the member names."
+        raise ConfigError(f"Cannot write to {path}: {error.strerror}.", hint) from None
     return names
 
 

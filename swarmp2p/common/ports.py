@@ -19,7 +19,7 @@ def free_ports(count: int, host: str = "127.0.0.1") -> list[int]:
     """Find distinct TCP ports that are currently free.
 
     Unlike binding to port 0, this avoids the kernel's ephemeral range (`ip_local_port_range` in ip(7)), where any
-    outgoing connection could take the port before it is used.
+    outgoing connection could take the port before it is used. The kernel chooses only if no other port is free.
 
     Args:
         count: The number of ports.
@@ -33,12 +33,11 @@ def free_ports(count: int, host: str = "127.0.0.1") -> list[int]:
     """
     with contextlib.ExitStack() as stack:
         ports: list[int] = []
-        for port in _sample_non_ephemeral_ports():
+        for port in [*_sample_non_ephemeral_ports(), *[0] * count]:
             if len(ports) == count:
                 break
             with contextlib.suppress(OSError):
-                stack.enter_context(socket.create_server((host, port)))
-                ports.append(port)
+                ports.append(stack.enter_context(socket.create_server((host, port))).getsockname()[1])
     if len(ports) < count:
         raise PortInUse(
             f"Could not find {count} free ports on {host}.", "Stop some of the processes that listen on that address."

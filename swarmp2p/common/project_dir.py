@@ -6,12 +6,13 @@ import contextlib
 import json
 import re
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
 from swarmp2p.common.files import open_atomic_write, read_text, write_atomically
+from swarmp2p.common.locks import locked
 from swarmp2p.core.errors import ConfigError, QuotaExceeded
 from swarmp2p.core.untrusted_toml import parse_untrusted_toml
 
@@ -177,6 +178,13 @@ def save_command_state(path: Path, state: dict[str, Any], *, flush: bool = True)
     """Write a command's state atomically as JSON that only the owner can read."""
     path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
     write_atomically(path, json.dumps({"version": 1, **state}, indent=1).encode(), flush=flush)
+
+
+def update_command_state(path: Path, change: Callable[[dict[str, Any]], dict[str, Any]]) -> None:
+    """Replace a saved state with `change(state)`, under a lock, so that no simultaneous update is lost."""
+    path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
+    with locked(path.parent):
+        save_command_state(path, change(read_saved_command_state(path)))
 
 
 ACCEPTED_MEMBERSHIP_OFFER_FILE = "accepted.json"

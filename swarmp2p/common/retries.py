@@ -109,5 +109,9 @@ class RetryPolicy:
             self.pause()
 
     def pause(self, retry_after: float | None = None) -> None:
-        """Leave the server alone for the seconds that it has asked for, or else for a growing time."""
-        self.ready_at = trio.current_time() + min(retry_after or self._backoff.next_delay(), MAX_RETRY_AFTER_SECONDS)
+        """Leave the server alone for the seconds that it has asked for, or else for a growing time.
+
+        An earlier pause is never shortened.
+        """
+        delay = min(retry_after or self._backoff.next_delay(), MAX_RETRY_AFTER_SECONDS)
+        self.ready_at = max(self.ready_at, trio.current_time() + delay)

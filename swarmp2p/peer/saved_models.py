@@ -6,7 +6,6 @@ every round to disk would slow down short rounds. An earlier, flushed model stay
 
 import logging
 import math
-import os
 import re
 import time
 from contextlib import suppress
@@ -14,7 +13,7 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Any, Literal, TypeAlias
 
-from swarmp2p.common.files import copy_and_fsync, expand_user, fsync_directory, fsync_file
+from swarmp2p.common.files import expand_user, fsync_directory, fsync_file, link_or_copy
 from swarmp2p.common.home import SAVED_MODELS_FOLDER
 from swarmp2p.common.project_dir import read_saved_command_state, save_command_state
 from swarmp2p.common.tracebacks import simplify_user_facing_errors
@@ -135,11 +134,7 @@ class SavedModels:
         older = _list_newest_first(self._folder, kind)
         sequence = int(older[0].name.split("-")[1]) + 1 if older else 0
         path = self._folder / f"{kind}-{sequence:012}-{digest.hex()}"
-        try:
-            os.link(source, path)
-        except OSError:  # The file system has no hard links, or the store is on another one.
-            copy_and_fsync(source, self._folder / "copy.part")
-            (self._folder / "copy.part").replace(path)
+        link_or_copy(source, path, flush=True)
         fallback, flushed_at = self._flushed.get(kind, (None, -math.inf))
         if self._keeps_fallback and time.monotonic() >= flushed_at + FLUSH_INTERVAL:
             fsync_file(path)

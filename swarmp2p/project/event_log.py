@@ -10,8 +10,9 @@ from typing import TYPE_CHECKING
 import trio
 
 from swarmp2p.common.files import write_atomically
+from swarmp2p.common.locks import locked
 from swarmp2p.common.tracebacks import unwrapped
-from swarmp2p.core.errors import QuotaExceeded
+from swarmp2p.core.errors import ConfigError, QuotaExceeded
 from swarmp2p.project.known_messages import classify_error, find_known_phrases, is_allowed
 
 if TYPE_CHECKING:
@@ -38,12 +39,13 @@ def record_event(home: Path, kind: str, round_: int = 0, details: Sequence[str] 
     """Append an event, unless the home is missing or cannot be written."""
     path = home / EVENT_LOG_FILE
     event = {"version": EVENT_LOG_VERSION, "time": int(time.time()), "kind": kind, "round": round_, "details": details}
-    with suppress(OSError, QuotaExceeded):
+    with suppress(OSError, ConfigError, QuotaExceeded):
         path.touch(0o600)
-        with path.open("a", encoding="utf-8") as file:
-            file.write(json.dumps(event) + "\n")
-        if path.stat().st_size > MAX_EVENT_LOG_BYTES:
-            write_atomically(path, b"".join(_recent_lines(path)), flush=False)
+        with locked(home):
+            with path.open("a", encoding="utf-8") as file:
+                file.write(json.dumps(event) + "\n")
+            if path.stat().st_size > MAX_EVENT_LOG_BYTES:
+                write_atomically(path, b"".join(_recent_lines(path)), flush=False)
 
 
 @contextmanager

@@ -133,7 +133,7 @@ class PartnerTicketServer(TicketServer):
             signed_draft = manifest_with_founder_signatures(draft, [Agreement(cid, bytes.fromhex(signature))])
             if caller in founders_yet_to_sign(signed_draft):
                 raise ValueError("`agreement` is signed by another founder")
-            self._tickets.put(replace(issued, agreement=(cid, signature)))
+            self._tickets.put(replace(issued, agreement=(cid, signature)), is_update=True)
             self._report(f"{issued.name} has approved the swarm settings.")
             self.changed.set()
         names = {f"0x{item.hex()}": name for item, name in zip(draft.founders[1:], self._founders, strict=True)}

@@ -18,7 +18,7 @@ import trio
 
 from swarmp2p import timeouts
 from swarmp2p.common.identity import keccak256, recover_address
-from swarmp2p.common.locks import open_locked
+from swarmp2p.common.locks import locked
 from swarmp2p.common.project_dir import (
     TRAINING_SCRIPT_DIR,
     TRAINING_SCRIPT_VERSIONS_DIR,
@@ -235,11 +235,8 @@ class TrainingScriptStore:
     @contextmanager
     def _locked(self) -> Iterator[None]:
         self._folder.mkdir(parents=True, exist_ok=True, mode=0o700)
-        handle = open_locked(self._folder, directory=True)
-        try:
+        with locked(self._folder):
             yield
-        finally:
-            os.close(handle)
 
     def active_digest(self, manifest: Manifest) -> Digest:
         """Return the digest of the training script that this member trains with.

@@ -28,7 +28,7 @@ from swarmp2p.common.project_dir import (
     COMPLIANCE_REVIEW_FILE,
     ProjectDir,
     read_saved_command_state,
-    save_command_state,
+    update_command_state,
     write_file_readable_by_others,
 )
 from swarmp2p.control.terms.script_source_display import render_diff
@@ -241,7 +241,7 @@ class ReviewDocumentHistory:
 
     def _save(self) -> None:
         record = {"approved": self._approved, "seen": self._seen}
-        save_command_state(self._file, read_saved_command_state(self._file) | {self._subject: record})
+        update_command_state(self._file, lambda reviews: reviews | {self._subject: record})
 
     def _archive(self, review: ReviewDocument) -> Path:
         """Save a copy of the document `review` unless one exists. Its attachments are written first, so that an

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
-from swarmp2p.common.locks import open_locked
+from swarmp2p.common.locks import locked, open_locked
 from swarmp2p.common.project_dir import ProjectDir
 from swarmp2p.common.study_run import StudyRunSettings
 from swarmp2p.sandbox.file_trees import remove_tree
@@ -32,7 +32,7 @@ def use_bytecode_cache(path: Path) -> Iterator[None]:
     path.parent.mkdir(parents=True, exist_ok=True)
     with ExitStack() as in_use:
         with ExitStack() as stack:
-            stack.callback(os.close, open_locked(path.parent, directory=True))
+            stack.enter_context(locked(path.parent))
             if not path.exists():
                 _remove_old_caches(path)
                 path.mkdir()

@@ -17,7 +17,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from swarmp2p.common.files import open_atomic_write
-from swarmp2p.common.locks import open_locked
+from swarmp2p.common.locks import locked, open_locked
 from swarmp2p.core.errors import ConfigError, LearnerFailed, SwarmError
 from swarmp2p.ml.privacy.budget import Budget
 from swarmp2p.ml.privacy.ledger import Ledger, LedgerEntry
@@ -63,7 +63,7 @@ class ScratchDirectory:
     def __init__(self, parent: Path) -> None:
         parent.mkdir(parents=True, exist_ok=True, mode=0o700)
         with ExitStack() as stack:
-            stack.callback(os.close, open_locked(parent, directory=True))
+            stack.enter_context(locked(parent))
             for leftover in parent.iterdir():
                 with suppress(OSError):
                     stack.callback(os.close, open_locked(leftover, wait=False, directory=True))

@@ -20,7 +20,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from swarmp2p.common.files import fsync_file, write_atomically
-from swarmp2p.common.locks import open_locked
+from swarmp2p.common.locks import locked, open_locked
 from swarmp2p.core.errors import ConfigError, QuotaExceeded
 from swarmp2p.sandbox.file_trees import open_directory, remove_tree, walk_tree
 from swarmp2p.sandbox.untrusted_output import append_script_error_report
@@ -74,7 +74,7 @@ class SyncedResultsDirectoryCopy:
         """Copy `results` to a new directory below `parent`, or raise `ConfigError` if a file cannot be copied."""
         recover_script_output_after_crash(parent)
         with ExitStack() as stack:
-            stack.callback(os.close, open_locked(parent, directory=True))
+            stack.enter_context(locked(parent))
             root = Path(tempfile.mkdtemp(dir=parent))
             output = cls(root, open_locked(root, directory=True), results, {})
         try:
@@ -252,7 +252,7 @@ def recover_script_output_after_crash(parent: Path) -> None:
     """
     parent.mkdir(parents=True, exist_ok=True, mode=0o700)
     with ExitStack() as stack:
-        stack.callback(os.close, open_locked(parent, directory=True))
+        stack.enter_context(locked(parent))
         for root in parent.iterdir():
             try:
                 lock = open_locked(root, wait=False, directory=True)

@@ -18,7 +18,7 @@ from importlib.util import find_spec
 from pathlib import Path
 
 from swarmp2p.common.child_environment import environment_without_node_secrets
-from swarmp2p.common.locks import open_locked
+from swarmp2p.common.locks import locked
 from swarmp2p.control.terms.program_bundle import TrainingScriptBundle
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.sandbox.file_trees import remove_tree
@@ -98,12 +98,9 @@ def ensure_script_packages_installed(
     if not folder.is_dir():
         log(f"Installing the packages listed in program/{name} …")
         folder.parent.mkdir(parents=True, exist_ok=True)
-        lock = open_locked(folder.parent, directory=True)  # The runs of a site's studies share this directory.
-        try:
+        with locked(folder.parent):  # The runs of a site's studies share this directory.
             if not folder.is_dir():
                 _install_pinned_packages(lines, name, folder)
-        finally:
-            os.close(lock)
     return folder
 
 

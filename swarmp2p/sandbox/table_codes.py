@@ -1,14 +1,13 @@
 """Finds the undecided codes in a project's tables, and turns the guesses of release 0.2.0 into stored decisions."""
 
 import logging
-import os
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 from swarmp2p.common.extras import require_package_extra_installed
-from swarmp2p.common.locks import open_locked
+from swarmp2p.common.locks import locked
 from swarmp2p.common.project_dir import (
     ACCEPTED_MEMBERSHIP_OFFER_FILE,
     BASELINE_METRICS_FILE,
@@ -71,8 +70,7 @@ def migrate_guessed_codes(folder: ProjectDir, home: Path) -> None:
         home = site / PEER_HOME_DIR
     if read_saved_command_state(home / MIGRATION_FILE).get("pending") == []:
         return
-    lock = open_locked(folder.path, directory=True)
-    try:
+    with locked(folder.path):
         state = read_saved_command_state(home / MIGRATION_FILE)
         pending = state["pending"] if state else [*_find_used_folders(folder.path, home)]
         # All tables are read first, because a stored code can make the next largest number look like one.
@@ -87,8 +85,6 @@ def migrate_guessed_codes(folder: ProjectDir, home: Path) -> None:
         for guess in sorted(guesses):
             _store_guess(*guess)
         save_command_state(home / MIGRATION_FILE, {"pending": [name for name in pending if not tables[name]]})
-    finally:
-        os.close(lock)
 
 
 def _find_used_folders(site: Path, home: Path) -> Iterator[str]:

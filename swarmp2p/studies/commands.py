@@ -7,6 +7,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 
 from swarmp2p.common.files import read_text
+from swarmp2p.common.locks import locked
 from swarmp2p.common.project_dir import (
     ACCEPTED_MEMBERSHIP_OFFER_FILE,
     COMPLIANCE_REVIEW_FILE,
@@ -329,14 +330,15 @@ def write_received_study(study: StudyState) -> TrainingScriptBundle:
             "Keep `swarmp2p serve` running, and try again in a moment.",
         )
     program = site.load_program(study.id, plan.program)
-    if not (folder / TRAINING_SCRIPT_DIR).exists():
-        if (
-            site.approval(study.id) is None
-        ):  # Until the approval, `simulate` and `run --alone` treat the script as a trial.
-            save_command_state(folder / PEER_HOME_DIR / ACCEPTED_MEMBERSHIP_OFFER_FILE, {"joined": False})
-        remove_tree(unfinished := folder / f".{TRAINING_SCRIPT_DIR}.part")
-        program.write(unfinished)
-        unfinished.rename(folder / TRAINING_SCRIPT_DIR)
+    with locked(folder):  # The service and a command may both get here.
+        if not (folder / TRAINING_SCRIPT_DIR).exists():
+            if (
+                site.approval(study.id) is None
+            ):  # Until the approval, `simulate` and `run --alone` treat the script as a trial.
+                save_command_state(folder / PEER_HOME_DIR / ACCEPTED_MEMBERSHIP_OFFER_FILE, {"joined": False})
+            remove_tree(unfinished := folder / f".{TRAINING_SCRIPT_DIR}.part")
+            program.write(unfinished)
+            unfinished.rename(folder / TRAINING_SCRIPT_DIR)
     if not (folder / STUDY_FILE).exists():
         write_file_readable_by_others(folder / DRAFT_MANIFEST_FILE, short_draft_text(terms, plan.name))
         write_file_readable_by_others(folder / STUDY_FILE, received_study_file_text(plan, study.store.names()))

@@ -5,9 +5,8 @@ from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import Self
 
-from swarmp2p.common.project_dir import save_command_state
 from swarmp2p.peer.hosting.invitation_ticket import InvitationTicket
-from swarmp2p.peer.hosting.issued_tickets import TICKETS_DIR, IssuedTicket, read_issued_tickets
+from swarmp2p.peer.hosting.issued_tickets import TICKETS_DIR, IssuedTicket, read_issued_tickets, save_issued_ticket
 from swarmp2p.studies.documents import SiteId
 from swarmp2p.studies.site import Site
 
@@ -37,4 +36,4 @@ class IssuedConsortiumTicket(IssuedTicket):
         state = asdict(self)
         if self.holder is None:  # Earlier releases recognize an unused ticket by the absence of these keys.
             del state["holder"], state["expires"]
-        save_command_state(self.path(site), state)
+        save_issued_ticket(self.path(site), state, is_update=self.holder is not None)

@@ -1,11 +1,10 @@
 """The pending changes of a consortium's roster, and the rules by which a site proposes and signs them."""
 
-import os
 import time
 from dataclasses import dataclass
 from typing import Any
 
-from swarmp2p.common.locks import open_locked
+from swarmp2p.common.locks import locked
 from swarmp2p.common.terminal import escape_to_single_line
 from swarmp2p.control.terms.manifest import SECONDS_PER_DAY
 from swarmp2p.control.terms.summary import join_with_and
@@ -220,14 +219,11 @@ def require_admitted(store: DocumentStore) -> None:
 def sign_roster(store: DocumentStore, body: Roster) -> None:
     """Sign a candidate for the next roster. Raise `ConfigError` if this site may not."""
     store.site.state_dir.mkdir(parents=True, exist_ok=True, mode=0o700)
-    lock = open_locked(store.site.state_dir / _LOCK_FILE)  # The service and a command must not sign different ones.
-    try:
+    with locked(store.site.state_dir / _LOCK_FILE):  # The service and a command must not sign different ones.
         store.refresh()
         if body not in store.rosters:
             require_signable(store, body)
             store.publish(body)
-    finally:
-        os.close(lock)
 
 
 def propose_removal(store: DocumentStore, name: str) -> RosterChange:

@@ -5,7 +5,7 @@ from dataclasses import dataclass, replace
 from functools import lru_cache
 from pathlib import Path
 
-from swarmp2p.common.files import copy_and_fsync, fsync_directory, fsync_file
+from swarmp2p.common.files import fsync_directory, fsync_file, link_or_copy
 from swarmp2p.common.home import (
     CONTENT_STORE_FOLDER,
     LOCAL_MODEL_FILE,
@@ -195,9 +195,9 @@ class RunFolder:
         schema = read_schema(stored)
         weights = rule_from_id(manifest.rule).weights_schema(schema)
         if weights.head == schema.head and not omitted_aliases(schema):
-            link_or_copy(stored, self.path / BEST_MODEL_FILE)
+            replace_with_copy(stored, self.path / BEST_MODEL_FILE)
         else:
-            link_or_copy(stored, self.home / STATEFUL_BEST_MODEL_FILE)
+            replace_with_copy(stored, self.home / STATEFUL_BEST_MODEL_FILE)
             copy_with_aliases(stored, self.path / BEST_MODEL_FILE, weights)
 
     def discard_working_files(self) -> None:
@@ -249,15 +249,12 @@ def _hash_unchanged_file(path: Path, *_identity: int) -> Digest:
     return hash_file(path).digest
 
 
-def link_or_copy(source: Path, destination: Path) -> None:
+def replace_with_copy(source: Path, destination: Path) -> None:
     """Atomically give `destination` the content of `source`, without using more disk space where that is possible."""
     if destination.exists() and destination.samefile(source):
         return
     temporary = destination.with_name(f".{destination.name}.part")
     temporary.unlink(missing_ok=True)
-    try:
-        os.link(source, temporary)
-    except OSError:
-        copy_and_fsync(source, temporary)
+    link_or_copy(source, temporary)
     fsync_file(temporary)
     temporary.replace(destination)

@@ -1,7 +1,6 @@
 """A site's folder: its identity, its local settings and approvals, and the paths of its studies."""
 
 import itertools
-import os
 import re
 from dataclasses import asdict, dataclass
 from pathlib import Path
@@ -12,7 +11,7 @@ from pydantic import Field, PositiveFloat, ValidationError, field_validator
 from swarmp2p.common.files import read_text, read_toml, write_atomically
 from swarmp2p.common.home import key_of
 from swarmp2p.common.identity import Key
-from swarmp2p.common.locks import open_locked
+from swarmp2p.common.locks import locked
 from swarmp2p.common.member_names import names_file, read_names
 from swarmp2p.common.project_dir import (
     DATA_DIR,
@@ -239,14 +238,11 @@ class Site:
         note = self.study_state_dir(study) / "directory.json"
         if not note.exists():
             (self.path / STUDIES_DIR).mkdir(exist_ok=True)
-            lock = open_locked(self.path / STUDIES_DIR, directory=True)  # The service and a command may both get here.
-            try:
+            with locked(self.path / STUDIES_DIR):  # The service and a command may both get here.
                 if not note.exists():
                     name = self.unused_study_name(study, name)
                     self.set_study_dir(study, name)
                     (self.path / STUDIES_DIR / name).mkdir(exist_ok=True)
-            finally:
-                os.close(lock)
         directory: Path = self.path / STUDIES_DIR / read_saved_command_state(note)["name"]
         directory.mkdir(parents=True, exist_ok=True)
         return directory

@@ -10,7 +10,7 @@ from swarmp2p.core.errors import MessageRefused, SwarmError
 from swarmp2p.studies.attempt_manifest import deployed_manifest
 from swarmp2p.studies.context import ServiceContext
 from swarmp2p.studies.file_transfer import max_record_size
-from swarmp2p.studies.run_folder import RunFolder, has_digest, link_or_copy
+from swarmp2p.studies.run_folder import RunFolder, has_digest, replace_with_copy
 from swarmp2p.studies.script_jobs import staged_first_model
 from swarmp2p.studies.state import Attempt, RunState
 
@@ -48,7 +48,7 @@ async def obtain_start_model(ctx: ServiceContext, attempt: Attempt) -> None:
         )
     has_model = own_model is not None and await trio.to_thread.run_sync(has_digest, own_model, digest)
     if own_model is not None and has_model and start.rounds_done == own_rounds:
-        await trio.to_thread.run_sync(link_or_copy, own_model, destination)
+        await trio.to_thread.run_sync(replace_with_copy, own_model, destination)
         return
     if attempt.host == ctx.me or (not start.rounds_done and attempt.run.source is not None):
         raise MessageRefused(

@@ -32,8 +32,7 @@ def test_port_in_use_is_not_reported_as_free(monkeypatch: pytest.MonkeyPatch) ->
     monkeypatch.setattr(ports, "_sample_non_ephemeral_ports", lambda: iter(three))
     with socket.create_server((HOST, three[1])):
         assert ports.free_ports(2) == [three[0], three[2]]
-        with pytest.raises(PortInUse, match="Could not find 3 free ports"):
-            ports.free_ports(3)
+        assert three[1] not in ports.free_ports(3)
         with pytest.raises(PortInUse, match=str(three[1])):
             ports.require_free_ports(three, HOST)
     assert ports.free_ports(3) == three
@@ -44,3 +43,10 @@ def test_ephemeral_range_defaults_to_the_iana_range(monkeypatch: pytest.MonkeyPa
     monkeypatch.setattr(ports, "_EPHEMERAL_RANGE_FILE", tmp_path / "none")
     assert ports._ephemeral_port_range() == (49152, 65535)
     assert all(10000 <= port < 49152 for port in ports.free_ports(5))
+
+
+def test_the_kernel_chooses_if_all_ports_are_ephemeral(monkeypatch):
+    monkeypatch.setattr(ports, "_ephemeral_port_range", lambda: (1024, 65535))
+    found = ports.free_ports(5)
+    assert len({*found} - {0}) == 5
+    ports.require_free_ports(found, HOST)

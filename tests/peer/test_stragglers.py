@@ -20,7 +20,7 @@ class Steady(Buffered):
 
 
 @pytest.fixture
-def run_swarm(tmp_path, virtual_time, monkeypatch):
+def run_swarm(tmp_path, monkeypatch):
     """Run a member for each of `seconds`, its time per round. Return each later round's duration and updates."""
 
     async def run(seconds, rounds, lost=False):
@@ -57,12 +57,12 @@ def run_swarm(tmp_path, virtual_time, monkeypatch):
     ("seconds", "duration", "included"),
     [([2, 2, 2, 2, 2], 2, 5), ([2, 2, 2, 30, 55], 55, 5), ([2, 2, 100, 120, 150], 150, 5), ([2, 2, 2, 40, 90], 64, 4)],
 )
-async def test_connected_members_get_the_whole_grace_period(run_swarm, seconds, duration, included):
+async def test_connected_members_get_the_whole_grace_period(virtual_time, run_swarm, seconds, duration, included):
     assert await run_swarm(seconds, rounds=2) == [(pytest.approx(duration, abs=2), included)]
 
 
 @pytest.mark.integration
-async def test_a_lost_member_costs_three_short_waits(run_swarm):
+async def test_a_lost_member_costs_three_short_waits(virtual_time, run_swarm):
     durations, included = zip(*await run_swarm([2] * 5, rounds=6, lost=True), strict=True)
     assert included == (4,) * 5
     assert durations == pytest.approx([14, 12, 12, 2, 2], abs=2)

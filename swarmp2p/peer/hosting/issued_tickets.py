@@ -5,10 +5,11 @@ import secrets
 from collections.abc import Iterable
 from dataclasses import KW_ONLY, dataclass, field
 from pathlib import Path
-from typing import TypeVar
+from typing import Any, TypeVar
 
 from swarmp2p.common.identity import Key
-from swarmp2p.common.project_dir import read_saved_command_state
+from swarmp2p.common.project_dir import read_saved_command_state, update_command_state
+from swarmp2p.core.errors import MessageRefused
 from swarmp2p.core.types import Address
 from swarmp2p.peer.hosting.invitation_ticket import (
     TICKET_SECRET_LENGTH_BYTES,
@@ -52,6 +53,21 @@ TicketT = TypeVar("TicketT", bound=IssuedTicket)
 def read_issued_tickets(directory: Path, record: type[TicketT]) -> dict[str, TicketT]:
     """Return the records in `directory` by file stem."""
     return {path.stem: record(**read_saved_command_state(path)) for path in sorted(directory.glob("*.json"))}
+
+
+def save_issued_ticket(path: Path, record: dict[str, Any], *, is_update: bool) -> None:
+    """Store a ticket's record.
+
+    Raises:
+        MessageRefused: If this is an update, which would revive a ticket that has been renewed or revoked meanwhile.
+    """
+
+    def change(stored: dict[str, Any]) -> dict[str, Any]:
+        if is_update and stored.get("secret") != record["secret"]:
+            raise MessageRefused("The inviter has just replaced or revoked this ticket.")
+        return record
+
+    update_command_state(path, change)
 
 
 def find_presented_ticket(tickets: Iterable[TicketT], caller: Address, proof: str) -> TicketT | None:

@@ -6,7 +6,6 @@ sole founder no new power, since it could admit a majority of its own accounts.
 
 import json
 import logging
-import os
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -15,7 +14,7 @@ from typing import Any, Self
 import trio
 
 from swarmp2p.common.identity import parse_address
-from swarmp2p.common.locks import open_locked
+from swarmp2p.common.locks import locked
 from swarmp2p.common.project_dir import read_saved_command_state, save_command_state
 from swarmp2p.control.chain.enrollment import enroll_as_swarm_member, trim_multiaddrs_to_contract_limit
 from swarmp2p.control.terms.invitation import Invitation, new_invitation_payload
@@ -56,8 +55,7 @@ class Orders:
     @classmethod
     def update(cls, home: Path, change: Callable[[Self], Self]) -> None:
         """Change the stored orders under a lock."""
-        lock = open_locked(home / "orders.lock")
-        try:
+        with locked(home / "orders.lock"):
             orders = change(cls.load(home))
             state = {
                 "revoked": [address.hex() for address in orders.revoked],
@@ -66,8 +64,6 @@ class Orders:
                 "stop": orders.stop,
             }
             save_command_state(home / ORDERS_FILE, state)
-        finally:
-            os.close(lock)
 
 
 class OrderService:

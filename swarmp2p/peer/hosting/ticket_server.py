@@ -17,6 +17,7 @@ any time.
 import json
 import logging
 from collections.abc import Callable, Iterable
+from contextlib import suppress
 from dataclasses import KW_ONLY, asdict, dataclass, replace
 from pathlib import Path
 
@@ -24,10 +25,8 @@ import trio
 
 from swarmp2p.common.home import INVITATIONS_AND_BALLOTS_FOLDER
 from swarmp2p.common.identity import Key
+from swarmp2p.common.locks import locked
 from swarmp2p.common.member_names import names_file, read_names, with_names
-from swarmp2p.common.project_dir import (
-    save_command_state,
-)
 from swarmp2p.common.urls import is_loopback_url, url_contains_secret
 from swarmp2p.control.chain.interface import Control
 from swarmp2p.control.terms.document_store import BallotAndInvitationStore
@@ -35,11 +34,17 @@ from swarmp2p.control.terms.invitation import Invitation, new_invitation
 from swarmp2p.control.terms.manifest import SECONDS_PER_DAY, Manifest
 from swarmp2p.control.terms.manifest_file import render
 from swarmp2p.core.config import Knobs
-from swarmp2p.core.errors import AgreementMissing, ConfigError, InvitationRefused
+from swarmp2p.core.errors import AgreementMissing, ConfigError, InvitationRefused, MessageRefused
 from swarmp2p.core.types import Address, Status
 from swarmp2p.dataplane.relay.rpc_proxy import HttpResponse
 from swarmp2p.dataplane.relay.server import ConnectionAndRpcRelay
-from swarmp2p.peer.hosting.issued_tickets import TICKETS_DIR, IssuedTicket, find_presented_ticket, read_issued_tickets
+from swarmp2p.peer.hosting.issued_tickets import (
+    TICKETS_DIR,
+    IssuedTicket,
+    find_presented_ticket,
+    read_issued_tickets,
+    save_issued_ticket,
+)
 from swarmp2p.peer.hosting.node_settings import NodeSettings
 from swarmp2p.peer.hosting.ticket_messages import (
     FILE_DOWNLOAD_CHUNK_BYTES as FILE_DOWNLOAD_CHUNK_BYTES,
@@ -106,17 +111,20 @@ class TicketStore:
         """Return all issued invitation tickets, keyed by the invitee's name."""
         return read_issued_tickets(self._folder, IssuedInvitationTicket)
 
-    def put(self, issued: IssuedInvitationTicket) -> IssuedInvitationTicket:
-        """Store an invitation ticket, replacing any for the same invitee name, and return it."""
+    def put(self, issued: IssuedInvitationTicket, *, is_update: bool = False) -> IssuedInvitationTicket:
+        """Store an invitation ticket, and return it. See `save_issued_ticket` for `is_update`."""
         record = asdict(issued)
         if not issued.seat:  # Earlier releases refuse this key, which they should do only if it matters.
             del record["seat"]
-        save_command_state(self._folder / f"{require_valid_member_name(issued.name)}.json", record)
+        path = self._folder / f"{require_valid_member_name(issued.name)}.json"
+        save_issued_ticket(path, record, is_update=is_update)
         return issued
 
     def remove(self, name: str) -> None:
         """Revoke the invitation ticket of the invitee `name`, if there is one."""
-        (self._folder / f"{name}.json").unlink(missing_ok=True)
+        if self._folder.is_dir():
+            with locked(self._folder):
+                (self._folder / f"{name}.json").unlink(missing_ok=True)
 
 
 class TicketRefusal(Exception):
@@ -188,7 +196,8 @@ class TicketServer:
         members = set(owners)
         for issued in self._tickets.all().values():
             if not issued.used and issued.address in members:
-                self._tickets.put(replace(issued, used=True))
+                with suppress(MessageRefused):
+                    self._tickets.put(replace(issued, used=True), is_update=True)
                 self._report(f"{issued.name} has joined the swarm.")
 
     # Invitations
@@ -296,7 +305,7 @@ class TicketServer:
                     self._SHARED_KEY_HINT,
                 )
             with_names(self._names_file, {f"0x{caller.hex()}": issued.name})
-            issued = self._tickets.put(replace(issued, holder=caller.hex()))
+            issued = self._tickets.put(replace(issued, holder=caller.hex()), is_update=True)
             self._report(self._describe_arrival(issued.name, caller))
             self.changed.set()
         return issued
@@ -310,7 +319,7 @@ class TicketServer:
         """
         declined = request.declined or (issued.declined and not request.yes)
         if declined != issued.declined:
-            issued = self._tickets.put(replace(issued, declined=declined, agreement=None))
+            issued = self._tickets.put(replace(issued, declined=declined, agreement=None), is_update=True)
             self._report(
                 f"{issued.name} has "
                 f"{'declined to join the swarm' if declined else 'agreed to join the swarm after previously declining'}."

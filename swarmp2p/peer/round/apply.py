@@ -4,8 +4,6 @@ This module also lets the learner keep training while a round merges (docs/refer
 """
 
 import logging
-import os
-import shutil
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from dataclasses import replace
@@ -14,7 +12,7 @@ from typing import TypeAlias
 
 import trio
 
-from swarmp2p.common.files import translate_disk_full_errors
+from swarmp2p.common.files import link_or_copy
 from swarmp2p.common.home import LOCAL_MODEL_FILE, shared_evaluations_folder
 from swarmp2p.control.terms.manifest import Metric
 from swarmp2p.core import peer_action_outcomes
@@ -47,14 +45,6 @@ With more, members that see different data drift apart.
 """
 MAX_MODEL_LOAD_DELAY_SECONDS = 1.0
 """Seconds for which a merged model may wait for running batches, unless a single batch takes longer."""
-
-
-def _link_or_copy(source: Path, destination: Path) -> None:
-    try:
-        os.link(source, destination)
-    except OSError:  # Some file systems do not support hard links.
-        with translate_disk_full_errors(destination.parent):
-            shutil.copyfile(source, destination)
 
 
 class DuringMergeTrainer:
@@ -113,7 +103,7 @@ class DuringMergeTrainer:
         self.close()
         if weights is not None:
             saved = self._ctx.content.scratch()
-            _link_or_copy(weights, saved)
+            link_or_copy(weights, saved)
             self._update_weights = saved
 
     def rebase_rule(self, learner: Learner) -> LocalTrainingDeltaRebaser | None:
@@ -385,7 +375,7 @@ class ModelLoader:
             if best is None or not self._best_score.needs_rescoring(metric, is_decisive=is_decisive):
                 return False
             try:  # The link keeps the file if another model becomes the best in the meantime.
-                _link_or_copy(ctx.content.path(best), link := scratch.new_path())
+                link_or_copy(ctx.content.path(best), link := scratch.new_path())
             except (SwarmError, OSError) as error:
                 _log.info("Cannot score the best model on the current data: %s", error)
                 return False

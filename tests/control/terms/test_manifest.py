@@ -49,6 +49,7 @@ grace = 50
 merge_timeout = 400
 abandon_after = 1000
 every = 7
+offline_grace = 2
 [metric]
 name = "loss"
 direction = "minimize"
