@@ -7,10 +7,10 @@ invites a member and `join` takes that ticket. `load_weights` reads a merged mod
 `SwarmTrainerCallback` with the Hugging Face Trainer, and `SwarmLightningCallback` with Lightning. `NestedPeer` is for a
 member whose swarm is itself a member of another swarm.
 
-`simulate` runs a whole swarm in one process. The training script in a project directory reads its data with `table`,
-selects its samples in a simulation with `part`, and trains with `take_part`. In a study, `params` returns the
-parameters of the run. `load_model` applies the trained model to new rows, and `keep_state` preserves a script's optimizer
-across restarts. `swarm_info` returns the current round.
+`simulate` runs a whole swarm in one process. The training script in a project directory reads its data with `read_table`,
+selects its samples in a simulation with `partition_indices`, and trains with `run_learner`. In a study, `run_config`
+returns the parameters of the run. `load_model` applies the trained model to new rows, and `register_checkpoint`
+preserves a script's optimizer across restarts. `swarm_info` returns the current round.
 
 All errors derive from `SwarmError`. Each of these names is imported on first use.
 """
@@ -29,15 +29,16 @@ if sys.version_info < (3, 11):  # noqa: UP036  # A source checkout can be run wi
     )
 
 from swarmp2p import old_paths
+from swarmp2p.core.aliases import NAMES as _OLD_NAMES
 from swarmp2p.core.version import VERSION as _VERSION
 
 if TYPE_CHECKING:
     from swarmp2p.adapters.lightning import SwarmLightningCallback
     from swarmp2p.adapters.swarm_scaler import swarm_scaler
-    from swarmp2p.adapters.torch import SwarmCallback, save_first_model
+    from swarmp2p.adapters.torch import SwarmCallback, save_initial_model
     from swarmp2p.adapters.torch_learner import TorchLearner
     from swarmp2p.adapters.transformers import SwarmTrainerCallback
-    from swarmp2p.core.config import Knobs
+    from swarmp2p.core.config import PeerSettings
     from swarmp2p.core.errors import (
         ChainUnreachable,
         ConfigError,
@@ -53,46 +54,58 @@ if TYPE_CHECKING:
         SwarmWaiting,
         WrongChain,
     )
-    from swarmp2p.ml.case_scores import CaseScores
-    from swarmp2p.ml.cases import Cases
-    from swarmp2p.ml.privacy.budget import Budget
+    from swarmp2p.ml.case_scores import SampleScores
+    from swarmp2p.ml.cases import ClassificationResults
+    from swarmp2p.ml.privacy.budget import PrivacyBudget
     from swarmp2p.peer import BlockingSwarmPeer, Event, Learner, Result, Round, Status, SwarmPeer
     from swarmp2p.peer.events import MergedModel
     from swarmp2p.peer.hosting.keywords import Terms
     from swarmp2p.peer.nested import BlockingNestedPeer, NestedPeer, Outer
     from swarmp2p.peer.saved_models import load_weights
     from swarmp2p.project.trained_model import load_model
-    from swarmp2p.sandbox.script_api import keep_state, take_part
-    from swarmp2p.sandbox.script_data import params, part, table
+    from swarmp2p.sandbox.script_api import register_checkpoint, run_learner
+    from swarmp2p.sandbox.script_data import partition_indices, read_table, run_config
     from swarmp2p.sandbox.script_info import SwarmInfo, swarm_info
     from swarmp2p.simulation import simulate
     from swarmp2p.statistics.analyses.program import run_statistics
+
+    # Programs that use the earlier names still pass a type check.
+    Budget = PrivacyBudget
+    CaseScores = SampleScores
+    Cases = ClassificationResults
+    Knobs = PeerSettings
+    keep_state = register_checkpoint
+    params = run_config
+    part = partition_indices
+    save_first_model = save_initial_model
+    table = read_table
+    take_part = run_learner
 
 __version__ = _VERSION
 
 __all__ = [
     "BlockingNestedPeer",
     "BlockingSwarmPeer",
-    "Budget",
-    "CaseScores",
-    "Cases",
     "ChainUnreachable",
+    "ClassificationResults",
     "ConfigError",
     "ContentUnavailable",
     "Event",
     "HomeLocked",
     "InvitationRefused",
-    "Knobs",
     "Learner",
     "LearnerFailed",
     "MergedModel",
     "NestedPeer",
     "NotAMember",
     "Outer",
+    "PeerSettings",
     "PortInUse",
+    "PrivacyBudget",
     "QuotaExceeded",
     "Result",
     "Round",
+    "SampleScores",
     "SchemaMismatch",
     "Status",
     "SwarmCallback",
@@ -105,43 +118,43 @@ __all__ = [
     "Terms",
     "TorchLearner",
     "WrongChain",
-    "keep_state",
     "load_model",
     "load_weights",
-    "params",
-    "part",
+    "partition_indices",
+    "read_table",
+    "register_checkpoint",
+    "run_config",
+    "run_learner",
     "run_statistics",
-    "save_first_model",
+    "save_initial_model",
     "simulate",
     "swarm_info",
     "swarm_scaler",
-    "table",
-    "take_part",
 ]
 
 _MODULE_BY_EXPORTED_NAME = (
     {
-        "Budget": "swarmp2p.ml.privacy.budget",
-        "CaseScores": "swarmp2p.ml.case_scores",
-        "Cases": "swarmp2p.ml.cases",
-        "Knobs": "swarmp2p.core.config",
+        "PrivacyBudget": "swarmp2p.ml.privacy.budget",
+        "SampleScores": "swarmp2p.ml.case_scores",
+        "ClassificationResults": "swarmp2p.ml.cases",
+        "PeerSettings": "swarmp2p.core.config",
         "MergedModel": "swarmp2p.peer.events",
         "SwarmLightningCallback": "swarmp2p.adapters.lightning",
         "SwarmTrainerCallback": "swarmp2p.adapters.transformers",
         "Terms": "swarmp2p.peer.hosting.keywords",
         "TorchLearner": "swarmp2p.adapters.torch_learner",
-        "keep_state": "swarmp2p.sandbox.script_api",
+        "register_checkpoint": "swarmp2p.sandbox.script_api",
         "load_model": "swarmp2p.project.trained_model",
         "load_weights": "swarmp2p.peer.saved_models",
         "run_statistics": "swarmp2p.statistics.analyses.program",
         "simulate": "swarmp2p.simulation",
         "swarm_scaler": "swarmp2p.adapters.swarm_scaler",
-        "take_part": "swarmp2p.sandbox.script_api",
+        "run_learner": "swarmp2p.sandbox.script_api",
     }
     | dict.fromkeys(("BlockingNestedPeer", "NestedPeer", "Outer"), "swarmp2p.peer.nested")
     | dict.fromkeys(("SwarmInfo", "swarm_info"), "swarmp2p.sandbox.script_info")
-    | dict.fromkeys(("params", "part", "table"), "swarmp2p.sandbox.script_data")
-    | dict.fromkeys(("SwarmCallback", "save_first_model"), "swarmp2p.adapters.torch")
+    | dict.fromkeys(("run_config", "partition_indices", "read_table"), "swarmp2p.sandbox.script_data")
+    | dict.fromkeys(("SwarmCallback", "save_initial_model"), "swarmp2p.adapters.torch")
     | dict.fromkeys(
         ("BlockingSwarmPeer", "Event", "Learner", "Result", "Round", "Status", "SwarmPeer"), "swarmp2p.peer"
     )
@@ -150,7 +163,7 @@ _MODULE_BY_EXPORTED_NAME = (
 _REQUIRED_EXTRA_BY_EXPORTED_NAME = {
     "SwarmLightningCallback": ("Lightning", "lightning"),
     "SwarmTrainerCallback": ("Hugging Face Transformers", "transformers"),
-} | dict.fromkeys(("SwarmCallback", "TorchLearner", "save_first_model"), ("PyTorch", "torch"))
+} | dict.fromkeys(("SwarmCallback", "TorchLearner", "save_initial_model"), ("PyTorch", "torch"))
 """The framework that each of these exports needs, and the name of both its package and the extra that installs it."""
 
 old_paths.redirect(old_paths.MODULES)
@@ -159,12 +172,13 @@ old_paths.redirect(old_paths.MODULES)
 def __dir__() -> list[str]:
     # `help` and `inspect` read every listed name, so those of missing frameworks are left out.
     missing = {name for name, (_, package) in _REQUIRED_EXTRA_BY_EXPORTED_NAME.items() if not find_spec(package)}
-    return [*({*__all__} - missing), *(name for name in globals() if name.startswith("__"))]
+    return [*({*__all__} - missing - {*_OLD_NAMES}), *(name for name in globals() if name.startswith("__"))]
 
 
 def _import_export(name: str) -> Any:
     if name not in __all__:
         raise AttributeError(f"module 'swarmp2p' has no attribute {name!r}")
+    name = _OLD_NAMES.get(name, name)
     try:
         return getattr(importlib.import_module(_MODULE_BY_EXPORTED_NAME.get(name, "swarmp2p.core.errors")), name)
     except ModuleNotFoundError as error:
@@ -182,3 +196,4 @@ def _import_export(name: str) -> Any:
 
 if not TYPE_CHECKING:  # A type checker that saw this would accept any name.
     __getattr__ = _import_export
+    __all__ += _OLD_NAMES  # `from swarmp2p import *` has always provided them.

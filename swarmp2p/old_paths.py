@@ -9,14 +9,16 @@ import functools
 import importlib
 import importlib.util
 import json
+import pkgutil
 import sys
 import warnings
 from collections.abc import Mapping, Sequence
 from importlib.abc import Loader, MetaPathFinder
 from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
-from pathlib import Path
 from types import CodeType, ModuleType
 from typing import Any
+
+from swarmp2p.core.aliases import NAMES as QUIET_NAMES
 
 MODULES = {
     "swarmp2p.project.device": "swarmp2p.peer.hosting.joining",
@@ -437,7 +439,7 @@ MODULES = {
 @functools.cache
 def renamed_members() -> dict[str, dict[str, str]]:
     """Return the current name of each renamed module member, by the module's current path and the member's old name."""
-    table: dict[str, dict[str, str]] = json.loads(Path(__file__).with_name("old_names.json").read_bytes())
+    table: dict[str, dict[str, str]] = json.loads(pkgutil.get_data("swarmp2p", "old_names.json") or b"")
     return table
 
 
@@ -450,9 +452,9 @@ class _OldNamesLoader(SourceFileLoader):
         def get_by_old_name(name: str) -> Any:
             if name not in new_names:
                 raise AttributeError(f"module {spec.name!r} has no attribute {name!r}")
-            warnings.warn(
-                f"{spec.name}.{name} has been renamed to {new_names[name]}.", DeprecationWarning, stacklevel=2
-            )
+            if name not in QUIET_NAMES:
+                message = f"{spec.name}.{name} has been renamed to {new_names[name]}."
+                warnings.warn(message, DeprecationWarning, stacklevel=2)
             return getattr(module, new_names[name])
 
         vars(module)["__getattr__"] = get_by_old_name
@@ -480,7 +482,7 @@ class _RedirectFinder(MetaPathFinder, Loader):
         if (new_path := self._current_path(fullname)) is not None:
             self.targets[fullname] = new_path
             return ModuleSpec(fullname, self)
-        if fullname not in renamed_members():
+        if not fullname.startswith("swarmp2p.") or fullname not in renamed_members():
             return None
         spec = PathFinder.find_spec(fullname, path)
         if spec is not None and isinstance(spec.loader, SourceFileLoader):

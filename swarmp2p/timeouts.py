@@ -1,7 +1,7 @@
 """Network timeouts in seconds. For an unusual environment, such as a slow node, set them before opening a peer.
 
 The time that a round waits for its members is not set here. It is agreed in the manifest, or is a local setting of the
-peer (`swarmp2p.Knobs`).
+peer (`swarmp2p.PeerSettings`).
 
 All timeouts for other machines, both here and in constants elsewhere, assume round trips of up to `NEAR`. If
 `round_trip` is set under `[local]`, `scale_for_latency` lengthens them in proportion. Most also grow while the process is

@@ -87,7 +87,7 @@ class TracedLearner(Average):
 async def run(swarm: LocalSwarm, tracer: Tracer) -> None:
     everybody, there = trio.Event(), set[str]()
 
-    async def take_part(name: str, number: float) -> None:
+    async def run_learner(name: str, number: float) -> None:
         learner = TracedLearner(number, tracer, everybody) if name == "alice" else Average(number, SIZE)
         async with SwarmPeer.open(swarm.manifest, learner=learner, weight=10, **swarm.options(name)) as peer:
             there.add(name)
@@ -100,7 +100,7 @@ async def run(swarm: LocalSwarm, tracer: Tracer) -> None:
     with trio.fail_after(120):
         async with trio.open_nursery() as nursery:
             for name, number in MEMBERS.items():
-                nursery.start_soon(take_part, name, number)
+                nursery.start_soon(run_learner, name, number)
 
 
 def modules_of_a_round(folder: Path, chain_url: str) -> set[str]:

@@ -3,7 +3,7 @@
 import pytest
 
 from swarmp2p import timeouts
-from swarmp2p.core.config import Knobs
+from swarmp2p.core.config import PeerSettings
 from swarmp2p.cpu_load import MAX_LOAD_FACTOR, LoadMeter
 from swarmp2p.peer.load_timers import lengthen_round_timers
 
@@ -34,6 +34,10 @@ def test_load_and_latency_do_not_multiply(monkeypatch):
 
 
 def test_round_timers_leave_time_to_replace_a_failed_leader_and_never_shrink():
-    assert lengthen_round_timers(Knobs(), 1, 64, 600) == lengthen_round_timers(Knobs(), 16, 4, 8) == Knobs()
-    expected = Knobs(leader_timeout=75, fetch_timeout=50, stagger=10, announce_interval=10)
-    assert lengthen_round_timers(Knobs(), 10, 4, 600) == expected
+    assert (
+        lengthen_round_timers(PeerSettings(), 1, 64, 600)
+        == lengthen_round_timers(PeerSettings(), 16, 4, 8)
+        == PeerSettings()
+    )
+    expected = PeerSettings(leader_timeout=75, fetch_timeout=50, stagger=10, announce_interval=10)
+    assert lengthen_round_timers(PeerSettings(), 10, 4, 600) == expected

@@ -13,7 +13,8 @@ import swarmp2p
 from swarmp2p import old_paths
 from swarmp2p.control.terms.manifest_schema import DEFAULT_TIMEOUTS, MANIFEST_SCHEMA
 from swarmp2p.core import eip712
-from swarmp2p.core.config import Knobs
+from swarmp2p.core.aliases import NAMES
+from swarmp2p.core.config import PeerSettings
 from tests.docs_support import ON_EACH_CHANGE, blocks_to_follow, follow, rows, supported
 from tests.long_runs import long_cases
 from tests.reader.blocks import ROOT, blocks_of
@@ -144,7 +145,7 @@ def messages() -> Iterator[str]:
 
 
 def test_exported_names_and_documented_imports_are_in_the_api_reference() -> None:
-    named = {("swarmp2p", name) for name in swarmp2p.__all__}
+    named = {("swarmp2p", name) for name in swarmp2p.__all__ if name not in NAMES}
     for page in PAGES:
         for module, names in re.findall(
             r"^from (swarmp2p[\w.]*) import (.+)$", page.read_text(encoding="utf-8"), re.MULTILINE
@@ -188,7 +189,7 @@ def test_protocol_page_defaults_match_the_code() -> None:
         for name, key in keys.items()
         if not callable(key.default)
     }
-    defaults |= DEFAULT_TIMEOUTS | {field.name: field.default for field in fields(Knobs)}
+    defaults |= DEFAULT_TIMEOUTS | {field.name: field.default for field in fields(PeerSettings)}
     checked = set()
     for row in rows("reference/protocol.md", "## 2. Configuration"):
         (key, default) = row[1:3] if len(row) == 4 else row[:2]
@@ -196,7 +197,7 @@ def test_protocol_page_defaults_match_the_code() -> None:
         if defaults.get(key) is not None or (key in defaults and not value):
             assert value == ("" if defaults[key] is None else str(defaults[key]).lower()), key
             checked.add(key)
-    assert checked > {field.name for field in fields(Knobs)}
+    assert checked > {field.name for field in fields(PeerSettings)}
     assert {"rule", "leaders", "max_rounds", "abandon_after"} <= checked
 
 

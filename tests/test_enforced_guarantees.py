@@ -44,7 +44,7 @@ def statistics_review_lines(folder: Path) -> Iterator[str]:
         COHORT + REGRESSION + "leave_one_site_out = true\n" + SURVIVAL + "stratified = false\n",
     )
     for sites, analysis, shares in product((2, 4), analyses, ("false", "true")):
-        (folder / "data/own.toml").write_text(f"shareSiteStatistics = {shares}")
+        (folder / "data/own.toml").write_text(f"share_site_statistics = {shares}")
         files = {"train.py": BUILTIN_SCRIPT, "analysis.toml": analysis, "data.toml": DICTIONARY}
         program = TrainingScriptBundle({name: text.encode() for name, text in files.items()})
         terms = terms_for(sites, rule=statistics_merge_rule(sites))

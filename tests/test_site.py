@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from swarmp2p.core.config import Knobs
+from swarmp2p.core.config import PeerSettings
 
 ROOT = Path(__file__).parents[1]
 DOCS = ROOT / "docs"
@@ -48,4 +48,6 @@ def test_the_configuration_reference_is_up_to_date() -> None:
 
 def test_the_configuration_reference_has_every_local_setting() -> None:
     page = (REFERENCE / "configuration.md").read_text(encoding="utf-8")
-    assert set(re.findall(r"^### `local\.(\w+)`$", page, re.MULTILINE)) == {field.name for field in fields(Knobs)}
+    assert set(re.findall(r"^### `local\.(\w+)`$", page, re.MULTILINE)) == {
+        field.name for field in fields(PeerSettings)
+    }

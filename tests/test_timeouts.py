@@ -12,7 +12,7 @@ from trio.testing import MockClock
 
 from swarmp2p import timeouts
 from swarmp2p.control.chain.rpc import RpcClient
-from swarmp2p.core.config import Knobs
+from swarmp2p.core.config import PeerSettings
 from swarmp2p.dataplane.content.exchange.client import FetchLimits
 from swarmp2p.dataplane.network.host import open_host
 from swarmp2p.dataplane.network.interface import Stream
@@ -50,8 +50,8 @@ def test_every_network_timeout_is_scaled_for_latency() -> None:
 
 
 def test_round_trip_time_never_shortens_local_timeouts() -> None:
-    assert Knobs(linger=0.0).in_force() == Knobs(linger=0.0)
-    far = Knobs(round_trip=1.0, linger=1000.0).in_force()
+    assert PeerSettings(linger=0.0).in_force() == PeerSettings(linger=0.0)
+    far = PeerSettings(round_trip=1.0, linger=1000.0).in_force()
     assert (far.leader_timeout, far.slack, far.linger) == (16.0, 2.0, 1000.0)
 
 

@@ -26,7 +26,7 @@ from swarmp2p.common.identity import Key
 from swarmp2p.control.chain.contract import SwarmContract
 from swarmp2p.control.chain.rpc import RpcClient
 from swarmp2p.control.terms.manifest_file import load_manifest
-from swarmp2p.core.config import Knobs
+from swarmp2p.core.config import PeerSettings
 from swarmp2p.testing.local_swarm import LocalSwarm, local_swarm
 
 CHAIN = "chain"
@@ -37,7 +37,7 @@ SPARE_ROUNDS = 10
 MEMORY_ROUNDS = (WARM_UP + 300, WARM_UP + 1000)
 """The rounds between which a peer's memory may grow by at most `MAX_MEMORY_GROWTH`."""
 MAX_MEMORY_GROWTH = 0.1
-KNOBS = Knobs(linger=1.0)
+PEER_SETTINGS = PeerSettings(linger=1.0)
 """A node's default settings, except that it exits sooner after the last round."""
 TIMING: dict[str, Any] = {"grace": 60, "collect_timeout": 600, "merge_timeout": 600}
 """The default timeouts of a draft."""
@@ -155,7 +155,9 @@ def running_swarm(peers: int, rounds: int) -> Iterator[Swarm]:
         processes.wait("the chain", lambda: processes.has_messages(CHAIN))
         rpc = processes.last(CHAIN)["url"]
         swarm: LocalSwarm = stack.enter_context(
-            local_swarm(Tiny().get_weights(), names, rounds=rounds, folder=folder, rpc=rpc, knobs=KNOBS, **TIMING)
+            local_swarm(
+                Tiny().get_weights(), names, rounds=rounds, folder=folder, rpc=rpc, settings=PEER_SETTINGS, **TIMING
+            )
         )
         for name in names:
             start_peer(processes, swarm, name, rpc)

@@ -101,7 +101,7 @@ def running_servers(swarm: LocalSwarm, ports: dict[str, int], case: Case, client
     """Run `swarmp2p answer` for each member, and yield the process IDs."""
     write_weights(case.weights, swarm.folder / "model.safetensors")
     command = [sys.executable, "-m", "swarmp2p", "answer", "--model", "model.safetensors", *case.options]
-    command += ["--allow", f"0x{client.address.hex()}:1000000", "--patience", "600"]
+    command += ["--allow", f"0x{client.address.hex()}:1000000", "--timeout", "600"]
     with ExitStack() as stack:
         processes = []
         for name, port in ports.items():

@@ -1,4 +1,4 @@
-"""Compares `swarmp2p.table` with `pandas.read_csv` in CPU time and peak memory, and fails above the bounds.
+"""Compares `swarmp2p.read_table` with `pandas.read_csv` in CPU time and peak memory, and fails above the bounds.
 
 Each reading runs in a fresh process that has already imported both libraries. The two take turns, and the best of several
 repetitions counts. Both results are compared with each other, so that neither side can win by reading less.

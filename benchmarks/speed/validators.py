@@ -18,7 +18,7 @@ from pathlib import Path
 import psutil
 import trio
 
-from benchmarks.speed.many_rounds import CHAIN, KNOBS, TIMING, WARM_UP, Swarm, Tiny, start_peer
+from benchmarks.speed.many_rounds import CHAIN, PEER_SETTINGS, TIMING, WARM_UP, Swarm, Tiny, start_peer
 from benchmarks.support.processes import BackgroundLoad, Processes, cpu_seconds
 from swarmp2p.control.chain.rpc import RpcClient
 from swarmp2p.testing.local_swarm import local_swarm
@@ -69,7 +69,15 @@ def measure(rounds: int, idle_seconds: float) -> dict[str, float]:
         urls = processes.last(CHAIN)["urls"]
         pids = [node.pid for node in psutil.Process(processes.pids[0]).children()]
         swarm = stack.enter_context(
-            local_swarm(Tiny().get_weights(), MEMBERS, rounds=rounds, folder=folder, rpc=urls[0], knobs=KNOBS, **TIMING)
+            local_swarm(
+                Tiny().get_weights(),
+                MEMBERS,
+                rounds=rounds,
+                folder=folder,
+                rpc=urls[0],
+                settings=PEER_SETTINGS,
+                **TIMING,
+            )
         )
         for name, url in zip(MEMBERS, urls, strict=True):
             start_peer(processes, swarm, name, url)

@@ -23,7 +23,7 @@ from benchmarks.support.links import BRIDGE_ADDRESS, Links, on_host
 from benchmarks.support.processes import Processes
 from benchmarks.support.round_peer import random_model
 from swarmp2p.control.devchain.anvil import run_anvil
-from swarmp2p.core.config import MIN_SWARM_WIDE_TIMEOUTS_IN_RTTS, Knobs
+from swarmp2p.core.config import MIN_SWARM_WIDE_TIMEOUTS_IN_RTTS, PeerSettings
 from swarmp2p.core.tensor_schema import canonical_model_file_schema
 from swarmp2p.ml.merge.registry import rule_from_draft, rule_from_id
 from swarmp2p.testing.local_swarm import LocalSwarm, local_swarm
@@ -45,7 +45,9 @@ BATCHES = 20
 """The number of batches per round when learners sleep to simulate training."""
 BLOCK_TIME = 1.0
 """Seconds between anvil's periodic blocks. It also mines each transaction immediately."""
-KNOBS = Knobs(leader_timeout=20.0, fetch_timeout=10.0, slack=2.0, stagger=0.5, announce_interval=1.0, linger=1.0)
+PEER_SETTINGS = PeerSettings(
+    leader_timeout=20.0, fetch_timeout=10.0, slack=2.0, stagger=0.5, announce_interval=1.0, linger=1.0
+)
 
 T = TypeVar("T")
 
@@ -193,7 +195,8 @@ def running_peers(setting: Setting, rounds: int, rpc: str, links: Links | None =
             sync_interval=1 if setting.train is None else BATCHES, rule=setting.rule, min_updates=setting.peers,
             collect_timeout=600, merge_timeout=600,
             grace=max(2, math.ceil(MIN_SWARM_WIDE_TIMEOUTS_IN_RTTS["grace"] * setting.round_trip)),
-            knobs=replace(KNOBS, speculative=setting.speculative, overlap=setting.overlap, round_trip=setting.round_trip),
+            settings=replace(PEER_SETTINGS, speculative=setting.speculative, overlap=setting.overlap,
+            round_trip=setting.round_trip),
         ) as swarm,
         contextlib.closing(Peers(swarm, names, setting, links)) as peers,
     ):  # fmt: skip

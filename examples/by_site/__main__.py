@@ -94,7 +94,13 @@ def run_study(folder: Path | None = None, purpose: str = PURPOSE) -> Iterator[Lo
         run_command(
             swarm, OBSERVER, "cases ask", "--why", "For a paired comparison of the swarm's and the hospitals' models."
         )
-        run_arguments = "examples.by_site.hospital:learner", "--tell", "table", "--lend", "--own-model"
+        run_arguments = (
+            "examples.by_site.hospital:learner",
+            "--share-results",
+            "table",
+            "--share-local-model",
+            "--local-model",
+        )
         hospitals = [
             stack.enter_context(
                 running_peer(swarm, name, "run", *run_arguments, swarm.home(name) / "alone.safetensors")

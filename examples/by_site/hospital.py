@@ -14,7 +14,7 @@ from sklearn.pipeline import make_pipeline
 from sklearn.preprocessing import OneHotEncoder, StandardScaler
 
 from examples.held_out import stratified_split
-from swarmp2p import Cases, table
+from swarmp2p import ClassificationResults, read_table
 from swarmp2p.adapters.sklearn import SklearnLearner
 
 HEART_DATA_DIR = Path(__file__).parents[1] / "heart"
@@ -25,7 +25,7 @@ CLASSES = ["healthy", "ill"]
 
 def learner(hospital: str | None = None) -> SklearnLearner:
     """Create a hospital's learner, which tests on a third of its patients and trains on the rest."""
-    all_patients = table(HEART_DATA_DIR / "heart.csv", HEART_DATA_DIR / "data.toml")
+    all_patients = read_table(HEART_DATA_DIR / "heart.csv", HEART_DATA_DIR / "data.toml")
     patients = all_patients[all_patients.hospital == (hospital or os.environ["HOSPITAL"])]
     x, y = patients[NUMERIC_COLUMNS + CATEGORICAL_COLUMNS], np.where(patients.num == "0", *CLASSES)
     train, test = stratified_split(y, seed=0)
@@ -35,7 +35,9 @@ def learner(hospital: str | None = None) -> SklearnLearner:
         SGDClassifier(loss="log_loss", alpha=0.01, learning_rate="constant", eta0=0.01, random_state=0),
     )
 
-    def evaluate() -> Cases:
-        return Cases(y[test], model.predict_proba(x.iloc[test]), classes=CLASSES, rows=test, calibration=True)
+    def evaluate() -> ClassificationResults:
+        return ClassificationResults(
+            y[test], model.predict_proba(x.iloc[test]), classes=CLASSES, rows=test, calibration=True
+        )
 
     return SklearnLearner(model, x.iloc[train], y[train], classes=CLASSES, batch_size=8, evaluate=evaluate)

@@ -11,7 +11,7 @@ from torch.nn import Linear, Sequential
 from examples.held_out import stratified_split
 from examples.network import ClassifierLearner
 from examples.report import report
-from swarmp2p import simulate, swarm_scaler, table
+from swarmp2p import read_table, simulate, swarm_scaler
 from swarmp2p.simulation import History, by_column
 
 DATA_FILE = Path(__file__).with_name("heart.csv")
@@ -24,7 +24,7 @@ INDICATOR_FEATURES = (
 
 def load() -> tuple[Any, Any, Any]:
     """Return the patients' features (NaN where unmeasured), their disease labels and their hospitals."""
-    patients = table(DATA_FILE, DATA_FILE.with_name("data.toml"))
+    patients = read_table(DATA_FILE, DATA_FILE.with_name("data.toml"))
     indicators = [
         (patients[name] == category).astype(float).where(patients[name].notna())
         for name, category in INDICATOR_FEATURES

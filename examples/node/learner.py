@@ -29,7 +29,7 @@ WINDOW_BYTES = 100_000
 FloatArray = NDArray[np.float32]
 
 
-def first_model() -> dict[str, FloatArray]:
+def initial_model() -> dict[str, FloatArray]:
     """Return the initial model, whose weights are all zero."""
     return {"bias": np.zeros(NUM_STATES, np.float32), "weight": np.zeros((NUM_SENSORS, NUM_STATES), np.float32)}
 
@@ -70,7 +70,7 @@ class MachineState:
 
     def __init__(self, path: str | os.PathLike[str] = "") -> None:
         self._path = path or os.environ.get("READINGS", "readings.csv")
-        self._model = first_model()
+        self._model = initial_model()
         self._position = 0
         self._lines: list[bytes] | None = None
         self.data_version = 0
@@ -137,4 +137,4 @@ class NewReadings(MachineState):
 if __name__ == "__main__":
     if len(sys.argv) != 2:
         sys.exit("usage: python learner.py FILE")
-    save_file(first_model(), sys.argv[1])
+    save_file(initial_model(), sys.argv[1])

@@ -16,7 +16,7 @@ PHOTOGRAPHS_PER_MEMBER = (4, 9, 36, 100)
 """The number of photographs, and thus the weight, of each member. The square roots are 2, 3, 6 and 10."""
 
 
-def first_model() -> dict[str, Any]:
+def initial_model() -> dict[str, Any]:
     """Return the initial model, an all-black picture."""
     return {"sky": np.zeros((IMAGE_SIZE, IMAGE_SIZE), np.float32)}
 
@@ -33,7 +33,7 @@ class SkyLearner:
         self.weight = PHOTOGRAPHS_PER_MEMBER[member]
         self._sky = np.random.default_rng(0).random((IMAGE_SIZE, IMAGE_SIZE), np.float32)
         self._seen = 0
-        self.picture = first_model()["sky"]
+        self.picture = initial_model()["sky"]
 
     def _photograph(self, number: int) -> Any:
         noise = np.random.default_rng((1 + self._member, number)).standard_normal((IMAGE_SIZE, IMAGE_SIZE), np.float32)

@@ -9,7 +9,7 @@ import trio
 from safetensors.numpy import save_file
 
 from examples.own_layers.layers import choose_policy, open_chain, open_network, open_store
-from examples.own_layers.learner import PHOTOGRAPHS_PER_MEMBER, SkyLearner, first_model
+from examples.own_layers.learner import PHOTOGRAPHS_PER_MEMBER, SkyLearner, initial_model
 from swarmp2p import SwarmPeer
 from swarmp2p.common import Home, Key, save_key
 from swarmp2p.common.home import KEY_FILE
@@ -24,7 +24,7 @@ from swarmp2p.dataplane.content.unixfs import cid
 from swarmp2p.dataplane.network.interface import OpenHost
 from swarmp2p.money import RewardPolicy, claim, open_money, pay_in, read_statement
 from swarmp2p.money.earnings import PayStatement
-from swarmp2p.testing.local_swarm import LOCAL_KNOBS, local_draft
+from swarmp2p.testing.local_swarm import LOCAL_SETTINGS, local_draft
 
 REWARD_PER_ROUND = 2100
 """The number of token units that each merged round pays out."""
@@ -136,13 +136,13 @@ async def found_swarm(
             await fund(rpc, key.address)
         token = await deploy_token(rpc, founder.secret, "Starlight", "STAR", pool, founder.address)
         policy, reference_policy = await choose_policy(options.policy, rpc, founder)
-    save_file(first_model(), model := folder / "genesis.safetensors")
+    save_file(initial_model(), model := folder / "genesis.safetensors")
     draft = local_draft(
         (founder.address,), len(names), options.rounds, (url,), sync_interval=5, k_max=2,
         # No member is left out of a round, however slow this machine is. Stragglers are not the subject of this
         # example.
         min_updates=len(names), fraction=1.0,
-        rewards=Rewards(token, policy, REWARD_PER_ROUND), knobs=replace(LOCAL_KNOBS, linger=60.0),
+        rewards=Rewards(token, policy, REWARD_PER_ROUND), settings=replace(LOCAL_SETTINGS, linger=60.0),
     )  # fmt: skip
     with Home.open(folder / names[0]) as home:
         manifest = (await deploy_swarm(draft, home, model, content=content)).manifest

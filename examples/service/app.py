@@ -15,7 +15,7 @@ import numpy as np
 from fastapi import FastAPI, HTTPException
 from pydantic import BaseModel, Field, FiniteFloat
 
-from examples.node.learner import NUM_SENSORS, STATES, FloatArray, MachineState, first_model, predict_probabilities
+from examples.node.learner import NUM_SENSORS, STATES, FloatArray, MachineState, initial_model, predict_probabilities
 from swarmp2p import SwarmError, SwarmPeer, load_weights
 
 HOME = os.environ.get("SWARMP2P_HOME", "home")
@@ -37,7 +37,7 @@ def open_peer(learner: MachineState) -> AbstractAsyncContextManager[SwarmPeer]:
 class Service:
     """The state that the training task and the request handlers share. They all run in one event loop."""
 
-    weights: dict[str, FloatArray] = field(default_factory=first_model)
+    weights: dict[str, FloatArray] = field(default_factory=initial_model)
     """The model that answers requests. The learner has its own weights, which change during training."""
     round: int | None = 0
     """The round that merged the served model, 0 for the untrained model, or None for the one from the last run."""

@@ -11,7 +11,7 @@ from torch.nn import Linear, ReLU, Sequential
 from examples.held_out import stratified_split
 from examples.network import ClassifierLearner
 from examples.report import report
-from swarmp2p import simulate, swarm_scaler, table
+from swarmp2p import read_table, simulate, swarm_scaler
 from swarmp2p.simulation import History, by_column
 
 DATA_FILE = Path(__file__).with_name("thyroid.csv.gz")
@@ -21,7 +21,7 @@ NUMERIC_COLUMNS = ["age", "TSH", "T3", "TT4", "T4U", "FTI", "TBG"]
 
 def load() -> tuple[Any, Any, Any]:
     """Return the patients' features (NaN where unmeasured), whether each has any diagnosis, and their referral sources."""
-    patients = table(DATA_FILE, DATA_FILE.with_name("data.toml"))
+    patients = read_table(DATA_FILE, DATA_FILE.with_name("data.toml"))
     patients = patients[patients.referral_source.isin(SOURCES)]
     patients = patients.assign(TSH=np.log(patients.TSH + 0.01))  # TSH spans five orders of magnitude.
     answers = patients.loc[:, "on_thyroxine":"TBG_measured"]

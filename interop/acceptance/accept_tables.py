@@ -15,7 +15,7 @@ from click.testing import CliRunner
 
 from interop.support.cli_runner import run_in_process
 from interop.support.namespaces import ROOT
-from swarmp2p import table
+from swarmp2p import read_table
 from swarmp2p.cli import cli
 from swarmp2p.common.project_dir import ProjectDir
 from swarmp2p.ml.tabular.draft_fields import MIN_PERSONS_PER_CATEGORY
@@ -85,7 +85,7 @@ def test_three_sites_read_a_clinical_table(tmp_path, name):
             if "WARNING" in line:
                 print(f"site {site} warned: {line}")
 
-        read = table(file, folder / "program/data.toml")
+        read = read_table(file, folder / "program/data.toml")
         original = rows[sites == site].dropna(subset=label)
         print(f"site {site} read: {read.size} cells")
         for column in read:

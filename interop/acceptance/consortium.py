@@ -128,7 +128,7 @@ def attempt(scenario: str, seed: int, rounds: int, folder: Path, preloaded: Prel
         with record_failure(wrong):
             swarm.open()
             with links_lost(hosts, (*HOSPITALS, *cast.relays), Random(seed)):
-                swarm.take_part()
+                swarm.run_learner()
                 if len(cast.relays) > 1:
                     after = chance.randint(rounds // 4, rounds // 2)
                     killed = f"; {kill_relay_in_use(swarm, after, chance)} killed after round {after + 1}"

@@ -15,11 +15,11 @@ from pathlib import Path
 
 import numpy as np
 
-from swarmp2p import table
+from swarmp2p import read_table
 from swarmp2p.adapters.numpy import SwarmCallback
 
 STEP = 0.01
-cholesterol = table("data/patients.csv")["cholesterol"]
+cholesterol = read_table("data/patients.csv")["cholesterol"]
 nap, weights = float(Path("data/nap").read_text()), {{"mean": np.zeros({SIZE}, np.float32)}}
 with SwarmCallback(weights=weights, weight=1000, evaluate=lambda: float(weights["mean"][0])) as callback:
     while not callback.stopped:
@@ -62,7 +62,7 @@ class WithProgram(Consortium):
     def _type(self, name: str, *arguments: str) -> Process:
         return self._command(name, *arguments, folder=self.site(name), log=self.folder / f"{name}.typed")
 
-    def take_part(self) -> None:
+    def run_learner(self) -> None:
         """Start all members, and wait until they have switched to the second script."""
         other = self.cast.other_unit
         for name in HOSPITALS:

@@ -22,7 +22,7 @@ from interop.acceptance.consortium_hosts import (
 from interop.acceptance.consortium_learner import genesis
 from swarmp2p.common.home import KEY_FILE
 from swarmp2p.common.identity import Key, load_key, save_key
-from swarmp2p.core.config import Knobs
+from swarmp2p.core.config import PeerSettings
 from swarmp2p.testing.local_swarm import local_swarm
 
 BATCHES = 20
@@ -42,7 +42,7 @@ class Wrong(Exception):
 
 def found(folder: Path, rounds: int, **terms: Any) -> None:
     """Found a swarm in a new folder and invite all hospitals. The chain's data stays there for the chain's host."""
-    timing: dict[str, Any] = terms | {"interval_seconds": INTERVAL, "grace": GRACE, "knobs": Knobs()}
+    timing: dict[str, Any] = terms | {"interval_seconds": INTERVAL, "grace": GRACE, "settings": PeerSettings()}
     timing |= {"collect_timeout": 600, "merge_timeout": 600}
     with local_swarm(genesis(), HOSPITALS, rounds=rounds, sync_interval=BATCHES, folder=folder, **timing):
         pass
@@ -116,7 +116,7 @@ class Consortium:
             "--invitation", f"{name}.invitation.json", "--log", "json", *listen, **variables,
         )  # fmt: skip
 
-    def take_part(self) -> None:
+    def run_learner(self) -> None:
         """Start all members, and restart the one that crashes."""
         crashing = self.cast.crashing
         for name in HOSPITALS:

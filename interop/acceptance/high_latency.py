@@ -29,7 +29,7 @@ import trio
 from benchmarks.support.links import Distance, Links, enter_network
 from interop.support.linked_members import Members, chain_at_bridge, history, run_and_report
 from swarmp2p.control.terms.manifest_schema import MANIFEST_SCHEMA
-from swarmp2p.core.config import Knobs
+from swarmp2p.core.config import PeerSettings
 from swarmp2p.core.contract_events import Merged, SwarmContractEvent
 from swarmp2p.testing.local_swarm import local_swarm
 from tests.reader.blocks import blocks_of
@@ -72,8 +72,8 @@ def settings(lines: Mapping[str, Any], scale: float) -> dict[str, Any]:
     """Return the manifest fields for these settings, with their times divided by `scale`."""
     timing = {name: key.default for name, key in MANIFEST_SCHEMA["timing"].items() if name != "interval"}
     timing |= {name: math.ceil(seconds / scale) for name, seconds in lines.get("timing", {}).items()}
-    knobs = Knobs(**{name: seconds / scale for name, seconds in lines["local"].items()})
-    return {**timing, "interval_seconds": INTERVAL, "knobs": knobs}
+    settings = PeerSettings(**{name: seconds / scale for name, seconds in lines["local"].items()})
+    return {**timing, "interval_seconds": INTERVAL, "settings": settings}
 
 
 def report(
@@ -117,7 +117,7 @@ def run(case: Case, options: argparse.Namespace, folder: Path) -> list[str]:
     with ExitStack() as stack:
         links = Links(len(NAMES), MBIT, distance)
         stack.callback(links.close)
-        url = stack.enter_context(chain_at_bridge(folder, terms["knobs"].round_trip))
+        url = stack.enter_context(chain_at_bridge(folder, terms["settings"].round_trip))
         model = {"mean": np.zeros(elements, np.float32)}
         swarm = stack.enter_context(local_swarm(model, NAMES, rounds=options.rounds, folder=folder, rpc=url, **terms))
         began, members = time.time(), Members(swarm, links, dict.fromkeys(NAMES, INTERVAL), elements, logs=True)

@@ -22,7 +22,7 @@ from typing import Any
 
 from benchmarks.support.peers import on_anvil
 from interop.support.process_learner import layers
-from swarmp2p.core.config import Knobs
+from swarmp2p.core.config import PeerSettings
 from swarmp2p.ml.merge.registry import rule_from_draft
 from swarmp2p.testing.local_swarm import LocalSwarm, local_swarm
 
@@ -34,7 +34,7 @@ DURING, AFTER = len(NAMES) + 2, len(NAMES) + 1
 SLACK = 0.02
 """The allowance for the journal, leaf lists and partial blocks, in model sizes."""
 LOOK = 0.02
-KNOBS = Knobs(leader_timeout=120, fetch_timeout=60, slack=2, stagger=0.5, announce_interval=1, linger=5)
+PEER_SETTINGS = PeerSettings(leader_timeout=120, fetch_timeout=60, slack=2, stagger=0.5, announce_interval=1, linger=5)
 
 
 @dataclass
@@ -150,7 +150,7 @@ def run(megabytes: int, rule: str, rounds: int, seconds: float, folder: Path, ur
     """Run a swarm to its end while sampling its peers."""
     with (
         local_swarm(
-            layers(megabytes), NAMES, rounds=rounds, folder=folder, rpc=url, knobs=KNOBS,
+            layers(megabytes), NAMES, rounds=rounds, folder=folder, rpc=url, settings=PEER_SETTINGS,
             collect_timeout=600, merge_timeout=600, grace=300, rule=rule,
         ) as swarm,
         peers(swarm, megabytes) as running,

@@ -18,7 +18,7 @@ import trio
 
 from benchmarks.support.links import Links, enter_network
 from interop.support.linked_members import Members, chain_at_bridge, history, run_and_report
-from swarmp2p.core.config import Knobs
+from swarmp2p.core.config import PeerSettings
 from swarmp2p.core.contract_events import Merged, Opened, SwarmContractEvent, Updated
 from swarmp2p.testing.local_swarm import local_swarm
 
@@ -87,7 +87,7 @@ def run(setting: Setting, folder: Path) -> list[str]:
         scale = setting.interval / 120
         timing: dict[str, Any] = {
             "interval_seconds": setting.interval, "grace": round(60 * scale), "collect_timeout": round(600 * scale),
-            "merge_timeout": round(600 * scale), "knobs": Knobs(),
+            "merge_timeout": round(600 * scale), "settings": PeerSettings(),
         }  # fmt: skip
         swarm = stack.enter_context(
             local_swarm(model, NAMES, rounds=setting.rounds, sync_interval=BATCHES, folder=folder, rpc=url, **timing)

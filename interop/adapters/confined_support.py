@@ -14,7 +14,7 @@ PROGRAM = """
 import os, socket, subprocess, sys, time
 from pathlib import Path
 import numpy as np
-from swarmp2p import take_part
+from swarmp2p import run_learner
 from swarmp2p.sandbox import script_api
 
 class Counting:
@@ -26,7 +26,7 @@ class Counting:
     def get_weights(self): return {{"count": self.count}}
     def set_weights(self, weights): self.count = weights["count"]
 
-take_part(Counting())
+run_learner(Counting())
 """
 
 

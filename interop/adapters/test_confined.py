@@ -19,7 +19,7 @@ import pytest
 from interop.adapters.confined_support import PROGRAM, training_by, tried
 from interop.adapters.confined_support import folder as folder
 from interop.support.cli_runner import Site, edit, tickets_of
-from swarmp2p import Cases, CaseScores, ConfigError, LearnerFailed
+from swarmp2p import ClassificationResults, ConfigError, LearnerFailed, SampleScores
 from swarmp2p.common.ports import free_ports
 from swarmp2p.common.project_dir import ProjectDir
 from swarmp2p.control.terms.program_bundle import TrainingScriptBundle
@@ -107,7 +107,7 @@ def test_write_to_a_read_only_location_fails_with_a_hint(folder: ProjectDir, pla
     ],
 )
 def test_special_or_oversized_model_file_is_rejected(folder: ProjectDir, made: str, says: str) -> None:
-    (folder / "data/own.toml").write_text('sandboxLimits.fileSize = "8 TiB"')
+    (folder / "data/own.toml").write_text('sandbox_limits.file_size = "8 TiB"')
     lines = f"script_api.write_weights_with_framework_metadata = lambda weights, path, **_: {made}"
     with pytest.raises(LearnerFailed, match=says):
         tried(folder, lines.replace("KEY", repr(str(folder / "me/key"))))
@@ -144,18 +144,18 @@ def test_leftover_worker_processes_are_terminated(folder: ProjectDir) -> None:
     edit(folder / "draft.toml", "max_rounds = 20", "max_rounds = 1")
     with ExitStack() as stack:
         assert "Terminating 2 processes that the training script left running." in Site(stack, folder.path)(
-            "run", "--alone"
+            "run", "--local-only"
         )
     while find_processes(mark):
         pass
 
 
-@pytest.mark.parametrize("flags", [[], ["--unconfined"]])
+@pytest.mark.parametrize("flags", [[], ["--no-sandbox"]])
 def test_script_workers_exit_when_the_node_is_killed(folder: ProjectDir, flags: list[str]) -> None:
     mark = uuid.uuid4().hex
     training_by(folder, f"subprocess.Popen(['sh', '-c', 'sleep 1e6; : {mark}']); print('trains'); time.sleep(1e6)")
     with ExitStack() as stack:
-        command = Site(stack, folder.path).start("run", "--alone", *flags)
+        command = Site(stack, folder.path).start("run", "--local-only", *flags)
         command.until("trains")
         assert find_processes(mark)
         command.kill()
@@ -208,7 +208,7 @@ def test_symlinks_and_deep_directories_in_script_output_are_harmless(folder: Pro
     edit(folder / "draft.toml", "max_rounds = 20", "max_rounds = 1")
     with ExitStack() as stack:
         site = Site(stack, folder.path)
-        site("run", "--alone")
+        site("run", "--local-only")
         site("simulate", "--members", "1")
     assert (folder / "simulated/0/mine").exists()
     assert not any((folder / "me/scratch").iterdir())
@@ -219,9 +219,9 @@ def test_commands_report_missing_bubblewrap(folder: ProjectDir) -> None:
     with ExitStack() as stack:
         site = Site(stack, folder.path)
         site.variables["PATH"] = str(folder.path)
-        assert "apt-get install bubblewrap. Alternatively, pass --no-sandbox" in site("run", "--alone", code=1)
+        assert "apt-get install bubblewrap. Alternatively, pass --no-sandbox" in site("run", "--local-only", code=1)
         assert "FAIL sandbox  bubblewrap is not installed" in site("check", code=1)
-        assert "sandbox  disabled: the training script can read" in site("check", "--unconfined")
+        assert "sandbox  disabled: the training script can read" in site("check", "--no-sandbox")
         assert "sandbox  disabled: the training script can read" in site("check", "--no-sandbox")
         assert "runs without a sandbox, because bubblewrap" in site("simulate", "--members", "1", "--rounds", "1")
 
@@ -256,7 +256,7 @@ PRIVATE = """
 import os
 from pathlib import Path
 import torch
-from swarmp2p import Budget, SwarmCallback
+from swarmp2p import PrivacyBudget, SwarmCallback
 
 x = torch.randn(200, 4)
 loader = torch.utils.data.DataLoader(torch.utils.data.TensorDataset(x, (x[:, 0] > 0).long()), batch_size=20)
@@ -266,7 +266,8 @@ crashes = Path("data/crashes").exists() and Path("results/starts")
 if crashes:
     crashes.open("a").write("x")
 # Another name at each start would be another budget.
-with SwarmCallback(model=model, weight=200, privacy=Budget(f"new-{os.urandom(4).hex()}", noise=2.0)) as callback:
+budget = PrivacyBudget(f"new-{os.urandom(4).hex()}", noise_multiplier=2.0)
+with SwarmCallback(model=model, weight=200, privacy=budget) as callback:
     loader, batches = callback.make_private(optimizer, loader), 0
     while not callback.stopped:
         for inputs, labels in loader:
@@ -295,7 +296,7 @@ def test_restarted_script_keeps_spending_the_same_privacy_budget(folder: Project
         partner("accept", *tickets_of(opened, "sued"), "--yes")
         ledgers = partner.folder / ".data/swarmp2p/ledgers"
         assert not ledgers.exists(), "a trial spends nothing"
-        (partner.cd("heart") / "data/own.toml").write_text('privacyLedger = "ward-3"')
+        (partner.cd("heart") / "data/own.toml").write_text('privacy_ledger = "ward-3"')
         (partner.folder / "data/crashes").touch()
         said = partner("run")
     assert said.count("Restarting the script") == 2
@@ -310,25 +311,35 @@ def test_restarted_script_keeps_spending_the_same_privacy_budget(folder: Project
 @pytest.mark.parametrize(
     "returned",
     [
-        'Cases([1, 0, 1], [0.9, 0.3, 0.1], threshold=0.2, groups={"sex": ["f", None, "f"], "ward": [1, 2, 3]})',
-        "Cases([1, 0, 1], [0.9, 0.3, 0.1], calibration=True)",
-        'CaseScores({"accuracy": [1, 0, 1], "Dice": [0.5, 0.75]}, metrics={"F1": 0.5})',
+        'ClassificationResults([1, 0, 1], [0.9, 0.3, 0.1], threshold=0.2, groups={"sex": ["f", '
+        'None, "f"], "ward": [1, 2, 3]})',
+        "ClassificationResults([1, 0, 1], [0.9, 0.3, 0.1], calibration=True)",
+        'SampleScores({"accuracy": [1, 0, 1], "Dice": [0.5, 0.75]}, metrics={"F1": 0.5})',
     ],
 )
 def test_evaluation_details_reach_the_node(folder: ProjectDir, returned: str) -> None:
     text = PROGRAM.format("").replace("float(self.count[0])", returned)
-    (folder / "program/train.py").write_text(text.replace("import take_part", "import Cases, CaseScores, take_part"))
+    (folder / "program/train.py").write_text(
+        text.replace("import run_learner", "import ClassificationResults, SampleScores, run_learner")
+    )
     with TrainingScriptRunner(folder, folder / "me").trial(
         TrainingScriptBundle.read(folder / "program"), load_project_swarm_settings(folder)
     ) as make:
-        found, expected = make().evaluate(), eval(returned, {"Cases": Cases, "CaseScores": CaseScores})
+        found, expected = (
+            make().evaluate(),
+            eval(returned, {"ClassificationResults": ClassificationResults, "SampleScores": SampleScores}),
+        )
     assert (dict(found), found.details, found.shares_details) == (dict(expected), expected.details, True)
 
 
 def test_per_case_results_and_package_list_reach_the_node(folder: ProjectDir) -> None:
-    cases = 'Cases(["ill", "well"], [0.9, 0.2], classes=["well", "ill"], rows=[7, 3], metrics={"F1": 0.5})'
+    cases = (
+        'ClassificationResults(["ill", "well"], [0.9, 0.2], classes=["well", "ill"], rows=[7, 3], metrics={"F1": 0.5})'
+    )
     text = (
-        PROGRAM.format("").replace("float(self.count[0])", cases).replace("import take_part", "import Cases, take_part")
+        PROGRAM.format("")
+        .replace("float(self.count[0])", cases)
+        .replace("import run_learner", "import ClassificationResults, run_learner")
     )
     (folder / "program/train.py").write_text(text)
     with TrainingScriptRunner(folder, folder / "me").trial(

@@ -6,10 +6,10 @@ from pathlib import Path
 
 SCRIPT = """
 import numpy as np
-from swarmp2p import part, take_part
+from swarmp2p import partition_indices, run_learner
 from swarmp2p.adapters.numpy import NumpyLearner
 
-tests, rows = np.array_split(part(np.zeros(100)), [10])
+tests, rows = np.array_split(partition_indices(np.zeros(100)), [10])
 weights = {"seen": np.zeros(100, np.float32)}
 
 
@@ -21,7 +21,7 @@ def share_of_unseen_tests(weights):
     return float((weights["seen"][tests] == 0).mean())
 
 
-take_part(NumpyLearner(weights, memorize, evaluate=share_of_unseen_tests), weight=len(rows))
+run_learner(NumpyLearner(weights, memorize, evaluate=share_of_unseen_tests), weight=len(rows))
 """
 
 

@@ -90,7 +90,7 @@ def test_the_review_lists_exactly_the_mounts_and_variables(folder: ProjectDir, t
     for name in ("added", "linked"):
         (tmp_path / name).mkdir()
     (folder / "data/linked").symlink_to(tmp_path / "linked")
-    (folder / "data/own.toml").write_text(f'sandboxPaths = ["{tmp_path}/added"]')
+    (folder / "data/own.toml").write_text(f'sandbox_paths = ["{tmp_path}/added"]')
     running, program = TrainingScriptRunner(folder, folder / "me"), TrainingScriptBundle.read(folder / "program")
     review = "\n".join(sandbox_section(running, program) + data_symlink_section(running))
     run(
@@ -149,7 +149,7 @@ def test_keys_sockets_and_pipes_stay_out_of_reach(
     os.mkfifo("pipe")
     (folder / "data/store").symlink_to(tmp_path / "store")
     (folder / "data/direct").symlink_to(tmp_path / "on_path/other/me/key")
-    (folder / "data/own.toml").write_text(f'sandboxPaths = ["{tmp_path}/added"]')
+    (folder / "data/own.toml").write_text(f'sandbox_paths = ["{tmp_path}/added"]')
     lines = f"""
         top = Path({str(tmp_path)!r})
         for place in (Path("data/store"), top / "added"):
@@ -219,7 +219,7 @@ def test_each_limit_stops_a_script_quickly_and_is_named(
     folder: ProjectDir, monkeypatch: pytest.MonkeyPatch, key: str, value: str, lines: str
 ) -> None:
     monkeypatch.setenv("PYTHONDONTWRITEBYTECODE", "1")  # The cache would count as output.
-    (folder / "data/own.toml").write_text(f"sandboxLimits.{key} = {value}")
+    (folder / "data/own.toml").write_text(f"sandbox_limits.{key} = {value}")
     cap = "import resource; resource.setrlimit(resource.RLIMIT_AS, (4 << 30, 4 << 30))"
     shown = value.strip('"')
     with pytest.raises(LearnerFailed, match=rf"reached the sandbox limit .*\({shown}\).*sandbox_limits\.{key} = "):
@@ -230,7 +230,7 @@ def test_each_limit_stops_a_script_quickly_and_is_named(
 @pytest.mark.long
 def test_the_size_of_tmp_is_limited_with_an_old_bubblewrap(folder: ProjectDir, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(bubblewrap, "_supports_tmpfs_size", lambda: False)
-    (folder / "data/own.toml").write_text('sandboxLimits.tmp = "4 MiB"')
+    (folder / "data/own.toml").write_text('sandbox_limits.tmp = "4 MiB"')
     with pytest.raises(LearnerFailed, match=r"^The training script reached the sandbox limit on the size of /tmp"):
         tried(folder, WRITE.format("/tmp", 1 << 20, 8) + "; time.sleep(60)", patience=30)
 
@@ -323,7 +323,7 @@ def test_a_script_that_awaits_approval_keeps_no_output(folder: ProjectDir) -> No
     edit(folder / "draft.toml", "max_rounds = 20", "max_rounds = 1")
     with ExitStack() as stack:
         site = Site(stack, folder.path)
-        assert "results/ directory is discarded" in site("run", "--alone")
+        assert "results/ directory is discarded" in site("run", "--local-only")
         site("simulate", "--members", "1")
     assert [*folder.path.rglob("planted"), *folder.path.glob("me/bytecode/*")] == []
 
@@ -373,7 +373,7 @@ def test_metric_and_tensor_names_are_marked(folder: ProjectDir, tmp_path: Path) 
     edit(folder / "draft.toml", "max_rounds = 20", "max_rounds = 1")
     with ExitStack() as stack:
         site = Site(stack, folder.path)
-        assert "[script] loss?FORGED" in site("run", "--alone")
+        assert "[script] loss?FORGED" in site("run", "--local-only")
         assert "[script] loss?FORGED" in site("simulate", "--members", "1")
     write_weights({"count\nFORGED": np.zeros(2)}, tmp_path / "model")
     with pytest.raises(SchemaMismatch) as raised:
@@ -388,7 +388,7 @@ def test_metric_and_tensor_names_are_marked(folder: ProjectDir, tmp_path: Path) 
     assert all(line.startswith("[script] ") for line in forged)
 
 
-@pytest.mark.parametrize("claim", ["", "privacy_budget = __import__('swarmp2p').Budget('ward', epsilon=1)"])
+@pytest.mark.parametrize("claim", ["", "privacy_budget = __import__('swarmp2p').PrivacyBudget('ward', epsilon=1)"])
 def test_a_budget_that_the_script_does_not_keep_is_refused(folder: ProjectDir, claim: str) -> None:
     (folder / "program/train.py").write_text(PROGRAM.format("").replace("    def train", f"    {claim}\n    def train"))
     edit(folder / "draft.toml", "max_rounds = 20 }", "max_rounds = 20 }\nprivacy.epsilon = 1")
@@ -420,7 +420,7 @@ def test_sandbox_supports_editable_installs_shared_libraries_and_multiprocessing
     given = dict.fromkeys(("NCCL_P2P_DISABLE", "TF_VAR_db", "SITE_A", "SITE_TOKEN", "TOKENIZERS_X", "OTHER"), "1")
     for name, value in (given | {"LD_LIBRARY_PATH": tmp_path / "linked", "PYTHONPATH": tmp_path / "modules"}).items():
         monkeypatch.setenv(name, str(value))
-    own = f'sandboxPaths = ["{tmp_path}/modules"]\nsandboxVariables = ["SITE_*", "TOKENIZERS_X"]'
+    own = f'sandbox_paths = ["{tmp_path}/modules"]\nsandbox_variables = ["SITE_*", "TOKENIZERS_X"]'
     (folder / "data/own.toml").write_text(own)
     run(
         folder,

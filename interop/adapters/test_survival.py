@@ -32,13 +32,13 @@ print(json.dumps([ended.reason, ended.rounds, learner.result().log_rank.statisti
 """
 PROGRAM = """
 import pandas as pd
-from swarmp2p import part, take_part
+from swarmp2p import partition_indices, run_learner
 from swarmp2p.statistics.survival import CoxLearner
 
 own = pd.read_csv("data/patients.csv")
-own = own.iloc[part(own)]
+own = own.iloc[partition_indices(own)]
 learner = CoxLearner(own[["treated", "age", "stage"]], own.months, own.died, sites=3, times=range(1, 61))
-take_part(learner)
+run_learner(learner)
 print(learner.result(), file=open("results/cox.txt", "w"))
 """
 

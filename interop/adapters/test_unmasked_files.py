@@ -37,7 +37,7 @@ async def test_no_weight_file_of_the_script_remains_while_a_member_waits_to_mask
         if step in ("publish", "mask"):
             seen.append([*scratch.rglob("given*")])
 
-    async def take_part(swarm, name, learner, on_step=None):
+    async def run_learner(swarm, name, learner, on_step=None):
         async with swarm.peer(name, learner, on_step=on_step) as peer:
             async for _ in peer.rounds():
                 pass
@@ -49,8 +49,8 @@ async def test_no_weight_file_of_the_script_remains_while_a_member_waits_to_mask
         async with open_memory_swarm(first, ["a", "b", "c"], rounds=2, folder=tmp_path / "homes", rule=rule) as swarm:
             with trio.fail_after(120):
                 async with trio.open_nursery() as nursery:
-                    nursery.start_soon(take_part, swarm, "a", script, inspect)
+                    nursery.start_soon(run_learner, swarm, "a", script, inspect)
                     for name in "bc":
-                        nursery.start_soon(take_part, swarm, name, Unchanged(first))
+                        nursery.start_soon(run_learner, swarm, name, Unchanged(first))
     assert len(seen) >= 4
     assert not any(seen)

@@ -160,7 +160,7 @@ def test_running_swarm_adopts_a_script_change_and_admits_a_late_partner(stack: E
     assert "You can read the files in" in sued("accept", ticket, given="n\n", code=1)
     assert "A malicious training script can leak records" in (sued.cd("heart") / "REVIEW.md").read_text()
     assert "has approved" not in opened.said
-    assert "Cannot run the swarm's training script without a sandbox" in sued("check", "--unconfined", code=1)
+    assert "Cannot run the swarm's training script without a sandbox" in sued("check", "--no-sandbox", code=1)
     assert "used with a different key" in late("accept", ticket, "--folder", "stolen", "--yes", code=1)
     sued("accept", "--yes")
     running = sued.start("run")
@@ -210,7 +210,7 @@ def test_rollback_restores_the_initial_model_from_the_project_folder(stack: Exit
     (ticket,) = tickets_of(opened, "sued")
     sued("accept", ticket, "--decline")
     opened.until("sued declined to join")
-    sued("accept", ticket, "--yes", "--tell", "numbers")
+    sued("accept", ticket, "--yes", "--share-results", "numbers")
     sued.cd("heart")
     running = sued.start("run")
     running.until(r"(?s)without sample counts.*(included 2.*){4}")
@@ -278,7 +278,7 @@ def test_dashboard_shows_what_each_setup_step_is_waiting_for(stack: ExitStack, t
     accepting.ends()
     nord.cd("heart")
     sueds.assert_notice_visible("7-joined", "the other members are waiting for you", "swarmp2p run")
-    sued.start("run", "--unconfined")
+    sued.start("run", "--no-sandbox")
     founders.assert_notice_visible("8-round-waits", "Round 1 is waiting for nord", "swarmp2p run")
     nord.start("run").until("included 3")
 

@@ -95,10 +95,10 @@ def test_cross_site_metrics_match_central_evaluation(swarm: LocalSwarm, by_site:
         cases = evaluate_centrally(swarm, model)
         assert [row["name"] for row in model["sites"]] == [*cases]
         for row, own in zip(model["sites"], cases.values(), strict=True):
-            check_row(row, reference_metrics(own.truth, own.probabilities[:, 1]), own.truth)
+            check_row(row, reference_metrics(own.y_true, own.probabilities[:, 1]), own.y_true)
         truth, ill, site = np.concatenate(
             [
-                [own.truth, own.probabilities[:, 1], np.full(len(own.truth), place)]
+                [own.y_true, own.probabilities[:, 1], np.full(len(own.y_true), place)]
                 for place, own in enumerate(cases.values())
             ],
             1,
@@ -123,7 +123,7 @@ def test_observer_receives_predictions_only_from_consenting_sites(swarm: LocalSw
         for name, own in [*evaluate_centrally(swarm, model).items()][:2]:
             told = [row for row in rows if (row["site"], row["cid"]) == (name, model["model"])]
             assert [(int(row["row"]), row["truth"] == "ill") for row in told] == [
-                *zip(own.rows, own.truth, strict=True)
+                *zip(own.rows, own.y_true, strict=True)
             ]
             assert [float(row["probability ill"]) for row in told] == pytest.approx(own.probabilities[:, 1], abs=1e-12)
 

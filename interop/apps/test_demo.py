@@ -88,7 +88,7 @@ def plain() -> float:
 
 @pytest.mark.long
 def test_masked_demo_matches_unmasked_accuracy(plain: float) -> None:
-    run = run_demo("--masked", "--swarm-only")
+    run = run_demo("--secure-aggregation", "--swarm-only")
     assert run.code == 0, run.complaint()
     assert run.result["accuracy"]["swarm"] == pytest.approx(plain, abs=0.005)
 
@@ -98,7 +98,7 @@ def test_masked_demo_matches_unmasked_accuracy(plain: float) -> None:
 def test_masked_swarm_recovers_from_a_killed_peer(plain: float, who: str, step: str) -> None:
     """Accuracy is compared only if the killed peer rejoins early, because it restarts slowly on a busy machine."""
     for _ in range(3):
-        run = run_demo("--masked", "--swarm-only", "--kill", who, "--at", step)
+        run = run_demo("--secure-aggregation", "--swarm-only", "--kill", who, "--at", step)
         if run.code != MISSED:  # The kill misses if another member completes the step first.
             break
     assert run.code == 0, run.complaint()

@@ -34,9 +34,14 @@ def test_template_runs_directly_alone_in_simulation_and_in_a_swarm(
     founder, partner = Site(stack, made(tmp_path / 'a "Herz"', framework)), Site(stack, tmp_path / "partner")
     edit(founder.folder / "draft.toml", "max_rounds = 20", "max_rounds = 4")
     ways = re.findall(r"^(\w.*?) +#", (founder.folder / "README.md").read_text(), re.MULTILINE)
-    assert ways == ["python program/train.py", "swarmp2p run --alone", "swarmp2p simulate", "swarmp2p open south north"]
+    assert ways == [
+        "python program/train.py",
+        "swarmp2p run --local-only",
+        "swarmp2p simulate",
+        "swarmp2p open south north",
+    ]
 
-    for said in (founder("python", "program/train.py"), founder("run", "--alone")):
+    for said in (founder("python", "program/train.py"), founder("run", "--local-only")):
         assert (
             float(re.findall(r"Trained a baseline model on local data only.* accuracy is ([\d.]*\d)", said)[0]) > 0.8
         ), said
@@ -67,15 +72,15 @@ def test_the_monai_template_runs_unchanged_and_checks_real_data(stack: ExitStack
     """interop/acceptance/deploy/accept_models.py trains it with partners, and segments a new volume."""
     site = Site(stack, made(tmp_path / "lesions", "monai"))
     edit(site.folder / "draft.toml", "max_rounds = 20", "max_rounds = 2")
-    for said in (site("python", "program/train.py"), site("run", "--alone")):
+    for said in (site("python", "program/train.py"), site("run", "--local-only")):
         assert float(re.findall(r"Trained a baseline model.* Dice is ([\d.]*\d)", said)[0]) > 0.8, said
 
     for name, value in (("imagesTr/a", 0), ("imagesTr/b", 0), ("labelsTr/a", 1), ("labelsTr/b", 255)):
         (path := site.folder / f"data/{name}.nii.gz").parent.mkdir(exist_ok=True)
         nibabel.save(nibabel.Nifti1Image(np.full((4, 4, 4), value, np.uint8), np.eye(4)), path)
-    assert "Set SYNTHETIC = False" in site("run", "--alone", code=1)
+    assert "Set SYNTHETIC = False" in site("run", "--local-only", code=1)
     edit(site.folder / "program/train.py", "SYNTHETIC = True", "SYNTHETIC = False")
-    assert "data/labelsTr/b.nii.gz has values other than 0 to 1" in site("run", "--alone", code=1)
+    assert "data/labelsTr/b.nii.gz has values other than 0 to 1" in site("run", "--local-only", code=1)
 
 
 AS_LEARNER = {

@@ -133,10 +133,10 @@ SCRIPT = """
 import os
 from pathlib import Path
 import numpy as np, pandas as pd
-from swarmp2p import table
+from swarmp2p import read_table
 from swarmp2p.adapters.numpy import SwarmCallback
 
-table()
+read_table()
 weights = {{"w": np.zeros(1)}}
 Path("results/planted").touch()
 with SwarmCallback(weights=weights, weight=1, classes=["=1+1", "b"], predict={}):
@@ -201,11 +201,11 @@ def test_prediction_needs_a_matching_model_and_an_approved_script(stack: ExitSta
 RESUMING = """
 from pathlib import Path
 import numpy as np
-from swarmp2p import Cases
+from swarmp2p import ClassificationResults
 from swarmp2p.adapters.numpy import SwarmCallback
 
 assert not any(Path("results").iterdir()), "This is another run's checkpoint."
-cases = Cases([0, 0, 1, 1], [0.1, 0.2, 0.3, 0.9])
+cases = ClassificationResults([0, 0, 1, 1], [0.1, 0.2, 0.3, 0.9])
 with SwarmCallback(weights={"w": np.zeros(1)}, weight=10, evaluate=lambda: cases) as callback:
     while not callback.stopped:
         Path("results/step").touch()
@@ -221,7 +221,7 @@ def test_trials_report_the_agreed_metric_and_keep_their_checkpoints_apart(stack:
     for name in ("alone", "0", "compared/all"):
         (site.folder / "simulated" / name).mkdir(parents=True)
         (site.folder / "simulated" / name / "step").touch()
-    assert site("run", "--alone").endswith("The model's AUC is 1.\n")
+    assert site("run", "--local-only").endswith("The model's AUC is 1.\n")
     simulated = site("simulate", "--members", "1", "--compare")
     assert re.search(r"round +AUC +lowest", simulated)
     assert re.search(r"swarm +1\.0000", simulated)

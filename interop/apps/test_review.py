@@ -116,7 +116,7 @@ def swarm(tmp_path_factory):
         for name in ("linked.csv", "not_linked.csv"):
             (archive / name).write_text("marker")
         (folder / "data/linked.csv").symlink_to(archive / "linked.csv")
-        (folder / "data/own.toml").write_text(f'sandboxPaths = ["{top}/vocabulary"]\n')
+        (folder / "data/own.toml").write_text(f'sandbox_paths = ["{top}/vocabulary"]\n')
         accept = "python", "-P", RECORDER, top / "partner.log", "accept"
         partner(*accept, *tickets_of(nodes["founder"], "south"), "--folder", folder, given="n\n", code=1)
         reviews = {name: (top / name / "heart/REVIEW.md").read_text() for name in ("founder", "partner")}

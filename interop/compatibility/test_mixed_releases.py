@@ -207,11 +207,14 @@ def test_232e26ef_joins_a_swarm_with_tied_weights(swarm, founder_share, member_s
 @pytest.mark.needs("sandbox")
 @pytest.mark.parametrize(
     ("founder_release", "partner_release"),
-    [(CURRENT, "0f84657a"), *long_cases([("0f84657a", CURRENT), ("232e26ef", CURRENT), (CURRENT, "232e26ef")])],
+    [
+        (CURRENT, "f080f565"),
+        *long_cases([(CURRENT, "0f84657a"), ("0f84657a", CURRENT), ("232e26ef", CURRENT), (CURRENT, "232e26ef")]),
+    ],
 )
 def test_releases_train_in_project_folders(swarm, founder_release, partner_release):
     founder, partner = swarm.site(founder_release), swarm.site(partner_release)
-    founder("new", "north", "--for", "numpy")
+    (partner if founder_release == CURRENT else founder)("new", "north", "--for", "numpy")
     complete_draft(founder.cd("north"), ROUNDS)
     node = founder.start("open", "south", "--listen", f"127.0.0.1:{free_ports(1)[0]}")
     partner("accept", *tickets_of(node, "south"), "--yes", "--folder", "south")
@@ -223,15 +226,29 @@ def test_releases_train_in_project_folders(swarm, founder_release, partner_relea
     assert [sum(update["included"] for update in round_["inputs"]) for round_ in rounds] == [2] * ROUNDS
 
 
+@pytest.mark.needs("sandbox")
+@pytest.mark.parametrize("has_new_settings", [True, *long_cases([False])])
+def test_a_partner_on_f080f565_is_told_that_a_new_template_needs_an_upgrade(swarm, has_new_settings):
+    founder = swarm.site(CURRENT)
+    founder("new", "north", "--for", "numpy")
+    complete_draft(founder.cd("north"), ROUNDS)
+    if not has_new_settings:
+        edit(founder.folder / "draft.toml", 'timing.offline_grace = "auto"', "")
+    node = founder.start("open", "south", "--listen", f"127.0.0.1:{free_ports(1)[0]}")
+    accepting = swarm.site("f080f565").start("accept", *tickets_of(node, "south"), "--yes", "--folder", "south")
+    assert "swarmp2p 0.3" in accepting.ends(1)
+    assert "has approved" not in node.said
+
+
 @pytest.mark.long
 @pytest.mark.needs("sandbox")
 def test_releases_run_each_others_studies(tmp_path, find_code):
     with ExitStack() as stack:
         consortium = Consortium(stack, tmp_path, ["north", "south"], namespaces=False)
         north, south = sites = consortium.sites
-        use_code(south, find_code("0f84657a"))
+        use_code(north, find_code("0f84657a"))
         consortium.found_and_serve()
-        for study, proposer, partner in [("newer", north, south), ("older", south, north)]:
+        for study, proposer, partner in [("older", north, south), ("newer", south, north)]:
             consortium.propose(proposer, study)
             consortium.approve(study, [partner])
             assert [run.status for run in consortium.wait_for_results(study, sites).runs] == ["finished"]

@@ -140,13 +140,15 @@ def test_documented_names_import_without_deprecation_warnings(run_with_framework
 
 SAME_MEMBERS = """
 import importlib, warnings
+from swarmp2p.core.aliases import NAMES
 for path, new_names in renamed.items():
     module = importlib.import_module(path)
     for old_name, new_name in new_names.items():
         with warnings.catch_warnings(record=True) as caught:
             warnings.simplefilter("always")
             assert getattr(module, old_name) is vars(module)[new_name], (path, old_name)
-        assert [str(warning.message) for warning in caught] == [f"{path}.{old_name} has been renamed to {new_name}."]
+        expected = [] if old_name in NAMES else [f"{path}.{old_name} has been renamed to {new_name}."]
+        assert [str(warning.message) for warning in caught] == expected
     assert not hasattr(module, "no_such_name")
 """
 

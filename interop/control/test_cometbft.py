@@ -120,7 +120,7 @@ class Members:
         self.merged: dict[str, dict[int, str]] = defaultdict(dict)
         """For each member, the model that it had after each round."""
 
-    async def take_part(self, name: str) -> None:
+    async def run_learner(self, name: str) -> None:
         learner = Average(MEMBERS[name])
         async with SwarmPeer.open(
             self._swarm.manifest, learner=learner, weight=10, **self._swarm.options(name)
@@ -168,7 +168,7 @@ async def test_training_continues_after_one_or_all_validators_are_killed(tmp_pat
     async with run_chain_command(tmp_path / "chain") as chain, trio.open_nursery() as nursery:
         members = Members(await found(tmp_path, chain.urls))
         for name in MEMBERS:
-            nursery.start_soon(members.take_part, name)
+            nursery.start_soon(members.run_learner, name)
         await members.wait_for_rounds("four validators")
 
         chain.kill(1)  # All members use this validator's RPC endpoint.

@@ -19,7 +19,7 @@ from swarmp2p.control.chain.interface import Receipt
 from swarmp2p.control.devchain.anvil import DEFAULT_BLOCK_TIME
 from swarmp2p.core.types import Phase
 from tests.long_runs import long_cases
-from tests.peer.on_chain import KNOBS, NAMES, Peers
+from tests.peer.on_chain import NAMES, PEER_SETTINGS, Peers
 
 pytestmark = needs_anvil
 ROUNDS, HIT = 4, 2
@@ -99,8 +99,8 @@ async def test_round_is_sealed_again_after_a_reorg(tmp_path: Path, monkeypatch: 
 @pytest.mark.parametrize("event", ["Merged", "Updated", *long_cases(["Sealed"])])
 async def test_round_is_finalized_again_after_a_reorg(tmp_path: Path, event: str) -> None:
     """All members have applied the merged model before the blocks from the round's first `event` on are removed."""
-    knobs = replace(KNOBS, confirmations=1000)
-    async with open_anvil_swarm(tmp_path, rounds=ROUNDS, knobs=knobs) as swarm:
+    settings = replace(PEER_SETTINGS, confirmations=1000)
+    async with open_anvil_swarm(tmp_path, rounds=ROUNDS, settings=settings) as swarm:
         for learner in swarm.learners.values():
             learner.hold_at = HIT + 1
         with trio.fail_after(90):

@@ -19,7 +19,7 @@ from swarmp2p.control.chain.rpc import RpcClient
 from swarmp2p.control.terms.manifest_file import load_manifest
 from swarmp2p.core.chain_view import View
 from swarmp2p.core.types import Phase
-from swarmp2p.testing.local_swarm import LOCAL_KNOBS, LocalSwarm, local_swarm
+from swarmp2p.testing.local_swarm import LOCAL_SETTINGS, LocalSwarm, local_swarm
 
 WITH_KUBO, WITHOUT = ("alice", "bob"), ("carol", "dave")
 NAMES = (*WITH_KUBO, *WITHOUT)
@@ -68,14 +68,14 @@ def check_swarm_with_dying_nodes(folder: Path, phase: Phase, how: signal.Signals
     """Stop both Kubo nodes with the signal `how` during `phase`, restart them, and check that the swarm finishes."""
     with contextlib.ExitStack() as stack:
         nodes = {name: stack.enter_context(kubo_node(folder / f"kubo-{name}")) for name in WITH_KUBO}
-        knobs = replace(LOCAL_KNOBS, keep_rounds=ROUNDS)
+        settings = replace(LOCAL_SETTINGS, keep_rounds=ROUNDS)
         swarm = stack.enter_context(
             local_swarm(
                 genesis(),
                 NAMES,
                 rounds=ROUNDS,
                 folder=folder / "swarm",
-                knobs=knobs,
+                settings=settings,
                 public=True,
                 min_updates=len(NAMES),
             )

@@ -48,9 +48,9 @@ FOUND = f"""
 from dataclasses import replace
 from pathlib import Path
 from learner import genesis
-from swarmp2p.testing.local_swarm import LOCAL_KNOBS, local_swarm
-knobs = replace(LOCAL_KNOBS, fetch_timeout=60.0, leader_timeout=60.0)  # Wait until all members are connected.
-options = dict(folder=Path("."), rpc="http://{OUTSIDE}:8545", grace=30, knobs=knobs)
+from swarmp2p.testing.local_swarm import LOCAL_SETTINGS, local_swarm
+settings = replace(LOCAL_SETTINGS, fetch_timeout=60.0, leader_timeout=60.0)  # Wait until all members are connected.
+options = dict(folder=Path("."), rpc="http://{OUTSIDE}:8545", grace=30, settings=settings)
 with local_swarm(genesis(), {list(ADDRESSES)}, rounds={ROUNDS}, **options):
     pass
 """

@@ -20,13 +20,13 @@ from swarmp2p.dataplane.content.unixfs import parse_cid
 from swarmp2p.dataplane.network.interface import topic_name
 from swarmp2p.peer.message_delivery import MessageDelivery
 from swarmp2p.peer.round.attestations import RoundMessenger
-from swarmp2p.testing.local_swarm import LOCAL_KNOBS, local_swarm
+from swarmp2p.testing.local_swarm import LOCAL_SETTINGS, local_swarm
 
 NAMES = ["ann", "bob", "cat"]
 ROUNDS = 3
 SIZE = 3 * CHUNK_SIZE // 4
 """Enough float32 values for each member to lead a slice."""
-KNOBS = replace(LOCAL_KNOBS, fetch_timeout=60.0)
+PEER_SETTINGS = replace(LOCAL_SETTINGS, fetch_timeout=60.0)
 
 
 class Walker:
@@ -51,7 +51,7 @@ class Walker:
         self.weights = {"w": np.array(weights["w"])}
 
 
-def train(folder, *, knobs=KNOBS, ipfs=None):
+def train(folder, *, peer_settings=PEER_SETTINGS, ipfs=None):
     """Run a public swarm in which ann publishes to `ipfs`. Return ann's rounds, and the CIDs that members heard."""
     rounds = {}
     announced = {}
@@ -66,7 +66,7 @@ def train(folder, *, knobs=KNOBS, ipfs=None):
 
     async def member(index, name, nursery):
         learner = Walker(index)
-        options = swarm.options(name) | {"knobs": knobs, "ipfs": ipfs if name == "ann" else None}
+        options = swarm.options(name) | {"settings": peer_settings, "ipfs": ipfs if name == "ann" else None}
         async with SwarmPeer.open(swarm.manifest, learner=learner, weight=index or 1, **options) as peer:
             nursery.start_soon(listen, peer.events())
             manifest = peer.context.manifest
@@ -96,7 +96,7 @@ def test_a_k_way_swarm_over_gossip_alone_gives_the_same_cids(tmp_path, monkeypat
     send_directly = AsyncMock()
     monkeypatch.setattr(MessageDelivery, "_send_to_member", send_directly)
     monkeypatch.setattr(RoundMessenger, "_sync_with", AsyncMock())  # Nor can a member request what gossip has lost.
-    rounds, gossiped = train(tmp_path / "gossip", knobs=replace(KNOBS, gossip=True))
+    rounds, gossiped = train(tmp_path / "gossip", peer_settings=replace(PEER_SETTINGS, gossip=True))
     assert gossiped == direct
     assert len({*direct.values()}) == ROUNDS
     assert {(len({*round_.leaders}), round_.included) for round_ in rounds} == {(3, 3)}

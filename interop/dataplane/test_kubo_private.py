@@ -18,7 +18,7 @@ from swarmp2p.control.terms.manifest_file import load_manifest
 from swarmp2p.core.types import CHUNK_SIZE
 from swarmp2p.dataplane.content.kubo import KuboStore
 from swarmp2p.dataplane.content.unixfs import cid_text, hash_file
-from swarmp2p.testing.local_swarm import LOCAL_KNOBS, LocalSwarm, local_swarm
+from swarmp2p.testing.local_swarm import LOCAL_SETTINGS, LocalSwarm, local_swarm
 
 pytestmark = [
     needs_kubo,  # py-libp2p leaves sockets and streams of an ended host to the garbage collector
@@ -60,7 +60,7 @@ def traces(file: Path) -> Iterator[bytes]:
 
 @pytest.mark.parametrize("public", [True, False])
 def test_kubo_repository_holds_only_public_models(tmp_path: Path, public: bool) -> None:
-    settings = {"folder": tmp_path / "swarm", "knobs": replace(LOCAL_KNOBS, keep_rounds=ROUNDS), "public": public}
+    settings = {"folder": tmp_path / "swarm", "settings": replace(LOCAL_SETTINGS, keep_rounds=ROUNDS), "public": public}
     with (
         kubo_node(tmp_path / "repo") as node,
         local_swarm(genesis(), ["alice", "bob"], rounds=ROUNDS, **settings) as swarm,

@@ -88,7 +88,7 @@ def test_two_members_train_on_the_chain(url, funded_homes, monkeypatch):
     monkeypatch.setenv(RPC_ENV_VAR, url)  # swarm.toml leaves out a URL that contains a secret.
     models = {}
 
-    async def take_part(swarm, name):
+    async def run_learner(swarm, name):
         async with SwarmPeer.open(swarm.manifest, learner=MeanLearner(), weight=10, **swarm.options(name)) as peer:
             models[name] = [round_.merged async for round_ in peer.rounds()]
 
@@ -96,7 +96,7 @@ def test_two_members_train_on_the_chain(url, funded_homes, monkeypatch):
         with trio.fail_after(TIMEOUT):
             async with trio.open_nursery() as nursery:
                 for name in MEMBERS:
-                    nursery.start_soon(partial(take_part, swarm, name))
+                    nursery.start_soon(partial(run_learner, swarm, name))
 
     timeouts = dict.fromkeys(("collect_timeout", "grace", "merge_timeout"), TIMEOUT)
     with local_swarm(genesis(), MEMBERS, rounds=ROUNDS, folder=funded_homes, rpc=url, **timeouts) as swarm:

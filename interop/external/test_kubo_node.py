@@ -74,5 +74,5 @@ async def test_a_peer_fetches_a_model_from_the_node_over_bitswap(request, store,
     with closing(EmbeddedStore(tmp_path / "fetched")) as fetched:
         async with open_host(Key.generate().secret) as host:
             host.set_members(frozenset({host.address}))
-            async with run_bitswap_service(host, fetched, visitors=0, public=set) as fetch:
+            async with run_bitswap_service(host, fetched, max_ipfs_peers=0, public=set) as fetch:
                 assert fetched.read(await fetch(cid, request.config.getoption("--kubo-address"))) == data

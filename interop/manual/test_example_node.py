@@ -91,7 +91,7 @@ def test_devices_started_with_the_run_script_end_with_the_same_model(tmp_path: P
     environment = os.environ | {"PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"}
     folders = {name: device(tmp_path / "devices" / name, number) for number, name in enumerate(names)}
     folder = tmp_path / "swarm"
-    with local_swarm(learner.first_model(), names, rounds=4, sync_interval=10, folder=folder, rpc=chain_url) as swarm:
+    with local_swarm(learner.initial_model(), names, rounds=4, sync_interval=10, folder=folder, rpc=chain_url) as swarm:
         running = {}
         try:
             for name, folder in folders.items():

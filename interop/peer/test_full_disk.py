@@ -19,7 +19,7 @@ from tests.peer.round.full_disk_support import GRACE, ROUNDS, VICTIM, Victim, ch
 
 SIZE = "16m"
 PIECE = 1 << 16
-KNOBS = replace(SHORT_TIMEOUT_PEER_SETTINGS, leader_timeout=5.0)
+PEER_SETTINGS = replace(SHORT_TIMEOUT_PEER_SETTINGS, leader_timeout=5.0)
 """The timeout lets the member claim its slice before others take over, even on a busy machine."""
 
 
@@ -63,7 +63,14 @@ async def test_member_resumes_when_disk_space_is_freed(mounted: Path, tmp_path: 
     heads: dict[str, str] = {}
     disk = RealDisk(mounted)
     async with open_memory_swarm(
-        start(FOUR_CHUNKS), NAMES, rounds=ROUNDS, folder=tmp_path, seed=SEED, k_max=4, grace=GRACE[step], knobs=KNOBS
+        start(FOUR_CHUNKS),
+        NAMES,
+        rounds=ROUNDS,
+        folder=tmp_path,
+        seed=SEED,
+        k_max=4,
+        grace=GRACE[step],
+        settings=PEER_SETTINGS,
     ) as swarm:
         shutil.move(tmp_path / VICTIM, mounted / VICTIM)
         (tmp_path / VICTIM).symlink_to(mounted / VICTIM)

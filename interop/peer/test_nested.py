@@ -17,7 +17,7 @@ from swarmp2p.common.home import EQUIVOCATION_EVIDENCE_FOLDER, key_of
 from swarmp2p.control.terms.invitation import Invitation
 from swarmp2p.core.contract_events import Updated
 from swarmp2p.dataplane.content.unixfs import cid_text, hash_file
-from swarmp2p.testing.local_swarm import LOCAL_KNOBS
+from swarmp2p.testing.local_swarm import LOCAL_SETTINGS
 from swarmp2p.testing.local_swarms import LocalSwarms, local_swarms
 from tests.peer.nested.swarms import Towards, past_of, start
 
@@ -32,7 +32,7 @@ STEPS = (
 ROUNDS, INNER_ROUNDS = 14, 2
 SIZE = 200_000
 """Values in the model: four chunks, so that there are several slices."""
-PATIENT = replace(LOCAL_KNOBS, fetch_timeout=5.0, leader_timeout=5.0, linger=240.0)
+PATIENT = replace(LOCAL_SETTINGS, fetch_timeout=5.0, leader_timeout=5.0, linger=240.0)
 
 
 class Members:
@@ -85,7 +85,7 @@ class Members:
 
 
 def test_speakers_are_killed_in_each_step_and_all_nine_end_with_one_model(tmp_path: Path) -> None:
-    inner, outer = {"knobs": PATIENT, "grace": 5}, {"knobs": PATIENT, "grace": 300, "merge_timeout": 120}
+    inner, outer = {"settings": PATIENT, "grace": 5}, {"settings": PATIENT, "grace": 300, "merge_timeout": 120}
     with ExitStack() as stack:
         settings = {"rounds": ROUNDS, "inner_rounds": INNER_ROUNDS, "inner": inner, "outer": outer}
         swarms = stack.enter_context(local_swarms(start(SIZE), SWARMS, folder=tmp_path, **settings))

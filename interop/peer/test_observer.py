@@ -103,7 +103,7 @@ async def observe_training(swarm, models):
     learners = {name: PacedLearner(number) for number, name in enumerate(MEMBERS, 1)}
     peers, merged, results, done = {}, {}, [], trio.Event()
 
-    async def take_part(name):
+    async def run_learner(name):
         async with SwarmPeer.open(swarm.manifest, learner=learners[name], weight=10, **swarm.options(name)) as peer:
             peers[name] = peer
             merged[name] = [str(round_.merged) async for round_ in peer.rounds()]
@@ -112,7 +112,7 @@ async def observe_training(swarm, models):
 
     async with trio.open_nursery() as nursery:
         for name in MEMBERS:
-            nursery.start_soon(take_part, name)
+            nursery.start_soon(run_learner, name)
         try:
             async with run_observer(swarm, models) as observer:
                 for _ in range(ROUNDS):

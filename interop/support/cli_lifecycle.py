@@ -78,7 +78,7 @@ async def found(run: Commands, stake: int = 0) -> Path:
 async def train(run: Commands, manifest: Path) -> None:
     """Run both members until the swarm stops."""
 
-    async def take_part(name: str, number: float) -> None:
+    async def run_learner(name: str, number: float) -> None:
         learner, home = Average(number, 10), run.folder / name
         async with SwarmPeer.open(
             manifest, learner=learner, weight=10, home=home, listen=["/ip4/127.0.0.1/tcp/0"]
@@ -88,7 +88,7 @@ async def train(run: Commands, manifest: Path) -> None:
 
     async with trio.open_nursery() as nursery:
         for number, name in enumerate(NAMES):
-            nursery.start_soon(take_part, name, float(number))
+            nursery.start_soon(run_learner, name, float(number))
 
 
 async def reopen(run: Commands, manifest: Path) -> None:

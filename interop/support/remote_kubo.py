@@ -35,7 +35,7 @@ async def main(address: str, folder: Path) -> None:
     try:
         async with open_host(Key.generate().secret, [f"/ip4/{address}/tcp/0"]) as host:
             host.set_members(frozenset({host.address}))
-            async with run_bitswap_service(host, store, visitors=1, public=lambda: {model.digest}):
+            async with run_bitswap_service(host, store, max_ipfs_peers=1, public=lambda: {model.digest}):
                 await trio.to_thread.run_sync(fetch, host.multiaddrs()[0])
     finally:
         node.stop()

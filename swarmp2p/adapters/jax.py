@@ -59,7 +59,7 @@ class JaxModel(LoopModel):
         self.weights = jax.tree.unflatten(jax.tree.structure(self.weights), merged)
 
 
-def save_first_model(weights: Any, path: str | Path, **names: Any) -> None:
+def save_initial_model(weights: Any, path: str | Path, **names: Any) -> None:
     """Write a swarm's initial model as a safetensors file for `swarmp2p found`.
 
     Args:

@@ -170,7 +170,7 @@ class KerasModel:
                 module.training = training
 
 
-def save_first_model(model: keras.Model, path: str | Path, share: SharedTensorSelector = None, **names: Any) -> None:
+def save_initial_model(model: keras.Model, path: str | Path, share: SharedTensorSelector = None, **names: Any) -> None:
     """Write a swarm's initial model as a safetensors file for `swarmp2p found`.
 
     The file lists the tensors that are not trained, such as the moving averages of a `BatchNormalization` layer. Merge
@@ -198,7 +198,7 @@ class SwarmCallback(keras.callbacks.Callback):  # type: ignore[misc]  # Keras ha
         validation_data: The data on which each merged model is evaluated, in a form that `fit` accepts.
         metric: The evaluation result to report as the swarm's metric, such as `"loss"`. Defaults to the result that has
             the name of the swarm's metric.
-        share: The tensors to share, as in `save_first_model`.
+        share: The tensors to share, as in `save_initial_model`.
         **options: Arguments of `TrainingLoop`, such as `ticket`, `create`, `weight`, `evaluate` and `on_round`, and
             of `SwarmPeer.open`, such as `home`. Here, `on_train_end` defaults to `"inactive"`.
 

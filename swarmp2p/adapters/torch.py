@@ -16,20 +16,20 @@ from swarmp2p.adapters.tensor_selection import SharedTensorSelector, require_cal
 from swarmp2p.adapters.torch_distributed import MULTI_GPU_GUIDE, wait_for_all_ranks, world_size
 from swarmp2p.adapters.torch_rank_loop import MultiRankTrainingLoop
 from swarmp2p.adapters.torch_replicas import RANK_ZERO_WAIT_TIMEOUT, DataParallelReplicaGroup  # noqa: F401 - released here
-from swarmp2p.adapters.torch_weights import TorchModel, save_first_model
+from swarmp2p.adapters.torch_weights import TorchModel, save_initial_model
 from swarmp2p.adapters.training_loop import PostTrainingParticipationMode
 from swarmp2p.common.extras import require_package_extra_installed
 from swarmp2p.common.files import require_safe_output_path
 from swarmp2p.common.tracebacks import simplify_user_facing_errors
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.ml.merge.tensors import TORCH_PICKLE_SUFFIXES, read_weights
-from swarmp2p.ml.privacy.budget import Budget, require_budget_or_none, resolve_privacy_budget
+from swarmp2p.ml.privacy.budget import PrivacyBudget, require_budget_or_none, resolve_privacy_budget
 from swarmp2p.sandbox.script_api import load_swarm_manifest_for_script
 
 if TYPE_CHECKING:
     from swarmp2p.adapters.torch_dp import DifferentialPrivacyHooks
 
-__all__ = ["Budget", "SwarmCallback", "save_first_model"]
+__all__ = ["PrivacyBudget", "SwarmCallback", "save_initial_model"]
 
 _log = logging.getLogger(__name__)
 
@@ -43,7 +43,7 @@ class SwarmCallback(MultiRankTrainingLoop):
     Args:
         manifest: The swarm's manifest file. Omit it with `ticket` or `create`, and in a project's training script.
         model: The module, optionally compiled, wrapped for data parallelism or sharded with `fully_shard`. Its shared
-            tensors must have the names, shapes and dtypes of the swarm's initial model (see `save_first_model`).
+            tensors must have the names, shapes and dtypes of the swarm's initial model (see `save_initial_model`).
         share: The tensors to share, by default all. Pass `"trainable"` for a model with frozen parts or LoRA adapters,
             patterns such as `["!*bn*"]` or `"head.*"`, or a function of a tensor's name.
         privacy: A differential privacy budget. With a budget, you must call `make_private` before training.
@@ -78,7 +78,7 @@ class SwarmCallback(MultiRankTrainingLoop):
         model: torch.nn.Module | None = None,
         *,
         share: SharedTensorSelector = None,
-        privacy: Budget | None = None,
+        privacy: PrivacyBudget | None = None,
         method: str = "fedavg",
         optimizer: torch.optim.Optimizer | None = None,
         **options: Unpack[CallbackKeywords],
@@ -89,7 +89,7 @@ class SwarmCallback(MultiRankTrainingLoop):
             if has_ticket_or_create(options):
                 raise ConfigError(
                     "With `ticket` or `create`, the privacy budget needs its own epsilon.",
-                    'Set one, for example: Budget("patients", epsilon=8).',
+                    'Set one, for example: PrivacyBudget("patients", epsilon=8).',
                 )
             self._budget = privacy = resolve_privacy_budget(privacy, load_swarm_manifest_for_script(manifest).epsilon)
         self._private_training: DifferentialPrivacyHooks | None = None
@@ -158,7 +158,7 @@ class SwarmCallback(MultiRankTrainingLoop):
         if not self._has_budget:
             raise ConfigError(
                 "make_private() requires a privacy budget, but the callback has none.",
-                'Pass one, for example: SwarmCallback(…, privacy=Budget("patients", epsilon=8)).',
+                'Pass one, for example: SwarmCallback(…, privacy=PrivacyBudget("patients", epsilon=8)).',
             )
         if self._budget is None:
             _log.warning(
@@ -169,7 +169,7 @@ class SwarmCallback(MultiRankTrainingLoop):
         if self._budget.data is None:
             raise ConfigError(
                 "The privacy budget has no dataset name, so its spending cannot be tracked across runs.",
-                'Pass a name for the dataset, for example: Budget("patients", epsilon=8).',
+                'Pass a name for the dataset, for example: PrivacyBudget("patients", epsilon=8).',
             )
         require_package_extra_installed("privacy", "opacus", "dp_accounting")
         from swarmp2p.adapters.torch_dp import DifferentialPrivacyHooks

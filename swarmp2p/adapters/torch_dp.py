@@ -20,7 +20,7 @@ from torch.utils.data import DataLoader, IterableDataset, RandomSampler, Sampler
 from swarmp2p.adapters.torch_weights import unwrap_module
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.ml.privacy.accountant import PrivacyAccountant
-from swarmp2p.ml.privacy.budget import Budget
+from swarmp2p.ml.privacy.budget import PrivacyBudget
 from swarmp2p.ml.privacy.secure_rng import SecureRng, to_open_unit_interval
 
 DATASET_FINGERPRINT_SAMPLE_SIZE, MAX_DATASET_FINGERPRINT_HASHES = 256, 64
@@ -174,7 +174,7 @@ class DifferentialPrivacyHooks:
 
     def __init__(
         self,
-        budget: Budget,
+        budget: PrivacyBudget,
         model: torch.nn.Module,
         optimizer: torch.optim.Optimizer,
         data: DataLoader[Any],
@@ -201,7 +201,7 @@ class DifferentialPrivacyHooks:
         self._hooks.forbid_grad_accumulation()
         batch_size, noise = rate * examples, self.account.noise
         self._dp_optimizer = _SecureNoiseOptimizer(
-            optimizer, rng, noise_multiplier=noise, max_grad_norm=budget.clip, expected_batch_size=batch_size
+            optimizer, rng, noise_multiplier=noise, max_grad_norm=budget.max_grad_norm, expected_batch_size=batch_size
         )
         self._model = model
         self._versions = self._parameter_versions()

@@ -16,7 +16,7 @@ from swarmp2p.common.extras import require_package_extra_installed
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.ml.merge.tensors import WeightsWithMetadata
 from swarmp2p.ml.merge.training_methods import PERSONALIZED_MODEL_METRIC_PREFIX, parse_training_method
-from swarmp2p.ml.privacy.budget import Budget, require_budget_or_none
+from swarmp2p.ml.privacy.budget import PrivacyBudget, require_budget_or_none
 from swarmp2p.peer.learner import PartialTrainingResult, extract_per_case_results
 
 if TYPE_CHECKING:
@@ -36,8 +36,9 @@ class TorchLearner(TorchModel):
             gradients, and may take the model as its argument. With `None`, no metrics are reported.
         weight: This member's weight in the merge. Defaults to the current length of the `DataLoader`'s dataset.
         share: The tensors to share with the swarm, by default all.
-        privacy: A differential privacy budget with `epsilon`, and with `noise` or `steps` (rounds times batches per
-            round). It requires `batches` to be a `DataLoader`. The learner is finished once the budget is spent.
+        privacy: A differential privacy budget with `epsilon`, and with `noise_multiplier` or `steps` (rounds times
+            batches per round). It requires `batches` to be a `DataLoader`. The learner is finished once the budget is
+            spent.
         optimizer: The optimizer that `step` uses. It is required for `privacy` and for methods that change gradients.
         method: The local training method, such as `"fedprox;mu=0.1"`, `"scaffold"`, `"ditto;lambda=0.1"` or `"fedbn"`
             (see docs/guides/training/non-iid-data.md).
@@ -67,7 +68,7 @@ class TorchLearner(TorchModel):
         evaluate: Callable[..., Any] | None = None,
         weight: int | None = None,
         share: SharedTensorSelector = None,
-        privacy: Budget | None = None,
+        privacy: PrivacyBudget | None = None,
         optimizer: torch.optim.Optimizer | None = None,
         method: str = "fedavg",
         **names: Any,
@@ -129,16 +130,18 @@ class TorchLearner(TorchModel):
         """
         return self.by_method.personal()
 
-    def _make_private(self, budget: Budget, optimizer: torch.optim.Optimizer | None, batches: Any) -> Iterable[Any]:
+    def _make_private(
+        self, budget: PrivacyBudget, optimizer: torch.optim.Optimizer | None, batches: Any
+    ) -> Iterable[Any]:
         if optimizer is None:
             raise ConfigError(
                 "TorchLearner needs `optimizer` to train with a privacy budget.",
                 "Pass the optimizer that your `step` function uses: optimizer=….",
             )
-        if budget.noise is None and budget.steps is None:
+        if budget.noise_multiplier is None and budget.steps is None:
             raise ConfigError(
                 "The privacy budget does not specify how many training steps it must cover.",
-                "Pass Budget(…, steps=N), where N is the number of rounds times the number of batches per round.",
+                "Pass PrivacyBudget(…, steps=N), where N is the number of rounds times the number of batches per round.",
             )
         require_package_extra_installed("privacy", "opacus", "dp_accounting")
         from swarmp2p.adapters.torch_dp import DifferentialPrivacyHooks

@@ -100,7 +100,9 @@ class DataParallelReplicaGroup:
         return self._run_step("evaluate")
 
     def transfer_state(self, saves: bool, number: int) -> None:
-        """Make every rank save or load its file of a `keep_state` checkpoint, and wait until all of them are done."""
+        """Make every rank save or load its file of a `register_checkpoint` checkpoint, and wait until all of them are
+        done.
+        """
         self._run_step("state", saves, number)
 
     # Operations and steps
@@ -229,7 +231,9 @@ class DataParallelReplicaGroup:
         self._script.state_keeper.transfer(saves, number)
         names = self.gather_objects(self._script.state_keeper.names)
         if any(other != names[0] for other in names):
-            raise ConfigError("The ranks passed different objects to keep_state().", "Make the same call on all ranks.")
+            raise ConfigError(
+                "The ranks passed different objects to register_checkpoint().", "Make the same call on all ranks."
+            )
 
     def _evaluate_on_this_rank(self) -> Any:
         assert self._evaluate is not None

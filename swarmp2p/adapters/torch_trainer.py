@@ -65,7 +65,8 @@ class BaseTrainerSwarmCallback:
             raise ConfigError(
                 "The Lightning and Hugging Face callbacks do not support a privacy budget, because the trainer "
                 "controls batch sampling.",
-                "Use your own training loop with SwarmCallback(…, privacy=Budget(…)). See docs/guides/training/pytorch.md.",
+                "Use your own training loop with SwarmCallback(…, privacy=PrivacyBudget(…)). "
+                "See docs/guides/training/pytorch.md.",
             )
         self._options = {"on_train_end": choose_default_post_training_mode(options)} | translate_hpe_arguments(
             options, accepted_callback_keyword_names(type(self), TrainingLoop), self._access.terms

@@ -330,7 +330,7 @@ class TorchModel:
         } | model_weights
 
 
-def save_first_model(
+def save_initial_model(
     model: torch.nn.Module,
     path: str | Path,
     share: SharedTensorSelector = None,
@@ -360,12 +360,12 @@ def save_first_model(
     """
     if any(base.__module__.partition(".")[0] == "keras" for base in type(model).__mro__):
         _log.warning(
-            "A Keras model was passed to the PyTorch save_first_model(). If members train it with `fit`, use "
-            "swarmp2p.adapters.keras.save_first_model() instead, so that the tensor names match."
+            "A Keras model was passed to the PyTorch save_initial_model(). If members train it with `fit`, use "
+            "swarmp2p.adapters.keras.save_initial_model() instead, so that the tensor names match."
         )
     names = {"classes": get_class_labels(model)} | names
     if needs_all_ranks := isinstance(model, torch.nn.Module) and is_sharded(model):
-        wait_for_all_ranks("call save_first_model() for a sharded model")
+        wait_for_all_ranks("call save_initial_model() for a sharded model")
     adapter = TorchModel(model, share, method=method, allow_sharded=True)
     if needs_all_ranks and torch.distributed.get_rank() != 0:
         for _ in adapter.gather_tensors():

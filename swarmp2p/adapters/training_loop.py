@@ -23,7 +23,7 @@ from swarmp2p.common.tracebacks import simplify_user_facing_errors
 from swarmp2p.control.terms.manifest import Metric, is_lower_better_for_metric
 from swarmp2p.core.errors import ConfigError, LearnerFailed, SwarmError, SwarmWaiting
 from swarmp2p.ml.merge.tensors import WeightsWithMetadata, read_weights
-from swarmp2p.ml.privacy.budget import Budget
+from swarmp2p.ml.privacy.budget import PrivacyBudget
 from swarmp2p.peer.events import Result, Round
 from swarmp2p.peer.hosting.keywords import Terms
 from swarmp2p.peer.learner import PartialTrainingResult
@@ -75,7 +75,7 @@ class TrainingThreadProxyLearner:
     train the next round's batches.
     """
 
-    privacy_budget: Budget | None
+    privacy_budget: PrivacyBudget | None
     """The privacy budget of the training. It is set only by frameworks that support differential privacy."""
 
     def __init__(self, model: LoopModel, evaluate: EvaluateFunction | None, names: Mapping[str, Any]) -> None:
@@ -268,7 +268,7 @@ class TrainingThreadProxyLearner:
         return lambda rows: self._call_in_training_thread(lambda: apply(rows))
 
     def connect_state_keeper(self, context: TrainingScriptContext) -> None:
-        """Let a model that spans several ranks save and restore the objects of `keep_state` on all of them."""
+        """Let a model that spans several ranks save and restore the objects of `register_checkpoint` on all of them."""
         if (transfer := getattr(self._model, "transfer_state", None)) is not None:
             context.state_keeper.transfer_on_all_ranks = lambda saves, number: self._call_in_training_thread(
                 lambda: transfer(saves, number)
@@ -374,7 +374,7 @@ class TrainingLoop:
             Without a `manifest`, and in `on_train_end()`, `None` means `"inactive"`.
         restore_best_weights: Whether to end with the best merged weights instead of the last ones.
         on_round: A function that is called with each `Round`, in the training thread.
-        columns: The names of the data's columns, as in `save_first_model`. A member is refused if its columns, classes
+        columns: The names of the data's columns, as in `save_initial_model`. A member is refused if its columns, classes
             or vocabulary differ from the swarm's.
         classes: The names of the model's classes.
         vocabulary: A tokenizer, or the words in the order of their IDs.

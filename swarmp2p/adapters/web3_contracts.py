@@ -189,7 +189,7 @@ def open_contracts(manifest: str | Path, *, key: Key | None = None, timeout: flo
     """
     terms = load_manifest(manifest)
     node_timeout = (
-        timeouts.scale_for_latency(timeouts.NODE_ANSWER, terms.knobs.round_trip) if timeout is None else timeout
+        timeouts.scale_for_latency(timeouts.NODE_ANSWER, terms.settings.round_trip) if timeout is None else timeout
     )
     with ThreadPoolExecutor(1) as thread:  # The caller may be inside an event loop.
         thread.submit(trio.run, _verify_swarm_contract_deployment, terms, node_timeout, key).result()

@@ -127,8 +127,8 @@ def open_command(
     launcher: str | None,
     dashboard: bool,
     log: str | None,
-    tell: str | None,
-    lend: bool | None,
+    share_results: str | None,
+    share_local_model: bool | None,
     purpose: str | None = None,
     consortium: bool = False,
     **open_options: Any,
@@ -163,7 +163,13 @@ def open_command(
     with ExitStack() as stack, unwrapped():
         if dashboard:
             _start_dashboard(stack, folder, runner.home, "open")
-        found_swarm_and_invite_partners(runner, SwarmFoundingCommandOptions(**open_options, tell=tell, lend=lend), echo)
+        found_swarm_and_invite_partners(
+            runner,
+            SwarmFoundingCommandOptions(
+                **open_options, share_results=share_results, share_local_model=share_local_model
+            ),
+            echo,
+        )
         execute_run_command(Path(MANIFEST_FILE), home, runner, log=log)
 
 

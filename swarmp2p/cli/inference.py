@@ -85,8 +85,9 @@ def _parse_client_quota(text: str) -> tuple[Address, int]:
     metavar="ADDRESS",
     help="Host and port to listen on.  [default: this member's entry in the --members file]",
 )
-@click.option(
-    "--patience",
+@options.renamed_option(
+    "--timeout",
+    "patience",
     type=options.NumberRange(0.1),
     default=120.0,
     metavar="SECONDS",

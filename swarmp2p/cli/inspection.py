@@ -326,13 +326,14 @@ member_name_options = options.combine_options(
 )
 dashboard_display_options = options.combine_options(
     member_name_options,
-    click.option(
-        "--alone",
+    options.renamed_option(
+        "--local-only",
+        "alone",
         type=options.ParserBackedClickType("number", _parse_metric_value),
         help="Metric value of a model trained on your data alone, shown as a baseline for comparison.",
     ),
 )
-"""The options `--name`, `--names` and `--alone`, whose values `_create_empty_dashboard_state` accepts."""
+"""The options `--name`, `--names` and `--local-only`, whose values `_create_empty_dashboard_state` accepts."""
 
 
 def _create_empty_dashboard_state(

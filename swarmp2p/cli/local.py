@@ -159,7 +159,12 @@ def _parse_chain_name_or_url(text: str) -> str:
     help="Blockchain to use: embedded, anvil, or the RPC URL of a node.",
 )
 @click.option("--torch", is_flag=True, help="Train in PyTorch instead of NumPy.")
-@click.option("--masked", is_flag=True, help="Use secure aggregation, so that members see only the sum of the updates.")
+@options.renamed_option(
+    "--secure-aggregation",
+    "masked",
+    is_flag=True,
+    help="Use secure aggregation, so that members see only the sum of the updates.",
+)
 @click.option("--swarm-only", is_flag=True, help="Skip the local-only and centralized training baselines.")
 @click.option(
     "--json", type=options.OUTPUT_FILE_TYPE, metavar="FILE", help="Write the demo's measurements to FILE as JSON."
@@ -220,7 +225,7 @@ def validate_demo_options(demo_options: DemoOptions) -> None:
         )
     if demo_options.masked and demo_options.peers < 3:
         raise click.UsageError(
-            "--masked requires at least 3 peers. With two, each could derive the other's update from the sum."
+            "--secure-aggregation requires at least 3 peers. With two, each could derive the other's update from the sum."
         )
     if demo_options.folder is not None and (demo_options.folder / "peer0").exists():
         raise click.UsageError(
@@ -478,6 +483,11 @@ def chain_command(
     from swarmp2p.cli.validator_networks import serve_cometbft, serve_geth
 
     if cometbft is None:
+        echo(
+            "Warning: `chain --validators` runs the deprecated Clique network. For the validators that "
+            f"`open --validators` uses, run `swarmp2p chain --sites {validators}`.",
+            err=True,
+        )
         serve_geth(home, accounts, as_json, validators=validators, rpc_nodes=rpc_nodes, **server_options)
     elif validators is not None:
         raise click.UsageError(

@@ -155,7 +155,9 @@ FOUNDER_ADDRESS_PLACEHOLDERS = ("ADDRESS OF THE SECOND FOUNDER", "ADDRESS OF THE
 @click.command("found")
 @click.argument("draft", type=options.INPUT_FILE_TYPE)
 @options.peer_home_option
-@click.option("--genesis", type=options.INPUT_FILE_TYPE, help="Initial model, as a safetensors file.")
+@options.renamed_option(
+    "--initial-model", "genesis", type=options.INPUT_FILE_TYPE, help="Initial model, as a safetensors file."
+)
 @options.make_rpc_url_option(help="RPC URL of a blockchain node, overriding the one in DRAFT. May be repeated.")
 @click.option(
     "--out", type=options.OUTPUT_FILE_TYPE, help="Path of the swarm manifest to write.  [default: swarm.toml]"
@@ -195,7 +197,7 @@ def found_command(
          swarmp2p found draft.toml --template --home alice
     2. Have each of the other founders sign it with `swarmp2p agree`.
     3. Create the swarm:
-         swarmp2p found draft.toml --genesis model.safetensors --home alice \\
+         swarmp2p found draft.toml --initial-model model.safetensors --home alice \\
            --agreement agreement-0xBOB.json --agreement agreement-0xCAROL.json
 
     A single founder needs no agreements, but then controls the swarm alone. Use that only for testing.
@@ -293,7 +295,9 @@ def _warn_about_omitted_rpc_urls(urls: tuple[str, ...], target: Path) -> None:
 @click.argument("draft", type=options.INPUT_FILE_TYPE)
 @options.peer_home_option
 @options.account_options
-@click.option("--genesis", type=options.INPUT_FILE_TYPE, help="Initial model, as a safetensors file.")
+@options.renamed_option(
+    "--initial-model", "genesis", type=options.INPUT_FILE_TYPE, help="Initial model, as a safetensors file."
+)
 @click.option(
     "--out",
     type=options.OUTPUT_FILE_TYPE,
@@ -629,7 +633,12 @@ def _parse_peer_address(text: str) -> str:
     multiple=True,
     help="Multiaddr at which other members can reach this peer, such as /ip4/192.0.2.7/tcp/4001. May be repeated.",
 )
-@click.option("--genesis", type=options.INPUT_FILE_TYPE, help="Verify that this file is the swarm's initial model.")
+@options.renamed_option(
+    "--initial-model",
+    "genesis",
+    type=options.INPUT_FILE_TYPE,
+    help="Verify that this file is the swarm's initial model.",
+)
 async def join_command(
     call: TransactionCommandContext, invitation: Path, addresses: tuple[str, ...], genesis: Path | None
 ) -> None:

@@ -20,7 +20,7 @@ from swarmp2p.cli.signing import (
     print_table,
 )
 from swarmp2p.common.home import DOWNLOAD_RECEIPTS_DB_FILE, EQUIVOCATION_EVIDENCE_FOLDER, key_of
-from swarmp2p.core.config import Knobs
+from swarmp2p.core.config import PeerSettings
 from swarmp2p.core.types import Address
 
 if TYPE_CHECKING:
@@ -296,7 +296,7 @@ def token_command(
         raise click.UsageError("The token's NAME and SYMBOL must not be empty.")
     key = key_of(home)
     command = IdempotentCommandInvocation(home, f"token {name!r} {symbol!r} {supply}", steps=("deploy",), again=again)
-    gas_price_limit = Knobs().max_gas_price if max_gas_price is None else max_gas_price
+    gas_price_limit = PeerSettings().max_gas_price if max_gas_price is None else max_gas_price
     address = f"0x{trio.run(new_token, rpc, key, name, symbol, supply, command, gas_price_limit).hex()}"
     holder = f"0x{key.address.hex()}"
     body = {"token": address, "holder": holder, "supply": str(supply)}

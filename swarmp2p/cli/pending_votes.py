@@ -73,7 +73,7 @@ def _iter_documents_to_sign(peer: "SwarmPeer", manifest: Path) -> Iterator[tuple
     from swarmp2p.control.terms.document_store import describe_ballot_or_invitation
     from swarmp2p.control.terms.invitation import require_enough_inviter_signatures
 
-    context, documents = peer.context, peer.papers()
+    context, documents = peer.context, peer.proposals()
     own_member, names = context.view.member(context.key.address), load_member_names(manifest) if documents else {}
     for id_, document in documents.items():
         signers = document.signers(context.domain)

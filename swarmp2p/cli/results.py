@@ -72,9 +72,9 @@ def _with_builtin_blockchain_unless_offline(command: CommandT) -> CommandT:
 def sites_command(manifest: Path, home: Path, as_json: bool, **display_args: Any) -> None:
     """Show how the swarm's model performs at each site.
 
-    Members choose which results to share with `swarmp2p run --tell`. The output can include case counts by class,
+    Members choose which results to share with `swarmp2p run --share-results`. The output can include case counts by class,
     metrics with confidence intervals, calibration, results at a decision threshold and by subgroup, and a comparison of
-    each site's local model with the swarm's model. Local models shared with `swarmp2p run --lend` are also
+    each site's local model with the swarm's model. Local models shared with `swarmp2p run --share-local-model` are also
     evaluated at the other sites.
 
     The results are read from your home directory and verified against the blockchain. If the blockchain does not
@@ -89,7 +89,7 @@ def sites_command(manifest: Path, home: Path, as_json: bool, **display_args: Any
     results = results_by_site(state)
     tables = ["\n".join(grid.lines()) for grid in build_site_tables(results, state.manifest.metric.name)]
     empty_message = (
-        f"No per-site results were found in {home}. Members share them with `swarmp2p run --tell table`. See "
+        f"No per-site results were found in {home}. Members share them with `swarmp2p run --share-results table`. See "
         f"docs/guides/results/site-evaluation.md."
     )
     print_result(
@@ -406,7 +406,8 @@ def give_command(manifest: Path, request: str | None, home: Path, yes: bool) -> 
     if not stored_predictions:
         raise ConfigError(
             f"No per-case predictions were found in {home}.",
-            "A peer saves them when the swarm stops, but only if your evaluate() returns a `Cases` object and "
+            "A peer saves them when the swarm stops, but only if your evaluate() returns a "
+            "`ClassificationResults` object and "
             "differential privacy is off.",
         )
     models = [

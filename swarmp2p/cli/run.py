@@ -36,7 +36,7 @@ from swarmp2p.common.project_dir import (
     read_saved_command_state,
 )
 from swarmp2p.common.tracebacks import unwrapped
-from swarmp2p.core.config import Knobs
+from swarmp2p.core.config import PeerSettings
 from swarmp2p.core.errors import ChainUnreachable, ConfigError, ContentUnavailable, PortInUse, QuotaExceeded, SwarmError
 from swarmp2p.project.event_log import record_command, record_peer_events
 
@@ -146,8 +146,9 @@ def _train_local_baseline(runner: "TrainingScriptRunner") -> None:
 @options.possibly_missing_manifest_argument
 @click.argument("learner", metavar="[MODULE:LEARNER]", required=False)
 @options.peer_home_option
-@click.option(
-    "--alone",
+@options.renamed_option(
+    "--local-only",
+    "alone",
     is_flag=True,
     help="Train on your local data only, without the swarm, to get a baseline model for comparison. Requires a "
     "project folder.",
@@ -182,11 +183,11 @@ def _train_local_baseline(runner: "TrainingScriptRunner") -> None:
     "whether the model improves.  [default: from MANIFEST]",
 )
 @options.result_sharing_options
-@click.option(
-    "--own-model",
+@options.renamed_option(
+    "--local-model",
     type=options.INPUT_FILE_TYPE,
     help="Model trained on your data only, to compare with the swarm's model.  [default: the model trained with "
-    "--alone, otherwise your last local update]",
+    "--local-only, otherwise your last local update]",
 )
 @click.option(
     "--outer",
@@ -212,16 +213,17 @@ def _train_local_baseline(runner: "TrainingScriptRunner") -> None:
     help="For nested swarms: public host and port that members of the outer swarm connect to, if different from "
     "--outer-listen.",
 )
-@click.option(
-    "--outer-patience",
+@options.renamed_option(
+    "--outer-timeout",
+    "outer_patience",
     type=options.NumberRange(0.1),
     metavar="SECONDS",
     help="For nested swarms: one member represents your swarm in the outer swarm. If that member is "
     "unresponsive for this many seconds, another replaces it.  [default: 30]",
 )
 @options.ipfs_api_option
-@click.option(
-    "--visitors",
+@options.renamed_option(
+    "--max-ipfs-peers",
     type=options.IntegerRange(0),
     help="Maximum number of non-member IPFS nodes that may be connected at once to download aggregated models.",
 )
@@ -287,7 +289,9 @@ def _run_learner_or_script(
         )
     if kwargs["ticket"] is not None:
         if learner is None or alone or kwargs["invitation"] is not None:
-            raise click.UsageError("--ticket requires MODULE:LEARNER, and cannot be used with --invitation or --alone.")
+            raise click.UsageError(
+                "--ticket requires MODULE:LEARNER, and cannot be used with --invitation or --local-only."
+            )
         execute_run_command(manifest, home, learner, **kwargs)
         return
     if learner is not None or folder is None:
@@ -364,8 +368,8 @@ def execute_run_command(
             None,
         )
         if isinstance(trainer, str):
-            if open_kwargs.get("tell") == "nothing":
-                del open_kwargs["tell"]
+            if open_kwargs.get("share_results") == "nothing":
+                del open_kwargs["share_results"]
             learner = load_learner(trainer)
             if weight is None:
                 get_learner_sample_count(trainer, learner)  # The peer reads it again for each update.
@@ -383,7 +387,7 @@ def execute_run_command(
             open_kwargs, output.runs_script = node.peer_options(open_kwargs), True
             output.shows_hashes = log == "plain"
         if max_gas_price is not None:
-            open_kwargs["knobs"] = with_max_gas_price(terms, max_gas_price).knobs
+            open_kwargs["settings"] = with_max_gas_price(terms, max_gas_price).settings
         if ipfs is not None:
             from swarmp2p.dataplane.content.kubo import KuboStore
 
@@ -460,7 +464,7 @@ async def open_peer_and_train_until_stopped(
         output.attach(peer)
         nursery.start_soon(output.follow_peer)
         nursery.start_soon(announce_pending_votes, peer, manifest, output.print_message)
-        report_peer_started(output.emit, peer, open_kwargs.get("visitors"))
+        report_peer_started(output.emit, peer, open_kwargs.get("max_ipfs_peers"))
         while True:
             await _follow_training_rounds(output, peer, keep_best, node)
             # The swarm was reopened, and no round has been merged since.
@@ -506,11 +510,11 @@ async def report_best_models(output: PlainTextRunOutput, models: AsyncIterator["
             await trio.sleep(BEST_MODEL_EXPORT_RETRY_DELAY)
 
 
-def report_peer_started(emit: Callable[..., None], peer: "SwarmPeer", visitors: int | None) -> None:
-    """Emit the `started` event and, if outside IPFS nodes may connect (`visitors`), the command that connects a Kubo
+def report_peer_started(emit: Callable[..., None], peer: "SwarmPeer", max_ipfs_peers: int | None) -> None:
+    """Emit the `started` event and, if outside IPFS nodes may connect (`max_ipfs_peers`), the command that connects a Kubo
     node to this peer.
     """
-    reached_at = " ".join(peer.multiaddrs) if visitors else None
+    reached_at = " ".join(peer.multiaddrs) if max_ipfs_peers else None
     emit("started", address=peer.address, head=str(peer.head), reached_at=reached_at)
     if reached_at:
         emit("visitors", run=f"ipfs swarm peering add {reached_at}")
@@ -537,7 +541,10 @@ RELAY_TRAFFIC_REPORT_INTERVAL = 60.0
     help="Public host and port that members connect to, if different from --listen (for example, behind NAT or a DNS name).",
 )
 @click.option(
-    "--rate", type=options.NumberRange(0.1), default=Knobs().relay_rate, help="Bandwidth limit per member, in Mbit/s."
+    "--rate",
+    type=options.NumberRange(0.1),
+    default=PeerSettings().relay_rate,
+    help="Bandwidth limit per member, in Mbit/s.",
 )
 @options.json_output_option
 @exit_for_restart_on_error()

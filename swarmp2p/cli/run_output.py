@@ -66,7 +66,11 @@ class PeerActivityTracker:
             text = text.replace("waiting", f"waiting {format_duration(elapsed)}", 1)
         else:
             text += f" for {format_duration(elapsed)}"
-        error = status.trouble.partition(". ")[0] if status.trouble and elapsed >= SECONDS_BEFORE_SHOWING_ERROR else ""
+        error = (
+            status.last_error.partition(". ")[0]
+            if status.last_error and elapsed >= SECONDS_BEFORE_SHOWING_ERROR
+            else ""
+        )
         return f"{text} ({abbreviate_addresses(error, self._names)})" if error else text
 
     def _current_activity(self, status: Status) -> tuple[str, str]:
@@ -75,16 +79,16 @@ class PeerActivityTracker:
         """
         if status.phase == "stopped":
             return "stopped", "serving the final model to other members"
-        if "Train" in status.doing:
+        if "Train" in status.actions:
             done = f"{min(status.trained, status.interval)}/" if status.trained else ""
             return "train", f"training {done}{status.interval} batches"
         for action in STATUS_LINE_ACTIONS_BY_PRIORITY:
-            if action in status.doing:
+            if action in status.actions:
                 return ACTION_DESCRIPTIONS[action], ACTION_DESCRIPTIONS[action]
         if status.phase == "merging":
             return "wait", "waiting for the aggregated model"
         others = [address for address in status.waits_for if address != self._address]
-        if status.trouble and status.waits_for and not others:
+        if status.last_error and status.waits_for and not others:
             return "wait", "waiting to retry"
         awaited = format_member_list(others, status.connected, self._names) if others else "members to join"
         return "wait", f"waiting for {awaited}"
@@ -95,7 +99,7 @@ def format_connectivity_problem(status: Status, names: Mapping[str, str]) -> str
 
     The advice on how to fix it goes to the log instead.
     """
-    return abbreviate_addresses("".join(status.unreached[:1]).removesuffix("."), names)
+    return abbreviate_addresses("".join(status.diagnosis[:1]).removesuffix("."), names)
 
 
 def format_round_progress(status: Status) -> str:

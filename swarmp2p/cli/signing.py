@@ -247,7 +247,7 @@ def with_max_gas_price(manifest: "Manifest", max_gas_price: float | None) -> "Ma
     """Return the manifest with `max_gas_price` in its local settings, or unchanged if the price is None."""
     if max_gas_price is None:
         return manifest
-    return replace(manifest, knobs=replace(manifest.knobs, max_gas_price=max_gas_price))
+    return replace(manifest, settings=replace(manifest.settings, max_gas_price=max_gas_price))
 
 
 async def sign_document(

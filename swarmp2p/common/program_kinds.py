@@ -61,7 +61,7 @@ class Statistics(Script):
         """Refuse a local baseline and several processes."""
         if alone:
             raise ConfigError(
-                "Built-in analyses do not support --alone.",
+                "Built-in analyses do not support --local-only.",
                 "To analyze only this site's table, run `swarmp2p simulate --members 1`.",
             )
         if ranks not in (None, 1):

@@ -1,4 +1,4 @@
-"""The parameters of a study's runs, which the training script reads with `swarmp2p.params()`."""
+"""The parameters of a study's runs, which the training script reads with `swarmp2p.run_config()`."""
 
 import itertools
 import json

@@ -19,7 +19,7 @@ class StudyRunSettings:
 
     Attributes:
         site: The absolute path of the site's folder.
-        params: The values that `swarmp2p.params()` returns in the training script.
+        params: The values that `swarmp2p.run_config()` returns in the training script.
         ledger: The name of the privacy ledger to charge. With an empty string, it is chosen as outside a study.
         remaining_runs: The number of runs, including this one, that share what is left of the privacy budget.
         round_log: The absolute path of the run's `RoundLog`. It is empty only in a folder that has not been set up to train.

@@ -228,7 +228,7 @@ class Sync:
 
 @dataclass(frozen=True, slots=True)
 class Keep:
-    """An action that names the files to retain. All others may be removed after `Knobs.confirmations` blocks."""
+    """An action that names the files to retain. All others may be removed after `PeerSettings.confirmations` blocks."""
 
     digests: frozenset[Digest]
 

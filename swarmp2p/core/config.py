@@ -104,7 +104,7 @@ class Config:
 
 
 @dataclass(frozen=True, slots=True)
-class Knobs:
+class PeerSettings:
     """A peer's local settings, which may differ between members. Times are in seconds.
 
     Args:
@@ -174,7 +174,7 @@ class Knobs:
     gossip: bool = field(default=False, kw_only=True)
     """Whether to send round messages over the GossipSub mesh instead of directly to each member, which is faster."""
 
-    def in_force(self) -> "Knobs":
+    def in_force(self) -> "PeerSettings":
         """Return the effective settings, with each time lengthened to suit `round_trip`.
 
         Returns:

@@ -33,7 +33,7 @@ from functools import partial
 from swarmp2p.core import actions as act
 from swarmp2p.core.actions import Action
 from swarmp2p.core.chain_view import Member, View
-from swarmp2p.core.config import MAX_PEERS_FOR_FULL_MESH, Config, Knobs, large_swarm_extra_peer_delay_factor
+from swarmp2p.core.config import MAX_PEERS_FOR_FULL_MESH, Config, PeerSettings, large_swarm_extra_peer_delay_factor
 from swarmp2p.core.local_state import LocalState, PublishedModelUpdate, RoundMergeState
 from swarmp2p.core.local_state_updates import (
     excluded_updates_bitmap,
@@ -110,7 +110,7 @@ A round that takes this long may be stuck on a message that no member sends agai
 
 
 def decide_aggregation_actions(
-    view: View, store: LocalState, config: Config, knobs: Knobs, me: Member, now: float, keccak: Keccak
+    view: View, store: LocalState, config: Config, settings: PeerSettings, me: Member, now: float, keccak: Keccak
 ) -> list[Action]:
     """Return the actions that a member takes while a round's model updates are being aggregated.
 
@@ -120,7 +120,7 @@ def decide_aggregation_actions(
     if current is None or not current.matches_view(view):
         return []
     order = shuffle_members(view.roster, view.seed, keccak)
-    return _AggregationActionPlanner(view, store, config, knobs, me, now, order, current).actions()
+    return _AggregationActionPlanner(view, store, config, settings, me, now, order, current).actions()
 
 
 @dataclass
@@ -133,7 +133,7 @@ class _AggregationActionPlanner:
     view: View
     store: LocalState
     config: Config
-    knobs: Knobs
+    settings: PeerSettings
     me: Member
     now: float
     order: tuple[int, ...]
@@ -145,10 +145,10 @@ class _AggregationActionPlanner:
         self.excluded = current.expand_to_groups(self.failed)
         self.position = order.index(self.me.index) if self.me.index in order else len(order)
         scaled_timeout = min(
-            self.knobs.leader_timeout * large_swarm_extra_peer_delay_factor(len(order) - 1) ** 2,
+            self.settings.leader_timeout * large_swarm_extra_peer_delay_factor(len(order) - 1) ** 2,
             self.config.merge_timeout / 8,
         )
-        self.leader_timeout = max(self.knobs.leader_timeout, scaled_timeout)
+        self.leader_timeout = max(self.settings.leader_timeout, scaled_timeout)
         """The leader timeout, scaled for large swarms. Many updates take longer to arrive, especially as more members
         fetch them.
         """
@@ -176,12 +176,12 @@ class _AggregationActionPlanner:
         """Return the actions that recover lost messages: repeat this peer's own, and occasionally ask for the others'."""
         size_factor = large_swarm_extra_peer_delay_factor(len(self.order) - 1)
         # In a large swarm, members that are not merging act less often, so that they do not slow down those that are.
-        interval = self.knobs.announce_interval * (1 if self.own_messages else size_factor)
+        interval = self.settings.announce_interval * (1 if self.own_messages else size_factor)
         attempt, next_announcement = count_elapsed_intervals(self.current.seal_seen_at, interval, self.now)
         # A peer that was running when the round was sealed receives all messages, so it asks only if the round takes
         # long.
         started_late = self.current.seal_seen_at - self.store.started_at < min(
-            self.knobs.leader_timeout, STARTUP_GOSSIP_WARMUP_SECONDS
+            self.settings.leader_timeout, STARTUP_GOSSIP_WARMUP_SECONDS
         )
         sync_attempt = attempt // REBROADCASTS_BETWEEN_MESSAGE_SYNCS
         # Once a large swarm's round can be finalized, further requests would only add load.
@@ -227,7 +227,7 @@ class _AggregationActionPlanner:
         for index, since in sorted(self.current.failing_since.items()):
             if index == self.me.index or ("objection", index, UpdateObjectionReason.UNAVAILABLE) in self.own_messages:
                 continue
-            due = since + self.knobs.fetch_timeout
+            due = since + self.settings.fetch_timeout
             if self.now < due:
                 wanted.append(act.Wake(due))
             else:
@@ -320,7 +320,7 @@ class _AggregationActionPlanner:
         """Return whether it is this peer's turn to merge a slice of the model and, if not, when that may change.
 
         Members take up this work in the order of their rank for the slice. Their number doubles after each
-        `Knobs.leader_timeout` while the slice lacks a quorum (`Config.q`) of matching claims (signed digests of the
+        `PeerSettings.leader_timeout` while the slice lacks a quorum (`Config.q`) of matching claims (signed digests of the
         slice). Once it has one, the same happens again while it lacks a quorum of attestations (signatures on the whole
         merged model). See docs/reference/protocol.md, section 5.
         """
@@ -408,7 +408,7 @@ class _AggregationActionPlanner:
         wanted: list[Action] = []
         for excluded, cover in sorted(self.current.covers.items(), key=lambda item: item[0]):
             turn = _turn_of(self.me, self.order, self.skipped)
-            start = self.current.covered_at[excluded] + _finalization_delay(turn, self.view, self.knobs)
+            start = self.current.covered_at[excluded] + _finalization_delay(turn, self.view, self.settings)
             if self.now >= start:
                 return [act.SendFinalize(self.view.round, excluded, cover.merged, cover.slices, cover.signatures)]
             wanted.append(act.Wake(start))
@@ -432,7 +432,7 @@ def _turn_of(me: Member, order: tuple[int, ...], skipped: Bitmap) -> int:
 _MAX_FINALIZATION_STAGGER_FACTOR = 16
 
 
-def _finalization_delay(position: int, view: View, knobs: Knobs) -> float:
+def _finalization_delay(position: int, view: View, settings: PeerSettings) -> float:
     """Return the seconds for which the member at `position` in the worker order lets earlier members finalize a round.
 
     A large swarm's finalization is expensive, and every further attempt delays it. Its members therefore wait longer
@@ -441,11 +441,11 @@ def _finalization_delay(position: int, view: View, knobs: Knobs) -> float:
     factor = min(
         large_swarm_extra_peer_delay_factor(view.roster.bit_count() - 1) ** 2, _MAX_FINALIZATION_STAGGER_FACTOR
     )
-    return (position + position.bit_length() * (factor - 1)) * knobs.stagger
+    return (position + position.bit_length() * (factor - 1)) * settings.stagger
 
 
 def select_model_to_train_from(
-    view: View, store: LocalState, config: Config, knobs: Knobs, me: Member
+    view: View, store: LocalState, config: Config, settings: PeerSettings, me: Member
 ) -> tuple[Digest, int]:
     """Return the model that the learner should have now, and the round that produces it (0 for the initial model).
 
@@ -455,7 +455,7 @@ def select_model_to_train_from(
     """
     current = store.round
     if (
-        knobs.speculative
+        settings.speculative
         and current is not None
         and current.matches_view(view)
         and view.submitted >> me.index & 1
@@ -529,7 +529,7 @@ MIN_FINAL_MODEL_DOWNLOAD_RATE = 16_000
 
 
 def decide_peer_actions(
-    view: View, store: LocalState, config: Config, knobs: Knobs, now: float, keccak: Keccak
+    view: View, store: LocalState, config: Config, settings: PeerSettings, now: float, keccak: Keccak
 ) -> tuple[Action, ...]:
     """Return the actions that a peer should be performing now.
 
@@ -540,7 +540,7 @@ def decide_peer_actions(
         view: The contract's current state.
         store: The peer's local state.
         config: The swarm's configuration.
-        knobs: The peer's local settings.
+        settings: The peer's local settings.
         now: The time in seconds on the peer's monotonic clock. Adding `store.unix_offset` gives Unix time.
         keccak: The Keccak-256 hash function.
 
@@ -550,24 +550,24 @@ def decide_peer_actions(
     me = view.member(store.me)
     if me is None or not me.status.enrolled:
         return ()
-    model, model_round = select_model_to_train_from(view, store, config, knobs, me)
+    model, model_round = select_model_to_train_from(view, store, config, settings, me)
     actions = [
-        _decide_file_retention(view, store, config, knobs, model),
+        _decide_file_retention(view, store, config, settings, model),
         *decide_model_loading(view, store, config, model, model_round, now),
     ]
     if view.phase is Phase.STOPPED:
-        return (*actions, *_decide_after_swarm_stopped(view, store, config, knobs, me, now))
+        return (*actions, *_decide_after_swarm_stopped(view, store, config, settings, me, now))
     if me.expires >= now + store.unix_offset:
         if view.phase is Phase.COLLECTING:
-            actions += _decide_update_collection_phase(view, store, config, knobs, me, now)
+            actions += _decide_update_collection_phase(view, store, config, settings, me, now)
         else:
-            actions += decide_aggregation_actions(view, store, config, knobs, me, now, keccak)
+            actions += decide_aggregation_actions(view, store, config, settings, me, now, keccak)
             actions += _decide_training(view, store, config, me, model)
             actions += _decide_idle_member_reactivation(view, store, me)
-            actions += _decide_idling_of_offline_members(view, store, config, knobs, me, now, keccak)
-        actions += _decide_training_during_merge(view, store, knobs, me, model)
-    actions += _decide_round_advance(view, store, config, knobs, me, now, keccak)
-    actions += _decide_stop_abandoned_swarm(view, store, config, knobs, me, now, keccak)
+            actions += _decide_idling_of_offline_members(view, store, config, settings, me, now, keccak)
+        actions += _decide_training_during_merge(view, store, settings, me, model)
+    actions += _decide_round_advance(view, store, config, settings, me, now, keccak)
+    actions += _decide_stop_abandoned_swarm(view, store, config, settings, me, now, keccak)
     if me.is_observer:
         actions = [action for action in actions if not isinstance(action, act.TRAINING_ACTIONS)]
     return tuple(dict.fromkeys(_postpone_training(actions, view, store, now)))
@@ -594,7 +594,9 @@ def _postpone_training(actions: list[Action], view: View, store: LocalState, now
     ]
 
 
-def _decide_file_retention(view: View, store: LocalState, config: Config, knobs: Knobs, model: Digest) -> act.Keep:
+def _decide_file_retention(
+    view: View, store: LocalState, config: Config, settings: PeerSettings, model: Digest
+) -> act.Keep:
     """Return the action that names the files to retain.
 
     These are the current global model (the head), the best model, the model to train from, and the updates that a merge
@@ -614,21 +616,21 @@ def _decide_file_retention(view: View, store: LocalState, config: Config, knobs:
         # The view shows only the latest update of each member.
         digests |= {member.digest for member in store.round.members}
     # After a restart, the peer does not know yet which model the round will produce.
-    speculating = knobs.speculative and view.phase is Phase.MERGING
+    speculating = settings.speculative and view.phase is Phase.MERGING
     if store.update is not None and (not has_head or speculating or store.update.base == view.head):
         digests.add(store.update.digest)
     return act.Keep(frozenset(digests))
 
 
 def _decide_update_collection_phase(
-    view: View, store: LocalState, config: Config, knobs: Knobs, me: Member, now: float
+    view: View, store: LocalState, config: Config, settings: PeerSettings, me: Member, now: float
 ) -> list[Action]:
     # Either this node key or the key that it replaced has already submitted.
     if view.submitted >> me.index & 1 or me.last_round == view.round:
         return []
     if view.closed:
         return _decide_secure_aggregation_round(view, store, config, me)
-    rejoin_at = view.opened_at + config.collect_timeout + knobs.slack - store.unix_offset
+    rejoin_at = view.opened_at + config.collect_timeout + settings.slack - store.unix_offset
     if view.out >> me.index & 1 and now < rejoin_at:
         return [act.Wake(rejoin_at), *_decide_training(view, store, config, me, view.head)]
     update = _own_usable_model_update(view, store, config, me, view.head)
@@ -641,7 +643,7 @@ def _decide_update_collection_phase(
         if store.report is not None and store.report.head == view.head:
             if view.head_round:
                 metric, flags = store.report.metric, store.report.flags
-        elif knobs.speculative and store.applied != view.head:
+        elif settings.speculative and store.applied != view.head:
             return []  # The update was trained before the head was final, so the report on the head is not ready yet.
         return [act.SendUpdate(view.round, update.digest, min(update.weight, me.max_weight), metric, flags)]
     training = _decide_training(view, store, config, me, view.head)
@@ -682,7 +684,7 @@ def _decide_idle_member_reactivation(view: View, store: LocalState, me: Member) 
 
 
 def _decide_idling_of_offline_members(
-    view: View, store: LocalState, config: Config, knobs: Knobs, me: Member, now: float, keccak: Keccak
+    view: View, store: LocalState, config: Config, settings: PeerSettings, me: Member, now: float, keccak: Keccak
 ) -> list[Action]:
     """Return the action that marks offline members as IDLE during a merge, so that the next round does not await them.
 
@@ -695,7 +697,7 @@ def _decide_idling_of_offline_members(
         if (skipped & view.active & ~view.out) >> member.index & 1
         and count_consecutive_missed_rounds(view, member) >= config.max_missed
     )
-    could_abort = now + store.unix_offset + knobs.slack >= view.sealed_at + config.merge_timeout / 2
+    could_abort = now + store.unix_offset + settings.slack >= view.sealed_at + config.merge_timeout / 2
     if not idle or could_abort or _turn_of(me, shuffle_members(view.roster, view.seed, keccak), skipped):
         return []
     return [act.SendAdvance(view.round, idle, 0)]
@@ -713,7 +715,7 @@ def _decide_training(view: View, store: LocalState, config: Config, me: Member, 
 
 
 def _decide_training_during_merge(
-    view: View, store: LocalState, knobs: Knobs, me: Member, model: Digest
+    view: View, store: LocalState, settings: PeerSettings, me: Member, model: Digest
 ) -> list[Action]:
     """Return the action that continues training from the submitted update until the merged model arrives.
 
@@ -721,7 +723,7 @@ def _decide_training_during_merge(
     """
     update = store.update
     if (
-        knobs.overlap
+        settings.overlap
         and update is not None
         and update.trained
         and not update.round
@@ -787,7 +789,7 @@ def _own_unmerged_previous_update(
 
 
 def _decide_round_advance(
-    view: View, store: LocalState, config: Config, knobs: Knobs, me: Member, now: float, keccak: Keccak
+    view: View, store: LocalState, config: Config, settings: PeerSettings, me: Member, now: float, keccak: Keccak
 ) -> list[Action]:
     """Return the actions that send the `advance` transaction, which moves the round on, after its next deadline.
 
@@ -806,26 +808,26 @@ def _decide_round_advance(
     current = store.round
     if view.phase is Phase.MERGING and current is not None and current.inputs == view.inputs and current.covers:
         # A round that can be finalized is not aborted until every member has had a turn to finalize it.
-        turns = _finalization_delay(view.roster.bit_count() + 1, view, knobs)
-        due = max(due, min(current.covered_at.values()) + turns + knobs.leader_timeout)
-    start = due + _transaction_stagger_delay(view, store, knobs, me, keccak)
+        turns = _finalization_delay(view.roster.bit_count() + 1, view, settings)
+        due = max(due, min(current.covered_at.values()) + turns + settings.leader_timeout)
+    start = due + _transaction_stagger_delay(view, store, settings, me, keccak)
     if now < start:
         return [act.Wake(start)]
-    attempt, retry_at = current_backoff_attempt(start, max(knobs.slack, knobs.stagger, 0.1), now)
+    attempt, retry_at = current_backoff_attempt(start, max(settings.slack, settings.stagger, 0.1), now)
     idle = tuple(
         member.index
         for member in view.members
         if view.voters >> member.index & 1
         and (
             count_consecutive_missed_rounds(view, member) >= config.max_missed
-            or member.expires < now + store.unix_offset - knobs.slack
+            or member.expires < now + store.unix_offset - settings.slack
         )
     )
     return [act.SendAdvance(view.round, idle, attempt), act.Wake(retry_at)]
 
 
 def _decide_stop_abandoned_swarm(
-    view: View, store: LocalState, config: Config, knobs: Knobs, me: Member, now: float, keccak: Keccak
+    view: View, store: LocalState, config: Config, settings: PeerSettings, me: Member, now: float, keccak: Keccak
 ) -> list[Action]:
     """Return the actions that stop a swarm that no longer merges, so that its funds are returned.
 
@@ -836,24 +838,26 @@ def _decide_stop_abandoned_swarm(
     startup_grace_end = store.started_at + config.collect_timeout + config.merge_timeout
     start = max(
         view.quiet_since + config.abandon_after - store.unix_offset, startup_grace_end
-    ) + _transaction_stagger_delay(view, store, knobs, me, keccak)
+    ) + _transaction_stagger_delay(view, store, settings, me, keccak)
     if now < start:
         return [act.Wake(start)]
-    attempt, retry_at = current_backoff_attempt(start, max(knobs.slack, knobs.stagger, 0.1), now)
+    attempt, retry_at = current_backoff_attempt(start, max(settings.slack, settings.stagger, 0.1), now)
     return [act.SendStop(view.round, attempt), act.Wake(retry_at)]
 
 
-def _transaction_stagger_delay(view: View, store: LocalState, knobs: Knobs, me: Member, keccak: Keccak) -> float:
+def _transaction_stagger_delay(
+    view: View, store: LocalState, settings: PeerSettings, me: Member, keccak: Keccak
+) -> float:
     """Return how many seconds after a contract deadline this member sends a transaction that any member may send.
 
     The delays differ so that members take turns.
     """
     order = shuffle_members(view.roster or view.active, view.seed, keccak)
-    return knobs.slack + _turn_of(me, order, _skipped_members(view, store)) * knobs.stagger
+    return settings.slack + _turn_of(me, order, _skipped_members(view, store)) * settings.stagger
 
 
 def _decide_after_swarm_stopped(
-    view: View, store: LocalState, config: Config, knobs: Knobs, me: Member, now: float
+    view: View, store: LocalState, config: Config, settings: PeerSettings, me: Member, now: float
 ) -> list[Action]:
     """Return the actions after the swarm has stopped: report the final model's validation result, serve it, and exit.
 
@@ -867,7 +871,7 @@ def _decide_after_swarm_stopped(
     if store.applied != view.head or store.loaded != view.head:
         return []
     since = store.stop_seen_at if store.stop_seen_at is not None else now
-    ends = since + knobs.linger
+    ends = since + settings.linger
     report = store.report
     confirmed_head, holders = store.final_head_holders or (view.head, 0)
     have_head = view.reported | (holders if confirmed_head == view.head else 0)
@@ -886,19 +890,19 @@ def _decide_after_swarm_stopped(
     ):
         wanted.append(act.SendReport(view.head, report.metric, report.flags))
         # A report that does not get through delays the exit only for a limited time, because nothing depends on it.
-        ends += knobs.linger
+        ends += settings.linger
     elif have_head and not any(m.status is Status.ACTIVE or m.address in store.connected for m in missing):
-        ends = since + knobs.linger / 4 if missing or started_after_stop else now
+        ends = since + settings.linger / 4 if missing or started_after_stop else now
     if missing or started_after_stop:
-        ends = max(ends, _content_serving_deadline(store, config, knobs, since))
+        ends = max(ends, _content_serving_deadline(store, config, settings, since))
     return [*wanted, act.Wake(ends)] if now < ends else [act.Finish()]
 
 
-def _content_serving_deadline(store: LocalState, config: Config, knobs: Knobs, since: float) -> float:
+def _content_serving_deadline(store: LocalState, config: Config, settings: PeerSettings, since: float) -> float:
     """Return the time until which to keep serving a member that is downloading content.
 
     The longer the download has run, the longer it may pause. The wait ends once even a link at
     `MIN_FINAL_MODEL_DOWNLOAD_RATE` would have finished.
     """
-    pause = min(knobs.linger, max(knobs.linger / 4, store.last_served_at - since))
-    return min(store.last_served_at + pause, since + knobs.linger + config.size / MIN_FINAL_MODEL_DOWNLOAD_RATE)
+    pause = min(settings.linger, max(settings.linger / 4, store.last_served_at - since))
+    return min(store.last_served_at + pause, since + settings.linger + config.size / MIN_FINAL_MODEL_DOWNLOAD_RATE)

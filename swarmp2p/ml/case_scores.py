@@ -1,4 +1,4 @@
-"""`CaseScores`, a model's scores for each of a member's test cases, such as Dice coefficients or absolute errors."""
+"""`SampleScores`, a model's scores for each of a member's test cases, such as Dice coefficients or absolute errors."""
 
 import math
 from collections.abc import Iterator, Mapping
@@ -14,7 +14,7 @@ from swarmp2p.ml.detailed_results import MAX_CASE_SCORES, MAX_SCORE_MAGNITUDE, D
 from swarmp2p.ml.metrics import MAX_CLASS_OR_METRIC_NAME_LENGTH, is_valid_class_or_metric_name
 
 
-class CaseScores(Mapping[str, float]):
+class SampleScores(Mapping[str, float]):
     """A model's scores for each test case, which a learner's `evaluate` may return instead of plain numbers.
 
     The object maps each score's name to its mean. Site evaluation shows each mean with its number of cases and its 95%
@@ -32,7 +32,7 @@ class CaseScores(Mapping[str, float]):
     Example:
         ```python
         def evaluate(self):
-            return CaseScores({"absolute error": abs(self.model.predict(self.x_test) - self.y_test)})
+            return SampleScores({"absolute error": abs(self.model.predict(self.x_test) - self.y_test)})
         ```
     """
 
@@ -40,7 +40,7 @@ class CaseScores(Mapping[str, float]):
         if not hasattr(scores, "keys") or not 0 < len(scores.keys()) <= MAX_CASE_SCORES:
             raise ConfigError(
                 f"`scores` must be a mapping with 1 to {MAX_CASE_SCORES} scores.",
-                'Pass the values of each score by name, as in CaseScores({"Dice": values}).',
+                'Pass the values of each score by name, as in SampleScores({"Dice": values}).',
             )
         self.per_case = {name: _parse_score(name, values) for name, values in scores.items()}
         """The values of each score in float64."""
@@ -65,16 +65,16 @@ class CaseScores(Mapping[str, float]):
         return len(self._metrics)
 
     def __repr__(self) -> str:
-        return f"CaseScores({self._metrics})"
+        return f"SampleScores({self._metrics})"
 
-    def with_metrics(self, metrics: Mapping[str, float]) -> "CaseScores":
+    def with_metrics(self, metrics: Mapping[str, float]) -> "SampleScores":
         """Return a copy of these scores with additional metrics.
 
         Args:
             metrics: The metrics to add or replace, by name.
 
         Returns:
-            A new `CaseScores` object that shares the values of this one.
+            A new `SampleScores` object that shares the values of this one.
         """
         extended = copy(self)
         extended._metrics = self._metrics | dict(metrics)

@@ -1,4 +1,4 @@
-"""`Cases`, a classifier's predictions for each of a member's test cases."""
+"""`ClassificationResults`, a classifier's predictions for each of a member's test cases."""
 
 import math
 from collections.abc import Iterable, Iterator, Mapping
@@ -12,6 +12,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from swarmp2p.core.aliases import accepts_old_names
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.ml.calibration import CalibrationTotals
 from swarmp2p.ml.detailed_results import (
@@ -39,7 +40,8 @@ PROBABILITY_SUM_TOLERANCE = 0.02
 MISSING_GROUP_NAME = "missing"
 
 
-class Cases(Mapping[str, float]):
+@accepts_old_names("truth")
+class ClassificationResults(Mapping[str, float]):
     """A classifier's per-case test predictions, which a learner's `evaluate` may return instead of plain numbers.
 
     The object is a mapping of the metrics `accuracy`, `balanced accuracy`, `AUC`, `Brier` and `loss`, and with two
@@ -47,7 +49,7 @@ class Cases(Mapping[str, float]):
     per-site results table from it, and discloses none of it unless it is configured to.
 
     Args:
-        truth: The true class of each test case, as an item of `classes`. Indices into `classes` are accepted if all
+        y_true: The true class of each test case, as an item of `classes`. Indices into `classes` are accepted if all
             classes are strings, or if `positions` is true.
         probabilities: One row per case with one column per class. With two classes, the probability of the second class
             alone is enough.
@@ -56,7 +58,7 @@ class Cases(Mapping[str, float]):
         rows: A unique integer by which this member can find each case again, used for per-case predictions. Defaults to
             0, 1 and so on.
         metrics: Additional metrics by name, such as the swarm's metric if it is not one of the built-in ones.
-        positions: Whether `truth` holds positions in `classes`, counted from 0. Pass it if names such as "1" and "2"
+        positions: Whether `y_true` holds positions in `classes`, counted from 0. Pass it if names such as "1" and "2"
             could be mistaken for positions.
         calibration: Whether site evaluation also shows calibration and an ROC curve, for two classes. A site that shares
             its results then also shares its counts by range of predicted risk. `threshold` and `groups` imply this.
@@ -73,13 +75,13 @@ class Cases(Mapping[str, float]):
     Example:
         ```python
         def evaluate(self):
-            return Cases(self.y_test, self.model.predict_proba(self.x_test))
+            return ClassificationResults(self.y_test, self.model.predict_proba(self.x_test))
         ```
     """
 
     def __init__(
         self,
-        truth: Any,
+        y_true: Any,
         probabilities: Any,
         *,
         classes: Iterable[Any] | None = None,
@@ -96,8 +98,8 @@ class Cases(Mapping[str, float]):
         labels = [*range(class_count)] if classes is None else _to_numpy([*classes]).tolist()
         self.classes = _parse_class_names(labels, class_count)
         """The class names as strings, in column order."""
-        self.truth = _to_class_indices(
-            _parse_per_sample_values(truth, "truth", count), [*range(class_count)] if positions else labels
+        self.y_true = _to_class_indices(
+            _parse_per_sample_values(y_true, "y_true", count), [*range(class_count)] if positions else labels
         )
         """The true class of each case, as an index into `classes`."""
         self.rows = _parse_sample_row_ids(
@@ -114,7 +116,7 @@ class Cases(Mapping[str, float]):
         """The counts and scores of these cases, or None if the model has diverged."""
         self._metrics = dict.fromkeys([*list_classification_metric_names(class_count), "loss"], math.nan)
         if self.scores is not None:
-            true_class_probabilities = self.probabilities[np.arange(count), self.truth]
+            true_class_probabilities = self.probabilities[np.arange(count), self.y_true]
             self._metrics |= self.scores.values() | {
                 "loss": float(-np.log(np.maximum(true_class_probabilities, LOG_LOSS_MIN_PROBABILITY)).mean())
             }
@@ -130,16 +132,16 @@ class Cases(Mapping[str, float]):
         return len(self._metrics)
 
     def __repr__(self) -> str:
-        return f"Cases({len(self.truth)} test cases: {self._metrics})"
+        return f"ClassificationResults({len(self.y_true)} test cases: {self._metrics})"
 
-    def with_metrics(self, metrics: Mapping[str, float]) -> "Cases":
+    def with_metrics(self, metrics: Mapping[str, float]) -> "ClassificationResults":
         """Return a copy of these per-sample test predictions with additional metrics.
 
         Args:
             metrics: The metrics to add or replace, by name.
 
         Returns:
-            A new `Cases` object that shares the predictions of this one.
+            A new `ClassificationResults` object that shares the predictions of this one.
         """
         extended = copy(self)
         extended._metrics = self._metrics | dict(metrics)
@@ -162,11 +164,11 @@ class Cases(Mapping[str, float]):
     def _count_risks(self) -> RiskDistribution:
         risks = self.probabilities[:, 1]
         totals, bins = (
-            CalibrationTotals.from_predictions(self.truth, risks),
+            CalibrationTotals.from_predictions(self.y_true, risks),
             np.searchsorted(ROC_BIN_EDGES, risks, "right"),
         )
         non_events, events = (
-            tuple(np.bincount(bins[self.truth == outcome], minlength=len(ROC_BIN_EDGES) + 1).tolist())
+            tuple(np.bincount(bins[self.y_true == outcome], minlength=len(ROC_BIN_EDGES) + 1).tolist())
             for outcome in (0, 1)
         )
         totals = replace(totals, risks=tuple(map(_round_if_few_cases, totals.risks, totals.cases)))
@@ -175,39 +177,39 @@ class Cases(Mapping[str, float]):
     def _count_decisions(self) -> ThresholdCounts | None:
         if self.threshold is None:
             return None
-        cells = 2 * (self.probabilities[:, 1] < self.threshold) + (self.truth == 0)
+        cells = 2 * (self.probabilities[:, 1] < self.threshold) + (self.y_true == 0)
         return ThresholdCounts(self.threshold, *np.bincount(cells, minlength=4).tolist())
 
     def _summarize_subgroup(self, variable: str, name: str, selected: NDArray[np.bool_]) -> SubgroupResults:
-        part = Cases(
-            self.truth[selected],
+        part = ClassificationResults(
+            self.y_true[selected],
             self.probabilities[selected],
             classes=self.classes,
             positions=True,
             threshold=self.threshold,
         )
         assert part.scores is not None
-        count, is_binary = len(part.truth), len(self.classes) == 2
+        count, is_binary = len(part.y_true), len(self.classes) == 2
         scores = replace(part.scores, brier=_round_if_few_cases(part.scores.brier, count))
         expected = _round_if_few_cases(float(part.probabilities[:, 1].sum()), count) if is_binary else None
         return SubgroupResults(variable, name, scores, expected, part._count_decisions())
 
     def _is_correct(self) -> NDArray[np.bool_]:
-        correct: NDArray[np.bool_] = self.probabilities.argmax(1) == self.truth
+        correct: NDArray[np.bool_] = self.probabilities.argmax(1) == self.y_true
         return correct
 
     def _compute_scores(self) -> ClassifierTestResults:
         class_count = len(self.classes)
-        squares = (self.probabilities**2).sum() - 2 * self.probabilities[np.arange(len(self.truth)), self.truth].sum()
+        squares = (self.probabilities**2).sum() - 2 * self.probabilities[np.arange(len(self.y_true)), self.y_true].sum()
         return ClassifierTestResults(
             self.classes,
-            tuple(np.bincount(self.truth, minlength=class_count).tolist()),
-            tuple(np.bincount(self.truth[self._is_correct()], minlength=class_count).tolist()),
+            tuple(np.bincount(self.y_true, minlength=class_count).tolist()),
+            tuple(np.bincount(self.y_true[self._is_correct()], minlength=class_count).tolist()),
             tuple(
                 None if (auc_result := self._auc_with_influences(class_index)) is None else auc_result[0]
                 for class_index in range(class_count)
             ),
-            min(1.0, max(0.0, float(squares / len(self.truth) + 1) / 2)),
+            min(1.0, max(0.0, float(squares / len(self.y_true) + 1) / 2)),
         )
 
     def _auc_with_influences(self, class_index: int) -> tuple[float, NDArray[np.float64]] | None:
@@ -215,7 +217,7 @@ class Cases(Mapping[str, float]):
 
         The result is None if no sample, or every sample, belongs to the class.
         """
-        is_positive = self.truth == class_index
+        is_positive = self.y_true == class_index
         if is_positive.all() or not is_positive.any():
             return None
         # Because probabilities are rounded to sum to 1, the first of two columns can have ties that the second does
@@ -234,7 +236,7 @@ class Cases(Mapping[str, float]):
         influences[is_positive], influences[~is_positive] = (above - auc) / len(above), (below - auc) / len(below)
         return auc, influences
 
-    def correlations(self, other: "Cases") -> dict[str, float]:
+    def correlations(self, other: "ClassificationResults") -> dict[str, float]:
         """Return the correlation between the errors of two models, for accuracy and for AUC.
 
         Args:
@@ -244,7 +246,7 @@ class Cases(Mapping[str, float]):
             A correlation from -1 to 1 by metric name. The result is empty if the samples differ or a model has
             diverged.
         """
-        same = np.array_equal(self.truth, other.truth) and np.array_equal(self.rows, other.rows)
+        same = np.array_equal(self.y_true, other.y_true) and np.array_equal(self.rows, other.rows)
         if not same or self.scores is None or other.scores is None:
             return {}
         by_metric = {}
@@ -372,18 +374,18 @@ def _parse_per_sample_values(value: Any, name: str, count: int) -> NDArray[Any]:
     return column.reshape(count)
 
 
-def _to_class_indices(truth: NDArray[Any], labels: list[Any]) -> NDArray[np.int64]:
+def _to_class_indices(y_true: NDArray[Any], labels: list[Any]) -> NDArray[np.int64]:
     index_by_label = {name: index for index, name in enumerate(labels)}
     # If the labels were not all strings, a number could be either a label or an index.
     if all(isinstance(name, str) for name in labels):
         index_by_label |= _class_index_by_numeric_label(
-            {label for label in truth.tolist() if isinstance(label, Real)}, labels
+            {label for label in y_true.tolist() if isinstance(label, Real)}, labels
         )
     try:
-        return np.array([index_by_label[label] for label in truth.tolist()], np.int64)
+        return np.array([index_by_label[label] for label in y_true.tolist()], np.int64)
     except KeyError as error:
         raise ConfigError(
-            f"`truth` contains the label {error.args[0]!r:.40}, which is not one of the classes.",
+            f"`y_true` contains the label {error.args[0]!r:.40}, which is not one of the classes.",
             "List all classes in `classes=`, in the order of the columns of `probabilities`.",
         ) from None
 
@@ -402,10 +404,10 @@ def _class_index_by_numeric_label(numbers: set[Any], names: list[str]) -> dict[A
         return by_position
     if numbers <= by_position.keys() and (ambiguous := [number for number in numbers if by_name[number] != number]):
         raise ConfigError(
-            f"The label {min(ambiguous)} in `truth` is ambiguous: it could be the class "
+            f"The label {min(ambiguous)} in `y_true` is ambiguous: it could be the class "
             f"{names[by_name[min(ambiguous)]]!r} or the index of the class {names[int(min(ambiguous))]!r}.",
-            "Use the same type (strings or numbers) for `truth` and `classes`, or pass positions=True if "
-            "`truth` holds class indices.",
+            "Use the same type (strings or numbers) for `y_true` and `classes`, or pass positions=True if "
+            "`y_true` holds class indices.",
         )
     return by_name
 

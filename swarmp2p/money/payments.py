@@ -27,7 +27,7 @@ from swarmp2p.control.chain.rpc import RpcClient
 from swarmp2p.control.chain.treasury import BUILTIN_REWARD_POLICY_CONTRACTS, Token, TreasuryContractClient, deploy_token
 from swarmp2p.control.terms.manifest import Manifest, Rewards
 from swarmp2p.core.chain_view import Member, View
-from swarmp2p.core.config import Knobs
+from swarmp2p.core.config import PeerSettings
 from swarmp2p.core.contract_events import Enrolled, SwarmContractEvent, node_key_owners_from_events
 from swarmp2p.core.errors import ConfigError, TransactionFailed, WrongChain
 from swarmp2p.core.messages import to_slashing_evidence
@@ -262,7 +262,7 @@ async def open_money(
     rewards = rewards_of(manifest)
     payer = key or Key.generate()
     async with RpcClient.of(manifest) as rpc:
-        rpc.max_gas_price = gwei_to_wei(manifest.knobs.max_gas_price)
+        rpc.max_gas_price = gwei_to_wei(manifest.settings.max_gas_price)
         await verify_deployed_swarm_contracts(rpc, manifest, SwarmContract(rpc, manifest.contract, payer))
         if key is not None and not isinstance(key, ByHand):
             await fund_from_faucet(rpc, key.address)
@@ -651,7 +651,7 @@ async def new_token(
     symbol: str,
     supply: int,
     command: IdempotentCommandInvocation | None = None,
-    max_gas_price: float = Knobs().max_gas_price,
+    max_gas_price: float = PeerSettings().max_gas_price,
 ) -> Address:
     """Deploy an ERC-20 token whose entire supply belongs to the deploying account.
 

@@ -35,7 +35,7 @@ class BridgedPeer(Protocol):
     @property
     def multiaddrs(self) -> tuple[str, ...]: ...
     def status(self) -> Status: ...
-    def papers(self) -> dict[str, BallotOrInvitation]: ...
+    def proposals(self) -> dict[str, BallotOrInvitation]: ...
     def events(self) -> trio.MemoryReceiveChannel[Event]: ...
     async def _prepare_to_close(self) -> None: ...
 
@@ -50,7 +50,7 @@ class PeerSnapshot:
     """The answers to the queries that read state which only the peer's own thread may touch."""
 
     status: Status
-    papers: dict[str, BallotOrInvitation]
+    proposals: dict[str, BallotOrInvitation]
     multiaddrs: tuple[str, ...]
 
 
@@ -237,7 +237,7 @@ class AsyncioBridge:
 
     def _refresh_snapshot(self) -> None:
         if (peer := self._peer) is not None:
-            self.snapshot = PeerSnapshot(peer.status(), peer.papers(), peer.multiaddrs)
+            self.snapshot = PeerSnapshot(peer.status(), peer.proposals(), peer.multiaddrs)
 
 
 class BridgedIterator(AsyncIterator[ResultT]):

@@ -18,7 +18,7 @@ from swarmp2p.control.chain.interface import Control
 from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.core.actions import Action
 from swarmp2p.core.chain_view import View
-from swarmp2p.core.config import MAX_PEERS_FOR_FULL_MESH, Config, Knobs
+from swarmp2p.core.config import MAX_PEERS_FOR_FULL_MESH, Config, PeerSettings
 from swarmp2p.core.local_state import LocalState
 from swarmp2p.core.messages import Hint
 from swarmp2p.core.model_slices import (
@@ -150,7 +150,7 @@ class PeerState(Protocol):
     """
 
     config: Config
-    knobs: Knobs
+    settings: PeerSettings
     store: LocalState
     view: View
 
@@ -168,7 +168,7 @@ class Context:
     home: Home
     manifest: Manifest
     config: Config
-    knobs: Knobs
+    settings: PeerSettings
     """The peer's local settings."""
     rule: Rule
     domain: bytes

@@ -112,7 +112,10 @@ class Result(_CidReprMixin, _JsonMixin):
 
 @dataclass(frozen=True, slots=True, repr=False)
 class Status(_CidReprMixin, _JsonMixin):
-    """A snapshot of what a peer is doing and which members it is waiting for."""
+    """A snapshot of what a peer is doing and which members it is waiting for.
+
+    The fields are also JSON keys. Read four of them as `actions`, `dialing`, `last_error` and `diagnosis`.
+    """
 
     round: int
     phase: str
@@ -122,13 +125,10 @@ class Status(_CidReprMixin, _JsonMixin):
     waits_for: tuple[str, ...]
     """Addresses of the members that the round waits for."""
     doing: tuple[str, ...]
-    """The class names of the running actions, such as "Train" or "Merge"."""
     connected: tuple[str, ...]
     """The Ethereum addresses of the connected members."""
     trying: tuple[str, ...]
-    """The addresses that are being dialed, each with its latest failure."""
     trouble: str | None
-    """The latest error of an action that is being retried, or None."""
     merged_rounds: int = 0
     max_rounds: int = 0
     """The number of merged rounds after which the swarm stops."""
@@ -146,10 +146,29 @@ class Status(_CidReprMixin, _JsonMixin):
     relayed: int = 0
     """Bytes that this peer has relayed between members that cannot dial each other."""
     unreached: tuple[str, ...] = ()
-    """A diagnosis that appears once no other member has been reachable for about ten seconds.
 
-    The strings first describe the connection attempts and their results, and then suggest remedies.
-    """
+    @property
+    def actions(self) -> tuple[str, ...]:
+        """The class names of the running actions, such as "Train" or "Merge"."""
+        return self.doing
+
+    @property
+    def dialing(self) -> tuple[str, ...]:
+        """The addresses that are being dialed, each with its latest failure."""
+        return self.trying
+
+    @property
+    def last_error(self) -> str | None:
+        """The latest error of an action that is being retried, or None."""
+        return self.trouble
+
+    @property
+    def diagnosis(self) -> tuple[str, ...]:
+        """A diagnosis that appears once no other member has been reachable for about ten seconds.
+
+        The strings first describe the connection attempts and their results, and then suggest remedies.
+        """
+        return self.unreached
 
 
 @dataclass(frozen=True, slots=True)

@@ -152,9 +152,9 @@ class HistoryRecorder:
         """Write the history up to the current view, whose model is pinned first so that it outlasts later rounds."""
         ctx, target = self._ctx, self._ctx.view
         ctx.recorded_heads = frozenset({writer.head, target.head})
-        confirmed_at = target.block_number + ctx.knobs.confirmations
+        confirmed_at = target.block_number + ctx.settings.confirmations
         # After the stop, the view does not advance any more, so the last blocks are recorded as unconfirmed.
-        while ctx.knobs.confirmations and ctx.view.block_number < confirmed_at and not self._is_stopped():
+        while ctx.settings.confirmations and ctx.view.block_number < confirmed_at and not self._is_stopped():
             await ctx.wait_for_new_view()
         is_confirmed = ctx.view.block_number >= confirmed_at
         while True:

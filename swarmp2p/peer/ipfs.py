@@ -34,15 +34,15 @@ It takes the file's CID and the node's multiaddress, as `SwarmPeer.fetch` does.
 
 @asynccontextmanager
 async def run_bitswap_service(
-    host: Host, store: ContentStore, *, visitors: int, public: Callable[[], Collection[Digest]]
+    host: Host, store: ContentStore, *, max_ipfs_peers: int, public: Callable[[], Collection[Digest]]
 ) -> AsyncIterator[FetchFromIpfs | None]:
     """Run Bitswap for the duration of the block.
 
     Args:
         host: The network host.
         store: The content store that is served and that receives fetched files.
-        visitors: The maximum number of non-member IPFS nodes that may be connected at once.
-        public: A function that returns the files that visitors may fetch.
+        max_ipfs_peers: The maximum number of non-member IPFS nodes that may be connected at once.
+        public: A function that returns the files that those nodes may fetch.
 
     Yields:
         A function that fetches a file from an IPFS node, or None if the host connects to members only.
@@ -58,7 +58,7 @@ async def run_bitswap_service(
     open_stream = partial(neighbours.open_stream, protocol=BITSWAP_PROTOCOL)
     async with open_bitswap(store, open_stream, may_have=allowed_digests) as bitswap:
         neighbours.handle(BITSWAP_PROTOCOL, bitswap.serve)
-        neighbours.admit_visitors(visitors)
+        neighbours.admit_visitors(max_ipfs_peers)
         fetcher = BitswapFetcher(bitswap, store)
 
         async def fetch(wanted: str | CID, multiaddr: str) -> Digest:
@@ -67,23 +67,23 @@ async def run_bitswap_service(
         yield fetch
 
 
-def are_models_public(manifest: Manifest, visitors: int, ipfs: str | None = None) -> bool:
+def are_models_public(manifest: Manifest, max_ipfs_peers: int, ipfs: str | None = None) -> bool:
     """Return whether anyone may fetch the swarm's merged models over IPFS.
 
     The swarm's shared configuration (`manifest`) decides. If it leaves this open, the member decides through
-    `visitors`, the number of non-member IPFS nodes that it lets connect.
+    `max_ipfs_peers`, the number of non-member IPFS nodes that it lets connect.
 
     Raises:
-        ConfigError: If the manifest keeps the models private and `visitors` is not 0, or if `ipfs` names a node
+        ConfigError: If the manifest keeps the models private and `max_ipfs_peers` is not 0, or if `ipfs` names a node
             for models that are not public.
     """
-    if manifest.public is False and visitors:
+    if manifest.public is False and max_ipfs_peers:
         raise ConfigError(
             "Cannot let outside IPFS nodes download models, because swarm.toml restricts the models to members "
             "(public = false).",
-            "Omit `visitors` (--visitors), or set it to 0.",
+            "Omit `max_ipfs_peers` (--max-ipfs-peers), or set it to 0.",
         )
-    public = manifest.public or visitors > 0
+    public = manifest.public or max_ipfs_peers > 0
     if ipfs is not None and not public:
         raise ConfigError(
             "Cannot publish to the node in `ipfs`, because this swarm's models are not public, and an IPFS node gives "
@@ -124,7 +124,7 @@ async def keep_publishing_files_to_ipfs(
     if files is None:
         _log.warning(
             "This swarm's models are not public, so they are not published to the IPFS node. To let outside "
-            "IPFS nodes download the models, pass --visitors (not allowed if swarm.toml sets public = false)"
+            "IPFS nodes download the models, pass --max-ipfs-peers (not allowed if swarm.toml sets public = false)"
         )
     published: set[Digest] | None = None
 

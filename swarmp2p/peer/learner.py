@@ -20,14 +20,14 @@ import trio
 from swarmp2p.common.tracebacks import strip_library_frames
 from swarmp2p.core.errors import ConfigError, LearnerFailed, SwarmError
 from swarmp2p.core.types import Digest
-from swarmp2p.ml.privacy.budget import Budget, resolve_privacy_budget
+from swarmp2p.ml.privacy.budget import PrivacyBudget, resolve_privacy_budget
 from swarmp2p.peer.abandoned_calls import run_abandonable
 from swarmp2p.peer.learner_capabilities import LearnerCapabilities
 from swarmp2p.peer.learner_capabilities import StreamingLearner as StreamingLearner
 
 if TYPE_CHECKING:
-    from swarmp2p.ml.case_scores import CaseScores
-    from swarmp2p.ml.cases import Cases
+    from swarmp2p.ml.case_scores import SampleScores
+    from swarmp2p.ml.cases import ClassificationResults
     from swarmp2p.ml.detailed_results import DetailedResults
 
 _log = logging.getLogger(__name__)
@@ -114,8 +114,8 @@ class Learner(Protocol):
 
         Returns:
             The value of the metric that the manifest names, or None to report nothing. A mapping of several metrics by
-            name, such as `Cases`, is also accepted if it includes that metric. Only that metric is reported to the
-            members, and all of them appear in `Round.metrics`.
+            name, such as `ClassificationResults`, is also accepted if it includes that metric. Only that metric is
+            reported to the members, and all of them appear in `Round.metrics`.
         """
 
     def get_weights(self) -> Mapping[str, Any] | Path:
@@ -170,10 +170,10 @@ def enforce_privacy_budget(learner: object | None, epsilon: float | None) -> Non
     """
     capabilities = LearnerCapabilities(learner)
     budget = capabilities.privacy_budget
-    if isinstance(budget, Budget) and budget.data is None:
+    if isinstance(budget, PrivacyBudget) and budget.data is None:
         _log.warning(
             "The differential privacy budget has no dataset name, so its accounting resets on every restart and "
-            'may understate the privacy loss. Name the dataset, for example: Budget("ward-3", …)'
+            'may understate the privacy loss. Name the dataset, for example: PrivacyBudget("ward-3", …)'
         )
     if epsilon is None or learner is None:
         return
@@ -249,7 +249,7 @@ class LearnerThread:
         """The total seconds spent in `train`."""
         self.metrics: Mapping[str, float] = {}
         """The learner's metrics for the model that was last loaded into it."""
-        self.cases: Cases | None = None
+        self.cases: ClassificationResults | None = None
         """The per-case results for the model that was last loaded, if the learner provides them."""
         self.warn = make_deduplicating_warner()
         """A function that logs each distinct warning about the learner's metrics once."""
@@ -397,28 +397,30 @@ def _explain_non_finite_metric(returned: Any) -> str:
     scores = getattr(returned, "scores", False)
     if scores is None:
         return "The predicted probabilities are not finite, so training has probably diverged. Lower the learning rate."
-    if (cases := extract_test_predictions(returned)) is not None and len(set(cases.truth.tolist())) == 1:
+    if (cases := extract_test_predictions(returned)) is not None and len(set(cases.y_true.tolist())) == 1:
         return "All test rows at this site have the same class. Use a larger or stratified test set."
     return "Most likely, the test rows at this site have only one class or training has diverged."
 
 
-def extract_test_predictions(returned: Any) -> "Cases | None":
-    """Return the result of a learner's `evaluate` if it holds per-example predictions (a `Cases` object) from a model
-    that has not diverged, or else None.
+def extract_test_predictions(returned: Any) -> "ClassificationResults | None":
+    """Return the result of a learner's `evaluate` if it holds per-example predictions (a `ClassificationResults`
+    object) from a model that has not diverged, or else None.
     """
-    if "swarmp2p.ml.cases" not in sys.modules:  # Code that has created a `Cases` object must have imported its module.
+    if (
+        "swarmp2p.ml.cases" not in sys.modules
+    ):  # Code that has created a `ClassificationResults` object must have imported its module.
         return None
-    from swarmp2p.ml.cases import Cases
+    from swarmp2p.ml.cases import ClassificationResults
 
-    return returned if isinstance(returned, Cases) and returned.scores is not None else None
+    return returned if isinstance(returned, ClassificationResults) and returned.scores is not None else None
 
 
-def extract_per_case_results(returned: Any) -> "Cases | CaseScores | None":
-    """Return the result of a learner's `evaluate` if it is `CaseScores` or usable `Cases`, or else None."""
+def extract_per_case_results(returned: Any) -> "ClassificationResults | SampleScores | None":
+    """Return the result of a learner's `evaluate` if it is `SampleScores` or usable `ClassificationResults`, or else None."""
     if "swarmp2p.ml.case_scores" in sys.modules:
-        from swarmp2p.ml.case_scores import CaseScores
+        from swarmp2p.ml.case_scores import SampleScores
 
-        if isinstance(returned, CaseScores):
+        if isinstance(returned, SampleScores):
             return returned
     return extract_test_predictions(returned)
 

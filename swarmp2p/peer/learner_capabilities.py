@@ -8,7 +8,7 @@ from contextlib import AbstractContextManager
 from typing import IO, TYPE_CHECKING, Any, Concatenate, Generic, ParamSpec, Protocol, TypeVar, runtime_checkable
 
 from swarmp2p.core.tensor_schema import ModelFileSchema
-from swarmp2p.ml.privacy.budget import Budget
+from swarmp2p.ml.privacy.budget import PrivacyBudget
 
 if TYPE_CHECKING:
     from swarmp2p.ml.merge.training_methods import TrainingMethod
@@ -22,7 +22,7 @@ LEARNER_PRIVACY_METHOD_NAMES = ("belongs_to", "note_update", "privacy_spent")
 class PrivateLearner(Protocol):
     """A learner that can train with differential privacy."""
 
-    privacy_budget: Budget | None
+    privacy_budget: PrivacyBudget | None
 
     def privacy_spent(self) -> Mapping[str, Any] | None:
         """Return the state of the budget for `swarmp2p status`. Any thread may call this."""
@@ -141,7 +141,7 @@ class LearnerCapabilities:
         return hasattr(self._learner, "privacy_budget")
 
     @property
-    def privacy_budget(self) -> Budget | None:
+    def privacy_budget(self) -> PrivacyBudget | None:
         """The budget with which the learner trains, if any."""
         return getattr(self._learner, "privacy_budget", None)
 

@@ -220,9 +220,11 @@ class PeerMainLoop:
         )
         if self._load_phase != (phase := (ctx.view.round, ctx.view.phase)):
             self._load_factor, self._load_phase = timeouts.load_factor(), phase
-        knobs = lengthen_round_timers(ctx.knobs, self._load_factor, len(ctx.view.members), ctx.config.merge_timeout)
+        settings = lengthen_round_timers(
+            ctx.settings, self._load_factor, len(ctx.view.members), ctx.config.merge_timeout
+        )
         self._stragglers.check_connections()
-        wanted = update_state_and_decide_actions(ctx, self._messages.inbox, knobs=knobs)
+        wanted = update_state_and_decide_actions(ctx, self._messages.inbox, settings=settings)
         if not ctx.trains:
             wanted = tuple(action for action in wanted if not isinstance(action, act.TRAINING_ACTIONS))
         if self._retention.has_large_unpinned_model():

@@ -177,7 +177,7 @@ class MessageDelivery:
             len(others) > MAX_PEERS_FOR_FULL_MESH,
             timeouts.adapt(timeouts.MESSAGE),
         )
-        only_gossip = self._ctx.knobs.gossip and message.recipients is None
+        only_gossip = self._ctx.settings.gossip and message.recipients is None
         directly = self._ctx.tls is not None and not only_gossip and (message.few_senders or not is_large_swarm)
         tolerated_misses = len(others) // 2 if is_large_swarm and directly else 0
         if message.recipients is not None:

@@ -15,7 +15,8 @@ from typing import Any, Literal, TypeAlias, TypedDict
 from swarmp2p.common.files import expand_user
 from swarmp2p.control.terms.invitation import Invitation
 from swarmp2p.control.terms.manifest import Manifest
-from swarmp2p.core.config import Knobs
+from swarmp2p.core.aliases import PEER_OPTIONS, accepts_old_names
+from swarmp2p.core.config import PeerSettings
 from swarmp2p.core.errors import ConfigError, LearnerFailed
 from swarmp2p.core.local_state import ModelValidationReport
 from swarmp2p.core.round_rules import next_sync_interval_exponent, scale_sync_interval
@@ -77,7 +78,7 @@ class EvaluationDisclosureSettings:
     level: Literal["numbers", "table", "sums"] | None = None
     """The disclosure level: plain metrics ("numbers"), metrics with counts ("table"), a masked sum ("sums") or None."""
     shares_model: bool = False
-    own_model: Path | None = None
+    local_model: Path | None = None
     """The file of a model that the member trained without the swarm."""
     sums_only: bool = False
     """Whether only sums may be disclosed, because of secure aggregation or a privacy budget."""
@@ -87,51 +88,52 @@ class EvaluationDisclosureSettings:
         """Whether the weights that the member last trained and submitted serve as its local model in the final
         evaluation.
         """
-        return self.level in ("numbers", "table") and self.own_model is None
+        return self.level in ("numbers", "table") and self.local_model is None
 
 
 def resolve_evaluation_disclosure(
-    manifest: Manifest, tell: Any, lend: Any, *, trains: bool = True, has_budget: bool = False
+    manifest: Manifest, share_results: Any, share_local_model: Any, *, trains: bool = True, has_budget: bool = False
 ) -> EvaluationDisclosureSettings:
-    """Return the disclosure settings that the options `tell` and `lend` of `SwarmPeer.open` select in a swarm.
+    """Return the disclosure settings that the options `share_results` and `share_local_model` of `SwarmPeer.open`
+    select in a swarm.
 
     Args:
         manifest: The swarm's manifest.
-        tell: The evaluation results to disclose: None, "votes", "numbers" or "table".
-        lend: Whether to share the local model for evaluation by other members.
+        share_results: The evaluation results to disclose: None, "votes", "numbers" or "table".
+        share_local_model: Whether to share the local model for evaluation by other members.
         trains: Whether the member has a learner. Without one, it discloses nothing.
         has_budget: Whether the learner has a privacy budget, which limits it to masked sums.
 
     Raises:
         ConfigError: If the options are invalid or conflict with the swarm's terms.
     """
-    if tell not in (None, "votes", "numbers", "table"):
+    if share_results not in (None, "votes", "numbers", "table"):
         raise ConfigError(
-            f"Invalid value for `tell`: {tell!r:.60}.",
+            f"Invalid value for `share_results`: {share_results!r:.60}.",
             'Pass "votes", "numbers" or "table" to choose how much of this site\'s evaluation results the other members see.',
         )
-    if tell == "votes" and not manifest.only_votes:
+    if share_results == "votes" and not manifest.only_votes:
         raise ConfigError(
-            'tell="votes" keeps the value of the validation metric private, but this swarm\'s manifest requires '
+            'share_results="votes" keeps the value of the validation metric private, but this swarm\'s manifest requires '
             "members to record that value on the blockchain.",
             'Create a swarm with report = "votes" in the [metric] section of swarm.toml, or return None from '
             "evaluate() to report nothing.",
         )
-    level = None if tell == "votes" or not trains else tell
+    level = None if share_results == "votes" or not trains else share_results
     sums_only = manifest.sums_only or has_budget
-    if lend is not False and (lend is not True or level is None):
+    if share_local_model is not False and (share_local_model is not True or level is None):
         raise ConfigError(
-            "Invalid use of `lend`, which shares this member's local model for evaluation. `lend` must be True "
-            "or False. Only a member that trains and shares its test results can set `lend` to True.",
-            'Pass lend=True together with tell="table" (--lend --tell table).',
+            "Invalid use of `share_local_model`, which must be True or False. Only a member that trains and shares "
+            "its test results can set it to True.",
+            'Pass share_local_model=True together with share_results="table" (--share-local-model --share-results table).',
         )
-    if lend and sums_only:
+    if share_local_model and sums_only:
         raise ConfigError(
             f"Cannot share the local model for evaluation, because that would undermine "
             f"{'secure aggregation' if manifest.masked else 'differential privacy'}.",
-            "Omit `lend` (--lend).",
+            "Omit `share_local_model` (--share-local-model).",
         )
-    return EvaluationDisclosureSettings("sums" if level and sums_only else level, lend, None, sums_only)
+    return EvaluationDisclosureSettings("sums" if level and sums_only else level, share_local_model, None, sums_only)
 
 
 class MemberKeywords(TypedDict, total=False):
@@ -142,13 +144,13 @@ class MemberKeywords(TypedDict, total=False):
     listen: Sequence[str]
     announce: Sequence[str]
     sync_interval: SyncIntervalOption
-    knobs: Knobs | None
+    settings: PeerSettings | None
     on_step: StepHook | None
     content: ContentStore | OpenStore | None
-    visitors: int
-    tell: Literal["votes", "numbers", "table"] | None
-    lend: bool
-    own_model: str | Path | None
+    max_ipfs_peers: int
+    share_results: Literal["votes", "numbers", "table"] | None
+    share_local_model: bool
+    local_model: str | Path | None
     ipfs: str | None
     max_storage_mb: int | None
 
@@ -175,6 +177,7 @@ def require_known_keywords(function: str, given: Iterable[str], declared: type) 
             raise TypeError(f"{function}() got an unexpected keyword argument {name!r}.{hint}")
 
 
+@accepts_old_names(*PEER_OPTIONS)
 @dataclass(frozen=True, kw_only=True, slots=True)
 class PeerOptions:
     """The validated keyword arguments of `SwarmPeer.open`, which documents them.
@@ -192,14 +195,14 @@ class PeerOptions:
     announce: Sequence[str] = ()
     invitation: Invitation | str | Path | None = None
     sync_interval: SyncIntervalOption = None
-    knobs: Knobs | None = None
+    settings: PeerSettings | None = None
     on_step: StepHook | None = None
     content: ContentStore | OpenStore | None = None
     network: OpenHost | None = None
-    visitors: int = 0
-    tell: Literal["votes", "numbers", "table"] | None = None
-    lend: bool = False
-    own_model: str | Path | None = None
+    max_ipfs_peers: int = 0
+    share_results: Literal["votes", "numbers", "table"] | None = None
+    share_local_model: bool = False
+    local_model: str | Path | None = None
     ipfs: str | None = field(default=None, repr=False)  # A URL can hold a password.
     max_storage_mb: int | None = None
 
@@ -213,10 +216,10 @@ class PeerOptions:
         adaptive = isinstance(self.sync_interval, str) and self.sync_interval == "adaptive"
         if not (self.sync_interval is None or adaptive or callable(self.sync_interval)):
             object.__setattr__(self, "sync_interval", parse_integer_option("sync_interval", self.sync_interval))
-        if not isinstance(self.knobs, Knobs | None):
+        if not isinstance(self.settings, PeerSettings | None):
             raise ConfigError(
-                f"`knobs` must be a Knobs object, not {type(self.knobs).__name__}.",
-                "Pass Knobs(…). The Knobs class holds the same settings as the [local] section of swarm.toml.",
+                f"`settings` must be a PeerSettings object, not {type(self.settings).__name__}.",
+                "Pass PeerSettings(…). The PeerSettings class holds the same settings as the [local] section of swarm.toml.",
             )
         if not isinstance(self.home, str | PathLike):
             raise ConfigError(
@@ -232,9 +235,9 @@ class PeerOptions:
             raise ConfigError(
                 "`on_step` must not be an async function.", "Define it with `def` instead of `async def`."
             )
-        if not isinstance(self.visitors, Real) or self.visitors < 0:
+        if not isinstance(self.max_ipfs_peers, Real) or self.max_ipfs_peers < 0:
             raise ConfigError(
-                f"Invalid value for `visitors`: {self.visitors!r:.60}.",
+                f"Invalid value for `max_ipfs_peers`: {self.max_ipfs_peers!r:.60}.",
                 "Pass the number of outside IPFS nodes that may connect, or 0 for none.",
             )
         if self.max_storage_mb is not None:
@@ -260,22 +263,23 @@ class PeerOptions:
 
     def disclosure(self, manifest: Manifest) -> EvaluationDisclosureSettings:
         """Return the settings for which evaluation results and which local model this member shares with the others, as
-        selected by the options `tell`, `lend` and `own_model`.
+        selected by the options `share_results`, `share_local_model` and `local_model`.
 
         Raises:
-            ConfigError: If the options conflict with the swarm's agreed settings, or the file `own_model` does not
+            ConfigError: If the options conflict with the swarm's agreed settings, or the file `local_model` does not
                 exist.
         """
         has_budget = LearnerCapabilities(self.learner).privacy_budget is not None
         settings = resolve_evaluation_disclosure(
-            manifest, self.tell, self.lend, trains=self.learner is not None, has_budget=has_budget
+            manifest, self.share_results, self.share_local_model, trains=self.learner is not None, has_budget=has_budget
         )
-        own_model_path = None if self.own_model is None else expand_user(self.own_model).absolute()
-        if own_model_path is not None and not own_model_path.is_file():
+        local_model_path = None if self.local_model is None else expand_user(self.local_model).absolute()
+        if local_model_path is not None and not local_model_path.is_file():
             raise ConfigError(
-                f"The model file {self.own_model} does not exist.", "Set `own_model` to the path of a safetensors file."
+                f"The model file {self.local_model} does not exist.",
+                "Set `local_model` to the path of a safetensors file.",
             )
-        return replace(settings, own_model=own_model_path)
+        return replace(settings, local_model=local_model_path)
 
     def read_invitation(self) -> Invitation | None:
         """Return the invitation, loading it from its file if necessary. This call blocks.

@@ -408,7 +408,7 @@ class ProposalService:
         """Co-sign another founder's invitation if the local setting `sign_invitations` allows it."""
         ctx, invite = self._ctx, invitation.invite
         # An observer has no weight but still receives all models, so a setting of 0 admits no one.
-        if ctx.key.address != self._pool.me or max(1, invite.max_weight) > ctx.knobs.sign_invitations:
+        if ctx.key.address != self._pool.me or max(1, invite.max_weight) > ctx.settings.sign_invitations:
             return
         founders = self._pool.founders_to_cosign(invitation, ctx.view, ctx.clock())
         if (
@@ -449,7 +449,7 @@ class ProposalService:
         signers = sorted({signer for signer in signature_signers if signer is not None})
         me = self._pool.me
         rank = signers.index(me) if me in signers else len(signers)
-        if trio.current_time() < entry.ready_at + rank * (ctx.knobs.slack + ctx.knobs.stagger):
+        if trio.current_time() < entry.ready_at + rank * (ctx.settings.slack + ctx.settings.stagger):
             return
         if ballot.vote.kind is VoteKind.ROLLBACK and not await self._can_roll_back(id_, entry, ballot.vote.arg):
             return

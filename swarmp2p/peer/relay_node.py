@@ -13,7 +13,7 @@ from swarmp2p.control.chain.contract import SwarmContract
 from swarmp2p.control.chain.rpc import RpcClient
 from swarmp2p.control.terms.manifest_file import load_manifest
 from swarmp2p.core.chain_view import View
-from swarmp2p.core.config import Knobs
+from swarmp2p.core.config import PeerSettings
 from swarmp2p.core.errors import ConfigError, SwarmError
 from swarmp2p.dataplane.network.host import Libp2pHost, open_host
 from swarmp2p.peer.chain_watcher import CHAIN_RETRY_DELAY, retry_until_chain_reachable
@@ -66,7 +66,7 @@ async def open_relay(
     *,
     listen: Sequence[str],
     announce: Sequence[str] = (),
-    mbit: float = Knobs().relay_rate,
+    mbit: float = PeerSettings().relay_rate,
 ) -> AsyncIterator[StandaloneRelay]:
     """Run a relay for the members of a swarm for the duration of the `async with` block.
 

@@ -33,7 +33,7 @@ from swarmp2p.control.terms.manifest_file import load_manifest
 from swarmp2p.control.terms.program_bundle import require_table_read_with_agreed_schema
 from swarmp2p.control.terms.summary import describe_timeouts_too_short_for_rtt
 from swarmp2p.core.chain_view import View
-from swarmp2p.core.config import Config, Knobs
+from swarmp2p.core.config import Config, PeerSettings
 from swarmp2p.core.errors import (
     ChainUnreachable,
     ConfigError,
@@ -113,9 +113,9 @@ async def open_resources(
     """
     await trio.to_thread.run_sync(verify_merge_kernels)
     invitation = options.read_invitation()
-    key, knobs = home.key, options.knobs or manifest.knobs
-    rpc = RpcClient.of(manifest, key=key, invitation=invitation, round_trip=knobs.round_trip)
-    rpc.max_gas_price = gwei_to_wei(knobs.max_gas_price)
+    key, settings = home.key, options.settings or manifest.settings
+    rpc = RpcClient.of(manifest, key=key, invitation=invitation, round_trip=settings.round_trip)
+    rpc.max_gas_price = gwei_to_wei(settings.max_gas_price)
     rpc.fall_back_to(fallbacks)
 
     async def prepare_to_enroll() -> None:
@@ -163,11 +163,11 @@ async def open_network(
             yield host, None
         return
     await _check_key_not_in_use(home, recorded_addresses)
-    knobs = options.knobs or (manifest.knobs if manifest else Knobs())
+    settings = options.settings or (manifest.settings if manifest else PeerSettings())
     port = choose_stable_listen_port(recorded_addresses)
     async with (
         open_host(key.secret, options.listen, options.announce, port=port) as libp2p,
-        open_tls_connection_manager(libp2p, key.secret, compute_relay_limits_for_bandwidth(knobs.relay_rate)) as tls,
+        open_tls_connection_manager(libp2p, key.secret, compute_relay_limits_for_bandwidth(settings.relay_rate)) as tls,
     ):
         if options.announce:
             require_multiaddrs_fit_contract(libp2p.multiaddrs())
@@ -224,7 +224,7 @@ async def open_on(
         InvitationRefused: If the invitation is not valid.
     """
     peer_options = PeerOptions(**options)
-    with timeouts.assume_round_trip_time((peer_options.knobs or manifest.knobs).round_trip):
+    with timeouts.assume_round_trip_time((peer_options.settings or manifest.settings).round_trip):
         async with open_context_from_resources(
             OpenedPeerResources(manifest, config, home, contract, host, tls), peer_options
         ) as context:
@@ -236,13 +236,13 @@ async def open_context_from_resources(layers: OpenedPeerResources, options: Peer
     """Enroll if necessary, open the content store, and yield the peer's shared state."""
     manifest, config, home = layers.manifest, layers.config, layers.home
     contract, host, tls = layers.contract, layers.host, layers.tls
-    clock, rule, knobs = (
+    clock, rule, settings = (
         ChainCorrectedClock(layers.now),
         rule_from_id(manifest.rule),
-        (options.knobs or manifest.knobs).in_force(),
+        (options.settings or manifest.settings).in_force(),
     )
     require_options_fit_terms(options, manifest)
-    if timeout_warning := describe_timeouts_too_short_for_rtt(manifest, knobs.round_trip):
+    if timeout_warning := describe_timeouts_too_short_for_rtt(manifest, settings.round_trip):
         _log.warning(
             "Members with high network latency may miss rounds because this swarm's timeouts are too short: %s",
             timeout_warning,
@@ -251,7 +251,7 @@ async def open_context_from_resources(layers: OpenedPeerResources, options: Peer
     disclosure = options.disclosure(manifest)
     if options.learner is not None and not is_subprocess_learner(options.learner):
         await trio.to_thread.run_sync(require_table_read_with_agreed_schema, manifest)
-    public = are_models_public(manifest, options.visitors, options.ipfs)
+    public = are_models_public(manifest, options.max_ipfs_peers, options.ipfs)
     content = options.content if options.ipfs is None else kubo_store_factory(options.ipfs)
     # Open the store first, so that a failure here does not waste a transaction.
     async with open_content_store(content, home) as store:
@@ -260,7 +260,7 @@ async def open_context_from_resources(layers: OpenedPeerResources, options: Peer
             home=home,
             manifest=manifest,
             config=config,
-            knobs=knobs,
+            settings=settings,
             rule=rule,
             domain=await contract.domain(),
             contract=contract,
@@ -296,7 +296,7 @@ async def open_context_from_resources(layers: OpenedPeerResources, options: Peer
             context.transfers.on_speed_change = tls.server.set_link_speed
         await _dial_bootstrap_addresses(context)
         async with run_bitswap_service(
-            host, store, visitors=options.visitors, public=context.public_digests
+            host, store, max_ipfs_peers=options.max_ipfs_peers, public=context.public_digests
         ) as context.fetch_from_ipfs:
             files = (lambda: {*context.public_digests(), config.purpose}) if public else None
             async with keep_publishing_files_to_ipfs(
@@ -307,12 +307,12 @@ async def open_context_from_resources(layers: OpenedPeerResources, options: Peer
 
 def require_options_fit_terms(options: PeerOptions, manifest: Manifest) -> None:
     """Raise `ConfigError` if a member with these options could not take part in a swarm. This needs no chain."""
-    knobs = (options.knobs or manifest.knobs).in_force()
+    settings = (options.settings or manifest.settings).in_force()
     check_training_during_merge_allowed(
-        parse_model_adoption_rule(manifest.apply), speculative=knobs.speculative, overlap=bool(knobs.overlap)
+        parse_model_adoption_rule(manifest.apply), speculative=settings.speculative, overlap=bool(settings.overlap)
     )
     options.disclosure(manifest)
-    are_models_public(manifest, options.visitors, options.ipfs)
+    are_models_public(manifest, options.max_ipfs_peers, options.ipfs)
     capabilities = LearnerCapabilities(options.learner)
     if manifest.epsilon is not None and capabilities.supports_privacy_budget:
         resolve_privacy_budget(capabilities.privacy_budget, manifest.epsilon)

@@ -34,7 +34,7 @@ ACTION_DESCRIPTIONS: Mapping[str, str] = {
     "Finish": "shutting down",
     "Wake": "waiting",
 }
-"""The description of each action, by the class name that appears in `Status.doing`."""
+"""The description of each action, by the class name that appears in `Status.actions`."""
 
 ROUND_STEP_DESCRIPTIONS: Mapping[str, str] = {
     "train": "training",

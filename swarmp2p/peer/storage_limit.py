@@ -19,7 +19,7 @@ FILE_OVERHEAD_BYTES = 16_384
 
 def bytes_for_rounds(ctx: Context) -> int:
     """Return the space to reserve for everything that does not grow with the rounds."""
-    files = (len(ctx.view.members) + EXTRA_MODELS) * (1 + ctx.knobs.keep_rounds)
+    files = (len(ctx.view.members) + EXTRA_MODELS) * (1 + ctx.settings.keep_rounds)
     return DATABASE_BYTES + files * (ctx.config.size + FILE_OVERHEAD_BYTES)
 
 

@@ -22,7 +22,8 @@ from swarmp2p.control.terms.ballot import (
 )
 from swarmp2p.control.terms.invitation import Invitation, new_invitation
 from swarmp2p.control.terms.manifest import SECONDS_PER_DAY
-from swarmp2p.core.config import Knobs
+from swarmp2p.core.aliases import PEER_OPTIONS, accepts_old_names, attribute_alias
+from swarmp2p.core.config import PeerSettings
 from swarmp2p.core.errors import BallotRefused, ConfigError, SwarmError
 from swarmp2p.core.pacing import training_start_time
 from swarmp2p.core.types import NO_ADDRESS, Address, Digest, Phase, VoteKind
@@ -105,6 +106,7 @@ class SwarmPeer:
         """The link to the asyncio event loop that opened this peer, or None under trio."""
 
     @classmethod
+    @accepts_old_names(*PEER_OPTIONS)
     @asynccontextmanager
     async def open(
         cls,
@@ -116,15 +118,15 @@ class SwarmPeer:
         listen: Sequence[str] = DEFAULT_LISTEN_ADDRESSES,
         invitation: str | Path | None = None,
         sync_interval: int | Callable[[int], int] | Literal["adaptive"] | None = None,
-        knobs: Knobs | None = None,
+        settings: PeerSettings | None = None,
         on_step: StepHook | None = None,
         content: ContentStore | OpenStore | None = None,
         network: OpenHost | None = None,
-        visitors: int = 0,
+        max_ipfs_peers: int = 0,
         announce: Sequence[str] = (),
-        tell: Literal["votes", "numbers", "table"] | None = None,
-        lend: bool = False,
-        own_model: str | Path | None = None,
+        share_results: Literal["votes", "numbers", "table"] | None = None,
+        share_local_model: bool = False,
+        local_model: str | Path | None = None,
         ipfs: str | None = None,
         max_storage_mb: int | None = None,
     ) -> AsyncIterator["SwarmPeer"]:
@@ -152,24 +154,24 @@ class SwarmPeer:
             sync_interval: The number of local batches between two merges. Defaults to the manifest's value. It can also
                 be a function of the round number, called in a worker thread, or "adaptive" to follow the metric of
                 the merged models (docs/guides/training/embedding.md).
-            knobs: This peer's local settings. Defaults to the `[local]` section of the manifest.
+            settings: This peer's local settings. Defaults to the `[local]` section of the manifest.
             on_step: A callback that is called just before each protocol step of a round (not each training batch), for
                 fault injection and displays. It runs in the caller's event loop, and the peer waits for it.
             content: A content store that the caller opens and closes, or a function that opens one in a directory of
                 the home, such as `partial(KuboStore, api="/ip4/127.0.0.1/tcp/5001")`. Defaults to the embedded store.
             network: A function that opens a custom host instead of libp2p. `listen` and `announce` are then ignored.
-            visitors: The number of non-member IPFS nodes that may be connected at once to fetch merged models by CID
+            max_ipfs_peers: The number of non-member IPFS nodes that may be connected at once to fetch merged models by CID
                 (docs/guides/results/export-and-publish.md). With 0, only members can connect.
             announce: The addresses at which others reach this peer, if they differ from `listen`, for example behind a
                 router or by a DNS name ("a.example:4001").
-            tell: The evaluation results that are disclosed to the other members
+            share_results: The evaluation results that are disclosed to the other members
                 (docs/guides/results/site-evaluation.md). With "votes", they get only this member's votes on whether a
                 model improved, which the swarm's agreed settings must allow. With "numbers", they also get all metrics
                 that `evaluate` returns, and with "table" also the sample counts by class and the confidence intervals.
                 With None, they learn only what is reported on the chain.
-            lend: Whether to share this member's local model at the end, so that the members that disclose results can
-                evaluate it. This requires `tell="numbers"` or `tell="table"`.
-            own_model: The file of the local model that is evaluated at the end. Defaults to the last update.
+            share_local_model: Whether to share this member's local model at the end, so that the members that disclose
+                results can evaluate it. This requires `share_results="numbers"` or `share_results="table"`.
+            local_model: The file of the local model that is evaluated at the end. Defaults to the last update.
             ipfs: The API address of a Kubo node to which a public swarm's merged models are published, such as
                 "http://127.0.0.1:5001" or "/ip4/127.0.0.1/tcp/5001". Training continues while that node is down.
             max_storage_mb: The size in megabytes that the home should not exceed. The local record of the swarm's
@@ -190,8 +192,10 @@ class SwarmPeer:
         bridge = bridge_for_running_loop("SwarmPeer")
         options = PeerOptions(
             learner=learner, weight=weight, home=home, listen=listen, invitation=invitation, sync_interval=sync_interval,
-            knobs=knobs, on_step=on_step, content=content, network=network, visitors=visitors, announce=announce,
-            tell=tell, lend=lend, own_model=own_model, ipfs=ipfs, max_storage_mb=max_storage_mb,
+            settings=settings, on_step=on_step, content=content, network=network, max_ipfs_peers=max_ipfs_peers,
+            announce=announce,
+            share_results=share_results, share_local_model=share_local_model, local_model=local_model, ipfs=ipfs,
+            max_storage_mb=max_storage_mb,
         )  # fmt: skip
         if bridge is not None:
             options = replace(options, on_step=bridge.wrap_step_hook(on_step))
@@ -573,7 +577,9 @@ class SwarmPeer:
             return bridge.snapshot.status
         return build_status(self._ctx, self._driver.reconciler, self._connectivity.reasons)
 
-    def papers(self) -> dict[str, Ballot | Invitation]:
+    papers = attribute_alias("proposals")
+
+    def proposals(self) -> dict[str, Ballot | Invitation]:
         """List the pending proposals: ballots (proposed governance decisions) and invitations that await signatures or
         execution.
 
@@ -581,7 +587,7 @@ class SwarmPeer:
             The proposals by ID.
         """
         if bridge := bridge_for_caller(self):
-            return dict(bridge.snapshot.papers)
+            return dict(bridge.snapshot.proposals)
         return self._driver.proposals.pending
 
     @runs_in_peer_thread
@@ -632,7 +638,7 @@ class SwarmPeer:
         new_ballot = Ballot(ctx.manifest.chain_id, ctx.manifest.contract, vote)
         signed = [
             candidate.signed(ctx.key, ctx.domain)
-            for candidate in select_ballots_to_sign_for_proposal(new_ballot, self.papers().values(), now, seconds)
+            for candidate in select_ballots_to_sign_for_proposal(new_ballot, self.proposals().values(), now, seconds)
         ]
         for ballot in signed:
             await self._driver.proposals.add(ballot)
@@ -642,7 +648,7 @@ class SwarmPeer:
     async def invite(self, invitee: Address | str, *, max_weight: int, days: float = 365.0) -> Invitation:
         """Sign an invitation and send it to the other members for their signatures.
 
-        Once `papers()` shows enough signatures, write the invitation to a file with `Invitation.save` and send it to
+        Once `proposals()` shows enough signatures, write the invitation to a file with `Invitation.save` and send it to
         the invitee.
 
         Args:
@@ -671,7 +677,7 @@ class SwarmPeer:
         decision).
 
         Args:
-            id_: The ID of the proposal, as listed by `papers()`.
+            id_: The ID of the proposal, as listed by `proposals()`.
 
         Returns:
             The ballot or invitation with all known signatures.
@@ -680,11 +686,11 @@ class SwarmPeer:
             ConfigError: If no proposal has this ID, or this peer's key belongs to a separate owner account, which must
                 sign instead.
         """
-        proposal = self.papers().get(id_)
+        proposal = self.proposals().get(id_)
         if proposal is None:
             raise ConfigError(
                 f"No pending proposal has the ID {id_}.",
-                "Pass one of the IDs returned by papers(), which lists the pending proposals.",
+                "Pass one of the IDs returned by proposals(), which lists the pending proposals.",
             )
         self._require_owner("sign")
         return await self._driver.proposals.add(proposal.signed(self._ctx.key, self._ctx.domain))

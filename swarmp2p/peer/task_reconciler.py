@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterable
 from swarmp2p.common.identity import keccak256
 from swarmp2p.control.chain.fees import FEE_TOO_HIGH_ERROR
 from swarmp2p.core.actions import Action, Announce, Keep, SendAdvance, SendStop, Sync, Wake
-from swarmp2p.core.config import Knobs
+from swarmp2p.core.config import PeerSettings
 from swarmp2p.core.errors import ContentUnavailable, SwarmError
 from swarmp2p.core.local_state_updates import update_state_from_contract
 from swarmp2p.core.next_peer_actions import decide_peer_actions
@@ -45,7 +45,7 @@ that a slow attempt is not cut short by the next.
 
 
 def update_state_and_decide_actions(
-    peer: PeerState, inbox: RoundMessageInbox, keccak: Keccak = keccak256, knobs: Knobs | None = None
+    peer: PeerState, inbox: RoundMessageInbox, keccak: Keccak = keccak256, settings: PeerSettings | None = None
 ) -> tuple[Action, ...]:
     """Update the peer's local state from the contract's latest state and the received messages, and return the protocol
     actions (such as training or merging) that it should run now.
@@ -54,7 +54,7 @@ def update_state_and_decide_actions(
     update_state_from_contract(peer.view, peer.store, peer.config, now)
     if inbox.catch_up():
         update_state_from_contract(peer.view, peer.store, peer.config, now)
-    return decide_peer_actions(peer.view, peer.store, peer.config, knobs or peer.knobs, now, keccak)
+    return decide_peer_actions(peer.view, peer.store, peer.config, settings or peer.settings, now, keccak)
 
 
 class ActionTaskReconciler(ABC):

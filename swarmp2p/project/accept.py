@@ -165,14 +165,14 @@ def review_and_join_swarm(
     *,
     listen: tuple[str, ...] = (),
     announce: tuple[str, ...] = (),
-    tell: str | None = None,
-    lend: bool | None = None,
+    share_results: str | None = None,
+    share_local_model: bool | None = None,
 ) -> Manifest:
     """Download the swarm settings and training script to which an invitation ticket leads, ask the user to approve
     them, and join the swarm.
 
-    The user approves a summary document (the review). The settings `rpc`, `listen`, `announce`, `tell` and `lend` are
-    stored for later calls.
+    The user approves a summary document (the review). The settings `rpc`, `listen`, `announce`, `share_results` and
+    `share_local_model` are stored for later calls.
 
     Args:
         runner: The project directory and the settings for running its training script.
@@ -181,8 +181,9 @@ def review_and_join_swarm(
         reviewer: The person or command line that approves the review.
         listen: The addresses on which the node will listen.
         announce: The addresses that the node will give to other members.
-        tell: The test results that the site shares, as for `--tell`. With `None`, the stored choice is kept.
-        lend: Whether other members may test the site's own model. With `None`, the stored choice is kept.
+        share_results: The test results that the site shares, as for `--share-results`. With `None`, the stored choice
+            is kept.
+        share_local_model: Whether other members may test the site's own model. With `None`, the stored choice is kept.
 
     Returns:
         The agreed settings of the swarm that this site has joined.
@@ -200,7 +201,9 @@ def review_and_join_swarm(
         settings = replace(settings, rpc=[*(rpc or settings.rpc)]).with_default_port()
         settings.listen_addresses(str(home.key.peer_id))  # An invalid address is refused before it is stored.
         settings.save(home.path)
-        settings = settings.with_sharing(tell, lend)  # This is stored once the terms are known to allow it.
+        settings = settings.with_sharing(
+            share_results, share_local_model
+        )  # This is stored once the terms are known to allow it.
         notices = DashboardStatusMessageWriter(home.path, "accept", ticket.folder)
         try:
             terms: Manifest = trio.run(_SwarmJoinSession(runner, home, ticket, settings, reviewer, notices).run)

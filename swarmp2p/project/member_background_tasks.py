@@ -168,17 +168,19 @@ class MemberNodeServices:
             name: value
             for name, value in {
                 "weight": weight,
-                "own_model": learner and baseline_model.is_file() and baseline_model,
+                "local_model": learner and baseline_model.is_file() and baseline_model,
             }.items()
             if value
         }
         other_overrides = {
-            name: value for name, value in overrides.items() if name not in ("listen", "announce", "tell", "lend")
+            name: value
+            for name, value in overrides.items()
+            if name not in ("listen", "announce", "share_results", "share_local_model")
         }
         addresses = overrides.get("listen", ()), overrides.get("announce", ())
         if learner is not None:
-            settings = self._update_sharing(overrides.get("tell"), overrides.get("lend"))
-            script_options |= {"tell": settings.tell, "lend": settings.lend}
+            settings = self._update_sharing(overrides.get("share_results"), overrides.get("share_local_model"))
+            script_options |= {"share_results": settings.tell, "share_local_model": settings.lend}
             network = NetworkSettings(settings.with_addresses(*addresses), self._peer_id)
             if self.study_run is None:  # The site has approved the study as a whole.
                 warn_of_unapproved_ports_and_paths(
@@ -192,12 +194,10 @@ class MemberNodeServices:
             "learner": learner,
         }
 
-    def _update_sharing(self, tell: str | None, lend: bool | None) -> NodeSettings:
-        """Store which test results this site shares with other members (`tell`) and whether it shares its local model
-        (`lend`), report what is shared, and return the node's settings.
-        """
+    def _update_sharing(self, share_results: str | None, share_local_model: bool | None) -> NodeSettings:
+        """Store and report what this site shares with other members, and return the node's settings."""
         previous = NodeSettings.load(self._home)
-        settings = previous.with_sharing(tell, lend)
+        settings = previous.with_sharing(share_results, share_local_model)
         sharing = settings.sharing(self._manifest)
         if settings != previous:
             settings.save(self._home)

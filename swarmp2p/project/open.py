@@ -104,8 +104,8 @@ class SwarmFoundingCommandOptions:
     max_weight: int | None = None
     renew: Collection[str] = ()
     """The partners whose tickets are revoked and issued again."""
-    tell: str | None = None
-    lend: bool | None = None
+    share_results: str | None = None
+    share_local_model: bool | None = None
     validators: bool | None = None
     """Whether the members run the swarm's blockchain together."""
 
@@ -132,7 +132,8 @@ def found_swarm_and_invite_partners(
             stored, options, founded=(folder / MANIFEST_FILE).exists()
         ).with_default_port()
         settings = settings.with_sharing(
-            options.tell or (None if stored.partners else DEFAULT_TEST_RESULT_SHARING_LEVEL), options.lend
+            options.share_results or (None if stored.partners else DEFAULT_TEST_RESULT_SHARING_LEVEL),
+            options.share_local_model,
         )
         terms = load_manifest(folder / MANIFEST_FILE) if (folder / MANIFEST_FILE).exists() else None
         if terms is not None:

@@ -23,7 +23,7 @@ from swarmp2p.control.terms.script_source_display import (
     render_source_lines_for_review,
 )
 from swarmp2p.control.terms.summary import founder_takeover_warning
-from swarmp2p.core.config import Knobs
+from swarmp2p.core.config import PeerSettings
 from swarmp2p.core.types import Address
 from swarmp2p.ml.merge.tensors import read_schema
 from swarmp2p.project.markdown import code_block, code_span, escape_plain_text, format_table, join_paragraphs
@@ -355,7 +355,7 @@ def _member_institutions_section(membership: MembershipConditions) -> list[str]:
 
 
 def _swarm_configuration_section(membership: MembershipConditions) -> list[str]:
-    terms = replace(membership.terms, rpc=(), bootstrap=(), knobs=Knobs())
+    terms = replace(membership.terms, rpc=(), bootstrap=(), settings=PeerSettings())
     received = [(code_span(name), f"`{digest}`") for name, digest in membership.received.items()]
     return [
         *format_table(["Setting", "Value"], _configuration_summary_rows(terms)),

@@ -58,7 +58,7 @@ def network_section(
     terms: Manifest, network: NetworkSettings, *, installs_packages: bool, model_hub: str = ""
 ) -> list[str]:
     """Describe every port that the node opens and every host that it contacts, including any `model_hub`."""
-    relay_rate = terms.knobs.relay_rate
+    relay_rate = terms.settings.relay_rate
     announced = ", ".join(map(code_span, network.settings.announce))
     return [
         "### Listening ports (TCP)",
@@ -94,7 +94,7 @@ def network_section(
             " peer-to-peer network.",
             _private_network_url_warning(terms, network),
             "Three options of `swarmp2p run` add ports or connections, and are off by default: `--dashboard` "
-            "listens on 127.0.0.1, `--ipfs` connects to an IPFS node, and `--visitors` lets IPFS nodes fetch "
+            "listens on 127.0.0.1, `--ipfs` connects to an IPFS node, and `--max-ipfs-peers` lets IPFS nodes fetch "
             "aggregated models.",
         ),
     ]

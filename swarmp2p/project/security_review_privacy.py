@@ -22,12 +22,12 @@ def describe_test_result_sharing(sharing: EvaluationDisclosureSettings) -> str:
     if sharing.level is None:
         return (
             "This site shares no test results beyond the per-round reports on the blockchain. To share them "
-            "with the other members, pass `--tell table`."
+            "with the other members, pass `--share-results table`."
         )
     lent = " They can also evaluate this site's local model." * sharing.shares_model
     return (
         f"The other members receive {RESULT_SHARING_DESCRIPTIONS[sharing.level]}.{lent} To "
-        f"share no results, pass `--tell nothing`."
+        f"share no results, pass `--share-results nothing`."
     )
 
 
@@ -163,18 +163,18 @@ def _test_result_rows(
     recipients = "Members and observers", _RECIPIENT_DATA_RETENTION_TEXT
     results = RESULT_SHARING_DESCRIPTIONS[sharing.level or ("sums" if terms.sums_only else "table")].capitalize()
     when = (
-        "During and after training. Disable with `--tell nothing`"
+        "During and after training. Disable with `--share-results nothing`"
         if sharing.level
-        else "Only if this site passes `--tell`"
+        else "Only if this site passes `--share-results`"
     )
     if in_study:
         when = "During and after each run" if sharing.level else "Never in this study"
     yield f"{results}, and its package versions", when, *recipients
     if not terms.sums_only:
         when = (
-            "When training ends. Disable with `--no-lend`"
+            "When training ends. Disable with `--no-share-local-model`"
             if sharing.shares_model
-            else "Only if this site passes `--lend`"
+            else "Only if this site passes `--share-local-model`"
         )
         if in_study:
             when = "When training ends" if sharing.shares_model else "Never in this study"

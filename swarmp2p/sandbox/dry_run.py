@@ -85,7 +85,7 @@ _log = logging.getLogger(__name__)
 SCRATCH_DIR, PACKAGE_CACHE_DIR, BYTECODE_CACHE_DIR = "scratch", "packages", "bytecode"
 """The directories in a peer's home for temporary files, installed packages and bytecode caches."""
 LOCAL_BASELINE_OUTPUT_DIR = "alone"
-"""The directory in simulated/ for the output of `run --alone`."""
+"""The directory in simulated/ for the output of `run --local-only`."""
 SCRIPT_TIMEOUT_WHILE_DEBUGGING = 1e9
 """A practically infinite timeout in seconds, for a script that its author may have paused in a debugger."""
 
@@ -302,7 +302,7 @@ class TrainingScriptRunner:
                     script_learner.close()
 
     def clear_trial_output(self, *, alone: bool) -> Path:
-        """Delete the output of the previous local-only run (`run --alone`) or simulation, and return the directory for
+        """Delete the output of the previous local-only run (`run --local-only`) or simulation, and return the directory for
         the new output.
 
         Otherwise the training script would resume from the checkpoint of that earlier run.
@@ -350,7 +350,7 @@ def _require_dp_training_if_promised(learner: TrainingScriptProxyLearner, epsilo
         raise ConfigError(
             f"The swarm's settings require differential privacy (epsilon = {epsilon:g}), but the training "
             f"script trained without a privacy budget.",
-            "Train with privacy=Budget(…) as docs/guides/training/privacy.md describes. Before the swarm is "
+            "Train with privacy=PrivacyBudget(…) as docs/guides/training/privacy.md describes. Before the swarm is "
             "created, you can instead remove privacy.epsilon from the draft swarm configuration.",
         )
 
@@ -486,7 +486,7 @@ def _warn_if_results_dir_was_written(results: Path) -> None:
             "This test run wrote files to %s/. Delete any checkpoints there before you run `swarmp2p run`. "
             "Otherwise, the training script may resume from those checkpoints. To keep test output separate, "
             "start future test runs "
-            "with `swarmp2p run --alone`.",
+            "with `swarmp2p run --local-only`.",
             RESULTS_DIR,
         )
 
@@ -636,6 +636,7 @@ def _count_data_partitions(
             raise ConfigError(
                 "Cannot partition the data among simulated members, because the training script does not load "
                 "the data through swarmp2p.",
-                "Read the data with swarmp2p.table(), select samples with swarmp2p.part(), or omit --partition.",
+                "Read the data with swarmp2p.read_table(), select samples with "
+                "swarmp2p.partition_indices(), or omit --partition.",
             )
         return learner.parts

@@ -19,7 +19,7 @@ from pathlib import Path
 from swarmp2p.common.files import open_atomic_write
 from swarmp2p.common.locks import locked, open_locked
 from swarmp2p.core.errors import ConfigError, LearnerFailed, SwarmError
-from swarmp2p.ml.privacy.budget import Budget
+from swarmp2p.ml.privacy.budget import PrivacyBudget
 from swarmp2p.ml.privacy.ledger import Ledger, LedgerEntry
 from swarmp2p.ml.privacy.run_share import PrivacyDemand, PrivacyShareError, RunShare
 from swarmp2p.sandbox import messages
@@ -111,7 +111,7 @@ class PrivacyLedgerService:
         """
         if self._ledger is None:
             self._name = self._name or request.data
-            self._ledger = Ledger(str(Budget(self._name).data), self._dry_run_dir)
+            self._ledger = Ledger(str(PrivacyBudget(self._name).data), self._dry_run_dir)
         ledger = self._ledger
         match request:
             case messages.OpenLedger(known=known):

@@ -31,7 +31,7 @@ class Done(NamedTuple):
 
 
 class DeclaredBudget(NamedTuple):
-    """The parts of a script's `Budget` that the node checks."""
+    """The parts of a script's `PrivacyBudget` that the node checks."""
 
     data: str | None
     epsilon: float | None
@@ -142,7 +142,7 @@ class Evaluation(NamedTuple):
 
     metrics: dict[str, float]
     scores: list[str] | None = None
-    """The names in a `CaseScores` object. The remaining fields describe a `Cases` object."""
+    """The names in a `SampleScores` object. The remaining fields describe a `ClassificationResults` object."""
     classes: tuple[str, ...] | None = None
     calibration: bool = False
     threshold: float | None = None

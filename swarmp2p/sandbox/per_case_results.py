@@ -1,4 +1,4 @@
-"""The encoding in which a training script passes a `Cases` or `CaseScores` object to its node."""
+"""The encoding in which a training script passes a `ClassificationResults` or `SampleScores` object to its node."""
 
 from collections.abc import Mapping
 from typing import Any
@@ -6,19 +6,19 @@ from typing import Any
 import numpy as np
 
 from swarmp2p.core.errors import SwarmError
-from swarmp2p.ml.case_scores import CaseScores
-from swarmp2p.ml.cases import Cases
+from swarmp2p.ml.case_scores import SampleScores
+from swarmp2p.ml.cases import ClassificationResults
 from swarmp2p.sandbox.messages import Evaluation
 
 
 def encode_per_case_results(
-    results: Cases | CaseScores, metrics: dict[str, float]
+    results: ClassificationResults | SampleScores, metrics: dict[str, float]
 ) -> tuple[Evaluation, dict[str, Any]]:
     """Return the script's answer, and the arrays to write to its output file."""
-    if isinstance(results, CaseScores):
+    if isinstance(results, SampleScores):
         scores = {f"score.{index}": values for index, values in enumerate(results.per_case.values())}
         return Evaluation(metrics, scores=[*results.per_case]), scores
-    arrays = {"truth": results.truth, "probabilities": results.probabilities, "rows": results.rows}
+    arrays = {"truth": results.y_true, "probabilities": results.probabilities, "rows": results.rows}
     arrays |= {f"group.{index}": indices for index, (_, indices) in enumerate(results.groups.values())}
     groups = tuple((variable, names) for variable, (names, _) in results.groups.items())
     answer = Evaluation(
@@ -34,7 +34,7 @@ def has_per_case_results(answer: Evaluation) -> bool:
 
 def decode_per_case_results(
     answer: Evaluation, arrays: Mapping[str, Any], metrics: Mapping[str, float]
-) -> Cases | CaseScores:
+) -> ClassificationResults | SampleScores:
     """Rebuild and validate the object that an untrusted script has encoded.
 
     Raises:
@@ -43,12 +43,12 @@ def decode_per_case_results(
     try:
         if answer.classes is None:
             scores = {name: arrays[f"score.{index}"] for index, name in enumerate(answer.scores or ())}
-            return CaseScores(scores, metrics=metrics)
+            return SampleScores(scores, metrics=metrics)
         groups = {
             variable: np.array(names, object)[arrays[f"group.{index}"]]
             for index, (variable, names) in enumerate(answer.groups)
         }
-        return Cases(
+        return ClassificationResults(
             arrays["truth"],
             arrays["probabilities"],
             classes=answer.classes,

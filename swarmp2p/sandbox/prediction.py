@@ -30,7 +30,7 @@ PREDICTION_COLUMN, PROBABILITY_COLUMN_PREFIX = "prediction", "probability_"
 """The name of the first output column, and the prefix of the others."""
 _VERDICTS_TENSOR = "verdicts"
 MISSING_PREDICT_FUNCTION_HINT = (
-    "Pass predict=FUNCTION to take_part() or to the callback. See docs/guides/results/export-and-publish.md."
+    "Pass predict=FUNCTION to run_learner() or to the callback. See docs/guides/results/export-and-publish.md."
 )
 
 
@@ -43,7 +43,7 @@ def handle_prediction_request(
     Args:
         learner: The script's learner, which holds the model.
         predict: The script's own prediction function, if it has one.
-        tables: The training tables as `table()` returned them.
+        tables: The training tables as `read_table()` returned them.
         rows: The file with the rows to predict for, as `write_table_json` wrote it.
         output: The file to write the predictions to.
 
@@ -83,9 +83,9 @@ def handle_prediction_request(
 
 def _default_predictor(learner: Learner, tables: Sequence["DataFrame"]) -> PredictFunction | None:
     """Return the learner's built-in prediction function, provided that the training script passed the rows from
-    `table()` to the learner unchanged.
+    `read_table()` to the learner unchanged.
 
-    A preprocessing step between `table()` and the learner, such as a logarithm, would not be applied to the new rows.
+    A preprocessing step between `read_table()` and the learner, such as a logarithm, would not be applied to the new rows.
     """
     if (table_predictor := LearnerCapabilities(learner).table_predictor) is None:
         return None

@@ -64,7 +64,7 @@ class ScriptRunConfig:
     part: Mapping[str, Any] | None = None
     """In a simulation, the partition of the data that this script gets."""
     params: Mapping[str, Any] = field(default_factory=dict)
-    """The values that `swarmp2p.params()` returns in the script."""
+    """The values that `swarmp2p.run_config()` returns in the script."""
     site: Mapping[str, Any] | None = None
     """For built-in analyses in a real swarm, this site's `index` among the founders, its `name` and a `secret`."""
     new_rows: Path | None = None
@@ -351,7 +351,7 @@ class ReportingScriptChannel(TrainingScriptIpcChannel):
             return failure
         if not code:
             script_hint = (
-                "Make the script train with SwarmCallback(model=…) or call take_part(learner). See "
+                "Make the script train with SwarmCallback(model=…) or call run_learner(learner). See "
                 "docs/guides/training/training-script.md."
             )
             return ScriptFailure(

@@ -19,7 +19,7 @@ from swarmp2p.core.errors import LearnerFailed, SwarmError
 from swarmp2p.core.tensor_schema import ModelFileSchema
 from swarmp2p.ml.merge.mean_kernels import MAX_MERGE_INPUTS
 from swarmp2p.ml.merge.tensors import BeforeChunkWriteCallback, compare_model_metadata, read_schema, read_weights
-from swarmp2p.ml.privacy.budget import Budget
+from swarmp2p.ml.privacy.budget import PrivacyBudget
 from swarmp2p.ml.privacy.run_share import PrivacyDemand, RunShare
 from swarmp2p.peer.events import Result, Round
 from swarmp2p.peer.learner import PartialTrainingResult
@@ -112,7 +112,7 @@ class TrainingScriptProxyLearner:
 
     is_elsewhere = True
     """A flag that tells the peer that this learner runs the members' agreed script in another process."""
-    privacy_budget: Budget | None
+    privacy_budget: PrivacyBudget | None
     """The script's privacy budget. Like the ledger methods, it exists only if the script's framework supports one."""
 
     def __init__(
@@ -440,13 +440,13 @@ class TrainingScriptProxyLearner:
         self.parts = None if hello.parts is None else _require_int_in_range(hello.parts, 1, MAX_MERGE_INPUTS)
         if (budget := hello.budget) is not messages.Absent.KEY:
             try:
-                self.privacy_budget = None if budget is None else Budget(budget.data, budget.epsilon)
+                self.privacy_budget = None if budget is None else PrivacyBudget(budget.data, budget.epsilon)
             except SwarmError as error:  # Its message quotes the script.
                 raise ValueError(error.args[0]) from None
             if budget is not None and budget.data is None:  # Without a name, the script would not request a ledger.
                 raise LearnerFailed(
                     "The privacy budget has no dataset name, so its spending cannot be tracked across restarts.",
-                    'Pass a name for the dataset, for example: Budget("patients").',
+                    'Pass a name for the dataset, for example: PrivacyBudget("patients").',
                 )
         methods: dict[str, object] = {
             "belongs_to": self._belongs_to,
@@ -551,7 +551,7 @@ class TrainingScriptProxyLearner:
                 f"{_SCRIPT_COMMAND_DESCRIPTIONS.get(command, command)}."
             )
             raise _ScriptCrashError(
-                ScriptFailure(problem, "If the script needs more time, increase the timeout with --patience.")
+                ScriptFailure(problem, "If the script needs more time, increase the timeout with --timeout.")
             ) from None
 
 

@@ -153,7 +153,7 @@ class TrainingScriptContext:
 
     @cached_property
     def state_keeper(self) -> TrainingStateKeeper:
-        """The checkpoints of the objects that the script has passed to `keep_state`."""
+        """The checkpoints of the objects that the script has passed to `register_checkpoint`."""
         rank, ranks = self.peer_settings.get("rank", 0), self.peer_settings.get("ranks", 1)
         swarm = self.terms.contract.hex()
         return TrainingStateKeeper(self.folder / RESULTS_DIR / TRAINING_STATE_DIR, swarm, rank, ranks)
@@ -229,7 +229,7 @@ def load_swarm_manifest_for_script(manifest: str | Path | None) -> Manifest:
 class PrivacyLedgerProxy(ledger.Ledger):
     """A training script's proxy for the record of differential privacy spending (the ledger) that the local peer keeps.
 
-    It ignores any ledger directory that the script's `Budget` specifies.
+    It ignores any ledger directory that the script's `PrivacyBudget` specifies.
     """
 
     def __init__(self, data: str, folder: str | Path | None = None) -> None:
@@ -289,7 +289,7 @@ class ScriptSidePeerProxy:
             raise ConfigError(
                 f"The project has a data dictionary ({TRAINING_SCRIPT_DIR}/{DATA_DICTIONARY_FILE}) that defines "
                 f"the columns, but the training script did not use it to read a table.",
-                "Read the data with swarmp2p.table(), or delete the data dictionary.",
+                "Read the data with swarmp2p.read_table(), or delete the data dictionary.",
             )
         hello = messages.Hello(
             self._capabilities.privacy_method_names, imported_package_versions(), self._context.parts
@@ -306,7 +306,7 @@ class ScriptSidePeerProxy:
         except ChannelClosedError:
             raise ConfigError(
                 "This training script has already joined the swarm once, and cannot join again.",
-                "Train only one model per script, with one callback or one call to take_part(). See "
+                "Train only one model per script, with one callback or one call to run_learner(). See "
                 "docs/guides/training/training-script.md.",
             ) from None
         return self
@@ -437,10 +437,10 @@ class ScriptSidePeerProxy:
 
 
 @simplify_user_facing_errors()
-def keep_state(**objects: Any) -> None:
+def register_checkpoint(**objects: Any) -> None:
     """Save objects such as an optimizer after each training interval, and restore them when the script is restarted.
 
-    Call this before `with SwarmCallback(…)` or `take_part`, on every rank. The objects are restored in place when the
+    Call this before `with SwarmCallback(…)` or `run_learner`, on every rank. The objects are restored in place when the
     script receives its first model. A script that is run by hand, simulated or used for predictions keeps no state.
 
     Args:
@@ -452,13 +452,13 @@ def keep_state(**objects: Any) -> None:
 
     Example:
         ```python
-        swarmp2p.keep_state(optimizer=optimizer, scheduler=scheduler)
+        swarmp2p.register_checkpoint(optimizer=optimizer, scheduler=scheduler)
         ```
     """
     require_restorable(objects)
     if (context := get_script_context()) is None:
         raise ConfigError(
-            "keep_state() works only in a project's training script.",
+            "register_checkpoint() works only in a project's training script.",
             "In your own program, save a checkpoint whenever `on_batch_end()` returns true.",
         )
     settings = context.peer_settings
@@ -467,7 +467,7 @@ def keep_state(**objects: Any) -> None:
 
 
 @simplify_user_facing_errors()
-def take_part(
+def run_learner(
     learner: Learner,
     *,
     weight: int | Callable[[], int] | None = None,
@@ -485,7 +485,7 @@ def take_part(
         on_round: A function that is called with each merged `Round`.
         predict: A function that applies the learner's model to a table of unlabeled rows, for `swarmp2p predict` (see
             docs/guides/results/export-and-publish.md). A `SklearnLearner` that is trained on unchanged rows of
-            `table()` needs none.
+            `read_table()` needs none.
 
     Returns:
         The swarm's final result.
@@ -496,16 +496,16 @@ def take_part(
 
     Example:
         ```python
-        rows = swarmp2p.table()
+        rows = swarmp2p.read_table()
         learner = SklearnLearner(SGDClassifier(), rows.drop(columns="disease"), rows["disease"], classes=[0, 1])
-        swarmp2p.take_part(learner, on_round=print)
+        swarmp2p.run_learner(learner, on_round=print)
         ```
     """
     validate_learner(learner, "learner")
     capabilities = LearnerCapabilities(learner)
     if weight is None and capabilities.declared_weight is None:
         raise ConfigError(
-            "take_part() needs an aggregation weight, but the learner has no `weight` attribute.",
+            "run_learner() needs an aggregation weight, but the learner has no `weight` attribute.",
             "Pass weight=… with the number of local training samples.",
         )
     with ScriptSidePeerProxy(learner, capabilities.read_weight if weight is None else weight, predict) as peer:

@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from pandas import DataFrame
 
 
-def table(
+def read_table(
     path: str | Path | None = None,
     dictionary: str | Path | None = None,
     own: str | Path | None = None,
@@ -107,8 +107,8 @@ def _find_sole_data_table_file() -> Path:
     context = get_script_context()
     if context is None:
         raise ConfigError(
-            "table() needs a file path when it is called outside a project's training script.",
-            'Pass the path, for example: table("patients.csv").',
+            "read_table() needs a file path when it is called outside a project's training script.",
+            'Pass the path, for example: read_table("patients.csv").',
         )
     return find_project_table(context.folder, context.peer_settings.get("new_rows", ()))
 
@@ -124,12 +124,12 @@ def find_project_table(folder: ProjectDir, ignored: Collection[str] = ()) -> Pat
         description = f"{len(tables)} files: {', '.join(path.name for path in tables):.200}" if tables else "none"
         raise ConfigError(
             f"Expected one data table in {DATA_DIR}/, but found {description}.",
-            "Keep exactly one table file in that directory, or pass a file path to table().",
+            "Keep exactly one table file in that directory, or pass a file path to read_table().",
         )
     return Path(DATA_DIR, tables[0].name) if folder.path == Path.cwd() else tables[0]
 
 
-def params() -> dict[str, Any]:
+def run_config() -> dict[str, Any]:
     """Return the parameters of this run of a study, from `[grid]` or `[[runs]]` in `study.toml`.
 
     In a study's working directory, these are the parameters of the first run. Outside a study, the result is empty.
@@ -139,14 +139,14 @@ def params() -> dict[str, Any]:
 
     Example:
         ```python
-        learning_rate = swarmp2p.params().get("lr", 0.1)
+        learning_rate = swarmp2p.run_config().get("lr", 0.1)
         ```
     """
     context = get_script_context()
     return {} if context is None else copy.deepcopy(context.params)
 
 
-def part(labels: Any) -> NDArray[np.int64]:
+def partition_indices(labels: Any) -> NDArray[np.int64]:
     """Return the indices of the samples that belong to this member, in a project's training script.
 
     These are all samples, except under `swarmp2p simulate`, which partitions them among the simulated members.

@@ -55,7 +55,7 @@ class SwarmInfo:
 def swarm_info() -> SwarmInfo:
     """Return the current round, this member's position and the swarm's settings, in a project's training script.
 
-    Call it in a method of the learner that `take_part` received, or inside the `with` block of a callback.
+    Call it in a method of the learner that `run_learner` received, or inside the `with` block of a callback.
 
     Raises:
         ConfigError: If the caller is not a project's training script, or the script has not joined the swarm yet.

@@ -59,8 +59,8 @@ class TrainingStateKeeper:
         """Add objects to the state, or raise `ConfigError` if it is too late to restore them."""
         if self._has_model:
             raise ConfigError(
-                "keep_state() was called after training had started, so the state cannot be restored.",
-                "Call it before `with SwarmCallback(…)` or take_part().",
+                "register_checkpoint() was called after training had started, so the state cannot be restored.",
+                "Call it before `with SwarmCallback(…)` or run_learner().",
             )
         self._objects |= objects
 
@@ -179,6 +179,6 @@ def require_restorable(objects: Mapping[str, Any]) -> None:
         has_methods = all(callable(getattr(item, method, None)) for method in ("state_dict", "load_state_dict"))
         if not (has_methods or isinstance(item, MutableMapping)):
             raise ConfigError(
-                f"keep_state() cannot restore `{name}`, which is of type {type(item).__name__}.",
+                f"register_checkpoint() cannot restore `{name}`, which is of type {type(item).__name__}.",
                 "Pass an object with state_dict() and load_state_dict(), or put plain values into a dictionary.",
             )

@@ -121,8 +121,8 @@ class History:
     interrupted: bool = False
     """Whether Ctrl-C ended the simulation early."""
     details: Mapping[str, Any] = field(default_factory=dict)
-    """If `evaluate` returns `Cases` or `CaseScores`, the last merged model's detailed results by member and together, in the
-    form of the key `details` of `swarmp2p sites --json`.
+    """If `evaluate` returns `ClassificationResults` or `SampleScores`, the last merged model's detailed results by
+    member and together, in the form of the key `details` of `swarmp2p sites --json`.
     """
     held_out: dict[str, Metrics] = field(default_factory=dict)
     """With `leave_one_out`, each member's own metrics for the last model of a swarm that trained without that member."""

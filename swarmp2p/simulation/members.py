@@ -58,7 +58,7 @@ class MemberModelEvaluation:
     """The metrics from the simulation's global evaluator, if it was run with this member's learner."""
     weight: int
     results: SiteResults | None = None
-    """The detailed results, if the member's `evaluate` returned `Cases` or `CaseScores`."""
+    """The detailed results, if the member's `evaluate` returned `ClassificationResults` or `SampleScores`."""
     global_results: SiteResults | None = None
     """The detailed results from the simulation's global evaluator."""
 

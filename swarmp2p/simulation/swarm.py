@@ -18,7 +18,8 @@ from typing import Any, TypeVar
 
 from swarmp2p.common.extras import require_package_extra_installed
 from swarmp2p.control.terms.manifest import colluders_by_default
-from swarmp2p.core.config import Knobs
+from swarmp2p.core.aliases import accepts_old_names
+from swarmp2p.core.config import PeerSettings
 from swarmp2p.core.errors import ConfigError, InvalidUpdate, SchemaMismatch
 from swarmp2p.ml.detail_summary import summarize_details
 from swarmp2p.ml.merge.apply_rules import (
@@ -441,7 +442,7 @@ def _prepare_plain_training_for_baselines(
         return factory, pool
     factory = replace(factory, method=TrainingMethod(), folder=factory.folder / "plain")
     factory.folder.mkdir()
-    members, first_model = factory.members(), factory.folder / "first.safetensors"
+    members, initial_model = factory.members(), factory.folder / "first.safetensors"
     with members[0].learner() as learner:
         learner_weights: Any = learner.get_weights()
     genesis_weights, weights = (
@@ -449,11 +450,11 @@ def _prepare_plain_training_for_baselines(
         WeightsWithMetadata(learner_weights),
     )
     weights |= {name: genesis_weights[name] for name in genesis_weights.keys() & weights.keys()}
-    schema = write_weights(weights, first_model)
+    schema = write_weights(weights, initial_model)
     terms = ModelMergeSettings(rule_from_draft(DEFAULT_RULE_ID), MergedModelAdoptionRule(), swarm.terms.max_abs, schema)
     return factory, stack.enter_context(
         open_simulation_worker_pool(
-            SimulatedSwarm(members, factory.fresh_member, terms, first_model, swarm.evaluator, swarm.out_of_process),
+            SimulatedSwarm(members, factory.fresh_member, terms, initial_model, swarm.evaluator, swarm.out_of_process),
             processes,
         )
     )
@@ -562,6 +563,7 @@ def _summarize_evaluations(evaluations: Sequence[MemberModelEvaluation]) -> Mapp
     return summarize_details(sites) if sites else {}
 
 
+@accepts_old_names("first_model")
 def simulate(
     make_learner: Callable[..., Any],
     data: Any = None,
@@ -570,7 +572,7 @@ def simulate(
     rounds: int = 50, sync_interval: int = 20,
     partition: Partition | str | None = None,
     rule: str = "weighted_mean", apply: str = "replace", overlap: bool = False, method: str | None = None,
-    first_model: Mapping[str, Any] | str | Path | None = None,
+    initial_model: Mapping[str, Any] | str | Path | None = None,
     evaluate: ModelEvaluator | None = None, compare: bool = False,
     keep_learners: bool = True, processes: int = 1, seed: int = 0,
     on_round: Callable[[SimulatedRound], object] | None = None, on_turn: Callable[[int, str], object] | None = None,
@@ -599,7 +601,7 @@ def simulate(
         overlap: Whether members continue training while a round merges, as under `[local]` in `swarm.toml`.
         method: The training method of all members, such as "scaffold" (docs/guides/training/non-iid-data.md). By
             default, the learners' own method, or else "fedavg".
-        first_model: The initial weights by name, or a safetensors file. By default, the first learner's weights.
+        initial_model: The initial weights by name, or a safetensors file. By default, the first learner's weights.
         evaluate: A function that evaluates each merged model once for all members, on held-out data. It receives a
             learner that holds the model, and returns metrics as a learner's `evaluate` does. By default, the weighted
             mean of the members' own metrics is used.
@@ -655,7 +657,7 @@ def simulate(
         evaluator = None if evaluate is None else _isolate_evaluator_side_effects(evaluate, seed)
         if gpus is not None or ray is not None:
             factory, evaluator, processes = _move_learners_to_workers(factory, evaluator, processes, gpus, ray, stack)
-        swarm, kind = _create_swarm(factory, rule, apply, overlap, first_model, evaluator, stack)
+        swarm, kind = _create_swarm(factory, rule, apply, overlap, initial_model, evaluator, stack)
         swarm, inner = _split_into_nested_swarms(
             swarm, folder, len(rows), overlap, swarm_size, inner_rounds, inner_rule
         )
@@ -738,7 +740,7 @@ def _split_into_nested_swarms(
     """
     if size is None:
         return swarm, None
-    reject_speculative_training_options(Knobs(overlap=overlap))
+    reject_speculative_training_options(PeerSettings(overlap=overlap))
     nesting = create_nested_swarm_layout(swarm.terms, swarm.genesis, folder, members, size, rounds, rule)
     return replace(swarm, nesting=nesting), InnerSwarms(nesting, members, swarm.terms, folder)
 
@@ -764,7 +766,7 @@ def _create_swarm(
     rule_text: str,
     apply: str,
     overlap: bool,
-    first_model: Mapping[str, Any] | str | Path | None,
+    initial_model: Mapping[str, Any] | str | Path | None,
     evaluator: ModelEvaluator | None,
     stack: ExitStack,
 ) -> tuple[SimulatedSwarm, ArrayFramework]:
@@ -793,18 +795,18 @@ def _create_swarm(
             f"with `keep_learners=False`.",
             "Remove `keep_learners=False`.",
         )
-    if first_model is not None and not method.is_plain:
-        _require_model_fits_training_method(first_model, learner_weights, method)
-    if isinstance(first_model, str | Path):
-        model = Path(first_model)
+    if initial_model is not None and not method.is_plain:
+        _require_model_fits_training_method(initial_model, learner_weights, method)
+    if isinstance(initial_model, str | Path):
+        model = Path(initial_model)
     else:
         model = factory.folder / "first.safetensors"
         first_weights, untrained = (
-            learner_weights if first_model is None else first_model,
+            learner_weights if initial_model is None else initial_model,
             get_untrained() if get_untrained else None,
         )
-        if untrained and first_model is not None:  # The first model may lack optional tensors.
-            untrained = first_model.keys() & untrained
+        if untrained and initial_model is not None:  # The first model may lack optional tensors.
+            untrained = initial_model.keys() & untrained
         write_initial_model(first_weights, model, untrained, keeps_aliases=True)
     genesis = stack.enter_context(initial_model_file(rule, model))
     schema = validated_initial_model_schema(genesis, rule, DEFAULT_MAX_WEIGHT_MAGNITUDE)
@@ -815,14 +817,14 @@ def _create_swarm(
 
 
 def _require_model_fits_training_method(
-    first_model: Mapping[str, Any] | str | Path, learner_weights: Mapping[str, Any] | Path, method: TrainingMethod
+    initial_model: Mapping[str, Any] | str | Path, learner_weights: Mapping[str, Any] | Path, method: TrainingMethod
 ) -> None:
     """Check that the initial model has exactly the tensors that the federated training method (such as SCAFFOLD or
     FedBN) transmits.
 
     A method may transmit tensors that the model does not have, and keep some of the model's tensors local.
     """
-    given = infer_weights_schema(Path(first_model) if isinstance(first_model, str) else first_model)
+    given = infer_weights_schema(Path(initial_model) if isinstance(initial_model, str) else initial_model)
     if mismatched := sorted(
         given.by_name().keys() ^ infer_schema_without_local_only_tensors(learner_weights, given).by_name().keys()
     ):
@@ -831,7 +833,7 @@ def _require_model_fits_training_method(
             f"training method {method.name}."
             if mismatched[0] in given.by_name()
             else f"The initial model lacks the tensor {mismatched[0]}, which the training method {method.name} needs.",
-            f'Save the initial model with `save_first_model(model, path, method="{method.name}")`.',
+            f'Save the initial model with `save_initial_model(model, path, method="{method.name}")`.',
         )
 
 

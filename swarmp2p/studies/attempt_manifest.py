@@ -47,9 +47,9 @@ def deployed_manifest(attempt: Attempt) -> Manifest:
             f"The founder addresses in {name} do not match the keys with which the sites joined the run."
         )
     # A run has fixed members and a chain whose blocks are final, and trains only from models that it has recorded.
-    own = attempt.run.study.store.site.first_swarm.knobs
-    knobs = replace(own, sign_invitations=0, confirmations=0, speculative=False, keep_rounds=0)
-    return replace(manifest, rpc=(), bootstrap=(), knobs=knobs, interval_seconds=attempt.terms.interval_seconds)
+    own = attempt.run.study.store.site.first_swarm.settings
+    settings = replace(own, sign_invitations=0, confirmations=0, speculative=False, keep_rounds=0)
+    return replace(manifest, rpc=(), bootstrap=(), settings=settings, interval_seconds=attempt.terms.interval_seconds)
 
 
 @lru_cache(maxsize=64)

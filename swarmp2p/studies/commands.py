@@ -334,7 +334,7 @@ def write_received_study(study: StudyState) -> TrainingScriptBundle:
         if not (folder / TRAINING_SCRIPT_DIR).exists():
             if (
                 site.approval(study.id) is None
-            ):  # Until the approval, `simulate` and `run --alone` treat the script as a trial.
+            ):  # Until the approval, `simulate` and `run --local-only` treat the script as a trial.
                 save_command_state(folder / PEER_HOME_DIR / ACCEPTED_MEMBERSHIP_OFFER_FILE, {"joined": False})
             remove_tree(unfinished := folder / f".{TRAINING_SCRIPT_DIR}.part")
             program.write(unfinished)

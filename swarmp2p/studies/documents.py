@@ -229,7 +229,7 @@ class PlannedRun(StrictModel):
 
     label: Name
     params: dict[str, JsonValue] = Field(default_factory=dict)
-    """The values that the training script reads with `swarmp2p.params()`."""
+    """The values that the training script reads with `swarmp2p.run_config()`."""
     held_out: SiteId | None = None
     """The site that does not train, and evaluates the final model instead."""
     not_before: Timestamp = 0
@@ -279,7 +279,7 @@ class Study(Body):
         return tuple(site for site in self.sites if site not in training)
 
     def params_at(self, site: SiteId, index: int) -> dict[str, JsonValue]:
-        """Return what `swarmp2p.params()` gives the script of one site in a run."""
+        """Return what `swarmp2p.run_config()` gives the script of one site in a run."""
         return self.runs[index].params | ({VALIDATION_PARAMETER: True} if site in self.validation_sites else {})
 
     def permits(self, index: int, sites: tuple[SiteId, ...]) -> bool:

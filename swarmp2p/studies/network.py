@@ -26,7 +26,7 @@ from swarmp2p.common.connection_limits import (
 from swarmp2p.common.http_proxies import open_proxy_tunnel
 from swarmp2p.common.identity import Key, address_from_public_key, public_key_from_multiaddr
 from swarmp2p.common.terminal import format_escaped_traceback
-from swarmp2p.core.config import Knobs
+from swarmp2p.core.config import PeerSettings
 from swarmp2p.core.errors import MessageRefused, PeerUnreachable, SwarmError
 from swarmp2p.dataplane.content.exchange.tls import PinnedCertificates, SecureSocket, SecureStream
 from swarmp2p.dataplane.content.exchange.tls_client import dial
@@ -139,7 +139,7 @@ class SiteNetwork:
         self.relay = ConnectionAndRpcRelay(
             self._notify_callee,
             lambda address: self.is_in_roster(site_id(address)),
-            compute_relay_limits_for_bandwidth(Knobs().relay_rate),
+            compute_relay_limits_for_bandwidth(PeerSettings().relay_rate),
         )
         nursery.start_soon(self.relay.run)
 

@@ -5,7 +5,7 @@ from pathlib import Path
 
 from swarmp2p.common.study_run import DATASETS_DIR
 from swarmp2p.core.errors import ConfigError
-from swarmp2p.ml.privacy.budget import Budget
+from swarmp2p.ml.privacy.budget import PrivacyBudget
 from swarmp2p.ml.privacy.ledger import Ledger
 from swarmp2p.ml.privacy.run_share import spent_epsilon
 from swarmp2p.studies.site import DEFAULT_DATASET, SITE_SETTINGS_FILE, Site
@@ -42,7 +42,7 @@ def carry_over_spending(site: Site, dataset: Path, ledger: str) -> None:
 
 
 def _open_ledger(name: str) -> Ledger:
-    return Ledger(str(Budget(name).data))  # `Budget` validates the name.
+    return Ledger(str(PrivacyBudget(name).data))  # `PrivacyBudget` validates the name.
 
 
 def max_epsilon(store: DocumentStore, dataset: Path, ledger: str) -> float | None:

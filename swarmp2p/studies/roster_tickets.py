@@ -23,7 +23,7 @@ from swarmp2p.common.project_dir import (
 )
 from swarmp2p.control.terms.founder_agreement import require_all_founders_signed
 from swarmp2p.control.terms.manifest_file import parse_manifest, render
-from swarmp2p.core.config import Knobs
+from swarmp2p.core.config import PeerSettings
 from swarmp2p.core.errors import ConfigError, MessageRefused, PeerUnreachable
 from swarmp2p.dataplane.relay.loopback import CONNECTION_ERRORS
 from swarmp2p.peer.hosting.invitation_ticket import (
@@ -114,7 +114,7 @@ async def send_welcome(store: DocumentStore, channel: Channel, name: str) -> Non
     votes = [item for item in store.find(Roster) if item.body in store.rosters]
     welcome = _Welcome(
         name=name,
-        manifest=render(replace(store.site.first_swarm, rpc=(), bootstrap=(), knobs=Knobs())),
+        manifest=render(replace(store.site.first_swarm, rpc=(), bootstrap=(), settings=PeerSettings())),
         names={site: text for site, text in store.site.local_names().items() if site in store.roster.sites},
         documents=[
             store.read_bytes(item.id).decode() for item in sorted([*votes, *addresses], key=lambda item: item.sort_key)
@@ -152,7 +152,7 @@ def accept_consortium_ticket(
         names = {site: name for site, name in welcome.names.items() if site in store.roster.sites}
         with_names(names_file(folder / MANIFEST_FILE), names | {store.site.id: require_valid_member_name(welcome.name)})
         (folder / DATA_DIR).mkdir(exist_ok=True)
-        manifest = replace(manifest, rpc=(), bootstrap=(), knobs=Knobs())
+        manifest = replace(manifest, rpc=(), bootstrap=(), settings=PeerSettings())
         write_file_readable_by_others(folder / MANIFEST_FILE, render(manifest))
     return store, require_valid_member_name(welcome.name)
 

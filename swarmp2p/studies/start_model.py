@@ -41,14 +41,14 @@ async def obtain_start_model(ctx: ServiceContext, attempt: Attempt) -> None:
     """
     start, destination = attempt.start, RunFolder(attempt).path / INITIAL_MODEL_FILE
     digest = bytes.fromhex(start.model)
-    own_rounds, own_model = await trio.to_thread.run_sync(find_start_model, attempt.run, attempt.previous)
+    own_rounds, local_model = await trio.to_thread.run_sync(find_start_model, attempt.run, attempt.previous)
     if start.rounds_done < own_rounds:  # With secure aggregation, repeating a round could reveal one site's update.
         raise MessageRefused(
             f"Restarting the training run as proposed would repeat rounds that were already merged, up to round {own_rounds}."
         )
-    has_model = own_model is not None and await trio.to_thread.run_sync(has_digest, own_model, digest)
-    if own_model is not None and has_model and start.rounds_done == own_rounds:
-        await trio.to_thread.run_sync(replace_with_copy, own_model, destination)
+    has_model = local_model is not None and await trio.to_thread.run_sync(has_digest, local_model, digest)
+    if local_model is not None and has_model and start.rounds_done == own_rounds:
+        await trio.to_thread.run_sync(replace_with_copy, local_model, destination)
         return
     if attempt.host == ctx.me or (not start.rounds_done and attempt.run.source is not None):
         raise MessageRefused(

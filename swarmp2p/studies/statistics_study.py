@@ -35,7 +35,7 @@ _STUDY_FILE_TEMPLATE = """\
 sites = {sites}
 dataset = {dataset}
 # Built-in analyses have no test results to share.
-tell = "nothing"
+share_results = "nothing"
 """
 
 
@@ -90,7 +90,7 @@ def require_suitable_study(plan: Study, program: TrainingScriptBundle, terms: Ma
     if plan.lend or any(run.params or run.start_from is not None for run in plan.runs):
         raise ConfigError(
             "Built-in analyses have no parameters and no local models, and always start from scratch.",
-            f"The proposer must remove [grid], [[runs]], `lend` and `start_from` from {STUDY_FILE}.",
+            f"The proposer must remove [grid], [[runs]], `share_local_model` and `start_from` from {STUDY_FILE}.",
         )
     require_suitable_swarm_settings(terms)
     if terms.purpose.startswith(SWARM_PURPOSE_PLACEHOLDER_PREFIX):

@@ -11,7 +11,7 @@ from dataclasses import replace
 from datetime import UTC, date, datetime
 from typing import Any, Literal
 
-from pydantic import Field, ValidationError
+from pydantic import AliasChoices, Field, ValidationError
 
 from swarmp2p.common.files import read_toml
 from swarmp2p.common.program_kinds import kind_of
@@ -20,9 +20,9 @@ from swarmp2p.common.study_parameters import expand_parameters
 from swarmp2p.common.study_run import STUDY_FILE
 from swarmp2p.common.toml_output import format_toml, toml_value
 from swarmp2p.control.terms.manifest import SECONDS_PER_DAY, Manifest
-from swarmp2p.control.terms.manifest_file import parse_manifest, render
+from swarmp2p.control.terms.manifest_file import VERSION_MARKER_KEY, parse_manifest, render
 from swarmp2p.control.terms.program_bundle import TrainingScriptBundle
-from swarmp2p.core.config import Knobs
+from swarmp2p.core.config import PeerSettings
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.core.untrusted_toml import parse_untrusted_toml
 from swarmp2p.ml.merge.apply_rules import parse_model_adoption_rule
@@ -58,7 +58,7 @@ _STUDY_FILE_TEMPLATE = """\
 sites = {sites}
 dataset = {dataset}
 
-# To start one run for each combination of values, add a grid. The training script reads them with swarmp2p.params().
+# To start one run for each combination of values, add a grid. The training script reads them with swarmp2p.run_config().
 # [grid]
 # lr = [0.01, 0.03, 0.1]
 # fold = [0, 1, 2, 3, 4]
@@ -79,8 +79,10 @@ class StudySettings(StrictModel):
     sites: tuple[str, ...] | Literal["all"] = "all"
     validation_sites: tuple[str, ...] = ()
     dataset: Name = DEFAULT_DATASET
-    tell: Literal["nothing", "numbers", "table"] = "table"
-    lend: bool = False
+    share_results: Literal["nothing", "numbers", "table"] = Field(
+        "table", validation_alias=AliasChoices("share_results", "tell")
+    )
+    share_local_model: bool = Field(False, validation_alias=AliasChoices("share_local_model", "lend"))
     min_sites: int | None = Field(default=None, ge=2)
     continue_after: str = Field(default="15m", pattern=_DURATION_PATTERN)
     expires: date | None = None
@@ -156,7 +158,7 @@ def build_study(store: DocumentStore, folder: ProjectDir, program: TrainingScrip
     for count in range(min_sites, training_count):
         with suppress(ConfigError):  # Secure aggregation and some aggregation rules need more sites.
             terms[str(count)] = proposed_terms_text(folder, count)
-    tell = None if settings.tell == "nothing" else settings.tell
+    tell = None if settings.share_results == "nothing" else settings.share_results
     runs = _plan_runs(settings, parameters, {site: store.names()[site] for site in sites}, now)
     last_start = max(now, runs[-1].not_before)
     expires = last_start + DEFAULT_DAYS_AFTER_LAST_START * SECONDS_PER_DAY
@@ -167,7 +169,8 @@ def build_study(store: DocumentStore, folder: ProjectDir, program: TrainingScrip
     try:
         return Study(
             nonce=secrets.token_hex(16), name=folder.path.name, program=program.digest.hex(), sites=sites,
-            dataset=settings.dataset, tell=tell, lend=settings.lend, terms=terms, expires=expires, chain=settings.chain,
+            dataset=settings.dataset, tell=tell, lend=settings.share_local_model, terms=terms, expires=expires,
+            chain=settings.chain,
             continue_after=_to_seconds(settings.continue_after), runs=runs, validation_sites=validation_sites,
             max_model_size=10**6 * (settings.max_model_mb or MODEL_SIZE_ALLOWANCE * model_size // 10**6 + 1),
         )  # fmt: skip
@@ -206,7 +209,7 @@ def proposed_terms_text(folder: ProjectDir, site_count: int) -> str:
 
 def terms_text(terms: Manifest) -> str:
     """Render the settings with all defaults, which may differ between releases, but without comments or local settings."""
-    text = render_manifest_toml_for_script(replace(terms, knobs=Knobs()))
+    text = render_manifest_toml_for_script(replace(terms, settings=PeerSettings()))
     sections = parse_untrusted_toml(text)
     sections["rounds"]["min_updates"] = terms.min_updates
     return format_toml({key: value for key, value in sections.items() if key != "local"})
@@ -274,8 +277,8 @@ def received_study_file_text(study: Study, names: Mapping[SiteId, str]) -> str:
     settings = {
         "sites": [names[site] for site in study.sites],
         "dataset": study.dataset,
-        "tell": study.tell or "nothing",
-        "lend": study.lend,
+        "share_results": study.tell or "nothing",
+        "share_local_model": study.lend,
         "continue_after": f"{study.continue_after}s",
         "leave_one_out": any(run.held_out for run in study.runs),
         "chain": study.chain,
@@ -293,9 +296,10 @@ def short_draft_text(terms: Manifest, name: str) -> str:
     """Return a `draft.toml` with the settings of `terms` that suit any number of sites and differ from the defaults."""
     unfounded = replace(terms, name=name[:64], contract=b"", transaction=b"", chain_id=0, agreement=(), rewards=None)
     document = parse_untrusted_toml(
-        render(replace(strip_derived_manifest_fields(unfounded), rpc=(), bootstrap=(), knobs=Knobs()))
+        render(replace(strip_derived_manifest_fields(unfounded), rpc=(), bootstrap=(), settings=PeerSettings()))
     )
     document.pop("local", None)
+    document.pop(VERSION_MARKER_KEY, None)
     document.get("chain", {}).pop("contracts", None)
     for key in ("initial", "invite_signatures"):
         document["members"].pop(key, None)

@@ -12,7 +12,7 @@ from swarmp2p.control.terms.manifest_schema import (
     default_invite_signature_threshold,
     default_min_updates_to_merge,
 )
-from swarmp2p.core.config import Knobs
+from swarmp2p.core.config import PeerSettings
 from swarmp2p.core.errors import ConfigError, MessageRefused, SwarmError
 from swarmp2p.ml.merge.apply_rules import parse_model_adoption_rule
 from swarmp2p.ml.merge.registry import rule_from_draft
@@ -65,7 +65,7 @@ def planned_terms(study: Study, site_count: int) -> Manifest:
     """Parse the settings that a proposal states for `site_count` sites, without comparing them with the others."""
     terms = parse_manifest(study.terms[str(site_count)], f"the settings for {site_count} sites")
     forbidden = {
-        "local settings": terms.knobs != Knobs(),
+        "local settings": terms.settings != PeerSettings(),
         "a blockchain or a contract": terms.founded or terms.rpc or terms.chain_id,
         "bootstrap peers": terms.bootstrap,
         "signatures": terms.agreement,
@@ -125,12 +125,12 @@ def _check_plan(study: Study, terms: Manifest) -> None:
         raise ConfigError(
             "`leave_one_out` discloses each site's own test result, and comparing the models trained with and "
             "without a site can reveal that site's update.",
-            'Do not combine `leave_one_out` with secure aggregation, differential privacy or the setting `tell = "nothing"`.',
+            'Do not combine `leave_one_out` with secure aggregation, differential privacy or `share_results = "nothing"`.',
         )
     if study.validation_sites and (study.runs[0].held_out or terms.epsilon is not None or study.tell is None):
         raise ConfigError(
             "The `validation_sites` of a study disclose their exact test results for a model of all other sites.",
-            'Do not combine them with `leave_one_out`, differential privacy or the setting `tell = "nothing"`.',
+            'Do not combine them with `leave_one_out`, differential privacy or `share_results = "nothing"`.',
         )
     if study.validation_sites and any(VALIDATION_PARAMETER in run.params for run in study.runs):
         raise ConfigError(f"The parameter `{VALIDATION_PARAMETER}` is reserved.", "Rename it in study.toml.")

@@ -26,13 +26,16 @@ from swarmp2p.control.terms.manifest import (
     is_lower_better_for_metric,
 )
 from swarmp2p.control.terms.manifest_file import load_draft, render
-from swarmp2p.core.config import Knobs
+from swarmp2p.core.aliases import accepts_old_names
+from swarmp2p.core.config import PeerSettings
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.core.types import Address
 from swarmp2p.ml.merge.registry import DEFAULT_RULE_ID
 from swarmp2p.ml.tied_tensors import write_initial_model
 
-LOCAL_KNOBS = Knobs(leader_timeout=2.0, fetch_timeout=1.0, slack=0.5, stagger=0.2, announce_interval=0.5, linger=10.0)
+LOCAL_SETTINGS = PeerSettings(
+    leader_timeout=2.0, fetch_timeout=1.0, slack=0.5, stagger=0.2, announce_interval=0.5, linger=10.0
+)
 """Local settings with short timeouts, for peers that run on one machine.
 
 `linger` must cover the slowest member's last validation, which can change the best model.
@@ -97,6 +100,7 @@ def _share_cpu_cores(members: int) -> Iterator[None]:
         os.environ.pop("OMP_NUM_THREADS", None)
 
 
+@accepts_old_names("knobs")
 @contextlib.contextmanager
 def local_swarm(
     weights: Mapping[str, Any] | str | Path,
@@ -174,10 +178,11 @@ def _resolve_initial_model_path(weights: Mapping[str, Any] | str | Path) -> Mapp
     if not isinstance(weights, str | Path):
         return weights
     if not Path(weights).exists():
-        raise ConfigError(f"The initial model file {weights} does not exist.", "Create it with save_first_model().")
+        raise ConfigError(f"The initial model file {weights} does not exist.", "Create it with save_initial_model().")
     return Path(weights)
 
 
+@accepts_old_names("knobs")
 def local_draft(
     founders: tuple[Address, ...], members: int, rounds: int, rpc: tuple[str, ...], **settings: Any
 ) -> Manifest:
@@ -212,7 +217,7 @@ def local_draft(
         "metric": Metric("accuracy", True, None, 0.0),
         "max_abs": 1e30,
         "rule": DEFAULT_RULE_ID,
-        "knobs": LOCAL_KNOBS,
+        "settings": LOCAL_SETTINGS,
     }
     return Manifest(
         founders=founders, initial_members=members, f=f, max_rounds=rounds, rpc=rpc, **{**fields, **settings}
@@ -237,7 +242,7 @@ def _load_manifest_draft_for_local_run(draft: Path, local: Manifest) -> Manifest
         "rewards": {},
         "local": {},
     }
-    return replace(load_draft(draft, overrides), rpc=local.rpc, knobs=local.knobs)
+    return replace(load_draft(draft, overrides), rpc=local.rpc, settings=local.settings)
 
 
 async def create_local_swarm(

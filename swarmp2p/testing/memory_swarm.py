@@ -21,7 +21,8 @@ from swarmp2p.common.identity import Key, save_key
 from swarmp2p.control.admin.founding import complete_draft_manifest, store_initial_model_and_terms_file
 from swarmp2p.control.terms.invitation import Invitation, new_invitation_payload
 from swarmp2p.control.terms.manifest import Manifest
-from swarmp2p.core.config import Knobs
+from swarmp2p.core.aliases import accepts_old_names
+from swarmp2p.core.config import PeerSettings
 from swarmp2p.core.messages import Invite
 from swarmp2p.dataplane.content.interface import ContentStore
 from swarmp2p.dataplane.network.host import open_host
@@ -33,11 +34,11 @@ from swarmp2p.peer.startup import open_on
 from swarmp2p.peer.swarm_peer import SwarmPeer
 from swarmp2p.peer.transfers import TlsConnectionManager, open_tls_connection_manager
 from swarmp2p.testing.fake_control_plane import MEMORY_CHAIN_ID, MEMORY_CONTRACT_ADDRESS, MemoryChain
-from swarmp2p.testing.local_swarm import LOCAL_KNOBS, local_draft
+from swarmp2p.testing.local_swarm import LOCAL_SETTINGS, local_draft
 from swarmp2p.testing.memory_content import MemoryStore
 from swarmp2p.testing.memory_network import MemoryNetwork, open_memory_network
 
-SHORT_TIMEOUT_PEER_SETTINGS = Knobs(
+SHORT_TIMEOUT_PEER_SETTINGS = PeerSettings(
     leader_timeout=0.5, fetch_timeout=0.3, slack=0.2, stagger=0.05, announce_interval=0.2, linger=20.0
 )
 """Local settings with very short timeouts, for peers that are microseconds apart."""
@@ -161,6 +162,7 @@ class MemorySwarm:
         self.network.partition(isolated, {key.address for key in self.keys.values()} - isolated)
 
 
+@accepts_old_names("knobs")
 @asynccontextmanager
 async def open_memory_swarm(
     weights: Mapping[str, Any],
@@ -169,10 +171,10 @@ async def open_memory_swarm(
     rounds: int,
     folder: str | Path,
     seed: int = 0,
-    knobs: Knobs | None = None,
+    settings: PeerSettings | None = None,
     real_layers: bool = False,
     founders: int = 1,
-    **settings: Any,
+    **overrides: Any,
 ) -> AsyncIterator[MemorySwarm]:
     """Create an in-memory swarm for the duration of an `async with` block.
 
@@ -183,12 +185,12 @@ async def open_memory_swarm(
         folder: The directory for the members' data directories and scratch files. It may contain those of an earlier
             swarm with the same seed.
         seed: The seed for the members' keys and for message loss.
-        knobs: The local settings of all members. By default, settings that suit the network.
+        settings: The local settings of all members. By default, settings that suit the network.
         real_layers: Whether members connect through libp2p and TLS and keep content in their data directories, as they
             would on separate machines. Only the chain is then simulated.
         founders: The number of members, from the start of `members`, that are founders (they sign the swarm's
             configuration and first invitations).
-        **settings: Additional `Manifest` fields.
+        **overrides: Additional `Manifest` fields.
 
     Yields:
         The founded swarm.
@@ -208,14 +210,14 @@ async def open_memory_swarm(
     model = folder / "genesis.safetensors"
     write_initial_model(weights, model)
     draft = local_draft(
-        tuple(keys[name].address for name in members[:founders]), len(members), rounds, ("memory:",), **settings
+        tuple(keys[name].address for name in members[:founders]), len(members), rounds, ("memory:",), **overrides
     )
     stores: dict[str, ContentStore] = {} if real_layers else {name: MemoryStore() for name in members}
     manifest = complete_draft_manifest(draft, model)
     with Home.open(folder / members[0]) as founder:
         store_initial_model_and_terms_file(founder, draft, manifest.digest, model, stores.get(members[0]))
-    knobs = knobs or (LOCAL_KNOBS if real_layers else SHORT_TIMEOUT_PEER_SETTINGS)
-    manifest = replace(manifest.with_contract(MEMORY_CHAIN_ID, MEMORY_CONTRACT_ADDRESS), knobs=knobs)
+    settings = settings or (LOCAL_SETTINGS if real_layers else SHORT_TIMEOUT_PEER_SETTINGS)
+    manifest = replace(manifest.with_contract(MEMORY_CHAIN_ID, MEMORY_CONTRACT_ADDRESS), settings=settings)
     async with open_memory_network(seed) as network:
         try:
             yield MemorySwarm(network, manifest, keys, stores, folder, real_layers=real_layers)

@@ -94,7 +94,7 @@ class ValidationRecorder(Callback):
         self.seen.append((trainer.global_step, float(trainer.callback_metrics["val_loss"])))
 
 
-def take_part(swarm: LocalSwarm, name: str, member: int, samples: int, epochs: int) -> dict[str, Any]:
+def run_learner(swarm: LocalSwarm, name: str, member: int, samples: int, epochs: int) -> dict[str, Any]:
     """Train as a member, accumulating gradients over two half batches."""
     callback = SwarmLightningCallback(swarm.manifest, metric="val_loss", timeout=600, **swarm.options(name))
     watch = ValidationRecorder()

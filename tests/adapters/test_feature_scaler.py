@@ -84,7 +84,7 @@ async def run(tmp_path: Path, kind: type[Any], **settings: Any) -> tuple[dict[st
     first = kind(table("alice")).get_weights()
     async with open_memory_swarm(first, list(ROWS), folder=tmp_path, min_updates=3, **settings) as swarm:
 
-        async def take_part(name: str) -> None:
+        async def run_learner(name: str) -> None:
             async with swarm.peer(name, learners[name], weight=ROWS[name]) as peer:
                 async for _ in peer.rounds():
                     pass
@@ -92,7 +92,7 @@ async def run(tmp_path: Path, kind: type[Any], **settings: Any) -> tuple[dict[st
         with trio.fail_after(60):
             async with trio.open_nursery() as nursery:
                 for name in ROWS:
-                    nursery.start_soon(take_part, name)
+                    nursery.start_soon(run_learner, name)
         swarm.stores["bob"].export(swarm.chain.model.state().head, tmp_path / "head.safetensors")
     return learners, load_file(tmp_path / "head.safetensors")
 

@@ -11,7 +11,7 @@ from swarmp2p.ml.merge.tensors import read_weights
 
 jax = pytest.importorskip("jax")
 
-from swarmp2p.adapters.jax import JaxModel, SwarmCallback, save_first_model  # noqa: E402
+from swarmp2p.adapters.jax import JaxModel, SwarmCallback, save_initial_model  # noqa: E402
 
 
 class State(NamedTuple):
@@ -25,7 +25,7 @@ def state() -> State:
 
 def test_weights_round_trip_preserves_the_pytree_structure(tmp_path: Path) -> None:
     """The dtypes follow JAX's default precision, not NumPy's."""
-    save_first_model(state(), tmp_path / "first.safetensors")
+    save_initial_model(state(), tmp_path / "first.safetensors")
     first = read_weights(tmp_path / "first.safetensors")
     kinds = {name: (value.shape, value.dtype.name) for name, value in first.items()}
     assert kinds == {

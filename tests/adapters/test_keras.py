@@ -15,7 +15,7 @@ import numpy as np
 import pytest
 
 import swarmp2p
-from swarmp2p.adapters.keras import KerasModel, SwarmCallback, save_first_model
+from swarmp2p.adapters.keras import KerasModel, SwarmCallback, save_initial_model
 from swarmp2p.adapters.training_loop import TrainingLoop
 from swarmp2p.control.terms.manifest import Metric
 from swarmp2p.core.errors import ConfigError, LearnerFailed, SwarmWaiting
@@ -248,7 +248,7 @@ def test_tensor_names_are_positional_and_non_trainable_tensors_are_marked(tmp_pa
     """Keras's own layer names depend on a per-process counter, and seed generator states must be left out."""
     names = []
     for file in ("first", "second"):
-        save_first_model(model(), tmp_path / file)
+        save_initial_model(model(), tmp_path / file)
         schema = read_schema(tmp_path / file)
         names.append(list(schema.by_name()))
         assert non_trainable_tensor_names(schema) == {
@@ -302,10 +302,10 @@ def test_weights_keep_their_precision(policy: str, dtype: str) -> None:
 
 def test_a_model_without_weights_is_refused(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="Input"):
-        save_first_model(keras.Sequential([keras.layers.Dense(1)]), tmp_path / "first")
+        save_initial_model(keras.Sequential([keras.layers.Dense(1)]), tmp_path / "first")
 
 
-def take_part(swarm: LocalSwarm, name: str, epochs: int, ended: dict[str, Any]) -> None:
+def run_learner(swarm: LocalSwarm, name: str, epochs: int, ended: dict[str, Any]) -> None:
     net = model()
     options = swarm.options(name) if name != "again" else {**swarm.options("alice"), "after_end": "load"}
     callback = SwarmCallback(swarm.manifest, weight=len(X), validation_data=(X, Y), **options)
@@ -317,17 +317,17 @@ def test_members_with_different_epochs_end_with_one_model(
     tmp_path: Path, chain_url: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     """Bob runs out of epochs early, and alice has too many. A later run loads the same final model."""
-    save_first_model(model(), tmp_path / "first")
+    save_initial_model(model(), tmp_path / "first")
     ended: dict[str, Any] = {}
     metric = Metric("mae", maximize=False, target=None, min_delta=0.0)
     settings: dict[str, Any] = {"rounds": 4, "sync_interval": 6, "folder": tmp_path, "rpc": chain_url, "metric": metric}
     with local_swarm(tmp_path / "first", ["alice", "bob"], **settings) as swarm:
-        bob = threading.Thread(target=take_part, args=(swarm, "bob", 2, ended))
+        bob = threading.Thread(target=run_learner, args=(swarm, "bob", 2, ended))
         bob.start()
-        take_part(swarm, "alice", 99, ended)
+        run_learner(swarm, "alice", 99, ended)
         bob.join()
         caplog.clear()
-        take_part(swarm, "again", 99, ended)
+        run_learner(swarm, "again", 99, ended)
         (said,) = caplog.messages
         assert said.startswith("The swarm has already stopped after 4 completed rounds")
     (alice, loop, epochs), (bobs, _, _), (again, _, _) = (ended[name] for name in ("alice", "bob", "again"))
@@ -344,8 +344,8 @@ def test_members_with_different_epochs_end_with_one_model(
 
 @pytest.mark.skipif(keras.backend.backend() != "torch", reason="others are no modules of PyTorch")
 def test_generic_save_first_model_warns_about_a_keras_model(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    swarmp2p.save_first_model(model(), tmp_path / "first")
-    assert "use swarmp2p.adapters.keras.save_first_model()" in caplog.text
+    swarmp2p.save_initial_model(model(), tmp_path / "first")
+    assert "use swarmp2p.adapters.keras.save_initial_model()" in caplog.text
 
 
 def test_a_layer_that_was_left_out_as_frozen_must_not_train() -> None:

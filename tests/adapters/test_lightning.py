@@ -25,7 +25,7 @@ def test_three_trainers_match_federated_averaging_in_plain_pytorch(tmp_path: Pat
         metric=Metric("loss", False, None, 0.0), fraction=1.0, interval_seconds=9.0, grace=5,
     ) as swarm:  # fmt: skip
         members = [(swarm, name, number, samples[number], epochs[number]) for number, name in enumerate(names)]
-        done = in_processes(PROGRAMS, "take_part", *members)
+        done = in_processes(PROGRAMS, "run_learner", *members)
     assert len({member["head"] for member in done}) == 1
     for number, member in enumerate(done):
         assert member["steps"] == 12

@@ -4,7 +4,7 @@ import pytest
 import torch
 from torch import nn
 
-from swarmp2p import LearnerFailed, save_first_model, simulate
+from swarmp2p import LearnerFailed, save_initial_model, simulate
 from swarmp2p.adapters.torch_learner import TorchLearner
 from swarmp2p.adapters.torch_weights import TorchModel
 from swarmp2p.ml.merge.buffers import non_trainable_tensor_names
@@ -115,7 +115,7 @@ def test_the_initial_model_has_class_weights_only_if_share_names_them(tmp_path):
     learner = with_loss(1.0, 19.0)
     path = tmp_path / "initial"
     for share in (None, "!net.bias", ["*", "loss.weight"]):
-        save_first_model(learner.model, path, share)
+        save_initial_model(learner.model, path, share)
         assert ("loss.weight" in read_weights(path)) == isinstance(share, list)
     write_weights(learner.get_weights(), from_script := tmp_path / "script", untrained=learner.untrained())
     write_initial_model(from_script, path)

@@ -8,7 +8,7 @@ import pytest
 import torch
 from safetensors.torch import save_file
 
-from swarmp2p import save_first_model, swarm_scaler
+from swarmp2p import save_initial_model, swarm_scaler
 from swarmp2p.adapters import onnx
 from swarmp2p.adapters.onnx import export_onnx
 from swarmp2p.core.errors import ConfigError, SchemaMismatch
@@ -41,7 +41,7 @@ def predictions(path: Path, images: torch.Tensor) -> np.ndarray:
 
 def test_onnx_predictions_match_the_merged_model(tmp_path: Path) -> None:
     merged, mine = trained(1), trained(2)
-    save_first_model(merged, tmp_path / "best.safetensors", method="scaffold")  # SCAFFOLD adds extra tensors.
+    save_initial_model(merged, tmp_path / "best.safetensors", method="scaffold")  # SCAFFOLD adds extra tensors.
     before = {name: tensor.clone() for name, tensor in mine.state_dict().items()}
     path = export_onnx(mine, tmp_path / "best.safetensors", tmp_path / "model.onnx", torch.rand(1, 1, 8, 8))
     assert mine.training

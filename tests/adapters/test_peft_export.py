@@ -7,7 +7,7 @@ import torch
 from peft import LoraConfig, PeftModel, get_peft_model
 from transformers import LlamaConfig, LlamaForCausalLM
 
-from swarmp2p.adapters.torch_weights import save_first_model
+from swarmp2p.adapters.torch_weights import save_initial_model
 from swarmp2p.ml.merge.tensors import read_schema
 from swarmp2p.ml.tied_tensors import copy_with_aliases
 from tests.reader.blocks import ROOT
@@ -43,7 +43,7 @@ def test_converted_adapter_predicts_like_the_trained_model(tmp_path, save_adapte
     for parameter in trained.parameters():
         if parameter.requires_grad:
             torch.nn.init.normal_(parameter)
-    save_first_model(trained, stored := tmp_path / "stored", share="trainable")
+    save_initial_model(trained, stored := tmp_path / "stored", share="trainable")
     copy_with_aliases(stored, exported := tmp_path / "exported", read_schema(stored))
     for file in (stored, exported):
         save_adapter(with_adapters(saved, tied=tied), file, directory := file.with_suffix(".adapter"))
@@ -52,6 +52,6 @@ def test_converted_adapter_predicts_like_the_trained_model(tmp_path, save_adapte
 
 @pytest.mark.parametrize(("trained", "built"), [([], ["norm"]), (["norm"], [])])
 def test_conversion_refuses_a_model_with_other_adapters(tmp_path, save_adapter, trained, built):
-    save_first_model(with_adapters(trained), tmp_path / "model", share="trainable")
+    save_initial_model(with_adapters(trained), tmp_path / "model", share="trainable")
     with pytest.raises(ValueError, match="Use the LoraConfig"):
         save_adapter(with_adapters(built), tmp_path / "model", tmp_path / "adapter")

@@ -14,7 +14,7 @@ from sklearn.neural_network import MLPClassifier, MLPRegressor
 from sklearn.pipeline import make_pipeline
 from sklearn.preprocessing import OneHotEncoder, StandardScaler
 
-from swarmp2p import save_first_model, swarm_scaler
+from swarmp2p import save_initial_model, swarm_scaler
 from swarmp2p.adapters.sklearn import SklearnLearner
 from swarmp2p.apps.private_inference.model_file import private_model
 from swarmp2p.core.errors import ConfigError
@@ -84,7 +84,7 @@ async def test_private_predictions_match_pytorch(tmp_path: Path) -> None:
     model = nn.Sequential(swarm_scaler(x), *hidden, nn.Linear(3, 4, bias=False)).double().eval()
     for layer in model[1:-1:3]:
         nn.init.normal_(layer.weight, 0.3)
-    save_first_model(model, tmp_path / "best.safetensors")
+    save_initial_model(model, tmp_path / "best.safetensors")
     async with open_party(
         tmp_path, private_model(tmp_path / "best.safetensors", "probabilities", activation="relu")
     ) as party:
@@ -97,8 +97,8 @@ async def test_private_predictions_match_pytorch(tmp_path: Path) -> None:
 def test_unsupported_pytorch_layers_are_rejected(tmp_path: Path) -> None:
     nn, file = torch.nn, tmp_path / "best.safetensors"
     for between in (nn.BatchNorm1d(3), nn.LayerNorm(3), nn.PReLU(), swarm_scaler(torch.rand(9, 3))):
-        save_first_model(nn.Sequential(nn.Linear(3, 3), between, nn.ReLU(), nn.Linear(3, 1)), file)
+        save_initial_model(nn.Sequential(nn.Linear(3, 3), between, nn.ReLU(), nn.Linear(3, 1)), file)
         with pytest.raises(ConfigError, match=r"does not belong to a linear layer|must be the model's first layer"):
             private_model(file, "values", activation="relu")
-    save_first_model(nn.Linear(3, 1).bfloat16(), file)
+    save_initial_model(nn.Linear(3, 1).bfloat16(), file)
     assert private_model(file, "values").offer.inputs == 3

@@ -9,7 +9,7 @@ import torch
 import trio
 from safetensors.torch import load_file, save_file
 
-from swarmp2p.adapters.torch_weights import TorchModel, save_first_model
+from swarmp2p.adapters.torch_weights import TorchModel, save_initial_model
 from swarmp2p.core.errors import SchemaMismatch
 from swarmp2p.ml.merge.tensors import read_schema, require_weights_match_schema
 from swarmp2p.ml.tied_tensors import TIED_TENSORS_METADATA_KEY, copy_with_aliases, copy_without_aliases, omitted_aliases
@@ -70,9 +70,9 @@ async def test_members_train_together_and_the_export_has_all_names(tmp_path, fir
     if first_share == "earlier release":
         save_file({name: tensor.clone() for name, tensor in make_model().state_dict().items()}, first)
     else:
-        save_first_model(make_model(), first, first_share)
+        save_initial_model(make_model(), first, first_share)
 
-    async def take_part(swarm, name):
+    async def run_learner(swarm, name):
         async with swarm.peer(name, learners[name]) as peer:
             async for _ in peer.rounds():
                 pass
@@ -86,7 +86,7 @@ async def test_members_train_together_and_the_export_has_all_names(tmp_path, fir
         with trio.fail_after(120):
             async with trio.open_nursery() as nursery:
                 for name in learners:
-                    nursery.start_soon(take_part, swarm, name)
+                    nursery.start_soon(run_learner, swarm, name)
     for name, learner in learners.items():
         (model := make_model(tied=False)).load_state_dict(load_file(tmp_path / f"{name}.safetensors"))
         assert torch.equal(model.head.weight, learner.model.head.weight)
@@ -95,14 +95,14 @@ async def test_members_train_together_and_the_export_has_all_names(tmp_path, fir
 
 
 def test_a_simulation_from_an_initial_model_ends_with_all_names(tmp_path):
-    save_first_model(make_model(), tmp_path / "first")
-    history = simulate(lambda: Adding(1), members=2, rounds=1, first_model=tmp_path / "first")
+    save_initial_model(make_model(), tmp_path / "first")
+    history = simulate(lambda: Adding(1), members=2, rounds=1, initial_model=tmp_path / "first")
     (model := make_model(tied=False)).load_state_dict(history.final)
     assert (model.head.weight == 1).all()
 
 
 def test_a_member_whose_weights_are_not_tied_is_refused(tmp_path):
-    save_first_model(make_model(), tmp_path / "first")
+    save_initial_model(make_model(), tmp_path / "first")
     with pytest.raises(SchemaMismatch, match=r"head\.weight"):
         require_weights_match_schema(read_schema(tmp_path / "first"), TorchModel(make_model(tied=False)).get_weights())
 
@@ -113,7 +113,7 @@ def test_a_complete_state_dict_has_the_merged_values_under_each_name():
 
 
 def test_a_local_model_with_all_names_can_be_evaluated(tmp_path):
-    save_first_model(model := make_model(), tmp_path / "first")
+    save_initial_model(model := make_model(), tmp_path / "first")
     save_file({name: tensor.clone() for name, tensor in model.state_dict().items()}, tmp_path / "own")
     copy_without_aliases(tmp_path / "own", tmp_path / "copy", read_schema(tmp_path / "first"))
     assert (tmp_path / "copy").read_bytes() == (tmp_path / "first").read_bytes()

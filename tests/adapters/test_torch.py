@@ -1,4 +1,4 @@
-"""PyTorch's `SwarmCallback` and `save_first_model`."""
+"""PyTorch's `SwarmCallback` and `save_initial_model`."""
 
 import threading
 from pathlib import Path
@@ -7,7 +7,7 @@ import pytest
 import torch
 
 from swarmp2p import ConfigError, SwarmCallback
-from swarmp2p.adapters.torch import save_first_model
+from swarmp2p.adapters.torch import save_initial_model
 from swarmp2p.ml.merge.buffers import non_trainable_tensor_names
 from swarmp2p.ml.merge.tensors import read_schema
 from swarmp2p.testing.local_swarm import LocalSwarm, local_swarm
@@ -25,7 +25,7 @@ def model() -> torch.nn.Module:
     return whole
 
 
-def take_part(swarm: LocalSwarm, name: str, modes: list[list[bool]]) -> None:
+def run_learner(swarm: LocalSwarm, name: str, modes: list[list[bool]]) -> None:
     mine = model()
     evaluated = 0
 
@@ -46,9 +46,9 @@ def test_training_mode_of_each_module_is_restored_after_evaluation(tmp_path: Pat
     """This includes an evaluation that returns NaN, as with data of only one class."""
     modes: list[list[bool]] = []
     with local_swarm(model().state_dict(), ["alice", "bob"], rounds=3, folder=tmp_path, rpc=chain_url) as swarm:
-        bob = threading.Thread(target=take_part, args=(swarm, "bob", modes))
+        bob = threading.Thread(target=run_learner, args=(swarm, "bob", modes))
         bob.start()
-        take_part(swarm, "alice", modes)
+        run_learner(swarm, "alice", modes)
         bob.join()
     assert modes
     assert all(each == [True, False, True, True] for each in modes)
@@ -88,7 +88,7 @@ def test_save_to_a_missing_directory_names_the_directory(tmp_path: Path, chain_u
 def test_initial_model_marks_persistent_buffers_as_non_trainable(tmp_path: Path) -> None:
     net = model()
     net.register_buffer("mask", torch.zeros(2), persistent=False)
-    save_first_model(net, str(tmp_path / "first"))
+    save_initial_model(net, str(tmp_path / "first"))
     schema = read_schema(tmp_path / "first")
     assert non_trainable_tensor_names(schema) == {"0.running_mean", "0.running_var", "0.num_batches_tracked"}
     assert set(schema.by_name()) == set(net.state_dict())

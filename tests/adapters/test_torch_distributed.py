@@ -11,9 +11,9 @@ from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
 from torch.testing._internal.distributed import fake_pg  # noqa: F401 - registers the backend
 
-from swarmp2p import Budget, ConfigError
+from swarmp2p import ConfigError, PrivacyBudget
 from swarmp2p.adapters import torch_distributed
-from swarmp2p.adapters.torch import SwarmCallback, save_first_model
+from swarmp2p.adapters.torch import SwarmCallback, save_initial_model
 from swarmp2p.adapters.torch_learner import TorchLearner
 from swarmp2p.adapters.torch_weights import TorchModel
 from swarmp2p.ml.merge.tensors import read_schema
@@ -42,16 +42,16 @@ def test_a_callback_on_rank_zero_only_is_refused_with_or_without_the_wrapper() -
 
 def test_differential_privacy_is_refused() -> None:
     with pytest.raises(ConfigError, match="Differential privacy is not supported in distributed training with 2"):
-        SwarmCallback("swarm.toml", torch.nn.Linear(2, 2), weight=1, privacy=Budget("patients", epsilon=1))
+        SwarmCallback("swarm.toml", torch.nn.Linear(2, 2), weight=1, privacy=PrivacyBudget("patients", epsilon=1))
 
 
 def test_one_rank_can_save_the_first_model_until_it_is_sharded(tmp_path: Path) -> None:
     model = torch.nn.Sequential(torch.nn.Linear(2, 2), torch.nn.Linear(2, 2))
-    save_first_model(torch.nn.parallel.DistributedDataParallel(model, init_sync=False), tmp_path / "first")
+    save_initial_model(torch.nn.parallel.DistributedDataParallel(model, init_sync=False), tmp_path / "first")
     assert len(read_schema(tmp_path / "first").tensors) == 4
     fully_shard(model[1], mesh=init_device_mesh("cpu", (2,)))
-    with pytest.raises(ConfigError, match=r"must call save_first_model\(\) for a sharded model, but rank 1 did not"):
-        save_first_model(model, tmp_path / "sharded")
+    with pytest.raises(ConfigError, match=r"must call save_initial_model\(\) for a sharded model, but rank 1 did not"):
+        save_initial_model(model, tmp_path / "sharded")
 
 
 @pytest.mark.parametrize(

@@ -15,7 +15,7 @@ from click.testing import CliRunner
 from opacus.layers import DPLSTM
 from torch.utils.data import DataLoader, TensorDataset, WeightedRandomSampler
 
-from swarmp2p import BlockingSwarmPeer, Budget, ConfigError, SwarmCallback, SwarmLightningCallback, simulate
+from swarmp2p import BlockingSwarmPeer, ConfigError, PrivacyBudget, SwarmCallback, SwarmLightningCallback, simulate
 from swarmp2p.adapters import torch_dp
 from swarmp2p.adapters.torch_dp import DifferentialPrivacyHooks, make_poisson_loader, require_dp_compatible
 from swarmp2p.adapters.torch_learner import TorchLearner
@@ -44,7 +44,10 @@ def private(
     model: torch.nn.Module, optimizer: torch.optim.Optimizer, may_step: bool = True
 ) -> DifferentialPrivacyHooks:
     """Install the hooks with a fixed random key, and draw one batch."""
-    data, budget = DataLoader(torch.zeros(2 * SIZE, 2), batch_size=SIZE), Budget(None, 1e6, noise=NOISE, clip=CLIP)
+    data, budget = (
+        DataLoader(torch.zeros(2 * SIZE, 2), batch_size=SIZE),
+        PrivacyBudget(None, 1e6, noise_multiplier=NOISE, max_grad_norm=CLIP),
+    )
     with patch.object(torch_dp, "SecureRng", lambda: SecureRng(KEY)):
         training = DifferentialPrivacyHooks(budget, model, optimizer, data, due=lambda: int(may_step))
     next(iter(training.data))
@@ -169,7 +172,7 @@ class Member:
         self.model, self.steps = network_with_buffer(), 0
         self._options = swarm.options(name) | {"weight": 8, "evaluate": lambda: self.model(torch.ones(1, 2)).sum()}
         self._swarm = swarm
-        self._budget = Budget(name, folder=swarm.folder / "ledgers", noise=1.0, **budget)
+        self._budget = PrivacyBudget(name, folder=swarm.folder / "ledgers", noise_multiplier=1.0, **budget)
         self.thread = threading.Thread(target=self._run)
         self.thread.start()
 
@@ -216,7 +219,7 @@ def test_member_keeps_merging_after_its_budget_is_spent(tmp_path: Path, chain_ur
 
         (tmp_path / "ledgers" / "bob.jsonl").unlink()
         model, options = network_with_buffer(), swarm.options("bob") | {"weight": 8, "after_end": "load"}
-        budget = Budget("bob", 8, folder=tmp_path / "ledgers")
+        budget = PrivacyBudget("bob", 8, folder=tmp_path / "ledgers")
         data = DataLoader(torch.zeros(4, 2), batch_size=2)
         with (
             SwarmCallback(swarm.manifest, model, privacy=budget, **options) as callback,
@@ -234,7 +237,7 @@ def test_a_loop_that_is_not_private_is_refused(tmp_path: Path, chain_url: str) -
     optimizer, data = torch.optim.SGD(model.parameters()), DataLoader(torch.zeros(4, 2), batch_size=2)
     with local_swarm(model.state_dict(), ["alice"], folder=tmp_path, rpc=chain_url) as swarm:
         options = swarm.options("alice") | {"weight": 4}
-        budget = Budget("ward-3", 8, noise=1.0, folder=tmp_path)
+        budget = PrivacyBudget("ward-3", 8, noise_multiplier=1.0, folder=tmp_path)
         with SwarmCallback(swarm.manifest, model, privacy=budget, **options) as callback:
             with pytest.raises(
                 ConfigError,
@@ -273,32 +276,32 @@ def test_training_follows_the_swarms_epsilon_setting(
     model = network()
     optimizer, data = torch.optim.SGD(model.parameters()), DataLoader(torch.zeros(4, 2), batch_size=2)
 
-    def take_part(swarm: LocalSwarm, budget: Budget | None) -> tuple[bool, Any]:
+    def run_learner(swarm: LocalSwarm, budget: PrivacyBudget | None) -> tuple[bool, Any]:
         """Return whether the original loader is used, and the privacy spent."""
         with SwarmCallback(swarm.manifest, model, weight=4, privacy=budget, **swarm.options("alice")) as callback:
             drawn = callback.make_private(optimizer, data)
             return drawn is data, callback.privacy_spent()
 
-    own = Budget("ward-3", folder=tmp_path)
+    own = PrivacyBudget("ward-3", folder=tmp_path)
     with local_swarm(model.state_dict(), ["alice"], folder=tmp_path / "open", rpc=chain_url) as swarm:
-        assert take_part(swarm, own) == (True, None)
+        assert run_learner(swarm, own) == (True, None)
         assert [each.message for each in caplog.records if "without differential privacy" in each.message] == [
             "Training without differential privacy, because neither the swarm's settings nor the privacy budget "
             "sets an epsilon."
         ]
     with local_swarm(model.state_dict(), ["alice"], folder=tmp_path / "own", rpc=chain_url, epsilon=8) as swarm:
         for epsilon, kept in ((None, 8.0), (3.0, 3.0)):
-            same, told = take_part(swarm, replace(own, epsilon=epsilon))
+            same, told = run_learner(swarm, replace(own, epsilon=epsilon))
             assert (same, told["budget"]) == (False, kept)
         with pytest.raises(ConfigError, match=r"has epsilon=9, but this swarm allows at most 8"):
-            take_part(swarm, replace(own, epsilon=9.0))
+            run_learner(swarm, replace(own, epsilon=9.0))
         with pytest.raises(
-            ConfigError, match=r"with epsilon=8, but this member has no privacy budget\. Pass privacy=Budget"
+            ConfigError, match=r"with epsilon=8, but this member has no privacy budget\. Pass privacy=PrivacyBudget"
         ):
-            take_part(swarm, None)
+            run_learner(swarm, None)
         for private, said in (
             ({}, "this member has no privacy budget"),
-            ({"privacy": Budget(None, 9.0, steps=4)}, "has epsilon=9"),
+            ({"privacy": PrivacyBudget(None, 9.0, steps=4)}, "has epsilon=9"),
         ):
             one = learner(**private)(torch.zeros(8, 2))
             with (
@@ -327,7 +330,7 @@ def test_budget_without_a_dataset_name_warns_that_accounting_resets(caplog: pyte
     x = torch.zeros(8, 2)
     enforce_privacy_budget(learner()(x), None)
     assert not caplog.records
-    enforce_privacy_budget(learner(privacy=Budget(None, 3.0, steps=4))(x), 8.0)
+    enforce_privacy_budget(learner(privacy=PrivacyBudget(None, 3.0, steps=4))(x), 8.0)
     assert "privacy budget has no dataset name, so its accounting resets on every restart" in caplog.text
 
 
@@ -337,7 +340,9 @@ def test_privacy_argument_must_be_a_budget(wrong: Any) -> None:
         lambda: learner(privacy=wrong)(torch.zeros(8, 2)),
         lambda: SwarmCallback("", network(), privacy=wrong),
     ):
-        with pytest.raises(ConfigError, match=r"must be a Budget or None, not .+\. For example, pass privacy=Budget\("):
+        with pytest.raises(
+            ConfigError, match=r"must be a PrivacyBudget or None, not .+\. For example, pass privacy=PrivacyBudget\("
+        ):
             make()
 
 
@@ -365,7 +370,7 @@ def test_step_with_a_non_private_optimizer_is_rejected() -> None:
         model(inputs).mean().backward()
         other.step()
 
-    budget = Budget(None, 3.0, noise=1.0)
+    budget = PrivacyBudget(None, 3.0, noise_multiplier=1.0)
     one = TorchLearner(model, DataLoader(torch.ones(8, 2), batch_size=8), step, optimizer=named, privacy=budget)
     with pytest.raises(ConfigError, match="updated without the differentially private optimizer"):
         one.train(1)
@@ -373,7 +378,7 @@ def test_step_with_a_non_private_optimizer_is_rejected() -> None:
 
 def test_a_learner_has_finished_when_its_budget_is_spent() -> None:
     x = torch.randn(64, 2, generator=torch.Generator().manual_seed(0))
-    one = learner(privacy=Budget(None, 3.0, steps=10))(x)
+    one = learner(privacy=PrivacyBudget(None, 3.0, steps=10))(x)
     assert one.train(6) is None
     assert not one.finished
     trained = one.train(6)
@@ -383,11 +388,11 @@ def test_a_learner_has_finished_when_its_budget_is_spent() -> None:
     told = one.privacy_spent()
     assert told is not None
     assert 2.9 < told["epsilon"] <= 3.0
-    history = simulate(learner(privacy=Budget(None, 3.0, steps=4)), (x,), members=2, rounds=3, sync_interval=2)
+    history = simulate(learner(privacy=PrivacyBudget(None, 3.0, steps=4)), (x,), members=2, rounds=3, sync_interval=2)
     assert len({str(each.merged) for each in history.rounds}) == 2, "nobody trained in the last round"
     with pytest.raises(ConfigError, match="does not specify how many training steps it must cover"):
-        learner(privacy=Budget(None, 3.0))(x)
+        learner(privacy=PrivacyBudget(None, 3.0))(x)
     with pytest.raises(ConfigError, match="The privacy budget has no epsilon"):
-        learner(privacy=Budget(None, steps=4))(x)
+        learner(privacy=PrivacyBudget(None, steps=4))(x)
     with pytest.raises(ConfigError, match="needs `optimizer` to train with a privacy budget"):
-        learner(privacy=Budget(None, 3.0, steps=4), optimizer=None)(x)
+        learner(privacy=PrivacyBudget(None, 3.0, steps=4), optimizer=None)(x)

@@ -7,7 +7,7 @@ import trio
 from safetensors import safe_open
 from safetensors.torch import save_file
 
-from swarmp2p import save_first_model, simulate
+from swarmp2p import save_initial_model, simulate
 from swarmp2p.cli.local import new_command
 from swarmp2p.common.project_dir import ProjectDir
 from swarmp2p.control.terms.program_bundle import TrainingScriptBundle
@@ -48,7 +48,7 @@ def format_of(path):
 
 
 def test_first_models_and_their_copies_name_the_format(tmp_path):
-    save_first_model(torch.nn.BatchNorm1d(2), tmp_path / "first", classes=["well", "ill"])
+    save_initial_model(torch.nn.BatchNorm1d(2), tmp_path / "first", classes=["well", "ill"])
     write_weights_with_framework_metadata(tmp_path / "first", tmp_path / "copy")
     write_weights_with_framework_metadata({"w": np.zeros(3, np.float32)}, tmp_path / "numpy")
     assert [format_of(tmp_path / name) for name in ("first", "copy", "numpy")] == ["pt", "pt", None]

@@ -10,7 +10,7 @@ import torch
 from torch.utils.checkpoint import checkpoint
 from torch.utils.data import DataLoader, TensorDataset
 
-from swarmp2p import BlockingSwarmPeer, Budget, simulate
+from swarmp2p import BlockingSwarmPeer, PrivacyBudget, simulate
 from swarmp2p.adapters.torch_learner import TorchLearner
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.simulation import by_label
@@ -117,7 +117,7 @@ def private_learner(folder: Path) -> TorchLearner:
         model(x).square().mean().backward()
         optimizer.step()
 
-    budget = Budget("ward-3", epsilon=3, steps=6, folder=folder)
+    budget = PrivacyBudget("ward-3", epsilon=3, steps=6, folder=folder)
     return TorchLearner(model, DataLoader(TensorDataset(x), batch_size=10), step, privacy=budget, optimizer=optimizer)
 
 
@@ -126,17 +126,17 @@ def test_restart_without_the_privacy_ledger_is_rejected(tmp_path: Path, chain_ur
     first = {"weight": torch.zeros(1, 2), "bias": torch.zeros(1)}
     with local_swarm(first, ["a"], rounds=6, sync_interval=2, epsilon=3, rpc=chain_url) as swarm:
 
-        def take_part(rounds: int) -> None:
+        def run_learner(rounds: int) -> None:
             learner = private_learner(tmp_path)
             with BlockingSwarmPeer.open(swarm.manifest, learner=learner, weight=60, **swarm.options("a")) as peer:
                 for _ in zip(range(rounds), peer.rounds(), strict=False):
                     pass
 
-        take_part(1)
-        take_part(1)
+        run_learner(1)
+        run_learner(1)
         (tmp_path / "ward-3.jsonl").unlink()
         with pytest.raises(ConfigError, match=r"the privacy ledgers in .* record the privacy cost of only 0"):
-            take_part(1)
+            run_learner(1)
 
 
 def test_the_weight_grows_with_the_dataset_and_evaluate_may_take_the_model() -> None:

@@ -18,7 +18,7 @@ from torch.nn.functional import mse_loss
 from torch.testing import assert_close
 from torch.utils.data import DataLoader, TensorDataset
 
-from swarmp2p import Budget, Cases, SwarmCallback, save_first_model, simulate, swarm_scaler
+from swarmp2p import ClassificationResults, PrivacyBudget, SwarmCallback, save_initial_model, simulate, swarm_scaler
 from swarmp2p.adapters.numpy import NumpyLearner
 from swarmp2p.adapters.torch_learner import TorchLearner
 from swarmp2p.common.home import KEY_FILE
@@ -255,10 +255,10 @@ def test_scaffold_converges_with_other_merge_settings(settings: dict[str, Any]) 
 @pytest.mark.parametrize("method", ["ditto;lambda=2", "fedbn", "fedprox;mu=2", *long_cases(["scaffold"])])
 async def test_peers_produce_the_same_models_as_a_simulation(tmp_path: Path, method: str) -> None:
     first, apply = tmp_path / "first.safetensors", "nesterov;momentum=0.5"
-    save_first_model(normed(), first, method=method)
+    save_initial_model(normed(), first, method=method)
     told: dict[int, list[Any]] = {}
 
-    async def take_part(member: int, name: str) -> None:
+    async def run_learner(member: int, name: str) -> None:
         learner = learner_of(member, normed, method=method)
         async with swarm.peer(name, learner, weight=learner.weight) as peer:
             told[member] = [(str(each.merged), each.metrics) async for each in peer.rounds()]
@@ -268,7 +268,7 @@ async def test_peers_produce_the_same_models_as_a_simulation(tmp_path: Path, met
         with trio.fail_after(120):
             async with trio.open_nursery() as nursery:
                 for member, name in enumerate(sorted("abc", key=lambda name: swarm.keys[name].address)):
-                    nursery.start_soon(take_part, member, name)
+                    nursery.start_soon(run_learner, member, name)
     history, _ = await trio.to_thread.run_sync(
         partial(simulated, method, partial(learner_of, make=normed), apply=apply)
     )
@@ -279,7 +279,7 @@ async def test_peers_produce_the_same_models_as_a_simulation(tmp_path: Path, met
 @pytest.mark.parametrize("method", ["scaffold", *long_cases(["fedprox;mu=2", "fedbn"])])
 def test_callback_produces_the_same_models_as_a_simulation(tmp_path: Path, chain_url: str, method: str) -> None:
     first = tmp_path / "first.safetensors"
-    save_first_model(normed(), first, method=method)
+    save_initial_model(normed(), first, method=method)
 
     def train(member: int) -> list[str]:
         model, options = normed(), swarm.options(names[member]) | {"weight": SIZES[member], "on_round": repr}
@@ -315,7 +315,7 @@ def assert_variate_follows_from_weights(before: Tensor, weights: Mapping[str, Te
 
 def test_private_learner_computes_its_control_variate_from_noised_gradients() -> None:
     model, optimizer, data = private_parts()
-    budget = Budget(None, epsilon=8, steps=10)
+    budget = PrivacyBudget(None, epsilon=8, steps=10)
     learner = TorchLearner(
         model, data, step_of(model, optimizer), privacy=budget, optimizer=optimizer, method="scaffold"
     )
@@ -328,10 +328,10 @@ def test_private_learner_computes_its_control_variate_from_noised_gradients() ->
 
 def test_private_callback_computes_its_control_variate_from_noised_gradients(tmp_path: Path, chain_url: str) -> None:
     (model, optimizer, data), first = private_parts(), tmp_path / "first.safetensors"
-    save_first_model(model, first, method="scaffold")
+    save_initial_model(model, first, method="scaffold")
     options: dict[str, Any] = {"method": "scaffold", "optimizer": optimizer, "weight": 24, "on_round": repr}
     with local_swarm(first, ["a"], folder=tmp_path, rpc=chain_url, rounds=1, sync_interval=STEPS) as swarm:
-        options |= swarm.options("a") | {"privacy": Budget("ward", epsilon=8, folder=tmp_path / "ledgers")}
+        options |= swarm.options("a") | {"privacy": PrivacyBudget("ward", epsilon=8, folder=tmp_path / "ledgers")}
         with SwarmCallback(swarm.manifest, model, **options) as callback:
             step_of(model, optimizer)(*data_of(2))  # This step is not private, so it is discarded.
             for batch in callback.make_private(optimizer, data):
@@ -418,7 +418,7 @@ def with_sparse_gradients(member: int) -> TorchLearner:
         ("fedbn", learner_of, {}, "the model has no BatchNorm layers"),
         ("fedbn", partial(learner_of, make=normed, share="0.*"), {}, "fedbn keeps all selected tensors local"),
         ("ditto", learner_of, {"keep_learners": False}, "Remove `keep_learners=False`"),
-        ("scaffold", learner_of, {"first_model": {"weight": FIRST}}, "initial model lacks the tensor weight:c"),
+        ("scaffold", learner_of, {"initial_model": {"weight": FIRST}}, "initial model lacks the tensor weight:c"),
         (
             "fedprox",
             lambda _: NumpyLearner({"w": np.ones(1)}, len),
@@ -448,7 +448,7 @@ def test_ditto_keeps_the_cases_of_the_merged_model() -> None:
     model, x = Linear(2, 2), torch.eye(2)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
     learner = TorchLearner(
-        model, [x], lambda _: None, evaluate=lambda: Cases(torch.arange(2), model(x).softmax(1)), weight=2,
+        model, [x], lambda _: None, evaluate=lambda: ClassificationResults(torch.arange(2), model(x).softmax(1)), weight=2,
         optimizer=optimizer, method="ditto",
     )  # fmt: skip
     found = learner.evaluate()

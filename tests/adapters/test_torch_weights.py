@@ -12,7 +12,7 @@ import torch
 
 from swarmp2p import BlockingSwarmPeer, ConfigError, SchemaMismatch, SwarmCallback
 from swarmp2p.adapters.numpy import NumpyLearner
-from swarmp2p.adapters.torch import save_first_model
+from swarmp2p.adapters.torch import save_initial_model
 from swarmp2p.adapters.torch_learner import TorchLearner
 from swarmp2p.adapters.torch_weights import TorchModel
 from swarmp2p.ml.merge.tensors import read_schema, read_weights, require_weights_match_schema, write_weights
@@ -33,7 +33,7 @@ def test_different_frozen_base_model_causes_a_warning(caplog: pytest.LogCaptureF
     """There is no warning if only the precision differs, or if the values cannot be compared."""
     net, kept = network(), torch.nn.Parameter(torch.linspace(-2, 1, 6).reshape(3, 2) / 3, requires_grad=False)
     net[0].weight = kept
-    save_first_model(net, tmp_path / "first.safetensors", share="trainable")
+    save_initial_model(net, tmp_path / "first.safetensors", share="trainable")
     schema = read_schema(tmp_path / "first.safetensors")
     same = kept.half(), kept.to(torch.float8_e5m2), kept.char(), kept.to("meta")
     for weight, is_told in (*((each, False) for each in same), (-kept, True)):
@@ -54,7 +54,7 @@ def test_different_frozen_base_model_causes_a_warning(caplog: pytest.LogCaptureF
 def test_only_tensors_selected_by_share_are_read_and_written(share: Any, travel: set[str], tmp_path: Path) -> None:
     net = network()
     before = copy.deepcopy(net.state_dict())
-    save_first_model(net, tmp_path / "first", share)
+    save_initial_model(net, tmp_path / "first", share)
     model = TorchModel(net, share)
     assert set(read_weights(tmp_path / "first")) == set(model.get_weights()) == travel
     model.set_weights({name: value + 1 for name, value in model.get_weights().items()})
@@ -181,7 +181,7 @@ def test_saved_trainable_weights_reproduce_the_reported_metric() -> None:
 @pytest.mark.parametrize("rule", ["weighted_mean", "weighted_mean;wire=int8", "weighted_mean;wire=masked"])
 def test_a_swarm_founded_without_statistics_keeps_its_schema(rule: str, caplog: pytest.LogCaptureFixture) -> None:
     first = {name: value for name, value in fine_tuner(SHIFTED).get_weights().items() if name not in STATISTICS}
-    history = simulate(fine_tuner, SHIFTED, members=3, rounds=2, sync_interval=2, first_model=first, rule=rule)
+    history = simulate(fine_tuner, SHIFTED, members=3, rounds=2, sync_interval=2, initial_model=first, rule=rule)
     assert history.final.keys() == {"2.weight", "2.bias"}
     assert not torch.equal(history.final["2.bias"], first["2.bias"])
     assert sum("does not include the running statistics" in message for message in caplog.messages) == 3

@@ -26,7 +26,7 @@ def test_three_trainers_match_federated_averaging_in_plain_pytorch(tmp_path: Pat
         metric=LOSS, fraction=1.0, interval_seconds=9.0, grace=5,
     ) as swarm:  # fmt: skip
         members = [(swarm, name, number, samples[number], 12) for number, name in enumerate(["alice", "bob", "carol"])]
-        done = in_processes(PROGRAMS, "take_part", *members)
+        done = in_processes(PROGRAMS, "run_learner", *members)
     assert len({member["head"] for member in done}) == 1
     for member in done:
         assert member["steps"] == 12

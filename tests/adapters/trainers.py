@@ -22,7 +22,7 @@ from transformers import (
     TrainingArguments,
 )
 
-from swarmp2p.adapters.torch_weights import TorchModel, save_first_model
+from swarmp2p.adapters.torch_weights import TorchModel, save_initial_model
 from swarmp2p.adapters.transformers import SwarmTrainerCallback
 from swarmp2p.core.errors import SwarmError
 from swarmp2p.testing.local_swarm import LocalSwarm
@@ -72,7 +72,7 @@ def numbers(model: torch.nn.Module) -> dict[str, np.ndarray]:
     return {name: value.detach().numpy().copy() for name, value in model.state_dict().items()}
 
 
-def take_part(swarm: LocalSwarm, name: str, member: int, samples: int, steps: int) -> dict[str, Any]:
+def run_learner(swarm: LocalSwarm, name: str, member: int, samples: int, steps: int) -> dict[str, Any]:
     own = trainer(swarm.folder / f"trainer-{name}", new_model(), sentences(member, samples), max_steps=steps)
     callback = SwarmTrainerCallback(swarm.manifest, own, metric="eval_loss", timeout=600, **swarm.options(name))
     own.add_callback(callback)
@@ -183,7 +183,7 @@ def new_adapters() -> PeftModel:
 
 
 def adapters() -> dict[str, np.ndarray]:
-    """Return the LoRA model's tensors that `save_first_model` writes."""
+    """Return the LoRA model's tensors that `save_initial_model` writes."""
     return {name: value.numpy() for name, value in TorchModel(new_adapters(), "trainable").get_weights().items()}
 
 
@@ -295,7 +295,7 @@ def new_tokenizer(last_word: str = "patient", **settings: Any) -> BertTokenizer:
 
 
 def write_first_model_with_tokenizer(path: Path) -> None:
-    save_first_model(new_model(), path, vocabulary=new_tokenizer())
+    save_initial_model(new_model(), path, vocabulary=new_tokenizer())
 
 
 def what_is_said_of_tokenizers(swarm: LocalSwarm, name: str) -> dict[str, str]:

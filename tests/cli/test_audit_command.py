@@ -21,7 +21,7 @@ from swarmp2p.control.terms.manifest_file import load_manifest
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.core.types import CHUNK_SIZE
 from swarmp2p.dataplane.content.unixfs import parse_cid
-from swarmp2p.testing.local_swarm import LOCAL_KNOBS, LocalSwarm, local_swarm
+from swarmp2p.testing.local_swarm import LOCAL_SETTINGS, LocalSwarm, local_swarm
 from tests.peer.swarm_support import Average
 
 pytestmark = [
@@ -49,7 +49,7 @@ class FinishedSwarm:
 
 @pytest.fixture(scope="module")
 def ended(tmp_path_factory: pytest.TempPathFactory, chain_url: str) -> Iterator[FinishedSwarm]:
-    async def take_part(swarm: LocalSwarm, name: str, number: float) -> None:
+    async def run_learner(swarm: LocalSwarm, name: str, number: float) -> None:
         learner = Average(number, SIZE)
         async with SwarmPeer.open(swarm.manifest, learner=learner, weight=10, **swarm.options(name)) as peer:
             async for _ in peer.rounds():
@@ -58,13 +58,13 @@ def ended(tmp_path_factory: pytest.TempPathFactory, chain_url: str) -> Iterator[
     async def both(swarm: LocalSwarm) -> None:
         with trio.fail_after(60):
             async with trio.open_nursery() as nursery:
-                nursery.start_soon(take_part, swarm, "alice", 1.0)
-                nursery.start_soon(take_part, swarm, "bob", 4.0)
+                nursery.start_soon(run_learner, swarm, "alice", 1.0)
+                nursery.start_soon(run_learner, swarm, "bob", 4.0)
 
-    knobs = replace(LOCAL_KNOBS, keep_rounds=ROUNDS)
+    settings = replace(LOCAL_SETTINGS, keep_rounds=ROUNDS)
     folder = tmp_path_factory.mktemp("swarm")
     start = {"mean": np.zeros(SIZE, np.float32)}
-    with local_swarm(start, ["alice", "bob"], rounds=ROUNDS, folder=folder, rpc=chain_url, knobs=knobs) as swarm:
+    with local_swarm(start, ["alice", "bob"], rounds=ROUNDS, folder=folder, rpc=chain_url, settings=settings) as swarm:
         trio.run(both, swarm)
         yield FinishedSwarm(swarm)
 

@@ -53,4 +53,4 @@ def test_the_senders_refusal_is_quoted_and_is_not_a_hint():
     body = json.dumps(["The sandbox is broken.\nok", "Give --no-sandbox."]).encode()
     with pytest.raises(ConfigError, match=r"^The inviter's node refused the request: '") as refusal:
         _raise_if_server_refused(Response(403, {}, body))
-    assert (refusal.value.mend, "\n" in str(refusal.value)) == ("", False)
+    assert (refusal.value.hint, "\n" in str(refusal.value)) == ("", False)

@@ -88,7 +88,7 @@ def dashboard(manifest: Path, *options: str) -> Iterator[httpx.Client]:
 def test_dashboard_serves_rounds_rewards_and_prometheus_metrics(swarm: PaidSwarm, manifest: Path) -> None:
     bob = "0x" + swarm.keys[1].address.hex()
     with (
-        dashboard(manifest, "--name", f"{bob}=bob", "--alone", "-0.5", "--allow-host", "dashboard") as page,
+        dashboard(manifest, "--name", f"{bob}=bob", "--local-only", "-0.5", "--allow-host", "dashboard") as page,
         page.stream("GET", "events") as changes,
     ):
         for line in changes.iter_lines():
@@ -114,7 +114,7 @@ def test_dashboard_serves_rounds_rewards_and_prometheus_metrics(swarm: PaidSwarm
     "option",
     [
         *("--listen=here", "--listen=127.0.0.1", "--listen=127.0.0.1:99999"),
-        *("--name=0x1234", "--alone=nan", "--alone=much", "--allow-host=here:8600"),
+        *("--name=0x1234", "--local-only=nan", "--local-only=much", "--allow-host=here:8600"),
     ],
 )
 def test_invalid_dashboard_option_is_rejected_with_a_hint(manifest: Path, option: str) -> None:

@@ -170,7 +170,7 @@ def test_mismatched_agreement_error_names_the_difference(
     (tmp_path / "draft.toml").write_text(draft)
     (tmp_path / "terms.md").write_bytes(terms.encode())
     agreement, model = str(founders.folder / "bob.json"), str(founders.folder / "genesis.safetensors")
-    arguments = ("--home", founders.home("alice"), "--agreement", agreement, "--genesis", model)
+    arguments = ("--home", founders.home("alice"), "--agreement", agreement, "--initial-model", model)
     error = run("found", str(tmp_path / "draft.toml"), *arguments, fails=True).exception
     assert isinstance(error, AgreementMissing)
     assert re.search(problem, str(error))
@@ -298,7 +298,7 @@ def test_rpc_url_with_credentials_is_not_saved_or_printed(
     monkeypatch.delenv("SWARMP2P_RPC")
     error = run("status", str(out), fails=True).exception
     assert isinstance(error, ConfigError)
-    assert "SWARMP2P_RPC" in error.mend
+    assert "SWARMP2P_RPC" in error.hint
 
 
 def test_secure_aggregation_with_a_single_founder_warns(founders: Founders, tmp_path: Path) -> None:

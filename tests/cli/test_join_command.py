@@ -35,13 +35,13 @@ def test_join_validates_its_inputs_and_renews_while_the_home_is_in_use(tmp_path:
 
         other = tmp_path / "other.safetensors"
         save_file({"mean": np.ones(3, np.float32)}, other)
-        refused = run(*join, swarm.invitation("bob"), "--genesis", other).exception
+        refused = run(*join, swarm.invitation("bob"), "--initial-model", other).exception
         assert isinstance(refused, SchemaMismatch)
         assert "is not the swarm's initial model: its CID is" in str(refused)
         assert member(swarm.manifest, bob).term == 0
 
         genesis = tmp_path / "genesis.safetensors"
-        done = run(*join, swarm.invitation("bob"), "--genesis", genesis, "--address", ADDRESS)
+        done = run(*join, swarm.invitation("bob"), "--initial-model", genesis, "--address", ADDRESS)
         assert "is now member 0 of" in done.output, done.exception
         again = run(*join, swarm.invitation("bob")).exception
         assert isinstance(again, InvitationRefused)

@@ -24,7 +24,7 @@ from swarmp2p.core.contract_events import Merged, Reported
 from swarmp2p.core.errors import ChainUnreachable
 from swarmp2p.peer import history_recorder
 from swarmp2p.reporting.state import dashboard_state_from_record
-from swarmp2p.testing.local_swarm import LOCAL_KNOBS, LocalSwarm, local_swarm
+from swarmp2p.testing.local_swarm import LOCAL_SETTINGS, LocalSwarm, local_swarm
 from tests.cli.in_process import swarmp2p
 from tests.cli.local_record_support import find
 from tests.peer.swarm_support import Average
@@ -44,7 +44,7 @@ class Scored(Average):
         return 0.625
 
 
-async def take_part(swarm, name, on_round=None):
+async def run_learner(swarm, name, on_round=None):
     async with SwarmPeer.open(swarm.manifest, learner=Scored(1.0, SIZE), weight=10, **swarm.options(name)) as peer:
         async for round_ in peer.rounds():
             if on_round is not None:
@@ -56,8 +56,8 @@ def swarm(tmp_path_factory, chain_url):
     async def both(swarm):
         with trio.fail_after(90):
             async with trio.open_nursery() as nursery:
-                nursery.start_soon(take_part, swarm, "alice")
-                nursery.start_soon(take_part, swarm, "bob")
+                nursery.start_soon(run_learner, swarm, "alice")
+                nursery.start_soon(run_learner, swarm, "bob")
 
     folder = tmp_path_factory.mktemp("swarm")
     with local_swarm(START, ["alice", "bob"], rounds=ROUNDS, folder=folder, rpc=chain_url) as swarm:
@@ -388,7 +388,7 @@ def test_a_record_may_be_replaced_while_it_is_written(site):
 
 
 def test_all_callers_wait_for_one_completion_whose_failure_is_reported(site, caplog):
-    context = SimpleNamespace(view=site.load().history.view, knobs=LOCAL_KNOBS)
+    context = SimpleNamespace(view=site.load().history.view, settings=LOCAL_SETTINGS)
     recorder, attempts = history_recorder.HistoryRecorder(context, trio.lowlevel.checkpoint), []
 
     async def fail(_):
@@ -427,10 +427,10 @@ def test_the_recorded_model_stays_until_the_record_advances(tmp_path, chain_url,
     async def look(peer, round_):
         held.append(peer.context.content.has(manifest.genesis))
 
-    knobs = replace(LOCAL_KNOBS, keep_rounds=0)
-    with local_swarm(START, ["alice"], rounds=4, folder=tmp_path, rpc=chain_url, knobs=knobs) as swarm:
+    settings = replace(LOCAL_SETTINGS, keep_rounds=0)
+    with local_swarm(START, ["alice"], rounds=4, folder=tmp_path, rpc=chain_url, settings=settings) as swarm:
         manifest = load_manifest(swarm.manifest)
-        trio.run(take_part, swarm, "alice", look)
+        trio.run(run_learner, swarm, "alice", look)
     path = record_path(swarm.home("alice"), manifest)
     assert not any(event_name_of(log) == "Merged" for log in read_record_file(path, manifest).entries[0].logs)
     assert held[:3] == [True] * 3

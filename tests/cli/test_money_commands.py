@@ -14,7 +14,7 @@ import pytest
 import trio
 from click.testing import CliRunner, Result
 
-from swarmp2p import Knobs, SwarmPeer
+from swarmp2p import PeerSettings, SwarmPeer
 from swarmp2p.cli import cli
 from swarmp2p.common.home import DOWNLOAD_RECEIPTS_DB_FILE, Home
 from swarmp2p.control.chain.rpc import RpcClient
@@ -107,9 +107,9 @@ def test_a_peer_waits_until_gas_is_within_its_limit(commands: Commands) -> None:
             scope.cancel()
 
     async def opened() -> None:
-        home, knobs = commands.folder / "0", Knobs(max_gas_price=0.5)
+        home, settings = commands.folder / "0", PeerSettings(max_gas_price=0.5)
         with trio.fail_after(60), scope:
-            async with SwarmPeer.open(commands.manifest, learner=Average(1.0), weight=10, home=home, knobs=knobs):
+            async with SwarmPeer.open(commands.manifest, learner=Average(1.0), weight=10, home=home, settings=settings):
                 pytest.fail("It spent more than it may.")
 
     listener = Listener(logging.WARNING)

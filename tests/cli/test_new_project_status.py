@@ -23,7 +23,7 @@ def test_check_points_out_that_a_trial_project_may_ignore_local_data(project, ca
     draft = project / "draft.toml"
     draft.write_text(draft.read_text().replace(DEMO_SWARM_PURPOSE_TEXT, purpose))
     (project / "data" / "patients.csv").write_text("age,sick\n50,1\n")
-    assert swarmp2p(project, "check", "--unconfined") == 0
+    assert swarmp2p(project, "check", "--no-sandbox") == 0
     output = " ".join(capsys.readouterr().out.split())
     assert "data/ contains patients.csv" in output
     assert ("Check whether train.py reads your data" in output) == warns

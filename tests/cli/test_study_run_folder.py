@@ -26,10 +26,10 @@ class Constant:
     weight = 10
     train = set_weights = lambda *_: None
     evaluate = lambda self: 1.0
-    get_weights = lambda self: {"mean": np.full(3, swarmp2p.params()["value"], np.float32)}
+    get_weights = lambda self: {"mean": np.full(3, swarmp2p.run_config()["value"], np.float32)}
 
 print("script started")
-swarmp2p.take_part(Constant())
+swarmp2p.run_learner(Constant())
 """
 
 

@@ -117,7 +117,7 @@ def test_full_disk_raises_quota_exceeded_without_a_partial_write(tmp_path: Path)
     with pytest.raises(QuotaExceeded, match=r"The disk that holds .* is full") as caught:
         journal.save("submit", 1, bytes(100_000))
     assert str(tmp_path) in str(caught.value)
-    assert "Free up disk space" in caught.value.mend
+    assert "Free up disk space" in caught.value.hint
     assert journal.pending() == []
     journal._db.execute("PRAGMA max_page_count = 1000000")
     journal.save("submit", 1, bytes(100_000))

@@ -99,7 +99,7 @@ def test_a_file_system_without_locks_is_named_as_the_cause(tmp_path, monkeypatch
     with pytest.raises(ConfigError, match="does not support locks") as caught:
         lock(tmp_path)
     assert str(tmp_path) in str(caught.value)
-    assert "local disk" in caught.value.mend
+    assert "local disk" in caught.value.hint
 
 
 def test_every_lock_is_taken_by_the_locks_module():

@@ -205,7 +205,7 @@ async def test_a_forbidden_port_is_named(proxy):
         assert f"{NAME}:4001. If the host can be reached without the proxy, add it to `NO_PROXY`" in report
     error = await ticket_error()
     assert isinstance(error, PeerUnreachable)
-    assert error.mend.startswith("The proxy denied the connection")
+    assert error.hint.startswith("The proxy denied the connection")
 
 
 @pytest.mark.parametrize("block_page", [b"", refusal(503)], ids=["hangs up", "shows a page"])

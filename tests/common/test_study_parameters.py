@@ -6,7 +6,7 @@ import tomllib
 import pytest
 import trio
 
-from swarmp2p import ConfigError, params
+from swarmp2p import ConfigError, run_config
 from swarmp2p.common.invalid_hostnames import InvalidHostnameResolver
 from swarmp2p.common.study_parameters import expand_parameters
 from swarmp2p.common.study_run import StudyRunSettings
@@ -46,7 +46,7 @@ def test_invalid_parameters_are_explained(text, problem):
 
 
 def test_there_are_no_parameters_outside_a_study():
-    assert params() == {}
+    assert run_config() == {}
 
 
 def test_the_settings_of_a_run_are_stored_in_its_folder(tmp_path):

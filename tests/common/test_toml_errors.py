@@ -28,11 +28,11 @@ def test_the_hidden_cause_is_named(line, cause, hint, after):
     with pytest.raises(ConfigError) as caught:
         parse_toml(f"first = 1\n{line}{after}", "own.toml")
     assert cause in caught.value.args[0]
-    assert hint in caught.value.mend
+    assert hint in caught.value.hint
 
 
 def test_characters_in_valid_strings_and_comments_are_not_blamed():
     with pytest.raises(ConfigError) as caught:
         parse_toml('# \u201cnote\u201d\nname = "a\xa0b" oops\n', "own.toml")
     assert "U+" not in str(caught.value)
-    assert caught.value.mend == "Fix the syntax error in that line."
+    assert caught.value.hint == "Fix the syntax error in that line."

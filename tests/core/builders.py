@@ -7,7 +7,7 @@ from typing import Any, TypeVar
 from swarmp2p.common.identity import keccak256
 from swarmp2p.core.actions import Action, Sign
 from swarmp2p.core.chain_view import Member, RoundResult, View
-from swarmp2p.core.config import Config, Knobs
+from swarmp2p.core.config import Config, PeerSettings
 from swarmp2p.core.contract_model import Block, ContractModel
 from swarmp2p.core.local_state import LocalState, PublishedModelUpdate, RoundMergeState
 from swarmp2p.core.local_state_updates import update_state_from_contract
@@ -23,8 +23,8 @@ SEED = b"s" * 32
 T0 = 1_800_000_000.0
 """A realistic timestamp, so that float resolution matches real runs."""
 
-KNOBS = Knobs()
-TIMEOUT = KNOBS.leader_timeout
+PEER_SETTINGS = PeerSettings()
+TIMEOUT = PEER_SETTINGS.leader_timeout
 CONFIG = Config(
     genesis=GENESIS, size=2**23, schema=NO_DIGEST, update_size=2**23, update_schema=NO_DIGEST, rule=NO_DIGEST,
     purpose=NO_DIGEST, manifest=NO_DIGEST, initial_members=4, f=1, k_max=16, min_updates=2, frac_bps=5000,
@@ -112,13 +112,13 @@ def own_update(me: int = 0, base: Digest = HEAD) -> PublishedModelUpdate:
 
 
 def wanted(
-    view: View, store: LocalState, now: float = T0, config: Config = CONFIG, knobs: Knobs = KNOBS
+    view: View, store: LocalState, now: float = T0, config: Config = CONFIG, settings: PeerSettings = PEER_SETTINGS
 ) -> list[Action]:
     """Return the actions of `decide_peer_actions`, and check that it is idempotent."""
     update_state_from_contract(view, store, config, now)
-    actions = decide_peer_actions(view, store, config, knobs, now, keccak256)
+    actions = decide_peer_actions(view, store, config, settings, now, keccak256)
     update_state_from_contract(view, store, config, now)
-    assert decide_peer_actions(view, store, config, knobs, now, keccak256) == actions
+    assert decide_peer_actions(view, store, config, settings, now, keccak256) == actions
     return list(actions)
 
 

@@ -2,7 +2,7 @@
 
 from swarmp2p.core.actions import SendStop, Wake
 from swarmp2p.core.types import Phase
-from tests.core.builders import CONFIG, KNOBS, T0, a_store, collecting, merging, of, wanted
+from tests.core.builders import CONFIG, PEER_SETTINGS, T0, a_store, collecting, merging, of, wanted
 
 DUE = T0 + CONFIG.abandon_after
 
@@ -10,11 +10,11 @@ DUE = T0 + CONFIG.abandon_after
 def test_members_stop_an_abandoned_swarm_at_staggered_times() -> None:
     view, starts = collecting(4, 0b1, quiet_since=int(T0)), []
     for me in range(4):
-        early = wanted(view, a_store(me), DUE + KNOBS.slack - 0.001)
+        early = wanted(view, a_store(me), DUE + PEER_SETTINGS.slack - 0.001)
         assert not of(SendStop, early)
         starts.append(min(wake.at for wake in of(Wake, early)))
         assert of(SendStop, wanted(view, a_store(me), starts[-1])) == [SendStop(3, 1)]
-    assert sorted(starts) == [DUE + KNOBS.slack + position * KNOBS.stagger for position in range(4)]
+    assert sorted(starts) == [DUE + PEER_SETTINGS.slack + position * PEER_SETTINGS.stagger for position in range(4)]
 
 
 def test_stop_transaction_is_retried() -> None:
@@ -28,7 +28,7 @@ def test_restarted_member_waits_one_round_before_stopping_the_swarm() -> None:
     view, store = collecting(4, 0b1, quiet_since=int(T0)), a_store(started_at=back)
     round_ = CONFIG.collect_timeout + CONFIG.merge_timeout
     assert not of(SendStop, wanted(view, store, back + round_))
-    assert of(SendStop, wanted(view, store, back + round_ + KNOBS.slack + 4 * KNOBS.stagger))
+    assert of(SendStop, wanted(view, store, back + round_ + PEER_SETTINGS.slack + 4 * PEER_SETTINGS.stagger))
 
 
 def test_swarm_is_not_stopped_while_merging() -> None:

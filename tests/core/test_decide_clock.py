@@ -7,7 +7,7 @@ import pytest
 from swarmp2p.core.actions import Finish, SendAdvance, SendUpdate, Sign, Wake
 from tests.core.builders import (
     CONFIG,
-    KNOBS,
+    PEER_SETTINGS,
     T0,
     a_store,
     collecting,
@@ -29,7 +29,7 @@ def test_deadline_follows_the_wall_clock(ahead: float) -> None:
     store = a_store(unix_offset=ahead)
     on_time = T0 + 60 - ahead
     assert not of(SendAdvance, wanted(view, store, on_time))
-    assert of(SendAdvance, wanted(view, store, on_time + KNOBS.slack + 4 * KNOBS.stagger))
+    assert of(SendAdvance, wanted(view, store, on_time + PEER_SETTINGS.slack + 4 * PEER_SETTINGS.stagger))
     assert min(wake.at for wake in of(Wake, wanted(view, store, on_time))) > on_time
 
 

@@ -18,7 +18,7 @@ from swarmp2p.core.types import Phase, Status, UpdateObjectionReason, Validation
 from tests.core.builders import (
     GENESIS,
     HEAD,
-    KNOBS,
+    PEER_SETTINGS,
     T0,
     a_store,
     collecting,
@@ -159,7 +159,7 @@ def test_member_may_send_a_new_update_after_a_rejected_one() -> None:
 
 def test_members_send_advance_at_staggered_times() -> None:
     view = collecting(4, 0b0111, threshold=2, seal_at=int(T0) + 60)
-    due = T0 + 60 + KNOBS.slack
+    due = T0 + 60 + PEER_SETTINGS.slack
     starts = []
     for me in range(4):
         store = a_store(me)
@@ -167,7 +167,7 @@ def test_members_send_advance_at_staggered_times() -> None:
         wakes = of(Wake, wanted(view, store, due - 0.001))
         starts.append(min(wake.at for wake in wakes))
         assert of(SendAdvance, wanted(view, store, starts[-1])) == [SendAdvance(3, (), 1)]
-    assert sorted(starts) == [due + position * KNOBS.stagger for position in range(4)]
+    assert sorted(starts) == [due + position * PEER_SETTINGS.stagger for position in range(4)]
 
 
 def test_advance_is_retried_with_backoff() -> None:

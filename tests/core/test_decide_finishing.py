@@ -21,8 +21,8 @@ from tests.core.builders import (
     BOTH,
     CONFIG,
     INPUTS,
-    KNOBS,
     MERGED,
+    PEER_SETTINGS,
     T0,
     a_store,
     at_position,
@@ -171,8 +171,8 @@ def test_finalize_takes_turns_once_every_slice_is_covered_q_times() -> None:
     now = T0 + 7
     actions = wanted(view, store, now)
     assert not of(SendFinalize, actions)
-    assert Wake(now + 2 * KNOBS.stagger) in actions
-    sends = of(SendFinalize, wanted(view, store, now + 2 * KNOBS.stagger))
+    assert Wake(now + 2 * PEER_SETTINGS.stagger) in actions
+    sends = of(SendFinalize, wanted(view, store, now + 2 * PEER_SETTINGS.stagger))
     signatures = (attestation(0, 0b11), attestation(1, 0b01), attestation(3, 0b10))
     assert sends == [SendFinalize(3, 0, MERGED, BOTH, signatures)]
 
@@ -257,21 +257,21 @@ def test_member_off_the_roster_finalizes_last() -> None:
     for by in (0, 1):
         current.add(attestation(by, 0b11))
     assert not of(SendFinalize, wanted(view, store, T0 + 1))
-    assert of(SendFinalize, wanted(view, store, T0 + 1 + 4 * KNOBS.stagger))
+    assert of(SendFinalize, wanted(view, store, T0 + 1 + 4 * PEER_SETTINGS.stagger))
 
 
 def test_advance_is_sent_after_the_merge_timeout() -> None:
     view, store = merging(), a_store()
-    due = T0 + CONFIG.merge_timeout + KNOBS.slack
+    due = T0 + CONFIG.merge_timeout + PEER_SETTINGS.slack
     assert not of(SendAdvance, wanted(view, store, due - 0.01))
-    assert of(SendAdvance, wanted(view, store, due + 4 * KNOBS.stagger))
+    assert of(SendAdvance, wanted(view, store, due + 4 * PEER_SETTINGS.stagger))
 
 
 def test_advance_is_delayed_while_the_round_can_be_finalized() -> None:
     view, store, current = covered()
     for by in (0, 1):
         current.add(attestation(by, 0b11))
-    late = T0 + CONFIG.merge_timeout + KNOBS.slack + 4 * KNOBS.stagger
+    late = T0 + CONFIG.merge_timeout + PEER_SETTINGS.slack + 4 * PEER_SETTINGS.stagger
     actions = wanted(view, store, late)
     assert not of(SendAdvance, actions)
     actions = wanted(view, store, late + 100)

@@ -17,7 +17,7 @@ from swarmp2p.core.types import NO_DIGEST, UpdateObjectionReason, bitmap_of
 from tests.core.builders import (
     CONFIG,
     HEAD,
-    KNOBS,
+    PEER_SETTINGS,
     T0,
     a_store,
     attestation,
@@ -74,14 +74,14 @@ def test_masked_update_is_submitted_once() -> None:
 
 
 def test_a_closed_round_ends_after_the_grace() -> None:
-    late = T0 + MASKED.grace + KNOBS.slack + 4 * KNOBS.stagger
+    late = T0 + MASKED.grace + PEER_SETTINGS.slack + 4 * PEER_SETTINGS.stagger
     assert not of(SendAdvance, wanted(closed(0b0111), a_store(), config=MASKED))
     assert of(SendAdvance, wanted(closed(0b0111), a_store(), late, MASKED))
 
 
 def test_suspended_member_rejoins_after_the_collect_timeout() -> None:
     view, store = collecting(out=1, wait_for=0b1110), a_store(draft=DRAFT)
-    late = T0 + MASKED.collect_timeout + KNOBS.slack
+    late = T0 + MASKED.collect_timeout + PEER_SETTINGS.slack
     actions = wanted(view, store, config=MASKED)
     assert not of(SendUpdate, actions)
     assert late in [each.at for each in of(Wake, actions)]

@@ -34,7 +34,7 @@ from swarmp2p.core.types import Status, UpdateObjectionReason
 from tests.core.builders import (
     CONFIG,
     INPUTS,
-    KNOBS,
+    PEER_SETTINGS,
     SEED,
     T0,
     TIMEOUT,
@@ -114,7 +114,7 @@ def test_an_update_that_fails_for_fetch_timeout_is_objected_to_once() -> None:
     view, store = merging(), a_store()
     current = in_round(view, store)
     current.failing_since[2] = T0 + 0.5
-    due = T0 + 0.5 + KNOBS.fetch_timeout
+    due = T0 + 0.5 + PEER_SETTINGS.fetch_timeout
     actions = wanted(view, store, due - 0.01)
     assert not bodies(actions, Objection)
     assert Wake(due) in actions

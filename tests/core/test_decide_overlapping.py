@@ -7,15 +7,15 @@ import pytest
 from swarmp2p.core.actions import Action, Apply, Train, TrainOn
 from swarmp2p.core.chain_view import View
 from swarmp2p.core.local_state import LocalState
-from tests.core.builders import KNOBS, MERGED, a_store, collecting, merging, of, own_update, wanted
+from tests.core.builders import MERGED, PEER_SETTINGS, a_store, collecting, merging, of, own_update, wanted
 
-OVERLAPPING = replace(KNOBS, overlap=True)
+OVERLAPPING = replace(PEER_SETTINGS, overlap=True)
 OWN = own_update()
 ON = [TrainOn(OWN.digest)]
 
 
 def overlapping(view: View, store: LocalState) -> list[Action]:
-    return wanted(view, store, knobs=OVERLAPPING)
+    return wanted(view, store, settings=OVERLAPPING)
 
 
 def test_training_continues_once_the_update_is_submitted() -> None:

@@ -20,7 +20,7 @@ from swarmp2p.core.types import NO_DIGEST, Status, UpdateObjectionReason, Valida
 from tests.core.builders import (
     CONFIG,
     HEAD,
-    KNOBS,
+    PEER_SETTINGS,
     T0,
     a_store,
     attestation,
@@ -128,7 +128,7 @@ situations = merges | others()
 
 def decide(view: View, store: LocalState, config: Config, now: float) -> list[Action]:
     update_state_from_contract(view, store, config, now)
-    return list(decide_peer_actions(view, store, config, KNOBS, now, keccak256))
+    return list(decide_peer_actions(view, store, config, PEER_SETTINGS, now, keccak256))
 
 
 @pytest.mark.integration

@@ -11,8 +11,8 @@ from swarmp2p.core.types import Digest, Phase, UpdateObjectionReason, Validation
 from tests.core.builders import (
     BOTH,
     HEAD,
-    KNOBS,
     MERGED,
+    PEER_SETTINGS,
     a_store,
     claim,
     collecting,
@@ -27,7 +27,7 @@ from tests.core.builders import (
     wanted,
 )
 
-SPECULATIVE = replace(KNOBS, speculative=True)
+SPECULATIVE = replace(PEER_SETTINGS, speculative=True)
 AHEAD = PublishedModelUpdate(MERGED, b"a" * 32, 5)
 REPORT = ModelValidationReport(HEAD, 930_000, ValidationReportFlag.HAS_REPORT | ValidationReportFlag.IMPROVED)
 
@@ -46,7 +46,7 @@ def assembled(view: View, store: LocalState) -> RoundMergeState:
 
 
 def speculating(view: View, store: LocalState) -> list[Action]:
-    return wanted(view, store, knobs=SPECULATIVE)
+    return wanted(view, store, settings=SPECULATIVE)
 
 
 def merged() -> View:

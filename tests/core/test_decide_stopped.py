@@ -8,10 +8,10 @@ from swarmp2p.core.chain_view import View
 from swarmp2p.core.local_state import ModelValidationReport
 from swarmp2p.core.next_peer_actions import MIN_FINAL_MODEL_DOWNLOAD_RATE
 from swarmp2p.core.types import Status, ValidationReportFlag
-from tests.core.builders import CONFIG, HEAD, KNOBS, T0, a_store, collecting, member, of, stopped, wanted
+from tests.core.builders import CONFIG, HEAD, PEER_SETTINGS, T0, a_store, collecting, member, of, stopped, wanted
 
 REPORT = ModelValidationReport(HEAD, 1, ValidationReportFlag.HAS_REPORT)
-END = T0 + KNOBS.linger
+END = T0 + PEER_SETTINGS.linger
 
 
 def test_the_last_head_is_fetched_and_applied_before_anything_else() -> None:
@@ -68,7 +68,7 @@ def test_expired_members_are_not_awaited_and_idle_ones_only_briefly() -> None:
         return replace(view, members=tuple(replace(m, **change) if m.index == 3 else m for m in view.members))
 
     assert of(Finish, wanted(changed(expires=T0 - 1), store))
-    idle, patience = changed(status=Status.IDLE), KNOBS.linger / 4
+    idle, patience = changed(status=Status.IDLE), PEER_SETTINGS.linger / 4
     assert Wake(T0 + patience) in wanted(idle, store, T0)
     assert not of(Finish, wanted(idle, store, T0 + patience - 0.01))
     assert of(Finish, wanted(idle, store, T0 + patience))
@@ -82,7 +82,7 @@ def test_connected_idle_members_are_awaited_like_active_ones() -> None:
     assert not of(Finish, wanted(view, store, END - 0.01))
     assert of(Finish, wanted(view, store, END))
     store.connected = frozenset({view.members[2].address})
-    assert of(Finish, wanted(view, store, T0 + KNOBS.linger / 4)), "it has reported"
+    assert of(Finish, wanted(view, store, T0 + PEER_SETTINGS.linger / 4)), "it has reported"
 
 
 def test_peer_lingers_for_members_that_have_not_reported() -> None:
@@ -103,10 +103,10 @@ def test_peer_lingers_while_serving_downloads() -> None:
         for seconds in range(0, 500, 10):
             store.last_served_at = T0 + seconds
             assert not of(Finish, wanted(view, store, T0 + seconds + 10))
-        assert not of(Finish, wanted(view, store, store.last_served_at + KNOBS.linger - 1)), (
+        assert not of(Finish, wanted(view, store, store.last_served_at + PEER_SETTINGS.linger - 1)), (
             "its link may be down for a while"
         )
-        assert of(Finish, wanted(view, store, store.last_served_at + KNOBS.linger))
+        assert of(Finish, wanted(view, store, store.last_served_at + PEER_SETTINGS.linger))
 
 
 def test_endless_download_cannot_keep_a_peer_running() -> None:
@@ -122,10 +122,10 @@ def test_peer_started_after_the_stop_serves_briefly() -> None:
     view = stopped(reported=0b1111, quiet_since=int(T0))
     store = a_store(report=REPORT, started_at=T0 + 1000)
     wanted(view, store, T0 + 1000)
-    assert not of(Finish, wanted(view, store, T0 + 1000 + KNOBS.linger / 4 - 1))
-    assert of(Finish, wanted(view, store, T0 + 1000 + KNOBS.linger / 4))
+    assert not of(Finish, wanted(view, store, T0 + 1000 + PEER_SETTINGS.linger / 4 - 1))
+    assert of(Finish, wanted(view, store, T0 + 1000 + PEER_SETTINGS.linger / 4))
     store.last_served_at = T0 + 1010
-    assert not of(Finish, wanted(view, store, T0 + 1000 + KNOBS.linger / 4))
+    assert not of(Finish, wanted(view, store, T0 + 1000 + PEER_SETTINGS.linger / 4))
 
 
 def test_a_swarm_may_end_within_the_second_in_which_it_began() -> None:
@@ -137,7 +137,7 @@ def test_unconfirmed_report_cannot_keep_a_peer_running() -> None:
     store = a_store(report=REPORT)
     wanted(stopped(), store, T0)
     assert not of(Finish, wanted(stopped(), store, END))
-    assert of(Finish, wanted(stopped(), store, END + KNOBS.linger))
+    assert of(Finish, wanted(stopped(), store, END + PEER_SETTINGS.linger))
 
 
 def test_a_swarm_that_never_merged_lingers() -> None:

@@ -5,7 +5,7 @@ from dataclasses import replace
 
 from swarmp2p.core.actions import BuildRoot, FetchFile, Merge, Wake
 from swarmp2p.core.chain_view import Member, View
-from swarmp2p.core.config import Config, Knobs
+from swarmp2p.core.config import Config, PeerSettings
 from swarmp2p.core.local_state import LocalState
 from swarmp2p.core.local_state_updates import update_state_from_contract
 from swarmp2p.core.next_peer_actions import decide_peer_actions
@@ -13,7 +13,7 @@ from swarmp2p.core.types import NO_DIGEST, Phase, Status, StopReason
 
 HEAD = b"h" * 32
 INPUTS = b"i" * 32
-KNOBS = Knobs()
+PEER_SETTINGS = PeerSettings()
 CONFIG = Config(
     genesis=b"g" * 32, size=2**20, schema=NO_DIGEST, update_size=2**20, update_schema=NO_DIGEST, rule=NO_DIGEST,
     purpose=NO_DIGEST, manifest=NO_DIGEST, initial_members=3, f=0, k_max=2, min_updates=2, frac_bps=5000,
@@ -53,7 +53,7 @@ def keccak(data: bytes) -> bytes:
 def wanted(view: View, store: LocalState, now: float) -> list[object]:
     update_state_from_contract(view, store, CONFIG, now)
     kinds = (FetchFile, Merge, BuildRoot)
-    return [a for a in decide_peer_actions(view, store, CONFIG, KNOBS, now, keccak) if isinstance(a, kinds)]
+    return [a for a in decide_peer_actions(view, store, CONFIG, PEER_SETTINGS, now, keccak) if isinstance(a, kinds)]
 
 
 def store_that_saw_the_seal() -> LocalState:
@@ -65,7 +65,7 @@ def store_that_saw_the_seal() -> LocalState:
 def test_missing_head_is_only_fetched_until_the_merge_timeout() -> None:
     store = store_that_saw_the_seal()
     assert wanted(merged(), store, 20.0) == [FetchFile(HEAD, 1)]
-    assert Wake(120.0) in decide_peer_actions(merged(), store, CONFIG, KNOBS, 20.0, keccak)
+    assert Wake(120.0) in decide_peer_actions(merged(), store, CONFIG, PEER_SETTINGS, 20.0, keccak)
     assert wanted(merged(), store, 119.0) == [FetchFile(HEAD, 1)]
 
 

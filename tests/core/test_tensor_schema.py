@@ -87,7 +87,7 @@ HUGE_HEADS = {
 def test_invalid_headers_are_rejected_with_a_hint(head: bytes) -> None:
     with pytest.raises(MalformedModel) as caught:
         parse_schema(head)
-    assert caught.value.mend
+    assert caught.value.hint
     assert len(str(caught.value)) < 700
 
 
@@ -158,7 +158,7 @@ def test_misaligned_layouts_are_refused_by_name() -> None:
         SchemaMismatch, match=r"'weight' F32 \[1\] is misaligned in the model file: it starts at byte .* multiple"
     ) as caught:
         require_chunk_aligned_elements(schema)
-    assert "write_weights" in caught.value.mend
+    assert "write_weights" in caught.value.hint
 
 
 def test_misaligned_header_length_is_rejected() -> None:

@@ -7,7 +7,7 @@ import numpy as np
 import pandas as pd
 import pytest
 
-from swarmp2p import ConfigError, table
+from swarmp2p import ConfigError, read_table
 
 HEART = Path(__file__).parents[2] / "examples" / "heart"
 
@@ -46,7 +46,7 @@ MISTAKES = {
     "other words": (
         _rename_labels,
         "num: 'healthy' is not an allowed value",
-        'num = { words = { healthy = "0", sick = "1" } }',
+        'num = { value_map = { healthy = "0", sick = "1" } }',
     ),
     "a number for gaps": (
         _missing_as_9999,
@@ -69,12 +69,12 @@ def test_miscoded_column_is_reported_and_own_toml_corrects_it(tmp_path: Path, mi
     rows = rows[rows["hospital"] == "Hungary"].astype({"chol": float})
     path = tmp_path / "patients.csv"
     rows.to_csv(path, index=False)
-    meant = table(path, HEART / "data.toml")
+    meant = read_table(path, HEART / "data.toml")
     change(rows)
     rows.to_csv(path, index=False)
     with pytest.raises(ConfigError, match=told):
-        table(path, HEART / "data.toml")
+        read_table(path, HEART / "data.toml")
     (tmp_path / "own.toml").write_text(mend)
-    mended = table(path, HEART / "data.toml")
+    mended = read_table(path, HEART / "data.toml")
     mended["num"], meant["num"] = mended["num"] != "0", meant["num"] != "0"
     pd.testing.assert_frame_equal(mended, meant, atol=0.01)

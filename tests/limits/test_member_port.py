@@ -132,7 +132,7 @@ async def test_a_ticket_holder_has_limits_that_the_refusal_names(monkeypatch):
         assert b"limit is 0.01 ticket requests per second" in responses[-1].body
         with pytest.raises(PeerUnreachable, match="rate limited by the inviter's node") as caught:
             await port.ticket_client().ask(MEMBERSHIP_OFFER_ROUTE)
-        assert "retries" in caught.value.mend
+        assert "retries" in caught.value.hint
 
 
 async def test_a_member_has_its_own_limits_on_connections_and_idle_time(monkeypatch):

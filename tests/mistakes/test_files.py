@@ -60,15 +60,15 @@ pytestmark = pytest.mark.integration
             "swarm.toml already exists, and may belong to a running swarm. Choose another path",
         ),
         (
-            "found solo-draft.toml --home alice --out new.toml --genesis none",
+            "found solo-draft.toml --home alice --out new.toml --initial-model none",
             "Could not read the initial model none: No such file",
         ),
         (
-            "found solo-draft.toml --home alice --out new.toml --genesis model.pt",
+            "found solo-draft.toml --home alice --out new.toml --initial-model model.pt",
             "a zip archive (as written by torch.save or numpy",
         ),
         (
-            "found solo-draft.toml --home alice --out new.toml --genesis old.pt",
+            "found solo-draft.toml --home alice --out new.toml --initial-model old.pt",
             "a pickle (as written by older versions of torch.save",
         ),
         (

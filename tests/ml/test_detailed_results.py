@@ -6,7 +6,7 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
-from swarmp2p import Cases, CaseScores, ConfigError
+from swarmp2p import ClassificationResults, ConfigError, SampleScores
 from swarmp2p.ml.calibration import CalibrationTotals, roc_curve_from_counts
 from swarmp2p.ml.detail_summary import summarize_details
 from swarmp2p.ml.detailed_results import ScoreMoments, SiteResults
@@ -50,18 +50,22 @@ def test_the_roc_curve_starts_with_the_highest_risks():
 
 
 def test_a_risk_at_the_threshold_counts_as_positive():
-    cases = Cases([1, 1, 1, 0, 0, 0, 0], [0.2, 0.9, 0.1, 0.3, 0.1, 0.1, 0.1], threshold=0.2)
+    cases = ClassificationResults([1, 1, 1, 0, 0, 0, 0], [0.2, 0.9, 0.1, 0.3, 0.1, 0.1, 0.1], threshold=0.2)
     values = {name: estimate.value for name, estimate in cases.details.decision.estimates().items()}
     assert values == {"sensitivity": 2 / 3, "specificity": 3 / 4, "PPV": 2 / 3, "NPV": 3 / 4}
     assert cases["sensitivity"] == 1 / 3
 
 
 def test_sites_agree_on_group_names_despite_missing_values():
-    assert Cases([0, 1, 1], [0.1, 0.8, 0.7], groups=[1.0, math.nan, 2.0]).groups["group"][0] == ("1", "2", "missing")
+    assert ClassificationResults([0, 1, 1], [0.1, 0.8, 0.7], groups=[1.0, math.nan, 2.0]).groups["group"][0] == (
+        "1",
+        "2",
+        "missing",
+    )
 
 
 def test_the_exact_risk_of_a_single_case_is_not_in_the_details():
-    details = Cases([0, 1], [0.123456, 0.8], groups=["a", "b"]).details
+    details = ClassificationResults([0, 1], [0.123456, 0.8], groups=["a", "b"]).details
     assert (details.risks.calibration.risks[1], details.subgroups[0].expected, details.subgroups[0].scores.brier) == (
         0.12,
         0.12,
@@ -72,13 +76,13 @@ def test_the_exact_risk_of_a_single_case_is_not_in_the_details():
 @pytest.mark.parametrize(
     ("create", "message"),
     [
-        (lambda: Cases([0, 1], [0.1, 0.9], threshold=20), "between 0 and 1"),
-        (lambda: Cases([0], [[0.2, 0.3, 0.5]], threshold=0.2), "needs two classes"),
-        (lambda: Cases([0, 1], [0.1, 0.9], groups={"sex": ["f"]}), "'sex'.*2 test cases"),
-        (lambda: Cases([0] * 60, [0.1] * 60, groups={"age": range(60)}), "'age'.*60 different values"),
-        (lambda: CaseScores({"Dice": 0.8}), "'Dice' has the invalid shape"),
-        (lambda: CaseScores({"Dice": ["high"]}), "'Dice' is not a numeric"),
-        (lambda: CaseScores([0.8]), "must be a mapping"),
+        (lambda: ClassificationResults([0, 1], [0.1, 0.9], threshold=20), "between 0 and 1"),
+        (lambda: ClassificationResults([0], [[0.2, 0.3, 0.5]], threshold=0.2), "needs two classes"),
+        (lambda: ClassificationResults([0, 1], [0.1, 0.9], groups={"sex": ["f"]}), "'sex'.*2 test cases"),
+        (lambda: ClassificationResults([0] * 60, [0.1] * 60, groups={"age": range(60)}), "'age'.*60 different values"),
+        (lambda: SampleScores({"Dice": 0.8}), "'Dice' has the invalid shape"),
+        (lambda: SampleScores({"Dice": ["high"]}), "'Dice' is not a numeric"),
+        (lambda: SampleScores([0.8]), "must be a mapping"),
     ],
 )
 def test_invalid_arguments_are_named(create, message):
@@ -87,7 +91,7 @@ def test_invalid_arguments_are_named(create, message):
 
 
 def test_case_scores_are_a_mapping_of_means():
-    scores = CaseScores({"Dice": [0.5, 1.0], "diverged": [1, math.inf]}, metrics={"RMSE": 2.0})
+    scores = SampleScores({"Dice": [0.5, 1.0], "diverged": [1, math.inf]}, metrics={"RMSE": 2.0})
     assert (scores["Dice"], scores["RMSE"], math.isnan(scores["diverged"])) == (0.75, 2.0, True)
     assert [score.name for score in scores.details.case_scores] == ["Dice"]
 
@@ -105,7 +109,7 @@ def test_constant_scores_get_no_interval_of_zero_width():
 
 def test_only_consistent_results_with_the_same_threshold_are_combined():
     def site(name, seed, threshold):
-        cases = Cases(*predictions(100, seed), threshold=threshold)
+        cases = ClassificationResults(*predictions(100, seed), threshold=threshold)
         return SiteResults(name, cases.scores, cases.details)
 
     a, b, c, d = site("a", 1, 0.2), site("b", 2, 0.2), site("c", 3, 0.3), site("d", 4, 0.2)
@@ -120,7 +124,7 @@ def test_only_consistent_results_with_the_same_threshold_are_combined():
 
 
 def test_scores_that_would_overflow_a_sum_are_left_out():
-    honest = SiteResults("a", None, CaseScores({"Dice": [0.5, 0.7]}).details)
+    honest = SiteResults("a", None, SampleScores({"Dice": [0.5, 0.7]}).details)
     huge = SiteResults(
         "b", None, replace(honest.details, case_scores=(ScoreMoments("Dice", 2**40 - 1, 0.5, 1.0, 0.0),))
     )
@@ -129,5 +133,5 @@ def test_scores_that_would_overflow_a_sum_are_left_out():
 
 def test_the_error_for_an_invalid_group_does_not_quote_the_value():
     with pytest.raises(ConfigError, match="'note' of `groups` has an invalid") as raised:
-        Cases([0, 1], [0.2, 0.7], groups={"note": ["Jane Doe\nroom 4", "none"]})
+        ClassificationResults([0, 1], [0.2, 0.7], groups={"note": ["Jane Doe\nroom 4", "none"]})
     assert "Jane" not in str(raised.value)

@@ -7,7 +7,7 @@ from typing import Any
 import numpy as np
 import pytest
 
-from swarmp2p import Cases, ConfigError
+from swarmp2p import ClassificationResults, ConfigError
 from swarmp2p.ml.metrics import (
     ClassifierTestResults,
     paired_differences_from_baseline,
@@ -25,7 +25,7 @@ def pairwise_auc(said: Any, inside: Any) -> float:
 
 def test_binary_metrics_match_their_definitions_with_ties() -> None:
     truth, said = np.array([0, 0, 0, 1, 1]), np.array([0.1, 0.6, 0.4, 0.6, 0.9])
-    found = Cases(truth, said)
+    found = ClassificationResults(truth, said)
     assert dict(found) == pytest.approx(
         {
             "accuracy": 0.8, "AUC": pairwise_auc(said, truth == 1), "sensitivity": 1, "specificity": 2 / 3,
@@ -38,7 +38,7 @@ def test_binary_metrics_match_their_definitions_with_ties() -> None:
 
 def test_multiclass_metrics_skip_a_class_without_cases() -> None:
     found = cases(12, 0, 20, 7)
-    aucs = [pairwise_auc(found.probabilities[:, kind], found.truth == kind) for kind in (0, 2, 3)]
+    aucs = [pairwise_auc(found.probabilities[:, kind], found.y_true == kind) for kind in (0, 2, 3)]
     assert found["AUC"] == pytest.approx(np.mean(aucs))
     assert found.scores.cases == (12, 0, 20, 7)
     assert [*found.scores.recalls()] == ["0", "2", "3"]
@@ -48,7 +48,7 @@ def test_multiclass_metrics_skip_a_class_without_cases() -> None:
 def test_one_class_alone_has_no_auc_and_a_diverged_model_no_metrics() -> None:
     assert math.isnan(cases(0, 12)["AUC"])
     assert [*cases(0, 12).scores.estimates()] == ["accuracy", "sensitivity", "Brier"]
-    diverged = Cases([0, 1], [math.nan, 0.5])
+    diverged = ClassificationResults([0, 1], [math.nan, 0.5])
     assert diverged.scores is None
     assert all(map(math.isnan, diverged.values()))
 
@@ -56,10 +56,11 @@ def test_one_class_alone_has_no_auc_and_a_diverged_model_no_metrics() -> None:
 def test_labels_can_be_class_names_or_indexes() -> None:
     named = {"classes": ["well", "ill"], "metrics": {"F1": 0.5}}
     assert (
-        Cases(["ill", "well"], [0.9, 0.2], **named).truth.tolist() == Cases([1, 0], [0.9, 0.2], **named).truth.tolist()
+        ClassificationResults(["ill", "well"], [0.9, 0.2], **named).y_true.tolist()
+        == ClassificationResults([1, 0], [0.9, 0.2], **named).y_true.tolist()
     )
-    assert Cases([2, 1], [0.9, 0.2], classes=[1, 2]).truth.tolist() == [1, 0]
-    assert Cases([True, False], [0.9, 0.2], **named)["F1"] == 0.5
+    assert ClassificationResults([2, 1], [0.9, 0.2], classes=[1, 2]).y_true.tolist() == [1, 0]
+    assert ClassificationResults([True, False], [0.9, 0.2], **named)["F1"] == 0.5
 
 
 @pytest.mark.parametrize(
@@ -79,7 +80,7 @@ def test_labels_can_be_class_names_or_indexes() -> None:
 )
 def test_invalid_cases_arguments_are_rejected(given: tuple[Any, Any], more: dict[str, Any], said: str) -> None:
     with pytest.raises(ConfigError, match=said):
-        Cases(*given, **more)
+        ClassificationResults(*given, **more)
 
 
 def test_wilson_interval_matches_published_values() -> None:
@@ -106,7 +107,8 @@ def test_auc_and_auc_difference_intervals_cover_the_true_value(counts: tuple[int
     for _ in range(300):
         noise = 0.8 * rng.normal(size=len(truth)) + 0.6 * rng.normal(size=(2, len(truth)))
         one, other = (
-            Cases(truth, 1 / (1 + np.exp(-apart * truth - each))) for apart, each in zip((1.5, 1.0), noise, strict=True)
+            ClassificationResults(truth, 1 / (1 + np.exp(-apart * truth - each)))
+            for apart, each in zip((1.5, 1.0), noise, strict=True)
         )
         auc, gain = (
             one.scores.estimates()["AUC"],
@@ -120,7 +122,9 @@ def test_newcombe_paired_interval_matches_published_values() -> None:
     """Newcombe (1998, paired data), table III, method 10: both right, the first alone, the second alone, neither."""
 
     def gain(*counts: int) -> tuple[float, ...]:
-        one, other = (Cases([1] * sum(counts), np.repeat(right, counts)) for right in ([1, 1, 0, 0], [1, 0, 1, 0]))
+        one, other = (
+            ClassificationResults([1] * sum(counts), np.repeat(right, counts)) for right in ([1, 1, 0, 0], [1, 0, 1, 0])
+        )
         return paired_differences_from_baseline(one.scores, other.scores, one.correlations(other))["accuracy"][1:]
 
     assert gain(36, 12, 2, 0) == pytest.approx((0.0569, 0.3404), abs=1e-4)
@@ -165,13 +169,17 @@ def test_impossible_classifier_results_are_rejected(wrong: dict[str, Any]) -> No
 
 def test_numbers_that_spell_class_names_are_never_taken_for_positions() -> None:
     said, grades = np.eye(3), {"classes": ["1", "2", "3"]}
-    assert Cases([1, 2, 3], said, **grades)["accuracy"] == Cases([0, 1, 2], said, **grades)["accuracy"] == 1
-    assert Cases([2.0, 3.0], said[1:], **grades)["accuracy"] == 1
-    assert Cases([1, 2], said[1:], **grades, positions=True)["accuracy"] == 1
-    assert Cases([1, 2], said[1:], classes=["0", "1", "2"])["accuracy"] == 1
+    assert (
+        ClassificationResults([1, 2, 3], said, **grades)["accuracy"]
+        == ClassificationResults([0, 1, 2], said, **grades)["accuracy"]
+        == 1
+    )
+    assert ClassificationResults([2.0, 3.0], said[1:], **grades)["accuracy"] == 1
+    assert ClassificationResults([1, 2], said[1:], **grades, positions=True)["accuracy"] == 1
+    assert ClassificationResults([1, 2], said[1:], classes=["0", "1", "2"])["accuracy"] == 1
     for truth, classes in (([1, 2], ["1", "2", "3"]), ([0, 1], ["1", "0", "2"])):
         with pytest.raises(ConfigError, match=r"could be the class .* or the index .* positions=True"):
-            Cases(truth, said[:2], classes=classes)
+            ClassificationResults(truth, said[:2], classes=classes)
 
 
 @pytest.mark.integration

@@ -251,7 +251,7 @@ async def run(swarm: LocalSwarm, held: Held) -> None:
     ends = {WITHHOLDS: 1, VICTIM: 2}
     """Each of these members crashes after masking this many updates, before it submits the last one."""
 
-    async def take_part(name: str, learner: Walker, **options: Any) -> None:
+    async def run_learner(name: str, learner: Walker, **options: Any) -> None:
         def on_step(step: str, _round: int, _rank: int | None) -> None:
             if step == "submit" and len(held.of([name])) == ends.get(name):
                 del ends[name]
@@ -264,7 +264,7 @@ async def run(swarm: LocalSwarm, held: Held) -> None:
 
     async def come_back(name: str, learner: Walker) -> None:
         try:
-            await take_part(name, learner)
+            await run_learner(name, learner)
         except* SimulatedCrash:
             pass
         else:
@@ -272,7 +272,7 @@ async def run(swarm: LocalSwarm, held: Held) -> None:
         if name == WITHHOLDS:
             await rotate_node_key(swarm, held)
             name = AGAIN
-        await take_part(name, learner, invitation=None)
+        await run_learner(name, learner, invitation=None)
 
     with trio.fail_after(300):
         async with trio.open_nursery() as nursery:

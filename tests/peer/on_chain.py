@@ -16,12 +16,14 @@ from swarmp2p.control.chain.contract import SwarmContract
 from swarmp2p.control.chain.rpc import RpcClient
 from swarmp2p.control.terms.manifest_file import load_manifest
 from swarmp2p.core.chain_view import View
-from swarmp2p.core.config import Knobs
+from swarmp2p.core.config import PeerSettings
 from swarmp2p.testing.local_swarm import LocalSwarm, local_swarm
 from swarmp2p.testing.memory_network import MemoryNetwork, open_memory_network
 from tests.peer.swarm_support import Average
 
-KNOBS = Knobs(leader_timeout=1.0, fetch_timeout=1.0, slack=0.5, stagger=0.1, announce_interval=0.3, linger=5.0)
+PEER_SETTINGS = PeerSettings(
+    leader_timeout=1.0, fetch_timeout=1.0, slack=0.5, stagger=0.1, announce_interval=0.3, linger=5.0
+)
 NAMES = ("alice", "bob", "carol", "dave")
 
 
@@ -101,11 +103,13 @@ async def peers_of(founded: LocalSwarm, learners: dict[str, Held]) -> AsyncItera
 
 
 @asynccontextmanager
-async def peers_on(url: str, folder: Path, *, knobs: Knobs = KNOBS, **settings: Any) -> AsyncIterator[Peers]:
+async def peers_on(
+    url: str, folder: Path, *, settings: PeerSettings = PEER_SETTINGS, **overrides: Any
+) -> AsyncIterator[Peers]:
     """Found a swarm for NAMES on a chain that runs; `settings` as for `local_swarm`."""
     async with AsyncExitStack() as stack:
         founding = local_swarm(
-            {"mean": np.zeros(3, np.float32)}, NAMES, folder=folder, rpc=url, knobs=knobs, **settings
+            {"mean": np.zeros(3, np.float32)}, NAMES, folder=folder, rpc=url, settings=settings, **overrides
         )
         founded = await trio.to_thread.run_sync(lambda: stack.enter_context(founding))  # it runs a trio of its own
         learners = {name: Held(float(number)) for number, name in enumerate(NAMES, 1)}

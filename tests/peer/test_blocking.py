@@ -58,7 +58,7 @@ def test_a_peer_in_asyncio_to_thread_closes_when_its_task_is_cancelled(tmp_path,
     """`asyncio.run` waits for the thread, and the swarm never stops, because bob does not come."""
     is_open, outcomes = threading.Event(), []
 
-    def take_part(swarm):
+    def run_learner(swarm):
         try:
             with BlockingSwarmPeer.open(swarm.manifest, learner=Average(1), weight=1, **swarm.options("alice")) as peer:
                 is_open.set()
@@ -67,7 +67,7 @@ def test_a_peer_in_asyncio_to_thread_closes_when_its_task_is_cancelled(tmp_path,
             outcomes.append("cancelled")
 
     async def main(swarm):
-        task = asyncio.create_task(asyncio.to_thread(take_part, swarm))
+        task = asyncio.create_task(asyncio.to_thread(run_learner, swarm))
         assert await asyncio.to_thread(is_open.wait, 120)
         task.cancel()
 

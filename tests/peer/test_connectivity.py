@@ -226,11 +226,11 @@ async def test_unreachable_founder_is_reported_as_a_missing_initial_model(
                 expected = f"once its founder's peer is running and reachable. Cannot reach {alice.address} ("
                 while not any(expected in record.getMessage() for record in caplog.records):
                     await trio.sleep(0.01)
-                while "the network is partitioned" not in str(bob.status().trouble):
+                while "the network is partitioned" not in str(bob.status().last_error):
                     await trio.sleep(0.01)
-                while not alice.status().unreached:
+                while not alice.status().diagnosis:
                     await trio.sleep(0.01)
-                assert not bob.status().unreached
+                assert not bob.status().diagnosis
 
 
 async def forward_port(closed: socket.socket, port: int) -> None:
@@ -280,7 +280,7 @@ def test_firewalled_founder_is_diagnosed_and_training_starts_once_reachable(
                 behind_a_firewall(swarm, "bob", closed_too, other) as bob,
                 trio.open_nursery() as nursery,
             ):
-                while not (why := bob.status().unreached) or "no answer yet" in why[0] or "no known address" in why[0]:
+                while not (why := bob.status().diagnosis) or "no answer yet" in why[0] or "no known address" in why[0]:
                     await trio.sleep(0.01)
                 announced = closed.getsockname()[1]
                 assert why[0].startswith(f"Cannot reach any member: {alice.address} (127.0.0.1:{announced}: ")
@@ -293,7 +293,7 @@ def test_firewalled_founder_is_diagnosed_and_training_starts_once_reachable(
                 nursery.start_soon(forward_port, closed, port)
                 async for _ in bob.rounds():
                     pass
-                assert not bob.status().unreached
+                assert not bob.status().diagnosis
                 nursery.cancel_scope.cancel()
 
     start = {"mean": np.zeros(3, np.float32)}

@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 import trio
 
-from swarmp2p import Knobs
+from swarmp2p import PeerSettings
 from swarmp2p.core.config import UNLIMITED_ROUNDS
 from swarmp2p.core.types import Phase
 from swarmp2p.testing.memory_swarm import open_memory_swarm
@@ -22,7 +22,7 @@ def open_swarm(folder, names, every=HOUR, **settings):
     draft = draft_of(every=every, rounds=None)
     settings |= {key: getattr(draft, key) for key in ("every", "grace", "collect_timeout", "abandon_after")}
     return open_memory_swarm(
-        Buffered().get_weights(), names, rounds=draft.max_rounds, folder=folder, knobs=Knobs(), **settings
+        Buffered().get_weights(), names, rounds=draft.max_rounds, folder=folder, settings=PeerSettings(), **settings
     )
 
 

@@ -126,15 +126,15 @@ async def test_peer_delivers_rounds_models_events_and_step_callbacks(solo, tmp_p
 
 @under("asyncio", *long_cases(["trio"]))
 async def test_two_peers_share_one_event_loop(pair, tmp_path):
-    async def take_part(name, number):
+    async def run_learner(name, number):
         async with open_peer(pair, name, Average(number)) as peer:
             async for _ in peer.rounds():
                 pass
             await peer.export(tmp_path / f"{name}.safetensors", "head")
 
     async with anyio.create_task_group() as tasks:
-        tasks.start_soon(take_part, "alice", 1.0)
-        tasks.start_soon(take_part, "bob", 3.0)
+        tasks.start_soon(run_learner, "alice", 1.0)
+        tasks.start_soon(run_learner, "bob", 3.0)
     assert [load_file(tmp_path / f"{name}.safetensors")["mean"][0] for name in ("alice", "bob")] == [1.5, 1.5]
 
 
@@ -143,7 +143,7 @@ async def test_peer_proposes_raises_call_errors_and_leaves(pair, tmp_path):
     async def use(peer):
         async with peer.events() as events:
             invitation = await peer.invite(bytes(range(20)), max_weight=10)
-            ((id_, listed),) = peer.papers().items()
+            ((id_, listed),) = peer.proposals().items()
             assert listed == invitation == await peer.sign(id_)
             while (event := await events.receive()).kind != "proposal":
                 pass
@@ -244,7 +244,7 @@ async def test_nested_peer_runs_under_asyncio(nested, tmp_path):
 async def test_a_busy_peer_does_not_block_asyncio_and_closes_despite_repeated_cancellation(pair):
     opened, is_busy, release = asyncio.Future(), threading.Event(), threading.Event()
 
-    async def take_part():
+    async def run_learner():
         async with open_peer(pair) as peer:
             opened.set_result(peer)
             await asyncio.Event().wait()
@@ -258,12 +258,12 @@ async def test_a_busy_peer_does_not_block_asyncio_and_closes_despite_repeated_ca
         def __anext__(self):
             return occupy_peer_thread()
 
-    task = asyncio.create_task(take_part())
+    task = asyncio.create_task(run_learner())
     peer = await opened
     items = BridgedIterator(bridge_for_caller(peer), Items())
     waiting = asyncio.create_task(anext(items))
     await asyncio.to_thread(is_busy.wait)
-    assert (peer.status().phase, peer.papers(), len(peer.multiaddrs)) == ("collecting", {}, 1)
+    assert (peer.status().phase, peer.proposals(), len(peer.multiaddrs)) == ("collecting", {}, 1)
     events = peer.events()
     for _ in range(3):
         task.cancel()

@@ -26,9 +26,9 @@ async def test_late_member_gets_the_final_model_from_a_restarted_peer(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(task_reconciler, "FAILURES_BEFORE_WARNING", 1)
-    knobs = replace(SHORT_TIMEOUT_PEER_SETTINGS, linger=1.0)
+    settings = replace(SHORT_TIMEOUT_PEER_SETTINGS, linger=1.0)
     async with open_memory_swarm(
-        start(FOUR_CHUNKS), NAMES, rounds=4, folder=tmp_path, knobs=knobs, grace=1, collect_timeout=3
+        start(FOUR_CHUNKS), NAMES, rounds=4, folder=tmp_path, settings=settings, grace=1, collect_timeout=3
     ) as swarm:
         heads: dict[str, str] = {}
 

@@ -155,8 +155,8 @@ def test_blocking_peer_has_the_api_of_the_async_peer(tmp_path: Path, chain_url: 
         events = peer.events()
         bob = bytes(range(20))
         invitation = peer.invite(bob, max_weight=10)
-        assert [*peer.papers().values()] == [peer.sign(next(iter(peer.papers())))] == [invitation]
-        assert next(event for event in events if event.kind == "proposal").data["id"] == next(iter(peer.papers()))
+        assert [*peer.proposals().values()] == [peer.sign(next(iter(peer.proposals())))] == [invitation]
+        assert next(event for event in events if event.kind == "proposal").data["id"] == next(iter(peer.proposals()))
         assert all("/p2p/" in each for each in peer.multiaddrs)
         assert peer.address == f"0x{load_key(swarm.home('alice') / KEY_FILE).address.hex()}"
         assert peer.invite(f"0x{bob.hex()}", max_weight=10).body.invitee == bob, (
@@ -175,8 +175,8 @@ async def test_a_member_without_a_learner_follows_the_swarm(tmp_path: Path) -> N
     key = Key.from_seed("olga")
     save_key(key, tmp_path / "olga" / KEY_FILE)
     found: list[BestModel] = []
-    knobs = replace(SHORT_TIMEOUT_PEER_SETTINGS, linger=0.5)
-    async with open_memory_swarm(START, ["alice"], rounds=8, folder=tmp_path, knobs=knobs, grace=0) as swarm:
+    settings = replace(SHORT_TIMEOUT_PEER_SETTINGS, linger=0.5)
+    async with open_memory_swarm(START, ["alice"], rounds=8, folder=tmp_path, settings=settings, grace=0) as swarm:
         swarm.keys, swarm.stores["olga"] = {**swarm.keys, "olga": key}, MemoryStore()
         with trio.fail_after(30):
             async with swarm.peer("olga", None) as olga, trio.open_nursery() as nursery:

@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 import trio
 
-from swarmp2p.core.config import Knobs
+from swarmp2p.core.config import PeerSettings
 from swarmp2p.core.model_slices import members_aggregating_from_the_start
 from swarmp2p.testing.memory_swarm import open_memory_swarm, run_all
 from tests.peer.memory_swarm_support import FOUR_CHUNKS, SEED, check_agreed, learners, start
@@ -13,7 +13,7 @@ from tests.peer.round.bandwidth_receipts_support import receipts_of
 
 NAMES = [f"member {number}" for number in range(6)]
 ROUNDS = 2
-PATIENT = Knobs(leader_timeout=60.0, fetch_timeout=60.0, linger=20.0)
+PATIENT = PeerSettings(leader_timeout=60.0, fetch_timeout=60.0, linger=20.0)
 
 
 @pytest.fixture(autouse=True)
@@ -40,7 +40,14 @@ async def test_all_updates_are_merged_and_receipts_reach_only_their_server(
     monkeypatch.setattr("swarmp2p.peer.round.bandwidth_receipts.POST_ROUND_RECEIPT_SIGNING_DELAY", 0.0)
     terms = {"k_max": 2, "f": 1, "grace": 600, "merge_timeout": 600, "collect_timeout": 600}
     async with open_memory_swarm(
-        start(FOUR_CHUNKS), NAMES, rounds=ROUNDS, folder=tmp_path, seed=SEED, knobs=PATIENT, real_layers=True, **terms
+        start(FOUR_CHUNKS),
+        NAMES,
+        rounds=ROUNDS,
+        folder=tmp_path,
+        seed=SEED,
+        settings=PATIENT,
+        real_layers=True,
+        **terms,
     ) as swarm:
         with trio.fail_after(300):
             heads = await run_all(swarm, learners(FOUR_CHUNKS, NAMES))

@@ -47,7 +47,7 @@ async def test_one_leader_and_four_make_the_same_models(tmp_path: Path) -> None:
     for k in (1, 4):
         folder = tmp_path / str(k)
         async with open_memory_swarm(
-            start(FOUR_CHUNKS), NAMES, rounds=2, folder=folder, seed=SEED, k_max=k, grace=60, knobs=PATIENT
+            start(FOUR_CHUNKS), NAMES, rounds=2, folder=folder, seed=SEED, k_max=k, grace=60, settings=PATIENT
         ) as swarm:
             with trio.fail_after(60):
                 heads_by_member = await run_all(swarm, learners(FOUR_CHUNKS))
@@ -100,12 +100,12 @@ async def test_swarm_finishes_despite_cancellation_at_any_step(
 ) -> None:
     """Every member but the first is cancelled at each of its steps in turn, and opened again at once."""
     names = NAMES[:members]
-    knobs = replace(SHORT_TIMEOUT_PEER_SETTINGS, speculative=speculative)
+    settings = replace(SHORT_TIMEOUT_PEER_SETTINGS, speculative=speculative)
     heads: dict[str, str] = {}
     cancelled: list[tuple[str, str]] = []
 
     async with open_memory_swarm(
-        start(FOUR_CHUNKS), names, rounds=rounds, folder=tmp_path, seed=SEED, knobs=knobs
+        start(FOUR_CHUNKS), names, rounds=rounds, folder=tmp_path, seed=SEED, settings=settings
     ) as swarm:
 
         async def once(name: str) -> None:

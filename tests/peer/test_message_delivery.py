@@ -12,7 +12,7 @@ from trio.testing import MockClock
 
 from swarmp2p import timeouts
 from swarmp2p.common.identity import Key
-from swarmp2p.core.config import Knobs
+from swarmp2p.core.config import PeerSettings
 from swarmp2p.core.types import Address
 from swarmp2p.dataplane.network.activity import Activity
 from swarmp2p.dataplane.network.interface import topic_name
@@ -43,7 +43,8 @@ class FakeMembers:
         context = SimpleNamespace(
             view=replace(builders.collecting(), members=members), store=SimpleNamespace(me=self.keys[0].address),
             clock=lambda: 0.0, host=SimpleNamespace(publish=self._publish, subscribe=lambda *_: incoming), tls=self.tls,
-            manifest=SimpleNamespace(chain_id=1, contract=bytes(20)), knobs=Knobs(gossip=gossip), activity=Activity(),
+            manifest=SimpleNamespace(chain_id=1, contract=bytes(20)), settings=PeerSettings(gossip=gossip),
+            activity=Activity(),
         )  # fmt: skip
         self.delivery = MessageDelivery(cast(Context, context))
 

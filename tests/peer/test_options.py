@@ -16,8 +16,10 @@ class Learner:
 
 
 def test_knobs_must_not_be_a_dict() -> None:
-    with pytest.raises(ConfigError, match=r"`knobs` must be a Knobs object, not dict\. Pass Knobs\(…\)"):
-        PeerOptions(learner=Learner(), weight=1, knobs={"overlap": True})  # type: ignore[arg-type]
+    with pytest.raises(
+        ConfigError, match=r"`settings` must be a PeerSettings object, not dict\. Pass PeerSettings\(…\)"
+    ):
+        PeerOptions(learner=Learner(), weight=1, settings={"overlap": True})  # type: ignore[arg-type]
 
 
 @pytest.mark.parametrize(
@@ -25,7 +27,7 @@ def test_knobs_must_not_be_a_dict() -> None:
     [
         ({"home": None}, r"`home`: None\. Pass the path of the peer's home directory"),
         ({"on_step": 3}, r"`on_step`: 3\. Pass a function"),
-        ({"visitors": "3"}, r"`visitors`: '3'\. Pass the number"),
+        ({"visitors": "3"}, r"`max_ipfs_peers`: '3'\. Pass the number"),
         ({"listen": 4001}, r'`listen`: 4001\. Pass a list of network addresses, such as \["0'),
         ({"announce": [4001]}, r"`announce`: \[4001\]\. Pass a list of network addresses"),
     ],

@@ -36,7 +36,7 @@ from tests.control.chain.multisig import Multisig, deploy_multisig
 from tests.control.chain.paid_swarm import PaidSwarm, found_paid
 from tests.control.chain.swarm_on_chain import FAR, Wall, chain
 from tests.long_runs import long_cases
-from tests.peer.on_chain import KNOBS, Held, Peers, peers_of
+from tests.peer.on_chain import PEER_SETTINGS, Held, Peers, peers_of
 
 pytestmark = pytest.mark.integration
 
@@ -121,7 +121,7 @@ async def members(folder: Path) -> AsyncIterator[Members]:
     ):
         paid = await found_paid(
             rpc, folder, len(MEMBERS), Wall(), min_stake=STAKE, per_round=PER_ROUND, max_rounds=1000, grace=1,
-            knobs=KNOBS,
+            settings=PEER_SETTINGS,
         )  # fmt: skip
         await paid.treasury(0).fund(PER_ROUND * PAID_ROUNDS)
         founded = LocalSwarm(folder, folder / "swarm.toml", endpoint.url)

@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 import trio
 
-from swarmp2p import table
+from swarmp2p import read_table
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.ml.tabular import data_dictionary
 from swarmp2p.testing.memory_swarm import open_memory_swarm, run_all
@@ -71,12 +71,12 @@ async def test_peer_requires_data_loaded_with_the_agreed_dictionary(tmp_path: Pa
 
         assert "data dictionary (data.toml), but this process has not done so" in await why_not()
         with pytest.raises(ConfigError, match="outside the allowed range"):
-            table(*_write(tmp_path / "wrong", COLUMNS, age=400))
+            read_table(*_write(tmp_path / "wrong", COLUMNS, age=400))
         assert "data dictionary (data.toml), but this process has not done so" in await why_not()
-        table(*_write(tmp_path / "other", COLUMNS.replace("120", "130")))
+        read_table(*_write(tmp_path / "other", COLUMNS.replace("120", "130")))
         (tmp_path / "other" / "data.toml").write_text(COLUMNS)  # no table was loaded with this version
         assert "other/data.toml differs from the data dictionary" in await why_not()
-        table(*_write(tmp_path / "mailed", COLUMNS.replace("\n", "\r\n")))
+        read_table(*_write(tmp_path / "mailed", COLUMNS.replace("\n", "\r\n")))
         with trio.fail_after(60):
             heads = await run_all(swarm, learners)
     assert heads["a"] == heads["b"]

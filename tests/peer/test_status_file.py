@@ -24,7 +24,7 @@ async def test_status_file_is_readable_during_and_after_a_run(tmp_path: Path, mo
 
     async with open_memory_swarm(start, NAMES, rounds=3, folder=tmp_path) as swarm:
 
-        async def take_part(name: str) -> None:
+        async def run_learner(name: str) -> None:
             async with swarm.peer(name, Average(1.0)) as peer:
                 async for _ in peer.rounds():
                     if name == "alice":
@@ -35,7 +35,7 @@ async def test_status_file_is_readable_during_and_after_a_run(tmp_path: Path, mo
         with trio.fail_after(30):
             async with trio.open_nursery() as nursery:
                 for name in NAMES:
-                    nursery.start_soon(take_part, name)
+                    nursery.start_soon(run_learner, name)
         alice, bob = (f"0x{swarm.keys[name].address.hex()}" for name in NAMES)
 
     assert [each["running"] for each in said] == [True] * 3

@@ -7,7 +7,7 @@ from itertools import pairwise
 import pytest
 import trio
 
-from swarmp2p import Knobs
+from swarmp2p import PeerSettings
 from swarmp2p.control.terms.manifest_file import parse_manifest, render
 from swarmp2p.peer.round.train import LocalUpdateTrainer
 from swarmp2p.testing.memory_swarm import open_memory_swarm
@@ -36,7 +36,7 @@ def run_swarm(tmp_path, monkeypatch):
         settings = {key: getattr(draft_of(members=5), key) for key in keys}
         async with (
             open_memory_swarm(
-                Steady().get_weights(), names, rounds=rounds, folder=tmp_path, knobs=Knobs(), **settings
+                Steady().get_weights(), names, rounds=rounds, folder=tmp_path, settings=PeerSettings(), **settings
             ) as swarm,
             AsyncExitStack() as stack,
         ):

@@ -76,7 +76,7 @@ def test_peer_resumes_after_cancellation_at_any_step(tmp_path: Path, chain_url: 
     rounds: dict[str, list[int]] = {"alice": [], "bob": []}
     heads = set()
 
-    async def take_part(swarm: LocalSwarm, name: str, number: float, on_step: Any = None) -> None:
+    async def run_learner(swarm: LocalSwarm, name: str, number: float, on_step: Any = None) -> None:
         async with SwarmPeer.open(
             swarm.manifest, learner=Average(number), weight=10, **swarm.options(name), on_step=on_step
         ) as peer:
@@ -91,12 +91,12 @@ def test_peer_resumes_after_cancellation_at_any_step(tmp_path: Path, chain_url: 
                 scope.cancel()
 
         with trio.CancelScope() as scope:
-            await take_part(swarm, "bob", 3.0, cancel)
+            await run_learner(swarm, "bob", 3.0, cancel)
 
     async def both(swarm: LocalSwarm) -> None:
         with trio.fail_after(60):
             async with trio.open_nursery() as nursery:
-                nursery.start_soon(take_part, swarm, "alice", 1.0)
+                nursery.start_soon(run_learner, swarm, "alice", 1.0)
                 while not heads:
                     await until_a_new_step(swarm)
 
@@ -157,7 +157,7 @@ def test_user_errors_have_a_specific_type_and_a_hint(tmp_path: Path, chain_url: 
     def refused(kind: type[SwarmError], match: str, *args: Any, **options: Any) -> None:
         with pytest.raises(kind, match=match) as caught:
             trio.run(lambda: opened(swarm, *args, **options))
-        assert caught.value.mend
+        assert caught.value.hint
 
     with local_swarm(
         {"mean": np.zeros(3, np.float32)}, ["alice", "bob"], rounds=1, folder=tmp_path, rpc=chain_url

@@ -35,7 +35,7 @@ def replace_in_terms(old: str, new: str, when: Callable[[], object] = lambda: Tr
 def test_inviter_cannot_set_a_partners_local_settings(inviter: Inviter, tmp_path: Path) -> None:
     inviter.alter = replace_in_terms("# sign_invitations = 0", "sign_invitations = 1000")
     inviter.accept(tmp_path / "sued")
-    assert load_manifest(tmp_path / "sued/swarm.toml").knobs.sign_invitations == 0
+    assert load_manifest(tmp_path / "sued/swarm.toml").settings.sign_invitations == 0
     assert (len(inviter.asked), inviter.signatures()) == (1, [2, 2])
 
 

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 from safetensors.numpy import save_file
 
-from examples.node.learner import first_model
+from examples.node.learner import initial_model
 from swarmp2p import BlockingSwarmPeer, ConfigError
 from swarmp2p.common.identity import Key
 from swarmp2p.control.terms.invitation import Invitation
@@ -33,13 +33,13 @@ RELEASED_DEVICE = ROOT / "interop" / "released" / "device"
 def folder(tmp_path):
     (tmp_path / "fleet").mkdir()
     shutil.copy(ROOT / "examples" / "node" / "draft.toml", tmp_path / "fleet")
-    save_file(first_model(), tmp_path / "fleet" / "genesis.safetensors")
+    save_file(initial_model(), tmp_path / "fleet" / "genesis.safetensors")
     return tmp_path / "fleet"
 
 
 def redeem(ticket, device):
     device.mkdir(exist_ok=True)
-    return redeem_ticket_file(ticket, device / "swarm.toml", device / "home", first_model())
+    return redeem_ticket_file(ticket, device / "swarm.toml", device / "home", initial_model())
 
 
 @pytest.mark.integration

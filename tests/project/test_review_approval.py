@@ -132,7 +132,7 @@ def test_a_change_shows_the_difference_and_needs_the_new_code(inviter, site):
         assert f"+{MARKER}" in said[-1]
     assert (site / "REVIEW.md").read_text() == old
     assert MARKER not in (site / "program/train.py").read_text()
-    code = refusal.value.mend.split("--yes ")[1].partition("`")[0]
+    code = refusal.value.hint.split("--yes ")[1].partition("`")[0]
     assert MARKER in (site / "reviews" / code / "program/train.py").read_text()
 
     inviter.accept(site, approving(code))

@@ -293,7 +293,7 @@ def test_disclosure_choices_are_reviewed_and_remembered(inviter, review, tmp_pat
         inviter.accept(site, lend=True)
     inviter.accept(site)
     assert (NodeSettings.load(site / "me").tell, NodeSettings.load(site / "me").lend) == (None, False)
-    assert "Only if this site passes `--tell`" in (site / "REVIEW.md").read_text()
+    assert "Only if this site passes `--share-results`" in (site / "REVIEW.md").read_text()
 
 
 @pytest.mark.integration

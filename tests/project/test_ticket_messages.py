@@ -13,7 +13,7 @@ from swarmp2p.common.identity import Key
 from swarmp2p.control.terms.founder_agreement import agree, manifest_with_founder_signatures
 from swarmp2p.control.terms.invitation import Invitation
 from swarmp2p.control.terms.manifest_file import load_manifest, render
-from swarmp2p.core.config import Knobs
+from swarmp2p.core.config import PeerSettings
 from swarmp2p.core.errors import ConfigError, SwarmError
 from swarmp2p.core.messages import Invite
 from swarmp2p.peer.hosting.invitation_ticket import InvitationTicket, ticket_possession_hmac
@@ -78,7 +78,7 @@ def redeem(tmp_path, monkeypatch):
     generate_and_save_member_key(tmp_path / "me")
     terms = local_draft((FOUNDER.address,), 4, 5, ()).with_genesis(b"m" * 32, 1000, b"s" * 32)
     terms = manifest_with_founder_signatures(terms, [agree(terms, FOUNDER)]).with_contract(1, b"c" * 20)
-    terms = replace(terms, knobs=Knobs(sign_invitations=9, max_gas_price=1e9, keep_rounds=9))
+    terms = replace(terms, settings=PeerSettings(sign_invitations=9, max_gas_price=1e9, keep_rounds=9))
     invitation = Invitation(1, terms.contract, Invite(key_of(tmp_path / "me").address, 0, 1, 1, 0, bytes(32), 1))
     offer = {"terms": render(terms), "you": "a", "names": {}, "days": 1, "max_weight": 1, "files": {}}
 
@@ -93,7 +93,7 @@ def redeem(tmp_path, monkeypatch):
 
 
 def test_device_ignores_the_founders_local_settings(redeem):
-    assert redeem().knobs == Knobs()
+    assert redeem().settings == PeerSettings()
 
 
 def test_malformed_offer_does_not_crash_a_device(redeem):

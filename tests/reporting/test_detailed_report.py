@@ -9,7 +9,7 @@ from itertools import combinations
 import numpy as np
 import pytest
 
-from swarmp2p import Cases, CaseScores
+from swarmp2p import ClassificationResults, SampleScores
 from swarmp2p.control.terms.program_bundle import compute_data_dictionary_bundle_cid
 from swarmp2p.dataplane.content.unixfs import cid_text
 from swarmp2p.ml.merge.tensors import WeightsWithMetadata, write_weights
@@ -43,7 +43,7 @@ def site(count, seed, scale=1.0):
     rng = np.random.default_rng(seed)
     risks = rng.beta(1.2, 1.8, count)
     groups = {"origin": rng.choice([*"abcd"], count, p=[0.55, 0.3, 0.135, 0.015])}
-    return Cases(rng.random(count) < risks, scale * risks, threshold=0.25, groups=groups)
+    return ClassificationResults(rng.random(count) < risks, scale * risks, threshold=0.25, groups=groups)
 
 
 def details_of(board, **options):
@@ -146,13 +146,15 @@ def test_no_small_count_can_be_recovered_by_differencing(monkeypatch):
 def test_no_file_of_the_report_depends_on_a_small_count():
     def report(positives, in_rare_group):
         truth = [1] * positives + [0] * (41 - positives)
-        small = Cases(truth, [*truth[:-2], 1, 1], threshold=0.25, groups={"origin": ["a"] * 41})
+        small = ClassificationResults(truth, [*truth[:-2], 1, 1], threshold=0.25, groups={"origin": ["a"] * 41})
         large = site(600, 0)
         origin = np.array([*"abcc"])[large.groups["origin"][1]]
         origin[np.flatnonzero(origin == "c")[:in_rare_group]] = "rare"
         return report_of(
             board_with(
-                small, Cases(large.truth, large.probabilities, threshold=0.25, groups={"origin": origin}), site(300, 1)
+                small,
+                ClassificationResults(large.y_true, large.probabilities, threshold=0.25, groups={"origin": origin}),
+                site(300, 1),
             )
         )
 
@@ -163,7 +165,7 @@ def test_no_file_of_the_report_depends_on_a_small_count():
 
 def test_per_case_scores_of_few_cases_are_left_out_of_every_public_row():
     sites = [
-        CaseScores({"Dice": np.linspace(0.5, 0.9, count), "failed": np.arange(count) < 3}) for count in (6, 30, 50)
+        SampleScores({"Dice": np.linspace(0.5, 0.9, count), "failed": np.arange(count) < 3}) for count in (6, 30, 50)
     ]
     rows = details_of(board_with(*sites), public=True)["case_scores"]
     assert [(row["name"], row["score"], row["cases"]) for row in rows] == [
@@ -191,7 +193,7 @@ def test_a_secure_sum_gives_calibration_and_an_roc_curve(tmp_path):
         board.statements.append(replace(table, says=ResultsTable(tells="sums", share=share)))
         board.past.people[table.member] = board.past.people[SWARM.address(index)]
     (row,) = details_of(board, public=True)["calibration"]
-    assert row["events"] == sum(cases.truth.sum() for cases in sites)
+    assert row["events"] == sum(cases.y_true.sum() for cases in sites)
     assert row["expected"] == pytest.approx(sum(cases.probabilities[:, 1].sum() for cases in sites), rel=0.005)
     assert (row["name"], "too low" in row["warning"], len(row["roc"]) > 10) == ("sum of 3 sites", True, True)
 

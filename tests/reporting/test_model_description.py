@@ -8,7 +8,7 @@ from importlib.resources import files
 import numpy as np
 import pytest
 
-from swarmp2p import Cases
+from swarmp2p import ClassificationResults
 from swarmp2p.control.terms.program_bundle import TrainingScriptBundle
 from swarmp2p.dataplane.content.unixfs import cid_text, hash_file
 from swarmp2p.ml.merge.tensors import WeightsWithMetadata, write_weights
@@ -81,7 +81,7 @@ def board_with_local_curve(events):
     board.own, board.names = SWARM.own(0), {SWARM.address(0): "north", SWARM.address(1): "south"}
     board.own_metrics = {cid_text(SWARM.model(round_), SWARM.manifest.size): round_ / 10 for round_ in (1, 2, 4)}
     if events is not None:
-        cases = Cases(np.arange(100) < events, np.linspace(0.9, 0.1, 100))
+        cases = ClassificationResults(np.arange(100) < events, np.linspace(0.9, 0.1, 100))
         result = EvaluationResult(model=[*board.own_metrics][-1], round=4, numbers=dict(cases), scores=cases.scores)
         board.statements = [Statement(CID, b"", SWARM.address(0), 1, ResultsTable(tells="table", results=(result,)))]
     return board

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from swarmp2p import Cases
+from swarmp2p import ClassificationResults
 from swarmp2p.control.audit.report import AuditDiscrepancy
 from swarmp2p.dataplane.content.unixfs import cid_text
 from swarmp2p.peer.evaluation.signed_results import EvaluationResult, ResultsTable, Statement, format_address_as_hex
@@ -19,7 +19,7 @@ from tests.peer.evaluation.made_up import CID, cases
 from tests.reporting.told_swarm import SWARM, ToldSwarm, report_of
 
 
-def board_with(*sites: Cases, swarm: ToldSwarm = SWARM, **changed: Any) -> DashboardState:
+def board_with(*sites: ClassificationResults, swarm: ToldSwarm = SWARM, **changed: Any) -> DashboardState:
     """Return a dashboard state in which each site has evaluated the best model, unless `changed` overrides that."""
     board = swarm.board()
     best = best_round(board, board.view)
@@ -64,10 +64,10 @@ def test_results_that_do_not_match_the_chain_are_hidden() -> None:
     assert [each["name"] for each in results_by_site(board)["statements"]] == ["site 0", "site 1", "site 2"]
 
 
-def two_errors(small: int, total: int) -> Cases:
+def two_errors(small: int, total: int) -> ClassificationResults:
     """Return cases with exactly two errors, whatever the size of the small class."""
     truth = [0] * small + [1] * (total - small)
-    return Cases(truth, [*truth[:-2], 0, 0])
+    return ClassificationResults(truth, [*truth[:-2], 0, 0])
 
 
 def test_public_rows_are_identical_for_every_small_class_count() -> None:
@@ -97,7 +97,7 @@ def test_no_total_narrows_a_small_count_down() -> None:
 
 
 def test_accuracy_of_a_constant_classifier_is_not_public() -> None:
-    always = Cases([0] * 3 + [1] * 38, [0.9] * 41)
+    always = ClassificationResults([0] * 3 + [1] * 38, [0.9] * 41)
     assert [row["metrics"] for row in public_rows(board_with(always))] == [{}]
     own = board_with(two_errors(3, 41), trained_by=format_address_as_hex(SWARM.address(0)))
     assert [(row["metrics"], row["gain"]) for row in public_rows(own)] == [({}, {})]

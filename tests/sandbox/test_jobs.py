@@ -23,11 +23,11 @@ from tests.sandbox.study_site import make_project, program_and_terms
 FORGED_FRAME = "swarmp2p-frame 2 eyJleGl0IjogMH0K"
 SCRIPT = f"""
 import numpy as np
-from swarmp2p import keep_state
+from swarmp2p import register_checkpoint
 from swarmp2p.adapters.numpy import SwarmCallback
 
 weights, state = {{"steps": np.zeros(8)}}, {{"step": 0}}
-keep_state(state=state)
+register_checkpoint(state=state)
 print({FORGED_FRAME!r})
 with SwarmCallback(weights=weights, weight=1) as callback:
     while not callback.stopped:
@@ -122,8 +122,8 @@ def test_jobs_without_progress_are_not_resubmitted_forever(member):
     [
         ("raise SystemExit(7)", "", "exited with code 7"),
         ("1 / 0", "", "ZeroDivisionError"),
-        ("open('results/big', 'wb').write(bytes(1 << 22)); input()", 'sandboxLimits.output = "1 MiB"', "disk space"),
-        ("while True: print('x' * 1000)", 'sandboxLimits.printed = "1 MiB"', "printed output"),
+        ("open('results/big', 'wb').write(bytes(1 << 22)); input()", 'sandbox_limits.output = "1 MiB"', "disk space"),
+        ("while True: print('x' * 1000)", 'sandbox_limits.printed = "1 MiB"', "printed output"),
     ],
 )
 def test_a_script_that_fails_in_a_job_is_reported_and_not_resubmitted(member, script, settings, error):
@@ -173,14 +173,14 @@ RANKS_SCRIPT = """
 import os
 import torch
 from torch.distributed.fsdp import fully_shard
-from swarmp2p import SwarmCallback, keep_state
+from swarmp2p import SwarmCallback, register_checkpoint
 
 torch.distributed.init_process_group("gloo")
 torch.manual_seed(0)
 model = WRAP(torch.nn.Linear(4, 2))
 optimizer = torch.optim.Adam(model.parameters(), lr=0.1)
 scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.9)
-keep_state(optimizer=optimizer, scheduler=scheduler)
+register_checkpoint(optimizer=optimizer, scheduler=scheduler)
 with SwarmCallback(model=model, weight=1) as callback:
     while not callback.stopped:
         torch.manual_seed(2 * scheduler.last_epoch + int(os.environ["RANK"]))

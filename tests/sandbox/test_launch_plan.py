@@ -65,8 +65,8 @@ def test_the_site_can_extend_the_sandbox(running: TrainingScriptRunner, tmp_path
     (odd := tmp_path / "a|b`c\nd").mkdir()
     own = running.folder / "data/own.toml"
     own.write_text(
-        f'sandboxPaths = ["{tmp_path}/a|b`c\\nd"]\nsandboxVariables = ["SLURM_*"]\nsandboxDevices = ["/dev/zero"]\n'
-        'sandboxLimits.memory = "1.5 GiB"'
+        f'sandbox_paths = ["{tmp_path}/a|b`c\\nd"]\nsandbox_variables = ["SLURM_*"]\nsandbox_devices = ["/dev/zero"]\n'
+        'sandbox_limits.memory = "1.5 GiB"'
     )
     read_site_settings(own, DataDictionary((), ""))
     planned, text = launch_plan.plan_sandbox(running.folder, running.home), "\n".join(sandbox_section(running, SCRIPT))
@@ -79,17 +79,17 @@ def test_the_site_can_extend_the_sandbox(running: TrainingScriptRunner, tmp_path
 @pytest.mark.parametrize(
     ("line", "problem"),
     [
-        ('sandboxPaths = "/opt"', "a list"),
-        ('sandboxPaths = ["data"]', "not an existing absolute path"),
-        ('sandboxPaths = ["/"]', "cannot be mounted in the sandbox"),
-        ('sandboxDevices = ["/usr"]', "only paths under /dev"),
-        ('sandboxVariables = ["A=1"]', "without values"),
-        ('sandboxVariables = ["SWARMP2P_PASSWORD"]', "never passed"),
-        ("sandboxLimits = 3", "a TOML table"),
-        ("sandboxLimits.cpu = 3", "unknown key 'cpu'"),
-        ("sandboxLimits.memory = 3", "`memory`"),
-        ('sandboxLimits.memory = "0 GiB"', "a size such as"),
-        ("sandboxLimits.processes = true", "an integer"),
+        ('sandbox_paths = "/opt"', "a list"),
+        ('sandbox_paths = ["data"]', "not an existing absolute path"),
+        ('sandbox_paths = ["/"]', "cannot be mounted in the sandbox"),
+        ('sandbox_devices = ["/usr"]', "only paths under /dev"),
+        ('sandbox_variables = ["A=1"]', "without values"),
+        ('sandbox_variables = ["SWARMP2P_PASSWORD"]', "never passed"),
+        ("sandbox_limits = 3", "a TOML table"),
+        ("sandbox_limits.cpu = 3", "unknown key 'cpu'"),
+        ("sandbox_limits.memory = 3", "`memory`"),
+        ('sandbox_limits.memory = "0 GiB"', "a size such as"),
+        ("sandbox_limits.processes = true", "an integer"),
     ],
 )
 def test_invalid_settings_are_explained(running: TrainingScriptRunner, line: str, problem: str) -> None:
@@ -101,7 +101,7 @@ def test_invalid_settings_are_explained(running: TrainingScriptRunner, line: str
 @pytest.mark.parametrize("place", ["program", "results"])
 def test_the_founder_cannot_supply_the_settings(running: TrainingScriptRunner, place: str) -> None:
     (running.folder / place).mkdir()
-    (running.folder / f"{place}/own.toml").write_text('sandboxPaths = ["/usr"]')
+    (running.folder / f"{place}/own.toml").write_text('sandbox_paths = ["/usr"]')
     assert launch_plan.plan_sandbox(running.folder, running.home).site.paths == ()
     (running.folder / "data/own.toml").symlink_to(f"../{place}/own.toml")
     with pytest.raises(ConfigError, match=f"a symbolic link into {place}/"):
@@ -147,7 +147,7 @@ def test_links_never_widen_to_the_directory_around_the_folder(
     link_all(running, [tmp_path / f"{number}.png" for number in range(10)])
     with pytest.raises(ConfigError, match=r"point to 10 locations.*sandbox_paths"):
         scan(running)
-    (running.folder / "data/own.toml").write_text(f'sandboxPaths = ["{tmp_path}"]')
+    (running.folder / "data/own.toml").write_text(f'sandbox_paths = ["{tmp_path}"]')
     assert scan(running).targets == set()
 
 

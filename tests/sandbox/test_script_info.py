@@ -31,7 +31,7 @@ class Learner:
     def set_weights(self, weights):
         pass
 
-swarmp2p.take_part(Learner())
+swarmp2p.run_learner(Learner())
 """
 
 

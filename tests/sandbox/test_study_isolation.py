@@ -22,13 +22,13 @@ def read(path):
         return ""
 
 found = {path: text for path in json.loads(read("program/paths.json")) if (text := read(path))}
-pathlib.Path("results/seen.json").write_text(json.dumps([swarmp2p.params(), found]))
+pathlib.Path("results/seen.json").write_text(json.dumps([swarmp2p.run_config(), found]))
 
 class Idle:
     weight = 1
     train = evaluate = get_weights = set_weights = lambda *_: None
 
-swarmp2p.take_part(Idle())
+swarmp2p.run_learner(Idle())
 """
 
 
@@ -64,7 +64,7 @@ def test_a_script_reads_its_dataset_and_nothing_else_of_the_site(tmp_path, is_ru
     if exposure == "link":
         (dataset / "everything").symlink_to(tmp_path / "srv")
     elif exposure != "none":
-        write(dataset / "own.toml", f'sandboxPaths = ["{tmp_path}/srv"]')
+        write(dataset / "own.toml", f'sandbox_paths = ["{tmp_path}/srv"]')
     if exposure != "none":
         expected[str(write(tmp_path / "srv/atlas", "shared"))] = "shared"
     write(runner.folder / "program/paths.json", json.dumps([*paths, *expected]))
@@ -79,7 +79,9 @@ def test_a_script_reads_its_dataset_and_nothing_else_of_the_site(tmp_path, is_ru
 
 def test_a_script_that_is_started_by_hand_gets_the_parameters_of_the_first_run(tmp_path):
     site = make_site(tmp_path)
-    runner = make_project(site / "studies/cad", site / "datasets/cardio", "import swarmp2p; print(swarmp2p.params())")
+    runner = make_project(
+        site / "studies/cad", site / "datasets/cardio", "import swarmp2p; print(swarmp2p.run_config())"
+    )
     write(runner.folder / "study.toml", "[[runs]]\nlr = 0.5\n[[runs]]\nlr = 1")
     output = subprocess.check_output([sys.executable, "program/train.py"], cwd=runner.folder.path, text=True)
     assert output == "{'lr': 0.5}\n"
@@ -98,7 +100,7 @@ def test_the_data_link_must_lead_to_a_dataset(tmp_path, target):
 
 def test_another_dataset_cannot_be_added_to_the_sandbox(tmp_path):
     site = make_site(tmp_path)
-    write(site / "datasets/cardio/own.toml", f'sandboxPaths = ["{write(site / "datasets/other/table.csv")}"]')
+    write(site / "datasets/cardio/own.toml", f'sandbox_paths = ["{write(site / "datasets/other/table.csv")}"]')
     runner = make_run(site, "1", "")
     with pytest.raises(ConfigError, match="another dataset"):
         launch_plan.plan_sandbox(runner.folder, runner.home)

@@ -5,7 +5,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from swarmp2p import keep_state
+from swarmp2p import register_checkpoint
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.sandbox.training_state import TrainingStateKeeper
 
@@ -88,9 +88,9 @@ def test_a_state_that_does_not_fit_is_refused(tmp_path, change, error):
 
 def test_a_state_that_could_not_be_restored_is_refused(tmp_path):
     with pytest.raises(ConfigError, match="cannot restore `step`"):
-        keep_state(step=0)
+        register_checkpoint(step=0)
     with pytest.raises(ConfigError, match="only in a project's training script"):
-        keep_state(state={})
+        register_checkpoint(state={})
     script = Script(tmp_path)
     script.load("a")
     with pytest.raises(ConfigError, match="after training had started"):

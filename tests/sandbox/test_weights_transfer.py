@@ -36,7 +36,7 @@ SCRIPT = f"""
 import mmap, os
 from pathlib import Path
 import numpy as np
-from swarmp2p import take_part
+from swarmp2p import run_learner
 from swarmp2p.sandbox import script_api
 
 connection = script_api.get_script_context().connection
@@ -51,7 +51,7 @@ class Learner:
     def get_weights(self): return self.weights
     def set_weights(self, weights): self.weights = weights
 
-take_part(Learner())
+run_learner(Learner())
 """
 LAUNCHERS = pytest.mark.parametrize("launcher", [(), ("env",)], ids=["local", "job"])
 
@@ -259,7 +259,7 @@ async def test_a_swarm_keeps_the_last_update_as_the_local_model_without_asking_f
             tmp_path / "model", ["a"], rounds=2, folder=homes, rule=rule, real_layers=True
         ) as swarm:
             with trio.fail_after(120):
-                async with swarm.peer("a", site.learner, tell="numbers") as peer:
+                async with swarm.peer("a", site.learner, share_results="numbers") as peer:
                     async for _ in peer.rounds():
                         pass
     (local_model,) = homes.rglob(LOCAL_MODEL_FILE)

@@ -66,7 +66,7 @@ async def rounds_of_peers(swarm: MemorySwarm, names: Sequence[str]) -> dict[str,
     """Run peers with the simulation's learners, in the order of `names`, and return each peer's rounds."""
     told: dict[str, list[Round]] = {name: [] for name in names}
 
-    async def take_part(number: int, name: str) -> None:
+    async def run_learner(number: int, name: str) -> None:
         learner = Noisy(number)
         async with swarm.peer(name, learner, weight=learner.weight) as peer:
             async for each in peer.rounds():
@@ -74,7 +74,7 @@ async def rounds_of_peers(swarm: MemorySwarm, names: Sequence[str]) -> dict[str,
 
     async with trio.open_nursery() as nursery:
         for number, name in enumerate(names):
-            nursery.start_soon(take_part, number, name)
+            nursery.start_soon(run_learner, number, name)
     return told
 
 
@@ -91,7 +91,7 @@ async def rounds_of_peers(swarm: MemorySwarm, names: Sequence[str]) -> dict[str,
 )
 async def test_simulation_matches_in_memory_peers(tmp_path: Path, settings: Mapping[str, Any]) -> None:
     async with open_memory_swarm(
-        start(), NAMES, rounds=ROUNDS, folder=tmp_path, min_updates=3, knobs=PATIENT, **settings
+        start(), NAMES, rounds=ROUNDS, folder=tmp_path, min_updates=3, settings=PATIENT, **settings
     ) as swarm:
         names = sorted(NAMES, key=lambda name: swarm.keys[name].address)
         with trio.fail_after(120):
@@ -115,11 +115,11 @@ def test_simulation_matches_peers_on_a_real_chain_and_network(tmp_path: Path, ch
     with local_swarm(start(), NAMES, folder=tmp_path, rpc=chain_url, rounds=ROUNDS, min_updates=3, **settings) as swarm:
         names = sorted(NAMES, key=lambda name: load_key(swarm.home(name) / KEY_FILE).address)
 
-        def take_part(number: int) -> list[Round]:
+        def run_learner(number: int) -> list[Round]:
             learner, options = Noisy(number), swarm.options(names[number])
             with BlockingSwarmPeer.open(swarm.manifest, learner=learner, weight=learner.weight, **options) as peer:
                 return list(peer.rounds())
 
         with ThreadPoolExecutor(3) as threads:
-            told = dict(zip(names, threads.map(take_part, range(3)), strict=True))
+            told = dict(zip(names, threads.map(run_learner, range(3)), strict=True))
     compare(told, **settings)

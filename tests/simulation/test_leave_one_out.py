@@ -5,7 +5,7 @@ import json
 import numpy as np
 import pytest
 
-from swarmp2p import Cases, CaseScores, ConfigError, simulate
+from swarmp2p import ClassificationResults, ConfigError, SampleScores, simulate
 from swarmp2p.cli.simulation_output import format_simulation_results
 from swarmp2p.simulation import by_column
 
@@ -23,7 +23,7 @@ class Prevalence:
         self.weights = {"rate": np.full(1, self.outcomes.mean())}
 
     def evaluate(self):
-        return Cases(self.outcomes, np.full(len(self.outcomes), self.weights["rate"][0]))
+        return ClassificationResults(self.outcomes, np.full(len(self.outcomes), self.weights["rate"][0]))
 
     def get_weights(self):
         return self.weights
@@ -51,7 +51,7 @@ def test_each_site_tests_a_model_of_the_other_sites(options, caplog):
 def test_a_shared_test_set_counts_once_and_holds_out_no_site(caplog):
     class SharedTestSet(Prevalence):
         def evaluate(self):
-            return CaseScores({"error": abs(OUTCOMES - self.weights["rate"])})
+            return SampleScores({"error": abs(OUTCOMES - self.weights["rate"])})
 
     history = simulate(SharedTestSet, OUTCOMES, members=3, rounds=1, leave_one_out=True)
     assert [row["cases"] for row in history.details["case_scores"]] == [600]

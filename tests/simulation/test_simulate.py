@@ -138,8 +138,8 @@ def test_members_can_share_one_model_instance() -> None:
         return Shared()
 
     first = {"mean": np.zeros(1, np.float32)}
-    together = simulate(shared, NUMBERS, members=4, rounds=3, first_model=first, compare=True)
-    apart = simulate(Average, NUMBERS, members=4, rounds=3, first_model=first, compare=True)
+    together = simulate(shared, NUMBERS, members=4, rounds=3, initial_model=first, compare=True)
+    apart = simulate(Average, NUMBERS, members=4, rounds=3, initial_model=first, compare=True)
     assert together.metric == pytest.approx(apart.metric, abs=0.01)
     assert [each["error"] for each in together.central] == pytest.approx(
         [each["error"] for each in apart.central], abs=0.01
@@ -222,7 +222,7 @@ def test_history_exports_json_csv_a_table_and_a_plot(tmp_path: Path) -> None:
         ({"apply": 0.9}, ConfigError, "The rule must be a string, not 0.9"),
         ({"rule": "krum", "members": 4}, ConfigError, "krum/1;f=1 needs at least 5 updates"),
         ({"apply": "mix"}, ConfigError, "Unknown value for the `apply` setting"),
-        ({"first_model": {"mean": np.zeros(2, np.float32)}}, SchemaMismatch, "mean"),
+        ({"initial_model": {"mean": np.zeros(2, np.float32)}}, SchemaMismatch, "mean"),
         ({"data": None}, ConfigError, "Cannot call `make_learner` with no data"),
         (
             {"data": (NUMBERS, NUMBERS[:9])},

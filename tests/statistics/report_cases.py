@@ -31,7 +31,7 @@ def read_heart():
 
 @cache
 def _read_heart_once():
-    table = swarmp2p.table(HEART / "heart.csv", HEART / "data.toml")
+    table = swarmp2p.read_table(HEART / "heart.csv", HEART / "data.toml")
     table["site"] = pd.factorize(table.pop("hospital"))[0]
     table["ill"] = pd.Categorical.from_codes((table.pop("num") != "0").astype(int), ["no", "yes"])
     for name in ("fbs", "exang"):

@@ -80,8 +80,8 @@ def test_a_new_project_is_simulated_without_any_edit(tmp_path, monkeypatch):
 
     assert "--compare does not apply" in run("simulate", "--compare").output
     for setting, message in {
-        "minCount = 101": r"'site 1' refuses.*100 rows",
-        "minCount = 2": "at least 3",
+        "min_count = 101": r"'site 1' refuses.*100 rows",
+        "min_count = 2": "at least 3",
         'share_site_statistics = "yes"': "true or false",
     }.items():
         (tmp_path / "study/data/own.toml").write_text(setting)
@@ -201,7 +201,7 @@ def test_the_review_describes_each_named_model_and_its_further_sums(store):
 
 
 def test_the_review_says_what_is_computed_and_disclosed(store):
-    (store.site.path / "data" / "own.toml").write_text("minCount = 20")
+    (store.site.path / "data" / "own.toml").write_text("min_count = 20")
     text = review(store, {"program/analysis.toml": REGRESSION + "leave_one_site_out = true"})
     for phrase in (
         "No code of the proposer runs",
@@ -274,7 +274,7 @@ def test_the_policy_approves_within_its_monthly_limit(store):
 
 @pytest.mark.long
 def test_a_site_below_its_minimum_does_not_approve(store):
-    (store.site.path / "data" / "own.toml").write_text("minCount = 301")
+    (store.site.path / "data" / "own.toml").write_text("min_count = 301")
     study = receive(store, *draft(store))
     assert "300 rows, and does not contribute with fewer than 301" in apply_policy(store.site, study.id, POLICY, False)
     store.refresh()

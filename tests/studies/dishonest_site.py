@@ -17,7 +17,7 @@ from swarmp2p.common.identity import keccak256
 from swarmp2p.control.admin.founding import complete_draft_manifest
 from swarmp2p.control.terms.founder_agreement import agree
 from swarmp2p.control.terms.manifest_file import render
-from swarmp2p.core.config import Knobs
+from swarmp2p.core.config import PeerSettings
 from swarmp2p.core.errors import SwarmError
 from swarmp2p.dataplane.relay.loopback import CONNECTION_ERRORS
 from swarmp2p.project.review_approval import ApprovalPrompter
@@ -122,7 +122,9 @@ class DishonestSite:
             terms = complete_draft_manifest(draft_for_attempt(attempt, PROGRAM.cid), model)
             await self.send(ManifestSignature(**reference, signature=agree(terms, KEYS["south"]).signature.hex()))
             signatures = tuple(bytes.fromhex(item.body.signature) for item in store.find(ManifestSignature, attempt.id))
-            terms = replace(terms, agreement=signatures, knobs=Knobs(sign_invitations=9), interval_seconds=0.0)
+            terms = replace(
+                terms, agreement=signatures, settings=PeerSettings(sign_invitations=9), interval_seconds=0.0
+            )
             await self.send(Deployment(**reference, manifest=render(terms.with_contract(1, b"r" * 20))))
         return reference
 
@@ -233,7 +235,7 @@ class DishonestSite:
         assert ("masked" in used["merge"]["rule"]) == ("Enforced" in self._row(name, "(secure aggregation)"))
         assert message["members"] == count, "the swarm has a member from outside the study"
         assert "sign_invitations" not in used["local"]
-        assert used["local"]["linger"] == self.sites[name].first_swarm.knobs.linger
+        assert used["local"]["linger"] == self.sites[name].first_swarm.settings.linger
         assert (message["tell"] is None) == ("Never in this study" in self._row(name, "package versions"))
         assert not message["lend"] or "When training ends" in self._row(name, "this site's data alone")
         assert all(json.dumps(key) in review for key in message["params"])

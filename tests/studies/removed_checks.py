@@ -34,11 +34,11 @@ UNCAUGHT = "except Exception", "except EOFError"
 REMOVED_CHECKS = {
     attacks.weaken_settings_for_fewer_sites: [
         (terms._derive_for_fewer_sites, "fields(Manifest)", "()"),
-        (attempt_manifest.deployed_manifest, "knobs=knobs, ", ""),
+        (attempt_manifest.deployed_manifest, "settings=settings, ", ""),
         (attempt_manifest.deployed_manifest, "attempt.terms.interval_seconds", "manifest.interval_seconds"),
     ],
     attacks.propose_what_no_site_may_approve: [
-        (terms.planned_terms, "terms.knobs != Knobs()", "False"),
+        (terms.planned_terms, "terms.settings != PeerSettings()", "False"),
         (terms.planned_terms, " or terms.chain_id", ""),
         (terms.planned_terms, "terms.agreement", "False"),
         (terms.planned_terms, "rule_from_draft(terms.rule).id", "terms.rule"),

@@ -120,7 +120,7 @@ def test_an_existing_swarm_is_not_replaced(tmp_path):
 
 
 def test_options_and_commands_of_a_swarm_are_refused(folder, capsys):
-    assert swarmp2p(folder, "open", "south", "--consortium", "--tell", "nothing") == 2
+    assert swarmp2p(folder, "open", "south", "--consortium", "--share-results", "nothing") == 2
     assert not (folder / "swarm.toml").exists()
     open_with(folder, "south")
     for command in ("run", "status"):

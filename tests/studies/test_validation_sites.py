@@ -5,7 +5,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from swarmp2p import Cases
+from swarmp2p import ClassificationResults
 from swarmp2p.control.terms.manifest_file import parse_manifest
 from swarmp2p.project.review_approval import ApprovalPrompter
 from swarmp2p.reporting.external_validation import ExternalValidation, build_validation_tables
@@ -36,7 +36,9 @@ def evaluate(sites, monkeypatch):
         (run,) = study_at(sites["west"], **changes).runs
         run.directory.mkdir(parents=True)
         (run.directory / "best_model.safetensors").write_bytes(b"model")
-        cases = Cases(np.arange(200) >= 200 - events, np.linspace(0, 1, 200), calibration=True, groups=subgroups)
+        cases = ClassificationResults(
+            np.arange(200) >= 200 - events, np.linspace(0, 1, 200), calibration=True, groups=subgroups
+        )
         monkeypatch.setattr(collection, "evaluate_model", lambda *_: metrics or cases)
         blank = Evaluation(study=run.study.id, run=0, model=BEST, metric=None)
         return run, run.study.store.publish(collection._measure(run, blank)).body.result

@@ -6,7 +6,7 @@ from functools import partial
 import pytest
 
 from interop.acceptance.high_latency import MARS, lines_for
-from swarmp2p.core.config import MIN_SWARM_WIDE_TIMEOUTS_IN_RTTS, Knobs
+from swarmp2p.core.config import MIN_SWARM_WIDE_TIMEOUTS_IN_RTTS, PeerSettings
 from swarmp2p.testing.protocol_sim import (
     SwarmSimulation,
     Totals,
@@ -20,7 +20,7 @@ from tests.long_runs import long_cases
 def test_documented_timeouts_match_the_simulated_ones() -> None:
     plan, lines = make_scenario_with_member_count(0, 4, 1, away=1, distance=MARS), lines_for(MARS)
     assert lines["timing"] == {name: getattr(plan.config, name) for name in MIN_SWARM_WIDE_TIMEOUTS_IN_RTTS}
-    assert Knobs(**lines["local"]).in_force() == plan.knobs
+    assert PeerSettings(**lines["local"]).in_force() == plan.settings
 
 
 @pytest.mark.integration
@@ -66,7 +66,13 @@ def test_many_members_end_with_one_model(members: int, capsys: pytest.CaptureFix
 
 @pytest.mark.parametrize(
     "wrong",
-    ["--members 257", "--away 1", "--members 4 --delay 9", "--members 4 --away 5 --delay 9", "--members 4 --masked"],
+    [
+        "--members 257",
+        "--away 1",
+        "--members 4 --delay 9",
+        "--members 4 --away 5 --delay 9",
+        "--members 4 --secure-aggregation",
+    ],
 )
 def test_invalid_scenario_options_are_rejected(wrong: str, capsys: pytest.CaptureFixture[str]) -> None:
     with pytest.raises(SystemExit):

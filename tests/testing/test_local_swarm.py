@@ -13,7 +13,7 @@ from swarmp2p.common import extras
 from swarmp2p.control.terms.manifest import Metric
 from swarmp2p.control.terms.manifest_file import load_manifest
 from swarmp2p.ml.merge.tensors import write_weights
-from swarmp2p.testing.local_swarm import LOCAL_KNOBS, local_swarm
+from swarmp2p.testing.local_swarm import LOCAL_SETTINGS, local_swarm
 from tests.control.terms.manifest_support import FOUNDER, MINIMAL
 
 pytestmark = pytest.mark.integration
@@ -70,7 +70,7 @@ def test_draft_is_adapted_to_local_members_and_timeouts(tmp_path: Path, chain_ur
         tried = load_manifest(swarm.manifest)
     assert (tried.name, tried.sync_interval, tried.epsilon, tried.masked) == ("digits", 20, 8.0, True)
     assert (tried.initial_members, tried.min_updates, tried.rewards, tried.rpc) == (3, 3, None, (chain_url,))
-    assert (tried.collect_timeout, tried.knobs) == (60, LOCAL_KNOBS)
+    assert (tried.collect_timeout, tried.settings) == (60, LOCAL_SETTINGS)
     with pytest.raises(ConfigError, match=r"Cannot read \S*drft\.toml"):
         local_swarm({"mean": np.zeros(1)}, members, rpc=chain_url, draft=tmp_path / "drft.toml").__enter__()
 

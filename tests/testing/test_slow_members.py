@@ -14,7 +14,7 @@ INTERVAL, ROUNDS = 4.0, 12
 def test_final_model_reaches_a_member_with_a_slow_link() -> None:
     """The download takes longer than the others would wait for an idle member."""
     plan = quiet_plan([])
-    plan.peers[3].slow_link_time = 2 * plan.knobs.linger
+    plan.peers[3].slow_link_time = 2 * plan.settings.linger
     world = SwarmSimulation(replace(plan, config=replace(plan.config, frac_bps=5000)))
     outcome = world.run()
     assert (outcome.violations, outcome.end) == ([], "MAX_ROUNDS")

@@ -1,8 +1,8 @@
 """Generate the references of `swarm.toml` and `own.toml`: `python tools/docs/configuration.py [--check]`.
 
 The keys, their defaults and their allowed values come from `MANIFEST_SCHEMA`, which takes the defaults of `[local]` from
-`Knobs`, and from `site_schema`. The descriptions come from the TOML files in this directory. With `--check`, nothing is
-written, and the script fails if a page is out of date.
+`PeerSettings`, and from `site_schema`. The descriptions come from the TOML files in this directory. With `--check`,
+nothing is written, and the script fails if a page is out of date.
 """
 
 import argparse
@@ -75,13 +75,11 @@ def render_site_settings(descriptions: dict[str, Any]) -> str:
     notice = NOTICE.replace(DESCRIPTIONS.name, "site-settings.toml")
     blocks = ["# Site settings reference", notice, wrap(descriptions.pop("introduction"))]
     for group, described in descriptions.items():
-        rows = ["| Key | Description | Value | Default | Also accepted |", "|---|---|---|---|---|"]
+        rows = ["| Key | Description | Value | Default |", "|---|---|---|---|"]
         for name, key in getattr(site_schema, group).items():
             default = "" if key.default in ("", [], {}) else f"`{json.dumps(key.default)}`"
             values = key.requirement.partition(" in ")[0].replace("|", "&#124;")
-            rows.append(
-                f"| `{name}` | {described['keys'][name]} | {values} | {default} | {key.alias and f'`{key.alias}`'} |"
-            )
+            rows.append(f"| `{name}` | {described['keys'][name]} | {values} | {default} |")
         blocks += [f"## {described['title']}", wrap(described["text"]), "\n".join(rows)]
     return "\n\n".join(blocks) + "\n"
 

@@ -21,7 +21,7 @@ import torch
 
 from benchmarks.speed.compare.averagers import PYTHON, SHUTDOWN_TIMEOUT
 from benchmarks.support.links import Links, on_host
-from benchmarks.support.peers import BLOCK_TIME, KNOBS, chain_host, on_anvil
+from benchmarks.support.peers import BLOCK_TIME, PEER_SETTINGS, chain_host, on_anvil
 from benchmarks.support.processes import Processes
 from examples.fashion.__main__ import DATASET_DIR, TEST_SIZE, TRAIN_SIZE, load, make_learner
 from swarmp2p.ml.merge.apply_rules import parse_model_adoption_rule
@@ -154,7 +154,7 @@ def _run_swarm(config: SwarmConfiguration, links: Links | None, seed: int, timeo
             model.state_dict(), names, rounds=100_000, sync_interval=config.batches, folder=folder, rpc=rpc, f=config.f,
             rule=rule_from_draft(config.rule).id, apply=parse_model_adoption_rule(config.apply, complete=False).id,
             min_updates=MEMBERS,
-            collect_timeout=600, merge_timeout=600, knobs=replace(KNOBS, overlap=config.overlap),
+            collect_timeout=600, merge_timeout=600, settings=replace(PEER_SETTINGS, overlap=config.overlap),
         ) as swarm,
     ):  # fmt: skip
         for index, name in enumerate(names):

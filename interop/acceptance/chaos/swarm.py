@@ -11,14 +11,14 @@ from benchmarks.support.links import BRIDGE_ADDRESS
 from interop.acceptance.chaos.hosts import Disk, Hosts
 from interop.acceptance.chaos.preloaded import TICK, Clock, Preloaded, Process
 from interop.support.mean_learner import genesis
-from swarmp2p.core.config import Knobs
+from swarmp2p.core.config import PeerSettings
 from swarmp2p.testing.local_swarm import local_swarm
 
 NAMES = ("alice", "bob", "carol", "dave", "erin")
 CHAIN_PORT = 8545
 URL = f"http://{BRIDGE_ADDRESS}:{CHAIN_PORT}"
 ROUNDS = 8
-KNOBS = Knobs(leader_timeout=3.0, fetch_timeout=2.0, slack=0.5, stagger=0.2, announce_interval=0.5)
+PEER_SETTINGS = PeerSettings(leader_timeout=3.0, fetch_timeout=2.0, slack=0.5, stagger=0.2, announce_interval=0.5)
 DISK = 32
 """Megabytes of each member's disk."""
 PAUSE = "0.3"
@@ -104,7 +104,7 @@ def _founded(folder: Path, members: int, preloaded: Preloaded) -> Path:
         new = folder.with_suffix(".new")
         new.mkdir()
         chain = _chain(new, preloaded)
-        with local_swarm(genesis(), NAMES[:members], rounds=ROUNDS, folder=new, rpc=URL, knobs=KNOBS):
+        with local_swarm(genesis(), NAMES[:members], rounds=ROUNDS, folder=new, rpc=URL, settings=PEER_SETTINGS):
             chain.kill()
         new.rename(folder)
     return folder

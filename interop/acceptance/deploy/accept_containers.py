@@ -100,7 +100,7 @@ def test_the_image_has_no_compiler_and_no_root_user(podman):
 
 
 def test_without_the_settings_the_error_names_the_guide(podman):
-    script = "swarmp2p new . --for numpy && swarmp2p run --alone"
+    script = "swarmp2p new . --for numpy && swarmp2p run --local-only"
     assert "containers.md" in podman("run", "--rm", "--entrypoint", "sh", "swarmp2p", "-c", script, code=1)
 
 

@@ -16,7 +16,7 @@ from interop.acceptance.deploy import ranks_member
 from interop.acceptance.deploy.ranks_member import CASES, COLLECTIVE_TIMEOUT, Case, train
 from interop.support.cli_runner import Site, edit, tickets_of
 from swarmp2p import load_model
-from swarmp2p.adapters.torch import save_first_model
+from swarmp2p.adapters.torch import save_initial_model
 from swarmp2p.common.ports import free_ports
 from swarmp2p.testing.local_swarm import local_swarm
 
@@ -111,7 +111,7 @@ def test_trainers_run_with_two_ranks(stack, tmp_path, template, old, new):
     edit(script, old, new)
     with script.open("a") as file:
         file.write('torch.save(model.state_dict(), f"results/{torch.distributed.get_rank()}.pt")\n')
-    site("run", "--alone", "--ranks", "2")
+    site("run", "--local-only", "--ranks", "2")
     (baseline,) = site.folder.glob("*.safetensors")
     for rank in (0, 1):
         assert_same_bytes(torch.load(site.folder / f"simulated/alone/{rank}.pt"), load_file(baseline))
@@ -120,7 +120,7 @@ def test_trainers_run_with_two_ranks(stack, tmp_path, template, old, new):
 def test_an_embedded_member_under_torchrun(stack, tmp_path, chain_url):
     def start_swarm(name, case, members=("alice",)):
         first = tmp_path / f"{name}.safetensors"
-        save_first_model(case.build(False), first, case.share, method=case.method)
+        save_initial_model(case.build(False), first, case.share, method=case.method)
         settings = {"rounds": 3, "sync_interval": 4, "metric": "loss", "grace": 600, "min_updates": len(members)}
         stack.enter_context(local_swarm(first, members, folder=tmp_path / name, rpc=chain_url, **settings))
         return tmp_path / name
@@ -196,7 +196,7 @@ def test_a_sharded_model_predicts_what_one_rank_predicts(stack, tmp_path):
     edit(site.folder / "draft.toml", "max_rounds = 20", "max_rounds = 2")
     sharding = "from torch.distributed.fsdp import fully_shard\n\ntorch.distributed.init_process_group('gloo')\n"
     edit(site.folder / "program/train.py", "optimizer = ", f"{sharding}fully_shard(network)\noptimizer = ")
-    site("run", "--alone", "--ranks", "2")
+    site("run", "--local-only", "--ranks", "2")
     (model,) = site.folder.glob("*.safetensors")
     model.rename(site.folder / "best_model.safetensors")
     one_rank = load_model(site.folder).predict(tmp_path / "new.csv")

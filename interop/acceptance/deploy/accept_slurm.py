@@ -58,7 +58,7 @@ def start_limited_swarm(stack, cluster, folder, engine):
     founder, partner = consortium.sites
 
     def prepare(site):
-        write_settings(site, **({"sandboxEngine": engine} if site is partner else {}))
+        write_settings(site, **({"sandbox_engine": engine} if site is partner else {}))
         secrets = [str(site.folder / "me/key"), str(site.folder / "swarm.toml"), str(cluster.folder / "munge.key")]
         (site.folder / "data/site.toml").write_text(
             f"index = {int(site is partner)}\nseconds_per_step = {SECONDS_PER_STEP * (site is partner)}\n"
@@ -134,7 +134,7 @@ def waiting_swarm(stack, cluster, tmp_path_factory):
 
 def test_time_in_the_queue_is_not_a_timeout(cluster, waiting_swarm):
     partner, timeout = waiting_swarm, 30
-    run = partner.start("run", "--patience", timeout, "--launcher", "srun --job-name=queue --partition=closed")
+    run = partner.start("run", "--timeout", timeout, "--launcher", "srun --job-name=queue --partition=closed")
     run.until("job is queued")
     deadline = time.monotonic() + timeout + 5
     assert "job has been queued since" in partner("status")
@@ -205,7 +205,7 @@ def test_a_study_runs_as_a_job_under_serve(stack, cluster, tmp_path):
     consortium = make_sites(stack, cluster, tmp_path)
     founder, partner = consortium.sites
     consortium.found_and_serve()
-    write_settings(partner, launcher="srun --job-name=study", sandboxEngine="apptainer")
+    write_settings(partner, launcher="srun --job-name=study", sandbox_engine="apptainer")
     consortium.propose(founder, "cluster")
     consortium.approve("cluster", [partner])
     (run,) = consortium.wait_for_results("cluster", consortium.sites).runs

@@ -35,7 +35,7 @@ def test_mounts_below_data_link_targets_and_added_paths_are_read_only(tmp_path, 
     new_command.main([str(project), "--for", "numpy"], standalone_mode=False)
     (project / "data/link").symlink_to(tmp_path / "linked")
     # A device adds /sys, which has mounts below it too.
-    settings = f'sandboxEngine = "{engine}"\nsandboxPaths = ["{tmp_path}/added"]\nsandboxDevices = ["/dev/zero"]'
+    settings = f'sandbox_engine = "{engine}"\nsandbox_paths = ["{tmp_path}/added"]\nsandbox_devices = ["/dev/zero"]'
     (project / "data/own.toml").write_text(settings)
     shares = ["data/ward 3, east", "data/ward 3, east/inner", f"{tmp_path}/linked/share", f"{tmp_path}/added/share"]
     script = project / "program/train.py"

@@ -18,7 +18,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 from swarmp2p import SwarmCallback, SwarmError, SwarmWaiting
 from swarmp2p.adapters import torch_distributed
-from swarmp2p.adapters.torch import save_first_model
+from swarmp2p.adapters.torch import save_initial_model
 from swarmp2p.testing.local_swarm import LocalSwarm
 
 COLLECTIVE_TIMEOUT = 15
@@ -100,7 +100,7 @@ def main(folder):
 
     (folder / f"rank{rank}").mkdir()
     for name, case in CASES.items():
-        save_first_model(case.build(True), folder / f"{name}-first.safetensors", case.share, method=case.method)
+        save_initial_model(case.build(True), folder / f"{name}-first.safetensors", case.share, method=case.method)
         callback, states = train(case, folder / name, "alice", rows, True)
         for number, state in enumerate(states):
             save_file(state, folder / f"{name}-{rank}-{number}.safetensors")

@@ -10,7 +10,7 @@ from safetensors.torch import save_file
 from torch import distributed
 from torch.utils.data import DataLoader, DistributedSampler, TensorDataset
 
-from swarmp2p import SwarmCallback, keep_state, params, part
+from swarmp2p import SwarmCallback, partition_indices, register_checkpoint, run_config
 
 mode = Path("data/mode.txt").read_text() if Path("data/mode.txt").exists() else "ddp"
 if mode == "accelerate":
@@ -20,11 +20,11 @@ if mode == "accelerate":
 else:
     distributed.init_process_group("gloo")
 rank, ranks = distributed.get_rank(), distributed.get_world_size()
-assert params() == {}
+assert run_config() == {}
 
 x = torch.randn(256, 8, generator=torch.Generator().manual_seed(len(mode)))
 y = (x[:, 0] > 0).long()
-dataset = TensorDataset(x[part(y)], y[part(y)])
+dataset = TensorDataset(x[partition_indices(y)], y[partition_indices(y)])
 layers = [torch.nn.Linear(8, 8), torch.nn.BatchNorm1d(8), torch.nn.Linear(8, 8), torch.nn.Linear(8, 3)]
 layers[2].weight = layers[0].weight
 model = module = torch.nn.Sequential(*layers)
@@ -56,7 +56,7 @@ def wait_to_be_killed_once():
 
 
 seen, counts = [], {"steps": 0}
-keep_state(optimizer=optimizer, counts=counts)
+register_checkpoint(optimizer=optimizer, counts=counts)
 options = {"method": "fedprox;mu=0.1", "optimizer": optimizer, "restore_best_weights": True}
 with SwarmCallback(model=model, weight=len(dataset), evaluate=evaluate, **options) as callback:
     while not callback.stopped:

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import torch
 
-from swarmp2p import SwarmCallback, keep_state
+from swarmp2p import SwarmCallback, register_checkpoint
 
 MAX_STEPS = 200
 site = tomllib.loads(Path("data/site.toml").read_text())
@@ -49,7 +49,7 @@ model = torch.nn.Linear(4, 1)
 model.register_buffer("trained_steps", torch.zeros(2, MAX_STEPS))
 optimizer = torch.optim.Adam(model.parameters(), lr=0.1)
 scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.97)
-keep_state(optimizer=optimizer, scheduler=scheduler)
+register_checkpoint(optimizer=optimizer, scheduler=scheduler)
 
 with Path("results/starts.jsonl").open("a") as starts:
     print(json.dumps(probe_isolation()), file=starts)

@@ -14,7 +14,7 @@ import pytest
 import trio
 
 from interop.acceptance.frameworks.support import OTHERS, ROOT
-from interop.acceptance.frameworks.task import INTERVAL, ROUNDS, ByHand, first_model
+from interop.acceptance.frameworks.task import INTERVAL, ROUNDS, ByHand, initial_model
 from swarmp2p.testing.local_swarm import local_swarm
 from swarmp2p.testing.memory_swarm import open_memory_swarm, run_all
 from tests.reader.blocks import blocks_of
@@ -67,7 +67,7 @@ def test_the_guides_script_trains_in_three_processes(tmp_path: Path) -> None:
 
 
 def test_swarm_of_three_backends_matches_the_numpy_reference(tmp_path: Path) -> None:
-    with local_swarm(first_model(), list(PYTHONS), folder=tmp_path / "swarm", **SETTINGS) as swarm:
+    with local_swarm(initial_model(), list(PYTHONS), folder=tmp_path / "swarm", **SETTINGS) as swarm:
         members = [
             start(name, "-m", "interop.acceptance.frameworks.keras_member", str(swarm.folder), name) for name in PYTHONS
         ]
@@ -79,7 +79,7 @@ def test_swarm_of_three_backends_matches_the_numpy_reference(tmp_path: Path) -> 
     learners = {name: ByHand(name) for name in PYTHONS}
 
     async def by_hand() -> None:
-        async with open_memory_swarm(first_model(), list(PYTHONS), folder=tmp_path / "numpy", **SETTINGS) as numpys:
+        async with open_memory_swarm(initial_model(), list(PYTHONS), folder=tmp_path / "numpy", **SETTINGS) as numpys:
             await run_all(numpys, learners)
 
     trio.run(by_hand)
@@ -88,4 +88,4 @@ def test_swarm_of_three_backends_matches_the_numpy_reference(tmp_path: Path) -> 
             np.testing.assert_array_equal(each[name], ended[0][name])
         print(name, "differs by", np.abs(ended[0][name] - value).max())
         np.testing.assert_allclose(ended[0][name], value, rtol=1e-5, atol=1e-6)
-    assert np.abs(first_model()["000.dense.kernel"] - ended[0]["000.dense.kernel"]).max() > 0.05
+    assert np.abs(initial_model()["000.dense.kernel"] - ended[0]["000.dense.kernel"]).max() > 0.05

@@ -17,7 +17,7 @@ def data(name: str) -> tuple[Any, Any]:
     return x, np.abs(x).sum(axis=1, keepdims=True)
 
 
-def first_model() -> dict[str, Any]:
+def initial_model() -> dict[str, Any]:
     """Return initial weights with the names that `KerasModel` gives to two dense layers."""
     chance = np.random.default_rng(0)
     return {
@@ -33,7 +33,7 @@ class ByHand:
 
     def __init__(self, name: str) -> None:
         self.x, self.y = data(name)
-        self.weights: Mapping[str, Any] = first_model()
+        self.weights: Mapping[str, Any] = initial_model()
         self._at = 0
 
     def train(self, interval: int) -> None:

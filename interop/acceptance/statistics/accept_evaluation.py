@@ -11,7 +11,7 @@ from sklearn import datasets, metrics
 from sklearn.calibration import calibration_curve
 from sklearn.linear_model import LinearRegression, LogisticRegression
 
-from swarmp2p import Cases, CaseScores
+from swarmp2p import ClassificationResults, SampleScores
 from swarmp2p.ml.detail_summary import summarize_details
 from swarmp2p.ml.detailed_results import ROC_BIN_EDGES, ScoreMoments, SiteResults, student_quantile
 from swarmp2p.ml.metrics import ClassifierTestResults, paired_differences_from_baseline, pooled_site_metrics
@@ -35,7 +35,7 @@ def test_classifier_results_equal_those_of_scikit_learn_on_the_pooled_cases():
     x, y = datasets.load_breast_cancer(return_X_y=True)
     risks = LogisticRegression().fit(x[:, [1, 4]], y).predict_proba(x[:, [1, 4]])[:, 1]
     large, parts = x[:, 0] > 13, np.array_split(np.arange(len(y)), 4)
-    found = together([Cases(y[rows], risks[rows], threshold=0.6, groups=large[rows]) for rows in parts])
+    found = together([ClassificationResults(y[rows], risks[rows], threshold=0.6, groups=large[rows]) for rows in parts])
 
     (row,) = found["calibration"]
     observed, predicted = calibration_curve(y, risks, n_bins=10)
@@ -70,7 +70,7 @@ def test_case_scores_equal_those_of_scikit_learn_and_scipy_on_the_pooled_cases()
     x, y = datasets.load_diabetes(return_X_y=True)
     predicted = LinearRegression().fit(x, y).predict(x)
     errors = abs(predicted - y)
-    (row,) = together([CaseScores({"error": part}) for part in np.array_split(errors, 4)])["case_scores"]
+    (row,) = together([SampleScores({"error": part}) for part in np.array_split(errors, 4)])["case_scores"]
     student, mean = stats.ttest_1samp(errors, 0).confidence_interval(), row["metrics"]["mean"]
     assert (row["cases"], mean["value"], mean["low"]) == pytest.approx(
         (len(y), metrics.mean_absolute_error(y, predicted), student.low)
@@ -81,7 +81,7 @@ def test_case_scores_equal_those_of_scikit_learn_and_scipy_on_the_pooled_cases()
 
 
 def test_the_release_without_details_accepts_a_table_with_them(tmp_path):
-    cases = Cases([0, 1, 1], [0.1, 0.4, 0.9], threshold=0.2, groups=[*"aab"])
+    cases = ClassificationResults([0, 1, 1], [0.1, 0.4, 0.9], threshold=0.2, groups=[*"aab"])
     table = ResultsTable(
         tells="table", results=(EvaluationResult(model=CID, scores=cases.scores, details=cases.details),)
     )
@@ -121,7 +121,7 @@ def binary_intervals(rng, sites, size):
     by_site = score_each_site(truth, np.stack([1 - risks, risks], -1))
     found = dict(pooled_site_metrics(by_site))
     # The sites' detailed results add up to those of the pooled cases.
-    pooled = Cases(truth.ravel(), risks.ravel(), threshold=0.2, groups=rng.random(truth.size) < 0.3)
+    pooled = ClassificationResults(truth.ravel(), risks.ravel(), threshold=0.2, groups=rng.random(truth.size) < 0.3)
     found["AUC of a secure sum"] = pooled.scores.estimates()["AUC"]
     found["observed/expected"] = pooled.details.risks.calibration.observed_over_expected()
     found |= {
@@ -130,7 +130,10 @@ def binary_intervals(rng, sites, size):
     found |= {f"{name} at 0.2": item for name, item in pooled.details.decision.estimates().items()}
     subgroup = summarize_details([SiteResults("all", pooled.scores, pooled.details)])["subgroups"][1]["metrics"]
     found |= {f"subgroup {name}": tuple(subgroup[name].values()) for name in ("AUC", "observed/expected", "PPV at 0.2")}
-    site, other = Cases(truth[-1], risks[-1], threshold=0.2), Cases(truth[-1], worse[-1])
+    site, other = (
+        ClassificationResults(truth[-1], risks[-1], threshold=0.2),
+        ClassificationResults(truth[-1], worse[-1]),
+    )
     at_site = site.scores.estimates() | {"observed/expected": site.details.risks.calibration.observed_over_expected()}
     at_site |= {f"{name} at 0.2": item for name, item in site.details.decision.estimates().items()}
     gains = paired_differences_from_baseline(site.scores, other.scores, site.correlations(other))

@@ -38,7 +38,7 @@ each_survival_table = pytest.mark.parametrize("name", ["lung", "veteran", "colon
 @cache
 def load(name):
     if name == "heart":
-        table = swarmp2p.table(ROOT / "examples/heart/heart.csv", ROOT / "examples/heart/data.toml")
+        table = swarmp2p.read_table(ROOT / "examples/heart/heart.csv", ROOT / "examples/heart/data.toml")
         table["exang"] = table.exang.map({0: "no", 1: "yes"}).astype(pd.CategoricalDtype(["no", "yes"]))
         return table.assign(site=pd.factorize(table.hospital)[0], ill=table.num != "0", severity=table.num.cat.codes)
     table = getattr(sm.datasets, name).load_pandas().data

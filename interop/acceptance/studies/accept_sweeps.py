@@ -18,7 +18,7 @@ from swarmp2p.ml.privacy.accountant import PrivacyAccountant
 from swarmp2p.peer.learner import PartialTrainingResult
 
 class StepCounter:
-    weight, privacy_budget = 1000, swarmp2p.Budget("named by the script", epsilon={EPSILON})
+    weight, privacy_budget = 1000, swarmp2p.PrivacyBudget("named by the script", epsilon={EPSILON})
     account = PrivacyAccountant(privacy_budget, examples=1000, rate=0.05, steps={STEPS_PER_RUN})
     steps = np.zeros({MODEL_BYTES // 4}, np.float32)
 
@@ -36,7 +36,7 @@ class StepCounter:
     def set_weights(self, weights):
         self.steps = np.array(weights["steps"])
 
-swarmp2p.take_part(StepCounter())
+swarmp2p.run_learner(StepCounter())
 """
 """A script whose model counts the steps that its privacy accountant has granted."""
 

@@ -5,7 +5,7 @@ import sys
 from contextlib import chdir
 from pathlib import Path
 
-from swarmp2p import ConfigError, params, take_part
+from swarmp2p import ConfigError, run_config, run_learner
 from swarmp2p.adapters.migration.settings import AppDescription, require_tested_version
 from swarmp2p.adapters.migration.site_files import NODE_CONFIG_FILE, enter_project, read_node_config
 
@@ -33,7 +33,9 @@ def run_nvflare_job(job: str | Path, *, arguments: str = "", ignore_sampling: bo
         ```
     """
     job = Path(job).absolute()
-    words = shlex.split(arguments) + [word for name, value in params().items() for word in (f"--{name}", str(value))]
+    words = shlex.split(arguments) + [
+        word for name, value in run_config().items() for word in (f"--{name}", str(value))
+    ]
     with enter_project(job.parent) as project:
         require_tested_version("nvflare", "nvflare", *TESTED_NVFLARE_VERSIONS)
         from swarmp2p.adapters.nvflare.learner import NVFlareLearner
@@ -49,7 +51,7 @@ def run_nvflare_job(job: str | Path, *, arguments: str = "", ignore_sampling: bo
         with chdir(job.parent):  # The recipe names its client script by a relative path.
             plan = read_job(job, words, ignore_sampling=ignore_sampling)
         learner = NVFlareLearner(plan, node_config.get("site-name"))
-        take_part(learner)
+        run_learner(learner)
         write_weights(learner.get_weights(), "global_model.safetensors")
         learner.finish()
 

@@ -18,7 +18,7 @@ from swarmp2p.common.identity import Key, save_key
 from swarmp2p.control.devchain.anvil import run_anvil
 from swarmp2p.control.devchain.embedded.process import chain_process
 from swarmp2p.control.terms import rpc_override
-from swarmp2p.core.config import Knobs
+from swarmp2p.core.config import PeerSettings
 from swarmp2p.core.errors import SwarmError
 from swarmp2p.ml.merge.registry import DEFAULT_RULE_ID
 from swarmp2p.ml.merge.tensors import write_weights
@@ -85,7 +85,7 @@ async def create_demo_chain_and_swarm(
         save_key(key, folder / name / KEY_FILE)
     model, wide = folder / "genesis.safetensors", options.hidden >= LARGE_MODEL_HIDDEN_WIDTH
     write_weights(first_weights(options.hidden, options.seed), model)
-    knobs = Knobs(
+    settings = PeerSettings(
         leader_timeout=6.0 if wide else 1.0,
         fetch_timeout=4.0 if wide else 0.5,
         slack=0.3,
@@ -104,7 +104,7 @@ async def create_demo_chain_and_swarm(
             draft = local_draft(
                 (keys[0].address,), options.peers, options.rounds, (url,), name="digits",
                 purpose="Demonstrate swarm learning.", k_max=options.leaders, interval_seconds=10.0, grace=15 if wide else 3,
-                rule=SECURE_AGGREGATION_MERGE_RULE if options.masked else DEFAULT_RULE_ID, knobs=knobs,
+                rule=SECURE_AGGREGATION_MERGE_RULE if options.masked else DEFAULT_RULE_ID, settings=settings,
             )  # fmt: skip
             swarm = await create_local_swarm(folder, draft, model, names)
             await data_written.wait()

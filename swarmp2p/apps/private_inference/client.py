@@ -146,7 +146,7 @@ async def ask_async(
     key = load_default_key() if home is None else key_of(expand_user(home))
     endpoints = parse_member_endpoints(members, f)
     with (
-        timeouts.assume_round_trip_time(0.0 if loaded_manifest is None else loaded_manifest.knobs.round_trip),
+        timeouts.assume_round_trip_time(0.0 if loaded_manifest is None else loaded_manifest.settings.round_trip),
         trio.move_on_after(timeout),
     ):
         if loaded_manifest is not None and (

@@ -366,7 +366,7 @@ async def open_answerer(
     quotas = ClientQueryQuotaStore(
         expand_user(home) / QUOTA_FILE, loaded_manifest.contract, limits, (days or math.inf) * SECONDS_PER_DAY
     )
-    with closing(quotas), timeouts.assume_round_trip_time(loaded_manifest.knobs.round_trip), unwrapped():
+    with closing(quotas), timeouts.assume_round_trip_time(loaded_manifest.settings.round_trip), unwrapped():
         server = InferenceServer(key, model, endpoints, collusion_threshold(loaded_manifest), quotas, patience, told)
         async with trio.open_nursery() as nursery:
             listeners = await nursery.start(partial(trio.serve_tcp, server.handle_connection, port, host=host))

@@ -251,8 +251,8 @@ async def deploy_swarm(
     log_draft_manifest_warnings(manifest)
     manifest = manifest_with_founder_signatures(manifest, [agree(manifest, home.key), *agreements])
     require_all_founders_signed(manifest, manifest.name)
-    async with RpcClient(manifest.rpc, round_trip=manifest.knobs.round_trip) as rpc:
-        rpc.max_gas_price = gwei_to_wei(manifest.knobs.max_gas_price if max_gas_price is None else max_gas_price)
+    async with RpcClient(manifest.rpc, round_trip=manifest.settings.round_trip) as rpc:
+        rpc.max_gas_price = gwei_to_wei(manifest.settings.max_gas_price if max_gas_price is None else max_gas_price)
         chain_id = int(await rpc.call("eth_chainId"), 16)
         funded = await fund(rpc, home.key.address)
         command = IdempotentCommandInvocation(home.path, f"found {manifest.digest.hex()}", steps=("deploy", "bind"))
@@ -509,7 +509,7 @@ async def join(
         await trio.to_thread.run_sync(check_genesis_model_file, manifest, genesis)
     local_key = key if isinstance(key, Key) else None
     async with RpcClient.of(manifest, key=local_key, invitation=invitation) as rpc:
-        rpc.max_gas_price = gwei_to_wei(manifest.knobs.max_gas_price)
+        rpc.max_gas_price = gwei_to_wei(manifest.settings.max_gas_price)
         unjournaled_contract = SwarmContract(rpc, manifest.contract, key)
         config = await verify_deployed_swarm_contracts(rpc, manifest, unjournaled_contract)
         require_all_members_invited(

@@ -207,7 +207,9 @@ async def open_verified_contract_client(
     """
     loaded_manifest = load_manifest(manifest) if isinstance(manifest, Path) else manifest
     async with RpcClient.of(loaded_manifest) as rpc:
-        rpc.max_gas_price = gwei_to_wei(loaded_manifest.knobs.max_gas_price if max_gas_price is None else max_gas_price)
+        rpc.max_gas_price = gwei_to_wei(
+            loaded_manifest.settings.max_gas_price if max_gas_price is None else max_gas_price
+        )
         await SwarmContract(rpc, loaded_manifest.contract, key).check(loaded_manifest.digest)
         async with idempotent_command(rpc, key, command) as journal:
             yield SwarmContract(rpc, loaded_manifest.contract, key, journal), loaded_manifest

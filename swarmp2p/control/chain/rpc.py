@@ -172,7 +172,7 @@ class RpcClient:
         Returns:
             The new client.
         """
-        options.setdefault("round_trip", manifest.knobs.round_trip)
+        options.setdefault("round_trip", manifest.settings.round_trip)
         return cls(manifest.rpc, chain_id=manifest.chain_id, agree=manifest.q, **options)
 
     def fall_back_to(self, multiaddrs: Sequence[str]) -> None:

@@ -20,7 +20,8 @@ from swarmp2p.control.terms.manifest_schema import METRIC_FIXED_POINT_SCALE as M
 from swarmp2p.control.terms.manifest_schema import SECONDS_PER_DAY as SECONDS_PER_DAY
 from swarmp2p.control.terms.manifest_schema import colluders_by_default as colluders_by_default
 from swarmp2p.control.terms.manifest_schema import default_min_updates_to_merge as default_min_updates_to_merge
-from swarmp2p.core.config import LATEST_CONTRACT_VERSION, MAX_PEERS_FOR_FULL_MESH, Config, Knobs
+from swarmp2p.core.aliases import accepts_old_names
+from swarmp2p.core.config import LATEST_CONTRACT_VERSION, MAX_PEERS_FOR_FULL_MESH, Config, PeerSettings
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.core.types import CHUNK_SIZE, NO_ADDRESS, Address, Digest
 
@@ -99,6 +100,7 @@ class Rewards:
         return round(self.attester_share * 10_000)
 
 
+@accepts_old_names("knobs")
 @dataclass(frozen=True, slots=True)
 class Manifest:
     """The configuration on which all members of a swarm agree, as read from `swarm.toml`.
@@ -128,7 +130,7 @@ class Manifest:
         max_abs: The largest magnitude that a value in an update may have.
         rewards: The terms for rewards and stakes, or None if there are none.
         bootstrap: The multiaddrs of members and relays to dial first.
-        knobs: This member's local settings from `[local]`, which are not signed.
+        settings: This member's local settings from `[local]`, which are not signed.
         chain_id: The ID of the chain.
         genesis: The digest of the initial model's file.
         size: The size of a model file.
@@ -170,7 +172,7 @@ class Manifest:
     agreement: tuple[bytes, ...] = ()
     """The founders' signatures of the manifest, in any order (see `swarmp2p.control.terms.founder_agreement`)."""
     bootstrap: tuple[str, ...] = ()
-    knobs: Knobs = field(default_factory=Knobs)
+    settings: PeerSettings = field(default_factory=PeerSettings)
     genesis_file: str | None = None
     """The safetensors file of the initial model. Only a draft has it."""
     purpose_file: str | None = None
@@ -204,6 +206,11 @@ class Manifest:
     """The shortest time in seconds from a merge to the next round's training, or None for rounds without a pause."""
     offline_grace: int | None = None
     """The seconds that replace `grace` if all missing members are offline, or None to wait equally long for them."""
+
+    @property
+    def needs_release_0_3(self) -> bool:
+        """Whether the manifest has a setting that release 0.2.0 refuses."""
+        return bool(self.every or self.offline_grace)
 
     @property
     def contract_grace(self) -> int:

@@ -24,7 +24,7 @@ from swarmp2p.control.terms.manifest import (
 )
 from swarmp2p.control.terms.manifest_schema import MANIFEST_SCHEMA, REQUIRED_KEY_SENTINEL, TomlKeySpec
 from swarmp2p.control.terms.rpc_override import resolve_rpc_endpoints
-from swarmp2p.core.config import Knobs
+from swarmp2p.core.config import PeerSettings
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.core.types import NO_ADDRESS
 
@@ -32,6 +32,8 @@ MAX_MANIFEST_LENGTH = 128 << 10
 """The most characters in a manifest from another site. One with 64 founders and full lists has about half as many."""
 
 _MISSING_DRAFT_MANIFEST_HINT = "Create a draft configuration with `swarmp2p found DRAFT --template`, and fill it in."
+VERSION_MARKER_KEY = "needs_swarmp2p_0_3"
+"""A key without effect. Earlier releases report the first key that they do not know, and this one names the remedy."""
 _USE_DEPLOYED_MANIFEST_HINT = "Use the swarm.toml that `swarmp2p found` wrote."
 
 
@@ -140,6 +142,7 @@ def template_text(founder: bytes, others: Sequence[str] = ()) -> str:
 
 
 def _parse_manifest_field_values(document: Mapping[str, Any], name: str) -> dict[str, Any]:
+    document = {key: value for key, value in document.items() if key != VERSION_MARKER_KEY}
     _reject_unknown_keys(document, [*MANIFEST_SCHEMA[""], *filter(None, MANIFEST_SCHEMA)], name, "")
     values: dict[str, Any] = {}
     for section, keys in MANIFEST_SCHEMA.items():
@@ -296,7 +299,7 @@ class _LazyManifestFields:
 
 def _build_manifest(values: Mapping[str, Any], name: str) -> Manifest:
     fields = _LazyManifestFields(values)
-    parts: dict[str, dict[str, Any]] = {"": {}, "metric": {}, "rewards": {}, "knobs": {}}
+    parts: dict[str, dict[str, Any]] = {"": {}, "metric": {}, "rewards": {}, "settings": {}}
     for field in values:
         part, _, attribute = field.rpartition(".")
         parts[part][attribute] = getattr(fields, field)
@@ -311,7 +314,7 @@ def _build_manifest(values: Mapping[str, Any], name: str) -> Manifest:
         genesis=b"" if genesis is None else bytes(genesis.raw_digest),
         metric=Metric(**metric),
         rewards=_build_reward_settings(parts["rewards"], name),
-        knobs=Knobs(**parts["knobs"]),
+        settings=PeerSettings(**parts["settings"]),
     )
 
 
@@ -343,7 +346,10 @@ def render(manifest: Manifest) -> str:
     """
     if manifest.founded:
         manifest = replace(manifest, rpc=tuple(url for url in manifest.rpc if not url_contains_secret(url)))
-    return "\n".join(filter(None, (_render_manifest_section_as_toml(manifest, section) for section in MANIFEST_SCHEMA)))
+    marker = f"{VERSION_MARKER_KEY} = true\n" if manifest.needs_release_0_3 else ""
+    return marker + "\n".join(
+        filter(None, (_render_manifest_section_as_toml(manifest, section) for section in MANIFEST_SCHEMA))
+    )
 
 
 def _render_manifest_section_as_toml(manifest: Manifest, section: str) -> str:
@@ -368,7 +374,7 @@ def _render_manifest_section_as_toml(manifest: Manifest, section: str) -> str:
 def _render_toml_key(manifest: Manifest, key_name: str, key: TomlKeySpec) -> list[str]:
     """Render a key with its comment. An omitted key that can still be set is shown as a commented example."""
     absent = key.is_omitted(manifest)
-    if absent and (not key.example or (manifest.founded and not key.field.startswith("knobs."))):
+    if absent and (not key.example or (manifest.founded and not key.field.startswith("settings."))):
         return []
     description = key.comment(manifest) if callable(key.comment) else key.comment
     value = key.value_in(manifest)

@@ -11,7 +11,13 @@ from operator import attrgetter
 from typing import Any, TypeAlias
 
 from swarmp2p.common.identity import public_key_from_multiaddr
-from swarmp2p.core.config import LATEST_CONTRACT_VERSION, MIN_SWARM_WIDE_TIMEOUTS_IN_RTTS, UNLIMITED_ROUNDS, Knobs
+from swarmp2p.common.rule_spelling import normalize_rule_spelling
+from swarmp2p.core.config import (
+    LATEST_CONTRACT_VERSION,
+    MIN_SWARM_WIDE_TIMEOUTS_IN_RTTS,
+    UNLIMITED_ROUNDS,
+    PeerSettings,
+)
 
 SECONDS_PER_DAY = 86_400
 METRIC_FIXED_POINT_SCALE = 1_000_000
@@ -224,7 +230,7 @@ def _parse_offline_grace(value: Any) -> Any:
 
 def _derive_offline_grace(manifest: Any) -> int | None:
     """All delayed submissions must get into a block within this time, which an external chain may not manage."""
-    round_trips = MIN_SWARM_WIDE_TIMEOUTS_IN_RTTS["grace"] * getattr(manifest, "knobs.round_trip")
+    round_trips = MIN_SWARM_WIDE_TIMEOUTS_IN_RTTS["grace"] * getattr(manifest, "settings.round_trip")
     seconds: int = math.ceil(max(8, manifest.interval_seconds / 2, round_trips))
     return None if manifest.every or manifest.rpc or seconds >= manifest.grace else seconds
 
@@ -280,7 +286,9 @@ METRIC_DIRECTION_FORMAT = ManifestValueFormat(
     lambda maximize: "maximize" if maximize else "minimize",
     bool,
 )
-MERGE_RULE_ID_FORMAT = ManifestValueFormat(lambda value: "".join(make_text_value_format(256).read(value).split()))
+MERGE_RULE_ID_FORMAT = ManifestValueFormat(
+    lambda value: normalize_rule_spelling("".join(make_text_value_format(256).read(value).split()))
+)
 """The format of a rule ID, in which whitespace is ignored."""
 
 
@@ -289,7 +297,7 @@ MERGE_RULE_ID_FORMAT = ManifestValueFormat(lambda value: "".join(make_text_value
 
 def uses_secure_aggregation(rule: str) -> bool:
     """Return whether a merge (aggregation) rule, given by its ID or as typed in `swarm.toml`, masks updates."""
-    return "wire=masked" in rule.split(";")
+    return "wire=masked" in normalize_rule_spelling(rule).split(";")
 
 
 def colluders_by_default(initial_members: int) -> int:
@@ -367,7 +375,7 @@ def _make_local_setting_toml_key_spec(
     not accept its own default, `example` supplies a valid value for that comment.
     """
     return TomlKeySpec(
-        form, f"knobs.{name}", getattr(Knobs(), name), comment, omit_default=newer, example=example * newer
+        form, f"settings.{name}", getattr(PeerSettings(), name), comment, omit_default=newer, example=example * newer
     )
 
 

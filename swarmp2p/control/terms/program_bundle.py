@@ -254,7 +254,7 @@ def require_table_read_with_agreed_schema(manifest: Manifest) -> None:
         raise ConfigError(
             f"The swarm {manifest.name!r} requires that your data is validated against its data dictionary "
             f"(data.toml), but this process has not done so.",
-            f"Load your data with swarmp2p.table(…), or call that function once to validate the data. See "
+            f"Load your data with swarmp2p.read_table(…), or call that function once to validate the data. See "
             f"docs/guides/training/tabular-data.md.{script_hint}",
         )
     if all(compute_data_dictionary_bundle_cid(text) != manifest.program for text in loaded_data_dictionary_paths):

@@ -336,7 +336,7 @@ def draft_manifest_warnings(manifest: Manifest) -> list[str]:
             f"{rate:.0f} Mbit/s to deliver their updates in time. Set merge_timeout to {needed} if some members "
             f"have slower connections."
         )
-    if short := describe_timeouts_too_short_for_rtt(manifest, manifest.knobs.round_trip):
+    if short := describe_timeouts_too_short_for_rtt(manifest, manifest.settings.round_trip):
         warnings.append(f"{short}. Otherwise, distant members will miss rounds.")
     return warnings
 

@@ -42,7 +42,8 @@ def initial_model_file(rule: Rule, model: Path) -> Iterator[Path]:
     except OSError as error:
         raise ConfigError(
             f"Could not read the initial model {model}: {error.strerror}.",
-            "Pass the model's safetensors file with --genesis, or set `file` in the [model] section of the draft swarm.toml.",
+            "Pass the model's safetensors file with --initial-model, or set `file` in the [model] "
+            "section of the draft swarm.toml.",
         ) from None
     for tensor in weights.tensors:
         require_mergeable_dtype(tensor)

@@ -9,6 +9,7 @@ Any change to the bits that a rule produces requires a new version. The new clas
 from collections.abc import Mapping, Sequence
 from importlib.metadata import EntryPoint, entry_points
 
+from swarmp2p.common.rule_spelling import RULE_ENTRY_POINT_GROUP, normalize_rule_spelling
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.ml.merge.apply_rules import MODEL_ADOPTION_RULES_BY_NAME as APPLY_RULES
 from swarmp2p.ml.merge.codecs import UPDATE_CODECS_BY_NAME, TopKCodec, latest_codec_version
@@ -90,7 +91,7 @@ def rule_from_draft(text: str) -> Rule:
     Raises:
         ConfigError: The rule, its version or a parameter is unknown or invalid.
     """
-    name, *parameters = strip_rule_whitespace_and_semicolon(text).split(";")
+    name, *parameters = normalize_rule_spelling(strip_rule_whitespace_and_semicolon(text)).split(";")
     name, _, version = name.partition("/")
     package = next(
         (parameter.removeprefix("package=") for parameter in parameters if parameter.startswith("package=")), None
@@ -135,7 +136,7 @@ def legacy_rules_for_unversioned_id(text: str) -> list[str]:
     Raises:
         ConfigError: The rule is invalid.
     """
-    name, *parameters = strip_rule_whitespace_and_semicolon(text).split(";")
+    name, *parameters = normalize_rule_spelling(strip_rule_whitespace_and_semicolon(text)).split(";")
     if "/" in name:
         return []
     unpadded = ["wire=int8.2" if parameter == "wire=int8" else parameter for parameter in parameters]
@@ -170,7 +171,7 @@ def _find_rule_class(name: str, version: int = 0, package: str | None = None) ->
     if not package and name in BUILTIN_RULES:
         legacy = {(rule.NAME, rule.VERSION): rule for rule in SUPERSEDED_MERGE_RULE_VERSIONS}
         return legacy.get((name, version), BUILTIN_RULES[name])
-    plugins = {point.name: point for point in entry_points(group="swarmp2p.merge_rules")}
+    plugins = {point.name: point for point in entry_points(group=RULE_ENTRY_POINT_GROUP)}
     if package == "" or name not in plugins:
         if package:
             distribution, _, release = package.partition("+")

@@ -522,7 +522,7 @@ def _validate_or_infer_schema(weights: Weights, schema: ModelFileSchema | None) 
         if actual_entries > expected_entries:
             hint = (
                 "The swarm shares only some of this model's tensors. Pass the callback the same `share` "
-                "argument that was passed to `save_first_model`."
+                "argument that was passed to `save_initial_model`."
             )
         raise SchemaMismatch(
             f"The local model's weights do not match the swarm's model: {describe_schema_difference(target, actual)}",

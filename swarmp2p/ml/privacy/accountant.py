@@ -10,7 +10,7 @@ from typing import TypedDict
 from swarmp2p.core.config import UNLIMITED_ROUNDS
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.ml.privacy import ledger
-from swarmp2p.ml.privacy.budget import BUDGET_EXHAUSTED_AT_SPENT_FRACTION, Budget
+from swarmp2p.ml.privacy.budget import BUDGET_EXHAUSTED_AT_SPENT_FRACTION, PrivacyBudget
 from swarmp2p.ml.privacy.epsilon import DpSgdStepCounts, calibrate_noise, compute_epsilon, max_affordable_steps
 from swarmp2p.ml.privacy.ledger import LedgerEntry
 
@@ -42,11 +42,11 @@ class PrivacyAccountant:
     """
 
     def __init__(
-        self, budget: Budget, *, examples: int, rate: float, steps: int, hashes: frozenset[str] = frozenset()
+        self, budget: PrivacyBudget, *, examples: int, rate: float, steps: int, hashes: frozenset[str] = frozenset()
     ) -> None:
         if budget.epsilon is None:
             raise ConfigError(
-                "The privacy budget has no epsilon.", 'Set one, for example: Budget("patients", epsilon=8).'
+                "The privacy budget has no epsilon.", 'Set one, for example: PrivacyBudget("patients", epsilon=8).'
             )
         self._budget, self._rate = budget, rate
         self._name = budget.data or "the dataset"
@@ -57,7 +57,7 @@ class PrivacyAccountant:
         if self._delta * examples >= 1:
             _log.warning(
                 "delta=%g is too large for %s: with this delta, the privacy guarantee would allow one of the %d "
-                "examples to be disclosed completely. Omit `delta` from Budget(…), or set it far below %.2g.",
+                "examples to be disclosed completely. Omit `delta` from PrivacyBudget(…), or set it far below %.2g.",
                 self._delta,
                 self._name,
                 examples,
@@ -67,7 +67,7 @@ class PrivacyAccountant:
         if self._ledger is not None and hashes and (others := self._ledger.record_example_hashes(hashes)):
             _log.warning(
                 "The datasets %s and %s share examples but have separate privacy budgets, so neither budget "
-                "tracks the combined privacy loss. Use a single name for this data: Budget(%r, …).",
+                "tracks the combined privacy loss. Use a single name for this data: PrivacyBudget(%r, …).",
                 ", ".join(others),
                 self._name,
                 others[0],
@@ -87,7 +87,11 @@ class PrivacyAccountant:
             share = self._request_share()
             self._steps_left_in_share = None if share is None else share[1]
             """In a run of a study, the number of steps that the node will still grant."""
-            self.noise = share[0] if share else budget.noise or self._calibrate_noise(math.ceil(budget.steps or steps))
+            self.noise = (
+                share[0]
+                if share
+                else budget.noise_multiplier or self._calibrate_noise(math.ceil(budget.steps or steps))
+            )
             """The noise multiplier: the standard deviation of the noise, in units of the clipping norm."""
 
     def _request_share(self) -> tuple[float, int] | None:
@@ -99,7 +103,7 @@ class PrivacyAccountant:
             delta=float(self._delta),
             rate=float(self._rate),
             steps=None if budget.steps is None else math.ceil(budget.steps),
-            noise=None if budget.noise is None else float(budget.noise),
+            noise=None if budget.noise_multiplier is None else float(budget.noise_multiplier),
         )
 
     def _calibrate_noise(self, steps: int) -> float:
@@ -107,7 +111,8 @@ class PrivacyAccountant:
         if steps > UNLIMITED_ROUNDS // 2:
             raise ConfigError(
                 "The privacy budget cannot last until the end of a swarm with unlimited rounds.",
-                'State for how many optimizer steps it should last, as in Budget("patients", epsilon=8, steps=50_000).',
+                'State for how many optimizer steps it should last, as in PrivacyBudget("patients", '
+                "epsilon=8, steps=50_000).",
             )
         budget, delta = self._epsilon, self._delta
         nothing_left = compute_epsilon(self._step_history(), delta) > BUDGET_EXHAUSTED_AT_SPENT_FRACTION * budget
@@ -202,13 +207,13 @@ class PrivacyAccountant:
     def _mark_spent(self) -> None:
         self.is_spent = True
         if (
-            self._budget.noise is not None
+            self._budget.noise_multiplier is not None
             and compute_epsilon(self._step_history(), self._delta) <= BUDGET_EXHAUSTED_AT_SPENT_FRACTION * self._epsilon
         ):
             _log.warning(
-                "With noise=%g, the remaining privacy budget of %s is too small for another batch. This member "
-                "stops training on that data but still takes part in aggregation. Increase `noise` in Budget(…), or omit it.",
-                self._budget.noise,
+                "With noise_multiplier=%g, the remaining privacy budget of %s is too small for another batch. This member "
+                "stops training on that data but still takes part in aggregation. Increase `noise_multiplier`, or omit it.",
+                self._budget.noise_multiplier,
                 self._name,
             )
             return

@@ -6,14 +6,16 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
+from swarmp2p.core.aliases import accepts_old_names
 from swarmp2p.core.errors import ConfigError
 
 BUDGET_EXHAUSTED_AT_SPENT_FRACTION = 0.99
 """The spent fraction of a budget above which further training would consist of noise only."""
 
 
+@accepts_old_names("noise", "clip")
 @dataclass(frozen=True, slots=True)
-class Budget:
+class PrivacyBudget:
     """An (epsilon, delta) differential privacy budget for all training on one dataset.
 
     Args:
@@ -23,11 +25,11 @@ class Budget:
         epsilon: The maximum privacy loss. An example is well hidden at 1, and hardly hidden above 10. With None, the
             value that the swarm agreed on applies, and training is not private if there is none.
         delta: The probability that the privacy loss exceeds epsilon. The default is 1 / (10 x examples).
-        noise: The standard deviation of the noise, in units of `clip`. By default, it is chosen so that the budget
-            lasts for `steps`.
+        noise_multiplier: The standard deviation of the noise, in units of `max_grad_norm`. By default, it is chosen so
+            that the budget lasts for `steps`.
         steps: The number of optimizer steps for which the budget should last. By default, it lasts until the swarm's
             last round.
-        clip: The maximum norm of an example's gradient. Larger gradients are scaled down.
+        max_grad_norm: The maximum norm of an example's gradient. Larger gradients are scaled down.
         folder: The directory of the ledgers. The default is `swarmp2p/ledgers` in `$XDG_DATA_HOME`, or in
             `~/.local/share` if that variable is not set.
 
@@ -36,16 +38,16 @@ class Budget:
 
     Example:
         ```python
-        budget = Budget("ward-3", epsilon=8)
+        budget = PrivacyBudget("ward-3", epsilon=8)
         ```
     """
 
     data: str | None
     epsilon: float | None = None
     delta: float | None = None
-    noise: float | None = None
+    noise_multiplier: float | None = None
     steps: int | None = None
-    clip: float = 1.0
+    max_grad_norm: float = 1.0
     folder: str | Path | None = None
 
     def __post_init__(self) -> None:
@@ -54,7 +56,7 @@ class Budget:
                 f"Invalid dataset name for the privacy budget: data={self.data!r}.",
                 "Use only letters, digits, dots, dashes and spaces, and start with a letter or digit.",
             )
-        for name in ("epsilon", "noise", "steps", "clip"):
+        for name in ("epsilon", "noise_multiplier", "steps", "max_grad_norm"):
             value = getattr(self, name)
             if value is not None and not _is_between_zero_and_bound(value, math.inf):
                 raise ConfigError(
@@ -87,15 +89,15 @@ def _is_between_zero_and_bound(value: Any, upper_bound: float) -> bool:
 
 
 def require_budget_or_none(privacy: Any) -> None:
-    """Raise `ConfigError` if a training script's `privacy` argument is neither a `Budget` nor None."""
-    if privacy is not None and not isinstance(privacy, Budget):
+    """Raise `ConfigError` if a training script's `privacy` argument is neither a `PrivacyBudget` nor None."""
+    if privacy is not None and not isinstance(privacy, PrivacyBudget):
         raise ConfigError(
-            f"`privacy` must be a Budget or None, not {privacy!r:.60}.",
-            'For example, pass privacy=Budget("ward-3", epsilon=8).',
+            f"`privacy` must be a PrivacyBudget or None, not {privacy!r:.60}.",
+            'For example, pass privacy=PrivacyBudget("ward-3", epsilon=8).',
         )
 
 
-def resolve_privacy_budget(local_budget: Budget | None, epsilon: float | None) -> Budget | None:
+def resolve_privacy_budget(local_budget: PrivacyBudget | None, epsilon: float | None) -> PrivacyBudget | None:
     """Combine a member's own budget with the epsilon that its swarm agreed on, if any.
 
     Returns:
@@ -109,13 +111,13 @@ def resolve_privacy_budget(local_budget: Budget | None, epsilon: float | None) -
     if local_budget is None:
         raise ConfigError(
             f"This swarm requires differential privacy with epsilon={epsilon:g}, but this member has no privacy budget.",
-            "Pass privacy=Budget(…) in your training code.",
+            "Pass privacy=PrivacyBudget(…) in your training code.",
         )
     if local_budget.epsilon is None:
         return replace(local_budget, epsilon=epsilon)
     if local_budget.epsilon > epsilon:
         raise ConfigError(
             f"Your privacy budget has epsilon={local_budget.epsilon:g}, but this swarm allows at most {epsilon:g}.",
-            "Lower `epsilon` in Budget(…), or omit it to use the swarm's value.",
+            "Lower `epsilon` in PrivacyBudget(…), or omit it to use the swarm's value.",
         )
     return local_budget

@@ -68,7 +68,7 @@ class Ledger:
         except (ConfigError, OSError) as error:
             raise ConfigError(
                 f"Cannot use {folder} for the privacy ledger, which records the spent privacy budget: {error}.",
-                "Pass a writable, persistent directory with Budget(folder=…).",
+                "Pass a writable, persistent directory with PrivacyBudget(folder=…).",
             ) from None
         self.path = directory / f"{data}.jsonl"
         self.entries: list[LedgerEntry] = []

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 from swarmp2p.common.extras import require_package_extra_installed
 from swarmp2p.common.project_dir import read_saved_command_state, save_command_state
 from swarmp2p.core.errors import ConfigError
-from swarmp2p.ml.privacy.budget import BUDGET_EXHAUSTED_AT_SPENT_FRACTION, Budget
+from swarmp2p.ml.privacy.budget import BUDGET_EXHAUSTED_AT_SPENT_FRACTION, PrivacyBudget
 from swarmp2p.ml.privacy.ledger import Ledger, LedgerEntry
 
 if TYPE_CHECKING:
@@ -53,7 +53,7 @@ class PrivacyDemand:
     noise: float | None
 
     def __post_init__(self) -> None:
-        Budget(self.data, float(self.epsilon), float(self.delta), self.noise, self.steps)
+        PrivacyBudget(self.data, float(self.epsilon), float(self.delta), self.noise, self.steps)
         if not 0 < self.rate <= 1:
             raise ValueError("the sampling rate is not a probability")
 
@@ -74,7 +74,7 @@ class SharedBudget:
 
     Attributes:
         runs: The number of runs.
-        steps: The number of steps in a run whose script does not set `Budget(steps=…)`.
+        steps: The number of steps in a run whose script does not set `PrivacyBudget(steps=…)`.
         max_epsilon: The epsilon that the study's settings allow, if they set one.
     """
 
@@ -92,7 +92,7 @@ class SharedBudget:
         Raises:
             ConfigError: If the runs do not fit, or the ledger cannot be read.
         """
-        ledger = Ledger(str(Budget(ledger_name or demand.data).data))
+        ledger = Ledger(str(PrivacyBudget(ledger_name or demand.data).data))
         with ledger.open():
             return self.choose_noise(demand, ledger)
 
@@ -109,7 +109,7 @@ class SharedBudget:
         if self.max_epsilon is not None and budget > self.max_epsilon:
             raise PrivacyShareError(
                 f"The training script uses epsilon={budget:g}, but the study allows at most {self.max_epsilon:g}.",
-                "Remove `epsilon` from Budget(…) in the script, and propose the study again.",
+                "Remove `epsilon` from PrivacyBudget(…) in the script, and propose the study again.",
             )
         history, steps = _count_steps(ledger.entries), self.runs * self.steps_per_run(demand)
         spent, noise = compute_epsilon(history, delta), demand.noise
@@ -126,7 +126,7 @@ class SharedBudget:
             f"is already spent.",
             "Propose a study with another dataset or a larger epsilon."
             if demand.noise is None
-            else "Propose a study with fewer runs, or one whose script omits `noise` from Budget(…).",
+            else "Propose a study with fewer runs, or one whose script omits `noise` from PrivacyBudget(…).",
         )
 
 

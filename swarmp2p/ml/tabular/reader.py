@@ -53,7 +53,7 @@ class TableReading:
 def table(
     path: str | Path, dictionary: str | Path = "data.toml", own: str | Path | None = None, *, labeled: bool = True
 ) -> pd.DataFrame:
-    """Read a table file into a DataFrame that follows the data dictionary, as `swarmp2p.table` documents.
+    """Read a table file into a DataFrame that follows the data dictionary, as `swarmp2p.read_table` documents.
 
     Raises:
         ConfigError: The table does not fit the dictionary. The error gives the row, column, value and fix.

@@ -21,7 +21,7 @@ from swarmp2p.core.round_rules import best_model, round_of_best_model
 from swarmp2p.core.types import Address, Digest, Phase, Status
 from swarmp2p.dataplane.content.interface import remove_file_from_store
 from swarmp2p.dataplane.content.unixfs import Hashed, cid_text, hash_file, parse_cid
-from swarmp2p.ml.cases import Cases
+from swarmp2p.ml.cases import ClassificationResults
 from swarmp2p.ml.detailed_results import DetailedResults
 from swarmp2p.ml.merge.apply_rules import mixes_local_weights_into_merged, parse_model_adoption_rule
 from swarmp2p.ml.merge.tensors import (
@@ -132,7 +132,7 @@ class _FinalEvaluation:
         self._view, self._disclosure_level = context.view, context.disclosure.level
         self._best: EvaluatedModel | None = None
         """The best model, once the reports on the last model have had time to decide which one that is."""
-        self._best_cases: Cases | None = None
+        self._best_cases: ClassificationResults | None = None
         """The best model's predictions for this member's cases."""
         self._requested_from: set[Address] = set()
         """The members whose shared models have been requested."""
@@ -184,7 +184,7 @@ class _FinalEvaluation:
     async def _evaluate_best_and_local(self, local_done: trio.Event) -> None:
         """Evaluate the best model and the local model. The latter is shared first, so others can fetch it meanwhile."""
         ctx, table = self._ctx, self._table
-        local_model = ctx.disclosure.own_model or self._statement_sync.statement_store.folder / LOCAL_MODEL_FILE
+        local_model = ctx.disclosure.local_model or self._statement_sync.statement_store.folder / LOCAL_MODEL_FILE
         with ScratchFiles(ctx.content.scratch) as scratch:
             copy, prepared = scratch.new_path(), list[tuple[EvaluatedModel, Path]]()
 
@@ -196,7 +196,7 @@ class _FinalEvaluation:
             elif table.shares_model:
                 _log.warning(
                     "This member has no local model to share for cross-site evaluation. Train one with "
-                    "`swarmp2p run --alone`, or pass `own_model=`"
+                    "`swarmp2p run --local-only`, or pass `local_model=`"
                 )
             table.shares_model = table.shares_model and bool(prepared)
             table.shared_model = prepared[0][0] if table.shares_model else None
@@ -232,7 +232,7 @@ class _FinalEvaluation:
         if self._table.shares_model:
             ctx.pinned_digests |= {digest}
             path = await trio.to_thread.run_sync(add_to_store)
-        model, alone = cid_text(digest, schema.size), ctx.disclosure.own_model is not None
+        model, alone = cid_text(digest, schema.size), ctx.disclosure.local_model is not None
         return EvaluatedModel(
             model=model, round=self._view.round, trained_by=format_address_as_hex(ctx.store.me), alone=alone
         ), path
@@ -243,7 +243,7 @@ class _FinalEvaluation:
         Members report on the last model only after the swarm has stopped, and their reports can make it the best one.
         """
         ctx = self._ctx
-        with trio.move_on_after(ctx.knobs.linger * FINAL_REPORTS_TIMEOUT_AS_FRACTION_OF_LINGER):
+        with trio.move_on_after(ctx.settings.linger * FINAL_REPORTS_TIMEOUT_AS_FRACTION_OF_LINGER):
             while ctx.view.judged_round != ctx.view.head_round and any(
                 member.status is Status.ACTIVE and not ctx.view.reported >> member.index & 1
                 for member in ctx.view.members
@@ -265,18 +265,21 @@ class _FinalEvaluation:
             and (self._disclosure_level == "sums" or (self._disclosure_level == "table" and not has_details))
         ):
             _log.warning(
-                "evaluate() did not return a `Cases` object with per-sample predictions, so this member shares "
+                "evaluate() did not return a `ClassificationResults` object with per-sample "
+                "predictions, so this member shares "
                 "%s. See docs/guides/results/site-evaluation.md",
                 "its metrics without sample counts or confidence intervals"
                 if self._disclosure_level == "table"
                 else "no test results",
             )
 
-    async def _evaluate(self, tested: EvaluatedModel, model: Path) -> Cases | None:
+    async def _evaluate(self, tested: EvaluatedModel, model: Path) -> ClassificationResults | None:
         """Evaluate a model file, record the result, and restore the learner's previous weights."""
         ctx, schema = self._ctx, await self._ctx.models.weights_schema()
 
-        def evaluate_in_thread(learner: Learner) -> tuple[Mapping[str, float], Cases | None, DetailedResults | None]:
+        def evaluate_in_thread(
+            learner: Learner,
+        ) -> tuple[Mapping[str, float], ClassificationResults | None, DetailedResults | None]:
             if not self.is_current():
                 return {}, None, None
             with ScratchFiles(ctx.content.scratch) as scratch:

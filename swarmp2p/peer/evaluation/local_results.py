@@ -9,7 +9,7 @@ import trio
 from swarmp2p import timeouts
 from swarmp2p.core.config import large_swarm_extra_peer_delay_factor
 from swarmp2p.core.errors import SwarmError
-from swarmp2p.ml.cases import Cases
+from swarmp2p.ml.cases import ClassificationResults
 from swarmp2p.ml.detailed_results import DetailedResults
 from swarmp2p.peer.context import Context
 from swarmp2p.peer.evaluation.signed_results import (
@@ -65,8 +65,8 @@ class LocalEvaluationResults:
         self,
         tested: EvaluatedModel,
         numbers: Mapping[str, float],
-        cases: Cases | None,
-        best: Cases | None = None,
+        cases: ClassificationResults | None,
+        best: ClassificationResults | None = None,
         details: DetailedResults | None = None,
     ) -> None:
         """Record the result of evaluating a model.

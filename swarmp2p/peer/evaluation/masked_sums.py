@@ -14,7 +14,7 @@ from numpy.typing import NDArray
 
 from swarmp2p.common.identity import Key
 from swarmp2p.ml.calibration import RISK_BIN_EDGES, CalibrationTotals
-from swarmp2p.ml.cases import Cases
+from swarmp2p.ml.cases import ClassificationResults
 from swarmp2p.ml.detailed_results import RiskDistribution
 from swarmp2p.ml.metrics import ClassifierTestResults
 from swarmp2p.peer.evaluation.signed_results import (
@@ -46,7 +46,7 @@ def min_secure_sum_participants(colluders: int) -> int:
     return max(1, colluders) + 2
 
 
-def predictions_to_count_vector(cases: Cases) -> NDArray[np.uint64]:
+def predictions_to_count_vector(cases: ClassificationResults) -> NDArray[np.uint64]:
     """Return the vector that a site contributes to the secure sum of test results: for each class, the number of
     correct predictions and histograms of the predicted probabilities, and then the summed Brier score.
     """
@@ -55,7 +55,7 @@ def predictions_to_count_vector(cases: Cases) -> NDArray[np.uint64]:
     for class_index, correct in enumerate(cases.scores.right):
         bins, is_positive = (
             AUC_HISTOGRAM_BIN_EDGES.searchsorted(cases.probabilities[:, class_index]),
-            cases.truth == class_index,
+            cases.y_true == class_index,
         )
         rows += [
             [correct],
@@ -68,7 +68,7 @@ def predictions_to_count_vector(cases: Cases) -> NDArray[np.uint64]:
 
 
 def mask_site_metric_counts(
-    share: SecureSumContribution, cases: Cases, key: Key, tables: Sequence[Statement[ResultsTable]]
+    share: SecureSumContribution, cases: ClassificationResults, key: Key, tables: Sequence[Statement[ResultsTable]]
 ) -> SecureSumContribution:
     """Return `share`, this site's contribution to a secure sum, filled with the counts of its test predictions. The
     counts are hidden by pairwise masks with the members that signed `tables`.
@@ -86,7 +86,7 @@ def mask_site_metric_counts(
     return share.model_copy(update={"roster": roster, "masked": base64.b64encode(counts.tobytes()).decode()})
 
 
-def _warn_if_binning_distorts_auc(cases: Cases) -> None:
+def _warn_if_binning_distorts_auc(cases: ClassificationResults) -> None:
     """Warn if grouping the predicted probabilities into histogram bins distorts this site's AUC, and therefore the AUC
     over all sites.
     """

@@ -16,7 +16,7 @@ from swarmp2p.common.files import open_atomic_write
 from swarmp2p.common.identity import Key
 from swarmp2p.core.errors import ConfigError, MessageRefused
 from swarmp2p.core.types import Address
-from swarmp2p.ml.cases import Cases
+from swarmp2p.ml.cases import ClassificationResults
 from swarmp2p.peer.evaluation.signed_results import (
     EncryptedPredictionsResponse,
     EvaluatedModel,
@@ -56,7 +56,7 @@ class Predictions(EvaluatedModel):
 _PREDICTIONS_LIST_ADAPTER = TypeAdapter(list[Predictions])
 
 
-def save_predictions(store: EvaluationStatementStore, tested: EvaluatedModel, cases: Cases) -> None:
+def save_predictions(store: EvaluationStatementStore, tested: EvaluatedModel, cases: ClassificationResults) -> None:
     """Save a model's prediction for each test example in the peer's data directory. They stay private until the member
     agrees to another member's request for them.
 
@@ -66,7 +66,7 @@ def save_predictions(store: EvaluationStatementStore, tested: EvaluatedModel, ca
     """
     predictions = Predictions(
         **tested.model_dump(include={*EvaluatedModel.model_fields}), classes=cases.classes, rows=cases.rows.tolist(),
-        truth=cases.truth.tolist(), probabilities=cases.probabilities.tolist(),
+        truth=cases.y_true.tolist(), probabilities=cases.probabilities.tolist(),
     )  # fmt: skip
     (store.folder / PREDICTIONS_DIR).mkdir(parents=True, exist_ok=True, mode=0o700)
     with open_atomic_write(_predictions_path(store, tested)) as file:

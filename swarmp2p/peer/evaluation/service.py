@@ -69,7 +69,7 @@ class EvaluationService:
         ctx, now = self._ctx, trio.current_time()
         waited = min(now - self._waiting_since, ctx.monotonic_time() - (ctx.store.stop_seen_at or 0.0))
         quiet = min(waited, now - self.statement_sync.last_change_at, ctx.live.idle_time())
-        timeout = max(ctx.knobs.linger, timeouts.scale_for_latency(EVALUATION_IDLE_TIMEOUT))
+        timeout = max(ctx.settings.linger, timeouts.scale_for_latency(EVALUATION_IDLE_TIMEOUT))
         return quiet < timeout and waited < MAX_TOTAL_WAIT_IN_IDLE_TIMEOUTS * timeout
 
     async def finish(self) -> None:

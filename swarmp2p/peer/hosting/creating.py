@@ -65,8 +65,10 @@ async def create_swarm(setup: MemberSetup, arguments: CreateKeywords) -> AsyncIt
         for address in listen:
             check_can_listen(parse_listen_address(address))
         draft = stated.build(home.key.address, stored)
-        knobs = setup.options.knobs or (draft.knobs if stated.states("local") else None)
-        setup = replace(setup, options=replace(setup.options, listen=listen, announce=settings.announce, knobs=knobs))
+        peer_settings = setup.options.settings or (draft.settings if stated.states("local") else None)
+        setup = replace(
+            setup, options=replace(setup.options, listen=listen, announce=settings.announce, settings=peer_settings)
+        )
         if stored is not None:
             await _require_same_swarm(home, setup, stored, stated, draft, arguments.get("validators"))
         else:

@@ -24,9 +24,9 @@ NODE_SETTINGS_FILE, INVITATION_FILE = "node.json", "invitation.json"
 DEFAULT_LISTEN_ADDRESSES = ("0.0.0.0:4001",)
 """The default of a founder, whose port must be known in advance to open it in a firewall."""
 SHARE_NO_TEST_RESULTS_OPTION = "nothing"
-"""The value of `--tell` that withdraws a stored choice."""
+"""The value of `--share-results` that withdraws a stored choice."""
 DEFAULT_TEST_RESULT_SHARING_LEVEL = "table"
-"""The `--tell` choice of a site that opens or accepts a swarm for the first time. Its review states the choice."""
+"""The `--share-results` choice of a site that opens or accepts a swarm for the first time. Its review states the choice."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -87,16 +87,21 @@ class NodeSettings:
         """Return these settings with the addresses from a command line. Empty arguments keep the stored addresses."""
         return replace(self, listen=[*(listen or self.listen)], announce=[*(announce or self.announce)])
 
-    def with_sharing(self, tell: str | None, lend: bool | None) -> "NodeSettings":
-        """Return these settings with new choices of which test results to share with other members (`tell`) and whether
-        to share the local model (`lend`).
+    def with_sharing(self, share_results: str | None, share_local_model: bool | None) -> "NodeSettings":
+        """Return these settings with new choices of what to share with other members.
 
         None keeps the stored choice.
         """
-        stored = self.tell if tell is None else None if tell == SHARE_NO_TEST_RESULTS_OPTION else tell
-        if lend is None:
-            lend = self.lend and stored in ("numbers", "table")
-        return replace(self, tell=stored, lend=lend)
+        stored = (
+            self.tell
+            if share_results is None
+            else None
+            if share_results == SHARE_NO_TEST_RESULTS_OPTION
+            else share_results
+        )
+        if share_local_model is None:
+            share_local_model = self.lend and stored in ("numbers", "table")
+        return replace(self, tell=stored, lend=share_local_model)
 
     def sharing(self, terms: Manifest) -> EvaluationDisclosureSettings:
         """Return which test results this site shares with other members, and whether it shares its local model.

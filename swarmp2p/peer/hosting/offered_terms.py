@@ -8,7 +8,7 @@ from swarmp2p.common.urls import is_localhost_link_local_or_multicast, redact_ur
 from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.control.terms.manifest_file import parse_manifest
 from swarmp2p.control.validator.program import Genesis
-from swarmp2p.core.config import Knobs
+from swarmp2p.core.config import PeerSettings
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.peer.hosting.invitation_ticket import InvitationTicket
 
@@ -36,7 +36,7 @@ class OfferedTermsParser:
         terms = parse_manifest(text, OFFERED_TERMS_NAME)
         nodes = dict.fromkeys([*self._rpc, *filter(self._may_contact, terms.rpc), *self._ticket.multiaddrs])
         return replace(
-            terms, rpc=(*nodes,)[:16], bootstrap=(*filter(self._may_contact, terms.bootstrap),), knobs=Knobs(),
+            terms, rpc=(*nodes,)[:16], bootstrap=(*filter(self._may_contact, terms.bootstrap),), settings=PeerSettings(),
             purpose_file=None, data_file=None, program_folder=None,
         )  # fmt: skip
 

@@ -33,7 +33,7 @@ from swarmp2p.control.terms.document_store import BallotAndInvitationStore
 from swarmp2p.control.terms.invitation import Invitation, new_invitation
 from swarmp2p.control.terms.manifest import SECONDS_PER_DAY, Manifest
 from swarmp2p.control.terms.manifest_file import render
-from swarmp2p.core.config import Knobs
+from swarmp2p.core.config import PeerSettings
 from swarmp2p.core.errors import AgreementMissing, ConfigError, InvitationRefused, MessageRefused
 from swarmp2p.core.types import Address, Status
 from swarmp2p.dataplane.relay.rpc_proxy import HttpResponse
@@ -334,7 +334,7 @@ class TicketServer:
         issued = self._record_decline(issued, request)
         if self._genesis and not request.can_validate:
             raise TicketRefusal("The members of this swarm run its blockchain together.", "Upgrade swarmp2p.")
-        if (self._terms.every or self._terms.offline_grace) and not request.revision:
+        if self._terms.needs_release_0_3 and not request.revision:
             self._report(f"{issued.name} must upgrade swarmp2p to join.")
             raise TicketRefusal("This swarm's settings need swarmp2p 0.3 or later.", "Upgrade swarmp2p.")
         names = {f"0x{item.hex()}": name for item, name in read_names(self._names_file).items()}
@@ -350,7 +350,7 @@ class TicketServer:
         return replace(offer, terms=render(self._shared_terms()), invitations=[item.to_json() for item in invitations])
 
     def _shared_terms(self) -> Manifest:
-        return replace(self._terms, rpc=(*filter(_is_for_all, self._terms.rpc),), knobs=Knobs())
+        return replace(self._terms, rpc=(*filter(_is_for_all, self._terms.rpc),), settings=PeerSettings())
 
     def _list_files(self) -> dict[str, tuple[int, str]]:
         """Return the size and digest of each file that ticket holders can download. This runs in a worker thread."""

@@ -230,7 +230,7 @@ async def create_delegate(inner: str | Path, outer: str | Path, home: str | Path
     require_nestable_swarms(inner_manifest, outer_manifest, rounds)
     key = key_of(expand_user(home))
     async with RpcClient.of(inner_manifest) as rpc:
-        rpc.max_gas_price = gwei_to_wei(inner_manifest.knobs.max_gas_price)
+        rpc.max_gas_price = gwei_to_wei(inner_manifest.settings.max_gas_price)
         for manifest in (inner_manifest, outer_manifest):
             await verify_deployed_swarm_contracts(rpc, manifest, SwarmContract(rpc, manifest.contract, key))
         await fund(rpc, key.address)

@@ -528,7 +528,7 @@ class NestedSwarmCoordinator:
             announce = partial(
                 delivery.send, FINAL_MODEL_TOPIC, encode_change_notification(Hint(0, self.final_state.head))
             )
-            with trio.move_on_after(self.ctx.knobs.linger):
+            with trio.move_on_after(self.ctx.settings.linger):
                 while self.final_state is not None and self.members_without_final_model():
                     announce()
                     with trio.move_on_after(self.heartbeat_interval):

@@ -74,8 +74,8 @@ class NestedPeer(SwarmPeer):
         Args:
             manifest: The path of the inner swarm's `swarm.toml`.
             outer: The outer swarm and the settings for taking part in it.
-            **options: Keyword arguments of `SwarmPeer.open` for the inner swarm. Per-site evaluation (`tell`, `lend`
-                and `own_model`) is not supported.
+            **options: Keyword arguments of `SwarmPeer.open` for the inner swarm. Per-site evaluation (`share_results`,
+                `share_local_model` and `local_model`) is not supported.
 
         Yields:
             The running peer.
@@ -92,10 +92,14 @@ class NestedPeer(SwarmPeer):
                 'Pass an `Outer` object, for example: Outer("outer/swarm.toml", "invitation.json").',
             )
         peer_options = PeerOptions(**options)
-        if peer_options.tell in ("numbers", "table") or peer_options.lend or peer_options.own_model:
+        if (
+            peer_options.share_results in ("numbers", "table")
+            or peer_options.share_local_model
+            or peer_options.local_model
+        ):
             raise ConfigError(
                 "Nested swarms do not support per-site evaluation results.",
-                "Omit the options `tell`, `lend` and `own_model`.",
+                "Omit the options `share_results`, `share_local_model` and `local_model`.",
             )
         if bridge is not None:
             peer_options = replace(peer_options, on_step=bridge.wrap_step_hook(peer_options.on_step))
@@ -112,7 +116,7 @@ class NestedPeer(SwarmPeer):
     ) -> AsyncIterator["NestedPeer"]:
         inner, outer_manifest = load_manifest(expand_user(manifest)), load_manifest(expand_user(outer.manifest))
         require_nestable_swarms(inner, outer_manifest, 1)  # Check compatibility before this member joins anything.
-        reject_speculative_training_options(options.knobs or inner.knobs)
+        reject_speculative_training_options(options.settings or inner.settings)
         invitation = _load_outer_invitation(outer_manifest, expand_user(outer.invitation))
         async with open_peer_context(manifest, options) as context:
             inner_member = await retry_until_chain_reachable(

@@ -166,7 +166,7 @@ class OuterSwarmRepresentative:
         options = PeerOptions(
             learner=self._learner, weight=lambda: self._learner.weight, home=self._home, listen=settings.listen,
             announce=settings.announce, sync_interval=1, on_step=settings.on_step,
-            knobs=replace(inner_member.outer.knobs, speculative=False, overlap=False),
+            settings=replace(inner_member.outer.settings, speculative=False, overlap=False),
         )  # fmt: skip
         _mark_logs_as_outer_swarm()
         async with open_peer_context(expand_user(settings.manifest), options) as context:
@@ -301,7 +301,7 @@ class OuterSwarmRepresentative:
         if inner_member.final_state is not None:
             # This speaker's report lets the other speakers exit, but a successor in this swarm would need the model
             # from them.
-            with trio.move_on_after(self._inner_ctx.knobs.linger):
+            with trio.move_on_after(self._inner_ctx.settings.linger):
                 await inner_member.wait_until(
                     lambda: inner_member.final_state is None or inner_member.others_have_final_model()
                 )

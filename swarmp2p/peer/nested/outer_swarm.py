@@ -7,7 +7,7 @@ from numbers import Real
 from pathlib import Path
 
 from swarmp2p.control.terms.manifest import Manifest
-from swarmp2p.core.config import Knobs
+from swarmp2p.core.config import PeerSettings
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.ml.merge.apply_rules import MergedModelAdoptionRule, parse_model_adoption_rule
 from swarmp2p.ml.merge.registry import rule_from_id
@@ -104,12 +104,12 @@ def require_nestable_merge_rules(inner: Rule, outer: Rule, *apply_rules: MergedM
             )
 
 
-def reject_speculative_training_options(knobs: Knobs) -> None:
+def reject_speculative_training_options(settings: PeerSettings) -> None:
     """Raise `ConfigError` if the peer's `speculative` or `overlap` setting is on. In a swarm that is a member of
     another, they would start training before the model to train from is known.
     """
     for name in ("speculative", "overlap"):
-        if getattr(knobs, name):
+        if getattr(settings, name):
             raise ConfigError(
                 f"Nested swarms do not support the setting `{name}`, which would let members start training "
                 f"before the outer swarm's model has arrived.",

@@ -58,7 +58,7 @@ class DuringMergeTrainer:
         self._ctx = context
         self._update_weights: Path | None = None
         """The file with the weights of the last update, as the learner returned them."""
-        self._is_automatic = context.knobs.overlap is None and not mixes_local_weights_into_merged(
+        self._is_automatic = context.settings.overlap is None and not mixes_local_weights_into_merged(
             parse_model_adoption_rule(context.manifest.apply)
         )
 
@@ -70,9 +70,9 @@ class DuringMergeTrainer:
         """
         ctx = self._ctx
         if self._is_automatic and ctx.action_wrapper is None:
-            ctx.knobs = replace(ctx.knobs, overlap=ctx.slow_links)
+            ctx.settings = replace(ctx.settings, overlap=ctx.slow_links)
         return (
-            bool(ctx.knobs.overlap)
+            bool(ctx.settings.overlap)
             and not ctx.rule.wire.masked
             and ctx.interval * MAX_TRAINING_PROGRESS_DURING_MERGE >= 1
         )

@@ -349,7 +349,9 @@ class ModelSliceMerger:
         ctx, arrivals = self._ctx, self._ctx.fetcher.arrivals
         while True:
             chunks_before = arrivals.chunks_received
-            await trio.sleep(max(CANCEL_POLL_INTERVAL, ctx.knobs.leader_timeout / PROGRESS_CHECKS_PER_LEADER_TIMEOUT))
+            await trio.sleep(
+                max(CANCEL_POLL_INTERVAL, ctx.settings.leader_timeout / PROGRESS_CHECKS_PER_LEADER_TIMEOUT)
+            )
             if arrivals.chunks_received != chunks_before:
                 ctx.record_outcome(peer_action_outcomes.record_download_progress, current, action, ctx.monotonic_time())
 

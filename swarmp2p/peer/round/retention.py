@@ -161,11 +161,11 @@ class ContentGarbageCollector:
         The former are kept for audits, and the latter because a reorg would make them wanted again. It is unknown when
         an earlier run last wanted its files, so they count from now.
         """
-        knobs, now = self._ctx.knobs, (self._ctx.view.round, self._ctx.view.block_number)
-        if not knobs.keep_rounds and not knobs.confirmations:
+        settings, now = self._ctx.settings, (self._ctx.view.round, self._ctx.view.block_number)
+        if not settings.keep_rounds and not settings.confirmations:
             return set()
-        oldest_round = now[0] - knobs.keep_rounds if knobs.keep_rounds else now[0] + 1
-        oldest_block = now[1] - knobs.confirmations
+        oldest_round = now[0] - settings.keep_rounds if settings.keep_rounds else now[0] + 1
+        oldest_block = now[1] - settings.confirmations
         last_wanted_at = dict.fromkeys(unwanted, now) | self._last_wanted_at | dict.fromkeys(wanted, now)
         self._last_wanted_at = {
             digest: (round_, block)

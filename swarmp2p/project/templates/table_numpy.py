@@ -6,19 +6,19 @@ from typing import Any
 import numpy as np
 import pandas as pd
 
-from swarmp2p import Cases, params, swarm_scaler, table, take_part
+from swarmp2p import ClassificationResults, read_table, run_config, run_learner, swarm_scaler  # Needs swarmp2p 0.3
 
 # YOUR DATA: the table in data/, as defined by data.toml. The label's type selects classification or regression.
-patients = table()
+patients = read_table()
 label = patients.pop("LABEL")
 classes = [*label.cat.categories] if label.dtype == "category" else []
 rows = np.random.default_rng(0).permutation(len(patients))
 test_rows, train_rows = np.split(rows, [max(1, len(patients) // 4)])
-if "fold" in params():  # A study can set `fold` and `folds` for cross-validation, and the learning rate `lr`.
-    folds = np.array_split(rows, params().get("folds", 5))
-    test_rows = folds.pop(params()["fold"])
+if "fold" in run_config():  # A study can set `fold` and `folds` for cross-validation, and the learning rate `lr`.
+    folds = np.array_split(rows, run_config().get("folds", 5))
+    test_rows = folds.pop(run_config()["fold"])
     train_rows = np.concatenate(folds)
-if params().get("validation_site"):  # Such a site of a study never trains, so all of its rows are test data.
+if run_config().get("validation_site"):  # Such a site of a study never trains, so all of its rows are test data.
     test_rows = rows
 
 
@@ -53,7 +53,7 @@ class Model:
             inputs = self.scalers["x."].transform(x.iloc[batch])
             error = self.forward(inputs) - (y[batch] if classes else self.scalers["y."].transform(y[batch]))
             lr = 0.3 / max(3, float(np.linalg.norm(inputs, 2)) ** 2 / len(batch))  # Wide tables need smaller steps.
-            lr = params().get("lr", lr)
+            lr = run_config().get("lr", lr)
             self.arrays["weight"] -= lr * (inputs.T @ error / len(batch) + 0.01 * self.arrays["weight"])
             self.arrays["bias"] -= 0.1 * error.mean(axis=0)
 
@@ -66,7 +66,9 @@ class Model:
     def evaluate(self) -> Mapping[str, float]:
         predicted = self.predict(patients.iloc[test_rows])
         if classes:
-            return Cases(label.iloc[test_rows], predicted, classes=classes, rows=test_rows, calibration=True)
+            return ClassificationResults(
+                label.iloc[test_rows], predicted, classes=classes, rows=test_rows, calibration=True
+            )
         error = predicted - y[test_rows, 0]
         return {"RMSE": np.sqrt(np.mean(error**2)), "MAE": np.mean(np.abs(error))}
 
@@ -83,4 +85,4 @@ class Model:
 
 
 model = Model()
-take_part(model, weight=len(train_rows), predict=model.predict)
+run_learner(model, weight=len(train_rows), predict=model.predict)

@@ -8,19 +8,19 @@ import pandas as pd
 import torch
 from torch.utils.data import DataLoader, TensorDataset
 
-from swarmp2p import Cases, SwarmCallback, params, swarm_scaler, table
+from swarmp2p import ClassificationResults, SwarmCallback, read_table, run_config, swarm_scaler  # Needs swarmp2p 0.3
 
 # YOUR DATA: the table in data/, as defined by data.toml. The label's type selects classification or regression.
-patients = table()
+patients = read_table()
 label = patients.pop("LABEL")
 classes = [*label.cat.categories] if label.dtype == "category" else []
 rows = np.random.default_rng(0).permutation(len(patients))
 test_rows, train_rows = np.split(rows, [max(1, len(patients) // 4)])
-if "fold" in params():  # A study can set `fold` and `folds` for cross-validation, and the learning rate `lr`.
-    folds = np.array_split(rows, params().get("folds", 5))
-    test_rows = folds.pop(params()["fold"])
+if "fold" in run_config():  # A study can set `fold` and `folds` for cross-validation, and the learning rate `lr`.
+    folds = np.array_split(rows, run_config().get("folds", 5))
+    test_rows = folds.pop(run_config()["fold"])
     train_rows = np.concatenate(folds)
-if params().get("validation_site"):  # Such a site of a study never trains, so all of its rows are test data.
+if run_config().get("validation_site"):  # Such a site of a study never trains, so all of its rows are test data.
     test_rows = rows
 
 
@@ -38,7 +38,7 @@ layers = torch.nn.Linear(x.shape[1], 16), torch.nn.ReLU(), torch.nn.Linear(16, y
 network = torch.nn.Sequential(swarm_scaler(x[train_rows], fill_missing=True), *layers)
 target_scaler = None if classes else swarm_scaler(y[train_rows])
 model = torch.nn.ModuleDict({"network": network, "target": target_scaler or torch.nn.Identity()}).double()
-optimizer = torch.optim.Adam(model.parameters(), lr=params().get("lr", 0.01), weight_decay=0.003)
+optimizer = torch.optim.Adam(model.parameters(), lr=run_config().get("lr", 0.01), weight_decay=0.003)
 loss_fn = torch.nn.functional.cross_entropy if classes else torch.nn.functional.mse_loss
 
 
@@ -52,7 +52,9 @@ def predict(frame: pd.DataFrame) -> Any:
 def evaluate() -> Mapping[str, float]:
     predicted = predict(patients.iloc[test_rows])
     if classes:
-        return Cases(label.iloc[test_rows], predicted, classes=classes, rows=test_rows, calibration=True)
+        return ClassificationResults(
+            label.iloc[test_rows], predicted, classes=classes, rows=test_rows, calibration=True
+        )
     error = predicted - y[test_rows, 0].numpy()
     return {"RMSE": np.sqrt(np.mean(error**2)), "MAE": np.mean(np.abs(error))}
 

@@ -5,14 +5,16 @@ import numpy as np
 import torch
 from torch.utils.data import DataLoader, TensorDataset
 
-from swarmp2p import Cases, SwarmLightningCallback, part
+from swarmp2p import ClassificationResults, SwarmLightningCallback, partition_indices  # Needs swarmp2p 0.3
 
 # YOUR DATA: replace this synthetic data with yours from data/. x has one sample per row, and y the class labels.
 rng = np.random.default_rng(0)
 y = torch.tensor(rng.integers(3, size=2000))
 x = torch.eye(3, 8)[y] + torch.tensor(rng.normal(scale=0.4, size=(2000, 8)), dtype=torch.float32)
 
-test_rows, train_rows = np.array_split(part(y), [40])  # In a simulation, part() selects this member's samples.
+test_rows, train_rows = np.array_split(
+    partition_indices(y), [40]
+)  # In a simulation, partition_indices() selects this member's samples.
 
 
 class Model(lightning.LightningModule):
@@ -25,8 +27,10 @@ class Model(lightning.LightningModule):
     def training_step(self, batch: list[torch.Tensor]) -> torch.Tensor:
         return torch.nn.functional.cross_entropy(self.net(batch[0]), batch[1])
 
-    def evaluate(self) -> Cases:
-        return Cases(y[test_rows], self.net.eval()(x[test_rows].to(self.device)).softmax(dim=1), rows=test_rows)
+    def evaluate(self) -> ClassificationResults:
+        return ClassificationResults(
+            y[test_rows], self.net.eval()(x[test_rows].to(self.device)).softmax(dim=1), rows=test_rows
+        )
 
     def configure_optimizers(self) -> torch.optim.Optimizer:
         return torch.optim.Adam(self.parameters(), lr=0.01)

@@ -17,7 +17,7 @@ from monai.losses import DiceCELoss
 from monai.metrics import compute_dice
 from monai.networks.nets import UNet
 
-from swarmp2p import CaseScores, ConfigError, SwarmCallback, part
+from swarmp2p import ConfigError, SampleScores, SwarmCallback, partition_indices  # Needs swarmp2p 0.3
 
 # YOUR DATA: set SYNTHETIC to False. Every site then puts one volume per patient into data/imagesTr/, and its label map
 # under the same file name into data/labelsTr/. Both directories may be symbolic links.
@@ -99,7 +99,9 @@ def list_cases(folder: Path) -> list[dict[str, Path]]:
 
 def train(folder: Path) -> None:
     cases = list_cases(folder)
-    cases = [cases[index] for index in part(cases)]  # In a simulation, part() selects this member's cases.
+    cases = [
+        cases[index] for index in partition_indices(cases)
+    ]  # In a simulation, partition_indices() selects this member's cases.
     if len(cases) < 2:
         raise ConfigError("A simulated member has fewer than two cases.", "Simulate fewer members with --members.")
     augment = [
@@ -116,7 +118,7 @@ def train(folder: Path) -> None:
     model, loss = make_model(), DiceCELoss(to_onehot_y=True, softmax=True)
     optimizer = torch.optim.Adam(model.parameters(), lr=0.01)  # For real volumes, try 0.001.
 
-    def evaluate() -> CaseScores:
+    def evaluate() -> SampleScores:
         """Return each test case's mean Dice over the structures. An absent structure scores 1 unless it is predicted."""
         one_hot, dice = transforms.AsDiscrete(to_onehot=CLASSES), []
         for case in test_set:
@@ -125,7 +127,7 @@ def train(folder: Path) -> None:
                 predicted[None], one_hot(case["label"])[None], include_background=False, ignore_empty=False
             )
             dice.append(scores.mean().item())
-        return CaseScores({"Dice": dice})
+        return SampleScores({"Dice": dice})
 
     with SwarmCallback(model=model, weight=len(train_set), evaluate=evaluate) as callback:
         while not callback.stopped:

@@ -2,7 +2,7 @@
 
 import numpy as np
 
-from swarmp2p import Cases, part
+from swarmp2p import ClassificationResults, partition_indices  # Needs swarmp2p 0.3
 from swarmp2p.adapters.numpy import SwarmCallback
 
 # YOUR DATA: replace this synthetic data with yours from data/. x has one sample per row, and y the class labels.
@@ -10,15 +10,17 @@ rng = np.random.default_rng(0)
 y = rng.integers(3, size=2000)
 x = np.eye(3, 8)[y] + rng.normal(scale=0.4, size=(2000, 8))
 
-test_rows, train_rows = np.array_split(part(y), [40])  # In a simulation, part() selects this member's samples.
+test_rows, train_rows = np.array_split(
+    partition_indices(y), [40]
+)  # In a simulation, partition_indices() selects this member's samples.
 
 # YOUR MODEL, as a dictionary of named arrays.
 weights = {"weight": np.zeros((8, 3)), "bias": np.zeros(3)}
 
 
-def evaluate() -> Cases:
+def evaluate() -> ClassificationResults:
     exp_logits = np.exp(x[test_rows] @ weights["weight"] + weights["bias"])
-    return Cases(y[test_rows], exp_logits / exp_logits.sum(axis=1, keepdims=True), rows=test_rows)
+    return ClassificationResults(y[test_rows], exp_logits / exp_logits.sum(axis=1, keepdims=True), rows=test_rows)
 
 
 with SwarmCallback(weights=weights, weight=len(train_rows), evaluate=evaluate) as callback:

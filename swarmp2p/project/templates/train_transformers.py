@@ -4,13 +4,15 @@ import numpy as np
 import torch
 from transformers import BertConfig, BertForSequenceClassification, Trainer, TrainingArguments
 
-from swarmp2p import Cases, SwarmTrainerCallback, part
+from swarmp2p import ClassificationResults, SwarmTrainerCallback, partition_indices  # Needs swarmp2p 0.3
 
 # YOUR DATA: replace this synthetic data with yours from data/: texts as token IDs, and their labels.
 input_ids = torch.tensor(np.random.default_rng(0).integers(100, size=(2000, 8)))
 labels = (input_ids[:, 0] > 49).long()
 
-test_rows, train_rows = np.array_split(part(labels), [40])  # In a simulation, part() selects this member's samples.
+test_rows, train_rows = np.array_split(
+    partition_indices(labels), [40]
+)  # In a simulation, partition_indices() selects this member's samples.
 train_dataset = [{"input_ids": input_ids[row], "labels": labels[row]} for row in train_rows]
 
 # YOUR MODEL. The sandbox blocks downloads, so pass from_pretrained(…) a folder in program/ or data/.
@@ -18,10 +20,10 @@ config = BertConfig(vocab_size=100, hidden_size=32, num_hidden_layers=2, num_att
 model = BertForSequenceClassification(config)
 
 
-def evaluate() -> Cases:
+def evaluate() -> ClassificationResults:
     with torch.no_grad():
         logits = model.eval()(input_ids[test_rows].to(model.device)).logits
-    return Cases(labels[test_rows], logits.softmax(dim=1), rows=test_rows)
+    return ClassificationResults(labels[test_rows], logits.softmax(dim=1), rows=test_rows)
 
 
 training_args = TrainingArguments(

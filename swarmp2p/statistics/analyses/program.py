@@ -15,7 +15,7 @@ from swarmp2p.ml.tabular.data_dictionary import (
     loaded_data_dictionary_paths,
     read_site_settings,
 )
-from swarmp2p.sandbox.script_api import get_script_context, take_part
+from swarmp2p.sandbox.script_api import get_script_context, run_learner
 from swarmp2p.sandbox.script_data import find_project_table
 from swarmp2p.statistics.analyses.plan_file import AnalysisFiles
 from swarmp2p.statistics.analyses.swarm_settings import require_allowed_by_site, require_suitable_swarm_settings
@@ -93,8 +93,10 @@ def run_statistics() -> None:
     site = SiteData(rows, index, own.min_count, own.shares_site_statistics, context.terms.f, consents)
     learner = StatisticsLearner(files, site, sites=sites, name=name, secret=secret)
     dictionary = context.folder / TRAINING_SCRIPT_DIR / DATA_DICTIONARY_FILE
-    loaded_data_dictionary_paths[dictionary.read_bytes()] = dictionary  # As `table()` does, which `take_part` checks.
-    take_part(learner)
+    loaded_data_dictionary_paths[dictionary.read_bytes()] = (
+        dictionary  # As `read_table()` does, which `run_learner` checks.
+    )
+    run_learner(learner)
     if learner.finished:
         warnings = describe_site_differences(learner)
         Path(RESULTS_DIR, SITE_WARNINGS_FILE).write_text("".join(f"{line}\n" for line in warnings), encoding="utf-8")

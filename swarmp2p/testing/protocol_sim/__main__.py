@@ -71,7 +71,10 @@ def _parse_arguments(arguments: list[str] | None) -> argparse.Namespace:
     parser.add_argument("--jobs", type=int, default=1, help="number of parallel worker processes (default: 1)")
     parser.add_argument("--seed-only", type=int, metavar="SEED", help="simulate only the swarm with this random seed")
     parser.add_argument("--trace", action="store_true", help="print every simulated event (requires --seed-only)")
-    parser.add_argument("--masked", action="store_true", help="simulate swarms that use secure aggregation")
+    parser.add_argument(
+        "--secure-aggregation", dest="masked", action="store_true", help="simulate swarms that use secure aggregation"
+    )
+    parser.add_argument("--masked", action="store_true", help=argparse.SUPPRESS)
     parser.add_argument(
         "--plant", metavar="FAULT", help="inject the named protocol bug to confirm that the simulator detects it"
     )
@@ -104,7 +107,7 @@ def _parse_arguments(arguments: list[str] | None) -> argparse.Namespace:
     elif not 2 <= options.members <= MAX_MEMBERS or options.rounds < 1 or options.masked:
         parser.error(
             f"--members must be between 2 and {MAX_MEMBERS}, requires --rounds of at least 1, and cannot be "
-            f"used with --masked"
+            f"used with --secure-aggregation"
         )
     elif not (
         options.away == options.delay == 0
@@ -148,7 +151,9 @@ def _print_summary(totals: Totals, options: argparse.Namespace) -> None:
         f"({100 * totals.finalized_share:.3f}%). The test passes only if at least "
         f"{100 * MIN_FINALIZED_ROUND_FRACTION:.0f}% of them complete."
     )
-    replay_flags = (" --masked" if options.masked else "") + (f" --plant {options.plant}" if options.plant else "")
+    replay_flags = (" --secure-aggregation" if options.masked else "") + (
+        f" --plant {options.plant}" if options.plant else ""
+    )
     if options.members:
         replay_flags += f" --members {options.members} --rounds {options.rounds}" + " --faults" * options.faults
         replay_flags += f" --away {options.away} --delay {options.delay:g}" * bool(options.away)

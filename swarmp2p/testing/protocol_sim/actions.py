@@ -154,9 +154,9 @@ async def send_transaction(peer: SimPeer, action: ContractCall) -> None:
     while transaction in peer.pending:
         peer.submit_transaction(transaction)
         await SimulatedSleep(2 * peer.chain_latency + 3 * peer.world.plan.block_time + peer.rng.uniform(1.0, 2.0))
-        if transaction in peer.pending and peer.knobs.round_trip:
+        if transaction in peer.pending and peer.settings.round_trip:
             await SimulatedSleep(
-                peer.knobs.round_trip
+                peer.settings.round_trip
             )  # A real peer also lengthens all its timeouts by the round-trip time.
     peer.poll()
     if error := peer.mined.pop(transaction, ""):

@@ -233,7 +233,7 @@ class SimPeer:
         self.id, self.plan, self.world, self.rng, self._handlers = id_, plan, world, rng, handlers
         self.config = world.plan.config
         self.address = plan.address
-        self.knobs = replace(world.plan.knobs, speculative=plan.speculative)
+        self.settings = replace(world.plan.settings, speculative=plan.speculative)
         self.chain_latency = world.plan.distance * plan.distant
         """The one-way latency to the chain in seconds."""
         self.disk: set[ContentPieceId] = {whole_file_piece_id(world.plan.config.genesis)}

@@ -16,7 +16,7 @@ from swarmp2p.control.terms.manifest_schema import (
     colluders_by_default,
     default_min_updates_to_merge,
 )
-from swarmp2p.core.config import MIN_SWARM_WIDE_TIMEOUTS_IN_RTTS, Config, Knobs
+from swarmp2p.core.config import MIN_SWARM_WIDE_TIMEOUTS_IN_RTTS, Config, PeerSettings
 from swarmp2p.core.next_peer_actions import MIN_FINAL_MODEL_DOWNLOAD_RATE
 from swarmp2p.core.types import CHUNK_SIZE, NO_ADDRESS, Address, Digest
 
@@ -118,7 +118,7 @@ class Scenario:
 
     seed: int
     config: Config
-    knobs: Knobs
+    settings: PeerSettings
     peers: list[PeerScenario]
     interval: float
     """The declared duration of one training interval in seconds."""
@@ -209,7 +209,9 @@ def random_scenario(seed: int, *, masked: bool = False) -> Scenario:
     return Scenario(
         seed=seed,
         config=config,
-        knobs=Knobs(leader_timeout=3.0, fetch_timeout=3.0, slack=1.0, stagger=0.3, announce_interval=1.0, linger=30.0),
+        settings=PeerSettings(
+            leader_timeout=3.0, fetch_timeout=3.0, slack=1.0, stagger=0.3, announce_interval=1.0, linger=30.0
+        ),
         peers=peers,
         interval=interval,
         loss=rng.choice((0.0, 0.05, 0.1, 0.2)),
@@ -280,7 +282,7 @@ def make_scenario_with_member_count(
     return Scenario(
         seed=seed,
         config=config,
-        knobs=Knobs(round_trip=round_trip).in_force(),
+        settings=PeerSettings(round_trip=round_trip).in_force(),
         peers=peers,
         interval=FIXED_SIZE_SCENARIO_TRAINING_SECONDS,
         loss=0.02,

@@ -38,7 +38,7 @@ def test_initial_model_with_nonfinite_or_huge_values_is_rejected(tmp_path: Path,
     save(value)
     with pytest.raises(SchemaMismatch, match=f"mask.*{word}") as caught:
         complete_draft_manifest(draft, model)
-    assert "persistent=False" in caught.value.mend
+    assert "persistent=False" in caught.value.hint
 
 
 def test_swarm_name_is_unicode_normalized(tmp_path: Path) -> None:

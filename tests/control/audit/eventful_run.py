@@ -104,12 +104,12 @@ class _Scenario:
 
     async def vote(self, kind: VoteKind, signers: tuple[str, ...], **what: Any) -> None:
         ballots, proposer = self.model.ballot, self.peers["alice"]
-        await self.until(lambda: not any(peer.papers() for peer in self.peers.values()))
+        await self.until(lambda: not any(peer.proposals() for peer in self.peers.values()))
         await proposer.propose(kind, **what)
-        await self.until(lambda: any(proposer.papers()) or self.model.ballot > ballots)
-        for id_ in proposer.papers():
+        await self.until(lambda: any(proposer.proposals()) or self.model.ballot > ballots)
+        for id_ in proposer.proposals():
             for name in signers:
-                await self.until(lambda name=name, id_=id_: id_ in self.peers[name].papers())  # type: ignore[misc]
+                await self.until(lambda name=name, id_=id_: id_ in self.peers[name].proposals())  # type: ignore[misc]
                 await self.peers[name].sign(id_)
         await self.until(lambda: self.model.ballot > ballots)
 
@@ -137,10 +137,10 @@ def eventful_run() -> Run:
     """Run once for all tests: the outcome is only read."""
 
     async def run(folder: Path) -> Run:
-        knobs = replace(SHORT_TIMEOUT_PEER_SETTINGS, keep_rounds=100)
+        settings = replace(SHORT_TIMEOUT_PEER_SETTINGS, keep_rounds=100)
         start = {"mean": np.zeros(SIZE, np.float32)}
         async with open_memory_swarm(
-            start, NAMES, rounds=50, folder=folder, seed=7, knobs=knobs, k_max=2, grace=60
+            start, NAMES, rounds=50, folder=folder, seed=7, settings=settings, k_max=2, grace=60
         ) as swarm:
             with trio.fail_after(60):
                 async with trio.open_nursery() as nursery:

@@ -103,7 +103,7 @@ def honest_run(
 ) -> Run:
     """Run once for all tests: the outcome is only read. The member `rotten` serves corrupt data."""
 
-    async def take_part(swarm: MemorySwarm, name: str, learner: Average) -> None:
+    async def run_learner(swarm: MemorySwarm, name: str, learner: Average) -> None:
         async with swarm.peer(name, learner) as peer:
             if name == rotten:
                 host = swarm.network.hosts[swarm.keys[name].address]
@@ -112,16 +112,16 @@ def honest_run(
                 pass
 
     async def run(folder: Path) -> Run:
-        knobs = replace(SHORT_TIMEOUT_PEER_SETTINGS, keep_rounds=keep_rounds)
+        settings = replace(SHORT_TIMEOUT_PEER_SETTINGS, keep_rounds=keep_rounds)
         start = {"mean": np.zeros(SIZE, np.float32)}
         learners = {name: Average(float(number), SIZE) for number, name in enumerate(members, 1)}
         async with open_memory_swarm(
-            start, members, rounds=ROUNDS, folder=folder, seed=7, knobs=knobs, k_max=k_max, rule=rule
+            start, members, rounds=ROUNDS, folder=folder, seed=7, settings=settings, k_max=k_max, rule=rule
         ) as swarm:
             with trio.fail_after(60):
                 async with trio.open_nursery() as nursery:
                     for name in members:
-                        nursery.start_soon(take_part, swarm, name, learners[name])
+                        nursery.start_soon(run_learner, swarm, name, learners[name])
             return ended(swarm)
 
     with TemporaryDirectory() as folder:

@@ -87,7 +87,7 @@ async def test_rejected_transaction_fails_without_retry(code: int, message: str,
         with pytest.raises(TransactionFailed) as caught:
             await only.send("submit:1", TO, b"data")
     assert caught.value.error == name
-    assert mend in caught.value.mend
+    assert mend in caught.value.hint
     assert "may have been accepted" not in str(caught.value)
     assert not pool.mined
 

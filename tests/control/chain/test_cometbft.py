@@ -140,7 +140,7 @@ async def test_waiting_for_an_earlier_transaction_times_out(
     async with sender(chain, tmp_path) as only:
         with pytest.raises(TransactionFailed, match="requires an earlier transaction") as caught:
             await only.send("submit:1", TO, b"second")
-    assert "is producing blocks" in caught.value.mend
+    assert "is producing blocks" in caught.value.hint
     assert pending(tmp_path) == [("ready", 0)]
 
 
@@ -155,4 +155,4 @@ async def test_revert_without_a_reason_suggests_the_status_command(tmp_path: Pat
             TransactionFailed, match="The contract rejected the call, and the blockchain node did not report a reason"
         ) as caught:
             await only.send("leave", TO, b"data")
-    assert "swarmp2p status" in caught.value.mend
+    assert "swarmp2p status" in caught.value.hint

@@ -141,7 +141,7 @@ async def test_insufficient_gas_funds_error_suggests_the_faucet(tmp_path: Path) 
         poor = Key.generate()
         with pytest.raises(TransactionFailed, match="insufficient funds for gas") as caught:
             await deploy_swarm_contract(s.rpc, poor.secret, config([poor.address]))
-        assert "faucet" in caught.value.mend
+        assert "faucet" in caught.value.hint
 
 
 @pytest.mark.integration
@@ -209,7 +209,7 @@ async def test_unreachable_error_lists_all_nodes(tmp_path: Path) -> None:
         with pytest.raises(ChainUnreachable, match=url) as caught:
             await SwarmContract(rpc, b"\x11" * 20, Key.generate().secret).state()
         assert "127.0.0.1:9" in str(caught.value)
-        assert "swarm.toml" in caught.value.mend
+        assert "swarm.toml" in caught.value.hint
 
 
 def test_abi_structs_match_the_python_dataclasses() -> None:

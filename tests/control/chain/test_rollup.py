@@ -44,7 +44,7 @@ async def test_state_uses_the_rollups_own_block_number(tmp_path: Path) -> None:
             assert (contract.numbers.uses_parent_numbers, ordinary.numbers.uses_parent_numbers) == (True, False)
 
 
-async def take_part(swarm: LocalSwarm, name: str, number: float) -> None:
+async def run_learner(swarm: LocalSwarm, name: str, number: float) -> None:
     learner = Average(number, 10)
     async with SwarmPeer.open(swarm.manifest, learner=learner, weight=10, **swarm.options(name)) as peer:
         async for _ in peer.rounds():
@@ -58,7 +58,7 @@ def test_swarm_trains_and_passes_the_audit_on_a_rollup(
         with trio.fail_after(60):
             async with trio.open_nursery() as nursery:
                 for name, number in (("alice", 1.0), ("bob", 4.0)):
-                    nursery.start_soon(take_part, swarm, name, number)
+                    nursery.start_soon(run_learner, swarm, name, number)
 
     monkeypatch.setattr("swarmp2p.control.chain.rpc.ProxyAwareTransport", Rollup)
     start = {"mean": np.zeros(10, np.float32)}

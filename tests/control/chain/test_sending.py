@@ -177,7 +177,7 @@ async def test_malformed_responses_count_as_unreachable(answer: Any, autojump_cl
     async with RpcClient(["http://a"], transport=node(lambda host, body: answer)) as rpc:
         with pytest.raises(ChainUnreachable, match="http://a") as caught:
             await rpc.block_number()
-        assert caught.value.mend
+        assert caught.value.hint
 
 
 async def test_url_credentials_are_sent_as_basic_auth() -> None:

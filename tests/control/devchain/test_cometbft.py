@@ -24,7 +24,7 @@ VERSION = "echo 0.3.2"
 def test_unsupported_evmd_is_rejected(tmp_path: Path, version: str, reason: str) -> None:
     with pytest.raises(ConfigError, match=reason) as caught:
         find_evmd(script(tmp_path / "evmd", version))
-    assert "tools/evmd" in caught.value.mend
+    assert "tools/evmd" in caught.value.hint
 
 
 @pytest.mark.parametrize(
@@ -49,7 +49,7 @@ async def test_cometbft_rejects_embedded_and_geth_directories(tmp_path: Path) ->
     (tmp_path / "chain.sqlite").unlink()
     with pytest.raises(ConfigError, match="already contains a network of geth nodes") as caught:
         await run_cometbft(tmp_path)
-    assert "--validators" in caught.value.mend
+    assert "--validators" in caught.value.hint
 
 
 def test_embedded_chain_and_geth_reject_a_cometbft_directory(tmp_path: Path) -> None:

@@ -41,7 +41,7 @@ def _no_geth(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 def test_missing_geth_error_has_an_install_hint() -> None:
     with pytest.raises(ConfigError, match="Could not find the geth executable") as caught:
         find_geth()
-    assert "tools/geth" in caught.value.mend
+    assert "tools/geth" in caught.value.hint
 
 
 def test_nonexistent_geth_path_is_rejected(tmp_path: Path) -> None:
@@ -62,7 +62,7 @@ def test_unsupported_geth_is_rejected(tmp_path: Path, version: str, reason: str)
     given = script(tmp_path / "given", version)
     with pytest.raises(ConfigError, match=reason) as caught:
         find_geth(given)
-    assert "1.13.15" in caught.value.mend
+    assert "1.13.15" in caught.value.hint
 
 
 def test_geth_on_path_is_preferred_unless_too_new(tmp_path: Path) -> None:

@@ -92,7 +92,7 @@ def test_ballot_with_wrong_swarm_number_or_deadline_is_rejected() -> None:
 def test_impossible_vote_cannot_be_proposed(kind: VoteKind, target: bytes, arg: int, phase: Phase, says: str) -> None:
     with pytest.raises(BallotRefused, match=says) as caught:
         create_vote_proposal(view(phase=phase), kind, FAR, target, arg)
-    assert caught.value.mend
+    assert caught.value.hint
 
 
 def test_vote_unsupported_by_version_1_cannot_be_proposed() -> None:

@@ -9,7 +9,7 @@ import pytest
 
 from swarmp2p.control.terms.manifest_file import template_text
 from swarmp2p.control.terms.summary import DEMO_SWARM_PURPOSE_TEXT, draft_manifest_warnings, log_draft_manifest_warnings
-from swarmp2p.core.config import Knobs
+from swarmp2p.core.config import PeerSettings
 from swarmp2p.testing.local_swarm import local_draft
 
 DRAFT = replace(
@@ -40,8 +40,8 @@ def test_large_model_needs_a_longer_merge_timeout() -> None:
 
 
 def test_high_latency_needs_longer_timeouts() -> None:
-    assert draft_manifest_warnings(replace(DRAFT, knobs=Knobs(round_trip=0.6))) == []
-    (said,) = draft_manifest_warnings(replace(DRAFT, knobs=Knobs(round_trip=10), merge_timeout=720))
+    assert draft_manifest_warnings(replace(DRAFT, settings=PeerSettings(round_trip=0.6))) == []
+    (said,) = draft_manifest_warnings(replace(DRAFT, settings=PeerSettings(round_trip=10), merge_timeout=720))
     assert "round-trip time of 10 s requires at least grace = 240, collect_timeout = 1440 under [timing]" in said
 
 

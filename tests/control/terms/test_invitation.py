@@ -83,7 +83,7 @@ def test_invitation_needs_enough_founders_or_a_member_majority() -> None:
 def test_invalid_invitation_terms_are_rejected(changes: dict[str, Any], says: str) -> None:
     with pytest.raises(InvitationRefused, match=says) as caught:
         _verify(_invitation(KEYS[0], KEYS[1], **changes))
-    assert caught.value.mend
+    assert caught.value.hint
 
 
 @pytest.mark.parametrize(

@@ -21,7 +21,7 @@ from swarmp2p.control.terms.founder_agreement import agree, manifest_with_founde
 from swarmp2p.control.terms.manifest import SECONDS_PER_DAY, Manifest, Rewards, colluders_by_default, validate_manifest
 from swarmp2p.control.terms.manifest_file import load_draft, load_manifest, parse_manifest, render, template_text
 from swarmp2p.control.terms.manifest_schema import MANIFEST_SCHEMA
-from swarmp2p.core.config import Knobs
+from swarmp2p.core.config import PeerSettings
 from swarmp2p.core.errors import AgreementMissing, ConfigError
 from swarmp2p.ml.merge.apply_rules import parse_model_adoption_rule
 from swarmp2p.ml.merge.registry import BUILTIN_RULES, rule_from_draft, rule_from_id
@@ -111,7 +111,7 @@ def test_defaults_are_those_of_the_specification() -> None:
         0,
     )
     assert (m.max_abs, m.rule, m.metric.target, m.metric.maximize) == (1e30, "weighted_mean/1", None, True)
-    assert m.knobs == Knobs()
+    assert m.settings == PeerSettings()
     assert m.may_die == 2
     assert not m.founded
     assert [colluders_by_default(n) for n in (1, 2, 6, 7, 15, 16, 256)] == [0, 1, 1, 2, 2, 3, 3]
@@ -193,7 +193,7 @@ def _raw_cid(text: str) -> CID:
 def test_digest_covers_agreed_terms_but_not_local_settings() -> None:
     m = _founded(parse_manifest(MINIMAL))
     own = replace(
-        m, rpc=("http://elsewhere",), bootstrap=("/ip4/192.0.2.1/tcp/1",), knobs=Knobs(leader_timeout=1.0),
+        m, rpc=("http://elsewhere",), bootstrap=("/ip4/192.0.2.1/tcp/1",), settings=PeerSettings(leader_timeout=1.0),
         chain_id=5, contract=b"\x09" * 20, transaction=b"\x09" * 32,
     )  # fmt: skip
     assert own.digest == m.digest
@@ -373,7 +373,7 @@ def drafts(draw: st.DrawFn) -> Manifest:
         epsilon=epsilon,
         rpc=tuple(draw(st.lists(_urls, min_size=1, unique=True))),
         bootstrap=tuple(draw(st.lists(_multiaddrs, unique=True))),
-        knobs=Knobs(*(draw(st.floats(0, 1e6)) for _ in range(6)), keep_rounds=draw(st.integers(0, 2**32 - 1)),
+        settings=PeerSettings(*(draw(st.floats(0, 1e6)) for _ in range(6)), keep_rounds=draw(st.integers(0, 2**32 - 1)),
                     confirmations=draw(st.integers(0, 1000)), speculative=draw(st.booleans()), overlap=draw(st.booleans()),
                     max_gas_price=draw(st.just(1000.0) | st.floats(0, 1e9)),
                     relay_rate=draw(st.just(1000.0) | st.floats(0, 1e6)),
@@ -499,7 +499,7 @@ def test_invalid_manifest_error_names_the_file_and_problem(old: str, new: str, s
     with pytest.raises(ConfigError, match=re.escape(says)) as caught:
         parse_manifest(text, "my.toml")
     assert "my.toml" in str(caught.value)
-    assert caught.value.mend
+    assert caught.value.hint
 
 
 def test_loaders_reject_wrong_kind_unsigned_and_damaged_files(tmp_path: Path) -> None:

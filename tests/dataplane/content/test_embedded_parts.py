@@ -150,7 +150,7 @@ def test_full_disk_raises_quota_exceeded_and_leaves_no_files(
         }
         with pytest.raises(QuotaExceeded, match=r"The disk that holds .* is full") as caught:
             acts[act]()
-    assert "Free up disk space" in caught.value.mend
+    assert "Free up disk space" in caught.value.hint
     assert everything(tmp_path) == before
     assert store.used() == 4
     assert part.missing() == [0, 1, 2, 3, 4]

@@ -113,7 +113,7 @@ def test_parse_cid_accepts_other_multibase_encodings() -> None:
 def test_invalid_or_unsupported_cid_is_rejected_with_the_reason(text: str, size: int | None, says: str) -> None:
     with pytest.raises(ConfigError, match=says) as caught:
         parse_cid(text, size)
-    assert "swarmp2p cid FILE" in caught.value.mend or size is not None
+    assert "swarmp2p cid FILE" in caught.value.hint or size is not None
 
 
 @given(st.text(max_size=80))

@@ -20,7 +20,7 @@ from swarmp2p.dataplane.content.exchange.tls import SecureStream
 from swarmp2p.dataplane.relay import server as relay
 from swarmp2p.dataplane.relay import stream_splicing
 from swarmp2p.peer.relay_node import open_relay
-from swarmp2p.testing.local_swarm import LOCAL_KNOBS, LocalSwarm, local_swarm
+from swarmp2p.testing.local_swarm import LOCAL_SETTINGS, LocalSwarm, local_swarm
 from tests.peer.swarm_support import Average
 
 pytestmark = pytest.mark.integration
@@ -41,7 +41,7 @@ def closed_ports() -> Iterator[list[int]]:
 
 @pytest.fixture
 def swarm(chain_url: str) -> Iterator[LocalSwarm]:
-    wait_for_all = {"min_updates": len(NAMES), "knobs": replace(LOCAL_KNOBS, fetch_timeout=60.0)}
+    wait_for_all = {"min_updates": len(NAMES), "settings": replace(LOCAL_SETTINGS, fetch_timeout=60.0)}
     with local_swarm(
         {"mean": np.zeros(SIZE, np.float32)}, NAMES, rounds=ROUNDS, rpc=chain_url, **wait_for_all
     ) as swarm:
@@ -86,7 +86,7 @@ async def test_unreachable_members_train_through_a_relay_that_cannot_read_their_
     async with open_relay(swarm.manifest, swarm.folder / "relay", listen=["127.0.0.1:0"]) as opened:
         manifest = write_relayed_manifest(swarm, opened.multiaddrs[0])
 
-        async def take_part(index: int, name: str) -> None:
+        async def run_learner(index: int, name: str) -> None:
             options = swarm.options(name) | {
                 "listen": [f"127.0.0.1:{listening[index]}"], "announce": [f"127.0.0.1:{closed_ports[index]}"],
             }  # fmt: skip
@@ -99,7 +99,7 @@ async def test_unreachable_members_train_through_a_relay_that_cannot_read_their_
         with trio.fail_after(120):
             async with trio.open_nursery() as nursery:
                 for index, name in enumerate(NAMES):
-                    nursery.start_soon(take_part, index, name)
+                    nursery.start_soon(run_learner, index, name)
         copied = opened.stats().copied
     assert merged["alice"] == merged["bob"] == merged["carol"]
     assert [included for _, included in merged["alice"]] == [len(NAMES)] * ROUNDS

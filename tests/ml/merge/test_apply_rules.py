@@ -76,7 +76,7 @@ def test_adoption_rule_ids_are_completed_and_validated() -> None:
     }.items():
         with pytest.raises(ConfigError, match=word) as caught:
             parse_model_adoption_rule(text)
-        assert caught.value.mend
+        assert caught.value.hint
 
 
 def test_nesterov_momentum_matches_its_definition(tmp_path: Path) -> None:

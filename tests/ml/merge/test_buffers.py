@@ -108,7 +108,7 @@ def test_unknown_or_malformed_non_trainable_names_are_rejected(tmp_path: Path) -
         SchemaMismatch, match="'running_var' is listed as non-trainable, but the model has no tensor"
     ) as caught:
         write_weights(weights, model, untrained=["running_var"])
-    assert "'norm.running_var'" in caught.value.mend
+    assert "'norm.running_var'" in caught.value.hint
     assert not model.exists()
     for text, word in (
         ('["var"]', "'var' is listed as non-trainable, but the model has no tensor"),

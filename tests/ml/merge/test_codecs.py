@@ -210,7 +210,7 @@ def test_f16_codec_rejects_out_of_range_values(tmp_path: Path) -> None:
     large = model(tmp_path, "large", [0, 7e4, 0, 0])
     with pytest.raises(InvalidUpdate, match=r"'w' F32.*outside the range of the update codec f16") as caught:
         rule_from_draft("krum;wire=f16").wire.encode(large, head, None, tmp_path / "update", tmp_path / "left")
-    assert "bf16" in caught.value.mend
+    assert "bf16" in caught.value.hint
     assert {path.name for path in tmp_path.iterdir()} == {"head", "large"}
 
 
@@ -222,7 +222,7 @@ def test_initial_model_outside_the_codec_range_is_rejected(tmp_path: Path) -> No
         match=r"'w' F32 \[2\] of the initial model has a value outside the float16 range of the update codec \(wire=f16\)",
     ) as caught:
         validated_initial_model_schema(genesis, rule_from_draft("weighted_mean;wire=f16"), 1e30)
-    assert "bf16" in caught.value.mend
+    assert "bf16" in caught.value.hint
     for wire in {*LOSSY} - {"f16"}:
         validated_initial_model_schema(genesis, rule_from_draft(f"weighted_mean;wire={wire}"), 1e30)
     write_weights({"w": torch.tensor([0, -1e9], dtype=torch.bfloat16)}, genesis)

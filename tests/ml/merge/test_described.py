@@ -17,7 +17,7 @@ import xgboost
 from sklearn.linear_model import SGDClassifier
 from sklearn.naive_bayes import GaussianNB
 
-from swarmp2p import SwarmCallback, save_first_model, simulate
+from swarmp2p import SwarmCallback, save_initial_model, simulate
 from swarmp2p.adapters.numpy import NumpyLearner
 from swarmp2p.adapters.sklearn import SklearnLearner
 from swarmp2p.adapters.sklearn_bayes import GaussianNBLearner
@@ -199,7 +199,7 @@ def test_legacy_vocabulary_metadata_accepts_a_matching_tokenizer(caplog: pytest.
 
 def test_swarm_callback_rejects_a_different_class_order(tmp_path: Path) -> None:
     model = torch.nn.Linear(2, 2)
-    save_first_model(model, tmp_path / "first.safetensors", classes=["well", "sick"])
+    save_initial_model(model, tmp_path / "first.safetensors", classes=["well", "sick"])
     with local_swarm(tmp_path / "first.safetensors", ["alice"], rounds=1) as swarm:
         options = {"weight": 1, **swarm.options("alice")}
         with pytest.raises(SchemaMismatch, match="order: well, sick"):

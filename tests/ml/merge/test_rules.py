@@ -316,7 +316,7 @@ def test_invalid_merge_arguments_are_rejected(name: str) -> None:
 def test_invalid_rule_is_rejected_with_a_hint(text: str, word: str) -> None:
     with pytest.raises(ConfigError, match=word) as caught:
         rule_from_draft(text)
-    assert caught.value.mend
+    assert caught.value.hint
 
 
 @pytest.mark.parametrize("name", sorted(BUILTIN_RULES))
@@ -326,7 +326,7 @@ def test_rule_ids_must_be_in_canonical_form(name: str) -> None:
     assert rule.id.startswith(f"{name}/{BUILTIN_RULES[name].VERSION}")
     with pytest.raises(ConfigError, match="not in its full canonical form") as caught:
         rule_from_id(rule.id + ";wire=plain" if ";" not in rule.id else rule.id.partition(";")[0])
-    assert rule.id in caught.value.mend
+    assert rule.id in caught.value.hint
 
 
 def test_drafts_get_the_newest_version_unless_they_name_one() -> None:
@@ -373,7 +373,7 @@ def test_reserved_tensor_names_and_missing_moments_are_rejected() -> None:
         derive = rule.update_schema if "wire" in text else rule.model_schema
         with pytest.raises(SchemaMismatch, match=taken) as caught:
             derive(schema)
-        assert "Rename" in caught.value.mend
+        assert "Rename" in caught.value.hint
     with pytest.raises(SchemaMismatch, match="needs optimizer moment tensors in the model file"):
         rule_from_draft("fedyogi").check_schema(canonical_model_file_schema([("w", "F32", (3,))]))
 

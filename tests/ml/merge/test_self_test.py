@@ -89,4 +89,4 @@ def test_self_test_detects_a_faulty_kernel(dtype: str, monkeypatch: pytest.Monke
     for _ in range(2):  # a failure is not remembered as a success
         with pytest.raises(KernelFault, match=f"self-test failed for the dtype {dtype}: ") as caught:
             verify_merge_kernels()
-        assert caught.value.mend
+        assert caught.value.hint

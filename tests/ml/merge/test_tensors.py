@@ -176,7 +176,7 @@ def test_mismatched_or_unsupported_weights_are_rejected_with_the_cause(
     schema = infer_weights_schema({"w": np.zeros((2, 3), np.float32), "b": np.zeros(3, np.float32)})
     with pytest.raises(SchemaMismatch, match=message) as caught:
         write_weights(weights, tmp_path / "file", schema)
-    assert caught.value.mend
+    assert caught.value.hint
     assert list(tmp_path.iterdir()) == []
 
 
@@ -212,7 +212,7 @@ def test_malformed_model_error_names_the_file(tmp_path: Path) -> None:
     torch.save({"w": torch.zeros(3)}, tmp_path / "model.pt")
     with pytest.raises(MalformedModel, match=r"model\.pt: .*zip archive") as caught:
         read_weights(tmp_path / "model.pt")
-    assert "save_file" in caught.value.mend
+    assert "save_file" in caught.value.hint
     for broken in (b"", data[:5], data[:50], data[:-1], data + b"\0", b"\0" * 500):
         path.write_bytes(broken)
         for use in (read_schema, read_weights, infer_weights_schema, lambda p: write_weights(p, tmp_path / "out")):
@@ -330,7 +330,7 @@ def test_unmergeable_dtype_is_rejected_with_a_conversion_hint(tmp_path: Path, na
         with pytest.raises(SchemaMismatch, match=f"ensor 'scale' .*{dtype}.* cannot be aggregated") as caught:
             use(path)
         assert "Invalid" not in str(caught.value)
-        assert "Convert the tensor to" in caught.value.mend
+        assert "Convert the tensor to" in caught.value.hint
 
 
 def merge_files(paths: list[Path], out: Path) -> ModelFileSchema:

@@ -65,7 +65,7 @@ def test_error_names_the_kind_of_invalid_value(dtype: str, bits: int, what: str)
     schema, chunk = update(dtype, bytes(ITEM_SIZE_BY_DTYPE[dtype]), bits.to_bytes(ITEM_SIZE_BY_DTYPE[dtype], "little"))
     with pytest.raises(InvalidUpdate, match=what) as caught:
         validate_model_update_chunk(schema, 0, chunk)
-    assert caught.value.mend
+    assert caught.value.hint
     assert caught.value.chunk == 0
 
 

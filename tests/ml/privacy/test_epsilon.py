@@ -6,7 +6,7 @@ import pytest
 from dp_accounting import GaussianDpEvent, PoissonSampledDpEvent, SelfComposedDpEvent
 from dp_accounting.rdp import RdpAccountant
 
-from swarmp2p import Budget, ConfigError
+from swarmp2p import ConfigError, PrivacyBudget
 from swarmp2p.core.config import UNLIMITED_ROUNDS
 from swarmp2p.ml.privacy.accountant import PrivacyAccountant
 from swarmp2p.ml.privacy.epsilon import MIN_NOISE_MULTIPLIER, calibrate_noise, compute_epsilon, max_affordable_steps
@@ -37,7 +37,7 @@ def test_calibrated_noise_covers_the_planned_steps() -> None:
 
 @pytest.mark.usefixtures("coarse_accounting")
 def test_no_step_is_granted_from_a_nearly_exhausted_budget() -> None:
-    budget = Budget(None, 3.0, steps=20)
+    budget = PrivacyBudget(None, 3.0, steps=20)
     mine = PrivacyAccountant(budget, examples=100, rate=0.1, steps=0)
     assert mine.spend(20) == 20
     assert mine.spend(1) == 0
@@ -48,7 +48,9 @@ def test_insufficient_noise_is_distinguished_from_an_exhausted_budget(
     noise: float, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     """This needs a shortcut, because the accountant would take minutes for so little noise."""
-    mine = PrivacyAccountant(Budget("ward-3", 8.0, noise=noise, folder=tmp_path), examples=200, rate=0.1, steps=10)
+    mine = PrivacyAccountant(
+        PrivacyBudget("ward-3", 8.0, noise_multiplier=noise, folder=tmp_path), examples=200, rate=0.1, steps=10
+    )
     assert mine.spend(5) == 0
     assert f"With noise={noise:g}, the remaining privacy budget of ward-3 is too small for another batch" in caplog.text
     assert "is exhausted" not in caplog.text
@@ -63,9 +65,9 @@ def test_low_noise_shortcut_does_not_reject_an_affordable_step(rate: float) -> N
 
 
 def test_delta_too_large_for_the_dataset_logs_a_warning(caplog: pytest.LogCaptureFixture) -> None:
-    PrivacyAccountant(Budget(None, 8.0, noise=1.0, delta=0.004), examples=200, rate=0.1, steps=10)
+    PrivacyAccountant(PrivacyBudget(None, 8.0, noise_multiplier=1.0, delta=0.004), examples=200, rate=0.1, steps=10)
     assert not caplog.text
-    PrivacyAccountant(Budget(None, 8.0, noise=1.0, delta=0.005), examples=200, rate=0.1, steps=10)
+    PrivacyAccountant(PrivacyBudget(None, 8.0, noise_multiplier=1.0, delta=0.005), examples=200, rate=0.1, steps=10)
     assert (
         "delta=0.005 is too large for the dataset: with this delta, the privacy guarantee would allow one of "
         "the 200 examples to be disclosed" in caplog.text
@@ -74,7 +76,7 @@ def test_delta_too_large_for_the_dataset_logs_a_warning(caplog: pytest.LogCaptur
 
 @pytest.mark.usefixtures("coarse_accounting")
 def test_fractional_planned_steps_are_accepted() -> None:
-    budget = Budget(None, 3.0, steps=39 / 2)  # type: ignore[arg-type]
+    budget = PrivacyBudget(None, 3.0, steps=39 / 2)  # type: ignore[arg-type]
     assert PrivacyAccountant(budget, examples=100, rate=0.1, steps=0).spend(20) == 20
 
 
@@ -97,13 +99,15 @@ def test_fractional_planned_steps_are_accepted() -> None:
 )
 def test_invalid_budget_arguments_are_rejected(arguments: dict[str, object], said: str) -> None:
     with pytest.raises(ConfigError, match=said):
-        Budget(**({"data": "ward-3", "epsilon": 8} | arguments))  # type: ignore[arg-type]
+        PrivacyBudget(**({"data": "ward-3", "epsilon": 8} | arguments))  # type: ignore[arg-type]
 
 
 def test_a_budget_in_an_unlimited_swarm_states_its_steps_and_runs_out(tmp_path):
     with pytest.raises(ConfigError, match="unlimited rounds"):
-        PrivacyAccountant(Budget("ward", 2.0, folder=tmp_path), examples=200, rate=0.1, steps=UNLIMITED_ROUNDS - 7)
-    budget = Budget("ward", 2.0, steps=20, folder=tmp_path)
+        PrivacyAccountant(
+            PrivacyBudget("ward", 2.0, folder=tmp_path), examples=200, rate=0.1, steps=UNLIMITED_ROUNDS - 7
+        )
+    budget = PrivacyBudget("ward", 2.0, steps=20, folder=tmp_path)
     accountant = PrivacyAccountant(budget, examples=200, rate=0.1, steps=UNLIMITED_ROUNDS)
     assert 20 <= accountant.spend(1000) < 25
     assert accountant.spend(1) == 0

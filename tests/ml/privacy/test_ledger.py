@@ -12,7 +12,7 @@ from swarmp2p.common.files import pwrite_all
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.ml.privacy import ledger as ledger_module
 from swarmp2p.ml.privacy.accountant import PrivacyAccountant
-from swarmp2p.ml.privacy.budget import Budget
+from swarmp2p.ml.privacy.budget import PrivacyBudget
 from swarmp2p.ml.privacy.epsilon import compute_epsilon, max_affordable_steps
 from swarmp2p.ml.privacy.ledger import Ledger, LedgerEntry
 
@@ -27,7 +27,7 @@ class Killed(BaseException):
 
 
 def account(folder: Path, budget: float = 3.0, data: str = "ward-3") -> PrivacyAccountant:
-    terms = Budget(data, budget, noise=NOISE, folder=folder)
+    terms = PrivacyBudget(data, budget, noise_multiplier=NOISE, folder=folder)
     mine = PrivacyAccountant(terms, examples=EXAMPLES, rate=RATE, steps=1)
     mine.bind_to_swarm("swarm", "alice", 0)
     return mine
@@ -156,10 +156,14 @@ def test_corrupt_ledger_or_unusable_directory_is_rejected(tmp_path: Path, monkey
 def test_datasets_that_share_examples_log_a_warning(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     for data, hashes in (("ward-3", "abc"), ("ward-4", "def"), ("ward-3", "abc")):
         PrivacyAccountant(
-            Budget(data, 3, noise=NOISE, folder=tmp_path), examples=9, rate=RATE, steps=1, hashes=frozenset(hashes)
+            PrivacyBudget(data, 3, noise_multiplier=NOISE, folder=tmp_path),
+            examples=9,
+            rate=RATE,
+            steps=1,
+            hashes=frozenset(hashes),
         )
     assert caplog.records == []
-    terms = Budget("ward-3-2027", 3, noise=NOISE, folder=tmp_path)
+    terms = PrivacyBudget("ward-3-2027", 3, noise_multiplier=NOISE, folder=tmp_path)
     PrivacyAccountant(terms, examples=9, rate=RATE, steps=1, hashes=frozenset("cx"))
     (record,) = caplog.records
     assert "The datasets ward-3 and ward-3-2027 share examples" in record.getMessage()

@@ -22,7 +22,7 @@ from swarmp2p.ml.privacy.accountant import PrivacyAccountant
 from swarmp2p.peer.learner import PartialTrainingResult
 
 class Private:
-    weight, privacy_budget = 1000, swarmp2p.Budget("chosen by the script", epsilon=1)
+    weight, privacy_budget = 1000, swarmp2p.PrivacyBudget("chosen by the script", epsilon=1)
     account = PrivacyAccountant(privacy_budget, examples=1000, rate=0.05, steps=100)
     evaluate = set_weights = lambda *_: None
     def get_weights(self):
@@ -30,7 +30,7 @@ class Private:
     def train(self, interval):
         return PartialTrainingResult(self.account.spend(interval))
 
-swarmp2p.take_part(Private())
+swarmp2p.run_learner(Private())
 """
 
 

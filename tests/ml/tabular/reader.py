@@ -2,7 +2,7 @@
 
 import tomllib
 
-from swarmp2p import table
+from swarmp2p import read_table
 from swarmp2p.ml.tabular.draft_dictionary import draft_data_dictionary_from_table
 
 SUFFIXES = ("csv", "xlsx", "parquet", "sav", "dta", "xpt")
@@ -25,7 +25,7 @@ def draft_fields(path):
     draft = draft_data_dictionary_from_table(path)
     (dictionary := path.with_name("data.toml")).write_text(draft.text, encoding="utf-8")
     fields = {each.pop("name"): each for each in tomllib.loads(draft.text)["fields"]}
-    return fields, "\n".join(draft.notes), table(path, dictionary)
+    return fields, "\n".join(draft.notes), read_table(path, dictionary)
 
 
 def read(folder, content, fields, own="", *, name="t.csv", head="", **options):
@@ -35,7 +35,7 @@ def read(folder, content, fields, own="", *, name="t.csv", head="", **options):
     (folder / "data.toml").write_text(f"{head}\nfields = [{fields}]", encoding="utf-8")
     if own:
         (folder / "own.toml").write_text(own, encoding="utf-8")
-    return table(folder / name, folder / "data.toml", **options)
+    return read_table(folder / name, folder / "data.toml", **options)
 
 
 def values(column):

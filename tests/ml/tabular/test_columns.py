@@ -4,7 +4,7 @@ import re
 
 import pytest
 
-from swarmp2p import ConfigError, table
+from swarmp2p import ConfigError, read_table
 from tests.ml.tabular.reader import read, values
 
 AB = '{ name = "a" }, { name = "b" }'
@@ -28,8 +28,8 @@ def test_the_advised_missing_value_code_affects_only_its_column(tmp_path, caplog
 def test_codes_are_matched_however_a_program_spells_the_number(tmp_path, spelling):
     content = "smokes;stage\n" + "".join(f"{spelling.format(code)};{spelling.format(code)}\n" for code in (1, 2, 9))
     fields = '{ name = "smokes", type = "boolean" }, { name = "stage", type = "string", categories = ["1", "2", "9"] }'
-    own = """smokes = { words = { 1 = "no", 2 = "yes" }, missingValues = [9] }
-        stage = { words = { 1 = "2", 2 = "1" }, missingValues = ["9"] }"""
+    own = """smokes = { value_map = { 1 = "no", 2 = "yes" }, missingValues = [9] }
+        stage = { value_map = { 1 = "2", 2 = "1" }, missingValues = ["9"] }"""
     frame = read(tmp_path, content, fields, own)
     assert (values(frame.smokes), values(frame.stage)) == ([0, 1, None], ["2", "1", None])
 
@@ -136,7 +136,7 @@ def test_misnamed_or_unreachable_settings_are_not_ignored(tmp_path):
         read(tmp_path, "a,b\n5,1\n", AB)
     (tmp_path / "own.toml").symlink_to("gone.toml")
     with pytest.raises(ConfigError, match=r"Cannot read .*own\.toml:"):
-        table(tmp_path / "t.csv", tmp_path / "data.toml")
+        read_table(tmp_path / "t.csv", tmp_path / "data.toml")
 
 
 @pytest.mark.parametrize(
@@ -145,7 +145,7 @@ def test_misnamed_or_unreachable_settings_are_not_ignored(tmp_path):
         ('encoding = "hex"', "Set `encoding` to"),
         ('quoting = "x"', 'must be "standard" or "none"'),
         ('a.decimal = ";"', r'must be "\." or ","'),
-        ('a.words = { x = "1" }', "Map the word to a number"),
+        ('a.value_map = { x = "1" }', "Map the word to a number"),
     ],
 )
 def test_invalid_settings_are_named(tmp_path, own, hint):

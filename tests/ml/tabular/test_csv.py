@@ -90,9 +90,9 @@ def test_totals_and_footnotes_are_not_patients(tmp_path, caplog):
     content = "id,age,Total dose\na,50,1\nb,60,1\nTotal,110,2\n\nSource: the registry,,\n"
     with pytest.raises(ConfigError, match="row 4 seems to be a total"):
         read(tmp_path, content, AGE)
-    assert values(read(tmp_path, content, AGE, 'summaryRows = "skip"').age) == [50, 60]
+    assert values(read(tmp_path, content, AGE, 'summary_rows = "skip"').age) == [50, 60]
     assert "from row 6 to the end looks like a footnote" in caplog.text
-    assert len(read(tmp_path, content, AGE, 'summaryRows = "read"')) == 3
+    assert len(read(tmp_path, content, AGE, 'summary_rows = "read"')) == 3
 
 
 def test_total_may_be_an_ordinary_value(tmp_path):

@@ -5,7 +5,7 @@ import sys
 import click
 import pytest
 
-from swarmp2p import ConfigError, table
+from swarmp2p import ConfigError, read_table
 from swarmp2p.cli.table_codes import ask_about_codes
 from swarmp2p.common.project_dir import ProjectDir
 from swarmp2p.ml.tabular.decisions import store_decision
@@ -46,7 +46,7 @@ def create_project(path):
 
 def read_maximum(folder):
     migrate_guessed_codes(folder, folder / "me")
-    return table(folder / "data/t.csv", folder / "program/data.toml").a.max()
+    return read_table(folder / "data/t.csv", folder / "program/data.toml").a.max()
 
 
 def test_answers_in_a_terminal_are_stored(tmp_path, monkeypatch):

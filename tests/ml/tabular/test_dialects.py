@@ -13,7 +13,7 @@ import openpyxl
 import pandas as pd
 import pytest
 
-from swarmp2p import ConfigError, table
+from swarmp2p import ConfigError, read_table
 from swarmp2p.ml.tabular.draft_dictionary import draft_data_dictionary_from_table
 
 pytestmark = pytest.mark.integration
@@ -146,7 +146,7 @@ def test_random_tables_are_read_back_equal_or_refused_with_the_cause(tmp_path, m
         written[dialect] += 1
         try:
             try:
-                read = table(path, tmp_path / "data.toml")
+                read = read_table(path, tmp_path / "data.toml")
             except ConfigError as error:
                 outcomes.update({cause_of(line, path, frame, encoding) for line in str(error).splitlines()})
                 continue
@@ -155,7 +155,7 @@ def test_random_tables_are_read_back_equal_or_refused_with_the_cause(tmp_path, m
             if len(frame) >= 30 and seed % 2 and any("boolean" in each for each in fields):
                 draft = draft_data_dictionary_from_table(path)
                 (tmp_path / "data.toml").write_text(draft.text, encoding="utf-8")
-                assert table(path, tmp_path / "data.toml").y.to_list() == frame.y.to_list()
+                assert read_table(path, tmp_path / "data.toml").y.to_list() == frame.y.to_list()
         except Exception as error:
             error.add_note(f"Seed {seed}, {dialect}, {encoding}")
             raise

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 
-from swarmp2p import ConfigError, table
+from swarmp2p import ConfigError, read_table
 from swarmp2p.cli.local import new_command
 from swarmp2p.common.project_dir import ProjectDir
 from swarmp2p.ml.tabular.draft_dictionary import draft_data_dictionary_from_table, draft_dictionary
@@ -47,9 +47,9 @@ def test_draft_omits_value_ranges_and_rare_categories(tmp_path: Path) -> None:
 def test_new_project_reads_the_table_with_the_drafted_dictionary(tmp_path: Path) -> None:
     folder, path = tmp_path / "new", patients(tmp_path)
     CliRunner().invoke(new_command, [str(folder), "--for", "sklearn", "--data", str(path)], catch_exceptions=False)
-    assert table(path, folder / "program/data.toml").chol[1] == 1.5
+    assert read_table(path, folder / "program/data.toml").chol[1] == 1.5
     program = (folder / "program/train.py").read_text()
-    assert "patients = table()" in program
+    assert "patients = read_table()" in program
     assert (folder / "data/mine.csv").resolve() == path
     assert 'patients.drop(columns="ill"), patients["ill"]' in program
     assert not (folder / "program/made_up.csv").exists()
@@ -89,7 +89,7 @@ def drafted(folder, header, rows, separator=","):
     return (
         draft,
         {each["name"]: each for each in tomllib.loads(draft.text)["fields"]},
-        table(path, folder / "data.toml"),
+        read_table(path, folder / "data.toml"),
     )
 
 
@@ -229,7 +229,7 @@ def test_new_prints_the_notes_and_the_sandbox_gets_the_settings_beside_the_table
         new_command, [str(folder), "--for", "sklearn", "--data", str(path)], catch_exceptions=False
     )
     assert all(part in result.output for part in ("'name' is left out", "'leprosy'", "own.toml"))
-    assert table(folder / "data/mine.csv", folder / "program/data.toml").chol[1] == 60
+    assert read_table(folder / "data/mine.csv", folder / "program/data.toml").chol[1] == 60
     assert scan_data_directories(ProjectDir(folder), (), (), ()).targets == {str(path), str(tmp_path / "own.toml")}
 
 
@@ -260,7 +260,7 @@ def test_the_chosen_label_wins(tmp_path, name):
 def test_a_partner_may_have_a_rare_value_that_the_founder_lacks(tmp_path, caplog):
     drafted(tmp_path, "pituitary,sex,ward,sick", [("f", "f", "ab"[at % 2], answer(at)) for at in range(40)])
     (partner := tmp_path / "partner.csv").write_text("pituitary,sex,ward,sick\nt,m,c,no")
-    assert table(partner, tmp_path / "data.toml").to_csv(index=False, header=False) == "1.0,M,,no\n"
+    assert read_table(partner, tmp_path / "data.toml").to_csv(index=False, header=False) == "1.0,M,,no\n"
     assert "'c'" in caplog.text
 
 

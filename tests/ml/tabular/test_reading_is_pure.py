@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from swarmp2p import table
+from swarmp2p import read_table
 from swarmp2p.ml.tabular.data_dictionary import read_data_dictionary, read_site_settings
 from swarmp2p.ml.tabular.prediction_table import read_prediction_table
 from swarmp2p.statistics.analyses.site_table import read_site_table
@@ -69,7 +69,7 @@ def test_a_row_is_read_identically_everywhere(tmp_path_factory, suffix, dataset,
         path = save(rows.loc[subset], folder / f"t.{suffix}")
         meant = expected.loc[subset].reset_index(drop=True)
         for frame in (
-            table(path, folder / "data.toml"),
+            read_table(path, folder / "data.toml"),
             read_site_table(path, dictionary, read_site_settings(folder / "own.toml", dictionary)),
             read_prediction_table(path, dictionary, folder / "own.toml", (), dictionary.fields[:-1]).rows.assign(
                 ill=meant.ill

@@ -68,7 +68,7 @@ def test_a_row_of_totals_is_not_a_patient(tmp_path, last):
     workbook(tmp_path, [["id", "ef"], ["a", 50], ["b", 60], last])
     with pytest.raises(ConfigError, match="row 4 seems to be a total"):
         read(tmp_path, None, EF, name="t.xlsx")
-    assert values(read(tmp_path, None, EF, 'summaryRows = "skip"', name="t.xlsx").ef) == [50, 60]
+    assert values(read(tmp_path, None, EF, 'summary_rows = "skip"', name="t.xlsx").ef) == [50, 60]
 
 
 def test_hidden_rows_are_read_with_a_warning(tmp_path, caplog):

@@ -7,7 +7,7 @@ import numpy as np
 import pandas as pd
 import pytest
 
-from swarmp2p import ConfigError, table
+from swarmp2p import ConfigError, read_table
 from swarmp2p.ml.tabular.suspicious_numbers import find_missing_codes
 from tests.ml.tabular.reader import SUFFIXES, draft_fields, read, save, values
 
@@ -58,7 +58,7 @@ def test_the_founders_codes_are_decided_in_its_own_settings(tmp_path):
 def test_the_founders_outlier_does_not_erase_a_partners_values(tmp_path):
     draft(tmp_path, nodes=[*[0, 0, 1, 2, 3, 4, 5] * 7, 8])
     partner = save(pd.DataFrame({"weight": 80, "nodes": range(16), "ill": 1}), tmp_path / "partner.csv")
-    assert values(table(partner, tmp_path / "data.toml").nodes) == [*range(16)]
+    assert values(read_table(partner, tmp_path / "data.toml").nodes) == [*range(16)]
 
 
 def test_a_site_can_overrule_a_shared_code_that_is_ordinary_there(tmp_path, caplog):
@@ -103,12 +103,12 @@ def test_doubtful_numbers_stay_measurements_and_get_the_line_that_changes_that(t
 def test_codes_that_only_a_partner_uses_are_reported_until_it_decides(tmp_path, caplog, suffix):
     draft(tmp_path)
     partner = save(pd.DataFrame({"weight": [*WEIGHTS, -99, 999], "ill": 1}), tmp_path / f"partner.{suffix}")
-    assert values(table(partner, tmp_path / "data.toml").weight) == [*WEIGHTS, -99, 999]
+    assert values(read_table(partner, tmp_path / "data.toml").weight) == [*WEIGHTS, -99, 999]
     confirm, keep = re.findall(r"set (weight.*?[]}])", caplog.text)
     caplog.clear()
     for line, expected in ((confirm, [None, None]), (keep, [-99, 999])):
         (tmp_path / "own.toml").write_text(line)
-        assert values(table(partner, tmp_path / "data.toml").weight) == [*WEIGHTS, *expected]
+        assert values(read_table(partner, tmp_path / "data.toml").weight) == [*WEIGHTS, *expected]
     assert not caplog.messages
 
 
@@ -128,7 +128,7 @@ def test_constraints_decide_about_a_code(tmp_path):
 def test_a_limit_that_only_a_partner_has_is_read_as_in_a_draft(tmp_path, caplog, cells):
     draft(tmp_path, egfr=cells)
     (partner := tmp_path / "partner.csv").write_text("weight,egfr,ill\n80,>90,0\n70,55,1\n")
-    assert values(table(partner, tmp_path / "data.toml").egfr) == [90, 55]
+    assert values(read_table(partner, tmp_path / "data.toml").egfr) == [90, 55]
     assert 'egfr.value_map = { ">90" = 90 }' in caplog.text
 
 
@@ -137,14 +137,14 @@ def test_laboratory_limits_are_kept_at_all_sites(tmp_path, caplog):
     assert (values(frame.egfr[:3]), fields["band"]["type"]) == ([90, 90, 55], "string")
     assert 'egfr.value_map = { ">90" = 90 }' in notes
     (partner := tmp_path / "partner.csv").write_text("weight;band;ill;egfr\n1;;0;≥ 120\n1;;0;<7,5\n1;;0;>90", "utf-8")
-    (tmp_path / "own.toml").write_text('egfr.words = { ">90" = 100 }')
-    assert values(table(partner, tmp_path / "data.toml").egfr) == [120, 7.5, 100]
+    (tmp_path / "own.toml").write_text('egfr.value_map = { ">90" = 100 }')
+    assert values(read_table(partner, tmp_path / "data.toml").egfr) == [120, 7.5, 100]
     assert "'≥ 120', '<7,5'" in caplog.text
 
 
 def test_a_stored_dictionary_with_codes_and_limits_is_read():
     folder = Path(__file__).parents[3] / "interop/released/dictionaries/codes-and-limits"
-    frame = table(folder / "table.csv", folder / "data.toml")
+    frame = read_table(folder / "table.csv", folder / "data.toml")
     assert (values(frame.ferritin), values(frame.sex)) == ([999, None, 40], ["male", "female", "female"])
 
 

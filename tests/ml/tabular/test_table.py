@@ -10,7 +10,7 @@ import numpy as np
 import pandas as pd
 import pytest
 
-from swarmp2p import ConfigError, table
+from swarmp2p import ConfigError, read_table
 
 DICTIONARY = """
     label = "sick"
@@ -82,11 +82,11 @@ SAVED: dict[str, str | bytes] = {
 def test_every_export_format_gives_the_same_frame(dictionary: Path, way: str) -> None:
     path, content = dictionary.with_name("patients.csv"), SAVED[way]
     path.write_bytes(content if isinstance(content, bytes) else content.encode())
-    pd.testing.assert_frame_equal(table(path, dictionary), EXPECTED)
+    pd.testing.assert_frame_equal(read_table(path, dictionary), EXPECTED)
     packed = path.with_suffix(".csv.gz")
     packed.write_bytes(gzip.compress(path.read_bytes()))
     if way != "as Unicode text":
-        pd.testing.assert_frame_equal(table(packed, dictionary), EXPECTED)
+        pd.testing.assert_frame_equal(read_table(packed, dictionary), EXPECTED)
 
 
 @pytest.mark.parametrize("gap", ["-", "unknown"])
@@ -94,16 +94,16 @@ def test_first_row_of_placeholders_is_not_mistaken_for_units(dictionary: Path, g
     path = dictionary.with_name("patients.csv")
     path.write_text(text([["a", gap, "", gap, "yes", "0"], *ROWS[1:]]), encoding="utf-8")
     with pytest.raises(ConfigError, match=f"row 2, age: '{gap}' is not a number"):
-        table(path, dictionary)
+        read_table(path, dictionary)
     path.with_name("own.toml").write_text(f'missingValues = ["{gap}"]', encoding="utf-8")
-    assert table(path, dictionary).age.isna().to_list() == [True, False, True]
+    assert read_table(path, dictionary).age.isna().to_list() == [True, False, True]
 
 
 def test_a_long_file_is_read_in_pieces(dictionary: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("swarmp2p.ml.tabular.file_formats.MAX_ROWS_PER_BATCH", 7)
     path = dictionary.with_name("patients.csv")
     path.write_text(text(ROWS * 10), encoding="utf-8")
-    pd.testing.assert_frame_equal(table(path, dictionary), pd.concat([EXPECTED] * 10, ignore_index=True))
+    pd.testing.assert_frame_equal(read_table(path, dictionary), pd.concat([EXPECTED] * 10, ignore_index=True))
 
 
 REFUSED = {
@@ -157,7 +157,7 @@ def test_ambiguous_or_invalid_table_is_rejected_with_a_hint(dictionary: Path, wh
     content, says, mend = REFUSED[what]
     path.write_text(content, encoding="utf-8")
     with pytest.raises(ConfigError) as refused:
-        table(path, dictionary)
+        read_table(path, dictionary)
     assert says in str(refused.value)
     assert mend in str(refused.value)
 
@@ -170,14 +170,14 @@ def test_site_settings_map_columns_units_words_and_missing_values(dictionary: Pa
         """
         missingValues = ["-9"]
         age = { column = "Alter" }
-        ward = { column = "Station", words = { K = "cardiology", P = "Kinderärzte" } }
+        ward = { column = "Station", value_map = { K = "cardiology", P = "Kinderärzte" } }
         chol = { factor = 38.67 }
-        smokes = { column = "Raucher", words = { ja = "yes", nein = "no" } }
-        sick = { column = "krank", words = { j = "1", n = "0" } }
+        smokes = { column = "Raucher", value_map = { ja = "yes", nein = "no" } }
+        sick = { column = "krank", value_map = { j = "1", n = "0" } }
         """,
         encoding="utf-8",
     )
-    read = table(path, dictionary)
+    read = read_table(path, dictionary)
     assert read.columns.to_list() == EXPECTED.columns.to_list()
     assert read.ward.equals(EXPECTED.ward)
     np.testing.assert_allclose(read.chol, [26.18 * 38.67, 6.03 * 38.67, np.nan])
@@ -185,7 +185,7 @@ def test_site_settings_map_columns_units_words_and_missing_values(dictionary: Pa
     assert read.sick.cat.codes.to_list() == [1, 0, 0]
     own = path.with_name("own.toml").read_text(encoding="utf-8")
     path.with_name("own.toml").write_text(own.replace('"Raucher"', '""'), encoding="utf-8")
-    assert table(path, dictionary).smokes.isna().all()
+    assert read_table(path, dictionary).smokes.isna().all()
 
 
 def test_all_column_errors_are_reported_together_with_compatible_hints(dictionary: Path) -> None:
@@ -193,11 +193,11 @@ def test_all_column_errors_are_reported_together_with_compatible_hints(dictionar
     heading = ["id", "Alter", "Station", "chol", "smokes", "sick"]
     path.write_text(text([["a", "63", "K", "6.03", "ja", "0"]], heading), encoding="utf-8")
     with pytest.raises(ConfigError) as refused:
-        table(path, dictionary)
+        read_table(path, dictionary)
     names = str(refused.value).split("does not record it:\n")[1]
     own.write_text(names.replace("…", "Alter", 1).replace("…", "Station", 1), encoding="utf-8")
     with pytest.raises(ConfigError) as refused:
-        table(path, dictionary)
+        read_table(path, dictionary)
     ward, chol, smokes = str(refused.value).split("\n")
     mends = [
         ward.split("allowed ones, set ")[1].split(" in own.toml")[0].replace("…", "cardiology"),
@@ -205,7 +205,13 @@ def test_all_column_errors_are_reported_together_with_compatible_hints(dictionar
         smokes.split("allowed ones, set ")[1].split(" in own.toml")[0].replace("…", "yes"),
     ]
     own.write_text("\n".join([own.read_text(encoding="utf-8"), *mends]), encoding="utf-8")
-    assert table(path, dictionary).astype(str).loc[0].to_list() == ["63.0", "cardiology", str(6.03 * 38.67), "1.0", "0"]
+    assert read_table(path, dictionary).astype(str).loc[0].to_list() == [
+        "63.0",
+        "cardiology",
+        str(6.03 * 38.67),
+        "1.0",
+        "0",
+    ]
 
 
 def spreadsheet(path: Path, **sheets: list[list[str]]) -> None:
@@ -236,23 +242,23 @@ def cell(text: str) -> str:
 def test_spreadsheet_numbers_stored_as_text_are_parsed(dictionary: Path) -> None:
     path = dictionary.with_name("patients.xlsx")
     spreadsheet(path, Patients=[HEADING, *GERMAN])
-    pd.testing.assert_frame_equal(table(path, dictionary), EXPECTED)
+    pd.testing.assert_frame_equal(read_table(path, dictionary), EXPECTED)
     spreadsheet(path, Patients=[HEADING, [*ROWS[0][:3], "1,012", *ROWS[0][4:]], *ROWS[1:]])
     with pytest.raises(ConfigError, match="'1,012' is ambiguous, because the ',' could be a decimal separator"):
-        table(path, dictionary)
+        read_table(path, dictionary)
     path.with_name("own.toml").write_text('decimal = "."', encoding="utf-8")
-    assert table(path, dictionary).chol[0] == 1012
+    assert read_table(path, dictionary).chol[0] == 1012
 
 
 def test_sheet_is_selected_by_its_columns_or_by_a_setting(dictionary: Path) -> None:
     path = dictionary.with_name("patients.xlsx")
     spreadsheet(path, Notes=[["of 2025"]], Patients=[["Patients"], HEADING, *ROWS])
-    pd.testing.assert_frame_equal(table(path, dictionary), EXPECTED)
+    pd.testing.assert_frame_equal(read_table(path, dictionary), EXPECTED)
     spreadsheet(path, A=[HEADING, *ROWS], B=[HEADING, *ROWS[:1]])
     with pytest.raises(ConfigError, match="has the required columns in more than one sheet: 'A' and 'B'"):
-        table(path, dictionary)
+        read_table(path, dictionary)
     path.with_name("own.toml").write_text('sheet = "B"', encoding="utf-8")
-    assert len(table(path, dictionary)) == 1
+    assert len(read_table(path, dictionary)) == 1
 
 
 @pytest.mark.parametrize("gap", ["n.b.", "9,99", "1.234.567,5", "1E+05", "<5"])
@@ -260,10 +266,10 @@ def test_suggested_missing_value_setting_matches_the_cell_text(dictionary: Path,
     path = dictionary.with_name("patients.csv")
     path.write_text(text([*GERMAN, ["d", "5", "", gap, "", "1"]], mark=";"), encoding="utf-8")
     with pytest.raises(ConfigError) as refused:
-        table(path, dictionary)
+        read_table(path, dictionary)
     setting = str(refused.value).split("marks a missing value, set ")[1].split(" in the file own.toml")[0]
     path.with_name("own.toml").write_text(setting, encoding="utf-8")
-    assert table(path, dictionary).chol.isna().to_list() == [False, False, True, True]
+    assert read_table(path, dictionary).chol.isna().to_list() == [False, False, True, True]
 
 
 def test_integers_stay_exact_after_unit_conversion(dictionary: Path) -> None:
@@ -271,7 +277,7 @@ def test_integers_stay_exact_after_unit_conversion(dictionary: Path) -> None:
     path = dictionary.with_name("patients.csv")
     path.write_text("id,height\n1,1.13\n2,1.15\n", encoding="utf-8")
     path.with_name("own.toml").write_text("height = { factor = 100 }", encoding="utf-8")
-    assert table(path, dictionary).height.to_list() == [113, 115]
+    assert read_table(path, dictionary).height.to_list() == [113, 115]
 
 
 def test_corrupt_gzip_file_is_rejected(dictionary: Path) -> None:
@@ -283,9 +289,9 @@ def test_corrupt_gzip_file_is_rejected(dictionary: Path) -> None:
     ]:
         path.write_bytes(content)
         with pytest.raises(ConfigError, match=says):
-            table(path, dictionary)
+            read_table(path, dictionary)
     with pytest.raises(ConfigError, match="is a directory"):
-        table(path.parent, dictionary)
+        read_table(path.parent, dictionary)
 
 
 def test_hints_are_valid_toml_for_names_with_special_characters(dictionary: Path) -> None:
@@ -294,7 +300,7 @@ def test_hints_are_valid_toml_for_names_with_special_characters(dictionary: Path
     path = dictionary.with_name("patients.csv")
     path.write_text('id,Raucher/in\n1,"""ja"""\n2,nein\n', encoding="utf-8")
     with pytest.raises(ConfigError) as refused:
-        table(path, dictionary)
+        read_table(path, dictionary)
     mend = str(refused.value).split("allowed ones, set ")[1].split(" in own.toml")[0]
     assert tomllib.loads(mend) == {"Raucher/in": {"value_map": {'"ja"': "…", "nein": "…"}}}
 
@@ -303,7 +309,7 @@ def test_tsv_preserves_non_ascii_names_and_no_break_spaces(dictionary: Path) -> 
     dictionary.write_text('fields = [{ name = "Größe", type = "string" }]', encoding="utf-8")
     path = dictionary.with_name("patients.csv")
     path.write_text("id\tGröße\n1\tsehr\N{NO-BREAK SPACE}groß\n", encoding="utf-8")
-    assert table(path, dictionary)["Größe"].to_list() == ["sehr\N{NO-BREAK SPACE}groß"]
+    assert read_table(path, dictionary)["Größe"].to_list() == ["sehr\N{NO-BREAK SPACE}groß"]
 
 
 def test_unicode_is_normalized(tmp_path: Path) -> None:
@@ -317,7 +323,7 @@ def test_unicode_is_normalized(tmp_path: Path) -> None:
     path.write_text(
         "crea \u03bcmol,ward,note\n\u03bcmol/l,,\n80,Cafe\u0301,e\u0301\n90,\uff21\uff2b,\u00e9\n", encoding="utf-8"
     )
-    read = table(path, dictionary)
+    read = read_table(path, dictionary)
     assert read.ward.to_list() == ["Café", "AK"]
     assert read.note.to_list() == ["\u00e9"] * 2
 
@@ -326,13 +332,13 @@ def test_nul_character_is_rejected_with_its_line(dictionary: Path) -> None:
     path = dictionary.with_name("patients.csv")
     path.write_text(text() + "\0", encoding="utf-8")
     with pytest.raises(ConfigError, match=f"line {text().count(chr(10)) + 1} contains a NUL character"):
-        table(path, dictionary)
+        read_table(path, dictionary)
 
 
 def test_numeric_cells_in_a_string_column_become_strings(dictionary: Path) -> None:
     dictionary.write_text('fields = [{ name = "id", type = "string" }]', encoding="utf-8")
     spreadsheet(dictionary.with_name("patients.xlsx"), Patients=[["id"], ["007"], ["b"]])
-    assert table(dictionary.with_name("patients.xlsx"), dictionary).id.to_list() == ["7", "b"]
+    assert read_table(dictionary.with_name("patients.xlsx"), dictionary).id.to_list() == ["7", "b"]
 
 
 @pytest.mark.parametrize(
@@ -351,7 +357,7 @@ def test_invalid_dictionary_is_rejected_with_the_cause(
 ) -> None:
     dictionary.write_text(change(DICTIONARY), encoding="utf-8")
     with pytest.raises(ConfigError, match=says.replace("?", r"\?")):
-        table(dictionary.with_name("patients.csv"), dictionary)
+        read_table(dictionary.with_name("patients.csv"), dictionary)
 
 
 def test_numerically_equal_category_codes_stay_distinct(tmp_path: Path) -> None:
@@ -359,7 +365,7 @@ def test_numerically_equal_category_codes_stay_distinct(tmp_path: Path) -> None:
     path.write_text("icd\n250.1\n250.10\n251.0\n")
     dictionary = tmp_path / "data.toml"
     dictionary.write_text('fields = [{ name = "icd", type = "string", categories = ["250.1", "250.10", "251"] }]')
-    assert table(path, dictionary).icd.to_list() == ["250.1", "250.10", "251"]
+    assert read_table(path, dictionary).icd.to_list() == ["250.1", "250.10", "251"]
 
 
 def test_booleans_in_a_numeric_column_are_rejected(tmp_path: Path) -> None:
@@ -368,7 +374,7 @@ def test_booleans_in_a_numeric_column_are_rejected(tmp_path: Path) -> None:
     dictionary = tmp_path / "data.toml"
     dictionary.write_text('fields = [{ name = "age" }, { name = "dose" }]')
     with pytest.raises(ConfigError, match="row 2, dose: 'True' is not a number"):
-        table(path, dictionary)
+        read_table(path, dictionary)
 
 
 def test_explicit_settings_file_must_exist(dictionary: Path) -> None:
@@ -376,14 +382,14 @@ def test_explicit_settings_file_must_exist(dictionary: Path) -> None:
     path = dictionary.with_name("patients.csv")
     path.write_text(text(), encoding="utf-8")
     with pytest.raises(ConfigError, match=r"own-2024\.toml"):
-        table(path, dictionary, own=dictionary.with_name("own-2024.toml"))
+        read_table(path, dictionary, own=dictionary.with_name("own-2024.toml"))
 
 
 def test_mapped_word_is_not_treated_as_missing(dictionary: Path) -> None:
     path = dictionary.with_name("patients.csv")
     path.write_text(changed(smokes="None"), encoding="utf-8")
-    dictionary.with_name("own.toml").write_text('smokes.words = { None = "no" }')
-    assert table(path, dictionary).smokes[0] == 0
+    dictionary.with_name("own.toml").write_text('smokes.value_map = { None = "no" }')
+    assert read_table(path, dictionary).smokes[0] == 0
 
 
 @pytest.mark.parametrize("name", ["sheet", "decimal", "where", "found"])
@@ -392,7 +398,7 @@ def test_column_may_share_its_name_with_a_settings_key(tmp_path: Path, name: str
     (tmp_path / "mine.csv").write_text(f"{name}\n2\n")
     for own, meant in (("missingValues = []", 2.0), (f"{name}.factor = 10", 20.0)):
         (tmp_path / "own.toml").write_text(own)
-        assert table(tmp_path / "mine.csv", tmp_path / "data.toml")[name].tolist() == [meant]
+        assert read_table(tmp_path / "mine.csv", tmp_path / "data.toml")[name].tolist() == [meant]
 
 
 @pytest.mark.parametrize("label", [None, "", "unknown"])
@@ -401,4 +407,4 @@ def test_rows_for_prediction_need_no_label(dictionary: Path, label: str | None) 
     rows = [row[:5] + [label] * (label is not None) for row in [*ROWS, ["d", "", "", "", ""]]]
     path.write_text(text(rows, HEADING[: len(rows[0])]), encoding="utf-8")
     expected = EXPECTED.drop(columns="sick").reindex(range(4))
-    pd.testing.assert_frame_equal(table(path, dictionary, labeled=False), expected)
+    pd.testing.assert_frame_equal(read_table(path, dictionary, labeled=False), expected)

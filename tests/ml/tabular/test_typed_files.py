@@ -10,7 +10,7 @@ import numpy as np
 import pandas as pd
 import pytest
 
-from swarmp2p import ConfigError, table
+from swarmp2p import ConfigError, read_table
 from swarmp2p.ml.tabular import parquet
 from tests.ml.tabular.reader import SUFFIXES, draft_fields, read, save, values
 
@@ -108,9 +108,9 @@ def test_labels_and_declared_missing_codes_are_drafted_and_fit_a_partners_bare_c
     assert fields["pain"] == {"unit": "", "missingValues": ["97", "98", "99"]}
     assert (values(frame.q1[:4]), values(frame.q2[:2])) == (["never", "former", "daily", None], [0, 1])
     for name in ("partner.csv", "partner.parquet"):
-        pd.testing.assert_frame_equal(table(save(rows, tmp_path / name), tmp_path / "data.toml"), frame)
+        pd.testing.assert_frame_equal(read_table(save(rows, tmp_path / name), tmp_path / "data.toml"), frame)
     with pytest.raises(ConfigError, match="q2: '0' is not an allowed value"):
-        table(save(rows.assign(q2=rows.q2 - 1), tmp_path / "partner.csv"), tmp_path / "data.toml")
+        read_table(save(rows.assign(q2=rows.q2 - 1), tmp_path / "partner.csv"), tmp_path / "data.toml")
 
 
 def test_rare_value_labels_stay_out_of_the_draft(tmp_path):
@@ -129,8 +129,8 @@ def read_labeled(folder, labels, field, own=""):
     ("labels", "field", "own", "expected"),
     [
         (["Female", "Male"], SEX, "", ["female", "male"]),
-        (["w", "m"], SEX, 'a.words = { w = "female", m = "male" }', ["female", "male"]),
-        (["w", "m"], SEX, 'a.words = { 1 = "female", 2 = "male" }', ["female", "male"]),
+        (["w", "m"], SEX, 'a.value_map = { w = "female", m = "male" }', ["female", "male"]),
+        (["w", "m"], SEX, 'a.value_map = { 1 = "female", 2 = "male" }', ["female", "male"]),
         (["w", "m"], '{ name = "a", type = "string", categories = [1, 2] }', "", ["1", "2"]),
         (["no", "yes"], '{ name = "a", type = "boolean" }', "", [0, 1]),
         (["0", "5"], '{ name = "a" }', "", [0, 5]),

@@ -5,7 +5,7 @@ from typing import Any
 
 import numpy as np
 
-from swarmp2p import Cases
+from swarmp2p import ClassificationResults
 from swarmp2p.common.identity import Key
 from swarmp2p.peer.evaluation.signed_results import EvaluationStatementStore, Statement
 from tests.reporting.told_swarm import ToldSwarm
@@ -15,19 +15,19 @@ KEYS = [Key.from_seed(f"site {number}") for number in range(5)]
 CID = "bafkreihm4bseo2rkq5ee2siwgi7hueetkf6eb2v62r7ag5x3aet7pudepy"
 
 
-def cases(*counts: int, seed: int = 0, skill: float = 1.5, **more: Any) -> Cases:
+def cases(*counts: int, seed: int = 0, skill: float = 1.5, **more: Any) -> ClassificationResults:
     """Return `counts[i]` cases of class i, with mostly correct predictions."""
     truth = np.repeat(np.arange(len(counts)), counts)
     odds = np.exp(
         np.random.default_rng(seed).normal(size=(len(truth), len(counts))) + skill * np.eye(len(counts))[truth]
     )
-    return Cases(truth, odds / odds.sum(1, keepdims=True), **more)
+    return ClassificationResults(truth, odds / odds.sum(1, keepdims=True), **more)
 
 
-def pooled(several: list[Cases]) -> Cases:
+def pooled(several: list[ClassificationResults]) -> ClassificationResults:
     """Concatenate the cases of several sites."""
-    return Cases(
-        np.concatenate([each.truth for each in several]), np.concatenate([each.probabilities for each in several])
+    return ClassificationResults(
+        np.concatenate([each.y_true for each in several]), np.concatenate([each.probabilities for each in several])
     )
 
 

@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 import trio
 
-from swarmp2p import Cases, CaseScores, ConfigError
+from swarmp2p import ClassificationResults, ConfigError, SampleScores
 from swarmp2p.common.identity import Key
 from swarmp2p.control.terms.manifest import Metric
 from swarmp2p.core.errors import PeerUnreachable
@@ -41,10 +41,10 @@ QUICK = replace(SHORT_TIMEOUT_PEER_SETTINGS, linger=2.0)
 class Site(Average):
     """A learner whose model is a classification threshold."""
 
-    def cases(self, threshold: float) -> Cases:
+    def cases(self, threshold: float) -> ClassificationResults:
         values = np.linspace(-2, 5, 20 + int(self.number))
         truth = values + np.sin(7 * values) > self.number / 2
-        return Cases(truth, 1 / (1 + np.exp(threshold - values)), calibration=self.number > 1)
+        return ClassificationResults(truth, 1 / (1 + np.exp(threshold - values)), calibration=self.number > 1)
 
     def evaluate(self) -> Any:
         return self.cases(float(self.mean[0]))
@@ -55,7 +55,7 @@ def sites() -> dict[str, Site]:
 
 
 async def run(swarm: MemorySwarm, learners: Mapping[str, Any], **options: Mapping[str, Any]) -> None:
-    async def take_part(name: str) -> None:
+    async def run_learner(name: str) -> None:
         async with swarm.peer(name, learners[name], **options.get(name, {})) as peer:
             async for _ in peer.rounds():
                 pass
@@ -63,7 +63,7 @@ async def run(swarm: MemorySwarm, learners: Mapping[str, Any], **options: Mappin
     with trio.fail_after(50):  # shorter than the peers' own timeouts
         async with trio.open_nursery() as nursery:
             for name in learners:
-                nursery.start_soon(take_part, name)
+                nursery.start_soon(run_learner, name)
 
 
 def tables(swarm: MemorySwarm, at: str) -> dict[str, ResultsTable]:
@@ -89,7 +89,7 @@ async def test_members_share_results_according_to_their_tell_and_lend_options(tm
         learners = sites()
         lends = {"lend": True}
         await run(
-            swarm, learners, alice=TABLE | lends | {"own_model": own}, bob=TABLE, carol={"tell": "numbers"} | lends
+            swarm, learners, alice=TABLE | lends | {"local_model": own}, bob=TABLE, carol={"tell": "numbers"} | lends
         )
 
         found, state = tables(swarm, "dave"), swarm.chain.model.state()
@@ -124,14 +124,14 @@ async def test_members_share_results_according_to_their_tell_and_lend_options(tm
 async def test_per_case_scores_reach_the_other_members(tmp_path, caplog):
     class Regressor(Average):
         def evaluate(self):
-            return CaseScores({"error": np.arange(10 + self.number)}, metrics={swarm.manifest.metric.name: 0.5})
+            return SampleScores({"error": np.arange(10 + self.number)}, metrics={swarm.manifest.metric.name: 0.5})
 
     async with open_memory_swarm(FIRST, NAMES[:2], rounds=2, folder=tmp_path) as swarm:
         learners = {"alice": Regressor(1.0), "bob": Regressor(2.0)}
         await run(swarm, learners, alice=TABLE, bob=TABLE)
         details = [result.details for result in tables(swarm, "alice")["bob"].results if result.details]
         assert details == [learners["bob"].evaluate().details]
-    assert "did not return a `Cases` object" not in caplog.text
+    assert "did not return a `ClassificationResults` object" not in caplog.text
 
 
 @pytest.mark.parametrize("reports_are_late", [False, True])
@@ -139,7 +139,7 @@ async def test_the_last_model_is_evaluated_when_its_reports_make_it_the_best(tmp
     class Improving(Site):
         def evaluate(self):
             values = np.linspace(0, 1, 40)
-            return Cases(values > 0.5, np.where(values < self.mean[0] / 10, 0.9, values))
+            return ClassificationResults(values > 0.5, np.where(values < self.mean[0] / 10, 0.9, values))
 
         def train(self, interval):
             self.mean = self.mean - 1
@@ -174,8 +174,8 @@ async def test_the_last_model_is_evaluated_when_its_reports_make_it_the_best(tmp
 
 async def test_lent_model_is_deleted_after_the_run(tmp_path: Path) -> None:
     write_weights({"mean": np.full(3, 0.25, np.float32)}, own := tmp_path / "own.safetensors")
-    async with open_memory_swarm(FIRST, NAMES[:2], rounds=1, folder=tmp_path, f=0, knobs=QUICK) as swarm:
-        await run(swarm, {"alice": Site(1), "bob": Site(2)}, alice=TABLE | {"lend": True, "own_model": own})
+    async with open_memory_swarm(FIRST, NAMES[:2], rounds=1, folder=tmp_path, f=0, settings=QUICK) as swarm:
+        await run(swarm, {"alice": Site(1), "bob": Site(2)}, alice=TABLE | {"lend": True, "local_model": own})
         loan = parse_cid(tables(swarm, "bob")["alice"].loan.model)
         assert swarm.stores["alice"].has(loan)
         # Alice stays connected, with the table of an interrupted run.
@@ -200,7 +200,7 @@ async def test_an_offer_that_failed_during_training_is_repeated_before_the_exit(
 
     monkeypatch.setattr(statement_sync, "send_request_and_read_response", fail_once)
     monkeypatch.setattr(statement_sync, "INITIAL_RETRY_DELAY", statement_sync.MAX_RETRY_DELAY)
-    async with open_memory_swarm(FIRST, NAMES[:2], rounds=3, folder=tmp_path, f=0, knobs=QUICK) as swarm:
+    async with open_memory_swarm(FIRST, NAMES[:2], rounds=3, folder=tmp_path, f=0, settings=QUICK) as swarm:
         await run(swarm, {"alice": Site(1), "bob": Site(2)}, alice=TABLE)
         assert tables(swarm, "bob")["alice"].final
 
@@ -227,7 +227,7 @@ async def test_secure_aggregation_shares_only_summed_metrics(tmp_path: Path) -> 
         assert [*tmp_path.glob("*/sites/*/predictions"), *tmp_path.glob("*/sites/*/*.safetensors")] == []
 
         # A second sum with one more member would reveal that member's counts.
-        swarm.manifest = replace(swarm.manifest, knobs=QUICK)
+        swarm.manifest = replace(swarm.manifest, settings=QUICK)
         await run(swarm, learners, **dict.fromkeys(NAMES, TABLE))
         after = tables(swarm, "dave")
         assert after.pop("dave").share.masked == ""
@@ -250,7 +250,7 @@ async def test_a_learner_without_metrics_gets_no_warning_about_cases(
 
     async with open_memory_swarm(FIRST, NAMES[:2], rounds=1, folder=tmp_path) as swarm:
         await run(swarm, {"alice": WithoutMetrics(1), "bob": WithoutMetrics(2)}, alice=TABLE, bob=TABLE)
-    assert "`Cases`" not in caplog.text
+    assert "`ClassificationResults`" not in caplog.text
 
 
 async def test_final_evaluation_errors_do_not_stop_a_peer(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
@@ -264,21 +264,23 @@ async def test_final_evaluation_errors_do_not_stop_a_peer(tmp_path: Path, caplog
     write_weights({"other": np.zeros(3, np.float32)}, other := tmp_path / "other.safetensors")
     async with open_memory_swarm(FIRST, NAMES[:3], rounds=2, folder=tmp_path) as swarm:
         learners, lends = {"alice": Site(1), "bob": FailsOnOneModel(2), "carol": Average(3)}, TABLE | {"lend": True}
-        await run(swarm, learners, alice=lends | {"own_model": odd}, bob=lends | {"own_model": other}, carol=TABLE)
+        await run(swarm, learners, alice=lends | {"local_model": odd}, bob=lends | {"local_model": other}, carol=TABLE)
         found = tables(swarm, "alice")
         assert {*results_in(swarm, found["bob"])} == {1, 2}
         assert {*results_in(swarm, found["carol"])} == {1, 2, "alice", "carol"}
         assert learners["bob"].mean[0] == learners["alice"].mean[0] != 77
-    for said in ("not this one", "do not match the swarm's model", "did not return a `Cases` object"):
+    for said in ("not this one", "do not match the swarm's model", "did not return a `ClassificationResults` object"):
         assert said in caplog.text
 
 
 async def test_a_lender_that_dies_is_not_waited_for(tmp_path: Path) -> None:
-    async with open_memory_swarm(FIRST, NAMES, rounds=4, folder=tmp_path, knobs=QUICK, grace=1, max_missed=1) as swarm:
+    async with open_memory_swarm(
+        FIRST, NAMES, rounds=4, folder=tmp_path, settings=QUICK, grace=1, max_missed=1
+    ) as swarm:
         learners = sites()
 
         async def die() -> None:
-            async with swarm.peer("dave", learners["dave"], tell="table", lend=True) as peer:
+            async with swarm.peer("dave", learners["dave"], share_results="table", share_local_model=True) as peer:
                 await peer.wait_for_round(0)
                 while "dave" not in tables(swarm, "alice"):
                     await trio.sleep(0.05)
@@ -336,7 +338,7 @@ async def test_statements_from_non_members_are_discarded(tmp_path: Path) -> None
         ({}, {"tell": "all"}, 'Pass "votes", "numbers" or "table"'),
         ({}, {"tell": "votes"}, "record that value on the blockchain"),
         ({}, {"lend": True}, "Only a member that trains and shares its test results"),
-        ({}, {"own_model": "nowhere.safetensors"}, r"The model file nowhere\.safetensors does not exist"),
+        ({}, {"local_model": "nowhere.safetensors"}, r"The model file nowhere\.safetensors does not exist"),
         (
             {"metric": Metric("accuracy", True, None, 0.0, "votes")},
             {"tell": "votes", "lend": True},

@@ -12,7 +12,7 @@ import pytest
 from eth_account import Account
 from eth_account.messages import encode_defunct
 
-from swarmp2p import Cases
+from swarmp2p import ClassificationResults
 from swarmp2p.core.errors import MessageRefused
 from swarmp2p.dataplane.content.unixfs import cid_text, hash_file
 from swarmp2p.peer.evaluation import masked_sums, predictions, signed_results
@@ -94,7 +94,7 @@ def test_store_keeps_the_newest_statements_and_skips_corrupt_files(
     assert "Skipped the signed evaluation file" in caplog.text
 
 
-def shares_of(folder: Path, sites: list[Cases]) -> list[Statement[ResultsTable]]:
+def shares_of(folder: Path, sites: list[ClassificationResults]) -> list[Statement[ResultsTable]]:
     def state(key: Any, share: SecureSumContribution) -> Statement[ResultsTable]:
         return stated(folder, key, ResultsTable(tells="sums", share=share))
 
@@ -170,7 +170,7 @@ def test_a_site_is_warned_if_the_steps_of_a_masked_sum_distort_its_auc(
     truth = np.arange(400) % 2
     logits = spread * (np.random.default_rng(0).normal(size=400) + truth - 2)
     share = SecureSumContribution(model=CID, round=1, classes=("0", "1"), nonce="00" * 16)
-    masked_sums.mask_site_metric_counts(share, Cases(truth, 1 / (1 + np.exp(-logits))), KEYS[0], [])
+    masked_sums.mask_site_metric_counts(share, ClassificationResults(truth, 1 / (1 + np.exp(-logits))), KEYS[0], [])
     assert ("The securely aggregated AUC may be inaccurate" in caplog.text) is warns
 
 

@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 from multiformats import CID
 
-from swarmp2p import ConfigError, Knobs, NestedPeer, Outer
+from swarmp2p import ConfigError, NestedPeer, Outer, PeerSettings
 from swarmp2p.control.terms.manifest import Manifest, Rewards
 from swarmp2p.ml.merge.apply_rules import parse_model_adoption_rule
 from swarmp2p.ml.merge.registry import rule_from_draft
@@ -78,10 +78,10 @@ def test_members_train_as_many_batches_as_the_outer_swarm_asks_for() -> None:
     ]
 
 
-@pytest.mark.parametrize("knobs", [Knobs(speculative=True), Knobs(overlap=True)])
-def test_nested_swarms_reject_speculation_and_overlap(knobs: Knobs) -> None:
+@pytest.mark.parametrize("settings", [PeerSettings(speculative=True), PeerSettings(overlap=True)])
+def test_nested_swarms_reject_speculation_and_overlap(settings: PeerSettings) -> None:
     with pytest.raises(ConfigError, match=r"Nested swarms do not support the setting .* Turn this setting off"):
-        reject_speculative_training_options(knobs)
+        reject_speculative_training_options(settings)
 
 
 @pytest.mark.parametrize(

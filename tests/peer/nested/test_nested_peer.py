@@ -21,7 +21,7 @@ from swarmp2p.ml.merge.registry import rule_from_draft
 from swarmp2p.peer.nested.delegate_contract import LEGACY_OUTER_MEMBERSHIP_CONTRACT_NAME, create_delegate
 from swarmp2p.peer.nested.inner_member import NestedSwarmCoordinator
 from swarmp2p.peer.nested.outer_representative import OuterSwarmRepresentative
-from swarmp2p.testing.local_swarm import LOCAL_KNOBS
+from swarmp2p.testing.local_swarm import LOCAL_SETTINGS
 from swarmp2p.testing.local_swarms import LocalSwarms, local_swarms
 from tests.cli.in_process import swarmp2p
 from tests.peer.nested.swarms import Towards, past_of, start, swarms_with_delegate
@@ -32,7 +32,7 @@ pytestmark = [
     pytest.mark.filterwarnings("ignore::ResourceWarning"),
     pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning"),
 ]
-PATIENT = replace(LOCAL_KNOBS, fetch_timeout=60.0, linger=120.0)
+PATIENT = replace(LOCAL_SETTINGS, fetch_timeout=60.0, linger=120.0)
 """Long timeouts, so that no member is dropped on a busy machine."""
 NORTH = {"north": ["ann", "bob", "cat"]}
 SOUTH = {"south": ["dan"]}
@@ -114,7 +114,7 @@ def test_nested_peers_produce_the_same_models_as_a_simulation(
     tmp_path: Path, chain_url: str, inner: str, outer: str
 ) -> None:
     names = NORTH | {"south": ["dan", "eve", "fay"]}
-    waiting = {"knobs": PATIENT, "grace": 300}
+    waiting = {"settings": PATIENT, "grace": 300}
     terms: dict[str, Any] = {
         "inner": {"rule": rule_from_draft(inner).id, **waiting},
         "outer": {"rule": rule_from_draft(outer).id, **waiting},
@@ -241,7 +241,7 @@ def test_finished_inner_swarm_follows_the_outer_swarm_to_its_end(tmp_path: Path,
                 assert [each.included async for each in peer.rounds()] == [2] * 4
                 return peer.result
 
-    terms: dict[str, Any] = {"inner": {"knobs": PATIENT}, "outer": {"knobs": PATIENT, "grace": 300}}
+    terms: dict[str, Any] = {"inner": {"settings": PATIENT}, "outer": {"settings": PATIENT, "grace": 300}}
     with local_swarms(start(), NORTH | SOUTH, rounds=4, folder=tmp_path, rpc=chain_url, **terms) as swarms:
         alone = f"0x{key_of(swarms.outer.home('south')).address.hex()}"
         assert swarmp2p(tmp_path, "invite", alone, "--max-weight", 5, "--home", "north", "--out", "alone.json") == 0

@@ -29,7 +29,7 @@ async def check_agreed(folder: Path, f: int = 0) -> None:
     """Run two rounds, and assert that all members have the same head and can export it."""
     heads: set[str] = set()
 
-    async def take_part(name: str, number: float) -> None:
+    async def run_learner(name: str, number: float) -> None:
         async with swarm.peer(name, Wide(number)) as peer:
             async for _ in peer.rounds():
                 pass
@@ -42,5 +42,5 @@ async def check_agreed(folder: Path, f: int = 0) -> None:
         with trio.fail_after(600):
             async with trio.open_nursery() as nursery:
                 for name, number in MEMBERS.items():
-                    nursery.start_soon(take_part, name, number)
+                    nursery.start_soon(run_learner, name, number)
     assert len(heads) == 1

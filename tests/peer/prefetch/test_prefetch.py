@@ -13,7 +13,7 @@ from swarmp2p.common.identity import keccak256
 from swarmp2p.common.journal import CrashRecoveryJournal
 from swarmp2p.core.actions import Keep
 from swarmp2p.core.chain_view import View
-from swarmp2p.core.config import Knobs
+from swarmp2p.core.config import PeerSettings
 from swarmp2p.core.errors import ContentUnavailable
 from swarmp2p.core.local_state import LocalState, PublishedModelUpdate
 from swarmp2p.core.messages import Hint
@@ -50,7 +50,7 @@ class Peer:
             view=view,
             store=store,
             config=CONFIG,
-            knobs=Knobs(confirmations=0),
+            settings=PeerSettings(confirmations=0),
             rule=SimpleNamespace(heads=0),
             content=content,
             fetcher=self.fetcher,
@@ -81,7 +81,7 @@ class Peer:
 
     async def collect(self) -> None:
         context = self.context
-        actions = decide_peer_actions(context.view, context.store, CONFIG, context.knobs, T0, keccak256)
+        actions = decide_peer_actions(context.view, context.store, CONFIG, context.settings, T0, keccak256)
         await self.keeping.collect_garbage(of(Keep, actions)[0])
         self.wake()
         await wait_all_tasks_blocked()

@@ -81,7 +81,7 @@ class Victim:
             nursery.start_soon(self._watch, peer)
             async for round_ in peer.rounds():
                 self.applied.append(round_.number)
-            assert peer.status().trouble is None
+            assert peer.status().last_error is None
             heads[VICTIM] = str(peer.head)
             nursery.cancel_scope.cancel()
 

@@ -51,7 +51,15 @@ async def run(tmp_path: Path, rule: str, members: int = 3, **settings: Any) -> t
     names = NAMES[:members]
     learners = {name: Drift(number) for name, number in zip(names, np.linspace(1, 5, members), strict=True)}
     async with open_memory_swarm(
-        start(), names, rounds=3, folder=tmp_path, seed=SEED, rule=rule, min_updates=members, knobs=PATIENT, **settings
+        start(),
+        names,
+        rounds=3,
+        folder=tmp_path,
+        seed=SEED,
+        rule=rule,
+        min_updates=members,
+        settings=PATIENT,
+        **settings,
     ) as swarm:
         with trio.fail_after(120):
             heads = await run_all(swarm, learners)

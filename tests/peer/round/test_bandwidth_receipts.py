@@ -40,7 +40,7 @@ async def test_receipts_reach_all_members(tmp_path: Path, monkeypatch: pytest.Mo
     # With the delay, all rounds could finish before any receipt is signed.
     monkeypatch.setattr("swarmp2p.peer.round.bandwidth_receipts.POST_ROUND_RECEIPT_SIGNING_DELAY", 0.0)
     async with open_memory_swarm(
-        start(FOUR_CHUNKS), THREE, rounds=ROUNDS, folder=tmp_path, seed=SEED, grace=60, knobs=PATIENT
+        start(FOUR_CHUNKS), THREE, rounds=ROUNDS, folder=tmp_path, seed=SEED, grace=60, settings=PATIENT
     ) as swarm:
         with trio.fail_after(60):
             await run_all(swarm, learners(FOUR_CHUNKS, THREE))
@@ -69,7 +69,7 @@ async def test_old_receipts_are_compacted_into_totals(tmp_path: Path, monkeypatc
         monkeypatch.setattr(f"swarmp2p.peer.round.bandwidth_receipts.{name}", rounds)
     monkeypatch.setattr("swarmp2p.peer.round.bandwidth_receipts.POST_ROUND_RECEIPT_SIGNING_DELAY", 0.0)
     async with open_memory_swarm(
-        start(FOUR_CHUNKS), THREE, rounds=6, folder=tmp_path, seed=SEED, grace=60, knobs=PATIENT
+        start(FOUR_CHUNKS), THREE, rounds=6, folder=tmp_path, seed=SEED, grace=60, settings=PATIENT
     ) as swarm:
         with trio.fail_after(60):
             await run_all(swarm, learners(FOUR_CHUNKS, THREE))
@@ -100,7 +100,7 @@ async def test_receipts_are_stored_again_after_a_full_disk(tmp_path: Path, monke
     monkeypatch.setattr("swarmp2p.peer.round.bandwidth_receipts.POST_ROUND_RECEIPT_SIGNING_DELAY", 0.0)
     monkeypatch.setattr("swarmp2p.peer.round.bandwidth_receipts.DISK_FULL_RETRY_DELAY", 0.0)
     async with open_memory_swarm(
-        start(FOUR_CHUNKS), THREE, rounds=ROUNDS, folder=tmp_path, seed=SEED, grace=60, knobs=PATIENT
+        start(FOUR_CHUNKS), THREE, rounds=ROUNDS, folder=tmp_path, seed=SEED, grace=60, settings=PATIENT
     ) as swarm:
         with trio.fail_after(60):
             await run_all(swarm, learners(FOUR_CHUNKS, THREE))

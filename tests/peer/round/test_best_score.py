@@ -38,7 +38,7 @@ class Stepping(Average):
 
 def swarm_of(folder, rounds, names=("alice",), **settings):
     return open_memory_swarm(
-        START, names, rounds=rounds, folder=folder, knobs=PATIENT, metric=LOSS, sync_interval=1, **settings
+        START, names, rounds=rounds, folder=folder, settings=PATIENT, metric=LOSS, sync_interval=1, **settings
     )
 
 

@@ -27,7 +27,7 @@ async def test_a_round_of_a_small_model_allocates_small_buffers(
 
         monkeypatch.setattr(module, "bytearray", allocate, raising=False)
 
-    async def take_part(name: str, number: float) -> None:
+    async def run_learner(name: str, number: float) -> None:
         async with swarm.peer(name, Average(number)) as peer:
             async for _ in peer.rounds():
                 pass
@@ -37,7 +37,7 @@ async def test_a_round_of_a_small_model_allocates_small_buffers(
         open_memory_swarm(start, ("alice", "bob"), rounds=1, folder=tmp_path, seed=3) as swarm,
         trio.open_nursery() as nursery,
     ):
-        nursery.start_soon(take_part, "alice", 1.0)
-        nursery.start_soon(take_part, "bob", 4.0)
+        nursery.start_soon(run_learner, "alice", 1.0)
+        nursery.start_soon(run_learner, "bob", 4.0)
     assert len(sizes) == 3
     assert max(map(max, sizes.values())) < 10_000, sizes

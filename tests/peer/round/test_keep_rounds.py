@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 import trio
 
-from swarmp2p.core.config import Knobs
+from swarmp2p.core.config import PeerSettings
 from swarmp2p.core.contract_events import Merged, Updated
 from swarmp2p.core.types import Digest
 from swarmp2p.testing.memory_swarm import SHORT_TIMEOUT_PEER_SETTINGS, MemorySwarm, open_memory_swarm
@@ -24,7 +24,7 @@ NAMES = ("alice", "bob")
 async def run(swarm: MemorySwarm, restart_after: int) -> None:
     """Run both members to completion, restarting bob once."""
 
-    async def take_part(name: str, number: float, until: int = ROUNDS) -> None:
+    async def run_learner(name: str, number: float, until: int = ROUNDS) -> None:
         with trio.CancelScope() as scope:
             async with swarm.peer(name, Average(number)) as peer:
                 async for round_ in peer.rounds():
@@ -33,9 +33,9 @@ async def run(swarm: MemorySwarm, restart_after: int) -> None:
 
     with trio.fail_after(60):
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(take_part, "alice", 1.0)
-            await take_part("bob", 4.0, restart_after)
-            await take_part("bob", 4.0)
+            nursery.start_soon(run_learner, "alice", 1.0)
+            await run_learner("bob", 4.0, restart_after)
+            await run_learner("bob", 4.0)
 
 
 def updates(swarm: MemorySwarm) -> dict[int, set[Digest]]:
@@ -64,9 +64,9 @@ async def test_updates_are_retained_until_their_merge_is_confirmed(tmp_path: Pat
     await check_kept(tmp_path, replace(SHORT_TIMEOUT_PEER_SETTINGS, confirmations=confirmations), kept_from)
 
 
-async def check_kept(tmp_path: Path, knobs: Knobs, first_kept: Callable[[MemorySwarm], int]) -> None:
+async def check_kept(tmp_path: Path, settings: PeerSettings, first_kept: Callable[[MemorySwarm], int]) -> None:
     start: dict[str, Any] = {"mean": np.zeros(3, np.float32)}
-    async with open_memory_swarm(start, NAMES, rounds=ROUNDS, folder=tmp_path, seed=3, knobs=knobs) as swarm:
+    async with open_memory_swarm(start, NAMES, rounds=ROUNDS, folder=tmp_path, seed=3, settings=settings) as swarm:
         await run(swarm, restart_after=2)
         held, kept_from = swarm.stores["bob"].digests(), first_kept(swarm)
         for round_, digests in updates(swarm).items():

@@ -56,7 +56,7 @@ class SimulatedCrash(Exception):
     """Ends a peer as if its process had been killed."""
 
 
-async def take_part(swarm: MemorySwarm, name: str, dies_at: str = "", dies_in: int = 0) -> str:
+async def run_learner(swarm: MemorySwarm, name: str, dies_at: str = "", dies_in: int = 0) -> str:
     """Run a peer to completion, crashing and restarting it once at step `dies_at` (in round `dies_in`, if given)."""
     left = [dies_at] if dies_at else []
 
@@ -84,7 +84,7 @@ async def test_masked_swarm_survives_a_member_crash_at_any_step(tmp_path: Path, 
     ) as swarm:
 
         async def one(name: str) -> None:
-            heads[name] = await take_part(swarm, name, step if name == "carol" else "")
+            heads[name] = await run_learner(swarm, name, step if name == "carol" else "")
 
         with trio.fail_after(90):
             async with trio.open_nursery() as nursery:
@@ -102,7 +102,7 @@ async def test_update_masked_before_a_restart_is_merged(tmp_path: Path) -> None:
         with trio.fail_after(60):
             async with trio.open_nursery() as nursery:
                 for name in NAMES:
-                    nursery.start_soon(take_part, swarm, name, "submit" if name == "carol" else "", 2)
+                    nursery.start_soon(run_learner, swarm, name, "submit" if name == "carol" else "", 2)
         view = swarm.chain.model.state()
     assert (view.merged_rounds, view.round) == (1, 2), "the round was aborted"
 
@@ -144,7 +144,7 @@ async def run_with_bad_masks(
     monkeypatch.setattr(SecureAggregationMasker, "_pair_mask", wrong)
     patient = replace(KEEPING, leader_timeout=20, fetch_timeout=20)  # nobody dies here, but the machine may be busy
     async with open_memory_swarm(
-        start(), names, rounds=2, folder=folder, seed=SEED, knobs=patient, rule=rule, min_updates=3, grace=20
+        start(), names, rounds=2, folder=folder, seed=SEED, settings=patient, rule=rule, min_updates=3, grace=20
     ) as swarm:
         spoiler.append(swarm.keys[names[-1]].address)
         heads = []
@@ -152,7 +152,7 @@ async def run_with_bad_masks(
             async with trio.open_nursery() as nursery:
 
                 async def one(name: str) -> None:
-                    heads.append(await take_part(swarm, name))
+                    heads.append(await run_learner(swarm, name))
 
                 for name in names:
                     nursery.start_soon(one, name)

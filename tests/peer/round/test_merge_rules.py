@@ -209,7 +209,7 @@ def test_draft_completion_expands_and_validates_the_rule(tmp_path: Path) -> None
     ):
         with pytest.raises(ConfigError, match=word) as caught:
             complete_draft_manifest(draft(**settings), model)
-        assert caught.value.mend
+        assert caught.value.hint
 
 
 async def test_earlier_heads_are_retained_and_refetched_after_data_loss(tmp_path: Path) -> None:
@@ -290,7 +290,7 @@ async def test_only_robust_rules_withstand_one_byzantine_member_of_five(
 ) -> None:
     learners = {name: Drift(1.0 + number / 10) for number, name in enumerate(NAMES)} | {"erin": Liar(1.0)}
     async with open_memory_swarm(
-        start(), NAMES, rounds=3, folder=tmp_path, seed=SEED, rule=rule, min_updates=5, knobs=PATIENT
+        start(), NAMES, rounds=3, folder=tmp_path, seed=SEED, rule=rule, min_updates=5, settings=PATIENT
     ) as swarm:
         with trio.fail_after(60):
             await run_all(swarm, learners)

@@ -7,7 +7,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from swarmp2p import Cases, LearnerFailed, simulate
+from swarmp2p import ClassificationResults, LearnerFailed, simulate
 from swarmp2p.peer.learner import parse_metrics
 from swarmp2p.testing.memory_swarm import open_memory_swarm, run_all
 from tests.peer.swarm_support import Average
@@ -42,7 +42,7 @@ def test_non_finite_metric_is_dropped_with_a_warning(returned: float, caplog: py
 def test_non_numeric_metric_error_names_the_type(returned: object) -> None:
     with pytest.raises(LearnerFailed, match=type(returned).__name__) as caught:
         parse_metrics(returned, "accuracy")
-    assert "Return a number" in caught.value.mend
+    assert "Return a number" in caught.value.hint
     with pytest.raises(LearnerFailed, match=f"{type(returned).__name__} for loss"):
         parse_metrics({"accuracy": 0.5, "loss": returned}, "accuracy")
 
@@ -60,7 +60,7 @@ def test_missing_swarm_metric_error_lists_the_returned_metrics() -> None:
 def test_undefined_auc_warning_names_the_cause(
     probability: float, cause: str, caplog: pytest.LogCaptureFixture
 ) -> None:
-    assert "AUC" not in parse_metrics(Cases([1, 1], [probability] * 2), "AUC")
+    assert "AUC" not in parse_metrics(ClassificationResults([1, 1], [probability] * 2), "AUC")
     assert cause in caplog.text
 
 

@@ -39,7 +39,7 @@ async def test_corrupted_update_is_retrained_and_merged(tmp_path: Path, kind: st
     folder = tmp_path / VICTIM / CONTENT_STORE_FOLDER
     learner = Counted(1.0, FOUR_CHUNKS)
     async with open_memory_swarm(
-        start(FOUR_CHUNKS), THREE, rounds=2, folder=tmp_path, seed=SEED, grace=60, knobs=PATIENT
+        start(FOUR_CHUNKS), THREE, rounds=2, folder=tmp_path, seed=SEED, grace=60, settings=PATIENT
     ) as swarm:
         genesis = swarm.chain.model.config.genesis
         first = EmbeddedStore(folder)
@@ -72,7 +72,7 @@ async def test_only_the_final_and_best_models_are_flushed(tmp_path: Path) -> Non
     """Most other models are deleted before the OS writes them. Attested data is flushed separately."""
     folder = tmp_path / OTHER / CONTENT_STORE_FOLDER
     async with open_memory_swarm(
-        start(FOUR_CHUNKS), THREE, rounds=3, folder=tmp_path, seed=SEED, grace=60, knobs=PATIENT
+        start(FOUR_CHUNKS), THREE, rounds=3, folder=tmp_path, seed=SEED, grace=60, settings=PATIENT
     ) as swarm:
         swarm.stores[OTHER].close()
         swarm.stores[OTHER] = store = FlushRecordingStore(folder)

@@ -12,7 +12,7 @@ import trio
 from swarmp2p import simulate
 from swarmp2p.common.home import Home
 from swarmp2p.control.admin.founding import complete_draft_manifest, store_initial_model_and_terms_file
-from swarmp2p.core.config import Knobs
+from swarmp2p.core.config import PeerSettings
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.dataplane.content.exchange.client import ChunkDownloadScheduler
 from swarmp2p.ml.merge.tensors import write_weights
@@ -26,7 +26,9 @@ NAMES = ("alice", "bob", "carol", "dave")
 RULE, ROUNDS = "weighted_mean;wire=topk", 2
 INITIAL = {"w": np.random.default_rng(0).normal(size=(8, 65_500)).astype(np.float32)}
 """A model of eight chunks."""
-PATIENT = Knobs(leader_timeout=60.0, fetch_timeout=30.0, slack=30.0, stagger=0.2, announce_interval=0.5, linger=60.0)
+PATIENT = PeerSettings(
+    leader_timeout=60.0, fetch_timeout=30.0, slack=30.0, stagger=0.2, announce_interval=0.5, linger=60.0
+)
 """Timeouts with which no member takes over another's slice on a busy machine."""
 
 
@@ -91,7 +93,7 @@ async def test_no_member_receives_more_than_four_percent_of_the_model(tmp_path: 
         rounds=ROUNDS,
         folder=tmp_path,
         real_layers=True,
-        knobs=PATIENT,
+        settings=PATIENT,
         rule=RULE,
         k_max=leaders,
         min_updates=4,

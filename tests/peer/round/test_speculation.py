@@ -88,7 +88,7 @@ class Rounds:
         if self.meddle is not None and model.round == round_ == MEDDLED:
             self.swarm.chain.transact(self.meddle)
 
-    async def take_part(self, name: str, learner: Counting, nursery: trio.Nursery) -> None:
+    async def run_learner(self, name: str, learner: Counting, nursery: trio.Nursery) -> None:
         async def tell() -> None:
             async with self.steps:
                 self.steps.notify_all()
@@ -118,13 +118,13 @@ async def run(
         meddle: ends round MEDDLED instead of its merge.
     """
     learners = {name: Counting(float(number)) for number, name in enumerate(NAMES, 1)}
-    start, knobs, finalize = (
+    start, settings, finalize = (
         {"mean": np.zeros(3, np.float32)},
         SPECULATIVE if speculative else PLAIN,
         InMemorySwarmContractClient.finalize,
     )
     async with open_memory_swarm(
-        start, NAMES, rounds=ROUNDS, folder=folder, seed=SEED, knobs=knobs, grace=60, rule=rule
+        start, NAMES, rounds=ROUNDS, folder=folder, seed=SEED, settings=settings, grace=60, rule=rule
     ) as swarm:
         rounds = Rounds(swarm, speculative, meddle)
 
@@ -136,7 +136,7 @@ async def run(
         with trio.fail_after(60):
             async with trio.open_nursery() as nursery:
                 for name, learner in learners.items():
-                    nursery.start_soon(rounds.take_part, name, learner, nursery)
+                    nursery.start_soon(rounds.run_learner, name, learner, nursery)
         return outcome(swarm, learners, rounds.early)
 
 
@@ -181,11 +181,13 @@ async def test_a_model_that_does_not_become_the_head_leaves_no_trace(
 @pytest.mark.integration
 async def test_speculation_is_rejected_with_elastic_averaging(tmp_path: Path) -> None:
     start, apply = {"mean": np.zeros(3, np.float32)}, "elastic;alpha=0.5"
-    async with open_memory_swarm(start, NAMES[:2], rounds=1, folder=tmp_path, knobs=SPECULATIVE, apply=apply) as swarm:
+    async with open_memory_swarm(
+        start, NAMES[:2], rounds=1, folder=tmp_path, settings=SPECULATIVE, apply=apply
+    ) as swarm:
         with pytest.raises(ConfigError, match="speculative") as caught:
             async with swarm.peer("alice", Counting(1.0)):
                 pass
-        assert "speculative = false" in caught.value.mend
+        assert "speculative = false" in caught.value.hint
 
 
 def test_residual_of_a_discarded_speculative_update_is_rolled_back(tmp_path: Path) -> None:

@@ -9,7 +9,7 @@ import pytest
 import trio
 
 from swarmp2p import simulate
-from swarmp2p.core.config import Knobs
+from swarmp2p.core.config import PeerSettings
 from swarmp2p.ml.merge.step_ahead import STEP_AHEAD_ENCODER, STEP_AHEAD_SHARE, add_residual_share, is_usable_residual
 from swarmp2p.ml.merge.tensors import read_schema, read_weights, write_weights
 from swarmp2p.ml.merge.top_k import decode_top_k
@@ -77,7 +77,7 @@ async def test_peers_train_as_simulated_and_evaluate_the_merged_model(
     tmp_path: Path, speculative: bool, as_files: bool
 ) -> None:
     learners = [FileDescent(member, tmp_path) if as_files else Descent(member) for member in range(len(NAMES))]
-    options: dict[str, Any] = {"rule": RULE, "min_updates": 2, "knobs": Knobs(speculative=speculative)}
+    options: dict[str, Any] = {"rule": RULE, "min_updates": 2, "settings": PeerSettings(speculative=speculative)}
     async with open_memory_swarm(INITIAL, NAMES, rounds=ROUNDS, folder=tmp_path, **options) as swarm:
 
         async def run_member(name: str, learner: Descent) -> None:
@@ -110,7 +110,7 @@ class Recording(Descent):
         self.target = Descent(swarmp2p.swarm_info().member).target
         super().train(interval)
         np.save("results/starts.npy", self.starts)
-swarmp2p.take_part(Recording(0))
+swarmp2p.run_learner(Recording(0))
 """
     assert swarmp2p(tmp_path, "new", "project", "--for", "numpy") == 0
     (tmp_path / "project/program/train.py").write_text(script)

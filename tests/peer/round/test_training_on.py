@@ -38,7 +38,7 @@ async def test_no_batch_is_lost_or_counts_twice(tmp_path: Path, monkeypatch: pyt
 
     monkeypatch.setattr(InMemorySwarmContractClient, "finalize", held_back)
     async with open_memory_swarm(
-        start(), NAMES, rounds=ROUNDS, folder=tmp_path, seed=SEED, knobs=OVERLAPPING, sync_interval=INTERVAL,
+        start(), NAMES, rounds=ROUNDS, folder=tmp_path, seed=SEED, settings=OVERLAPPING, sync_interval=INTERVAL,
         rule=rule, grace=60, min_updates=3,
     ) as swarm:  # fmt: skip
         with trio.fail_after(120):
@@ -68,7 +68,7 @@ async def test_overlap_defaults_to_on_for_slow_links(
     learners = {name: Steady(3) for name in NAMES[:2]}
     async with open_memory_swarm(
         start(), NAMES[:2], rounds=ROUNDS, folder=tmp_path, seed=SEED,
-        knobs=replace(SHORT_TIMEOUT_PEER_SETTINGS, overlap=overlap),
+        settings=replace(SHORT_TIMEOUT_PEER_SETTINGS, overlap=overlap),
         sync_interval=INTERVAL, apply=apply, grace=60, min_updates=2,
     ) as swarm:  # fmt: skip
         with trio.fail_after(120):
@@ -79,9 +79,9 @@ async def test_overlap_defaults_to_on_for_slow_links(
 
 async def test_elastic_averaging_cannot_be_combined_with_overlap(tmp_path: Path) -> None:
     async with open_memory_swarm(
-        start(), NAMES[:2], rounds=1, folder=tmp_path, knobs=OVERLAPPING, apply="elastic;alpha=0.5"
+        start(), NAMES[:2], rounds=1, folder=tmp_path, settings=OVERLAPPING, apply="elastic;alpha=0.5"
     ) as swarm:
         with pytest.raises(ConfigError, match="overlap") as caught:
             async with swarm.peer("alice", Steady(1)):
                 pass
-        assert "overlap = false" in caught.value.mend
+        assert "overlap = false" in caught.value.hint

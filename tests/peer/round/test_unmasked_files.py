@@ -55,7 +55,7 @@ async def test_a_kill_at_any_step_would_leave_no_unmasked_weights(tmp_path, as_f
                 if secret in path.read_bytes():
                     found.append((step, path))
 
-    async def take_part(swarm, name):
+    async def run_learner(swarm, name):
         async with swarm.peer(name, learners[name], on_step=inspect if name == "carol" else None) as peer:
             async for _ in peer.rounds():
                 pass
@@ -67,7 +67,7 @@ async def test_a_kill_at_any_step_would_leave_no_unmasked_weights(tmp_path, as_f
         with trio.fail_after(60):
             async with trio.open_nursery() as nursery:
                 for name in NAMES:
-                    nursery.start_soon(take_part, swarm, name)
+                    nursery.start_soon(run_learner, swarm, name)
     assert steps >= {"train", "publish", "mask"}
     assert found == []
     mean = np.mean([learner.trained for learner in learners.values()], axis=0)

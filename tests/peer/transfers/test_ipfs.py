@@ -37,8 +37,8 @@ async def test_a_visitor_gets_merged_models_only_and_the_peer_fetches_from_it(tm
         async with (
             open_memory_swarm(START, ["alice"], rounds=2, folder=tmp_path, real_layers=True) as swarm,
             open_host(Key.generate().secret) as host,
-            run_bitswap_service(host, store, visitors=0, public=store.digests) as fetch,
-            swarm.peer("alice", Average(1.0), visitors=1) as peer,
+            run_bitswap_service(host, store, max_ipfs_peers=0, public=store.digests) as fetch,
+            swarm.peer("alice", Average(1.0), max_ipfs_peers=1) as peer,
         ):
             assert fetch is not None
             async for _ in peer.rounds():
@@ -69,7 +69,7 @@ async def test_non_members_cannot_connect_unless_visitors_are_allowed(tmp_path: 
             open_memory_swarm(START, ["alice"], rounds=1, folder=tmp_path, real_layers=True) as swarm,
             swarm.peer("alice", Average(1.0)) as peer,
             open_host(Key.generate().secret) as host,
-            run_bitswap_service(host, store, visitors=0, public=frozenset) as fetch,
+            run_bitswap_service(host, store, max_ipfs_peers=0, public=frozenset) as fetch,
         ):
             assert fetch is not None
             with pytest.raises(PeerUnreachable):

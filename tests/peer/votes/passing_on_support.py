@@ -87,7 +87,7 @@ class Members:
 
     async def all_sign(self, id_: str, *names: str) -> None:
         for name in names:
-            await self.until(lambda name=name: id_ in self.peers[name].papers())  # type: ignore[misc]
+            await self.until(lambda name=name: id_ in self.peers[name].proposals())  # type: ignore[misc]
             await self.peers[name].sign(id_)
 
 
@@ -97,12 +97,12 @@ async def with_members(
     rounds: int = ROUNDS,
     keep_rounds: int = ROUNDS,
     sign_invitations: int = 0,
-    **settings: Any,
+    **overrides: Any,
 ) -> MemorySwarm:
     # Rounds are short, so retain old models as rollback targets.
-    knobs = replace(SHORT_TIMEOUT_PEER_SETTINGS, keep_rounds=keep_rounds, sign_invitations=sign_invitations)
+    settings = replace(SHORT_TIMEOUT_PEER_SETTINGS, keep_rounds=keep_rounds, sign_invitations=sign_invitations)
     async with open_memory_swarm(
-        start(SMALL), NAMES, rounds=rounds, folder=folder, seed=SEED, knobs=knobs, **settings
+        start(SMALL), NAMES, rounds=rounds, folder=folder, seed=SEED, settings=settings, **overrides
     ) as swarm:
         with trio.fail_after(60):
             async with trio.open_nursery() as nursery:

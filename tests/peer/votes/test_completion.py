@@ -120,8 +120,10 @@ async def test_restarted_member_completes_its_training(tmp_path: Path, missed: i
 
 async def test_swarm_stops_even_if_a_crashed_member_never_returns(tmp_path: Path) -> None:
     members, heads = learners(), dict[str, str]()
-    knobs = replace(SHORT_TIMEOUT_PEER_SETTINGS, linger=1.0)
-    async with open_memory_swarm(start(3), [*LASTS], rounds=ROUNDS, folder=tmp_path, grace=0, knobs=knobs) as swarm:
+    settings = replace(SHORT_TIMEOUT_PEER_SETTINGS, linger=1.0)
+    async with open_memory_swarm(
+        start(3), [*LASTS], rounds=ROUNDS, folder=tmp_path, grace=0, settings=settings
+    ) as swarm:
 
         def kill(step: str, round_: int, _rank: int | None) -> None:
             if (step, round_) == ("submit", 2):
@@ -185,7 +187,7 @@ async def test_finished_members_do_not_start_the_grace_period(tmp_path: Path) ->
                     trio.from_thread.run(others_are_ready)
 
         async def others_are_ready() -> None:
-            while not all("SendUpdate" in peer.status().doing for peer in peers):
+            while not all("SendUpdate" in peer.status().actions for peer in peers):
                 await trio.sleep(0.01)
             seen.append(swarm.chain.model.state().submitted)
 
@@ -225,8 +227,8 @@ class Silent(Average):
 async def test_members_without_a_metric_leave_when_all_have_the_last_model(tmp_path: Path) -> None:
     """`linger` applies only while some member has not responded."""
     members = {name: Silent(float(number)) for number, name in enumerate(LASTS, 1)}
-    knobs = replace(SHORT_TIMEOUT_PEER_SETTINGS, linger=3600.0)
-    async with open_memory_swarm(start(3), [*LASTS], rounds=2, folder=tmp_path, knobs=knobs) as swarm:
+    settings = replace(SHORT_TIMEOUT_PEER_SETTINGS, linger=3600.0)
+    async with open_memory_swarm(start(3), [*LASTS], rounds=2, folder=tmp_path, settings=settings) as swarm:
         with trio.fail_after(60):
             heads = await run_all(swarm, members)
         assert not swarm.chain.model.state().reported

@@ -29,11 +29,11 @@ async def test_node_broadcasts_its_owners_signature(tmp_path: Path, monkeypatch:
         await members.gone["bob"].wait()
         async with swarm.peer("node", learners()["bob"]) as peer:
             ballot = await members.peers["alice"].propose(VoteKind.STOP)
-            await members.until(lambda: any(peer.papers()))
+            await members.until(lambda: any(peer.proposals()))
             # As `swarmp2p vote sign` does it, beside the running node.
             box = BallotAndInvitationStore(tmp_path / "node" / "papers")
             await trio.to_thread.run_sync(box.add, ballot.signed(owner, swarm.chain.domain))
-            (id_,) = peer.papers()
+            (id_,) = peer.proposals()
             carols = members.peers["carol"].papers
             await members.until(lambda: id_ in carols() and len(carols()[id_].signatures) == 2)
             await members.all_sign(id_, "carol")

@@ -35,16 +35,16 @@ async def test_expelled_member_is_disconnected_while_training_continues(tmp_path
         swarm = members.swarm
         dave = swarm.keys["dave"].address
         ballot = await members.peers["alice"].propose(VoteKind.EXPEL, target=dave)
-        await members.until(lambda: any(members.peers["bob"].papers()))
-        (id_,) = members.peers["bob"].papers()
-        assert members.peers["bob"].papers()[id_].body == ballot.vote
+        await members.until(lambda: any(members.peers["bob"].proposals()))
+        (id_,) = members.peers["bob"].proposals()
+        assert members.peers["bob"].proposals()[id_].body == ballot.vote
         await members.all_sign(id_, "bob", "carol")
         await members.gone["dave"].wait()
         for name in NAMES[:3]:
             await swarm.network.hosts[swarm.keys[name].address].wait_disconnected(dave)
         merged = swarm.chain.model.merged_rounds
         await members.until(lambda: swarm.chain.model.merged_rounds > merged + 1)
-        await members.until(lambda: not any(members.peers[name].papers() for name in NAMES[:3]))
+        await members.until(lambda: not any(members.peers[name].proposals() for name in NAMES[:3]))
         assert not members.includes("dave")
 
     swarm = await with_members(tmp_path, test)
@@ -82,8 +82,8 @@ async def test_round_merges_even_if_an_attester_is_expelled_before_finalization(
 async def test_too_few_signatures_change_nothing(tmp_path: Path) -> None:
     async def test(members: Members) -> None:
         await members.peers["alice"].propose(VoteKind.STOP)
-        await members.until(lambda: any(members.peers["bob"].papers()))
-        (id_,) = members.peers["bob"].papers()
+        await members.until(lambda: any(members.peers["bob"].proposals()))
+        (id_,) = members.peers["bob"].proposals()
         await members.all_sign(id_, "bob")
         merged = members.swarm.chain.model.merged_rounds
         await members.until(lambda: members.swarm.chain.model.merged_rounds > merged + 2)
@@ -104,13 +104,13 @@ async def test_votes_roll_back_stop_and_reopen_the_swarm(tmp_path: Path, rule: s
         for kind, arg in ((VoteKind.ROLLBACK, 1), (VoteKind.STOP, 0), (VoteKind.REOPEN, 2 * ROUNDS)):
             ballots = model.ballot
             await alice.propose(kind, arg=arg)
-            await members.until(lambda: any(alice.papers()))
-            (id_,) = alice.papers()
+            await members.until(lambda: any(alice.proposals()))
+            (id_,) = alice.proposals()
             await members.all_sign(id_, "bob", "carol", "dave")
             await members.until(lambda ballots=ballots: model.ballot > ballots)  # type: ignore[misc]
             if kind is VoteKind.STOP:
                 assert (model.phase, model.stop_reason) == (Phase.STOPPED, StopReason.VOTE)
-            await members.until(lambda: not any(peer.papers() for peer in members.peers.values()))
+            await members.until(lambda: not any(peer.proposals() for peer in members.peers.values()))
         merged = model.merged_rounds
         await members.until(lambda: model.merged_rounds > merged + 1)
 
@@ -127,12 +127,12 @@ async def test_member_that_left_can_rejoin_with_a_majority_invitation(tmp_path: 
         merged = swarm.chain.model.merged_rounds
         await members.until(lambda: swarm.chain.model.merged_rounds > merged + 1)
         await members.peers["bob"].invite(dave, max_weight=10)
-        await members.until(lambda: any(members.peers["carol"].papers()))
-        (id_,) = members.peers["carol"].papers()
+        await members.until(lambda: any(members.peers["carol"].proposals()))
+        (id_,) = members.peers["carol"].proposals()
         await members.all_sign(id_, "carol")
         # Bob and carol are more than half of three; the founder, alice, need not sign.
-        await members.until(lambda: len(members.peers["bob"].papers()[id_].signatures) == 2)
-        paper = members.peers["bob"].papers()[id_]
+        await members.until(lambda: len(members.peers["bob"].proposals()[id_].signatures) == 2)
+        paper = members.peers["bob"].proposals()[id_]
         swarm.invitations["dave"] = paper  # type: ignore[assignment]
         await members.start("dave")
         await members.until(lambda: members.includes("dave"))
@@ -158,10 +158,10 @@ async def test_founders_automatically_cosign_only_eligible_invitations(tmp_path:
         for paper in (expelled, of_a_member.signed(swarm.keys["dave"], swarm.chain.domain)):
             await bob._driver.proposals.add(paper)
         heavy = await alice.invite(b"\2" * 20, max_weight=11)
-        await members.until(lambda: ballot_or_invitation_id(heavy) in bob.papers())
+        await members.until(lambda: ballot_or_invitation_id(heavy) in bob.proposals())
         light = await alice.invite(b"\3" * 20, max_weight=10)
-        await members.until(lambda: len(alice.papers()[ballot_or_invitation_id(light)].signatures) == 2)
-        signed = {id_: len(paper.signatures) for id_, paper in bob.papers().items()}
+        await members.until(lambda: len(alice.proposals()[ballot_or_invitation_id(light)].signatures) == 2)
+        signed = {id_: len(paper.signatures) for id_, paper in bob.proposals().items()}
         assert signed.pop(ballot_or_invitation_id(light)) == 2
         assert list(signed.values()) == [1, 1, 1], "too heavy, of an expelled founder, of a member"
 
@@ -173,8 +173,8 @@ async def test_invitations_are_not_cosigned_by_default_even_for_observers(tmp_pa
         alice, bob = members.peers["alice"], members.peers["bob"]
         for account in (b"\2" * 20, b"\3" * 20):  # the second's arrival shows that the first was processed
             id_ = ballot_or_invitation_id(await alice.invite(account, max_weight=0))
-            await members.until(lambda id_=id_: id_ in bob.papers())  # type: ignore[misc]
-        assert [len(each.signatures) for each in bob.papers().values()] == [1, 1]
+            await members.until(lambda id_=id_: id_ in bob.proposals())  # type: ignore[misc]
+        assert [len(each.signatures) for each in bob.proposals().values()] == [1, 1]
 
     await with_members(tmp_path, test, founders=3, k_invite=2)
 
@@ -194,7 +194,7 @@ async def test_expired_member_is_disconnected_until_renewal(tmp_path: Path, monk
         with members.training_paused():
             await renew(2 / 86_400)
             await alice.wait_disconnected(dave)
-        assert members.peers["dave"].status().trouble is not None
+        assert members.peers["dave"].status().last_error is not None
         merged = swarm.chain.model.merged_rounds
         await members.until(lambda: swarm.chain.model.merged_rounds > merged + 1)
         assert not members.includes("dave")
@@ -202,7 +202,7 @@ async def test_expired_member_is_disconnected_until_renewal(tmp_path: Path, monk
         await alice.wait_connected([dave])
         await members.until(lambda: members.includes("dave"))
         assert member.term == 3
-        assert members.peers["dave"].status().trouble is None
+        assert members.peers["dave"].status().last_error is None
 
     await with_members(tmp_path, test)
 
@@ -226,11 +226,11 @@ async def test_proposal_flooding_does_not_prevent_expulsion(tmp_path: Path) -> N
             for number in range(40):
                 deadline = far + number if number % 2 else 2 * far + MAX_PROPOSAL_LIFETIME_SECONDS
                 await publish_vote(Vote(VoteKind.STOP, NO_ADDRESS, 0, swarm.chain.model.ballot, deadline), 7)
-        await members.until(lambda: len(members.peers["bob"].papers()) == MAX_PROPOSALS_PER_MEMBER)
+        await members.until(lambda: len(members.peers["bob"].proposals()) == MAX_PROPOSALS_PER_MEMBER)
         ballot = await members.peers["alice"].propose(VoteKind.EXPEL, target=dave.address)
         for name in ("bob", "carol"):
             await members.until(lambda name=name: ballot.vote in bodies(members.peers[name]))  # type: ignore[misc]
-            (id_,) = [id_ for id_, paper in members.peers[name].papers().items() if paper.body == ballot.vote]
+            (id_,) = [id_ for id_, paper in members.peers[name].proposals().items() if paper.body == ballot.vote]
             files = BallotAndInvitationStore(tmp_path / name / "papers").documents()
             assert len(files) == MAX_PROPOSALS_PER_MEMBER + 1
             assert {len(paper.signatures) for paper in files.values() if paper.body != ballot.vote} == {1}
@@ -241,7 +241,7 @@ async def test_proposal_flooding_does_not_prevent_expulsion(tmp_path: Path) -> N
 
 
 def bodies(peer: SwarmPeer) -> list[object]:
-    return [paper.body for paper in peer.papers().values()]
+    return [paper.body for paper in peer.proposals().values()]
 
 
 async def test_vote_executes_after_temporary_disk_and_chain_errors(
@@ -278,7 +278,7 @@ async def test_vote_executes_after_temporary_disk_and_chain_errors(
             monkeypatch.setattr(BallotAndInvitationStore, "add", add)
         for name in ("bob", "carol"):
             await members.until(lambda name=name: ballot.vote in bodies(members.peers[name]))  # type: ignore[misc]
-            (id_,) = members.peers[name].papers()
+            (id_,) = members.peers[name].proposals()
             await members.peers[name].sign(id_)
         await members.until(lambda: members.swarm.chain.model.phase is Phase.STOPPED)
         assert len(tried) == 2

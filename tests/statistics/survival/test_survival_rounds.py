@@ -213,7 +213,7 @@ async def test_peers_reach_the_pooled_fit_when_one_restarts(rule: str, tmp_path:
     masked, without = "masked" in rule, trio.Event()
     results, settings = [], {"rule": rule_from_draft(rule).id, "grace": 1}
 
-    async def take_part(name: str, *, stops: bool = False) -> None:
+    async def run_learner(name: str, *, stops: bool = False) -> None:
         learner = make_cox_learner(SITES[name])
         async with swarm.peer(name, learner, weight=learner.weight) as peer:
             async for merged in peer.rounds():
@@ -226,7 +226,7 @@ async def test_peers_reach_the_pooled_fit_when_one_restarts(rule: str, tmp_path:
                 return
         if not masked:
             await without.wait()
-        await take_part(name)
+        await run_learner(name)
 
     first = make_cox_learner(PATIENTS).get_weights()
     with trio.fail_after(300):
@@ -235,7 +235,7 @@ async def test_peers_reach_the_pooled_fit_when_one_restarts(rule: str, tmp_path:
             trio.open_nursery() as nursery,
         ):
             for name in SITES:
-                nursery.start_soon(lambda name=name: take_part(name, stops=name == "east"))
+                nursery.start_soon(lambda name=name: run_learner(name, stops=name == "east"))
     assert len({(*model.coefficients,) for both in results for model in both}) == 1
     assert len(results) == 3
     require_central(results[0][0])

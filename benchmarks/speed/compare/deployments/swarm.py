@@ -5,7 +5,7 @@ import sys
 from benchmarks.speed.compare.deployments.deployment import ROOT, Deployment
 from benchmarks.speed.many_rounds import TIMING
 from benchmarks.support.peers import Setting
-from swarmp2p.core.config import Knobs
+from swarmp2p.core.config import PeerSettings
 from swarmp2p.testing.local_swarm import local_swarm
 
 COMMAND = (sys.executable, "-m", "swarmp2p")
@@ -38,7 +38,7 @@ class Swarm(Deployment):
         with local_swarm(
             workload.initial_model(), [f"member{member}" for member in range(workload.members)], rounds=workload.rounds + 1,
             folder=self.directory, rpc=f"http://{self.address}:{CHAIN_PORT}", f=self.scenario.f, rule=rule,
-            min_updates=workload.members, knobs=Knobs(round_trip=self.scenario.round_trip), **TIMING,
+            min_updates=workload.members, settings=PeerSettings(round_trip=self.scenario.round_trip), **TIMING,
         ) as self._swarm:  # fmt: skip
             pass
 

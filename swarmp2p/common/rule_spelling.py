@@ -1,0 +1,19 @@
+"""The standard terms that a merge rule may be written with, and their translation into the terms of signed rule IDs."""
+
+from importlib.metadata import entry_points
+
+RULE_ENTRY_POINT_GROUP = "swarmp2p.merge_rules"
+
+
+def normalize_rule_spelling(rule: str) -> str:
+    """Replace `fedavg` with `weighted_mean`, and `codec=` with `wire=`, in a rule without whitespace.
+
+    A third-party rule is left alone, because it may define these words itself.
+    """
+    name = rule.partition(";")[0].partition("/")[0]
+    normalized = rule.replace(";codec=", ";wire=")
+    if name == "fedavg":
+        normalized = "weighted_mean" + normalized.removeprefix(name)
+    if normalized == rule or ";package=" in rule or entry_points(group=RULE_ENTRY_POINT_GROUP, name=name):
+        return rule
+    return normalized
