@@ -13,7 +13,7 @@ class Buffered:
 
     def __init__(self, *values):
         self.buffer = [*values]
-        self.data_version = 0.0
+        self.data_version = values[-1] if values else 0.0
         self.mean = np.zeros(1, np.float32)
 
     @property
