@@ -44,6 +44,7 @@ from swarmp2p.peer.ipfs import FetchFromIpfs
 from swarmp2p.peer.learner import LearnerThread
 from swarmp2p.peer.model_files import ModelCatalog
 from swarmp2p.peer.options import AggregationWeightProvider, BatchesPerRoundProvider, EvaluationDisclosureSettings
+from swarmp2p.peer.record_progress import RecordProgress
 from swarmp2p.peer.status_text import ROUND_STEP_DESCRIPTIONS, format_duration
 from swarmp2p.peer.transfers import (
     TlsConnectionManager,
@@ -213,13 +214,8 @@ class Context:
     """A hook for nested swarms that receives each action and its handler, and decides when to call the handler."""
     pinned_digests: frozenset[Digest] = frozenset()
     """Files that stay in the store although no round needs them."""
-    recorded_heads: frozenset[Digest] = frozenset()
-    """The latest model in the local record and the one about to be recorded. They stay in case the chain is lost."""
-    recorded_rounds: int | None = None
-    """The number of merged rounds that the local record is known to have, or None if the peer keeps no record."""
+    record: RecordProgress = field(default_factory=RecordProgress)
     max_storage_mb: int | None = None
-    waits_for_record: bool = False
-    """Whether the peer uses a merged model only once it is in the local record, from which a study's run continues."""
     disclosure: EvaluationDisclosureSettings = field(default_factory=EvaluationDisclosureSettings)
     """The evaluation results that this member discloses to the others."""
     models: ModelCatalog = field(init=False)
@@ -248,8 +244,12 @@ class Context:
     @property
     def is_waiting_for_record(self) -> bool:
         """Whether the head has to be added to the local record before this peer uses it."""
-        recorded = self.recorded_rounds
-        return self.waits_for_record and recorded is not None and recorded < self.view.merged_rounds
+        return self.record.holds_back(self.view)
+
+    @property
+    def is_nested(self) -> bool:
+        """Whether this peer belongs to a nested swarm, as an inner member or as its representative."""
+        return self.action_wrapper is not None
 
     @property
     def is_large_swarm(self) -> bool:

@@ -73,7 +73,9 @@ class HistoryRecorder:
         except (SwarmError, OSError) as error:
             _log.warning("This peer will not keep a local record of the swarm's history: %s", error)
             return
-        self._writer, ctx.recorded_heads, ctx.recorded_rounds = writer, frozenset({writer.head}), 0
+        self._writer = writer
+        ctx.record.keep_heads(writer.head)
+        ctx.record.on_recorded(0)
         if not ctx.contract.rpc.own_nodes:
             self._rate = PROXY_REQUESTS_PER_SECOND
 
@@ -109,7 +111,7 @@ class HistoryRecorder:
                 )
 
     def _pins_large_outdated_model(self) -> bool:
-        return self._ctx.config.size >= LARGE_MODEL_BYTES and self._ctx.view.head not in self._ctx.recorded_heads
+        return self._ctx.config.size >= LARGE_MODEL_BYTES and self._ctx.view.head not in self._ctx.record.heads
 
     async def complete(self) -> None:
         """Record the stop and the final reports that have arrived, waiting at most `COMPLETION_TIMEOUT`."""
@@ -151,7 +153,7 @@ class HistoryRecorder:
     async def _record_current_state(self, writer: RecordWriter) -> None:
         """Write the history up to the current view, whose model is pinned first so that it outlasts later rounds."""
         ctx, target = self._ctx, self._ctx.view
-        ctx.recorded_heads = frozenset({writer.head, target.head})
+        ctx.record.keep_heads(writer.head, target.head)
         confirmed_at = target.block_number + ctx.settings.confirmations
         # After the stop, the view does not advance any more, so the last blocks are recorded as unconfirmed.
         while ctx.settings.confirmations and ctx.view.block_number < confirmed_at and not self._is_stopped():
@@ -169,16 +171,18 @@ class HistoryRecorder:
                 self._count_requests(await writer.append(logs, confirmed=is_confirmed))
             if not writer.has_more_blocks:
                 break
-        ctx.recorded_heads = frozenset({writer.head})
+        ctx.record.keep_heads(writer.head)
         if (writer.head, writer.is_stopped) != (target.head, target.phase is Phase.STOPPED):
             writer.forget_scanned_blocks()
             raise ChainUnreachable("The blockchain node has not returned the latest events yet.")
-        self._recorded, ctx.recorded_rounds = target, target.merged_rounds
+        self._recorded = target
+        ctx.record.on_recorded(target.merged_rounds)
 
     def _stop_recording(self, writer: RecordWriter) -> None:
         ctx = self._ctx
-        self._writer = ctx.recorded_rounds = None
-        ctx.recorded_heads = frozenset({writer.head})
+        self._writer = None
+        ctx.record.on_closed()
+        ctx.record.keep_heads(writer.head)
         _log.warning(
             "The local record of the swarm's history ends here, because the home is limited to %d MB and the rounds may "
             "need %.0f MB. Training continues. With a higher max_storage_mb, the record catches up at the next start",

@@ -24,6 +24,7 @@ from swarmp2p.ml.privacy.budget import PrivacyBudget, resolve_privacy_budget
 from swarmp2p.peer.abandoned_calls import run_abandonable
 from swarmp2p.peer.learner_capabilities import LearnerCapabilities
 from swarmp2p.peer.learner_capabilities import StreamingLearner as StreamingLearner
+from swarmp2p.peer.training_state import TrainingState
 
 if TYPE_CHECKING:
     from swarmp2p.ml.case_scores import SampleScores
@@ -231,18 +232,7 @@ class LearnerThread:
         self._limiter = trio.CapacityLimiter(2)
         self.weights_template: Mapping[str, Any] | Path | None = None
         """The latest result of `get_weights`. `set_weights` receives weights in the same form."""
-        self.loaded_model: tuple[Digest, int] | None = None
-        """The digest of the model that was last loaded into the learner, and the number of merges that produced it."""
-        self.has_trained_weights = False
-        """Whether the learner has trained since a model was last loaded into it."""
-        self.has_stepped_ahead = False
-        """Whether the learner's weights contain a share of the stored residual (see `swarmp2p.ml.merge.step_ahead`)."""
-        self.has_linked_local_model = False
-        """Whether the file of the last update's weights is already kept as the local model for the final evaluation."""
-        self.unpublished_base: Digest | None = None
-        """The model from which the learner has trained batches that are not yet part of an update."""
-        self._unpublished_batches = 0
-        """The number of trained batches that are not yet part of an update."""
+        self.state = TrainingState()
         self.seconds_per_batch: float | None = None
         """The seconds per batch in the most recent call of `train`."""
         self.training_seconds = 0.0
@@ -265,7 +255,7 @@ class LearnerThread:
         """Return how many batches were trained starting from the model `base` and are not yet part of a model update,
         including those of training calls whose caller was cancelled.
         """
-        return await self.call(lambda _: self._unpublished_batches if self.unpublished_base == base else 0)
+        return await self.call(lambda _: self.state.unpublished_batches(base))
 
     async def train(self, base: Digest, batches: int) -> int:
         """Train `batches` more batches from the model `base`.
@@ -290,8 +280,7 @@ class LearnerThread:
             trained = returned.batches if isinstance(returned, PartialTrainingResult) else batches
             if trained:
                 self.seconds_per_batch = (time.monotonic() - started_at) / trained
-            before = self._unpublished_batches if self.unpublished_base == base else 0
-            self.unpublished_base, self._unpublished_batches = base, before + trained
+            self.state.on_batches_trained(base, trained)
             return trained
 
         return await self.call(train)
@@ -323,11 +312,9 @@ class LearnerThread:
         The progress of a running `train` call is estimated from the latest time per batch, and is 0 during the first
         call.
         """
-        training, batch_seconds, done = (
-            self._current_training,
-            self.seconds_per_batch,
-            0 if self.unpublished_base is None else self._unpublished_batches,
-        )
+        training = self._current_training
+        batch_seconds = self.seconds_per_batch
+        done = self.state.unpublished_batches(self.state.unpublished_base)
         if training is None:
             return done
         batches, started_at = training

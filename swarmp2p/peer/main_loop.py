@@ -136,7 +136,7 @@ class PeerMainLoop:
             act.SendUpdate: self._submit,
             act.FetchLeafList: updates.fetch_leaf_list,
             act.Verify: updates.verify,
-            act.Merge: ModelSliceMerger(ctx, assemblies, updates.fetch_chunks).merge,
+            act.Merge: ModelSliceMerger(ctx, assemblies, updates).merge,
             act.Sign: messages.sign,
             act.Announce: messages.announce,
             act.Sync: messages.sync,

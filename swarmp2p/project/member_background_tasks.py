@@ -215,7 +215,8 @@ class MemberNodeServices:
         if self.study_run is None:
             self.start_services(ctx, nursery)
         elif self.study_run.round_log:
-            ctx.on_step, ctx.waits_for_record = RoundGate(ctx, self.study_run).on_step, True
+            ctx.on_step = RoundGate(ctx, self.study_run).on_step
+            ctx.record.require()
 
     def start_services(self, ctx: Context, nursery: trio.Nursery) -> None:
         """Start serving invited sites that present an invitation ticket, and exchanging proposed training script

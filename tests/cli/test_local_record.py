@@ -444,7 +444,7 @@ def test_closing_a_blocking_peer_completes_the_record(swarm, monkeypatch):
     path = record_path(swarm.home("alice"), manifest)
     path.unlink()
     with BlockingSwarmPeer.open(swarm.manifest, learner=None, **swarm.options("alice")) as peer:
-        while not peer._peer.context.recorded_heads:  # Wait until the record is open.
+        while not peer._peer.context.record.heads:  # Wait until the record is open.
             peer.status()
     assert load_record(path, manifest).is_complete
 
@@ -456,7 +456,7 @@ def test_a_peer_of_a_study_reports_a_round_only_once_its_record_has_it(tmp_path,
         async with SwarmPeer.open(
             swarm.manifest, learner=Scored(1.0, SIZE), weight=10, **swarm.options("alice")
         ) as peer:
-            peer.context.waits_for_record = True
+            peer.context.record.require()
             return [len(load_record(path, manifest).lineage) > round_.merged_rounds async for round_ in peer.rounds()]
 
     monkeypatch.setattr(history_recorder, "RECORD_INTERVAL", 3600)

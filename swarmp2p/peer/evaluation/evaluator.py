@@ -287,7 +287,7 @@ class _FinalEvaluation:
                 assert template is not None
                 if mixes_local_weights_into_merged(parse_model_adoption_rule(ctx.manifest.apply)):
                     save_learner_weights(learner, previous_weights := scratch.new_path(), schema)
-                ctx.learner.has_stepped_ahead = False
+                ctx.learner.state.on_residual_share_gone()
                 try:
                     learner.set_weights(load_model_as_arrays_or_file(template, model, schema, scratch.new_path))
                     returned = learner.evaluate()

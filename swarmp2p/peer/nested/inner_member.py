@@ -492,7 +492,8 @@ class NestedSwarmCoordinator:
         with ScratchFiles(ctx.content.scratch) as scratch:
 
             def load(learner: Learner) -> dict[str, float]:
-                learner_thread.unpublished_base, learner_thread.has_trained_weights = None, False
+                learner_thread.state.on_load_started()
+                learner_thread.state.on_batches_consumed()
                 if learner_thread.weights_template is None:
                     learner_thread.weights_template = learner.get_weights()
                     require_weights_match_schema(schema, learner_thread.weights_template)

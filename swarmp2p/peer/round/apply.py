@@ -69,7 +69,7 @@ class DuringMergeTrainer:
         If the `overlap` setting is unset, the peer does so on slow network links.
         """
         ctx = self._ctx
-        if self._is_automatic and ctx.action_wrapper is None:
+        if self._is_automatic and not ctx.is_nested:
             ctx.settings = replace(ctx.settings, overlap=ctx.slow_links)
         return (
             bool(ctx.settings.overlap)
@@ -117,7 +117,7 @@ class DuringMergeTrainer:
             weights itself.
         """
         ctx, update = self._ctx, self._ctx.store.update
-        if update is None or ctx.learner.unpublished_base != update.digest or ctx.view.phase is Phase.STOPPED:
+        if update is None or ctx.learner.state.unpublished_base != update.digest or ctx.view.phase is Phase.STOPPED:
             return None
         return (
             None
@@ -190,8 +190,10 @@ class ModelLoader:
             await self._fetch_best(action.digest)
             ctx.report_step("apply", action.round)
             # A model can be loaded before the contract accepts it, or be outdated by the time that it is loaded.
-            ahead = (action.round > ctx.view.head_round) - (action.round < ctx.view.head_round)
-            ctx.learner.loaded_model = action.digest, ctx.view.merged_rounds + ahead * (action.digest != ctx.view.head)
+            merges = ctx.view.merged_rounds
+            if action.digest != ctx.view.head and action.round != ctx.view.head_round:
+                merges += 1 if action.round > ctx.view.head_round else -1
+            ctx.learner.state.on_model_chosen(action.digest, merges)
             validate = action.round > 0 and action.digest != store.applied
             peer_action_outcomes.record_model_loading_started(ctx.store)  # This change does not require a new decision.
             self._metric = await self._load(action.digest, validate=validate) if ctx.trains else None
@@ -211,8 +213,7 @@ class ModelLoader:
         ctx = self._ctx
         view = ctx.view
         has_voted = ctx.store.report is not None and ctx.store.report.head == model
-        is_nested = ctx.action_wrapper is not None
-        if has_voted or is_nested or not ctx.trains or ctx.learner.capabilities.has_stateful_evaluation:
+        if has_voted or ctx.is_nested or not ctx.trains or ctx.learner.capabilities.has_stateful_evaluation:
             return None
         return view.best if view.judged_round and view.best_round and view.best != model else None
 
@@ -231,14 +232,16 @@ class ModelLoader:
         ctx = self._ctx
         schema, previous_head = await ctx.models.weights_schema(), await self._previous_head_path(digest)
         residual = await self._step_ahead_residual() if self._step_ahead_residual and not self._is_over() else None
-        mixes_own = ctx.learner.has_trained_weights and mixes_local_weights_into_merged(self._apply_rule)
-        self._merge_count += ctx.learner.has_trained_weights and validate
-        saves_local_model = ctx.learner.has_trained_weights and ctx.disclosure.evaluates_last_update
-        saves_local_model &= not ctx.learner.has_linked_local_model
+        mixes_own = ctx.learner.state.has_trained_weights and mixes_local_weights_into_merged(self._apply_rule)
+        self._merge_count += ctx.learner.state.has_trained_weights and validate
+        saves_local_model = ctx.learner.state.has_trained_weights and ctx.disclosure.evaluates_last_update
+        saves_local_model &= not ctx.learner.state.has_linked_local_model
         compare = (
-            ctx.learner.has_trained_weights and validate and self._merge_count == MERGES_BEFORE_LOCAL_MODEL_EVALUATION
+            ctx.learner.state.has_trained_weights
+            and validate
+            and self._merge_count == MERGES_BEFORE_LOCAL_MODEL_EVALUATION
         )
-        ctx.learner.has_trained_weights = False
+        ctx.learner.state.on_load_started()
         with ScratchFiles(ctx.content.scratch) as scratch:
 
             def load_in_thread(learner: Learner) -> float | None:
@@ -248,10 +251,9 @@ class ModelLoader:
                     mixes.append((rebase.mix, None))
                 elif mixes_own:
                     mixes.append((self._apply_rule.mix, None))
-                ctx.learner.has_stepped_ahead = (
-                    residual is not None and is_usable_residual(residual, schema) and not has_finished_training(learner)
-                )
-                if ctx.learner.has_stepped_ahead:
+                ctx.learner.state.on_residual_share_gone()
+                if residual is not None and is_usable_residual(residual, schema) and not has_finished_training(learner):
+                    ctx.learner.state.on_stepped_ahead()
                     mixes.append((add_residual_share, residual))
                 try:
                     if saves_local_model:
@@ -265,8 +267,7 @@ class ModelLoader:
                     metric = self._load_and_evaluate(learner, digest, schema, scratch, mixes, validate=validate)
                     _warn_if_merged_model_much_worse(local_metric, metric, metric_spec)
                     if rebase is not None:
-                        # The batches since the last update are now on top of this model.
-                        ctx.learner.unpublished_base = digest
+                        ctx.learner.state.on_batches_rebased(digest)
                     return metric
                 finally:
                     scratch.remove_if_closed()
@@ -323,7 +324,7 @@ class ModelLoader:
         """
         state = self._ctx.learner
         head = self._ctx.content.path(digest)
-        state.unpublished_base = None
+        self._ctx.learner.state.on_batches_consumed()
         if state.weights_template is None and (streaming := state.capabilities.streaming) is not None:
             streaming.require_matching_model(schema)
             state.weights_template = Path()
@@ -369,7 +370,7 @@ class ModelLoader:
         is_decisive = is_last or 0 < ctx.config.patience <= view.stale + 1
 
         def rescore_best(metric: float | None) -> bool:
-            weight = ctx.store.weight if ctx.action_wrapper is None else None  # An inner swarm's varies with turnout.
+            weight = None if ctx.is_nested else ctx.store.weight  # An inner swarm's varies with turnout.
             # Members reopen a swarm, which raises its round limit, when they have new data.
             self._best_score.set_data_version((weight, view.max_rounds, ctx.learner.capabilities.data_version()))
             if best is None or not self._best_score.needs_rescoring(metric, is_decisive=is_decisive):

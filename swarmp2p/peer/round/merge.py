@@ -4,12 +4,10 @@ Each chunk is merged as soon as it has arrived from all members.
 """
 
 import contextlib
-import inspect
 import threading
-from collections.abc import Awaitable, Callable, Collection, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
-from typing import TypeAlias
 
 import trio
 
@@ -36,6 +34,7 @@ from swarmp2p.ml.merge.secure_aggregation import CorruptedMaskedSumError
 from swarmp2p.ml.merge.validate import validate_model_update_chunk
 from swarmp2p.peer.context import Context
 from swarmp2p.peer.model_files import MergedChunkSourceTracker, in_progress_merge_slice_id
+from swarmp2p.peer.round.fetch_updates import ModelUpdateFetcher
 
 CANCEL_POLL_INTERVAL = 0.1
 """Seconds between cancellation checks in a thread that is waiting for a chunk."""
@@ -150,25 +149,15 @@ def _write_chunks_or_verify_stored_ones(part: Part, first: int, merged: memoryvi
             )
 
 
-UpdateChunkFetcher: TypeAlias = Callable[[RoundMergeState, Member, Collection[int]], Awaitable[None]]
-"""A function that fetches chunks of a member's update, such as `ModelUpdateFetcher.fetch_chunks`.
-
-If it also has that method's parameter `on_start`, a download that has not started is canceled once the merge is done.
-"""
-
-
 class ModelSliceMerger:
     """A handler that aggregates the members' updates for slices (ranges of chunks) of the model, and serves each merged
     chunk to other members immediately.
     """
 
-    def __init__(
-        self, context: Context, assemblies: MergedChunkSourceTracker, fetch_chunks: UpdateChunkFetcher
-    ) -> None:
+    def __init__(self, context: Context, assemblies: MergedChunkSourceTracker, updates: ModelUpdateFetcher) -> None:
         self._ctx = context
         self._assemblies = assemblies
-        self._fetch_chunks: Callable[..., Awaitable[None]] = fetch_chunks
-        self._fetcher_reports_start = "on_start" in inspect.signature(fetch_chunks).parameters
+        self._updates = updates
         self._thread_limiter = trio.CapacityLimiter(16)
         """The limiter for merge threads, which can wait a long time for chunks to arrive."""
         self._published: set[Digest] = set()
@@ -314,11 +303,8 @@ class ModelSliceMerger:
         queued = {member.index: trio.CancelScope() for member in members}
 
         async def fetch(member: Member) -> None:
-            if self._fetcher_reports_start:
-                with queued[member.index]:
-                    await self._fetch_chunks(current, member, wanted, on_start=partial(queued.pop, member.index))
-            else:
-                await self._fetch_chunks(current, member, wanted)
+            with queued[member.index]:
+                await self._updates.fetch_chunks(current, member, wanted, on_start=partial(queued.pop, member.index))
 
         async def merge(scope: trio.CancelScope) -> None:
             work = partial(merge_chunks, ctx.rule, inputs, job.part, job.pending, is_claimed, job.mark_merged)

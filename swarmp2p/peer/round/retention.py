@@ -57,7 +57,7 @@ class ContentGarbageCollector:
 
     def has_large_unpinned_model(self) -> bool:
         """Return whether the last collection kept a large model only for the local record, which has advanced since."""
-        return self._ctx.config.size >= LARGE_MODEL_BYTES and bool(self._kept_for_record - self._ctx.recorded_heads)
+        return self._ctx.config.size >= LARGE_MODEL_BYTES and bool(self._kept_for_record - self._ctx.record.heads)
 
     def actions_awaiting_space(self) -> tuple[type[Action], ...]:
         """Return the types of actions that lead to a new large file, and so wait until superseded files are deleted.
@@ -70,7 +70,7 @@ class ContentGarbageCollector:
 
     async def collect_unpinned_models(self) -> None:
         """Delete the models that the last collection kept only because the local record had not advanced yet."""
-        if self._needed is not None and self._kept_for_record - self._ctx.recorded_heads:
+        if self._needed is not None and self._kept_for_record - self._ctx.record.heads:
             await self._collect(Keep(self._needed))
 
     async def _collect(self, action: Keep) -> None:
@@ -80,7 +80,7 @@ class ContentGarbageCollector:
 
         def collect() -> tuple[set[Digest], set[Digest]]:
             journal, wanted = ctx.home.journal, {*action.digests, *ancestors, *self._extra_digests()}
-            self._kept_for_record = ctx.recorded_heads - wanted
+            self._kept_for_record = ctx.record.heads - wanted
             wanted |= self._kept_for_record
             journal.set_retained_files(wanted - self._others_updates())
             wanted |= journal.files_retained_for_other_swarms()

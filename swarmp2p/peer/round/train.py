@@ -324,14 +324,14 @@ class LocalUpdateTrainer:
             if written is None:
                 self._sit_out()
                 return
-            ctx.learner.has_trained_weights = trained > 0
+            ctx.learner.state.on_update_written(trained)
             ctx.report_step("publish", round_)
             weight = prorated_update_weight(ctx.store.weight, trained or ctx.interval, ctx.interval)
             await self._publish(written, PublishedModelUpdate(action.base, b"", weight, trained > 0))
 
     async def _has_data_for(self, base: Digest) -> bool:
         ctx = self._ctx
-        is_under_way = ctx.store.sits_out_until is None and ctx.learner.unpublished_base == base
+        is_under_way = ctx.store.sits_out_until is None and ctx.learner.state.unpublished_base == base
         if not ctx.weight.is_read_first or is_under_way:
             return True
         return await ctx.learner.call(lambda learner: ctx.weight.has_new_data() or has_finished_training(learner))
@@ -340,14 +340,14 @@ class LocalUpdateTrainer:
         ctx = self._ctx
         if ctx.store.sits_out_until is None:
             _log.info("This member has no new data, so it sits out until its weight is positive")
-        ctx.learner.unpublished_base = None
+        ctx.learner.state.on_batches_consumed()
         ctx.store.sits_out_until = ctx.monotonic_time() + max(NEW_DATA_POLL_INTERVAL, ctx.store.pace / 60)
 
     async def step_ahead_residual(self) -> Path | None:
         """Return the path of the next update's residual if training should start from a share of it, or else None."""
         ctx = self._ctx
         # The members of a nested swarm load the outer model themselves, without their speaker's residual.
-        if ctx.action_wrapper is not None or not uses_step_ahead(ctx.rule, self._apply_rule):
+        if ctx.is_nested or not uses_step_ahead(ctx.rule, self._apply_rule):
             return None
         async with ctx.own_update_lock:  # An update that is being published is about to replace the residual.
             pass
@@ -402,7 +402,7 @@ class LocalUpdateTrainer:
             yield
         except InvalidUpdate as error:
             ctx = self._ctx
-            ctx.learner.unpublished_base = None
+            ctx.learner.state.on_batches_consumed()
             ctx.record_outcome(peer_action_outcomes.record_learner_weights_unusable, ctx.store)
             raise InvalidUpdate(
                 f"The locally trained weights cannot be published: {error.args[0]}",
@@ -429,7 +429,7 @@ class LocalUpdateTrainer:
             hashed = write_validated_weights(learner_weights, weights, schema, max_abs, hashed=codec.plain)
             self._overlap_trainer.set_update_weights(weights if overlaps else None)
             is_local_model = trained and speculative_base is None and isinstance(learner_weights, StreamingLearner)
-            ctx.learner.has_linked_local_model = is_local_model and self._link_local_model(weights)
+            ctx.learner.state.on_weights_saved(as_local_model=is_local_model and self._link_local_model(weights))
             return _UnpublishedUpdateFile(weights, hashed)
 
         def write_for_masking(learner_weights: Weights | StreamingLearner, scratch: ScratchFiles) -> IO[bytes]:
@@ -453,7 +453,7 @@ class LocalUpdateTrainer:
             update, next_residual = scratch.new_path(), scratch.remove_later(self._residual.new_path())
             self._residual.resolve_speculation(heads)
             residual = self._residual.check_out(next_residual, speculative_base)
-            encoder = STEP_AHEAD_ENCODER if ctx.learner.has_stepped_ahead else codec
+            encoder = STEP_AHEAD_ENCODER if ctx.learner.state.has_stepped_ahead else codec
             encode = partial(encoder.encode, weights, ctx.content.path(base), again=self._keeps_own or not trained)
             try:
                 encode(residual, update, next_residual)
@@ -498,7 +498,7 @@ class LocalUpdateTrainer:
         ctx = self._ctx
         if not isinstance(written, _UnpublishedUpdateFile):
             await self._masking.hold_draft(written, update)
-            ctx.learner.unpublished_base = None
+            ctx.learner.state.on_batches_consumed()
             return
 
         def store_update() -> Hashed:
@@ -506,7 +506,7 @@ class LocalUpdateTrainer:
             ctx.home.journal.set_update(replace(update, digest=stored.digest))
             if written.next_residual is not None:
                 self._residual.commit(written.next_residual, written.speculative_base)
-                ctx.learner.has_stepped_ahead = False
+                ctx.learner.state.on_residual_share_gone()
             return stored
 
         async with ctx.own_update_lock:
@@ -516,4 +516,4 @@ class LocalUpdateTrainer:
             ctx.record_outcome(
                 peer_action_outcomes.record_update_published, ctx.store, replace(update, digest=stored.digest)
             )
-            ctx.learner.unpublished_base = None
+            ctx.learner.state.on_batches_consumed()

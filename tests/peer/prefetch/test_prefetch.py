@@ -22,6 +22,7 @@ from swarmp2p.core.types import CHUNK_SIZE, Address, Digest
 from swarmp2p.dataplane.content.interface import ContentStore
 from swarmp2p.peer.events import EventBroadcaster
 from swarmp2p.peer.prefetch import ModelUpdatePrefetcher, PrefetchQuota
+from swarmp2p.peer.record_progress import RecordProgress
 from swarmp2p.peer.round.retention import ContentGarbageCollector
 from swarmp2p.peer.transfers import TransferScheduler
 from swarmp2p.testing.memory_content import MemoryStore
@@ -67,7 +68,7 @@ class Peer:
             home=SimpleNamespace(journal=CrashRecoveryJournal(":memory:")),
             record_outcome=lambda outcome, *facts: outcome(*facts),
             pinned_digests=frozenset(),
-            recorded_heads=frozenset(),
+            record=RecordProgress(),
             is_large_swarm=False,
         )
         self.context = context

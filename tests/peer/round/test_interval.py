@@ -80,5 +80,5 @@ async def test_progress_is_estimated_from_the_last_batch_duration() -> None:
         thread.seconds_per_batch = batch
         await thread.train(HEAD, 3)
     assert (seen, thread.progress()) == ([0, 8, 8], 11), "never more than there are"
-    thread.unpublished_base = None
+    thread.state.on_batches_consumed()
     assert thread.progress() == 0
