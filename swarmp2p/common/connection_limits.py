@@ -14,6 +14,8 @@ from ipaddress import IPv6Address, ip_address, ip_network
 
 import trio
 
+from swarmp2p.common.caches import evict_oldest
+
 MAX_NEW_CONNECTIONS_PER_SECOND, MAX_NEW_CONNECTION_BURST = 50.0, 1024
 """The allowed rate (per second) and burst of new connections from one source address. Members' connections do not count."""
 MAX_RATE_LIMITER_KEYS = 4096
@@ -77,8 +79,7 @@ class RateLimiter:
             available, updated_at = self._buckets.pop(key, (self._burst, now))
             available = min(self._burst, available + self._rate * (now - updated_at))
             self._buckets[key] = (available - tokens if borrow or available >= tokens else available), now
-            if len(self._buckets) > MAX_RATE_LIMITER_KEYS:
-                del self._buckets[next(iter(self._buckets))]
+            evict_oldest(self._buckets, MAX_RATE_LIMITER_KEYS)
             return max(0.0, (tokens - available) / self._rate)
 
 

@@ -18,6 +18,7 @@ from hashlib import sha256
 import trio
 
 from swarmp2p import timeouts
+from swarmp2p.common.caches import evict_oldest
 from swarmp2p.core.config import MAX_PEERS_FOR_FULL_MESH
 from swarmp2p.core.types import Address
 from swarmp2p.dataplane.content.exchange import MemberMessageHandler
@@ -89,8 +90,7 @@ class MessageDelivery:
             few_senders: Whether only a few members send this kind of message per round, regardless of the swarm's size.
         """
         progress = self._progress_by_message.setdefault((topic, sha256(data).digest()), _DeliveryProgress())
-        while len(self._progress_by_message) > MAX_MESSAGES_TRACKED_FOR_DELIVERY:
-            self._progress_by_message.popitem(last=False)
+        evict_oldest(self._progress_by_message, MAX_MESSAGES_TRACKED_FOR_DELIVERY)
         self._send.send_nowait(
             _OutgoingMessage(
                 topic, data, progress, priority_recipients=frozenset(priority_recipients), few_senders=few_senders

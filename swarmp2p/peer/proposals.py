@@ -13,6 +13,7 @@ from functools import lru_cache
 import trio
 
 from swarmp2p import timeouts
+from swarmp2p.common.caches import evict_oldest
 from swarmp2p.common.identity import keccak256, recover_vote_or_invite_signer
 from swarmp2p.control.terms.ballot import Ballot, validate_ballot_for_execution
 from swarmp2p.control.terms.document_store import (
@@ -229,8 +230,7 @@ class ProposalPool:
     def evict(self, id_: str) -> None:
         """Remove a proposal to make space for another one, and remember its author."""
         self._evicted[id_] = next(filter(None, self.signers(self.tracked.pop(id_).document)), self.me)
-        if len(self._evicted) > _MAX_EVICTED_PROPOSAL_IDS:
-            self._evicted.pop(next(iter(self._evicted)))
+        evict_oldest(self._evicted, _MAX_EVICTED_PROPOSAL_IDS)
 
     def _ids_by_author(self) -> dict[Address, list[str]]:
         """Return the IDs of the proposals that this member has not signed, grouped by first signer, oldest first."""

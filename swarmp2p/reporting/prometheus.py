@@ -4,7 +4,10 @@ See https://prometheus.io/docs/instrumenting/exposition_formats/.
 """
 
 from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass
+
+from prometheus_client import Metric, generate_latest
 
 from swarmp2p.core.types import Phase
 from swarmp2p.reporting.state import DashboardState
@@ -16,21 +19,20 @@ LabeledMetricSample = tuple[Mapping[str, str], float]
 
 def render_metrics(state: DashboardState) -> str:
     """Render all metric families of the dashboard state in the Prometheus text format."""
-    return "".join(_format_family(*family) for family in _metric_families(state))
+    return generate_latest(_DashboardCollector(state)).decode()
 
 
-def _format_family(name: str, kind: str, help_text: str, samples: Iterable[LabeledMetricSample]) -> str:
-    lines = "".join(f"swarmp2p_{name}{_format_labels(labels)} {value:.17g}\n" for labels, value in samples)
-    return f"# HELP swarmp2p_{name} {help_text}\n# TYPE swarmp2p_{name} {kind}\n{lines}" if lines else ""
+@dataclass
+class _DashboardCollector:
+    state: DashboardState
 
-
-def _format_labels(labels: Mapping[str, str]) -> str:
-    if not labels:
-        return ""
-    escaped = (
-        (name, text.replace("\\", r"\\").replace('"', r"\"").replace("\n", r"\n")) for name, text in labels.items()
-    )
-    return "{" + ",".join(f'{name}="{text}"' for name, text in escaped) + "}"
+    def collect(self) -> Iterator[Metric]:
+        for name, kind, help_text, samples in _metric_families(self.state):
+            family = Metric(f"swarmp2p_{name}".removesuffix("_total"), help_text, kind)
+            for labels, value in samples:
+                family.add_sample(f"swarmp2p_{name}", dict(labels), value)
+            if samples:
+                yield family
 
 
 def _metric_families(state: DashboardState) -> Iterator[tuple[str, str, str, list[LabeledMetricSample]]]:
@@ -59,7 +61,7 @@ def _metric_families(state: DashboardState) -> Iterator[tuple[str, str, str, lis
         if name in local_status:
             yield (
                 f"peer_{name}_bytes",
-                "counter",
+                "unknown",  # A counter's name would have to end in _total.
                 f"Bytes of models and updates {help_text}.",
                 [({}, local_status[name])],
             )

@@ -106,8 +106,8 @@ def test_dashboard_serves_rounds_rewards_and_prometheus_metrics(swarm: PaidSwarm
         metrics = page.get("metrics", headers={"Host": "dashboard:8600"}).text
     for line in metrics.splitlines():
         assert re.fullmatch(r'# (HELP|TYPE) \w+ .+|\w+(\{(\w+="[^"]*",?)+\})? -?[\d.e+-]+', line), line
-    assert "swarmp2p_merged_rounds 3\n" in metrics
-    assert f'swarmp2p_member_metric{{metric="{swarm.manifest.metric.name}",member="{bob}",name="bob"}} 0\n' in metrics
+    assert "swarmp2p_merged_rounds 3.0\n" in metrics
+    assert f'swarmp2p_member_metric{{member="{bob}",metric="{swarm.manifest.metric.name}",name="bob"}} 0.0\n' in metrics
 
 
 @pytest.mark.parametrize(

@@ -40,4 +40,4 @@ def test_metrics_reflect_the_swarm_and_peer_state() -> None:
         "peer_received_bytes": 1_500_000, "account_balance_wei": 7,
     }  # fmt: skip
     assert {name: float(found[f"swarmp2p_{name}"]) for name in expected} == expected
-    assert "swarmp2p_peer_running 0\n" in render_metrics(replace(board, own=swarm.own(0) | {"running": False}))
+    assert "swarmp2p_peer_running 0.0\n" in render_metrics(replace(board, own=swarm.own(0) | {"running": False}))

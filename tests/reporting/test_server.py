@@ -159,4 +159,4 @@ def test_routes_respond_before_the_chain_has_been_read() -> None:
         assert client.get("summary.json").json()["round"] is None
         for path in ("curves.json", "models.json", "happenings.json"):
             assert json.dumps(client.get(path).json())
-        assert "swarmp2p_chain_answers 0\n" in client.get("metrics").text
+        assert "swarmp2p_chain_answers 0.0\n" in client.get("metrics").text

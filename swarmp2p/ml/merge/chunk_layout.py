@@ -9,6 +9,7 @@ from typing import IO, Protocol, TypeAlias
 
 import numpy as np
 
+from swarmp2p.common.caches import evict_oldest
 from swarmp2p.core.errors import InvalidUpdate, SchemaMismatch
 from swarmp2p.core.tensor_schema import (
     ITEM_SIZE_BY_DTYPE,
@@ -175,8 +176,7 @@ class ChunkedTensorReader:
                 chunk=index,
             )
         self._chunks[index] = data
-        if len(self._chunks) > self._cache_size:
-            self._chunks.popitem(last=False)
+        evict_oldest(self._chunks, self._cache_size)
         return data
 
     def read(self, parts: Sequence[TensorElementRange]) -> TensorElementArray:

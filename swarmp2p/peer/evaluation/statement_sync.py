@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any
 import trio
 
 from swarmp2p import timeouts
+from swarmp2p.common.caches import evict_oldest
 from swarmp2p.common.home import shared_evaluations_folder
 from swarmp2p.core.errors import MessageRefused, SwarmError
 from swarmp2p.core.types import Address
@@ -272,8 +273,7 @@ class EvaluationResultsExchange:
             if statement.cid not in self._seen:
                 self._report_statement(statement)
         self._seen[statement.cid] = None
-        if len(self._seen) > DEDUPLICATION_CACHE_SIZE:
-            del self._seen[next(iter(self._seen))]
+        evict_oldest(self._seen, DEDUPLICATION_CACHE_SIZE)
         return SIGNED_FILE_MESSAGE_PREFIX
 
     def _report_statement(self, statement: "Statement[Any]") -> None:

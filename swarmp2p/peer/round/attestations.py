@@ -8,6 +8,7 @@ from collections.abc import Callable, Collection, Sequence
 import trio
 
 from swarmp2p import timeouts
+from swarmp2p.common.caches import evict_oldest
 from swarmp2p.common.home import EQUIVOCATION_EVIDENCE_FOLDER
 from swarmp2p.common.identity import keccak256, recover_address
 from swarmp2p.common.journal import CrashRecoveryJournal
@@ -102,8 +103,7 @@ class RoundMessageInbox:
         elif body.round >= self._peer.view.round:
             self._early_messages[message] = None
             self._poll_chain()  # The round appears to have been sealed.
-            while len(self._early_messages) > MAX_FUTURE_ROUND_MESSAGES:
-                self._early_messages.popitem(last=False)
+            evict_oldest(self._early_messages, MAX_FUTURE_ROUND_MESSAGES)
 
     def _store_leaf_list(self, claim: Claim, leaf_list: bytes) -> None:
         """Cache the chunk hashes that came with a claim (a member's announcement of a merged model slice), so that the

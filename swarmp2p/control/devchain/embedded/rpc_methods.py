@@ -12,6 +12,7 @@ import trio
 from eth_bloom.bloom import BloomFilter
 
 from swarmp2p import timeouts
+from swarmp2p.common.caches import evict_oldest
 from swarmp2p.control.chain.json_rpc import Json, from_hex, to_hex
 from swarmp2p.control.devchain.embedded import evm
 from swarmp2p.control.devchain.embedded.blocks import Block, BlockHistory, ChainRequestRefusedError, MinedTransaction
@@ -430,11 +431,11 @@ class RpcDispatcher:
         self._recent_blocks[block.number].logs.extend(format_logs(mined))
         self._recent_transactions[bytes(transaction.hash)] = _FoundTransaction(mined)
         self._nonces[bytes(transaction.sender)] = transaction.nonce + 1
-        _evict_oldest(self._nonces, _MAX_CACHE_ENTRIES)
+        evict_oldest(self._nonces, _MAX_CACHE_ENTRIES)
         size = len(transaction.data) + sum(256 + len(log.data) for log in mined.receipt.logs)
         senders = 1 if size > _LARGE_TRANSACTION_BYTES else len(self._nonces)
         for cache in (self._recent_blocks, self._recent_transactions):
-            _evict_oldest(cache, min(_RECENT_ENTRIES_PER_SENDER * senders, _MAX_RECENT_ENTRIES))
+            evict_oldest(cache, min(_RECENT_ENTRIES_PER_SENDER * senders, _MAX_RECENT_ENTRIES))
 
     async def _run_locked(self, function: Callable[[], ResultT], cache_key: Hashable = None) -> ResultT:
         """Run a function on the chain in a worker thread, holding the lock.
@@ -603,11 +604,6 @@ class RpcDispatcher:
             self._new_block.set()
             self._new_block = trio.Event()
         return result
-
-
-def _evict_oldest(cache: dict[Any, Any], size: int) -> None:
-    while len(cache) > size:
-        del cache[next(iter(cache))]
 
 
 async def _run_in_thread(function: Callable[[], ResultT]) -> ResultT:

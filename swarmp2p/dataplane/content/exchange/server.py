@@ -13,6 +13,7 @@ from functools import partial
 import trio
 
 from swarmp2p import timeouts
+from swarmp2p.common.caches import evict_oldest
 from swarmp2p.core.errors import ContentCorrupt, ContentUnavailable
 from swarmp2p.core.types import CHUNK_SIZE, Address, Digest
 from swarmp2p.dataplane.content.exchange.compression import compress_chunk
@@ -325,8 +326,7 @@ class _ChunkEncoder:
             if key not in self.cache:
                 data = data if self.delta_base is None else self.delta_base.encode(index, data)
                 self.cache[key] = compress_chunk(data, self.accept_encoding) if self.accept_encoding else data
-                if len(self.cache) > ENCODED_CHUNK_CACHE_SIZE:
-                    del self.cache[next(iter(self.cache))]
+                evict_oldest(self.cache, ENCODED_CHUNK_CACHE_SIZE)
             return self.cache[key]
 
 
