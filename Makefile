@@ -19,25 +19,9 @@ BIN := .venv/bin
 CORES := $(shell env -u OMP_NUM_THREADS nproc)
 # Many tests wait for protocol timeouts, the disk or other programs, so one extra worker keeps all cores busy.
 WORKERS := $(shell expr $(CORES) + 1)
-# These tests start eight and ten members at once. In parallel with other tests, the members miss rounds or start too slowly.
-SERIAL_TESTS := interop/apps/test_consortium.py interop/manual/test_packages.py
-# The cases of this file share no fixture and never wait, so they are spread over all cores.
-DISHONEST_SITE_TEST := tests/studies/test_dishonest_site.py
-# Ray gives its own processes a fixed time to start, which they miss in parallel with other tests.
-RAY_TEST := interop/acceptance/deploy/accept_ray.py
-# These tests of the adapters and the sandbox need no ML framework and no sandbox.
-PLAIN_TESTS := $(addprefix tests/adapters/test_,flower_comparisons.py migration.py reported.py web3_nodes.py) \
-	$(addprefix tests/sandbox/test_,launch_plan.py output_directory.py site_settings.py)
-# PyTorch and scikit-learn take seconds to import. Only these tests import them at module level.
-FRAMEWORK_TESTS := $(filter-out $(PLAIN_TESTS),$(wildcard tests/adapters/test_*.py tests/sandbox/test_*.py)) \
-	$(wildcard tests/statistics/survival/test_*.py tests/apps/demo/test_demo_*.py) \
-	tests/benchmarks/test_accuracy.py tests/benchmarks/test_privacy.py \
-	$(addprefix tests/ml/merge/test_,denormals.py described.py tensors.py codecs.py)
-MIGRATION_TESTS := $(addprefix interop/acceptance/migration/,accept_flower_strategies.py \
-	accept_nvflare.py::test_a_simulation_expands_site_names_and_rounds_weights_like_a_swarm)
+# pytest imports a module before it looks at its markers, so the tests that import many frameworks are selected by directory.
+FRAMEWORK_TESTS := tests/adapters tests/sandbox
 QUICK_TESTS := tests/control/audit tests/core tests/ml/merge tests/dataplane/network tests/money tests/control/terms
-MANUAL_TESTS := tests/test_docs.py interop/manual/test_docs.py interop/manual/test_pages.py
-PACKAGING_TESTS := interop/manual/test_packages.py
 VENV := .venv/installed
 DEMO := .venv/installed-demo
 PACKAGE := pyproject.toml constraints.txt swarmp2p/dataplane/content/_leaves.c swarmp2p/dataplane/content/_receiving.c swarmp2p/ml/merge/_steps.c
@@ -156,17 +140,17 @@ unit: $(VENV) ## Run the fast Python tests, e.g. ARGS="tests/core -k slices"
 	@$(BIN)/python -m pytest -n $(CORES) --dist loadfile -m "not long and not integration" $(FRAMEWORK_TESTS:%=--ignore %) $(ARGS)
 
 integration: $(VENV) ## Run the tests that start swarms, chains and processes
-	@$(if $(ARGS),,$(BIN)/python -m pytest -n $(CORES) --dist worksteal $(DISHONEST_SITE_TEST))
-	@$(BIN)/python -m pytest -n $(WORKERS) --dist loadfile -m "integration and not long" $(FRAMEWORK_TESTS:%=--ignore %) \
-		$(or $(ARGS),--ignore $(DISHONEST_SITE_TEST))
+	@$(if $(ARGS),,$(BIN)/python -m pytest -n $(CORES) --dist worksteal -m "independent and not long" tests/studies)
+	@$(BIN)/python -m pytest -n $(WORKERS) --dist loadfile -m "integration and not long$(if $(ARGS),, and not independent)" \
+		$(FRAMEWORK_TESTS:%=--ignore %) $(ARGS)
 
-frameworks: $(VENV) ## Run the tests that import ML frameworks
+frameworks: $(VENV) ## Test the framework adapters and the sandbox
 	$(if $(filter --skip-missing,$(ARGS)),,@tools/system-packages bubblewrap)
 	@$(BIN)/python -m pytest $(FRAMEWORK_TESTS) $(ARGS)
 
 migration-test: $(VENV) $(MIGRATION) ## Run the short tests that need Flower or NVIDIA FLARE
 	@tools/system-packages bubblewrap
-	@$(BIN)/python -m pytest $(MIGRATION_TESTS) $(ARGS)
+	@$(BIN)/python -m pytest -m short interop/acceptance/migration/accept_*.py $(ARGS)
 
 contracts: $(NODE) ## Test the contracts, and check their formatting and their compiled copies in the package
 	cd contracts && npm run --silent fmt
@@ -204,8 +188,8 @@ ifdef OWN_SERVICES
 	$(BIN)/python -m pytest interop/external -v $(ARGS)
 else
 	@tools/system-packages bubblewrap
-	$(if $(SELECTION),,$(BIN)/python -m pytest $(SERIAL_TESTS) $(ARGS))
-	$(BIN)/python -m pytest interop -n $(WORKERS) --dist loadfile $(if $(SELECTION),,$(SERIAL_TESTS:%=--ignore %)) $(ARGS)
+	$(if $(SELECTION),,$(BIN)/python -m pytest interop -m "serial and not long" $(ARGS))
+	$(BIN)/python -m pytest interop -n $(WORKERS) --dist loadfile $(if $(SELECTION),,-m "not serial and not long") $(ARGS)
 endif
 
 docs: $(DEMO) $(SITE_TOOLS) ## Build the documentation in site/, and fail on any warning

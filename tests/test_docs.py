@@ -20,6 +20,8 @@ from tests.long_runs import long_cases
 from tests.reader.blocks import ROOT, blocks_of
 from tests.reader.following import read_toml
 
+pytestmark = pytest.mark.manual
+
 PAGES = [
     ROOT / "README.md",
     ROOT / "SECURITY.md",

@@ -59,10 +59,11 @@ accuracy: $(VENV) ## Compare the accuracy of swarms with central training, in ab
 
 accept-tests: $(VENV) interop-programs $(GETH) $(GETH_DEV) $(EVMD) ## Run the tests marked `long` that no other acceptance target runs, including those on geth and evmd
 	@tools/system-packages bubblewrap
-	$(BIN)/python -m pytest tests interop -n auto --dist loadfile -m long $(or $(ARGS),$(addprefix --ignore=,$(MANUAL_TESTS) $(PACKAGING_TESTS)))
+	$(BIN)/python -m pytest tests interop -n auto --dist loadfile -o faulthandler_timeout=3600 \
+		-m "long$(if $(ARGS),, and not manual and not packaging)" $(ARGS)
 
 accept-manual: $(VENV) $(NODE) $(VALIDATOR) ## Run the code blocks of the manual, in about half an hour
-	$(BIN)/python -m pytest -rP $(MANUAL_TESTS) -n $(CORES) -m "long or not long" $(ARGS)
+	$(BIN)/python -m pytest -rP tests/test_*.py interop/manual -n $(CORES) -m manual $(ARGS)
 
 accept-loop: $(VENV) $(NODE) ## Test the demo's accuracy and crash recovery, and simulate the protocol; LONG=1 takes hours
 	$(BIN)/python -m interop.acceptance.endurance $(or $(ARGS),$(if $(LONG),,--short))
@@ -139,14 +140,14 @@ accept-deploy: $(VENV) $(RAY) $(DEBIAN_ROOT) ## Test installation without a comp
 	@tools/system-packages slurm
 	@tools/system-packages go 25
 	@tools/apptainer
-	$(if $(ARGS),,$(BIN)/python -m pytest -rP $(RAY_TEST))
+	$(if $(ARGS),,$(BIN)/python -m pytest -rP -m serial interop/acceptance/deploy/accept_*.py)
 	$(BIN)/python -m pytest -rP -n $(CORES) --dist loadfile -o faulthandler_timeout=3600 \
-		$(or $(ARGS),$(filter-out $(RAY_TEST),$(wildcard interop/acceptance/deploy/accept_*.py)))
+		$(or $(ARGS),-m "not serial and not long" interop/acceptance/deploy/accept_*.py)
 
 accept-packaging: $(VENV) ## Build a release, install the wheel, the sdist and a Git URL on Python 3.11 and 3.13, and test the dependencies' lower bounds
 	@tools/system-packages go 25
 	@tools/system-packages bubblewrap
-	$(BIN)/python -m pytest -rP -m "long or not long" $(PACKAGING_TESTS) interop/acceptance/packaging/accept_*.py $(ARGS)
+	$(BIN)/python -m pytest -rP -m packaging interop/manual interop/acceptance/packaging/accept_*.py $(ARGS)
 
 accept-debian: $(VENV) $(DEBIAN_ROOT) ## Run demo and test in a Debian that has only git, make and Python; needs root
 	@tools/system-packages podman

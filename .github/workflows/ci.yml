@@ -16,13 +16,26 @@ concurrency:
 
 jobs:
   check:
-    name: ${{ matrix.command }}
+    name: ${{ matrix.command }} (Python ${{ matrix.python }})
     runs-on: ubuntu-24.04
-    timeout-minutes: 120
+    timeout-minutes: 60
     strategy:
       fail-fast: false
       matrix:
-        command: [.ci/run, make lint-workflows dist]
+        python: ["3.11"]
+        command:
+          - .ci/run demo
+          - .ci/run test
+          - .ci/run docs
+          - .ci/run integration
+          - .ci/run validator-test
+          - .ci/run frameworks
+          - .ci/run interop
+          - .ci/run migration-test
+          - make lint-workflows dist
+        include:
+          - python: "3.13"
+            command: .ci/run unit
     env:
       TORCH_INDEX_URL: https://download.pytorch.org/whl/cpu # The default build would fill the runner's disk.
     steps:
@@ -32,11 +45,16 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.11"
+          python-version: ${{ matrix.python }}
       - uses: actions/setup-go@v6
         with:
           go-version: "1.26"
           cache: false
+      - uses: actions/cache@v4
+        with:
+          path: /tmp/cache
+          key: ${{ matrix.command }}-${{ matrix.python }}-${{ hashFiles('constraints.txt', '**/requirements.txt', '**/go.sum', '**/package-lock.json') }}
+          restore-keys: ${{ matrix.command }}-${{ matrix.python }}-
       - name: Allow the sandbox to create user namespaces
         run: sudo sysctl kernel.apparmor_restrict_unprivileged_userns=0
       # The targets install system packages and create network namespaces, so they run as root, in a copy that root owns.
@@ -44,4 +62,6 @@ jobs:
         run: |
           sudo cp -R . /srv/swarmp2p
           cd /srv/swarmp2p
-          sudo env "PATH=$PATH" "TORCH_INDEX_URL=$TORCH_INDEX_URL" ${{ matrix.command }}
+          sudo env "PATH=$PATH" "TORCH_INDEX_URL=$TORCH_INDEX_URL" UV_CACHE_DIR=/tmp/cache/uv GOCACHE=/tmp/cache/go-build \
+            GOMODCACHE=/tmp/cache/go-modules npm_config_cache=/tmp/cache/npm ${{ matrix.command }}
+          sudo chown -R "$USER" /tmp/cache

@@ -7,6 +7,8 @@ import pytest
 from tests.reader.blocks import ROOT, Block, blocks_of
 from tests.reader.following import Reader, reader_in
 
+pytestmark = pytest.mark.manual
+
 SUPPLY, STAKE = 1_000_000, 10_000
 STRANGER = "0x5cb1000000000000000000000000000000000001"
 

@@ -14,6 +14,8 @@ from interop.support.pythons import find_python
 from swarmp2p import __version__
 from tests.long_runs import long_cases
 
+pytestmark = [pytest.mark.serial, pytest.mark.packaging]
+
 OWN_CASE = f"wheel-{sys.version_info.major}.{sys.version_info.minor}"
 CASES = {f"{kind}-{python}" for kind in ("wheel", "sdist", "git") for python in ("3.11", "3.13")}
 

@@ -6,6 +6,8 @@ import pytest
 
 from tests.docs_support import ON_EACH_CHANGE, follow
 
+pytestmark = pytest.mark.manual
+
 
 @pytest.mark.parametrize("page", ON_EACH_CHANGE)
 def test_page_runs_as_written(page: str, tmp_path: Path) -> None:

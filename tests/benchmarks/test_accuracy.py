@@ -13,6 +13,8 @@ from benchmarks.learning import accuracy, methods
 from benchmarks.learning.accuracy import Task
 from swarmp2p.simulation import History, SimulatedRound, equal
 
+pytestmark = pytest.mark.integration
+
 CENTRAL = 0.9
 
 

@@ -16,6 +16,8 @@ from benchmarks.learning.privacy.tasks import TASKS
 from examples.network import ClassifierLearner
 from swarmp2p.core.errors import ConfigError
 
+pytestmark = pytest.mark.integration
+
 FEATURES = 40
 
 

@@ -7,7 +7,7 @@ import pytest
 from swarmp2p.studies.documents import BODY_TYPES
 from tests.studies import attacks
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.independent]
 
 FIELDS = [(kind, field) for kind, body in BODY_TYPES.items() for field in body.model_fields if field != "kind"]
 FIELDS += [(None, field) for field in ("version", "consortium", "author", "time", "body")]

@@ -11,9 +11,13 @@ import sys
 import tempfile
 from contextlib import ExitStack
 
+import pytest
+
 from interop.support.cli_runner import Site
 from interop.support.namespaces import ROOT, Namespace
 from tests.reader.blocks import blocks_of
+
+pytestmark = pytest.mark.serial
 
 RAY = ROOT / ".tools/ray"
 GUIDE = ROOT / "docs/guides/advanced/simulate-at-scale.md"

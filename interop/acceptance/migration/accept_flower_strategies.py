@@ -15,7 +15,7 @@ from swarmp2p import ConfigError
 from swarmp2p.adapters.flower.app import _prepare_flower
 from swarmp2p.adapters.flower.instructions import HASH_TENSOR
 
-pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning")
+pytestmark = [pytest.mark.filterwarnings("ignore::DeprecationWarning"), pytest.mark.short]
 
 MESSAGE_APP = """
 import numpy as np

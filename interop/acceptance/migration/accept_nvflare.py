@@ -66,6 +66,7 @@ def test_a_swarm_with_a_killed_member_matches_nvflare(terminal, tmp_path, nvflar
         assert_same_model(load_file(site.folder / "results/global_model.safetensors"), expected)
 
 
+@pytest.mark.short
 def test_a_simulation_expands_site_names_and_rounds_weights_like_a_swarm(terminal, tmp_path):
     site, app = terminal(tmp_path), shutil.copytree(APPS / "nvflare", tmp_path / "app")
     edit(app / "job.py", "train_args=args.kind", 'train_args="{SITE_NAME}.csv"')

@@ -12,6 +12,8 @@ from interop.manual.packages_support import CHECKOUT, UV, done, follow_readme
 from interop.support.pythons import find_python
 from swarmp2p.sandbox.pretrained_models import MODEL_LIST_FILE
 
+pytestmark = pytest.mark.packaging
+
 TEST_TOOLS = ("pytest", "pytest-trio", "hypothesis", "openpyxl", "psutil", "statsmodels")
 TESTS = (
     "tests/ml/tabular",

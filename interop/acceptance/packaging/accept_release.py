@@ -4,8 +4,12 @@ import json
 import subprocess
 import sys
 
+import pytest
+
 from interop.manual.packages_support import CHECKOUT, done
 from swarmp2p import __version__
+
+pytestmark = pytest.mark.packaging
 
 
 def test_checksums_and_bill_of_materials_cover_every_distribution(tmp_path):

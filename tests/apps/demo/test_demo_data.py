@@ -15,6 +15,8 @@ from swarmp2p.apps.demo.data import (
     write_datasets,
 )
 
+pytestmark = pytest.mark.integration
+
 
 def test_four_peers_have_the_digits_that_the_readme_names() -> None:
     assert [digit_classes_for_peer(peer, 4) for peer in range(4)] == [(0, 1, 2), (3, 4), (5, 6, 7), (8, 9)]

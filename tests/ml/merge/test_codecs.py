@@ -19,8 +19,6 @@ from swarmp2p.ml.merge.validate import validate_model_update_file
 from tests.ml.merge.files import MIXED, merge_file
 from tests.ml.merge.noise_files import file_with
 
-pytestmark = pytest.mark.integration
-
 DENSE = ["bf16", "f16", "int8", "int4"]
 LOSSY = [*DENSE, "sparse", "topk"]
 SIZE = 200_001

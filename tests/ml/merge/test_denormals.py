@@ -10,8 +10,6 @@ from swarmp2p.ml.merge.mean_kernels import require_ieee_arithmetic
 from swarmp2p.ml.merge.registry import rule_from_draft
 from tests.ml.merge.files import begin, model_of
 
-pytestmark = pytest.mark.integration
-
 
 @pytest.fixture
 def flushing() -> Iterator[None]:

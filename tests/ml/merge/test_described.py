@@ -33,8 +33,6 @@ from swarmp2p.ml.merge.tensors import (
 )
 from swarmp2p.testing.local_swarm import local_swarm
 
-pytestmark = pytest.mark.integration
-
 NAMES = ["age", "pressure"]
 
 

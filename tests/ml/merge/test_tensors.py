@@ -31,8 +31,6 @@ from swarmp2p.ml.merge.tensors import (
 )
 from tests.ml.merge.files import merge_file
 
-pytestmark = pytest.mark.integration
-
 NUMPY = [np.dtype(name) for name in ["f8", "f4", "f2", "i8", "i4", "i2", "i1", "u8", "u4", "u2", "u1", "?"]]
 TORCH = [getattr(torch, name) for name in tensors._SAFETENSORS_DTYPE_BY_NAME]
 

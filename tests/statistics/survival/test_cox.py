@@ -12,6 +12,8 @@ from swarmp2p import ConfigError, SwarmError
 from swarmp2p.statistics.survival import CoxLearner, StratifiedCoxLearner, newton, read_cox
 from tests.statistics.survival.survival_sites import PATIENTS, SITES, begun, require_central, to_the_end, together
 
+pytestmark = pytest.mark.integration
+
 KINDS = pytest.mark.parametrize("kind", [CoxLearner, StratifiedCoxLearner])
 
 

@@ -18,6 +18,8 @@ from swarmp2p.ml.merge.tensors import write_weights
 from swarmp2p.statistics.survival import KaplanMeierLearner, read_cox, read_kaplan_meier
 from tests.statistics.survival.survival_sites import PATIENTS, together
 
+pytestmark = pytest.mark.integration
+
 
 def alone(time: Any, event: Any, group: Any = None, times: Any = range(1, 7), **more: Any) -> Any:
     return KaplanMeierLearner(time, event, group, sites=3, times=times, **more).alone()

@@ -34,6 +34,8 @@ from tests.statistics.survival.survival_sites import (
     together,
 )
 
+pytestmark = pytest.mark.integration
+
 
 def make_learners(make_learner: Any = make_cox_learner) -> Any:
     return begun([make_learner(own) for own in SITES.values()])
