@@ -7,7 +7,6 @@ import codecs
 import contextlib
 import ctypes
 import errno
-import fcntl
 import json
 import mmap
 import os
@@ -23,10 +22,16 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import IO, Any
 
+from swarmp2p.common.platform_support import WINDOWS_ERROR
 from swarmp2p.core.errors import ConfigError, QuotaExceeded, SwarmError
 from swarmp2p.core.file_detection import detect_file_kind, detect_unexpected_file_type
 from swarmp2p.core.untrusted_json import parse_untrusted_json
 from swarmp2p.core.untrusted_toml import MAX_TOML_LENGTH, TomlLimitError, parse_untrusted_toml
+
+try:
+    import fcntl
+except ModuleNotFoundError as error:
+    raise ImportError(WINDOWS_ERROR) from error
 
 _DISK_FULL_ERRNOS = {errno.ENOSPC, errno.EDQUOT, errno.EFBIG}
 _OVERWRITE_PROTECTED_FILE_KINDS = {"a secret key", "a keystore", "a swarm.toml"}

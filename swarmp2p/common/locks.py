@@ -5,14 +5,19 @@ PyTorch's `DataLoader`, gets copies of all descriptors and can outlive a killed 
 such a child never calls `exec`.
 """
 
-import fcntl
 import os
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
+from swarmp2p.common.platform_support import WINDOWS_ERROR
 from swarmp2p.core.errors import ConfigError
+
+try:
+    import fcntl
+except ModuleNotFoundError as error:
+    raise ImportError(WINDOWS_ERROR) from error
 
 _descriptors_excluded_from_forks: dict[int, tuple[int, int]] = {}
 """The descriptors that children must not keep, each with the device and inode that it referred to when it was added."""

@@ -17,17 +17,43 @@ from swarmp2p.peer.relay_access import raise_open_file_limit
 from swarmp2p.sandbox import bubblewrap
 
 PYPROJECT = tomllib.loads((Path(__file__).parents[2] / "pyproject.toml").read_text())
-AS_ON_WINDOWS = "import sys, click; sys.modules['fcntl'] = sys.modules['resource'] = None; sys.platform = 'win32'; "
+AS_ON_WINDOWS = """import asyncio, ctypes, sys, click
+sys.modules["fcntl"] = sys.modules["resource"] = None
+sys.platform = "win32"
+load = ctypes.CDLL.__init__
+ctypes.CDLL.__init__ = lambda self, name, *args, **kwargs: load(self, name + "", *args, **kwargs)  # None is refused.
+"""
+WITHOUT_NAME_SERVER = """
+import dns.resolver, io, trio
+read = dns.resolver.BaseResolver.read_resolv_conf
+dns.resolver.BaseResolver.read_resolv_conf = lambda self, _: read(self, io.StringIO())
+from swarmp2p.dataplane.network.host import open_host
+async def main():
+    async with open_host(b"k" * 32):
+        pass
+trio.run(main)
+"""
 
 
 @pytest.mark.integration
-@pytest.mark.parametrize("code", ["from swarmp2p.cli import main; main()", "from swarmp2p import simulate"])
+@pytest.mark.parametrize(
+    "code",
+    ["from swarmp2p.cli import main; main()", "from swarmp2p import SwarmPeer", "from swarmp2p.peer import SwarmPeer"],
+)
 def test_windows_users_are_sent_to_wsl(code):
     done = subprocess.run(
         [sys.executable, "-c", "import trio, numpy; " + AS_ON_WINDOWS + code, "--help"], capture_output=True, text=True
     )
     assert done.returncode == 1
     assert done.stderr.splitlines()[-1].endswith(f"Error: {platform_support.WINDOWS_ERROR}")
+
+
+@pytest.mark.integration
+def test_a_host_starts_without_a_name_server():
+    subprocess.run([sys.executable, "-c", WITHOUT_NAME_SERVER], check=True)
+    for path in (Path(__file__).parents[2] / "swarmp2p/dataplane").rglob("*.py"):
+        before, found, _ = path.read_text().partition("\nfrom libp2p")
+        assert not found or "import swarmp2p.common.name_servers" in before, path
 
 
 def test_macos_users_are_not_told_to_install_bubblewrap(monkeypatch):

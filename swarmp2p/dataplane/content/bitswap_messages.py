@@ -7,6 +7,8 @@ that is malformed or exceeds a limit raises `BadMessage`.
 from collections.abc import Awaitable, Callable
 from typing import NamedTuple
 
+import swarmp2p.common.name_servers  # noqa: F401
+
 from libp2p.bitswap.pb import bitswap_pb2
 
 from swarmp2p.core.types import Digest

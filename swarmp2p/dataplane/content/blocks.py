@@ -7,6 +7,8 @@ from collections import defaultdict
 from collections.abc import Collection
 from dataclasses import dataclass
 
+import swarmp2p.common.name_servers  # noqa: F401
+
 from libp2p.bitswap.pb import dag_pb_pb2, unixfs_pb2
 
 from swarmp2p.core.errors import ContentCorrupt, ContentUnavailable

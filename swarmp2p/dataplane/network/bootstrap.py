@@ -11,6 +11,8 @@ from contextlib import asynccontextmanager
 from functools import partial
 from typing import Any, Protocol
 
+import swarmp2p.common.name_servers  # noqa: F401
+
 import trio
 from libp2p.abc import IHost
 from libp2p.exceptions import BaseLibp2pError

@@ -5,6 +5,8 @@ import math
 from collections import defaultdict
 from collections.abc import Callable, Iterable
 
+import swarmp2p.common.name_servers  # noqa: F401
+
 import trio
 from libp2p.abc import IHost
 from libp2p.peer.id import ID

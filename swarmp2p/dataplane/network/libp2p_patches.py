@@ -14,6 +14,8 @@ from functools import partial
 from itertools import product
 from typing import Any
 
+import swarmp2p.common.name_servers  # noqa: F401
+
 import trio
 from libp2p.abc import IHost, INetStream, ISecureConn
 from libp2p.exceptions import BaseLibp2pError

@@ -7,6 +7,8 @@ import logging
 import math
 from typing import Any
 
+import swarmp2p.common.name_servers  # noqa: F401
+
 import trio
 from libp2p.abc import IMuxedConn, ISecureConn
 from libp2p.exceptions import ParseError

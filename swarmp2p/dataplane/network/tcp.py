@@ -6,6 +6,8 @@ from collections.abc import Awaitable, Callable, Iterable
 from contextvars import ContextVar
 from typing import Any
 
+import swarmp2p.common.name_servers  # noqa: F401
+
 import trio
 from libp2p.abc import IRawConnection, ISecureConn
 from libp2p.io.trio import TrioTCPStream

@@ -11,6 +11,8 @@ import socket
 from collections.abc import Callable, Sequence
 from functools import partial
 
+import swarmp2p.common.name_servers  # noqa: F401
+
 import h11
 import trio
 from libp2p.peer.id import ID
