@@ -74,12 +74,12 @@ if TYPE_CHECKING:
     CaseScores = SampleScores
     Cases = ClassificationResults
     Knobs = PeerSettings
-    keep_state = register_checkpoint
+    keep_state: Any
     params = run_config
     part = partition_indices
     save_first_model = save_initial_model
     table = read_table
-    take_part = run_learner
+    take_part: Any
 
 __version__ = _VERSION
 

@@ -534,7 +534,7 @@ def decide_peer_actions(
     """Return the actions that a peer should be performing now.
 
     `update_state_from_contract` must have been called with the same state first. A contract deadline counts as passed
-    only `knobs.slack` seconds later, and is never compared with the latest block's time (section 4).
+    only `settings.slack` seconds later, and is never compared with the latest block's time (section 4).
 
     Args:
         view: The contract's current state.

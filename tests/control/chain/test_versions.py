@@ -116,7 +116,7 @@ async def test_a_newer_version_asks_for_a_newer_release(tmp_path: Path) -> None:
         for call in calls:
             with pytest.raises(WrongChain, match=f"is version {LATEST_CONTRACT_VERSION + 1}") as caught:
                 await call()
-            assert caught.value.mend == "Install a newer release of swarmp2p."
+            assert caught.value.hint == "Install a newer release of swarmp2p."
         for version in (0, 2**256 - 1):
             with pytest.raises(WrongChain):
                 await SwarmContract(made.rpc, await deploy_version_stub(made, version), secret).state()
