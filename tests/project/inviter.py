@@ -100,7 +100,7 @@ class Inviter:
                 self.desk.set_founded(
                     self._founded, SwarmContract(rpc, self._founded.contract, self.home.key.secret), rpc.now
                 )
-            shown = asked | {"proof": ticket_possession_hmac(self.ticket.secret, who)}
+            shown = asked | {"revision": 1, "proof": ticket_possession_hmac(self.ticket.secret, who)}
             status, _, body = await self.desk.answer(who, target, json.dumps(shown).encode())
         assert status == 200, body
         if target != MEMBERSHIP_OFFER_ROUTE:

@@ -79,6 +79,7 @@ async def test_ticket_is_bound_to_its_first_holder_and_expires(inviter: Inviter)
 
     async def shown(who: bytes, made_for: bytes) -> tuple[int, str]:
         asked = {
+            "revision": 1,
             "proof": ticket_possession_hmac(inviter.ticket.secret, made_for),
             "yes": False,
             "agreement": None,

@@ -29,7 +29,7 @@ OFFER_FIELDS = [spec.name for spec in fields(MembershipOffer)]
 
 
 async def status_of(server, inviter, route, **request):
-    body = json.dumps({"proof": ticket_possession_hmac(inviter.ticket.secret, HOLDER.address)} | request)
+    body = json.dumps({"revision": 1, "proof": ticket_possession_hmac(inviter.ticket.secret, HOLDER.address)} | request)
     return (await server.answer(HOLDER.address, route, body.encode()))[0]
 
 
