@@ -522,7 +522,10 @@ class SimPeer:
         if self.view.phase is Phase.STOPPED:
             others = [peer.address for peer in self.world.peers if peer is not self and self.live and peer.live]
             self.store.connected = frozenset(others)
-        self.store.offline = frozenset(peer.address for peer in self.world.peers if peer is not self and not peer.live)
+        if self.world.plan.seed % 2:  # In the other swarms, no peer notices an outage, and only the timeouts help.
+            self.store.offline = frozenset(
+                peer.address for peer in self.world.peers if peer is not self and not peer.live
+            )
         wanted = update_state_and_decide_actions(self, self.inbox, hash_with_sha256_instead_of_keccak)
         self.decisions += 1
         if (
