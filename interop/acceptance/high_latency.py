@@ -28,7 +28,7 @@ import trio
 
 from benchmarks.support.links import Distance, Links, enter_network
 from interop.support.linked_members import Members, chain_at_bridge, history, run_and_report
-from swarmp2p.control.terms.manifest_schema import MANIFEST_SCHEMA
+from swarmp2p.control.terms.manifest_schema import DEFAULT_TIMEOUTS
 from swarmp2p.core.config import PeerSettings
 from swarmp2p.core.contract_events import Merged, SwarmContractEvent
 from swarmp2p.testing.local_swarm import local_swarm
@@ -70,7 +70,7 @@ def lines_for(delay: float) -> dict[str, Any]:
 
 def settings(lines: Mapping[str, Any], scale: float) -> dict[str, Any]:
     """Return the manifest fields for these settings, with their times divided by `scale`."""
-    timing = {name: key.default for name, key in MANIFEST_SCHEMA["timing"].items() if name != "interval"}
+    timing = dict(DEFAULT_TIMEOUTS)
     timing |= {name: math.ceil(seconds / scale) for name, seconds in lines.get("timing", {}).items()}
     settings = PeerSettings(**{name: seconds / scale for name, seconds in lines["local"].items()})
     return {**timing, "interval_seconds": INTERVAL, "settings": settings}

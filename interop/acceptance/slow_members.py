@@ -87,7 +87,7 @@ def run(setting: Setting, folder: Path) -> list[str]:
         scale = setting.interval / 120
         timing: dict[str, Any] = {
             "interval_seconds": setting.interval, "grace": round(60 * scale), "collect_timeout": round(600 * scale),
-            "merge_timeout": round(600 * scale), "settings": PeerSettings(),
+            "merge_timeout": round(600 * scale), "offline_grace": 8, "settings": PeerSettings(),
         }  # fmt: skip
         swarm = stack.enter_context(
             local_swarm(model, NAMES, rounds=setting.rounds, sync_interval=BATCHES, folder=folder, rpc=url, **timing)

@@ -35,7 +35,7 @@ rounds.max_rounds = {ROUNDS}
 timing.interval = 1
 {ABANDON_AFTER}
 """
-PACE = "timing.every = 1\ntiming.grace = 60\ntiming.collect_timeout = 600\n"
+PACE = "timing.every = 1\ntiming.grace = 60\ntiming.offline_grace = 30\ntiming.collect_timeout = 600\n"
 SEATS = ("--validators", "--seat", "press", "--seat", "spare")
 OPEN_PORTS = NAMES[:2]
 
