@@ -62,8 +62,7 @@ def rename_keywords(given: Mapping[str, Any], old_names: Iterable[str], *, overw
     return renamed
 
 
-def attribute_alias(name: str) -> Any:
-    """Return a property that stands for the attribute or method `name`."""
+def _attribute_alias(name: str) -> Any:
     return property(lambda self: getattr(self, name), lambda self, value: setattr(self, name, value))
 
 
@@ -86,7 +85,7 @@ def accepts_old_names(*old_names: str) -> Callable[[CallableT], CallableT]:
         fields = dataclasses.fields(cls) if hasattr(cls, "__dataclass_fields__") else ()
         cls.__init__ = wrap(cls.__init__, {field.name for field in fields})
         for old in old_names:
-            setattr(cls, old, attribute_alias(KEYWORDS[old]))
+            setattr(cls, old, _attribute_alias(KEYWORDS[old]))
         return cast(CallableT, cls)
 
     return decorate

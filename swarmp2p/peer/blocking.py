@@ -21,7 +21,6 @@ from swarmp2p.common.files import expand_user
 from swarmp2p.common.tracebacks import simplify_user_facing_errors
 from swarmp2p.control.terms.ballot import Ballot
 from swarmp2p.control.terms.invitation import Invitation
-from swarmp2p.core.aliases import attribute_alias
 from swarmp2p.core.errors import NotAMember, SwarmError, SwarmWaiting
 from swarmp2p.core.types import Address, VoteKind
 from swarmp2p.ml.merge.tensors import ArrayFramework
@@ -406,8 +405,6 @@ class BlockingSwarmPeer:
         """
         return self._iterate_blocking(self._query_peer(SwarmPeer.events))
 
-    papers = attribute_alias("proposals")
-
     def proposals(self) -> dict[str, Ballot | Invitation]:
         """List the pending proposals that await members' signatures or execution on chain: ballots (proposed decisions,
         such as stopping the swarm) and invitations of new members.
@@ -416,6 +413,8 @@ class BlockingSwarmPeer:
             The proposals by ID.
         """
         return self._query_peer(SwarmPeer.proposals)
+
+    papers = proposals  # The earlier name.
 
     def propose(self, kind: VoteKind, **options: Unpack[_ProposeKeywords]) -> Ballot:
         """Start a vote, for example to expel a member or stop the swarm, by signing a ballot (the proposed decision)

@@ -22,7 +22,7 @@ from swarmp2p.control.terms.ballot import (
 )
 from swarmp2p.control.terms.invitation import Invitation, new_invitation
 from swarmp2p.control.terms.manifest import SECONDS_PER_DAY
-from swarmp2p.core.aliases import PEER_OPTIONS, accepts_old_names, attribute_alias
+from swarmp2p.core.aliases import PEER_OPTIONS, accepts_old_names
 from swarmp2p.core.config import PeerSettings
 from swarmp2p.core.errors import BallotRefused, ConfigError, SwarmError
 from swarmp2p.core.pacing import training_start_time
@@ -577,8 +577,6 @@ class SwarmPeer:
             return bridge.snapshot.status
         return build_status(self._ctx, self._driver.reconciler, self._connectivity.reasons)
 
-    papers = attribute_alias("proposals")
-
     def proposals(self) -> dict[str, Ballot | Invitation]:
         """List the pending proposals: ballots (proposed governance decisions) and invitations that await signatures or
         execution.
@@ -589,6 +587,8 @@ class SwarmPeer:
         if bridge := bridge_for_caller(self):
             return dict(bridge.snapshot.proposals)
         return self._driver.proposals.pending
+
+    papers = proposals  # The earlier name.
 
     @runs_in_peer_thread
     async def propose(

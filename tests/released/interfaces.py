@@ -158,6 +158,10 @@ def _class_fields(classes: list[ast.ClassDef], serialized: Collection[str] | Non
     unknown = set(serialized or ())
     own = {each: {ast.unparse(n.target) for n in each.body if isinstance(n, ast.AnnAssign)} for each in classes}
     for each, fields in own.items():
+        for declaration in (node for node in each.body if isinstance(node, ast.AnnAssign)):
+            for call in ast.walk(declaration):
+                if isinstance(call, ast.Call) and getattr(call.func, "id", None) == "AliasChoices":
+                    fields.update(_strings(call.args))
         if serialized is None:  # Some released fields may have moved to a base class.
             yield from (fields | own[base] for base in classes if base.name in bases[each])
         labels = {f"{each.name}.{field}" for field in fields}

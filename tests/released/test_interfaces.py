@@ -64,6 +64,18 @@ INTERNAL = {
         ("events: eth_signTransaction", "events: eth_signTypedData"),
         "These are unchanged requests to a signing program, which the scanner mistook for events.",
     ),
+    **dict.fromkeys(
+        (
+            "objects: announce knobs listen visitors",
+            "objects: collect_timeout fraction grace interval_seconds k_invite k_max knobs max_abs max_missed "
+            "merge_timeout metric min_updates name patience purpose rule sync_interval",
+            "objects: knobs",
+            "objects: knobs metric rewards",
+            "objects: own_model weight",
+            "objects: visitors",
+        ),
+        "These were keyword arguments that the package passed to itself.",
+    ),
     "objects: requirements.txt": "This was a table of the files of a new project.",
     "objects: draft.toml train.py two_members.py": "This was a table of the files of a new project.",
     "routes: /trainer": "This was a directory in a template.",
