@@ -45,6 +45,6 @@ USER 1000:1000
 VOLUME /site
 WORKDIR /site/project
 EXPOSE 4001
-HEALTHCHECK --interval=60s --timeout=60s --start-period=5m CMD ["swarmp2p", "health"]
+HEALTHCHECK --interval=60s --timeout=60s --start-period=5m CMD ["swarmp2p", "health", "--ignore-chain"]
 ENTRYPOINT ["tini", "--", "swarmp2p"]
 CMD ["run"]

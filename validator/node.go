@@ -17,6 +17,7 @@ import (
 
 const (
 	followerTimeout = 30 * time.Second
+	readDelay       = 3 * time.Second
 	syncTimeout     = 90 * time.Second
 	allRounds       = math.MaxInt32
 )
@@ -34,7 +35,8 @@ type instruction struct {
 // forgotten its own votes. With up to four sites, those are all others.
 func (in instruction) witnessQuorum() int { return min(in.Others, 2*(in.Others+1)/3+1) }
 
-// node decides when this site takes part in consensus. Until then, it only answers JSON-RPC requests.
+// node decides when this site takes part in consensus. Until then, it answers JSON-RPC requests, and after readDelay,
+// it also exchanges decided blocks with any peer, without its key.
 type node struct {
 	app          *app
 	comet        *cmtnode.Node
@@ -44,11 +46,17 @@ type node struct {
 	account      common.Address
 	identity     []byte
 	isStarted    atomic.Bool
+	isReading    atomic.Bool // Whether it has started without its key, because too few peers have answered.
+	stall        stall
 	waitingSince time.Time // For the start, and after it for a block.
 	waitingAt    *tip
 }
 
 func (n *node) isSyncing() bool { return !n.isStarted.Load() || n.comet.ConsensusReactor().WaitSync() }
+
+func (n *node) isSigning() bool {
+	return !n.isSyncing() && !n.isReading.Load() && !n.signer.isRecovering
+}
 
 func (n *node) follow(ctx context.Context, in instruction) error {
 	proven, tip := n.signer.lastProven(n.comet.GenesisDoc().ChainID, in.Peers), n.app.tip.Load()
@@ -59,11 +67,21 @@ func (n *node) follow(ctx context.Context, in instruction) error {
 	if n.app.peers.set(in.Peers); tip != n.waitingAt {
 		n.waitingAt, n.waitingSince = tip, time.Now()
 	}
+	runnable, _ := n.app.pool.take(tip.nextTime())
+	n.stall.update(tip, len(runnable) > 0, time.Now())
+	hasQuorum := len(in.Peers) >= answersNeeded(tip.sites, n.signer.publicKey(), in, followerTimeout)
 	switch waited := time.Since(n.waitingSince); {
 	case !n.isStarted.Load():
 		if len(in.Peers) >= answersNeeded(tip.sites, n.signer.publicKey(), in, waited) {
 			return n.start(ctx)
 		}
+		if !hasQuorum && len(in.Peers) > 0 && waited > readDelay {
+			n.isReading.Store(true)
+			n.consensus.SetPrivValidator(unusedKey())
+			return n.start(ctx)
+		}
+	case n.isReading.Load() && hasQuorum: // Only a new start asks all peers for this key's latest vote again.
+		return fmt.Errorf("%w, because enough sites have answered", errRestart)
 	case n.comet.ConsensusReactor().WaitSync():
 		// A peer that claims blocks which do not exist can hold CometBFT for hours, but only for 30 s after a restart.
 		if waited > syncTimeout && len(in.Peers) > 0 {
@@ -118,7 +136,7 @@ func (n *node) start(ctx context.Context) error {
 	if err := n.comet.Start(); err != nil {
 		return err
 	}
-	if !hasSignature && last.Height > 0 && last.Round != allRounds {
+	if !n.isReading.Load() && !hasSignature && last.Height > 0 && last.Round != allRounds {
 		must(n.consensus.AddVote(n.signer.skipRound(n.comet.GenesisDoc().ChainID, last), ""))
 	}
 	n.isStarted.Store(true)

@@ -4,6 +4,7 @@ import (
 	"os"
 	"slices"
 	"testing"
+	"time"
 
 	abci "github.com/cometbft/cometbft/abci/types"
 	cstypes "github.com/cometbft/cometbft/consensus/types"
@@ -110,4 +111,17 @@ func TestOnlyTheFirstTurnOfAnAbsentProposerIsCutShort(t *testing.T) {
 	expect(t, "another step", isCut(north, 0, cstypes.RoundStepNewHeight), false)
 	expect(t, "its second turn", isCut(north, 1, cstypes.RoundStepPropose), false)
 	expect(t, "another site is absent", isCut(south, 0, cstypes.RoundStepPropose), false)
+}
+
+func TestOnlyWaitingTransactionsWithoutABlockAreAStall(t *testing.T) {
+	var s stall
+	after := func(at *tip, hasRunnable bool, second int64) int64 {
+		s.update(at, hasRunnable, time.Unix(second, 0))
+		return s.seconds.Load()
+	}
+	first := new(tip)
+	after(first, false, 0)
+	expect(t, "idle", after(first, false, 100), 0)
+	expect(t, "waiting", after(first, true, 130), 30)
+	expect(t, "a new block", after(new(tip), true, 131), 0)
 }

@@ -2,6 +2,7 @@ package main
 
 import (
 	"slices"
+	"sync/atomic"
 	"time"
 
 	"github.com/cometbft/cometbft/consensus"
@@ -14,6 +15,9 @@ import (
 // minutes, so only the lag shows that loss in time.
 const maxLag = 2
 
+// voteTimeout is the number of seconds within which a working validator votes on a waiting transaction.
+const voteTimeout = 8
+
 // isPresent reports whether a site's node can be expected to propose and vote at a height.
 func (n *node) isPresent(account common.Address, height int64) bool {
 	for id, listed := range n.app.peers.get() {
@@ -23,6 +27,42 @@ func (n *node) isPresent(account common.Address, height int64) bool {
 		}
 	}
 	return account == n.account
+}
+
+// voters returns the validators that vote now. An idle chain has no votes, and a block omits those that come after the
+// quorum. A missing vote therefore counts only while a block is overdue.
+func (n *node) voters(tip *tip, open *cstypes.RoundState) []common.Address {
+	n.witness.update(n.comet.BlockStore(), open)
+	height, accounts := tip.header.Number.Int64()+1, []common.Address{}
+	isOverdue := n.stall.seconds.Load() >= voteTimeout
+	for _, site := range tip.sites {
+		canVote := site.Account != n.account || n.isSigning() && site.Key == n.signer.publicKey()
+		if site.Validates && canVote && n.isPresent(site.Account, height) && (!isOverdue || n.witness.hasVotedAt(site.Key, height)) {
+			accounts = append(accounts, site.Account)
+		}
+	}
+	return accounts
+}
+
+// isChanging reports whether the validators of the open block are not yet those of the contract.
+func isChanging(tip *tip, open *cstypes.RoundState) bool {
+	keys := validatorKeys(tip.sites)
+	return len(keys) != open.Validators.Size() ||
+		slices.ContainsFunc(keys, func(key common.Hash) bool { return !open.Validators.HasAddress([]byte(addressOf(key))) })
+}
+
+// stall measures how long transactions that could run have been waiting for a block.
+type stall struct {
+	at      *tip
+	since   time.Time
+	seconds atomic.Int64
+}
+
+func (s *stall) update(tip *tip, hasRunnable bool, now time.Time) {
+	if tip != s.at || !hasRunnable {
+		s.at, s.since = tip, now
+	}
+	s.seconds.Store(int64(now.Sub(s.since).Seconds()))
 }
 
 // timeout has the fields of CometBFT's timeoutInfo, which its interface TimeoutTicker uses but does not export.

@@ -86,12 +86,14 @@ func (api swarmAPI) Greeting(key common.Hash) map[string]any {
 	return map[string]any{
 		"version": version, "protocol": protocol, "time": time.Now().Unix(), "height": n.app.tip.Load().header.Number,
 		"identity": hexutil.Bytes(n.identity), "vote": hexutil.Bytes(n.witness.latestVote(key)),
+		"signs": n.isSigning(),
 	}
 }
 
 // Status describes the node for its supervisor.
 func (api swarmAPI) Status() map[string]any {
 	n, tip := api.node, api.node.app.tip.Load()
+	open := n.consensus.GetRoundState()
 	overQuota := []common.Address{}
 	debts := newBudget(tip, tip.nextTime()).debts
 	for _, site := range tip.sites {
@@ -101,7 +103,9 @@ func (api swarmAPI) Status() map[string]any {
 	}
 	return map[string]any{
 		"version": version, "time": time.Now().Unix(), "key": n.signer.publicKey(), "height": tip.header.Number,
-		"block_time": tip.header.Time, "syncing": n.isSyncing(), "recovering": n.signer.isRecovering,
+		"block_time": tip.header.Time, "syncing": n.isSyncing() || n.isReading.Load(), "recovering": n.signer.isRecovering,
 		"sites": tip.sites, "signed_twice": n.witness.doubleSigners(n.app), "over_quota": overQuota,
+		"caught_up": !n.isSyncing(), "voting": n.voters(tip, open), "waiting": n.stall.seconds.Load(),
+		"changing": isChanging(tip, open),
 	}
 }

@@ -49,9 +49,12 @@ func (s *signer) resumeAfter(height int64, round int32) {
 	check(tempfile.WriteFileAtomic(s.stateFile, must(json.Marshal(position{height, round, 3})), 0o600))
 }
 
+// unusedKey returns a key that no validator has, so CometBFT never signs with it.
+func unusedKey() types.PrivValidator { return privval.GenFilePV("", "") }
+
 func (s *signer) forComet() types.PrivValidator {
 	if s.isRecovering {
-		return privval.GenFilePV("", "") // No validator has this key, so it is never used.
+		return unusedKey()
 	}
 	return privval.LoadFilePV(s.keyFile, s.stateFile)
 }

@@ -89,6 +89,13 @@ func (w *witness) latestVote(key common.Hash) []byte {
 	return nil
 }
 
+func (w *witness) hasVotedAt(key common.Hash, height int64) bool {
+	w.mutex.Lock()
+	defer w.mutex.Unlock()
+	latest := w.latest[addressOf(key)]
+	return latest != nil && latest.Height >= height
+}
+
 // doubleSigners returns the sites that have signed conflicting votes, even if they have another key by now.
 func (w *witness) doubleSigners(a *app) []common.Address {
 	w.mutex.Lock()

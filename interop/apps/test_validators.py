@@ -45,4 +45,5 @@ def test_swarm_finishes_without_its_founder(tmp_path):
         assert "ok   validator The blockchain's validators are" in partners[0].start("check").until(".*validator.*")[0]
         with pytest.raises(ChainUnreachable, match="through its own node"):
             trio.run(send_through, partners[0], partners[1].store.site.key)
+        assert "no votes from north, and survives no further loss" in partners[0]("health")
         runs[0].interrupt()

@@ -23,3 +23,9 @@ async def test_archived_chain_admits_a_third_site(archive, tmp_path, nursery):
     block, network = json.loads((tmp_path / "block.json").read_text()), await nursery.start(run_validators, tmp_path, 3)
     async with RpcClient(network.urls[2:]) as rpc:
         assert (await rpc.call("eth_getBlockByNumber", block["number"], False))["hash"] == block["hash"]
+
+
+def test_archived_departure_names_its_chain():
+    departure = parse_document(ARCHIVES[0].with_name("departure.json").read_bytes(), "c" * 64)
+    assert departure.body.kind == "chain-departure"
+    assert departure.body.genesis.startswith(departure.author[2:])

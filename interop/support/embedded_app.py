@@ -58,7 +58,7 @@ def kill_at(target):
     def on_audit_event(event, arguments):
         if event in ("os.rename", "os.link", "subprocess.Popen"):
             is_round = is_open.is_set() and re.search("/(content|models|record)/", str(arguments[1]))
-            if not is_round and not re.search("__pycache__|status.json|sites/", str(arguments[1])):
+            if not is_round and not re.search("__pycache__|status.json|health.json|sites/", str(arguments[1])):
                 step(f"{event} {arguments[1]}")
 
     async def query_between_steps(endpoint, body, *arguments):
@@ -77,12 +77,16 @@ def main(options, ticket=None):
     options = {"home": "state", "learner": Counter(), "listen": "127.0.0.1:0"} | json.loads(options)
     options["on_message"] = print
     seats = options.pop("tickets", {})
+    leaves = options.pop("leaves", False)
     with BlockingSwarmPeer.join(ticket, **options) if ticket else BlockingSwarmPeer.create(**options) as peer:
         is_open.set()
         for name, seat in seats.items():
             print("ticket", name, peer.ticket(name, seat=seat))
         for merged in peer.models():
             print("model", merged.round)
+            if leaves:
+                peer.leave()
+                return
         print("result", peer.result.rounds, peer.result.head)
 
 

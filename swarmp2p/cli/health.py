@@ -14,14 +14,29 @@ from swarmp2p.common.study_run import STUDIES_DIR
 @click.command("health")
 @options.possibly_missing_manifest_argument
 @options.peer_home_option
-def health_command(manifest: Path, home: Path) -> int:
+@click.option("--ignore-chain", is_flag=True, help="Succeed even if the validators produce no blocks.")
+def health_command(manifest: Path, home: Path, ignore_chain: bool) -> int:
     """Report whether this member's node is running.
 
     The exit code is 0 if `swarmp2p serve` or `swarmp2p run` is running, and its peer responds once it has started.
-    Otherwise it is 1. The command uses no network, so a node that waits for other members, for the blockchain or for a
+    Otherwise it is 1. The command uses no network, so a node that waits for other members or for a
     cluster job is healthy. Use `swarmp2p check` to diagnose those problems. `swarmp2p open` counts as running once the
     partners have joined.
+
+    At a site with a validator, the command also says which validators vote, and fails if waiting transactions get no
+    block. Restarting this site does not help then, so pass --ignore-chain if a failure causes a restart.
     """
+    from swarmp2p.control.validator.health import read_chain_health
+
+    code = _check_process(manifest, home)
+    if ignore_chain or (health := read_chain_health(home)) is None:
+        return code
+    for line in health.describe():
+        echo(line)
+    return code or int(health.stalled)
+
+
+def _check_process(manifest: Path, home: Path) -> int:
     if running_since(home / STUDIES_DIR) is not None:
         echo("The service is running.")
         return 0

@@ -62,20 +62,22 @@ STATE_REFRESH_INTERVAL = 30.0
     help="Maximum number of seconds to wait for the --wait-* conditions.",
 )
 @options.json_output_option
-def status_command(manifest: "Manifest", home: Path, as_json: bool, **wait_options: Any) -> None:
+def status_command(manifest: "Manifest", home: Path, as_json: bool, **wait_options: Any) -> int:
     """Show a swarm's current round, latest model and members.
 
     The status is read from the swarm's smart contract, so you need only the manifest and no key. If a peer is running
     with your home directory and cannot reach any other member, the output begins with the reason and a hint. If that
     peer trains with differential privacy, the output also shows how much of its privacy budget is spent. If its
     training script runs as a cluster job, the output says whether that job is queued or running. If it is
-    connected to members that run another version of swarmp2p, the output names them.
+    connected to members that run another version of swarmp2p, the output names them. If it runs a validator, the output
+    says which validators vote, and the exit code is 1 if training waits for a block in vain.
 
     The --wait-* options, which are meant for scripts, first wait for a condition. The exit code is 1 if it is not met.
     """
     from swarmp2p.common.member_names import names_file, read_names
     from swarmp2p.control.terms.signed_document import format_timestamp
     from swarmp2p.control.terms.summary import describe_privacy_budget, describe_update_visibility
+    from swarmp2p.control.validator.health import read_chain_health
     from swarmp2p.peer.member_versions import describe_version_differences
     from swarmp2p.peer.status import read_fresh_status
 
@@ -92,8 +94,12 @@ def status_command(manifest: "Manifest", home: Path, as_json: bool, **wait_optio
     status["privacy"] = privacy = peer_status.get("privacy")
     status["unreached"] = unreached = peer_status.get("unreached", []) if peer_status.get("running") else []
     status["versions"] = versions = peer_status.get("versions", {}) if peer_status.get("running") else {}
+    health = read_chain_health(expand_user(home))
+    if health is not None:
+        status["validator"] = asdict(health)
     lines = [
         *unreached,
+        *(health.describe() if health else ()),
         *filter(None, [job]),
         f"{status['name']}: round {status['round']}, {status['phase']}; {status['merged_rounds']} rounds merged",
         f"latest model {status['head']}",
@@ -117,6 +123,7 @@ def status_command(manifest: "Manifest", home: Path, as_json: bool, **wait_optio
     for address, name in names.items():
         lines = [line.replace(f"0x{address.hex()}", f"0x{address.hex()} ({name})") for line in lines]
     print_result(as_json, status, *lines)
+    return int(health is not None and health.stalled and status["phase"] != "stopped")
 
 
 @click.command("check")
@@ -190,7 +197,7 @@ def _run_checks(
     if manifest.exists() and ((home / VALIDATOR_DIR).exists() or NodeSettings.load(home).genesis):
         from swarmp2p.cli.run_validator import check_validator
 
-        if result := check_validator(manifest.parent):
+        if result := check_validator(manifest.parent, home):
             report(result)
     if folder is not None:
         from swarmp2p.cli.run import make_script_runner

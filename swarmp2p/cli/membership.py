@@ -680,15 +680,24 @@ async def leave_command(call: TransactionCommandContext) -> None:
     have already submitted stays in its round, and you can still claim your rewards and withdraw your stake (`swarmp2p
     withdraw`). If your peer is running, it exits. To rejoin, you need a new invitation, so this command requires an
     explicit MANIFEST.
+
+    If you run a validator, keep it running during the command, which hands over its seat.
     """
     from swarmp2p.control.chain.idempotency import open_verified_contract_client
+    from swarmp2p.control.validator.departure import keep_node_running, require_replaceable
 
-    async with open_verified_contract_client(call.manifest, call.account, call.make_idempotent_command("leave")) as (
-        contract,
-        manifest,
-    ):
-        await contract.leave()
-        call.print_outcome("leave", f"0x{call.account.address.hex()} has left {manifest.name!r}.")
+    home = call.home.expanduser()
+    command = call.make_idempotent_command("leave")
+    with keep_node_running(home) as runs_validator:
+        async with open_verified_contract_client(call.manifest, call.account, command) as (contract, manifest):
+            if runs_validator and (view := await contract.state()).phase is not Phase.STOPPED and len(view.members) > 1:
+                require_replaceable(home)
+            await contract.leave()
+            call.print_outcome("leave", f"0x{call.account.address.hex()} has left {manifest.name!r}.")
+        if runs_validator:
+            from swarmp2p.cli.run_validator import hand_over_after_leaving
+
+            await hand_over_after_leaving(home, manifest.contract, echo)
 
 
 _REFUND_HINT = "Recover remaining funds with `swarmp2p refund` and stakes with `swarmp2p withdraw`."

@@ -35,7 +35,8 @@ def open_consortium(purpose: str | None, dashboard: bool, open_options: dict[str
     for option in context.command.params:
         name = str(option.name)
         if name not in _CONSORTIUM_OPTIONS and context.get_parameter_source(name) is ParameterSource.COMMANDLINE:
-            raise click.UsageError(f"{option.opts[0]} applies to a swarm. With --consortium, each study has settings.")
+            hint = 'put `chain = "validators"` into a study.toml' if name == "validators" else "each study has settings"
+            raise click.UsageError(f"{option.opts[0]} applies to a swarm. With --consortium, {hint}.")
     if not (folder / MANIFEST_FILE).exists():
         ProjectDir.require(folder.path)
     if purpose is not None:

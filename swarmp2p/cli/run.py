@@ -37,7 +37,16 @@ from swarmp2p.common.project_dir import (
 )
 from swarmp2p.common.tracebacks import unwrapped
 from swarmp2p.core.config import PeerSettings
-from swarmp2p.core.errors import ChainUnreachable, ConfigError, ContentUnavailable, PortInUse, QuotaExceeded, SwarmError
+from swarmp2p.core.errors import (
+    ChainUnreachable,
+    ConfigError,
+    ContentUnavailable,
+    LearnerFailed,
+    PortInUse,
+    QuotaExceeded,
+    SchemaMismatch,
+    SwarmError,
+)
 from swarmp2p.project.event_log import record_command, record_peer_events
 
 if TYPE_CHECKING:
@@ -358,7 +367,12 @@ def execute_run_command(
     from swarmp2p.control.terms.manifest_file import load_manifest
     from swarmp2p.peer.hosting.joining import read_unused_ticket
 
-    with create_run_output(log, as_json=as_json, manifest=manifest) as output, unwrapped(), ExitStack() as stack:
+    with (
+        _keep_validating_after_failure(manifest, expand_user(home), ticket, peer_options),
+        create_run_output(log, as_json=as_json, manifest=manifest) as output,
+        unwrapped(),
+        ExitStack() as stack,
+    ):
         # Report errors in the ticket or the manifest before a learner spends minutes loading its data.
         unused_ticket = read_unused_ticket(ticket, manifest, expand_user(home)) if ticket else None
         if unused_ticket is None:
@@ -416,6 +430,23 @@ def execute_run_command(
         else:
             join = partial(SwarmPeer.join, ticket, manifest=manifest, on_message=output.print_message)
             trio.run(partial(train, open_peer=join), open_kwargs)
+
+
+@contextmanager
+def _keep_validating_after_failure(
+    manifest: Path, home: Path, ticket: Path | None, peer_options: Mapping[str, Any]
+) -> Iterator[None]:
+    try:
+        yield
+    except (LearnerFailed, SchemaMismatch) as error:
+        from swarmp2p.peer.hosting.node_settings import NodeSettings
+
+        if NodeSettings.load(home).validator_port:
+            from swarmp2p.cli.run_validator import validate_without_training
+
+            with unwrapped():
+                trio.run(validate_without_training, manifest, home, ticket, peer_options, error)
+        raise
 
 
 def _redeem_ticket(ticket: "InvitationTicket", manifest: Path, open_kwargs: Mapping[str, Any]) -> None:

@@ -1,26 +1,48 @@
-"""The site's service within `swarmp2p run`, for a swarm on a chain that its members run together."""
+"""What `run`, `leave` and `check` do about the validator of a swarm whose members run its chain together."""
 
 from collections.abc import Awaitable, Callable, Mapping
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import Any
 
 import trio
 
+from swarmp2p.cli.console import echo
+from swarmp2p.common.home import SEATS_FILE, key_of
 from swarmp2p.common.liveness import running_since
 from swarmp2p.common.ports import free_ports
+from swarmp2p.common.tracebacks import unwrapped
+from swarmp2p.control.validator.departure import has_membership_ended, wait_for_handover
+from swarmp2p.control.validator.health import read_chain_health
 from swarmp2p.control.validator.program import require_program
-from swarmp2p.core.errors import ConfigError
+from swarmp2p.core.errors import (
+    ChainUnreachable,
+    ConfigError,
+    InvitationRefused,
+    LearnerFailed,
+    NotAMember,
+    SchemaMismatch,
+    SwarmError,
+)
+from swarmp2p.core.types import Address
 from swarmp2p.dataplane.network.addresses import format_host_port
 from swarmp2p.dataplane.relay.loopback import LOOPBACK
+from swarmp2p.peer import SwarmPeer
 from swarmp2p.peer.hosting.node_settings import NodeSettings
 from swarmp2p.project.health_checks import CheckResult
-from swarmp2p.studies.chain_choice import chain_of
+from swarmp2p.studies.chain_choice import chain_of, require_unused_chain
+from swarmp2p.studies.chain_departure import announce_departure, chain_to_run, give_up_seat
 from swarmp2p.studies.chain_service import wait_for_first_swarms_chain
+from swarmp2p.studies.context import ServiceContext
+from swarmp2p.studies.documents import ChainChoice
+from swarmp2p.studies.first_swarm import run_while_chain_lasts
 from swarmp2p.studies.service import PortSettings, serve
 from swarmp2p.studies.site import Site
-from swarmp2p.studies.status import read_service_status
 from swarmp2p.studies.store import DocumentStore
+
+LASTING_ERRORS = (LearnerFailed, SchemaMismatch, NotAMember, InvitationRefused)
+_HANDOVER_NOTICE = "This site's membership has ended. Its validator runs until it has handed over its seat."
 
 
 async def train_behind_service(
@@ -35,28 +57,116 @@ async def train_behind_service(
         await train(peer_options)
         return
     require_program()
-    ports = PortSettings.of(site, peer_options.get("listen", ()), peer_options.get("announce", ()))
-    async with trio.open_nursery() as nursery:
-        ctx = await nursery.start(partial(serve, site, ports, report, first_swarm=False))
+    ports = _choose_ports(site, peer_options)
+
+    async def train_on_loopback() -> None:
         await wait_for_first_swarms_chain(ctx)
         (ctx.network.first_swarm_port,) = free_ports(1)
         announce = [format_host_port(*endpoint) for endpoint in ports.announce]
         await train({**peer_options, "listen": [f"{LOOPBACK}:{ctx.network.first_swarm_port}"], "announce": announce})
+
+    async with trio.open_nursery() as nursery:
+        ctx = await nursery.start(partial(serve, site, ports, report, first_swarm=False))
+        try:
+            with unwrapped():
+                has_finished = await run_while_chain_lasts(ctx, train_on_loopback)
+        except SwarmError as error:
+            ctx.network.first_swarm_port = None
+            await _outlast_training(ctx, error)
+            raise
+        if not has_finished:  # The other sites may need this one for the chain that replaces the swarm's.
+            await ctx.wait_for(lambda: not chain_to_run(ctx.store))
         nursery.cancel_scope.cancel()
 
 
-def check_validator(folder: Path) -> CheckResult | None:
-    """Check a site's validator if it has one, as far as its running service has seen the other sites."""
+def _choose_ports(site: Site, peer_options: Mapping[str, Any]) -> PortSettings:
+    return PortSettings.of(site, peer_options.get("listen", ()), peer_options.get("announce", ()))
+
+
+async def _outlast_training(ctx: ServiceContext, error: SwarmError) -> None:
+    """Keep the service running after an error that a restart would not fix, for as long as the site has its seat."""
+    site = ctx.site
+    if ctx.validator and await has_membership_ended(ctx.validator.url, site.first_swarm.contract, site.key):
+        with suppress(ConfigError):
+            require_unused_chain(ctx.store)
+            announce_departure(ctx.store)
+            ctx.notify_change()
+    elif not isinstance(error, LASTING_ERRORS):
+        return
+    ctx.set_notice("first swarm", _describe_failure(error) if chain_of(ctx.store, ctx.me) else _HANDOVER_NOTICE)
+    # A site that was expelled may lose all of its links before it learns that it has been voted out.
+    await ctx.wait_for(lambda: not chain_to_run(ctx.store) or not (chain_of(ctx.store, ctx.me) or ctx.links.present()))
+
+
+def _describe_failure(error: SwarmError) -> str:
+    return (
+        f"Training has stopped at this site: {error}\nIts validator keeps running, because the other sites count on it. To "
+        f"train again, fix the cause and restart this command."
+    )
+
+
+async def validate_without_training(
+    manifest: Path, home: Path, ticket: Path | None, peer_options: Mapping[str, Any], error: SwarmError
+) -> None:
+    """Run only a member's validator after its training code has failed. Return once this process is not needed for that."""
+    report = partial(echo, err=True)
+    if ticket is not None:
+        report(_describe_failure(error))
+        addresses = {name: value for name in ("listen", "announce") if (value := peer_options.get(name))}
+        async with SwarmPeer.join(
+            ticket, manifest=manifest, home=home, learner=None, on_message=report, **addresses
+        ) as peer:
+            await peer.run()
+    elif not (home / SEATS_FILE).exists() and running_since((site := Site.open(manifest.parent)).state_dir) is None:
+        async with trio.open_nursery() as nursery:
+            ctx = await nursery.start(
+                partial(serve, site, _choose_ports(site, peer_options), report, first_swarm=False)
+            )
+            await ctx.wait_for(lambda: ctx.me in ctx.store.by_author(ChainChoice))
+            await _outlast_training(ctx, error)
+            nursery.cancel_scope.cancel()
+
+
+async def hand_over_after_leaving(home: Path, contract: Address, report: Callable[[str], object]) -> None:
+    """Give up the seat of the validator that runs in `home`, if its member has left a swarm on that validator's chain."""
+    if not ((health := read_chain_health(home)) and await has_membership_ended(health.url, contract, key_of(home))):
+        return
+    if (home / SEATS_FILE).exists():
+        if not await wait_for_handover(home):
+            raise ChainUnreachable(
+                "The other validators have not confirmed the handover.", "Ask them to run `swarmp2p check`."
+            )
+        report("Its validator has given up its seat.")
+        return
+    store = DocumentStore(Site.open(home.absolute().parent))
     try:
-        site = Site.open(folder)
-        if not (NodeSettings.load(site.home).genesis or chain_of(DocumentStore(site), site.id)):
+        require_unused_chain(store)
+    except ConfigError:
+        report(
+            "Its validator keeps running for this site's studies. After them, run `swarmp2p study validators leave`."
+        )
+        return
+    await give_up_seat(store)
+    report(
+        "Its validator has given up its seat. The site stays in the consortium's roster until the others remove it with "
+        "`swarmp2p study remove-site`."
+    )
+
+
+def check_validator(folder: Path, home: Path) -> CheckResult | None:
+    """Check a member's validator if it has one, as far as that has seen the other sites."""
+    if health := read_chain_health(home):
+        problems = health.problems or ([] if health.summary else ["Check again in a moment."])
+        return CheckResult("validator", health.summary or "is starting", (*problems,))
+    try:
+        should_run = bool(NodeSettings.load(home).validator_port)
+        if not (home / SEATS_FILE).exists():
+            store = DocumentStore(Site.open(folder))
+            should_run = bool(chain_to_run(store)) if store.site.id in store.by_author(ChainChoice) else should_run
+        if not should_run:
             return None
         require_program()
-        service = read_service_status(site)
     except ConfigError as error:
         return CheckResult("validator", error.args[0], (error.hint,))
-    if service is None or service.validator is None:
-        return CheckResult(
-            "validator", "is not running", ("Start `swarmp2p run` or `swarmp2p serve`, and check again.",)
-        )
-    return CheckResult("validator", service.validator.summary or "is starting", (*service.validator.problems,))
+    hint = "Start or restart `swarmp2p run`, `swarmp2p serve` or your application, and check again."
+    return CheckResult("validator", "is not running", (hint,))

@@ -72,6 +72,8 @@ def _write_review(study: "StudyState") -> str:
 
 
 def _format_overview(overview: dict[str, Any]) -> list[str]:
+    from swarmp2p.studies.overview import NEW_ADDRESS_HINT
+
     rows = [
         (
             study["name"],
@@ -96,7 +98,7 @@ def _format_overview(overview: dict[str, Any]) -> list[str]:
         for site in overview["sites"]
         if not site["connected"]
     ]
-    return [*lines, *absent, *overview["notices"]]
+    return [*lines, *absent, *[NEW_ADDRESS_HINT] * bool(absent), *overview["notices"]]
 
 
 @study_command.command("new")

@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 import click
+import trio
 
 from swarmp2p.cli.console import echo
 from swarmp2p.cli.study_helpers import make_approval_prompter, open_store, warn_unless_serving
@@ -34,7 +35,7 @@ def list_validators(store: "DocumentStore") -> list[str]:
 
     lines = []
     for chain in list_chains(store):
-        present = partial(present_chain_review, chain) if chain.needs_review else None
+        present = partial(present_chain_review, chain) if chain.needs_review and not chain.was_left else None
         lines.append(describe(len(chain.sites), chain.founder, chain.summary, present))
     for evmd in filter(None, (established_validators(store), pending_validators(store))):
         present = partial(present_validator_review, evmd) if evmd.needs_review else None
@@ -44,10 +45,10 @@ def list_validators(store: "DocumentStore") -> list[str]:
 
 @click.group("validators")
 def validators_command() -> None:
-    """Join or replace the blockchain that the sites run together.
+    """Join, leave or replace the blockchain that the sites run together.
 
     Approving a study with `chain = "validators"` already sets up that blockchain. These commands are for a site that
-    takes no part in such a study, and for a blockchain that has stopped for good.
+    takes no part in such a study or wants to stop its node, and for a blockchain that has stopped for good.
     """
 
 
@@ -98,3 +99,16 @@ def approve_command(code: str | None) -> None:
         approve_validators(store, prompter)
         echo("Approved the validators. `swarmp2p serve` starts evmd when all sites have approved.")
     warn_unless_serving(store)
+
+
+@validators_command.command("leave")
+@click.option("--force", is_flag=True, help="Stop the node without a handover, which can stop the blockchain for good.")
+def leave_command(force: bool) -> None:
+    """Give up this site's seat, and stop its node of the blockchain.
+
+    The site stays in the consortium, and can join the blockchain again with `swarmp2p study validators approve`.
+    """
+    from swarmp2p.studies.chain_departure import leave_chain
+
+    trio.run(partial(leave_chain, open_store(), force=force))
+    echo("This site has left the blockchain, and its validator stops.")

@@ -5,6 +5,7 @@ It holds `key`, `lock`, `journal.sqlite`, `sent.sqlite`, `content/`, `papers/`, 
 docs/reference/files-and-environment.md describes them.
 """
 
+import json
 import logging
 import os
 from collections.abc import Iterator
@@ -37,6 +38,8 @@ LOCAL_MODEL_FILE = "own.safetensors"
 """The file in `shared_evaluations_folder` with the weights that this member trained last, if it reports its test results."""
 MODEL_TO_CROSS_EVALUATE_DIGEST_FILE = "lent"
 """The file in `shared_evaluations_folder` with the digest of the model that this member has stored for others to evaluate."""
+SEATS_FILE = "seats.json"
+"""The file with the members that run a validator, and their addresses."""
 DEFAULT_PEER_HOME_DIR = Path("~/.swarmp2p")
 HOME_ENV_VAR = "SWARMP2P_HOME"
 
@@ -54,6 +57,16 @@ def use_peer_home_dir(home: Path) -> Iterator[None]:
         yield
     finally:
         _current_peer_home_dir.reset(token)
+
+
+def read_seat_addresses(founders: tuple[bytes, ...]) -> list[str]:
+    """Return the addresses of the validators that the current command's home knows for a swarm with these founders."""
+    with suppress(OSError, ValueError, LookupError):
+        if home := _current_peer_home_dir.get():
+            state = json.loads((home.expanduser() / SEATS_FILE).read_bytes())
+            if any(state["genesis"].startswith(founder.hex()) for founder in founders):
+                return [address for addresses in state["occupied"].values() for address in addresses]
+    return []
 
 
 def shared_evaluations_folder(home: Path, contract: bytes) -> Path:

@@ -22,6 +22,8 @@ PEER_ID_PREFIX = b"\x00\x25\x08\x02\x12\x21"
 They encode an identity multihash of 37 bytes and the protobuf PublicKey{type = Secp256k1, data = 33 bytes} (libp2p
 peer-ids specification).
 """
+ECDSA_SIGNATURE_BYTES = 65
+"""The length of a signature made by a key. A signature by a contract wallet has any other length."""
 ADDRESS_SIZE = 20
 UNWRITABLE_HOME_DIR_HINT = (
     "Choose a writable home directory with --home, `home=` in Python, or the SWARMP2P_HOME environment variable."

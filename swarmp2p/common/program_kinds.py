@@ -22,6 +22,8 @@ class Script:
 
     main_file = TRAINING_SCRIPT_FILE
     """The file in `program/` that its author edits."""
+    prefers_shared_chain = True
+    """Whether a study uses its sites' validators by default."""
 
     def manifest_defaults(self, sites: int) -> dict[str, dict[str, Any]]:
         """Return the defaults that depend on the number of sites, which a draft does not state, by section."""
@@ -48,6 +50,7 @@ class Statistics(Script):
     """A program that starts the built-in analyses. It may also contain code of its own."""
 
     main_file = ANALYSIS_FILE
+    prefers_shared_chain = False  # Every round needs all sites anyway, and more sites would see their sample counts.
 
     def manifest_defaults(self, sites: int) -> dict[str, dict[str, Any]]:
         """Wait for all sites, and use secure aggregation if there are enough of them."""

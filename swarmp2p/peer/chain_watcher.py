@@ -204,6 +204,8 @@ def update_network_allowlist(context: Context) -> None:
     members = frozenset(
         m.address for m in context.view.members if m.is_authorized(now) and m.owner not in context.revoked
     )
+    if context.departing_validators is not None:
+        members |= context.departing_validators(members)
     if len(members) > MAX_MEMBERS_AT_DEFAULT_FD_LIMIT:
         raise_open_file_limit()
     context.host.set_members(members)

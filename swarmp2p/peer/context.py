@@ -207,6 +207,8 @@ class Context:
     """The owners of the accounts whose invitation signatures have been verified so far, by account."""
     revoked: frozenset[Address] = frozenset()
     """The owners with whom this peer does not connect, because the founder has asked for their expulsion."""
+    departing_validators: Callable[[frozenset[Address]], frozenset[Address]] | None = None
+    """Takes the members, and returns the former ones that stay connected while they hand over a validator's seat."""
     activity: Activity = field(default_factory=Activity)
     last_gc_head: Digest | None = None
     """The latest head that was stored locally during a garbage collection. Its merge inputs have been deleted."""

@@ -14,7 +14,7 @@ import trio
 
 from swarmp2p import timeouts
 from swarmp2p.common.caches import evict_oldest
-from swarmp2p.common.identity import keccak256, recover_vote_or_invite_signer
+from swarmp2p.common.identity import ECDSA_SIGNATURE_BYTES, keccak256, recover_vote_or_invite_signer
 from swarmp2p.control.terms.ballot import Ballot, validate_ballot_for_execution
 from swarmp2p.control.terms.document_store import (
     BallotAndInvitationStore,
@@ -51,8 +51,6 @@ OBSOLETE_PROPOSAL_RETENTION = 60.0
 """Seconds for which a proposal is kept after the chain has made it obsolete, since a reorg may revive it."""
 _MAX_EVICTED_PROPOSAL_IDS = 1024
 _SIGNER_CACHE_SIZE = 1 << 14
-ECDSA_SIGNATURE_BYTES = 65
-"""The length of a signature made by a key. A signature by a contract wallet has any other length."""
 
 
 @dataclass

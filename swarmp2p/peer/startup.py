@@ -1,6 +1,7 @@
 """Peer startup, which opens the layers in order and connects them. If one fails, the earlier ones are closed."""
 
 import logging
+import math
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
@@ -79,6 +80,8 @@ from swarmp2p.peer.round_log import describe_membership_expiry
 from swarmp2p.peer.transfers import FileTransferHostAdapter, TlsConnectionManager, open_tls_connection_manager
 
 _log = logging.getLogger(__name__)
+
+_LATE_ADDRESS_TIMEOUT = 10.0
 
 PeerNetwork: TypeAlias = tuple[Host, TlsConnectionManager | None]
 
@@ -398,7 +401,9 @@ async def _ensure_enrolled(
     if me is not None and is_member and weight <= me.max_weight:
         if (await read_multiaddrs(contract, [contract.account])).get(contract.account) == tuple(addresses):
             return view
-        await contract.set_addresses(addresses)
+        # The validators of a stopped swarm may be off, and fetching its model needs no transaction.
+        with trio.move_on_after(timeouts.adapt(_LATE_ADDRESS_TIMEOUT) if view.phase is Phase.STOPPED else math.inf):
+            await contract.set_addresses(addresses)
         return await contract.state()
     if me is None or not me.status.enrolled:
         membership = await contract.member(contract.account)

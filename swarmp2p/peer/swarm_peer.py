@@ -700,6 +700,7 @@ class SwarmPeer:
         """End this peer's membership in the swarm.
 
         An update that was already submitted stays in its round. A loop over `rounds()` then ends with `NotAMember`.
+        A peer with a validator hands over its seat while it closes.
 
         Raises:
             ConfigError: If this peer's key belongs to a separate owner account, which must leave instead, or the

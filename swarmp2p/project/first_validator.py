@@ -14,7 +14,7 @@ from swarmp2p.common.restore_detection import was_restored
 from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.control.validator.diagnosis import find_problems
 from swarmp2p.control.validator.node import POLL_INTERVAL, ValidatorNode
-from swarmp2p.control.validator.program import MIN_VALIDATORS, Genesis, require_program
+from swarmp2p.control.validator.program import MIN_VALIDATORS, VALIDATOR_DIR, Genesis, require_program
 from swarmp2p.core.errors import ChainUnreachable, ConfigError
 from swarmp2p.peer.hosting.local_chain import begin_validator_chain
 from swarmp2p.peer.hosting.node_settings import (
@@ -41,7 +41,8 @@ def choose_validators(
     if (sites := len(draft.founders)) < MIN_VALIDATORS:
         report(
             f"With {sites} sites, only this one validates, and the others verify and keep every block. This protects the "
-            f"history, but the swarm stops without this site. From {MIN_VALIDATORS} sites on, it survives the loss of any."
+            f"history, but the swarm stops without this site. From {MIN_VALIDATORS} sites on, it survives the loss of any. "
+            f"Back up {PEER_HOME_DIR}/{VALIDATOR_DIR}/*/config/, without which the blockchain cannot continue."
         )
     elif max(draft.q, draft.min_updates) >= sites:
         report(f"All {sites} sites will validate, but {DRAFT_MANIFEST_FILE} requires all of them for every round.")

@@ -267,7 +267,9 @@ def _summary_section(
     )
     parties = sorted(membership.names.get(address, "unnamed") for address in {*terms.founders, *membership.names})
     scope = f"Membership for {membership.days:g} days, with the data in `data/`. More members can be invited later."
-    return summary_section(terms, parties, scope, disclosure, sandboxed=runner.sandboxed)
+    return summary_section(
+        terms, parties, scope, disclosure, sandboxed=runner.sandboxed, runs_validator=bool(network.settings.genesis)
+    )
 
 
 def _introduction(membership: MembershipConditions) -> list[str]:

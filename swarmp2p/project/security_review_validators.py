@@ -35,4 +35,6 @@ def describe_validators(genesis: Genesis, founder: str, sites: int) -> list[str]
         "The program listens only on 127.0.0.1, and reaches the other sites through swarmp2p's own connections. It "
         "needs up to 200 MB of memory and a clock that is correct to a few seconds. The blockchain grows only with "
         "transactions, and each site's quota allows about 1 GB of them per day.",
+        "The program keeps running with `swarmp2p run` or `swarmp2p serve` after training has ended or failed, because the "
+        "other sites count on it. `swarmp2p study validators leave` gives up this site's seat and stops the program.",
     )

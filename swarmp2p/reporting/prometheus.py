@@ -50,6 +50,8 @@ def _metric_families(state: DashboardState) -> Iterator[tuple[str, str, str, lis
             "Balance of the local account for transaction fees (gas), in wei.",
             [({}, state.balance)],
         )
+    for name, help_text, value in state.chain_health.gauges() if state.chain_health else ():
+        yield name, "gauge", help_text, [({}, value)]
     local_status = state.own or {}
     yield (
         "peer_running",

@@ -25,6 +25,7 @@ from swarmp2p.control.chain.history import IncrementalEventReader
 from swarmp2p.control.chain.rpc import RpcClient
 from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.control.terms.manifest_file import parse_manifest, template_text
+from swarmp2p.control.validator.health import ChainHealth, read_chain_health
 from swarmp2p.core.chain_view import View
 from swarmp2p.core.contract_events import SwarmContractEvent
 from swarmp2p.core.errors import SwarmError
@@ -55,6 +56,8 @@ class DashboardState:
     """The treasury's totals and each account's earnings, or None if there are no rewards or they have not been read yet."""
     own: Mapping[str, Any] | None = None
     """The status that the peer on this machine reports (see `peer.status`), or None if there is none."""
+    chain_health: ChainHealth | None = None
+    """What the validator on this machine sees, or None if none is running."""
     statements: Sequence[Statement[Any]] = ()
     """The members' signed statements about their test results, as far as the local peer's home has them."""
     notices: Sequence[StatusMessageWithHints] = ()
@@ -94,6 +97,7 @@ class DashboardState:
         own, store = read_status(home, self.manifest.contract), EvaluationStatementStore(home, self.manifest)
         with self.writing():
             self.own, self.statements, self.own_metrics = own, store.statements(), read_local_metrics(home)
+            self.chain_health = read_chain_health(home)
 
     def member_name(self, address: Address) -> str | None:
         """Return the name by which this site knows the member with this account address, or None if it has none.
@@ -272,6 +276,7 @@ async def poll_local_peer_files(state: DashboardState, home: Path, names: Path |
         manifest, notices = state.manifest, read_dashboard_status_messages(home)
         updates: dict[str, Any] = {"own": read_status(home, manifest.contract), "notices": notices.get("notices", [])}
         if manifest.founded:
+            updates["chain_health"] = read_chain_health(home)
             updates["own_metrics"] = read_local_metrics(home)
             updates["statements"] = stores.setdefault(
                 manifest.contract, EvaluationStatementStore(home, manifest)

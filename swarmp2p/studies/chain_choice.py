@@ -1,6 +1,7 @@
 """The chain that each site has agreed to run, and the operator's ways to agree to one."""
 
 import os
+from collections.abc import Collection
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -13,10 +14,13 @@ from swarmp2p.project.markdown import join_paragraphs
 from swarmp2p.project.review_approval import ApprovalPrompter, ReviewDocument, ReviewDocumentHistory
 from swarmp2p.project.review_file import render_document
 from swarmp2p.project.security_review_validators import describe_validators
-from swarmp2p.studies.documents import MAX_CHAINS, ChainChoice, SiteId, Study, site_id
+from swarmp2p.studies.documents import MAX_CHAINS, ChainChoice, ChainDeparture, SiteId, Study, site_id
 from swarmp2p.studies.state import list_studies
 from swarmp2p.studies.store import DocumentStore
 from swarmp2p.studies.validators import VALIDATORS_DIR, established_validators, require_validators_for
+
+RETIRED_FILE = "retired"
+"""The mark in a node's directory that a chain which this site has left no longer needs the node."""
 
 
 @dataclass(frozen=True)
@@ -38,26 +42,35 @@ class Chain:
     @property
     def sites(self) -> list[SiteId]:
         """The sites in the roster that have chosen the chain."""
-        chosen = self.store.by_author(ChainChoice)
-        return [
-            site for site in self.store.roster.sites if site in chosen and chosen[site].genesis == self.choice.genesis
-        ]
+        chosen = {site: chain_of(self.store, site) for site in self.store.roster.sites}
+        return [site for site, chain in chosen.items() if chain and chain.choice.genesis == self.choice.genesis]
 
     @property
     def needs_review(self) -> bool:
         return self.store.site.id not in self.sites
 
     @property
+    def was_left(self) -> bool:
+        return departed_chain(self.store, self.store.site.id) == self.genesis
+
+    @property
     def summary(self) -> str:
         """A phrase that says what the chain is waiting for."""
         if self.needs_review:
-            return "needs your review"
+            return "this site has left it" if self.was_left else "needs your review"
         missing = sorted(map(self.store.names().__getitem__, self.store.roster.sites.keys() - self.sites))
         return f"set up, but not approved by {join_with_and(missing)}" if missing else "set up"
 
     def describe(self) -> list[str]:
         """Return the paragraphs of a review."""
         return describe_validators(self.genesis, self.founder, len(self.store.roster.sites))
+
+    def join(self) -> None:
+        """Sign this site's choice of the chain, which the operator has approved."""
+        self.store.publish(self.choice)
+        if self.was_left:
+            self.store.publish(ChainDeparture(genesis=None))
+        (self.genesis.directory(self.store.site.home) / RETIRED_FILE).unlink(missing_ok=True)
 
     def to_json(self) -> dict[str, Any]:
         return {
@@ -66,7 +79,7 @@ class Chain:
             "sites": [*map(self.store.names().__getitem__, self.sites)],
             "evmd_version": None,
             "established": not self.needs_review,
-            "needs_review": self.needs_review,
+            "needs_review": self.needs_review and not self.was_left,
             "summary": self.summary,
         }
 
@@ -74,7 +87,14 @@ class Chain:
 def chain_of(store: DocumentStore, site: SiteId) -> Chain | None:
     """Return the chain that a site in the roster has chosen, if any."""
     choice = store.by_author(ChainChoice).get(site)
-    return Chain(store, choice) if choice and site in store.roster.sites else None
+    return Chain(store, choice) if choice and site in store.roster.sites and not departed_chain(store, site) else None
+
+
+def departed_chain(store: DocumentStore, site: SiteId) -> Genesis | None:
+    """Return the chain that a site in the roster chose last, if it has left that chain."""
+    departure = store.by_author(ChainDeparture).get(site)
+    choice = store.by_author(ChainChoice).get(site) if departure and site in store.roster.sites else None
+    return Genesis.parse(choice.genesis) if departure and choice and departure.genesis == choice.genesis else None
 
 
 def offered_chain(store: DocumentStore) -> Chain | None:
@@ -93,6 +113,12 @@ def list_chains(store: DocumentStore) -> list[Chain]:
 
 
 # Studies
+
+
+def share_a_chain(store: DocumentStore, sites: Collection[SiteId]) -> bool:
+    """Return whether all of `sites` already run this site's chain."""
+    chain = chain_of(store, store.site.id)
+    return chain is not None and {*sites} <= {*chain.sites}
 
 
 def begin_chain_if_needed(store: DocumentStore, plan: Study) -> None:
@@ -140,7 +166,7 @@ def require_unused_chain(store: DocumentStore) -> None:
         is_open = is_training or study.status in ("proposed", "active", "paused")
         if study.plan.chain == "validators" and study.is_approved_here and is_open:
             raise ConfigError(
-                f"The validators cannot be replaced while the study {study.name} uses their chain.",
+                f"The validators cannot be replaced or left while the study {study.name} uses their chain.",
                 f"Wait until it has finished, or end it with `swarmp2p study decline {study.name}`.",
             )
 
@@ -193,4 +219,4 @@ def _review_history(chain: Chain) -> ReviewDocumentHistory:
 
 def _record_choice(chain: Chain, review: ReviewDocument) -> None:
     _review_history(chain).approve(review, COMPLIANCE_REVIEW_FILE)
-    chain.store.publish(chain.choice)
+    chain.join()

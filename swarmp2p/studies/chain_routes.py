@@ -10,7 +10,7 @@ from swarmp2p.control.validator.node import ValidatorNode
 from swarmp2p.control.validator.program import Genesis
 from swarmp2p.control.validator.routes import TunnelRoutes
 from swarmp2p.core.errors import MessageRefused, PeerUnreachable
-from swarmp2p.studies.chain_choice import chain_of
+from swarmp2p.studies.chain_choice import chain_of, departed_chain
 from swarmp2p.studies.channel import Channel
 from swarmp2p.studies.context import ServiceContext
 from swarmp2p.studies.documents import SiteId
@@ -25,13 +25,23 @@ class ChainRoutes(TunnelRoutes):
         super().__init__(ctx.me, nursery)
         self._ctx = ctx
         self._name = f"validator/{genesis.id}"
+        self._genesis = genesis
+        self.lapsed: set[SiteId] = set()
+        """The sites that have lost their seat with their membership of the first swarm."""
 
     def sites(self) -> Collection[SiteId]:
         return self._ctx.store.roster.sites
 
+    def leavers(self) -> Collection[SiteId]:
+        return self.lapsed.union(filter(self._has_left, self.sites()))
+
+    def _has_left(self, site: SiteId) -> bool:
+        return departed_chain(self._ctx.store, site) == self._genesis
+
     def abstains(self, site: SiteId) -> bool:
         chain = chain_of(self._ctx.store, site)  # A restored site knows this only once their documents are in sync.
-        return site in self._ctx.links.present() and (chain is None or chain.needs_review)
+        runs_another = chain is None or chain.genesis != self._genesis
+        return self._has_left(site) or (site in self._ctx.links.present() and runs_another)
 
     async def _request_greeting(self, site: SiteId, key: str) -> dict[str, Any]:
         self._require_link(site)

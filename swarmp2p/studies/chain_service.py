@@ -4,24 +4,21 @@ from collections.abc import Collection
 
 import trio
 
-from swarmp2p.control.chain.rpc import RpcClient
 from swarmp2p.control.terms.summary import join_with_and
-from swarmp2p.control.validator.diagnosis import NOTICE_DELAY, ProblemMonitor, describe_chain
-from swarmp2p.control.validator.membership import update_membership
-from swarmp2p.control.validator.messages import NodeStatus
+from swarmp2p.control.validator.departure import wait_for_commands
+from swarmp2p.control.validator.diagnosis import NOTICE_DELAY
+from swarmp2p.control.validator.health import ChainHealth
+from swarmp2p.control.validator.monitor import monitor_node
 from swarmp2p.control.validator.node import POLL_INTERVAL, ValidatorNode
 from swarmp2p.control.validator.program import MIN_VALIDATORS, Genesis
-from swarmp2p.core.errors import ChainUnreachable, ConfigError
 from swarmp2p.peer.hosting.node_settings import NodeSettings
 from swarmp2p.project.security_review_validators import offer_validators
-from swarmp2p.studies.chain_choice import chain_of, offered_chain
+from swarmp2p.studies.chain_choice import departed_chain, offered_chain
+from swarmp2p.studies.chain_departure import chain_to_run, follow_first_swarms_members, retire_node
 from swarmp2p.studies.chain_routes import ChainRoutes
 from swarmp2p.studies.context import ServiceContext
 from swarmp2p.studies.documents import ChainChoice, SiteId, site_id
-from swarmp2p.studies.status import ValidatorStatus, read_service_status
-from swarmp2p.studies.store import DocumentStore
-
-HANDOVER_TIMEOUT = 60.0
+from swarmp2p.studies.status import ValidatorStatus
 
 
 async def run_chosen_chain(ctx: ServiceContext) -> None:
@@ -30,17 +27,18 @@ async def run_chosen_chain(ctx: ServiceContext) -> None:
     def chosen() -> Genesis | None:
         offered = offered_chain(ctx.store)
         review = "Review it with `swarmp2p study validators approve`."
-        ctx.set_notice(
-            "chain offer", f"{offered.founder} has begun a blockchain for the consortium. {review}" if offered else None
-        )
-        return chain.genesis if (chain := chain_of(ctx.store, ctx.me)) else None
+        notice = None
+        if offered and not offered.was_left:
+            notice = f"{offered.founder} has begun a blockchain for the consortium. {review}"
+        ctx.set_notice("chain offer", notice)
+        return chain_to_run(ctx.store)
 
     settings = NodeSettings.load(ctx.site.home)
     offer = offer_validators(len(ctx.store.roster.sites), 'put `chain = "validators"` into a study\'s study.toml')
     if offer and ctx.me in ctx.store.roster.sites and not (settings.genesis or ctx.store.find(ChainChoice)):
         ctx.report(offer)
     await ctx.wait_for(lambda: ctx.me in ctx.store.roster.sites)
-    if settings.genesis and not chain_of(ctx.store, ctx.me):  # The first swarm's review has covered it.
+    if settings.genesis and ctx.me not in ctx.store.by_author(ChainChoice):  # The first swarm's review has covered it.
         ctx.store.add(ctx.store.sign(ChainChoice(number=1, genesis=settings.genesis), 0))  # Any other choice is later.
         ctx.notify_change()
     while True:
@@ -54,25 +52,36 @@ async def run_chosen_chain(ctx: ServiceContext) -> None:
             nursery.start_soon(ctx.validator.run)
             nursery.start_soon(routes.serve, ctx.validator)
             nursery.start_soon(_report_state, ctx, ctx.validator, routes)
+            nursery.start_soon(_retire_after_departure, ctx, ctx.validator)
+            if str(genesis) == settings.genesis:
+                nursery.start_soon(follow_first_swarms_members, ctx, ctx.validator, routes)
             while chosen() == genesis:
                 await ctx.changed.wait()
             nursery.cancel_scope.cancel()
 
 
+async def _retire_after_departure(ctx: ServiceContext, node: ValidatorNode) -> None:
+    while chain_to_run(ctx.store):
+        await ctx.wait_for(lambda: departed_chain(ctx.store, ctx.me))
+        if not node.is_seated:
+            await wait_for_commands(node.directory)
+            retire_node(ctx.store, node.genesis)
+            ctx.report("This site has given up its seat, so its validator stops.")
+        await trio.sleep(POLL_INTERVAL)
+    ctx.notify_change()
+
+
 async def _report_state(ctx: ServiceContext, node: ValidatorNode, routes: ChainRoutes) -> None:
-    monitor = ProblemMonitor(node, routes)
-    summary, shown = "", dict[str, str]()
+    shown: set[str] = set()
+
+    def show(health: ChainHealth, problems: dict[str, str]) -> None:
+        shown.update(problems)
+        for subject in shown:
+            ctx.set_notice(f"validator {subject}", problems.get(subject))
+        ctx.validator_status = ValidatorStatus(url=node.url, summary=health.summary, problems=[*problems.values()])
+
     try:
-        while True:
-            names = ctx.store.names()
-            problems = monitor.find_lasting_problems(names)
-            for subject in shown.keys() | problems.keys():
-                ctx.set_notice(f"validator {subject}", problems.get(subject))
-            if node.status and node.is_ready and summary != (summary := describe_chain(node.status, names)):
-                ctx.report(summary)
-            shown = problems
-            ctx.validator_status = ValidatorStatus(url=node.url, summary=summary, problems=[*problems.values()])
-            await trio.sleep(POLL_INTERVAL)
+        await monitor_node(node, routes, ctx.store.names, ctx.report, show)
     finally:
         ctx.validator = ctx.validator_status = None
         for subject in shown:
@@ -87,8 +96,8 @@ async def wait_for_nodes(ctx: ServiceContext, subject: str, sites: Collection[Si
     notice_at = trio.current_time() + NOTICE_DELAY
     while True:
         node, missing, names = ctx.validator, {ctx.me}, ctx.store.names()
-        if node and node.status and node.is_ready and node.status.is_sound(node.sites):
-            missing = node.sites.intersection(sites) - node.status.keys.keys()
+        if node and node.status and node.can_read and node.status.is_sound(node.sites):
+            missing = node.wanted.intersection(sites) - node.status.keys.keys()
             if not missing or len(node.status.validators) >= MIN_VALIDATORS:
                 ctx.set_notice(subject, None)
                 return node.url
@@ -105,29 +114,3 @@ async def wait_for_first_swarms_chain(ctx: ServiceContext) -> None:
         # Partners that are still joining need the node of the chain's founder.
         must_wait = len(founders) >= MIN_VALIDATORS and site_id(Genesis.parse(genesis).founder) != ctx.me
         await wait_for_nodes(ctx, "first swarm", founders if must_wait else ())
-
-
-async def hand_over_chain(store: DocumentStore, remaining: Collection[SiteId]) -> None:
-    """Pass on the role of the only validator, if this site has it. Once it is removed, no other site listens to it.
-
-    Raises:
-        SwarmError: If this site's node is not running, or the role could not be passed on.
-    """
-    if chain_of(store, store.site.id) is None:
-        return
-    if (service := read_service_status(store.site)) is None or service.validator is None:
-        raise ConfigError("This site must hand over the blockchain before it leaves.", "Start `swarmp2p serve` first.")
-    async with RpcClient([service.validator.url]) as rpc:
-        with trio.move_on_after(HANDOVER_TIMEOUT):
-            first = status = NodeStatus.model_validate(await rpc.call("swarm_status"))
-            if first.validators != [store.site.id] or not first.keys.keys() & remaining:
-                return
-            # The successor adds this site again as a follower, which proves that it has all blocks and has taken over.
-            while status.validators == first.validators or store.site.id not in (site.account for site in status.sites):
-                await update_membership(rpc, store.site.key, status, remaining)
-                await trio.sleep(POLL_INTERVAL)
-                status = NodeStatus.model_validate(await rpc.call("swarm_status"))
-            return
-    raise ChainUnreachable(
-        "No other site has taken over the blockchain yet.", "Try again when all services are running."
-    )

@@ -24,12 +24,13 @@ from swarmp2p.studies.context import ServiceContext
 from swarmp2p.studies.documents import MAX_DOCUMENT_BYTES, Closure, Completion, Evaluation, SiteId, canonical_json
 from swarmp2p.studies.file_transfer import max_record_size
 from swarmp2p.studies.gate import objection_to_computing
-from swarmp2p.studies.run_folder import RunFolder, has_digest, has_results
+from swarmp2p.studies.run_folder import RunFolder, export_best_stored_model, has_digest, has_results
 from swarmp2p.studies.script_jobs import evaluate_model, staged_first_model
 from swarmp2p.studies.state import Attempt, RunState
 
 _log = logging.getLogger(__name__)
 
+UNFINISHED_MODEL_FILE = "unfinished_model.safetensors"
 _DOWNLOAD_FILE = "download"
 _MAX_RESULT_BYTES = MAX_DOCUMENT_BYTES - 1024
 
@@ -51,9 +52,24 @@ async def settle_run(ctx: ServiceContext, run: RunState) -> None:
         ctx.report(f"{run.title}: Finished after {finished.start.rounds_done + len(record.lineage) - 1} rounds.")
         for warning in read_site_warnings(run.directory):
             ctx.report(f"{run.title}: {warning}")
+    if finished is None and run.study.plan.chain == "validators" and run.attempts:
+        await _keep_unfinished_model(ctx, run.attempts[-1])
     staged_first_model(run).unlink(missing_ok=True)
     for attempt in run.attempts:
         await trio.to_thread.run_sync(partial(RunFolder(attempt).settle, verified=attempt == finished))
+
+
+async def _keep_unfinished_model(ctx: ServiceContext, attempt: Attempt) -> None:
+    """Export the best model of a canceled run, because declining a study is the only way to end it on a lost chain."""
+    folder = RunFolder(attempt)
+    path = folder.path / UNFINISHED_MODEL_FILE
+    with suppress(SwarmError):
+        if (
+            attempt.deployment
+            and folder.exists
+            and await trio.to_thread.run_sync(export_best_stored_model, folder.home, deployed_manifest(attempt), path)
+        ):
+            ctx.report(f"{attempt.run.title}: Saved the best model so far to {path}.")
 
 
 async def _collect_results(ctx: ServiceContext, attempt: Attempt) -> Record:

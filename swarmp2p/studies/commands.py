@@ -400,7 +400,7 @@ def approve_study(
         study.store, study.plan, terms, runner, program, lambda line: None if line in notices else prompter.say(line)
     )
     if chain is not None:
-        study.store.publish(chain.choice)
+        chain.join()
     _record_approval(study, runner, review)
 
 

@@ -166,6 +166,14 @@ class ChainChoice(Body):
     genesis: Annotated[str, Field(pattern=GENESIS_PATTERN)]
 
 
+class ChainDeparture(Body):
+    """The author's request to be voted out of a chain. Without a `genesis`, it takes back an earlier request."""
+
+    REPLACEABLE = True
+    kind: Literal["chain-departure"] = "chain-departure"
+    genesis: Annotated[str, Field(pattern=GENESIS_PATTERN)] | None
+
+
 # Validators that run evmd, which are deprecated
 
 
@@ -458,7 +466,7 @@ class Closure(AboutAttempt):
 BODY_TYPES: dict[str, type[Body]] = {
     body_type.model_fields["kind"].default: body_type
     for body_type in (
-        Roster, RosterChange, SiteAddress, ChainChoice, ValidatorProposal, ValidatorKeys, ValidatorGenesis,
+        Roster, RosterChange, SiteAddress, ChainChoice, ChainDeparture, ValidatorProposal, ValidatorKeys, ValidatorGenesis,
         Study, Approval, Refusal, Resumption, Start, Join, Abort, ManifestSignature, Deployment,
         InvitationSignatures, Completion, Closure, Failure, Evaluation,
     )

@@ -3,8 +3,9 @@
 import os
 import subprocess
 import time
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
+from functools import partial
 
 import trio
 
@@ -13,13 +14,45 @@ from swarmp2p.common.project_dir import BEST_MODEL_FILE, ProjectDir
 from swarmp2p.control.audit.record import load_record, record_path
 from swarmp2p.core.errors import SwarmError
 from swarmp2p.dataplane.relay.loopback import LOOPBACK
+from swarmp2p.peer.hosting.node_settings import NodeSettings
+from swarmp2p.studies.chain_departure import chain_to_run
 from swarmp2p.studies.chain_service import wait_for_first_swarms_chain
 from swarmp2p.studies.context import ServiceContext
+from swarmp2p.studies.documents import ChainChoice
 from swarmp2p.studies.processes import SHUTDOWN_TIMEOUT, last_error_line, run_command, wait_until_unlocked
-from swarmp2p.studies.run_folder import NODE_LOG_FILE
+from swarmp2p.studies.run_folder import NODE_LOG_FILE, export_best_stored_model
 
 RESTART_DELAY = 5.0
 _POLL_INTERVAL = 2.0
+
+
+async def run_while_chain_lasts(ctx: ServiceContext, train: Callable[[], Awaitable[None]]) -> bool:
+    """Run `train` and return True, unless this site replaces or leaves the first swarm's chain, which ends that swarm."""
+    site = ctx.site
+    genesis = NodeSettings.load(site.home).genesis
+
+    def is_over() -> bool:
+        return bool(genesis) and ctx.me in ctx.store.by_author(ChainChoice) and str(chain_to_run(ctx.store)) != genesis
+
+    async def watch() -> None:
+        await ctx.wait_for(is_over)
+        nursery.cancel_scope.cancel()
+
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(watch)
+        await train()
+        nursery.cancel_scope.cancel()
+        return True
+    ctx.set_notice("first swarm", None)
+    ctx.report(
+        f"The first swarm, {site.first_swarm.name}, has ended here, because this site no longer runs its blockchain."
+    )
+    model = site.path / BEST_MODEL_FILE
+    if not model.exists() and await trio.to_thread.run_sync(
+        export_best_stored_model, site.home, site.first_swarm, model
+    ):
+        ctx.report(f"Saved the best model so far to {model}.")
+    return False
 
 
 async def run_first_swarm(ctx: ServiceContext, announce: Sequence[str], *, sandboxed: bool, linger: float) -> None:
@@ -28,9 +61,12 @@ async def run_first_swarm(ctx: ServiceContext, announce: Sequence[str], *, sandb
     A site that hosts the swarm's chain keeps it available for `linger` more seconds. After a restart, any site waits
     that long to learn whether the swarm has been reopened.
     """
+    if ctx.site.has_first_swarm and ProjectDir.detect(ctx.site.path) is not None:
+        await run_while_chain_lasts(ctx, partial(_keep_node_running, ctx, announce, sandboxed, linger))
+
+
+async def _keep_node_running(ctx: ServiceContext, announce: Sequence[str], sandboxed: bool, linger: float) -> None:
     site = ctx.site
-    if not site.has_first_swarm or ProjectDir.detect(site.path) is None:
-        return None
     log_path, name = site.home / NODE_LOG_FILE, site.first_swarm.name
     while True:
         await _wait_for_home(ctx)

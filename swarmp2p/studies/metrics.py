@@ -10,6 +10,7 @@ from prometheus_client import CollectorRegistry, start_http_server
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 from prometheus_client.registry import Collector
 
+from swarmp2p.control.validator.health import read_chain_health
 from swarmp2p.core.errors import PortInUse
 from swarmp2p.dataplane.network.addresses import format_host_port
 from swarmp2p.studies.site import Site
@@ -43,6 +44,8 @@ def _build_metrics(store: DocumentStore) -> Iterator[Metric]:
     yield _count_by_status("studies", statuses, get_args(StudyStatus))
     yield _gauge("proposals_awaiting_review", "Number of proposals that need this site's review.", awaiting)
     yield _count_by_status("runs", (run.status for study in studies for run in study.runs), get_args(RunStatus))
+    if health := read_chain_health(store.site.home):
+        yield from (_gauge(*gauge) for gauge in health.gauges())
     if status is not None:
         yield _gauge("sites_connected", "Number of other sites that are connected.", len(status.present))
         yield _gauge("slots", "Number of runs in which this site may train at the same time.", status.slots)

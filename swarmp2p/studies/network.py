@@ -7,6 +7,7 @@ selects a handler. A relay forwards the bytes of that TLS session and cannot rea
 import logging
 import socket
 import zlib
+from collections import Counter, deque
 from collections.abc import Awaitable, Callable, Collection, Sequence
 from contextlib import suppress
 from functools import partial
@@ -133,6 +134,7 @@ class SiteNetwork:
         self.first_swarm_port: int | None = None
         self._working_routes: dict[SiteId, SiteId] = {}
         """For each site, the site whose port was used for the last connection to it."""
+        self._failed_dials: Counter[SiteId] = Counter()
         self._unauthenticated = UnauthenticatedConnectionLimiter(MAX_UNAUTHENTICATED_CONNECTIONS)
         self._connection_rate = RateLimiter(MAX_NEW_CONNECTIONS_PER_SECOND, MAX_NEW_CONNECTION_BURST)
         self._first_swarm_endpoints = _endpoints_in_manifest(store)
@@ -148,9 +150,15 @@ class SiteNetwork:
         return site in self._store.roster.sites
 
     def endpoints_of(self, site: SiteId) -> Sequence[Endpoint]:
-        """Return the addresses that a site has signed, or else those that the first swarm's manifest has for it."""
+        """Return the addresses that a site has signed, and those that this site's `swarm.toml` has for it.
+
+        They take turns after a failure, because an outdated address can use up the time or belong to another machine.
+        """
         signed = self._store.by_author(SiteAddress).get(site)
-        return self._first_swarm_endpoints.get(site, ()) if signed is None else signed.endpoints
+        configured = () if signed and site == self._store.site.id else self._first_swarm_endpoints.get(site, ())
+        endpoints = deque(dict.fromkeys([*(signed.endpoints if signed else ()), *configured]))
+        endpoints.rotate(-self._failed_dials[site])
+        return [*endpoints]
 
     # Outbound connections
 
@@ -177,11 +185,14 @@ class SiteNetwork:
         ports = [site, *([me] if site in linked else []), *(other for other in linked if other != site)]
         ports = [owner for owner in ports if self.endpoints_of(owner)]
         for owner in sorted(ports, key=lambda owner: owner != self._working_routes.get(site)):
+            failures = self._failed_dials[site]
             try:
                 with trio.fail_after(timeouts.adapt(REQUEST_TIMEOUT)):
                     answer = await self._dialer.request(await self._connect(site, owner), site, **request)
             except (*CONNECTION_ERRORS, PeerUnreachable, h11.ProtocolError) as error:
                 errors.append(str(error) or "the connection timed out")
+                if owner == site:
+                    self._failed_dials[site] = failures + 1
             else:
                 self._working_routes[site] = owner
                 return answer

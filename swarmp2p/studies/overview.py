@@ -15,6 +15,10 @@ from swarmp2p.studies.status import ServiceStatus, read_service_status
 from swarmp2p.studies.store import DocumentStore
 from swarmp2p.studies.validators import describe_validators
 
+NEW_ADDRESS_HINT = (
+    'If a site has a new address, add "/dns4/HOST/tcp/PORT/p2p/PEER_ID" to `bootstrap` under [network] in swarm.toml, and '
+    "restart. `swarmp2p key show` at that site prints its peer ID."
+)
 _MIN_FREE_BYTES = 1 << 20
 
 

@@ -39,6 +39,11 @@ from swarmp2p.studies.validation_review import (
 
 PEAK_DISK_USE_IN_MODELS = 10
 """The disk space that a run may use while it trains, as a multiple of the model's size."""
+_RECIPIENTS = "Only the study's sites receive anything, and only while they are in the consortium."
+_RECIPIENTS_WITH_VALIDATORS = (
+    "Only the study's sites receive anything other than the blockchain's entries, which every site of the consortium "
+    "can read."
+)
 STUDY_GUARANTEES = (
     (
         "Every run uses the swarm settings in this document.",
@@ -49,7 +54,7 @@ STUDY_GUARANTEES = (
         "This site counts its own updates, also when a run continues in a new swarm.",
     ),
     (
-        "Only the study's sites receive anything, and only while they are in the consortium.",
+        _RECIPIENTS,
         "The service checks its roster before it sends. The node stops if a run gets another member.",
     ),
     (
@@ -82,7 +87,14 @@ def build_study_review(
     names = study.store.names()
     parties = [names[site] for site in plan.sites]
     sections = {
-        "Summary": summary_section(terms, parties, _describe_scope(plan), disclosure, sandboxed=runner.sandboxed),
+        "Summary": summary_section(
+            terms,
+            parties,
+            _describe_scope(plan),
+            disclosure,
+            sandboxed=runner.sandboxed,
+            runs_validator=chain is not None,
+        ),
         "Purpose": [
             *join_paragraphs("The proposer states this purpose:"),
             *(f"> {escape_plain_text(line)}".rstrip() for line in terms.purpose.splitlines()),
@@ -116,7 +128,10 @@ def build_study_review(
     kind = kind_of(program)
     kind.require_suitable_study(plan, program, study.terms.full)
     summary, sections = kind.adapt_review(study, summary, sections, runner, program)
-    rows = [(statement, "Enforced", explanation) for statement, explanation in STUDY_GUARANTEES]
+    reworded = {_RECIPIENTS: _RECIPIENTS_WITH_VALIDATORS} if plan.chain == "validators" else {}
+    rows = [
+        (reworded.get(statement, statement), "Enforced", explanation) for statement, explanation in STUDY_GUARANTEES
+    ]
     sections["What an approval means"] += [
         f"* A run has at most {terms.max_rounds:,} rounds. A round that is interrupted before its merge is repeated, "
         f"at most {max_repeated_rounds(terms.max_rounds):,} times in the whole run.",

@@ -8,12 +8,13 @@ from pathlib import Path
 import trio
 
 from swarmp2p.common.project_dir import COMPLIANCE_REVIEW_FILE, ProjectDir
+from swarmp2p.control.validator.health import read_chain_health
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.project.markdown import escape_plain_text, format_table, join_paragraphs
 from swarmp2p.project.review_approval import ApprovalPrompter, ReviewDocument, ReviewDocumentHistory
 from swarmp2p.project.review_file import render_document
 from swarmp2p.studies.chain_choice import chain_of
-from swarmp2p.studies.chain_service import hand_over_chain
+from swarmp2p.studies.chain_departure import chain_to_run, give_up_seat
 from swarmp2p.studies.documents import ROSTER_ITEM_PATTERN
 from swarmp2p.studies.review import format_time
 from swarmp2p.studies.roster import PendingRoster, key_fingerprint, pending_rosters, require_signable, sign_roster
@@ -115,8 +116,17 @@ def approve_roster(pending: PendingRoster, prompter: ApprovalPrompter) -> None:
     require_signable(pending.store, pending.body)
     review, path = present_roster_review(pending, prompter)
     prompter.say(f"The proposal is to {pending.description}. The review is in {os.path.relpath(path)}.")
+    store = pending.store
+    health = read_chain_health(store.site.home)
+    for site, name in pending.removed.items():
+        if health and health.depends_on(site) and site != store.site.id:
+            prompter.say(
+                f"The blockchain would stop without {name}. Let that site approve first, which hands over its seat."
+            )
     prompter.ask(f"Approve the review with the code {review.code}?")
-    if pending.store.site.id in pending.removed:
-        trio.run(hand_over_chain, pending.store, pending.body.sites)
+    if store.site.id in pending.removed and chain_to_run(store):
+        health = read_chain_health(store.site.home)
+        if not (health and health.validators) or health.depends_on(store.site.id):
+            trio.run(give_up_seat, store)  # Once this site is removed, no other site listens to it.
     _review_history(pending).approve(review, COMPLIANCE_REVIEW_FILE)
     sign_roster(pending.store, pending.body)

@@ -13,9 +13,11 @@ import trio
 from swarmp2p.control.audit.record import ConfirmedHistory, load_record, record_path
 from swarmp2p.control.terms.manifest import SECONDS_PER_DAY, Manifest
 from swarmp2p.control.terms.summary import join_with_and
+from swarmp2p.control.validator.departure import HANDOVER_TIMEOUT
 from swarmp2p.core.contract_events import Acquitted, Enrolled, Expelled, SwarmContractEvent
 from swarmp2p.core.errors import SwarmError
 from swarmp2p.peer.hosting.invitation_ticket import address_set_fingerprint
+from swarmp2p.peer.hosting.node_settings import NodeSettings
 from swarmp2p.studies.channel import Channel
 from swarmp2p.studies.context import ServiceContext
 from swarmp2p.studies.documents import SiteAddress, SiteId, address_of, site_id
@@ -134,6 +136,15 @@ def _read_membership(path: Path, manifest: Manifest, *, verify: bool) -> dict[Si
     return membership_from_events(load_record(path, manifest).history.records[: len(events)] if verify else events)
 
 
+async def _wait_until_voted_out(ctx: ServiceContext, site: SiteId) -> None:
+    """Give an expelled site's validator time to hand over, because its removal from the roster disconnects it."""
+    with trio.move_on_after(HANDOVER_TIMEOUT):
+        while (node := ctx.validator) and str(node.genesis) == NodeSettings.load(ctx.site.home).genesis:
+            if node.status and not node.status.counts_on(site):
+                return
+            await trio.sleep(RECORD_POLL_INTERVAL)
+
+
 async def _follow_first_swarm(ctx: ServiceContext) -> None:
     """Sign the changes that the first swarm's record proves. The record is audited only if it shows a new change."""
     manifest, version, membership = ctx.site.first_swarm, (0, 0), dict[SiteId, bool]()
@@ -152,6 +163,8 @@ async def _follow_first_swarm(ctx: ServiceContext) -> None:
                         membership = await trio.to_thread.run_sync(
                             lambda: _read_membership(path, manifest, verify=True), abandon_on_cancel=True
                         )
+            for site in [site for site in _due_changes(ctx.store, membership) if not membership[site]]:
+                await _wait_until_voted_out(ctx, site)
             if sign_proven_change(ctx.store, membership):
                 ctx.notify_change()
         except (SwarmError, OSError) as error:

@@ -235,6 +235,19 @@ def is_settled(run: RunState) -> bool:
     return all(folder.is_settled or not folder.exists for folder in map(RunFolder, run.attempts))
 
 
+def export_best_stored_model(home: Path, manifest: Manifest, destination: Path) -> bool:
+    """Export an unfinished swarm's best merged model, or else the newest that `home` has. Return whether there is one."""
+    if not (path := record_path(home, manifest)).exists():
+        return False
+    record = load_record(path, manifest)
+    for digest in (record.best, *reversed(record.lineage)):
+        stored = home / CONTENT_STORE_FOLDER / "objects" / digest.hex()
+        if digest != record.lineage[0] and has_digest(stored, digest):
+            copy_with_aliases(stored, destination, rule_from_id(manifest.rule).weights_schema(read_schema(stored)))
+            return True
+    return False
+
+
 def has_digest(path: Path, digest: Digest) -> bool:
     """Return whether `path` is a file with this content digest."""
     try:

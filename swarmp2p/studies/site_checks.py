@@ -7,7 +7,7 @@ from swarmp2p.common.terminal import escape_to_single_line
 from swarmp2p.project.health_checks import CheckResult
 from swarmp2p.project.program_checks import check_sandbox
 from swarmp2p.sandbox.dry_run import TrainingScriptRunner
-from swarmp2p.studies.overview import build_overview
+from swarmp2p.studies.overview import NEW_ADDRESS_HINT, build_overview
 from swarmp2p.studies.site import Site
 from swarmp2p.studies.store import DocumentStore
 
@@ -23,5 +23,9 @@ def check_site(site: Site, *, sandboxed: bool) -> Iterator[CheckResult]:
     yield CheckResult("service", "\n  ".join(["is running", *overview["notices"]]))
     for other in (other for other in overview["sites"] if other["key"] != site.id):
         state = "is connected" if other["connected"] else f"is not connected: {other['error'] or 'still connecting'}"
-        hints = () if other["connected"] else ("Ask that site to run `swarmp2p serve`, and check the firewalls.",)
+        hints = (
+            ()
+            if other["connected"]
+            else ("Ask that site to run `swarmp2p serve`, and check the firewalls.", NEW_ADDRESS_HINT)
+        )
         yield CheckResult("site", escape_to_single_line(f"{other['name']} {state}"), hints)

@@ -33,6 +33,7 @@ from swarmp2p.sandbox.dry_run import (
     render_manifest_toml_for_script,
     strip_derived_manifest_fields,
 )
+from swarmp2p.studies.chain_choice import share_a_chain
 from swarmp2p.studies.documents import (
     MAX_RUNS,
     NAME_PATTERN,
@@ -88,7 +89,7 @@ class StudySettings(StrictModel):
     expires: date | None = None
     max_model_mb: int | None = Field(default=None, ge=1)
     leave_one_out: bool = False
-    chain: Literal["embedded", "validators"] = "embedded"
+    chain: Literal["embedded", "validators"] | None = None
     schedule: Schedule | None = None
 
 
@@ -166,11 +167,13 @@ def build_study(store: DocumentStore, folder: ProjectDir, program: TrainingScrip
         expires = int(datetime.combine(settings.expires, datetime.max.time(), UTC).timestamp())
     if expires < last_start:
         raise ConfigError(f"`expires` in {STUDY_FILE} is before the last run's start.", "Choose a later date.")
+    uses_shared_chain = kind_of(program.files).prefers_shared_chain and share_a_chain(store, sites)
+    chain = settings.chain or ("validators" if uses_shared_chain else "embedded")
     try:
         return Study(
             nonce=secrets.token_hex(16), name=folder.path.name, program=program.digest.hex(), sites=sites,
             dataset=settings.dataset, tell=tell, lend=settings.share_local_model, terms=terms, expires=expires,
-            chain=settings.chain,
+            chain=chain,
             continue_after=_to_seconds(settings.continue_after), runs=runs, validation_sites=validation_sites,
             max_model_size=10**6 * (settings.max_model_mb or MODEL_SIZE_ALLOWANCE * model_size // 10**6 + 1),
         )  # fmt: skip

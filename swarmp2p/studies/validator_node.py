@@ -21,7 +21,7 @@ from swarmp2p.control.devchain.processes import stop_process
 from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.core.errors import ChainUnreachable, HomeLocked, SwarmError
 from swarmp2p.dataplane.relay.loopback import LOOPBACK, serve_on_loopback
-from swarmp2p.studies.chain_choice import chain_of
+from swarmp2p.studies.chain_choice import chain_of, departed_chain
 from swarmp2p.studies.chain_service import wait_for_nodes
 from swarmp2p.studies.context import ServiceContext
 from swarmp2p.studies.documents import SiteId, ValidatorGenesis
@@ -63,7 +63,8 @@ async def run_validator(ctx: ServiceContext) -> None:
 
     def established() -> ValidatorSet | None:
         validators = established_validators(ctx.store)
-        return validators if validators and ctx.me in validators.sites and not chain_of(ctx.store, ctx.me) else None
+        has_moved = chain_of(ctx.store, ctx.me) or departed_chain(ctx.store, ctx.me)
+        return validators if validators and ctx.me in validators.sites and not has_moved else None
 
     async with trio.open_nursery() as nursery:
         nursery.start_soon(_keep_running, ctx, "validator review", awaiting_review, _announce_proposal)

@@ -62,6 +62,7 @@ async def send_every_kind(south):
     )
     await south.send(Roster(number=1, previous=roster.digest, sites={SOUTH: ""}, expires=expires))
     await south.send(documents.ChainChoice(number=1, genesis=SOUTH[2:] + "1" * 64))
+    await south.send(documents.ChainDeparture(genesis=SOUTH[2:] + "2" * 64))
     chain = await south.send(documents.ValidatorProposal(number=1, sites=sorted(IDS.values()), evmd_version="1"))
     await south.send(documents.ValidatorKeys(
         proposal=chain, node_id="0" * 40, account=f"cosmos1{'q' * 38}", operator=f"cosmosvaloper1{'q' * 38}",

@@ -1,5 +1,7 @@
 """A site runs only the chain that it has approved, and trains only once that chain is what its review described."""
 
+from dataclasses import replace
+from functools import partial
 from types import SimpleNamespace
 
 import pytest
@@ -7,15 +9,28 @@ import trio
 
 from swarmp2p.control.validator.program import Genesis
 from swarmp2p.control.validator.routes import find_indispensable_site
-from swarmp2p.core.errors import ConfigError, MessageRefused
+from swarmp2p.core.chain_view import Member
+from swarmp2p.core.errors import ConfigError, MessageRefused, PeerUnreachable
+from swarmp2p.core.types import Status
 from swarmp2p.project.review_approval import ApprovalPrompter
 from swarmp2p.studies import chain_choice
-from swarmp2p.studies.chain_choice import approve_chain, begin_chain_if_needed, chain_for_study, chain_of, offered_chain
+from swarmp2p.studies.chain_choice import (
+    approve_chain,
+    begin_chain_if_needed,
+    chain_for_study,
+    chain_of,
+    offered_chain,
+    share_a_chain,
+)
+from swarmp2p.studies.chain_departure import announce_departure, chain_to_run, find_lapsed_seats, retire_node
 from swarmp2p.studies.chain_service import wait_for_nodes
-from swarmp2p.studies.documents import ChainChoice
+from swarmp2p.studies.commands import present_review
+from swarmp2p.studies.documents import ChainChoice, SiteAddress
+from swarmp2p.studies.network import SiteNetwork
+from swarmp2p.studies.state import list_studies
 from swarmp2p.studies.store import DocumentStore
 from tests.control.validator.statuses import status_of
-from tests.studies.site_folders import IDS, KEYS, STRANGER, make_sites, proposal, signed
+from tests.studies.site_folders import IDS, KEYS, PROGRAM, STRANGER, make_sites, proposal, signed
 
 NORTH, SOUTH, EAST, WEST = SITES = [IDS[name] for name in ("north", "south", "east", "west")]
 
@@ -65,7 +80,7 @@ def test_chain_of_a_stranger_is_refused(store):
     ids=["all validate", "founder still alone", "founder has added an account", "founder has advanced the time"],
 )
 async def test_training_waits_until_the_founder_has_lost_control(store, autojump_clock, status, starts):
-    notices, node = {}, SimpleNamespace(status=status, is_ready=True, sites={*SITES}, url="")
+    notices, node = {}, SimpleNamespace(status=status, can_read=True, sites={*SITES}, wanted={*SITES}, url="")
     ctx = SimpleNamespace(validator=node, me=NORTH, store=store, set_notice=notices.__setitem__)
     with trio.move_on_after(15) as scope:
         await wait_for_nodes(ctx, "run", SITES)
@@ -77,3 +92,70 @@ def test_only_a_single_open_port_is_indispensable(open_ports, expected):
     dials = {site: {other: other in open_ports for other in "abcd" if other != site} for site in "abcd"}
     assert find_indispensable_site("abcd", dials) == expected
     assert find_indispensable_site("abcd", {}) is None
+
+
+def test_node_of_a_site_that_left_runs_until_it_is_retired_and_the_site_can_return(store):
+    choose(store, "south", KEYS["south"])
+    (chain := offered_chain(store)).join()
+    chain.genesis.directory(store.site.home).mkdir(parents=True)
+    assert (share_a_chain(store, [NORTH, SOUTH]), share_a_chain(store, SITES)) == (True, False)
+    for _ in range(2):
+        announce_departure(store)
+        assert (chain.sites, chain_to_run(store)) == ([SOUTH], chain.genesis)
+        retire_node(store, chain.genesis)
+        assert chain_to_run(DocumentStore(store.site)) is None
+        approve_chain(offered_chain(store), ApprovalPrompter(str, str))
+        assert chain_of(store, NORTH) == chain
+
+
+@pytest.mark.parametrize(
+    ("states", "validators", "absent", "expected"),
+    [
+        ("current expelled current current", "abcd", "c", "b"),
+        ("current left expired never", "abcd", "", ""),
+        ("current left expired never", "abcd", "bcd", "bc"),
+        ("expired current left never", "a", "", "ac"),
+        ("expired expired expired expired", "abcd", "d", ""),
+    ],
+)
+def test_former_member_keeps_only_a_shared_seat_that_it_uses(states, validators, absent, expected):
+    current = Member(0, b"a", Status.ACTIVE, 1, 1, expires=9, last_round=0, seq=0, term=1, digest=b"")
+    kinds = {
+        "current": current,
+        "expired": replace(current, expires=1),
+        "expelled": replace(current, status=Status.BARRED),
+        "left": replace(current, status=Status.NONE),
+        "never": replace(current, status=Status.NONE, term=0),
+    }
+    members = {site: kinds[state] for site, state in zip("abcd", states.split(), strict=True)}
+    assert find_lapsed_seats(members, validators, absent, now=5) == {*expected}
+
+
+@pytest.mark.parametrize("chain", ["embedded", "validators"])
+def test_review_says_who_reads_the_chain_and_what_keeps_running(store, chain):
+    choose(store, "south", KEYS["south"])
+    store.site.save_program(store.add(signed(store.site, proposal(chain=chain), KEYS["south"])).id, PROGRAM)
+    text = present_review(list_studies(store)[0], ApprovalPrompter(str, str))[0].text
+    assert ("Only the study's sites receive anything, and" in text) == (chain == "embedded")
+    assert ("study validators leave" in text.partition("## Purpose")[0]) == (chain == "validators")
+
+
+async def test_configured_address_is_tried_although_another_key_answers_at_the_signed_one(tmp_path, nursery):
+    async def listen(name):
+        network = SiteNetwork(DocumentStore(sites[name]), nursery)
+        network.handlers["name"] = lambda channel, _: channel.send(name=name)
+        listeners = await nursery.start(partial(trio.serve_tcp, network.accept, 0, host="127.0.0.1"))
+        return listeners[0].socket.getsockname()[1]
+
+    sites = make_sites(tmp_path, [*KEYS])
+    address = f"/ip4/127.0.0.1/tcp/{await listen('south')}/p2p/{KEYS['south'].peer_id}"
+    store = DocumentStore(
+        replace(sites["north"], first_swarm=replace(sites["north"].first_swarm, bootstrap=(address,)))
+    )
+    store.add(signed(store.site, SiteAddress(endpoints=(("127.0.0.1", await listen("east")),)), KEYS["south"]))
+    network = SiteNetwork(store, nursery)
+    with pytest.raises(PeerUnreachable, match="another key"):
+        await network.request(SOUTH, type="name")
+    channel, reply = await network.request(SOUTH, type="name")
+    async with channel:
+        assert reply == {"name": "south"}

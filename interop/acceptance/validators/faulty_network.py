@@ -46,6 +46,7 @@ class FaultySite:
         self.network, self.node, self.side, self.variables, self.confirmed = network, node, 0, {}, 0
         self.sites, self._ports, command = network.sites, {}, node._build_command()[1:]
         node._network, self.abstains = self, network.abstains
+        self.leavers = network.leavers
         node._build_command = lambda: [
             "env", f"SIGNATURE_JOURNAL={network.journal}", *map("=".join, self.variables.items()), program, *command
         ]  # fmt: skip

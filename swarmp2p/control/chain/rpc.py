@@ -16,6 +16,7 @@ import trio
 from swarmp2p import timeouts
 from swarmp2p.common.deprecation import warn_deprecated
 from swarmp2p.common.event_loops import require_trio
+from swarmp2p.common.home import read_seat_addresses
 from swarmp2p.common.http_client import ProxyAwareTransport
 from swarmp2p.common.identity import Key
 from swarmp2p.common.retries import RetryPolicy
@@ -173,7 +174,10 @@ class RpcClient:
             The new client.
         """
         options.setdefault("round_trip", manifest.settings.round_trip)
-        return cls(manifest.rpc, chain_id=manifest.chain_id, agree=manifest.q, **options)
+        client = cls(manifest.rpc, chain_id=manifest.chain_id, agree=manifest.q, **options)
+        if not client.own_nodes:
+            client.fall_back_to(read_seat_addresses(manifest.founders))
+        return client
 
     def fall_back_to(self, multiaddrs: Sequence[str]) -> None:
         """Use further members' RPC proxies when the configured nodes fail, in place of those of an earlier call.

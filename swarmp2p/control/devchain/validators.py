@@ -56,6 +56,9 @@ class ValidatorNetwork:
     def sites(self) -> Collection[Account]:
         return self.nodes
 
+    def leavers(self) -> Collection[Account]:
+        return ()
+
     def abstains(self, site: Account) -> bool:
         return False
 

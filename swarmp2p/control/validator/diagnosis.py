@@ -1,11 +1,11 @@
 """The state of a site's node in words, with the cause of each problem that the node can see."""
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from statistics import median
 
-import trio
-
 from swarmp2p.control.terms.summary import join_with_and
+from swarmp2p.control.validator.health import ChainHealth, tolerated_failures
+from swarmp2p.control.validator.membership import choose_vote
 from swarmp2p.control.validator.messages import Account, NodeStatus
 from swarmp2p.control.validator.node import Peer, ValidatorNode
 from swarmp2p.control.validator.program import MIN_VALIDATORS, PROGRAM, PROTOCOL
@@ -15,24 +15,57 @@ NOTICE_DELAY = 10.0
 """Seconds for which a wait must last before it is reported, because every start and every vote involves one."""
 MAX_CLOCK_OFFSET = 8
 """Seconds. Validators refuse a block whose time differs from theirs by more than 10."""
-
-
-def tolerated_failures(validators: int) -> int:
-    """Return how many validators can fail or cheat without stopping the chain."""
-    return (validators - 1) // 3
+STALL_TIMEOUT = 20
+"""Seconds without a block for waiting transactions, after which the chain counts as stalled."""
 
 
 def _join(sites: Iterable[Account], names: Mapping[Account, str]) -> str:
     return join_with_and(sorted(names.get(site, site) for site in sites))
 
 
-def describe_chain(status: NodeStatus, names: Mapping[Account, str]) -> str:
-    """Say who validates, and which failures the chain survives."""
-    validators, spare = _join(status.validators, names), tolerated_failures(len(status.validators))
+def describe_chain(status: NodeStatus, voting: Collection[Account], names: Mapping[Account, str]) -> str:
+    """Say who validates, and which failures the chain survives now."""
+    validators = _join(status.validators, names)
     if len(status.validators) == 1:
         return f"Only {validators} validates the blockchain, which stops without that site."
+    spare = _count_spare(status, voting)
+    if absent := {*status.validators}.difference(voting):
+        effect = (
+            f"survives the loss of {spare} more"
+            if spare > 0
+            else "has stopped"
+            if spare
+            else "survives no further loss"
+        )
+        return (
+            f"The blockchain's validators are {validators}. It gets no votes from {_join(absent, names)}, and {effect}."
+        )
     outlook = f"continues without any {spare} of them" if spare else "needs all of them"
     return f"The blockchain's validators are {validators}. It {outlook}."
+
+
+def _count_spare(status: NodeStatus, voting: Collection[Account]) -> int:
+    return tolerated_failures(len(status.validators)) - len({*status.validators}.difference(voting))
+
+
+def assess_chain(node: ValidatorNode, names: Mapping[Account, str], problems: list[str]) -> ChainHealth:
+    """Describe the chain as a node sees it now."""
+    if (status := node.status) is None:
+        return ChainHealth(node.url, problems=problems)
+    spare = _count_spare(status, node.voting)
+    can_vote_itself_out = choose_vote(status, node.account, node.wanted - {node.account}, node.running) is not None
+    return ChainHealth(
+        node.url,
+        describe_chain(status, node.voting, names),
+        problems,
+        height=status.height,
+        validators=status.validators,
+        voting=node.voting,
+        spare=spare,
+        stalled=status.waiting >= STALL_TIMEOUT,
+        seated=node.is_seated,
+        replaceable=node.account not in status.validators or spare > 0 or (spare == 0 and can_vote_itself_out),
+    )
 
 
 def find_problems(node: ValidatorNode, names: Mapping[Account, str]) -> dict[str, str]:
@@ -48,25 +81,8 @@ def find_problems(node: ValidatorNode, names: Mapping[Account, str]) -> dict[str
     }
 
 
-class ProblemMonitor:
-    """A finder of the problems of a node and its routes, which leaves out short waits."""
-
-    def __init__(self, node: ValidatorNode, routes: TunnelRoutes) -> None:
-        self._node = node
-        self._routes = routes
-        self._since: dict[str, float] = {}
-
-    def find_lasting_problems(self, names: Mapping[Account, str]) -> dict[str, str]:
-        """Return a message for each problem, by subject. Call this regularly."""
-        problems = find_problems(self._node, names) | _find_route_problems(self._node, self._routes, names)
-        self._since = {subject: self._since.get(subject, trio.current_time()) for subject in problems}
-        for subject in problems.keys() & {"quorum", "strangers"}:
-            if trio.current_time() < self._since[subject] + NOTICE_DELAY:
-                del problems[subject]
-        return problems
-
-
-def _find_route_problems(node: ValidatorNode, routes: TunnelRoutes, names: Mapping[Account, str]) -> dict[str, str]:
+def find_route_problems(node: ValidatorNode, routes: TunnelRoutes, names: Mapping[Account, str]) -> dict[str, str]:
+    """Return a message if the validators depend on one site's port."""
     validators = node.sites.intersection(node.status.validators if node.status else ())
     running = validators & {node.account, *(site for site, peer in node.peers.items() if peer.is_answering)}
     if len(validators) < MIN_VALIDATORS or not (found := find_indispensable_site(running, routes.dials)):
@@ -119,10 +135,20 @@ def _find_chain_problems(
     node: ValidatorNode, status: NodeStatus, peers: Mapping[Account, Peer], names: Mapping[Account, str]
 ) -> Iterator[tuple[str, str]]:
     running = {node.account, *(site for site, peer in peers.items() if peer.greeting.protocol == PROTOCOL)}
-    if len(absent := {*status.validators} - running) > tolerated_failures(len(status.validators)):
-        yield "quorum", f"The blockchain is waiting for validators: cannot reach those of {_join(absent, names)}."
-    elif (status.syncing or status.recovering) and (absent := node.sites - running):
+    if _count_spare(status, node.voting) < 0:
+        absent = {*status.validators}.difference(node.voting)
+        causes = {
+            "cannot reach those of": absent - running,
+            "no votes come from the running nodes of": absent & running,
+        }
+        text = "; ".join(f"{cause} {_join(sites, names)}" for cause, sites in causes.items() if sites)
+        hint = " A restarted, moved or restored node first waits to hear from the others." * all(causes.values())
+        hint += " If a site has a new address, add it to `bootstrap` in swarm.toml." * (not peers)
+        yield "quorum", f"The blockchain is waiting for validators: {text}.{hint}"
+    elif (status.syncing or status.recovering) and (absent := node.wanted - running):
         yield "quorum", f"This site's validator is catching up, and has not heard from {_join(absent, names)}."
+    if status.waiting >= STALL_TIMEOUT:
+        yield "stall", f"Transactions are waiting, but no block has followed block {status.height}."
     if not status.syncing and (strangers := {site.account for site in status.sites} - node.sites):
         yield "strangers", f"The blockchain lists sites that are not in the consortium: {_join(strangers, names)}."
     if status.is_ahead_of_clock:

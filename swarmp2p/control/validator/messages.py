@@ -25,11 +25,19 @@ class NodeStatus(BaseModel):
     height: int
     block_time: int
     syncing: bool
+    """Whether the node is catching up, or has heard from too few sites to sign."""
     recovering: bool
     """Whether the node signs nothing, because its record of what it has signed is missing or outdated."""
     sites: list[ChainSite]
     signed_twice: list[Account]
     over_quota: list[Account]
+    caught_up: bool = False
+    voting: list[Account] | None = None
+    """The validators that vote now. The program of release 0.2.0 does not tell."""
+    waiting: int = 0
+    """The seconds for which transactions have been waiting without any new block."""
+    changing: bool = False
+    """Whether the previous validators must still decide one block."""
 
     @property
     def validators(self) -> list[Account]:
@@ -49,6 +57,10 @@ class NodeStatus(BaseModel):
         """While it validated alone, the founder could have advanced the time, or added accounts that later outvote all."""
         return {site.account for site in self.sites} <= sites and not self.is_ahead_of_clock
 
+    def counts_on(self, account: Account) -> bool:
+        """Return whether the chain may need a site's node, now or for the next change of the validators."""
+        return account in self.keys or self.changing
+
     def is_ready(self, account: Account) -> bool:
         """Return whether the node has caught up and can send transactions for the site `account`."""
         return self.keys.get(account) == self.key and not self.syncing and not self.recovering
@@ -63,3 +75,4 @@ class Greeting(BaseModel):
     height: int = Field(default=0, ge=0, lt=2**62)
     identity: _HexData = "0x"
     vote: _HexData = "0x"
+    signs: bool = True

@@ -27,13 +27,19 @@ _log = logging.getLogger(__name__)
 POLL_INTERVAL, GREETING_INTERVAL = 1.0, 10.0
 MAX_RESTART_DELAY = 15.0
 _STARTUP_POLL_INTERVAL = 0.25
+_MIN_GREETING_INTERVAL = 2.0
+_VOTE_TIMEOUT = 8
+"""`voteTimeout` in validator/presence.go, after which only actual votes count."""
 
 
 class Network(Protocol):
     """The authenticated routes from one site to the others."""
 
     def sites(self) -> Collection[Account]:
-        """Return the sites that should belong to the chain, including this one."""
+        """Return the sites whose nodes may connect, including this one."""
+
+    def leavers(self) -> Collection[Account]:
+        """Return those of the sites that should hold no seat."""
 
     def abstains(self, site: Account) -> bool:
         """Return whether a site is known to run no node of the chain."""
@@ -54,6 +60,12 @@ class Peer:
     clock_offset: float
     """The seconds by which its clock is at least ahead of this node's, or behind it if negative."""
     is_answering: bool = True
+    is_indirect: bool = False
+    """Whether it had the latest blocks although this node missed it, so that its votes pass through other nodes."""
+
+    @property
+    def can_sign(self) -> bool:
+        return self.is_answering and self.greeting.signs and self.greeting.protocol == PROTOCOL
 
 
 class ValidatorNode:
@@ -82,11 +94,54 @@ class ValidatorNode:
         self.status: NodeStatus | None = None
         self.failure = ""
         self.peers: dict[Account, Peer] = {}
+        self._unseated_at: int | None = None
 
     @property
     def sites(self) -> set[Account]:
-        """The sites that should belong to the chain."""
+        """The sites whose nodes may connect."""
         return {self.account} if self._network is None else {*self._network.sites()}
+
+    @property
+    def wanted(self) -> set[Account]:
+        """The sites that should belong to the chain."""
+        return self.sites.difference(self._network.leavers() if self._network else ())
+
+    @property
+    def running(self) -> set[Account]:
+        """The sites whose nodes say that they can sign."""
+        others = {site for site, peer in self.peers.items() if peer.can_sign}
+        return self.sites & (others | {self.account} if self.is_ready else others)
+
+    @property
+    def voting(self) -> list[Account]:
+        """The validators that vote now. A node that is still starting has only their word for it."""
+        if (status := self.status) is None:
+            return []
+        if status.voting is None or not status.caught_up:
+            voting = self.running
+        else:
+            voting = {*status.voting}
+            if status.waiting < _VOTE_TIMEOUT:
+                voting |= {site for site, peer in self.peers.items() if peer.is_indirect and peer.can_sign}
+        return [site for site in status.validators if site in voting]
+
+    @property
+    def is_seated(self) -> bool:
+        """False once no other site needs this node, for a vote or for the last block that it has signed."""
+        if (status := self.status) is None:
+            return True
+        if self._unseated_at is None:
+            return self.account in self.wanted or not self.is_ready or bool(status.keys.keys() & self.wanted)
+        heights = [peer.greeting.height for site, peer in self.peers.items() if site in status.validators]
+        return max(heights, default=-1) < self._unseated_at
+
+    @property
+    def can_read(self) -> bool:
+        """Whether the node is registered and has the blocks of another running site, even if it may not sign."""
+        if (status := self.status) is None or status.keys.get(self.account) != status.key:
+            return False
+        heights = [peer.greeting.height for peer in self.peers.values()]
+        return self.is_ready or (status.caught_up and status.height >= min(heights, default=0))
 
     @property
     def is_ready(self) -> bool:
@@ -144,6 +199,10 @@ class ValidatorNode:
             require_disk_space(self.directory)
             with suppress(ChainUnreachable, trio.BrokenResourceError):  # The program is starting or exiting.
                 self.status, self.failure = await self._read_status(), ""
+                if self.status.syncing or self.status.counts_on(self.account):
+                    self._unseated_at = None
+                elif self._unseated_at is None:
+                    self._unseated_at = self.status.height
                 if self.is_ready and not is_marked:
                     mark_as_original(self.directory)
                     is_marked = True
@@ -154,8 +213,10 @@ class ValidatorNode:
 
     def _build_instruction(self, is_copy: bool) -> bytes:
         others = {site for site in self.sites - {self.account} if self._network and not self._network.abstains(site)}
+        others |= {site for site, peer in self.peers.items() if peer.is_answering} & self.sites  # A leaver still votes.
         peers = [
-            {"site": site, "port": peer.port, **peer.greeting.model_dump(include={"height", "identity", "vote"})}
+            {"site": site, "port": peer.port, "silent": not peer.can_sign}
+            | peer.greeting.model_dump(include={"height", "identity", "vote"})
             for site, peer in self.peers.items()
             if site in others and peer.greeting.protocol == PROTOCOL
         ]
@@ -165,27 +226,37 @@ class ValidatorNode:
         while True:
             try:
                 self.peers[site] = await self._greet(site)
-                await trio.sleep(GREETING_INTERVAL)
+                with trio.move_on_after(GREETING_INTERVAL):
+                    await trio.sleep(_MIN_GREETING_INTERVAL)
+                    while not self._expects_news_from(site):
+                        await trio.sleep(POLL_INTERVAL)
             except (SwarmError, ValidationError) as error:
                 _log.debug("The node of %s does not answer: %r", site, error)
                 if site in self.peers:
                     self.peers[site].is_answering = False
                 await trio.sleep(POLL_INTERVAL)
 
+    def _expects_news_from(self, site: Account) -> bool:
+        is_missed = self.status is not None and site in self.status.validators and site not in self.voting
+        return is_missed or not self.peers[site].greeting.signs or self._unseated_at is not None
+
     async def _greet(self, site: Account) -> Peer:
         assert self._network is not None
         assert self.status is not None
-        before = self.status.time
+        before = self.status
         greeting = Greeting.model_validate(await self._network.greet(site, self.status.key))
         after = (await self._read_status()).time
-        return Peer(greeting, await self._network.port_of(site), greeting.time - min(max(greeting.time, before), after))
+        offset = greeting.time - min(max(greeting.time, before.time), after)
+        was_missed = site in before.validators and site not in (before.voting or ())
+        port = await self._network.port_of(site)
+        return Peer(greeting, port, offset, is_indirect=was_missed and greeting.height >= before.height - 1)
 
     async def _keep_membership(self) -> None:
         while True:
             await trio.sleep(POLL_INTERVAL)
-            if self.status is None or (self.is_ready and {site.account for site in self.status.sites} == self.sites):
+            if self.status is None or (self.is_ready and {site.account for site in self.status.sites} == self.wanted):
                 continue
             try:
-                await update_membership(self._rpc, self._key, await self._read_status(), self.sites)
+                await update_membership(self._rpc, self._key, await self._read_status(), self.wanted, self.running)
             except SwarmError as error:
                 _log.info("Could not update this site's membership of the chain: %s", error)

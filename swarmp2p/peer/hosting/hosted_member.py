@@ -12,12 +12,12 @@ import trio
 from swarmp2p import timeouts
 from swarmp2p.common.files import expand_user
 from swarmp2p.common.home import Home
-from swarmp2p.common.member_names import names_file
 from swarmp2p.common.project_dir import MANIFEST_FILE, write_file_readable_by_others
 from swarmp2p.control.chain.contract import SwarmContract
 from swarmp2p.control.terms.invitation import Invitation
 from swarmp2p.control.terms.manifest_file import load_manifest, render
-from swarmp2p.control.validator.program import MIN_VALIDATORS, Genesis, require_program
+from swarmp2p.control.validator.departure import require_replaceable
+from swarmp2p.control.validator.program import Genesis, require_program
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.core.tensor_schema import ModelFileSchema
 from swarmp2p.core.types import Phase
@@ -32,8 +32,8 @@ from swarmp2p.peer.options import PeerOptions
 from swarmp2p.peer.startup import PeerNetwork, enroll, open_context_from_resources, open_network, open_resources
 
 if TYPE_CHECKING:
-    from swarmp2p.control.validator.node import ValidatorNode
     from swarmp2p.peer.hosting.admission import MemberTicketServer
+    from swarmp2p.peer.hosting.member_validator import MemberValidator
 
 _log = logging.getLogger(__name__)
 
@@ -68,22 +68,23 @@ class HostedMember:
     context: Context
     hosts_embedded_chain: bool
     seats: Seats | None
-    validator: "ValidatorNode | None"
+    validator: "MemberValidator | None"
     tickets: "MemberTicketServer | None" = None
 
     def require_chain_survives_leaving(self) -> None:
         """Raise `ConfigError` if the other members would lose their chain with this one."""
-        validators = self.validator.status.validators if self.validator and self.validator.status else []
-        is_needed = f"0x{self.context.key.address.hex()}" in validators and len(validators) < MIN_VALIDATORS
-        if self.hosts_embedded_chain or is_needed:
+        require_replaceable(self.context.home.path)
+        if self.hosts_embedded_chain:
             raise ConfigError(
                 "This member cannot leave, because the swarm's blockchain would stop without it.",
                 "Keep it running with learner=None, or let the members vote to stop the swarm.",
             )
 
     async def linger(self) -> None:
-        """Keep a stopped swarm's chain available for a moment, unless the other members have already closed."""
+        """Hand over a former member's seat, and keep a stopped swarm's chain available until the others have closed."""
         ctx = self.context
+        if self.validator is not None:  # Outside trio, a cancellation closes the peer, which leaves no time for this.
+            await self.validator.retire_if_removed(ctx.manifest.contract)
         if ctx.view.phase is Phase.STOPPED and (self.hosts_embedded_chain or self.validator):
             with trio.move_on_after(timeouts.adapt(CHAIN_LINGER_SECONDS)):
                 while ctx.host.connected():
@@ -113,19 +114,23 @@ async def open_hosted_member(
         if on_chain_ready is not None:
             await on_chain_ready()
         terms = load_manifest(setup.manifest)
-        if validator is not None and terms.rpc != (validator.url,):
-            terms = replace(terms, rpc=(validator.url,))
+        if validator is not None:
+            stack.push_async_callback(validator.retire_if_removed, terms.contract)
+        if validator is not None and terms.rpc != (validator.node.url,):
+            terms = replace(terms, rpc=(validator.node.url,))
             write_file_readable_by_others(setup.manifest, render(terms))  # Commands must outlast the founder too.
         options = replace(setup.options, invitation=Invitation.load(home.path / INVITATION_FILE))
 
         def fallbacks() -> list[str]:
-            return seats.multiaddrs if seats is not None and validator is None else []
+            return seats.routes(terms.bootstrap) if seats is not None and validator is None else []
 
         resources = await stack.enter_async_context(open_resources(home, terms, options, network, fallbacks()))
         context = await stack.enter_async_context(open_context_from_resources(resources, options))
         async with trio.open_nursery() as nursery:
             if seats is not None and isinstance(contract := context.contract, SwarmContract):
                 nursery.start_soon(seats.keep_current, context, lambda: contract.rpc.fall_back_to(fallbacks()))
+            if validator is not None:
+                nursery.start_soon(validator.follow_departures, context)
             yield HostedMember(context, bool(settings.chain_port), seats, validator)
             nursery.cancel_scope.cancel()
 
@@ -133,7 +138,7 @@ async def open_hosted_member(
 @asynccontextmanager
 async def _take_seat(
     home: Home, setup: MemberSetup, seats: Seats, settings: NodeSettings
-) -> AsyncIterator[tuple[PeerNetwork, "ValidatorNode"]]:
+) -> AsyncIterator[tuple[PeerNetwork, "MemberValidator"]]:
     """Open the network before the chain, which the validator gets from the other seats."""
     from swarmp2p.peer.hosting.member_validator import run_member_validator  # Small devices do without pydantic.
 
@@ -147,6 +152,6 @@ async def _take_seat(
                 await retry_until_chain_reachable(lambda: seats.refresh(resources.contract, view))
         _, tls = network
         assert tls is not None
-        names = names_file(setup.manifest)
-        async with run_member_validator(home, tls.host, seats, settings.validator_port, names, setup.report) as node:
-            yield network, node
+        port = settings.validator_port
+        async with run_member_validator(home, tls.host, seats, port, setup.manifest, setup.report) as validator:
+            yield network, validator

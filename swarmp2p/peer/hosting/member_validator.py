@@ -10,11 +10,20 @@ from typing import Any
 
 import trio
 
+from swarmp2p import timeouts
 from swarmp2p.common.home import Home
 from swarmp2p.common.identity import parse_address, public_keys_by_address
-from swarmp2p.common.member_names import read_names
-from swarmp2p.control.validator.diagnosis import ProblemMonitor, describe_chain
+from swarmp2p.common.member_names import names_file, read_names
+from swarmp2p.control.terms.manifest_file import load_manifest
+from swarmp2p.control.validator.departure import (
+    HANDOVER_TIMEOUT,
+    has_membership_ended,
+    wait_for_commands,
+    wait_for_handover,
+)
+from swarmp2p.control.validator.diagnosis import assess_chain
 from swarmp2p.control.validator.messages import Account
+from swarmp2p.control.validator.monitor import monitor_node
 from swarmp2p.control.validator.node import POLL_INTERVAL, ValidatorNode
 from swarmp2p.control.validator.routes import TunnelRoutes
 from swarmp2p.core.errors import ConfigError, MessageRefused, PeerUnreachable
@@ -24,6 +33,8 @@ from swarmp2p.dataplane.network.host import Libp2pHost, find_host_using_same_key
 from swarmp2p.dataplane.network.interface import PREFIX, Stream
 from swarmp2p.dataplane.network.messages import receive_until_eof, send_request_and_read_response, send_with_eof
 from swarmp2p.dataplane.relay.loopback import CONNECTION_ERRORS, LOOPBACK, copy_both_ways
+from swarmp2p.peer.chain_watcher import update_network_allowlist
+from swarmp2p.peer.context import Context
 from swarmp2p.peer.hosting.seats import Seats
 
 _log = logging.getLogger(__name__)
@@ -33,6 +44,8 @@ GREETING_PROTOCOL_ID = f"{PREFIX}/validator-greeting"
 TUNNEL_PROTOCOL_ID = f"{PREFIX}/validator-tunnel"
 """The libp2p protocol that carries one connection between two validators."""
 _MAX_GREETING_BYTES = 1 << 14
+_CONFIRMATION_TIME = 8.0
+"""Seconds for which a former holder stays connected, to learn that it is no longer needed."""
 
 
 class MemberRoutes(TunnelRoutes):
@@ -42,9 +55,13 @@ class MemberRoutes(TunnelRoutes):
         super().__init__(f"0x{host.address.hex()}", nursery)
         self._host = host
         self._seats = seats
+        self.departing: frozenset[Address] = frozenset()
 
     def sites(self) -> Collection[Account]:
-        return [f"0x{holder.hex()}" for holder in self._seats.occupied]
+        return [f"0x{holder.hex()}" for holder in self.departing.union(self._seats.occupied)]
+
+    def leavers(self) -> Collection[Account]:
+        return [f"0x{holder.hex()}" for holder in self.departing]
 
     def abstains(self, site: Account) -> bool:
         return False
@@ -80,23 +97,84 @@ class MemberRoutes(TunnelRoutes):
         self._host.handle(TUNNEL_PROTOCOL_ID, partial(self._accept, node))
 
     async def _answer(self, node: ValidatorNode, stream: Stream, member: Address) -> None:
-        if member in self._seats.occupied:
+        if f"0x{member.hex()}" in self.sites():
             key = (await receive_until_eof(stream, _MAX_GREETING_BYTES)).decode()
             await send_with_eof(stream, json.dumps(await self._answer_greeting(node, key)).encode())
 
     async def _accept(self, node: ValidatorNode, stream: Stream, member: Address) -> None:
-        if member in self._seats.occupied:
+        if f"0x{member.hex()}" in self.sites():
             async with await trio.open_tcp_stream(LOOPBACK, node.p2p_port) as local:
                 await copy_both_ways(stream, local)
 
 
+class MemberValidator:
+    """A member's running node, and the handover of seats whose holders are no longer members."""
+
+    def __init__(self, home: Home, node: ValidatorNode, routes: MemberRoutes) -> None:
+        self.node = node
+        self._home = home
+        self._routes = routes
+        self._members: frozenset[Address] = frozenset()
+        self._deadlines: dict[Address, float] = {}
+
+    def _find_departing(self, ctx: Context, members: frozenset[Address]) -> frozenset[Address]:
+        now = trio.current_time()
+        if status := self.node.status:
+            for holder in self._members - members:
+                account = f"0x{holder.hex()}"
+                is_needed = assess_chain(self.node, {}, []).depends_on(account)
+                if account in status.keys and (is_needed or holder not in ctx.revoked):
+                    self._deadlines[holder] = now + HANDOVER_TIMEOUT
+            for holder, deadline in self._deadlines.items():
+                if not status.counts_on(f"0x{holder.hex()}"):
+                    self._deadlines[holder] = min(deadline, now + timeouts.adapt(_CONFIRMATION_TIME))
+        self._members = members
+        self._deadlines = {
+            holder: end for holder, end in self._deadlines.items() if end > now and holder not in members
+        }
+        self._routes.departing = frozenset(self._deadlines)
+        return self._routes.departing
+
+    async def follow_departures(self, ctx: Context) -> None:
+        """Stay connected to each former member until it has been voted out, which may need its own vote."""
+        ctx.departing_validators = partial(self._find_departing, ctx)
+        while True:
+            update_network_allowlist(ctx)
+            while not self._deadlines:
+                await ctx.wait_for_change()
+            await trio.sleep(POLL_INTERVAL)
+
+    async def retire_if_removed(self, contract: Address) -> None:
+        """If this member has left or was expelled, keep its node running until the chain no longer counts on it."""
+        if self.node.status and await has_membership_ended(self.node.url, contract, self._home.key):
+            self._routes.departing |= {self._home.key.address}
+            if not await wait_for_handover(self._home.path):
+                _log.warning("The other validators have not confirmed that this member has given up its seat.")
+            with trio.move_on_after(HANDOVER_TIMEOUT):
+                await wait_for_commands(self.node.directory)
+
+
 @asynccontextmanager
 async def run_member_validator(
-    home: Home, host: Libp2pHost, seats: Seats, port: int, names_file: Path, report: Callable[[str], object]
-) -> AsyncIterator[ValidatorNode]:
+    home: Home, host: Libp2pHost, seats: Seats, port: int, manifest: Path, report: Callable[[str], object]
+) -> AsyncIterator[MemberValidator]:
     """Run a member's validator with its JSON-RPC on `port`, and enter the block once it has caught up and registered."""
+    names: dict[Account, str] = {}
+    shown: set[str] = set()
+
+    def current_names() -> dict[Account, str]:
+        with suppress(ConfigError):
+            names.update({f"0x{address.hex()}": name for address, name in read_names(names_file(manifest)).items()})
+        return names
+
+    def warn(_: object, problems: dict[str, str]) -> None:
+        nonlocal shown
+        for problem in sorted({*problems.values()} - shown):
+            _log.warning("%s", problem)
+        shown = {*problems.values()}
+
     host.set_members(frozenset(seats.occupied))  # The other members are admitted once the chain can be read.
-    for multiaddr in reversed(seats.multiaddrs):
+    for multiaddr in reversed(seats.routes(load_manifest(manifest).bootstrap if manifest.exists() else ())):
         with suppress(ConfigError):
             host.know([multiaddr])
     async with trio.open_nursery() as nursery:
@@ -104,26 +182,8 @@ async def run_member_validator(
         node = ValidatorNode(home.path, home.key, seats.genesis, routes, port)
         routes.serve(node)
         nursery.start_soon(node.run)
-        nursery.start_soon(_report_state, node, ProblemMonitor(node, routes), names_file, report)
-        while node.status is None or not node.is_ready or node.status.is_ahead_of_clock:
+        nursery.start_soon(monitor_node, node, routes, current_names, report, warn)
+        while node.status is None or not node.can_read or node.status.is_ahead_of_clock:
             await trio.sleep(POLL_INTERVAL / 4)
-        yield node
+        yield MemberValidator(home, node, routes)
         nursery.cancel_scope.cancel()
-
-
-async def _report_state(
-    node: ValidatorNode, monitor: ProblemMonitor, names_file: Path, report: Callable[[str], object]
-) -> None:
-    summary = ""
-    shown: set[str] = set()
-    names: dict[Account, str] = {}
-    while True:
-        with suppress(ConfigError):
-            names = {f"0x{address.hex()}": name for address, name in read_names(names_file).items()}
-        problems = {*monitor.find_lasting_problems(names).values()}
-        for problem in sorted(problems - shown):
-            _log.warning("%s", problem)
-        shown = problems
-        if node.status and node.is_ready and summary != (summary := describe_chain(node.status, names)):
-            report(summary)
-        await trio.sleep(POLL_INTERVAL)

@@ -6,8 +6,9 @@ holder is a member. Every member stores the holders' addresses, because it needs
 
 import logging
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import Self
 
@@ -16,7 +17,10 @@ import trio
 from multiaddr import Multiaddr
 from multiaddr.exceptions import Error as MultiaddrError
 
+from swarmp2p.common.home import SEATS_FILE
 from swarmp2p.common.identity import (
+    ADDRESS_SIZE,
+    ECDSA_SIGNATURE_BYTES,
     Key,
     address_from_public_key,
     keccak256,
@@ -39,13 +43,10 @@ from swarmp2p.peer.hosting.member_updates import ACKNOWLEDGMENT, CHECK_INTERVAL,
 
 _log = logging.getLogger(__name__)
 
-SEATS_FILE = "seats.json"
 SEATS_PROTOCOL_ID = f"{PREFIX}/seats"
 """The libp2p protocol on which a seat's holder sends a `SeatList` as text. The response is `ok`."""
 MAX_SEATS = 64
 """The limit of validator/Validators.sol, including the founder's seat."""
-_SIGNATURE_BYTES = 65
-_ADDRESS_BYTES = 20
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,8 +65,8 @@ class SeatList:
         """Read the result of `str`. Raise `MessageRefused` unless the founder has signed it for this chain."""
         if re.fullmatch(f"[0-9a-f]{{130}}([0-9a-f]{{40}}){{1,{MAX_SEATS}}}", text):
             data = bytes.fromhex(text)
-            starts = range(_SIGNATURE_BYTES, len(data), _ADDRESS_BYTES)
-            seats = cls(tuple(data[start : start + _ADDRESS_BYTES] for start in starts), data[:_SIGNATURE_BYTES])
+            starts = range(ECDSA_SIGNATURE_BYTES, len(data), ADDRESS_SIZE)
+            seats = cls(tuple(data[start : start + ADDRESS_SIZE] for start in starts), data[:ECDSA_SIGNATURE_BYTES])
             if recover_address(_digest(seats.holders, genesis), seats.signature) == genesis.founder:
                 return seats
         raise MessageRefused("The list of the swarm's validators is not signed by its founder.")
@@ -133,9 +134,14 @@ class Seats:
         """The addresses of all occupied seats."""
         return [address for addresses in self.occupied.values() for address in addresses]
 
+    def routes(self, configured: Iterable[str]) -> list[str]:
+        """Return those of the `configured` addresses that lead to a seat, followed by the recorded ones."""
+        valid = [address for address in configured if any(_leads_to(address, holder) for holder in self.occupied)]
+        return [*dict.fromkeys([*valid, *self.multiaddrs])]
+
     async def keep_current(self, ctx: Context, on_refreshed: Callable[[], object]) -> None:
         """Follow the seats and their addresses, and as a holder, tell the other members. This runs until cancelled."""
-        ctx.host.handle(SEATS_PROTOCOL_ID, self._receive)
+        ctx.host.handle(SEATS_PROTOCOL_ID, partial(self._receive, ctx))
         refreshed = None
         async with trio.open_nursery() as nursery:
             if ctx.key.address in self.signed.holders:
@@ -143,6 +149,7 @@ class Seats:
                     keep_members_informed, ctx.host, SEATS_PROTOCOL_ID, lambda _: str(self.signed).encode()
                 )
             while True:
+                changed = ctx.next_change_event()
                 # A holder that has moved connects first, and records its address before its next update.
                 state = self._members_with_seat(ctx.view), ctx.host.connected() & self.occupied.keys(), ctx.view.round
                 if state != refreshed:
@@ -152,10 +159,13 @@ class Seats:
                         refreshed = state
                     except (SwarmError, OSError) as error:
                         _log.info("Could not update the addresses of the validators: %s", error)
-                await trio.sleep(CHECK_INTERVAL)
+                        await trio.sleep(CHECK_INTERVAL)
+                        continue
+                await changed.wait()
 
-    async def _receive(self, stream: Stream, _: Address) -> None:
-        self.adopt((await receive_until_eof(stream, 2 * (_SIGNATURE_BYTES + MAX_SEATS * _ADDRESS_BYTES))).decode())
+    async def _receive(self, ctx: Context, stream: Stream, _: Address) -> None:
+        self.adopt((await receive_until_eof(stream, 2 * (ECDSA_SIGNATURE_BYTES + MAX_SEATS * ADDRESS_SIZE))).decode())
+        ctx.notify_change()
         await send_with_eof(stream, ACKNOWLEDGMENT)
 
 

@@ -1,15 +1,20 @@
 """The supervisor names the cause of each problem. interop/ runs it with the real program."""
 
+from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
 import trio
 from pydantic import ValidationError
 
+from swarmp2p.common.liveness import mark_running
 from swarmp2p.control.validator import process, program
-from swarmp2p.control.validator.diagnosis import describe_chain, find_problems
+from swarmp2p.control.validator.departure import keep_node_running, require_replaceable, wait_for_commands
+from swarmp2p.control.validator.diagnosis import assess_chain, find_problems
+from swarmp2p.control.validator.health import ChainHealth, read_chain_health
+from swarmp2p.control.validator.membership import choose_vote
 from swarmp2p.control.validator.messages import Greeting
-from swarmp2p.control.validator.node import Peer
+from swarmp2p.control.validator.node import Peer, ValidatorNode
 from swarmp2p.core.errors import ChainUnreachable, ConfigError, QuotaExceeded
 from tests.control.validator.statuses import status_of
 
@@ -22,11 +27,23 @@ def peer(offset=0, **changes):
     return Peer(Greeting(**GREETING | changes), 1, offset)
 
 
+def node_with(peers, status=None, **changes):
+    network = SimpleNamespace(sites=lambda: NAMES, leavers=tuple)
+    node = ValidatorNode(Path(), SimpleNamespace(address=bytes.fromhex(NORTH[2:])), program.Genesis(b"", b""), network)
+    node.status = status or status_of(NAMES, **changes)
+    node.peers = dict(zip([SOUTH, EAST, WEST], peers, strict=False))
+    return node
+
+
 @pytest.mark.parametrize(
     ("peers", "changes", "expected"),
     [
         ([peer(), peer(8)], {}, None),
         ([peer()], {}, "cannot reach those of east and west"),
+        ([peer(), peer(signs=False)], {}, "those of west; no votes come from the running nodes of east"),
+        ([peer()] * 3, {"caught_up": True, "voting": [NORTH, WEST]}, "running nodes of east and south"),
+        ([peer()] * 3, {"waiting": 19}, None),
+        ([peer()] * 3, {"waiting": 20}, "no block has followed"),
         ([peer(600), peer(601), peer()], {}, "This machine's clock is about 10 minutes behind"),
         ([peer(), peer(), peer(20)], {}, "The clock of west is more than 8 s ahead of"),
         (
@@ -42,14 +59,62 @@ def peer(offset=0, **changes):
     ],
 )
 def test_each_problem_gets_one_message_with_its_cause(peers, changes, expected):
-    answers = dict(zip([SOUTH, EAST, WEST], peers, strict=False))
-    node = SimpleNamespace(account=NORTH, sites={*NAMES}, status=status_of(NAMES, **changes), peers=answers)
+    node = node_with(peers, **changes)
     assert [expected in text for text in find_problems(node, NAMES).values()] == [True] * bool(expected)
 
 
-def test_summary_says_which_failures_the_chain_survives():
-    assert "stops without that site" in describe_chain(status_of([NORTH, SOUTH, EAST]), NAMES)
-    assert "without any 1 of them" in describe_chain(status_of(NAMES), NAMES)
+@pytest.mark.parametrize(
+    ("answers", "spare", "outlook"),
+    [(3, 1, "without any 1 of them"), (2, 0, "from west, and survives no further loss"), (1, -1, "has stopped")],
+)
+def test_health_says_which_failures_the_chain_survives_now(answers, spare, outlook):
+    health = assess_chain(node_with([peer()] * answers), NAMES, [])
+    assert outlook in health.summary
+    assert {name: value for name, _, value in health.gauges()}["chain_spare_validators"] == spare
+    assert health.depends_on(SOUTH) == (spare == 0)
+
+
+def test_single_validator_can_leave_only_while_its_successor_runs(tmp_path):
+    def publish(*peers):
+        assess_chain(node_with(peers, status_of([NORTH, SOUTH, EAST])), NAMES, []).save(directory)
+
+    (directory := tmp_path / "validator/chain").mkdir(parents=True)
+    with mark_running(directory):
+        publish(peer())
+        require_replaceable(tmp_path)
+        publish()
+        assert "stops without that site" in read_chain_health(tmp_path).summary
+        with pytest.raises(ConfigError, match="take over"):
+            require_replaceable(tmp_path)
+    assert read_chain_health(tmp_path) is None
+
+
+@pytest.mark.parametrize(
+    ("registered", "running", "expected"),
+    [(3, [EAST], [EAST]), (3, [WEST], None), (4, [SOUTH, EAST], [SOUTH, EAST, WEST]), (4, [EAST, WEST], None)],
+)
+def test_leaving_validator_never_makes_an_absent_site_the_only_one(registered, running, expected):
+    assert choose_vote(status_of([*NAMES][:registered]), NORTH, [SOUTH, EAST, WEST], running) == expected
+
+
+@pytest.mark.parametrize(("waiting", "voting"), [(0, [NORTH, SOUTH]), (10, [NORTH])])
+def test_validator_behind_other_nodes_counts_until_its_vote_is_overdue(waiting, voting):
+    indirect = Peer(Greeting(**GREETING), 1, 0, is_indirect=True)
+    assert node_with([indirect, peer()], caught_up=True, voting=[NORTH], waiting=waiting).voting == voting
+
+
+def test_node_without_a_quorum_is_readable_once_it_has_its_peers_blocks():
+    behind, current = (node_with([peer(height=height)], syncing=True, caught_up=True) for height in (2, 1))
+    assert (behind.can_read, current.can_read, current.is_ready) == (False, True, False)
+
+
+async def test_node_outlasts_the_command_that_waits_for_its_receipt(tmp_path, autojump_clock):
+    (directory := tmp_path / "validator/chain").mkdir(parents=True)
+    ChainHealth("").save(directory)
+    with mark_running(directory), keep_node_running(tmp_path), trio.move_on_after(10) as scope:
+        await wait_for_commands(directory)
+    assert scope.cancelled_caught
+    await wait_for_commands(directory)
 
 
 @pytest.mark.parametrize("change", [{"version": "\x1b[2J"}, {"vote": "0x1"}, {"identity": "0x00\n"}, {"height": 2**63}])

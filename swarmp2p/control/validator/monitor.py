@@ -1,0 +1,52 @@
+"""The task that tells the operator, and the site's other processes, about the state of a validator."""
+
+from collections.abc import Callable, Mapping
+
+import trio
+
+from swarmp2p.common.liveness import mark_running
+from swarmp2p.control.validator.diagnosis import NOTICE_DELAY, assess_chain, find_problems, find_route_problems
+from swarmp2p.control.validator.health import ChainHealth
+from swarmp2p.control.validator.messages import Account
+from swarmp2p.control.validator.node import POLL_INTERVAL, ValidatorNode
+from swarmp2p.control.validator.routes import TunnelRoutes
+
+
+async def monitor_node(
+    node: ValidatorNode,
+    routes: TunnelRoutes,
+    read_names: Callable[[], Mapping[Account, str]],
+    report: Callable[[str], object],
+    on_update: Callable[[ChainHealth, dict[str, str]], object],
+) -> None:
+    """Keep a node's `ChainHealth` on disk, until cancelled. Short waits appear there, but are not reported.
+
+    Args:
+        node: The site's node.
+        routes: Its network.
+        read_names: Returns the sites' names.
+        report: Receives each new summary of the chain.
+        on_update: Regularly receives the health, and the lasting problems by subject.
+    """
+    since: dict[str, float] = {}
+    reported = ""
+    node.directory.mkdir(parents=True, exist_ok=True, mode=0o700)
+    (saved := ChainHealth(node.url)).save(node.directory)
+    with mark_running(node.directory):
+        while True:
+            names = read_names()
+            now = trio.current_time()
+            problems = find_problems(node, names) | find_route_problems(node, routes, names)
+            subjects = [*problems, *(["absence"] if node.status and node.status.validators != node.voting else [])]
+            since = {subject: since.get(subject, now) for subject in subjects}
+            brief = {
+                item for item in since.keys() & {"quorum", "strangers", "absence"} if now < since[item] + NOTICE_DELAY
+            }
+            shown = [text for subject, text in problems.items() if subject == "quorum" or subject not in brief]
+            health = assess_chain(node, names, shown)
+            if health != saved and health.save(node.directory):
+                saved = health
+            on_update(health, {subject: text for subject, text in problems.items() if subject not in brief})
+            if node.is_ready and "absence" not in brief and health.summary != reported:
+                report(reported := health.summary)
+            await trio.sleep(POLL_INTERVAL)
