@@ -108,6 +108,8 @@ def _describe_analyses(files: AnalysisFiles) -> Iterator[str]:
             f"**Kaplan-Meier curves** of the time {code_span(survival.time)} until the event {code_span(survival.event)}"
             f"{values}, in steps of {survival.interval:g} up to {survival.horizon:g}"
             + (f", compared by {code_span(survival.groups)}." if survival.groups else ".")
+            + f" The survival is also given at {', '.join(f'{time:g}' for time in survival.times)}."
+            * bool(survival.times)
         )
     for model in settings.list_models().values():
         yield (
@@ -176,6 +178,9 @@ def _disclosure_section(files: AnalysisFiles, own: SiteSettings) -> list[str]:
         f"Reports round the other counts to multiples of {ROUNDING_BASE}, and show zeros. Their estimates come from the "
         "exact data, so a determined reader can narrow down or compute some counts. Every site can also write an exact "
         "report, which is marked as not for publication.",
+        "**This proposal sets `exact_counts`.** By approving it, this site agrees that the report's main tables show large "
+        "counts without rounding. Readers can then compute some small counts by subtraction."
+        * files.settings.exact_counts,
         f"This site {'agrees' if own.shares_site_statistics else 'does not agree'} to a description of its own rows in "
         f"a cohort table (`share_site_statistics`).",
         f"This site {'allows' if own.allows_two_sites else 'refuses'} analyses of only two sites "

@@ -23,7 +23,7 @@ from swarmp2p.studies.attempt_manifest import deployed_manifest
 from swarmp2p.studies.context import ServiceContext
 from swarmp2p.studies.documents import MAX_DOCUMENT_BYTES, Closure, Completion, Evaluation, SiteId, canonical_json
 from swarmp2p.studies.file_transfer import max_record_size
-from swarmp2p.studies.gate import objection_to_computing
+from swarmp2p.studies.gate import objection_to_computing, objection_to_starting
 from swarmp2p.studies.run_folder import RunFolder, export_best_stored_model, has_digest, has_results
 from swarmp2p.studies.script_jobs import evaluate_model, staged_first_model
 from swarmp2p.studies.state import Attempt, RunState
@@ -132,7 +132,9 @@ async def _collect_from(ctx: ServiceContext, attempt: Attempt, source: SiteId | 
 
 async def _evaluate_best_model(ctx: ServiceContext, run: RunState, record: Record) -> None:
     evaluation = withheld = Evaluation(study=run.study.id, run=run.index, model=record.best.hex(), metric=None)
-    if not objection_to_computing(run.study):
+    if objection := objection_to_starting(run):
+        ctx.report(f"{run.title}: This site does not evaluate the model. {objection}")
+    elif not objection_to_computing(run.study):
         try:
             evaluation = await trio.to_thread.run_sync(_measure, run, withheld, abandon_on_cancel=True)
         except (SwarmError, OSError, ValueError) as error:

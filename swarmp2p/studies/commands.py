@@ -381,7 +381,9 @@ def approve_study(
         prompter.say(notice)
     if not study.needs_review:
         state = "already approved by this site" if study.status in ("proposed", "active") else study.status
-        raise ConfigError(f"The study {study.directory.name} is {state}, so there is nothing to approve.")
+        later = [other.name for other in list_studies(study.store) if study.id in other.replaced_ids()]
+        hint = f"Its proposer has replaced it. Run `swarmp2p study approve {later[-1]}`." if later else ""
+        raise ConfigError(f"The study {study.directory.name} is {state}, so there is nothing to approve.", hint)
     chain = chain_for_study(study.store, study.plan, study.proposer)
     review, path, runner = present_review(study, prompter, dataset=dataset, sandboxed=sandboxed)
     prompter.say(f"The review is in {os.path.relpath(path)}.")

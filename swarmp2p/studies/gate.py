@@ -5,11 +5,12 @@ Each function returns why nothing may be sent, or an empty string. Another site'
 this site's own records can open it. `RoundGate` applies the checks that only the node can make.
 """
 
+import time
 from collections.abc import Collection
 
 from swarmp2p.common.restore_detection import mark_as_original, was_restored
 from swarmp2p.common.study_run import RoundLog
-from swarmp2p.studies.documents import SiteId
+from swarmp2p.studies.documents import MAX_CLOCK_DIFFERENCE, SiteId
 from swarmp2p.studies.state import Attempt, RunState, StudyState, list_studies
 from swarmp2p.studies.store import DocumentStore
 
@@ -36,6 +37,12 @@ def objection_to_computing(study: StudyState, recipients: Collection[SiteId] = (
     return "Not all sites have approved the study, or one has withdrawn." * bool(
         study.missing_approvals or study.refusals
     )
+
+
+def objection_to_starting(run: RunState) -> str:
+    """Check that the approved dates allow this site to begin training or evaluating for a run."""
+    is_due = run.plan.not_before - MAX_CLOCK_DIFFERENCE <= time.time() <= run.study.plan.expires + MAX_CLOCK_DIFFERENCE
+    return "" if is_due else "The run is not due yet, or the study has expired."
 
 
 def objection_to_training(attempt: Attempt) -> str:

@@ -20,13 +20,17 @@ from swarmp2p.studies.collection import settle_run
 from swarmp2p.studies.context import TASK_RETRY_DELAY, ServiceContext
 from swarmp2p.studies.documents import (
     MAX_ATTEMPTS,
-    MAX_CLOCK_DIFFERENCE,
     Abort,
     Completion,
     SiteId,
     Start,
 )
-from swarmp2p.studies.gate import objection_to_continuing, objection_to_sending, objection_to_training
+from swarmp2p.studies.gate import (
+    objection_to_continuing,
+    objection_to_sending,
+    objection_to_starting,
+    objection_to_training,
+)
 from swarmp2p.studies.links import Offer
 from swarmp2p.studies.participation import abort_attempt, fail_run, participate
 from swarmp2p.studies.proposed_scripts import discard_script, fetch_script
@@ -228,12 +232,13 @@ class Scheduler:
 
     def _objection_to(self, attempt: Attempt) -> str:
         """Return why this site does not join an attempt, or an empty string."""
-        run, start, now = attempt.run, attempt.start, time.time()
+        run = attempt.run
+        start = attempt.start
         excluded = {*run.study.plan.training_sites(run.index)} - {*start.sites}
         if _has_too_many_attempts(run, start.number):
             return "The run has been attempted too often."
-        if now < run.plan.not_before - MAX_CLOCK_DIFFERENCE or now > run.study.plan.expires + MAX_CLOCK_DIFFERENCE:
-            return "The run is not due yet, or the study has expired."
+        if objection := objection_to_starting(run):
+            return objection
         if len(self.busy_runs) >= self._slots:
             return "This site has no free slot."
         if not all(self._is_gone(run, site) for site in excluded):

@@ -2,6 +2,8 @@
 
 import itertools
 import re
+import shutil
+from collections.abc import Iterable
 from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Self
@@ -14,6 +16,7 @@ from swarmp2p.common.identity import Key
 from swarmp2p.common.locks import locked
 from swarmp2p.common.member_names import names_file, read_names
 from swarmp2p.common.project_dir import (
+    COMPLIANCE_REVIEW_ARCHIVE_DIR,
     DATA_DIR,
     MANIFEST_FILE,
     PEER_HOME_DIR,
@@ -29,6 +32,7 @@ from swarmp2p.control.terms.program_bundle import TrainingScriptBundle
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.core.types import NO_ADDRESS
 from swarmp2p.project.program_versions import TrainingScriptStore
+from swarmp2p.project.review_approval import REVIEW_HISTORY_FILE
 from swarmp2p.studies.documents import Roster, SiteId, StrictModel, describe_validation_error, site_id
 
 SITE_SETTINGS_FILE, RUNS_DIR = "site.toml", "runs"
@@ -233,19 +237,39 @@ class Site:
         """Store the operator's approval. Do this before the approval is signed."""
         save_command_state(self.approval_file(study), asdict(approval))
 
-    def study_dir(self, study: str, name: str) -> Path:
-        """Return a study's visible directory, choosing it on first use. It has a suffix if `name` is taken."""
+    def study_dir(self, study: str, name: str, replaced: Iterable[str] = ()) -> Path:
+        """Return a study's visible directory, choosing it on first use.
+
+        It has a suffix if `name` is taken, unless by one of the `replaced` proposals.
+        """
         note = self.study_state_dir(study) / "directory.json"
         if not note.exists():
             (self.path / STUDIES_DIR).mkdir(exist_ok=True)
             with locked(self.path / STUDIES_DIR):  # The service and a command may both get here.
                 if not note.exists():
-                    name = self.unused_study_name(study, name)
+                    inherited = any(self._pass_on_name(earlier, study, name) for earlier in replaced)
+                    name = name if inherited else self.unused_study_name(study, name)
                     self.set_study_dir(study, name)
                     (self.path / STUDIES_DIR / name).mkdir(exist_ok=True)
         directory: Path = self.path / STUDIES_DIR / read_saved_command_state(note)["name"]
         directory.mkdir(parents=True, exist_ok=True)
         return directory
+
+    def _pass_on_name(self, earlier: str, study: str, name: str) -> bool:
+        """Move a proposal's directory aside if it has `name`. Its reviews stay, so that the next one counts as changed."""
+        if read_saved_command_state(self.study_state_dir(earlier) / "directory.json").get("name") != name:
+            return False
+        directory = self.path / STUDIES_DIR / name
+        moved = directory.with_name(self.unused_study_name(earlier, name))
+        history = read_saved_command_state(self.study_state_dir(earlier) / REVIEW_HISTORY_FILE)
+        seen = {subject: record | {"approved": None} for subject, record in history.items()}
+        save_command_state(self.study_state_dir(study) / REVIEW_HISTORY_FILE, seen)
+        if directory.exists():
+            directory.rename(moved)
+        self.set_study_dir(earlier, moved.name)
+        if (moved / COMPLIANCE_REVIEW_ARCHIVE_DIR).exists():
+            shutil.copytree(moved / COMPLIANCE_REVIEW_ARCHIVE_DIR, directory / COMPLIANCE_REVIEW_ARCHIVE_DIR)
+        return True
 
     def unused_study_name(self, study: str, name: str) -> str:
         """Return `name`, with a suffix if a directory or another study has it."""

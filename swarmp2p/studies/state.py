@@ -1,7 +1,7 @@
 """The state of studies, runs and attempts, as every site derives it from the signed documents."""
 
 import time
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from functools import cached_property
 from pathlib import Path
@@ -87,7 +87,23 @@ class StudyState:
     @cached_property
     def directory(self) -> Path:
         """The study's directory under `studies/`, whose name identifies the study in commands."""
-        return self.store.site.study_dir(self.id, self.plan.name)
+        site = self.store.site
+        directory = site.study_dir(self.id, self.plan.name, self.replaced_ids())
+        if self.proposer not in self.refusals or directory.name != self.plan.name:
+            return directory
+        for other in list_studies(self.store):  # A correction takes the name over, whichever study is asked first.
+            if other.plan.name == self.plan.name and self.id in other.replaced_ids():
+                site.study_dir(other.id, other.plan.name, other.replaced_ids())
+        return site.study_dir(self.id, self.plan.name)
+
+    def replaced_ids(self) -> Iterator[str]:
+        """Yield the same author's earlier proposals of this name, which it withdrew before all sites had approved."""
+        for other in list_studies(self.store):
+            if other.id == self.id:
+                return
+            is_namesake = other.proposer == self.proposer and other.plan.name == self.plan.name
+            if is_namesake and other.missing_approvals and self.proposer in other.refusals:
+                yield other.id
 
     @cached_property
     def runs(self) -> list["RunState"]:

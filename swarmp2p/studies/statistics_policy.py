@@ -32,6 +32,7 @@ from swarmp2p.sandbox.untrusted_output import SCRIPT_OUTPUT_PREFIX
 from swarmp2p.statistics.analyses.drafts import statistics_draft_text
 from swarmp2p.statistics.analyses.plan_file import AnalysisFiles
 from swarmp2p.statistics.analyses.settings import CohortSettings
+from swarmp2p.studies.chain_choice import chain_of
 from swarmp2p.studies.commands import approve_study
 from swarmp2p.studies.context import ServiceContext
 from swarmp2p.studies.documents import SiteId
@@ -124,8 +125,8 @@ def _find_objections(study: StudyState, policy: StatisticsPolicy) -> Iterator[st
     cohort = files.settings.cohort
     if cohort is None or files.sections != ["cohort"] or cohort != CohortSettings(columns=cohort.columns):
         yield "it asks for more than the standard cohort table"
-    if files.settings.complete_cases:
-        yield "it selects rows with `complete_cases`"
+    if files.settings.complete_cases or files.settings.exact_counts:
+        yield "it sets `complete_cases` or `exact_counts`"
     if files.settings.outcome not in (None, files.dictionary.label):
         yield "its outcome is not the label of the data dictionary"
     label = next((column for column in files.dictionary.fields if column.name == files.dictionary.label), None)
@@ -138,7 +139,9 @@ def _find_objections(study: StudyState, policy: StatisticsPolicy) -> Iterator[st
         yield f"it does not expire within {DEFAULT_DAYS_AFTER_LAST_START} days"
     require_suitable_study(plan, program, study.terms.full)
     terms = study.terms.full
-    is_standard = plan.chain == "embedded" and plan.tell is None and plan.max_model_size <= MAX_MODEL_SIZE
+    if plan.chain != "embedded" and not chain_of(store, store.site.id):
+        yield "it would start a validator at this site"
+    is_standard = plan.tell is None and plan.max_model_size <= MAX_MODEL_SIZE
     if not is_standard or terms not in _standard_terms(program, terms):
         yield "its draft.toml or study.toml differs from the standard settings"
     since = time.time() - DAYS_PER_MONTH * SECONDS_PER_DAY

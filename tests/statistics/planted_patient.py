@@ -53,6 +53,7 @@ ANALYSES = {
     "groups": GRID + 'time = "marker"\nevent = "died"\ngroups = "age"',
     "event_value": GRID + 'time = "marker"\nevent = "age"\nevent_value = "CATEGORY"',
     "Cox models": COX + 'formula = "marker"\nmodels.two = "marker * age"',
+    "strata": COX + 'formula = "marker"\nmodels.two = "marker + strata(age)"',
     "repeated_patients": 'repeated_patients = "cluster"\n' + COHORT + LINEAR + 'formula = "marker ~ senior"',
 }
 OPTIONS = ["", "min_count = 3\n", "complete_cases = true\n", 'complete_cases = ["age"]\n', "version = 2\n"]

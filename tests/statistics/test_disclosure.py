@@ -18,7 +18,7 @@ from tests.statistics.report_cases import HEART_MODEL, analyze, read_heart, simu
 from tests.statistics.report_outputs import assert_page_and_text_add_nothing, list_numbers_in_prose
 
 SEEDED = settings(derandomize=True, database=None)
-NOT_COUNTS = re.compile("degrees of freedom|df|coefficient|standard error|item")
+NOT_COUNTS = re.compile("degrees of freedom|df|coefficient|standard error|item|median of .*")
 
 
 def list_counts(publication):

@@ -9,7 +9,7 @@ from swarmp2p.common.project_dir import ProjectDir
 from swarmp2p.control.terms.program_bundle import TrainingScriptBundle
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.ml.privacy.ledger import Ledger, LedgerEntry
-from swarmp2p.project.review_approval import ApprovalPrompter
+from swarmp2p.project.review_approval import ApprovalPrompter, ReviewDocumentChangedError
 from swarmp2p.studies.commands import approve_study, decline_study, find_study, present_review
 from swarmp2p.studies.documents import Refusal, Study
 from swarmp2p.studies.gate import objection_to_sending
@@ -161,3 +161,23 @@ def test_only_the_decisions_of_this_site_determine_the_budget(store):
     kept = approve_at_all_sites(private_study(store, epsilon=1), "dataset-heart")
     store.add(signed(store.site, Refusal(study=kept.id, reason="")))
     assert "epsilon = 1 for all studies together" in review_of(private_study(store, epsilon=0.5))
+
+
+def test_a_corrected_proposal_takes_over_the_name_but_not_the_reading_of_its_review(store):
+    first = receive(store, proposal(dataset="heart"))
+    text = review_of(first)
+    store.add(signed(store.site, Refusal(study=first.id, reason="")))
+    second = receive(store, proposal(dataset="heart", nonce=1), at=2)
+    assert find_study(store, "cad").id == second.id
+    assert (find_study(store, f"cad-{first.id[:8]}").directory / "REVIEW.md").read_text() == text
+    with pytest.raises(ReviewDocumentChangedError):
+        review_of(second)
+    assert second.id in review_of(second)
+
+
+def test_a_correction_that_arrives_before_the_withdrawal_is_named_in_the_error(store):
+    first, second = (receive(store, proposal(nonce=number), at=number) for number in (1, 2))
+    assert (first.name, second.name) == ("cad", f"cad-{second.id[:8]}")
+    store.add(signed(store.site, Refusal(study=first.id, reason="")))
+    with pytest.raises(ConfigError, match=f"study approve {second.name}"):
+        approve_study(find_study(store, "cad"), YES, dataset=None, sandboxed=False)

@@ -1,9 +1,12 @@
 """What a validation site approves and sends, and what a report publishes of it."""
 
+import time
 from pathlib import Path
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
+import trio
 
 from swarmp2p import ClassificationResults
 from swarmp2p.control.terms.manifest_file import parse_manifest
@@ -11,7 +14,7 @@ from swarmp2p.project.review_approval import ApprovalPrompter
 from swarmp2p.reporting.external_validation import ExternalValidation, build_validation_tables
 from swarmp2p.studies import collection
 from swarmp2p.studies.commands import present_review
-from swarmp2p.studies.documents import Evaluation, parse_document
+from swarmp2p.studies.documents import Evaluation, PlannedRun, parse_document
 from swarmp2p.studies.run_results import _read_validation
 from swarmp2p.studies.store import DocumentStore
 from tests.studies.site_folders import IDS, KEYS, MASKED, make_sites, proposal, receive, settings, signed
@@ -101,3 +104,18 @@ def test_archived_documents_stay_readable():
     )
     assert [roster.body.sites[site] for site in study.body.evaluating_sites(0)] == ["west"]
     assert evaluation.body.result.scores.cases == (24, 56)
+
+
+@pytest.mark.parametrize(("days", "is_measured"), [(0, False), (2, True), (4, False)])
+def test_a_model_is_evaluated_only_within_the_approved_dates(sites, days, is_measured, monkeypatch):
+    now = int(time.time())
+    (run,) = study_at(
+        sites["west"], runs=[PlannedRun(label="main", not_before=now + 86400)], expires=now + 3 * 86400
+    ).runs
+    monkeypatch.setattr(time, "time", lambda: now + days * 86400)
+    monkeypatch.setattr(collection, "objection_to_computing", lambda study: "")
+    monkeypatch.setattr(collection, "_measure", lambda run, blank: blank.model_copy(update={"metric": 1.0}))
+    sent = []
+    context = SimpleNamespace(publish=sent.append, report=print)
+    trio.run(collection._evaluate_best_model, context, run, SimpleNamespace(best=bytes(32)))
+    assert [bool(evaluation.metric) for evaluation in sent] == [is_measured]

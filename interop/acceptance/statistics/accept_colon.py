@@ -22,7 +22,7 @@ def test_the_report_has_all_sizes_and_intervals_and_the_pooled_curves(tmp_path):
     subprocess.run([ROOT / ".tools/bin/Rscript", "-e", export], cwd=tmp_path, check=True)
     table = pd.read_csv(tmp_path / "colon.csv")
     analysis = re.search(
-        r"(?s)```toml[^\n]*\n(\[cohort\].*?)```", (ROOT / "docs/guides/results/statistics.md").read_text()
+        r"(?s)```toml[^\n]*\n(complete_cases.*?)```", (ROOT / "docs/guides/results/statistics.md").read_text()
     )[1]
 
     def write_table(site, path):
@@ -45,10 +45,11 @@ def test_the_report_has_all_sizes_and_intervals_and_the_pooled_curves(tmp_path):
             assert "evaluate()" not in node.ends()
         print(south("report"))
 
-    report, complete = south.folder / "report", table.dropna(subset="nodes")
-    for name, rows in {"cox_unadjusted": table, "cox_adjusted": complete, "regression_adjusted": complete}.items():
+    report = south.folder / "report"
+    rows = table = table.dropna(subset="nodes")
+    for name in "cox_unadjusted", "cox_adjusted", "regression_adjusted":
         counts = pd.read_csv(report / f"{name}_counts_tidy.csv")[["nobs", "nevent"]]
-        assert counts.to_numpy().tolist() == [[5 * round(len(rows) / 5), 5 * round(rows.status.sum() / 5)]]
+        assert counts.to_numpy().tolist() == [[len(rows), rows.status.sum()]]
         assert pd.read_csv(report / f"{name}_coefficients_tidy.csv").notna().all(axis=None)
     steps = pd.read_csv(report / "survival_tidy.csv")
     for arm, rows in table.groupby("rx"):
@@ -56,7 +57,9 @@ def test_the_report_has_all_sizes_and_intervals_and_the_pooled_curves(tmp_path):
         pooled = SurvfuncRight(times, rows.status)
         expected = pooled.surv_prob[np.searchsorted(pooled.surv_times, curve.time, "right") - 1]
         np.testing.assert_allclose(curve.estimate, expected.round(4))
-        events = np.trim_zeros(np.diff([rows.status[times <= time].sum() for time in (0, *curve.time)]), "b")
+        events = np.diff([rows.status[times <= time].sum() for time in (0, *curve.time)])
+        events = events[events > 0]
         print(f"{arm}: {len(events)} steps of {events.min()} to {events.max()} events, {events.mean():.1f} on average")
-        assert 10 <= events.min() <= events.max() < 20
+        assert events.max() < 20
+        assert np.count_nonzero(events < 10) <= 1  # The median can be close to the chosen time.
     assert "Number at risk" in (report / "survival.svg").read_text()

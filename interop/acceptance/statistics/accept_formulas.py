@@ -20,15 +20,8 @@ pytestmark = pytest.mark.parametrize("name", ["colon", "pbcseq", "flchain"])
 
 INTERVAL, HORIZON = 30, 3000
 TERMS = "C(group, ref='b') * flag + rcs(age, [52, 58, 64, 70]) + log(x + 1) + I(x / 10)"
-REGRESSIONS = f"""
-[cohort]
-by = "flag"
-[regression]
-family = "logistic"
-models.logistic = "{TERMS}"
-models.linear = {{ family = "linear", formula = "y ~ {TERMS}" }}
-models.poisson = {{ family = "poisson", formula = "{TERMS} + offset(log(time / 365.25))" }}
-"""
+FORMULAS = {"logistic": TERMS, "linear": f"y ~ {TERMS}", "poisson": f"{TERMS} + offset(log(time / 365.25))"}
+"""These differ by a few rows from each other and from the cohort table, so each runs alone."""
 
 
 @pytest.fixture(scope="module")
@@ -40,6 +33,7 @@ def from_r(tmp_path_factory):
 
 def simulate(folder, rows, repeats, analysis):
     assert rows.x.isna().any()
+    folder.mkdir(exist_ok=True)
     project, _ = create_project(folder, rows, "event", f'repeated_patients = "{repeats}"\n{analysis}')
     simulate_project(project, "--partition", "by_column;column=site", "--exact")
     results = read_statistics(project / "model.safetensors")
@@ -53,9 +47,12 @@ def select_spline(model):
 
 @pytest.mark.parametrize("repeats", ["first", "cluster"])
 def test_regressions_and_standardized_differences_agree(from_r, name, repeats, tmp_path):
-    results = simulate(tmp_path, from_r(name, repeats, "rows"), repeats, REGRESSIONS)
+    table = from_r(name, repeats, "rows")
+    simulate(tmp_path, table, repeats, '[cohort]\nby = "flag"\ncolumns = ["age", "x", "group"]')
     for family, kind in {"logistic": sm.Logit, "linear": sm.OLS, "poisson": sm.Poisson}.items():
-        model, rows = results.models[f"regression:{family}"], from_r(name, repeats, "design")
+        analysis = f'[regression]\nfamily = "{family}"\nformula = "{FORMULAS[family]}"'
+        model = simulate(tmp_path / family, table, repeats, analysis).regression
+        rows = from_r(name, repeats, "design")
         rows = rows[rows.time > 0] if family == "poisson" else rows
         offset = {"exposure": rows.time.to_numpy() / 365.25} if family == "poisson" else {}
         options = {"cov_type": "cluster", "cov_kwds": {"groups": rows.id.to_numpy()}} if repeats == "cluster" else {}

@@ -6,7 +6,6 @@ from contextlib import ExitStack
 import pandas as pd
 import pytest
 import statsmodels.formula.api as smf
-from sklearn.metrics import roc_auc_score
 
 from interop.support.cli_runner import edit
 from interop.support.namespaces import ROOT
@@ -29,6 +28,7 @@ fields = [
   { name = "disease", type = "boolean" },
 ]
 """
+COHORT = "min_count = 5\n[cohort]\n"
 REGRESSION = """\
 [regression]
 family = "logistic"
@@ -54,9 +54,10 @@ def consortium(tmp_path_factory):
         def prepare(site):
             if site is founder:
                 (site.folder / "program" / "data.toml").write_text(DICTIONARY)
-                (site.folder / "program" / "analysis.toml").write_text("[cohort]\n")
+                (site.folder / "program" / "analysis.toml").write_text(COHORT)
             else:
                 write_table(site, site.folder / "data" / "patients.csv")
+                (site.folder / "data/own.toml").write_text("min_count = 5\n")  # Zurich has 8 healthy patients.
 
         table = write_table(founder, founder.folder / "patients.csv")
         consortium.found(
@@ -99,7 +100,7 @@ def test_first_swarm_and_preapproved_study_run_without_manual_approval(consortiu
     assert_cohort_equals_pooled(hungary.folder / "best_model.safetensors")
     assert "up to 1 cohort table in any 30 days" in " ".join((zurich.folder / "SERVICE.md").read_text().split())
 
-    propose(hungary, "table1", "--cohort")
+    propose(hungary, "table1", "--cohort", analysis=COHORT)
     study = consortium.wait_for_results("table1", sites)
     assert len(study.store.find(Approval, study.id)) == 4
     assert "Approved the study table1 under the [statistics] policy" in zurich.service.said
@@ -125,6 +126,13 @@ def test_first_swarm_and_preapproved_study_run_without_manual_approval(consortiu
 def test_a_regression_equals_statsmodels_although_a_service_is_killed(consortium):
     cleveland, hungary, zurich, long_beach = consortium.sites
     propose(cleveland, "risk", "--statistics", analysis=REGRESSION)
+    for site in hungary, zurich, long_beach:
+        consortium.wait(lambda site=site: "risk needs your review" in site.service.said)
+        (asking := site.start("study", "approve", "risk", given="n\n")).until("Approve the review")
+        asking.process.wait()
+        consents = re.findall(r"send_small_groups = .*", asking.said)
+        assert bool(consents) == (site is not hungary)
+        (site.folder / "data/own.toml").write_text("\n".join(["min_count = 5", *consents]))
     consortium.approve("risk", [hungary, zurich, long_beach])
     run = zurich.study_dir("risk") / "runs" / "main"
     log = run / "me" / "node.log"
@@ -155,14 +163,8 @@ def test_a_regression_equals_statsmodels_although_a_service_is_killed(consortium
         assert (item.estimate.value, item.standard_error) == pytest.approx(
             (pooled.params[name], pooled.bse[name]), rel=1e-6
         )
-    for name, performance in zip(results.site_names, results.regression.held_out, strict=True):
-        own = complete[complete.hospital == HOSPITALS[name]]
-        risks = smf.logit(FORMULA, complete.drop(own.index)).fit(disp=0, tol=1e-12).predict(own)
-        assert performance.size.rows == len(own)
-        assert performance.metrics["AUC"].value == pytest.approx(roc_auc_score(own.disease, risks), rel=1e-6)
-        assert performance.metrics["observed/expected"].value == pytest.approx(
-            own.disease.sum() / risks.sum(), rel=1e-6
-        )
+    assert results.regression.held_out == ()  # It would reveal Zurich's own sums of its small groups.
+    assert any("Remove `leave_one_site_out`" in warning.text for warning in results.regression.warnings)
 
     # All sites print the same results, and refuse a model that is not the recorded one.
     printed = long_beach("report", "risk", "--out", "risk-report")

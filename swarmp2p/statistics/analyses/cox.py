@@ -14,7 +14,12 @@ from swarmp2p.statistics.analyses import count_bounds, design, patient_sets
 from swarmp2p.statistics.analyses.analysis import Analysis, AnalysisPlan, SiteData
 from swarmp2p.statistics.analyses.follow_up import FollowUp
 from swarmp2p.statistics.analyses.formula import read_formula
-from swarmp2p.statistics.analyses.inference import make_coefficient, run_score_tests, run_wald_tests
+from swarmp2p.statistics.analyses.inference import (
+    estimate_subgroup_effects,
+    make_coefficient,
+    run_score_tests,
+    run_wald_tests,
+)
 from swarmp2p.statistics.analyses.patient_counts import PatientCounts
 from swarmp2p.statistics.analyses.patient_sets import Release
 from swarmp2p.statistics.analyses.regression_result import Estimate, GroupSize, ModelWarning
@@ -24,7 +29,7 @@ from swarmp2p.statistics.survival.concentration import sum_by_patient, weights_s
 from swarmp2p.statistics.survival.concordance import CONCORDANCE_SUMS_SHAPE, concordance_index, concordance_sums
 from swarmp2p.statistics.survival.cox_model import CoxModel
 from swarmp2p.statistics.survival.fixed_point_sums import WIDE_RANGE_FIXED_POINT_FORMAT, FloatArray, withheld_sums
-from swarmp2p.statistics.survival.follow_up_data import SiteTimeToEventData, SurvivalAnalysisSampleSizes
+from swarmp2p.statistics.survival.follow_up_data import SiteTimeToEventData, Strata, SurvivalAnalysisSampleSizes
 from swarmp2p.statistics.survival.learner import (
     AnalysisProgress,
     NamedArrays,
@@ -42,7 +47,8 @@ _ValueT = TypeVar("_ValueT")
 @dataclass(frozen=True, slots=True, eq=False)
 class _SiteRows:
     selected: SelectedRows
-    exact: SiteTimeToEventData
+    strata: Strata
+    """The follow-up with exact times, by stratum. Without strata(), the site is the only one."""
     cases: SiteTimeToEventData
     """The follow-up to which the model is fitted."""
     x: FloatArray
@@ -66,9 +72,14 @@ class CoxAnalysis(Analysis[CoxResult]):
                 "A formula under [survival] can have neither an outcome nor an offset.", "Write only the predictors."
             )
         self._design = design.Design(formula, "survival", [settings.time, settings.event])
-        self._selector = RowSelector(
-            plan, "survival", [follow_up.time, follow_up.event, *self._design.columns], can_cluster=True
-        )
+        if formula.strata and not settings.stratified:
+            raise ConfigError(
+                "strata() needs a Cox model that is also stratified by site.", "Remove `stratified = false`."
+            )
+        if follow_up.event in formula.strata:
+            raise ConfigError(f"The event {settings.event!r} cannot define strata.", "Remove it from strata().")
+        self._columns = [follow_up.time, follow_up.event, *self._design.columns, *formula.strata]
+        self._selector = RowSelector(plan, "survival", self._columns, can_cluster=True)
         if self._selector.is_clustered and not settings.stratified:
             raise ConfigError(
                 "Clustered standard errors need a Cox model that is stratified by site.",
@@ -121,11 +132,12 @@ class CoxAnalysis(Analysis[CoxResult]):
         overlaps = [*patient_sets.list_overlaps(self._design, [event], has_weights=has_weights)]
         if not self._settings.stratified:
             overlaps.append((self._follow_up.split_by_time(), replace(event[0], is_recoded=False)))
+        strata = tuple(map(patient_sets.split_by, self._design.formula.strata))
         release = Release(
             "",
-            frozenset([self._settings.time, self._settings.event, *(column.name for column in self._design.columns)]),
+            frozenset(column.name for column in self._columns),
             lambda site: self._read_rows(site).selected.mask,
-            [event, *patient_sets.list_groupings(self._design)],
+            [event, *patient_sets.list_groupings(self._design), *filter(None, [strata])],
             overlaps,
             patient_sets.list_terms(self._design, lambda site: self._read_rows(site).x),
         )
@@ -151,14 +163,21 @@ class CoxAnalysis(Analysis[CoxResult]):
             **self._design.count_categories(site.table, selected.mask, events),
             **self._patients.local_sums(site.table, selected, events),
         }
-        self._rows[site] = _SiteRows(selected, exact, exact if self._settings.stratified else on_grid, x, sums)
+        strata: Strata = [(slice(None), exact)]
+        if names := [column.name for column in self._design.formula.strata]:
+            groups = site.table[selected.mask].groupby(names, observed=True).indices.values()
+            strata = [
+                (own, SiteTimeToEventData(exact.raw[own, 0], exact.event[own], None)) for own in groups if len(own)
+            ]
+        self._rows[site] = _SiteRows(selected, strata, exact if self._settings.stratified else on_grid, x, sums)
         return self._rows[site]
 
     def local_sums(self, site: SiteData, state: NamedArrays) -> NamedArrays:
         """Return one site's sums for `state`."""
         rows, fit, min_count = self._read_rows(site), _read_cox_state(state), self.guarded_count(site)
         x = np.where(state["used"] > 0.5, rows.x, fit["centre"])  # A constant column gets no coefficient.
-        step = self._newton.step_sums(rows.cases, x, fit, min_count, rows.selected.patients)
+        strata = rows.strata if self._settings.stratified else ()
+        step = self._newton.step_sums(rows.cases, x, fit, min_count, rows.selected.patients, strata)
         sums = {**rows.constant_sums, **_add_prefix(step)}
         noise = {name: withheld_sums(shape) for name, shape in self._residual_shapes().items()}
         if "overflows" in step:
@@ -166,7 +185,8 @@ class CoxAnalysis(Analysis[CoxResult]):
         if state["converged"] > 0.5:
             z, coefficients = (x - fit["centre"]) / fit["scale"], fit["coefficients"]
             # Rounding keeps identical rows tied.
-            sums["concordance"] = concordance_sums(rows.exact, (z @ coefficients).round(10))
+            risk = (z @ coefficients).round(10)
+            sums["concordance"] = np.sum([concordance_sums(stratum, risk[own]) for own, stratum in rows.strata], axis=0)
             if noise:
                 residuals, weights = self._sum_residuals(rows, z, coefficients)
                 sums |= noise | {"withheld": np.ones(())} if weights_single_out_rows(weights, min_count) else residuals
@@ -178,20 +198,25 @@ class CoxAnalysis(Analysis[CoxResult]):
         """Return the sums of `_residual_shapes`, and the weight that each contributing patient has in them."""
         cases, efron = rows.cases, self._settings.ties == "efron"
         if self._selector.is_clustered:
-            scores = sum_by_patient(score_residuals(cases, z, coefficients, efron=efron), rows.selected.patients)
+            residuals = np.empty_like(z)
+            for own, stratum in rows.strata:
+                residuals[own] = score_residuals(stratum, z[own], coefficients, efron=efron)
+            scores = sum_by_patient(residuals, rows.selected.patients)
             return {"score_products": scores.T @ scores}, np.square(scores).sum(axis=1)
         times = cases.times / self._settings.horizon
         event_times = times[cases.time_index[cases.event]]
         if not self._settings.stratified:
             return {"time_score": event_times @ z[cases.event]}, event_times**2
-        first, second = (
-            single_site_cox_likelihood(cases, z, coefficients, efron=efron, time_weights=times**power)
-            for power in (1, 2)
-        )
-        return {
-            "time_score": first.gradient,
-            "time_information": np.array([first.information, second.information]),
-        }, event_times**2
+        sums = {name: np.zeros(shape) for name, shape in self._residual_shapes().items()}
+        for own, stratum in rows.strata:
+            times = stratum.times / self._settings.horizon
+            first, second = (
+                single_site_cox_likelihood(stratum, z[own], coefficients, efron=efron, time_weights=times**power)
+                for power in (1, 2)
+            )
+            sums["time_score"] += first.gradient
+            sums["time_information"] += first.information, second.information
+        return sums, event_times**2
 
     def advance(self, state: NamedArrays, totals: NamedArrays) -> AnalysisProgress[CoxResult]:
         """Return the result, a permanent error, or the next state."""
@@ -283,6 +308,8 @@ class CoxAnalysis(Analysis[CoxResult]):
             joint_tests={} if ridge else run_wald_tests(effects, coefficients, covariance),
             proportional_hazards=run_score_tests(effects, coefficients, *trend) if trend else {},
             warnings=tuple(warnings),
+            strata=tuple(column.name for column in self._design.formula.strata),
+            subgroup_effects=estimate_subgroup_effects(self._design, coefficients, covariance * (not ridge)),
         )
 
     def _read_covariance(self, model: CoxModel, scale: FloatArray, totals: NamedArrays) -> FloatArray:

@@ -70,6 +70,7 @@ _SURVIVAL = """\
 # event = "died"  # Unless it is 1 or yes for an event, and 0 or no otherwise, also set `event_value`.
 # interval = 1
 # horizon = 60
+# times = [12, 60]
 # groups = "treatment"
 # models.unadjusted = "treatment"
 # models.adjusted = "treatment + I(age / 10)"

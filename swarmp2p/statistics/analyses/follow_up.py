@@ -38,7 +38,13 @@ class FollowUp:
     def __init__(self, plan: AnalysisPlan) -> None:
         if (settings := plan.settings.survival) is None:
             raise ConfigError("analysis.toml has no [survival] table.", "Add one with `time` and `event`.")
-        self.settings, self.grid = settings, _make_time_grid(settings.interval, settings.horizon)
+        self.settings = settings
+        if max(settings.times, default=0) > settings.horizon:
+            raise ConfigError("`times` under [survival] has a time beyond `horizon`.", "Remove it, or raise `horizon`.")
+        self.regular_grid = _make_time_grid(settings.interval, settings.horizon)
+        """The grid without the points that `times` adds."""
+        added = [time for time in settings.times if np.abs(self.regular_grid / time - 1).min() > TIME_GRID_TOLERANCE]
+        self.grid = np.union1d(self.regular_grid, added)
         self.time = find_column(plan, settings.time, "survival.time")
         if not self.time.is_numeric or settings.time == settings.event:
             raise ConfigError(

@@ -37,7 +37,8 @@ MAX_CONSTANT = 1e12
 
 _SYNTAX_HINT = (
     "Join terms with +, * or :. A term is a column, C(x, ref='A'), I(x / 10), I(x ** 2), log(x), log2(x), log10(x), "
-    "sqrt(x), rcs(x, [40, 55, 70]) or offset(log(x)). Put a column name with spaces or symbols in backticks."
+    "sqrt(x), rcs(x, [40, 55, 70]), strata(x) or offset(log(x)). Put a column name "
+    "with spaces or symbols in backticks."
 )
 
 
@@ -49,6 +50,8 @@ class Formula:
     offset: Numeric | None = None
     outcome: str | None = None
     """The column to the left of `~`, if there is one."""
+    strata: tuple[ColumnDefinition, ...] = ()
+    """The columns whose combinations each have their own baseline hazard."""
 
 
 def read_formula(plan: AnalysisPlan, settings: ModelSettings, section: str) -> Formula:
@@ -87,16 +90,21 @@ def _parse(plan: AnalysisPlan, text: str) -> Formula:
             else "To model a transformed outcome, add it as a column to each site's table.",
         )
     effects, offsets = list[Effect](), list[Numeric]()
+    strata: list[ColumnDefinition] = []
     for parts in sorted(right, key=len):
         if len(parts) == 1 and parts[0].expr.startswith("offset("):
             offsets.append(_CallReader(plan, parts[0].expr).read_offset())
+        elif len(parts) == 1 and parts[0].expr.startswith("strata("):
+            strata += _CallReader(plan, parts[0].expr).read_strata()
         else:
             effects.append(tuple(_read_factor(plan, part) for part in parts))
     if not effects or len(offsets) > 1:
         raise ConfigError("A model needs at least one predictor, and can have at most one offset.", _SYNTAX_HINT)
+    if len({*strata}) > MAX_INTERACTION_ORDER:
+        raise ConfigError(f"It has strata of more than {MAX_INTERACTION_ORDER} columns.", "Use fewer columns.")
     _require_valid_interactions(effects)
     outcome = find_column(plan, left[0][0].expr, "formula").name if left else None
-    return Formula(tuple(effects), offsets[0] if offsets else None, outcome)
+    return Formula(tuple(effects), offsets[0] if offsets else None, outcome, (*dict.fromkeys(strata),))
 
 
 def _expand_operators(text: str) -> tuple[list[Any], list[Any]]:
@@ -169,6 +177,12 @@ class _CallReader:
             case ast.Call(ast.Name("offset"), [ast.Call(ast.Name("log"), [argument], [])], []):
                 if not (factor := self._rescaled(argument)).shift:
                     return replace(factor, function="log")
+        raise self._unsupported
+
+    def read_strata(self) -> list[ColumnDefinition]:
+        match self._call:
+            case ast.Call(ast.Name("strata"), [_, *_] as columns, []):
+                return [self._categorical(column).column for column in columns]
         raise self._unsupported
 
     def read_factor(self) -> Factor:

@@ -1,15 +1,21 @@
 """Confidence intervals and tests for the coefficients of a fitted model."""
 
+import math
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from itertools import product
 
 import numpy as np
 from scipy import special
 
-from swarmp2p.statistics.analyses.regression_result import Coefficient, Estimate, HypothesisTest, Term
+from swarmp2p.statistics.analyses.design import Design
+from swarmp2p.statistics.analyses.factors import Categorical
+from swarmp2p.statistics.analyses.regression_result import Coefficient, Estimate, HypothesisTest, SubgroupEffect, Term
 from swarmp2p.statistics.survival.fixed_point_sums import FloatArray
 from swarmp2p.statistics.survival.newton_step import SINGULARITY_TOLERANCE
 
 GLOBAL_TEST = "all terms"
+MAX_SUBGROUPS = 100
 
 
 def make_coefficient(term: Term, value: float, error: float | None, degrees: int | None = None) -> Coefficient:
@@ -30,6 +36,41 @@ def make_coefficient(term: Term, value: float, error: float | None, degrees: int
     tail = special.ndtr(statistic) if degrees is None else special.stdtr(degrees, statistic)
     half_width = float(quantile) * error
     return Coefficient(term, Estimate(value, value - half_width, value + half_width), error, 2 * float(tail))
+
+
+def estimate_subgroup_effects(
+    design: Design, coefficients: Sequence[Coefficient], covariance: FloatArray, degrees: int | None = None
+) -> tuple[SubgroupEffect, ...]:
+    """Return each predictor's effect in every combination of the categories with which it interacts.
+
+    A predictor has none if it also interacts with a number, or if one of its terms has no estimate.
+    """
+    effects = []
+    values = np.array([each.estimate.value if each.estimate else np.nan for each in coefficients])
+    for index, (factor, *others) in enumerate(design.effect_by_term):
+        related = [] if others else [at for at, effect in enumerate(design.effect_by_term) if factor in effect]
+        partners = dict.fromkeys(each for at in related for each in design.effect_by_term[at] if each != factor)
+        categories = {each.name: each.categories for each in partners if isinstance(each, Categorical)}
+        is_estimable = 0 < len(categories) == len(partners) and np.isfinite(values[related]).all()
+        if not is_estimable or math.prod(map(len, categories.values())) > MAX_SUBGROUPS:
+            continue
+        term = design.terms[index]
+        for combination in product(*categories.values()):
+            subgroup = dict(zip(categories, combination, strict=True))
+            summed = [
+                at
+                for at in related
+                if all(
+                    part == term or (part.column, part.category) in subgroup.items()
+                    for part in design.terms[at].parts or [design.terms[at]]
+                )
+            ]
+            error = math.sqrt(max(0.0, covariance[np.ix_(summed, summed)].sum()))
+            effect = make_coefficient(term, float(values[summed].sum()), error, degrees)
+            effects.append(
+                SubgroupEffect(subgroup, replace(effect, support=min(coefficients[at].support for at in summed)))
+            )
+    return tuple(effects)
 
 
 def run_wald_tests(

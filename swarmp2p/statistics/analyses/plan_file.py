@@ -104,9 +104,15 @@ def _parse_settings(text: str) -> AnalysisSettings:
         settings = AnalysisSettings.model_validate(content)
     except ValidationError as error:
         raise _explain_invalid_settings(error) from None
-    if settings.complete_cases and settings.version < 3:
+    needs_version_3 = (
+        settings.complete_cases or settings.exact_counts or (settings.survival and settings.survival.times)
+    )
+    if needs_version_3 and settings.version < 3:
         if "version" in content:
-            raise ConfigError(f"`complete_cases` in {ANALYSIS_FILE} needs a later version.", "Set `version = 3`.")
+            raise ConfigError(
+                "`complete_cases`, `exact_counts` and `times` need a later version.",
+                f"Set `version = 3` in {ANALYSIS_FILE}.",
+            )
         settings = settings.model_copy(update={"version": 3})
     if all(getattr(settings, name) is None for name in SECTIONS):
         raise ConfigError(

@@ -17,7 +17,7 @@ from swarmp2p.ml.tabular.data_dictionary import ColumnDefinition
 from swarmp2p.statistics.analyses import count_bounds, design, patient_sets
 from swarmp2p.statistics.analyses.analysis import Analysis, AnalysisPlan, SiteData
 from swarmp2p.statistics.analyses.formula import Formula, read_formula
-from swarmp2p.statistics.analyses.inference import make_coefficient, run_wald_tests
+from swarmp2p.statistics.analyses.inference import estimate_subgroup_effects, make_coefficient, run_wald_tests
 from swarmp2p.statistics.analyses.outcome import (
     BoolArray,
     category_names,
@@ -455,6 +455,9 @@ class RegressionAnalysis(Analysis[RegressionResult]):
             flow=self._selector.read_flow(totals, size.rows, round(totals["counts"][1])),
             patients=tuple(patients),
             joint_tests=run_wald_tests(effects, coefficients[leading:], covariance[leading:, leading:], t_degrees),
+            subgroup_effects=estimate_subgroup_effects(
+                self._design, coefficients[leading:], covariance[leading:, leading:], t_degrees
+            ),
             person_time=float(totals["person_time"]) if self._exposure else None,
         )
 
@@ -529,6 +532,8 @@ def _find_outcome(
 ) -> tuple[ColumnDefinition, tuple[str, ...]]:
     """Return the outcome column and its values that count as the event, or raise `ConfigError` if it is unsuitable."""
     family, shared = settings.family, plan.settings.outcome or plan.dictionary.label
+    if formula.strata:
+        raise ConfigError("Only a Cox model can have strata().", "Use the column as a predictor instead.")
     if formula.offset and family != "poisson":
         raise ConfigError(f"A {family} regression cannot have an offset.", 'Set `family = "poisson"` to model rates.')
     name = formula.outcome or shared

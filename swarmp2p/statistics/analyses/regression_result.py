@@ -84,6 +84,13 @@ class Coefficient:
             return Estimate(*np.exp([value, low, high]).tolist())
 
 
+class SubgroupEffect(NamedTuple):
+    """A predictor's effect among the rows that have the categories in `subgroup`, which is keyed by column."""
+
+    subgroup: Mapping[str, str]
+    coefficient: Coefficient
+
+
 class HypothesisTest(NamedTuple):
     """A test of one or more coefficients, with the smallest `support` among them."""
 
@@ -213,6 +220,7 @@ class RegressionResult:
             with a row without the event (if it is logistic).
         joint_tests: The Wald test of each effect that has several coefficients.
         person_time: The total person-time in the offset's unit, or None without an offset.
+        subgroup_effects: The effect of each predictor of an interaction within the categories of the others.
     """
 
     family: Literal["logistic", "linear", "poisson"]
@@ -236,6 +244,7 @@ class RegressionResult:
     patients: tuple[int, ...]
     joint_tests: Mapping[str, HypothesisTest]
     person_time: float | None
+    subgroup_effects: tuple[SubgroupEffect, ...] = ()
 
     @property
     def ratio_name(self) -> str | None:

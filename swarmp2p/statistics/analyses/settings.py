@@ -87,6 +87,8 @@ class SurvivalSettings(ModelSettings):
     """The distance between two points of the time grid."""
     horizon: float = Field(gt=0)
     """The last point of the time grid. Longer follow-up is censored there."""
+    times: tuple[Annotated[float, Field(gt=0)], ...] = Field(default=(), max_length=10)
+    """The times at which the report gives the survival. They become points of the grid."""
     groups: str | None = None
     """The categorical column by which Kaplan-Meier curves are compared."""
     models: Mapping[_ModelName, _FormulaText] = Field(default={}, max_length=MAX_NAMED_MODELS)
@@ -105,6 +107,8 @@ class AnalysisSettings(_Section):
     """The categories of the outcome that count as the event. The default is "yes", "1" or the second of two."""
     min_count: Annotated[int, Field(ge=3)] = MIN_CLASS_SIZE_TO_DISCLOSE
     """The smallest count that any output shows."""
+    exact_counts: bool = False
+    """Whether the report's main tables show large counts without rounding."""
     repeated_patients: Literal["refuse", "first", "cluster"] = "refuse"
     complete_cases: bool | tuple[str, ...] = False
     """The columns that a row needs for any analysis. True stands for all that a model, curve or grouping uses."""

@@ -10,6 +10,7 @@ from swarmp2p.statistics.analyses.regression_result import (
     HypothesisTest,
     ModelWarning,
     RowFlow,
+    SubgroupEffect,
 )
 from swarmp2p.statistics.survival.kaplan_meier import KaplanMeier, LogRankTestResult
 
@@ -36,6 +37,8 @@ class CoxResult:
         proportional_hazards: The test of each effect, and of "all terms". It is empty for a penalized or clustered
             model, and in version 1.
         warnings: The warnings that a reader of the model needs.
+        strata: The columns by which the baseline hazard differs within each site.
+        subgroup_effects: The effect of each predictor of an interaction within the categories of the others.
     """
 
     size: GroupSize
@@ -53,6 +56,8 @@ class CoxResult:
     joint_tests: Mapping[str, HypothesisTest]
     proportional_hazards: Mapping[str, HypothesisTest]
     warnings: tuple[ModelWarning, ...]
+    strata: tuple[str, ...] = ()
+    subgroup_effects: tuple[SubgroupEffect, ...] = ()
 
 
 @dataclass(frozen=True, slots=True, eq=False)

@@ -31,6 +31,7 @@ from swarmp2p.statistics.report.content import (
     tidy_estimate,
 )
 from swarmp2p.statistics.report.disclosure import REDACTED, Disclosure
+from swarmp2p.statistics.report.flow_table import select_flow_rules
 
 
 def describe_warnings(results: StatisticsResults, warnings: Iterable[ModelWarning], rules: Disclosure) -> list[Notice]:
@@ -82,12 +83,17 @@ class ModelTables:
 
     def describe_size(self, more_texts: Mapping[str, str], more_numbers: Record, note: str = "") -> Table:
         """Return the table of the model's rows, patients and events, followed by further columns."""
-        model, count = self.model, self.rules.count
+        model = self.model
+        count = self.rules.unrounded(*model.patients, model.patients[0] - min(model.patients)).count
         # Different reasons can exclude rows of the same patient, so only a lower bound on those patients is known.
         lost = [model.flow.read.patients - model.patients[0], *(each.patients for each in model.flow.excluded.values())]
         counts = [
             ("analyzed rows", "nobs", count(*model.flow.analyzed)),
-            ("excluded rows", "n.excluded", count(model.excluded_rows, max(lost))),
+            (
+                "excluded rows",
+                "n.excluded",
+                select_flow_rules(self.results, self.rules).count(model.excluded_rows, max(lost)),
+            ),
         ]
         if model.size.events is not None:
             counts.append(("events", "nevent", count(model.size.events, model.patients[1])))
@@ -145,6 +151,7 @@ class ModelTables:
         if series:
             caption = f"The {ratio_name or 'coefficient'} of each term, with its 95% confidence interval if it has one."
             yield Plot("ratios" if ratio_name else "differences", name, caption, series, ratio_name or "coefficient")
+        yield from self._describe_subgroup_effects(head)
         note = "Wald tests that all coefficients of a term are 0."
         note += " The p-values are those of F tests." * (not ratio_name and not self.is_clustered)
         note += " A main effect's test does not include its interactions." * any(
@@ -153,6 +160,18 @@ class ModelTables:
         yield from describe_tests(
             f"{self.name}_joint_tests", "Joint tests", "term", self.model.joint_tests, self.rules, note
         )
+
+    def _describe_subgroup_effects(self, head: list[str]) -> Iterator[Block]:
+        rows = []
+        tidy: list[Record] = []
+        for subgroup, effect in self.model.subgroup_effects:
+            label = ", ".join(f"{column}: {category}" for column, category in subgroup.items())
+            rows.append([self._label(effect.term), label, *self._format(effect)])
+            tidy.append({"subgroup": label, **self._tidy(effect)})
+        if rows:
+            note = "These follow from the model above. Only the test of the interaction shows whether they differ."
+            head = [head[0], "subgroup", *head[1:]]
+            yield Table(f"{self.name}_subgroup_effects", "Effects by subgroup", head, rows, note, 2, tidy=tidy)
 
     def _format(self, each: Coefficient) -> list[str]:
         if each.estimate is None or not self.rules.allows(each.support):

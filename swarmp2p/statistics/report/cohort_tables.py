@@ -57,14 +57,24 @@ def _build_table(
     rules: Disclosure,
 ) -> Table:
     head = ["column", "value", *(label for label, _ in groups), *["SMD"] * (len(compared) > 1)]
-    rows = [["rows", "n", *(format_count(rules.count(group.rows)) for _, group in groups), ""]]
+    sizes = rules.unrounded(*(group.rows for _, group in groups))
+    rows = [["rows", "n", *(format_count(sizes.count(group.rows)) for _, group in groups), ""]]
     tidy: list[Record] = [
-        {"variable": "rows", "level": "", "group": label, "n": rules.count(group.rows)} for label, group in groups
+        {"variable": "rows", "level": "", "group": label, "n": sizes.count(group.rows)} for label, group in groups
     ]
     for column in cohort.columns:
         variable = column.definition.name
         text, difference = _describe_difference(column, compared if variable != cohort.outcome else [], rules)
-        described = (_describe_column(column, cohort.overall.columns[variable], group, rules) for _, group in groups)
+        summaries = [
+            group.columns[variable] for group in (cohort.overall, *cohort.by_outcome, *cohort.by_site.values())
+        ]
+        cells_rules = rules.unrounded(
+            *(count for each in summaries for count in (each.observed, each.missing, *each.counts * column.is_counted))
+        )
+        described = (
+            _describe_column(column, cohort.overall.columns[variable], group, sizes.count(group.rows), cells_rules)
+            for _, group in groups
+        )
         for position, cells in enumerate(zip(*described, strict=True)):
             rows.append(
                 [
@@ -87,10 +97,10 @@ def _build_table(
 
 
 def _describe_column(
-    column: CohortColumn, overall: ColumnSummary, group: GroupSummary, rules: Disclosure
+    column: CohortColumn, overall: ColumnSummary, group: GroupSummary, size: int | None, rules: Disclosure
 ) -> Iterator[tuple[str, str, Record]]:
     """Yield the label, the text and the numbers of each of a column's rows, for one group."""
-    summary, size = group.columns[column.definition.name], rules.count(group.rows)
+    summary = group.columns[column.definition.name]
     counts = [*zip(column.categories, summary.counts, strict=False)]
     if column.has_few_values:
         counts = [
@@ -105,6 +115,7 @@ def _describe_column(
         if not size or (count := rules.count(exact)) is None:
             yield label, REDACTED, {"level": label, "n": None, "percent": None}
         else:
+            count = min(count, size)  # A rounded count can exceed an exact size.
             yield (
                 label,
                 f"{count} ({100 * count / size:.0f}%)",

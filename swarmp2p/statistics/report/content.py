@@ -49,6 +49,7 @@ class Plot:
     axis_label: str = ""
     at_risk: Mapping[str, Mapping[float, int | None]] = field(default_factory=dict)
     """Each survival curve's numbers at risk, by time."""
+    legend_title: str = ""
 
 
 @dataclass(frozen=True, slots=True)

@@ -2,7 +2,7 @@
 
 import math
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import accumulate
 
 REDACTED = "*"
@@ -14,6 +14,15 @@ class Disclosure:
     """The rules of one report. Its tables and figures get every count from here."""
 
     min_count: int
+    allows_exact_counts: bool = False
+    base: int = ROUNDING_BASE
+
+    def unrounded(self, *related: float | None) -> "Disclosure":
+        """Return rules without rounding, if the sites have agreed to that and none of the `related` counts is redacted.
+
+        Exact counts beside a redacted one would give it away by subtraction.
+        """
+        return replace(self, base=1) if self.allows_exact_counts and None not in map(self.count, related) else self
 
     @property
     def is_exact(self) -> bool:
@@ -26,7 +35,7 @@ class Disclosure:
             return None if value is None else round(value)
         if not self.allows(value, value if patients is None else patients):
             return None
-        return ROUNDING_BASE * max(round(value / ROUNDING_BASE), math.ceil(self.min_count / ROUNDING_BASE))
+        return self.base * max(round(value / self.base), math.ceil(self.min_count / self.base))
 
     def allows(self, *counts: float) -> bool:
         """Return whether an estimate that rests on these counts is shown."""
@@ -62,10 +71,16 @@ class Disclosure:
         """Return the sentences that tell a reader these rules."""
         if self.is_exact:
             return "All counts are exact, and small counts are not redacted."
+        rounded = "Other counts"
+        if self.allows_exact_counts:
+            rounded = (
+                "The flow of rows, the cohort table, the sizes of models and curves, and the numbers at risk are exact, "
+                "unless a related count is small. All other counts"
+            )
         return (
             f"Counts of 1 to {self.min_count - 1} patients, and estimates that rest on fewer than {self.min_count}, are "
-            f"redacted ({REDACTED}). Other counts are rounded to multiples of {ROUNDING_BASE}, so they may not add up. "
-            "Percentages are computed from the rounded counts."
+            f"redacted ({REDACTED}). {rounded} are rounded to multiples of {ROUNDING_BASE}, so they may not add up. "
+            "Percentages are computed from the counts shown."
         )
 
 

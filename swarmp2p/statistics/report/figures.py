@@ -55,7 +55,11 @@ def _draw(plot: Plot, exact: bool) -> list[Figure]:
         for name, (times, survival, low, high) in columns.items()
     ]
     with matplotlib.rc_context({"text.parse_math": True}):  # That function escapes its labels itself.
-        return [plot_survival_steps(curves, [*next(iter(plot.at_risk.values()))], _label(plot.axis_label))]
+        figure = plot_survival_steps(curves, [*next(iter(plot.at_risk.values()))], _label(plot.axis_label))
+    if legend := figure.axes[0].get_legend():
+        legend.set_title(_label(plot.legend_title))
+        legend.get_title().set_parse_math(False)
+    return [figure]
 
 
 def _label(text: str, width: int = 40) -> str:

@@ -16,7 +16,8 @@ def describe_flow(results: StatisticsResults, rules: Disclosure) -> Iterator[Blo
     for analysis, flow in _list_flows(results):
         exclusions = (("excluded", reason, count) for reason, count in flow.excluded.items() if count.rows)
         for step, reason, count in (("read", "", flow.read), *exclusions, ("analyzed", "", flow.analyzed)):
-            shown = rules.count(*count), rules.count(count.patients)
+            own = rules.unrounded() if step == "analyzed" else select_flow_rules(results, rules)
+            shown = own.count(*count), own.count(count.patients)
             rows.append([analysis, f"{step}: {reason}" if reason else step, *map(format_count, shown)][: len(head)])
             tidy.append(
                 {"analysis": analysis, "step": step, "reason": reason, "n.rows": shown[0], "n.patients": shown[1]}
@@ -34,6 +35,11 @@ def describe_flow(results: StatisticsResults, rules: Disclosure) -> Iterator[Blo
         note += " A patient with several rows can count in several steps."
     if rows:
         yield Table("flow", "Rows read, excluded and analyzed", head, rows, note, 2, tidy=tidy)
+
+
+def select_flow_rules(results: StatisticsResults, rules: Disclosure) -> Disclosure:
+    """Return the rules for the numbers of rows that were read and excluded, which all analyses share."""
+    return rules.unrounded(*(count.patients for _, flow in _list_flows(results) for count in flow.excluded.values()))
 
 
 def _list_flows(results: StatisticsResults) -> Iterator[tuple[str, RowFlow]]:

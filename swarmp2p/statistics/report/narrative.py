@@ -2,8 +2,12 @@
 
 from collections.abc import Collection, Iterator
 
+from swarmp2p.control.terms.summary import join_with_and
 from swarmp2p.core.version import VERSION
 from swarmp2p.reporting.tripod import TRIPOD_CREDIT, build_tripod_checklist
+from swarmp2p.statistics.analyses.factors import Factor, Spline, name_effect
+from swarmp2p.statistics.analyses.formula import read_formula
+from swarmp2p.statistics.analyses.outcome import find_column
 from swarmp2p.statistics.analyses.regression_result import RegressionResult
 from swarmp2p.statistics.analyses.results import StatisticsResults
 from swarmp2p.statistics.analyses.survival_result import CoxResult
@@ -48,37 +52,67 @@ def _list_method_sentences(results: StatisticsResults) -> Iterator[str]:
             "Models were fitted to all rows of each patient, with sandwich standard errors clustered by patient. "
             "Descriptions, survival curves and the performance of regressions used one row per patient."
         )
+    if settings.complete_cases:
+        yield "Rows that lacked a required variable were excluded from all analyses."
     if results.cohort:
         yield (
             "Numeric variables are described by their mean, standard deviation and quartiles (inverse of the empirical "
             "distribution function, to four significant digits), and categorical variables by counts and percentages."
         )
-    for model in results.all_models.values():
-        if isinstance(model, RegressionResult):
-            yield from _describe_regression(model, is_clustered=settings.repeated_patients == "cluster")
+    regressions = {key: model for key, model in results.all_models.items() if isinstance(model, RegressionResult)}
+    yield from (_describe_terms(results, key) for key in regressions)
+    for regression in regressions.values():
+        yield from _describe_regression(regression, is_clustered=settings.repeated_patients == "cluster")
+    if metrics := dict.fromkeys(name for each in regressions.values() for name in each.performance.metrics):
+        yield f"Apparent performance was measured by {join_with_and([*metrics])}."
     if results.survival and settings.survival:
+        time = find_column(results.plan, settings.survival.time, "survival.time")
+        unit = time.unit or f"units of {time.title or time.name}"
         yield (
-            f"Survival was estimated by the Kaplan-Meier method on a time grid spaced by {settings.survival.interval:g}, "
-            f"with follow-up censored at {settings.survival.horizon:g}, and with Greenwood intervals on the log(-log) scale."
+            f"Survival was estimated by the Kaplan-Meier method on a time grid spaced by {settings.survival.interval:g} "
+            f"{unit}, with follow-up censored at {settings.survival.horizon:g} {unit}, and with Greenwood intervals on "
+            "the log(-log) scale. Median follow-up was estimated by the reverse Kaplan-Meier method."
         )
         if results.survival.kaplan_meier.log_rank:
             yield "Groups were compared by the log-rank test, with and without stratification by site."
-    for model in results.all_models.values():
-        if isinstance(model, CoxResult):
-            yield from _describe_cox_model(model)
+    cox_models = {key: model for key, model in results.all_models.items() if isinstance(model, CoxResult)}
+    yield from (_describe_terms(results, key) for key in cox_models)
+    for cox in cox_models.values():
+        yield from _describe_cox_model(cox)
+    if any(model.subgroup_effects for model in results.all_models.values()):
+        yield "Effects within subgroups were derived from the coefficients of the interactions and their covariance."
+
+
+def _describe_terms(results: StatisticsResults, key: str) -> str:
+    def name(factor: Factor) -> str:
+        if not isinstance(factor, Spline):
+            return factor.name
+        knots = join_with_and([f"{knot:.10g}" for knot in factor.knots])
+        return f"{factor.column.name} (a restricted cubic spline with knots at {knots})"
+
+    model = results.all_models[key]
+    formula = read_formula(results.plan, results.plan.settings.list_models()[key], key)
+    terms = [f"the interaction {name_effect(effect)}" if effect[1:] else name(effect[0]) for effect in formula.effects]
+    terms += [f"strata by {column.name}" for column in formula.strata]
+    terms += ["the logarithm of person-time as an offset"] * bool(formula.offset)
+    kind = (
+        COX
+        if isinstance(model, CoxResult)
+        else f"{model.family.replace('poisson', 'Poisson')} regression of {model.outcome}"
+    )
+    label = f" ({key.partition(':')[2]})" * (":" in key)
+    return f"A {kind}{label} included {join_with_and(terms)}."
 
 
 def _describe_regression(model: RegressionResult, *, is_clustered: bool) -> Iterator[str]:
     family = model.family.replace("poisson", "Poisson")
     fit = f"with a ridge penalty of {model.ridge:g}" if model.ridge else "without a penalty"
     fit += ", with a fixed effect for each site" * any(each.term.site for each in model.coefficients)
-    fit += ", with the logarithm of person-time as an offset" * bool(model.person_time)
-    yield f"A {family} regression of {model.outcome} was fitted to the complete cases, {fit}."
+    yield f"Regressions were fitted to the complete cases, {fit}."
     if not model.ridge:
         tests = "t" if model.family == "linear" and not is_clustered else "Wald"
         errors = "clustered" if is_clustered else "model-based"
         yield f"The {family} coefficients have 95% {tests} intervals and two-sided p-values, from {errors} standard errors."
-    yield f"Apparent performance was measured by {', '.join(model.performance.metrics)}."
     if model.family == "logistic":
         yield f"A predicted risk of at least {model.threshold:g} counted as positive."
     if model.held_out:
@@ -99,8 +133,12 @@ def list_disclosures(results: StatisticsResults, rules: Disclosure) -> Iterator[
     """Yield paragraphs on what the participants of the analysis, and the readers of the report, could learn."""
     yield (
         "No individual record was transmitted. Every participant received the exact totals over all sites, including "
-        "small counts. A total over very few rows can reveal the values of those rows."
+        "small counts."
     )
+    if results.plan.has_gate_rounds and results.plan.sites > 1:
+        yield "Sums over a group that was small at a site were sent only with that site's consent."
+    else:
+        yield "A total over very few rows can reveal the values of those rows."
     if results.masked:
         yield (
             "Secure aggregation hid each site's own sums. Participants who work together can still subtract their sums "
@@ -119,7 +157,7 @@ def list_disclosures(results: StatisticsResults, rules: Disclosure) -> Iterator[
                 "a count from the exact totals if no other site has withheld the same cell."
             )
     models = results.all_models.values()
-    if len(models) > 1:
+    if len(models) > 1 and not results.plan.has_gate_rounds:
         yield "If two models differ by a few rows, participants could subtract their totals to get the sums of those rows."
     if any(isinstance(model, RegressionResult) and model.held_out for model in models):
         yield (
@@ -137,9 +175,9 @@ def list_disclosures(results: StatisticsResults, rules: Disclosure) -> Iterator[
             )
     if not rules.is_exact:
         yield (
-            f"This report prints no count of 1 to {rules.min_count - 1} patients, and its rounding blurs the differences "
-            "between counts. Zeros are shown. The estimates come from the exact data, so a determined reader can narrow "
-            "down or compute some counts from them. The report is not differentially private."
+            f"This report prints no count of 1 to {rules.min_count - 1} patients, but shows zeros. Rounding blurs the "
+            "difference between two counts, unless both are exact. The estimates come from the exact data, so a "
+            "determined reader can narrow down or compute some counts. The report is not differentially private."
         )
 
 

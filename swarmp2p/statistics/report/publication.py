@@ -18,7 +18,7 @@ EXACT_WARNING = f"{NOT_FOR_PUBLICATION}. These exact results include small count
 
 def prepare_publication(results: StatisticsResults, *, exact: bool = False) -> Publication:
     """Return the tables, curves and text of all analyses. Counts are redacted and rounded, unless `exact` is set."""
-    rules = EXACT if exact else Disclosure(results.min_count)
+    rules = EXACT if exact else Disclosure(results.min_count, results.plan.settings.exact_counts)
     sections = {title: blocks for title, content in _list_sections(results, rules) if (blocks := [*content])}
     appendix: dict[str, list[Block]] = {
         narrative.METHODS: [narrative.write_methods(results, rules)],

@@ -11,7 +11,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from swarmp2p.statistics.survival.fixed_point_sums import FloatArray
-from swarmp2p.statistics.survival.follow_up_data import SiteTimeToEventData
+from swarmp2p.statistics.survival.follow_up_data import SiteTimeToEventData, Strata
 
 Patients: TypeAlias = NDArray[np.intp] | None
 """Each row's patient, numbered from 0, or None if each row is another patient. A patient's rows count as one."""
@@ -55,25 +55,28 @@ def regression_singles_out_rows(
 
 
 def cox_singles_out_rows(
-    cases: SiteTimeToEventData, log_risk: FloatArray, min_count: int, *, pooled: bool, patients: Patients = None
+    cases: SiteTimeToEventData,
+    log_risk: FloatArray,
+    min_count: int,
+    *,
+    pooled: bool,
+    patients: Patients = None,
+    strata: Strata = (),
 ) -> bool:
     """Return whether a Cox model's sums at `log_risk` would concentrate on fewer than `min_count` rows.
 
     A row's weight is its expected number of events at this site. A `pooled` model also sums the risks themselves.
     """
-    events = cases.sum_by_time(cases.event)
-    at_risk = np.cumsum(np.bincount(cases.time_index, minlength=len(events))[::-1])[::-1]
-    has_events = events > 0
-    log_sums = np.logaddexp.accumulate(log_risk[np.argsort(-cases.time_index)])[at_risk[has_events] - 1]
-    loss = events[has_events] @ (log_sums - np.log(at_risk[has_events])) - log_risk[cases.event].sum()
-    fits_poorly = _fits_poorly(loss, int(events.sum()))
-    log_hazard = np.full(len(events), -np.inf)
-    log_hazard[has_events] = np.log(events[has_events]) - log_sums
-    log_expected = log_risk + np.logaddexp.accumulate(log_hazard)[cases.time_index]
+    log_expected = np.empty(len(cases))
+    loss = 0.0
+    for rows, stratum in strata or [(slice(None), cases)]:
+        log_expected[rows], own_loss = _fit_baseline_hazard(stratum, log_risk[rows])
+        loss += own_loss
+    fits_poorly = _fits_poorly(loss, int(cases.event.sum()))
     is_at_risk = sum_by_patient(1.0 * (log_expected > -np.inf), patients) > 0
     if _is_concentrated(sum_by_patient(np.exp(log_expected), patients)[is_at_risk], min_count, fits_poorly=fits_poorly):
         return True
-    is_doubtful = fits_poorly or not has_events.any()
+    is_doubtful = fits_poorly or not cases.event.any()
     return (
         pooled and is_doubtful and _is_concentrated(np.exp(_log_softmax(log_risk)), min_count, fits_poorly=fits_poorly)
     )
@@ -98,6 +101,18 @@ def warn_of_withheld_sums(min_count: int) -> None:
         "this recurs, a predictor has extreme values or separates the outcome, or another site is steering the fit.",
         min_count,
     )
+
+
+def _fit_baseline_hazard(cases: SiteTimeToEventData, log_risk: FloatArray) -> tuple[FloatArray, float]:
+    """Return the log of each row's expected events, and the loss of log-likelihood against the null model."""
+    events = cases.sum_by_time(cases.event)
+    at_risk = np.cumsum(np.bincount(cases.time_index, minlength=len(events))[::-1])[::-1]
+    has_events = events > 0
+    log_sums = np.logaddexp.accumulate(log_risk[np.argsort(-cases.time_index)])[at_risk[has_events] - 1]
+    loss = events[has_events] @ (log_sums - np.log(at_risk[has_events])) - log_risk[cases.event].sum()
+    log_hazard = np.full(len(events), -np.inf)
+    log_hazard[has_events] = np.log(events[has_events]) - log_sums
+    return log_risk + np.logaddexp.accumulate(log_hazard)[cases.time_index], float(loss)
 
 
 def _log_softmax(values: FloatArray) -> FloatArray:

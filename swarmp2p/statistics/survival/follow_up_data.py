@@ -1,8 +1,9 @@
 """A site's survival data: each case's follow-up time and event indicator, mapped to the agreed time grid."""
 
+from collections.abc import Sequence
 from dataclasses import dataclass
 from statistics import NormalDist
-from typing import Any
+from typing import Any, TypeAlias
 
 import numpy as np
 from numpy.typing import NDArray
@@ -88,6 +89,10 @@ class SiteTimeToEventData:
     def sum_by_time(self, values: NDArray[Any]) -> FloatArray:
         """Return, for each time point, the sum of the per-subject `values` over the subjects whose follow-up ends then."""
         return np.bincount(self.time_index, values, len(self.times)).astype(np.float64, copy=False)
+
+
+Strata: TypeAlias = Sequence[tuple[NDArray[np.intp] | slice, SiteTimeToEventData]]
+"""The positions of each stratum's cases among those of a site, with their follow-up."""
 
 
 def sum_over_risk_sets(by_time: FloatArray) -> FloatArray:

@@ -80,6 +80,11 @@ class SurvivalCurve:
         """The first time at which `survival` is 0.5 or less, or infinity if there is none."""
         return self._first_time_at_half(self.survival)
 
+    @property
+    def median_follow_up(self) -> float:
+        """The median of the reverse Kaplan-Meier curve, which swaps events and censoring, or infinity if there is none."""
+        return SurvivalCurve(self.times, self.at_risk, self.censored, self.events).median
+
     def median_interval(self, level: float = 0.95) -> tuple[float, float]:
         """Return the Brookmeyer-Crowley confidence interval of the median survival time."""
         lower, upper = self.interval(level)

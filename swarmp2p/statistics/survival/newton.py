@@ -28,7 +28,7 @@ from swarmp2p.statistics.survival.fixed_point_sums import (
     FloatArray,
     withheld_sums,
 )
-from swarmp2p.statistics.survival.follow_up_data import SiteTimeToEventData, SurvivalAnalysisSampleSizes
+from swarmp2p.statistics.survival.follow_up_data import SiteTimeToEventData, Strata, SurvivalAnalysisSampleSizes
 from swarmp2p.statistics.survival.learner import (
     AnalysisProgress,
     FederatedStatisticalAnalysis,
@@ -96,6 +96,7 @@ class NewtonCoxAnalysis(FederatedStatisticalAnalysis[CoxModel]):
         state: NamedArrays,
         min_count: int = MIN_CLASS_SIZE_TO_DISCLOSE,
         patients: Patients = None,
+        strata: Strata = (),
     ) -> NamedArrays:
         """Compute one site's sums for the Newton step at `state`, from its design matrix `x`.
 
@@ -106,9 +107,12 @@ class NewtonCoxAnalysis(FederatedStatisticalAnalysis[CoxModel]):
             return {}
         with np.errstate(all="ignore"):
             z, coefficients = (x - state["centre"]) / state["scale"], state["coefficients"]
-            sums = self._sum_derivatives(cases, z, coefficients)
+            parts = [
+                self._sum_derivatives(own, z[rows], coefficients) for rows, own in strata or [(slice(None), cases)]
+            ]
+            sums = {name: np.asarray(sum(part[name] for part in parts)) for name in parts[0]}
             if cox_singles_out_rows(
-                cases, z @ coefficients, min_count, pooled=bool(self.plan.times), patients=patients
+                cases, z @ coefficients, min_count, pooled=bool(self.plan.times), patients=patients, strata=strata
             ):
                 warn_of_withheld_sums(min_count)
             elif all(self.layout[name][1].can_represent(values) for name, values in sums.items()):
