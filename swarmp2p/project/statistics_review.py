@@ -200,8 +200,8 @@ def _small_groups_section(folder: ProjectDir, files: AnalysisFiles, terms: Manif
         "This site withholds these analyses, with or without consent:": groups.refused,
         "With consent, these groups go into masked totals if the other sites report enough patients to hide them. **A "
         "site that lies about its counts can then learn these patients' values:**": groups.counted,
-        "With consent, these intersections are sent **whatever the other sites have.** Their sums can reveal the values "
-        "of their patients:": groups.uncounted,
+        "With consent, these sets are sent **whatever the other sites have.** Their sums can reveal their patients' "
+        "values even if no site lies, and even if those patients are also in a group above:": groups.uncounted,
     }
     if not any(lists.values()):
         return ["This site's table has no small group for these analyses. The node checks again before it sends sums."]
@@ -216,7 +216,8 @@ def _small_groups_section(folder: ProjectDir, files: AnalysisFiles, terms: Manif
             "",
             f"**This site has {'' if groups.has_consent else 'not '}consented.** Consent is the line "
             f"{code_span(groups.consent_line)} at the top of `own.toml`. It applies to exactly this `analysis.toml` and "
-            f"`data.toml`, also if the table changes. Without it, no site gets {_names(groups.needing_consent)}.",
+            f"`data.toml`, also if the table or the sites change. Without it, no site gets "
+            f"{_names(groups.needing_consent)}.",
         ]
     return lines
 
@@ -229,7 +230,8 @@ def _describe_checks(files: AnalysisFiles, terms: Manifest) -> Iterator[str]:
     yield "The proposer cannot override this site's disclosure settings."
     yield (
         "Without its consent, this site sends no sums if a group, or the difference between two groups, has fewer "
-        "patients here than its minimum count. The bins of histograms and curves do not count as groups."
+        "patients here than its minimum count. The bins of histograms and curves and the excluded rows are not groups, "
+        "and an overlap of two predictors' categories needs only three patients."
     )
     yield "This site computes sums only for coefficients and histogram bins that follow from the previous totals."
     if files.settings.list_models():
@@ -356,7 +358,8 @@ def _describe_counts_and_residuals(files: AnalysisFiles) -> Iterator[str]:
 def _describe_remaining_risks(files: AnalysisFiles) -> Iterator[str]:
     yield (
         "The sites learn for which columns some site has a small group, and the totals of the counts that are needed to "
-        "judge it. A refusal can itself show that a patient with certain values exists."
+        "judge it. These counts, a refusal and the numbers of excluded rows can each show whether a patient has "
+        "certain values."
     )
     yield (
         "The sites learn each other's names, minimum counts and package versions, and whether a site's data changed "

@@ -68,8 +68,11 @@ def summarize_small_groups(groups: "SmallGroups") -> Iterator[str]:
     """Yield what the operator must know about the site's small groups before the site signs."""
     yield from (f"This site will withhold, for too few patients, {line}" for line in groups.refused)
     titles = ", ".join(groups.needing_consent)
-    if titles and groups.has_consent:
-        yield f"This site has consented to sending its small groups for: {titles}."
+    if groups.has_consent:
+        yield (
+            "This site has consented to small groups for these files, whichever sites take part. To withdraw that, remove "
+            f"their code from `send_small_groups` in {os.path.relpath(groups.settings_file)}."
+        )
     elif titles:
         yield (
             f"This site has small groups, which its review lists. Without your consent, no site gets: {titles}.\n"

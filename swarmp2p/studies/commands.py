@@ -394,7 +394,7 @@ def approve_study(
     program = site.load_program(study.id, study.plan.program)
     notices = program_kinds.kind_of(program).data_notices(runner.folder, program, terms)
     if notices and by_policy:
-        raise ConfigError("This site has small groups, about which only a person can decide.")
+        raise ConfigError("This site has small groups or a consent to them, about which only a person can decide.")
     for notice in notices:
         prompter.say(notice)
     prompter.ask(f"Approve the review with the code {review.code}?")

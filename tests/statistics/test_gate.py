@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.statistics.analyses import read_statistics
 from swarmp2p.statistics.analyses.analysis import run_in_process
-from swarmp2p.statistics.analyses.disclosure_gate import DisclosureGate
+from swarmp2p.statistics.analyses.disclosure_gate import DisclosureGate, Status
 from swarmp2p.statistics.analyses.model_format import create_analyses
 from swarmp2p.statistics.report.text import format_results
 from swarmp2p.statistics.survival.state_record import ForgedStateError
@@ -209,3 +209,97 @@ def test_changed_data_are_judged_before_any_of_their_sums_is_sent():
 def test_an_earlier_format_does_not_avoid_the_gate():
     with pytest.raises(ConfigError, match=r"'smoker'.*version = 3"):
         play([*make_learners(with_smokers(1, 50, 50), REGRESSION, consents=True).values()], 1)
+
+
+def with_target(patterns, *targets):
+    """Return three sites with 15 rows for each pattern of the columns a, b and c. The first also has the `targets`."""
+    rows = [*((0, each) for each in targets), *((site, each) for site in range(3) for each in patterns.split() * 15)]
+    flags = {name: [each[index] == "1" for _, each in rows] for index, name in enumerate("abc")}
+    return simulate_patients(len(rows)).assign(
+        site=[site for site, _ in rows], ill=np.arange(len(rows)) % 7 < 3, **flags
+    )
+
+
+@pytest.mark.parametrize(
+    ("patterns", "targets", "kind", "model"),
+    [
+        ("000 100 001", ["101"], bool, linear(m="a") | {"subgroups": ["c"]}),
+        ("000 001 010 011 100 111", ["110"], bool, linear(m="a * age + b + c")),
+        ("000 100 001", ["101"], float, {"family": "logistic", "formula": "a + c + age"}),
+        ("000 101", ["100", "001"], float, linear(m="a + c")),
+    ],
+    ids=["subgroup by predictor", "two overlaps", "numeric overlap", "numeric difference"],
+)
+def test_products_that_isolate_a_patient_need_consent(patterns, targets, kind, model):
+    declining = {0: {"sends_small_groups": False}}
+    assert judge(with_target(patterns).astype({"c": kind}), declining, regression=model) == {}
+    (reason,) = judge(with_target(patterns, *targets).astype({"c": kind}), declining, regression=model).values()
+    assert "not consented" in reason
+
+
+def test_an_unstratified_cox_model_always_needs_consent():
+    model = CURVES | {"formula": "age", "stratified": False, "interval": 40}
+    assert [*judge(PATIENTS, {0: {"sends_small_groups": False}}, survival=model)] == ["survival Cox model"]
+
+
+def test_the_counts_of_a_subgroup_cannot_be_subtracted_from_the_cohort_table():
+    table = PATIENTS.assign(age=PATIENTS.age.mask(PATIENTS.index == 0))
+    withheld = judge(table, cohort={"columns": ["smoker"]}, regression=linear(m="age") | {"subgroups": ["smoker"]})
+    assert [*withheld] == ["regression:m performance by 'smoker'"]
+
+
+@pytest.mark.parametrize("size", [1, 5])
+def test_a_harmless_small_group_does_not_excuse_a_combination(size):
+    table = with_target("110 101 000", "100")
+    table["d"] = table.groupby("site").cumcount() < np.where(table.site, 20, size)
+    assert "combination" in judge(table, regression=linear(m="a + b + c + d"))["regression:m"]
+
+
+def test_the_counts_do_not_show_the_categories_of_a_patient_who_lacks_a_value():
+    def count(stage):
+        table = PATIENTS.copy()
+        table.loc[0, ["age", "stage"]] = np.nan, stage
+        analysis = GATED + '[regression]\nfamily = "logistic"\nmodels = { one = "stage", two = "stage + age" }'
+        learners = [*make_learners(table, analysis, consents=True).values()]
+        model = None
+        return [(model := play(learners, 1, model))["gate.sums.counts"] for _ in range(3)]
+
+    np.testing.assert_equal(count("I"), count("III"))
+
+
+def test_a_restart_cannot_release_the_other_side_of_a_small_difference():
+    table = with_smokers(5, 50, 50)
+    table.loc[1, "age"] = np.nan
+    analysis = GATED + '[regression]\nfamily = "logistic"\nmodels = { one = "smoker", two = "age" }'
+    learners = [make_learner(table, index, analysis, consents=index > 0) for index in range(3)]
+    model = play(learners, 2)
+    learners[0] = make_learner(table, 0, analysis, record=learners[0]._record, consents=True)
+    with pytest.raises(ForgedStateError, match="starting over"):
+        play(learners, 8, model)
+
+
+def test_a_held_out_site_does_not_reveal_its_only_second_row():
+    is_second = (PATIENTS.index == 3) | ((PATIENTS.index >= 500) & (PATIENTS.site > 0))
+    table = PATIENTS.assign(patient=PATIENTS.index - is_second * np.where(PATIENTS.site, 300, 3))
+    withheld = judge(table, repeated_patients="cluster", regression=linear(m="age") | {"leave_one_site_out": True})
+    assert [*withheld] == ["regression:m leave_one_site_out"]
+
+
+def test_a_small_category_under_site_effects_is_listed_as_exposed():
+    model = {"family": "logistic", "formula": "smoker + age", "site_effects": True}
+    plan, (site, *_) = prepare_sites(with_smokers(7, 50, 50), outcome="ill", cohort=None, regression=model)
+    first, *_ = DisclosureGate(plan, create_analyses(plan)).assess(replace(site, sends_small_groups=True)).findings
+    assert (first.status, first.details) == (Status.CLEAR, "yes: 7")
+
+
+def test_a_refused_model_with_site_effects_does_not_cost_a_later_one():
+    table = with_smokers(5, 50, 50)
+    table.loc[0, "age"] = np.nan
+    models = linear(one="smoker", two="age") | {"site_effects": True}
+    assert "regression:two" not in judge(table, {0: {"sends_small_groups": False}}, regression=models)
+
+
+def test_consent_does_not_cover_an_extreme_value_at_a_small_site():
+    table = PATIENTS.assign(site=np.searchsorted([19, 300], PATIENTS.index, "right"))
+    table.loc[0, "age"] = 1e8
+    assert "extreme values" in judge(table, regression=linear(m="age"))["regression:m"]

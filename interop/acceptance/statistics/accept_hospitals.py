@@ -57,12 +57,12 @@ def consortium(tmp_path_factory):
                 (site.folder / "program" / "analysis.toml").write_text(COHORT)
             else:
                 write_table(site, site.folder / "data" / "patients.csv")
-                (site.folder / "data/own.toml").write_text("min_count = 5\n")  # Zurich has 8 healthy patients.
 
         table = write_table(founder, founder.folder / "patients.csv")
         consortium.found(
             "--for", "statistics", "--data", table, "--label", "disease", rounds=20, prepare=prepare
         ).interrupt()
+        (consortium.sites[2].folder / "data/own.toml").write_text("min_count = 5\n")  # Zurich has 8 healthy patients.
         for site in consortium.sites:
             policy = site("study", "policy").replace("monthly_limit = 4", "monthly_limit = 1")
             listen = [site.address] if site.address else []

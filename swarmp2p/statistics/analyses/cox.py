@@ -130,8 +130,6 @@ class CoxAnalysis(Analysis[CoxResult]):
         event = (self._follow_up.split_by_event(),)
         has_weights = self._selector.is_clustered or not self._settings.stratified
         overlaps = [*patient_sets.list_overlaps(self._design, [event], has_weights=has_weights)]
-        if not self._settings.stratified:
-            overlaps.append((self._follow_up.split_by_time(), replace(event[0], is_recoded=False)))
         strata = tuple(map(patient_sets.split_by, self._design.formula.strata))
         release = Release(
             "",
@@ -140,6 +138,8 @@ class CoxAnalysis(Analysis[CoxResult]):
             [event, *patient_sets.list_groupings(self._design), *filter(None, [strata])],
             overlaps,
             patient_sets.list_terms(self._design, lambda site: self._read_rows(site).x),
+            has_products=has_weights or any(effect[1:] for effect in self._design.formula.effects),
+            unjudged="" if self._settings.stratified else "the rows at a single time of the grid",
         )
         return [release]
 

@@ -8,7 +8,9 @@ coarse groups to fine ones, because counting the parts of a small group would re
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from enum import IntEnum
-from itertools import accumulate, combinations, pairwise, product
+from functools import reduce
+from itertools import accumulate, combinations, islice, pairwise, product
+from operator import or_
 from typing import Any, Literal, NamedTuple, TypeAlias
 
 import numpy as np
@@ -18,9 +20,10 @@ from swarmp2p.core.errors import ConfigError, SwarmError
 from swarmp2p.statistics.analyses.analysis import Analysis, AnalysisPlan, SiteData, TooFewPatientsError
 from swarmp2p.statistics.analyses.patient_counter import PatientCounter, RowSet
 from swarmp2p.statistics.analyses.patient_sets import Grouping, Release, count_groups
+from swarmp2p.statistics.analyses.set_combinations import find_uncounted_sets, large_groups_isolate_patients
 from swarmp2p.statistics.survival.fixed_point_sums import COUNT_FIXED_POINT_FORMAT, FloatArray
 from swarmp2p.statistics.survival.learner import AnalysisProgress, NamedArrays, TensorShapesAndFormats
-from swarmp2p.statistics.survival.state_record import ForgedStateError
+from swarmp2p.statistics.survival.state_record import ForgedStateError, StateRecord
 
 Withheld: TypeAlias = dict[str, dict[str, str]]
 """The reason for each withheld release, by its analysis's section and its name."""
@@ -30,7 +33,8 @@ MIN_PATIENTS_IN_OVERLAP = 3
 MAX_CHECKED_SETS = 2_000_000
 _DIFFERENCE_STEP = 7
 """The step that follows the finest groups, which are the overlaps of two three-way interactions."""
-_OPEN_STEP = 8
+_OPEN_STEP = 9
+_VERDICTS = "withheld releases"
 _COMBINE_HINT = "Combine rare categories with `codes` in data.toml, or use another column."
 _ALIGN_HINT = "If a few rows lack a value, set `complete_cases = true` at the top of analysis.toml."
 
@@ -49,7 +53,7 @@ class Status(IntEnum):
 class Check:
     """Sets of patients that must each be empty or large for `release` to be sent."""
 
-    kind: Literal["rows", "groups", "overlap", "term", "difference", "combination"]
+    kind: Literal["rows", "groups", "overlap", "term", "exclusions", "difference", "combination", "products"]
     release: Release
     size: int = 0
     """The number of sets that the sites can count together."""
@@ -114,7 +118,7 @@ class DisclosureGate(Analysis[Withheld]):
                 if is_relevant and not {check.release, check.other} & own.refused and (found := self._run(check, own)):
                     own.findings.append(found)
                     if found.status > Status.NEEDS_COUNTS:
-                        own.refused.add(check.release)
+                        own.refused.update(self._list_lost_with(check.release))
             self._assessments[site] = own
         return self._assessments[site]
 
@@ -138,13 +142,18 @@ class DisclosureGate(Analysis[Withheld]):
                 return Finding(check, Status.REFUSED, error.args[0])
             return None
         if check.kind == "combination":
-            return Finding(check, Status.REFUSED, "") if self._can_isolate(check.release, own) else None
+            isolates = any(
+                large_groups_isolate_patients(counter, each) for each in self._list_sharing(check.release, own)
+            )
+            return Finding(check, Status.REFUSED, "") if isolates else None
         minimum = _limit_minimum(check, site.min_count)
         status = Status.NEEDS_COUNTS if check.size else Status.CLEAR
         if check.size and self._is_unmasked(check, site):
             status = Status.REFUSED
         elif not site.sends_small_groups:
             status = Status.NO_CONSENT
+        if check.kind == "products":
+            return self._search_products(check, status, own)
         if check.kind == "term":
             support = counter.support(check.release, check.term, minimum)
             found = Finding(check, Status.REFUSED if support.has_outliers else status, str(support.patients))
@@ -161,24 +170,27 @@ class DisclosureGate(Analysis[Withheld]):
         is_by_site = all(release.is_by_site(site) for release in (check.release, check.other) if release)
         return is_by_site or self.plan.sites < MIN_SITES_FOR_SECURE_AGGREGATION
 
-    def _can_isolate(self, release: Release, own: Assessment) -> bool:
-        """Return whether any number of sums over one column combine to a few patients whom no other check has found."""
-        counter = own.counter
-        minimum = counter.site.min_count
+    def _search_products(self, check: Check, status: Status, own: Assessment) -> Finding | None:
+        if check.release.unjudged:
+            return Finding(check, status, "not counted")
+        sets: set[RowSet] = set()
+        for sharing in self._list_sharing(check.release, own):
+            if (found := find_uncounted_sets(own.counter, sharing, MIN_PATIENTS_IN_OVERLAP)) is None:
+                return Finding(check, status, "too many to search")
+            sets |= found
+        counts = [own.counter.count(rows, own.counter.site.min_count) for rows in sets]
+        return Finding(check, status, str(min(counts)), reduce(or_, sets)) if sets else None
+
+    def _list_sharing(self, release: Release, own: Assessment) -> set[tuple[Release, ...]]:
+        """Return, for each column of a release, the releases up to it that sum the column and are not refused."""
         releases = [*self._sections]
         sent = [other for other in releases[: releases.index(release) + 1] if other not in own.refused]
-        for sharing in {tuple(other for other in sent if column in other.columns) for column in release.columns}:
-            sets = {rows for other in sharing for rows in counter.all_groups(other)}
-            known = 0
-            for finding in own.findings:
-                known |= finding.rows if finding.check.release in sharing and finding.check.kind != "overlap" else 0
-            for rows in (rows for other in sharing for rows in counter.indicator_groups(other)):
-                sets.add(rows)
-                known |= rows if counter.count(rows, minimum) < minimum else 0
-            isolated = counter.find_isolated(sets) if len(sets) > 1 else ()
-            if any(rows & ~known and counter.count(rows, minimum) < minimum for rows in isolated):
-                return True
-        return False
+        return {tuple(other for other in sent if column in other.columns) for column in release.columns}
+
+    def _list_lost_with(self, release: Release) -> list[Release]:
+        """Return a release, and all others of its analysis if that has no result without it."""
+        section = self._sections[release]
+        return [release] if release.name else [other for other, key in self._sections.items() if key == section]
 
     # The rounds
 
@@ -218,6 +230,18 @@ class DisclosureGate(Analysis[Withheld]):
                 "The totals omit this site's refusal of an analysis, so it sends no more sums.",
                 "Another site has sent false sums. Tell your partners.",
             )
+
+    def record_verdict(self, state: NamedArrays, record: StateRecord) -> None:
+        """Raise `ForgedStateError` if a restart has exchanged releases, whose difference was then never judged."""
+        reasons = self._find_reasons(state["status"])
+        withheld = np.array([release in reasons for release in self._sections], np.float64)
+        if any({-1, 1} <= {*(withheld - earlier["withheld"])} for earlier in record.list_states(_VERDICTS)):
+            raise ForgedStateError(
+                "After starting over, the sites would send a withheld analysis in place of one that they have sent. The "
+                "difference could reveal patients, so this site sends no more sums.",
+                "Ask your partners who has changed data or settings, before you approve these analyses again.",
+            )
+        record.add(_VERDICTS, {"withheld": withheld})
 
     def local_sums(self, site: SiteData, state: NamedArrays) -> NamedArrays:
         """Return the site's findings in the first round, and then its counts for the step's checks."""
@@ -289,7 +313,7 @@ class DisclosureGate(Analysis[Withheld]):
                 reasons[check.release] = reasons[required]
             is_moot = check.release in reasons or (status == Status.TOO_FEW_IN_TOTAL and check.other in reasons)
             if status > Status.NEEDS_COUNTS and not is_moot:
-                reasons[check.release] = self._explain(check, status)
+                reasons |= dict.fromkeys(self._list_lost_with(check.release), self._explain(check, status))
         return reasons
 
     # Explanations
@@ -305,15 +329,21 @@ class DisclosureGate(Analysis[Withheld]):
         if check.other:
             return f"the difference from {self.title(check.other)}"
         if check.grouping:
-            return "a group by " + " and ".join(repr(split.column) for split in check.grouping)
+            return ("an overlap by " if check.kind == "overlap" else "a group by ") + " and ".join(
+                repr(split.column) for split in check.grouping
+            )
         if check.term:
             return f"the rows that determine the term {check.term!r}"
+        if check.kind == "products":
+            return check.release.unjudged or "a combination of groups and overlaps"
         return "a combination of several groups" if check.kind == "combination" else "the rows with values"
 
     def suggest_change(self, check: Check) -> str:
         """Say how the proposer can pass a check."""
         if check.release.name in ("site_effects", "leave_one_site_out") and check.kind != "rows":
             return f"Remove `{check.release.name}`, which reveals each site's own sums."
+        if check.kind == "products":
+            return "Remove `stratified = false`." if check.release.unjudged else "Use fewer terms or interactions."
         if check.term:
             return "Check the column for extreme values, move a spline's knots toward the median, or remove the term."
         if check.grouping:
@@ -349,13 +379,14 @@ def _list_checks(releases: list[Release]) -> Iterator[Check]:
             size = count_groups(grouping) * any(split.is_recoded for split in grouping)
             yield Check("overlap", release, size, len(grouping), grouping)
         groups = count_groups((), *release.groupings)
+        last = _DIFFERENCE_STEP + 1
         if release.groupings[1:]:
-            yield Check("difference", release, groups * (groups - 1) // 2, _DIFFERENCE_STEP, other=release)
+            yield Check("difference", release, groups * (groups - 1) // 2, last, other=release)
         for other in (other for other in releases[:position] if other.columns & release.columns):
-            yield Check(
-                "difference", release, groups * count_groups((), *other.groupings), _DIFFERENCE_STEP, other=other
-            )
+            yield Check("exclusions", release, 1, _DIFFERENCE_STEP, other=other)
+            yield Check("difference", release, groups * count_groups((), *other.groupings), last, other=other)
         yield Check("combination", release)
+        yield Check("products", release)
 
 
 def _list_sets(check: Check, counter: PatientCounter) -> Iterator[RowSet]:
@@ -363,7 +394,7 @@ def _list_sets(check: Check, counter: PatientCounter) -> Iterator[RowSet]:
         return iter(counter.groups(check.release, check.grouping))
     own = counter.all_groups(check.release)
     pairs = combinations(own, 2) if check.other is check.release else product(own, counter.all_groups(check.other))
-    return (first ^ second for first, second in pairs)
+    return islice((first ^ second for first, second in pairs), check.size)  # The first pair has all rows of both.
 
 
 def _describe_counts(check: Check, counts: Mapping[int, int]) -> str:
@@ -374,7 +405,8 @@ def _describe_counts(check: Check, counts: Mapping[int, int]) -> str:
 
 
 def _limit_minimum(check: Check, minimum: int) -> int:
-    return MIN_PATIENTS_IN_OVERLAP if check.kind == "overlap" else minimum
+    """Lower the minimum for an overlap, except for that of a category with a site, which is the site's whole share."""
+    return MIN_PATIENTS_IN_OVERLAP if check.kind == "overlap" and check.release.name != "site_effects" else minimum
 
 
 def _list_facts(site: SiteData) -> list[int]:

@@ -75,11 +75,6 @@ class FollowUp:
         labels = ("censored", "event at any time")
         return Split(self.event.name, labels, lambda site, rows: self._read_events(site.table, rows), is_recoded=True)
 
-    def split_by_time(self) -> Split:
-        """Return the split by the point of the grid at which follow-up ends."""
-        labels = tuple(f"{time:g}" for time in self.grid)
-        return Split(self.time.name, labels, lambda site, rows: 1.0 * self.read(site.table, rows)[0].time_index)
-
     def _read_events(self, table: pd.DataFrame, rows: BoolArray) -> FloatArray:
         if self.settings.event_value:
             if self.event.is_numeric:

@@ -123,6 +123,8 @@ class StatisticsLearner:
                 }
             gate.require_refusals_kept(self.site, verdict)
             cleared = gate.withheld_in(verdict) if gate.is_open(verdict) else {}
+            if cleared and self._record:
+                gate.record_verdict(verdict, self._record)
             analyses = {key: analyses[key].without(names) for key, names in cleared.items() if "" not in names}
             analyses[GATE_SECTION] = gate
         return {key: analyses[key].local_sums(self.site, states[key]) if key in analyses else {} for key in states}

@@ -1,7 +1,6 @@
 """Counts of one site's patients in the sets that the analyses declare."""
 
 from bisect import bisect_left
-from collections.abc import Iterable, Iterator
 from typing import NamedTuple, TypeAlias
 
 import numpy as np
@@ -39,6 +38,8 @@ class PatientCounter:
         self._max_rows_per_patient = 1 if self._patients is None else int(np.bincount(self._patients).max())
         self._rows: dict[Release, BoolArray] = {}
         self._categories: dict[tuple[Release, Split], list[RowSet]] = {}
+        self._indicators: dict[Release, dict[str, list[RowSet]]] = {}
+        self._isolated: dict[frozenset[RowSet], list[RowSet]] = {}
 
     def rows(self, release: Release) -> BoolArray:
         """Return the rows of a release, or raise `TooFewPatientsError`."""
@@ -58,18 +59,26 @@ class PatientCounter:
         return groups
 
     def all_groups(self, release: Release) -> list[RowSet]:
-        """Return every set for which a release has sums."""
+        """Return all rows of a release, followed by the groups of its groupings."""
         return [group for grouping in ((), *release.groupings) for group in self.groups(release, grouping)]
 
-    def indicator_groups(self, release: Release) -> Iterator[RowSet]:
-        """Yield the two groups of each numeric term that has only two values here."""
-        rows = self.rows(release)
-        for read in release.terms.values():
-            for values in read(self.site, rows).T:
-                if len(np.unique(values[:100])) <= 2 == len(pd.unique(values)):
+    def indicator_groups(self, release: Release) -> dict[str, list[RowSet]]:
+        """Return the two groups of each numeric term that has only two values here."""
+        if release not in self._indicators:
+            rows = self.rows(release)
+            self._indicators[release] = {}
+            for name, read in release.terms.items():
+                values, *others = read(self.site, rows).T
+                if not others and len(np.unique(values[:100])) <= 2 == len(pd.unique(values)):
                     group = rows.copy()
                     group[rows] = values == values[0]
-                    yield from (_pack(group), _pack(rows & ~group))
+                    self._indicators[release][name] = [_pack(group), _pack(rows & ~group)]
+        return self._indicators[release]
+
+    def is_small(self, rows: RowSet, minimum: int = 0) -> bool:
+        """Return whether a set has patients, but fewer than `minimum`, which defaults to the site's."""
+        minimum = minimum or self.site.min_count
+        return 0 < self.count(rows, minimum) < minimum
 
     def count(self, rows: RowSet, cap: int) -> int:
         """Return the number of patients with a row in the set, or `cap` if there are more."""
@@ -78,13 +87,16 @@ class PatientCounter:
             count = len(pd.unique(self._patients[self._unpack(rows)]))
         return min(count, cap)
 
-    def find_isolated(self, sets: Iterable[RowSet]) -> Iterator[RowSet]:
-        """Yield each class of rows that are in the same sets, if a linear combination of the sets equals that class."""
-        members = np.array([self._unpack(rows) for rows in {*sets}])
+    def find_isolated(self, sets: frozenset[RowSet]) -> list[RowSet]:
+        """Return each class of rows that are in the same sets, if a linear combination of the sets equals that class."""
+        if len(sets) < 2 or sets in self._isolated:
+            return self._isolated.get(sets, [])
+        members = np.array([*map(self._unpack, sets)])
         packed = np.ascontiguousarray(np.packbits(members, axis=0).T)
         _, firsts, classes = np.unique(packed.view(f"V{packed.shape[1]}")[:, 0], return_index=True, return_inverse=True)
         leverage = np.square(_orthonormalize(members[:, firsts].T.astype(np.float64))).sum(axis=1)
-        return (_pack(classes == index) for index in np.flatnonzero(leverage > 1 - MIN_SHARE_OF_OTHER_ROWS))
+        isolated = np.flatnonzero(leverage > 1 - MIN_SHARE_OF_OTHER_ROWS)
+        return self._isolated.setdefault(sets, [_pack(classes == index) for index in isolated])
 
     def support(self, release: Release, term: str, cap: int) -> TermSupport:
         """Search the patients of highest leverage for the support of a term, up to `cap`."""
@@ -109,7 +121,7 @@ class PatientCounter:
             count,
             basis.shape[1] > len(norms),
             count <= len(order) // (2 if len(norms) == 1 else 4),
-            any(np.count_nonzero(own) >= 2 * cap and weights_single_out_rows(own, cap) for own in squares),
+            any(np.count_nonzero(own) >= cap and weights_single_out_rows(own, cap) for own in squares),
         )
 
     def _unpack(self, rows: RowSet) -> BoolArray:

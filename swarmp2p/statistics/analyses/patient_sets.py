@@ -48,6 +48,8 @@ class Release:
         terms: The numbers by which the rows are multiplied, by their name in the formula.
         requires: The name of an earlier release without which this one is not sent.
         is_by_site: Returns whether the other sites see a site's own share despite secure aggregation.
+        has_products: Whether values are summed over the overlaps of numeric terms too.
+        unjudged: A description of further sets, which are too many to count and always need consent.
     """
 
     name: str
@@ -58,6 +60,8 @@ class Release:
     terms: Mapping[str, Reader] = field(default_factory=dict)
     requires: str | None = None
     is_by_site: Callable[[SiteData], bool] = lambda site: False
+    has_products: bool = False
+    unjudged: str = ""
 
 
 def count_groups(*groupings: Grouping) -> int:
@@ -66,7 +70,7 @@ def count_groups(*groupings: Grouping) -> int:
 
 
 def is_recoded(column: ColumnDefinition) -> bool:
-    """Return whether the data dictionary puts several values of a column into one category."""
+    """Return whether `codes` maps several values of a column to one category."""
     return len(column.codes) > len({value for _, value in column.codes})
 
 

@@ -164,6 +164,7 @@ class RegressionAnalysis(Analysis[RegressionResult]):
         model = Release(
             "", columns, lambda site: self._read_rows(site).selected.mask, event + groupings, overlaps, terms
         )
+        model = replace(model, has_products=has_weights or bool(products or overlaps))
         releases = [model]
         if self._settings.site_effects:
             cells = patient_sets.list_groupings(self._design, only_interactions=True)
@@ -178,10 +179,14 @@ class RegressionAnalysis(Analysis[RegressionResult]):
             ]
         for name, column in self._validation.subgroup_columns.items():
             split = patient_sets.split_by(column, with_missing=True)
-            by_event = [(split, *each) for each in event]
-            releases.append(replace(performance, name=name, groupings=[(split,)], overlaps=by_event))
+            crossed = [(split, *each) for each in model.groupings if all(own.column != column.name for own in each)]
+            releases.append(Release(name, columns | {column.name}, performance.rows, [(split,)], crossed, requires=""))
         if self._settings.leave_one_site_out:
-            releases.append(replace(model, name=_HELD_OUT, requires="", is_by_site=lambda site: True))
+            held_out = replace(model, name=_HELD_OUT, requires="", is_by_site=lambda site: True)
+            if self._selector.is_clustered:
+                releases.append(replace(performance, name="performance by site", is_by_site=held_out.is_by_site))
+                held_out = replace(held_out, requires=releases[-1].name)
+            releases.append(held_out)
         return releases
 
     def _select_first_rows(self, site: SiteData) -> BoolArray:

@@ -75,7 +75,7 @@ def _drop_repeats(findings: Iterable[Finding]) -> Iterator[Finding]:
     listed: set[int] = set()
     covered = 0
     for finding in findings:
-        if finding.check.term or (finding.rows & ~covered if finding.check.other else finding.rows not in listed):
+        if not finding.rows or (finding.rows & ~covered if finding.check.other else finding.rows not in listed):
             listed.add(finding.rows)
             covered |= finding.rows
             yield finding

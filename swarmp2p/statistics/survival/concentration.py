@@ -73,7 +73,7 @@ def cox_singles_out_rows(
         log_expected[rows], own_loss = _fit_baseline_hazard(stratum, log_risk[rows])
         loss += own_loss
     fits_poorly = _fits_poorly(loss, int(cases.event.sum()))
-    is_at_risk = sum_by_patient(1.0 * (log_expected > -np.inf), patients) > 0
+    is_at_risk = sum_by_patient((log_expected > -np.inf).astype(np.float64), patients) > 0
     if _is_concentrated(sum_by_patient(np.exp(log_expected), patients)[is_at_risk], min_count, fits_poorly=fits_poorly):
         return True
     is_doubtful = fits_poorly or not cases.event.any()

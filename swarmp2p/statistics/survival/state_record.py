@@ -82,6 +82,10 @@ class StateRecord:
             self._states[analysis] = [*states, values][-_MAX_STATES_PER_ANALYSIS:]
             self._save()
 
+    def list_states(self, analysis: str) -> list[Mapping[str, Any]]:
+        """Return the recorded states of an analysis, with lists in place of arrays."""
+        return self._states.get(analysis, [])
+
     def require_derived(
         self, analysis: str, state: Mapping[str, FloatArray], initial: Mapping[str, FloatArray]
     ) -> None:
