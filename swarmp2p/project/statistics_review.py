@@ -284,7 +284,7 @@ def _describe_totals(terms: Manifest) -> Iterator[str]:
 def _describe_cohort_sums(own: SiteSettings) -> Iterator[str]:
     yield (
         "To find the quantiles, the sites add up fine histograms of each numeric column by group. These reveal "
-        "individual values, including approximate extremes. **Whoever knows that a patient has a rare or missing value "
+        "individual values, including approximate extremes. **Anyone who knows that a patient has a rare or missing value "
         "can learn that patient's group.** The sites "
         "also learn which of them agree to be described."
     )
@@ -299,7 +299,7 @@ def _describe_regression_sums(regression: RegressionSettings) -> Iterator[str]:
     yield (
         "The regression's totals include the cross-products of all predictors and the outcome, and so the exact "
         "table of any two categorical predictors. They also include the distribution of the predictions by outcome. "
-        "**In a logistic model, whoever knows a patient's predictors can often learn the outcome from it.**"
+        "**In a logistic model, anyone who knows a patient's predictors can often learn the outcome from it.**"
     )
     if regression.site_effects:
         yield (
@@ -317,7 +317,7 @@ def _describe_regression_sums(regression: RegressionSettings) -> Iterator[str]:
 def _describe_survival_sums(survival: SurvivalSettings) -> Iterator[str]:
     yield (
         "The survival totals reveal each row's group, its time on the grid and whether it had the event, but not "
-        "its site. **Whoever knows a patient's time can often learn the group and the event.**"
+        "its site. **Anyone who knows a patient's time can often learn the group and the event.**"
     )
     if not (survival.has_model or survival.models):
         return

@@ -1,21 +1,20 @@
 """The interface of a built-in analysis, which needs only sums over all sites."""
 
 from abc import ABC, abstractmethod
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from copy import copy
-from dataclasses import dataclass
-from typing import TYPE_CHECKING, Generic, Self, TypeVar
+from dataclasses import dataclass, field
+from typing import Generic, Self, TypeAlias, TypeVar
 
 import numpy as np
 import pandas as pd
+from numpy.typing import NDArray
 
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.ml.tabular.data_dictionary import DataDictionary
 from swarmp2p.statistics.analyses.settings import AnalysisSettings
+from swarmp2p.statistics.survival.fixed_point_sums import FloatArray
 from swarmp2p.statistics.survival.learner import AnalysisProgress, NamedArrays, TensorShapesAndFormats
-
-if TYPE_CHECKING:
-    from swarmp2p.statistics.analyses.patient_sets import Release
 
 ResultT = TypeVar("ResultT")
 
@@ -65,6 +64,54 @@ class SiteData:
     """A number that changes with the site's data and settings."""
 
 
+Reader: TypeAlias = Callable[[SiteData, NDArray[np.bool_]], FloatArray]
+"""A function that returns a value, or a row of values, for each of the given rows of a site."""
+
+
+@dataclass(frozen=True, slots=True)
+class Split:
+    """A division of rows. `read` gives each row's position in `labels`, and NaN stands for the last."""
+
+    column: str
+    labels: tuple[str, ...]
+    read: Reader = field(compare=False)
+    is_recoded: bool = False
+    """Whether the proposer has combined values, and so could have aimed a category at a patient."""
+
+
+Grouping: TypeAlias = tuple[Split, ...]
+"""All combinations of some splits' categories. The empty grouping has one group with all rows."""
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class Release:
+    """Sums of one analysis that are sent or withheld together.
+
+    Attributes:
+        name: The key in `Analysis.withheld`. Without the release named "", the analysis has no result.
+        columns: The columns whose values are summed.
+        rows: Returns the rows that remain after all exclusions, or raises `TooFewPatientsError`.
+        groupings: The groups, besides all rows, that have their own sums.
+        overlaps: The intersections that only products of two terms cover.
+        terms: The numbers by which the rows are multiplied, by their name in the formula.
+        requires: The name of an earlier release without which this one is not sent.
+        is_by_site: Returns whether the other sites see a site's own share despite secure aggregation.
+        has_products: Whether values are summed over the overlaps of numeric terms too.
+        unjudged: A description of further sets, which are too many to count and always need consent.
+    """
+
+    name: str
+    columns: frozenset[str]
+    rows: Callable[[SiteData], NDArray[np.bool_]]
+    groupings: Sequence[Grouping] = ()
+    overlaps: Sequence[Grouping] = ()
+    terms: Mapping[str, Reader] = field(default_factory=dict)
+    requires: str | None = None
+    is_by_site: Callable[[SiteData], bool] = lambda site: False
+    has_products: bool = False
+    unjudged: str = ""
+
+
 class Analysis(ABC, Generic[ResultT]):
     """An analysis that proceeds in rounds. In each round, all sites compute sums for the same state.
 
@@ -94,7 +141,7 @@ class Analysis(ABC, Generic[ResultT]):
         return [f"Withheld: {', '.join(own)}. {reason}" for reason, own in names.items()]
 
     @abstractmethod
-    def releases(self) -> "list[Release]":
+    def releases(self) -> list[Release]:
         """Declare the sets of patients that the sums cover."""
 
     @abstractmethod

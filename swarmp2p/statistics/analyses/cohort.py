@@ -15,7 +15,7 @@ from numpy.typing import NDArray
 from swarmp2p.core.errors import ConfigError, SwarmError
 from swarmp2p.ml.tabular.data_dictionary import ColumnDefinition
 from swarmp2p.statistics.analyses import cohort_quantiles as quantiles
-from swarmp2p.statistics.analyses.analysis import Analysis, AnalysisPlan, SiteData
+from swarmp2p.statistics.analyses.analysis import Analysis, AnalysisPlan, Release, SiteData, Split
 from swarmp2p.statistics.analyses.cohort_coding import (
     PooledColumn,
     Sign,
@@ -40,7 +40,6 @@ from swarmp2p.statistics.analyses.outcome import (
     positive_categories,
     read_values,
 )
-from swarmp2p.statistics.analyses.patient_sets import Release, Split
 from swarmp2p.statistics.analyses.row_selection import RowSelector
 from swarmp2p.statistics.survival.fixed_point_sums import (
     COUNT_FIXED_POINT_FORMAT,

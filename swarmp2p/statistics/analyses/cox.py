@@ -11,7 +11,7 @@ from swarmp2p.common.statistics_program import MIN_SITES_FOR_SECURE_AGGREGATION
 from swarmp2p.core.errors import ConfigError, SwarmError
 from swarmp2p.ml.metrics import Z_SCORE_95_PERCENT_CONFIDENCE
 from swarmp2p.statistics.analyses import count_bounds, design, patient_sets
-from swarmp2p.statistics.analyses.analysis import Analysis, AnalysisPlan, SiteData
+from swarmp2p.statistics.analyses.analysis import Analysis, AnalysisPlan, Release, SiteData
 from swarmp2p.statistics.analyses.follow_up import FollowUp
 from swarmp2p.statistics.analyses.formula import read_formula
 from swarmp2p.statistics.analyses.inference import (
@@ -21,7 +21,6 @@ from swarmp2p.statistics.analyses.inference import (
     run_wald_tests,
 )
 from swarmp2p.statistics.analyses.patient_counts import PatientCounts
-from swarmp2p.statistics.analyses.patient_sets import Release
 from swarmp2p.statistics.analyses.regression_result import Estimate, GroupSize, ModelWarning
 from swarmp2p.statistics.analyses.row_selection import RowSelector, SelectedRows
 from swarmp2p.statistics.analyses.survival_result import CoxResult

@@ -17,9 +17,16 @@ import numpy as np
 
 from swarmp2p.common.statistics_program import MIN_SITES_FOR_SECURE_AGGREGATION
 from swarmp2p.core.errors import ConfigError, SwarmError
-from swarmp2p.statistics.analyses.analysis import Analysis, AnalysisPlan, SiteData, TooFewPatientsError
+from swarmp2p.statistics.analyses.analysis import (
+    Analysis,
+    AnalysisPlan,
+    Grouping,
+    Release,
+    SiteData,
+    TooFewPatientsError,
+)
 from swarmp2p.statistics.analyses.patient_counter import PatientCounter, RowSet
-from swarmp2p.statistics.analyses.patient_sets import Grouping, Release, count_groups
+from swarmp2p.statistics.analyses.patient_sets import count_groups
 from swarmp2p.statistics.analyses.set_combinations import find_uncounted_sets, large_groups_isolate_patients
 from swarmp2p.statistics.survival.fixed_point_sums import COUNT_FIXED_POINT_FORMAT, FloatArray
 from swarmp2p.statistics.survival.learner import AnalysisProgress, NamedArrays, TensorShapesAndFormats
@@ -272,7 +279,7 @@ class DisclosureGate(Analysis[Withheld]):
         return sums
 
     def advance(self, state: NamedArrays, totals: NamedArrays) -> AnalysisProgress[Withheld]:
-        """Judge the step's checks, and go on to the next step that has any."""
+        """Judge the step's checks, and continue with the next step that has any."""
         if self.is_open(state):
             return AnalysisProgress(self.withheld_in(state))
         step = round(float(state["step"]))

@@ -7,7 +7,7 @@ import numpy as np
 import pandas as pd
 
 from swarmp2p.core.errors import ConfigError
-from swarmp2p.statistics.analyses.analysis import AnalysisPlan
+from swarmp2p.statistics.analyses.analysis import AnalysisPlan, Split
 from swarmp2p.statistics.analyses.design import read_events
 from swarmp2p.statistics.analyses.outcome import (
     BoolArray,
@@ -18,7 +18,7 @@ from swarmp2p.statistics.analyses.outcome import (
     positive_categories,
     read_values,
 )
-from swarmp2p.statistics.analyses.patient_sets import Split, split_by_event
+from swarmp2p.statistics.analyses.patient_sets import split_by_event
 from swarmp2p.statistics.analyses.settings import obvious_event, suggests_censoring
 from swarmp2p.statistics.survival.fixed_point_sums import FloatArray
 from swarmp2p.statistics.survival.follow_up_data import TIME_GRID_TOLERANCE, SiteTimeToEventData
@@ -67,7 +67,7 @@ class FollowUp:
 
     def split_by_event(self) -> Split:
         """Return the split by whether a row has an event up to the horizon."""
-        split = split_by_event(self.event, lambda site, rows: 1.0 * self.read(site.table, rows)[0].event)
+        split = split_by_event(self.event, lambda site, rows: self.read(site.table, rows)[0].event.astype(np.float64))
         return replace(split, is_recoded=split.is_recoded or len(self.event_values) > 1)
 
     def split_by_event_value(self) -> Split:

@@ -6,9 +6,8 @@ from typing import NamedTuple, TypeAlias
 import numpy as np
 import pandas as pd
 
-from swarmp2p.statistics.analyses.analysis import AnalysisPlan, SiteData
+from swarmp2p.statistics.analyses.analysis import AnalysisPlan, Grouping, Release, SiteData, Split
 from swarmp2p.statistics.analyses.outcome import BoolArray
-from swarmp2p.statistics.analyses.patient_sets import Grouping, Release, Split
 from swarmp2p.statistics.survival.concentration import MIN_SHARE_OF_OTHER_ROWS, sum_by_patient, weights_single_out_rows
 from swarmp2p.statistics.survival.fixed_point_sums import FloatArray
 

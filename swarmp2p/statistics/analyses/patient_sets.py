@@ -1,67 +1,18 @@
-"""How an analysis declares the sets of patients that its sums cover. `disclosure_gate` judges them."""
+"""The groups, overlaps and terms that an analysis declares in a `Release`."""
 
 import math
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from itertools import combinations
-from typing import TypeAlias
 
 import numpy as np
 
 from swarmp2p.ml.tabular.data_dictionary import ColumnDefinition
-from swarmp2p.statistics.analyses.analysis import SiteData
+from swarmp2p.statistics.analyses.analysis import Grouping, Reader, SiteData, Split
 from swarmp2p.statistics.analyses.design import Design
 from swarmp2p.statistics.analyses.factors import Categorical, Effect, name_effect
 from swarmp2p.statistics.analyses.outcome import BoolArray, category_codes, category_names
 from swarmp2p.statistics.survival.fixed_point_sums import FloatArray
-
-Reader: TypeAlias = Callable[[SiteData, BoolArray], FloatArray]
-"""A function that returns a value, or a row of values, for each of the given rows of a site."""
-
-
-@dataclass(frozen=True, slots=True)
-class Split:
-    """A division of rows. `read` gives each row's position in `labels`, and NaN stands for the last."""
-
-    column: str
-    labels: tuple[str, ...]
-    read: Reader = field(compare=False)
-    is_recoded: bool = False
-    """Whether the proposer has combined values, and so could have aimed a category at a patient."""
-
-
-Grouping: TypeAlias = tuple[Split, ...]
-"""All combinations of some splits' categories. The empty grouping has one group with all rows."""
-
-
-@dataclass(frozen=True, slots=True, eq=False)
-class Release:
-    """Sums of one analysis that are sent or withheld together.
-
-    Attributes:
-        name: The key in `Analysis.withheld`. Without the release named "", the analysis has no result.
-        columns: The columns whose values are summed.
-        rows: Returns the rows that remain after all exclusions, or raises `TooFewPatientsError`.
-        groupings: The groups, besides all rows, that have their own sums.
-        overlaps: The intersections that only products of two terms cover.
-        terms: The numbers by which the rows are multiplied, by their name in the formula.
-        requires: The name of an earlier release without which this one is not sent.
-        is_by_site: Returns whether the other sites see a site's own share despite secure aggregation.
-        has_products: Whether values are summed over the overlaps of numeric terms too.
-        unjudged: A description of further sets, which are too many to count and always need consent.
-    """
-
-    name: str
-    columns: frozenset[str]
-    rows: Callable[[SiteData], BoolArray]
-    groupings: Sequence[Grouping] = ()
-    overlaps: Sequence[Grouping] = ()
-    terms: Mapping[str, Reader] = field(default_factory=dict)
-    requires: str | None = None
-    is_by_site: Callable[[SiteData], bool] = lambda site: False
-    has_products: bool = False
-    unjudged: str = ""
 
 
 def count_groups(*groupings: Grouping) -> int:

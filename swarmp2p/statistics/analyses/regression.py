@@ -15,7 +15,7 @@ from swarmp2p.common.statistics_program import MIN_SITES_FOR_SECURE_AGGREGATION
 from swarmp2p.core.errors import ConfigError, SwarmError
 from swarmp2p.ml.tabular.data_dictionary import ColumnDefinition
 from swarmp2p.statistics.analyses import count_bounds, design, patient_sets
-from swarmp2p.statistics.analyses.analysis import Analysis, AnalysisPlan, SiteData
+from swarmp2p.statistics.analyses.analysis import Analysis, AnalysisPlan, Release, SiteData
 from swarmp2p.statistics.analyses.formula import Formula, read_formula
 from swarmp2p.statistics.analyses.inference import estimate_subgroup_effects, make_coefficient, run_wald_tests
 from swarmp2p.statistics.analyses.outcome import (
@@ -26,7 +26,6 @@ from swarmp2p.statistics.analyses.outcome import (
     read_values,
 )
 from swarmp2p.statistics.analyses.patient_counts import PatientCounts
-from swarmp2p.statistics.analyses.patient_sets import Release
 from swarmp2p.statistics.analyses.regression_fit import (
     Fit,
     SiteRows,

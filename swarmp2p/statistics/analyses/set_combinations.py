@@ -3,8 +3,8 @@
 from collections.abc import Sequence
 from itertools import product
 
+from swarmp2p.statistics.analyses.analysis import Release
 from swarmp2p.statistics.analyses.patient_counter import PatientCounter, RowSet
-from swarmp2p.statistics.analyses.patient_sets import Release
 
 MAX_SEARCHED_SETS = 1500
 MAX_SEARCHED_CELLS = 10**8

@@ -1,4 +1,4 @@
-"""What a site's operator is told about the site's own small groups before approving. None of it is sent."""
+"""The description of a site's own small groups for its review. None of it is sent."""
 
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, replace

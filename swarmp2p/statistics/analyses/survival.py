@@ -6,11 +6,11 @@ from dataclasses import replace
 import numpy as np
 
 from swarmp2p.statistics.analyses import design
-from swarmp2p.statistics.analyses.analysis import Analysis, AnalysisPlan, SiteData
+from swarmp2p.statistics.analyses.analysis import Analysis, AnalysisPlan, Release, SiteData
 from swarmp2p.statistics.analyses.cox import CoxAnalysis
 from swarmp2p.statistics.analyses.follow_up import FollowUp
 from swarmp2p.statistics.analyses.outcome import category_names, read_values
-from swarmp2p.statistics.analyses.patient_sets import Release, split_by
+from swarmp2p.statistics.analyses.patient_sets import split_by
 from swarmp2p.statistics.analyses.regression_result import ModelWarning
 from swarmp2p.statistics.analyses.row_selection import RowSelector
 from swarmp2p.statistics.analyses.survival_result import CoxResult
