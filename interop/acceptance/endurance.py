@@ -58,7 +58,7 @@ def accuracy(
             f"alone {max(reached['alone']):.3f} at most, swarm {reached['swarm']:.3f}, central {reached['central']:.3f},"
             f" latency p50 {p50:.3f} s, p90 {p90:.3f} s, {run.seconds:.0f} s in all",
             alone=max(reached["alone"]) <= 0.40,
-            swarm=reached["swarm"] >= 0.83,
+            swarm=reached["swarm"] >= reached["central"] - 0.015,
             central=reached["central"] >= 0.95,
             time=run.seconds < most_seconds,
             latency=p50 < most_latency,

@@ -1,6 +1,6 @@
 """The demo's baselines: each peer trained alone, and one learner trained on all data.
 
-They use the same initial weights, batches and learning rate as the swarm.
+They use the swarm's initial weights, batch size and learning rate, and train one epoch for each of its rounds.
 """
 
 import json

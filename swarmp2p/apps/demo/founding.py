@@ -71,6 +71,10 @@ async def start_peer(config: str, log: IO[bytes]) -> trio.Process:
 
 SECURE_AGGREGATION_MERGE_RULE = "weighted_mean;top=1000;wire=masked"
 """The merge rule for secure aggregation, under which members see only the merged result."""
+BATCHES_PER_ROUND = 6
+"""A third of an epoch. In longer rounds, each peer forgets more of the digits that it lacks."""
+MOMENTUM_RULE = "nesterov/1;momentum=0.85"
+"""The peers' updates pull apart, and momentum preserves the direction that they share."""
 
 
 @asynccontextmanager
@@ -105,6 +109,7 @@ async def create_demo_chain_and_swarm(
                 (keys[0].address,), options.peers, options.rounds, (url,), name="digits",
                 purpose="Demonstrate swarm learning.", k_max=options.leaders, interval_seconds=10.0, grace=15 if wide else 3,
                 rule=SECURE_AGGREGATION_MERGE_RULE if options.masked else DEFAULT_RULE_ID, settings=settings,
+                sync_interval=BATCHES_PER_ROUND, apply=MOMENTUM_RULE,
             )  # fmt: skip
             swarm = await create_local_swarm(folder, draft, model, names)
             await data_written.wait()

@@ -30,7 +30,6 @@ async def run_peer(config: dict[str, Any]) -> None:
         config["manifest"],
         learner=learner,
         weight=learner.weight,
-        sync_interval=learner.epoch,
         on_step=make_self_kill_hook(config["kill"]),
         **config["options"],
     ) as peer:
