@@ -10,6 +10,8 @@ from swarmp2p.common.terminal import escape_to_single_line
 TableCell: TypeAlias = tuple[str, str]
 """A table cell, given as its main text and a secondary text in smaller type."""
 
+MAX_COLUMNS_AT_HALF_WIDTH = 5
+
 
 @dataclass(frozen=True, slots=True)
 class DisplayTable:
@@ -56,4 +58,5 @@ def render_table_html(table: DisplayTable) -> str:
         f"<table><thead><tr>{head}</tr></thead><tbody>{rows}</tbody></table></div>"
     )
     note = f'<p class="quiet">{escape(table.note)}</p>' if table.note else ""
-    return f'<section class="card"><h2>{title}</h2>{body if rows else ""}{note}</section>'
+    width = " wide" if len(table.head) > MAX_COLUMNS_AT_HALF_WIDTH else ""
+    return f'<section class="card{width}"><h2>{title}</h2>{body if rows else ""}{note}</section>'
