@@ -21,7 +21,7 @@ EXTRAS = {
     "jax": "swarmp2p/adapters/jax.py",
     "flower": "swarmp2p/adapters/flower/",
     "nvflare": "swarmp2p/adapters/nvflare/",
-    "sklearn": "swarmp2p/adapters/sklearn",
+    "sklearn": "swarmp2p/(adapters/(sklearn|boosting)|ml/boosting/trees|simulation/standard_models)",
     "xgboost": "swarmp2p/adapters/xgboost.py",
     "gpus": "swarmp2p/simulation/(gpu_workers|remote_members|worker).py",
     "ray": "swarmp2p/simulation/ray_workers.py",
@@ -29,7 +29,7 @@ EXTRAS = {
     "demo": "swarmp2p/apps/demo/",
     "plot": "swarmp2p/ml/plots.py",
     "report": "swarmp2p/reporting/html_report.py",
-    "tables": "swarmp2p/ml/tabular/",
+    "tables": "swarmp2p/(ml/tabular/|adapters/table_encoding|project/table_baselines)",
     "formats": "swarmp2p/ml/tabular/(parquet|readstat_files).py",
     "statistics": "swarmp2p/statistics/(analyses|report)/",
 }

@@ -48,6 +48,12 @@ bench-statistics: $(VENV) ## Compare the time of regressions on a million rows w
 bench-tables: $(VENV) ## Compare the time and memory of reading CSV files with pandas (has bounds)
 	$(BIN)/python -m benchmarks.speed.tables $(ARGS)
 
+bench-default-model: $(VENV) $(RDATASETS) ## Compare the model of `new --data` with standard models on ten tables (has bounds)
+	OMP_NUM_THREADS=1 $(BIN)/python -m benchmarks.learning.default_model $(ARGS)
+
+bench-boosting: $(VENV) ## Measure the time and memory of boosted trees on up to a million rows (has bounds)
+	OMP_NUM_THREADS=1 $(BIN)/python -m benchmarks.speed.boosting $(ARGS)
+
 bench-language-model: $(VENV) ## Compare a small transformer's loss with wire=topk and with float32 (has bounds)
 	$(BIN)/python -m benchmarks.learning.language_model $(ARGS)
 
@@ -126,6 +132,10 @@ accept-validators: $(VENV) $(VALIDATOR) ## Kill, partition, restore, add and rem
 accept-tables: $(VENV) $(RDATASETS) ## Draft dictionaries for twenty public clinical tables, and check them at three sites
 	@tools/system-packages bubblewrap
 	$(BIN)/python -m pytest -rP --show-capture=stdout interop/acceptance/accept_tables.py $(ARGS)
+
+accept-default-model: $(VENV) ## Train the model of `new --data` at six sites, one of which is killed
+	@tools/system-packages bubblewrap
+	$(BIN)/python -m pytest -rP --show-capture=stdout interop/acceptance/accept_default_model.py $(ARGS)
 
 accept-statistics: $(VENV) ## Compare the built-in statistics with statsmodels, pandas and R, and run them at four sites
 	@tools/system-packages bubblewrap

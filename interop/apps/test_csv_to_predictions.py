@@ -13,6 +13,7 @@ from interop.apps.predict_support import BY_HOSPITAL, patients
 from interop.support.cli_runner import Site, edit, run_in_process, tickets_of
 from swarmp2p.cli import cli
 from swarmp2p.common.ports import free_ports
+from swarmp2p.ml.boosting.model import Stage, read_stage
 from swarmp2p.ml.tabular.scaling import column_means
 from tests.ml.tabular.reader import save
 
@@ -52,16 +53,17 @@ def test_from_a_csv_file_to_predictions(tmp_path: Path, wheel: Path) -> None:  #
         patients("binary", seed=2).to_csv(partner.folder / "ours.csv", index=False)
         assert "Who falls ill." in partner("accept", *tickets_of(opened, "south"), "--data", "ours.csv", given="y\n")
         partner.cd("heart")
-        assert partner("run").count("included 2") == 20
+        rounds = partner("run").count("included 2")
+        assert 10 < rounds < 60
         opened.until(BEST)
 
-        assert re.search(r"^ +20 ", partner("rounds"), re.MULTILINE)
+        assert re.search(rf"^ +{rounds} ", partner("rounds"), re.MULTILINE)
         assert re.search(r"(?s)AUC.*south", founder("sites"))
         assert "training has ended" in founder("check")
         founder("report")
         assert "AUC" in next((founder.folder / "report").glob("*.html")).read_text()
         page = (founder.folder / "report/report.html").read_text()
-        assert all(text in page for text in ("Logistic regression", "Coefficients", "loss by round"))
+        assert all(text in page for text in ("Logistic regression", "Importance", "loss by round"))
         assert "__" not in (founder.folder / "report/table-predictors.csv").read_text()
         check_other_commands(founder)
         assert "Traceback" not in opened.interrupt()
@@ -72,7 +74,7 @@ def test_from_a_csv_file_to_predictions(tmp_path: Path, wheel: Path) -> None:  #
         pd.testing.assert_frame_equal(ours, theirs, check_exact=True)
         assert (ours.prediction == new.outcome).mean() > 0.85
 
-        edit(partner.folder / "program/train.py", "alpha=0.01", "alpha=0.02")
+        edit(partner.folder / "program/train.py", "min_samples_leaf=10", "min_samples_leaf=1")
         assert "differs from the training script that the members approved" in partner(
             "predict", tmp_path / "new.csv", "--out", "-", code=1
         )
@@ -96,6 +98,8 @@ def test_a_partners_own_codes_limits_and_patients_need_only_the_printed_line(tmp
         run_in_process(founder.folder, "predict", tmp_path / "new.csv", "--out", tmp_path / "out.csv")
 
     weights = load_file(founder.folder / "best_model.safetensors")
+    assert read_stage(weights) is Stage.FINISHED
+    assert "Each leaf reveals" in (partner.folder / "REVIEW.md").read_text()
     means = column_means({name.removeprefix("scaler."): value for name, value in weights.items()})
     assert [*means] == pytest.approx([60, 160], abs=3)
     predicted = pd.read_csv(tmp_path / "out.csv")

@@ -83,6 +83,16 @@ def test_the_label_can_be_chosen_and_needs_predictors(tmp_path: Path) -> None:
         made(tmp_path / "study", "numpy", "--data", path)
 
 
+@pytest.mark.long
+def test_standard_models_get_the_rows_of_the_swarm(stack: ExitStack, tmp_path: Path) -> None:
+    said = study(stack, tmp_path, "sklearn", "binary")("simulate", *BY_HOSPITAL, "--compare")
+    losses = dict(re.findall(r"(?m)^ *(\w[\w ,]*?) +(0\.\d+)", said.partition("Standard models")[2]))
+    assert float(losses["swarm"]) == pytest.approx(float(losses["logistic regression, pooled"]), abs=0.001), said
+    assert "gradient boosting, largest site" in losses
+    assert float(re.findall(r"at home +(\S+)", said)[0]) < 0.4
+    assert "The script may use others" not in said
+
+
 def test_the_released_sklearn_template_predicts(stack: ExitStack, tmp_path: Path) -> None:
     site = Site(stack, made(tmp_path / "heart", "sklearn"))
     (site.folder / "program/train.py").write_text(RELEASED_TEMPLATE.read_text())
@@ -121,7 +131,7 @@ def test_the_released_sklearn_template_predicts(stack: ExitStack, tmp_path: Path
 @pytest.mark.parametrize("change", ["x = x.assign(age=x.age / 10)", "y = y / 1000"])
 def test_preprocessing_outside_the_pipeline_is_refused(change: str, stack: ExitStack, tmp_path: Path) -> None:
     site = study(stack, tmp_path, "sklearn", "regression")
-    edit(site.folder / "program/train.py", "is_classification =", f"{change}\nis_classification =")
+    edit(site.folder / "program/train.py", "x_test =", f"{change}\nx_test =")
     site("simulate", "--members", "1", "--rounds", "1", "--export", "best_model.safetensors")
     assert "preprocesses the table in a way that swarmp2p cannot repeat" in site(
         "predict", tmp_path / "new.csv", "--out", "out.csv", code=1

@@ -11,13 +11,14 @@ from sklearn.metrics import roc_auc_score
 from interop.apps.predict_support import patients
 from interop.support.cli_runner import edit, run_in_process, tickets_of
 from interop.support.study_sites import Consortium
+from swarmp2p.ml.boosting.schedule import MAX_ROUNDS
 from swarmp2p.studies.run_folder import RunFolder
 
 
 def form(consortium, tables):
     north, *partners = consortium.sites
     run_in_process(north.folder, "new", "heart", "--data", tables / "north.csv")
-    edit(north.cd("heart") / "draft.toml", "max_rounds = 20", "max_rounds = 3")
+    edit(north.cd("heart") / "draft.toml", f"max_rounds = {MAX_ROUNDS}", "max_rounds = 5")
     north.service = north.start(
         "open", "south", "west", "--consortium", "--name", "north", "--listen", north.address, "--dashboard"
     )

@@ -38,7 +38,7 @@ from swarmp2p.common.project_dir import (
 from swarmp2p.common.tracebacks import unwrapped
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.core.types import Address
-from swarmp2p.project.script_drafts import REQUIRED_MODULE_BY_FRAMEWORK, TABULAR_DATA_FRAMEWORKS
+from swarmp2p.project.script_drafts import BOOSTING_TEMPLATE, REQUIRED_MODULE_BY_FRAMEWORK, TABULAR_DATA_FRAMEWORKS
 
 
 @click.command("new")
@@ -48,7 +48,7 @@ from swarmp2p.project.script_drafts import REQUIRED_MODULE_BY_FRAMEWORK, TABULAR
     "framework",
     type=click.Choice([*REQUIRED_MODULE_BY_FRAMEWORK, "statistics"]),
     help="Machine learning framework to generate the training script for, or statistics for built-in analyses of the "
-    "--data table, which need no script.  [default with --data: sklearn]",
+    "--data table, which need no script.  [default with --data: a linear model with boosted trees]",
 )
 @click.option(
     "--data",
@@ -73,7 +73,7 @@ def new_command(
     if folder.is_dir() and any(folder.iterdir()):
         raise ConfigError(f"The directory {folder} is not empty.", "Choose a new or empty directory for the project.")
     if data is not None and not (framework or migration["from_flower"] or migration["from_nvflare"]):
-        framework = "sklearn"
+        framework = BOOSTING_TEMPLATE
     request = NewProjectOptions(folder, framework, data, label, **migration)
     texts, notes = kind_to_draft(request).draft(request)
     _create_project(folder, texts, data, notes)

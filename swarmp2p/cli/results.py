@@ -107,9 +107,17 @@ def sites_command(manifest: Path, home: Path, as_json: bool, **display_args: Any
 @member_name_options
 @click.option("--out", type=options.DIRECTORY_PATH_TYPE, default="report", help="Directory to write the report to.")
 @exact_option
+@click.option(
+    "--full-equation",
+    is_flag=True,
+    help="Show all coefficients of a linear model. Ask the other sites first, because those of a rare category can "
+    "reveal its cases' outcomes.",
+)
 @offline_option
 @_with_builtin_blockchain_unless_offline
-def report_command(manifest: Path, home: Path, out: Path, offline: bool, exact: bool, **display_args: Any) -> int:
+def report_command(
+    manifest: Path, home: Path, out: Path, offline: bool, exact: bool, full_equation: bool = False, **display_args: Any
+) -> int:
     """Write an HTML report on a swarm, or compare the runs of a study.
 
     The report covers the swarm's purpose, members, predictors, learning curves, per-site results with ROC and
@@ -142,7 +150,7 @@ def report_command(manifest: Path, home: Path, out: Path, offline: bool, exact: 
     if history is None or history.config.manifest != state.manifest.digest:
         echo(f"Audit failed: {audit.finding}. No report was written.", err=True)
         return EXIT_AUDIT_MISMATCH
-    swarm = AuditedSwarm(manifest.parent, home, state, audit, history, record)
+    swarm = AuditedSwarm(manifest.parent, home, state, audit, history, record, full_equation)
     return kind_in(manifest.parent).report(swarm, out, exact=exact)
 
 

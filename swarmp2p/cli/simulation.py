@@ -17,10 +17,13 @@ from swarmp2p.cli.gc_tuning import restore_gc_frequency
 from swarmp2p.cli.learner_loader import call_user_code, import_object
 from swarmp2p.cli.run_output import StatusLine
 from swarmp2p.cli.signing import write_csv
+from swarmp2p.common.extras import require_package_extra_installed
 from swarmp2p.common.platform_support import usable_cpu_count
 from swarmp2p.common.project_dir import (
     ACCEPTED_MEMBERSHIP_OFFER_FILE,
+    DATA_DICTIONARY_FILE,
     PEER_HOME_DIR,
+    TRAINING_SCRIPT_DIR,
     ProjectDir,
 )
 from swarmp2p.core.errors import ConfigError
@@ -79,6 +82,9 @@ def _run_simulation(simulate: "Callable[..., History]", request: SimulationOptio
             show_status(f"round {number} of {last_round}: training member {member}")
 
         history = call_user_code(partial(simulate, **settings, on_round=report_round, on_turn=report_turn))
+        if is_script and settings["compare"] and not history.interrupted:
+            show_status("training the standard models")
+            _add_standard_models(history, settings)
     if request.as_json:
         echo(history.to_json(), nl=False)
     elif not quiet:
@@ -92,6 +98,20 @@ def _run_simulation(simulate: "Callable[..., History]", request: SimulationOptio
         history.plot(request.figure)
     if request.export is not None:
         history.save(request.export)
+
+
+def _add_standard_models(history: "History", settings: dict[str, Any]) -> None:
+    folder = ProjectDir.require(Path())
+    if not (folder.own_data and (folder / TRAINING_SCRIPT_DIR / DATA_DICTIONARY_FILE).exists()):
+        return
+    try:
+        require_package_extra_installed("sklearn", "sklearn", "pandas")
+        from swarmp2p.project.table_baselines import score_standard_models
+
+        members = len(history.parts)
+        history.standard_models = score_standard_models(folder, members, settings["partition"], settings["seed"])
+    except (ConfigError, ValueError) as error:  # The swarm's results are still worth showing.
+        echo(f"Warning: The standard models are left out. {error}", err=True)
 
 
 def _prepare_learner_simulation(learner: str, data: str | None, settings: dict[str, Any]) -> "Callable[..., History]":

@@ -5,6 +5,7 @@ from dataclasses import replace
 from typing import Any
 
 from swarmp2p.reporting.site_tables import build_detail_tables
+from swarmp2p.reporting.tables import DisplayTable
 from swarmp2p.sandbox.untrusted_output import SCRIPT_OUTPUT_PREFIX, prefix_script_metric_names
 from swarmp2p.simulation import History
 
@@ -20,6 +21,8 @@ def format_simulation_results(history: History, *, is_script: bool) -> Iterator[
     """
     if comparison := history.comparison():
         yield comparison
+    if history.standard_models:
+        yield _format_standard_models(history)
     if any(rows for kind, rows in history.details.items() if kind != "calibration"):
         yield from _format_details(history.details, is_script, "")
     if history.held_out:
@@ -30,6 +33,16 @@ def format_simulation_results(history: History, *, is_script: bool) -> Iterator[
         yield history.held_out_table()
     if history.held_out_details:
         yield from _format_details(history.held_out_details, is_script, " (held out)")
+
+
+def _format_standard_models(history: History) -> str:
+    names = [*next(iter(history.standard_models.values()))]
+    rows = [
+        [(model, ""), *((f"{metrics[name]:.4f}" if name in metrics else "", "") for name in names)]
+        for model, metrics in {"swarm": history.rounds[-1].metrics, **history.standard_models}.items()
+    ]
+    note = "The baselines are scikit-learn's, with default settings. Each value is the weighted mean over the members."
+    return "\n".join(DisplayTable("Standard models", note, ["model", *names], rows).lines())
 
 
 def _format_details(details: Mapping[str, Any], is_script: bool, title_suffix: str) -> Iterator[str]:

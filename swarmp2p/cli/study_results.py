@@ -38,6 +38,8 @@ def compare_runs_if_study(command: CommandT) -> CommandT:
             click.get_current_context().set_parameter_source("home", ParameterSource.COMMANDLINE)
         elif directory is not None:
             refuse_exact_option(arguments["exact"])
+            if arguments["full_equation"]:
+                raise click.UsageError("--full-equation applies to one model. Use it in the folder of a run.")
             return _report_on_study(directory, None if is_default else arguments["out"], as_json)
         require_manifest(manifest)
         if as_json:

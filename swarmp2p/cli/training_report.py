@@ -1,12 +1,13 @@
 """The part of `swarmp2p report` that applies to a trained model."""
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 from swarmp2p.cli.console import echo
 from swarmp2p.cli.history_source import EXIT_AUDIT_MISMATCH
 from swarmp2p.common.project_dir import write_file_readable_by_others
+from swarmp2p.core.errors import ConfigError
 
 if TYPE_CHECKING:
     from swarmp2p.control.audit.chain_data import SwarmStateAndHistory
@@ -25,6 +26,7 @@ class AuditedSwarm:
     audit: "AuditReport"
     history: "SwarmStateAndHistory"
     record: "Record | None"
+    shows_full_equation: bool = False
 
 
 def report_training(swarm: AuditedSwarm, out: Path) -> int:
@@ -42,6 +44,14 @@ def report_training(swarm: AuditedSwarm, out: Path) -> int:
     deviations, validation = read_study_context(swarm.folder)
     best = best_model(history.view, state.manifest.contracts)
     model = ModelDescription.read(state.manifest, home, swarm.folder, [history.view.head, state.manifest.genesis], best)
+    model = replace(model, shows_full_equation=swarm.shows_full_equation)
+    if model.shows_full_equation and model.is_public is False:
+        raise ConfigError("The swarm's terms (public = false) forbid publishing the model.", "Omit --full-equation.")
+    if model.shows_full_equation and model.coefficient_table() is None:
+        raise ConfigError(
+            "--full-equation needs the file of a linear best model with named columns and without trees.",
+            "Omit the option, or train a linear model with `swarmp2p new --for sklearn --data FILE`.",
+        )
     changes = TrainingScriptChangeLog(home).changes(state.domain)
     files = render_report(state, audit, changes, deviations, model, validation)
     out.mkdir(parents=True, exist_ok=True)

@@ -9,7 +9,7 @@ from typing import NamedTuple
 import numpy as np
 from numpy.typing import ArrayLike, NDArray
 
-from swarmp2p.ml.metrics import EstimateWithConfidenceInterval, wilson_interval
+from swarmp2p.ml.metrics import Z_SCORE_95_PERCENT_CONFIDENCE, EstimateWithConfidenceInterval, wilson_interval
 
 RISK_BIN_EDGES = tuple(tenths / 10 for tenths in range(11))
 """The edges of the ten fixed bins of predicted risk. A bin includes its lower edge, and the last bin includes 1."""
@@ -160,6 +160,30 @@ class CalibrationTotals:
             f"are too {'low' if worst.observed.value > worst.predicted else 'high'} by more than "
             f"{100 * MAX_ACCEPTABLE_RISK_ERROR:.0f} percentage points."
         )
+
+
+def fit_calibration_slope(
+    log_odds: NDArray[np.float64], events: ArrayLike, non_events: ArrayLike
+) -> EstimateWithConfidenceInterval | None:
+    """Regress the outcomes of groups of cases on their predicted log-odds, and return the slope with its Wald interval.
+
+    The result is None if the outcomes' log-odds do not overlap, so that no finite slope exists.
+    """
+    positive, negative = (log_odds[np.asarray(counts) > 0] for counts in (events, non_events))
+    if not (len(positive) and len(negative) and positive.min() < negative.max() and negative.min() < positive.max()):
+        return None
+    cases = np.add(events, non_events)
+    design = np.column_stack([np.ones(len(log_odds)), log_odds])
+    fit = np.zeros(2)
+    for _ in range(50):
+        risks = (1 + np.tanh(design @ fit / 2)) / 2
+        covariance = np.linalg.pinv(design.T * (cases * risks * (1 - risks)) @ design)
+        step = covariance @ design.T @ np.subtract(events, cases * risks)
+        fit += step
+        if np.abs(step).max() < 1e-8 and covariance[1, 1] > 0:
+            margin = Z_SCORE_95_PERCENT_CONFIDENCE * math.sqrt(covariance[1, 1])
+            return EstimateWithConfidenceInterval(*(float(fit[1] + offset) for offset in (0, -margin, margin)))
+    return None
 
 
 def _is_beyond_chance(cases: int, observed: int, expected: float, min_deviance: float) -> bool:

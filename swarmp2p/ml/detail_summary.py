@@ -6,17 +6,28 @@ from functools import reduce
 from operator import add
 from typing import Any, TypeAlias
 
+import numpy as np
+
 from swarmp2p.ml import small_counts
-from swarmp2p.ml.calibration import CalibrationTotals
-from swarmp2p.ml.detailed_results import RiskDistribution, ScoreMoments, SiteResults, SubgroupResults, ThresholdCounts
+from swarmp2p.ml.calibration import CalibrationTotals, fit_calibration_slope
+from swarmp2p.ml.detailed_results import (
+    ROC_BIN_EDGES,
+    RiskDistribution,
+    ScoreMoments,
+    SiteResults,
+    SubgroupResults,
+    ThresholdCounts,
+)
 from swarmp2p.ml.metrics import ClassifierTestResults, EstimateWithConfidenceInterval, pooled_site_metrics
 
 JsonRow: TypeAlias = dict[str, Any]
 Sites: TypeAlias = Sequence[SiteResults]
 
 OBSERVED_OVER_EXPECTED = "observed/expected"
+CALIBRATION_SLOPE = "calibration slope"
 PUBLISHED_METRIC_DECIMALS = 2
 """The number of decimal places to which published figures are rounded."""
+_MIN_BINS_FOR_SLOPE = 4
 
 
 def summarize_details(sites: Sites, *, public: bool = False, absent: Sequence[str] = ()) -> dict[str, list[JsonRow]]:
@@ -105,7 +116,9 @@ class _DetailSummary:
             "cases": sum(totals.cases),
             "events": sum(totals.events),
             "expected": self._round(sum(totals.risks)),
-            "metrics": self._figures({OBSERVED_OVER_EXPECTED: totals.observed_over_expected()}),
+            "metrics": self._figures(
+                {OBSERVED_OVER_EXPECTED: totals.observed_over_expected(), CALIBRATION_SLOPE: _estimate_slope(parts)}
+            ),
             "warning": totals.warning(),
             "curve": [],
             "roc": [],
@@ -237,6 +250,18 @@ class _DetailSummary:
                     mean = {"value": self._round(score.mean), "low": None, "high": None}
                     metrics = {"mean": mean} | self._figures({"mean": score.estimate()})
                     yield self._label(rows) | {"score": name, "cases": score.cases, "metrics": metrics}
+
+
+def _estimate_slope(parts: Sequence[RiskDistribution]) -> EstimateWithConfidenceInterval | None:
+    """Estimate the calibration slope from the counts that sites share, with each case at the middle of its bin."""
+    if any(len(part.events) != len(ROC_BIN_EDGES) + 1 for part in parts):
+        return None
+    edges = np.array([1e-4, *ROC_BIN_EDGES, 1 - 1e-4])
+    log_odds = np.log(edges / (1 - edges))
+    events, non_events = np.sum([(part.events, part.non_events) for part in parts], axis=0)
+    if np.count_nonzero(events + non_events) < _MIN_BINS_FOR_SLOPE:
+        return None
+    return fit_calibration_slope((log_odds[:-1] + log_odds[1:]) / 2, events, non_events)
 
 
 def _scores(sites: Sites) -> list[ClassifierTestResults]:

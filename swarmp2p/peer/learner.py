@@ -65,7 +65,8 @@ class Learner(Protocol):
 
     If the validation data may have changed, the swarm's best model is loaded and evaluated again before a new one. A
     learner can announce such a change with an attribute or property `data_version`, such as a counter. It can decline
-    these evaluations with `has_stateful_evaluation = True`.
+    these evaluations with `has_stateful_evaluation = True`. With `manages_rounds = True`, it declares that it takes one
+    step per merge and selects its model itself. The member then votes for every merged model, whatever its metric.
 
     A learner may have a method `privacy_spent`, which can be called from any thread. It returns the budget information
     that `swarmp2p status` shows, or None. If the swarm has a privacy budget and the learner lacks this method, the peer

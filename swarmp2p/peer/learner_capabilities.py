@@ -178,6 +178,11 @@ class LearnerCapabilities:
         """Whether `evaluate` affects later training, so that the learner must not evaluate an earlier model again."""
         return getattr(self._learner, "has_stateful_evaluation", None) is True
 
+    @property
+    def manages_rounds(self) -> bool:
+        """Whether the learner takes one step per merge and selects its model itself, so that the latest is the best."""
+        return getattr(self._learner, "manages_rounds", None) is True
+
     def data_version(self) -> object:
         """Return the learner's `data_version`, or its result if it is a method."""
         version = getattr(self._learner, "data_version", None)

@@ -40,7 +40,11 @@ from swarmp2p.project.security_review_network import (
     listening_port_rows,
     network_section,
 )
-from swarmp2p.project.security_review_privacy import data_disclosure_section, privacy_guarantees_section
+from swarmp2p.project.security_review_privacy import (
+    data_disclosure_section,
+    describe_boosting_disclosure,
+    privacy_guarantees_section,
+)
 from swarmp2p.project.security_review_sandbox import data_symlink_section, sandbox_section
 from swarmp2p.project.security_review_script import (
     contacted_model_hub,
@@ -118,7 +122,8 @@ def build_membership_review(
             network.settings.sharing(terms),
             has_statistics=model_contains_feature_scaler(membership.model),
             is_founder=membership.inviter is None,
-        ),
+        )
+        + describe_boosting_disclosure(membership.program, terms)[1],
         "Enforced and unenforced guarantees": privacy_guarantees_section(
             terms, sandboxed=runner.sandboxed, max_weight=membership.max_weight
         ),
@@ -265,6 +270,7 @@ def _summary_section(
     disclosure = kind_of(membership.program).summarize_disclosure(
         terms, network.settings.sharing(terms), has_statistics=model_contains_feature_scaler(membership.model)
     )
+    disclosure |= describe_boosting_disclosure(membership.program, terms)[0]
     parties = sorted(membership.names.get(address, "unnamed") for address in {*terms.founders, *membership.names})
     scope = f"Membership for {membership.days:g} days, with the data in `data/`. More members can be invited later."
     return summary_section(

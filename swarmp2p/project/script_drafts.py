@@ -22,12 +22,16 @@ REQUIRED_MODULE_BY_FRAMEWORK = {
 """The module that must be installed for each framework name. Its training script template is `templates/train_NAME.py`."""
 TABULAR_DATA_FRAMEWORKS = ("sklearn", "numpy", "torch")
 """The frameworks that accept `--data`. Their training scripts are templates/table_NAME.py."""
+BOOSTING_TEMPLATE = "boosting"
+"""The default for a table, which is the scikit-learn template with its trees enabled."""
 
 
 def build_script_project_files(
     name: str, framework: str, data: Path | None, label: str | None
 ) -> tuple[dict[str, str], tuple[str, ...]]:
     """Return the files of a project that trains with `framework`, keyed by path, and notes to show to the user."""
+    has_trees = framework == BOOSTING_TEMPLATE
+    framework = "sklearn" if has_trees else framework
     if data is not None and framework not in TABULAR_DATA_FRAMEWORKS:
         raise ConfigError(
             f"The {framework} template does not support --data.",
@@ -40,6 +44,8 @@ def build_script_project_files(
         if data is None
         else _build_tabular_data_project_files(framework, data, label)
     )
+    if data is not None and framework == "sklearn":
+        notes = (*notes, _configure_boosting(texts, has_trees=has_trees))
     texts[DRAFT_MANIFEST_FILE] = texts[DRAFT_MANIFEST_FILE].replace('"my-swarm"', toml_string(name))
     texts["README.md"] = texts["README.md"].replace("my-swarm", name)
     if framework == "monai":
@@ -55,6 +61,26 @@ def build_script_project_files(
         "two_members.py"
     )  # Scripts written for earlier releases call this file.
     return texts, notes
+
+
+def _configure_boosting(texts: dict[str, str], *, has_trees: bool) -> str:
+    """Adapt a project's files to `BoostingLearner`, and return a note on the model."""
+    from swarmp2p.ml.boosting.schedule import MAX_ROUNDS
+
+    texts[DRAFT_MANIFEST_FILE] = re.sub(
+        r"# sync_interval is .*\nrounds = .*",
+        "# The model takes one step per round. Training ends by itself, usually long before max_rounds.\n"
+        f"rounds = {{ sync_interval = 1, max_rounds = {MAX_ROUNDS} }}",
+        texts[DRAFT_MANIFEST_FILE],
+    )
+    if has_trees:
+        return (
+            "The script trains a linear model with boosted trees, and your partners will see your trees. With secure "
+            "aggregation, or with --for sklearn, it trains only the linear model."
+        )
+    script = f"{TRAINING_SCRIPT_DIR}/{TRAINING_SCRIPT_FILE}"
+    texts[script] = re.sub(r"max_trees=\d+", "max_trees=0", texts[script])
+    return "The script trains a linear model. Without --for, it adds boosted trees, which are often more accurate."
 
 
 def _build_synthetic_data_project_files(framework: str) -> dict[str, str]:

@@ -3,6 +3,7 @@
 from collections.abc import Iterator
 
 from swarmp2p.control.terms.manifest import Manifest, min_updates_per_masked_sum
+from swarmp2p.control.terms.program_bundle import TrainingScriptBundle
 from swarmp2p.peer.options import EvaluationDisclosureSettings
 from swarmp2p.project.markdown import escape_plain_text, format_table, join_paragraphs
 
@@ -59,6 +60,30 @@ def summarize_training_disclosure(
         )
         + " A malicious training script could hide records in what it sends, so have its code reviewed.",
     }
+
+
+def describe_boosting_disclosure(program: TrainingScriptBundle, terms: Manifest) -> tuple[dict[str, str], list[str]]:
+    """Return a topic for the summary and paragraphs for `data_disclosure_section`, if the script names `BoostingLearner`."""
+    if not any(b"BoostingLearner" in code for name, code in program.files.items() if name.endswith(".py")):
+        return {}, []
+    linear = (
+        "The script uses `BoostingLearner`. Its weights include this site's exact number of training rows, which secure "
+        "aggregation does not hide, and its mean losses, gradients and importance of each predictor. The gradients for "
+        "a category that only one row has can reveal that row's outcome and, over many rounds, its other values."
+    )
+    if terms.masked:
+        trees = "Secure aggregation cannot hide trees, so `BoostingLearner` trains only its linear model."
+        return {"Trees": trees}, join_paragraphs(linear, trees)
+    summary = (
+        "Unless the script sets `max_trees=0`, members see decision trees that describe groups of this site's rows."
+    )
+    return {"Trees": summary}, join_paragraphs(
+        linear,
+        f"**{summary}** Each leaf reveals that at least `min_samples_leaf` rows (10 by default) meet its conditions, "
+        "and how far their mean outcome is from the prediction. That can show that all of them had the same outcome, "
+        "and overlapping leaves can narrow a group further. Thresholds lie on a grid that follows from the pooled "
+        "means and standard deviations, and are not copied from any row. The trees remain in the trained model.",
+    )
 
 
 def data_disclosure_section(

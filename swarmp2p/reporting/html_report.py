@@ -6,6 +6,7 @@ This module needs the `report` extra.
 """
 
 import json
+import math
 import time
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import asdict, replace
@@ -56,6 +57,8 @@ from swarmp2p.reporting.view_model import (
 REPORT_PAGE_FILE = "report.html"
 MAX_LISTED_MODELS, MAX_CURVE_POINTS = 12, 500
 """The limits on the models and the curve points that the page shows. The data files have all of them."""
+MIN_ROUNDING_STEPS_ON_AXIS = 20
+"""The least height of a learning curve's axis, so that a change of the last published digit looks small."""
 
 
 def render_report(
@@ -93,7 +96,7 @@ def render_report(
     grids = [*build_validation_tables(external), *build_site_tables(sites, metric, PUBLISHED_METRIC_DECIMALS)]
     if changes:  # The founders' script may not be the one that trained the model.
         model = replace(model, script=b"")
-    tables = [*grids, *filter(None, [predictors, model.coefficient_table()])]
+    tables = [*grids, *filter(None, [predictors, model.importance_table(), model.coefficient_table()])]
     table_files = dict(report_evaluation.export_tables(tables))
     tables_with_files = [*zip(tables, table_files, strict=True)]
     plots, plot_files = report_evaluation.render_curves(details)
@@ -143,7 +146,7 @@ def render_report(
         audit=audit,
         requests=requests,
         privacy=[*_privacy_section_sentences(state, sites)],
-        limits=[*deviations, *_limitations_section_sentences(state, sites, plotted_members, validation)],
+        limits=[*deviations, *_limitations_section_sentences(state, sites, plotted_members, validation, model)],
     )
     return data_files | {REPORT_PAGE_FILE: page}
 
@@ -307,8 +310,13 @@ def _render_curves_svg(
         for owner in plotted_members
     ]
     numbers, swarm = ([row[name] for row in rows] for name in ("round", "swarm"))
-    # Matplotlib has already escaped the names.
-    return Markup(render_inline_svg(plot_training_curves(numbers, state.manifest.metric.name, swarm, members)))
+    figure = plot_training_curves(numbers, state.manifest.metric.name, swarm, members)
+    low, high = figure.axes[0].get_ylim()
+    largest = max(abs(row[main]) for row in rows) or 1
+    rounding_step = min(10.0**-PUBLISHED_METRIC_DECIMALS, 10.0 ** (math.floor(math.log10(largest)) - 1))
+    padding = max(0, MIN_ROUNDING_STEPS_ON_AXIS * rounding_step - (high - low)) / 2
+    figure.axes[0].set_ylim(low - padding, high + padding)
+    return Markup(render_inline_svg(figure))  # Matplotlib has already escaped the names.
 
 
 def _model_lineage_rows(rounds: Sequence[JsonObject]) -> list[JsonObject | None]:
@@ -398,7 +406,11 @@ def _privacy_section_sentences(state: DashboardState, sites: JsonObject) -> Iter
 
 
 def _limitations_section_sentences(
-    state: DashboardState, sites: JsonObject, plotted_members: Sequence[Address], validation: ExternalValidation
+    state: DashboardState,
+    sites: JsonObject,
+    plotted_members: Sequence[Address],
+    validation: ExternalValidation,
+    model: ModelDescription,
 ) -> Iterator[str]:
     manifest, tables = state.manifest, {table["member"]: table for table in sites["statements"]}
     if state.record is not None and not state.record.is_complete:
@@ -416,10 +428,13 @@ def _limitations_section_sentences(
             f"No test results are available from {summary.join_with_and(silent)}, so the results by site do not "
             f"cover their data."
         )
+    if model.fitted.is_unfinished:
+        yield "This model is from before the end of training, so it may not have converged."
     yield (
         "The sites' test data was also used to select the best model, so its results are optimistic. "
-        + validation.describe()
-    )
+        if model.is_selected_on_test_data
+        else "Although it did not select the model, the test data comes from the sites that trained the model. "
+    ) + validation.describe()
     yield (
         "Metrics and aggregation weights are self-reported by each site. The audit shows who signed each "
         "aggregated model, but not that the data is correct."

@@ -2,12 +2,10 @@
 
 import math
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
-
-import numpy as np
 
 from swarmp2p.common.home import CONTENT_STORE_FOLDER
 from swarmp2p.common.project_dir import (
@@ -28,6 +26,7 @@ from swarmp2p.dataplane.content.unixfs import hash_file
 from swarmp2p.ml.merge.buffers import parse_json_string_list
 from swarmp2p.ml.merge.tensors import CLASS_NAMES_METADATA_KEY, COLUMN_NAMES_METADATA_KEY
 from swarmp2p.ml.tabular.data_dictionary import ColumnDefinition, DataDictionary, parse_data_dictionary_text
+from swarmp2p.reporting.fitted_model import FittedModel
 from swarmp2p.reporting.model_kind import UNKNOWN_MODEL_KIND, describe_model_kind
 from swarmp2p.reporting.site_tables import EMPTY_CELL
 from swarmp2p.reporting.tables import DisplayTable
@@ -35,7 +34,7 @@ from swarmp2p.reporting.tables import DisplayTable
 MAX_LISTED_NAMES = 12
 """The number of tensors, classes or categories above which only their number is given."""
 MAX_LISTED_COEFFICIENTS = 200
-_FLOAT_DTYPES = {"F32": "<f4", "F64": "<f8"}
+MAX_READ_MODEL_BYTES = 64 << 20
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,9 +45,10 @@ class ModelDescription:
     dictionary: DataDictionary | None = None
     script: bytes = b""
     """The training script that the founders signed."""
-    coefficients: Sequence[Sequence[float]] = ()
-    """For each output of the best model, if that is linear and may be shown, the intercept and the coefficients."""
-    is_public: bool = False
+    fitted: FittedModel = FittedModel()  # noqa: RUF009 - it is immutable
+    is_public: bool | None = None
+    """The manifest's setting. False forbids publishing the model, and None leaves that to each member."""
+    shows_full_equation: bool = False
 
     @classmethod
     def read(
@@ -65,15 +65,15 @@ class ModelDescription:
         """
         files, content = _read_agreed_files(manifest, home, project), _read_small_model(manifest, home, project, best)
         schema, dictionary = _read_model_header(manifest, home, models), None
-        coefficients: Sequence[Sequence[float]] = ()
+        fitted = FittedModel()
         with suppress(SwarmError):
             if content:
                 schema = parse_schema(content[: parse_header_length(content[:8], manifest.size)], manifest.size)
-                coefficients = () if manifest.public is False else _parse_coefficients(schema, content)
+                fitted = FittedModel.parse(schema, content)
         with suppress(SwarmError, ValueError):
             if text := files.get(DATA_DICTIONARY_FILE):
                 dictionary = parse_data_dictionary_text(text.decode("utf-8-sig"))
-        return cls(schema, dictionary, files.get(TRAINING_SCRIPT_FILE, b""), coefficients, bool(manifest.public))
+        return cls(schema, dictionary, files.get(TRAINING_SCRIPT_FILE, b""), fitted, manifest.public)
 
     def headline(self) -> dict[str, str]:
         """Return the kind of model, its outcome and its predictors by topic, as far as they are known."""
@@ -82,7 +82,9 @@ class ModelDescription:
             outcome, classes = label.title or label.name, classes or [*label.allowed_values]
         listed = _list_or_count(classes, "classes")
         facts = {
-            "Model": describe_model_kind(self.schema, len(classes), self.script) if self.schema else UNKNOWN_MODEL_KIND,
+            "Model": describe_model_kind(self.schema, len(classes), self.script, self.fitted.trees)
+            if self.schema
+            else UNKNOWN_MODEL_KIND,
             "Outcome": f"{outcome} ({listed})" if outcome and listed else outcome or listed,
             "Predictors" if self._names(COLUMN_NAMES_METADATA_KEY) else "Candidate predictors": _list_or_count(
                 (field.title or field.name for field in self._predictors()), "columns"
@@ -126,23 +128,73 @@ class ModelDescription:
         head = [f"coefficient for “{name}”" for name in (classes[1:] if len(classes) == 2 else classes)] or [
             "coefficient"
         ]
-        if [*map(len, self.coefficients)] != [len(terms)] * len(head):
+        coefficients = self.fitted.coefficients
+        is_too_long = len(terms) * len(head) > MAX_LISTED_COEFFICIENTS and not self.shows_full_equation
+        if self.is_public is False or is_too_long or [*map(len, coefficients)] != [len(terms)] * len(head):
             return None
-        withheld = {term for term, field in self._inputs() if not (field.is_numeric or self.is_public)}
+        shows_all = self.is_public or self.shows_full_equation
+        withheld = {term for term, field in self._inputs() if not (field.is_numeric or shows_all)}
+        digits = 3 if self.fitted.trees is None else 6  # In a column's own unit, large terms may cancel.
         rows = [
             [
                 (term, ""),
-                *(("withheld" if term in withheld else f"{value:z.3g}".replace("-", "−"), "") for value in values),
+                *(
+                    ("withheld" if term in withheld else f"{value:z.{digits}g}".replace("-", "−"), "")
+                    for value in values
+                ),
             ]
-            for term, *values in zip(terms, *self.coefficients, strict=True)
+            for term, *values in zip(terms, *coefficients, strict=True)
         ]
-        note = (
-            "The coefficients apply after the training script's preprocessing, so a standardized predictor or outcome is "
-            "in standard deviations. The values come from gradient descent and may be penalized, so they do not estimate "
-            "effects. Those of categories are withheld unless the swarm has public = true, because a rare category's "
-            "coefficient would reveal the outcomes of its few cases. The model's file has them all."
-        )
+        if self.fitted.trees is None:
+            note = (
+                "The coefficients apply after the training script's preprocessing, so a standardized predictor or "
+                "outcome is in standard deviations."
+            )
+        else:
+            result = {0: "the prediction", 2: "the log-odds"}.get(len(classes), "each class's score for the softmax")
+            note = (
+                f"The intercept plus the sum of each coefficient times its column, in the column's own unit, gives {result}. "
+                "A category or a “yes” counts as 1 if it applies, and otherwise as 0."
+            )
+            if shows_all:  # The mean of a yes-or-no column could reveal a small count.
+                head.append("value if missing")
+                means = dict(enumerate(self.fitted.means, 1))
+                for index, row in enumerate(rows):
+                    row.append((f"{means[index]:z.6g}", "") if index in means else EMPTY_CELL)
+        note += " The values may be penalized, so they do not estimate effects."
+        if withheld:
+            note += (
+                " Those of categories are withheld, because a rare category's coefficient would reveal the outcomes of "
+                "its few cases. If the sites agree, “swarmp2p report --full-equation” shows them."
+            )
         return DisplayTable("Coefficients", note, ["term", *head], rows)
+
+    def importance_table(self) -> DisplayTable | None:
+        """Return each predictor's share of the total importance, or None if the model has none or is private."""
+        inputs = self._inputs()
+        total = sum(self.fitted.importance)
+        if (
+            self.is_public is False
+            or self.fitted.is_unfinished
+            or not total
+            or len(inputs) != len(self.fitted.importance)
+        ):
+            return None
+        shares = defaultdict[str, float](float)
+        for (_, field), value in zip(inputs, self.fitted.importance, strict=True):
+            shares[field.name] += value / total
+        names = sorted(shares, key=lambda name: -shares[name])[:MAX_LISTED_COEFFICIENTS]
+        note = (
+            "A predictor's importance is the mean absolute change of the model's score when its values are shuffled "
+            "among a site's training rows, as a share of the total. It does not measure a causal effect."
+        ) + f" Only the first {len(names)} predictors are listed." * (len(names) < len(shares))
+        rows = [[(name, ""), (f"{shares[name]:.0%}", "")] for name in names]
+        return DisplayTable("Importance", note, ["predictor", "share"], rows)
+
+    @property
+    def is_selected_on_test_data(self) -> bool:
+        """Whether the sites' test metrics chose the best round. `BoostingLearner` uses validation rows instead."""
+        return self.fitted.trees is None
 
     def _fields(self) -> dict[str, ColumnDefinition]:
         return {} if self.dictionary is None else {field.name: field for field in self.dictionary.fields}
@@ -188,29 +240,16 @@ def _read_model_header(manifest: Manifest, home: Path, models: Iterable[Digest])
 
 
 def _read_small_model(manifest: Manifest, home: Path, project: Path, digest: Digest | None) -> bytes:
-    """Return a model of one chunk, or no bytes. A study's finished run has only the exported file."""
-    if digest is None or manifest.size > CHUNK_SIZE:
+    """Return a model, or no bytes if it is large. A study's finished run has only the exported file."""
+    if digest is None or manifest.size > MAX_READ_MODEL_BYTES:
         return b""
     with suppress(SwarmError, OSError):
-        return StoreDirectoryReader(home / CONTENT_STORE_FOLDER).read_chunk(digest, 0)
+        store = StoreDirectoryReader(home / CONTENT_STORE_FOLDER)
+        return b"".join(store.read_chunk(digest, index) for index in range(math.ceil(manifest.size / CHUNK_SIZE)))
     with suppress(SwarmError, OSError):
         if hash_file(project / BEST_MODEL_FILE).digest == digest:
             return (project / BEST_MODEL_FILE).read_bytes()
     return b""
-
-
-def _parse_coefficients(schema: ModelFileSchema, content: bytes) -> list[list[float]]:
-    arrays = {
-        tensor.name: np.frombuffer(content[tensor.start : tensor.stop], _FLOAT_DTYPES[tensor.dtype])
-        for tensor in schema.tensors
-        if tensor.dtype in _FLOAT_DTYPES
-    }
-    try:
-        intercepts = arrays["intercept_"]
-        rows = np.column_stack([intercepts, arrays["coef_"].reshape(len(intercepts), -1)])
-    except (KeyError, ValueError):
-        return []
-    return [*rows.tolist()] if rows.size <= MAX_LISTED_COEFFICIENTS else []
 
 
 def _read_agreed_files(manifest: Manifest, home: Path, project: Path) -> Mapping[str, bytes]:

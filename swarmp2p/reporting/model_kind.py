@@ -10,8 +10,11 @@ MAX_PARSED_SCRIPT_BYTES = 100_000
 _CALLS_THAT_CHOOSE_A_LOSS = {"SGDClassifier", "Perceptron", "PassiveAggressiveClassifier", "set_params"}
 
 
-def describe_model_kind(schema: ModelFileSchema, class_count: int, script: bytes) -> str:
-    """Name the kind of model, given its header, its number of classes and the script that trained it, if known."""
+def describe_model_kind(schema: ModelFileSchema, class_count: int, script: bytes, trees: int | None = None) -> str:
+    """Name the kind of model, given its header, its numbers of classes and trees, and its script, if known."""
+    if trees is not None:
+        kind = {0: "Linear", 2: "Logistic"}.get(class_count, "Multinomial logistic")
+        return f"{kind} regression" + f" with {trees:,} boosted tree{'s' * (trees > 1)}" * (trees > 0)
     shapes = {tensor.name: tensor.shape for tensor in schema.tensors}
     matrices = [name for name, shape in shapes.items() if len(shape) > 1]
     if {"coef_", "intercept_"} <= shapes.keys():

@@ -4,7 +4,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, TypeAlias
 
-from swarmp2p.ml.detail_summary import OBSERVED_OVER_EXPECTED, describe_bad_calibration
+from swarmp2p.ml.detail_summary import CALIBRATION_SLOPE, OBSERVED_OVER_EXPECTED, describe_bad_calibration
 from swarmp2p.reporting.tables import DisplayTable, TableCell
 
 JsonObject: TypeAlias = Mapping[str, Any]
@@ -166,12 +166,13 @@ class _TableFormatter:
 
         site = {"site": "name", "cases": "cases"}
         note = "A ratio above 1 means that there were more events (cases of the second class) than the model predicted."
+        note += " A slope below 1 means that the risks are too extreme. It is estimated from bins of predicted risk."
         yield build(
             "Calibration",
             " ".join([note, *describe_bad_calibration(details)]),
             details["calibration"],
             site | {"observed events": "events", "expected events": "expected"},
-            [OBSERVED_OVER_EXPECTED],
+            [OBSERVED_OVER_EXPECTED, CALIBRATION_SLOPE],
         )
         yield build(
             "Decision threshold",

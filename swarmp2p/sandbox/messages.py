@@ -48,6 +48,7 @@ class Hello(NamedTuple):
     budget: DeclaredBudget | Absent | None = Absent.KEY
     """None if the learner supports a budget but has none."""
     has_stateful_evaluation: bool | Absent = Absent.KEY
+    manages_rounds: bool | Absent = Absent.KEY
 
 
 @dataclass(frozen=True, slots=True)

@@ -437,6 +437,7 @@ class TrainingScriptProxyLearner:
             package for package in packages if all(re.fullmatch(r"[\w.+!-]{1,80}", word) for word in package)
         )
         self.has_stateful_evaluation = hello.has_stateful_evaluation is True
+        self.manages_rounds = hello.manages_rounds is True
         self.parts = None if hello.parts is None else _require_int_in_range(hello.parts, 1, MAX_MERGE_INPUTS)
         if (budget := hello.budget) is not messages.Absent.KEY:
             try:

@@ -300,6 +300,8 @@ class ScriptSidePeerProxy:
             hello = hello._replace(budget=declared)
         if self._capabilities.has_stateful_evaluation:
             hello = hello._replace(has_stateful_evaluation=True)
+        if self._capabilities.manages_rounds:
+            hello = hello._replace(manages_rounds=True)
         self._context.has_joined = True
         try:
             self._context.connection.incoming.send(encode_message(hello))

@@ -130,6 +130,8 @@ class History:
     """With `leave_one_out`, the detailed results at the held-out members, in the same form as `details`."""
     model_metadata: Mapping[str, str] = field(default_factory=dict)
     """The model's header metadata. `save` keeps the entries that describe it, such as its columns and classes."""
+    standard_models: dict[str, Metrics] = field(default_factory=dict)
+    """With `swarmp2p simulate --compare` on a table, the metrics of scikit-learn's standard models by name."""
 
     def __post_init__(self) -> None:
         # This supports older callers that pass `final` and `interrupted` positionally, without `parts`.
@@ -170,6 +172,7 @@ class History:
         """
         compared: dict[str, object] = {"alone": self.alone, "at_home": self.at_home, "central": self.central}
         optional = {"details": self.details, "held_out": self.held_out, "held_out_details": self.held_out_details}
+        optional["standard_models"] = self.standard_models
         compared |= {name: value for name, value in optional.items() if value}
         text = json.dumps({"rounds": [asdict(round_) for round_ in self.rounds], **compared}, indent=1)
         return _write_text_if_path_given(text + "\n", path)
@@ -297,7 +300,7 @@ class History:
         if alone := [metrics[name] for metrics in self.alone.values() if name in metrics]:
             baselines["alone"] = sum(alone) / len(alone)
         if self.central:
-            central = [metrics.get(name) for metrics in self.central]
+            central = [metrics.get(name) for metrics in self.central[: len(self.rounds)]]
             baselines["central"] = central + [None] * (len(self.rounds) - len(central))
         swarm = [round_.metrics.get(name) for round_ in self.rounds]
         # If all members evaluate on the same data, their curves equal the swarm's and are omitted.

@@ -395,7 +395,7 @@ def add_baselines_to_history(
     Otherwise, the pooled learner evaluates it on the rows that it set aside itself.
     """
     swarm = pool.swarm
-    trained = list(pool.map_members(partial(_train_local_only_baseline, batches=rounds * batches)))
+    trained = list(pool.map_members(partial(_train_local_only_baseline, rounds=rounds, batches=batches)))
     for member, (model, metrics, at_home) in zip(swarm.members, trained, strict=True):
         history.alone[member.name] = _evaluate_model_on_all_members(pool, model) if metrics is None else metrics
         history.at_home[member.name] = at_home
@@ -411,6 +411,9 @@ def add_baselines_to_history(
             with central.learner() as learner:
                 metrics = central.evaluate_model(learner, model, swarm.terms, None).metrics
         history.central.append(metrics)
+        with central.learner() as learner:
+            if LearnerCapabilities(learner).manages_rounds and LearnerCapabilities(learner).has_finished():
+                break
 
 
 def _members_have_separate_test_data(
@@ -461,11 +464,16 @@ def _prepare_plain_training_for_baselines(
 
 
 def _train_local_only_baseline(
-    swarm: SimulatedSwarm, index: int, *, batches: int
+    swarm: SimulatedSwarm, index: int, *, rounds: int, batches: int
 ) -> tuple[Path, Metrics | None, Metrics]:
     """Train a fresh copy of a member alone, and return its model file, its global metrics and its own metrics."""
     member = swarm.fresh_member(index)
-    model, global_metrics = _train_member_from_model(swarm, member, swarm.genesis, batches)
+    model, global_metrics = _train_member_from_model(swarm, member, swarm.genesis, rounds * batches)
+    for _ in range(rounds - 1):
+        with member.learner() as learner:
+            if not LearnerCapabilities(learner).manages_rounds or LearnerCapabilities(learner).has_finished():
+                break
+        model, global_metrics = _train_member_from_model(swarm, member, model, batches)
     with member.learner() as learner:
         return model, global_metrics, parse_metrics(learner.evaluate(), member.warn)
 
@@ -479,6 +487,8 @@ def _train_member_from_model(
         member.load(learner, model, swarm.terms)
         learner.train(batches)
         saved = member.save(learner, swarm.terms)
+        if LearnerCapabilities(learner).manages_rounds:  # Its step takes effect only in a merged model.
+            member.load(learner, saved, swarm.terms)
         return saved, None if swarm.evaluator is None else parse_metrics(swarm.evaluator(learner), member.warn)
 
 

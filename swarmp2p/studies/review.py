@@ -16,7 +16,11 @@ from swarmp2p.project.markdown import code_block, code_span, escape_plain_text, 
 from swarmp2p.project.review_approval import ReviewDocument
 from swarmp2p.project.review_file import approval_section, join_lines, render_document, source_code_appendix
 from swarmp2p.project.review_summary import summary_section
-from swarmp2p.project.security_review_privacy import data_disclosure_section, privacy_guarantees_section
+from swarmp2p.project.security_review_privacy import (
+    data_disclosure_section,
+    describe_boosting_disclosure,
+    privacy_guarantees_section,
+)
 from swarmp2p.project.security_review_sandbox import data_symlink_section, sandbox_section
 from swarmp2p.project.security_review_script import (
     model_download_notice,
@@ -155,9 +159,10 @@ def _describe_disclosure(
         resolve_evaluation_disclosure(terms, plan.tell, plan.lend),
         replace(terms, size=plan.max_model_size),
     )
+    trees_topic, trees_lines = describe_boosting_disclosure(program, terms)
     return (
-        program_kinds.kind_of(program).summarize_disclosure(terms, sharing, has_statistics=True),
-        data_disclosure_section(largest, sharing, has_statistics=True, is_founder=True, in_study=True),
+        program_kinds.kind_of(program).summarize_disclosure(terms, sharing, has_statistics=True) | trees_topic,
+        data_disclosure_section(largest, sharing, has_statistics=True, is_founder=True, in_study=True) + trees_lines,
         privacy_guarantees_section(terms, sandboxed=sandboxed, max_weight=NodeSettings().max_weight, in_study=True),
     )
 

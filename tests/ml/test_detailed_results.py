@@ -31,6 +31,19 @@ def test_calibration_totals_of_sites_add_up_to_those_of_the_pooled_cases():
     assert all(10 <= point.events <= point.cases - 10 for point in merged.curve())
 
 
+@pytest.mark.parametrize("slope", [0.5, 1, 2])
+def test_calibration_slope_is_estimated_from_the_shared_bins(slope):
+    def metrics(cases):
+        return summarize_details([SiteResults("north", cases.scores, cases.details)])["calibration"][0]["metrics"]
+
+    truth, risks = predictions(20_000)
+    distorted = 1 / (1 + (1 / risks - 1) ** (1 / slope))
+    assert metrics(ClassificationResults(truth, distorted))["calibration slope"]["value"] == pytest.approx(
+        slope, rel=0.05
+    )
+    assert "calibration slope" not in metrics(ClassificationResults(risks > 0.5, distorted))
+
+
 def test_only_a_badly_calibrated_model_gets_a_warning():
     assert not any(
         CalibrationTotals.from_predictions(*predictions(count, seed)).warning()

@@ -21,8 +21,6 @@ def test_each_row_is_tested_in_exactly_one_fold(monkeypatch, framework):
     def run(**params):
         monkeypatch.setattr(swarmp2p, "params", lambda: params)
         exec(source, names := {})
-        if framework == "sklearn":
-            return names, [*names["x_test"].index], [*names["x"].index]
         return names, [*names["test_rows"]], [*names["train_rows"]]
 
     for count, extra in ((5, {}), (3, {"folds": 3})):
@@ -33,7 +31,7 @@ def test_each_row_is_tested_in_exactly_one_fold(monkeypatch, framework):
     if framework == "numpy":
         names["model"].train(1)
         assert 0 < abs(names["model"].arrays["weight"]).max() < 1e-8
+    elif framework == "sklearn":
+        assert names["model"]._schedule.learning_rate == 1e-9
     else:
-        assert (
-            names["model"].regressor[-1].eta0 if framework == "sklearn" else names["optimizer"].defaults["lr"]
-        ) == 1e-9
+        assert names["optimizer"].defaults["lr"] == 1e-9

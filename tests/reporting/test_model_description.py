@@ -20,7 +20,7 @@ from tests.peer.evaluation.made_up import CID
 from tests.reporting.told_swarm import ToldSwarm, report_of
 
 SWARM = ToldSwarm(2, 4, stops=True, only_votes=True)
-SCRIPT = (files("swarmp2p.project.templates") / "table_sklearn.py").read_bytes()
+SCRIPT = (files("swarmp2p.project.templates") / "train_sklearn.py").read_bytes()
 DICTIONARY = """label = "died"
 fields = [
     { name = "age", unit = "years" },
@@ -65,6 +65,10 @@ def test_coefficients_of_categories_are_withheld_by_default(tmp_path):
     assert [value for _, value in texts(describe(tmp_path).coefficient_table())] == ["2", "0.5", "withheld", "withheld"]
 
 
+def test_full_equation_can_be_released_after_training(tmp_path):
+    assert texts(replace(describe(tmp_path), shows_full_equation=True).coefficient_table())[2] == ["sex = F", "−0.25"]
+
+
 @pytest.mark.parametrize("options", [{"public": False}, {"is_best": False}])
 def test_private_or_outdated_model_has_no_coefficients(tmp_path, options):
     assert describe(tmp_path, **options).coefficient_table() is None
@@ -106,6 +110,14 @@ def test_report_omits_the_curve_of_a_site_that_shares_nothing_or_has_a_rare_clas
     report = report_of(board_with_local_curve(events))
     assert "north" not in report["rounds.csv"]
     assert "No learning curves" in report["report.html"]
+
+
+@pytest.mark.integration
+def test_curve_does_not_magnify_the_last_digit():
+    board = board_with_local_curve(40)
+    board.own_metrics = dict(zip(board.own_metrics, (0.634, 0.636, 0.634), strict=True))
+    curve = report_of(board)["report.html"].partition("accuracy by round")[2].partition("</svg>")[0]
+    assert re.search(r"(?s)> *0\.550?\b.*> *0\.700?\b", curve.replace("<!--", ">"))
 
 
 def test_long_run_keeps_the_metrics_of_the_first_best_and_latest_models(tmp_path):

@@ -169,6 +169,8 @@ def _exclude_identifiers(profiles: Sequence[ColumnProfile], label: str | None) -
     for profile in profiles:
         name, is_label = profile.name, normalize_text(profile.name) == last
         is_flag = len(profile.words) <= 2 and (profile.numbers is None or profile.codes.max() < 2) and is_label
+        if profile.numbers is not None and not profile.words and not identifier_detection.is_person_id_column(name):
+            is_flag |= profile.codes.max() == 1 and {*np.unique(profile.numbers)} == {0, 1}  # Such as `sent_email`.
         if is_label and label:
             profile.is_shared = True
             if len(profile.words) > 2 and identifier_detection.is_person_id_column(name):

@@ -213,7 +213,8 @@ class ModelLoader:
         ctx = self._ctx
         view = ctx.view
         has_voted = ctx.store.report is not None and ctx.store.report.head == model
-        if has_voted or ctx.is_nested or not ctx.trains or ctx.learner.capabilities.has_stateful_evaluation:
+        learner = ctx.learner.capabilities
+        if has_voted or ctx.is_nested or not ctx.trains or learner.has_stateful_evaluation or learner.manages_rounds:
             return None
         return view.best if view.judged_round and view.best_round and view.best != model else None
 
@@ -399,6 +400,7 @@ class ModelLoader:
         journal, metric_spec = self._ctx.home.journal, self._ctx.manifest.metric
         sign = 1 if metric_spec.maximize else -1
         improved = self._best_score.vote(head, metric, self._ctx.view.best)
+        improved |= self._ctx.learner.capabilities.manages_rounds
         reached = metric_spec.target is not None and sign * (metric - metric_spec.target) >= 0
         flags = ValidationReportFlag.HAS_REPORT
         flags |= ValidationReportFlag.IMPROVED if improved else ValidationReportFlag(0)

@@ -2,49 +2,49 @@
 
 from collections.abc import Mapping
 
-from sklearn.compose import TransformedTargetRegressor, make_column_selector, make_column_transformer
-from sklearn.impute import SimpleImputer
-from sklearn.linear_model import SGDClassifier, SGDRegressor
-from sklearn.metrics import mean_absolute_error, root_mean_squared_error
-from sklearn.model_selection import KFold, train_test_split
-from sklearn.pipeline import make_pipeline
-from sklearn.preprocessing import OneHotEncoder, StandardScaler
+import numpy as np
 
 from swarmp2p import ClassificationResults, read_table, run_config, run_learner  # Needs swarmp2p 0.3
-from swarmp2p.adapters.sklearn import SklearnLearner
+from swarmp2p.adapters.boosting import BoostingLearner
 
 # YOUR DATA: the table in data/, as defined by data.toml. The label's type selects classification or regression.
 patients = read_table()
-x, x_test, y, y_test = train_test_split(patients.drop(columns="LABEL"), patients["LABEL"], random_state=0)
-if "fold" in run_config():  # A study can set `fold` and `folds` for cross-validation, and the learning rate `lr`.
-    folds = [*KFold(run_config().get("folds", 5), shuffle=True, random_state=0).split(patients)]
-    x, x_test = (patients.iloc[rows].copy() for rows in folds[run_config()["fold"]])
-    y, y_test = x.pop("LABEL"), x_test.pop("LABEL")
+label = patients.pop("LABEL")
+rows = np.random.default_rng(0).permutation(len(patients))
+test_rows, train_rows = np.split(rows, [max(1, len(patients) // 4)])
+if "fold" in run_config():  # A study can set `fold` and `folds` for cross-validation, and `l2` and `lr` below.
+    folds = np.array_split(rows, run_config().get("folds", 5))
+    test_rows = folds.pop(run_config()["fold"])
+    train_rows = np.concatenate(folds)
 if run_config().get("validation_site"):  # Such a site of a study never trains, so all of its rows are test data.
-    x_test, y_test = patients.drop(columns="LABEL"), patients["LABEL"]
-is_classification = y.dtype == "category"
-
-# YOUR MODEL. Numeric columns are imputed and scaled with the mean and standard deviation of all members' data.
-numeric = make_pipeline(SimpleImputer(), StandardScaler()), make_column_selector(dtype_include="number")
-categorical = OneHotEncoder(handle_unknown="ignore"), make_column_selector(dtype_include="category")
-preprocessor = make_column_transformer(numeric, categorical, sparse_threshold=0)
-lr = min(0.01, 0.1 / x.shape[1])  # Small steps keep the sites' models close, so that their mean stays calibrated.
-lr = run_config().get("lr", lr)
-if is_classification:
-    model = make_pipeline(preprocessor, SGDClassifier(loss="log_loss", alpha=0.01, learning_rate="constant", eta0=lr))
-else:
-    regressor = make_pipeline(preprocessor, SGDRegressor(alpha=0.001, eta0=lr))
-    model = TransformedTargetRegressor(regressor, transformer=StandardScaler())
+    test_rows = rows
+x = patients.iloc[train_rows]
+y = label.iloc[train_rows]
+x_test = patients.iloc[test_rows]
+y_test = label.iloc[test_rows]
 
 
 def evaluate() -> Mapping[str, float]:
-    if is_classification:
+    """Report on the test rows. The learner chooses its number of trees on a part of the training rows instead."""
+    if model.classes_:
         return ClassificationResults(
-            y_test, model.predict_proba(x_test), classes=model.classes_, rows=x_test.index, calibration=True
+            y_test, model.predict_proba(x_test), classes=model.classes_, rows=test_rows, calibration=True
         )
-    predicted = model.predict(x_test)
-    return {"RMSE": root_mean_squared_error(y_test, predicted), "MAE": mean_absolute_error(y_test, predicted)}
+    error = model.predict(x_test) - y_test
+    return {"RMSE": np.sqrt(np.mean(error**2)), "MAE": np.mean(np.abs(error))}
 
 
-# `swarmp2p predict` applies this pipeline to new rows. If you change x or y above, pass predict=FUNCTION as well.
-run_learner(SklearnLearner(model, x, y, evaluate=evaluate))
+# YOUR MODEL: a logistic or linear regression on all members' rows, with up to `max_trees` boosted trees on top.
+# Secure aggregation cannot hide trees, so with it, only the regression is trained.
+model = BoostingLearner(
+    x,
+    y,
+    l2=run_config().get("l2", 1.0),
+    max_trees=1000,
+    learning_rate=run_config().get("lr", 0.5),  # This applies only to the trees.
+    min_samples_leaf=10,
+    evaluate=evaluate,
+)
+
+# `swarmp2p predict` applies this model to new rows. If you change x or y above, pass predict=FUNCTION as well.
+run_learner(model)

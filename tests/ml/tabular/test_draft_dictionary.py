@@ -44,6 +44,13 @@ def test_draft_omits_value_ranges_and_rare_categories(tmp_path: Path) -> None:
     assert not any(secret in text for secret in ("Patient 1", "104", "leprosy"))
 
 
+def test_flag_is_kept_even_if_its_name_suggests_contact_details(tmp_path: Path) -> None:
+    rows = "".join(f"{at % 2},{10115 + at % 2},{at % 3 // 2}\n" for at in range(60))
+    (tmp_path / "mine.csv").write_text(f"sent_email,zip,ill\n{rows}")
+    fields = tomllib.loads(draft_dictionary(tmp_path / "mine.csv")[0])["fields"]
+    assert [field["name"] for field in fields] == ["sent_email", "ill"]
+
+
 def test_new_project_reads_the_table_with_the_drafted_dictionary(tmp_path: Path) -> None:
     folder, path = tmp_path / "new", patients(tmp_path)
     CliRunner().invoke(new_command, [str(folder), "--for", "sklearn", "--data", str(path)], catch_exceptions=False)
@@ -51,7 +58,7 @@ def test_new_project_reads_the_table_with_the_drafted_dictionary(tmp_path: Path)
     program = (folder / "program/train.py").read_text()
     assert "patients = read_table()" in program
     assert (folder / "data/mine.csv").resolve() == path
-    assert 'patients.drop(columns="ill"), patients["ill"]' in program
+    assert 'patients.pop("ill")' in program
     assert not (folder / "program/made_up.csv").exists()
 
 

@@ -1,0 +1,131 @@
+"""Compare the project that `swarmp2p new --data` drafts with scikit-learn's standard models, on ten public tables.
+
+A quarter of each table is set aside for testing. The largest site drafts the project from its other rows, and each
+site runs the drafted script on its own. The learners then train in this process, with the draft's merge rule. The
+baselines get exactly the rows that the scripts passed to the learners.
+"""
+
+import argparse
+import json
+import logging
+import runpy
+import sys
+from collections.abc import Sequence
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Any
+from unittest.mock import patch
+
+import numpy as np
+import pandas as pd
+from scipy.special import logit
+from sklearn.linear_model import LogisticRegression
+from sklearn.metrics import r2_score, roc_auc_score
+
+import swarmp2p
+from benchmarks.learning.public_tables import TABLES, PublicTable
+from swarmp2p.common.project_dir import ProjectDir
+from swarmp2p.project.script_drafts import BOOSTING_TEMPLATE, build_script_project_files
+from swarmp2p.sandbox.dry_run import load_project_swarm_settings
+from swarmp2p.sandbox.proxy_learner import round_to_two_significant_digits
+from swarmp2p.simulation.standard_models import predict_with_standard_models
+
+MAX_LINEAR_GAP = 0.003
+AIMED_GAP = 0.01
+AIMED_SLOPES = (0.75, 1.25)
+
+
+def train_draft(folder: Path, tables: Sequence[pd.DataFrame]) -> tuple[list[dict[str, Any]], int]:
+    """Train a project with one member per table. Return each script's variables, and the number of rounds."""
+    scripts = []
+    for table in tables:
+        with patch.multiple(swarmp2p, read_table=table.copy, run_learner=lambda learner: None):
+            scripts.append(runpy.run_path(str(folder / "program/train.py")))
+        scripts[-1]["model"].weight = round_to_two_significant_digits(scripts[-1]["model"].weight)
+    terms = load_project_swarm_settings(ProjectDir(folder))
+    history = swarmp2p.simulate(
+        lambda member: scripts[member]["model"],
+        members=len(scripts),
+        rounds=terms.max_rounds,
+        sync_interval=terms.sync_interval,
+        rule=terms.rule,
+    )
+    return scripts, len(history.rounds)
+
+
+def score(y: pd.Series, predicted: Any) -> float:
+    """Return the AUC, which is the mean over the classes if there are several, or R² for a numeric outcome."""
+    if predicted.ndim == 1:
+        return float(r2_score(y, predicted))
+    return float(roc_auc_score(pd.get_dummies(y), predicted))
+
+
+def calibration_slope(y: pd.Series, predicted: Any) -> float:
+    """Return the slope of the outcome on the prediction, or its mean over the classes' log-odds."""
+    if predicted.ndim == 1:
+        return float(np.polyfit(predicted, y, 1)[0])
+    log_odds = logit(predicted.clip(1e-6, 1 - 1e-6)).T
+    fits = [LogisticRegression(C=1e9).fit(each[:, None], y.cat.codes == code) for code, each in enumerate(log_odds)]
+    return float(np.mean([fit.coef_ for fit in fits]))
+
+
+def measure(source: PublicTable, seed: int, folder: Path) -> dict[str, float]:
+    """Return the figures for one random split of a table."""
+    rows, sites = source.load()
+    is_test = np.random.default_rng(seed).random(len(rows)) < 0.25
+    counts = sites[~is_test].value_counts()
+    at_site = [~is_test & (sites == name) for name in counts.index[counts > 1]]  # A script needs two rows.
+    rows.to_csv(folder / "all.csv", index=False)
+    rows[at_site[0]].to_csv(folder / "founder.csv", index=False)
+    (folder / "program").mkdir()
+    figures: dict[str, float] = {"rows": len(rows), "sites": len(at_site)}
+    for name, template in (("swarm linear", "sklearn"), ("swarm", BOOSTING_TEMPLATE)):
+        for path, text in build_script_project_files("trial", template, folder / "founder.csv", source.label)[
+            0
+        ].items():
+            (folder / path).write_text(text, encoding="utf-8")
+        table = swarmp2p.read_table(folder / "all.csv", folder / "program/data.toml")
+        scripts, rounds = train_draft(folder, [table[selected] for selected in at_site])
+        x_test = table[is_test].drop(columns=source.label)
+        y_test = table[is_test][source.label]
+        predicted = scripts[0]["model"].table_predictor()[0](x_test)
+        figures[name] = score(y_test, predicted)
+    for place, used in (("pooled", scripts), ("largest", scripts[:1])):
+        x, y = (pd.concat([script[name] for script in used]) for name in ("x", "y"))
+        for kind, baseline in zip(
+            ("linear", "trees"), predict_with_standard_models(x, y, x_test).values(), strict=True
+        ):
+            figures[f"{place} {kind}"] = score(y_test, baseline)
+    return figures | {"slope": calibration_slope(y_test, predicted), "rounds": rounds}
+
+
+def main() -> int:
+    """Print each table's means and the aims that it misses. Returns 1 if a linear model is not the pooled one."""
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--tables", nargs="+", choices=TABLES, default=[*TABLES])
+    parser.add_argument("--splits", type=int, default=3, help="the number of random splits of each table")
+    parser.add_argument("--json", type=Path, metavar="FILE", help="write the figures")
+    options = parser.parse_args()
+    logging.disable(logging.WARNING)
+    failed = False
+    results: dict[str, list[dict[str, float]]] = {}
+    for name in options.tables:
+        splits = results[name] = []
+        for seed in range(options.splits):
+            with TemporaryDirectory() as folder:
+                splits.append(measure(TABLES[name], seed, Path(folder)))
+        mean = pd.DataFrame(splits).mean()
+        gap = max(abs(split["swarm linear"] - split["pooled linear"]) for split in splits)
+        failed |= gap > MAX_LINEAR_GAP
+        misses = [place for place in ("pooled", "largest") if mean["swarm"] < mean.filter(like=place).max() - AIMED_GAP]
+        misses += ["slope"] * (not AIMED_SLOPES[0] <= mean["slope"] <= AIMED_SLOPES[1])
+        misses += ["THE BOUND ON THE LINEAR GAP"] * (gap > MAX_LINEAR_GAP)
+        figures = ", ".join(f"{key} {round(value, 4):g}" for key, value in mean.items())
+        print(f"{name}: {figures}, largest linear gap {gap:.4f}; misses: {', '.join(misses) or 'none'}", flush=True)
+    if options.json:
+        options.json.write_text(json.dumps(results, indent=2), encoding="utf-8")
+    return int(failed)
+
+
+if __name__ == "__main__":
+    sys.exit(main())

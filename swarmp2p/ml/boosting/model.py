@@ -1,0 +1,135 @@
+"""The tensors of a linear model with boosted trees, and its scores for a set of rows."""
+
+from collections.abc import Mapping, Sequence
+from enum import IntEnum
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from swarmp2p.ml.boosting.bins import assign_bins
+from swarmp2p.ml.boosting.linear import COEFFICIENTS_TENSOR, Tensors
+from swarmp2p.ml.boosting.trees import Bins, TreeFormat, Trees
+from swarmp2p.ml.tabular.scaling import FloatArray, column_means, compute_standardization_divisors
+
+TARGET_PREFIX = "target."
+
+
+class Stage(IntEnum):
+    """The work that the sites did for a merged model."""
+
+    INITIAL = 0
+    SCALING = 1
+    LINEAR = 2
+    TREES = 3
+    FINISHED = 4
+
+
+def read_count(model: Mapping[str, NDArray[Any]], name: str, maximum: int = 2**31) -> int:
+    """Return an untrusted counter within its bounds. Counters are floats, which secure aggregation rounds less."""
+    return round(min(max(0.0, float(model[name][0])), maximum))
+
+
+def read_stage(model: Tensors) -> Stage:
+    """Return the stage of a model."""
+    return Stage(read_count(model, "stage", Stage.FINISHED))
+
+
+def grown_trees(model: Tensors) -> Trees:
+    """Return all trees, including those that have not lowered the validation loss yet."""
+    return model["trees.nodes"][: read_count(model, "trees.grown")]
+
+
+def kept_trees(model: Tensors) -> Trees:
+    """Return the trees up to the round with the lowest validation loss, with which the model predicts."""
+    return grown_trees(model)[: read_count(model, "trees.kept")]
+
+
+def read_scaling(model: Tensors, prefix: str = "") -> tuple[FloatArray, FloatArray]:
+    """Return the means and deviations of the numeric inputs, or with `TARGET_PREFIX` those of a numeric outcome."""
+    statistics = {name.removeprefix(f"{prefix}scaler."): model[name] for name in model}
+    return column_means(statistics), compute_standardization_divisors(statistics)
+
+
+def unscaled_coefficients(model: Tensors) -> FloatArray:
+    """Return the intercepts and then the coefficients of each input, in the units of the columns and the outcome."""
+    coefficients = np.array(model[COEFFICIENTS_TENSOR], np.float64)
+    means, deviations = read_scaling(model)
+    numeric = coefficients[1 : 1 + len(means)]
+    numeric /= deviations[:, None]
+    coefficients[0] -= means @ numeric
+    if f"{TARGET_PREFIX}scaler.mean" in model:
+        mean, deviation = read_scaling(model, TARGET_PREFIX)
+        coefficients *= deviation
+        coefficients[0] += mean
+    return coefficients
+
+
+class ScoredRows:
+    """Rows that successive models score. Their scaling, their bins and the sum of the earlier trees are cached.
+
+    Args:
+        inputs: The numeric columns, with NaN for missing values, followed by the indicators of categories.
+        tree_format: The format of the models' trees.
+    """
+
+    def __init__(self, inputs: FloatArray, tree_format: TreeFormat) -> None:
+        self.inputs = inputs
+        self._format = tree_format
+        self._design: tuple[FloatArray, FloatArray] | None = None
+        self._bins: tuple[NDArray[np.int64], Bins] | None = None
+        self._tree_sums: tuple[Trees, FloatArray] | None = None
+
+    def design(self, model: Tensors) -> FloatArray:
+        """Return a column of ones and the standardized inputs, in which missing values have the mean."""
+        scaling = np.stack(read_scaling(model))
+        # Each merge changes the last digits of the statistics.
+        if self._design is None or (np.abs(scaling - self._design[0]) > 1e-10 * scaling[1]).any():
+            design = np.column_stack([np.ones(len(self.inputs)), self.inputs])
+            numeric = design[:, 1 : 1 + scaling.shape[1]]
+            numeric -= scaling[0]
+            numeric /= scaling[1]
+            numeric[np.isnan(numeric)] = 0
+            self._design = (scaling, design)
+        return self._design[1]
+
+    def bins(self, model: Tensors) -> Bins:
+        """Return the inputs' bins."""
+        if self._bins is None or not np.array_equal(model["trees.grid"], self._bins[0]):
+            self._bins = (model["trees.grid"], assign_bins(self.inputs, model["trees.grid"]))
+            self._tree_sums = None
+        return self._bins[1]
+
+    def scores(self, model: Tensors, trees: Trees) -> FloatArray:
+        """Return the scores of the linear model plus those of `trees`."""
+        scores: FloatArray = self.design(model) @ model[COEFFICIENTS_TENSOR]
+        if not len(trees):
+            return scores
+        bins = self.bins(model)
+        if self._tree_sums is None or not np.array_equal(trees[: len(self._tree_sums[0])], self._tree_sums[0]):
+            self._tree_sums = (trees[:0], np.zeros_like(scores))
+        known, sums = self._tree_sums
+        self._tree_sums = (trees, sums + self._format.predict(trees[len(known) :], bins))
+        return scores + self._tree_sums[1]
+
+    def importance(self, model: Tensors, predictors: Sequence[slice]) -> FloatArray:
+        """Return the mean absolute change of the scores when each predictor gets the previous row's value.
+
+        The rows must be in random order. A predictor's result is stored at the first of its inputs.
+        """
+        design = self.design(model)[:, 1:]
+        differences = np.roll(design, 1, axis=0) - design
+        changes = np.stack([differences[:, each] @ model[COEFFICIENTS_TENSOR][1:][each] for each in predictors])
+        starts = np.array([each.start for each in predictors])
+        for tree in kept_trees(model):
+            columns = self._format.split_columns(tree)
+            used = np.unique(starts.searchsorted(columns[columns >= 0], "right") - 1)
+            variants = np.tile(self.bins(model), (1 + len(used), 1, 1))
+            for variant, index in zip(variants[1:], used, strict=True):
+                variant[:, predictors[index]] = np.roll(variant[:, predictors[index]], 1, axis=0)
+            scores = self._format.predict(tree[None], variants.reshape(-1, design.shape[1]))
+            scores = scores.reshape(len(variants), len(design), -1)
+            changes[used] += scores[1:] - scores[0]
+        importance = np.zeros(design.shape[1])
+        importance[starts] = np.abs(changes).mean(axis=(1, 2))
+        return importance

@@ -1,0 +1,121 @@
+"""The step from one merged model to the state that the sites work on next.
+
+A model holds a state, which all sites send alike, and the means of their `sums.*` tensors. Every site derives the next
+state from the merged model alone, so it can restart or join in any round.
+"""
+
+import logging
+from collections.abc import Mapping
+from dataclasses import dataclass
+
+import numpy as np
+
+from swarmp2p.ml.boosting import linear, slots
+from swarmp2p.ml.boosting.bins import choose_grid
+from swarmp2p.ml.boosting.linear import Tensors
+from swarmp2p.ml.boosting.model import Stage, grown_trees, read_count, read_scaling, read_stage
+from swarmp2p.ml.boosting.trees import TreeFormat, Trees
+
+MAX_TREE_ROUNDS = 60
+MAX_ROUNDS = 2 + linear.MAX_STEPS + MAX_TREE_ROUNDS
+"""The number of merges within which training ends."""
+PATIENCE = 6
+MIN_RELATIVE_GAIN = 1e-3
+"""The part of the validation loss that further trees must remove to be kept."""
+PROBE = 4 + np.pi / 2000
+"""A number that every site sends. Secure aggregation changes it slightly, and 16-bit codecs by more than 0.001."""
+
+_log = logging.getLogger(__name__)
+
+
+@dataclass(frozen=True, slots=True)
+class Schedule:
+    """The settings that all sites share, as `BoostingLearner` describes them."""
+
+    tree_format: TreeFormat
+    max_trees: int
+    learning_rate: float
+    l2: float
+
+    def initial_tensors(self, numeric_inputs: int) -> Tensors:
+        """Return the initial model without its scalers."""
+        shape = self.tree_format
+        scalars = ("stage", "round", "probe", "log_rows", "trees.grown", "trees.kept", "trees.rounds", "trees.stale")
+        return {
+            **{name: np.zeros(1) for name in scalars},
+            **linear.initial_tensors(shape.inputs, shape.outputs),
+            "trees.grid": np.zeros((numeric_inputs, 2), np.int64),
+            "trees.nodes": np.zeros((self.max_trees, shape.width), np.int32),
+            "sums.slots": np.zeros((slots.SLOTS, slots.HEADER_LENGTH)),
+            "sums.trees": np.zeros((slots.SLOTS if self.max_trees else 0, shape.width)),
+            "sums.validation": np.zeros(2),
+            "sums.importance": np.zeros(shape.inputs),
+        }
+
+    def without_invalid_trees(self, merged: Tensors) -> Tensors:
+        """Cut a model's trees off at the first invalid one, so that training resumes from there."""
+        valid = self.tree_format.are_valid(grown_trees(merged))
+        if valid.all():
+            return merged
+        count = int(valid.argmin())
+        _log.warning("Tree %d of the model is malformed. It and all later trees are left out.", count)
+        kept = min(count, read_count(merged, "trees.kept"))
+        counters = {"stage": Stage.TREES, "trees.grown": count, "trees.kept": kept, "trees.stale": 0, "trees.rounds": 0}
+        return _cleared(merged, "sums.") | _scalars(counters)
+
+    def next_state(self, merged: Tensors, *, may_grow_trees: bool) -> Tensors:
+        """Return the next state, with zeros in place of the sums."""
+        stage = read_stage(merged)
+        rounds = read_count(merged, "round")
+        present_rows = slots.count_rows(merged["sums.slots"])
+        rows = max(present_rows, 10 ** merged["log_rows"].clip(0, 12)[0])
+        state = _cleared(merged, "sums.") | _scalars({"round": rounds + 1, "probe": PROBE, "log_rows": np.log10(rows)})
+        if stage < Stage.LINEAR:
+            return state | _scalars({"stage": stage + 1})
+        if stage is Stage.LINEAR:
+            state |= linear.take_step(merged, self.l2, rows)
+            # An absent site gets the remaining steps to return, because the fit would otherwise leave it out.
+            if not (linear.has_converged(state) and present_rows > 0.98 * rows):
+                if rounds <= linear.MAX_STEPS:
+                    return state
+                _log.warning("The linear model has not converged on all sites' rows in %d steps.", linear.MAX_STEPS)
+            state = _cleared(state, "search.")
+            if may_grow_trees:
+                return state | {"trees.grid": choose_grid(*read_scaling(merged))} | _scalars({"stage": Stage.TREES})
+        elif stage is Stage.TREES and may_grow_trees:
+            return state | self._add_trees(merged)
+        return state | _scalars({"stage": Stage.FINISHED})
+
+    def _add_trees(self, merged: Tensors) -> Tensors:
+        trees = grown_trees(merged)
+        kept_loss, grown_loss = merged["sums.validation"]
+        has_improved = grown_loss < kept_loss * (1 - MIN_RELATIVE_GAIN)
+        kept = len(trees) if has_improved else read_count(merged, "trees.kept", len(trees))
+        stale = 0 if has_improved else read_count(merged, "trees.stale") + 1
+        rounds = read_count(merged, "trees.rounds") + 1
+        trees = np.concatenate([trees, self._receive_trees(merged)])
+        stage = Stage.TREES
+        if stale > PATIENCE or rounds >= MAX_TREE_ROUNDS or len(trees) > self.max_trees:
+            stage = Stage.FINISHED
+            trees = trees[:kept]
+        counters = {"trees.grown": len(trees), "trees.kept": kept, "trees.stale": stale, "trees.rounds": rounds}
+        nodes = np.pad(trees, [(0, self.max_trees - len(trees)), (0, 0)])
+        return {"trees.nodes": nodes} | _scalars({"stage": stage, **counters})
+
+    def _receive_trees(self, merged: Tensors) -> Trees:
+        """Return the sites' valid new trees, each scaled by the learning rate and by its site's share."""
+        shares, contents = slots.read_slots(merged["sums.slots"], merged["sums.trees"])
+        trees = np.rint(contents)
+        valid = self.tree_format.are_valid(trees) & (np.abs(contents - trees) < 1e-3).all(axis=1) & (shares < 1 + 1e-9)
+        if not valid.all():
+            _log.warning("Rejected %d of this round's %d trees as malformed.", (~valid).sum(), len(valid))
+        trees[:, self.tree_format.splits :] *= self.learning_rate * shares[:, None]
+        return np.asarray(np.rint(trees[valid & trees.any(axis=1)]), np.int32)
+
+
+def _cleared(model: Tensors, prefix: str) -> Tensors:
+    return {name: np.zeros_like(value) if name.startswith(prefix) else value for name, value in model.items()}
+
+
+def _scalars(values: Mapping[str, float]) -> Tensors:
+    return {name: np.array([value], np.float64) for name, value in values.items()}
