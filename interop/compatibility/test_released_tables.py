@@ -6,6 +6,7 @@ import tarfile
 import pandas as pd
 import pytest
 
+from interop.released import make_boosted_project
 from interop.released.make_table_project import ARCHIVES
 from interop.support.cli_runner import run_in_process
 from swarmp2p import load_model, table
@@ -13,12 +14,23 @@ from swarmp2p.common.project_dir import ProjectDir
 from swarmp2p.sandbox.table_codes import find_undecided_codes, migrate_guessed_codes
 
 
+def unpack(file, folder):
+    with tarfile.open(file) as archive:
+        archive.extraction_filter = getattr(tarfile, "data_filter", None)
+        archive.extractall(folder)
+    return folder
+
+
 @pytest.fixture
 def disks(tmp_path):
-    with tarfile.open(ARCHIVES / "f080f565.tar.xz") as archive:
-        archive.extraction_filter = getattr(tarfile, "data_filter", None)
-        archive.extractall(tmp_path)
-    return tmp_path
+    return unpack(ARCHIVES / "f080f565.tar.xz", tmp_path)
+
+
+@pytest.mark.parametrize("file", sorted(make_boosted_project.ARCHIVES.iterdir()), ids=lambda file: file.name)
+def test_boosted_trees_predict_as_before(file, tmp_path):
+    site = unpack(file, tmp_path) / "founder"
+    now = load_model(site / "heart").predict(site / "patients.csv")
+    assert [*now.probability_yes] == pytest.approx([*pd.read_csv(site / "predictions.csv").probability_yes])
 
 
 @pytest.mark.parametrize(("name", "guesses"), [("founder", 0), ("partner", 2)])
