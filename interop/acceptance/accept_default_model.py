@@ -35,7 +35,7 @@ def test_six_sites_train_the_draft_without_an_edit(tmp_path):
             command.ends()
             assert "Each leaf reveals" in (site.cd("thyroid") / "REVIEW.md").read_text()
         runs = [site.start("run") for site in partners]
-        runs[0].until(r"round +30\b")
+        runs[0].until("round number 25 merged")
         runs[0].kill()
         runs[0] = partners[0].start("run")
         outputs = [run.ends() for run in runs]
