@@ -187,6 +187,8 @@ class ProxyAndRelayRouter:
         """
         proxied = [partial(self._connect_via_proxy, *address) for address in addresses if proxy_url_for(*address)]
         relays = [relay for relay in self._relays_to(peer) if not self._host.activity.is_absent(peer, relay)]
+        if self._host.activity.is_idle and peer not in self._host.connected():
+            relays = []
         calls = [partial(self.connect_via_relay, relay, f"0x{peer.hex()}") for relay in relays]
         if self._host.can_dial_us(peer):
             calls.insert(0, partial(self._relay.reverse_dial, peer))
