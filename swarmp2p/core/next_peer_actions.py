@@ -48,7 +48,7 @@ from swarmp2p.core.model_slices import (
     member_rank_among_slice_aggregators,
     shuffle_members,
 )
-from swarmp2p.core.pacing import failover_timer_start, offline_members, slow_member_aggregation_delay
+from swarmp2p.core.pacing import failover_timer_start, offline_members, ready_members, slow_member_aggregation_delay
 from swarmp2p.core.round_rules import (
     count_consecutive_missed_rounds,
     min_updates_in_merge,
@@ -728,7 +728,7 @@ def _decide_training_during_merge(
         and update.trained
         and not update.round
         and update.base == model == store.loaded
-        and view.submitted >> me.index & 1
+        and ready_members(view, store) >> me.index & 1
         and view.merged_rounds + 1 < view.max_rounds
     ):
         return [act.TrainOn(update.digest)]

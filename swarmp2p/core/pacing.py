@@ -91,6 +91,8 @@ def deadline_for_submitting_update(
     ready = max(now, opened + others_duration)
     if store.others_ready is not None and store.others_ready.round == view.round:
         ready = store.others_ready.at
+        if store.max_submission_delay and ready_members(view, store).bit_count() >= view.threshold:
+            return ready + straggler_grace(store, config)  # Their delayed submissions will schedule the seal for then.
     return max(ready, opened + declared_interval_time) + straggler_grace(store, config)
 
 

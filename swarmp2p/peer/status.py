@@ -19,6 +19,7 @@ from swarmp2p.common.files import write_atomically
 from swarmp2p.core.errors import QuotaExceeded
 from swarmp2p.core.local_state import RoundMergeState
 from swarmp2p.core.messages import Attestation, Claim
+from swarmp2p.core.pacing import ready_members
 from swarmp2p.core.round_rules import best_model
 from swarmp2p.core.types import Address, Phase, iter_bits
 from swarmp2p.dataplane.content.unixfs import cid
@@ -47,7 +48,7 @@ def build_status(ctx: Context, reconciler: ActionTaskReconciler | None, isolatio
     `isolation_reasons` is the latest explanation of why no other member could be reached.
     """
     view = ctx.view
-    waiting = view.wait_for & ~view.submitted if view.phase is Phase.COLLECTING else 0
+    waiting = view.wait_for & ~ready_members(view, ctx.store) if view.phase is Phase.COLLECTING else 0
     members = {m.index: m.address for m in view.members}
     network = ctx.host.status()
     return Status(

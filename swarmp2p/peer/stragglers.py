@@ -68,8 +68,8 @@ class StragglerTracker:
         ctx = self._ctx
         if not ctx.store.max_submission_delay or ctx.store.ready_rounds.get(ctx.store.me) == ctx.view.round:
             return  # A submission that is retried has waited already.
-        ctx.store.ready_rounds[ctx.store.me] = ctx.view.round
         message = encode_change_notification(Hint(ctx.view.round))
+        self._on_ready(ctx.store.me, message)
         with trio.move_on_after(ctx.store.max_submission_delay):
             while True:
                 self._delivery.send(UPDATE_READY_TOPIC, message)

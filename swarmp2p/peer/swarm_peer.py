@@ -25,7 +25,7 @@ from swarmp2p.control.terms.manifest import SECONDS_PER_DAY
 from swarmp2p.core.aliases import PEER_OPTIONS, accepts_old_names
 from swarmp2p.core.config import PeerSettings
 from swarmp2p.core.errors import BallotRefused, ConfigError, SwarmError
-from swarmp2p.core.pacing import training_start_time
+from swarmp2p.core.pacing import ready_members, training_start_time
 from swarmp2p.core.types import NO_ADDRESS, Address, Digest, Phase, VoteKind
 from swarmp2p.dataplane.content.interface import ContentStore, OpenStore
 from swarmp2p.dataplane.content.unixfs import cid
@@ -389,7 +389,8 @@ class SwarmPeer:
         ctx = self._ctx
         if ctx.store.pace and ctx.clock() < training_start_time(ctx.view, ctx.store) + ctx.store.pace:
             return ctx.view.round, ""  # Members that are off or have no new data are normal in such a swarm.
-        return ctx.view.round, describe_awaited_members(ctx.view, ctx.config, ctx.store.me, ctx.host.connected())
+        view = replace(ctx.view, submitted=ready_members(ctx.view, ctx.store))  # Ready members are not the cause.
+        return view.round, describe_awaited_members(view, ctx.config, ctx.store.me, ctx.host.connected())
 
     def _on_applied(self, number: int, merged: Digest, metric: float | None) -> None:
         self._evaluation.on_head_applied(number, merged)

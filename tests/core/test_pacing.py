@@ -88,3 +88,13 @@ def test_sole_member_has_no_deadline() -> None:
     store = a_store()
     update_state_from_contract(collecting(1), store, CONFIG, T0)
     assert deadline_for_submitting_update(collecting(1), store, CONFIG, INTERVAL, T0) == math.inf
+
+
+def test_delayed_submissions_give_the_same_deadline_as_immediate_ones():
+    store = a_store()
+    view = collecting(4)
+    config = replace(CONFIG, grace=8)
+    store.max_submission_delay = 52
+    store.ready_rounds = {view.member_at(index).address: view.round for index in (1, 2)}
+    update_state_from_contract(view, store, config, T0 + 30)
+    assert deadline_for_submitting_update(view, store, config, INTERVAL, T0 + 40) == T0 + 30 + GRACE
