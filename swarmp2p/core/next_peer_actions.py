@@ -418,9 +418,11 @@ class _AggregationActionPlanner:
 def _skipped_members(view: View, store: LocalState) -> Bitmap:
     """Return the members whose turns this peer does not wait for.
 
-    In a large swarm, a missing connection more often means overload, which duplicated work would make worse.
+    In a large swarm, or if half of the members seem offline, the cause is more often overload or this peer's own link.
+    Duplicated work would make either worse.
     """
-    return offline_members(view, store) if len(view.members) <= MAX_PEERS_FOR_FULL_MESH + 1 else 0
+    offline = offline_members(view, store)
+    return offline if 2 * offline.bit_count() < len(view.members) <= MAX_PEERS_FOR_FULL_MESH + 1 else 0
 
 
 def _turn_of(me: Member, order: tuple[int, ...], skipped: Bitmap) -> int:
