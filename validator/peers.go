@@ -6,6 +6,7 @@ import (
 	"net"
 	"slices"
 	"strings"
+	"sync"
 	"sync/atomic"
 	"time"
 
@@ -75,6 +76,7 @@ func (a *app) Query(_ context.Context, req *abci.RequestQuery) (*abci.ResponseQu
 
 // keepConnected dials the listed peers and drops all others. CometBFT's own dialing slows down and finally gives up.
 func (n *node) keepConnected() {
+	var dialing sync.Map
 	for network := n.comet.Switch(); ; time.Sleep(time.Second/2 + rand.N(time.Second)) {
 		listed := n.app.peers.get()
 		for _, connected := range network.Peers().Copy() {
@@ -83,10 +85,21 @@ func (n *node) keepConnected() {
 			}
 		}
 		for id, peer := range listed {
-			if address := peer.address(id); !network.IsDialingOrExistingAddress(address) {
-				go network.DialPeerWithAddress(address)
+			if _, isBusy := dialing.LoadOrStore(id, true); !isBusy {
+				go func() {
+					defer dialing.Delete(id)
+					dial(network, peer.address(id))
+				}()
 			}
 		}
+	}
+}
+
+// dial pauses after a failure in proportion to its duration. CometBFT allows a handshake 3 s, and on an overloaded machine,
+// prompt retries would keep the supervisors too busy with new tunnels to ever complete one.
+func dial(network *p2p.Switch, address *p2p.NetAddress) {
+	if started := time.Now(); !network.IsDialingOrExistingAddress(address) && network.DialPeerWithAddress(address) != nil {
+		time.Sleep(rand.N(1 + min(8*time.Since(started), 30*time.Second)))
 	}
 }
 

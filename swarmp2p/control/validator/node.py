@@ -28,6 +28,8 @@ POLL_INTERVAL, GREETING_INTERVAL = 1.0, 10.0
 MAX_RESTART_DELAY = 15.0
 _STARTUP_POLL_INTERVAL = 0.25
 _MIN_GREETING_INTERVAL = 2.0
+_IDLE_TIME_PER_GREETING = 10
+"""The multiple of a greeting's duration that passes before an early next one, which spares a busy machine."""
 _VOTE_TIMEOUT = 8
 """`voteTimeout` in validator/presence.go, after which only actual votes count."""
 
@@ -137,7 +139,7 @@ class ValidatorNode:
 
     @property
     def can_read(self) -> bool:
-        """Whether the node is registered and has the blocks of another running site, even if it may not sign."""
+        """True once the node is registered and has caught up with a running site, even if it may not sign."""
         if (status := self.status) is None or status.keys.get(self.account) != status.key:
             return False
         heights = [peer.greeting.height for peer in self.peers.values()]
@@ -225,9 +227,12 @@ class ValidatorNode:
     async def _keep_greeting(self, site: Account) -> None:
         while True:
             try:
+                started_at = trio.current_time()
                 self.peers[site] = await self._greet(site)
                 with trio.move_on_after(GREETING_INTERVAL):
-                    await trio.sleep(_MIN_GREETING_INTERVAL)
+                    await trio.sleep(
+                        _MIN_GREETING_INTERVAL + _IDLE_TIME_PER_GREETING * (trio.current_time() - started_at)
+                    )
                     while not self._expects_news_from(site):
                         await trio.sleep(POLL_INTERVAL)
             except (SwarmError, ValidationError) as error:
@@ -237,8 +242,9 @@ class ValidatorNode:
                 await trio.sleep(POLL_INTERVAL)
 
     def _expects_news_from(self, site: Account) -> bool:
-        is_missed = self.status is not None and site in self.status.validators and site not in self.voting
-        return is_missed or not self.peers[site].greeting.signs or self._unseated_at is not None
+        expected = self.voting if self.status and site in self.status.validators else self.running
+        is_missed = self.status is not None and site in self.status.keys and site not in expected
+        return is_missed or (self._unseated_at is not None and self.account not in self.wanted)
 
     async def _greet(self, site: Account) -> Peer:
         assert self._network is not None
