@@ -133,7 +133,7 @@ class DishonestSite:
         for node in [*self.consortium.nodes.values()]:
             node.show(merged_rounds, extra_members)
             if recorded:
-                node.record()
+                node.write_record()
             done = node.run.rounds_done + merged_rounds
             facts = {"settings": render(node.manifest), "members": len(node.view.members)}
             facts |= {"tell": node.sharing.tell, "lend": node.sharing.lend, "params": node.run.params}

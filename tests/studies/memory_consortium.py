@@ -69,6 +69,7 @@ class MemoryNode:
         self.store = SimpleNamespace(me=self.manifest.founders[self.run.sites.index(IDS[folder.parents[3].name])])
         self.config, self.exit_code, self.left_out, self.head = self.manifest.config(), None, (), None
         self._stream, remote = trio.testing.memory_stream_pair()
+        self.record = SimpleNamespace(require=lambda: None)
         self.show(0)
         services = SimpleNamespace(study_run=self.run, _learner=None, _folder=folder)
         MemberNodeServices.attach(services, SimpleNamespace(context=self), nursery)
@@ -91,7 +92,7 @@ class MemoryNode:
             wait_for=sum(1 << index for index, site in enumerate(self.run.sites) if site not in self.left_out),
         )  # fmt: skip
 
-    def record(self):
+    def write_record(self):
         path = record_path(self.folder / "me", self.manifest)
         path.parent.mkdir(exist_ok=True)
         path.write_bytes(record_bytes(self.view.merged_rounds))
