@@ -12,6 +12,7 @@ import pandas as pd
 from swarmp2p.adapters.feature_scaler import SwarmScaler
 from swarmp2p.adapters.table_encoding import TableEncoder, encode_outcome
 from swarmp2p.adapters.tensor_selection import require_callable, require_matching_shapes
+from swarmp2p.common.extras import require_package_extra_installed
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.ml.boosting import linear, slots
 from swarmp2p.ml.boosting.linear import Tensors
@@ -102,6 +103,8 @@ class BoostingLearner:
         self._min_rows = parse_integer_option("min_samples_leaf", min_samples_leaf)
         self._evaluate = require_callable("evaluate", evaluate)
         self._is_masked = _check_project_rule()
+        if max_trees and not self._is_masked:  # Otherwise, a member would fail only after the linear rounds.
+            require_package_extra_installed("sklearn", "sklearn")
         self._x = x
         self._encoder = TableEncoder(x)
         inputs = self._encoder.encode(x)

@@ -13,7 +13,7 @@ from swarmp2p.adapters.boosting import BoostingLearner
 from swarmp2p.ml.boosting import slots
 from swarmp2p.ml.boosting.bins import MISSING_BIN
 from swarmp2p.ml.boosting.model import Stage, grown_trees, read_stage
-from swarmp2p.ml.boosting.schedule import MAX_ROUNDS
+from swarmp2p.ml.boosting.schedule import MAX_ROUNDS, PATIENCE
 from swarmp2p.ml.boosting.trees import TreeFormat
 from swarmp2p.ml.merge.tensors import write_weights
 from swarmp2p.reporting.fitted_model import FittedModel
@@ -141,6 +141,13 @@ def test_linear_fit_waits_for_a_site_that_drops_out():
     assert read_stage(model) is Stage.FINISHED
     train(expected := make_sites(max_trees=0))
     assert sites[0].predict_proba(x := patients()[0]) == pytest.approx(expected[0].predict_proba(x), abs=0.005)
+
+
+def test_rounds_without_a_site_do_not_use_up_the_patience(growing):
+    sites = make_sites()
+    for present, expected in ((sites, Stage.FINISHED), (sites[:2], Stage.TREES)):
+        stalled = merge_round(present, growing) | {"sums.validation": np.ones(2), "trees.stale": np.array([PATIENCE])}
+        assert read_stage(merge_round(sites, stalled)) is expected
 
 
 def test_baselines_train_to_the_end():

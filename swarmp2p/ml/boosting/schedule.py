@@ -69,13 +69,13 @@ class Schedule:
         rounds = read_count(merged, "round")
         present_rows = slots.count_rows(merged["sums.slots"])
         rows = max(present_rows, 10 ** merged["log_rows"].clip(0, 12)[0])
+        is_complete = present_rows > 0.98 * rows  # An absent site gets the rest of a stage's rounds to return.
         state = _cleared(merged, "sums.") | _scalars({"round": rounds + 1, "probe": PROBE, "log_rows": np.log10(rows)})
         if stage < Stage.LINEAR:
             return state | _scalars({"stage": stage + 1})
         if stage is Stage.LINEAR:
             state |= linear.take_step(merged, self.l2, rows)
-            # An absent site gets the remaining steps to return, because the fit would otherwise leave it out.
-            if not (linear.has_converged(state) and present_rows > 0.98 * rows):
+            if not (linear.has_converged(state) and is_complete):
                 if rounds <= linear.MAX_STEPS:
                     return state
                 _log.warning("The linear model has not converged on all sites' rows in %d steps.", linear.MAX_STEPS)
@@ -83,15 +83,15 @@ class Schedule:
             if may_grow_trees:
                 return state | {"trees.grid": choose_grid(*read_scaling(merged))} | _scalars({"stage": Stage.TREES})
         elif stage is Stage.TREES and may_grow_trees:
-            return state | self._add_trees(merged)
+            return state | self._add_trees(merged, is_complete=is_complete)
         return state | _scalars({"stage": Stage.FINISHED})
 
-    def _add_trees(self, merged: Tensors) -> Tensors:
+    def _add_trees(self, merged: Tensors, *, is_complete: bool) -> Tensors:
         trees = grown_trees(merged)
         kept_loss, grown_loss = merged["sums.validation"]
         has_improved = grown_loss < kept_loss * (1 - MIN_RELATIVE_GAIN)
         kept = len(trees) if has_improved else read_count(merged, "trees.kept", len(trees))
-        stale = 0 if has_improved else read_count(merged, "trees.stale") + 1
+        stale = 0 if has_improved else read_count(merged, "trees.stale") + int(is_complete)
         rounds = read_count(merged, "trees.rounds") + 1
         trees = np.concatenate([trees, self._receive_trees(merged)])
         stage = Stage.TREES
