@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"os"
 	"path/filepath"
+	"reflect"
 	"time"
 
 	"github.com/cometbft/cometbft/config"
@@ -78,10 +79,19 @@ func newNode(cfg *config.Config, g genesis, account common.Address, backend *eth
 	))
 	n.consensus = must(n.comet.ConfigureRPC()).ConsensusState.(*consensus.State)
 	n.skipAbsentProposers()
+	setHandshakeTimeout(n.comet, cfg.P2P.HandshakeTimeout)
 	n.app.seenHeight = n.app.tip.Load().header.Number.Int64() + 1
 	markEndOfHeight(cfg, n.app.seenHeight-1)
 	n.witness.update(n.comet.BlockStore(), n.consensus.GetRoundState())
 	return n
+}
+
+// setHandshakeTimeout applies a setting that CometBFT ignores and has no setter for. Its fixed 3 s would have to cover the
+// opening of a tunnel, so a busy or distant site would never connect.
+func setHandshakeTimeout(comet *cmtnode.Node, limit time.Duration) {
+	transport := reflect.ValueOf(comet).Elem().FieldByName("transport")
+	field := reflect.Indirect(transport.Elem()).FieldByName("handshakeTimeout")
+	reflect.NewAt(field.Type(), field.Addr().UnsafePointer()).Elem().Set(reflect.ValueOf(limit))
 }
 
 // markEndOfHeight completes CometBFT's log after a crash between storing a block and logging that. Without the mark, it

@@ -95,8 +95,8 @@ func (n *node) keepConnected() {
 	}
 }
 
-// dial pauses after a failure in proportion to its duration. CometBFT allows a handshake 3 s, and on an overloaded machine,
-// prompt retries would keep the supervisors too busy with new tunnels to ever complete one.
+// dial pauses after a failure in proportion to its duration. On an overloaded machine, prompt retries would keep the
+// supervisors too busy with new tunnels to complete a handshake.
 func dial(network p2p.Switcher, address *p2p.NetAddress) {
 	if started := time.Now(); !network.IsDialingOrExistingAddress(address) && network.DialPeerWithAddress(address) != nil {
 		time.Sleep(rand.N(1 + min(8*time.Since(started), 30*time.Second)))

@@ -89,11 +89,14 @@ def test_failed_script_keeps_its_seat_and_leaving_or_expulsion_gives_it_up(stack
     assert gets_block(swarm.sites[0])
 
 
-def test_single_validator_leaves_the_chain_and_joins_it_again(stack, tmp_path):
+def test_single_validator_is_restored_and_leaves_the_chain_and_joins_it_again(stack, tmp_path):
     swarm = OperatedSwarm(stack, tmp_path, NAMES[:2], rounds=1)
     north, south = swarm.sites
     swarm.speed_up()
     north.service.until("Saved the best model")
+    swarm.restore(north)
+    swarm.settle()
+    assert gets_block(south)
     north.service.interrupt()
     north.serve().until("Only north validates")
     swarm.propose(north, "cut", rounds=1000)
