@@ -43,6 +43,8 @@ MIN_REDIAL_DELAY, MAX_REDIAL_DELAY = 0.2, 5.0
 MIN_IDLE_REDIAL_DELAY = 240.0
 MAX_IDLE_REDIAL_DELAY = 900.0
 """The range while this peer is idle and has a connection, through which a returning member can reach it."""
+QUICK_REDIALS = 4
+"""The number of failures before that range applies."""
 MAX_ADDRESSES_PER_MEMBER = 8
 """The number of addresses that are kept per member. The newest are kept."""
 MAX_CONCURRENT_DIALS = 2
@@ -185,8 +187,10 @@ class Bootstrap:
                 is_needed = self._admits(target.peer_id) and not self._is_connected(target.peer_id)
                 failed = is_needed and not await self._dial(target, handshake_time)
             if failed:
-                can_wait = self._activity.is_idle and any(
-                    self._is_connected(other.peer_id) for other in self._targets.values()
+                can_wait = (
+                    self._activity.is_idle
+                    and target.attempts >= QUICK_REDIALS
+                    and any(self._is_connected(other.peer_id) for other in self._targets.values())
                 )
                 with trio.move_on_after((idle_backoff if can_wait else backoff).next_delay()):
                     await target.wake.wait()

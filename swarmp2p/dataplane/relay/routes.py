@@ -144,8 +144,6 @@ class ProxyAndRelayRouter:
             relay, member = [account_address_from_peer_id(ID.from_base58(peer_id)) for peer_id in ids]
             assert relay is not None
             assert member is not None
-            if self._host.activity.is_idle:  # Each request costs a TLS handshake. A returning member calls by itself.
-                raise PeerUnreachable("not asked before the next round")
             if self._host.address > member:
                 # Let the member with the lower address call first. Otherwise both would call at the same moment.
                 await trio.sleep(CONNECTION_ATTEMPT_DELAY)
@@ -187,8 +185,6 @@ class ProxyAndRelayRouter:
         """
         proxied = [partial(self._connect_via_proxy, *address) for address in addresses if proxy_url_for(*address)]
         relays = [relay for relay in self._relays_to(peer) if not self._host.activity.is_absent(peer, relay)]
-        if self._host.activity.is_idle and peer not in self._host.connected():
-            relays = []
         calls = [partial(self.connect_via_relay, relay, f"0x{peer.hex()}") for relay in relays]
         if self._host.can_dial_us(peer):
             calls.insert(0, partial(self._relay.reverse_dial, peer))
