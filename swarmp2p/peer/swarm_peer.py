@@ -389,7 +389,8 @@ class SwarmPeer:
         ctx = self._ctx
         if ctx.store.pace and ctx.clock() < training_start_time(ctx.view, ctx.store) + ctx.store.pace:
             return ctx.view.round, ""  # Members that are off or have no new data are normal in such a swarm.
-        view = replace(ctx.view, submitted=ready_members(ctx.view, ctx.store))  # Ready members are not the cause.
+        ready = ready_members(ctx.view, ctx.store)  # They may be delaying their submissions, but are not the cause.
+        view = replace(ctx.view, submitted=ready, count=ready.bit_count())
         return view.round, describe_awaited_members(view, ctx.config, ctx.store.me, ctx.host.connected())
 
     def _on_applied(self, number: int, merged: Digest, metric: float | None) -> None:
