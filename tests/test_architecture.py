@@ -123,3 +123,10 @@ def test_architecture_tour_lists_the_modules_that_a_round_executes(tmp_path: Pat
     rooms = tuple(place for place in beside if place.endswith("/"))
     assert {module for module in ran - {*tour, *beside} if not module.startswith(rooms)} == set(), "not on the page"
     assert [place for place in beside if not (PACKAGE / place).exists()] == []
+
+
+def test_the_page_lists_exactly_the_subpackages():
+    table = PAGE.partition("## Subpackages")[2].partition("\n## ")[0]
+    listed = set(re.findall(r"`([\w/]+)/`", table))
+    assert {str(path.parent.relative_to(PACKAGE)) for path in PACKAGE.glob("*/*/__init__.py")} <= listed
+    assert [place for place in listed if not (PACKAGE / place).is_dir()] == []

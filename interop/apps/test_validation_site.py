@@ -12,7 +12,7 @@ from interop.apps.predict_support import patients
 from interop.support.cli_runner import edit, run_in_process, tickets_of
 from interop.support.study_sites import Consortium
 from swarmp2p.ml.boosting.schedule import MAX_ROUNDS
-from swarmp2p.studies.run_folder import RunFolder
+from swarmp2p.studies.results.run_folder import RunFolder
 
 
 def form(consortium, tables):

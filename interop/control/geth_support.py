@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 import trio
 
-from swarmp2p.control.devchain.geth import GethNetwork, run_geth
+from swarmp2p.control.devchain.legacy.geth import GethNetwork, run_geth
 
 needs_geth = [pytest.mark.long, pytest.mark.needs("geth")]
 

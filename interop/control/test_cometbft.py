@@ -26,7 +26,7 @@ from swarmp2p.control.chain.abi_codec import load_compiled_contract
 from swarmp2p.control.chain.contract import SwarmContract
 from swarmp2p.control.chain.rpc import RpcClient
 from swarmp2p.control.chain.transactions import TransactionSender
-from swarmp2p.control.devchain.cometbft import CometNetwork, run_cometbft
+from swarmp2p.control.devchain.legacy.cometbft import CometNetwork, run_cometbft
 from swarmp2p.control.terms.manifest_file import load_manifest
 from swarmp2p.core.errors import PortInUse, TransactionFailed
 from swarmp2p.ml.merge.tensors import write_weights

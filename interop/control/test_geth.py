@@ -24,7 +24,7 @@ from swarmp2p.control.chain.contract import SwarmContract, deploy_swarm_contract
 from swarmp2p.control.chain.faucet import TOP_UP_TARGET_BALANCE_WEI
 from swarmp2p.control.chain.json_rpc import JsonRpcResponseError
 from swarmp2p.control.chain.rpc import RpcClient
-from swarmp2p.control.devchain.geth import GethNode
+from swarmp2p.control.devchain.legacy.geth import GethNode
 from swarmp2p.core.errors import ChainUnreachable
 from swarmp2p.core.types import Phase, ValidationReportFlag
 from swarmp2p.testing.chain_checks import check_chain

@@ -25,7 +25,7 @@ from swarmp2p.control.chain.contract import SwarmContract
 from swarmp2p.control.chain.history import read_swarm_contract_events
 from swarmp2p.control.chain.rpc import RpcClient
 from swarmp2p.control.chain.treasury import TreasuryContractClient, deploy_token
-from swarmp2p.control.devchain.geth import GethNetwork
+from swarmp2p.control.devchain.legacy.geth import GethNetwork
 from swarmp2p.control.terms.manifest_file import load_manifest
 from swarmp2p.core.chain_view import View
 from swarmp2p.core.contract_events import Enrolled, Expelled

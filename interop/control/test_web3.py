@@ -22,7 +22,7 @@ from swarmp2p.control.chain.abi_codec import load_compiled_contract
 from swarmp2p.control.chain.history import read_swarm_contract_events, read_treasury_history
 from swarmp2p.control.chain.json_rpc import JsonRpcResponseError
 from swarmp2p.control.chain.rpc import RpcClient
-from swarmp2p.control.devchain.geth import run_geth
+from swarmp2p.control.devchain.legacy.geth import run_geth
 from swarmp2p.control.terms.manifest_file import render
 from swarmp2p.core.types import Phase, StopReason
 from tests.control.chain.paid_swarm import PaidSwarm, found_paid

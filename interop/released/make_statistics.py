@@ -12,7 +12,7 @@ from swarmp2p.ml.detailed_results import DetailedResults
 from swarmp2p.peer.evaluation.signed_results import EvaluationResult
 from swarmp2p.statistics.analyses.model_format import FORMAT_VERSION
 from swarmp2p.statistics.analyses.simulation import simulate_sites
-from swarmp2p.studies.statistics_study import POLICY_DECISION_FILE
+from swarmp2p.studies.proposals.statistics_study import POLICY_DECISION_FILE
 from tests.statistics.model_sites import simulate_patients
 from tests.statistics.programs import COHORT, COLUMNS, NAMED_MODELS, REGRESSION, SURVIVAL, WITH_PATIENTS, make_learners
 

@@ -11,8 +11,8 @@ from functools import cache
 from pathlib import Path
 
 from swarmp2p.control.devchain.anvil import find_anvil
-from swarmp2p.control.devchain.cometbft import find_evmd
-from swarmp2p.control.devchain.geth import find_geth
+from swarmp2p.control.devchain.legacy.cometbft import find_evmd
+from swarmp2p.control.devchain.legacy.geth import find_geth
 from swarmp2p.control.validator.program import find_program
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.sandbox.bubblewrap import sandbox_unavailable_reason

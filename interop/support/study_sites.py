@@ -14,7 +14,7 @@ from interop.support.cli_runner import LIMIT, Command, Site, edit, tickets_of
 from interop.support.namespaces import Namespace, require_tools
 from swarmp2p.common.ports import free_ports
 from swarmp2p.studies import site as site_module
-from swarmp2p.studies.overview import build_overview
+from swarmp2p.studies.monitoring.overview import build_overview
 from swarmp2p.studies.state import StudyState, list_studies
 from swarmp2p.studies.store import DocumentStore
 

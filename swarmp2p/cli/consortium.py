@@ -43,7 +43,7 @@ from swarmp2p.core.errors import ConfigError, NotAMember
 if TYPE_CHECKING:
     from swarmp2p.control.terms.manifest import Manifest
     from swarmp2p.project.program_vote import ScriptChangeVoteCommand
-    from swarmp2p.project.review_approval import ApprovalPrompter
+    from swarmp2p.project.review.approval import ApprovalPrompter
 
 _MIN_JOIN_TICKET_LENGTH = 80
 _dashboard_option = click.option(
@@ -153,7 +153,7 @@ def open_command(
             "Run `swarmp2p accept` to join that swarm.",
         )
     from swarmp2p.control.terms.manifest_file import load_manifest
-    from swarmp2p.project.open import SwarmFoundingCommandOptions, found_swarm_and_invite_partners
+    from swarmp2p.project.founding.open import SwarmFoundingCommandOptions, found_swarm_and_invite_partners
 
     if not (folder / MANIFEST_FILE).exists():
         settle_purpose(folder.path, purpose)
@@ -192,7 +192,7 @@ def _exit_if_not_approved() -> Iterator[None]:
 def _make_approval_prompter(
     yes: bool, code: str | None, folder: ProjectDir, *, has_ticket: bool = False
 ) -> "ApprovalPrompter":
-    from swarmp2p.project.review_approval import ApprovalPrompter
+    from swarmp2p.project.review.approval import ApprovalPrompter
 
     def ask(question: str) -> None:
         try:
@@ -218,7 +218,7 @@ def _split_ticket_and_approval_code(words: tuple[str, ...], yes: bool) -> tuple[
 
     The approval code is the short hash of the document that the user has read and approves.
     """
-    from swarmp2p.project.review_approval import parse_approval_code
+    from swarmp2p.project.review.approval import parse_approval_code
 
     spaced_code = parse_approval_code(" ".join(words))
     codes = {word: code for word in words if (code := parse_approval_code(word))}
@@ -286,7 +286,7 @@ def accept_command(
     training script.
     """
     from swarmp2p.peer.hosting.invitation_ticket import InvitationTicket
-    from swarmp2p.project import accept
+    from swarmp2p.project.founding import accept
     from swarmp2p.sandbox.dry_run import TrainingScriptRunner
 
     directory = folder or Path()

@@ -36,7 +36,7 @@ if TYPE_CHECKING:
     from swarmp2p.control.terms.manifest import Manifest
     from swarmp2p.core.chain_view import View
     from swarmp2p.core.contract_events import SwarmContractEvent
-    from swarmp2p.project.health_checks import CheckResult
+    from swarmp2p.project.diagnostics.health_checks import CheckResult
     from swarmp2p.reporting.state import DashboardState
 
 STATE_REFRESH_INTERVAL = 30.0
@@ -179,7 +179,7 @@ def _run_checks(
     from swarmp2p.control.terms.manifest_file import load_manifest
     from swarmp2p.control.validator.program import VALIDATOR_DIR
     from swarmp2p.peer.hosting.node_settings import NodeSettings
-    from swarmp2p.project.health_checks import CheckResult, run_health_checks
+    from swarmp2p.project.diagnostics.health_checks import CheckResult, run_health_checks
 
     if note := describe_missing_c_extensions():
         report(CheckResult("install", note))
@@ -187,8 +187,8 @@ def _run_checks(
     if folder is None and (ranks, launcher) != (None, None):
         raise click.UsageError("--ranks and --launcher work only in a project folder, which has a training script.")
     if folder is None and (home / STUDIES_DIR).is_dir() and not (home / RECORD_FOLDER).is_dir():
+        from swarmp2p.studies.monitoring.site_checks import check_site
         from swarmp2p.studies.site import Site
-        from swarmp2p.studies.site_checks import check_site
 
         for finding in check_site(Site.open(manifest.parent), sandboxed=not unconfined):
             report(finding)
@@ -201,7 +201,7 @@ def _run_checks(
             report(result)
     if folder is not None:
         from swarmp2p.cli.run import make_script_runner
-        from swarmp2p.project.program_checks import check_project_training_script
+        from swarmp2p.project.diagnostics.program_checks import check_project_training_script
         from swarmp2p.sandbox.dry_run import load_project_swarm_settings
 
         if not manifest.exists():

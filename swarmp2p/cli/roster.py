@@ -17,7 +17,7 @@ from swarmp2p.core.errors import SwarmError
 
 if TYPE_CHECKING:
     from swarmp2p.peer.hosting.invitation_ticket import InvitationTicket
-    from swarmp2p.project.review_approval import ApprovalPrompter
+    from swarmp2p.project.review.approval import ApprovalPrompter
     from swarmp2p.studies.store import DocumentStore
 
 _CONSORTIUM_OPTIONS = ("partners", "consortium", "name", "listen", "announce", "renew", "purpose", "dashboard")
@@ -26,9 +26,9 @@ _CONSORTIUM_OPTIONS = ("partners", "consortium", "name", "listen", "announce", "
 def open_consortium(purpose: str | None, dashboard: bool, open_options: dict[str, Any]) -> None:
     """Form a consortium, and run its founder's service. This implements `swarmp2p open --consortium`."""
     from swarmp2p.cli.serve import serve_command
-    from swarmp2p.project.open import SwarmFoundingCommandOptions, describe_tickets
-    from swarmp2p.studies.formation import create_consortium, issue_founding_tickets
-    from swarmp2p.studies.roster import is_forming
+    from swarmp2p.project.founding.open import SwarmFoundingCommandOptions, describe_tickets
+    from swarmp2p.studies.roster.changes import is_forming
+    from swarmp2p.studies.roster.formation import create_consortium, issue_founding_tickets
     from swarmp2p.studies.service import PortSettings
 
     context, folder = click.get_current_context(), ProjectDir(Path.cwd())
@@ -51,7 +51,7 @@ def open_consortium(purpose: str | None, dashboard: bool, open_options: dict[str
 def invite_to_consortium(folder: Path, name: str) -> None:
     """Print a consortium ticket. This implements `swarmp2p invite --ticket NAME --consortium`."""
     from swarmp2p.peer.hosting.invitation_ticket import TICKET_VALIDITY_DAYS
-    from swarmp2p.studies.roster_tickets import issue_consortium_ticket
+    from swarmp2p.studies.roster.tickets import issue_consortium_ticket
     from swarmp2p.studies.site import Site
     from swarmp2p.studies.store import DocumentStore
 
@@ -75,8 +75,8 @@ def join_consortium(
     ticket: "InvitationTicket", folder: Path | None, data: Path | None, options: dict[str, Any]
 ) -> None:
     """Ask for admission with a consortium ticket. `options` are the values of the other options of `swarmp2p accept`."""
-    from swarmp2p.studies.roster import describe_admission, key_fingerprint
-    from swarmp2p.studies.roster_tickets import accept_consortium_ticket
+    from swarmp2p.studies.roster.changes import describe_admission, key_fingerprint
+    from swarmp2p.studies.roster.tickets import accept_consortium_ticket
 
     listen, announce = options.pop("listen", ()) or (), options.pop("announce", ()) or ()
     if any(options.values()):
@@ -101,9 +101,9 @@ def join_consortium(
 
 def list_roster_changes(store: "DocumentStore") -> list[str]:
     """Return the lines about roster changes for `swarmp2p study`, and write the reviews of those that need one."""
-    from swarmp2p.project.review_approval import ApprovalPrompter
-    from swarmp2p.studies.roster import name_pending_rosters
-    from swarmp2p.studies.roster_review import present_roster_review
+    from swarmp2p.project.review.approval import ApprovalPrompter
+    from swarmp2p.studies.roster.changes import name_pending_rosters
+    from swarmp2p.studies.roster.review import present_roster_review
 
     lines = []
     for name, item in name_pending_rosters(store).items():
@@ -120,7 +120,7 @@ def list_roster_changes(store: "DocumentStore") -> list[str]:
 
 def approve_roster_change(store: "DocumentStore", name: str, prompter: "ApprovalPrompter") -> None:
     """Review and sign a change of the roster. This implements `swarmp2p study approve roster-NUMBER`."""
-    from swarmp2p.studies.roster_review import approve_roster, find_pending_roster
+    from swarmp2p.studies.roster.review import approve_roster, find_pending_roster
 
     if (pending := find_pending_roster(store, name)) is None:
         echo(f"{name} has already taken effect, so nothing was signed. List other changes with `swarmp2p study`.")
@@ -139,7 +139,7 @@ def remove_site_command(name: str) -> None:
     sites have approved it. The number of approvals must also exceed the tolerated number of colluding sites. The
     removed site's key can never be added again.
     """
-    from swarmp2p.studies.roster import name_pending_rosters, propose_removal
+    from swarmp2p.studies.roster.changes import name_pending_rosters, propose_removal
 
     change = propose_removal(store := open_store(), name)
     pending = name_pending_rosters(store).items()

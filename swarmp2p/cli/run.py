@@ -47,7 +47,7 @@ from swarmp2p.core.errors import (
     SchemaMismatch,
     SwarmError,
 )
-from swarmp2p.project.event_log import record_command, record_peer_events
+from swarmp2p.project.diagnostics.event_log import record_command, record_peer_events
 
 if TYPE_CHECKING:
     from swarmp2p.peer import BestModel, SwarmPeer

@@ -119,8 +119,8 @@ def simulate_statistics(
 def find_statistics_run(directory: Path) -> Path:
     """Return the folder of a study's latest run with results. Raise `ConfigError` if there is none."""
     from swarmp2p.studies.commands import find_study
-    from swarmp2p.studies.overview import summarize_study
-    from swarmp2p.studies.run_folder import RunFolder
+    from swarmp2p.studies.monitoring.overview import summarize_study
+    from swarmp2p.studies.results.run_folder import RunFolder
     from swarmp2p.studies.site import Site
     from swarmp2p.studies.store import DocumentStore
 
@@ -149,7 +149,7 @@ def report_statistics(folder: Path, manifest: "Manifest", view: "View", out: Pat
     require_statistics_installed()
     from swarmp2p.project.statistics_site import read_site_warnings
     from swarmp2p.statistics.analyses.learner import read_statistics
-    from swarmp2p.studies.run_folder import has_digest
+    from swarmp2p.studies.results.run_folder import has_digest
 
     if not (model := folder / BEST_MODEL_FILE).exists():
         raise ConfigError("The analyses have not ended at this site.", "Keep its node running until the swarm stops.")

@@ -44,7 +44,7 @@ def study_command(context: click.Context, as_json: bool) -> None:
     if context.invoked_subcommand is not None:
         return
     from swarmp2p.studies.commands import find_study
-    from swarmp2p.studies.overview import build_overview
+    from swarmp2p.studies.monitoring.overview import build_overview
 
     store = open_store()
     overview = build_overview(store)
@@ -60,7 +60,7 @@ study_command.add_command(validators_command)
 def _write_review(study: "StudyState") -> str:
     """Write a study's first review, and return the text that tells the operator where it is or why there is none."""
     from swarmp2p.common.project_dir import COMPLIANCE_REVIEW_FILE
-    from swarmp2p.project.review_approval import ApprovalPrompter
+    from swarmp2p.project.review.approval import ApprovalPrompter
     from swarmp2p.studies.commands import present_review
 
     try:
@@ -72,7 +72,7 @@ def _write_review(study: "StudyState") -> str:
 
 
 def _format_overview(overview: dict[str, Any]) -> list[str]:
-    from swarmp2p.studies.overview import NEW_ADDRESS_HINT
+    from swarmp2p.studies.monitoring.overview import NEW_ADDRESS_HINT
 
     rows = [
         (
@@ -175,7 +175,7 @@ def propose_command(name: str | None, no_sandbox: bool, purpose: str | None = No
     """
     from swarmp2p.common.study_run import STUDIES_DIR, STUDY_FILE
     from swarmp2p.studies.commands import propose_study
-    from swarmp2p.studies.overview import summarize_study
+    from swarmp2p.studies.monitoring.overview import summarize_study
 
     store = open_store()
     folder = Path() if name is None else store.site.path / STUDIES_DIR / name
@@ -212,7 +212,7 @@ def approve_command(name: str, code: str | None, dataset: str | None, no_sandbox
     """
     from swarmp2p.studies.commands import approve_study, wait_for_proposal
     from swarmp2p.studies.documents import ROSTER_ITEM_PATTERN
-    from swarmp2p.studies.review import format_time
+    from swarmp2p.studies.proposals.review import format_time
 
     if re.fullmatch(ROSTER_ITEM_PATTERN, name):
         approve_roster_change(open_store(), name, make_approval_prompter(code))
@@ -251,7 +251,7 @@ def wait_command(name: str) -> None:
     has expired.
     """
     from swarmp2p.studies.commands import wait_for_proposal, wait_for_results
-    from swarmp2p.studies.overview import summarize_study
+    from swarmp2p.studies.monitoring.overview import summarize_study
 
     wait_for_results(study := wait_for_proposal(open_store(), name), lambda text: echo(f"{name}: {text}", err=True))
     echo(f"{name}: {summarize_study(study, None)}")

@@ -19,7 +19,7 @@ from swarmp2p.common.study_run import STUDIES_DIR, find_study_site
 from swarmp2p.core.errors import ConfigError, SwarmError
 
 if TYPE_CHECKING:
-    from swarmp2p.studies.site_page import SitePage
+    from swarmp2p.studies.monitoring.site_page import SitePage
 
 
 def compare_runs_if_study(command: CommandT) -> CommandT:
@@ -58,8 +58,8 @@ def _find_study_directory(manifest: Path) -> Path | None:
 
 
 def _report_on_study(directory: Path, out: Path | None, as_json: bool) -> int:
-    from swarmp2p.studies.comparison import compare_runs
-    from swarmp2p.studies.comparison_output import (
+    from swarmp2p.studies.results.comparison import compare_runs
+    from swarmp2p.studies.results.comparison_output import (
         COMPARISON_PAGE_FILE,
         render_comparison_files,
         settings_table,
@@ -104,8 +104,8 @@ def find_site_page(manifest: Path, home: Path) -> "SitePage | None":
     is_site = manifest.name == MANIFEST_FILE and home.resolve() == (folder / PEER_HOME_DIR).resolve()
     if not is_site or not (home / STUDIES_DIR).is_dir():
         return None
+    from swarmp2p.studies.monitoring.site_page import SitePage
     from swarmp2p.studies.site import Site
-    from swarmp2p.studies.site_page import SitePage
 
     try:
         return SitePage(Site.open(folder))

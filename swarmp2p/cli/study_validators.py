@@ -19,10 +19,10 @@ if TYPE_CHECKING:
 
 def list_validators(store: "DocumentStore") -> list[str]:
     """Return the lines about validators for `swarmp2p study`, and write the review of a proposal that needs one."""
-    from swarmp2p.project.review_approval import ApprovalPrompter
-    from swarmp2p.studies.chain_choice import list_chains, present_chain_review
-    from swarmp2p.studies.validator_commands import present_validator_review
-    from swarmp2p.studies.validators import established_validators, pending_validators
+    from swarmp2p.project.review.approval import ApprovalPrompter
+    from swarmp2p.studies.chain.choice import list_chains, present_chain_review
+    from swarmp2p.studies.chain.evmd_state import established_validators, pending_validators
+    from swarmp2p.studies.legacy.evmd_commands import present_validator_review
 
     def describe(sites: int, proposer: str, summary: str, present: Callable[..., tuple[object, Path]] | None) -> str:
         try:
@@ -56,8 +56,8 @@ def validators_command() -> None:
 @click.option("--replace", is_flag=True, help="Abandon the blockchain that this site runs, and any swarm on it.")
 def propose_command(replace: bool) -> None:
     """Begin a new blockchain, and propose it to the other sites."""
-    from swarmp2p.studies.chain_choice import chain_of, propose_chain
-    from swarmp2p.studies.validator_commands import prefers_evmd, propose_validators
+    from swarmp2p.studies.chain.choice import chain_of, propose_chain
+    from swarmp2p.studies.legacy.evmd_commands import prefers_evmd, propose_validators
 
     store = open_store()
     if (own := chain_of(store, store.site.id)) and not replace:
@@ -86,8 +86,8 @@ def propose_command(replace: bool) -> None:
 )
 def approve_command(code: str | None) -> None:
     """Agree to run a node of the blockchain that another site has begun."""
-    from swarmp2p.studies.chain_choice import approve_chain, chain_of, offered_chain
-    from swarmp2p.studies.validator_commands import approve_validators
+    from swarmp2p.studies.chain.choice import approve_chain, chain_of, offered_chain
+    from swarmp2p.studies.legacy.evmd_commands import approve_validators
 
     store, prompter = open_store(), make_approval_prompter(code)
     if offered := offered_chain(store):
@@ -108,7 +108,7 @@ def leave_command(force: bool) -> None:
 
     The site stays in the consortium, and can join the blockchain again with `swarmp2p study validators approve`.
     """
-    from swarmp2p.studies.chain_departure import leave_chain
+    from swarmp2p.studies.chain.departure import leave_chain
 
     trio.run(partial(leave_chain, open_store(), force=force))
     echo("This site has left the blockchain, and its validator stops.")

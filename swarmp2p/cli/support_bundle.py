@@ -32,10 +32,10 @@ from swarmp2p.core.version import VERSION
 from swarmp2p.peer.learner import COMMON_ML_PACKAGE_NAMES
 from swarmp2p.peer.status import STATUS_FILE
 from swarmp2p.peer.status_text import ACTION_DESCRIPTIONS
-from swarmp2p.project.event_log import describe_recent_events, format_utc
-from swarmp2p.project.health_checks import CheckResult
-from swarmp2p.project.known_messages import classify_error, find_known_phrases
-from swarmp2p.studies.overview import build_overview
+from swarmp2p.project.diagnostics.event_log import describe_recent_events, format_utc
+from swarmp2p.project.diagnostics.health_checks import CheckResult
+from swarmp2p.project.diagnostics.known_messages import classify_error, find_known_phrases
+from swarmp2p.studies.monitoring.overview import build_overview
 from swarmp2p.studies.site import Site
 from swarmp2p.studies.state import list_studies
 from swarmp2p.studies.store import DocumentStore

@@ -37,7 +37,7 @@ def report_training(swarm: AuditedSwarm, out: Path) -> int:
     from swarmp2p.reporting.model_description import ModelDescription
     from swarmp2p.reporting.model_provenance import sites_not_in_best_model_warning
     from swarmp2p.reporting.report_evaluation import list_linked_csv_files
-    from swarmp2p.studies.run_results import read_study_context
+    from swarmp2p.studies.results.run_results import read_study_context
 
     home, state, audit, history = swarm.home, swarm.state, swarm.audit, swarm.history
     state.set_history(history, swarm.record)

@@ -13,8 +13,8 @@ from trio import TaskStatus  # type: ignore[attr-defined,unused-ignore]
 from swarmp2p.cli.signing import print_result, to_externally_reachable_url
 from swarmp2p.common.tracebacks import unwrapped
 from swarmp2p.control.chain.faucet import TOP_UP_TARGET_BALANCE_WEI
-from swarmp2p.control.devchain.cometbft import CometNetwork, run_cometbft
-from swarmp2p.control.devchain.geth import GethNetwork, run_geth
+from swarmp2p.control.devchain.legacy.cometbft import CometNetwork, run_cometbft
+from swarmp2p.control.devchain.legacy.geth import GethNetwork, run_geth
 from swarmp2p.control.devchain.validators import ValidatorNetwork, run_validators
 from swarmp2p.core.types import Address
 

@@ -36,7 +36,7 @@ from swarmp2p.peer.hosting.node_settings import (
 )
 from swarmp2p.peer.hosting.ticket_server import IssuedInvitationTicket, TicketStore
 from swarmp2p.project.fleet_tickets import FleetTickets, TicketRequest
-from swarmp2p.project.open import EMBEDDED_CHAIN_WARNING
+from swarmp2p.project.founding.open import EMBEDDED_CHAIN_WARNING
 
 
 @dataclass(frozen=True, slots=True)

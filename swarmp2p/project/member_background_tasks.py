@@ -42,19 +42,19 @@ from swarmp2p.peer.context import Context
 from swarmp2p.peer.hosting.local_chain import run_embedded_chain
 from swarmp2p.peer.hosting.node_settings import NodeSettings, load_peer_network_options
 from swarmp2p.peer.hosting.ticket_server import TicketServer
-from swarmp2p.project.health_checks import check_disk_space
+from swarmp2p.project.diagnostics.health_checks import check_disk_space
+from swarmp2p.project.founding.partner_ticket_server import PartnerTicketServer
 from swarmp2p.project.member_name_sync import MemberNameExchangeService
-from swarmp2p.project.partner_ticket_server import PartnerTicketServer
-from swarmp2p.project.program_kinds import kind_in, kind_of
 from swarmp2p.project.program_versions import (
     ScriptChangeSignatureTally,
     ScriptChangeSyncService,
     TrainingScriptStore,
 )
-from swarmp2p.project.review_file import warn_of_unapproved_ports_and_paths
+from swarmp2p.project.review.document import warn_of_unapproved_ports_and_paths
+from swarmp2p.project.review.network import NetworkSettings
+from swarmp2p.project.review.program_kinds import kind_in, kind_of
 from swarmp2p.project.round_gate import RoundGate
 from swarmp2p.project.script_change_log import TrainingScriptChangeLog
-from swarmp2p.project.security_review_network import NetworkSettings
 from swarmp2p.reporting.local_metrics import read_local_metrics, save_local_metrics
 from swarmp2p.sandbox.dry_run import SCRATCH_DIR, TrainingScriptRunner
 from swarmp2p.sandbox.proxy_learner import ScriptStarter, TrainingScriptProxyLearner

@@ -32,19 +32,19 @@ from swarmp2p.core.messages import ProgramChange
 from swarmp2p.peer.chain_watcher import ChainWatcher
 from swarmp2p.peer.options import PeerOptions
 from swarmp2p.peer.startup import open_peer_context
+from swarmp2p.project.diagnostics.program_checks import can_check_before_approval, require_runnable_script
 from swarmp2p.project.member_background_tasks import (
     SCRIPT_CHANGE_POLL_INTERVAL,
     MemberNodeServices,
     describe_script_change_status,
 )
-from swarmp2p.project.program_checks import can_check_before_approval, require_runnable_script
 from swarmp2p.project.program_versions import (
     ScriptChangeSignatureTally,
     TrainingScriptStore,
     script_change_sort_key,
 )
-from swarmp2p.project.review_approval import ApprovalPrompter, ReviewDocument, ReviewDocumentHistory
-from swarmp2p.project.review_file import SCRIPT_CHANGE_REVIEW_KIND, build_script_change_review
+from swarmp2p.project.review.approval import ApprovalPrompter, ReviewDocument, ReviewDocumentHistory
+from swarmp2p.project.review.document import SCRIPT_CHANGE_REVIEW_KIND, build_script_change_review
 from swarmp2p.sandbox.dry_run import TrainingScriptRunner
 
 SCRIPT_PROPOSAL_ARRIVAL_TIMEOUT = 20.0

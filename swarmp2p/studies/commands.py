@@ -25,9 +25,9 @@ from swarmp2p.control.terms.program_bundle import TrainingScriptBundle
 from swarmp2p.control.terms.script_source_display import reject_deceptive_source_files
 from swarmp2p.control.terms.summary import join_with_and
 from swarmp2p.core.errors import ConfigError, MessageRefused, QuotaExceeded
-from swarmp2p.project import program_kinds
-from swarmp2p.project.program_checks import require_runnable_script
-from swarmp2p.project.review_approval import ApprovalPrompter, ReviewDocument, ReviewDocumentHistory
+from swarmp2p.project.diagnostics.program_checks import require_runnable_script
+from swarmp2p.project.review import program_kinds
+from swarmp2p.project.review.approval import ApprovalPrompter, ReviewDocument, ReviewDocumentHistory
 from swarmp2p.sandbox.dry_run import (
     PACKAGE_CACHE_DIR,
     TrainingScriptRunner,
@@ -36,7 +36,7 @@ from swarmp2p.sandbox.file_trees import remove_tree
 from swarmp2p.sandbox.requirements import ensure_script_packages_installed
 from swarmp2p.sandbox.table_codes import find_undecided_codes, migrate_guessed_codes
 from swarmp2p.statistics.analyses.drafts import StatisticsScope, statistics_draft_text
-from swarmp2p.studies.chain_choice import begin_chain_if_needed, chain_for_study
+from swarmp2p.studies.chain.choice import begin_chain_if_needed, chain_for_study
 from swarmp2p.studies.documents import (
     MAX_CLOCK_DIFFERENCE,
     MAX_REASON_LENGTH,
@@ -49,21 +49,16 @@ from swarmp2p.studies.documents import (
     parse_document,
 )
 from swarmp2p.studies.gate import suspend_approvals_after_restore
-from swarmp2p.studies.overview import summarize_study
+from swarmp2p.studies.monitoring.overview import summarize_study
 from swarmp2p.studies.privacy_budget import carry_over_spending, choose_ledger, require_allowed_epsilon
-from swarmp2p.studies.program_kinds import kind_of
-from swarmp2p.studies.review import build_study_review
-from swarmp2p.studies.run_folder import is_settled
-from swarmp2p.studies.site import DEFAULT_DATASET, LocalApproval, Site
-from swarmp2p.studies.state import RunState, StudyState, list_studies
-from swarmp2p.studies.statistics_study import (
+from swarmp2p.studies.proposals.program_kinds import kind_of
+from swarmp2p.studies.proposals.review import build_study_review
+from swarmp2p.studies.proposals.statistics_study import (
     draft_study_program,
     is_cohort_table,
     statistics_study_file_text,
 )
-from swarmp2p.studies.status import read_service_status
-from swarmp2p.studies.store import DocumentStore
-from swarmp2p.studies.study_file import (
+from swarmp2p.studies.proposals.study_file import (
     ALL_SITES,
     build_study,
     copied_study_file_text,
@@ -73,6 +68,11 @@ from swarmp2p.studies.study_file import (
     resolve_sites,
     short_draft_text,
 )
+from swarmp2p.studies.results.run_folder import is_settled
+from swarmp2p.studies.site import DEFAULT_DATASET, LocalApproval, Site
+from swarmp2p.studies.state import RunState, StudyState, list_studies
+from swarmp2p.studies.status import read_service_status
+from swarmp2p.studies.store import DocumentStore
 from swarmp2p.studies.terms import StudyTerms, planned_terms
 
 PROPOSAL_ARRIVAL_TIMEOUT = 10.0

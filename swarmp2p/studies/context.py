@@ -13,12 +13,12 @@ from swarmp2p.common.tracebacks import unwrapped
 from swarmp2p.control.validator.node import ValidatorNode
 from swarmp2p.core.errors import SwarmError
 from swarmp2p.studies.documents import Body, Document
-from swarmp2p.studies.file_transfer import FileTransfer
-from swarmp2p.studies.links import SiteLinks
-from swarmp2p.studies.network import SiteNetwork
 from swarmp2p.studies.status import ValidatorStatus
 from swarmp2p.studies.store import DocumentStore
-from swarmp2p.studies.tunnels import Tunnels
+from swarmp2p.studies.transport.file_transfer import FileTransfer
+from swarmp2p.studies.transport.links import SiteLinks
+from swarmp2p.studies.transport.network import SiteNetwork
+from swarmp2p.studies.transport.tunnels import Tunnels
 
 _log = logging.getLogger(__name__)
 

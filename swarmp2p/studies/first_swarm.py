@@ -15,12 +15,12 @@ from swarmp2p.control.audit.record import load_record, record_path
 from swarmp2p.core.errors import SwarmError
 from swarmp2p.dataplane.relay.loopback import LOOPBACK
 from swarmp2p.peer.hosting.node_settings import NodeSettings
-from swarmp2p.studies.chain_departure import chain_to_run
-from swarmp2p.studies.chain_service import wait_for_first_swarms_chain
+from swarmp2p.studies.chain.departure import chain_to_run
+from swarmp2p.studies.chain.service import wait_for_first_swarms_chain
 from swarmp2p.studies.context import ServiceContext
 from swarmp2p.studies.documents import ChainChoice
 from swarmp2p.studies.processes import SHUTDOWN_TIMEOUT, last_error_line, run_command, wait_until_unlocked
-from swarmp2p.studies.run_folder import NODE_LOG_FILE, export_best_stored_model
+from swarmp2p.studies.results.run_folder import NODE_LOG_FILE, export_best_stored_model
 
 RESTART_DELAY = 5.0
 _POLL_INTERVAL = 2.0

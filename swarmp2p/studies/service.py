@@ -24,22 +24,22 @@ from swarmp2p.dataplane.network.addresses import (
 )
 from swarmp2p.peer.hosting.node_settings import NodeSettings
 from swarmp2p.reporting.server import run_dashboard_process
-from swarmp2p.studies.chain_service import run_chosen_chain
+from swarmp2p.studies.chain.service import run_chosen_chain
 from swarmp2p.studies.context import ServiceContext
 from swarmp2p.studies.documents import Study
 from swarmp2p.studies.first_swarm import run_first_swarm
 from swarmp2p.studies.gate import suspend_approvals_after_restore
-from swarmp2p.studies.links import LOCAL_FAILURE_PREFIX
-from swarmp2p.studies.metrics import serve_metrics
-from swarmp2p.studies.network import Endpoint
-from swarmp2p.studies.roster_service import start_roster_tasks
-from swarmp2p.studies.scheduler import Scheduler
+from swarmp2p.studies.legacy.evmd_node import run_validator
+from swarmp2p.studies.monitoring.metrics import serve_metrics
+from swarmp2p.studies.roster.service import start_roster_tasks
+from swarmp2p.studies.runs.scheduler import Scheduler
 from swarmp2p.studies.service_description import write_service_description
 from swarmp2p.studies.site import Site, parse_metrics_address
 from swarmp2p.studies.statistics_policy import approve_by_policy
 from swarmp2p.studies.status import SERVICE_LOCK_FILE, ServiceStatus, remove_service_status
 from swarmp2p.studies.store import DocumentStore
-from swarmp2p.studies.validator_node import run_validator
+from swarmp2p.studies.transport.links import LOCAL_FAILURE_PREFIX
+from swarmp2p.studies.transport.network import Endpoint
 
 POLL_INTERVAL = 1.0
 """Seconds between checks for documents that a command has added, and for runs that have become due."""

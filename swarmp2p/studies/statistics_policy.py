@@ -26,22 +26,26 @@ from swarmp2p.control.terms.manifest_file import parse_manifest
 from swarmp2p.control.terms.program_bundle import TrainingScriptBundle
 from swarmp2p.control.terms.summary import join_with_and
 from swarmp2p.core.errors import ConfigError, SwarmError
-from swarmp2p.project.markdown import code_span
-from swarmp2p.project.review_approval import ApprovalPrompter
+from swarmp2p.project.review.approval import ApprovalPrompter
+from swarmp2p.project.review.markdown import code_span
 from swarmp2p.sandbox.untrusted_output import SCRIPT_OUTPUT_PREFIX
 from swarmp2p.statistics.analyses.drafts import statistics_draft_text
 from swarmp2p.statistics.analyses.plan_file import AnalysisFiles
 from swarmp2p.statistics.analyses.settings import CohortSettings
-from swarmp2p.studies.chain_choice import chain_of
+from swarmp2p.studies.chain.choice import chain_of
 from swarmp2p.studies.commands import approve_study
 from swarmp2p.studies.context import ServiceContext
 from swarmp2p.studies.documents import SiteId
-from swarmp2p.studies.program_kinds import kind_of
+from swarmp2p.studies.proposals.program_kinds import kind_of
+from swarmp2p.studies.proposals.statistics_study import (
+    read_policy_decision,
+    require_suitable_study,
+    save_policy_decision,
+)
+from swarmp2p.studies.proposals.study_file import DEFAULT_DAYS_AFTER_LAST_START, proposed_terms_text
 from swarmp2p.studies.site import DEFAULT_DATASET, SITE_SETTINGS_FILE, Site, StatisticsPolicy
 from swarmp2p.studies.state import StudyState, list_studies
-from swarmp2p.studies.statistics_study import read_policy_decision, require_suitable_study, save_policy_decision
 from swarmp2p.studies.store import DocumentStore
-from swarmp2p.studies.study_file import DEFAULT_DAYS_AFTER_LAST_START, proposed_terms_text
 
 _log = logging.getLogger(__name__)
 

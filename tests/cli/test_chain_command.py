@@ -8,8 +8,8 @@ from click.testing import CliRunner
 
 from swarmp2p.cli import cli
 from swarmp2p.cli.signing import to_externally_reachable_url
-from swarmp2p.control.devchain import cometbft, geth
 from swarmp2p.control.devchain.embedded.process import run_cli_server_subprocess
+from swarmp2p.control.devchain.legacy import cometbft, geth
 from swarmp2p.core.errors import ChainUnreachable, ConfigError
 from swarmp2p.dataplane.network import addresses
 

@@ -7,7 +7,7 @@ import pytest
 
 from swarmp2p.cli.local import new_command
 from swarmp2p.common.home import Home, key_of
-from swarmp2p.project import accept
+from swarmp2p.project.founding import accept
 from tests.project.inviter import Inviter
 
 

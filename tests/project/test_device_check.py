@@ -2,7 +2,7 @@
 
 import pytest
 
-from swarmp2p.project.device_check import GPU_SELECTION_ENV_VARS, check_script_devices
+from swarmp2p.project.diagnostics.device_check import GPU_SELECTION_ENV_VARS, check_script_devices
 from swarmp2p.sandbox import devices
 from swarmp2p.sandbox.devices import parse_device_report
 from swarmp2p.sandbox.messages import DeviceReport

@@ -6,8 +6,8 @@ import sys
 SCRIPT = """
 import sys
 sys.modules.update(dict.fromkeys(["pandas", "scipy", "formulaic", "matplotlib", "jinja2", "sklearn", "torch"]))
-import swarmp2p.cli.run_validator, swarmp2p.project.accept, swarmp2p.project.member_background_tasks
-import swarmp2p.project.open, swarmp2p.studies.commands, swarmp2p.studies.site_page
+import swarmp2p.cli.run_validator, swarmp2p.project.founding.accept, swarmp2p.project.member_background_tasks
+import swarmp2p.project.founding.open, swarmp2p.studies.commands, swarmp2p.studies.monitoring.site_page
 """
 
 

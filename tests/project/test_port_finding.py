@@ -2,7 +2,7 @@
 
 import pytest
 
-from swarmp2p.project.health_checks import CheckResult, _check_own_port_reachable
+from swarmp2p.project.diagnostics.health_checks import CheckResult, _check_own_port_reachable
 
 
 @pytest.mark.parametrize(

@@ -5,7 +5,8 @@ import pytest
 from swarmp2p import ConfigError
 from swarmp2p.common.project_dir import ProjectDir
 from swarmp2p.control.terms.program_bundle import TrainingScriptBundle
-from swarmp2p.project import accept, program_checks
+from swarmp2p.project.diagnostics import program_checks
+from swarmp2p.project.founding import accept
 from swarmp2p.project.program_vote import ScriptChangeVoteCommand
 from swarmp2p.sandbox.pretrained_download import pin_model
 from swarmp2p.sandbox.pretrained_models import MODEL_LIST_FILE, find_model_cache, render_model_list

@@ -17,16 +17,16 @@ from swarmp2p.peer.hosting.invitation_ticket import current_unix_day
 from swarmp2p.peer.hosting.node_settings import NodeSettings, load_peer_network_options
 from swarmp2p.peer.hosting.ticket_server import IssuedInvitationTicket, TicketStore
 from swarmp2p.peer.options import resolve_evaluation_disclosure
-from swarmp2p.project import accept
-from swarmp2p.project.event_log import describe_recent_events
-from swarmp2p.project.open import _issue_invitation_tickets
-from swarmp2p.project.partner_ticket_server import MAX_SWARM_PURPOSE_FILE_BYTES
-from swarmp2p.project.party_contacts import MAX_MEMBER_CONTACTS_FILE_BYTES, read_member_contacts
-from swarmp2p.project.review_approval import ReviewDocumentChangedError
-from swarmp2p.project.review_file import warn_of_unapproved_ports_and_paths
-from swarmp2p.project.review_summary import summary_section
-from swarmp2p.project.security_review_network import NetworkSettings
-from swarmp2p.project.security_review_privacy import privacy_guarantees_section, summarize_training_disclosure
+from swarmp2p.project.diagnostics.event_log import describe_recent_events
+from swarmp2p.project.founding import accept
+from swarmp2p.project.founding.open import _issue_invitation_tickets
+from swarmp2p.project.founding.partner_ticket_server import MAX_SWARM_PURPOSE_FILE_BYTES
+from swarmp2p.project.review.approval import ReviewDocumentChangedError
+from swarmp2p.project.review.document import warn_of_unapproved_ports_and_paths
+from swarmp2p.project.review.network import NetworkSettings
+from swarmp2p.project.review.party_contacts import MAX_MEMBER_CONTACTS_FILE_BYTES, read_member_contacts
+from swarmp2p.project.review.privacy import privacy_guarantees_section, summarize_training_disclosure
+from swarmp2p.project.review.summary import summary_section
 from swarmp2p.sandbox.dry_run import TrainingScriptRunner
 from swarmp2p.testing.local_swarm import local_draft
 from tests.cli.in_process import swarmp2p

@@ -17,7 +17,7 @@ from swarmp2p.control.terms.manifest_file import render
 from swarmp2p.core.aliases import FLAGS, KEYWORDS, NAMES
 from swarmp2p.ml.merge.registry import rule_from_draft
 from swarmp2p.peer.options import PeerOptions
-from swarmp2p.studies.study_file import StudySettings
+from swarmp2p.studies.proposals.study_file import StudySettings
 from tests.peer.virtual_swarm import draft_of
 from tests.reader.blocks import ROOT
 

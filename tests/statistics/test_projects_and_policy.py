@@ -20,21 +20,21 @@ from swarmp2p.control.terms.founder_agreement import agree, manifest_with_founde
 from swarmp2p.control.terms.manifest_file import render
 from swarmp2p.control.terms.program_bundle import TrainingScriptBundle
 from swarmp2p.core.errors import ConfigError, SwarmError
-from swarmp2p.project.review_approval import ApprovalPrompter
+from swarmp2p.project.review.approval import ApprovalPrompter
 from swarmp2p.project.statistics_site import pin_format_version
 from swarmp2p.sandbox.dry_run import TrainingScriptRunner, dry_run_script_on_one_batch
 from swarmp2p.statistics.analyses import read_statistics
 from swarmp2p.statistics.analyses.plan_file import AnalysisFiles
 from swarmp2p.studies.commands import approve_study, create_study
 from swarmp2p.studies.documents import site_id
-from swarmp2p.studies.overview import summarize_study
-from swarmp2p.studies.review import build_study_review
+from swarmp2p.studies.monitoring.overview import summarize_study
+from swarmp2p.studies.proposals.review import build_study_review
+from swarmp2p.studies.proposals.statistics_study import require_suitable_study, save_policy_decision
+from swarmp2p.studies.proposals.study_file import build_study
 from swarmp2p.studies.site import Site, StatisticsPolicy
 from swarmp2p.studies.state import list_studies
 from swarmp2p.studies.statistics_policy import apply_policy
-from swarmp2p.studies.statistics_study import require_suitable_study, save_policy_decision
 from swarmp2p.studies.store import DocumentStore
-from swarmp2p.studies.study_file import build_study
 from swarmp2p.studies.terms import planned_terms
 from swarmp2p.testing.local_swarm import local_draft
 from tests.statistics.model_sites import simulate_patients

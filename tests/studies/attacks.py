@@ -10,10 +10,11 @@ import pytest
 
 from swarmp2p.control.terms.program_bundle import TrainingScriptBundle
 from swarmp2p.core.errors import QuotaExceeded, SwarmError
-from swarmp2p.studies import documents, quota, scheduler
+from swarmp2p.studies import documents, quota
 from swarmp2p.studies.commands import find_study
 from swarmp2p.studies.documents import Completion, Deployment, PlannedRun, Refusal, Roster
-from swarmp2p.studies.roster import next_roster
+from swarmp2p.studies.roster.changes import next_roster
+from swarmp2p.studies.runs import scheduler
 from swarmp2p.studies.state import list_studies
 from swarmp2p.studies.store import DocumentStore
 from tests.studies.dishonest_site import SOUTH, settle

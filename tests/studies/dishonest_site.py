@@ -20,12 +20,12 @@ from swarmp2p.control.terms.manifest_file import render
 from swarmp2p.core.config import PeerSettings
 from swarmp2p.core.errors import SwarmError
 from swarmp2p.dataplane.relay.loopback import CONNECTION_ERRORS
-from swarmp2p.project.review_approval import ApprovalPrompter
+from swarmp2p.project.review.approval import ApprovalPrompter
 from swarmp2p.studies import documents, quota
-from swarmp2p.studies.attempt_manifest import draft_for_attempt
 from swarmp2p.studies.commands import approve_study, decline_study, find_study
 from swarmp2p.studies.documents import AboutAttempt, AboutRun, Approval, Deployment, Join, ManifestSignature, Start
-from swarmp2p.studies.overview import build_overview
+from swarmp2p.studies.monitoring.overview import build_overview
+from swarmp2p.studies.results.attempt_manifest import draft_for_attempt
 from swarmp2p.studies.state import find_attempt, list_studies
 from swarmp2p.studies.store import DocumentStore
 from tests.studies.memory_consortium import MODEL, MODEL_DIGEST, MemoryConsortium

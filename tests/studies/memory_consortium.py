@@ -25,23 +25,15 @@ from swarmp2p.dataplane.content.unixfs import hash_bytes
 from swarmp2p.dataplane.relay.loopback import CONNECTION_ERRORS
 from swarmp2p.peer.hosting.node_settings import NodeSettings
 from swarmp2p.project.member_background_tasks import MemberNodeServices
-from swarmp2p.studies import (
-    channel,
-    collection,
-    commands,
-    founding,
-    network,
-    participation,
-    program_kinds,
-    run_folder,
-    scheduler,
-    service,
-    start_model,
-)
-from swarmp2p.studies.channel import Channel
+from swarmp2p.studies import commands, service
 from swarmp2p.studies.documents import address_of
-from swarmp2p.studies.script_jobs import staged_first_model
-from swarmp2p.studies.tunnels import peer_address
+from swarmp2p.studies.proposals import program_kinds
+from swarmp2p.studies.results import run_folder
+from swarmp2p.studies.runs import collection, founding, participation, scheduler, start_model
+from swarmp2p.studies.runs.script_jobs import staged_first_model
+from swarmp2p.studies.transport import channel, network
+from swarmp2p.studies.transport.channel import Channel
+from swarmp2p.studies.transport.tunnels import peer_address
 from tests.studies.site_folders import IDS
 
 MODEL = safetensors.numpy.save({"w": np.zeros(2, np.float32)})

@@ -2,31 +2,20 @@
 
 from swarmp2p.common.study_parameters import expand_parameters
 from swarmp2p.project.round_gate import RoundGate
-from swarmp2p.studies import (
-    attempt_manifest,
-    collection,
-    commands,
-    documents,
-    file_transfer,
-    founding,
-    gate,
-    overview,
-    privacy_budget,
-    proposed_scripts,
-    quota,
-    run_folder,
-    scheduler,
-    terms,
-)
+from swarmp2p.studies import commands, documents, gate, privacy_budget, quota, terms
 from swarmp2p.studies.context import ServiceContext
-from swarmp2p.studies.file_transfer import FileTransfer
-from swarmp2p.studies.links import SiteLinks
-from swarmp2p.studies.network import SiteNetwork
-from swarmp2p.studies.scheduler import Scheduler
+from swarmp2p.studies.monitoring import overview
+from swarmp2p.studies.results import attempt_manifest, run_folder
+from swarmp2p.studies.runs import collection, founding, proposed_scripts, scheduler
+from swarmp2p.studies.runs.scheduler import Scheduler
 from swarmp2p.studies.site import Site
 from swarmp2p.studies.state import RunState
 from swarmp2p.studies.store import DocumentStore
-from swarmp2p.studies.tunnels import Tunnels
+from swarmp2p.studies.transport import file_transfer
+from swarmp2p.studies.transport.file_transfer import FileTransfer
+from swarmp2p.studies.transport.links import SiteLinks
+from swarmp2p.studies.transport.network import SiteNetwork
+from swarmp2p.studies.transport.tunnels import Tunnels
 from tests.studies import attacks
 
 UNCAUGHT = "except Exception", "except EOFError"

@@ -11,9 +11,9 @@ from swarmp2p.control.terms.manifest_file import render
 from swarmp2p.control.terms.program_bundle import TrainingScriptBundle
 from swarmp2p.sandbox.dry_run import placeholder_founder_address
 from swarmp2p.studies.documents import Approval, PlannedRun, Study, parse_document, sign_document, site_id
+from swarmp2p.studies.proposals.study_file import terms_text
 from swarmp2p.studies.site import LocalApproval, Site
 from swarmp2p.studies.state import StudyState
-from swarmp2p.studies.study_file import terms_text
 from swarmp2p.testing.local_swarm import local_draft
 
 KEYS = {name: Key.from_seed(f"site {name}") for name in ("north", "south", "west", "east")}

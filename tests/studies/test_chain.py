@@ -12,9 +12,9 @@ from swarmp2p.control.validator.routes import find_indispensable_site
 from swarmp2p.core.chain_view import Member
 from swarmp2p.core.errors import ConfigError, MessageRefused, PeerUnreachable
 from swarmp2p.core.types import Status
-from swarmp2p.project.review_approval import ApprovalPrompter
-from swarmp2p.studies import chain_choice
-from swarmp2p.studies.chain_choice import (
+from swarmp2p.project.review.approval import ApprovalPrompter
+from swarmp2p.studies.chain import choice as chain_choice
+from swarmp2p.studies.chain.choice import (
     approve_chain,
     begin_chain_if_needed,
     chain_for_study,
@@ -22,13 +22,13 @@ from swarmp2p.studies.chain_choice import (
     offered_chain,
     share_a_chain,
 )
-from swarmp2p.studies.chain_departure import announce_departure, chain_to_run, find_lapsed_seats, retire_node
-from swarmp2p.studies.chain_service import wait_for_nodes
+from swarmp2p.studies.chain.departure import announce_departure, chain_to_run, find_lapsed_seats, retire_node
+from swarmp2p.studies.chain.service import wait_for_nodes
 from swarmp2p.studies.commands import present_review
 from swarmp2p.studies.documents import ChainChoice, SiteAddress
-from swarmp2p.studies.network import SiteNetwork
 from swarmp2p.studies.state import list_studies
 from swarmp2p.studies.store import DocumentStore
+from swarmp2p.studies.transport.network import SiteNetwork
 from tests.control.validator.statuses import status_of
 from tests.studies.site_folders import IDS, KEYS, PROGRAM, STRANGER, make_sites, proposal, signed
 

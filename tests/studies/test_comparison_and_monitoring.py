@@ -28,15 +28,15 @@ from swarmp2p.control.terms.founder_agreement import agree, manifest_with_founde
 from swarmp2p.control.terms.manifest_file import render
 from swarmp2p.core.errors import ConfigError, PortInUse
 from swarmp2p.studies import documents
-from swarmp2p.studies.comparison import RunRow, choose_value_kind, compare_runs, summarize_settings
-from swarmp2p.studies.comparison_output import render_comparison_files
-from swarmp2p.studies.metrics import serve_metrics
-from swarmp2p.studies.run_results import Measurement, RunResult, read_study_context
+from swarmp2p.studies.monitoring.metrics import serve_metrics
+from swarmp2p.studies.monitoring.site_page import SitePage
+from swarmp2p.studies.proposals.study_file import terms_text
+from swarmp2p.studies.results.comparison import RunRow, choose_value_kind, compare_runs, summarize_settings
+from swarmp2p.studies.results.comparison_output import render_comparison_files
+from swarmp2p.studies.results.run_results import Measurement, RunResult, read_study_context
 from swarmp2p.studies.site import Site, parse_metrics_address
-from swarmp2p.studies.site_page import SitePage
 from swarmp2p.studies.state import list_studies
 from swarmp2p.studies.store import DocumentStore
-from swarmp2p.studies.study_file import terms_text
 from swarmp2p.testing.local_swarm import local_draft
 from tests.cli.in_process import swarmp2p
 

@@ -8,14 +8,14 @@ from swarmp2p.common.project_dir import ProjectDir
 from swarmp2p.control.terms.manifest_file import parse_manifest
 from swarmp2p.core.errors import ConfigError, MessageRefused
 from swarmp2p.peer.hosting.invitation_ticket import ticket_possession_hmac
-from swarmp2p.project.open import SwarmFoundingCommandOptions
+from swarmp2p.project.founding.open import SwarmFoundingCommandOptions
 from swarmp2p.sandbox.dry_run import load_project_swarm_settings
 from swarmp2p.studies.context import ServiceContext
-from swarmp2p.studies.formation import create_consortium, issue_founding_tickets, report_formation
-from swarmp2p.studies.roster import key_fingerprint, pending_rosters, sign_roster
-from swarmp2p.studies.roster_review import build_roster_review
-from swarmp2p.studies.roster_tickets import redeem_ticket
-from swarmp2p.studies.study_file import proposed_terms_text
+from swarmp2p.studies.proposals.study_file import proposed_terms_text
+from swarmp2p.studies.roster.changes import key_fingerprint, pending_rosters, sign_roster
+from swarmp2p.studies.roster.formation import create_consortium, issue_founding_tickets, report_formation
+from swarmp2p.studies.roster.review import build_roster_review
+from swarmp2p.studies.roster.tickets import redeem_ticket
 from tests.cli.in_process import swarmp2p
 from tests.studies.site_folders import IDS, KEYS, make_sites
 

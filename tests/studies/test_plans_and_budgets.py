@@ -9,13 +9,13 @@ from swarmp2p.common.project_dir import ProjectDir
 from swarmp2p.control.terms.program_bundle import TrainingScriptBundle
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.ml.privacy.ledger import Ledger, LedgerEntry
-from swarmp2p.project.review_approval import ApprovalPrompter, ReviewDocumentChangedError
+from swarmp2p.project.review.approval import ApprovalPrompter, ReviewDocumentChangedError
 from swarmp2p.studies.commands import approve_study, decline_study, find_study, present_review
 from swarmp2p.studies.documents import Refusal, Study
 from swarmp2p.studies.gate import objection_to_sending
-from swarmp2p.studies.run_folder import create_project
+from swarmp2p.studies.proposals.study_file import proposed_terms_text
+from swarmp2p.studies.results.run_folder import create_project
 from swarmp2p.studies.store import DocumentStore
-from swarmp2p.studies.study_file import proposed_terms_text
 from swarmp2p.studies.terms import StudyTerms
 from tests.cli.in_process import swarmp2p
 from tests.sandbox.study_site import DRAFT

@@ -15,10 +15,10 @@ from swarmp2p.control.terms.manifest_file import parse_manifest
 from swarmp2p.core.contract_events import Acquitted, Enrolled, Expelled
 from swarmp2p.core.errors import ConfigError, MessageRefused, PeerUnreachable
 from swarmp2p.peer.hosting.invitation_ticket import InvitationTicket, ticket_possession_hmac
-from swarmp2p.project.review_approval import ApprovalPrompter
+from swarmp2p.project.review.approval import ApprovalPrompter
 from swarmp2p.studies import service
 from swarmp2p.studies.documents import Roster, SiteAddress, site_id
-from swarmp2p.studies.roster import (
+from swarmp2p.studies.roster.changes import (
     PROPOSAL_LIFETIME,
     key_fingerprint,
     name_pending_rosters,
@@ -26,9 +26,9 @@ from swarmp2p.studies.roster import (
     propose_removal,
     sign_roster,
 )
-from swarmp2p.studies.roster_review import approve_roster, build_roster_review, find_pending_roster
-from swarmp2p.studies.roster_service import membership_from_events, sign_proven_change
-from swarmp2p.studies.roster_tickets import accept_consortium_ticket, issue_consortium_ticket, redeem_ticket
+from swarmp2p.studies.roster.review import approve_roster, build_roster_review, find_pending_roster
+from swarmp2p.studies.roster.service import membership_from_events, sign_proven_change
+from swarmp2p.studies.roster.tickets import accept_consortium_ticket, issue_consortium_ticket, redeem_ticket
 from swarmp2p.studies.site import Site
 from swarmp2p.studies.store import DocumentStore
 from tests.control.terms.manifest_support import MINIMAL

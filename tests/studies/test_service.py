@@ -25,12 +25,12 @@ from swarmp2p.studies.documents import (
     sign_document,
     site_id,
 )
-from swarmp2p.studies.network import SiteDialer
-from swarmp2p.studies.participation import _open_chain
+from swarmp2p.studies.proposals.study_file import build_study
+from swarmp2p.studies.runs.participation import _open_chain
 from swarmp2p.studies.service import PortSettings, serve
 from swarmp2p.studies.state import find_attempt, list_studies
 from swarmp2p.studies.store import MAX_PENDING_PROPOSALS_PER_SITE, DocumentStore
-from swarmp2p.studies.study_file import build_study
+from swarmp2p.studies.transport.network import SiteDialer
 from tests.studies.site_folders import (
     IDS,
     KEYS,
@@ -228,7 +228,7 @@ async def test_a_withdrawal_cuts_a_node_off_from_the_local_validator(sites, monk
     attempt, ctx = find_attempt(store, store.publish(start).id), SimpleNamespace(me=IDS["north"], tunnels=AsyncMock())
     async with serve_on_loopback(echo) as port:
         validator = AsyncMock(return_value=f"http://127.0.0.1:{port}")
-        monkeypatch.setattr("swarmp2p.studies.participation.wait_for_validator", validator)
+        monkeypatch.setattr("swarmp2p.studies.runs.participation.wait_for_validator", validator)
         async with (
             _open_chain(ctx, attempt, None) as url,
             await trio.open_tcp_stream("127.0.0.1", int(url.split(":")[2])) as node,

@@ -10,12 +10,12 @@ import trio
 
 from swarmp2p import ClassificationResults
 from swarmp2p.control.terms.manifest_file import parse_manifest
-from swarmp2p.project.review_approval import ApprovalPrompter
+from swarmp2p.project.review.approval import ApprovalPrompter
 from swarmp2p.reporting.external_validation import ExternalValidation, build_validation_tables
-from swarmp2p.studies import collection
 from swarmp2p.studies.commands import present_review
 from swarmp2p.studies.documents import Evaluation, PlannedRun, parse_document
-from swarmp2p.studies.run_results import _read_validation
+from swarmp2p.studies.results.run_results import _read_validation
+from swarmp2p.studies.runs import collection
 from swarmp2p.studies.store import DocumentStore
 from tests.studies.site_folders import IDS, KEYS, MASKED, make_sites, proposal, receive, settings, signed
 

@@ -13,11 +13,12 @@ from swarmp2p.common.identity import Key
 from swarmp2p.common.locks import open_locked
 from swarmp2p.common.ports import free_ports
 from swarmp2p.control.chain.rpc import RpcClient
-from swarmp2p.control.devchain.cometbft import find_evmd
+from swarmp2p.control.devchain.legacy.cometbft import find_evmd
 from swarmp2p.control.terms.manifest_file import parse_manifest
 from swarmp2p.core.errors import ConfigError, HomeLocked, MessageRefused
-from swarmp2p.project.review_approval import ApprovalPrompter
+from swarmp2p.project.review.approval import ApprovalPrompter
 from swarmp2p.studies import service
+from swarmp2p.studies.chain.evmd_state import established_validators, pending_validators, require_validators_for
 from swarmp2p.studies.documents import (
     PlannedRun,
     SiteAddress,
@@ -26,12 +27,11 @@ from swarmp2p.studies.documents import (
     ValidatorKeys,
     ValidatorProposal,
 )
+from swarmp2p.studies.legacy.evmd_commands import approve_validators, propose_validators
+from swarmp2p.studies.legacy.evmd_genesis import derive_genesis, require_agreed_genesis, require_signing_state
+from swarmp2p.studies.legacy.evmd_node import run_exclusively
 from swarmp2p.studies.site import Site
 from swarmp2p.studies.store import DocumentStore
-from swarmp2p.studies.validator_commands import approve_validators, propose_validators
-from swarmp2p.studies.validator_genesis import derive_genesis, require_agreed_genesis, require_signing_state
-from swarmp2p.studies.validator_node import run_exclusively
-from swarmp2p.studies.validators import established_validators, pending_validators, require_validators_for
 from tests.control.terms.manifest_support import MINIMAL
 
 KEYS = {
@@ -45,7 +45,7 @@ KEYS = {
 PARENT = """
 import sys, trio
 from pathlib import Path
-from swarmp2p.studies.validator_node import run_exclusively
+from swarmp2p.studies.legacy.evmd_node import run_exclusively
 
 async def main():
     async with run_exclusively(["sleep", "600"], Path("lock"), Path("log")):

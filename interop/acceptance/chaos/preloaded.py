@@ -183,6 +183,8 @@ def main() -> None:
         "swarmp2p.peer",
         "swarmp2p.control.audit",
         "swarmp2p.project",
+        "swarmp2p.project.founding",
+        "swarmp2p.project.diagnostics",
     ):
         for module in pkgutil.iter_modules(importlib.import_module(package).__path__, package + "."):
             with contextlib.suppress(ImportError):  # The module needs an extra that is not installed.

@@ -11,7 +11,7 @@ import pytest
 from interop.support.namespaces import ROOT
 from interop.support.study_sites import Consortium
 from swarmp2p.studies.documents import Approval, Study
-from swarmp2p.studies.run_folder import RunFolder
+from swarmp2p.studies.results.run_folder import RunFolder
 
 HOSPITALS = {"cleveland": "Cleveland", "hungary": "Hungary", "zurich": "Switzerland", "long-beach": "VA Long Beach"}
 COLUMNS = ["age", "sex", "cp", "trestbps", "thalch", "exang", "oldpeak"]

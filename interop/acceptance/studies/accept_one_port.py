@@ -22,7 +22,7 @@ PROBE = """
 import sys, json, trio
 from pathlib import Path
 from swarmp2p import SwarmError
-from swarmp2p.studies.network import SiteDialer
+from swarmp2p.studies.transport.network import SiteDialer
 from swarmp2p.common.home import key_of
 
 async def main(site, host, port, requests):

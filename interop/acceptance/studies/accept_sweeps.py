@@ -8,8 +8,8 @@ import pytest
 from interop.support.study_sites import Consortium
 from swarmp2p.dataplane.content.unixfs import hash_file
 from swarmp2p.ml.privacy.ledger import Ledger
-from swarmp2p.studies.attempt_manifest import deployed_manifest
 from swarmp2p.studies.documents import Approval
+from swarmp2p.studies.results.attempt_manifest import deployed_manifest
 
 MODEL_BYTES, EPSILON, DELTA, STEPS_PER_RUN = 2_000_000, 8, 1e-4, 20
 PRIVATE_SCRIPT = f"""

@@ -7,9 +7,9 @@ from pathlib import Path
 import pytest
 
 from interop.support.study_sites import Consortium
-from swarmp2p.control.devchain.cometbft import find_evmd
-from swarmp2p.studies.run_folder import RunFolder
-from swarmp2p.studies.validators import established_validators
+from swarmp2p.control.devchain.legacy.cometbft import find_evmd
+from swarmp2p.studies.chain.evmd_state import established_validators
+from swarmp2p.studies.results.run_folder import RunFolder
 
 ROUNDS = 14
 RUNNING = "This site's validator is running"

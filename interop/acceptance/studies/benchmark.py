@@ -20,7 +20,7 @@ from pathlib import Path
 
 from interop.support.study_sites import Consortium, Hospital
 from swarmp2p.core.contract_events import Stopped, Updated
-from swarmp2p.studies.run_folder import RunFolder
+from swarmp2p.studies.results.run_folder import RunFolder
 from swarmp2p.studies.state import RunState
 
 MAX_GAP_SECONDS, MAX_IDLE_MB, MAX_IDLE_CPU_PERCENT, MAX_GROWTH = 15.0, 200.0, 1.0, 0.1

@@ -21,7 +21,7 @@ from swarmp2p.control.validator.diagnosis import find_problems
 from swarmp2p.control.validator.process import LOG_FILE
 from swarmp2p.core.errors import PeerUnreachable, SwarmError
 from swarmp2p.dataplane.relay.loopback import serve_on_loopback
-from swarmp2p.studies.tunnels import forward_to_loopback
+from swarmp2p.studies.transport.tunnels import forward_to_loopback
 
 TIMEOUT = 180
 STORE_AND_LOG = bytes.fromhex("4260005560006000a0")

@@ -11,18 +11,18 @@ __all__ = ["run_anvil", "run_cometbft", "run_geth", "run_validators", "serve_cha
 
 if TYPE_CHECKING:
     from swarmp2p.control.devchain.anvil import run_anvil
-    from swarmp2p.control.devchain.cometbft import run_cometbft
     from swarmp2p.control.devchain.embedded.server import serve_chain
-    from swarmp2p.control.devchain.geth import run_geth
+    from swarmp2p.control.devchain.legacy.cometbft import run_cometbft
+    from swarmp2p.control.devchain.legacy.geth import run_geth
     from swarmp2p.control.devchain.validators import run_validators
 else:
     __getattr__, __dir__ = make_lazy_module_getattr_and_dir(
         __name__,
         {
             "anvil": ["run_anvil"],
-            "cometbft": ["run_cometbft"],
+            "legacy.cometbft": ["run_cometbft"],
             "embedded.server": ["serve_chain"],
-            "geth": ["run_geth"],
+            "legacy.geth": ["run_geth"],
             "validators": ["run_validators"],
         },
     )

@@ -7,10 +7,10 @@ from typing import Any
 
 import pytest
 
-from swarmp2p.control.devchain.cometbft import find_evmd, run_cometbft
 from swarmp2p.control.devchain.data_dirs import lock_data_dir
 from swarmp2p.control.devchain.embedded.evm import EmbeddedChain
-from swarmp2p.control.devchain.geth import open_or_create_geth_network_dir
+from swarmp2p.control.devchain.legacy.cometbft import find_evmd, run_cometbft
+from swarmp2p.control.devchain.legacy.geth import open_or_create_geth_network_dir
 from swarmp2p.core.errors import ChainUnreachable, ConfigError, HomeLocked
 from tests.control.devchain.geth_support import script
 

@@ -14,8 +14,8 @@ from eth_account import Account
 from swarmp2p.common.identity import Key, load_key
 from swarmp2p.control.chain.faucet import TOP_UP_TARGET_BALANCE_WEI, fund, transfer_native_currency
 from swarmp2p.control.chain.rpc import RpcClient
-from swarmp2p.control.devchain import geth as module
-from swarmp2p.control.devchain.geth import (
+from swarmp2p.control.devchain.legacy import geth as module
+from swarmp2p.control.devchain.legacy.geth import (
     FUNDING_ACCOUNT_BALANCE,
     GethNetworkDirectory,
     clique_genesis,

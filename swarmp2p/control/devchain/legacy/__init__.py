@@ -1,0 +1,1 @@
+"""The deprecated development networks of evmd and Clique nodes."""

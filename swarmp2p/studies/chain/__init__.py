@@ -1,0 +1,1 @@
+"""The blockchain that a consortium's sites run together."""

@@ -1,0 +1,1 @@
+"""What an operator sees of a site: its overview, checks, metrics and dashboard page."""

@@ -1,0 +1,1 @@
+"""A study before its approval: its editable files and its review."""
