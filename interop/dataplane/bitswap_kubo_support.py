@@ -15,11 +15,11 @@ LIMIT = 120.0
 
 @asynccontextmanager
 async def peer(
-    store: EmbeddedStore, *, visitors: int = 1, public: Collection[Digest] = ()
+    store: EmbeddedStore, *, max_ipfs_peers: int = 1, public: Collection[Digest] = ()
 ) -> AsyncIterator[tuple[Libp2pHost, FetchFromIpfs]]:
     """Run a single member's host with its Bitswap service."""
     async with open_host(Key.generate().secret) as host:
         host.set_members(frozenset({host.address}))
-        async with run_bitswap_service(host, store, visitors=visitors, public=lambda: public) as fetch:
+        async with run_bitswap_service(host, store, max_ipfs_peers=max_ipfs_peers, public=lambda: public) as fetch:
             assert fetch is not None
             yield host, fetch

@@ -77,7 +77,7 @@ async def test_kubo_cannot_connect_without_visitor_slots_or_fetch_private_conten
 ) -> None:
     store = EmbeddedStore(tmp_path / "content")
     shown, hidden = store.put(b"a merged model"), store.put(b"a member's update")
-    async with peer(store, visitors=0) as (host, _):
+    async with peer(store, max_ipfs_peers=0) as (host, _):
         with pytest.raises(AssertionError, match="ipfs swarm connect"):
             await ipfs(node, "swarm", "connect", host.multiaddrs()[0])
         assert host.status().refused > 0

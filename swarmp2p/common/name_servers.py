@@ -18,4 +18,4 @@ def _initialize_with_fallback(self: DNSResolver) -> None:
         self._resolver = Resolver(configure=False)
 
 
-DNSResolver.__init__ = _initialize_with_fallback  # type: ignore[method-assign]
+DNSResolver.__init__ = _initialize_with_fallback

@@ -70,7 +70,7 @@ def test_labels_can_be_class_names_or_indexes() -> None:
         (([0, 1], [[0.5, 0.1], [0.3, 0.1]]), {}, "`probabilities` must be between 0 and 1"),
         (([], []), {}, "`probabilities` has the invalid shape"),
         (([0, 1], ["a", "b"]), {}, "is not a numeric array"),
-        (([0, 1, 1], [0.2, 0.3]), {}, "`truth` has the shape"),
+        (([0, 1, 1], [0.2, 0.3]), {}, "`y_true` has the shape"),
         (([0, 2], [0.2, 0.3]), {}, "not one of the classes"),
         (([0, 1], [0.2, 0.3]), {"classes": ["a", "a"]}, "exactly one unique class name for each column"),
         (([0, 1], [0.2, 0.3]), {"classes": ["a", "b\n"]}, "Invalid class name"),

@@ -27,7 +27,7 @@ def test_knobs_must_not_be_a_dict() -> None:
     [
         ({"home": None}, r"`home`: None\. Pass the path of the peer's home directory"),
         ({"on_step": 3}, r"`on_step`: 3\. Pass a function"),
-        ({"visitors": "3"}, r"`max_ipfs_peers`: '3'\. Pass the number"),
+        ({"max_ipfs_peers": "3"}, r"`max_ipfs_peers`: '3'\. Pass the number"),
         ({"listen": 4001}, r'`listen`: 4001\. Pass a list of network addresses, such as \["0'),
         ({"announce": [4001]}, r"`announce`: \[4001\]\. Pass a list of network addresses"),
     ],

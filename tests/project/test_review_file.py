@@ -278,19 +278,18 @@ def test_disclosure_choices_are_reviewed_and_remembered(inviter, review, tmp_pat
     assert "by class (also by predicted risk and subgroup, if the script asks for that), and its package" in review()
     assert "and its package versions | During and after training." in review()
     for choice, stored in [
-        ({"lend": True}, ("table", True)),
+        ({"share_local_model": True}, ("table", True)),
         ({}, ("table", True)),
-        ({"tell": "nothing"}, (None, False)),
+        ({"share_results": "nothing"}, (None, False)),
     ]:
         with pytest.raises((ReviewDocumentChangedError, Declined)):
             inviter.accept(site, declining(), **choice)
         assert (NodeSettings.load(site / "me").tell, NodeSettings.load(site / "me").lend) == stored
     with pytest.raises(
         ConfigError,
-        match=r"`lend`, which shares this member's local model for evaluation\. "
-        r"`lend` must be True or False\. Only a member that trains and shares its test results",
+        match="`share_local_model`.*shares its test results",
     ):
-        inviter.accept(site, lend=True)
+        inviter.accept(site, share_local_model=True)
     inviter.accept(site)
     assert (NodeSettings.load(site / "me").tell, NodeSettings.load(site / "me").lend) == (None, False)
     assert "Only if this site passes `--share-results`" in (site / "REVIEW.md").read_text()

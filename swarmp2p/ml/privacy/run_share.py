@@ -126,7 +126,7 @@ class SharedBudget:
             f"is already spent.",
             "Propose a study with another dataset or a larger epsilon."
             if demand.noise is None
-            else "Propose a study with fewer runs, or one whose script omits `noise` from PrivacyBudget(…).",
+            else "Propose a study with fewer runs, or one whose script omits `noise_multiplier` from PrivacyBudget(…).",
         )
 
 

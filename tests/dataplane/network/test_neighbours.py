@@ -159,11 +159,11 @@ async def test_bitswap_serves_all_files_to_members_and_only_public_ones_to_visit
     async with (
         members() as (a, b),
         host("s") as s,
-        run_bitswap_service(a, source, visitors=1, public=lambda: {shown.digest}),
+        run_bitswap_service(a, source, max_ipfs_peers=1, public=lambda: {shown.digest}),
     ):
         for asking, files in ((b, [shown, hidden]), (s, [shown])):
             sink = MemoryStore()
-            async with run_bitswap_service(asking, sink, visitors=0, public=frozenset) as fetch:
+            async with run_bitswap_service(asking, sink, max_ipfs_peers=0, public=frozenset) as fetch:
                 assert fetch is not None
                 for file in files:
                     await fetch(cid(file.digest, size), a.multiaddrs()[0])

@@ -52,7 +52,8 @@ def test_insufficient_noise_is_distinguished_from_an_exhausted_budget(
         PrivacyBudget("ward-3", 8.0, noise_multiplier=noise, folder=tmp_path), examples=200, rate=0.1, steps=10
     )
     assert mine.spend(5) == 0
-    assert f"With noise={noise:g}, the remaining privacy budget of ward-3 is too small for another batch" in caplog.text
+    expected = f"With noise_multiplier={noise:g}, the remaining privacy budget of ward-3 is too small for another batch"
+    assert expected in caplog.text
     assert "is exhausted" not in caplog.text
 
 
@@ -87,9 +88,9 @@ def test_fractional_planned_steps_are_accepted() -> None:
         ({"data": 3}, r"data=3\. Use only letters"),
         ({"epsilon": "8"}, r"`epsilon` in the privacy budget: '8'\. Pass a positive number"),
         ({"delta": "1e-5"}, r"`delta` in the privacy budget: '1e-5'\. Pass a positive probability"),
-        ({"clip": [1, 2]}, r"`clip` in the privacy budget: \[1, 2\]\. Pass a positive number"),
+        ({"max_grad_norm": [1, 2]}, r"`max_grad_norm` in the privacy budget: \[1, 2\]\. Pass a positive number"),
         ({"epsilon": 0}, r"`epsilon` in the privacy budget: 0\. Pass a positive number"),
-        ({"noise": float("nan")}, "`noise` in the privacy budget: nan"),
+        ({"noise_multiplier": float("nan")}, "`noise_multiplier` in the privacy budget: nan"),
         (
             {"delta": 1},
             r"`delta` in the privacy budget: 1\. Pass a positive probability that is much smaller than 1 / "

@@ -69,7 +69,7 @@ def test_the_last_run_of_a_long_sweep_fits(ledger):
 
 def test_a_fixed_noise_level_or_epsilon_must_fit_all_runs(ledger):
     assert SharedBudget(1, 100, None).require_fit(replace(DEMAND, noise=2.5)) == 2.5
-    with pytest.raises(ConfigError, match="omits `noise`"):
+    with pytest.raises(ConfigError, match="omits `noise_multiplier`"):
         SharedBudget(3, 100, None).require_fit(replace(DEMAND, noise=2.5))
     with pytest.raises(ConfigError, match=r"at most 0\.5"):
         SharedBudget(1, 100, 0.5).require_fit(DEMAND)

@@ -34,7 +34,7 @@ pytestmark = pytest.mark.integration
 
 NAMES = ("alice", "bob", "carol", "dave")
 FIRST = {"mean": np.zeros(3, np.float32)}
-TABLE = {"tell": "table"}
+TABLE = {"share_results": "table"}
 QUICK = replace(SHORT_TIMEOUT_PEER_SETTINGS, linger=2.0)
 
 
@@ -87,9 +87,13 @@ async def test_members_share_results_according_to_their_tell_and_lend_options(tm
     write_weights({"mean": np.full(3, 0.25, np.float32)}, own := tmp_path / "own.safetensors")
     async with open_memory_swarm(FIRST, NAMES, rounds=6, folder=tmp_path, rule=rule) as swarm:
         learners = sites()
-        lends = {"lend": True}
+        lends = {"share_local_model": True}
         await run(
-            swarm, learners, alice=TABLE | lends | {"local_model": own}, bob=TABLE, carol={"tell": "numbers"} | lends
+            swarm,
+            learners,
+            alice=TABLE | lends | {"local_model": own},
+            bob=TABLE,
+            carol={"share_results": "numbers"} | lends,
         )
 
         found, state = tables(swarm, "dave"), swarm.chain.model.state()
@@ -164,7 +168,9 @@ async def test_the_last_model_is_evaluated_when_its_reports_make_it_the_best(tmp
     async with open_memory_swarm(
         first, names, rounds=2, folder=tmp_path, f=0, metric=Metric("accuracy", True, None, 0.0)
     ) as swarm:
-        await run(swarm, {name: Improving(1) for name in names}, **dict.fromkeys(names, TABLE | {"lend": True}))
+        await run(
+            swarm, {name: Improving(1) for name in names}, **dict.fromkeys(names, TABLE | {"share_local_model": True})
+        )
         assert swarm.chain.model.state().best_round == 2
         assert earlier == ({1} if reports_are_late else set())
         for name in names:
@@ -175,7 +181,9 @@ async def test_the_last_model_is_evaluated_when_its_reports_make_it_the_best(tmp
 async def test_lent_model_is_deleted_after_the_run(tmp_path: Path) -> None:
     write_weights({"mean": np.full(3, 0.25, np.float32)}, own := tmp_path / "own.safetensors")
     async with open_memory_swarm(FIRST, NAMES[:2], rounds=1, folder=tmp_path, f=0, settings=QUICK) as swarm:
-        await run(swarm, {"alice": Site(1), "bob": Site(2)}, alice=TABLE | {"lend": True, "local_model": own})
+        await run(
+            swarm, {"alice": Site(1), "bob": Site(2)}, alice=TABLE | {"share_local_model": True, "local_model": own}
+        )
         loan = parse_cid(tables(swarm, "bob")["alice"].loan.model)
         assert swarm.stores["alice"].has(loan)
         # Alice stays connected, with the table of an interrupted run.
@@ -216,7 +224,7 @@ async def test_secure_aggregation_shares_only_summed_metrics(tmp_path: Path) -> 
         FIRST, NAMES, rounds=1, folder=tmp_path, rule="weighted_mean;wire=masked;range=4"
     ) as swarm:
         learners = sites()
-        await run(swarm, learners, alice=TABLE, bob=TABLE, carol={"tell": "numbers"})
+        await run(swarm, learners, alice=TABLE, bob=TABLE, carol={"share_results": "numbers"})
         box, before = EvaluationStatementStore(tmp_path / "dave", swarm.manifest), tables(swarm, "dave")
         assert [(each.tells, each.results) for each in before.values()] == [("sums", ())] * 3
         scores, _ = masked_sums.aggregate_masked_site_scores(
@@ -263,7 +271,8 @@ async def test_final_evaluation_errors_do_not_stop_a_peer(tmp_path: Path, caplog
     write_weights({"mean": np.full(3, 77, np.float32)}, odd := tmp_path / "odd.safetensors")
     write_weights({"other": np.zeros(3, np.float32)}, other := tmp_path / "other.safetensors")
     async with open_memory_swarm(FIRST, NAMES[:3], rounds=2, folder=tmp_path) as swarm:
-        learners, lends = {"alice": Site(1), "bob": FailsOnOneModel(2), "carol": Average(3)}, TABLE | {"lend": True}
+        learners, lends = ({"alice": Site(1), "bob": FailsOnOneModel(2), "carol": Average(3)},)
+        TABLE | {"share_local_model": True}
         await run(swarm, learners, alice=lends | {"local_model": odd}, bob=lends | {"local_model": other}, carol=TABLE)
         found = tables(swarm, "alice")
         assert {*results_in(swarm, found["bob"])} == {1, 2}
@@ -295,7 +304,7 @@ async def test_a_lender_that_dies_is_not_waited_for(tmp_path: Path) -> None:
 
 async def test_reopened_swarm_is_evaluated_again(tmp_path: Path) -> None:
     async with open_memory_swarm(FIRST, NAMES[:2], rounds=1, folder=tmp_path, f=0) as swarm:
-        options = TABLE | {"lend": True}
+        options = TABLE | {"share_local_model": True}
         async with swarm.peer("alice", Site(1), **options) as alice, swarm.peer("bob", Site(2), **options) as bob:
             with trio.fail_after(50):
                 for peer in (alice, bob):
@@ -335,17 +344,21 @@ async def test_statements_from_non_members_are_discarded(tmp_path: Path) -> None
 @pytest.mark.parametrize(
     ("terms", "options", "said"),
     [
-        ({}, {"tell": "all"}, 'Pass "votes", "numbers" or "table"'),
-        ({}, {"tell": "votes"}, "record that value on the blockchain"),
-        ({}, {"lend": True}, "Only a member that trains and shares its test results"),
+        ({}, {"share_results": "all"}, 'Pass "votes", "numbers" or "table"'),
+        ({}, {"share_results": "votes"}, "record that value on the blockchain"),
+        ({}, {"share_local_model": True}, "Only a member that trains and shares its test results"),
         ({}, {"local_model": "nowhere.safetensors"}, r"The model file nowhere\.safetensors does not exist"),
         (
             {"metric": Metric("accuracy", True, None, 0.0, "votes")},
-            {"tell": "votes", "lend": True},
+            {"share_results": "votes", "share_local_model": True},
             "Only a member that trains and shares its test results",
         ),
-        ({"rule": "weighted_mean;wire=masked"}, TABLE | {"lend": True}, "would undermine secure aggregation"),
-        ({"epsilon": 8.0}, TABLE | {"lend": True}, "would undermine differential privacy"),
+        (
+            {"rule": "weighted_mean;wire=masked"},
+            TABLE | {"share_local_model": True},
+            "would undermine secure aggregation",
+        ),
+        ({"epsilon": 8.0}, TABLE | {"share_local_model": True}, "would undermine differential privacy"),
     ],
 )
 async def test_invalid_evaluation_options_are_rejected(

@@ -193,7 +193,7 @@ def test_a_failed_creation_names_its_cause_and_founds_nothing(tmp_path, monkeypa
             ({"members": 0}, ConfigError, "`members`"),
             ({"learner": None}, ConfigError, "initial_model"),
             ({"learner": Average(1)}, ConfigError, "`weight`"),
-            ({"tell": "votes"}, ConfigError, "tell"),
+            ({"share_results": "votes"}, ConfigError, "share_results"),
             ({"hmoe": "x"}, TypeError, "Did you mean 'home'"),
         ]:
             with pytest.raises(error, match=message):
