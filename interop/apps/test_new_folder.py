@@ -110,7 +110,7 @@ def make(x, y):
     return TorchLearner(model, loader, step)
 """,
     "sklearn": """
-patients = table("program/made_up.csv", "program/data.toml")
+patients = read_table("program/made_up.csv", "program/data.toml")
 DATA = patients.drop(columns="sick"), patients["sick"]
 def make(x, y):
     x, _, y, _ = train_test_split(x, y, random_state=0)

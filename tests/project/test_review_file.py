@@ -287,7 +287,7 @@ def test_disclosure_choices_are_reviewed_and_remembered(inviter, review, tmp_pat
         assert (NodeSettings.load(site / "me").tell, NodeSettings.load(site / "me").lend) == stored
     with pytest.raises(
         ConfigError,
-        match="`share_local_model`.*shares its test results",
+        match=r"`share_local_model`.*shares its test results",
     ):
         inviter.accept(site, share_local_model=True)
     inviter.accept(site)
