@@ -74,7 +74,7 @@ def test_private_or_outdated_model_has_no_coefficients(tmp_path, options):
     assert describe(tmp_path, **options).coefficient_table() is None
 
 
-@pytest.mark.parametrize("line", [b"SGDClassifier()", b"Perceptron()", b"model.set_params(**params())", b"(" * 999])
+@pytest.mark.parametrize("line", [b"SGDClassifier()", b"Perceptron()", b"model.set_params(**run_config())", b"(" * 999])
 def test_model_is_not_called_logistic_if_its_loss_is_uncertain(tmp_path, line):
     assert replace(describe(tmp_path), script=SCRIPT + line).headline()["Model"] == "Linear classifier"
 
