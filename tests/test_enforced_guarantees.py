@@ -13,8 +13,8 @@ from swarmp2p.common.project_dir import ProjectDir
 from swarmp2p.common.statistics_program import BUILTIN_SCRIPT, statistics_merge_rule
 from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.control.terms.program_bundle import TrainingScriptBundle
-from swarmp2p.project.review.privacy import privacy_guarantees_section
-from swarmp2p.project.review.statistics import adapt_review_to_statistics
+from swarmp2p.project.reviews.privacy import privacy_guarantees_section
+from swarmp2p.project.reviews.statistics import adapt_review_to_statistics
 from swarmp2p.studies.proposals.review import STUDY_GUARANTEES
 from swarmp2p.studies.proposals.validation_review import VALIDATION_GUARANTEES
 from swarmp2p.testing.local_swarm import local_draft

@@ -11,7 +11,7 @@ from swarmp2p.common.project_dir import ProjectDir
 from swarmp2p.common.statistics_program import BUILTIN_SCRIPT
 from swarmp2p.control.terms.program_bundle import TrainingScriptBundle
 from swarmp2p.core.errors import ConfigError
-from swarmp2p.project.review import program_kinds as project_kinds
+from swarmp2p.project.reviews import program_kinds as project_kinds
 from swarmp2p.studies.proposals import program_kinds as study_kinds
 
 BUILTIN = {"analysis.toml": b"", "data.toml": b"", "train.py": BUILTIN_SCRIPT.encode()}

@@ -31,7 +31,7 @@ from swarmp2p.control.terms.program_bundle import TrainingScriptBundle
 from swarmp2p.core.errors import SchemaMismatch
 from swarmp2p.ml.merge.tensors import write_weights
 from swarmp2p.project.diagnostics.program_checks import check_project_training_script
-from swarmp2p.project.review.sandbox import data_symlink_section, sandbox_section
+from swarmp2p.project.reviews.sandbox import data_symlink_section, sandbox_section
 from swarmp2p.sandbox import bubblewrap, launcher, requirements
 from swarmp2p.sandbox.dry_run import (
     TrainingScriptRunner,

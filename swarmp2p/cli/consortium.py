@@ -43,7 +43,7 @@ from swarmp2p.core.errors import ConfigError, NotAMember
 if TYPE_CHECKING:
     from swarmp2p.control.terms.manifest import Manifest
     from swarmp2p.project.program_vote import ScriptChangeVoteCommand
-    from swarmp2p.project.review.approval import ApprovalPrompter
+    from swarmp2p.project.reviews.approval import ApprovalPrompter
 
 _MIN_JOIN_TICKET_LENGTH = 80
 _dashboard_option = click.option(
@@ -192,7 +192,7 @@ def _exit_if_not_approved() -> Iterator[None]:
 def _make_approval_prompter(
     yes: bool, code: str | None, folder: ProjectDir, *, has_ticket: bool = False
 ) -> "ApprovalPrompter":
-    from swarmp2p.project.review.approval import ApprovalPrompter
+    from swarmp2p.project.reviews.approval import ApprovalPrompter
 
     def ask(question: str) -> None:
         try:
@@ -218,7 +218,7 @@ def _split_ticket_and_approval_code(words: tuple[str, ...], yes: bool) -> tuple[
 
     The approval code is the short hash of the document that the user has read and approves.
     """
-    from swarmp2p.project.review.approval import parse_approval_code
+    from swarmp2p.project.reviews.approval import parse_approval_code
 
     spaced_code = parse_approval_code(" ".join(words))
     codes = {word: code for word in words if (code := parse_approval_code(word))}

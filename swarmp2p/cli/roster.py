@@ -17,7 +17,7 @@ from swarmp2p.core.errors import SwarmError
 
 if TYPE_CHECKING:
     from swarmp2p.peer.hosting.invitation_ticket import InvitationTicket
-    from swarmp2p.project.review.approval import ApprovalPrompter
+    from swarmp2p.project.reviews.approval import ApprovalPrompter
     from swarmp2p.studies.store import DocumentStore
 
 _CONSORTIUM_OPTIONS = ("partners", "consortium", "name", "listen", "announce", "renew", "purpose", "dashboard")
@@ -101,7 +101,7 @@ def join_consortium(
 
 def list_roster_changes(store: "DocumentStore") -> list[str]:
     """Return the lines about roster changes for `swarmp2p study`, and write the reviews of those that need one."""
-    from swarmp2p.project.review.approval import ApprovalPrompter
+    from swarmp2p.project.reviews.approval import ApprovalPrompter
     from swarmp2p.studies.roster.changes import name_pending_rosters
     from swarmp2p.studies.roster.review import present_roster_review
 

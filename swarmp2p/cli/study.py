@@ -60,7 +60,7 @@ study_command.add_command(validators_command)
 def _write_review(study: "StudyState") -> str:
     """Write a study's first review, and return the text that tells the operator where it is or why there is none."""
     from swarmp2p.common.project_dir import COMPLIANCE_REVIEW_FILE
-    from swarmp2p.project.review.approval import ApprovalPrompter
+    from swarmp2p.project.reviews.approval import ApprovalPrompter
     from swarmp2p.studies.commands import present_review
 
     try:

@@ -9,7 +9,7 @@ from swarmp2p.cli.console import echo
 from swarmp2p.core.errors import ConfigError
 
 if TYPE_CHECKING:
-    from swarmp2p.project.review.approval import ApprovalPrompter
+    from swarmp2p.project.reviews.approval import ApprovalPrompter
     from swarmp2p.studies.store import DocumentStore
 
 
@@ -31,7 +31,7 @@ def warn_unless_serving(store: "DocumentStore") -> None:
 
 def make_approval_prompter(code: str | None) -> "ApprovalPrompter":
     """Return a prompter that asks at the terminal, or that approves exactly the review with `code`."""
-    from swarmp2p.project.review.approval import ApprovalPrompter, parse_approval_code
+    from swarmp2p.project.reviews.approval import ApprovalPrompter, parse_approval_code
 
     def ask(question: str) -> None:
         if code is None and not click.confirm(question):

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
 def list_validators(store: "DocumentStore") -> list[str]:
     """Return the lines about validators for `swarmp2p study`, and write the review of a proposal that needs one."""
-    from swarmp2p.project.review.approval import ApprovalPrompter
+    from swarmp2p.project.reviews.approval import ApprovalPrompter
     from swarmp2p.studies.chain.choice import list_chains, present_chain_review
     from swarmp2p.studies.chain.evmd_state import established_validators, pending_validators
     from swarmp2p.studies.legacy.evmd_commands import present_validator_review

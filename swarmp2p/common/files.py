@@ -22,16 +22,11 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import IO, Any
 
-from swarmp2p.common.platform_support import WINDOWS_ERROR
+from swarmp2p.common.locks import lock_descriptor
 from swarmp2p.core.errors import ConfigError, QuotaExceeded, SwarmError
 from swarmp2p.core.file_detection import detect_file_kind, detect_unexpected_file_type
 from swarmp2p.core.untrusted_json import parse_untrusted_json
 from swarmp2p.core.untrusted_toml import MAX_TOML_LENGTH, TomlLimitError, parse_untrusted_toml
-
-try:
-    import fcntl
-except ModuleNotFoundError as error:
-    raise ImportError(WINDOWS_ERROR) from error
 
 _DISK_FULL_ERRNOS = {errno.ENOSPC, errno.EDQUOT, errno.EFBIG}
 _OVERWRITE_PROTECTED_FILE_KINDS = {"a secret key", "a keystore", "a swarm.toml"}
@@ -181,10 +176,8 @@ def _open_temporary_file(path: Path, preferred: Path | None, mode: int) -> IO[by
         file = open(preferred, "wb", opener=open_untruncated)  # noqa: SIM115
         with contextlib.suppress(OSError):
             try:
-                fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
-            except BlockingIOError:
-                raise
-            except OSError:  # The file system has no locks, so nobody uses this name.
+                lock_descriptor(file.fileno(), preferred, wait=False)
+            except ConfigError:  # The file system has no locks, so nobody uses this name.
                 preferred.unlink()
             status = os.fstat(file.fileno())
             if os.path.samestat(status, preferred.stat()):  # Its previous writer may just have renamed it.

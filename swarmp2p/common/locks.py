@@ -44,16 +44,24 @@ def open_locked(path: Path, *, wait: bool = True, directory: bool = False, share
         descriptor = os.open(path, flags | os.O_CLOEXEC, 0o600)
         exclude_descriptor_from_forks(descriptor)
     try:
-        fcntl.flock(descriptor, (fcntl.LOCK_SH if shared else fcntl.LOCK_EX) | (0 if wait else fcntl.LOCK_NB))
-    except BaseException as error:
+        lock_descriptor(descriptor, path, wait=wait, shared=shared)
+    except BaseException:
         os.close(descriptor)
-        if isinstance(error, BlockingIOError) or not isinstance(error, OSError):
-            raise
+        raise
+    return descriptor
+
+
+def lock_descriptor(descriptor: int, path: Path, *, wait: bool, shared: bool = False) -> None:
+    """Lock the open file `path` until it is closed. The arguments and errors are those of `open_locked`."""
+    try:
+        fcntl.flock(descriptor, (fcntl.LOCK_SH if shared else fcntl.LOCK_EX) | (0 if wait else fcntl.LOCK_NB))
+    except BlockingIOError:
+        raise
+    except OSError as error:
         raise ConfigError(
             f"{path} cannot be locked, because its file system does not support locks ({error.strerror}).",
             "Use a directory on a local disk, or mount the network share with locking enabled.",
         ) from None
-    return descriptor
 
 
 @contextmanager

@@ -50,9 +50,9 @@ from swarmp2p.project.program_versions import (
     ScriptChangeSyncService,
     TrainingScriptStore,
 )
-from swarmp2p.project.review.document import warn_of_unapproved_ports_and_paths
-from swarmp2p.project.review.network import NetworkSettings
-from swarmp2p.project.review.program_kinds import kind_in, kind_of
+from swarmp2p.project.reviews.document import warn_of_unapproved_ports_and_paths
+from swarmp2p.project.reviews.network import NetworkSettings
+from swarmp2p.project.reviews.program_kinds import kind_in, kind_of
 from swarmp2p.project.round_gate import RoundGate
 from swarmp2p.project.script_change_log import TrainingScriptChangeLog
 from swarmp2p.reporting.local_metrics import read_local_metrics, save_local_metrics

@@ -43,8 +43,8 @@ from swarmp2p.project.program_versions import (
     TrainingScriptStore,
     script_change_sort_key,
 )
-from swarmp2p.project.review.approval import ApprovalPrompter, ReviewDocument, ReviewDocumentHistory
-from swarmp2p.project.review.document import SCRIPT_CHANGE_REVIEW_KIND, build_script_change_review
+from swarmp2p.project.reviews.approval import ApprovalPrompter, ReviewDocument, ReviewDocumentHistory
+from swarmp2p.project.reviews.document import SCRIPT_CHANGE_REVIEW_KIND, build_script_change_review
 from swarmp2p.sandbox.dry_run import TrainingScriptRunner
 
 SCRIPT_PROPOSAL_ARRIVAL_TIMEOUT = 20.0

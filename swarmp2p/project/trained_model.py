@@ -28,7 +28,7 @@ from swarmp2p.ml.merge.tensors import read_schema, require_weights_match_schema
 from swarmp2p.ml.tabular.data_dictionary import DataDictionary, SiteSettings, read_data_dictionary, read_site_settings
 from swarmp2p.ml.tabular.site_schema import SITE_SETTINGS_FILENAME
 from swarmp2p.project.program_versions import TrainingScriptStore
-from swarmp2p.project.review.program_kinds import kind_of
+from swarmp2p.project.reviews.program_kinds import kind_of
 from swarmp2p.sandbox.dry_run import SCRATCH_DIR, TrainingScriptRunner, load_project_swarm_settings
 from swarmp2p.sandbox.host_channel import ScratchDirectory
 from swarmp2p.sandbox.ipc import PREDICTION_INPUT_FILE

@@ -26,8 +26,8 @@ from swarmp2p.control.terms.script_source_display import reject_deceptive_source
 from swarmp2p.control.terms.summary import join_with_and
 from swarmp2p.core.errors import ConfigError, MessageRefused, QuotaExceeded
 from swarmp2p.project.diagnostics.program_checks import require_runnable_script
-from swarmp2p.project.review import program_kinds
-from swarmp2p.project.review.approval import ApprovalPrompter, ReviewDocument, ReviewDocumentHistory
+from swarmp2p.project.reviews import program_kinds
+from swarmp2p.project.reviews.approval import ApprovalPrompter, ReviewDocument, ReviewDocumentHistory
 from swarmp2p.sandbox.dry_run import (
     PACKAGE_CACHE_DIR,
     TrainingScriptRunner,

@@ -32,7 +32,7 @@ from swarmp2p.control.terms.program_bundle import TrainingScriptBundle
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.core.types import NO_ADDRESS
 from swarmp2p.project.program_versions import TrainingScriptStore
-from swarmp2p.project.review.approval import REVIEW_HISTORY_FILE
+from swarmp2p.project.reviews.approval import REVIEW_HISTORY_FILE
 from swarmp2p.studies.documents import Roster, SiteId, StrictModel, describe_validation_error, site_id
 
 SITE_SETTINGS_FILE, RUNS_DIR = "site.toml", "runs"

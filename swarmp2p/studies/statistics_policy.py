@@ -26,8 +26,8 @@ from swarmp2p.control.terms.manifest_file import parse_manifest
 from swarmp2p.control.terms.program_bundle import TrainingScriptBundle
 from swarmp2p.control.terms.summary import join_with_and
 from swarmp2p.core.errors import ConfigError, SwarmError
-from swarmp2p.project.review.approval import ApprovalPrompter
-from swarmp2p.project.review.markdown import code_span
+from swarmp2p.project.reviews.approval import ApprovalPrompter
+from swarmp2p.project.reviews.markdown import code_span
 from swarmp2p.sandbox.untrusted_output import SCRIPT_OUTPUT_PREFIX
 from swarmp2p.statistics.analyses.drafts import statistics_draft_text
 from swarmp2p.statistics.analyses.plan_file import AnalysisFiles

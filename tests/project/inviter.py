@@ -33,7 +33,7 @@ from swarmp2p.peer.options import PeerOptions
 from swarmp2p.project.founding import accept as accepting
 from swarmp2p.project.founding.partner_ticket_server import PartnerTicketServer
 from swarmp2p.project.program_versions import TrainingScriptStore
-from swarmp2p.project.review.approval import ApprovalPrompter
+from swarmp2p.project.reviews.approval import ApprovalPrompter
 from swarmp2p.sandbox.dry_run import (
     TrainingScriptRunner,
     load_project_draft_manifest,

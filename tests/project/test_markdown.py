@@ -1,7 +1,7 @@
 """Escaped text from other parties can always be printed and saved."""
 
 from swarmp2p.common.terminal import escape_control_characters
-from swarmp2p.project.review.markdown import code_block, code_span, escape_plain_text
+from swarmp2p.project.reviews.markdown import code_block, code_span, escape_plain_text
 
 
 def test_lone_surrogates_are_escaped() -> None:

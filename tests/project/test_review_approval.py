@@ -15,8 +15,8 @@ from swarmp2p.common.statistics_program import BUILTIN_SCRIPT, statistics_merge_
 from swarmp2p.control.terms.program_bundle import TrainingScriptBundle
 from swarmp2p.peer.hosting.ticket_server import IssuedInvitationTicket, TicketStore
 from swarmp2p.project import program_vote
-from swarmp2p.project.review.approval import ApprovalPrompter, ReviewDocumentChangedError, parse_approval_code
-from swarmp2p.project.review.document import build_script_change_review
+from swarmp2p.project.reviews.approval import ApprovalPrompter, ReviewDocumentChangedError, parse_approval_code
+from swarmp2p.project.reviews.document import build_script_change_review
 from swarmp2p.sandbox.dry_run import TrainingScriptRunner
 from tests.project.inviter import Declined, approving, code_in, declining
 from tests.project.program_versions_support import DOMAIN, TALLY, A, B, C, change

@@ -21,12 +21,12 @@ from swarmp2p.project.diagnostics.event_log import describe_recent_events
 from swarmp2p.project.founding import accept
 from swarmp2p.project.founding.open import _issue_invitation_tickets
 from swarmp2p.project.founding.partner_ticket_server import MAX_SWARM_PURPOSE_FILE_BYTES
-from swarmp2p.project.review.approval import ReviewDocumentChangedError
-from swarmp2p.project.review.document import warn_of_unapproved_ports_and_paths
-from swarmp2p.project.review.network import NetworkSettings
-from swarmp2p.project.review.party_contacts import MAX_MEMBER_CONTACTS_FILE_BYTES, read_member_contacts
-from swarmp2p.project.review.privacy import privacy_guarantees_section, summarize_training_disclosure
-from swarmp2p.project.review.summary import summary_section
+from swarmp2p.project.reviews.approval import ReviewDocumentChangedError
+from swarmp2p.project.reviews.document import warn_of_unapproved_ports_and_paths
+from swarmp2p.project.reviews.network import NetworkSettings
+from swarmp2p.project.reviews.party_contacts import MAX_MEMBER_CONTACTS_FILE_BYTES, read_member_contacts
+from swarmp2p.project.reviews.privacy import privacy_guarantees_section, summarize_training_disclosure
+from swarmp2p.project.reviews.summary import summary_section
 from swarmp2p.sandbox.dry_run import TrainingScriptRunner
 from swarmp2p.testing.local_swarm import local_draft
 from tests.cli.in_process import swarmp2p

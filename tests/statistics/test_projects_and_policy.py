@@ -20,7 +20,7 @@ from swarmp2p.control.terms.founder_agreement import agree, manifest_with_founde
 from swarmp2p.control.terms.manifest_file import render
 from swarmp2p.control.terms.program_bundle import TrainingScriptBundle
 from swarmp2p.core.errors import ConfigError, SwarmError
-from swarmp2p.project.review.approval import ApprovalPrompter
+from swarmp2p.project.reviews.approval import ApprovalPrompter
 from swarmp2p.project.statistics_site import pin_format_version
 from swarmp2p.sandbox.dry_run import TrainingScriptRunner, dry_run_script_on_one_batch
 from swarmp2p.statistics.analyses import read_statistics

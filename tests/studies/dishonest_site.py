@@ -20,7 +20,7 @@ from swarmp2p.control.terms.manifest_file import render
 from swarmp2p.core.config import PeerSettings
 from swarmp2p.core.errors import SwarmError
 from swarmp2p.dataplane.relay.loopback import CONNECTION_ERRORS
-from swarmp2p.project.review.approval import ApprovalPrompter
+from swarmp2p.project.reviews.approval import ApprovalPrompter
 from swarmp2p.studies import documents, quota
 from swarmp2p.studies.commands import approve_study, decline_study, find_study
 from swarmp2p.studies.documents import AboutAttempt, AboutRun, Approval, Deployment, Join, ManifestSignature, Start

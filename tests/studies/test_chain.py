@@ -12,7 +12,7 @@ from swarmp2p.control.validator.routes import find_indispensable_site
 from swarmp2p.core.chain_view import Member
 from swarmp2p.core.errors import ConfigError, MessageRefused, PeerUnreachable
 from swarmp2p.core.types import Status
-from swarmp2p.project.review.approval import ApprovalPrompter
+from swarmp2p.project.reviews.approval import ApprovalPrompter
 from swarmp2p.studies.chain import choice as chain_choice
 from swarmp2p.studies.chain.choice import (
     approve_chain,

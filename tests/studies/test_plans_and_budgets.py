@@ -9,7 +9,7 @@ from swarmp2p.common.project_dir import ProjectDir
 from swarmp2p.control.terms.program_bundle import TrainingScriptBundle
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.ml.privacy.ledger import Ledger, LedgerEntry
-from swarmp2p.project.review.approval import ApprovalPrompter, ReviewDocumentChangedError
+from swarmp2p.project.reviews.approval import ApprovalPrompter, ReviewDocumentChangedError
 from swarmp2p.studies.commands import approve_study, decline_study, find_study, present_review
 from swarmp2p.studies.documents import Refusal, Study
 from swarmp2p.studies.gate import objection_to_sending

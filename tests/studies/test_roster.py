@@ -15,7 +15,7 @@ from swarmp2p.control.terms.manifest_file import parse_manifest
 from swarmp2p.core.contract_events import Acquitted, Enrolled, Expelled
 from swarmp2p.core.errors import ConfigError, MessageRefused, PeerUnreachable
 from swarmp2p.peer.hosting.invitation_ticket import InvitationTicket, ticket_possession_hmac
-from swarmp2p.project.review.approval import ApprovalPrompter
+from swarmp2p.project.reviews.approval import ApprovalPrompter
 from swarmp2p.studies import service
 from swarmp2p.studies.documents import Roster, SiteAddress, site_id
 from swarmp2p.studies.roster.changes import (

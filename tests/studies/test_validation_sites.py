@@ -10,7 +10,7 @@ import trio
 
 from swarmp2p import ClassificationResults
 from swarmp2p.control.terms.manifest_file import parse_manifest
-from swarmp2p.project.review.approval import ApprovalPrompter
+from swarmp2p.project.reviews.approval import ApprovalPrompter
 from swarmp2p.reporting.external_validation import ExternalValidation, build_validation_tables
 from swarmp2p.studies.commands import present_review
 from swarmp2p.studies.documents import Evaluation, PlannedRun, parse_document

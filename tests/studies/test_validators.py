@@ -16,7 +16,7 @@ from swarmp2p.control.chain.rpc import RpcClient
 from swarmp2p.control.devchain.legacy.cometbft import find_evmd
 from swarmp2p.control.terms.manifest_file import parse_manifest
 from swarmp2p.core.errors import ConfigError, HomeLocked, MessageRefused
-from swarmp2p.project.review.approval import ApprovalPrompter
+from swarmp2p.project.reviews.approval import ApprovalPrompter
 from swarmp2p.studies import service
 from swarmp2p.studies.chain.evmd_state import established_validators, pending_validators, require_validators_for
 from swarmp2p.studies.documents import (

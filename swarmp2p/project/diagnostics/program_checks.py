@@ -14,7 +14,7 @@ from swarmp2p.core.errors import ConfigError, SwarmError
 from swarmp2p.project.diagnostics.device_check import check_script_devices
 from swarmp2p.project.diagnostics.health_checks import CheckResult, check_disk_space
 from swarmp2p.project.program_versions import TrainingScriptStore
-from swarmp2p.project.review.program_kinds import kind_of
+from swarmp2p.project.reviews.program_kinds import kind_of
 from swarmp2p.sandbox import bubblewrap
 from swarmp2p.sandbox.devices import ScriptDevices
 from swarmp2p.sandbox.dry_run import TrainingScriptRunner, dry_run_script_on_one_batch

@@ -65,16 +65,16 @@ from swarmp2p.project.diagnostics.program_checks import can_check_before_approva
 from swarmp2p.project.founding.partner_ticket_server import SWARM_PURPOSE_FILE_STEM, find_swarm_purpose_file
 from swarmp2p.project.founding.proposal_download import MembershipProposalDownloader, VerifiedMembershipProposal
 from swarmp2p.project.program_versions import ScriptChangeSignatureTally, TrainingScriptStore
-from swarmp2p.project.review.approval import (
+from swarmp2p.project.reviews.approval import (
     ApprovalPrompter,
     ReviewDocument,
     ReviewDocumentChangedError,
     ReviewDocumentHistory,
 )
-from swarmp2p.project.review.document import MEMBERSHIP_REVIEW_KIND, build_membership_review
-from swarmp2p.project.review.network import NetworkSettings, proxied_chain_access_warning
-from swarmp2p.project.review.party_contacts import MEMBER_CONTACTS_FILE
-from swarmp2p.project.review.privacy import describe_test_result_sharing
+from swarmp2p.project.reviews.document import MEMBERSHIP_REVIEW_KIND, build_membership_review
+from swarmp2p.project.reviews.network import NetworkSettings, proxied_chain_access_warning
+from swarmp2p.project.reviews.party_contacts import MEMBER_CONTACTS_FILE
+from swarmp2p.project.reviews.privacy import describe_test_result_sharing
 from swarmp2p.sandbox.dry_run import TrainingScriptRunner
 
 ResultT = TypeVar("ResultT")

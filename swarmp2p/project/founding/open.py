@@ -67,15 +67,15 @@ from swarmp2p.project.founding.partner_ticket_server import (
     find_swarm_purpose_file,
 )
 from swarmp2p.project.program_versions import TrainingScriptStore
-from swarmp2p.project.review.document import (
+from swarmp2p.project.reviews.document import (
     MembershipConditions,
     model_contains_feature_scaler,
     write_founder_review,
 )
-from swarmp2p.project.review.network import NetworkSettings
-from swarmp2p.project.review.party_contacts import MEMBER_CONTACTS_FILE, MemberContactDetails, read_member_contacts
-from swarmp2p.project.review.program_kinds import kind_in
-from swarmp2p.project.review.validators import offer_validators
+from swarmp2p.project.reviews.network import NetworkSettings
+from swarmp2p.project.reviews.party_contacts import MEMBER_CONTACTS_FILE, MemberContactDetails, read_member_contacts
+from swarmp2p.project.reviews.program_kinds import kind_in
+from swarmp2p.project.reviews.validators import offer_validators
 from swarmp2p.sandbox.dry_run import (
     TrainingScriptRunner,
     load_project_draft_manifest,

@@ -31,7 +31,7 @@ from swarmp2p.peer.hosting.ticket_messages import (
 )
 from swarmp2p.peer.hosting.ticket_server import IssuedInvitationTicket, TicketServer
 from swarmp2p.project.program_versions import TrainingScriptStore
-from swarmp2p.project.review.party_contacts import MEMBER_CONTACTS_FILE
+from swarmp2p.project.reviews.party_contacts import MEMBER_CONTACTS_FILE
 from swarmp2p.sandbox.dry_run import placeholder_founder_address, strip_derived_manifest_fields
 
 SWARM_PURPOSE_FILE_STEM = "purpose"

@@ -53,8 +53,8 @@ from swarmp2p.project.founding.partner_ticket_server import (
     file_digest,
 )
 from swarmp2p.project.program_versions import TrainingScriptStore, back_up_edited_training_script
-from swarmp2p.project.review.document import MembershipConditions
-from swarmp2p.project.review.party_contacts import MAX_MEMBER_CONTACTS_FILE_BYTES, MEMBER_CONTACTS_FILE
+from swarmp2p.project.reviews.document import MembershipConditions
+from swarmp2p.project.reviews.party_contacts import MAX_MEMBER_CONTACTS_FILE_BYTES, MEMBER_CONTACTS_FILE
 from swarmp2p.sandbox.dry_run import placeholder_founder_address, strip_derived_manifest_fields
 
 INITIAL_MODEL_FILE_KEY = "model"

@@ -10,10 +10,10 @@ from swarmp2p.common.project_dir import COMPLIANCE_REVIEW_FILE, ProjectDir
 from swarmp2p.control.terms.summary import join_with_and
 from swarmp2p.control.validator.program import Genesis, require_program
 from swarmp2p.core.errors import ConfigError
-from swarmp2p.project.review.approval import ApprovalPrompter, ReviewDocument, ReviewDocumentHistory
-from swarmp2p.project.review.document import render_document
-from swarmp2p.project.review.markdown import join_paragraphs
-from swarmp2p.project.review.validators import describe_validators
+from swarmp2p.project.reviews.approval import ApprovalPrompter, ReviewDocument, ReviewDocumentHistory
+from swarmp2p.project.reviews.document import render_document
+from swarmp2p.project.reviews.markdown import join_paragraphs
+from swarmp2p.project.reviews.validators import describe_validators
 from swarmp2p.studies.chain.evmd_state import VALIDATORS_DIR, established_validators, require_validators_for
 from swarmp2p.studies.documents import MAX_CHAINS, ChainChoice, ChainDeparture, SiteId, Study, site_id
 from swarmp2p.studies.state import list_studies

@@ -17,7 +17,7 @@ from swarmp2p.control.validator.node import POLL_INTERVAL, ValidatorNode
 from swarmp2p.control.validator.program import MIN_VALIDATORS, Genesis
 from swarmp2p.core.errors import ChainUnreachable
 from swarmp2p.peer.hosting.node_settings import NodeSettings
-from swarmp2p.project.review.validators import offer_validators
+from swarmp2p.project.reviews.validators import offer_validators
 from swarmp2p.studies.chain.choice import chain_of, departed_chain, offered_chain
 from swarmp2p.studies.chain.departure import chain_to_run, follow_first_swarms_members, retire_node
 from swarmp2p.studies.chain.routes import ChainRoutes

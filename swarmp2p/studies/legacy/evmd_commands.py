@@ -10,9 +10,9 @@ from swarmp2p.common.project_dir import COMPLIANCE_REVIEW_FILE, ProjectDir
 from swarmp2p.control.devchain.legacy.cometbft import find_evmd
 from swarmp2p.control.validator.program import MIN_VALIDATORS, find_program
 from swarmp2p.core.errors import ConfigError
-from swarmp2p.project.review.approval import ApprovalPrompter, ReviewDocument, ReviewDocumentHistory
-from swarmp2p.project.review.document import render_document
-from swarmp2p.project.review.markdown import escape_plain_text, format_table, join_paragraphs
+from swarmp2p.project.reviews.approval import ApprovalPrompter, ReviewDocument, ReviewDocumentHistory
+from swarmp2p.project.reviews.document import render_document
+from swarmp2p.project.reviews.markdown import escape_plain_text, format_table, join_paragraphs
 from swarmp2p.studies.chain.choice import require_unused_chain
 from swarmp2p.studies.chain.evmd_state import VALIDATORS_DIR, ValidatorSet, list_validator_sets, pending_validators
 from swarmp2p.studies.documents import ValidatorProposal

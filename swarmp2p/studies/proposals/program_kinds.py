@@ -9,7 +9,7 @@ from swarmp2p.common.statistics_program import is_builtin_statistics, runs_stati
 from swarmp2p.control.terms.manifest import Manifest, secure_aggregation_group_size
 from swarmp2p.control.terms.program_bundle import TrainingScriptBundle
 from swarmp2p.core.errors import ConfigError
-from swarmp2p.project.review.program_kinds import Sections
+from swarmp2p.project.reviews.program_kinds import Sections
 from swarmp2p.sandbox.dry_run import (
     TrainingScriptRunner,
     load_draft_for_unknown_founders,

@@ -11,23 +11,23 @@ from swarmp2p.control.terms.program_bundle import TrainingScriptBundle
 from swarmp2p.control.terms.script_source_display import reject_deceptive_source_files, render_source_lines_for_review
 from swarmp2p.peer.hosting.node_settings import NodeSettings
 from swarmp2p.peer.options import resolve_evaluation_disclosure
-from swarmp2p.project.review import program_kinds
-from swarmp2p.project.review.approval import ReviewDocument
-from swarmp2p.project.review.document import approval_section, join_lines, render_document, source_code_appendix
-from swarmp2p.project.review.markdown import code_block, code_span, escape_plain_text, format_table, join_paragraphs
-from swarmp2p.project.review.privacy import (
+from swarmp2p.project.reviews import program_kinds
+from swarmp2p.project.reviews.approval import ReviewDocument
+from swarmp2p.project.reviews.document import approval_section, join_lines, render_document, source_code_appendix
+from swarmp2p.project.reviews.markdown import code_block, code_span, escape_plain_text, format_table, join_paragraphs
+from swarmp2p.project.reviews.privacy import (
     data_disclosure_section,
     describe_boosting_disclosure,
     privacy_guarantees_section,
 )
-from swarmp2p.project.review.sandbox import data_symlink_section, sandbox_section
-from swarmp2p.project.review.script import (
+from swarmp2p.project.reviews.sandbox import data_symlink_section, sandbox_section
+from swarmp2p.project.reviews.script import (
     model_download_notice,
     script_file_list_section,
     script_files_by_review_path,
     script_requires_packages,
 )
-from swarmp2p.project.review.summary import summary_section
+from swarmp2p.project.reviews.summary import summary_section
 from swarmp2p.sandbox.dry_run import TrainingScriptRunner
 from swarmp2p.studies.chain.choice import chain_for_study
 from swarmp2p.studies.documents import Study

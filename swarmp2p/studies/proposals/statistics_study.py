@@ -17,7 +17,7 @@ from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.control.terms.program_bundle import TrainingScriptBundle
 from swarmp2p.control.terms.summary import SWARM_PURPOSE_PLACEHOLDER_PREFIX
 from swarmp2p.core.errors import ConfigError
-from swarmp2p.project.review.statistics import adapt_review_to_statistics
+from swarmp2p.project.reviews.statistics import adapt_review_to_statistics
 from swarmp2p.sandbox.dry_run import TrainingScriptRunner
 from swarmp2p.sandbox.script_data import find_project_table
 from swarmp2p.statistics.analyses.drafts import StatisticsScope, draft_statistics_program

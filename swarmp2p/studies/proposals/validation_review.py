@@ -1,7 +1,7 @@
 """The parts of a study's review that differ at a validation site, which sends test results instead of weights."""
 
-from swarmp2p.project.review.markdown import format_table, join_paragraphs
-from swarmp2p.project.review.privacy import RESULT_SHARING_DESCRIPTIONS
+from swarmp2p.project.reviews.markdown import format_table, join_paragraphs
+from swarmp2p.project.reviews.privacy import RESULT_SHARING_DESCRIPTIONS
 from swarmp2p.studies.documents import Study
 
 VALIDATION_GUARANTEES = format_table(

@@ -10,9 +10,9 @@ import trio
 from swarmp2p.common.project_dir import COMPLIANCE_REVIEW_FILE, ProjectDir
 from swarmp2p.control.validator.health import read_chain_health
 from swarmp2p.core.errors import ConfigError
-from swarmp2p.project.review.approval import ApprovalPrompter, ReviewDocument, ReviewDocumentHistory
-from swarmp2p.project.review.document import render_document
-from swarmp2p.project.review.markdown import escape_plain_text, format_table, join_paragraphs
+from swarmp2p.project.reviews.approval import ApprovalPrompter, ReviewDocument, ReviewDocumentHistory
+from swarmp2p.project.reviews.document import render_document
+from swarmp2p.project.reviews.markdown import escape_plain_text, format_table, join_paragraphs
 from swarmp2p.studies.chain.choice import chain_of
 from swarmp2p.studies.chain.departure import chain_to_run, give_up_seat
 from swarmp2p.studies.documents import ROSTER_ITEM_PATTERN

@@ -26,9 +26,9 @@ from swarmp2p.control.terms.summary import founder_takeover_warning
 from swarmp2p.core.config import PeerSettings
 from swarmp2p.core.types import Address
 from swarmp2p.ml.merge.tensors import read_schema
-from swarmp2p.project.review.approval import APPROVAL_CODE_HEX_DIGITS, ReviewDocument, ReviewDocumentHistory
-from swarmp2p.project.review.markdown import code_block, code_span, escape_plain_text, format_table, join_paragraphs
-from swarmp2p.project.review.network import (
+from swarmp2p.project.reviews.approval import APPROVAL_CODE_HEX_DIGITS, ReviewDocument, ReviewDocumentHistory
+from swarmp2p.project.reviews.markdown import code_block, code_span, escape_plain_text, format_table, join_paragraphs
+from swarmp2p.project.reviews.network import (
     LOOPBACK_ONLY,
     NODE_PORT_PURPOSE,
     NetworkSettings,
@@ -37,15 +37,15 @@ from swarmp2p.project.review.network import (
     listening_port_rows,
     network_section,
 )
-from swarmp2p.project.review.party_contacts import MEMBER_CONTACTS_FILE, MemberContactDetails, read_member_contacts
-from swarmp2p.project.review.privacy import (
+from swarmp2p.project.reviews.party_contacts import MEMBER_CONTACTS_FILE, MemberContactDetails, read_member_contacts
+from swarmp2p.project.reviews.privacy import (
     data_disclosure_section,
     describe_boosting_disclosure,
     privacy_guarantees_section,
 )
-from swarmp2p.project.review.program_kinds import kind_of
-from swarmp2p.project.review.sandbox import data_symlink_section, sandbox_section
-from swarmp2p.project.review.script import (
+from swarmp2p.project.reviews.program_kinds import kind_of
+from swarmp2p.project.reviews.sandbox import data_symlink_section, sandbox_section
+from swarmp2p.project.reviews.script import (
     contacted_model_hub,
     model_download_notice,
     script_file_list_section,
@@ -53,7 +53,7 @@ from swarmp2p.project.review.script import (
     script_requires_packages,
     source_code_section,
 )
-from swarmp2p.project.review.summary import summary_section
+from swarmp2p.project.reviews.summary import summary_section
 from swarmp2p.sandbox.dry_run import (
     TrainingScriptRunner,
     placeholder_founder_address,

@@ -5,7 +5,7 @@ from collections.abc import Iterator
 from swarmp2p.control.terms.manifest import Manifest, min_updates_per_masked_sum
 from swarmp2p.control.terms.program_bundle import TrainingScriptBundle
 from swarmp2p.peer.options import EvaluationDisclosureSettings
-from swarmp2p.project.review.markdown import escape_plain_text, format_table, join_paragraphs
+from swarmp2p.project.reviews.markdown import escape_plain_text, format_table, join_paragraphs
 
 _ENFORCED_GUARANTEE_LABEL, _UNENFORCED_GUARANTEE_LABEL = "Enforced", "**Agreed, not enforced**"
 _ON_CHAIN_DATA_VISIBILITY_TEXTS = "Anyone with access to the blockchain", "The blockchain, permanently"

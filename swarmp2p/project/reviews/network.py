@@ -13,8 +13,8 @@ from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.control.validator.program import Genesis
 from swarmp2p.core.types import Address
 from swarmp2p.peer.hosting.node_settings import NodeSettings
-from swarmp2p.project.review.markdown import code_span, format_table, join_paragraphs
-from swarmp2p.project.review.validators import describe_validators
+from swarmp2p.project.reviews.markdown import code_span, format_table, join_paragraphs
+from swarmp2p.project.reviews.validators import describe_validators
 
 LOOPBACK_ONLY = "This machine only"
 NODE_PORT_PURPOSE = "The node's port, for members and for invited partners"

@@ -4,7 +4,7 @@ from collections.abc import Mapping, Sequence
 
 from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.control.terms.summary import join_with_and
-from swarmp2p.project.review.markdown import escape_plain_text, join_paragraphs
+from swarmp2p.project.reviews.markdown import escape_plain_text, join_paragraphs
 
 MAX_PURPOSE_CHARACTERS, MAX_NAMED_PARTIES = 300, 10
 _VALIDATOR_NOTICE = (

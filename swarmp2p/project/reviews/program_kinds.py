@@ -10,8 +10,8 @@ from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.control.terms.program_bundle import TrainingScriptBundle
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.peer.options import EvaluationDisclosureSettings
-from swarmp2p.project.review.privacy import describe_test_result_sharing, summarize_training_disclosure
-from swarmp2p.project.review.statistics import adapt_review_to_statistics, summarize_statistics_disclosure
+from swarmp2p.project.reviews.privacy import describe_test_result_sharing, summarize_training_disclosure
+from swarmp2p.project.reviews.statistics import adapt_review_to_statistics, summarize_statistics_disclosure
 from swarmp2p.project.statistics_site import (
     identify_site,
     pin_format_version,

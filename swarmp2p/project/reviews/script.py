@@ -3,7 +3,7 @@
 from swarmp2p.common.project_dir import TRAINING_SCRIPT_DIR, TRAINING_SCRIPT_FILE
 from swarmp2p.control.terms.program_bundle import TrainingScriptBundle
 from swarmp2p.control.terms.script_source_display import decode_utf8_or_none, render_source_lines_for_review
-from swarmp2p.project.review.markdown import code_block, code_span, format_table, join_paragraphs
+from swarmp2p.project.reviews.markdown import code_block, code_span, format_table, join_paragraphs
 from swarmp2p.sandbox.pretrained_download import hub_url
 from swarmp2p.sandbox.pretrained_models import MODEL_LIST_FILE, format_size, read_model_list
 from swarmp2p.sandbox.requirements import CPU_REQUIREMENTS_FILE, REQUIREMENTS_FILE, list_pinned_packages

@@ -11,8 +11,8 @@ from swarmp2p.core.errors import ConfigError
 from swarmp2p.ml.tabular.data_dictionary import (
     SiteSettings,
 )
-from swarmp2p.project.review.approval import SMALL_GROUPS_HEADING
-from swarmp2p.project.review.markdown import code_span, join_paragraphs
+from swarmp2p.project.reviews.approval import SMALL_GROUPS_HEADING
+from swarmp2p.project.reviews.markdown import code_span, join_paragraphs
 from swarmp2p.project.statistics_site import read_small_groups
 from swarmp2p.statistics.analyses.plan_file import AnalysisFiles
 from swarmp2p.statistics.analyses.program import read_table_settings

@@ -1,7 +1,7 @@
 """What reviews and commands say about a blockchain that the sites run together."""
 
 from swarmp2p.control.validator.program import MIN_VALIDATORS, PROGRAM, VALIDATOR_DIR, Genesis, find_program
-from swarmp2p.project.review.markdown import escape_plain_text, join_paragraphs
+from swarmp2p.project.reviews.markdown import escape_plain_text, join_paragraphs
 
 
 def offer_validators(sites: int, how: str) -> str:
