@@ -196,4 +196,4 @@ def _import_export(name: str) -> Any:
 
 if not TYPE_CHECKING:  # A type checker that saw this would accept any name.
     __getattr__ = _import_export
-    __all__ += _OLD_NAMES  # `from swarmp2p import *` has always provided them.
+    vars()["__all__"] += _OLD_NAMES  # `import *` has always provided them. The docs tools must not see this.
