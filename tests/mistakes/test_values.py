@@ -95,8 +95,8 @@ def test_invalid_command_line_values_are_explained(place: Place, line: str, said
         ("timing =", "privacy.epsilom = 8\ntiming =", "unknown key [privacy] epsilom. Did you mean epsilon?"),
         (
             "timing =",
-            'merge.rule = "fedavg"\ntiming =',
-            "Unknown merge rule 'fedavg'. Available rules: coordinate",
+            'merge.rule = "average"\ntiming =',
+            "Unknown merge rule 'average'. Available rules: coordinate",
         ),
         (
             "timing =",

@@ -86,6 +86,7 @@ ASSEMBLED = (
     "objects: apply update_schema update_size version",
     "objects: attester_bps min_stake ",
     "objects: contracts version",
+    "objects: time_information time_score",  # These sums of a Cox model are now added up over its strata.
     "objects: chain_id purse ",  # `chain --json` now joins two dicts.
     "objects: peer rank recovered_seconds ",  # So does `demo --json`.
     "objects: eth_accounts eth_blockNumber ",  # The methods of the embedded chain are now in several tables.
