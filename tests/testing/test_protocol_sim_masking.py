@@ -128,10 +128,10 @@ def test_masked_plans_have_two_honest_members_in_every_sum() -> None:
 
 @pytest.mark.integration
 def test_the_command_line_simulates_masked_swarms(capsys: pytest.CaptureFixture[str]) -> None:
-    assert main(["--masked", "--swarms", "2"]) == 0
+    assert main(["--secure-aggregation", "--swarms", "2"]) == 0
     assert "violations: 0" in capsys.readouterr().out
-    assert main(["--masked", "--seed-only", "2", "--plant", "few"]) == 1
-    assert "--seed-only 2 --trace --masked --plant few" in capsys.readouterr().out
+    assert main(["--secure-aggregation", "--seed-only", "2", "--plant", "few"]) == 1
+    assert "--seed-only 2 --trace --secure-aggregation --plant few" in capsys.readouterr().out
     with pytest.raises(SystemExit):
         main(["--plant", "few"])
     assert "unknown fault for --plant: few (choose from claims-only" in capsys.readouterr().err
