@@ -178,9 +178,9 @@ def _compare_learning(args: argparse.Namespace) -> None:
     results = {}
     with links_for(args, learning.MEMBERS) as links:
         for name in args.learning or learning.DEFAULT_CONFIGURATIONS:
-            results[name] = learning.measure(name, links, args.seed, args.patience)
+            results[name] = learning.measure(name, links, args.seed, args.timeout)
             if not args.json:
-                print(learning.format_result(name, results[name], args.patience), flush=True)
+                print(learning.format_result(name, results[name], args.timeout), flush=True)
     if args.json:
         print(json.dumps({**vars(args), "ways": {name: asdict(result) for name, result in results.items()}}))
 
@@ -215,11 +215,12 @@ def main() -> None:
         "--seed", type=int, default=0, help="with --learning: the seed of the partition and the initial model"
     )
     parser.add_argument(
-        "--patience",
+        "--timeout",
         type=float,
         default=600,
         help="time limit in seconds for each configuration of --learning, or each step of --against",
     )
+    parser.add_argument("--patience", dest="timeout", type=float, default=argparse.SUPPRESS, help=argparse.SUPPRESS)
     parser.add_argument(
         "--against", nargs="+", choices=report.BASELINES,
         help=f"systems to run instead of hivemind; default: {report.DEFAULT_MIB} MiB at {report.DEFAULT_MBIT} Mbit/s",

@@ -271,8 +271,8 @@ async def test_final_evaluation_errors_do_not_stop_a_peer(tmp_path: Path, caplog
     write_weights({"mean": np.full(3, 77, np.float32)}, odd := tmp_path / "odd.safetensors")
     write_weights({"other": np.zeros(3, np.float32)}, other := tmp_path / "other.safetensors")
     async with open_memory_swarm(FIRST, NAMES[:3], rounds=2, folder=tmp_path) as swarm:
-        learners, lends = ({"alice": Site(1), "bob": FailsOnOneModel(2), "carol": Average(3)},)
-        TABLE | {"share_local_model": True}
+        learners = {"alice": Site(1), "bob": FailsOnOneModel(2), "carol": Average(3)}
+        lends = TABLE | {"share_local_model": True}
         await run(swarm, learners, alice=lends | {"local_model": odd}, bob=lends | {"local_model": other}, carol=TABLE)
         found = tables(swarm, "alice")
         assert {*results_in(swarm, found["bob"])} == {1, 2}

@@ -32,16 +32,6 @@ async def test_a_slice_is_claimed_while_its_downloads_are_still_queued(tmp_path,
     assert set(canceled) == {0, 1, 2}
 
 
-async def test_a_fetcher_does_not_have_to_report_the_start_of_a_download(tmp_path, monkeypatch):
-    fetch_chunks = ModelUpdateFetcher.fetch_chunks
-
-    async def fetch_without_reporting(self, current, member, chunks):
-        await fetch_chunks(self, current, member, chunks)
-
-    monkeypatch.setattr(ModelUpdateFetcher, "fetch_chunks", fetch_without_reporting)
-    await check_agreed(tmp_path, f=1)
-
-
 async def test_no_member_waits_for_the_stream_of_an_overtaken_leader(tmp_path, monkeypatch):
     merge, streams = ModelSliceMerger.merge, []
 

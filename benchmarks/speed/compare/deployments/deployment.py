@@ -162,7 +162,7 @@ class Deployment(ABC):
                 raise self._error(f"{', '.join(ended)} exited before {event}.")
             if time.monotonic() > deadline:
                 raise self._error(
-                    f"The benchmark waited {self.timeout:g} s for {event}. To wait longer, raise --patience."
+                    f"The benchmark waited {self.timeout:g} s for {event}. To wait longer, raise --timeout."
                 )
             time.sleep(POLL_INTERVAL)
         self._record_memory()

@@ -118,7 +118,7 @@ def _read_scenario(args: argparse.Namespace) -> Scenario:
         if value is not None and not minimum <= value < float("inf"):
             sys.exit(f"error: {option} is {value:g}. Give at least {minimum:g}.")
     f = colluders_by_default(args.peers) if args.f is None else args.f
-    return Scenario(args.peers, mib, args.rate, args.server_rate, rounds, f, 2 * args.delay / 1000, args.patience)
+    return Scenario(args.peers, mib, args.rate, args.server_rate, rounds, f, 2 * args.delay / 1000, args.timeout)
 
 
 def _installed_versions() -> dict[str, str]:
