@@ -10,11 +10,11 @@ from pathlib import Path
 from typing import Any
 
 from swarmp2p import ConfigError, run_learner, swarm_info
+from swarmp2p import run_config as study_parameters
 from swarmp2p.adapters.flower.old_imports import restore_old_imports
 from swarmp2p.adapters.flower.strategies import describe_differences
 from swarmp2p.adapters.migration.settings import AppDescription, require_tested_version
 from swarmp2p.adapters.migration.site_files import enter_project, read_node_config
-from swarmp2p.sandbox import script_data
 
 TESTED_FLOWER_VERSIONS = (1, 42), (1, 42)
 STATE_DIR = "flower-state"
@@ -58,7 +58,7 @@ def run_flower_app(
         from swarmp2p.adapters.flower.learner import FlowerLearner
         from swarmp2p.adapters.flower.runtime import FlowerRuntime
 
-        overrides = {**(run_config or {}), **script_data.run_config()}
+        overrides = {**(run_config or {}), **study_parameters()}
         runtime = FlowerRuntime(app, overrides, read_node_config(project), lambda: swarm_info().members, stack)
         ignored = [local_settings] if isinstance(local_settings, str) else local_settings
         learner = FlowerLearner(runtime, project / "results" / STATE_DIR, ignored if compare_instructions else None)
