@@ -160,7 +160,7 @@ def report_statistics(folder: Path, manifest: "Manifest", view: "View", out: Pat
     results = replace(read_statistics(model), title=title, purpose=manifest.purpose)
     _show_results(results, out, exact)
     if warnings := read_site_warnings(folder):
-        echo("\n".join(["Warnings about this site's own data:", *warnings]), err=True)
+        echo("\n".join(["Warnings for this site:", *warnings]), err=True)
     return 1 if results.errors else 0
 
 

@@ -2,7 +2,7 @@
 
 import hmac
 import os
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -16,6 +16,7 @@ from swarmp2p.common.project_dir import (
     write_file_readable_by_others,
 )
 from swarmp2p.common.statistics_program import ANALYSIS_FILE, SITE_WARNINGS_FILE
+from swarmp2p.common.study_run import StudyRunSettings
 from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.sandbox.dry_run import TrainingScriptRunner
@@ -31,7 +32,7 @@ MAX_SITE_WARNINGS_BYTES = 1 << 16
 
 
 def identify_site(runner: TrainingScriptRunner, manifest: Manifest) -> dict[str, Any]:
-    """Return this site's position among a swarm's founders, its name, and a secret that reveals nothing of its key.
+    """Return this site's position and name, a secret that reveals nothing of its key, and a study's sites.
 
     Raises:
         ConfigError: If this member is not a founder.
@@ -45,7 +46,8 @@ def identify_site(runner: TrainingScriptRunner, manifest: Manifest) -> dict[str,
     index = manifest.founders.index(key.address)
     name = read_names(names_file(runner.folder / MANIFEST_FILE)).get(key.address, f"site {index + 1}")
     secret = hmac.digest(key.secret, b"swarmp2p data fingerprint " + manifest.digest, "sha256")
-    return {"index": index, "name": name, "secret": secret.hex()}
+    run = StudyRunSettings.load(runner.folder.path)
+    return {"index": index, "name": name, "secret": secret.hex(), "study_sites": run.sites if run else []}
 
 
 def pin_format_version(folder: Path, report: Callable[[str], None]) -> None:
@@ -53,15 +55,17 @@ def pin_format_version(folder: Path, report: Callable[[str], None]) -> None:
     files = AnalysisFiles.read(folder / TRAINING_SCRIPT_DIR)
     if (pinned := files.with_version()) is not files:
         write_file_readable_by_others(folder / TRAINING_SCRIPT_DIR / ANALYSIS_FILE, pinned.analysis_text)
-        report(f"Added `version = {pinned.settings.version}` to {ANALYSIS_FILE}. Sites need a release after 0.2.0.")
+        report(f"Added `version = {pinned.settings.version}` to {ANALYSIS_FILE}. Sites need swarmp2p 0.3 or later.")
 
 
-def read_small_groups(folder: ProjectDir, files: AnalysisFiles, terms: Manifest) -> "SmallGroups":
+def read_small_groups(
+    folder: ProjectDir, files: AnalysisFiles, terms: Manifest, study_sites: Sequence[str]
+) -> "SmallGroups":
     """Judge the table in a project directory. Raise `ConfigError` if it is missing or the site refuses the whole plan."""
     require_statistics_installed()
     from swarmp2p.statistics.analyses.small_groups import find_small_groups
 
-    return find_small_groups(files, find_project_table(folder), len(terms.founders))
+    return find_small_groups(files, find_project_table(folder), len(terms.founders), study_sites)
 
 
 def summarize_small_groups(groups: "SmallGroups") -> Iterator[str]:
@@ -70,7 +74,7 @@ def summarize_small_groups(groups: "SmallGroups") -> Iterator[str]:
     titles = ", ".join(groups.needing_consent)
     if groups.has_consent:
         yield (
-            "This site has consented to small groups for these files, whichever sites take part. To withdraw that, remove "
+            "This site has consented to small groups for these analyses and sites. To withdraw that, remove "
             f"their code from `send_small_groups` in {os.path.relpath(groups.settings_file)}."
         )
     elif titles:
@@ -82,7 +86,7 @@ def summarize_small_groups(groups: "SmallGroups") -> Iterator[str]:
 
 
 def read_site_warnings(folder: Path) -> list[str]:
-    """Return the warnings about this site's own data that the analyses in a project directory have left."""
+    """Return the warnings about withheld analyses and this site's data that a project directory's last run has left."""
     path = folder / RESULTS_DIR / SITE_WARNINGS_FILE
     if path.is_symlink() or not path.is_file():  # Any script can write to this directory.
         return []

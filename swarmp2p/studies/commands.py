@@ -392,7 +392,7 @@ def approve_study(
             raise ConfigError(f"The column {suspicion.column!r} has a value that may be a missing-value code.")
         prompter.say(f"Before you approve, check the column {suspicion.describe(file.resolve())}")
     program = site.load_program(study.id, study.plan.program)
-    notices = program_kinds.kind_of(program).data_notices(runner.folder, program, terms)
+    notices = program_kinds.kind_of(program).data_notices(runner.folder, program, terms, study.plan.sites)
     if notices and by_policy:
         raise ConfigError("This site has small groups or a consent to them, about which only a person can decide.")
     for notice in notices:
@@ -435,7 +435,7 @@ def _try_study(
             "ledger": _ledger_name(site, runner),
             "params": plan.params_at(site.id, 0),
         }
-        require_runnable_script(runner, program, terms, None, report, model, **options)
+        require_runnable_script(runner, program, terms, None, report, model, study_sites=plan.sites, **options)
         return model.stat().st_size
     finally:
         model.unlink(missing_ok=True)

@@ -118,7 +118,8 @@ def test_a_regression_that_false_sums_have_made_steep_gets_no_sums(analysis, gra
 @pytest.mark.enforces("nearly all weight on fewer rows")
 @pytest.mark.parametrize(("setting", "key"), [("", "cox.gradient"), ("stratified = false", "cox.of_events")])
 def test_a_cox_model_that_false_sums_have_made_steep_gets_no_sums(setting, key):
-    learners = [*make_learners(PATIENTS, f"version = 3\n{SURVIVAL}{setting}", consents=True).values()]
+    coarse = SURVIVAL.replace("interval = 5", "interval = 40")
+    learners = [*make_learners(PATIENTS, f"version = 3\n{coarse}{setting}", consents=True).values()]
     add_to_sums(learners[0], "survival", {key: 3e3})
     assert merge(learners[1:2], play(learners, 3))["survival.sums.cox.overflows"].any()
 

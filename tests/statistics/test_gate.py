@@ -14,6 +14,8 @@ from swarmp2p.statistics.analyses import read_statistics
 from swarmp2p.statistics.analyses.analysis import run_in_process
 from swarmp2p.statistics.analyses.disclosure_gate import DisclosureGate, Status
 from swarmp2p.statistics.analyses.model_format import create_analyses
+from swarmp2p.statistics.analyses.plan_file import AnalysisFiles
+from swarmp2p.statistics.analyses.small_groups import find_small_groups
 from swarmp2p.statistics.report.text import format_results
 from swarmp2p.statistics.survival.state_record import ForgedStateError
 from tests.statistics.model_sites import estimates, simulate_patients
@@ -100,7 +102,8 @@ def test_a_small_share_needs_consent_and_enough_patients_outside_any_site(counts
 @pytest.mark.parametrize("section", ["regression", "survival"])
 def test_a_term_that_singles_out_a_patient_with_many_rows_is_withheld(formula, section):
     rare = (PATIENTS.index < 60) & (PATIENTS.site == 0)
-    table = PATIENTS.assign(patient=np.where(rare, 0, PATIENTS.index), rare=rare, dose=rare * 2.5)
+    patients = PATIENTS.index - 3 * (PATIENTS.index >= 300) * (PATIENTS.index // 3 % 2)  # Many have a second row.
+    table = PATIENTS.assign(patient=np.where(rare, 0, patients), rare=rare, dose=rare * 2.5)
     table = table.assign(age=table.age.mask(rare, 200), huge=table.age.mask(rare, 1e5))
     model = ({"family": "logistic"} if section == "regression" else CURVES) | {"models": {"aimed": formula}}
     reason = judge(table, repeated_patients="cluster", **{section: model})[f"{section}:aimed"]
@@ -148,7 +151,7 @@ def test_a_site_without_a_column_withholds_only_the_model_that_needs_it():
 def test_an_interaction_with_a_small_cell_at_one_site_equals_the_pooled_fit():
     table = with_smokers(9, 90, 90).astype({"ill": float})
     analysis = GATED + '[regression]\nfamily = "logistic"\nformula = "smoker * stage"\nleave_one_site_out = true'
-    model = read_statistics(play([*make_learners(table, analysis, consents=True).values()], 11)).regression
+    model = read_statistics(play([*make_learners(table, analysis, consents=True).values()], 12)).regression
     pooled = smf.logit("ill ~ smoker * stage", table).fit(disp=0)
     np.testing.assert_allclose(estimates(model.coefficients), pooled.params, rtol=1e-6)
     assert model.held_out == ()
@@ -237,9 +240,105 @@ def test_products_that_isolate_a_patient_need_consent(patterns, targets, kind, m
     assert "not consented" in reason
 
 
-def test_an_unstratified_cox_model_always_needs_consent():
+@pytest.mark.parametrize(
+    "model",
+    [
+        linear(m="a * age + c"),
+        linear(m="a * b + c"),
+        {"family": "logistic", "models": {"m": "a + c + age"}},
+    ],
+    ids=["numeric factor", "table of three columns", "weights"],
+)
+def test_consent_does_not_send_an_overlap_that_no_other_site_hides(model):
+    table = with_target("000 010 100 110 001 011", "101")
+    assert "overlap by" in judge(table, regression=model)["regression:m"]
+    table.loc[table.groupby("site").tail(8).index, "a"] = True
+    table.loc[table.groupby("site").tail(8).index, "c"] = True
+    assert judge(table, regression=model) == {}
+
+
+def test_an_unstratified_cox_model_needs_consent_and_enough_patients_at_each_time():
     model = CURVES | {"formula": "age", "stratified": False, "interval": 40}
+    assert judge(PATIENTS, survival=model) == {}
     assert [*judge(PATIENTS, {0: {"sends_small_groups": False}}, survival=model)] == ["survival Cox model"]
+    assert "stratified = false" in judge(PATIENTS, survival=model | {"interval": 0.1})["survival Cox model"]
+
+
+def test_a_rare_group_costs_only_the_curves_by_group():
+    table = with_smokers(1, 0, 0)
+    learners = [*make_learners(table, GATED + SURVIVAL + 'groups = "smoker"').values()]
+    results = read_statistics(play(learners, 10))
+    assert [*results.survival.kaplan_meier.curves] == ["all"]
+    assert results.survival.kaplan_meier.curves["all"].at_risk[0] == results.survival.cox.size.rows == len(table)
+    assert results.survival.stratified_log_rank is None
+    assert "Withheld: groups" in format_results(results)
+    play(learners, 11)
+    (line,) = learners[2].describe_withheld()
+    assert line.startswith("[survival] Withheld: groups. A site has too few patients in a group by 'smoker'")
+
+
+def test_a_row_without_an_outcome_is_excluded_instead_of_the_groups():
+    table = PATIENTS.assign(ill=PATIENTS.ill.astype(float).mask(PATIENTS.index == 0))
+    results = read_statistics(play([*make_learners(table, GATED + COHORT + REGRESSION).values()], 9))
+    assert (results.errors, results.cohort.withheld) == ({}, ())
+    assert results.cohort.flow.excluded["missing ill"].rows == 1
+    means = [group.columns["age"].mean for group in (results.cohort.overall, *results.cohort.by_outcome[:2])]
+    assert means == pytest.approx([table.age[1:].mean(), *table.groupby("ill").age.mean()])
+    # The curves include the row, so its exclusion from the table would cost them.
+    assert all(name.startswith("cohort ") for name in judge(table, cohort={}, survival=CURVES))
+
+
+@pytest.mark.parametrize("consents", [True, False])
+def test_a_difference_from_a_model_that_nobody_gets_costs_nothing(consents):
+    table = with_smokers(50, 1, 0)
+    table.loc[0, "age"] = np.nan
+    models = linear(one="smoker", two="age", three="stage")
+    withheld = judge(table, {0: {"sends_small_groups": consents}}, regression=models)
+    assert [*withheld] == ["regression:one", "regression:three"]
+    assert "difference from regression.models.two" in withheld["regression:three"]
+
+
+def test_the_counts_do_not_show_a_further_category_of_the_only_patient_in_whom_two_columns_differ():
+    def count(secret):
+        table = with_target("000 001 110 111", f"10{secret}")
+        plan, sites = prepare_sites(table, version=3, cohort=None, regression=linear(one="a * c", two="b * c"))
+        gate = DisclosureGate(plan, create_analyses(plan))
+        advance = gate.advance
+        seen = []
+        gate.advance = lambda state, totals: seen.append(totals) or advance(state, totals)
+        assert run_in_process(gate, [replace(site, sends_small_groups=True) for site in sites])["regression:two"]
+        return seen
+
+    np.testing.assert_equal(count(0), count(1))
+
+
+@pytest.mark.parametrize(
+    ("field", "analysis", "lost"),
+    [
+        ("missingValues = [83]", '[regression]\nfamily = "logistic"\nformula = "ill ~ age"', "regression"),
+        ("missingValues = [83]", '[cohort]\nby = "ill"', "'age' by group"),
+        ('type = "boolean", codes = { CODES }', '[cohort]\nby = "ill"', "'age' by group"),
+        ('type = "string", categories = [AGES]', '[cohort]\nby = "ill"', "'age' by group"),
+    ],
+    ids=["exclusions", "missing by group", "codes", "categories"],
+)
+def test_counts_of_a_patient_whom_the_dictionary_chooses_need_consent(field, analysis, lost, tmp_path):
+    def list_findings(ages, own=""):
+        pd.DataFrame({"age": ages, "ill": np.arange(len(ages)) % 3 // 2}).to_csv(tmp_path / "table.csv", index=False)
+        (tmp_path / "own.toml").write_text(own)
+        codes = ", ".join(f'{age} = "{"yes" if age == 83 else "no"}"' for age in range(40, 84))
+        age = field.replace("CODES", codes).replace("AGES", ", ".join(map(str, range(40, 84))))
+        dictionary = f'fields = [{{ name = "age", {age} }}, {{ name = "ill", type = "boolean" }}]'
+        return find_small_groups(AnalysisFiles.parse(GATED + analysis, dictionary), tmp_path / "table.csv", 3, ())
+
+    ages = [*range(40, 65)] * 12
+    groups = list_findings([83, *ages])
+    assert [lost in title for title in groups.needing_consent] == [True]
+    assert "data.toml" in groups.uncounted[0]
+    assert list_findings(ages).needing_consent == []
+    if "missingValues" in field:
+        assert list_findings(["", *ages]).needing_consent == []
+        assert list_findings([83, *ages], "age.missing_values = [83]").needing_consent == []
 
 
 def test_the_counts_of_a_subgroup_cannot_be_subtracted_from_the_cohort_table():
@@ -289,7 +388,8 @@ def test_a_small_category_under_site_effects_is_listed_as_exposed():
     model = {"family": "logistic", "formula": "smoker + age", "site_effects": True}
     plan, (site, *_) = prepare_sites(with_smokers(7, 50, 50), outcome="ill", cohort=None, regression=model)
     first, *_ = DisclosureGate(plan, create_analyses(plan)).assess(replace(site, sends_small_groups=True)).findings
-    assert (first.status, first.details) == (Status.CLEAR, "yes: 7")
+    assert (first.status, first.details) == (Status.CLEAR, "7")
+    assert "Remove `site_effects`" in judge(with_smokers(2, 50, 50), regression=model)["regression"]
 
 
 def test_a_refused_model_with_site_effects_does_not_cost_a_later_one():

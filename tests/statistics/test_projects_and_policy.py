@@ -312,6 +312,13 @@ def test_only_a_person_decides_about_small_groups_and_hears_of_them_before_the_q
     assert re.search(r"(?s)by 'ill' \(yes: 4\).*has not consented", (study.directory / "REVIEW.md").read_text())
     (store.site.path / "data/own.toml").write_text(notice.splitlines()[-1])
     assert "has consented" in read_until_asked()
+    consenting = study
+    study = receive(
+        store,
+        *draft(store, {"program/analysis.toml": ("[cohort]", "version = 3\n[cohort]")}, ["south", "west"], "fewer"),
+    )
+    assert "Without your consent" in read_until_asked()
+    study = consenting
     rare = (path := store.site.path / "data/patients.csv").read_text()
     PATIENTS[COLUMNS].to_csv(path, index=False)  # A small group could appear after the approval.
     assert "only a person" in apply_policy(store.site, study.id, POLICY, False)

@@ -2,7 +2,7 @@
 a node.
 """
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -152,6 +152,7 @@ def require_runnable_script(
     model: Path | None,
     report: Callable[[str], None],
     first: Path | None = None,
+    study_sites: Sequence[str] = (),
     **trial_options: Any,
 ) -> None:
     """Fetch the pretrained models of the training script `program`, check that this machine can run the script, and
@@ -164,12 +165,13 @@ def require_runnable_script(
         model: The swarm's initial model, which the script has to match and starts from, or None if there is none yet.
         report: Prints the result of one check.
         first: The file to which the script's initial model is written, if any.
+        study_sites: The IDs of the sites, if the script belongs to a study.
         **trial_options: Further arguments of `dry_run_script_on_one_batch`.
 
     Raises:
         ConfigError: If a model cannot be fetched, and after the first check that fails.
     """
-    for notice in kind_of(program).data_notices(runner.folder, program, terms):
+    for notice in kind_of(program).data_notices(runner.folder, program, terms, study_sites):
         report(notice)
     fetch_models(read_model_list(program.files), runner.folder, runner.home, report)
     for group in (

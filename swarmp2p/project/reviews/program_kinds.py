@@ -1,6 +1,6 @@
 """How each kind of program is reviewed, and what a member's node tells the program and its operator."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeAlias
 
@@ -53,7 +53,9 @@ class Script:
     def prepare_proposal(self, folder: Path, report: Callable[[str], None]) -> None:
         """Complete the program in a project directory before it is proposed to other sites."""
 
-    def data_notices(self, folder: ProjectDir, program: TrainingScriptBundle, terms: Manifest) -> list[str]:
+    def data_notices(
+        self, folder: ProjectDir, program: TrainingScriptBundle, terms: Manifest, study_sites: Sequence[str]
+    ) -> list[str]:
         """Return what the operator must decide about the site's data, or raise `ConfigError` if the site refuses."""
         return []
 
@@ -91,10 +93,14 @@ class Statistics(Script):
         """State the format's version."""
         pin_format_version(folder, report)
 
-    def data_notices(self, folder: ProjectDir, program: TrainingScriptBundle, terms: Manifest) -> list[str]:
+    def data_notices(
+        self, folder: ProjectDir, program: TrainingScriptBundle, terms: Manifest, study_sites: Sequence[str]
+    ) -> list[str]:
         """Name the analyses that small groups affect. The trial run explains a missing table."""
         files = AnalysisFiles.from_program(program.files)
-        return [*summarize_small_groups(read_small_groups(folder, files, terms))] if folder.own_data else []
+        return (
+            [*summarize_small_groups(read_small_groups(folder, files, terms, study_sites))] if folder.own_data else []
+        )
 
     def sharing_notice(self, sharing: EvaluationDisclosureSettings) -> str:
         """Return nothing, because analyses have no test results."""

@@ -1,6 +1,6 @@
 """The sections of `REVIEW.md` that describe built-in analyses, in place of those about training a model."""
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 
 from swarmp2p.common.extras import require_package_extra_installed
 from swarmp2p.common.project_dir import DATA_DIR, ProjectDir
@@ -35,6 +35,7 @@ def adapt_review_to_statistics(
     folder: ProjectDir,
     program: TrainingScriptBundle,
     terms: Manifest,
+    study_sites: Sequence[str] = (),
 ) -> tuple[list[str], dict[str, list[str]]]:
     """Return a review's summary and sections, with descriptions of a built-in program instead of those of training.
 
@@ -52,7 +53,7 @@ def adapt_review_to_statistics(
         if heading.startswith("Data that leaves this site"):
             adapted["What is computed"] = _bullets(_describe_analyses(files))
             adapted["This site's disclosure settings"] = _disclosure_section(files, own)
-            adapted[SMALL_GROUPS_HEADING] = _small_groups_section(folder, files, terms)
+            adapted[SMALL_GROUPS_HEADING] = _small_groups_section(folder, files, terms, study_sites)
         elif heading == "Enforced and unenforced guarantees":
             adapted["What this site enforces"] = _bullets(
                 f"Enforced: {text}" for text in _describe_checks(files, terms)
@@ -191,17 +192,19 @@ def _disclosure_section(files: AnalysisFiles, own: SiteSettings) -> list[str]:
     )
 
 
-def _small_groups_section(folder: ProjectDir, files: AnalysisFiles, terms: Manifest) -> list[str]:
+def _small_groups_section(
+    folder: ProjectDir, files: AnalysisFiles, terms: Manifest, study_sites: Sequence[str]
+) -> list[str]:
     try:
-        groups = read_small_groups(folder, files, terms)
+        groups = read_small_groups(folder, files, terms, study_sites)
     except ConfigError:  # The review must also be readable before the site has prepared its table.
         return ["This site cannot take part with its current data. The command that approves gives the reason."]
     lists = {
-        "This site withholds these analyses, with or without consent:": groups.refused,
+        "Even with consent, this site withholds these analyses, unless the cause is one that no site gets:": groups.refused,
         "With consent, these groups go into masked totals if the other sites report enough patients to hide them. **A "
         "site that lies about its counts can then learn these patients' values:**": groups.counted,
-        "With consent, these sets are sent **whatever the other sites have.** Their sums can reveal their patients' "
-        "values even if no site lies, and even if those patients are also in a group above:": groups.uncounted,
+        "With consent, these sets are sent **whatever the other sites have.** Their counts or sums can reveal their "
+        "patients' values even if no site lies, and even if those patients are also in a group above:": groups.uncounted,
     }
     if not any(lists.values()):
         return ["This site's table has no small group for these analyses. The node checks again before it sends sums."]
@@ -216,7 +219,7 @@ def _small_groups_section(folder: ProjectDir, files: AnalysisFiles, terms: Manif
             "",
             f"**This site has {'' if groups.has_consent else 'not '}consented.** Consent is the line "
             f"{code_span(groups.consent_line)} at the top of `own.toml`. It applies to exactly this `analysis.toml` and "
-            f"`data.toml`, also if the table or the sites change. Without it, no site gets "
+            f"`data.toml` with these sites, also if the table changes. Without it, no site gets "
             f"{_names(groups.needing_consent)}.",
         ]
     return lines
@@ -230,8 +233,8 @@ def _describe_checks(files: AnalysisFiles, terms: Manifest) -> Iterator[str]:
     yield "The proposer cannot override this site's disclosure settings."
     yield (
         "Without its consent, this site sends no sums if a group, or the difference between two groups, has fewer "
-        "patients here than its minimum count. The bins of histograms and curves and the excluded rows are not groups, "
-        "and an overlap of two predictors' categories needs only three patients."
+        "patients here than its minimum count. The bins of histograms and curves and the rows with empty cells are not "
+        "groups, and an overlap of two predictors' categories needs only three patients."
     )
     yield "This site computes sums only for coefficients and histogram bins that follow from the previous totals."
     if files.settings.list_models():
@@ -327,8 +330,8 @@ def _describe_survival_sums(survival: SurvivalSettings) -> Iterator[str]:
     )
     if not survival.stratified:
         yield (
-            "**A Cox model that is not stratified reveals all predictors of any row that is the only one to leave "
-            "the risk set at its time.** With a fine time grid, that applies to most rows."
+            "**A Cox model that is not stratified has sums of all predictors for each time of the grid,** which can "
+            "cover as few as three patients. They can reveal a row that is alone with its value of a numeric predictor."
         )
 
 

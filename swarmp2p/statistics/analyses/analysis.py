@@ -1,7 +1,7 @@
 """The interface of a built-in analysis, which needs only sums over all sites."""
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from copy import copy
 from dataclasses import dataclass, field
 from typing import Generic, Self, TypeAlias, TypeVar
@@ -75,12 +75,12 @@ class Split:
     column: str
     labels: tuple[str, ...]
     read: Reader = field(compare=False)
-    is_recoded: bool = False
-    """Whether the proposer has combined values, and so could have aimed a category at a patient."""
 
 
 Grouping: TypeAlias = tuple[Split, ...]
 """All combinations of some splits' categories. The empty grouping has one group with all rows."""
+Counts: TypeAlias = Mapping[str, Callable[[SiteData], Iterable[NDArray[np.bool_]]]]
+"""Functions that return sets of a site's rows, by a description of those sets."""
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -94,6 +94,7 @@ class Release:
         groupings: The groups, besides all rows, that have their own sums.
         overlaps: The intersections that only products of two terms cover.
         terms: The numbers by which the rows are multiplied, by their name in the formula.
+        counts: Further sets, of which the other sites learn only the size. A small one needs consent.
         requires: The name of an earlier release without which this one is not sent.
         is_by_site: Returns whether the other sites see a site's own share despite secure aggregation.
         has_products: Whether values are summed over the overlaps of numeric terms too.
@@ -106,6 +107,7 @@ class Release:
     groupings: Sequence[Grouping] = ()
     overlaps: Sequence[Grouping] = ()
     terms: Mapping[str, Reader] = field(default_factory=dict)
+    counts: Counts = field(default_factory=dict)
     requires: str | None = None
     is_by_site: Callable[[SiteData], bool] = lambda site: False
     has_products: bool = False
@@ -135,6 +137,8 @@ class Analysis(ABC, Generic[ResultT]):
 
     def describe_withheld(self) -> list[str]:
         """Return one warning for each reason why parts of the result are missing."""
+        if "" in self.withheld:
+            return [f"Withheld. {self.withheld['']}"]
         names: dict[str, list[str]] = {}
         for name, reason in self.withheld.items():
             names.setdefault(reason, []).append(name)

@@ -5,9 +5,10 @@ described add their own figures, and say whether these suggest another unit or c
 """
 
 import math
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
+from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
@@ -40,6 +41,8 @@ from swarmp2p.statistics.analyses.outcome import (
     positive_categories,
     read_values,
 )
+from swarmp2p.statistics.analyses.patient_sets import list_categories
+from swarmp2p.statistics.analyses.recoded_columns import may_select_patients, selects_patients
 from swarmp2p.statistics.analyses.row_selection import RowSelector
 from swarmp2p.statistics.survival.fixed_point_sums import (
     COUNT_FIXED_POINT_FORMAT,
@@ -70,11 +73,15 @@ _ZOOM_FORMAT = FixedPointFormat(3, 0)
 class CohortAnalysis(Analysis[CohortResult]):
     """Counts, missing values, means, standard deviations, quartiles and histograms, overall, by outcome and by site.
 
+    Args:
+        plan: The plan.
+        others: The plan's other analyses. If all of them exclude the rows without a group, the table may do so too.
+
     Raises:
         ConfigError: If the settings name an unknown column or one with free text.
     """
 
-    def __init__(self, plan: AnalysisPlan) -> None:
+    def __init__(self, plan: AnalysisPlan, others: Sequence[Analysis[Any]] = ()) -> None:
         super().__init__(plan)
         chosen = plan.settings.cohort.columns if plan.settings.cohort else None
         if chosen is None:
@@ -88,7 +95,9 @@ class CohortAnalysis(Analysis[CohortResult]):
                     "List its `categories` in data.toml, or remove it from `cohort.columns` in analysis.toml.",
                 )
         self._outcome, self._positive = _find_grouping(plan)
-        self._selector = RowSelector(plan, "cohort")
+        by = self._outcome if plan.has_gate_rounds and plan.sites > 1 else None
+        is_required = by and all(any(by.name in each.columns for each in other.releases()) for other in others)
+        self._selector = RowSelector(plan, "cohort", grouping=by if is_required else None)
         if self._outcome:
             definitions = [self._outcome, *(column for column in definitions if column != self._outcome)]
         if not definitions:
@@ -144,16 +153,25 @@ class CohortAnalysis(Analysis[CohortResult]):
             rows = self._selector.select(site).mask
             return rows & ~np.isnan(read_values(site.table, column)) if column else rows
 
-        releases = [everyone := Release("", frozenset(), partial(select, None))]
+        def list_bins(column: ColumnDefinition, site: SiteData) -> Iterator[BoolArray]:
+            for rows in (np.ones(len(site.table), bool), select(None, site)) * selects_patients(site.table, column):
+                yield from list_categories(column, site, rows)
+
+        everyone = Release("", frozenset(), partial(select, None))
+        releases = [replace(everyone, counts=self._selector.declare_counts())]
         if by := self._outcome:
             labels = (*self._categories(by), "missing")
             groupings = [(Split(by.name, labels, lambda site, rows: self._category_codes(site, by)[rows]),)]
             releases.append(replace(everyone, name=_GROUPS, groupings=groupings))
         for column in self._definitions:
             release = Release(repr(column.name), frozenset([column.name]), partial(select, column), requires="")
-            releases.append(replace(release, is_by_site=lambda site: site.shares_by_site))
+            name = f"a category or the missing values of {column.name!r}, as data.toml defines them"
+            bins = {name: partial(list_bins, column)} if may_select_patients(column) else {}
+            overall = bins if self._selector.columns else {}  # Otherwise, these counts involve no second column.
+            releases.append(replace(release, counts=overall, is_by_site=lambda site: site.shares_by_site))
             if by and column != by:
-                releases.append(replace(release, name=_name_by_group(column), groupings=groupings, requires=_GROUPS))
+                by_group = _name_by_group(column)
+                releases.append(replace(release, name=by_group, groupings=groupings, counts=bins, requires=_GROUPS))
         return releases
 
     def _count_sent_groups(self, column: ColumnDefinition) -> int:

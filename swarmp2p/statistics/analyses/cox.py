@@ -129,14 +129,19 @@ class CoxAnalysis(Analysis[CoxResult]):
         event = (self._follow_up.split_by_event(),)
         has_weights = self._selector.is_clustered or not self._settings.stratified
         overlaps = [*patient_sets.list_overlaps(self._design, [event], has_weights=has_weights)]
+        groupings = patient_sets.list_groupings(self._design)
+        if not self._settings.stratified:
+            leaving = (self._follow_up.split_by_time(), *event)
+            overlaps += [leaving + grouping for grouping in ((), *groupings)]
         strata = tuple(map(patient_sets.split_by, self._design.formula.strata))
         release = Release(
             "",
             frozenset(column.name for column in self._columns),
             lambda site: self._read_rows(site).selected.mask,
-            [event, *patient_sets.list_groupings(self._design), *filter(None, [strata])],
+            [event, *groupings, *filter(None, [strata])],
             overlaps,
             patient_sets.list_terms(self._design, lambda site: self._read_rows(site).x),
+            self._selector.declare_counts(),
             has_products=has_weights or any(effect[1:] for effect in self._design.formula.effects),
             unjudged="" if self._settings.stratified else "the rows at a single time of the grid",
         )

@@ -2,31 +2,25 @@
 
 All sites derive the same list of checks from the plan. In the first round, each says which checks it refuses, and for
 which it has a small share that it agrees to send. Further rounds add up capped counts for the latter. They go from
-coarse groups to fine ones, because counting the parts of a small group would reveal its patients' categories.
+coarse groups to fine ones, because counting the parts of a small group would reveal its patients' categories. If a
+release was refused because of another that is itself withheld, the sites drop that other and repeat the checks.
 """
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass, field
 from enum import IntEnum
 from functools import reduce
-from itertools import accumulate, combinations, islice, pairwise, product
+from itertools import accumulate, compress, pairwise, product
 from operator import or_
-from typing import Any, Literal, NamedTuple, TypeAlias
+from typing import Any, NamedTuple, TypeAlias
 
 import numpy as np
 
 from swarmp2p.common.statistics_program import MIN_SITES_FOR_SECURE_AGGREGATION
 from swarmp2p.core.errors import ConfigError, SwarmError
-from swarmp2p.statistics.analyses.analysis import (
-    Analysis,
-    AnalysisPlan,
-    Grouping,
-    Release,
-    SiteData,
-    TooFewPatientsError,
-)
+from swarmp2p.statistics.analyses.analysis import Analysis, AnalysisPlan, Release, SiteData, TooFewPatientsError
+from swarmp2p.statistics.analyses.checks import MIN_PATIENTS_IN_OVERLAP, Check, list_checks
 from swarmp2p.statistics.analyses.patient_counter import PatientCounter, RowSet
-from swarmp2p.statistics.analyses.patient_sets import count_groups
 from swarmp2p.statistics.analyses.set_combinations import find_uncounted_sets, large_groups_isolate_patients
 from swarmp2p.statistics.survival.fixed_point_sums import COUNT_FIXED_POINT_FORMAT, FloatArray
 from swarmp2p.statistics.survival.learner import AnalysisProgress, NamedArrays, TensorShapesAndFormats
@@ -35,15 +29,9 @@ from swarmp2p.statistics.survival.state_record import ForgedStateError, StateRec
 Withheld: TypeAlias = dict[str, dict[str, str]]
 """The reason for each withheld release, by its analysis's section and its name."""
 
-MIN_PATIENTS_IN_OVERLAP = 3
-"""The minimum count for an overlap. Most adjusted models have two categories that share fewer than ten patients."""
 MAX_CHECKED_SETS = 2_000_000
-_DIFFERENCE_STEP = 7
-"""The step that follows the finest groups, which are the overlaps of two three-way interactions."""
-_OPEN_STEP = 9
+_OPEN_STEP = -1
 _VERDICTS = "withheld releases"
-_COMBINE_HINT = "Combine rare categories with `codes` in data.toml, or use another column."
-_ALIGN_HINT = "If a few rows lack a value, set `complete_cases = true` at the top of analysis.toml."
 
 
 class Status(IntEnum):
@@ -54,21 +42,6 @@ class Status(IntEnum):
     NO_CONSENT = 2
     REFUSED = 3
     TOO_FEW_IN_TOTAL = 4
-
-
-@dataclass(frozen=True, slots=True, eq=False)
-class Check:
-    """Sets of patients that must each be empty or large for `release` to be sent."""
-
-    kind: Literal["rows", "groups", "overlap", "term", "exclusions", "difference", "combination", "products"]
-    release: Release
-    size: int = 0
-    """The number of sets that the sites can count together."""
-    step: int = 1
-    grouping: Grouping = ()
-    term: str = ""
-    other: Release | None = None
-    """The same or an earlier release, whose sums could be subtracted."""
 
 
 class Finding(NamedTuple):
@@ -105,19 +78,20 @@ class DisclosureGate(Analysis[Withheld]):
             for release, section in self._sections.items()
             if release.requires is not None
         }
-        self._checks = [*_list_checks([*self._sections])]
-        if sum(max(check.size, count_groups(check.grouping)) for check in self._checks) > MAX_CHECKED_SETS:
+        self._checks = [*list_checks([*self._sections])]
+        if sum(check.size for check in self._checks) > MAX_CHECKED_SETS:
             raise ConfigError("The analyses have too many groups to check.", "Use fewer models or categories.")
         ends = accumulate((check.size for check in self._checks), initial=0)
         self._cells = [slice(*bounds) for bounds in pairwise(ends)]
-        self._assessments: dict[SiteData, Assessment] = {}
+        self._assessments: dict[tuple[SiteData, frozenset[Release]], Assessment] = {}
 
     # One site's own judgment
 
-    def assess(self, site: SiteData) -> Assessment:
-        """Find a site's small sets, and the releases that it refuses because of them. This sends nothing."""
-        if site not in self._assessments:
-            own = Assessment(PatientCounter(self.plan, site))
+    def assess(self, site: SiteData, dropped: frozenset[Release] = frozenset()) -> Assessment:
+        """Find a site's small sets and the releases that it refuses, given that no site sends the `dropped` ones."""
+        if (site, dropped) not in self._assessments:
+            counter = self.assess(site).counter if dropped else PatientCounter(self.plan, site)
+            own = Assessment(counter, refused={*dropped})
             for check in self._checks:
                 if self._required.get(check.release) in own.refused:
                     own.refused.add(check.release)
@@ -126,8 +100,8 @@ class DisclosureGate(Analysis[Withheld]):
                     own.findings.append(found)
                     if found.status > Status.NEEDS_COUNTS:
                         own.refused.update(self._list_lost_with(check.release))
-            self._assessments[site] = own
-        return self._assessments[site]
+            self._assessments[site, dropped] = own
+        return self._assessments[site, dropped]
 
     def check_site(self, site: SiteData) -> None:
         """Raise `ConfigError` if the site refuses a release, but the plan's format cannot withhold one."""
@@ -135,7 +109,7 @@ class DisclosureGate(Analysis[Withheld]):
             check = findings[0].check
             raise ConfigError(
                 f"{self.title(check.release)}: this site has too few patients in {self.describe(check)}.",
-                "The proposer must set `version = 3` in analysis.toml, which needs a release after 0.2.0 at every site. "
+                "The proposer must set `version = 3` in analysis.toml, which needs swarmp2p 0.3 or later at every site. "
                 "Sites can then consent to small groups, and a refusal affects only the analysis concerned.",
             )
 
@@ -153,7 +127,7 @@ class DisclosureGate(Analysis[Withheld]):
                 large_groups_isolate_patients(counter, each) for each in self._list_sharing(check.release, own)
             )
             return Finding(check, Status.REFUSED, "") if isolates else None
-        minimum = _limit_minimum(check, site.min_count)
+        minimum = check.limit_minimum(site.min_count)
         status = Status.NEEDS_COUNTS if check.size else Status.CLEAR
         if check.size and self._is_unmasked(check, site):
             status = Status.REFUSED
@@ -162,12 +136,12 @@ class DisclosureGate(Analysis[Withheld]):
         if check.kind == "products":
             return self._search_products(check, status, own)
         if check.kind == "term":
-            support = counter.support(check.release, check.term, minimum)
+            support = counter.support(check.release, check.name, minimum)
             found = Finding(check, Status.REFUSED if support.has_outliers else status, str(support.patients))
             return found if support.is_minority and support.patients < minimum else None
         small = {}
         affected = 0
-        for index, rows in enumerate(_list_sets(check, counter)):
+        for index, rows in enumerate(check.list_sets(counter)):
             if 0 < (count := counter.count(rows, minimum)) < minimum:
                 small[index] = count
                 affected |= rows
@@ -219,8 +193,9 @@ class DisclosureGate(Analysis[Withheld]):
         return {name: (shape, COUNT_FIXED_POINT_FORMAT) for name, shape in shapes.items()}
 
     def state_shapes(self) -> Mapping[str, tuple[int, ...]]:
-        """Return the shapes of the step, of the first round's `sites`, and of each check's status."""
-        return {"step": (), "sites": (self.plan.sites, 3), "status": (len(self._checks),)}
+        """Return the shapes of the step, of the first round's `sites`, of each check's status and of the dropped releases."""
+        sites = (self.plan.sites, 3)
+        return {"step": (), "sites": sites, "status": (len(self._checks),), "dropped": (len(self._sections),)}
 
     def is_open(self, state: NamedArrays) -> bool:
         """Return whether all checks have ended, so that the releases that are not withheld may be sent."""
@@ -232,7 +207,8 @@ class DisclosureGate(Analysis[Withheld]):
 
     def require_refusals_kept(self, site: SiteData, state: NamedArrays) -> None:
         """Raise `ForgedStateError` if false sums have canceled one of the site's refusals."""
-        if state["step"].round() and not self.assess(site).refused <= self._find_reasons(state["status"]).keys():
+        refused = self.assess(site, self._read_dropped(state)).refused
+        if state["step"].round() and not refused <= self._find_reasons(state["status"]).keys():
             raise ForgedStateError(
                 "The totals omit this site's refusal of an analysis, so it sends no more sums.",
                 "Another site has sent false sums. Tell your partners.",
@@ -252,7 +228,7 @@ class DisclosureGate(Analysis[Withheld]):
 
     def local_sums(self, site: SiteData, state: NamedArrays) -> NamedArrays:
         """Return the site's findings in the first round, and then its counts for the step's checks."""
-        own = self.assess(site)
+        own = self.assess(site, self._read_dropped(state))
         sums = {name: np.zeros(shape) for name, (shape, _) in self.sum_layout().items()}
         statuses = {finding.check: finding.status for finding in own.findings}
         if not (step := round(float(state["step"]))):
@@ -264,14 +240,14 @@ class DisclosureGate(Analysis[Withheld]):
             check = self._checks[index]
             if self._is_unmasked(check, site):  # These rows can be subtracted, so they hide nobody.
                 continue
-            cap = _limit_minimum(check, round(state["sites"][:, 0].max()))
-            minimum = _limit_minimum(check, site.min_count)
+            cap = check.limit_minimum(round(state["sites"][:, 0].max()))
+            minimum = check.limit_minimum(site.min_count)
             if check.kind == "term":
-                support = own.counter.support(check.release, check.term, cap)
+                support = own.counter.support(check.release, check.name, cap)
                 counts = np.array([support.patients * support.has_full_rank])
                 is_small = np.array([check in statuses])
             else:
-                counts = np.array([own.counter.count(rows, cap) for rows in _list_sets(check, own.counter)])
+                counts = np.array([own.counter.count(rows, cap) for rows in check.list_sets(own.counter)])
                 is_small = (counts > 0) & (counts < minimum)
             # Another site must not get exact counts by choosing a high minimum.
             counts = np.where(counts < cap, counts.clip(max=minimum), cap)
@@ -289,13 +265,20 @@ class DisclosureGate(Analysis[Withheld]):
             status[counts != 0] = found
         for index in self._list_pending(status).get(step, ()):
             small, total, squares = totals["counts"][:, self._cells[index]]
-            minimum = _limit_minimum(self._checks[index], round(sites[:, 0].max()))
+            minimum = self._checks[index].limit_minimum(round(sites[:, 0].max()))
             colluders = np.clip(sites[:, 1].max(), 1, len(sites))
             known = np.minimum(colluders * minimum, _bound_largest_shares(total, squares, len(sites), colluders))
             status[index] = Status.TOO_FEW_IN_TOTAL if small[total - known < minimum].any() else Status.CLEAR
-        following = np.array(min(self._list_pending(status), default=_OPEN_STEP), np.float64)
+        step = min(self._list_pending(status), default=_OPEN_STEP)
+        dropped = self._read_dropped(state)
+        if step == _OPEN_STEP and (more := self._find_more_to_drop(status, dropped)):
+            step = 0
+            dropped |= more
+            status *= [check.release in dropped for check in self._checks]
+        flags = np.array([release in dropped for release in self._sections], np.float64)
+        following = {"step": np.array(step, np.float64), "sites": sites, "status": status, "dropped": flags}
         waiting = SwarmError("The sites have not finished counting their groups.", "Run more rounds.")
-        return AnalysisProgress(waiting, {"step": following, "sites": sites, "status": status})
+        return AnalysisProgress(waiting, following)
 
     def withheld_in(self, state: NamedArrays) -> Withheld:
         """Return the releases that no site sends. The reasons name neither a site nor a category."""
@@ -314,14 +297,27 @@ class DisclosureGate(Analysis[Withheld]):
         return pending
 
     def _find_reasons(self, statuses: FloatArray) -> dict[Release, str]:
+        """Return the releases that are withheld according to the statuses of all checks, or of the first ones."""
         reasons: dict[Release, str] = {}
-        for check, status in zip(self._checks, statuses.round().tolist(), strict=True):
+        for check, status in zip(self._checks, statuses.round().tolist(), strict=False):
             if (required := self._required.get(check.release)) and required in reasons:
                 reasons[check.release] = reasons[required]
-            is_moot = check.release in reasons or (status == Status.TOO_FEW_IN_TOTAL and check.other in reasons)
-            if status > Status.NEEDS_COUNTS and not is_moot:
+            if status > Status.NEEDS_COUNTS and check.release not in reasons:
                 reasons |= dict.fromkeys(self._list_lost_with(check.release), self._explain(check, status))
         return reasons
+
+    def _find_more_to_drop(self, statuses: FloatArray, dropped: frozenset[Release]) -> set[Release]:
+        """Return the withheld releases before the first refusal that may be due to one of them."""
+        for index in np.flatnonzero(statuses > Status.NEEDS_COUNTS).tolist():
+            if (check := self._checks[index]).compares_releases:
+                earlier = self._find_reasons(statuses[:index]).keys()
+                related = {check.other} if check.other else {x for x in earlier if x.columns & check.release.columns}
+                if check.release not in earlier and related & (earlier - dropped):
+                    return {*earlier}
+        return set()
+
+    def _read_dropped(self, state: NamedArrays) -> frozenset[Release]:
+        return frozenset(compress(self._sections, state["dropped"].round()))
 
     # Explanations
 
@@ -331,40 +327,13 @@ class DisclosureGate(Analysis[Withheld]):
 
     def describe(self, check: Check) -> str:
         """Name the sets of a check."""
-        if check.other is check.release:
-            return "the difference between two of its groups"
-        if check.other:
-            return f"the difference from {self.title(check.other)}"
-        if check.grouping:
-            return ("an overlap by " if check.kind == "overlap" else "a group by ") + " and ".join(
-                repr(split.column) for split in check.grouping
-            )
-        if check.term:
-            return f"the rows that determine the term {check.term!r}"
-        if check.kind == "products":
-            return check.release.unjudged or "a combination of groups and overlaps"
-        return "a combination of several groups" if check.kind == "combination" else "the rows with values"
-
-    def suggest_change(self, check: Check) -> str:
-        """Say how the proposer can pass a check."""
-        if check.release.name in ("site_effects", "leave_one_site_out") and check.kind != "rows":
-            return f"Remove `{check.release.name}`, which reveals each site's own sums."
-        if check.kind == "products":
-            return "Remove `stratified = false`." if check.release.unjudged else "Use fewer terms or interactions."
-        if check.term:
-            return "Check the column for extreme values, move a spline's knots toward the median, or remove the term."
-        if check.grouping:
-            return _COMBINE_HINT + f" {_ALIGN_HINT}" * (check.grouping[0].labels[-1] == "missing")
-        if check.kind in ("rows", "groups"):
-            return "Use fewer columns, especially of those with many missing values."
-        similar = "Remove one of any two columns that divide the patients almost alike."
-        return similar if check.other is check.release else f"{_ALIGN_HINT} {similar}"
+        return check.describe(self.title(check.other or check.release))
 
     def _explain(self, check: Check, status: float) -> str:
         problem = f"A site has too few patients in {self.describe(check)}"
         if status == Status.TOO_FEW_IN_TOTAL:
             problem += ", and the other sites have too few to hide them"
-        hint = self.suggest_change(check)
+        hint = check.suggest_change()
         if status == Status.NO_CONSENT:
             problem += ", and has not consented to small groups"
             hint += " Alternatively, ask the sites to set `send_small_groups` as their reviews describe."
@@ -373,47 +342,11 @@ class DisclosureGate(Analysis[Withheld]):
         return f"{problem}. {hint}"
 
 
-def _list_checks(releases: list[Release]) -> Iterator[Check]:
-    """Yield the checks of each release in turn. Their order and sizes are part of the model's format."""
-    for position, release in enumerate(releases):
-        yield Check("rows", release)
-        depth = int(release.requires is not None)
-        for grouping in ((), *release.groupings):
-            yield Check("groups", release, count_groups(grouping), max(1, depth + len(grouping)), grouping)
-        for term in release.terms:
-            yield Check("term", release, 1, _DIFFERENCE_STEP, term=term)
-        for grouping in release.overlaps:
-            size = count_groups(grouping) * any(split.is_recoded for split in grouping)
-            yield Check("overlap", release, size, len(grouping), grouping)
-        groups = count_groups((), *release.groupings)
-        last = _DIFFERENCE_STEP + 1
-        if release.groupings[1:]:
-            yield Check("difference", release, groups * (groups - 1) // 2, last, other=release)
-        for other in (other for other in releases[:position] if other.columns & release.columns):
-            yield Check("exclusions", release, 1, _DIFFERENCE_STEP, other=other)
-            yield Check("difference", release, groups * count_groups((), *other.groupings), last, other=other)
-        yield Check("combination", release)
-        yield Check("products", release)
-
-
-def _list_sets(check: Check, counter: PatientCounter) -> Iterator[RowSet]:
-    if check.other is None:
-        return iter(counter.groups(check.release, check.grouping))
-    own = counter.all_groups(check.release)
-    pairs = combinations(own, 2) if check.other is check.release else product(own, counter.all_groups(check.other))
-    return islice((first ^ second for first, second in pairs), check.size)  # The first pair has all rows of both.
-
-
 def _describe_counts(check: Check, counts: Mapping[int, int]) -> str:
     if not check.grouping:
         return str(min(counts.values()))
     labels = [*product(*(split.labels for split in check.grouping))]
     return ", ".join(f"{' and '.join(labels[index])}: {count}" for index, count in counts.items())
-
-
-def _limit_minimum(check: Check, minimum: int) -> int:
-    """Lower the minimum for an overlap, except for that of a category with a site, which is the site's whole share."""
-    return MIN_PATIENTS_IN_OVERLAP if check.kind == "overlap" and check.release.name != "site_effects" else minimum
 
 
 def _list_facts(site: SiteData) -> list[int]:

@@ -1,7 +1,6 @@
 """The time and event columns of the `[survival]` analyses."""
 
 import math
-from dataclasses import replace
 
 import numpy as np
 import pandas as pd
@@ -67,13 +66,17 @@ class FollowUp:
 
     def split_by_event(self) -> Split:
         """Return the split by whether a row has an event up to the horizon."""
-        split = split_by_event(self.event, lambda site, rows: self.read(site.table, rows)[0].event.astype(np.float64))
-        return replace(split, is_recoded=split.is_recoded or len(self.event_values) > 1)
+        return split_by_event(self.event, lambda site, rows: self.read(site.table, rows)[0].event.astype(np.float64))
+
+    def split_by_time(self) -> Split:
+        """Return the split by the point of the grid at which a row's follow-up ends."""
+        labels = tuple(f"up to {time:g}" for time in self.grid)
+        return Split(self.time.name, labels, lambda site, rows: self.read(site.table, rows)[0].time_index * 1.0)
 
     def split_by_event_value(self) -> Split:
         """Return the split that ignores the horizon, beyond which rows hide no censored row's time."""
         labels = ("censored", "event at any time")
-        return Split(self.event.name, labels, lambda site, rows: self._read_events(site.table, rows), is_recoded=True)
+        return Split(self.event.name, labels, lambda site, rows: self._read_events(site.table, rows))
 
     def _read_events(self, table: pd.DataFrame, rows: BoolArray) -> FloatArray:
         if self.settings.event_value:

@@ -12,6 +12,8 @@ import pandas as pd
 from swarmp2p.common.statistics_program import MIN_SITES_FOR_SECURE_AGGREGATION
 from swarmp2p.core.errors import ConfigError, SwarmError
 from swarmp2p.statistics.analyses.analysis import SiteData
+from swarmp2p.statistics.analyses.cohort import CohortAnalysis
+from swarmp2p.statistics.analyses.cohort_result import CodingWarning
 from swarmp2p.statistics.analyses.model_format import (
     FINGERPRINT_BITS,
     GATE_SECTION,
@@ -106,6 +108,25 @@ class StatisticsLearner:
         """Return whether the site has a small group, or raise `ConfigError` if it must refuse the whole plan for one."""
         self._format.gate.check_site(self.site)
         return bool(self._format.gate.assess(self.site).findings)
+
+    def describe_withheld(self) -> list[str]:
+        """Return a line for each reason why the gate has withheld analyses or their parts, with the change that helps."""
+        progress = self._round.progress.get(GATE_SECTION)
+        if progress is None or isinstance(progress.outcome, SwarmError):
+            return []
+        return [
+            f"[{section}] {line}"
+            for section, withheld in progress.outcome.items()
+            for line in self._format.analyses[section].without(withheld).describe_withheld()
+        ]
+
+    def compare_with_totals(self) -> tuple[CodingWarning, ...]:
+        """Return the cohort table's signs that this site uses another unit or coding. This sends nothing."""
+        analysis = self._format.analyses.get("cohort")
+        result = self.results().cohort
+        if result is None or not isinstance(analysis, CohortAnalysis) or not self.is_included:
+            return ()
+        return analysis.compare_site(self.site, result)
 
     def _compute_sums(self) -> dict[str, NamedArrays]:
         """Return the sums that the gate lets through. No sum leaves the site in any other way."""

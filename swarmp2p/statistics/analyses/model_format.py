@@ -14,7 +14,7 @@ All numbers are fixed-point digits, so that their totals can be recovered exactl
 """
 
 import json
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import cached_property
@@ -54,11 +54,6 @@ GATE_SECTION = "gate"
 MAX_SITE_NAME_BYTES = 160
 FINGERPRINT_BITS = 30
 _BYTE_FORMAT = FixedPointFormat(1, 0)
-_ANALYSIS_BY_SECTION: Mapping[str, Callable[[AnalysisPlan], Analysis[Any]]] = {
-    "cohort": CohortAnalysis,
-    "regression": RegressionAnalysis,
-    "survival": SurvivalAnalysis,
-}
 
 
 @dataclass(frozen=True, slots=True)
@@ -308,10 +303,10 @@ def create_analyses(plan: AnalysisPlan) -> dict[str, Analysis[Any]]:
     """Return a plan's analyses by section, or raise `ConfigError` if its settings do not suit its data dictionary."""
     models = plan.settings.list_models().items()
     require_few_transformations(read_formula(plan, model, key.partition(":")[0]) for key, model in models)
-    analyses = {}
-    for key, settings in plan.settings.split().items():
-        kind = CoxAnalysis if key.startswith("survival:") else _ANALYSIS_BY_SECTION[key.partition(":")[0]]
-        analyses[key] = kind(replace(plan, settings=settings))
+    plans = {key: replace(plan, settings=settings) for key, settings in plan.settings.split().items()}
+    analyses = {key: _create_analysis(key, own) for key, own in plans.items() if key != "cohort"}
+    if "cohort" in plans:
+        analyses = {"cohort": CohortAnalysis(plans["cohort"], [*analyses.values()]), **analyses}
     if plan.settings.complete_cases is not True:
         return analyses
     used: set[str] = set()
@@ -321,6 +316,12 @@ def create_analyses(plan: AnalysisPlan) -> dict[str, Analysis[Any]]:
             used |= set() if key == "cohort" else release.columns
     names = tuple(column.name for column in plan.dictionary.fields if column.name in used)
     return create_analyses(replace(plan, settings=plan.settings.model_copy(update={"complete_cases": names})))
+
+
+def _create_analysis(section: str, plan: AnalysisPlan) -> Analysis[Any]:
+    if section.startswith("regression"):
+        return RegressionAnalysis(plan)
+    return SurvivalAnalysis(plan) if section == "survival" else CoxAnalysis(plan)
 
 
 def _read_plan_fields(weights: Mapping[str, Any]) -> dict[str, Any]:

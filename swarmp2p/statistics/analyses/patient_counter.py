@@ -57,6 +57,10 @@ class PatientCounter:
             groups = [group & category for group in groups for category in self._categories[release, split]]
         return groups
 
+    def counted_sets(self, release: Release, name: str) -> list[RowSet]:
+        """Return the sets of one of a release's `counts`."""
+        return [*map(_pack, release.counts[name](self.site))]
+
     def all_groups(self, release: Release) -> list[RowSet]:
         """Return all rows of a release, followed by the groups of its groupings."""
         return [group for grouping in ((), *release.groupings) for group in self.groups(release, grouping)]

@@ -3,7 +3,7 @@
 import difflib
 import hashlib
 import json
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from itertools import takewhile
 from pathlib import Path
@@ -80,10 +80,15 @@ class AnalysisFiles:
             return self
         return self.parse(f"version = {FORMAT_VERSION}\n{self.analysis_text}", self.dictionary_text)
 
-    @property
-    def consent_code(self) -> str:
-        """The hash of both files, with which a site consents to sending their small groups."""
-        return hashlib.sha256(json.dumps([self.analysis_text, self.dictionary_text]).encode()).hexdigest()[:32]
+    def consent_code(self, sites: int, study_sites: Sequence[str]) -> str:
+        """Return the hash with which a site consents to sending these analyses' small groups to these sites.
+
+        Args:
+            sites: The number of sites.
+            study_sites: The sites' IDs in a study. A project's own swarm has none, because its review precedes its keys.
+        """
+        subject = [self.analysis_text, self.dictionary_text, sites, sorted(study_sites)]
+        return hashlib.sha256(json.dumps(subject).encode()).hexdigest()[:32]
 
     @property
     def sections(self) -> list[str]:

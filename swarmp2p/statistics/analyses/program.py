@@ -41,13 +41,7 @@ def read_table_settings(table_file: Path, dictionary: DataDictionary) -> SiteSet
 
 def describe_site_differences(learner: "StatisticsLearner") -> list[str]:
     """Return warnings about the columns in which a site seems to use another unit or coding than the other sites."""
-    from swarmp2p.statistics.analyses.cohort import CohortAnalysis
-
-    results = learner.results()
-    if results.cohort is None or not learner.is_included:
-        return []
-    warnings = CohortAnalysis(results.plan).compare_site(learner.site, results.cohort)
-    return [f"Check the column {warning.column!r}. {warning.message}" for warning in warnings]
+    return [f"Check the column {warning.column!r}. {warning.message}" for warning in learner.compare_with_totals()]
 
 
 @simplify_user_facing_errors()
@@ -81,6 +75,7 @@ def run_statistics() -> None:
             parts = split_site_table(path, files.dictionary, own, part["members"], part["partition"], part["seed"])
             rows, context.parts = [*parts.values()][part["member"]], len(parts)
         index, sites, name, secret = part["member"] or 0, context.parts or 1, f"site {(part['member'] or 0) + 1}", b""
+        consents = True
     else:
         rows = read_site_table(path, files.dictionary, own)
         require_suitable_swarm_settings(context.terms)
@@ -89,7 +84,7 @@ def run_statistics() -> None:
         index, name, secret = identity["index"], identity["name"], bytes.fromhex(identity["secret"])
         sites = len(context.terms.founders)
         require_allowed_by_site(files.settings, sites, own)
-    consents = bool(part) or files.consent_code in own.small_group_consents
+        consents = files.consent_code(sites, identity.get("study_sites", ())) in own.small_group_consents
     site = SiteData(rows, index, own.min_count, own.shares_site_statistics, context.terms.f, consents)
     learner = StatisticsLearner(files, site, sites=sites, name=name, secret=secret)
     dictionary = context.folder / TRAINING_SCRIPT_DIR / DATA_DICTIONARY_FILE
@@ -98,7 +93,7 @@ def run_statistics() -> None:
     )
     run_learner(learner)
     if learner.finished:
-        warnings = describe_site_differences(learner)
+        warnings = [*learner.describe_withheld(), *describe_site_differences(learner)]
         Path(RESULTS_DIR, SITE_WARNINGS_FILE).write_text("".join(f"{line}\n" for line in warnings), encoding="utf-8")
         for warning in warnings:
             _log.warning("%s", warning)

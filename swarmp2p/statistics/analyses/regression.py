@@ -7,6 +7,7 @@ sites also validate the models, and that round yields the result.
 
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
+from functools import partial
 
 import numpy as np
 from scipy import special
@@ -163,12 +164,21 @@ class RegressionAnalysis(Analysis[RegressionResult]):
         model = Release(
             "", columns, lambda site: self._read_rows(site).selected.mask, event + groupings, overlaps, terms
         )
-        model = replace(model, has_products=has_weights or bool(products or overlaps))
+        has_products = has_weights or bool(products or overlaps)
+        model = replace(model, counts=self._selector.declare_counts(), has_products=has_products)
         releases = [model]
         if self._settings.site_effects:
             cells = patient_sets.list_groupings(self._design, only_interactions=True)
             by_site = Release("site_effects", columns, model.rows, cells, groupings * has_weights, products)
-            releases = [replace(by_site, is_by_site=lambda site: True), replace(model, requires=by_site.name)]
+            counts = {
+                f"a category of {column.name!r}, whose size at each site is revealed": partial(
+                    self._list_categories, column
+                )
+                for column in self._design.columns
+                if category_names(column)
+            }
+            by_site = replace(by_site, counts=counts, is_by_site=lambda site: True)
+            releases = [by_site, replace(model, requires=by_site.name)]
         performance = Release("performance", columns, self._select_first_rows, event, requires="")
         if self._selector.is_clustered:
             releases = [
@@ -181,12 +191,15 @@ class RegressionAnalysis(Analysis[RegressionResult]):
             crossed = [(split, *each) for each in model.groupings if all(own.column != column.name for own in each)]
             releases.append(Release(name, columns | {column.name}, performance.rows, [(split,)], crossed, requires=""))
         if self._settings.leave_one_site_out:
-            held_out = replace(model, name=_HELD_OUT, requires="", is_by_site=lambda site: True)
+            held_out = replace(model, name=_HELD_OUT, counts={}, requires="", is_by_site=lambda site: True)
             if self._selector.is_clustered:
                 releases.append(replace(performance, name="performance by site", is_by_site=held_out.is_by_site))
                 held_out = replace(held_out, requires=releases[-1].name)
             releases.append(held_out)
         return releases
+
+    def _list_categories(self, column: ColumnDefinition, site: SiteData) -> list[BoolArray]:
+        return patient_sets.list_categories(column, site, self._read_rows(site).selected.mask)
 
     def _select_first_rows(self, site: SiteData) -> BoolArray:
         selected = self._read_rows(site).selected

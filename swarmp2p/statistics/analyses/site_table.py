@@ -14,6 +14,7 @@ from swarmp2p.ml.tabular import reader
 from swarmp2p.ml.tabular.data_dictionary import ColumnDefinition, DataDictionary, SiteSettings, normalize_text
 from swarmp2p.ml.tabular.identifier_detection import find_patient_id_column
 from swarmp2p.simulation.partitions import partition_data
+from swarmp2p.statistics.analyses.recoded_columns import mark_selecting_columns
 
 _log = logging.getLogger(__name__)
 
@@ -28,6 +29,7 @@ def read_site_table(path: Path, dictionary: DataDictionary, own: SiteSettings) -
     reader.check_unused_settings(path, dictionary, own)
     _require_unambiguous_columns(path, dictionary, own)
     rows = _read_with_column(path, dictionary, own, name := dictionary.patient_id)
+    rows = mark_selecting_columns(rows, path, dictionary, own)
     _warn_of_undeclared_repeats(path, own, own.local_name(name))
     if not name:
         return rows

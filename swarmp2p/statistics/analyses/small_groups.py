@@ -1,6 +1,6 @@
 """The description of a site's own small groups for its review. None of it is sent."""
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 
@@ -20,7 +20,7 @@ class SmallGroups:
     """A site's small groups, as lines of plain text with their numbers of patients."""
 
     refused: list[str]
-    """The groups that are never sent, each with the change that would help."""
+    """The groups that are not sent even with consent, each with the change that would help."""
     counted: list[str]
     """The groups that are sent with consent, if the other sites report enough patients."""
     uncounted: list[str]
@@ -32,8 +32,8 @@ class SmallGroups:
     settings_file: Path
 
 
-def find_small_groups(files: AnalysisFiles, table: Path, sites: int) -> SmallGroups:
-    """Judge a site's table as its node will.
+def find_small_groups(files: AnalysisFiles, table: Path, sites: int, study_sites: Sequence[str]) -> SmallGroups:
+    """Judge a site's table as its node will. `study_sites` has the IDs of a study's sites, and is otherwise empty.
 
     Raises:
         ConfigError: If the table does not suit the plan, or the site must refuse the whole plan.
@@ -51,12 +51,16 @@ def find_small_groups(files: AnalysisFiles, table: Path, sites: int) -> SmallGro
     def describe(finding: Finding) -> str:
         check, status, details, _ = finding
         text = f"{gate.title(check.release)}: {gate.describe(check)}" + f" ({details})" * bool(details)
-        return escape_to_single_line(text + f". {gate.suggest_change(check)}" * (status == Status.REFUSED))
+        return escape_to_single_line(text + f". {check.suggest_change()}" * (status == Status.REFUSED))
 
-    sent = [each for each in consenting.findings if each.check.release not in consenting.refused]
-    codes = ", ".join(f'"{code}"' for code in dict.fromkeys([*own.small_group_consents, files.consent_code]))
+    refused = [each for each in consenting.findings if each.status == Status.REFUSED]
+    # A release that is refused because of an earlier one is sent after all if another site withholds that one.
+    never_sent = consenting.refused - {each.check.release for each in refused if each.check.compares_releases}
+    sent = [each for each in consenting.findings if each.check.release not in never_sent]
+    code = files.consent_code(sites, study_sites)
+    codes = ", ".join(f'"{each}"' for each in dict.fromkeys([*own.small_group_consents, code]))
     return SmallGroups(
-        [describe(each) for each in consenting.findings if each.status == Status.REFUSED],
+        [*map(describe, refused)],
         [*map(describe, _drop_repeats(each for each in sent if each.status == Status.NEEDS_COUNTS))],
         [*map(describe, _drop_repeats(each for each in sent if each.status == Status.CLEAR))],
         [
@@ -64,7 +68,7 @@ def find_small_groups(files: AnalysisFiles, table: Path, sites: int) -> SmallGro
             for each in gate.assess(site).findings
             if each.check.release not in consenting.refused
         ],
-        files.consent_code in own.small_group_consents,
+        code in own.small_group_consents,
         f"send_small_groups = [{codes}]",
         own.path or table.with_name(SITE_SETTINGS_FILENAME),
     )

@@ -5,6 +5,7 @@ from dataclasses import replace
 
 import numpy as np
 
+from swarmp2p.ml.tabular.data_dictionary import ColumnDefinition
 from swarmp2p.statistics.analyses import design
 from swarmp2p.statistics.analyses.analysis import Analysis, AnalysisPlan, Release, SiteData
 from swarmp2p.statistics.analyses.cox import CoxAnalysis
@@ -35,6 +36,7 @@ from swarmp2p.statistics.survival.learner import (
 from swarmp2p.statistics.survival.log_rank import log_rank_sums, log_rank_test
 
 _COX = "Cox model"
+_GROUPS = "groups"
 
 
 class SurvivalAnalysis(Analysis[SurvivalResult]):
@@ -76,20 +78,23 @@ class SurvivalAnalysis(Analysis[SurvivalResult]):
         return self._cox.state_shapes() if self._cox else {}
 
     def releases(self) -> list[Release]:
-        """Declare the curves, and the Cox model, which can be withheld without them."""
+        """Declare the curve of all rows. The groups' curves and the Cox model can each be withheld without it."""
         event = self._follow_up.split_by_event()
-        groups = [split_by(self._groups)] if self._groups else []
-        curves = Release(
-            "",
-            frozenset([self._settings.time, event.column, *(split.column for split in groups)]),
-            lambda site: self._selector.select(site).mask,
-            [(split,) for split in (event, *groups)],
-            [(self._follow_up.split_by_event_value(),), *((split, event) for split in groups)],
-        )
-        return [
-            curves,
-            *(replace(each, name=_COX, requires="") for each in (self._cox.releases() if self._cox else ())),
-        ]
+        columns = frozenset([self._settings.time, event.column])
+        overlaps = [(self._follow_up.split_by_event_value(),)]
+        overall = Release("", columns, lambda site: self._selector.select(site).mask, [(event,)], overlaps)
+        releases = [replace(overall, counts=self._selector.declare_counts())]
+        if self._groups:
+            split = split_by(self._groups)
+            by_group = Release(_GROUPS, columns | {split.column}, overall.rows, [(split,)], [(split, event)])
+            releases.append(replace(by_group, requires=""))
+        if self._cox:
+            releases += (replace(each, name=_COX, requires="") for each in self._cox.releases())
+        return releases
+
+    @property
+    def _sent_groups(self) -> ColumnDefinition | None:
+        return None if _GROUPS in self.withheld else self._groups
 
     def check_site(self, site: SiteData) -> None:
         """Raise `ConfigError` if the site's values are invalid, or its complete rows are too few to contribute."""
@@ -100,13 +105,14 @@ class SurvivalAnalysis(Analysis[SurvivalResult]):
         selected = self._selector.select(site)
         on_grid, exact = self._follow_up.read(site.table, selected.mask)
         groups = len(self._curves.plan.names)
-        codes = read_values(site.table, self._groups)[selected.mask] if self._groups else np.zeros(len(on_grid))
+        column = self._sent_groups
+        codes = read_values(site.table, column)[selected.mask] if column else np.zeros(len(on_grid))
         sums = {
             "counts": on_grid.counts,
             "rows": np.array([len(site.table), not on_grid.event.any()], np.float64),
             **count_by_group_and_time(on_grid, codes, groups),
         }
-        if self._groups:
+        if column:
             counts = count_by_group_and_time(exact, codes, groups)
             sums["log_rank"] = log_rank_sums(
                 sum_over_risk_sets(counts["events"] + counts["censored"]), counts["events"]
@@ -118,7 +124,7 @@ class SurvivalAnalysis(Analysis[SurvivalResult]):
     def advance(self, state: NamedArrays, totals: NamedArrays) -> AnalysisProgress[SurvivalResult]:
         """Return the result or the next state. A Cox model that cannot be fitted leaves a warning beside the curves."""
         if self._cox is None or _COX in self.withheld:
-            return AnalysisProgress(self._read_result(totals, None, [*map(ModelWarning, self.describe_withheld())]))
+            return AnalysisProgress(self._read_result(totals, None, []))
         progress = self._cox.advance(state, totals)
         if isinstance(outcome := progress.outcome, CoxResult):
             return AnalysisProgress(self._read_result(totals, outcome, [*outcome.warnings]))
@@ -129,7 +135,11 @@ class SurvivalAnalysis(Analysis[SurvivalResult]):
     def _read_result(self, totals: NamedArrays, cox: CoxResult | None, warnings: list[ModelWarning]) -> SurvivalResult:
         counted = SurvivalAnalysisSampleSizes(self.plan.sites, *map(round, totals["counts"].tolist()))
         estimate, groups = self._curves.advance({}, totals, counted, 0).result(), self._settings.groups
+        if not self._sent_groups:
+            estimate = replace(estimate, curves={DEFAULT_SUBJECT_GROUP_NAME: next(iter(estimate.curves.values()))})
+            groups = None
         curves = {name: curve for name, curve in estimate.curves.items() if curve.at_risk[0]}
+        warnings = [*map(ModelWarning, self.describe_withheld()), *warnings]
         gaps = [
             (f"No complete row has the category {name!r} of the column {groups!r}, so it has no curve.", groups)
             for name in estimate.curves

@@ -52,8 +52,8 @@ def describe_survival(results: StatisticsResults, survival: SurvivalResult, rule
     yield _describe_medians(curves, group, time, rules)
     yield _describe_follow_up(curves, group, time, rules)
     if follow_up.settings.times:
-        yield _describe_chosen_times(curves, follow_up, rules)
-    yield from _describe_curves(curves, follow_up, rules)
+        yield _describe_chosen_times(curves, group, follow_up, rules)
+    yield from _describe_curves(curves, survival.groups, follow_up, rules)
     support = min(int(curve.events.sum() or curve.at_risk[0]) for curve in curves.values())
     found = {"log-rank": survival.kaplan_meier.log_rank, "log-rank, stratified by site": survival.stratified_log_rank}
     tests = {name: HypothesisTest._make([*astuple(test), support]) for name, test in found.items() if test}
@@ -181,7 +181,9 @@ def _estimate_survival(curve: SurvivalCurve, rules: Disclosure) -> list[Estimate
     return [Estimate(value, low, high) if low < high else Estimate(value) for value, low, high in shown]
 
 
-def _describe_chosen_times(curves: Mapping[str, SurvivalCurve], follow_up: FollowUp, rules: Disclosure) -> Table:
+def _describe_chosen_times(
+    curves: Mapping[str, SurvivalCurve], group: str, follow_up: FollowUp, rules: Disclosure
+) -> Table:
     rows = []
     tidy: list[Record] = []
     for name, curve in curves.items():
@@ -190,7 +192,7 @@ def _describe_chosen_times(curves: Mapping[str, SurvivalCurve], follow_up: Follo
             estimate = estimates[index] if is_shown and not math.isnan(estimates[index].value) else None
             rows.append([name, f"{curve.times[index]:g}", format_estimate(estimate) if is_shown else REDACTED])
             tidy.append({"strata": name, "time": float(curve.times[index]), **tidy_estimate(estimate)})
-    head = [follow_up.settings.groups or "group", label_with_unit(follow_up.time), "survival (95% CI)"]
+    head = [group, label_with_unit(follow_up.time), "survival (95% CI)"]
     note = "An estimate is redacted if few patients are at risk, or a few events separate it from the previous one."
     return Table("survival_times", "Survival at chosen times", head, rows, note * (not rules.is_exact), 2, tidy=tidy)
 
@@ -219,8 +221,10 @@ def _list_steps(curve: SurvivalCurve, follow_up: FollowUp, rules: Disclosure) ->
     return steps
 
 
-def _describe_curves(curves: Mapping[str, SurvivalCurve], follow_up: FollowUp, rules: Disclosure) -> Iterator[Block]:
-    group = follow_up.settings.groups or "group"
+def _describe_curves(
+    curves: Mapping[str, SurvivalCurve], groups: str | None, follow_up: FollowUp, rules: Disclosure
+) -> Iterator[Block]:
+    group = groups or "group"
     time = label_with_unit(follow_up.time)
     series, rows, tidy = dict[str, list[tuple[float, ...]]](), [], list[Record]()
     for name, curve in curves.items():
@@ -249,7 +253,7 @@ def _describe_curves(curves: Mapping[str, SurvivalCurve], follow_up: FollowUp, r
         series,
         time,
         {name: at_risk[name] for name in series},
-        follow_up.settings.groups or "",
+        groups or "",
     )
     head = [group, time, "at risk", "events", "censored", "survival at the end (95% CI)"]
     yield Table("survival", "Kaplan-Meier estimates", head, rows, is_plot_data=True, tidy=tidy)

@@ -110,7 +110,7 @@ def adapt_study_review(
     """Return the summary and the sections of the review of a study with a built-in program."""
     plan = study.plan
     terms = study.terms.full
-    summary, sections = adapt_review_to_statistics(summary, sections, runner.folder, program, terms)
+    summary, sections = adapt_review_to_statistics(summary, sections, runner.folder, program, terms, plan.sites)
     sections["This site's data"] = sections["This site's data"][:1]  # The rest is about differential privacy.
     if len(plan.runs) == 1 and not plan.runs[0].not_before:
         last_day = f"{datetime.fromtimestamp(plan.expires, UTC):%Y-%m-%d}"

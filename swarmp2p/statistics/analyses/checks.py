@@ -1,0 +1,138 @@
+"""The checks that the disclosure gate derives from the analyses' declarations. Their order and sizes are a format."""
+
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from itertools import combinations, product
+from typing import Literal
+
+from swarmp2p.statistics.analyses.analysis import Grouping, Release
+from swarmp2p.statistics.analyses.patient_counter import PatientCounter, RowSet
+from swarmp2p.statistics.analyses.patient_sets import count_groups
+
+MIN_PATIENTS_IN_OVERLAP = 3
+"""The minimum count for an overlap. Most adjusted models have two categories that share fewer than ten patients."""
+_TERM_LEVEL = 7
+"""The level that follows the finest overlaps, which are those of two three-way interactions."""
+_COMBINE_HINT = "Combine rare categories with `codes` in data.toml, or use another column."
+_ALIGN_HINT = "If a few rows lack a value, set `complete_cases = true` at the top of analysis.toml."
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class Check:
+    """Sets of patients that must each be empty or large for `release` to be sent."""
+
+    kind: Literal["rows", "groups", "overlap", "term", "count", "difference", "combination", "products"]
+    release: Release
+    size: int = 0
+    """The number of sets that the sites can count together."""
+    level: int = 0
+    """The number of columns that define the finest of the sets."""
+    grouping: Grouping = ()
+    name: str = ""
+    """The key of a term or a count in the release."""
+    other: Release | None = None
+    """The same or an earlier release, whose sums could be subtracted."""
+
+    @property
+    def step(self) -> int:
+        """The step in which the sites count the sets. A level's differences follow its groups."""
+        return 1 + 2 * self.level + (self.kind == "difference")
+
+    @property
+    def compares_releases(self) -> bool:
+        """Whether the outcome depends on which earlier releases are sent."""
+        return self.kind in ("combination", "products") or self.other not in (None, self.release)
+
+    def limit_minimum(self, minimum: int) -> int:
+        """Return the minimum count of these sets, given that of a group."""
+        return MIN_PATIENTS_IN_OVERLAP if self.kind == "overlap" else minimum
+
+    def list_sets(self, counter: PatientCounter) -> Iterator[RowSet]:
+        """Yield one site's part of each group, overlap, count or difference."""
+        if self.kind == "count":
+            yield from counter.counted_sets(self.release, self.name)
+        elif self.other is None:
+            yield from counter.groups(self.release, self.grouping)
+        else:
+            for first, second in _pair_groupings(self.release, self.other, self.level):
+                own = counter.groups(self.release, first)
+                is_same = self.other is self.release and first is second
+                pairs = combinations(own, 2) if is_same else product(own, counter.groups(self.other, second))
+                yield from (one ^ another for one, another in pairs)
+
+    def describe(self, other_title: str) -> str:
+        """Name the sets, given the title of the `other` release."""
+        if self.other is self.release:
+            return "the difference between two of its groups"
+        if self.other:
+            return f"the difference from {other_title}"
+        if self.grouping:
+            columns = " and ".join(repr(split.column) for split in self.grouping)
+            return f"{'an overlap' if self.kind == 'overlap' else 'a group'} by {columns}"
+        return {
+            "count": self.name,
+            "term": f"the rows that determine the term {self.name!r}",
+            "combination": "a combination of several groups",
+            "products": self.release.unjudged or "a combination of groups and overlaps",
+        }.get(self.kind, "the rows with values")
+
+    def suggest_change(self) -> str:
+        """Say how the proposer can pass the check."""
+        if self.release.name in ("site_effects", "leave_one_site_out") and self.kind != "rows":
+            return f"Remove `{self.release.name}`, which reveals each site's own sums."
+        if self.release.unjudged and self.kind in ("overlap", "products"):
+            return "Remove `stratified = false`."
+        if self.grouping:
+            return _COMBINE_HINT + f" {_ALIGN_HINT}" * (self.grouping[0].labels[-1] == "missing")
+        similar = "Remove one of any two columns that divide the patients almost alike."
+        if self.kind in ("difference", "combination"):
+            return similar if self.other is self.release else f"{_ALIGN_HINT} {similar}"
+        return {
+            "count": "Use wider categories, and let each site list the codes for missing values in its own.toml.",
+            "term": "Check the column for extreme values, move a spline's knots toward the median, or remove the term.",
+            "products": "Use fewer terms or interactions.",
+        }.get(self.kind, "Use fewer columns, especially of those with many missing values.")
+
+
+def list_checks(releases: Sequence[Release]) -> Iterator[Check]:
+    """Yield the checks of each release in turn."""
+    for position, release in enumerate(releases):
+        yield Check("rows", release)
+        for grouping in ((), *release.groupings):
+            yield Check("groups", release, count_groups(grouping), _find_level(release, grouping), grouping)
+        for name in release.terms:
+            yield Check("term", release, 1, _TERM_LEVEL, name=name)
+        for name in release.counts:
+            yield Check("count", release, name=name)
+        for grouping in release.overlaps:
+            yield Check("overlap", release, count_groups(grouping), _find_level(release, grouping), grouping)
+        earlier = [other for other in releases[:position] if other.columns & release.columns]
+        for other in [release] * bool(release.groupings[1:]) + earlier:
+            yield from _list_differences(release, other)
+        yield Check("combination", release)
+        yield Check("products", release)
+
+
+def _list_differences(release: Release, other: Release) -> Iterator[Check]:
+    levels = {_find_level(each, grouping) for each in (release, other) for grouping in ((), *each.groupings)}
+    for level in sorted(levels):
+        size = 0
+        for first, second in _pair_groupings(release, other, level):
+            count = count_groups(first)
+            is_same = other is release and first is second
+            size += count * (count - 1) // 2 if is_same else count * count_groups(second)
+        if size:
+            yield Check("difference", release, size, level, other=other)
+
+
+def _pair_groupings(release: Release, other: Release, level: int) -> Iterator[tuple[Grouping, Grouping]]:
+    """Yield the pairs of two releases' groupings whose finer one has the given level."""
+    for position, first in enumerate(((), *release.groupings)):
+        for second in ((), *other.groupings)[position if other is release else 0 :]:
+            if max(_find_level(release, first), _find_level(other, second)) == level:
+                yield first, second
+
+
+def _find_level(release: Release, grouping: Grouping) -> int:
+    """Count a grouping's columns. Its groups are a level finer if they can be withheld without the whole analysis."""
+    return len(grouping) + bool(grouping and release.requires is not None)
