@@ -285,7 +285,11 @@ def test_a_row_without_an_outcome_is_excluded_instead_of_the_groups():
     means = [group.columns["age"].mean for group in (results.cohort.overall, *results.cohort.by_outcome[:2])]
     assert means == pytest.approx([table.age[1:].mean(), *table.groupby("ill").age.mean()])
     # The curves include the row, so its exclusion from the table would cost them.
-    assert all(name.startswith("cohort ") for name in judge(table, cohort={}, survival=CURVES))
+    for survival in CURVES, CURVES | {"formula": "stage"}:
+        withheld = judge(
+            PATIENTS.assign(stage=PATIENTS.stage.mask(table.index == 0)), cohort={"by": "stage"}, survival=survival
+        )
+        assert "survival" not in withheld
 
 
 @pytest.mark.parametrize("consents", [True, False])
@@ -317,10 +321,12 @@ def test_the_counts_do_not_show_a_further_category_of_the_only_patient_in_whom_t
     [
         ("missingValues = [83]", '[regression]\nfamily = "logistic"\nformula = "ill ~ age"', "regression"),
         ("missingValues = [83]", '[cohort]\nby = "ill"', "'age' by group"),
+        ('missingValues = [">82"]', '[cohort]\nby = "ill"', "'age' by group"),
         ('type = "boolean", codes = { CODES }', '[cohort]\nby = "ill"', "'age' by group"),
         ('type = "string", categories = [AGES]', '[cohort]\nby = "ill"', "'age' by group"),
+        ('type = "boolean", missingValues = ["83"], codes = { CODES }', '[cohort]\nby = "age"', "groups"),
     ],
-    ids=["exclusions", "missing by group", "codes", "categories"],
+    ids=["exclusions", "missing by group", "limit", "codes", "categories", "by"],
 )
 def test_counts_of_a_patient_whom_the_dictionary_chooses_need_consent(field, analysis, lost, tmp_path):
     def list_findings(ages, own=""):
@@ -332,11 +338,11 @@ def test_counts_of_a_patient_whom_the_dictionary_chooses_need_consent(field, ana
         return find_small_groups(AnalysisFiles.parse(GATED + analysis, dictionary), tmp_path / "table.csv", 3, ())
 
     ages = [*range(40, 65)] * 12
-    groups = list_findings([83, *ages])
+    groups = list_findings([">82" if ">" in field else 83, *ages])
     assert [lost in title for title in groups.needing_consent] == [True]
-    assert "data.toml" in groups.uncounted[0]
+    assert "'age'" in (groups.uncounted + groups.counted)[0]
     assert list_findings(ages).needing_consent == []
-    if "missingValues" in field:
+    if "[83]" in field:
         assert list_findings(["", *ages]).needing_consent == []
         assert list_findings([83, *ages], "age.missing_values = [83]").needing_consent == []
 
@@ -403,3 +409,85 @@ def test_consent_does_not_cover_an_extreme_value_at_a_small_site():
     table = PATIENTS.assign(site=np.searchsorted([19, 300], PATIENTS.index, "right"))
     table.loc[0, "age"] = 1e8
     assert "extreme values" in judge(table, regression=linear(m="age"))["regression:m"]
+
+
+DECLINING = {index: {"sends_small_groups": False} for index in range(3)}
+
+
+def with_number(*values):
+    """Return patients whose column x is 0 or 1, except for the `values` of the first site's first rows."""
+    x = PATIENTS.index.to_numpy() // 3 % 2
+    x[: 3 * len(values) : 3] = values
+    return PATIENTS.assign(x=x * 1.0, a=PATIENTS.index // 3 % 2 == 1)
+
+
+@pytest.mark.parametrize(
+    ("model", "lost"),
+    [
+        (linear(one="x", two="I(x ** 2)"), "regression:two"),
+        ({"family": "logistic", "formula": "x + age"}, "regression"),
+    ],
+    ids=["two models", "weighted square"],
+)
+def test_functions_of_a_column_cannot_separate_a_patient_with_a_third_value(model, lost):
+    assert judge(with_number(), DECLINING, regression=model) == {}
+    assert judge(with_number(*[2] * 20), DECLINING, regression=model) == {}
+    for own in None, DECLINING:
+        withheld = judge(with_number(2), own, regression=model)
+        assert [*withheld] == [lost]
+        assert "with its square or with other models" in withheld[lost]
+
+
+def test_a_rare_indicator_that_other_sites_hide_is_sent_although_it_equals_its_square():
+    table = with_smokers(3, 50, 50).astype({"smoker": float})
+    assert judge(table, regression={"family": "logistic", "formula": "smoker + age"}) == {}
+
+
+def test_a_redundant_function_does_not_hide_that_a_number_has_two_values():
+    assert [*judge(with_number(1), regression=linear(one="a", two="x + I(x ** 2)"))] == ["regression:two"]
+
+
+def test_site_effects_get_no_small_share_of_a_number():
+    model = {"family": "logistic", "formula": "smoker + age", "site_effects": True}
+    assert "site_effects" in judge(with_smokers(1, 50, 50).astype({"smoker": float}), regression=model)["regression"]
+
+
+def test_a_site_whose_total_is_shown_hides_nobody_with_all_its_rows():
+    table = with_smokers(100, 1, 200)[["site", "smoker", "age"]]
+    analyses = {"outcome": "smoker", "cohort": {}}
+    assert judge(table, **analyses) == {}
+    assert [*judge(table, {2: {"shares_by_site": True}}, **analyses)] == ["cohort 'age' by group"]
+
+
+def with_combination():
+    """Return patients among whom a + b - c is a single one. The column `rare` is small at another site."""
+    part = PATIENTS.index // 3 % 5
+    return PATIENTS.assign(a=part == 0, b=part == 1, c=(part < 2) & (PATIENTS.index != 1), rare=PATIENTS.index == 0)
+
+
+def test_a_withheld_model_does_not_excuse_a_combination():
+    table = with_combination()
+    table["twin"] = table.a ^ (table.index == 7)
+    withheld = judge(table, regression=linear(decoy="twin + rare", a="a", b="b", c="c"))
+    assert [*withheld] == ["regression:decoy", "regression:c"]
+
+
+def test_the_review_lists_what_is_sent_if_another_site_withholds_the_cause_of_a_refusal(tmp_path):
+    table = with_combination().query("site == 1").reset_index()
+    table = table.assign(v=(table.index % 4 < 2) * 1, w=((table.index % 4 == 3) | (table.index == 8)) * 1)
+    table.to_csv(tmp_path / "table.csv", index=False)
+    fields = [f'{{ name = "{name}", type = "boolean" }}' for name in ("a", "b", "c", "ill")]
+    dictionary = f'label = "ill"\nfields = [{", ".join(fields)}, {{ name = "v" }}, {{ name = "w" }}]'
+    analysis = GATED + '[regression]\nfamily = "logistic"\nmodels = { one = "a + b", two = "c + v + w" }'
+    groups = find_small_groups(AnalysisFiles.parse(analysis, dictionary), tmp_path / "table.csv", 3, ())
+    assert [line.partition(":")[0] for line in (*groups.refused, *groups.uncounted)] == ["regression.models.two"] * 2
+
+
+def test_a_withheld_validation_by_site_sends_no_counts_by_site():
+    table = PATIENTS.assign(ill=PATIENTS.ill.where(PATIENTS.site > 0, PATIENTS.index < 4))
+    learners = [*make_learners(table, GATED + REGRESSION + "leave_one_site_out = true", consents=True).values()]
+    model = None
+    while not learners[0].finished:
+        model = play(learners, 1, model)
+        assert not model["regression.sums.sites"].any()
+    assert read_statistics(model).regression.site_sizes == ()

@@ -48,6 +48,9 @@ class TableReading:
     frame: pd.DataFrame
     unexpected: list[UnexpectedCells]
     suspicions: list[Suspicion]
+    lost_values: Mapping[str, int]
+    """For each column, how many distinct values the dictionary has merged with others or made missing. Words in
+    `missingValues` may not count, because the parser drops them."""
 
 
 def table(
@@ -213,7 +216,11 @@ def silence_table_read_warnings() -> Iterator[None]:
 
 def read_table(path: Path, dictionary: DataDictionary, settings: SiteSettings) -> pd.DataFrame:
     """Read a table file into a DataFrame, using a data dictionary and site settings that are already loaded."""
-    reading = read_cells(path, dictionary, settings)
+    return finish_reading(read_cells(path, dictionary, settings), dictionary, path)
+
+
+def finish_reading(reading: TableReading, dictionary: DataDictionary, path: Path) -> pd.DataFrame:
+    """Return the usable rows of the file at `path`, or raise `ConfigError` for its unexpected cells."""
     raise_column_errors([cells.error for cells in reading.unexpected])
     frame = _without_unlabeled_rows(reading.frame, dictionary, path)
     frame.index = pd.RangeIndex(len(frame))
@@ -240,7 +247,7 @@ def read_cells(path: Path, dictionary: DataDictionary, settings: SiteSettings) -
     settings_file = settings.path or (path.with_name(SITE_SETTINGS_FILENAME) if path.parent.name == "data" else None)
     for suspicion in converter.suspicions:
         log.warning("%s, %s", path, suspicion.describe(settings_file))
-    return TableReading(frame, converter.unexpected, converter.suspicions)
+    return TableReading(frame, converter.unexpected, converter.suspicions, converter.lost_values)
 
 
 def raise_column_errors(errors: Sequence[ConfigError | None]) -> None:

@@ -1,6 +1,7 @@
 """Conversion of a collected column to the values that the data dictionary defines, with errors that explain the fix."""
 
 import logging
+from collections import Counter
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 from pathlib import Path
@@ -85,6 +86,7 @@ class ColumnConverter:
         self._warned_about_inferred_mark = False
         self.unexpected: list[UnexpectedCells] = []
         self.suspicions: list[Suspicion] = []
+        self.lost_values = Counter[str]()
 
     def _location(self, column: ColumnReadState, row: int) -> str:
         return f"{self._path}, row {row}, {column.definition.name}"
@@ -97,6 +99,7 @@ class ColumnConverter:
             for indices in column.unknown_indices:
                 is_unknown[indices] = True
             values[is_unknown] = np.nan
+            self.lost_values[definition.name] += sum(bool(parse_limit(cell_text(cell))) for cell in column.unknown)
             error = self._check_unlisted_values(column, column.unknown, int(np.isfinite(values).sum()))
             self.unexpected.append(UnexpectedCells(definition.name, is_unknown, error, definition.other_values))
         self.resolve_marks(column, values)
@@ -183,6 +186,7 @@ class ColumnConverter:
             confirmed = _missing_value_codes(column, column.settings.missing_values | self._site_missing_values, mark)
             removed = np.setdiff1d(values[is_missing], confirmed).tolist()
             values[is_missing] = np.nan
+            self.lost_values[column.definition.name] += len(removed)
             if suspicion := suspect_shared_codes(column, values, removed):
                 self.suspicions.append(suspicion)
 
@@ -323,6 +327,8 @@ class ColumnConverter:
                 unknown.append(code)
             else:
                 values.append(text if word is None else known[word])
+        if known:
+            self.lost_values[definition.name] = len(values) - len({*values})
         if unknown:
             _, first_indices, counts = np.unique(codes, return_index=True, return_counts=True)
             unknown_cells = {cells[code]: (int(self._rows[first_indices[code]]), int(counts[code])) for code in unknown}

@@ -234,7 +234,7 @@ def _describe_checks(files: AnalysisFiles, terms: Manifest) -> Iterator[str]:
     yield (
         "Without its consent, this site sends no sums if a group, or the difference between two groups, has fewer "
         "patients here than its minimum count. The bins of histograms and curves and the rows with empty cells are not "
-        "groups, and an overlap of two predictors' categories needs only three patients."
+        "groups. An overlap of two predictors' categories needs only three patients, or one if it is merely counted."
     )
     yield "This site computes sums only for coefficients and histogram bins that follow from the previous totals."
     if files.settings.list_models():

@@ -83,6 +83,23 @@ Counts: TypeAlias = Mapping[str, Callable[[SiteData], Iterable[NDArray[np.bool_]
 """Functions that return sets of a site's rows, by a description of those sets."""
 
 
+@dataclass(frozen=True, slots=True)
+class NumericTerm:
+    """Numbers by which a release multiplies its rows.
+
+    Attributes:
+        columns: The columns from which they are computed.
+        labels: The name of each column of the matrix that `read` returns. Equal names mean equal values.
+        read: Returns the numbers for the release's rows.
+        is_squared: Whether further values are also summed with the square of the only column.
+    """
+
+    columns: frozenset[str]
+    labels: tuple[str, ...]
+    read: Callable[[SiteData], FloatArray]
+    is_squared: bool = False
+
+
 @dataclass(frozen=True, slots=True, eq=False)
 class Release:
     """Sums of one analysis that are sent or withheld together.
@@ -99,6 +116,7 @@ class Release:
         is_by_site: Returns whether the other sites see a site's own share despite secure aggregation.
         has_products: Whether values are summed over the overlaps of numeric terms too.
         unjudged: A description of further sets, which are too many to count and always need consent.
+        difference_hint: A further remedy for a small difference from another release, with a leading space.
     """
 
     name: str
@@ -106,12 +124,13 @@ class Release:
     rows: Callable[[SiteData], NDArray[np.bool_]]
     groupings: Sequence[Grouping] = ()
     overlaps: Sequence[Grouping] = ()
-    terms: Mapping[str, Reader] = field(default_factory=dict)
+    terms: Mapping[str, NumericTerm] = field(default_factory=dict)
     counts: Counts = field(default_factory=dict)
     requires: str | None = None
     is_by_site: Callable[[SiteData], bool] = lambda site: False
     has_products: bool = False
     unjudged: str = ""
+    difference_hint: str = ""
 
 
 class Analysis(ABC, Generic[ResultT]):

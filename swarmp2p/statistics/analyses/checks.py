@@ -6,8 +6,8 @@ from itertools import combinations, product
 from typing import Literal
 
 from swarmp2p.statistics.analyses.analysis import Grouping, Release
-from swarmp2p.statistics.analyses.patient_counter import PatientCounter, RowSet
-from swarmp2p.statistics.analyses.patient_sets import count_groups
+from swarmp2p.statistics.analyses.patient_counter import PatientCounter, RowSet, TermSupport
+from swarmp2p.statistics.analyses.patient_sets import count_groups, list_related_terms
 
 MIN_PATIENTS_IN_OVERLAP = 3
 """The minimum count for an overlap. Most adjusted models have two categories that share fewer than ten patients."""
@@ -21,7 +21,7 @@ _ALIGN_HINT = "If a few rows lack a value, set `complete_cases = true` at the to
 class Check:
     """Sets of patients that must each be empty or large for `release` to be sent."""
 
-    kind: Literal["rows", "groups", "overlap", "term", "count", "difference", "combination", "products"]
+    kind: Literal["rows", "groups", "overlap", "term", "functions", "count", "difference", "combination", "products"]
     release: Release
     size: int = 0
     """The number of sets that the sites can count together."""
@@ -60,6 +60,11 @@ class Check:
                 pairs = combinations(own, 2) if is_same else product(own, counter.groups(self.other, second))
                 yield from (one ^ another for one, another in pairs)
 
+    def find_support(self, counter: PatientCounter, cap: int) -> TermSupport | None:
+        """Return one site's support of a term or of its functions, or None for any other kind."""
+        find = {"term": counter.support, "functions": counter.joint_support}.get(self.kind)
+        return find(self.release, self.name, cap) if find else None
+
     def describe(self, other_title: str) -> str:
         """Name the sets, given the title of the `other` release."""
         if self.other is self.release:
@@ -72,6 +77,7 @@ class Check:
         return {
             "count": self.name,
             "term": f"the rows that determine the term {self.name!r}",
+            "functions": f"the rows that the term {self.name!r} separates together with its square or with other models",
             "combination": "a combination of several groups",
             "products": self.release.unjudged or "a combination of groups and overlaps",
         }.get(self.kind, "the rows with values")
@@ -86,10 +92,11 @@ class Check:
             return _COMBINE_HINT + f" {_ALIGN_HINT}" * (self.grouping[0].labels[-1] == "missing")
         similar = "Remove one of any two columns that divide the patients almost alike."
         if self.kind in ("difference", "combination"):
-            return similar if self.other is self.release else f"{_ALIGN_HINT} {similar}"
+            return similar if self.other is self.release else f"{_ALIGN_HINT} {similar}{self.release.difference_hint}"
         return {
             "count": "Use wider categories, and let each site list the codes for missing values in its own.toml.",
             "term": "Check the column for extreme values, move a spline's knots toward the median, or remove the term.",
+            "functions": "Write the column alike in all models. If it has few values, make it categorical.",
             "products": "Use fewer terms or interactions.",
         }.get(self.kind, "Use fewer columns, especially of those with many missing values.")
 
@@ -102,6 +109,8 @@ def list_checks(releases: Sequence[Release]) -> Iterator[Check]:
             yield Check("groups", release, count_groups(grouping), _find_level(release, grouping), grouping)
         for name in release.terms:
             yield Check("term", release, 1, _TERM_LEVEL, name=name)
+            if release.terms[name].is_squared or list_related_terms(releases, release, name)[1:]:
+                yield Check("functions", release, 1, _TERM_LEVEL, name=name)
         for name in release.counts:
             yield Check("count", release, name=name)
         for grouping in release.overlaps:

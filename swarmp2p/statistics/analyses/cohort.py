@@ -96,7 +96,8 @@ class CohortAnalysis(Analysis[CohortResult]):
                 )
         self._outcome, self._positive = _find_grouping(plan)
         by = self._outcome if plan.has_gate_rounds and plan.sites > 1 else None
-        is_required = by and all(any(by.name in each.columns for each in other.releases()) for other in others)
+        main_releases = (each for other in others for each in other.releases() if not each.name)
+        is_required = by and all(by.name in each.columns for each in main_releases)
         self._selector = RowSelector(plan, "cohort", grouping=by if is_required else None)
         if self._outcome:
             definitions = [self._outcome, *(column for column in definitions if column != self._outcome)]

@@ -12,7 +12,7 @@ from swarmp2p.core.errors import ConfigError, SwarmError
 from swarmp2p.ml.metrics import Z_SCORE_95_PERCENT_CONFIDENCE
 from swarmp2p.statistics.analyses import count_bounds, design, patient_sets
 from swarmp2p.statistics.analyses.analysis import Analysis, AnalysisPlan, Release, SiteData
-from swarmp2p.statistics.analyses.follow_up import FollowUp
+from swarmp2p.statistics.analyses.follow_up import HORIZON_HINT, FollowUp
 from swarmp2p.statistics.analyses.formula import read_formula
 from swarmp2p.statistics.analyses.inference import (
     estimate_subgroup_effects,
@@ -142,6 +142,7 @@ class CoxAnalysis(Analysis[CoxResult]):
             overlaps,
             patient_sets.list_terms(self._design, lambda site: self._read_rows(site).x),
             self._selector.declare_counts(),
+            difference_hint=HORIZON_HINT,
             has_products=has_weights or any(effect[1:] for effect in self._design.formula.effects),
             unjudged="" if self._settings.stratified else "the rows at a single time of the grid",
         )

@@ -10,7 +10,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from enum import IntEnum
 from functools import reduce
-from itertools import accumulate, compress, pairwise, product
+from itertools import accumulate, compress, pairwise, product, takewhile
 from operator import or_
 from typing import Any, NamedTuple, TypeAlias
 
@@ -90,7 +90,7 @@ class DisclosureGate(Analysis[Withheld]):
     def assess(self, site: SiteData, dropped: frozenset[Release] = frozenset()) -> Assessment:
         """Find a site's small sets and the releases that it refuses, given that no site sends the `dropped` ones."""
         if (site, dropped) not in self._assessments:
-            counter = self.assess(site).counter if dropped else PatientCounter(self.plan, site)
+            counter = self.assess(site).counter if dropped else PatientCounter(self.plan, site, [*self._sections])
             own = Assessment(counter, refused={*dropped})
             for check in self._checks:
                 if self._required.get(check.release) in own.refused:
@@ -102,6 +102,11 @@ class DisclosureGate(Analysis[Withheld]):
                         own.refused.update(self._list_lost_with(check.release))
             self._assessments[site, dropped] = own
         return self._assessments[site, dropped]
+
+    def assess_alone(self, site: SiteData, release: Release) -> Assessment:
+        """Assess a site as if no earlier release were sent, except those that another requires."""
+        required = {other for other in self._required.values() if self._sections[other] == self._sections[release]}
+        return self.assess(site, frozenset(takewhile(lambda other: other is not release, self._sections)) - required)
 
     def check_site(self, site: SiteData) -> None:
         """Raise `ConfigError` if the site refuses a release, but the plan's format cannot withhold one."""
@@ -135,8 +140,7 @@ class DisclosureGate(Analysis[Withheld]):
             status = Status.NO_CONSENT
         if check.kind == "products":
             return self._search_products(check, status, own)
-        if check.kind == "term":
-            support = counter.support(check.release, check.name, minimum)
+        if support := check.find_support(counter, minimum):
             found = Finding(check, Status.REFUSED if support.has_outliers else status, str(support.patients))
             return found if support.is_minority and support.patients < minimum else None
         small = {}
@@ -150,6 +154,9 @@ class DisclosureGate(Analysis[Withheld]):
     def _is_unmasked(self, check: Check, site: SiteData) -> bool:
         is_by_site = all(release.is_by_site(site) for release in (check.release, check.other) if release)
         return is_by_site or self.plan.sites < MIN_SITES_FOR_SECURE_AGGREGATION
+
+    def _is_total_shown(self, release: Release, site: SiteData) -> bool:
+        return any(other.columns & release.columns and other.is_by_site(site) for other in self._sections)
 
     def _search_products(self, check: Check, status: Status, own: Assessment) -> Finding | None:
         if check.release.unjudged:
@@ -242,13 +249,16 @@ class DisclosureGate(Analysis[Withheld]):
                 continue
             cap = check.limit_minimum(round(state["sites"][:, 0].max()))
             minimum = check.limit_minimum(site.min_count)
-            if check.kind == "term":
-                support = own.counter.support(check.release, check.name, cap)
+            if support := check.find_support(own.counter, cap):
                 counts = np.array([support.patients * support.has_full_rank])
                 is_small = np.array([check in statuses])
             else:
-                counts = np.array([own.counter.count(rows, cap) for rows in check.list_sets(own.counter)])
+                sets = [*check.list_sets(own.counter)]
+                counts = np.array([own.counter.count(rows, cap) for rows in sets])
                 is_small = (counts > 0) & (counts < minimum)
+                if self._is_total_shown(check.release, site):  # A set of nearly all rows can be subtracted too.
+                    (everyone,) = own.counter.groups(check.release, ())
+                    counts *= [own.counter.count(everyone & ~rows, minimum) == minimum for rows in sets]
             # Another site must not get exact counts by choosing a high minimum.
             counts = np.where(counts < cap, counts.clip(max=minimum), cap)
             sums["counts"][:, self._cells[index]] = is_small, counts, counts**2
@@ -307,8 +317,11 @@ class DisclosureGate(Analysis[Withheld]):
         return reasons
 
     def _find_more_to_drop(self, statuses: FloatArray, dropped: frozenset[Release]) -> set[Release]:
-        """Return the withheld releases before the first refusal that may be due to one of them."""
-        for index in np.flatnonzero(statuses > Status.NEEDS_COUNTS).tolist():
+        """Return the withheld releases before the first finding that may be due to one of them.
+
+        A small difference from one matters even with consent, because it has kept a site from judging combinations.
+        """
+        for index in np.flatnonzero(statuses).tolist():
             if (check := self._checks[index]).compares_releases:
                 earlier = self._find_reasons(statuses[:index]).keys()
                 related = {check.other} if check.other else {x for x in earlier if x.columns & check.release.columns}

@@ -23,6 +23,7 @@ from swarmp2p.statistics.survival.fixed_point_sums import FloatArray
 from swarmp2p.statistics.survival.follow_up_data import TIME_GRID_TOLERANCE, SiteTimeToEventData
 
 MAX_TIME_POINTS = 10_000
+HORIZON_HINT = " If a few events lie beyond `horizon`, move it."
 
 _EVENT_VALUE_HINT = "Under [survival] in analysis.toml, set `event_value` to the value that means the event."
 

@@ -1,13 +1,16 @@
 """Counts of one site's patients in the sets that the analyses declare."""
 
 from bisect import bisect_left
+from collections.abc import Sequence
+from contextlib import suppress
 from typing import NamedTuple, TypeAlias
 
 import numpy as np
 import pandas as pd
 
-from swarmp2p.statistics.analyses.analysis import AnalysisPlan, Grouping, Release, SiteData, Split
+from swarmp2p.statistics.analyses.analysis import AnalysisPlan, Grouping, Release, SiteData, Split, TooFewPatientsError
 from swarmp2p.statistics.analyses.outcome import BoolArray
+from swarmp2p.statistics.analyses.patient_sets import list_related_terms
 from swarmp2p.statistics.survival.concentration import MIN_SHARE_OF_OTHER_ROWS, sum_by_patient, weights_single_out_rows
 from swarmp2p.statistics.survival.fixed_point_sums import FloatArray
 
@@ -19,6 +22,7 @@ class TermSupport(NamedTuple):
     """The fewest patients outside of whom a combination of a term's columns is almost constant."""
 
     patients: int
+    rank: int
     has_full_rank: bool
     """If not, some combination is constant at this site, whose patients then hide nobody at another site."""
     is_minority: bool = False
@@ -30,8 +34,9 @@ class TermSupport(NamedTuple):
 class PatientCounter:
     """One site's sets of rows, and the numbers of patients in them."""
 
-    def __init__(self, plan: AnalysisPlan, site: SiteData) -> None:
+    def __init__(self, plan: AnalysisPlan, site: SiteData, releases: Sequence[Release]) -> None:
         self.site = site
+        self._releases = releases
         is_clustered = plan.settings.repeated_patients == "cluster"
         self._patients = pd.factorize(site.table[plan.dictionary.patient_id])[0] if is_clustered else None
         self._max_rows_per_patient = 1 if self._patients is None else int(np.bincount(self._patients).max())
@@ -66,16 +71,19 @@ class PatientCounter:
         return [group for grouping in ((), *release.groupings) for group in self.groups(release, grouping)]
 
     def indicator_groups(self, release: Release) -> dict[str, list[RowSet]]:
-        """Return the two groups of each numeric term that has only two values here."""
+        """Return the rows with each value, for each numeric term whose functions have enough sums to separate them here."""
         if release not in self._indicators:
             rows = self.rows(release)
             self._indicators[release] = {}
-            for name, read in release.terms.items():
-                values, *others = read(self.site, rows).T
-                if not others and len(np.unique(values[:100])) <= 2 == len(pd.unique(values)):
-                    group = rows.copy()
-                    group[rows] = values == values[0]
-                    self._indicators[release][name] = [_pack(group), _pack(rows & ~group)]
+            for name, term in release.terms.items():
+                related = list_related_terms(self._releases, release, name)
+                most = 1 + len({label for _, each in related for label in each.labels})
+                x = term.read(self.site)
+                if len(np.unique(x[: 100 * most], axis=0)) <= most:
+                    codes = np.full(len(rows), -1)
+                    codes[rows] = pd.DataFrame(x).groupby([*range(x.shape[1])], sort=False).ngroup()
+                    if 0 < codes.max() < most:
+                        self._indicators[release][name] = [_pack(codes == code) for code in range(codes.max() + 1)]
         return self._indicators[release]
 
     def is_small(self, rows: RowSet, minimum: int = 0) -> bool:
@@ -101,18 +109,43 @@ class PatientCounter:
         isolated = np.flatnonzero(leverage > 1 - MIN_SHARE_OF_OTHER_ROWS)
         return self._isolated.setdefault(sets, [_pack(classes == index) for index in isolated])
 
-    def support(self, release: Release, term: str, cap: int) -> TermSupport:
-        """Search the patients of highest leverage for the support of a term, up to `cap`."""
-        x = release.terms[term](self.site, rows := self.rows(release))
+    def support(self, release: Release, name: str, cap: int) -> TermSupport:
+        """Return the support of a term on its own, up to `cap`."""
+        return self._find_support(release.terms[name].read(self.site), self.rows(release), cap)
+
+    def joint_support(self, release: Release, name: str, cap: int) -> TermSupport:
+        """Return the support of a term together with its related terms and squares, in the rows that they share."""
+        parts = []
+        for other, term in list_related_terms(self._releases, release, name):
+            with suppress(TooFewPatientsError):
+                parts.append((self.rows(other), term))
+        shared = np.logical_and.reduce([rows for rows, _ in parts])
+        if not shared.any():
+            return TermSupport(0, 0, False)
+        columns: dict[str, FloatArray] = {}
+        for rows, term in parts:
+            x = term.read(self.site)[shared[rows]]
+            columns |= dict(zip(term.labels, x.T, strict=True))
+            if term.is_squared:
+                columns[f"{term.labels[0]} squared"] = np.square(x[:, 0] - x.mean())
+        joint = self._find_support(np.array([*columns.values()]).T, shared, cap)
+        adds_nothing = joint.patients < cap and joint.rank <= self.support(release, name, cap).rank
+        return joint._replace(is_minority=joint.is_minority and not adds_nothing, has_outliers=False)
+
+    def _find_support(self, x: FloatArray, rows: BoolArray, cap: int) -> TermSupport:
+        """Search the patients of highest leverage for the support of the columns `x`, which belong to `rows`."""
         centered = x - x.mean(axis=0)
         norms = np.sqrt(np.einsum("ij,ij->j", centered, centered))
         ranges = np.ptp(x, axis=0)
         if len(norms) == 1 and 8 * cap * self._max_rows_per_patient * ranges[0] ** 2 < norms[0] ** 2:
-            return TermSupport(cap, True)
+            return TermSupport(cap, 2, True)
         varies = ranges * norms > 0
         basis = _orthonormalize(np.c_[np.full(len(x), len(x) ** -0.5), centered[:, varies] / norms[varies]])
         patients = None if self._patients is None else pd.factorize(self._patients[rows])[0]
-        order = np.argsort(-sum_by_patient(np.square(basis).sum(axis=1), patients))
+        leverage = sum_by_patient(np.square(basis).sum(axis=1), patients)
+        if 2 * cap * leverage.max() < 1:
+            return TermSupport(cap, basis.shape[1], basis.shape[1] > len(norms))
+        order = np.argsort(-leverage)
 
         def suffices(count: int) -> bool:
             own = basis[order[:count] if patients is None else np.isin(patients, order[:count])]
@@ -122,6 +155,7 @@ class PatientCounter:
         squares = sum_by_patient(np.square(x), patients).T
         return TermSupport(
             count,
+            basis.shape[1],
             basis.shape[1] > len(norms),
             count <= len(order) // (2 if len(norms) == 1 else 4),
             any(np.count_nonzero(own) >= cap and weights_single_out_rows(own, cap) for own in squares),

@@ -3,12 +3,12 @@
 import math
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
-from itertools import combinations
+from itertools import combinations, filterfalse
 
 import numpy as np
 
 from swarmp2p.ml.tabular.data_dictionary import ColumnDefinition
-from swarmp2p.statistics.analyses.analysis import Grouping, Reader, SiteData, Split
+from swarmp2p.statistics.analyses.analysis import Grouping, NumericTerm, Reader, Release, SiteData, Split
 from swarmp2p.statistics.analyses.design import Design
 from swarmp2p.statistics.analyses.factors import Categorical, Effect, name_effect
 from swarmp2p.statistics.analyses.outcome import BoolArray, category_codes, category_names, read_values
@@ -68,17 +68,40 @@ def list_overlaps(design: Design, event: Sequence[Grouping], *, has_weights: boo
                 yield overlap
 
 
-def list_terms(design: Design, matrix: Callable[[SiteData], FloatArray]) -> dict[str, Reader]:
+def list_terms(
+    design: Design, matrix: Callable[[SiteData], FloatArray], *, has_weights: bool = False
+) -> dict[str, NumericTerm]:
     """Return each effect with a numeric factor, as the columns of the design `matrix` that use only its predictors."""
 
-    def read(effect: Effect, site: SiteData, rows: BoolArray) -> FloatArray:
-        names = {factor.column.name for factor in effect}
-        related = [all(factor.column.name in names for factor in other) for other in design.effect_by_term]
-        first, *others = np.flatnonzero(related)
-        return matrix(site)[:, related] if others else matrix(site)[:, first, None]
+    def read(positions: list[int], site: SiteData) -> FloatArray:
+        return matrix(site)[:, positions] if positions[1:] else matrix(site)[:, positions[0], None]
 
-    effects = (effect for effect in design.formula.effects if not _is_categorical(effect))
-    return {name_effect(effect): partial(read, effect) for effect in effects}
+    terms = {}
+    for effect in filterfalse(_is_categorical, design.formula.effects):
+        names = frozenset(factor.column.name for factor in effect)
+        related = {
+            position: name_effect(other)
+            for position, other in enumerate(design.effect_by_term)
+            if all(factor.column.name in names for factor in other)
+        }
+        labels = tuple(f"{name} {design.terms[position]}" for position, name in related.items())
+        terms[name_effect(effect)] = NumericTerm(
+            names, labels, partial(read, [*related]), has_weights and not labels[1:]
+        )
+    return terms
+
+
+def list_related_terms(releases: Sequence[Release], release: Release, name: str) -> list[tuple[Release, NumericTerm]]:
+    """Return a term, and the terms of earlier releases that sum further functions of its columns."""
+    related = [(release, own := release.terms[name])]
+    labels = {*own.labels}
+    for other in releases[: releases.index(release)]:
+        for term in other.terms.values():
+            is_new = not labels >= {*term.labels} or (term.is_squared and term.labels != own.labels * own.is_squared)
+            if is_new and (term.columns <= own.columns or term.columns > own.columns):
+                related.append((other, term))
+                labels.update(term.labels)
+    return related
 
 
 def _is_categorical(effect: Effect) -> bool:

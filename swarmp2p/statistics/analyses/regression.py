@@ -5,7 +5,7 @@ standardized columns, for the model of all sites and for each model that leaves 
 sites also validate the models, and that round yields the result.
 """
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 
@@ -16,7 +16,7 @@ from swarmp2p.common.statistics_program import MIN_SITES_FOR_SECURE_AGGREGATION
 from swarmp2p.core.errors import ConfigError, SwarmError
 from swarmp2p.ml.tabular.data_dictionary import ColumnDefinition
 from swarmp2p.statistics.analyses import count_bounds, design, patient_sets
-from swarmp2p.statistics.analyses.analysis import Analysis, AnalysisPlan, Release, SiteData
+from swarmp2p.statistics.analyses.analysis import Analysis, AnalysisPlan, NumericTerm, Release, SiteData
 from swarmp2p.statistics.analyses.formula import Formula, read_formula
 from swarmp2p.statistics.analyses.inference import estimate_subgroup_effects, make_coefficient, run_wald_tests
 from swarmp2p.statistics.analyses.outcome import (
@@ -149,35 +149,33 @@ class RegressionAnalysis(Analysis[RegressionResult]):
     def releases(self) -> list[Release]:
         """Declare the model, and the validations that can be withheld without it."""
         event = [(patient_sets.split_by_event(self._outcome, self._read_outcome),)] if self._positive else []
-        terms = patient_sets.list_terms(
-            self._design, lambda site: self._read_rows(site).x[:, len(self._leading_terms) :]
-        )
-        products = {name: read for name, read in terms.items() if ":" in name}
-        if not event:
-            terms[self._outcome.name] = lambda site, _: self._read_rows(site).y[:, None]
-        if offset := self._design.formula.offset:
-            terms[offset.name] = lambda site, _: np.exp(self._read_rows(site).offset)[:, None]
         has_weights = self._family != "linear" or self._selector.is_clustered
+        terms = patient_sets.list_terms(
+            self._design, lambda site: self._read_rows(site).x[:, len(self._leading_terms) :], has_weights=has_weights
+        )
+        has_numeric_interaction = any(":" in name for name in terms)
+        if not event:
+            name = self._outcome.name
+            terms[name] = NumericTerm(
+                frozenset([name]), (f"{name} {name}",), lambda site: self._read_rows(site).y[:, None]
+            )
+        if offset := self._design.formula.offset:
+            terms[offset.name] = NumericTerm(
+                frozenset([offset.column.name]),
+                (f"offset {offset.name}",),
+                lambda site: np.exp(self._read_rows(site).offset)[:, None],
+            )
         groupings = patient_sets.list_groupings(self._design)
         columns = frozenset(column.name for column in (self._outcome, *self._design.columns))
         overlaps = [*patient_sets.list_overlaps(self._design, event, has_weights=has_weights)]
         model = Release(
             "", columns, lambda site: self._read_rows(site).selected.mask, event + groupings, overlaps, terms
         )
-        has_products = has_weights or bool(products or overlaps)
+        has_products = has_weights or has_numeric_interaction or bool(overlaps)
         model = replace(model, counts=self._selector.declare_counts(), has_products=has_products)
         releases = [model]
         if self._settings.site_effects:
-            cells = patient_sets.list_groupings(self._design, only_interactions=True)
-            by_site = Release("site_effects", columns, model.rows, cells, groupings * has_weights, products)
-            counts = {
-                f"a category of {column.name!r}, whose size at each site is revealed": partial(
-                    self._list_categories, column
-                )
-                for column in self._design.columns
-                if category_names(column)
-            }
-            by_site = replace(by_site, counts=counts, is_by_site=lambda site: True)
+            by_site = self._declare_site_effects(model, has_weights=has_weights)
             releases = [by_site, replace(model, requires=by_site.name)]
         performance = Release("performance", columns, self._select_first_rows, event, requires="")
         if self._selector.is_clustered:
@@ -198,8 +196,33 @@ class RegressionAnalysis(Analysis[RegressionResult]):
             releases.append(held_out)
         return releases
 
-    def _list_categories(self, column: ColumnDefinition, site: SiteData) -> list[BoolArray]:
-        return patient_sets.list_categories(column, site, self._read_rows(site).selected.mask)
+    def _declare_site_effects(self, model: Release, *, has_weights: bool) -> Release:
+        """Declare each site's own sums of the model's terms, and its numbers of rows by category and event."""
+
+        def list_categories(column: ColumnDefinition, site: SiteData) -> list[BoolArray]:
+            return patient_sets.list_categories(column, site, model.rows(site))
+
+        def list_events(site: SiteData) -> list[BoolArray]:
+            events = model.rows(site).copy()
+            events[events] = self._read_rows(site).y > 0
+            return [events, model.rows(site) & ~events]
+
+        counts: dict[str, Callable[[SiteData], list[BoolArray]]] = {
+            f"a category of {column.name!r}, whose size at each site is revealed": partial(list_categories, column)
+            for column in filter(category_names, self._design.columns)
+        }
+        if self._positive:
+            counts["the rows with or without an event, whose number at each site is revealed"] = list_events
+        return Release(
+            "site_effects",
+            model.columns,
+            model.rows,
+            patient_sets.list_groupings(self._design, only_interactions=True),
+            patient_sets.list_groupings(self._design) * has_weights,
+            {name: replace(term, is_squared=False) for name, term in model.terms.items()},
+            counts,
+            is_by_site=lambda site: True,
+        )
 
     def _select_first_rows(self, site: SiteData) -> BoolArray:
         selected = self._read_rows(site).selected
@@ -274,6 +297,10 @@ class RegressionAnalysis(Analysis[RegressionResult]):
         A fit's sums are withheld if they are too large to encode or would single out rows. It then shortens its step.
         """
         rows = self._read_rows(site)
+        if _HELD_OUT in self.withheld:
+            rows = replace(
+                rows, constant_sums={key: value for key, value in rows.constant_sums.items() if key != "sites"}
+            )
         if not round(float(state["round"])):
             return rows.constant_sums
         standardization, fits = self._standardize(state["means"]), self._read_fits(state)
@@ -331,7 +358,8 @@ class RegressionAnalysis(Analysis[RegressionResult]):
         return self._design.category_sizes(totals, has_events=self._family != "linear")
 
     def _site_sizes(self, totals: NamedArrays) -> tuple[GroupSize, ...]:
-        return design.read_sizes(totals["sites"], has_events=self._family != "linear") if self._sums_by_site else ()
+        is_sent = self._sums_by_site and _HELD_OUT not in self.withheld
+        return design.read_sizes(totals["sites"], has_events=self._family != "linear") if is_sent else ()
 
     def _start(self, totals: NamedArrays) -> NamedArrays:
         """Check what the first round's counts can show, and return the state of a model with only an intercept."""

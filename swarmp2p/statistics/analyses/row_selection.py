@@ -42,7 +42,8 @@ class RowSelector:
         columns: The columns in which a row needs a value.
         can_cluster: Whether the analysis can use several rows of a patient.
         exposure: The column of person-time, which must not be 0.
-        grouping: A column whose missing values form a group, which a site excludes if it is small there.
+        grouping: A column whose missing values form a group, which a site excludes if it is small there, unless the
+            proposer could have chosen it.
     """
 
     def __init__(
@@ -136,7 +137,8 @@ class RowSelector:
             kept &= ~rows
         if self._grouping:
             rows = kept & np.isnan(read_values(site.table, self._grouping))
-            excluded.append(rows & (_count(rows, patients).patients < site.min_count))
+            is_small = _count(rows, patients).patients < site.min_count
+            excluded.append(rows & is_small & (not selects_patients(site.table, self._grouping)))
             kept &= ~excluded[-1]
         return excluded, kept
 

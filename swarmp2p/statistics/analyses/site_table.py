@@ -29,7 +29,6 @@ def read_site_table(path: Path, dictionary: DataDictionary, own: SiteSettings) -
     reader.check_unused_settings(path, dictionary, own)
     _require_unambiguous_columns(path, dictionary, own)
     rows = _read_with_column(path, dictionary, own, name := dictionary.patient_id)
-    rows = mark_selecting_columns(rows, path, dictionary, own)
     _warn_of_undeclared_repeats(path, own, own.local_name(name))
     if not name:
         return rows
@@ -82,7 +81,9 @@ def _require_unambiguous_columns(path: Path, dictionary: DataDictionary, own: Si
 def _read_with_column(path: Path, dictionary: DataDictionary, own: SiteSettings, name: str) -> pd.DataFrame:
     fields = (*dictionary.fields, ColumnDefinition(name, "string")) if name else dictionary.fields
     keeps_unlabeled = dictionary.keeps_unlabeled or dictionary.skips_unlabeled
-    return reader.read_table(path, replace(dictionary, fields=fields, keeps_unlabeled=keeps_unlabeled), own)
+    extended = replace(dictionary, fields=fields, keeps_unlabeled=keeps_unlabeled)
+    reading = reader.read_cells(path, extended, own)
+    return mark_selecting_columns(reader.finish_reading(reading, extended, path), reading.lost_values, dictionary, own)
 
 
 def _warn_of_undeclared_repeats(path: Path, own: SiteSettings, declared: str) -> None:

@@ -46,7 +46,8 @@ def find_small_groups(files: AnalysisFiles, table: Path, sites: int, study_sites
     model_format.check_site(site)
     gate = model_format.gate
     gate.check_site(site)
-    consenting = gate.assess(replace(site, sends_small_groups=True))
+    consenting_site = replace(site, sends_small_groups=True)
+    consenting = gate.assess(consenting_site)
 
     def describe(finding: Finding) -> str:
         check, status, details, _ = finding
@@ -54,15 +55,21 @@ def find_small_groups(files: AnalysisFiles, table: Path, sites: int, study_sites
         return escape_to_single_line(text + f". {check.suggest_change()}" * (status == Status.REFUSED))
 
     refused = [each for each in consenting.findings if each.status == Status.REFUSED]
+    sent = [each for each in consenting.findings if each.check.release not in consenting.refused]
     # A release that is refused because of an earlier one is sent after all if another site withholds that one.
-    never_sent = consenting.refused - {each.check.release for each in refused if each.check.compares_releases}
-    sent = [each for each in consenting.findings if each.check.release not in never_sent]
+    for check in (each.check for each in refused if each.check.compares_releases):
+        alone = gate.assess_alone(consenting_site, check.release)
+        sent += (each for each in alone.findings if each.check.release not in alone.refused)
+
+    def list_sent(status: Status) -> list[str]:
+        return [*dict.fromkeys(map(describe, _drop_repeats(each for each in sent if each.status == status)))]
+
     code = files.consent_code(sites, study_sites)
     codes = ", ".join(f'"{each}"' for each in dict.fromkeys([*own.small_group_consents, code]))
     return SmallGroups(
         [*map(describe, refused)],
-        [*map(describe, _drop_repeats(each for each in sent if each.status == Status.NEEDS_COUNTS))],
-        [*map(describe, _drop_repeats(each for each in sent if each.status == Status.CLEAR))],
+        list_sent(Status.NEEDS_COUNTS),
+        list_sent(Status.CLEAR),
         [
             escape_to_single_line(gate.title(each.check.release))
             for each in gate.assess(site).findings

@@ -9,7 +9,7 @@ from swarmp2p.ml.tabular.data_dictionary import ColumnDefinition
 from swarmp2p.statistics.analyses import design
 from swarmp2p.statistics.analyses.analysis import Analysis, AnalysisPlan, Release, SiteData
 from swarmp2p.statistics.analyses.cox import CoxAnalysis
-from swarmp2p.statistics.analyses.follow_up import FollowUp
+from swarmp2p.statistics.analyses.follow_up import HORIZON_HINT, FollowUp
 from swarmp2p.statistics.analyses.outcome import category_names, read_values
 from swarmp2p.statistics.analyses.patient_sets import split_by
 from swarmp2p.statistics.analyses.regression_result import ModelWarning
@@ -83,7 +83,7 @@ class SurvivalAnalysis(Analysis[SurvivalResult]):
         columns = frozenset([self._settings.time, event.column])
         overlaps = [(self._follow_up.split_by_event_value(),)]
         overall = Release("", columns, lambda site: self._selector.select(site).mask, [(event,)], overlaps)
-        releases = [replace(overall, counts=self._selector.declare_counts())]
+        releases = [replace(overall, counts=self._selector.declare_counts(), difference_hint=HORIZON_HINT)]
         if self._groups:
             split = split_by(self._groups)
             by_group = Release(_GROUPS, columns | {split.column}, overall.rows, [(split,)], [(split, event)])
