@@ -158,6 +158,9 @@ def open_atomic_write(
                 file.flush()
                 if flush:
                     os.fsync(file.fileno())
+                else:
+                    # NFS reports failed writes when any descriptor is closed. Closing a duplicate keeps the lock.
+                    os.close(os.dup(file.fileno()))
                 os.replace(file.name, path)
             except BaseException:
                 Path(file.name).unlink(missing_ok=True)

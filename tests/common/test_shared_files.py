@@ -2,6 +2,7 @@
 
 import errno
 import fcntl
+import os
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 
@@ -10,7 +11,7 @@ import pytest
 from swarmp2p.common.files import open_atomic_write, write_atomically
 from swarmp2p.common.member_names import read_names, with_names
 from swarmp2p.common.project_dir import read_saved_command_state, update_command_state
-from swarmp2p.core.errors import MessageRefused
+from swarmp2p.core.errors import MessageRefused, QuotaExceeded
 from swarmp2p.peer.hosting.ticket_server import IssuedInvitationTicket, TicketStore
 
 
@@ -36,6 +37,35 @@ def test_the_leftover_of_a_killed_writer_does_not_stay(tmp_path, monkeypatch, ha
         monkeypatch.setattr(fcntl, "flock", refuse)
     (tmp_path / "a.tmp").write_bytes(b"a long leftover")
     write_atomically(tmp_path / "a", b"new")
+    assert contents(tmp_path) == {"a": b"new"}
+
+
+def test_an_error_at_close_keeps_the_old_file(tmp_path, monkeypatch):
+    close = os.close
+
+    def close_on_full_share(descriptor):
+        close(descriptor)
+        raise OSError(errno.EDQUOT, "Disk quota exceeded")
+
+    write_atomically(tmp_path / "a", b"old")
+    with monkeypatch.context() as patch:
+        patch.setattr(os, "close", close_on_full_share)
+        with pytest.raises(QuotaExceeded):
+            write_atomically(tmp_path / "a", b"new", flush=False)
+    assert contents(tmp_path) == {"a": b"old"}
+
+
+@pytest.mark.parametrize("flush", [True, False])
+def test_the_temporary_file_stays_locked_until_it_is_renamed(tmp_path, monkeypatch, flush):
+    rename = os.replace
+
+    def rename_if_locked(source, destination):
+        with open(source, "rb") as other, pytest.raises(BlockingIOError):
+            fcntl.flock(other, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        rename(source, destination)
+
+    monkeypatch.setattr(os, "replace", rename_if_locked)
+    write_atomically(tmp_path / "a", b"new", flush=flush)
     assert contents(tmp_path) == {"a": b"new"}
 
 
