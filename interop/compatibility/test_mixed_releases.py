@@ -4,8 +4,15 @@ The code of each earlier release comes from the Git history.
 """
 
 import json
+import os
+import re
 import shutil
+import socket
+import subprocess
+import sys
+import sysconfig
 import time
+import venv
 from contextlib import ExitStack
 from functools import cache
 
@@ -15,7 +22,10 @@ from safetensors.numpy import load_file
 
 from interop.support.cli_runner import LIMIT, Site, complete_draft, edit, run_in_process, tickets_of, use_code
 from interop.support.study_sites import Consortium
+from interop.support.validator_sites import ALL_VALIDATE, NAMES, assert_same_audited_model
 from swarmp2p import __version__
+from swarmp2p.common.home import KEY_FILE
+from swarmp2p.common.identity import Key, save_key
 from swarmp2p.common.ports import free_ports
 from swarmp2p.control.terms.manifest_file import load_manifest
 from swarmp2p.peer.status import read_status
@@ -37,6 +47,12 @@ knobs = replace(LOCAL_KNOBS, linger=60.0)  # Earlier releases wait only one seco
 with local_swarm(genesis(), {names!r}, folder=".", knobs=knobs, **{settings!r}):
     print("founded", flush=True)
     signal.pause()
+"""
+WAIT_WHILE_HELD = """\
+    import os, time
+    while os.path.exists("data/hold"):
+        time.sleep(0.1)
+    while not callback.stopped:
 """
 TIED_MODEL = """
 import torch
@@ -82,12 +98,12 @@ class MixedSwarm:
         self.site(release).start("python", "-c", script).until("founded")
         return load_manifest(self.folder / "swarm.toml")
 
-    def start(self, index, release, pause_in_round=0, manifest="swarm.toml"):
+    def start(self, index, release, pause_in_round=0, manifest="swarm.toml", options=("--listen", "127.0.0.1:0")):
         site, name = self.site(release), f"member{index}"
         site.variables |= {"DATUM": str(LOWEST_TARGET + index), "WAIT_IN": str(pause_in_round), "WAIT_FOR": "continue"}
         return site.start(
             "run", manifest, "mean_learner:MeanLearner", "--home", name, "--invitation", f"{name}.invitation.json",
-            "--listen", "127.0.0.1:0", "--export", f"{name}.safetensors",
+            "--export", f"{name}.safetensors", *options,
         )  # fmt: skip
 
     def check_result(self, nodes, tolerance=1e-6):
@@ -134,6 +150,8 @@ def test_status_and_check_show_the_other_members_version(swarm, find_code, earli
         (THREE_RELEASES, 2, "weighted_mean/1;down=int4;wire=int4"),
         (THREE_RELEASES, 2, "weighted_mean;wire=masked"),
         (("232e26ef", CURRENT), 3, "weighted_mean/1"),
+        (("f080f565", CURRENT), 3, "weighted_mean;wire=int4"),
+        ((CURRENT, "f080f565", CURRENT), 3, "weighted_mean;wire=masked"),
         ((CURRENT, "232e26ef"), 3, "weighted_mean;wire=int4"),
         ((CURRENT, "232e26ef", "714c5f95", "d017e45a", "0d4a8b6c", "0f84657a"), 3, "weighted_mean/1"),
     ],
@@ -153,6 +171,29 @@ def test_gossip_does_not_disturb_a_member_of_f080f565(swarm):
     nodes = [swarm.start(0, "f080f565"), swarm.start(1, CURRENT), swarm.start(2, CURRENT, manifest="gossip.toml")]
     swarm.check_result(nodes)
     assert not [word for word in ("gossip", "topic", "Traceback", "invalid") if word in nodes[0].said]
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(("founder", "relay"), [("f080f565", CURRENT), (CURRENT, "f080f565")])
+def test_f080f565_trains_with_the_current_release_through_a_relay(swarm, founder, relay):
+    """The members announce a closed port, and know the chain only through the relay."""
+    swarm.found(founder, 3)
+    save_key(Key.generate(), swarm.folder / "relay" / KEY_FILE)
+    server = swarm.site(relay).start("relay", "swarm.toml", "--home", "relay", "--listen", "127.0.0.1:0")
+    address = server.until(r"Relay listening at (\S+)\n")[1]
+    text, count = re.subn(
+        r"(?m)^(rpc|bootstrap) = .*", rf'\1 = ["{address}"]', (swarm.folder / "swarm.toml").read_text()
+    )
+    assert count == 2
+    (swarm.folder / "relayed.toml").write_text(text)
+    with socket.socket() as closed:
+        closed.bind(("127.0.0.1", 0))
+        nodes = []
+        for index, (release, port) in enumerate(zip(["f080f565", CURRENT, founder], free_ports(3), strict=True)):
+            options = "--listen", f"127.0.0.1:{port}", "--announce", f"127.0.0.1:{closed.getsockname()[1]}"
+            nodes.append(swarm.start(index, release, manifest="relayed.toml", options=options))
+        swarm.check_result(nodes)
+    server.until(r" (?!0\.0)[\d.]+ MB relayed")
 
 
 @pytest.mark.long
@@ -209,6 +250,7 @@ def test_232e26ef_joins_a_swarm_with_tied_weights(swarm, founder_share, member_s
     ("founder_release", "partner_release"),
     [
         (CURRENT, "f080f565"),
+        *long_cases([("f080f565", CURRENT)]),
         *long_cases([(CURRENT, "0f84657a"), ("0f84657a", CURRENT), ("232e26ef", CURRENT), (CURRENT, "232e26ef")]),
     ],
 )
@@ -254,3 +296,49 @@ def test_releases_run_each_others_studies(tmp_path, find_code):
             assert [run.status for run in consortium.wait_for_results(study, sites).runs] == ["finished"]
             models = {(site.study_dir(study) / "runs/main/best_model.safetensors").read_bytes() for site in sites}
             assert len(models) == 1
+
+
+@pytest.fixture(scope="module")
+def python_of_f080f565(find_code, tmp_path_factory):
+    """The interpreter of an environment with that release's package and validator, and the current dependencies."""
+    code, folder = find_code("f080f565"), tmp_path_factory.mktemp("f080f565")
+    venv.create(folder, symlinks=True)
+    (packages,) = folder.glob("lib/*/site-packages")
+    (packages / "release.pth").write_text(f"{code}\n{sysconfig.get_path('purelib')}\n")
+    build = "go", "build", "-trimpath", "-buildvcs=false", "-o", folder / "bin"
+    subprocess.run(build, cwd=code / "validator", env=os.environ | {"CGO_ENABLED": "0"}, check=True)
+    python = folder / "bin/python"
+    paths = "import swarmp2p.control.validator.program as module; print(module.__file__, module.find_program())"
+    module, program = subprocess.check_output([python, "-c", paths], cwd=folder, text=True).split()
+    assert module.startswith(str(code))
+    assert program.startswith(str(folder))
+    return str(python)
+
+
+@pytest.mark.long
+@pytest.mark.needs("validator", "sandbox")
+@pytest.mark.parametrize("earlier", [("north", "east"), ("south", "west")], ids="+".join)
+def test_f080f565_trains_with_the_current_release_on_validators(tmp_path, python_of_f080f565, earlier):
+    """A block needs three of the four validators, and so both releases. North founds, and east and west have no open port."""
+
+    def install_releases(founder):
+        for site in consortium.sites:
+            site.python = python_of_f080f565 if site.name in earlier else sys.executable
+        edit(founder.folder / "program/train.py", "    while not callback.stopped:\n", WAIT_WHILE_HELD)
+        edit(founder.folder / "draft.toml", "sync_interval = 20,", "sync_interval = 20, min_updates = 4,")
+
+    with ExitStack() as stack:
+        consortium = Consortium(stack, tmp_path, NAMES, NAMES[:2], namespaces=True, python=python_of_f080f565)
+        north, *partners = consortium.sites
+        north.service = consortium.found(rounds=ROUNDS, prepare=install_releases, options=["--validators"])
+        for site in partners:
+            (site.folder / "data/hold").touch()
+            site.service = site.start("run", *(["--listen", site.address] if site.address else []))
+        north.service.until(ALL_VALIDATE)
+        for site in partners:
+            (site.folder / "data/hold").unlink()
+        consortium.wait(lambda: all((site.folder / "best_model.safetensors").exists() for site in consortium.sites))
+        assert_same_audited_model(consortium.sites, ROUNDS)
+        rounds = json.loads(north("audit", "--json"))["rounds"]
+        assert [sum(update["included"] for update in round_["inputs"]) for round_ in rounds] == [4] * ROUNDS
+        assert "Traceback" not in "".join(site.service.said for site in consortium.sites)
