@@ -49,7 +49,8 @@ UNTRIED = {
     "docs/guides/operations/containers.md": "`make accept-deploy` installs Podman and runs the page's commands",
     "docs/guides/advanced/simulate-at-scale.md": "`make accept-deploy` runs the commands in network namespaces",
     "examples/node/README.md": "it repeats the installation commands of docs/install.md",
-    "docs/install.md": "`make accept-deploy` runs the commands in a minimal Debian",
+    "docs/install.md": "`make accept-packaging` adds the package to an app, and "
+    "`make accept-deploy` runs the other commands in a minimal Debian",
     "docs/guides/operations/run-a-node.md": "no suite adds users and services to its machine: "
     "tests/mistakes/test_chain.py has the exit codes",
     "docs/guides/results/dashboard.md": "its commands go on for ever on a swarm that is there: "

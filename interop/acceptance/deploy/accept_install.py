@@ -13,7 +13,7 @@ from tests.reader.blocks import blocks_of
 
 INSTALLATION, NEW_AND_SIMULATE, OPEN, JOIN, *_ = (b.body for b in blocks_of(ROOT / "README.md") if b.language == "bash")
 SYSTEM_PACKAGES, _, FROM_CHECKOUT = INSTALLATION.partition("\n")
-(FROM_SOURCE,) = (block.body for block in blocks_of(ROOT / "docs/install.md"))
+(FROM_SOURCE,) = (block.body for block in blocks_of(ROOT / "docs/install.md") if "pipx" in block.body)
 ACTIVATE = ". ~/swarm/bin/activate\n"
 
 
