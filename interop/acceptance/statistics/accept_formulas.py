@@ -12,13 +12,19 @@ import pytest
 import statsmodels.api as sm
 
 from interop.support.namespaces import ROOT
+from swarmp2p.common.project_dir import ProjectDir
 from swarmp2p.statistics.analyses import read_statistics
+from swarmp2p.statistics.analyses.analysis import run_in_process
+from swarmp2p.statistics.analyses.model_format import StatisticsModelFormat
+from swarmp2p.statistics.analyses.plan_file import AnalysisFiles
+from swarmp2p.statistics.analyses.simulation import create_simulated_sites
 from tests.statistics.model_sites import assert_agree, errors, estimates
 from tests.statistics.projects import create_project, simulate_project
 
 pytestmark = pytest.mark.parametrize("name", ["colon", "pbcseq", "flchain"])
 
 INTERVAL, HORIZON = 30, 3000
+BY_SITE = "by_column;column=site"
 TERMS = "C(group, ref='b') * flag + rcs(age, [52, 58, 64, 70]) + log(x + 1) + I(x / 10)"
 FORMULAS = {"logistic": TERMS, "linear": f"y ~ {TERMS}", "poisson": f"{TERMS} + offset(log(time / 365.25))"}
 """These differ by a few rows from each other and from the cohort table, so each runs alone."""
@@ -35,10 +41,21 @@ def simulate(folder, rows, repeats, analysis):
     assert rows.x.isna().any()
     folder.mkdir(exist_ok=True)
     project, _ = create_project(folder, rows, "event", f'repeated_patients = "{repeats}"\n{analysis}')
-    simulate_project(project, "--partition", "by_column;column=site", "--exact")
+    simulate_project(project, "--partition", BY_SITE, "--exact")
     results = read_statistics(project / "model.safetensors")
     assert (len(results.site_names), results.masked) == (3, True)
     return results
+
+
+def simulate_model(*arguments):
+    return simulate(*arguments).models["survival:adjusted"]
+
+
+def fit_without_gate(folder, rows, repeats, analysis):
+    project, _ = create_project(folder, rows, "event", f'repeated_patients = "{repeats}"\n{analysis}')
+    sites = [learner.site for learner in create_simulated_sites(ProjectDir(project), None, BY_SITE, 0).values()]
+    model_format = StatisticsModelFormat(AnalysisFiles.read(project / "program"), len(sites))
+    return run_in_process(model_format.analyses["survival:adjusted"], sites)
 
 
 def select_spline(model):
@@ -77,10 +94,12 @@ def test_regressions_and_standardized_differences_agree(from_r, name, repeats, t
 @pytest.mark.parametrize(("repeats", "stratified"), [("first", True), ("first", False), ("cluster", True)])
 def test_cox_models_and_tests_of_proportional_hazards_agree(from_r, name, repeats, stratified, ties, tmp_path):
     analysis = (
+        "complete_cases = true\n"
         f'[survival]\ntime = "time"\nevent = "event"\ninterval = {INTERVAL}\nhorizon = {HORIZON}\nties = "{ties}"\n'
         f'stratified = {str(stratified).lower()}\nmodels.adjusted = "{TERMS}"'
     )
-    model = simulate(tmp_path, from_r(name, repeats, "rows"), repeats, analysis).models["survival:adjusted"]
+    fit = simulate_model if stratified else fit_without_gate  # The gate withholds the sums for so fine a grid.
+    model = fit(tmp_path, from_r(name, repeats, "rows"), repeats, analysis)
     pooled, spline = from_r(name, repeats, f"cox-{ties}-{stratified:d}").to_numpy(), select_spline(model)
     values, covariance = pooled[:, 0], pooled[:, 1:]
     assert_agree("coefficients", estimates(model.coefficients), values)

@@ -10,7 +10,7 @@ from safetensors.numpy import load_file
 from interop.support import embedded_app
 from interop.support.cli_runner import Site, edit
 from interop.support.operated_swarm import TIMEOUT, OperatedSwarm, check_validator, gets_block, health_of
-from interop.support.validator_sites import NAMES, wait_for_rounds
+from interop.support.validator_sites import NAMES, count_rounds, wait_for_rounds
 
 pytestmark = pytest.mark.needs("validator", "sandbox")
 
@@ -49,10 +49,12 @@ def test_move_during_an_outage_fails_check_and_a_new_chain_ends_the_swarm(stack,
 
 
 def test_late_site_gets_the_model_from_one_site_that_has_restarted(stack, tmp_path):
-    swarm = OperatedSwarm(stack, tmp_path, NAMES, rounds=2)
+    swarm = OperatedSwarm(stack, tmp_path, NAMES, rounds=6)
     north, *others, west = swarm.sites
-    swarm.stop(west)
     swarm.speed_up()
+    swarm.wait(lambda: count_rounds(north.folder), TIMEOUT)  # Round 1 waits for all founders.
+    swarm.stop(west)
+    assert not (west.folder / "best_model.safetensors").exists()
     north.service.until("Saved the best model")
     swarm.stop(north, *others)
     swarm.run(north)
