@@ -132,7 +132,8 @@ def test_a_regression_equals_statsmodels_although_a_service_is_killed(consortium
         asking.process.wait()
         consents = re.findall(r"send_small_groups = .*", asking.said)
         assert bool(consents) == (site is not hungary)
-        (site.folder / "data/own.toml").write_text("\n".join(["min_count = 5", *consents]))
+        with (site.folder / "data/own.toml").open("a") as settings:
+            settings.writelines(consents)
     consortium.approve("risk", [hungary, zurich, long_beach])
     run = zurich.study_dir("risk") / "runs" / "main"
     log = run / "me" / "node.log"
